@@ -49,6 +49,7 @@ use crate::mirror;
 use crate::quota::Quotas;
 use crate::rack::RackReads;
 use crate::rollout::Rollout;
+use crate::share::Shares;
 use crate::tiering::Tiering;
 use crate::topics::{self, Topics, TopicsError};
 
@@ -120,6 +121,7 @@ pub struct Broker<F: FileSystem> {
     pub(crate) mirrors: Arc<sq_mirror::Mirrors>,
     pub(crate) quotas: Arc<Quotas>,
     pub(crate) racks: Arc<RackReads<F>>,
+    pub(crate) shares: Arc<Shares<F>>,
 }
 
 /// A failed start. No data was deleted.
@@ -297,7 +299,9 @@ impl<F: FileSystem> Broker<F> {
         background.spawn(compactor);
         let tiering = Tiering::start(&topics, &coordinator, &clock, &decoding, &mut background);
         let (served, edge) = ((&topics, &coordinator), (network, &clock));
+        let fetch_memory = Budget::new(limits.fetch_memory_bytes);
         Ok(Arc::new(Self {
+            shares: Shares::start(served, &clock, &decoding, &fetch_memory),
             mirrors: mirror::start(served, edge, &cluster_id, &settings.mirror, &mut background),
             quotas: overrides::start(&topics, &clock, &mut background),
             racks: RackReads::start(&topics, &clock, &mut background),
@@ -321,7 +325,7 @@ impl<F: FileSystem> Broker<F> {
             meta,
             metrics,
             request_memory: RequestMemory::new(limits.node_in_flight_bytes, limits.max_frame_bytes),
-            fetch_memory: Budget::new(limits.fetch_memory_bytes),
+            fetch_memory,
             fetch_session_memory: Budget::new(FETCH_SESSION_BYTES),
             decoding,
             future_timestamps: LogThrottle::default(),

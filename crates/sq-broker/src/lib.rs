@@ -33,11 +33,14 @@ mod rack;
 mod rollout;
 pub mod security;
 pub mod server;
+mod share;
 #[cfg(test)]
 mod testing;
 mod tiering;
 pub mod topics;
 pub mod util;
+#[cfg(test)]
+mod wire_testing;
 
 #[cfg(fuzzing)]
 pub use sq_coordinator::fuzz::{fuzz_group_parsers, fuzz_subscription_pattern};

@@ -6,6 +6,7 @@
 //! 2. A [`Transport`] exchanges frames over TCP or TLS. [`BlockingTransport`] needs no runtime.
 //! 3. A [`Connection`] negotiates versions, logs in and applies timeouts.
 //! 4. A [`ClusterClient`] finds leaders and coordinators, and retries.
+//! 5. A [`share::ShareConsumer`] is a member of a share group.
 //!
 //! Only encoding and decoding are compiled for each request type. The rest is behind boxed futures.
 //!
@@ -28,6 +29,7 @@ mod explain;
 mod offsets;
 pub mod properties;
 pub mod request;
+pub mod share;
 #[cfg(test)]
 mod tests;
 mod transport;

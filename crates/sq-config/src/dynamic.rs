@@ -13,7 +13,7 @@ use super::value::unquote;
 use super::{ConfigError, GroupConfig, Settings, keys};
 
 /// A key belongs here only if every reader takes its current value.
-pub const KEYS: [&str; 28] = [
+pub const KEYS: [&str; 36] = [
     "auto_create_topics",
     "cluster.balance_bytes_per_second",
     "cluster.rack_local_reads",
@@ -26,6 +26,14 @@ pub const KEYS: [&str; 28] = [
     "group.max_session_timeout_ms",
     "group.max_size",
     "group.min_session_timeout_ms",
+    "group.share_auto_offset_reset",
+    "group.share_delivery_count_limit",
+    "group.share_heartbeat_interval_ms",
+    "group.share_isolation_level",
+    "group.share_partition_max_record_locks",
+    "group.share_record_lock_duration_ms",
+    "group.share_renew_acknowledge_enable",
+    "group.share_session_timeout_ms",
     "limits.max_connection_rate",
     "limits.max_connections",
     "limits.max_connections_per_ip",
@@ -45,10 +53,16 @@ pub const KEYS: [&str; 28] = [
 ];
 
 /// The keys that one group can override.
-pub const GROUP_KEYS: [&str; 2] = [
-    "group.consumer_heartbeat_interval_ms",
-    "group.consumer_session_timeout_ms",
-];
+fn group_keys() -> impl Iterator<Item = &'static str> {
+    let is_of_group =
+        |key: &&str| key.starts_with("group.consumer_") || key.starts_with("group.share_");
+    KEYS.into_iter().filter(is_of_group)
+}
+
+fn group_names() -> String {
+    let names = group_keys().map(|key| key.trim_start_matches("group.").replace('_', "."));
+    names.collect::<Vec<_>>().join(", ")
+}
 
 /// The keys whose values decide which records retention deletes.
 pub const RETENTION_KEYS: [&str; 2] = ["topic.retention.bytes", "topic.retention.ms"];
@@ -60,9 +74,7 @@ pub enum DynamicError {
     Invalid(#[from] ConfigError),
     #[error("{0} needs a restart; set it in sq.toml and restart the broker")]
     NeedsRestart(&'static str),
-    #[error(
-        "a group has no setting {0:?}; it has consumer.session.timeout.ms and consumer.heartbeat.interval.ms"
-    )]
+    #[error("a group has no setting {0:?}; it has {names}", names = group_names())]
     NotOfGroup(String),
     #[error(
         "limits.max_connections: the open-file limit allows at most {0}; raise it with `ulimit -n` and restart the broker"
@@ -99,8 +111,7 @@ pub fn group_key(name: &str) -> Result<&'static str, DynamicError> {
         variable_name(&name),
         variable_name(&format!("group.{name}")),
     ];
-    let mut keys = GROUP_KEYS.into_iter();
-    let found = keys.find(|key| spellings.contains(&variable_name(key)));
+    let found = group_keys().find(|key| spellings.contains(&variable_name(key)));
     found.ok_or(DynamicError::NotOfGroup(name))
 }
 
@@ -134,11 +145,16 @@ impl GroupConfig {
     #[doc(hidden)]
     #[must_use]
     pub fn overridden(&self, values: &Values) -> Self {
-        let [heartbeat, session] = GROUP_KEYS.map(|key| values.get(key)?.parse().ok());
+        let [heartbeat, session] = [
+            "group.consumer_heartbeat_interval_ms",
+            "group.consumer_session_timeout_ms",
+        ]
+        .map(|key| values.get(key)?.parse().ok());
         Self {
             consumer_heartbeat_interval_ms: heartbeat
                 .unwrap_or(self.consumer_heartbeat_interval_ms),
             consumer_session_timeout_ms: session.unwrap_or(self.consumer_session_timeout_ms),
+            share: self.share.overridden(values),
             ..self.clone()
         }
     }
@@ -224,8 +240,11 @@ mod tests {
         ] {
             assert_eq!(broker_key(name), Ok(key));
         }
-        for name in ["consumer.session.timeout.ms", GROUP_KEYS[1]] {
-            assert_eq!(group_key(name), Ok(GROUP_KEYS[1]));
+        for name in [
+            "consumer.session.timeout.ms",
+            "group.consumer_session_timeout_ms",
+        ] {
+            assert_eq!(group_key(name), Ok("group.consumer_session_timeout_ms"));
         }
     }
 

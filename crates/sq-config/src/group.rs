@@ -1,6 +1,7 @@
 //! The `[group]` section of `sq.toml`.
 
 use super::key::{Key, key};
+use super::share::ShareConfig;
 use super::value::{MAX_BYTES, boolean, whole};
 
 pub(super) const KEYS: &[Key] = &[
@@ -43,6 +44,8 @@ pub struct GroupConfig {
     pub log_partitions: u32,
     /// Whether to load a damaged state log without the lost records, which may hold offsets.
     pub skip_damaged_records: bool,
+    #[doc(hidden)]
+    pub share: ShareConfig,
 }
 
 impl Default for GroupConfig {
@@ -59,6 +62,7 @@ impl Default for GroupConfig {
             memory_bytes: 1 << 30,
             log_partitions: 8,
             skip_damaged_records: false,
+            share: ShareConfig::default(),
         }
     }
 }

@@ -70,6 +70,14 @@ pub const OWN: &[Row] = &[
 pub const GROUP: &[Row] = &[
     ("group.consumer.heartbeat.interval.ms", Int, "Heartbeat interval of KIP-848 members.", |s| s.group.consumer_heartbeat_interval_ms.to_string()),
     ("group.consumer.session.timeout.ms", Int, "Session timeout of KIP-848 members.", |s| s.group.consumer_session_timeout_ms.to_string()),
+    ("group.share.auto.offset.reset", TEXT, "Where a share group starts in a partition.", |s| s.text("group.share_auto_offset_reset").unwrap_or_default()),
+    ("group.share.delivery.count.limit", Int, "Deliveries after which a share group gives a record up.", |s| s.group.share.delivery_count_limit.to_string()),
+    ("group.share.heartbeat.interval.ms", Int, "Heartbeat interval of share group members.", |s| s.group.share.heartbeat_interval_ms.to_string()),
+    ("group.share.isolation.level", TEXT, "Whether a share group reads only committed transactions.", |s| s.text("group.share_isolation_level").unwrap_or_default()),
+    ("group.share.partition.max.record.locks", Int, "Records that a share group may have in flight in a partition.", |s| s.group.share.partition_max_record_locks.to_string()),
+    ("group.share.record.lock.duration.ms", Int, "How long a share consumer may hold a record.", |s| s.group.share.record_lock_duration_ms.to_string()),
+    ("group.share.renew.acknowledge.enable", Boolean, "Whether share consumers may renew their locks.", |s| s.group.share.renew_acknowledge_enable.to_string()),
+    ("group.share.session.timeout.ms", Int, "Session timeout of share group members.", |s| s.group.share.session_timeout_ms.to_string()),
 ];
 
 fn listener_protocols(settings: &Settings) -> String {

@@ -13,6 +13,7 @@ const AREAS: &[&[Key]] = &[
     super::listeners::KEYS,
     super::cluster::KEYS,
     super::group::KEYS,
+    super::share::KEYS,
     super::transaction::KEYS,
     super::compaction::KEYS,
     super::remote::KEYS,

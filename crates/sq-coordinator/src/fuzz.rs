@@ -2,7 +2,7 @@
 
 use super::group::{Groups, Record, embedded};
 use super::pattern::Pattern;
-use super::transaction;
+use super::{share, transaction};
 
 /// Runs the coordinator's parsers on arbitrary bytes.
 ///
@@ -17,6 +17,11 @@ pub fn fuzz_group_parsers(bytes: &[u8]) {
         let again = transaction::Record::from_value(&record.to_value());
         assert_eq!(again.ok().flatten().as_ref(), Some(&record));
         transaction::Transactions::default().replay(record);
+    }
+    if let Ok(progress) = <share::Progress as prost::Message>::decode(bytes) {
+        let mut partition = share::SharePartition::new(progress);
+        partition.trim(1 << 40);
+        assert!(partition.progress(0).start() >= 1 << 40);
     }
     if let Ok(record) = Record::from_value(bytes) {
         assert_eq!(

@@ -12,4 +12,5 @@
 pub mod fuzz;
 pub mod group;
 pub mod pattern;
+pub mod share;
 pub mod transaction;

@@ -38,6 +38,7 @@ pub mod rolls;
 pub mod schema;
 mod schemas;
 pub mod sensitive;
+pub mod share;
 pub mod table;
 mod throttle;
 

@@ -614,3 +614,83 @@ pub(super) static LIST_TRANSACTIONS: Struct = plain(&[
     list("producer_id_filters", &Kind::Fixed(8)),
     i64("duration_filter").since(1),
 ]);
+
+pub(super) static SHARE_GROUP_HEARTBEAT: Struct = plain(&[
+    text("group_id"),
+    text("member_id"),
+    i32("member_epoch"),
+    text("rack_id").null_since(0),
+    list("subscribed_topic_names", &Kind::Text).null_since(0),
+]);
+
+pub(super) static SHARE_GROUP_DESCRIBE: Struct = plain(&[
+    list("group_ids", &Kind::Text),
+    boolean("include_authorized_operations"),
+]);
+
+static ACKNOWLEDGED_TOPIC: Kind = Kind::Nested(&plain(&[
+    uuid("topic_id"),
+    structs!(
+        "partitions",
+        [
+            i32("partition_index"),
+            structs!(
+                "acknowledgement_batches",
+                [
+                    i64("first_offset"),
+                    i64("last_offset"),
+                    // An array of single bytes, which need not count as elements.
+                    bytes("acknowledge_types"),
+                ]
+            ),
+        ]
+    ),
+]));
+
+pub(super) static SHARE_FETCH: Struct = plain(&[
+    text("group_id").null_since(0),
+    text("member_id").null_since(0),
+    i32("share_session_epoch"),
+    i32("max_wait_ms"),
+    i32("min_bytes"),
+    i32("max_bytes"),
+    i32("max_records"),
+    i32("batch_size"),
+    i8("share_acquire_mode").since(2),
+    boolean("is_renew_ack").since(2),
+    list("topics", &ACKNOWLEDGED_TOPIC),
+    structs!(
+        "forgotten_topics_data",
+        [uuid("topic_id"), list("partitions", &Kind::Fixed(4))]
+    ),
+]);
+
+pub(super) static SHARE_ACKNOWLEDGE: Struct = plain(&[
+    text("group_id").null_since(0),
+    text("member_id").null_since(0),
+    i32("share_session_epoch"),
+    boolean("is_renew_ack").since(2),
+    list("topics", &ACKNOWLEDGED_TOPIC),
+]);
+
+pub(super) static DESCRIBE_SHARE_GROUP_OFFSETS: Struct = plain(&[structs!(
+    "groups",
+    [
+        text("group_id"),
+        list("topics", &TOPIC_PARTITIONS).null_since(0)
+    ]
+)]);
+
+pub(super) static ALTER_SHARE_GROUP_OFFSETS: Struct = plain(&[
+    text("group_id"),
+    structs!(
+        "topics",
+        [
+            text("topic_name"),
+            structs!("partitions", [i32("partition_index"), i64("start_offset")])
+        ]
+    ),
+]);
+
+pub(super) static DELETE_SHARE_GROUP_OFFSETS: Struct =
+    plain(&[text("group_id"), structs!("topics", [text("topic_name")])]);

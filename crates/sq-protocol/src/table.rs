@@ -14,7 +14,7 @@ use super::chunks::Chunks;
 use super::fetch::FetchAnswer;
 use super::schema::Struct;
 use super::sensitive::Sensitive;
-use super::{cluster_admin, legacy_requests, legacy_responses, rolls, schemas};
+use super::{cluster_admin, legacy_requests, legacy_responses, rolls, schemas, share};
 
 /// The first flexible version of an API that has none.
 const NEVER: i16 = i16::MAX;
@@ -164,6 +164,18 @@ apis! {
         kafka::ListConfigResourcesRequest => kafka::ListConfigResourcesResponse;
     DescribeTopicPartitions = 75, 0..=0, 0, DESCRIBE_TOPIC_PARTITIONS,
         kafka::DescribeTopicPartitionsRequest => kafka::DescribeTopicPartitionsResponse;
+    ShareGroupHeartbeat = 76, 1..=1, 0, SHARE_GROUP_HEARTBEAT,
+        kafka::ShareGroupHeartbeatRequest => kafka::ShareGroupHeartbeatResponse;
+    ShareGroupDescribe = 77, 1..=1, 0, SHARE_GROUP_DESCRIBE,
+        kafka::ShareGroupDescribeRequest => kafka::ShareGroupDescribeResponse;
+    ShareFetch = 78, 1..=2, 0, SHARE_FETCH, share::ShareFetchRequest => share::ShareFetchResponse;
+    ShareAcknowledge = 79, 1..=2, 0, SHARE_ACKNOWLEDGE, share::ShareAcknowledgeRequest => share::ShareAcknowledgeResponse;
+    DescribeShareGroupOffsets = 90, 0..=1, 0, DESCRIBE_SHARE_GROUP_OFFSETS,
+        share::DescribeShareGroupOffsetsRequest => share::DescribeShareGroupOffsetsResponse;
+    AlterShareGroupOffsets = 91, 0..=0, 0, ALTER_SHARE_GROUP_OFFSETS,
+        kafka::AlterShareGroupOffsetsRequest => kafka::AlterShareGroupOffsetsResponse;
+    DeleteShareGroupOffsets = 92, 0..=0, 0, DELETE_SHARE_GROUP_OFFSETS,
+        kafka::DeleteShareGroupOffsetsRequest => kafka::DeleteShareGroupOffsetsResponse;
     DescribeRolls = 29553, 0..=0, NEVER, DESCRIBE_ROLLS, rolls::DescribeRollsRequest => rolls::DescribeRollsResponse;
     ClusterAdmin = 29554, 0..=0, NEVER, CLUSTER_ADMIN,
         cluster_admin::ClusterAdminRequest => cluster_admin::ClusterAdminResponse;
@@ -233,7 +245,9 @@ fn keys_and_versions_match_the_kafka_protocol() {
     for &api in ApiId::ALL.iter().filter(|api| api.is_advertised()) {
         let key = kafka::ApiKey::try_from(api.key()).unwrap();
         assert_eq!(format!("{key:?}"), format!("{api:?}"));
-        assert!(*api.versions().end() <= key.valid_versions().max, "{api:?}");
+        // `share.rs` has one more version of these.
+        let newest = key.valid_versions().max + i16::from(matches!(api.key(), 78 | 79 | 90));
+        assert!(*api.versions().end() <= newest, "{api:?}");
         let known = key.valid_versions().min;
         for version in api.versions().filter(|version| *version >= known) {
             assert_eq!(

@@ -28,7 +28,9 @@ impl AnyResponse {
             IncrementalAlterConfigs ListPartitionReassignments OffsetDelete DescribeClientQuotas
             AlterClientQuotas DescribeUserScramCredentials AlterUserScramCredentials DescribeCluster
             DescribeProducers DescribeTransactions ListTransactions ConsumerGroupHeartbeat
-            ConsumerGroupDescribe ListConfigResources DescribeTopicPartitions
+            ConsumerGroupDescribe ListConfigResources DescribeTopicPartitions ShareGroupHeartbeat
+            ShareGroupDescribe ShareFetch ShareAcknowledge DescribeShareGroupOffsets
+            AlterShareGroupOffsets DeleteShareGroupOffsets
         }
     }
 }

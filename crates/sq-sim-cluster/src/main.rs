@@ -12,6 +12,7 @@ mod invariants;
 mod mirror;
 mod mistakes;
 mod producer;
+mod queues;
 mod scenarios;
 mod seed;
 mod slow;

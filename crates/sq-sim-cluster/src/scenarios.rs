@@ -9,10 +9,11 @@ use sq_sim::Stop;
 
 use crate::applications;
 use crate::bucket::SharedBucket;
-use crate::client::Version;
-use crate::history::{PARTITIONS, TABLE, TRIMMED_TABLE};
+use crate::client::{Version, events};
+use crate::history::{OUTPUTS, PARTITIONS, TABLE, TRIMMED_TABLE};
 use crate::host::{Layout, name};
 use crate::invariants::check_repaired;
+use crate::queues;
 use crate::spread::{check_balance, check_racks};
 use crate::workload::Workload;
 use crate::world::World;
@@ -44,6 +45,7 @@ fn bucket(seed: u64) -> Option<SharedBucket> {
 fn plain_clients(seed: u64) -> Result<World> {
     let layout = Layout::new(seed, 3 + (seed % 3) as usize);
     let mut world = World::start_on(seed, &layout, bucket(seed), 2, 3)?;
+    queues::start(&mut world, &[events(0)])?;
     for partition in [0, 0, 1] {
         let pause = Duration::from_millis(10) + world.millis(200);
         world.spawn(|workload| workload.produce(partition, pause));
@@ -57,6 +59,11 @@ fn plain_clients(seed: u64) -> Result<World> {
 
 fn transactions_and_compaction(seed: u64) -> Result<World> {
     let mut world = with_applications(seed, 3 + (seed % 2) as usize, bucket(seed))?;
+    let shared = [OUTPUTS[0], TABLE, TRIMMED_TABLE];
+    queues::start(
+        &mut world,
+        shared.get((seed % 3) as usize).copied().as_slice(),
+    )?;
     if seed % 50 == 37 {
         // Retention once took the markers and gaps that such a leader stamped for expired.
         let (_, chain) = world.chain(TRIMMED_TABLE).context("no such partition")?;
@@ -173,6 +180,11 @@ pub(crate) fn verify(world: &mut World, partitions: i32) -> Result<()> {
             tracing::info!("the archive of {partition} has {segments} segments");
         }
     }
+    let shared: Vec<_> = world.workload.queues.borrow().keys().copied().collect();
+    for partition in shared {
+        world.spawn(|workload| queues::verify(workload, partition));
+    }
+    world.join("the share groups to finish")?;
     world.check_rolls()
 }
 

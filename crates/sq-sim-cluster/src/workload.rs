@@ -1,7 +1,7 @@
 //! Producers, consumers and a committer, and the checks on what they observe.
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -13,11 +13,20 @@ use sq_broker::batch::{BatchBuilder, BatchHeader, records};
 use sq_meta::MetaState;
 use sq_sim::Clock;
 
-use crate::client::{Client, TOPIC, events, retry};
+use crate::client::{Client, TOPIC, TopicPartition, events, retry};
 use crate::history::History;
 use crate::host::Turmoil;
 
 type Position = (i32, i64);
+
+/// What the share group of one partition did and was told.
+#[derive(Default)]
+pub(crate) struct Queue {
+    /// The offsets whose acceptance or rejection was sent.
+    pub(crate) decided: BTreeSet<i64>,
+    /// When it was confirmed.
+    pub(crate) confirmed: BTreeMap<i64, Duration>,
+}
 
 /// The cluster that a restore has replaced.
 #[derive(Clone, Copy)]
@@ -37,6 +46,7 @@ pub(crate) struct Workload {
     pub(crate) stopped: Cell<bool>,
     /// The records and transactions of the applications' topics.
     pub(crate) history: RefCell<History>,
+    pub(crate) queues: RefCell<BTreeMap<TopicPartition, Queue>>,
     /// The request timeout of new clients, if not the short default.
     pub(crate) timeout: Cell<Option<Duration>>,
     /// How long each batch of the idempotent producers took with its retries, and its partition.
@@ -95,6 +105,10 @@ impl Workload {
             .map_or(0, |((_, last), _)| last + 1)
     }
 
+    pub(crate) fn is_restored(&self) -> bool {
+        self.source.get().is_some()
+    }
+
     pub(crate) fn note_restore(&self, state: &MetaState) {
         self.source.set(Some(Source {
             last_producer_id: (state.next_producer_id() - 1).max(self.last_producer_id.get()),
@@ -104,7 +118,7 @@ impl Workload {
     }
 
     /// An offset has one value (I2, I3) and a value has one offset, for every observer.
-    fn observe(&self, position: Position, value: &Bytes) -> Result<()> {
+    pub(crate) fn observe(&self, position: Position, value: &Bytes) -> Result<()> {
         let before = self.values.borrow_mut().insert(position, value.clone());
         ensure!(
             before.is_none_or(|before| before == value),

@@ -6,7 +6,7 @@ use clap::ValueEnum;
 use super::results::Figure;
 use super::session::Session;
 use super::subject::Mode;
-use super::{faults, loads, perf};
+use super::{faults, loads, perf, share};
 
 /// In the order of the table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
@@ -36,6 +36,12 @@ pub(super) enum Job {
     CatchUp,
     /// Latency of a one-record transaction, and throughput with a commit every 100 ms.
     Transactions,
+    /// Accepted records per second in a share group of 1, 8 and 64 consumers on one partition.
+    Share,
+    /// Latency from a producer to a share group.
+    ShareLatency,
+    /// Memory before and after a share group accepts a million records for each of --seconds.
+    ShareMemory,
     /// Kafka's producer performance tool.
     PerfProducer,
     /// Kafka's consumer performance tool.
@@ -61,6 +67,9 @@ impl Job {
             Self::Tail1000 => loads::tail(session, 1_000),
             Self::CatchUp => loads::catch_up(session),
             Self::Transactions => loads::transactions(session),
+            Self::Share => share::throughput(session),
+            Self::ShareLatency => share::latency(session),
+            Self::ShareMemory => share::memory(session),
             Self::PerfProducer => perf::producer(session),
             Self::PerfConsumer => perf::consumer(session),
             Self::Memory => session.meter.totals(),
@@ -75,7 +84,7 @@ impl Job {
 
     /// Whether it needs the brokers' pids or files.
     pub(super) fn needs_processes(self) -> bool {
-        self.is_fault() || matches!(self, Self::Crossing | Self::Memory)
+        self.is_fault() || matches!(self, Self::Crossing | Self::Memory | Self::ShareMemory)
     }
 
     fn is_fault(self) -> bool {
@@ -90,6 +99,7 @@ impl Job {
             Self::Wide1 | Self::CatchUp | Self::PerfProducer => 1,
             Self::Wide100 => 2,
             Self::Tail1 | Self::Transactions | Self::PerfConsumer => 3,
+            Self::Share | Self::ShareLatency | Self::ShareMemory => 3,
             Self::Wide1000 | Self::Tail1000 => 4,
             Self::Memory | Self::KillLeader | Self::SlowDisk => 5,
         }

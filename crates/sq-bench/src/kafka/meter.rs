@@ -102,6 +102,11 @@ impl Meter {
         }
     }
 
+    /// The resident memory of the broker that has the most.
+    pub(super) fn memory_mib(&self) -> Result<f64> {
+        largest(&self.pids, |memory| memory.now_mib)
+    }
+
     /// The figures of the whole session.
     pub(super) fn totals(&self) -> Result<Vec<Figure>> {
         let peak_mib = largest(&self.pids, |memory| memory.peak_mib)?;

@@ -17,6 +17,7 @@ use sq_coordinator::group::{
     Record, Ticket,
 };
 use sq_coordinator::pattern::PatternError;
+use sq_coordinator::share;
 use sq_meta::internal::AclVersion;
 use sq_protocol::batch::decoding::Decoding;
 use sq_roll::internal::ExpiryClock;
@@ -158,7 +159,7 @@ impl Shard<GroupMachine> {
 
     fn apply(&mut self, effects: Effects) {
         self.write(effects.records.iter().map(Record::to_value));
-        if effects.records.iter().any(Record::is_transactional) {
+        if effects.records.iter().any(Record::needs_sync) {
             self.log.require_sync();
         }
         for job in effects.matches {
@@ -308,6 +309,24 @@ impl GroupCoordinator {
     ) -> Queued<T> {
         let (job, response) = durable(step);
         Queued(self.send(group_id, job).await.map(|()| response))
+    }
+
+    /// Serves the leader of a share group's partition, if this broker is the coordinator.
+    pub(crate) async fn serve_share(
+        &self,
+        request: share::Request,
+    ) -> Result<share::Answer, ResponseError> {
+        let id = request.key().group_id.clone();
+        let queued = self.submit_job(&id, |shard, reply| {
+            if let Some(answer) = shard.transition(|groups, cx| groups.serve_share(cx, request)) {
+                // A check writes nothing, and a newer coordinator may have reset the group.
+                if !shard.log.has_lease() {
+                    shard.confirm();
+                }
+                shard.respond(reply, answer);
+            }
+        });
+        queued.await.response().await.flatten()
     }
 
     /// Validates the pattern of a heartbeat and starts to match it, away from the shards.

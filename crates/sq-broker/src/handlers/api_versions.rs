@@ -3,7 +3,7 @@
 use kafka_protocol::messages::api_versions_response::{FinalizedFeatureKey, SupportedFeatureKey};
 use kafka_protocol::messages::{ApiVersionsRequest, ApiVersionsResponse};
 use kafka_protocol::protocol::StrBytes;
-use sq_meta::internal::ARCHIVE_LEVEL;
+use sq_meta::internal::{ARCHIVE_LEVEL, SHARE_GROUP_LEVEL};
 use sq_protocol::{ResponseError, response};
 
 /// The first version with the client's software name and version.
@@ -22,27 +22,34 @@ pub(crate) fn handle(version: i16, request: &ApiVersionsRequest) -> ApiVersionsR
     response::all_api_versions(0)
 }
 
-/// Adds transaction version 2 (KIP-584, KIP-890), once the cluster's feature level allows it.
+/// Kafka's features (KIP-584), each with its version and the cluster's feature level that allows it.
+const FEATURES: [(&str, i16, u32); 2] = [
+    ("share.version", 1, SHARE_GROUP_LEVEL),
+    ("transaction.version", 2, ARCHIVE_LEVEL),
+];
+
 pub(super) fn with_features(
     mut response: ApiVersionsResponse,
     version: i16,
     level: u32,
 ) -> ApiVersionsResponse {
-    let (name, newest) = (StrBytes::from_static_str("transaction.version"), 2);
-    if version >= ZERO_MINIMUM_SINCE {
-        let supported = SupportedFeatureKey::default().with_name(name.clone());
-        response
-            .supported_features
-            .push(supported.with_max_version(newest));
-    }
-    if version >= SOFTWARE_NAME_SINCE && level >= ARCHIVE_LEVEL {
-        let finalized = FinalizedFeatureKey::default().with_name(name);
-        response.finalized_features.push(
-            finalized
-                .with_min_version_level(newest)
-                .with_max_version_level(newest),
-        );
-        response.finalized_features_epoch = level.into();
+    for (name, newest, needed_level) in FEATURES {
+        let name = StrBytes::from_static_str(name);
+        if version >= ZERO_MINIMUM_SINCE {
+            let supported = SupportedFeatureKey::default().with_name(name.clone());
+            response
+                .supported_features
+                .push(supported.with_max_version(newest));
+        }
+        if version >= SOFTWARE_NAME_SINCE && level >= needed_level {
+            let finalized = FinalizedFeatureKey::default().with_name(name);
+            response.finalized_features.push(
+                finalized
+                    .with_min_version_level(newest)
+                    .with_max_version_level(newest),
+            );
+            response.finalized_features_epoch = level.into();
+        }
     }
     response
 }

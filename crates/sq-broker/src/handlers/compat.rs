@@ -68,6 +68,7 @@ pub async fn finish<F: FileSystem>(
         meter: None,
         respond_now: caller.hurry.clone(),
         memory,
+        share_sessions: Arc::default(),
     };
     let (stop, nothing) = (&mut caller.hurry.clone(), MemoryPermit::nothing());
     let started = match request.body {

@@ -10,6 +10,7 @@ use sq_util::budget::MemoryPermit;
 use tokio::sync::watch;
 
 use crate::quota::Meter;
+use crate::share::Sessions;
 
 /// The header fields of a request and the connection it arrived on.
 #[derive(Debug)]
@@ -27,6 +28,7 @@ pub(crate) struct RequestContext {
     /// The request's share of the node's request memory, held until the handler ends. Empty if
     /// the connection holds it.
     pub(crate) memory: MemoryPermit,
+    pub(crate) share_sessions: Arc<Sessions>,
 }
 
 impl RequestContext {

@@ -17,7 +17,7 @@ use super::{
     create_partitions, create_topics, delete_records, delete_topics, describe_cluster,
     describe_configs, describe_log_dirs, describe_quorum, describe_rolls,
     describe_topic_partitions, elect_leaders, fetch, find_coordinator, group,
-    list_config_resources, list_offsets, metadata, offset_for_leader_epoch, produce, quotas,
+    list_config_resources, list_offsets, metadata, offset_for_leader_epoch, produce, quotas, share,
     transaction,
 };
 use crate::broker::Broker;
@@ -205,6 +205,25 @@ pub(crate) async fn dispatch<'a, F: FileSystem>(
         R::DescribeGroups(r) => later!(group::describe(&broker.coordinator, &context, r)),
         R::ListGroups(r) => later!(group::list(&broker.coordinator, r)),
         R::ConsumerGroupDescribe(r) => later!(group::consumer_describe(&broker.coordinator, r)),
+
+        // Share groups. A session serves one request at a time.
+        R::ShareFetch(r) => {
+            let (caller, mut context) = (caller(), context);
+            Started::Concurrent(Box::pin(async move {
+                caller.turn().await;
+                let (response, memory) = share::records::fetch(&broker, &mut context, r).await;
+                (response.into(), memory)
+            }))
+        }
+        R::ShareAcknowledge(r) => {
+            let mut context = context;
+            deferred(async move { share::records::acknowledge(&broker, &mut context, r).await })
+        }
+        R::ShareGroupHeartbeat(r) => later!(share::admin::heartbeat(&broker, &context, r)),
+        R::ShareGroupDescribe(r) => later!(share::admin::describe(&broker, r)),
+        R::DescribeShareGroupOffsets(r) => later!(share::admin::describe_offsets(&broker, r)),
+        R::AlterShareGroupOffsets(r) => later!(share::admin::alter_offsets(&broker, r)),
+        R::DeleteShareGroupOffsets(r) => later!(share::admin::delete_offsets(&broker, r)),
     }
 }
 
@@ -233,6 +252,8 @@ pub(crate) const fn is_served_in_isolation(api: ApiId) -> bool {
         | A::CreateTopics
         | A::DeleteTopics
         | A::DescribeConfigs
+        | A::ShareFetch
+        | A::ShareAcknowledge
         | A::DescribeRolls => false,
         A::OffsetCommit
         | A::OffsetFetch
@@ -265,6 +286,11 @@ pub(crate) const fn is_served_in_isolation(api: ApiId) -> bool {
         | A::ConsumerGroupHeartbeat
         | A::ConsumerGroupDescribe
         | A::DescribeTopicPartitions
+        | A::ShareGroupHeartbeat
+        | A::ShareGroupDescribe
+        | A::DescribeShareGroupOffsets
+        | A::AlterShareGroupOffsets
+        | A::DeleteShareGroupOffsets
         | A::ClusterAdmin => true,
     }
 }

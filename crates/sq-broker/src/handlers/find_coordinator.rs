@@ -85,7 +85,7 @@ fn not_found<F: FileSystem>(broker: &Broker<F>, key_type: i8) -> Coordinator {
         ),
         SHARE => (
             ResponseError::InvalidRequest,
-            "share groups are not supported",
+            "the group's coordinator stores the state of a share group",
         ),
         _ => (ResponseError::InvalidRequest, "unknown coordinator type"),
     };

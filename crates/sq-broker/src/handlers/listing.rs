@@ -10,7 +10,7 @@ use super::cluster_admin;
 pub(crate) const fn releases_request_early(api: ApiId) -> bool {
     matches!(
         api,
-        ApiId::Produce | ApiId::Fetch | ApiId::JoinGroup | ApiId::SyncGroup
+        ApiId::Produce | ApiId::Fetch | ApiId::ShareFetch | ApiId::JoinGroup | ApiId::SyncGroup
     )
 }
 
@@ -32,6 +32,8 @@ pub(crate) fn as_listing(api: ApiId, request: &R) -> Option<Listing> {
         | R::ListGroups(_)
         | R::DescribeGroups(_)
         | R::ConsumerGroupDescribe(_)
+        | R::ShareGroupDescribe(_)
+        | R::DescribeShareGroupOffsets(_)
         | R::DescribeLogDirs(_) => Some(Listing::AdminInParts(api as i16)),
         R::ClusterAdmin(request) => match cluster_admin::parse(request).ok()? {
             AdminCommand::Status

@@ -35,6 +35,7 @@ mod overrides;
 mod produce;
 mod quotas;
 mod security;
+mod share;
 mod transaction;
 
 use std::fmt::Display;

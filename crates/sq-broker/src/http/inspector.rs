@@ -231,6 +231,14 @@ impl<F: FileSystem> Inspector<F> {
         ranges.collect()
     }
 
+    pub(super) async fn measure_shares(&self, groups: &mut [GroupSummary]) {
+        let mut all = Vec::new();
+        for group in groups {
+            all.push((group.id.as_str(), group.shares.as_mut_slice()));
+        }
+        self.broker.shares.measure(all).await;
+    }
+
     pub(super) async fn in_time<T>(&self, future: impl Future<Output = T>) -> Option<T> {
         sq_sim::task::timeout(&*self.broker.clock, QUERY_TIMEOUT, future).await
     }

@@ -1,6 +1,7 @@
 //! `/metrics`: the recorded metrics, and gauges read from the broker's state.
 
 mod clients;
+mod shares;
 
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -31,7 +32,9 @@ pub(super) async fn collect<F: FileSystem>(
             .await
             .unwrap_or_default();
         groups.retain_mut(|group| viewer.filter_group(group));
-        (inspector.log_ranges(&groups).await, groups)
+        let logs = inspector.log_ranges(&groups).await;
+        inspector.measure_shares(&mut groups).await;
+        (logs, groups)
     };
     let newer_metadata = async {
         let state = broker.meta.state();
@@ -69,6 +72,7 @@ pub(super) async fn collect<F: FileSystem>(
     }
     scrape.raft(quorum.flatten());
     scrape.groups(&groups, &logs);
+    scrape.shares(&groups);
     if let Some(usage) = usage {
         scrape.storage(usage, viewer);
     }

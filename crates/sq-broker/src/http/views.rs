@@ -12,7 +12,8 @@ use std::sync::Arc;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
-use sq_coordinator::group::{GroupSummary, LogRanges};
+use sq_coordinator::group::{GroupSummary, LogRanges, SHARE};
+use sq_coordinator::share::{self, PartitionStatus, Totals};
 use sq_meta::{BrokerId, PartitionId};
 use sq_sim::FileSystem;
 
@@ -24,6 +25,7 @@ use crate::topics::{Topic, TopicMap};
 
 const PAGE_ROWS: usize = 50;
 const MAX_MEMBERS: usize = 500;
+const MAX_EXHAUSTED_RUNS: usize = 100;
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
@@ -258,11 +260,46 @@ impl<'a, F: FileSystem> View<'a, F> {
     }
 
     async fn group(&mut self) -> Option<Value> {
-        let (groups, logs) = self.load_groups(vec![self.params.name.clone()], None).await;
+        let (mut groups, logs) = self.load_groups(vec![self.params.name.clone()], None).await;
+        self.inspector.measure_shares(&mut groups).await;
         let group = groups.first()?;
+        let mut view = json!({
+            "summary": self.group_row(group, &logs),
+            "members": group.members.iter().take(MAX_MEMBERS).collect::<Vec<_>>(),
+        });
+        let (key, partitions) = if group.protocol == SHARE {
+            ("share", self.share_partitions(&group.shares))
+        } else {
+            ("offsets", self.group_offsets(group, &logs))
+        };
+        view.as_object_mut()?.insert(key.to_owned(), partitions);
+        Some(view)
+    }
+
+    fn share_partitions(&mut self, all: &[PartitionStatus]) -> Value {
+        let shown = all.iter().filter(|share| self.matches(&share.topic));
+        let rows = self.page(shown.collect()).into_iter().map(|share| {
+            json!({
+                "topic": share.topic,
+                "partition": share.partition,
+                "start": share.progress.start(),
+                "end": share.backlog.map(|backlog| backlog.end),
+                "totals": Totals::of(std::slice::from_ref(share)),
+            })
+        });
+        let exhausted = share::exhausted(all).into_iter().take(MAX_EXHAUSTED_RUNS);
+        let exhausted = exhausted.map(|(share, run)| json!({ "topic": share.topic, "partition": share.partition, "run": run }));
+        json!({
+            "totals": Totals::of(all),
+            "partitions": rows.collect::<Value>(),
+            "exhausted": exhausted.collect::<Value>(),
+        })
+    }
+
+    fn group_offsets(&mut self, group: &GroupSummary, logs: &LogRanges) -> Value {
         let mut positions = Vec::new();
         for topic in group.topics().into_iter().filter(|t| self.matches(t)) {
-            positions.extend(group.positions(topic, &logs).map(|found| (topic, found)));
+            positions.extend(group.positions(topic, logs).map(|found| (topic, found)));
         }
         let rows = self.page(positions).into_iter().map(|(topic, position)| {
             json!({
@@ -274,11 +311,7 @@ impl<'a, F: FileSystem> View<'a, F> {
                 "owner": group.owner(topic, position.partition),
             })
         });
-        Some(json!({
-            "offsets": rows.collect::<Value>(),
-            "summary": self.group_row(group, &logs),
-            "members": group.members.iter().take(MAX_MEMBERS).collect::<Vec<_>>(),
-        }))
+        rows.collect()
     }
 
     /// The visible groups in order, limited to `topic` if one is given.

@@ -33,7 +33,7 @@ const FETCH_SECONDS: f64 = 0.5;
 fn kind_of(api: ApiId) -> Option<QuotaKind> {
     match api {
         ApiId::Produce => Some(Produce),
-        ApiId::Fetch => Some(Fetch),
+        ApiId::Fetch | ApiId::ShareFetch => Some(Fetch),
         ApiId::CreateTopics | ApiId::CreatePartitions | ApiId::DeleteTopics => Some(Mutations),
         _ => None,
     }
@@ -209,6 +209,11 @@ impl Meter {
 
     /// Charges the bytes that were read in a turn.
     pub(crate) fn end_fetch_turn(&self, bytes: usize, _turn: Turn<'_>) {
+        self.charge_fetch(bytes);
+    }
+
+    /// Charges fetched bytes, whatever the debt.
+    pub(crate) fn charge_fetch(&self, bytes: usize) {
         if let Some(bucket) = self.bucket(Fetch) {
             bucket.charge(bytes as f64, self.clock.now());
         }

@@ -34,6 +34,7 @@ use crate::handlers::authorize::{self, Verdict};
 use crate::handlers::{self, Authorizer, Caller, FetchCursor, ReadAhead, RequestContext, Started};
 use crate::metrics::{Metrics, RequestStart};
 use crate::quota::Activity;
+use crate::share::Sessions;
 
 /// The maximum requests in flight per connection.
 const MAX_IN_FLIGHT: usize = 256;
@@ -164,6 +165,7 @@ pub(super) struct Connection<F: FileSystem> {
     memory: Budget,
     responses: ResponseQueue<F>,
     metering: Metering,
+    share_sessions: Arc<Sessions>,
 }
 
 /// Serves one Kafka connection over any byte stream, until it ends or `stop` turns true.
@@ -198,8 +200,13 @@ where
 {
     let mut buffer = BytesMut::new();
     let track = || broker.metrics.as_deref().map(Metrics::track_connection);
+    // They outlast a new login, which would otherwise release their records.
+    let shares = Arc::default();
     if !session.requires_sasl {
-        let (connection, _open) = (Connection::new(broker, session, Expiry::default()), track());
+        let (connection, _open) = (
+            Connection::new(broker, session, Expiry::default(), &shares),
+            track(),
+        );
         return connection
             .run((&mut reader, &mut writer), &mut buffer, activity, stop)
             .await
@@ -221,7 +228,7 @@ where
         session.principal = Principal::user(&grant.user);
         tracing::debug!(peer = %session.peer, principal = %session.principal, "authenticated");
         open.get_or_insert_with(track);
-        let connection = Connection::new(broker, session.clone(), expiry);
+        let connection = Connection::new(broker, session.clone(), expiry, &shares);
         let (close, closing) = watch::channel(false);
         let stream = (&mut reader, &mut writer);
         let running = Box::pin(connection.run(stream, &mut buffer, activity, closing));
@@ -243,7 +250,12 @@ where
 type Ended = Result<Option<RequestFrame>, ConnectionError>;
 
 impl<F: FileSystem> Connection<F> {
-    fn new(broker: &Arc<Broker<F>>, session: Session, expiry: Expiry) -> Self {
+    fn new(
+        broker: &Arc<Broker<F>>,
+        session: Session,
+        expiry: Expiry,
+        shares: &Arc<Sessions>,
+    ) -> Self {
         Self {
             broker: Arc::clone(broker),
             session: Arc::new(session),
@@ -254,6 +266,7 @@ impl<F: FileSystem> Connection<F> {
             memory: Budget::new(broker.config.limits.connection_in_flight_bytes),
             responses: ResponseQueue::new(MAX_IN_FLIGHT),
             metering: Metering::default(),
+            share_sessions: Arc::clone(shares),
         }
     }
 
@@ -552,6 +565,7 @@ impl<F: FileSystem> Connection<F> {
             meter,
             respond_now: self.respond_now.subscribe(),
             memory,
+            share_sessions: Arc::clone(&self.share_sessions),
         };
         let mut turn = None;
         let caller = || Caller {

@@ -14,6 +14,7 @@ from scenarios import (
     kafka_tools,
     mirror,
     mirror_maker,
+    queues,
     quixstreams_restore,
     spark,
     spring,
@@ -29,9 +30,13 @@ SCENARIOS: dict[str, Scenario] = {
     "mirror 4.4": partial(mirror.run, kafka.VERSION),
     "streams": kafka_streams.run,
     "connect": connect_files.run,
+    "queue workers": queues.run_workers,
+    "queue tools": queues.run_tools,
     "gaps": gaps.run,
     "quixstreams": quixstreams_restore.run,
     **{f"copy {client}": partial(transactional_copy.run, client) for client in transactional_copy.CLIENTS},
+    "queue modes": queues.run_modes,
+    "queue manual": queues.run_manual,
 }
 # These run only with --all. They fetch their Java libraries on first use.
 ON_DEMAND: dict[str, Scenario] = {
@@ -67,8 +72,9 @@ def main() -> int:
     parser.set_defaults(nodes=None)
     options = parser.parse_args()
     if options.install:
-        for program in (kafka_streams.PROGRAM, spring.PROGRAM, flink.PROGRAM, spark.PROGRAM):
+        for program in (kafka_streams.PROGRAM, spring.PROGRAM, flink.PROGRAM, spark.PROGRAM, queues.WORKER):
             program.install()
+        kafka.tools_class_path()
         return 0
     if options.nodes is not None and options.nodes != 1 and options.nodes < 3:
         parser.error("needs 1 node, or at least 3")

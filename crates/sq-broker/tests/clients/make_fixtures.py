@@ -18,7 +18,7 @@ from typing import Any
 
 import crc32c
 import lz4.frame
-from confluent_kafka import Consumer, Producer, TopicCollection, TopicPartition
+from confluent_kafka import AcknowledgeType, Consumer, Producer, ShareConsumer, TopicCollection, TopicPartition
 from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, ConfigResource, NewPartitions, NewTopic
 
 from suite import wire
@@ -37,7 +37,7 @@ RECORDS_PER_BATCH = 3
 NO_PRODUCER = (-1, -1, -1)
 KINDS = (
     *("clean", "killed", "cluster", "four-brokers", "state", "tiered"),
-    *("backup", "backup-cluster", "mirror", "overrides"),
+    *("backup", "backup-cluster", "mirror", "overrides", "share"),
 )
 
 
@@ -410,6 +410,30 @@ def write_mirror(binary: Path, directory: Path) -> dict[str, Any]:
     return {"topics": {}, "groups": {}}
 
 
+def write_share_group(binary: Path, directory: Path) -> dict[str, Any]:
+    """Leaves a member of the group `q`. Of six records, it has accepted, exhausted, rejected and locked some."""
+    with Deployment(binary, directory, config=CONFIG) as sq:
+        for line in (
+            "config set log.retention.ms=-1",
+            "config set share.auto.offset.reset=earliest share.delivery.count.limit=2 --group=q",
+            "produce t",
+        ):
+            command = [str(binary), *line.split(), f"--bootstrap={sq.bootstrap}"]
+            subprocess.check_output(command, input=b"a\nb\nc\nd\ne\nf\n")
+        worker = ShareConsumer(
+            {"bootstrap.servers": sq.bootstrap, "group.id": "q", "share.acknowledgement.mode": "explicit"}
+        )
+        worker.subscribe(["t"])
+        accept, release, reject = AcknowledgeType.ACCEPT, AcknowledgeType.RELEASE, AcknowledgeType.REJECT
+        for verdicts in ([accept, release, reject, release, accept, release], [release]):
+            for message, verdict in zip(worker.poll(30), verdicts, strict=True):
+                worker.acknowledge(message, verdict)
+            if any(worker.commit_sync().values()):
+                raise CheckFailed("an acknowledgement failed")
+        sq.kill()
+    return {"topics": {}, "groups": {}}
+
+
 def write_overrides(binary: Path, directory: Path) -> dict[str, Any]:
     """Leaves a setting in each scope, and quotas. The retention keeps the records of `t`."""
     with Deployment(binary, directory, config=CONFIG) as sq:
@@ -432,6 +456,8 @@ def write_fixture(binary: Path, version: int, kind: str, directory: Path) -> Non
         expected = write_state(binary, directory)
     elif kind == "mirror":
         expected = write_mirror(binary, directory)
+    elif kind == "share":
+        expected = write_share_group(binary, directory)
     elif kind == "overrides":
         expected = write_overrides(binary, directory)
     elif kind == "tiered":

@@ -23,7 +23,7 @@ from suite.tiered import Ledger, Load, Reader, expect
 from suite.traffic import PARTITIONS, TOPIC, Traffic
 from tiering import TOPICS, check_all_readers, check_compacted, snapshot, wait_only_in_bucket
 
-OLDEST_LEVEL, RELEASED_LEVEL, CURRENT_LEVEL = 0, 4, 7
+OLDEST_LEVEL, RELEASED_LEVEL, CURRENT_LEVEL = 0, 4, 8
 SET_QUOTA = ("quota", "set", "--user=billing", "producer_byte_rate=1MiB")
 # Version 0.1.0 cannot apply this setting.
 NEW_SETTING = ("compression.zstd.level", "5")

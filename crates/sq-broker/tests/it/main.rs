@@ -42,6 +42,7 @@ mod replication;
 mod restore;
 mod retention;
 mod settings;
+mod share_commands;
 mod source_rules;
 mod state_commands;
 mod state_files;

@@ -21,6 +21,7 @@ use kafka_protocol::messages::{
 
 use super::Partition;
 use crate::cluster_client::{ClusterClient, Route, check, text, topic_name};
+use crate::group::share;
 
 pub(super) struct Group<'a> {
     pub(super) id: &'a str,
@@ -34,6 +35,9 @@ impl<'a> Group<'a> {
             id,
             offsets: BTreeMap::new(),
         };
+        if share::find(client, id).await?.is_some() {
+            bail!("group {id:?} is a share group; join it with --share-group");
+        }
         if group.has_members(client).await? {
             bail!("group {id:?} has members; stop its consumers first, or read without --group");
         }

@@ -1,4 +1,4 @@
-//! `sq consume`: prints the records of topics, without joining a consumer group.
+//! `sq consume`: prints the records of topics, on its own or as a member of a share group.
 
 mod consumer;
 mod damage;
@@ -8,6 +8,7 @@ mod group;
 mod plan;
 mod position;
 mod print;
+mod share;
 mod visible;
 
 use std::io::{self, BufWriter};
@@ -50,6 +51,11 @@ pub struct ConsumeArgs {
     /// group has no offset. The group must have no members.
     #[arg(short, long, value_name = "ID", value_parser = NonEmptyStringValueParser::new())]
     group: Option<String>,
+    /// Join this share group, and accept the records that are printed. The group's settings decide where
+    /// it starts.
+    #[arg(long, value_name = "ID", value_parser = NonEmptyStringValueParser::new(),
+        conflicts_with_all = ["partition", "from", "until", "group", "isolation", "skip_damaged"])]
+    share_group: Option<String>,
     /// Wait for new records instead of exiting at the end.
     #[arg(short, long)]
     follow: bool,
@@ -96,6 +102,9 @@ impl ConsumeArgs {
     }
 
     async fn execute(&self) -> Result<()> {
+        if let Some(group) = &self.share_group {
+            return Box::pin(share::run(self, group, &mut BufWriter::new(io::stdout()))).await;
+        }
         let mut consumer = Consumer::connect(self).await?;
         consumer.run(&mut BufWriter::new(io::stdout())).await
     }

@@ -9,7 +9,7 @@ use sq_protocol::batch::{self, BatchHeader, Record};
 
 use crate::cluster_client::{CommandError, check};
 
-const MAX_DECOMPRESSED_BYTES: usize = 1 << 30;
+pub(super) const MAX_DECOMPRESSED_BYTES: usize = 1 << 30;
 
 /// Passes on the records within `unread`, except markers and those of the aborted transactions
 /// that the response lists. Moves the start of `unread` past the last batch, or to the first record

@@ -10,7 +10,7 @@ use kafka_protocol::protocol::StrBytes;
 use serde_json::json;
 use sq_coordinator::group::{GroupSummary, Lag};
 
-use super::{EARLIEST, LATEST, check_group, committed_offsets, survey};
+use super::{EARLIEST, LATEST, check_group, committed_offsets, share, survey};
 use crate::cluster_client::{ClusterClient, Route, text};
 use crate::output::{Format, Table, note};
 
@@ -30,7 +30,10 @@ pub(super) async fn run(client: &mut ClusterClient, group: &str, format: Format)
         mut assignment,
     } = match describe_classic(client, group).await? {
         Some(description) => description,
-        None => describe_consumer(client, group).await?,
+        None => match share::find(client, group).await? {
+            Some(found) => return share::describe(client, &found, format).await,
+            None => describe_consumer(client, group).await?,
+        },
     };
     for ((topic, partition), offset) in committed_offsets(client, group).await? {
         survey::add_commit(&mut assignment, &topic, partition, offset);

@@ -1,8 +1,9 @@
-//! `sq group`: lists, describes, resets and deletes consumer groups.
+//! `sq group`: lists, describes, resets and deletes consumer groups and share groups.
 
 mod describe;
 mod list;
 mod reset;
+pub(crate) mod share;
 pub(crate) mod survey;
 
 use std::collections::BTreeMap;
@@ -38,7 +39,8 @@ pub enum GroupCommand {
         #[command(flatten)]
         broker: Broker,
     },
-    /// Show a group's members, and each partition's committed offset, lag and owner.
+    /// Show a group's members, and each partition's committed offset, lag and owner. For a share group,
+    /// show its backlog and the records that ran out of deliveries.
     Describe {
         /// The group id.
         group: String,
@@ -46,7 +48,7 @@ pub enum GroupCommand {
         #[command(flatten)]
         broker: Broker,
     },
-    /// Set the committed offsets of a group that has no members.
+    /// Set the committed offsets, or a share group's start offsets, while the group has no members.
     Reset(ResetArgs),
     /// Delete a group that has no members, and its offsets.
     Delete {

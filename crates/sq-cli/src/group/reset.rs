@@ -9,7 +9,9 @@ use kafka_protocol::messages::offset_commit_request::{
 };
 use kafka_protocol::messages::{OffsetCommitRequest, OffsetCommitResponse};
 
-use super::{ByPartition, EARLIEST, LATEST, check_group, committed_offsets, suggest_if_unknown};
+use super::{
+    ByPartition, EARLIEST, LATEST, check_group, committed_offsets, share, suggest_if_unknown,
+};
 use crate::cluster_client::{Broker, ClusterClient, Route, text, topic_name};
 use crate::output::{Format, Table, note};
 
@@ -26,6 +28,9 @@ pub struct ResetArgs {
     partition: Vec<i32>,
     #[command(flatten)]
     position: Position,
+    /// If the group does not exist, create it as a share group.
+    #[arg(long)]
+    share: bool,
     /// Show the new offsets without committing them.
     #[arg(long)]
     dry_run: bool,
@@ -57,14 +62,18 @@ struct Position {
 impl ResetArgs {
     pub(super) async fn run(&self, client: &mut ClusterClient, format: Format) -> Result<String> {
         let group = &self.group;
-        let committed = committed_offsets(client, group).await?;
+        let is_share = self.share || share::find(client, group).await?.is_some();
+        let committed = if is_share {
+            share::start_offsets(client, group).await?
+        } else {
+            committed_offsets(client, group).await?
+        };
         let unknown = if committed.is_empty() {
             suggest_if_unknown(client, group).await
         } else {
             None
         };
-        let mut request = OffsetCommitRequest::default().with_group_id(text(group).into());
-        let mut rows = Vec::new();
+        let (mut rows, mut offsets) = (Vec::new(), ByPartition::new());
         let partitions = self.partitions(client, &committed).await?;
         if let Some(timestamp) = self.position.to_timestamp {
             let all = partitions.iter().map(|(topic, index)| (&**topic, *index));
@@ -79,25 +88,17 @@ impl ResetArgs {
                 old.into(),
                 new.into(),
             ]);
-            let partition = OffsetCommitRequestPartition::default()
-                .with_partition_index(*index)
-                .with_committed_offset(new);
-            request.topics.push(
-                OffsetCommitRequestTopic::default()
-                    .with_name(topic_name(topic))
-                    .with_partitions(vec![partition]),
-            );
+            offsets.insert(key.clone(), new);
         }
         ensure!(
             !rows.is_empty(),
             "group {group:?} has no committed offsets; pass --topic{}",
             unknown.unwrap_or_default()
         );
-        if !self.dry_run {
-            let response = client
-                .call(Route::Coordinator(group), 8, &request, first_error)
-                .await?;
-            check_group(group, first_error(&response))?;
+        match (self.dry_run, is_share) {
+            (true, _) => {}
+            (_, true) => share::set_start_offsets(client, group, &offsets).await?,
+            (_, false) => commit(client, group, &offsets).await?,
         }
         if let Some(suggestion) = unknown {
             let verb = if self.dry_run { "would be" } else { "was" };
@@ -158,6 +159,24 @@ impl Position {
         }
         Ok(wanted.max(start).min(end))
     }
+}
+
+async fn commit(client: &mut ClusterClient, group: &str, offsets: &ByPartition<i64>) -> Result<()> {
+    let topics = offsets.iter().map(|((topic, index), offset)| {
+        let partition = OffsetCommitRequestPartition::default()
+            .with_partition_index(*index)
+            .with_committed_offset(*offset);
+        OffsetCommitRequestTopic::default()
+            .with_name(topic_name(topic))
+            .with_partitions(vec![partition])
+    });
+    let request = OffsetCommitRequest::default()
+        .with_group_id(text(group).into())
+        .with_topics(topics.collect());
+    let response = client
+        .call(Route::Coordinator(group), 8, &request, first_error)
+        .await?;
+    check_group(group, first_error(&response))
 }
 
 fn first_error(response: &OffsetCommitResponse) -> i16 {

@@ -10,9 +10,9 @@ use kafka_protocol::messages::{
     OffsetFetchResponse,
 };
 use sq_coordinator::group::embedded::CONSUMER;
-use sq_coordinator::group::{GroupSummary, LogRanges};
+use sq_coordinator::group::{GroupSummary, LogRanges, SHARE};
 
-use super::{EARLIEST, LATEST};
+use super::{EARLIEST, LATEST, share};
 use crate::cluster_client::{ClusterClient, Route, check};
 
 const GROUPS_PER_REQUEST: usize = 100;
@@ -39,8 +39,16 @@ pub(crate) async fn groups(
             ..GroupSummary::default()
         });
         let mut summaries = summaries.map(|group| (group.id.clone(), group)).collect();
-        add_members(client, route, chunk, &mut summaries).await?;
-        add_offsets(client, route, chunk, &mut summaries).await?;
+        let is_share = |group: &ListedGroup| group.group_type.eq_ignore_ascii_case(SHARE);
+        let (shares, others): (Vec<_>, Vec<_>) = chunk.iter().cloned().partition(is_share);
+        if !others.is_empty() {
+            add_members(client, route, &others, &mut summaries).await?;
+            add_offsets(client, route, &others, &mut summaries).await?;
+        }
+        if !shares.is_empty() {
+            let ids = shares.into_iter().map(|group| group.group_id).collect();
+            share::add_to_summaries(client, route, ids, &mut summaries).await?;
+        }
         all.extend(summaries.into_values());
     }
     Ok(all)

@@ -1,10 +1,9 @@
-//! The committed offsets as a backup holds them: records without members and transactions.
+//! What a backup holds: committed offsets and the progress of share groups, without members and transactions.
 
 use std::ops::Bound;
 
 use uuid::Uuid;
 
-use super::offsets::to_records;
 use super::{Groups, Record};
 
 /// A page takes no further group once it has this many bytes.
@@ -16,11 +15,7 @@ impl Groups {
         let from = after.map_or(Bound::Unbounded, Bound::Excluded);
         let (mut last, mut values, mut bytes) = (None, Vec::new(), 0);
         for (id, group) in self.by_id.range::<str, _>((from, Bound::Unbounded)) {
-            let offsets = group
-                .offsets
-                .iter()
-                .map(|(key, committed)| (*key, Some(committed.clone())));
-            for value in to_records(id, offsets).map(|record| record.to_value()) {
+            for value in group.position_records(id).map(|record| record.to_value()) {
                 bytes += value.len();
                 values.push(value);
             }
@@ -55,6 +50,17 @@ impl Record {
             }
             true
         });
-        (self.offsets.len() as u64, lowered)
+        self.share_state = self.share_state.take().and_then(|mut record| {
+            let end = end_of(record.topic.into(), record.partition)?;
+            let state = record.state.as_mut()?;
+            (state.token, state.sequence) = (None, 0);
+            if let Some(progress) = &mut state.progress {
+                lowered += u64::from(progress.truncate(end.try_into().ok()?));
+                progress.leader_epoch = None;
+            }
+            Some(record)
+        });
+        let count = self.offsets.len() + usize::from(self.share_state.is_some());
+        (count as u64, lowered)
     }
 }

@@ -62,6 +62,7 @@ impl GroupSummary {
     pub fn retain_topics(&mut self, keeps: impl Fn(&str) -> bool) {
         self.offsets.retain(|topic, _| keeps(topic));
         self.owners.retain(|topic, _| keeps(topic));
+        self.shares.retain(|share| keeps(&share.topic));
     }
 
     /// The member that is assigned a partition.

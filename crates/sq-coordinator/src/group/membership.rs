@@ -1,4 +1,4 @@
-//! The members of a group, under either protocol.
+//! The members of a group, under any protocol.
 
 use std::collections::BTreeSet;
 
@@ -9,55 +9,58 @@ use super::consumer::ConsumerGroup;
 use super::context::{Catalog, Context};
 use super::embedded::CONSUMER;
 use super::record::Record;
+use super::share::{SHARE, ShareGroup};
 
 #[derive(Debug)]
 pub(super) enum Membership {
     Classic(ClassicGroup),
     Consumer(ConsumerGroup),
+    Share(ShareGroup),
 }
 
-/// Evaluates the same expression for either kind of group.
-macro_rules! either {
+/// Evaluates the same expression for any kind of group.
+macro_rules! for_any {
     ($membership:expr, $group:ident => $body:expr) => {
         match $membership {
             Membership::Classic($group) => $body,
             Membership::Consumer($group) => $body,
+            Membership::Share($group) => $body,
         }
     };
 }
 
 impl Membership {
     pub(super) fn is_empty(&self) -> bool {
-        either!(self, group => group.is_empty())
+        for_any!(self, group => group.is_empty())
     }
 
     pub(super) fn empty_since_ms(&self) -> u64 {
-        either!(self, group => group.empty_since_ms)
+        for_any!(self, group => group.empty_since_ms)
     }
 
     pub(super) fn state_name(&self) -> &'static str {
-        either!(self, group => group.state_name())
+        for_any!(self, group => group.state_name())
     }
 
     pub(super) fn bytes(&self) -> usize {
-        either!(self, group => group.bytes())
+        for_any!(self, group => group.bytes())
     }
 
     pub(super) fn deadline_ms(&self) -> Option<u64> {
-        either!(self, group => group.deadline_ms())
+        for_any!(self, group => group.deadline_ms())
     }
 
     pub(super) fn to_record(&self) -> Record {
-        either!(self, group => group.to_record())
+        for_any!(self, group => group.to_record())
     }
 
     pub(super) fn resume(&mut self, cx: &mut Context<'_>) {
-        either!(self, group => group.resume(cx));
+        for_any!(self, group => group.resume(cx));
         self.downgrade_if_due(cx);
     }
 
     pub(super) fn expire(&mut self, cx: &mut Context<'_>) {
-        either!(self, group => group.expire(cx));
+        for_any!(self, group => group.expire(cx));
         self.downgrade_if_due(cx);
     }
 
@@ -78,7 +81,11 @@ impl Membership {
         id: &str,
         instance_id: Option<&str>,
     ) -> Result<(), kafka_protocol::ResponseError> {
-        either!(self, group => group.leave(cx, id, instance_id))
+        match self {
+            Self::Classic(group) => group.leave(cx, id, instance_id),
+            Self::Consumer(group) => group.leave(cx, id, instance_id),
+            Self::Share(_) => Err(kafka_protocol::ResponseError::UnknownMemberId),
+        }
     }
 
     pub(super) fn clear(&mut self, id: &str, wall_ms: u64) {
@@ -89,21 +96,27 @@ impl Membership {
                 Self::Classic(group)
             }
             Self::Consumer(_) => Self::Consumer(ConsumerGroup::new(id)),
+            Self::Share(_) => Self::Share(ShareGroup::new(id)),
         };
-        either!(self, group => group.empty_since_ms = wall_ms);
+        for_any!(self, group => group.empty_since_ms = wall_ms);
     }
 
     pub(super) fn is_in_use(&self) -> bool {
         match self {
             Self::Classic(group) => group.is_in_use(),
-            Self::Consumer(group) => !group.is_empty(),
+            _ => !self.is_empty(),
         }
+    }
+
+    pub(super) fn is_share(&self) -> bool {
+        matches!(self, Self::Share(_))
     }
 
     pub(super) fn type_name(&self) -> &'static str {
         match self {
             Self::Classic(_) => "classic",
             Self::Consumer(_) => "consumer",
+            Self::Share(_) => SHARE,
         }
     }
 
@@ -111,6 +124,7 @@ impl Membership {
         match self {
             Self::Classic(group) => &group.protocol_type,
             Self::Consumer(_) => CONSUMER,
+            Self::Share(_) => SHARE,
         }
     }
 
@@ -126,6 +140,8 @@ impl Membership {
                 )
             }
             Self::Consumer(group) => group.subscribed_topics(catalog),
+            // This keeps a mirror from storing offsets in it.
+            Self::Share(_) => None,
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Consumer groups as pure state machines.
+//! Consumer groups and share groups as pure state machines.
 //!
 //! [`Groups`] holds the groups of one state log partition. A transition takes time, topics and
 //! randomness from a [`Context`] and leaves its log records and delayed responses there.
@@ -14,6 +14,8 @@ mod mirror;
 mod offsets;
 mod record;
 mod requests;
+mod share;
+mod share_requests;
 mod summary;
 #[cfg(any(test, feature = "test-support"))]
 pub mod testing;
@@ -34,6 +36,7 @@ pub use lag::{Lag, LogRanges, Position};
 pub use mirror::CopiedOffsets;
 pub use offsets::commit_response;
 pub use record::{Record, Viewer};
+pub use share::SHARE;
 pub use summary::GroupSummary;
 pub use transactions::TransactionalCommit;
 
@@ -41,13 +44,15 @@ use classic::ClassicGroup;
 use consumer::ConsumerGroup;
 use context::{ENTRY_BYTES, TopicPartition};
 use membership::Membership;
-use record::Committed;
+use record::{Committed, ShareState};
 
 #[derive(Debug)]
 struct Group {
     membership: Membership,
     /// Keyed by topic id, so that offsets do not carry over to a re-created topic.
     offsets: BTreeMap<TopicPartition, Committed>,
+    /// In place of offsets, in a share group.
+    shares: BTreeMap<TopicPartition, ShareState>,
     /// By producer id.
     transactions: BTreeMap<i64, transactions::Transaction>,
     /// This group's entry in [`Groups::timers`]. Heartbeats do not update it, so it may be early.
@@ -73,6 +78,18 @@ fn group_bytes(id: &str) -> usize {
     4 * ENTRY_BYTES + 3 * id.len()
 }
 
+impl Group {
+    /// The committed offsets, or a share group's progress.
+    fn position_records(&self, id: &str) -> impl Iterator<Item = Record> {
+        let offsets = self.offsets.iter();
+        let offsets = offsets.map(|(key, committed)| (*key, Some(committed.clone())));
+        let shares = self.shares.iter();
+        let shares =
+            shares.map(|(key, state)| share_requests::to_record(id, *key, Some(state.clone())));
+        offsets::to_records(id, offsets).chain(shares)
+    }
+}
+
 impl Groups {
     /// Estimated memory use.
     pub fn bytes(&self) -> usize {
@@ -91,12 +108,20 @@ impl Groups {
         }
         if let Some(consumer) = record.consumer {
             let membership = &mut self.get_or_create(id).membership;
-            if matches!(membership, Membership::Classic(_)) {
+            if !matches!(membership, Membership::Consumer(_)) {
                 *membership = Membership::Consumer(ConsumerGroup::new(id));
             }
             if let Membership::Consumer(group) = membership {
                 group.replay(consumer);
             }
+        }
+        if let Some(share) = record.share
+            && let Some(group) = self.replayed_share_group(id)
+        {
+            group.replay(share);
+        }
+        if let Some(state) = record.share_state {
+            self.apply_share_state(id, state);
         }
         for offset in record.offsets {
             self.apply_offset(id, offset);
@@ -129,12 +154,8 @@ impl Groups {
             .by_id
             .range::<str, _>((from, Bound::Unbounded))
             .next()?;
-        let offsets = group
-            .offsets
-            .iter()
-            .map(|(key, committed)| (*key, Some(committed.clone())));
         let mut records = vec![group.membership.to_record()];
-        records.extend(offsets::to_records(id, offsets));
+        records.extend(group.position_records(id));
         for (producer_id, transaction) in &group.transactions {
             records.extend(transaction.to_records(id, *producer_id));
         }
@@ -157,6 +178,7 @@ impl Groups {
             self.retention_check_ms = cx.now_ms + offsets::check_interval_ms(cx.config);
             for id in self.by_id.keys().cloned().collect::<Vec<_>>() {
                 self.expire_transactions(cx, &id);
+                self.forget_deleted_shares(cx, &id);
                 self.apply_retention(cx, &id);
             }
         }
@@ -179,6 +201,7 @@ impl Groups {
             Group {
                 membership: Membership::Classic(ClassicGroup::new(id)),
                 offsets: BTreeMap::new(),
+                shares: BTreeMap::new(),
                 transactions: BTreeMap::new(),
                 timer_ms: None,
                 member_bytes: 0,
@@ -213,6 +236,7 @@ impl Groups {
         let offset_bytes: usize = group.offsets.values().map(Committed::bytes).sum();
         let transactions = group.transactions.values();
         let transaction_bytes: usize = transactions.map(transactions::Transaction::bytes).sum();
+        self.bytes -= group.shares.values().map(ShareState::bytes).sum::<usize>();
         self.bytes -= group_bytes(id) + group.member_bytes + offset_bytes + transaction_bytes;
         if let Some(at) = group.timer_ms {
             self.timers.remove(&(at, id.to_owned()));

@@ -206,6 +206,7 @@ impl Groups {
         }
         let (member_id, epoch) = (&request.member_id, request.generation_id_or_member_epoch);
         match self.membership(&request.group_id) {
+            Some(Membership::Share(_)) => Err(ResponseError::GroupIdNotFound),
             // Admin clients and consumers that assign their own partitions are not members.
             None if epoch < 0 => Ok(()),
             Some(membership) if epoch < 0 && membership.is_empty() => Ok(()),
@@ -308,6 +309,7 @@ impl Groups {
         self.expire_members(cx, &request.group_id);
         let membership = self
             .membership(&request.group_id)
+            .filter(|membership| !membership.is_share())
             .ok_or(ResponseError::GroupIdNotFound)?;
         if !membership.is_empty() && membership.protocol_type() != CONSUMER {
             return Err(ResponseError::NonEmptyGroup);
@@ -350,6 +352,7 @@ impl Groups {
             offsets,
             unused_since_ms,
             transactions,
+            shares,
             ..
         }) = self.by_id.get_mut(id)
         else {
@@ -375,7 +378,8 @@ impl Groups {
         });
         let changes: Vec<_> = expired.map(|(key, _)| (*key, None)).collect();
         let is_idle = !membership.is_in_use() && idle_ms(0) >= check_interval_ms(cx.config);
-        if is_idle && changes.len() == offsets.len() && transactions.is_empty() {
+        if is_idle && changes.len() == offsets.len() && transactions.is_empty() && shares.is_empty()
+        {
             self.remove_durably(cx, id);
         } else {
             self.write_offsets(cx, id, changes);

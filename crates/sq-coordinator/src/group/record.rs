@@ -6,10 +6,14 @@
 use prost::Message;
 use uuid::Uuid;
 
+use crate::share;
+
 /// The first byte of every record value.
 const FORMAT_VERSION: u8 = 1;
 /// Replaces it in a record with transactions, which an older broker must not skip.
 const TRANSACTIONS_VERSION: u8 = 2;
+/// The same for a record of a share group.
+const SHARE_VERSION: u8 = 3;
 
 /// An atomic change to one group.
 #[derive(Clone, PartialEq, Message)]
@@ -26,6 +30,65 @@ pub struct Record {
     pub(super) offsets: Vec<OffsetRecord>,
     #[prost(message, optional, tag = "6")]
     pub(super) transaction: Option<TransactionRecord>,
+    #[prost(message, optional, tag = "7")]
+    pub(super) share: Option<ShareRecord>,
+    #[prost(message, optional, tag = "8")]
+    pub(super) share_state: Option<ShareStateRecord>,
+}
+
+/// The epoch of a share group and the members that changed.
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct ShareRecord {
+    #[prost(int32, tag = "1")]
+    pub(super) epoch: i32,
+    #[prost(uint64, tag = "2")]
+    pub(super) empty_since_ms: u64,
+    #[prost(message, repeated, tag = "3")]
+    pub(super) members: Vec<ShareMember>,
+    #[prost(string, repeated, tag = "4")]
+    pub(super) removed: Vec<String>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct ShareMember {
+    #[prost(message, required, tag = "1")]
+    pub(super) identity: Identity,
+    /// Sorted, without duplicates.
+    #[prost(string, repeated, tag = "2")]
+    pub(super) topics: Vec<String>,
+    #[prost(string, optional, tag = "3")]
+    pub(super) rack_id: Option<String>,
+    #[prost(int32, tag = "4")]
+    pub(super) epoch: i32,
+    #[prost(int32, tag = "5")]
+    pub(super) previous_epoch: i32,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct ShareStateRecord {
+    #[prost(message, required, tag = "1")]
+    pub(super) topic: TopicId,
+    #[prost(int32, tag = "2")]
+    pub(super) partition: i32,
+    /// `None` deletes the state.
+    #[prost(message, optional, tag = "3")]
+    pub(super) state: Option<ShareState>,
+}
+
+/// A share group's whole state in one partition.
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct ShareState {
+    /// `None` until the leader has chosen the start.
+    #[prost(message, optional, tag = "1")]
+    pub(super) progress: Option<share::Progress>,
+    /// That of the last load, unless a reset followed.
+    #[prost(fixed64, optional, tag = "2")]
+    pub(super) token: Option<u64>,
+    #[prost(uint64, tag = "3")]
+    pub(super) sequence: u64,
+    /// The partitions that the topic had when the group began it.
+    #[prost(int32, tag = "4")]
+    pub(super) topic_partitions: i32,
 }
 
 /// A change to what one transactional producer has in a group.
@@ -267,7 +330,9 @@ impl Record {
 
     #[doc(hidden)]
     pub fn to_value(&self) -> Vec<u8> {
-        let version = if self.is_transactional() {
+        let version = if self.share.is_some() || self.share_state.is_some() {
+            SHARE_VERSION
+        } else if self.is_transactional() {
             TRANSACTIONS_VERSION
         } else {
             FORMAT_VERSION
@@ -275,10 +340,14 @@ impl Record {
         [&[version][..], &self.encode_to_vec()].concat()
     }
 
+    fn is_transactional(&self) -> bool {
+        self.transaction.is_some()
+    }
+
     /// Whether the record must be synced even if the broker syncs by interval.
     #[doc(hidden)]
-    pub fn is_transactional(&self) -> bool {
-        self.transaction.is_some()
+    pub fn needs_sync(&self) -> bool {
+        self.is_transactional() || self.share_state.is_some()
     }
 
     /// Decodes a record value. An empty value changes nothing.
@@ -286,7 +355,7 @@ impl Record {
     pub fn from_value(value: &[u8]) -> Result<Self, RecordError> {
         match value {
             [] => Ok(Self::default()),
-            [FORMAT_VERSION | TRANSACTIONS_VERSION, message @ ..] => Ok(Self::decode(message)?),
+            [FORMAT_VERSION..=SHARE_VERSION, message @ ..] => Ok(Self::decode(message)?),
             [version, ..] => Err(RecordError::Version(*version)),
         }
     }

@@ -76,6 +76,7 @@ impl Groups {
         }
         match self.membership(id) {
             Some(Membership::Classic(group)) => group.join(cx, ticket, client, request),
+            Some(Membership::Share(_)) => Err(ResponseError::InconsistentGroupProtocol),
             Some(Membership::Consumer(group)) if !group.is_empty() => {
                 (cx.require_feature)(MIGRATION).map_err(|error| {
                     // The response has no field for a message.
@@ -120,6 +121,7 @@ impl Groups {
                     cx.effects.syncs.push((ticket, response));
                     Ok(())
                 }
+                Membership::Share(_) => Err(ResponseError::UnknownMemberId),
             });
         if let Err(error) = result {
             cx.effects.syncs.push((ticket, sync_error(error)));
@@ -144,6 +146,7 @@ impl Groups {
                 }
                 result
             }
+            Membership::Share(_) => Err(ResponseError::UnknownMemberId),
         }
     }
 
@@ -175,6 +178,14 @@ impl Groups {
         let id = request.group_id.as_str();
         let response = match self.membership(id) {
             Some(Membership::Consumer(group)) => group.heartbeat(cx, client, request, pattern)?,
+            Some(Membership::Share(_)) => {
+                let message =
+                    "the id belongs to a share group; delete that group or use another id";
+                return Err(HeartbeatError(
+                    ResponseError::GroupIdNotFound,
+                    Some(message.to_owned()),
+                ));
+            }
             // A member that was removed before a downgrade joins again after this error.
             Some(other) if request.member_epoch != 0 && !other.is_empty() => {
                 return Err(ResponseError::UnknownMemberId.into());

@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::embedded::{CONSUMER, assigned_partitions};
 use super::{Catalog, Context, Group, Groups, Membership};
+use crate::share::PartitionStatus;
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct GroupSummary {
@@ -24,6 +25,9 @@ pub struct GroupSummary {
     /// Whether consumers join or joined the group, rather than only store offsets in it.
     #[serde(default)]
     pub subscribes: bool,
+    /// The partitions of a share group. Its `offsets` are those at which a consumer group would lag as much.
+    #[serde(default)]
+    pub shares: Vec<PartitionStatus>,
 }
 
 impl GroupSummary {
@@ -63,6 +67,20 @@ impl GroupSummary {
             );
         }
         self.sort_owners();
+    }
+
+    /// Sets the partitions of a share group, which are in order.
+    pub fn set_shares(&mut self, shares: Vec<PartitionStatus>) {
+        for share in &shares {
+            let next = share.progress.next();
+            let offset = next.saturating_sub(share.progress.backlog(&(0..next)));
+            push(
+                &mut self.offsets,
+                &share.topic,
+                (share.partition.cast_unsigned(), offset),
+            );
+        }
+        self.shares = shares;
     }
 
     fn add_member<'a>(
@@ -107,6 +125,7 @@ impl Groups {
         let found = self.by_id.iter().filter(|(_, group)| {
             let mut offsets = group.offsets.range((topic.id, 0)..=(topic.id, i32::MAX));
             offsets.any(|(_, committed)| committed.offset >= 0)
+                || group.shares_of(topic.id).next().is_some()
                 || group.members(cx.topics).owners.contains_key(topic.name)
         });
         found.map(|(id, _)| id.clone()).collect()
@@ -137,6 +156,7 @@ impl Group {
                 });
             }
             Membership::Consumer(group) => summary.set_consumer_members(&group.describe(topics)),
+            Membership::Share(group) => summary.members = group.identities(),
         }
         summary
     }
@@ -154,12 +174,14 @@ impl Group {
                 );
             }
         }
-        GroupSummary {
+        let mut summary = GroupSummary {
             id: id.to_owned(),
             state: self.membership.state_name().to_owned(),
             protocol: self.membership.type_name().to_owned(),
             offsets,
             ..self.members(cx.topics)
-        }
+        };
+        summary.set_shares(self.share_status(cx.topics));
+        summary
     }
 }

@@ -189,6 +189,12 @@ impl Groups {
     ) -> OffsetCommitResponse {
         let (request, id) = (&commit.request, &commit.request.group_id);
         self.commit_with(cx, request, |groups, cx, offsets| {
+            if groups
+                .membership(id)
+                .is_some_and(|members| members.is_share())
+            {
+                return Err(ResponseError::GroupIdNotFound);
+            }
             // Producers before KIP-447, and those without a consumer, name no member.
             if request.generation_id_or_member_epoch >= 0
                 || !request.member_id.is_empty()

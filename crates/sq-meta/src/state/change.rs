@@ -23,7 +23,10 @@ use crate::ids::{BrokerId, PartitionId, TopicId};
 /// | 5 | The bucket's [`Claims`](super::claims::Claims), [`Change::RecordDefaults`], [`Change::ReportDefaults`] and snapshot version 8 |
 /// | 6 | [`Change::Mirror`], snapshot version 9, and compacted batches in a live log |
 /// | 7 | [`Change::Override`], snapshot version 10, and the peer calls of reads within a rack |
-pub const FEATURE_LEVEL: u32 = 7;
+/// | 8 | Share groups: their peer calls, and version 3 of the group state log's records |
+pub const FEATURE_LEVEL: u32 = 8;
+/// The level that share groups need.
+pub const SHARE_GROUP_LEVEL: u32 = 8;
 /// The level that quotas, dynamic settings and reads within a rack need.
 pub const SHARING_LEVEL: u32 = 7;
 /// The level that mirrors need.

@@ -325,7 +325,7 @@ fn version_1_is_upgraded_despite_a_crash_at_any_point() {
             Uuid::from_u128(7)
         );
         fs.power_loss(Keep::None);
-        assert_eq!(fs.read_file("/data/@stamp").unwrap()[5], 10);
+        assert_eq!(fs.read_file("/data/@stamp").unwrap()[5], 11);
         crashed
     }));
 }
@@ -338,7 +338,7 @@ fn version_1_is_upgraded_on_a_full_disk() {
         downgrade(&fs);
         fs.set_free_space(Some(0));
         open(&fs).await.unwrap();
-        assert_eq!(fs.read_file("/data/@stamp").unwrap()[5], 10);
+        assert_eq!(fs.read_file("/data/@stamp").unwrap()[5], 11);
     });
 }
 

@@ -62,7 +62,8 @@ use messages::{Request, Response, View};
 pub const SESSION_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Shorter than the silence after which the controller replaces a leader.
-const READ_LEASE: Duration = Duration::from_secs(2);
+#[doc(hidden)]
+pub const READ_LEASE: Duration = Duration::from_secs(2);
 /// How long [`Cluster::propose`] retries.
 pub const PROPOSE_TIMEOUT: Duration = Duration::from_secs(10);
 

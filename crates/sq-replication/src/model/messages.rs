@@ -21,6 +21,9 @@ pub(crate) struct Request {
     /// Or one for the handler of reads within a rack. Needs feature level 7.
     #[prost(bytes = "bytes", optional, tag = "10")]
     pub(crate) follow: Option<Bytes>,
+    /// Or one for the handler of share groups. Needs feature level 8.
+    #[prost(bytes = "bytes", optional, tag = "11")]
+    pub(crate) share: Option<Bytes>,
 }
 
 #[derive(Clone, PartialEq, prost::Oneof)]

@@ -315,9 +315,7 @@ impl<F: FileSystem> Replicator<F> {
             query: Some(query),
             ..Request::default()
         };
-        self.cluster()
-            .call(to, Lane::Bulk, vec![request.encode_to_vec().into()])
-            .await
+        self.send(to, Lane::Bulk, &request).await
     }
 
     /// Sets the handler for other brokers' calls of [`control`](Self::control).
@@ -336,9 +334,7 @@ impl<F: FileSystem> Replicator<F> {
             control: Some(message),
             ..Request::default()
         };
-        self.cluster()
-            .call(to, Lane::Control, vec![request.encode_to_vec().into()])
-            .await
+        self.send(to, Lane::Control, &request).await
     }
 
     /// Sets the handler for other brokers' calls of [`follow`](Self::follow).
@@ -357,9 +353,31 @@ impl<F: FileSystem> Replicator<F> {
             follow: Some(message),
             ..Request::default()
         };
-        self.cluster()
-            .call(to, Lane::Control, vec![request.encode_to_vec().into()])
-            .await
+        self.send(to, Lane::Control, &request).await
+    }
+
+    /// Sets the handler for other brokers' calls of [`share`](Self::share).
+    #[doc(hidden)]
+    pub fn set_share_handler(&self, handler: Arc<dyn Handler>) {
+        let _ = self.handlers.share.0.set(handler);
+    }
+
+    /// Like [`control`](Self::control), between a share group's coordinator and the leaders of its partitions.
+    ///
+    /// # Errors
+    /// The broker is unreachable. The caller sets the timeout.
+    #[doc(hidden)]
+    pub async fn share(&self, to: BrokerId, message: Bytes) -> Result<Bytes, PeerError> {
+        let request = Request {
+            share: Some(message),
+            ..Request::default()
+        };
+        self.send(to, Lane::Control, &request).await
+    }
+
+    async fn send(&self, to: BrokerId, lane: Lane, request: &Request) -> Result<Bytes, PeerError> {
+        let message = vec![request.encode_to_vec().into()];
+        self.cluster().call(to, lane, message).await
     }
 
     /// Reads and writes archive segments on the cluster's brokers.

@@ -114,6 +114,7 @@ pub(super) struct Handlers {
     pub(super) queries: QueryHandler,
     pub(super) control: QueryHandler,
     pub(super) follow: QueryHandler,
+    pub(super) share: QueryHandler,
 }
 
 #[derive(Clone, Default)]
@@ -184,6 +185,10 @@ impl Handler for Service {
                 follow: Some(message),
                 ..
             }) => return self.handlers.follow.handle(from, message),
+            Ok(Request {
+                share: Some(message),
+                ..
+            }) => return self.handlers.share.handle(from, message),
             Ok(request) => self.dispatch(from, request),
             Err(error) => Err(ReplicaError::unavailable(error)),
         };

@@ -2,6 +2,7 @@
 //! metadata, so it uses `sq-client`'s transport without its routing.
 
 mod admin;
+mod share;
 mod transactions;
 
 use std::fmt;

@@ -1,7 +1,7 @@
 //! What was written, the writer, and the reader that checks the brokers against it.
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
@@ -12,6 +12,7 @@ use rand::RngExt;
 use rand::rngs::StdRng;
 use sq_protocol::batch::{BatchBuilder, Record};
 use sq_sim::Clock;
+use uuid::Uuid;
 
 use super::brokers::{BACKOFF, Brokers, PATIENCE};
 use crate::client::{Session, TopicPartition, Version};
@@ -68,6 +69,8 @@ pub(super) struct Ledger {
     acknowledged: BTreeMap<(TopicPartition, i64), usize>,
     /// Where the operator has trimmed a topic.
     starts: BTreeMap<TopicPartition, i64>,
+    /// What the share group has accepted of the plain topic, whose id changes if it is restored alone.
+    accepted: BTreeSet<(Uuid, i64)>,
 }
 
 fn value(number: usize) -> String {
@@ -212,6 +215,26 @@ impl Ledger {
             );
         }
         Ok(position)
+    }
+
+    pub(super) fn accept(&mut self, topic: Uuid, record: &Record) -> Result<()> {
+        let offset = record.offset;
+        ensure!(
+            self.accepted.insert((topic, offset)),
+            "safety: the share group got {LOG}:{offset} again"
+        );
+        self.check_shown(LOG, record)
+    }
+
+    pub(super) fn check_accepted(&self, topic: Uuid, end: i64) -> Result<()> {
+        for (offset, number) in self.offsets(LOG, self.start(LOG)) {
+            let is_needed = offset < end && self.state(number) == Some(State::Committed);
+            ensure!(
+                !is_needed || self.accepted.contains(&(topic, offset)),
+                "safety: the share group skipped the committed record at {LOG}:{offset}"
+            );
+        }
+        Ok(())
     }
 
     fn check_shown(&self, partition: TopicPartition, record: &Record) -> Result<()> {

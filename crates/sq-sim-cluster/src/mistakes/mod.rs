@@ -4,7 +4,8 @@
 //! 2. The operator makes the mistake, and the brokers run with it until every deletion is due.
 //! 3. A **reader** may get errors for the records that the mistake has put out of reach.
 //! 4. The operator undoes the mistake, or runs the manual's remedy.
-//! 5. The reader must get every committed record, also from a restore of the next backup.
+//! 5. The reader must get every committed record, also from a restore of the next backup. So must a
+//!    **share group** that began before the mistake, and it may get none twice.
 //!
 //! At no step may the reader get an aborted record, or pass a committed one without an error.
 
@@ -14,6 +15,7 @@ mod commands;
 mod disk;
 mod ledger;
 mod operator;
+mod queue;
 pub(crate) mod rollouts;
 mod settings;
 
@@ -91,11 +93,13 @@ fn verify(operator: &mut Operator) -> Result<()> {
     operator.write()?;
     operator.settle()?;
     operator.read(Excused::NONE)?;
+    operator.work(1)?;
     if operator.is_tiered() {
         operator.run(Command::Backup { take_over: false })?;
         if operator.rng.random() {
             operator.restore()?;
             operator.read(Excused::NONE).context("after a restore")?;
+            operator.work(1).context("after a restore")?;
         }
     }
     Ok(())

@@ -115,7 +115,17 @@ impl Operator {
         self.wait_for_brokers()?;
         self.run(Command::Create(LOG))?;
         self.run(Command::Create(TABLE))?;
-        self.write()
+        self.write()?;
+        self.work(2)
+    }
+
+    /// Lets the share group accept the plain topic, or one part of it in `parts`.
+    pub(super) fn work(&mut self, parts: i64) -> Result<()> {
+        let (ledger, end) = (
+            Rc::clone(&self.ledger),
+            self.ledger.borrow().end(LOG) / parts,
+        );
+        self.client(async move |mut brokers| super::queue::work(&ledger, &mut brokers, end).await)
     }
 
     pub(super) fn renew_directory_ids(&mut self, hosts: Range<usize>) {

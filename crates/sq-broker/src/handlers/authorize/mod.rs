@@ -19,6 +19,7 @@ mod cluster;
 mod groups;
 mod offsets;
 mod records;
+mod share;
 mod topics;
 mod transactions;
 
@@ -135,6 +136,13 @@ pub(crate) async fn check<F: FileSystem>(
         R::OffsetCommit(r) => offsets::commit(&auth, r),
         R::OffsetFetch(r) => offsets::fetch(auth, version, r),
         R::OffsetDelete(r) => offsets::delete(&auth, r),
+        R::ShareFetch(r) => share::fetch(&auth, r),
+        R::ShareAcknowledge(r) => share::acknowledge(&auth, r),
+        R::ShareGroupHeartbeat(r) => share::heartbeat(&auth, r),
+        R::ShareGroupDescribe(r) => share::describe(auth, r),
+        R::DescribeShareGroupOffsets(r) => share::describe_offsets(auth, r),
+        R::AlterShareGroupOffsets(r) => share::alter_offsets(&auth, r),
+        R::DeleteShareGroupOffsets(r) => share::delete_offsets(&auth, r),
         R::DescribeLogDirs(_) => needs!(Describe, Cluster, DescribeLogDirsResponse),
         R::DescribeQuorum(_) => needs!(Describe, Cluster, DescribeQuorumResponse),
         R::DescribeClientQuotas(_) => cluster::describe_quotas(&auth),

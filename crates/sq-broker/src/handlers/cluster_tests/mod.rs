@@ -9,6 +9,7 @@ mod placement;
 mod producers;
 mod racks;
 mod recovery;
+mod share;
 mod slow_reads;
 mod stores;
 mod tiering;

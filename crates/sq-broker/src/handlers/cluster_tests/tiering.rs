@@ -7,7 +7,7 @@ use super::*;
 use crate::testing::batch;
 
 /// Partition 0 has ten records, of which the first are only in the bucket.
-async fn tiered(brokers: u32) -> (Cluster, MemoryBucket) {
+pub(super) async fn tiered(brokers: u32) -> (Cluster, MemoryBucket) {
     let bucket = MemoryBucket::new(0, Arc::new(SystemClock));
     let mut cluster = Cluster {
         settings: "retention_check_interval_ms = 500\nremote.upload_interval_ms = 1000",

@@ -20,7 +20,7 @@ use crate::handlers::{RequestContext, operations};
 const NOT_FOUND_VERSION: i16 = 6;
 
 /// Repeating an id must not multiply a large group in the response.
-fn distinct(mut ids: Vec<GroupId>) -> Vec<GroupId> {
+pub(in crate::handlers) fn distinct(mut ids: Vec<GroupId>) -> Vec<GroupId> {
     let mut seen = BTreeSet::new();
     ids.retain(|id| seen.insert(id.clone()));
     ids

@@ -20,7 +20,7 @@ const NULL_PROTOCOL_VERSION: i16 = 7;
 /// The first `LeaveGroup` version with a list of members.
 const BATCHED_LEAVE_VERSION: i16 = 3;
 
-fn client(context: &RequestContext) -> Client {
+pub(in crate::handlers) fn client(context: &RequestContext) -> Client {
     Client {
         id: context.client_id.to_string(),
         // Tools expect Java's rendering of an address.

@@ -7,6 +7,6 @@ mod admin;
 mod membership;
 pub(super) mod offsets;
 
-pub(super) use admin::{consumer_describe, delete, describe, list};
-pub(super) use membership::{consumer_heartbeat, heartbeat, join, leave, sync};
+pub(super) use admin::{consumer_describe, delete, describe, distinct, list};
+pub(super) use membership::{client, consumer_heartbeat, heartbeat, join, leave, sync};
 pub(super) use offsets::{offset_commit, offset_delete, offset_fetch};

@@ -25,7 +25,10 @@ KAFKA_SETTINGS = {
     # Kafka would otherwise compute assignments in the background, at most once a second.
     "group.consumer.assignment.interval.ms": 0,
     "group.consumer.assignor.offload.enable": "false",
+    "group.share.assignment.interval.ms": 0,
+    "group.share.assignor.offload.enable": "false",
     "offsets.topic.num.partitions": 1,
+    "share.coordinator.state.topic.num.partitions": 1,
     "transaction.state.log.num.partitions": 1,
     "sasl.enabled.mechanisms": "PLAIN,SCRAM-SHA-256,SCRAM-SHA-512,OAUTHBEARER",
     f"{OAUTH}.sasl.jaas.config": f"{OAUTH_CLASSES}LoginModule required;",
@@ -127,6 +130,6 @@ def start(sq: Path, version: str, directory: Path) -> Iterator[tuple[Broker, Bro
             Broker(protocol, ours.port, ours.port + 1, False),
         )
         for broker in brokers:
-            broker.prepare()
+            broker.prepare(has_share_groups=version == kafka.VERSION)
         yield brokers
         ours.check_alive()

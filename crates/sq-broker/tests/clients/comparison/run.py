@@ -101,7 +101,7 @@ class Broker:
             raise CheckFailed(f"{api} to {'Kafka' if self.is_kafka else 'sq'}: {response['Failure']}")
         return response
 
-    def prepare(self) -> None:
+    def prepare(self, has_share_groups: bool) -> None:
         """Creates the users, and waits until the coordinators work."""
         for user, password in PASSWORDS.items():
             salted = hashlib.pbkdf2_hmac("sha256", password.encode(), b"salt", 4096)
@@ -111,6 +111,10 @@ class Broker:
         name = {"TransactionalId": BARRIER["ResourceName"], "TransactionTimeoutMs": 1000}
         requests: list[tuple[str, int, Message]] = [("FindCoordinator", 1, {"Key": "x", "KeyType": n}) for n in (0, 1)]
         requests += [("OffsetFetch", 2, {"GroupId": "x"}), ("InitProducerId", 0, name)]
+        if has_share_groups:
+            # This makes Kafka create its share state topic, which listings would otherwise show only at times.
+            topics = [{"TopicName": BARRIER["ResourceName"], "Partitions": [{"PartitionIndex": 0}]}]
+            requests.append(("AlterShareGroupOffsets", 0, {"GroupId": BARRIER["ResourceName"], "Topics": topics}))
         wait_until(lambda: not any(any(error_codes(self.call(*each))) for each in requests), "the coordinators work")
 
     def settle(self) -> None:

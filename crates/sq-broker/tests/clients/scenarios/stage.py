@@ -50,6 +50,9 @@ class Program:
             tail = self.log.read_text(errors="replace")[-2000:]
             raise CheckFailed(f"{self.log.stem} exited with code {self._process.returncode}\n{tail}")
 
+    def send(self, signal: int) -> None:
+        self._process.send_signal(signal)
+
     def kill(self) -> None:
         self._killed = True
         self._process.kill()

@@ -105,6 +105,8 @@ class Kafka:
             f"{listener}.scram-sha-512.sasl.jaas.config": scram,
             "default.replication.factor": len(self.nodes),
             "offsets.topic.replication.factor": len(self.nodes),
+            "share.coordinator.state.topic.replication.factor": len(self.nodes),
+            "share.coordinator.state.topic.min.isr": min(2, len(self.nodes)),
             "transaction.state.log.replication.factor": len(self.nodes),
             "transaction.state.log.min.isr": min(2, len(self.nodes)),
             **self._settings,

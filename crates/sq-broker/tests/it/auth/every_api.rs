@@ -10,6 +10,7 @@ use kafka_protocol::protocol::{Decodable, Request};
 use sq_broker::protocol::DescribeRollsRequest;
 use sq_broker::protocol::cluster_admin::ClusterAdminRequest;
 use sq_broker::security::Mechanism;
+use sq_protocol::share;
 use sq_protocol::table::ApiId;
 
 use super::{Secured, group};
@@ -358,6 +359,108 @@ impl Walk {
         .await;
     }
 
+    async fn share_groups(&mut self) {
+        const QUEUE: Resource = (3, "q", 30);
+        let (queue, topic_id) = (
+            || kafka::GroupId("q".into()),
+            self.admin.describe("t").await.topic_id,
+        );
+        let batch =
+            share::AcknowledgementBatch::default().with_acknowledge_types(vec![share::ACCEPT]);
+        let topics = |acknowledgements: Vec<_>| {
+            let partition =
+                share::FetchPartition::default().with_acknowledgement_batches(acknowledgements);
+            vec![
+                share::FetchTopic::default()
+                    .with_topic_id(topic_id)
+                    .with_partitions(vec![partition]),
+            ]
+        };
+        let fetch = |member: String| share::ShareFetchRequest {
+            group_id: Some(queue().0),
+            member_id: Some(member.into()),
+            max_records: 1,
+            topics: topics(Vec::new()),
+            ..share::ShareFetchRequest::default()
+        };
+        let read = &[(READ, QUEUE), (READ, TOPIC)];
+        self.check(read, |_| fetch("m".into())).await;
+        // The topic is not named again, and is still checked.
+        self.set_acls(&read[..1], &[]).await;
+        let mut next = fetch("m".into());
+        (next.share_session_epoch, next.topics) = (1, Vec::new());
+        self.expect(&[(2, next)], Some(TOPIC.2)).await;
+        let acknowledge = |epoch| share::ShareAcknowledgeRequest {
+            group_id: Some(queue().0),
+            member_id: Some("m".into()),
+            share_session_epoch: epoch,
+            topics: topics(vec![batch.clone()]),
+            ..share::ShareAcknowledgeRequest::default()
+        };
+        self.expect(&[(2, acknowledge(2))], Some(TOPIC.2)).await;
+        self.check(&read[..1], |_| acknowledge(99)).await;
+        self.check(read, |_| {
+            message!(AlterShareGroupOffsetsRequest {
+                group_id: queue(),
+                topics: vec![message!(
+                    alter_share_group_offsets_request::AlterShareGroupOffsetsRequestTopic {
+                        topic_name: name("t"),
+                        partitions: one()
+                    }
+                )]
+            })
+        })
+        .await;
+        self.check(&[(DESCRIBE, QUEUE), (DESCRIBE, TOPIC)], |_| {
+            let topic = message!(
+                describe_share_group_offsets_request::DescribeShareGroupOffsetsRequestTopic {
+                    topic_name: name("t"),
+                    partitions: vec![0]
+                }
+            );
+            share::DescribeShareGroupOffsetsRequest {
+                groups: vec![message!(
+                    describe_share_group_offsets_request::DescribeShareGroupOffsetsRequestGroup {
+                        group_id: queue(),
+                        topics: Some(vec![topic])
+                    }
+                )],
+                ..share::DescribeShareGroupOffsetsRequest::default()
+            }
+        })
+        .await;
+        self.share_members(QUEUE).await;
+    }
+
+    async fn share_members(&mut self, group: Resource) {
+        let queue = || kafka::GroupId(group.1.into());
+        self.check(&[(DELETE, group), (READ, TOPIC)], |_| {
+            message!(DeleteShareGroupOffsetsRequest {
+                group_id: queue(),
+                topics: vec![message!(
+                    delete_share_group_offsets_request::DeleteShareGroupOffsetsRequestTopic {
+                        topic_name: name("t")
+                    }
+                )]
+            })
+        })
+        .await;
+        self.check(&[(READ, group), (DESCRIBE, TOPIC)], |_| {
+            message!(ShareGroupHeartbeatRequest {
+                group_id: queue(),
+                member_id: "m".into(),
+                subscribed_topic_names: Some(vec![name("t")])
+            })
+        })
+        .await;
+        self.check(&[(DESCRIBE, group), (DESCRIBE, TOPIC)], |_| {
+            message!(ShareGroupDescribeRequest {
+                group_ids: vec![queue()]
+            })
+        })
+        .await;
+    }
+
     async fn groups(&mut self) {
         let (read, describe) = (&[(READ, GROUP)], &[(DESCRIBE, GROUP)]);
         self.check(describe, |version| {
@@ -555,6 +658,7 @@ fn every_api_needs_a_login_and_its_permission() {
         walk.records().await;
         walk.groups().await;
         walk.offsets().await;
+        walk.share_groups().await;
         walk.transactions().await;
         walk.cluster().await;
         for (kind, resource) in [(2, TOPIC), (4, CLUSTER), (8, CLUSTER), (32, GROUP)] {

@@ -39,6 +39,14 @@ impl From<HeartbeatError> for Response {
     }
 }
 
+impl From<HeartbeatError> for kafka_protocol::messages::ShareGroupHeartbeatResponse {
+    fn from(HeartbeatError(error, message): HeartbeatError) -> Self {
+        Self::default()
+            .with_error_code(error.code())
+            .with_error_message(message.as_deref().map(wire))
+    }
+}
+
 /// Checks the parts of a request that do not depend on the group.
 pub(in crate::group) fn validate(request: &Request, version: i16) -> Result<(), HeartbeatError> {
     if let Some(message) = invalid_field(request, version) {

@@ -9,6 +9,7 @@ mod mirror;
 mod offsets;
 mod patterns;
 mod properties;
+mod share;
 mod transactions;
 
 use std::collections::BTreeMap;

@@ -1,0 +1,235 @@
+//! `ShareFetch` and `ShareAcknowledge`: checks their requests, and builds their responses.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use kafka_protocol::messages::{BrokerId, share_acknowledge_response};
+use sq_coordinator::group::MAX_ID_BYTES;
+use sq_coordinator::share::Demand;
+use sq_protocol::ResponseError;
+use sq_protocol::share::{
+    NodeEndpoint, OPEN_SESSION, PartitionData, RECORD_LIMIT, ShareAcknowledgeRequest,
+    ShareAcknowledgeResponse, ShareAcknowledgeTopicResponse, ShareFetchRequest, ShareFetchResponse,
+    ShareFetchableTopicResponse,
+};
+use sq_sim::FileSystem;
+use sq_util::budget::MemoryPermit;
+
+use super::exchange::{self, Outcome, Request};
+use crate::broker::Broker;
+use crate::handlers::{RequestContext, text};
+use crate::quota::Meter;
+
+/// Caps `max_wait_ms`. Requests that are queued behind a fetch hold memory until it is answered.
+const MAX_WAIT: Duration = Duration::from_secs(30);
+
+type Refusal = (ResponseError, Option<&'static str>);
+
+fn invalid(message: &'static str) -> Refusal {
+    (ResponseError::InvalidRequest, Some(message))
+}
+
+fn member(group_id: Option<&str>, member_id: Option<&str>) -> Result<(String, String), Refusal> {
+    let checked = |id: Option<&str>| {
+        id.filter(|id| (1..=MAX_ID_BYTES).contains(&id.len()))
+            .map(str::to_owned)
+    };
+    let both = checked(group_id).zip(checked(member_id));
+    both.ok_or(invalid(
+        "the group id or the member id is empty or too long",
+    ))
+}
+
+pub(in crate::handlers) async fn fetch<F: FileSystem>(
+    broker: &Broker<F>,
+    context: &mut RequestContext,
+    request: ShareFetchRequest,
+) -> (ShareFetchResponse, MemoryPermit) {
+    let request = fetch_request(broker, context, request);
+    serve(broker, context, request).await
+}
+
+fn fetch_request<F: FileSystem>(
+    broker: &Broker<F>,
+    context: &RequestContext,
+    request: ShareFetchRequest,
+) -> Result<Request, Refusal> {
+    let mut partitions = request.topics.iter().flat_map(|topic| &topic.partitions);
+    if request.share_session_epoch == OPEN_SESSION
+        && partitions.any(|p| !p.acknowledgement_batches.is_empty())
+    {
+        return Err(invalid(
+            "a request that opens a session cannot acknowledge records",
+        ));
+    }
+    let limits = [
+        request.max_wait_ms,
+        request.min_bytes,
+        request.max_bytes,
+        request.max_records,
+    ];
+    if request.is_renew_ack && limits != [0; 4] {
+        return Err(invalid("a request that renews locks cannot fetch records"));
+    }
+    let [wait_ms, _, max_bytes, max_records] =
+        limits.map(|limit| usize::try_from(limit).unwrap_or(0));
+    let allowed = context.meter.as_deref().and_then(Meter::max_fetch_bytes);
+    let demand = Demand {
+        max_records: max_records as u64,
+        is_exact: request.share_acquire_mode == RECORD_LIMIT,
+        max_bytes: max_bytes
+            .min(broker.config.limits.max_fetch_bytes)
+            .min(allowed.unwrap_or(usize::MAX)),
+        is_first: true,
+    };
+    let wait = Duration::from_millis(wait_ms as u64).min(MAX_WAIT);
+    Ok(Request {
+        member: member(request.group_id.as_deref(), request.member_id.as_deref())?,
+        epoch: request.share_session_epoch,
+        may_renew: request.is_renew_ack,
+        topics: request.topics,
+        forgotten: Some(request.forgotten_topics_data),
+        fetch: (max_records > 0).then_some((demand, wait)),
+    })
+}
+
+pub(in crate::handlers) async fn acknowledge<F: FileSystem>(
+    broker: &Broker<F>,
+    context: &mut RequestContext,
+    request: ShareAcknowledgeRequest,
+) -> ShareAcknowledgeResponse {
+    let request =
+        member(request.group_id.as_deref(), request.member_id.as_deref()).and_then(|member| {
+            if request.share_session_epoch == OPEN_SESSION {
+                return Err((ResponseError::InvalidShareSessionEpoch, None));
+            }
+            Ok(Request {
+                member,
+                epoch: request.share_session_epoch,
+                may_renew: request.is_renew_ack,
+                topics: request.topics,
+                forgotten: None,
+                fetch: None,
+            })
+        });
+    let (response, _) = serve(broker, context, request).await;
+    let partition = |data: PartitionData| {
+        let leader = share_acknowledge_response::LeaderIdAndEpoch::default()
+            .with_leader_id(data.current_leader.leader_id)
+            .with_leader_epoch(data.current_leader.leader_epoch);
+        share_acknowledge_response::PartitionData::default()
+            .with_partition_index(data.partition_index)
+            .with_error_code(data.acknowledge_error_code)
+            .with_error_message(data.acknowledge_error_message)
+            .with_current_leader(leader)
+    };
+    let topics = response.responses.into_iter().map(|topic| {
+        ShareAcknowledgeTopicResponse::default()
+            .with_topic_id(topic.topic_id)
+            .with_partitions(topic.partitions.into_iter().map(partition).collect())
+    });
+    ShareAcknowledgeResponse {
+        error_code: response.error_code,
+        error_message: response.error_message,
+        acquisition_lock_timeout_ms: response.acquisition_lock_timeout_ms,
+        responses: topics.collect(),
+        node_endpoints: response.node_endpoints,
+        ..ShareAcknowledgeResponse::default()
+    }
+}
+
+async fn serve<F: FileSystem>(
+    broker: &Broker<F>,
+    context: &mut RequestContext,
+    request: Result<Request, Refusal>,
+) -> (ShareFetchResponse, MemoryPermit) {
+    let outcome = match request {
+        Ok(request) => exchange::run(broker, context, request)
+            .await
+            .map_err(|error| (error, None)),
+        Err(refusal) => Err(refusal),
+    };
+    match outcome {
+        Ok(outcome) => respond(broker, context.listener(), outcome),
+        Err((error, message)) => {
+            let response = ShareFetchResponse {
+                error_code: error.code(),
+                error_message: message.map(text),
+                ..ShareFetchResponse::default()
+            };
+            (response, MemoryPermit::nothing())
+        }
+    }
+}
+
+fn respond<F: FileSystem>(
+    broker: &Broker<F>,
+    listener: Option<&str>,
+    outcome: Outcome,
+) -> (ShareFetchResponse, MemoryPermit) {
+    let (mut topics, mut leaders) = (Vec::<ShareFetchableTopicResponse>::new(), BTreeSet::new());
+    for ((topic_id, index), mut data) in outcome.partitions {
+        data.partition_index = index;
+        if [data.error_code, data.acknowledge_error_code]
+            .contains(&ResponseError::NotLeaderOrFollower.code())
+        {
+            let leader = other_leader(broker, listener, (topic_id, index));
+            leaders.extend(leader.map(|(id, _)| id));
+            (
+                data.current_leader.leader_id,
+                data.current_leader.leader_epoch,
+            ) = leader.unwrap_or((-1, -1));
+        }
+        match topics.last_mut() {
+            Some(topic) if topic.topic_id == topic_id => topic.partitions.push(data),
+            _ => topics.push(
+                ShareFetchableTopicResponse::default()
+                    .with_topic_id(topic_id)
+                    .with_partitions(vec![data]),
+            ),
+        }
+    }
+    let endpoints = leaders.into_iter().filter_map(|id| {
+        let address = broker.advertised_address(id, listener)?;
+        let rack = broker
+            .meta
+            .state()
+            .broker(sq_meta::BrokerId(id.cast_unsigned()))?
+            .rack
+            .as_ref()
+            .map(text);
+        let endpoint = NodeEndpoint::default()
+            .with_node_id(BrokerId(id))
+            .with_rack(rack);
+        Some(
+            endpoint
+                .with_host(text(address.host))
+                .with_port(address.port.into()),
+        )
+    });
+    let response = ShareFetchResponse {
+        acquisition_lock_timeout_ms: outcome.lock_duration_ms.try_into().unwrap_or(i32::MAX),
+        responses: topics,
+        node_endpoints: endpoints.collect(),
+        ..ShareFetchResponse::default()
+    };
+    (response, outcome.memory)
+}
+
+/// The id and epoch of a partition's leader, if that is another broker that the client can reach.
+fn other_leader<F: FileSystem>(
+    broker: &Broker<F>,
+    listener: Option<&str>,
+    (topic_id, index): (uuid::Uuid, i32),
+) -> Option<(i32, i32)> {
+    let topics = broker.topics.current();
+    let partition = topics
+        .by_id(sq_meta::TopicId::from_uuid(topic_id))?
+        .partition(index)?;
+    let leadership = *partition.watch_leadership().borrow();
+    let leader = leadership
+        .leader
+        .filter(|id| *id != broker.identity.broker_id)?;
+    broker.advertised_address(leader, listener)?;
+    Some((leader, leadership.epoch))
+}

@@ -1,0 +1,89 @@
+//! What the tasks of share groups need of the broker, and their calls to other brokers.
+
+use std::fmt::Display;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use kafka_protocol::ResponseError;
+use prost::Message;
+use sq_coordinator::share::{Answer, Call, Key, Request};
+use sq_meta::BrokerId;
+use sq_meta::internal::SHARE_GROUP_LEVEL;
+use sq_protocol::batch::decoding::Decoding;
+use sq_sim::task::timeout;
+use sq_sim::{Clock, FileSystem};
+use sq_util::budget::Budget;
+use sq_util::log_throttle::LogThrottle;
+use sq_util::quote::quote;
+
+use crate::coordinator::GroupCoordinator;
+use crate::topics::Topics;
+
+/// The time limit of one attempt to reach the coordinator.
+const CALL_TIMEOUT: Duration = Duration::from_secs(5);
+
+pub(super) struct Env<F: FileSystem> {
+    /// Weak, so that the tasks do not keep the data directory locked.
+    pub(super) topics: Weak<Topics<F>>,
+    pub(super) groups: Arc<GroupCoordinator>,
+    pub(super) clock: Arc<dyn Clock>,
+    pub(super) decoding: Decoding,
+    pub(super) max_decompressed_bytes: usize,
+    pub(super) fetch_memory: Budget,
+    pub(super) warnings: Arc<LogThrottle>,
+}
+
+impl<F: FileSystem> Clone for Env<F> {
+    fn clone(&self) -> Self {
+        Self {
+            topics: Weak::clone(&self.topics),
+            groups: Arc::clone(&self.groups),
+            clock: Arc::clone(&self.clock),
+            decoding: self.decoding.clone(),
+            max_decompressed_bytes: self.max_decompressed_bytes,
+            fetch_memory: self.fetch_memory.clone(),
+            warnings: Arc::clone(&self.warnings),
+        }
+    }
+}
+
+impl<F: FileSystem> Env<F> {
+    pub(super) fn broker_id(&self) -> Option<i32> {
+        Some(self.topics.upgrade()?.metadata().broker().0.cast_signed())
+    }
+
+    /// Sends a request to the group's coordinator, which may be this broker.
+    pub(super) async fn ask_coordinator(&self, request: Request) -> Result<Answer, ResponseError> {
+        let asking = async {
+            let to = self.groups.leader(&request.key().group_id)?;
+            if Some(to) == self.broker_id() {
+                return Some(self.groups.serve_share(request).await);
+            }
+            let call = Call {
+                request: Some(request),
+                probes: Vec::new(),
+            };
+            self.call(to, &call).await.map(Answer::into_result)
+        };
+        let answer = timeout(&*self.clock, CALL_TIMEOUT, asking).await.flatten();
+        answer.unwrap_or(Err(ResponseError::CoordinatorNotAvailable))
+    }
+
+    /// `None` if the broker did not answer. The caller sets the timeout.
+    pub(super) async fn call(&self, to: i32, call: &Call) -> Option<Answer> {
+        let metadata = self.topics.upgrade()?.metadata().clone();
+        let replicator = metadata.replicator();
+        let replicator = replicator.filter(|_| metadata.feature_level() >= SHARE_GROUP_LEVEL)?;
+        let reply = replicator.share(BrokerId(to.cast_unsigned()), call.encode_to_vec().into());
+        // A broker that is still starting has no handler, and sends nothing.
+        Answer::decode_length_delimited(reply.await.ok()?).ok()
+    }
+
+    /// Reports why a partition delivers nothing.
+    pub(super) fn warn(&self, key: &Key, cause: impl Display) {
+        if let Some(suppressed) = self.warnings.should_log(self.clock.now()) {
+            tracing::warn!(group = ?quote(&key.group_id), topic_id = %key.topic(), partition = key.partition,
+                %cause, suppressed, "a share group gets no records from this partition");
+        }
+    }
+}

@@ -1,0 +1,215 @@
+//! A leader's side of share groups. [`sq_coordinator::share`] describes the protocol.
+//!
+//! Each partition that a group reads here has a [`Queue`], which the sessions of its consumers attach
+//! to, and a task that loads, reads for and stores that queue. Both end soon after the last session.
+
+mod env;
+mod probe;
+mod queue;
+mod read;
+mod session;
+mod task;
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::{Arc, Weak};
+
+use bytes::Bytes;
+use futures_util::future::{BoxFuture, join_all};
+use kafka_protocol::ResponseError;
+use parking_lot::Mutex;
+use prost::Message;
+use sq_config::ShareConfig;
+use sq_coordinator::share::{Answer, Call, Key, PartitionStatus, Probe};
+use sq_meta::BrokerId;
+use sq_partition::Partition;
+use sq_protocol::batch::decoding::Decoding;
+use sq_replication::peer::Handler;
+use sq_sim::task::timeout;
+use sq_sim::{Clock, FileSystem};
+use sq_util::budget::Budget;
+use sq_util::log_throttle::LogThrottle;
+use tokio_util::task::AbortOnDropHandle;
+
+pub(crate) use queue::{Attachment, Delivery};
+pub(crate) use session::{Entry, Session, Sessions, TopicPartition};
+
+use crate::coordinator::GroupCoordinator;
+use crate::topics::Topics;
+use env::Env;
+use queue::Queue;
+
+/// The memory of all sessions and queues, without the records that were read for them.
+const MEMORY_BYTES: usize = 256 << 20;
+
+/// The estimated memory of a queue and its task.
+const QUEUE_BYTES: usize = 8 << 10;
+
+pub(crate) struct Shares<F: FileSystem> {
+    env: Env<F>,
+    pub(crate) memory: Budget,
+    queues: Arc<Registry>,
+}
+
+type Registry = Mutex<BTreeMap<Key, (Arc<Queue>, AbortOnDropHandle<()>)>>;
+
+impl<F: FileSystem> Shares<F> {
+    pub(crate) fn start(
+        (topics, groups): (&Arc<Topics<F>>, &Arc<GroupCoordinator>),
+        clock: &Arc<dyn Clock>,
+        decoding: &Decoding,
+        fetch_memory: &Budget,
+    ) -> Arc<Self> {
+        let shares = Arc::new(Self {
+            env: Env {
+                topics: Arc::downgrade(topics),
+                groups: Arc::clone(groups),
+                clock: Arc::clone(clock),
+                decoding: decoding.clone(),
+                max_decompressed_bytes: topics
+                    .dynamic
+                    .started()
+                    .config
+                    .limits
+                    .max_decompressed_bytes,
+                fetch_memory: fetch_memory.clone(),
+                warnings: Arc::<LogThrottle>::default(),
+            },
+            memory: Budget::new(MEMORY_BYTES),
+            queues: Arc::default(),
+        });
+        if let Some(replicator) = topics.metadata().replicator() {
+            replicator.set_share_handler(Arc::new(PeerHandler(Arc::downgrade(&shares))));
+        }
+        shares
+    }
+
+    /// Attaches a session to a partition that this broker leads.
+    pub(crate) fn attach(
+        &self,
+        key: Key,
+        partition: &Partition<F>,
+        config: &ShareConfig,
+    ) -> Result<Attachment, ResponseError> {
+        let (mut queues, leader_epoch) = (self.queues.lock(), partition.leader_epoch());
+        if let Some((queue, _)) = queues.get(&key)
+            && queue.leader_epoch == leader_epoch
+            && let Some(attachment) = queue.attach()
+        {
+            return Ok(attachment);
+        }
+        let Some(memory) = self.memory.try_take(QUEUE_BYTES + 2 * key.group_id.len()) else {
+            self.env.warn(
+                &key,
+                "this broker serves too many partitions of share groups",
+            );
+            return Err(ResponseError::KafkaStorageError);
+        };
+        let (queue, stored) = Queue::new(key.clone(), leader_epoch, config, &self.env.clock);
+        let attachment = queue.attach().ok_or(ResponseError::NotLeaderOrFollower)?;
+        let running = task::run(
+            self.env.clone(),
+            Arc::clone(&queue),
+            partition.clone(),
+            stored,
+        );
+        let (registry, own) = (Arc::downgrade(&self.queues), Arc::clone(&queue));
+        let task = sq_sim::task::spawn(async move {
+            let _memory = memory;
+            running.await;
+            if let Some(registry) = registry.upgrade() {
+                let mut queues = registry.lock();
+                if queues
+                    .get(&own.key)
+                    .is_some_and(|(queue, _)| Arc::ptr_eq(queue, &own))
+                {
+                    queues.remove(&own.key);
+                }
+            }
+        });
+        queues.insert(key, (queue, AbortOnDropHandle::new(task)));
+        Ok(attachment)
+    }
+
+    /// The number of partitions that are loaded, summed over the groups.
+    pub(crate) fn loaded(&self) -> usize {
+        self.queues.lock().len()
+    }
+
+    /// Asks the leaders for the backlog of each partition of these groups.
+    pub(crate) async fn measure(&self, groups: Vec<(&str, &mut [PartitionStatus])>) {
+        let mut calls = Vec::new();
+        for (leader, (probes, asked)) in probe::by_leader(&self.env, groups) {
+            calls.push(self.ask_leader(leader, probes, asked));
+        }
+        join_all(calls).await;
+    }
+
+    async fn ask_leader(
+        &self,
+        leader: i32,
+        probes: Vec<Probe>,
+        mut asked: Vec<&mut PartitionStatus>,
+    ) -> Option<()> {
+        let (env, call) = (
+            &self.env,
+            Call {
+                request: None,
+                probes,
+            },
+        );
+        let answer = if Some(leader) == env.broker_id() {
+            self.answer_probes(&call.probes).await
+        } else {
+            timeout(&*env.clock, probe::CALL_TIME, env.call(leader, &call)).await??
+        };
+        for reading in answer.readings {
+            asked
+                .get_mut(reading.index as usize)?
+                .add_reading(&reading, env.clock.wall_ms());
+        }
+        Some(())
+    }
+
+    async fn answer_probes(&self, probes: &[Probe]) -> Answer {
+        let mut readings = probe::answer(&self.env, probes).await;
+        let queues = self.queues.lock();
+        for reading in &mut readings {
+            let queue = probes
+                .get(reading.index as usize)
+                .and_then(|probe| queues.get(&probe.key));
+            reading.in_flight = queue.map_or(0, |(queue, _)| queue.in_flight());
+        }
+        Answer::of_readings(readings)
+    }
+}
+
+impl<F: FileSystem> fmt::Debug for Shares<F> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Shares").finish_non_exhaustive()
+    }
+}
+
+struct PeerHandler<F: FileSystem>(Weak<Shares<F>>);
+
+impl<F: FileSystem> Handler for PeerHandler<F> {
+    fn handle(&self, _: BrokerId, request: Bytes) -> BoxFuture<'static, Vec<Bytes>> {
+        let both = self.0.upgrade().zip(Call::decode(request).ok());
+        Box::pin(async move {
+            let Some((shares, call)) = both else {
+                return Vec::new();
+            };
+            let answer = match call.request {
+                Some(request) => Answer::from_result(shares.env.groups.serve_share(request).await),
+                None => shares.answer_probes(&call.probes).await,
+            };
+            vec![answer.encode_length_delimited_to_vec().into()]
+        })
+    }
+}
+
+#[test]
+fn limits_match_the_manual() {
+    let name = "Memory of share sessions and their partitions, per broker, bytes";
+    sq_util::testing::assert_limit(name, MEMORY_BYTES);
+}
