@@ -18,17 +18,26 @@ pub(crate) struct Client {
     id: &'static str,
     stream: DuplexStream,
     buffer: BytesMut,
+    /// Tells the connection that the broker stops.
+    pub(crate) stop: watch::Sender<bool>,
 }
 
 impl Client {
     pub(crate) fn connect(broker: &TestBroker, id: &'static str) -> Self {
         let ((stream, theirs), broker) = (duplex(1 << 20), Arc::clone(broker));
+        let stop = watch::Sender::new(false);
+        let running = stop.clone();
         tokio::spawn(async move {
-            let ((reader, writer), (_running, stop)) = (split(theirs), watch::channel(false));
+            let ((reader, writer), stop) = (split(theirs), running.subscribe());
             serve_connection(&broker, ([127, 0, 0, 1], 1).into(), reader, writer, stop).await
         });
         let buffer = BytesMut::new();
-        Self { id, stream, buffer }
+        Self {
+            id,
+            stream,
+            buffer,
+            stop,
+        }
     }
 
     /// Returns the request's size.

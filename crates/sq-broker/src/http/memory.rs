@@ -32,6 +32,7 @@ pub(super) fn export<F: FileSystem>(broker: &Broker<F>, out: &mut Exposition) {
         ("producers", (producer_bytes, settings.producer_state_bytes)),
         ("fetches", usage(&broker.fetch_memory)),
         ("fetch_sessions", usage(&broker.fetch_session_memory)),
+        ("share_sessions", usage(&broker.shares.memory)),
         ("client_listings", usage(listings.pool(Listing::Client))),
         ("admin_listings", usage(listings.pool(Listing::Admin))),
     ];

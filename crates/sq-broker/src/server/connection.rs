@@ -201,7 +201,7 @@ where
     let mut buffer = BytesMut::new();
     let track = || broker.metrics.as_deref().map(Metrics::track_connection);
     // They outlast a new login, which would otherwise release their records.
-    let shares = Arc::default();
+    let shares = Arc::new(Sessions::new(stop.clone()));
     if !session.requires_sasl {
         let (connection, _open) = (
             Connection::new(broker, session, Expiry::default(), &shares),
@@ -424,7 +424,8 @@ impl<F: FileSystem> Connection<F> {
                 biased;
                 length = frame::read_length(reader, buffer, most) => return Ok(length?),
                 () = self.broker.clock.sleep(MAX_IDLE) => {
-                    if self.responses.is_empty() {
+                    // A share consumer is silent while it works on its records.
+                    if self.responses.is_empty() && !self.share_sessions.hold_locks() {
                         return Err(ConnectionError::Idle);
                     }
                 }

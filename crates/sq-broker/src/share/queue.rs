@@ -89,6 +89,10 @@ impl State {
             .partition
             .as_ref()
             .filter(|_| self.phase == Phase::Open)?;
+        // With a backlog most consumers wait for a free lock, and each of them would search the whole line.
+        if partition.in_flight() >= self.config.partition_max_record_locks {
+            return None;
+        }
         self.waiters.iter().find(|(_, waiter)| {
             waiter.checked_version <= self.stored_version
                 && partition.room(waiter.owner, &self.config) > 0
@@ -468,6 +472,11 @@ impl Attachment {
                 memory,
             }
         }))
+    }
+
+    /// Ends the queue for all its sessions, without counting their deliveries.
+    pub(super) fn close_queue(&self) {
+        self.queue.close(false);
     }
 
     pub(crate) fn stop_waiting(&mut self) {

@@ -7,6 +7,7 @@ use kafka_protocol::ResponseError;
 use parking_lot::Mutex;
 use sq_protocol::share::{CLOSE_SESSION, OPEN_SESSION};
 use sq_util::budget::{Budget, MemoryPermit};
+use tokio::sync::watch;
 use uuid::Uuid;
 
 use super::queue::Attachment;
@@ -15,11 +16,18 @@ use super::queue::Attachment;
 const SESSION_BYTES: usize = 1024;
 const ENTRY_BYTES: usize = 192;
 
+/// A session may name partitions that do not exist, so one connection could otherwise use up the broker's limit.
+const CONNECTION_BYTES: usize = 4 << 20;
+
 pub(crate) type TopicPartition = (Uuid, i32);
 
 /// The sessions of a connection, by group and member id. Clients use one.
 #[derive(Default)]
-pub(crate) struct Sessions(Mutex<BTreeMap<(String, String), Session>>);
+pub(crate) struct Sessions {
+    by_member: Mutex<BTreeMap<(String, String), Session>>,
+    /// Turns true when the broker stops.
+    stop: Option<watch::Receiver<bool>>,
+}
 
 pub(crate) struct Session {
     /// That of the next request.
@@ -39,9 +47,16 @@ pub(crate) struct Entry {
 }
 
 impl Sessions {
+    pub(crate) fn new(stop: watch::Receiver<bool>) -> Self {
+        Self {
+            by_member: Mutex::default(),
+            stop: Some(stop),
+        }
+    }
+
     /// Takes the session that a request with this epoch opens or continues.
     pub(crate) fn take(&self, id: &(String, String), epoch: i32) -> Result<Session, ResponseError> {
-        let mut sessions = self.0.lock();
+        let mut sessions = self.by_member.lock();
         if sessions
             .get(id)
             .is_some_and(|session| ![session.epoch, OPEN_SESSION, CLOSE_SESSION].contains(&epoch))
@@ -70,29 +85,65 @@ impl Sessions {
     }
 
     pub(crate) fn keep(&self, id: (String, String), session: Session) {
-        self.0.lock().insert(id, session);
+        self.by_member.lock().insert(id, session);
+    }
+
+    /// Drops the partitions that a taken session no longer needs, and takes the memory for the others.
+    pub(crate) fn prune(
+        &self,
+        session: &mut Session,
+        budget: &Budget,
+    ) -> Result<(), ResponseError> {
+        let (partitions, memory) = (&mut session.partitions, &mut session.memory);
+        partitions.retain(|_, entry| entry.is_fetched || entry.holds_locks());
+        let bytes = SESSION_BYTES + session.id_bytes + partitions.len() * ENTRY_BYTES;
+        memory.shrink_to(bytes);
+        if let missing @ 1.. = bytes - memory.bytes() {
+            let others: usize = self
+                .by_member
+                .lock()
+                .values()
+                .map(|s| s.memory.bytes())
+                .sum();
+            let more = (others + bytes <= CONNECTION_BYTES).then(|| budget.try_take(missing));
+            memory.merge(
+                more.flatten()
+                    .ok_or(ResponseError::ShareSessionLimitReached)?,
+            );
+        }
+        Ok(())
+    }
+
+    pub(crate) fn hold_locks(&self) -> bool {
+        let sessions = self.by_member.lock();
+        sessions
+            .values()
+            .flat_map(|session| session.partitions.values())
+            .any(Entry::holds_locks)
     }
 }
 
-impl Session {
-    /// Drops the partitions that it no longer needs, and takes the memory for the others.
-    pub(crate) fn prune(&mut self, budget: &Budget) -> Result<(), ResponseError> {
-        let is_needed = |entry: &Entry| {
-            entry.is_fetched
-                || entry
-                    .attachment
-                    .as_ref()
-                    .is_some_and(Attachment::holds_locks)
-        };
-        self.partitions.retain(|_, entry| is_needed(entry));
-        let bytes = SESSION_BYTES + self.id_bytes + self.partitions.len() * ENTRY_BYTES;
-        self.memory.shrink_to(bytes);
-        if let missing @ 1.. = bytes - self.memory.bytes() {
-            let more = budget.try_take(missing);
-            self.memory
-                .merge(more.ok_or(ResponseError::ShareSessionLimitReached)?);
+/// A connection that the broker's stop has ended says nothing about its records.
+impl Drop for Sessions {
+    fn drop(&mut self) {
+        if self.stop.as_ref().is_some_and(|stop| *stop.borrow()) {
+            let entries = self
+                .by_member
+                .get_mut()
+                .values()
+                .flat_map(|session| session.partitions.values());
+            entries
+                .filter_map(|entry| entry.attachment.as_ref())
+                .for_each(Attachment::close_queue);
         }
-        Ok(())
+    }
+}
+
+impl Entry {
+    fn holds_locks(&self) -> bool {
+        self.attachment
+            .as_ref()
+            .is_some_and(Attachment::holds_locks)
     }
 }
 
@@ -100,4 +151,10 @@ impl fmt::Debug for Sessions {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Sessions").finish_non_exhaustive()
     }
+}
+
+#[test]
+fn limits_match_the_manual() {
+    let name = "Memory of share sessions, per connection, bytes";
+    sq_util::testing::assert_limit(name, CONNECTION_BYTES);
 }

@@ -31,13 +31,16 @@ fn a_share_group_is_consumed_described_reset_and_deleted() {
         );
 
         run("group reset q --shift-by -1 --dry-run").unwrap();
-        assert_eq!(run("group reset q --shift-by -2").unwrap(), "t\t0\t4\t2\n");
+        let moved = json("group reset q --shift-by -2 --json");
+        assert_eq!([&moved[0]["old"], &moved[0]["new"]], [4, 2]);
         assert_eq!(
             run("consume t --share-group q --print offset").unwrap(),
             "2\n3\n"
         );
         run("group delete late").unwrap();
-        assert_eq!(run("group list").unwrap(), "q\tshare\tEmpty\n");
+        let listed = run("group list").unwrap();
+        let words: Vec<_> = listed.split_whitespace().collect();
+        assert_eq!(words, ["GROUP", "TYPE", "STATE", "q", "share", "Empty"]);
     });
 }
 

@@ -325,8 +325,9 @@ async fn an_acceptance_survives_a_power_loss_and_a_lost_tail_hides_no_new_record
     let mut cluster = Cluster::with_queue(1, settings, &[]).await;
     cluster.add(4).await;
     cluster.partition(1, 0).sync().await.unwrap();
-    cluster.add(4).await;
     let mut worker = cluster.worker("a").await;
+    // No time passes from here on, since an idle partition syncs.
+    cluster.add(4).await;
     assert_eq!(worker.fetch(8).await, [(0, 7, 1)]);
     worker.send(1..=7, ACCEPT).await.unwrap();
     Stop::Power(sq_sim::Keep::None).strike(&cluster.disks[&1]);
@@ -367,7 +368,9 @@ async fn a_new_leader_waits_only_for_an_old_one_that_may_still_deliver() {
     assert_eq!(old.try_fetch(1, 500).await, Err(E::NotLeaderOrFollower));
     let mut moved = cluster.worker("a").await;
     assert_eq!(moved.try_fetch(1, 200).await, Ok(vec![(0, 0, 1)]));
-    cluster.kill(&[3]).await;
+    // Without a coordinator, the leader cannot store that it has stopped.
+    cluster.kill(&[2, 3]).await;
+    cluster.boot(&[2]).await;
     let mut worker = cluster.worker("a").await;
     assert_eq!(worker.try_fetch(1, 1_900).await, Ok(vec![]));
     assert_eq!(worker.try_fetch(1, 200).await, Ok(vec![(0, 0, 1)]));
@@ -516,4 +519,60 @@ async fn consumers_keep_to_their_quota() {
         }
     }
     assert!((records * size).abs_diff(300_000) < 30_000, "{records}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_throttled_fetch_ends_when_the_quota_changes() {
+    let cluster = Cluster::with_queue(1, EARLIEST, &[]).await;
+    for _ in 0..2 {
+        cluster.append(1, 0, batch(None, 1, 20_000)).await;
+    }
+    set_quota(&cluster.brokers[&1], "consumer_byte_rate", Some(1_000.0)).await;
+    let mut worker = cluster.worker("flood").await;
+    assert_eq!(worker.fetch(1).await, [(0, 0, 1)]);
+    let lifted = async {
+        pass(1).await;
+        set_quota(&cluster.brokers[&1], "consumer_byte_rate", None).await;
+    };
+    assert_eq!(tokio::join!(worker.fetch(1), lifted).0, []);
+    assert_eq!(worker.fetch(1).await, [(1, 1, 1)]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_long_job_keeps_its_idle_connection() {
+    let settings =
+        "group.share_auto_offset_reset = 'earliest'\ngroup.share_record_lock_duration_ms = 1800000";
+    let cluster = Cluster::with_queue(1, settings, &[]).await;
+    cluster.add(1).await;
+    let mut worker = cluster.worker("a").await;
+    assert_eq!(worker.fetch(1).await, [(0, 0, 1)]);
+    pass(660).await;
+    assert_eq!(worker.send(0..=0, ACCEPT).await, Ok(()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_stop_of_the_broker_uses_up_no_delivery() {
+    let cluster = Cluster::with_queue(1, EARLIEST, &[]).await;
+    cluster.add(1).await;
+    for _ in 0..2 {
+        let mut worker = cluster.worker("a").await;
+        assert_eq!(worker.fetch(1).await, [(0, 0, 1)]);
+        worker.client.stop.send_replace(true);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn one_connection_cannot_use_up_the_memory_of_sessions() {
+    let cluster = Cluster::with_queue(1, EARLIEST, &[]).await;
+    let mut worker = cluster.worker("a").await;
+    worker.partitions = (0..12_000).collect();
+    assert_eq!(
+        worker.try_fetch(1, 0).await,
+        Err(E::UnknownTopicOrPartition)
+    );
+    worker.session = ShareSession::new("g", "b");
+    assert_eq!(
+        worker.try_fetch(1, 0).await,
+        Err(E::ShareSessionLimitReached)
+    );
 }

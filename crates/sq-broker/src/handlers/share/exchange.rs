@@ -115,7 +115,9 @@ pub(super) async fn run<F: FileSystem>(
                 .and_modify(|entry| entry.is_fetched = false);
         }
     }
-    session.prune(&broker.shares.memory)?;
+    context
+        .share_sessions
+        .prune(&mut session, &broker.shares.memory)?;
     for (key, write) in writes {
         let left = (started + STORE_TIMEOUT).saturating_duration_since(broker.clock.now());
         match timeout(&*broker.clock, left, write).await {
@@ -249,13 +251,14 @@ impl<F: FileSystem> Exchange<'_, F> {
             }
             let changed = async {
                 match debtor {
-                    Some(meter) => drop(meter.fetch_turn().await),
-                    None => drop(timeout(clock, left, wake.notified()).await),
+                    // After a change of the quotas, only the next request has the new ones.
+                    Some(meter) => meter.fetch_turn().await.is_some(),
+                    None => timeout(clock, left, wake.notified()).await.is_some(),
                 }
             };
             tokio::select! {
                 biased;
-                () = changed => {}
+                is_changed = changed => if !is_changed { break },
                 // An error means that the connection is closed.
                 _ = hurry.wait_for(|hurry| *hurry) => break,
             }
