@@ -234,6 +234,20 @@ groups:
         annotations:
           summary: Records wait in a partition where the group has never committed; see sq group describe
           runbook: sq/docs/runbooks.md#sqconsumernotcommitting
+      # The counter is stored with the group, so it keeps its value at another coordinator.
+      - alert: SqShareRecordsExhausted
+        expr: increase(max without (instance) (sq_share_finished_records_total{outcome="exhausted"})[1h:1m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: A share group gave up records at its delivery limit; see sq group describe
+          runbook: sq/docs/runbooks.md#sqsharerecordsexhausted
+      - alert: SqShareRecordsWaiting
+        expr: max without (instance) (max_over_time(sq_share_oldest_unfinished_seconds[2m])) > 3600
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: A share group has not finished a record that is over an hour old
+          runbook: sq/docs/runbooks.md#sqsharerecordswaiting
       - alert: SqConnectionLimit
         expr: increase(sq_limited_connections_total{reason=~"max_connections|displaced"}[5m]) > 0
         for: 10m

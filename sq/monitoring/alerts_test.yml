@@ -52,6 +52,10 @@ tests:
       - {series: 'sq_limited_connections_total{reason="displaced"}', values: 0x27 5x2}
       - {series: 'sq_limited_connections_total{reason="rate"}', values: 0+5x30}
       - {series: 'sq_oauth_keys_failing', values: 0x27 1x2}
+      - {series: 'sq_share_finished_records_total{outcome="exhausted", instance="1"}', values: 4x10}
+      - {series: 'sq_share_finished_records_total{outcome="exhausted", instance="2"}', values: _x11 4x19}
+      - {series: 'sq_share_finished_records_total{outcome="accepted"}', values: 0+5x30}
+      - {series: 'sq_share_oldest_unfinished_seconds', values: 60x30}
     promql_expr_test:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 30m
@@ -107,6 +111,9 @@ tests:
       - {series: 'sq_mirror_source_grew_topics', values: 1x30}
       - {series: 'sq_limited_connections_total{reason="displaced"}', values: 0+5x30}
       - {series: 'sq_oauth_keys_failing', values: 1x30}
+      - {series: 'sq_share_finished_records_total{outcome="exhausted", instance="1"}', values: 4x10}
+      - {series: 'sq_share_finished_records_total{outcome="exhausted", instance="2"}', values: _x11 5x19}
+      - {series: 'sq_share_oldest_unfinished_seconds', values: 3600+60x30}
     promql_expr_test:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 30m
@@ -141,6 +148,8 @@ tests:
           - {labels: '{alertname="SqRecoveredFromOlderMetadata"}', value: 1}
           - {labels: '{alertname="SqConsumerLagGrowing"}', value: 1}
           - {labels: '{alertname="SqConsumerNotCommitting"}', value: 1}
+          - {labels: '{alertname="SqShareRecordsExhausted"}', value: 1}
+          - {labels: '{alertname="SqShareRecordsWaiting"}', value: 1}
           - {labels: '{alertname="SqConnectionLimit"}', value: 1}
           - {labels: '{alertname="SqOAuthKeysFailing"}', value: 1}
           - {labels: '{alertname="SqMirrorBehind"}', value: 1}

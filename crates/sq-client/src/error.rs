@@ -53,13 +53,22 @@ pub enum ClientError {
         reason: String,
     },
     /// The broker lacks an API, or has no version of it in common.
-    #[error("{broker} supports no compatible version of API {api_key}")]
+    #[error("{broker} supports no compatible version of API {api_key}{}", requirement(*api_key))]
     NoCommonVersion {
         /// The broker's address.
         broker: HostPort,
         /// The API's key.
         api_key: i16,
     },
+}
+
+fn requirement(api_key: i16) -> &'static str {
+    match api_key {
+        76..=79 | 90..=92 => {
+            "; share groups need a newer broker, and in an sq cluster feature level 8"
+        }
+        _ => "",
+    }
 }
 
 /// A cause that is not about one address. [`ClientError`] is stable, so it has no variant for it.

@@ -5,11 +5,12 @@ import re
 import socket
 import subprocess
 import sys
+from collections import Counter
 from contextlib import ExitStack, closing, suppress
 from functools import partial
 from pathlib import Path
 
-from confluent_kafka import Consumer, Producer
+from confluent_kafka import AcknowledgeType, Consumer, Producer, ShareConsumer
 from playwright.sync_api import expect
 
 import browsing
@@ -49,6 +50,26 @@ def add_mirror(broker: Deployment, directory: Path) -> None:
         run(broker.sq, "mirror", "pause", "old", flag)
 
 
+def start_worker(sq: Path, bootstrap: str, group: str) -> ShareConsumer:
+    """Of five records, the worker exhausts the first, accepts the second, rejects the third and holds the others."""
+    settings = ("share.auto.offset.reset=earliest", "share.delivery.count.limit=2", "share.record.lock.duration.ms=1h")
+    run(sq, "config", "set", *settings, f"--group={group}", f"--bootstrap={bootstrap}")
+    produce_jobs = partial(subprocess.run, [sq, "produce", "jobs", f"--bootstrap={bootstrap}"], check=True)
+    produce_jobs(input=b"a\nb\nc\n")
+    worker = ShareConsumer(
+        {"bootstrap.servers": bootstrap, "group.id": group, "share.acknowledgement.mode": "explicit"}
+    )
+    worker.subscribe(["jobs"])
+    release = AcknowledgeType.RELEASE
+    for verdicts in ([release, AcknowledgeType.ACCEPT, AcknowledgeType.REJECT], [release]):
+        for message, verdict in zip(worker.poll(TIMEOUT), verdicts, strict=True):
+            worker.acknowledge(message, verdict)
+        assert not any(worker.commit_sync().values())
+    produce_jobs(input=b"d\ne\n")
+    assert len(worker.poll(TIMEOUT)) == 2
+    return worker
+
+
 def test_alerts(_sq: Path, _directory: Path) -> None:
     run("promtool", "check", "config", RULES / "prometheus.yml")
     run("promtool", "test", "rules", RULES / "alerts_test.yml")
@@ -71,6 +92,8 @@ def test_prometheus(sq: Path, directory: Path) -> None:
         assert (http.body("/healthz"), http.body("/readyz"), http.get("/other")[0]) == ("ok\n", "ready\n", 404)
         subprocess.run(["promtool", "check", "metrics"], input=http.body("/metrics").encode(), check=True)
         exported = set(re.findall(r"(?m)^sq_\w+", http.body("/metrics")))
+        # test_share_group checks these.
+        exported |= set(re.findall(r"sq_share_\w+", METRICS))
         families = {re.sub("_(bucket|sum|count)$", "", name) for name in exported}
         documented = set(re.findall(r"`(sq_\w+)`", METRICS))
         assert families == documented, families ^ documented
@@ -238,6 +261,28 @@ def test_clients(sq: Path, directory: Path) -> None:
         expect(retention).to_contain_text("(30 d)Cluster, at run time")
         follow(page, "2")
         expect(retention).to_contain_text("(40 d)Broker, at run time")
+
+
+def test_share_group(sq: Path, directory: Path) -> None:
+    with three_racks(sq, directory) as cluster, closing(start_worker(sq, cluster.bootstrap, MARKUP)):
+        ports = [consoles(directory / f"broker-{broker}.out")[0] for broker in sorted(cluster.live)]
+        metrics = [(name, value) for http in ports for name, value in http.metrics().items()]
+        totals = Counter[str]()
+        for name, value in metrics:
+            if match := re.match(r'(sq_share_\w+)(?:.*outcome="(\w+)")?', name):
+                totals[match[2] or match[1]] += int(value)
+        exported = {name.partition("{")[0] for name, _ in metrics if name.startswith("sq_share_")}
+        assert exported == set(re.findall(r"`(sq_share_\w+)`", METRICS))
+        expected = {"sq_share_backlog_records": 2, "sq_share_in_flight_records": 2, "sq_share_redeliveries_total": 1}
+        expected |= {"accepted": 1, "rejected": 1, "exhausted": 1, "deleted": 0, "sq_share_partitions": 1}
+        assert {name: totals[name] for name in expected} == expected, totals
+        with browser(ports[0].url) as page:
+            follow(page, "Groups")
+            follow(page, MARKUP)
+            for name, text in {"Backlog": "2", "In flight": "2", "Redeliveries": "1"}.items():
+                expect(tile(page, name)).to_have_text(text)
+            expect(page.locator("table", has_text="Given up at").locator("tbody tr")).to_contain_text("jobs / 000")
+            expect(page.locator("main img")).to_have_count(0)
 
 
 def test_demo(sq: Path, directory: Path) -> None:

@@ -25,6 +25,7 @@ from tiering import TOPICS, check_all_readers, check_compacted, snapshot, wait_o
 
 OLDEST_LEVEL, RELEASED_LEVEL, CURRENT_LEVEL = 0, 4, 8
 SET_QUOTA = ("quota", "set", "--user=billing", "producer_byte_rate=1MiB")
+CREATE_SHARE_GROUP = ("group", "reset", "queue", "--share", f"--topic={TOPIC}", "--to-earliest")
 # Version 0.1.0 cannot apply this setting.
 NEW_SETTING = ("compression.zstd.level", "5")
 # More than a segment, so that every mix of versions rolls.
@@ -75,11 +76,17 @@ def check_refuses_new_setting(cluster: Cluster, upgraded: int, old: set[int]) ->
     wait_until(names_old_brokers, f"the error names brokers {old}")
 
 
-def check_refuses_quota(cluster: Cluster, upgraded: int) -> None:
-    command = [str(cluster.sq), *SET_QUOTA, f"--bootstrap={cluster.address(upgraded)}"]
-    result = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT, check=False)
-    if result.returncode != 1 or "level" not in result.stderr:
-        raise CheckFailed(f"beside an old broker, a quota got: {result.stderr or 'no error'}")
+def check_refuses_new_features(cluster: Cluster, upgraded: int) -> None:
+    for words in (SET_QUOTA, CREATE_SHARE_GROUP):
+        command = [str(cluster.sq), *words, f"--bootstrap={cluster.address(upgraded)}"]
+        result = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT, check=False)
+        if result.returncode != 1 or "level" not in result.stderr:
+            raise CheckFailed(f"beside an old broker, {words} got: {result.stderr or 'no error'}")
+
+
+def share_progress(cluster: Cluster) -> list[tuple[int, int]]:
+    partitions = json.loads(cluster.run("group", "describe", "queue", "--json"))["partitions"]
+    return [(each["start"], each["accepted"]) for each in partitions]
 
 
 def check_upgraded(cluster: Cluster, released: Path) -> None:
@@ -205,13 +212,17 @@ def upgrade_released(controller_first: bool, options: argparse.Namespace, direct
                 if len(old) == options.nodes // 2:
                     check_tiering(cluster, ledger, load)
                 if old:
-                    check_refuses_quota(cluster, broker)
+                    check_refuses_new_features(cluster, broker)
                     back_up(cluster, ledger, options.sq, min(old))
                     back_up(cluster, ledger, options.released, broker)
                     expect(feature_level(cluster, broker), RELEASED_LEVEL, f"the feature level with old brokers {old}")
             check_upgraded(cluster, options.released)
             cluster.run(*SET_QUOTA)
             cluster.run("config", "set", "group.max.size=900")
+            cluster.run(*CREATE_SHARE_GROUP)
+            cluster.run("consume", TOPIC, "--share-group=queue", "-n5")
+            progress = share_progress(cluster)
+            expect(sum(accepted for _, accepted in progress), 5, "the records that the share group accepted")
             overrides = [cluster.run(what, "list") for what in ("quota", "config")]
             check_tiering(cluster, ledger, load)
             back_up(cluster, ledger, options.released, broker)
@@ -226,6 +237,7 @@ def upgrade_released(controller_first: bool, options: argparse.Namespace, direct
         expect(result.returncode, 0, f"the exit code of sq restore ({result.stderr})")
         start(restored, 3)
         expect([restored.run(what, "list") for what in ("quota", "config")], overrides, "the quotas and settings")
+        expect(share_progress(restored), progress, "the share group")
         check_all_readers(restored, *snapshot(ledger))
         check_compacted(restored, ledger.logs("compacted"))
         expect(read_traffic(restored), sent, "the traffic after the restore")

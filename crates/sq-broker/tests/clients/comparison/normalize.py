@@ -14,7 +14,7 @@ from .codec import Message
 
 PREFIX = re.compile(r"run\d{4}-")
 # The wording of errors is each broker's own.
-DROPPED = {"ErrorMessage", "BatchIndexErrorMessage", "ThrottleTimeMs"}
+DROPPED = {"ErrorMessage", "BatchIndexErrorMessage", "AcknowledgeErrorMessage", "ThrottleTimeMs"}
 # Only whether these are set is compared.
 HIDDEN = {"Host", "Port", "ClientHost", "ClusterId", "LogDir"}
 HIDDEN |= {"Documentation", "FinalizedFeaturesEpoch", "UsableBytes"}

@@ -175,7 +175,7 @@ def run_tools(stage: Stage) -> None:
     tools.check(SHARE_GROUPS, "--describe --members --group workers", members, [(3, "input:0,1,2")])
     worker.kill()
     tools.run(SHARE_GROUPS, "--delete --group g")
-    check_equal("the groups", re.findall(r"^(\w+)\tshare", stage.command("group", "list"), re.MULTILINE), ["workers"])
+    check_equal("the groups", re.findall(r"^(\w+) +share", stage.command("group", "list"), re.MULTILINE), ["workers"])
 
 
 def run_manual(stage: Stage) -> None:

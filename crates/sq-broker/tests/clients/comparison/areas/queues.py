@@ -2,7 +2,7 @@
 
 import random
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 from ..batches import batch, numbered
@@ -21,7 +21,9 @@ NO_FETCH = {"MaxWaitMs": 0, "MinBytes": 0, "MaxBytes": 0, "MaxRecords": 0}
 
 def acknowledgements(batches: tuple[Batch, ...], topic: str = "~a", partition: int = 0) -> list[Message]:
     listed = [{"FirstOffset": first, "LastOffset": last, "AcknowledgeTypes": types} for first, last, types in batches]
-    return [{"TopicId": topic_id(topic), "Partitions": [{"PartitionIndex": partition, "AcknowledgementBatches": listed}]}]
+    return [
+        {"TopicId": topic_id(topic), "Partitions": [{"PartitionIndex": partition, "AcknowledgementBatches": listed}]}
+    ]
 
 
 @dataclass(frozen=True)
@@ -165,7 +167,12 @@ def membership() -> Steps:
     yield from (b.join(f"stable, {case}", **fields) for case, fields in bad.items())
     yield from (a.heartbeat("epoch 99", MemberEpoch=99), b.join("second member"), a.heartbeat("after a join"))
     yield from (members("stable", IncludeAuthorizedOperations=True), members("other ids", "", "~unknown"))
-    yield from (list_groups("stable", TypesFilter=["share"]), delete_groups("stable"), alter("stable", 0), delete("stable"))
+    yield from (
+        list_groups("stable", TypesFilter=["share"]),
+        delete_groups("stable"),
+        alter("stable", 0),
+        delete("stable"),
+    )
     yield from (member.heartbeat("leaves", MemberEpoch=-1) for member in (a, b))
     yield from (members("left"), list_groups("left"), delete_groups("left"), members("deleted"))
 
@@ -184,7 +191,9 @@ def start_offsets() -> Steps:
     yield from (alter("unknown topic", 0, "~missing"), alter("unknown partition", 0, partition=7), alter("forward", 2))
     yield from (offsets(f"topic {topic}", 0, topic) for topic in (None, "~a", "~b", "~missing"))
     yield from (delete("unknown topic", "~missing"), delete("unread topic", "~b"))
-    yield from (delete_records("set-up", 2, ("~a", 0, 4)), a.join("set-up"), a.fetch("after a deletion"))
+    yield from (delete_records("set-up", 2, ("~a", 0, 4)), a.join("set-up"))
+    # Kafka's first fetch only moves the start.
+    yield replace(a.fetch("after a deletion"), until=lambda response: "FirstOffset" in str(response))
     yield from (a.acknowledge("close", (4, 5, [ACCEPT]), ShareSessionEpoch=-1), a.heartbeat("leaves", MemberEpoch=-1))
     yield from (offsets("finished"), delete("empty"), offsets("deleted"))
 
