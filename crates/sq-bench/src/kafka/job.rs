@@ -98,8 +98,12 @@ impl Job {
             Self::Single | Self::FixedRate | Self::Crossing => 0,
             Self::Wide1 | Self::CatchUp | Self::PerfProducer => 1,
             Self::Wide100 => 2,
-            Self::Tail1 | Self::Transactions | Self::PerfConsumer => 3,
-            Self::Share | Self::ShareLatency | Self::ShareMemory => 3,
+            Self::Tail1
+            | Self::Transactions
+            | Self::PerfConsumer
+            | Self::Share
+            | Self::ShareLatency
+            | Self::ShareMemory => 3,
             Self::Wide1000 | Self::Tail1000 => 4,
             Self::Memory | Self::KillLeader | Self::SlowDisk => 5,
         }

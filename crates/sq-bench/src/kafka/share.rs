@@ -22,7 +22,7 @@ use crate::time::{now, wait_until};
 use crate::wire::Connection;
 use crate::writes::producer::Load;
 
-/// Batches of about the size that the Java producer fills by default.
+/// Four batches fill a fetch.
 const QUEUE: Topic = Topic(
     "queue",
     Load {
