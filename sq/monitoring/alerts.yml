@@ -202,7 +202,7 @@ groups:
           summary: Transactional ids that were used within a day are being evicted; raise transaction.memory_bytes
           runbook: sq/docs/runbooks.md#sqtransactionalidsevictedearly
       - alert: SqMemoryLimitNear
-        expr: sq_memory_used_bytes{pool=~"groups|producers"} / sq_memory_limit_bytes > 0.9
+        expr: sq_memory_used_bytes{pool=~"groups|producers|share_sessions"} / sq_memory_limit_bytes > 0.9
         for: 10m
         labels: {severity: warning}
         annotations:
