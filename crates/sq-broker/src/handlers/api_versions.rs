@@ -24,8 +24,8 @@ pub(crate) fn handle(version: i16, request: &ApiVersionsRequest) -> ApiVersionsR
 
 /// Kafka's features (KIP-584), each with its version and the cluster's feature level that allows it.
 const FEATURES: [(&str, i16, u32); 2] = [
-    ("share.version", 1, SHARE_GROUP_LEVEL),
     ("transaction.version", 2, ARCHIVE_LEVEL),
+    ("share.version", 1, SHARE_GROUP_LEVEL),
 ];
 
 pub(super) fn with_features(

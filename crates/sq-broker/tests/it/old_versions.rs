@@ -21,14 +21,17 @@ async fn call(client: &mut Client, api: ApiKey, version: i16, body: &[&[u8]]) ->
 }
 
 #[test]
-fn only_fetch_is_advertised_without_version_0() {
+fn only_fetch_and_share_groups_are_advertised_without_version_0() {
     block_on(async {
         let broker = TestBroker::start().await;
         let request = ApiVersionsRequest::default();
         let mut apis = broker.client().await.call(0, &request).await.api_keys;
         apis.retain(|api| api.min_version > 0);
         let oldest: Vec<_> = apis.iter().map(|a| (a.api_key, a.min_version)).collect();
-        assert_eq!(oldest, [(ApiKey::Fetch as i16, 4)]);
+        // Version 0 of these was a preview, which Kafka has removed.
+        let shares = [76, 77, 78, 79].map(|key| (key, 1));
+        assert_eq!(oldest[0], (ApiKey::Fetch as i16, 4));
+        assert_eq!(oldest[1..], shares);
         broker.stop().await;
     });
 }

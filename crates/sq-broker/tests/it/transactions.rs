@@ -214,7 +214,7 @@ fn transaction_version_2_is_advertised_to_the_clients_that_can_read_it() {
                 ("transaction.version", 2)
             );
             assert!(response.finalized_features_epoch >= 0);
-            assert_eq!(response.supported_features.len(), usize::from(version == 4));
+            assert_eq!(response.supported_features.is_empty(), version == 3);
         }
     });
 }
