@@ -70,9 +70,9 @@ async fn print_all(
             deadline = consumer.client.deadline();
         }
         if all.is_empty() && !args.follow {
-            let (waiting, finished) = survey(consumer, group).await?;
+            let (waiting, accepted) = survey(consumer, group).await?;
             if waiting == Some(0) {
-                if printed == 0 && finished == 0 {
+                if printed == 0 && accepted == 0 {
                     note(
                         "a new share group starts at the end of each partition, unless its share.auto.offset.reset says otherwise",
                     );
@@ -92,10 +92,10 @@ async fn print_all(
 }
 
 /// The records that wait for a delivery in the member's partitions, if that is known for all, and the
-/// offsets that the group has finished there.
+/// records that the group has accepted there.
 async fn survey(consumer: &mut ShareConsumer, group: &str) -> Result<(Option<u64>, u64)> {
     let all = statuses(&mut consumer.client, group).await?;
-    let (mut waiting, mut finished) = (consumer.partitions().next().map(|_| 0), 0);
+    let (mut waiting, mut accepted) = (consumer.partitions().next().map(|_| 0), 0);
     for partition in consumer.partitions() {
         let status = all
             .iter()
@@ -104,9 +104,9 @@ async fn survey(consumer: &mut ShareConsumer, group: &str) -> Result<(Option<u64
         waiting = waiting
             .zip(backlog)
             .map(|(sum, backlog)| sum + backlog.records.saturating_sub(backlog.in_flight));
-        finished += status.map_or(0, |status| status.progress.counts.accepted);
+        accepted += status.map_or(0, |status| status.progress.counts.accepted);
     }
-    Ok((waiting, finished))
+    Ok((waiting, accepted))
 }
 
 /// Prints the locked records, up to `count` in all. Returns the offset up to which they are done.

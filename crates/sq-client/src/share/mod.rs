@@ -93,8 +93,8 @@ impl ShareConsumer {
         all.filter_map(|(id, index)| Some((self.names.get(id)?.as_str(), *index)))
     }
 
-    /// Joins the group, or stays in it. Sends a heartbeat only when one is due.
-    pub async fn stay(&mut self) -> Result<(), TopicError> {
+    /// Also joins the group.
+    async fn heartbeat_if_due(&mut self) -> Result<(), TopicError> {
         let clock = self.client.dialer.clock.clone();
         while clock.now() >= self.heartbeat_at {
             let names = self.topics.iter().map(|name| topic_name(name));
@@ -168,7 +168,7 @@ impl ShareConsumer {
             self.names.insert(topic.topic_id, name);
         }
         self.needs_metadata = found < self.assigned.len();
-        self.commit_where(|leader| leader.partitions.is_empty(), true)
+        self.close_sessions(|leader| leader.partitions.is_empty())
             .await;
         self.leaders
             .retain(|_, leader| !leader.partitions.is_empty());
@@ -183,7 +183,7 @@ impl ShareConsumer {
         is_exact: bool,
         wait_ms: i32,
     ) -> Result<Vec<Locked>, TopicError> {
-        self.stay().await?;
+        self.heartbeat_if_due().await?;
         if self.needs_metadata {
             self.find_leaders().await?;
         }
@@ -310,18 +310,8 @@ impl ShareConsumer {
         }
     }
 
-    /// Sends the acceptances that wait for a fetch.
-    pub async fn commit(&mut self) {
-        let has_unsent = |leader: &Leader| {
-            leader
-                .session
-                .iter()
-                .any(|(_, session)| !session.unsent_records().is_empty())
-        };
-        self.commit_where(has_unsent, false).await;
-    }
-
-    async fn commit_where(&mut self, is_chosen: fn(&Leader) -> bool, closes: bool) {
+    /// Ends the sessions of the chosen leaders, with their unsent acceptances.
+    async fn close_sessions(&mut self, is_chosen: fn(&Leader) -> bool) {
         let mut outcomes = Vec::new();
         for leader in self.leaders.values_mut() {
             if is_chosen(leader)
@@ -329,11 +319,10 @@ impl ShareConsumer {
             {
                 let sent = session.unsent_records();
                 let response = connection
-                    .call(&session.commit(closes))
+                    .call(&session.commit(true))
                     .await
                     .ok()
                     .filter(|r| r.error_code == 0);
-                leader.session = (response.is_some() && !closes).then_some((connection, session));
                 outcomes.push((sent, response.unwrap_or_default().responses));
             }
         }
@@ -349,7 +338,7 @@ impl ShareConsumer {
 
     /// Sends the last acceptances, releases all other records and leaves the group.
     pub async fn close(&mut self) -> Result<(), TopicError> {
-        self.commit_where(|_| true, true).await;
+        self.close_sessions(|_| true).await;
         if std::mem::replace(&mut self.heartbeat.member_epoch, -1) > 0 {
             self.heartbeat.subscribed_topic_names = None;
             let (request, group) = (&self.heartbeat, self.heartbeat.group_id.as_str());

@@ -320,7 +320,8 @@ impl Groups {
         Ok(deleted.collect())
     }
 
-    /// A queue may be idle for any time, so only the deletion of its topic ends its progress.
+    /// A queue may be idle for any time, so only the deletion of its topic ends its progress. A coordinator
+    /// knows every topic in its log, because its metadata is no older than its election.
     pub(super) fn forget_deleted_shares(&mut self, cx: &mut Context<'_>, id: &str) {
         let keys = self
             .by_id
