@@ -16,6 +16,8 @@ pub mod batch;
 pub mod broker;
 pub mod cli;
 pub mod cluster;
+#[cfg(test)]
+mod cluster_tests;
 mod compaction;
 mod compat;
 pub mod config;

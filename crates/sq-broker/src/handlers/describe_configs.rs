@@ -70,7 +70,7 @@ pub(crate) struct Described {
     synonyms: Vec<(&'static str, String, Source)>,
 }
 
-pub(super) async fn handle<F: FileSystem>(
+pub(crate) async fn handle<F: FileSystem>(
     broker: &Broker<F>,
     request: DescribeConfigsRequest,
 ) -> DescribeConfigsResponse {

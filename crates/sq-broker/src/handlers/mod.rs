@@ -1,7 +1,7 @@
 //! Request handlers, one file per API. A handler works on a snapshot of the topic map and holds no
 //! lock while it waits. The server applies ACLs, and `dispatch` routes the request.
 
-mod admin;
+pub(crate) mod admin;
 mod alter_configs;
 pub(crate) mod api_versions;
 pub(crate) mod authorize;
@@ -22,7 +22,7 @@ mod describe_topic_partitions;
 mod dispatch;
 mod dynamic_configs;
 mod elect_leaders;
-mod fetch;
+pub(crate) mod fetch;
 mod find_coordinator;
 mod group;
 mod list_config_resources;
@@ -34,9 +34,9 @@ mod operations;
 mod overrides;
 mod produce;
 mod quotas;
-mod security;
+pub(crate) mod security;
 mod share;
-mod transaction;
+pub(crate) mod transaction;
 
 use std::fmt::Display;
 use std::net::SocketAddr;
@@ -91,7 +91,7 @@ impl Caller {
 }
 
 /// Formats a protocol string.
-fn text(text: impl Display) -> StrBytes {
+pub(crate) fn text(text: impl Display) -> StrBytes {
     StrBytes::from_string(format!("{text}"))
 }
 
@@ -140,8 +140,6 @@ fn check_leader_epoch<F: FileSystem>(
     }
 }
 
-#[cfg(test)]
-mod cluster_tests;
 #[cfg(test)]
 mod epoch_tests;
 #[cfg(test)]

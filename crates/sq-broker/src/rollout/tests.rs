@@ -1,4 +1,4 @@
-//! The decisions, on hand-made surveys. `handlers/cluster_tests/admin/rollout.rs` runs whole brokers.
+//! The decisions, on hand-made surveys. `cluster_tests/admin/rollout.rs` runs whole brokers.
 
 use std::time::Duration;
 

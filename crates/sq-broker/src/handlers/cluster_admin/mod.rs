@@ -32,7 +32,7 @@ const NAMED_TOPICS: usize = 3;
 /// A promotion may name a few thousand topics.
 const MAX_COMMAND_BYTES: usize = 64 << 10;
 
-pub(super) async fn handle<F: FileSystem>(
+pub(crate) async fn handle<F: FileSystem>(
     broker: &Broker<F>,
     request: &ClusterAdminRequest,
 ) -> ClusterAdminResponse {

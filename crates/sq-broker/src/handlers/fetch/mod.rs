@@ -35,7 +35,7 @@ use session::Session;
 
 pub use ahead::ReadAhead;
 pub use request::FetchCursor;
-pub(super) use request::{BY_ID, Client};
+pub(crate) use request::{BY_ID, Client};
 pub(super) use session::NO_SESSION;
 
 /// How long a fetch without a `max_wait` gives opening partitions and remote reads, if it has
@@ -47,7 +47,7 @@ const MEMORY_CHECK: Duration = Duration::from_secs(1);
 
 /// Returns the response and the fetch memory that its batches hold. `authorizer` is for the topics
 /// of a session, which the request does not name.
-pub(super) async fn handle<F: FileSystem>(
+pub(crate) async fn handle<F: FileSystem>(
     broker: &Broker<F>,
     (caller, client): (&Caller, Client<'_>),
     (version, request): (i16, FetchRequest),

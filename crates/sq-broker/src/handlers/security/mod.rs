@@ -1,7 +1,7 @@
 //! User and ACL administration, and SASL requests outside a login.
 
-pub(super) mod acls;
-pub(super) mod users;
+pub(crate) mod acls;
+pub(crate) mod users;
 
 use kafka_protocol::messages::{SaslAuthenticateResponse, SaslHandshakeResponse};
 use sq_meta::{AccessChange, Operation, ProposeError};

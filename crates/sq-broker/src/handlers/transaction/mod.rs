@@ -1,6 +1,6 @@
 //! The requests of transactional producers, and of the operators who watch them.
 
-pub(super) mod admin;
+pub(crate) mod admin;
 pub(super) mod init_producer_id;
 pub(super) mod offsets;
 #[cfg(test)]

@@ -37,8 +37,8 @@ use sq_storage::log::Executor;
 use sq_util::budget::MemoryPermit;
 use tokio::sync::watch;
 
-use super::{Caller, cluster_admin, fetch, text};
 use crate::broker::{Broker, BrokerEnv};
+use crate::handlers::{Caller, cluster_admin, fetch, text};
 use crate::testing::{DIR, TestBroker, new_topic};
 use network::TestNetwork;
 
