@@ -1,6 +1,6 @@
 //! Commits changes to dynamic settings and quotas, and writes them to the audit log.
 
-use sq_meta::internal::{OverrideChange, SHARING_LEVEL, Scope};
+use sq_meta::internal::{OVERRIDE_LEVEL, OverrideChange, Scope};
 use sq_meta::{Operation, ProposeError};
 use sq_protocol::ResponseError;
 use sq_security::Principal;
@@ -37,7 +37,7 @@ pub(super) fn check<F: FileSystem>(
     changes: &[OverrideChange],
 ) -> Result<(), Refusal> {
     let feature = "changing quotas and settings at run time";
-    let available = broker.meta.require_feature(feature, SHARING_LEVEL);
+    let available = broker.meta.require_feature(feature, OVERRIDE_LEVEL);
     available.map_err(|error| invalid_request(error.to_string()))?;
     let state = broker.meta.state();
     let all = state.overrides();

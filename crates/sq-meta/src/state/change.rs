@@ -27,8 +27,10 @@ use crate::ids::{BrokerId, PartitionId, TopicId};
 pub const FEATURE_LEVEL: u32 = 8;
 /// The level that share groups need.
 pub const SHARE_GROUP_LEVEL: u32 = 8;
-/// The level that quotas, dynamic settings and reads within a rack need.
-pub const SHARING_LEVEL: u32 = 7;
+/// The level that reads within a rack need.
+pub const RACK_READ_LEVEL: u32 = 7;
+/// The level that quotas and dynamic settings need.
+pub const OVERRIDE_LEVEL: u32 = 7;
 /// The level that mirrors need.
 pub const MIRROR_LEVEL: u32 = 6;
 /// The level that claims and recorded defaults need.
@@ -117,7 +119,7 @@ pub enum Change {
     },
     /// Changes the mirror of this name. Needs [`MIRROR_LEVEL`].
     Mirror(String, Box<MirrorChange>),
-    /// Changes dynamic settings or quotas. Needs [`SHARING_LEVEL`].
+    /// Changes dynamic settings or quotas. Needs [`OVERRIDE_LEVEL`].
     Override(Box<OverrideChange>),
 }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 use kafka_protocol::messages::FetchRequest;
 use parking_lot::Mutex;
 use sq_meta::PartitionId;
-use sq_meta::internal::SHARING_LEVEL;
+use sq_meta::internal::RACK_READ_LEVEL;
 use sq_sim::{FileSystem, Instant};
 
 use super::request::FetchTarget;
@@ -46,7 +46,7 @@ impl Locality {
                 let state = cluster.state();
                 let is_in_rack =
                     |b: &std::sync::Arc<sq_meta::Broker>| b.rack.as_deref() == Some(rack);
-                state.feature_level() >= SHARING_LEVEL && state.brokers().any(is_in_rack)
+                state.feature_level() >= RACK_READ_LEVEL && state.brokers().any(is_in_rack)
             });
         let is_elsewhere = is_enabled && is_same_rack != Some(true);
         Self {
