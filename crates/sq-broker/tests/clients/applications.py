@@ -14,8 +14,8 @@ from scenarios import (
     kafka_tools,
     mirror,
     mirror_maker,
-    queues,
     quixstreams_restore,
+    share_groups,
     spark,
     spring,
     transactional_copy,
@@ -30,13 +30,13 @@ SCENARIOS: dict[str, Scenario] = {
     "mirror 4.4": partial(mirror.run, kafka.VERSION),
     "streams": kafka_streams.run,
     "connect": connect_files.run,
-    "queue workers": queues.run_workers,
-    "queue tools": queues.run_tools,
+    "share workers": share_groups.run_workers,
+    "share tools": share_groups.run_tools,
     "gaps": gaps.run,
     "quixstreams": quixstreams_restore.run,
     **{f"copy {client}": partial(transactional_copy.run, client) for client in transactional_copy.CLIENTS},
-    "queue modes": queues.run_modes,
-    "queue manual": queues.run_manual,
+    "share modes": share_groups.run_modes,
+    "share manual": share_groups.run_manual,
 }
 # These run only with --all. They fetch their Java libraries on first use.
 ON_DEMAND: dict[str, Scenario] = {
@@ -72,7 +72,7 @@ def main() -> int:
     parser.set_defaults(nodes=None)
     options = parser.parse_args()
     if options.install:
-        for program in (kafka_streams.PROGRAM, spring.PROGRAM, flink.PROGRAM, spark.PROGRAM, queues.WORKER):
+        for program in (kafka_streams.PROGRAM, spring.PROGRAM, flink.PROGRAM, spark.PROGRAM, share_groups.WORKER):
             program.install()
         kafka.tools_class_path()
         return 0
