@@ -27,8 +27,8 @@ import yaml
 from kubelet import COPY_SECONDS, ZONES, HookFailed, Manifest, Namespace, of_kind
 
 from suite import s3
-from suite.clients import ROOT, TOOLS
-from suite.deployment import TIMEOUT, CheckFailed, wait_until
+from suite.checks import TIMEOUT, CheckFailed, wait_until
+from suite.clients import ROOT
 from suite.jobs import argument_parser, run_jobs
 from suite.traffic import TOPIC, Load
 
@@ -373,13 +373,12 @@ def main() -> int:
     parser = argument_parser(__doc__, jobs=2)
     parser.add_argument("--helm", type=Path, default=ROOT / "target/helm/bin/helm", help="Helm's binary")
     parser.add_argument("--minio", type=Path, default=ROOT / "target/s3/bin/minio", help="the S3 server's binary")
-    parser.add_argument("--all", action="store_true", help="also run the tests and steps that CI leaves out")
+    parser.add_argument("--all", action="store_true", help="also run the slower tests and steps")
     options = parser.parse_args()
     for tool, function in ((options.helm, "deploy_tools"), (options.minio, "s3_server")):
         if not tool.is_file():
             parser.error(f"{tool} is missing; run `bash .ci/run {function}`")
     tests = [restarts, scaling, secured, render, *([mistakes, slow_drain, one_broker] if options.all else [])]
-    TOOLS.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory() as directory, closing(sandbox.Network(Path(directory))) as options.network:
         return run_jobs({test.__name__: partial(test, options) for test in tests}, options)
 

@@ -1,25 +1,28 @@
 """Tests the image's files, the compose files and the dashboard, without a container engine.
 
-Needs docker-compose, prometheus and busybox on PATH. `bash .ci/run container_tools` installs them.
+Needs docker-compose, prometheus and busybox. `bash .ci/run deploy_tools` and `monitoring_tools` install them.
 """
 
 import argparse
 import json
+import os
 import re
 import shutil
 import subprocess
 import sys
-import tempfile
-import time
-import traceback
 from collections.abc import Callable
+from contextlib import closing
 from functools import partial
 from pathlib import Path
+
+sys.path.insert(0, str(Path(__file__).resolve().parents[3] / "crates/sq-broker/tests/clients"))
 
 import dashboard
 import sandbox
 from engine import DEPLOY, REPOSITORY, Image, Project, Service, run, sq_image, stop, wait_for
 from sandbox import Mount, Network
+
+from suite.jobs import argument_parser, run_jobs
 
 PROMETHEUS = "http://127.0.0.1:9090"
 PATIENCE = "--timeout-ms=2m"
@@ -189,44 +192,27 @@ def test_systemd_unit(network: Network, image: Image) -> None:
     assert unit.name not in result.stderr, result.stderr
 
 
-def run_test(test: Callable[[Network, Image], None], directory: Path, image: Image) -> bool:
-    started = time.monotonic()
-    directory.mkdir()
-    network = Network(directory)
-    try:
-        test(network, image)
-    except Exception:  # noqa: BLE001 (the logs are needed whatever failed)
-        for log in sorted(directory.glob("*.log")):
-            print(f"--- {log.name}", *log.read_text().splitlines()[-40:], sep="\n")
-        print(f"{test.__name__}: FAILED\n{traceback.format_exc()}", flush=True)
-        return False
-    network.close()
-    print(f"{test.__name__}: ok, {time.monotonic() - started:.0f} s", flush=True)
-    return True
+def run_test(test: Callable[[Network, Image], None], options: argparse.Namespace, directory: Path) -> None:
+    root = options.root or directory / "image"
+    if not options.root:
+        run("sh", DEPLOY / "image/assemble.sh", root, options.sq, program("busybox"), REPOSITORY / "LICENSE")
+    with closing(Network(directory)) as network:
+        test(network, sq_image(root.resolve()))
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("filter", nargs="?", default="", help="run only tests whose name matches this regex")
-    source = parser.add_mutually_exclusive_group(required=True)
-    source.add_argument("--sq", type=Path, help="assemble the image's files around this binary")
-    source.add_argument("--root", type=Path, help="the files of a built image")
+    parser = argument_parser(__doc__, jobs=1)
+    parser.add_argument("--root", type=Path, help="the files of a built image, in place of one assembled around --sq")
     options = parser.parse_args()
+    if options.jobs != 1:
+        parser.error("the tests publish the same ports, so --jobs must be 1")
     sandbox.enter()
+    target = REPOSITORY / "target"
+    os.environ["PATH"] = f"{target}/containers/bin:{target}/monitoring/usr/bin:{os.environ['PATH']}"
     tests = [test_docker_run, test_unready, test_own_settings, test_one_broker, test_cluster]
     if shutil.which("systemd-analyze"):
         tests.append(test_systemd_unit)
-    tests = [test for test in tests if re.search(options.filter, test.__name__)]
-    passed = 0
-    with tempfile.TemporaryDirectory(prefix="sq-compose-", ignore_cleanup_errors=True) as name:
-        root = options.root or Path(name, "image")
-        if options.sq:
-            run("sh", DEPLOY / "image/assemble.sh", root, options.sq, program("busybox"), REPOSITORY / "LICENSE")
-        # A failed test leaves its ports taken, so the run ends there.
-        while passed < len(tests) and run_test(tests[passed], Path(name, str(passed)), sq_image(root.resolve())):
-            passed += 1
-    print(f"{passed} passed, {len(tests) - passed} failed")
-    return 0 if 0 < passed == len(tests) else 1
+    return run_jobs({test.__name__: partial(run_test, test, options) for test in tests}, options)
 
 
 if __name__ == "__main__":

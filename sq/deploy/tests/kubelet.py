@@ -22,7 +22,7 @@ from typing import Any
 
 from sandbox import Mount, Network
 
-from suite.deployment import CheckFailed
+from suite.checks import CheckFailed
 
 Manifest = dict[str, Any]
 ZONES = ("zone-a", "zone-b", "zone-c")

@@ -59,6 +59,7 @@ class Network:
         self.hosts = self.directory / "hosts"
         self._names: dict[str, Mapping[str, Sequence[str]]] = {}
         self._lock = threading.Lock()
+        self._containers: list[Container] = []
         self.hosts.touch()
         self.set_names("", {"localhost": ["127.0.0.1"]})
         _shell(f"""ip link add {self.bridge} type bridge
@@ -67,6 +68,8 @@ class Network:
             mount --bind {shlex.quote(str(self.hosts))} /etc/hosts""")
 
     def close(self) -> None:
+        for container in self._containers:
+            container.close()
         _shell(f"umount --lazy /etc/hosts; ip link delete {self.bridge}")
 
     def set_names(self, owner: str, names: Mapping[str, Sequence[str]]) -> None:
@@ -91,7 +94,9 @@ class Network:
         if root is None:
             libraries = [path for path in map(Path, ("/lib", "/lib64")) if path.exists()]
             programs += [Mount(path.resolve(), str(path), read_only=True) for path in libraries]
-        return Container(self, hostname, [*programs, *mounts], user, root)
+        container = Container(self, hostname, [*programs, *mounts], user, root)
+        self._containers.append(container)
+        return container
 
 
 class Container:

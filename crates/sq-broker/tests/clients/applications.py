@@ -55,7 +55,6 @@ CONFIGS: dict[Scenario, Callable[[Path, int], str]] = {
     mirror.run_flink: mirror.broker_config,
     mirror_maker.run: mirror_maker.broker_config,
     kafka_tools.run: kafka_tools.broker_config,
-    quixstreams_restore.run: quixstreams_restore.broker_config,
 }
 
 
@@ -74,7 +73,10 @@ def main() -> int:
     if options.install:
         for program in (kafka_streams.PROGRAM, spring.PROGRAM, flink.PROGRAM, spark.PROGRAM, share_groups.WORKER):
             program.install()
+        kafka.class_path()
+        kafka.class_path(kafka.OLD_VERSION)
         kafka.tools_class_path()
+        mirror_maker.class_path()
         return 0
     if options.nodes is not None and options.nodes != 1 and options.nodes < 3:
         parser.error("needs 1 node, or at least 3")

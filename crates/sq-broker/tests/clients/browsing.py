@@ -10,8 +10,10 @@ from typing import Any
 from confluent_kafka import Producer
 from playwright.sync_api import Locator, Page, expect
 
+from suite import releases
+from suite.checks import TIMEOUT, wait_until
 from suite.cluster import Cluster
-from suite.deployment import TIMEOUT, Deployment, wait_until
+from suite.deployment import Deployment
 from suite.web import HTTP, MARKUP, Http, browser, commit, consoles, follow, run, tile
 
 CODECS = ("none", "gzip", "snappy", "lz4", "zstd")
@@ -198,19 +200,16 @@ def console_beside(released: Path, sq: Path, directory: Path) -> Iterator[Page]:
             yield page
 
 
-def check_released_leader(released: Path, sq: Path, directory: Path) -> None:
-    with console_beside(released, sq, directory) as page:
+def check_released_leader(binaries: Path, release: str, sq: Path, directory: Path) -> None:
+    with console_beside(releases.binary(binaries, release), sq, directory) as page:
+        if release == releases.OLDEST:
+            expect(page.get_by_role("status")).to_contain_text("Broker 1 runs an older release")
         follow(page, "orders")
         follow(page, "Records")
-        expect(column(page, "Key")).to_have_text(["order-0"])
-
-
-def check_older_leader(oldest: Path, sq: Path, directory: Path) -> None:
-    with console_beside(oldest, sq, directory) as page:
-        expect(page.get_by_role("status")).to_contain_text("Broker 1 runs an older release")
-        follow(page, "orders")
-        follow(page, "Records")
-        expect(page.locator(".note")).to_contain_text("Partition 0: The leader, broker 1, runs an older release")
+        if release == releases.OLDEST:
+            expect(page.locator(".note")).to_contain_text("Partition 0: The leader, broker 1, runs an older release")
+        else:
+            expect(column(page, "Key")).to_have_text(["order-0"])
 
 
 def is_online(http: Http) -> bool:

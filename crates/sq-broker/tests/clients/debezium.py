@@ -17,8 +17,10 @@ from typing import Any
 from scenarios.reading import Reader
 from scenarios.stage import Stage, check_equal
 from scenarios.worker import Worker
-from suite.deployment import TIMEOUT, CheckFailed, reserve_ports
+from suite import maven
+from suite.checks import TIMEOUT, CheckFailed
 from suite.jobs import argument_parser, run_jobs
+from suite.ports import reserve_ports
 
 TOPIC = "shop.public.items"
 CONNECTOR = {
@@ -39,6 +41,10 @@ CONNECTOR = {
 ROWS = 50
 # Operation, row id and the row's new name. A tombstone has no operation.
 Event = tuple[str | None, int, str | None]
+
+
+def class_path() -> str:
+    return maven.fetch("debezium", ["io.debezium:debezium-connector-postgres:3.1.1.Final"])
 
 
 @contextmanager
@@ -97,7 +103,7 @@ def run(options: argparse.Namespace, directory: Path) -> None:
     with Stage(options.sq, directory, options.nodes) as stage, postgres(stage) as (port, execute):
         execute("CREATE TABLE items (id integer PRIMARY KEY, name text); INSERT INTO items VALUES (0, 'old')")
         events: list[Event] = [("r", 0, "old")]
-        worker = Worker(stage)
+        worker = Worker(stage, class_path())
         worker.configure("shop", CONNECTOR | {"database.port": str(port)})
         reader = Reader(stage, TOPIC)
         reader.wait_count(len(events))
@@ -114,13 +120,18 @@ def run(options: argparse.Namespace, directory: Path) -> None:
         stage.wait_compacted("connect-offsets")
         worker.program.kill()
         change()
-        worker = Worker(stage)
+        worker = Worker(stage, class_path())
         change_and_wait()
         check_equal("the change events", [parse(*record) for record in reader.finish()], events)
 
 
 def main() -> int:
-    options = argument_parser(__doc__, jobs=1).parse_args()
+    parser = argument_parser(__doc__, jobs=1)
+    parser.add_argument("--install", action="store_true", help="only fetch Debezium")
+    options = parser.parse_args()
+    if options.install:
+        class_path()
+        return 0
     return run_jobs({"debezium": partial(run, options)}, options)
 
 

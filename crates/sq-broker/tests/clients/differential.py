@@ -12,7 +12,6 @@ import random
 import re
 import shutil
 import sys
-import tempfile
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -21,7 +20,9 @@ from comparison import areas, known, pair
 from comparison.run import Broker
 from comparison.steps import Sequence, Step
 from suite import kafka
+from suite.checks import find_panic
 from suite.clients import TOOLS
+from suite.jobs import scratch_directory
 
 MAX_SHRUNK = 3
 
@@ -106,12 +107,14 @@ def main() -> int:
     names = options.area or every_area
     patterns = known.load()
     report, versions = Report(), dict[str, tuple[int, int]]()
-    directory = Path(tempfile.mkdtemp(prefix="run-differential-", dir=TOOLS))
+    directory = scratch_directory("differential")
     for version, sequences in select(names, options).items():
         with pair.start(options.sq, version, directory / version) as (reference, sq):
             compare(pair.Pair(reference, sq, patterns, options.verbose), sequences, options, report)
             # An older Kafka has another name for some APIs.
             versions = advertised(sq) if version == kafka.VERSION else versions
+    if panic := find_panic(directory):
+        report.check("log", [panic])
     if not options.filters:
         if options.area:
             # Other areas may show the rest of a pattern.

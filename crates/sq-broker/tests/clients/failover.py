@@ -2,22 +2,22 @@
 """Kills, pauses and restarts the brokers of a loaded cluster. No acknowledged record or commit may be lost."""
 
 import argparse
-import random
 import statistics
 import sys
 from collections.abc import Callable
 from contextlib import closing
 from functools import partial
 from pathlib import Path
+from random import Random
 
 from suite.cluster import Cluster
 from suite.jobs import argument_parser, run_jobs
 from suite.traffic import TOPIC, Traffic
 
-Fault = Callable[[Cluster, Traffic], None]
+Fault = Callable[[Cluster, Traffic, Random], None]
 
 
-def choose(cluster: Cluster, role: str) -> int:
+def choose(cluster: Cluster, role: str, random: Random) -> int:
     controller = cluster.wait_healthy()
     while role != "raft-leader":
         # Leadership can be in transit; then ask again.
@@ -26,33 +26,33 @@ def choose(cluster: Cluster, role: str) -> int:
         active = (each for each in partition["segments"] if each["state"] == "active")
         followers = [broker for each in active for broker in each["replicas"] if broker != leader]
         if leader and followers:
-            return leader if role == "leader" else random.choice(followers)
+            return leader if role == "leader" else random.choice(sorted(followers))
     return controller
 
 
-def kill(role: str, cluster: Cluster, traffic: Traffic) -> None:
-    broker = choose(cluster, role)
+def kill(role: str, cluster: Cluster, traffic: Traffic, random: Random) -> None:
+    broker = choose(cluster, role, random)
     cluster.kill(broker)
     traffic.wait_progress()
     traffic.check_commit()
     cluster.start(broker)
 
 
-def pause(role: str, cluster: Cluster, traffic: Traffic) -> None:
-    broker = choose(cluster, role)
+def pause(role: str, cluster: Cluster, traffic: Traffic, random: Random) -> None:
+    broker = choose(cluster, role, random)
     cluster.pause(broker)
     traffic.wait_progress()
     traffic.check_commit()
     cluster.resume(broker)
 
 
-def kill_all(cluster: Cluster, _: Traffic) -> None:
+def kill_all(cluster: Cluster, _traffic: Traffic, _random: Random) -> None:
     brokers = cluster.live
     cluster.kill(*brokers)
     cluster.start(*brokers)
 
 
-def rolling_restart(cluster: Cluster, traffic: Traffic) -> None:
+def rolling_restart(cluster: Cluster, traffic: Traffic, _random: Random) -> None:
     for broker in cluster.live:
         cluster.stop(broker)
         traffic.wait_progress()
@@ -68,18 +68,16 @@ FAULTS: dict[str, Fault] = {
 
 
 def run_fault(name: str, options: argparse.Namespace, directory: Path) -> None:
-    pauses = []
+    pauses, random = [], Random(f"{name} {options.seed}")
     with closing(Cluster(options.sq, directory)) as cluster:
-        for _ in range(options.nodes):
-            cluster.add()
-        cluster.wait_healthy()
+        cluster.form(options.nodes)
         with closing(Traffic(cluster)) as traffic:
             for _ in range(options.rounds):
                 # Up to about a segment, so that faults hit every stage of a roll.
                 traffic.wait_progress(random.randint(10, 150))
                 traffic.commit()
                 traffic.take_longest_pause()
-                FAULTS[name](cluster, traffic)
+                FAULTS[name](cluster, traffic, random)
                 cluster.wait_healthy()
                 traffic.wait_progress()
                 pauses.append(traffic.take_longest_pause())
@@ -91,6 +89,7 @@ def run_fault(name: str, options: argparse.Namespace, directory: Path) -> None:
 def main() -> int:
     parser = argument_parser(__doc__, jobs=1)
     parser.add_argument("--rounds", type=int, default=20, help="times to inject each fault")
+    parser.add_argument("--seed", type=int, default=1, help="picks the follower and the moment of each fault")
     parser.set_defaults(nodes=4)
     options = parser.parse_args()
     if options.nodes < 3 or options.rounds < 1:

@@ -8,8 +8,9 @@ from functools import partial
 from itertools import product
 from pathlib import Path
 
+from suite.checks import CheckFailed
 from suite.clients import HERE, KINDS, PYTHON
-from suite.deployment import CheckFailed, Deployment
+from suite.deployment import Deployment
 from suite.group import Group
 from suite.jobs import argument_parser, run_jobs
 
@@ -94,7 +95,7 @@ def check_resume(sq: Deployment, group: Group) -> None:
 
 def run_scenario(client: str, mode: str, options: argparse.Namespace, directory: Path) -> None:
     with (
-        Deployment(options.sq, directory, options.nodes, CONFIG) as sq,
+        Deployment(options.sq, directory, options.nodes, CONFIG, steady=True) as sq,
         closing(Group(sq, member_command(client), mode)) as group,
     ):
         group.add()
@@ -108,7 +109,7 @@ def run_scenario(client: str, mode: str, options: argparse.Namespace, directory:
 def run_migration(client: str, mode: str, options: argparse.Namespace, directory: Path) -> None:
     """Replaces classic members with KIP-848 members one at a time, and back, across broker crashes."""
     with (
-        Deployment(options.sq, directory, options.nodes, CONFIG) as sq,
+        Deployment(options.sq, directory, options.nodes, CONFIG, steady=True) as sq,
         closing(Group(sq, member_command(client), mode)) as group,
     ):
         group.add()

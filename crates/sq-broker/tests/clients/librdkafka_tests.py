@@ -12,9 +12,10 @@ from pathlib import Path
 from librdkafka import selection
 from librdkafka.build import BUILD, build
 from librdkafka.selection import Case
+from suite.checks import CheckFailed
 from suite.clients import HERE, TOOLS
 from suite.cluster import Cluster
-from suite.deployment import CheckFailed, Deployment
+from suite.deployment import Deployment
 from suite.jobs import TimingSensitive, argument_parser, run_jobs
 from suite.racks import rack_bytes, three_racks
 
@@ -89,7 +90,7 @@ def run_case(case: Case, options: argparse.Namespace, directory: Path) -> None:
             if not exit_code and (far or not near):
                 raise CheckFailed(f"{near} bytes stayed in the rack, and {far} did not")
     else:
-        with Deployment(options.sq, directory, options.nodes, config) as sq:
+        with Deployment(options.sq, directory, options.nodes, config, steady=True) as sq:
             if case.test in selection.EXPECTS_DENIALS:
                 replace_super_user_with_acls(sq)
             exit_code = run(sq)
@@ -101,8 +102,11 @@ def main() -> int:
     parser = argument_parser(__doc__, jobs=8)
     parser.add_argument("--quick", action="store_true", help="leave out slow tests, and run each under one protocol")
     parser.add_argument("--list", action="store_true", help="list the tests and exclusions instead of running them")
+    parser.add_argument("--install", action="store_true", help="only build the test runner")
     options = parser.parse_args()
     build()
+    if options.install:
+        return 0
     cases = selection.quick(options.nodes) if options.quick else list(selection.cases())
     if options.list:
         for case in cases:

@@ -23,8 +23,9 @@ from scenarios import mirror_maker
 from scenarios.mirror import create_mirror
 from scenarios.stage import Stage
 from suite import kafka, wire
+from suite.checks import CheckFailed
 from suite.clients import TOOLS
-from suite.deployment import CheckFailed
+from suite.cluster import Cluster
 from suite.lines import Record
 
 PARTITIONS, BATCH_RECORDS, RECORD_BYTES = 8, 250, 1000
@@ -95,11 +96,8 @@ def lag_ms(source: Stage, stage: Stage, topic: str) -> tuple[float, float]:
 
 
 def process_directory(stage: Stage) -> Path:
-    for path in Path("/proc").glob("[0-9]*/cmdline"):
-        with suppress(OSError):
-            if str(stage.directory / "data").encode() in path.read_bytes().split(b"\0"):
-                return path.parent
-    raise CheckFailed("sq is not running")
+    assert isinstance(stage.brokers, Cluster)
+    return Path(f"/proc/{stage.brokers.processes[1].pid}")
 
 
 def peak_mib(stage: Stage) -> int:
@@ -156,7 +154,7 @@ def main() -> None:
     parser.add_argument("--sq", type=Path, default=TOOLS.parent / "release" / "sq", help="binary to measure")
     parser.add_argument("--gigabytes", type=int, default=10, choices=range(2, 101), metavar="2..100")
     options = parser.parse_args()
-    with tempfile.TemporaryDirectory(dir=TOOLS) as name:
+    with tempfile.TemporaryDirectory(dir=TOOLS.parent) as name:
         directory, settings = Path(name), {"group.initial.rebalance.delay.ms": 0, "offsets.topic.num.partitions": 1}
         brokers = kafka.Kafka(directory, 1, settings, java=(*kafka.PRODUCTION_JAVA, "-Xmx1g"))
         with Stage(options.sq, directory, 1, kafka=brokers) as source:

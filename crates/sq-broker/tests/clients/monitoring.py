@@ -1,6 +1,7 @@
 """Tests the HTTP port with Prometheus and headless Chromium. `bash .ci/run monitoring_tools` installs both."""
 
 import json
+import os
 import re
 import socket
 import subprocess
@@ -14,9 +15,11 @@ from confluent_kafka import AcknowledgeType, Consumer, Producer, ShareConsumer
 from playwright.sync_api import expect
 
 import browsing
+from suite import releases
+from suite.checks import TIMEOUT, wait_until
 from suite.clients import ROOT
 from suite.cluster import Cluster
-from suite.deployment import TIMEOUT, Deployment, wait_until
+from suite.deployment import Deployment
 from suite.jobs import argument_parser, run_jobs
 from suite.racks import three_racks
 from suite.secured import ADMIN, Secured
@@ -428,7 +431,7 @@ def check_browser_login(secured: Secured, anonymous: Http) -> None:
 def test_login(sq: Path, directory: Path) -> None:
     with Secured(sq, directory) as secured:
         secured.start(flags=f"{HTTP} --set http.tls=true")
-        url = consoles(directory / "1.log")[0].url
+        url = consoles(directory / "sq.out")[0].url
         logins = ("", "checkout:x", "checkout:pä:ss")
         anonymous, wrong, checkout = (Http(url, login, directory / "ca.pem") for login in logins)
         commands, job_settings = re.findall(r"(?s)```\w+\n(.*?)```", MANUAL.split("## Authentication")[1])[:2]
@@ -488,12 +491,14 @@ def test_guards(sq: Path, directory: Path) -> None:
 
 
 def test_startup(sq: Path, directory: Path) -> None:
-    with socket.create_server(("127.0.0.1", 0)) as taken:
+    with socket.create_server(("127.0.0.1", 0)) as taken, closing(Cluster(sq, directory)) as refused:
         address = f"127.0.0.1:{taken.getsockname()[1]}"
-        command = [str(sq), "serve", "--listen=127.0.0.1:0", f"--http={address}", "--log-format=json"]
-        result = subprocess.run(command, cwd=directory, capture_output=True, timeout=TIMEOUT, check=False)
-        last = [json.loads(line) for line in result.stderr.splitlines()][-1]
-        assert (result.returncode, last["level"]) == (1, "ERROR") and address in last["fields"]["message"]
+        refused.processes[1] = refused.spawn(
+            1, "serve", "--listen=127.0.0.1:0", f"--http={address}", "--log-format=json"
+        )
+        assert refused.processes[1].wait(TIMEOUT) == 1
+        last = [json.loads(line) for line in refused.log(1).splitlines()][-1]
+        assert last["level"] == "ERROR" and address in last["fields"]["message"]
     with socket.socket() as default_port:
         default_port.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         # If this fails, the port is taken already.
@@ -509,14 +514,14 @@ def test_startup(sq: Path, directory: Path) -> None:
 
 def main() -> int:
     parser = argument_parser(__doc__, jobs=2)
-    parser.add_argument("--released", type=Path, help="binary of the last release, for a test of a mixed cluster")
-    parser.add_argument("--oldest", type=Path, help="binary of version 0.1.0, for another")
+    parser.add_argument("--releases", type=Path, help=f"{releases.HELP}, for the tests of mixed clusters")
     options, names = parser.parse_args(), globals() | vars(browsing)
     tests = {name.removeprefix("test_"): test for name, test in names.items() if name.startswith("test_")}
-    if options.released:
-        tests["records_of_a_released_leader"] = partial(browsing.check_released_leader, options.released)
-    if options.oldest:
-        tests["records_of_an_older_leader"] = partial(browsing.check_older_leader, options.oldest)
+    for release in releases.LEVELS if options.releases else ():
+        tests[f"records_of_a_released_leader {release}"] = partial(
+            browsing.check_released_leader, options.releases, release
+        )
+    os.environ["PATH"] = f"{ROOT}/target/monitoring/usr/bin:{os.environ['PATH']}"
     return run_jobs({name: partial(test, options.sq.resolve()) for name, test in tests.items()}, options)
 
 

@@ -15,8 +15,8 @@ from confluent_kafka import Consumer, KafkaError, TopicPartition, admin
 
 from security import expect
 from suite import issuer, kafka, maven
+from suite.checks import TIMEOUT, CheckFailed, wait_until
 from suite.clients import ENVIRONMENT, GO_CLIENT, TOOLS
-from suite.deployment import TIMEOUT, CheckFailed, wait_until
 from suite.group import SILENT
 from suite.jobs import argument_parser, run_jobs
 from suite.process import Client, ClientFailed

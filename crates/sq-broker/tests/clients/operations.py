@@ -14,9 +14,9 @@ from typing import Any
 from confluent_kafka import Consumer, TopicPartition
 
 from suite import wire
+from suite.checks import TIMEOUT, CheckFailed, wait_until
 from suite.clients import HERE
 from suite.cluster import Cluster
-from suite.deployment import TIMEOUT, CheckFailed, wait_until
 from suite.group import SILENT
 from suite.jobs import argument_parser, run_jobs
 from suite.traffic import TOPIC, Traffic
@@ -97,9 +97,7 @@ def run_scenario(fixture: str, options: argparse.Namespace, directory: Path) -> 
     expected = json.loads((directory / "expected.json").read_text())
     with closing(Cluster(options.sq, directory, CONFIG)) as cluster:
         (directory / "data").rename(cluster.data_dir(1))
-        for _ in range(options.nodes):
-            cluster.add()
-        cluster.wait_healthy()
+        cluster.form(options.nodes)
         check_fixture(cluster, expected)
         for topic in expected["topics"]:
             cluster.run("topic", "alter", topic, "--replication-factor=3")

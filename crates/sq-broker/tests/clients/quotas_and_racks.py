@@ -16,9 +16,9 @@ from confluent_kafka import Consumer, Producer, ThrottleEvent, TopicPartition
 
 from security import expect
 from suite import maven
+from suite.checks import TIMEOUT, CheckFailed, wait_until
 from suite.clients import ENVIRONMENT, TOOLS
 from suite.cluster import Cluster
-from suite.deployment import TIMEOUT, CheckFailed, wait_until
 from suite.group import SILENT
 from suite.jobs import argument_parser, run_jobs
 from suite.process import Client

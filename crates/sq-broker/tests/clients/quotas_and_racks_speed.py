@@ -20,8 +20,9 @@ from typing import Any
 from confluent_kafka import OFFSET_END, Consumer, Producer, TopicPartition
 
 from suite import wire
+from suite.checks import TIMEOUT
 from suite.clients import TOOLS
-from suite.deployment import TIMEOUT, Deployment
+from suite.deployment import Deployment
 from suite.lines import Record
 from suite.racks import rack_bytes, three_racks
 
@@ -145,7 +146,7 @@ def main() -> None:
     parser.add_argument("--sq", type=Path, default=TOOLS.parent / "release" / "sq", help="binary under test")
     options = parser.parse_args()
     for measure in (quotas, racks):
-        with tempfile.TemporaryDirectory(dir=TOOLS) as directory:
+        with tempfile.TemporaryDirectory(dir=TOOLS.parent) as directory:
             measure(options.sq, Path(directory))
 
 

@@ -10,7 +10,7 @@ import time
 from pathlib import Path
 
 from suite import kafka
-from suite.deployment import CheckFailed
+from suite.checks import CheckFailed
 
 
 def setting(text: str) -> tuple[str, str]:

@@ -15,8 +15,8 @@ from typing import Any
 from confluent_kafka import Consumer, KafkaError, KafkaException, Producer, admin
 
 from suite import lines
+from suite.checks import TIMEOUT, CheckFailed, wait_until
 from suite.clients import ENVIRONMENT, HERE, KINDS, PYTHON
-from suite.deployment import TIMEOUT, CheckFailed, wait_until
 from suite.group import SILENT
 from suite.jobs import argument_parser, run_jobs
 from suite.process import Client
@@ -190,7 +190,7 @@ def certificates(sq: Secured) -> None:
         ("v1.pem --tls-key client.key", "X.509 v1"),
     ):
         sq.shell(f"sq topic list --tls-ca ca.pem --tls-cert {files}", "MUTUAL", error)
-    sq.shell("sq config check 1.toml --set tls.key_file=client.key", error="matches no certificate")
+    sq.shell("sq config check sq.toml --set tls.key_file=client.key", error="matches no certificate")
     sq.shell("""openssl req -x509 -newkey ed25519 -nodes -subj /CN=new -addext subjectAltName=IP:127.0.0.1 \
         -keyout broker.key -out broker.pem""")
     wait_until(lambda: sq.log().count("reloaded TLS") >= 2, "both TLS listeners have reloaded")
@@ -198,17 +198,20 @@ def certificates(sq: Secured) -> None:
 
 
 def cluster(sq: Secured) -> None:
-    def start(node: int, listeners: tuple[str, ...] = LISTENERS) -> Any:
-        mode = "--bootstrap-cluster" if node == 1 else f"--join {sq.address('peer')}"
-        return sq.start(sq.config(node, listeners) + PEER_TLS, node, f"{mode} --peer-listen {sq.address('peer', node)}")
+    join = f"--join {sq.brokers.peer_address(1)}"
+
+    def start(node: int, listeners: tuple[str, ...] = LISTENERS) -> None:
+        sq.start(sq.config(node, listeners) + PEER_TLS, node, "--bootstrap-cluster" if node == 1 else join)
 
     def wait_for_brokers(kcat: str, listener: str, nodes: range) -> None:
         expected = [{"id": node, "name": sq.address(listener, node)} for node in nodes]
         wait_until(lambda: json.loads(sq.shell(f"{kcat} -LJ"))["brokers"] == expected, f"the brokers are {expected}")
 
     sq.shell("openssl rand -hex 16 > cluster.secret")
-    *_, third = start(1), start(2), start(3, LISTENERS[:2])
-    sq.shell(f"sq serve --listen 127.0.0.1:0 --join {sq.address('peer')}", error="cluster.tls")
+    start(1)
+    start(2)
+    start(3, LISTENERS[:2])
+    sq.shell(f"sq serve --listen 127.0.0.1:0 {join}", error="cluster.tls")
     plain = f"kcat -b {sq.address('PLAINTEXT')}"
     wait_for_brokers(kcat_mutual(sq), "MUTUAL", range(1, 4))
     wait_for_brokers(plain, "PLAINTEXT", range(1, 3))
@@ -219,11 +222,11 @@ def cluster(sq: Secured) -> None:
     values = sorted(os.urandom(100_000).hex() for _ in range(60))
     (sq.directory / "values").write_text("\n".join(values))
     sq.shell(f"""
+        sq cluster balance pause {ADMIN}
         sq user add checkout --password-file admin.password {ADMIN}
         sq acl add --allow-principal User:checkout --producer --topic t {ADMIN}
         sq topic create t --partitions 3 --replication-factor 3 --config segment.bytes=1048576 {ADMIN}""")
-    third.kill()
-    third.wait()
+    sq.brokers.kill(3)
     start(3)
     wait_for_brokers(plain, "PLAINTEXT", range(1, 4))
     checkout = sq.properties(sq.login() | {"sasl.username": "checkout", "enable.idempotence": "true"})
@@ -235,7 +238,7 @@ def main() -> int:
     options = argument_parser(__doc__, jobs=3).parse_args()
 
     def run(test: Callable[[Secured], None], directory: Path) -> None:
-        with Secured(options.sq, directory) as sq:
+        with Secured(options.sq, directory, standalone=test is not cluster) as sq:
             test(sq)
 
     tests: dict[str, Callable[[Secured], None]] = {

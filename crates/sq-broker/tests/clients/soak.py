@@ -9,15 +9,14 @@ from collections import Counter
 from contextlib import closing
 from functools import partial
 from pathlib import Path
-from urllib.request import ProxyHandler, build_opener
 
 from endurance import levels
 from endurance.workload import COMPACTED, PARTITIONS, PLAIN, TRANSACTIONAL, Workload
 from scenarios.stage import Stage
 from suite import wire
+from suite.checks import TIMEOUT, CheckFailed
 from suite.clients import TOOLS
 from suite.cluster import Cluster
-from suite.deployment import TIMEOUT, CheckFailed
 from suite.jobs import run_job
 
 BROKERS = 4
@@ -37,12 +36,10 @@ COUNTERS = {"rolls": "sq_rolls_total", "compaction passes": "sq_compaction_passe
 
 class Soak(Stage):
     def __init__(self, sq: Path, directory: Path, minutes: float) -> None:
-        super().__init__(sq, directory, BROKERS)
-        assert isinstance(self._brokers, Cluster)
-        self.cluster, self.seconds = self._brokers, 60 * minutes
+        super().__init__(sq, directory, BROKERS, CONFIG, steady=False)
+        assert isinstance(self.brokers, Cluster)
+        self.cluster, self.seconds = self.brokers, 60 * minutes
         self.events: Counter[str] = Counter()
-        with (directory / "sq.toml").open("a") as config:
-            config.write(CONFIG)
 
     def create_topics(self) -> None:
         # Longer than a consumer pauses for a restart, and short enough to level off within the first third.
@@ -86,9 +83,7 @@ class Soak(Stage):
 
     def add_counters(self, broker: int) -> None:
         """Call it once per process, at its end."""
-        url = re.findall(r"http://127\.0\.0\.1:\d+", self.cluster.data_dir(broker).with_suffix(".out").read_text())[0]
-        with build_opener(ProxyHandler({})).open(f"{url}/metrics", timeout=TIMEOUT) as response:
-            metrics = response.read().decode()
+        metrics = self.cluster.metrics(broker)
         for event, metric in COUNTERS.items():
             self.events[event] += sum(map(int, re.findall(rf"^{metric}\b.* (\d+)$", metrics, re.MULTILINE)))
 

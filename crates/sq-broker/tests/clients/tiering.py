@@ -17,8 +17,9 @@ from typing import Any
 from confluent_kafka import KafkaError, TopicPartition
 from confluent_kafka.admin import AdminClient, ConfigResource
 
+from suite.checks import TIMEOUT, CheckFailed, wait_until
 from suite.clients import ROOT
-from suite.deployment import TIMEOUT, CheckFailed, wait_until
+from suite.cluster import WITH_SASL
 from suite.jobs import argument_parser, run_jobs
 from suite.s3 import PAGE_KEYS, URL, Credentials, S3Server
 from suite.tiered import (
@@ -81,7 +82,9 @@ class Scenario(ExitStack):
             (self.directory / "secret").write_text("the secret of the cluster")
             config += f'remote.upload_interval_ms = 1000\ncluster.secret_file = "{self.directory}/secret"\n'
         sq = self.server.wrap(self._sq, credentials, *self.variables)
-        return self.enter_context(closing(Brokers(sq, self.directory / name, config, standalone)))
+        directory, flags = self.directory / name, ("--http=127.0.0.1:0",)
+        brokers = Brokers(sq, directory, config, standalone=standalone, listeners=WITH_SASL, flags=flags)
+        return self.enter_context(closing(brokers))
 
     def sq(self, brokers: Brokers, *words: str, error: tuple[str, ...] = ()) -> str:
         """Returns the output. The command must succeed, or fail with all the texts in `error`."""
@@ -114,12 +117,6 @@ class Scenario(ExitStack):
         for flags in ((), ("--json",)):
             shown = self.sq(brokers, "config", "show", str(brokers.config), *flags)
             expect(URL in shown and self.server.endpoint in shown, True, "whether sq config show has the bucket")
-
-
-def start_cluster(cluster: Brokers) -> None:
-    for _ in range(3):
-        cluster.add()
-    cluster.wait_healthy()
 
 
 def wait_only_in_bucket(brokers: Brokers, logs: Logs) -> None:
@@ -216,7 +213,7 @@ def describe(brokers: Brokers) -> dict[str, Any]:
 
 def check_access(brokers: Brokers, logs: Logs) -> None:
     """The user logs in with its password, and reads only what its ACL allows."""
-    login = {"bootstrap.servers": brokers.sasl_address(1), "security.protocol": "SASL_PLAINTEXT"}
+    login = {"bootstrap.servers": brokers.address(1, "SASL_PLAINTEXT"), "security.protocol": "SASL_PLAINTEXT"}
     login |= {"sasl.mechanism": "SCRAM-SHA-256", "sasl.username": "checkout", "sasl.password": PASSWORD}
     check_records(brokers, logs, login | GROUP)
     error = AdminClient(brokers.client() | login).list_topics("transactional", TIMEOUT).topics["transactional"].error
@@ -254,7 +251,7 @@ def run_source(scenario: Scenario, cluster: Brokers) -> dict[Partition, int]:
 def cluster_restore(scenario: Scenario) -> None:
     ledger, credentials = scenario.ledger, scenario.server.temporary_credentials()
     source, restored = (scenario.brokers(name, credentials) for name in ("source", "restored"))
-    start_cluster(source)
+    source.form(3)
     offsets = run_source(scenario, source)
     described, tiered = describe(source), partitions("plain", "transactional", "compacted", "cold-1", "cold-2")
     # The backup has to wait for these records.
@@ -273,7 +270,7 @@ def cluster_restore(scenario: Scenario) -> None:
 
     result = json.loads(scenario.restore(restored))
     expect((result["source_cluster_id"], result["missing_objects"]), (backup["cluster_id"], []), "the restore")
-    start_cluster(restored)
+    restored.form(3)
     wait_until(partial(has_three_replicas, restored), "the topics have three replicas again")
     expect(restored.offsets(tiered, LATEST), log_ends, "the end offsets after the restore")
     found = describe(restored)
@@ -299,7 +296,7 @@ def renamed(logs: Logs) -> Logs:
 def topic_restore(scenario: Scenario) -> None:
     ledger, scenario.delete_delay = scenario.ledger, "1h"
     cluster = scenario.brokers("cluster", scenario.server.temporary_credentials())
-    start_cluster(cluster)
+    cluster.form(3)
     for topic, settings in TOPICS.items():
         cluster.create(topic, 3, *settings)
     with closing(Load(cluster, ledger)) as load:
@@ -315,7 +312,7 @@ def topic_restore(scenario: Scenario) -> None:
     cluster.run("acl", "add", "--allow-principal=User:checkout", "--producer", "--topic=*")
     login = ("--sasl-username=checkout", f"--sasl-password-file={cluster.directory / 'password'}")
     plain = ("restore", "--topic=plain", "--as=plain-restored", f"--before={point['time_ms'] + 1}")
-    scenario.sq(cluster, *plain, *login, f"--bootstrap={cluster.sasl_address(1)}", error=("Alter",))
+    scenario.sq(cluster, *plain, *login, f"--bootstrap={cluster.address(1, 'SASL_PLAINTEXT')}", error=("Alter",))
     cluster.run(*plain, broker=2)
     cluster.run("restore", "--topic=transactional", "--as=transactional-restored", broker=3)
     scenario.sq(cluster, *plain, f"--bootstrap={cluster.bootstrap}", error=("already exists",))
@@ -431,6 +428,7 @@ def wrong_settings(scenario: Scenario) -> None:
 
 
 def has_logged(brokers: Brokers, texts: tuple[str, ...]) -> bool:
+    brokers.check_alive()
     return any(all(text in line for text in ("ERROR", *texts)) for line in brokers.log(1).splitlines())
 
 
@@ -440,7 +438,7 @@ def run(test: Callable[[Scenario], None], options: argparse.Namespace, directory
             scenario.server.use_private_ca()
         scenario.server.start()
         test(scenario)
-    for log in directory.glob("*/broker-*.log"):
+    for log in (*directory.glob("*/*.log"), *directory.glob("*/*.out")):
         scenario.check_no_secret(log.read_text(errors="replace"), str(log))
 
 

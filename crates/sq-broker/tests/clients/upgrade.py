@@ -15,15 +15,16 @@ from pathlib import Path
 
 from confluent_kafka import TopicPartition
 
-from suite import tiered, wire
+from suite import releases, tiered, wire
+from suite.checks import TIMEOUT, CheckFailed, wait_until
 from suite.cluster import Cluster
-from suite.deployment import TIMEOUT, CheckFailed, wait_until
 from suite.jobs import argument_parser, run_jobs
-from suite.tiered import Ledger, Load, Reader, expect
+from suite.tiered import Brokers, Ledger, Load, Reader, expect
 from suite.traffic import PARTITIONS, TOPIC, Traffic
 from tiering import TOPICS, check_all_readers, check_compacted, snapshot, wait_only_in_bucket
 
-OLDEST_LEVEL, RELEASED_LEVEL, CURRENT_LEVEL = 0, 4, 8
+# From this level on, a cluster has all of `Features`.
+SHARE_GROUP_LEVEL = 8
 SET_QUOTA = ("quota", "set", "--user=billing", "producer_byte_rate=1MiB")
 CREATE_SHARE_GROUP = ("group", "reset", "queue", "--share", f"--topic={TOPIC}", "--to-earliest")
 # Version 0.1.0 cannot apply this setting.
@@ -40,13 +41,8 @@ transaction.log_partitions = 1
 remote.upload_interval_ms = 1000
 remote.manifest_interval_ms = 500
 remote.delete_delay_ms = 2000
+mirror.quiet_ms = 0
 """
-
-
-class Brokers(tiered.Brokers):
-    def start(self, *brokers: int, flags: tuple[str, ...] = ()) -> None:
-        """Starts them without the SASL listener and the HTTP port, and also waits at a restart."""
-        Cluster.start(self, *brokers, flags=flags)
 
 
 class Connection(wire.Connection):
@@ -89,19 +85,77 @@ def share_progress(cluster: Cluster) -> list[tuple[int, int]]:
     return [(each["start"], each["accepted"]) for each in partitions]
 
 
-def check_upgraded(cluster: Cluster, released: Path) -> None:
-    def has_risen() -> bool:
-        return all(feature_level(cluster, broker) == CURRENT_LEVEL for broker in cluster.live)
+class Features:
+    """A quota, a dynamic setting, a share group, and a mirror of the standalone broker `source`."""
 
-    wait_until(has_risen, f"the feature level is {CURRENT_LEVEL}")
+    def __init__(self, cluster: Brokers, source: Brokers) -> None:
+        self._cluster, self._source, self._uses = cluster, source, 0
+        self.mirrored = Ledger()
+
+    def create(self) -> None:
+        self._cluster.run("config", "set", "group.max.size=900")
+        self._cluster.run(*CREATE_SHARE_GROUP)
+        self._source.add()
+        self._source.create("mirrored", len(tiered.PARTITIONS))
+        properties = self._source.directory / "client.properties"
+        properties.write_text(f"bootstrap.servers={self._source.bootstrap}\n")
+        self._cluster.run("mirror", "create", "old", f"--source-config={properties}")
+        self.use(*self._cluster.live[:2])
+
+    def use(self, broker: int, other: int) -> None:
+        """Makes changes through `broker`, which `other` must show."""
+        cluster, self._uses = self._cluster, self._uses + 1
+        cluster.run("quota", "set", f"--user=user-{self._uses}", "producer_byte_rate=1MiB", broker=broker)
+        cluster.run("consume", TOPIC, "--share-group=queue", "-n5", broker=broker)
+        accepted = sum(accepted for _, accepted in share_progress(cluster))
+        expect(accepted, 5 * self._uses, "the records that the share group accepted")
+        self._write(self._source)
+        wait_until(partial(self._shows_quotas, other), f"broker {other} has every quota")
+        for each in (broker, other):
+            wait_until(partial(self._shows_copy, each), f"broker {each} reports that the mirror has caught up")
+
+    def promote(self) -> None:
+        self._cluster.run("mirror", "promote", "old", "--yes", "--verify", f"--max-wait={TIMEOUT:.0f}s")
+        self._cluster.run("mirror", "delete", "old")
+        self._write(self._cluster)
+        tiered.check_records(self._cluster, self.mirrored.logs("mirrored"))
+
+    def _write(self, brokers: Brokers) -> None:
+        self.mirrored.write(tiered.producer(brokers), [(each, "key", 100) for each in tiered.partitions("mirrored")])
+
+    def _shows_quotas(self, broker: int) -> bool:
+        return self._cluster.run("quota", "list", broker=broker).count("user-") == self._uses
+
+    def _shows_copy(self, broker: int) -> bool:
+        topics = json.loads(self._cluster.run("mirror", "status", "old", "--json", broker=broker))["topics"]
+        ends = {(t["topic"], each["partition"]): each["end_offset"] for t in topics for each in t["partitions"]}
+        return ends == tiered.ends(self.mirrored.logs("mirrored"))
+
+
+def check_upgraded(cluster: Cluster) -> int:
+    """Returns the feature level, which must become the highest that the new binary supports."""
+    brokers = json.loads(cluster.run("cluster", "status", "--json"))["brokers"]
+    level: int = max(each["feature_level"] or 0 for each in brokers)
+
+    def has_risen() -> bool:
+        return all(feature_level(cluster, broker) == level for broker in cluster.live)
+
+    wait_until(has_risen, f"the feature level is {level}")
     with Connection(cluster.port) as connection:
         if error := connection.create_with_new_setting():
             raise CheckFailed(f"after the upgrade, {NEW_SETTING[0]} got: {error}")
-    command = [str(released), "serve", "--listen=127.0.0.1:0", f"--join={cluster.address(cluster.live[0])}"]
-    command.append(f"--data-dir={cluster.directory / 'refused'}")
-    joiner = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT, check=False)
-    if joiner.returncode != 1 or "feature level" not in joiner.stderr:
-        raise CheckFailed(f"an old broker's join ended with code {joiner.returncode}: {joiner.stderr[-1500:]}")
+    return level
+
+
+def check_old_join(cluster: Cluster, released: Path) -> None:
+    join = f"--join={cluster.address(cluster.live[0])}"
+    with cluster.spawn("refused", "serve", "--listen=127.0.0.1:0", join, sq=released) as joiner:
+        try:
+            code, log = joiner.wait(TIMEOUT), cluster.log("refused")
+        finally:
+            joiner.kill()
+    if code != 1 or "feature level" not in log:
+        raise CheckFailed(f"an old broker's join ended with code {code}: {log[-1500:]}")
     members = [each["id"] for each in json.loads(cluster.run("cluster", "status", "--json"))["brokers"]]
     if members != sorted(cluster.live):
         raise CheckFailed(f"after a refused join, the members are {members}")
@@ -110,12 +164,11 @@ def check_upgraded(cluster: Cluster, released: Path) -> None:
 def check_old_copy(cluster: Cluster, released: Path, broker: int) -> None:
     """Version 0.1.0 cannot tell that its directory is an old copy, so its peers must."""
     cluster.stop(broker)
-    command = [str(released), "serve", "--listen=127.0.0.1:0", f"--peer-listen={cluster.peer_address(broker)}"]
-    command += [f"--data-dir={cluster.directory / 'copy'}", f"--config={cluster.directory / 'sq.toml'}"]
-    logs = [cluster.directory / "copy.log", *(cluster.data_dir(each).with_suffix(".log") for each in cluster.live)]
-    with logs[0].open("wb") as output, subprocess.Popen(command, stdout=output, stderr=output) as process:
+    flags = ("--listen=127.0.0.1:0", f"--peer-listen={cluster.peer_address(broker)}")
+    brokers: list[int | str] = ["copy", *cluster.live]
+    with cluster.spawn("copy", "serve", *flags, sq=released) as process:
         try:
-            wait_until(lambda: any("is an old copy" in log.read_text() for log in logs), "the copy is refused")
+            wait_until(lambda: any("is an old copy" in cluster.log(each) for each in brokers), "the copy is refused")
             wait_until(lambda: not is_alive(cluster, broker), f"an old copy of broker {broker} counts as down")
         finally:
             process.kill()
@@ -126,16 +179,10 @@ def is_alive(cluster: Cluster, broker: int) -> bool:
     return any(each["alive"] for each in brokers if each["id"] == broker)
 
 
-def start(cluster: Cluster, nodes: int) -> None:
-    for _ in range(nodes):
-        cluster.add()
-    cluster.wait_healthy()
-
-
 def replace_brokers(
     cluster: Cluster, traffic: Traffic, sq: Path, controller_first: bool
 ) -> Iterator[tuple[int, set[int]]]:
-    """Yields each upgraded broker, with those that are still old. Leaves the last one's old directory in `copy`."""
+    """Yields each upgraded broker, with those that are still old. Keeps the last one's old directory as `copy`."""
     old = set(cluster.live)
     traffic.wait_progress(RECORDS_PER_STEP)
     cluster.sq = sq.resolve()
@@ -145,7 +192,7 @@ def replace_brokers(
         traffic.commit()
         cluster.stop(broker)
         if len(old) == 1:
-            shutil.copytree(cluster.data_dir(broker), cluster.directory / "copy")
+            shutil.copytree(cluster.data_dir(broker), cluster.data_dir("copy"))
         traffic.wait_progress()
         cluster.start(broker)
         old.remove(broker)
@@ -155,18 +202,20 @@ def replace_brokers(
         yield broker, old
 
 
-def upgrade_oldest(controller_first: bool, options: argparse.Namespace, directory: Path) -> None:
-    with closing(Cluster(options.oldest, directory)) as cluster:
-        start(cluster, options.nodes)
+def upgrade_untiered(commit: str, controller_first: bool, options: argparse.Namespace, directory: Path) -> None:
+    released, level = releases.binary(options.releases, commit), releases.LEVELS[commit]
+    with closing(Cluster(released, directory)) as cluster:
+        cluster.form(options.nodes)
         with closing(Traffic(cluster, subscribe=True)) as traffic:
             for broker, old in replace_brokers(cluster, traffic, options.sq, controller_first):
                 if old:
                     check_refuses_new_setting(cluster, broker, old)
-                    expect(feature_level(cluster, broker), OLDEST_LEVEL, f"the feature level with old brokers {old}")
-            check_upgraded(cluster, options.oldest)
+                    expect(feature_level(cluster, broker), level, f"the feature level with old brokers {old}")
+            check_upgraded(cluster)
+            check_old_join(cluster, released)
             traffic.wait_progress(RECORDS_PER_STEP)
             traffic.finish()
-        check_old_copy(cluster, options.oldest, broker)
+        check_old_copy(cluster, released, broker)
 
 
 def back_up(cluster: Brokers, ledger: Ledger, sq: Path, broker: int) -> None:
@@ -200,64 +249,79 @@ def read_traffic(cluster: Brokers) -> tuple[tiered.Logs, int]:
         return reader.read_to(ends), committed.offset
 
 
-def upgrade_released(controller_first: bool, options: argparse.Namespace, directory: Path) -> None:
+def upgrade_tiered(commit: str, controller_first: bool, options: argparse.Namespace, directory: Path) -> None:
+    released, level = releases.binary(options.releases, commit), releases.LEVELS[commit]
     ledger, bucket = Ledger(), directory / "bucket"
     config = f'{TIERING}remote.url = "{bucket}"\n'
-    with closing(Brokers(options.released, directory / "source", config)) as cluster:
-        start(cluster, options.nodes)
+    with (
+        closing(Brokers(released, directory / "upgraded", config)) as cluster,
+        closing(Brokers(released, directory / "source", standalone=True)) as source,
+    ):
+        features, has_features = Features(cluster, source), level >= SHARE_GROUP_LEVEL
+        cluster.form(options.nodes)
         for topic, settings in TOPICS.items():
             cluster.create(topic, len(tiered.PARTITIONS), *settings)
         with closing(Traffic(cluster, subscribe=True)) as traffic, closing(Load(cluster, ledger)) as load:
+            if has_features:
+                traffic.wait_progress()
+                features.create()
             for broker, old in replace_brokers(cluster, traffic, options.sq, controller_first):
                 if len(old) == options.nodes // 2:
                     check_tiering(cluster, ledger, load)
                 if old:
-                    check_refuses_new_features(cluster, broker)
+                    if has_features:
+                        # Old and new brokers take turns.
+                        first, second = (broker, min(old)) if len(old) % 2 else (min(old), broker)
+                        features.use(first, second)
+                    else:
+                        check_refuses_new_features(cluster, broker)
                     back_up(cluster, ledger, options.sq, min(old))
-                    back_up(cluster, ledger, options.released, broker)
-                    expect(feature_level(cluster, broker), RELEASED_LEVEL, f"the feature level with old brokers {old}")
-            check_upgraded(cluster, options.released)
-            cluster.run(*SET_QUOTA)
-            cluster.run("config", "set", "group.max.size=900")
-            cluster.run(*CREATE_SHARE_GROUP)
-            cluster.run("consume", TOPIC, "--share-group=queue", "-n5")
+                    back_up(cluster, ledger, released, broker)
+                    expect(feature_level(cluster, broker), level, f"the feature level with old brokers {old}")
+            if check_upgraded(cluster) > level:
+                check_old_join(cluster, released)
+            if has_features:
+                features.use(*cluster.live[:2])
+            else:
+                features.create()
+            features.promote()
             progress = share_progress(cluster)
-            expect(sum(accepted for _, accepted in progress), 5, "the records that the share group accepted")
             overrides = [cluster.run(what, "list") for what in ("quota", "config")]
+            expect("900" in overrides[1], True, f"whether the setting is in {overrides[1]}")
             check_tiering(cluster, ledger, load)
-            back_up(cluster, ledger, options.released, broker)
+            back_up(cluster, ledger, released, broker)
             traffic.finish()
         wait_until(lambda: check_compacted(cluster, ledger.logs("compacted")), "every partition is compacted")
         sent = read_traffic(cluster)
         back_up(cluster, ledger, options.sq, broker)
-        check_old_copy(cluster, options.released, broker)
+        check_old_copy(cluster, released, broker)
     with closing(Brokers(options.sq, directory / "restored", config)) as restored:
         command = [options.sq, "restore", bucket, f"--data-dir={restored.data_dir(1)}"]
         result = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT, check=False)
         expect(result.returncode, 0, f"the exit code of sq restore ({result.stderr})")
-        start(restored, 3)
+        restored.form(3)
         expect([restored.run(what, "list") for what in ("quota", "config")], overrides, "the quotas and settings")
         expect(share_progress(restored), progress, "the share group")
         check_all_readers(restored, *snapshot(ledger))
         check_compacted(restored, ledger.logs("compacted"))
+        tiered.check_records(restored, features.mirrored.logs("mirrored"))
         expect(read_traffic(restored), sent, "the traffic after the restore")
 
 
 def main() -> int:
     # One tiering cluster of debug builds keeps two cores busy.
     parser = argument_parser(__doc__, jobs=1)
-    parser.add_argument("--released", type=Path, required=True, help="binary of the last release, 7521971")
-    parser.add_argument("--oldest", type=Path, help="binary of d767419, to upgrade version 0.1.0 as well")
+    parser.add_argument("--releases", type=Path, required=True, help=releases.HELP)
     parser.set_defaults(nodes=4)
     options = parser.parse_args()
     if options.nodes < 3:
         parser.error("needs at least 3 nodes")
-    releases = {"released": upgrade_released} | ({"oldest": upgrade_oldest} if options.oldest else {})
+    upgrades = dict.fromkeys(releases.LEVELS, upgrade_tiered) | {releases.OLDEST: upgrade_untiered}
     orders = {"controller first": True, "controller last": False}
     jobs = {
-        f"{release} {order}": partial(upgrade, first, options)
+        f"{commit} {order}": partial(upgrade, commit, first, options)
         for order, first in orders.items()
-        for release, upgrade in releases.items()
+        for commit, upgrade in upgrades.items()
     }
     return run_jobs(jobs, options)
 

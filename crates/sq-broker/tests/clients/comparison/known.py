@@ -4,8 +4,8 @@ import re
 import tomllib
 from dataclasses import dataclass
 
+from suite.checks import CheckFailed
 from suite.clients import HERE, ROOT
-from suite.deployment import CheckFailed
 
 PAGE = ROOT / "sq/docs/compatibility.md"
 HEADING = "## Responses that differ from Kafka's"

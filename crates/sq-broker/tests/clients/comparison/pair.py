@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from suite import issuer, kafka
-from suite.deployment import Deployment
+from suite.cluster import WITH_SASL, Cluster
 
 from .codec import Protocol
 from .known import Claim, Difference, Pattern
@@ -43,7 +43,6 @@ KAFKA_SETTINGS = {
     "log.cleaner.dedupe.buffer.size": 1 << 21,
 }
 SQ_SETTINGS = """
-listeners = ["PLAINTEXT://127.0.0.1:{port}", "SASL_PLAINTEXT://127.0.0.1:{sasl_port}"]
 group = {{ initial_rebalance_delay_ms = 0, log_partitions = 1 }}
 transaction.log_partitions = 1
 [security]
@@ -117,17 +116,19 @@ def start(sq: Path, version: str, directory: Path) -> Iterator[tuple[Broker, Bro
     """Yields Kafka and sq."""
     protocol = Protocol(kafka.class_path(version))
     directory.mkdir()
-    ours = Deployment(sq, directory, listen=False)
     keys = directory / "keys.json"
     keys.write_text(issuer.key_set())
-    config = SQ_SETTINGS.format(port=ours.port, sasl_port=ours.port + 1, issuer=issuer, keys=keys)
-    (directory / "sq.toml").write_text(config)
+    config = SQ_SETTINGS.format(issuer=issuer, keys=keys)
     settings = KAFKA_SETTINGS | {"sasl.oauthbearer.jwks.endpoint.url": keys.as_uri()}
     java = (*kafka.TEST_JAVA, f"-Dorg.apache.kafka.sasl.oauthbearer.allowed.urls={keys.as_uri()}")
-    with ours, kafka.Kafka(directory, settings=settings, version=version, java=java) as theirs:
+    with (
+        contextlib.closing(Cluster(sq, directory, config, standalone=True, listeners=WITH_SASL)) as ours,
+        kafka.Kafka(directory, settings=settings, version=version, java=java) as theirs,
+    ):
+        ours.add()
         brokers = (
             Broker(protocol, theirs.port, theirs.sasl_port, True),
-            Broker(protocol, ours.port, ours.port + 1, False),
+            Broker(protocol, ours.port, ours.listener_port(1, "SASL_PLAINTEXT"), False),
         )
         for broker in brokers:
             broker.prepare(has_share_groups=version == kafka.VERSION)

@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 from typing import Any
 from uuid import UUID
 
-from suite.deployment import CheckFailed, wait_until
+from suite.checks import CheckFailed, wait_until
 from suite.kafka import PASSWORDS
 from suite.wire import WireError
 

@@ -17,7 +17,7 @@ from confluent_kafka import Consumer, KafkaError, KafkaException, Message, Produ
 
 from scenarios.reading import wait_committed
 from scenarios.stage import Stage, check_equal
-from suite.deployment import TIMEOUT, CheckFailed
+from suite.checks import TIMEOUT, CheckFailed
 
 PLAIN, TRANSACTIONAL, COMPACTED, GROUP = "plain", "transactional", "compacted", "soak"
 PARTITIONS, KEYS, RECORD_BYTES = 3, 1000, 400

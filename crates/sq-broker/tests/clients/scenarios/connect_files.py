@@ -1,6 +1,6 @@
 """Distributed Connect copies a file through a topic, across a broker crash and a worker crash."""
 
-from suite.deployment import CheckFailed
+from suite.checks import CheckFailed
 
 from .reading import Reader, wait_committed
 from .stage import Stage, check_equal

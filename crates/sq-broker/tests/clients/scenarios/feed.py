@@ -4,7 +4,7 @@ from collections.abc import Callable
 
 from confluent_kafka import KafkaError, Message
 
-from suite.deployment import CheckFailed
+from suite.checks import CheckFailed
 
 from .stage import Stage
 

@@ -5,7 +5,7 @@ import contextlib
 from confluent_kafka import Consumer, TopicPartition
 
 from suite import kafka
-from suite.deployment import TIMEOUT
+from suite.checks import TIMEOUT
 
 from .feed import Feed
 from .java_program import JavaProgram

@@ -8,8 +8,8 @@ from itertools import product
 from confluent_kafka import KafkaError, Message
 
 from suite import wire
+from suite.checks import CheckFailed
 from suite.clients import CODECS, KINDS
-from suite.deployment import CheckFailed
 from suite.lines import Record
 
 from .reading import scan

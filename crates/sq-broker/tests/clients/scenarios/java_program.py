@@ -18,7 +18,7 @@ class JavaProgram:
     def install(self) -> str:
         """Fetches and compiles what is missing. Returns the class path."""
         source = HERE / "programs" / f"{self.main_class}.java"
-        return maven.compile_program(source, maven.fetch(self.name, self.artifacts))
+        return maven.compile_program([source], maven.fetch(self.name, self.artifacts))
 
     def start(self, stage: Stage, *arguments: object) -> Program:
         """The program's first argument is the bootstrap address."""

@@ -6,7 +6,7 @@ import time
 from collections import Counter
 
 from suite import kafka
-from suite.deployment import CheckFailed
+from suite.checks import CheckFailed
 
 from .feed import PARTITIONS, Feed
 from .java_program import JavaProgram

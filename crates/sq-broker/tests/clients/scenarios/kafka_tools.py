@@ -7,7 +7,7 @@ import subprocess
 from pathlib import Path
 
 from suite import kafka, maven
-from suite.deployment import TIMEOUT, CheckFailed
+from suite.checks import TIMEOUT, CheckFailed
 
 from .reading import Reader
 from .stage import Stage, check_equal

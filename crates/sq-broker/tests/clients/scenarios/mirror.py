@@ -11,7 +11,7 @@ import time
 from pathlib import Path
 
 from suite import kafka
-from suite.deployment import TIMEOUT, CheckFailed
+from suite.checks import TIMEOUT, CheckFailed
 
 from . import flink, kafka_streams
 from .feed import Feed

@@ -14,8 +14,8 @@ from pathlib import Path
 from confluent_kafka.admin import AdminClient, ConfigResource, NewTopic, ResourceType
 
 from suite import kafka, maven, wire
+from suite.checks import TIMEOUT, CheckFailed
 from suite.clients import ROOT
-from suite.deployment import TIMEOUT, CheckFailed
 
 from .moving import KAFKA_SETTINGS, PARTITIONS, ROUND, TOPICS, Applications, Partition, wait_retention_check
 from .stage import Program, Stage, check_equal

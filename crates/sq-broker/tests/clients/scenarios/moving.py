@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaError, Message, Producer, TopicPartition
 
 from suite import wire
-from suite.deployment import TIMEOUT, CheckFailed
+from suite.checks import TIMEOUT, CheckFailed
 
 from .stage import Stage
 

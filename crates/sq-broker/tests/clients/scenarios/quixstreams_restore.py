@@ -1,7 +1,6 @@
 """An exactly-once quixstreams application loses its local state, and restores it from a compacted changelog."""
 
 import shutil
-from pathlib import Path
 
 from suite.clients import HERE, TOOLS
 
@@ -12,14 +11,8 @@ from .stage import COMPACT_SOON, Stage
 CHANGELOG = "changelog__totals--input--default"
 
 
-def broker_config(_directory: Path, _nodes: int) -> str:
-    return "cluster.slow_broker_ms = 0\n"
-
-
 def run(stage: Stage) -> None:
-    # quixstreams exits if a leader moves while it takes its assignment, so only the crash may move one.
-    if stage.nodes > 1:
-        stage.command("cluster", "balance", "pause")
+    # quixstreams exits if a leader moves while it takes its assignment, so it needs a steady cluster.
     state = stage.directory / "state"
     command = (TOOLS / "quixstreams/bin/python", HERE / "programs/running_totals.py", stage.bootstrap, state)
     pipeline = Pipeline(stage, "totals", Feed(stage, key), create_output(stage))

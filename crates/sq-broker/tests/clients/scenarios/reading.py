@@ -5,8 +5,8 @@ from collections.abc import Callable, Iterable
 
 from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaError, KafkaException, TopicPartition
 
+from suite.checks import TIMEOUT, CheckFailed
 from suite.clients import ENVIRONMENT, Kind
-from suite.deployment import TIMEOUT, CheckFailed
 from suite.lines import Record
 from suite.process import Client
 

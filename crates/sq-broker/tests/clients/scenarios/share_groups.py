@@ -9,8 +9,8 @@ from collections import Counter
 from typing import Any, NamedTuple
 
 from suite import kafka, maven
+from suite.checks import CheckFailed
 from suite.clients import HERE, ROOT
-from suite.deployment import CheckFailed
 
 from .feed import PARTITIONS, Feed
 from .java_program import JavaProgram

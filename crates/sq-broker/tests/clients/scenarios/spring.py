@@ -2,7 +2,7 @@
 
 from confluent_kafka.admin import AdminClient, ConfigResource, ResourceType
 
-from suite.deployment import TIMEOUT, CheckFailed
+from suite.checks import TIMEOUT, CheckFailed
 
 from .feed import PARTITIONS, Feed
 from .java_program import JavaProgram

@@ -10,9 +10,9 @@ from typing import Any, Self
 from confluent_kafka import Producer
 
 from suite import wire
+from suite.checks import TIMEOUT, CheckFailed, wait_until
 from suite.clients import ENVIRONMENT
 from suite.cluster import Cluster
-from suite.deployment import TIMEOUT, CheckFailed, Deployment, wait_until
 from suite.group import SILENT
 from suite.kafka import Kafka
 from suite.routing import parse_metadata
@@ -62,27 +62,24 @@ class Program:
 class Stage:
     """A standalone broker or a cluster. Leaving the context ends it and every program started on it."""
 
-    def __init__(self, sq: Path, directory: Path, nodes: int, config: str = "", kafka: Kafka | None = None) -> None:
-        """`config` is appended to sq.toml. `kafka` takes the place of sq's brokers."""
+    def __init__(
+        self, sq: Path, directory: Path, nodes: int, config: str = "", kafka: Kafka | None = None, steady: bool = True
+    ) -> None:
+        """`config` is appended to sq.toml. `kafka` takes the place of sq's brokers. `steady` is that of `Cluster`."""
         self.sq, self.directory, self.nodes = sq, directory, nodes
         self.cleanup = contextlib.ExitStack()
-        config = CONFIG + config
-        self._brokers = kafka or (
-            Cluster(sq, directory, config) if nodes > 1 else Deployment(sq, directory, config=config)
-        )
+        self.brokers = kafka or Cluster(sq, directory, CONFIG + config, standalone=nodes == 1, steady=steady)
         self._programs: list[Program] = []
 
     def __enter__(self) -> Self:
         with contextlib.ExitStack() as stack:
-            if isinstance(self._brokers, Cluster):
-                stack.callback(self._brokers.close)
-                for _ in range(self.nodes):
-                    self._brokers.add()
-                self._brokers.wait_healthy()
+            if isinstance(self.brokers, Cluster):
+                stack.callback(self.brokers.close)
+                self.brokers.form(self.nodes)
             else:
-                stack.enter_context(self._brokers)
+                stack.enter_context(self.brokers)
             self.cleanup = stack.pop_all()
-        self.bootstrap = self._brokers.bootstrap
+        self.bootstrap = self.brokers.bootstrap
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -90,7 +87,7 @@ class Stage:
 
     @property
     def port(self) -> int:
-        return self._brokers.port
+        return self.brokers.port
 
     @property
     def client_settings(self) -> dict[str, Any]:
@@ -110,7 +107,7 @@ class Stage:
 
     def wait(self, condition: Callable[[], object], what: str) -> None:
         def poll() -> object:
-            self._brokers.check_alive()
+            self.brokers.check_alive()
             for program in self._programs:
                 program.check_alive()
             return condition()
@@ -119,19 +116,13 @@ class Stage:
 
     def crash(self, broker: int, wait_progress: Callable[[], None] = lambda: None) -> None:
         """Kills and restarts a broker. A cluster must make progress without it."""
-        if isinstance(self._brokers, Cluster):
-            self._brokers.kill(broker)
+        broker = broker if self.nodes > 1 else 1
+        self.brokers.kill(broker)
+        if self.nodes > 1:
             wait_progress()
-            self._brokers.start(broker)
-            self._brokers.wait_healthy()
-        elif isinstance(self._brokers, Kafka):
-            self._brokers.kill(broker)
-            if self.nodes > 1:
-                wait_progress()
-            self._brokers.start(broker)
-        else:
-            self._brokers.kill()
-            self._brokers.start()
+        self.brokers.start(broker)
+        if self.nodes > 1 and isinstance(self.brokers, Cluster):
+            self.brokers.wait_healthy()
         wait_progress()
 
     def command(self, *words: str) -> str:

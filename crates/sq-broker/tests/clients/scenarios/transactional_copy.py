@@ -3,15 +3,15 @@
 from dataclasses import replace
 
 from suite import wire
+from suite.checks import CheckFailed
 from suite.clients import HERE, KINDS, PYTHON, TOOLS
-from suite.deployment import CheckFailed
 
 from .feed import PARTITIONS, Feed
 from .reading import Reader, scan, wait_committed
 from .stage import Stage, check_equal
 
 JAVA_4 = KINDS["java"]
-JAVA_3 = replace(JAVA_4, command=(*JAVA_4.command[:-2], f"{TOOLS}/java/classes:{TOOLS}/connect/client/*", "SqClient"))
+JAVA_3 = replace(JAVA_4, command=(*JAVA_4.command[:-2], f"{TOOLS}/java/classes:{TOOLS}/java-3/lib/*", "SqClient"))
 # The loop of each client, and its adapter.
 CLIENTS = {
     "java-3": ((*JAVA_3.command[:-1], "SqCopy"), JAVA_3),

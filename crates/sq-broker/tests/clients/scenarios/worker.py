@@ -6,8 +6,8 @@ from typing import Any
 from urllib.error import HTTPError
 from urllib.request import ProxyHandler, Request, build_opener
 
+from suite.checks import TIMEOUT, CheckFailed
 from suite.clients import HERE, TOOLS
-from suite.deployment import TIMEOUT, CheckFailed
 
 from .stage import COMPACT_SOON, Stage
 
@@ -38,19 +38,19 @@ JAVA = (
     "-Xmx512m",
     "-XX:+UseSerialGC",
     "-XX:TieredStopAtLevel=1",
-    f"-Dlog4j2.configurationFile={HERE / 'programs' / 'log4j2.properties'}",
-    "-cp",
-    f"{TOOLS}/connect/lib/*",
+    f"-Dlog4j.configuration={(HERE / 'programs' / 'log4j.properties').as_uri()}",
 )
 
 
 class Worker:
-    def __init__(self, stage: Stage) -> None:
+    def __init__(self, stage: Stage, *plugins: str) -> None:
+        """`plugins` are the class paths of further connectors."""
         self._stage = stage
         properties = stage.directory / "worker.properties"
         settings = SETTINGS | {"bootstrap.servers": stage.bootstrap}
         properties.write_text("".join(f"{key}={value}\n" for key, value in settings.items()))
-        self.program = stage.start("worker", *JAVA, "org.apache.kafka.connect.cli.ConnectDistributed", properties)
+        java = (*JAVA, "-cp", ":".join((f"{TOOLS}/connect/lib/*", *plugins)))
+        self.program = stage.start("worker", *java, "org.apache.kafka.connect.cli.ConnectDistributed", properties)
         stage.wait(lambda: "Kafka Connect started" in self.program.log.read_text(), "the worker has started")
         self._address = re.findall(r"advertising URL http://([\d.:]+)", self.program.log.read_text())[0]
         stage.wait(lambda: self._request("GET", "health") is not None, "the worker is healthy")

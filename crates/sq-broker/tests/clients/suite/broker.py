@@ -5,6 +5,7 @@ import socket
 import subprocess
 import time
 
+from .checks import find_panic
 from .wire import Connection
 
 
@@ -80,6 +81,11 @@ class Broker:
             raise self._fail(f"still running {timeout} s after SIGTERM") from None
         if code:
             raise self._fail(f"exit {code} after SIGTERM")
+        self.check_no_panic()
+
+    def check_no_panic(self) -> None:
+        if panic := find_panic(self.log_path.parent):
+            raise BrokerFailed(panic)
 
     def discard(self):
         if self._process is not None and self._process.poll() is None:

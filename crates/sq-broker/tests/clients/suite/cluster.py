@@ -1,26 +1,56 @@
-"""A cluster whose brokers can be signalled and restarted one by one."""
+"""Starts the brokers of the tests, and signals and restarts them one by one."""
 
 import contextlib
 import json
+import os
+import re
 import signal
 import subprocess
 from pathlib import Path
 from typing import Any
+from urllib.request import ProxyHandler, Request, build_opener
 
-from .deployment import PORT_BLOCK, TIMEOUT, CheckFailed, reserve_ports, wait_until
+from .checks import TIMEOUT, CheckFailed, wait_until
+from .ports import PORT_BLOCK, reserve_ports
+
+NO_SLOW_BROKERS = "cluster.slow_broker_ms=0"
+# A broker's ports for these are `LISTENER_STRIDE` apart, which limits a cluster with several listeners to that size.
+LISTENERS = ("PLAINTEXT", "SASL_PLAINTEXT", "SASL_SSL", "MUTUAL")
+LISTENER_STRIDE = 4
+PLAINTEXT, WITH_SASL = LISTENERS[:1], LISTENERS[:2]
 
 
 class Cluster:
-    """Brokers join in order, so their ids count from 1."""
+    """Brokers join in order, so their ids count from 1. Their addresses and logs outlast restarts.
 
-    def __init__(self, sq: Path, directory: Path, config: str = "") -> None:
-        self.sq, self.directory = sq.resolve(), directory
+    - `standalone`: there is only broker 1, and it is no member of a cluster.
+    - `steady`: balancing and slow-broker detection are off, so that only the test moves leaders.
+    - `listeners`: some of `LISTENERS`, or none if `config` names them.
+    - `flags`: further flags for every start.
+    """
+
+    def __init__(
+        self,
+        sq: Path,
+        directory: Path,
+        config: str = "",
+        *,
+        standalone: bool = False,
+        steady: bool = False,
+        listeners: tuple[str, ...] = PLAINTEXT,
+        flags: tuple[str, ...] = (),
+    ) -> None:
+        self.sq, self.directory = sq.resolve(), directory.absolute()
+        self.standalone, self.config = standalone, self.directory / "sq.toml"
         self.processes: dict[int, subprocess.Popen[bytes]] = {}
         self.ports: dict[int, int] = {}
+        self.variables: dict[str, str] = {}
         self.has_racks = False
+        self._steady, self._listeners, self._flags = steady, listeners, flags
         self._paused: set[int] = set()
         self._first_port, self._guard = reserve_ports()
-        (directory / "sq.toml").write_text(config)
+        directory.mkdir(exist_ok=True)
+        self.config.write_text(config)
 
     def close(self) -> None:
         self.kill(*self.processes)
@@ -36,45 +66,95 @@ class Cluster:
 
     @property
     def port(self) -> int:
-        return self.ports[self.live[0]]
+        return self.listener_port(self.live[0])
+
+    def listener_port(self, broker: int, listener: str = "PLAINTEXT") -> int:
+        return self.ports.get(broker, self._first_port + broker) + LISTENER_STRIDE * LISTENERS.index(listener)
 
     def peer_address(self, broker: int) -> str:
-        return f"127.0.0.1:{self.ports[broker] + PORT_BLOCK // 2}"
+        return f"127.0.0.1:{self.listener_port(broker) + PORT_BLOCK // 2}"
 
-    def address(self, broker: int) -> str:
-        return f"127.0.0.1:{self.ports[broker]}"
+    def address(self, broker: int, listener: str = "PLAINTEXT") -> str:
+        return f"127.0.0.1:{self.listener_port(broker, listener)}"
 
-    def data_dir(self, broker: int) -> Path:
-        return self.directory / f"broker-{broker}"
+    def data_dir(self, broker: int | str) -> Path:
+        return self.directory / ("data" if self.standalone else f"broker-{broker}")
+
+    def _file(self, broker: int | str, suffix: str) -> Path:
+        return self.directory / (f"sq{suffix}" if self.standalone else f"broker-{broker}{suffix}")
+
+    def log(self, broker: int | str) -> str:
+        return self._file(broker, ".log").read_text(errors="replace")
+
+    def output(self, broker: int) -> str:
+        """The standard output since the last start."""
+        return self._file(broker, ".out").read_text()
+
+    def form(self, nodes: int) -> None:
+        """Starts the first brokers, and waits until they are healthy."""
+        for _ in range(nodes):
+            self.add()
+        if not self.standalone:
+            self.wait_healthy()
+            if self._steady:
+                self.run("cluster", "balance", "pause")
 
     def add(self, replaces: int | None = None) -> int:
         """Starts a new broker, at the addresses of `replaces` if given."""
         broker = len(self.ports) + 1
-        self.ports[broker] = self.ports[replaces] if replaces else self._first_port + broker
+        self.ports[broker] = self.listener_port(replaces or broker)
         flag = f"--join={self.address(self.live[0])}" if self.live else "--bootstrap-cluster"
-        self.start(broker, flags=(flag,))
+        self.start(broker, flags=() if self.standalone else (flag,))
         return broker
 
     def start(self, *brokers: int, flags: tuple[str, ...] = ()) -> None:
-        outputs = {broker: self.data_dir(broker).with_suffix(".out") for broker in brokers}
-        for broker, path in outputs.items():
-            command = [str(self.sq), "serve", f"--listen={self.address(broker)}", *flags]
-            command += [f"--peer-listen={self.peer_address(broker)}", *[f"--rack=RACK{broker}"] * self.has_racks]
-            command += [f"--data-dir={self.data_dir(broker)}", f"--config={self.directory / 'sq.toml'}"]
-            with path.open("wb") as output, path.with_suffix(".log").open("ab") as log:
-                self.processes[broker] = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=output, stderr=log)
+        for broker in brokers:
+            self.processes[broker] = self.spawn(broker, "serve", *self._serve_flags(broker), *flags)
+        for broker in brokers:
+            self.wait_output(broker, "sq listens")
 
-        def are_listening() -> bool:
+    def _serve_flags(self, broker: int) -> list[str]:
+        flags = [f"--rack=RACK{broker}"] if self.has_racks else []
+        if self._listeners == PLAINTEXT:
+            flags.append(f"--listen={self.address(broker)}")
+        elif self._listeners:
+            listeners = (f"{name}://{self.address(broker, name)}" for name in self._listeners)
+            flags.append(f"--set=listeners={','.join(listeners)}")
+        if not self.standalone:
+            flags.append(f"--peer-listen={self.peer_address(broker)}")
+            flags += [f"--set={NO_SLOW_BROKERS}"] if self._steady else []
+        return flags
+
+    def spawn(self, broker: int | str, *words: str, sq: Path | None = None) -> subprocess.Popen[bytes]:
+        """Runs `sq WORDS` on the broker's files. The caller ends the process. One that is no member has a name."""
+        command = [str(sq.resolve() if sq else self.sq), *words, *self._flags]
+        command += [f"--data-dir={self.data_dir(broker)}", f"--config={self.config}"]
+        env = os.environ | self.variables
+        with self._file(broker, ".out").open("wb") as out, self._file(broker, ".log").open("ab") as log:
+            return subprocess.Popen(
+                command, cwd=self.directory, env=env, stdin=subprocess.DEVNULL, stdout=out, stderr=log
+            )
+
+    def wait_output(self, broker: int, pattern: str) -> str:
+        """Returns the first match in the standard output."""
+
+        def matches() -> list[str]:
             self.check_alive()
-            return all(self.address(broker) in path.read_text() for broker, path in outputs.items())
+            return re.findall(pattern, self.output(broker))
 
-        wait_until(are_listening, f"brokers {brokers} listen")
+        wait_until(matches, f"broker {broker} prints {pattern!r}")
+        return matches()[0]
+
+    def metrics(self, broker: int, headers: dict[str, str] | None = None) -> str:
+        """Needs an HTTP port."""
+        request = Request(self.wait_output(broker, r"(?m)^console .*?(http\S+)\n") + "/metrics", headers=headers or {})
+        with build_opener(ProxyHandler({})).open(request, timeout=TIMEOUT) as response:
+            return response.read().decode()
 
     def check_alive(self) -> None:
         for broker, process in self.processes.items():
             if process.poll() is not None:
-                log = self.data_dir(broker).with_suffix(".log").read_text(errors="replace")
-                raise CheckFailed(f"broker {broker} exited with code {process.returncode}\n{log[-1500:]}")
+                raise CheckFailed(f"broker {broker} exited with code {process.returncode}\n{self.log(broker)[-2000:]}")
 
     def kill(self, *brokers: int) -> None:
         for broker in brokers:

@@ -11,7 +11,7 @@ from .deployment import Deployment
 class DevCluster(Broker):
     def __init__(self, sq: Path, directory: Path, nodes: int) -> None:
         # The cells require the exact order, which a producer without idempotence loses when its leader moves.
-        self._deployment = Deployment(sq, directory, nodes, "cluster.slow_broker_ms = 0")
+        self._deployment = Deployment(sq, directory, nodes, steady=True)
         super().__init__(str(sq), self._deployment.data_dir, directory / "sq.log")
         self.port, self.address = self._deployment.port, self._deployment.bootstrap
 
@@ -21,11 +21,11 @@ class DevCluster(Broker):
 
     def start(self, *_: Any, **__: Any) -> Self:
         self._deployment.start()
-        self.tool("cluster", "balance", "pause", "--bootstrap", self.address)
         return self
 
     def stop(self, *_: Any, **__: Any) -> None:
         self._deployment.stop()
+        self.check_no_panic()
 
     def kill(self) -> None:
         self._deployment.kill()

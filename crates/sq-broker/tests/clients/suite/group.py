@@ -11,8 +11,9 @@ from pathlib import Path
 from confluent_kafka import ConsumerGroupTopicPartitions, KafkaException, Producer
 from confluent_kafka.admin import AdminClient, NewTopic
 
+from .checks import TIMEOUT, CheckFailed, wait_until
 from .clients import ENVIRONMENT
-from .deployment import TIMEOUT, CheckFailed, Deployment, wait_until
+from .deployment import Deployment
 
 TOPIC, GROUP = "events", "readers"
 PARTITIONS = range(6)

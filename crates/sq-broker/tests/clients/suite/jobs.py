@@ -10,10 +10,12 @@ from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+from .checks import CheckFailed, find_panic
 from .clients import TOOLS
-from .deployment import CheckFailed
 
 Job = Callable[[Path], None]
+# Not in `TOOLS`, which other checkouts may share.
+SCRATCH = TOOLS.parent / "ci" / "process-tests"
 # More failures than this are not chance.
 MAX_RERUNS = 3
 
@@ -28,17 +30,32 @@ def argument_parser(description: str | None, jobs: int) -> argparse.ArgumentPars
     parser.add_argument("--sq", type=Path, default=TOOLS.parent / "release" / "sq", help="binary under test")
     parser.add_argument("--nodes", type=int, default=1, help="brokers per test")
     parser.add_argument("--jobs", type=int, default=jobs, help="tests to run in parallel")
+    parser.add_argument("--names", action="store_true", help="only print the names of the tests")
     return parser
 
 
-def run_job(name: str, job: Job) -> Exception | None:
-    directory = Path(tempfile.mkdtemp(prefix=f"run-{name.replace(' ', '-')}-", dir=TOOLS))
-    started = time.monotonic()
+def file_name(name: str) -> str:
+    return re.sub(r"[^\w.]+", "-", name)
+
+
+def scratch_directory(name: str) -> Path:
+    SCRATCH.mkdir(parents=True, exist_ok=True)
+    return Path(tempfile.mkdtemp(prefix=f"{file_name(name)}-", dir=SCRATCH))
+
+
+def run_job(name: str, job: Job) -> CheckFailed | None:
+    """The test also fails if a log in its directory has a panic."""
+    directory, started, error = scratch_directory(name), time.monotonic(), None
     try:
         job(directory)
-    except Exception as error:  # noqa: BLE001 (one failure must not hide the other results)
-        reason = str(error) if isinstance(error, CheckFailed) else traceback.format_exc()
-        print(f"{name}: FAILED: {reason}\n    logs and data: {directory}", flush=True)
+    except CheckFailed as failed:
+        error = failed
+    except Exception as other:  # noqa: BLE001 (one failure must not hide the other results)
+        error = CheckFailed(f"{other!r:.300}\n{traceback.format_exc()}")
+    if panic := find_panic(directory):
+        error = CheckFailed(f"{panic}\n{error}" if error else panic)
+    if error:
+        print(f"{name}: FAILED: {error}\n    logs and data: {directory}", flush=True)
         return error
     shutil.rmtree(directory)
     print(f"{name}: ok, {time.monotonic() - started:.0f} s", flush=True)
@@ -48,6 +65,9 @@ def run_job(name: str, job: Job) -> Exception | None:
 def run_jobs(jobs: Mapping[str, Job], options: argparse.Namespace) -> int:
     """Prints a line per test and the totals. Returns the exit code; running no test is a failure."""
     names = [name for name in jobs if re.search("|".join(options.filters), name)]
+    if options.names:
+        print(*names, sep="\n")
+        return 0
     with ThreadPoolExecutor(options.jobs) as pool:
         errors = dict(zip(names, pool.map(lambda name: run_job(name, jobs[name]), names), strict=True))
     reruns = [name for name, error in errors.items() if isinstance(error, TimingSensitive)]

@@ -7,7 +7,8 @@ from pathlib import Path
 from typing import Self
 
 from . import maven
-from .deployment import TIMEOUT, CheckFailed, reserve_ports, wait_until
+from .checks import TIMEOUT, CheckFailed, wait_until
+from .ports import reserve_ports
 
 VERSION = "4.4.0"
 # The last line of releases that takes the request versions which Kafka 4 removed.

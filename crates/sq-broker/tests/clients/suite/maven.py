@@ -3,16 +3,18 @@
 import fcntl
 import shutil
 import subprocess
+import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
+from .checks import CheckFailed
 from .clients import TOOLS
-from .deployment import CheckFailed
 
 # Short-lived programs start sooner without the optimizing compiler.
 JAVA = ("java", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1")
 COPY_GOAL = "org.apache.maven.plugins:maven-dependency-plugin:3.8.1:copy-dependencies"
+DOWNLOAD_TRIES = 3
 POM = """<project><modelVersion>4.0.0</modelVersion>
 <groupId>sq</groupId><artifactId>tests</artifactId><version>0</version>
 <dependencies>{}</dependencies></project>
@@ -32,34 +34,42 @@ def _rebuilding(directory: Path, inputs: str) -> Iterator[bool]:
             shutil.rmtree(directory, ignore_errors=True)
             directory.mkdir()
         yield is_outdated
-        stamp.write_text(inputs)
+        if is_outdated:
+            stamp.write_text(inputs)
 
 
-def _run(*command: object, cwd: Path) -> None:
+def _run(*command: object, cwd: Path, tries: int = 1) -> None:
     if shutil.which(str(command[0])) is None:
         raise CheckFailed(f"{command[0]} is not on PATH; install Maven and a JDK")
-    result = subprocess.run(list(map(str, command)), cwd=cwd, capture_output=True, text=True, check=False)
-    if result.returncode:
-        raise CheckFailed(f"{command[0]} failed in {cwd}:\n{(result.stdout + result.stderr)[-3000:]}")
+    for attempt in range(tries):
+        time.sleep(5 * attempt)
+        result = subprocess.run(list(map(str, command)), cwd=cwd, capture_output=True, text=True, check=False)
+        if not result.returncode:
+            return
+    raise CheckFailed(f"{command[0]} failed in {cwd}:\n{(result.stdout + result.stderr)[-3000:]}")
 
 
-def fetch(name: str, artifacts: Sequence[str]) -> str:
+def fetch(name: str, artifacts: Sequence[str], parent: Path = TOOLS / "maven") -> str:
     """Fetches each `group:artifact:version` and its dependencies, once. Returns their class path."""
-    directory = TOOLS / "maven" / name
+    directory = parent / name
     pom = POM.format("\n".join(DEPENDENCY.format(*artifact.split(":")) for artifact in artifacts))
     with _rebuilding(directory, pom) as is_outdated:
         if is_outdated:
             (directory / "pom.xml").write_text(pom)
-            _run("mvn", "-B", "-q", COPY_GOAL, "-DincludeScope=runtime", "-DoutputDirectory=lib", cwd=directory)
+            flags = ("-B", "-q", "-U", "-DincludeScope=runtime", "-DoutputDirectory=lib")
+            _run("mvn", *flags, COPY_GOAL, cwd=directory, tries=DOWNLOAD_TRIES)
     return f"{directory}/lib/*"
 
 
-def compile_program(source: Path, class_path: str) -> str:
-    """Compiles one source file, once, and fails on any lint. Returns the class path that runs it."""
-    directory = TOOLS / "maven" / f"classes-{source.stem}"
-    with _rebuilding(directory, class_path + source.read_text()) as is_outdated:
+def compile_program(sources: Sequence[Path], class_path: str) -> str:
+    """Compiles against the result of `fetch`, once, and fails on any lint. Returns the class path that runs it."""
+    # Other libraries replace the whole parent, and so these classes.
+    directory = Path(class_path).parents[1] / "classes"
+    # The path lint is about the manifests of the libraries.
+    flags = ("-Xlint:all,-path", "-Werror", "-proc:none")
+    compiler = Path(shutil.which("javac") or "javac").resolve()
+    inputs = (str(compiler), *flags, *(source.read_text() for source in sources))
+    with _rebuilding(directory, "\n".join(inputs)) as is_outdated:
         if is_outdated:
-            # The path lint is about the manifests of the libraries.
-            flags = ("-Xlint:all,-path", "-Werror", "-proc:none")
-            _run("javac", *flags, "-d", directory, "-cp", class_path, source, cwd=directory)
+            _run("javac", *flags, "-d", directory, "-cp", class_path, *sources, cwd=directory)
     return f"{directory}:{class_path}"

@@ -15,7 +15,8 @@ from typing import NamedTuple
 from urllib.parse import quote, urlencode
 from xml.etree import ElementTree
 
-from .deployment import TIMEOUT, CheckFailed, reserve_ports, wait_until
+from .checks import TIMEOUT, CheckFailed, wait_until
+from .ports import reserve_ports
 
 BUCKET = "tiered"
 PREFIX = "some/prefix"

@@ -6,8 +6,9 @@ import re
 import subprocess
 from pathlib import Path
 
+from .checks import PANIC, TIMEOUT, CheckFailed
 from .clients import ROOT
-from .deployment import TIMEOUT, CheckFailed, reserve_ports, wait_until
+from .cluster import Cluster
 
 MANUAL = re.findall(r"```\w+\n(.*?)```", (ROOT / "sq/docs/security.md").read_text(), re.DOTALL)
 CERTIFICATE_RECIPE, QUICK_START_CONFIG, QUICK_START_COMMANDS = MANUAL[:3]
@@ -33,37 +34,27 @@ tls = { cert_file = "broker.pem", key_file = "broker.key", ca_file = "ca.pem" }
 class Secured(contextlib.ExitStack):
     """Runs brokers and commands in `directory`, and kills the brokers on exit."""
 
-    def __init__(self, sq: Path, directory: Path) -> None:
+    def __init__(self, sq: Path, directory: Path, standalone: bool = True) -> None:
         super().__init__()
         self.directory = directory
-        self._ports: dict[int, int] = {}
+        self.brokers = Cluster(sq, directory, standalone=standalone, steady=True, listeners=())
+        self.callback(self.brokers.close)
         (directory / "sq").symlink_to(sq.resolve())
         self.shell(CERTIFICATE_RECIPE)
 
     def address(self, listener: str = "SASL_SSL", node: int = 1) -> str:
-        if node not in self._ports:
-            self._ports[node], guard = reserve_ports()
-            self.enter_context(guard)
-        return f"127.0.0.1:{self._ports[node] + (*LISTENERS, 'peer').index(listener)}"
+        return self.brokers.address(node, listener)
 
     def config(self, node: int = 1, listeners: tuple[str, ...] = LISTENERS) -> str:
         return f"listeners = {[f'{name}://{self.address(name, node)}' for name in listeners]}{CONFIG}"
 
-    def start(self, config: str = "", node: int = 1, flags: str = "", log: str = "info") -> subprocess.Popen[bytes]:
-        (self.directory / f"{node}.toml").write_text(config or self.config(node))
-        command = f"./sq serve --config {node}.toml --data-dir data-{node} {flags}".split()
-        with (self.directory / f"{node}.log").open("wb") as out:
-            variables = os.environ | {"SQ_LOG": log}
-            process = subprocess.Popen(command, cwd=self.directory, env=variables, stdout=out, stderr=out)
-        self.enter_context(process)
-        self.callback(process.kill)
-        wait_until(lambda: "sq listens" in self.log(node) or process.poll() is not None, "sq is ready")
-        if process.poll() is not None:
-            raise CheckFailed(self.log(node))
-        return process
+    def start(self, config: str = "", node: int = 1, flags: str = "", log: str = "info") -> None:
+        self.brokers.config.write_text(config or self.config(node))
+        self.brokers.variables["SQ_LOG"] = log
+        self.brokers.start(node, flags=tuple(flags.split()))
 
-    def log(self, node: int = 1) -> str:
-        return (self.directory / f"{node}.log").read_text(errors="replace")
+    def log(self) -> str:
+        return self.brokers.log(1)
 
     def shell(self, script: str, listener: str = "SASL_SSL", error: str = "") -> str:
         """Returns the output. The script must succeed, or fail with the text `error`."""
@@ -78,7 +69,7 @@ class Secured(contextlib.ExitStack):
             timeout=TIMEOUT,
             check=False,
         )
-        if bool(result.returncode) != bool(error) or error not in result.stderr:
+        if bool(result.returncode) != bool(error) or error not in result.stderr or PANIC in result.stderr:
             raise CheckFailed(f"{script}: expected {error or 'success'}, got exit {result.returncode}\n{result.stderr}")
         return result.stdout
 

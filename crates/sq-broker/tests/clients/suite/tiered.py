@@ -4,7 +4,6 @@ import base64
 import itertools
 import re
 import struct
-import subprocess
 import threading
 import time
 from collections import defaultdict
@@ -12,15 +11,13 @@ from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from functools import partial
-from pathlib import Path
 from typing import Any, NamedTuple
-from urllib.request import ProxyHandler, Request, build_opener
 
 from confluent_kafka import Consumer, Producer, TopicPartition
 
 from . import wire
+from .checks import TIMEOUT, CheckFailed, wait_until
 from .cluster import Cluster
-from .deployment import TIMEOUT, CheckFailed, wait_until
 from .group import SILENT
 from .routing import follow_leader
 
@@ -51,32 +48,7 @@ class Connection(wire.Connection):
 
 
 class Brokers(Cluster):
-    """A cluster or a standalone broker, with a SASL listener and an HTTP port. `sq` comes from `S3Server.wrap`."""
-
-    def __init__(self, sq: Path, directory: Path, config: str, standalone: bool = False) -> None:
-        directory.mkdir()
-        super().__init__(sq, directory, config)
-        self.config, self._standalone = directory / "sq.toml", standalone
-
-    def sasl_address(self, broker: int) -> str:
-        return f"127.0.0.1:{self.ports[broker] + 4}"
-
-    def http_address(self, broker: int) -> str:
-        return f"127.0.0.1:{self.ports[broker] + 8}"
-
-    def start(self, *brokers: int, flags: tuple[str, ...] = ()) -> None:
-        for broker in brokers:
-            listeners = f"PLAINTEXT://{self.address(broker)},SASL_PLAINTEXT://{self.sasl_address(broker)}"
-            command = [str(self.sq), "serve", f"--config={self.config}", f"--data-dir={self.data_dir(broker)}"]
-            command += [f"--set=listeners={listeners}", f"--http={self.http_address(broker)}"]
-            command += [] if self._standalone else [*flags, f"--peer-listen={self.peer_address(broker)}"]
-            with self.data_dir(broker).with_suffix(".log").open("ab") as log:
-                self.processes[broker] = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
-        wait_until(lambda: all("sq listens" in self.log(broker) for broker in brokers), f"brokers {brokers} listen")
-
-    def log(self, broker: int) -> str:
-        self.check_alive()
-        return self.data_dir(broker).with_suffix(".log").read_text(errors="replace")
+    """The requests that the tests of a bucket make."""
 
     def client(self) -> dict[str, Any]:
         return {"bootstrap.servers": self.bootstrap, "logger": SILENT}
@@ -91,12 +63,8 @@ class Brokers(Cluster):
     def metric(self, name: str) -> float:
         """The highest value of any broker. Logs in as the user `admin`."""
         login = {"Authorization": f"Basic {base64.b64encode(f'admin:{PASSWORD}'.encode()).decode()}"}
-        values = []
-        for broker in self.live:
-            request = Request(f"http://{self.http_address(broker)}/metrics", headers=login)
-            with build_opener(ProxyHandler({})).open(request, timeout=TIMEOUT) as response:
-                values += re.findall(rf"(?m)^sq_remote_{name} (\S+)$", response.read().decode())
-        return max(map(float, values))
+        metrics = "".join(self.metrics(broker, login) for broker in self.live)
+        return max(map(float, re.findall(rf"(?m)^sq_remote_{name} (\S+)$", metrics)))
 
     def offsets(self, partitions: Iterable[Partition], timestamp: int) -> dict[Partition, int]:
         self.check_alive()

@@ -9,8 +9,8 @@ from typing import Any, Protocol
 from confluent_kafka import Consumer, KafkaException, Producer, TopicPartition
 
 from . import wire
+from .checks import CheckFailed, wait_until
 from .cluster import Cluster
-from .deployment import CheckFailed, wait_until
 from .group import SILENT, value_at
 
 TOPIC = "traffic"

@@ -17,8 +17,9 @@ from urllib.request import HTTPSHandler, ProxyHandler, Request, build_opener
 from confluent_kafka import Consumer, TopicPartition
 from playwright.sync_api import Locator, Page, expect, sync_playwright
 
+from .checks import TIMEOUT, CheckFailed, wait_until
 from .clients import ROOT
-from .deployment import TIMEOUT, CheckFailed, reserve_ports, wait_until
+from .ports import reserve_ports
 
 RULES = ROOT / "sq/monitoring"
 HTTP = "--http=127.0.0.1:0"

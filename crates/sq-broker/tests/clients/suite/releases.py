@@ -1,0 +1,17 @@
+"""The releases whose clusters must upgrade one broker at a time."""
+
+from pathlib import Path
+
+from .checks import CheckFailed
+
+# The feature level of each commit, newest first: versions 0.1.2, 0.1.1 and 0.1.0.
+LEVELS = {"60cb836": 8, "7521971": 4, "d767419": 0}
+LATEST, *_, OLDEST = LEVELS
+HELP = "directory with a binary sq-COMMIT for each release"
+
+
+def binary(directory: Path, commit: str) -> Path:
+    path = directory / f"sq-{commit}"
+    if not path.is_file():
+        raise CheckFailed(f"{path} is missing; build sq at commit {commit}, and copy it there")
+    return path.resolve()
