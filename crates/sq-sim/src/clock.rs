@@ -6,6 +6,8 @@ use std::time::Duration;
 use async_trait::async_trait;
 pub use tokio::time::Instant;
 
+use crate::supervisor::Supervisor;
+
 /// A source of time.
 ///
 /// Measure durations with the monotonic [`Clock::now`]. [`Clock::wall_ms`] is for stored or displayed
@@ -20,6 +22,12 @@ pub trait Clock: Debug + Send + Sync + 'static {
 
     /// Returns once `duration` has passed on the monotonic clock.
     async fn sleep(&self, duration: Duration);
+
+    /// The supervisor of the tasks that run on this clock.
+    #[doc(hidden)]
+    fn task_supervisor(&self) -> Option<&Supervisor> {
+        None
+    }
 }
 
 /// The system clock. Its monotonic time is tokio's, so it follows `tokio::time::pause`.

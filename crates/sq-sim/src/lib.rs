@@ -115,6 +115,7 @@ mod memory;
 mod net;
 mod os;
 mod step;
+mod supervisor;
 #[doc(hidden)]
 pub mod task;
 mod test_depth;

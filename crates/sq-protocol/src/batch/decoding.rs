@@ -58,7 +58,8 @@ impl Decoding {
             let _permit = permit;
             WorkTimer::time(timer.as_ref(), work)
         };
-        tokio::task::spawn_blocking(work).await.ok()
+        let done = tokio::task::spawn_blocking(work).await;
+        done.map_err(sq_sim::task::report_blocking).ok()
     }
 
     /// Runs [`validate_records`], on the calling thread if the batch is small.

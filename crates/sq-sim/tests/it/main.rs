@@ -12,6 +12,7 @@ mod names;
 mod os;
 mod plain;
 mod syncs;
+mod tasks;
 
 use std::future::Future;
 use std::path::Path;
