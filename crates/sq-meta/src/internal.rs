@@ -7,8 +7,8 @@ pub use crate::state::access::AclVersion;
 pub use crate::state::archive::{Archive, ArchiveChange, Archived};
 pub use crate::state::change::{
     ARCHIVE_LEVEL, Change, EVIDENCE_LEVEL, FEATURE_LEVEL, Guard, LINEAGE_LEVEL, MIRROR_LEVEL,
-    OVERRIDE_LEVEL, OwnProtection, PLACEMENT_LEVEL, Protection, RACK_READ_LEVEL, SHARE_GROUP_LEVEL,
-    TIER_LEVEL,
+    MIRROR_SERVICE_LEVEL, OVERRIDE_LEVEL, OwnProtection, PLACEMENT_LEVEL, Protection,
+    RACK_READ_LEVEL, SHARE_GROUP_LEVEL, TIER_LEVEL,
 };
 pub use crate::state::claims::{Claim, Claims};
 pub use crate::state::defaults::{PAUSES_DELETIONS, amount_kept};

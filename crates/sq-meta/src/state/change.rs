@@ -24,7 +24,10 @@ use crate::ids::{BrokerId, PartitionId, TopicId};
 /// | 6 | [`Change::Mirror`], snapshot version 9, and compacted batches in a live log |
 /// | 7 | [`Change::Override`], snapshot version 10, and the peer calls of reads within a rack |
 /// | 8 | Share groups: their peer calls, and version 3 of the group state log's records |
-pub const FEATURE_LEVEL: u32 = 8;
+/// | 9 | The peer service of mirrors |
+pub const FEATURE_LEVEL: u32 = 9;
+/// The level from which mirrors use a peer service of their own.
+pub const MIRROR_SERVICE_LEVEL: u32 = 9;
 /// The level that share groups need.
 pub const SHARE_GROUP_LEVEL: u32 = 8;
 /// The level that reads within a rack need.

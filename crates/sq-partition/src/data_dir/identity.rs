@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   0  magic "SQDD"     4
-//!   4  version = 10     2     of the layout of the whole directory
+//!   4  version          2     of the layout of the whole directory
 //!   6  zero             2
 //!   8  cluster id      16
 //!  24  broker id        4
@@ -17,7 +17,7 @@ pub(super) const STAMP_LEN: usize = 32;
 
 const MAGIC: &[u8; 4] = b"SQDD";
 /// The directory version that this build writes.
-pub const VERSION: u16 = 11;
+pub const VERSION: u16 = 12;
 const CRC_LEN: usize = 4;
 
 /// The cluster and broker that own the directory.
