@@ -122,6 +122,8 @@ pub struct Broker<F: FileSystem> {
     pub(crate) quotas: Arc<Quotas>,
     pub(crate) racks: Arc<RackReads<F>>,
     pub(crate) shares: Arc<Shares<F>>,
+    #[cfg(test)]
+    _panics: sq_sim::task::PanicCheck,
 }
 
 /// A failed start. No data was deleted.
@@ -240,6 +242,9 @@ impl<F: FileSystem> Broker<F> {
         (network, bucket): (Arc<dyn Network>, Option<Arc<dyn Bucket>>),
         (enrolling, waiting): (watch::Sender<Option<String>>, oneshot::Sender<Waiting>),
     ) -> Result<Arc<Self>, StartError> {
+        #[cfg(test)]
+        let panics = sq_sim::task::PanicCheck::begin();
+        let clock = sq_sim::task::supervised(clock);
         settings.security.sasl_mechanisms = settings.offered_mechanisms();
         let config = &settings.config;
         let secrets = Box::pin(security::secrets(&fs, &settings.security, &clock)).await?;
@@ -273,21 +278,17 @@ impl<F: FileSystem> Broker<F> {
         let env = partition_env(&settings, (fs, appends), &clock, wal, &meta);
         start_replication(&meta, &env, &data_dir, &settings).await?;
         time_a_commit(&meta, &env);
-        let metrics = Metrics::start(&settings.http, &env.node);
+        let metrics = Metrics::start(&settings.http, &env.node, &clock);
         let dynamic = DynamicSettings::new(settings.clone(), meta.broker(), meta.watch());
         let topic_rng = StdRng::from_rng(&mut rng);
-        let marking = meta.marking_task(&data_dir, &clock);
         let topics = Topics::start_with(env, meta.clone(), data_dir, dynamic, topic_rng).await;
         if topics.is_err() {
             meta.close().await;
         }
         let topics = topics?;
         let mut background = BackgroundTasks::start(&topics, &clock, &settings);
-        if let Some(marking) = marking {
-            background.spawn(marking);
-        }
-        let reporting = defaults::run(Arc::downgrade(&topics), settings.clone(), clock.clone());
-        background.spawn(async { Box::pin(reporting).await.unwrap_or_default() });
+        let tasks = &mut background;
+        defaults::start(&topics, &settings, &clock, tasks);
         let security = security::start(&settings, secrets, &cluster_id, meta.watch(), &clock);
         let (decoding, transaction) = (decoding(&settings), settings.transaction.clone());
         let (id, group) = (meta.broker().0.cast_signed(), settings.group.clone());
@@ -296,21 +297,21 @@ impl<F: FileSystem> Broker<F> {
         let (coordinator, limits, coverage) = (Arc::new(groups), &config.limits, Arc::default());
         let (compaction, rng) = (Arc::default(), StdRng::from_rng(&mut rng));
         let compactor = compaction::run(&topics, &clock, &settings, &decoding, &compaction, rng);
-        background.spawn(compactor);
-        let tiering = Tiering::start(&topics, &coordinator, &clock, &decoding, &mut background);
-        let (served, edge) = ((&topics, &coordinator), (network, &clock));
+        tasks.add(compactor);
+        let tiering = Tiering::start(&topics, &coordinator, &clock, &decoding, tasks);
+        let mirrors = mirror::start(&topics, &coordinator, network, &clock, &cluster_id, tasks);
         let fetch_memory = Budget::new(limits.fetch_memory_bytes);
         Ok(Arc::new(Self {
-            shares: Shares::start(served, &clock, &decoding, &fetch_memory),
-            mirrors: mirror::start(served, edge, &cluster_id, &settings.mirror, &mut background),
-            quotas: overrides::start(&topics, &clock, &mut background),
-            racks: RackReads::start(&topics, &clock, &mut background),
+            shares: Shares::start(&topics, &coordinator, &clock, &decoding, &fetch_memory),
+            mirrors,
+            quotas: overrides::start(&topics, &clock, tasks),
+            racks: RackReads::start(&topics, &clock, tasks),
             transactions: TransactionCoordinator::start(&topics, &coordinator, transaction),
             compaction,
             tiering,
             coordinator,
             security,
-            rollout: Rollout::start(&topics, &meta, &coverage, &clock, &mut background),
+            rollout: Rollout::start(&topics, &meta, &coverage, &clock, tasks),
             background,
             coverage,
             journal,
@@ -333,6 +334,8 @@ impl<F: FileSystem> Broker<F> {
             groups: LogThrottle::default(),
             nonsense: LogThrottle::default(),
             cut_off: LogThrottle::default(),
+            #[cfg(test)]
+            _panics: panics,
             config,
             settings,
         }))

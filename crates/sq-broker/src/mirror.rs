@@ -8,14 +8,15 @@ use anyhow::{Context, Result, anyhow};
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures_util::future::join_all;
-use serde::Serialize;
-use sq_config::{ConfigEdit, MirrorSettings};
+use sq_config::ConfigEdit;
 use sq_coordinator::group::CopiedOffsets;
-use sq_meta::internal::MIRROR_LEVEL;
+use sq_meta::internal::{MIRROR_LEVEL, MIRROR_SERVICE_LEVEL};
 use sq_meta::{BrokerId, Operation, Outcome, PartitionId, TopicId};
 use sq_mirror::{Host, Log, Mirrors, NewTopic, Query, Shards};
 use sq_protocol::ResponseError;
+use sq_replication::internal::{Codec, QUERY_TAG, Service};
 use sq_replication::membership::Cluster;
+use sq_replication::peer::Lane;
 use sq_sim::{Clock, FileSystem, Network};
 use uuid::Uuid;
 
@@ -33,17 +34,40 @@ struct BrokerHost<F: FileSystem> {
     broker_id: BrokerId,
 }
 
-/// As the inspector of the other broker decodes it.
-#[derive(Serialize)]
-enum PeerQuery<'a> {
-    Mirror(&'a Query),
+static SERVICE: Service<Query, Bytes> = Service {
+    tag: 32,
+    lane: Lane::Bulk,
+    level: MIRROR_SERVICE_LEVEL,
+    request: Codec {
+        encode,
+        decode: |bytes| serde_json::from_slice(&bytes).ok(),
+    },
+    response: Codec::OPAQUE,
+};
+
+/// Below that level, queries go to the console's inspector, which decodes them. Only `sq serve` runs it.
+static THROUGH_INSPECTOR: Service<Query, Bytes> = Service {
+    tag: QUERY_TAG,
+    lane: Lane::Bulk,
+    level: 0,
+    request: Codec {
+        encode: |query| [br#"{"Mirror":"#, &*encode(query), b"}"].concat().into(),
+        decode: |_| None,
+    },
+    response: Codec::OPAQUE,
+};
+
+fn encode(query: &Query) -> Bytes {
+    // Serializing plain data cannot fail.
+    serde_json::to_vec(query).unwrap_or_default().into()
 }
 
 pub(crate) fn start<F: FileSystem>(
-    (topics, groups): (&Arc<Topics<F>>, &Arc<GroupCoordinator>),
-    (network, clock): (Arc<dyn Network>, &Arc<dyn Clock>),
+    topics: &Arc<Topics<F>>,
+    groups: &Arc<GroupCoordinator>,
+    network: Arc<dyn Network>,
+    clock: &Arc<dyn Clock>,
     cluster_id: &str,
-    settings: &MirrorSettings,
     background: &mut BackgroundTasks,
 ) -> Arc<Mirrors> {
     let host = BrokerHost {
@@ -55,8 +79,17 @@ pub(crate) fn start<F: FileSystem>(
         broker_id: topics.metadata().broker(),
     };
     let (clock, states) = (Arc::clone(clock), topics.metadata().watch());
-    let mirrors = Mirrors::new(Arc::new(host), clock, settings.clone(), states);
-    background.spawn(Arc::clone(&mirrors).run());
+    let settings = topics.dynamic.started().mirror.clone();
+    let mirrors = Mirrors::new(Arc::new(host), clock, settings, states);
+    if let Some(replicator) = topics.metadata().replicator() {
+        replicator
+            .services()
+            .serve(&SERVICE, &mirrors, |mirrors, _, query| {
+                mirrors.answer_in_time(query)
+            });
+    }
+    let running = Arc::clone(&mirrors);
+    background.spawn("mirrors", move || Arc::clone(&running).run());
     mirrors
 }
 
@@ -129,12 +162,17 @@ impl<F: FileSystem> Host for BrokerHost<F> {
         };
         let mut others = replicator.cluster().liveness().borrow().alive.clone();
         others.remove(&self.broker_id);
-        let message = serde_json::to_vec(&PeerQuery::Mirror(query));
-        let message = Bytes::from(message.unwrap_or_default());
+        let is_upgraded = replicator.cluster().state().feature_level() >= SERVICE.level;
+        let service = if is_upgraded {
+            &SERVICE
+        } else {
+            &THROUGH_INSPECTOR
+        };
         let answers = others.into_iter().map(|id| {
-            let call = replicator.query(id, message.clone());
-            let answer = sq_sim::task::timeout(&*self.clock, query.timeout(), call);
-            async move { (id.0, answer.await.and_then(Result::ok)) }
+            let answer = replicator
+                .services()
+                .call(service, id, query, query.timeout());
+            async move { (id.0, answer.await.ok()) }
         });
         join_all(answers).await
     }
@@ -203,4 +241,14 @@ impl<F: FileSystem> Host for BrokerHost<F> {
         let lowered = groups.run_synced(shard, move |all, cx| all.lower_offsets(cx, &ends));
         lowered.await.map_err(group_error)
     }
+}
+
+#[test]
+fn queries_below_level_9_have_the_released_bytes() {
+    let encode = THROUGH_INSPECTOR.request.encode;
+    assert_eq!(encode(&Query::CatchUp), r#"{"Mirror":"CatchUp"}"#);
+    assert_eq!(
+        encode(&Query::Ends(vec![1 << 64], true)),
+        r#"{"Mirror":{"Ends":[[18446744073709551616],true]}}"#
+    );
 }

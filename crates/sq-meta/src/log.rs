@@ -418,7 +418,9 @@ impl<F: FileSystem> Inner<F> {
         }
         // Spawned so that cancellation cannot leave a half-started node writing.
         let inner = Arc::clone(self);
-        let started = sq_sim::task::spawn(async move { inner.start().await }).await;
+        let starting = async move { inner.start().await };
+        let started =
+            sq_sim::task::spawn_named(&*self.config.store.clock, "metadata_log", starting).await;
         started.unwrap_or_else(|e| Err(StartError::Failed(e.to_string()).into()))
     }
 

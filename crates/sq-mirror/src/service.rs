@@ -10,6 +10,7 @@ use serde::Serialize;
 use sq_config::MirrorSettings;
 use sq_meta::MetaState;
 use sq_sim::Clock;
+use sq_sim::task::{self, Boxed};
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -72,6 +73,13 @@ impl Mirrors {
         running.unwrap_or_else(|| Arc::new(Context::new(&self.env, name)))
     }
 
+    /// Like [`answer`](Self::answer), and gives up when the other broker has.
+    pub fn answer_in_time(self: Arc<Self>, query: Query) -> Boxed<'static, Option<Bytes>> {
+        Box::pin(async move {
+            task::timeout(&*self.env.clock, query.timeout(), self.answer(query)).await
+        })
+    }
+
     /// Answers another broker, in JSON.
     pub async fn answer(&self, query: Query) -> Bytes {
         match query {
@@ -89,14 +97,24 @@ impl Mirrors {
 }
 
 /// Each task ends only when its mirror is deleted.
-fn spawn(cx: &Arc<Context>) -> [AbortOnDropHandle<anyhow::Result<()>>; 3] {
-    let [a, b, c] = [cx, cx, cx].map(Arc::clone);
+fn spawn(cx: &Arc<Context>) -> [AbortOnDropHandle<()>; 3] {
+    let start = |name, run: fn(&Context) -> Boxed<'_, anyhow::Result<()>>| {
+        let shared = Arc::clone(cx);
+        let running = task::restarting(&cx.env.clock, name, move || {
+            let cx = Arc::clone(&shared);
+            async move { drop(run(&cx).await) }
+        });
+        AbortOnDropHandle::new(task::spawn(running))
+    };
     [
-        sq_sim::task::spawn(async move { copy::run(&a).await }),
-        sq_sim::task::spawn(async move { topics::run(&b).await }),
-        sq_sim::task::spawn(async move { groups::run(&c).await }),
+        start("mirror_copy", |cx| {
+            // An earlier run may have reported partitions that are no longer led here.
+            cx.progress.lock().partitions.clear();
+            Box::pin(copy::run(cx))
+        }),
+        start("mirror_topics", |cx| Box::pin(topics::run(cx))),
+        start("mirror_groups", |cx| Box::pin(groups::run(cx))),
     ]
-    .map(AbortOnDropHandle::new)
 }
 
 fn encode(value: &impl Serialize) -> Bytes {

@@ -134,7 +134,7 @@ impl Store {
         (action, key): (&str, &str),
         request: impl FnOnce(Arc<dyn ObjectStore>, Path) -> R,
     ) -> Result<T, Error> {
-        let task = self.handle.spawn(sq_sim::task::boxed(request(
+        let task = self.handle.spawn(sq_sim::task::child(request(
             Arc::clone(&self.objects),
             key.into(),
         )));
@@ -156,7 +156,7 @@ impl Bucket for Store {
             Backend::Directory(directory) => directory.upload(&self.handle, key, received),
             Backend::S3(uploader, _) => {
                 let upload = Arc::clone(uploader).upload(key.into(), received, abandoned.clone());
-                self.handle.spawn(sq_sim::task::boxed(upload))
+                self.handle.spawn(sq_sim::task::child(upload))
             }
         };
         Box::new(StoreUpload {

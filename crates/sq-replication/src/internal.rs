@@ -16,5 +16,6 @@ pub use crate::replica::unlisted::{
     Pending, count_set_aside, set_aside_unassigned, unlisted_replicas,
 };
 pub use crate::replicator::BackgroundRates;
+pub use crate::replicator::services::{Codec, QUERY_TAG, Service, Services, Unanswered};
 
 pub use crate::model::usage::Shortfall;

@@ -70,19 +70,29 @@ pub async fn read_password<F: FileSystem>(fs: &F, path: &Path) -> io::Result<Sec
     ))
 }
 
-fn watch_access(mut state: watch::Receiver<Arc<MetaState>>) -> watch::Receiver<()> {
+fn watch_access(
+    mut state: watch::Receiver<Arc<MetaState>>,
+    clock: &Arc<dyn Clock>,
+) -> watch::Receiver<()> {
     let (sender, changes) = watch::channel(());
     // Weak, or each change would have to copy what it changes.
-    let mut seen = Arc::downgrade(state.borrow_and_update().access());
-    sq_sim::task::spawn(async move {
-        while state.changed().await.is_ok() {
-            let access = Arc::downgrade(state.borrow_and_update().access());
-            if !access.ptr_eq(&seen) && sender.send(()).is_err() {
-                return;
+    let seen = Arc::downgrade(state.borrow_and_update().access());
+    sq_sim::task::spawn(sq_sim::task::restarting(
+        clock,
+        "access_changes",
+        move || {
+            let (mut state, mut seen, sender) = (state.clone(), seen.clone(), sender.clone());
+            async move {
+                while state.changed().await.is_ok() {
+                    let access = Arc::downgrade(state.borrow_and_update().access());
+                    if !access.ptr_eq(&seen) && sender.send(()).is_err() {
+                        return;
+                    }
+                    seen = access;
+                }
             }
-            seen = access;
-        }
-    });
+        },
+    ));
     changes
 }
 
@@ -186,7 +196,7 @@ impl Security {
 
     /// Waits until a grant is no longer [current](Self::is_current).
     pub async fn revoked(&self, grant: &Grant) {
-        let start = || watch_access(self.state.clone());
+        let start = || watch_access(self.state.clone(), &self.clock);
         let mut changes = self.access_changes.get_or_init(start).clone();
         while self.is_current(grant) {
             if changes.changed().await.is_err() {

@@ -336,7 +336,6 @@ impl Host {
         let broker =
             Broker::start_with_bucket(settings, advertised, env, Arc::new(Turmoil), bucket).await?;
         self.broker.replace(Arc::downgrade(&broker));
-        let _answering = layout.has_mirror.then(|| broker.answer_peers());
         let listener = turmoil::net::TcpListener::bind(("0.0.0.0", CLIENT_PORT)).await?;
         let (stop, stopped) = watch::channel(false);
         let accept = async {

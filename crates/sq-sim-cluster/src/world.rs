@@ -12,6 +12,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use sq_meta::{BrokerId, MetaState, Partition, PartitionId};
 use sq_sim::Stop;
+use sq_sim::task::PanicCheck;
 use tokio::sync::mpsc;
 
 use crate::bucket::{SharedBucket, connect};
@@ -49,6 +50,8 @@ pub(crate) struct World {
     jobs: mpsc::UnboundedSender<Job>,
     /// The first failure of a job. Each running job holds a reference.
     failure: Rc<RefCell<Option<anyhow::Error>>>,
+    /// The brokers catch the panics of their tasks, so turmoil does not see them.
+    panics: PanicCheck,
 }
 
 impl World {
@@ -136,6 +139,7 @@ impl World {
             restart_at: vec![None; count],
             jobs,
             failure: Rc::default(),
+            panics: PanicCheck::begin(),
         }
     }
 
@@ -183,7 +187,10 @@ impl World {
     }
 
     fn step(&mut self) -> Result<()> {
-        self.sim.step().map_err(|error| anyhow!("{error}"))?;
+        let stepped = self.sim.step();
+        let panics = self.panics.take();
+        anyhow::ensure!(panics.is_empty(), "background tasks panicked: {panics:?}");
+        stepped.map_err(|error| anyhow!("{error}"))?;
         let now = self.sim.elapsed();
         crate::trace::set_now(now);
         self.crash_at_request()?;

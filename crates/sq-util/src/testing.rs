@@ -19,8 +19,9 @@ use tracing::subscriber::DefaultGuard;
 /// The data directory of the tests.
 pub const DIR: &str = "/data";
 
-/// Runs a test on one thread.
+/// Runs a test on one thread. It fails if a background task panics.
 pub fn block_on<T>(future: impl Future<Output = T>) -> T {
+    let _panics = sq_sim::task::PanicCheck::begin();
     tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()

@@ -9,16 +9,20 @@ mod sweep;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use futures_util::FutureExt;
 use sq_config::Settings;
+use sq_sim::task;
 use sq_sim::{Clock, FileSystem};
 use tokio::task::JoinSet;
 
+use crate::dynamic::DynamicSettings;
 use crate::topics::Topics;
 
 /// The running tasks. Dropping this aborts them.
 #[derive(Debug)]
 pub(crate) struct BackgroundTasks {
     tasks: JoinSet<()>,
+    clock: Arc<dyn Clock>,
     damage_found: Arc<AtomicU64>,
 }
 
@@ -28,49 +32,92 @@ impl BackgroundTasks {
         clock: &Arc<dyn Clock>,
         settings: &Settings,
     ) -> Self {
-        let retention_changed = Arc::clone(&topics.retention_changed);
-        let dynamic = &topics.dynamic;
-        let is_standalone = !topics.is_clustered();
-        let (topics, clock) = (|| Arc::downgrade(topics), || Arc::clone(clock));
-        let (config, damage_found) = (&settings.config, Arc::default());
-        let mut tasks = JoinSet::new();
-        tasks.spawn(sq_sim::task::boxed(producers::run(
-            topics(),
-            clock(),
+        let mut tasks = Self {
+            tasks: JoinSet::new(),
+            clock: Arc::clone(clock),
+            damage_found: Arc::default(),
+        };
+        let handles = || (Arc::downgrade(topics), Arc::clone(clock));
+
+        let (all, timer) = handles();
+        let (bytes, timeout_ms) = (
             settings.producer_state_bytes,
             settings.transaction.max_timeout_ms,
-        )));
-        if is_standalone {
-            let sweep = sweep::run(topics(), clock(), Arc::clone(&damage_found));
-            tasks.spawn(sq_sim::task::boxed(async {
-                sweep.await.unwrap_or_default();
-            }));
-        }
-        let (all, timer, interval) = (topics(), clock(), config.retention_check_interval);
-        let retention = pause::unless_paused(topics(), move || {
-            retention::run(
-                all.clone(),
-                timer.clone(),
-                interval,
-                retention_changed.clone(),
-            )
+        );
+        tasks.spawn("producer_expiry", move || {
+            producers::run(all.clone(), timer.clone(), bytes, timeout_ms)
         });
-        tasks.spawn(sq_sim::task::boxed(async {
-            retention.await.unwrap_or_default();
-        }));
-        let (all, timer, found) = (topics(), clock(), Arc::clone(&damage_found));
-        tasks.spawn(sq_sim::task::boxed(dynamic.follow(
+
+        let (all, timer) = handles();
+        if topics.is_clustered() {
+            tasks.spawn("revision_marks", move || {
+                let marking = all
+                    .upgrade()
+                    .and_then(|t| t.metadata().marking_task(t.data_dir(), &timer));
+                async {
+                    if let Some(marking) = marking {
+                        marking.await;
+                    }
+                }
+            });
+        } else {
+            // Only the first run counts the segments that are missing.
+            let mut found = Arc::clone(&tasks.damage_found);
+            tasks.spawn("archive_sweep", move || {
+                sweep::run(all.clone(), timer.clone(), std::mem::take(&mut found)).map(drop)
+            });
+        }
+
+        let ((all, timer), changed) = (handles(), Arc::clone(&topics.retention_changed));
+        let (interval, mut has_run) = (settings.config.retention_check_interval, false);
+        tasks.spawn("retention", move || {
+            // Repeats the check that a panic interrupted.
+            if std::mem::replace(&mut has_run, true) {
+                changed.notify_one();
+            }
+            let (topics, timer, changed) = (all.clone(), timer.clone(), changed.clone());
+            let run =
+                move || retention::run(topics.clone(), timer.clone(), interval, changed.clone());
+            pause::unless_paused(all.clone(), run).map(drop)
+        });
+
+        let ((all, timer), found) = (handles(), Arc::clone(&tasks.damage_found));
+        tasks.follow(
+            "scrub",
+            &topics.dynamic,
             |settings| settings.config.scrub.clone(),
             move |config| scrub::run(all.clone(), timer.clone(), config, Arc::clone(&found)),
-        )));
-        Self {
-            tasks,
-            damage_found,
-        }
+        );
+        tasks
     }
 
-    pub(crate) fn spawn(&mut self, task: impl Future<Output = ()> + Send + 'static) {
-        self.tasks.spawn(sq_sim::task::boxed(task));
+    /// Runs a task, and starts it again after a panic.
+    pub(crate) fn spawn<W: Future<Output = ()> + Send + 'static>(
+        &mut self,
+        name: &'static str,
+        start: impl FnMut() -> W + Send + 'static,
+    ) {
+        self.add(task::restarting(&self.clock, name, start));
+    }
+
+    /// Like [`spawn`](Self::spawn), for [`DynamicSettings::follow`].
+    pub(crate) fn follow<
+        T: Clone + PartialEq + Send + Sync + 'static,
+        W: Future<Output = ()> + Send + 'static,
+    >(
+        &mut self,
+        name: &'static str,
+        dynamic: &Arc<DynamicSettings>,
+        read: fn(&Settings) -> T,
+        start: impl FnMut(T) -> W + Clone + Send + 'static,
+    ) {
+        let dynamic = Arc::clone(dynamic);
+        self.spawn(name, move || dynamic.follow(read, start.clone()));
+    }
+
+    /// Runs a task that [`task`] has already named.
+    pub(crate) fn add(&mut self, task: task::Boxed<'static>) {
+        self.tasks.spawn(task);
     }
 
     /// The number of damaged locations that the scrub has reported.

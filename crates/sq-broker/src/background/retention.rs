@@ -5,6 +5,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use sq_partition::Partition;
+use sq_sim::task::{isolate, timeout};
 use sq_sim::{Clock, FileSystem, Instant};
 use tokio::sync::Notify;
 
@@ -104,12 +105,8 @@ impl<F: FileSystem> Check<'_, F> {
             .await;
     }
 
-    /// Returns whether `work` finished in time.
-    async fn step(&self, work: impl Future<Output = ()>) -> bool {
-        tokio::select! {
-            biased;
-            () = work => true,
-            () = self.clock.sleep(STEP_TIMEOUT) => false,
-        }
+    /// Returns whether `work` finished in time, without a panic.
+    async fn step(&self, work: impl Future<Output = ()> + Send) -> bool {
+        timeout(self.clock, STEP_TIMEOUT, isolate(work)).await == Some(Some(()))
     }
 }

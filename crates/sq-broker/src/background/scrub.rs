@@ -45,7 +45,8 @@ pub(super) async fn run<F: FileSystem>(
                     continue;
                 };
                 let mut found = Vec::new();
-                let checked = scrub.check(&reader, |finding| found.push(finding)).await;
+                let checking = scrub.check(&reader, |finding| found.push(finding));
+                let checked = sq_sim::task::isolate(checking).await.unwrap_or_default();
                 if partition.reader_now().is_err() {
                     // The files may have been deleted with the partition.
                     continue;

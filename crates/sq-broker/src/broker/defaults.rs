@@ -10,12 +10,14 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use sq_config::Settings;
 use sq_meta::internal::{Change, EVIDENCE_LEVEL, PAUSES_DELETIONS};
 use sq_partition::data_dir::DataDir;
 use sq_partition::metadata::Metadata;
 use sq_sim::{Clock, FileSystem};
 
+use crate::background::BackgroundTasks;
 use crate::dynamic::warn_of_inherited;
 use crate::topics::Topics;
 
@@ -48,8 +50,20 @@ pub(super) async fn load<F: FileSystem>(
     }
 }
 
+pub(super) fn start<F: FileSystem>(
+    topics: &Arc<Topics<F>>,
+    settings: &Settings,
+    clock: &Arc<dyn Clock>,
+    background: &mut BackgroundTasks,
+) {
+    let (topics, settings, clock) = (Arc::downgrade(topics), settings.clone(), Arc::clone(clock));
+    background.spawn("recorded_settings", move || {
+        run(topics.clone(), settings.clone(), clock.clone()).map(drop)
+    });
+}
+
 /// Reports `settings`. Ends early if the broker does.
-pub(super) async fn run<F: FileSystem>(
+async fn run<F: FileSystem>(
     topics: Weak<Topics<F>>,
     settings: Settings,
     clock: Arc<dyn Clock>,

@@ -19,10 +19,13 @@ pub(super) fn start<F: FileSystem>(
     let quotas = Quotas::new(meta.watch(), Arc::clone(clock));
     let (mut states, followers) = (meta.watch(), (Arc::clone(dynamic), Arc::clone(&quotas)));
     states.mark_changed();
-    background.spawn(async move {
-        while states.changed().await.is_ok() {
-            followers.0.refresh();
-            followers.1.refresh();
+    background.spawn("dynamic_settings", move || {
+        let (mut states, (dynamic, quotas)) = (states.clone(), followers.clone());
+        async move {
+            while states.changed().await.is_ok() {
+                dynamic.refresh();
+                quotas.refresh();
+            }
         }
     });
 
@@ -32,14 +35,14 @@ pub(super) fn start<F: FileSystem>(
         (settings.config.topic.clone(), local)
     };
     let weak = Arc::downgrade(topics);
-    background.spawn(dynamic.follow(topic_defaults, move |_| {
+    background.follow("dynamic_settings", dynamic, topic_defaults, move |_| {
         let topics = weak.upgrade();
         async move {
             if let Some(topics) = topics {
                 topics.apply_defaults().await;
             }
         }
-    }));
+    });
 
     if let Some(replicator) = meta.replicator().cloned() {
         let rates = |settings: &Settings| {
@@ -50,10 +53,10 @@ pub(super) fn start<F: FileSystem>(
                 scrub: scrub.bytes_per_second.map(|rate| (rate, scrub.pause)),
             }
         };
-        background.spawn(dynamic.follow(rates, move |rates| {
+        background.follow("dynamic_settings", dynamic, rates, move |rates| {
             replicator.set_rates(rates);
             async {}
-        }));
+        });
     }
     quotas
 }

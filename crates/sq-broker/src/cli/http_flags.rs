@@ -6,7 +6,7 @@ use std::sync::Arc;
 use clap::Args;
 use sq_config::{ClientAuth, HostPort, Settings};
 use sq_security::tls::Acceptor;
-use sq_sim::{FileSystem, OsFileSystem, SystemClock};
+use sq_sim::{Clock, FileSystem, OsFileSystem};
 use tokio::net::{TcpListener, lookup_host};
 use tokio::sync::watch;
 
@@ -30,6 +30,7 @@ impl HttpFlags {
     pub(super) async fn start<F: FileSystem>(
         &self,
         settings: &Settings,
+        clock: &Arc<dyn Clock>,
         stopping: watch::Receiver<bool>,
     ) -> Result<Option<HttpServer<F>>, ServeError> {
         let Some(address) = &settings.http.listen else {
@@ -40,7 +41,6 @@ impl HttpFlags {
                 Err(_) if self.http_fallback => bind(address.socket_host(), 0).await?,
                 socket => socket?,
             };
-            let clock = Arc::new(SystemClock);
             let tls = if settings.http.tls {
                 let fs = Arc::new(OsFileSystem::blocking_pool());
                 Some(

@@ -14,7 +14,7 @@ use sq_config::{ConfigError, HostPort, Loader, Settings};
 use sq_partition::Appends;
 use sq_partition::data_dir::DataDirError;
 use sq_partition::local::inline_flush::InlineFlushPolicy;
-use sq_sim::{DescriptorCache, OsFileSystem, SystemClock, TcpNetwork};
+use sq_sim::{Clock, DescriptorCache, OsFileSystem, SystemClock, TcpNetwork, task};
 use sq_storage::log::{AppendThreads, Executor};
 use tokio::runtime::Handle;
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -154,7 +154,9 @@ impl ServeArgs {
         let mut stop =
             stop_signal(Arc::clone(log), may_take_hangups()).map_err(ServeError::Signals)?;
         let fs = Arc::new(OsFileSystem::blocking_pool());
-        let (mut server, advertised) = Server::bind_all(&mut settings, fs, Arc::new(SystemClock))
+        // The listeners start first, and their tasks count as the broker's.
+        let clock = task::supervised(Arc::new(SystemClock));
+        let (mut server, advertised) = Server::bind_all(&mut settings, fs, Arc::clone(&clock))
             .await
             .map_err(|(address, error)| ServeError::Listen { address, error })?;
         let config = &settings.config;
@@ -174,7 +176,7 @@ impl ServeArgs {
                 .map(|_| Arc::clone(&disk_metrics));
             Arc::new(MeteredFileSystem::new(disk, metrics))
         };
-        let http = self.http.start(&settings, stop.clone()).await?;
+        let http = self.http.start(&settings, &clock, stop.clone()).await?;
         let rng = StdRng::try_from_rng(&mut SysRng)
             .map_err(|error| ServeError::Entropy(error.to_string()))?;
         let threads = AppendThreads::start(APPEND_THREADS).map_err(ServeError::Threads)?;
@@ -186,7 +188,7 @@ impl ServeArgs {
                 executor: Executor::Threads(threads),
             },
             in_place: InlineFlushPolicy::start(&Handle::current()).map_err(ServeError::Threads)?,
-            clock: Arc::new(SystemClock),
+            clock,
             rng,
         }
         .with_journal();
@@ -208,7 +210,7 @@ impl ServeArgs {
             cluster_flags::set_aside_if_decommissioned(error, dir).await;
         }
         let broker = started?;
-        follow_settings(&broker.topics.dynamic, descriptors, &budget);
+        follow_settings(&broker.topics.dynamic, &broker.clock, descriptors, &budget);
         greet(&server, &advertised, &broker.settings);
         if let Some(replicator) = broker.replicator() {
             cluster_flags::greet(replicator.cluster());
@@ -279,16 +281,20 @@ fn divide_descriptors(settings: &mut Settings) -> DescriptorBudget {
 
 /// Applies the dynamic settings that belong to the process.
 fn follow_settings(
-    dynamic: &DynamicSettings,
+    dynamic: &Arc<DynamicSettings>,
+    clock: &Arc<dyn Clock>,
     descriptors: &'static DescriptorCache,
     budget: &DescriptorBudget,
 ) {
     let usable = budget.connections + budget.files;
     let read = |s: &Settings| (s.log_level.clone(), s.config.limits.max_connections);
-    sq_sim::task::spawn(dynamic.follow(read, move |(level, connections)| {
-        log_filter::set_level(level.as_ref());
-        descriptors.set_max_open(usable.saturating_sub(connections));
-        async {}
+    let dynamic = Arc::clone(dynamic);
+    task::spawn(task::restarting(clock, "dynamic_settings", move || {
+        dynamic.follow(read, move |(level, connections)| {
+            log_filter::set_level(level.as_ref());
+            descriptors.set_max_open(usable.saturating_sub(connections));
+            async {}
+        })
     }));
 }
 

@@ -5,6 +5,8 @@ mod copies;
 mod mirror;
 mod network;
 mod overrides;
+mod panics;
+mod peer_services;
 mod placement;
 mod producers;
 mod racks;
@@ -66,6 +68,7 @@ struct Cluster {
     is_standalone: bool,
     /// The brokers' clock, unless it is the system's.
     clock: Option<Arc<dyn Clock>>,
+    _panics: sq_sim::task::PanicCheck,
 }
 
 impl Cluster {

@@ -21,6 +21,7 @@ use sq_meta::PartitionId;
 use sq_partition::ReadError;
 use sq_partition::outdated::is_outdated;
 use sq_protocol::damage::{DamageReport, NOT_LEADER, SkipDamage};
+use sq_sim::task::isolate;
 use sq_sim::{FileSystem, Instant};
 use tokio::sync::Notify;
 
@@ -137,7 +138,9 @@ impl<F: FileSystem> Env<F> {
             let outcome = tokio::select! {
                 biased;
                 () = abandoned => Err(anyhow!("the command was silent for too long; run it again")),
-                outcome = Box::pin(self.skip_damage(id, &request, uploader.as_deref())) => outcome,
+                outcome = isolate(self.skip_damage(id, &request, uploader.as_deref())) => {
+                    outcome.unwrap_or_else(|| Err(anyhow!("the job panicked; see the broker's log")))
+                }
             };
             jobs.with(id, &request, |job| {
                 job.outcome = outcome.map_err(|error| format!("{error:#}"));

@@ -21,9 +21,9 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use anyhow::Result;
-use futures_util::StreamExt;
+use anyhow::{Result, anyhow};
 use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt, StreamExt};
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use sq_config::{CompactionSettings, Settings};
@@ -31,6 +31,7 @@ use sq_meta::PartitionId;
 use sq_partition::{Partition, PartitionReader, ReadError};
 use sq_protocol::batch::decoding::Decoding;
 use sq_roll::internal::ExpiryClock;
+use sq_sim::task::{Boxed, Restarts, boxed, isolate};
 use sq_sim::{Clock, FileSystem, Instant};
 use sq_util::log_throttle::LogThrottle;
 use sq_util::throttle::Throttle;
@@ -125,7 +126,7 @@ pub(crate) fn run<F: FileSystem>(
     decoding: &Decoding,
     status: &Arc<CompactionStatus>,
     rng: StdRng,
-) -> impl Future<Output = ()> + use<F> {
+) -> Boxed<'static> {
     let env = Env {
         topics: Arc::downgrade(topics),
         clock: Arc::clone(clock),
@@ -141,15 +142,23 @@ pub(crate) fn run<F: FileSystem>(
         reserved_bytes: AtomicUsize::new(0),
         overdue_warnings: LogThrottle::default(),
     };
-    async move {
+    let [mut checks, mut passes, mut jobs] =
+        std::array::from_fn(|_| Restarts::new(clock, "compaction"));
+    boxed(async move {
         let checked = Notify::new();
+        // Each restarts alone, so that a panic does not cancel the work of the others.
+        let check = || boxed(env.check_all(&checked).map(drop));
+        let checking = async { while checks.run(check()).await.is_none() {} };
+        let working =
+            async { while passes.run(boxed(env.work_on_all(&checked))).await.is_none() {} };
+        let skipping = async { while jobs.run(boxed(env.run_damage_jobs())).await.is_none() {} };
         tokio::select! {
             biased;
-            _ = Box::pin(env.check_all(&checked)) => {}
-            () = Box::pin(env.work_on_all(&checked)) => {}
-            () = Box::pin(env.run_damage_jobs()) => {}
+            () = checking => {}
+            () = working => {}
+            () = skipping => {}
         }
-    }
+    })
 }
 
 impl<F: FileSystem> Env<F> {
@@ -173,7 +182,7 @@ impl<F: FileSystem> Env<F> {
                         || self.has_many_aborts(partition);
                     if is_concerned && partition.try_readable().is_ok() {
                         seen.push(archive.view.id);
-                        self.check(topic, partition, archive.view.id).await;
+                        isolate(self.check(topic, partition, archive.view.id)).await;
                     }
                 }
             }
@@ -202,6 +211,8 @@ impl<F: FileSystem> Env<F> {
     }
 
     async fn work_on_all(&self, checked: &Notify) {
+        // A panic may have cancelled passes.
+        self.reserved_bytes.store(0, Relaxed);
         let (mut running, mut turns) = (Running::new(), FuturesUnordered::new());
         loop {
             tokio::select! {
@@ -308,7 +319,8 @@ impl<F: FileSystem> Env<F> {
             repair: None,
             memory_bytes: 0,
         };
-        let outcome = Box::pin(self.run_passes(&pass, lane)).await;
+        let outcome = isolate(self.run_passes(&pass, lane)).await;
+        let outcome = outcome.unwrap_or_else(|| Err(anyhow!("the pass panicked")));
         let left = outcome.as_ref().ok().copied().flatten();
         if archive.view.has_pending() {
             // Frees the output's space. After a failure the next check tries again.
@@ -385,11 +397,11 @@ impl<F: FileSystem> Env<F> {
             memory_bytes: KeyMap::bytes_for(keys).min(share),
             ..*pass
         };
-        // A pass is cancelled only when the broker stops.
+        // A pass is cancelled only with all the others.
         self.reserved_bytes.fetch_add(pass.memory_bytes, Relaxed);
-        let outcome = pass.run(layout, work).await;
+        let outcome = isolate(pass.run(layout, work)).await;
         self.reserved_bytes.fetch_sub(pass.memory_bytes, Relaxed);
-        outcome
+        outcome.unwrap_or_else(|| Err(anyhow!("the pass panicked")))
     }
 }
 

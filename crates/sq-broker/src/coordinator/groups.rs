@@ -58,6 +58,7 @@ pub(crate) struct GroupMachine {
 impl Machine for GroupMachine {
     type Shared = Shared;
     const NAME: &str = "group";
+    const TASK: &str = "group_coordinator";
 
     fn new(rng: StdRng) -> Self {
         Self {

@@ -7,6 +7,7 @@ use kafka_protocol::ResponseError;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use sq_partition::Leadership;
+use sq_sim::task::{Restarts, boxed};
 use sq_util::log_throttle::LogThrottle;
 use tokio::sync::{mpsc, watch};
 use tokio_util::task::AbortOnDropHandle;
@@ -83,6 +84,19 @@ struct Lifecycle<M: Machine> {
 
 impl<M: Machine> Lifecycle<M> {
     async fn run(mut self) {
+        let mut restarts = Restarts::new(&self.env.clock, M::TASK);
+        // A panic drops the shard, and the next run loads it from the log.
+        while restarts
+            .run(boxed(self.follow_leadership()))
+            .await
+            .is_none()
+        {
+            self.status
+                .send_replace(Some(Err(ResponseError::CoordinatorNotAvailable)));
+        }
+    }
+
+    async fn follow_leadership(&mut self) {
         let mut leadership = self.partition.leadership();
         loop {
             let current = *leadership.borrow_and_update();

@@ -8,17 +8,27 @@ use std::time::Duration;
 use async_trait::async_trait;
 use futures_util::future::join_all;
 use futures_util::{StreamExt, stream};
-use prost::Message;
 use sq_coordinator::transaction::{Answer, Call, Markers, Participant};
+use sq_meta::internal::ARCHIVE_LEVEL;
 use sq_meta::{BrokerId, TopicId};
 use sq_partition::Partition;
 use sq_protocol::batch::Marker;
-use sq_sim::task::timeout;
+use sq_replication::internal::{Codec, Service};
+use sq_replication::peer::Lane;
+use sq_sim::task::{Backoff, timeout};
 use sq_sim::{Clock, FileSystem};
 use tokio::sync::Semaphore;
 
 use super::GroupCoordinator;
 use crate::topics::Topics;
+
+pub(super) static SERVICE: Service<Call, Answer> = Service {
+    tag: 9,
+    lane: Lane::Control,
+    level: ARCHIVE_LEVEL,
+    request: Codec::PROTOBUF,
+    response: Codec::DELIMITED,
+};
 
 /// The time limit of one attempt to reach a participant or a coordinator.
 pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -128,13 +138,13 @@ impl<F: FileSystem> BrokerParticipants<F> {
 impl<F: FileSystem> Participants for BrokerParticipants<F> {
     async fn call(&self, to: i32, call: Call) -> Option<Answer> {
         let replicator = Arc::clone(self.topics.upgrade()?.metadata().replicator()?);
-        let reply = replicator.control(BrokerId(to.cast_unsigned()), call.encode_to_vec().into());
         // The peer has its own limit, and then still tells which participants are done.
-        let bytes = timeout(&*self.clock, CALL_TIMEOUT + MAX_BACKOFF, reply)
-            .await?
-            .ok()?;
-        // A broker that is still starting has no handler, and sends nothing.
-        Answer::decode_length_delimited(bytes).ok()
+        let (to, limit) = (BrokerId(to.cast_unsigned()), CALL_TIMEOUT + MAX_BACKOFF);
+        replicator
+            .services()
+            .call(&SERVICE, to, &call, limit)
+            .await
+            .ok()
     }
 
     async fn write(&self, markers: &Markers) -> Vec<bool> {
@@ -161,7 +171,8 @@ impl<F: FileSystem> Participants for BrokerParticipants<F> {
     }
 
     async fn deliver(&self, mut markers: Markers) {
-        let (mut backoff, mut warn_at) = (MIN_BACKOFF, self.clock.now() + WARN_INTERVAL);
+        let mut backoff = Backoff::new(MIN_BACKOFF, MAX_BACKOFF);
+        let mut warn_at = self.clock.now() + WARN_INTERVAL;
         loop {
             let mut by_leader = BTreeMap::<_, Vec<_>>::new();
             for participant in std::mem::take(&mut markers.participants) {
@@ -185,8 +196,7 @@ impl<F: FileSystem> Participants for BrokerParticipants<F> {
                     topic_id = %first.topic(), partition = first.partition,
                     "a transaction cannot complete until this partition or group stores its marker");
             }
-            self.clock.sleep(backoff).await;
-            backoff = (backoff * 2).min(MAX_BACKOFF);
+            self.clock.sleep(backoff.next_delay()).await;
         }
     }
 }

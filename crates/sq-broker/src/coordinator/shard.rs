@@ -34,6 +34,8 @@ pub(crate) trait Machine: Sized + Send + 'static {
     type Shared: Send + Sync;
     /// Its section of the settings, and its name in messages.
     const NAME: &str;
+    /// The name of a shard's task.
+    const TASK: &str;
 
     fn new(rng: StdRng) -> Self;
     /// Applies a record value from the log. An empty one is a barrier.

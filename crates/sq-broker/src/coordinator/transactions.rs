@@ -6,26 +6,23 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use anyhow::Result;
-use bytes::Bytes;
-use futures_util::future::BoxFuture;
 use kafka_protocol::ResponseError;
-use prost::Message;
 use rand::rngs::StdRng;
 use sq_config::TransactionSettings;
 use sq_coordinator::transaction::{
     Answer, Call, Context, Effects, Record, Refusal, Transactions, Verify,
 };
-use sq_meta::BrokerId;
 use sq_meta::internal::ARCHIVE_LEVEL;
-use sq_replication::peer::Handler;
 use sq_sim::FileSystem;
-use sq_sim::task::timeout;
+use sq_sim::task::{self, timeout};
 use sq_util::log_throttle::LogThrottle;
 use tokio::sync::{Semaphore, oneshot};
 
 use super::eviction::Evictions;
 use super::host::BrokerHost;
-use super::participants::{BrokerParticipants, CALL_TIMEOUT, MAX_MARKER_WRITES, Participants};
+use super::participants::{
+    BrokerParticipants, CALL_TIMEOUT, MAX_MARKER_WRITES, Participants, SERVICE,
+};
 use super::shard::{Env, Job, LogSettings, Machine, Shard};
 use super::{Coordinator, GroupCoordinator};
 use crate::topics::Topics;
@@ -60,6 +57,7 @@ pub(crate) struct TransactionMachine {
 impl Machine for TransactionMachine {
     type Shared = Shared;
     const NAME: &str = "transaction";
+    const TASK: &str = "transaction_coordinator";
 
     fn new(_: StdRng) -> Self {
         Self::default()
@@ -194,10 +192,27 @@ impl TransactionCoordinator {
         };
         let coordinator = Arc::new(Self::new(env, 0));
         if let Some(replicator) = topics.metadata().replicator() {
-            replicator.set_control_handler(Arc::new(PeerHandler(Arc::downgrade(&coordinator))));
-            sq_sim::task::spawn(start_shards(Arc::downgrade(&coordinator)));
+            replicator
+                .services()
+                .serve(&SERVICE, &coordinator, |this, _, call| {
+                    Box::pin(this.answer(call))
+                });
+            let weak = Arc::downgrade(&coordinator);
+            let start = move || start_shards(weak.clone());
+            task::spawn(task::restarting(
+                &groups.env.clock,
+                TransactionMachine::TASK,
+                start,
+            ));
         }
         coordinator
+    }
+
+    async fn answer(self: Arc<Self>, call: Call) -> Option<Answer> {
+        Some(match call.verify {
+            Some(request) => Answer::from_result(self.verify_here(request).await),
+            None => Answer::new(0, self.env.shared.participants.write(&call.markers?).await),
+        })
     }
 
     /// Runs a transition. Its output is released once the log has confirmed the state that it saw.
@@ -313,33 +328,5 @@ async fn start_shards(coordinator: Weak<TransactionCoordinator>) {
     let waiting = || coordinator.upgrade().filter(|c| c.shards().is_empty());
     while let Some(clock) = waiting().map(|c| Arc::clone(&c.env.clock)) {
         clock.sleep(LOG_CHECK_INTERVAL).await;
-    }
-}
-
-struct PeerHandler(Weak<TransactionCoordinator>);
-
-impl Handler for PeerHandler {
-    fn handle(&self, _: BrokerId, request: Bytes) -> BoxFuture<'static, Vec<Bytes>> {
-        let both = self.0.upgrade().zip(Call::decode(request).ok());
-        Box::pin(async move {
-            let answer = match both {
-                Some((
-                    coordinator,
-                    Call {
-                        verify: Some(request),
-                        ..
-                    },
-                )) => Answer::from_result(coordinator.verify_here(request).await),
-                Some((
-                    coordinator,
-                    Call {
-                        markers: Some(markers),
-                        ..
-                    },
-                )) => Answer::new(0, coordinator.env.shared.participants.write(&markers).await),
-                _ => return Vec::new(),
-            };
-            vec![answer.encode_length_delimited_to_vec().into()]
-        })
     }
 }

@@ -3,18 +3,20 @@
 //! A broker answers its peers even without an HTTP port. The asking broker applies the ACLs.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::FutureExt;
-use futures_util::future::{BoxFuture, join_all};
+use futures_util::future::join_all;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use sq_coordinator::group::{GroupSummary, LogRanges};
 use sq_meta::{BrokerId, PartitionId};
-use sq_replication::peer::Handler;
+pub(super) use sq_replication::internal::Unanswered;
+use sq_replication::internal::{Codec, QUERY_TAG, Service};
+use sq_replication::peer::Lane;
 use sq_roll::RollRecord;
 use sq_sim::{FileSystem, Instant};
 use tokio::sync::Semaphore;
@@ -37,13 +39,16 @@ const MAX_ROLLS: usize = 200;
 /// Sizes may need directory listings, so they are reused for this multiple of the time they took.
 const USAGE_REUSE_FACTOR: u32 = 100;
 
-impl<F: FileSystem> Broker<F> {
-    /// Answers the other brokers' queries until the result is dropped, as `sq serve` does.
-    #[doc(hidden)]
-    pub fn answer_peers(self: &Arc<Self>) -> Arc<dyn Send + Sync> {
-        Inspector::start(self)
-    }
-}
+static SERVICE: Service<Query, Bytes> = Service {
+    tag: QUERY_TAG,
+    lane: Lane::Bulk,
+    level: 0,
+    request: Codec {
+        encode,
+        decode: |bytes| serde_json::from_slice(&bytes).ok(),
+    },
+    response: Codec::OPAQUE,
+};
 
 /// A broker answers a query that it does not know with an empty message.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -68,7 +73,7 @@ pub(super) enum Query {
     Transactions(String),
     /// A page of records from partitions that it leads.
     Search(Search),
-    /// A question of a mirror on the other broker.
+    /// A question of a mirror on the other broker, below feature level 9.
     Mirror(sq_mirror::Query),
     /// Its busiest clients that match this filter.
     Clients(String),
@@ -91,14 +96,6 @@ impl Query {
             Self::GroupIds | Self::Groups(_) | Self::GroupIdsOf(_) | Self::Transactions(_)
         )
     }
-}
-
-#[derive(Clone, Copy, Debug)]
-pub(super) enum Unanswered {
-    /// The broker is unreachable or slow, or cannot answer now.
-    Silent,
-    /// The broker runs an older release, or has not finished starting.
-    Unsupported,
 }
 
 /// The compaction state, by topic and partition.
@@ -152,7 +149,11 @@ impl<F: FileSystem> Inspector<F> {
             scanner: Scanner::new(&broker.decoding),
         });
         if let Some(replicator) = broker.replicator() {
-            replicator.set_query_handler(Arc::new(PeerHandler(Arc::downgrade(&inspector))));
+            replicator
+                .services()
+                .serve(&SERVICE, &inspector, |this, _, query| {
+                    Box::pin(async move { this.answer_in_time(query).await })
+                });
         }
         inspector
     }
@@ -173,18 +174,15 @@ impl<F: FileSystem> Inspector<F> {
     ) -> Result<T, Unanswered> {
         let answer = match self.broker.replicator() {
             Some(replicator) if to != self.broker.meta.broker() => {
-                let call = replicator.query(to, encode(query));
-                let answer =
-                    sq_sim::task::timeout(&*self.broker.clock, query.timeout(), call).await;
-                answer.and_then(Result::ok)
+                let services = replicator.services();
+                services.call(&SERVICE, to, query, query.timeout()).await?
             }
-            _ => self.answer_in_time(query.clone()).await,
+            _ => self
+                .answer_in_time(query.clone())
+                .await
+                .ok_or(Unanswered::Silent)?,
         };
-        match answer {
-            Some(answer) if answer.is_empty() => Err(Unanswered::Unsupported),
-            Some(answer) => serde_json::from_slice(&answer).map_err(|_| Unanswered::Silent),
-            None => Err(Unanswered::Silent),
-        }
+        serde_json::from_slice(&answer).map_err(|_| Unanswered::Silent)
     }
 
     /// Asks every live broker.
@@ -278,7 +276,11 @@ impl<F: FileSystem> Inspector<F> {
             Query::Transactions(filter) => encode(&transactions::list(&*self.broker, filter).await),
             Query::Clients(filter) => encode(&clients::list(&self.broker.quotas, &filter)),
             Query::Settings => encode(&setting_rows(describe_broker(&self.broker))),
-            Query::Mirror(query) => self.broker.mirrors.answer(query).await,
+            Query::Mirror(query) => {
+                Arc::clone(&self.broker.mirrors)
+                    .answer_in_time(query)
+                    .await?
+            }
             Query::Search(search) => encode(&self.scanner.search(&*self.broker, search).await),
         })
     }
@@ -439,20 +441,6 @@ fn roll(record: &RollRecord) -> Value {
 fn encode(value: &impl Serialize) -> Bytes {
     // Serializing plain data cannot fail.
     serde_json::to_vec(value).unwrap_or_default().into()
-}
-
-/// Weak, because the broker owns its handler.
-struct PeerHandler<F: FileSystem>(Weak<Inspector<F>>);
-
-impl<F: FileSystem> Handler for PeerHandler<F> {
-    fn handle(&self, _from: BrokerId, query: Bytes) -> BoxFuture<'static, Vec<Bytes>> {
-        let inspector = self.0.upgrade();
-        let answer = async move {
-            let (inspector, query) = (inspector?, serde_json::from_slice::<Query>(&query).ok()?);
-            inspector.answer_in_time(query).await
-        };
-        Box::pin(async move { answer.await.into_iter().collect() })
-    }
 }
 
 #[test]

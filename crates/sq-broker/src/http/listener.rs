@@ -23,7 +23,7 @@ const MAX_AGE: Duration = Duration::from_mins(1);
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
 pub(super) async fn run(
-    socket: TcpListener,
+    socket: Arc<TcpListener>,
     tls: Option<Acceptor>,
     router: Router,
     clock: Arc<dyn Clock>,

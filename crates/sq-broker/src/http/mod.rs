@@ -54,7 +54,7 @@ impl<F: FileSystem> HttpServer<F> {
     pub(crate) fn start(
         socket: TcpListener,
         tls: Option<Acceptor>,
-        clock: Arc<dyn Clock>,
+        clock: &Arc<dyn Clock>,
         stopping: watch::Receiver<bool>,
     ) -> io::Result<Self> {
         let address = socket.local_addr()?;
@@ -68,12 +68,14 @@ impl<F: FileSystem> HttpServer<F> {
             scrapes: Semaphore::new(routes::MAX_SCRAPES),
         });
         let scheme = if tls.is_some() { "https" } else { "http" };
-        let task = sq_sim::task::spawn(listener::run(
-            socket,
-            tls,
+        let (socket, router, timer) = (
+            Arc::new(socket),
             routes::router(Arc::clone(&app)),
-            clock,
-        ));
+            Arc::clone(clock),
+        );
+        let listen =
+            move || listener::run(socket.clone(), tls.clone(), router.clone(), timer.clone());
+        let task = sq_sim::task::spawn(sq_sim::task::restarting(clock, "http", listen));
         Ok(Self {
             app,
             url: format!("{scheme}://{address}"),

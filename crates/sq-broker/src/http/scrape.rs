@@ -66,6 +66,7 @@ pub(super) async fn collect<F: FileSystem>(
     scrape.slowness();
     scrape.compaction();
     scrape.tiering();
+    crate::metrics::tasks::export(&*broker.clock, &mut scrape.out);
     crate::metrics::mirrors::export(&broker.mirrors.gauges(), &mut scrape.out);
     if let Some((open, oldest_ms)) = transactions {
         scrape.transactions(open, oldest_ms);

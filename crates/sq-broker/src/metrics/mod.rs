@@ -5,6 +5,7 @@ mod exposition;
 pub(crate) mod mirrors;
 mod requests;
 mod rolls;
+pub(crate) mod tasks;
 pub(crate) mod throughput;
 mod timeline;
 
@@ -17,6 +18,7 @@ use parking_lot::Mutex;
 use prometheus_client::metrics::histogram::Histogram;
 use sq_meta::{PartitionId, TopicId};
 use sq_roll::Node;
+use sq_sim::{Clock, task};
 
 pub(crate) use disk::{DiskMetrics, MeteredFileSystem};
 pub(crate) use exposition::Exposition;
@@ -58,10 +60,22 @@ pub(crate) struct BatchSize {
 }
 
 impl Metrics {
-    pub(crate) fn start(settings: &HttpSettings, node: &Node) -> Option<Arc<Self>> {
+    pub(crate) fn start(
+        settings: &HttpSettings,
+        node: &Node,
+        clock: &Arc<dyn Clock>,
+    ) -> Option<Arc<Self>> {
         settings.listen.as_ref()?;
         let rolls = RollMetrics::default();
-        sq_sim::task::spawn(rolls.clone().follow(node.subscribe()));
+        let (recorder, mut records) = (rolls.clone(), node.subscribe());
+        let mut restarts = task::Restarts::new(clock, "roll_metrics");
+        task::spawn(async move {
+            while restarts
+                .run(task::boxed(recorder.follow(&mut records)))
+                .await
+                .is_none()
+            {}
+        });
         Some(Arc::new(Self {
             node: node.clone(),
             requests: RequestMetrics::default(),

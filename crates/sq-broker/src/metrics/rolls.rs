@@ -37,7 +37,7 @@ impl Default for RollMetrics {
 }
 
 impl RollMetrics {
-    pub(super) async fn follow(self, mut records: Receiver<Arc<RollRecord>>) {
+    pub(super) async fn follow(&self, records: &mut Receiver<Arc<RollRecord>>) {
         loop {
             match records.recv().await {
                 Ok(record) => self.record(&record),

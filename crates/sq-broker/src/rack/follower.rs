@@ -9,16 +9,17 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use parking_lot::Mutex;
-use prost::Message;
 use sq_meta::{BrokerId, PartitionId};
 use sq_partition::Partition;
 use sq_partition::follower::{Outcomes, Readable};
 use sq_replication::Replicator;
-use sq_sim::task::timeout;
+use sq_sim::task::{Boxed, Restarts, boxed, job, timeout};
 use sq_sim::{Clock, FileSystem, Instant};
 use tokio::sync::{Notify, mpsc, watch};
 
-use super::messages::{Answer, Call, OutcomesQuery, POLL_TIME};
+use super::messages::{Answer, Call, OutcomesQuery, POLL_TIME, SERVICE};
+
+const TASK: &str = "rack_follower";
 
 /// How long a fetch waits for a leader. Its other partitions wait too.
 const ANSWER_TIME: Duration = Duration::from_secs(1);
@@ -62,7 +63,7 @@ impl<F: FileSystem> Follower<F> {
     pub(super) fn new(
         replicator: &Arc<Replicator<F>>,
         clock: &Arc<dyn Clock>,
-    ) -> (Arc<Self>, impl Future<Output = ()> + Send + use<F>) {
+    ) -> (Arc<Self>, Boxed<'static>) {
         let (new_links, mut requested) = mpsc::unbounded_channel();
         let follower = Arc::new(Self {
             replicator: Arc::clone(replicator),
@@ -74,16 +75,18 @@ impl<F: FileSystem> Follower<F> {
             answered: watch::Sender::default(),
             new_links,
         });
-        (Arc::clone(&follower), async move {
+        let handle = Arc::clone(&follower);
+        let task = job(&**clock, TASK, async move {
             let mut links = FuturesUnordered::new();
             loop {
                 tokio::select! {
                     biased;
-                    Some((leader, renew)) = requested.recv() => links.push(follower.link(leader, renew)),
+                    Some((leader, renew)) = requested.recv() => links.push(follower.keep_link(leader, renew)),
                     Some(()) = links.next() => {}
                 }
             }
-        })
+        });
+        (handle, task)
     }
 
     /// Follows those of `partitions` that other brokers lead, and waits for the new ones' leaders.
@@ -153,21 +156,37 @@ impl<F: FileSystem> Follower<F> {
         let answer = self.call(leader, &call, ANSWER_TIME).await;
         if answer.is_none() {
             // Otherwise a fetch would wait as long for each of the leader's partitions.
-            let mut state = self.state.lock();
-            let led = state.wanted.values().filter(|w| w.leader == leader);
-            led.for_each(|wanted| wanted.partition.follow(None));
-            self.renew(&mut state, leader);
+            self.suspend(leader);
         }
         answer?.outcomes
     }
 
+    /// Sends the consumers of a leader's partitions back to it, until a new subscription is answered.
+    fn suspend(&self, leader: BrokerId) {
+        let mut state = self.state.lock();
+        let led = state.wanted.values().filter(|w| w.leader == leader);
+        led.for_each(|wanted| wanted.partition.follow(None));
+        self.renew(&mut state, leader);
+    }
+
     async fn call(&self, leader: BrokerId, call: &Call, limit: Duration) -> Option<Answer> {
-        let reply = self.replicator.follow(leader, call.encode_to_vec().into());
-        Answer::decode(timeout(&*self.clock, limit, reply).await?.ok()?).ok()
+        let services = self.replicator.services();
+        services.call(&SERVICE, leader, call, limit).await.ok()
+    }
+
+    async fn keep_link(&self, leader: BrokerId, renew: Arc<Notify>) {
+        let mut restarts = Restarts::new(&self.clock, TASK);
+        while restarts
+            .run(boxed(self.link(leader, &renew)))
+            .await
+            .is_none()
+        {
+            self.suspend(leader);
+        }
     }
 
     /// Keeps a subscription to one leader. A lost answer starts a new one, which sends everything again.
-    async fn link(&self, leader: BrokerId, renew: Arc<Notify>) {
+    async fn link(&self, leader: BrokerId, renew: &Notify) {
         for subscription in 1.. {
             let ids = self.in_use(leader);
             if ids.is_empty() {

@@ -4,19 +4,16 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use bytes::Bytes;
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, OptionFuture};
 use parking_lot::Mutex;
-use prost::Message;
 use sq_meta::{BrokerId, PartitionId};
 use sq_partition::follower::Readable;
 use sq_partition::{Partition, Wakeups, Watch};
 use sq_replication::Replicator;
-use sq_replication::peer::Handler;
-use sq_sim::task::timeout;
+use sq_sim::task::{Boxed, restarting, timeout};
 use sq_sim::{Clock, FileSystem, Instant};
 
-use super::messages::{Answer, Call, OutcomesQuery, POLL_TIME, Update};
+use super::messages::{Answer, Call, OutcomesQuery, POLL_TIME, SERVICE, Update};
 use crate::topics::Topics;
 
 /// A subscription that is not polled ends after one to two of these.
@@ -53,19 +50,27 @@ impl<F: FileSystem> Leader<F> {
         topics: &Arc<Topics<F>>,
         replicator: &Replicator<F>,
         clock: &Arc<dyn Clock>,
-    ) -> impl Future<Output = ()> + Send + use<F> {
+    ) -> Boxed<'static> {
         let leader = Arc::new(Self {
             topics: Arc::downgrade(topics),
             clock: Arc::clone(clock),
             subscribers: Mutex::default(),
         });
-        replicator.set_follow_handler(Arc::new(PeerHandler(Arc::downgrade(&leader))));
-        async move {
-            loop {
-                leader.clock.sleep(EXPIRY_INTERVAL).await;
-                let mut subscribers = leader.subscribers.lock();
-                subscribers.retain(|_, each| std::mem::take(&mut each.has_polled));
-            }
+        replicator
+            .services()
+            .serve(&SERVICE, &leader, |leader, from, call| {
+                Box::pin(OptionFuture::from(leader.handle(from, &call)))
+            });
+        restarting(clock, "rack_leader", move || {
+            Arc::clone(&leader).expire_subscribers()
+        })
+    }
+
+    async fn expire_subscribers(self: Arc<Self>) {
+        loop {
+            self.clock.sleep(EXPIRY_INTERVAL).await;
+            let mut subscribers = self.subscribers.lock();
+            subscribers.retain(|_, each| std::mem::take(&mut each.has_polled));
         }
     }
 
@@ -169,21 +174,5 @@ impl<F: FileSystem> Subscriber<F> {
             has_polled: true,
             subscription: Arc::new(subscription.into()),
         }
-    }
-}
-
-/// Weak, because the broker owns its handler.
-struct PeerHandler<F: FileSystem>(Weak<Leader<F>>);
-
-impl<F: FileSystem> Handler for PeerHandler<F> {
-    fn handle(&self, from: BrokerId, message: Bytes) -> BoxFuture<'static, Vec<Bytes>> {
-        let asked = self.0.upgrade().zip(Call::decode(message).ok());
-        let answer = asked.and_then(|(leader, call)| leader.handle(from, &call));
-        Box::pin(async move {
-            match answer {
-                Some(answer) => vec![answer.await.encode_to_vec().into()],
-                None => Vec::new(),
-            }
-        })
     }
 }

@@ -3,9 +3,20 @@
 use std::time::Duration;
 
 use prost::Message;
+use sq_meta::internal::RACK_READ_LEVEL;
 use sq_meta::{PartitionId, TopicId};
 use sq_partition::follower::{Outcomes, Readable};
+use sq_replication::internal::{Codec, Service};
+use sq_replication::peer::Lane;
 use uuid::Uuid;
+
+pub(super) static SERVICE: Service<Call, Answer> = Service {
+    tag: 10,
+    lane: Lane::Control,
+    level: RACK_READ_LEVEL,
+    request: Codec::PROTOBUF,
+    response: Codec::PROTOBUF,
+};
 
 /// The longest that a leader holds a poll.
 pub(super) const POLL_TIME: Duration = Duration::from_secs(1);

@@ -40,9 +40,9 @@ impl<F: FileSystem> RackReads<F> {
         background: &mut BackgroundTasks,
     ) -> Arc<Self> {
         let follower = topics.metadata().replicator().map(|replicator| {
-            background.spawn(Leader::serve(topics, replicator, clock));
+            background.add(Leader::serve(topics, replicator, clock));
             let (follower, links) = Follower::new(replicator, clock);
-            background.spawn(links);
+            background.add(links);
             follower
         });
         Arc::new(Self {

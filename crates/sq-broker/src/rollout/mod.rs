@@ -74,7 +74,10 @@ impl<F: FileSystem> Rollout<F> {
         });
         if let Some(replicator) = meta.replicator() {
             *rollout.waiting.lock() = Some("checking the cluster's replicas".to_owned());
-            background.spawn(Arc::clone(&rollout).await_gate(Arc::clone(replicator)));
+            let (rollout, replicator) = (Arc::clone(&rollout), Arc::clone(replicator));
+            background.spawn("readiness", move || {
+                Arc::clone(&rollout).await_gate(Arc::clone(&replicator))
+            });
         }
         rollout
     }

@@ -122,17 +122,19 @@ impl Server {
             };
             // Refused connections do not count, or one host could use up the rate of all.
             pace.count(layers.effective.connections.rate, broker.clock.now());
+            let clock = &*broker.clock;
             let (broker, stop, activity) = (broker.clone(), stop.clone(), slot.activity.clone());
-            let task = connections.spawn(sq_sim::task::boxed(async move {
-                // The whole slot, so that it is held until the task ends.
-                let slot = slot;
-                if !slot.delay.is_zero() {
-                    broker.clock.sleep(slot.delay).await;
-                }
-                endpoint
-                    .serve(&broker, stream, (peer, &*slot.activity), stop)
-                    .await;
-            }));
+            let task =
+                connections.spawn(sq_sim::task::job(clock, "client_connection", async move {
+                    // The whole slot, so that it is held until the task ends.
+                    let slot = slot;
+                    if !slot.delay.is_zero() {
+                        broker.clock.sleep(slot.delay).await;
+                    }
+                    endpoint
+                        .serve(&broker, stream, (peer, &*slot.activity), stop)
+                        .await;
+                }));
             let _ = activity.task.set(task);
         }
         drop(self.listeners);

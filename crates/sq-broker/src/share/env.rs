@@ -5,11 +5,12 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use kafka_protocol::ResponseError;
-use prost::Message;
 use sq_coordinator::share::{Answer, Call, Key, Request};
 use sq_meta::BrokerId;
 use sq_meta::internal::SHARE_GROUP_LEVEL;
 use sq_protocol::batch::decoding::Decoding;
+use sq_replication::internal::{Codec, Service};
+use sq_replication::peer::Lane;
 use sq_sim::task::timeout;
 use sq_sim::{Clock, FileSystem};
 use sq_util::budget::Budget;
@@ -18,6 +19,14 @@ use sq_util::quote::quote;
 
 use crate::coordinator::GroupCoordinator;
 use crate::topics::Topics;
+
+pub(super) static SERVICE: Service<Call, Answer> = Service {
+    tag: 11,
+    lane: Lane::Control,
+    level: SHARE_GROUP_LEVEL,
+    request: Codec::PROTOBUF,
+    response: Codec::DELIMITED,
+};
 
 /// The time limit of one attempt to reach the coordinator.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -54,29 +63,29 @@ impl<F: FileSystem> Env<F> {
 
     /// Sends a request to the group's coordinator, which may be this broker.
     pub(super) async fn ask_coordinator(&self, request: Request) -> Result<Answer, ResponseError> {
-        let asking = async {
-            let to = self.groups.leader(&request.key().group_id)?;
-            if Some(to) == self.broker_id() {
-                return Some(self.groups.serve_share(request).await);
+        let answer = match self.groups.leader(&request.key().group_id) {
+            None => None,
+            to if to == self.broker_id() => {
+                timeout(&*self.clock, CALL_TIMEOUT, self.groups.serve_share(request)).await
             }
-            let call = Call {
-                request: Some(request),
-                probes: Vec::new(),
-            };
-            self.call(to, &call).await.map(Answer::into_result)
+            Some(to) => {
+                let call = Call {
+                    request: Some(request),
+                    probes: Vec::new(),
+                };
+                self.call(to, &call, CALL_TIMEOUT)
+                    .await
+                    .map(Answer::into_result)
+            }
         };
-        let answer = timeout(&*self.clock, CALL_TIMEOUT, asking).await.flatten();
         answer.unwrap_or(Err(ResponseError::CoordinatorNotAvailable))
     }
 
-    /// `None` if the broker did not answer. The caller sets the timeout.
-    pub(super) async fn call(&self, to: i32, call: &Call) -> Option<Answer> {
-        let metadata = self.topics.upgrade()?.metadata().clone();
-        let replicator = metadata.replicator();
-        let replicator = replicator.filter(|_| metadata.feature_level() >= SHARE_GROUP_LEVEL)?;
-        let reply = replicator.share(BrokerId(to.cast_unsigned()), call.encode_to_vec().into());
-        // A broker that is still starting has no handler, and sends nothing.
-        Answer::decode_length_delimited(reply.await.ok()?).ok()
+    /// `None` if the broker did not answer within `limit`.
+    pub(super) async fn call(&self, to: i32, call: &Call, limit: Duration) -> Option<Answer> {
+        let replicator = Arc::clone(self.topics.upgrade()?.metadata().replicator()?);
+        let (services, to) = (replicator.services(), BrokerId(to.cast_unsigned()));
+        services.call(&SERVICE, to, call, limit).await.ok()
     }
 
     /// Reports why a partition delivers nothing.

@@ -12,20 +12,15 @@ mod task;
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 
-use bytes::Bytes;
-use futures_util::future::{BoxFuture, join_all};
+use futures_util::future::join_all;
 use kafka_protocol::ResponseError;
 use parking_lot::Mutex;
-use prost::Message;
 use sq_config::ShareConfig;
 use sq_coordinator::share::{Answer, Call, Key, PartitionStatus, Probe};
-use sq_meta::BrokerId;
 use sq_partition::Partition;
 use sq_protocol::batch::decoding::Decoding;
-use sq_replication::peer::Handler;
-use sq_sim::task::timeout;
 use sq_sim::{Clock, FileSystem};
 use sq_util::budget::Budget;
 use sq_util::log_throttle::LogThrottle;
@@ -55,7 +50,8 @@ type Registry = Mutex<BTreeMap<Key, (Arc<Queue>, AbortOnDropHandle<()>)>>;
 
 impl<F: FileSystem> Shares<F> {
     pub(crate) fn start(
-        (topics, groups): (&Arc<Topics<F>>, &Arc<GroupCoordinator>),
+        topics: &Arc<Topics<F>>,
+        groups: &Arc<GroupCoordinator>,
         clock: &Arc<dyn Clock>,
         decoding: &Decoding,
         fetch_memory: &Budget,
@@ -79,7 +75,11 @@ impl<F: FileSystem> Shares<F> {
             queues: Arc::default(),
         });
         if let Some(replicator) = topics.metadata().replicator() {
-            replicator.set_share_handler(Arc::new(PeerHandler(Arc::downgrade(&shares))));
+            replicator
+                .services()
+                .serve(&env::SERVICE, &shares, |this, _, call| {
+                    Box::pin(this.answer(call))
+                });
         }
         shares
     }
@@ -113,6 +113,8 @@ impl<F: FileSystem> Shares<F> {
             partition.clone(),
             stored,
         );
+        // After a panic, the sessions attach to a new queue.
+        let running = sq_sim::task::job(&*self.env.clock, "share_partition", running);
         let (registry, own) = (Arc::downgrade(&self.queues), Arc::clone(&queue));
         let task = sq_sim::task::spawn(async move {
             let _memory = memory;
@@ -161,7 +163,7 @@ impl<F: FileSystem> Shares<F> {
         let answer = if Some(leader) == env.broker_id() {
             self.answer_probes(&call.probes).await
         } else {
-            timeout(&*env.clock, probe::CALL_TIME, env.call(leader, &call)).await??
+            env.call(leader, &call, probe::CALL_TIME).await?
         };
         for reading in answer.readings {
             asked
@@ -169,6 +171,13 @@ impl<F: FileSystem> Shares<F> {
                 .add_reading(&reading, env.clock.wall_ms());
         }
         Some(())
+    }
+
+    async fn answer(self: Arc<Self>, call: Call) -> Option<Answer> {
+        Some(match call.request {
+            Some(request) => Answer::from_result(self.env.groups.serve_share(request).await),
+            None => self.answer_probes(&call.probes).await,
+        })
     }
 
     async fn answer_probes(&self, probes: &[Probe]) -> Answer {
@@ -187,24 +196,6 @@ impl<F: FileSystem> Shares<F> {
 impl<F: FileSystem> fmt::Debug for Shares<F> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Shares").finish_non_exhaustive()
-    }
-}
-
-struct PeerHandler<F: FileSystem>(Weak<Shares<F>>);
-
-impl<F: FileSystem> Handler for PeerHandler<F> {
-    fn handle(&self, _: BrokerId, request: Bytes) -> BoxFuture<'static, Vec<Bytes>> {
-        let both = self.0.upgrade().zip(Call::decode(request).ok());
-        Box::pin(async move {
-            let Some((shares, call)) = both else {
-                return Vec::new();
-            };
-            let answer = match call.request {
-                Some(request) => Answer::from_result(shares.env.groups.serve_share(request).await),
-                None => shares.answer_probes(&call.probes).await,
-            };
-            vec![answer.encode_length_delimited_to_vec().into()]
-        })
     }
 }
 

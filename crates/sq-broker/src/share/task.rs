@@ -9,6 +9,7 @@ use sq_coordinator::share::{Progress, Request, Store};
 use sq_partition::{Partition, ReadError};
 use sq_replication::membership::READ_LEASE;
 use sq_sim::FileSystem;
+use sq_sim::task::Backoff;
 use sq_util::quote::quote;
 use tokio::sync::watch;
 
@@ -74,17 +75,16 @@ impl<F: FileSystem> Task<F> {
     }
 
     /// Waits after a failure, and warns once the failures have lasted.
-    async fn back_off(&self, backoff: &mut Duration, cause: &(dyn std::fmt::Display + Sync)) {
-        if *backoff == MAX_BACKOFF {
+    async fn back_off(&self, backoff: &mut Backoff, cause: &(dyn std::fmt::Display + Sync)) {
+        if backoff.is_at_max() {
             self.env.warn(&self.queue.key, cause);
         }
-        self.env.clock.sleep(*backoff).await;
-        *backoff = (*backoff * 2).min(MAX_BACKOFF);
+        self.env.clock.sleep(backoff.next_delay()).await;
     }
 
     /// Returns the token.
     async fn load(&self) -> u64 {
-        let mut backoff = MIN_BACKOFF;
+        let mut backoff = Backoff::new(MIN_BACKOFF, MAX_BACKOFF);
         loop {
             match self.try_load().await {
                 Ok(token) => return token,
@@ -153,7 +153,7 @@ impl<F: FileSystem> Task<F> {
 
     /// Ends when the queue is fenced, or is closed and has had its last write.
     async fn store(&self, token: u64, stored: &watch::Sender<u64>) {
-        let mut backoff = MIN_BACKOFF;
+        let mut backoff = Backoff::new(MIN_BACKOFF, MAX_BACKOFF);
         loop {
             let Some((sequence, progress)) = self.queue.begin_store() else {
                 self.queue.writes.notified().await;
@@ -170,7 +170,7 @@ impl<F: FileSystem> Task<F> {
                 Ok(_) => {
                     self.queue.end_store(Some(sequence));
                     stored.send_replace(sequence);
-                    backoff = MIN_BACKOFF;
+                    backoff.reset();
                     if is_last {
                         return;
                     }

@@ -193,14 +193,16 @@ impl<F: FileSystem> Tiering<F> {
             restores: restore::Restores::default(),
             decoding: decoding.with_own_limit(1),
         });
-        background.spawn(Arc::clone(&tiering).upload_all());
-        background.spawn(Arc::clone(&tiering).maintain());
-        background.spawn(Arc::clone(&tiering).watch_bucket());
-        let scrubbing = Arc::clone(&tiering);
-        background.spawn(topics.dynamic.follow(
+        let [uploading, maintaining, watching, scrubbing] = [&tiering; 4].map(Arc::clone);
+        background.spawn("uploads", move || Arc::clone(&uploading).upload_all());
+        background.spawn("manifests", move || Arc::clone(&maintaining).maintain());
+        background.spawn("bucket_check", move || Arc::clone(&watching).watch_bucket());
+        background.follow(
+            "bucket_scrub",
+            &topics.dynamic,
             |settings| settings.remote.scrub_bytes_per_second,
             move |rate| Arc::clone(&scrubbing).scrub(rate),
-        ));
+        );
         Some(tiering)
     }
 
@@ -252,6 +254,10 @@ impl<F: FileSystem> Tiering<F> {
         let interval = self.remote.settings.upload_interval / 10;
         let interval = interval.clamp(Duration::from_millis(50), Duration::from_secs(2));
         let (mut queue, mut running) = (VecDeque::new(), FuturesUnordered::new());
+        // The queue of a run that panicked is gone.
+        for progress in self.partitions.lock().values_mut() {
+            progress.is_queued = false;
+        }
         let mut checked_at = self.clock.now();
         while let Some(topics) = self.topics.upgrade().map(|topics| topics.current()) {
             let (appended, is_urgent) = self.check_all(&topics, &mut queue).await;

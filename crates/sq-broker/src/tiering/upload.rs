@@ -96,9 +96,10 @@ impl<F: FileSystem> Tiering<F> {
             archive,
             epoch,
         };
-        let error = match Box::pin(upload.run(job)).await {
-            Ok(done) => return Some(Ok(done)),
-            Err(error) => error,
+        let error = match sq_sim::task::isolate(upload.run(job)).await {
+            Some(Ok(done)) => return Some(Ok(done)),
+            Some(Err(error)) => error,
+            None => anyhow::anyhow!("the job panicked"),
         };
         let is_overtaken = error.is::<Outdated>()
             || matches!(error.downcast_ref(), Some(ReadError::OutOfRange(_)))

@@ -10,6 +10,7 @@ use sq_meta::MetaState;
 use sq_partition::metadata::TopicRecord;
 use sq_partition::{Partition, PartitionId};
 use sq_sim::FileSystem;
+use sq_sim::task::{Restarts, boxed};
 use sq_storage::frame::FRAME_HEADER_LEN;
 
 use super::factor::{ReplicaDefaults, max_factor};
@@ -106,11 +107,22 @@ impl<F: FileSystem> Topics<F> {
     pub(super) fn follow_cluster(self: &Arc<Self>) {
         let (topics, mut states) = (Arc::downgrade(self), self.meta.watch());
         states.mark_changed();
+        let mut restarts = Restarts::new(&self.env.clock, "topics");
         sq_sim::task::spawn(async move {
-            while states.changed().await.is_ok()
-                && let Some(topics) = topics.upgrade()
-            {
-                topics.reconcile_replicated();
+            loop {
+                let following = boxed(async {
+                    while states.changed().await.is_ok()
+                        && let Some(topics) = topics.upgrade()
+                    {
+                        topics.reconcile_replicated();
+                    }
+                });
+                let (None, Some(topics)) = (restarts.run(following).await, topics.upgrade()) else {
+                    return;
+                };
+                // The panic may have left a change half applied.
+                *topics.reconciled.lock() = None;
+                states.mark_changed();
             }
         });
     }

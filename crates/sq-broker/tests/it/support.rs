@@ -52,8 +52,9 @@ pub(crate) const METADATA: i16 = 12;
 pub(crate) const LIST_OFFSETS: i16 = 9;
 pub(crate) const CREATE_TOPICS: i16 = 7;
 
-/// Runs a test, and fails it if it hangs.
+/// Runs a test, and fails it if it hangs or a background task panics.
 pub(crate) fn block_on<T>(future: impl Future<Output = T>) -> T {
+    let _panics = sq_sim::task::PanicCheck::begin();
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
         .enable_all()

@@ -417,10 +417,16 @@ impl<F: FileSystem> Node<F> {
         self.raft.metrics().borrow().current_leader
     }
 
-    /// Whether the node stopped after a storage failure or a panic. A panic only closes the metrics channel.
+    /// Whether the node stopped after a storage failure or a panic. A panic only closes the metrics channel,
+    /// or ends the driver.
     pub(crate) fn has_stopped(&self) -> bool {
         let metrics = self.raft.metrics();
-        metrics.has_changed().is_err() || metrics.borrow().running_state.is_err()
+        metrics.has_changed().is_err()
+            || metrics.borrow().running_state.is_err()
+            || self
+                .driver
+                .as_ref()
+                .is_some_and(tokio::task::JoinHandle::is_finished)
     }
 
     /// Stops the node. Nothing writes to its files after this returns.

@@ -55,10 +55,15 @@ impl Directory {
         {
             let (root, folder) = (self.root.clone(), self.root.join(folder));
             runtime.spawn_blocking(move || protect_manifests(&root));
-            runtime.spawn(sq_sim::task::boxed(keep_clean(folder, self.max_idle)));
+            runtime.spawn(sq_sim::task::child(keep_clean(folder, self.max_idle)));
         }
         let path = self.root.join(key);
-        runtime.spawn_blocking(move || write(&path, chunks))
+        let writing = runtime.spawn_blocking(move || write(&path, chunks));
+        runtime.spawn(sq_sim::task::child(async {
+            let written = writing.await.map_err(sq_sim::task::report_blocking);
+            written
+                .unwrap_or_else(|()| Err(io::Error::other("the write panicked or was cancelled")))
+        }))
     }
 }
 
@@ -134,7 +139,8 @@ async fn keep_clean(folder: PathBuf, max_idle: Duration) {
     loop {
         let (folder, now) = (folder.clone(), Duration::from_millis(SystemClock.wall_ms()));
         let idle_since = now.saturating_sub(max_idle);
-        let _ = tokio::task::spawn_blocking(move || clean(folder, idle_since)).await;
+        let cleaning = tokio::task::spawn_blocking(move || clean(folder, idle_since));
+        let _ = cleaning.await.map_err(sq_sim::task::report_blocking);
         SystemClock.sleep(max_idle).await;
     }
 }

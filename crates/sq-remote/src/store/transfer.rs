@@ -18,6 +18,7 @@ use object_store::multipart::{MultipartStore, PartId};
 use object_store::path::Path;
 use object_store::{GetOptions, MultipartId, ObjectStoreExt, PutPayload, Result};
 use parking_lot::Mutex;
+use sq_sim::task::Backoff;
 use sq_sim::{Clock, Instant, SystemClock};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
@@ -182,7 +183,7 @@ impl Multipart {
         request: impl Fn() -> R,
     ) -> Result<T> {
         let retry = Retry(&self.uploader, (self.path.to_string(), index));
-        let (mut deadline, mut backoff) = (None, FIRST_BACKOFF);
+        let (mut deadline, mut backoff) = (None, Backoff::new(FIRST_BACKOFF, MAX_BACKOFF));
         loop {
             let error = match request().await {
                 Err(error) if is_transient(&error) => error,
@@ -193,15 +194,15 @@ impl Multipart {
                 return Err(error);
             }
             let reason = format!("cannot write {}: {}", self.path, explain(&error));
-            if backoff == FIRST_BACKOFF {
+            let delay = backoff.next_delay();
+            if delay == FIRST_BACKOFF {
                 tracing::error!(
                     error = reason,
                     "a part of an upload failed and will be sent again"
                 );
             }
             self.uploader.retries.lock().insert(retry.1.clone(), reason);
-            SystemClock.sleep(backoff).await;
-            backoff = MAX_BACKOFF.min(backoff * 2);
+            SystemClock.sleep(delay).await;
         }
     }
 
@@ -212,13 +213,13 @@ impl Multipart {
 
     /// The store keeps the parts, and charges for them, until an abort gets through.
     async fn abort_later(self: Arc<Self>) {
-        let (deadline, mut backoff) = (SystemClock.now() + ABORT_RETRY_TIME, FIRST_BACKOFF);
+        let deadline = SystemClock.now() + ABORT_RETRY_TIME;
+        let mut backoff = Backoff::new(FIRST_BACKOFF, MIN_RETRY_TIME);
         while SystemClock.now() < deadline {
-            SystemClock.sleep(backoff).await;
+            SystemClock.sleep(backoff.next_delay()).await;
             if !self.abort().await.as_ref().is_err_and(is_transient) {
                 return;
             }
-            backoff = MIN_RETRY_TIME.min(backoff * 2);
         }
     }
 }

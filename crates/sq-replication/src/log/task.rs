@@ -47,7 +47,10 @@ pub(super) async fn run(
         inbox,
         failures: 0,
     };
-    stop.run_until_cancelled(task.run(is_new)).await;
+    // Not restarted: the state machine may hold half of an entry.
+    let clock = Arc::clone(&task.log.context.clock);
+    let running = sq_sim::task::once(&*clock, "replicated_log", task.run(is_new));
+    stop.run_until_cancelled(running).await;
     task.log.publish(|view| view.status.role = Role::Follower);
 }
 

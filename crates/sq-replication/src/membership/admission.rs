@@ -326,9 +326,9 @@ impl Cluster {
                 self.clock().sleep(TICK).await;
             }
         }
-        self.inner
-            .endpoint
-            .spawn(self.clone().keep_marking(covered, fs, data_dir));
+        self.supervise("progress_marks", move |cluster| {
+            cluster.keep_marking(covered, Arc::clone(&fs), data_dir.clone())
+        });
     }
 
     async fn keep_marking(

@@ -10,6 +10,7 @@ use sq_meta::BrokerId;
 use sq_meta::internal::EVIDENCE_LEVEL;
 use sq_sim::FileSystem;
 use sq_sim::task::timeout;
+use sq_sim::task::{Restarts, boxed, restarting};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::detector::Detector;
@@ -29,15 +30,20 @@ pub(super) fn backoff(failures: u32) -> Duration {
 impl<F: FileSystem> Service<F> {
     pub(super) async fn run_controller(self, voters: usize) {
         let cluster = &self.cluster;
+        let mut restarts = Restarts::new(&cluster.inner.endpoint.local.clock, "controller");
         loop {
-            let controller = cluster.controller();
-            let is_controller = controller == Some(cluster.id());
-            tokio::select! {
-                biased;
-                () = cluster.controller_changed(controller) => {}
-                () = cluster.detect_failures(), if is_controller => {}
-                () = self.manage_quorum(voters), if is_controller => {}
-            }
+            let term = boxed(async {
+                let controller = cluster.controller();
+                let is_controller = controller == Some(cluster.id());
+                tokio::select! {
+                    biased;
+                    () = cluster.controller_changed(controller) => {}
+                    () = cluster.detect_failures(), if is_controller => {}
+                    () = self.manage_quorum(voters), if is_controller => {}
+                }
+            });
+            // A panic ends the term, as a change of the controller does.
+            restarts.run(term).await;
             *cluster.inner.detector.lock() = None;
             cluster.inner.view.send_replace(None);
         }
@@ -131,7 +137,10 @@ impl Cluster {
             probes.retain(|id, _| members.contains(id));
             for id in members.into_iter().filter(|id| *id != self.id()) {
                 probes.entry(id).or_insert_with(|| {
-                    AbortOnDropHandle::new(sq_sim::task::spawn(self.clone().probe(id)))
+                    let (cluster, clock) = (self.clone(), &self.inner.endpoint.local.clock);
+                    let probing =
+                        restarting(clock, "controller", move || cluster.clone().probe(id));
+                    AbortOnDropHandle::new(sq_sim::task::spawn(probing))
                 });
             }
             self.clock().sleep(TICK).await;

@@ -45,7 +45,7 @@ type Book = BTreeMap<BrokerId, String>;
 type Found = Vec<(String, Result<Occupant, PeerError>)>;
 
 /// The configured addresses of other brokers.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct Seeds {
     pub(super) addresses: BTreeSet<String>,
     /// Also connects through client addresses.

@@ -119,8 +119,7 @@ impl Cluster {
         if is_upgraded {
             return Ok(());
         }
-        let cluster = self.clone();
-        self.inner.endpoint.spawn(async move {
+        self.supervise("feature_level", move |cluster| async move {
             loop {
                 let is_upgraded = cluster.raise_level().await;
                 if !is_reported && cluster.state().feature_level() >= 1 {

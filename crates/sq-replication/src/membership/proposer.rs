@@ -52,9 +52,9 @@ impl<F: FileSystem> Service<F> {
             let decisions = tokio::select! {
                 biased;
                 () = abandoned => continue,
-                decisions = self.commit(&mut id, operations) => decisions,
+                decisions = sq_sim::task::isolate(self.commit(&mut id, operations)) => decisions,
             };
-            for (reply, decision) in replies.into_iter().zip(decisions) {
+            for (reply, decision) in replies.into_iter().zip(decisions.unwrap_or_default()) {
                 // A dropped reply reports an unknown outcome.
                 if let Some(decision) = decision {
                     let _ = reply.send(decision);

@@ -30,7 +30,7 @@ use sq_meta::{
     Broker, BrokerId, MetaLog, MetaLogConfig, MetaLogPeers, MetaState, Operation, ProposeError,
     Rejection,
 };
-use sq_sim::task::timeout;
+use sq_sim::task::{self, timeout};
 use sq_sim::{FileSystem, Listener, Network};
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
@@ -267,19 +267,16 @@ impl Cluster {
         }
         let log = open_log(&fs, &config, &endpoint, &identity).await?;
         let cluster = Self::spawn(endpoint, admission, log, stored, &config);
-        let watchdog = cluster
-            .clone()
-            .watch_for_stalls(fs.clone(), config.data_dir.clone());
-        cluster.inner.endpoint.spawn(watchdog);
+        let (disk, data_dir) = (Arc::clone(&fs), config.data_dir.clone());
+        cluster.supervise("stall_watchdog", move |cluster| {
+            cluster.watch_for_stalls(disk.clone(), data_dir.clone())
+        });
         on_waiting(&cluster);
         let registering = async {
             let directory = Uuid::from_slice(&identity.directory).map_err(io::Error::other)?;
             cluster.await_missed_recovery().await;
             cluster.register(&config.broker, directory).await?;
-            cluster
-                .inner
-                .endpoint
-                .spawn(cluster.clone().watch_own_registration());
+            cluster.supervise("own_registration", Self::watch_own_registration);
             let negotiated = cluster.negotiate(config.protection).await;
             negotiated.map_err(StartError::Unprotected)?;
             cluster.advertise(&config.listeners).await?;
@@ -300,7 +297,7 @@ impl Cluster {
         } else {
             let inner = &cluster.inner;
             inner.admission.is_started.store(true, Ordering::Release);
-            inner.endpoint.spawn(cluster.clone().stop_when_excluded());
+            cluster.supervise("exclusion", Self::stop_when_excluded);
         }
         stop_on_drop.disarm();
         registered.map(|()| cluster)
@@ -310,7 +307,7 @@ impl Cluster {
         endpoint: Arc<Endpoint>,
         admission: Arc<Admission>,
         log: MetaLog<F>,
-        stored: Option<Arc<MetaState>>,
+        mut stored: Option<Arc<MetaState>>,
         config: &ClusterConfig,
     ) -> Self {
         let (proposals, queue) = mpsc::channel(proposer::MAX_QUEUED);
@@ -346,20 +343,37 @@ impl Cluster {
         endpoint
             .control_handler
             .send_replace(Some(Arc::new(service.clone())));
-        endpoint.spawn(service.clone().follow_members(stored));
-        endpoint.spawn(service.clone().run_controller(config.voters));
-        endpoint.spawn(service.clone().run_heartbeats());
-        endpoint.spawn(
-            service
-                .clone()
-                .run_proposer(config.broker.incarnation, queue),
-        );
-        endpoint.spawn(cluster.clone().expire_sessions());
-        endpoint.spawn(cluster.clone().follow_registrations());
-        endpoint.spawn(cluster.clone().search_for_members(config.seeds()));
+        endpoint.supervise("members", &service, move |service| {
+            service.follow_members(stored.take())
+        });
+        endpoint.spawn(task::boxed(service.clone().run_controller(config.voters)));
+        endpoint.supervise("heartbeats", &service, Service::run_heartbeats);
+        let proposer = service
+            .clone()
+            .run_proposer(config.broker.incarnation, queue);
+        endpoint.spawn(task::job(cluster.clock(), "proposer", proposer));
+        cluster.supervise("session_expiry", Self::expire_sessions);
+        // A new run would not know which processes have been replaced meanwhile.
+        let registrations = cluster.clone().follow_registrations();
+        endpoint.spawn(task::once(cluster.clock(), "registrations", registrations));
+        let seeds = config.seeds();
+        cluster.supervise("discovery", move |cluster| {
+            cluster.search_for_members(seeds.clone())
+        });
         let closer = Closer(service);
-        sq_sim::task::spawn(async move { closer.close_on_stop().await });
+        task::spawn_named(cluster.clock(), "metadata_log", async move {
+            closer.close_on_stop().await
+        });
         cluster
+    }
+
+    /// Runs a task until the cluster shuts down, and starts it again after a panic.
+    pub(super) fn supervise<T: Future<Output = ()> + Send + 'static>(
+        &self,
+        name: &'static str,
+        start: impl FnMut(Self) -> T + Send + 'static,
+    ) {
+        self.inner.endpoint.supervise(name, self, start);
     }
 
     /// Runs after registration, when the local state is current.

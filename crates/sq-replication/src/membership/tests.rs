@@ -34,6 +34,7 @@ pub(crate) struct World {
     disks: BTreeMap<usize, InMemoryFileSystem>,
     nodes: BTreeMap<usize, Cluster>,
     starts: u64,
+    _panics: sq_sim::task::PanicCheck,
 }
 
 fn address(host: usize) -> String {

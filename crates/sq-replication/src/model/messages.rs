@@ -12,18 +12,7 @@ pub(crate) struct Request {
     pub(crate) key: SegmentKey,
     #[prost(oneof = "Call", tags = "2, 3, 4, 5, 6, 7, 12, 13, 14")]
     pub(crate) call: Option<Call>,
-    /// In place of a call, a message for the query handler.
-    #[prost(bytes = "bytes", optional, tag = "8")]
-    pub(crate) query: Option<Bytes>,
-    /// Or one for the control handler. Needs feature level 2.
-    #[prost(bytes = "bytes", optional, tag = "9")]
-    pub(crate) control: Option<Bytes>,
-    /// Or one for the handler of reads within a rack. Needs feature level 7.
-    #[prost(bytes = "bytes", optional, tag = "10")]
-    pub(crate) follow: Option<Bytes>,
-    /// Or one for the handler of share groups. Needs feature level 8.
-    #[prost(bytes = "bytes", optional, tag = "11")]
-    pub(crate) share: Option<Bytes>,
+    // Tags 8 to 11, and 32 and above, belong to the peer services.
 }
 
 #[derive(Clone, PartialEq, prost::Oneof)]
@@ -68,7 +57,6 @@ impl Call {
         Request {
             key,
             call: Some(self),
-            ..Request::default()
         }
         .encode_to_vec()
         .into()

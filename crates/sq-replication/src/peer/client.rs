@@ -7,7 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use sq_meta::BrokerId;
-use sq_sim::task::timeout;
+use sq_sim::task::{isolate, job, timeout};
 use sq_sim::{Network, Stream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 
@@ -84,7 +84,8 @@ impl Endpoint {
         let mut links = self.links.lock();
         let link = links.entry((to, channel)).or_insert_with(|| {
             let (queue, calls) = mpsc::unbounded_channel();
-            self.spawn(Arc::clone(self).run_link(to, channel, calls));
+            let link = Arc::clone(self).run_link(to, channel, calls);
+            self.spawn(job(&*self.local.clock, "peer_link", link));
             Link {
                 queue,
                 capacity: Arc::new(Semaphore::new(MAX_QUEUED_BYTES)),
@@ -108,10 +109,21 @@ impl Endpoint {
         mut calls: mpsc::UnboundedReceiver<Call>,
     ) {
         while let Some(first) = calls.recv().await {
-            let (error, mut failed) = match self.connect(to, channel).await {
-                Ok((stream, process)) => self.exchange(stream, &process, first, &mut calls).await,
-                Err(error) => (error, vec![first]),
+            let connection = isolate(async {
+                match self.connect(to, channel).await {
+                    Ok((stream, process)) => {
+                        self.exchange(stream, &process, first, &mut calls).await
+                    }
+                    Err(error) => (error, vec![first]),
+                }
+            });
+            let panicked = || {
+                (
+                    PeerError::Disconnected("its task panicked".to_owned()),
+                    Vec::new(),
+                )
             };
+            let (error, mut failed) = connection.await.unwrap_or_else(panicked);
             tracing::debug!(broker = %to, ?channel, %error, "peer link failed");
             failed.extend(std::iter::from_fn(|| calls.try_recv().ok()));
             for call in failed {

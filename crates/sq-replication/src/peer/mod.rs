@@ -27,6 +27,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use sq_meta::BrokerId;
+use sq_sim::task::{self, Boxed};
 use sq_sim::{Clock, Network};
 use sq_storage::SegmentIds;
 use tokio::sync::watch;
@@ -220,12 +221,22 @@ impl Endpoint {
     }
 
     /// Runs a task until it ends or the endpoint shuts down.
-    pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
-        let task = self
-            .stop
-            .clone()
-            .run_until_cancelled_owned(sq_sim::task::boxed(task));
+    pub(crate) fn spawn(&self, task: Boxed<'static>) {
+        let task = self.stop.clone().run_until_cancelled_owned(task);
         self.tasks.spawn(task);
+    }
+
+    /// Like [`spawn`](Self::spawn), and starts the task again after a panic.
+    pub(crate) fn supervise<S: Clone + Send + 'static, T: Future<Output = ()> + Send + 'static>(
+        &self,
+        name: &'static str,
+        state: &S,
+        mut start: impl FnMut(S) -> T + Send + 'static,
+    ) {
+        let state = state.clone();
+        self.spawn(task::restarting(&self.local.clock, name, move || {
+            start(state.clone())
+        }));
     }
 
     /// Closes the listener and all connections.

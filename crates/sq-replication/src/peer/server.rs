@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use sq_meta::BrokerId;
-use sq_sim::task::timeout;
+use sq_sim::task::{Restarts, boxed, job, timeout};
 use sq_sim::{Instant, Listener, Stream};
 use tokio::sync::{Semaphore, mpsc};
 
@@ -22,11 +22,21 @@ const WARNING_INTERVAL: Duration = Duration::from_mins(1);
 
 impl Endpoint {
     /// Serves connections until shutdown.
-    pub(crate) fn listen(self: &Arc<Self>, listener: Box<dyn Listener>) {
-        self.spawn(Arc::clone(self).accept_all(listener));
+    pub(crate) fn listen(self: &Arc<Self>, mut listener: Box<dyn Listener>) {
+        let (this, mut restarts) = (
+            Arc::clone(self),
+            Restarts::new(&self.local.clock, "peer_listener"),
+        );
+        self.spawn(boxed(async move {
+            while restarts
+                .run(boxed(this.accept_all(&mut *listener)))
+                .await
+                .is_none()
+            {}
+        }));
     }
 
-    async fn accept_all(self: Arc<Self>, mut listener: Box<dyn Listener>) {
+    async fn accept_all(self: &Arc<Self>, listener: &mut dyn Listener) {
         let handshakes = Arc::new(Semaphore::new(MAX_HANDSHAKES));
         let last_warning = Arc::new(Mutex::new(None));
         while let Ok(permit) = Arc::clone(&handshakes).acquire_owned().await {
@@ -38,8 +48,8 @@ impl Endpoint {
                     continue;
                 }
             };
-            let (this, last_warning) = (Arc::clone(&self), Arc::clone(&last_warning));
-            self.spawn(async move {
+            let (this, last_warning) = (Arc::clone(self), Arc::clone(&last_warning));
+            self.spawn(job(&*self.local.clock, "peer_connection", async move {
                 let accepting = handshake::accept(&this.local, &mut stream);
                 let hello = timeout(&*this.local.clock, handshake::TIMEOUT, accepting).await;
                 drop(permit);
@@ -55,7 +65,7 @@ impl Endpoint {
                     Some(Err(error)) if error == handshake::other_protocol() => {}
                     Some(Err(error)) => this.warn(&last_warning, Some(remote), &error),
                 }
-            });
+            }));
         }
     }
 

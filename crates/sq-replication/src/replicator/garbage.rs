@@ -18,6 +18,7 @@ use std::sync::Arc;
 
 use sq_meta::{Link, LinkState, PartitionId, SealedSegment};
 use sq_sim::FileSystem;
+use sq_sim::task::isolate;
 
 use super::repair::{INTERVAL, Repair};
 use crate::model::health::Condition;
@@ -73,9 +74,10 @@ impl<F: FileSystem> Repair<F> {
         }
     }
 
-    pub(super) async fn collect_garbage(self: Arc<Self>) {
+    pub(super) async fn collect_garbage(self: Arc<Self>, is_restart: bool) {
         let due = &self.context.work.deletion;
-        let mut held_rounds = 0_u32;
+        // The run that panicked may have been holding deletions.
+        let mut held_rounds = if is_restart { REPORT_ROUNDS } else { 0 };
         for round in (1..=WARNING_ROUNDS).cycle() {
             self.context.clock.sleep(INTERVAL).await;
             if self.may_recover_again(round == WARNING_ROUNDS) {
@@ -137,9 +139,15 @@ impl<F: FileSystem> Repair<F> {
         let mut outcome = Ok(());
         while let Some(key) = garbage.pop() {
             if self.busy.lock().insert(key) {
-                if self.is_garbage(key) {
-                    outcome = outcome.and(self.store.remove(key, garbage.len() + 1).await);
-                }
+                let removal = isolate(async {
+                    if self.is_garbage(key) {
+                        self.store.remove(key, garbage.len() + 1).await
+                    } else {
+                        Ok(())
+                    }
+                });
+                let panicked = || Err(std::io::Error::other("the removal panicked"));
+                outcome = outcome.and(removal.await.unwrap_or_else(panicked));
                 self.busy.lock().remove(&key);
             }
         }

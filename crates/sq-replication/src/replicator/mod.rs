@@ -7,6 +7,7 @@ mod lost;
 mod registry;
 mod repair;
 mod reports;
+pub(crate) mod services;
 mod slow;
 #[cfg(test)]
 mod tests;
@@ -19,7 +20,6 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
-use prost::Message;
 use sq_meta::{BrokerId, Partition, PartitionId, Segment, TopicId};
 use sq_roll::Node;
 use sq_sim::{Clock, FileSystem};
@@ -35,14 +35,15 @@ use crate::membership::Cluster;
 use crate::model::entry::{Entry, StateSnapshot};
 use crate::model::health::Condition;
 use crate::model::leadership::{Rates, partitions, rebalance};
-use crate::model::messages::{Call, Prepare, ReplicaError, Request};
+use crate::model::messages::{Call, Prepare, ReplicaError};
 use crate::model::segment::SegmentKey;
 use crate::model::slow::Stage;
 use crate::peer::{Handler, Lane, PeerError};
 use crate::replica::Store;
 use crate::replica::watched::Watched;
-use registry::{Handlers, Registry};
+use registry::Registry;
 use repair::Repair;
+use services::{QUERY_TAG, Services};
 
 /// How long a stopping broker waits for others to take over its partitions.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -100,7 +101,7 @@ pub struct Replicator<F: FileSystem> {
     context: Arc<Context>,
     store: Arc<Store<F>>,
     logs: Arc<Registry>,
-    handlers: Handlers,
+    services: Services,
     rates: watch::Sender<BackgroundRates>,
     config: ReplicatorConfig,
     /// Partition counts at start-up. An earlier process may have led these partitions.
@@ -146,7 +147,7 @@ impl<F: FileSystem> Replicator<F> {
         ));
         Ok(Self {
             logs: Arc::default(),
-            handlers: Handlers::default(),
+            services: Services::new(&context),
             rates: watch::Sender::new(BackgroundRates {
                 repair: config.repair_bytes_per_second,
                 balance: config.balance_bytes_per_second,
@@ -223,28 +224,34 @@ impl<F: FileSystem> Replicator<F> {
         ));
         context.cluster.set_handler(self.logs.handler(
             context,
-            self.handlers.clone(),
+            self.services.handlers.clone(),
             balance::serve(&repair, self.stop.clone()),
         ));
-        self.spawn(Arc::clone(&self.logs).follow(Arc::clone(context)));
-        self.spawn(reports::poll_peers(Arc::clone(context)));
-        self.spawn(reports::restore_reserve(Arc::clone(context)));
-        self.spawn(lost::log_lost_segments(Arc::clone(context)));
-        self.spawn(controller::replace_dead_leaders(Arc::clone(context)));
-        self.spawn(controller::balance_leaders(Arc::clone(context)));
-        let threshold = self.config.slow_threshold;
-        self.spawn(slow::find_slow_brokers(Arc::clone(context), threshold));
-        self.spawn(balance::balance_disks(Arc::clone(context)));
-        self.spawn(reports::measure_usage(
-            Arc::clone(context),
-            Arc::clone(&repair),
-        ));
-        self.spawn(Arc::clone(&repair).schedule_full_scans());
-        self.spawn(Arc::clone(&repair).copy_replicas());
-        self.spawn(Arc::clone(&repair).collect_garbage());
-        self.spawn(Arc::clone(&repair).seal_replicas());
-        self.spawn(Arc::clone(&repair).mark_idle_replicas());
-        self.spawn(repair.scrub());
+        let (logs, threshold) = (Arc::clone(&self.logs), self.config.slow_threshold);
+        self.spawn("log_wakeups", context, move |context| {
+            Arc::clone(&logs).follow(context)
+        });
+        self.spawn("peer_reports", context, reports::poll_peers);
+        self.spawn("disk_reserve", context, reports::restore_reserve);
+        self.spawn("lost_segments", context, lost::log_lost_segments);
+        self.spawn("failover", context, controller::replace_dead_leaders);
+        self.spawn("leader_balance", context, controller::balance_leaders);
+        self.spawn("slow_brokers", context, move |context| {
+            slow::find_slow_brokers(context, threshold)
+        });
+        self.spawn("disk_balance", context, balance::balance_disks);
+        self.spawn("disk_usage", &repair, |repair| {
+            reports::measure_usage(Arc::clone(&repair.context), repair)
+        });
+        self.spawn("replica_scan", &repair, Repair::schedule_full_scans);
+        self.spawn("repair", &repair, Repair::copy_replicas);
+        let mut has_run = false;
+        self.spawn("replica_deletion", &repair, move |repair| {
+            repair.collect_garbage(std::mem::replace(&mut has_run, true))
+        });
+        self.spawn("replica_sealing", &repair, Repair::seal_replicas);
+        self.spawn("replica_markers", &repair, Repair::mark_idle_replicas);
+        self.spawn("replica_scrub", &repair, Repair::scrub);
     }
 
     /// Replaces the rates of the configuration. A new one for the scrub starts its pass again.
@@ -253,8 +260,20 @@ impl<F: FileSystem> Replicator<F> {
         self.rates.send_replace(rates);
     }
 
-    fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
-        let task = sq_sim::task::boxed(task);
+    fn spawn<S: Send + Sync + 'static, T: Future<Output = ()> + Send + 'static>(
+        &self,
+        name: &'static str,
+        state: &Arc<S>,
+        mut start: impl FnMut(Arc<S>) -> T + Send + 'static,
+    ) {
+        let (state, work, mut has_run) = (Arc::clone(state), Arc::clone(&self.context.work), false);
+        let task = sq_sim::task::restarting(&self.context.clock, name, move || {
+            // The run that panicked may have taken partitions that were due.
+            if std::mem::replace(&mut has_run, true) {
+                work.add_all();
+            }
+            start(Arc::clone(&state))
+        });
         sq_sim::task::spawn(self.stop.clone().run_until_cancelled_owned(task));
     }
 
@@ -303,7 +322,7 @@ impl<F: FileSystem> Replicator<F> {
 
     /// Sets the handler for other brokers' calls of [`query`](Self::query). Only the first is kept.
     pub fn set_query_handler(&self, handler: Arc<dyn Handler>) {
-        let _ = self.handlers.queries.0.set(handler);
+        self.services.handlers.set(QUERY_TAG, handler);
     }
 
     /// Sends an opaque message to a broker's query handler. Without one, the response is empty.
@@ -311,73 +330,13 @@ impl<F: FileSystem> Replicator<F> {
     /// # Errors
     /// The broker is unreachable. The caller sets the timeout.
     pub async fn query(&self, to: BrokerId, query: Bytes) -> Result<Bytes, PeerError> {
-        let request = Request {
-            query: Some(query),
-            ..Request::default()
-        };
-        self.send(to, Lane::Bulk, &request).await
+        self.services.send(to, QUERY_TAG, Lane::Bulk, &query).await
     }
 
-    /// Sets the handler for other brokers' calls of [`control`](Self::control).
+    /// Serves and calls the peer services of the layers above replication.
     #[doc(hidden)]
-    pub fn set_control_handler(&self, handler: Arc<dyn Handler>) {
-        let _ = self.handlers.control.0.set(handler);
-    }
-
-    /// Like [`query`](Self::query), for small messages that must not wait behind reads.
-    ///
-    /// # Errors
-    /// The broker is unreachable. The caller sets the timeout.
-    #[doc(hidden)]
-    pub async fn control(&self, to: BrokerId, message: Bytes) -> Result<Bytes, PeerError> {
-        let request = Request {
-            control: Some(message),
-            ..Request::default()
-        };
-        self.send(to, Lane::Control, &request).await
-    }
-
-    /// Sets the handler for other brokers' calls of [`follow`](Self::follow).
-    #[doc(hidden)]
-    pub fn set_follow_handler(&self, handler: Arc<dyn Handler>) {
-        let _ = self.handlers.follow.0.set(handler);
-    }
-
-    /// Like [`control`](Self::control), for asking a leader what its followers may read.
-    ///
-    /// # Errors
-    /// The broker is unreachable. The caller sets the timeout.
-    #[doc(hidden)]
-    pub async fn follow(&self, to: BrokerId, message: Bytes) -> Result<Bytes, PeerError> {
-        let request = Request {
-            follow: Some(message),
-            ..Request::default()
-        };
-        self.send(to, Lane::Control, &request).await
-    }
-
-    /// Sets the handler for other brokers' calls of [`share`](Self::share).
-    #[doc(hidden)]
-    pub fn set_share_handler(&self, handler: Arc<dyn Handler>) {
-        let _ = self.handlers.share.0.set(handler);
-    }
-
-    /// Like [`control`](Self::control), between a share group's coordinator and the leaders of its partitions.
-    ///
-    /// # Errors
-    /// The broker is unreachable. The caller sets the timeout.
-    #[doc(hidden)]
-    pub async fn share(&self, to: BrokerId, message: Bytes) -> Result<Bytes, PeerError> {
-        let request = Request {
-            share: Some(message),
-            ..Request::default()
-        };
-        self.send(to, Lane::Control, &request).await
-    }
-
-    async fn send(&self, to: BrokerId, lane: Lane, request: &Request) -> Result<Bytes, PeerError> {
-        let message = vec![request.encode_to_vec().into()];
-        self.cluster().call(to, lane, message).await
+    pub fn services(&self) -> &Services {
+        &self.services
     }
 
     /// Reads and writes archive segments on the cluster's brokers.

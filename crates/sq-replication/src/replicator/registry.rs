@@ -1,7 +1,7 @@
 //! Routes peer requests and cluster changes to the running logs.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, OnceLock, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -10,6 +10,7 @@ use parking_lot::Mutex;
 use prost::Message;
 use sq_meta::{BrokerId, PartitionId, SegmentId};
 
+use super::services::Handlers;
 use crate::context::Context;
 use crate::log::ReplicatedLog;
 use crate::model::messages::{Amount, Call, ReplicaError, Request, Response};
@@ -108,33 +109,6 @@ impl Registry {
     }
 }
 
-/// The receivers of the messages that replication only carries.
-#[derive(Clone, Debug, Default)]
-pub(super) struct Handlers {
-    pub(super) queries: QueryHandler,
-    pub(super) control: QueryHandler,
-    pub(super) follow: QueryHandler,
-    pub(super) share: QueryHandler,
-}
-
-#[derive(Clone, Default)]
-pub(super) struct QueryHandler(pub(super) Arc<OnceLock<Arc<dyn Handler>>>);
-
-impl QueryHandler {
-    fn handle(&self, from: BrokerId, message: Bytes) -> BoxFuture<'static, Vec<Bytes>> {
-        match self.0.get() {
-            Some(handler) => handler.handle(from, message),
-            None => Box::pin(async { Vec::new() }),
-        }
-    }
-}
-
-impl std::fmt::Debug for QueryHandler {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("QueryHandler")
-    }
-}
-
 /// Answers the balancer's calls, without the store's file system type.
 pub(super) type Balancing = Box<dyn Fn(SegmentKey, &Call) -> Option<Reply> + Send + Sync>;
 
@@ -150,7 +124,7 @@ impl Service {
     fn dispatch(
         &self,
         from: BrokerId,
-        Request { key, call, .. }: Request,
+        Request { key, call }: Request,
     ) -> Result<Reply, ReplicaError> {
         let call = call.ok_or_else(|| ReplicaError::unavailable("unknown replication request"))?;
         if let Some(reply) = (self.balancing)(key, &call) {
@@ -173,22 +147,10 @@ impl Service {
 
 impl Handler for Service {
     fn handle(&self, from: BrokerId, request: Bytes) -> BoxFuture<'static, Vec<Bytes>> {
+        if let Some(response) = self.handlers.handle(from, &request) {
+            return response;
+        }
         let reply = match Request::decode(request) {
-            Ok(Request {
-                query: Some(query), ..
-            }) => return self.handlers.queries.handle(from, query),
-            Ok(Request {
-                control: Some(message),
-                ..
-            }) => return self.handlers.control.handle(from, message),
-            Ok(Request {
-                follow: Some(message),
-                ..
-            }) => return self.handlers.follow.handle(from, message),
-            Ok(Request {
-                share: Some(message),
-                ..
-            }) => return self.handlers.share.handle(from, message),
             Ok(request) => self.dispatch(from, request),
             Err(error) => Err(ReplicaError::unavailable(error)),
         };

@@ -7,6 +7,7 @@ mod failovers;
 mod full_disks;
 mod lost;
 mod one_way;
+mod peer_services;
 mod quorum;
 mod recovery;
 mod slow;

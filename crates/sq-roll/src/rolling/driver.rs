@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sq_sim::FileSystem;
+use sq_sim::task::Backoff;
 use sq_storage::{LogReader, Prepared, Preparer};
 
 use super::calls::{Call, Calls, Kind};
@@ -363,7 +364,7 @@ where
     T: Future<Output = Result<(), SourceError>>,
 {
     let patience = shared.settings.patience;
-    let mut pause = patience.pause;
+    let mut backoff = Backoff::new(patience.pause, patience.longest_pause);
     let mut has_failed = false;
     loop {
         match call().await {
@@ -373,8 +374,7 @@ where
                 } else {
                     tracing::warn!(%error, "cannot commit the roll to metadata; will retry");
                 }
-                shared.node.clock().sleep(pause).await;
-                pause = pause.saturating_mul(2).min(patience.longest_pause);
+                shared.node.clock().sleep(backoff.next_delay()).await;
             }
             done => return done,
         }

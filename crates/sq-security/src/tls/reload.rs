@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sq_config::TlsFiles;
+use sq_sim::task;
 use sq_sim::{Clock, FileSystem};
 use tokio::sync::watch;
 
@@ -18,11 +19,11 @@ pub(super) async fn watch_files<F: FileSystem, T: Send + Sync + 'static>(
     files: TlsFiles,
     fs: Arc<F>,
     clock: Arc<dyn Clock>,
-    build: impl Fn(&PemFiles, u64) -> io::Result<T> + Send + 'static,
+    build: impl Fn(&PemFiles, u64) -> io::Result<T> + Send + Sync + 'static,
 ) -> io::Result<watch::Receiver<T>> {
     let mut loaded = PemFiles::read(&*fs, &files).await?;
     let (sender, receiver) = watch::channel(build(&loaded, clock.wall_ms())?);
-    sq_sim::task::spawn(async move {
+    task::spawn(task::job(&*Arc::clone(&clock), "tls_reload", async move {
         let mut last_error = None;
         loop {
             tokio::select! {
@@ -30,16 +31,20 @@ pub(super) async fn watch_files<F: FileSystem, T: Send + Sync + 'static>(
                 () = sender.closed() => return,
                 () = clock.sleep(POLL_INTERVAL) => {}
             }
-            let reloaded = PemFiles::read(&*fs, &files).await.and_then(|current| {
+            let reloading = task::isolate(async {
+                let current = PemFiles::read(&*fs, &files).await?;
                 if current != loaded {
                     sender.send_replace(build(&current, clock.wall_ms())?);
                     loaded = current;
                     let file = files.cert_file.as_ref().map(tracing::field::debug);
                     tracing::info!(target: "sq_broker::security::tls::reload", file, "reloaded TLS certificates");
                 }
-                Ok(())
+                io::Result::Ok(())
             });
-            let error = reloaded.err().map(|error| error.to_string());
+            let error = reloading
+                .await
+                .and_then(Result::err)
+                .map(|error| error.to_string());
             if error.is_some() && error != last_error {
                 tracing::warn!(target: "sq_broker::security::tls::reload", error,
                     "TLS reload failed; keeping the previous certificates"
@@ -47,6 +52,6 @@ pub(super) async fn watch_files<F: FileSystem, T: Send + Sync + 'static>(
             }
             last_error = error;
         }
-    });
+    }));
     Ok(receiver)
 }

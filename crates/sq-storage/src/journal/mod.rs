@@ -93,7 +93,13 @@ impl JournaledFileSystem {
         if service.config.direct_files == 0 {
             service.create_store().await?;
         }
-        service.spawn(checkpoint::run(Arc::clone(service)));
+        // After half a checkpoint, only a replay knows which bytes are durable.
+        let checkpoints = checkpoint::run(Arc::clone(service));
+        service.spawn(sq_sim::task::once(
+            &*service.config.clock,
+            "journal_checkpoint",
+            checkpoints,
+        ));
         let installed = self.journal.0.service.set(Arc::clone(service));
         installed.map_err(|_| started())?;
         Ok(running)

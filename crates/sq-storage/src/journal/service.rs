@@ -18,6 +18,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
 use sq_sim::FileHandle;
+use sq_sim::task;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot, watch};
 
 use super::config::JournalConfig;
@@ -164,8 +165,12 @@ impl Service {
             stopped: watch::Sender::new(false),
             executor,
         });
-        service.spawn(Committer(Arc::clone(&service)).run());
-        service.spawn(Arc::clone(&service).prepare_successors());
+        let (clock, preparing) = (&service.config.clock, Arc::clone(&service));
+        let committer = Committer(Arc::clone(&service));
+        service.spawn(task::once(&**clock, "journal_commit", committer.run()));
+        service.spawn(task::restarting(clock, "journal_preparation", move || {
+            Arc::clone(&preparing).prepare_successors()
+        }));
         service
     }
 
@@ -230,7 +235,7 @@ impl Service {
         T: Future<Output = io::Result<()>> + Send + 'static,
     {
         let (done, result) = oneshot::channel();
-        self.spawn(async move { drop(done.send(task.await)) });
+        self.spawn(task::child(async move { drop(done.send(task.await)) }));
         async { result.await.map_err(|_| closed())? }
     }
 

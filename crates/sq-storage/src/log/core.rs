@@ -91,6 +91,7 @@ impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> Drop for PoisonGuard<'_, 
         let wakers = self.0.submissions.lock().poison(I::closed);
         self.0.refuse_more();
         wakers.into_iter().for_each(Waker::wake);
+        sq_sim::task::report_stopped(&*self.0.clock, "group_commit", "the log is closed");
     }
 }
 

@@ -102,8 +102,10 @@ impl<F: FileSystem> Tiering<F> {
         if id == new_id {
             let this = Arc::clone(self);
             let folder = Folder::new(bucket, cluster_id, &self.clock);
-            sq_sim::task::spawn(async move {
-                let ended = match Box::pin(this.restore_topic(id, &request, &folder)).await {
+            sq_sim::task::spawn_named(&*self.clock, "topic_restore", async move {
+                let restored =
+                    sq_sim::task::isolate(this.restore_topic(id, &request, &folder)).await;
+                let ended = match restored.context("the restore panicked").flatten() {
                     Ok(topic) => Progress::Done(topic),
                     Err(error) => {
                         let error = format!("{error:#}");

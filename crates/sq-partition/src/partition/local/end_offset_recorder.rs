@@ -92,19 +92,20 @@ impl<F: FileSystem> EndOffsetRecorder<F> {
         let (fs, clock) = (Arc::clone(&self.fs), Arc::clone(&self.clock));
         let (pending, closing) = (Arc::clone(&self.pending), self.closing.clone());
         let (path, node) = (self.path.clone(), self.node.clone());
-        self.runtime.spawn(sq_sim::task::boxed(async move {
+        let task = sq_sim::task::job(&*self.clock, "log_maintenance", async move {
             loop {
                 closing.run_until_cancelled(clock.sleep(WRITE_DELAY)).await;
                 let _permit = closing.run_until_cancelled(maintenance_permit(&node)).await;
                 let Some(record) = pending.lock().clone() else {
                     return;
                 };
-                write(record.clone(), &*fs, &path).await;
+                sq_sim::task::isolate(write(record.clone(), &*fs, &path)).await;
                 if pending.lock().take_if(|p| *p == record).is_some() {
                     return;
                 }
             }
-        }))
+        });
+        self.runtime.spawn(task)
     }
 
     /// Waits for the background write, then records the end of a log that was closed cleanly.

@@ -5,6 +5,8 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use futures_util::FutureExt;
+use sq_sim::task::restarting;
 use sq_sim::{Clock, FileSystem};
 use sq_storage::log::LogWriter as _;
 use sq_storage::{Error, SyncPolicy, WalWriter};
@@ -29,23 +31,29 @@ impl FlushTimers {
         writer: &WalWriter<F>,
     ) {
         let env = &partition.env;
-        let timer = |period| Timer {
-            partition: Arc::downgrade(partition),
-            clock: Arc::clone(&env.clock),
-            period,
+        let timers = |period| {
+            let (partition, clock) = (Arc::downgrade(partition), Arc::clone(&env.clock));
+            move || Timer {
+                partition: Weak::clone(&partition),
+                clock: Arc::clone(&clock),
+                period,
+            }
         };
         if !std::mem::replace(&mut self.marker, true) {
             let seen = partition.appended_bytes();
-            env.runtime.spawn(sq_sim::task::boxed(
-                timer(env.limits.mark_after).mark_when_idle(seen),
-            ));
+            let timer = timers(env.limits.mark_after);
+            let start = move || timer().mark_when_idle(seen).map(drop);
+            env.runtime
+                .spawn(restarting(&env.clock, "log_flush", start));
         }
         if let SyncPolicy::Every(interval) = env.wal.sync
             && writer.unsynced_since().is_some()
             && !std::mem::replace(&mut self.sync, true)
         {
+            let timer = timers(interval);
+            let start = move || timer().sync_until_durable().map(drop);
             env.runtime
-                .spawn(sq_sim::task::boxed(timer(interval).sync_until_durable()));
+                .spawn(restarting(&env.clock, "log_flush", start));
         }
     }
 }

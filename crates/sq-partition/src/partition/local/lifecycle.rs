@@ -5,6 +5,7 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use sq_sim::task::{self, Backoff};
 use sq_sim::{FileSystem, Instant};
 use sq_storage::WalConfig;
 use sq_storage::log::{Log, LogConfig};
@@ -91,10 +92,10 @@ impl<F: FileSystem> LocalPartition<F> {
             partition: Arc::downgrade(&partition),
             state: partition.state.subscribe(),
         };
-        partition
-            .env
-            .runtime
-            .spawn(sq_sim::task::boxed(opener.run(env, leader_epoch)));
+        let opening = task::once(&*partition.env.clock, "partition_open", async move {
+            opener.run(env, leader_epoch).await;
+        });
+        partition.env.runtime.spawn(opening);
         partition
     }
 
@@ -167,9 +168,10 @@ impl<F: FileSystem> LocalPartition<F> {
             }
         });
         if let Ok(open) = log {
+            let closing = Arc::clone(self).close(open, discard);
             self.env
                 .runtime
-                .spawn(sq_sim::task::boxed(Arc::clone(self).close(open, discard)));
+                .spawn(task::once(&*self.env.clock, "partition_close", closing));
         }
         self.state.subscribe()
     }
@@ -261,7 +263,11 @@ struct Opener<F: FileSystem> {
 impl<F: FileSystem> Opener<F> {
     /// Retries with backoff, since a shortage of descriptors or memory may pass.
     async fn run(mut self, env: Arc<PartitionEnv<F>>, first_epoch: i32) -> Option<()> {
-        let (mut pause, mut epoch, mut was_advised) = (backoff::FIRST, first_epoch, false);
+        let (mut pauses, mut epoch, mut was_advised) = (
+            Backoff::new(backoff::FIRST, backoff::LONGEST),
+            first_epoch,
+            false,
+        );
         loop {
             let permit = self.unless_closed(env.opening.acquire()).await?;
             // Boxed to keep the thousands of waiting tasks small.
@@ -275,6 +281,7 @@ impl<F: FileSystem> Opener<F> {
                 }
                 Err(error) => error,
             };
+            let pause = pauses.next_delay();
             // A topic that was deleted meanwhile has no storage error, and is about to be closed.
             if !is_deleted(&env, &partition.id) {
                 tracing::error!(target: "sq_broker::partition::local::lifecycle",
@@ -294,7 +301,6 @@ impl<F: FileSystem> Opener<F> {
             self.unless_closed(env.clock.sleep(pause)).await?;
             // After seeing no leader, some clients accept one only with a greater epoch.
             epoch = first_epoch + 1;
-            pause = (pause * 2).min(backoff::LONGEST);
         }
     }
 

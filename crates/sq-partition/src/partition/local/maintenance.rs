@@ -182,7 +182,8 @@ impl<W: Work> MaintenanceTask<W> {
             }
         };
         // Detached: the task ends when no work is pending.
-        drop(self.runtime.spawn(sq_sim::task::boxed(task)));
+        let task = sq_sim::task::job(&*self.clock, "log_maintenance", task);
+        drop(self.runtime.spawn(task));
     }
 }
 
@@ -211,7 +212,7 @@ mod tests {
 
         async fn run(&self) -> Result<(), Error> {
             let runs = self.runs.fetch_add(1, Ordering::Relaxed);
-            assert!(runs > 0, "for the test");
+            assert!(runs > 0, "{}", sq_sim::task::PLANNED_PANIC);
             Ok(())
         }
     }

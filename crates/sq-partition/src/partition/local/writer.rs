@@ -37,7 +37,8 @@ impl<F: FileSystem> PartitionHead<F> {
         let fs = Arc::clone(&env.fs);
         let source = Arc::new(source);
         let (writer, driver) = RollingWriter::new(writer, start, source, &env.node, settings, fs);
-        let driver = env.runtime.spawn(sq_sim::task::boxed(driver.run()));
+        let driver = sq_sim::task::once(&*env.clock, "segment_roll", driver.run());
+        let driver = env.runtime.spawn(driver);
         Self {
             writer,
             driver,

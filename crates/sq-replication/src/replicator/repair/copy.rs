@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use sq_meta::{BrokerId, Operation, SealedSegment};
 use sq_sim::FileSystem;
+use sq_sim::task::isolate;
 
 use super::{INTERVAL, Repair};
 use crate::membership::ProposeError;
@@ -70,7 +71,14 @@ impl<F: FileSystem> Repair<F> {
         let mut done = Ok(());
         if let Some(headroom) = job.copy {
             let location = Location::sealed(key.partition(), sealed);
-            done = self.copy(&location, bytes, headroom, step).await;
+            // A panic must not skip the release of the segment, here and in the callers.
+            let copied = isolate(self.copy(&location, bytes, headroom, step)).await;
+            if copied.is_none() {
+                let _turn = self.turn.lock().await;
+                isolate(self.store.discard_partial_copy()).await;
+            }
+            done = copied
+                .unwrap_or_else(|| Err(ReplicaError::unavailable("the copy panicked").into()));
         }
         if let Some(step) = step.filter(|_| done.is_ok()) {
             self.commit(key, sealed, step).await;
@@ -176,8 +184,8 @@ impl<F: FileSystem> Repair<F> {
         };
         // The copy must stay until the outcome is known: the update may drop the only other one.
         while !matches!(
-            self.context.cluster.propose(update.clone()).await,
-            Ok(_) | Err(ProposeError::Rejected(_))
+            isolate(self.context.cluster.propose(update.clone())).await,
+            Some(Ok(_) | Err(ProposeError::Rejected(_)))
         ) {
             self.context.clock.sleep(INTERVAL).await;
         }
