@@ -131,7 +131,7 @@ def rust_client():
 
 
 def main():
-    TOOLS.mkdir(parents=True, exist_ok=True)
+    TOOLS.resolve().mkdir(parents=True, exist_ok=True)
     clients = (python_clients, old_kafka_python, java_client, node_client, go_clients, rust_client)
     steps = {step.__name__: step for step in (system_packages, *clients, connect, quixstreams)}
     parser = argparse.ArgumentParser(description=__doc__)
