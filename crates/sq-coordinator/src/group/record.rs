@@ -14,6 +14,7 @@ const FORMAT_VERSION: u8 = 1;
 const TRANSACTIONS_VERSION: u8 = 2;
 /// The same for a record of a share group.
 const SHARE_VERSION: u8 = 3;
+pub(super) const NEWEST_VERSION: u8 = SHARE_VERSION;
 
 /// An atomic change to one group.
 #[derive(Clone, PartialEq, Message)]
@@ -355,7 +356,7 @@ impl Record {
     pub fn from_value(value: &[u8]) -> Result<Self, RecordError> {
         match value {
             [] => Ok(Self::default()),
-            [FORMAT_VERSION..=SHARE_VERSION, message @ ..] => Ok(Self::decode(message)?),
+            [FORMAT_VERSION..=NEWEST_VERSION, message @ ..] => Ok(Self::decode(message)?),
             [version, ..] => Err(RecordError::Version(*version)),
         }
     }

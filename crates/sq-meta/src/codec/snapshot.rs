@@ -71,6 +71,9 @@ const TIER_VERSION: u16 = 7;
 const EVIDENCE_VERSION: u16 = 8;
 const MIRROR_VERSION: u16 = 9;
 const OVERRIDES_VERSION: u16 = 10;
+/// The newest version that [`decode`] reads.
+#[doc(hidden)]
+pub const NEWEST_VERSION: u16 = OVERRIDES_VERSION;
 const CRC_LEN: usize = 4;
 
 /// The shortest encoding of a segment.
@@ -249,7 +252,7 @@ pub fn decode(bytes: &[u8]) -> Result<MetaState, Damage> {
         return Err(Damage::Magic);
     }
     let version = reader.u16()?;
-    if !matches!(version, STANDALONE_VERSION..=OVERRIDES_VERSION) {
+    if !matches!(version, STANDALONE_VERSION..=NEWEST_VERSION) {
         return Err(Damage::Version(version));
     }
     let (stored, computed) = (u32::from_be_bytes(*crc), crc32fast::hash(content));

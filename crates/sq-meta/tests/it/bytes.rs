@@ -94,8 +94,12 @@ fn sealed(mut bytes: Vec<u8>) -> Vec<u8> {
 fn a_snapshot_with_an_unknown_version_or_invalid_state_is_refused() {
     let bytes = snapshot::encode(&state()).to_vec();
     let mut later = bytes.clone();
-    later[5] = 11;
-    assert_eq!(snapshot::decode(&sealed(later)), Err(Damage::Version(11)));
+    let unknown = snapshot::NEWEST_VERSION + 1;
+    later[4..6].copy_from_slice(&unknown.to_be_bytes());
+    assert_eq!(
+        snapshot::decode(&sealed(later)),
+        Err(Damage::Version(unknown))
+    );
     // With any byte changed and the checksum fixed, it decodes to a valid state or fails.
     let mut refused = 0;
     for at in 8..bytes.len() - 4 {
@@ -136,7 +140,11 @@ fn commands_round_trip_and_truncated_ones_are_refused() {
             }
         }
     }
-    assert_eq!(command::decode(&[2, 1]), Err(Damage::Version(2)));
+    let unknown = command::encode(&Command::RegisterBroker(broker(1)))[0] + 1;
+    assert_eq!(
+        command::decode(&[unknown, 1]),
+        Err(Damage::Version(unknown.into()))
+    );
 }
 
 #[test]

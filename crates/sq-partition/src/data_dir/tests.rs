@@ -5,6 +5,7 @@ use sq_sim::{FileSystem, InMemoryFileSystem, Keep, OpKind, VirtualClock};
 use sq_storage::TopicName;
 use uuid::Uuid;
 
+use super::identity::VERSION;
 use super::{DataDir, DataDirError};
 use crate::metadata::TopicId;
 use crate::testing::{DIR, block_on, cut_short_anywhere, disk};
@@ -325,7 +326,10 @@ fn version_1_is_upgraded_despite_a_crash_at_any_point() {
             Uuid::from_u128(7)
         );
         fs.power_loss(Keep::None);
-        assert_eq!(fs.read_file("/data/@stamp").unwrap()[5], 11);
+        assert_eq!(
+            fs.read_file("/data/@stamp").unwrap()[4..6],
+            VERSION.to_be_bytes()
+        );
         crashed
     }));
 }
@@ -338,7 +342,10 @@ fn version_1_is_upgraded_on_a_full_disk() {
         downgrade(&fs);
         fs.set_free_space(Some(0));
         open(&fs).await.unwrap();
-        assert_eq!(fs.read_file("/data/@stamp").unwrap()[5], 11);
+        assert_eq!(
+            fs.read_file("/data/@stamp").unwrap()[4..6],
+            VERSION.to_be_bytes()
+        );
     });
 }
 

@@ -114,7 +114,9 @@ fn the_stored_format_is_fixed_and_damage_causes_no_panic() {
         w.log[0],
         b"\x01\x0a\x01g\x2a\x11\x0a\x09\x11\x01\0\0\0\0\0\0\0\x1a\x04\x08\x02\x10\x01"
     );
-    assert!(Record::from_value(&[4]).is_err());
+    let newest = crate::group::record::NEWEST_VERSION;
+    assert!(Record::from_value(&[newest]).is_ok());
+    assert!(Record::from_value(&[newest + 1]).is_err());
     for value in w
         .log
         .into_iter()
