@@ -2,7 +2,7 @@
 
 #![expect(clippy::disallowed_methods, reason = "reads a real broker's log")]
 
-use std::fs::{self, File};
+use std::fs;
 
 use kafka_protocol::messages::join_group_request::JoinGroupRequestProtocol;
 use kafka_protocol::messages::{ConsumerGroupHeartbeatRequest, GroupId, JoinGroupRequest};
@@ -11,6 +11,7 @@ use tempfile::TempDir;
 
 use crate::commands;
 use crate::process::{Process, serve};
+use crate::support::child::Watched;
 use crate::support::{Batch, Client, METADATA, block_on, eventually, metadata};
 
 struct Running {
@@ -24,7 +25,7 @@ impl Running {
         command.env("SQ_TOPIC_RETENTION_MS", "-1");
         command.env("SQ_RETENTION_CHECK_INTERVAL_MS", "10");
         command.env("SQ_GROUP_LOG_PARTITIONS", "1");
-        let process = Process::run(command.stderr(File::create(dir.path().join("log")).unwrap()));
+        let process = Process::started(Watched::with_log(&mut command, &dir.path().join("log")));
         Self { process, dir }
     }
 

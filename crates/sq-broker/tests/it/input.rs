@@ -8,7 +8,7 @@
 use std::fs;
 use std::net::SocketAddr;
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::Command;
 
 use tempfile::TempDir;
 use tokio::net::TcpSocket;
@@ -38,7 +38,7 @@ fn start() -> (Process, TempDir, SocketAddr) {
     let dir = TempDir::new().unwrap();
     let mut command = serve(&dir.path().join("data"));
     command.args(["--set=reserve_bytes=0", "--set=group.log_partitions=1"]);
-    let broker = Process::run(command.stderr(Stdio::null()));
+    let broker = Process::run(&mut command);
     let address = broker.address;
     commands::sq(address, "produce t", "a\n").unwrap();
     (broker, dir, address)
@@ -138,7 +138,7 @@ fn secrets_match_in_any_encoding() {
         fs::write(&file, secret).unwrap();
         let mut command = serve(&dir.path().join(name));
         command.args(["--set=reserve_bytes=0", flag, "--secret-file"]);
-        Process::run(command.arg(file).stderr(Stdio::null()))
+        Process::run(command.arg(file))
     };
     let marked = format!("\u{feff}{SECRET}");
     let first = member("a", marked.as_bytes(), "--bootstrap-cluster");

@@ -1,7 +1,7 @@
 //! The shared journal in the real binary.
 
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::Command;
 
 use rustix::process::Signal;
 use tempfile::TempDir;
@@ -14,7 +14,7 @@ const PARTITIONS: i32 = 12;
 
 fn start(dir: &Path, setting: &str) -> Process {
     let settings = ["--set", setting, "--set", "limits.tail_cache_bytes=0"];
-    Process::run(serve(dir).args(settings).stderr(Stdio::null()))
+    Process::run(serve(dir).args(settings))
 }
 
 async fn append_to_each(client: &mut Client) {

@@ -1,6 +1,6 @@
 //! Listings in a pipe and with `--json`.
 
-use std::process::{Command, Output, Stdio};
+use std::process::{Command, Output};
 
 use rustix::process::Signal;
 use serde_json::{Value, json};
@@ -19,7 +19,7 @@ struct Fixture {
 impl Fixture {
     fn start() -> Self {
         let dir = TempDir::new().unwrap();
-        let process = Process::run(serve(dir.path()).stderr(Stdio::null()));
+        let process = Process::run(&mut serve(dir.path()));
         let sq = Self { process, dir };
         assert_eq!(
             sq.json("topic create t --config segment.bytes=4KiB"),

@@ -2,7 +2,7 @@
 
 use std::io::{BufRead, BufReader};
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use kafka_protocol::messages::describe_quorum_request::{PartitionData, TopicData};
@@ -13,7 +13,7 @@ use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 use serde_json::{Value, json};
 use sq_sim::{Clock, SystemClock};
 
-use crate::support::child::{RunToExit, wait_for, wait_for_exit};
+use crate::support::child::{RunToExit, Watched, wait_for, wait_for_exit};
 use crate::support::{Client, block_on, name};
 
 const SERVE: &str = "serve --listen 127.0.0.1:0 --data-dir";
@@ -65,11 +65,11 @@ async fn eventually(mut holds: impl AsyncFnMut() -> bool) {
 }
 
 /// A process and the words of its first lines of output.
-struct Running(Child, Vec<Vec<String>>);
+struct Running(Watched, Vec<Vec<String>>);
 
 impl Running {
     fn start(dir: &Path, arguments: &str, lines: usize) -> Self {
-        let mut child = sq(dir, arguments).stdout(Stdio::piped()).spawn().unwrap();
+        let mut child = Watched::spawn(sq(dir, arguments).stdout(Stdio::piped()));
         let output = BufReader::new(child.stdout.take().unwrap())
             .lines()
             .take(lines);
@@ -85,13 +85,6 @@ impl Running {
 
     fn dev_pid(&self, index: usize) -> Pid {
         Pid::from_raw(self.1[index][3].parse().unwrap()).unwrap()
-    }
-}
-
-impl Drop for Running {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
     }
 }
 

@@ -5,7 +5,7 @@ use std::fs;
 use std::io::{BufRead, BufReader};
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use sq_sim::{Clock, OsFileSystem, SystemClock};
 use sq_storage::{TopicName, WalConfig, WalWriter};
 use tempfile::TempDir;
 
-use crate::support::child::{RunToExit, wait_for};
+use crate::support::child::{RunToExit, Watched, wait_for};
 use crate::support::{Batch, Client, PRODUCE, TestBroker, block_on, forged, name, produce};
 
 const RECORDS: i64 = 20;
@@ -276,11 +276,11 @@ fn a_restored_directory_reuses_no_producer_id_or_leader_epoch() {
 }
 
 /// An `sq serve` process with a limit of 256 open files, killed when dropped.
-struct Process(Child);
+struct Process(Watched);
 
 impl Process {
     async fn start(dir: &TempDir, flags: &[&str]) -> (Self, Client) {
-        let mut process = Self(
+        let mut process = Self(Watched::spawn(
             Command::new("sh")
                 .args([
                     "-c",
@@ -291,10 +291,8 @@ impl Process {
                 .args(flags)
                 .current_dir(dir.path())
                 .env("SQ_LOG", "error")
-                .stdout(Stdio::piped())
-                .spawn()
-                .unwrap(),
-        );
+                .stdout(Stdio::piped()),
+        ));
         let greeting = wait_for(&mut process.0, "start", |child| {
             let output = BufReader::new(child.stdout.as_mut().unwrap());
             output.lines().next()
@@ -302,13 +300,6 @@ impl Process {
         let greeting = greeting.unwrap().unwrap();
         let address = greeting.split(' ').nth(3).unwrap().parse().unwrap();
         (process, Client::connect(address).await)
-    }
-}
-
-impl Drop for Process {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
     }
 }
 

@@ -4,7 +4,7 @@ use std::io::{BufRead, BufReader, Read};
 use std::net::SocketAddr;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::Path;
-use std::process::{Child, Command, Output, Stdio};
+use std::process::{Command, Output, Stdio};
 use std::time::Duration;
 
 use kafka_protocol::messages::DeleteRecordsRequest;
@@ -16,13 +16,15 @@ use sq_sim::{Clock, SystemClock};
 use tempfile::TempDir;
 use tokio::signal::unix::SignalKind;
 
-use crate::support::child::{RunToExit, in_own_process, wait_for, wait_for_exit, wait_for_output};
+use crate::support::child::{
+    RunToExit, Watched, in_own_process, wait_for, wait_for_exit, wait_for_output,
+};
 use crate::support::{
     Batch, Client, FETCH, LIST_OFFSETS, block_on, expect_done, fetch, metadata, name, produce,
 };
 
 pub(crate) struct Process {
-    child: Child,
+    child: Watched,
     pub(crate) address: SocketAddr,
     greeting: Vec<String>,
 }
@@ -43,16 +45,25 @@ pub(crate) fn serve(data_dir: &Path) -> Command {
 
 impl Process {
     fn start(data_dir: &Path) -> Self {
-        Self::run(serve(data_dir).stderr(Stdio::null()))
+        Self::run(&mut serve(data_dir))
     }
 
     pub(crate) fn run(command: &mut Command) -> Self {
-        let mut child = command.spawn().unwrap();
+        Self::started(Watched::spawn(command))
+    }
+
+    /// Waits until the broker listens.
+    pub(crate) fn started(mut child: Watched) -> Self {
         let output = BufReader::new(child.stdout.take().unwrap());
         let greeting: Vec<String> = wait_for(&mut child, "start", |_| {
             output.lines().take(3).map(Result::unwrap).collect()
         });
-        assert_eq!(greeting.len(), 3, "the broker did not start");
+        assert_eq!(
+            greeting.len(),
+            3,
+            "the broker did not start: {}",
+            String::from_utf8_lossy(&child.log())
+        );
         let address = greeting[0]
             .split_whitespace()
             .nth(3)
@@ -73,14 +84,6 @@ impl Process {
     #[track_caller]
     pub(crate) fn wait(&mut self) -> Option<i32> {
         wait_for_exit(&mut self.child).code()
-    }
-}
-
-impl Drop for Process {
-    fn drop(&mut self) {
-        // A test that failed leaves no broker behind.
-        let _ = self.child.kill();
-        let _ = self.child.wait();
     }
 }
 
@@ -120,7 +123,7 @@ fn a_closed_stderr_does_not_break_the_broker() {
     // Regression: with `sq serve 2>&1 | head` or a closed terminal, every log line panicked, which
     // broke topic creation and rolls.
     let dir = TempDir::new().unwrap();
-    let mut process = Process::run(&mut serve(dir.path()));
+    let mut process = Process::started(Watched::with_pipe(&mut serve(dir.path())));
     drop(process.child.stderr.take());
     works_and_ends_in_order(&mut process);
 }
@@ -130,7 +133,7 @@ fn a_full_stderr_pipe_does_not_block_the_broker() {
     // Regression: each roll logs a line under a lock that appends need. After about 200 rolls an
     // unread pipe filled up and stalled every partition.
     let dir = TempDir::new().unwrap();
-    let mut process = Process::run(&mut serve(dir.path()));
+    let mut process = Process::started(Watched::with_pipe(&mut serve(dir.path())));
     let unread = process.child.stderr.as_ref().unwrap().as_raw_fd();
     let flags = rustix::fs::OFlags::WRONLY | rustix::fs::OFlags::NONBLOCK;
     let path = format!("/proc/self/fd/{unread}");
@@ -150,9 +153,7 @@ fn startup_prints_the_address_data_dir_and_an_example_command() {
     assert!(process.greeting[2].contains("kcat") && process.greeting[2].contains(&address));
     process.signal(Signal::TERM);
     assert_eq!(process.wait(), Some(0));
-    let mut log = String::new();
-    let mut stderr = process.child.stderr.take().unwrap();
-    stderr.read_to_string(&mut log).unwrap();
+    let log = String::from_utf8(process.child.log()).unwrap();
     // openraft's election messages would bury the useful lines.
     assert!(
         log.contains("stopped") && !log.contains("INFO openraft"),
@@ -208,7 +209,7 @@ fn sighup_stays_ignored_under_nohup() {
     );
     let mut command = Command::new("sh");
     let command = command.args(["-c", &script]).stdout(Stdio::piped());
-    let mut process = Process::run(command.stderr(Stdio::null()));
+    let mut process = Process::run(command);
     for _ in 0..2 {
         process.signal(Signal::HUP);
         let address = process.address;
@@ -285,10 +286,7 @@ fn the_open_file_limit_is_raised_to_the_hard_limit() {
         dir.path().display()
     );
     let mut command = Command::new("sh");
-    command
-        .args(["-c", &script])
-        .stdout(Stdio::piped())
-        .stderr(Stdio::null());
+    command.args(["-c", &script]).stdout(Stdio::piped());
     let mut process = Process::run(&mut command);
     let limits = format!("/proc/{}/limits", process.child.id());
     let file = rustix::fs::open(
@@ -390,7 +388,7 @@ fn commit_delay_requires_the_unsafe_test_settings_flag() {
     assert!(message.contains("--unsafe-test-settings"), "{message}");
 
     arguments.push("--unsafe-test-settings");
-    let process = Process::run(sq(&arguments).stderr(Stdio::null()));
+    let process = Process::run(&mut sq(&arguments));
     block_on(async {
         let mut client = Client::connect(process.address).await;
         let began = SystemClock.now();

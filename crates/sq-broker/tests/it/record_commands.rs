@@ -455,7 +455,7 @@ fn a_topic_is_described_and_trimmed_in_a_cluster() {
         command
             .env("SQ_RESERVE_BYTES", "0")
             .env("SQ_GROUP_LOG_PARTITIONS", "2");
-        Process::run(command.arg(flag).stderr(Stdio::null()))
+        Process::run(command.arg(flag))
     };
     let first = start("1", "--bootstrap-cluster");
     let _second = start("2", &format!("--join={}", first.address));

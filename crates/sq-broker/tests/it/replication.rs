@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::ops::Range;
 use std::path::PathBuf;
-use std::process::{Command, Stdio};
+use std::process::Command;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -107,8 +107,7 @@ impl Cluster {
             Some(member) => command.arg(format!("--join={}", member.address)),
             None => command.arg("--bootstrap-cluster"),
         };
-        self.brokers
-            .insert(id, Process::run(command.stderr(Stdio::null())));
+        self.brokers.insert(id, Process::run(&mut command));
     }
 
     fn stop(&mut self, id: i32, signal: Signal) {
@@ -446,9 +445,7 @@ fn a_compacted_topic_grows_into_a_cluster_and_moves_at_a_drain() {
         command
             .arg("--config")
             .arg(cluster.dir.path().join("sq.toml"));
-        cluster
-            .brokers
-            .insert(1, Process::run(command.stderr(Stdio::null())));
+        cluster.brokers.insert(1, Process::run(&mut command));
         cluster.sq(
             "topic create t --config cleanup.policy=compact --config min.cleanable.dirty.ratio=0",
         );

@@ -41,7 +41,7 @@ fn a_topic_and_then_the_broker_are_restored_by_the_printed_commands() {
     command
         .current_dir(dir)
         .args(["--set", "remote.url=bucket", "--set", "reserve_bytes=0"]);
-    let old = Process::run(command.stderr(Stdio::null()));
+    let old = Process::run(&mut command);
     let call = |line: &str| sq(old.address, line, "");
     sq(old.address, "produce t", "a\nb\n").unwrap();
     call("backup").unwrap();
@@ -68,7 +68,7 @@ fn a_topic_and_then_the_broker_are_restored_by_the_printed_commands() {
         .find(|line| line.starts_with("  sq serve"))
         .unwrap();
     let mut command = shell("/".as_ref(), &format!("{start} --listen 127.0.0.1:0"));
-    let new = Process::run(command.stdout(Stdio::piped()).stderr(Stdio::null()));
+    let new = Process::run(command.stdout(Stdio::piped()));
     assert_eq!(sq(new.address, "consume r", "").unwrap(), "a\nb\n");
 }
 

@@ -316,7 +316,7 @@ fn data_in_a_folder_named_tilde_stays_in_use() {
         command.args(["--set", "reserve_bytes=0"]);
         command
     };
-    let start = |data_dir| Process::run(command(data_dir).stderr(Stdio::null()));
+    let start = |data_dir| Process::run(&mut command(data_dir));
     sq(start("./~/data").address, "topic create kept", "").unwrap();
     let topics = sq(start("~/data").address, "topic list", "").unwrap();
     assert!(topics.contains("kept") && !home.path().join("data").exists());

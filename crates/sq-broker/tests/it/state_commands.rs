@@ -3,7 +3,7 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::Command;
 
 use kafka_protocol::messages::DescribeLogDirsRequest;
 use rustix::process::Signal;
@@ -38,7 +38,7 @@ impl Broker {
         fs::write(&config, CONFIG).unwrap();
         let mut command = serve(&dir.path().join("data"));
         command.arg("--config").arg(config).args(flags);
-        let process = Process::run(command.stderr(Stdio::null()));
+        let process = Process::run(&mut command);
         Self { process, dir }
     }
 

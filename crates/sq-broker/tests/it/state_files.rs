@@ -13,7 +13,7 @@ mod version_9;
 use std::fs;
 use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command};
+use std::process::Command;
 use std::time::Duration;
 
 use rand::rngs::StdRng;
@@ -23,7 +23,7 @@ use sq_sim::{Clock, SystemClock, test_scale};
 use tempfile::TempDir;
 
 use crate::process::{delete_records, serve};
-use crate::support::child::{wait_for, wait_for_exit};
+use crate::support::child::{Watched, wait_for, wait_for_exit};
 use crate::support::{Batch, Client, block_on};
 
 const CONFIG: &str = "reserve_bytes = 0
@@ -53,7 +53,7 @@ enum Damage {
 }
 
 /// A broker that logs to `log` and keeps its data in `data`, both under one directory.
-struct Broker(Child);
+struct Broker(Watched);
 
 impl Broker {
     /// Returns no client if the broker refuses to start.
@@ -61,8 +61,7 @@ impl Broker {
         fs::write(dir.join("sq.toml"), CONFIG).unwrap();
         let mut command = serve(&dir.join("data"));
         command.arg("--config").arg(dir.join("sq.toml")).args(flags);
-        command.stderr(fs::File::create(dir.join("log")).unwrap());
-        let mut broker = Self(command.spawn().unwrap());
+        let mut broker = Self(Watched::with_log(&mut command, &dir.join("log")));
         let mut greeting = String::new();
         wait_for(&mut broker.0, "start", |child| {
             let mut output = BufReader::new(child.stdout.as_mut().unwrap());
@@ -74,13 +73,6 @@ impl Broker {
         };
         let client = Client::connect(address.parse().unwrap()).await;
         (broker, Some(client))
-    }
-}
-
-impl Drop for Broker {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
     }
 }
 

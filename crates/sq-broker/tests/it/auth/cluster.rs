@@ -1,13 +1,13 @@
 //! Security across the members of a cluster.
 
-use std::process::{Command, Stdio};
+use std::process::Command;
 
 use serde_json::Value;
 use tempfile::TempDir;
 
 use super::Secured;
 use crate::commands;
-use crate::support::child::{RunToExit, wait_for};
+use crate::support::child::{RunToExit, Watched, wait_for};
 
 const BOOTSTRAP: [&str; 2] = ["--bootstrap-cluster", "--secret-file=password"];
 
@@ -47,16 +47,15 @@ fn a_member_that_waits_for_a_quorum_reports_its_status_to_those_allowed() {
     let Secured { process, dir } = second;
     let address = process.address;
     drop(process);
-    let mut waiting = Command::new(env!("CARGO_BIN_EXE_sq"))
-        .current_dir(&dir)
-        .args(["serve", "--secret-file=password"])
-        .env("SQ_LISTENERS", format!("SASL_PLAINTEXT://{address}"))
-        .env("SQ_SECURITY_AUTHORIZATION", "true")
-        .env("SQ_SECURITY_BOOTSTRAP_PASSWORD_FILE", "password")
-        .env("SQ_RESERVE_BYTES", "0")
-        .stderr(Stdio::null())
-        .spawn()
-        .unwrap();
+    let mut waiting = Watched::spawn(
+        Command::new(env!("CARGO_BIN_EXE_sq"))
+            .current_dir(&dir)
+            .args(["serve", "--secret-file=password"])
+            .env("SQ_LISTENERS", format!("SASL_PLAINTEXT://{address}"))
+            .env("SQ_SECURITY_AUTHORIZATION", "true")
+            .env("SQ_SECURITY_BOOTSTRAP_PASSWORD_FILE", "password")
+            .env("SQ_RESERVE_BYTES", "0"),
+    );
     wait_for(&mut waiting, "listen", |child| {
         while std::net::TcpStream::connect(address).is_err() && child.try_wait().unwrap().is_none()
         {
@@ -81,8 +80,7 @@ fn a_member_that_waits_for_a_quorum_reports_its_status_to_those_allowed() {
             "",
         )
     });
-    waiting.kill().unwrap();
-    waiting.wait().unwrap();
+    drop(waiting);
     let status: Value = serde_json::from_str(&allowed.unwrap()).unwrap();
     assert_eq!(status["controller"], Value::Null);
     assert_eq!(status["brokers"].as_array().unwrap().len(), 2);

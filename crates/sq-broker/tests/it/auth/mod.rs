@@ -26,7 +26,7 @@ mod record_commands;
 mod sessions;
 mod startup;
 
-use std::fs::{self, File};
+use std::fs;
 use std::process::{Command, Stdio};
 
 use bytes::Bytes;
@@ -37,6 +37,7 @@ use tempfile::TempDir;
 use crate::commands;
 use crate::process::Process;
 use crate::support::Client;
+use crate::support::child::Watched;
 
 const ADMIN_PASSWORD: &str = "bootstrap-s3cret";
 const PASSWORD: &str = " pä,ss=s3cret ";
@@ -61,7 +62,7 @@ impl Secured {
 
     fn run(dir: TempDir, arguments: &[&str]) -> Self {
         fs::write(dir.path().join("password"), format!("{ADMIN_PASSWORD}\r\n")).unwrap();
-        let process = Process::run(
+        let process = Process::started(Watched::with_log(
             Command::new(env!("CARGO_BIN_EXE_sq"))
                 .current_dir(&dir)
                 .arg("serve")
@@ -72,9 +73,9 @@ impl Secured {
                 .env("SQ_GROUP_LOG_PARTITIONS", "1")
                 .env("SQ_RESERVE_BYTES", "0")
                 .env("SQ_LOG", "trace")
-                .stdout(Stdio::piped())
-                .stderr(File::create(dir.path().join("log")).unwrap()),
-        );
+                .stdout(Stdio::piped()),
+            &dir.path().join("log"),
+        ));
         Self { process, dir }
     }
 

@@ -111,8 +111,7 @@ fn credentials_are_private_without_security_settings() {
                 .args(["--data-dir", name])
                 .args(flags)
                 .current_dir(&dir)
-                .stdout(Stdio::piped())
-                .stderr(Stdio::null()),
+                .stdout(Stdio::piped()),
         )
     };
     let check = |name: &str, broker: Process| {

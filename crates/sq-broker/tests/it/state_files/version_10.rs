@@ -1,7 +1,5 @@
 //! Opens the fixture of directory version 10, which has quotas and dynamic settings.
 
-use std::process::Stdio;
-
 use super::version_8::unpack;
 use crate::commands;
 use crate::process::{Process, serve};
@@ -11,7 +9,7 @@ fn opens_with_its_quotas_and_settings() {
     let dir = unpack("v10-overrides");
     // The second start reads what the first one wrote.
     for _ in 0..2 {
-        let process = Process::run(serve(&dir.path().join("data")).stderr(Stdio::null()));
+        let process = Process::run(&mut serve(&dir.path().join("data")));
         let words = |line| {
             let output = commands::sq(process.address, line, "").unwrap();
             let words = output.lines().skip(1).flat_map(str::split_whitespace);

@@ -1,7 +1,5 @@
 //! Opens the fixture of directory version 11, which has a share group.
 
-use std::process::Stdio;
-
 use serde_json::{Value, json};
 
 use super::version_8::unpack;
@@ -13,7 +11,7 @@ fn opens_with_its_share_group() {
     let dir = unpack("v11-share");
     // The second start reads what the first one wrote.
     for (unfinished, accepted) in [("d\nf\n", 2), ("", 4)] {
-        let process = Process::run(serve(&dir.path().join("data")).stderr(Stdio::null()));
+        let process = Process::run(&mut serve(&dir.path().join("data")));
         let sq = |line| commands::sq(process.address, line, "").unwrap();
         let group: Value = serde_json::from_str(&sq("group describe q --json")).unwrap();
         let counts = ["accepted", "rejected", "exhausted"].map(|key| &group["partitions"][0][key]);

@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::Command;
 
 use kafka_protocol::messages::DescribeConfigsRequest;
 use kafka_protocol::messages::describe_configs_request::DescribeConfigsResource;
@@ -30,7 +30,7 @@ fn opens_with_its_archive_and_recorded_retention() {
         let mut command = serve(&dir.path().join("data"));
         // By today's date, a pass would remove the fixture's tombstone.
         command.env("SQ_COMPACTION_CHECK_INTERVAL_MS", "1d");
-        let process = Process::run(command.stderr(Stdio::null()));
+        let process = Process::run(&mut command);
         block_on(async {
             let mut client = Client::connect(process.address).await;
             client.expect_words("t", "2:c=1 4:a=2 5:b 7:seal=").await;

@@ -1,7 +1,5 @@
 //! Opens the fixture of directory version 9, which has a paused mirror whose source is gone.
 
-use std::process::Stdio;
-
 use super::version_8::unpack;
 use crate::commands;
 use crate::process::{Process, serve};
@@ -15,7 +13,7 @@ fn opens_with_its_mirror_which_can_still_be_promoted() {
         // By today's date, these would remove the fixture's tombstone and its promoted topic's record.
         command.env("SQ_COMPACTION_CHECK_INTERVAL_MS", "1d");
         command.env("SQ_RETENTION_CHECK_INTERVAL_MS", "1d");
-        Process::run(command.stderr(Stdio::null()))
+        Process::run(&mut command)
     };
     let process = start();
     let sq = |process: &Process, line| commands::sq(process.address, line, "x");

@@ -1,7 +1,15 @@
 //! Waits for child processes. Each has a limit, because the timeout of [`block_on`] cannot
-//! interrupt a blocking call.
+//! interrupt a blocking call. A child that logs a panic fails its test.
+#![expect(
+    clippy::disallowed_methods,
+    reason = "keeps the logs of real processes"
+)]
 
+use std::fs::File;
 use std::future::Future;
+use std::ops::{Deref, DerefMut};
+use std::os::unix::fs::FileExt;
+use std::path::Path;
 use std::process::{Child, Command, ExitStatus, Output, Stdio};
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
@@ -11,6 +19,88 @@ use rustix::process::{Pid, Signal, kill_process};
 use super::block_on;
 
 const LIMIT: Duration = Duration::from_mins(2);
+
+/// A broker outlives the panic of a task, so its exit code does not show one.
+#[track_caller]
+fn assert_no_panic(log: &[u8]) {
+    let log = String::from_utf8_lossy(log);
+    let from_panic = log.lines().skip_while(|line| !line.contains("panicked at"));
+    let lines: Vec<_> = from_panic.take(20).collect();
+    assert!(
+        lines.is_empty(),
+        "the child process logged a panic:\n{}",
+        lines.join("\n")
+    );
+}
+
+/// A child that is killed when dropped, and whose log is then checked for a panic.
+pub(crate) struct Watched {
+    child: Child,
+    log: Option<File>,
+}
+
+impl Watched {
+    /// Sends standard error to a temporary file.
+    pub(crate) fn spawn(command: &mut Command) -> Self {
+        Self::with_file(command, tempfile::tempfile().unwrap())
+    }
+
+    /// Sends standard error to a new file at `path`.
+    pub(crate) fn with_log(command: &mut Command, path: &Path) -> Self {
+        // Truncating would erase the log of an earlier child that is not checked yet.
+        let _ = std::fs::remove_file(path);
+        Self::with_file(command, File::create_new(path).unwrap())
+    }
+
+    /// Leaves standard error to the test, as a pipe that is not checked.
+    pub(crate) fn with_pipe(command: &mut Command) -> Self {
+        let child = command.stderr(Stdio::piped()).spawn().unwrap();
+        Self { child, log: None }
+    }
+
+    fn with_file(command: &mut Command, log: File) -> Self {
+        let child = command.stderr(log.try_clone().unwrap()).spawn().unwrap();
+        Self {
+            child,
+            log: Some(log),
+        }
+    }
+
+    /// What the child has logged so far.
+    pub(crate) fn log(&self) -> Vec<u8> {
+        let Some(file) = &self.log else {
+            return Vec::new();
+        };
+        let mut log = vec![0; file.metadata().unwrap().len().try_into().unwrap()];
+        file.read_exact_at(&mut log, 0).unwrap();
+        log
+    }
+}
+
+impl Deref for Watched {
+    type Target = Child;
+
+    fn deref(&self) -> &Child {
+        &self.child
+    }
+}
+
+impl DerefMut for Watched {
+    fn deref_mut(&mut self) -> &mut Child {
+        &mut self.child
+    }
+}
+
+impl Drop for Watched {
+    fn drop(&mut self) {
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+        // A second panic would abort every test.
+        if !std::thread::panicking() {
+            assert_no_panic(&self.log());
+        }
+    }
+}
 
 /// Runs `wait`, which must return once the child dies. At `limit`, kills the child and fails.
 #[track_caller]
@@ -45,7 +135,9 @@ pub(crate) fn wait_for_exit(child: &mut Child) -> ExitStatus {
 
 #[track_caller]
 pub(crate) fn wait_for_output(child: Child) -> Output {
-    output_within(LIMIT, child)
+    let output = output_within(LIMIT, child);
+    assert_no_panic(&output.stderr);
+    output
 }
 
 #[track_caller]
@@ -99,4 +191,25 @@ pub(crate) fn in_own_process(test: impl Future<Output = ()>) {
 fn a_child_that_does_not_exit_fails_its_test() {
     let child = spawn_piped(Command::new("sleep").arg("600"));
     output_within(Duration::from_millis(10), child);
+}
+
+/// A child that really panics, and exits with 0.
+fn surviving_a_panic() -> Command {
+    let mut command = Command::new(std::env::current_exe().unwrap());
+    command.args(["--nocapture", "a_child_that_does_not_exit_fails_its_test"]);
+    command.stdout(Stdio::null());
+    command
+}
+
+#[test]
+#[should_panic(expected = "the child process logged a panic")]
+fn a_watched_child_that_logs_a_panic_fails_its_test() {
+    let mut child = Watched::spawn(&mut surviving_a_panic());
+    assert!(wait_for_exit(&mut child).success());
+}
+
+#[test]
+#[should_panic(expected = "the child process logged a panic")]
+fn a_command_that_logs_a_panic_fails_its_test() {
+    surviving_a_panic().run_to_exit();
 }
