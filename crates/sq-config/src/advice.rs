@@ -3,7 +3,7 @@
 //! A name with a known meaning gets its equivalent, or the reason why there is none. Only other
 //! names are treated as misspelt.
 
-use super::kafka_settings::{self, Equivalent, SETTINGS};
+use super::kafka_settings::{self, Equivalent};
 use super::key::variable_name;
 use super::nearest::{in_other_unit, nearest, normalize, only};
 use super::{keys, topic_input};
@@ -182,7 +182,7 @@ fn broker_setting_on_topic(name: &str) -> Option<Advice> {
 }
 
 fn nearest_of_kafka(name: &str) -> Option<&'static str> {
-    let broker = SETTINGS.iter().map(|(name, _)| *name);
+    let broker = kafka_settings::all().map(|(name, _)| name);
     let mut known: Vec<_> = broker.chain(topic_input::names()).collect();
     known.sort_unstable();
     known.dedup();

@@ -9,22 +9,32 @@ use super::key::{Key, key};
 use super::value::{
     MAX_BYTES, address, boolean, delay, integer, list, millis, neither, path, string, whole,
 };
-use super::{ConfigError, HostPort};
+use super::{ConfigError, ConfigType, HostPort};
 
 pub(super) const KEYS: &[Key] = &[
     key!("cluster.join" => cluster.join = list(address)),
     key!("cluster.peer_listen" => cluster.peer_listen = Some(address())),
     key!("cluster.peer_advertise" => cluster.peer_advertise = Some(address())),
     key!("cluster.secret_file" => cluster.secret_file = Some(path())),
-    key!("cluster.rack" => cluster.rack = Some(string())),
-    key!("cluster.rack_local_reads" => cluster.rack_local_reads = boolean()),
+    key!("cluster.rack" => cluster.rack = Some(string()))
+        .kafka("broker.rack")
+        .described(ConfigType::String, "The broker's failure domain."),
+    key!("cluster.rack_local_reads" => cluster.rack_local_reads = boolean())
+        .dynamic()
+        .described(ConfigType::Boolean, "Whether consumers with client.rack read within their rack."),
     key!("cluster.voters" => cluster.voters = voters()),
     key!("cluster.repair_delay_ms" => cluster.repair_delay = millis()),
-    key!("cluster.repair_bytes_per_second" => cluster.repair_bytes_per_second = whole(1024, MAX_BYTES)),
-    key!("cluster.balance_bytes_per_second" => cluster.balance_bytes_per_second = whole(1024, MAX_BYTES)),
+    key!("cluster.repair_bytes_per_second" => cluster.repair_bytes_per_second = whole(1024, MAX_BYTES))
+        .dynamic()
+        .described(ConfigType::Long, "The rate of copies that restore replicas."),
+    key!("cluster.balance_bytes_per_second" => cluster.balance_bytes_per_second = whole(1024, MAX_BYTES))
+        .dynamic()
+        .described(ConfigType::Long, "The rate of copies that balance the disks."),
     key!("cluster.slow_broker_ms" => cluster.slow_broker = delay(60_000)),
-    key!("cluster.default_replication_factor" => cluster.default_replication_factor = whole(1, 15)),
-    key!("cluster.min_insync_replicas" => cluster.min_insync_replicas = Some(whole(1, 15))),
+    key!("cluster.default_replication_factor" => cluster.default_replication_factor = whole(1, 15))
+        .kafka("default.replication.factor"),
+    key!("cluster.min_insync_replicas" => cluster.min_insync_replicas = Some(whole(1, 15)))
+        .kafka("min.insync.replicas"),
     key!("cluster.peer_delay_ms" => cluster.peer_delay = delay(200)),
 ];
 

@@ -3,12 +3,17 @@
 use super::key::{Key, key};
 use super::topic_options::CLEANUP_POLICY;
 use super::value::{MAX_BYTES, whole};
-use super::{FixedSetting, TopicOverrides};
+use super::{ConfigType, FixedSetting, TopicOverrides};
 
 pub(super) const KEYS: &[Key] = &[
-    key!("compaction.bytes_per_second" => compaction.bytes_per_second = whole(0, MAX_BYTES)),
-    key!("compaction.check_interval_ms" => compaction.check_interval_ms = whole(10, i32::MAX.into())),
-    key!("compaction.memory_bytes" => compaction.memory_bytes = whole(1024, 16 << 30)),
+    key!("compaction.bytes_per_second" => compaction.bytes_per_second = whole(0, MAX_BYTES))
+        .dynamic()
+        .kafka("log.cleaner.io.max.bytes.per.second")
+        .described(ConfigType::Long, "Bytes that compaction reads and writes; 0 for no limit."),
+    key!("compaction.check_interval_ms" => compaction.check_interval_ms = whole(10, i32::MAX.into()))
+        .kafka("log.cleaner.backoff.ms"),
+    key!("compaction.memory_bytes" => compaction.memory_bytes = whole(1024, 16 << 30))
+        .kafka("log.cleaner.dedupe.buffer.size"),
 ];
 
 #[derive(Clone, Debug, PartialEq, Eq)]

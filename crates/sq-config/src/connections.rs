@@ -5,14 +5,26 @@ use std::net::IpAddr;
 
 use toml::Value;
 
-use super::ConfigError;
 use super::key::{Key, key};
 use super::value::{Show, list, neither, text, whole};
+use super::{ConfigError, ConfigType};
 
 pub(super) const KEYS: &[Key] = &[
-    key!("limits.max_connections_per_ip" => connections.per_ip = Some(whole(1, i32::MAX.into()))),
-    key!("limits.max_connections_per_ip_overrides" => connections.per_ip_overrides = counts()),
-    key!("limits.max_connection_rate" => connections.rate = Some(whole(1, i32::MAX.into()))),
+    key!("limits.max_connections_per_ip" => connections.per_ip = Some(whole(1, i32::MAX.into())))
+        .dynamic()
+        .kafka("max.connections.per.ip")
+        .described(ConfigType::Int, "Maximum connections from one address."),
+    key!("limits.max_connections_per_ip_overrides" => connections.per_ip_overrides = counts())
+        .dynamic()
+        .kafka("max.connections.per.ip.overrides")
+        .described(
+            ConfigType::String,
+            "Maximum connections from particular addresses.",
+        ),
+    key!("limits.max_connection_rate" => connections.rate = Some(whole(1, i32::MAX.into())))
+        .dynamic()
+        .kafka("max.connection.creation.rate")
+        .described(ConfigType::Int, "Maximum new connections per second."),
 ];
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

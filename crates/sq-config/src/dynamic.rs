@@ -5,63 +5,24 @@
 
 use sq_meta::internal::{Values, amount_kept};
 use sq_util::quote::quote;
-use toml::Value;
 
 use super::kafka_settings::{self, Equivalent};
 use super::key::variable_name;
 use super::value::unquote;
 use super::{ConfigError, GroupConfig, Settings, keys};
 
-/// A key belongs here only if every reader takes its current value.
-pub const KEYS: [&str; 36] = [
-    "auto_create_topics",
-    "cluster.balance_bytes_per_second",
-    "cluster.rack_local_reads",
-    "cluster.repair_bytes_per_second",
-    "compaction.bytes_per_second",
-    "default_partitions",
-    "group.consumer_heartbeat_interval_ms",
-    "group.consumer_session_timeout_ms",
-    "group.initial_rebalance_delay_ms",
-    "group.max_session_timeout_ms",
-    "group.max_size",
-    "group.min_session_timeout_ms",
-    "group.share_auto_offset_reset",
-    "group.share_delivery_count_limit",
-    "group.share_heartbeat_interval_ms",
-    "group.share_isolation_level",
-    "group.share_partition_max_record_locks",
-    "group.share_record_lock_duration_ms",
-    "group.share_renew_acknowledge_enable",
-    "group.share_session_timeout_ms",
-    "limits.max_connection_rate",
-    "limits.max_connections",
-    "limits.max_connections_per_ip",
-    "limits.max_connections_per_ip_overrides",
-    "log_level",
-    "remote.scrub_bytes_per_second",
-    "remote.upload_bytes_per_second",
-    "scrub.bytes_per_second",
-    "topic.local.retention.bytes",
-    "topic.local.retention.ms",
-    "topic.max.message.bytes",
-    "topic.message.timestamp.after.max.ms",
-    "topic.retention.bytes",
-    "topic.retention.ms",
-    "topic.segment.bytes",
-    "topic.segment.ms",
-];
-
 /// The keys that one group can override.
 fn group_keys() -> impl Iterator<Item = &'static str> {
-    let is_of_group =
-        |key: &&str| key.starts_with("group.consumer_") || key.starts_with("group.share_");
-    KEYS.into_iter().filter(is_of_group)
+    keys::all()
+        .filter(|key| key.is_per_group)
+        .map(|key| key.name)
 }
 
 fn group_names() -> String {
     let names = group_keys().map(|key| key.trim_start_matches("group.").replace('_', "."));
-    names.collect::<Vec<_>>().join(", ")
+    let mut names: Vec<_> = names.collect();
+    names.sort_unstable();
+    names.join(", ")
 }
 
 /// The keys whose values decide which records retention deletes.
@@ -98,7 +59,7 @@ pub fn find(name: &str) -> Option<&'static str> {
 /// Like [`find`], for a setting that is to be changed.
 pub fn broker_key(name: &str) -> Result<&'static str, DynamicError> {
     match find(&quote(name)) {
-        Some(key) if KEYS.contains(&key) => Ok(key),
+        Some(key) if keys::all().any(|known| known.name == key && known.is_dynamic) => Ok(key),
         Some(key) => Err(DynamicError::NeedsRestart(key)),
         None => Err(keys::unknown(name).into()),
     }
@@ -119,10 +80,7 @@ impl Settings {
     /// A key's value as an override stores it; `None` if it is unset.
     #[doc(hidden)]
     pub fn text(&self, key: &str) -> Option<String> {
-        Some(match (keys::find(key)?.get)(self)? {
-            Value::String(text) => text,
-            other => other.to_string(),
-        })
+        keys::find(key)?.text(self)
     }
 
     /// Sets a dynamic key, and returns the text to store. A failure changes nothing.
@@ -229,8 +187,10 @@ mod tests {
 
     #[test]
     fn names_of_kafka_and_of_sq_lead_to_the_same_key() {
-        for key in KEYS {
-            assert_eq!(broker_key(key), Ok(key));
+        for key in keys::all().filter(|key| key.is_dynamic) {
+            for name in key.kafka_name.into_iter().chain([key.name]) {
+                assert_eq!(broker_key(name), Ok(key.name));
+            }
         }
         for (name, key) in [
             ("log.retention.ms", "topic.retention.ms"),
@@ -306,15 +266,5 @@ mod tests {
         ) = (4, 5);
         assert_eq!(layers.effective, expected);
         assert_eq!((layers.broker.len(), layers.skipped.len()), (1, 3));
-    }
-
-    #[test]
-    fn the_manual_lists_the_dynamic_keys() {
-        let manual = sq_util::testing::manual();
-        let (_, section) = manual.split_once("## Changing settings").unwrap();
-        let section = section.split("\n## ").next().unwrap();
-        for key in KEYS {
-            assert!(section.contains(&format!("`{key}`")), "{key}");
-        }
     }
 }

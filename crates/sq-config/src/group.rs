@@ -1,20 +1,41 @@
 //! The `[group]` section of `sq.toml`.
 
+use super::ConfigType;
 use super::key::{Key, key};
 use super::share::ShareConfig;
 use super::value::{MAX_BYTES, boolean, whole};
 
 pub(super) const KEYS: &[Key] = &[
-    key!("group.initial_rebalance_delay_ms" => group.initial_rebalance_delay_ms = whole(0, i32::MAX.into())),
-    key!("group.min_session_timeout_ms" => group.min_session_timeout_ms = whole(1, i32::MAX.into())),
-    key!("group.max_session_timeout_ms" => group.max_session_timeout_ms = whole(1, i32::MAX.into())),
-    key!("group.consumer_session_timeout_ms" => group.consumer_session_timeout_ms = whole(100, i32::MAX.into())),
-    key!("group.consumer_heartbeat_interval_ms" => group.consumer_heartbeat_interval_ms = whole(1, i32::MAX.into())),
+    key!("group.initial_rebalance_delay_ms" => group.initial_rebalance_delay_ms = whole(0, i32::MAX.into()))
+        .dynamic()
+        .kafka("group.initial.rebalance.delay.ms")
+        .described(ConfigType::Int, "How long a new group waits for more members."),
+    key!("group.min_session_timeout_ms" => group.min_session_timeout_ms = whole(1, i32::MAX.into()))
+        .dynamic()
+        .kafka("group.min.session.timeout.ms")
+        .described(ConfigType::Int, "Shortest allowed session timeout."),
+    key!("group.max_session_timeout_ms" => group.max_session_timeout_ms = whole(1, i32::MAX.into()))
+        .dynamic()
+        .kafka("group.max.session.timeout.ms")
+        .described(ConfigType::Int, "Longest allowed session timeout."),
+    key!("group.consumer_session_timeout_ms" => group.consumer_session_timeout_ms = whole(100, i32::MAX.into()))
+        .per_group()
+        .kafka("group.consumer.session.timeout.ms")
+        .described(ConfigType::Int, "Session timeout of KIP-848 members."),
+    key!("group.consumer_heartbeat_interval_ms" => group.consumer_heartbeat_interval_ms = whole(1, i32::MAX.into()))
+        .per_group()
+        .kafka("group.consumer.heartbeat.interval.ms")
+        .described(ConfigType::Int, "Heartbeat interval of KIP-848 members."),
     key!("group.offsets_retention_ms" => group.offsets_retention_ms = whole(1, i64::MAX)),
-    key!("group.offset_metadata_max_bytes" => group.offset_metadata_max_bytes = whole(0, 32_767)),
-    key!("group.max_size" => group.max_size = whole(1, i32::MAX.into())),
+    key!("group.offset_metadata_max_bytes" => group.offset_metadata_max_bytes = whole(0, 32_767))
+        .kafka("offset.metadata.max.bytes"),
+    key!("group.max_size" => group.max_size = whole(1, i32::MAX.into()))
+        .dynamic()
+        .kafka("group.max.size")
+        .described(ConfigType::Int, "Maximum members of a group."),
     key!("group.memory_bytes" => group.memory_bytes = whole(1024, MAX_BYTES)),
-    key!("group.log_partitions" => group.log_partitions = whole(1, 1_000)),
+    key!("group.log_partitions" => group.log_partitions = whole(1, 1_000))
+        .kafka("offsets.topic.num.partitions"),
     key!("group.skip_damaged_records" => group.skip_damaged_records = boolean()),
 ];
 

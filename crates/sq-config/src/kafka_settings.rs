@@ -44,113 +44,70 @@ const CA: Equivalent = Note("use tls.ca_file, with a PEM file");
 const LEVEL: Equivalent =
     Note("not needed: a cluster raises its feature level once every broker is upgraded");
 
-/// Of several settings for one key, the first takes precedence, as in Kafka.
+/// The settings that no key declares as its Kafka name.
 #[rustfmt::skip]
-pub(super) const SETTINGS: &[(&str, Equivalent)] = &[
+const SETTINGS: &[(&str, Equivalent)] = &[
     ("advertised.host.name", Note("use advertise, with HOST:PORT")),
-    ("advertised.listeners", Key("advertised_listeners")),
     ("advertised.port", Note("use advertise, with HOST:PORT")),
     ("allow.everyone.if.no.acl.found", Note("sq has no equivalent: security.authorization denies whatever no ACL allows")),
     ("authorizer.class.name", Note("use security.authorization = true")),
-    ("auto.create.topics.enable", Key("auto_create_topics")),
     ("auto.leader.rebalance.enable", LEADERS),
     ("background.threads", THREADS),
     ("broker.id", IDS),
-    ("broker.rack", Key("cluster.rack")),
     ("cluster.id", Note("not needed: a new cluster generates its id")),
     ("compression.type", PerTopic("compression.type")),
     ("connections.max.idle.ms", Note("sq has no equivalent: it closes a connection that is idle for 10 minutes")),
-    ("connections.max.reauth.ms", Key("security.session_lifetime_ms")),
     ("controlled.shutdown.enable", Note("not needed: a stopping broker always hands over its partitions")),
     ("controller.listener.names", PEERS),
     ("controller.quorum.bootstrap.servers", JOIN),
     ("controller.quorum.voters", JOIN),
-    ("default.replication.factor", Key("cluster.default_replication_factor")),
     ("delete.topic.enable", Note("sq has no equivalent; deny the delete operation with an ACL")),
-    ("fetch.max.bytes", Key("limits.max_fetch_bytes")),
     ("group.coordinator.rebalance.protocols", Note("not needed: the classic, consumer and share protocols are always on")),
     ("group.share.max.size", Note("use group.max_size, which applies to all groups")),
     ("host.name", Note("use listen, with HOST:PORT")),
     ("inter.broker.listener.name", PEERS),
     ("inter.broker.protocol.version", LEVEL),
-    ("listener.security.protocol.map", Key("listener_protocols")),
-    ("listeners", Key("listeners")),
-    ("log.cleaner.backoff.ms", Key("compaction.check_interval_ms")),
-    ("log.cleaner.dedupe.buffer.size", Key("compaction.memory_bytes")),
     ("log.cleaner.delete.retention.ms", PerTopic("delete.retention.ms")),
     ("log.cleaner.enable", Note("not needed: sq compacts every topic whose cleanup.policy has compact")),
-    ("log.cleaner.io.max.bytes.per.second", Key("compaction.bytes_per_second")),
     ("log.cleaner.max.compaction.lag.ms", PerTopic("max.compaction.lag.ms")),
     ("log.cleaner.min.cleanable.ratio", PerTopic("min.cleanable.dirty.ratio")),
     ("log.cleaner.min.compaction.lag.ms", PerTopic("min.compaction.lag.ms")),
     ("log.cleaner.threads", THREADS),
     ("log.cleanup.policy", PerTopic("cleanup.policy")),
-    ("log.dirs", Key("data_dir")),
     ("log.dir", Key("data_dir")),
     ("log.flush.interval.messages", FLUSH),
     ("log.flush.interval.ms", FLUSH),
-    ("log.local.retention.bytes", Key("topic.local.retention.bytes")),
-    ("log.local.retention.ms", Key("topic.local.retention.ms")),
     ("log.message.format.version", Note("not needed: sq has one message format")),
-    ("log.message.timestamp.after.max.ms", Key("topic.message.timestamp.after.max.ms")),
     ("log.message.timestamp.before.max.ms", PerTopic("message.timestamp.before.max.ms")),
     ("log.message.timestamp.difference.max.ms", PerTopic("message.timestamp.difference.max.ms")),
     ("log.message.timestamp.type", PerTopic("message.timestamp.type")),
     ("log.preallocate", FILES),
-    ("log.retention.bytes", Key("topic.retention.bytes")),
-    ("log.retention.check.interval.ms", Key("retention_check_interval_ms")),
-    ("log.retention.ms", Key("topic.retention.ms")),
     ("log.retention.minutes", Scaled("topic.retention.ms", "minutes")),
     ("log.retention.hours", Scaled("topic.retention.ms", "hours")),
-    ("log.roll.ms", Key("topic.segment.ms")),
     ("log.roll.hours", Scaled("topic.segment.ms", "hours")),
-    ("log.segment.bytes", Key("topic.segment.bytes")),
     ("log.segment.delete.delay.ms", FILES),
-    ("max.connection.creation.rate", Key("limits.max_connection_rate")),
-    ("max.connections", Key("limits.max_connections")),
-    ("max.connections.per.ip", Key("limits.max_connections_per_ip")),
-    ("max.connections.per.ip.overrides", Key("limits.max_connections_per_ip_overrides")),
-    ("message.max.bytes", Key("topic.max.message.bytes")),
     ("metadata.log.dir", Note("not needed: the metadata is in data_dir")),
     ("metric.reporters", Note("use http.listen, which serves Prometheus metrics")),
-    ("min.insync.replicas", Key("cluster.min_insync_replicas")),
     ("node.id", IDS),
     ("num.io.threads", THREADS),
     ("num.network.threads", THREADS),
-    ("num.partitions", Key("default_partitions")),
     ("num.recovery.threads.per.data.dir", THREADS),
     ("num.replica.fetchers", THREADS),
-    ("offset.metadata.max.bytes", Key("group.offset_metadata_max_bytes")),
     ("offsets.retention.check.interval.ms", Note("not needed: sq checks for expired offsets at least every 10 minutes")),
     ("offsets.retention.minutes", Scaled("group.offsets_retention_ms", "minutes")),
-    ("offsets.topic.num.partitions", Key("group.log_partitions")),
     ("offsets.topic.replication.factor", STATE_LOGS),
     ("port", Note("use listen, with HOST:PORT")),
     ("process.roles", Note("not needed: every broker serves clients and can be the controller")),
-    ("producer.id.expiration.ms", Key("producer_id_expiry_ms")),
-    ("queued.max.request.bytes", Key("limits.node_in_flight_bytes")),
     ("queued.max.requests", Note("sq limits bytes instead of requests, with limits.node_in_flight_bytes")),
     ("remote.log.storage.system.enable", BUCKET),
     ("replica.selector.class", Note("not needed: a consumer with client.rack reads within its rack, unless cluster.rack_local_reads is false")),
-    ("sasl.enabled.mechanisms", Key("security.sasl_mechanisms")),
     ("sasl.mechanism.inter.broker.protocol", PEERS),
-    ("sasl.oauthbearer.expected.audience", Key("security.oauth.audience")),
-    ("sasl.oauthbearer.expected.issuer", Key("security.oauth.issuer")),
-    ("sasl.oauthbearer.jwks.endpoint.refresh.ms", Key("security.oauth.jwks_refresh_ms")),
-    ("sasl.oauthbearer.jwks.endpoint.url", Key("security.oauth.jwks_url")),
-    ("sasl.oauthbearer.sub.claim.name", Key("security.oauth.principal_claim")),
     ("security.inter.broker.protocol", PEERS),
     ("socket.receive.buffer.bytes", SOCKETS),
-    ("socket.request.max.bytes", Key("limits.max_frame_bytes")),
     ("socket.send.buffer.bytes", SOCKETS),
-    ("ssl.client.auth", Key("tls.client_auth")),
     ("ssl.principal.mapping.rules", Note("sq has no equivalent: the principal is the certificate's whole subject")),
-    ("super.users", Key("security.super_users")),
-    ("transaction.max.timeout.ms", Key("transaction.max_timeout_ms")),
     ("transaction.state.log.min.isr", STATE_LOGS),
-    ("transaction.state.log.num.partitions", Key("transaction.log_partitions")),
     ("transaction.state.log.replication.factor", STATE_LOGS),
-    ("transactional.id.expiration.ms", Key("transaction.id_expiry_ms")),
     ("unclean.leader.election.enable", Note("not needed: a replica that lacks acknowledged records never becomes leader")),
     ("zookeeper.connect", Note("not needed: sq keeps its own metadata; brokers find each other through cluster.join")),
 ];
@@ -222,23 +179,38 @@ const CLIENT: &[&str] = &[
     "transactional.id",
 ];
 
-/// The position of a setting in [`SETTINGS`].
+/// Of several settings for one key, the first takes precedence, as in Kafka.
+pub(super) fn all() -> impl Iterator<Item = (&'static str, Equivalent)> {
+    let declared = super::keys::all().filter_map(|key| Some((key.kafka_name?, Key(key.name))));
+    // Kafka's group settings are valid spellings of sq's keys, so they need no translation.
+    declared
+        .filter(|(name, _)| !name.starts_with("group."))
+        .chain(SETTINGS.iter().copied())
+}
+
+/// The position of a setting in [`all`].
 pub(super) fn rank(name: &str) -> Option<usize> {
-    SETTINGS.iter().position(|(kafka, _)| *kafka == name)
+    all().position(|(kafka, _)| kafka == name)
 }
 
 /// Takes a name in lower case, with dots.
 pub(super) fn find(name: &str) -> Option<Equivalent> {
-    let exact = SETTINGS.iter().find(|(kafka, _)| *kafka == name);
+    let exact = all().find(|(kafka, _)| *kafka == name);
     let client = CLIENT.contains(&name).then_some(Note(
         "it is a client setting; set it in the producer or consumer",
     ));
     let family = || FAMILIES.iter().find(|(start, _)| name.starts_with(start));
-    let equivalent = |(_, equivalent): &(_, Equivalent)| *equivalent;
     exact
-        .map(equivalent)
+        .map(|(_, equivalent)| equivalent)
         .or(client)
-        .or_else(|| family().map(equivalent))
+        .or_else(|| family().map(|(_, equivalent)| *equivalent))
+}
+
+#[test]
+fn no_name_is_declared_twice() {
+    for (position, (name, _)) in all().enumerate() {
+        assert_eq!(rank(name), Some(position), "{name}");
+    }
 }
 
 #[test]

@@ -7,23 +7,38 @@ use toml::Value;
 
 use super::key::{Key, key};
 use super::value::{Choice, Show, address, choice, list, path, text};
-use super::{ClientAuth, Config, ConfigError, HostPort, Settings, TlsFiles};
+use super::{ClientAuth, Config, ConfigError, ConfigType, HostPort, Settings, TlsFiles};
 
 /// The name of the listener that `listen` configures.
 pub const DEFAULT_LISTENER: &str = "PLAINTEXT";
 
 pub(super) const KEYS: &[Key] = &[
-    key!("listeners" => listeners.listen = list(named_address)),
-    key!("advertised_listeners" => listeners.advertise = list(named_address)),
-    key!("listener_protocols" => listeners.protocols = list(named_choice)),
+    key!("listeners" => listeners.listen = list(named_address)).kafka("listeners"),
+    key!("advertised_listeners" => listeners.advertise = list(named_address))
+        .kafka("advertised.listeners"),
+    key!("listener_protocols" => listeners.protocols = list(named_choice))
+        .kafka("listener.security.protocol.map")
+        .described(ConfigType::String, "Security protocol of each listener.")
+        .described_value(protocol_map),
     key!("tls.cert_file" => listeners.tls.cert_file = Some(path())),
     key!("tls.key_file" => listeners.tls.key_file = Some(path())),
     key!("tls.ca_file" => listeners.tls.ca_file = Some(path())),
-    key!("tls.client_auth" => listeners.client_auth = list(named_choice)),
+    key!("tls.client_auth" => listeners.client_auth = list(named_choice)).kafka("ssl.client.auth"),
     key!("cluster.tls.cert_file" => cluster.tls.cert_file = Some(path())),
     key!("cluster.tls.key_file" => cluster.tls.key_file = Some(path())),
     key!("cluster.tls.ca_file" => cluster.tls.ca_file = Some(path())),
 ];
+
+fn protocol_map(settings: &Settings) -> String {
+    if settings.listeners.is_empty() {
+        return "PLAINTEXT:PLAINTEXT".into();
+    }
+    let entries = settings
+        .listeners
+        .iter()
+        .map(|listener| format!("{}:{}", listener.name, listener.protocol));
+    entries.collect::<Vec<_>>().join(",")
+}
 
 /// The client listeners. With none, the broker has one plaintext listener at `listen`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -5,12 +5,17 @@ use std::fmt;
 
 use toml::Value;
 
-use super::ConfigError;
 use super::key::{Key, key};
 use super::value::{Show, list, neither, text};
+use super::{ConfigError, ConfigType};
 
 const KEY: &str = "log_level";
-pub(super) const KEYS: &[Key] = &[key!("log_level" => log_level = Some(parse()))];
+pub(super) const KEYS: &[Key] = &[key!("log_level" => log_level = Some(parse()))
+    .dynamic()
+    .described(
+        ConfigType::String,
+        "What is logged; empty for what SQ_LOG says.",
+    )];
 
 const LEVELS: [&str; 6] = ["off", "error", "warn", "info", "debug", "trace"];
 /// Together these keep the value within a protocol string.

@@ -8,13 +8,18 @@ use super::key::{Key, key};
 use super::value::{boolean, list, millis, path, string};
 
 pub(super) const KEYS: &[Key] = &[
-    key!("security.oauth.issuer" => security.oauth.issuer = Some(string())),
-    key!("security.oauth.audience" => security.oauth.audience = list(string)),
-    key!("security.oauth.jwks_url" => security.oauth.jwks_url = Some(string())),
+    key!("security.oauth.issuer" => security.oauth.issuer = Some(string()))
+        .kafka("sasl.oauthbearer.expected.issuer"),
+    key!("security.oauth.audience" => security.oauth.audience = list(string))
+        .kafka("sasl.oauthbearer.expected.audience"),
+    key!("security.oauth.jwks_url" => security.oauth.jwks_url = Some(string()))
+        .kafka("sasl.oauthbearer.jwks.endpoint.url"),
     key!("security.oauth.jwks_file" => security.oauth.jwks_file = Some(path())),
     key!("security.oauth.ca_file" => security.oauth.ca_file = Some(path())),
-    key!("security.oauth.jwks_refresh_ms" => security.oauth.jwks_refresh = millis()),
-    key!("security.oauth.principal_claim" => security.oauth.principal_claim = string()),
+    key!("security.oauth.jwks_refresh_ms" => security.oauth.jwks_refresh = millis())
+        .kafka("sasl.oauthbearer.jwks.endpoint.refresh.ms"),
+    key!("security.oauth.principal_claim" => security.oauth.principal_claim = string())
+        .kafka("sasl.oauthbearer.sub.claim.name"),
     key!("security.oauth.allow_super_users" => security.oauth.allow_super_users = boolean()),
 ];
 

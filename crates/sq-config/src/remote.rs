@@ -9,21 +9,34 @@ use toml::Value;
 
 use super::key::{Key, key};
 use super::value::{MAX_BYTES, Show, boolean, expand, millis, string, text, whole};
-use super::{ConfigError, TopicOverrides};
+use super::{ConfigError, ConfigType, TopicOverrides};
 
 pub(super) const KEYS: &[Key] = &[
     key!("remote.url" => remote.url = Some(url())),
     key!("remote.endpoint" => remote.endpoint = endpoint()),
     key!("remote.region" => remote.region = Some(string())),
     key!("remote.upload_interval_ms" => remote.upload_interval = millis()),
-    key!("remote.upload_bytes_per_second" => remote.upload_bytes_per_second = whole(0, MAX_BYTES)),
+    key!("remote.upload_bytes_per_second" => remote.upload_bytes_per_second = whole(0, MAX_BYTES))
+        .dynamic()
+        .described(ConfigType::Long, "The rate of uploads; 0 for no limit."),
     key!("remote.manifest_interval_ms" => remote.manifest_interval = millis()),
     key!("remote.delete_delay_ms" => remote.delete_delay = millis()),
-    key!("remote.scrub_bytes_per_second" => remote.scrub_bytes_per_second = whole(0, MAX_BYTES)),
+    key!("remote.scrub_bytes_per_second" => remote.scrub_bytes_per_second = whole(0, MAX_BYTES))
+        .dynamic()
+        .described(
+            ConfigType::Long,
+            "The rate at which objects are checked; 0 for never.",
+        ),
     key!("remote.cache_bytes" => remote.cache_bytes = whole(1024, MAX_BYTES)),
     key!("topic.remote.storage.enable" => remote.is_default = boolean()),
-    key!("topic.local.retention.ms" => remote.local_retention_ms = whole(-2, i64::MAX)),
-    key!("topic.local.retention.bytes" => remote.local_retention_bytes = whole(-2, i64::MAX)),
+    key!("topic.local.retention.ms" => remote.local_retention_ms = whole(-2, i64::MAX))
+        .dynamic()
+        .kafka("log.local.retention.ms")
+        .described(ConfigType::Long, "Default of local.retention.ms."),
+    key!("topic.local.retention.bytes" => remote.local_retention_bytes = whole(-2, i64::MAX))
+        .dynamic()
+        .kafka("log.local.retention.bytes")
+        .described(ConfigType::Long, "Default of local.retention.bytes."),
 ];
 
 const ENABLE: &str = "remote.storage.enable";

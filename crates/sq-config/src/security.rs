@@ -7,14 +7,18 @@ use toml::Value;
 
 use super::key::{Key, key};
 use super::value::{Choice, boolean, choice, delay, list, path, secret, string, structured};
-use super::{ConfigError, Secret};
+use super::{ConfigError, ConfigType, Secret};
 
 pub(super) const KEYS: &[Key] = &[
     key!("security.authorization" => security.authorization = boolean()),
     key!("security.allow_weaker_than_cluster" => security.allow_weaker_than_cluster = boolean()),
-    key!("security.super_users" => security.super_users = principals()),
-    key!("security.sasl_mechanisms" => security.sasl_mechanisms = list(choice)),
-    key!("security.session_lifetime_ms" => security.session_lifetime = delay(MAX_SESSION_LIFETIME_MS)),
+    key!("security.super_users" => security.super_users = principals())
+        .kafka("super.users"),
+    key!("security.sasl_mechanisms" => security.sasl_mechanisms = list(choice))
+        .kafka("sasl.enabled.mechanisms"),
+    key!("security.session_lifetime_ms" => security.session_lifetime = delay(MAX_SESSION_LIFETIME_MS))
+        .kafka("connections.max.reauth.ms")
+        .described(ConfigType::Long, "Lifetime of a SASL session; 0 for no limit."),
     key!("security.bootstrap_user" => security.bootstrap_user = string()),
     key!("security.bootstrap_password" => security.bootstrap_password = Some(secret())),
     key!("security.bootstrap_password_file" => security.bootstrap_password_file = Some(path())),

@@ -5,19 +5,43 @@ use std::sync::Arc;
 use sq_meta::internal::Values;
 use toml::Value;
 
-use super::ConfigError;
 use super::key::{Key, key};
 use super::value::{Choice, Show, boolean, choice, neither, text, whole};
+use super::{ConfigError, ConfigType};
 
 pub(super) const KEYS: &[Key] = &[
-    key!("group.share_session_timeout_ms" => group.share.session_timeout_ms = whole(100, i32::MAX.into())),
-    key!("group.share_heartbeat_interval_ms" => group.share.heartbeat_interval_ms = whole(1, i32::MAX.into())),
-    key!("group.share_record_lock_duration_ms" => group.share.record_lock_duration_ms = whole(1_000, 3_600_000)),
-    key!("group.share_delivery_count_limit" => group.share.delivery_count_limit = whole(2, 1_000)),
-    key!("group.share_partition_max_record_locks" => group.share.partition_max_record_locks = whole(100, 10_000)),
-    key!("group.share_auto_offset_reset" => group.share.auto_offset_reset = offset_reset()),
-    key!("group.share_isolation_level" => group.share.isolation_level = choice()),
-    key!("group.share_renew_acknowledge_enable" => group.share.renew_acknowledge_enable = boolean()),
+    key!("group.share_session_timeout_ms" => group.share.session_timeout_ms = whole(100, i32::MAX.into()))
+        .per_group()
+        .kafka("group.share.session.timeout.ms")
+        .described(ConfigType::Int, "Session timeout of share group members."),
+    key!("group.share_heartbeat_interval_ms" => group.share.heartbeat_interval_ms = whole(1, i32::MAX.into()))
+        .per_group()
+        .kafka("group.share.heartbeat.interval.ms")
+        .described(ConfigType::Int, "Heartbeat interval of share group members."),
+    key!("group.share_record_lock_duration_ms" => group.share.record_lock_duration_ms = whole(1_000, 3_600_000))
+        .per_group()
+        .kafka("group.share.record.lock.duration.ms")
+        .described(ConfigType::Int, "How long a share consumer may hold a record."),
+    key!("group.share_delivery_count_limit" => group.share.delivery_count_limit = whole(2, 1_000))
+        .per_group()
+        .kafka("group.share.delivery.count.limit")
+        .described(ConfigType::Int, "Deliveries after which a share group gives a record up."),
+    key!("group.share_partition_max_record_locks" => group.share.partition_max_record_locks = whole(100, 10_000))
+        .per_group()
+        .kafka("group.share.partition.max.record.locks")
+        .described(ConfigType::Int, "Records that a share group may have in flight in a partition."),
+    key!("group.share_auto_offset_reset" => group.share.auto_offset_reset = offset_reset())
+        .per_group()
+        .kafka("group.share.auto.offset.reset")
+        .described(ConfigType::String, "Where a share group starts in a partition."),
+    key!("group.share_isolation_level" => group.share.isolation_level = choice())
+        .per_group()
+        .kafka("group.share.isolation.level")
+        .described(ConfigType::String, "Whether a share group reads only committed transactions."),
+    key!("group.share_renew_acknowledge_enable" => group.share.renew_acknowledge_enable = boolean())
+        .per_group()
+        .kafka("group.share.renew.acknowledge.enable")
+        .described(ConfigType::Boolean, "Whether share consumers may renew their locks."),
 ];
 
 #[derive(Clone, Debug, PartialEq, Eq)]

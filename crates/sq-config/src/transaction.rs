@@ -1,14 +1,23 @@
 //! The `[transaction]` section of `sq.toml`.
 
+use super::ConfigType;
 use super::key::{Key, key};
 use super::value::{MAX_BYTES, boolean, whole};
 
 pub(super) const KEYS: &[Key] = &[
-    key!("transaction.max_timeout_ms" => transaction.max_timeout_ms = whole(1, i32::MAX.into())),
-    key!("transaction.id_expiry_ms" => transaction.id_expiry_ms = whole(1, i64::MAX)),
+    key!("transaction.max_timeout_ms" => transaction.max_timeout_ms = whole(1, i32::MAX.into()))
+        .kafka("transaction.max.timeout.ms")
+        .described(ConfigType::Int, "Longest allowed transaction timeout."),
+    key!("transaction.id_expiry_ms" => transaction.id_expiry_ms = whole(1, i64::MAX))
+        .kafka("transactional.id.expiration.ms")
+        .described(
+            ConfigType::Long,
+            "How long an unused transactional id is kept.",
+        ),
     key!("transaction.memory_bytes" => transaction.memory_bytes = whole(1024, MAX_BYTES)),
     key!("transaction.max_aborted_ranges" => transaction.max_aborted_ranges = whole(1, 500_000)),
-    key!("transaction.log_partitions" => transaction.log_partitions = whole(1, 1_000)),
+    key!("transaction.log_partitions" => transaction.log_partitions = whole(1, 1_000))
+        .kafka("transaction.state.log.num.partitions"),
     key!("transaction.skip_damaged_records" => transaction.skip_damaged_records = boolean()),
 ];
 

@@ -219,14 +219,7 @@ pub(crate) fn describe_topic<F: FileSystem>(
 
 /// The broker setting that supplies a topic setting's default, under its Kafka name.
 fn broker_key(key: TopicKey, layers: &Layers) -> Described {
-    let name = match key {
-        TopicKey::MaxMessageBytes => "message.max.bytes",
-        TopicKey::TimestampAfterMaxMs => "log.message.timestamp.after.max.ms",
-        TopicKey::RetentionBytes => "log.retention.bytes",
-        TopicKey::RetentionMs => "log.retention.ms",
-        TopicKey::SegmentBytes => "log.segment.bytes",
-        TopicKey::SegmentMs => "log.roll.ms",
-    };
+    let name = kafka_names::topic_default(key);
     let built_in = TopicConfig::default().get(key).to_string();
     let value = layers.configured.config.topic.get(key).to_string();
     setting(
@@ -239,17 +232,18 @@ fn broker_key(key: TopicKey, layers: &Layers) -> Described {
     .overridden(&format!("topic.{}", key.name()), layers)
 }
 
-fn describe_rows(rows: &[kafka_names::Row], layers: &Layers) -> Vec<Described> {
-    let built_in = Settings::default();
-    rows.iter()
-        .map(|&(name, kind, doc, value)| {
-            let described = setting(name, kind, doc, value(&layers.configured), value(&built_in));
-            match dynamic::broker_key(name) {
-                Ok(key) => described.overridden(key, layers),
-                Err(_) => described,
-            }
-        })
-        .collect()
+fn describe_row(row: kafka_names::Row, layers: &Layers) -> Described {
+    let described = setting(
+        row.name,
+        row.config_type,
+        row.documentation,
+        row.value,
+        row.built_in,
+    );
+    match row.dynamic_key {
+        Some(key) => described.overridden(key, layers),
+        None => described,
+    }
 }
 
 /// As in Kafka, only what is set for all brokers.
@@ -272,11 +266,11 @@ fn describe_cluster<F: FileSystem>(broker: &Broker<F>) -> Vec<Described> {
 fn describe_group<F: FileSystem>(broker: &Broker<F>, id: &str) -> Vec<Described> {
     let (state, layers) = (broker.meta.state(), broker.topics.dynamic.layers());
     let own = state.overrides().of(&Scope::Group(id.to_owned()));
-    let defaults = describe_rows(kafka_names::GROUP, &layers).into_iter();
-    let described = defaults.map(|default| {
-        let set = dynamic::find(default.name).and_then(|key| own.get(key));
-        let name = default.name.trim_start_matches("group.");
-        default.inherited_by(name, set.cloned(), Source::Group)
+    let defaults = kafka_names::group(&layers.configured).into_iter();
+    let described = defaults.map(|row| {
+        let set = row.dynamic_key.and_then(|key| own.get(key));
+        let name = row.name.trim_start_matches("group.");
+        describe_row(row, &layers).inherited_by(name, set.cloned(), Source::Group)
     });
     described.collect()
 }
@@ -304,9 +298,8 @@ fn describe_loggers<F: FileSystem>(broker: &Broker<F>) -> Vec<Described> {
 pub(crate) fn describe_broker<F: FileSystem>(broker: &Broker<F>) -> Vec<Described> {
     let layers = &broker.topics.dynamic.layers();
     let mut all = Vec::from(TopicKey::ALL.map(|key| broker_key(key, layers)));
-    for rows in [kafka_names::BROKER, kafka_names::GROUP, kafka_names::OWN] {
-        all.extend(describe_rows(rows, layers));
-    }
+    let rows = kafka_names::broker(&layers.configured).into_iter();
+    all.extend(rows.map(|row| describe_row(row, layers)));
     let Identity { broker_id, .. } = &broker.identity;
     all.extend(["broker.id", "node.id"].map(|name| {
         setting(
