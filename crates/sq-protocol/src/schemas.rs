@@ -512,6 +512,24 @@ pub(super) static ALTER_USER_SCRAM_CREDENTIALS: Struct = plain(&[
     ),
 ]);
 
+pub(super) static ALTER_PARTITION_REASSIGNMENTS: Struct = plain(&[
+    i32("timeout_ms"),
+    boolean("allow_replication_factor_change").since(1),
+    structs!(
+        "topics",
+        [
+            text("name"),
+            structs!(
+                "partitions",
+                [
+                    i32("partition_index"),
+                    list("replicas", &Kind::Fixed(4)).null_since(0)
+                ]
+            )
+        ]
+    ),
+]);
+
 pub(super) static LIST_PARTITION_REASSIGNMENTS: Struct =
     plain(&[i32("timeout_ms"), OPTIONAL_TOPICS]);
 

@@ -138,6 +138,8 @@ apis! {
     ElectLeaders = 43, 0..=2, 2, ELECT_LEADERS, kafka::ElectLeadersRequest => kafka::ElectLeadersResponse;
     IncrementalAlterConfigs = 44, 0..=1, 1, INCREMENTAL_ALTER_CONFIGS,
         kafka::IncrementalAlterConfigsRequest => kafka::IncrementalAlterConfigsResponse;
+    AlterPartitionReassignments = 45, 0..=1, 0, ALTER_PARTITION_REASSIGNMENTS,
+        kafka::AlterPartitionReassignmentsRequest => kafka::AlterPartitionReassignmentsResponse;
     ListPartitionReassignments = 46, 0..=0, 0, LIST_PARTITION_REASSIGNMENTS,
         kafka::ListPartitionReassignmentsRequest => kafka::ListPartitionReassignmentsResponse;
     OffsetDelete = 47, 0..=0, NEVER, OFFSET_DELETE, kafka::OffsetDeleteRequest => kafka::OffsetDeleteResponse;

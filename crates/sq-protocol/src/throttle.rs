@@ -30,7 +30,7 @@ impl AnyResponse {
             DescribeProducers DescribeTransactions ListTransactions ConsumerGroupHeartbeat
             ConsumerGroupDescribe ListConfigResources DescribeTopicPartitions ShareGroupHeartbeat
             ShareGroupDescribe ShareFetch ShareAcknowledge DescribeShareGroupOffsets
-            AlterShareGroupOffsets DeleteShareGroupOffsets
+            AlterShareGroupOffsets DeleteShareGroupOffsets AlterPartitionReassignments
         }
     }
 }

@@ -3,7 +3,7 @@
 use std::ops::Deref;
 use std::pin::Pin;
 
-use kafka_protocol::messages::{ListPartitionReassignmentsResponse, ProduceRequest};
+use kafka_protocol::messages::ProduceRequest;
 use sq_protocol::table::{AnyRequest as R, AnyResponse, ApiId};
 use sq_sim::FileSystem;
 use sq_util::budget::MemoryPermit;
@@ -17,8 +17,8 @@ use super::{
     create_partitions, create_topics, delete_records, delete_topics, describe_cluster,
     describe_configs, describe_log_dirs, describe_quorum, describe_rolls,
     describe_topic_partitions, elect_leaders, fetch, find_coordinator, group,
-    list_config_resources, list_offsets, metadata, offset_for_leader_epoch, produce, quotas, share,
-    transaction,
+    list_config_resources, list_offsets, metadata, offset_for_leader_epoch, produce, quotas,
+    reassignments, share, transaction,
 };
 use crate::broker::Broker;
 
@@ -159,7 +159,8 @@ pub(crate) async fn dispatch<'a, F: FileSystem>(
         R::DescribeQuorum(r) => in_order!(describe_quorum::handle(&broker, version, &r)),
         R::DescribeClientQuotas(r) => later!(quotas::describe(&broker, &r)),
         R::AlterClientQuotas(r) => in_order!(quotas::alter(&broker, by, &r)),
-        R::ListPartitionReassignments(_) => ready(no_reassignments()),
+        R::AlterPartitionReassignments(r) => later!(reassignments::alter(&broker, &r)),
+        R::ListPartitionReassignments(_) => ready(reassignments::list()),
         R::ClusterAdmin(r) => later!(cluster_admin::handle(&broker, &r)),
 
         // Topic administration.
@@ -275,6 +276,7 @@ pub(crate) const fn is_served_in_isolation(api: ApiId) -> bool {
         | A::DeleteGroups
         | A::ElectLeaders
         | A::IncrementalAlterConfigs
+        | A::AlterPartitionReassignments
         | A::ListPartitionReassignments
         | A::OffsetDelete
         | A::DescribeClientQuotas
@@ -308,10 +310,6 @@ pub(super) async fn queue_batches<F: FileSystem>(
     let now = broker.clock.now();
     let permit = broker.in_place.try_acquire(sender.peer, now, may_flush);
     produce::begin(broker, version, request, memory, permit, stop).await
-}
-
-fn no_reassignments() -> ListPartitionReassignmentsResponse {
-    ListPartitionReassignmentsResponse::default().with_error_message(None)
 }
 
 fn ready<'a, F: FileSystem>(response: impl Into<AnyResponse>) -> Started<'a, F> {

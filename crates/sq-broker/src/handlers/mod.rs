@@ -34,6 +34,7 @@ mod operations;
 mod overrides;
 mod produce;
 mod quotas;
+mod reassignments;
 pub(crate) mod security;
 mod share;
 pub(crate) mod transaction;

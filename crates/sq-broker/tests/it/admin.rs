@@ -3,6 +3,9 @@
 use std::time::Duration;
 
 use kafka_protocol::messages as kafka;
+use kafka_protocol::messages::alter_partition_reassignments_request::{
+    ReassignablePartition, ReassignableTopic,
+};
 use kafka_protocol::messages::create_partitions_request::{
     CreatePartitionsAssignment, CreatePartitionsTopic,
 };
@@ -286,6 +289,56 @@ fn long_lists_are_edited_whole() {
         }
         let expected = format!("{KEY}={},0:2", pairs[1..].join(","));
         assert_eq!(overrides(&mut client, 2, "t").await, [expected]);
+        broker.stop().await;
+    });
+}
+
+/// A request to move one partition to `replicas`, or to cancel its move.
+pub(crate) fn reassignment(
+    topic: &str,
+    index: i32,
+    replicas: Option<&[i32]>,
+) -> kafka::AlterPartitionReassignmentsRequest {
+    let replicas = replicas.map(|ids| ids.iter().copied().map(kafka::BrokerId).collect());
+    let partition = ReassignablePartition::default()
+        .with_partition_index(index)
+        .with_replicas(replicas);
+    let topic = ReassignableTopic::default()
+        .with_name(name(topic))
+        .with_partitions(vec![partition]);
+    kafka::AlterPartitionReassignmentsRequest::default().with_topics(vec![topic])
+}
+
+#[test]
+fn a_reassignment_is_advertised_and_validated_as_in_kafka() {
+    block_on(async {
+        let broker = TestBroker::start().await;
+        let mut client = broker.client().await;
+        let apis = client.call(0, &kafka::ApiVersionsRequest::default()).await;
+        let api = apis.api_keys.iter().find(|api| api.api_key == 45).unwrap();
+        assert_eq!((api.min_version, api.max_version), (0, 1));
+        assert_eq!(client.create("t", 1, &[]).await, 0);
+        for (topic, index, replicas, expected) in [
+            ("t", 0, Some(&[1][..]), 0),
+            ("t", 0, None, E::NoReassignmentInProgress.code()),
+            ("t", 0, Some(&[]), E::InvalidReplicaAssignment.code()),
+            ("t", 0, Some(&[1, 1]), E::InvalidReplicaAssignment.code()),
+            ("t", 0, Some(&[1, 2]), E::InvalidReplicaAssignment.code()),
+            ("t", 1, Some(&[1]), E::UnknownTopicOrPartition.code()),
+            ("u", 0, None, E::UnknownTopicOrPartition.code()),
+        ] {
+            for version in 0..=1 {
+                let response = client
+                    .call(version, &reassignment(topic, index, replicas))
+                    .await;
+                let found = &response.responses[0].partitions[0];
+                assert_eq!(
+                    (response.error_code, found.partition_index, found.error_code),
+                    (0, index, expected),
+                    "{topic} {replicas:?}"
+                );
+            }
+        }
         broker.stop().await;
     });
 }

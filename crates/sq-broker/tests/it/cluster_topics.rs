@@ -1,20 +1,22 @@
 //! Topic administration on a cluster of three processes.
 
 use std::collections::BTreeSet;
-use std::process::Stdio;
+use std::process::Command;
 use std::time::Duration;
 
 use kafka_protocol::messages::alter_user_scram_credentials_request::ScramCredentialDeletion;
 use kafka_protocol::messages::{
-    AlterUserScramCredentialsRequest, DescribeLogDirsRequest, ElectLeadersRequest,
+    AlterPartitionReassignmentsRequest, AlterUserScramCredentialsRequest, DescribeLogDirsRequest,
+    ElectLeadersRequest,
 };
 use sq_broker::protocol::ResponseError;
 use sq_sim::{Clock, SystemClock};
 
-use crate::admin::{SET, edit, grow, overrides};
+use crate::admin::{SET, edit, grow, overrides, reassignment};
 use crate::commands;
 use crate::process::{Process, serve};
-use crate::support::{Client, METADATA, block_on, metadata};
+use crate::support::child::RunToExit;
+use crate::support::{Client, METADATA, block_on, eventually, metadata};
 
 async fn wait_for_brokers(client: &mut Client, count: usize) {
     while client.call(METADATA, &metadata(None)).await.brokers.len() != count {
@@ -39,13 +41,7 @@ async fn assert_leaderless_partitions_have_an_error(client: &mut Client, topic: 
 fn topics_are_managed_through_any_broker() {
     block_on(async {
         let dir = tempfile::tempdir().unwrap();
-        let start = |name: &str, flag: &str| {
-            Process::run(
-                serve(&dir.path().join(name))
-                    .arg(flag)
-                    .stderr(Stdio::null()),
-            )
-        };
+        let start = |name: &str, flag: &str| Process::run(serve(&dir.path().join(name)).arg(flag));
         let first = start("1", "--bootstrap-cluster");
         let [second, third] =
             ["2", "3"].map(|name| start(name, &format!("--join={}", first.address)));
@@ -120,9 +116,7 @@ fn topics_are_managed_through_any_broker() {
 
 /// Two brokers, and a client of each.
 async fn pair(dir: &std::path::Path) -> ([Process; 2], [Client; 2]) {
-    let start = |name: &str, flag: &str| {
-        Process::run(serve(&dir.join(name)).arg(flag).stderr(Stdio::null()))
-    };
+    let start = |name: &str, flag: &str| Process::run(serve(&dir.join(name)).arg(flag));
     let first = start("1", "--bootstrap-cluster");
     let second = start("2", &format!("--join={}", first.address));
     let mut clients = [
@@ -177,5 +171,48 @@ fn a_broker_without_a_quorum_does_not_judge_access_changes() {
         let request = AlterUserScramCredentialsRequest::default().with_deletions(vec![deletion]);
         let code = two.call(0, &request).await.results[0].error_code;
         assert_eq!(code, ResponseError::RequestTimedOut.code());
+    });
+}
+
+#[test]
+fn a_refused_reassignment_names_a_command_that_works() {
+    block_on(async {
+        let dir = tempfile::tempdir().unwrap();
+        let (brokers, [mut one, mut two]) = pair(dir.path()).await;
+        let sq = |line: &str| {
+            let mut command = Command::new(env!("CARGO_BIN_EXE_sq"));
+            command.env("SQ_BOOTSTRAP", brokers[0].address.to_string());
+            let output = command.args(line.split(' ').skip(1)).run_to_exit();
+            assert!(output.status.success(), "{line}: {output:?}");
+        };
+        let mut refuse = async |request: AlterPartitionReassignmentsRequest,
+                                expected: ResponseError| {
+            let mut response = two.call(1, &request).await;
+            let found = response.responses.remove(0).partitions.remove(0);
+            assert_eq!(found.error_code, expected.code(), "{found:?}");
+            found
+                .error_message
+                .unwrap()
+                .split('`')
+                .nth(1)
+                .map(str::to_owned)
+        };
+        for topic in ["t", "-t"] {
+            sq(&format!(
+                "sq topic create --replication-factor 1 -- {topic}"
+            ));
+            let other = 3 - one.describe(topic).await.partitions[0].replica_nodes[0].0;
+            let moved = reassignment(topic, 0, Some(&[other]));
+            sq(&refuse(moved, ResponseError::InvalidRequest).await.unwrap());
+
+            let raised = reassignment(topic, 0, Some(&[1, 2]));
+            let forbidden = raised.clone().with_allow_replication_factor_change(false);
+            refuse(forbidden, ResponseError::InvalidReplicationFactor).await;
+            sq(&refuse(raised, ResponseError::InvalidRequest).await.unwrap());
+            eventually("the topic has two replicas", async || {
+                one.describe(topic).await.partitions[0].isr_nodes.len() == 2
+            })
+            .await;
+        }
     });
 }

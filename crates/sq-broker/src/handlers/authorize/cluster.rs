@@ -13,7 +13,7 @@ use sq_security::Operation::{Alter, AlterConfigs, Describe, DescribeConfigs};
 use sq_security::Resource::{Cluster, Topic};
 
 use super::{Authorizer, Verdict, require};
-use crate::handlers::{cluster_admin, quotas};
+use crate::handlers::{cluster_admin, quotas, reassignments};
 
 pub(super) fn create_acls(auth: &Authorizer, request: &kafka::CreateAclsRequest) -> Verdict {
     require(auth.check(Alter, Cluster), |denied| {
@@ -71,6 +71,18 @@ pub(super) fn alter_quotas(
     })
 }
 
+pub(super) fn reassign(
+    auth: &Authorizer,
+    request: &kafka::AlterPartitionReassignmentsRequest,
+) -> Verdict {
+    require(auth.check(Alter, Cluster), |denied| {
+        let message = denied.message();
+        reassignments::respond(request, |_, _| (denied.code(), message.clone()))
+            .with_error_code(denied.code())
+            .with_error_message(message)
+    })
+}
+
 pub(super) fn elect_leaders(
     auth: &Authorizer,
     version: i16,
@@ -118,6 +130,8 @@ pub(super) fn admin(auth: Authorizer, request: &ClusterAdminRequest) -> Verdict 
             | AdminCommand::Upload { .. }
             | AdminCommand::Verify { .. }
             | AdminCommand::CheckBucket
+            | AdminCommand::CheckTakeOver
+            | AdminCommand::TakeOver(_)
             | AdminCommand::WriteManifest { .. }
             | AdminCommand::Restore(_)
             | AdminCommand::Damage(_)

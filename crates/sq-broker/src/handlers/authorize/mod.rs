@@ -158,6 +158,7 @@ pub(crate) async fn check<F: FileSystem>(
         R::CreateAcls(r) => cluster::create_acls(&auth, r),
         R::DeleteAcls(r) => cluster::delete_acls(&auth, r),
         R::AlterUserScramCredentials(r) => cluster::alter_credentials(&auth, &r.0),
+        R::AlterPartitionReassignments(r) => cluster::reassign(&auth, r),
         R::ElectLeaders(r) => cluster::elect_leaders(&auth, version, r),
         R::ClusterAdmin(r) => cluster::admin(auth, r),
     }

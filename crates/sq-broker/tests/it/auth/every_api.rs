@@ -598,6 +598,15 @@ impl Walk {
             message!(AlterUserScramCredentialsRequest { upsertions: one() })
         })
         .await;
+        let topic = message!(alter_partition_reassignments_request::ReassignableTopic {
+            partitions: one()
+        });
+        self.check(alter, |_| {
+            message!(AlterPartitionReassignmentsRequest {
+                topics: vec![topic.clone()]
+            })
+        })
+        .await;
         let topic = message!(elect_leaders_request::TopicPartitions { partitions: one() });
         self.check(alter, |_| {
             message!(ElectLeadersRequest {

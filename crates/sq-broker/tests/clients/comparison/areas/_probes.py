@@ -137,6 +137,8 @@ def _cluster() -> Iterator[Probe]:
     yield "cluster", "DescribeQuorum", (0, 2), {"Topics": [{"TopicName": "~a", "Partitions": [{}]}]}
     yield "cluster", "DescribeClientQuotas", (0, 1), {"Components": [{"EntityType": "user", "Match": "~a"}]}
     yield "cluster", "ListPartitionReassignments", (0,), {}
+    cancelled = {"Name": "~a", "Partitions": [{"PartitionIndex": 0, "Replicas": None}]}
+    yield "cluster", "AlterPartitionReassignments", (0, 1), {"Topics": [cancelled]}
     yield "cluster", "ElectLeaders", (0, 2), {"TopicPartitions": [{"Topic": "~a", "Partitions": [0]}]}
     nothing = {"ResourceTypeFilter": TOPIC, "ResourceNameFilter": "~none", "Operation": 1, "PermissionType": 1}
     yield "cluster", "DescribeAcls", (1, 3), nothing

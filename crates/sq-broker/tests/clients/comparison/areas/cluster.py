@@ -1,4 +1,4 @@
-"""ApiVersions, DescribeCluster, DescribeLogDirs, DescribeQuorum, ElectLeaders, and listing reassignments and quotas."""
+"""ApiVersions, DescribeCluster, DescribeLogDirs, DescribeQuorum, ElectLeaders, reassignments, and listing quotas."""
 
 import itertools
 import random
@@ -41,6 +41,29 @@ def elect(case: str, version: int, kind: int, partitions: Partitions) -> Step:
 
 def reassignments(case: str, partitions: Partitions) -> Step:
     return Step(case, "ListPartitionReassignments", 0, {"Topics": selection(partitions, "Name", "PartitionIndexes")})
+
+
+def reassign() -> Iterator[Step]:
+    """Both sides have one broker, so no valid list moves a partition."""
+    yield from SET_UP
+    targets: dict[str, list[int] | None] = {
+        "cancel": None,
+        "unchanged": [1],
+        "no replicas": [],
+        "repeated broker": [1, 1],
+        "unknown broker": [99],
+        "added unknown broker": [1, 99],
+        "negative broker": [-1],
+    }
+    for (case, asked), (target, replicas) in itertools.product(SELECTIONS.items(), targets.items()):
+        topics = [
+            {"Name": name, "Partitions": [{"PartitionIndex": n, "Replicas": replicas} for n in each]}
+            for name, each in asked or []
+        ]
+        for version, allowed in ((0, True), (1, True), (1, False)):
+            body = {"TimeoutMs": TIMEOUT_MS, "AllowReplicationFactorChange": allowed, "Topics": topics}
+            yield Step(f"{case}: {target}", "AlterPartitionReassignments", version, body)
+    yield reassignments("afterwards", SELECTIONS["some"])
 
 
 def versions() -> Iterator[Step]:
@@ -117,7 +140,7 @@ def random_step(rng: random.Random) -> Step:
 
 
 def sequences(rng: random.Random, rounds: int) -> Iterator[Sequence]:
-    for steps in (versions, brokers, quorum, quotas):
+    for steps in (versions, brokers, quorum, quotas, reassign):
         yield Sequence(steps.__name__, [*steps()])
     # A request for all partitions would meet those that another run is creating.
     yield Sequence("partitions", [*partitions()], alone=True)
