@@ -1,12 +1,14 @@
 #!/usr/bin/env python3
 """Writes the data directory fixtures that `tests/it/upgrade.rs` opens.
 
-Each archive holds `expected.json`, and `data/` or a `broker-N/` for each member. A tiered fixture also has `bucket/`.
-The file lists what was sent and acknowledged; no record in it is read back from the broker.
+Each archive holds `expected.json`, and `data/` or a `broker-N/` for each member. A tiered fixture also has `bucket/`,
+and one with a running mirror has its source in `source/data/`.
+`expected.json` lists what was sent and acknowledged; no record in it is read back from the broker.
 """
 
 import argparse
 import json
+import shutil
 import struct
 import subprocess
 import tarfile
@@ -22,9 +24,10 @@ from confluent_kafka import AcknowledgeType, Consumer, Producer, ShareConsumer, 
 from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, ConfigResource, NewPartitions, NewTopic
 
 from suite import wire
+from suite.checks import CheckFailed, wait_until
 from suite.clients import CODECS, HERE
 from suite.cluster import Cluster
-from suite.deployment import CheckFailed, Deployment, wait_until
+from suite.deployment import Deployment
 from suite.lines import Record
 from suite.routing import follow_leader
 from suite.tiered import EARLIEST_LOCAL, LATEST
@@ -37,7 +40,7 @@ RECORDS_PER_BATCH = 3
 NO_PRODUCER = (-1, -1, -1)
 KINDS = (
     *("clean", "killed", "cluster", "four-brokers", "state", "tiered"),
-    *("backup", "backup-cluster", "mirror", "overrides", "share"),
+    *("backup", "backup-cluster", "mirror", "overrides", "share", "features", "features-cluster"),
 )
 
 
@@ -72,7 +75,7 @@ class Workload:
         self.now_ms = time.time_ns() // 1_000_000
         self.topics: dict[str, Any] = {}
         self.groups: dict[str, Any] = {}
-        self.consumers: list[Consumer] = []
+        self.consumers: list[Consumer | ShareConsumer] = []
         self.admin = AdminClient({"bootstrap.servers": sq.bootstrap, "log_level": 0})
 
     def create(self, topic: str, partitions: int = 1, segment_bytes: int = 8192, brokers: tuple[int, ...] = ()) -> None:
@@ -196,7 +199,8 @@ class Workload:
 
     def write_journaled(self, *data_dirs: Path) -> None:
         """Spreads appends over enough partitions that the last ones are only in the journal."""
-        self.create("journaled", partitions=8)
+        if "journaled" not in self.topics:
+            self.create("journaled", partitions=8)
         for n in range(72):
             self.append("journaled", n % 8)
         if not any((each / "@journal-in-use").exists() for each in data_dirs):
@@ -312,11 +316,12 @@ def write_tiered(binary: Path, directory: Path) -> dict[str, Any]:
     return {"topics": workload.topics, "groups": workload.groups}
 
 
-def write_backup(sq: Deployment | Cluster) -> dict[str, Any]:
+def write_backup(workload: Workload) -> dict[str, Any]:
     """Leaves transactions over `ledger`, the compacted topic `t` and group `g`, both in a backup and after it.
 
     The records of `ledger` and `rolled` that the backup has are only in the bucket.
     """
+    sq = workload.sq
 
     def run(line: str) -> str:
         return subprocess.check_output([sq.sq, *line.split(), f"--bootstrap=127.0.0.1:{sq.port}"], text=True)
@@ -325,7 +330,6 @@ def write_backup(sq: Deployment | Cluster) -> dict[str, Any]:
         with OffsetsConnection(sq.port) as connection:
             return connection.list_offset_v9(topic, 0, EARLIEST_LOCAL) == connection.list_offset_v9(topic, 0, LATEST)
 
-    workload = Workload(sq)
     workload.create("rolled", partitions=3)
     workload.fill("rolled", 8)
     workload.create("trimmed")
@@ -373,18 +377,64 @@ def write_backup(sq: Deployment | Cluster) -> dict[str, Any]:
     return {"topics": workload.topics, "groups": workload.groups, "transactional": ["ledger", "t", "g"]}
 
 
-def write_backup_of(binary: Path, is_cluster: bool, directory: Path) -> dict[str, Any]:
+def write_features(workload: Workload, directory: Path) -> dict[str, Any]:
+    """Adds quotas, settings, a share group and a mirror to `write_backup`, and then records that stay in the journal."""
+    sq = workload.sq
+
+    def run(line: str, records: str = "", port: int = sq.port) -> str:
+        command = [str(sq.sq), *line.split(), f"--bootstrap=127.0.0.1:{port}"]
+        return subprocess.check_output(command, input=records, text=True)
+
+    run("config set log.retention.ms=-1")
+    run("config set max.connections.per.ip=500 --broker=1")
+    run("config set share.auto.offset.reset=earliest share.delivery.count.limit=2 --group=q")
+    run("quota set request_percentage=12.5 --default-user --client-id=app")
+    run("quota set producer_byte_rate=1048576 --user=checkout")
+    run("quota set connection_creation_rate=5 --ip=10.0.0.1")
+    run("produce jobs", "a\nb\nc\nd\ne\nf\n")
+    workload.consumers.append(acknowledge_some(sq.bootstrap, "jobs"))
+
+    with tempfile.TemporaryDirectory() as other:
+        with Deployment(sq.sq, Path(other), config=f"{CONFIG}group.log_partitions = 1\n") as source:
+            for topic in ("copied", "promoted"):
+                run(f"topic create {topic} --config=retention.ms=-1", port=source.port)
+                run(f"produce {topic}", "a\nb\n", source.port)
+            run("consume copied --group=h -n 1", port=source.port)
+            (directory / "client.properties").write_text(f"bootstrap.servers={source.bootstrap}\n")
+            run(f"mirror create old --source-config={directory}/client.properties")
+            run("mirror promote old --topic=promoted --yes")
+            run("produce promoted", "own\n")
+            wait_until(lambda: run("consume copied") == "a\nb\n", "the topic is copied")
+            wait_until(lambda: json.loads(run("mirror status old --json"))["groups"]["copied"], "the group is copied")
+            source.stop()
+        shutil.copytree(source.data_dir, directory / "source" / "data")
+
+    workload.create("journaled", partitions=8, segment_bytes=16_384)
+    expected = write_backup(workload)
+    workload.write_journaled(*directory.iterdir())
+    return expected | {"features": ["jobs", "q", "copied", "promoted", "h"]}
+
+
+def write_with_bucket(binary: Path, kind: str, directory: Path) -> dict[str, Any]:
+    def write(workload: Workload) -> dict[str, Any]:
+        return write_features(workload, directory) if has_features else write_backup(workload)
+
+    has_features = kind.startswith("features")
     config = f'{CONFIG}{AUTHORIZATION}remote.url = "{directory}/bucket"\nspare_segment_bytes = 0\n'
     config += "retention_check_interval_ms = 100\ncompaction.check_interval_ms = 50\n"
     config += "group.log_partitions = 1\ntransaction.log_partitions = 1\n"
-    if not is_cluster:
+    config += "mirror.quiet_ms = 0\n" if has_features else ""
+    if not kind.endswith("-cluster"):
         with Deployment(binary, directory, config=config) as sq:
-            return write_backup(sq)
+            # Its consumers must outlive the broker, or they would leave their groups.
+            workload = Workload(sq)
+            return write(workload)
     (directory / "secret").write_text("the secret of the fixture")
     with closing(Cluster(binary, directory, f'{config}cluster.secret_file = "{directory}/secret"\n')) as cluster:
         brokers = [cluster.add() for _ in range(3)]
         cluster.wait_healthy()
-        return write_backup(cluster) | {"peers": list(map(cluster.peer_address, brokers))}
+        workload = Workload(cluster)
+        return write(workload) | {"peers": list(map(cluster.peer_address, brokers))}
 
 
 def write_mirror(binary: Path, directory: Path) -> dict[str, Any]:
@@ -410,6 +460,19 @@ def write_mirror(binary: Path, directory: Path) -> dict[str, Any]:
     return {"topics": {}, "groups": {}}
 
 
+def acknowledge_some(bootstrap: str, topic: str) -> ShareConsumer:
+    """Joins the group `q`. Of six records, accepts two, rejects one, exhausts one and releases two."""
+    worker = ShareConsumer({"bootstrap.servers": bootstrap, "group.id": "q", "share.acknowledgement.mode": "explicit"})
+    worker.subscribe([topic])
+    accept, release, reject = AcknowledgeType.ACCEPT, AcknowledgeType.RELEASE, AcknowledgeType.REJECT
+    for verdicts in ([accept, release, reject, release, accept, release], [release]):
+        for message, verdict in zip(worker.poll(30), verdicts, strict=True):
+            worker.acknowledge(message, verdict)
+        if any(worker.commit_sync().values()):
+            raise CheckFailed("an acknowledgement failed")
+    return worker
+
+
 def write_share_group(binary: Path, directory: Path) -> dict[str, Any]:
     """Leaves a member of the group `q`. Of six records, it has accepted, exhausted, rejected and locked some."""
     with Deployment(binary, directory, config=CONFIG) as sq:
@@ -420,16 +483,7 @@ def write_share_group(binary: Path, directory: Path) -> dict[str, Any]:
         ):
             command = [str(binary), *line.split(), f"--bootstrap={sq.bootstrap}"]
             subprocess.check_output(command, input=b"a\nb\nc\nd\ne\nf\n")
-        worker = ShareConsumer(
-            {"bootstrap.servers": sq.bootstrap, "group.id": "q", "share.acknowledgement.mode": "explicit"}
-        )
-        worker.subscribe(["t"])
-        accept, release, reject = AcknowledgeType.ACCEPT, AcknowledgeType.RELEASE, AcknowledgeType.REJECT
-        for verdicts in ([accept, release, reject, release, accept, release], [release]):
-            for message, verdict in zip(worker.poll(30), verdicts, strict=True):
-                worker.acknowledge(message, verdict)
-            if any(worker.commit_sync().values()):
-                raise CheckFailed("an acknowledgement failed")
+        _member = acknowledge_some(sq.bootstrap, "t")
         sq.kill()
     return {"topics": {}, "groups": {}}
 
@@ -462,8 +516,8 @@ def write_fixture(binary: Path, version: int, kind: str, directory: Path) -> Non
         expected = write_overrides(binary, directory)
     elif kind == "tiered":
         expected = write_tiered(binary, directory)
-    elif kind in ("backup", "backup-cluster"):
-        expected = write_backup_of(binary, kind == "backup-cluster", directory)
+    elif kind in ("backup", "backup-cluster", "features", "features-cluster"):
+        expected = write_with_bucket(binary, kind, directory)
     else:
         expected = write_one_broker(binary, version, kind, directory)
     expected["written_at_ms"] = time.time_ns() // 1_000_000

@@ -1,6 +1,7 @@
 //! Opens the data directories in `tests/fixtures`, which earlier versions wrote.
 
 mod cluster;
+mod features;
 mod tiered;
 mod transactions;
 
@@ -56,11 +57,14 @@ struct Expected {
     /// The topics and the group that `transactions` checks.
     #[serde(default)]
     transactional: BTreeSet<String>,
+    /// The topics and groups that `features` checks.
+    #[serde(default)]
+    features: BTreeSet<String>,
 }
 
 impl Expected {
-    fn is_transactional(&self, name: &str) -> bool {
-        self.transactional.contains(name)
+    fn has_own_check(&self, name: &str) -> bool {
+        self.transactional.contains(name) || self.features.contains(name)
     }
 }
 
@@ -258,7 +262,7 @@ async fn check_metadata(client: &mut Client, expected: &Expected) {
     let mut listed = client.call(METADATA, &metadata(None)).await.topics;
     listed.retain(|topic| !topic.is_internal);
     let mut names: BTreeSet<_> = listed.into_iter().filter_map(|topic| topic.name).collect();
-    names.retain(|name| !expected.is_transactional(name));
+    names.retain(|name| !expected.has_own_check(name));
     assert_eq!(names, expected.topics.keys().map(|key| name(key)).collect());
     for (topic, expected) in &expected.topics {
         let found = client.describe(topic).await;
@@ -361,7 +365,7 @@ async fn check_groups(clients: &mut Clients, expected: &Expected) {
             listed.extend(
                 groups
                     .into_iter()
-                    .filter(|group| !expected.is_transactional(&group.group_id))
+                    .filter(|group| !expected.has_own_check(&group.group_id))
                     .map(|group| (group.group_id.clone(), group)),
             );
         }

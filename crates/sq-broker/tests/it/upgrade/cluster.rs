@@ -16,20 +16,26 @@ use tokio::sync::watch;
 use super::{check_and_extend, check_user_and_acl, settings, start_broker, unpack, verify};
 use crate::support::block_on;
 
-/// Maps the peer addresses that the fixture has stored to free ports.
-#[derive(Debug, Default)]
-struct Remapped(Mutex<BTreeMap<String, SocketAddr>>);
+/// Maps the peer addresses that the fixture has stored to free ports, once their brokers listen.
+#[derive(Debug)]
+struct Remapped(Mutex<BTreeMap<String, Option<SocketAddr>>>);
 
 #[async_trait]
 impl Network for Remapped {
     async fn listen(&self, address: &str) -> io::Result<Box<dyn Listener>> {
         let listener = TcpNetwork.listen("127.0.0.1:0").await?;
-        self.0.lock().insert(address.into(), listener.local_addr()?);
+        self.0
+            .lock()
+            .insert(address.into(), Some(listener.local_addr()?));
         Ok(listener)
     }
 
     async fn connect(&self, address: &str) -> io::Result<Box<dyn Stream>> {
-        let bound = self.0.lock().get(address).copied();
+        let stored = self.0.lock().get(address).copied();
+        let Some(bound) = stored else {
+            // The source of a mirror, which the test has started.
+            return TcpNetwork.connect(address).await;
+        };
         let bound = bound.ok_or(io::ErrorKind::ConnectionRefused)?;
         TcpNetwork.connect(&bound.to_string()).await
     }
@@ -43,7 +49,8 @@ pub(super) fn with_cluster(
     seed: u64,
     check: impl AsyncFnOnce(&[SocketAddr]),
 ) {
-    let network = Arc::new(Remapped::default());
+    let unbound = peers.iter().map(|peer| (peer.clone(), None));
+    let network = Arc::new(Remapped(Mutex::new(unbound.collect())));
     let (stop, stopped) = watch::channel(false);
     let start = async |(id, peer): (u64, &String)| {
         let mut settings = settings(dir, &format!("broker-{id}"));

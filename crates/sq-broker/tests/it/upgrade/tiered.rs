@@ -14,12 +14,13 @@ use super::cluster::with_cluster;
 use super::transactions::{self, BACKED_UP, OPEN};
 use super::{
     Clients, Expected, check_and_extend, check_groups, check_metadata, check_records,
-    check_time_lookups, check_user_and_acl, run, settings, start_broker, unpack, verify,
+    check_time_lookups, check_user_and_acl, features, run, settings, start_broker, unpack, verify,
 };
 use crate::commands;
 use crate::support::{Batch, LIST_OFFSETS, block_on, name};
 
 const EARLIEST_LOCAL: i64 = -4;
+const STARTS: usize = 2;
 
 /// Runs `check` against a broker on the fixture's `data` and `bucket`, and stops it.
 fn with_broker(dir: &Path, now_ms: u64, seed: u64, check: impl AsyncFnOnce(&[SocketAddr])) {
@@ -61,11 +62,14 @@ fn check_opens(fixture: &str) {
     let dir = tempfile::tempdir().unwrap();
     let mut expected = unpack(fixture, dir.path());
     let (peers, now_ms) = (expected.peers.clone(), expected.written_at_ms);
+    if !expected.features.is_empty() {
+        features::check_only_in_journal(dir.path(), &expected);
+    }
     if peers.is_empty() {
         verify(&dir.path().join("data"));
     }
     // The second start reads what the upgrade wrote.
-    for seed in 0..2 {
+    for (seed, earlier_starts) in (0..).zip(0..STARTS) {
         let check = async |brokers: &[SocketAddr]| {
             let clients = &mut Clients::connect(brokers).await;
             check_only_in_bucket(clients, &expected).await;
@@ -76,6 +80,12 @@ fn check_opens(fixture: &str) {
                 }
                 transactions::check(clients, OPEN).await;
             }
+            if !expected.features.is_empty() {
+                features::check_quotas_and_settings(brokers[0], true);
+                features::check_share_group(brokers[0], earlier_starts == 0);
+                features::check_copies(brokers[0], earlier_starts);
+                features::resume_mirror(dir.path(), brokers[0], earlier_starts).await;
+            }
             commands::sq(brokers[0], "backup", "").unwrap();
         };
         if peers.is_empty() {
@@ -84,18 +94,25 @@ fn check_opens(fixture: &str) {
             with_cluster(dir.path(), &peers, now_ms, seed, check);
         }
     }
-    check_restore(dir.path(), expected, OPEN);
+    check_restore(dir.path(), expected, STARTS);
 }
 
 /// Restores the bucket as the release left it.
 fn check_restores(fixture: &str) {
     let dir = tempfile::tempdir().unwrap();
-    let expected = unpack(fixture, dir.path());
-    check_restore(dir.path(), expected, BACKED_UP);
+    let mut expected = unpack(fixture, dir.path());
+    // These records came after the backup.
+    if let Some(journaled) = expected.topics.get_mut("journaled") {
+        for partition in &mut journaled.partitions {
+            (partition.end, partition.batches) = (0, Vec::new());
+        }
+    }
+    check_restore(dir.path(), expected, 0);
 }
 
-/// Restores a standalone broker, which must have the transactions up to `last_transaction`.
-fn check_restore(dir: &Path, mut expected: Expected, last_transaction: usize) {
+/// Restores a standalone broker from a fixture that [`check_opens`] has started `starts` times.
+fn check_restore(dir: &Path, mut expected: Expected, starts: usize) {
+    let last_transaction = if starts == 0 { BACKED_UP } else { OPEN };
     run(Command::new("rm").args(["-rf", "data"]).current_dir(dir));
     run(Command::new(env!("CARGO_BIN_EXE_sq"))
         .args(["restore", "bucket", "--data-dir", "data"])
@@ -113,6 +130,12 @@ fn check_restore(dir: &Path, mut expected: Expected, last_transaction: usize) {
             check_time_lookups(clients, &expected).await;
             if !expected.transactional.is_empty() {
                 transactions::check(clients, last_transaction).await;
+            }
+            if !expected.features.is_empty() {
+                // A restore drops the settings of a cluster's single brokers.
+                features::check_quotas_and_settings(brokers[0], expected.peers.is_empty());
+                features::check_share_group(brokers[0], starts == 0 && seed == 2);
+                features::check_copies(brokers[0], starts);
             }
             for (name, topic) in &mut expected.topics {
                 for (index, partition) in (0..).zip(&mut topic.partitions) {
@@ -155,4 +178,29 @@ fn restores_the_bucket_of_a_broker_of_release_0_1_1() {
 #[test]
 fn restores_the_bucket_of_a_cluster_of_release_0_1_1() {
     check_restores("v7-backup-cluster");
+}
+
+#[test]
+fn opens_a_broker_of_release_0_1_2_with_all_its_state() {
+    check_opens("v11-features");
+}
+
+#[test]
+fn opens_a_cluster_of_release_0_1_2_with_all_its_state() {
+    check_opens("v11-features-cluster");
+}
+
+#[test]
+fn restores_the_bucket_of_a_broker_of_release_0_1_2() {
+    check_restores("v11-features");
+}
+
+#[test]
+fn restores_the_bucket_of_a_cluster_of_release_0_1_2() {
+    check_restores("v11-features-cluster");
+}
+
+#[test]
+fn opens_a_cluster_of_version_12_with_all_its_state() {
+    check_opens("v12-features-cluster");
 }
