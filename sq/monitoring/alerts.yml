@@ -17,6 +17,19 @@ groups:
         annotations:
           summary: The broker is not ready; /readyz gives the reason
           runbook: sq/docs/runbooks.md#sqnotready
+      - alert: SqTaskPanicked
+        # The second term covers a panic before the first scrape.
+        expr: increase(sq_task_panics_total[15m]) > 0 or (sq_task_panics_total > 0 unless sq_task_panics_total offset 15m)
+        labels: {severity: warning}
+        annotations:
+          summary: The background task {{ $labels.task }} panicked; see the broker's log
+          runbook: sq/docs/runbooks.md#sqtaskpanicked
+      - alert: SqTaskStopped
+        expr: sq_tasks_stopped > 0
+        labels: {severity: critical}
+        annotations:
+          summary: The background task {{ $labels.task }} has stopped after a panic; restart the broker
+          runbook: sq/docs/runbooks.md#sqtaskstopped
       - alert: SqNoController
         expr: sq_raft_has_leader == 0
         for: 1m
@@ -262,6 +275,13 @@ groups:
         annotations:
           summary: The broker cannot read the OAuth issuer's keys
           runbook: sq/docs/runbooks.md#sqoauthkeysfailing
+      - alert: SqOAuthNoKeys
+        expr: sq_oauth_keys == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: The broker has no usable key of the OAuth issuer, so every OAuth login fails
+          runbook: sq/docs/runbooks.md#sqoauthnokeys
       - alert: SqMirrorBehind
         expr: sq_mirror_lag_seconds > 300 unless sq_mirror_paused == 1
         for: 5m

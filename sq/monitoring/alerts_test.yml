@@ -52,6 +52,9 @@ tests:
       - {series: 'sq_limited_connections_total{reason="displaced"}', values: 0x27 5x2}
       - {series: 'sq_limited_connections_total{reason="rate"}', values: 0+5x30}
       - {series: 'sq_oauth_keys_failing', values: 0x27 1x2}
+      - {series: 'sq_oauth_keys', values: 2x29 0}
+      - {series: 'sq_task_panics_total', values: 1x30}
+      - {series: 'sq_tasks_stopped', values: 0x30}
       - {series: 'sq_share_finished_records_total{outcome="exhausted", instance="1"}', values: 4x10}
       - {series: 'sq_share_finished_records_total{outcome="exhausted", instance="2"}', values: _x11 4x19}
       - {series: 'sq_share_finished_records_total{outcome="accepted"}', values: 0+5x30}
@@ -111,6 +114,10 @@ tests:
       - {series: 'sq_mirror_source_grew_topics', values: 1x30}
       - {series: 'sq_limited_connections_total{reason="displaced"}', values: 0+5x30}
       - {series: 'sq_oauth_keys_failing', values: 1x30}
+      - {series: 'sq_oauth_keys', values: 0x30}
+      - {series: 'sq_task_panics_total{instance="1"}', values: 0x25 1x4}
+      - {series: 'sq_task_panics_total{instance="2"}', values: _x26 1x4}
+      - {series: 'sq_tasks_stopped', values: 1x30}
       - {series: 'sq_share_finished_records_total{outcome="exhausted", instance="1"}', values: 4x10}
       - {series: 'sq_share_finished_records_total{outcome="exhausted", instance="2"}', values: _x11 5x19}
       - {series: 'sq_share_oldest_unfinished_seconds', values: 3600+60x30}
@@ -152,6 +159,9 @@ tests:
           - {labels: '{alertname="SqShareRecordsWaiting"}', value: 1}
           - {labels: '{alertname="SqConnectionLimit"}', value: 1}
           - {labels: '{alertname="SqOAuthKeysFailing"}', value: 1}
+          - {labels: '{alertname="SqOAuthNoKeys"}', value: 1}
+          - {labels: '{alertname="SqTaskPanicked"}', value: 2}
+          - {labels: '{alertname="SqTaskStopped"}', value: 1}
           - {labels: '{alertname="SqMirrorBehind"}', value: 1}
           - {labels: '{alertname="SqMirrorFailed"}', value: 1}
           - {labels: '{alertname="SqMirrorIncomplete"}', value: 1}

@@ -1,7 +1,7 @@
 //! Keeps an issuer's keys current, and checks tokens against them.
 //!
 //! The keys are read in the background: at the start, periodically, and when a token fits none of
-//! them. A failed read keeps the last good ones.
+//! them. A failed read keeps the last ones. Any valid key set replaces them, even an empty one.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -74,7 +74,9 @@ pub async fn check_keys<F: FileSystem>(
         fs,
         clock,
     };
-    Ok(source.read().await?.len())
+    let keys = source.read().await?;
+    keys.problem()
+        .map_or(Ok(keys.len()), |problem| Err(io::Error::other(problem)))
 }
 
 /// Whom a valid token names.
@@ -95,7 +97,7 @@ pub enum TokenError {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct KeyStatus {
     pub keys: usize,
-    /// Whether the last read failed.
+    /// Whether the last read failed, or found no usable key or too many.
     pub is_failing: bool,
 }
 
@@ -103,7 +105,7 @@ pub struct Issuer {
     settings: OAuthSettings,
     source: Box<dyn KeySource>,
     clock: Arc<dyn Clock>,
-    /// The last good keys, and whether the last read failed.
+    /// The last valid key set, and [`KeyStatus::is_failing`].
     keys: Mutex<(Option<Arc<KeySet>>, bool)>,
     /// Held during a read. It has the time of the last one that a token caused.
     reading: tokio::sync::Mutex<Option<Instant>>,
@@ -149,7 +151,9 @@ impl Issuer {
             keys: Mutex::default(),
             reading: None.into(),
         });
-        sq_sim::task::spawn(Self::refresh(Arc::downgrade(&issuer)));
+        let weak = Arc::downgrade(&issuer);
+        let refresh = move || Self::refresh(weak.clone());
+        sq_sim::task::spawn(sq_sim::task::restarting(clock, "oauth_keys", refresh));
         issuer
     }
 
@@ -170,17 +174,21 @@ impl Issuer {
 
     async fn read(&self) {
         let (read, before) = (self.source.read().await, self.status());
-        match &read {
-            Ok(keys) if before.is_failing || before.keys != keys.len() => {
+        let problem = read.as_ref().ok().and_then(KeySet::problem);
+        match (&read, &problem) {
+            (Ok(keys), Some(problem)) if !before.is_failing || before.keys != keys.len() => {
+                tracing::error!(problem, "cannot use the OAuth issuer's keys; will retry");
+            }
+            (Ok(keys), None) if before.is_failing || before.keys != keys.len() => {
                 tracing::info!(keys = keys.len(), "read the OAuth issuer's keys");
             }
-            Err(error) if !before.is_failing => {
+            (Err(error), _) if !before.is_failing => {
                 tracing::warn!(%error, kept = before.keys, "cannot read the OAuth issuer's keys; will retry");
             }
             _ => {}
         }
         let mut keys = self.keys.lock();
-        keys.1 = read.is_err();
+        keys.1 = read.is_err() || problem.is_some();
         keys.0 = read.ok().map(Arc::new).or(keys.0.take());
     }
 

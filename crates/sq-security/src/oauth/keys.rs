@@ -71,9 +71,13 @@ impl Key {
     }
 }
 
-/// At least one key.
+/// The usable keys of a valid key set. There may be none.
 #[derive(Debug)]
-pub(super) struct KeySet(Vec<Key>);
+pub(super) struct KeySet {
+    keys: Vec<Key>,
+    /// Whether keys beyond [`MAX_KEYS`] were left out.
+    is_cut: bool,
+}
 
 impl KeySet {
     /// Skips the keys that sq cannot use.
@@ -81,19 +85,26 @@ impl KeySet {
         let document: Value = serde_json::from_slice(document).unwrap_or_default();
         let listed = document.get("keys").and_then(Value::as_array);
         let listed = listed.ok_or_else(|| io::Error::other("not a JSON Web Key Set"))?;
-        let keys: Vec<_> = listed.iter().filter_map(Key::parse).collect();
-        if !(1..=MAX_KEYS).contains(&keys.len()) {
-            return Err(io::Error::other(format!(
-                "expected 1 to {MAX_KEYS} signing keys of type RSA, P-256, P-384 or Ed25519, found {}",
-                keys.len()
-            )));
-        }
+        let mut usable = listed.iter().filter_map(Key::parse);
+        let keys = usable.by_ref().take(MAX_KEYS).collect();
+        let is_cut = usable.next().is_some();
         provider::install();
-        Ok(Self(keys))
+        Ok(Self { keys, is_cut })
+    }
+
+    /// Why valid tokens may be refused.
+    pub(super) fn problem(&self) -> Option<String> {
+        if self.is_cut {
+            return Some(format!(
+                "the key set has over {MAX_KEYS} signing keys, and only the first {MAX_KEYS} are used"
+            ));
+        }
+        let none = "the key set has no signing key of type RSA, P-256, P-384 or Ed25519, so every token is refused";
+        self.keys.is_empty().then(|| none.to_owned())
     }
 
     pub(super) fn len(&self) -> usize {
-        self.0.len()
+        self.keys.len()
     }
 
     /// Returns the token's user, and the time until it expires. Keys and URLs in its header are ignored.
@@ -137,7 +148,7 @@ impl KeySet {
         validation.set_issuer(settings.issuer.as_slice());
         validation.set_audience(&settings.audience);
         let mut failure = UNKNOWN_KEY;
-        for key in &self.0 {
+        for key in &self.keys {
             if header.kid.is_some() && key.id.is_some() && header.kid != key.id {
                 continue;
             }

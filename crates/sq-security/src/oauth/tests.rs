@@ -214,9 +214,46 @@ fn keys_rotate_and_outlast_an_outage() {
     });
 }
 
+#[async_trait]
+impl KeySource for Arc<Mutex<Vec<Value>>> {
+    async fn read(&self) -> io::Result<KeySet> {
+        keys(&self.lock())
+    }
+}
+
+#[test]
+fn a_valid_set_without_a_usable_key_withdraws_the_old_keys() {
+    let unsupported = json!({ "kty": "EC", "crv": "P-521", "x": "AA", "y": "AA" });
+    let too_many = vec![SigningKey::new(2).jwk(); MAX_KEYS + 1];
+    for (successor, usable) in [(vec![], 0), (vec![unsupported], 0), (too_many, MAX_KEYS)] {
+        block_on(async {
+            let (key, clock) = (SigningKey::new(1), VirtualClock::new());
+            let listed = Arc::new(Mutex::new(vec![key.jwk()]));
+            let shared: Arc<dyn Clock> = Arc::new(clock.clone());
+            let issuer = Issuer::with_source(&settings(), Box::new(listed.clone()), &shared);
+            let token = key.sign(&claims(&json!({ "exp": 1e11 })));
+            assert!(issuer.verify(&token).await.is_ok());
+
+            *listed.lock() = successor;
+            clock.advance(Duration::from_hours(1));
+            pass(&clock, Duration::from_secs(1)).await;
+            let refused = issuer.verify(&token).await;
+            assert!(matches!(refused, Err(TokenError::Invalid(_))));
+            let status = issuer.status();
+            assert_eq!((status.keys, status.is_failing), (usable, true));
+
+            *listed.lock() = vec![key.jwk()];
+            pass(&clock, 2 * RETRY_INTERVAL).await;
+            assert!(!issuer.status().is_failing);
+            assert!(issuer.verify(&token).await.is_ok());
+        });
+    }
+}
+
 #[test]
 fn limits_match_the_manual() {
     assert_limit("OAUTHBEARER message, bytes", MAX_MESSAGE_BYTES);
     assert_limit("Keys of an OAuth issuer", MAX_KEYS);
-    assert!(keys(&vec![SigningKey::new(1).jwk(); MAX_KEYS + 1]).is_err() && keys(&[]).is_err());
+    let most = keys(&vec![SigningKey::new(1).jwk(); MAX_KEYS]).unwrap();
+    assert_eq!(most.problem(), None);
 }
