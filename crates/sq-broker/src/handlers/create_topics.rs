@@ -231,6 +231,8 @@ fn config(described: Described) -> CreatableTopicConfigs {
 
 fn refusal(error: &CreateTopicError) -> Refusal {
     let code = match error {
+        // As Kafka answers for names that differ only in `.` and `_`.
+        _ if error.is_name_collision() => ResponseError::InvalidTopicException,
         CreateTopicError::Partitions(_) => ResponseError::InvalidPartitions,
         CreateTopicError::BrokerFull { .. } => ResponseError::PolicyViolation,
         CreateTopicError::Config(TopicConfigError::Fixed {

@@ -229,6 +229,7 @@ async fn find_or_create<F: FileSystem>(
                 CreateTopicError::BrokerFull { .. } | CreateTopicError::Partitions(_) => {
                     ResponseError::PolicyViolation
                 }
+                _ if error.is_name_collision() => ResponseError::InvalidTopicException,
                 _ => ResponseError::LeaderNotAvailable,
             })
         }

@@ -10,9 +10,11 @@ use sq_config::{TopicConfigError, TopicOverrides};
 use sq_meta::internal::{Change, MirrorChange};
 use sq_meta::{BrokerId, Command, Operation};
 use sq_partition::Partition;
+use sq_partition::data_dir::DataDir;
 use sq_partition::local::backoff;
-use sq_partition::metadata::{MetaError, TopicId};
+use sq_partition::metadata::{MetaError, Metadata, TopicId};
 use sq_sim::FileSystem;
+use sq_sim::task::Backoff;
 use sq_storage::TopicName;
 use tokio::sync::MutexGuard;
 
@@ -39,6 +41,8 @@ pub(super) enum Origin {
     Mirror(String, uuid::Uuid),
 }
 
+const CANNOT_MOVE: &str = "cannot move away an existing directory of that name: ";
+
 /// A failed topic creation.
 #[derive(Debug, thiserror::Error)]
 pub enum CreateTopicError {
@@ -57,12 +61,40 @@ pub enum CreateTopicError {
     /// The metadata change failed.
     #[error(transparent)]
     Meta(#[from] MetaError),
-    /// An existing directory of that name could not be moved away.
-    #[error("cannot move away an existing directory of that name: {0}")]
+    /// The directory of that name is another topic's, or could not be moved away.
+    #[error("{prefix}{0}", prefix = if self.is_name_collision() { "" } else { CANNOT_MOVE })]
     InTheWay(#[source] io::Error),
     /// The broker is shutting down.
     #[error("the broker is stopping")]
     Stopping,
+}
+
+impl CreateTopicError {
+    /// Whether the disk cannot tell the name from another topic's.
+    pub(crate) fn is_name_collision(&self) -> bool {
+        let Self::InTheWay(error) = self else {
+            return false;
+        };
+        matches!(error.get_ref(), Some(cause) if cause.is::<NameCollision>())
+    }
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("topic {0} exists, and the broker's disk ignores letter case; choose another name")]
+struct NameCollision(TopicName);
+
+/// Like [`DataDir::move_deleted`], but keeps a directory that another topic uses too.
+pub(super) async fn move_deleted<F: FileSystem>(
+    data_dir: &DataDir<F>,
+    meta: &Metadata<F>,
+    name: &TopicName,
+    id: TopicId,
+) -> io::Result<Option<PathBuf>> {
+    if let Some(other) = meta.topic_in_directory_of(name) {
+        tracing::warn!(%name, %other, "keeping a deleted topic's directory: the disk ignores letter case, so another topic uses it too");
+        return Ok(None);
+    }
+    data_dir.move_deleted(name, id).await
 }
 
 /// A failed topic deletion.
@@ -89,6 +121,7 @@ impl<F: FileSystem> Topics<F> {
         if current.by_name.contains_key(&topic.name) {
             return Err(MetaError::TopicExists(topic.name.clone()).into());
         }
+        self.check_directory(&topic.name)?;
         self.check_replication(&topic.overrides, 1)?;
         self.check_features(&topic.overrides)
             .map_err(|error| MetaError::Unavailable(error.to_string()))?;
@@ -97,6 +130,15 @@ impl<F: FileSystem> Topics<F> {
             return Err(CreateTopicError::BrokerFull { present });
         }
         Ok(())
+    }
+
+    fn check_directory(&self, name: &TopicName) -> Result<(), CreateTopicError> {
+        match self.meta.topic_in_directory_of(name) {
+            Some(other) => Err(CreateTopicError::InTheWay(io::Error::other(NameCollision(
+                other,
+            )))),
+            None => Ok(()),
+        }
     }
 
     /// Creates a topic. Its partitions can be written to at once.
@@ -142,7 +184,9 @@ impl<F: FileSystem> Topics<F> {
         overrides: TopicOverrides,
     ) -> Result<Arc<Topic<F>>, CreateTopicError> {
         let mut name = format!("__sq_{kind}");
-        while self.current().by_name(&name).is_some() {
+        while self.current().by_name(&name).is_some()
+            || TopicName::new(&name).is_ok_and(|name| self.check_directory(&name).is_err())
+        {
             name.push('_');
         }
         let name = TopicName::new(&name).map_err(|e| MetaError::Unavailable(e.to_string()))?;
@@ -226,7 +270,11 @@ impl<F: FileSystem> Topics<F> {
     /// Finishes a deletion whose directory could not be moved, and quarantines a stray directory of this name.
     pub(super) async fn free_name(&self, name: &TopicName) -> Result<(), CreateTopicError> {
         let state = self.meta.state();
-        for (id, deleted) in state.deleted().filter(|(_, deleted)| deleted.name == *name) {
+        let is_same = |other: &TopicName| self.meta.is_same_directory(other, name);
+        for (id, deleted) in state
+            .deleted()
+            .filter(|(_, deleted)| is_same(&deleted.name))
+        {
             if self.is_clustered() {
                 return Ok(self
                     .delete_replicated(id, deleted.holders.iter().copied().collect())
@@ -323,7 +371,7 @@ impl<F: FileSystem> Topics<F> {
 
     /// Renames a deleted topic's directory to free the name, then removes it in the background.
     async fn remove_directory(&self, name: &TopicName, id: TopicId) -> io::Result<()> {
-        let mut moved = self.data_dir.move_deleted(name, id).await;
+        let mut moved = move_deleted(&self.data_dir, &self.meta, name, id).await;
         if let (Err(error), Some(reserve)) = (&moved, &self.env.wal.reserve)
             && reserve.give_back_for(error).await
         {
@@ -356,11 +404,11 @@ impl<F: FileSystem> Topics<F> {
         tracing::error!(%id, %name, %error, "cannot move a deleted topic's directory; will retry");
         let topics = Arc::downgrade(self);
         let clock = Arc::clone(&self.env.clock);
-        sq_sim::task::spawn(async move {
-            let mut pause = backoff::FIRST;
+        let removal = async move {
+            let mut pauses = Backoff::new(backoff::FIRST, backoff::LONGEST);
             loop {
+                let pause = pauses.next_delay();
                 clock.sleep(pause).await;
-                pause = (pause * 2).min(backoff::LONGEST);
                 let Some(topics) = topics.upgrade() else {
                     return;
                 };
@@ -377,7 +425,12 @@ impl<F: FileSystem> Topics<F> {
                         "cannot move a deleted topic's directory; will retry"),
                 }
             }
-        });
+        };
+        sq_sim::task::spawn(sq_sim::task::once(
+            &*self.env.clock,
+            "topic_removal",
+            removal,
+        ));
     }
 
     /// Takes the change lock and resolves any change in doubt. `None` if the broker is stopping.
@@ -413,8 +466,8 @@ impl<F: FileSystem> Topics<F> {
         let remover = remover.beside(self.env.wal.reserve.clone());
         let clock = Arc::clone(&self.env.clock);
         let removing = Arc::downgrade(&self.removing);
-        sq_sim::task::spawn(async move {
-            let mut pause = backoff::FIRST;
+        let removal = async move {
+            let mut pauses = Backoff::new(backoff::FIRST, backoff::LONGEST);
             // If the topics are dropped, the next start resumes the removal.
             while let Some(removing) = removing.upgrade() {
                 // One at a time, or concurrent removals would defeat the pacing.
@@ -424,11 +477,16 @@ impl<F: FileSystem> Topics<F> {
                 let Err(error) = done else {
                     return;
                 };
+                let pause = pauses.next_delay();
                 tracing::warn!(path = %path.display(), %error, ?pause,
                     "cannot remove a deleted topic's files; will retry");
                 clock.sleep(pause).await;
-                pause = (pause * 2).min(backoff::LONGEST);
             }
-        });
+        };
+        sq_sim::task::spawn(sq_sim::task::once(
+            &*self.env.clock,
+            "topic_removal",
+            removal,
+        ));
     }
 }

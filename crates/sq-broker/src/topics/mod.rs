@@ -202,7 +202,7 @@ impl<F: FileSystem> Topics<F> {
         let (mut moved, mut stuck) = (Vec::new(), Vec::new());
         for (id, deleted) in state.deleted() {
             // If the move fails, the tombstone keeps the name reserved.
-            match data_dir.move_deleted(&deleted.name, id).await {
+            match change::move_deleted(&data_dir, &meta, &deleted.name, id).await {
                 Ok(_) => moved.push(id),
                 Err(error) => stuck.push((deleted.name.clone(), id, error)),
             }
@@ -219,7 +219,10 @@ impl<F: FileSystem> Topics<F> {
         // A deleted topic's directory must be removed, not quarantined.
         let is_topic = |name: &TopicName| {
             state.topic_named(name).is_some()
-                || state.deleted().any(|(_, deleted)| deleted.name == *name)
+                || meta.topic_in_directory_of(name).is_some()
+                || state
+                    .deleted()
+                    .any(|(_, deleted)| meta.is_same_directory(&deleted.name, name))
         };
         for (name, path) in data_dir.quarantine_orphans(is_topic).await? {
             tracing::warn!(%name, path = %path.display(), "quarantined a directory that belongs to no topic");
@@ -282,6 +285,7 @@ impl<F: FileSystem> Topics<F> {
             .meta
             .state()
             .topic(id)
+            .filter(|topic| self.meta.topic_in_directory_of(&topic.name).is_none())
             .map(|topic| TopicRecord::of(topic))
         else {
             return Ok(());
@@ -408,6 +412,8 @@ pub fn overrides_of(record: &TopicRecord) -> Result<TopicOverrides, TopicConfigE
 
 #[cfg(test)]
 mod at_once_tests;
+#[cfg(test)]
+mod case_tests;
 #[cfg(test)]
 mod reconcile_tests;
 #[cfg(test)]

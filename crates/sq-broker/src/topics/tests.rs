@@ -22,7 +22,7 @@ async fn try_start(fs: &InMemoryFileSystem, seed: u64) -> Result<TestBroker, Sta
     try_start_with(fs, seed, Arc::new(SystemClock), |_| {}).await
 }
 
-async fn start(fs: &InMemoryFileSystem, seed: u64) -> TestBroker {
+pub(super) async fn start(fs: &InMemoryFileSystem, seed: u64) -> TestBroker {
     try_start(fs, seed).await.unwrap()
 }
 
@@ -75,7 +75,7 @@ pub(super) async fn append_on(
 }
 
 /// The marks of a topic's batches.
-async fn marks(topic: &Topic<InMemoryFileSystem>) -> Vec<usize> {
+pub(super) async fn marks(topic: &Topic<InMemoryFileSystem>) -> Vec<usize> {
     let reader = topic.partition(0).unwrap().reader().await.unwrap();
     let frames = reader.read(0, 1 << 20).await.unwrap();
     frames

@@ -261,6 +261,16 @@ impl<F: FileSystem> DataDir<F> {
         self.fs.sync_dir(&self.path).await
     }
 
+    /// Whether names that differ only in letter case are one file, as on a Mac.
+    #[doc(hidden)]
+    pub async fn ignores_case(&self) -> io::Result<bool> {
+        let probe = self.path.join(STAMP_FILE.to_ascii_uppercase());
+        match self.fs.open_read_only(&probe).await {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
+            opened => opened.map(|_| true),
+        }
+    }
+
     /// The path of the disk reserve file.
     pub fn reserve_path(&self) -> PathBuf {
         self.path.join(RESERVE_FILE)

@@ -142,6 +142,8 @@ struct Inner {
     registered: OnceCell<()>,
     bucket: OnceLock<Arc<dyn Bucket>>,
     remote: OnceLock<Arc<Remote>>,
+    /// Whether topics are stored by name on a disk that ignores letter case.
+    ignores_case: bool,
 }
 
 impl<F: FileSystem> Clone for Metadata<F> {
@@ -156,11 +158,21 @@ impl<F: FileSystem> Clone for Metadata<F> {
 impl<F: FileSystem> Metadata<F> {
     /// Wraps a standalone log.
     pub fn new(log: MetaLog<F>, broker: Broker, segment_ids: SegmentIds) -> Self {
+        Self::standalone(log, broker, segment_ids, false)
+    }
+
+    fn standalone(
+        log: MetaLog<F>,
+        broker: Broker,
+        segment_ids: SegmentIds,
+        ignores_case: bool,
+    ) -> Self {
         Self {
             backend: Arc::new(Backend::Standalone(log, Box::default())),
             inner: Arc::new(Inner {
                 broker,
                 segment_ids,
+                ignores_case,
                 registered: OnceCell::new(),
                 bucket: OnceLock::new(),
                 remote: OnceLock::new(),
@@ -178,12 +190,29 @@ impl<F: FileSystem> Metadata<F> {
                     ..broker
                 },
                 segment_ids,
+                ignores_case: false,
                 registered: OnceCell::from(()),
                 bucket: OnceLock::new(),
                 remote: OnceLock::new(),
             }),
             backend: Arc::new(Backend::Clustered(cluster, OnceCell::new())),
         }
+    }
+
+    /// Whether topics of these names would have one directory.
+    #[doc(hidden)]
+    pub fn is_same_directory(&self, a: &TopicName, b: &TopicName) -> bool {
+        a == b || self.inner.ignores_case && a.as_str().eq_ignore_ascii_case(b.as_str())
+    }
+
+    /// A topic of another name that has the directory of `name`, because the disk ignores letter case.
+    #[doc(hidden)]
+    pub fn topic_in_directory_of(&self, name: &TopicName) -> Option<TopicName> {
+        let state = self.inner.ignores_case.then(|| self.state())?;
+        let mut others = state.topics().map(|topic| &topic.name);
+        others
+            .find(|other| *other != name && self.is_same_directory(other, name))
+            .cloned()
     }
 
     /// The cluster that replicates the metadata; `None` for a standalone broker.

@@ -111,8 +111,9 @@ pub async fn open<F: FileSystem>(
         ..config.store
     };
     config.commit_delay = setup.commit_delay;
+    let ignores_case = data_dir.ignores_case().await.map_err(io)?;
     let log = MetaLog::open(Arc::clone(&fs), config).await?;
-    let metadata = Metadata::new(log, setup.broker, setup.segment_ids);
+    let metadata = Metadata::standalone(log, setup.broker, setup.segment_ids, ignores_case);
     // A broker registers before any topic is created, so a log without brokers is empty.
     if must_be_there && metadata.state().brokers().len() == 0 {
         metadata.close().await;

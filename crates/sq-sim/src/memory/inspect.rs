@@ -31,6 +31,14 @@ impl State {
     }
 }
 
+impl InMemoryFileSystem {
+    /// Ignores letter case from now on, by using every name in lower case.
+    #[doc(hidden)]
+    pub fn ignore_case(&self) {
+        self.shared.lock().names.ignores_case = true;
+    }
+}
+
 /// Crashes.
 impl InMemoryFileSystem {
     /// Simulates a power loss. Applies `loss` to unsynced data, invalidates handles and releases locks.

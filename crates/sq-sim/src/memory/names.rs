@@ -40,6 +40,7 @@ pub(super) struct Names {
     directories: BTreeMap<Ino, Directory>,
     pending: UnsyncedNames,
     next_ino: Ino,
+    pub(super) ignores_case: bool,
 }
 
 impl Names {
@@ -48,12 +49,13 @@ impl Names {
             directories: BTreeMap::from([(ROOT, Directory::default())]),
             pending: UnsyncedNames::default(),
             next_ino: ROOT + 1,
+            ignores_case: false,
         }
     }
 
     pub(super) fn resolve(&self, path: &Path, view: View) -> io::Result<Node> {
         let mut node = Node::Directory(ROOT);
-        for name in components(path)? {
+        for name in components(path, self.ignores_case)? {
             let entries = self.directory(node)?.entries(view);
             node = *entries.get(&name).ok_or(io::ErrorKind::NotFound)?;
         }
@@ -70,7 +72,7 @@ impl Names {
     }
 
     fn slot(&self, path: &Path) -> io::Result<Slot> {
-        let mut names = components(path)?;
+        let mut names = components(path, self.ignores_case)?;
         let name = names.pop().ok_or(io::ErrorKind::InvalidInput)?;
         let parent = self.resolve(&names.iter().collect::<PathBuf>(), View::Now)?;
         match parent {
@@ -107,7 +109,7 @@ impl Names {
 
     pub(super) fn create_dir_all(&mut self, path: &Path) -> io::Result<()> {
         let mut dir = ROOT;
-        let mut names = components(path)?.into_iter().peekable();
+        let mut names = components(path, self.ignores_case)?.into_iter().peekable();
         while let Some(name) = names.next() {
             let at = Slot { dir, name };
             dir = match self.get(&at) {
@@ -161,7 +163,10 @@ impl Names {
 
     /// Renames an entry and returns the file it replaced, if any.
     pub(super) fn rename(&mut self, from: &Path, to: &Path) -> io::Result<Option<Ino>> {
-        let (old, new) = (components(from)?, components(to)?);
+        let (old, new) = (
+            components(from, self.ignores_case)?,
+            components(to, self.ignores_case)?,
+        );
         let (from, to) = (self.slot(from)?, self.slot(to)?);
         let node = self.get(&from).ok_or(io::ErrorKind::NotFound)?;
         if new.len() > old.len() && new.starts_with(&old) {
@@ -320,10 +325,11 @@ impl Names {
 }
 
 /// A path's components, with `.` and `..` resolved lexically.
-fn components(path: &Path) -> io::Result<Vec<OsString>> {
+fn components(path: &Path, ignores_case: bool) -> io::Result<Vec<OsString>> {
     let mut names = Vec::new();
     for component in path.components() {
         match component {
+            Component::Normal(name) if ignores_case => names.push(name.to_ascii_lowercase()),
             Component::Normal(name) => names.push(name.to_owned()),
             Component::ParentDir => {
                 names.pop();

@@ -143,6 +143,17 @@ impl SegmentHeader {
         })
     }
 
+    /// Whether it has a valid topic name that one damaged byte of `expected` cannot explain.
+    #[doc(hidden)]
+    pub fn names_another_topic(&self, expected: &Self) -> bool {
+        let pairs = self.topic.iter().zip(&expected.topic);
+        let differences = pairs.filter(|(found, expected)| found != expected).count()
+            + usize::from(self.topic_len != expected.topic_len);
+        let name = self.topic.get(..self.clamped_topic_len());
+        let name = str::from_utf8(name.unwrap_or_default());
+        differences > 1 && name.is_ok_and(|name| TopicName::new(name).is_ok())
+    }
+
     /// The length of the name's part in the header.
     fn clamped_topic_len(&self) -> usize {
         usize::from(self.topic_len).min(HEADER_TOPIC_LEN)

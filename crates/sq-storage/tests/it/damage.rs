@@ -819,6 +819,20 @@ fn bad_segment_header_fails_open_unless_the_manifest_lists_it() {
 }
 
 #[test]
+fn another_topics_directory_fails_open_despite_its_manifest() {
+    block_on(async {
+        let machine = Machine::new(34);
+        let mut log = machine.open_as("orders", 0).await.unwrap();
+        log.append(None, &value(0), &[], 0).await.unwrap();
+        log.close().await.unwrap();
+        let (from, to) = (Path::new("/data/orders"), Path::new("/data/payments"));
+        machine.fs.rename(from, to).await.unwrap();
+        let error = machine.open_as("payments", 0).await.unwrap_err();
+        assert!(matches!(error, Error::SegmentHeader { .. }), "{error}");
+    });
+}
+
+#[test]
 fn a_header_only_segment_is_no_damage() {
     // A clean restart must not report an empty active segment as corrupt.
     block_on(async {

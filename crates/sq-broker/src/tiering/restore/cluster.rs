@@ -125,6 +125,9 @@ impl<F: FileSystem> Restore<F> {
         let id = id.with_context(|| path.display().to_string())?;
         let (fs, now_ms) = (Arc::clone(&self.fs), self.clock.wall_ms());
         let data_dir = DataDir::open_at(fs, path, BROKER_ID, id, now_ms).await?;
+        if data_dir.ignores_case().await? {
+            check_names_differ(&planned)?;
+        }
         let mut restored = summarize((source_cluster_id, kafka_text(id)), &chosen, &planned);
         restored.was_contested = is_contested(&source.remote.marks().await?);
         let copier = Copier {
@@ -258,4 +261,17 @@ pub(crate) async fn choose_cluster(
         "choose one of the bucket's clusters with --cluster:\n{}",
         lines.join("\n")
     )
+}
+
+/// Fails if two topics would have one directory on a disk that ignores letter case.
+fn check_names_differ(topics: &[Planned]) -> Result<()> {
+    let mut seen = BTreeMap::new();
+    for name in topics.iter().map(|topic| &topic.source.name) {
+        if let Some(other) = seen.insert(name.as_str().to_ascii_lowercase(), name) {
+            anyhow::bail!(
+                "the backup has the topics {other} and {name}, but this disk ignores letter case; restore to a case-sensitive disk"
+            );
+        }
+    }
+    Ok(())
 }

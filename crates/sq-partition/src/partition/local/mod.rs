@@ -13,6 +13,7 @@ mod lifecycle;
 mod loss;
 mod maintenance;
 mod open;
+mod owner;
 mod retention;
 mod uploaded;
 mod writer;

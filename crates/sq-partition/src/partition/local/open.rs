@@ -12,7 +12,9 @@ use sq_storage::wal::manifest::MANIFEST_NAME;
 use sq_storage::{Damage, RecoveryReport, WalConfig, WalWriter};
 
 use super::loss::{Evidence, REMEDY};
+use super::owner;
 use super::writer::PartitionHead;
+use crate::data_dir::layout;
 use crate::metadata::{MetaSource, reconcile};
 use crate::migrate::producer_snapshots;
 use crate::partition::archive::ArchiveView;
@@ -105,6 +107,12 @@ pub(super) async fn recover<F: FileSystem>(
     let (topic, partition, limits) = (id.topic.clone(), id.partition, env.limits.producers);
     let directory = config.data_dir.join(topic.as_str());
     let directory = directory.join(partition.to_string());
+    let files = layout::list(&*env.fs, &directory).await;
+    let files = files.map_err(|e| e.to_string())?;
+    if let Err(reason) = owner::check(env, id, &directory, &files).await {
+        let advice = Some(owner::REMEDY);
+        return Err(NotOpened { reason, advice });
+    }
     let evidence = Evidence::read(env, id, &config.data_dir)
         .await
         .map_err(|e| e.to_string())?;

@@ -140,14 +140,17 @@ pub(super) async fn scan<F: FileSystem>(
     let scan = scan.map_err(Error::io("read", path))?;
     // The header is synced before the first frame, so a bad header without frames is just an unfinished file.
     if let (Err(source), Some(first)) = (&scan.header, &scan.first) {
-        let is_ours = candidate.entry.is_some_and(|e| e.id == first.segment_id);
+        let header = scan.file.read_at(0, SEGMENT_HEADER_LEN).await;
+        let header = SegmentHeader::decode(&header.map_err(Error::io("read", path))?);
+        // Another topic's directory comes with a manifest that lists its segments.
+        let is_ours = candidate.entry.is_some_and(|e| e.id == first.segment_id)
+            && !header.is_ok_and(|header| header.names_another_topic(&place.header));
         let is_foreign = matches!(
             source,
             SegmentHeaderError::Place { .. } | SegmentHeaderError::Version(_)
         );
         if is_foreign && !is_ours {
-            // Never serve another partition's segment or an unknown format. If the manifest lists the segment, its
-            // header is merely damaged.
+            // Never serve another partition's segment or an unknown format. The header of one of ours is merely damaged.
             return Err(Error::SegmentHeader {
                 path: path.to_owned(),
                 source: source.clone(),
