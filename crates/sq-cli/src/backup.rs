@@ -7,7 +7,10 @@ use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
 use clap::Args;
-use sq_protocol::backup::{Backup, BucketStatus, Standing, UploadStatus, Uploads};
+use serde::de::DeserializeOwned;
+use sq_protocol::backup::{
+    Backup, BucketStatus, Standing, TakeOver, TakeOverCheck, UploadStatus, Uploads,
+};
 use sq_protocol::cluster_admin::AdminCommand;
 use sq_sim::{Clock, SystemClock};
 
@@ -29,9 +32,13 @@ pub struct BackupArgs {
     #[arg(long)]
     verify: bool,
     /// Use the bucket although it is another than before, or another copy of this cluster has used it.
-    /// Implies --verify.
+    /// Fails if that would lose records. Implies --verify.
     #[arg(long)]
     take_over: bool,
+    /// With --take-over, give up the records that only another copy of this cluster has uploaded, and those whose objects are
+    /// missing.
+    #[arg(long, requires = "take_over")]
+    accept_data_loss: bool,
     #[command(flatten)]
     format: FormatFlag,
     #[command(flatten)]
@@ -119,7 +126,11 @@ impl BackupArgs {
             standing.remedy()
         );
         // Brings this broker's topics up to date.
-        let first = self.write_manifest(&mut client, self.take_over).await?;
+        let first = if self.take_over {
+            self.take_over(&mut client, standing).await?
+        } else {
+            self.write_manifest(&mut client, false).await?
+        };
         let waiting = self.wait_for_uploads(&mut client, first.manifest).await?;
         waiting.lost().for_each(note);
         let missing = waiting.describe();
@@ -137,13 +148,63 @@ impl BackupArgs {
         }
     }
 
-    /// Its requests share a slow link with the uploads, so it may take as long as they may.
+    /// Has every leader compare the bucket with its records, and then one broker claim it.
+    async fn take_over(&self, client: &mut ClusterClient, standing: Standing) -> Result<Backup> {
+        let (mut check, mut able) = (TakeOverCheck::default(), None);
+        if self.accept_data_loss {
+            able = Some((Route::Any, TakeOver::AcceptDataLoss));
+        } else {
+            for (id, route) in client.every_broker().await? {
+                match self.call(client, route, &AdminCommand::CheckTakeOver).await {
+                    Ok(found) => {
+                        check.merge(found);
+                        able = Some((route, TakeOver::Compared(check.compared)));
+                    }
+                    // The take-over fails if this broker had anything to compare.
+                    Err(error) if error.is::<crate::TopicError>() || is_too_old(&error) => {
+                        note(format_args!(
+                            "broker {id} has not compared its records: {error}"
+                        ));
+                    }
+                    Err(error) => return Err(error),
+                }
+            }
+            check.require_no_loss()?;
+        }
+        if let Some((route, grounds)) = able {
+            match self
+                .call(client, route, &AdminCommand::TakeOver(grounds))
+                .await
+            {
+                Err(error) if is_too_old(&error) => {}
+                outcome => return outcome,
+            }
+        }
+        // An older broker would delete whatever the other copy has uploaded or merged.
+        ensure!(
+            standing != Standing::Superseded || self.accept_data_loss,
+            "no broker has checked that a take-over loses no records; upgrade the brokers or raise --wait, or stop them and \
+             use `sq restore`. --accept-data-loss skips the check"
+        );
+        self.write_manifest(client, true).await
+    }
+
     async fn write_manifest(&self, client: &mut ClusterClient, take_over: bool) -> Result<Backup> {
-        client.patience = Duration::from_millis(self.wait.unsigned_abs());
         let command = AdminCommand::WriteManifest { take_over };
-        let written = call_admin(client, Route::Any, &command).await;
+        self.call(client, Route::Any, &command).await
+    }
+
+    /// The command's requests share a slow link with the uploads, so it may take as long as they may.
+    async fn call<T: DeserializeOwned>(
+        &self,
+        client: &mut ClusterClient,
+        route: Route<'_>,
+        command: &AdminCommand,
+    ) -> Result<T> {
+        client.patience = Duration::from_millis(self.wait.unsigned_abs());
+        let answer = call_admin(client, route, command).await;
         client.patience = Duration::ZERO;
-        written
+        answer
     }
 
     /// Asks one broker how far it is. A take-over does not depend on a broker that can verify.

@@ -1,5 +1,7 @@
 //! The answers to the `ClusterAdmin` commands behind `sq backup`.
 
+use std::collections::BTreeSet;
+
 use serde::{Deserialize, Serialize};
 
 /// How far a broker's uploads are.
@@ -75,14 +77,59 @@ impl Standing {
     pub fn remedy(self) -> &'static str {
         match self {
             Self::Own => "nothing needs to be done",
-            Self::Contested | Self::Superseded => {
-                "once the other copy is gone for good, run `sq backup --take-over`"
+            Self::Superseded => {
+                "if the brokers run on an old copy of their data, stop them and use `sq restore`; otherwise, once the \
+                 other copy is gone for good, run `sq backup --take-over`"
             }
+            Self::Contested => "once the other copy is gone for good, run `sq backup --take-over`",
             Self::Foreign => {
                 "correct remote.url, or if the old bucket is gone for good, run `sq backup --take-over`"
             }
         }
     }
+}
+
+/// What brokers have found by comparing the bucket with their records.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct TakeOverCheck {
+    /// A digest of the unlisted objects whose records they have.
+    pub compared: u64,
+    /// What a take-over would lose.
+    pub losses: BTreeSet<String>,
+}
+
+impl TakeOverCheck {
+    /// Adds another broker's findings.
+    pub fn merge(&mut self, other: Self) {
+        self.compared = self.compared.wrapping_add(other.compared);
+        self.losses.extend(other.losses);
+    }
+
+    /// Fails, with the remedies, if a take-over would lose records.
+    pub fn require_no_loss(&self) -> anyhow::Result<()> {
+        const MAX_LINES: usize = 20;
+        let mut lines: Vec<_> = self.losses.iter().take(MAX_LINES).cloned().collect();
+        if self.losses.len() > MAX_LINES {
+            lines.push(format!("and {} more", self.losses.len() - MAX_LINES));
+        }
+        anyhow::ensure!(
+            lines.is_empty(),
+            "a take-over would lose records:\n  {}\n\
+             If the bucket has a later backup, stop the brokers and run `sq restore` into an empty data directory, with \
+             --before to undo a mistake. Keep the old directories, which may have records that were never uploaded. To give \
+             up the records above instead, run `sq backup --take-over --accept-data-loss`",
+            lines.join("\n  ")
+        );
+        Ok(())
+    }
+}
+
+/// The grounds for a take-over.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub enum TakeOver {
+    /// With [`TakeOverCheck::compared`] of all brokers.
+    Compared(u64),
+    AcceptDataLoss,
 }
 
 /// What a manifest covers.

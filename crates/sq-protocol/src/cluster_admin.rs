@@ -68,6 +68,10 @@ pub enum AdminCommand {
     WriteManifest {
         take_over: bool,
     },
+    /// Returns [`TakeOverCheck`](crate::backup::TakeOverCheck).
+    CheckTakeOver,
+    /// Returns [`Backup`](crate::backup::Backup).
+    TakeOver(crate::backup::TakeOver),
     Restore(crate::restore::RestoreCommand),
     Damage(crate::damage::DamageCommand),
     Mirror(crate::mirror::MirrorCommand),

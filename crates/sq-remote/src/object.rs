@@ -135,6 +135,15 @@ pub(crate) fn put_footer(index: &mut Vec<u8>, object: &TierObject) {
     index.put_u32(crc32fast::hash(index));
 }
 
+/// The size of the last row of the index and the footer.
+pub(crate) const TAIL_BYTES: u64 = (ROW_LEN + FOOTER_LEN) as u64;
+
+/// The end offset and the number of blocks, from the last [`TAIL_BYTES`]. [`decode_index`] checks them.
+pub(crate) fn decode_tail(tail: &[u8]) -> Option<(u64, u32)> {
+    let end = u64::from_be_bytes(*tail.first_chunk()?);
+    Some((end, tail.get(ROW_LEN + 16..)?.try_get_u32().ok()?))
+}
+
 /// The position of the index and the footer.
 pub(crate) fn index_bytes(object: &TierObject) -> Range<u64> {
     let len = u64::from(object.blocks) * ROW_LEN as u64 + FOOTER_LEN as u64;

@@ -19,7 +19,7 @@ use crate::bucket::{Bucket, Error, Filter, Listing, Upload};
 use crate::cache::Cache;
 use crate::keys::{Keys, Mark, ObjectKey, number_in};
 use crate::manifest::Manifest;
-use crate::object::{BLOCK_BYTES, Encoder};
+use crate::object::{BLOCK_BYTES, Encoder, TAIL_BYTES, decode_index, decode_tail, index_bytes};
 use crate::outline::Outlines;
 
 /// Totals since the start. A listing, a deletion or an upload counts once, whatever its size.
@@ -186,6 +186,28 @@ impl Remote {
         let key = self.keys.manifest(number);
         let header = self.get(&key, Some(0..Manifest::HEADER_BYTES)).await?;
         Manifest::time_ms(&header).map_err(|damage| undecodable(&key, &damage))
+    }
+
+    /// What a read needs to know of an object of this size that the metadata does not list.
+    pub async fn describe(&self, key: ObjectKey, bytes: u64) -> Result<TierObject, Error> {
+        let name = self.keys.object(key);
+        let truncated = || Error::damaged(&name, "it is truncated");
+        let start = bytes.checked_sub(TAIL_BYTES).ok_or_else(truncated)?;
+        let tail = self.get(&name, Some(start..bytes)).await?;
+        let (end, blocks) = decode_tail(&tail).ok_or_else(truncated)?;
+        let object = TierObject {
+            end,
+            bytes,
+            blocks,
+            ..TierObject::empty(key.id, key.sequence, key.base)
+        };
+        // A damaged count must not cause a download of the whole object.
+        let first = index_bytes(&object)
+            .start
+            .max(bytes.saturating_sub(BLOCK_BYTES as u64));
+        let index = self.get(&name, Some(first..bytes)).await?;
+        decode_index(&object, &index).map_err(|damage| Error::damaged(&name, damage))?;
+        Ok(object)
     }
 
     /// Begins to write `object`, which is empty.

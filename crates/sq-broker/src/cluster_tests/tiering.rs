@@ -146,3 +146,55 @@ async fn a_broker_that_still_has_the_old_bucket_is_refused_after_a_move() {
     );
     assert!(old.with_objects(|all| *all == copied));
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_cluster_that_was_rolled_back_takes_over_only_if_its_leaders_have_every_record() {
+    use sq_protocol::backup::{Backup, TakeOver, TakeOverCheck};
+
+    for has_newer in [false, true] {
+        let (mut cluster, _) = tiered(3).await;
+        cluster.append(1, 0, batch(None, 1, 10)).await;
+        let copy = |(id, disk): (&u32, &InMemoryFileSystem)| {
+            let copy = InMemoryFileSystem::with_clock(0, Arc::new(SystemClock));
+            for path in disk.files() {
+                copy.write_file(&path, disk.read_file(&path).unwrap())
+                    .unwrap();
+            }
+            (*id, copy)
+        };
+        let snapshots = cluster.disks.iter().map(copy).collect();
+        if has_newer {
+            cluster.append(1, 0, batch(None, 1, 10)).await;
+        }
+        pass(3).await;
+        let back_up = AdminCommand::WriteManifest { take_over: false };
+        cluster.admin::<Backup>(&back_up).await.unwrap();
+        cluster.kill(&[1, 2, 3]).await;
+        cluster.disks = snapshots;
+        cluster.boot(&[1, 2, 3]).await;
+        cluster.transfer(0, 2).await;
+
+        let alone = AdminCommand::WriteManifest { take_over: true };
+        let error = cluster.admin::<Backup>(&alone).await.unwrap_err();
+        assert!(error.contains("no leader has compared"), "{error}");
+        let mut check = TakeOverCheck::default();
+        for broker in cluster.brokers.values() {
+            check.merge(
+                broker
+                    .tiering
+                    .as_ref()
+                    .unwrap()
+                    .check_take_over()
+                    .await
+                    .unwrap(),
+            );
+        }
+        let loss =
+            has_newer.then_some("t/0: the bucket has records from offset 11 that the brokers lack");
+        assert_eq!(check.losses.first().map(String::as_str), loss);
+        let take_over = AdminCommand::TakeOver(TakeOver::Compared(check.compared));
+        for command in [take_over, back_up] {
+            assert_eq!(cluster.admin::<Backup>(&command).await.is_err(), has_newer);
+        }
+    }
+}

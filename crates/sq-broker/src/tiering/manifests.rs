@@ -11,8 +11,8 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use sq_meta::internal::{Backups, Change, TIER_LEVEL};
 use sq_meta::{MetaState, PartitionId};
-use sq_protocol::backup::{BackedUpPartition, BackedUpTopic, Backup, Standing};
-use sq_remote::{Manifest, ObjectKey};
+use sq_protocol::backup::{BackedUpPartition, BackedUpTopic, Backup, TakeOver};
+use sq_remote::Manifest;
 use sq_replication::membership::Cluster;
 use sq_sim::FileSystem;
 
@@ -83,64 +83,13 @@ impl<F: FileSystem> Tiering<F> {
         } else if term.copies >= COPIES {
             return Ok(());
         }
-        let revision = self.write_manifest(false).await?.revision();
+        let revision = self.write_manifest(None).await?.revision();
         // Numbering the manifest is one revision.
         if term.written.replace(revision) != revision.checked_sub(1) {
             (term.copies, term.may_have_garbage) = (0, true);
         }
         term.copies += 1;
         Ok(())
-    }
-
-    /// Fails if the bucket lacks records that the brokers have deleted, since those may still be in
-    /// the right one. The leaders upload the other missing objects again.
-    async fn check_nothing_is_left_behind(&self) -> Result<()> {
-        let (remote, state) = (&self.remote, self.meta.state());
-        let stored = remote.list(&remote.keys.data(), Box::new(|_| true)).await?;
-        let topics = self.topics()?.current();
-        for partition in topics.all().flat_map(|topic| topic.partitions()) {
-            let id = partition.archive().map(|archive| archive.view.id);
-            let Some((id, tier, chain)) =
-                id.and_then(|id| Some((id, state.tier(id)?, state.partition(id)?)))
-            else {
-                continue;
-            };
-            let mut objects = tier.objects.iter();
-            let Some(missing) =
-                objects.find(|o| !stored.contains_key(&remote.keys.object(ObjectKey::of(id, o))))
-            else {
-                continue;
-            };
-            let live_start = if partition.is_replicated() {
-                chain.log_start
-            } else {
-                partition.readable().await?.live_start_offset()
-            };
-            let (start, local_start) = state.start_offsets(id, live_start);
-            ensure!(
-                missing.base.max(start) >= local_start,
-                "the bucket lacks objects of {}, whose offsets below {local_start} are not on the brokers; copy the \
-                 objects there, or give those offsets up with `sq topic trim`",
-                partition.id()
-            );
-        }
-        Ok(())
-    }
-
-    /// Makes this the cluster's bucket, and numbers a manifest that follows all of those there.
-    async fn take_over(&self) -> Result<()> {
-        self.meta.settle().await?;
-        if self.standing(Duration::ZERO).await? == Standing::Foreign {
-            self.check_nothing_is_left_behind().await?;
-        }
-        // Another copy of the cluster may have listed garbage, by manifests of its own.
-        let (remote, keys) = (&self.remote, &self.remote.keys);
-        let lists = remote.garbage_lists().await?.into_iter();
-        remote
-            .delete(lists.map(|n| keys.garbage_list(n)).collect())
-            .await?;
-        self.number_manifest(&remote.manifests().await?).await?;
-        self.take_bucket().await
     }
 
     /// The numbers of the stored manifests. Records it if one is later than this cluster's.
@@ -161,7 +110,7 @@ impl<F: FileSystem> Tiering<F> {
     }
 
     /// Commits a number above the `stored` ones and the cluster's own.
-    async fn number_manifest(&self, stored: &[u64]) -> Result<()> {
+    pub(super) async fn number_manifest(&self, stored: &[u64]) -> Result<()> {
         let known = self.meta.state().backups().manifest;
         let backups = Backups {
             manifest: stored
@@ -176,11 +125,11 @@ impl<F: FileSystem> Tiering<F> {
     }
 
     /// Writes a manifest of everything committed so far, and returns its metadata.
-    async fn write_manifest(&self, takes_over: bool) -> Result<Arc<MetaState>> {
+    async fn write_manifest(&self, take_over: Option<TakeOver>) -> Result<Arc<MetaState>> {
         self.meta.require_feature("tiered storage", TIER_LEVEL)?;
         let (_guard, remote) = (self.manifests.writing.lock().await, &self.remote);
-        if takes_over {
-            self.take_over().await?;
+        if let Some(grounds) = take_over {
+            Box::pin(self.take_over(grounds)).await?;
         } else {
             let stored = self.list_manifests().await?;
             self.recheck_writer().await?;
@@ -219,12 +168,26 @@ impl<F: FileSystem> Tiering<F> {
         Ok(self.decoding.run(decode).await == Some(true))
     }
 
-    /// Writes a manifest, and describes what it covers.
+    /// Writes a manifest. A take-over succeeds only if it needs no other broker's comparison.
     pub(crate) async fn back_up(&self, takes_over: bool, cluster_id: &str) -> Result<Backup> {
-        if !takes_over {
+        let grounds = if takes_over {
+            let check = Box::pin(self.check_take_over()).await?;
+            check.require_no_loss()?;
+            Some(TakeOver::Compared(check.compared))
+        } else {
             self.claim_again().await?;
-        }
-        let state = self.write_manifest(takes_over).await?;
+            None
+        };
+        self.write_backup(grounds, cluster_id).await
+    }
+
+    /// Writes a manifest, and describes what it covers.
+    pub(crate) async fn write_backup(
+        &self,
+        take_over: Option<TakeOver>,
+        cluster_id: &str,
+    ) -> Result<Backup> {
+        let state = self.write_manifest(take_over).await?;
         let number = state.backups().manifest;
         ensure!(
             self.is_intact(number).await?,

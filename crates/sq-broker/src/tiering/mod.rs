@@ -11,6 +11,7 @@ mod manifests;
 mod plan;
 mod progress;
 pub(crate) mod restore;
+mod take_over;
 #[cfg(test)]
 mod tests;
 mod upload;

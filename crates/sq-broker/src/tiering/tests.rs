@@ -2,6 +2,7 @@
 
 mod mistakes;
 mod slow_bucket;
+mod take_over;
 
 use std::ops::Range;
 

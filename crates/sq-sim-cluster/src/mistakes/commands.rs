@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use rand::RngExt;
-use sq_protocol::backup::{Backup, Uploads};
+use sq_protocol::backup::{Backup, TakeOver, TakeOverCheck, Uploads};
 use sq_protocol::cluster_admin::AdminCommand;
 use sq_protocol::damage::{DamageCommand, DamageReport, SkipDamage};
 use sq_protocol::restore::{PointFilter, Progress, RestoreCommand, TopicRestore};
@@ -29,6 +29,8 @@ pub(super) enum Command {
     Backup {
         take_over: bool,
     },
+    /// A take-over that gives up what another copy of the cluster has uploaded.
+    AcceptDataLoss,
     /// Brings a deleted topic back from the newest manifest that has it.
     Restore(TopicPartition),
     /// The brokers may refuse it.
@@ -56,6 +58,13 @@ impl Command {
                     .await
             }
             Self::Backup { take_over } => back_up(brokers, *take_over).await,
+            Self::AcceptDataLoss => {
+                let command = AdminCommand::TakeOver(TakeOver::AcceptDataLoss);
+                brokers
+                    .retry(async |c| c.admin(&command).await?.result::<Backup>())
+                    .await
+                    .map(drop)
+            }
             Self::Restore(topic) => restore(brokers, topic.topic).await,
             Self::Admin(command) => {
                 let answer = brokers.retry(async |c| c.admin(command).await).await?;
@@ -86,15 +95,40 @@ async fn create(
         .await
 }
 
+/// Does what `sq backup --take-over` does first, until it succeeds.
+async fn take_bucket(brokers: &mut Brokers) -> Result<Backup> {
+    let deadline = now() + brokers.patience;
+    loop {
+        let mut check = TakeOverCheck::default();
+        for client in brokers.running() {
+            let answer = client.admin(&AdminCommand::CheckTakeOver).await;
+            let found = answer.and_then(|answer| answer.result::<TakeOverCheck>());
+            check.merge(found.unwrap_or_default());
+        }
+        let command = AdminCommand::TakeOver(TakeOver::Compared(check.compared));
+        let taken = brokers
+            .any(async |c| c.admin(&command).await?.result::<Backup>())
+            .await;
+        if taken.is_ok() || now() >= deadline {
+            return taken.with_context(|| format!("{check:?}"));
+        }
+        Turmoil.sleep(BACKOFF).await;
+    }
+}
+
 /// Does what `sq backup` does.
 async fn back_up(brokers: &mut Brokers, take_over: bool) -> Result<()> {
-    let write = async |brokers: &mut Brokers, take_over| {
-        let command = AdminCommand::WriteManifest { take_over };
+    let write = async |brokers: &mut Brokers| {
+        let command = AdminCommand::WriteManifest { take_over: false };
         brokers
             .retry(async |c| c.admin(&command).await?.result::<Backup>())
             .await
     };
-    let request = write(brokers, take_over).await?.manifest;
+    let request = if take_over {
+        take_bucket(brokers).await?.manifest
+    } else {
+        write(brokers).await?.manifest
+    };
     let command = if take_over {
         AdminCommand::Verify { request }
     } else {
@@ -123,8 +157,8 @@ async fn back_up(brokers: &mut Brokers, take_over: bool) -> Result<()> {
         }
         Turmoil.sleep(BACKOFF).await;
     }
-    write(brokers, false).await?;
-    write(brokers, false).await.map(drop)
+    write(brokers).await?;
+    write(brokers).await.map(drop)
 }
 
 /// Does what `sq restore --topic` does.

@@ -268,7 +268,8 @@ pub(super) fn clone(operator: &mut Operator) -> Result<()> {
     operator.hosts = clones.clone();
     operator.wait_for_brokers()?;
     let end = ledger.borrow().end(LOG);
-    match operator.rng.random_range(0..3) {
+    let action = operator.rng.random_range(0..3);
+    match action {
         0 => operator.run(Command::Trim(LOG, end))?,
         1 => operator.run(Command::Delete(LOG))?,
         _ => operator.write()?,
@@ -285,5 +286,9 @@ pub(super) fn clone(operator: &mut Operator) -> Result<()> {
     operator.settle()?;
     operator.read(Excused::NONE)?;
     operator.stop(clones)?;
+    if action == 2 {
+        // The bucket may have the tester's records.
+        operator.run(Command::AcceptDataLoss)?;
+    }
     operator.run(Command::Backup { take_over: true })
 }

@@ -82,6 +82,7 @@ async fn execute<F: FileSystem>(
     let cluster = || this.cluster().context(STANDALONE);
     let replicator = || this.replicator().context(STANDALONE);
     let tiering = || this.tiering.as_ref().context(NO_BUCKET);
+    let failed = |error| anyhow::anyhow!("broker {}: {error:#}", this.identity.broker_id);
     let (broker, state, force) = match parse(request)? {
         AdminCommand::Status => return Ok(success(status(this).await)),
         AdminCommand::PeerAddress => return Ok(success(cluster()?.peer_address())),
@@ -115,7 +116,14 @@ async fn execute<F: FileSystem>(
         AdminCommand::CheckBucket => return Box::pin(tiering()?.status()).await.map(success),
         AdminCommand::WriteManifest { take_over } => {
             let backup = tiering()?.back_up(take_over, &this.identity.cluster_id);
-            let failed = |error| anyhow::anyhow!("broker {}: {error:#}", this.identity.broker_id);
+            return Box::pin(backup).await.map(success).map_err(failed);
+        }
+        AdminCommand::CheckTakeOver => {
+            let check = Box::pin(tiering()?.check_take_over()).await;
+            return check.map(success).map_err(failed);
+        }
+        AdminCommand::TakeOver(grounds) => {
+            let backup = tiering()?.write_backup(Some(grounds), &this.identity.cluster_id);
             return Box::pin(backup).await.map(success).map_err(failed);
         }
         AdminCommand::Restore(command) => return Box::pin(restore::execute(this, command)).await,

@@ -159,7 +159,7 @@ impl<'a> Points<'a> {
     }
 
     /// Reports damage only if two reads return the same bytes.
-    async fn read(&self, number: u64) -> Result<Manifest, Error> {
+    pub(crate) async fn read(&self, number: u64) -> Result<Manifest, Error> {
         let (key, mut seen) = (self.remote.keys.manifest(number), Vec::new());
         for _ in 0..READS {
             let bytes = self.remote.get(&key, None).await?;

@@ -7,14 +7,14 @@ use sq_protocol::backup::Standing;
 use super::*;
 
 impl Fixture {
-    async fn uploaded(seed: u64, settings: &[(&str, &str)]) -> Self {
+    pub(super) async fn uploaded(seed: u64, settings: &[(&str, &str)]) -> Self {
         let mut fixture = Self::new(seed, settings).await;
         fixture.append(40).await;
         pass(6).await;
         fixture
     }
 
-    fn flip(&self, key: &str) {
+    pub(super) fn flip(&self, key: &str) {
         self.bucket.with_objects(|all| {
             let object = all.get_mut(key).unwrap();
             *object = [&[object[0] ^ 1], &object[1..]].concat().into();
@@ -22,7 +22,7 @@ impl Fixture {
     }
 
     /// What `sq backup` last hears of the partition.
-    async fn back_up(&self, request: u64, verifies: bool) -> UploadStatus {
+    pub(super) async fn back_up(&self, request: u64, verifies: bool) -> UploadStatus {
         for _ in 0..10 {
             self.tiering().flush(request, verifies);
             pass(1).await;
@@ -30,7 +30,11 @@ impl Fixture {
         self.tiering().flush(request, verifies).led.remove(0)
     }
 
-    async fn restart_with(&mut self, clock: Arc<dyn Clock>, change: impl FnOnce(&mut Settings)) {
+    pub(super) async fn restart_with(
+        &mut self,
+        clock: Arc<dyn Clock>,
+        change: impl FnOnce(&mut Settings),
+    ) {
         self.disk.process_crash();
         self.broker.close().await;
         let seed = self.rng.random();
@@ -38,7 +42,7 @@ impl Fixture {
         self.broker = started.await.unwrap();
     }
 
-    fn copy_disk(&self) -> InMemoryFileSystem {
+    pub(super) fn copy_disk(&self) -> InMemoryFileSystem {
         let disk = new_disk(0);
         for path in self.disk.files() {
             let content = self.disk.read_file(&path).unwrap();
@@ -72,7 +76,7 @@ impl Fixture {
         self.broker.topics.delete(id).await.unwrap();
     }
 
-    async fn standing(&self) -> Standing {
+    pub(super) async fn standing(&self) -> Standing {
         self.tiering().status().await.unwrap().standing
     }
 }
