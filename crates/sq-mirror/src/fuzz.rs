@@ -8,6 +8,7 @@ use sq_protocol::schema::{check_response, highest_checked_version};
 
 use crate::copy::batch::Comparison;
 use crate::copy::cursor::{Answer, Cursor, Local};
+use crate::copy::outcomes::Lookahead;
 
 /// The first byte selects a response or a partition's records, and the second a version or an offset.
 pub fn run(input: &[u8]) {
@@ -54,15 +55,18 @@ fn records(mut bytes: Vec<u8>, end: u64) {
     }
     let answer = Answer {
         offsets: end / 2..2 * end,
-        has_open_transaction: false,
+        stable: 2 * end,
+        may_drop_markers: !end.is_multiple_of(4),
         records: bytes.into(),
         aborted: (end % 2 == 1).then(|| vec![(0, end)]),
     };
     let local = Local {
         offsets: 0..end,
-        delete_retention_ms: Some(0),
+        delete_retention_ms: end.is_multiple_of(3).then_some(0),
+        open: end.is_multiple_of(5).then_some(0).into_iter().collect(),
     };
-    let Ok(plan) = Cursor::new(end, 0, 0).plan(&answer, &local, 0) else {
+    let Ok(plan) = Cursor::new(end, 0, 0).plan(&answer, &local, &mut Lookahead::default(), 0)
+    else {
         return;
     };
     let mut at = end;
@@ -73,7 +77,7 @@ fn records(mut bytes: Vec<u8>, end: u64) {
     assert!(plan.delete_before.is_none_or(|start| start <= end / 2));
     if let Some(first) = plan.new.first() {
         let mut comparison = Comparison::new(plan.known, true);
-        drop(comparison.check(&(end.saturating_sub(1)..end), &first.bytes));
+        drop(comparison.check(&(end.saturating_sub(1)..end), &first.bytes, Some(true)));
     }
 }
 

@@ -84,6 +84,8 @@ pub struct Shards {
 #[derive(Clone, Debug)]
 pub struct Position {
     pub(crate) offsets: Range<u64>,
+    /// The last stable offset.
+    pub(crate) stable: u64,
     pub(crate) has_open_transaction: bool,
     pub(crate) has_archive: bool,
     /// The epoch in which the metadata accepts this leader's reports.
@@ -97,6 +99,10 @@ pub trait Log: Send + Sync {
     fn position(&self) -> Option<Position>;
     fn highest_producer_id(&self, at_most: i64) -> Option<i64>;
     async fn read(&self, offset: u64) -> Result<Vec<StoredBatch>>;
+    /// Reads below the last stable offset, with annotations that say which batches have aborted.
+    async fn read_with_outcomes(&self, offset: u64, stable: u64) -> Result<Vec<StoredBatch>>;
+    /// The ids of their producers.
+    fn open_transactions(&self) -> Result<BTreeSet<i64>>;
     /// After an error, some of the batches may be stored.
     async fn append(&self, batches: Vec<NewBatch>) -> Result<()>;
     async fn delete_before(&self, offset: u64) -> Result<()>;
@@ -110,8 +116,10 @@ impl<F: FileSystem> Log for Partition<F> {
     fn position(&self) -> Option<Position> {
         let (view, reader) = (&self.archive()?.view, self.try_readable().ok()?);
         let open = self.with_state(|state, _| state.transactions.oldest_open_ms())?;
+        let (start, end) = (reader.start_offset(), reader.high_watermark());
         Some(Position {
-            offsets: reader.start_offset()..reader.high_watermark(),
+            offsets: start..end,
+            stable: reader.stable_offset(start, end),
             has_open_transaction: open.is_some(),
             has_archive: view.current().is_some(),
             epoch: view.epoch(),
@@ -128,6 +136,21 @@ impl<F: FileSystem> Log for Partition<F> {
 
     async fn read(&self, offset: u64) -> Result<Vec<StoredBatch>> {
         Ok(self.try_readable()?.read(offset, READ_BYTES).await?)
+    }
+
+    async fn read_with_outcomes(&self, offset: u64, stable: u64) -> Result<Vec<StoredBatch>> {
+        let reader = self.try_readable()?;
+        Ok(reader.read_annotated(offset, stable, READ_BYTES).await?)
+    }
+
+    fn open_transactions(&self) -> Result<BTreeSet<i64>> {
+        let open = self.with_state(|state, _| {
+            let producers = state.transactions.producers().iter();
+            producers
+                .filter_map(|(id, producer)| producer.open.map(|_| *id))
+                .collect()
+        });
+        open.context("the partition is not open")
     }
 
     async fn append(&self, batches: Vec<NewBatch>) -> Result<()> {

@@ -169,7 +169,7 @@ pub(crate) struct Source {
     brokers: BTreeMap<i32, HostPort>,
     links: BTreeMap<i32, Link>,
     pub(crate) cluster_id: String,
-    /// Whether its compaction may remove the markers of records that it keeps, as sq's does.
+    /// Whether it may lack the markers of records that it keeps, as sq does after compaction or a restore.
     pub(crate) may_drop_markers: bool,
 }
 

@@ -1,5 +1,6 @@
 //! Mirroring a scripted source, standalone and in a cluster.
 
+mod outcomes;
 mod source;
 
 use std::path::Path;
@@ -13,7 +14,6 @@ use sq_protocol::mirror::{
 use sq_sim::FileSystem;
 
 use super::*;
-use crate::http::Inspector;
 use crate::testing::batch;
 use source::{Log, Script, Topic};
 
@@ -22,7 +22,6 @@ const FILE: &str = "/source.properties";
 struct World {
     cluster: Cluster,
     source: Arc<Mutex<Script>>,
-    inspectors: BTreeMap<u32, Arc<Inspector<InMemoryFileSystem>>>,
 }
 
 impl World {
@@ -52,7 +51,6 @@ impl World {
         let mut world = Self {
             source: source::start(&cluster.network, script).await,
             cluster,
-            inspectors: BTreeMap::new(),
         };
         for id in 1..=if is_standalone { 1 } else { 3 } {
             world.boot(id).await;
@@ -68,14 +66,11 @@ impl World {
 
     async fn boot(&mut self, id: u32) {
         self.cluster.boot(&[id]).await;
-        let inspector = Inspector::start(&self.cluster.brokers[&id]);
-        self.inspectors.insert(id, inspector);
     }
 
     /// Kills the leader of partition 0, and starts it again.
     async fn crash(&mut self) {
         let id = self.leader(0);
-        self.inspectors.remove(&id);
         self.cluster.kill(&[id]).await;
         self.boot(id).await;
     }

@@ -1,8 +1,6 @@
 //! Mirroring from another sq.
 #![expect(clippy::disallowed_methods, reason = "writes a file for a real broker")]
 
-use std::process::Stdio;
-
 use tempfile::TempDir;
 
 use crate::commands::sq;
@@ -12,12 +10,22 @@ use crate::support::{Client, block_on, eventually};
 
 #[test]
 fn committed_records_whose_marker_has_expired_stay_committed() {
+    mirror_without_marker("min.compaction.lag.ms=1000000000000000");
+}
+
+#[test]
+fn committed_records_of_a_topic_that_is_no_longer_compacted_stay_committed() {
+    mirror_without_marker("cleanup.policy=delete --config retention.ms=-1");
+}
+
+/// `setting` stops compaction after it has removed a marker.
+fn mirror_without_marker(setting: &str) {
     let dir = TempDir::new().unwrap();
     let start = |name: &str| {
         let mut command = serve(&dir.path().join(name));
         command.env("SQ_COMPACTION_CHECK_INTERVAL_MS", "10");
         command.env("SQ_MIRROR_QUIET_MS", "0");
-        Process::run(command.stderr(Stdio::null()))
+        Process::run(&mut command)
     };
     let (source, target) = (start("source"), start("target"));
     block_on(async {
@@ -41,8 +49,9 @@ fn committed_records_whose_marker_has_expired_stay_committed() {
                 .all(|b| sq_protocol::batch::Marker::parse(&b).is_none())
         })
         .await;
-        let keep = "topic alter t --config min.compaction.lag.ms=1000000000000000 --delete-config max.compaction.lag.ms";
-        sq(source.address, keep, "").unwrap();
+        let keep =
+            format!("topic alter t --config {setting} --delete-config max.compaction.lag.ms");
+        sq(source.address, &keep, "").unwrap();
         producer.send(client, "t", "b=aborted").await;
         assert_eq!(producer.end(client, false).await, 0);
 

@@ -3,7 +3,7 @@
 //! A batch of records is stored unchanged. A marker is written in sq's own layout, without the coordinator epoch, which
 //! sq would read as a transaction number. A batch without records becomes part of a gap.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::ops::Range;
 
 use bytes::Bytes;
@@ -17,7 +17,7 @@ use super::failure::Failure;
 /// The largest batch that every log takes.
 pub(crate) const MAX_BATCH_BYTES: usize = 100 << 20;
 /// The most that a batch is decompressed to.
-const MAX_PLAIN_BYTES: usize = 256 << 20;
+pub(super) const MAX_PLAIN_BYTES: usize = 256 << 20;
 /// The most offsets that one batch covers.
 const MAX_SPAN: u64 = i32::MAX as u64;
 /// The most offsets of a gap: a million records per second for four years.
@@ -35,9 +35,34 @@ pub(crate) struct Copied {
     pub(crate) max_timestamp_ms: i64,
     /// Whether compaction has removed records from these offsets.
     pub(crate) is_compacted: bool,
+    /// The outcome of its transaction, if the source has reported one.
+    pub(crate) is_committed: Option<bool>,
 }
 
 impl Copied {
+    /// An empty batch in place of one that `read_committed` consumers ignore.
+    pub(super) fn hidden(offsets: Range<u64>) -> Self {
+        let count = i32::try_from(offsets.end - offsets.start).unwrap_or(i32::MAX);
+        Self {
+            offsets,
+            bytes: compacted_batch(count),
+            max_timestamp_ms: -1,
+            is_compacted: false,
+            is_committed: None,
+        }
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        BatchHeader::parse(&self.bytes).is_none_or(|header| header.record_count == 0)
+    }
+
+    /// The producer id, if these are records of a transaction.
+    pub(super) fn transaction(&self) -> Option<i64> {
+        let header = BatchHeader::parse(&self.bytes)?;
+        let is_data = header.attributes.is_transactional() && !header.attributes.is_control();
+        is_data.then_some(header.producer_id)
+    }
+
     /// Keeps the tail cache from holding on to a much larger response.
     pub(crate) fn detach(&mut self, response_bytes: usize) {
         if self.bytes.len() < response_bytes / MAX_PINNED {
@@ -66,6 +91,7 @@ pub(crate) fn gap(offsets: Range<u64>, is_compacted: bool) -> Result<Vec<Copied>
                 },
                 max_timestamp_ms: -1,
                 is_compacted,
+                is_committed: None,
             }
         });
     Ok(batches.collect())
@@ -120,7 +146,11 @@ fn next_batch(records: &mut Bytes, at: u64) -> Result<Next, Failure> {
         bytes,
         max_timestamp_ms,
         is_compacted: header.record_count <= header.last_offset_delta,
+        is_committed: None,
     });
+    // Unlike a gap, another kind of control batch cannot hide a marker.
+    let batch =
+        batch.or_else(|| (header.record_count > 0).then(|| Copied::hidden(offsets.clone())));
     Ok(Some((offsets, batch)))
 }
 
@@ -177,48 +207,11 @@ fn convert(header: &BatchHeader, bytes: Bytes) -> Result<Option<(Bytes, i64)>, &
     Ok(Some((bytes, max_timestamp_ms.max(-1))))
 }
 
-/// Takes committed batches out of their transactions unless their marker follows without a gap.
-///
-/// Unlike Kafka's, sq's compaction removes the markers of records that it keeps, so such a batch would stay open in the
-/// copy. `batches` and `aborted`, with producer ids and first offsets, are from a `read_committed` fetch.
-pub(crate) fn settle(batches: &mut [Copied], aborted: &[(i64, u64)]) {
-    let mut starts = aborted.to_vec();
-    starts.sort_by_key(|(_, first)| *first);
-    let mut starts = starts.into_iter().peekable();
-    let (mut aborting, mut unmarked, mut settled) = (BTreeSet::new(), Vec::new(), Vec::new());
-    let mut end = None;
-    for (index, batch) in batches.iter().enumerate() {
-        if end.replace(batch.offsets.end) != Some(batch.offsets.start) {
-            settled.append(&mut unmarked);
-        }
-        while let Some((producer, _)) = starts.next_if(|(_, first)| *first < batch.offsets.end) {
-            aborting.insert(producer);
-        }
-        let header = BatchHeader::parse(&batch.bytes);
-        let Some(header) = header.filter(|header| header.attributes.is_transactional()) else {
-            continue;
-        };
-        if let Some(marker) = Marker::parse(&batch.bytes) {
-            unmarked.retain(|(_, producer)| *producer != header.producer_id);
-            if !marker.is_commit {
-                aborting.remove(&header.producer_id);
-            }
-        } else if !aborting.contains(&header.producer_id) {
-            unmarked.push((index, header.producer_id));
-        }
-    }
-    for (index, _) in settled.into_iter().chain(unmarked) {
-        if let Some(batch) = batches.get_mut(index)
-            && let Some(bytes) = without_transaction(&batch.bytes)
-        {
-            batch.bytes = bytes;
-        }
-    }
-}
-
 /// Compares the source's batches of some offsets with the local ones, which arrive in order.
 pub(crate) struct Comparison {
     source: VecDeque<Copied>,
+    /// The base offsets of the source's batches that the copy lacks, in order.
+    pub(super) absent: Vec<u64>,
     /// Whether either side may lack records that the other has.
     is_compacted: bool,
 }
@@ -226,17 +219,34 @@ pub(crate) struct Comparison {
 impl Comparison {
     pub(crate) fn new(source: Vec<Copied>, is_compacted: bool) -> Self {
         Self {
-            source: source.into(),
+            source: source.into_iter().filter(|b| !b.is_empty()).collect(),
+            absent: Vec::new(),
             is_compacted,
         }
     }
 
-    /// Takes the next local batch with records. It must have its base offset.
-    pub(crate) fn check(&mut self, offsets: &Range<u64>, local: &Bytes) -> Result<(), Failure> {
+    /// Whether the source has reported the outcome of any of its batches.
+    pub(super) fn has_outcomes(&self) -> bool {
+        self.source.iter().any(|b| b.is_committed.is_some())
+    }
+
+    /// Takes the next local batch with records, and its outcome if that is known. It must have its base offset.
+    pub(crate) fn check(
+        &mut self,
+        offsets: &Range<u64>,
+        local: &Bytes,
+        is_committed: Option<bool>,
+    ) -> Result<(), Failure> {
         self.skip_to(offsets.start)?;
         let overlaps = |source: &mut Copied| source.offsets.start < offsets.end;
         let is_same = match self.source.pop_front_if(overlaps) {
-            Some(source) => source.offsets == *offsets && self.is_same(&source.bytes, local),
+            Some(source) if source.offsets != *offsets || !self.is_same(&source, local) => false,
+            Some(source) => match source.is_committed.zip(is_committed) {
+                Some((theirs, ours)) if theirs != ours => {
+                    return Err(Failure::OtherOutcome(offsets.start));
+                }
+                _ => true,
+            },
             None => self.is_compacted,
         };
         is_same.then_some(()).ok_or(Failure::Differs(offsets.start))
@@ -245,21 +255,26 @@ impl Comparison {
     /// Passes the offsets below `offset`, where the local log has no more records.
     pub(crate) fn skip_to(&mut self, offset: u64) -> Result<(), Failure> {
         while let Some(source) = self.source.pop_front_if(|s| s.offsets.end <= offset) {
-            if !self.is_compacted {
+            if !self.is_compacted && source.is_committed != Some(false) {
                 return Err(Failure::Differs(source.offsets.start));
             }
+            self.absent.push(source.offsets.start);
         }
         Ok(())
     }
 
     /// Compaction rewrites a batch, but leaves its producer and the remaining records as they were.
-    fn is_same(&self, source: &Bytes, local: &Bytes) -> bool {
+    fn is_same(&self, source: &Copied, local: &Bytes) -> bool {
+        let (is_committed, source) = (source.is_committed == Some(true), &source.bytes);
         let identity = |bytes: &Bytes| {
             let header = BatchHeader::parse(bytes)?;
             let is_control = header.attributes.is_control();
             Some((header.producer_id, header.base_sequence, is_control))
         };
-        if source.get(MAGIC_AT..) == local.get(MAGIC_AT..) {
+        let is_equal = |bytes: &Bytes| bytes.get(MAGIC_AT..) == local.get(MAGIC_AT..);
+        if is_equal(source)
+            || is_committed && without_transaction(source).as_ref().is_some_and(is_equal)
+        {
             return true;
         }
         self.is_compacted

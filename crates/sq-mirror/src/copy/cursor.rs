@@ -3,12 +3,14 @@
 //! A fetch below the local end is a check: its batches are compared with the local ones. A cursor starts with the last
 //! batch, goes back there whenever the source may have changed, and goes back to the start to verify everything.
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 
 use bytes::Bytes;
 
 use super::batch::{self, Copied};
 use super::failure::Failure;
+use super::outcomes::{self, Lookahead};
 
 /// A new leader of the source may report a lower end for a moment. After this long, it has lost records.
 const SHORTER_LIMIT_MS: u64 = 30_000;
@@ -25,7 +27,10 @@ const RATE_WINDOW_MS: u64 = 5_000;
 pub(crate) struct Answer {
     /// From the log start offset to the high watermark.
     pub(crate) offsets: Range<u64>,
-    pub(crate) has_open_transaction: bool,
+    /// The last stable offset.
+    pub(crate) stable: u64,
+    /// Whether the source may lack the markers of records that it has.
+    pub(crate) may_drop_markers: bool,
     pub(crate) records: Bytes,
     /// For a `read_committed` fetch, the producer id and first offset of each aborted transaction.
     pub(crate) aborted: Option<Vec<(i64, u64)>>,
@@ -37,6 +42,8 @@ pub(crate) struct Local {
     pub(crate) offsets: Range<u64>,
     /// `None` unless the topic is compacted.
     pub(crate) delete_retention_ms: Option<u64>,
+    /// The producers with an open transaction.
+    pub(crate) open: BTreeSet<i64>,
 }
 
 /// What to do with an answer, in this order.
@@ -62,7 +69,8 @@ pub(crate) struct Cursor {
     source_end: Option<u64>,
     /// Whether that has ever changed.
     has_grown: bool,
-    has_open_transaction: bool,
+    /// From the source's last stable offset to its end.
+    unstable: Range<u64>,
     /// Since when the source has ended where the copy does, without an open transaction.
     quiet_since_ms: Option<u64>,
     shorter_since_ms: Option<u64>,
@@ -87,7 +95,7 @@ impl Cursor {
             source_start: 0,
             source_end: None,
             has_grown: false,
-            has_open_transaction: false,
+            unstable: 0..0,
             quiet_since_ms: None,
             shorter_since_ms: None,
             complete_at_ms: now_ms,
@@ -102,6 +110,10 @@ impl Cursor {
     pub(crate) fn fetch_offset(&self, local: &Range<u64>) -> u64 {
         let first = local.start.max(self.source_start);
         self.checked.min(local.end).max(first)
+    }
+
+    pub(super) fn unstable(&self) -> &Range<u64> {
+        &self.unstable
     }
 
     /// Makes the next fetches compare the offsets from `offset` on.
@@ -137,15 +149,31 @@ impl Cursor {
         &mut self,
         answer: &Answer,
         local: &Local,
+        lookahead: &mut Lookahead,
         now_ms: u64,
     ) -> Result<Plan, Failure> {
         let (from, end) = (self.fetch_offset(&local.offsets), local.offsets.end);
         self.observe(answer, local, now_ms)?;
-        let (mut known, next) = batch::parse(answer.records.clone(), from)?;
+        let (mut known, mut next) = batch::parse(answer.records.clone(), from)?;
+        let cut = |batches: &mut Vec<Copied>, len: usize| {
+            let first = batches.drain(len..).next();
+            first.map(|first| first.offsets.start.max(from))
+        };
+        // Its transaction has ended since the last answer, and the next fetch asks for the outcome.
+        let is_decided = |b: &Copied| b.offsets.end <= answer.stable && b.transaction().is_some();
         if let Some(aborted) = &answer.aborted {
-            batch::settle(&mut known, aborted);
+            outcomes::annotate(&mut known, aborted);
+        } else if answer.may_drop_markers
+            && let Some(len) = known.iter().position(is_decided)
+        {
+            next = cut(&mut known, len).unwrap_or(next);
         }
-        let later = known.split_off(known.partition_point(|batch| batch.offsets.start < end));
+        let mut later = known.split_off(known.partition_point(|batch| batch.offsets.start < end));
+        if answer.aborted.is_some() {
+            // Compaction could remove a marker between the search and the copy.
+            let len = lookahead.settle(&mut later, next, local.delete_retention_ms.is_none());
+            next = cut(&mut later, len).unwrap_or(next);
+        }
         if known.last().is_some_and(|last| last.offsets.end > end) {
             return Err(Failure::Differs(end));
         }
@@ -166,10 +194,9 @@ impl Cursor {
             new.push(batch);
         }
         new.extend(batch::gap(at..covered, true)?);
-        // A deletion up to the local end leaves no value that a tombstone could be for.
-        let compacted = new.iter().find(|batch| batch.is_compacted);
-        if let Some(batch) = compacted.filter(|_| self.is_exposed && start < end) {
-            return Err(Failure::MayLackTombstone(batch.offsets.start));
+        // A deletion up to the local end leaves no record that a tombstone or a marker could be for.
+        if start < end {
+            self.check_gaps(&new, answer, local)?;
         }
         Ok(Plan {
             compared: from..next.min(end).max(from),
@@ -183,14 +210,27 @@ impl Cursor {
         })
     }
 
+    /// Fails if the source may have removed something that decides about records which the copy has.
+    fn check_gaps(&self, new: &[Copied], answer: &Answer, local: &Local) -> Result<(), Failure> {
+        if let Some(batch) = new.iter().find(|b| self.is_exposed && b.is_compacted) {
+            return Err(Failure::MayLackTombstone(batch.offsets.start));
+        }
+        // If markers stay for this long, `is_exposed` covers them too.
+        if !answer.may_drop_markers || local.delete_retention_ms >= Some(MIN_LAG_MS) {
+            return Ok(());
+        }
+        let gap = outcomes::gap_in_transaction(new, local.open.clone(), answer.stable);
+        gap.map_or(Ok(()), |offset| Err(Failure::MayLackMarker(offset)))
+    }
+
     fn observe(&mut self, answer: &Answer, local: &Local, now_ms: u64) -> Result<(), Failure> {
         let (end, source_end) = (local.offsets.end, answer.offsets.end);
         self.check_length(end, source_end, now_ms)?;
         self.has_grown |= self.source_end.is_some_and(|before| before != source_end);
-        if self.source_end.replace(source_end) != Some(source_end) || answer.has_open_transaction {
+        if self.source_end.replace(source_end) != Some(source_end) || answer.stable < source_end {
             self.quiet_since_ms = None;
         }
-        self.has_open_transaction = answer.has_open_transaction;
+        self.unstable = answer.stable..source_end;
         let paused_ms = std::mem::take(&mut self.paused_ms)
             .saturating_add(now_ms - std::mem::replace(&mut self.answered_ms, now_ms));
         if local.offsets.is_empty() {
@@ -214,7 +254,7 @@ impl Cursor {
             }
             self.goal.get_or_insert((source_end, now_ms));
         }
-        let is_level = end == source_end && !self.has_open_transaction;
+        let is_level = end == source_end && self.unstable.is_empty();
         self.quiet_since_ms = is_level.then(|| self.quiet_since_ms.unwrap_or(now_ms));
         let [_, newer] = self.samples;
         if now_ms - newer.0 >= RATE_WINDOW_MS {
@@ -235,7 +275,7 @@ impl Cursor {
             (None, _) => "the source has not answered yet",
             (Some(source_end), _) if source_end > end => "it is behind the source",
             (Some(source_end), _) if source_end < end => "the source is shorter than the copy",
-            _ if self.has_open_transaction => "the source has an open transaction",
+            _ if !self.unstable.is_empty() => "the source has an open transaction",
             _ if self.checked < end => "its records are being compared",
             (_, Some(since_ms)) if self.answered_ms - since_ms >= quiet_ms => return None,
             _ if self.has_grown => "the source has received writes",

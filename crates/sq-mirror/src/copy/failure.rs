@@ -1,6 +1,9 @@
 //! The reasons for which the copy of a partition stops until the operator acts.
 
 const START_OVER: &str = "delete the topic on sq, and the mirror copies it again";
+/// For a source that is an sq too.
+const COPY_AGAIN: &str =
+    "delete the topic on this cluster, not at the source, and the mirror copies it again";
 
 /// Each has the offset at which the copy stopped.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -9,6 +12,15 @@ pub(crate) enum Failure {
         "the source has other records than the copy at offset {0}, so it was truncated or replaced; {START_OVER}"
     )]
     Differs(u64),
+    #[error(
+        "the transaction at offset {0} has another outcome in the copy than at the source, so read_committed consumers \
+         get other records; {COPY_AGAIN}"
+    )]
+    OtherOutcome(u64),
+    #[error(
+        "the copy has an open transaction at offset {0} whose marker the source may have removed; {COPY_AGAIN}"
+    )]
+    MayLackMarker(u64),
     #[error(
         "the source ends at offset {source_end}, before the copy's end at {end}, so it was truncated; {START_OVER}"
     )]
@@ -40,6 +52,12 @@ pub(crate) enum Failure {
 impl Failure {
     /// Whether a retry might overlook it.
     pub(crate) fn is_final(&self) -> bool {
-        matches!(self, Self::Differs(_) | Self::MayLackTombstone(_))
+        matches!(
+            self,
+            Self::Differs(_)
+                | Self::OtherOutcome(_)
+                | Self::MayLackMarker(_)
+                | Self::MayLackTombstone(_)
+        )
     }
 }

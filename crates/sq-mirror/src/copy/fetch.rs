@@ -1,4 +1,4 @@
-//! One fetch from one broker of the source, for all the partitions that it leads.
+//! Fetches from one broker of the source, with one request for each isolation level that its partitions need.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -20,12 +20,22 @@ use crate::context::Context;
 use crate::source::{EARLIEST, LATEST, Link};
 
 const MAX_WAIT_MS: i32 = 500;
+/// The wait while other partitions have records to fetch.
+const SHORT_WAIT_MS: i32 = 10;
 /// The longest wait after the source has refused a fetch for its quota.
 const MAX_THROTTLE: Duration = Duration::from_secs(30);
 /// The first version of `Fetch` that names topics by id.
 const IDS_SINCE: i16 = 13;
 
-/// Fetches up to `max_bytes`, and stores the answers. Returns how many bytes the source sent.
+#[derive(Clone, Copy)]
+struct Options {
+    may_drop_markers: bool,
+    reads_committed: bool,
+    max_wait_ms: i32,
+    max_bytes: i32,
+}
+
+/// Fetches up to `max_bytes` at a time, and stores the answers. Returns how many bytes the source sent.
 pub(super) async fn run(
     cx: &Context,
     link: &mut Link,
@@ -33,13 +43,41 @@ pub(super) async fn run(
     slots: &mut [Slot],
     max_bytes: i32,
 ) -> Result<usize> {
+    let (committed, uncommitted): (Vec<_>, Vec<_>) = slots
+        .iter_mut()
+        .partition(|slot| lane.may_drop_markers && slot.needs_outcomes(cx));
+    let is_hurried = lane.may_drop_markers && !uncommitted.is_empty();
+    let mut bytes = 0;
+    for (slots, reads_committed) in [(uncommitted, false), (committed, true)] {
+        let options = Options {
+            may_drop_markers: lane.may_drop_markers,
+            reads_committed,
+            max_wait_ms: if is_hurried {
+                SHORT_WAIT_MS
+            } else {
+                MAX_WAIT_MS
+            },
+            max_bytes,
+        };
+        if !slots.is_empty() {
+            bytes += fetch(cx, link, slots, options).await?;
+        }
+    }
+    Ok(bytes)
+}
+
+async fn fetch(
+    cx: &Context,
+    link: &mut Link,
+    mut slots: Vec<&mut Slot>,
+    options: Options,
+) -> Result<usize> {
     // Only the first partition with records is sure to get a batch that exceeds the limits.
     slots.sort_by_key(|slot| (slot.served_ms, slot.id));
     let highest = link.connect().await?.highest::<FetchRequest>();
     let has_ids = highest >= Some(IDS_SINCE) && slots.iter().all(|s| !topic_id(s).is_nil());
     let version = if has_ids { IDS_SINCE } else { IDS_SINCE - 1 };
-    let request =
-        request(slots, has_ids, max_bytes).with_isolation_level(lane.reads_committed.into());
+    let request = request(&slots, has_ids, options);
     let response = link.call_up_to(version, &request).await?;
     sq_client::check("the source", response.error_code, None)?;
     if let (Ok(ms @ 1..), []) = (
@@ -65,7 +103,7 @@ pub(super) async fn run(
         .flat_map(BTreeMap::values)
         .map(|data| size(data))
         .sum();
-    let steps = slots.iter_mut().map(|slot| {
+    let steps = slots.into_iter().map(|slot| {
         let (name, id) = if has_ids {
             ("", topic_id(slot))
         } else {
@@ -77,12 +115,13 @@ pub(super) async fn run(
             .copied();
         async move {
             let before = slot.fetch_offset();
-            let is_out_of_range = take(cx, slot, lane, data, bytes)
-                .await
-                .unwrap_or_else(|error| {
-                    slot.fail(cx, &error);
-                    false
-                });
+            let is_out_of_range =
+                take(cx, slot, options, data, bytes)
+                    .await
+                    .unwrap_or_else(|error| {
+                        slot.fail(cx, &error);
+                        false
+                    });
             if slot.fetch_offset() > before {
                 slot.served_ms = cx.env.now_ms();
             }
@@ -98,7 +137,7 @@ fn topic_id(slot: &Slot) -> Uuid {
     slot.route.map_or(Uuid::nil(), |route| route.topic_id)
 }
 
-fn request(slots: &[Slot], has_ids: bool, max_bytes: i32) -> FetchRequest {
+fn request(slots: &[&mut Slot], has_ids: bool, options: Options) -> FetchRequest {
     let topics = slots.chunk_by(|a, b| a.topic == b.topic).filter_map(|run| {
         let partitions = run.iter().map(|slot| {
             let offset = slot.fetch_offset();
@@ -106,7 +145,7 @@ fn request(slots: &[Slot], has_ids: bool, max_bytes: i32) -> FetchRequest {
                 .with_partition(slot.index())
                 .with_current_leader_epoch(slot.route.map_or(-1, |route| route.epoch))
                 .with_fetch_offset(offset.cast_signed())
-                .with_partition_max_bytes(max_bytes / 2)
+                .with_partition_max_bytes(options.max_bytes / 2)
         });
         let (first, topic) = (run.first()?, FetchTopic::default());
         let topic = if has_ids {
@@ -117,9 +156,10 @@ fn request(slots: &[Slot], has_ids: bool, max_bytes: i32) -> FetchRequest {
         Some(topic.with_partitions(partitions.collect()))
     });
     FetchRequest::default()
-        .with_max_wait_ms(MAX_WAIT_MS)
+        .with_isolation_level(options.reads_committed.into())
+        .with_max_wait_ms(options.max_wait_ms)
         .with_min_bytes(1)
-        .with_max_bytes(max_bytes)
+        .with_max_bytes(options.max_bytes)
         .with_topics(topics.collect())
 }
 
@@ -127,13 +167,18 @@ fn request(slots: &[Slot], has_ids: bool, max_bytes: i32) -> FetchRequest {
 async fn take(
     cx: &Context,
     slot: &mut Slot,
-    lane: Lane,
+    options: Options,
     data: Option<&PartitionData>,
     response_bytes: usize,
 ) -> Result<bool> {
     let data = data.context("the source's answer leaves the partition out")?;
     match ResponseError::try_from_code(data.error_code) {
         None => {}
+        Some(ResponseError::OffsetOutOfRange | ResponseError::CorruptMessage)
+            if slot.end_search() =>
+        {
+            return Ok(false);
+        }
         Some(ResponseError::OffsetOutOfRange) => return Ok(true),
         Some(ResponseError::CorruptMessage) => {
             let offset = slot.fetch_offset();
@@ -150,9 +195,10 @@ async fn take(
         )
     });
     let answer = Answer {
-        aborted: lane.reads_committed.then(|| aborted.collect()),
+        aborted: options.reads_committed.then(|| aborted.collect()),
         offsets: data.log_start_offset.try_into().unwrap_or(0)..end,
-        has_open_transaction: (0..data.high_watermark).contains(&data.last_stable_offset),
+        stable: u64::try_from(data.last_stable_offset).map_or(end, |stable| stable.min(end)),
+        may_drop_markers: options.may_drop_markers,
         records: data.records.clone().unwrap_or_default(),
     };
     slot.store(cx, &answer, response_bytes).await?;

@@ -7,10 +7,12 @@
 //!
 //! A slot is either idle or owned by one job.
 
+mod absent;
 pub(crate) mod batch;
 pub(crate) mod cursor;
 mod failure;
 mod fetch;
+pub(crate) mod outcomes;
 mod slot;
 #[cfg(test)]
 mod tests;
@@ -248,12 +250,10 @@ async fn route(
             let by_name = by_name.filter_map(|topic| Some((topic.name.as_ref()?.as_str(), topic)));
             let (by_name, now_ms): (BTreeMap<_, _>, _) = (by_name.collect(), cx.env.now_ms());
             for slot in &mut slots {
-                let reads_committed = source.may_drop_markers
-                    && cx.env.host.delete_retention_ms(slot.id.topic).is_some();
                 match locate(
                     slot,
                     by_name.get(slot.topic.as_str()).copied(),
-                    reads_committed,
+                    source.may_drop_markers,
                     now_ms,
                 ) {
                     Ok(route) => slot.route = Some(route),
@@ -280,7 +280,7 @@ async fn route(
 fn locate(
     slot: &mut Slot,
     topic: Option<&MetadataResponseTopic>,
-    reads_committed: bool,
+    may_drop_markers: bool,
     now_ms: u64,
 ) -> Result<Route> {
     let (end, unknown) = (
@@ -309,7 +309,7 @@ fn locate(
             Ok(Route {
                 lane: Lane {
                     broker: partition.leader_id.0,
-                    reads_committed,
+                    may_drop_markers,
                 },
                 epoch: partition.leader_epoch,
                 topic_id: topic.topic_id,

@@ -1,5 +1,6 @@
 //! One partition that this broker copies, and the work that an answer of the source causes in its log.
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -11,21 +12,25 @@ use sq_protocol::mirror::PartitionStatus;
 use sq_storage::TopicName;
 use uuid::Uuid;
 
-use super::batch::{Comparison, Copied};
+use super::absent::AbsentValues;
+use super::batch::{self, Comparison, Copied};
 use super::cursor::{Answer, Cursor, Local};
 use super::failure::Failure;
+use super::outcomes::Lookahead;
 use crate::context::{Context, Observation, TICK, describe};
 use crate::host::{Log, Position};
 
 /// A copy whose last batch stays unreadable counts as paused for too long.
 const MAX_READ_TRIES: u32 = 25;
+/// One answer may report a transaction as ended just before its marker is readable. After this long, there is none.
+const MARKER_WAIT_MS: u64 = 5_000;
 
 /// One connection for fetches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Lane {
     pub(super) broker: i32,
-    /// For the compacted topics of another sq, which need [`settle`](super::batch::settle).
-    pub(super) reads_committed: bool,
+    /// Whether the copy has to ask for the [`outcomes`](super::outcomes) of transactions.
+    pub(super) may_drop_markers: bool,
 }
 
 /// Where the source serves a partition.
@@ -66,6 +71,10 @@ pub(super) struct Slot {
     /// When the source last sent records. Partitions that have waited longest are asked for first.
     pub(super) served_ms: u64,
     pub(super) cursor: Cursor,
+    lookahead: Lookahead,
+    absent: AbsentValues,
+    /// The first offset that was compared while a transaction was open there, on either side.
+    undecided_from: Option<u64>,
     /// The promotion for which the cursor has gone back.
     promotion: Option<u64>,
     missed_records: u64,
@@ -102,6 +111,9 @@ impl Slot {
             served_ms: 0,
             cursor: Cursor::new(position.offsets.end, 0, cx.env.now_ms()),
             position,
+            lookahead: Lookahead::default(),
+            absent: AbsentValues::default(),
+            undecided_from: None,
             promotion: None,
             missed_records: 0,
             error: None,
@@ -138,7 +150,23 @@ impl Slot {
     }
 
     pub(super) fn fetch_offset(&self) -> u64 {
-        self.cursor.fetch_offset(&self.position.offsets)
+        let ahead = self.lookahead.position();
+        ahead.unwrap_or_else(|| self.cursor.fetch_offset(&self.position.offsets))
+    }
+
+    /// Whether the next fetch from a source that may drop markers is `read_committed`. A compacted topic waits at an open
+    /// transaction, whose marker might not last until it is copied.
+    pub(super) fn needs_outcomes(&self, cx: &Context) -> bool {
+        self.lookahead.position().is_none()
+            && (!self.cursor.unstable().contains(&self.fetch_offset())
+                || cx.env.host.delete_retention_ms(self.id.topic).is_some())
+    }
+
+    /// Gives up the search for a marker, so that the copy gets as far as it can. Returns whether there was one.
+    pub(super) fn end_search(&mut self) -> bool {
+        let was_searching = self.lookahead.position().is_some();
+        self.lookahead.give_up(self.cursor.unstable().start);
+        was_searching
     }
 
     pub(super) fn observation(&self, cx: &Context) -> Observation {
@@ -192,6 +220,7 @@ impl Slot {
                 self.check_last_batch();
                 if verifies && end.is_none() {
                     self.cursor.check_from(0);
+                    (self.undecided_from, self.absent) = Default::default();
                 }
             }
             Order::Copy(..) | Order::Leave => {}
@@ -208,6 +237,7 @@ impl Slot {
     /// The next fetch may reach another log than the last one did.
     pub(super) fn reroute(&mut self) {
         self.route = None;
+        self.lookahead = Lookahead::default();
         self.check_last_batch();
     }
 
@@ -242,15 +272,39 @@ impl Slot {
         let Order::Copy(promotion, final_end) = self.order(&*cx.mirror()?) else {
             return Ok(());
         };
+        if let Some(from) = self.lookahead.position() {
+            self.search(answer, from);
+            return Ok(());
+        }
         let (env, end) = (&cx.env, self.position.offsets.end);
         let local = Local {
             offsets: self.position.offsets.clone(),
             delete_retention_ms: env.host.delete_retention_ms(self.id.topic),
+            open: if answer.may_drop_markers && self.position.has_open_transaction {
+                self.log.open_transactions()?
+            } else {
+                BTreeSet::new()
+            },
         };
-        let plan = self.cursor.plan(answer, &local, env.now_ms())?;
+        let plan = self
+            .cursor
+            .plan(answer, &local, &mut self.lookahead, env.now_ms())?;
         let is_compacted = local.delete_retention_ms.is_some() || self.position.has_archive;
-        let comparison = Comparison::new(plan.known, is_compacted);
-        self.compare(plan.compared, comparison).await?;
+        let mut comparison = Comparison::new(plan.known.clone(), is_compacted);
+        let undecided = answer
+            .stable
+            .min(self.position.stable)
+            .max(plan.compared.start);
+        if answer.may_drop_markers && undecided < plan.compared.end {
+            self.undecided_from = self.undecided_from.into_iter().chain([undecided]).min();
+        }
+        self.compare(plan.compared, &mut comparison).await?;
+        if promotion.is_some_and(|(_, verifies)| verifies) {
+            for batch in plan.known.iter().chain(&plan.new) {
+                let found = comparison.absent.binary_search(&batch.offsets.start);
+                self.absent.pass(batch, found.is_ok());
+            }
+        }
         let has_grown = answer.offsets.end != end || !plan.new.is_empty();
         if final_end.is_some_and(|final_end| final_end != end || has_grown) {
             self.report = Some(CopyReport::Reopened);
@@ -266,24 +320,53 @@ impl Slot {
         self.cursor.done(plan.next, new_end);
         self.position = self.log.position().context("the partition has closed")?;
         self.error = None;
-        if let Some((id, _)) = promotion.filter(|(id, _)| self.promotion == Some(*id))
+        if answer.may_drop_markers
+            && self.position.stable < new_end
+            && self.cursor.obstacle(new_end, MARKER_WAIT_MS).is_none()
+        {
+            return Err(Failure::MayLackMarker(self.position.stable).into());
+        }
+        if let Some((id, verifies)) = promotion.filter(|(id, _)| self.promotion == Some(*id))
             && final_end.is_none()
             && obstacle(&self.cursor, &self.position, env.settings.quiet_ms).is_none()
         {
-            self.end(id).await?;
+            match self.undecided_from.take().filter(|_| verifies) {
+                Some(offset) => self.cursor.check_from(offset),
+                None if verifies
+                    && let Some(offset) = self.absent.first(self.position.offsets.start) =>
+                {
+                    return Err(Failure::OtherOutcome(offset).into());
+                }
+                None => self.end(id).await?,
+            }
         }
         Ok(())
     }
 
-    async fn compare(&self, offsets: Range<u64>, mut comparison: Comparison) -> Result<()> {
-        let mut next = offsets.start;
+    fn search(&mut self, answer: &Answer, from: u64) {
+        let unstable = self.cursor.unstable().start..answer.offsets.end;
+        match batch::parse(answer.records.clone(), from) {
+            Ok((batches, next)) => self.lookahead.search(&batches, next, &unstable),
+            // The copy reports it when it gets there.
+            Err(_) => self.lookahead.give_up(unstable.start),
+        }
+    }
+
+    async fn compare(&self, offsets: Range<u64>, comparison: &mut Comparison) -> Result<()> {
+        let (mut next, stable) = (offsets.start, self.position.stable);
         while next < offsets.end {
-            let batches = self.log.read(next).await;
+            let batches = if next < stable && comparison.has_outcomes() {
+                self.log.read_with_outcomes(next, stable).await
+            } else {
+                self.log.read(next).await
+            };
             let batches = batches.with_context(|| format!("cannot read the copy at {next}"))?;
             next = batches.last().context("the copy has shrunk")?.end_offset;
             let within = batches.iter().filter(|b| b.base_offset < offsets.end);
             for batch in within.filter(|batch| !batch.is_empty()) {
-                comparison.check(&(batch.base_offset..batch.end_offset), &batch.to_bytes())?;
+                let is_committed = batch.archived.map(|known| known.aborted_from.is_none());
+                let offsets = batch.base_offset..batch.end_offset;
+                comparison.check(&offsets, &batch.to_bytes(), is_committed)?;
             }
         }
         Ok(comparison.skip_to(u64::MAX)?)

@@ -11,6 +11,13 @@ use sq_protocol::batch::{
 use super::batch::{Comparison, Copied, parse};
 use super::cursor::{Answer, Cursor, Local, Plan};
 use super::failure::Failure;
+use super::outcomes::Lookahead;
+
+impl Cursor {
+    fn plan_once(&mut self, answer: &Answer, local: &Local, now_ms: u64) -> Result<Plan, Failure> {
+        self.plan(answer, local, &mut Lookahead::default(), now_ms)
+    }
+}
 
 fn at(batch: &Bytes, offset: u64) -> Bytes {
     assign(batch, offset.cast_signed(), 7).concat().into()
@@ -44,8 +51,9 @@ fn edited(batch: &Bytes, edit: impl FnOnce(&mut Vec<u8>)) -> Bytes {
 
 fn answer(offsets: Range<u64>, batches: &[Bytes]) -> Answer {
     Answer {
+        stable: offsets.end,
         offsets,
-        has_open_transaction: false,
+        may_drop_markers: false,
         records: batches.concat().into(),
         aborted: None,
     }
@@ -55,6 +63,7 @@ fn local(offsets: Range<u64>, delete_retention_ms: Option<u64>) -> Local {
     Local {
         offsets,
         delete_retention_ms,
+        open: [].into(),
     }
 }
 
@@ -88,35 +97,79 @@ fn gaps_and_empty_batches_keep_the_offsets_contiguous() {
         empty_batch(30, 1, 1),
         batch(31..40, "cut").slice(..70),
     ];
-    let plan = checked(10).plan(&answer(0..40, &batches), &local(0..10, None), 0);
+    let plan = checked(10).plan_once(&answer(0..40, &batches), &local(0..10, None), 0);
     let plan = plan.unwrap();
     assert_eq!(shape(&plan), "c10..12 12..15 c15..20 20..21 c21..31");
     assert_eq!((plan.next, plan.delete_before), (31, None));
     assert_eq!(plan.new[1].bytes, batches[0]);
 }
 
+fn data(producer_id: i64, offset: u64) -> Bytes {
+    let mut builder = BatchBuilder::new();
+    builder.set_producer(producer_id, 0, 0);
+    builder.set_transactional();
+    builder.push(1_000, Some(b"k"), Some(b"v"), &[]);
+    at(&builder.finish(), offset)
+}
+
+fn marker(producer_id: i64, is_commit: bool, offset: u64) -> Bytes {
+    let marker = Marker {
+        producer_id,
+        producer_epoch: 0,
+        is_commit,
+        number: None,
+    };
+    at(&marker.encode(1_000), offset)
+}
+
+#[test]
+fn a_transaction_that_has_just_ended_is_fetched_again_with_its_outcome() {
+    for (stable, expected) in [(1, "0..1 1..2"), (2, "0..1")] {
+        let mut answer = answer(0..2, &[batch(0..1, "a"), data(1, 1)]);
+        (answer.stable, answer.may_drop_markers) = (stable, true);
+        let plan = checked(0).plan_once(&answer, &local(0..0, None), 0);
+        assert_eq!(shape(&plan.unwrap()), expected);
+    }
+}
+
+/// Copies a source that has one batch for each offset, with its outcome, in answers of these sizes.
+fn copy_transactions(source: &[(Bytes, Option<bool>)], sizes: &[usize]) -> Vec<Copied> {
+    let (mut cursor, mut lookahead, mut log) = (checked(0), Lookahead::default(), Vec::new());
+    let (mut end, source_end) = (0, source.len() as u64);
+    for size in sizes.iter().cycle().take(4 * source.len()) {
+        let from = lookahead.position().unwrap_or(end);
+        let (mut batches, mut aborted) = (Vec::new(), Vec::<(i64, u64)>::new());
+        for (offset, (bytes, outcome)) in
+            (0..).zip(source).filter(|(at, _)| *at >= from).take(*size)
+        {
+            let producer = BatchHeader::parse(bytes).unwrap().producer_id;
+            // Like sq, the source ends an answer where a consumer could mistake the outcome.
+            if *outcome == Some(true) && aborted.iter().any(|(id, _)| *id == producer) {
+                break;
+            }
+            aborted.extend((*outcome == Some(false)).then_some((producer, offset)));
+            batches.push(bytes.clone());
+        }
+        let mut answer = answer(0..source_end, &batches);
+        if lookahead.position().is_some() {
+            let (batches, next) = parse(answer.records, from).unwrap();
+            lookahead.search(&batches, next, &(source_end..source_end));
+            continue;
+        }
+        (answer.aborted, answer.may_drop_markers) = (Some(aborted), true);
+        let plan = cursor
+            .plan(&answer, &local(0..end, None), &mut lookahead, 0)
+            .unwrap();
+        end = plan.next;
+        cursor.done(end, end);
+        log.extend(plan.new);
+    }
+    assert_eq!(log.last().unwrap().offsets.end, source_end);
+    log
+}
+
 #[test]
 fn committed_batches_whose_marker_may_be_gone_leave_their_transaction() {
-    let data = |producer_id, offset| {
-        let mut builder = BatchBuilder::new();
-        builder.set_producer(producer_id, 0, 0);
-        builder.set_transactional();
-        builder.push(1_000, Some(b"k"), Some(b"v"), &[]);
-        at(&builder.finish(), offset)
-    };
-    let marker = |producer_id, is_commit, offset| {
-        let (producer_epoch, number) = (0, None);
-        at(
-            &Marker {
-                producer_id,
-                producer_epoch,
-                is_commit,
-                number,
-            }
-            .encode(1_000),
-            offset,
-        )
-    };
     let batches = [
         data(1, 0),
         data(1, 2),
@@ -128,7 +181,9 @@ fn committed_batches_whose_marker_may_be_gone_leave_their_transaction() {
     ];
     let mut answer = answer(0..20, &batches);
     answer.aborted = Some(vec![(3, 7), (1, 2)]);
-    let plan = checked(0).plan(&answer, &local(0..0, Some(0)), 0).unwrap();
+    let plan = checked(0)
+        .plan_once(&answer, &local(0..0, Some(0)), 0)
+        .unwrap();
     let outside = plan.new.iter().filter(|batch| {
         let header = BatchHeader::parse(&batch.bytes).unwrap();
         assert_eq!(header.crc, checksum(&batch.bytes));
@@ -139,7 +194,7 @@ fn committed_batches_whose_marker_may_be_gone_leave_their_transaction() {
         [0, 6]
     );
     let mut comparison = Comparison::new(parse(answer.records, 0).unwrap().0, true);
-    comparison.check(&(0..1), &plan.new[0].bytes).unwrap();
+    comparison.check(&(0..1), &plan.new[0].bytes, None).unwrap();
 }
 
 #[test]
@@ -157,24 +212,26 @@ fn a_later_start_is_reached_with_lost_offsets_and_counted() {
         let (mut cursor, local) = (checked(end), local(0..end, None));
         cursor.out_of_range(&(100..105), &local.offsets, 0).unwrap();
         assert_eq!(cursor.fetch_offset(&local.offsets), 100);
-        let plan = cursor.plan(&answer(100..105, &batches), &local, 0).unwrap();
+        let plan = cursor
+            .plan_once(&answer(100..105, &batches), &local, 0)
+            .unwrap();
         assert_eq!((&*shape(&plan), &plan.missed), (expected, &missed));
         let start = if batches.is_empty() { 10 } else { 100 };
         assert_eq!(plan.delete_before, Some(start));
     }
     let (mut cursor, far) = (checked(0), 5_000_000_000);
     cursor.out_of_range(&(far..far), &(0..0), 0).unwrap();
-    let plan = cursor.plan(&answer(far..far, &[]), &local(0..0, None), 0);
+    let plan = cursor.plan_once(&answer(far..far, &[]), &local(0..0, None), 0);
     let expected = "x0..2147483647 x2147483647..4294967294 x4294967294..5000000000";
     assert_eq!(shape(&plan.unwrap()), expected);
 }
 
 #[test]
 fn nothing_is_deleted_above_what_the_source_has_served() {
-    let plan = checked(10).plan(&answer(50..60, &[]), &local(0..10, None), 0);
+    let plan = checked(10).plan_once(&answer(50..60, &[]), &local(0..10, None), 0);
     assert_eq!(plan.unwrap().delete_before, Some(10));
     // The last batch has not been compared yet.
-    let plan = Cursor::new(10, 0, 0).plan(&answer(5..10, &[]), &local(0..10, None), 0);
+    let plan = Cursor::new(10, 0, 0).plan_once(&answer(5..10, &[]), &local(0..10, None), 0);
     assert_eq!(plan.unwrap().delete_before, None);
 }
 
@@ -186,13 +243,17 @@ fn a_shorter_source_fails_unless_it_recovers_soon() {
     let refused = [0, 30_000].map(|now_ms| cursor.out_of_range(&(0..9), &local.offsets, now_ms));
     assert_eq!(refused, [Ok(()), Err(shorter.clone())]);
     let mut cursor = checked(10);
-    let mut see = |end, now_ms| cursor.plan(&answer(0..end, &[]), &local, now_ms).map(drop);
+    let mut see = |end, now_ms| {
+        cursor
+            .plan_once(&answer(0..end, &[]), &local, now_ms)
+            .map(drop)
+    };
     assert_eq!(
         [see(9, 0), see(10, 20_000), see(9, 40_000)],
         [const { Ok(()) }; 3]
     );
     assert_eq!(see(9, 70_000), Err(shorter));
-    let across = checked(10).plan(&answer(0..12, &[batch(8..12, "a")]), &local, 0);
+    let across = checked(10).plan_once(&answer(0..12, &[batch(8..12, "a")]), &local, 0);
     assert_eq!(across.unwrap_err(), Failure::Differs(10));
 }
 
@@ -207,7 +268,7 @@ fn a_gap_after_a_long_pause_may_hide_a_tombstone() {
     ] {
         let (mut cursor, local) = (Cursor::new(10, paused_ms, 0), local(offsets, Some(day_ms)));
         cursor.done(10, 10);
-        let plan = cursor.plan(&answer(0..13, &[batch(next..13, "a")]), &local, 0);
+        let plan = cursor.plan_once(&answer(0..13, &[batch(next..13, "a")]), &local, 0);
         let expected = is_failure.then_some(Failure::MayLackTombstone(10));
         assert_eq!(plan.err(), expected);
     }
@@ -217,13 +278,15 @@ fn a_gap_after_a_long_pause_may_hide_a_tombstone() {
 fn a_partition_is_promoted_only_once_it_is_checked_level_and_quiet() {
     let (mut cursor, mut end) = (Cursor::new(5, 0, 0), 5);
     let mut see = |answer: Answer, now_ms| {
-        let plan = cursor.plan(&answer, &local(0..end, None), now_ms).unwrap();
+        let plan = cursor
+            .plan_once(&answer, &local(0..end, None), now_ms)
+            .unwrap();
         end = plan.new.last().map_or(end, |last| last.offsets.end);
         cursor.done(plan.next, end);
         (cursor.obstacle(end, 10_000), cursor.lag_ms(now_ms))
     };
     let open = Answer {
-        has_open_transaction: true,
+        stable: 7,
         ..answer(0..8, &[])
     };
     let watched = Some("the source is being watched for writes");
@@ -271,7 +334,8 @@ fn markers_are_decoded_whatever_their_layout_and_lose_their_number() {
     let records = [at(&widened, 4), at(&other_kind, 5)].concat();
     let (batches, end) = parse(records.into(), 4).unwrap();
     let number = None;
-    assert_eq!((batches.len(), end), (1, 6));
+    assert_eq!((batches.len(), end), (2, 6));
+    assert!(batches[1].is_empty() && !batches[1].is_compacted);
     assert_eq!(batches[0].bytes, Marker { number, ..marker }.encode(5));
 }
 
@@ -330,7 +394,7 @@ fn only_compaction_explains_a_difference() {
             let source = parse(source.concat().into(), 0)?.0;
             let mut comparison = Comparison::new(source, is_compacted);
             for batch in parse(local.concat().into(), 0)?.0 {
-                comparison.check(&batch.offsets, &batch.bytes)?;
+                comparison.check(&batch.offsets, &batch.bytes, None)?;
             }
             comparison.skip_to(u64::MAX)
         };
@@ -340,6 +404,32 @@ fn only_compaction_explains_a_difference() {
 }
 
 proptest! {
+    #[test]
+    fn outcomes_survive_any_missing_marker_and_whole_transactions_keep_their_bytes(
+        layout in prop::collection::vec((0..10, 0..3_i64, any::<bool>()), 1..30),
+        sizes in prop::collection::vec(1..8_usize, 1..5),
+    ) {
+        let source: Vec<_> = (0..).zip(layout).map(|(offset, (kind, producer, is_commit))| match kind {
+            0 => (empty_batch(u64::cast_signed(offset), 1, 0), None),
+            1..4 => (marker(producer, is_commit, offset), None),
+            _ => (data(producer, offset), Some(is_commit)),
+        }).collect();
+        let log = copy_transactions(&source, &sizes);
+        for (index, (bytes, outcome)) in source.iter().enumerate().filter(|(_, b)| b.1.is_some()) {
+            let producer = BatchHeader::parse(bytes).unwrap().producer_id;
+            let ends = |b: &Bytes| Marker::parse(b).filter(|m| m.producer_id == producer).map(|m| m.is_commit);
+            let mut later = log.iter().skip_while(|batch| batch.offsets.end <= index as u64);
+            let copied = later.next().unwrap();
+            let found = match copied.transaction() {
+                Some(_) => later.find_map(|batch| ends(&batch.bytes)),
+                None => Some(!copied.is_empty()),
+            };
+            prop_assert_eq!(found, *outcome);
+            let mut unbroken = source[index..].iter().take_while(|(b, _)| b.len() > 61);
+            prop_assert_eq!(copied.bytes == *bytes, unbroken.find_map(|(b, _)| ends(b)) == *outcome);
+        }
+    }
+
     /// Whatever the sizes of the answers, and however often an append is cut short or the cursor is replaced.
     #[test]
     fn the_copy_ends_up_with_exactly_the_sources_batches(
@@ -367,7 +457,7 @@ proptest! {
             let later = source.iter().filter(|(range, _)| range.end > from && from < end);
             let mut answer = answer(offsets.clone(), &later.map(|(_, b)| b.clone()).collect::<Vec<_>>());
             answer.records.truncate(bytes);
-            let plan = cursor.plan(&answer, &local(held.clone(), None), 0).unwrap();
+            let plan = cursor.plan_once(&answer, &local(held.clone(), None), 0).unwrap();
             for batch in plan.new.iter().take(stored) {
                 prop_assert_eq!(batch.offsets.start, held.end);
                 held.end = batch.offsets.end;

@@ -9,7 +9,9 @@ use kafka_protocol::messages::api_versions_response::ApiVersion;
 use kafka_protocol::messages::describe_configs_response::{
     DescribeConfigsResourceResult, DescribeConfigsResult,
 };
-use kafka_protocol::messages::fetch_response::{FetchableTopicResponse, PartitionData};
+use kafka_protocol::messages::fetch_response::{
+    AbortedTransaction, FetchableTopicResponse, PartitionData,
+};
 use kafka_protocol::messages::list_groups_response::ListedGroup;
 use kafka_protocol::messages::list_offsets_response::{
     ListOffsetsPartitionResponse, ListOffsetsTopicResponse,
@@ -48,6 +50,8 @@ pub(super) struct Log {
     pub(super) end: i64,
     /// The first offset of an open transaction.
     pub(super) open: Option<i64>,
+    /// The offsets of the aborted batches, which sq knows even without their markers.
+    pub(super) aborted: Vec<i64>,
     pub(super) batches: Vec<Bytes>,
 }
 
@@ -58,15 +62,30 @@ impl Log {
         self.batches.push(placed);
     }
 
-    fn read(&self, offset: i64, max_bytes: i32) -> PartitionData {
+    fn read(&self, offset: i64, max_bytes: i32, is_committed: bool) -> PartitionData {
         let is_later = |batch: &&Bytes| BatchHeader::parse(batch).unwrap().last_offset() >= offset;
-        let later: Vec<_> = self.batches.iter().filter(is_later).cloned().collect();
+        let mut later: Vec<_> = self.batches.iter().filter(is_later).cloned().collect();
+        let header = |batch: &Bytes| BatchHeader::parse(batch).unwrap();
+        let mut aborted = Vec::new();
+        if is_committed {
+            later.retain(|batch| header(batch).base_offset < self.open.unwrap_or(self.end));
+            let mut headers = later.iter().map(header).enumerate();
+            if let Some((index, first)) =
+                headers.find(|(_, h)| self.aborted.contains(&h.base_offset))
+            {
+                // Without a marker, a consumer would skip the producer's later batches too.
+                later.truncate(index + 1);
+                let listed = AbortedTransaction::default().with_first_offset(first.base_offset);
+                aborted.push(listed.with_producer_id(first.producer_id.into()));
+            }
+        }
         let mut records = Bytes::from(later.concat());
         let first_bytes = later.first().map_or(0, Bytes::len);
         records.truncate(first_bytes.max(max_bytes.try_into().unwrap()));
         let is_in_range = (self.start..=self.end).contains(&offset);
         PartitionData::default()
             .with_error_code((!is_in_range).into())
+            .with_aborted_transactions(Some(aborted))
             .with_log_start_offset(self.start)
             .with_high_watermark(self.end)
             .with_last_stable_offset(self.open.unwrap_or(self.end))
@@ -82,6 +101,7 @@ pub(super) struct Topic {
 }
 
 #[derive(Default)]
+#[expect(clippy::struct_excessive_bools, reason = "independent switches")]
 pub(super) struct Script {
     pub(super) cluster_id: &'static str,
     pub(super) topics: BTreeMap<&'static str, Topic>,
@@ -89,6 +109,8 @@ pub(super) struct Script {
     pub(super) groups: BTreeMap<&'static str, i64>,
     /// A fetch for an earlier leader epoch is refused.
     pub(super) epoch: i32,
+    /// Otherwise it passes for Apache Kafka.
+    pub(super) is_sq: bool,
     pub(super) is_down: bool,
     /// The group coordinator is loading.
     pub(super) is_loading: bool,
@@ -141,7 +163,11 @@ impl Script {
                     Some(_) if p.current_leader_epoch != self.epoch => {
                         PartitionData::default().with_error_code(74)
                     }
-                    Some(log) => log.read(p.fetch_offset, p.partition_max_bytes),
+                    Some(log) => log.read(
+                        p.fetch_offset,
+                        p.partition_max_bytes,
+                        request.isolation_level == 1,
+                    ),
                 }
                 .with_partition_index(p.partition)
             });
@@ -201,7 +227,9 @@ impl Script {
                     api.with_max_version(max)
                 };
                 let response = kafka::ApiVersionsResponse::default();
-                (response.with_api_keys(APIS.map(api).into())).encode(out, version)
+                let tokens = (!self.is_sq).then_some((ApiKey::CreateDelegationToken, 3));
+                let apis = APIS.into_iter().chain(tokens).map(api);
+                response.with_api_keys(apis.collect()).encode(out, version)
             }
             ApiKey::Metadata => self.metadata(request!()).encode(out, version),
             ApiKey::ListOffsets => self.offsets(request!()).encode(out, version),
