@@ -362,7 +362,7 @@ impl Cluster {
         });
         let closer = Closer(service);
         task::spawn_named(cluster.clock(), "metadata_log", async move {
-            closer.close_on_stop().await
+            closer.close_on_stop().await;
         });
         cluster
     }
