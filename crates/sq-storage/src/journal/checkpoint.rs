@@ -16,8 +16,9 @@ use std::io;
 use std::sync::Arc;
 
 use super::file::File;
+use super::log::to_io;
 use super::service::{MAX_FLUSHES, Phase, RETRY_DELAY, Service, closed};
-use super::store::{self, to_io};
+use super::store;
 
 /// Creates the journal when it is wanted, checkpoints it by size and by time, and retires it after a fault.
 pub(super) async fn run(service: Arc<Service>) {

@@ -46,6 +46,7 @@ mod file;
 pub mod format;
 mod fs;
 mod handle;
+mod log;
 mod pending;
 mod policy;
 mod queue;

@@ -21,8 +21,9 @@ use super::config::JournalConfig;
 use super::file::Lease;
 use super::format;
 use super::fs::{Journal, JournaledFileSystem};
+use super::log::{LOG, Store, to_io};
 use super::pending::Pending;
-use super::store::{self, Found, LOG, Store, found, list, to_io};
+use super::store::{self, Found, found, list};
 use crate::error::{Action, ReadError};
 use crate::wal::manifest::{MANIFEST_NAME, knows_start};
 

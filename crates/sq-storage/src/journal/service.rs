@@ -25,10 +25,10 @@ use super::config::JournalConfig;
 use super::file::{File, Gate, Lease};
 use super::format::{NewEntry, Write};
 use super::fs::JournaledFileSystem;
+use super::log::Store;
 use super::pending::Pending;
 use super::policy::Spread;
 use super::queue::{Group, Queue};
-use super::store::Store;
 use crate::log::Executor;
 use crate::reserve::Reserve;
 
@@ -363,7 +363,7 @@ impl Service {
             return true;
         };
         let offset = store.log.next_offset();
-        let result = store.append(payload.clone()).await;
+        let result = store.append(vec![payload.clone()]).await;
         match &result {
             Err(error) => self.degrade(error),
             Ok(()) => self.check_space(),
