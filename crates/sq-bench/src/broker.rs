@@ -151,12 +151,12 @@ pub(crate) fn log(dir: &Path) -> PathBuf {
     clippy::disallowed_methods,
     reason = "a scratch directory of a benchmark"
 )]
-fn create_dir(path: &Path) -> Result<()> {
+pub(crate) fn create_dir(path: &Path) -> Result<()> {
     fs::create_dir_all(path).with_context(|| path.display().to_string())
 }
 
 #[expect(clippy::disallowed_methods, reason = "a scratch file of a benchmark")]
-fn write(path: &Path, text: &str) -> Result<()> {
+pub(crate) fn write(path: &Path, text: &str) -> Result<()> {
     fs::write(path, text).with_context(|| path.display().to_string())
 }
 

@@ -68,6 +68,13 @@ pub(crate) fn allow_open_files() -> Result<()> {
     Ok(())
 }
 
+/// The memory that the machine can still provide without swapping.
+#[cfg(target_os = "linux")]
+pub(crate) fn available_mib() -> Result<f64> {
+    let kib = status_kib(&read("/proc/meminfo")?, "MemAvailable:");
+    Ok(kib.context("/proc/meminfo has no MemAvailable")? / KIB_PER_MIB)
+}
+
 /// The mean number of runnable tasks over the last minute.
 pub(crate) fn load() -> Result<String> {
     let text = read("/proc/loadavg")?;

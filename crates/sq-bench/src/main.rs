@@ -6,6 +6,8 @@
 mod batch;
 mod broker;
 mod cluster;
+#[cfg(target_os = "linux")]
+mod disk;
 mod fetch;
 mod floor;
 mod groups;
@@ -53,6 +55,9 @@ enum Command {
     /// The same jobs on sq and Apache Kafka, or on any running brokers. Needs python3, Java and Maven.
     #[cfg(target_os = "linux")]
     Kafka(kafka::Args),
+    /// Mounts a modelled network disk until Ctrl-C, for the --dir of another command. Needs root.
+    #[cfg(target_os = "linux")]
+    Disk(disk::Args),
     /// Produce latency and throughput, memory and start-up time.
     Produce(produce::Args),
     /// Writes to many partitions, the shared journal, closed-loop rolls and the cost of metrics.
@@ -86,6 +91,10 @@ enum Command {
     /// Subprocess: a stub broker with no log.
     #[command(hide = true)]
     StandIn(stand_in::Args),
+    /// Subprocess: serves a modelled disk.
+    #[cfg(target_os = "linux")]
+    #[command(hide = true)]
+    DiskServer(disk::server::Args),
     /// Subprocess: a tailing consumer.
     #[command(hide = true)]
     Tail(tail::Args),
@@ -95,6 +104,10 @@ fn main() -> Result<()> {
     match Cli::parse().command {
         #[cfg(target_os = "linux")]
         Command::Kafka(args) => kafka::run(&args),
+        #[cfg(target_os = "linux")]
+        Command::Disk(args) => disk::run(&args),
+        #[cfg(target_os = "linux")]
+        Command::DiskServer(args) => disk::server::run(&args),
         Command::Produce(args) => produce::run(&args),
         Command::Writes(args) => writes::run(&args),
         Command::Fetch(args) => fetch::run(&args),

@@ -5,8 +5,11 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use bytes::{Buf as _, Bytes, BytesMut};
+use kafka_protocol::ResponseError;
 use kafka_protocol::messages::metadata_request::MetadataRequestTopic;
-use kafka_protocol::messages::{MetadataRequest, MetadataResponse, ProduceRequest};
+use kafka_protocol::messages::{
+    MetadataRequest, MetadataResponse, ProduceRequest, ProduceResponse,
+};
 use kafka_protocol::protocol::Request;
 pub(crate) use sq_client::request::{Isolation, topic_name};
 use sq_client::{BlockingTransport, codec, request};
@@ -141,10 +144,14 @@ impl Connection {
         self.produced()
     }
 
+    pub(crate) fn produce_response(&mut self) -> Result<ProduceResponse> {
+        let response = Bytes::copy_from_slice(self.transport.receive()?);
+        codec::decode::<ProduceRequest>(response, PRODUCE_VERSION, PRODUCE_ID)
+    }
+
     /// Reads a produce response, checks every partition, and returns the last one's base offset.
     pub(crate) fn produced(&mut self) -> Result<i64> {
-        let response = Bytes::copy_from_slice(self.transport.receive()?);
-        let response = codec::decode::<ProduceRequest>(response, PRODUCE_VERSION, PRODUCE_ID)?;
+        let response = self.produce_response()?;
         let mut offset = None;
         for partition in response
             .responses
@@ -215,8 +222,10 @@ fn fetched(mut answer: &[u8]) -> Result<Vec<Fetched>> {
 
 fn fetched_partition(from: &mut &[u8]) -> Result<Fetched> {
     let partition = from.try_get_i32()?;
-    let error = from.try_get_i16()?;
-    ensure!(error == 0, "fetch failed with error {error}");
+    let code = from.try_get_i16()?;
+    if let Some(error) = ResponseError::try_from_code(code) {
+        return Err(error).context(format!("fetch failed with error {code}"));
+    }
     let _high_watermark = from.try_get_i64()?;
     let _last_stable_offset = from.try_get_i64()?;
     let aborted = from.try_get_i32()?;

@@ -89,34 +89,58 @@ impl Cluster {
         settings: &str,
         flags: &[Vec<String>],
     ) -> Result<Self> {
-        let mut cluster = Self {
-            sq: sq.to_owned(),
-            settings: settings.to_owned(),
-            size: flags.len(),
-            brokers: BTreeMap::new(),
-            dir: tempfile::tempdir_in(parent)?,
-        };
+        let mut cluster = Self::empty(sq, parent, settings, flags.len())?;
         for flags in flags {
-            cluster.add_with(flags)?;
+            cluster.add_with(settings, flags)?;
         }
         cluster.wait_until_healthy()?;
         Ok(cluster)
     }
 
-    /// Starts one more broker, and returns its id.
-    pub(super) fn add(&mut self) -> Result<u32> {
-        self.add_with(&[])
+    /// Starts `size` brokers. `prepare` gets each one's directory, and returns the settings for its first start.
+    #[cfg(target_os = "linux")]
+    pub(crate) fn start_prepared(
+        sq: &Path,
+        parent: &Path,
+        size: usize,
+        mut prepare: impl FnMut(&Path) -> Result<String>,
+    ) -> Result<Self> {
+        let mut cluster = Self::empty(sq, parent, "", size)?;
+        for _ in 0..size {
+            cluster.add_with(&prepare(&cluster.next_dir())?, &[])?;
+        }
+        cluster.wait_until_healthy()?;
+        Ok(cluster)
     }
 
-    fn add_with(&mut self, flags: &[String]) -> Result<u32> {
+    fn empty(sq: &Path, parent: &Path, settings: &str, size: usize) -> Result<Self> {
+        Ok(Self {
+            sq: sq.to_owned(),
+            settings: settings.to_owned(),
+            size,
+            brokers: BTreeMap::new(),
+            dir: tempfile::tempdir_in(parent)?,
+        })
+    }
+
+    fn next_dir(&self) -> PathBuf {
+        self.dir.path().join(self.brokers.len().to_string())
+    }
+
+    /// Starts one more broker, and returns its id.
+    pub(super) fn add(&mut self) -> Result<u32> {
+        self.add_with(&self.settings.clone(), &[])
+    }
+
+    fn add_with(&mut self, settings: &str, flags: &[String]) -> Result<u32> {
         let flag = if self.brokers.is_empty() {
             "--bootstrap-cluster".to_owned()
         } else {
             format!("--join={}", self.any_address()?)
         };
-        let dir = self.dir.path().join(self.brokers.len().to_string());
+        let dir = self.next_dir();
         let flags: Vec<_> = flags.iter().chain([&flag]).map(String::as_str).collect();
-        let broker = Broker::start_on(&self.sq, &dir, &self.settings, ANY_PORT, &flags)?;
+        let broker = Broker::start_on(&self.sq, &dir, settings, ANY_PORT, &flags)?;
         let status: Status = retry(|| self.query(broker.address(), &["cluster", "status"]))?;
         self.brokers.insert(status.reported_by, (broker, dir));
         Ok(status.reported_by)

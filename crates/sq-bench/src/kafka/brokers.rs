@@ -8,9 +8,11 @@ use anyhow::{Context as _, Result, bail, ensure};
 use kafka_protocol::messages::DescribeQuorumRequest;
 use kafka_protocol::messages::describe_quorum_request::{PartitionData, TopicData};
 
+use super::disks::Disks;
 use super::launcher::{self, Supervisor};
+use super::monitor::Monitor;
 use super::subject::{Mode, Source};
-use crate::broker::Broker;
+use crate::broker::{Broker, create_dir, free_address};
 use crate::cluster::brokers::Cluster;
 use crate::machine::Pid;
 use crate::wire::{Connection, topic_name};
@@ -23,13 +25,12 @@ pub(super) struct Brokers {
     pub(super) bootstrap: String,
     /// By broker id; empty for external brokers.
     pub(super) pids: BTreeMap<i32, Pid>,
+    /// In the order in which the brokers started; empty unless they are sq on modelled disks.
+    pub(super) monitors: Vec<Monitor>,
 }
 
 enum Processes {
-    Sq {
-        _broker: Broker,
-        data_dir: PathBuf,
-    },
+    Sq(Standalone),
     SqCluster(Cluster),
     Kafka {
         _supervisor: Supervisor,
@@ -38,25 +39,54 @@ enum Processes {
     External,
 }
 
+struct Standalone {
+    /// `None` once it has been killed.
+    broker: Option<Broker>,
+    binary: PathBuf,
+    dir: PathBuf,
+    settings: String,
+}
+
 impl Brokers {
-    pub(super) fn start(source: &Source, mode: Mode, dir: &Path, heap: &str) -> Result<Self> {
+    pub(super) fn start(
+        source: &Source,
+        mode: Mode,
+        dir: &Path,
+        heap: &str,
+        disks: Option<&Disks>,
+    ) -> Result<Self> {
+        let mut monitors = Vec::new();
+        let mut prepare = |binary: &Path, dir: &Path, settings: &str| {
+            let Some(disks) = disks else {
+                return Ok(settings.to_owned());
+            };
+            let (index, data_dir, http) = (monitors.len(), dir.join("data"), free_address()?);
+            create_dir(dir)?;
+            disks.place_data(index, &data_dir)?;
+            let journal = disks.place_journal(index, binary, &data_dir)?;
+            monitors.push(Monitor {
+                http,
+                dir: dir.to_owned(),
+            });
+            anyhow::Ok(format!("http.listen = \"{http}\"\n{journal}\n{settings}"))
+        };
         let (processes, bootstrap, pids) = match source {
             Source::Sq { binary, settings } if mode == Mode::Standalone => {
-                let broker = Broker::start_with(binary, dir, settings)?;
+                let settings = prepare(binary, dir, settings)?;
+                let broker = Broker::start_with(binary, dir, &settings)?;
                 let (bootstrap, pids) = (broker.address().to_string(), [(0, broker.pid())].into());
-                let data_dir = dir.join("data");
-                (
-                    Processes::Sq {
-                        _broker: broker,
-                        data_dir,
-                    },
-                    bootstrap,
-                    pids,
-                )
+                let sq = Standalone {
+                    broker: Some(broker),
+                    binary: binary.clone(),
+                    dir: dir.to_owned(),
+                    settings,
+                };
+                (Processes::Sq(sq), bootstrap, pids)
             }
             Source::Sq { binary, settings } => {
-                let flags = vec![Vec::new(); mode.brokers().into()];
-                let cluster = Cluster::start_with_flags(binary, dir, settings, &flags)?;
+                let cluster = Cluster::start_prepared(binary, dir, mode.brokers().into(), |dir| {
+                    prepare(binary, dir, settings)
+                })?;
                 let pids = cluster
                     .brokers()
                     .map(|(id, broker)| (id.cast_signed(), broker.pid()));
@@ -64,6 +94,11 @@ impl Brokers {
                 (Processes::SqCluster(cluster), bootstrap, pids)
             }
             Source::Kafka { settings } => {
+                if let Some(disks) = disks {
+                    for index in 0..mode.brokers().into() {
+                        disks.place_data(index, &dir.join(format!("kafka-{}", index + 1)))?;
+                    }
+                }
                 let (supervisor, bootstrap, pids) =
                     launcher::start(dir, mode.brokers(), heap, settings)?;
                 // Every node has every partition.
@@ -85,7 +120,32 @@ impl Brokers {
             processes,
             bootstrap,
             pids,
+            monitors,
         })
+    }
+
+    fn standalone(&mut self) -> Result<&mut Standalone> {
+        match &mut self.processes {
+            Processes::Sq(sq) => Ok(sq),
+            _ => bail!("only a standalone sq can be restarted"),
+        }
+    }
+
+    pub(super) fn kill_standalone(&mut self) -> Result<()> {
+        self.standalone()?
+            .broker
+            .take()
+            .map_or(Ok(()), Broker::kill)
+    }
+
+    /// Starts the killed broker on a new port, and waits for its first response.
+    pub(super) fn restart_standalone(&mut self) -> Result<()> {
+        let sq = self.standalone()?;
+        let broker = sq
+            .broker
+            .insert(Broker::start_with(&sq.binary, &sq.dir, &sq.settings)?);
+        (self.bootstrap, self.pids) = (broker.address().to_string(), [(0, broker.pid())].into());
+        Ok(())
     }
 
     pub(super) fn address(&self) -> Result<SocketAddr> {
@@ -95,9 +155,8 @@ impl Brokers {
     /// The base offsets of a topic's segments after the first. The topic has one partition.
     pub(super) fn rolls(&self, topic: &str) -> Result<BTreeSet<i64>> {
         match &self.processes {
-            Processes::Sq { data_dir, .. } | Processes::Kafka { data_dir, .. } => {
-                roll_offsets(data_dir, topic)
-            }
+            Processes::Sq(sq) => roll_offsets(&sq.dir.join("data"), topic),
+            Processes::Kafka { data_dir, .. } => roll_offsets(data_dir, topic),
             Processes::SqCluster(cluster) => {
                 let segments = cluster
                     .partitions_of(topic)?

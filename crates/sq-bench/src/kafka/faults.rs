@@ -5,6 +5,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use rustix::process::{self, Signal};
 
+use super::disks::Disks;
 use super::loads::delivered;
 use super::results::Figure;
 use super::session::{Session, Topic, whole_seconds};
@@ -45,6 +46,8 @@ fn prepare(session: &mut Session<'_>) -> Result<(Load, Pid)> {
 pub(super) fn kill_leader(session: &mut Session<'_>) -> Result<Vec<Figure>> {
     let (load, victim) = prepare(session)?;
     let victim = process::Pid::from_raw(victim.0.try_into()?).context("the broker has no pid")?;
+    let disks = session.meter.disks.as_deref();
+    let _limited = disks.map(Disks::limited).transpose()?;
     let mut killed = Ok(());
     // The run lasts until every record is acknowledged.
     let samples = load.run(2, 1, || {

@@ -6,7 +6,7 @@ use clap::ValueEnum;
 use super::results::Figure;
 use super::session::Session;
 use super::subject::Mode;
-use super::{faults, loads, perf, share};
+use super::{disk_jobs, faults, loads, perf, share};
 
 /// In the order of the table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
@@ -52,6 +52,23 @@ pub(super) enum Job {
     KillLeader,
     /// Latency while the syncs of one broker are delayed (cluster).
     SlowDisk,
+    /// The share of the disk's bandwidth that 1 MB batches to one partition reach (--disk).
+    #[value(name = "disk-1")]
+    Disk1,
+    /// The same with 16 KiB batches over 100 partitions (--disk).
+    #[value(name = "disk-100")]
+    Disk100,
+    /// The same over 1,000 partitions (--disk).
+    #[value(name = "disk-1000")]
+    Disk1000,
+    /// Latency at 1,000 records/s over 100 partitions (--disk).
+    DiskLatency,
+    /// The number of syncs that a record waits for (--disk).
+    DiskSyncs,
+    /// Disk reads for a consumer that is three seconds behind (--disk).
+    DiskLagging,
+    /// A restart of sq after kill -9 with a full journal (--disk, standalone).
+    DiskRestart,
 }
 
 impl Job {
@@ -75,7 +92,40 @@ impl Job {
             Self::Memory => session.meter.totals(),
             Self::KillLeader => faults::kill_leader(session),
             Self::SlowDisk => faults::slow_disk(session),
+            Self::Disk1 => disk_jobs::bandwidth(session, 1),
+            Self::Disk100 => disk_jobs::bandwidth(session, 100),
+            Self::Disk1000 => disk_jobs::bandwidth(session, 1_000),
+            Self::DiskLatency => disk_jobs::latency(session),
+            Self::DiskSyncs => disk_jobs::syncs(session),
+            Self::DiskLagging => disk_jobs::lagging(session),
+            Self::DiskRestart => disk_jobs::restart(session),
         }
+    }
+
+    pub(super) fn needs_disk(self) -> bool {
+        matches!(
+            self,
+            Self::Disk1
+                | Self::Disk100
+                | Self::Disk1000
+                | Self::DiskLatency
+                | Self::DiskSyncs
+                | Self::DiskLagging
+                | Self::DiskRestart
+        )
+    }
+
+    /// Whether it runs [`disk_jobs::saturate`] on modelled disks.
+    pub(super) fn saturates(self) -> bool {
+        matches!(
+            self,
+            Self::Disk1
+                | Self::Disk100
+                | Self::Disk1000
+                | Self::Wide1
+                | Self::Wide100
+                | Self::Wide1000
+        )
     }
 
     pub(super) fn needs_java(self) -> bool {
@@ -96,16 +146,19 @@ impl Job {
     fn phase(self) -> u8 {
         match self {
             Self::Single | Self::FixedRate | Self::Crossing => 0,
-            Self::Wide1 | Self::CatchUp | Self::PerfProducer => 1,
-            Self::Wide100 => 2,
+            Self::Wide1 | Self::CatchUp | Self::PerfProducer | Self::Disk1 => 1,
+            Self::Wide100 | Self::Disk100 => 2,
             Self::Tail1
             | Self::Transactions
             | Self::PerfConsumer
             | Self::Share
             | Self::ShareLatency
-            | Self::ShareMemory => 3,
-            Self::Wide1000 | Self::Tail1000 => 4,
-            Self::Memory | Self::KillLeader | Self::SlowDisk => 5,
+            | Self::ShareMemory
+            | Self::DiskLatency
+            | Self::DiskSyncs
+            | Self::DiskLagging => 3,
+            Self::Wide1000 | Self::Tail1000 | Self::Disk1000 => 4,
+            Self::Memory | Self::KillLeader | Self::SlowDisk | Self::DiskRestart => 5,
         }
     }
 }
@@ -113,7 +166,10 @@ impl Job {
 /// Those of `jobs` that apply to `mode`, in the order in which they run.
 pub(super) fn in_order(jobs: &[Job], mode: Mode) -> Vec<Job> {
     let mut jobs = jobs.to_vec();
-    jobs.retain(|job| mode == Mode::Cluster || !job.is_fault());
+    jobs.retain(|job| match mode {
+        Mode::Standalone => !job.is_fault(),
+        Mode::Cluster => *job != Job::DiskRestart,
+    });
     jobs.sort_by_key(|job| (job.phase(), *job));
     jobs
 }

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 
+use super::disk_jobs;
 use super::results::Figure;
 use super::session::{SINGLE, Session, Topic, whole_seconds};
 use crate::batch::value;
@@ -35,7 +36,7 @@ fn wide_topic(partitions: u32) -> Topic {
     Topic("wide", Load::wide(partitions))
 }
 
-fn label(job: &str, partitions: u32) -> String {
+pub(super) fn label(job: &str, partitions: u32) -> String {
     let plural = if partitions == 1 { "" } else { "s" };
     format!("{job}, {} partition{plural}", grouped(partitions.into()))
 }
@@ -47,7 +48,10 @@ pub(super) fn single(session: &mut Session<'_>) -> Result<Vec<Figure>> {
     let mut figures = vec![Figure::cost("One record in flight: p50, µs", p50)];
     // An external broker may have another disk.
     if !session.brokers.pids.is_empty() {
-        let mut disk = Floor::create(session.dir()?)?;
+        let mut disk = Floor::create(match &session.meter.disks {
+            Some(disks) => disks.mount_point(0)?,
+            None => session.dir()?,
+        })?;
         let (floor, _) = session
             .meter
             .measure(|| disk.round(&value(RECORD_BYTES), period / 4))?;
@@ -129,10 +133,13 @@ pub(super) fn crossing(session: &mut Session<'_>) -> Result<Vec<Figure>> {
 }
 
 pub(super) fn wide(session: &mut Session<'_>, partitions: u32) -> Result<Vec<Figure>> {
+    let job = label("Wide writes", partitions);
+    if session.meter.disks.is_some() {
+        return disk_jobs::saturate(session, wide_topic(partitions), &job);
+    }
     let period = LONG_PERIODS * session.period;
     let (requests, cpu) =
         session.produce(wide_topic(partitions), |producer| producer.send_for(period))?;
-    let job = label("Wide writes", partitions);
     let rate = requests.per_second() * f64::from(REQUEST_RECORDS);
     let cpu = session
         .meter

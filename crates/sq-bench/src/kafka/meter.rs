@@ -1,11 +1,13 @@
 //! The CPU time and memory of the brokers, and a clean disk for each measurement.
 
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Result;
 use rustix::fs::{Mode, OFlags};
 
+use super::disks::Disks;
 use super::results::Figure;
 use crate::interrupt;
 use crate::machine::{Memory, Pid};
@@ -33,6 +35,7 @@ pub(super) struct Meter {
     /// Empty for external brokers.
     pids: Vec<Pid>,
     dir: PathBuf,
+    pub(super) disks: Option<Arc<Disks>>,
     idle_mib: f64,
     /// During all measurements so far.
     total: Cpu,
@@ -42,20 +45,23 @@ pub(super) struct Meter {
 
 impl Meter {
     /// The brokers must be idle.
-    pub(super) fn new(pids: Vec<Pid>, dir: &Path) -> Result<Self> {
+    pub(super) fn new(pids: Vec<Pid>, dir: &Path, disks: Option<Arc<Disks>>) -> Result<Self> {
         Ok(Self {
             idle_mib: largest(&pids, |memory| memory.now_mib)?,
             pids,
             dir: dir.to_owned(),
+            disks,
             total: Cpu::default(),
             recent: Default::default(),
         })
     }
 
     /// Runs `work` without the write-back of earlier work, and returns the brokers' CPU time during it.
+    /// Modelled disks have their limits meanwhile.
     pub(super) fn measure<T>(&mut self, work: impl FnOnce() -> Result<T>) -> Result<(T, Cpu)> {
         interrupt::check()?;
-        if !self.pids.is_empty() {
+        let limited = self.disks.as_deref().map(Disks::limited).transpose()?;
+        if limited.is_none() && !self.pids.is_empty() {
             write_back(&self.dir)?;
         }
         let (before, began) = (self.cpu()?, now());

@@ -6,20 +6,27 @@
 //! 1. The subject's brokers start on empty directories, and are warmed up.
 //! 2. Each job warms up its own load, has the dirty pages written back, and measures.
 //! 3. The brokers are killed and their data is deleted, before the next subject starts.
+//!
+//! With `--disk`, each broker of a session gets a modelled disk of its own.
 
 mod brokers;
 mod chart;
+mod disk_jobs;
+mod disks;
 mod faults;
 mod job;
 mod launcher;
 mod loads;
 mod meter;
+mod monitor;
 mod perf;
 mod report;
 mod results;
 mod session;
 mod share;
 mod subject;
+mod traffic;
+mod usage;
 
 use std::io::Write as _;
 use std::net::SocketAddr;
@@ -30,6 +37,7 @@ use std::time::Duration;
 use anyhow::{Result, anyhow, ensure};
 use clap::{ValueEnum as _, value_parser};
 
+use crate::disk::{self, Disk, Spec};
 use crate::run::Run;
 use crate::stalls::syncs::Syncs;
 use crate::time::now;
@@ -54,18 +62,18 @@ pub(crate) struct Args {
     #[arg(long, value_name = "PATH")]
     beside: Option<PathBuf>,
     /// A running broker to measure; repeat it to compare several. Topics named sq-bench-* are created and deleted.
-    #[arg(long, value_name = "HOST:PORT", value_parser = resolve)]
+    #[arg(long, value_name = "HOST:PORT", value_parser = resolve, conflicts_with = "disk")]
     bootstrap: Vec<SocketAddr>,
     /// Modes to run [default: both].
     #[arg(long, value_delimiter = ',')]
     modes: Vec<Mode>,
-    /// Jobs to run [default: all].
+    /// Jobs to run [default: the disk-* jobs with --disk, or else all others].
     #[arg(long, value_delimiter = ',')]
     jobs: Vec<Job>,
     /// Rounds, each on new brokers [default: 3].
     #[arg(long, value_parser = value_parser!(u32).range(1..))]
     rounds: Option<u32>,
-    /// Seconds per measurement, up to 3,600. The wide, tail and share-latency jobs run 4 times as long, the fixed rate 5 times, and the slow disk 12 times [default: 1].
+    /// Seconds per measurement, up to 3,600. The wide, tail and share-latency jobs run 4 times as long, the fixed rate 5 times, the disk-* jobs at least 6 times, and the slow disk 12 times [default: 1].
     #[arg(long, value_parser = parse_period)]
     seconds: Option<Duration>,
     /// Seconds of warm-up before each measurement, and up to 15 times as many after a start. sq gets at most 0.5 [default: 1].
@@ -89,6 +97,11 @@ pub(crate) struct Args {
     /// Where to draw the chart.
     #[arg(long, value_name = "PATH", default_value = "kafka.svg")]
     plot: PathBuf,
+    #[command(flatten)]
+    disks: disk::Options,
+    /// Put the journal of each sq broker on a second such disk. Kafka keeps one disk.
+    #[arg(long, requires = "disk")]
+    journal_disk: bool,
 }
 
 fn parse_period(text: &str) -> Result<Duration> {
@@ -110,6 +123,19 @@ impl Args {
     fn warm_up(&self) -> Duration {
         let default_ms = if self.quick { 200 } else { 1_000 };
         self.warm_up.unwrap_or(Duration::from_millis(default_ms))
+    }
+
+    fn jobs(&self) -> Result<Vec<Job>> {
+        let mut defaults = Job::value_variants().to_vec();
+        defaults.retain(|job| job.needs_disk() == self.disks.is_set());
+        for job in self.jobs.iter().filter(|job| job.needs_disk()) {
+            ensure!(
+                self.disks.is_set(),
+                "the job {} needs a modelled disk; add --disk ext4",
+                name(job)
+            );
+        }
+        Ok(chosen(&self.jobs, &defaults))
     }
 
     fn kinds(&self) -> Vec<Kind> {
@@ -136,12 +162,13 @@ struct Bench<'a> {
     run: Run,
     /// `None` if nothing in the run needs Java.
     launcher: Option<Launcher>,
+    disk: Option<Spec>,
 }
 
 pub(crate) fn run(args: &Args) -> Result<()> {
     machine::allow_open_files()?;
     let (kinds, modes) = (args.kinds(), chosen(&args.modes, Mode::value_variants()));
-    let jobs = chosen(&args.jobs, Job::value_variants());
+    let (jobs, disk) = (args.jobs()?, args.disks.spec()?);
     let needs_java =
         kinds.iter().any(|kind| *kind != Kind::Sq) || jobs.iter().any(|job| job.needs_java());
     let launcher = needs_java.then(Launcher::fetch).transpose()?;
@@ -152,8 +179,10 @@ pub(crate) fn run(args: &Args) -> Result<()> {
         args,
         run,
         launcher,
+        disk,
     };
     interrupt::catch();
+    let description = disk.map(|spec| bench.describe(spec, &modes)).transpose()?;
 
     let (began, mut results) = (now(), Results::new(subjects.iter().map(|s| s.name.clone())));
     for turn in turns.into_iter().take_while(|_| interrupt::check().is_ok()) {
@@ -161,7 +190,11 @@ pub(crate) fn run(args: &Args) -> Result<()> {
             bench.take_turn(turn, subject, &jobs, &mut results)?;
         }
     }
-    let footer = bench.footer(now() - began)?;
+    let mut footer = bench.footer(now() - began)?;
+    if let Some(description) = description {
+        results.compare_modes();
+        footer = format!("{footer}\n\n{description}");
+    }
     let table = report::markdown(&results, args.bootstrap.is_empty());
     writeln!(std::io::stdout(), "{table}\n{footer}")?;
     chart::draw(&args.plot, &results, args.bootstrap.is_empty())?;
@@ -171,6 +204,16 @@ pub(crate) fn run(args: &Args) -> Result<()> {
 }
 
 impl Bench<'_> {
+    /// Measures the model on a disk of its own.
+    fn describe(&self, spec: Spec, modes: &[Mode]) -> Result<String> {
+        let brokers = modes.iter().map(|mode| mode.brokers()).max().unwrap_or(1);
+        let disks = brokers * (1 + u8::from(self.args.journal_disk));
+        let disk = Disk::mount(spec, &self.run.dir().join("probe-disk"))?;
+        let description = disk::probe::describe(&disk, spec, disks)?;
+        self.run.say(&description);
+        Ok(description)
+    }
+
     /// Runs the jobs of one subject in one round and mode.
     fn take_turn(
         &self,
@@ -208,7 +251,14 @@ impl Bench<'_> {
         }
         let (slow, others): (Vec<_>, Vec<_>) =
             runnable.iter().partition(|job| **job == Job::SlowDisk);
-        self.sessions(subject, turn.mode, &others, None, &mut record);
+        // What one job leaves in sq's journal would take the disk from the next. The memory job needs one session.
+        let is_isolated = self.disk.is_some() && subject.is_sq();
+        let has_memory = others.contains(&Job::Memory);
+        for jobs in
+            others.chunk_by(|_, next| !is_isolated || (has_memory && *next != Job::DiskRestart))
+        {
+            self.sessions(subject, turn.mode, jobs, None, &mut record);
+        }
         if slow.is_empty() {
             return Ok(());
         }
@@ -252,7 +302,10 @@ impl Bench<'_> {
                     );
                     continue;
                 }
-                match job.run(&mut session) {
+                let figures = job.run(&mut session);
+                // A failed disk voids the figures, and explains an error better than the broker can.
+                let counts = session.meter.disks.as_ref().map(|disks| disks.counts());
+                match counts.transpose().and(figures) {
                     Ok(figures) => record(
                         job,
                         Outcome::Measured(figures, session.meter.take_compiler_cores()),
@@ -293,4 +346,49 @@ fn name(value: &impl clap::ValueEnum) -> String {
     value
         .map(|value| value.get_name().to_owned())
         .unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+
+    use super::{Args, Job, Result};
+
+    #[derive(Parser)]
+    struct Cli {
+        #[command(flatten)]
+        args: Args,
+    }
+
+    fn jobs(flags: &str) -> Result<Vec<Job>> {
+        Cli::try_parse_from(["kafka"].into_iter().chain(flags.split_whitespace()))?
+            .args
+            .jobs()
+    }
+
+    #[test]
+    fn the_default_jobs_depend_on_the_disk() {
+        let (local, modelled) = (jobs("").unwrap(), jobs("--disk xfs").unwrap());
+        assert!(local.contains(&Job::SlowDisk) && !local.contains(&Job::Disk1));
+        assert!(modelled.contains(&Job::Disk1) && !modelled.contains(&Job::Single));
+        assert_eq!(jobs("--disk ext4 --jobs single").unwrap(), [Job::Single]);
+    }
+
+    #[test]
+    fn bad_disk_flags_are_refused() {
+        for (flags, expected) in [
+            ("--jobs disk-100", "add --disk"),
+            ("--journal-disk", "--disk <"),
+            ("--disk-iops 500", "--disk <"),
+            ("--disk zfs", "invalid value"),
+            ("--disk ext4 --disk-iops 0", "invalid value"),
+            ("--disk ext4 --disk-mb-per-second 0", "invalid value"),
+            ("--disk ext4 --disk-latency-ms=-1", "between 0 and 1000"),
+            ("--disk ext4 --disk-latency-ms NaN", "between 0 and 1000"),
+            ("--disk ext4 --bootstrap 127.0.0.1:0", "cannot be used with"),
+        ] {
+            let error = jobs(flags).unwrap_err().to_string();
+            assert!(error.contains(expected), "{flags}: {error}");
+        }
+    }
 }

@@ -181,6 +181,24 @@ impl Results {
         self.outcomes.push((turn, job, outcome));
     }
 
+    /// Adds to each saturated cluster's figures how its throughput compares with one broker's in the same round.
+    pub(super) fn compare_modes(&mut self) {
+        let mut standalone = BTreeMap::new();
+        self.outcomes.sort_by_key(|(turn, ..)| turn.mode);
+        for (turn, job, outcome) in &mut self.outcomes {
+            if job.saturates()
+                && let Outcome::Measured(figures, _) = outcome
+                && let Some(rate) = figures.first()
+                && let Some(alone) = standalone.insert((turn.round, turn.subject, *job), rate.value)
+            {
+                figures.push(Figure::context(
+                    format!("{} as a multiple of one broker's", rate.name),
+                    rate.value / alone,
+                ));
+            }
+        }
+    }
+
     pub(super) fn has_failures(&self) -> bool {
         self.outcomes
             .iter()
@@ -290,6 +308,31 @@ mod tests {
         assert_eq!(verdict([0.9, 2.0, 3.0], &[]), Some(Inconclusive));
         assert_eq!(verdict([0.97, 0.98, 0.99], &[]), Some(Level));
         assert_eq!(verdict([0.5, f64::NAN, f64::NAN], &[]), None);
+    }
+
+    #[test]
+    fn a_cluster_is_compared_with_one_broker_of_the_same_subject() {
+        let mut results = Results::new([]);
+        for (mode, subject, rate) in [
+            (Mode::Cluster, 0, 45.0),
+            (Mode::Cluster, 1, 10.0),
+            (Mode::Standalone, 0, 60.0),
+        ] {
+            let outcome = Outcome::Measured(vec![Figure::rate("MB/s", rate)], 0.0);
+            results.push(
+                Turn {
+                    round: 0,
+                    mode,
+                    subject,
+                },
+                Job::Disk100,
+                outcome,
+            );
+        }
+        results.compare_modes();
+        let row = &results.rows()[&Mode::Cluster][1];
+        assert_eq!(row.spread(0), Some(spread(0.75, 0.75, 0.75, 1)));
+        assert_eq!(row.spread(1), None);
     }
 
     #[test]

@@ -4,6 +4,7 @@ use std::collections::btree_map::{BTreeMap, Entry};
 use std::io::Write as _;
 use std::net::SocketAddr;
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
@@ -12,6 +13,7 @@ use tempfile::TempDir;
 
 use super::Bench;
 use super::brokers::Brokers;
+use super::disks::Disks;
 use super::meter::{COLD_CORES, Cpu, Meter, write_back};
 use super::subject::{Mode, Source, Subject};
 use crate::cluster::brokers::retry;
@@ -38,11 +40,12 @@ pub(super) struct Topic(pub(super) &'static str, pub(super) Load);
 pub(super) const SINGLE: Topic = Topic("single", Load::SINGLE);
 
 /// The fields are dropped in this order. Killing the brokers first spares them the deletion of the topics.
+/// The meter has the disks, which are mounted in `dir`.
 pub(super) struct Session<'a> {
     pub(super) brokers: Brokers,
     pub(super) topics: Topics,
-    dir: Scratch,
     pub(super) meter: Meter,
+    dir: Scratch,
     pub(super) bench: &'a Bench<'a>,
     pub(super) syncs: Option<&'a Syncs>,
     pub(super) period: Duration,
@@ -125,7 +128,17 @@ impl<'a> Session<'a> {
         syncs: Option<&'a Syncs>,
     ) -> Result<Self> {
         let dir = tempfile::tempdir_in(bench.run.dir())?;
-        let brokers = Brokers::start(&subject.source, mode, dir.path(), &bench.args.kafka_heap)?;
+        let has_journals = bench.args.journal_disk && subject.is_sq();
+        let mount =
+            |spec| Disks::mount(spec, dir.path(), mode.brokers(), has_journals).map(Arc::new);
+        let disks = bench.disk.map(mount).transpose()?;
+        let brokers = Brokers::start(
+            &subject.source,
+            mode,
+            dir.path(),
+            &bench.args.kafka_heap,
+            disks.as_deref(),
+        )?;
         sleep(IDLE);
         let mut session = Self {
             topics: Topics {
@@ -135,7 +148,11 @@ impl<'a> Session<'a> {
                 is_external: brokers.pids.is_empty(),
                 created: BTreeMap::new(),
             },
-            meter: Meter::new(brokers.pids.values().copied().collect(), dir.path())?,
+            meter: Meter::new(
+                brokers.pids.values().copied().collect(),
+                dir.path(),
+                disks.clone(),
+            )?,
             brokers,
             dir: Scratch(Some(dir)),
             bench,
@@ -147,7 +164,8 @@ impl<'a> Session<'a> {
             },
         };
         // The slow disk's latencies are set by its delay, and not by compiled code.
-        if syncs.is_none() {
+        // On modelled disks sq starts again for most jobs, whose own warm-up is enough.
+        if syncs.is_none() && !(disks.is_some() && subject.is_sq()) {
             session.warm_up_requests().context("the warm-up failed")?;
         }
         Ok(session)
@@ -171,6 +189,10 @@ impl<'a> Session<'a> {
 
     pub(super) fn dir(&self) -> Result<&Path> {
         Ok(self.dir.0.as_ref().context("the session has ended")?.path())
+    }
+
+    pub(super) fn disks(&self) -> Result<Arc<Disks>> {
+        self.meter.disks.clone().context("the job needs --disk")
     }
 
     /// Warms up a closed loop on `topic`, and measures `work`. Any error in a response voids the measurement.

@@ -103,6 +103,10 @@ impl Subject {
         Ok(subjects)
     }
 
+    pub(super) fn is_sq(&self) -> bool {
+        matches!(self.source, Source::Sq { .. })
+    }
+
     /// Why it cannot run a job.
     pub(super) fn obstacle(&self, job: Job, mode: Mode) -> Option<&'static str> {
         match self.source {
@@ -112,6 +116,7 @@ impl Subject {
             Source::External { .. } if job.needs_processes() => {
                 Some("sq-bench did not start these brokers")
             }
+            Source::Kafka { .. } if job == Job::DiskRestart => Some("Kafka has no journal"),
             _ => None,
         }
     }

@@ -26,7 +26,7 @@ pub(crate) struct Sample {
     /// Its scheduled time, in seconds from the start.
     pub(super) at: f64,
     /// The time until it was acknowledged or failed.
-    pub(super) latency_ms: f64,
+    pub(crate) latency_ms: f64,
     /// Its partition and offset; `None` if it failed.
     pub(super) position: Option<(i32, u64)>,
 }

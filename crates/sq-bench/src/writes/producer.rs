@@ -50,7 +50,7 @@ impl Load {
 pub(crate) struct Producer {
     pub(crate) topic: String,
     admin: Connection,
-    batch: Bytes,
+    pub(crate) batch: Bytes,
     pub(crate) load: Load,
     /// A connection and a request for each leader.
     leaders: Vec<(Connection, BytesMut)>,
