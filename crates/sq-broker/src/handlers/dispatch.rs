@@ -309,7 +309,8 @@ pub(super) async fn queue_batches<F: FileSystem>(
     let may_flush = sender.waits && produce::is_one_batch(&request);
     let now = broker.clock.now();
     let permit = broker.in_place.try_acquire(sender.peer, now, may_flush);
-    produce::begin(broker, version, request, memory, permit, stop).await
+    let queued = produce::begin(broker, version, request, memory, permit, stop);
+    sq_storage::log::batched(std::pin::pin!(queued)).await
 }
 
 fn ready<'a, F: FileSystem>(response: impl Into<AnyResponse>) -> Started<'a, F> {

@@ -7,6 +7,7 @@ use std::task::Waker;
 
 use tokio::runtime::Handle;
 
+use super::batch;
 use super::threads::AppendThreads;
 
 /// Selects the thread that writes and syncs.
@@ -67,7 +68,7 @@ impl Executor {
     pub(super) fn schedule<T: Runnable + 'static>(&self, task: &Arc<T>) {
         match self {
             Self::Inline => {}
-            Self::Threads(threads) => threads.push(Arc::clone(task) as _),
+            Self::Threads(threads) => batch::schedule(threads, Arc::clone(task) as _),
             Self::Runtime(runtime) => {
                 let task = Arc::clone(task);
                 // The task ends when the log is idle.

@@ -61,6 +61,7 @@
 //!   polled nor dropped blocks later ones.
 
 mod append;
+mod batch;
 mod core;
 mod error;
 mod executor;
@@ -83,6 +84,9 @@ use parking_lot::Mutex;
 use sq_sim::FileSystem;
 
 pub use append::{Append, ChecksummedBytes};
+#[doc(hidden)]
+pub use batch::batched;
+pub(crate) use batch::in_batch;
 pub use error::AppendError;
 pub use executor::Executor;
 pub(crate) use executor::HAS_TIME;

@@ -19,6 +19,7 @@ use std::thread::{self, Thread};
 use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex};
+use smallvec::SmallVec;
 use tokio::runtime::Handle;
 
 use super::executor::{IS_ALONE, Runnable, run_catching_panic};
@@ -26,7 +27,7 @@ use super::executor::{IS_ALONE, Runnable, run_catching_panic};
 /// How long CPU-bound logs wait behind blocked ones before another thread starts.
 const STALL: Duration = Duration::from_millis(1);
 
-type Task = Arc<dyn Runnable>;
+pub(super) type Task = Arc<dyn Runnable>;
 
 /// A thread pool that runs the group commits of any number of logs.
 ///
@@ -107,8 +108,14 @@ impl AppendThreads {
         Ok(Self { owner })
     }
 
-    pub(super) fn push(&self, task: Task) {
-        self.owner.pool.push(task);
+    pub(super) fn push_all(&self, tasks: impl ExactSizeIterator<Item = Task>) {
+        if tasks.len() > 0 {
+            self.owner.pool.push_all(tasks);
+        }
+    }
+
+    pub(super) fn is_same(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.owner, &other.owner)
     }
 }
 
@@ -196,15 +203,18 @@ impl Pool {
         }
     }
 
-    fn push(&self, task: Task) {
-        let mut queue = self.queue.lock();
-        let wake = if queue.add(task) {
-            queue.wake_for_cpu_bound()
-        } else {
-            queue.wake_for_blocking()
-        };
+    fn push_all(&self, tasks: impl IntoIterator<Item = Task>) {
+        let (mut queue, mut wakes) = (self.queue.lock(), SmallVec::<[Wake; 2]>::new());
+        for task in tasks {
+            if !queue.add(task) {
+                wakes.push(queue.wake_for_blocking());
+            }
+        }
+        wakes.push(queue.wake_for_cpu_bound());
         drop(queue);
-        self.wake(wake);
+        for wake in wakes {
+            self.wake(wake);
+        }
     }
 
     fn wake(&self, wake: Wake) {
@@ -274,6 +284,18 @@ mod tests {
     use rand::{RngExt, SeedableRng};
 
     use super::*;
+
+    impl Pool {
+        fn push(&self, task: Task) {
+            self.push_all([task]);
+        }
+    }
+
+    impl AppendThreads {
+        fn push(&self, task: Task) {
+            crate::log::batch::schedule(self, task);
+        }
+    }
 
     /// A log with a fixed number of group commits, which reports each one.
     struct Busy {
@@ -396,6 +418,33 @@ mod tests {
                     .eq((0..count * rounds).map(|n| n / rounds))
             );
         }
+    }
+
+    #[test]
+    fn a_sweep_hands_over_journaled_logs_together_even_if_it_panics() {
+        let (pool, (sender, _commits)) = (Arc::new(Pool::new(1)), mpsc::channel());
+        let owner = Arc::new(Owner { pool });
+        let queued = || {
+            let queue = owner.pool.queue.lock();
+            (queue.blocking.len(), queue.cpu_bound.len())
+        };
+        let (threads, mut seen) = (
+            AppendThreads {
+                owner: Arc::clone(&owner),
+            },
+            Vec::new(),
+        );
+        let sweep = || {
+            for name in 0..100 {
+                threads.push(Arc::new(busy(name, 1, name > 0, &sender)));
+                seen.push(queued());
+            }
+            std::panic::resume_unwind(Box::new(()));
+        };
+        let batch = std::panic::AssertUnwindSafe(|| crate::log::in_batch::<()>(sweep));
+        assert!(std::panic::catch_unwind(batch).is_err());
+        seen.dedup();
+        assert_eq!((seen, queued()), (vec![(1, 0), (1, 64)], (1, 99)));
     }
 
     #[test]
