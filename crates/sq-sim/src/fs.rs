@@ -183,6 +183,13 @@ pub trait FileHandle: Debug + Send + Sync {
     /// been written.
     async fn write_at(&self, offset: u64, data: &[Bytes]) -> io::Result<()>;
 
+    /// Like [`write_at`](Self::write_at), but sends the data to the disk now, so that the sync that must follow has
+    /// little left to do. After an error, the range's content is unknown, as after a failed sync.
+    #[doc(hidden)]
+    async fn write_direct_at(&self, offset: u64, data: &[Bytes]) -> io::Result<()> {
+        self.write_at(offset, data).await
+    }
+
     /// [`write_at`](Self::write_at) and then [`sync_data`](Self::sync_data), as one call.
     async fn write_and_sync_at(&self, offset: u64, data: &[Bytes])
     -> Result<(), DurableWriteError>;

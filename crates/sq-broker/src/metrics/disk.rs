@@ -167,6 +167,12 @@ impl FileHandle for MeteredFile {
             .count_error(self.inner.write_at(offset, data).await)
     }
 
+    async fn write_direct_at(&self, offset: u64, data: &[Bytes]) -> io::Result<()> {
+        self.metrics.count_write(data);
+        self.metrics
+            .count_error(self.inner.write_direct_at(offset, data).await)
+    }
+
     async fn write_and_sync_at(
         &self,
         offset: u64,

@@ -73,6 +73,15 @@ impl OsFile {
             .map_err(self.named("sync"))
     }
 
+    /// Without direct I/O, only a sync sends the data to the disk.
+    fn write_through(&self, offset: u64, data: &[Bytes]) -> io::Result<()> {
+        if self.writes_directly && self.write_directly(offset, data)? {
+            return Ok(());
+        }
+        self.write(offset, data)?;
+        self.sync_data()
+    }
+
     fn write_and_sync(&self, offset: u64, data: &[Bytes]) -> Result<(), DurableWriteError> {
         let is_written = self.writes_directly && self.write_directly(offset, data)?;
         if !is_written {
@@ -137,6 +146,16 @@ impl FileHandle for OsHandle {
             Executor::BlockingPool => {
                 let (file, data) = (self.file.clone(), data.to_vec());
                 on_pool(move || file.write(offset, &data)).await?
+            }
+        }
+    }
+
+    async fn write_direct_at(&self, offset: u64, data: &[Bytes]) -> io::Result<()> {
+        match self.executor {
+            Executor::Inline => self.file.write_through(offset, data),
+            Executor::BlockingPool => {
+                let (file, data) = (self.file.clone(), data.to_vec());
+                on_pool(move || file.write_through(offset, &data)).await?
             }
         }
     }

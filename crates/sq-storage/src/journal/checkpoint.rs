@@ -1,23 +1,22 @@
 //! Journal checkpoints, which one task runs when the journal is half full and at an interval.
 //!
 //! 1. Note the journal's end offset.
-//! 2. Write and sync the pending bytes of every leased file. Commits continue meanwhile.
+//! 2. Write and sync the bytes that are then pending. Commits continue meanwhile, within the room that
+//!    this progress grants.
 //! 3. Durably advance the journal's start to the noted offset.
-//! 4. End the leases that have no later entry, wake appends that wait for room, and remove the
-//!    journal's old files.
+//! 4. End the leases that have no later entry, free the room, and remove the journal's old files.
 //!
 //! After a fault and at close, the journal is *retired* instead: every file is flushed and the whole
 //! journal is deleted.
 //!
 //! Invariant: an entry is freed only after its bytes are durable in their segment file.
 
-use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
 
-use super::file::File;
+use super::flush::Flush;
 use super::log::to_io;
-use super::service::{MAX_FLUSHES, Phase, RETRY_DELAY, Service, closed};
+use super::service::{Phase, RETRY_DELAY, Service, closed};
 use super::store;
 
 /// Creates the journal when it is wanted, checkpoints it by size and by time, and retires it after a fault.
@@ -56,9 +55,7 @@ pub(super) async fn run(service: Arc<Service>) {
 }
 
 async fn is_due(service: &Service) {
-    while service.phase() == Phase::Open
-        && service.stats().used_bytes <= service.config.max_bytes / 2
-    {
+    while service.phase() == Phase::Open && !service.state.lock().budget.is_checkpoint_due() {
         service.demand.notified().await;
     }
 }
@@ -80,19 +77,36 @@ pub(super) async fn once(service: Arc<Service>) -> io::Result<()> {
 }
 
 async fn checkpoint(service: &Arc<Service>) -> io::Result<()> {
-    let (offset, bytes) = match &*service.store.lock().await {
-        Some(store) => (store.log.next_offset(), store.charged_bytes),
+    let (offset, bytes, maintenance) = match &*service.store.lock().await {
+        Some(store) => (
+            store.log.next_offset(),
+            store.charged_bytes,
+            store.log.maintenance(),
+        ),
         None => return Ok(()),
     };
     tracing::debug!(target: "sq_storage::journal", bytes, "checkpoint started");
-    let files = flush_leased(service).await?;
+    let (flush, now) = (Flush::plan(service), service.config.clock.now());
+    let work = flush.work();
+    service
+        .state
+        .lock()
+        .budget
+        .begin_checkpoint(bytes, work, now);
+    let files = flush.run(service).await?;
+    store::renew_token(&*service.fs, &service.config).await?;
+    // Commits wait for the store, so the manifest's I/O is done without it.
+    maintenance.commit_manifest().await.map_err(to_io)?;
     let removal = {
         let mut store = service.store.lock().await;
         let store = store.as_mut().ok_or_else(closed)?;
-        store.log.advance_start(offset).await.map_err(to_io)?;
-        store.charged_bytes -= bytes;
+        store.log.stage_start(offset).await.map_err(to_io)?;
         store.log.removal()
     };
+    maintenance.commit_manifest().await.map_err(to_io)?;
+    if let Some(store) = &mut *service.store.lock().await {
+        store.charged_bytes -= bytes;
+    }
     for file in &files {
         if let Ok(_gate) = file.gate.try_lock()
             && file.with_lease(|lease| lease.last_entry < offset) == Some(true)
@@ -101,53 +115,29 @@ async fn checkpoint(service: &Arc<Service>) -> io::Result<()> {
         }
     }
     {
-        let stats = &mut service.state.lock().stats;
-        stats.used_bytes -= bytes;
-        stats.checkpoints += 1;
+        let mut state = service.state.lock();
+        state.budget.end_checkpoint(bytes);
+        state.stats.checkpoints += 1;
     }
-    service.room.notify_waiters();
+    service.queued.notify_one();
     tracing::debug!(target: "sq_storage::journal", files = files.len(), "checkpoint finished");
     // The next checkpoint waits for this, which bounds the space on disk.
     removal.hurry();
     removal.run().await.map_err(to_io)
 }
 
-/// Flushes and returns all leased files. Goes one at a time to spare appends, and speeds up as the
-/// journal fills.
-async fn flush_leased(service: &Arc<Service>) -> io::Result<Vec<Arc<File>>> {
-    let files: Vec<_> = service.state.lock().leased.values().cloned().collect();
-    let (mut running, mut result) = (VecDeque::new(), Ok(()));
-    for file in &files {
-        let is_urgent = {
-            let state = service.state.lock();
-            state.phase != Phase::Open || state.stats.used_bytes > service.config.max_bytes / 4 * 3
-        };
-        if !is_urgent {
-            result = result.and(service.flush(file).await);
-            continue;
-        }
-        let (owner, file) = (Arc::clone(service), Arc::clone(file));
-        running.push_back(service.run(async move { owner.flush(&file).await }));
-        if running.len() == MAX_FLUSHES
-            && let Some(oldest) = running.pop_front()
-        {
-            result = result.and(oldest.await);
-        }
-    }
-    for flush in running {
-        result = result.and(flush.await);
-    }
-    result.map(|()| files)
-}
-
 /// Flushes every file and deletes the journal. Writes nothing to the journal, which may be broken.
 async fn retire(service: &Arc<Service>) -> io::Result<()> {
     // Most of the work, while other logs can still release their files.
-    flush_leased(service).await?;
+    Flush::plan(service).run(service).await?;
     let mut slot = service.store.lock().await;
-    let files = flush_leased(service).await?;
+    let files = Flush::plan(service).run(service).await?;
     if let Some(store) = slot.take() {
-        service.state.lock().stats.used_bytes -= store.charged_bytes;
+        service
+            .state
+            .lock()
+            .budget
+            .end_checkpoint(store.charged_bytes);
         store.log.abandon().await;
     }
     store::remove(&*service.fs, &service.config).await?;

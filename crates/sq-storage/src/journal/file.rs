@@ -9,6 +9,7 @@ use parking_lot::Mutex;
 use sq_sim::FileHandle;
 use tokio::sync::OwnedMutexGuard;
 
+use super::linger::History;
 use super::pending::Pending;
 
 #[derive(Debug, Default)]
@@ -16,7 +17,8 @@ pub(super) struct File {
     pub(super) id: u64,
     /// Orders changes. A journal entry holds it until its commit, even if its caller is cancelled.
     pub(super) gate: Arc<tokio::sync::Mutex<()>>,
-    flushing: tokio::sync::Mutex<()>,
+    /// Held while pending bytes are written or synced. It has the end of a write that no sync has followed yet.
+    flushing: tokio::sync::Mutex<Option<u64>>,
     pub(super) state: Mutex<FileState>,
 }
 
@@ -34,6 +36,7 @@ pub(super) struct FileState {
     pub(super) changes: u64,
     /// The value of `changes` that the last sync covered.
     pub(super) synced: u64,
+    pub(super) history: History,
 }
 
 /// Whether replay would find a file by its name.
@@ -93,15 +96,51 @@ impl File {
         self.state.lock().lease.is_some()
     }
 
-    /// Makes the journaled bytes durable in the file. Appends continue meanwhile.
-    pub(super) async fn flush(&self) -> io::Result<()> {
-        let _flushing = self.flushing.lock().await;
-        let unsynced = self.with_lease(|lease| {
-            (!lease.pending.is_synced()).then(|| (lease.handle.clone(), lease.pending.clone()))
-        });
-        if let Some((Some(handle), pending)) = unsynced.flatten() {
-            pending.write_to(&*handle).await?;
-            self.with_lease(|lease| lease.pending.mark_synced(pending.end()));
+    /// The handle and the end of the write that makes the bytes before `end` durable. `None` if they are.
+    fn unsynced(&self, end: u64) -> Option<(Arc<dyn FileHandle>, u64)> {
+        self.with_lease(|lease| {
+            let end = lease.pending.boundary(end);
+            let is_needed = lease.pending.unsynced().start < end;
+            Some((lease.handle.clone().filter(|_| is_needed)?, end))
+        })?
+    }
+
+    async fn write(
+        &self,
+        handle: &dyn FileHandle,
+        end: u64,
+        mut report: impl FnMut(u64),
+    ) -> io::Result<()> {
+        let writes = self.with_lease(|lease| lease.pending.writes(end));
+        for (range, data) in writes.unwrap_or_default() {
+            handle.write_direct_at(range.start, &data).await?;
+            report(range.end - range.start);
+        }
+        Ok(())
+    }
+
+    /// Does the writes of [`flush_until`](Self::flush_until) in advance, and reports their lengths.
+    pub(super) async fn write_until(&self, end: u64, report: impl FnMut(u64)) -> io::Result<()> {
+        let mut written = self.flushing.lock().await;
+        *written = None;
+        if let Some((handle, end)) = self.unsynced(end) {
+            self.write(&*handle, end, report).await?;
+            *written = Some(end);
+        }
+        Ok(())
+    }
+
+    /// Makes the journaled bytes before `end` durable in the file. Appends continue meanwhile.
+    pub(super) async fn flush_until(&self, end: u64) -> io::Result<()> {
+        let mut flushing = self.flushing.lock().await;
+        // Only the first sync after a write reports its failure, so any later attempt writes again.
+        let written = flushing.take();
+        if let Some((handle, end)) = self.unsynced(end) {
+            if written != Some(end) {
+                self.write(&*handle, end, drop).await?;
+            }
+            handle.sync_data().await?;
+            self.with_lease(|lease| lease.pending.mark_synced(end));
         }
         Ok(())
     }

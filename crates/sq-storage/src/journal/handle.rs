@@ -10,10 +10,10 @@ use sq_sim::{DurableWriteError, FileHandle, ReadAhead};
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::file::{File, Gate, Name};
-use super::format::NewEntry;
 use super::fs::Journal;
 use super::pending::to_len;
-use super::service::{Caller, Service};
+use super::queue::{Append, Request};
+use super::service::Service;
 use crate::wal::segment::ZEROS;
 
 /// Writing a larger append twice costs more than a sync of its own.
@@ -105,13 +105,20 @@ impl Handle {
             && let Some(name) = self.route(service, offset, len, sync)
             && self.reserve(offset..end + u64::from(padding)).await.is_ok()
         {
-            let entry = NewEntry::write(&name, offset, payload, padding);
-            let caller = Caller {
+            let history = self.file.state.lock().history;
+            let committed = service.commit(Request {
                 file: Arc::clone(&self.file),
-                handle: Some(Arc::clone(&self.inner)),
+                name,
                 gate,
-            };
-            match service.commit(entry, caller).await {
+                append: Some(Append {
+                    handle: Arc::clone(&self.inner),
+                    position: offset,
+                    data: payload.into(),
+                    padding,
+                    history,
+                }),
+            });
+            match committed.await {
                 Ok(true) => return Ok(()),
                 Ok(false) => gate = self.file.enter().await,
                 Err(error) if error.kind() == io::ErrorKind::StorageFull => {
@@ -217,6 +224,11 @@ impl FileHandle for Handle {
 
     async fn write_at(&self, offset: u64, data: &[Bytes]) -> io::Result<()> {
         Ok(self.write(offset, data, false).await?)
+    }
+
+    async fn write_direct_at(&self, offset: u64, data: &[Bytes]) -> io::Result<()> {
+        self.change(|| self.inner.write_direct_at(offset, data))
+            .await
     }
 
     async fn write_and_sync_at(

@@ -40,13 +40,18 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 
+mod budget;
 mod checkpoint;
+mod commit;
 mod config;
 mod file;
+mod flush;
 pub mod format;
 mod fs;
 mod handle;
+mod linger;
 mod log;
+mod payload;
 mod pending;
 mod policy;
 mod queue;
@@ -84,7 +89,7 @@ impl JournaledFileSystem {
         }
         replay(Arc::clone(&self.inner), &config).await?;
         let executor = match executor {
-            Executor::Inline => Executor::Threads(AppendThreads::start(service::MAX_FLUSHES + 2)?),
+            Executor::Inline => Executor::Threads(AppendThreads::start(2 * service::MAX_FLUSHES + 2)?),
             executor => executor,
         };
         // The journal's own log must not go through the journal.

@@ -49,8 +49,15 @@ impl Pending {
         self.pieces.front().map_or(self.end, |(at, _)| *at)..self.padded_end
     }
 
-    pub(super) fn is_synced(&self) -> bool {
-        self.synced == self.end
+    /// The data that is not durable in the file.
+    pub(super) fn unsynced(&self) -> Range<u64> {
+        self.synced..self.end
+    }
+
+    /// The first boundary between writes at or after `position`, and at most [`end`](Self::end).
+    pub(super) fn boundary(&self, position: u64) -> u64 {
+        let next = self.pieces.partition_point(|(at, _)| *at < position);
+        self.pieces.get(next).map_or(self.end, |(at, _)| *at)
     }
 
     /// Adds a write that starts at [`end`](Self::end).
@@ -91,15 +98,27 @@ impl Pending {
         self.synced = end;
     }
 
-    /// Writes and syncs everything held. Repeating it after a failed sync is safe, because it dirties
-    /// every page again.
-    pub(super) async fn write_to(&self, file: &dyn FileHandle) -> io::Result<()> {
-        let Range { mut start, end } = self.range();
-        while start < end {
-            let stop = end.min(start - start % PAGE_LEN + WRITE_LEN);
-            file.write_and_sync_at(start, &self.slice(start..stop))
-                .await?;
-            start = stop;
+    /// The writes that put the data before `end` in the file. Repeating them after a failed sync is safe, because
+    /// they dirty every page again.
+    pub(super) fn writes(&self, end: u64) -> Vec<(Range<u64>, Vec<Bytes>)> {
+        let mut left = self.range();
+        if end < self.end {
+            // A direct write must end with a page.
+            left.end = left.end.min(end.next_multiple_of(PAGE_LEN));
+        }
+        let mut writes = Vec::new();
+        while !left.is_empty() {
+            let stop = left.end.min(left.start - left.start % PAGE_LEN + WRITE_LEN);
+            writes.push((left.start..stop, self.slice(left.start..stop)));
+            left.start = stop;
+        }
+        writes
+    }
+
+    /// Writes everything held. The caller syncs the file.
+    pub(super) async fn write_unsynced(&self, file: &dyn FileHandle) -> io::Result<()> {
+        for (range, data) in self.writes(self.end) {
+            file.write_direct_at(range.start, &data).await?;
         }
         Ok(())
     }

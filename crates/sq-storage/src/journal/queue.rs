@@ -1,116 +1,113 @@
-//! The entries that wait for a commit.
-//!
-//! Each entry is encoded straight into the payload of its commit. Consecutive payloads share one
-//! allocation, and a file's pending bytes are slices of it, so a checkpoint frees it as a whole.
+//! The entries that wait for a commit, in arrival order.
 
 use std::collections::VecDeque;
-use std::ops::Range;
+use std::io;
+use std::sync::Arc;
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
+use smallvec::SmallVec;
+use sq_sim::FileHandle;
+use tokio::sync::oneshot;
 
-use super::format::{NewEntry, VERSION};
+use super::file::{File, Gate};
+use super::format::NewEntry;
+use super::linger::History;
 
-/// The size of an allocation, and so of a commit, unless a single entry is larger.
-const BUFFER_BYTES: usize = 1 << 20;
+/// Charged per entry, for its bookkeeping in memory and its frame header on disk.
+const ENTRY_OVERHEAD: u64 = 128;
+
+/// An append to a file, or its release.
+#[derive(Debug)]
+pub(super) struct Request {
+    pub(super) file: Arc<File>,
+    pub(super) name: Arc<str>,
+    pub(super) gate: Gate,
+    pub(super) append: Option<Append>,
+}
+
+#[derive(Debug)]
+pub(super) struct Append {
+    /// The handle that it came through.
+    pub(super) handle: Arc<dyn FileHandle>,
+    pub(super) position: u64,
+    pub(super) data: SmallVec<[Bytes; 2]>,
+    pub(super) padding: u16,
+    pub(super) history: History,
+}
+
+impl Request {
+    pub(super) fn entry(&self) -> NewEntry<'_> {
+        match &self.append {
+            Some(a) => NewEntry::write(&self.name, a.position, &a.data, a.padding),
+            None => NewEntry::release(&self.name),
+        }
+    }
+
+    /// The bytes that count against the journal's size.
+    fn cost(&self) -> u64 {
+        self.entry().len() as u64 + ENTRY_OVERHEAD
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct Queued {
+    pub(super) request: Request,
+    pub(super) done: oneshot::Sender<io::Result<bool>>,
+}
 
 /// The entries of one commit.
-#[derive(Debug)]
-pub(super) struct Group<T> {
-    pub(super) payload: Bytes,
-    /// Each with the range of its data in the payload.
-    pub(super) entries: Vec<(T, Range<usize>)>,
+#[derive(Debug, Default)]
+pub(super) struct Group {
+    pub(super) entries: Vec<Queued>,
+    pub(super) cost: u64,
 }
 
-#[derive(Debug)]
-pub(super) struct Queue<T> {
-    /// The groups that take no more entries, oldest first.
-    full: VecDeque<Group<T>>,
-    payload: BytesMut,
-    entries: Vec<(T, Range<usize>)>,
+/// A file has at most one entry here, so releases may overtake appends.
+#[derive(Debug, Default)]
+pub(super) struct Queue {
+    releases: VecDeque<Queued>,
+    appends: VecDeque<Queued>,
+    /// How many of the first appends were counted as stalled.
+    stalled: usize,
 }
 
-impl<T> Default for Queue<T> {
-    fn default() -> Self {
-        Self {
-            full: VecDeque::new(),
-            payload: BytesMut::new(),
-            entries: Vec::new(),
-        }
-    }
-}
-
-impl<T> Queue<T> {
-    pub(super) fn is_empty(&self) -> bool {
-        self.full.is_empty() && self.entries.is_empty()
+impl Queue {
+    /// Returns whether the commit task may not know that there is work.
+    pub(super) fn push(&mut self, queued: Queued) -> bool {
+        let queue = match queued.request.append {
+            Some(_) => &mut self.appends,
+            None => &mut self.releases,
+        };
+        queue.push_back(queued);
+        queue.len() == 1
     }
 
-    pub(super) fn push(&mut self, entry: &NewEntry<'_>, item: T) {
-        let needed = VERSION.len() + entry.len();
-        if self.payload.capacity() - self.payload.len() < needed {
-            let group = self.end_group();
-            self.full.extend(group);
-            self.payload = BytesMut::with_capacity(needed.max(BUFFER_BYTES));
-        }
-        if self.entries.is_empty() {
-            self.payload.extend_from_slice(VERSION);
-        }
-        entry.encode(&mut self.payload);
-        let end = self.payload.len();
-        self.entries.push((item, end - entry.data_len()..end));
-    }
-
-    /// Takes the oldest group.
-    pub(super) fn pop(&mut self) -> Option<Group<T>> {
-        self.full.pop_front().or_else(|| self.end_group())
-    }
-
-    fn end_group(&mut self) -> Option<Group<T>> {
-        let count = self.entries.len();
-        (count > 0).then(|| Group {
-            payload: self.payload.split().freeze(),
-            entries: std::mem::replace(&mut self.entries, Vec::with_capacity(count)),
-        })
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use rand::rngs::StdRng;
-    use rand::{RngExt, SeedableRng};
-
-    use super::super::format::decode;
-    use super::*;
-
-    #[test]
-    fn groups_keep_the_order_and_decode_to_their_entries() {
-        let mut rng = StdRng::seed_from_u64(1);
-        let (mut queue, mut groups) = (Queue::default(), Vec::new());
-        let name = "t/0/0.wal".into();
-        for n in 0..200_u8 {
-            let len = [0, 1, 1_000, 60_000, BUFFER_BYTES][rng.random_range(0..5)];
-            let data = [Bytes::from(vec![n; len])];
-            let entry = match len {
-                0 => NewEntry::release(&name),
-                _ => NewEntry::write(&name, n.into(), &data, 0),
-            };
-            queue.push(&entry, (n, len));
-            if rng.random_bool(0.2) {
-                groups.extend(queue.pop());
+    /// Takes entries until they cost `max_bytes`. Releases come first, and need no `room`.
+    pub(super) fn pop(&mut self, room: u64, max_bytes: u64) -> Group {
+        let (mut group, waiting) = (Group::default(), self.appends.len());
+        for (queue, limit) in [
+            (&mut self.releases, max_bytes),
+            (&mut self.appends, max_bytes.min(room)),
+        ] {
+            while group.cost < limit
+                && let Some(queued) = queue.pop_front()
+            {
+                group.cost += queued.request.cost();
+                group.entries.push(queued);
             }
         }
-        groups.extend(std::iter::from_fn(|| queue.pop()));
-        assert!(queue.is_empty());
-        let mut order = Vec::new();
-        for Group { payload, entries } in groups {
-            assert!(payload.len() <= BUFFER_BYTES || entries.len() == 1);
-            let decoded = decode(&payload).unwrap();
-            assert_eq!(decoded.len(), entries.len());
-            for (((n, len), range), entry) in entries.into_iter().zip(decoded) {
-                let data = entry.write.map(|write| write.data).unwrap_or_default();
-                assert!(data == vec![n; len] && data == payload.slice(range));
-                order.push(n);
-            }
-        }
-        assert!(order.into_iter().eq(0..200));
+        self.stalled = self.stalled.saturating_sub(waiting - self.appends.len());
+        group
+    }
+
+    /// Marks the waiting appends as stalled, and returns how many of them were not yet.
+    pub(super) fn stall(&mut self) -> u64 {
+        let before = std::mem::replace(&mut self.stalled, self.appends.len());
+        (self.stalled - before) as u64
+    }
+
+    pub(super) fn take_appends(&mut self) -> VecDeque<Queued> {
+        self.stalled = 0;
+        std::mem::take(&mut self.appends)
     }
 }

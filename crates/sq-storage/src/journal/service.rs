@@ -1,43 +1,30 @@
-//! The running journal: admits entries, commits them in groups and releases files.
-//!
-//! 1. A **file handle** takes its file's gate, waits for room in the journal and queues an entry.
-//! 2. The **commit task** writes and syncs the queued entries as one frame.
-//! 3. It applies each entry: a write starts or extends the file's lease, and a release ends it.
-//!    Then it opens the gate and answers the caller.
-//!
-//! A failed commit degrades the journal. Appends then go directly to their files until it is retired.
-//!
-//! Invariant: a file has a lease whenever replay might write to it. A failed write therefore takes
-//! a lease too, because its frame may have reached the disk.
+//! The running journal: the state that its tasks share, and the release of files.
 
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
-use parking_lot::{Mutex, MutexGuard};
-use sq_sim::FileHandle;
+use parking_lot::{Condvar, Mutex};
 use sq_sim::task;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot, watch};
 
+use super::budget::Budget;
+use super::commit::Committer;
 use super::config::JournalConfig;
-use super::file::{File, Gate, Lease};
-use super::format::{NewEntry, Write};
+use super::file::{File, Gate};
 use super::fs::JournaledFileSystem;
+use super::linger::Linger;
 use super::log::Store;
-use super::pending::Pending;
 use super::policy::Spread;
-use super::queue::{Group, Queue};
+use super::queue::{Queue, Queued, Request};
 use crate::log::Executor;
 use crate::reserve::Reserve;
 
-/// Segment files written at a time. Each may block one of the executor's threads.
+/// The files that a checkpoint writes at a time, and as many again for releases. Each may block a thread.
 pub(super) const MAX_FLUSHES: usize = 4;
 /// The pause after a background task fails.
 pub(super) const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// Charged per entry, for its bookkeeping in memory and its frame header on disk.
-const ENTRY_OVERHEAD: u64 = 128;
 
 /// The journal's counters.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -53,7 +40,7 @@ pub struct JournalStats {
     pub checkpoints: u64,
     /// Failed checkpoints.
     pub failed_checkpoints: u64,
-    /// Appends that waited because the journal was full.
+    /// Appends that waited for a checkpoint to grant room.
     pub stalled_appends: u64,
 }
 
@@ -71,48 +58,14 @@ pub(super) enum Phase {
 #[derive(Debug, Default)]
 pub(super) struct State {
     pub(super) phase: Phase,
+    /// Without `used_bytes`, which the budget has.
     pub(super) stats: JournalStats,
+    pub(super) budget: Budget,
+    pub(super) linger: Linger,
     pub(super) leased: BTreeMap<u64, Arc<File>>,
     spread: Spread,
     /// `None` once the commit task has ended.
-    queue: Option<Queue<Queued>>,
-}
-
-/// The origin of an entry.
-#[derive(Debug)]
-pub(super) struct Caller {
-    pub(super) file: Arc<File>,
-    /// The handle that a write came through.
-    pub(super) handle: Option<Arc<dyn FileHandle>>,
-    pub(super) gate: Gate,
-}
-
-#[derive(Debug)]
-struct Queued {
-    caller: Caller,
-    name: Arc<str>,
-    /// The position and padding of a write.
-    write: Option<(u64, u16)>,
-    cost: u64,
-    done: oneshot::Sender<io::Result<bool>>,
-}
-
-/// The commit task's reference to the service. Dropping it fails the queued entries and all later ones.
-struct Committer(Arc<Service>);
-
-impl Committer {
-    async fn run(self) {
-        loop {
-            self.0.queued.notified().await;
-            while self.0.commit_group().await {}
-        }
-    }
-}
-
-impl Drop for Committer {
-    fn drop(&mut self) {
-        let _queue = self.0.state.lock().queue.take();
-    }
+    pub(super) queue: Option<Queue>,
 }
 
 /// Lock order: `checkpointing`, `store`, a file's state, `state`.
@@ -126,15 +79,15 @@ pub(super) struct Service {
     pub(super) checkpointing: tokio::sync::Mutex<()>,
     /// Wakes the checkpoint task.
     pub(super) demand: Notify,
-    /// Wakes appends that wait for room.
-    pub(super) room: Notify,
     flushes: Semaphore,
     releases: Arc<Semaphore>,
-    needs_successor: Notify,
+    pub(super) needs_successor: Notify,
     /// Wakes the commit task.
-    queued: Notify,
+    pub(super) queued: Notify,
+    /// Wakes its thread while it lingers.
+    pub(super) returned: Condvar,
     stopped: watch::Sender<bool>,
-    executor: Executor,
+    pub(super) executor: Executor,
 }
 
 pub(super) fn closed() -> io::Error {
@@ -148,16 +101,17 @@ impl Service {
         executor: Executor,
     ) -> Arc<Self> {
         let service = Arc::new(Self {
-            config,
             fs: Arc::new(fs),
             state: Mutex::new(State {
                 queue: Some(Queue::default()),
+                budget: Budget::new(config.max_bytes),
                 ..State::default()
             }),
+            config,
             store: None.into(),
             checkpointing: ().into(),
             demand: Notify::new(),
-            room: Notify::new(),
+            returned: Condvar::new(),
             flushes: Semaphore::new(MAX_FLUSHES),
             releases: Arc::new(Semaphore::new(MAX_FLUSHES)),
             needs_successor: Notify::new(),
@@ -166,7 +120,7 @@ impl Service {
             executor,
         });
         let (clock, preparing) = (&service.config.clock, Arc::clone(&service));
-        let committer = Committer(Arc::clone(&service));
+        let committer = Committer::new(Arc::clone(&service));
         service.spawn(task::once(&**clock, "journal_commit", committer.run()));
         service.spawn(task::restarting(clock, "journal_preparation", move || {
             Arc::clone(&preparing).prepare_successors()
@@ -185,7 +139,7 @@ impl Service {
             state.phase = phase;
         }
         drop(state);
-        self.room.notify_waiters();
+        self.queued.notify_one();
     }
 
     pub(super) fn phase(&self) -> Phase {
@@ -214,7 +168,11 @@ impl Service {
     }
 
     pub(super) fn stats(&self) -> JournalStats {
-        self.state.lock().stats
+        let state = self.state.lock();
+        JournalStats {
+            used_bytes: state.budget.used_bytes,
+            ..state.stats
+        }
     }
 
     /// Runs a task until it ends or the journal stops.
@@ -252,67 +210,60 @@ impl Service {
         is_wide && state.phase == Phase::Open
     }
 
+    pub(super) fn begin_lease(&self, file: &Arc<File>) {
+        let mut state = self.state.lock();
+        state.leased.insert(file.id, Arc::clone(file));
+        state.budget.files = state.leased.len() as u64;
+    }
+
     pub(super) fn end_lease(&self, file: &File) {
         let _lease = file.state.lock().lease.take();
-        self.state.lock().leased.remove(&file.id);
+        let mut state = self.state.lock();
+        state.leased.remove(&file.id);
+        state.budget.files = state.leased.len() as u64;
     }
 
-    /// Makes an entry durable. A write first waits while the journal is full. Returns `false` if nothing was
-    /// written, because the journal takes no appends or was retired.
-    pub(super) async fn commit(&self, entry: NewEntry<'_>, caller: Caller) -> io::Result<bool> {
-        let (done, result) = oneshot::channel();
-        let queued = Queued {
-            caller,
-            name: Arc::clone(entry.name),
-            write: entry.write,
-            cost: entry.len() as u64 + ENTRY_OVERHEAD,
-            done,
-        };
-        let mut is_first = true;
-        loop {
-            let freed = self.room.notified();
-            {
-                let mut state = self.state.lock();
-                let is_write = entry.write.is_some();
-                if is_write && state.phase != Phase::Open {
-                    return Ok(false);
-                }
-                if !is_write || state.stats.used_bytes <= self.config.max_bytes {
-                    self.enqueue(&entry, queued, state)?;
-                    break;
-                }
-                state.stats.stalled_appends += u64::from(std::mem::take(&mut is_first));
-            }
-            freed.await;
-        }
-        result.await.map_err(|_| closed())?
-    }
-
-    fn enqueue(
+    /// Queues an entry now, and resolves once it is durable. An append waits there while the journal has no room.
+    /// Returns `false` if nothing was written, because the journal takes no appends or was retired.
+    pub(super) fn commit(
         &self,
-        entry: &NewEntry<'_>,
-        queued: Queued,
-        mut state: MutexGuard<'_, State>,
-    ) -> io::Result<()> {
-        let charged = state.stats.used_bytes..state.stats.used_bytes + queued.cost;
-        let queue = state.queue.as_mut().ok_or_else(closed)?;
-        let was_empty = queue.is_empty();
-        queue.push(entry, queued);
-        state.stats.entries += 1;
-        state.stats.used_bytes = charged.end;
-        drop(state);
-        if charged.contains(&(self.config.max_bytes / 2)) {
-            self.demand.notify_one();
+        mut request: Request,
+    ) -> impl Future<Output = io::Result<bool>> + use<> {
+        let (done, result) = oneshot::channel();
+        let mut guard = self.state.lock();
+        let state = &mut *guard;
+        if request.append.is_some() && state.phase != Phase::Open {
+            let _ = done.send(Ok(false));
+        } else if let Some(queue) = &mut state.queue {
+            let now = || self.config.clock.now();
+            let ends_linger = (request.append.as_mut())
+                .is_some_and(|append| state.linger.arrived(&mut append.history, now));
+            let is_first = queue.push(Queued { request, done });
+            state.stats.entries += 1;
+            if state.budget.room() == 0 {
+                state.stats.stalled_appends += queue.stall();
+            }
+            drop(guard);
+            if ends_linger {
+                self.returned.notify_one();
+            }
+            if is_first || ends_linger {
+                self.queued.notify_one();
+            }
         }
-        if was_empty {
+        async { result.await.map_err(|_| closed())? }
+    }
+
+    /// Reports work of the running checkpoint, which makes room for appends.
+    pub(super) fn advance_checkpoint(&self, work: u64) {
+        #[cfg(feature = "mutants")]
+        if crate::wal::mutants::Mutant::StopWhileFull.is_planted() {
+            return;
+        }
+        let now = self.config.clock.now();
+        if self.state.lock().budget.advance(work, now) {
             self.queued.notify_one();
         }
-        Ok(())
-    }
-
-    pub(super) async fn flush(&self, file: &File) -> io::Result<()> {
-        let _permit = self.flushes.acquire().await;
-        file.flush().await
     }
 
     /// Waits for a turn to release a file for anything but an append. Such releases queue before
@@ -330,80 +281,23 @@ impl Service {
     ) -> impl Future<Output = io::Result<()>> + use<> {
         let (service, file) = (Arc::clone(self), Arc::clone(file));
         self.run(async move {
-            service.flush(&file).await?;
-            drop(turn);
+            let permit = service.flushes.acquire().await;
+            file.flush_until(u64::MAX).await?;
+            drop((permit, turn));
             let Some(name) = file.with_lease(|lease| Arc::clone(&lease.name)) else {
                 return Ok(());
             };
-            let caller = Caller {
+            let request = Request {
                 file: Arc::clone(&file),
-                handle: None,
+                name,
+                append: None,
                 gate,
             };
-            if !service.commit(NewEntry::release(&name), caller).await? && file.is_leased() {
+            if !service.commit(request).await? && file.is_leased() {
                 return Err(closed());
             }
             Ok(())
         })
-    }
-
-    /// Commits the oldest group. Returns whether there was one.
-    async fn commit_group(&self) -> bool {
-        let mut store = self.store.lock().await;
-        let group = self.state.lock().queue.as_mut().and_then(Queue::pop);
-        let Some(Group { payload, entries }) = group else {
-            return false;
-        };
-        let cost: u64 = entries.iter().map(|(queued, _)| queued.cost).sum();
-        let Some(store) = &mut *store else {
-            self.state.lock().stats.used_bytes -= cost;
-            for (queued, _) in entries {
-                let _ = queued.done.send(Ok(false));
-            }
-            return true;
-        };
-        let offset = store.log.next_offset();
-        let result = store.append(vec![payload.clone()]).await;
-        match &result {
-            Err(error) => self.degrade(error),
-            Ok(()) => self.check_space(),
-        }
-        self.state.lock().stats.commits += 1;
-        store.charged_bytes += cost;
-        for (queued, data) in entries {
-            self.apply(queued, payload.slice(data), offset, &result);
-        }
-        if store.needs_successor() {
-            self.needs_successor.notify_one();
-        }
-        true
-    }
-
-    fn apply(&self, queued: Queued, data: Bytes, offset: u64, result: &io::Result<()>) {
-        let Caller { file, handle, gate } = queued.caller;
-        if let Some((position, padding)) = queued.write {
-            let state = &mut *file.state.lock();
-            let lease = state.lease.get_or_insert_with(|| {
-                self.state.lock().leased.insert(file.id, Arc::clone(&file));
-                Lease::new(queued.name, handle, Pending::new(position))
-            });
-            lease.last_entry = offset;
-            if result.is_ok() {
-                lease.pending.push(Write {
-                    position,
-                    data,
-                    padding,
-                });
-            }
-            state.end = Some(lease.pending.end());
-        } else if result.is_ok() {
-            self.end_lease(&file);
-        }
-        drop(gate);
-        let result = result.as_ref().map(|()| true);
-        let _ = queued
-            .done
-            .send(result.map_err(|error| io::Error::new(error.kind(), error.to_string())));
     }
 
     /// Creates the journal's files and starts their background tasks.

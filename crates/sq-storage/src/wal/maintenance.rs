@@ -544,6 +544,14 @@ impl<F: FileSystem> Maintenance<F> {
         self.backlog.unless_abandoned(run).await.unwrap_or(Ok(()))
     }
 
+    /// Runs the queued jobs, and makes the changes that the writer has staged durable. The writer must outlive it.
+    pub(crate) async fn commit_manifest(&self) -> Result<()> {
+        self.backlog.run(&self.fs).await?;
+        let mut manifest = self.backlog.manifest().await;
+        let committed = manifest.commit(&self.fs).await;
+        committed.map_err(Error::io("write", manifest.dir().join(MANIFEST_NAME)))
+    }
+
     /// Waits until work is due. Returns `false` once the writer is gone.
     pub async fn wait(&self) -> bool {
         loop {

@@ -25,6 +25,7 @@ pub enum Guard {
 
 thread_local! {
     static LACKING: Cell<Option<Guard>> = const { Cell::new(None) };
+    static PLANTED: Cell<Option<Mutant>> = const { Cell::new(None) };
 }
 
 /// Runs a closure on this thread with a check disabled.
@@ -42,4 +43,32 @@ pub fn without<T>(guard: Guard, work: impl FnOnce() -> T) -> T {
 
 pub(super) fn lacks(guard: Guard) -> bool {
     LACKING.get() == Some(guard)
+}
+
+/// A bug that a test can plant in the journal.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Mutant {
+    /// A full journal stops appends until its checkpoint ends.
+    StopWhileFull,
+}
+
+impl Mutant {
+    /// Runs a closure on this thread with the bug planted.
+    pub fn planted<T>(self, work: impl FnOnce() -> T) -> T {
+        struct Restore;
+        impl Drop for Restore {
+            fn drop(&mut self) {
+                PLANTED.set(None);
+            }
+        }
+        let _restore = Restore;
+        PLANTED.set(Some(self));
+        work()
+    }
+
+    pub(crate) fn is_planted(self) -> bool {
+        PLANTED.get() == Some(self)
+    }
 }

@@ -545,7 +545,7 @@ fn full_journal_applies_backpressure() {
         }
         let stats = process.journal.stats();
         assert!(!appends.is_finished() && stats.stalled_appends == 1);
-        assert!((20_000..21_000).contains(&stats.used_bytes));
+        assert!((12_500..13_500).contains(&stats.used_bytes));
         as_time_passes(&machine.clock, appends)
             .await
             .unwrap()

@@ -17,6 +17,8 @@ mod faults;
 mod index;
 mod interval;
 mod journal;
+mod journal_dir;
+mod journal_load;
 mod layer;
 mod log;
 mod log_callers;

@@ -165,6 +165,17 @@ impl<F: FileSystem> WalWriter<F> {
     }
 
     async fn purge_before(&mut self, offset: u64, keeps_active: bool) -> Result<()> {
+        self.stage_purge(offset, keeps_active).await?;
+        self.commit().await
+    }
+
+    /// Like [`advance_start`](Self::advance_start), but durable only after the next commit of the manifest, which
+    /// does not need the writer.
+    pub(crate) async fn stage_start(&mut self, offset: u64) -> Result<()> {
+        self.stage_purge(offset.min(self.next_offset), true).await
+    }
+
+    async fn stage_purge(&mut self, offset: u64, keeps_active: bool) -> Result<()> {
         self.retire_if_abandoned();
         self.commit().await?;
         // On a full disk, this purge may be what frees space for the unsynced records.
@@ -209,7 +220,7 @@ impl<F: FileSystem> WalWriter<F> {
             }
         }
         self.apply(change, |_| {}).await;
-        self.commit().await
+        Ok(())
     }
 
     /// Whether any inactive segment lies wholly below the log start, because it was active during the purge.

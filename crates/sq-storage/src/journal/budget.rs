@@ -1,0 +1,165 @@
+//! Decides when a checkpoint is due, and how many bytes the journal may take meanwhile.
+//!
+//! A checkpoint frees nothing until it ends. So appends fill only five eighths of the journal freely,
+//! and a checkpoint grants the rest in proportion to its progress.
+//!
+//! Invariant: a checkpoint grants less than it frees, so the next one has room to grant too.
+
+use std::time::Duration;
+
+use sq_sim::Instant;
+
+/// A larger capacity per file would save no disk operations, and would make releases and replays longer.
+const BYTES_PER_FILE: u64 = 1 << 20;
+/// The capacity for few files, unless the maximum is lower.
+const MIN_CAPACITY_BYTES: u64 = 128 << 20;
+/// Each grant causes a commit, so room is collected up to this size, or for [`GRANT_INTERVAL`].
+const GRANT_BYTES: u64 = 512 << 10;
+const GRANT_INTERVAL: Duration = Duration::from_millis(10);
+
+#[derive(Debug, Default)]
+pub(super) struct Budget {
+    max_bytes: u64,
+    /// The number of files that have a lease.
+    pub(super) files: u64,
+    pub(super) used_bytes: u64,
+    checkpoint: Option<Progress>,
+}
+
+#[derive(Debug)]
+struct Progress {
+    /// The limit on used bytes.
+    limit: u64,
+    /// The room and the work that remained at the last grant.
+    room_left: u64,
+    work_left: u64,
+    /// The work done since then.
+    work_done: u64,
+    granted_at: Instant,
+}
+
+impl Budget {
+    pub(super) fn new(max_bytes: u64) -> Self {
+        Self {
+            max_bytes,
+            ..Self::default()
+        }
+    }
+
+    fn capacity(&self) -> u64 {
+        (self.files * BYTES_PER_FILE)
+            .max(MIN_CAPACITY_BYTES)
+            .min(self.max_bytes)
+    }
+
+    /// Always above the size at which a checkpoint is due.
+    fn free_limit(&self) -> u64 {
+        self.capacity() / 2 + self.capacity() / 8 + 1
+    }
+
+    /// The bytes that may be committed now. The last entry may exceed them.
+    pub(super) fn room(&self) -> u64 {
+        let granted = self.checkpoint.as_ref().map_or(0, |c| c.limit);
+        let limit = granted.max(self.free_limit());
+        limit.saturating_sub(self.used_bytes)
+    }
+
+    pub(super) fn is_checkpoint_due(&self) -> bool {
+        self.used_bytes > self.capacity() / 2
+    }
+
+    /// Whether appends are gaining on the checkpoint.
+    pub(super) fn is_short(&self) -> bool {
+        self.room() <= self.capacity() / 16
+    }
+
+    /// Starts a checkpoint that frees `bytes` after `work`, in any unit.
+    pub(super) fn begin_checkpoint(&mut self, bytes: u64, work: u64, now: Instant) {
+        let limit = self.free_limit().max(self.used_bytes);
+        self.checkpoint = Some(Progress {
+            limit,
+            room_left: (bytes / 4 * 3).min(self.max_bytes.saturating_sub(limit)),
+            work_left: work,
+            work_done: 0,
+            granted_at: now,
+        });
+    }
+
+    /// Records work of the checkpoint. Returns whether it granted room.
+    pub(super) fn advance(&mut self, work: u64, now: Instant) -> bool {
+        let Some(progress) = self.checkpoint.as_mut().filter(|c| c.work_left > 0) else {
+            return false;
+        };
+        progress.work_done = (progress.work_done + work).min(progress.work_left);
+        let earned = u128::from(progress.room_left) * u128::from(progress.work_done)
+            / u128::from(progress.work_left);
+        let earned = u64::try_from(earned).unwrap_or(progress.room_left);
+        let is_due = earned >= GRANT_BYTES.min(progress.room_left)
+            || now >= progress.granted_at + GRANT_INTERVAL;
+        if is_due {
+            progress.limit += earned;
+            progress.room_left -= earned;
+            progress.work_left -= std::mem::take(&mut progress.work_done);
+            progress.granted_at = now;
+        }
+        is_due
+    }
+
+    pub(super) fn end_checkpoint(&mut self, freed_bytes: u64) {
+        self.used_bytes -= freed_bytes;
+        self.checkpoint = None;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rand::rngs::StdRng;
+    use rand::{RngExt, SeedableRng};
+    use sq_sim::{Clock, VirtualClock};
+
+    use super::*;
+
+    #[test]
+    fn every_step_of_every_checkpoint_grants_room_within_the_maximum() {
+        let (mut rng, mut now) = (StdRng::seed_from_u64(1), VirtualClock::new().now());
+        for max_bytes in [1 << 20, 128 << 20, 1 << 30, 1 << 40] {
+            let mut budget = Budget::new(max_bytes);
+            for _ in 0..200 {
+                budget.files = 1 << rng.random_range(0..14);
+                // A checkpoint by time may cover little.
+                budget.used_bytes += budget.room() / rng.random_range(1..50);
+                let bytes = budget.used_bytes;
+                budget.begin_checkpoint(bytes, 20, now);
+                for _ in 0..20 {
+                    budget.used_bytes += budget.room();
+                    assert!(budget.is_short() && budget.is_checkpoint_due());
+                    now += GRANT_INTERVAL;
+                    assert!(budget.advance(1, now) && budget.room() >= bytes / 40);
+                }
+                budget.used_bytes += budget.room();
+                assert!(budget.used_bytes <= max_bytes);
+                budget.end_checkpoint(bytes);
+            }
+        }
+    }
+
+    #[test]
+    fn quick_small_steps_share_a_grant() {
+        let (mut budget, now) = (Budget::new(128 << 20), VirtualClock::new().now());
+        budget.begin_checkpoint(64 << 20, 9_600, now);
+        let grants = (0..9_600).filter(|_| budget.advance(1, now)).count();
+        assert!((90..=96).contains(&grants), "{grants}");
+        assert_eq!(budget.room(), 128 << 20);
+    }
+
+    #[test]
+    fn few_files_use_little_of_a_large_journal() {
+        let mut budget = Budget::new(1 << 30);
+        for (files, due_mib) in [(5, 64), (600, 300), (5_000, 512)] {
+            (budget.files, budget.used_bytes) = (files, due_mib << 20);
+            assert!(!budget.is_checkpoint_due());
+            budget.used_bytes += 1;
+            assert!(budget.is_checkpoint_due());
+        }
+    }
+}

@@ -1,0 +1,112 @@
+//! Makes the pending bytes of all leased files durable, for a checkpoint.
+//!
+//! A sync after a file has grown also commits the file system's own journal. Files that are written
+//! first and synced afterwards share that commit.
+
+use std::io;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+
+use super::file::File;
+use super::service::{MAX_FLUSHES, Phase, Service};
+
+/// The files that are written before their syncs. It is below the usual number of cached descriptors.
+const GROUP_FILES: usize = 256;
+/// A file's write or sync counts as this much work, besides its bytes.
+const STEP_BYTES: u64 = 32 << 10;
+
+#[derive(Clone, Debug)]
+struct Target {
+    file: Arc<File>,
+    /// Later bytes are left to the next checkpoint, so that the work is known in advance.
+    end: u64,
+    bytes: u64,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Step {
+    Write,
+    Sync,
+}
+
+/// The bytes that were pending when it was made.
+#[derive(Debug)]
+pub(super) struct Flush(Vec<Target>);
+
+impl Flush {
+    pub(super) fn plan(service: &Service) -> Self {
+        let files: Vec<_> = service.state.lock().leased.values().cloned().collect();
+        let targets = files.into_iter().filter_map(|file| {
+            let unsynced = file.with_lease(|lease| lease.pending.unsynced())?;
+            let (end, bytes) = (unsynced.end, unsynced.end - unsynced.start);
+            Some(Target { file, end, bytes })
+        });
+        Self(targets.collect())
+    }
+
+    /// The total that [`run`](Self::run) reports to the budget.
+    pub(super) fn work(&self) -> u64 {
+        self.0.iter().map(|t| t.bytes + 2 * STEP_BYTES).sum()
+    }
+
+    /// Returns the files. One that fails does not keep the others from being flushed.
+    pub(super) async fn run(self, service: &Arc<Service>) -> io::Result<Vec<Arc<File>>> {
+        let mut result = Ok(());
+        for group in self.0.chunks(GROUP_FILES) {
+            for step in [Step::Write, Step::Sync] {
+                result = result.and(step.run_all(service, group.to_vec()).await);
+            }
+        }
+        result.map(|()| self.0.into_iter().map(|target| target.file).collect())
+    }
+}
+
+impl Step {
+    /// Takes one file at a time to spare appends, and several once they gain on the checkpoint.
+    async fn run_all(self, service: &Arc<Service>, targets: Vec<Target>) -> io::Result<()> {
+        let is_urgent = || {
+            let state = service.state.lock();
+            state.phase != Phase::Open || state.budget.is_short()
+        };
+        let (mut targets, mut result) = (targets.into_iter(), Ok(()));
+        while !is_urgent()
+            && let Some(target) = targets.next()
+        {
+            result = result.and(self.run(service, target).await);
+        }
+        let count = targets.len().min(MAX_FLUSHES);
+        let targets = Arc::new(Mutex::new(targets));
+        let start_worker = |_| {
+            let (owner, targets) = (Arc::clone(service), Arc::clone(&targets));
+            service.run(async move {
+                let mut result = Ok(());
+                for target in std::iter::from_fn(|| targets.lock().next()) {
+                    result = result.and(self.run(&owner, target).await);
+                }
+                result
+            })
+        };
+        for worker in (0..count).map(start_worker).collect::<Vec<_>>() {
+            result = result.and(worker.await);
+        }
+        result
+    }
+
+    async fn run(self, service: &Service, target: Target) -> io::Result<()> {
+        let mut work = STEP_BYTES;
+        match self {
+            Self::Write => {
+                work += target.bytes;
+                let report = |bytes: u64| {
+                    service.advance_checkpoint(bytes.min(work));
+                    work = work.saturating_sub(bytes);
+                };
+                target.file.write_until(target.end, report).await?;
+            }
+            Self::Sync => target.file.flush_until(target.end).await?,
+        }
+        service.advance_checkpoint(work);
+        Ok(())
+    }
+}
