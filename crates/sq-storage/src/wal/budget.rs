@@ -1,13 +1,17 @@
 //! Shared byte budgets for zero-filled and recycled space.
 
-use std::sync::Arc;
+mod tuner;
+
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use self::tuner::ZeroFillTuner;
 
 /// A small segment may use only the limit divided by this, so that many slow segments cannot starve a fast one.
 const SHARE_OF_SMALL: u64 = 2;
 
 /// A budget for bytes that are zero-filled but not yet written, including prepared successors. Clones
-/// share it.
+/// share it, and the measurement of whether zero-filling pays off, so use one per disk.
 #[derive(Clone, Debug)]
 pub struct Zeroing(Arc<Budget>);
 
@@ -15,6 +19,7 @@ pub struct Zeroing(Arc<Budget>);
 struct Budget {
     limit: u64,
     used: AtomicU64,
+    tuner: Mutex<ZeroFillTuner>,
 }
 
 impl Zeroing {
@@ -23,12 +28,17 @@ impl Zeroing {
         Self(Arc::new(Budget {
             limit: limit_bytes,
             used: AtomicU64::new(0),
+            tuner: Mutex::default(),
         }))
     }
 
     /// Bytes reserved for zero-fill and not yet appended to.
     pub fn used_bytes(&self) -> u64 {
         self.0.used.load(Ordering::Acquire)
+    }
+
+    pub(super) fn tuner(&self) -> MutexGuard<'_, ZeroFillTuner> {
+        self.0.tuner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Takes up to `wanted` bytes, in multiples of `unit`.

@@ -229,8 +229,8 @@ fn small_writes_after_a_burst_trigger_no_more_zero_fill() {
         let mut machine = machine(33, MaintenanceMode::Inline).with_segment_bytes(64 * MIB);
         machine.config.zero_ahead_bytes = 16 * MIB;
         let mut log = machine.open().await;
-        for _ in 0..600 {
-            append(&mut log, 64_000).await;
+        for _ in 0..1600 {
+            append(&mut log, 24_000).await;
         }
         let mut files = BTreeMap::new();
         asked(&machine, &mut files);
@@ -682,4 +682,33 @@ fn a_nearly_empty_segment_is_not_zero_filled() {
             );
         }
     });
+}
+
+#[test]
+fn new_logs_share_one_trial() {
+    for len in sq_sim::test_sample(2, [32 * KIB, 128 * KIB]) {
+        block_on(async {
+            // Writes take no time, so zeros save none.
+            let (machine, mut logs) = (machine(1, MaintenanceMode::Inline), Vec::new());
+            for partition in 0..32 {
+                logs.push(machine.open_as("t", partition).await.unwrap());
+            }
+            let zeroed = || -> u64 {
+                let trace = machine.fs.take_trace().into_iter();
+                trace
+                    .filter(|op| op.kind == OpKind::ZeroRange)
+                    .map(|op| op.len)
+                    .sum()
+            };
+            for (written, expected) in [(24 * MIB, 8 * MIB..23 * MIB), (8 * MIB, 0..1)] {
+                for n in 0..written / len {
+                    append(&mut logs[n as usize % 32], len as usize).await;
+                }
+                let zeroed = zeroed();
+                assert!(expected.contains(&zeroed), "{len}: {zeroed}");
+            }
+            logs[0].preparation(None).run().await.unwrap();
+            assert_eq!(zeroed(), 0);
+        });
+    }
 }

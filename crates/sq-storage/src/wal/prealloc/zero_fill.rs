@@ -15,7 +15,6 @@ use parking_lot::Mutex;
 use sq_sim::{Clock, FileHandle, FileSystem, Instant};
 use tokio::sync::Notify;
 
-use super::tuner::ZeroFillTuner;
 use crate::wal::budget::{BudgetPermit, Zeroing};
 use crate::wal::state::Segment;
 
@@ -55,6 +54,10 @@ const LEAD_WRITES: u64 = 4096;
 const SMALL_LEN: u64 = 1 << 20;
 
 /// From this write size on, writing everything twice may cost more than it saves, so the tuner decides.
+/// A write's size leaves out the page that it shares with the previous one.
+const TUNED_WRITE_LEN: u64 = (32 << 10) - PAGE_LEN;
+
+/// From this write size on, chunks are larger.
 const LARGE_WRITE_LEN: u64 = 96 << 10;
 
 /// The chunk size for large writes. Each chunk costs a metadata update, which is what zero-filling should save.
@@ -120,10 +123,21 @@ struct Writes {
     len: u64,
     /// The current write's length and whether its range was zero-filled. `None` if it needs no zeros.
     under_way: Option<(u64, bool)>,
-    /// Decides whether zero-filling pays off for large writes.
-    trial: ZeroFillTuner,
     /// Whether the last one went to a shared journal.
     is_journaled: bool,
+}
+
+impl Writes {
+    fn is_tuned(&self) -> bool {
+        !self.is_journaled && (TUNED_WRITE_LEN..LARGEST_WRITE_LEN).contains(&self.len)
+    }
+
+    fn want_zeros(&self, budget: &Zeroing) -> bool {
+        if self.is_tuned() {
+            return budget.tuner().has_zeros();
+        }
+        !self.is_journaled && self.len < TUNED_WRITE_LEN
+    }
 }
 
 /// Whether a write may proceed.
@@ -198,7 +212,11 @@ impl Zone {
             return Way::Busy;
         }
         let len = end.saturating_sub(self.reserved);
-        self.writes.len = self.writes.len - self.writes.len / 8 + len / 8;
+        self.writes.len = match self.writes.len {
+            // A new log's large writes must not pass for small ones.
+            0 => len,
+            average => average - average / 8 + len / 8,
+        };
         self.writes.under_way = (self.written < end).then_some((len, end <= self.zeros.end));
         self.pass(end.next_multiple_of(PAGE_LEN));
         Way::Free
@@ -231,11 +249,8 @@ impl Zone {
 
     /// Whether zero-filling saves more than it costs.
     fn pays(&self) -> bool {
-        if self.writes.is_journaled || self.end > SMALL_SEGMENT_LEN && self.reserved < START_LEN {
-            return false;
-        }
-        !self.has_large_writes()
-            || self.writes.len < LARGEST_WRITE_LEN && self.writes.trial.has_zeros()
+        (self.end <= SMALL_SEGMENT_LEN || self.reserved >= START_LEN)
+            && self.writes.want_zeros(&self.budget)
     }
 
     /// The filled part of the lead, in bytes.
@@ -363,10 +378,11 @@ impl ZeroFiller {
         }
     }
 
-    /// Whether the active segment's last write went to a shared journal.
-    pub(crate) fn is_journaled(&self) -> bool {
+    /// Whether writes like the recent ones gain from zeros.
+    pub(crate) fn wants_zeros(&self) -> bool {
         let zone = self.zone.lock();
-        zone.as_ref().is_some_and(|zone| zone.writes.is_journaled)
+        zone.as_ref()
+            .is_none_or(|zone| zone.writes.want_zeros(&zone.budget))
     }
 
     /// Records a write's duration, including its sync. Zero-filling pauses while writes are journaled.
@@ -375,10 +391,10 @@ impl ZeroFiller {
             return;
         };
         zone.writes.is_journaled = is_journaled;
-        if zone.has_large_writes()
+        if zone.writes.is_tuned()
             && let Some((len, found_zeros)) = zone.writes.under_way.take()
         {
-            zone.writes.trial.note(len, took, found_zeros);
+            zone.budget.tuner().note(len, took, found_zeros);
         }
     }
 
@@ -425,6 +441,9 @@ impl ZeroFiller {
         let range = wanted.start..wanted.start + held.bytes();
         if range.is_empty() {
             return None;
+        }
+        if zone.writes.is_tuned() {
+            zone.budget.tuner().note_fill(held.bytes());
         }
         zone.claimed = Some(range.clone());
         zone.last_piece_at = now;

@@ -58,10 +58,10 @@ impl<F: FileSystem> Preparer<F> {
     pub fn preparation(&self, id: Option<u64>) -> Preparation<F> {
         let is_known = |id| self.state.holds(id) || self.deletes.knows_id(id);
         let id = id.unwrap_or_else(|| self.segment_ids.draw_free(is_known));
-        let wanted = if self.backlog.ahead().is_journaled() {
-            0
-        } else {
+        let wanted = if self.backlog.ahead().wants_zeros() {
             ZEROED_WHEN_READY.min(self.zero_ahead_bytes)
+        } else {
+            0
         };
         let length = whole_pages(self.deletes.pool.segment_bytes.load(Ordering::Relaxed));
         self.deletes.want_spare(self.clock.now());

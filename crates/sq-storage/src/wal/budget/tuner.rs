@@ -1,7 +1,8 @@
-//! Measures whether zero-filling speeds up large writes.
+//! Measures whether zero-filling speeds up large writes, over all logs on a disk.
 //!
 //! Zero-filling saves metadata updates but doubles the bytes written. The tuner times appends with and
-//! without it, then keeps the faster mode for a long period.
+//! without it, then keeps the faster mode for a long period. A change of the load or of the disk's speed
+//! can distort a comparison, so a period with zeros ends early if it turns out slower.
 
 use std::time::Duration;
 
@@ -10,6 +11,9 @@ const TRIED_FOR: u64 = 16 << 20;
 
 /// The bytes written in the faster mode before the other is tried again.
 const KEPT_FOR: u64 = 256 << 20;
+
+/// How far the zeros of a trial may exceed its writes. Otherwise each log would fill a whole lead.
+const TRIAL_LEAD: u64 = 4 << 20;
 
 const MIB: u64 = 1 << 20;
 
@@ -20,30 +24,44 @@ pub(crate) struct ZeroFillTuner {
     /// The bytes written in this period, which ends at `of`.
     written: u64,
     of: u64,
+    /// The bytes zero-filled in this period.
+    zeroed: u64,
     took: Duration,
     /// The other mode's cost in nanoseconds per MiB, during a comparison.
     other: Option<u128>,
+    /// The cost without zeros, while they are kept.
+    to_beat: Option<u128>,
 }
 
 impl ZeroFillTuner {
     /// Whether to zero-fill.
     pub(crate) fn has_zeros(&self) -> bool {
-        self.has_zeros
+        // Leads grow only once zeros have won.
+        let growth = self.to_beat.map_or(0, |_| self.written / 4);
+        self.has_zeros && self.zeroed < self.written + growth + TRIAL_LEAD
+    }
+
+    /// Records that a chunk of `len` bytes is being zero-filled.
+    pub(crate) fn note_fill(&mut self, len: u64) {
+        self.zeroed += len;
     }
 
     /// Records the duration of a write of `len` bytes, including its sync and waits.
     pub(crate) fn note(&mut self, len: u64, took: Duration, found_zeros: bool) {
         let is_of_other = found_zeros != self.has_zeros;
-        // Skip writes that still reflect the other mode. A prepared segment always starts with zeros.
-        if is_of_other && (found_zeros || self.written == 0) {
+        // Skip writes that still reflect the other mode. Any write pays for a fill that has begun.
+        if is_of_other && (found_zeros || self.written + self.zeroed == 0) {
             return;
         }
         self.written += len;
         self.took += took;
-        if self.written < self.of {
+        if self.written < TRIED_FOR {
             return;
         }
         let cost = self.took.as_nanos() * u128::from(MIB) / u128::from(self.written.max(1));
+        if self.written < self.of && self.to_beat.is_none_or(|without| cost < without) {
+            return;
+        }
         *self = match self.other {
             None => Self {
                 has_zeros: !self.has_zeros,
@@ -56,9 +74,11 @@ impl ZeroFillTuner {
                 } else {
                     (other, cost)
                 };
+                // On a near tie, prefer the mode that writes less.
+                let has_zeros = with * 20 < without * 19;
                 Self {
-                    // On a near tie, prefer the mode that writes less.
-                    has_zeros: with * 20 < without * 19,
+                    has_zeros,
+                    to_beat: has_zeros.then_some(without),
                     of: KEPT_FOR,
                     ..Self::default()
                 }
@@ -73,8 +93,10 @@ impl Default for ZeroFillTuner {
             has_zeros: true,
             written: 0,
             of: TRIED_FOR,
+            zeroed: 0,
             took: Duration::ZERO,
             other: None,
+            to_beat: None,
         }
     }
 }
@@ -106,6 +128,13 @@ mod tests {
             let other = write(&mut trial, 16, without, with);
             assert_eq!(other, if zeroed > 16 { 0 } else { 16 });
         }
+    }
+
+    #[test]
+    fn tuner_drops_zeros_that_won_only_because_the_disk_slowed_down() {
+        let mut trial = ZeroFillTuner::default();
+        assert_eq!(write(&mut trial, 16, 200, 100), 16);
+        assert_eq!(write(&mut trial, 300, 16_000, 8_000), 16);
     }
 
     #[test]
