@@ -1,6 +1,7 @@
 //! Read caches: open files, indexes and recent appends.
 
 mod lru;
+mod readers;
 pub(super) mod tail;
 pub(super) mod write_buffer;
 

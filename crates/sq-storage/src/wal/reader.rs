@@ -253,6 +253,7 @@ impl<F: FileSystem> LogReader<F> {
             }
             next = frames.last().map_or(end, StoredFrame::end_offset);
         }
+        self.state.tail().note_read(offset..next);
         Ok(frames)
     }
 

@@ -6,15 +6,20 @@
 //!
 //! Caching is about a fifth of the cost of a journaled append, and most replicas in a cluster are never read. So a
 //! log that nobody has read caches only its first journaled appends.
+//!
+//! An *elastic* cache exceeds its base size only for readers that lag. A tail whose oldest append is due for eviction,
+//! but still lies ahead of a recent reader, moves to a second pool, which only the maximum size bounds.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
+use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::Relaxed};
 use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
 use smallvec::SmallVec;
 
+use super::readers::Readers;
 use super::write_buffer::WriteBuffer;
 use crate::wal::format::stored_frame::StoredFrame;
 
@@ -29,6 +34,10 @@ const UNREAD_APPENDS: u32 = 16;
 pub struct TailCache(Arc<Shared>);
 
 struct Shared {
+    /// The limit of the tails without a lagging reader.
+    base_bytes: usize,
+    /// The calls of [`TailCache::expire_readers`].
+    ticks: AtomicU32,
     max_bytes: usize,
     max_partition_bytes: usize,
     order: Mutex<Order>,
@@ -39,10 +48,59 @@ struct Shared {
 /// Lock it before any tail.
 #[derive(Default)]
 struct Order {
-    bytes: usize,
     next_turn: u64,
+    base: Pool,
+    lagging: Pool,
+}
+
+#[derive(Default)]
+struct Pool {
+    bytes: usize,
     /// The non-empty tails, by the sequence number of their oldest append.
     oldest: BTreeMap<u64, Weak<Tail>>,
+}
+
+impl Order {
+    fn bytes(&self) -> usize {
+        self.base.bytes + self.lagging.bytes
+    }
+
+    fn pool(&mut self, is_lagging: bool) -> &mut Pool {
+        if is_lagging {
+            &mut self.lagging
+        } else {
+            &mut self.base
+        }
+    }
+}
+
+impl Shared {
+    fn is_elastic(&self) -> bool {
+        self.base_bytes < self.max_bytes
+    }
+
+    /// Evicts until the limits hold. Returns the tails that it visited, to be dropped after the lock is released.
+    fn evict(&self, order: &mut Order, dropped: &mut Dropped) -> SmallVec<[Arc<Tail>; 2]> {
+        let mut visited = SmallVec::new();
+        loop {
+            let oldest = if order.base.bytes > self.base_bytes {
+                order.base.oldest.pop_first()
+            } else if order.bytes() > self.max_bytes {
+                order.lagging.oldest.pop_first()
+            } else {
+                None
+            };
+            let Some((_, oldest)) = oldest else {
+                return visited;
+            };
+            // A tail that is being dropped removes itself.
+            if let Some(tail) = oldest.upgrade() {
+                // Evict only one append: the tail's next one may be newer than those of other tails.
+                tail.change(order, |held, _| held.make_room(self, dropped));
+                visited.push(tail);
+            }
+        }
+    }
 }
 
 impl TailCache {
@@ -54,7 +112,42 @@ impl TailCache {
 
     /// Creates a cache in which one partition may use `max_partition_bytes`.
     pub fn with_share(max_bytes: usize, max_partition_bytes: usize) -> Self {
+        Self::with_limits(max_bytes, max_bytes, max_partition_bytes)
+    }
+
+    /// Creates a cache of `base_bytes` that grows to `max_bytes` for readers that lag. The caller runs
+    /// [`expire_readers`](Self::expire_readers).
+    #[doc(hidden)]
+    pub fn elastic(base_bytes: usize, max_bytes: usize) -> Self {
+        Self::with_limits(base_bytes.min(max_bytes), max_bytes, max_bytes / 2)
+    }
+
+    /// Forgets the readers that have not read during the last three intervals between calls, and frees what
+    /// was kept for them.
+    #[doc(hidden)]
+    pub fn expire_readers(&self) {
+        self.0.ticks.fetch_add(1, Relaxed);
+        let lagging: Vec<_> = self
+            .0
+            .order
+            .lock()
+            .lagging
+            .oldest
+            .values()
+            .cloned()
+            .collect();
+        for tail in lagging.iter().filter_map(Weak::upgrade) {
+            let (mut dropped, mut order) = (Dropped::new(), self.0.order.lock());
+            tail.change(&mut order, |held, _| held.fit(&self.0, &mut dropped));
+            let _visited = self.0.evict(&mut order, &mut dropped);
+            drop(order);
+        }
+    }
+
+    fn with_limits(base_bytes: usize, max_bytes: usize, max_partition_bytes: usize) -> Self {
         Self(Arc::new(Shared {
+            base_bytes,
+            ticks: AtomicU32::new(0),
             max_bytes,
             max_partition_bytes: max_partition_bytes.min(max_bytes),
             order: Mutex::default(),
@@ -73,7 +166,7 @@ impl TailCache {
 
     /// The current size in bytes.
     pub fn held_bytes(&self) -> usize {
-        self.0.order.lock().bytes
+        self.0.order.lock().bytes()
     }
 }
 
@@ -108,35 +201,64 @@ struct Held {
     /// Each append's sequence number and frames, oldest first. They are non-empty and contiguous, up to the log end.
     appends: VecDeque<(u64, WriteBuffer)>,
     bytes: usize,
+    /// Empty unless the cache is elastic.
+    readers: Readers,
+    is_lagging: bool,
 }
 
 /// Evicted writes, which are freed after the locks are released.
 type Dropped = SmallVec<[WriteBuffer; 2]>;
 
 impl Held {
-    /// Evicts the oldest append and returns its cost.
-    fn pop_oldest(&mut self, dropped: &mut Dropped) -> usize {
+    /// Whether a reader has yet to read the oldest append.
+    fn is_awaited(&self, cache: &Shared) -> bool {
+        let slowest = self.readers.slowest(cache.ticks.load(Relaxed));
+        slowest.is_some()
+            && self
+                .appends
+                .front()
+                .is_some_and(|(_, oldest)| slowest < oldest.end_offset())
+    }
+
+    /// Evicts the oldest append, or moves to the lagging pool to keep it.
+    fn make_room(&mut self, cache: &Shared, dropped: &mut Dropped) {
+        if !self.is_lagging && self.is_awaited(cache) {
+            self.is_lagging = true;
+        } else {
+            self.pop_oldest(dropped);
+        }
+    }
+
+    /// Enforces one partition's share.
+    fn fit(&mut self, cache: &Shared, dropped: &mut Dropped) {
+        self.is_lagging = self.is_lagging && self.is_awaited(cache);
+        while self.bytes > cache.max_partition_bytes
+            || cache.is_elastic() && !self.is_lagging && self.bytes > cache.base_bytes / 2
+        {
+            self.make_room(cache, dropped);
+        }
+    }
+
+    fn pop_oldest(&mut self, dropped: &mut Dropped) {
         let popped = self.appends.pop_front();
-        self.let_go(popped, dropped)
+        self.let_go(popped, dropped);
     }
 
-    fn pop_newest(&mut self, dropped: &mut Dropped) -> usize {
+    fn pop_newest(&mut self, dropped: &mut Dropped) {
         let popped = self.appends.pop_back();
-        self.let_go(popped, dropped)
+        self.let_go(popped, dropped);
     }
 
-    fn let_go(&mut self, popped: Option<(u64, WriteBuffer)>, dropped: &mut Dropped) -> usize {
+    fn let_go(&mut self, popped: Option<(u64, WriteBuffer)>, dropped: &mut Dropped) {
         let Some((_, written)) = popped else {
-            return 0;
+            return;
         };
-        let cost = written.cost();
-        self.bytes -= cost;
+        self.bytes -= written.cost();
         dropped.push(written);
         // Spare capacity is not charged to the cache, so free it after a burst.
         if self.appends.capacity() > 4 * self.appends.len().max(4) {
             self.appends.shrink_to(2 * self.appends.len());
         }
-        cost
     }
 
     fn turn(&self) -> Option<u64> {
@@ -187,7 +309,7 @@ impl Tail {
     /// Caches one append. Call it before publishing, so that woken readers find the frames here.
     pub(crate) fn push(self: &Arc<Self>, mut written: WriteBuffer) {
         // Drop buffers and other tails only after the locks are released.
-        let (mut dropped, mut visited) = (Dropped::new(), SmallVec::<[_; 2]>::new());
+        let mut dropped = Dropped::new();
         let Some(first) = written.start_offset() else {
             return;
         };
@@ -196,34 +318,20 @@ impl Tail {
         let mut order = shared.order.lock();
         self.change(&mut order, |held, next_turn| {
             let (added, start) = (written.cost(), written.start_offset());
-            let mut freed = 0;
             // Frames before a gap are useless.
             while held
                 .end()
                 .is_some_and(|end| end != first || start != Some(first))
             {
-                freed += held.pop_oldest(&mut dropped);
+                held.pop_oldest(&mut dropped);
             }
             if start.is_some() {
                 held.appends.push_back((next_turn, written));
                 held.bytes += added;
             }
-            while held.bytes > shared.max_partition_bytes {
-                freed += held.pop_oldest(&mut dropped);
-            }
-            (added, freed)
+            held.fit(shared, &mut dropped);
         });
-        while order.bytes > shared.max_bytes
-            && let Some((_, oldest)) = order.oldest.pop_first()
-        {
-            // A tail that is being dropped removes itself.
-            let Some(tail) = oldest.upgrade() else {
-                continue;
-            };
-            // Evict only one append: the tail's next one may be newer than those of other tails.
-            tail.change(&mut order, |held, _| (0, held.pop_oldest(&mut dropped)));
-            visited.push(tail);
-        }
+        let _visited = shared.evict(&mut order, &mut dropped);
         drop(order);
     }
 
@@ -232,7 +340,6 @@ impl Tail {
         let mut dropped = Dropped::new();
         let mut order = self.cache.0.order.lock();
         self.change(&mut order, |held, _| {
-            let mut freed = 0;
             while held.end() > Some(offset) {
                 if let Some((_, newest)) = held.appends.back_mut() {
                     newest.forget_from(offset);
@@ -240,9 +347,8 @@ impl Tail {
                         break;
                     }
                 }
-                freed += held.pop_newest(&mut dropped);
+                held.pop_newest(&mut dropped);
             }
-            (0, freed)
         });
         drop(order);
     }
@@ -252,39 +358,47 @@ impl Tail {
         let mut dropped = Dropped::new();
         let mut order = self.cache.0.order.lock();
         self.change(&mut order, |held, _| {
-            let mut freed = 0;
             while let Some((_, oldest)) = held.appends.front_mut() {
                 oldest.forget_before(offset);
                 if oldest.end_offset().is_some() {
                     break;
                 }
-                freed += held.pop_oldest(&mut dropped);
+                held.pop_oldest(&mut dropped);
             }
-            (0, freed)
         });
         drop(order);
     }
 
-    /// Applies `change` and updates the eviction order. `change` gets the next sequence number, and returns the bytes
-    /// added and freed.
-    fn change(
-        self: &Arc<Self>,
-        order: &mut Order,
-        change: impl FnOnce(&mut Held, u64) -> (usize, usize),
-    ) {
+    /// Applies `change` and updates the eviction order. `change` gets the next sequence number.
+    fn change(self: &Arc<Self>, order: &mut Order, change: impl FnOnce(&mut Held, u64)) {
         let mut held = self.held.lock();
-        let before = held.turn();
-        let (added, freed) = change(&mut held, order.next_turn);
+        let (before, was_lagging) = (held.turn(), held.is_lagging);
+        order.pool(was_lagging).bytes -= held.bytes;
+        change(&mut held, order.next_turn);
         order.next_turn += 1;
-        order.bytes = order.bytes + added - freed;
-        if held.turn() == before {
+        order.pool(held.is_lagging).bytes += held.bytes;
+        if (held.turn(), held.is_lagging) == (before, was_lagging) {
             return;
         }
         if let Some(turn) = before {
-            order.oldest.remove(&turn);
+            order.pool(was_lagging).oldest.remove(&turn);
         }
         if let Some(turn) = held.turn() {
-            order.oldest.insert(turn, Arc::downgrade(self));
+            order
+                .pool(held.is_lagging)
+                .oldest
+                .insert(turn, Arc::downgrade(self));
+        }
+    }
+
+    /// Records that a reader got these offsets, from the cache or from a file.
+    pub(crate) fn note_read(&self, offsets: Range<u64>) {
+        let cache = &self.cache.0;
+        if cache.is_elastic() {
+            self.held
+                .lock()
+                .readers
+                .note(offsets, cache.ticks.load(Relaxed));
         }
     }
 
@@ -336,9 +450,10 @@ impl Drop for Tail {
     fn drop(&mut self) {
         let held = std::mem::take(&mut *self.held.lock());
         let mut order = self.cache.0.order.lock();
-        order.bytes -= held.bytes;
+        let pool = order.pool(held.is_lagging);
+        pool.bytes -= held.bytes;
         if let Some(turn) = held.turn() {
-            order.oldest.remove(&turn);
+            pool.oldest.remove(&turn);
         }
     }
 }
@@ -404,9 +519,12 @@ mod tests {
         }
         turns.sort_unstable();
         let order = cache.0.order.lock();
-        assert_eq!(order.bytes, bytes);
+        assert_eq!(order.bytes(), bytes);
         assert!(bytes <= cache.max_bytes());
-        let listed: Vec<_> = order.oldest.keys().copied().collect();
+        assert!(order.base.bytes <= cache.0.base_bytes);
+        let listed = order.base.oldest.keys().chain(order.lagging.oldest.keys());
+        let mut listed: Vec<_> = listed.copied().collect();
+        listed.sort_unstable();
         assert_eq!(listed, turns);
     }
 
@@ -421,6 +539,49 @@ mod tests {
         }
         assert_eq!(tails[0].start(), None);
         assert!(tails[0].held.lock().appends.capacity() <= 16);
+    }
+
+    /// Appends to each tail in turn, with a reader for each of `lags`, in appends. Returns the misses.
+    fn follow(cache: &TailCache, tails: &[Arc<Tail>], lags: &[u64]) -> usize {
+        let mut misses = 0;
+        for n in 0..300 {
+            for tail in tails {
+                tail.push(written(2 * n, &[1000]));
+                for lag in lags.iter().filter(|lag| n == 0 || n > **lag) {
+                    let offset = 2 * n.saturating_sub(*lag);
+                    misses += usize::from(!tail.read(offset, offset + 2, &mut 1, &mut Vec::new()));
+                    tail.note_read(offset..offset + 2);
+                }
+            }
+            check(cache, tails, &vec![2 * n + 2; tails.len()]);
+        }
+        misses
+    }
+
+    #[test]
+    fn an_elastic_cache_grows_only_for_lagging_readers_and_shrinks_without_them() {
+        let readers = [&[][..], &[0], &[0; 20], &[30], &[0, 30]];
+        for (count, lags) in readers.into_iter().flat_map(|lags| [(1, lags), (4, lags)]) {
+            let cache = TailCache::elastic(20_000, 300_000);
+            let tails: Vec<_> = (0..count).map(|_| Tail::new(cache.clone())).collect();
+            assert_eq!(follow(&cache, &tails, lags), 0, "{lags:?}");
+            for _ in 0..4 {
+                assert_eq!(cache.held_bytes() > 20_000, lags.contains(&30), "{lags:?}");
+                assert!(cache.held_bytes() < count * 50_000);
+                cache.expire_readers();
+            }
+            assert!((5_000..=20_000).contains(&cache.held_bytes()));
+            check(&cache, &tails, &[600; 4]);
+        }
+    }
+
+    #[test]
+    fn an_elastic_cache_keeps_its_limit_when_a_reader_lags_too_far() {
+        let cache = TailCache::elastic(20_000, 100_000);
+        let tails = [(); 4].map(|()| Tail::new(cache.clone()));
+        assert_eq!(follow(&cache, &tails, &[0, 199]), 400);
+        drop(tails);
+        assert_eq!(cache.held_bytes(), 0);
     }
 
     proptest! {
