@@ -11,6 +11,8 @@ use crate::wal::{SegmentIds, SyncPolicy, WalConfig};
 
 /// The journal's directory within the data directory.
 pub const JOURNAL_DIR: &str = "@journal";
+/// An operator creates this file in [`JOURNAL_DIR`] to start without lost records.
+pub(super) const ACCEPT_LOSS: &str = "accept-data-loss";
 
 /// The journal configuration.
 #[derive(Clone, Debug)]
@@ -31,6 +33,8 @@ pub struct JournalConfig {
     /// Set if the other logs sync by interval. Replicas always sync.
     only_replicated: bool,
     pub(super) data_dir: PathBuf,
+    /// The directory that replaces [`JOURNAL_DIR`], once recovery has checked it.
+    pub(super) own_dir: Option<PathBuf>,
     pub(super) segment_ids: SegmentIds,
     pub(super) reserve: Option<Reserve>,
     pub(super) clock: Arc<dyn Clock>,
@@ -51,6 +55,7 @@ impl JournalConfig {
             replicated: Vec::new(),
             only_replicated: wal.sync != SyncPolicy::Always,
             data_dir: wal.data_dir.clone(),
+            own_dir: None,
             segment_ids: wal.segment_ids.clone(),
             reserve: wal.reserve.clone(),
             clock,
@@ -58,7 +63,12 @@ impl JournalConfig {
     }
 
     pub(super) fn dir(&self) -> PathBuf {
-        self.data_dir.join(JOURNAL_DIR)
+        let own = self.own_dir.clone();
+        own.unwrap_or_else(|| self.data_dir.join(JOURNAL_DIR))
+    }
+
+    pub(super) fn accept_loss_path(&self) -> PathBuf {
+        self.data_dir.join(JOURNAL_DIR).join(ACCEPT_LOSS)
     }
 
     pub(super) fn is_replicated(&self, relative: &Path) -> bool {
