@@ -21,12 +21,11 @@ use sq_remote::{Bucket, Patience};
 use sq_replication::membership::{Cluster, SESSION_TIMEOUT};
 use sq_roll::Node;
 use sq_sim::{Clock, FileSystem, Network, TcpNetwork};
-use sq_storage::journal::RunningJournal;
-use sq_storage::{Reserve, SegmentIds, Spares, TailCache, WalConfig};
+use sq_storage::{Reserve, SegmentIds, Spares, WalConfig};
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, oneshot, watch};
 
-use self::journal::start_journal;
+use self::journal::{BrokerJournal, start_journal};
 use self::replication::start_replication;
 pub(crate) use self::security::Waiting;
 use sq_config::{Config, DEFAULT_LISTENER, HostPort, Settings};
@@ -112,7 +111,7 @@ pub struct Broker<F: FileSystem> {
     background: BackgroundTasks,
     pub(crate) coverage: Arc<crate::cluster::coverage::CoverageCache>,
     pub(crate) rollout: Arc<Rollout<F>>,
-    journal: Option<RunningJournal>,
+    journal: Option<BrokerJournal>,
     pub(crate) coordinator: Arc<GroupCoordinator>,
     pub(crate) transactions: Arc<TransactionCoordinator>,
     pub(crate) compaction: Arc<CompactionStatus>,
@@ -246,9 +245,10 @@ impl<F: FileSystem> Broker<F> {
         let panics = sq_sim::task::PanicCheck::begin();
         let clock = sq_sim::task::supervised(clock);
         settings.security.sasl_mechanisms = settings.offered_mechanisms();
+        settings.derive_sizes(sq_config::Resources::default());
         let config = &settings.config;
         let secrets = Box::pin(security::secrets(&fs, &settings.security, &clock)).await?;
-        let (data_dir, wal) = open_storage(config, &fs, &appends.fs, &clock, &mut rng).await?;
+        let (data_dir, wal) = open_storage(&settings, &fs, &appends.fs, &clock, &mut rng).await?;
         let journal = start_journal(&settings, &appends, &wal, &clock).await?;
         let cluster_id = kafka_text(data_dir.stamp().cluster_id);
         let setup = metadata::Setup {
@@ -443,12 +443,13 @@ pub(crate) fn open_bucket(settings: &Settings) -> Result<Option<Arc<dyn Bucket>>
 
 /// Opens the data directory and builds the WAL settings that all partitions share.
 async fn open_storage<F: FileSystem>(
-    config: &Config,
+    settings: &Settings,
     fs: &Arc<F>,
     append_fs: &Arc<F>,
     clock: &Arc<dyn Clock>,
     rng: &mut StdRng,
 ) -> Result<(DataDir<F>, WalConfig), StartError> {
+    let config = &settings.config;
     if let Err(error) = restoring::refuse(&**fs, &config.data_dir).await {
         let path = config.data_dir.clone();
         return Err(DataDirError::Io { path, error }.into());
@@ -464,7 +465,7 @@ async fn open_storage<F: FileSystem>(
     .await?;
     let wal = WalConfig {
         segment_ids: SegmentIds::seeded(rng.random()),
-        tail_cache: TailCache::new(config.limits.tail_cache_bytes),
+        tail_cache: settings.new_tail_cache(),
         sync: config.sync,
         // The reserve may be released on an append thread, which must not wait for the blocking pool.
         reserve: reserve(&data_dir, append_fs, clock, config.reserve_bytes).await?,

@@ -90,12 +90,13 @@ fn row(key: &Key, settings: &Settings, built_in: &Settings) -> Option<Row> {
         Some(value) => value(settings),
         None => key.text(settings).unwrap_or_else(unset),
     };
+    let is_derived = settings.origins.derived.contains(key.name);
     Some(Row {
         name: key.kafka_name.unwrap_or(key.name),
         config_type,
         documentation,
         value: value(settings),
-        built_in: value(built_in),
+        built_in: value(if is_derived { settings } else { built_in }),
         dynamic_key: key.is_dynamic.then_some(key.name),
     })
 }

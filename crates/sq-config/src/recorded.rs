@@ -23,6 +23,8 @@ const RECORDED: [&str; 6] = [
 pub struct Origins {
     /// The keys that a file, a variable or a flag named.
     pub(super) given: BTreeSet<&'static str>,
+    /// The keys whose defaults were derived from the memory or the disk.
+    pub(super) derived: BTreeSet<&'static str>,
     /// The values that were taken from the record.
     inherited: BTreeMap<&'static str, String>,
 }

@@ -30,6 +30,9 @@ pub struct Settings {
     pub derive_max_connections: bool,
     /// Memory for idempotent producer state across all partitions (`limits.producer_state_bytes`).
     pub producer_state_bytes: usize,
+    /// The memory from which default sizes are derived (`limits.memory_bytes`).
+    #[doc(hidden)]
+    pub memory_bytes: Option<u64>,
     #[doc(hidden)]
     pub compaction: super::CompactionSettings,
     #[doc(hidden)]
@@ -60,6 +63,7 @@ impl Default for Settings {
             inline_decoding: false,
             derive_max_connections: true,
             producer_state_bytes: 256 << 20,
+            memory_bytes: None,
             compaction: super::CompactionSettings::default(),
             transaction: super::TransactionSettings::default(),
             remote: super::RemoteSettings::default(),
@@ -100,6 +104,7 @@ impl Settings {
         self.cluster.validate()?;
         self.security.validate()?;
         self.remote.validate(&self.config.data_dir)?;
+        self.journal.validate(&self.config.data_dir)?;
         self.http.validate(&self.listeners.tls)?;
         if self.cluster.requires_cluster() {
             self.validate_member()?;

@@ -8,15 +8,20 @@ mod sweep;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use futures_util::FutureExt;
 use sq_config::Settings;
 use sq_sim::task;
 use sq_sim::{Clock, FileSystem};
+use sq_storage::TailCache;
 use tokio::task::JoinSet;
 
 use crate::dynamic::DynamicSettings;
 use crate::topics::Topics;
+
+/// The tail cache forgets a consumer after three or four of these without a read.
+const READER_EXPIRY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The running tasks. Dropping this aborts them.
 #[derive(Debug)]
@@ -88,7 +93,23 @@ impl BackgroundTasks {
             |settings| settings.config.scrub.clone(),
             move |config| scrub::run(all.clone(), timer.clone(), config, Arc::clone(&found)),
         );
+        if settings.has_elastic_tail_cache() {
+            tasks.expire_readers(topics.tail_cache().clone());
+        }
         tasks
+    }
+
+    fn expire_readers(&mut self, cache: TailCache) {
+        let clock = Arc::clone(&self.clock);
+        self.spawn("tail_cache", move || {
+            let (cache, clock) = (cache.clone(), Arc::clone(&clock));
+            async move {
+                loop {
+                    clock.sleep(READER_EXPIRY_INTERVAL).await;
+                    cache.expire_readers();
+                }
+            }
+        });
     }
 
     /// Runs a task, and starts it again after a panic.

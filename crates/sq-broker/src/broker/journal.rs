@@ -9,13 +9,20 @@ use sq_partition::Appends;
 use sq_partition::data_dir::DataDirError;
 use sq_partition::data_dir::layout::SEGMENTS_DIR;
 use sq_partition::metadata::META_LOG_DIR;
-use sq_sim::{Clock, FileSystem};
+use sq_sim::{Clock, FileLock, FileSystem};
 use sq_storage::WalConfig;
 use sq_storage::journal::{
-    Journal, JournalConfig, JournalStats, JournaledFileSystem, RunningJournal, replay,
+    JOURNAL_DIR, Journal, JournalConfig, JournalStats, JournaledFileSystem, RunningJournal,
 };
 
 use super::{Broker, BrokerEnv};
+
+#[derive(Debug)]
+pub(super) struct BrokerJournal {
+    running: RunningJournal,
+    /// Keeps other brokers out of `journal.dir`.
+    _lock: Option<Box<dyn FileLock>>,
+}
 
 impl<F: FileSystem> BrokerEnv<F> {
     /// Lets the broker use a shared journal. Without this, each partition syncs its own file.
@@ -37,12 +44,23 @@ impl<F: FileSystem> BrokerEnv<F> {
 impl<F: FileSystem> Broker<F> {
     /// The shared journal's counters; `None` if it is disabled.
     pub fn journal_stats(&self) -> Option<JournalStats> {
-        self.journal.as_ref().map(RunningJournal::stats)
+        self.journal.as_ref().map(|journal| journal.running.stats())
+    }
+
+    /// The total and the available bytes of the journal's disk, if known.
+    pub(crate) async fn journal_disk_space(&self) -> Option<(u64, u64)> {
+        let dir = self.settings.journal.dir.clone();
+        let dir = dir.unwrap_or_else(|| self.config.data_dir.join(JOURNAL_DIR));
+        match self.topics.fs().disk_space(&dir).await {
+            // `@journal` is created when it is first needed.
+            Err(_) if self.settings.journal.dir.is_none() => self.topics.disk_space().await,
+            space => space.ok()?,
+        }
     }
 
     pub(super) async fn close_journal(&self) {
         if let Some(journal) = &self.journal
-            && let Err(error) = journal.close().await
+            && let Err(error) = journal.running.close().await
         {
             tracing::error!(%error, "cannot empty the journal; nothing is lost, and the next start replays it");
         }
@@ -55,7 +73,7 @@ pub(super) async fn start_journal<F: FileSystem>(
     appends: &Appends<F>,
     wal: &WalConfig,
     clock: &Arc<dyn Clock>,
-) -> Result<Option<RunningJournal>, DataDirError> {
+) -> Result<Option<BrokerJournal>, DataDirError> {
     let mut config = JournalConfig::new(wal, Arc::clone(clock));
     config.max_bytes = settings.journal.max_bytes;
     // Elections and topic deletions must not wait behind a full journal.
@@ -65,18 +83,21 @@ pub(super) async fn start_journal<F: FileSystem>(
         config.direct_files = 0;
     }
     // `BrokerEnv` cannot gain a field, so the file system's type says whether there is a journal.
-    let started = match (&*appends.fs as &dyn Any).downcast_ref::<JournaledFileSystem>() {
-        Some(fs) if settings.journal.enabled => {
-            Box::pin(fs.start(config, appends.executor.clone()))
-                .await
-                .map(Some)
-        }
-        _ => Box::pin(replay(appends.fs.clone(), &config))
-            .await
-            .map(|()| None),
-    };
-    started.map_err(|error| DataDirError::Io {
+    let journaled = (&*appends.fs as &dyn Any).downcast_ref::<JournaledFileSystem>();
+    let journaled = journaled.filter(|_| settings.journal.enabled);
+    let failed = |error| DataDirError::Io {
         path: wal.data_dir.clone(),
         error,
-    })
+    };
+    let dir = journaled.and(settings.journal.dir.as_deref());
+    let recovered = config.recover(appends.fs.clone(), dir, &appends.executor);
+    let lock = recovered.await.map_err(failed)?;
+    let Some(fs) = journaled else {
+        return Ok(None);
+    };
+    let started = Box::pin(fs.start(config, appends.executor.clone()));
+    Ok(Some(BrokerJournal {
+        running: started.await.map_err(failed)?,
+        _lock: lock,
+    }))
 }

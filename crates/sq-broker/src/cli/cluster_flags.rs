@@ -10,7 +10,9 @@ use sq_config::{HostPort, Loader, Settings};
 use sq_meta::{BrokerId, Rejection};
 use sq_replication::Replicator;
 use sq_replication::membership::{Cluster, StartError, is_member};
-use sq_sim::{FileSystem, OsFileSystem};
+use sq_sim::{FileSystem, OsFileSystem, SystemClock};
+use sq_storage::WalConfig;
+use sq_storage::journal::{JournalConfig, replay};
 use tokio::sync::watch;
 
 #[derive(Clone, Debug, Args)]
@@ -121,6 +123,9 @@ fn decommissioned_id(error: &(dyn Error + 'static)) -> Option<BrokerId> {
 }
 
 async fn set_aside(dir: &Path, id: BrokerId) -> io::Result<PathBuf> {
+    // This frees `journal.dir` for the new data directory.
+    let journal = JournalConfig::new(&WalConfig::new(dir), Arc::new(SystemClock));
+    replay(Arc::new(OsFileSystem::inline()), &journal).await?;
     // A link to the directory must keep leading to the same disk.
     let (fs, dir) = (OsFileSystem::inline(), dir.canonicalize()?);
     let mut aside = dir.clone().into_os_string();

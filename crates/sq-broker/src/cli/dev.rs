@@ -24,7 +24,7 @@ use tokio::task::JoinSet;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::serve::{load_settings, may_take_hangups, stop_signal};
-use super::{LogFormat, LogLines, http_flags};
+use super::{LogFormat, LogLines, http_flags, resources};
 
 const DEFAULT_HTTP_PORT: u16 = 9080;
 /// Settings that cannot be the same for every broker.
@@ -145,6 +145,21 @@ impl DevArgs {
                     .iter()
                     .any(|user| user == "User:ANONYMOUS")
         })
+    }
+
+    /// Gives a broker its share of the memory, and its own journal directory.
+    fn share_resources(&self, node: u16, command: &mut Command) {
+        let Ok(settings) = load_settings(self.config.clone(), &[]).map(|loader| loader.settings)
+        else {
+            return;
+        };
+        if let (None, Some(total)) = (settings.memory_bytes, resources::memory_bytes()) {
+            let share = (total / u64::from(self.nodes)).max(sq_config::MIN_MEMORY_BYTES);
+            command.env("SQ_LIMITS_MEMORY_BYTES", share.to_string());
+        }
+        if let Some(dir) = settings.journal.dir {
+            command.env("SQ_JOURNAL_DIR", dir.join(format!("broker-{node}")));
+        }
     }
 
     fn dir(&self, node: u16) -> PathBuf {
@@ -275,6 +290,7 @@ impl Supervisor {
         for name in PER_BROKER_VARIABLES {
             command.env_remove(name);
         }
+        args.share_resources(node, &mut command);
         // A line for every roll would scroll the console's address away.
         if args.demo && std::env::var_os("SQ_LOG").is_none() {
             command.env("SQ_LOG", "warn");

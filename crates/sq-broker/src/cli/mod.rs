@@ -8,6 +8,7 @@ mod log_filter;
 mod log_lines;
 mod open_files;
 mod recover_quorum;
+mod resources;
 mod restore;
 mod security_checks;
 mod serve;

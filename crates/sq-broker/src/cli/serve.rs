@@ -23,7 +23,7 @@ use tokio::sync::{oneshot, watch};
 use super::cluster_flags::{self, ClusterFlags};
 use super::http_flags::{self, HttpFlags};
 use super::open_files::{self, DescriptorBudget};
-use super::{LogLines, log_filter, security_checks};
+use super::{LogLines, log_filter, resources, security_checks};
 use crate::broker::{Broker, BrokerEnv, StartError, open_bucket};
 use crate::dynamic::DynamicSettings;
 use crate::http::Inspector;
@@ -150,6 +150,7 @@ impl ServeArgs {
         log_filter::set_level(settings.log_level.as_ref());
         security_checks::before_start(&settings).await?;
         let budget = divide_descriptors(&mut settings);
+        log_sizes(&settings);
         // Installed before anything is opened, so that a signal during a long recovery also stops the broker cleanly.
         let mut stop =
             stop_signal(Arc::clone(log), may_take_hangups()).map_err(ServeError::Signals)?;
@@ -250,6 +251,8 @@ impl ServeArgs {
             s.http.listen = Some(v);
         });
         self.cluster.apply(&mut loader);
+        let resources = resources::detect(&loader.settings);
+        loader.settings.derive_sizes(resources);
         Ok(loader)
     }
 
@@ -267,6 +270,21 @@ impl ServeArgs {
         }
         Ok(())
     }
+}
+
+fn log_sizes(settings: &Settings) {
+    let journal = &settings.journal;
+    tracing::info!(
+        memory_bytes = settings.memory_bytes,
+        tail_cache_bytes = settings.config.limits.tail_cache_bytes,
+        journal_bytes = if journal.enabled {
+            journal.max_bytes
+        } else {
+            0
+        },
+        journal_dir = journal.dir.as_ref().map(tracing::field::debug),
+        "memory sizes"
+    );
 }
 
 fn divide_descriptors(settings: &mut Settings) -> DescriptorBudget {

@@ -17,6 +17,7 @@ pub(super) fn export<F: FileSystem>(broker: &Broker<F>, out: &mut Exposition) {
         )
     };
     let producer_bytes = producers::used_bytes(&broker.topics.current());
+    let cache = broker.topics.tail_cache();
     let pools = [
         (
             "transactions",
@@ -35,6 +36,7 @@ pub(super) fn export<F: FileSystem>(broker: &Broker<F>, out: &mut Exposition) {
         ("share_sessions", usage(&broker.shares.memory)),
         ("client_listings", usage(listings.pool(Listing::Client))),
         ("admin_listings", usage(listings.pool(Listing::Admin))),
+        ("tail_cache", (cache.held_bytes(), cache.max_bytes())),
     ];
     out.gauges(
         "memory_used_bytes",

@@ -40,13 +40,14 @@ pub(super) async fn collect<F: FileSystem>(
         let state = broker.meta.state();
         broker.topics.data_dir().newer_metadata(&state).await
     };
-    let ((logs, groups), usage, quorum, transactions, set_aside, newer_metadata) = tokio::join!(
+    let ((logs, groups), usage, quorum, transactions, set_aside, newer_metadata, journal_disk) = tokio::join!(
         groups,
         inspector.ask::<Usage>(broker.meta.broker(), &Query::Usage),
         inspector.in_time(broker.meta.quorum()),
         inspector.in_time(broker.transaction_summary()),
         inspector.in_time(broker.set_aside_count()),
         inspector.in_time(newer_metadata),
+        inspector.in_time(broker.journal_disk_space()),
     );
     let mut scrape = Scrape {
         broker,
@@ -59,7 +60,7 @@ pub(super) async fn collect<F: FileSystem>(
     if viewer.sees_cluster() {
         scrape.clients();
     }
-    scrape.journal();
+    scrape.journal(journal_disk.flatten());
     scrape.partitions();
     scrape.balancing();
     scrape.shortfall();
@@ -144,7 +145,7 @@ impl<F: FileSystem> Scrape<'_, F> {
         );
     }
 
-    fn journal(&mut self) {
+    fn journal(&mut self, disk_space: Option<(u64, u64)>) {
         let (stats, out) = (
             self.broker.journal_stats().unwrap_or_default(),
             &mut self.out,
@@ -154,6 +155,16 @@ impl<F: FileSystem> Scrape<'_, F> {
             "Bytes awaiting a checkpoint",
             stats.used_bytes,
         );
+        let max_bytes = self.broker.settings.journal.max_bytes;
+        out.gauge("journal_max_bytes", "The journal's size limit", max_bytes);
+        if let Some((total, free)) = disk_space {
+            out.gauge(
+                "journal_disk_size_bytes",
+                "Size of the journal's disk",
+                total,
+            );
+            out.gauge("journal_disk_free_bytes", "Space available there", free);
+        }
         out.counter("journal_entries", "Writes journaled", stats.entries);
         out.counter("journal_commits", "Group commits", stats.commits);
         out.counter(

@@ -355,6 +355,10 @@ impl<F: FileSystem> Topics<F> {
         not_durable
     }
 
+    pub(crate) fn tail_cache(&self) -> &sq_storage::TailCache {
+        &self.env.wal.tail_cache
+    }
+
     pub(crate) fn fs(&self) -> &Arc<F> {
         &self.env.fs
     }

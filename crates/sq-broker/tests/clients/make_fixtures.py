@@ -39,7 +39,7 @@ AUTHORIZATION = 'security.authorization = true\nsecurity.super_users = ["User:AN
 RECORDS_PER_BATCH = 3
 NO_PRODUCER = (-1, -1, -1)
 KINDS = (
-    *("clean", "killed", "cluster", "four-brokers", "state", "tiered"),
+    *("clean", "killed", "cluster", "four-brokers", "state", "tiered", "journal"),
     *("backup", "backup-cluster", "mirror", "overrides", "share", "features", "features-cluster"),
 )
 
@@ -503,6 +503,15 @@ def write_overrides(binary: Path, directory: Path) -> dict[str, Any]:
     return {"topics": {}, "groups": {}}
 
 
+def write_journal(binary: Path, directory: Path) -> dict[str, Any]:
+    """Leaves records that are only in `journal/`, the broker's `journal.dir`."""
+    config = f'{CONFIG}journal.dir = "{directory}/journal"\njournal.max_bytes = "16MiB"\n'
+    with Deployment(binary, directory, config=config) as sq:
+        Workload(sq).write_journaled(directory / "data")
+        sq.kill()
+    return {"topics": {}, "groups": {}}
+
+
 def write_fixture(binary: Path, version: int, kind: str, directory: Path) -> None:
     if kind == "four-brokers":
         expected = write_four_brokers(binary, directory)
@@ -514,6 +523,8 @@ def write_fixture(binary: Path, version: int, kind: str, directory: Path) -> Non
         expected = write_share_group(binary, directory)
     elif kind == "overrides":
         expected = write_overrides(binary, directory)
+    elif kind == "journal":
+        expected = write_journal(binary, directory)
     elif kind == "tiered":
         expected = write_tiered(binary, directory)
     elif kind in ("backup", "backup-cluster", "features", "features-cluster"):

@@ -110,3 +110,53 @@ fn clean_stop_leaves_the_journal_empty() {
     assert_eq!(dir.path().join("@journal").read_dir().unwrap().count(), 0);
     verify(dir.path(), records);
 }
+
+#[test]
+fn a_journal_directory_is_verified_and_replayed_without_its_setting() {
+    let [dir, other, disk] = [(); 3].map(|()| TempDir::new().unwrap());
+    let setting = format!("journal.dir={}", disk.path().display());
+    let assert_refused = |reason| {
+        let refused = serve(other.path()).args(["--set", &setting]).run_to_exit();
+        let message = String::from_utf8(refused.stderr).unwrap();
+        assert!(message.contains(reason), "{message}");
+    };
+    let process = start(dir.path(), &setting);
+    let records = block_on(fill(&process, dir.path()));
+    assert_refused("is in use by another process");
+    drop(process);
+    assert_refused("belongs to another data directory");
+    assert!(disk.path().join("log").exists() && !dir.path().join("@journal/log").exists());
+    verify(dir.path(), records);
+    block_on(check(&start(dir.path(), "journal.enabled=true"), records));
+    drop(start(other.path(), &setting));
+}
+
+#[test]
+fn a_journal_directory_may_be_the_target_of_the_link() {
+    let [dir, disk] = [(); 2].map(|()| TempDir::new().unwrap());
+    std::os::unix::fs::symlink(disk.path(), dir.path().join("@journal")).unwrap();
+    let records = block_on(fill(&start(dir.path(), "journal.enabled=true"), dir.path()));
+    let setting = format!("journal.dir={}", disk.path().display());
+    for setting in [&setting, &setting, "journal.enabled=true"] {
+        block_on(check(&start(dir.path(), setting), records));
+    }
+}
+
+#[test]
+fn derived_sizes_are_reported() {
+    let (dir, setting) = (TempDir::new().unwrap(), "limits.memory_bytes=192MiB");
+    let process = Process::run(serve(dir.path()).args(["--set", setting]));
+    let listed = crate::commands::sq(process.address, "config list --broker 1", "").unwrap();
+    let shown = String::from_utf8(output(&["config", "show", "--set", setting]).stdout).unwrap();
+    for table in [listed, shown] {
+        let words = table.split_whitespace().collect::<Vec<_>>().join(" ");
+        assert!(
+            words.contains("journal.max_bytes 25165824 default"),
+            "{words}"
+        );
+        assert!(
+            words.contains("limits.tail_cache_bytes 12582912 default"),
+            "{words}"
+        );
+    }
+}

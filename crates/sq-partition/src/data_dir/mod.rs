@@ -10,7 +10,7 @@
 //! | `@epoch-{n}` | The latest leader epoch |
 //! | `@offsets` | The partitions' end offset records |
 //! | `@reserve` | Space released when the disk is full |
-//! | `@journal`, `@journal-in-use` | The shared journal |
+//! | `@journal`, `@journal-in-use`, `@journal-dir` | The shared journal |
 //! | `@raft` | The metadata log |
 //! | `@raft-{revision}` | The metadata log as it was before a quorum recovery |
 //! | `@revision` | How far the metadata has come |

@@ -204,3 +204,8 @@ fn restores_the_bucket_of_a_cluster_of_release_0_1_2() {
 fn opens_a_cluster_of_version_12_with_all_its_state() {
     check_opens("v12-features-cluster");
 }
+
+#[test]
+fn opens_a_cluster_of_version_13_with_all_its_state() {
+    check_opens("v13-features-cluster");
+}
