@@ -18,7 +18,7 @@ use super::traffic::{Progress, Traffic};
 use super::usage::{Usage, WriteBack};
 use crate::batch::batch;
 use crate::cluster::brokers::retry;
-use crate::disk::{Counts, Limits};
+use crate::disk::Counts;
 use crate::interrupt;
 use crate::librdkafka::{CLIENT_TIMEOUT, assign_ends, consumer, retrying_producer};
 use crate::roll::RECORD_BYTES;
@@ -37,7 +37,7 @@ const CONSUMER_DELAY: Duration = Duration::from_secs(3);
 /// The load of the lagging consumer, as a share of the bandwidth. Writing twice allows 0.5.
 const LAGGING_SHARE: f64 = 0.4;
 /// So long that a record's latency is nearly all syncs.
-const LONG_SYNC: Duration = Duration::from_millis(50);
+const LONG_SYNC: Duration = Duration::from_millis(100);
 
 /// Batches of 16 KiB, or of 1 MB for one partition.
 fn batched(name: &'static str, partitions: u32) -> Topic {
@@ -89,6 +89,7 @@ impl<'a> Gauge<'a> {
             elapsed: end.time - start.time,
             counts: end.counts.since(start.counts),
             journal_growth_bytes: end.journal_bytes - start.journal_bytes,
+            has_journal_disk: self.disks.has_journals(),
             write_back: None,
         })
     }
@@ -234,8 +235,7 @@ fn wait_for_checkpoints(
 
 pub(super) fn latency(session: &mut Session<'_>) -> Result<Vec<Figure>> {
     let config = retrying_producer(&session.brokers.bootstrap);
-    let limits = session.disks()?.limits;
-    let (latencies_ms, usage) = paced(session, &config, 100, 1_000, limits)?;
+    let (latencies_ms, usage) = paced(session, &config, 100, 1_000, |_| ())?;
     let job = "1,000 records/s, 100 partitions";
     let figures = [("p50", 0.5), ("p99", 0.99)].map(|(name, share)| {
         Figure::cost(format!("{job}: {name}, ms"), quantile(&latencies_ms, share))
@@ -247,11 +247,12 @@ pub(super) fn syncs(session: &mut Session<'_>) -> Result<Vec<Figure>> {
     let mut config = retrying_producer(&session.brokers.bootstrap);
     // With idempotence, records would also wait for one of five requests in flight.
     config.set("enable.idempotence", "false");
-    let limits = Limits {
-        latency: LONG_SYNC,
-        ..session.disks()?.limits
-    };
-    let (latencies_ms, _) = paced(session, &config, 6, 600, limits)?;
+    let syncs = session.syncs.context("syncs are not intercepted")?;
+    // On a slow disk, a sync would take a varying number of operations.
+    let (latencies_ms, _) = paced(session, &config, 6, 300, |disks| {
+        disks.lift();
+        syncs.delay(None, LONG_SYNC)
+    })?;
     let sync_ms = LONG_SYNC.as_secs_f64() * 1e3;
     let name = format!("Syncs of {sync_ms} ms, 6 partitions: p90, in syncs");
     Ok(vec![Figure::cost(
@@ -261,12 +262,13 @@ pub(super) fn syncs(session: &mut Session<'_>) -> Result<Vec<Figure>> {
 }
 
 /// librdkafka sends `rate` records/s and consumes them. Returns the sorted latencies of the acknowledgements.
-fn paced(
+/// `prepare` runs after the warm-up, and its result lives until the measurement ends.
+fn paced<T>(
     session: &mut Session<'_>,
     config: &ClientConfig,
     partitions: u8,
     rate: u32,
-    limits: Limits,
+    prepare: impl FnOnce(&Disks) -> T,
 ) -> Result<(Vec<f64>, Usage)> {
     let shape = Load {
         partitions: partitions.into(),
@@ -293,7 +295,7 @@ fn paced(
     run(2 * session.warm_up)?;
     let gauge = Gauge::new(&disks, &session.brokers.monitors);
     let (result, _) = session.meter.measure(|| {
-        disks.limit(limits)?;
+        let _prepared = prepare(&disks);
         let start = gauge.read(0)?;
         let samples = run(PERIODS * session.period)?;
         let usage = gauge.written_back(&start, (samples.len() * RECORD_BYTES) as u64)?;

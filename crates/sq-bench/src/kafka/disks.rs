@@ -89,6 +89,10 @@ impl Disks {
         Ok(String::new())
     }
 
+    pub(super) fn has_journals(&self) -> bool {
+        !self.journals.is_empty()
+    }
+
     fn all(&self) -> impl Iterator<Item = &Disk> {
         self.data.iter().chain(&self.journals)
     }

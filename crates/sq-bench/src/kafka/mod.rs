@@ -249,8 +249,9 @@ impl Bench<'_> {
                 None => runnable.push(job),
             }
         }
-        let (slow, others): (Vec<_>, Vec<_>) =
-            runnable.iter().partition(|job| **job == Job::SlowDisk);
+        let (slow, others): (Vec<_>, Vec<_>) = runnable
+            .iter()
+            .partition(|job| matches!(job, Job::SlowDisk | Job::DiskSyncs));
         // What one job leaves in sq's journal would take the disk from the next. The memory job needs one session.
         let is_isolated = self.disk.is_some() && subject.is_sq();
         let has_memory = others.contains(&Job::Memory);
@@ -266,11 +267,15 @@ impl Bench<'_> {
         thread::scope(|scope| {
             let filtered = scope.spawn(|| match Syncs::intercept() {
                 Ok(syncs) => self.sessions(subject, turn.mode, &slow, Some(&syncs), &mut record),
-                Err(error) => record(Job::SlowDisk, Outcome::failed(&error)),
+                Err(error) => {
+                    for job in &slow {
+                        record(*job, Outcome::failed(&error));
+                    }
+                }
             });
             filtered
                 .join()
-                .map_err(|_| anyhow!("the slow-disk job panicked"))
+                .map_err(|_| anyhow!("a job with delayed syncs panicked"))
         })
     }
 

@@ -13,6 +13,7 @@ pub(super) struct Usage {
     pub(super) counts: Counts,
     /// The change in the bytes that await a journal checkpoint.
     pub(super) journal_growth_bytes: f64,
+    pub(super) has_journal_disk: bool,
     pub(super) write_back: Option<WriteBack>,
 }
 
@@ -26,8 +27,12 @@ pub(super) struct WriteBack {
 impl Usage {
     /// The rate that a long run would reach.
     pub(super) fn bytes_per_second(&self, limits: Limits) -> f64 {
-        let load_seconds =
-            self.elapsed.as_secs_f64() + self.journal_growth_bytes / limits.bandwidth();
+        let mut checkpoint_seconds = self.journal_growth_bytes / limits.bandwidth();
+        if self.has_journal_disk {
+            // Checkpointing older entries took no time from the journal's own disk.
+            checkpoint_seconds = checkpoint_seconds.max(0.0);
+        }
+        let load_seconds = self.elapsed.as_secs_f64() + checkpoint_seconds;
         // A long run writes back while it produces, so the time in which the disk was idle is not added.
         let disk_seconds = self.write_back.map_or(0.0, |write_back| {
             let by_bytes =
@@ -91,6 +96,17 @@ mod tests {
         assert_eq!(figures(4, writes(400, 0), growth(400e6)), "50 2 0");
         assert_eq!(figures(8, writes(800, 0), growth(0.0)), "50 2 0");
         assert_eq!(figures(9, writes(900, 0), growth(-100e6)), "50 2 0");
+    }
+
+    #[test]
+    fn a_journal_on_its_own_disk_earns_no_time_by_shrinking() {
+        let growth = |journal_growth_bytes| Usage {
+            journal_growth_bytes,
+            has_journal_disk: true,
+            ..Usage::default()
+        };
+        assert_eq!(figures(4, writes(900, 0), growth(-100e6)), "100 2 0");
+        assert_eq!(figures(4, writes(700, 0), growth(100e6)), "80 2 0");
     }
 
     #[test]
