@@ -5,9 +5,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use sq_sim::{
-    Effect, Errno, Fault, FileLock, FileSystem, Keep, OpKind, PathPattern, SyncFailure, test_sample,
+    Effect, Errno, Fault, FileLock, FileSystem, Keep, OpKind, OsFileSystem, PathPattern,
+    SyncFailure, test_sample,
 };
-use sq_storage::journal::{JournaledFileSystem, inspect, replay};
+use sq_storage::journal::{Journal, JournaledFileSystem, inspect, replay};
 use sq_storage::log::Executor;
 use sq_storage::{Record, TopicName, WalWriter};
 
@@ -200,6 +201,45 @@ fn a_missing_journal_after_a_clean_stop_is_refused() {
                 restore(&machine, "/data/@journal-dir", Files::new()).await;
             }
             check(&machine, next, 1).await;
+        });
+    }
+}
+
+#[test]
+fn a_journal_that_was_forgotten_after_a_crash_is_refused() {
+    block_on(async {
+        let machine = stopped(false).await;
+        restore(&machine, "/data/@journal-dir", Files::new()).await;
+        assert_refused(&machine, A, &["move the directory log"]).await;
+        restore(&machine, "/data/@journal/log", files(&machine, "/a/log")).await;
+        restore(&machine, "/a/log", Files::new()).await;
+        check(&machine, A, 1).await;
+    });
+}
+
+#[test]
+fn another_path_to_the_data_directory_is_not_a_copy() {
+    let root = tempfile::tempdir().unwrap();
+    let (disk, dir) = (
+        Arc::new(OsFileSystem::inline()),
+        root.path().join("journal"),
+    );
+    block_on(disk.create_dir_all(&root.path().join("data"))).unwrap();
+    std::os::unix::fs::symlink("data", root.path().join("link")).unwrap();
+    let mut machine = Machine::new(1);
+    for name in ["data", "link", "journal/../data"] {
+        machine.config.data_dir = root.path().join(name);
+        block_on(async {
+            let mut config = config(&machine, 1 << 18);
+            let executor = Executor::Runtime(tokio::runtime::Handle::current());
+            config
+                .recover(disk.clone(), Some(&dir), &executor)
+                .await
+                .unwrap();
+            assert!(!dir.join("log").exists());
+            let fs = Journal::default().wrap(disk.clone());
+            fs.start(config, executor).await.unwrap();
+            assert!(dir.join("log").exists());
         });
     }
 }

@@ -14,6 +14,7 @@ use crate::journal::format;
 use crate::journal::fs::Journal;
 use crate::journal::log::{LOG, Store, to_io};
 use crate::journal::pending::Pending;
+use crate::journal::store::list;
 use crate::wal::manifest::{MANIFEST_NAME, knows_start};
 
 const READ_BYTES: u64 = 4 << 20;
@@ -78,7 +79,12 @@ impl Contents {
         let dir = config.dir().join(LOG).join("0");
         if !knows_start(&*fs, &dir).await? {
             let path = dir.join(MANIFEST_NAME);
-            contents.damage = Some(format!("{} is missing or damaged", path.display()));
+            let hint = if config.own_dir.is_none() && list(&*fs, &dir).await?.is_empty() {
+                " (if @journal-dir was deleted after a crash, move the directory log from journal.dir into @journal)"
+            } else {
+                ""
+            };
+            contents.damage = Some(format!("{} is missing or damaged{hint}", path.display()));
             if !accepts_loss {
                 return Ok(contents);
             }

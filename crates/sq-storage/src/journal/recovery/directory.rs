@@ -50,9 +50,12 @@ struct Owner {
 impl Owner {
     async fn of(fs: &dyn FileSystem, data_dir: &Path) -> io::Result<Self> {
         let id = fs.path_info(&data_dir.join(".")).await?.id;
+        // Links and `..` must not make a directory look like a copy. A simulated disk has neither them nor ids.
+        let resolved = id.and_then(|_| data_dir.canonicalize().ok());
+        let path = absolute(resolved.as_deref().unwrap_or(data_dir))?;
         Ok(Self {
             id: format!("{:032x}", id.unwrap_or(0)),
-            path: format!("\n{}\n", absolute(data_dir)?.display()),
+            path: format!("\n{}\n", path.display()),
         })
     }
 
