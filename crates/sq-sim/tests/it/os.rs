@@ -46,6 +46,23 @@ fn writes_more_buffers_than_one_call_takes() {
 }
 
 #[test]
+fn a_direct_write_keeps_the_start_of_its_page_at_any_length() {
+    for fs in EXECUTORS.map(|new| new()) {
+        let (dir, mut content) = (tempfile::tempdir().unwrap(), Vec::new());
+        block_on(async {
+            let file = fs.create_new(&dir.path().join("a")).await.unwrap();
+            for (byte, offset, len) in [(1, 0, 4096), (2, 96, 8096), (3, 5000, 7), (4, 6000, 2192)]
+            {
+                let data = vec![byte; len];
+                file.write_direct_at(offset, &b(&data)).await.unwrap();
+                overwrite(&mut content, offset, &data);
+                assert_eq!(file.read_at(0, usize::MAX).await.unwrap(), content);
+            }
+        });
+    }
+}
+
+#[test]
 fn a_read_stops_at_the_end_of_the_file() {
     let dir = tempfile::tempdir().unwrap();
     block_on(async {

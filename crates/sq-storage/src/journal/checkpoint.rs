@@ -62,14 +62,17 @@ async fn is_due(service: &Service) {
 
 pub(super) async fn once(service: Arc<Service>) -> io::Result<()> {
     let _checkpointing = service.checkpointing.lock().await;
-    let result = match service.phase() {
+    let phase = service.phase();
+    let result = match phase {
         Phase::Degraded => retire(&service).await,
         _ => checkpoint(&service).await,
     };
     if let Err(error) = &result {
         service.state.lock().stats.failed_checkpoints += 1;
         service.degrade(error);
-        if let Some(reserve) = &service.config.reserve {
+        // A checkpoint's error may be of the journal's own disk. If it is not, the retirement meets it again.
+        let is_of_data_disk = service.config.own_dir.is_none() || phase == Phase::Degraded;
+        if let Some(reserve) = service.config.reserve.as_ref().filter(|_| is_of_data_disk) {
             reserve.give_back_for(error).await;
         }
     }

@@ -18,6 +18,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::file::Lease;
+use super::flush;
 use super::format::Write;
 use super::payload::Encoder;
 use super::pending::Pending;
@@ -105,7 +106,11 @@ impl Committer {
         };
         let payload = (self.encoder).encode(entries.iter().map(|queued| queued.request.entry()));
         let (offset, began) = (store.log.next_offset(), clock.now());
-        let result = store.append(payload.parts).await;
+        let mut result = store.append(payload.parts).await;
+        if service.config.own_dir.is_some() {
+            // The logs must not take a full journal disk for their own.
+            result = result.map_err(io::Error::other);
+        }
         match &result {
             Err(error) => service.degrade(error),
             Ok(()) => service.check_space(),
@@ -151,6 +156,7 @@ impl Committer {
                     padding: append.padding,
                 });
             }
+            flush::early_if_large(&self.service, &file, lease);
             (state.end, state.history) = (Some(lease.pending.end()), append.history);
         } else if data.is_some() {
             self.service.end_lease(&file);

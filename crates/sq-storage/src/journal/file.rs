@@ -61,6 +61,8 @@ pub(super) struct Lease {
     pub(super) last_entry: u64,
     /// Consecutive appends that would be better written directly.
     pub(super) direct_votes: u32,
+    /// A flush ahead of the checkpoint is queued or running.
+    pub(super) has_early_flush: bool,
 }
 
 impl Lease {
@@ -75,6 +77,7 @@ impl Lease {
             pending,
             last_entry: 0,
             direct_votes: 0,
+            has_early_flush: false,
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Makes the pending bytes of all leased files durable, for a checkpoint.
+//! Makes the pending bytes of leased files durable, for a checkpoint or ahead of it.
 //!
 //! A sync after a file has grown also commits the file system's own journal. Files that are written
 //! first and synced afterwards share that commit.
@@ -8,13 +8,31 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use super::file::File;
+use super::file::{File, Lease};
 use super::service::{MAX_FLUSHES, Phase, Service};
 
 /// The files that are written before their syncs. It is below the usual number of cached descriptors.
 const GROUP_FILES: usize = 256;
 /// A file's write or sync counts as this much work, besides its bytes.
 const STEP_BYTES: u64 = 32 << 10;
+/// A file with more pending bytes is flushed ahead of the checkpoint, because its appends wait while a release writes them.
+const MAX_PENDING_BYTES: u64 = 8 << 20;
+
+pub(super) fn early_if_large(service: &Arc<Service>, file: &Arc<File>, lease: &mut Lease) {
+    let unsynced = lease.pending.unsynced();
+    let end = unsynced.start + MAX_PENDING_BYTES;
+    if unsynced.end <= end || std::mem::replace(&mut lease.has_early_flush, true) {
+        return;
+    }
+    let (owner, file) = (Arc::clone(service), Arc::clone(file));
+    service.spawn(sq_sim::task::child(async move {
+        let _turn = owner.early_flush.lock().await;
+        if let Err(error) = file.flush_until(end).await {
+            owner.degrade(&error);
+        }
+        file.with_lease(|lease| lease.has_early_flush = false);
+    }));
+}
 
 #[derive(Clone, Debug)]
 struct Target {

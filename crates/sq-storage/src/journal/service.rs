@@ -80,6 +80,8 @@ pub(super) struct Service {
     /// Wakes the checkpoint task.
     pub(super) demand: Notify,
     flushes: Semaphore,
+    /// Held by a flush ahead of the checkpoint.
+    pub(super) early_flush: tokio::sync::Mutex<()>,
     releases: Arc<Semaphore>,
     pub(super) needs_successor: Notify,
     /// Wakes the commit task.
@@ -112,6 +114,7 @@ impl Service {
             checkpointing: ().into(),
             demand: Notify::new(),
             returned: Condvar::new(),
+            early_flush: ().into(),
             flushes: Semaphore::new(MAX_FLUSHES),
             releases: Arc::new(Semaphore::new(MAX_FLUSHES)),
             needs_successor: Notify::new(),

@@ -637,6 +637,42 @@ fn releasing_the_reserve_frees_the_journal() {
 }
 
 #[test]
+fn a_full_journal_disk_leaves_the_reserve_of_the_data_disk() {
+    for fails_checkpoint in [false, true] {
+        block_on(async {
+            let mut machine = Machine::new(1);
+            let (fs, clock) = (Arc::new(machine.fs.clone()), machine.clock.clone());
+            sq_sim::create_dir_durably(&*fs, Path::new("/data"))
+                .await
+                .unwrap();
+            let reserve = Reserve::take(fs.clone(), Arc::new(clock), "/reserve", 4096);
+            let reserve = reserve.await.unwrap();
+            machine.config.reserve = Some(reserve.clone());
+            let (mut config, dir) = (config(&machine, 1 << 20), Path::new("/journal"));
+            let _lock = config
+                .recover(fs, Some(dir), &Executor::Inline)
+                .await
+                .unwrap();
+            let process = Process::with(&machine, config).await.unwrap();
+            let mut log = process.open(&machine, 0).await.unwrap();
+            append(&mut log, 5).await.unwrap();
+            let full = Fault::new(Effect::Fail(Errno::NoSpace)).on(&[OpKind::WriteAt]);
+            machine
+                .fs
+                .inject(full.always().path(PathPattern::Under(dir.into())));
+            if fails_checkpoint {
+                process.journal.checkpoint().await.unwrap_err();
+            } else {
+                assert!(!append(&mut log, 1).await.unwrap_err().is_out_of_space());
+            }
+            assert!(!reserve.is_given_back());
+            append(&mut log, 20).await.unwrap();
+            check(&log, 25).await;
+        });
+    }
+}
+
+#[test]
 fn another_directorys_journal_is_never_deleted() {
     block_on(async {
         let (machine, marker) = (crashed(1).await, "/data/@journal-in-use");

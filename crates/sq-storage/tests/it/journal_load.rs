@@ -259,6 +259,29 @@ fn a_checkpoint_rewrites_a_file_whose_release_failed() {
     }
 }
 
+#[test]
+fn a_hot_file_is_flushed_ahead_of_the_checkpoint() {
+    let failures = test_sample(3, SyncFailure::ALL).map(Some);
+    for failure in failures.chain([None]) {
+        let machine = with_files(1, 1);
+        run(&machine, async {
+            let (process, mut writers) = start(&machine, 32 << 20, 1).await;
+            if let Some(failure) = failure {
+                let failing = Fault::new(Effect::FailSync(failure)).times(1);
+                machine.fs.inject(failing.path_ends_with(&path(0)));
+            }
+            for _ in 0..150 {
+                writers[0].append(60_000).await.unwrap();
+            }
+            machine.clock.sleep(SYNC).await;
+            let stored = machine.fs.read_durable(path(0)).unwrap();
+            assert!(stored.starts_with(&writers[0].acknowledged[..8 << 20]));
+            assert_eq!(process.journal.stats().checkpoints, 0);
+            restart_and_check(&machine, Stop::Power(Keep::None), &writers).await;
+        });
+    }
+}
+
 /// Keeps a small journal full while files leave and enter it. Returns the operations before the restart.
 fn crash_under_load(step: Option<u64>, stop: Stop) -> u64 {
     let machine = with_files(step.unwrap_or(0), 6);
