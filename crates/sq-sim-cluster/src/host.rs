@@ -80,7 +80,8 @@ pub(crate) struct Layout {
     has_mirror: bool,
     /// Whether every host has the bootstrap flag and the same seeds: the hosts of the first cluster.
     pub(crate) has_same_flags: Cell<bool>,
-    pub(crate) has_small_journals: Cell<bool>,
+    /// Without it, each process draws a small size.
+    pub(crate) journal_bytes: Cell<Option<u64>>,
 }
 
 impl Layout {
@@ -123,7 +124,7 @@ impl Layout {
             is_standalone: false,
             has_mirror: false,
             has_same_flags: Cell::new(false),
-            has_small_journals: Cell::new(true),
+            journal_bytes: Cell::new(None),
             disk_bytes,
         }
     }
@@ -305,10 +306,9 @@ impl Host {
         }
         settings.remote.directory_id = self.directory_id.get();
         settings.inline_decoding = true;
-        if self.layout.has_small_journals.get() {
-            // Small enough for frequent journal checkpoints and some backpressure.
-            settings.journal.max_bytes = 16_384 << self.rng.borrow_mut().random_range(0..4);
-        }
+        // Small enough for frequent journal checkpoints and some backpressure.
+        let small = || 16_384 << self.rng.borrow_mut().random_range(0..4);
+        settings.journal.max_bytes = layout.journal_bytes.get().unwrap_or_else(small);
         settings.journal.always = self.rng.borrow_mut().random_ratio(2, 3);
         let fs = Arc::new(self.disk.borrow().for_this_process());
         fs.write_file("/secret", "the secret of a simulated cluster")?;

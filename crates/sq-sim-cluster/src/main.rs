@@ -13,6 +13,7 @@ mod mirror;
 mod mistakes;
 mod producer;
 mod queues;
+mod saturation;
 mod scenarios;
 mod seed;
 mod slow;
@@ -28,6 +29,7 @@ use anyhow::{Context, Result, ensure};
 use clap::{Parser, ValueEnum};
 use sq_replication::mutants::{self, Mutant};
 use sq_sim::{Clock, SystemClock};
+use sq_storage::wal::mutants::Mutant::StopWhileFull;
 
 use crate::seed::{Family, Seed};
 
@@ -48,6 +50,8 @@ const BUGS: [(Mutant, Seed, usize); 13] = [
     (Mutant::IgnoreLostMarker, Seed::mistake(46), 32),
     (Mutant::TrustOldMetadata, Seed::mistake(2), 32),
 ];
+/// The index of the bug that is planted in the journal.
+const JOURNAL_BUG: usize = BUGS.len();
 
 #[derive(Parser)]
 enum Command {
@@ -66,7 +70,8 @@ enum Command {
     },
     /// Run one seed and print its log
     Replay {
-        /// A number, with `m` in front for a mistake, `s` for a slow broker, `r` for a rollout or `c` for a mirror
+        /// A number, with `m` in front for a mistake, `s` for a slow broker, `r` for a rollout, `c` for a mirror or
+        /// `d` for saturated disks
         seed: Seed,
         #[arg(long, default_value = FULL_LOG)]
         filter: String,
@@ -88,6 +93,9 @@ fn main() -> Result<()> {
         } => seeds(first, count, seconds.unwrap_or(u64::MAX), only),
         Command::Replay { seed, filter, bug } => {
             trace::install(&filter);
+            if bug == Some(JOURNAL_BUG) {
+                return StopWhileFull.planted(|| replay(seed, None));
+            }
             let bug = bug
                 .map(|index| BUGS.get(index).context("no such bug"))
                 .transpose()?
@@ -105,6 +113,7 @@ fn replay(Seed(family, seed): Seed, bug: Option<Mutant>) -> Result<()> {
         Family::Slow => slow::run,
         Family::Rollouts => mistakes::rollouts::run,
         Family::Mirrors => mirror::run,
+        Family::Saturation => saturation::run,
     };
     mutants::plant(bug.into_iter().collect());
     println!("checked {} records", run(seed)?);
@@ -171,32 +180,51 @@ fn seeds(first: u64, count: u64, seconds: u64, only: Option<Family>) -> Result<(
 fn self_test() -> Result<()> {
     // A step of 19 meets other mistakes on other kinds of brokers.
     let mistakes = (0..8).map(|index| Seed::mistake(19 * index));
-    let others = [Family::Slow, Family::Rollouts, Family::Mirrors].map(|family| Seed(family, 0));
+    let others = [
+        Family::Slow,
+        Family::Rollouts,
+        Family::Mirrors,
+        Family::Saturation,
+    ]
+    .map(|family| Seed(family, 0));
     for seed in (0..14).map(Seed::fault).chain(mistakes).chain(others) {
         ensure!(
             run(seed, FULL_LOG, None)? == run(seed, FULL_LOG, None)?,
             "seed {seed} is not reproducible"
         );
     }
-    println!("25 seeds reproduce their logs byte for byte");
-    for (index, (bug, Seed(family, first), step)) in BUGS.into_iter().enumerate() {
-        let violation = |seed| {
-            Some((
-                seed,
-                run(seed, "off", Some(index))
-                    .err()
-                    .filter(|error| error.to_string().contains("safety:"))?,
-            ))
-        };
-        let (seed, error) = (first..)
-            .step_by(step)
-            .take(300)
-            .map(|number| Seed(family, number))
-            .find_map(violation)
-            .with_context(|| format!("{bug:?} was not caught"))?;
-        run(seed, "off", None)
-            .with_context(|| format!("seed {seed} also fails without {bug:?}"))?;
-        println!("{bug:?} caught by seed {seed}: {error}");
+    println!("26 seeds reproduce their logs byte for byte");
+    for (index, (bug, first, step)) in BUGS.into_iter().enumerate() {
+        catch(&bug, index, first, step, "safety:")?;
     }
+    catch(
+        &StopWhileFull,
+        JOURNAL_BUG,
+        Seed(Family::Saturation, 0),
+        1,
+        "healthy brokers gave up",
+    )
+}
+
+/// Finds a seed that fails with `symptom` only when the bug with this index is planted.
+fn catch(
+    bug: &dyn std::fmt::Debug,
+    index: usize,
+    Seed(family, first): Seed,
+    step: usize,
+    symptom: &str,
+) -> Result<()> {
+    let violation = |seed| {
+        let error = run(seed, "off", Some(index)).err()?;
+        error.to_string().contains(symptom).then_some((seed, error))
+    };
+    let (seed, error) = (first..)
+        .step_by(step)
+        .take(300)
+        .map(|number| Seed(family, number))
+        .find_map(violation)
+        .with_context(|| format!("{bug:?} was not caught"))?;
+    run(seed, "off", None).with_context(|| format!("seed {seed} also fails without {bug:?}"))?;
+    println!("{bug:?} caught by seed {seed}: {error}");
     Ok(())
 }

@@ -18,6 +18,8 @@ pub(crate) enum Family {
     Rollouts,
     /// Copying one cluster into another
     Mirrors,
+    /// More writes than the disks can take
+    Saturation,
 }
 
 impl Family {
@@ -28,16 +30,18 @@ impl Family {
             Self::Slow => "s",
             Self::Rollouts => "r",
             Self::Mirrors => "c",
+            Self::Saturation => "d",
         }
     }
 
-    /// Beside the other families, this one runs a seed in every so many rounds. The last three have
+    /// Beside the other families, this one runs a seed in every so many rounds. The last four have
     /// few and long scenarios.
     pub(crate) fn period(self) -> u64 {
         match self {
             Self::Faults | Self::Mistakes => 1,
             Self::Rollouts | Self::Mirrors => 8,
             Self::Slow => 16,
+            Self::Saturation => 32,
         }
     }
 }

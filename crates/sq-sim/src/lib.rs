@@ -4,8 +4,8 @@
 //! [`SystemClock`] in production. In tests, [`InMemoryFileSystem`] injects seeded power losses, full
 //! disks and failed syncs, and a [`VirtualClock`] advances only on request.
 //!
-//! The simulation combines the worst behaviors of several file systems. It does not model networks,
-//! scheduling or performance: run the code on one thread, and under turmoil for a cluster.
+//! The simulation combines the worst behaviors of several file systems. It does not model networks
+//! or scheduling: run the code on one thread, and under turmoil for a cluster.
 //!
 //! # Example
 //!
@@ -127,6 +127,8 @@ pub use error::{PathError, is_out_of_handles, os_error_number};
 pub use fs::{
     DirEntry, DurableWriteError, EntryKind, FileHandle, FileLock, FileSystem, PathInfo, ReadAhead,
 };
+#[doc(hidden)]
+pub use memory::DiskLimits;
 pub use memory::{
     ContentFate, Crashed, Effect, EntryFate, Errno, Fault, FileFate, InMemoryFileSystem, Keep,
     LengthFate, Op, OpKind, Outcome, PathPattern, PowerLoss, SectorFate, Stop, SyncFailure,

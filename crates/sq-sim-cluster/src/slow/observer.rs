@@ -118,8 +118,8 @@ impl Observer {
     ) -> Result<Self> {
         let partitions = i32::try_from(hosts)?;
         let layout = Layout::with(racks, vec![256 << 20; hosts]);
-        // A full journal on a slow disk stops a follower for over a second, which is a failure.
-        layout.has_small_journals.set(false);
+        // A tiny journal rolls so often that a slow disk is silent for over a second, which is a failure.
+        layout.journal_bytes.set(Some(128 << 20));
         let mut world = World::boot(seed, &layout, None)?;
         // Healing also sets the links' latency, which should be the same before and after a fault.
         world.heal();

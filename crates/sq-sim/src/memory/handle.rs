@@ -9,6 +9,7 @@ use bytes::Bytes;
 
 use super::Shared;
 use super::changes::Ino;
+use super::device::Access;
 use super::state::Request;
 use super::trace::OpKind;
 use crate::fs::{DurableWriteError, FileHandle, FileLock};
@@ -60,7 +61,21 @@ impl MemoryFile {
             .run(self.request(kind, 0, 0), self.generation, |state, fault| {
                 state.sync(ino, fault.as_ref())
             })
-            .await
+            .await?;
+        self.shared.charge(Access::Sync(ino, 0)).await;
+        Ok(())
+    }
+
+    async fn write(&self, offset: u64, data: &[Bytes], access: Access) -> io::Result<()> {
+        let request = self.request(OpKind::WriteAt, offset, total(data));
+        self.shared
+            .run(request, self.generation, |state, fault| {
+                self.check_writable(total(data))?;
+                state.write(self.ino, offset, data, fault)
+            })
+            .await?;
+        self.shared.charge(access).await;
+        Ok(())
     }
 }
 
@@ -99,12 +114,12 @@ impl FileHandle for MemoryFile {
     }
 
     async fn write_at(&self, offset: u64, data: &[Bytes]) -> io::Result<()> {
-        let request = self.request(OpKind::WriteAt, offset, total(data));
-        self.shared
-            .run(request, self.generation, |state, fault| {
-                self.check_writable(total(data))?;
-                state.write(self.ino, offset, data, fault)
-            })
+        self.write(offset, data, Access::BufferedWrite(self.ino, total(data)))
+            .await
+    }
+
+    async fn write_direct_at(&self, offset: u64, data: &[Bytes]) -> io::Result<()> {
+        self.write(offset, data, Access::DirectWrite(total(data)))
             .await
     }
 
@@ -135,6 +150,7 @@ impl FileHandle for MemoryFile {
             .await;
         // The write and sync are one call, so only the longer delay applies.
         self.shared.finish(write_delay.max(sync_delay)).await;
+        self.shared.charge(Access::Sync(ino, total(data))).await;
         synced.map_err(DurableWriteError::Sync)
     }
 
@@ -163,7 +179,9 @@ impl FileHandle for MemoryFile {
                 self.check_writable(len)?;
                 state.write(self.ino, offset, &zeros(len), fault)
             })
-            .await
+            .await?;
+        self.shared.charge(Access::DirectWrite(len)).await;
+        Ok(())
     }
 
     async fn len(&self) -> io::Result<u64> {

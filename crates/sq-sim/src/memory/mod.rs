@@ -2,6 +2,7 @@
 
 mod changes;
 mod content;
+mod device;
 mod failed_sync;
 mod fate;
 mod fault;
@@ -24,6 +25,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use parking_lot::{Mutex, MutexGuard};
 
+pub use self::device::DiskLimits;
 pub use self::fate::{ContentFate, EntryFate, FileFate, Keep, LengthFate, PowerLoss, SectorFate};
 pub use self::fault::{Effect, Errno, Fault, PathPattern, SyncFailure};
 pub use self::state::Crashed;
@@ -31,6 +33,7 @@ pub use self::stop::Stop;
 pub use self::trace::{Op, OpKind, Outcome};
 
 use self::changes::Node;
+use self::device::{Access, Device};
 use self::handle::{MemoryFile, MemoryLock};
 use self::state::{Request, State};
 use crate::clock::Clock;
@@ -50,6 +53,8 @@ pub struct InMemoryFileSystem {
 
 struct Shared {
     state: Mutex<State>,
+    /// `None` for a disk without limits.
+    device: Mutex<Option<Device>>,
     clock: Option<Arc<dyn Clock>>,
 }
 
@@ -125,7 +130,11 @@ impl InMemoryFileSystem {
     fn with(seed: u64, clock: Option<Arc<dyn Clock>>) -> Self {
         let state = Mutex::new(State::new(seed));
         Self {
-            shared: Arc::new(Shared { state, clock }),
+            shared: Arc::new(Shared {
+                state,
+                device: Mutex::default(),
+                clock,
+            }),
             process: None,
         }
     }
@@ -261,7 +270,9 @@ impl FileSystem for InMemoryFileSystem {
         let request = Request::on(OpKind::SyncDir, path);
         let effect =
             |state: &mut State, fault: Option<Effect>| state.sync_dir(path, fault.as_ref());
-        self.shared.run(request, self.generation(), effect).await
+        self.shared.run(request, self.generation(), effect).await?;
+        self.shared.charge(Access::SyncDir).await;
+        Ok(())
     }
 
     /// Known only with a limit on the free space. It counts as no operation, and no fault hits it.

@@ -6,6 +6,7 @@ mod cancel;
 mod clock;
 mod determinism;
 mod faults;
+mod limits;
 mod loss;
 mod model;
 mod names;
