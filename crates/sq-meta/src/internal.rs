@@ -6,8 +6,8 @@ pub use crate::raft::asks_for_vote;
 pub use crate::state::access::AclVersion;
 pub use crate::state::archive::{Archive, ArchiveChange, Archived};
 pub use crate::state::change::{
-    ARCHIVE_LEVEL, Change, EVIDENCE_LEVEL, FEATURE_LEVEL, Guard, LINEAGE_LEVEL, MIRROR_LEVEL,
-    MIRROR_SERVICE_LEVEL, OVERRIDE_LEVEL, OwnProtection, PLACEMENT_LEVEL, Protection,
+    ARCHIVE_LEVEL, BATCH_LEVEL, Change, EVIDENCE_LEVEL, FEATURE_LEVEL, Guard, LINEAGE_LEVEL,
+    MIRROR_LEVEL, MIRROR_SERVICE_LEVEL, OVERRIDE_LEVEL, OwnProtection, PLACEMENT_LEVEL, Protection,
     RACK_READ_LEVEL, SHARE_GROUP_LEVEL, TIER_LEVEL,
 };
 pub use crate::state::claims::{Claim, Claims};

@@ -9,11 +9,12 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use sq_meta::{BrokerId, ReplicaSet};
+use tokio::sync::mpsc;
 
 use crate::context::{BACKLOG_TIMEOUT, Context, RECENT_PROGRESS};
-use crate::model::messages::{Append, Call, ReplicaError};
+use crate::model::messages::{Append, ReplicaError};
 use crate::model::segment::SegmentKey;
-use crate::replica::Reply;
+use crate::peer::{Answer, Ticket};
 
 /// The time limit while the broker completes no other append.
 const APPEND_TIMEOUT: Duration = Duration::from_secs(10);
@@ -26,27 +27,48 @@ impl Context {
         key: SegmentKey,
         append: Append,
     ) -> impl Future<Output = Result<(), ReplicaError>> + Send + use<> {
-        let replies = self.broadcast(replicas, key, &Call::Append(append));
+        let (tickets, answers): (Vec<_>, Vec<_>) = replicas
+            .iter()
+            .map(|broker| {
+                let (recipient, answers) = mpsc::unbounded_channel::<(u64, Answer)>();
+                (
+                    Ticket::new(broker, Some(Arc::new(recipient)), 0),
+                    (broker, answers),
+                )
+            })
+            .unzip();
+        self.append(key, append, tickets);
         let context = Arc::clone(self);
         async move {
-            let replies = replies.into_iter();
-            let waits: Vec<_> = replies
-                .map(|(broker, reply)| context.await_append(broker, reply))
+            let waits: Vec<_> = answers
+                .into_iter()
+                .map(|(broker, answers)| context.await_append(broker, answers))
                 .collect();
             join_all(waits).await.into_iter().collect()
         }
     }
 
-    async fn await_append(&self, broker: BrokerId, mut reply: Reply) -> Result<(), ReplicaError> {
-        let (deadline, mut wait) = (self.node.now() + BACKLOG_TIMEOUT, APPEND_TIMEOUT);
+    async fn await_append(
+        &self,
+        broker: BrokerId,
+        mut answers: mpsc::UnboundedReceiver<(u64, Answer)>,
+    ) -> Result<(), ReplicaError> {
+        let (mut since, mut wait) = (self.node.now(), APPEND_TIMEOUT);
+        let progress = self.progress(broker);
         while !wait.is_zero() {
-            if let Some(result) = self.within(wait, &mut reply).await {
-                return result
-                    .map(|_| self.report_progress(broker, self.node.now()))
-                    .inspect_err(|error| self.report_failure(broker, error));
+            match self.within(wait, answers.recv()).await.flatten() {
+                Some((_, Answer::Final(response))) => {
+                    return self
+                        .read_response(broker, response)
+                        .map(|_| progress.record(self.node.now()))
+                        .inspect_err(|error| self.report_failure(broker, error));
+                }
+                Some((_, Answer::Queued)) => (since, wait) = (self.node.now(), APPEND_TIMEOUT),
+                None => {
+                    let until = (since + BACKLOG_TIMEOUT).min(progress.last() + RECENT_PROGRESS);
+                    wait = until.saturating_sub(self.node.now());
+                }
             }
-            let until = deadline.min(self.last_progress(broker) + RECENT_PROGRESS);
-            wait = until.saturating_sub(self.node.now());
         }
         let error = ReplicaError::unavailable("the write timed out");
         self.report_failure(broker, &error);

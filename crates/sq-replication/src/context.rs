@@ -2,13 +2,12 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use prost::Message;
-use sq_meta::internal::PLACEMENT_LEVEL;
+use sq_meta::internal::{BATCH_LEVEL, PLACEMENT_LEVEL};
 use sq_meta::placement::ReplicaCount;
 use sq_meta::{BrokerId, MemberState, ReplicaSet};
 use sq_roll::Node;
@@ -18,15 +17,17 @@ use sq_storage::{Reserve, SegmentIds, WalConfig};
 use tokio::sync::{Semaphore, watch};
 
 use crate::membership::Cluster;
+use crate::membership::timings::micros;
 use crate::model::disks::Disks;
 use crate::model::health::{Condition, Health};
-use crate::model::messages::{Call, ReplicaError, Report, Response};
+use crate::model::messages::{Append, Call, ReplicaError, Report, Response};
 use crate::model::placement::Planned;
 use crate::model::racks::Racks;
 use crate::model::segment::SegmentKey;
-use crate::peer::Lane;
+use crate::peer::{Channel, Lane, PeerError, Ticket};
+use crate::replica::Reply;
+use crate::replica::driver::Driver;
 use crate::replica::work::Work;
-use crate::replica::{Replicas, Reply};
 
 /// How long a broker that failed a write gets no segment at all, and how long it is avoided.
 const FAILING_FOR: Duration = Duration::from_millis(500);
@@ -48,7 +49,7 @@ pub(crate) struct Context {
     pub(crate) node: Node,
     pub(crate) segment_ids: SegmentIds,
     pub(crate) reserve: Option<Reserve>,
-    pub(crate) store: Arc<dyn Replicas>,
+    pub(crate) store: Arc<Driver>,
     pub(crate) work: Arc<Work>,
     pub(crate) health: watch::Sender<Arc<Health>>,
     pub(crate) uncommitted_bytes: Arc<Semaphore>,
@@ -57,6 +58,8 @@ pub(crate) struct Context {
     pub(crate) failed_reads: Mutex<BTreeMap<BrokerId, Duration>>,
     /// See [`Report::may_lack_replicas`].
     pub(crate) may_lack_replicas: AtomicBool,
+    /// Whether the cluster is at [`BATCH_LEVEL`].
+    may_batch: AtomicBool,
     disks: Mutex<Arc<Disks>>,
     repair_delay: Duration,
     peers: Mutex<BTreeMap<BrokerId, Peer>>,
@@ -71,9 +74,23 @@ struct Peer {
     is_succeeded: bool,
     failed_at: Option<Duration>,
     is_full: bool,
-    acknowledged_at: Duration,
+    progress: Progress,
     /// When it last completed a background preparation.
     prepared_at: Duration,
+}
+
+/// When a broker last acknowledged an append to any partition, or reported that its queue moves.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Progress(Arc<AtomicU64>);
+
+impl Progress {
+    pub(crate) fn record(&self, now: Duration) {
+        self.0.store(micros(now), Ordering::Relaxed);
+    }
+
+    pub(crate) fn last(&self) -> Duration {
+        Duration::from_micros(self.0.load(Ordering::Relaxed))
+    }
 }
 
 fn mark_succeeded(peers: &mut BTreeMap<BrokerId, Peer>, joined: BrokerId) {
@@ -88,7 +105,7 @@ impl Context {
         clock: Arc<dyn Clock>,
         node: Node,
         wal: &WalConfig,
-        (store, work): (Arc<dyn Replicas>, Arc<Work>),
+        (store, work): (Arc<Driver>, Arc<Work>),
         repair_delay: Duration,
     ) -> Self {
         let context = Self {
@@ -105,6 +122,7 @@ impl Context {
             repair_delay,
             failed_reads: Mutex::default(),
             may_lack_replicas: AtomicBool::new(true),
+            may_batch: AtomicBool::new(false),
             disks: Mutex::default(),
             peers: Mutex::default(),
         };
@@ -155,6 +173,7 @@ impl Context {
             if peer.incarnation != broker.incarnation {
                 *peer = Peer {
                     incarnation: broker.incarnation,
+                    progress: peer.progress.clone(),
                     ..Peer::default()
                 };
             }
@@ -190,6 +209,8 @@ impl Context {
             };
             health.brokers.insert(broker.id, condition);
         }
+        self.may_batch
+            .store(state.feature_level() >= BATCH_LEVEL, Ordering::Relaxed);
         // Older members ignore disk use, and all must derive the same repairs.
         if state.feature_level() >= PLACEMENT_LEVEL {
             let disks = Disks::new(self.cluster.usage());
@@ -236,16 +257,50 @@ impl Context {
         self.refresh_health();
     }
 
-    pub(crate) fn report_progress(&self, broker: BrokerId, now: Duration) {
-        self.peers.lock().entry(broker).or_default().acknowledged_at = now;
-    }
-
-    /// When the broker last acknowledged an append to any partition.
-    pub(crate) fn last_progress(&self, broker: BrokerId) -> Duration {
+    pub(crate) fn progress(&self, broker: BrokerId) -> Progress {
         self.peers
             .lock()
-            .get(&broker)
-            .map_or(Duration::ZERO, |peer| peer.acknowledged_at)
+            .entry(broker)
+            .or_default()
+            .progress
+            .clone()
+    }
+
+    /// Decodes a response, and records what its broker says about itself.
+    pub(crate) fn read_response(
+        &self,
+        from: BrokerId,
+        response: Result<Bytes, PeerError>,
+    ) -> Result<Response, ReplicaError> {
+        let response = Response::parse(response)?;
+        if let Some(report) = response.report.filter(|_| from != self.cluster.id()) {
+            self.record_report(from, report);
+        }
+        response.into_result()
+    }
+
+    /// Sends an append to the broker of each ticket, encoding it once.
+    pub(crate) fn append(
+        &self,
+        key: SegmentKey,
+        append: Append,
+        tickets: impl IntoIterator<Item = Ticket>,
+    ) {
+        let (me, may_batch) = (self.cluster.id(), self.may_batch.load(Ordering::Relaxed));
+        let (mut encoded, mut own) = (None, None);
+        for ticket in tickets {
+            if ticket.to == me {
+                own = Some(ticket);
+            } else {
+                let request = encoded.get_or_insert_with(|| append.encode_for(key));
+                self.cluster
+                    .endpoint()
+                    .send_append(request.clone(), may_batch, ticket);
+            }
+        }
+        if let Some(ticket) = own {
+            self.store.append(me, key, append, ticket);
+        }
     }
 
     /// Sends one call to every replica, encoding it once.
@@ -275,19 +330,18 @@ impl Context {
             _ => Lane::Control,
         };
         let reply: Reply = if to == self.cluster.id() && call.is_for_store() {
-            Arc::clone(&self.store).call(self.cluster.id(), key, call.clone())
+            self.store.call(self.cluster.id(), key, call.clone())
         } else {
             let request = encoded.get_or_insert_with(|| call.clone().encode_for(key));
-            let reply = self.cluster.call(to, lane, vec![request.clone()]);
-            let context = Arc::clone(self);
-            Box::pin(async move {
-                let bytes = reply.await.map_err(ReplicaError::unavailable)?;
-                let mut response = Response::decode(bytes).map_err(ReplicaError::unavailable)?;
-                if let Some(report) = response.report.filter(|_| to != context.cluster.id()) {
-                    context.record_report(to, report);
-                }
-                response.error.take().map_or(Ok(response), Err)
-            })
+            let (context, endpoint) = (Arc::clone(self), self.cluster.endpoint());
+            let (ticket, response) = Ticket::awaited(to);
+            if lane == Lane::Append {
+                let may_batch = self.may_batch.load(Ordering::Relaxed);
+                endpoint.send_append(request.clone(), may_batch, ticket);
+            } else {
+                endpoint.send_plain(Channel::Data(lane), vec![request.clone()], ticket);
+            }
+            Box::pin(async move { context.read_response(to, response.await) })
         };
         if matches!(call, Call::Append(_)) {
             return reply;

@@ -18,6 +18,7 @@ pub mod peer;
 mod reads;
 mod replica;
 mod replicator;
+mod repoll;
 
 pub use log::api::{AppendError, LogConfig, LogError, Role, StateMachine, Status};
 pub use log::{PendingAppend, ReplicatedLog};

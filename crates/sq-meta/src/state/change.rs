@@ -25,7 +25,10 @@ use crate::ids::{BrokerId, PartitionId, TopicId};
 /// | 7 | [`Change::Override`], snapshot version 10, and the peer calls of reads within a rack |
 /// | 8 | Share groups: their peer calls, and version 3 of the group state log's records |
 /// | 9 | The peer service of mirrors |
-pub const FEATURE_LEVEL: u32 = 9;
+/// | 10 | Batches of appends between brokers |
+pub const FEATURE_LEVEL: u32 = 10;
+/// The level from which appends reach a follower in batches.
+pub const BATCH_LEVEL: u32 = 10;
 /// The level from which mirrors use a peer service of their own.
 pub const MIRROR_SERVICE_LEVEL: u32 = 9;
 /// The level that share groups need.

@@ -253,6 +253,10 @@ impl Cluster {
         self.inner.endpoint.data_handler.send_replace(Some(handler));
     }
 
+    pub(crate) fn endpoint(&self) -> &Arc<Endpoint> {
+        &self.inner.endpoint
+    }
+
     /// Asks the controller for the state of the Raft quorum. `None` if there is no controller.
     pub async fn quorum(&self) -> Option<Quorum> {
         let asking = self.ask(self.controller()?, Request::DescribeQuorum(()));

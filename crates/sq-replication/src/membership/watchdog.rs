@@ -7,7 +7,7 @@ pub(super) const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a probe may take, with and without replica writes waiting.
 const BUSY_PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 const IDLE_PROBE_TIMEOUT: Duration = Duration::from_secs(7);
-/// For replicas or a journal on another disk than the probe. A journal checkpoint takes less.
+/// For replicas or a journal on another disk than the probe. A full journal still completes writes.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(15);
 const METADATA_TIMEOUT: Duration = Duration::from_millis(2500);
 /// How long a broker must work again before it returns. Doubles with each relapse.

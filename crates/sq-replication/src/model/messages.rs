@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use prost::Message;
+use prost::encoding::message;
 
 use super::entry::{Entry, StateSnapshot};
 use super::segment::SegmentKey;
@@ -92,6 +93,17 @@ pub(crate) struct Append {
     pub(crate) is_archive: bool,
 }
 
+impl Append {
+    /// The bytes of [`Call::encode_for`], without giving up the entries.
+    pub(crate) fn encode_for(&self, key: SegmentKey) -> Bytes {
+        let len = message::encoded_len(1, &key) + message::encoded_len(3, self);
+        let mut request = Vec::with_capacity(len);
+        message::encode(1, &key, &mut request);
+        message::encode(3, self, &mut request);
+        request.into()
+    }
+}
+
 /// Runs a query over the offsets `from..end` of the segment that starts at `base`.
 #[derive(Clone, Copy, PartialEq, Message)]
 pub(crate) struct Read {
@@ -121,6 +133,30 @@ pub(crate) enum Query {
 }
 
 impl Response {
+    pub(crate) fn encode_result(
+        result: Result<Self, ReplicaError>,
+        report: Option<Report>,
+    ) -> Bytes {
+        let mut response = result.unwrap_or_else(|error| Self {
+            error: Some(error),
+            ..Self::default()
+        });
+        response.report = report;
+        response.encode_to_vec().into()
+    }
+
+    /// Decodes the result of a peer call.
+    pub(crate) fn parse(
+        response: Result<Bytes, impl std::fmt::Display>,
+    ) -> Result<Self, ReplicaError> {
+        let bytes = response.map_err(ReplicaError::unavailable)?;
+        Self::decode(bytes).map_err(ReplicaError::unavailable)
+    }
+
+    pub(crate) fn into_result(mut self) -> Result<Self, ReplicaError> {
+        self.error.take().map_or(Ok(self), Err)
+    }
+
     /// The offset after `from` at which to read on, by the answer to [`Query::Intact`].
     pub(crate) fn damage_end(&self, from: u64) -> Option<u64> {
         let entry = self.entries.first()?;
@@ -160,7 +196,7 @@ pub(crate) struct Amount {
     pub(crate) value: u64,
 }
 
-/// What a broker says about itself in every response.
+/// What a broker says about itself in its responses, except in the acknowledgement of a batch.
 #[derive(Clone, Copy, PartialEq, Message)]
 pub(crate) struct Report {
     /// Its vote on the time by which records expire.

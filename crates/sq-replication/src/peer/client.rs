@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::pin::pin;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -9,17 +10,19 @@ use parking_lot::Mutex;
 use sq_meta::BrokerId;
 use sq_sim::task::{isolate, job, timeout};
 use sq_sim::{Network, Stream};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
+use tokio::sync::{Semaphore, mpsc};
 
 use super::frame::{self, Frame, FrameReader, Keepalive};
 use super::{
-    Channel, Claim, Endpoint, MAX_FRAME_BYTES, MAX_QUEUED_BYTES, PeerError, Process, UNASSIGNED,
-    handshake,
+    Channel, Claim, Endpoint, Lane, MAX_FRAME_BYTES, MAX_QUEUED_BYTES, PeerError, Process, Ticket,
+    UNASSIGNED, batch, handshake,
 };
+use crate::repoll::repolling;
 
 /// A stream after the handshake, and what the server answered.
 type Dialed = (Box<dyn Stream>, handshake::Reply);
-type Reply = oneshot::Sender<Result<Bytes, PeerError>>;
+/// The calls that were sent and await their responses, by id.
+type Pending = BTreeMap<u64, Ticket>;
 
 /// The queue to one peer on one channel.
 pub(super) struct Link {
@@ -28,10 +31,28 @@ pub(super) struct Link {
 }
 
 struct Call {
-    request: Vec<Bytes>,
-    reply: Reply,
-    /// Held until the response arrives.
-    _permit: OwnedSemaphorePermit,
+    request: Request,
+    ticket: Ticket,
+}
+
+enum Request {
+    Plain(Vec<Bytes>),
+    /// Shares a frame with its neighbors in the queue.
+    Batched(Bytes),
+}
+
+impl Link {
+    fn enqueue(&self, request: Request, mut ticket: Ticket) {
+        let bytes = match &request {
+            Request::Plain(parts) => frame::total_len(parts),
+            Request::Batched(request) => request.len(),
+        };
+        match Arc::clone(&self.capacity).try_acquire_many_owned(frame::cost(bytes)) {
+            Ok(permit) => ticket.permit = Some(permit),
+            Err(_) => return ticket.finish(Err(PeerError::Busy)),
+        }
+        let _ = self.queue.send(Call { request, ticket });
+    }
 }
 
 impl Endpoint {
@@ -42,46 +63,54 @@ impl Endpoint {
         channel: Channel,
         request: Vec<Bytes>,
     ) -> impl Future<Output = Result<Bytes, PeerError>> + Send + use<> {
-        let (reply, response) = oneshot::channel();
-        let queued = if self.stop.is_cancelled() {
-            Err(PeerError::ShutDown)
-        } else if frame::total_len(&request) > MAX_FRAME_BYTES {
-            Err(PeerError::TooLarge)
-        } else if to == self.local.id && to != UNASSIGNED {
-            self.call_self(channel, &request, reply)
+        let (ticket, response) = Ticket::awaited(to);
+        self.send_plain(channel, request, ticket);
+        response
+    }
+
+    /// Enqueues a request on another broker's append lane. `may_batch` if that broker knows batches.
+    pub(crate) fn send_append(self: &Arc<Self>, request: Bytes, may_batch: bool, ticket: Ticket) {
+        let channel = Channel::Data(Lane::Append);
+        if may_batch && request.len() + batch::OVERHEAD_BYTES <= MAX_FRAME_BYTES {
+            self.enqueue(channel, Request::Batched(request), ticket);
         } else {
-            self.enqueue(to, channel, request, reply)
-        };
-        async move {
-            queued?;
-            response.await.unwrap_or(Err(PeerError::ShutDown))
+            self.send_plain(channel, vec![request], ticket);
         }
     }
 
-    fn call_self(
-        &self,
-        channel: Channel,
-        request: &[Bytes],
-        reply: Reply,
-    ) -> Result<(), PeerError> {
-        let handler = self.handler(channel.is_data()).borrow().clone();
-        let handler =
-            handler.ok_or_else(|| PeerError::Unreachable("the broker is starting".to_owned()))?;
-        let response = handler.handle(self.local.id, concat(request));
-        sq_sim::task::spawn(async move {
-            let _ = reply.send(Ok(concat(&response.await)));
-        });
-        Ok(())
-    }
-
-    fn enqueue(
+    /// Enqueues a request that has a frame to itself.
+    pub(crate) fn send_plain(
         self: &Arc<Self>,
-        to: BrokerId,
         channel: Channel,
         request: Vec<Bytes>,
-        reply: Reply,
-    ) -> Result<(), PeerError> {
-        let mut links = self.links.lock();
+        mut ticket: Ticket,
+    ) {
+        if self.stop.is_cancelled() {
+            ticket.finish(Err(PeerError::ShutDown));
+        } else if frame::total_len(&request) > MAX_FRAME_BYTES {
+            ticket.finish(Err(PeerError::TooLarge));
+        } else if ticket.to == self.local.id && ticket.to != UNASSIGNED {
+            self.call_self(channel, &request, ticket);
+        } else {
+            self.enqueue(channel, Request::Plain(request), ticket);
+        }
+    }
+
+    fn call_self(&self, channel: Channel, request: &[Bytes], mut ticket: Ticket) {
+        let Some(handler) = self.handler(channel.is_data()).borrow().clone() else {
+            let error = PeerError::Unreachable("the broker is starting".to_owned());
+            return ticket.finish(Err(error));
+        };
+        let response = handler.handle(self.local.id, concat(request));
+        sq_sim::task::spawn(async move { ticket.finish(Ok(concat(&response.await))) });
+    }
+
+    fn enqueue(self: &Arc<Self>, channel: Channel, request: Request, ticket: Ticket) {
+        let to = ticket.to;
+        if let Some(link) = self.links.read().get(&(to, channel)) {
+            return link.enqueue(request, ticket);
+        }
+        let mut links = self.links.write();
         let link = links.entry((to, channel)).or_insert_with(|| {
             let (queue, calls) = mpsc::unbounded_channel();
             let link = Arc::clone(self).run_link(to, channel, calls);
@@ -91,14 +120,7 @@ impl Endpoint {
                 capacity: Arc::new(Semaphore::new(MAX_QUEUED_BYTES)),
             }
         });
-        let cost = frame::cost(frame::total_len(&request));
-        let permit = Arc::clone(&link.capacity).try_acquire_many_owned(cost);
-        let call = Call {
-            request,
-            reply,
-            _permit: permit.map_err(|_| PeerError::Busy)?,
-        };
-        link.queue.send(call).map_err(|_| PeerError::ShutDown)
+        link.enqueue(request, ticket);
     }
 
     /// Connects on demand. A failure fails every call queued so far, so none overtakes a lost one.
@@ -112,9 +134,9 @@ impl Endpoint {
             let connection = isolate(async {
                 match self.connect(to, channel).await {
                     Ok((stream, process)) => {
-                        self.exchange(stream, &process, first, &mut calls).await
+                        repolling(pin!(self.exchange(stream, &process, first, &mut calls))).await
                     }
-                    Err(error) => (error, vec![first]),
+                    Err(error) => (error, vec![first.ticket]),
                 }
             });
             let panicked = || {
@@ -125,9 +147,9 @@ impl Endpoint {
             };
             let (error, mut failed) = connection.await.unwrap_or_else(panicked);
             tracing::debug!(broker = %to, ?channel, %error, "peer link failed");
-            failed.extend(std::iter::from_fn(|| calls.try_recv().ok()));
-            for call in failed {
-                let _ = call.reply.send(Err(error.clone()));
+            failed.extend(std::iter::from_fn(|| calls.try_recv().ok()).map(|call| call.ticket));
+            for mut ticket in failed {
+                ticket.finish(Err(error.clone()));
             }
         }
     }
@@ -198,22 +220,23 @@ impl Endpoint {
         process: &Process,
         first: Call,
         calls: &mut mpsc::UnboundedReceiver<Call>,
-    ) -> (PeerError, Vec<Call>) {
+    ) -> (PeerError, Vec<Ticket>) {
         let (reader, writer) = tokio::io::split(stream);
         let (out, frames) = mpsc::unbounded_channel();
         let keepalive = Keepalive::default();
-        let pending = Mutex::new(BTreeMap::<u64, Call>::new());
+        let pending = Mutex::new(Pending::new());
         // Outside of `send`, so that a broken connection reports its error to these calls too.
         let mut gathered = vec![first];
         let send = async {
-            let (mut id, is_busy) = (0, || pending.lock().len() > frame::BUSY_CALLS);
+            let mut next_id = 1;
             loop {
-                for mut call in gathered.drain(..) {
-                    id += 1;
-                    let request = std::mem::take(&mut call.request);
-                    pending.lock().insert(id, call);
-                    let _ = out.send(Frame::new(&self.local, id, request, None));
+                let frames = to_frames(&mut gathered, &mut next_id, &mut pending.lock());
+                for (id, parts) in frames {
+                    let _ = out.send(Frame::new(&self.local, id, parts, None));
                 }
+                // Judged now, so that a wide request is gathered even if the last one has been answered.
+                let in_flight = pending.lock().len();
+                let is_busy = || in_flight > frame::BUSY_CALLS;
                 if !frame::gather(calls, &mut gathered, is_busy).await {
                     return;
                 }
@@ -223,11 +246,7 @@ impl Endpoint {
             let mut reader = FrameReader::new(reader, &keepalive);
             loop {
                 let (id, response) = reader.next().await?;
-                let call = pending
-                    .lock()
-                    .remove(&id)
-                    .ok_or(io::ErrorKind::InvalidData)?;
-                let _ = call.reply.send(response.ok_or(PeerError::TooLarge));
+                deliver(&mut pending.lock(), id, response)?;
             }
         };
         let ended: io::Result<()> = tokio::select! {
@@ -242,8 +261,55 @@ impl Endpoint {
             PeerError::Disconnected(e.to_string())
         });
         let unanswered = std::mem::take(&mut *pending.lock());
-        (error, unanswered.into_values().chain(gathered).collect())
+        let unsent = gathered.into_iter().map(|call| call.ticket);
+        (error, unanswered.into_values().chain(unsent).collect())
     }
+}
+
+/// Numbers the calls, and returns the id and payload of each frame.
+fn to_frames(
+    calls: &mut Vec<Call>,
+    next_id: &mut u64,
+    pending: &mut Pending,
+) -> Vec<(u64, Vec<Bytes>)> {
+    let (mut frames, mut batch) = (Vec::new(), batch::Builder::default());
+    for Call { request, ticket } in calls.drain(..) {
+        if !matches!(&request, Request::Batched(request) if batch.has_room(request.len())) {
+            frames.extend(batch.take(*next_id));
+        }
+        match request {
+            Request::Plain(parts) => frames.push((*next_id, parts)),
+            Request::Batched(request) => batch.push(request),
+        }
+        pending.insert(*next_id, ticket);
+        *next_id += 1;
+    }
+    frames.extend(batch.take(*next_id));
+    frames
+}
+
+/// Passes a frame from the server to the calls that it answers.
+fn deliver(pending: &mut Pending, id: u64, payload: Option<Bytes>) -> io::Result<()> {
+    let unknown = io::ErrorKind::InvalidData;
+    match (id, payload) {
+        (batch::DONE, Some(list)) => {
+            for id in batch::decode_ids(&list)?.into_iter().flatten() {
+                pending.remove(&id).ok_or(unknown)?.finish(Ok(Bytes::new()));
+            }
+        }
+        (batch::QUEUED, Some(list)) => {
+            for run in batch::decode_ids(&list)? {
+                pending
+                    .range(run)
+                    .for_each(|(_, ticket)| ticket.report_queued());
+            }
+        }
+        (id, response) => {
+            let response = response.ok_or(PeerError::TooLarge);
+            pending.remove(&id).ok_or(unknown)?.finish(response);
+        }
+    }
+    Ok(())
 }
 
 fn concat(parts: &[Bytes]) -> Bytes {

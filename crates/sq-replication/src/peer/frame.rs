@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   length    4   of the payload; all ones for "the response was too large", without a payload
-//!   call id   8   0 for a keepalive
+//!   call id   8   0 for a keepalive; `batch.rs` has the ids with the highest bit
 //!   payload   …
 //! ```
 
@@ -28,9 +28,11 @@ const READ_BUFFER_BYTES: usize = 64 << 10;
 const INITIAL_PAYLOAD_BYTES: usize = 4 << 20;
 /// A frame has two buffers or more, and a system call takes 1,024.
 const FRAMES_PER_WRITE: usize = 512;
+// What is gathered at once must fit one list of ids.
+const _: () = assert!(FRAMES_PER_WRITE <= super::batch::MAX_REQUESTS);
 
 /// With more calls than this in flight, a connection lets other tasks add to its next write.
-pub(super) const BUSY_CALLS: usize = 8;
+pub(crate) const BUSY_CALLS: usize = 8;
 /// The least a request counts against a queue limit, which bounds the number of small ones.
 const MIN_COST_BYTES: usize = 1 << 10;
 
@@ -80,7 +82,8 @@ pub(super) fn cost(len: usize) -> u32 {
 /// Moves the queued items to `items`, waiting for the first. Returns false once the queue is closed.
 ///
 /// The first item wakes this task ahead of those that are about to queue more. So if `is_busy`, the
-/// runnable tasks go first. No timer is involved, and a lone call goes out at once.
+/// runnable tasks go first, and again while they add many. No timer is involved, and a lone
+/// call goes out at once.
 pub(super) async fn gather<T>(
     queue: &mut mpsc::UnboundedReceiver<T>,
     items: &mut Vec<T>,
@@ -89,10 +92,12 @@ pub(super) async fn gather<T>(
     if queue.recv_many(items, FRAMES_PER_WRITE).await == 0 {
         return false;
     }
-    if items.len() < FRAMES_PER_WRITE && is_busy() {
+    let mut expects_more = is_busy();
+    while expects_more && items.len() < FRAMES_PER_WRITE {
         tokio::task::yield_now().await;
-        let room = FRAMES_PER_WRITE - items.len();
+        let (before, room) = (items.len(), FRAMES_PER_WRITE - items.len());
         items.extend(std::iter::from_fn(|| queue.try_recv().ok()).take(room));
+        expects_more = items.len() > before + BUSY_CALLS;
     }
     true
 }

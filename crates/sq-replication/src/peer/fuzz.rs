@@ -10,7 +10,7 @@ use sq_storage::SegmentIds;
 use tokio::io::{join, sink};
 
 use super::frame::{FrameReader, Keepalive};
-use super::{Claim, Local, Secret, handshake, occupant};
+use super::{Claim, Local, Secret, batch, handshake, occupant};
 
 pub(super) fn local(id: u32) -> Local {
     Local {
@@ -26,7 +26,7 @@ pub(super) fn local(id: u32) -> Local {
     }
 }
 
-/// Feeds bytes to both sides of the handshake and to the frame reader. Opens no socket.
+/// Feeds bytes to both sides of the handshake, the frame reader and the decoders of batches. Opens no socket.
 ///
 /// # Panics
 /// If the input authenticates without the secret, or yields more bytes than it has.
@@ -54,6 +54,12 @@ pub async fn check_any_bytes(input: &[u8]) {
     let _ = occupant::parse_stranger(&refusal);
     if let Some((_, address)) = occupant::parse_member(&refusal) {
         assert!(!address.is_empty());
+    }
+    if let Ok(requests) = batch::decode(&input.to_vec().into()) {
+        assert!(requests.len() <= batch::MAX_REQUESTS && input.ends_with(&requests.concat()));
+    }
+    if let Ok(runs) = batch::decode_ids(input) {
+        assert!(runs.iter().flat_map(|run| [run.start, run.end]).is_sorted());
     }
     let keepalive = Keepalive::default();
     let (mut reader, mut total) = (FrameReader::new(input, &keepalive), 0);

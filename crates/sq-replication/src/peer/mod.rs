@@ -3,6 +3,7 @@
 //! Calls on one lane reach the peer's handler in order, and responses return in any order. Lanes
 //! share nothing, so heartbeats and Raft never queue behind data.
 
+mod batch;
 mod client;
 mod frame;
 #[cfg(any(test, fuzzing))]
@@ -17,6 +18,7 @@ mod server;
 pub(crate) mod test_network;
 #[cfg(test)]
 mod tests;
+mod ticket;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -25,7 +27,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, RwLock};
 use sq_meta::BrokerId;
 use sq_sim::task::{self, Boxed};
 use sq_sim::{Clock, Network};
@@ -34,11 +36,13 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+pub(crate) use frame::BUSY_CALLS;
 pub(crate) use gate::{Claim, Gate};
 pub(crate) use lobby::{Intent, Lobby, Newcomer};
 pub(crate) use occupant::Occupant;
 use processes::Process;
 pub(crate) use processes::Processes;
+pub(crate) use ticket::{Answer, BatchHandler, Recipient, Ticket};
 
 /// The maximum size of a request or response.
 pub const MAX_FRAME_BYTES: usize = 128 << 20;
@@ -185,8 +189,10 @@ pub(crate) struct Endpoint {
     pub(crate) local: Local,
     pub(crate) control_handler: HandlerSlot,
     pub(crate) data_handler: HandlerSlot,
+    /// Set before `data_handler`.
+    pub(crate) batch_handler: Mutex<Option<Arc<dyn BatchHandler>>>,
     addresses: Mutex<BTreeMap<BrokerId, String>>,
-    links: Mutex<BTreeMap<(BrokerId, Channel), client::Link>>,
+    links: RwLock<BTreeMap<(BrokerId, Channel), client::Link>>,
     pub(crate) stop: CancellationToken,
     tasks: TaskTracker,
 }
@@ -203,8 +209,9 @@ impl Endpoint {
             local,
             control_handler: HandlerSlot::default(),
             data_handler: HandlerSlot::default(),
+            batch_handler: Mutex::default(),
             addresses: Mutex::default(),
-            links: Mutex::default(),
+            links: RwLock::default(),
             stop: CancellationToken::new(),
             tasks: TaskTracker::new(),
         })

@@ -2,9 +2,11 @@
 
 use std::io;
 use std::net::SocketAddr;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use parking_lot::Mutex;
 use sq_meta::BrokerId;
 use sq_sim::task::{Restarts, boxed, job, timeout};
@@ -13,7 +15,11 @@ use tokio::sync::{Semaphore, mpsc};
 
 use super::frame::{self, Frame, FrameReader, Keepalive};
 use super::handshake::{self, Hello};
-use super::{Endpoint, Handler, MAX_QUEUED_BYTES, PeerError, UNASSIGNED, occupant};
+use super::{
+    Answer, Endpoint, Handler, MAX_QUEUED_BYTES, PeerError, Recipient, Ticket, UNASSIGNED, batch,
+    occupant,
+};
+use crate::repoll::repolling;
 
 /// The maximum number of connections that have not yet authenticated.
 pub(super) const MAX_HANDSHAKES: usize = 256;
@@ -55,8 +61,11 @@ impl Endpoint {
                 drop(permit);
                 match hello {
                     Some(Ok((hello, process))) => {
-                        let serving = this.serve(stream, &hello);
-                        let ended = process.replaced.run_until_cancelled(serving).await;
+                        let serving = pin!(this.serve(stream, &hello));
+                        let ended = process
+                            .replaced
+                            .run_until_cancelled(repolling(serving))
+                            .await;
                         tracing::debug!(%remote, ?ended, "peer connection closed");
                     }
                     None | Some(Err(PeerError::Unreachable(_))) => {}
@@ -92,6 +101,8 @@ impl Endpoint {
         let local = Arc::new(self.local.clone());
         // Each running call holds a reference.
         let is_busy = || Arc::strong_count(&local) > frame::BUSY_CALLS;
+        let (recipient, answers) = mpsc::unbounded_channel::<(u64, Answer)>();
+        let recipient: Arc<dyn Recipient> = Arc::new(recipient);
         let receive = async {
             let capacity = Arc::new(Semaphore::new(MAX_QUEUED_BYTES));
             let mut reader = FrameReader::new(reader, &keepalive);
@@ -102,6 +113,11 @@ impl Endpoint {
                 // An old copy of it hangs up after the handshake, and must not take its place.
                 if let Some(address) = address.take() {
                     self.set_address(from, address);
+                }
+                if hello.is_data && id >= batch::BATCH {
+                    self.start_batch(from, id - batch::BATCH, &request, &capacity, &recipient)
+                        .await?;
+                    continue;
                 }
                 let permit = Arc::clone(&capacity)
                     .acquire_many_owned(frame::cost(request.len()))
@@ -119,9 +135,62 @@ impl Endpoint {
         tokio::select! {
             biased;
             ended = keepalive.run(&self.local, &out) => ended,
+            ended = self.acknowledge(answers, &recipient, &out) => ended,
             ended = frame::write_frames(&*self.local.clock, writer, frames, is_busy) => ended,
             ended = receive => ended,
         }
+    }
+
+    async fn start_batch(
+        &self,
+        from: BrokerId,
+        first_id: u64,
+        payload: &Bytes,
+        capacity: &Arc<Semaphore>,
+        recipient: &Arc<dyn Recipient>,
+    ) -> io::Result<()> {
+        let requests = batch::decode(payload)?;
+        let cost = |request: &Bytes| frame::cost(request.len());
+        let room = Arc::clone(capacity).acquire_many_owned(requests.iter().map(cost).sum());
+        let mut room = room.await.map_err(io::Error::other)?;
+        self.wait_for_handler(true).await;
+        let handler = self.batch_handler.lock().clone();
+        let handler = handler.ok_or(io::ErrorKind::NotConnected)?;
+        for (id, request) in (first_id..).zip(requests) {
+            let mut ticket = Ticket::new(self.local.id, Some(Arc::clone(recipient)), id);
+            ticket.permit = room.split(cost(&request) as usize);
+            handler.handle(from, request, ticket);
+        }
+        Ok(())
+    }
+
+    /// Sends the answers to batched requests. One that gets no response ends the connection.
+    async fn acknowledge(
+        &self,
+        mut answers: mpsc::UnboundedReceiver<(u64, Answer)>,
+        recipient: &Arc<dyn Recipient>,
+        out: &mpsc::UnboundedSender<Frame>,
+    ) -> io::Result<()> {
+        let send = |id, payload| drop(out.send(Frame::new(&self.local, id, vec![payload], None)));
+        // Each running request holds a reference.
+        let is_busy = || Arc::strong_count(recipient) > frame::BUSY_CALLS;
+        let mut gathered = Vec::new();
+        while frame::gather(&mut answers, &mut gathered, is_busy).await {
+            let (mut queued, mut done) = (Vec::new(), Vec::new());
+            for (id, answer) in gathered.drain(..) {
+                match answer {
+                    Answer::Queued => queued.push(id),
+                    Answer::Final(Ok(response)) if response.is_empty() => done.push(id),
+                    Answer::Final(response) => send(id, response.map_err(io::Error::other)?),
+                }
+            }
+            for (kind, ids) in [(batch::QUEUED, queued), (batch::DONE, done)] {
+                if !ids.is_empty() {
+                    send(kind, batch::encode_ids(ids));
+                }
+            }
+        }
+        Ok(())
     }
 
     async fn wait_for_handler(&self, is_data: bool) -> Option<Arc<dyn Handler>> {

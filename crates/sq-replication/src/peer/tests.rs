@@ -48,6 +48,7 @@ async fn pair(network: &TestNetwork, client: Local) -> (Arc<Endpoint>, Arc<Endpo
         ..local(0)
     });
     let echo = Arc::new(Echo::default());
+    *server.batch_handler.lock() = Some(echo.clone());
     server.data_handler.send_replace(Some(echo.clone()));
     server.listen(
         server
@@ -219,4 +220,81 @@ async fn corrupt_input_is_rejected() {
             check_any_bytes(&seed[..bit / 8]).await;
         }
     }
+}
+
+/// Acknowledges a request after as many seconds as its first byte says, with the other bytes of a short one.
+impl BatchHandler for Echo {
+    fn handle(&self, _: BrokerId, request: Bytes, mut ticket: Ticket) {
+        self.0.lock().push(request[0]);
+        tokio::spawn(async move {
+            SystemClock
+                .sleep(Duration::from_secs(request[0].into()))
+                .await;
+            let response = (request.len() < 100).then(|| request.slice(1..));
+            ticket.finish(Ok(response.unwrap_or_default()));
+        });
+    }
+}
+
+fn append(
+    client: &Arc<Endpoint>,
+    request: impl Into<Bytes>,
+    may_batch: bool,
+) -> Boxed<'static, Result<Bytes, PeerError>> {
+    let (ticket, response) = Ticket::awaited(SERVER);
+    client.send_append(request.into(), may_batch, ticket);
+    Box::pin(response)
+}
+
+#[tokio::test(start_paused = true)]
+async fn batches_keep_their_place_among_other_calls() {
+    let (_server, client, echo) = pair(&TestNetwork::default(), local(1)).await;
+    let sent: Vec<u8> = (0..=250).rev().cycle().take(1500).collect();
+    let calls: Vec<_> = sent
+        .iter()
+        .map(|&n| match n % 100 {
+            0 => (append(&client, vec![n], false), vec![n]),
+            1 => (append(&client, vec![n, 7], true), vec![7]),
+            _ => (append(&client, vec![n], true), vec![]),
+        })
+        .collect();
+    for (call, expected) in calls {
+        assert_eq!(call.await.unwrap(), expected);
+    }
+    assert_eq!(*echo.0.lock(), sent);
+}
+
+#[tokio::test(start_paused = true)]
+async fn without_batching_each_request_is_a_plain_call() {
+    let (server, client, _) = pair(&TestNetwork::default(), local(1)).await;
+    server.batch_handler.lock().take();
+    assert_eq!(append(&client, "\0a", false).await.unwrap(), "\0a");
+    assert!(append(&client, "\0a", true).await.is_err());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_slow_request_holds_up_nothing_in_its_batch() {
+    let (_server, client, _) = pair(&TestNetwork::default(), local(1)).await;
+    let (started, large) = (SystemClock.now(), Bytes::from(vec![0; 500 << 10]));
+    // Together, these batches exceed the lane.
+    for _ in 0..MAX_QUEUED_BYTES / large.len() + 2 {
+        drop(append(&client, vec![200], true));
+        append(&client, large.clone(), true).await.unwrap();
+    }
+    assert_eq!(started.elapsed().as_secs(), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_broken_connection_fails_the_rest_of_a_batch() {
+    let (server, client, _) = pair(&TestNetwork::default(), local(1)).await;
+    append(&client, vec![0], true).await.unwrap();
+    let [slow, fast] = [200, 1].map(|n| append(&client, vec![n], true));
+    fast.await.unwrap();
+    server.shut_down().await;
+    assert!(matches!(slow.await, Err(PeerError::Disconnected(_))));
+    client.shut_down().await;
+    assert_eq!(
+        append(&client, vec![0], true).await,
+        Err(PeerError::ShutDown)
+    );
 }

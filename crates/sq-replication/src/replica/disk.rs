@@ -12,6 +12,7 @@ use sq_storage::{
 };
 
 use super::throttle::Throttle;
+use super::turns::Turns;
 use super::work::Work;
 use crate::model::messages::ReplicaError;
 
@@ -23,6 +24,7 @@ pub(super) struct Disk<F: FileSystem> {
     pub(super) first_appends: Throttle,
     /// For background rolls. Size and failure rolls are not throttled.
     pub(super) preparations: Throttle,
+    pub(super) turns: Turns,
     pub(super) work: Arc<Work>,
 }
 
@@ -42,6 +44,7 @@ impl<F: FileSystem> Disk<F> {
             config,
             first_appends: Throttle::new(),
             preparations: Throttle::new(),
+            turns: Turns::new(),
             work: Arc::default(),
         }
     }

@@ -13,7 +13,9 @@ use sq_storage::{Batch, LogReader, MaintenanceMode, ReadError, TailCache, WalWri
 use super::catalog::{Catalog, Record};
 use super::disk::{Disk, append_all};
 use super::envelope;
+use super::fence::Fence;
 use super::size::{Size, Totals};
+use super::turns::Turn;
 use crate::model::messages::{Append, Extent, ReplicaError};
 use crate::model::segment::SegmentKey;
 
@@ -25,6 +27,8 @@ pub(super) struct Replica<F: FileSystem> {
     key: SegmentKey,
     /// Found on disk rather than written by this process. Such a replica takes no appends.
     pub(super) recovered: bool,
+    pub(super) fence: Fence,
+    pub(super) turn: Turn,
     queue: Mutex<Queue>,
     writer: tokio::sync::Mutex<Writer<F>>,
     reader: OnceLock<LogReader<F>>,
@@ -62,10 +66,17 @@ enum WriterState {
 }
 
 impl<F: FileSystem> Replica<F> {
-    pub(super) fn new(key: SegmentKey, recovered: bool, totals: &Arc<Totals>) -> Self {
+    pub(super) fn new(
+        key: SegmentKey,
+        recovered: bool,
+        fence: Fence,
+        totals: &Arc<Totals>,
+    ) -> Self {
         Self {
             key,
             recovered,
+            fence,
+            turn: Turn::default(),
             queue: Mutex::default(),
             writer: Writer {
                 wal: None,
@@ -105,11 +116,11 @@ impl<F: FileSystem> Replica<F> {
     }
 
     /// Makes the first `records` records durable. Awaits `permit` only if it must create the files.
-    pub(super) async fn flush(
+    pub(super) async fn flush<P: Future<Output: Send>>(
         &self,
         disk: &Disk<F>,
         catalog: &Catalog<F>,
-        permit: impl Future<Output = impl Send>,
+        permit: impl FnOnce() -> P,
         records: u64,
         segment_bytes: u64,
     ) -> Result<(), ReplicaError> {
@@ -128,15 +139,20 @@ impl<F: FileSystem> Replica<F> {
             return Err(ReplicaError::Closed(()));
         }
         writer.state = WriterState::Writing;
+        let turn = disk.turns.begin(&self.turn);
         let wal = match &mut writer.wal {
             Some(wal) => wal,
             none => {
-                let _permit = permit.await;
-                none.insert(Box::pin(self.create(disk, catalog, segment_bytes)).await?)
+                let _permit = Box::pin(permit()).await;
+                let wal = Box::pin(self.create(disk, catalog, segment_bytes)).await?;
+                // The entries queue behind the writes that began meanwhile.
+                disk.turns.begin(&self.turn);
+                none.insert(wal)
             }
         };
         *self.appended_at.lock() = Some(disk.clock.now());
         append_all(wal, &batches).await?;
+        disk.turns.complete(turn);
         let parts = batches.iter().flat_map(|batch| &batch.payload);
         let bytes = parts.map(Bytes::len).sum::<usize>() + batches.len() * FRAME_HEADER_LEN;
         self.size.appended(bytes as u64);
@@ -165,7 +181,9 @@ impl<F: FileSystem> Replica<F> {
             ..
         } = &mut *writer
         {
+            let turn = disk.turns.begin(&self.turn);
             wal.mark().await?;
+            disk.turns.complete(turn);
         }
         Ok(())
     }

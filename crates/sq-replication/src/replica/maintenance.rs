@@ -31,12 +31,12 @@ const SEALING_AT_STOP: Duration = Duration::from_secs(4);
 impl<F: FileSystem> Store<F> {
     /// Every replica that exists here or is recorded in the catalog.
     pub(crate) fn keys(&self) -> Vec<SegmentKey> {
-        self.replicas.lock().keys().copied().collect()
+        self.replicas.read().keys().copied().collect()
     }
 
     /// The [`keys`](Self::keys) of one partition.
     pub(crate) fn keys_of(&self, id: PartitionId) -> Vec<SegmentKey> {
-        let replicas = self.replicas.lock();
+        let replicas = self.replicas.read();
         let keys = replicas.range(SegmentKey::new(id, 0, SegmentId(0))..);
         let keys = keys.map(|(key, _)| *key);
         keys.take_while(|key| key.partition() == id).collect()
@@ -77,7 +77,7 @@ impl<F: FileSystem> Store<F> {
 
     /// The counted size of every replica that is not known to be damaged.
     pub(crate) fn sizes(&self) -> Vec<Amount> {
-        let replicas = self.replicas.lock();
+        let replicas = self.replicas.read();
         let intact = replicas.iter().filter(|(_, r)| !r.is_damaged());
         let sizes = intact.map(|(key, replica)| Amount {
             key: *key,
@@ -168,7 +168,7 @@ impl<F: FileSystem> Store<F> {
         self.disk
             .remove_tree(&self.disk.path(&key.to_string()), backlog)
             .await?;
-        let removed = self.replicas.lock().remove(&key);
+        let removed = self.replicas.write().remove(&key);
         let damaged = usize::from(removed.is_some_and(|replica| replica.forget_damage()));
         self.totals.damaged.fetch_sub(damaged, Ordering::Relaxed);
         self.catalog.contents.lock().created.remove(&key);
@@ -242,8 +242,8 @@ impl<F: FileSystem> Store<F> {
             self.remove(key, usize::MAX).await?;
             let path = disk.path(&key.to_string());
             disk.fs.rename(&complete.join(entry.name), &path).await?;
-            let replica = Arc::new(Replica::new(key, true, &self.totals));
-            self.replicas.lock().insert(key, Arc::clone(&replica));
+            let replica = Arc::new(Replica::new(key, true, self.fence(key), &self.totals));
+            self.replicas.write().insert(key, Arc::clone(&replica));
             self.work().add(key.partition());
             disk.fs.sync_dir(&disk.config.data_dir).await?;
             disk.fs.sync_dir(&complete).await?;

@@ -16,7 +16,9 @@
 
 mod catalog;
 mod disk;
+pub(crate) mod driver;
 pub(crate) mod envelope;
+mod fence;
 mod file;
 mod maintenance;
 mod query;
@@ -24,16 +26,20 @@ mod size;
 #[cfg(test)]
 mod tests;
 mod throttle;
+mod turns;
 pub(crate) mod unlisted;
-pub(crate) mod watched;
 pub(crate) mod work;
 
 use std::collections::BTreeMap;
+use std::pin::Pin;
 use std::sync::Arc;
+use std::task::{Context, Poll};
 
+use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, OptionFuture};
-use parking_lot::Mutex;
+use parking_lot::{Mutex, RwLock};
 use sq_meta::{BrokerId, MetaState, PartitionId};
+use sq_sim::task::{Caught, isolate};
 use sq_sim::{Clock, FileSystem, create_dir_durably};
 use sq_storage::WalConfig;
 use tokio::sync::Semaphore;
@@ -43,7 +49,9 @@ use crate::model::messages::{Append, Call, Extent, Prepare, Read, ReplicaError, 
 use crate::model::segment::SegmentKey;
 use catalog::{Catalog, Record};
 use disk::Disk;
+use fence::Fence;
 use file::{Replica, missing};
+use turns::{Turn, Turns};
 
 /// Replicas recovered at once during failovers.
 const CONCURRENT_RECOVERIES: usize = 16;
@@ -54,15 +62,41 @@ pub(crate) type Reply = BoxFuture<'static, Result<Response, ReplicaError>>;
 pub(crate) trait Replicas: std::fmt::Debug + Send + Sync {
     /// Starts a call. Appends take effect in the order of these calls.
     fn call(self: Arc<Self>, from: BrokerId, key: SegmentKey, call: Call) -> Reply;
+
+    /// Checks the fence and queues the entries. `None` if there are none to write.
+    fn stage(
+        self: Arc<Self>,
+        leader: BrokerId,
+        key: SegmentKey,
+        append: Append,
+    ) -> Result<Option<Staged>, ReplicaError>;
+
+    fn turns(&self) -> &Turns;
+}
+
+/// Writes and syncs queued entries, and then checks the fence again.
+pub(crate) struct Staged {
+    write: Caught<'static, Result<(), ReplicaError>>,
+    turn: Turn,
+}
+
+impl Future for Staged {
+    type Output = Result<(), ReplicaError>;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        let panicked = || Err(ReplicaError::unavailable("the write panicked"));
+        self.write
+            .poll_unpin(cx)
+            .map(|result| result.unwrap_or_else(panicked))
+    }
 }
 
 #[derive(Debug)]
 pub(crate) struct Store<F: FileSystem> {
     disk: Disk<F>,
     catalog: Catalog<F>,
-    replicas: Mutex<BTreeMap<SegmentKey, Arc<Replica<F>>>>,
-    /// The lowest epoch that may still write, per partition.
-    fences: Mutex<BTreeMap<PartitionId, u32>>,
+    replicas: RwLock<BTreeMap<SegmentKey, Arc<Replica<F>>>>,
+    fences: Mutex<BTreeMap<PartitionId, Fence>>,
     recoveries: Semaphore,
     pub(crate) totals: Arc<size::Totals>,
 }
@@ -105,17 +139,19 @@ impl<F: FileSystem> Store<F> {
         }
         let keys = keys.chain(catalog.contents.lock().created.clone());
         let totals = Arc::default();
-        let replicas = keys
-            .map(|key| (key, Arc::new(Replica::new(key, true, &totals))))
-            .collect();
-        let fences = partitions(state).map(|(id, chain)| (id, chain.epoch));
+        let fences = partitions(state).map(|(id, chain)| (id, Fence::at(chain.epoch)));
         #[cfg(feature = "mutants")]
         let fences = fences.filter(|_| !crate::mutants::Mutant::FenceInMemory.is_planted());
+        let mut fences: BTreeMap<_, _> = fences.collect();
+        let replicas = keys.map(|key| {
+            let fence = fences.entry(key.partition()).or_default().clone();
+            (key, Arc::new(Replica::new(key, true, fence, &totals)))
+        });
         let store = Self {
             catalog,
             disk,
-            replicas: Mutex::new(replicas),
-            fences: Mutex::new(fences.collect()),
+            replicas: RwLock::new(replicas.collect()),
+            fences: Mutex::new(fences),
             recoveries: Semaphore::new(CONCURRENT_RECOVERIES),
             totals,
         };
@@ -126,19 +162,16 @@ impl<F: FileSystem> Store<F> {
         Ok(store)
     }
 
-    /// Raises the partition's fence to `epoch`, or fails if it is higher.
-    fn fence(&self, key: SegmentKey, epoch: u32) -> Result<(), ReplicaError> {
-        let mut fences = self.fences.lock();
-        let fence = fences.entry(key.partition()).or_default();
-        if *fence > epoch {
-            return Err(ReplicaError::Fenced(*fence));
-        }
-        *fence = epoch;
-        Ok(())
+    fn fence(&self, key: SegmentKey) -> Fence {
+        self.fences
+            .lock()
+            .entry(key.partition())
+            .or_default()
+            .clone()
     }
 
     fn get(&self, key: SegmentKey) -> Option<Arc<Replica<F>>> {
-        self.replicas.lock().get(&key).cloned()
+        self.replicas.read().get(&key).cloned()
     }
 
     pub(crate) fn work(&self) -> &Arc<work::Work> {
@@ -157,9 +190,9 @@ impl<F: FileSystem> Store<F> {
         let new = || {
             // The metadata may already have dropped the segment.
             self.work().add(key.partition());
-            Arc::new(Replica::new(key, false, &self.totals))
+            Arc::new(Replica::new(key, false, self.fence(key), &self.totals))
         };
-        Arc::clone(self.replicas.lock().entry(key).or_insert_with(new))
+        Arc::clone(self.replicas.write().entry(key).or_insert_with(new))
     }
 
     async fn prepare(
@@ -168,7 +201,7 @@ impl<F: FileSystem> Store<F> {
         key: SegmentKey,
         prepare: Prepare,
     ) -> Result<Response, ReplicaError> {
-        self.fence(key, key.epoch)?;
+        self.fence(key).raise(key.epoch)?;
         if let Some(bytes) = prepare.segment_bytes {
             let permit = OptionFuture::from(
                 prepare
@@ -177,7 +210,7 @@ impl<F: FileSystem> Store<F> {
             );
             let replica = self.get_or_add(key);
             let created = replica
-                .flush(&self.disk, &self.catalog, permit, 0, bytes)
+                .flush(&self.disk, &self.catalog, || permit, 0, bytes)
                 .await;
             release_if_full(&self.disk.config, &created).await;
             created?;
@@ -195,28 +228,9 @@ impl<F: FileSystem> Store<F> {
             // The topic may have been deleted meanwhile.
             self.work().deletion.add(key.partition());
         }
-        self.fence(key, key.epoch).map(|()| Response::default())
-    }
-
-    fn append(self: Arc<Self>, leader: BrokerId, key: SegmentKey, append: Append) -> Reply {
-        let (segment_bytes, has_entries) = (append.segment_bytes, !append.entries.is_empty());
-        let queued = self.fence(key, key.epoch).and_then(|()| {
-            let replica = self.get_or_add(key);
-            Ok((replica.enqueue(append)?, replica))
-        });
-        Box::pin(async move {
-            let (records, replica) = queued?;
-            if has_entries {
-                let permit = self.disk.first_appends.acquire(leader);
-                let written = replica
-                    .flush(&self.disk, &self.catalog, permit, records, segment_bytes)
-                    .await;
-                release_if_full(&self.disk.config, &written).await;
-                written?;
-            }
-            // A fence that arrived during the sync was answered without these entries.
-            self.fence(key, key.epoch).map(|()| Response::default())
-        })
+        self.fence(key)
+            .raise(key.epoch)
+            .map(|()| Response::default())
     }
 
     async fn report_extent(
@@ -224,7 +238,7 @@ impl<F: FileSystem> Store<F> {
         key: SegmentKey,
         epoch: u32,
     ) -> Result<Response, ReplicaError> {
-        self.fence(key, epoch)?;
+        self.fence(key).raise(epoch)?;
         let _permit = self.recoveries.acquire().await;
         let extent = match self.get(key) {
             Some(replica) => with_reserve(&self.disk.config, || replica.extent(&self.disk)).await?,
@@ -295,10 +309,52 @@ impl<F: FileSystem> Replicas for Store<F> {
     fn call(self: Arc<Self>, from: BrokerId, key: SegmentKey, call: Call) -> Reply {
         match call {
             Call::Prepare(prepare) => Box::pin(self.prepare(from, key, prepare)),
-            Call::Append(append) => self.append(from, key, append),
+            Call::Append(append) => {
+                let staged = self.stage(from, key, append);
+                Box::pin(async {
+                    OptionFuture::from(staged?).await.transpose()?;
+                    Ok(Response::default())
+                })
+            }
             Call::Fence(epoch) => Box::pin(self.report_extent(key, epoch)),
             Call::Read(read) => Box::pin(self.read(key, read)),
             _ => Box::pin(async { Ok(Response::default()) }),
         }
+    }
+
+    fn stage(
+        self: Arc<Self>,
+        leader: BrokerId,
+        key: SegmentKey,
+        append: Append,
+    ) -> Result<Option<Staged>, ReplicaError> {
+        let (segment_bytes, has_entries) = (append.segment_bytes, !append.entries.is_empty());
+        let replica = if let Some(replica) = self.get(key) {
+            replica.fence.raise(key.epoch)?;
+            replica
+        } else {
+            self.fence(key).raise(key.epoch)?;
+            self.get_or_add(key)
+        };
+        let records = replica.enqueue(append)?;
+        if !has_entries {
+            return Ok(None);
+        }
+        let turn = replica.turn.clone();
+        let write = isolate(async move {
+            let permit = || self.disk.first_appends.acquire(leader);
+            let written = replica
+                .flush(&self.disk, &self.catalog, permit, records, segment_bytes)
+                .await;
+            release_if_full(&self.disk.config, &written).await;
+            written?;
+            // A fence that arrived during the sync was answered without these entries.
+            replica.fence.raise(key.epoch)
+        });
+        Ok(Some(Staged { write, turn }))
+    }
+
+    fn turns(&self) -> &Turns {
+        &self.disk.turns
     }
 }

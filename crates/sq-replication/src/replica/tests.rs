@@ -203,3 +203,24 @@ async fn a_shortened_replica_does_not_answer_a_fence_as_intact() {
         }
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_fence_refuses_queued_and_later_appends() {
+    let (driver, task) = driver::Driver::new(open(OpKind::SyncData).await, Arc::default());
+    let task = tokio::spawn(task.run(Arc::new(SystemClock), || None));
+    let call = |partition, call| driver.call(BrokerId(1), key(partition), call);
+    let [fenced, other] = [0, 1].map(|partition| call(partition, first_append()));
+    SystemClock.sleep(DELAY / 2).await;
+    for partition in [0, 2] {
+        call(partition, Call::Fence(1)).await.unwrap();
+        assert_eq!(
+            call(partition, first_append()).await,
+            Err(ReplicaError::Fenced(1))
+        );
+    }
+    // The writes in flight outlive the driver.
+    drop(driver);
+    assert_eq!(fenced.await, Err(ReplicaError::Fenced(1)));
+    other.await.unwrap();
+    task.await.unwrap();
+}

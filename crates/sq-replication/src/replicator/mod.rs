@@ -15,6 +15,7 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU64;
 use std::ops::Range;
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -40,7 +41,8 @@ use crate::model::segment::SegmentKey;
 use crate::model::slow::Stage;
 use crate::peer::{Handler, Lane, PeerError};
 use crate::replica::Store;
-use crate::replica::watched::Watched;
+use crate::replica::driver::Driver;
+use crate::repoll::repolling;
 use registry::Registry;
 use repair::Repair;
 use services::{QUERY_TAG, Services};
@@ -133,17 +135,24 @@ impl<F: FileSystem> Replicator<F> {
             ))
             .await?,
         );
-        let watched = Watched {
-            store: store.clone(),
-            writes: cluster.writes(),
-        };
+        let (driver, task) = Driver::new(store.clone(), cluster.writes());
         let context = Arc::new(Context::new(
             cluster,
             clock,
             node,
             &config.wal,
-            (Arc::new(watched), Arc::clone(store.work())),
+            (Arc::new(driver), Arc::clone(store.work())),
             config.repair_delay,
+        ));
+        let reporter = Arc::downgrade(&context);
+        let report = move || reporter.upgrade().map(|context| context.own_report());
+        let writing = task.run(Arc::clone(&context.clock), report);
+        let writing = async { repolling(pin!(writing)).await };
+        // Not restarted, because it holds writes in flight. The panic of one write fails only that.
+        sq_sim::task::spawn(sq_sim::task::once(
+            &*context.clock,
+            "replica_writes",
+            writing,
         ));
         Ok(Self {
             logs: Arc::default(),
@@ -207,7 +216,8 @@ impl<F: FileSystem> Replicator<F> {
             ..Prepare::default()
         });
         let key = SegmentKey::new(partition, epoch, sq_meta::SegmentId(0));
-        Arc::clone(&self.context.store)
+        self.context
+            .store
             .call(self.context.cluster.id(), key, call)
             .await
             .map(drop)
@@ -222,6 +232,7 @@ impl<F: FileSystem> Replicator<F> {
             Arc::clone(&self.logs),
             self.rates.subscribe(),
         ));
+        *context.cluster.endpoint().batch_handler.lock() = Some(context.store.clone());
         context.cluster.set_handler(self.logs.handler(
             context,
             self.services.handlers.clone(),

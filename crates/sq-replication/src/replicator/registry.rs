@@ -16,7 +16,8 @@ use crate::log::ReplicatedLog;
 use crate::model::messages::{Amount, Call, ReplicaError, Request, Response};
 use crate::model::segment::SegmentKey;
 use crate::peer::Handler;
-use crate::replica::{Replicas, Reply};
+use crate::replica::Reply;
+use crate::replica::driver::Driver;
 
 /// How often timed conditions, such as a suspicion, are re-evaluated.
 const HEALTH_INTERVAL: Duration = Duration::from_millis(250);
@@ -117,7 +118,7 @@ struct Service {
     handlers: Handlers,
     logs: Weak<Registry>,
     context: Weak<Context>,
-    store: Arc<dyn Replicas>,
+    store: Arc<Driver>,
 }
 
 impl Service {
@@ -141,7 +142,7 @@ impl Service {
             Call::Roll(()) if let Some(log) = log() => log.roll(key.id),
             _ => {}
         }
-        Ok(Arc::clone(&self.store).call(from, key, call))
+        Ok(self.store.call(from, key, call))
     }
 }
 
@@ -157,12 +158,8 @@ impl Handler for Service {
         let context = Weak::clone(&self.context);
         Box::pin(async move {
             let response = async { reply?.await }.await;
-            let mut response = response.unwrap_or_else(|error| Response {
-                error: Some(error),
-                ..Response::default()
-            });
-            response.report = context.upgrade().map(|context| context.own_report());
-            vec![response.encode_to_vec().into()]
+            let report = context.upgrade().map(|context| context.own_report());
+            vec![Response::encode_result(response, report)]
         })
     }
 }

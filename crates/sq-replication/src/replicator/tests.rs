@@ -1,5 +1,6 @@
 //! A wide topic on two brokers whose disks create files slowly, in virtual time.
 
+mod backlogs;
 mod bursts;
 mod clocks;
 mod cluster;

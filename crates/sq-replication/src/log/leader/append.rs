@@ -9,7 +9,7 @@
 //! 4. Snapshot. The replicas periodically store a state snapshot, which bounds a failover's replay.
 //!
 //! A replica that fails or falls silent ends the segment, and a roll sends the uncommitted entries
-//! again at the same offsets.
+//! again at the same offsets. One that reports a moving queue is not silent, however long that is.
 //!
 //! Invariant: an entry is acknowledged only after all earlier ones, and only once every replica of
 //! its segment has synced it. A failover can therefore rely on any one intact replica.
@@ -21,13 +21,14 @@ use sq_meta::BrokerId;
 use sq_roll::{Event, SegmentId};
 use tokio::sync::oneshot;
 
-use super::{Completion, Leader};
+use super::{Completion, Leader, Stream};
 use crate::context::BACKLOG_TIMEOUT;
 use crate::log::api::{AppendError, LogError};
 use crate::log::shared::Proposal;
 use crate::model::entry::{Entry, StateSnapshot};
 use crate::model::health::Condition;
 use crate::model::messages::{Append, Call, Prepare, ReplicaError};
+use crate::peer::Ticket;
 use crate::replica::envelope::stored_bytes;
 
 /// Committed bytes between state snapshots: about the most that a failover replays.
@@ -36,7 +37,7 @@ pub(super) const SNAPSHOT_INTERVAL_BYTES: u64 = 8 << 20;
 const MESSAGE_BYTES: u64 = 512 << 10;
 /// A follower is evicted after this long behind the leader's copy with no progress anywhere.
 const SILENT_FOLLOWER: Duration = Duration::from_secs(1);
-/// The same for a follower that still makes progress on other partitions.
+/// The same for a follower that still makes progress on other partitions, but not towards this append.
 const BUSY_FOLLOWER: Duration = Duration::from_secs(10);
 
 impl Leader {
@@ -138,7 +139,7 @@ impl Leader {
     /// A rejection is fatal to the producer, and a deposed leader's state is stale. So it is
     /// reported only once the replicas confirm that this leader has not been fenced.
     fn reject(&mut self, proposal: Proposal, error: AppendError) {
-        let call = self.append_call(Vec::new());
+        let call = Call::Append(self.append_of(Vec::new()));
         let location = &self.active.location;
         let confirmed = self
             .context
@@ -176,63 +177,68 @@ impl Leader {
 
     fn send_entries(&mut self, entries: Vec<Entry>) {
         let end = entries.last().map_or(self.sent, Entry::end);
-        let call = self.append_call(entries);
+        let append = self.append_of(entries);
         self.sent = end;
-        let (segment, location) = (self.active.id(), &self.active.location);
-        for (broker, reply) in self
-            .context
-            .broadcast(&location.replicas, location.key, &call)
-        {
-            self.calls.push(Box::pin(async move {
-                Some(Completion::Synced(
-                    segment,
-                    broker,
-                    reply.await.map(|_| end),
-                ))
-            }));
-        }
+        let (location, acks) = (&self.active.location, &self.active.acks);
+        let ticket = |to| Ticket::new(to, Some(acks.clone()), end);
+        self.context
+            .append(location.key, append, location.replicas.iter().map(ticket));
     }
 
     /// Sends the last high watermark, so that the failover of an idle partition copies nothing.
     pub(super) fn announce(&mut self) {
         if self.announced < self.roll.committed() {
-            let call = self.append_call(Vec::new());
+            let append = self.append_of(Vec::new());
             let location = &self.active.location;
-            drop(
-                self.context
-                    .broadcast(&location.replicas, location.key, &call),
-            );
+            // The answers are not progress: a hung disk gives them too.
+            let tickets = location.replicas.iter().map(|to| Ticket::new(to, None, 0));
+            self.context.append(location.key, append, tickets);
         }
     }
 
-    fn append_call(&mut self, entries: Vec<Entry>) -> Call {
+    fn append_of(&mut self, entries: Vec<Entry>) -> Append {
         self.announced = self.roll.committed();
-        Call::Append(Append {
+        Append {
             base: self.active.location.offsets.start,
             high_watermark: self.announced,
             segment_bytes: self.config.roll.limits.cap_bytes,
             entries,
             is_archive: false,
-        })
+        }
     }
 
-    pub(super) fn synced(&mut self, segment: SegmentId, broker: BrokerId, end: u64) {
-        self.context.report_progress(broker, self.now());
+    /// Acts on what the replicas of the open segments have answered.
+    pub(super) fn take_answers(&mut self) {
+        let old = self.old.as_ref().map(Stream::id);
+        for segment in old.into_iter().chain([self.active.id()]) {
+            let Some(stream) = self.stream(segment) else {
+                continue;
+            };
+            let mut acks = stream.acks.state.lock();
+            let (durable, failures) = (acks.durable(), std::mem::take(&mut acks.failures));
+            drop(acks);
+            if let Some(end) = durable {
+                self.on(Event::Durable { segment, end });
+            }
+            for (broker, error) in failures {
+                if matches!(error, ReplicaError::Fenced(_)) {
+                    self.resigned = true;
+                    return;
+                }
+                self.context.report_failure(broker, &error);
+                self.fail(segment);
+            }
+        }
         #[cfg(feature = "mutants")]
-        if crate::mutants::Mutant::ReadLocalEnd.is_planted() && broker == self.context.cluster.id()
+        if crate::mutants::Mutant::ReadLocalEnd.is_planted()
+            && let Some(end) = self
+                .active
+                .acks
+                .state
+                .lock()
+                .synced_by(self.context.cluster.id())
         {
             self.log.publish(|view| view.status.high_watermark = end);
-        }
-        let Some(stream) = self.stream(segment) else {
-            return;
-        };
-        stream.lagging.remove(&broker);
-        stream
-            .synced
-            .entry(broker)
-            .and_modify(|synced| *synced = end.max(*synced));
-        if let Some(end) = stream.synced.values().copied().min() {
-            self.on(Event::Durable { segment, end });
         }
     }
 
@@ -280,26 +286,27 @@ impl Leader {
         let mut slow = Vec::new();
         for stream in self
             .old
-            .iter_mut()
-            .chain([&mut self.active])
+            .iter()
+            .chain([&self.active])
             .filter(|stream| !stream.broken)
         {
-            for (broker, end) in stream
-                .synced
-                .iter()
-                .filter(|(_, end)| Some(*end) < stream.synced.get(&me))
-            {
-                let since = *stream.lagging.entry(*broker).or_insert(now);
-                let silent_since = since.max(self.context.last_progress(*broker));
-                let busy = if stream.is_creating(*end) {
+            let mut acks = stream.acks.state.lock();
+            let own = acks.synced_by(me);
+            for replica in acks.replicas.iter_mut().filter(|r| Some(r.synced) < own) {
+                let since = *replica.lagging_since.get_or_insert(now);
+                let silent_since = since.max(replica.progress.last());
+                let busy = if stream.is_creating(replica.synced) {
                     BACKLOG_TIMEOUT
                 } else {
                     BUSY_FOLLOWER
                 };
                 if now >= (silent_since + SILENT_FOLLOWER).min(since + busy) + transfer {
-                    slow.push((SegmentId(stream.location.key.id), *broker));
+                    slow.push((stream.id(), replica.broker));
                 }
             }
+        }
+        if slow.is_empty() {
+            return;
         }
         // Eviction gains nothing if too few brokers would remain; a dead one fails by itself.
         let health = self.context.health();

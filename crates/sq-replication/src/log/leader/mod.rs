@@ -1,7 +1,7 @@
 //! Leads a partition for one epoch: drives [`Roll`] and carries out its actions.
 //!
-//! One task owns all of the leader's state and never waits for a single call. Calls to replicas
-//! and to the metadata log run concurrently and return as a [`Completion`]. After each event, the
+//! One task owns all of the leader's state and never waits for a single call. Appends are answered
+//! through [`Acks`]. Other calls run concurrently and return as a [`Completion`]. After each event, the
 //! task admits waiting appends and sends new entries. `append.rs` has the append protocol and
 //! `roll.rs` the roll protocol.
 //!
@@ -9,10 +9,11 @@
 //! hands over. Appends that it has not acknowledged fail with `NotLeader`, but those already sent
 //! may still be kept by the failover.
 
+mod acks;
 mod append;
 mod roll;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -21,8 +22,10 @@ use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use sq_meta::{BrokerId, Operation, Partition, ReplicaSet};
 use sq_roll::{Event, RetryPolicy, Roll, SegmentId, Slack, Start, Ticket, Trigger};
+use tokio::sync::Notify;
 use tokio::sync::mpsc::UnboundedReceiver;
 
+use self::acks::Acks;
 use super::api::{AppendError, LogConfig, Role};
 use super::shared::{Acknowledger, Command, Proposal, Shared};
 use crate::context::{BACKLOG_TIMEOUT, Context, RECENT_PROGRESS};
@@ -33,7 +36,7 @@ use crate::model::segment::Location;
 
 /// The timer period of a partition that has work in flight. An idle one has no such timer.
 const TICK: Duration = Duration::from_millis(100);
-/// A leader that cannot commit for this long resigns, which frees its queue.
+/// A leader that gets no closer to a commit for this long resigns, which frees its queue.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long a transfer waits for appends in flight.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
@@ -41,9 +44,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 /// An unsealed segment and how far each replica has synced it.
 struct Stream {
     location: Location,
-    synced: BTreeMap<BrokerId, u64>,
-    /// When a follower was first seen behind the leader's own copy without progress since.
-    lagging: BTreeMap<BrokerId, Duration>,
+    acks: Arc<Acks>,
     /// A replica failed: nothing more is sent, and the successor takes the uncommitted entries.
     broken: bool,
     /// Whether its files were created before its first append.
@@ -51,16 +52,10 @@ struct Stream {
 }
 
 impl Stream {
-    fn new(location: Location, synced: u64, prepared: bool) -> Self {
-        let synced = location
-            .replicas
-            .iter()
-            .map(|broker| (broker, synced))
-            .collect();
+    fn new(location: Location, acks: Acks, prepared: bool) -> Self {
         Self {
             location,
-            synced,
-            lagging: BTreeMap::new(),
+            acks: Arc::new(acks),
             broken: false,
             prepared,
         }
@@ -77,8 +72,8 @@ impl Stream {
 }
 
 /// The result of a background call.
+#[derive(Clone, Copy)]
 enum Completion {
-    Synced(SegmentId, BrokerId, Result<u64, ReplicaError>),
     /// The metadata request for a successor, made at this time, has returned.
     Placed(Ticket, Trigger, Duration),
     Failed(SegmentId),
@@ -120,6 +115,8 @@ pub(super) struct Leader {
     resigned: bool,
     /// A request to end this epoch is in flight.
     is_ending_epoch: bool,
+    /// Notified when the [`Acks`] of a segment have news.
+    answered: Arc<Notify>,
     calls: FuturesUnordered<BoxFuture<'static, Option<Completion>>>,
 }
 
@@ -150,6 +147,8 @@ impl Leader {
                 .is_planted()
                 .then_some(sq_roll::mutants::Guard::SealWhenWhole),
         );
+        let answered = Arc::default();
+        let acks = Acks::new(&context, &answered, &location.replicas, start.next);
         Self {
             roll,
             slack: Slack::new(
@@ -159,7 +158,7 @@ impl Leader {
                 start.active,
             ),
             rolls: roll::Requests::new(&context.node),
-            active: Stream::new(location, start.next, false),
+            active: Stream::new(location, acks, false),
             old: None,
             successor: None,
             successor_has_files: false,
@@ -175,6 +174,7 @@ impl Leader {
             transfer: None,
             resigned: false,
             is_ending_epoch: false,
+            answered,
             calls: FuturesUnordered::new(),
             log,
             context,
@@ -192,7 +192,8 @@ impl Leader {
             tokio::select! {
                 biased;
                 () = log.wake.notified() => self.refresh(),
-                Some(completion) = self.calls.next() => self.complete(completion),
+                () = self.answered.notified() => self.take_answers(),
+                Some(completion) = self.calls.next(), if !self.calls.is_empty() => self.complete(completion),
                 () = &mut timer, if timer_at.is_some() => {
                     timer_at = None;
                     self.tick();
@@ -263,14 +264,6 @@ impl Leader {
 
     fn complete(&mut self, completion: Option<Completion>) {
         match completion {
-            Some(Completion::Synced(segment, broker, Ok(end))) => self.synced(segment, broker, end),
-            Some(Completion::Synced(_, _, Err(ReplicaError::Fenced(_)))) => self.resigned = true,
-            Some(Completion::Synced(segment, broker, Err(error)))
-                if self.stream(segment).is_some() =>
-            {
-                self.context.report_failure(broker, &error);
-                self.fail(segment);
-            }
             Some(Completion::Placed(ticket, trigger, requested)) => {
                 self.prepare(ticket, trigger, requested);
             }
@@ -280,7 +273,7 @@ impl Leader {
                 self.refresh();
             }
             Some(Completion::Event(event)) => self.on(event),
-            Some(Completion::Synced(..)) | None => {}
+            None => {}
         }
     }
 
@@ -291,10 +284,22 @@ impl Leader {
             .find(|stream| stream.id() == id)
     }
 
+    /// When an entry was last committed, or the oldest uncommitted one moved up in a replica's queue.
+    fn progressed_at(&self) -> Duration {
+        let is_uncommitted = |old: &&Stream| self.roll.committed() < old.location.offsets.end;
+        let stream = self
+            .old
+            .as_ref()
+            .filter(is_uncommitted)
+            .unwrap_or(&self.active);
+        self.committed_at
+            .max(stream.acks.state.lock().queue_moved_at)
+    }
+
     /// A segment's first append may queue behind many others that create replicas.
     fn commit_timeout(&self) -> Duration {
         let is_progressing =
-            |broker| self.now() < self.context.last_progress(broker) + RECENT_PROGRESS;
+            |broker| self.now() < self.context.progress(broker).last() + RECENT_PROGRESS;
         if !self.active.broken
             && self.active.is_creating(self.roll.committed())
             && self.active.location.replicas.iter().all(is_progressing)
@@ -334,15 +339,18 @@ impl Leader {
         self.on(Event::Tick);
         self.evict_slow_followers();
         match self.uncommitted.front() {
+            // While appends keep coming, the next one carries the high watermark.
+            None if self.now() < self.committed_at + TICK / 2 => {}
             None => self.announce(),
             Some(_) if self.active.broken && self.is_out_of_space() => self.end_epoch(),
             Some(oldest)
-                if self.now() > oldest.arrived.max(self.committed_at) + self.commit_timeout() =>
+                if self.now()
+                    > oldest.arrived.max(self.progressed_at()) + self.commit_timeout() =>
             {
                 tracing::warn!(partition = %self.log.id, "no append committed for at least {COMMIT_TIMEOUT:?}; resigning leadership");
                 let me = self.context.cluster.id();
-                if !self.active.broken && self.active.synced.get(&me) <= Some(&oldest.entry.offset)
-                {
+                let synced = self.active.acks.state.lock().synced_by(me);
+                if !self.active.broken && synced <= Some(oldest.entry.offset) {
                     self.context.report_failure(
                         me,
                         &ReplicaError::unavailable("the disk is not responding"),

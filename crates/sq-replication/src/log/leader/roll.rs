@@ -25,7 +25,7 @@ use sq_roll::{
     Action, Event, Mark, Mode, Node, PrepareFailure, SegmentId, State, Switch, Ticket, Trigger,
 };
 
-use super::{Completion, Leader, Stream};
+use super::{Acks, Completion, Leader, Stream};
 use crate::model::messages::{Call, Prepare, ReplicaError};
 use crate::model::placement::Demand;
 use crate::model::segment::{Location, SegmentKey};
@@ -233,7 +233,7 @@ impl Leader {
         let placed = Some(Completion::Placed(ticket, trigger, self.now()));
         let replicas = self.log.place(id, self.config.replicas);
         let Some((replicas, chain)) = replicas.zip(state.partition(self.log.id)) else {
-            return self.calls.push(Box::pin(async { placed }));
+            return self.calls.push(Box::pin(async move { placed }));
         };
         let command = Command::PrepareSegment {
             partition: self.log.id,
@@ -242,7 +242,7 @@ impl Leader {
             attempt: chain.attempt,
             successor: NewSegment { id, replicas },
         };
-        self.propose(Step::Place(ticket.segment), command, |_| placed);
+        self.propose(Step::Place(ticket.segment), command, move |_| placed);
     }
 
     /// Prepares the successor on every replica, if its placement is committed.
@@ -339,6 +339,7 @@ impl Leader {
         }
         self.sent = switch.end;
         self.active.location.offsets.end = switch.end;
+        let acks = Acks::new(&self.context, &self.answered, &replicas, switch.end);
         let location = Location {
             key: self.key(switch.to),
             offsets: switch.end..u64::MAX,
@@ -346,7 +347,7 @@ impl Leader {
         };
         self.old = Some(std::mem::replace(
             &mut self.active,
-            Stream::new(location, switch.end, self.successor_has_files),
+            Stream::new(location, acks, self.successor_has_files),
         ));
         self.slack.switched(switch.to);
         self.update_limits();

@@ -58,8 +58,9 @@ async fn a_burst_of_rolls_blocks_no_append_and_shares_its_commits() {
     assert!(entries < rolls.len(), "{entries}");
     let trace = brokers[0].fs.take_trace();
     let syncs = trace.iter().filter(|op| SYNCS.contains(&op.kind)).count();
-    // Besides the appends, each partition seals one replica and creates two.
-    assert!(syncs - 10 * 32 <= 21 * rolls.len(), "{syncs}");
+    // Besides the appends, each partition seals one replica and creates two. Whether two of them
+    // share a sync of the catalog depends on their timing.
+    assert!(syncs - 10 * 32 <= (4 + 2 * 9) * rolls.len(), "{syncs}");
 }
 
 /// Appends a record that takes an almost empty segment past its soft mark, but not its hard limit.

@@ -1,0 +1,48 @@
+//! Numbers the replicas' writes, to tell one that waits in a moving queue from one that hangs.
+//!
+//! The journal and the disk serve writes about in the order in which they begin. So a write is
+//! getting closer while earlier ones complete. Later ones prove nothing: they pass a hung file.
+
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
+
+/// The number of a replica's latest write.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Turn(Arc<AtomicU64>);
+
+impl Turn {
+    pub(super) fn is_after(&self, number: u64) -> bool {
+        self.0.load(Relaxed) > number
+    }
+}
+
+#[derive(Debug)]
+pub(crate) struct Turns {
+    next: AtomicU64,
+    earliest_completed: AtomicU64,
+}
+
+impl Turns {
+    pub(super) fn new() -> Self {
+        Self {
+            next: 0.into(),
+            earliest_completed: u64::MAX.into(),
+        }
+    }
+
+    pub(super) fn begin(&self, turn: &Turn) -> u64 {
+        let number = self.next.fetch_add(1, Relaxed);
+        turn.0.store(number, Relaxed);
+        number
+    }
+
+    pub(super) fn complete(&self, number: u64) {
+        self.earliest_completed.fetch_min(number, Relaxed);
+    }
+
+    /// The lowest number that completed since the last call, or `u64::MAX`.
+    pub(super) fn take_earliest_completed(&self) -> u64 {
+        self.earliest_completed.swap(u64::MAX, Relaxed)
+    }
+}

@@ -1,0 +1,88 @@
+//! A follower whose disk has a long queue, and one whose disk hangs.
+
+use sq_sim::{DiskLimits, PathPattern};
+
+use super::cluster::pass;
+use super::*;
+use crate::PendingAppend;
+
+const HANG: Duration = Duration::from_hours(1);
+
+async fn start_with_files(partitions: u32) -> Vec<TestBroker> {
+    let brokers = start(partitions, 1).await;
+    for broker in &brokers {
+        broker.fs.clear_faults();
+    }
+    append_to_each(&brokers).await;
+    pass(4).await;
+    brokers
+}
+
+async fn append(log: &ReplicatedLog) -> PendingAppend {
+    log.append(Entry::new("record".into(), 1, 0), None, ())
+        .await
+}
+
+async fn pass_ms(ms: u64) {
+    SystemClock.sleep(Duration::from_millis(ms)).await;
+}
+
+/// Queues an append to each partition of broker 1, whose disk completes two a second.
+async fn backlog(brokers: &[TestBroker]) -> Vec<PendingAppend> {
+    brokers[1].fs.set_limits(Some(DiskLimits {
+        iops: 2,
+        ..DiskLimits::default()
+    }));
+    let queued = join_all(brokers[1].logs.iter().skip(1).step_by(2).map(append)).await;
+    pass_ms(10).await;
+    queued
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_follower_that_works_off_another_leaders_backlog_is_not_evicted() {
+    let brokers = start_with_files(96).await;
+    let (queued, began) = (backlog(&brokers).await, SystemClock.now());
+    append(&brokers[0].logs[0]).await.committed().await.unwrap();
+    // Longer than every time limit of an append.
+    assert!(SystemClock.now() - began > Duration::from_secs(24));
+    for append in queued {
+        append.committed().await.unwrap();
+    }
+    assert!(brokers.iter().all(|broker| healthy(broker) == 2));
+    assert_eq!(leaders(&brokers).flat_map(ReplicatedLog::rolls).count(), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_follower_that_freezes_with_a_backlog_is_evicted() {
+    let brokers = start_with_files(12).await;
+    // Four writes complete, which takes two seconds.
+    brokers[1]
+        .fs
+        .inject(Fault::delay(HANG).on(&[OpKind::SyncData]).skip(4));
+    backlog(&brokers).await;
+    append(&brokers[0].logs[0]).await;
+    pass_ms(2900).await;
+    assert_eq!(healthy(&brokers[0]), 2);
+    pass_ms(400).await;
+    assert_eq!(healthy(&brokers[0]), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn one_hung_file_is_evicted_while_other_writes_complete() {
+    // Broker 0 is more patient with a follower that acknowledges another of its own partitions.
+    for (busy, limit_ms) in [(1, 1250), (2, 10_250)] {
+        let brokers = start_with_files(3).await;
+        let file = PathPattern::Contains("-0-0-".to_owned());
+        brokers[1].fs.inject(Fault::delay(HANG).path(file));
+        for round in 0..limit_ms / 250 {
+            assert_eq!(healthy(&brokers[0]), 2);
+            if round % 4 == 0 {
+                append(&brokers[0].logs[0]).await;
+            }
+            let other = append(&brokers[busy % 2].logs[busy]).await;
+            other.committed().await.unwrap();
+            pass_ms(250).await;
+        }
+        assert_eq!(healthy(&brokers[0]), 1);
+    }
+}
