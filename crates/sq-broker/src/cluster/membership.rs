@@ -105,7 +105,7 @@ impl Membership<'_> {
             enrolling,
         } = self;
         let (listeners, protection) = (settings.listeners.advertised(), settings.protection());
-        let settings = &settings.cluster;
+        let (settings, journal) = (&settings.cluster, &settings.journal);
         if settings.tls.is_set() {
             let tls = TlsNetwork::start(
                 network,
@@ -147,6 +147,7 @@ impl Membership<'_> {
         config.advertise = settings.peer_advertise.as_ref().map(ToString::to_string);
         config.listeners = listeners;
         config.protection = protection;
+        config.journal_dir = journal.dir.clone().filter(|_| journal.enabled);
         config.voters = settings.voters;
         config.link_delay = settings.peer_delay;
         Ok(config)

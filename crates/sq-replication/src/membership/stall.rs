@@ -1,6 +1,6 @@
 //! Takes a broker that cannot write, or cannot apply metadata, out of service.
 //!
-//! 1. Each **broker** watches its replica writes and its metadata, and probes its disk. The
+//! 1. Each **broker** watches its replica writes and its metadata, and probes its disks. The
 //!    watchdog decides whether it has stalled. The probes' times also show a slow disk.
 //! 2. It reports a stall in its heartbeats.
 //! 3. The **controller** counts it as down, unless most brokers have stalled.
@@ -16,6 +16,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::join_all;
 use sq_sim::FileSystem;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -25,6 +26,8 @@ use super::watchdog::{CHECK_INTERVAL, Observation, Stall, Watchdog};
 
 /// Overwritten and synced by the probe. Its content means nothing.
 const PROBE_FILE: &str = "@probe";
+/// The same in the journal's own directory, which tolerates only hidden files.
+const JOURNAL_PROBE_FILE: &str = ".probe";
 const PROBE_INTERVAL: Duration = Duration::from_millis(500);
 const PROBE_BYTES: usize = 8;
 const LARGE_PROBE_BYTES: usize = 256 << 10;
@@ -82,7 +85,7 @@ impl Cluster {
         Arc::clone(&self.inner.writes)
     }
 
-    pub(super) async fn watch_for_stalls(self, fs: Arc<dyn FileSystem>, data_dir: PathBuf) {
+    pub(super) async fn watch_for_stalls(self, fs: Arc<dyn FileSystem>, files: Vec<PathBuf>) {
         let mut watchdog = Watchdog::default();
         let mut probe: Option<AbortOnDropHandle<Duration>> = None;
         let (mut began, mut last_times) = (self.clock().now(), [Duration::ZERO; 2]);
@@ -112,7 +115,7 @@ impl Cluster {
                 _ => {}
             }
             if probe.is_none() && now - began >= PROBE_INTERVAL {
-                let probing = self.clone().time_probe(Arc::clone(&fs), data_dir.clone());
+                let probing = self.clone().time_probe(Arc::clone(&fs), files.clone());
                 (probe, began) = (
                     Some(AbortOnDropHandle::new(sq_sim::task::spawn(probing))),
                     now,
@@ -121,25 +124,31 @@ impl Cluster {
         }
     }
 
-    async fn time_probe(self, fs: Arc<dyn FileSystem>, data_dir: PathBuf) -> Duration {
+    async fn time_probe(self, fs: Arc<dyn FileSystem>, files: Vec<PathBuf>) -> Duration {
         // A disk with too little bandwidth looks fast to small writes once it has no load.
         let bytes = self
             .own_slowness()
             .map_or(PROBE_BYTES, |_| LARGE_PROBE_BYTES);
         let began = self.clock().now();
         // An error is an answer too: a full disk still serves reads.
-        let _ = write_probe_of(&*fs, &data_dir, bytes).await;
+        join_all(files.iter().map(|path| write_probe_of(&*fs, path, bytes))).await;
         self.clock().now() - began
     }
 }
 
-/// Returns once the disk has answered a write.
-pub(super) async fn write_probe(fs: &dyn FileSystem, data_dir: &Path) -> io::Result<()> {
-    write_probe_of(fs, data_dir, PROBE_BYTES).await
+/// A file on each disk that appends wait for.
+pub(super) fn probe_files(data_dir: &Path, journal_dir: Option<&Path>) -> Vec<PathBuf> {
+    let mut files = vec![data_dir.join(PROBE_FILE)];
+    files.extend(journal_dir.map(|dir| dir.join(JOURNAL_PROBE_FILE)));
+    files
 }
 
-async fn write_probe_of(fs: &dyn FileSystem, data_dir: &Path, bytes: usize) -> io::Result<()> {
-    let path = &data_dir.join(PROBE_FILE);
+/// Returns once the disk has answered a write.
+pub(super) async fn write_probe(fs: &dyn FileSystem, data_dir: &Path) -> io::Result<()> {
+    write_probe_of(fs, &data_dir.join(PROBE_FILE), PROBE_BYTES).await
+}
+
+async fn write_probe_of(fs: &dyn FileSystem, path: &Path, bytes: usize) -> io::Result<()> {
     let file = match fs.open(path).await {
         Err(error) if error.kind() == io::ErrorKind::NotFound => fs.create_new(path).await?,
         opened => opened?,

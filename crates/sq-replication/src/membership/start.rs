@@ -108,6 +108,9 @@ pub struct ClusterConfig {
     /// A revision that the stored metadata is known to have reached.
     #[doc(hidden)]
     pub required_revision: u64,
+    /// The journal's directory, if it is apart from the data. Its disk is probed too.
+    #[doc(hidden)]
+    pub journal_dir: Option<PathBuf>,
 }
 
 impl ClusterConfig {
@@ -136,6 +139,7 @@ impl ClusterConfig {
             is_only_founder: false,
             enrolling: watch::Sender::default(),
             required_revision: 0,
+            journal_dir: None,
         }
     }
 
@@ -267,9 +271,10 @@ impl Cluster {
         }
         let log = open_log(&fs, &config, &endpoint, &identity).await?;
         let cluster = Self::spawn(endpoint, admission, log, stored, &config);
-        let (disk, data_dir) = (Arc::clone(&fs), config.data_dir.clone());
+        let disk = Arc::clone(&fs);
+        let probes = super::stall::probe_files(&config.data_dir, config.journal_dir.as_deref());
         cluster.supervise("stall_watchdog", move |cluster| {
-            cluster.watch_for_stalls(disk.clone(), data_dir.clone())
+            cluster.watch_for_stalls(disk.clone(), probes.clone())
         });
         on_waiting(&cluster);
         let registering = async {
@@ -450,6 +455,7 @@ impl<F: FileSystem> Drop for Closer<F> {
         let inner = &self.0.cluster.inner;
         inner.endpoint.control_handler.send_replace(None);
         inner.endpoint.data_handler.send_replace(None);
+        inner.endpoint.batch_handler.lock().take();
         inner.log_closed.cancel();
     }
 }

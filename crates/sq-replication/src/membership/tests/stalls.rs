@@ -55,3 +55,24 @@ async fn brokers_that_all_stall_stay_alive() {
     assert_eq!(world.node(1).liveness().borrow().stalled.len(), 3);
     assert_eq!(world.alive(1), [0, 1, 2]);
 }
+
+#[tokio::test(start_paused = true)]
+async fn the_journals_own_disk_is_probed_too() {
+    let mut world = World::of(2).await;
+    let disk = world.disk(2).await;
+    sq_sim::create_dir_durably(&disk, "/journal".as_ref())
+        .await
+        .unwrap();
+    let started = world.start_with(2, |config| config.journal_dir = Some("/journal".into()));
+    started.await.unwrap();
+    let delay = |ms| {
+        let fault = Fault::delay(Duration::from_millis(ms)).on(&[sq_sim::OpKind::SyncData]);
+        disk.inject(fault.path(PathPattern::Under("/journal".into())));
+    };
+    delay(300);
+    sleep(2000).await;
+    assert_eq!(world.node(2).disk_probe_time().as_millis(), 300);
+    delay(60_000);
+    sleep(9000).await;
+    assert_eq!(world.node(2).stall(), Some(watchdog::Stall::Disk));
+}
