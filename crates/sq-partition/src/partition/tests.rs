@@ -603,6 +603,32 @@ fn an_idle_log_writes_one_sync_marker() {
 }
 
 #[test]
+fn a_log_that_waits_for_a_slow_sync_is_not_idle() {
+    block_on(async {
+        let machine = Machine::new(1);
+        let (partition, period) = (machine.start(), machine.limits.mark_after);
+        append(&partition, 0, 1).await.unwrap();
+        machine.fs.take_trace();
+        let slow = Fault::delay(period * 3).on(&[OpKind::SyncData]).times(1);
+        machine.fs.inject(slow.path_ends_with(".wal"));
+        let (appended, ()) = tokio::join!(append(&partition, 1, 1), async {
+            for _ in 0..3 {
+                for _ in 0..50 {
+                    tokio::task::yield_now().await;
+                }
+                machine.clock.advance(period);
+            }
+        });
+        appended.unwrap();
+        append(&partition, 2, 1).await.unwrap();
+        let mut trace = machine.fs.take_trace();
+        trace
+            .retain(|op| op.kind == OpKind::WriteAt && op.path.extension() == Some("wal".as_ref()));
+        assert_eq!(trace.len(), 2);
+    });
+}
+
+#[test]
 fn a_full_disk_refuses_appends_until_space_is_freed() {
     block_on(async {
         let machine = Machine {

@@ -89,7 +89,9 @@ impl JournaledFileSystem {
         }
         replay(Arc::clone(&self.inner), &config).await?;
         let executor = match executor {
-            Executor::Inline => Executor::Threads(AppendThreads::start(2 * service::MAX_FLUSHES + 2)?),
+            Executor::Inline => {
+                Executor::Threads(AppendThreads::start(2 * service::MAX_FLUSHES + 2)?)
+            }
             executor => executor,
         };
         // The journal's own log must not go through the journal.

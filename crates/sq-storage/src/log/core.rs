@@ -224,6 +224,10 @@ impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> Core<F, I, H> {
         (slot, schedule)
     }
 
+    pub(super) fn free_room(&self) -> usize {
+        self.room.available_permits()
+    }
+
     /// Acquires queue capacity if it is available.
     pub(super) fn try_room(&self, weight: u32) -> bool {
         match self.room.try_acquire_many(weight) {

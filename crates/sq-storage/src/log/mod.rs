@@ -272,6 +272,12 @@ impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> Log<F, I, H> {
         self.reader.clone()
     }
 
+    /// Whether an entry is queued or being written.
+    #[doc(hidden)]
+    pub fn has_pending_appends(&self) -> bool {
+        self.core.free_room() < self.limits.queue_bytes as usize
+    }
+
     /// Queues an entry, waiting if the queue is full.
     pub async fn enter(&self, entry: I::Entry) -> Pending<F, I, H> {
         let size = self.size(&entry);

@@ -283,14 +283,14 @@ fn a_hot_file_is_flushed_ahead_of_the_checkpoint() {
 }
 
 /// Keeps a small journal full while files leave and enter it. Returns the operations before the restart.
-fn crash_under_load(step: Option<u64>, stop: Stop) -> u64 {
-    let machine = with_files(step.unwrap_or(0), 6);
+fn crash_under_load(crash_at: Option<u64>, stop: Stop) -> u64 {
+    let machine = with_files(crash_at.unwrap_or(0), 6);
     run(&machine, async {
         let (process, writers) = start(&machine, 64 << 10, 6).await;
         let before = machine.fs.operations();
         slow_down(&machine, "/data", &[OpKind::SyncData, OpKind::SyncDir]);
-        if let Some(step) = step {
-            machine.fs.crash_after(step);
+        if let Some(operations) = crash_at {
+            machine.fs.crash_after(operations);
         }
         let writers = each(writers, |mut writer| async move {
             for round in 0..14 {
@@ -304,7 +304,7 @@ fn crash_under_load(step: Option<u64>, stop: Stop) -> u64 {
             writer
         })
         .await;
-        assert!(step.is_some() || process.journal.stats().checkpoints >= 2);
+        assert!(crash_at.is_some() || process.journal.stats().checkpoints >= 2);
         let operations = machine.fs.operations() - before;
         drop(process);
         restart_and_check(&machine, stop, &writers).await;

@@ -89,14 +89,18 @@ struct Timer<F: FileSystem> {
 impl<F: FileSystem> Timer<F> {
     /// Writes a sync marker after a period without appends. Polls, so that appends reset no timer.
     async fn mark_when_idle(self, mut seen: u64) -> Option<()> {
-        loop {
+        let open = loop {
             self.clock.sleep(self.period).await;
-            let appended = self.partition.upgrade()?.appended_bytes();
+            let partition = self.partition.upgrade()?;
+            let appended = partition.appended_bytes();
             if std::mem::replace(&mut seen, appended) == appended {
-                break;
+                let open = partition.log_now().ok()?;
+                // Appends that wait for a slow disk would have to wait for the marker too.
+                if !open.log.has_pending_appends() {
+                    break open;
+                }
             }
-        }
-        let open = self.partition.upgrade()?.log_now().ok()?;
+        };
         let marked = open.log.with_writer(|head, appender| {
             Box::pin(async move {
                 appender.timers.marker = false;
