@@ -69,8 +69,11 @@ impl JournalConfig {
         wanted: Option<&Path>,
         executor: &Executor,
     ) -> io::Result<Option<Box<dyn FileLock>>> {
-        // A link that a crashed process removed must not reappear.
-        found(fs.sync_dir(&self.data_dir.join(LINK_DIR)).await)?;
+        let links = self.data_dir.join(LINK_DIR);
+        if found(fs.list_dir(&links).await)?.is_some() {
+            // A link that a crashed process removed must not reappear.
+            fs.sync_dir(&links).await?;
+        }
         let mut last = directory::find(&**fs, self, wanted).await?;
         self.own_dir = last.as_ref().map(|last| last.path.clone());
         replay_once(fs, self, executor).await?;
