@@ -7,6 +7,7 @@ mod format;
 mod maintenance;
 pub mod manifest;
 #[cfg(feature = "mutants")]
+#[doc(hidden)]
 pub mod mutants;
 mod prealloc;
 mod reader;
