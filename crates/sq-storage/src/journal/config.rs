@@ -18,7 +18,7 @@ pub(super) const ACCEPT_LOSS: &str = "accept-data-loss";
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct JournalConfig {
-    /// Appends wait while this many bytes are journaled. A checkpoint starts at half. The journal
+    /// The most bytes that are journaled. Appends slow down as they approach it. The journal
     /// holds about as much in memory, and at most twice as much on disk.
     pub max_bytes: u64,
     /// The longest time between checkpoints.

@@ -1,8 +1,7 @@
 //! Hands journaled logs to their threads in batches.
 //!
-//! A request stages an append in many logs, and a journal commit completes one in many. Each takes less
-//! time than it costs to wake a thread for it. So the logs that become ready in one sweep are queued
-//! under one lock, with one wake-up. A lone append is a batch of one.
+//! A request stages an append in many logs, and a journal commit completes one in many. The logs that
+//! become ready in one such sweep are queued under one lock, with one wake-up. A lone append is a batch of one.
 
 use std::cell::RefCell;
 use std::pin::Pin;
