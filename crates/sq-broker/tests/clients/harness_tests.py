@@ -87,12 +87,14 @@ def test_kill(_sq: Path, directory: Path) -> None:
     lock, child = "exec 3>lock; flock --shared 3", "set -m; sleep 600 &"
     commands = (
         shell("leak", f"{lock}; {child}"),
-        shell("hang", f"{lock}; setsid sleep 600 & {child} wait", limit_seconds=1),
+        # It would succeed if it outlived any one of its children.
+        shell("hang", f"{lock}; setsid sleep 600 & {child * 50} wait -n; true", limit_seconds=1),
         shell("signal", f"{lock}; {child} kill $PPID; wait"),
         shell("last", "true"),
     )
     summary = ["FAILED: hang: over its limit of 1 s", "FAILED: signal: interrupted", "FAILED: last: not started"]
-    assert queue(directory, *commands) == (1, [*summary, "1 passed, 3 failed"])
+    result = queue(directory, *commands)
+    assert result == (1, [*summary, "1 passed, 3 failed"]), result
     wait_until(lambda: not subprocess.call(["flock", "--nonblock", directory / "lock", "true"]), "no child is left")
 
 

@@ -72,7 +72,8 @@ class Run:
     def kill(self) -> None:
         killed: set[int] = set()
         while pids := session_processes(self._process.pid) - killed:
-            for pid in pids:
+            # The command goes first, or it could see its children end and exit with success.
+            for pid in sorted(pids, key=lambda pid: pid != self._process.pid):
                 with contextlib.suppress(ProcessLookupError):
                     os.kill(pid, signal.SIGKILL)
             killed |= pids
