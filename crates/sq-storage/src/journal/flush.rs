@@ -3,6 +3,7 @@
 //! A sync after a file has grown also commits the file system's own journal. Files that are written
 //! first and synced afterwards share that commit.
 
+use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
 
@@ -15,6 +16,8 @@ use super::service::{MAX_FLUSHES, Phase, Service};
 const GROUP_FILES: usize = 256;
 /// A file's write or sync counts as this much work, besides its bytes.
 const STEP_BYTES: u64 = 32 << 10;
+/// A commit's sync also waits for whatever else is in the disk's write cache. So an unhurried flush syncs after this many bytes.
+const MAX_CACHED_BYTES: u64 = 512 << 10;
 /// A file with more pending bytes is flushed ahead of the checkpoint, because its appends wait while a release writes them.
 const MAX_PENDING_BYTES: u64 = 8 << 20;
 
@@ -42,7 +45,18 @@ struct Target {
     bytes: u64,
 }
 
-#[derive(Clone, Copy, Debug)]
+impl Target {
+    /// Writes and syncs its first bytes.
+    async fn flush_front(&mut self, service: &Service) -> io::Result<()> {
+        let bytes = self.bytes.min(MAX_CACHED_BYTES);
+        self.bytes -= bytes;
+        self.file.flush_until(self.end - self.bytes).await?;
+        service.advance_checkpoint(bytes);
+        Ok(())
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Step {
     Write,
     Sync,
@@ -87,11 +101,18 @@ impl Step {
             let state = service.state.lock();
             state.phase != Phase::Open || state.budget.is_short()
         };
-        let (mut targets, mut result) = (targets.into_iter(), Ok(()));
+        let (mut targets, mut result, mut cached_bytes) = (VecDeque::from(targets), Ok(()), 0);
         while !is_urgent()
-            && let Some(target) = targets.next()
+            && let Some(mut target) = targets.pop_front()
         {
-            result = result.and(self.run(service, target).await);
+            cached_bytes += target.bytes;
+            if self == Self::Write && cached_bytes > MAX_CACHED_BYTES {
+                result = result.and(target.flush_front(service).await);
+                targets.push_front(target);
+                cached_bytes = 0;
+            } else {
+                result = result.and(self.run(service, target).await);
+            }
         }
         let count = targets.len().min(MAX_FLUSHES);
         let targets = Arc::new(Mutex::new(targets));
@@ -99,7 +120,7 @@ impl Step {
             let (owner, targets) = (Arc::clone(service), Arc::clone(&targets));
             service.run(async move {
                 let mut result = Ok(());
-                for target in std::iter::from_fn(|| targets.lock().next()) {
+                for target in std::iter::from_fn(|| targets.lock().pop_front()) {
                     result = result.and(self.run(&owner, target).await);
                 }
                 result

@@ -212,6 +212,44 @@ fn a_checkpoint_writes_many_files_before_it_syncs_them() {
     });
 }
 
+/// Checkpoints three files of 660 kB, and restarts. Returns the checkpoint's operations on them.
+fn checkpoint_large_files(strike: impl FnOnce(&Machine), stop: Stop) -> Vec<OpKind> {
+    let machine = with_files(1, 3);
+    run(&machine, async {
+        let (process, mut writers) = start(&machine, 16 << 20, 3).await;
+        for _ in 0..11 {
+            writers = append_to_all(writers, 60_000).await;
+        }
+        machine.fs.take_trace();
+        strike(&machine);
+        let _ = process.journal.checkpoint().await;
+        let mut trace = machine.fs.take_trace();
+        trace.retain(|op| op.path.starts_with(SEGMENTS));
+        drop(process);
+        restart_and_check(&machine, stop, &writers).await;
+        trace.iter().map(|op| op.kind).collect()
+    })
+}
+
+#[test]
+fn an_unhurried_checkpoint_syncs_as_it_goes_and_survives_faults() {
+    let power = Stop::Power(Keep::None);
+    let kinds = checkpoint_large_files(|_| (), power);
+    let runs = kinds.split(|&kind| kind == OpKind::SyncData);
+    assert_eq!(runs.map(<[_]>::len).max(), Some(3), "{kinds:?}");
+    let cases = (0..kinds.len() as u64).flat_map(|step| Stop::ALL.map(|stop| (step, stop)));
+    for (step, stop) in test_sample(29, cases) {
+        checkpoint_large_files(|machine| machine.fs.crash_after(step), stop);
+    }
+    for failure in test_sample(3, SyncFailure::ALL) {
+        let failing = Fault::new(Effect::FailSync(failure)).times(1);
+        let strike = |machine: &Machine| {
+            machine.fs.inject(failing.path_ends_with(&path(1)));
+        };
+        checkpoint_large_files(strike, power);
+    }
+}
+
 #[test]
 fn commits_and_releases_overtake_a_slow_checkpoint() {
     let machine = with_files(1, 10);
