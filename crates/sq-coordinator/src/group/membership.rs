@@ -30,6 +30,10 @@ macro_rules! for_any {
 }
 
 impl Membership {
+    pub(super) fn member_count(&self) -> usize {
+        for_any!(self, group => group.member_count())
+    }
+
     pub(super) fn is_empty(&self) -> bool {
         for_any!(self, group => group.is_empty())
     }

@@ -9,6 +9,7 @@ mod consumer;
 mod context;
 pub mod embedded;
 mod lag;
+mod members;
 mod membership;
 mod mirror;
 mod offsets;
@@ -46,6 +47,9 @@ use context::{ENTRY_BYTES, TopicPartition};
 use membership::Membership;
 use record::{Committed, ShareState};
 
+/// A check for timeouts visits every member, so the next one waits a millisecond for this many.
+const MEMBERS_CHECKED_PER_MS: usize = 32;
+
 #[derive(Debug)]
 struct Group {
     membership: Membership,
@@ -57,6 +61,8 @@ struct Group {
     transactions: BTreeMap<i64, transactions::Transaction>,
     /// This group's entry in [`Groups::timers`]. Heartbeats do not update it, so it may be early.
     timer_ms: Option<u64>,
+    /// The timer is set no earlier.
+    next_check_ms: u64,
     /// The members' share of [`Groups::bytes`].
     member_bytes: usize,
     /// The monotonic time of the first retention check since the last member or commit. It bounds
@@ -185,8 +191,10 @@ impl Groups {
     }
 
     fn expire_members(&mut self, cx: &mut Context<'_>, id: &str) {
-        if let Some(membership) = self.membership(id) {
-            membership.expire(cx);
+        if let Some(group) = self.by_id.get_mut(id) {
+            group.membership.expire(cx);
+            let pause_ms = group.membership.member_count() / MEMBERS_CHECKED_PER_MS;
+            group.next_check_ms = cx.now_ms + pause_ms as u64;
             self.reindex(id);
         }
     }
@@ -204,6 +212,7 @@ impl Groups {
                 shares: BTreeMap::new(),
                 transactions: BTreeMap::new(),
                 timer_ms: None,
+                next_check_ms: 0,
                 member_bytes: 0,
                 unused_since_ms: None,
             }
@@ -224,7 +233,8 @@ impl Groups {
         if let Some(at) = group.timer_ms {
             self.timers.remove(&(at, id.to_owned()));
         }
-        group.timer_ms = group.membership.deadline_ms();
+        let deadline_ms = group.membership.deadline_ms();
+        group.timer_ms = deadline_ms.map(|at| at.max(group.next_check_ms));
         self.timers
             .extend(group.timer_ms.map(|at| (at, id.to_owned())));
     }

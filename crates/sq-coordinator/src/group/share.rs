@@ -55,6 +55,8 @@ pub(super) struct ShareGroup {
     /// Sorted member ids, by topic name.
     subscribers: BTreeMap<String, Vec<String>>,
     bytes: usize,
+    /// No member times out before this.
+    deadline_ms: Option<u64>,
     pub(super) empty_since_ms: u64,
 }
 
@@ -132,8 +134,10 @@ impl ShareGroup {
         };
         self.bytes -= member_bytes(&stored);
         for name in &stored.topics {
-            if let Some(ids) = self.subscribers.get_mut(name) {
-                ids.retain(|other| other != id);
+            if let Some(ids) = self.subscribers.get_mut(name)
+                && let Ok(rank) = ids.binary_search(&stored.identity.member_id)
+            {
+                ids.remove(rank);
                 if ids.is_empty() {
                     self.subscribers.remove(name);
                 }
@@ -163,6 +167,11 @@ impl ShareGroup {
         for member in self.members.values_mut() {
             member.deadline_ms = deadline_ms;
         }
+        self.deadline_ms = (!self.is_empty()).then_some(deadline_ms);
+    }
+
+    pub(super) fn member_count(&self) -> usize {
+        self.members.len()
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -178,7 +187,7 @@ impl ShareGroup {
     }
 
     pub(super) fn deadline_ms(&self) -> Option<u64> {
-        self.members.values().map(|member| member.deadline_ms).min()
+        self.deadline_ms
     }
 
     pub(super) fn expire(&mut self, cx: &mut Context<'_>) {
@@ -193,6 +202,7 @@ impl ShareGroup {
         if !ids.is_empty() {
             self.remove(cx, ids);
         }
+        self.deadline_ms = self.members.values().map(|m| m.deadline_ms).min();
     }
 
     fn remove(&mut self, cx: &mut Context<'_>, ids: Vec<String>) {
@@ -279,6 +289,7 @@ impl ShareGroup {
         }
         if let Some(member) = self.members.get_mut(id) {
             (member.deadline_ms, member.sent) = (cx.now_ms + config.session_timeout_ms, sent);
+            self.deadline_ms = Some(member.deadline_ms.min(self.deadline_ms.unwrap_or(u64::MAX)));
         }
         // A member names its topics again after an error, when it may have missed a response.
         let sends = is_new || request.subscribed_topic_names.is_some();

@@ -8,6 +8,7 @@ use sq_util::quote::quote;
 use super::{ClassicGroup, Member, State, stored_member};
 use crate::group::context::{Client, Context, MAX_ID_BYTES, Ticket, wire};
 use crate::group::embedded::{CONSUMER, subscribed_topics};
+use crate::group::members::Indexed;
 use crate::group::record::ClassicMember;
 
 /// The first version in which a new member must join again with the id it is given (KIP-394).

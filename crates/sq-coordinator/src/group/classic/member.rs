@@ -7,6 +7,7 @@ use prost::Message;
 
 use super::{join_error, sync_error};
 use crate::group::context::{Client, Context, ENTRY_BYTES, ITEM_BYTES, Ticket};
+use crate::group::members::Indexed;
 use crate::group::record::{ClassicMember, Identity, Protocol};
 
 #[derive(Debug, Default)]
@@ -19,6 +20,39 @@ pub(super) struct Member {
     pub(super) sync_deadline_ms: Option<u64>,
 }
 
+impl Indexed for Member {
+    fn id(&self) -> &str {
+        &self.stored.identity.member_id
+    }
+
+    fn instance_id(&self) -> Option<&str> {
+        self.stored.identity.instance_id.as_deref()
+    }
+
+    fn protocol_names(&self) -> impl Iterator<Item = &str> {
+        self.stored.protocols.iter().map(|p| p.name.as_str())
+    }
+
+    /// Includes its names in the indexes of the group.
+    fn bytes(&self) -> usize {
+        let names = self.protocol_names().chain(self.instance_id());
+        let names: usize = names.map(|name| name.len() + ITEM_BYTES).sum();
+        ENTRY_BYTES + self.stored.encoded_len() + names
+    }
+
+    /// A member cannot send heartbeats while its request is held, so it does not time out then.
+    fn deadline_ms(&self) -> Option<u64> {
+        let deadline_ms = self
+            .session_deadline_ms
+            .min(self.sync_deadline_ms.unwrap_or(u64::MAX));
+        (self.join.is_none() && self.sync.is_none()).then_some(deadline_ms)
+    }
+
+    fn has_joined(&self) -> bool {
+        self.join.is_some()
+    }
+}
+
 impl Member {
     pub(super) fn new(stored: ClassicMember) -> Self {
         Self {
@@ -27,36 +61,13 @@ impl Member {
         }
     }
 
-    pub(super) fn instance_id(&self) -> Option<&str> {
-        self.stored.identity.instance_id.as_deref()
-    }
-
-    pub(super) fn protocol_names(&self) -> impl Iterator<Item = &str> {
-        self.stored.protocols.iter().map(|p| p.name.as_str())
-    }
-
     pub(super) fn metadata(&self, protocol: &str) -> Option<&Bytes> {
         let found = self.stored.protocols.iter().find(|p| p.name == protocol);
         found.map(|protocol| &protocol.metadata)
     }
 
-    /// Includes its names in the indexes of the group.
-    pub(super) fn bytes(&self) -> usize {
-        let names = self.protocol_names().chain(self.instance_id());
-        let names: usize = names.map(|name| name.len() + ITEM_BYTES).sum();
-        ENTRY_BYTES + self.stored.encoded_len() + names
-    }
-
     pub(super) fn renew_session(&mut self, now_ms: u64) {
         self.session_deadline_ms = now_ms + u64::from(self.stored.session_timeout_ms);
-    }
-
-    /// A member cannot send heartbeats while its request is held, so it does not time out then.
-    pub(super) fn deadline_ms(&self) -> Option<u64> {
-        let deadline_ms = self
-            .session_deadline_ms
-            .min(self.sync_deadline_ms.unwrap_or(u64::MAX));
-        (self.join.is_none() && self.sync.is_none()).then_some(deadline_ms)
     }
 
     pub(super) fn fail_sync(&mut self, cx: &mut Context<'_>, error: ResponseError) {

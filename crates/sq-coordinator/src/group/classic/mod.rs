@@ -2,7 +2,6 @@
 
 mod join;
 mod member;
-mod members;
 mod sync;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,9 +18,9 @@ use sq_util::quote::quote;
 
 use super::context::{Context, ENTRY_BYTES, Ticket, wire};
 use super::embedded::{CONSUMER, subscribed_topics};
+use super::members::{Indexed, Members};
 use super::record::{ClassicMember, ClassicRecord, Record};
 use member::Member;
-use members::Members;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum State {
@@ -47,7 +46,7 @@ pub(super) struct ClassicGroup {
     pub(super) protocol_type: String,
     protocol: String,
     leader: String,
-    members: Members,
+    members: Members<Member>,
     /// Set when a generation ends without an assignment. The members' are then not described.
     has_stale_assignments: bool,
     /// Member ids issued with `MEMBER_ID_REQUIRED` (KIP-394), and when they expire.
@@ -122,6 +121,11 @@ impl ClassicGroup {
 
     pub(super) fn is_empty(&self) -> bool {
         self.state == State::Empty
+    }
+
+    /// Includes those that are about to join.
+    pub(super) fn member_count(&self) -> usize {
+        self.members.len() + self.pending.len()
     }
 
     /// Whether a member has joined or is about to.

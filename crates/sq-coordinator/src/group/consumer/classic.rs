@@ -21,6 +21,7 @@ use crate::group::context::{
     Catalog, Client, Context, MAX_GROUP_BYTES, MAX_ID_BYTES, TopicPartition, wire,
 };
 use crate::group::embedded::{self, CONSUMER};
+use crate::group::members::Indexed;
 use crate::group::record::{ClassicMember, ClassicSettings, Subscription};
 
 /// A classic member's profile and the partitions that it claims. `None` unless it is a consumer.
@@ -64,11 +65,6 @@ impl Member {
         let topics = topics.filter_map(|(id, indexes)| Some((catalog.with_id(id)?.name, indexes)));
         embedded::assignment(&topics.collect::<Vec<_>>())
     }
-
-    fn protocol_names(&self) -> impl Iterator<Item = &str> {
-        let protocols = self.profile.classic.iter().flat_map(|c| &c.protocols);
-        protocols.map(|protocol| protocol.name.as_str())
-    }
 }
 
 impl ConsumerGroup {
@@ -103,6 +99,7 @@ impl ConsumerGroup {
         if let Some(old) = old {
             (old_id, profile.identity.instance_id) = (old.member_id, old.instance_id);
         }
+        self.note_restart(&old_id, &profile);
         let changed = self.update_member(cx, &old_id, profile, None);
         self.retarget(cx, changed.map_err(|error| error.0)?);
         Ok(self.answer_classic_join(cx, &id, &owned))
@@ -136,12 +133,11 @@ impl ConsumerGroup {
         request: &JoinGroupRequest,
         old_id: Option<&str>,
     ) -> Result<(), ResponseError> {
-        let is_shared = |name: &str| {
-            let others = self.members.iter();
-            let mut others = others.filter(|(id, m)| m.is_classic() && Some(id.as_str()) != old_id);
-            others.all(|(_, member)| member.protocol_names().any(|other| other == name))
-        };
-        let has_shared = request.protocols.iter().any(|p| is_shared(&p.name));
+        let old = old_id.and_then(|id| self.members.get(id));
+        let has_shared = request
+            .protocols
+            .iter()
+            .any(|p| self.members.all_offer(&p.name, old));
         has_shared
             .then_some(())
             .ok_or(ResponseError::InconsistentGroupProtocol)
@@ -153,18 +149,22 @@ impl ConsumerGroup {
         id: &str,
         owned: &[TopicPartition],
     ) -> JoinGroupResponse {
-        let Some(member) = self.members.get_mut(id) else {
+        self.renew_session(cx, id);
+        let epoch = self.epoch;
+        let response = self.hand_over(id, |member, taken| {
+            member.reconcile(cx.now_ms, epoch, Some(owned), taken);
+            member.join_deadline_ms = None;
+            member.sync_deadline_ms =
+                Some(cx.now_ms + u64::from(member.profile.rebalance_timeout_ms));
+            JoinGroupResponse::default()
+                .with_generation_id(member.epoch)
+                .with_protocol_type(Some(wire(CONSUMER)))
+                .with_protocol_name(member.protocol_names().next().map(wire))
+                .with_member_id(wire(id))
+        });
+        let Ok(response) = response else {
             return join_error(id, ResponseError::UnknownMemberId);
         };
-        member.renew_session(cx, &self.id);
-        member.reconcile(cx.now_ms, self.epoch, Some(owned), &mut self.taken);
-        member.join_deadline_ms = None;
-        member.sync_deadline_ms = Some(cx.now_ms + u64::from(member.profile.rebalance_timeout_ms));
-        let response = JoinGroupResponse::default()
-            .with_generation_id(member.epoch)
-            .with_protocol_type(Some(wire(CONSUMER)))
-            .with_protocol_name(member.protocol_names().next().map(wire))
-            .with_member_id(wire(id));
         self.dirty.insert(id.to_owned());
         self.persist(cx);
         response
@@ -177,15 +177,14 @@ impl ConsumerGroup {
         id: &str,
         instance_id: Option<&str>,
         generation: i32,
-    ) -> Result<&mut Member, ResponseError> {
-        self.member(id, instance_id)?;
-        let member = self.members.get_mut(id).filter(|m| m.is_classic());
+    ) -> Result<&Member, ResponseError> {
+        let member = Some(self.member(id, instance_id)?).filter(|m| m.is_classic());
         let member = member.ok_or(ResponseError::UnknownMemberId)?;
         if generation != member.epoch {
             return Err(ResponseError::IllegalGeneration);
         }
-        member.renew_session(cx, &self.id);
-        Ok(member)
+        self.renew_session(cx, id);
+        self.member(id, None)
     }
 
     pub(in crate::group) fn classic_sync(
@@ -209,11 +208,13 @@ impl ConsumerGroup {
         {
             return Err(ResponseError::InconsistentGroupProtocol);
         }
-        member.sync_deadline_ms = None;
+        let assignment = member.embedded_assignment(cx.topics);
+        self.members
+            .update(&request.member_id, |m| m.sync_deadline_ms = None);
         Ok(SyncGroupResponse::default()
             .with_protocol_type(Some(wire(CONSUMER)))
             .with_protocol_name(name)
-            .with_assignment(member.embedded_assignment(cx.topics)))
+            .with_assignment(assignment))
     }
 
     pub(in crate::group) fn classic_heartbeat(
@@ -224,10 +225,7 @@ impl ConsumerGroup {
         generation: i32,
     ) -> Result<(), ResponseError> {
         self.check_in(cx, id, instance_id, generation)?;
-        let member = self
-            .members
-            .get_mut(id)
-            .ok_or(ResponseError::UnknownMemberId)?;
+        let member = self.member(id, None)?;
         // An eager member stops reading to join, so it waits until all its new partitions are free.
         let is_free = |p| member.assigned.contains_key(p) || !self.taken.contains(p);
         let can_take = !member.is_reconciled(self.epoch) && member.target.iter().all(is_free);
@@ -235,7 +233,8 @@ impl ConsumerGroup {
             return Ok(());
         }
         let deadline_ms = cx.now_ms + u64::from(member.profile.rebalance_timeout_ms);
-        member.join_deadline_ms.get_or_insert(deadline_ms);
+        self.members
+            .update(id, |m| *m.join_deadline_ms.get_or_insert(deadline_ms));
         Err(ResponseError::RebalanceInProgress)
     }
 }

@@ -56,9 +56,7 @@ impl ConsumerGroup {
             // A cooperative member holds what it was told to revoke until it joins again.
             let revoking = owned.into_iter().filter(|p| group.taken.insert(*p));
             member.revoking = revoking.map(|p| (p, member.epoch)).collect();
-            let id = member.profile.identity.member_id.clone();
-            group.dirty.insert(id.clone());
-            group.members.insert(id, member);
+            group.dirty.insert(group.members.insert(member));
         }
         group.resume(cx);
         Ok(group)
@@ -83,7 +81,7 @@ impl ConsumerGroup {
     /// The downgraded form of the group, if it has classic members and no others.
     pub(in crate::group) fn to_classic(&self, catalog: &dyn Catalog) -> Option<ClassicGroup> {
         let leader = self.members.keys().next()?.clone();
-        if !self.members.values().all(Member::is_classic) {
+        if !self.members.are_all_classic() {
             return None;
         }
         let members = self.members.values().filter_map(|member| {

@@ -9,6 +9,7 @@ use kafka_protocol::messages::consumer_group_describe_response::{
 use super::ConsumerGroup;
 use super::member::by_topic;
 use crate::group::context::{Catalog, TopicPartition, wire};
+use crate::group::members::Indexed;
 
 /// Member types (KIP-1099).
 const CLASSIC_MEMBER: i8 = 0;

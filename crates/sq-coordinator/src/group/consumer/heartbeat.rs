@@ -15,8 +15,8 @@ use crate::group::context::{
 };
 use crate::group::record::Viewer;
 
-/// The heartbeat interval of a member that waits for revocations or for a pattern to be matched.
-const WAITING_INTERVAL_MS: u64 = 500;
+/// The heartbeat interval of a member that waits for its target, for revocations or for a pattern.
+const WAITING_INTERVAL_MS: u64 = super::target::ASSIGNMENT_INTERVAL_MS;
 
 const MEMORY_FULL: &str =
     "the member and its partitions would exceed group.memory_bytes or the size limit of a group";
@@ -196,6 +196,9 @@ impl ConsumerGroup {
                 let mut members_changed = false;
                 if old != Some(&profile) {
                     let old_id = old.map_or(&id, |old| &old.identity.member_id).clone();
+                    if request.member_epoch == 0 {
+                        self.note_restart(&old_id, &profile);
+                    }
                     members_changed = self.update_member(cx, &old_id, profile, matches)?;
                 }
                 // An upgraded group may still be in generation 0, which is no valid epoch.
@@ -238,12 +241,12 @@ impl ConsumerGroup {
         instance_id: Option<&str>,
     ) -> Result<(), ResponseError> {
         self.member(id, instance_id)?;
-        if let Some(member) = self.members.get_mut(id) {
+        self.renew_session(cx, id);
+        self.hand_over(id, |member, taken| {
             member.epoch = STATIC_LEAVE_EPOCH;
-            member.renew_session(cx, &self.id);
-            member.release(&mut self.taken);
-            self.dirty.insert(id.to_owned());
-        }
+            member.release(taken);
+        })?;
+        self.dirty.insert(id.to_owned());
         Ok(())
     }
 
@@ -274,6 +277,17 @@ impl ConsumerGroup {
         }
     }
 
+    /// A member that joins again with other topics must not be handed its old ones, so its target cannot wait.
+    pub(super) fn note_restart(&mut self, old_id: &str, profile: &Profile) {
+        if self
+            .members
+            .get(old_id)
+            .is_some_and(|old| old.profile.subscription != profile.subscription)
+        {
+            self.next_assignment_ms = 0;
+        }
+    }
+
     /// Adds a member, or updates member `old_id`. Returns whether a new assignment is needed.
     pub(super) fn update_member(
         &mut self,
@@ -299,24 +313,22 @@ impl ConsumerGroup {
         let found = matches.map_or(&[][..], |matches| &matches.topics);
         // The partitions take their memory when they enter the targets.
         let used = self.bytes();
-        if growth + self.subscription_growth(wanted, found, cx.topics) > cx.room(used) {
+        let room = cx.room(used).checked_sub(growth);
+        if !room.is_some_and(|room| self.subscription_fits(wanted, found, cx.topics, room)) {
             return Err(full(MEMORY_FULL));
         }
         cx.admit(used, growth)?;
         if let Some(matches) = matches {
             self.patterns.add(&wanted.regex, matches);
         }
-        let id = profile.identity.member_id.clone();
-        let member = self.members.remove(old_id).unwrap_or_default();
-        self.members.insert(
-            id.clone(),
-            Member {
-                profile,
-                join_deadline_ms: None,
-                sync_deadline_ms: None,
-                ..member
-            },
-        );
+        let mut member = Member {
+            profile,
+            join_deadline_ms: None,
+            sync_deadline_ms: None,
+            ..self.members.remove(old_id).unwrap_or_default()
+        };
+        member.renew_session(cx, &self.id);
+        let id = self.members.insert(member);
         self.dirty.extend([old_id.to_owned(), id]);
         Ok(changed)
     }
@@ -328,21 +340,23 @@ impl ConsumerGroup {
         owned: Option<&[TopicPartition]>,
         is_full: bool,
     ) -> Result<Response, ResponseError> {
-        let member = self
-            .members
-            .get_mut(id)
-            .ok_or(ResponseError::UnknownMemberId)?;
-        member.renew_session(cx, &self.id);
-        let before = (member.epoch, member.revoking.len());
-        let changed = member.reconcile(cx.now_ms, self.epoch, owned, &mut self.taken);
-        if changed || before != (member.epoch, member.revoking.len()) {
+        let (epoch, awaits_target) = (self.epoch, self.is_outdated && self.dirty.contains(id));
+        self.renew_session(cx, id);
+        let (changed, has_advanced) = self.hand_over(id, |member, taken| {
+            let before = (member.epoch, member.revoking.len());
+            let changed = member.reconcile(cx.now_ms, epoch, owned, taken);
+            (changed, before != (member.epoch, member.revoking.len()))
+        })?;
+        if changed || has_advanced {
             self.dirty.insert(id.to_owned());
         }
+        let member = self.member(id, None)?;
         let config = (cx.config_of)(&self.id);
         let mut interval_ms = config
             .consumer_heartbeat_interval_ms
             .min(config.consumer_session_timeout_ms / 3);
         if (member.revoking.is_empty() && !member.is_reconciled(self.epoch))
+            || awaits_target
             || self.patterns.are_running()
         {
             interval_ms = interval_ms.min(WAITING_INTERVAL_MS);

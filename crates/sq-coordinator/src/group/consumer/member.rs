@@ -6,6 +6,7 @@ use prost::Message;
 use uuid::Uuid;
 
 use crate::group::context::{Context, ENTRY_BYTES, ITEM_BYTES, TopicPartition};
+use crate::group::members::Indexed;
 use crate::group::record::{ClassicSettings, ConsumerMember, Identity, Partitions, Subscription};
 
 /// The epoch of a static member that has left and is expected back.
@@ -56,6 +57,35 @@ pub(super) struct Member {
     pub(super) sync_deadline_ms: Option<u64>,
 }
 
+impl Indexed for Member {
+    fn id(&self) -> &str {
+        &self.profile.identity.member_id
+    }
+
+    fn instance_id(&self) -> Option<&str> {
+        self.profile.identity.instance_id.as_deref()
+    }
+
+    fn protocol_names(&self) -> impl Iterator<Item = &str> {
+        let protocols = self.profile.classic.iter().flat_map(|c| &c.protocols);
+        protocols.map(|protocol| protocol.name.as_str())
+    }
+
+    fn bytes(&self) -> usize {
+        self.profile.bytes() + self.target.len() * ITEM_BYTES
+    }
+
+    fn deadline_ms(&self) -> Option<u64> {
+        let revoke = (!self.revoking.is_empty()).then_some(self.revoke_deadline_ms);
+        let steps = [revoke, self.join_deadline_ms, self.sync_deadline_ms];
+        steps
+            .into_iter()
+            .flatten()
+            .chain([self.session_deadline_ms])
+            .min()
+    }
+}
+
 impl Member {
     pub(super) fn from_record(record: ConsumerMember) -> Self {
         Self {
@@ -91,14 +121,6 @@ impl Member {
         }
     }
 
-    pub(super) fn instance_id(&self) -> Option<&str> {
-        self.profile.identity.instance_id.as_deref()
-    }
-
-    pub(super) fn bytes(&self) -> usize {
-        self.profile.bytes() + self.target.len() * ITEM_BYTES
-    }
-
     pub(super) fn held(&self) -> impl Iterator<Item = &TopicPartition> {
         self.assigned.keys().chain(self.revoking.keys())
     }
@@ -115,15 +137,6 @@ impl Member {
             .map(|c| u64::from(c.session_timeout_ms));
         self.session_deadline_ms =
             cx.now_ms + own.unwrap_or_else(|| (cx.config_of)(group_id).consumer_session_timeout_ms);
-    }
-
-    pub(super) fn deadline_ms(&self) -> u64 {
-        let revoke = (!self.revoking.is_empty()).then_some(self.revoke_deadline_ms);
-        let steps = [revoke, self.join_deadline_ms, self.sync_deadline_ms];
-        steps
-            .into_iter()
-            .flatten()
-            .fold(self.session_deadline_ms, u64::min)
     }
 
     pub(super) fn is_reconciled(&self, group_epoch: i32) -> bool {

@@ -9,7 +9,7 @@ mod member;
 mod subscription;
 mod target;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use kafka_protocol::ResponseError;
 
@@ -19,6 +19,7 @@ pub(super) use heartbeat::validate;
 use sq_util::quote::quote;
 
 use super::context::{Context, ITEM_BYTES, TopicPartition};
+use super::members::{Indexed, Members};
 use super::record::{ConsumerRecord, Record};
 use member::Member;
 use subscription::Patterns;
@@ -31,10 +32,10 @@ pub(super) struct ConsumerGroup {
     id: String,
     /// Also the assignment epoch: targets are computed whenever it is raised.
     epoch: i32,
-    members: BTreeMap<String, Member>,
+    members: Members<Member>,
     /// Partitions that some member is assigned or is still revoking.
     taken: BTreeSet<TopicPartition>,
-    /// Partitions that are `taken` but in no target.
+    /// Partitions that are in no target, but are `taken` or wait for the next assignment.
     untargeted: BTreeSet<TopicPartition>,
     patterns: Patterns,
     /// The smallest growth of the targets that the memory limits refused.
@@ -43,6 +44,10 @@ pub(super) struct ConsumerGroup {
     topics_version: Option<u64>,
     /// A hash of the members' topics when the targets were last computed.
     resolved_hash: Option<u64>,
+    /// Whether members have changed since the targets were computed.
+    is_outdated: bool,
+    /// A large group computes no targets before this.
+    next_assignment_ms: u64,
     /// Members that were changed or removed since the last record.
     dirty: BTreeSet<String>,
     pub(super) empty_since_ms: u64,
@@ -63,20 +68,17 @@ impl ConsumerGroup {
             self.members.remove(id);
         }
         for member in record.members {
-            self.members.insert(
-                member.identity.member_id.clone(),
-                Member::from_record(member),
-            );
+            self.members.insert(Member::from_record(member));
         }
     }
 
     /// Rebuilds derived state after a replay and restarts every member's timeouts.
     pub(super) fn resume(&mut self, cx: &mut Context<'_>) {
-        for member in self.members.values_mut() {
+        self.members.update_all(|member| {
             self.taken.extend(member.held());
             member.renew_session(cx, &self.id);
             member.revoke_deadline_ms = cx.now_ms + u64::from(member.profile.rebalance_timeout_ms);
-        }
+        });
         self.find_untargeted();
         self.restore_patterns(cx.topics);
         self.start_match_jobs(cx);
@@ -108,8 +110,11 @@ impl ConsumerGroup {
         if !self.dirty.is_empty() {
             cx.effects.records.push(self.record_of(self.dirty.iter()));
             self.dirty.clear();
-            self.untargeted.retain(|p| self.taken.contains(p));
         }
+    }
+
+    pub(super) fn member_count(&self) -> usize {
+        self.members.len()
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -119,7 +124,7 @@ impl ConsumerGroup {
     pub(super) fn state_name(&self) -> &'static str {
         if self.is_empty() {
             "Empty"
-        } else if self.members.values().all(|m| m.is_reconciled(self.epoch)) {
+        } else if !self.is_outdated && self.members.values().all(|m| m.is_reconciled(self.epoch)) {
             "Stable"
         } else {
             "Reconciling"
@@ -127,14 +132,11 @@ impl ConsumerGroup {
     }
 
     pub(super) fn bytes(&self) -> usize {
-        let members: usize = self.members.values().map(Member::bytes).sum();
-        members + self.untargeted.len() * ITEM_BYTES + self.patterns.bytes()
+        self.members.bytes() + self.untargeted.len() * ITEM_BYTES + self.patterns.bytes()
     }
 
     fn static_member(&self, instance_id: &str) -> Option<&Member> {
-        self.members
-            .values()
-            .find(|m| m.instance_id() == Some(instance_id))
+        self.members.get(self.members.static_id(instance_id)?)
     }
 
     /// Finds a member, unless another process has taken over its instance id.
@@ -148,6 +150,28 @@ impl ConsumerGroup {
             }
             _ => member.ok_or(ResponseError::UnknownMemberId),
         }
+    }
+
+    /// Lets a member take or give up partitions.
+    fn hand_over<T>(
+        &mut self,
+        id: &str,
+        step: impl FnOnce(&mut Member, &mut BTreeSet<TopicPartition>) -> T,
+    ) -> Result<T, ResponseError> {
+        let output = self.members.update(id, |member| {
+            let untargeted = member.held().filter(|p| self.untargeted.contains(p));
+            let untargeted: Vec<_> = untargeted.copied().collect();
+            let output = step(member, &mut self.taken);
+            for partition in untargeted.iter().filter(|p| !self.taken.contains(p)) {
+                self.untargeted.remove(partition);
+            }
+            output
+        });
+        output.ok_or(ResponseError::UnknownMemberId)
+    }
+
+    fn renew_session(&mut self, cx: &Context<'_>, id: &str) {
+        self.members.update(id, |m| m.renew_session(cx, &self.id));
     }
 
     /// Removes a member. Admin clients name a static member by its instance id alone.
@@ -186,15 +210,22 @@ impl ConsumerGroup {
     }
 
     pub(super) fn deadline_ms(&self) -> Option<u64> {
-        self.members.values().map(Member::deadline_ms).min()
+        #[cfg(test)]
+        self.members.check();
+        let assignment = self.is_outdated.then_some(self.next_assignment_ms);
+        assignment
+            .into_iter()
+            .chain(self.members.deadline_ms())
+            .min()
     }
 
-    /// Removes members whose session ended or that did not revoke partitions in time.
+    /// Removes members whose session ended or that did not revoke partitions in time, and computes a
+    /// postponed assignment.
     pub(super) fn expire(&mut self, cx: &mut Context<'_>) {
         let late = self
             .members
             .iter()
-            .filter(|(_, m)| m.deadline_ms() <= cx.now_ms);
+            .filter(|(_, m)| m.deadline_ms().is_some_and(|at| at <= cx.now_ms));
         let ids: Vec<_> = late.map(|(id, _)| id.clone()).collect();
         for id in &ids {
             tracing::info!(target: "sq_broker::coordinator::group::consumer",
@@ -202,7 +233,11 @@ impl ConsumerGroup {
         }
         if !ids.is_empty() {
             self.remove(cx, ids);
+        } else if self.is_outdated {
+            self.retarget(cx, false);
+            self.persist(cx);
         }
+        self.members.update_all(|_| {});
     }
 
     pub(super) fn check_commit(

@@ -2,6 +2,10 @@
 //!
 //! A partition is counted once, from when it enters a target until its last owner has revoked it.
 //! Moving it between members is therefore free, and a group can rebalance when memory is full.
+//!
+//! An assignment visits every member, so a large group computes one for all the changes of an interval.
+//! Meanwhile a new member is in the current epoch, without partitions. That is not stored, because the
+//! first heartbeat after a load computes the targets anyway.
 
 use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,7 +17,14 @@ use uuid::Uuid;
 use super::ConsumerGroup;
 use super::assignor::{Assignor, Subscriber, TopicSizes};
 use crate::group::context::{Catalog, Context, ITEM_BYTES, MatchJob, Matches, TopicPartition};
+use crate::group::members::Indexed;
 use crate::group::record::{Subscription, Viewer};
+
+/// A group up to this size computes its targets at each change.
+const SMALL_GROUP_MEMBERS: usize = 100;
+
+/// The least time between the assignments of a larger one.
+pub(super) const ASSIGNMENT_INTERVAL_MS: u64 = 500;
 
 /// The topics that the members subscribe to.
 #[derive(Default, Hash)]
@@ -58,20 +69,27 @@ impl ConsumerGroup {
         self.untargeted = untargeted;
     }
 
-    /// The memory for the partitions that a subscription would add to the group.
-    pub(super) fn subscription_growth(
+    /// Whether the partitions that a subscription would add to the group fit into `room` bytes.
+    pub(super) fn subscription_fits(
         &self,
         wanted: &Subscription,
         matched: &[Uuid],
         catalog: &dyn Catalog,
-    ) -> usize {
-        let mut members = self.members.values();
+        room: usize,
+    ) -> bool {
+        let mut members = self.members.values().take(SMALL_GROUP_MEMBERS);
         if members.any(|member| key(&member.profile.subscription) == key(wanted)) {
-            return 0;
+            return true;
         }
-        let counted = self.counted();
-        let topics = self.patterns.resolve(wanted, matched, catalog).into_iter();
-        topics.map(|(id, count)| growth(&counted, &id, count)).sum()
+        let topics = self.patterns.resolve(wanted, matched, catalog);
+        let fits = |counted: TopicSizes| {
+            let sizes = topics
+                .iter()
+                .map(|(id, count)| growth(&counted, id, *count));
+            sizes.sum::<usize>() <= room
+        };
+        // Counting visits every member, and is needed only near the limit.
+        fits(TopicSizes::new()) || fits(self.counted())
     }
 
     fn resolve(&self, catalog: &dyn Catalog) -> Resolved {
@@ -173,13 +191,25 @@ impl ConsumerGroup {
             .collect()
     }
 
+    fn postpones_assignment(&self, cx: &Context<'_>) -> bool {
+        self.members.len() > SMALL_GROUP_MEMBERS && cx.now_ms < self.next_assignment_ms
+// A partition that is revoked meanwhile has to find its memory again.
+&& self.untargeted.len() * ITEM_BYTES <= cx.room(self.bytes())
+    }
+
     /// Recomputes the targets if members or topics changed, and raises the epoch if needed.
     pub(super) fn retarget(&mut self, cx: &mut Context<'_>, members_changed: bool) {
+        self.is_outdated |= members_changed;
+        if self.postpones_assignment(cx) {
+            return;
+        }
+        let members_changed = std::mem::take(&mut self.is_outdated);
         let is_current = self.topics_version.replace(cx.topics_version) == Some(cx.topics_version);
         let has_room = |bytes| bytes <= cx.room(self.bytes());
         if is_current && !members_changed && !self.withheld_bytes.is_some_and(has_room) {
             return;
         }
+        self.next_assignment_ms = cx.now_ms + ASSIGNMENT_INTERVAL_MS;
         let subscriptions = self.members.values().map(|m| &m.profile.subscription);
         let used = subscriptions.map(|wanted| &*wanted.regex).collect();
         self.patterns.retain(&used, cx.topics);
@@ -200,14 +230,15 @@ impl ConsumerGroup {
         self.withheld_bytes = withheld_bytes;
         let is_changed = members_changed || !changed.is_empty();
         for (id, target) in changed {
-            if let Some(member) = self.members.get_mut(&id) {
-                member.target = target;
-            }
+            self.members.update(&id, |member| member.target = target);
             self.dirty.insert(id);
         }
         if is_changed {
             self.find_untargeted();
             self.epoch = self.epoch.checked_add(1).unwrap_or(1);
+            if self.dirty.is_empty() {
+                cx.effects.records.push(self.record_of(std::iter::empty()));
+            }
             let (epoch, members) = (self.epoch, self.members.len());
             tracing::info!(target: "sq_broker::coordinator::group::consumer::target",
                 group = ?quote(&self.id), epoch, members, "computed group assignment");

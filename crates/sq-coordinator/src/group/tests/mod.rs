@@ -3,6 +3,7 @@
 mod classic;
 mod consumer;
 mod lag;
+mod large;
 mod memory;
 mod migration;
 mod mirror;

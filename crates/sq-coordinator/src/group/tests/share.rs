@@ -6,7 +6,7 @@ use super::*;
 use crate::share::{Answer, Key, Progress, Request, Store};
 
 impl World {
-    fn share_beat(&mut self, id: &str, epoch: i32) -> ShareGroupHeartbeatResponse {
+    pub(super) fn share_beat(&mut self, id: &str, epoch: i32) -> ShareGroupHeartbeatResponse {
         let request = ShareGroupHeartbeatRequest::default()
             .with_group_id(wire("g").into())
             .with_member_id(wire(id))

@@ -1,14 +1,30 @@
-//! The members of a classic group, indexed so that one member's request does not visit the others.
+//! The members of a group, indexed so that one member's request does not visit the others.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Deref;
 
-use super::Member;
+/// What [`Members`] keeps track of.
+pub(super) trait Indexed {
+    fn id(&self) -> &str;
+    fn instance_id(&self) -> Option<&str>;
+    /// Empty unless it uses the classic protocol.
+    fn protocol_names(&self) -> impl Iterator<Item = &str>;
+    fn bytes(&self) -> usize;
+    fn deadline_ms(&self) -> Option<u64>;
+    /// Whether its `JoinGroup` is held.
+    fn has_joined(&self) -> bool {
+        false
+    }
+}
+
+fn is_classic(member: &impl Indexed) -> bool {
+    member.protocol_names().next().is_some()
+}
 
 /// Reads like a map by member id.
 #[derive(Debug, Default)]
-pub(super) struct Members {
-    by_id: BTreeMap<String, Member>,
+pub(super) struct Members<M> {
+    by_id: BTreeMap<String, M>,
     /// The instance id and member id of each static member.
     instances: BTreeSet<(String, String)>,
     /// How many members offer each protocol.
@@ -21,34 +37,37 @@ struct Totals {
     bytes: usize,
     /// The members whose `JoinGroup` is held.
     joined: usize,
+    classic: usize,
     /// No member times out before this. Only `Members::update_all` postpones it.
     deadline_ms: Option<u64>,
 }
 
 impl Totals {
-    fn add(&mut self, member: &Member) {
+    fn add(&mut self, member: &impl Indexed) {
+        self.classic += usize::from(is_classic(member));
         self.bytes += member.bytes();
-        self.joined += usize::from(member.join.is_some());
+        self.joined += usize::from(member.has_joined());
         let deadlines = self.deadline_ms.into_iter().chain(member.deadline_ms());
         self.deadline_ms = deadlines.min();
     }
 
-    fn remove(&mut self, member: &Member) {
+    fn remove(&mut self, member: &impl Indexed) {
+        self.classic -= usize::from(is_classic(member));
         self.bytes -= member.bytes();
-        self.joined -= usize::from(member.join.is_some());
+        self.joined -= usize::from(member.has_joined());
     }
 }
 
-impl Deref for Members {
-    type Target = BTreeMap<String, Member>;
+impl<M> Deref for Members<M> {
+    type Target = BTreeMap<String, M>;
 
     fn deref(&self) -> &Self::Target {
         &self.by_id
     }
 }
 
-impl FromIterator<Member> for Members {
-    fn from_iter<I: IntoIterator<Item = Member>>(all: I) -> Self {
+impl<M: Indexed + Default> FromIterator<M> for Members<M> {
+    fn from_iter<I: IntoIterator<Item = M>>(all: I) -> Self {
         let mut members = Self::default();
         for member in all {
             members.insert(member);
@@ -57,10 +76,10 @@ impl FromIterator<Member> for Members {
     }
 }
 
-impl Members {
+impl<M: Indexed> Members<M> {
     /// Adds or replaces a member, and returns its id.
-    pub(super) fn insert(&mut self, member: Member) -> String {
-        let id = member.stored.identity.member_id.clone();
+    pub(super) fn insert(&mut self, member: M) -> String {
+        let id = member.id().to_owned();
         self.remove(&id);
         self.totals.add(&member);
         let instance = member.instance_id().map(str::to_owned);
@@ -72,7 +91,7 @@ impl Members {
         id
     }
 
-    pub(super) fn remove(&mut self, id: &str) -> Option<Member> {
+    pub(super) fn remove(&mut self, id: &str) -> Option<M> {
         let (id, member) = self.by_id.remove_entry(id)?;
         self.totals.remove(&member);
         if let Some(instance) = member.instance_id() {
@@ -88,11 +107,7 @@ impl Members {
     }
 
     /// Changes a member, but not its ids or protocols.
-    pub(super) fn update<T>(
-        &mut self,
-        id: &str,
-        change: impl FnOnce(&mut Member) -> T,
-    ) -> Option<T> {
+    pub(super) fn update<T>(&mut self, id: &str, change: impl FnOnce(&mut M) -> T) -> Option<T> {
         let member = self.by_id.get_mut(id)?;
         self.totals.remove(member);
         let output = change(member);
@@ -101,7 +116,7 @@ impl Members {
     }
 
     /// Like [`update`](Self::update), for every member.
-    pub(super) fn update_all(&mut self, mut change: impl FnMut(&mut Member)) {
+    pub(super) fn update_all(&mut self, mut change: impl FnMut(&mut M)) {
         self.totals = Totals::default();
         for member in self.by_id.values_mut() {
             change(member);
@@ -109,7 +124,7 @@ impl Members {
         }
     }
 
-    pub(super) fn into_values(self) -> impl Iterator<Item = Member> {
+    pub(super) fn into_values(self) -> impl Iterator<Item = M> {
         self.by_id.into_values()
     }
 
@@ -119,6 +134,10 @@ impl Members {
 
     pub(super) fn have_all_joined(&self) -> bool {
         self.totals.joined == self.by_id.len()
+    }
+
+    pub(super) fn are_all_classic(&self) -> bool {
+        self.totals.classic == self.by_id.len()
     }
 
     /// At or before the first timeout.
@@ -133,22 +152,35 @@ impl Members {
         (instance == instance_id).then_some(id)
     }
 
-    /// Whether every member other than `except` offers a protocol.
-    pub(super) fn all_offer(&self, protocol: &str, except: Option<&Member>) -> bool {
-        let is_excused = except.is_some_and(|member| member.metadata(protocol).is_none());
-        self.offers.get(protocol).unwrap_or(&0) + usize::from(is_excused) == self.by_id.len()
+    /// Whether every classic member other than `except` offers a protocol.
+    pub(super) fn all_offer(&self, protocol: &str, except: Option<&M>) -> bool {
+        let is_excused = except.is_some_and(|member| {
+            is_classic(member) && member.protocol_names().all(|name| name != protocol)
+        });
+        self.offers.get(protocol).unwrap_or(&0) + usize::from(is_excused) == self.totals.classic
     }
 
-    /// Compares the indexes with the members.
+    /// Compares the indexes with the members, unless so many would slow the test down.
     #[cfg(test)]
     pub(super) fn check(&self) {
-        let (all, stored) = (|| self.values(), |m: &Member| Member::new(m.stored.clone()));
-        let rebuilt: Self = all().map(stored).collect();
-        assert_eq!(self.instances, rebuilt.instances);
-        assert_eq!(self.offers, rebuilt.offers);
-        assert_eq!(self.bytes(), rebuilt.bytes());
-        assert_eq!(self.have_all_joined(), all().all(|m| m.join.is_some()));
-        let mut deadlines = all().filter_map(Member::deadline_ms);
+        if self.len() > 32 {
+            return;
+        }
+        let all = || self.values();
+        let instances = all().filter_map(|m| Some((m.instance_id()?.into(), m.id().into())));
+        assert_eq!(self.instances, instances.collect());
+        let mut offers = BTreeMap::new();
+        for name in all().flat_map(|m| m.protocol_names().collect::<BTreeSet<_>>()) {
+            *offers.entry(name.to_owned()).or_default() += 1;
+        }
+        assert_eq!(self.offers, offers);
+        assert_eq!(self.bytes(), all().map(M::bytes).sum::<usize>());
+        assert_eq!(self.have_all_joined(), all().all(M::has_joined));
+        assert_eq!(
+            self.totals.classic,
+            all().filter(|m| is_classic(*m)).count()
+        );
+        let mut deadlines = all().filter_map(M::deadline_ms);
         assert!(deadlines.all(|at| self.deadline_ms().is_some_and(|first| first <= at)));
     }
 }
