@@ -8,10 +8,11 @@ use kafka_protocol::messages::alter_client_quotas_request::{EntityData, EntryDat
 use kafka_protocol::protocol::{Request, StrBytes};
 use sq_client::codec;
 use sq_protocol::read_frame;
-use tokio::io::{AsyncWriteExt, DuplexStream, duplex, split};
+use sq_security::Principal;
+use tokio::io::{AsyncWriteExt, DuplexStream, duplex};
 use tokio::sync::watch;
 
-use crate::server::serve_connection;
+use crate::server::serve_user;
 use crate::testing::TestBroker;
 
 pub(crate) struct Client {
@@ -24,13 +25,13 @@ pub(crate) struct Client {
 
 impl Client {
     pub(crate) fn connect(broker: &TestBroker, id: &'static str) -> Self {
+        Self::connect_as(broker, id, Principal::anonymous())
+    }
+
+    pub(crate) fn connect_as(broker: &TestBroker, id: &'static str, user: Principal) -> Self {
         let ((stream, theirs), broker) = (duplex(1 << 20), Arc::clone(broker));
         let stop = watch::Sender::new(false);
-        let running = stop.clone();
-        tokio::spawn(async move {
-            let ((reader, writer), stop) = (split(theirs), running.subscribe());
-            serve_connection(&broker, ([127, 0, 0, 1], 1).into(), reader, writer, stop).await
-        });
+        tokio::spawn(serve_user(broker, user, theirs, stop.clone()));
         let buffer = BytesMut::new();
         Self {
             id,

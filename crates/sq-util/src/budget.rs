@@ -5,17 +5,26 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
+use crate::accounts::{Account, Accounts, Charge};
+
 /// A shared byte budget. Waiters are served in order.
 #[derive(Clone, Debug)]
 pub struct Budget {
     free: Arc<Semaphore>,
     total: u32,
     waiting: Arc<AtomicUsize>,
+    accounts: Arc<Accounts>,
+    /// The user that this handle takes memory for.
+    user: Option<Arc<Account>>,
 }
 
 /// Bytes taken from a [`Budget`], released on drop.
 #[derive(Debug)]
-pub struct MemoryPermit(Option<OwnedSemaphorePermit>);
+pub struct MemoryPermit {
+    /// All but the headroom.
+    permit: Option<OwnedSemaphorePermit>,
+    charge: Charge,
+}
 
 impl Budget {
     /// A budget of `bytes`, at most 4 GiB less one byte.
@@ -28,6 +37,18 @@ impl Budget {
             free: Arc::new(Semaphore::new(permits)),
             total,
             waiting: Arc::default(),
+            accounts: Arc::default(),
+            user: None,
+        }
+    }
+
+    /// The same budget for one user, who may also take headroom while others fill it.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn of(&self, user: &str) -> Self {
+        Self {
+            user: Some(self.accounts.of(user)),
+            ..self.clone()
         }
     }
 
@@ -38,29 +59,44 @@ impl Budget {
         }
         let permits = self.permits(bytes);
         let _waiting = Waiting::new(&self.waiting);
-        // The semaphore is never closed.
-        MemoryPermit(
-            Arc::clone(&self.free)
-                .acquire_many_owned(permits)
-                .await
-                .ok(),
-        )
+        tokio::select! {
+            biased;
+            // The semaphore is never closed.
+            permit = Arc::clone(&self.free).acquire_many_owned(permits) => {
+                permit.map_or(MemoryPermit::nothing(), |permit| self.charged(permit))
+            }
+            Some(held) = Box::pin(self.take_headroom(bytes)) => held,
+        }
     }
 
     /// Reserves `bytes` without waiting.
     pub fn try_take(&self, bytes: usize) -> Option<MemoryPermit> {
-        let permits = self.permits(bytes);
-        Arc::clone(&self.free)
-            .try_acquire_many_owned(permits)
-            .ok()
-            .map(|permit| MemoryPermit(Some(permit)))
+        match Arc::clone(&self.free).try_acquire_many_owned(self.permits(bytes)) {
+            Ok(permit) => Some(self.charged(permit)),
+            Err(_) => self.try_take_headroom(bytes),
+        }
     }
 
     /// Reserves `bytes` without waiting, if at least `rest` would remain free.
     pub fn try_take_leaving(&self, bytes: usize, rest: usize) -> Option<MemoryPermit> {
-        (self.free_bytes() >= bytes.saturating_add(rest))
-            .then(|| self.try_take(bytes))
-            .flatten()
+        if self.free.available_permits() >= bytes.saturating_add(rest) {
+            self.try_take(bytes)
+        } else {
+            self.try_take_headroom(bytes)
+        }
+    }
+
+    /// Makes `held` cover `bytes`, or the whole budget if that is less. Fails rather than waits.
+    #[doc(hidden)]
+    pub fn try_resize(&self, held: &mut MemoryPermit, bytes: usize) -> bool {
+        held.shrink_to(bytes);
+        match bytes.min(self.total_bytes()).saturating_sub(held.bytes()) {
+            0 => true,
+            missing => self
+                .try_take(missing)
+                .map(|more| held.merge(more))
+                .is_some(),
+        }
     }
 
     /// The total size.
@@ -70,12 +106,51 @@ impl Budget {
 
     /// The free bytes; zero while there are waiters.
     pub fn free_bytes(&self) -> usize {
-        self.free.available_permits()
+        let allowance = self.user.as_ref().map_or(0, |user| {
+            user.allowance(self.total_bytes(), self.accounts.used_headroom_bytes())
+        });
+        self.free.available_permits().max(allowance)
+    }
+
+    /// The bytes in use, with those of the headroom.
+    #[doc(hidden)]
+    pub fn used_bytes(&self) -> usize {
+        self.total_bytes() - self.free.available_permits() + self.accounts.used_headroom_bytes()
     }
 
     /// Whether there are waiters.
     pub fn is_wanted(&self) -> bool {
         self.waiting.load(Ordering::Relaxed) > 0
+    }
+
+    fn charged(&self, permit: OwnedSemaphorePermit) -> MemoryPermit {
+        MemoryPermit {
+            charge: Charge::new(self.user.as_ref(), permit.num_permits()),
+            permit: Some(permit),
+        }
+    }
+
+    fn try_take_headroom(&self, bytes: usize) -> Option<MemoryPermit> {
+        let charge = self
+            .user
+            .as_ref()?
+            .take_headroom(self.total_bytes(), bytes)?;
+        Some(MemoryPermit {
+            permit: None,
+            charge,
+        })
+    }
+
+    /// A user's further requests wait for its own headroom, rather than only behind everybody else.
+    async fn take_headroom(&self, bytes: usize) -> Option<MemoryPermit> {
+        let wake = &self.user.as_ref()?.wake;
+        loop {
+            wake.notified().await;
+            if let Some(held) = self.try_take_headroom(bytes) {
+                wake.notify_one();
+                return Some(held);
+            }
+        }
     }
 
     fn permits(&self, bytes: usize) -> u32 {
@@ -102,31 +177,36 @@ impl Drop for Waiting<'_> {
 impl MemoryPermit {
     /// An empty permit.
     pub const fn nothing() -> Self {
-        Self(None)
+        Self {
+            permit: None,
+            charge: Charge::NONE,
+        }
     }
 
     /// The size of the permit.
     pub fn bytes(&self) -> usize {
-        self.0.as_ref().map_or(0, OwnedSemaphorePermit::num_permits)
+        self.charge.bytes()
     }
 
     /// Releases all but `bytes`.
     pub fn shrink_to(&mut self, bytes: usize) {
-        let excess = self.bytes().saturating_sub(bytes);
-        if let Some(permit) = &mut self.0 {
-            drop(permit.split(excess));
+        self.charge.resize(self.bytes().min(bytes));
+        let kept = self.bytes() - self.charge.headroom_bytes();
+        if let Some(permit) = &mut self.permit {
+            drop(permit.split(permit.num_permits() - kept));
         }
     }
 
     /// Whether the permit belongs to `budget`.
     pub fn is_of(&self, budget: &Budget) -> bool {
         let of = |permit: &OwnedSemaphorePermit| Arc::ptr_eq(permit.semaphore(), &budget.free);
-        self.0.as_ref().is_some_and(of)
+        self.permit.as_ref().is_some_and(of)
     }
 
     /// Merges a permit of the same budget into this one.
     pub fn merge(&mut self, other: Self) {
-        match (&mut self.0, other.0) {
+        self.charge.merge(other.charge);
+        match (&mut self.permit, other.permit) {
             (Some(mine), Some(theirs)) => mine.merge(theirs),
             (mine @ None, theirs) => *mine = theirs,
             (Some(_), None) => {}
@@ -137,6 +217,45 @@ impl MemoryPermit {
 #[cfg(test)]
 mod tests {
     use super::{Budget, MemoryPermit};
+
+    #[test]
+    fn a_full_budget_has_headroom_only_for_other_users() {
+        let budget = Budget::new(800);
+        let [large, first, second] = ["large", "first", "second"].map(|user| budget.of(user));
+        let mut small = first.try_take(10).unwrap();
+        let rest = large.try_take(790).unwrap();
+        assert!(large.try_take(1).is_none() && budget.try_take(1).is_none());
+        assert!(first.try_take(46).is_none());
+        small.merge(first.try_take_leaving(45, 100).unwrap());
+        assert_eq!(
+            (first.free_bytes(), second.free_bytes(), budget.used_bytes()),
+            (0, 27, 845)
+        );
+        small.shrink_to(5);
+        assert_eq!((budget.free_bytes(), budget.used_bytes()), (5, 795));
+        drop((small, rest));
+        assert_eq!((budget.used_bytes(), budget.accounts.held_bytes()), (0, 0));
+        assert_eq!(large.try_take(800).unwrap().bytes(), 800);
+    }
+
+    #[test]
+    fn a_waiter_takes_the_headroom_that_its_user_returns() {
+        let budget = Budget::new(800);
+        let [large, small] = ["large", "small"].map(|user| budget.of(user));
+        let (_all, first) = (large.try_take(800), small.try_take(50));
+        let (mut earlier, mut later) = (Box::pin(large.take(1)), Box::pin(small.take(50)));
+        let cx = &mut std::task::Context::from_waker(std::task::Waker::noop());
+        assert!(earlier.as_mut().poll(cx).is_pending() && later.as_mut().poll(cx).is_pending());
+        drop(first);
+        assert!(earlier.as_mut().poll(cx).is_pending() && later.as_mut().poll(cx).is_ready());
+    }
+
+    #[test]
+    fn budgets_keep_their_auto_traits() {
+        use std::panic::{RefUnwindSafe, UnwindSafe};
+        fn check<T: RefUnwindSafe + UnwindSafe + Send + Sync + Unpin>() {}
+        check::<(Budget, MemoryPermit, crate::request_memory::RequestMemory)>();
+    }
 
     #[test]
     fn permits_shrink_merge_and_are_released_on_drop() {

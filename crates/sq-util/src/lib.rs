@@ -2,6 +2,8 @@
 //!
 //! This crate is internal. Only the items that `sq-broker` re-exports are stable.
 
+#[doc(hidden)]
+pub mod accounts;
 pub mod atomic_file;
 pub mod budget;
 mod compat;

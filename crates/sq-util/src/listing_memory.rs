@@ -5,7 +5,7 @@
 //! not hold up metadata.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 
 use crate::budget::{Budget, MemoryPermit};
 
@@ -29,7 +29,7 @@ pub struct ListingMemory {
     clients: Budget,
     admins: Budget,
     /// By API key, so that a stalled coordinator holds up only the listings that need it.
-    turns: Mutex<BTreeMap<i16, Budget>>,
+    turns: Arc<Mutex<BTreeMap<i16, Budget>>>,
 }
 
 impl ListingMemory {
@@ -37,7 +37,15 @@ impl ListingMemory {
         Self {
             clients: Budget::new(pool_bytes),
             admins: Budget::new(pool_bytes),
-            turns: Mutex::default(),
+            turns: Arc::default(),
+        }
+    }
+
+    pub(crate) fn of(&self, user: &str) -> Self {
+        Self {
+            clients: self.clients.of(user),
+            admins: self.admins.of(user),
+            turns: Arc::clone(&self.turns),
         }
     }
 

@@ -53,6 +53,18 @@ impl RequestMemory {
         }
     }
 
+    /// The same memory for one user.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn of(&self, user: &str) -> Self {
+        Self {
+            common: self.common.of(user),
+            reserve: self.reserve.clone(),
+            elements: self.elements.of(user),
+            listings: self.listings.of(user),
+        }
+    }
+
     #[doc(hidden)]
     pub const fn listings(&self) -> &ListingMemory {
         &self.listings

@@ -10,6 +10,7 @@ use sq_protocol::ResponseError as E;
 use sq_protocol::batch::BatchBuilder;
 use sq_protocol::share::{ACCEPT, RECORD_LIMIT, REJECT, RELEASE, RENEW};
 use sq_remote::Faults;
+use sq_security::Principal;
 use uuid::Uuid;
 
 use super::*;
@@ -575,4 +576,97 @@ async fn one_connection_cannot_use_up_the_memory_of_sessions() {
         worker.try_fetch(1, 0).await,
         Err(E::ShareSessionLimitReached)
     );
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_session_that_cannot_grow_finishes_its_records() {
+    let cluster = Cluster::with_queue(1, EARLIEST, &[]).await;
+    cluster.add(3).await;
+    let mut worker = cluster.worker("a").await;
+    assert_eq!(worker.fetch(2).await, [(0, 1, 1)]);
+    let memory = &cluster.brokers[&1].shares.memory;
+    let rest = memory.try_take(memory.free_bytes());
+    worker.partitions.push(1);
+    worker.session.acknowledge((worker.topic, 0), 0..=0, ACCEPT);
+    assert_eq!(worker.fetch(1).await, []);
+    assert_eq!(worker.send(1..=1, ACCEPT).await, Ok(()));
+    assert_eq!(
+        worker.try_fetch(1, 0).await,
+        Err(E::ShareSessionLimitReached)
+    );
+    drop(rest);
+    assert_eq!(cluster.worker("a").await.fetch(9).await, [(2, 2, 1)]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_backlog_of_large_batches_leaves_half_of_the_fetch_memory() {
+    let mut cluster = Cluster {
+        settings: "group.share_auto_offset_reset = 'earliest'
+limits.fetch_memory_bytes = 400000\nlimits.max_fetch_bytes = 400000",
+        is_standalone: true,
+        ..Cluster::default()
+    };
+    cluster.boot(&[1]).await;
+    cluster.create(24, 1, &[]).await;
+    for partition in 0..24 {
+        cluster.append(1, partition, batch(None, 1, 40_000)).await;
+    }
+    let (mut worker, memory) = (cluster.worker("a").await, &cluster.brokers[&1].fetch_memory);
+    worker.partitions = (0..24).collect();
+    let mut delivered = 0;
+    for _ in 0..60 {
+        delivered += worker.try_fetch(1, 0).await.unwrap().len();
+        SystemClock.sleep(Duration::from_millis(100)).await;
+        assert!(memory.used_bytes() <= 200_000 && !memory.is_wanted());
+    }
+    assert_eq!(delivered, 24);
+    // A batch that is larger than the whole memory is still delivered.
+    cluster.append(1, 0, batch(None, 1, 500_000)).await;
+    assert_eq!(worker.fetch(1).await, [(1, 1, 1)]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_user_that_holds_every_pool_stops_no_other() {
+    use futures_util::FutureExt;
+    use sq_util::request_memory::SMALL_BYTES;
+
+    for brokers in [1, 3] {
+        let cluster = Cluster::with_queue(brokers, EARLIEST, &[]).await;
+        cluster.add(1).await;
+        let (mut worker, broker) = (cluster.worker("a").await, &cluster.brokers[&1]);
+        let pools = [
+            &broker.shares.memory,
+            &broker.fetch_memory,
+            &broker.fetch_session_memory,
+        ];
+        let mut held =
+            Vec::from(pools.map(|pool| pool.of("User:large").try_take(usize::MAX).unwrap()));
+        worker.client = Client::connect_as(broker, "a", Principal::user("large"));
+        assert_eq!(
+            worker.try_fetch(1, 0).await,
+            Err(E::ShareSessionLimitReached)
+        );
+        let requests = broker.request_memory.of("User:large");
+        held.push(requests.take_for_elements(usize::MAX).await);
+        held.extend(std::iter::from_fn(|| {
+            let mut more = MemoryPermit::nothing();
+            requests
+                .grow(&SystemClock, &mut more, SMALL_BYTES, SMALL_BYTES)
+                .now_or_never()?;
+            Some(more)
+        }));
+        let mut other = cluster.worker("b").await;
+        assert_eq!(other.fetch(1).await, [(0, 0, 1)]);
+        let topic = FetchTopic::default()
+            .with_topic(text("t").into())
+            .with_partitions(vec![
+                FetchPartition::default().with_partition_max_bytes(1 << 20),
+            ]);
+        let request = FetchRequest::default()
+            .with_session_epoch(0)
+            .with_topics(vec![topic]);
+        let response = other.client.call(12, &request).await;
+        let records = response.responses[0].partitions[0].records.as_ref();
+        assert!(response.session_id != 0 && !records.unwrap().is_empty());
+    }
 }

@@ -15,6 +15,8 @@ use super::transactions::TransactionMachine;
 
 /// A round frees this share of the limit beyond what is needed, so that few requests wait for one.
 const SPARE_DIVISOR: usize = 64;
+/// A user with at most this share of the limit keeps its ids.
+const SMALL_USER_DIVISOR: usize = 16;
 /// The most that one round frees: about 2,000 ids of usual length.
 const MAX_ROUND_BYTES: usize = 1 << 20;
 /// How long a request waits for a round before its client is asked to retry.
@@ -52,8 +54,16 @@ impl TransactionCoordinator {
             return Ok(());
         }
         let wanted = (missing() + limit / SPARE_DIVISOR).min(MAX_ROUND_BYTES);
-        let idle =
-            self.inspect_shards(move |shard| shard.machine.transactions.oldest_idle(&keep, wanted));
+        // If small users fill the memory together, their ids must make room too.
+        let small = limit / SMALL_USER_DIVISOR;
+        let are_few = self.env.accounts.held_by_small_users(small) <= limit / 2;
+        let spared = if are_few { small } else { 0 };
+        let idle = self.inspect_shards(move |shard| {
+            shard
+                .machine
+                .transactions
+                .oldest_idle(&keep, wanted, spared)
+        });
         let chosen: Arc<[IdleId]> = IdleId::oldest(idle.await, wanted).into();
         if chosen.iter().map(|idle| idle.bytes).sum::<usize>() < missing().min(wanted) {
             return Err(ResponseError::PolicyViolation);

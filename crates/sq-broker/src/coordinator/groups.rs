@@ -21,8 +21,9 @@ use sq_coordinator::share;
 use sq_meta::internal::AclVersion;
 use sq_protocol::batch::decoding::Decoding;
 use sq_roll::internal::ExpiryClock;
-use sq_security::Security;
+use sq_security::{Principal, Security};
 use sq_sim::{Clock, FileSystem};
+use sq_util::accounts::{Accounts, Charge};
 use sq_util::quote::quote;
 use tokio::sync::oneshot;
 
@@ -99,6 +100,10 @@ impl Machine for GroupMachine {
         self.groups.bytes()
     }
 
+    fn charge(&mut self, id: &str) -> Option<&mut Charge> {
+        self.groups.charge(id)
+    }
+
     fn snapshot_next(&self, after: Option<&str>) -> Option<(String, Vec<Vec<u8>>)> {
         let (id, records) = self.groups.snapshot_next(after)?;
         Some((id, records.iter().map(Record::to_value).collect()))
@@ -148,6 +153,7 @@ impl Shard<GroupMachine> {
             topics: &*topics,
             topics_version: self.machine.topics_version,
             free_bytes: self.free_bytes(),
+            finishing_bytes: self.finishing_bytes(),
             require_feature: &|feature| self.env.host.require_feature(feature),
             rng: &mut self.machine.rng,
             effects: Effects::default(),
@@ -191,7 +197,9 @@ impl Shard<GroupMachine> {
             }
             Matches::none_from(u64::MAX)
         });
-        self.transition(|groups, cx| groups.finish_match_job(cx, job, &matches));
+        self.run_for(&job.group_id, None, |shard| {
+            shard.transition(|groups, cx| groups.finish_match_job(cx, job, &matches));
+        });
     }
 
     pub(crate) fn join(
@@ -297,6 +305,7 @@ impl GroupCoordinator {
             },
             host,
             used_bytes: 0.into(),
+            accounts: Accounts::default(),
             memory_warnings: sq_util::log_throttle::LogThrottle::default(),
         };
         Self::new(env, seed)
@@ -310,6 +319,21 @@ impl GroupCoordinator {
     ) -> Queued<T> {
         let (job, response) = durable(step);
         Queued(self.send(group_id, job).await.map(|()| response))
+    }
+
+    /// Like [`submit`](Self::submit), for a request that may take memory. The group then counts toward `user`.
+    pub(crate) async fn submit_as<T: Send + 'static>(
+        &self,
+        user: &Principal,
+        group_id: &str,
+        step: impl FnOnce(&mut Groups, &mut Context<'_>) -> T + Send + 'static,
+    ) -> Queued<T> {
+        let queued = self.submit_job_as(Some(user), group_id, |shard, reply| {
+            if let Some(output) = shard.transition(step) {
+                shard.respond(reply, output);
+            }
+        });
+        queued.await
     }
 
     /// Serves the leader of a share group's partition, if this broker is the coordinator.

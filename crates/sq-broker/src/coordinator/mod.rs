@@ -26,6 +26,7 @@ use lifecycle::ShardHandle;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use shard::{Env, Job, Machine, Shard};
+use sq_security::Principal;
 use sq_util::log_throttle::LogThrottle;
 pub(crate) use state_log::InlineFlush;
 use tokio::sync::oneshot;
@@ -137,8 +138,22 @@ impl<M: Machine> Coordinator<M> {
         key: &str,
         job: impl FnOnce(&mut Shard<M>, oneshot::Sender<T>) + Send + 'static,
     ) -> Queued<T> {
+        self.submit_job_as(None, key, job).await
+    }
+
+    /// Like [`submit_job`](Self::submit_job). With `user`, the key's memory counts toward that user from now on.
+    pub(crate) async fn submit_job_as<T: Send + 'static>(
+        &self,
+        user: Option<&Principal>,
+        key: &str,
+        job: impl FnOnce(&mut Shard<M>, oneshot::Sender<T>) + Send + 'static,
+    ) -> Queued<T> {
         let (reply, response) = oneshot::channel();
-        let sent = self.send(key, Box::new(|shard| job(shard, reply))).await;
+        let (user, own_key) = (user.cloned(), key.to_owned());
+        let job = move |shard: &mut Shard<M>| {
+            shard.run_for(&own_key, user.as_ref(), |shard| job(shard, reply));
+        };
+        let sent = self.send(key, Box::new(job)).await;
         Queued(sent.map(|()| response))
     }
 

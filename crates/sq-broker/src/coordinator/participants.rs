@@ -8,6 +8,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use futures_util::future::join_all;
 use futures_util::{StreamExt, stream};
+use parking_lot::Mutex;
 use sq_coordinator::transaction::{Answer, Call, Markers, Participant};
 use sq_meta::internal::ARCHIVE_LEVEL;
 use sq_meta::{BrokerId, TopicId};
@@ -16,7 +17,7 @@ use sq_protocol::batch::Marker;
 use sq_replication::internal::{Codec, Service};
 use sq_replication::peer::Lane;
 use sq_sim::task::{Backoff, timeout};
-use sq_sim::{Clock, FileSystem};
+use sq_sim::{Clock, FileSystem, Instant};
 use tokio::sync::Semaphore;
 
 use super::GroupCoordinator;
@@ -34,6 +35,9 @@ pub(super) static SERVICE: Service<Call, Answer> = Service {
 pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// The markers that a broker writes at once. A write takes far more memory than its participant.
 pub(super) const MAX_MARKER_WRITES: usize = 16_384;
+/// The markers that a broker writes to partitions without room for their producer. A transaction must
+/// end, and at this rate they add about 30 MB until they expire after 15 minutes.
+const EXTRA_MARKERS_PER_SECOND: u32 = 256;
 const MIN_BACKOFF: Duration = Duration::from_millis(10);
 const MAX_BACKOFF: Duration = Duration::from_millis(500);
 const WARN_INTERVAL: Duration = Duration::from_mins(1);
@@ -54,6 +58,8 @@ pub(super) struct BrokerParticipants<F: FileSystem> {
     pub(super) groups: Arc<GroupCoordinator>,
     pub(super) clock: Arc<dyn Clock>,
     pub(super) writes: Semaphore,
+    /// The start of the current second, and its extra markers.
+    pub(super) extra_markers: Mutex<(Instant, u32)>,
 }
 
 impl<F: FileSystem> BrokerParticipants<F> {
@@ -75,17 +81,30 @@ impl<F: FileSystem> BrokerParticipants<F> {
         self.groups.leader(group_id)
     }
 
+    fn admit_extra_marker(&self) -> bool {
+        let (since, count) = &mut *self.extra_markers.lock();
+        let now = self.clock.now();
+        if now >= *since + Duration::from_secs(1) {
+            (*since, *count) = (now, 0);
+        }
+        *count = count.saturating_add(1);
+        *count <= EXTRA_MARKERS_PER_SECOND
+    }
+
     async fn write_one(&self, participant: &Participant, marker: Marker) -> Option<()> {
         let Some(group_id) = &participant.group_id else {
             let partition = self.partition(participant);
-            let partition = partition.filter(|p| p.has_room_for(marker.producer_id))?;
+            let partition = partition
+                .filter(|p| p.has_room_for(marker.producer_id) || self.admit_extra_marker())?;
             // Retention goes by this time, and this broker's clock may be behind.
             let now_ms = self.topics.upgrade()?.expiry_clock().latest_ms();
             return partition.write_marker(marker, now_ms).await.ok();
         };
         let id = group_id.clone();
         let queued = self.groups.submit_job(group_id, move |shard, reply| {
-            if shard.transition(|groups, cx| groups.end_transaction(cx, &id, marker)) == Some(true)
+            if shard
+                .transition(|groups, cx| groups.end_transaction(cx, &id, marker))
+                .is_some()
             {
                 // A repeat writes nothing, and its original may not be synced.
                 shard.confirm();

@@ -4,8 +4,8 @@
 //! append fails, the shard is dropped with all waiting responses, so no client sees lost state.
 
 use std::collections::VecDeque;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use anyhow::Result;
@@ -13,7 +13,9 @@ use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use rand::rngs::StdRng;
+use sq_security::Principal;
 use sq_sim::{Clock, Instant};
+use sq_util::accounts::{self, Accounts, Charge};
 use sq_util::log_throttle::LogThrottle;
 use tokio::sync::{mpsc, oneshot};
 
@@ -25,6 +27,8 @@ const SNAPSHOT_AFTER_BYTES: usize = 512 << 10;
 
 /// Requests wait while more than this is queued for the log.
 const MAX_QUEUED_BYTES: usize = 16 << 20;
+
+static ANONYMOUS: LazyLock<Principal> = LazyLock::new(Principal::anonymous);
 
 pub(super) type Job<M> = Box<dyn FnOnce(&mut Shard<M>) + Send>;
 
@@ -47,6 +51,8 @@ pub(crate) trait Machine: Sized + Send + 'static {
     fn expire(shard: &mut Shard<Self>);
     /// Estimated memory use.
     fn bytes(&self) -> usize;
+    /// One key's part of that.
+    fn charge(&mut self, key: &str) -> Option<&mut Charge>;
     /// The first key after `after`, and the record values of its whole state.
     fn snapshot_next(&self, after: Option<&str>) -> Option<(String, Vec<Vec<u8>>)>;
 }
@@ -67,6 +73,8 @@ pub(super) struct Env<M: Machine> {
     pub(super) host: Arc<dyn Host>,
     pub(super) shared: M::Shared,
     pub(super) used_bytes: AtomicUsize,
+    /// The keys of anonymous clients, and those not used since their load, are in no account.
+    pub(super) accounts: Accounts,
     pub(super) memory_warnings: LogThrottle,
 }
 
@@ -94,6 +102,8 @@ pub(crate) struct Shard<M: Machine> {
     loaded_at: Instant,
     /// This shard's share of `Env::used_bytes`.
     used_bytes: usize,
+    /// What the user of the running job holds, if the job is for one key.
+    user_bytes: Option<usize>,
     /// Background work. It ends with the shard.
     pub(super) tasks: FuturesUnordered<BoxFuture<'static, Job<M>>>,
     /// Responses, each with the offset up to which the log must be committed first.
@@ -118,6 +128,7 @@ impl<M: Machine> Shard<M> {
             needs_barrier: true,
             snapshot: Snapshot::Idle,
             used_bytes: 0,
+            user_bytes: None,
             tasks: FuturesUnordered::new(),
             responses: VecDeque::new(),
         };
@@ -189,6 +200,43 @@ impl<M: Machine> Shard<M> {
         u64::try_from((self.env.clock.now() - self.loaded_at).as_millis()).unwrap_or(u64::MAX)
     }
 
+    /// Runs a job with the memory that the user of `key` may take. With `user`, the key becomes that user's.
+    pub(super) fn run_for(
+        &mut self,
+        key: &str,
+        user: Option<&Principal>,
+        job: impl FnOnce(&mut Self),
+    ) {
+        let accounts = &self.env.accounts;
+        let account = match user {
+            Some(user) => (*user != *ANONYMOUS).then(|| accounts.of(user.as_str())),
+            None => self.machine.charge(key).and_then(|c| c.account().cloned()),
+        };
+        self.user_bytes = Some(match &account {
+            Some(account) => account.held_bytes(),
+            None => self
+                .env
+                .used_bytes
+                .load(Relaxed)
+                .saturating_sub(accounts.held_bytes()),
+        });
+        job(self);
+        self.user_bytes = None;
+        if let Some(charge) = user.and_then(|_| self.machine.charge(key))
+            && charge.account().map(Arc::as_ptr) != account.as_ref().map(Arc::as_ptr)
+        {
+            *charge = Charge::new(account.as_ref(), charge.bytes());
+        }
+    }
+
+    /// Work that has begun may use half of the headroom, whoever its user is.
+    pub(super) fn finishing_bytes(&self) -> usize {
+        let (used, limit) = (self.env.used_bytes.load(Relaxed), self.env.log.memory_bytes);
+        limit
+            .saturating_add(accounts::headroom_bytes(limit) / 2)
+            .saturating_sub(used)
+    }
+
     pub(super) fn free_bytes(&self) -> usize {
         let (used, limit) = (self.env.used_bytes.load(Relaxed), self.env.log.memory_bytes);
         let warnings = &self.env.memory_warnings;
@@ -200,7 +248,9 @@ impl<M: Machine> Shard<M> {
                 M::NAME
             );
         }
-        limit.saturating_sub(used)
+        let ceiling = limit.saturating_add(accounts::headroom_bytes(limit));
+        let own = self.user_bytes.unwrap_or(used);
+        accounts::allowance(ceiling.saturating_sub(used), own, used).max(limit.saturating_sub(used))
     }
 
     /// Queues the records of a transition, and accounts for its memory.

@@ -13,8 +13,10 @@ use sq_coordinator::transaction::{
     Answer, Call, Context, Effects, Record, Refusal, Transactions, Verify,
 };
 use sq_meta::internal::ARCHIVE_LEVEL;
+use sq_security::Principal;
 use sq_sim::FileSystem;
 use sq_sim::task::{self, timeout};
+use sq_util::accounts::{Accounts, Charge};
 use sq_util::log_throttle::LogThrottle;
 use tokio::sync::{Semaphore, oneshot};
 
@@ -86,6 +88,10 @@ impl Machine for TransactionMachine {
         self.transactions.bytes()
     }
 
+    fn charge(&mut self, id: &str) -> Option<&mut Charge> {
+        self.transactions.charge(id)
+    }
+
     fn snapshot_next(&self, after: Option<&str>) -> Option<(String, Vec<Vec<u8>>)> {
         let record = self.transactions.iter(after).next()?;
         Some((record.id.clone(), vec![record.to_value()]))
@@ -128,7 +134,7 @@ impl Shard<TransactionMachine> {
         self.transition(|transactions, cx| transactions.complete(cx, id, number));
         for (request, reply) in self.machine.waiting.remove(id).unwrap_or_default() {
             if self.has_room() {
-                self.verify((request, reply));
+                self.run_for(id, None, |shard| shard.verify((request, reply)));
             } else {
                 drop(reply.send(Err(ResponseError::ConcurrentTransactions.into())));
             }
@@ -146,6 +152,7 @@ impl Shard<TransactionMachine> {
                 waiting.retain(|(_, reply)| !reply.is_closed());
                 return waiting.push((Arc::downgrade(&request), reply));
             }
+            Ok(_) if request.confirms => self.confirm(),
             // A stale number opens nothing that its marker will not end.
             Ok(answer) if !answer.accepted.contains(&false) && self.log.has_lease() => {}
             // A refusal is fatal to the producer.
@@ -164,6 +171,7 @@ impl TransactionCoordinator {
         let participants = BrokerParticipants {
             topics: Arc::downgrade(topics),
             groups: Arc::clone(groups),
+            extra_markers: (groups.env.clock.now(), 0).into(),
             writes: Semaphore::new(MAX_MARKER_WRITES),
             clock: Arc::clone(&groups.env.clock),
         };
@@ -188,6 +196,7 @@ impl TransactionCoordinator {
                 evictions: Evictions::default(),
             },
             used_bytes: 0.into(),
+            accounts: Accounts::default(),
             memory_warnings: LogThrottle::default(),
         };
         let coordinator = Arc::new(Self::new(env, 0));
@@ -218,10 +227,11 @@ impl TransactionCoordinator {
     /// Runs a transition. Its output is released once the log has confirmed the state that it saw.
     pub(crate) async fn run<T: Send + 'static>(
         &self,
+        user: &Principal,
         id: &str,
         step: impl FnOnce(&mut Transactions, &mut Context<'_>) -> T + Send + 'static,
     ) -> Result<T, ResponseError> {
-        let queued = self.submit_job(id, |shard, reply| {
+        let queued = self.submit_job_as(Some(user), id, |shard, reply| {
             let output = shard.transition(step);
             shard.confirm();
             shard.respond(reply, output);

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use kafka_protocol::protocol::StrBytes;
 use sq_protocol::ResponseError;
 use sq_protocol::table::ApiId;
-use sq_security::Session;
+use sq_security::{Principal, Session};
 use sq_util::budget::MemoryPermit;
 use tokio::sync::watch;
 
@@ -32,6 +32,10 @@ pub(crate) struct RequestContext {
 }
 
 impl RequestContext {
+    pub(super) fn user(&self) -> &Principal {
+        &self.session.principal
+    }
+
     pub(super) fn listener(&self) -> Option<&str> {
         self.session.listener.as_deref()
     }

@@ -99,6 +99,7 @@ pub(crate) async fn dispatch<'a, F: FileSystem>(
             Started::Concurrent(Box::pin(async move {
                 let authorizer = || Authorizer::new(&broker.security, &context.session);
                 let client = fetch::Client {
+                    user: context.session.principal.as_str(),
                     meter: context.meter.as_deref(),
                     listener: context.session.listener.as_deref(),
                 };
@@ -113,14 +114,24 @@ pub(crate) async fn dispatch<'a, F: FileSystem>(
             concurrent!(list_offsets::handle(&broker, caller.turn(), version, r))
         }
         R::OffsetForLeaderEpoch(r) => in_turn!(offset_for_leader_epoch::handle(&broker, r)),
-        R::InitProducerId(r) => concurrent!(init_producer_id::handle(&broker, version, &r)),
+        R::InitProducerId(r) => concurrent!(init_producer_id::handle(
+            &broker,
+            context.user(),
+            version,
+            &r
+        )),
         R::DeleteRecords(r) => in_order!(delete_records::handle(&broker, r)),
 
         // Transactions. A decision follows the connection's earlier writes.
         R::AddPartitionsToTxn(r) => later!(transaction::add_partitions(&broker, version, r)),
         R::AddOffsetsToTxn(r) => later!(transaction::add_offsets(&broker, version, r)),
-        R::TxnOffsetCommit(r) => later!(transaction::offsets::commit(&broker, version, r)),
-        R::EndTxn(r) => later!(transaction::end(&broker, version, r)),
+        R::TxnOffsetCommit(r) => later!(transaction::offsets::commit(
+            &broker,
+            context.user(),
+            version,
+            r
+        )),
+        R::EndTxn(r) => later!(transaction::end(&broker, context.user(), version, r)),
         R::WriteTxnMarkers(r) => later!(transaction::admin::abort(&broker, &context.session, r)),
         R::DescribeProducers(r) => later!(transaction::admin::describe_producers(&broker, r)),
         R::DescribeTransactions(r) => later!(transaction::admin::describe(&broker, r)),
@@ -223,7 +234,7 @@ pub(crate) async fn dispatch<'a, F: FileSystem>(
         R::ShareGroupHeartbeat(r) => later!(share::admin::heartbeat(&broker, &context, r)),
         R::ShareGroupDescribe(r) => later!(share::admin::describe(&broker, r)),
         R::DescribeShareGroupOffsets(r) => later!(share::admin::describe_offsets(&broker, r)),
-        R::AlterShareGroupOffsets(r) => later!(share::admin::alter_offsets(&broker, r)),
+        R::AlterShareGroupOffsets(r) => later!(share::admin::alter_offsets(&broker, &context, r)),
         R::DeleteShareGroupOffsets(r) => later!(share::admin::delete_offsets(&broker, r)),
     }
 }

@@ -10,12 +10,7 @@ use crate::metrics::Exposition;
 
 pub(super) fn export<F: FileSystem>(broker: &Broker<F>, out: &mut Exposition) {
     let (settings, listings) = (&broker.settings, broker.request_memory.listings());
-    let usage = |budget: &Budget| {
-        (
-            budget.total_bytes() - budget.free_bytes(),
-            budget.total_bytes(),
-        )
-    };
+    let usage = |budget: &Budget| (budget.used_bytes(), budget.total_bytes());
     let producer_bytes = producers::used_bytes(&broker.topics.current());
     let cache = broker.topics.tail_cache();
     let pools = [

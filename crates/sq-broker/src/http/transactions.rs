@@ -111,12 +111,13 @@ fn a_listing_is_bounded_and_starts_with_open_transactions() {
             timeout_ms: 1_000,
             current: None,
         };
+        let user = sq_security::Principal::anonymous();
         for number in 0..60 {
             let id = format!("{number:030000}");
             let key = id.clone();
-            let step = broker
-                .transactions
-                .run(&id, move |all, cx| all.init(cx, &key, init, Some(number)));
+            let step = broker.transactions.run(&user, &id, move |all, cx| {
+                all.init(cx, &key, init, Some(number))
+            });
             let producer = step.await.unwrap().unwrap();
             let participants = vec![Participant::group("g")];
             let adds = number >= 55;
@@ -127,6 +128,7 @@ fn a_listing_is_bounded_and_starts_with_open_transactions() {
                     producer,
                     participants,
                     adds,
+                    confirms: false,
                 })
                 .await
                 .unwrap();

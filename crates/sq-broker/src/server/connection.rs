@@ -17,7 +17,7 @@ use sq_protocol::table::ApiId;
 use sq_security::{Principal, Session};
 use sq_sim::FileSystem;
 use sq_util::budget::{Budget, MemoryPermit};
-use sq_util::request_memory::SMALL_BYTES;
+use sq_util::request_memory::{RequestMemory, SMALL_BYTES};
 use sq_util::work_timer::WorkTimer;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::watch;
@@ -163,6 +163,8 @@ pub(super) struct Connection<F: FileSystem> {
     ahead: Arc<ReadAhead>,
     /// Bytes of this connection's requests in flight.
     memory: Budget,
+    /// The broker's request memory, as this connection's user may take it.
+    pub(super) node_memory: Box<RequestMemory>,
     responses: ResponseQueue<F>,
     metering: Metering,
     share_sessions: Arc<Sessions>,
@@ -183,6 +185,28 @@ pub async fn serve_connection<F: FileSystem>(
     let client = (Session::anonymous(peer), &*activity);
     let served = Box::pin(serve(broker, client, reader, writer, stop)).await;
     served.map_err(io::Error::other)
+}
+
+/// Like [`serve_connection`], for a client that is authenticated.
+#[cfg(test)]
+pub(crate) async fn serve_user<F: FileSystem>(
+    broker: Arc<Broker<F>>,
+    user: Principal,
+    stream: tokio::io::DuplexStream,
+    stop: watch::Sender<bool>,
+) {
+    let mut session = Session::anonymous(([127, 0, 0, 1], 1).into());
+    session.principal = user;
+    let (activity, (reader, writer)) =
+        (Activity::new(broker.clock.now()), tokio::io::split(stream));
+    let _ = Box::pin(serve(
+        &broker,
+        (session, &activity),
+        reader,
+        writer,
+        stop.subscribe(),
+    ))
+    .await;
 }
 
 /// Serves a connection until the client closes it, an error occurs or the broker stops.
@@ -258,6 +282,7 @@ impl<F: FileSystem> Connection<F> {
     ) -> Self {
         Self {
             broker: Arc::clone(broker),
+            node_memory: Box::new(broker.request_memory.of(session.principal.as_str())),
             session: Arc::new(session),
             expiry,
             respond_now: watch::Sender::new(false),
@@ -441,7 +466,7 @@ impl<F: FileSystem> Connection<F> {
         length: usize,
     ) -> Result<Arrived, ConnectionError> {
         let mut own = self.memory.take(length).await;
-        let (node, clock) = (&self.broker.request_memory, &*self.broker.clock);
+        let (node, clock) = (&self.node_memory, &*self.broker.clock);
         let mut bytes = MemoryPermit::nothing();
         let mut part = length.min(SMALL_BYTES);
         self.part(reader, buffer, (length, part), &bytes).await?;

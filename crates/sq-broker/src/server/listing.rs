@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use sq_protocol::message::RequestFrame;
 use sq_sim::FileSystem;
-use sq_util::budget::{Budget, MemoryPermit};
+use sq_util::budget::MemoryPermit;
 use sq_util::listing_memory::Listing;
 use sq_util::request_memory::SMALL_BYTES;
 
@@ -47,7 +47,7 @@ impl<F: FileSystem> Connection<F> {
         mut pending: PendingResponse<F>,
         (listing, frame): Repeatable,
     ) -> Result<Option<Reply>, ConnectionError> {
-        let memory = self.broker.request_memory.listings();
+        let memory = self.node_memory.listings();
         let (pool, mut held) = (memory.pool(listing), MemoryPermit::nothing());
         loop {
             let turn = memory.turn(listing).await;
@@ -58,7 +58,7 @@ impl<F: FileSystem> Connection<F> {
             if bytes <= SMALL_BYTES {
                 return Ok(Some(reply));
             }
-            if resize(&mut held, bytes, pool) {
+            if pool.try_resize(&mut held, bytes) {
                 return Ok(Some(reply.charged_to(pool, held)));
             }
             drop((reply, turn, held));
@@ -67,17 +67,5 @@ impl<F: FileSystem> Connection<F> {
             let (nothing, mut stop) = (MemoryPermit::nothing(), self.respond_now.subscribe());
             (pending, _) = Box::pin(self.begin(frame.clone(), nothing, false, &mut stop)).await?;
         }
-    }
-}
-
-/// Makes `held` cover `bytes`, or the whole pool if that is less. Fails rather than waits.
-fn resize(held: &mut MemoryPermit, bytes: usize, pool: &Budget) -> bool {
-    held.shrink_to(bytes);
-    match bytes.min(pool.total_bytes()) - held.bytes() {
-        0 => true,
-        missing => pool
-            .try_take(missing)
-            .map(|more| held.merge(more))
-            .is_some(),
     }
 }

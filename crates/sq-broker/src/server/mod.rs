@@ -17,4 +17,6 @@ mod timeouts;
 mod waiting;
 
 pub use connection::serve_connection;
+#[cfg(test)]
+pub(crate) use connection::serve_user;
 pub use listener::Server;

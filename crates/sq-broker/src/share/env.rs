@@ -6,17 +6,17 @@ use std::time::Duration;
 
 use kafka_protocol::ResponseError;
 use sq_coordinator::share::{Answer, Call, Key, Request};
-use sq_meta::BrokerId;
 use sq_meta::internal::SHARE_GROUP_LEVEL;
+use sq_meta::{BrokerId, TopicId};
 use sq_protocol::batch::decoding::Decoding;
 use sq_replication::internal::{Codec, Service};
 use sq_replication::peer::Lane;
 use sq_sim::task::timeout;
 use sq_sim::{Clock, FileSystem};
-use sq_util::budget::Budget;
 use sq_util::log_throttle::LogThrottle;
 use sq_util::quote::quote;
 
+use super::memory::ReadMemory;
 use crate::coordinator::GroupCoordinator;
 use crate::topics::Topics;
 
@@ -38,7 +38,7 @@ pub(super) struct Env<F: FileSystem> {
     pub(super) clock: Arc<dyn Clock>,
     pub(super) decoding: Decoding,
     pub(super) max_decompressed_bytes: usize,
-    pub(super) fetch_memory: Budget,
+    pub(super) memory: ReadMemory,
     pub(super) warnings: Arc<LogThrottle>,
 }
 
@@ -50,7 +50,7 @@ impl<F: FileSystem> Clone for Env<F> {
             clock: Arc::clone(&self.clock),
             decoding: self.decoding.clone(),
             max_decompressed_bytes: self.max_decompressed_bytes,
-            fetch_memory: self.fetch_memory.clone(),
+            memory: self.memory.clone(),
             warnings: Arc::clone(&self.warnings),
         }
     }
@@ -59,6 +59,12 @@ impl<F: FileSystem> Clone for Env<F> {
 impl<F: FileSystem> Env<F> {
     pub(super) fn broker_id(&self) -> Option<i32> {
         Some(self.topics.upgrade()?.metadata().broker().0.cast_signed())
+    }
+
+    pub(super) fn max_batch_bytes(&self, key: &Key) -> Option<usize> {
+        let topics = self.topics.upgrade()?.current();
+        let topic = topics.by_id(TopicId::from_uuid(key.topic()))?;
+        Some(topic.config.max_message_bytes as usize)
     }
 
     /// Sends a request to the group's coordinator, which may be this broker.

@@ -4,6 +4,7 @@
 //! to, and a task that loads, reads for and stores that queue. Both end soon after the last session.
 
 mod env;
+mod memory;
 mod probe;
 mod queue;
 mod read;
@@ -24,6 +25,7 @@ use sq_protocol::batch::decoding::Decoding;
 use sq_sim::{Clock, FileSystem};
 use sq_util::budget::Budget;
 use sq_util::log_throttle::LogThrottle;
+use tokio::sync::Semaphore;
 use tokio_util::task::AbortOnDropHandle;
 
 pub(crate) use queue::{Attachment, Delivery};
@@ -32,6 +34,7 @@ pub(crate) use session::{Entry, Session, Sessions, TopicPartition};
 use crate::coordinator::GroupCoordinator;
 use crate::topics::Topics;
 use env::Env;
+use memory::ReadMemory;
 use queue::Queue;
 
 /// The memory of all sessions and queues, without the records that were read for them.
@@ -39,6 +42,9 @@ const MEMORY_BYTES: usize = 256 << 20;
 
 /// The estimated memory of a queue and its task.
 const QUEUE_BYTES: usize = 8 << 10;
+
+/// The reads that a group runs or has in line while memory is short.
+const READS_PER_GROUP: usize = 4;
 
 pub(crate) struct Shares<F: FileSystem> {
     env: Env<F>,
@@ -68,7 +74,7 @@ impl<F: FileSystem> Shares<F> {
                     .config
                     .limits
                     .max_decompressed_bytes,
-                fetch_memory: fetch_memory.clone(),
+                memory: ReadMemory::new(fetch_memory),
                 warnings: Arc::<LogThrottle>::default(),
             },
             memory: Budget::new(MEMORY_BYTES),
@@ -84,9 +90,10 @@ impl<F: FileSystem> Shares<F> {
         shares
     }
 
-    /// Attaches a session to a partition that this broker leads.
+    /// Attaches a session to a partition that this broker leads. A new queue counts toward `user`.
     pub(crate) fn attach(
         &self,
+        user: &str,
         key: Key,
         partition: &Partition<F>,
         config: &ShareConfig,
@@ -98,17 +105,33 @@ impl<F: FileSystem> Shares<F> {
         {
             return Ok(attachment);
         }
-        let Some(memory) = self.memory.try_take(QUEUE_BYTES + 2 * key.group_id.len()) else {
+        let Some(memory) = self
+            .memory
+            .of(user)
+            .try_take(QUEUE_BYTES + 2 * key.group_id.len())
+        else {
             self.env.warn(
                 &key,
                 "this broker serves too many partitions of share groups",
             );
             return Err(ResponseError::KafkaStorageError);
         };
-        let (queue, stored) = Queue::new(key.clone(), leader_epoch, config, &self.env.clock);
+        let first = queues
+            .range(Key::new(&key.group_id, (uuid::Uuid::nil(), 0))..)
+            .next();
+        let turns = match first {
+            Some((other, (queue, _))) if other.group_id == key.group_id => {
+                Arc::clone(&queue.read_turns)
+            }
+            _ => Arc::new(Semaphore::new(READS_PER_GROUP)),
+        };
+        let (queue, stored) = Queue::new(key.clone(), leader_epoch, turns, config, &self.env.clock);
         let attachment = queue.attach().ok_or(ResponseError::NotLeaderOrFollower)?;
         let running = task::run(
-            self.env.clone(),
+            Env {
+                memory: self.env.memory.of(user),
+                ..self.env.clone()
+            },
             Arc::clone(&queue),
             partition.clone(),
             stored,

@@ -17,13 +17,18 @@ use sq_coordinator::share::{
 };
 use sq_sim::{Clock, Instant};
 use sq_util::budget::{Budget, MemoryPermit};
-use tokio::sync::{Notify, watch};
+use tokio::sync::{Notify, Semaphore, watch};
 
 use super::read::Cache;
+
+/// How soon the client of a fetch without records is expected to send the next.
+const RETURN_MS: u64 = 1_000;
 
 pub(super) struct Queue {
     pub(super) key: Key,
     pub(super) leader_epoch: i32,
+    /// Shared by the group's queues.
+    pub(super) read_turns: Arc<Semaphore>,
     clock: Arc<dyn Clock>,
     started: Instant,
     state: Mutex<State>,
@@ -42,6 +47,8 @@ struct State {
     /// Whether a fetch has used or asked for the cache since the last tick.
     is_cache_used: bool,
     is_read_wanted: bool,
+    /// Until then, a client whose fetch got no records is expected back.
+    expected_until_ms: u64,
     /// The end of the readable offsets, as the task last saw it.
     log_end: u64,
     read_error: Option<ResponseError>,
@@ -122,6 +129,7 @@ impl Queue {
     pub(super) fn new(
         key: Key,
         leader_epoch: i32,
+        read_turns: Arc<Semaphore>,
         config: &ShareConfig,
         clock: &Arc<dyn Clock>,
     ) -> (Arc<Self>, watch::Sender<u64>) {
@@ -132,6 +140,7 @@ impl Queue {
             cache: None,
             is_cache_used: false,
             is_read_wanted: false,
+            expected_until_ms: 0,
             log_end: u64::MAX,
             read_error: None,
             waiters: BTreeMap::new(),
@@ -145,6 +154,7 @@ impl Queue {
         let queue = Self {
             key,
             leader_epoch,
+            read_turns,
             clock: Arc::clone(clock),
             started: clock.now(),
             state: Mutex::new(state),
@@ -265,6 +275,12 @@ impl Queue {
             state.cache.take_if(|_| state.is_read_wanted);
             state.is_read_wanted.then_some((offsets, isolation))
         })
+    }
+
+    /// Whether a consumer is waiting for records, rather than working on those of another partition.
+    pub(super) fn is_awaited(&self) -> bool {
+        let state = self.state.lock();
+        state.next_waiter().is_some() || self.now_ms() < state.expected_until_ms
     }
 
     /// Fetches get an error until the next read ends.
@@ -434,7 +450,7 @@ impl Attachment {
             state.is_cache_used = true;
             queue.transition(state, |partition, _| partition.trim(log_start));
             let cache = state.useful_cache().is_some().then(|| state.cache.take());
-            let Some(mut cache) = cache.flatten() else {
+            let Some(cache) = cache.flatten() else {
                 return Ok(None);
             };
             let session = (owner, state.attachments);
@@ -456,7 +472,7 @@ impl Attachment {
                     state.cache = Some(cache);
                     memory
                 }
-                None => std::mem::replace(&mut cache.memory, MemoryPermit::nothing()),
+                None => cache.memory.fetches,
             };
             Ok(Some((acquired, batches, memory)))
         })?;
@@ -477,6 +493,14 @@ impl Attachment {
     /// Ends the queue for all its sessions, without counting their deliveries.
     pub(super) fn close_queue(&self) {
         self.queue.close(false);
+    }
+
+    /// Notes that the session's fetch ends without records.
+    pub(crate) fn expect_return(&self) {
+        let state = &mut *self.queue.state.lock();
+        if state.is_read_wanted {
+            state.expected_until_ms = self.queue.now_ms() + RETURN_MS;
+        }
     }
 
     pub(crate) fn stop_waiting(&mut self) {

@@ -7,13 +7,10 @@ use sq_coordinator::share::{Content, Span};
 use sq_partition::{PartitionReader, ReadError, StoredBatch};
 use sq_protocol::batch::{Unpacked, lookup_timestamp};
 use sq_sim::FileSystem;
-use sq_util::budget::MemoryPermit;
 
 use super::env::Env;
-
-/// The size of a read, which serves many fetches, and its size once half of the fetch memory is in use.
-const READ_BYTES: usize = 1 << 20;
-const SMALL_READ_BYTES: usize = 16 << 10;
+use super::memory::Reservation;
+use super::queue::Queue;
 
 /// The result of a read.
 pub(super) struct Cache {
@@ -21,7 +18,7 @@ pub(super) struct Cache {
     pub(super) spans: Vec<Span>,
     pub(super) batches: Vec<StoredBatch>,
     pub(super) isolation: IsolationLevel,
-    pub(super) memory: MemoryPermit,
+    pub(super) memory: Reservation,
 }
 
 impl Cache {
@@ -43,40 +40,60 @@ pub(super) fn readable<F: FileSystem>(
     }
 }
 
-/// Reads from the start of `offsets`, which are [`readable`].
+/// Reads from the start of `offsets`, which are [`readable`]. `None` if memory is short and no consumer waits.
 pub(super) async fn read<F: FileSystem>(
     env: &Env<F>,
+    queue: &Queue,
     reader: &PartitionReader<F>,
     offsets: Range<u64>,
     isolation: IsolationLevel,
-) -> Result<Cache, ReadError> {
-    let budget = &env.fetch_memory;
+) -> Result<Option<Cache>, ReadError> {
     if reader.needs_download(offsets.start) {
         // Fills the bucket's cache first, so that a slow bucket holds no fetch memory.
         reader.read(offsets.start, 1).await?;
     }
-    let is_short = budget.free_bytes() < budget.total_bytes() / 2;
-    let room = if is_short {
-        SMALL_READ_BYTES
-    } else {
-        READ_BYTES
-    };
-    let mut memory = budget.take(room).await;
     let is_committed = isolation == IsolationLevel::ReadCommitted;
-    let batches = if is_committed {
-        reader
-            .read_annotated(offsets.start, offsets.end, room)
-            .await?
-    } else {
-        reader.read(offsets.start, room).await?
-    };
-    let bytes = batches.iter().map(StoredBatch::size_bytes).sum();
-    if bytes > memory.bytes() {
-        drop(memory);
-        memory = budget.take(bytes).await;
+    let max_batch_bytes = env.max_batch_bytes(&queue.key).unwrap_or(0);
+    let (mut bytes, mut turn) = (env.memory.full_read_bytes(), None);
+    loop {
+        if turn.is_none() && env.memory.is_short() {
+            turn = queue.read_turns.acquire().await.ok();
+            if !queue.is_awaited() {
+                return Ok(None);
+            }
+        }
+        let room = env.memory.read_bytes();
+        let mut memory = env.memory.reserve(bytes).await;
+        let _running = env.memory.admit(&memory, max_batch_bytes).await;
+        let batches = if is_committed {
+            reader
+                .read_annotated(offsets.start, offsets.end, room)
+                .await?
+        } else {
+            reader.read(offsets.start, room).await?
+        };
+        let spans = spans(env, &batches, &offsets, is_committed).await?;
+        bytes = batches.iter().map(StoredBatch::size_bytes).sum();
+        bytes += size_of_val(&*batches) + size_of_val(&*spans);
+        // Batches that do not fit are read again, so that nothing waits with memory that is not counted.
+        if env.memory.try_resize(&mut memory, bytes) {
+            return Ok(Some(Cache {
+                spans,
+                batches,
+                isolation,
+                memory,
+            }));
+        }
     }
-    memory.shrink_to(bytes);
+}
 
+/// What the batches hold from the start of `offsets` on.
+async fn spans<F: FileSystem>(
+    env: &Env<F>,
+    batches: &[StoredBatch],
+    offsets: &Range<u64>,
+    is_committed: bool,
+) -> Result<Vec<Span>, ReadError> {
     let mut spans = Spans(Vec::with_capacity(batches.len()), offsets.start);
     for (number, batch) in batches.iter().enumerate() {
         // The archive leaves out the batches that compaction has emptied.
@@ -110,12 +127,7 @@ pub(super) async fn read<F: FileSystem>(
     if spans.0.is_empty() {
         return Err(ReadError::OutOfRange(offsets.start));
     }
-    Ok(Cache {
-        spans: spans.0,
-        batches,
-        isolation,
-        memory,
-    })
+    Ok(spans.0)
 }
 
 /// Adjacent spans, and where they end.

@@ -37,6 +37,8 @@ pub(crate) struct Session {
     pub(crate) fetches: usize,
     memory: MemoryPermit,
     id_bytes: usize,
+    /// Set once it could not grow. It then gets no records, and ends when it has finished those that it holds.
+    is_draining: bool,
 }
 
 /// A partition that is no longer fetched stays while the member holds records of it.
@@ -69,12 +71,14 @@ impl Sessions {
                 epoch,
                 partitions: BTreeMap::new(),
                 fetches: 0,
+                is_draining: false,
                 memory: MemoryPermit::nothing(),
                 id_bytes: id.0.len() + id.1.len(),
             },
             None => return Err(ResponseError::ShareSessionNotFound),
         };
         if epoch == OPEN_SESSION {
+            session.is_draining = false;
             // A member that opens its session again keeps its records.
             for entry in session.partitions.values_mut() {
                 entry.is_fetched = false;
@@ -89,29 +93,28 @@ impl Sessions {
     }
 
     /// Drops the partitions that a taken session no longer needs, and takes the memory for the others.
-    pub(crate) fn prune(
-        &self,
-        session: &mut Session,
-        budget: &Budget,
-    ) -> Result<(), ResponseError> {
+    /// Returns false if it does not fit and holds no records.
+    pub(crate) fn prune(&self, session: &mut Session, budget: &Budget) -> bool {
         let (partitions, memory) = (&mut session.partitions, &mut session.memory);
         partitions.retain(|_, entry| entry.is_fetched || entry.holds_locks());
         let bytes = SESSION_BYTES + session.id_bytes + partitions.len() * ENTRY_BYTES;
-        memory.shrink_to(bytes);
-        if let missing @ 1.. = bytes - memory.bytes() {
-            let others: usize = self
-                .by_member
+        let others = || -> usize {
+            self.by_member
                 .lock()
                 .values()
                 .map(|s| s.memory.bytes())
-                .sum();
-            let more = (others + bytes <= CONNECTION_BYTES).then(|| budget.try_take(missing));
-            memory.merge(
-                more.flatten()
-                    .ok_or(ResponseError::ShareSessionLimitReached)?,
-            );
+                .sum()
+        };
+        let is_allowed = bytes <= memory.bytes() || others() + bytes <= CONNECTION_BYTES;
+        if !session.is_draining && is_allowed && budget.try_resize(memory, bytes) {
+            return true;
         }
-        Ok(())
+        session.is_draining = true;
+        partitions.retain(|_, entry| {
+            entry.is_fetched = false;
+            entry.holds_locks()
+        });
+        !partitions.is_empty()
     }
 
     pub(crate) fn hold_locks(&self) -> bool {

@@ -198,9 +198,11 @@ impl<F: FileSystem> Task<F> {
                 queue.reads.notified().await;
                 continue;
             };
-            let error = match read::read(&self.env, &reader, offsets, isolation).await {
+            // Boxed, so that an idle queue does not hold the state of a read.
+            let reading = Box::pin(read::read(&self.env, queue, &reader, offsets, isolation));
+            let error = match reading.await {
                 Ok(cache) => {
-                    queue.end_read(Ok(Some(cache)));
+                    queue.end_read(Ok(cache));
                     // Lets the fetches have the records before the next read.
                     tokio::task::coop::consume_budget().await;
                     continue;
@@ -229,7 +231,7 @@ impl<F: FileSystem> Task<F> {
         let mut reported = queue.exhausted();
         loop {
             clock.sleep(wait).await;
-            let left_ms = queue.tick(self.env.fetch_memory.is_wanted());
+            let left_ms = queue.tick(self.env.memory.is_wanted());
             wait = left_ms.map_or(TICK, Duration::from_millis).min(TICK);
             let exhausted = queue.exhausted();
             if let Some(((before, _), (total, newest_offset))) =

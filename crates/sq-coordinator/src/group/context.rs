@@ -129,8 +129,10 @@ pub struct Context<'a> {
     pub topics: &'a dyn Catalog,
     /// Changes whenever `topics` does.
     pub topics_version: u64,
-    /// The unused part of the broker's group memory.
+    /// The part of the broker's group memory that the group's user may still take.
     pub free_bytes: usize,
+    /// What an admitted member may take to finish its work, even if nothing is free.
+    pub finishing_bytes: usize,
     /// Fails, naming the brokers to upgrade, while an old one could become the coordinator.
     pub require_feature: &'a dyn Fn(&str) -> Result<(), String>,
     pub rng: &'a mut StdRng,
@@ -142,6 +144,11 @@ impl Context<'_> {
         let (prefix, _) = prefix.split_at(prefix.floor_char_boundary(255));
         let id = uuid::Builder::from_random_bytes(self.rng.random()).into_uuid();
         format!("{prefix}-{id}")
+    }
+
+    /// Marks the request as one that finishes a member's work: a step of a rebalance, or a commit.
+    pub(super) fn allow_finishing(&mut self) {
+        self.free_bytes = self.free_bytes.max(self.finishing_bytes);
     }
 
     /// The bytes by which a group whose members use `used` bytes may grow.

@@ -41,6 +41,8 @@ pub use share::SHARE;
 pub use summary::GroupSummary;
 pub use transactions::TransactionalCommit;
 
+use sq_util::accounts::Charge;
+
 use classic::ClassicGroup;
 use consumer::ConsumerGroup;
 use context::{ENTRY_BYTES, TopicPartition};
@@ -65,6 +67,8 @@ struct Group {
     next_check_ms: u64,
     /// The members' share of [`Groups::bytes`].
     member_bytes: usize,
+    /// Its whole share, and the user that this counts toward.
+    charge: Charge,
     /// The monotonic time of the first retention check since the last member or commit. It bounds
     /// how long a clock that was ahead delays expiry.
     unused_since_ms: Option<u64>,
@@ -76,6 +80,8 @@ pub struct Groups {
     by_id: BTreeMap<String, Group>,
     timers: BTreeSet<(u64, String)>,
     retention_check_ms: u64,
+    /// By slot of producer ids. A marker that is not recorded removes its slot's token.
+    commit_tokens: BTreeMap<i64, u64>,
     bytes: usize,
 }
 
@@ -100,6 +106,18 @@ impl Groups {
     /// Estimated memory use.
     pub fn bytes(&self) -> usize {
         self.bytes
+    }
+
+    pub fn charge(&mut self, id: &str) -> Option<&mut Charge> {
+        self.by_id.get_mut(id).map(|group| &mut group.charge)
+    }
+
+    /// Updates the memory estimates after a part of a group has changed its size.
+    fn resize(&mut self, id: &str, before: usize, after: usize) {
+        self.bytes = self.bytes + after - before;
+        if let Some(charge) = self.charge(id) {
+            charge.resize(charge.bytes() + after - before);
+        }
     }
 
     /// Applies a record from the log. Call [`Self::resume`] after the last one.
@@ -214,6 +232,7 @@ impl Groups {
                 timer_ms: None,
                 next_check_ms: 0,
                 member_bytes: 0,
+                charge: Charge::new(None, group_bytes(id)),
                 unused_since_ms: None,
             }
         })
@@ -224,9 +243,8 @@ impl Groups {
         let Some(group) = self.by_id.get_mut(id) else {
             return;
         };
-        self.bytes -= group.member_bytes;
-        group.member_bytes = group.membership.bytes();
-        self.bytes += group.member_bytes;
+        let after = group.membership.bytes();
+        let before = std::mem::replace(&mut group.member_bytes, after);
         if group.membership.is_in_use() {
             group.unused_since_ms = None;
         }
@@ -237,17 +255,14 @@ impl Groups {
         group.timer_ms = deadline_ms.map(|at| at.max(group.next_check_ms));
         self.timers
             .extend(group.timer_ms.map(|at| (at, id.to_owned())));
+        self.resize(id, before, after);
     }
 
     fn remove(&mut self, id: &str) {
         let Some(group) = self.by_id.remove(id) else {
             return;
         };
-        let offset_bytes: usize = group.offsets.values().map(Committed::bytes).sum();
-        let transactions = group.transactions.values();
-        let transaction_bytes: usize = transactions.map(transactions::Transaction::bytes).sum();
-        self.bytes -= group.shares.values().map(ShareState::bytes).sum::<usize>();
-        self.bytes -= group_bytes(id) + group.member_bytes + offset_bytes + transaction_bytes;
+        self.bytes -= group.charge.bytes();
         if let Some(at) = group.timer_ms {
             self.timers.remove(&(at, id.to_owned()));
         }

@@ -113,9 +113,9 @@ impl Committed {
 impl Groups {
     pub(super) fn apply_offset(&mut self, id: &str, record: OffsetRecord) {
         let key = (record.topic.into(), record.partition);
+        let after = record.committed.as_ref().map_or(0, Committed::bytes);
         let old = match record.committed {
             Some(committed) => {
-                self.bytes += committed.bytes();
                 let group = self.get_or_create(id);
                 group.unused_since_ms = None;
                 group.offsets.insert(key, committed)
@@ -125,7 +125,7 @@ impl Groups {
                 .get_mut(id)
                 .and_then(|group| group.offsets.remove(&key)),
         };
-        self.bytes -= old.as_ref().map_or(0, Committed::bytes);
+        self.resize(id, old.as_ref().map_or(0, Committed::bytes), after);
     }
 
     pub(super) fn write_offsets(
@@ -195,7 +195,7 @@ impl Groups {
 
     pub(super) fn check_committer(
         &mut self,
-        cx: &Context<'_>,
+        cx: &mut Context<'_>,
         version: i16,
         request: &OffsetCommitRequest,
         offsets: &BTreeMap<TopicPartition, Committed>,
@@ -205,6 +205,9 @@ impl Groups {
             return Err(ResponseError::InvalidGroupId);
         }
         let (member_id, epoch) = (&request.member_id, request.generation_id_or_member_epoch);
+        if epoch >= 0 {
+            cx.allow_finishing();
+        }
         match self.membership(&request.group_id) {
             Some(Membership::Share(_)) => Err(ResponseError::GroupIdNotFound),
             // Admin clients and consumers that assign their own partitions are not members.

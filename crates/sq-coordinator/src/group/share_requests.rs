@@ -82,9 +82,9 @@ impl Groups {
 
     pub(super) fn apply_share_state(&mut self, id: &str, record: ShareStateRecord) {
         let key = (record.topic.into(), record.partition);
+        let after = record.state.as_ref().map_or(0, ShareState::bytes);
         let old = match record.state {
             Some(state) => {
-                self.bytes += state.bytes();
                 // A backup has no record of the members.
                 self.replayed_share_group(id);
                 self.get_or_create(id).shares.insert(key, state)
@@ -94,7 +94,7 @@ impl Groups {
                 .get_mut(id)
                 .and_then(|group| group.shares.remove(&key)),
         };
-        self.bytes -= old.as_ref().map_or(0, ShareState::bytes);
+        self.resize(id, old.as_ref().map_or(0, ShareState::bytes), after);
     }
 
     fn write_share_state(

@@ -5,6 +5,10 @@
 //! 2. The transaction coordinator's marker makes them the committed offsets, or drops them.
 //!
 //! A consumer that requires stable offsets waits while a partition has pending ones.
+//!
+//! When memory is short, a group does not record the marker of a producer that it does not know. Such a
+//! producer's offsets therefore need a token from before their verification, which that marker or a
+//! load cancels.
 
 use std::collections::BTreeMap;
 
@@ -14,6 +18,7 @@ use kafka_protocol::messages::offset_fetch_response::{
     OffsetFetchResponsePartitions, OffsetFetchResponseTopics,
 };
 use kafka_protocol::messages::{OffsetCommitRequest, OffsetCommitResponse};
+use rand::RngExt;
 use sq_protocol::batch::Marker;
 
 use super::context::{ITEM_BYTES, TopicPartition, wire};
@@ -26,6 +31,9 @@ const ENDED_RETENTION_MS: u64 = 3_600_000;
 
 /// The `OffsetCommit` version whose membership rules apply.
 const COMMIT_VERSION: i16 = 9;
+
+/// Producer ids share this many tokens.
+const TOKEN_SLOTS: i64 = 1_024;
 
 /// A verified `TxnOffsetCommit`.
 #[derive(Debug)]
@@ -99,16 +107,17 @@ impl Groups {
             after = transaction.bytes();
             all.insert(record.producer_id, transaction);
         }
-        self.bytes = self.bytes + after - before;
+        self.resize(id, before, after);
     }
 
     /// Drops all pending offsets. After a replay with gaps, their markers may never come.
     pub fn clear_pending_offsets(&mut self) {
-        let groups = self.by_id.values_mut();
-        for transaction in groups.flat_map(|group| group.transactions.values_mut()) {
-            let before = transaction.bytes();
-            transaction.pending.clear();
-            self.bytes -= before - transaction.bytes();
+        for group in self.by_id.values_mut() {
+            let all = group.transactions.values_mut();
+            let pending = all.flat_map(|transaction| std::mem::take(&mut transaction.pending));
+            let freed: usize = pending.map(|(_, offset)| offset.bytes()).sum();
+            group.charge.resize(group.charge.bytes() - freed);
+            self.bytes -= freed;
         }
     }
 
@@ -182,6 +191,23 @@ impl Groups {
         self.entry_growth(id, producer_id) + needed.saturating_sub(freed)
     }
 
+    /// Checks that no unrecorded marker can have overtaken a producer's verification. Otherwise it must be
+    /// verified again, and return with the token in the error.
+    pub fn check_commit_token(
+        &mut self,
+        cx: &mut Context<'_>,
+        commit: &TransactionalCommit,
+        token: Option<u64>,
+    ) -> Result<(), u64> {
+        let (id, producer_id) = (&commit.request.group_id, commit.producer_id);
+        if token.is_none() && self.transaction(id, producer_id).is_some() {
+            return Ok(());
+        }
+        let slot = self.commit_tokens.entry(producer_id % TOKEN_SLOTS);
+        let current = *slot.or_insert_with(|| cx.rng.random());
+        (token == Some(current)).then_some(()).ok_or(current)
+    }
+
     pub fn commit_in_transaction(
         &mut self,
         cx: &mut Context<'_>,
@@ -236,15 +262,17 @@ impl Groups {
         })
     }
 
-    /// Applies a transaction's marker, unless it is a repeat. Returns false if it must be sent again,
-    /// because the producer has nothing in the group and there is no memory to remember its number.
-    pub fn end_transaction(&mut self, cx: &mut Context<'_>, id: &str, marker: Marker) -> bool {
+    /// Applies a transaction's marker, unless it is a repeat.
+    pub fn end_transaction(&mut self, cx: &mut Context<'_>, id: &str, marker: Marker) {
         let producer_id = marker.producer_id;
         let Some(number) = marker.number.filter(|n| !self.is_past(id, producer_id, *n)) else {
-            return true;
+            return;
         };
-        if self.entry_growth(id, producer_id) > cx.free_bytes {
-            return false;
+        // An older coordinator has no tokens, so the number is recorded while half of the memory is free.
+        let spare_bytes = cx.free_bytes.saturating_sub(cx.config.memory_bytes / 2);
+        if self.entry_growth(id, producer_id) > spare_bytes {
+            self.commit_tokens.remove(&(producer_id % TOKEN_SLOTS));
+            return;
         }
         let open = self.transaction(id, producer_id);
         if let Some(open) = open.filter(|open| marker.is_commit && open.progress.number == number) {
@@ -263,7 +291,6 @@ impl Groups {
             updated_ms: cx.wall_ms,
         };
         self.write_all(cx, records(id, producer_id, Some(progress), []));
-        true
     }
 
     /// Drops each partition's pending offsets that come before the given order.

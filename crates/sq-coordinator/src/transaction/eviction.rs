@@ -36,9 +36,15 @@ fn take_bytes(ids: impl Iterator<Item = IdleId>, mut bytes: usize) -> Vec<IdleId
 
 impl Transactions {
     /// The least recently used idle ids besides `keep` that free at least `bytes`, or all of them.
-    pub fn oldest_idle(&self, keep: &str, bytes: usize) -> Vec<IdleId> {
+    /// It leaves out those of users that hold at most `spared_bytes`.
+    pub fn oldest_idle(&self, keep: &str, bytes: usize, spared_bytes: usize) -> Vec<IdleId> {
         // Idle ids expire in the order of their last use.
-        let records = self.timers.iter().filter_map(|(_, id)| self.get(id));
+        let records = self.timers.iter().filter_map(|(_, id)| {
+            let entry = self.by_id.get(id)?;
+            let user = entry.charge.account();
+            user.is_none_or(|user| user.held_bytes() > spared_bytes)
+                .then_some(&entry.record)
+        });
         let idle = records.filter(|record| !record.phase().is_open() && record.id != keep);
         let idle = idle.map(|record| IdleId {
             used_ms: record.updated_ms,

@@ -27,6 +27,7 @@ pub use eviction::IdleId;
 pub use record::{Participant, Phase, Producer, Record};
 pub use requests::{End, Init, Refusal};
 use sq_config::TransactionSettings;
+use sq_util::accounts::Charge;
 use sq_util::quote::quote;
 
 /// A page of a listing ends after this much state.
@@ -42,7 +43,7 @@ pub struct Context<'a> {
     pub wall_ms: u64,
     /// Unix time to compare with stored times. If clocks disagree, the earliest.
     pub expiry_ms: u64,
-    /// The unused part of the broker's transaction memory.
+    /// The part of the broker's transaction memory that the id's user may still take.
     pub free_bytes: usize,
     pub effects: Effects,
 }
@@ -55,11 +56,18 @@ pub struct Effects {
     pub markers: Vec<(String, Markers)>,
 }
 
+#[derive(Debug)]
+struct Entry {
+    record: Record,
+    /// Its time in `Transactions::timers`.
+    timer_ms: u64,
+    charge: Charge,
+}
+
 /// The transactional ids of one state log partition.
 #[derive(Debug, Default)]
 pub struct Transactions {
-    /// Each with its entry in `timers`.
-    by_id: BTreeMap<String, (Record, u64)>,
+    by_id: BTreeMap<String, Entry>,
     /// When an ongoing transaction times out, or an idle id expires.
     timers: BTreeSet<(u64, String)>,
     /// The ids with an open transaction, so that metrics need no scan.
@@ -74,14 +82,18 @@ impl Transactions {
     }
 
     pub fn get(&self, id: &str) -> Option<&Record> {
-        self.by_id.get(id).map(|(record, _)| record)
+        self.by_id.get(id).map(|entry| &entry.record)
+    }
+
+    pub fn charge(&mut self, id: &str) -> Option<&mut Charge> {
+        self.by_id.get_mut(id).map(|entry| &mut entry.charge)
     }
 
     /// The ids after `after`, in order.
     pub fn iter(&self, after: Option<&str>) -> impl Iterator<Item = &Record> {
         let from = after.map_or(Bound::Unbounded, Bound::Excluded);
         let all = self.by_id.range::<str, _>((from, Bound::Unbounded));
-        all.map(|(_, (record, _))| record)
+        all.map(|(_, entry)| &entry.record)
     }
 
     /// Visits some of the ids after `after`. Returns the last one if more may follow.
@@ -109,7 +121,7 @@ impl Transactions {
     /// were lost.
     pub fn resume(&mut self, cx: &mut Context<'_>, has_gaps: bool) {
         let replayed = std::mem::take(self).by_id;
-        for (mut record, _) in replayed.into_values() {
+        for Entry { mut record, .. } in replayed.into_values() {
             record.is_retired |= has_gaps;
             if record.phase().is_preparing() {
                 send_markers(cx, &record);
@@ -183,24 +195,29 @@ impl Transactions {
         cx.effects.records.push(record.to_value());
         let timer_ms = match self.by_id.get(&record.id) {
             // A new participant does not extend the timeout.
-            Some((old, at)) if old.phase() == Phase::Ongoing && record.phase == old.phase => *at,
+            Some(old) if record.phase() == Phase::Ongoing && record.phase == old.record.phase => {
+                old.timer_ms
+            }
             _ => cx.now_ms.saturating_add(lifetime_ms(cx, &record)),
         };
         self.put(record, timer_ms);
     }
 
     fn put(&mut self, mut record: Record, timer_ms: u64) {
-        if let Some((old, at)) = self.by_id.remove(&record.id) {
-            self.bytes -= old.bytes();
-            self.open.remove(&old.id);
-            self.timers.remove(&(at, old.id));
+        let mut charge = Charge::default();
+        if let Some(old) = self.by_id.remove(&record.id) {
+            charge = old.charge;
+            self.bytes -= charge.bytes();
+            self.open.remove(&record.id);
+            self.timers.remove(&(old.timer_ms, old.record.id));
         }
         if record.phase() == Phase::Dead {
             return;
         }
         // The estimate does not count the room that duplicates have left.
         record.participants.shrink_to_fit();
-        self.bytes += record.bytes();
+        charge.resize(record.bytes());
+        self.bytes += charge.bytes();
         if record.phase().is_open() {
             self.open.insert(record.id.clone());
         }
@@ -208,7 +225,14 @@ impl Transactions {
         if !record.phase().is_preparing() {
             self.timers.insert((timer_ms, record.id.clone()));
         }
-        self.by_id.insert(record.id.clone(), (record, timer_ms));
+        self.by_id.insert(
+            record.id.clone(),
+            Entry {
+                record,
+                timer_ms,
+                charge,
+            },
+        );
     }
 }
 

@@ -75,6 +75,7 @@ impl Fixture {
             producer,
             participants: vec![Participant::partition(Uuid::max(), partition)],
             adds,
+            confirms: false,
         };
         match self.run(|state, cx| state.verify(cx, &request)) {
             Ok(answer) => Ok(answer.accepted[0].then_some(answer.number)),
@@ -90,12 +91,13 @@ impl Fixture {
             producer,
             participants: partitions.iter().map(participant).collect(),
             adds: true,
+            confirms: false,
         };
         self.run(|state, cx| state.verify(cx, &request)).map(drop)
     }
 
     fn idle(&self, keep: &str, bytes: usize) -> Vec<String> {
-        let idle = self.state.oldest_idle(keep, bytes);
+        let idle = self.state.oldest_idle(keep, bytes, 0);
         idle.into_iter().map(|idle| idle.id).collect()
     }
 
@@ -327,7 +329,7 @@ fn only_idle_ids_are_evicted_in_order_of_use_and_stay_so() {
     assert_eq!(f.idle("", usize::MAX), ["c", "b", "a"]);
     assert_eq!(f.idle("c", 1), ["b"]);
 
-    let chosen = IdleId::oldest(f.state.oldest_idle("", usize::MAX), 500);
+    let chosen = IdleId::oldest(f.state.oldest_idle("", usize::MAX, 0), 500);
     f.pass(1);
     f.init_as("b", None).unwrap();
     assert_eq!((chosen.len(), f.evict(&chosen)), (2, 1));
@@ -342,7 +344,7 @@ fn an_evicted_id_has_one_producer_at_a_time() {
     for is_replaced in [false, true] {
         let mut f = Fixture::default();
         let (fenced, evicted) = (f.init(None).unwrap(), f.init(None).unwrap());
-        assert_eq!(f.evict(&f.state.oldest_idle("", 1)), 1);
+        assert_eq!(f.evict(&f.state.oldest_idle("", 1, 0)), 1);
         for old in [fenced, evicted] {
             assert_eq!(f.verify(old, 0, true), Err(InvalidProducerIdMapping));
             assert_eq!(f.end(old, true, 2), Err(InvalidProducerIdMapping));
@@ -371,4 +373,31 @@ fn pages_visit_every_id_once() {
         pages += 1;
     }
     assert_eq!((pages, seen), (3, (1..=100).collect()));
+}
+
+#[test]
+fn an_older_broker_reads_a_confirmed_verification() {
+    use prost::Message;
+
+    #[derive(Message)]
+    struct Released {
+        #[prost(string, tag = "1")]
+        id: String,
+        #[prost(message, required, tag = "2")]
+        producer: Producer,
+        #[prost(message, repeated, tag = "3")]
+        participants: Vec<Participant>,
+        #[prost(bool, tag = "4")]
+        adds: bool,
+    }
+    let mut request = Verify {
+        id: "t".to_owned(),
+        producer: Producer::new(7, 1),
+        participants: vec![Participant::group("g")],
+        adds: true,
+        confirms: true,
+    };
+    let read = Released::decode(&*request.encode_to_vec()).unwrap();
+    request.confirms = false;
+    assert_eq!(read.encode_to_vec(), request.encode_to_vec());
 }

@@ -244,7 +244,7 @@ impl<F: FileSystem> Partition<F> {
         self.2.store(is_crowded, Relaxed);
     }
 
-    /// Whether a transactional producer's batches and markers may be written. A crowded partition
+    /// Whether a transactional producer's batches may be written. A crowded partition
     /// makes new producers wait, because it cannot safely forget the others early.
     #[doc(hidden)]
     pub fn has_room_for(&self, producer_id: i64) -> bool {

@@ -12,7 +12,7 @@ use sq_sim::{Clock, FileSystem};
 use sq_util::budget::Budget;
 use tokio::sync::oneshot;
 
-use super::background::{BackgroundReads, Ready};
+use super::background::{BackgroundReads, Ready, size_bytes, top_up};
 use super::rack::Redirects;
 use super::request::ReadPosition;
 use super::session::SessionSlot;
@@ -60,7 +60,7 @@ impl ReadAhead {
         if memory.is_wanted() {
             return;
         }
-        let Some(held) = memory.try_take(place.room) else {
+        let Some(mut held) = memory.try_take(place.room) else {
             return;
         };
         let (call, called) = oneshot::channel();
@@ -70,6 +70,7 @@ impl ReadAhead {
             go: Some(go),
             call,
         });
+        let memory = memory.clone();
         sq_sim::task::spawn(async move {
             let begins = tokio::select! {
                 biased;
@@ -85,6 +86,10 @@ impl ReadAhead {
             let Ok(batches) = reader.read(place.offset, place.room).await else {
                 return;
             };
+            // The first batch may exceed the room.
+            if !top_up(&mut held, size_bytes(&batches), &memory) {
+                return;
+            }
             let next = batches.last().map_or(end, |batch| batch.end_offset);
             let called = async {
                 // An error means that the connection closed or moved to another position.

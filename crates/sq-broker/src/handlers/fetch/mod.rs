@@ -34,6 +34,7 @@ use request::{Fetch, Request, TopicKey};
 use session::Session;
 
 pub use ahead::ReadAhead;
+pub(super) use read::fair_share;
 pub use request::FetchCursor;
 pub(crate) use request::{BY_ID, Client};
 pub(super) use session::NO_SESSION;
@@ -67,7 +68,7 @@ pub(crate) async fn handle<F: FileSystem>(
     // hold all of the node's fetch memory.
     caller.turn().await;
 
-    let mut session = match begin(broker, caller, &request, authorizer) {
+    let mut session = match begin(broker, caller, client.user, &request, authorizer) {
         Ok(session) => session,
         Err(error) => {
             let response = FetchResponse {
@@ -98,13 +99,14 @@ pub(crate) async fn handle<F: FileSystem>(
 fn begin<F: FileSystem>(
     broker: &Broker<F>,
     caller: &Caller,
+    user: &str,
     request: &Request,
     authorizer: impl FnOnce() -> Option<Authorizer>,
 ) -> Result<Box<Session<F>>, ResponseError> {
     let session = Session::advance(
         caller.ahead.session.take(),
         request,
-        &broker.fetch_session_memory,
+        &broker.fetch_session_memory.of(user),
     )?;
     if !request.is_full()
         && let Some(auth) = authorizer()

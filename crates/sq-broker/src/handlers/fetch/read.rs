@@ -115,6 +115,7 @@ pub(super) struct Pass {
     pub(super) max_bytes: usize,
     /// The memory that the batches take.
     pub(super) memory: MemoryPermit,
+    pub(super) budget: Budget,
 }
 
 impl Pass {
@@ -139,7 +140,8 @@ impl Pass {
             background: Vec::new(),
             is_held_back: false,
             no_room_at: None,
-            max_bytes: fetch.max_bytes.min(fair_share(&broker.fetch_memory)),
+            max_bytes: fetch.max_bytes.min(fair_share(&fetch.budget)),
+            budget: fetch.budget.clone(),
             memory: MemoryPermit::nothing(),
         };
         let remote_bytes = pass.remote_bytes(broker);
@@ -266,7 +268,7 @@ impl Pass {
         {
             place.offset = next;
             let clock = Arc::clone(&broker.clock);
-            ahead.plan(place, reader, &broker.fetch_memory, clock);
+            ahead.plan(place, reader, &self.budget, clock);
         }
         let mut records = Vec::with_capacity(batches.len());
         records.extend(batches.iter().flat_map(StoredBatch::parts).cloned());
@@ -322,7 +324,7 @@ impl Pass {
         if bytes > room && !is_first {
             return Ok(Found::NoRoom);
         }
-        if top_up(&mut held, bytes, &broker.fetch_memory) {
+        if top_up(&mut held, bytes, &self.budget) {
             return Ok(Found::Batches((batches, held)));
         }
         // The first batch exceeds its reservation. Release it before waiting for more memory.
@@ -360,7 +362,7 @@ impl Pass {
         is_first: bool,
         deadline: Instant,
     ) -> Option<MemoryPermit> {
-        if let Some(held) = broker.fetch_memory.try_take(bytes) {
+        if let Some(held) = self.budget.try_take(bytes) {
             return Some(held);
         }
         if !is_first {
@@ -368,7 +370,7 @@ impl Pass {
         }
         tokio::select! {
             biased;
-            held = broker.fetch_memory.take(bytes) => Some(held),
+            held = self.budget.take(bytes) => Some(held),
             () = sleep_until(broker, deadline) => None,
         }
     }
@@ -457,7 +459,7 @@ fn diverging<F: FileSystem>(
 }
 
 /// Limits a fetch to a quarter of the free memory once half is in use, so that none starves.
-fn fair_share(memory: &Budget) -> usize {
+pub(in crate::handlers) fn fair_share(memory: &Budget) -> usize {
     match memory.free_bytes() {
         free if free >= memory.total_bytes() / 2 => usize::MAX,
         free => free / 4,

@@ -64,7 +64,7 @@ impl Pass {
                 });
             }
         }
-        let (source, memory) = (reader.clone(), broker.fetch_memory.clone());
+        let (source, memory) = (reader.clone(), self.budget.clone());
         let mut read = Box::pin(async move {
             if let Some(planned) = planned
                 && let Ok(ready) = planned.await
@@ -93,7 +93,7 @@ impl Pass {
                 () = too_long => {}
             }
         }
-        let (memory, clock) = (broker.fetch_memory.clone(), Arc::clone(&broker.clock));
+        let (memory, clock) = (self.budget.clone(), Arc::clone(&broker.clock));
         background.start(place, read, reader.clone(), memory, clock);
         Ok(Found::Later)
     }

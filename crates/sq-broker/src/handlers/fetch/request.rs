@@ -11,6 +11,7 @@ use sq_partition::Partition;
 use sq_partition::metadata::TopicId;
 use sq_protocol::ResponseError;
 use sq_sim::FileSystem;
+use sq_util::budget::Budget;
 use uuid::Uuid;
 
 use super::rack::Locality;
@@ -134,6 +135,7 @@ impl Request {
 /// The sender of a fetch.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Client<'a> {
+    pub(crate) user: &'a str,
     pub(crate) meter: Option<&'a Meter>,
     pub(crate) listener: Option<&'a str>,
 }
@@ -152,6 +154,8 @@ pub(super) struct Fetch<F: FileSystem> {
     pub(super) locality: Locality,
     /// Whether it gets no records, because of a quota.
     pub(super) is_withheld: bool,
+    /// The broker's fetch memory, as the sender may take it.
+    pub(super) budget: Budget,
 }
 
 /// A partition of a fetch.
@@ -185,6 +189,7 @@ impl<F: FileSystem> Fetch<F> {
             wanted: Vec::new(),
             locality: Locality::of(broker, request, client.listener),
             is_withheld: false,
+            budget: broker.fetch_memory.of(client.user),
         }
     }
 

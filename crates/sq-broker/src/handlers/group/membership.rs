@@ -61,7 +61,7 @@ pub(crate) async fn join(
         request.member_id.to_string(),
         client(context),
     );
-    let queued = coordinator.submit_job(&id, move |shard, reply| {
+    let queued = coordinator.submit_job_as(Some(context.user()), &id, move |shard, reply| {
         shard.join(&client, &request, reply);
     });
     let response = held(queued.await, context.respond_now.clone());
@@ -160,7 +160,7 @@ pub(crate) async fn consumer_heartbeat(
     let (id, client) = (request.group_id.clone(), client(context));
     let pattern = request.subscribed_topic_regex.as_deref();
     let pattern = coordinator.check_pattern(pattern).await;
-    let queued = coordinator.submit(&id, move |groups, cx| {
+    let queued = coordinator.submit_as(context.user(), &id, move |groups, cx| {
         groups.consumer_heartbeat(cx, &client, &request, &pattern)
     });
     let queued = queued.await;

@@ -48,17 +48,18 @@ pub(crate) async fn offset_commit<F: FileSystem>(
 ) -> impl Future<Output = OffsetCommitResponse> + use<F> {
     let request = Arc::new(request);
     let shared = Arc::clone(&request);
-    let version = context.version;
+    let (version, user) = (context.version, context.user().clone());
     let committer = Box::new(Committer {
         flush: broker.in_place.handle(),
         clock: Arc::clone(&broker.clock),
         context,
     });
-    let queued = broker
-        .coordinator
-        .submit_job(&request.group_id, move |shard, reply| {
-            shard.commit(version, &shared, committer, reply);
-        });
+    let queued =
+        broker
+            .coordinator
+            .submit_job_as(Some(&user), &request.group_id, move |shard, reply| {
+                shard.commit(version, &shared, committer, reply);
+            });
     let queued = queued.await;
     async move {
         let failed = |error| commit_response(&request, |_, _| Err(error));

@@ -75,6 +75,7 @@ pub(super) async fn verify<F: FileSystem>(
         producer: Producer::new(producer_id, epoch),
         participants: participants.collect(),
         adds: version >= ADDS_PARTITIONS_SINCE,
+        confirms: false,
     };
     let verdict = broker.transactions.verify(verify).await;
     let at_ms = broker.topics.expiry_clock().earliest_ms();

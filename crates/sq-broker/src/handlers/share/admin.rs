@@ -40,9 +40,11 @@ pub(in crate::handlers) async fn heartbeat<F: FileSystem>(
             .with_error_message(Some(text(message)));
     }
     let (id, client) = (request.group_id.clone(), client(context));
-    let queued = broker.coordinator.submit(&id, move |groups, cx| {
-        groups.share_heartbeat(cx, &client, &request)
-    });
+    let queued = broker
+        .coordinator
+        .submit_as(context.user(), &id, move |groups, cx| {
+            groups.share_heartbeat(cx, &client, &request)
+        });
     let result = queued.await.response().await.map_err(HeartbeatError::from);
     result.flatten().unwrap_or_else(Into::into)
 }
@@ -188,6 +190,7 @@ fn topic_offsets<F: FileSystem>(
 
 pub(in crate::handlers) async fn alter_offsets<F: FileSystem>(
     broker: &Broker<F>,
+    context: &RequestContext,
     request: kafka::AlterShareGroupOffsetsRequest,
 ) -> kafka::AlterShareGroupOffsetsResponse {
     let response = kafka::AlterShareGroupOffsetsResponse::default();
@@ -196,35 +199,38 @@ pub(in crate::handlers) async fn alter_offsets<F: FileSystem>(
         return response.with_error_message(Some(text(message)));
     }
     let id = request.group_id.clone();
-    let queued = broker.coordinator.submit(&id, move |groups, cx| {
-        let (mut offsets, mut topics) = (BTreeMap::new(), Vec::new());
-        for asked in request.topics {
-            let topic = cx.topics.named(&asked.topic_name);
-            let partitions = asked.partitions.iter().map(|partition| {
-                let index = partition.partition_index;
-                let found = topic.filter(|topic| (0..topic.partitions).contains(&index));
-                offsets.extend(
-                    found.map(|topic| ((topic.id, index), partition.start_offset.try_into().ok())),
+    let queued = broker
+        .coordinator
+        .submit_as(context.user(), &id, move |groups, cx| {
+            let (mut offsets, mut topics) = (BTreeMap::new(), Vec::new());
+            for asked in request.topics {
+                let topic = cx.topics.named(&asked.topic_name);
+                let partitions =
+                    asked.partitions.iter().map(|partition| {
+                        let index = partition.partition_index;
+                        let found = topic.filter(|topic| (0..topic.partitions).contains(&index));
+                        offsets.extend(found.map(|topic| {
+                            ((topic.id, index), partition.start_offset.try_into().ok())
+                        }));
+                        altered::AlterShareGroupOffsetsResponsePartition::default()
+                            .with_partition_index(index)
+                            .with_error_code(error_code(
+                                found
+                                    .map(drop)
+                                    .ok_or(ResponseError::UnknownTopicOrPartition),
+                            ))
+                    });
+                topics.push(
+                    altered::AlterShareGroupOffsetsResponseTopic::default()
+                        .with_topic_id(topic.map(|topic| topic.id).unwrap_or_default())
+                        .with_partitions(partitions.collect())
+                        .with_topic_name(asked.topic_name),
                 );
-                altered::AlterShareGroupOffsetsResponsePartition::default()
-                    .with_partition_index(index)
-                    .with_error_code(error_code(
-                        found
-                            .map(drop)
-                            .ok_or(ResponseError::UnknownTopicOrPartition),
-                    ))
-            });
-            topics.push(
-                altered::AlterShareGroupOffsetsResponseTopic::default()
-                    .with_topic_id(topic.map(|topic| topic.id).unwrap_or_default())
-                    .with_partitions(partitions.collect())
-                    .with_topic_name(asked.topic_name),
-            );
-        }
-        groups
-            .reset_share_offsets(cx, &request.group_id, offsets)
-            .map(|()| topics)
-    });
+            }
+            groups
+                .reset_share_offsets(cx, &request.group_id, offsets)
+                .map(|()| topics)
+        });
     match queued.await.response().await.flatten() {
         Ok(topics) => response.with_responses(topics),
         Err(error) => response.with_error_code(error.code()),

@@ -17,14 +17,15 @@ use sq_protocol::share::{
     AcquiredRecords, CLOSE_SESSION, FetchPartition, FetchTopic, ForgottenTopic, OPEN_SESSION,
     PartitionData,
 };
-use sq_security::{Operation, Resource};
+use sq_security::{Operation, Principal, Resource};
 use sq_sim::task::timeout;
 use sq_sim::{FileSystem, Instant};
-use sq_util::budget::MemoryPermit;
+use sq_util::budget::{Budget, MemoryPermit};
 use tokio::sync::Notify;
 use uuid::Uuid;
 
 use crate::broker::Broker;
+use crate::handlers::fetch::fair_share;
 use crate::handlers::{Authorizer, RequestContext, text, unavailable, wire_offset};
 use crate::share::{Attachment, Delivery, Entry, Session, TopicPartition};
 use crate::topics::Topic;
@@ -57,6 +58,9 @@ type Found<T> = Result<T, ResponseError>;
 struct Exchange<'a, F: FileSystem> {
     broker: &'a Broker<F>,
     group_id: &'a str,
+    user: Principal,
+    /// The broker's fetch memory, as that user may take it.
+    budget: Budget,
     config: ShareConfig,
     auth: Option<Authorizer>,
     /// The last topic that was looked up.
@@ -83,6 +87,8 @@ pub(super) async fn run<F: FileSystem>(
     let mut exchange = Exchange {
         broker,
         group_id: &member.0,
+        user: context.user().clone(),
+        budget: broker.fetch_memory.of(context.user().as_str()),
         config: broker.topics.dynamic.of_group(&member.0).share,
         auth: Authorizer::new(&broker.security, &context.session),
         topic: None,
@@ -107,6 +113,7 @@ pub(super) async fn run<F: FileSystem>(
             }
         }
     }
+    let is_finishing = !writes.is_empty() || forgotten.is_none() || epoch == CLOSE_SESSION;
     for topic in forgotten.unwrap_or_default() {
         for index in topic.partitions {
             session
@@ -115,9 +122,10 @@ pub(super) async fn run<F: FileSystem>(
                 .and_modify(|entry| entry.is_fetched = false);
         }
     }
-    context
-        .share_sessions
-        .prune(&mut session, &broker.shares.memory)?;
+    let budget = broker.shares.memory.of(context.user().as_str());
+    if !context.share_sessions.prune(&mut session, &budget) && !is_finishing {
+        return Err(ResponseError::ShareSessionLimitReached);
+    }
     for (key, write) in writes {
         let left = (started + STORE_TIMEOUT).saturating_duration_since(broker.clock.now());
         match timeout(&*broker.clock, left, write).await {
@@ -263,6 +271,10 @@ impl<F: FileSystem> Exchange<'_, F> {
                 _ = hurry.wait_for(|hurry| *hurry) => break,
             }
         }
+        if demand.is_first {
+            let attachments = targets.iter().flat_map(|(_, _, entry)| &entry.attachment);
+            attachments.for_each(Attachment::expect_return);
+        }
         stop_waiting(&mut targets);
         if let Some(meter) = meter {
             let records = self
@@ -280,6 +292,7 @@ impl<F: FileSystem> Exchange<'_, F> {
         demand: &mut Demand,
         wake: &Arc<Notify>,
     ) -> bool {
+        demand.max_bytes = demand.max_bytes.min(fair_share(&self.budget));
         let mut has_failed = false;
         for (key, partition, entry) in targets {
             let partition = partition.as_ref().map_err(|error| *error);
@@ -338,19 +351,15 @@ impl<F: FileSystem> Exchange<'_, F> {
             .filter(|held| held.is_current(partition.leader_epoch()));
         let attachment = match current {
             Some(attachment) => attachment,
-            None => {
-                self.broker
-                    .shares
-                    .attach(Key::new(self.group_id, key), partition, &self.config)?
-            }
+            None => self.broker.shares.attach(
+                self.user.as_str(),
+                Key::new(self.group_id, key),
+                partition,
+                &self.config,
+            )?,
         };
         let attachment = entry.attachment.insert(attachment);
-        attachment.acquire(
-            (demand, &self.config),
-            log_start,
-            wake,
-            &self.broker.fetch_memory,
-        )
+        attachment.acquire((demand, &self.config), log_start, wake, &self.budget)
     }
 }
 

@@ -3,6 +3,7 @@
 use kafka_protocol::messages::{InitProducerIdRequest, InitProducerIdResponse, ProducerId};
 use sq_coordinator::transaction::{Init, Producer};
 use sq_protocol::ResponseError;
+use sq_security::Principal;
 use sq_sim::FileSystem;
 
 use super::{known_to_client, with_producer_id};
@@ -19,11 +20,12 @@ const FENCED_SINCE: i16 = 4;
 
 pub(crate) async fn handle<F: FileSystem>(
     broker: &Broker<F>,
+    user: &Principal,
     version: i16,
     request: &InitProducerIdRequest,
 ) -> InitProducerIdResponse {
     let response = InitProducerIdResponse::default();
-    match next_producer(broker, request).await {
+    match next_producer(broker, user, request).await {
         Ok(producer) => response
             .with_producer_id(ProducerId(producer.id))
             .with_producer_epoch(producer.epoch()),
@@ -36,6 +38,7 @@ pub(crate) async fn handle<F: FileSystem>(
 
 async fn next_producer<F: FileSystem>(
     broker: &Broker<F>,
+    user: &Principal,
     request: &InitProducerIdRequest,
 ) -> Result<Producer, ResponseError> {
     let has_id = request.producer_id.0 != NO_ID;
@@ -50,7 +53,7 @@ async fn next_producer<F: FileSystem>(
     match &request.transactional_id {
         Some(id) if id.is_empty() => Err(ResponseError::InvalidRequest),
         Some(id) => {
-            with_producer_id(broker, id, move |all, cx, id, unused| {
+            with_producer_id(broker, user, id, move |all, cx, id, unused| {
                 all.init(cx, id, init, unused)
             })
             .await
@@ -97,11 +100,16 @@ mod tests {
             broker.topics.create(new_topic("t")).await.unwrap();
             let request = InitProducerIdRequest::default().with_transactional_id(None);
             fs.inject(failing_metadata());
-            let response = handle(&broker, 4, &request).await;
+            let response = handle(&broker, &Principal::anonymous(), 4, &request).await;
             let again = ResponseError::CoordinatorLoadInProgress.code();
             assert_eq!(response.error_code, again);
             fs.clear_faults();
-            assert_eq!(handle(&broker, 4, &request).await.error_code, 0);
+            assert_eq!(
+                handle(&broker, &Principal::anonymous(), 4, &request)
+                    .await
+                    .error_code,
+                0
+            );
             broker.close().await;
         });
     }

@@ -19,6 +19,7 @@ use sq_coordinator::transaction::{
     Context, End, Participant, Producer, Refusal, Transactions, Verify,
 };
 use sq_protocol::ResponseError;
+use sq_security::Principal;
 use sq_sim::FileSystem;
 
 use crate::broker::Broker;
@@ -58,6 +59,7 @@ pub(super) fn verification_error(
 /// Runs a transition, and again with a new producer id or free memory if it asks for that.
 async fn with_producer_id<F: FileSystem>(
     broker: &Broker<F>,
+    user: &Principal,
     id: &str,
     step: impl Fn(&mut Transactions, &mut Context<'_>, &str, Option<i64>) -> Result<Producer, Refusal>
     + Copy
@@ -69,7 +71,7 @@ async fn with_producer_id<F: FileSystem>(
         let key = id.to_owned();
         match broker
             .transactions
-            .run(id, move |all, cx| step(all, cx, &key, unused_id))
+            .run(user, id, move |all, cx| step(all, cx, &key, unused_id))
             .await?
         {
             Ok(producer) => return Ok(producer),
@@ -92,6 +94,7 @@ async fn add<F: FileSystem>(
         producer,
         participants,
         adds: true,
+        confirms: false,
     };
     let added = broker.transactions.verify_here(request).await;
     added
@@ -201,6 +204,7 @@ fn group(id: &str) -> Result<Participant, ResponseError> {
 
 pub(super) async fn end<F: FileSystem>(
     broker: &Broker<F>,
+    user: &Principal,
     version: i16,
     request: EndTxnRequest,
 ) -> EndTxnResponse {
@@ -211,7 +215,7 @@ pub(super) async fn end<F: FileSystem>(
     };
     let id = &request.transactional_id;
     let response = EndTxnResponse::default();
-    match with_producer_id(broker, id, move |all, cx, id, unused| {
+    match with_producer_id(broker, user, id, move |all, cx, id, unused| {
         all.end(cx, id, end, unused)
     })
     .await

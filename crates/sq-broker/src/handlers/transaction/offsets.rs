@@ -13,6 +13,7 @@ use kafka_protocol::messages::{
 use sq_coordinator::group::TransactionalCommit;
 use sq_coordinator::transaction::{Producer, Verify};
 use sq_protocol::ResponseError;
+use sq_security::Principal;
 use sq_sim::FileSystem;
 
 use super::{group, verification_error};
@@ -25,10 +26,11 @@ const ADDS_GROUP_SINCE: i16 = 5;
 
 pub(crate) async fn commit<F: FileSystem>(
     broker: &Broker<F>,
+    user: &Principal,
     version: i16,
     request: TxnOffsetCommitRequest,
 ) -> TxnOffsetCommitResponse {
-    let topics = match store(broker, version, &request).await {
+    let topics = match store(broker, user, version, &request).await {
         Ok(response) => {
             let topics = response.topics.into_iter().map(|topic| {
                 let partitions = topic
@@ -71,34 +73,54 @@ fn result(index: i32, error_code: i16) -> TxnOffsetCommitResponsePartition {
 
 async fn store<F: FileSystem>(
     broker: &Broker<F>,
+    user: &Principal,
     version: i16,
     request: &TxnOffsetCommitRequest,
 ) -> Result<OffsetCommitResponse, ResponseError> {
+    // A producer that the group does not know is verified again, under a token.
+    let mut token = None;
+    for _ in 0..2 {
+        let commit = TransactionalCommit {
+            producer_id: request.producer_id.0,
+            number: verify(broker, version, request, token.is_some()).await?,
+            request: plain(request),
+        };
+        let queued = broker
+            .coordinator
+            .submit_as(user, &request.group_id, move |groups, cx| {
+                groups.check_commit_token(cx, &commit, token)?;
+                Ok(groups.commit_in_transaction(cx, &commit))
+            });
+        match queued.await.response().await? {
+            Ok(response) => return Ok(response),
+            Err(current) => token = Some(current),
+        }
+    }
+    Err(ResponseError::CoordinatorLoadInProgress)
+}
+
+/// Returns the number of the transaction.
+async fn verify<F: FileSystem>(
+    broker: &Broker<F>,
+    version: i16,
+    request: &TxnOffsetCommitRequest,
+    confirms: bool,
+) -> Result<u32, ResponseError> {
     let verify = Verify {
         id: request.transactional_id.to_string(),
         producer: Producer::new(request.producer_id.0, request.producer_epoch),
         participants: vec![group(&request.group_id)?],
-        adds: version >= ADDS_GROUP_SINCE,
+        adds: version >= ADDS_GROUP_SINCE && !confirms,
+        confirms,
     };
-    let number = match broker.transactions.verify(verify).await {
-        Ok(answer) if answer.accepted == [true] => answer.number,
+    match broker.transactions.verify(verify).await {
+        Ok(answer) if answer.accepted == [true] => Ok(answer.number),
         refused => {
             let error = verification_error(refused.err(), version >= ABORTABLE_SINCE);
             // Clients retry this code with the same group coordinator.
-            return Err(error.unwrap_or(ResponseError::CoordinatorLoadInProgress));
+            Err(error.unwrap_or(ResponseError::CoordinatorLoadInProgress))
         }
-    };
-    let commit = TransactionalCommit {
-        producer_id: request.producer_id.0,
-        number,
-        request: plain(request),
-    };
-    let queued = broker
-        .coordinator
-        .submit(&request.group_id, move |groups, cx| {
-            groups.commit_in_transaction(cx, &commit)
-        });
-    queued.await.response().await
+    }
 }
 
 fn plain(request: &TxnOffsetCommitRequest) -> OffsetCommitRequest {

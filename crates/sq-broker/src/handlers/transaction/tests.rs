@@ -77,7 +77,12 @@ async fn transact(broker: &TestBroker, producer: Producer) -> Option<Producer> {
         .with_producer_epoch(producer.epoch())
         .with_group_id(text("g").into())
         .with_topics(vec![topic]);
-    (offsets::commit(broker, 5, request).await.topics[0].partitions[0].error_code == 0)
+    (offsets::commit(broker, &Principal::anonymous(), 5, request)
+        .await
+        .topics[0]
+        .partitions[0]
+        .error_code
+        == 0)
         .then_some(())?;
 
     let request = EndTxnRequest::default()
@@ -85,7 +90,7 @@ async fn transact(broker: &TestBroker, producer: Producer) -> Option<Producer> {
         .with_producer_id(producer.id.into())
         .with_producer_epoch(producer.epoch())
         .with_committed(true);
-    let response = end(broker, 5, request).await;
+    let response = end(broker, &Principal::anonymous(), 5, request).await;
     (response.error_code == 0)
         .then(|| Producer::new(response.producer_id.0, response.producer_epoch))
 }
@@ -140,7 +145,7 @@ async fn crash_at(stop: sq_sim::Stop, at: u64) -> bool {
     let request = InitProducerIdRequest::default()
         .with_transactional_id(Some(text("p").into()))
         .with_transaction_timeout_ms(5_000);
-    let first = init_producer_id::handle(&broker, 5, &request).await;
+    let first = init_producer_id::handle(&broker, &Principal::anonymous(), 5, &request).await;
     let (mut producer, mut acknowledged) = (Producer::new(first.producer_id.0, 0), 0);
     fs.crash_after(at);
     while acknowledged < 8
@@ -167,7 +172,7 @@ async fn init(broker: &TestBroker, id: &str) -> Result<Producer, ResponseError> 
     let request = InitProducerIdRequest::default()
         .with_transactional_id(Some(text(id).into()))
         .with_transaction_timeout_ms(900_000);
-    let response = init_producer_id::handle(broker, 5, &request).await;
+    let response = init_producer_id::handle(broker, &Principal::anonymous(), 5, &request).await;
     let producer = Producer::new(response.producer_id.0, response.producer_epoch);
     ResponseError::try_from_code(response.error_code).map_or(Ok(producer), Err)
 }
@@ -193,7 +198,12 @@ fn an_empty_id_is_invalid_and_an_abort_of_nothing_has_a_start_time() {
         let abort = abort.with_producer_epoch(producer.epoch());
         for (id, code) in [("", invalid.code()), ("p", 0)] {
             let abort = abort.clone().with_transactional_id(text(id).into());
-            assert_eq!(end(&broker, 5, abort).await.error_code, code);
+            assert_eq!(
+                end(&broker, &Principal::anonymous(), 5, abort)
+                    .await
+                    .error_code,
+                code
+            );
             let request = DescribeTransactionsRequest::default()
                 .with_transactional_ids(vec![text(id).into()]);
             let state = &admin::describe(&broker, request).await.transaction_states[0];

@@ -59,6 +59,7 @@ impl ClassicGroup {
             return Err(ResponseError::GroupMaxSizeReached);
         }
         if let Some(previous) = previous {
+            cx.allow_finishing();
             member.stored.assignment = previous.stored.assignment.clone();
             member.stored.identity.instance_id = previous.instance_id().map(str::to_owned);
             member.stored.epoch = previous.stored.epoch;

@@ -80,6 +80,7 @@ impl ClassicGroup {
             .map(|m| m.stored.assignment.len())
             .sum();
         let new: usize = given.values().map(|assignment| assignment.len()).sum();
+        cx.allow_finishing();
         if let Err(error) = cx.admit(self.bytes(), new.saturating_sub(old)) {
             self.rebalance(cx, "assignment exceeds the group memory limit");
             return Err(error);

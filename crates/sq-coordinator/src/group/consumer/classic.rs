@@ -97,6 +97,7 @@ impl ConsumerGroup {
         let id = profile.identity.member_id.clone();
         let mut old_id = id.clone();
         if let Some(old) = old {
+            cx.allow_finishing();
             (old_id, profile.identity.instance_id) = (old.member_id, old.instance_id);
         }
         self.note_restart(&old_id, &profile);

@@ -88,3 +88,22 @@ fn matched_topics_count_and_wait_for_memory() {
     assert_eq!(share(&mut w, &member, 1), 1);
     assert_eq!(w.groups.bytes(), w.config.memory_bytes);
 }
+
+#[test]
+fn admitted_members_rebalance_and_commit_when_memory_is_full() {
+    let mut w = World::new();
+    let [first] = w.joined([join("")]);
+    (w.config.memory_bytes, w.finishing_bytes) = (w.groups.bytes(), 10_000);
+    assert_eq!(
+        w.join_now(3, &join("")).error_code,
+        E::GroupMaxSizeReached.code()
+    );
+    let larger = join(&first.member_id).with_protocols(protocols(&["range", "sticky"]));
+    let [member] = w.stable([larger]);
+    assert_eq!(
+        w.commit_as(&member.member_id, member.generation_id, 0),
+        Ok(())
+    );
+    let other = commit("t", 0, 1).with_group_id(wire("other").into());
+    assert_eq!(w.commit(&other), Err(E::InvalidCommitOffsetSize));
+}

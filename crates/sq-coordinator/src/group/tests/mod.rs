@@ -40,6 +40,7 @@ struct World {
     topics: Vec<TopicInfo<'static>>,
     topics_version: u64,
     now_ms: u64,
+    finishing_bytes: usize,
     rng: StdRng,
     log: Vec<Vec<u8>>,
     tickets: Ticket,
@@ -57,6 +58,7 @@ impl World {
             topics: topics(),
             topics_version: 0,
             now_ms: 0,
+            finishing_bytes: 0,
             rng: StdRng::seed_from_u64(1),
             log: Vec::new(),
             tickets: 0,
@@ -77,6 +79,7 @@ impl World {
             topics: &self.topics,
             topics_version: self.topics_version,
             free_bytes: self.config.memory_bytes.saturating_sub(self.groups.bytes()),
+            finishing_bytes: self.finishing_bytes,
             require_feature: &|_| self.feature.clone(),
             rng: &mut self.rng,
             effects: Effects::default(),
@@ -90,6 +93,8 @@ impl World {
         for (ticket, response) in cx.effects.syncs {
             assert!(self.syncs.insert(ticket, response).is_none());
         }
+        let charges = self.groups.by_id.values().map(|g| g.charge.bytes());
+        assert_eq!(charges.sum::<usize>(), self.groups.bytes());
         self.match_jobs.extend(cx.effects.matches);
         output
     }

@@ -15,14 +15,14 @@ impl World {
         E::try_from_code(response.topics[0].partitions[0].error_code)
     }
 
-    fn end(&mut self, producer_id: i64, number: u32, is_commit: bool) -> bool {
+    fn end(&mut self, producer_id: i64, number: u32, is_commit: bool) {
         let marker = Marker {
             producer_id,
             producer_epoch: 0,
             is_commit,
             number: Some(number),
         };
-        self.run(|groups, cx| groups.end_transaction(cx, "g", marker))
+        self.run(|groups, cx| groups.end_transaction(cx, "g", marker));
     }
 
     /// The stable offsets after a reload from a snapshot; -88 for an unstable one.
@@ -133,11 +133,12 @@ fn a_former_member_is_fenced_and_pending_offsets_keep_their_group() {
 fn pending_offsets_and_markers_stay_within_the_memory_limit() {
     let mut w = World::new();
     w.config.memory_bytes = 100;
-    assert!(!w.end(7, 1, false));
+    w.end(7, 1, false);
     assert_eq!(w.groups.bytes(), 0);
     w.config.memory_bytes = 10_000;
     w.commit(&commit("t", 0, 1)).unwrap();
-    assert!(w.end(7, 1, false) && w.end(8, 1, false));
+    w.end(7, 1, false);
+    w.end(8, 1, false);
 
     w.config.memory_bytes = w.groups.bytes();
     assert_eq!(w.send(7, 2, commit("t", 0, 2)), None);
@@ -146,8 +147,31 @@ fn pending_offsets_and_markers_stay_within_the_memory_limit() {
         let refused = w.send(other, 2, commit("t", 0, 4));
         assert_eq!(refused, Some(E::InvalidCommitOffsetSize));
     }
-    assert!(!w.end(9, 2, false));
-    assert!(w.end(7, 2, true));
+    w.end(9, 2, false);
+    w.end(7, 2, true);
     assert_eq!(w.groups.bytes(), w.config.memory_bytes);
     assert_eq!(w.stable_offsets(), [3]);
+}
+
+#[test]
+fn an_unrecorded_marker_stops_the_offsets_that_were_verified_before_it() {
+    let mut w = World::new();
+    let late = TransactionalCommit {
+        producer_id: 7,
+        number: 1,
+        request: commit("t", 0, 1),
+    };
+    let check = |w: &mut World, token| w.run(|all, cx| all.check_commit_token(cx, &late, token));
+    w.config.memory_bytes = 4_000;
+    let token = check(&mut w, None).unwrap_err();
+    w.end(8, 1, false);
+    assert_eq!(check(&mut w, Some(token)), Ok(()));
+    w.end(7, 1, false);
+    assert_eq!((w.state(), w.log.len()), ("Dead", 0));
+    let token = check(&mut w, Some(token)).unwrap_err();
+    // Another coordinator may have had the marker.
+    w.reload();
+    assert!(check(&mut w, Some(token)).is_err());
+    assert_eq!(w.send(7, 2, commit("t", 0, 1)), None);
+    assert_eq!(check(&mut w, None), Ok(()));
 }
