@@ -1,8 +1,7 @@
 //! Items that other sq crates need. They are not part of the public API and may change.
 
 pub use crate::batch::{MAX_QUEUED, Pending, next_batch};
-pub use crate::raft::StoredLog;
-pub use crate::raft::asks_for_vote;
+pub use crate::raft::{MAX_WHOLE_SNAPSHOT_BYTES, StoredLog, asks_for_vote};
 pub use crate::state::access::AclVersion;
 pub use crate::state::archive::{Archive, ArchiveChange, Archived};
 pub use crate::state::change::{

@@ -16,7 +16,7 @@ use std::sync::Arc;
 
 use bytes::{BufMut, BytesMut};
 
-use super::snapshot::{MIN_SEGMENT_LEN, insert, put_segment, read_segment};
+use super::snapshot::{Drain, MIN_SEGMENT_LEN, insert, put_segment, read_segment};
 use super::{Damage, Reader, put_count, put_new_segment, put_option, put_topic_id};
 use crate::ids::PartitionId;
 use crate::state::SealedSegment;
@@ -68,7 +68,7 @@ pub(super) fn read_change(reader: &mut Reader<'_>) -> Result<ArchiveChange, Dama
     })
 }
 
-pub(super) fn put_table(out: &mut BytesMut, table: &Table) {
+pub(super) fn put_table(out: &mut BytesMut, table: &Table, drain: Drain<'_>) {
     put_count(out, table.len());
     for (id, archive) in table {
         put_partition_id(out, *id);
@@ -79,6 +79,7 @@ pub(super) fn put_table(out: &mut BytesMut, table: &Table) {
         for archived in &archive.segments {
             put_archived(out, archived);
         }
+        drain(out);
     }
 }
 

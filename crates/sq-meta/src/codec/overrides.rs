@@ -17,7 +17,7 @@ use std::collections::BTreeMap;
 use bytes::{BufMut, BytesMut};
 
 use super::command::{put_configs, read_configs};
-use super::snapshot::insert;
+use super::snapshot::{Drain, insert};
 use super::{Damage, Reader, put_count, put_option, put_text};
 use crate::ids::BrokerId;
 use crate::state::overrides::{EntityName, OverrideChange, Overrides, Scope};
@@ -90,12 +90,13 @@ pub(super) fn read_change(reader: &mut Reader<'_>) -> Result<OverrideChange, Dam
     })
 }
 
-pub(super) fn put_table(out: &mut BytesMut, overrides: &Overrides) {
+pub(super) fn put_table(out: &mut BytesMut, overrides: &Overrides, drain: Drain<'_>) {
     let (settings, quotas) = (overrides.settings(), overrides.quotas());
     put_count(out, settings.len() + quotas.len());
     for (scope, values) in settings.iter().chain(quotas) {
         put_scope(out, scope);
         put_configs(out, values);
+        drain(out);
     }
 }
 

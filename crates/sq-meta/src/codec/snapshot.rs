@@ -83,65 +83,83 @@ const MIN_PARTITION_LEN: usize = 4 + 1 + 4 + 8 + 4 + 4 + MIN_SEGMENT_LEN + 8 + 1
 /// Encodes a snapshot.
 pub fn encode(state: &MetaState) -> Bytes {
     let mut out = BytesMut::with_capacity(1 << 12);
+    put_state(&mut out, state, &mut |_| {});
+    let crc = crc32fast::hash(&out);
+    out.put_u32(crc);
+    out.freeze()
+}
+
+/// The length of what [`encode`] returns, without the memory for it. Visits the whole state.
+#[doc(hidden)]
+pub fn encoded_len(state: &MetaState) -> usize {
+    let (mut out, mut drained) = (BytesMut::new(), 0);
+    put_state(&mut out, state, &mut |out| {
+        drained += out.len();
+        out.clear();
+    });
+    drained + out.len() + CRC_LEN
+}
+
+/// Called after each row of a large table. It may empty the buffer.
+pub(super) type Drain<'a> = &'a mut dyn FnMut(&mut BytesMut);
+
+fn put_state(out: &mut BytesMut, state: &MetaState, drain: Drain<'_>) {
     out.put_slice(MAGIC);
     out.put_u16(version_for(state));
     out.put_u16(0);
     out.put_u64(state.revision);
     out.put_i64(state.next_producer_id);
-    put_count(&mut out, state.brokers.len());
+    put_count(out, state.brokers.len());
     for broker in state.brokers.values() {
-        put_broker(&mut out, broker);
+        put_broker(out, broker);
     }
-    put_count(&mut out, state.topics.len());
+    put_count(out, state.topics.len());
     for topic in state.topics.values() {
-        put_topic(&mut out, topic);
+        put_topic(out, topic, drain);
     }
-    put_count(&mut out, state.deleted.len());
+    put_count(out, state.deleted.len());
     for (id, deleted) in &state.deleted {
-        put_topic_id(&mut out, *id);
-        put_text(&mut out, deleted.name.as_str());
-        put_broker_ids(&mut out, &deleted.holders);
+        put_topic_id(out, *id);
+        put_text(out, deleted.name.as_str());
+        put_broker_ids(out, &deleted.holders);
     }
     if version_for(state) >= CLUSTER_VERSION {
-        put_cluster_tables(&mut out, state);
+        put_cluster_tables(out, state);
     }
     if version_for(state) >= SECURITY_VERSION {
-        access::put_changes(&mut out, &state.access.to_changes());
+        access::put_changes(out, &state.access.to_changes());
         for member in state.members() {
-            put_configs(&mut out, &member.listeners);
+            put_configs(out, &member.listeners);
         }
     }
     if version_for(state) >= FEATURES_VERSION {
-        features::put_table(&mut out, &state.features);
+        features::put_table(out, &state.features);
     }
     if version_for(state) >= ARCHIVE_VERSION {
-        archive::put_table(&mut out, &state.archives);
+        archive::put_table(out, &state.archives, drain);
     }
     if version_for(state) >= PLACEMENT_VERSION {
-        placement::put_table(&mut out, &state.placement);
-        lineage::put_table(&mut out, &state.lineage);
+        placement::put_table(out, &state.placement);
+        lineage::put_table(out, &state.lineage);
     }
     if version_for(state) >= TIER_VERSION {
-        tier::put_table(&mut out, state);
+        tier::put_table(out, state, drain);
     }
     if version_for(state) >= EVIDENCE_VERSION {
-        claims::put_table(&mut out, &state.claims);
-        put_configs(&mut out, &state.defaults);
-        put_count(&mut out, state.reported_defaults.len());
+        claims::put_table(out, &state.claims);
+        put_configs(out, &state.defaults);
+        put_count(out, state.reported_defaults.len());
         for (broker, values) in &state.reported_defaults {
             out.put_u32(broker.0);
-            put_configs(&mut out, values);
+            put_configs(out, values);
         }
     }
     if version_for(state) >= MIRROR_VERSION {
-        mirror::put_table(&mut out, &state.mirrors);
+        mirror::put_table(out, &state.mirrors);
     }
     if version_for(state) >= OVERRIDES_VERSION {
-        overrides::put_table(&mut out, &state.overrides);
+        overrides::put_table(out, &state.overrides, drain);
     }
-    let crc = crc32fast::hash(&out);
-    out.put_u32(crc);
-    out.freeze()
 }
 
 fn version_for(state: &MetaState) -> u16 {
@@ -205,13 +223,14 @@ fn read_cluster_tables(reader: &mut Reader<'_>, state: &mut MetaState) -> Result
     Ok(())
 }
 
-fn put_topic(out: &mut BytesMut, topic: &Topic) {
+fn put_topic(out: &mut BytesMut, topic: &Topic, drain: Drain<'_>) {
     put_topic_id(out, topic.id);
     put_text(out, topic.name.as_str());
     put_configs(out, &topic.configs);
     put_count(out, topic.partitions.len());
     for partition in &topic.partitions {
         put_partition(out, partition);
+        drain(out);
     }
 }
 

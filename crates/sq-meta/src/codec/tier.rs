@@ -17,7 +17,7 @@ use std::sync::Arc;
 use bytes::{BufMut, BytesMut};
 
 use super::archive::{put_partition_id, read_partition_id};
-use super::snapshot::insert;
+use super::snapshot::{Drain, insert};
 use super::{Damage, Reader, put_bool, put_count, put_option};
 use crate::state::MetaState;
 use crate::state::tier::{Backups, Tier, TierChange, TierObject};
@@ -72,7 +72,7 @@ pub(super) fn read_backups(reader: &mut Reader<'_>) -> Result<Backups, Damage> {
     })
 }
 
-pub(super) fn put_table(out: &mut BytesMut, state: &MetaState) {
+pub(super) fn put_table(out: &mut BytesMut, state: &MetaState, drain: Drain<'_>) {
     put_backups(out, state.backups);
     put_count(out, state.tiers.len());
     for (id, tier) in &state.tiers {
@@ -84,6 +84,7 @@ pub(super) fn put_table(out: &mut BytesMut, state: &MetaState) {
         for object in &tier.objects {
             put_object(out, object);
         }
+        drain(out);
     }
 }
 

@@ -21,6 +21,9 @@ const TOPIC: &str = "log";
 /// Snapshots are written in chunks of this size, so that entries can interleave.
 const PIECE_LEN: usize = 256 << 10;
 
+/// More than this is deleted in the background, because Raft sends no heartbeat while it purges.
+const INLINE_DELETION_BYTES: u64 = 4 << 20;
+
 /// The read size during replay.
 const READ_LEN: usize = 4 << 20;
 
@@ -221,12 +224,24 @@ impl<F: FileSystem> Journal<F> {
         if segments.iter().all(|s| s.end_offset > needed) {
             return;
         }
-        let trimmed = match writer.purge_to(needed).await {
-            Ok(()) => writer.removal().run().await,
-            failed => failed,
+        let obsolete = segments.iter().filter(|s| s.end_offset <= needed);
+        let removal = writer.removal();
+        let is_slow =
+            removal.is_pending() || obsolete.map(|s| s.bytes).sum::<u64>() > INLINE_DELETION_BYTES;
+        let purged = writer.purge_to(needed).await;
+        let deletion = async move {
+            let deleted = match purged {
+                Ok(()) => removal.run().await,
+                failed => failed,
+            };
+            if let Err(error) = deleted {
+                tracing::warn!(%error, "cannot delete obsolete metadata journal files");
+            }
         };
-        if let Err(error) = trimmed {
-            tracing::warn!(%error, "cannot delete obsolete metadata journal files");
+        if is_slow {
+            sq_sim::task::spawn(deletion);
+        } else {
+            deletion.await;
         }
     }
 

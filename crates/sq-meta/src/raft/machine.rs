@@ -1,15 +1,17 @@
 //! openraft's state machine: the metadata in memory, and its snapshots in the journal.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use ::bytes::Bytes;
 use openraft::storage::RaftStateMachine;
-use openraft::{EntryPayload, RaftSnapshotBuilder, Snapshot, StorageIOError};
+use openraft::{AsyncRuntime, EntryPayload, RaftSnapshotBuilder, Snapshot, StorageIOError};
 use parking_lot::{Mutex, MutexGuard};
-use sq_sim::FileSystem;
+use sq_sim::{FileSystem, Instant};
 use tokio::sync::{oneshot, watch};
 
+use super::runtime::{Runtime, now, run_blocking};
 use super::{
     Entry, Journal, JournalError, LogId, Response, SnapshotMeta, StorageError, StoredMembership,
     Types, fatal,
@@ -17,6 +19,11 @@ use super::{
 use crate::codec::{Damage, snapshot};
 use crate::state::MetaState;
 use crate::state::operation::{Outcome, Proposal, ProposalId, Rejection};
+
+/// Covers a piece on the slowest link, and after the last one the entries that follow the snapshot.
+const POSTPONE_AFTER_PIECE: Duration = Duration::from_secs(30);
+/// Bounds the log when a follower never finishes.
+const MAX_POSTPONEMENT: Duration = Duration::from_mins(10);
 
 /// The applied state. Cheap to clone: clones share it.
 ///
@@ -31,6 +38,15 @@ struct Inner {
     state: watch::Sender<Arc<MetaState>>,
     position: Mutex<Position>,
     waiters: Mutex<BTreeMap<ProposalId, oneshot::Sender<Result<Outcome, Rejection>>>>,
+    decoded: Mutex<Weak<Decoded>>,
+    postponed_until: Mutex<Option<Instant>>,
+}
+
+/// A snapshot and its state.
+#[derive(Debug)]
+pub(super) struct Decoded {
+    bytes: Bytes,
+    state: Arc<MetaState>,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -98,8 +114,9 @@ impl Machine {
             return Ok(());
         };
         if self.position().applied < stored.meta.last_log_id {
-            self.take(&stored.meta, &stored.bytes)
-                .map_err(|damage| journal.damaged(damage))?;
+            let state =
+                snapshot::decode(&stored.bytes).map_err(|damage| journal.damaged(damage))?;
+            self.take(&stored.meta, Arc::new(state));
         }
         Ok(())
     }
@@ -110,13 +127,43 @@ impl Machine {
         self.apply(journal.entries(applied.map_or(0, |id| id.index.saturating_add(1)), None));
     }
 
-    fn take(&self, meta: &SnapshotMeta, bytes: &[u8]) -> Result<(), Damage> {
-        let state = snapshot::decode(bytes)?;
+    /// Decodes a snapshot. While the result is held, the same buffer is not decoded again.
+    pub(super) async fn decode(&self, bytes: &Bytes) -> Result<Arc<Decoded>, Damage> {
+        let known = self.inner.decoded.lock().upgrade();
+        if let Some(known) =
+            known.filter(|known| known.bytes.as_ptr_range() == bytes.as_ptr_range())
+        {
+            return Ok(known);
+        }
+        let bytes = bytes.clone();
+        let decoded = run_blocking(move || {
+            let state = Arc::new(snapshot::decode(&bytes)?);
+            Ok::<_, Damage>(Arc::new(Decoded { bytes, state }))
+        });
+        let decoded = decoded.await?;
+        *self.inner.decoded.lock() = Arc::downgrade(&decoded);
+        Ok(decoded)
+    }
+
+    /// Delays the next snapshot while a follower receives this one. It would purge the entries that
+    /// the follower needs next, so a slow transfer would have to be repeated without end.
+    pub(super) fn postpone_snapshot(&self) {
+        *self.inner.postponed_until.lock() = Some(now() + POSTPONE_AFTER_PIECE);
+    }
+
+    async fn await_transfers(&self) {
+        let latest = now() + MAX_POSTPONEMENT;
+        let until = || self.inner.postponed_until.lock().map(|at| at.min(latest));
+        while let Some(until) = until().filter(|until| now() < *until) {
+            Runtime::sleep_until(until).await;
+        }
+    }
+
+    fn take(&self, meta: &SnapshotMeta, state: Arc<MetaState>) {
         let mut position = self.position();
         position.applied = meta.last_log_id;
         position.membership = meta.last_membership.clone();
-        self.inner.state.send_replace(Arc::new(state));
-        Ok(())
+        self.inner.state.send_replace(state);
     }
 
     fn apply(&self, entries: impl IntoIterator<Item = Entry>) -> Vec<Response> {
@@ -162,12 +209,15 @@ pub(crate) struct Store<F: FileSystem> {
 pub(crate) struct SnapshotBuilder<F: FileSystem> {
     state: Arc<MetaState>,
     position: Position,
+    machine: Machine,
     journal: Journal<F>,
 }
 
 impl<F: FileSystem> RaftSnapshotBuilder<Types> for SnapshotBuilder<F> {
     async fn build_snapshot(&mut self) -> Result<Snapshot<Types>, StorageError> {
-        let bytes = snapshot::encode(&self.state);
+        self.machine.await_transfers().await;
+        let state = Arc::clone(&self.state);
+        let bytes = run_blocking(move || snapshot::encode(&state)).await;
         // Snapshots are deterministic, so the last log id identifies one.
         let last = self.position.applied;
         let meta = SnapshotMeta {
@@ -204,6 +254,7 @@ impl<F: FileSystem> RaftStateMachine<Types> for Store<F> {
         SnapshotBuilder {
             state: Arc::clone(&self.machine.inner.state.borrow()),
             position: position.clone(),
+            machine: self.machine.clone(),
             journal: self.journal.clone(),
         }
     }
@@ -224,7 +275,7 @@ impl<F: FileSystem> RaftStateMachine<Types> for Store<F> {
                 &damage,
             )
         };
-        snapshot::decode(&bytes).map_err(bad)?;
+        let decoded = self.machine.decode(&bytes).await.map_err(bad)?;
         let kept = self.journal.save_snapshot(meta, &bytes).await;
         kept.map_err(|e| {
             fatal(
@@ -232,7 +283,8 @@ impl<F: FileSystem> RaftStateMachine<Types> for Store<F> {
                 &e,
             )
         })?;
-        self.machine.take(meta, &bytes).map_err(bad)
+        self.machine.take(meta, Arc::clone(&decoded.state));
+        Ok(())
     }
 
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot<Types>>, StorageError> {

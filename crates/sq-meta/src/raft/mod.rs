@@ -27,6 +27,7 @@ mod rpc;
 mod runtime;
 #[cfg(test)]
 mod tests;
+mod transfer;
 mod view;
 mod vote_file;
 
@@ -38,7 +39,7 @@ use sq_sim::{Clock, FileSystem, SystemClock};
 use sq_storage::{Reserve, SegmentIds};
 
 pub use journal::JournalError;
-pub use network::Transport;
+pub use network::{MAX_WHOLE_SNAPSHOT_BYTES, Transport};
 pub use offline::StoredLog;
 pub use vote_file::VoteFileError;
 

@@ -16,9 +16,9 @@ use openraft::raft::{
 };
 use openraft::{AsyncRuntime, BasicNode, Snapshot};
 
-use super::rpc::{Answer, Request};
+use super::rpc::{Answer, Piece, Request, Transfer, UNKNOWN_REQUEST};
 use super::runtime::{Runtime, now};
-use super::{LogId, Signals, Types, Vote, broker_id};
+use super::{LogId, Machine, Signals, Types, Vote, broker_id};
 use crate::ids::BrokerId;
 
 /// Carries Raft requests between brokers.
@@ -34,10 +34,14 @@ pub trait Transport: fmt::Debug + Send + Sync + 'static {
 
 /// Heartbeats that a request may take, plus [`TIME_PER_BYTE`] for its size.
 const REQUEST_TIMEOUT: u32 = 4;
-/// A lost append is simply resent, but a vote that times out costs an election.
-const VOTE_TIMEOUT: u32 = 30;
+/// A lost append is simply resent, but a vote that times out costs an election, and a piece of a
+/// snapshot may wait for its installation.
+const LONG_TIMEOUT: u32 = 30;
 /// The slowest supported link: 100 kB/s.
 const TIME_PER_BYTE: Duration = Duration::from_micros(10);
+const PIECE_BYTES: usize = 1 << 20;
+/// The frame limit of releases up to 0.1.2, which take a snapshot only as one message.
+pub const MAX_WHOLE_SNAPSHOT_BYTES: usize = 128 << 20;
 
 #[derive(Clone, Debug)]
 pub(super) struct Network {
@@ -45,6 +49,7 @@ pub(super) struct Network {
     pub(super) transport: Option<Arc<dyn Transport>>,
     pub(super) heartbeat: Duration,
     pub(super) signals: Arc<Signals>,
+    pub(super) machine: Machine,
 }
 
 impl Network {
@@ -84,6 +89,57 @@ impl Peer {
         false
     }
 
+    /// The leader's side of a [transfer](super::transfer).
+    async fn send_snapshot(
+        &self,
+        vote: Vote,
+        snapshot: Snapshot<Types>,
+    ) -> Result<Answer, NetworkError> {
+        let (meta, bytes) = (snapshot.meta, *snapshot.snapshot);
+        if bytes.len() > PIECE_BYTES {
+            let transfer = Transfer {
+                vote,
+                meta: meta.clone(),
+                len: bytes.len() as u64,
+            };
+            match self.send_pieces(transfer, &bytes).await {
+                Err(error) if error.to_string().contains(UNKNOWN_REQUEST) => {
+                    if bytes.len() > MAX_WHOLE_SNAPSHOT_BYTES {
+                        tracing::error!(
+                            broker = self.id,
+                            bytes = bytes.len(),
+                            "the metadata is too large for a broker of version 0.1.2 or earlier; upgrade that broker"
+                        );
+                        Runtime::sleep(self.network.heartbeat * LONG_TIMEOUT).await;
+                        return Err(error);
+                    }
+                }
+                sent => return sent,
+            }
+        }
+        self.call(&Request::Snapshot(vote, meta, bytes)).await
+    }
+
+    async fn send_pieces(&self, transfer: Transfer, bytes: &Bytes) -> Result<Answer, NetworkError> {
+        let mut range = 0..0;
+        loop {
+            let piece = Piece {
+                transfer: transfer.clone(),
+                offset: range.start as u64,
+                bytes: bytes.slice(range),
+            };
+            let start = match self.call(&Request::Piece(piece)).await? {
+                Answer::Received(len) => usize::try_from(len).ok(),
+                answer => return Ok(answer),
+            };
+            let start = start
+                .filter(|start| *start <= bytes.len())
+                .ok_or_else(mismatched)?;
+            self.network.machine.postpone_snapshot();
+            range = start..bytes.len().min(start + PIECE_BYTES);
+        }
+    }
+
     async fn call(&self, request: &Request) -> Result<Answer, NetworkError> {
         let answer = self.try_call(request).await;
         match &answer {
@@ -109,8 +165,8 @@ impl Peer {
     async fn try_call(&self, request: &Request) -> io::Result<Answer> {
         let route = self.network.transport.as_ref().zip(broker_id(self.id));
         let (transport, to) = route.ok_or(io::ErrorKind::NotFound)?;
-        let heartbeats = if matches!(request, Request::Vote(_)) {
-            VOTE_TIMEOUT
+        let heartbeats = if matches!(request, Request::Vote(_) | Request::Piece(_)) {
+            LONG_TIMEOUT
         } else {
             REQUEST_TIMEOUT
         };
@@ -171,11 +227,10 @@ impl RaftNetwork<Types> for Peer {
         cancel: impl Future<Output = ReplicationClosed> + Send + 'static,
         _option: RPCOption,
     ) -> Result<SnapshotResponse<u64>, StreamingError<Types, Fatal<u64>>> {
-        let request = Request::Snapshot(vote, snapshot.meta, *snapshot.snapshot);
         tokio::select! {
             biased;
             closed = cancel => Err(closed.into()),
-            answer = self.call(&request) => match answer? {
+            answer = self.send_snapshot(vote, snapshot) => match answer? {
                 Answer::Snapshot(answer) => Ok(answer),
                 _ => Err(mismatched().into()),
             },

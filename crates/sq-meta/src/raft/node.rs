@@ -6,10 +6,8 @@ use std::time::Duration;
 
 use ::bytes::Bytes;
 use openraft::error::{InitializeError, RaftError};
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
-use openraft::{
-    AsyncRuntime, BasicNode, ChangeMembers, Config, Raft, ServerState, Snapshot, SnapshotPolicy,
-};
+use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse};
+use openraft::{AsyncRuntime, BasicNode, ChangeMembers, Config, Raft, ServerState, SnapshotPolicy};
 use sq_sim::FileSystem;
 use tokio::sync::mpsc;
 
@@ -18,9 +16,10 @@ use super::group_commit::{self, Queued};
 use super::network::{Network, Transport};
 use super::rpc::{Answer, Request};
 use super::runtime::{Runtime, now};
+use super::transfer::Receiver;
 use super::{Journal, LogStore, Machine, OpenError, Response, Signals, Types, broker_id};
 use crate::batch::{MAX_QUEUED, size_in_batch};
-use crate::codec::{Damage, snapshot};
+use crate::codec::Damage;
 use crate::ids::BrokerId;
 use crate::quorum::{QuorumChange, QuorumStatus};
 use crate::state::command::Command;
@@ -96,6 +95,7 @@ pub(crate) struct Node<F: FileSystem> {
     raft: Raft<Types>,
     journal: Journal<F>,
     machine: Machine,
+    snapshots: Receiver,
     config: NodeConfig,
     /// Runs the timers, or the group commit of a sole voter.
     driver: Option<tokio::task::JoinHandle<()>>,
@@ -141,6 +141,7 @@ impl<F: FileSystem> Node<F> {
             transport: config.peers.as_ref().map(|p| Arc::clone(&p.transport)),
             heartbeat: config.peers.as_ref().map_or(NEVER, |p| p.heartbeat),
             signals: Arc::clone(&config.signals),
+            machine: machine.clone(),
         };
         let raft = Raft::new(
             config.id,
@@ -149,8 +150,10 @@ impl<F: FileSystem> Node<F> {
             store,
             machine.on(&journal),
         );
+        let raft = raft.await.map_err(NodeError::failed)?;
         let mut node = Self {
-            raft: raft.await.map_err(NodeError::failed)?,
+            snapshots: Receiver::new(raft.clone(), machine.clone(), network.heartbeat),
+            raft,
             journal,
             machine: machine.clone(),
             config: config.clone(),
@@ -354,6 +357,7 @@ impl<F: FileSystem> Node<F> {
         {
             return Err(Damage::Content("the entries are not contiguous").into());
         }
+        self.snapshots.discard_before(request.vote);
         let leader = request.vote.leader_id.node_id;
         let answer = self.raft.append_entries(request).await;
         let answer = answer.map_err(|error| ReceiveError::Stopped(error.to_string()))?;
@@ -399,15 +403,10 @@ impl<F: FileSystem> Node<F> {
                 Answer::Vote(answer.map_err(|e| stopped(&e))?)
             }
             Request::Snapshot(vote, meta, bytes) => {
-                // An unreadable snapshot would stop the node.
-                snapshot::decode(&bytes)?;
-                let snapshot = Snapshot {
-                    meta,
-                    snapshot: Box::new(bytes),
-                };
-                let answer = self.raft.install_full_snapshot(vote, snapshot).await;
-                Answer::Snapshot(answer.map_err(|e| stopped(&e))?)
+                let vote = self.snapshots.install(vote, meta, bytes).await?;
+                Answer::Snapshot(SnapshotResponse::new(vote))
             }
+            Request::Piece(piece) => self.snapshots.receive(piece).await?,
         };
         Ok(answer.encode())
     }

@@ -19,12 +19,17 @@ const VOTE: u8 = 2;
 const SNAPSHOT: u8 = 3;
 const PRE_VOTE: u8 = 4;
 const YIELDING_APPEND: u8 = 5;
+const PIECE: u8 = 6;
 
 /// Responses have their own kinds, so none is mistaken for a request.
 const APPENDED: u8 = 11;
 const VOTED: u8 = 12;
 const INSTALLED: u8 = 13;
 const PRE_VOTED: u8 = 14;
+const RECEIVED: u8 = 15;
+
+/// How every release with clusters refuses a request that it does not know.
+pub(super) const UNKNOWN_REQUEST: &str = "unknown request type";
 
 const SUCCESS: u8 = 0;
 const PARTIAL_SUCCESS: u8 = 1;
@@ -42,6 +47,51 @@ pub(super) enum Request {
     PreVote(Option<LogId>),
     Vote(VoteRequest<u64>),
     Snapshot(Vote, SnapshotMeta, Bytes),
+    Piece(Piece),
+}
+
+/// Identifies a snapshot and its sender.
+#[derive(Clone, PartialEq)]
+pub(super) struct Transfer {
+    pub(super) vote: Vote,
+    pub(super) meta: SnapshotMeta,
+    pub(super) len: u64,
+}
+
+/// A part of a snapshot, which may be empty.
+pub(super) struct Piece {
+    pub(super) transfer: Transfer,
+    pub(super) offset: u64,
+    pub(super) bytes: Bytes,
+}
+
+impl Piece {
+    fn put(&self, out: &mut BytesMut) {
+        put_vote(out, &self.transfer.vote);
+        put_snapshot_meta(out, &self.transfer.meta);
+        out.put_u64(self.transfer.len);
+        out.put_u64(self.offset);
+        put_count(out, self.bytes.len());
+        out.put_slice(&self.bytes);
+    }
+
+    fn read(reader: &mut Reader<'_>, request: &Bytes) -> Result<Self, Damage> {
+        let transfer = Transfer {
+            vote: read_vote(reader)?,
+            meta: read_snapshot_meta(reader)?,
+            len: reader.u64()?,
+        };
+        let (offset, len) = (reader.u64()?, reader.count(1)?);
+        if transfer.len.checked_sub(offset) < Some(len as u64) {
+            return Err(Damage::Content("the piece ends beyond its snapshot"));
+        }
+        let bytes = request.slice_ref(reader.bytes(len)?);
+        Ok(Self {
+            transfer,
+            offset,
+            bytes,
+        })
+    }
 }
 
 impl Request {
@@ -75,6 +125,10 @@ impl Request {
                 put_snapshot_meta(&mut out, meta);
                 put_count(&mut out, bytes.len());
                 out.put_slice(bytes);
+            }
+            Self::Piece(piece) => {
+                out.put_u8(PIECE);
+                piece.put(&mut out);
             }
         }
         out.freeze()
@@ -115,7 +169,8 @@ impl Request {
                 let len = reader.count(1)?;
                 Self::Snapshot(vote, meta, bytes.slice_ref(reader.bytes(len)?))
             }
-            _ => return Err(Damage::Content("unknown request type")),
+            PIECE => Self::Piece(Piece::read(&mut reader, bytes)?),
+            _ => return Err(Damage::Content(UNKNOWN_REQUEST)),
         };
         reader.end()?;
         Ok(request)
@@ -128,6 +183,8 @@ pub(super) enum Answer {
     PreVote(bool),
     Vote(VoteResponse<u64>),
     Snapshot(SnapshotResponse<u64>),
+    /// The bytes that the node has of a snapshot that is not installed yet.
+    Received(u64),
 }
 
 impl Answer {
@@ -160,6 +217,10 @@ impl Answer {
                 put_bool(&mut out, answer.vote_granted);
                 put_option(&mut out, answer.last_log_id, put_log_id);
             }
+            Self::Received(len) => {
+                out.put_u8(RECEIVED);
+                out.put_u64(*len);
+            }
             Self::Snapshot(answer) => {
                 out.put_u8(INSTALLED);
                 put_vote(&mut out, &answer.vote);
@@ -186,6 +247,7 @@ impl Answer {
                 vote_granted: reader.bool()?,
                 last_log_id: reader.option(read_log_id)?,
             }),
+            RECEIVED => Self::Received(reader.u64()?),
             INSTALLED => Self::Snapshot(SnapshotResponse::new(read_vote(&mut reader)?)),
             _ => return Err(Damage::Content("unknown response type")),
         };

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use openraft::{AsyncRuntime, TokioRuntime};
 use sq_sim::{Clock, Instant, SystemClock};
+use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::task::JoinHandle;
 use tokio::time::{Sleep, Timeout};
 
@@ -14,6 +15,22 @@ const MIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Raft runs on tokio's clock, which tests and simulators pause.
 pub(super) fn now() -> Instant {
     SystemClock.now()
+}
+
+/// Runs work on the whole metadata where it delays no heartbeat. A single-threaded runtime may be
+/// a simulation, which another thread would make nondeterministic.
+pub(super) async fn run_blocking<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> T {
+    if Handle::current().runtime_flavor() == RuntimeFlavor::CurrentThread {
+        return work();
+    }
+    match tokio::task::spawn_blocking(work).await {
+        Ok(output) => output,
+        Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
+        // The runtime is shutting down.
+        Err(_) => std::future::pending().await,
+    }
 }
 
 #[derive(Debug, Default, PartialEq, Eq)]

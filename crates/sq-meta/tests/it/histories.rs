@@ -270,6 +270,7 @@ proptest! {
             history.step(draw);
         }
         let bytes = snapshot::encode(&history.meta);
+        prop_assert_eq!(snapshot::encoded_len(&history.meta), bytes.len());
         prop_assert_eq!(snapshot::decode(&bytes).unwrap(), history.meta.clone());
     }
 

@@ -1,5 +1,7 @@
 //! Three replicated brokers, on simulated disks and a network that can be partitioned.
 
+mod snapshots;
+
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -29,6 +31,7 @@ struct Network {
     deaf: Mutex<Option<BrokerId>>,
     time_per_byte: Mutex<Duration>,
     drop_next_snapshot_reply: AtomicBool,
+    snapshots: Mutex<snapshots::Traffic>,
 }
 
 /// One broker process's view of the network.
@@ -55,6 +58,7 @@ impl Transport for Link {
         if !delay.is_zero() {
             SystemClock.sleep(delay).await;
         }
+        let request = self.network.snapshots.lock().unwrap().carry(request)?;
         let reply = log
             .filter(|_| deaf != Some(to))
             .ok_or_else(unreachable)?
@@ -86,7 +90,7 @@ impl Cluster {
         let mut cluster = Self {
             network: Arc::default(),
             disks: (0..3)
-                .map(|n| InMemoryFileSystem::new(seed * 3 + n))
+                .map(|n| InMemoryFileSystem::with_clock(seed * 3 + n, Arc::new(SystemClock)))
                 .collect(),
             dead: vec![Arc::default(); 3],
             starts: seed << 20,

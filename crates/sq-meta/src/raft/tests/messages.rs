@@ -8,7 +8,7 @@ use proptest::prelude::*;
 
 use super::support::{entries, id};
 use crate::codec::Damage;
-use crate::raft::rpc::{Answer, Request};
+use crate::raft::rpc::{Answer, Piece, Request, Transfer};
 use crate::raft::{Membership, SnapshotMeta, StoredMembership, Vote};
 
 fn vote() -> Vote {
@@ -41,6 +41,15 @@ fn requests() -> Vec<Bytes> {
         }),
         Request::PreVote(Some(id(1, 2))),
         Request::Vote(VoteRequest::new(vote(), Some(id(1, 2)))),
+        Request::Piece(Piece {
+            transfer: Transfer {
+                vote: vote(),
+                meta: meta.clone(),
+                len: 10,
+            },
+            offset: 6,
+            bytes: Bytes::from_static(b"shot"),
+        }),
         Request::Snapshot(vote(), meta, Bytes::from_static(b"a snapshot")),
     ];
     requests.iter().map(Request::encode).collect()
@@ -53,6 +62,7 @@ fn answers() -> Vec<Bytes> {
         Answer::Append(AppendEntriesResponse::Conflict),
         Answer::Append(AppendEntriesResponse::HigherVote(vote())),
         Answer::PreVote(true),
+        Answer::Received(6),
         Answer::Vote(VoteResponse::new(vote(), Some(id(1, 2)), true)),
         Answer::Snapshot(SnapshotResponse::new(vote())),
     ];
