@@ -12,7 +12,8 @@ const CAPACITY: usize = 4096;
 enum Changed {
     /// With the number of its partitions.
     Topic(TopicId, usize),
-    Partition(PartitionId),
+    /// With the offset at which its changed tail begins.
+    Partition(PartitionId, u64),
 }
 
 /// Not stored, and no part of a state's value.
@@ -50,7 +51,7 @@ impl Changes {
     pub fn topics(&self) -> BTreeSet<TopicId> {
         let topics = self.0.iter().filter_map(|changed| match changed {
             Changed::Topic(topic, _) => Some(*topic),
-            Changed::Partition(_) => None,
+            Changed::Partition(..) => None,
         });
         topics.collect()
     }
@@ -58,13 +59,25 @@ impl Changes {
     /// The partitions whose chain or archive has changed, and all those of the changed topics.
     /// They may repeat.
     pub fn partitions(&self) -> impl Iterator<Item = PartitionId> {
-        self.0.iter().flat_map(|changed| {
-            let (topic, first, count) = match *changed {
-                Changed::Topic(topic, count) => (topic, 0, count),
-                Changed::Partition(id) => (id.topic, id.partition, 1),
+        self.tails().map(|(id, _)| id)
+    }
+
+    /// The [`partitions`](Self::partitions), each with an offset. Unless that is 0, no segment was
+    /// dropped or moved, and the archive and the segments that begin below it are unchanged.
+    pub fn tails(&self) -> impl Iterator<Item = (PartitionId, u64)> {
+        let mut last = None;
+        // A partition's lowest offset sorts first.
+        let distinct = self.0.iter().filter(move |changed| match changed {
+            Changed::Topic(..) => true,
+            Changed::Partition(id, _) => last.replace(*id) != Some(*id),
+        });
+        distinct.flat_map(|changed| {
+            let (topic, first, count, from) = match *changed {
+                Changed::Topic(topic, count) => (topic, 0, count, 0),
+                Changed::Partition(id, from) => (id.topic, id.partition, 1, from),
             };
             let indexes = (first..).take(count);
-            indexes.map(move |partition| PartitionId { topic, partition })
+            indexes.map(move |partition| (PartitionId { topic, partition }, from))
         })
     }
 }
@@ -88,7 +101,12 @@ impl MetaState {
 
     /// Makes a revision that changed a partition.
     pub(super) fn revise_partition(&mut self, id: PartitionId) {
-        self.revise(Changed::Partition(id));
+        self.revise_tail(id, 0);
+    }
+
+    /// Makes a revision that changed only a [tail](Changes::tails) of a partition.
+    pub(super) fn revise_tail(&mut self, id: PartitionId, from: u64) {
+        self.revise(Changed::Partition(id, from));
     }
 
     /// Makes a revision that may concern every topic.

@@ -288,13 +288,23 @@ impl MetaState {
         id: PartitionId,
         change: impl FnOnce(&mut Partition) -> T,
     ) -> Option<T> {
+        self.change_tail(id, 0, change)
+    }
+
+    /// Like [`change`](Self::change), for a change within a [tail](feed::Changes::tails).
+    fn change_tail<T>(
+        &mut self,
+        id: PartitionId,
+        from: u64,
+        change: impl FnOnce(&mut Partition) -> T,
+    ) -> Option<T> {
         let topic = Arc::make_mut(self.topics.get_mut(&id.topic)?);
         let at = usize::try_from(id.partition).ok()?;
         let partition = Arc::make_mut(topic.partitions.get_mut(at)?);
         self.loads.remove(partition);
         let outcome = change(partition);
         self.loads.add(partition);
-        self.revise_partition(id);
+        self.revise_tail(id, from);
         Some(outcome)
     }
 

@@ -90,6 +90,10 @@ pub enum LinkState {
 impl Partition {
     /// The chain, first to last, the prepared successor at its end.
     pub fn chain(&self) -> impl Iterator<Item = Link<'_>> {
+        self.links()
+    }
+
+    fn links(&self) -> impl DoubleEndedIterator<Item = Link<'_>> {
         let sealed = self.sealed.iter().map(|s| Link {
             segment: &s.segment,
             state: LinkState::Sealed {
@@ -112,7 +116,15 @@ impl Partition {
 
     /// The segment of an id, if it is in the chain.
     pub fn find(&self, id: SegmentId) -> Option<Link<'_>> {
-        self.chain().find(|link| link.segment.id == id)
+        // Rolls look for the newest segments.
+        self.links().rfind(|link| link.segment.id == id)
+    }
+
+    /// The sealed segments that begin at or after `offset`.
+    #[doc(hidden)]
+    pub fn sealed_from(&self, offset: u64) -> impl Iterator<Item = &SealedSegment> {
+        self.sealed
+            .range(self.sealed.partition_point(|s| s.base < offset)..)
     }
 
     /// The sealed segment that holds an offset.

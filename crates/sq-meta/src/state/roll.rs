@@ -35,7 +35,8 @@ impl MetaState {
         }
         self.check_placement(new, partition.leader)?;
         let successor = partition.successor(new, Some(predecessor));
-        self.change(id, |p| p.prepared = Some(successor.clone()));
+        let base = partition.active.base;
+        self.change_tail(id, base, |p| p.prepared = Some(successor.clone()));
         Ok(Applied::Prepared {
             successor,
             repeated: false,
@@ -64,7 +65,8 @@ impl MetaState {
         if end < base || end > i64::MAX.unsigned_abs() {
             return Err(Refusal::Offsets { base, end });
         }
-        self.change(id, |p| {
+        let from = if end == base { 0 } else { base };
+        self.change_tail(id, from, |p| {
             p.seal(end);
             if drops_empty && end == base {
                 p.drop_empty_segments();

@@ -240,7 +240,7 @@ impl MetaState {
             TierChange::Clear => (tier.objects, tier.state) = (Vec::new(), None),
         }
         tier.sequence += u64::from(!matches!(change, TierChange::Trim(_)));
-        self.revise_partition(id);
+        self.revise_tail(id, u64::MAX);
         Ok(())
     }
 

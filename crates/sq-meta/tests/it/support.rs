@@ -47,6 +47,18 @@ pub(crate) fn check_feed(before: &MetaState, after: &MetaState) {
     let Some(changes) = after.changes_since(before.revision()) else {
         return;
     };
+    let whole: Vec<_> = changes.tails().filter(|(_, from)| *from == 0).collect();
+    for (id, from) in changes.tails().filter(|(id, _)| !whole.contains(&(*id, 0))) {
+        let [old, new] = [before, after].map(|state| state.partition(id).unwrap());
+        let [old_head, new_head] = [old, new].map(|p| p.sealed.iter().filter(|s| s.base < from));
+        assert!(old_head.eq(new_head) && before.archive(id) == after.archive(id));
+        let kept = new.chain().take(old.chain().count());
+        assert!(
+            old.chain()
+                .map(|link| link.segment)
+                .eq(kept.map(|link| link.segment))
+        );
+    }
     for topic in before.topics().chain(after.topics()) {
         let [old, new] = [before, after].map(|state| {
             let topic = state.topic(topic.id);

@@ -8,7 +8,7 @@ use sq_roll::{Epoch, Request, Seal, SourceError, SuccessorSource, Ticket};
 use sq_sim::FileSystem;
 use sq_storage::LogReader;
 
-use super::reconcile::{self, ChainError};
+use super::reconcile::{self, ChainError, ReconcileMode};
 use super::{MetaError, Metadata};
 
 /// Attempts per call to replace a conflicting successor.
@@ -152,7 +152,10 @@ impl<F: FileSystem> SuccessorSource for MetaSource<F> {
             outcome => outcome.map_err(failure)?,
         }
         // Record the log start offset, which retention may have advanced. On failure, the next roll retries.
-        if let Err(error) = self.follow().await {
+        // The seal has brought the chain up to date, so the log's segments need not be listed.
+        let (start, mode) = (self.log.start_offset(), ReconcileMode::Running);
+        let recorded = reconcile::reconcile(&self.metadata, self.partition, &[], start, mode).await;
+        if let Err(error) = recorded {
             tracing::debug!(target: "sq_broker::cluster::metadata::source",
                 partition = %self.partition, %error, "cannot record the log start offset");
         }

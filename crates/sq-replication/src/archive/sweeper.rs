@@ -58,10 +58,11 @@ impl<F: FileSystem> Sweeper<F> {
     ) -> Result<(), ReplicaError> {
         let (work, mut outcome) = (self.store.work(), Ok(()));
         work.follow(&state());
+        work.add_created(&state, self.broker);
         if is_full {
             work.add_all();
         }
-        for id in work.sealing.take(|| self.store.partitions()) {
+        for id in work.sealing.take(|| self.store.partitions()).into_keys() {
             // Listed before the state is read, because a job begins before it writes.
             let keys = self.store.keys_of(id);
             let (listed, garbage) = self.classify(&state(), id, keys);

@@ -188,8 +188,7 @@ impl<F: FileSystem> Store<F> {
 
     fn get_or_add(&self, key: SegmentKey) -> Arc<Replica<F>> {
         let new = || {
-            // The metadata may already have dropped the segment.
-            self.work().add(key.partition());
+            self.work().created.lock().push(key);
             Arc::new(Replica::new(key, false, self.fence(key), &self.totals))
         };
         Arc::clone(self.replicas.write().entry(key).or_insert_with(new))
@@ -226,7 +225,7 @@ impl<F: FileSystem> Store<F> {
             };
             with_reserve(&self.disk.config, || self.catalog.write(record.clone())).await?;
             // The topic may have been deleted meanwhile.
-            self.work().deletion.add(key.partition());
+            self.work().deletion.add_tail(key.partition(), u64::MAX);
         }
         self.fence(key)
             .raise(key.epoch)

@@ -25,6 +25,7 @@ use crate::model::health::Condition;
 use crate::model::messages::ReplicaError;
 use crate::model::segment::SegmentKey;
 use crate::replica::unlisted::predates_recovery;
+use crate::replica::work::{Due, due_segments};
 
 /// Rounds for which a survivor that has started may still report that it pauses deletions.
 const REPORT_ROUNDS: u32 = 30;
@@ -59,19 +60,28 @@ impl<F: FileSystem> Repair<F> {
         loop {
             self.context.clock.sleep(INTERVAL).await;
             let mut open = Vec::new();
-            for id in self.context.work.sealing.take(|| self.store.partitions()) {
-                let assigned = self.assigned(id).into_iter();
-                let sealed =
-                    assigned.filter(|(_, state)| matches!(state, LinkState::Sealed { .. }));
-                open.extend(
-                    sealed
-                        .map(|(key, _)| key)
-                        .filter(|key| self.store.is_open(*key)),
-                );
+            for (id, from) in self.take_due(&self.context.work.sealing) {
+                open.extend(self.unsealed(id, from));
                 tokio::task::consume_budget().await;
             }
             Box::pin(self.store.seal(open.into_iter())).await;
         }
+    }
+
+    fn take_due(&self, due: &Due) -> BTreeMap<PartitionId, u64> {
+        let (work, cluster) = (&self.context.work, &self.context.cluster);
+        work.add_created(|| cluster.state(), cluster.id());
+        due.take(|| self.store.partitions())
+    }
+
+    /// The replicas here that are still open although their segments are sealed.
+    fn unsealed(&self, id: PartitionId, from: u64) -> BTreeSet<SegmentKey> {
+        let (state, me) = (self.context.cluster.state(), self.context.cluster.id());
+        due_segments(&state, id, from)
+            .filter(|sealed| sealed.segment.replicas.contains(me))
+            .map(|sealed| SegmentKey::of(id, &sealed.segment))
+            .filter(|key| self.store.is_open(*key))
+            .collect()
     }
 
     pub(super) async fn collect_garbage(self: Arc<Self>, is_restart: bool) {
@@ -86,7 +96,12 @@ impl<F: FileSystem> Repair<F> {
                 self.context.work.add_all();
             }
             held_rounds = held_rounds.saturating_sub(1);
-            let mut left = due.take(|| self.store.partitions());
+            let mut taken = self.take_due(due);
+            // A change to a tail leaves no garbage.
+            taken.retain(|id, from| {
+                *from == 0 || self.context.cluster.state().partition(*id).is_none()
+            });
+            let mut left = taken.into_keys().collect();
             let swept = Box::pin(self.sweep(&mut left, held_rounds > 0)).await;
             for id in left {
                 due.add(id);

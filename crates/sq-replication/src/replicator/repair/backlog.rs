@@ -99,6 +99,10 @@ impl Backlog {
         self.partitions.keys().copied()
     }
 
+    pub(super) fn contains(&self, id: PartitionId) -> bool {
+        self.partitions.contains_key(&id)
+    }
+
     /// The partitions whose plan the reports or the time have changed.
     pub(super) fn due(&mut self, disks: &Disks, now: Duration) -> Vec<PartitionId> {
         let before = std::mem::replace(&mut self.offered, disks.unreplaced());

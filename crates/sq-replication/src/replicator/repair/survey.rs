@@ -15,6 +15,7 @@ use crate::model::messages::Call;
 use crate::model::placement::Demand;
 use crate::model::repair::{Outcome, Planner, Urgency};
 use crate::model::segment::SegmentKey;
+use crate::replica::work::due_segments;
 
 /// Repair goes on without the sizes of a broker that takes longer.
 const SIZES_TIMEOUT: Duration = Duration::from_secs(3);
@@ -34,9 +35,11 @@ impl<F: FileSystem> Repair<F> {
             all.chain(backlog.partitions()).collect()
         });
         let mut found = Vec::new();
-        for id in due {
+        for (id, from) in due {
             self.roll_if_damaged(id).await;
-            let segments = self.unsettled(id);
+            // The backlog keeps only what a survey finds again.
+            let from = if backlog.contains(id) { 0 } else { from };
+            let segments = self.unsettled(id, from);
             backlog.track(id, segments.iter().map(|(key, _)| *key));
             found.extend((!segments.is_empty()).then_some((id, segments)));
             tokio::task::consume_budget().await;
@@ -64,10 +67,9 @@ impl<F: FileSystem> Repair<F> {
         }
     }
 
-    fn unsettled(&self, id: PartitionId) -> Segments {
+    fn unsettled(&self, id: PartitionId, from: u64) -> Segments {
         let state = self.context.cluster.state();
-        let live = state.partition(id).into_iter().flat_map(|c| &c.sealed);
-        let all = state.archived(id).chain(live);
+        let all = due_segments(&state, id, from);
         let all = all.map(|sealed| (SegmentKey::of(id, &sealed.segment), sealed));
         // No size makes the difference between a settled and an unsettled segment.
         let unsettled = all.filter(|(key, sealed)| {
