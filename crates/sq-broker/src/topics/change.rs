@@ -114,21 +114,25 @@ impl<F: FileSystem> Topics<F> {
     /// # Errors
     /// The error that creating it would return.
     pub fn check(&self, topic: &NewTopic) -> Result<(), CreateTopicError> {
+        self.check_definition(topic)?;
+        let present = self.current().partitions();
+        if present + u64::from(topic.partitions) > MAX_PARTITIONS {
+            return Err(CreateTopicError::BrokerFull { present });
+        }
+        Ok(())
+    }
+
+    fn check_definition(&self, topic: &NewTopic) -> Result<(), CreateTopicError> {
         if !(1..=MAX_PARTITIONS_PER_TOPIC).contains(&topic.partitions) {
             return Err(CreateTopicError::Partitions(topic.partitions));
         }
-        let current = self.current();
-        if current.by_name.contains_key(&topic.name) {
+        if self.current().by_name.contains_key(&topic.name) {
             return Err(MetaError::TopicExists(topic.name.clone()).into());
         }
         self.check_directory(&topic.name)?;
         self.check_replication(&topic.overrides, 1)?;
         self.check_features(&topic.overrides)
             .map_err(|error| MetaError::Unavailable(error.to_string()))?;
-        let present = current.partitions();
-        if present + u64::from(topic.partitions) > MAX_PARTITIONS {
-            return Err(CreateTopicError::BrokerFull { present });
-        }
         Ok(())
     }
 
@@ -227,13 +231,14 @@ impl<F: FileSystem> Topics<F> {
             .begin_change()
             .await
             .ok_or(CreateTopicError::Stopping)?;
-        if configs
-            .get(INTERNAL_KEY)
-            .is_some_and(|kind| self.current().internal(kind).is_some())
-        {
-            return Err(MetaError::TopicExists(topic.name).into());
+        match configs.get(INTERNAL_KEY) {
+            Some(kind) if self.current().internal(kind).is_some() => {
+                return Err(MetaError::TopicExists(topic.name).into());
+            }
+            // Groups and transactions must work at the partition limit too.
+            Some(_) => self.check_definition(&topic)?,
+            None => self.check(&topic)?,
         }
-        self.check(&topic)?;
         self.free_name(&topic.name).await?;
         configs.extend(topic.overrides.to_map());
         let id = TopicId::from_random(self.rng.lock().random());

@@ -15,7 +15,7 @@ pub struct TopicMap<F: FileSystem> {
     pub(super) by_name: BTreeMap<TopicName, Arc<Topic<F>>>,
     pub(super) by_id: BTreeMap<TopicId, Arc<Topic<F>>>,
     internal: BTreeMap<String, TopicId>,
-    partitions: u64,
+    pub(super) partitions: u64,
 }
 
 impl<F: FileSystem> TopicMap<F> {
@@ -49,7 +49,7 @@ impl<F: FileSystem> TopicMap<F> {
     }
 
     /// The number of partitions, without those of internal topics.
-    pub(super) fn partitions(&self) -> u64 {
+    pub(crate) fn partitions(&self) -> u64 {
         self.partitions
     }
 

@@ -777,3 +777,19 @@ fn limits_match_the_manual() {
             .count(),
     );
 }
+
+#[test]
+fn an_internal_topic_is_created_at_the_partition_limit() {
+    block_on(async {
+        let broker = start(&disk(1).await, 1).await;
+        let topics = &broker.topics;
+        topics.edit(|map| map.partitions = super::MAX_PARTITIONS);
+        let internal = topics.create_internal("kind", 2, TopicOverrides::default());
+        assert_eq!(internal.await.unwrap().partitions().len(), 2);
+        let refused = topics.create(new_topic("t")).await;
+        assert!(matches!(
+            refused,
+            Err(CreateTopicError::BrokerFull { present: 100_000 })
+        ));
+    });
+}
