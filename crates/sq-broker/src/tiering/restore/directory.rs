@@ -27,7 +27,7 @@ use crate::cluster::ids::BROKER_ID;
 use crate::tiering::propose_all;
 
 const CONCURRENT_LOGS: usize = 16;
-const OPERATIONS_PER_COMMIT: usize = 500;
+const COMMIT_BYTES: usize = 256 << 10;
 /// The size of a batch of group offsets.
 const BATCH_BYTES: usize = 256 << 10;
 /// The source may have gone on after its manifest, so producer ids skip as in a quorum recovery.
@@ -69,6 +69,21 @@ pub(super) fn overrides(old: &MetaState) -> Vec<OverrideChange> {
     changes.collect()
 }
 
+/// Splits operations into commits. One that exceeds [`COMMIT_BYTES`] is committed alone.
+fn commits(mut rest: &[Operation]) -> Vec<&[Operation]> {
+    let mut commits = Vec::new();
+    while !rest.is_empty() {
+        let mut bytes = 0;
+        let fitting = rest.iter().take_while(|operation| {
+            bytes += sq_meta::codec::operation::encode(operation).len();
+            bytes <= COMMIT_BYTES
+        });
+        let count = fitting.count().max(1);
+        commits.extend(rest.split_off(..count));
+    }
+    commits
+}
+
 pub(super) struct Writer<'a, F> {
     pub(super) fs: &'a Arc<F>,
     pub(super) clock: &'a Arc<dyn Clock>,
@@ -106,7 +121,7 @@ impl<F: FileSystem> Writer<'_, F> {
         let meta = metadata::open(dir, setup, |_| self.wal.clone()).await?;
         let written = async {
             meta.register().await?;
-            for chunk in self.operations(&meta).chunks(OPERATIONS_PER_COMMIT) {
+            for chunk in commits(&self.operations(&meta)) {
                 propose_all(&meta, chunk).await?;
             }
             Ok(())
@@ -260,4 +275,13 @@ impl<F: FileSystem> Writer<'_, F> {
             leader_epoch: 0,
         }))
     }
+}
+
+#[test]
+fn commits_stay_within_the_size_limit() {
+    let of_size = |kib: usize| OverrideChange::new(Scope::Group("g".repeat(kib << 10))).into();
+    let operations: [Operation; 6] = [100, 100, 100, 300, 1, 1].map(of_size);
+    let commits = commits(&operations);
+    assert!(commits.iter().map(|commit| commit.len()).eq([2, 1, 1, 2]));
+    assert_eq!(commits.concat(), operations);
 }
