@@ -208,6 +208,20 @@ groups:
         annotations:
           summary: The quorum was recovered from older metadata than this broker had; recover again from this broker, or delete its copy to accept the loss
           runbook: sq/docs/runbooks.md#sqrecoveredfromoldermetadata
+      - alert: SqMetadataLarge
+        expr: sq_metadata_bytes > 0.5 * sq_metadata_capacity_bytes
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: The metadata has half the size that this broker can take; keep fewer segments, add memory or finish the upgrade
+          runbook: sq/docs/runbooks.md#sqmetadatalarge
+      - alert: SqPartitionLimitNear
+        expr: sq_partitions > 80000 and sq_raft_is_leader == 1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: New topics will be refused at 100,000 partitions; delete unused topics
+          runbook: sq/docs/runbooks.md#sqpartitionlimitnear
       - alert: SqTransactionalIdsEvictedEarly
         expr: increase(sq_transactional_id_evictions_total[10m]) > 0 and sq_transactional_id_evicted_idle_seconds < 24 * 3600
         labels: {severity: warning}

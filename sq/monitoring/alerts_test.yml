@@ -39,6 +39,9 @@ tests:
       - {series: 'sq_compaction_overdue_partitions', values: 0x27 1x2}
       - {series: 'sq_foreign_seeds', values: 0x29 1}
       - {series: 'sq_newer_metadata_copies', values: 1x20 0x9}
+      - {series: 'sq_metadata_bytes', values: 500x27 900x2}
+      - {series: 'sq_metadata_capacity_bytes', values: 1000x30}
+      - {series: 'sq_partitions', values: 80000x27 90000x2}
       - {series: 'sq_group_lag_records', values: 90000-100x30}
       - {series: 'sq_group_uncommitted_records', values: 500x9 0x20}
       - {series: 'sq_mirror_lag_seconds{mirror="a"}', values: 0x27 400x2}
@@ -103,6 +106,9 @@ tests:
       - {series: 'sq_compaction_overdue_partitions', values: 1x30}
       - {series: 'sq_foreign_seeds', values: 1x30}
       - {series: 'sq_newer_metadata_copies', values: 1x30}
+      - {series: 'sq_metadata_bytes', values: 501x30}
+      - {series: 'sq_metadata_capacity_bytes', values: 1000x30}
+      - {series: 'sq_partitions', values: 80001x30}
       - {series: 'sq_group_lag_records', values: 20000+100x30}
       - {series: 'sq_group_uncommitted_records', values: 500x30}
       - {series: 'sq_mirror_lag_seconds', values: 0+60x30}
@@ -153,6 +159,8 @@ tests:
           - {labels: '{alertname="SqCompactionOverdue"}', value: 1}
           - {labels: '{alertname="SqSecondCluster"}', value: 1}
           - {labels: '{alertname="SqRecoveredFromOlderMetadata"}', value: 1}
+          - {labels: '{alertname="SqMetadataLarge"}', value: 1}
+          - {labels: '{alertname="SqPartitionLimitNear"}', value: 1}
           - {labels: '{alertname="SqConsumerLagGrowing"}', value: 1}
           - {labels: '{alertname="SqConsumerNotCommitting"}', value: 1}
           - {labels: '{alertname="SqShareRecordsExhausted"}', value: 1}

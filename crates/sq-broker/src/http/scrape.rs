@@ -1,6 +1,7 @@
 //! `/metrics`: the recorded metrics, and gauges read from the broker's state.
 
 mod clients;
+mod metadata;
 mod shares;
 
 use std::cmp::Reverse;
@@ -49,6 +50,7 @@ pub(super) async fn collect<F: FileSystem>(
         inspector.in_time(newer_metadata),
         inspector.in_time(broker.journal_disk_space()),
     );
+    let metadata_bytes = inspector.in_time(metadata::measure(broker)).await;
     let mut scrape = Scrape {
         broker,
         cluster: ClusterView::of(broker),
@@ -73,6 +75,7 @@ pub(super) async fn collect<F: FileSystem>(
         scrape.transactions(open, oldest_ms);
     }
     scrape.raft(quorum.flatten());
+    scrape.metadata(metadata_bytes.flatten());
     scrape.groups(&groups, &logs);
     scrape.shares(&groups);
     if let Some(usage) = usage {

@@ -114,6 +114,7 @@ def test_prometheus(sq: Path, directory: Path) -> None:
             "sq_topic_size_bytes > bool 40000": 1,
             "sq_connections + sq_disk_errors_total + sq_offline_partitions + sq_under_replicated_partitions": 0,
             "sq_raft_is_leader": 1,
+            "(sq_metadata_bytes > 100) < bool sq_metadata_capacity_bytes": 1,
             'sq_mirror_paused{mirror="old"}': 1,
             'sq_client_throttled_seconds_total{client_id="sq"} > bool 0': 1,
             "sq_oauth_keys_failing": 1,
