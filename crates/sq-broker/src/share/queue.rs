@@ -474,6 +474,9 @@ impl Attachment {
                 }
                 None => cache.memory.fetches,
             };
+            if state.useful_cache().is_none() {
+                state.cache.take_if(|cache| cache.is_scarce);
+            }
             Ok(Some((acquired, batches, memory)))
         })?;
         Ok(locked.map(|(acquired, batches, memory)| {

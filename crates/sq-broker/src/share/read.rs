@@ -19,6 +19,8 @@ pub(super) struct Cache {
     pub(super) batches: Vec<StoredBatch>,
     pub(super) isolation: IsolationLevel,
     pub(super) memory: Reservation,
+    /// Whether memory was short. It is then not kept for redeliveries.
+    pub(super) is_scarce: bool,
 }
 
 impl Cache {
@@ -82,6 +84,7 @@ pub(super) async fn read<F: FileSystem>(
                 batches,
                 isolation,
                 memory,
+                is_scarce: turn.is_some(),
             }));
         }
     }
