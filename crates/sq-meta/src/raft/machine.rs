@@ -159,6 +159,12 @@ impl Machine {
         }
     }
 
+    /// The position's lock keeps the two consistent.
+    fn capture(&self) -> (Position, Arc<MetaState>) {
+        let position = self.position();
+        (position.clone(), Arc::clone(&self.inner.state.borrow()))
+    }
+
     fn take(&self, meta: &SnapshotMeta, state: Arc<MetaState>) {
         let mut position = self.position();
         position.applied = meta.last_log_id;
@@ -204,25 +210,17 @@ pub(crate) struct Store<F: FileSystem> {
     journal: Journal<F>,
 }
 
-/// A state captured for a snapshot.
-#[derive(Debug)]
-pub(crate) struct SnapshotBuilder<F: FileSystem> {
-    state: Arc<MetaState>,
-    position: Position,
-    machine: Machine,
-    journal: Journal<F>,
-}
-
-impl<F: FileSystem> RaftSnapshotBuilder<Types> for SnapshotBuilder<F> {
+impl<F: FileSystem> RaftSnapshotBuilder<Types> for Store<F> {
     async fn build_snapshot(&mut self) -> Result<Snapshot<Types>, StorageError> {
         self.machine.await_transfers().await;
-        let state = Arc::clone(&self.state);
+        // Captured after the wait, because every change copies from a state that is held.
+        let (position, state) = self.machine.capture();
         let bytes = run_blocking(move || snapshot::encode(&state)).await;
         // Snapshots are deterministic, so the last log id identifies one.
-        let last = self.position.applied;
+        let last = position.applied;
         let meta = SnapshotMeta {
             last_log_id: last,
-            last_membership: self.position.membership.clone(),
+            last_membership: position.membership,
             snapshot_id: last.map_or_else(|| "none".to_owned(), |id| id.to_string()),
         };
         let kept = self.journal.save_snapshot(&meta, &bytes).await;
@@ -235,7 +233,7 @@ impl<F: FileSystem> RaftSnapshotBuilder<Types> for SnapshotBuilder<F> {
 }
 
 impl<F: FileSystem> RaftStateMachine<Types> for Store<F> {
-    type SnapshotBuilder = SnapshotBuilder<F>;
+    type SnapshotBuilder = Self;
 
     async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), StorageError> {
         Ok(self.machine.applied())
@@ -249,14 +247,8 @@ impl<F: FileSystem> RaftStateMachine<Types> for Store<F> {
         Ok(self.machine.apply(entries))
     }
 
-    async fn get_snapshot_builder(&mut self) -> SnapshotBuilder<F> {
-        let position = self.machine.position();
-        SnapshotBuilder {
-            state: Arc::clone(&self.machine.inner.state.borrow()),
-            position: position.clone(),
-            machine: self.machine.clone(),
-            journal: self.journal.clone(),
-        }
+    async fn get_snapshot_builder(&mut self) -> Self {
+        self.machine.on(&self.journal)
     }
 
     async fn begin_receiving_snapshot(&mut self) -> Result<Box<Bytes>, StorageError> {

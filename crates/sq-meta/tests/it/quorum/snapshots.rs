@@ -138,6 +138,22 @@ fn a_slow_transfer_ends_while_the_log_grows() {
 }
 
 #[test]
+fn a_postponed_snapshot_holds_no_earlier_state() {
+    block_on(async {
+        let (mut cluster, away) = Cluster::with_lagging_broker().await;
+        cluster.start_and_break_off(away).await;
+        let (log, mut states) = (cluster.log(cluster.leader().await), Vec::new());
+        for _ in 0..60 {
+            log.submit(ONE_ID).await.unwrap();
+            states.push(Arc::downgrade(&log.state()));
+        }
+        states.retain(|state| state.strong_count() > 0);
+        assert_eq!(states.len(), 1);
+        assert_eq!(cluster.catch_up().await, [1, 1, 0]);
+    });
+}
+
+#[test]
 fn a_slow_installation_is_not_sent_again() {
     block_on(async {
         let (mut cluster, away) = Cluster::with_lagging_broker().await;
