@@ -192,9 +192,10 @@ impl ConsumerGroup {
     }
 
     fn postpones_assignment(&self, cx: &Context<'_>) -> bool {
-        self.members.len() > SMALL_GROUP_MEMBERS && cx.now_ms < self.next_assignment_ms
-// A partition that is revoked meanwhile has to find its memory again.
-&& self.untargeted.len() * ITEM_BYTES <= cx.room(self.bytes())
+        // A partition that is revoked meanwhile has to find its memory again.
+        self.members.len() > SMALL_GROUP_MEMBERS
+            && cx.now_ms < self.next_assignment_ms
+            && self.untargeted.len() * ITEM_BYTES <= cx.room(self.bytes())
     }
 
     /// Recomputes the targets if members or topics changed, and raises the epoch if needed.
