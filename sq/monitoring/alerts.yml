@@ -209,7 +209,7 @@ groups:
           summary: The quorum was recovered from older metadata than this broker had; recover again from this broker, or delete its copy to accept the loss
           runbook: sq/docs/runbooks.md#sqrecoveredfromoldermetadata
       - alert: SqMetadataLarge
-        expr: sq_metadata_bytes > 0.5 * sq_metadata_capacity_bytes
+        expr: last_over_time(sq_metadata_bytes[1h]) > 0.5 * sq_metadata_capacity_bytes
         for: 10m
         labels: {severity: warning}
         annotations:
