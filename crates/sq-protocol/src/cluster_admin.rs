@@ -185,6 +185,14 @@ pub struct BrokerStatus {
     pub slow: bool,
     /// The evidence, while it is slow or returning.
     pub slowness: Option<SlowStatus>,
+    /// Its links that replication avoids.
+    #[serde(default)]
+    pub slow_links: Vec<SlowLink>,
+    /// How much longer its room must last before it gains leaderships, after it was nearly full.
+    pub room_wait_seconds: Option<u32>,
+    /// Whether its disk is nearly full.
+    #[serde(default)]
+    pub nearly_full: bool,
     /// This and the next two are unknown without a controller.
     pub alive: Option<bool>,
     pub voter: Option<bool>,
@@ -219,6 +227,27 @@ pub struct SlowStatus {
     /// The time since it became slow.
     pub age_seconds: u32,
     /// How much longer its timings must be good before the next stage.
+    pub seconds_left: u32,
+    /// Present if it is slow because it keeps pausing.
+    pub pauses: Option<PauseStatus>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub struct PauseStatus {
+    /// `process` or `disk`.
+    pub source: String,
+    /// The pauses within a minute.
+    pub count: u32,
+    pub typical_us: u64,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub struct SlowLink {
+    pub peer: u32,
+    pub round_trip_us: u64,
+    /// The shortest round trip by way of a third broker.
+    pub detour_us: u64,
+    /// How much longer its timings must be good before it is used again.
     pub seconds_left: u32,
 }
 

@@ -155,6 +155,7 @@ impl Context {
             in_session: liveness.in_session,
             racks: Racks::of(&state),
             slow: slow.map(|(id, slow)| (id, slow.stage())).collect(),
+            slow_links: self.cluster.slow_links().into_keys().collect(),
             ..Health::default()
         };
         #[cfg(feature = "mutants")]

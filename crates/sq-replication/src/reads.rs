@@ -150,7 +150,7 @@ impl Context {
         replicas.sort_by_key(|&broker| {
             let failed_at = failed.get(&broker).filter(|at| now < **at + AVOID_FOR);
             let place = (broker != me, !health.is_alive(broker), failed_at);
-            let fitness = (health.of(broker), health.is_slow(broker));
+            let fitness = (health.of(broker), health.is_slow_from(me, broker));
             let is_far = health.racks.between(me, broker).is_some();
             (place, fitness, is_far, rank(location.key.id, broker))
         });

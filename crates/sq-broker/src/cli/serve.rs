@@ -215,6 +215,9 @@ impl ServeArgs {
         greet(&server, &advertised, &broker.settings);
         if let Some(replicator) = broker.replicator() {
             cluster_flags::greet(replicator.cluster());
+            if let Err(error) = replicator.cluster().watch_for_freezes() {
+                tracing::warn!(%error, "cannot start the thread that detects freezes of this process");
+            }
             stop = cluster_flags::stop_after_handover(stop, Arc::clone(replicator));
         }
         let inspector = Inspector::start(&broker);

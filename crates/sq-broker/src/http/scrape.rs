@@ -289,9 +289,16 @@ impl<F: FileSystem> Scrape<'_, F> {
             ["broker"],
             [([me.to_string()], slowness.is_slow().into())],
         );
+        let links = cluster.into_iter().flat_map(Cluster::slow_links);
+        self.out.gauge(
+            "broker_slow_links",
+            "Links of this broker that replication avoids because they are slow",
+            links.filter(|((a, b), _)| *a == me || *b == me).count(),
+        );
         let delays = [
             ("disk", slowness.disk_us),
             ("link", slowness.link_us),
+            ("pause", slowness.pause_us),
             ("others", slowness.others_us),
         ];
         let delays = delays.into_iter().map(|(source, micros)| {

@@ -23,7 +23,10 @@ pub(super) fn status_table(status: &ClusterStatus, format: Format) -> String {
                 status
                     .brokers
                     .iter()
-                    .filter_map(slowness)
+                    .flat_map(|broker| slowness(broker)
+                        .into_iter()
+                        .chain(slow_links(broker))
+                        .chain(room(broker)))
                     .collect::<String>(),
                 balance::tables(status, format)
             ),
@@ -71,9 +74,17 @@ fn slowness(broker: &BrokerStatus) -> Option<String> {
     let (id, slow) = (broker.id, broker.slowness.as_ref()?);
     let [disk, link, others] = [slow.disk_us, slow.link_us, slow.others_us]
         .map(|micros| Cell::micros(micros).text(Format::Terminal));
-    let evidence = format!(
-        "a sync took {disk} and a round trip {link}, against {others} for both on the others"
-    );
+    let evidence = match &slow.pauses {
+        Some(pauses) => format!(
+            "its {} paused {} times within a minute, for about {} each",
+            pauses.source,
+            pauses.count,
+            Cell::micros(pauses.typical_us).text(Format::Terminal)
+        ),
+        None => format!(
+            "a sync took {disk} and a round trip {link}, against {others} for both on the others"
+        ),
+    };
     let left = slow.seconds_left;
     Some(if broker.slow {
         let age = slow.age_seconds;
@@ -85,6 +96,36 @@ fn slowness(broker: &BrokerStatus) -> Option<String> {
             "broker {id} was slow: {evidence}. It gets segments again, and leaderships in {left} s\n"
         )
     })
+}
+
+/// A line for each slow link to a broker with a higher id.
+fn slow_links(broker: &BrokerStatus) -> impl Iterator<Item = String> {
+    let links = broker
+        .slow_links
+        .iter()
+        .filter(|link| link.peer > broker.id);
+    links.map(|link| {
+        let [direct, detour] = [link.round_trip_us, link.detour_us].map(|micros| Cell::micros(micros).text(Format::Terminal));
+        format!(
+            "the link between brokers {} and {} is slow: a round trip took {direct}, against {detour} \
+             by way of a third broker. It is used again after {} s of good timings\n",
+            broker.id, link.peer, link.seconds_left
+        )
+    })
+}
+
+/// A line for a broker that is avoided for lack of room.
+fn room(broker: &BrokerStatus) -> Option<String> {
+    let id = broker.id;
+    if broker.nearly_full {
+        return Some(format!(
+            "broker {id} is nearly full. Brokers with room are preferred until 15% of its disk is free\n"
+        ));
+    }
+    let left = broker.room_wait_seconds?;
+    Some(format!(
+        "broker {id} was nearly full. It gets leaderships again if its room lasts for another {left} s\n"
+    ))
 }
 
 /// What needs an operator. It goes to standard error in every format.
@@ -195,6 +236,28 @@ mod tests {
             shown[3].starts_with("broker 1 has been slow for 12 s: a sync took 302"),
             "{shown:?}"
         );
+    }
+
+    #[test]
+    fn a_terminal_explains_pauses_slow_links_and_a_wait_for_room() {
+        let mut status = new_answer();
+        let slowness = json!({
+            "stage": "slow", "disk_us": 0, "link_us": 0, "others_us": 0, "age_seconds": 1,
+            "seconds_left": 30, "pauses": {"source": "disk", "count": 6, "typical_us": 700_000},
+        });
+        let links =
+            json!([{"peer": 2, "round_trip_us": 90_000, "detour_us": 1, "seconds_left": 9}]);
+        status.brokers[0].slowness = serde_json::from_value(slowness).unwrap();
+        status.brokers[0].slow_links = serde_json::from_value(links).unwrap();
+        status.brokers[0].room_wait_seconds = Some(25);
+        let shown = status_table(&status, Format::Terminal);
+        for part in [
+            "its disk paused 6 times within a minute, for about 700",
+            "brokers 1 and 2 is slow: a round trip took 90",
+            "room lasts for another 25 s",
+        ] {
+            assert!(shown.contains(part), "{shown}");
+        }
     }
 
     #[test]

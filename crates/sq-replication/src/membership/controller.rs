@@ -104,6 +104,7 @@ impl Cluster {
             revision,
             usage: reports.last.clone(),
             verdicts: reports.timings.verdicts.clone(),
+            links: reports.timings.links.clone(),
             ..view
         })
     }

@@ -9,6 +9,7 @@ use sq_meta::{BrokerId, QuorumStatus};
 
 use crate::model::delay::Timings;
 use crate::model::slow::Slowness;
+use crate::model::slow::links::LinkVerdict;
 use crate::model::usage::Usage;
 use crate::peer::{Channel, Endpoint, PeerError};
 
@@ -148,6 +149,9 @@ pub(super) struct View {
     /// The brokers that must end their sessions, because they are cut off in one direction.
     #[prost(uint32, repeated, tag = "8")]
     pub(super) cut_off: Vec<u32>,
+    /// The links that are or recently were slow. A change here does not raise the version.
+    #[prost(message, repeated, tag = "14")]
+    pub(super) links: Vec<LinkVerdict>,
 }
 
 #[derive(Message)]

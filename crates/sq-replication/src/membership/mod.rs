@@ -21,6 +21,7 @@ mod identity;
 mod messages;
 pub(crate) mod old_log;
 mod one_way;
+mod pauses;
 mod proposer;
 mod quorum;
 pub(crate) mod recovery;

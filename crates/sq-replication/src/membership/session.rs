@@ -146,8 +146,9 @@ impl Cluster {
         }
         self.inner.usage.lock().last.extend(&view.usage);
         if controller != self.id() {
-            let verdicts = view.verdicts.clone();
-            self.inner.usage.lock().timings.verdicts = verdicts;
+            let board = &mut self.inner.usage.lock().timings;
+            board.verdicts.clone_from(&view.verdicts);
+            board.links.clone_from(&view.links);
         }
         let committed = &self.inner.committed_revision;
         committed.fetch_max(view.revision, Ordering::Relaxed);

@@ -29,7 +29,7 @@ const PROBE_FILE: &str = "@probe";
 /// The same in the journal's own directory, which tolerates only hidden files.
 const JOURNAL_PROBE_FILE: &str = ".probe";
 const PROBE_INTERVAL: Duration = Duration::from_millis(500);
-const PROBE_BYTES: usize = 8;
+pub(super) const PROBE_BYTES: usize = 8;
 const LARGE_PROBE_BYTES: usize = 256 << 10;
 
 /// What shows that this broker has stalled.
@@ -51,6 +51,10 @@ pub(crate) struct Writes {
 pub(crate) struct PendingWrite(Arc<Writes>);
 
 impl Writes {
+    pub(super) fn is_pending(&self) -> bool {
+        self.pending.load(Relaxed) > 0
+    }
+
     pub(super) fn completed(&self) -> u64 {
         self.completed.load(Relaxed)
     }
@@ -129,10 +133,24 @@ impl Cluster {
         let bytes = self
             .own_slowness()
             .map_or(PROBE_BYTES, |_| LARGE_PROBE_BYTES);
+        self.probe_disks(fs, files, bytes).await
+    }
+
+    /// Returns how long the probe took.
+    pub(super) async fn probe_disks(
+        self,
+        fs: Arc<dyn FileSystem>,
+        files: Vec<PathBuf>,
+        bytes: usize,
+    ) -> Duration {
         let began = self.clock().now();
+        let probe = self.inner.usage.lock().timings.probes.begin();
         // An error is an answer too: a full disk still serves reads.
         join_all(files.iter().map(|path| write_probe_of(&*fs, path, bytes))).await;
-        self.clock().now() - began
+        probe.complete();
+        let time = self.clock().now() - began;
+        self.inner.usage.lock().timings.last_probe = time;
+        time
     }
 }
 

@@ -273,6 +273,7 @@ impl Cluster {
         let cluster = Self::spawn(endpoint, admission, log, stored, &config);
         let disk = Arc::clone(&fs);
         let probes = super::stall::probe_files(&config.data_dir, config.journal_dir.as_deref());
+        cluster.watch_for_pauses(disk.clone(), probes.clone());
         cluster.supervise("stall_watchdog", move |cluster| {
             cluster.watch_for_stalls(disk.clone(), probes.clone())
         });

@@ -2,12 +2,15 @@
 //! the **controller** answers with its verdicts.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use sq_meta::BrokerId;
 
 use super::Cluster;
+use super::stall::Writes;
 use crate::model::delay::Timings;
+use crate::model::slow::links::{LinkVerdict, LinkVerdicts};
 use crate::model::slow::{Slowness, Stage};
 
 /// How long a slow controller stays, so that its successor has seen the verdict.
@@ -19,6 +22,11 @@ pub(super) struct Board {
     /// The others' timings reach only the controller.
     pub(super) reported: BTreeMap<BrokerId, Timings>,
     pub(super) verdicts: BTreeMap<u32, Slowness>,
+    pub(super) links: Vec<LinkVerdict>,
+    pub(super) probes: Arc<Writes>,
+    pub(super) last_probe: Duration,
+    /// The time for which the process was frozen, and that `own` does not count yet.
+    pub(super) frozen: Duration,
 }
 
 pub(crate) fn micros(duration: Duration) -> u64 {
@@ -50,6 +58,31 @@ impl Cluster {
     pub(crate) fn publish_verdicts(&self, verdicts: &BTreeMap<BrokerId, Slowness>) {
         let verdicts = verdicts.iter().map(|(id, slow)| (id.0, *slow));
         self.inner.usage.lock().timings.verdicts = verdicts.collect();
+    }
+
+    /// The slow links between live brokers. `others_us` is the detour through a third broker.
+    #[doc(hidden)]
+    pub fn slow_links(&self) -> BTreeMap<(BrokerId, BrokerId), Slowness> {
+        let (mut links, liveness) = (self.link_verdicts(), self.inner.liveness.borrow().clone());
+        links.retain(|(a, b), link| {
+            link.is_slow() && liveness.alive.contains(a) && liveness.alive.contains(b)
+        });
+        links
+    }
+
+    pub(crate) fn link_verdicts(&self) -> LinkVerdicts {
+        let reports = self.inner.usage.lock();
+        let entry = |link: &LinkVerdict| ((BrokerId(link.low), BrokerId(link.high)), link.verdict);
+        reports.timings.links.iter().map(entry).collect()
+    }
+
+    pub(crate) fn publish_link_verdicts(&self, verdicts: &LinkVerdicts) {
+        let links = verdicts.iter().map(|((low, high), verdict)| LinkVerdict {
+            low: low.0,
+            high: high.0,
+            verdict: *verdict,
+        });
+        self.inner.usage.lock().timings.links = links.collect();
     }
 
     pub(crate) fn reported_timings(&self) -> BTreeMap<BrokerId, Timings> {

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use prost::Message;
 use sq_meta::BrokerId;
 
+use super::pauses::Pauses;
 use super::racks::Racks;
 
 /// The longest round trip between two racks that counts as their distance.
@@ -19,6 +20,12 @@ pub(crate) struct Timings {
     /// How long an empty call takes, by peer.
     #[prost(btree_map = "uint32, uint64", tag = "2")]
     pub(crate) round_trips_us: BTreeMap<u32, u64>,
+    /// The times in which its process did not run. Versions up to 0.1.2 report no pauses.
+    #[prost(message, optional, tag = "3")]
+    pub(crate) freezes: Option<Pauses>,
+    /// The times in which its disk completed nothing.
+    #[prost(message, optional, tag = "4")]
+    pub(crate) disk_pauses: Option<Pauses>,
 }
 
 #[derive(Clone, Copy, Debug)]

@@ -9,6 +9,7 @@ use sq_meta::{BrokerId, ReplicaSet};
 use super::disks::Disks;
 use super::racks::Racks;
 use super::slow::Stage;
+use super::slow::links::{Link, link};
 
 /// A broker's condition as this broker sees it, from best to worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -39,10 +40,13 @@ pub(crate) struct Health {
     /// Those, and the brokers that would be among them if another had room. No rule returns work to
     /// these, since free space that varies around a threshold would move it back and forth.
     pub(crate) short_of_room: BTreeSet<BrokerId>,
+    /// Brokers that have room again and get replicas, but gain no leaderships until it has lasted.
+    pub(crate) recently_full: BTreeSet<BrokerId>,
     /// The brokers being drained, also those in a worse condition.
     pub(crate) draining: BTreeSet<BrokerId>,
     /// Not a condition, because repair ignores it: no append waits for a sealed segment.
     pub(crate) slow: BTreeMap<BrokerId, Stage>,
+    pub(crate) slow_links: BTreeSet<Link>,
 }
 
 impl Health {
@@ -50,6 +54,10 @@ impl Health {
     pub(crate) fn set_room(&mut self, disks: &Disks) {
         self.nearly_full = disks.nearly_full(self.with(Condition::Healthy));
         self.short_of_room = disks.short_of_room(self.with(Condition::Healthy));
+        let brokers = self.brokers.keys().copied();
+        self.recently_full = brokers
+            .filter(|b| disks.of(*b).was_recently_full())
+            .collect();
     }
 
     pub(crate) fn is_short_of_room(&self, broker: BrokerId) -> bool {
@@ -80,6 +88,34 @@ impl Health {
 
     pub(crate) fn is_slow(&self, broker: BrokerId) -> bool {
         self.stage(broker) >= Stage::Slow
+    }
+
+    /// Whether `broker`, or its link to `from`, is slow.
+    pub(crate) fn is_slow_from(&self, from: BrokerId, broker: BrokerId) -> bool {
+        self.is_slow(broker) || self.slow_links.contains(&link(from, broker))
+    }
+
+    fn has_slow_link(&self, broker: BrokerId) -> bool {
+        self.slow_links
+            .iter()
+            .any(|(a, b)| *a == broker || *b == broker)
+    }
+
+    /// False for a broker that might soon have to hand a leadership over again.
+    pub(crate) fn may_gain_leaders(&self, broker: BrokerId) -> bool {
+        !self.is_short_of_room(broker)
+            && !self.recently_full.contains(&broker)
+            && !self.has_slow_link(broker)
+    }
+
+    /// Whether the best replicas of `leader` need a slow link, and those of another leader would not.
+    fn is_behind_slow_link(&self, leader: BrokerId, count: ReplicaCount) -> bool {
+        let is_across = |follower| self.slow_links.contains(&link(leader, follower));
+        self.has_slow_link(leader)
+            && self.best_replicas(leader, count).into_iter().any(is_across)
+            && self
+                .with_room()
+                .any(|other| !self.is_slow(other) && self.may_gain_leaders(other))
     }
 
     /// The brokers that a new segment of `leader` may be placed on.
@@ -153,6 +189,7 @@ impl Health {
             _ if self.nearly_full.contains(&leader) && self.with_room().count() >= count.wanted => {
                 true
             }
+            _ if self.is_behind_slow_link(leader, count) => true,
             _ => self.is_slow(leader) && self.with_room().any(is_faster),
         };
         is_unfit
@@ -174,7 +211,8 @@ impl Health {
             .filter(|broker| *broker != leader);
         others.max_by_key(|broker| {
             let has_room = !self.nearly_full.contains(broker) && !self.is_short_of_room(*broker);
-            let merit = (has_room, Reverse(self.stage(*broker)));
+            let can_stay = !self.is_slow(*broker) && self.may_gain_leaders(*broker);
+            let merit = (has_room, can_stay, Reverse(self.stage(*broker)));
             (merit, replicas.contains(*broker), rank(segment, *broker))
         })
     }

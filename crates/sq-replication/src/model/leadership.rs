@@ -34,7 +34,7 @@ pub(crate) fn failovers(state: &MetaState, health: &Health) -> Vec<Operation> {
         let active = &chain.active.segment;
         let fitness = |broker| {
             let merit = (health.is_short_of_room(broker), health.is_slow(broker));
-            (health.of(broker), merit)
+            (health.of(broker), (merit, !health.may_gain_leaders(broker)))
         };
         let best = active.replicas.iter().map(fitness).min();
         let best = best.filter(|(condition, _)| *condition < Condition::Stopping)?;
@@ -64,7 +64,7 @@ struct Led {
 /// Plans the transfers that balance leadership over the brokers that are fit to lead.
 ///
 /// Moves by count stop below the rate at which moves by rate begin, so the two never undo each other.
-/// A broker that is short of room may lose leaderships, and gains none.
+/// A broker that is or was short of room, or has a slow link, may lose leaderships, and gains none.
 struct Balancer<'a> {
     state: &'a MetaState,
     health: &'a Health,
@@ -114,7 +114,7 @@ impl Balancer<'_> {
 
     fn targets(&self) -> impl Iterator<Item = (&BrokerId, &Led)> {
         let all = self.brokers.iter();
-        all.filter(|(broker, _)| !self.health.is_short_of_room(**broker))
+        all.filter(|(broker, _)| self.health.may_gain_leaders(**broker))
     }
 
     fn can_move(&self, id: PartitionId, chain: &Partition) -> bool {
@@ -144,7 +144,7 @@ impl Balancer<'_> {
             };
             let usable = assignment.replicas.iter();
             let usable = usable.filter(|broker| self.brokers.contains_key(broker));
-            let usable = usable.filter(|b| *b == chain.leader || !self.health.is_short_of_room(*b));
+            let usable = usable.filter(|b| *b == chain.leader || self.health.may_gain_leaders(*b));
             let best = usable.max_by_key(|b| (*b == assignment.leader, *b == chain.leader));
             if let Some(to) = best.filter(|to| *to != chain.leader) {
                 self.transfer(id, chain.leader, to);

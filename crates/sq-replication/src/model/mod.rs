@@ -9,10 +9,12 @@ pub(crate) mod health;
 pub(crate) mod leadership;
 pub(crate) mod messages;
 pub(crate) mod meter;
+pub(crate) mod pauses;
 pub(crate) mod placement;
 pub(crate) mod racks;
 pub(crate) mod recovery;
 pub(crate) mod repair;
+pub(crate) mod room;
 pub(crate) mod segment;
 pub(crate) mod slow;
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! Chooses the replicas of a new segment.
 //!
 //! The leader is always one. The others are ranked by their condition, then by having room, by the
-//! manual assignment, by rack and by not being slow. Among equals a weighted draw decides. Unlike
+//! manual assignment, by rack and by speed. Among equals a weighted draw decides. Unlike
 //! taking the least loaded broker, it spreads the segments that many leaders place from the same
 //! reports.
 
@@ -78,12 +78,25 @@ impl Health {
             .filter(|replicas| replicas.len() >= count.least)
     }
 
+    /// A placement without a manual assignment or a draw.
+    pub(super) fn best_replicas(&self, leader: BrokerId, count: ReplicaCount) -> Vec<BrokerId> {
+        let demand = Demand {
+            leader,
+            count,
+            assignment: None,
+        };
+        self.choose(demand, |_| ())
+    }
+
     fn choose<T: Ord>(&self, demand: Demand<'_>, tie: impl Fn(BrokerId) -> T) -> Vec<BrokerId> {
         let pool = self.pool(demand.leader, demand.count);
         let key = |broker| {
             let lacks_room = self.nearly_full.contains(&broker) || self.is_short_of_room(broker);
             let tier = (self.of(broker), lacks_room, !demand.is_assigned(broker));
-            (tier, (self.is_slow(broker), tie(broker)))
+            (
+                tier,
+                (self.is_slow_from(demand.leader, broker), tie(broker)),
+            )
         };
         self.racks
             .fill(vec![demand.leader], demand.count.wanted, pool, key)
@@ -107,7 +120,10 @@ impl Health {
                 .iter()
                 .filter(|b| busy && self.nearly_full.contains(b));
             let assigned = brokers.iter().filter(|b| demand.is_assigned(**b));
-            let slow = brokers.iter().filter(|b| busy && self.is_slow(**b)).count();
+            let slow = brokers
+                .iter()
+                .filter(|b| busy && self.is_slow_from(demand.leader, **b))
+                .count();
             let spread = (assigned.count(), self.racks.count(brokers.iter().copied()));
             let spread = counts_spread.then_some(spread);
             (Reverse(full.count()), spread, Reverse(slow))

@@ -4,12 +4,15 @@
 //!    timings in its heartbeats.
 //! 2. Once a second the **controller** ranks the brokers by delay. The first few are late if they
 //!    take three times as long as all the others. One that is late in five of eight seconds is slow.
+//!    So is one whose process or disk keeps [pausing](super::pauses) far more than the others'.
 //! 3. The controller's view carries the verdicts. **Leaders** roll off a slow broker, and it hands
 //!    over the partitions that it leads.
 //! 4. After a probation with good timings it gets replicas again, and later leaderships.
 //!
 //! Invariant: at most one broker, or a fifth of the brokers, becomes slow. Nothing is stored: a new
 //! controller continues from the last view.
+
+pub(crate) mod links;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -18,6 +21,7 @@ use prost::Message;
 use sq_meta::BrokerId;
 
 use super::delay::{Delay, Timings, delays, lower_median};
+use super::pauses::Pauses;
 use super::racks::Racks;
 
 const WINDOW_SECONDS: usize = 8;
@@ -25,6 +29,8 @@ const WINDOW_SECONDS: usize = 8;
 const LATE_TO_BECOME_SLOW: usize = 5;
 const LATE_TO_STAY_SLOW: usize = 3;
 const LATE_FACTOR: u64 = 3;
+/// Pauses that ended longer ago make no broker slow.
+const RECENT_PAUSE_SECONDS: u32 = 5;
 /// The lateness from which a broker is worse than no replica.
 const LEFT_OUT_US: u64 = 100_000;
 const MIN_PROBATION_SECONDS: u32 = 30;
@@ -71,9 +77,37 @@ pub struct Slowness {
     good_seconds: u32,
     #[prost(uint64, tag = "8")]
     pub(crate) incarnation: u64,
+    /// Its pauses within a minute, if it is slow because of them.
+    #[prost(uint32, tag = "9")]
+    pub pauses: u32,
+    /// Their typical length.
+    #[prost(uint64, tag = "10")]
+    pub pause_us: u64,
+    #[prost(bool, tag = "11")]
+    is_disk_pausing: bool,
 }
 
 impl Slowness {
+    /// A verdict without evidence. A relapse doubles the probation.
+    fn after(before: Option<&Self>, stage: Stage, incarnation: u64) -> Self {
+        let doubled = before.map_or(0, |old| old.probation_seconds.saturating_mul(2));
+        Self {
+            stage: stage.into(),
+            probation_seconds: doubled.clamp(MIN_PROBATION_SECONDS, MAX_PROBATION_SECONDS),
+            incarnation,
+            ..Self::default()
+        }
+    }
+
+    /// `process` or `disk`, if the broker is slow because that keeps pausing.
+    pub fn pause_source(&self) -> Option<&'static str> {
+        (self.pauses > 0).then_some(if self.is_disk_pausing {
+            "disk"
+        } else {
+            "process"
+        })
+    }
+
     /// Whether leaders avoid the broker.
     pub fn is_slow(&self) -> bool {
         self.stage() >= Stage::Slow
@@ -114,6 +148,13 @@ pub(crate) struct Sample {
     pub(crate) incarnation: u64,
     pub(crate) timings: Timings,
     pub(crate) write_bytes_per_second: u64,
+}
+
+impl Sample {
+    /// Probes queue behind writes, so a busy broker gets 1 ms more for each MiB/s.
+    fn load_us(&self) -> u64 {
+        (self.write_bytes_per_second >> 20) * 1000
+    }
 }
 
 /// A broker's lateness in each of the last seconds, the newest first. Zero is in time.
@@ -172,9 +213,7 @@ impl Judge {
         let limit = (ranking.len() / 5).max(1);
         let threshold_us = self.threshold_us;
         let lateness = |delay: &Delay, others_us: u64| {
-            // Probes queue behind writes, so a busy broker gets 1 ms more for each MiB/s.
-            let sample = samples.get(&delay.broker);
-            let load_us = sample.map_or(0, |sample| (sample.write_bytes_per_second >> 20) * 1000);
+            let load_us = samples.get(&delay.broker).map_or(0, Sample::load_us);
             let late_us = delay.total_us().saturating_sub(others_us);
             let is_late = late_us > threshold_us.saturating_add(load_us)
                 && delay.total_us() > others_us.saturating_mul(LATE_FACTOR);
@@ -208,17 +247,68 @@ impl Judge {
                 && let Some(sample) = samples.get(&delay.broker)
             {
                 let before = self.verdicts.get(&delay.broker);
-                let doubled = before.map_or(0, |old| old.probation_seconds.saturating_mul(2));
                 let verdict = Slowness {
-                    stage: stage.into(),
                     disk_us: delay.disk_us,
                     link_us: delay.link_us,
                     others_us: fastest.first().map_or(0, Delay::total_us),
-                    probation_seconds: doubled.clamp(MIN_PROBATION_SECONDS, MAX_PROBATION_SECONDS),
-                    incarnation: sample.incarnation,
-                    ..Slowness::default()
+                    ..Slowness::after(before, stage, sample.incarnation)
                 };
                 self.verdicts.insert(delay.broker, verdict);
+            }
+        }
+        for is_disk in [true, false] {
+            self.judge_pauses(samples, is_disk, limit);
+        }
+    }
+
+    fn judge_pauses(&mut self, samples: &BTreeMap<BrokerId, Sample>, is_disk: bool, limit: usize) {
+        let reports = samples.values().map(|sample| &sample.timings);
+        let usual_us = lower_median(reports.clone().map(|own| own.disk_us));
+        let all = reports.map(|own| {
+            if is_disk {
+                own.disk_pauses
+            } else {
+                own.freezes
+            }
+        });
+        // An older broker may pause just as much.
+        let Some(all) = all.collect::<Option<Vec<Pauses>>>() else {
+            return;
+        };
+        for ((&broker, sample), pauses) in samples.iter().zip(&all) {
+            let stands_out = pauses.are_repeated()
+                && pauses.typical_us() > self.threshold_us.saturating_add(sample.load_us())
+                && pauses.typical_us() > usual_us.saturating_mul(LATE_FACTOR)
+                && all.iter().filter(|other| !pauses.far_exceed(other)).count() <= limit;
+            if !stands_out {
+                continue;
+            }
+            // A new controller may still hold reports from its last term.
+            let is_current = self
+                .histories
+                .get(&broker)
+                .is_some_and(|seen| seen.0.len() > 1);
+            let becomes_slow = is_current
+                && pauses.quiet_seconds < RECENT_PAUSE_SECONDS
+                && !self.is_slow(broker)
+                && samples.keys().filter(|id| self.is_slow(**id)).count() < limit;
+            if becomes_slow {
+                let verdict =
+                    Slowness::after(self.verdicts.get(&broker), Stage::Slow, sample.incarnation);
+                self.verdicts.insert(broker, verdict);
+            }
+            let Some(verdict) = self.verdicts.get_mut(&broker).filter(|v| v.is_slow()) else {
+                continue;
+            };
+            verdict.good_seconds = verdict.good_seconds.min(pauses.quiet_seconds);
+            if pauses.are_severe() {
+                verdict.set_stage(Stage::LeftOut);
+            }
+            // A freeze makes every timing look bad, and a steadily slow disk seems to pause.
+            if becomes_slow || !is_disk || verdict.pauses > 0 {
+                (verdict.pauses, verdict.pause_us) = (pauses.count, pauses.typical_us());
+                (verdict.disk_us, verdict.link_us, verdict.others_us) = (0, 0, usual_us);
+                verdict.is_disk_pausing = is_disk;
             }
         }
     }
@@ -242,6 +332,9 @@ impl Judge {
         if history.is_late_now() {
             (verdict.disk_us, verdict.link_us) = (delay.disk_us, delay.link_us);
             verdict.others_us = others_us;
+            if history.seconds_over(0) == WINDOW_SECONDS {
+                (verdict.pauses, verdict.pause_us) = (0, 0);
+            }
         }
     }
 

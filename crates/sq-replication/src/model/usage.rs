@@ -53,6 +53,9 @@ pub struct Usage {
     /// Whether the volume is nearly full.
     #[prost(bool, tag = "6")]
     pub is_nearly_full: bool,
+    /// How much longer it must have room before it gains leaderships, after it was nearly full.
+    #[prost(uint32, tag = "14")]
+    pub room_wait_seconds: u32,
     /// A damaged replica that it has no room to copy again, so that another broker takes its place.
     /// Needs feature level 5.
     #[prost(message, optional, tag = "15")]
@@ -60,6 +63,11 @@ pub struct Usage {
 }
 
 impl Usage {
+    /// Whether it has room again, but not yet for long enough to gain leaderships.
+    pub fn was_recently_full(&self) -> bool {
+        self.room_wait_seconds > 0 && !self.is_nearly_full
+    }
+
     /// The space that replicas can take: other files on the volume do not count.
     pub fn capacity_bytes(&self) -> u64 {
         self.stored_bytes.saturating_add(self.free_bytes)

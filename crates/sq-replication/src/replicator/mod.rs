@@ -378,6 +378,7 @@ impl<F: FileSystem> Replicator<F> {
         );
         // An operator need not wait for a broker that has recovered.
         health.slow.retain(|_, stage| *stage >= Stage::Slow);
+        health.recently_full.clear();
         rebalance(&state, &health, &Rates::new(), |_| false)
     }
 

@@ -13,6 +13,7 @@ use crate::context::Context;
 use crate::membership::timings::micros;
 use crate::model::messages::Call;
 use crate::model::meter::Meter;
+use crate::model::room::RoomWait;
 use crate::model::segment::SegmentKey;
 use crate::model::usage::Usage;
 
@@ -54,11 +55,13 @@ pub(super) async fn restore_reserve(context: Arc<Context>) {
 pub(super) async fn measure_usage<F: FileSystem>(context: Arc<Context>, repair: Arc<Repair<F>>) {
     let store = &repair.store;
     let (mut usage, mut meter) = (Usage::default(), Meter::new(context.node.now()));
+    let mut room = RoomWait::default();
     loop {
         if let Some((total_bytes, free_bytes)) = store.space().await {
             usage.set_space(total_bytes, free_bytes);
         }
         let now = context.node.now();
+        usage.room_wait_seconds = room.update(now, &usage, context.own_report().is_full);
         meter.add(now, store.totals.appended.swap(0, Relaxed));
         usage.write_bytes_per_second = meter.bytes_per_second(now);
         usage.stored_bytes = store.totals.stored.load(Relaxed);

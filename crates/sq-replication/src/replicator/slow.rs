@@ -1,4 +1,4 @@
-//! Runs the controller's search for slow brokers, which `model/slow.rs` describes.
+//! Runs the controller's search for slow brokers and links, which `model/slow.rs` describes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,6 +9,7 @@ use sq_meta::internal::EVIDENCE_LEVEL;
 
 use crate::context::Context;
 use crate::membership::Cluster;
+use crate::model::slow::links::LinkJudge;
 use crate::model::slow::{Judge, Sample, Slowness, Stage};
 use crate::model::usage::Usage;
 
@@ -24,10 +25,18 @@ pub(super) async fn find_slow_brokers(context: Arc<Context>, threshold: Duration
         } else if threshold.is_zero() || cluster.state().feature_level() < EVIDENCE_LEVEL {
             // An older broker would move leaders back to a slow one.
             cluster.publish_verdicts(&BTreeMap::new());
+            cluster.publish_link_verdicts(&BTreeMap::new());
         } else {
-            let judge = judge.get_or_insert_with(|| Judge::new(threshold, cluster.verdicts()));
+            let (judge, links) = judge.get_or_insert_with(|| {
+                (
+                    Judge::new(threshold, cluster.verdicts()),
+                    LinkJudge::new(threshold, cluster.link_verdicts()),
+                )
+            });
+            let samples = samples(cluster);
+            judge_links(cluster, links, &samples);
             let before = judge.verdicts.clone();
-            judge.tick(&samples(cluster), &context.health().racks);
+            judge.tick(&samples, &context.health().racks);
             let state = cluster.state();
             judge.verdicts.retain(|id, _| !state.is_removed(*id));
             cluster.publish_verdicts(&judge.verdicts);
@@ -36,6 +45,31 @@ pub(super) async fn find_slow_brokers(context: Arc<Context>, threshold: Duration
                     log_change(*broker, verdict);
                 }
             }
+        }
+    }
+}
+
+fn judge_links(cluster: &Cluster, judge: &mut LinkJudge, samples: &BTreeMap<BrokerId, Sample>) {
+    let (before, state) = (judge.verdicts.clone(), cluster.state());
+    judge.tick(samples);
+    judge
+        .verdicts
+        .retain(|(a, b), _| !state.is_removed(*a) && !state.is_removed(*b));
+    cluster.publish_link_verdicts(&judge.verdicts);
+    for (link @ (broker, peer), verdict) in &judge.verdicts {
+        match (
+            before.get(link).is_some_and(Slowness::is_slow),
+            verdict.is_slow(),
+        ) {
+            (false, true) => tracing::warn!(
+                %broker,
+                %peer,
+                link_ms = verdict.link_us / 1000,
+                detour_ms = verdict.others_us / 1000,
+                "link between two brokers is slow; moving replication off it"
+            ),
+            (true, false) => tracing::info!(%broker, %peer, "link is no longer slow"),
+            _ => {}
         }
     }
 }
@@ -63,6 +97,14 @@ fn load(usage: &Usage) -> u64 {
 
 fn log_change(broker: BrokerId, verdict: &Slowness) {
     match verdict.stage() {
+        Stage::Slow | Stage::LeftOut if verdict.pauses > 0 => tracing::warn!(
+            %broker,
+            source = verdict.pause_source(),
+            pauses = verdict.pauses,
+            pause_ms = verdict.pause_us / 1000,
+            left_out = verdict.stage() == Stage::LeftOut,
+            "broker is slow because it keeps pausing; moving its active segments and leaderships to other brokers"
+        ),
         Stage::Slow | Stage::LeftOut => tracing::warn!(
             %broker,
             disk_ms = verdict.disk_us / 1000,

@@ -5,7 +5,9 @@ use std::collections::BTreeSet;
 use sq_config::HostPort;
 use sq_meta::internal::{FEATURE_LEVEL, PLACEMENT_LEVEL};
 use sq_meta::{BrokerId, MemberState, MetaState};
-use sq_protocol::cluster_admin::{BrokerStatus, ClusterStatus, SegmentMove, SlowStatus};
+use sq_protocol::cluster_admin::{
+    BrokerStatus, ClusterStatus, PauseStatus, SegmentMove, SlowLink, SlowStatus,
+};
 use sq_replication::internal::{Slowness, Stage};
 use sq_replication::membership::{Cluster, Liveness, Quorum};
 use sq_sim::FileSystem;
@@ -88,7 +90,24 @@ fn describe_slowness(slowness: &Slowness) -> SlowStatus {
         others_us: slowness.others_us,
         age_seconds: slowness.age_seconds,
         seconds_left: slowness.seconds_left(),
+        pauses: slowness.pause_source().map(|source| PauseStatus {
+            source: source.to_owned(),
+            count: slowness.pauses,
+            typical_us: slowness.pause_us,
+        }),
     }
+}
+
+fn describe_slow_links(cluster: Option<&Cluster>, id: BrokerId) -> Vec<SlowLink> {
+    let links = cluster.into_iter().flat_map(Cluster::slow_links);
+    let own = links.filter(|((a, b), _)| *a == id || *b == id);
+    own.map(|((a, b), link)| SlowLink {
+        peer: if a == id { b.0 } else { a.0 },
+        round_trip_us: link.link_us,
+        detour_us: link.others_us,
+        seconds_left: link.seconds_left(),
+    })
+    .collect()
 }
 
 pub(super) fn describe_brokers(
@@ -137,6 +156,11 @@ pub(super) fn describe_brokers(
                 .is_some_and(|view| view.stalled.contains(&id)),
             slow: slow.get(&id).is_some_and(Slowness::is_slow),
             slowness: slow.get(&id).map(describe_slowness),
+            slow_links: describe_slow_links(cluster, id),
+            room_wait_seconds: usage
+                .filter(|usage| usage.was_recently_full())
+                .map(|usage| usage.room_wait_seconds),
+            nearly_full: usage.is_some_and(|usage| usage.is_nearly_full),
             alive: quorum.map(|_| {
                 liveness
                     .as_ref()

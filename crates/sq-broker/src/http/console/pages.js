@@ -88,8 +88,12 @@ function brokersCard({ status, disks }) {
 
 function slowNote({ id, slowness }) {
   const [disk, link, others] = [slowness.disk_us, slowness.link_us, slowness.others_us].map(duration)
+  const { pauses } = slowness
+  const evidence = pauses
+    ? `its ${pauses.source} paused ${pauses.count} times within a minute, for about ${duration(pauses.typical_us)} each`
+    : `a sync took ${disk} and a round trip ${link}, against ${others} for both on the others`
   return html('p', { class: 'note' },
-    `Broker ${id} is slow: a sync took ${disk} and a round trip ${link}, against ${others} for both on the others. `,
+    `Broker ${id} is slow: ${evidence}. `,
     `Leaders avoid it until its timings have been good for another ${slowness.seconds_left} s.`)
 }
 

@@ -1,3 +1,5 @@
+mod pauses_and_links;
+
 use proptest::prelude::*;
 use sq_meta::ReplicaSet;
 use sq_meta::placement::ReplicaCount;
@@ -31,6 +33,7 @@ impl Lab {
             timings: Timings {
                 disk_us: 1000,
                 round_trips_us: ids().map(|id| (id, 1000)).collect(),
+                ..Timings::default()
             },
             ..Sample::default()
         };

@@ -1,5 +1,7 @@
 //! Placement, hand-overs, repair and all balancers together, on disks near their thresholds.
 
+use std::time::Duration;
+
 use proptest::prelude::*;
 use sq_meta::Ends;
 use sq_storage::SegmentIds;
@@ -8,6 +10,7 @@ use super::room::{PERCENT, sealed};
 use super::*;
 use crate::model::balance::{self, Movable, moved};
 use crate::model::repair::{Outcome, Urgency};
+use crate::model::room::RoomWait;
 use crate::model::slow::Stage;
 use crate::model::usage::Usage;
 
@@ -40,6 +43,8 @@ struct Model {
     health: Health,
     usage: BTreeMap<BrokerId, Usage>,
     disks: Disks,
+    /// No time passes, so these never end.
+    waits: BTreeMap<BrokerId, RoomWait>,
     ids: SegmentIds,
     active: Vec<(PartitionId, ReplicaSet)>,
     sealed: Vec<(PartitionId, Segment, u64)>,
@@ -71,6 +76,7 @@ impl Model {
             rates: rates.filter(|(_, rate)| *rate > 0).collect(),
             usage: BTreeMap::new(),
             disks: Disks::default(),
+            waits: BTreeMap::new(),
             is_high_tide: true,
             actions: Vec::new(),
             setup,
@@ -104,6 +110,8 @@ impl Model {
             usage.stored_bytes = stored;
             usage.set_space(total, (total + total / 100).saturating_sub(stored + other));
             let is_full = broker.condition == Healthy && usage.free_bytes < total / 200;
+            let wait = self.waits.entry(id).or_default();
+            usage.room_wait_seconds = wait.update(Duration::ZERO, usage, is_full);
             let condition = if is_full {
                 Condition::Full
             } else {
@@ -185,7 +193,7 @@ impl Model {
 
     fn balance_leaders(&mut self) {
         for (id, to) in rebalance(&self.state, &self.health, &self.rates, |_| false) {
-            assert!(!self.usage[&to].is_nearly_full, "{id} returns to {to}");
+            assert_eq!(self.usage[&to].room_wait_seconds, 0, "{id} returns to {to}");
             self.actions.push(format!("{id}: balanced to {to}"));
             self.lead(id, to);
         }
@@ -345,8 +353,13 @@ fn any_cluster() -> impl Strategy<Value = Setup> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(sq_sim::test_scale(100, 5000)))]
     #[test]
-    fn all_rules_reach_a_fixed_point_that_varying_free_space_does_not_upset(setup in any_cluster()) {
+    fn all_rules_reach_a_fixed_point_that_varying_free_space_does_not_upset(
+        setup in any_cluster(),
+        slow_links in prop::collection::vec(prop::sample::subsequence(vec![1, 2, 3, 4, 5], 2), 0..3),
+    ) {
         let mut model = Model::new(setup);
+        let slow_links = slow_links.iter().map(|ends| (BrokerId(ends[0]), BrokerId(ends[1])));
+        model.health.slow_links = slow_links.collect();
         let is_calm = (0..8).any(|_| model.tide().is_empty());
         prop_assert!(is_calm, "{:?}", model.tide());
     }
@@ -380,4 +393,20 @@ fn leaders_are_balanced_on_a_shared_volume_that_other_files_have_filled() {
     health.set_room(&room::disks([shared; 4]));
     let transfers = rebalance(&state(&[8]), &health, &Rates::new(), |_| false);
     assert_eq!(transfers.len(), 6);
+}
+
+#[test]
+fn a_disk_that_keeps_filling_up_gains_leaderships_only_once_its_room_lasts() {
+    let (mut health, state, roomy) = (health([Healthy; 4]), state(&[8]), room::usage(50));
+    let (mut usage, mut wait) = (Usage::default(), RoomWait::default());
+    let first_gain = (0..1000).find(|&second| {
+        let free = if second <= 600 { 8 + second % 25 } else { 60 };
+        usage.set_space(100 * PERCENT, free * PERCENT);
+        usage.room_wait_seconds = wait.update(Duration::from_secs(second), &usage, false);
+        health.set_room(&room::disks([roomy, roomy, roomy, usage]));
+        let transfers = rebalance(&state, &health, &Rates::new(), |_| false);
+        transfers.iter().any(|(_, to)| to.0 == 4)
+            || health.next_leader(BrokerId(1), 1, &set(&[1, 4])) == Some(BrokerId(4))
+    });
+    assert_eq!(first_gain, Some(630));
 }

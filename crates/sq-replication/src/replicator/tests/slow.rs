@@ -1,4 +1,4 @@
-//! One busy partition, and a broker whose syncs take 300 ms longer.
+//! One busy partition, and a disk, process or link that delays it by 300 ms.
 
 use super::cluster::{TestCluster, id, pass};
 use super::*;
@@ -86,4 +86,86 @@ async fn nobody_is_slow_if_every_disk_is() {
     }
     write_for(&cluster, 15).await;
     assert_eq!(placement(&cluster), (0, 0, vec![0, 1, 2]));
+}
+
+/// Repeats `fault` throughout. Appends must suffer from it at first, and not after `seconds`.
+async fn assert_recovers(cluster: &TestCluster, seconds: u64, fault: impl AsyncFn()) {
+    cluster.append(100, 0).await.unwrap();
+    let writing = async {
+        (
+            write_for(cluster, seconds).await,
+            write_for(cluster, sq_sim::test_scale(5, 90)).await,
+        )
+    };
+    tokio::select! {
+        biased;
+        (before, after) = writing => {
+            assert!(before > DELAY / 2 && after < DELAY / 10, "{before:?} {after:?}");
+        }
+        () = async { loop { fault().await; } } => {}
+    }
+}
+
+async fn hold(cluster: &TestCluster, host: usize, peers: &[usize]) {
+    let links = peers.iter().flat_map(|&peer| [(host, peer), (peer, host)]);
+    cluster.world.network.hold(&links.collect::<Vec<_>>());
+    SystemClock.sleep(DELAY).await;
+    cluster.world.network.hold(&[]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_controller_that_keeps_freezing_hands_over() {
+    let cluster = TestCluster::start(&[0; 4], &[0, 1, 2], 1 << 20).await;
+    let freeze = async || {
+        hold(&cluster, 0, &[1, 2, 3]).await;
+        cluster.world.node(0).record_freeze(DELAY);
+        pass(2).await;
+    };
+    assert_recovers(&cluster, 15, freeze).await;
+    assert_eq!(placement(&cluster), (1, 1, vec![1, 2, 3]));
+    assert_ne!(cluster.world.node(1).controller(), Some(BrokerId(0)));
+    let verdict = cluster.world.node(3).slow_brokers()[&BrokerId(0)];
+    assert_eq!(
+        (verdict.pause_source(), verdict.pause_us),
+        (Some("process"), 300_000)
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_disk_that_keeps_pausing_costs_one_roll() {
+    let mut cluster = TestCluster::start(&[0; 4], &[0, 1, 2], 1 << 20).await;
+    let disk = cluster.world.disk(2).await;
+    let pause = async || {
+        // Every sync that begins during the pause ends with it.
+        for steps_left in (1..=12).rev() {
+            let step = DELAY / 6;
+            disk.inject(Fault::delay(step * steps_left).on(&[OpKind::SyncData, OpKind::SyncAll]));
+            SystemClock.sleep(step).await;
+            disk.clear_faults();
+        }
+        pass(4).await;
+    };
+    assert_recovers(&cluster, 22, pause).await;
+    assert_eq!(placement(&cluster), (0, 1, vec![0, 1, 3]));
+    let verdict = cluster.world.node(3).slow_brokers()[&BrokerId(2)];
+    assert_eq!(verdict.pause_source(), Some("disk"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_slow_link_costs_one_roll_or_one_transfer() {
+    for (brokers, peer, expected) in [(4, 2, (0, 1, vec![0, 1, 3])), (3, 0, (1, 1, vec![0, 1, 2]))]
+    {
+        let mut cluster = TestCluster::start(&vec![0; brokers], &[1, 0, 2], 1 << 20).await;
+        let delay = async || {
+            hold(&cluster, 1, &[peer]).await;
+            SystemClock.sleep(Duration::from_millis(1)).await;
+        };
+        assert_recovers(&cluster, 14, delay).await;
+        assert_eq!(placement(&cluster), expected);
+        assert_eq!(cluster.world.node(2).slow_links().len(), 1);
+        assert!(cluster.world.node(2).slow_brokers().is_empty());
+        for host in 0..brokers {
+            cluster.kill(host).await;
+        }
+    }
 }
