@@ -140,6 +140,13 @@ groups:
         annotations:
           summary: Leaders avoid broker {{ $labels.broker }}, which delays a write by {{ $value | humanizeDuration }}; check its disk and network, and see sq cluster status
           runbook: sq/docs/runbooks.md#sqslowbroker
+      - alert: SqSlowLink
+        expr: sq_broker_slow_links > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Replication avoids a slow link between this broker and another; see sq cluster status
+          runbook: sq/docs/runbooks.md#sqslowlink
       - alert: SqRollsStallAppends
         expr: increase(sq_roll_stall_seconds_sum[10m]) > 1
         labels: {severity: warning}
