@@ -20,7 +20,7 @@ use sq_partition::{Appends, PartitionEnv, PartitionLimits};
 use sq_remote::{Bucket, Patience};
 use sq_replication::membership::{Cluster, SESSION_TIMEOUT};
 use sq_roll::Node;
-use sq_sim::{Clock, FileSystem, Network, TcpNetwork};
+use sq_sim::{Clock, FileSystem, Network};
 use sq_storage::{Reserve, SegmentIds, Spares, WalConfig};
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, oneshot, watch};
@@ -40,6 +40,7 @@ pub use crate::cluster::ids::BROKER_ID;
 use crate::cluster::ids::kafka_text;
 use crate::cluster::membership::Membership;
 use crate::cluster::producer_ids::ProducerIds;
+use crate::cluster::sockets::PeerNetwork;
 use crate::compaction::{self, CompactionStatus};
 use crate::coordinator::{GroupCoordinator, TransactionCoordinator};
 use crate::dynamic::DynamicSettings;
@@ -189,7 +190,7 @@ impl<F: FileSystem> Broker<F> {
         advertised: HostPort,
         surroundings: BrokerEnv<F>,
     ) -> Result<Arc<Self>, StartError> {
-        Self::start_on(settings, advertised, surroundings, Arc::new(TcpNetwork)).await
+        Self::start_on(settings, advertised, surroundings, Arc::new(PeerNetwork)).await
     }
 
     /// Like [`start_with`](Self::start_with), with the network that connects a cluster's brokers.

@@ -1,10 +1,11 @@
-//! Writes entries to a segment that no leader task drives: a copied tail, or an archive segment.
+//! Time limits that tell a broker with a backlog from one that hangs.
 //!
-//! The first write creates the replica, and queues with all others that do. After the loss of a leader
-//! of many partitions, that queue is long. A fixed time limit would then count a working broker as
-//! failed, and the retry would queue behind the abandoned write.
+//! After the loss of a leader of many partitions, the queues on the replicas are long. A fixed time
+//! limit would count a working broker as failed, and the retry would queue behind the abandoned call.
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -12,15 +13,73 @@ use sq_meta::{BrokerId, ReplicaSet};
 use tokio::sync::mpsc;
 
 use crate::context::{BACKLOG_TIMEOUT, Context, RECENT_PROGRESS};
+use crate::membership::timings::micros;
 use crate::model::messages::{Append, ReplicaError};
 use crate::model::segment::SegmentKey;
 use crate::peer::{Answer, Ticket};
 
-/// The time limit while the broker completes no other append.
-const APPEND_TIMEOUT: Duration = Duration::from_secs(10);
+/// The time limit of a call to a broker that shows no backlog.
+const CALL_TIMEOUT: Duration = Duration::from_secs(10);
+/// A call that succeeds after this long has waited in a queue.
+const QUEUED_CALL: Duration = Duration::from_secs(1);
+
+/// What a broker's answers have shown, in microseconds on `Node::now`.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Progress(Arc<Times>);
+
+#[derive(Debug, Default)]
+struct Times {
+    /// It acknowledged an append to any partition, or reported that its queue moves.
+    advanced_at: AtomicU64,
+    backlog_until: AtomicU64,
+}
+
+impl Progress {
+    pub(crate) fn record(&self, now: Duration) {
+        self.0.advanced_at.store(micros(now), Relaxed);
+    }
+
+    pub(crate) fn last(&self) -> Duration {
+        Duration::from_micros(self.0.advanced_at.load(Relaxed))
+    }
+
+    pub(crate) fn record_backlog(&self, now: Duration) {
+        let until = micros(now + RECENT_PROGRESS);
+        self.0.backlog_until.store(until, Relaxed);
+    }
+}
 
 impl Context {
-    /// Sends entries to every replica, and waits for each while its broker completes other appends.
+    /// The time since the threads at either end of a call to `broker` were busy.
+    pub(crate) fn since_busy(&self, broker: BrokerId) -> Duration {
+        let own = self.cluster.since_busy(self.cluster.id());
+        own.min(self.cluster.since_busy(broker))
+    }
+
+    /// Whether calls to `broker` have lately waited in a queue that moves.
+    pub(crate) fn has_backlog(&self, broker: BrokerId) -> bool {
+        micros(self.node.now()) < self.progress(broker).0.backlog_until.load(Relaxed)
+            || self.since_busy(broker) < RECENT_PROGRESS
+    }
+
+    pub(crate) fn record_answer(&self, broker: BrokerId, began: Duration) {
+        let now = self.node.now();
+        if now >= began + QUEUED_CALL {
+            self.progress(broker).record_backlog(now);
+        }
+    }
+
+    /// Completes when a call to `broker` that begins now has taken too long.
+    pub(crate) async fn call_timeout(&self, broker: BrokerId) {
+        let deadline = self.node.now() + BACKLOG_TIMEOUT;
+        self.clock.sleep(CALL_TIMEOUT).await;
+        while self.has_backlog(broker) && self.node.now() < deadline {
+            self.clock.sleep(RECENT_PROGRESS).await;
+        }
+    }
+
+    /// Writes to a segment that no leader task drives: a copied tail, or an archive segment. Waits
+    /// for each replica while its broker completes other appends.
     pub(crate) fn append_all(
         self: &Arc<Self>,
         replicas: &ReplicaSet,
@@ -53,7 +112,7 @@ impl Context {
         broker: BrokerId,
         mut answers: mpsc::UnboundedReceiver<(u64, Answer)>,
     ) -> Result<(), ReplicaError> {
-        let (mut since, mut wait) = (self.node.now(), APPEND_TIMEOUT);
+        let (mut since, mut wait) = (self.node.now(), CALL_TIMEOUT);
         let progress = self.progress(broker);
         while !wait.is_zero() {
             match self.within(wait, answers.recv()).await.flatten() {
@@ -63,9 +122,14 @@ impl Context {
                         .map(|_| progress.record(self.node.now()))
                         .inspect_err(|error| self.report_failure(broker, error));
                 }
-                Some((_, Answer::Queued)) => (since, wait) = (self.node.now(), APPEND_TIMEOUT),
+                Some((_, Answer::Queued)) => (since, wait) = (self.node.now(), CALL_TIMEOUT),
                 None => {
-                    let until = (since + BACKLOG_TIMEOUT).min(progress.last() + RECENT_PROGRESS);
+                    let moved_at = if self.has_backlog(broker) {
+                        self.node.now()
+                    } else {
+                        progress.last()
+                    };
+                    let until = (since + BACKLOG_TIMEOUT).min(moved_at + RECENT_PROGRESS);
                     wait = until.saturating_sub(self.node.now());
                 }
             }

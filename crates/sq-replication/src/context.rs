@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -16,8 +16,8 @@ use sq_sim::Clock;
 use sq_storage::{Reserve, SegmentIds, WalConfig};
 use tokio::sync::{Semaphore, watch};
 
+use crate::backlog::Progress;
 use crate::membership::Cluster;
-use crate::membership::timings::micros;
 use crate::model::disks::Disks;
 use crate::model::health::{Condition, Health};
 use crate::model::messages::{Append, Call, ReplicaError, Report, Response};
@@ -25,6 +25,7 @@ use crate::model::placement::Planned;
 use crate::model::racks::Racks;
 use crate::model::segment::SegmentKey;
 use crate::peer::{Channel, Lane, PeerError, Ticket};
+use crate::pools::Pools;
 use crate::replica::Reply;
 use crate::replica::driver::Driver;
 use crate::replica::work::Work;
@@ -32,8 +33,6 @@ use crate::replica::work::Work;
 /// How long a broker that failed a write gets no segment at all, and how long it is avoided.
 const FAILING_FOR: Duration = Duration::from_millis(500);
 const SUSPECT_FOR: Duration = Duration::from_secs(30);
-/// The time limit of every call but appends, whose progress the leader tracks.
-const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// A broker that completed other writes this recently is working off a backlog, not hung.
 pub(crate) const RECENT_PROGRESS: Duration = Duration::from_secs(5);
 /// The longest that a write waits behind such a backlog.
@@ -54,6 +53,9 @@ pub(crate) struct Context {
     pub(crate) health: watch::Sender<Arc<Health>>,
     pub(crate) uncommitted_bytes: Arc<Semaphore>,
     pub(crate) tail_copies: Semaphore,
+    pub(crate) pools: Pools,
+    /// Each leader that awaits a tick holds a reference.
+    pub(crate) ticking: Arc<()>,
     /// When a read from each broker last failed or was slow.
     pub(crate) failed_reads: Mutex<BTreeMap<BrokerId, Duration>>,
     /// See [`Report::may_lack_replicas`].
@@ -75,22 +77,6 @@ struct Peer {
     failed_at: Option<Duration>,
     is_full: bool,
     progress: Progress,
-    /// When it last completed a background preparation.
-    prepared_at: Duration,
-}
-
-/// When a broker last acknowledged an append to any partition, or reported that its queue moves.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Progress(Arc<AtomicU64>);
-
-impl Progress {
-    pub(crate) fn record(&self, now: Duration) {
-        self.0.store(micros(now), Ordering::Relaxed);
-    }
-
-    pub(crate) fn last(&self) -> Duration {
-        Duration::from_micros(self.0.load(Ordering::Relaxed))
-    }
 }
 
 fn mark_succeeded(peers: &mut BTreeMap<BrokerId, Peer>, joined: BrokerId) {
@@ -109,6 +95,8 @@ impl Context {
         repair_delay: Duration,
     ) -> Self {
         let context = Self {
+            pools: Pools::new(&clock),
+            ticking: Arc::default(),
             cluster,
             clock,
             node,
@@ -344,23 +332,26 @@ impl Context {
             }
             Box::pin(async move { context.read_response(to, response.await) })
         };
-        if matches!(call, Call::Append(_)) {
-            return reply;
-        }
-        // `write_all` has the time limit of a write, and a copy has none.
-        let is_write = matches!(call, Call::Prepare(_) | Call::Replace(_));
-        let (clock, mut health) = (Arc::clone(&self.clock), self.health.subscribe());
+        // A copy has no time limit.
+        let is_timed = !matches!(call, Call::Replace(_));
+        let (context, mut health) = (Arc::clone(self), self.health.subscribe());
         Box::pin(async move {
             // A broker that is reported down still gets a moment: the report may be stale.
             let is_down = async {
                 let _ = health.wait_for(|health| !health.is_alive(to)).await;
-                clock.sleep(FAILING_FOR).await;
+                context.clock.sleep(FAILING_FOR).await;
             };
+            let began = context.node.now();
             tokio::select! {
                 biased;
-                response = reply => return response,
+                response = reply => {
+                    if is_timed && response.is_ok() {
+                        context.record_answer(to, began);
+                    }
+                    return response;
+                }
                 () = is_down => {}
-                () = clock.sleep(CALL_TIMEOUT), if !is_write => {}
+                () = context.call_timeout(to), if is_timed => {}
             }
             Err(ReplicaError::Unavailable(format!(
                 "broker {to} did not respond"
@@ -379,20 +370,13 @@ impl Context {
         key: SegmentKey,
         call: &Call,
     ) -> impl Future<Output = Result<(), ReplicaError>> + Send + use<> {
-        let is_background = matches!(call, Call::Prepare(prepare) if prepare.background);
         let replies = self
             .broadcast(replicas, key, call)
             .into_iter()
             .map(|(broker, reply)| {
                 let context = Arc::clone(self);
                 async move {
-                    let result = if is_background {
-                        context.await_preparation(broker, reply).await
-                    } else {
-                        context.within(CALL_TIMEOUT, reply).await
-                    };
-                    let result = result
-                        .unwrap_or_else(|| Err(ReplicaError::unavailable("the write timed out")));
+                    let result = reply.await;
                     result.inspect_err(|error| context.report_failure(broker, error))
                 }
             });
@@ -402,26 +386,6 @@ impl Context {
                 .await
                 .into_iter()
                 .try_for_each(|reply| reply.map(drop))
-        }
-    }
-
-    /// Waits beyond the usual time limit while the broker completes other preparations.
-    async fn await_preparation(
-        &self,
-        broker: BrokerId,
-        mut reply: Reply,
-    ) -> Option<Result<Response, ReplicaError>> {
-        let deadline = self.node.now() + BACKLOG_TIMEOUT;
-        loop {
-            let result = self.within(CALL_TIMEOUT, &mut reply).await;
-            let (now, mut peers) = (self.node.now(), self.peers.lock());
-            let peer = peers.entry(broker).or_default();
-            if matches!(result, Some(Ok(_))) {
-                peer.prepared_at = now;
-            }
-            if result.is_some() || now >= deadline.min(peer.prepared_at + RECENT_PROGRESS) {
-                return result;
-            }
         }
     }
 

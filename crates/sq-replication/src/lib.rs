@@ -15,6 +15,7 @@ mod model;
 #[cfg(feature = "mutants")]
 pub mod mutants;
 pub mod peer;
+mod pools;
 mod reads;
 mod replica;
 mod replicator;

@@ -16,6 +16,7 @@ use sq_security::tls::TlsNetwork;
 use sq_sim::{FileSystem, Network};
 use sq_storage::WalConfig;
 use sq_util::atomic_file;
+use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::watch;
 
 use super::seeds::SeedNetwork;
@@ -148,6 +149,8 @@ impl Membership<'_> {
         config.listeners = listeners;
         config.protection = protection;
         config.journal_dir = journal.dir.clone().filter(|_| journal.enabled);
+        // A single-threaded runtime may be a simulation, which other threads would make nondeterministic.
+        config.has_own_threads = Handle::current().runtime_flavor() != RuntimeFlavor::CurrentThread;
         config.voters = settings.voters;
         config.link_delay = settings.peer_delay;
         Ok(config)

@@ -6,3 +6,4 @@ pub(crate) mod membership;
 pub mod metadata;
 pub mod producer_ids;
 mod seeds;
+pub(crate) mod sockets;

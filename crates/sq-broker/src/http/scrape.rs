@@ -146,6 +146,14 @@ impl<F: FileSystem> Scrape<'_, F> {
             "Local replicas awaiting repair",
             damaged,
         );
+        let queued = broker.replicator().map(|all| all.queued_partitions());
+        let queued = queued.into_iter().flatten();
+        out.gauges(
+            "queued_partitions",
+            "Partitions that wait for their turn",
+            ["work"],
+            queued.map(|(work, count)| ([work.to_owned()], count as u64)),
+        );
     }
 
     fn journal(&mut self, disk_space: Option<(u64, u64)>) {

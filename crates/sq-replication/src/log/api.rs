@@ -63,6 +63,12 @@ pub trait StateMachine: Debug + Send + Sync {
     /// Reports that the log's role, leader, start or high watermark has changed.
     fn changed(&self, status: &Status);
 
+    /// Whether other logs depend on this one, so that it passes their queues.
+    #[doc(hidden)]
+    fn is_urgent(&self) -> bool {
+        false
+    }
+
     /// The payload of an entry that stands for `count` lost offsets.
     #[doc(hidden)]
     fn gap(&self, _count: u32) -> Bytes {

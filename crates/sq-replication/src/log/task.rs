@@ -2,8 +2,8 @@
 //!
 //! - A **follower** refuses appends and waits for a change. Its replicas are written by the replica
 //!   store, not by this task.
-//! - A **candidate** is named in the metadata but not elected yet. It runs the failover, and
-//!   retries with a backoff. Appends stay queued for a short while, and are then refused.
+//! - A **candidate** is named in the metadata but not elected yet. It runs the failover in its turn,
+//!   and retries with a backoff. Appends stay queued for a short while, and are then refused.
 //!   If an operator asked for it, the candidate runs a recovery instead.
 //! - The **leader** serves until it is deposed, resigns or hands over.
 //!
@@ -120,9 +120,19 @@ impl Task {
 
     async fn campaign(&mut self, chain: &Partition) {
         let log = Arc::clone(&self.log);
-        let error = match self.holding(Box::pin(failover::run(&log, chain))).await {
-            Ok(start) => return self.lead(start).await,
-            Err(error) => error,
+        let pool = match self.failures {
+            0 => &log.context.pools.elections,
+            _ => &log.context.pools.repeated_elections,
+        };
+        let electing = Box::pin(async {
+            let permit = Arc::clone(pool).acquire(log.machine.is_urgent()).await;
+            log.chain().filter(|now| now.epoch == chain.epoch)?;
+            Some(permit.run(Box::pin(failover::run(&log, chain))).await)
+        });
+        let error = match self.holding(electing).await {
+            Some(Ok(start)) => return self.lead(start).await,
+            Some(Err(error)) => error,
+            None => return,
         };
         if self.failures >= 4 && self.failures.is_power_of_two() {
             tracing::warn!(partition = %log.id, %error, "leader election failed; retrying until a replica of each open segment is readable. If none can be, see `sq topic recover`");

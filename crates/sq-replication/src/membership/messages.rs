@@ -15,7 +15,7 @@ use crate::peer::{Channel, Endpoint, PeerError};
 
 #[derive(Message)]
 pub(super) struct RequestEnvelope {
-    #[prost(oneof = "Request", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10")]
+    #[prost(oneof = "Request", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11")]
     pub(super) request: Option<Request>,
 }
 
@@ -46,6 +46,9 @@ pub(super) enum Request {
     /// Asks the controller whether the sender, which is stopping, should wait for a change of voters.
     #[prost(message, tag = "10")]
     NeedsVote(()),
+    /// The sender works, but its answers on the data lanes are late.
+    #[prost(message, tag = "11")]
+    Busy(()),
 }
 
 #[derive(Clone, Message)]
@@ -225,6 +228,7 @@ pub(super) async fn ask(
         Request::Heartbeat(_)
         | Request::Probe(_)
         | Request::CutOff(())
+        | Request::Busy(())
         | Request::FeatureLevel(())
         | Request::Addresses(_) => Channel::Heartbeat,
         _ => Channel::Raft,

@@ -13,6 +13,7 @@
 //! partition. Failure detection may be wrong without losing data: fences keep appends safe.
 
 pub(crate) mod admission;
+mod busy;
 mod controller;
 mod detector;
 mod discovery;
@@ -108,6 +109,7 @@ struct Inner {
     committed_revision: AtomicU64,
     writes: Arc<stall::Writes>,
     stall: Mutex<stall::Signs>,
+    load: Mutex<busy::Load>,
     /// Both are `Some` only while this broker is the controller.
     detector: Mutex<Option<detector::Detector>>,
     view: watch::Sender<Option<View>>,

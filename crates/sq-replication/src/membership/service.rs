@@ -133,6 +133,10 @@ impl<F: FileSystem> Service<F> {
                 Response::Done(())
             }
             Request::CutOff(()) => return Err("the sender is not the controller".into()),
+            Request::Busy(()) => {
+                self.cluster.record_busy(from);
+                Response::Done(())
+            }
             Request::NeedsVote(()) => {
                 Response::NeedsVote(self.cluster.needs_vote(&self.log.quorum().await?, from))
             }

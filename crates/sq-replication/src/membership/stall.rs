@@ -106,6 +106,7 @@ impl Cluster {
             let stall = watchdog.check(Observation {
                 pending_writes: self.inner.writes.pending.load(Relaxed),
                 completed_writes: self.inner.writes.completed(),
+                blocked: self.inner.load.lock().blocked,
                 is_probing: probe.is_some(),
                 applied_revision: self.inner.state.borrow().revision(),
                 committed_revision: self.inner.committed_revision.load(Relaxed),

@@ -44,7 +44,7 @@ use super::identity::Identity;
 use super::old_log::OldLog;
 use super::service::{RaftTransport, Service};
 use super::{Cluster, Inner, PROPOSE_TIMEOUT, TICK, proposer};
-use crate::peer::{Endpoint, Local, Secret, UNASSIGNED};
+use crate::peer::{Endpoint, Local, Runtimes, Secret, UNASSIGNED};
 
 /// Gives an election timeout of 1.2 s, so that an election fits in the session timeout.
 const RAFT_HEARTBEAT: Duration = Duration::from_millis(150);
@@ -111,6 +111,9 @@ pub struct ClusterConfig {
     /// The journal's directory, if it is apart from the data. Its disk is probed too.
     #[doc(hidden)]
     pub journal_dir: Option<PathBuf>,
+    /// Whether the control plane starts a runtime of its own.
+    #[doc(hidden)]
+    pub has_own_threads: bool,
 }
 
 impl ClusterConfig {
@@ -140,6 +143,7 @@ impl ClusterConfig {
             enrolling: watch::Sender::default(),
             required_revision: 0,
             journal_dir: None,
+            has_own_threads: false,
         }
     }
 
@@ -232,6 +236,18 @@ impl Cluster {
         config: ClusterConfig,
         on_waiting: impl FnOnce(&Self),
     ) -> Result<Self, StartError> {
+        let runtimes = config.has_own_threads.then(Runtimes::separate);
+        let runtimes = runtimes.transpose()?.unwrap_or_default();
+        let starting = Box::pin(Self::start_on(&runtimes, fs, config, on_waiting));
+        runtimes.in_control(starting).await
+    }
+
+    async fn start_on<F: FileSystem>(
+        runtimes: &Runtimes,
+        fs: Arc<F>,
+        config: ClusterConfig,
+        on_waiting: impl FnOnce(&Self),
+    ) -> Result<Self, StartError> {
         let identity = Identity::read(&*fs, &config.data_dir).await?;
         let mut identity = identity.unwrap_or_else(|| new_identity(&config));
         let (mut listener, mut local) = bind(&config, &mut identity).await?;
@@ -253,7 +269,7 @@ impl Cluster {
         let process = (local.id, config.broker.incarnation);
         let admission = Arc::new(Admission::new(process, stored.as_deref(), old_log));
         local.gate = Some(admission.clone());
-        let endpoint = Endpoint::new(local);
+        let endpoint = Endpoint::on(runtimes.clone(), local);
         let stop_on_drop = endpoint.stop.clone().drop_guard();
         // Requests wait until the log is open.
         endpoint.listen(listener);
@@ -277,7 +293,10 @@ impl Cluster {
         cluster.supervise("stall_watchdog", move |cluster| {
             cluster.watch_for_stalls(disk.clone(), probes.clone())
         });
-        on_waiting(&cluster);
+        if runtimes.are_separate() {
+            cluster.supervise("stall_watchdog", Self::watch_load);
+        }
+        runtimes.enter(true, || on_waiting(&cluster));
         let registering = async {
             let directory = Uuid::from_slice(&identity.directory).map_err(io::Error::other)?;
             cluster.await_missed_recovery().await;
@@ -330,6 +349,7 @@ impl Cluster {
             committed_revision: 0.into(),
             writes: Arc::default(),
             stall: Mutex::default(),
+            load: Mutex::default(),
             detector: Mutex::default(),
             view: watch::Sender::default(),
             supported_levels: Mutex::default(),

@@ -10,6 +10,8 @@ const IDLE_PROBE_TIMEOUT: Duration = Duration::from_secs(7);
 /// For replicas or a journal on another disk than the probe. A full journal still completes writes.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(15);
 const METADATA_TIMEOUT: Duration = Duration::from_millis(2500);
+/// Heartbeats go on while the threads that serve clients are blocked.
+const BLOCKED_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a broker must work again before it returns. Doubles with each relapse.
 const MIN_PROBATION: Duration = Duration::from_secs(1);
 const MAX_PROBATION: Duration = Duration::from_secs(32);
@@ -26,12 +28,16 @@ pub enum Stall {
     /// Only the connections that it opens work, or only those that others open.
     #[error("the network to the other brokers works in only one direction")]
     Network,
+    /// The data plane runs no task.
+    #[error("the threads that serve clients are blocked")]
+    Threads,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Observation {
     pub(super) pending_writes: u64,
     pub(super) completed_writes: u64,
+    pub(super) blocked: Duration,
     pub(super) is_probing: bool,
     pub(super) applied_revision: u64,
     pub(super) committed_revision: u64,
@@ -79,7 +85,9 @@ impl Watchdog {
         } else {
             IDLE_PROBE_TIMEOUT
         };
-        if self.probe_wait >= probe_timeout || self.write_wait >= WRITE_TIMEOUT {
+        if self.last.blocked >= BLOCKED_TIMEOUT {
+            Some(Stall::Threads)
+        } else if self.probe_wait >= probe_timeout || self.write_wait >= WRITE_TIMEOUT {
             Some(Stall::Disk)
         } else {
             (self.metadata_wait >= METADATA_TIMEOUT).then_some(Stall::Metadata)
@@ -142,6 +150,14 @@ mod tests {
         };
         assert_eq!(stalls_after(slow), None);
         assert_eq!(stalls_after(|now| now.is_probing = false), None);
+    }
+
+    #[test]
+    fn blocked_threads_are_a_stall() {
+        let blocked = |now: &mut Observation| {
+            (now.blocked, now.is_probing) = (now.blocked + CHECK_INTERVAL, false);
+        };
+        assert_eq!(stalls_after(blocked), Some(10_000));
     }
 
     #[test]

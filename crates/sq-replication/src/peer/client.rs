@@ -102,7 +102,9 @@ impl Endpoint {
             return ticket.finish(Err(error));
         };
         let response = handler.handle(self.local.id, concat(request));
-        sq_sim::task::spawn(async move { ticket.finish(Ok(concat(&response.await))) });
+        let answering = async move { ticket.finish(Ok(concat(&response.await))) };
+        let spawn = || sq_sim::task::spawn(answering);
+        self.runtimes.enter(channel.is_data(), spawn);
     }
 
     fn enqueue(self: &Arc<Self>, channel: Channel, request: Request, ticket: Ticket) {
@@ -114,7 +116,10 @@ impl Endpoint {
         let link = links.entry((to, channel)).or_insert_with(|| {
             let (queue, calls) = mpsc::unbounded_channel();
             let link = Arc::clone(self).run_link(to, channel, calls);
-            self.spawn(job(&*self.local.clock, "peer_link", link));
+            self.spawn_in(
+                channel.is_data(),
+                job(&*self.local.clock, "peer_link", link),
+            );
             Link {
                 queue,
                 capacity: Arc::new(Semaphore::new(MAX_QUEUED_BYTES)),

@@ -13,6 +13,7 @@ mod handshake;
 mod lobby;
 mod occupant;
 mod processes;
+mod runtimes;
 mod server;
 #[cfg(test)]
 pub(crate) mod test_network;
@@ -42,6 +43,7 @@ pub(crate) use lobby::{Intent, Lobby, Newcomer};
 pub(crate) use occupant::Occupant;
 use processes::Process;
 pub(crate) use processes::Processes;
+pub(crate) use runtimes::Runtimes;
 pub(crate) use ticket::{Answer, BatchHandler, Recipient, Ticket};
 
 /// The maximum size of a request or response.
@@ -194,6 +196,7 @@ pub(crate) struct Endpoint {
     addresses: Mutex<BTreeMap<BrokerId, String>>,
     links: RwLock<BTreeMap<(BrokerId, Channel), client::Link>>,
     pub(crate) stop: CancellationToken,
+    pub(crate) runtimes: Runtimes,
     tasks: TaskTracker,
 }
 
@@ -205,7 +208,12 @@ impl fmt::Debug for Endpoint {
 
 impl Endpoint {
     pub(crate) fn new(local: Local) -> Arc<Self> {
+        Self::on(Runtimes::default(), local)
+    }
+
+    pub(crate) fn on(runtimes: Runtimes, local: Local) -> Arc<Self> {
         Arc::new(Self {
+            runtimes,
             local,
             control_handler: HandlerSlot::default(),
             data_handler: HandlerSlot::default(),
@@ -227,10 +235,14 @@ impl Endpoint {
         self.addresses.lock().clone()
     }
 
-    /// Runs a task until it ends or the endpoint shuts down.
+    /// Runs a task of the control plane until it ends or the endpoint shuts down.
     pub(crate) fn spawn(&self, task: Boxed<'static>) {
+        self.spawn_in(false, task);
+    }
+
+    fn spawn_in(&self, is_data: bool, task: Boxed<'static>) {
         let task = self.stop.clone().run_until_cancelled_owned(task);
-        self.tasks.spawn(task);
+        self.runtimes.enter(is_data, || self.tasks.spawn(task));
     }
 
     /// Like [`spawn`](Self::spawn), and starts the task again after a panic.

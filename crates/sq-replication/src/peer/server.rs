@@ -16,8 +16,8 @@ use tokio::sync::{Semaphore, mpsc};
 use super::frame::{self, Frame, FrameReader, Keepalive};
 use super::handshake::{self, Hello};
 use super::{
-    Answer, Endpoint, Handler, MAX_QUEUED_BYTES, PeerError, Recipient, Ticket, UNASSIGNED, batch,
-    occupant,
+    Answer, Endpoint, Handler, MAX_QUEUED_BYTES, PeerError, Process, Recipient, Ticket, UNASSIGNED,
+    batch, occupant,
 };
 use crate::repoll::repolling;
 
@@ -60,14 +60,7 @@ impl Endpoint {
                 let hello = timeout(&*this.local.clock, handshake::TIMEOUT, accepting).await;
                 drop(permit);
                 match hello {
-                    Some(Ok((hello, process))) => {
-                        let serving = pin!(this.serve(stream, &hello));
-                        let ended = process
-                            .replaced
-                            .run_until_cancelled(repolling(serving))
-                            .await;
-                        tracing::debug!(%remote, ?ended, "peer connection closed");
-                    }
+                    Some(Ok((hello, process))) => this.start_serving(stream, hello, process),
                     None | Some(Err(PeerError::Unreachable(_))) => {}
                     Some(Err(error)) if occupant::is_inquiry(&error) => {}
                     // A seed is first asked whether it is a client listener.
@@ -76,6 +69,23 @@ impl Endpoint {
                 }
             }));
         }
+    }
+
+    /// Hands the connection to a task of its plane.
+    fn start_serving(
+        self: &Arc<Self>,
+        stream: Box<dyn Stream>,
+        hello: Hello,
+        process: Arc<Process>,
+    ) {
+        let (this, is_data) = (Arc::clone(self), hello.is_data);
+        let serving = job(&*self.local.clock, "peer_connection", async move {
+            let serving = pin!(this.serve(stream, &hello));
+            let serving = process.replaced.run_until_cancelled(repolling(serving));
+            let ended = serving.await;
+            tracing::debug!(broker = hello.from, ?ended, "peer connection closed");
+        });
+        self.spawn_in(is_data, serving);
     }
 
     fn warn(

@@ -361,6 +361,12 @@ impl<F: FileSystem> Replicator<F> {
         self.store.totals.damaged.load(Ordering::Relaxed)
     }
 
+    /// The number of partitions that wait for their turn, by kind of work.
+    #[doc(hidden)]
+    pub fn queued_partitions(&self) -> [(&'static str, usize); 3] {
+        self.context.pools.queued()
+    }
+
     /// The bytes that this broker stores of each partition.
     pub async fn sizes(&self) -> BTreeMap<PartitionId, u64> {
         let mut sizes = BTreeMap::new();

@@ -139,6 +139,12 @@ impl ReplicatedState {
 }
 
 impl StateMachine for ReplicatedState {
+    /// The state logs of groups and transactions.
+    fn is_urgent(&self) -> bool {
+        let id = self.id.as_ref();
+        id.is_some_and(|id| id.topic.as_str().starts_with("__sq_"))
+    }
+
     fn restore(&self, snapshot: &Bytes) -> bool {
         let decoded = PartitionState::restore(snapshot, self.limits);
         let is_valid = decoded.is_ok() || snapshot.is_empty();

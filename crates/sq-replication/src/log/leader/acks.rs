@@ -7,7 +7,8 @@ use parking_lot::Mutex;
 use sq_meta::{BrokerId, ReplicaSet};
 use tokio::sync::Notify;
 
-use crate::context::{Context, Progress};
+use crate::backlog::Progress;
+use crate::context::Context;
 use crate::model::messages::ReplicaError;
 use crate::peer::{Answer, Recipient};
 
@@ -78,6 +79,9 @@ impl Acks {
         if let Some(replica) = state.replicas.iter_mut().find(|r| r.broker == broker) {
             replica.lagging_since = None;
             replica.progress.record(now);
+            if end.is_none() {
+                replica.progress.record_backlog(now);
+            }
             match end {
                 Some(end) => replica.synced = replica.synced.max(end),
                 None if Some(replica.synced) == durable => state.queue_moved_at = now,

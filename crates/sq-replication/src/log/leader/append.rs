@@ -10,6 +10,7 @@
 //!
 //! A replica that fails or falls silent ends the segment, and a roll sends the uncommitted entries
 //! again at the same offsets. One that reports a moving queue is not silent, however long that is.
+//! Silence also proves nothing while the threads of either broker are busy.
 //!
 //! Invariant: an entry is acknowledged only after all earlier ones, and only once every replica of
 //! its segment has synced it. A failover can therefore rely on any one intact replica.
@@ -59,6 +60,8 @@ impl Leader {
                 self.log.refuse(proposal, AppendError::NotLeader);
             } else if let Some(error) = self.replica_shortage() {
                 self.log.refuse(proposal, error);
+            } else if !self.may_append() {
+                return self.waiting.push_front(proposal);
             } else if self.has_room(&proposal.entry, now) {
                 self.end_wait(now);
                 self.admit(proposal, now);
@@ -129,6 +132,9 @@ impl Leader {
             }
             Ok(Some(original)) => self.duplicates.push((original, proposal.reply)),
             Ok(None) => {
+                if self.uncommitted.is_empty() {
+                    self.started_at = now;
+                }
                 self.slack.appended(now, stored_bytes(entry));
                 self.on(append_event(entry));
                 self.uncommitted.push_back(proposal);
@@ -300,7 +306,9 @@ impl Leader {
                 } else {
                     BUSY_FOLLOWER
                 };
-                if now >= (silent_since + SILENT_FOLLOWER).min(since + busy) + transfer {
+                let is_silent = now >= silent_since + SILENT_FOLLOWER + transfer
+                    && self.context.since_busy(replica.broker) >= SILENT_FOLLOWER;
+                if is_silent || now >= since + busy + transfer {
                     slow.push((stream.id(), replica.broker));
                 }
             }

@@ -10,6 +10,7 @@
 //! may still be kept by the failover.
 
 mod acks;
+mod admission;
 mod append;
 mod roll;
 
@@ -26,6 +27,7 @@ use tokio::sync::Notify;
 use tokio::sync::mpsc::UnboundedReceiver;
 
 use self::acks::Acks;
+use self::admission::FirstAppend;
 use super::api::{AppendError, LogConfig, Role};
 use super::shared::{Acknowledger, Command, Proposal, Shared};
 use crate::context::{BACKLOG_TIMEOUT, Context, RECENT_PROGRESS};
@@ -36,6 +38,8 @@ use crate::model::segment::Location;
 
 /// The timer period of a partition that has work in flight. An idle one has no such timer.
 const TICK: Duration = Duration::from_millis(100);
+/// With many such partitions the period grows, or their timers would leave no time for the work.
+const TICK_SPACING: Duration = Duration::from_micros(200);
 /// A leader that gets no closer to a commit for this long resigns, which frees its queue.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long a transfer waits for appends in flight.
@@ -99,6 +103,9 @@ pub(super) struct Leader {
     /// Appends that have no offset yet, and since when they have waited for a roll.
     waiting: VecDeque<Proposal>,
     blocked_since: Option<Duration>,
+    first_append: FirstAppend,
+    /// When the log last waited for a permit or had nothing to commit. Its time limit starts then.
+    started_at: Duration,
     uncommitted: VecDeque<Proposal>,
     committed_at: Duration,
     /// Retries that wait for the commit of the original at this offset.
@@ -164,6 +171,8 @@ impl Leader {
             successor_has_files: false,
             waiting: VecDeque::new(),
             blocked_since: None,
+            first_append: FirstAppend::None,
+            started_at: Duration::ZERO,
             uncommitted: VecDeque::new(),
             committed_at: Duration::ZERO,
             duplicates: Vec::new(),
@@ -186,7 +195,7 @@ impl Leader {
     pub(super) async fn run(mut self, inbox: &mut UnboundedReceiver<Command>) -> Option<BrokerId> {
         let (log, clock) = (Arc::clone(&self.log), Arc::clone(&self.context.clock));
         let (mut timer, mut timer_at) = (clock.sleep(Duration::ZERO), Some(Duration::ZERO));
-        let mut commands = Vec::new();
+        let (mut commands, mut ticking) = (Vec::new(), None);
         self.refresh();
         while !self.is_done() {
             tokio::select! {
@@ -194,8 +203,9 @@ impl Leader {
                 () = log.wake.notified() => self.refresh(),
                 () = self.answered.notified() => self.take_answers(),
                 Some(completion) = self.calls.next(), if !self.calls.is_empty() => self.complete(completion),
+                () = self.first_append.admitted() => {}
                 () = &mut timer, if timer_at.is_some() => {
-                    timer_at = None;
+                    (timer_at, ticking) = (None, None);
                     self.tick();
                 }
                 1.. = inbox.recv_many(&mut commands, 1024), if self.transfer.is_none() => {
@@ -206,10 +216,18 @@ impl Leader {
             }
             self.admit_waiting();
             self.send();
+            self.review_admission();
             let now = self.now();
-            if let Some(at) = self
-                .deadline(now)
-                .filter(|at| timer_at.is_none_or(|armed| *at < armed))
+            if ticking.is_none() && self.needs_tick() {
+                ticking = Some((now + self.tick_period(), Arc::clone(&self.context.ticking)));
+            }
+            let deadlines = [
+                ticking.as_ref().map(|(at, _)| *at),
+                self.transfer.map(|(_, at)| at),
+                self.roll.deadline(),
+            ];
+            if let Some(at) = deadlines.into_iter().flatten().min()
+                && timer_at.is_none_or(|armed| at < armed)
             {
                 (timer, timer_at) = (clock.sleep(at.saturating_sub(now)), Some(at));
             }
@@ -239,9 +257,13 @@ impl Leader {
                 .is_some_and(|(_, deadline)| !self.is_busy() || self.now() >= deadline)
     }
 
-    fn deadline(&self, now: Duration) -> Option<Duration> {
-        let tick = (self.is_busy() || self.announced < self.roll.committed()).then_some(now + TICK);
-        tick.into_iter().chain(self.roll.deadline()).min()
+    fn needs_tick(&self) -> bool {
+        self.is_busy() && !self.is_queued() || self.announced < self.roll.committed()
+    }
+
+    fn tick_period(&self) -> Duration {
+        let leaders = Arc::strong_count(&self.context.ticking);
+        TICK.max(TICK_SPACING * leaders.try_into().unwrap_or(u32::MAX))
     }
 
     fn execute(&mut self, command: Command) {
@@ -293,21 +315,27 @@ impl Leader {
             .filter(is_uncommitted)
             .unwrap_or(&self.active);
         self.committed_at
+            .max(self.started_at)
             .max(stream.acks.state.lock().queue_moved_at)
     }
 
-    /// A segment's first append may queue behind many others that create replicas.
-    fn commit_timeout(&self) -> Duration {
-        let is_progressing =
-            |broker| self.now() < self.context.progress(broker).last() + RECENT_PROGRESS;
-        if !self.active.broken
-            && self.active.is_creating(self.roll.committed())
-            && self.active.location.replicas.iter().all(is_progressing)
-        {
-            BACKLOG_TIMEOUT
-        } else {
-            COMMIT_TIMEOUT
+    fn has_timed_out(&self) -> bool {
+        let waited = self.now().saturating_sub(self.progressed_at());
+        waited > BACKLOG_TIMEOUT || waited > COMMIT_TIMEOUT && !self.is_behind_others()
+    }
+
+    /// Creating a replica, for a first append or after a failure, may queue behind many others.
+    fn is_behind_others(&self) -> bool {
+        if self.active.broken {
+            let mut replicas = self.successor.iter().flat_map(|(_, set)| set.iter());
+            return replicas.any(|broker| self.context.has_backlog(broker));
         }
+        let is_progressing = |broker| {
+            self.now() < self.context.progress(broker).last() + RECENT_PROGRESS
+                || self.context.has_backlog(broker)
+        };
+        self.active.is_creating(self.roll.committed())
+            && self.active.location.replicas.iter().all(is_progressing)
     }
 
     fn is_out_of_space(&self) -> bool {
@@ -338,15 +366,18 @@ impl Leader {
     fn tick(&mut self) {
         self.on(Event::Tick);
         self.evict_slow_followers();
+        if let FirstAppend::Admitted(permit) = &mut self.first_append {
+            permit.release_if_hung();
+        }
+        if self.active.broken && self.rolls.is_queued() {
+            self.started_at = self.now();
+        }
         match self.uncommitted.front() {
             // While appends keep coming, the next one carries the high watermark.
             None if self.now() < self.committed_at + TICK / 2 => {}
             None => self.announce(),
             Some(_) if self.active.broken && self.is_out_of_space() => self.end_epoch(),
-            Some(oldest)
-                if self.now()
-                    > oldest.arrived.max(self.progressed_at()) + self.commit_timeout() =>
-            {
+            Some(oldest) if self.has_timed_out() => {
                 tracing::warn!(partition = %self.log.id, "no append committed for at least {COMMIT_TIMEOUT:?}; resigning leadership");
                 let me = self.context.cluster.id();
                 let synced = self.active.acks.state.lock().synced_by(me);

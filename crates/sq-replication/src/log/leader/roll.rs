@@ -4,7 +4,7 @@
 //! 1. Place. The leader picks the replicas and commits `PrepareSegment`. Appends continue.
 //! 2. Prepare. Each replica stores a state snapshot and creates its files. After a forced roll of
 //!    an idle partition, the first append creates them instead. A roll by size first waits for one
-//!    of the leader's permits, earliest deadline first.
+//!    of the leader's permits, earliest deadline first. A failure roll waits in a pool of its own.
 //! 3. Switch. The successor becomes the active segment, in memory only. It starts at the log end,
 //!    or at the high watermark if a replica failed. The entries from there on are sent again.
 //! 4. Seal. Once all of the old segment is committed, the leader commits `SealSegment`.
@@ -26,6 +26,7 @@ use sq_roll::{
 };
 
 use super::{Acks, Completion, Leader, Stream};
+use crate::log::shared::Shared;
 use crate::model::messages::{Call, Prepare, ReplicaError};
 use crate::model::placement::Demand;
 use crate::model::segment::{Location, SegmentKey};
@@ -33,6 +34,13 @@ use crate::replica::envelope::stored_bytes;
 
 fn meta_id(id: SegmentId) -> sq_meta::SegmentId {
     sq_meta::SegmentId(id.0)
+}
+
+/// Fails if the successor was abandoned while its preparation was queued.
+fn check_successor(log: &Shared, key: SegmentKey) -> Result<(), ReplicaError> {
+    let successor = log.chain().and_then(|chain| chain.prepared.clone());
+    let same = successor.filter(|segment| segment.id.0 == key.id);
+    same.map(drop).ok_or(ReplicaError::Closed(()))
 }
 
 /// A metadata command of a roll.
@@ -48,6 +56,8 @@ pub(super) struct Requests {
     forecast: Forecast,
     /// Each with a token that lives until its proposal returns.
     proposed: Vec<(Step, Weak<()>)>,
+    /// Lives while a failure roll waits for its permit.
+    queued: Weak<()>,
 }
 
 impl Requests {
@@ -55,7 +65,12 @@ impl Requests {
         Self {
             forecast: Forecast::new(node),
             proposed: Vec::new(),
+            queued: Weak::new(),
         }
+    }
+
+    pub(super) fn is_queued(&self) -> bool {
+        self.queued.strong_count() > 0
     }
 
     /// The token for a proposal, or `None` if the last one for this step has not returned.
@@ -277,6 +292,8 @@ impl Leader {
         let (replicas, key) = (&segment.replicas, self.key(successor.segment));
         let written = if size.is_some() && trigger == Trigger::Size {
             self.write_in_turn(replicas.clone(), key, call)
+        } else if size.is_some() && trigger == Trigger::Failure {
+            self.write_in_pool(replicas.clone(), key, call)
         } else {
             Box::pin(self.context.write_all(replicas, key, &call))
         };
@@ -309,12 +326,7 @@ impl Leader {
         self.rolls.forecast.hurry(roll);
         Box::pin(async move {
             let permit = turn.await;
-            let successor = log
-                .chain()
-                .and_then(|chain| Some(chain.prepared.as_ref()?.id));
-            if successor != Some(sq_meta::SegmentId(key.id)) {
-                return Err(ReplicaError::Closed(()));
-            }
+            check_successor(&log, key)?;
             let mut written = std::pin::pin!(log.context.write_all(&replicas, key, &call));
             // A replica that hangs must not hold up the rolls that do not need it.
             let early = log.context.within(LONGEST_TURN, &mut written).await;
@@ -324,6 +336,25 @@ impl Leader {
                 Some(result) => result,
                 None => written.await,
             }
+        })
+    }
+
+    /// The same for a failure roll.
+    fn write_in_pool(
+        &mut self,
+        replicas: ReplicaSet,
+        key: SegmentKey,
+        call: Call,
+    ) -> BoxFuture<'static, Result<(), ReplicaError>> {
+        let (log, queued) = (Arc::clone(&self.log), Arc::new(()));
+        self.rolls.queued = Arc::downgrade(&queued);
+        Box::pin(async move {
+            let pool = Arc::clone(&log.context.pools.failure_rolls);
+            let permit = pool.acquire(log.machine.is_urgent()).await;
+            drop(queued);
+            check_successor(&log, key)?;
+            let written = log.context.write_all(&replicas, key, &call);
+            permit.run(written).await
         })
     }
 

@@ -76,3 +76,25 @@ async fn the_journals_own_disk_is_probed_too() {
     sleep(9000).await;
     assert_eq!(world.node(2).stall(), Some(watchdog::Stall::Disk));
 }
+
+#[tokio::test]
+async fn the_control_plane_runs_while_the_data_plane_is_blocked() {
+    let mut world = World::default();
+    for host in 0..2 {
+        let own_threads = |config: &mut ClusterConfig| config.has_own_threads = true;
+        world.start_with(host, own_threads).await.unwrap();
+    }
+    let (node, (done, is_done)) = (world.node(1).clone(), std::sync::mpsc::channel());
+    world.node(1).endpoint().spawn(Box::pin(async move {
+        allocate(&node).await;
+        while node.since_busy(BrokerId(0)) == Duration::MAX {
+            sleep(10).await;
+        }
+        done.send(()).unwrap();
+    }));
+    // This is the only thread of both data planes.
+    is_done.recv_timeout(Duration::from_mins(1)).unwrap();
+    for host in 0..2 {
+        world.node(host).shut_down().await;
+    }
+}

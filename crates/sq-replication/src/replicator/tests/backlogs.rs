@@ -5,6 +5,7 @@ use sq_sim::{DiskLimits, PathPattern};
 use super::cluster::pass;
 use super::*;
 use crate::PendingAppend;
+use crate::pools::PERMITS;
 
 const HANG: Duration = Duration::from_hours(1);
 
@@ -85,4 +86,70 @@ async fn one_hung_file_is_evicted_while_other_writes_complete() {
         }
         assert_eq!(healthy(&brokers[0]), 1);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_follower_is_not_evicted_while_either_side_is_busy() {
+    for busy in [0, 1] {
+        let brokers = start_with_files(1).await;
+        brokers[1].fs.inject(Fault::delay(HANG));
+        append(&brokers[0].logs[0]).await;
+        for _ in 0..20 {
+            brokers[0].replicator.cluster().record_busy(BrokerId(busy));
+            pass_ms(250).await;
+        }
+        assert_eq!(healthy(&brokers[0]), 2);
+        pass(1).await;
+        assert_eq!(healthy(&brokers[0]), 1);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn queued_first_appends_have_no_time_limit() {
+    let brokers = start(4, 2).await;
+    let (pools, logs) = (&brokers[0].replicator.context.pools, &brokers[0].logs);
+    append(&logs[2]).await.committed().await.unwrap();
+    pools.first_appends.permits.forget_permits(PERMITS);
+    let queued = [append(&logs[0]).await, append(&logs[0]).await];
+    pass(25).await;
+    append(&logs[2]).await.committed().await.unwrap();
+    assert_eq!(pools.queued()[0], ("first_append", 1));
+    pools.first_appends.permits.add_permits(1);
+    for (offset, append) in (0..).zip(queued) {
+        assert_eq!(append.committed().await.unwrap(), offset);
+    }
+    assert_eq!((logs[0].status().epoch, healthy(&brokers[0])), (0, 2));
+    assert_eq!(pools.first_appends.permits.available_permits(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn hung_first_appends_hold_up_no_other() {
+    let brokers = start(4, 2).await;
+    let (pools, logs) = (&brokers[0].replicator.context.pools, &brokers[0].logs);
+    for broker in &brokers {
+        broker.fs.clear_faults();
+    }
+    let file = PathPattern::Contains("-0-0-".to_owned());
+    brokers[1].fs.inject(Fault::delay(HANG).path(file));
+    pools.first_appends.permits.forget_permits(PERMITS - 1);
+    append(&logs[0]).await;
+    pass_ms(10).await;
+    let began = SystemClock.now();
+    append(&logs[2]).await.committed().await.unwrap();
+    assert!((1900..2500).contains(&(SystemClock.now() - began).as_millis()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn queued_failure_rolls_cause_no_resignation() {
+    let brokers = start_with_files(1).await;
+    let (pools, log) = (&brokers[0].replicator.context.pools, &brokers[0].logs[0]);
+    pools.failure_rolls.permits.forget_permits(PERMITS);
+    let late = Fault::delay(HANG).on(&[OpKind::SyncData]);
+    brokers[1].fs.inject(late.times(1));
+    let queued = append(log).await;
+    pass(25).await;
+    assert_eq!(pools.queued()[1], ("failure_roll", 1));
+    pools.failure_rolls.permits.add_permits(1);
+    assert_eq!(queued.committed().await.unwrap(), 1);
+    assert_eq!(log.status().epoch, 0);
 }

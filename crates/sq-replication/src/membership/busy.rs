@@ -1,0 +1,65 @@
+//! Tells the other brokers when this one is short of CPU, so that they do not take it for dead.
+//!
+//! 1. The **control plane** times an empty job on the threads of the data plane.
+//! 2. While that is slow, it sends `Busy` to every live broker. An older one answers with an error.
+//! 3. A **leader** does not count silence against a follower while either of them is busy.
+//!
+//! Invariant: a broker that is frozen or cut off sends nothing, and one whose job never runs stalls.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use sq_meta::BrokerId;
+use sq_sim::Instant;
+use sq_sim::task::{spawn, timeout};
+
+use super::Cluster;
+use super::messages::Request;
+use super::watchdog::CHECK_INTERVAL;
+
+/// Creating a replica takes dozens of such steps, which must fit in the silence that a leader allows.
+const BUSY_DELAY: Duration = Duration::from_millis(20);
+
+#[derive(Debug, Default)]
+pub(super) struct Load {
+    busy_at: BTreeMap<BrokerId, Instant>,
+    /// How long the job has waited for a worker thread. A pause of the process does not count.
+    pub(super) blocked: Duration,
+}
+
+impl Cluster {
+    /// The time since a broker, which may be this one, reported that its threads are busy.
+    pub(crate) fn since_busy(&self, broker: BrokerId) -> Duration {
+        let at = self.inner.load.lock().busy_at.get(&broker).copied();
+        at.map_or(Duration::MAX, |at| self.clock().now() - at)
+    }
+
+    pub(crate) fn record_busy(&self, broker: BrokerId) {
+        let now = self.clock().now();
+        self.inner.load.lock().busy_at.insert(broker, now);
+    }
+
+    pub(super) async fn watch_load(self) {
+        let runtimes = &self.inner.endpoint.runtimes;
+        loop {
+            self.clock().sleep(CHECK_INTERVAL).await;
+            let mut job = runtimes.enter(true, || spawn(async {}));
+            let mut wait = BUSY_DELAY;
+            while timeout(self.clock(), wait, &mut job).await.is_none() {
+                self.inner.load.lock().blocked += wait;
+                self.announce_busy();
+                wait = CHECK_INTERVAL;
+            }
+            self.inner.load.lock().blocked = Duration::ZERO;
+        }
+    }
+
+    fn announce_busy(&self) {
+        self.record_busy(self.id());
+        let alive = self.inner.liveness.borrow().alive.clone();
+        for peer in alive.into_iter().filter(|peer| *peer != self.id()) {
+            let this = self.clone();
+            spawn(async move { drop(this.ask(peer, Request::Busy(())).await) });
+        }
+    }
+}

@@ -1,0 +1,79 @@
+//! Gives the control plane threads of its own, so that heartbeats and Raft never wait behind clients.
+
+use std::future::poll_fn;
+use std::io;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::runtime::{Builder, Handle, Runtime};
+use tokio::sync::oneshot;
+
+/// Applying a large metadata change occupies one.
+const WORKER_THREADS: usize = 2;
+/// For the metadata log and the disk probes.
+const BLOCKING_THREADS: usize = 16;
+/// If the system cannot create a thread, work queues for an existing one. With none, spawning panics.
+const THREAD_KEEP_ALIVE: Duration = Duration::from_hours(24 * 365);
+
+/// By default, both planes share the caller's runtime.
+#[derive(Clone, Default)]
+pub(crate) struct Runtimes(Option<Arc<Separate>>);
+
+struct Separate {
+    control: Handle,
+    data: Handle,
+    _in_use: oneshot::Sender<()>,
+}
+
+struct Owner(Option<Runtime>);
+
+impl Drop for Owner {
+    fn drop(&mut self) {
+        if let Some(runtime) = self.0.take() {
+            runtime.shutdown_background();
+        }
+    }
+}
+
+impl Runtimes {
+    /// Starts the control plane's runtime. It ends with the last clone, or with the caller's runtime.
+    pub(crate) fn separate() -> io::Result<Self> {
+        let runtime = Builder::new_multi_thread()
+            .thread_name("sq-control")
+            .worker_threads(WORKER_THREADS)
+            .max_blocking_threads(BLOCKING_THREADS)
+            .thread_keep_alive(THREAD_KEEP_ALIVE)
+            .enable_all()
+            .build()?;
+        let (control, owner) = (runtime.handle().clone(), Owner(Some(runtime)));
+        let (in_use, unused) = oneshot::channel();
+        sq_sim::task::spawn(async move {
+            let _ = unused.await;
+            drop(owner);
+        });
+        Ok(Self(Some(Arc::new(Separate {
+            control,
+            data: Handle::current(),
+            _in_use: in_use,
+        }))))
+    }
+
+    pub(crate) fn are_separate(&self) -> bool {
+        self.0.is_some()
+    }
+
+    /// Calls `work` so that its tasks, timers and sockets belong to one of the planes.
+    pub(crate) fn enter<T>(&self, is_data: bool, work: impl FnOnce() -> T) -> T {
+        let _entered = self.0.as_ref().map(|both| {
+            let handle = if is_data { &both.data } else { &both.control };
+            handle.enter()
+        });
+        work()
+    }
+
+    /// The same for a future of the control plane, which the caller still polls.
+    pub(crate) async fn in_control<T>(&self, mut work: Pin<Box<impl Future<Output = T>>>) -> T {
+        poll_fn(|cx| self.enter(false, || work.as_mut().poll(cx))).await
+    }
+}

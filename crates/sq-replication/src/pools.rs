@@ -1,0 +1,158 @@
+//! Admits per-partition work as fast as it completes.
+//!
+//! Thousands of partitions may need a replica or an election at once. Started together, all would
+//! finish late and time out. So they queue on their leader, where no time limit applies.
+//!
+//! Invariant: a queue always moves. Work that hangs gives up its permit, and goes on without one.
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use sq_sim::task::timeout;
+use sq_sim::{Clock, Instant};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+/// Enough to fill the group commits of the disks and the metadata log.
+pub(crate) const PERMITS: usize = 256;
+/// Work counts as hung once it has run for this long, and none in its pool has finished meanwhile.
+const LEASE: Duration = Duration::from_secs(2);
+
+/// Separate, so that no kind of work waits for another.
+#[derive(Debug)]
+pub(crate) struct Pools {
+    pub(crate) first_appends: Arc<Pool>,
+    pub(crate) failure_rolls: Arc<Pool>,
+    pub(crate) elections: Arc<Pool>,
+    /// A partition whose replicas are all down retries for ever.
+    pub(crate) repeated_elections: Arc<Pool>,
+}
+
+impl Pools {
+    pub(crate) fn new(clock: &Arc<dyn Clock>) -> Self {
+        Self {
+            first_appends: Pool::new(clock),
+            failure_rolls: Pool::new(clock),
+            elections: Pool::new(clock),
+            repeated_elections: Pool::new(clock),
+        }
+    }
+
+    /// The number of waiting partitions for each kind of work.
+    pub(crate) fn queued(&self) -> [(&'static str, usize); 3] {
+        let elections = self.elections.queued() + self.repeated_elections.queued();
+        [
+            ("first_append", self.first_appends.queued()),
+            ("failure_roll", self.failure_rolls.queued()),
+            ("election", elections),
+        ]
+    }
+}
+
+#[derive(Debug)]
+pub(crate) struct Pool {
+    clock: Arc<dyn Clock>,
+    pub(crate) permits: Arc<Semaphore>,
+    finished_at: Mutex<Instant>,
+    /// Each waiter holds a reference.
+    waiters: Arc<()>,
+}
+
+impl Pool {
+    fn new(clock: &Arc<dyn Clock>) -> Arc<Self> {
+        Arc::new(Self {
+            clock: Arc::clone(clock),
+            permits: Arc::new(Semaphore::new(PERMITS)),
+            finished_at: Mutex::new(clock.now()),
+            waiters: Arc::default(),
+        })
+    }
+
+    fn queued(&self) -> usize {
+        Arc::strong_count(&self.waiters) - 1
+    }
+
+    /// Waits for a permit in arrival order, unless the work `is_urgent`.
+    pub(crate) async fn acquire(self: Arc<Self>, is_urgent: bool) -> Permit {
+        let _waiter = Arc::clone(&self.waiters);
+        let slot = if is_urgent {
+            None
+        } else {
+            Arc::clone(&self.permits).acquire_owned().await.ok()
+        };
+        Permit {
+            slot,
+            granted_at: self.clock.now(),
+            pool: self,
+        }
+    }
+}
+
+pub(crate) struct Permit {
+    pool: Arc<Pool>,
+    granted_at: Instant,
+    slot: Option<OwnedSemaphorePermit>,
+}
+
+impl Permit {
+    /// Lets other work start if this has hung. Returns when to check again.
+    pub(crate) fn release_if_hung(&mut self) -> Option<Duration> {
+        let since = self.granted_at.max(*self.pool.finished_at.lock());
+        let left = since + LEASE - self.pool.clock.now();
+        self.slot.take_if(|_| left.is_zero());
+        self.slot.as_ref().map(|_| left)
+    }
+
+    pub(crate) fn finish(self) {
+        // Other work frees no permit, so it does not move the queue.
+        if self.slot.is_some() {
+            *self.pool.finished_at.lock() = self.pool.clock.now();
+        }
+    }
+
+    pub(crate) async fn run<T>(mut self, work: impl Future<Output = T>) -> T {
+        let mut work = pin!(work);
+        while let Some(left) = self.release_if_hung() {
+            if let Some(output) = timeout(&*self.pool.clock, left, &mut work).await {
+                self.finish();
+                return output;
+            }
+        }
+        work.await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::future::join_all;
+    use sq_sim::SystemClock;
+
+    use super::*;
+
+    /// Queues work of these lengths for two permits. Returns the second in which each began.
+    async fn starts(seconds: &[u64], urgent: Option<usize>) -> Vec<u64> {
+        let pool = Pool::new(&(Arc::new(SystemClock) as Arc<dyn Clock>));
+        pool.permits.forget_permits(PERMITS - 2);
+        let zero = SystemClock.now();
+        join_all(seconds.iter().enumerate().map(async |(n, seconds)| {
+            let permit = Arc::clone(&pool).acquire(urgent == Some(n)).await;
+            let began = SystemClock.now() - zero;
+            let work = SystemClock.sleep(Duration::from_secs(*seconds));
+            permit.run(work).await;
+            began.as_secs()
+        }))
+        .await
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn work_starts_as_fast_as_it_completes() {
+        assert_eq!(starts(&[9, 1, 1, 1, 1], None).await, [0, 0, 1, 2, 3]);
+        assert_eq!(starts(&[1, 1, 1, 1], Some(3)).await, [0, 0, 1, 0]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn work_that_hangs_gives_up_its_permit() {
+        assert_eq!(starts(&[99, 99, 1, 1, 1], None).await, [0, 0, 2, 2, 3]);
+    }
+}
