@@ -13,6 +13,7 @@ mod prealloc;
 mod reader;
 mod recovery;
 pub mod retention;
+mod sealed;
 pub mod segment;
 mod state;
 mod writer;
@@ -32,6 +33,8 @@ pub use maintenance::scrub::{Scrub, ScrubFinding, ScrubTotals};
 pub use reader::{LogReader, SegmentInfo};
 pub use recovery::{RecoveryPoint, RecoveryReport, UnacknowledgedTail};
 pub use retention::{Expiry, Retention};
+#[doc(hidden)]
+pub use sealed::encode_sealed_log;
 pub use segment::prepared_id;
 
 pub use writer::WalWriter;
