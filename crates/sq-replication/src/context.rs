@@ -315,7 +315,7 @@ impl Context {
     ) -> Reply {
         let lane = match call {
             Call::Append(_) => Lane::Append,
-            Call::Read(_) | Call::Sizes(()) | Call::Rates(()) => Lane::Bulk,
+            Call::Read(_) | Call::Sizes(_) | Call::Rates(()) => Lane::Bulk,
             _ => Lane::Control,
         };
         let reply: Reply = if to == self.cluster.id() && call.is_for_store() {

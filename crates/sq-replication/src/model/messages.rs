@@ -34,9 +34,9 @@ pub(crate) enum Call {
     /// For an unknown segment it does nothing.
     #[prost(message, tag = "7")]
     Roll(()),
-    /// Asks for the size of every replica. This and the next two need feature level 3.
+    /// Asks for the sizes of replicas. This and the next two need feature level 3.
     #[prost(message, tag = "12")]
-    Sizes(()),
+    Sizes(Keys),
     /// Asks for the bytes per second of every busy partition that the broker leads.
     #[prost(message, tag = "13")]
     Rates(()),
@@ -62,6 +62,13 @@ impl Call {
         .encode_to_vec()
         .into()
     }
+}
+
+/// The replicas that a call is about. An older broker names none, which means all, and ignores them.
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct Keys {
+    #[prost(message, repeated, tag = "1")]
+    pub(crate) keys: Vec<SegmentKey>,
 }
 
 /// Stores a state snapshot, and optionally creates the replica's files ahead of the first append.

@@ -17,7 +17,7 @@ use super::disk::append_all;
 use super::file::{Replica, missing};
 use super::{Store, envelope};
 use crate::model::entry::Entry;
-use crate::model::messages::{Amount, ReplicaError};
+use crate::model::messages::ReplicaError;
 use crate::model::segment::SegmentKey;
 
 /// Holds a copy until it is complete.
@@ -75,15 +75,10 @@ impl<F: FileSystem> Store<F> {
         self.get(key).map(|replica| replica.is_damaged())
     }
 
-    /// The counted size of every replica that is not known to be damaged.
-    pub(crate) fn sizes(&self) -> Vec<Amount> {
-        let replicas = self.replicas.read();
-        let intact = replicas.iter().filter(|(_, r)| !r.is_damaged());
-        let sizes = intact.map(|(key, replica)| Amount {
-            key: *key,
-            value: replica.size.get(),
-        });
-        sizes.collect()
+    /// The counted size of a replica, unless it is missing or known to be damaged.
+    pub(crate) fn intact_size(&self, key: SegmentKey) -> Option<u64> {
+        let intact = self.get(key).filter(|replica| !replica.is_damaged());
+        intact.map(|replica| replica.size.get())
     }
 
     /// The total and the free bytes of the volume, if they are known.

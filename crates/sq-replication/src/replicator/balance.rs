@@ -3,7 +3,7 @@
 //! 1. The controller sees from the heartbeats that two disks are too far apart, while no broker is
 //!    restarting or repairing.
 //! 2. It asks every broker for the sizes of its replicas, and plans moves from them and the metadata.
-//! 3. It sends each target its moves, one at a time.
+//! 3. It sends each target its moves: small segments in groups, and large ones one at a time.
 //! 4. The target checks the move, copies the segment and commits `SetReplicas`. Garbage collection
 //!    then deletes the replaced replica.
 //!
@@ -23,6 +23,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::registry::Balancing;
 use super::repair::Repair;
+use super::sizes;
 use crate::context::Context;
 use crate::model::balance::{self, Disk, Movable, plan, uneven_pairs};
 use crate::model::health::Condition;
@@ -30,12 +31,17 @@ use crate::model::leadership::partitions;
 use crate::model::messages::{Call, ReplicaError, Response};
 use crate::model::segment::SegmentKey;
 use crate::model::usage::Reason;
+use crate::replica::work::due_segments;
 
 const INTERVAL: Duration = Duration::from_secs(2);
 /// The pause after a round in which nothing moved.
 const RETRY_AFTER: Duration = Duration::from_secs(10);
 /// Added for each segment that such a round looked at, which keeps its cost a small share.
 const PAUSE_PER_SEGMENT: Duration = Duration::from_micros(200);
+const SIZES_TIMEOUT: Duration = Duration::from_secs(10);
+/// The limits of the moves that a target gets together.
+const GROUP_MOVES: usize = 64;
+const GROUP_BYTES: u64 = 8 << 20;
 
 enum Round {
     Moved,
@@ -130,8 +136,10 @@ async fn round(context: &Arc<Context>, mut disks: Vec<Disk>) -> Result<Round, Re
     caught_up.map_err(ReplicaError::unavailable)?;
     let (state, health) = (context.cluster.state(), context.health());
     let sizes = disks.iter().map(|disk| async {
-        let sizes = context.call(disk.broker, SegmentKey::default(), &Call::Sizes(()));
-        let sizes = sizes.await?.amounts.into_iter();
+        let keys = listed_on(&state, disk.broker);
+        let sizes = sizes::ask(context, disk.broker, &keys, SIZES_TIMEOUT)
+            .await?
+            .into_iter();
         Ok::<_, ReplicaError>((
             disk.broker,
             sizes.map(|size| (size.key, size.value)).collect(),
@@ -144,19 +152,62 @@ async fn round(context: &Arc<Context>, mut disks: Vec<Disk>) -> Result<Round, Re
     let mut by_target = BTreeMap::<_, Vec<_>>::new();
     for step in plan(&health.racks, disks, &segments) {
         let moves = by_target.entry(step.to).or_default();
-        moves.extend(keys.get(step.segment).map(|key| (*key, step.from)));
+        let segment = keys.get(step.segment).zip(segments.get(step.segment));
+        moves.extend(segment.map(|(key, segment)| Order {
+            key: *key,
+            from: step.from,
+            bytes: segment.bytes,
+        }));
     }
-    let targets = by_target.into_iter().map(|(to, moves)| async move {
-        let mut outcome = Err(ReplicaError::unavailable("the cluster has changed"));
-        for (key, from) in moves.into_iter().take_while(|_| is_allowed(context)) {
-            outcome = outcome.or(context.call(to, key, &Call::Replace(from.0)).await);
-        }
-        outcome
-    });
+    let targets = by_target
+        .into_iter()
+        .map(|(to, moves)| send_moves(context, to, moves));
     let outcome = join_all(targets).await.into_iter().reduce(Result::or);
     Ok(outcome
         .transpose()?
         .map_or(Round::Settled(keys.len()), |_| Round::Moved))
+}
+
+/// One move of a target.
+struct Order {
+    key: SegmentKey,
+    from: BrokerId,
+    bytes: u64,
+}
+
+/// Succeeds if any move does.
+async fn send_moves(
+    context: &Arc<Context>,
+    to: BrokerId,
+    moves: Vec<Order>,
+) -> Result<Response, ReplicaError> {
+    let mut outcome = Err(ReplicaError::unavailable("the cluster has changed"));
+    let mut moves = moves.into_iter().peekable();
+    while moves.peek().is_some() && is_allowed(context) {
+        let (mut calls, mut room) = (Vec::new(), GROUP_BYTES);
+        while calls.len() < GROUP_MOVES
+            && let Some(order) = moves.next_if(|order| calls.is_empty() || order.bytes <= room)
+        {
+            room = room.saturating_sub(order.bytes);
+            calls.push(context.call(to, order.key, &Call::Replace(order.from.0)));
+        }
+        for answer in join_all(calls).await {
+            outcome = outcome.or(answer);
+        }
+    }
+    outcome
+}
+
+fn listed_on(state: &MetaState, broker: BrokerId) -> Vec<SegmentKey> {
+    let mut keys = Vec::new();
+    for (id, chain) in partitions(state) {
+        let sealed = due_segments(state, id, 0).map(|sealed| &sealed.segment);
+        let held = sealed
+            .chain(chain.open_segments())
+            .filter(|s| s.replicas.contains(broker));
+        keys.extend(held.map(|segment| SegmentKey::of(id, segment)));
+    }
+    keys
 }
 
 /// Sets what each disk stores by the metadata, and lists the segments that may move.
@@ -211,7 +262,7 @@ pub(super) fn serve<F: FileSystem>(repair: &Arc<Repair<F>>, stop: CancellationTo
         ..Response::default()
     };
     Box::new(move |key, call| {
-        if !matches!(call, Call::Sizes(()) | Call::Rates(()) | Call::Replace(_)) {
+        if !matches!(call, Call::Sizes(_) | Call::Rates(()) | Call::Replace(_)) {
             return None;
         }
         let (repair, stop, call) = (repair.upgrade(), stop.clone(), call.clone());
@@ -220,7 +271,7 @@ pub(super) fn serve<F: FileSystem>(repair: &Arc<Repair<F>>, stop: CancellationTo
             let is_measured = repair.is_measured.load(Ordering::Relaxed);
             Some(match call {
                 Call::Rates(()) => Ok(answer(repair.logs.rates())),
-                Call::Sizes(()) if is_measured => Ok(answer(repair.store.sizes())),
+                Call::Sizes(keys) if is_measured => sizes::answer(&repair.store, keys).map(answer),
                 Call::Replace(from) => {
                     let replacing = Box::pin(repair.replace(key, BrokerId(from)));
                     let replaced = stop.run_until_cancelled(replacing).await?;

@@ -8,6 +8,7 @@ mod registry;
 mod repair;
 mod reports;
 pub(crate) mod services;
+mod sizes;
 mod slow;
 #[cfg(test)]
 mod tests;

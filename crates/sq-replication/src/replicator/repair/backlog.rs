@@ -12,7 +12,9 @@ use crate::model::usage::{Headroom, Shortfall};
 
 /// Sizes are asked for again after this long, so that brokers that got different answers agree.
 const SIZES_VALID_FOR: Duration = Duration::from_secs(30);
-/// The pause before the next request, for each size received, which keeps their cost a small share.
+/// The same if no replica has answered, as while its broker starts.
+const NO_SIZE_VALID_FOR: Duration = Duration::from_secs(5);
+/// An older broker tells all its sizes. A pause for each extra one keeps their cost a small share.
 const PAUSE_PER_SIZE: Duration = Duration::from_micros(20);
 /// How long one damaged replica is offered to the other brokers before the next one is.
 const OFFER_SECONDS: u64 = 10;
@@ -147,7 +149,10 @@ impl Backlog {
 
     pub(super) fn should_ask(&self, key: SegmentKey, now: Duration) -> bool {
         let asked_at = self.notes(key).and_then(|notes| notes.asked_at);
-        now >= self.may_ask_at && asked_at.is_none_or(|at| now >= at + SIZES_VALID_FOR)
+        let valid_for = self
+            .bytes(key)
+            .map_or(NO_SIZE_VALID_FOR, |_| SIZES_VALID_FOR);
+        now >= self.may_ask_at && asked_at.is_none_or(|at| now >= at + valid_for)
     }
 
     /// Keeps the last known size if no replica has answered.
@@ -157,8 +162,9 @@ impl Backlog {
         }
     }
 
-    pub(super) fn pause_asking(&mut self, received: usize, now: Duration) {
-        self.may_ask_at = now + PAUSE_PER_SIZE * u32::try_from(received).unwrap_or(u32::MAX);
+    pub(super) fn pause_asking(&mut self, unasked: usize, now: Duration) {
+        let pause = PAUSE_PER_SIZE * u32::try_from(unasked).unwrap_or(u32::MAX);
+        self.may_ask_at = self.may_ask_at.max(now + pause);
     }
 
     /// How `job` last failed, if it has.

@@ -1,6 +1,6 @@
 //! Finds the segments that need repair, and queues those that fall to this broker.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -16,6 +16,7 @@ use crate::model::placement::Demand;
 use crate::model::repair::{Outcome, Planner, Urgency};
 use crate::model::segment::SegmentKey;
 use crate::replica::work::due_segments;
+use crate::replicator::sizes;
 
 /// Repair goes on without the sizes of a broker that takes longer.
 const SIZES_TIMEOUT: Duration = Duration::from_secs(3);
@@ -83,26 +84,31 @@ impl<F: FileSystem> Repair<F> {
     /// checks during a copy keep its headroom.
     async fn ask_sizes(&self, found: &[(PartitionId, Segments)], backlog: &mut Backlog) {
         let (context, now) = (&self.context, self.context.node.now());
-        let (mut sizes, mut holders) = (BTreeMap::<_, Option<u64>>::new(), BTreeSet::new());
-        let mut is_needed = false;
-        for (key, sealed) in found.iter().flat_map(|(_, segments)| segments) {
-            is_needed |= backlog.should_ask(*key, now);
-            sizes.insert(*key, None);
-            holders.extend(sealed.segment.replicas.iter());
-        }
-        if !is_needed || context.cluster.state().feature_level() < PLACEMENT_LEVEL {
+        if context.cluster.state().feature_level() < PLACEMENT_LEVEL {
             return;
         }
         let health = context.health();
-        holders.retain(|broker| health.is_alive(*broker));
-        let calls = holders.into_iter().map(|broker| {
-            let reply = context.call(broker, SegmentKey::default(), &Call::Sizes(()));
-            context.within(SIZES_TIMEOUT, reply)
+        let mut sizes = BTreeMap::<_, Option<u64>>::new();
+        let mut held = BTreeMap::<_, Vec<_>>::new();
+        for (key, sealed) in found.iter().flat_map(|(_, segments)| segments) {
+            if sealed.base < sealed.end && backlog.should_ask(*key, now) {
+                sizes.insert(*key, None);
+                for broker in sealed
+                    .segment
+                    .replicas
+                    .iter()
+                    .filter(|b| health.is_alive(*b))
+                {
+                    held.entry(broker).or_default().push(*key);
+                }
+            }
+        }
+        let calls = held.into_iter().map(|(broker, keys)| async move {
+            sizes::ask(context, broker, &keys, SIZES_TIMEOUT).await
         });
-        let answers = join_all(calls).await.into_iter().flatten().flatten();
-        let mut received = 0;
-        for amount in answers.flat_map(|answer| answer.amounts) {
-            received += 1;
+        let mut unasked = 0;
+        for amount in join_all(calls).await.into_iter().flatten().flatten() {
+            unasked += usize::from(!sizes.contains_key(&amount.key));
             // A replica may hold more than the segment: uncommitted entries, or zeros written ahead.
             if let Some(size) = sizes.get_mut(&amount.key).filter(|_| amount.value > 0) {
                 *size = Some(size.map_or(amount.value, |other| other.min(amount.value)));
@@ -111,7 +117,7 @@ impl<F: FileSystem> Repair<F> {
         for (key, bytes) in sizes {
             backlog.set_bytes(key, bytes, now);
         }
-        backlog.pause_asking(received, now);
+        backlog.pause_asking(unasked, now);
     }
 
     /// Queues the jobs of one partition that can begin, and returns what the others wait for.

@@ -4,7 +4,7 @@ use prost::Message;
 
 use super::cluster::TestCluster;
 use super::*;
-use crate::model::messages::Request;
+use crate::model::messages::{Keys, Request};
 use crate::replicator::services::{Codec, Service, Unanswered, decode, encode};
 
 /// The request as version 0.1.2 declares it.
@@ -42,7 +42,11 @@ fn requests_have_the_released_bytes() {
             assert!((0..message.len()).all(|end| decode(&message.slice(..end)).is_none()));
         }
     }
-    for call in [Call::Roll(()), Call::Sizes(()), Call::Rates(())] {
+    for call in [
+        Call::Roll(()),
+        Call::Sizes(Keys::default()),
+        Call::Rates(()),
+    ] {
         let request = Request {
             key: SegmentKey::default(),
             call: Some(call),
