@@ -1,29 +1,22 @@
-//! Seals, installs, scrubs and removes whole replicas.
+//! Seals, measures, scrubs and removes whole replicas.
 
 use std::collections::BTreeSet;
 use std::io;
-use std::ops::Range;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use futures_util::{StreamExt, stream};
+use futures_util::{StreamExt, TryStreamExt, stream};
 use sq_meta::{PartitionId, SegmentId};
 use sq_sim::FileSystem;
+use sq_storage::Scrub;
 use sq_storage::wal::segment::SEGMENT_HEADER_LEN;
-use sq_storage::{Scrub, TailCache};
 
-use super::disk::append_all;
-use super::file::{Replica, missing};
-use super::{Store, envelope};
-use crate::model::entry::Entry;
+use super::Store;
 use crate::model::messages::ReplicaError;
 use crate::model::segment::SegmentKey;
 
-/// Holds a copy until it is complete.
-const INCOMING: &str = "@incoming";
-/// Holds a complete copy until it has replaced the old replica.
-const COMPLETE: &str = "@complete";
+/// Replicas that are measured, or get a sync marker, at once.
+const CONCURRENT_VISITS: usize = 16;
 const CONCURRENT_SEALS: usize = 16;
 /// A stopping broker begins no seal after this long.
 const SEALING_AT_STOP: Duration = Duration::from_secs(4);
@@ -58,16 +51,19 @@ impl<F: FileSystem> Store<F> {
     }
 
     async fn search_files(&self) -> io::Result<()> {
-        self.finish_install().await?;
-        for key in self.keys() {
+        self.tidy_installs().await?;
+        let measure = |key| async move {
             if let Some(replica) = self.get(key).filter(|replica| replica.recovered) {
                 replica.size.set(self.size_on_disk(key).await?);
                 if replica.size.get() < SEGMENT_HEADER_LEN as u64 {
                     replica.set_damaged(&self.disk);
                 }
             }
-        }
-        Ok(())
+            Ok(())
+        };
+        let keys = stream::iter(self.keys()).map(Ok);
+        keys.try_for_each_concurrent(CONCURRENT_VISITS, measure)
+            .await
     }
 
     /// Whether the replica is known to be damaged; `None` if there is no replica.
@@ -104,8 +100,17 @@ impl<F: FileSystem> Store<F> {
     /// Writes a sync marker to each replica whose appends have paused. Call it once a second.
     pub(crate) async fn mark_idle(&self) -> Result<(), ReplicaError> {
         let (appended, mut outcome) = (self.work().appended.lock().clone(), Ok(()));
-        for replica in appended.into_iter().filter_map(|key| self.get(key)) {
-            outcome = outcome.and(replica.mark_if_idle(&self.disk).await);
+        let mark = |key| async move {
+            match self.get(key) {
+                Some(replica) => replica.mark_if_idle(&self.disk).await,
+                None => Ok(()),
+            }
+        };
+        let mut marks = stream::iter(appended)
+            .map(mark)
+            .buffer_unordered(CONCURRENT_VISITS);
+        while let Some(marked) = marks.next().await {
+            outcome = outcome.and(marked);
         }
         outcome
     }
@@ -182,76 +187,6 @@ impl<F: FileSystem> Store<F> {
 
     pub(crate) async fn compact_catalog(&self) -> Result<(), ReplicaError> {
         self.catalog.compact().await
-    }
-
-    /// Writes a complete replica from committed entries and puts it in place of any old one.
-    /// `source` returns the entries that start at an offset. Calls must not overlap.
-    pub(crate) async fn install<S>(
-        &self,
-        key: SegmentKey,
-        offsets: Range<u64>,
-        source: impl Fn(u64) -> S,
-    ) -> Result<(), ReplicaError>
-    where
-        S: Future<Output = Result<Vec<Entry>, ReplicaError>>,
-    {
-        let (name, incoming) = (key.to_string(), self.disk.path(INCOMING));
-        self.finish_install().await?;
-        self.disk.remove_tree(&incoming, usize::MAX).await?;
-        let wal = self.disk.open(&name, |config| {
-            config.data_dir.clone_from(&incoming);
-            config.tail_cache = TailCache::off();
-            config.zero_ahead_bytes = 0;
-        });
-        let mut wal = wal.await?;
-        let mut next = offsets.start;
-        while next < offsets.end {
-            let mut batches = Vec::new();
-            for entry in source(next).await? {
-                if entry.offset == next && entry.end() <= offsets.end {
-                    next = entry.end();
-                    batches.push(envelope::encode(entry, next));
-                }
-            }
-            if batches.is_empty() {
-                return Err(missing(key));
-            }
-            append_all(&mut wal, &batches).await?;
-        }
-        wal.close_active_segment().await?;
-        wal.close().await?;
-        let (fs, complete) = (&self.disk.fs, self.disk.path(COMPLETE));
-        fs.rename(&incoming, &complete).await?;
-        Ok(self.finish_install().await?)
-    }
-
-    /// Puts a complete copy, if there is one, in place of the old replica. Safe to repeat after any failure.
-    pub(super) async fn finish_install(&self) -> io::Result<()> {
-        let (disk, complete) = (&self.disk, self.disk.path(COMPLETE));
-        for entry in disk.list(&complete).await? {
-            let Some(key) = entry.name.to_str().and_then(SegmentKey::parse) else {
-                continue;
-            };
-            // The old replica may go only once a restart would find the copy.
-            disk.fs.sync_dir(&disk.config.data_dir).await?;
-            self.remove(key, usize::MAX).await?;
-            let path = disk.path(&key.to_string());
-            disk.fs.rename(&complete.join(entry.name), &path).await?;
-            let replica = Arc::new(Replica::new(key, true, self.fence(key), &self.totals));
-            self.replicas.write().insert(key, Arc::clone(&replica));
-            self.work().add(key.partition());
-            disk.fs.sync_dir(&disk.config.data_dir).await?;
-            disk.fs.sync_dir(&complete).await?;
-            replica.size.set(self.size_on_disk(key).await?);
-        }
-        disk.remove_tree(&complete, usize::MAX).await
-    }
-
-    /// Frees the space of a copy that failed. Must not overlap with [`install`](Self::install).
-    pub(crate) async fn discard_partial_copy(&self) -> io::Result<()> {
-        self.disk
-            .remove_tree(&self.disk.path(INCOMING), usize::MAX)
-            .await
     }
 
     /// Verifies a replica that must hold at least `records` records, and marks it if damaged.

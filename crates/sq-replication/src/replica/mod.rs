@@ -20,6 +20,7 @@ pub(crate) mod driver;
 pub(crate) mod envelope;
 mod fence;
 mod file;
+mod install;
 mod maintenance;
 mod query;
 mod size;
@@ -98,6 +99,7 @@ pub(crate) struct Store<F: FileSystem> {
     replicas: RwLock<BTreeMap<SegmentKey, Arc<Replica<F>>>>,
     fences: Mutex<BTreeMap<PartitionId, Fence>>,
     recoveries: Semaphore,
+    installs: install::Installs,
     pub(crate) totals: Arc<size::Totals>,
 }
 
@@ -152,6 +154,7 @@ impl<F: FileSystem> Store<F> {
             disk,
             replicas: RwLock::new(replicas.collect()),
             fences: Mutex::new(fences),
+            installs: install::Installs::new(),
             recoveries: Semaphore::new(CONCURRENT_RECOVERIES),
             totals,
         };

@@ -14,8 +14,10 @@
 //! metadata that is older than its replicas, so the metadata has dropped them or can never list them.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::sync::Arc;
 
+use futures_util::{StreamExt, stream};
 use sq_meta::{Link, LinkState, PartitionId, SealedSegment};
 use sq_sim::FileSystem;
 use sq_sim::task::isolate;
@@ -31,6 +33,9 @@ use crate::replica::work::{Due, due_segments};
 const REPORT_ROUNDS: u32 = 30;
 /// Rounds between the warnings of survivors that have not started.
 const WARNING_ROUNDS: u32 = 60;
+const CONCURRENT_REMOVALS: usize = 16;
+/// Larger replicas are deleted one at a time, because freeing their space delays syncs.
+const SMALL_BYTES: u64 = 1 << 20;
 
 impl<F: FileSystem> Repair<F> {
     /// The segments of a partition that the metadata places on this broker.
@@ -151,22 +156,44 @@ impl<F: FileSystem> Repair<F> {
         }
         let deleted = partitions.iter().copied().filter(is_deleted);
         deleted.for_each(|id| self.store.forget(id));
-        let mut outcome = Ok(());
-        while let Some(key) = garbage.pop() {
-            if self.busy.lock().insert(key) {
-                let removal = isolate(async {
-                    if self.is_garbage(key) {
-                        self.store.remove(key, garbage.len() + 1).await
-                    } else {
-                        Ok(())
-                    }
-                });
-                let panicked = || Err(std::io::Error::other("the removal panicked"));
-                outcome = outcome.and(removal.await.unwrap_or_else(panicked));
-                self.busy.lock().remove(&key);
-            }
+        Ok(self.remove_all(garbage).await?)
+    }
+
+    async fn remove_all(&self, garbage: Vec<SegmentKey>) -> io::Result<()> {
+        let (mut small, mut large) = (Vec::new(), Vec::new());
+        for (index, key) in garbage.into_iter().enumerate().rev() {
+            let is_large = self
+                .store
+                .intact_size(key)
+                .is_some_and(|bytes| bytes > SMALL_BYTES);
+            if is_large { &mut large } else { &mut small }.push((key, index + 1));
         }
-        Ok(outcome?)
+        let remove = |(key, backlog)| self.remove_if_garbage(key, backlog);
+        let small = stream::iter(small)
+            .map(remove)
+            .buffer_unordered(CONCURRENT_REMOVALS);
+        let large = stream::iter(large).map(remove).buffer_unordered(1);
+        let (mut removals, mut outcome) = (stream::select(small, large), Ok(()));
+        while let Some(removed) = removals.next().await {
+            outcome = outcome.and(removed);
+        }
+        outcome
+    }
+
+    async fn remove_if_garbage(&self, key: SegmentKey, backlog: usize) -> io::Result<()> {
+        if !self.busy.lock().insert(key) {
+            return Ok(());
+        }
+        let removal = isolate(async {
+            if self.is_garbage(key) {
+                self.store.remove(key, backlog).await
+            } else {
+                Ok(())
+            }
+        });
+        let removed = removal.await;
+        self.busy.lock().remove(&key);
+        removed.unwrap_or_else(|| Err(io::Error::other("the removal panicked")))
     }
 
     fn is_garbage(&self, key: SegmentKey) -> bool {

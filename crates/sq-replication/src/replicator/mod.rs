@@ -232,6 +232,7 @@ impl<F: FileSystem> Replicator<F> {
             Arc::clone(&self.store),
             Arc::clone(&self.logs),
             self.rates.subscribe(),
+            self.stop.clone(),
         ));
         *context.cluster.endpoint().batch_handler.lock() = Some(context.store.clone());
         context.cluster.set_handler(self.logs.handler(

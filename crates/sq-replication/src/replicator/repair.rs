@@ -12,6 +12,9 @@
 //! 4. If the replica set changes, commit `SetReplicas`. It is a compare-and-set, so a broker with a
 //!    stale plan is rejected.
 //!
+//! Steps 3 and 4 run for many small segments at once, within the limits of `window`. They share
+//! directory syncs and entries of the metadata log, but each succeeds or fails alone.
+//!
 //! A move that the controller's balancer asks for takes steps 3 and 4 too, and gives way to a repair.
 //!
 //! The scrub verifies checksums and marks damaged replicas for repair.
@@ -22,6 +25,7 @@
 mod backlog;
 mod copy;
 mod survey;
+mod window;
 
 use std::collections::BTreeSet;
 use std::num::NonZeroU64;
@@ -32,7 +36,8 @@ use std::time::Duration;
 use sq_meta::LinkState;
 use sq_sim::FileSystem;
 use sq_storage::Scrub;
-use tokio::sync::watch;
+use tokio::sync::{Semaphore, watch};
+use tokio_util::sync::CancellationToken;
 
 use super::registry::Registry;
 use super::{BackgroundRates, Replicator};
@@ -43,10 +48,18 @@ use crate::model::segment::SegmentKey;
 use crate::model::usage::{Copying, Shortfall};
 use crate::replica::Store;
 use backlog::{Backlog, Failure};
-use copy::CopyError;
+use copy::{CopyError, Task};
 use survey::Queue;
+use window::{Share, Window};
 
 pub(super) const INTERVAL: Duration = Duration::from_secs(1);
+/// The interval for a while after the start and after each job, when more are likely to follow.
+const BUSY_INTERVAL: Duration = Duration::from_millis(100);
+const BUSY_FOR: Duration = Duration::from_secs(2);
+/// Up to [`INTERVAL`], the pause after a survey is at least this multiple of the time that it took.
+const SURVEY_PAUSE_FACTOR: u32 = 2;
+/// The jobs that copy or wait for their commit.
+const MAX_JOBS: usize = 1024;
 /// How often every partition is due, so that a missed event only delays its upkeep.
 const FULL_SCAN_INTERVAL: Duration = Duration::from_mins(10);
 /// How long a segment whose repair failed is left alone.
@@ -73,16 +86,30 @@ pub(super) struct Repair<F: FileSystem> {
     pub(super) logs: Arc<Registry>,
     /// Replicas being copied or deleted. A new copy is unlisted until its update commits.
     pub(super) busy: parking_lot::Mutex<BTreeSet<SegmentKey>>,
-    /// The store takes one copy at a time.
-    turn: tokio::sync::Mutex<()>,
-    /// Makes a balancing copy give up its turn.
+    window: Window,
+    jobs: Arc<Semaphore>,
+    ended: parking_lot::Mutex<Ended>,
+    /// Makes balancing copies leave the window.
     is_repair_waiting: AtomicBool,
+    /// The copy that the heartbeats name: the last to make progress.
     pub(super) copying: parking_lot::Mutex<Option<Copying>>,
     /// What the heartbeats report as a damaged replica that has no room here.
     pub(super) unreplaced: parking_lot::Mutex<Option<SegmentKey>>,
     /// Set once the sizes of the replicas that were found at start-up are known.
     pub(super) is_measured: AtomicBool,
     rates: watch::Receiver<BackgroundRates>,
+    stop: CancellationToken,
+}
+
+/// What the jobs report to the passes.
+#[derive(Debug, Default)]
+struct Ended {
+    failures: Vec<(SegmentKey, Failure)>,
+    /// For how long this pass's copies have filled the window. Failures do not count, or a few slow
+    /// ones could take up every pass.
+    copying: Duration,
+    /// When a job last succeeded, or repair started.
+    active_at: Duration,
 }
 
 impl<F: FileSystem> Repair<F> {
@@ -91,18 +118,22 @@ impl<F: FileSystem> Repair<F> {
         store: Arc<Store<F>>,
         logs: Arc<Registry>,
         rates: watch::Receiver<BackgroundRates>,
+        stop: CancellationToken,
     ) -> Self {
         Self {
             context,
             store,
             logs,
             busy: parking_lot::Mutex::default(),
-            turn: tokio::sync::Mutex::default(),
+            window: Window::new(),
+            jobs: Arc::new(Semaphore::new(MAX_JOBS)),
+            ended: parking_lot::Mutex::default(),
             is_repair_waiting: AtomicBool::new(false),
             copying: parking_lot::Mutex::default(),
             unreplaced: parking_lot::Mutex::default(),
             is_measured: AtomicBool::new(false),
             rates,
+            stop,
         }
     }
 
@@ -115,50 +146,79 @@ impl<F: FileSystem> Repair<F> {
 
     /// Restores damaged replicas here, and adds the missing ones that fall to this broker.
     pub(super) async fn copy_replicas(self: Arc<Self>) {
-        let (mut backlog, mut is_behind) = (Backlog::default(), false);
+        let (mut backlog, mut pause) = (Backlog::default(), BUSY_INTERVAL);
+        let now = || self.context.node.now();
+        self.ended.lock().active_at = now();
         loop {
             if !self.is_measured.load(Ordering::Relaxed) {
-                let _turn = self.turn.lock().await;
                 let is_checked = self.store.find_missing().await.is_ok();
                 self.is_measured.store(is_checked, Ordering::Relaxed);
             }
-            if !is_behind {
-                self.context.clock.sleep(INTERVAL).await;
-            }
+            self.context.clock.sleep(pause).await;
+            self.note_failures(&mut backlog);
+            let began = now();
             let queue = Box::pin(self.survey(&mut backlog)).await;
-            is_behind = Box::pin(self.work_off(queue, &mut backlog)).await;
+            let rest = now().saturating_sub(began) * SURVEY_PAUSE_FACTOR;
+            let is_behind = Box::pin(self.work_off(queue, &mut backlog)).await;
+            pause = if is_behind {
+                Duration::ZERO
+            } else if now() < self.ended.lock().active_at + BUSY_FOR {
+                // Without their sizes, segments would be copied one at a time.
+                let until = backlog.may_ask_at().max(began + rest);
+                until.saturating_sub(now()).clamp(BUSY_INTERVAL, INTERVAL)
+            } else {
+                INTERVAL
+            };
         }
     }
 
-    /// Returns whether the pass ended before the queue did.
-    async fn work_off(&self, queue: Queue, backlog: &mut Backlog) -> bool {
-        let (context, mut copying) = (&self.context, Duration::ZERO);
-        for (key, sealed) in queue.into_values().flatten() {
-            tokio::task::consume_budget().await;
-            if copying >= COPYING_PER_PASS {
+    fn note_failures(&self, backlog: &mut Backlog) {
+        for (key, failure) in self.ended.lock().failures.drain(..) {
+            backlog.fail(key, failure);
+        }
+    }
+
+    /// Starts the queued jobs. Returns whether the pass ended before the queue did.
+    async fn work_off(self: &Arc<Self>, queue: Queue, backlog: &mut Backlog) -> bool {
+        self.ended.lock().copying = Duration::ZERO;
+        for mut task in queue.into_values().flatten() {
+            let (key, context) = (task.key, &self.context);
+            let slot = Arc::clone(&self.jobs).acquire_owned().await;
+            let share = self.admit(&task).await;
+            if self.ended.lock().copying >= COPYING_PER_PASS {
                 return true;
             }
             // The queue ages while earlier segments are copied.
-            let (bytes, began) = (backlog.bytes(key), context.node.now());
-            let Outcome::Here(job) = self.outcome(key, &sealed, bytes).await else {
-                continue;
-            };
-            let is_current = key.find_sealed(&context.cluster.state()) == Some(&sealed);
-            if !is_current || !context.health().in_session || !self.busy.lock().insert(key) {
-                continue;
+            match self.outcome(key, &task.sealed, task.bytes).await {
+                Outcome::Here(job) if job.copy == task.job.copy => task.job = job,
+                _ => continue,
             }
-            let done = Box::pin(self.run(key, &sealed, bytes, &job)).await;
-            self.busy.lock().remove(&key);
-            let now = context.node.now();
-            let took = now.saturating_sub(began);
-            let Err(error) = done else {
-                // Failures do not count, or a few slow ones could take up every pass.
-                copying += took;
-                continue;
-            };
-            let pause = match &error {
-                CopyError::NoRoom => RETRY_AFTER + took,
-                CopyError::Failed(error) => {
+            self.note_failures(backlog);
+            let failure = backlog.failure(key, &task.job);
+            if context.health().in_session
+                && failure.is_none_or(|failure| failure.retry_at <= context.node.now())
+            {
+                self.start_repair(task, share, slot);
+            }
+        }
+        false
+    }
+
+    /// Holds `slot` until the job ends.
+    fn start_repair(self: &Arc<Self>, task: Task, share: Share, slot: impl Send + Sync + 'static) {
+        let (repair, key, job) = (Arc::clone(self), task.key, task.job.clone());
+        let (began, fraction) = (self.context.node.now(), share.fraction());
+        self.start(task, share, move |done| {
+            let (_slot, now) = (&slot, repair.context.node.now());
+            let (took, mut ended) = (now.saturating_sub(began), repair.ended.lock());
+            let pause = match &done {
+                Ok(()) => {
+                    ended.copying += took.mul_f64(fraction);
+                    ended.active_at = now;
+                    return;
+                }
+                Err(CopyError::NoRoom) => RETRY_AFTER + took,
+                Err(CopyError::Failed(error)) => {
                     tracing::warn!(segment = %key, %error, "cannot repair segment; will retry");
                     match error {
                         ReplicaError::Damaged(_) => RETRY_DAMAGED_AFTER,
@@ -167,13 +227,12 @@ impl<F: FileSystem> Repair<F> {
                 }
             };
             let failure = Failure {
-                job,
+                job: job.clone(),
                 retry_at: now + pause,
-                lacked_room: matches!(error, CopyError::NoRoom),
+                lacked_room: matches!(done, Err(CopyError::NoRoom)),
             };
-            backlog.fail(key, failure);
-        }
-        false
+            ended.failures.push((key, failure));
+        });
     }
 
     /// Starts again whenever the scrub's settings change.

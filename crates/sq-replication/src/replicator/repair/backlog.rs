@@ -162,6 +162,10 @@ impl Backlog {
         }
     }
 
+    pub(super) fn may_ask_at(&self) -> Duration {
+        self.may_ask_at
+    }
+
     pub(super) fn pause_asking(&mut self, unasked: usize, now: Duration) {
         let pause = PAUSE_PER_SIZE * u32::try_from(unasked).unwrap_or(u32::MAX);
         self.may_ask_at = self.may_ask_at.max(now + pause);

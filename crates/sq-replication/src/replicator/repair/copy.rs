@@ -1,16 +1,20 @@
 //! Copies a sealed segment to this broker, within its rate limit and its room, and lists the copy.
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use sq_meta::{BrokerId, Operation, SealedSegment};
 use sq_sim::FileSystem;
 use sq_sim::task::isolate;
+use tokio::sync::{Notify, mpsc};
 
+use super::window::Share;
 use super::{INTERVAL, Repair};
 use crate::membership::ProposeError;
 use crate::model::balance::moved;
-use crate::model::messages::ReplicaError;
+use crate::model::messages::{Query, ReplicaError};
 use crate::model::repair::{Job, Step, Urgency};
 use crate::model::segment::{Location, SegmentKey};
 use crate::model::usage::{Copying, Headroom, Reason, Usage, space_for};
@@ -18,6 +22,18 @@ use crate::model::usage::{Copying, Headroom, Reason, Usage, space_for};
 const COPY_BYTES: u64 = 1 << 20;
 /// Smaller for a move, which is in no hurry: an append may have to wait for one such write.
 const MOVE_BYTES: u64 = 128 << 10;
+/// Small jobs propose at multiples of this, so that they share an entry of the metadata log.
+const COMMIT_TICK_MS: u32 = 25;
+
+/// A job and its segment.
+#[derive(Debug)]
+pub(super) struct Task {
+    pub(super) key: SegmentKey,
+    pub(super) sealed: SealedSegment,
+    /// The segment's size, if it is known and the disk has yet to be checked for that much room.
+    pub(super) bytes: Option<u64>,
+    pub(super) job: Job,
+}
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum CopyError {
@@ -30,7 +46,7 @@ pub(super) enum CopyError {
 impl<F: FileSystem> Repair<F> {
     /// Takes the place of the replica on `from`, unless that would cost a replica or a rack.
     pub(in crate::replicator) async fn replace(
-        &self,
+        self: &Arc<Self>,
         key: SegmentKey,
         from: BrokerId,
     ) -> Result<(), ReplicaError> {
@@ -50,69 +66,142 @@ impl<F: FileSystem> Repair<F> {
             urgency: Urgency::Move,
         };
         let key = SegmentKey::of(key.partition(), &sealed.segment);
-        if !health.takes_moves(me) || !self.busy.lock().insert(key) {
-            return Err(outdated());
+        let location = Location::sealed(key.partition(), &sealed);
+        let answer = self
+            .context
+            .query(&location, sealed.base, Query::Summary(()))
+            .await;
+        let bytes = answer.ok().and_then(|answer| Some(answer.summary?.bytes));
+        let rate = self.rate(Reason::Balance);
+        let share = self
+            .window
+            .admit(bytes, rate, Headroom::Move, self.measure())
+            .await;
+        let (report, mut outcome) = mpsc::unbounded_channel();
+        if self.context.health().takes_moves(me) {
+            // The controller has checked the size.
+            let task = Task {
+                key,
+                sealed,
+                bytes: None,
+                job,
+            };
+            self.start(task, share, move |done| drop(report.send(done)));
+            if let Some(done) = outcome.recv().await {
+                return done.map_err(ReplicaError::unavailable);
+            }
         }
-        // The controller has checked the size.
-        let done = self.run(key, &sealed, None, &job).await;
-        self.busy.lock().remove(&key);
-        done.map_err(ReplicaError::unavailable)
+        Err(outdated())
     }
 
-    /// Makes the job's copy and commits its step. `bytes` is the segment's size, if it is known.
-    pub(super) async fn run(
-        &self,
-        key: SegmentKey,
-        sealed: &SealedSegment,
-        bytes: Option<u64>,
-        job: &Job,
-    ) -> Result<(), CopyError> {
-        let step = job.step.as_ref();
-        let mut done = Ok(());
-        if let Some(headroom) = job.copy {
-            let location = Location::sealed(key.partition(), sealed);
-            // A panic must not skip the release of the segment, here and in the callers.
-            let copied = isolate(self.copy(&location, bytes, headroom, step)).await;
-            if copied.is_none() {
-                let _turn = self.turn.lock().await;
-                isolate(self.store.discard_partial_copy()).await;
+    /// Waits until a repair may begin. Moves give way to it.
+    pub(super) async fn admit(&self, task: &Task) -> Share {
+        let Some(headroom) = task.job.copy else {
+            return Share::default();
+        };
+        self.is_repair_waiting.store(true, Ordering::Relaxed);
+        let rate = self.rate(Reason::Repair);
+        let share = self
+            .window
+            .admit(task.bytes, rate, headroom, self.measure())
+            .await;
+        self.is_repair_waiting.store(false, Ordering::Relaxed);
+        share
+    }
+
+    /// Runs a job in the background, unless its segment has changed or is busy. `report` gets the
+    /// outcome, and before that an error if the copy hangs.
+    pub(super) fn start(
+        self: &Arc<Self>,
+        task: Task,
+        share: Share,
+        report: impl Fn(Result<(), CopyError>) + Send + Sync + 'static,
+    ) {
+        let (repair, key) = (Arc::clone(self), task.key);
+        let is_current = key.find_sealed(&self.context.cluster.state()) == Some(&task.sealed);
+        if !is_current || !self.busy.lock().insert(key) {
+            return;
+        }
+        sq_sim::task::spawn(self.stop.clone().run_until_cancelled_owned(async move {
+            let mut share = share;
+            let hung = || report(Err(ReplicaError::unavailable("the copy hangs").into()));
+            let done = repair.copy_if_needed(&task, &mut share, hung).await;
+            if let Some(step) = task.job.step.as_ref().filter(|_| done.is_ok()) {
+                if !share.is_whole() {
+                    drop(std::mem::take(&mut share));
+                    repair.next_commit_tick().await;
+                }
+                repair.commit(key, &task.sealed, step).await;
             }
-            done = copied
-                .unwrap_or_else(|| Err(ReplicaError::unavailable("the copy panicked").into()));
-        }
-        if let Some(step) = step.filter(|_| done.is_ok()) {
-            self.commit(key, sealed, step).await;
-        }
-        // Not before the commit, or the others would see the room gone and copy the segment too.
+            // Not before the commit, or the others would see the room gone and copy the segment too.
+            repair.end_copying(key);
+            report(done);
+            repair.busy.lock().remove(&key);
+        }));
+    }
+
+    fn end_copying(&self, key: SegmentKey) {
         self.copying.lock().take_if(|copying| copying.key == key);
-        done
+    }
+
+    /// A copy that hangs gives up its `share`. It is not cancelled, because its I/O may still run.
+    async fn copy_if_needed(
+        &self,
+        task: &Task,
+        share: &mut Share,
+        on_hung: impl FnOnce(),
+    ) -> Result<(), CopyError> {
+        let Some(headroom) = task.job.copy else {
+            return Ok(());
+        };
+        if share.is_whole()
+            && self.measure().await.room(headroom) < space_for(task.bytes.unwrap_or(0))
+        {
+            return Err(CopyError::NoRoom);
+        }
+        let progress = Notify::new();
+        // A panic must not skip the release of the segment.
+        let mut copy = pin!(isolate(self.copy(task, headroom, &progress)));
+        let copied = tokio::select! {
+            biased;
+            copied = &mut copy => copied,
+            _permit = self.window.until_hung(&self.context, &progress) => {
+                *share = Share::default();
+                self.end_copying(task.key);
+                on_hung();
+                copy.await
+            }
+        };
+        if copied.is_none() {
+            isolate(self.store.tidy_installs()).await;
+        }
+        copied.unwrap_or_else(|| Err(ReplicaError::unavailable("the copy panicked").into()))
     }
 
     async fn copy(
         &self,
-        location: &Location,
-        bytes: Option<u64>,
+        task: &Task,
         headroom: Headroom,
-        step: Option<&Step>,
+        progress: &Notify,
     ) -> Result<(), CopyError> {
-        let context = &self.context;
+        let (context, step) = (&self.context, task.job.step.as_ref());
+        let location = &Location::sealed(task.key.partition(), &task.sealed);
         let reason = step.map_or(Reason::Repair, |step| step.reason);
         let is_move = reason == Reason::Balance;
         let from = step.and_then(|step| {
             let mut replicas = location.replicas.iter();
             replicas.find(|b| !step.replicas.contains(*b))
         });
-        let _turn = self.take_turn(is_move).await;
-        if self.room(headroom).await < space_for(bytes.unwrap_or(0)) {
-            return Err(CopyError::NoRoom);
-        }
-        *self.copying.lock() = Some(Copying {
-            key: location.key,
-            from: from.map(|broker| broker.0),
-            reason: reason.into(),
-            bytes: 0,
-        });
-        let lacks_room = &AtomicBool::new(false);
+        let (copied, lacks_room) = (&AtomicU64::new(0), &AtomicBool::new(false));
+        let announce = |bytes| {
+            *self.copying.lock() = Some(Copying {
+                key: task.key,
+                from: from.map(|broker| broker.0),
+                reason: reason.into(),
+                bytes: copied.fetch_add(bytes, Ordering::Relaxed) + bytes,
+            });
+        };
+        announce(0);
         let source = |offset| async move {
             let is_paused = || context.cluster.state().is_balancing_paused();
             if is_move && (self.is_repair_waiting.load(Ordering::Relaxed) || is_paused()) {
@@ -120,59 +209,59 @@ impl<F: FileSystem> Repair<F> {
                     "the move gave way to a repair or a pause",
                 ));
             }
-            let rates = *self.rates.borrow();
-            let (rate, step_bytes) = if is_move {
-                (rates.balance, MOVE_BYTES)
-            } else {
-                (rates.repair, COPY_BYTES)
-            };
-            let entries = context.read(location, offset, step_bytes.min(rate)).await?;
+            let step_bytes = if is_move { MOVE_BYTES } else { COPY_BYTES };
+            let entries = context
+                .read(location, offset, step_bytes.min(self.rate(reason)))
+                .await?;
             let bytes: u64 = entries.iter().map(|entry| entry.payload.len() as u64).sum();
-            if let Some(copying) = &mut *self.copying.lock() {
-                copying.bytes += bytes;
-            }
-            let pause = Duration::from_micros(bytes * 1_000_000 / rate.max(1));
-            context.clock.sleep(pause).await;
+            announce(bytes);
+            self.window.pace(context, bytes, || self.rate(reason)).await;
+            progress.notify_one();
             // Appends and other programs use the disk too.
-            if self.room(headroom).await < bytes {
+            if self.measure().await.room(headroom) < bytes {
                 lacks_room.store(true, Ordering::Relaxed);
                 return Err(ReplicaError::unavailable(CopyError::NoRoom));
             }
             Ok(entries)
         };
-        let offsets = location.offsets.clone();
-        let Err(error) = Box::pin(self.store.install(location.key, offsets, source)).await else {
-            tracing::info!(segment = %location.key, %reason, "copied replica from a peer");
-            return Ok(());
-        };
-        let _ = self.store.discard_partial_copy().await;
-        Err(if lacks_room.load(Ordering::Relaxed) {
-            CopyError::NoRoom
-        } else {
-            error.into()
-        })
+        match Box::pin(
+            self.store
+                .install(task.key, location.offsets.clone(), source),
+        )
+        .await
+        {
+            Ok(()) => tracing::info!(segment = %task.key, %reason, "copied replica from a peer"),
+            Err(_) if lacks_room.load(Ordering::Relaxed) => return Err(CopyError::NoRoom),
+            Err(error) => return Err(error.into()),
+        }
+        Ok(())
     }
 
-    /// The space that a copy may take now.
-    async fn room(&self, headroom: Headroom) -> u64 {
+    fn rate(&self, reason: Reason) -> u64 {
+        let rates = self.rates.borrow();
+        if reason == Reason::Balance {
+            rates.balance
+        } else {
+            rates.repair
+        }
+    }
+
+    async fn measure(&self) -> Usage {
         let (total_bytes, free_bytes) = self.store.space().await.unwrap_or_default();
-        let usage = Usage {
+        Usage {
             total_bytes,
             free_bytes,
             stored_bytes: self.store.totals.stored.load(Ordering::Relaxed),
             ..Usage::default()
-        };
-        usage.room(headroom)
+        }
     }
 
-    async fn take_turn(&self, is_move: bool) -> tokio::sync::MutexGuard<'_, ()> {
-        if is_move {
-            return self.turn.lock().await;
-        }
-        self.is_repair_waiting.store(true, Ordering::Relaxed);
-        let turn = self.turn.lock().await;
-        self.is_repair_waiting.store(false, Ordering::Relaxed);
-        turn
+    async fn next_commit_tick(&self) {
+        let left_ms = COMMIT_TICK_MS - self.context.node.now().subsec_millis() % COMMIT_TICK_MS;
+        self.context
+            .clock
+            .sleep(Duration::from_millis(left_ms.into()))
+            .await;
     }
 
     async fn commit(&self, key: SegmentKey, sealed: &SealedSegment, step: &Step) {

@@ -4,12 +4,14 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use futures_util::{StreamExt, stream};
 use sq_meta::internal::{EVIDENCE_LEVEL, PLACEMENT_LEVEL};
-use sq_meta::{MetaState, PartitionId, SealedSegment};
+use sq_meta::{BrokerId, MetaState, PartitionId, SealedSegment};
 use sq_sim::FileSystem;
 
 use super::Repair;
 use super::backlog::{Backlog, Waits};
+use super::copy::Task;
 use crate::model::leadership::partitions;
 use crate::model::messages::Call;
 use crate::model::placement::Demand;
@@ -20,9 +22,10 @@ use crate::replicator::sizes;
 
 /// Repair goes on without the sizes of a broker that takes longer.
 const SIZES_TIMEOUT: Duration = Duration::from_secs(3);
+const CONCURRENT_ROLL_CALLS: usize = 256;
 
 type Segments = Vec<(SegmentKey, SealedSegment)>;
-pub(super) type Queue = BTreeMap<Urgency, Segments>;
+pub(super) type Queue = BTreeMap<Urgency, Vec<Task>>;
 
 impl<F: FileSystem> Repair<F> {
     pub(super) async fn survey(&self, backlog: &mut Backlog) -> Queue {
@@ -36,8 +39,9 @@ impl<F: FileSystem> Repair<F> {
             all.chain(backlog.partitions()).collect()
         });
         let mut found = Vec::new();
+        let mut rolls = Vec::new();
         for (id, from) in due {
-            self.roll_if_damaged(id).await;
+            rolls.extend(self.damaged_active(id));
             // The backlog keeps only what a survey finds again.
             let from = if backlog.contains(id) { 0 } else { from };
             let segments = self.unsettled(id, from);
@@ -45,6 +49,13 @@ impl<F: FileSystem> Repair<F> {
             found.extend((!segments.is_empty()).then_some((id, segments)));
             tokio::task::consume_budget().await;
         }
+        let roll = |(leader, key): (BrokerId, SegmentKey)| async move {
+            work.add(key.partition());
+            let _ = context.call(leader, key, &Call::Roll(())).await;
+        };
+        stream::iter(rolls)
+            .for_each_concurrent(CONCURRENT_ROLL_CALLS, roll)
+            .await;
         self.ask_sizes(&found, backlog).await;
         let mut queue = Queue::new();
         for (id, segments) in found {
@@ -56,16 +67,12 @@ impl<F: FileSystem> Repair<F> {
         queue
     }
 
-    async fn roll_if_damaged(&self, id: PartitionId) {
-        let context = &self.context;
-        let active = (context.cluster.state().partition(id))
-            .map(|chain| (chain.leader, SegmentKey::of(id, &chain.active.segment)));
-        if let Some((leader, key)) = active
-            && self.store.is_damaged(key) == Some(true)
-        {
-            context.work.repair.add(id);
-            let _ = context.call(leader, key, &Call::Roll(())).await;
-        }
+    /// The partition's leader and active segment, if the replica of that here is damaged.
+    fn damaged_active(&self, id: PartitionId) -> Option<(BrokerId, SegmentKey)> {
+        let state = self.context.cluster.state();
+        let chain = state.partition(id)?;
+        let key = SegmentKey::of(id, &chain.active.segment);
+        self.store.is_damaged(key)?.then_some((chain.leader, key))
     }
 
     fn unsettled(&self, id: PartitionId, from: u64) -> Segments {
@@ -129,10 +136,13 @@ impl<F: FileSystem> Repair<F> {
             let outcome = self.outcome(key, &sealed, size).await;
             let (bytes, replicas) = (size.unwrap_or(1), sealed.segment.replicas.clone());
             let leaving = replicas.iter().filter(|broker| health.is_leaving(*broker));
+            let is_running = self.busy.lock().contains(&key);
             match outcome {
                 Outcome::Settled => {}
                 // The step may fall to this broker as disk use changes.
                 Outcome::Elsewhere => waits.until(now),
+                // The copy itself may have taken the room.
+                Outcome::NoRoom(_) if is_running => waits.until(now),
                 Outcome::NoRoom(wait) => {
                     waits.for_room(&wait, bytes);
                     waits.count(wait.urgency, bytes, leaving);
@@ -146,8 +156,13 @@ impl<F: FileSystem> Repair<F> {
                     }
                     let begin_at = failure.map_or(now, |failure| failure.retry_at);
                     waits.until(begin_at);
-                    if begin_at <= now {
-                        queue.entry(job.urgency).or_default().push((key, sealed));
+                    if begin_at <= now && !is_running {
+                        queue.entry(job.urgency).or_default().push(Task {
+                            key,
+                            sealed,
+                            bytes: size,
+                            job,
+                        });
                     }
                 }
             }

@@ -1,5 +1,7 @@
 //! Repair, drains and moves on disks that have little room. Broker 0 leads, and holds every segment.
 
+mod batches;
+
 use std::path::Path;
 use std::time::Duration;
 
