@@ -3,6 +3,7 @@
 pub(super) mod recovery_points;
 pub(super) mod reuse;
 
+use std::collections::BTreeSet;
 use std::io;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -279,6 +280,8 @@ impl Segment {
 #[derive(Debug)]
 pub(super) struct LogState {
     segments: RwLock<Arc<Vec<Arc<Segment>>>>,
+    /// The ids of `segments`, collected on demand. Locked first when those change.
+    ids: Mutex<Option<BTreeSet<u64>>>,
     start: AtomicU64,
     tail: Arc<Tail>,
     segment_cache: SegmentCache,
@@ -303,6 +306,7 @@ impl LogState {
             tail: Tail::new(tail_cache),
             segment_cache,
             segments: RwLock::new(Arc::new(segments)),
+            ids: Mutex::default(),
             start: AtomicU64::new(start),
             end: watch::Sender::new(end),
             greatest_end: AtomicU64::new(end),
@@ -323,7 +327,7 @@ impl LogState {
     fn keep(&self, segments: Vec<Arc<Segment>>, offsets: Range<u64>) {
         // Store the start first, so that a reader that misses a segment can tell that it was purged.
         self.start.store(offsets.start, Ordering::Release);
-        *self.segments.write() = Arc::new(segments);
+        self.change_segments(|all| *all = Arc::new(segments));
         self.tail.forget_before(offsets.start);
         self.tail.forget_from(offsets.end);
         self.end.send_if_modified(|end| {
@@ -344,7 +348,7 @@ impl LogState {
     pub(super) fn end_with(&self, segment: &Segment, extent: Extent) {
         self.disturb(|| {
             let base = segment.name.base_offset;
-            Arc::make_mut(&mut self.segments.write()).retain(|s| s.name.base_offset <= base);
+            self.change_segments(|all| Arc::make_mut(all).retain(|s| s.name.base_offset <= base));
             segment.cut_back(extent);
         });
     }
@@ -370,10 +374,21 @@ impl LogState {
 
     /// Whether the segment is still in the log.
     pub(super) fn holds(&self, id: u64) -> bool {
-        self.segments().iter().any(|s| s.id == id)
+        let collect = || self.segments().iter().map(|s| s.id).collect();
+        self.ids.lock().get_or_insert_with(collect).contains(&id)
+    }
+
+    fn change_segments(&self, change: impl FnOnce(&mut Arc<Vec<Arc<Segment>>>)) {
+        let mut ids = self.ids.lock();
+        *ids = None;
+        change(&mut self.segments.write());
     }
 
     pub(super) fn push(&self, segment: Arc<Segment>) {
+        let mut ids = self.ids.lock();
+        if let Some(ids) = &mut *ids {
+            ids.insert(segment.id);
+        }
         let mut slot = self.segments.write();
         Arc::make_mut(&mut slot).push(segment);
     }
@@ -424,6 +439,31 @@ pub(crate) fn dir(segment: &Segment) -> &Path {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_known_ids_follow_rolls_purges_and_truncations() {
+        let segment = |id| {
+            let name = SegmentName {
+                base_offset: id,
+                id: None,
+            };
+            let extent = Extent {
+                end_offset: id + 1,
+                bytes: 0,
+            };
+            Arc::new(Segment::new(id, 0, name, PathBuf::new(), extent))
+        };
+        let (tail, cache) = (TailCache::off(), SegmentCache::default());
+        let state = LogState::new(vec![segment(0), segment(1)], 0, 2, tail, cache);
+        let held = || [0, 1, 2].map(|id| state.holds(id));
+        assert_eq!(held(), [true, true, false]);
+        state.push(segment(2));
+        assert_eq!(held(), [true, true, true]);
+        state.remove(vec![segment(1), segment(2)], 1..3);
+        assert_eq!(held(), [false, true, true]);
+        state.end_with(&segment(1), segment(1).extent());
+        assert_eq!(held(), [false, true, false]);
+    }
 
     #[test]
     fn the_committed_end_never_moves_backwards() {

@@ -1,5 +1,6 @@
 //! The manifest of an open log: appends lines, or replaces the file atomically.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
 use std::sync::Arc;
@@ -18,11 +19,16 @@ use crate::wal::manifest::{
 /// The file is rewritten when it exceeds twice the required lines plus this many. Each clean close adds a line.
 const MAX_OUTDATED_LINES: usize = 256;
 
+/// A manifest with no more entries keeps no set of their ids.
+const MAX_SCANNED_ENTRIES: usize = 4;
+
 /// The manifest of an open partition.
 #[derive(Debug)]
 pub(crate) struct Manifest {
     dir: PathBuf,
     known: ManifestContent,
+    /// Includes every id in `known`, so that adding a segment needs no search. Collected on demand.
+    ids: Option<BTreeSet<u64>>,
     /// The file's length, or `None` if it must be rewritten before the next append. The file is not kept open, since
     /// appends are rare and every partition has a manifest.
     len: Option<u64>,
@@ -62,6 +68,7 @@ impl Manifest {
         Self {
             dir,
             known,
+            ids: None,
             len,
             rewrite: None,
             is_uncommitted: false,
@@ -88,6 +95,7 @@ impl Manifest {
     /// written before it.
     pub(crate) fn change(&mut self, change: impl FnOnce(&mut ManifestContent)) {
         change(&mut self.known);
+        self.ids = None;
         self.len = None;
         self.is_uncommitted = true;
     }
@@ -120,7 +128,7 @@ impl Manifest {
         let mut lines = BytesMut::with_capacity(changed.len() * MANIFEST_LINE_LEN);
         for entry in changed {
             // A removed segment stays removed.
-            if self.known.set(*entry) {
+            if self.set(*entry) {
                 lines.put_slice(&ManifestLine::Segment(*entry).encode());
             }
         }
@@ -134,6 +142,20 @@ impl Manifest {
             None => self.replace_file(fs).await?,
         });
         Ok(())
+    }
+
+    /// Adds or replaces an entry. Returns `false` if the segment was removed.
+    fn set(&mut self, entry: ManifestEntry) -> bool {
+        let known = &mut self.known;
+        if self.ids.is_none() && known.entries.len() > MAX_SCANNED_ENTRIES {
+            let all = known.entries.iter().chain(&known.removed);
+            self.ids = Some(all.map(|entry| entry.id).collect());
+        }
+        if self.ids.as_mut().is_some_and(|ids| ids.insert(entry.id)) {
+            known.entries.push(entry);
+            return true;
+        }
+        known.set(entry)
     }
 
     /// Rewrites the file and returns its length.

@@ -167,7 +167,8 @@ impl ManifestContent {
         if self.removed.iter().any(|e| e.id == entry.id) {
             return false;
         }
-        match self.entries.iter_mut().find(|e| e.id == entry.id) {
+        // A roll changes the newest entries.
+        match self.entries.iter_mut().rfind(|e| e.id == entry.id) {
             Some(known) => *known = entry,
             None => self.entries.push(entry),
         }
