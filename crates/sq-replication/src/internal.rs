@@ -12,6 +12,7 @@ pub use crate::membership::watchdog::Stall;
 pub use crate::model::racks::Racks;
 pub use crate::model::slow::{Slowness, Stage};
 pub use crate::model::usage::{Copying, Reason, Usage};
+pub use crate::replica::staging::staged_offsets;
 pub use crate::replica::unlisted::{
     Pending, count_set_aside, set_aside_unassigned, unlisted_replicas,
 };

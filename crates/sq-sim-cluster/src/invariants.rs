@@ -6,6 +6,7 @@ use std::rc::Rc;
 use anyhow::{Context, Result, ensure};
 use bytes::{Buf, Bytes};
 use sq_meta::{Link, LinkState, MetaState, PartitionId, SealedSegment, SegmentId};
+use sq_replication::internal::staged_offsets;
 use sq_roll::{RollRecord, Trigger};
 use sq_storage::frame::Frame;
 use sq_storage::journal::format::decode;
@@ -102,7 +103,7 @@ fn frames(mut bytes: Bytes) -> impl Iterator<Item = Frame> {
     })
 }
 
-/// The gapless records of a replica that are durable in its file or in the journal.
+/// The gapless records of a replica that are durable in its file, the journal or the staging log.
 fn durable_records(host: &Host, segment: SegmentId) -> u64 {
     let disk = host.disk.borrow();
     let suffix = format!("{segment}/0/00000000000000000000.wal");
@@ -110,10 +111,15 @@ fn durable_records(host: &Host, segment: SegmentId) -> u64 {
         let bytes = Bytes::from(disk.read_durable(path).unwrap_or_default());
         frames(bytes.slice(SEGMENT_HEADER_LEN.min(bytes.len())..))
     };
-    let mut found = Vec::new();
+    let (mut found, mut offsets) = (Vec::new(), Vec::new());
     for path in disk.durable_files() {
         if path.to_string_lossy().ends_with(&suffix) {
             found.extend(read(path));
+        } else if path.starts_with("/data/@segments/catalog/1") {
+            offsets.extend(staged_offsets(
+                disk.read_durable(path).unwrap_or_default().into(),
+                segment,
+            ));
         } else if path.starts_with("/data/@journal/log") {
             for commit in read(path) {
                 let entries = decode(&commit.body).into_iter().flatten();
@@ -124,14 +130,16 @@ fn durable_records(host: &Host, segment: SegmentId) -> u64 {
             }
         }
     }
-    found.sort_by_key(|frame| frame.header.base_offset);
-    found.iter().fold(0, |end, frame| {
-        if frame.header.base_offset == end {
-            frame.header.end_offset()
-        } else {
-            end
-        }
-    })
+    offsets.extend(
+        found
+            .iter()
+            .map(|f| f.header.base_offset..f.header.end_offset()),
+    );
+    offsets.sort_by_key(|range| range.start);
+    offsets.iter().fold(
+        0,
+        |end, range| if range.start == end { range.end } else { end },
+    )
 }
 
 /// No append waits for a successor that was ready before the cap (I5).

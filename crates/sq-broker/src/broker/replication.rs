@@ -66,6 +66,10 @@ async fn open_replicator<F: FileSystem>(
     config.repair_bytes_per_second = settings.cluster.repair_bytes_per_second;
     config.balance_bytes_per_second = settings.cluster.balance_bytes_per_second;
     config.slow_threshold = settings.cluster.slow_broker;
+    config.staging_bytes = settings.journal.max_bytes / 4;
+    if settings.journal.always {
+        config.direct_creations_per_second = 0;
+    }
     config.scrub = scrub.bytes_per_second.map(|rate| (rate, scrub.pause));
     let opening = Replicator::open(
         Arc::clone(fs),

@@ -21,8 +21,7 @@ impl<F: FileSystem> DataDir<F> {
         broker: BrokerId,
     ) -> io::Result<()> {
         let (marks, segments) = (self.revision_marks(), self.path.join(SEGMENTS_DIR));
-        let set_aside =
-            |pending| set_aside_unassigned(&*self.fs, &segments, state, broker, pending);
+        let set_aside = |pending| set_aside_unassigned(&self.fs, &segments, state, broker, pending);
         if marks.is_loss_accepted().await? {
             // Lost changes may have lengthened a retention, which the operator must be able to repeat.
             layout::create_marker(&*self.fs, &self.path, DELETIONS_PAUSED_FILE).await?;

@@ -82,9 +82,16 @@ pub(crate) struct Prepare {
     /// The active segment is neither nearly full nor broken, so this roll may queue behind others.
     #[prost(bool, tag = "3")]
     pub(crate) background: bool,
+    /// Appends wait for this roll, so a busy broker may leave the files for later. Older ones ignore it.
+    #[prost(bool, tag = "4")]
+    pub(crate) is_urgent: bool,
+    /// Nothing waits for the snapshot, so it may wait to share a sync. Older brokers ignore it.
+    #[prost(bool, tag = "5")]
+    pub(crate) is_lazy: bool,
 }
 
 /// Appends and syncs entries. Without entries it only advances the high watermark.
+/// The staging log stores it too.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Append {
     #[prost(uint64, tag = "1")]

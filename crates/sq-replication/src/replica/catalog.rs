@@ -3,14 +3,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use parking_lot::Mutex;
 use prost::Message;
 use sq_meta::PartitionId;
 use sq_sim::FileSystem;
-use sq_storage::{Batch, ReadError, TailCache, WalWriter};
-use tokio::sync::oneshot::{self, error::TryRecvError};
 
-use super::disk::{Disk, append_all};
+use super::disk::Disk;
+use super::shared_log::{SharedLog, State, log_bytes, replay, rewrite};
 use crate::model::entry::StateSnapshot;
 use crate::model::messages::ReplicaError;
 use crate::model::segment::SegmentKey;
@@ -36,24 +34,20 @@ impl Record {
             snapshot: None,
         }
     }
-
-    fn to_batch(&self) -> Batch {
-        Batch {
-            payload: vec![self.encode_to_vec().into()],
-            record_count: 1,
-            max_timestamp_ms: -1,
-            leader_epoch: 0,
-        }
-    }
 }
 
+/// Removals are not logged: garbage collection repeats them after a restart.
 #[derive(Debug, Default)]
 pub(super) struct Contents {
     pub(super) created: BTreeSet<SegmentKey>,
     pub(super) snapshots: BTreeMap<PartitionId, (SegmentKey, StateSnapshot)>,
+    /// The log's size after the last compaction.
+    compacted_bytes: u64,
 }
 
-impl Contents {
+impl State for Contents {
+    type Record = Record;
+
     fn apply(&mut self, record: Record) {
         if record.created {
             self.created.insert(record.key);
@@ -65,31 +59,25 @@ impl Contents {
             }
         }
     }
+}
 
-    fn to_batches(&self) -> Vec<Batch> {
+impl Contents {
+    fn records(&self) -> Vec<Record> {
         let created = self.created.iter().copied().map(Record::created);
         let snapshots = self.snapshots.values().map(|(key, snapshot)| Record {
             key: *key,
             created: false,
             snapshot: Some(snapshot.clone()),
         });
+        // An empty record distinguishes an empty catalog from a missing one.
         created
             .chain(snapshots)
-            .map(|record| record.to_batch())
+            .chain([Record::default()])
             .collect()
     }
 }
 
-type Waiter = oneshot::Sender<Result<(), ReplicaError>>;
-
-#[derive(Debug)]
-pub(super) struct Catalog<F: FileSystem> {
-    /// Removals are not logged: garbage collection repeats them after a restart.
-    pub(super) contents: Mutex<Contents>,
-    queue: Mutex<Vec<(Record, Waiter)>>,
-    /// The writer, and the log's size after the last compaction.
-    writer: tokio::sync::Mutex<(WalWriter<F>, u64)>,
-}
+pub(super) type Catalog<F> = SharedLog<F, Contents>;
 
 impl<F: FileSystem> Catalog<F> {
     /// Loads the catalog. If it is missing or damaged, `assumed` replicas count as created.
@@ -99,103 +87,44 @@ impl<F: FileSystem> Catalog<F> {
         assumed: Vec<SegmentKey>,
         is_stale: impl Fn(SegmentKey) -> bool,
     ) -> Result<Self, ReplicaError> {
-        let writer = disk.open("catalog", |config| {
-            // Elections write here, and must work on a full disk so that retention can run.
-            config.reserve = None;
-            config.tail_cache = TailCache::off();
-            config.zero_ahead_bytes = 0;
-            config.serve_around_missing = true;
-        });
-        let mut writer = writer.await?;
-        let reader = writer.reader();
-        let mut contents = Contents::default();
-        let mut offset = reader.start_offset();
-        let mut intact = reader.end_offset() > 0;
-        while offset < reader.end_offset() {
-            match reader.read(offset, 1 << 20).await {
-                Err(ReadError::Damaged(error)) => {
-                    tracing::warn!(%error, "skipping damaged records of the replica catalog");
-                    offset = reader.skip_damage(offset).await?.max(offset + 1);
-                    intact = false;
-                }
-                frames => {
-                    for frame in frames? {
-                        // Decoding from a slice copies, so that no read buffer stays pinned.
-                        let mut record = Record::decode(&*frame.payload.to_bytes())
-                            .map_err(ReplicaError::unavailable)?;
-                        record.snapshot.take_if(|_| is_stale(record.key));
-                        contents.apply(record);
-                        offset = frame.end_offset();
-                    }
-                }
+        // Elections write here, and must work on a full disk so that retention can run.
+        let mut writer = disk.open_shared(0, None).await?;
+        let (mut contents, mut intact) = (Contents::default(), writer.next_offset() > 0);
+        let visit = |record: Option<Record>| match record {
+            Some(mut record) => {
+                record.snapshot.take_if(|_| is_stale(record.key));
+                contents.apply(record);
             }
-        }
+            None => intact = false,
+        };
+        replay(&writer, visit).await?;
         if !intact {
             contents.created.extend(assumed);
-            rewrite(&mut writer, contents.to_batches()).await?;
+            rewrite(&mut writer, contents.records()).await?;
         }
-        Ok(Self {
-            contents: Mutex::new(contents),
-            queue: Mutex::default(),
-            writer: (writer, 0).into(),
-        })
+        Ok(Self::new(writer, contents))
     }
 
-    /// Makes a record durable. Concurrent calls share one sync.
-    pub(super) async fn write(&self, record: Record) -> Result<(), ReplicaError> {
-        let (waiter, mut outcome) = oneshot::channel();
-        self.queue.lock().push((record.clone(), waiter));
-        let (writer, _) = &mut *self.writer.lock().await;
-        match outcome.try_recv() {
-            Ok(outcome) => return outcome,
-            Err(TryRecvError::Empty) => {}
-            // The caller that took the record was cancelled, which is no fault of the disk.
-            Err(TryRecvError::Closed) => self.queue.lock().push((record, oneshot::channel().0)),
+    /// Records that a replica exists. Its files or its first staged entries must be durable.
+    pub(super) async fn add(&self, key: SegmentKey) -> Result<(), ReplicaError> {
+        if self.contents.lock().created.contains(&key) {
+            return Ok(());
         }
-        let group = std::mem::take(&mut *self.queue.lock());
-        let batches: Vec<_> = group.iter().map(|(record, _)| record.to_batch()).collect();
-        writer.allow_writes();
-        let written = append_all(writer, &batches).await;
-        for (record, waiter) in group {
-            if written.is_ok() {
-                self.contents.lock().apply(record);
-            }
-            let _ = waiter.send(written.clone());
-        }
-        written
+        self.write(Record::created(key)).await
     }
 
     /// Rewrites the log if most of it is obsolete.
     pub(super) async fn compact(&self) -> Result<(), ReplicaError> {
-        let size = |writer: &WalWriter<F>| {
-            writer
-                .reader()
-                .segments()
-                .iter()
-                .map(|s| s.bytes)
-                .sum::<u64>()
-        };
         let removal = {
-            let (writer, compacted) = &mut *self.writer.lock().await;
-            if size(writer) > 2 * *compacted + COMPACTION_SLACK_BYTES {
-                let batches = self.contents.lock().to_batches();
-                rewrite(writer, batches).await?;
-                *compacted = size(writer);
+            let writer = &mut *self.writer.lock().await;
+            if log_bytes(writer) > 2 * self.contents.lock().compacted_bytes + COMPACTION_SLACK_BYTES
+            {
+                let records = self.contents.lock().records();
+                rewrite(writer, records).await?;
+                self.contents.lock().compacted_bytes = log_bytes(writer);
             }
             writer.removal()
         };
         Ok(removal.run().await?)
     }
-}
-
-async fn rewrite<F: FileSystem>(
-    writer: &mut WalWriter<F>,
-    mut batches: Vec<Batch>,
-) -> Result<(), ReplicaError> {
-    // An empty record distinguishes an empty catalog from a missing one.
-    batches.push(Record::default().to_batch());
-    writer.close_active_segment().await?;
-    let start = writer.next_offset();
-    append_all(writer, &batches).await?;
-    Ok(writer.purge_to(start).await?)
 }

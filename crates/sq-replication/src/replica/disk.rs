@@ -8,13 +8,21 @@ use sq_sim::{Clock, DirEntry, EntryKind, FileSystem};
 use sq_storage::wal::manifest::MANIFEST_NAME;
 use sq_storage::wal::segment::{SEGMENT_HEADER_LEN, SegmentName};
 use sq_storage::{
-    Batch, MaintenanceMode, Rotation, Spares, SyncPolicy, TopicName, WalConfig, WalWriter,
+    Batch, MaintenanceMode, Reserve, Rotation, Spares, SyncPolicy, TailCache, TopicName, WalConfig,
+    WalWriter,
 };
 
+use super::burst::Burst;
 use super::throttle::Throttle;
 use super::turns::Turns;
 use super::work::Work;
 use crate::model::messages::ReplicaError;
+use crate::model::segment::SegmentKey;
+
+/// The directory of the logs that all replicas share.
+pub(super) const CATALOG: &str = "catalog";
+/// Exists in a replica's directory while its staged entries are copied there.
+const INCOMPLETE: &str = "@incomplete";
 
 #[derive(Debug)]
 pub(super) struct Disk<F: FileSystem> {
@@ -24,6 +32,7 @@ pub(super) struct Disk<F: FileSystem> {
     pub(super) first_appends: Throttle,
     /// For background rolls. Size and failure rolls are not throttled.
     pub(super) preparations: Throttle,
+    pub(super) burst: Burst,
     pub(super) turns: Turns,
     pub(super) work: Arc<Work>,
 }
@@ -39,6 +48,7 @@ impl<F: FileSystem> Disk<F> {
             ..config
         };
         Self {
+            burst: Burst::new(Arc::clone(&clock)),
             fs,
             clock,
             config,
@@ -65,9 +75,115 @@ impl<F: FileSystem> Disk<F> {
             self.check_not_emptied(&config.data_dir.join(name).join("0"))
                 .await?;
         }
+        self.open_wal(config, name, 0).await
+    }
+
+    /// Recovers one of the logs that all replicas share. It takes no appends while `reserve` is released.
+    pub(super) async fn open_shared(
+        &self,
+        partition: u32,
+        reserve: Option<Reserve>,
+    ) -> Result<WalWriter<F>, ReplicaError> {
+        let config = WalConfig {
+            reserve,
+            tail_cache: TailCache::off(),
+            zero_ahead_bytes: 0,
+            serve_around_missing: true,
+            ..self.config.clone()
+        };
+        self.open_wal(config, CATALOG, partition).await
+    }
+
+    async fn open_wal(
+        &self,
+        config: WalConfig,
+        name: &str,
+        partition: u32,
+    ) -> Result<WalWriter<F>, ReplicaError> {
         let name = TopicName::new(name).map_err(ReplicaError::unavailable)?;
         let (fs, clock) = (Arc::clone(&self.fs), Arc::clone(&self.clock));
-        Ok(WalWriter::with_clock(fs, config, name, 0, clock).await?)
+        Ok(WalWriter::with_clock(fs, config, name, partition, clock).await?)
+    }
+
+    /// Durably creates the files of an empty replica. The caller runs its maintenance from then on.
+    pub(super) async fn create(
+        &self,
+        key: SegmentKey,
+        segment_bytes: u64,
+        is_archive: bool,
+    ) -> Result<Box<WalWriter<F>>, ReplicaError> {
+        let mut config = self.config.clone();
+        if is_archive {
+            config.tail_cache = TailCache::off();
+            config.zero_ahead_bytes = 0;
+        }
+        config.max_segment_bytes = segment_bytes;
+        config.maintenance = MaintenanceMode::Handed;
+        let mut wal = Box::new(self.open_wal(config, &key.to_string(), 0).await?);
+        wal.disable_auto_roll();
+        // The file's own id stays secret, so that no record can imitate one of its frames.
+        wal.begin(self.config.segment_ids.draw()).await?;
+        // The manifest proves that the file existed.
+        wal.maintenance().run().await?;
+        Ok(wal)
+    }
+
+    /// Leaves only the marker in a staged replica's directory. [`create`](Self::create) syncs that
+    /// directory before it creates a file.
+    pub(super) async fn mark_incomplete(&self, key: SegmentKey) -> Result<(), ReplicaError> {
+        let dir = self.path(&key.to_string());
+        let marked = async {
+            let entries = self.list(&dir).await?;
+            self.fs.create_dir_all(&dir).await?;
+            if entries.iter().all(|entry| entry.name != INCOMPLETE) {
+                self.fs.create_new(&dir.join(INCOMPLETE)).await?;
+            }
+            if !entries.is_empty() {
+                self.fs.sync_dir(&dir).await?;
+                self.remove_tree(&dir.join("0"), usize::MAX).await?;
+            }
+            Ok(())
+        };
+        // This error type tells a full disk apart.
+        let marked = marked.await.map_err(|source| sq_storage::Error::Io {
+            op: "create",
+            path: dir,
+            source,
+        });
+        Ok(marked?)
+    }
+
+    pub(super) async fn mark_complete(&self, key: SegmentKey) -> io::Result<()> {
+        let dir = self.path(&key.to_string());
+        self.fs.remove_file(&dir.join(INCOMPLETE)).await?;
+        self.fs.sync_dir(&dir).await
+    }
+
+    pub(super) async fn is_marked_incomplete(&self, key: SegmentKey) -> io::Result<bool> {
+        let entries = self.list(&self.path(&key.to_string())).await?;
+        Ok(entries.iter().any(|entry| entry.name == INCOMPLETE))
+    }
+
+    /// Whether a replica has a segment file and no marker, even after a power loss.
+    pub(super) async fn has_complete_files(&self, key: SegmentKey) -> io::Result<bool> {
+        let dir = self.path(&key.to_string());
+        let files = self.list(&dir.join("0")).await?;
+        if files
+            .iter()
+            .all(|file| SegmentName::parse(&file.name).is_none())
+            || self.is_marked_incomplete(key).await?
+        {
+            return Ok(false);
+        }
+        self.fs.sync_dir(&dir).await?;
+        Ok(true)
+    }
+
+    pub(super) fn is_full(&self) -> bool {
+        self.config
+            .reserve
+            .as_ref()
+            .is_some_and(Reserve::is_given_back)
     }
 
     /// Fails if a segment file has lost even its header, which was durable before the manifest was written.
@@ -88,10 +204,7 @@ impl<F: FileSystem> Disk<F> {
 
     /// Lists a directory. A missing one has no entries.
     pub(super) async fn list(&self, dir: &Path) -> io::Result<Vec<DirEntry>> {
-        match self.fs.list_dir(dir).await {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
-            entries => entries,
-        }
+        list(&*self.fs, dir).await
     }
 
     /// Removes a directory tree. Large files shrink in steps, faster the longer the `backlog`.
@@ -110,6 +223,14 @@ impl<F: FileSystem> Disk<F> {
             }
         }
         self.fs.remove_dir(dir).await
+    }
+}
+
+/// A missing directory has no entries.
+pub(super) async fn list(fs: &dyn FileSystem, dir: &Path) -> io::Result<Vec<DirEntry>> {
+    match fs.list_dir(dir).await {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+        entries => entries,
     }
 }
 

@@ -21,7 +21,7 @@ use sq_meta::BrokerId;
 use sq_sim::Clock;
 use tokio::sync::mpsc;
 
-use super::{Replicas, Reply, Staged};
+use super::{Queued, Replicas, Reply};
 use crate::membership::stall::{PendingWrite, Writes};
 use crate::model::messages::{Append, Call, ReplicaError, Report, Request, Response};
 use crate::model::segment::SegmentKey;
@@ -66,16 +66,16 @@ impl Driver {
         append: Append,
         mut ticket: Ticket,
     ) {
-        match Arc::clone(&self.store).stage(from, key, append) {
-            Ok(Some(staged)) => self.start(staged, ticket),
+        match Arc::clone(&self.store).enqueue(from, key, append) {
+            Ok(Some(queued)) => self.start(queued, ticket),
             Ok(None) => ticket.finish(Ok(Bytes::new())),
             Err(error) => ticket.finish(Ok(Response::encode_result(Err(error), None))),
         }
     }
 
-    fn start(&self, staged: Staged, ticket: Ticket) {
+    fn start(&self, queued: Queued, ticket: Ticket) {
         let _ = self.inbox.send(Write {
-            staged,
+            queued,
             ticket: Some(ticket),
             watched: self.writes.begin(),
             has_waited: false,
@@ -115,7 +115,7 @@ impl BatchHandler for Driver {
 }
 
 struct Write {
-    staged: Staged,
+    queued: Queued,
     /// Taken at completion.
     ticket: Option<Ticket>,
     watched: PendingWrite,
@@ -127,7 +127,7 @@ impl Future for Write {
     type Output = (Option<Ticket>, Result<(), ReplicaError>);
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        let result = ready!(self.staged.poll_unpin(cx)).inspect(|()| self.watched.complete());
+        let result = ready!(self.queued.poll_unpin(cx)).inspect(|()| self.watched.complete());
         Poll::Ready((self.ticket.take(), result))
     }
 }
@@ -194,7 +194,7 @@ impl Task {
         let completed = self.store.turns().take_earliest_completed();
         for write in &mut self.running {
             if std::mem::replace(&mut write.has_waited, true)
-                && write.staged.turn.is_after(completed)
+                && write.queued.turn.is_after(completed)
                 && let Some(ticket) = &write.ticket
             {
                 ticket.report_queued();

@@ -36,6 +36,22 @@ pub(super) fn encode(entry: Entry, high_watermark: u64) -> Batch {
     }
 }
 
+/// The inverse of [`encode`].
+pub(super) fn decode_batch(batch: &Batch) -> Option<(Entry, u64)> {
+    let [envelope, payload] = &*batch.payload else {
+        return None;
+    };
+    let mut envelope = envelope.get(1..ENVELOPE_LEN)?;
+    let (offset, high_watermark) = (envelope.get_u64(), envelope.get_u64());
+    let entry = Entry {
+        offset,
+        append_time_ms: envelope.get_u64(),
+        leader_epoch: batch.leader_epoch,
+        ..Entry::new(payload.clone(), batch.record_count, batch.max_timestamp_ms)
+    };
+    Some((entry, high_watermark))
+}
+
 /// The entry in a replica's frame and the high watermark stored with it; `None` if it has none.
 pub fn decode_envelope(frame: &StoredFrame) -> Option<(Entry, u64)> {
     let mut envelope = frame.payload.head(ENVELOPE_LEN);

@@ -8,14 +8,15 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use sq_sim::{FileSystem, Instant};
 use sq_storage::frame::FRAME_HEADER_LEN;
-use sq_storage::{Batch, LogReader, MaintenanceMode, ReadError, TailCache, WalWriter};
+use sq_storage::{Batch, LogReader, ReadError, WalWriter};
 
-use super::catalog::{Catalog, Record};
 use super::disk::{Disk, append_all};
-use super::envelope;
 use super::fence::Fence;
 use super::size::{Size, Totals};
+use super::staging::Staged;
 use super::turns::Turn;
+use super::unstage::write_files;
+use super::{Store, envelope};
 use crate::model::messages::{Append, Extent, ReplicaError};
 use crate::model::segment::SegmentKey;
 
@@ -51,6 +52,8 @@ struct Queue {
 struct Writer<F: FileSystem> {
     wal: Option<Box<WalWriter<F>>>,
     state: WriterState,
+    /// The records that this process has confirmed from the staging log.
+    staged_records: u64,
     /// Calls of `mark_if_idle` since the last append, until one has written the marker.
     idle_checks: Option<u8>,
 }
@@ -61,8 +64,10 @@ enum WriterState {
     Open,
     /// A write has begun. If it fails or is cancelled, the state stays and appends are refused.
     Writing,
-    /// Sealed, being removed, or found on disk.
+    /// Sealed, or found on disk.
     Closed,
+    /// Being removed, or its broker stops. It gets no files either.
+    Abandoned,
 }
 
 impl<F: FileSystem> Replica<F> {
@@ -85,6 +90,7 @@ impl<F: FileSystem> Replica<F> {
                 } else {
                     WriterState::Open
                 },
+                staged_records: 0,
                 idle_checks: None,
             }
             .into(),
@@ -118,20 +124,16 @@ impl<F: FileSystem> Replica<F> {
     /// Makes the first `records` records durable. Awaits `permit` only if it must create the files.
     pub(super) async fn flush<P: Future<Output: Send>>(
         &self,
-        disk: &Disk<F>,
-        catalog: &Catalog<F>,
+        store: &Store<F>,
         permit: impl FnOnce() -> P,
         records: u64,
         segment_bytes: u64,
     ) -> Result<(), ReplicaError> {
-        let writer = &mut *self.writer.lock().await;
+        let (disk, writer) = (&store.disk, &mut *self.writer.lock().await);
         // An earlier caller's group commit may have synced these records.
-        if !self.recovered
-            && self
-                .reader
-                .get()
-                .is_some_and(|reader| reader.end_offset() >= records)
-        {
+        let synced = self.reader.get().map(LogReader::end_offset);
+        let staged = Some(writer.staged_records).filter(|staged| *staged > 0);
+        if !self.recovered && synced.or(staged) >= Some(records) {
             return Ok(());
         }
         let batches = std::mem::take(&mut self.queue.lock().batches);
@@ -140,27 +142,97 @@ impl<F: FileSystem> Replica<F> {
         }
         writer.state = WriterState::Writing;
         let turn = disk.turns.begin(&self.turn);
-        let wal = match &mut writer.wal {
-            Some(wal) => wal,
-            none => {
-                let _permit = Box::pin(permit()).await;
-                let wal = Box::pin(self.create(disk, catalog, segment_bytes)).await?;
-                // The entries queue behind the writes that began meanwhile.
-                disk.turns.begin(&self.turn);
-                none.insert(wal)
-            }
-        };
+        if writer.wal.is_none()
+            && !Box::pin(self.stage(store, writer, &batches, segment_bytes)).await?
+        {
+            let _permit = Box::pin(permit()).await;
+            Box::pin(self.create(store, writer, segment_bytes)).await?;
+            // The entries queue behind the writes that began meanwhile.
+            disk.turns.begin(&self.turn);
+        }
         *self.appended_at.lock() = Some(disk.clock.now());
-        append_all(wal, &batches).await?;
+        if let Some(wal) = &mut writer.wal {
+            append_all(wal, &batches).await?;
+            if !batches.is_empty() {
+                self.await_marker(disk, writer);
+            }
+        }
         disk.turns.complete(turn);
         let parts = batches.iter().flat_map(|batch| &batch.payload);
         let bytes = parts.map(Bytes::len).sum::<usize>() + batches.len() * FRAME_HEADER_LEN;
         self.size.appended(bytes as u64);
         writer.state = WriterState::Open;
-        if !batches.is_empty() && writer.idle_checks.replace(0).is_none() {
+        Ok(())
+    }
+
+    /// Makes the batches durable in the staging log, or returns `false` if they need the replica's files.
+    async fn stage(
+        &self,
+        store: &Store<F>,
+        writer: &mut Writer<F>,
+        batches: &[Batch],
+        segment_bytes: u64,
+    ) -> Result<bool, ReplicaError> {
+        let Queue {
+            accepted,
+            is_archive,
+            ..
+        } = *self.queue.lock();
+        let Some(base) = accepted.base.filter(|_| !is_archive && !batches.is_empty()) else {
+            return Ok(false);
+        };
+        if writer.staged_records == 0 && !store.admit_to_staging() {
+            return Ok(false);
+        }
+        let (mut append, mut end) = (
+            Append {
+                base,
+                segment_bytes,
+                ..Append::default()
+            },
+            base,
+        );
+        for (entry, high_watermark) in batches.iter().filter_map(envelope::decode_batch) {
+            (append.high_watermark, end) = (high_watermark, entry.end());
+            append.entries.push(entry);
+        }
+        let limit_bytes = store.staging_limits.bytes;
+        if !store.staging.append(self.key, append, limit_bytes).await? {
+            return Ok(false);
+        }
+        store.catalog.add(self.key).await?;
+        writer.staged_records = end - base;
+        Ok(true)
+    }
+
+    /// Gives a staged replica its files. After an error, it takes no more appends.
+    pub(super) async fn unstage(&self, store: &Store<F>) -> Result<(), ReplicaError> {
+        let (disk, writer) = (&store.disk, &mut *self.writer.lock().await);
+        let (state, is_intact) = (
+            writer.state,
+            store.staging.with(self.key, |s| !s.is_damaged),
+        );
+        if state == WriterState::Abandoned || is_intact != Some(true) {
+            return Ok(());
+        }
+        if state == WriterState::Open {
+            writer.state = WriterState::Writing;
+        }
+        let turn = disk.turns.begin(&self.turn);
+        Box::pin(self.create(store, writer, 0)).await?;
+        disk.turns.complete(turn);
+        writer.state = state;
+        if state == WriterState::Closed {
+            return Box::pin(self.close_files(writer)).await;
+        }
+        self.await_marker(disk, writer);
+        Ok(())
+    }
+
+    fn await_marker(&self, disk: &Disk<F>, writer: &mut Writer<F>) {
+        if writer.idle_checks.replace(0).is_none() {
             disk.work.appended.lock().insert(self.key);
         }
-        Ok(())
     }
 
     /// Writes a sync marker once appends have paused, so that later damage to the last entry is
@@ -207,29 +279,22 @@ impl<F: FileSystem> Replica<F> {
         self.damaged.swap(true, Ordering::Relaxed)
     }
 
+    /// Creates the files. A staged replica brings its entries and its own segment size.
     async fn create(
         &self,
-        disk: &Disk<F>,
-        catalog: &Catalog<F>,
+        store: &Store<F>,
+        writer: &mut Writer<F>,
         segment_bytes: u64,
-    ) -> Result<Box<WalWriter<F>>, ReplicaError> {
-        let (name, is_archive) = (self.key.to_string(), self.queue.lock().is_archive);
-        let wal = disk.open(&name, |config| {
-            if is_archive {
-                config.tail_cache = TailCache::off();
-                config.zero_ahead_bytes = 0;
-            }
-            config.max_segment_bytes = segment_bytes;
-            config.maintenance = MaintenanceMode::Handed;
-        });
-        let mut wal = Box::new(wal.await?);
-        wal.disable_auto_roll();
-        // The file's own id stays secret, so that no record can imitate one of its frames.
-        wal.begin(disk.config.segment_ids.draw()).await?;
+    ) -> Result<(), ReplicaError> {
+        let (key, is_archive) = (self.key, self.queue.lock().is_archive);
+        let staged = store.staging.with(key, Staged::clone);
+        let was_staged = staged.is_some();
+        let wal = match staged {
+            Some(staged) => write_files(&store.disk, key, staged).await?,
+            None => store.disk.create(key, segment_bytes, is_archive).await?,
+        };
+        store.catalog.add(key).await?;
         let (maintenance, clock) = (wal.maintenance(), wal.clock());
-        // The manifest proves that the file existed, and the catalog that the directory did.
-        maintenance.run().await?;
-        catalog.write(Record::created(self.key)).await?;
         sq_sim::task::spawn(async move {
             while maintenance.wait().await {
                 if maintenance.run().await.is_err() {
@@ -238,14 +303,29 @@ impl<F: FileSystem> Replica<F> {
             }
         });
         self.reader.get_or_init(|| wal.reader());
-        Ok(wal)
+        writer.wal = Some(wal);
+        if was_staged {
+            store.staging.release(key).await?;
+        }
+        Ok(())
     }
 
-    /// The replica's reader; runs recovery on first use.
+    /// `None` unless the replica is only in the staging log.
+    pub(super) fn staged<T>(&self, store: &Store<F>, read: impl FnOnce(&Staged) -> T) -> Option<T> {
+        if self.reader.get().is_some() {
+            return None;
+        }
+        store.staging.with(self.key, read)
+    }
+
+    /// The reader of a replica that is not [staged](Self::staged); runs recovery on first use.
     pub(super) async fn reader(&self, disk: &Disk<F>) -> Result<&LogReader<F>, ReplicaError> {
         if self.recovered && self.reader.get().is_none() {
             let mut writer = self.writer.lock().await;
             if self.reader.get().is_none() {
+                if disk.is_marked_incomplete(self.key).await? {
+                    return Err(missing(self.key));
+                }
                 let wal = Box::pin(disk.open(&self.key.to_string(), |_| {})).await?;
                 self.reader.get_or_init(|| wal.reader());
                 writer.wal = Some(Box::new(wal));
@@ -256,7 +336,21 @@ impl<F: FileSystem> Replica<F> {
     }
 
     /// The synced offsets.
-    pub(super) async fn extent(&self, disk: &Disk<F>) -> Result<Extent, ReplicaError> {
+    pub(super) async fn extent(&self, store: &Store<F>) -> Result<Extent, ReplicaError> {
+        let (disk, announced) = (&store.disk, self.queue.lock().accepted.high_watermark);
+        let staged = self.staged(store, |staged| Extent {
+            base: Some(staged.append.base),
+            end: staged.end(),
+            high_watermark: staged.append.high_watermark.max(announced),
+            damaged: staged.is_damaged,
+            is_exact: !self.recovered,
+        });
+        match staged {
+            // Not even its end is known.
+            Some(extent) if extent.damaged => return Err(missing(self.key)),
+            Some(extent) => return Ok(extent),
+            None => {}
+        }
         if !self.recovered {
             let records = self.reader.get().map_or(0, LogReader::end_offset);
             let accepted = self.queue.lock().accepted;
@@ -308,7 +402,9 @@ impl<F: FileSystem> Replica<F> {
 
     /// Whether it takes appends, holds its file or is in use.
     pub(super) fn is_open(&self) -> bool {
-        let is_closed = |w: &Writer<F>| w.state == WriterState::Closed && w.wal.is_none();
+        let is_closed = |w: &Writer<F>| {
+            matches!(w.state, WriterState::Closed | WriterState::Abandoned) && w.wal.is_none()
+        };
         !self
             .writer
             .try_lock()
@@ -319,7 +415,13 @@ impl<F: FileSystem> Replica<F> {
     pub(super) async fn seal(&self) -> Result<(), ReplicaError> {
         // Held throughout, so that a deletion does not run while files are being written.
         let mut writer = self.writer.lock().await;
-        writer.state = WriterState::Closed;
+        if writer.state != WriterState::Abandoned {
+            writer.state = WriterState::Closed;
+        }
+        self.close_files(&mut writer).await
+    }
+
+    async fn close_files(&self, writer: &mut Writer<F>) -> Result<(), ReplicaError> {
         if let Some(mut wal) = writer.wal.take() {
             wal.close_active_segment().await?;
             wal.close().await?;
@@ -331,7 +433,7 @@ impl<F: FileSystem> Replica<F> {
     /// Ends appends and releases the file, which is left as a crash would leave it.
     pub(super) async fn abandon(&self) {
         let mut writer = self.writer.lock().await;
-        writer.state = WriterState::Closed;
+        writer.state = WriterState::Abandoned;
         if let Some(wal) = writer.wal.take() {
             wal.abandon().await;
         }

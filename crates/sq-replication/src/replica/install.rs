@@ -16,7 +16,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use sq_sim::FileSystem;
 use sq_sim::task::boxed;
 use sq_storage::wal::encode_sealed_log;
-use sq_storage::{Batch, Reserve, TailCache, TopicName};
+use sq_storage::{Batch, TailCache, TopicName};
 use tokio::sync::{Mutex, RwLock, Semaphore};
 
 use super::disk::append_all;
@@ -122,13 +122,7 @@ impl<F: FileSystem> Store<F> {
         let mut batches = take_batches(key, source(left.start).await?, &mut left)?;
         let bytes: usize = batches.iter().map(Batch::frame_len).sum();
         // Only a writer keeps out of a reserve that has been released.
-        let is_full = self
-            .disk
-            .config
-            .reserve
-            .as_ref()
-            .is_some_and(Reserve::is_given_back);
-        if left.is_empty() && bytes <= SMALL_BYTES && !is_full {
+        if left.is_empty() && bytes <= SMALL_BYTES && !self.disk.is_full() {
             return self.write_small_copy(key, batches).await;
         }
         let name = key.to_string();

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::io;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -12,6 +13,8 @@ use sq_storage::Scrub;
 use sq_storage::wal::segment::SEGMENT_HEADER_LEN;
 
 use super::Store;
+use super::staging::Staged;
+use super::unstage::CONCURRENT_IF_URGENT;
 use crate::model::messages::ReplicaError;
 use crate::model::segment::SegmentKey;
 
@@ -54,8 +57,13 @@ impl<F: FileSystem> Store<F> {
         self.tidy_installs().await?;
         let measure = |key| async move {
             if let Some(replica) = self.get(key).filter(|replica| replica.recovered) {
-                replica.size.set(self.size_on_disk(key).await?);
-                if replica.size.get() < SEGMENT_HEADER_LEN as u64 {
+                let staged = replica.staged(self, |s| (s.file_bytes(), s.is_damaged));
+                let (bytes, is_damaged) = match staged {
+                    Some(staged) => staged,
+                    None => (self.size_on_disk(key).await?, false),
+                };
+                replica.size.set(bytes);
+                if is_damaged || bytes < SEGMENT_HEADER_LEN as u64 {
                     replica.set_damaged(&self.disk);
                 }
             }
@@ -84,7 +92,10 @@ impl<F: FileSystem> Store<F> {
     }
 
     pub(crate) async fn size(&self, key: SegmentKey) -> u64 {
-        match self.get(key).and_then(|replica| replica.bytes()) {
+        match self
+            .get(key)
+            .and_then(|r| r.staged(self, Staged::file_bytes).or_else(|| r.bytes()))
+        {
             Some(bytes) => bytes,
             None => self.size_on_disk(key).await.unwrap_or(0),
         }
@@ -135,8 +146,19 @@ impl<F: FileSystem> Store<F> {
             .await;
     }
 
-    /// Releases all files. A backlog of seals is left to recovery, since its records are synced.
-    pub(crate) async fn close(&self) {
+    /// Like [`seal`](Self::seal), but leaves the disk to any burst of new replicas.
+    pub(crate) async fn seal_after_bursts(&self, mut keys: Vec<SegmentKey>) {
+        keys.reverse();
+        while !keys.is_empty() {
+            self.disk.burst.wait().await;
+            let next = || keys.pop_if(|_| self.disk.burst.remaining().is_zero());
+            self.seal(std::iter::from_fn(next)).await;
+        }
+    }
+
+    /// Releases all files. A backlog of seals or of staged replicas is left to the next start,
+    /// since its records are synced.
+    pub(crate) async fn close(self: &Arc<Self>) {
         let until = self.disk.clock.now() + SEALING_AT_STOP;
         let mut open = self.keys();
         open.retain(|key| self.is_open(*key));
@@ -146,7 +168,13 @@ impl<F: FileSystem> Store<F> {
         let keys = open.iter().copied();
         self.seal(keys.take_while(|_| self.disk.clock.now() < until))
             .await;
+        let concurrency = || usize::from(self.disk.clock.now() < until) * CONCURRENT_IF_URGENT;
+        let unstaged = self.unstage(concurrency).await;
+        if let Err(error) = unstaged.and(Box::pin(self.staging.maintain(&self.disk)).await) {
+            tracing::warn!(%error, "cannot empty the staging log; the next start will");
+        }
         open.retain(|key| self.is_open(*key));
+        let open: BTreeSet<_> = open.into_iter().chain(self.staging.keys()).collect();
         if !open.is_empty() {
             tracing::info!(
                 replicas = open.len(),
@@ -168,6 +196,7 @@ impl<F: FileSystem> Store<F> {
         self.disk
             .remove_tree(&self.disk.path(&key.to_string()), backlog)
             .await?;
+        self.staging.forget(key);
         let removed = self.replicas.write().remove(&key);
         let damaged = usize::from(removed.is_some_and(|replica| replica.forget_damage()));
         self.totals.damaged.fetch_sub(damaged, Ordering::Relaxed);
@@ -192,11 +221,15 @@ impl<F: FileSystem> Store<F> {
     /// Verifies a replica that must hold at least `records` records, and marks it if damaged.
     pub(crate) async fn scrub(&self, scrub: &Scrub, key: SegmentKey, records: u64) {
         let Some(replica) = self.get(key) else { return };
-        let damaged = match replica.reader(&self.disk).await {
-            Ok(reader) => {
-                reader.end_offset() < records || scrub.check(reader, drop).await.findings > 0
-            }
-            Err(error) => records > 0 && matches!(error, ReplicaError::Damaged(_)),
+        let is_short = |s: &Staged| s.is_damaged || s.end() - s.append.base < records;
+        let damaged = match replica.staged(self, is_short) {
+            Some(is_short) => is_short,
+            None => match replica.reader(&self.disk).await {
+                Ok(reader) => {
+                    reader.end_offset() < records || scrub.check(reader, drop).await.findings > 0
+                }
+                Err(error) => records > 0 && matches!(error, ReplicaError::Damaged(_)),
+            },
         };
         if damaged && replica.set_damaged(&self.disk) {
             tracing::error!(segment = %key, "scrub found damage; the replica will be repaired from a peer, if it has one");

@@ -5,7 +5,8 @@
 //!
 //! 1. Check the fence, which refuses a leader of an older epoch.
 //! 2. Queue the entries in call order. They must continue the replica without a gap.
-//! 3. Write and sync everything queued, as one group commit.
+//! 3. Write and sync everything queued, as one group commit. In a burst of new replicas, they share
+//!    the [staging log](staging) and get their files later.
 //! 4. Check the fence again, then respond.
 //!
 //! `Fence` raises the fence first, then reports the synced offsets and the newest state snapshot.
@@ -14,6 +15,7 @@
 //! Invariant: the answer to a `Fence` covers every append of an older epoch that the replica
 //! confirms, whether before or after it. A replica that was lost answers with an error, not as empty.
 
+mod burst;
 mod catalog;
 mod disk;
 pub(crate) mod driver;
@@ -23,18 +25,22 @@ mod file;
 mod install;
 mod maintenance;
 mod query;
+mod shared_log;
 mod size;
+pub(crate) mod staging;
 #[cfg(test)]
 mod tests;
 mod throttle;
 mod turns;
 pub(crate) mod unlisted;
+mod unstage;
 pub(crate) mod work;
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, OptionFuture};
@@ -52,10 +58,13 @@ use catalog::{Catalog, Record};
 use disk::Disk;
 use fence::Fence;
 use file::{Replica, missing};
+use staging::{Staging, StagingLimits};
 use turns::{Turn, Turns};
 
 /// Replicas recovered at once during failovers.
 const CONCURRENT_RECOVERIES: usize = 16;
+/// State snapshots that nothing waits for are written together at this interval.
+const LAZY_SNAPSHOT_INTERVAL_MS: u64 = 500;
 
 pub(crate) type Reply = BoxFuture<'static, Result<Response, ReplicaError>>;
 
@@ -65,23 +74,23 @@ pub(crate) trait Replicas: std::fmt::Debug + Send + Sync {
     fn call(self: Arc<Self>, from: BrokerId, key: SegmentKey, call: Call) -> Reply;
 
     /// Checks the fence and queues the entries. `None` if there are none to write.
-    fn stage(
+    fn enqueue(
         self: Arc<Self>,
         leader: BrokerId,
         key: SegmentKey,
         append: Append,
-    ) -> Result<Option<Staged>, ReplicaError>;
+    ) -> Result<Option<Queued>, ReplicaError>;
 
     fn turns(&self) -> &Turns;
 }
 
 /// Writes and syncs queued entries, and then checks the fence again.
-pub(crate) struct Staged {
+pub(crate) struct Queued {
     write: Caught<'static, Result<(), ReplicaError>>,
     turn: Turn,
 }
 
-impl Future for Staged {
+impl Future for Queued {
     type Output = Result<(), ReplicaError>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
@@ -96,6 +105,8 @@ impl Future for Staged {
 pub(crate) struct Store<F: FileSystem> {
     disk: Disk<F>,
     catalog: Catalog<F>,
+    staging: Staging<F>,
+    pub(crate) staging_limits: StagingLimits,
     replicas: RwLock<BTreeMap<SegmentKey, Arc<Replica<F>>>>,
     fences: Mutex<BTreeMap<PartitionId, Fence>>,
     recoveries: Semaphore,
@@ -116,10 +127,10 @@ impl<F: FileSystem> Store<F> {
         returning: Option<BrokerId>,
     ) -> Result<Self, ReplicaError> {
         create_dir_durably(&*fs, &config.data_dir).await?;
-        let set_aside =
-            || async { Ok(unlisted::set_aside(&*fs, &config.data_dir, state, returning).await?) };
-        Box::pin(with_reserve(&config, set_aside)).await?;
-        let entries = fs.list_dir(&config.data_dir).await?;
+        let disk = Disk::new(fs, clock, config);
+        let set_aside = || Box::pin(unlisted::set_aside(&disk, state, returning));
+        with_reserve(&disk.config, set_aside).await?;
+        let entries = disk.fs.list_dir(&disk.config.data_dir).await?;
         let keys = entries
             .iter()
             .filter_map(|entry| SegmentKey::parse(entry.name.to_str()?));
@@ -130,7 +141,6 @@ impl<F: FileSystem> Store<F> {
                 .filter(|s| returning.is_some_and(|me| s.replicas.contains(me)));
             assigned.extend(held.map(|segment| SegmentKey::of(id, segment)));
         }
-        let disk = Disk::new(fs, clock, config);
         let is_stale = |key| unlisted::is_given_up(state, key);
         let open = || Box::pin(Catalog::open(&disk, assigned.clone(), is_stale));
         let catalog = with_reserve(&disk.config, open).await?;
@@ -139,6 +149,8 @@ impl<F: FileSystem> Store<F> {
             let created = &mut catalog.contents.lock().created;
             created.retain(|key| !unlisted::is_unlisted(state, *key, me));
         }
+        let staging = with_reserve(&disk.config, || Box::pin(Staging::open(&disk))).await?;
+        let keys = keys.chain(staging.keys());
         let keys = keys.chain(catalog.contents.lock().created.clone());
         let totals = Arc::default();
         let fences = partitions(state).map(|(id, chain)| (id, Fence::at(chain.epoch)));
@@ -151,6 +163,8 @@ impl<F: FileSystem> Store<F> {
         });
         let store = Self {
             catalog,
+            staging,
+            staging_limits: StagingLimits::default(),
             disk,
             replicas: RwLock::new(replicas.collect()),
             fences: Mutex::new(fences),
@@ -197,6 +211,12 @@ impl<F: FileSystem> Store<F> {
         Arc::clone(self.replicas.write().entry(key).or_insert_with(new))
     }
 
+    /// Counts a new replica for which appends wait. Returns whether it should start without files.
+    fn admit_to_staging(&self) -> bool {
+        let limits = self.staging_limits;
+        limits.bytes > 0 && self.disk.burst.record(limits.direct_per_second) && !self.disk.is_full()
+    }
+
     async fn prepare(
         self: Arc<Self>,
         leader: BrokerId,
@@ -204,16 +224,16 @@ impl<F: FileSystem> Store<F> {
         prepare: Prepare,
     ) -> Result<Response, ReplicaError> {
         self.fence(key).raise(key.epoch)?;
-        if let Some(bytes) = prepare.segment_bytes {
+        if let Some(bytes) = prepare.segment_bytes
+            && !(prepare.is_urgent && self.admit_to_staging())
+        {
             let permit = OptionFuture::from(
                 prepare
                     .background
                     .then(|| self.disk.preparations.acquire(leader)),
             );
             let replica = self.get_or_add(key);
-            let created = replica
-                .flush(&self.disk, &self.catalog, || permit, 0, bytes)
-                .await;
+            let created = replica.flush(&self, || permit, 0, bytes).await;
             release_if_full(&self.disk.config, &created).await;
             created?;
         }
@@ -221,6 +241,12 @@ impl<F: FileSystem> Store<F> {
         if snapshot.offset > 0 {
             // A copy, so that the connection's read buffer is not pinned.
             snapshot.state = snapshot.state.to_vec().into();
+            if prepare.is_lazy {
+                let (clock, interval) = (&self.disk.clock, LAZY_SNAPSHOT_INTERVAL_MS);
+                clock
+                    .sleep(Duration::from_millis(interval - clock.wall_ms() % interval))
+                    .await;
+            }
             let record = Record {
                 key,
                 created: false,
@@ -242,12 +268,14 @@ impl<F: FileSystem> Store<F> {
     ) -> Result<Response, ReplicaError> {
         self.fence(key).raise(epoch)?;
         let _permit = self.recoveries.acquire().await;
+        // Read first, because a first append may complete meanwhile.
+        let was_created = self.was_created(key);
         let extent = match self.get(key) {
-            Some(replica) => with_reserve(&self.disk.config, || replica.extent(&self.disk)).await?,
+            Some(replica) => with_reserve(&self.disk.config, || replica.extent(&self)).await?,
             None => Extent::default(),
         };
         // A lost replica that answered as empty would shorten the log.
-        if extent.base.is_none() && self.was_created(key) && self.size_on_disk(key).await? == 0 {
+        if extent.base.is_none() && was_created && self.size_on_disk(key).await? == 0 {
             return Err(missing(key));
         }
         let snapshot = self
@@ -267,6 +295,9 @@ impl<F: FileSystem> Store<F> {
     async fn read(self: Arc<Self>, key: SegmentKey, read: Read) -> Result<Response, ReplicaError> {
         let replica = self.get(key).ok_or_else(|| missing(key))?;
         let response = async {
+            if let Some(response) = replica.staged(&self, |s| query::run_staged(s, read)) {
+                return response;
+            }
             let reader = with_reserve(&self.disk.config, || replica.reader(&self.disk)).await?;
             query::run(reader, read).await
         }
@@ -312,9 +343,9 @@ impl<F: FileSystem> Replicas for Store<F> {
         match call {
             Call::Prepare(prepare) => Box::pin(self.prepare(from, key, prepare)),
             Call::Append(append) => {
-                let staged = self.stage(from, key, append);
+                let queued = self.enqueue(from, key, append);
                 Box::pin(async {
-                    OptionFuture::from(staged?).await.transpose()?;
+                    OptionFuture::from(queued?).await.transpose()?;
                     Ok(Response::default())
                 })
             }
@@ -324,12 +355,12 @@ impl<F: FileSystem> Replicas for Store<F> {
         }
     }
 
-    fn stage(
+    fn enqueue(
         self: Arc<Self>,
         leader: BrokerId,
         key: SegmentKey,
         append: Append,
-    ) -> Result<Option<Staged>, ReplicaError> {
+    ) -> Result<Option<Queued>, ReplicaError> {
         let (segment_bytes, has_entries) = (append.segment_bytes, !append.entries.is_empty());
         let replica = if let Some(replica) = self.get(key) {
             replica.fence.raise(key.epoch)?;
@@ -345,15 +376,13 @@ impl<F: FileSystem> Replicas for Store<F> {
         let turn = replica.turn.clone();
         let write = isolate(async move {
             let permit = || self.disk.first_appends.acquire(leader);
-            let written = replica
-                .flush(&self.disk, &self.catalog, permit, records, segment_bytes)
-                .await;
+            let written = replica.flush(&self, permit, records, segment_bytes).await;
             release_if_full(&self.disk.config, &written).await;
             written?;
             // A fence that arrived during the sync was answered without these entries.
             replica.fence.raise(key.epoch)
         });
-        Ok(Some(Staged { write, turn }))
+        Ok(Some(Queued { write, turn }))
     }
 
     fn turns(&self) -> &Turns {

@@ -3,7 +3,8 @@
 use sq_sim::FileSystem;
 use sq_storage::LogReader;
 
-use super::envelope::decode_envelope;
+use super::envelope::{decode_envelope, stored_bytes};
+use super::staging::Staged;
 use crate::model::entry::Entry;
 use crate::model::messages::{Query, Read, ReplicaError, Response, Summary};
 
@@ -11,17 +12,14 @@ use crate::model::messages::{Query, Read, ReplicaError, Response, Summary};
 const MAX_READ_BYTES: u64 = 16 << 20;
 const SCAN_BYTES: u64 = 1 << 20;
 
-pub(super) async fn run<F: FileSystem>(
-    reader: &LogReader<F>,
-    read: Read,
-) -> Result<Response, ReplicaError> {
+/// The query, if a replica that ends at `end` can answer it.
+fn check(read: Read, end: u64) -> Result<Query, ReplicaError> {
     let Some(query) = read
         .query
         .filter(|_| (read.base..read.end).contains(&read.from))
     else {
         return Err(ReplicaError::unavailable("invalid read request"));
     };
-    let end = read.base.saturating_add(reader.end_offset());
     let needed = if matches!(query, Query::Entries(_) | Query::Intact(())) {
         read.from + 1
     } else {
@@ -33,6 +31,70 @@ pub(super) async fn run<F: FileSystem>(
             read.end
         )));
     }
+    Ok(query)
+}
+
+/// Like [`run`], for a replica in memory.
+pub(super) fn run_staged(staged: &Staged, read: Read) -> Result<Response, ReplicaError> {
+    let (query, all) = (check(read, staged.end())?, &staged.append.entries);
+    let first = all.partition_point(|entry| entry.end() <= read.from);
+    let mut wanted = all
+        .iter()
+        .skip(first)
+        .take_while(|entry| entry.offset < read.end);
+    let gap =
+        |offset| ReplicaError::Damaged(format!("the staged entry at offset {offset} is lost"));
+    let (mut response, mut next) = (Response::default(), read.from);
+    if matches!(query, Query::Timestamp(_) | Query::Summary(())) {
+        next = wanted.clone().fold(
+            next,
+            |next, e| if e.offset <= next { e.end() } else { next },
+        );
+        if next < read.end {
+            return Err(gap(next));
+        }
+    }
+    match query {
+        Query::Entries(most_bytes) => {
+            let mut bytes = 0;
+            for entry in wanted {
+                bytes += stored_bytes(entry);
+                if entry.offset > next || bytes > most_bytes && next > read.from {
+                    break;
+                }
+                next = entry.end();
+                response.entries.push(entry.clone());
+            }
+            if response.entries.is_empty() {
+                return Err(gap(next));
+            }
+        }
+        Query::Timestamp(ms) => {
+            let found = wanted.find(|entry| entry.max_timestamp_ms >= ms);
+            response.entries.extend(found.cloned());
+        }
+        Query::Intact(()) => response.entries.extend(wanted.next().map(|entry| Entry {
+            payload: bytes::Bytes::new(),
+            ..*entry
+        })),
+        Query::Summary(()) => {
+            let timestamps = wanted.clone().map(|entry| entry.max_timestamp_ms);
+            response.summary = Some(Summary {
+                bytes: staged.file_bytes(),
+                max_timestamp_ms: timestamps.max().unwrap_or(-1),
+                last_append_ms: wanted.last().map_or(0, |entry| entry.append_time_ms),
+                since_append_ms: None,
+            });
+        }
+    }
+    Ok(response)
+}
+
+pub(super) async fn run<F: FileSystem>(
+    reader: &LogReader<F>,
+    read: Read,
+) -> Result<Response, ReplicaError> {
+    let query = check(read, read.base.saturating_add(reader.end_offset()))?;
     let mut response = Response::default();
     match query {
         Query::Entries(bytes) => response.entries = entries(reader, read, bytes).await?,

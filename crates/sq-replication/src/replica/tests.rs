@@ -1,6 +1,6 @@
 //! The replica store on a slow simulated disk, in virtual time.
 
-use std::time::Duration;
+mod staging;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
@@ -28,6 +28,7 @@ fn preparation() -> Call {
         snapshot: StateSnapshot::default(),
         background: true,
         segment_bytes: Some(1 << 16),
+        ..Prepare::default()
     })
 }
 

@@ -4,11 +4,17 @@
 use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use sq_meta::{BrokerId, MetaState, PartitionId, Segment, SegmentId};
-use sq_sim::{DirEntry, FileSystem, create_dir_durably};
+use sq_sim::{FileSystem, SystemClock, create_dir_durably};
+use sq_storage::WalConfig;
 
+use super::disk::{Disk, list};
+use super::staging::staged_keys;
+use super::unstage::unstage_offline;
 use crate::model::leadership::partitions;
+use crate::model::messages::ReplicaError;
 use crate::model::segment::SegmentKey;
 
 const UNLISTED: &str = "@unlisted";
@@ -34,6 +40,7 @@ pub async fn unlisted_replicas(
     broker: BrokerId,
 ) -> io::Result<Vec<(String, PartitionId)>> {
     let mut keys = keys_in(fs, dir).await?;
+    keys.extend(staged_keys(fs, dir).await?);
     keys.retain(|key| is_unlisted(state, *key, broker));
     let named = keys.iter().map(|key| (key.to_string(), key.partition()));
     Ok(named.collect())
@@ -69,12 +76,12 @@ fn is_placed(state: &MetaState, key: SegmentKey, broker: BrokerId) -> bool {
 
 /// At the first start after recovery `n`, moves the unlisted replicas to `@unlisted-{n}`, and takes
 /// back those that an earlier recovery set aside and this one lists.
-pub(super) async fn set_aside(
-    fs: &dyn FileSystem,
-    dir: &Path,
+pub(super) async fn set_aside<F: FileSystem>(
+    disk: &Disk<F>,
     state: &MetaState,
     broker: Option<BrokerId>,
-) -> io::Result<()> {
+) -> Result<(), ReplicaError> {
+    let (fs, dir) = (&*disk.fs, &*disk.config.data_dir);
     let Some(recovery) = &state.lineage().recovery else {
         return Ok(());
     };
@@ -85,7 +92,13 @@ pub(super) async fn set_aside(
     }
     let (mut unlisted, mut listed) = (Vec::new(), Vec::new());
     if let Some(broker) = broker {
-        unlisted = unlisted_replicas(fs, dir, state, broker).await?;
+        let is_chosen = |key| is_unlisted(state, key, broker);
+        Box::pin(unstage_offline(disk, is_chosen)).await?;
+        let keys = keys_in(fs, dir).await?.into_iter();
+        unlisted.extend(
+            keys.filter(|key| is_chosen(*key))
+                .map(|key| key.to_string()),
+        );
         for earlier in (1..recovery.number).flat_map(|n| set_aside_dirs(dir, n)) {
             let keys = keys_in(fs, &earlier).await?.into_iter();
             let placed = keys.filter(|key| is_placed(state, *key, broker));
@@ -94,7 +107,7 @@ pub(super) async fn set_aside(
     }
     let moved = async {
         create_dir_durably(fs, &temporary).await?;
-        for (name, _) in &unlisted {
+        for name in &unlisted {
             fs.rename(&dir.join(name), &temporary.join(name)).await?;
         }
         for (earlier, name) in &listed {
@@ -112,7 +125,7 @@ pub(super) async fn set_aside(
     if let Err(error) = moved.await
         && !(unlisted.is_empty() && listed.is_empty())
     {
-        return Err(error);
+        return Err(error.into());
     }
     if !unlisted.is_empty() {
         tracing::warn!(
@@ -165,25 +178,32 @@ async fn log_bytes(fs: &dyn FileSystem, replica: &Path) -> io::Result<u64> {
 ///
 /// # Errors
 /// Any I/O error. The call is safe to repeat.
-pub async fn set_aside_unassigned(
-    fs: &dyn FileSystem,
+pub async fn set_aside_unassigned<F: FileSystem>(
+    fs: &Arc<F>,
     dir: &Path,
     state: &MetaState,
     broker: BrokerId,
     pending: Pending,
 ) -> io::Result<()> {
-    let mut keys = keys_in(fs, dir).await?;
     let deleted: BTreeSet<_> = state.deleted().map(|(id, _)| id).collect();
-    keys.retain(|key| !deleted.contains(&key.partition().topic));
+    let mut assigned = BTreeSet::new();
     for (id, chain) in partitions(state) {
         let written = state.archive(id).and_then(|a| a.pending.as_ref());
         let segments = (chain.chain().map(|link| link.segment))
             .chain(state.archived(id).map(|sealed| &sealed.segment))
             .chain(written.filter(|_| pending == Pending::Keep));
         for segment in segments.filter(|segment| segment.replicas.contains(broker)) {
-            keys.remove(&SegmentKey::of(id, segment));
+            assigned.insert(SegmentKey::of(id, segment));
         }
     }
+    let is_chosen =
+        |key: SegmentKey| !deleted.contains(&key.partition().topic) && !assigned.contains(&key);
+    let disk = Disk::new(Arc::clone(fs), Arc::new(SystemClock), WalConfig::new(dir));
+    let unstaged = Box::pin(unstage_offline(&disk, is_chosen)).await;
+    unstaged.map_err(io::Error::other)?;
+    let fs = &**fs;
+    let mut keys = keys_in(fs, dir).await?;
+    keys.retain(|key| is_chosen(*key));
     if keys.is_empty() {
         return Ok(());
     }
@@ -229,12 +249,4 @@ async fn keys_in(fs: &dyn FileSystem, dir: &Path) -> io::Result<BTreeSet<Segment
     let entries = list(fs, dir).await?;
     let names = entries.iter().filter_map(|entry| entry.name.to_str());
     Ok(names.filter_map(SegmentKey::parse).collect())
-}
-
-/// A missing directory has no entries.
-async fn list(fs: &dyn FileSystem, dir: &Path) -> io::Result<Vec<DirEntry>> {
-    match fs.list_dir(dir).await {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
-        entries => entries,
-    }
 }

@@ -69,7 +69,7 @@ impl<F: FileSystem> Repair<F> {
                 open.extend(self.unsealed(id, from));
                 tokio::task::consume_budget().await;
             }
-            Box::pin(self.store.seal(open.into_iter())).await;
+            Box::pin(self.store.seal_after_bursts(open)).await;
         }
     }
 

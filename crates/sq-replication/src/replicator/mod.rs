@@ -43,6 +43,7 @@ use crate::model::slow::Stage;
 use crate::peer::{Handler, Lane, PeerError};
 use crate::replica::Store;
 use crate::replica::driver::Driver;
+use crate::replica::staging::StagingLimits;
 use crate::repoll::repolling;
 use registry::Registry;
 use repair::Repair;
@@ -68,6 +69,12 @@ pub struct ReplicatorConfig {
     pub balance_bytes_per_second: u64,
     #[doc(hidden)]
     pub slow_threshold: Duration,
+    /// The memory for the entries of replicas that have no files yet. With 0, all get them at once.
+    #[doc(hidden)]
+    pub staging_bytes: u64,
+    /// Up to this rate, new replicas get their files at once.
+    #[doc(hidden)]
+    pub direct_creations_per_second: u32,
     /// The scrub rate and the pause between passes; `None` disables the scrub.
     pub scrub: Option<(NonZeroU64, Duration)>,
 }
@@ -82,6 +89,8 @@ impl ReplicatorConfig {
             repair_bytes_per_second: 64 << 20,
             balance_bytes_per_second: 32 << 20,
             slow_threshold: Duration::from_millis(20),
+            staging_bytes: 64 << 20,
+            direct_creations_per_second: 16,
             scrub: None,
         }
     }
@@ -126,16 +135,19 @@ impl<F: FileSystem> Replicator<F> {
     ) -> Result<Self, ReplicaError> {
         let state = cluster.state();
         let returning = (!config.first_start).then(|| cluster.id());
-        let store = Arc::new(
-            Box::pin(Store::open(
-                fs,
-                Arc::clone(&clock),
-                config.wal.clone(),
-                &state,
-                returning,
-            ))
-            .await?,
+        let opening = Store::open(
+            fs,
+            Arc::clone(&clock),
+            config.wal.clone(),
+            &state,
+            returning,
         );
+        let mut store = Box::pin(opening).await?;
+        store.staging_limits = StagingLimits {
+            bytes: config.staging_bytes,
+            direct_per_second: config.direct_creations_per_second,
+        };
+        let store = Arc::new(store);
         let (driver, task) = Driver::new(store.clone(), cluster.writes());
         let context = Arc::new(Context::new(
             cluster,
@@ -263,6 +275,7 @@ impl<F: FileSystem> Replicator<F> {
             repair.collect_garbage(std::mem::replace(&mut has_run, true))
         });
         self.spawn("replica_sealing", &repair, Repair::seal_replicas);
+        self.spawn("replica_unstaging", &self.store, Store::run_unstaging);
         self.spawn("replica_markers", &repair, Repair::mark_idle_replicas);
         self.spawn("replica_scrub", &repair, Repair::scrub);
     }

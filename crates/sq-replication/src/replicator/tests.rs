@@ -77,6 +77,7 @@ async fn start(partitions: u32, least: usize) -> Vec<TestBroker> {
         let fs = Arc::new(InMemoryFileSystem::with_clock(1, clock.clone()));
         let mut config = ReplicatorConfig::new(WalConfig::new("/data"), true);
         config.wal.segment_ids = SegmentIds::seeded(host as u64);
+        config.staging_bytes = 0;
         let node = Node::new(clock.clone(), 1);
         let replicator =
             Replicator::open(fs.clone(), clock, world.node(host).clone(), node, config)

@@ -22,6 +22,7 @@ use sq_meta::BrokerId;
 use sq_roll::{Event, SegmentId};
 use tokio::sync::oneshot;
 
+use super::snapshots::{Due, LAZY_INTERVAL};
 use super::{Completion, Leader, Stream};
 use crate::context::BACKLOG_TIMEOUT;
 use crate::log::api::{AppendError, LogError};
@@ -32,8 +33,6 @@ use crate::model::messages::{Append, Call, Prepare, ReplicaError};
 use crate::peer::Ticket;
 use crate::replica::envelope::stored_bytes;
 
-/// Committed bytes between state snapshots: about the most that a failover replays.
-pub(super) const SNAPSHOT_INTERVAL_BYTES: u64 = 8 << 20;
 /// An append message takes no more entries beyond this size, so that slow links show progress.
 const MESSAGE_BYTES: u64 = 512 << 10;
 /// A follower is evicted after this long behind the leader's copy with no progress anywhere.
@@ -259,7 +258,6 @@ impl Leader {
             self.log.machine.apply(&proposal.entry);
             bytes += stored_bytes(&proposal.entry);
         }
-        self.until_snapshot_bytes = self.until_snapshot_bytes.saturating_sub(bytes);
         self.log.written.lock().add(self.committed_at, bytes);
         self.log.publish(|view| view.status.high_watermark = end);
         let originals = self
@@ -276,8 +274,10 @@ impl Leader {
             history.acknowledged(now);
             history.seen(now, self.active.id());
         }
-        if self.until_snapshot_bytes == 0 {
-            self.store_snapshot(None);
+        match self.snapshots.committed(self.committed_at, bytes) {
+            Some(Due::Required) => self.store_snapshot(None),
+            Some(Due::Lazy) => self.store_lazy_snapshot(),
+            None => {}
         }
     }
 
@@ -347,12 +347,27 @@ impl Leader {
         }
     }
 
+    fn store_lazy_snapshot(&mut self) {
+        let prepare = Prepare {
+            is_lazy: true,
+            ..self.prepare_call()
+        };
+        self.snapshots
+            .stored(Due::Lazy, prepare.snapshot.state.len());
+        let (context, location) = (self.context.clone(), &self.active.location);
+        let replies = context.broadcast(&location.replicas, location.key, &Call::Prepare(prepare));
+        let replies = join_all(replies.into_iter().map(|(_, reply)| reply));
+        self.calls.push(Box::pin(async move {
+            context.within(LAZY_INTERVAL, replies).await;
+            None
+        }));
+    }
+
     /// Stores the committed state on every broker that a failover may ask for it.
     pub(super) fn store_snapshot(&mut self, reply: Option<oneshot::Sender<Result<(), LogError>>>) {
         let prepare = self.prepare_call();
-        // Large states are stored less often, to keep them a small share of the traffic.
-        self.until_snapshot_bytes =
-            SNAPSHOT_INTERVAL_BYTES.max(16 * prepare.snapshot.state.len() as u64);
+        self.snapshots
+            .stored(Due::Required, prepare.snapshot.state.len());
         let call = Call::Prepare(prepare);
         let successor = self
             .successor

@@ -13,6 +13,7 @@ mod acks;
 mod admission;
 mod append;
 mod roll;
+mod snapshots;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -113,8 +114,7 @@ pub(super) struct Leader {
     /// Entries below `sent` and the high watermark `announced` have gone to the replicas.
     sent: u64,
     announced: u64,
-    /// Committed bytes left until the next periodic state snapshot.
-    until_snapshot_bytes: u64,
+    snapshots: snapshots::Schedule,
     /// Health has changed since the last append.
     needs_review: bool,
     /// The next leader, and when to stop waiting for appends in flight.
@@ -178,7 +178,7 @@ impl Leader {
             duplicates: Vec::new(),
             sent: start.next,
             announced: start.base,
-            until_snapshot_bytes: append::SNAPSHOT_INTERVAL_BYTES,
+            snapshots: snapshots::Schedule::new(chain.active.segment.id.0),
             needs_review: true,
             transfer: None,
             resigned: false,

@@ -287,6 +287,7 @@ impl Leader {
         let call = Call::Prepare(Prepare {
             segment_bytes: size,
             background: size.is_some() && matches!(trigger, Trigger::Age | Trigger::Seal),
+            is_urgent: trigger == Trigger::Failure,
             ..self.prepare_call()
         });
         let (replicas, key) = (&segment.replicas, self.key(successor.segment));

@@ -23,7 +23,12 @@ struct Cost {
 }
 
 impl Wide {
+    /// Every replica gets its files at once.
     async fn start(partitions: u32) -> Self {
+        Self::with_staging(partitions, 0).await
+    }
+
+    async fn with_staging(partitions: u32, staging_bytes: u64) -> Self {
         let mut world = World::of(3).await;
         let (topic, name) = (TopicId::from_random(1), TopicName::new("t").unwrap());
         let mut brokers = Vec::new();
@@ -31,6 +36,7 @@ impl Wide {
             let (fs, clock) = (Arc::new(world.disk(host).await), Arc::new(SystemClock));
             let mut config = ReplicatorConfig::new(WalConfig::new("/data/@segments"), true);
             config.wal.segment_ids = SegmentIds::seeded(host as u64);
+            config.staging_bytes = staging_bytes;
             let (cluster, node) = (world.node(host).clone(), Node::new(clock.clone(), 1));
             let replicator = Replicator::open(fs.clone(), clock, cluster, node, config);
             let replicator = replicator.await.unwrap();
@@ -177,4 +183,35 @@ async fn a_hung_tail_copy_still_fails_its_broker() {
     wide.world.kill(0).await;
     pass(13).await;
     assert!(wide.brokers.iter().any(|broker| healthy(broker) == 1));
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_partitions_of_a_failed_broker_share_their_syncs() {
+    const SYNCS: [OpKind; 3] = [OpKind::SyncData, OpKind::SyncAll, OpKind::SyncDir];
+    let count = sq_sim::test_scale(100, 1000);
+    // The leader, and a follower.
+    for victim in [0, 2] {
+        let mut wide = Wide::with_staging(count, 1 << 20).await;
+        let all = 0..count as usize;
+        join_all(all.clone().map(|n| Wide::produce(&wide.brokers, n))).await;
+        drop(wide.brokers.remove(victim));
+        wide.world.kill(victim).await;
+        let fs = &wide.brokers[1].fs;
+        fs.take_trace();
+        fs.inject(Fault::delay(Duration::from_millis(2)).on(&SYNCS));
+        join_all(all.clone().map(|n| Wide::produce(&wide.brokers, n))).await;
+        let syncs = fs
+            .take_trace()
+            .into_iter()
+            .filter(|op| SYNCS.contains(&op.kind))
+            .count();
+        assert!(syncs < 2 * all.len(), "{syncs} without broker {victim}");
+        for n in all {
+            let mut logs = wide.brokers.iter().map(|broker| &broker.logs[n]);
+            let log = logs.find(|log| log.status().role == Role::Leader).unwrap();
+            for offset in 0..2 {
+                assert_eq!(log.read(offset, 1).await.unwrap()[0].payload, "record");
+            }
+        }
+    }
 }

@@ -1,0 +1,284 @@
+//! The staging log holds the entries of replicas that have no files yet, so that a burst of new
+//! replicas shares its syncs. A **replica** uses it in four steps:
+//!
+//! 1. Stage. Its appends are synced here and kept in memory, where reads and fences find them.
+//! 2. Register. Before its first append is confirmed, the **catalog** records that it exists.
+//! 3. Unstage. Later, its entries are copied to its own files. Its directory has a marker until
+//!    the copy is durable.
+//! 4. Release. A record here voids its entries. Only then do appends go to its files.
+//!
+//! Invariant: a replica's files hold all of it if they exist without the marker. Otherwise this log
+//! does, or else the replica counts as damaged.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::ops::Range;
+use std::path::Path;
+
+use bytes::{Buf, Bytes};
+use prost::Message;
+use sq_meta::SegmentId;
+use sq_sim::FileSystem;
+use sq_storage::frame::Frame;
+use sq_storage::wal::segment::{SEGMENT_HEADER_LEN, SegmentName};
+
+use super::disk::{CATALOG, Disk, list};
+use super::envelope::stored_bytes;
+use super::shared_log::{SharedLog, State, log_bytes, replay, rewrite};
+use crate::model::entry::Entry;
+use crate::model::messages::{Append, ReplicaError};
+use crate::model::segment::SegmentKey;
+
+/// The log's directory within the catalog's.
+const PARTITION: u32 = 1;
+/// The memory of an entry, besides its payload.
+const ENTRY_OVERHEAD_BYTES: u64 = 256;
+/// A replica that grows beyond this gets its files at once.
+const MAX_REPLICA_BYTES: u64 = 1 << 20;
+/// The log is rewritten once it exceeds four times its live contents by this much.
+const COMPACTION_SLACK_BYTES: u64 = 4 << 20;
+
+/// When new replicas are staged. By default, none is.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct StagingLimits {
+    /// The memory of all staged entries.
+    pub(crate) bytes: u64,
+    /// Up to this rate, new replicas get their files at once.
+    pub(crate) direct_per_second: u32,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct Record {
+    #[prost(message, required, tag = "1")]
+    key: SegmentKey,
+    /// `None` releases the replica. Entries that start at the base replace all earlier ones.
+    #[prost(message, optional, tag = "2")]
+    append: Option<Append>,
+    #[prost(bool, tag = "3")]
+    is_damaged: bool,
+}
+
+#[derive(Clone, Debug, Default)]
+pub(super) struct Staged {
+    /// All its appends as one.
+    pub(super) append: Append,
+    /// Entries may be missing, between these or after them.
+    pub(super) is_damaged: bool,
+    memory_bytes: u64,
+}
+
+impl Staged {
+    pub(super) fn end(&self) -> u64 {
+        self.append
+            .entries
+            .last()
+            .map_or(self.append.base, Entry::end)
+    }
+
+    /// The size that its file will have.
+    pub(super) fn file_bytes(&self) -> u64 {
+        SEGMENT_HEADER_LEN as u64 + self.append.entries.iter().map(stored_bytes).sum::<u64>()
+    }
+}
+
+fn memory_bytes(entry: &Entry) -> u64 {
+    entry.payload.len() as u64 + ENTRY_OVERHEAD_BYTES
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Contents {
+    replicas: BTreeMap<SegmentKey, Staged>,
+    /// Includes the entries that are being written.
+    memory_bytes: u64,
+}
+
+impl Contents {
+    fn remove(&mut self, key: SegmentKey) {
+        self.memory_bytes -= self.replicas.remove(&key).map_or(0, |s| s.memory_bytes);
+    }
+
+    fn records(&self) -> Vec<Record> {
+        let records = self.replicas.iter().map(|(key, staged)| Record {
+            key: *key,
+            append: Some(staged.append.clone()),
+            is_damaged: staged.is_damaged,
+        });
+        records.collect()
+    }
+}
+
+impl State for Contents {
+    type Record = Record;
+
+    fn apply(&mut self, record: Record) {
+        let Some(append) = record.append else {
+            return self.remove(record.key);
+        };
+        if append.entries.first().map(|first| first.offset) == Some(append.base) {
+            self.remove(record.key);
+        }
+        let staged = self.replicas.entry(record.key).or_default();
+        let entries = std::mem::take(&mut staged.append.entries);
+        staged.append = Append { entries, ..append };
+        staged.is_damaged |= record.is_damaged;
+        for mut entry in append.entries {
+            if entry.offset >= staged.end() {
+                staged.is_damaged |= entry.offset > staged.end();
+                staged.memory_bytes += memory_bytes(&entry);
+                self.memory_bytes += memory_bytes(&entry);
+                // A copy, so that the connection's read buffer is not pinned.
+                entry.payload = Bytes::copy_from_slice(&entry.payload);
+                staged.append.entries.push(entry);
+            }
+        }
+    }
+}
+
+pub(super) type Staging<F> = SharedLog<F, Contents>;
+
+impl<F: FileSystem> Staging<F> {
+    /// Loads the log. Its files are created by the first write.
+    pub(super) async fn open(disk: &Disk<F>) -> Result<Self, ReplicaError> {
+        let writer = disk
+            .open_shared(PARTITION, disk.config.reserve.clone())
+            .await?;
+        let mut contents = Contents::default();
+        let visit = |record| match record {
+            Some(record) => contents.apply(record),
+            // The lost records may have been those of any replica.
+            None => contents
+                .replicas
+                .values_mut()
+                .for_each(|s| s.is_damaged = true),
+        };
+        replay(&writer, visit).await?;
+        let staging = Self::new(writer, contents);
+        for key in staging.keys() {
+            if disk.has_complete_files(key).await? {
+                staging.forget(key);
+            }
+        }
+        Ok(staging)
+    }
+
+    pub(super) fn keys(&self) -> Vec<SegmentKey> {
+        self.contents.lock().replicas.keys().copied().collect()
+    }
+
+    /// The intact replicas, largest first.
+    pub(super) fn keys_by_size(&self) -> Vec<SegmentKey> {
+        let contents = self.contents.lock();
+        let intact = contents.replicas.iter().filter(|(_, s)| !s.is_damaged);
+        let mut sized: Vec<_> = intact.map(|(key, s)| (s.memory_bytes, *key)).collect();
+        drop(contents);
+        sized.sort_unstable();
+        sized.into_iter().rev().map(|(_, key)| key).collect()
+    }
+
+    pub(super) fn memory_bytes(&self) -> u64 {
+        self.contents.lock().memory_bytes
+    }
+
+    /// `None` unless the replica is staged. Ask before its files: it has those before it leaves.
+    pub(super) fn with<T>(&self, key: SegmentKey, read: impl FnOnce(&Staged) -> T) -> Option<T> {
+        self.contents.lock().replicas.get(&key).map(read)
+    }
+
+    /// Makes the entries durable, or returns `false` if there is no room for them.
+    pub(super) async fn append(
+        &self,
+        key: SegmentKey,
+        append: Append,
+        limit_bytes: u64,
+    ) -> Result<bool, ReplicaError> {
+        let bytes: u64 = append.entries.iter().map(memory_bytes).sum();
+        {
+            let mut contents = self.contents.lock();
+            let own = contents.replicas.get(&key).map_or(0, |s| s.memory_bytes);
+            if own + bytes > MAX_REPLICA_BYTES || contents.memory_bytes + bytes > limit_bytes {
+                return Ok(false);
+            }
+            contents.memory_bytes += bytes;
+        }
+        let record = Record {
+            key,
+            append: Some(append),
+            is_damaged: false,
+        };
+        let written = self.write(record).await;
+        self.contents.lock().memory_bytes -= bytes;
+        written.map(|()| true)
+    }
+
+    /// Voids the entries of a replica whose files are complete. After an error, it must not grow.
+    pub(super) async fn release(&self, key: SegmentKey) -> Result<(), ReplicaError> {
+        let record = Record {
+            key,
+            ..Record::default()
+        };
+        self.write(record).await.inspect_err(|_| self.forget(key))
+    }
+
+    /// Not logged: a restart finds the replica's files, or garbage collection removes it again.
+    pub(super) fn forget(&self, key: SegmentKey) {
+        self.contents.lock().remove(key);
+    }
+
+    /// Rewrites the log if most of it is obsolete, and writes a sync marker.
+    pub(super) async fn maintain(&self, disk: &Disk<F>) -> Result<(), ReplicaError> {
+        let removal = {
+            let writer = &mut *self.writer.lock().await;
+            let most_bytes = match self.memory_bytes() {
+                0 => 0,
+                _ if disk.is_full() => u64::MAX,
+                live => 4 * live + COMPACTION_SLACK_BYTES,
+            };
+            let has_records = writer.reader().start_offset() < writer.next_offset();
+            if has_records && log_bytes(writer) > most_bytes {
+                let records = self.contents.lock().records();
+                writer.allow_writes();
+                rewrite(writer, records).await?;
+            }
+            writer.mark().await?;
+            writer.removal()
+        };
+        Ok(removal.run().await?)
+    }
+}
+
+/// The replicas that are staged in the store at `dir`, as far as its log is readable. Writes nothing.
+pub(super) async fn staged_keys(fs: &dyn FileSystem, dir: &Path) -> io::Result<Vec<SegmentKey>> {
+    let (dir, mut contents) = (
+        dir.join(CATALOG).join(PARTITION.to_string()),
+        Contents::default(),
+    );
+    let mut files = list(fs, &dir).await?;
+    files.retain(|file| SegmentName::parse(&file.name).is_some());
+    files.sort_by(|a, b| a.name.cmp(&b.name));
+    for file in files {
+        let file = fs.open_read_only(&dir.join(file.name)).await?;
+        let bytes = file.read_at(0, usize::MAX).await?;
+        records_in(bytes).for_each(|record| contents.apply(record));
+    }
+    Ok(contents.replicas.into_keys().collect())
+}
+
+/// The offsets, from the segment's base, that one file of a staging log holds of a segment.
+pub fn staged_offsets(file: Bytes, segment: SegmentId) -> Vec<Range<u64>> {
+    let records = records_in(file).filter(|record| record.key.id == segment.0);
+    let mut offsets = Vec::new();
+    for Append { base, entries, .. } in records.filter_map(|record| record.append) {
+        offsets.extend(entries.iter().map(|e| e.offset - base..e.end() - base));
+    }
+    offsets
+}
+
+/// The records of a file, up to the first unreadable one.
+fn records_in(mut file: Bytes) -> impl Iterator<Item = Record> {
+    file.advance(SEGMENT_HEADER_LEN.min(file.len()));
+    std::iter::from_fn(move || {
+        let frame = Frame::decode(&file).ok()?;
+        file.advance(frame.encoded_len());
+        Record::decode(frame.body).ok()
+    })
+}
