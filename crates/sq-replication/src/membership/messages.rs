@@ -72,8 +72,8 @@ pub(super) struct Heartbeat {
     pub(super) stalled: bool,
     #[prost(message, optional, tag = "4")]
     pub(super) usage: Option<Usage>,
-    #[prost(message, optional, tag = "5")]
-    pub(super) timings: Option<Timings>,
+    #[prost(message, optional, boxed, tag = "5")]
+    pub(super) timings: Option<Box<Timings>>,
 }
 
 #[derive(Clone, Message)]

@@ -66,7 +66,7 @@ impl<F: FileSystem> Handler for Service<F> {
             self.cluster
                 .detect(|detector| detector.heartbeat(from, heartbeat.stopping, heartbeat.stalled));
             let usage = heartbeat.usage.map(|usage| (from.0, usage));
-            let timings = heartbeat.timings.clone().map(|timings| (from, timings));
+            let timings = heartbeat.timings.clone().map(|timings| (from, *timings));
             let mut reports = self.cluster.inner.usage.lock();
             reports.last.extend(usage);
             reports.timings.reported.extend(timings);

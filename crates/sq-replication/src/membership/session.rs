@@ -53,7 +53,7 @@ impl<F: FileSystem> Service<F> {
         let (mut known_version, mut failures) = (0, 0);
         loop {
             let (sent, usage) = (cluster.clock().now(), cluster.inner.usage.lock().own);
-            let timings = Some(cluster.inner.usage.lock().timings.own.clone());
+            let timings = Some(Box::new(cluster.inner.usage.lock().timings.own.clone()));
             match cluster
                 .ask(
                     controller,

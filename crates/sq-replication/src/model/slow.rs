@@ -148,6 +148,8 @@ pub(crate) struct Sample {
     pub(crate) incarnation: u64,
     pub(crate) timings: Timings,
     pub(crate) write_bytes_per_second: u64,
+    /// Whether its tasks have recently queued for the CPU.
+    pub(crate) is_busy: bool,
 }
 
 impl Sample {
@@ -238,7 +240,14 @@ impl Judge {
             };
             self.observe(delay, others_us, lateness(delay, others_us));
         }
-        for delay in late {
+        let is_overloaded = 2 * samples.values().filter(|s| s.is_busy).count() > samples.len();
+        // Round trips then measure run queues, and taking out the longest would only lower the capacity.
+        let is_queueing = |delay: &Delay| {
+            is_overloaded
+                && delay.link_us > delay.disk_us
+                && samples.get(&delay.broker).is_some_and(|own| own.is_busy)
+        };
+        for delay in late.iter().filter(|delay| !is_queueing(delay)) {
             let history = self.histories.get(&delay.broker);
             let stage = history.map_or(Stage::Normal, History::stage);
             if stage >= Stage::Slow

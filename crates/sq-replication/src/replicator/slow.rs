@@ -15,6 +15,8 @@ use crate::model::usage::Usage;
 
 /// The load of copying a replica, which the reported write rate leaves out: twice the default rate.
 const COPY_BYTES_PER_SECOND: u64 = 128 << 20;
+/// As long as the window in which a broker is judged.
+const RECENTLY_BUSY: Duration = Duration::from_secs(8);
 
 pub(super) async fn find_slow_brokers(context: Arc<Context>, threshold: Duration) {
     let (cluster, mut judge) = (&context.cluster, None);
@@ -84,6 +86,7 @@ fn samples(cluster: &Cluster) -> BTreeMap<BrokerId, Sample> {
             incarnation: state.broker(id)?.incarnation,
             timings,
             write_bytes_per_second: usage.get(&id).map_or(0, load),
+            is_busy: cluster.since_busy(id) < RECENTLY_BUSY,
         };
         Some((id, sample))
     });

@@ -174,3 +174,13 @@ fn a_slow_link_moves_the_leader_only_if_no_follower_can_stand_in() {
         );
     }
 }
+
+#[test]
+fn overload_of_most_brokers_excuses_round_trips_but_not_a_disk() {
+    for (busy, disk_ms, slow) in [(0..3, 1, 0), (0..1, 1, 1), (1..4, 1, 1), (0..4, 900, 1)] {
+        let mut lab = Lab::new("----");
+        busy.for_each(|id| lab.sample(id).is_busy = true);
+        lab.links(400, |_, to| to == 0).disk(0, disk_ms);
+        assert_eq!(lab.pass(20).len(), slow);
+    }
+}
