@@ -41,7 +41,6 @@ transaction.log_partitions = 1
 remote.upload_interval_ms = 1000
 remote.manifest_interval_ms = 500
 remote.delete_delay_ms = 2000
-mirror.quiet_ms = 0
 """
 
 
@@ -253,11 +252,13 @@ def upgrade_tiered(commit: str, controller_first: bool, options: argparse.Namesp
     released, level = releases.binary(options.releases, commit), releases.LEVELS[commit]
     ledger, bucket = Ledger(), directory / "bucket"
     config = f'{TIERING}remote.url = "{bucket}"\n'
+    has_features = level >= SHARE_GROUP_LEVEL
+    config += "mirror.quiet_ms = 0\n" if has_features else ""
     with (
         closing(Brokers(released, directory / "upgraded", config)) as cluster,
         closing(Brokers(released, directory / "source", standalone=True)) as source,
     ):
-        features, has_features = Features(cluster, source), level >= SHARE_GROUP_LEVEL
+        features = Features(cluster, source)
         cluster.form(options.nodes)
         for topic, settings in TOPICS.items():
             cluster.create(topic, len(tiered.PARTITIONS), *settings)
