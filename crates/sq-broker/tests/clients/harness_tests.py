@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Tests the queue of `process_tests.py`, and that a broker's panic fails a test."""
+"""Tests the queue of `process_tests.py`, that a broker's panic fails a test, and the checks of `soak.py`."""
 
 import contextlib
 import io
@@ -13,10 +13,13 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
+from endurance import incidents, levels
+from endurance.ledger import Ledger
+from endurance.report import Report
 from process_tests import DEPLOY, HEAVY, LIGHT, SUITES
 from suite.broker import Broker, BrokerFailed
 from suite.checks import TIMEOUT, wait_until
-from suite.clients import HERE
+from suite.clients import HERE, ROOT
 from suite.cluster import Cluster
 from suite.deployment import Deployment
 from suite.dev_cluster import DevCluster
@@ -165,6 +168,69 @@ def test_panic_under_sq_dev(sq: Path, directory: Path) -> None:
         check_stop_fails(cluster)
     finally:
         cluster.discard()
+
+
+def soak_failures(check: Callable[[Report], object]) -> str:
+    report = Report()
+    with contextlib.redirect_stdout(io.StringIO()):
+        check(report)
+    return "\n".join(report.failures())
+
+
+def test_soak_records(_sq: Path, _directory: Path) -> None:
+    def read(log: str, report: Report) -> None:
+        """Each word of `log` names a record and its offset."""
+        ledger, partition = Ledger(report), ("topic", 0)
+        values = {name: ledger.link(partition) for name in "abc"} | {"u": ledger.unordered(partition)}
+        values |= {"x": ledger.link(partition, pending={}), "d": values["b"][:-1]}
+        for word in log.split():
+            ledger.read(partition, int(word[1]), values[word[0]])
+        ledger.check_end()
+
+    for log in ("a0 b1 c2 u3", "u0 a1 b2 a1 b2 u3 c5"):
+        assert not soak_failures(partial(read, log)), log
+    wrong = {
+        "b1 c2 u3": "a lost",
+        "a0 c2 u3": "a lost",
+        "a0 b1 b2 c3 u4": "repeated",
+        "a0 b1 c1 u2": "at offset 1",
+        "a0 b1 u2": "never read",
+        "a0 b1 c2": "never read",
+        "a0 b1 c2 u3 x4": "an aborted record was read",
+        "a0 d1 c2 u3": "damaged",
+    }
+    for log, failure in wrong.items():
+        assert failure in soak_failures(partial(read, log)), log
+    assert "two acceptances" in soak_failures(lambda report: list(map(Ledger(report).confirm_accepted, (1, 2, 1))))
+
+
+def test_soak_levels(_sq: Path, _directory: Path) -> None:
+    def judge(name: str, *cycles: list[float]) -> str:
+        lowest = [levels.lowest([{(name, "all"): value} for value in cycle]) for cycle in cycles]
+        return soak_failures(partial(levels.judge, lowest))
+
+    for name in levels.TOLERANCES:
+        assert not judge(name, [100], [1000], [9000, 0, 1000]), name
+        assert "grew" in judge(name, [1000], [2000], [7000 if name in (levels.P50, levels.P99) else 3000]), name
+        assert "not measured" in judge(name, [0], [0], [0]), name
+
+
+def test_soak_incidents(_sq: Path, _directory: Path) -> None:
+    source = "".join(path.read_text() for path in (ROOT / "crates/sq-replication/src").rglob("*.rs"))
+    for message in incidents.MESSAGES.values():
+        assert f'{message}"' in source, f"the brokers no longer log {message!r}"
+    faults = None, incidents.Fault(2, is_controller=False), incidents.Fault(3, is_controller=True)
+    explained = {
+        (incidents.DOWN, "controller=1 alive=[1, 3, 4] stopping=[]"): [False, True, False],
+        (incidents.EVICTION, "broker=3 error=127.0.0.1:2"): [False, False, True],
+        (incidents.FAILOVER, "partitions=7"): [False, True, True],
+        (incidents.EXPIRY, ""): [False, False, True],
+        (incidents.STALL, ""): [False, False, False],
+    }
+    for (kind, fields), expected in explained.items():
+        (incident,) = incidents.find(1, f"{incidents.MESSAGES[kind]} {fields}")
+        assert list(map(incident.is_explained_by, faults)) == expected, incident
+    assert not list(incidents.find(1, "rebalancing leaders partitions=64"))
 
 
 def main() -> int:

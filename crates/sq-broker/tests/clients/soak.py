@@ -1,132 +1,279 @@
 #!/usr/bin/env python3
-"""Runs a cluster through rolls, retention, compaction, transactions and restarts. Its resource use must level off."""
+"""Runs every feature at once on a secured cluster, through overload, kills and a rolling restart. See README.md."""
 
 import argparse
-import re
+import logging
+import os
+import signal
 import sys
 import time
-from collections import Counter
-from contextlib import closing
+from collections.abc import Iterator
+from contextlib import ExitStack, closing, contextmanager
 from functools import partial
 from pathlib import Path
 
-from endurance import levels
-from endurance.workload import COMPACTED, PARTITIONS, PLAIN, TRANSACTIONAL, Workload
-from scenarios.stage import Stage
-from suite import wire
+from endurance import levels, monitor, overload, workload
+from endurance.incidents import ELECTION, FAILOVER, FAILURE_ROLL, Fault
+from endurance.report import Report
+from endurance.servers import BROKERS, RETENTION_CHECKS, Brokers, modelled_disk
 from suite.checks import TIMEOUT, CheckFailed
-from suite.clients import TOOLS
+from suite.clients import ROOT, TOOLS
 from suite.cluster import Cluster
 from suite.jobs import run_job
+from suite.s3 import S3Server
 
-BROKERS = 4
-# A restart would hide a leak. Broker 1 is spared because it starts as the controller, which does the most work.
-SPARED, RESTARTED = 1, (2, 3, 4)
-JUDGED_FROM_MINUTES = 10
-DOWN_SECONDS = 3
-# At their default sizes, the tail cache and the journal could still be filling at the end, and look like leaks.
-CONFIG = """
-limits.tail_cache_bytes = "1MiB"
-journal.max_bytes = "16MiB"
-retention_check_interval_ms = 1000
-http.listen = "127.0.0.1:0"
-"""
-COUNTERS = {"rolls": "sq_rolls_total", "compaction passes": "sq_compaction_passes_total"}
+# Each cycle kills one of the others. Broker 1 starts as the controller, which does the most work.
+SPARED, *KILLED = BROKERS
+# Parts of the run's length. The controller's outage and the rolling restart take what the cycles leave.
+CYCLE, OVERLOAD, OUTAGE = 1 / 4, 1 / 40, 1 / 8
+DOWN_SECONDS, MIN_OVERLOAD_SECONDS, MAX_OVERLOAD_SECONDS = 3, 4, 45
+# Longer than `cluster.repair_delay_ms`.
+MAX_OUTAGE_SECONDS = 40
+JUDGED_FROM_MINUTES, SAMPLES, SAMPLE_SECONDS = 10, 6, 10
+# The incidents after a kill show that the run would also notice those without a fault.
+WORK = (*workload.WORK, *overload.WORK, *monitor.WORK, "deleted objects", FAILOVER, FAILURE_ROLL, ELECTION)
+SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 
-class Soak(Stage):
-    def __init__(self, sq: Path, directory: Path, minutes: float) -> None:
-        super().__init__(sq, directory, BROKERS, CONFIG, steady=False)
-        assert isinstance(self.brokers, Cluster)
-        self.cluster, self.seconds = self.brokers, 60 * minutes
-        self.events: Counter[str] = Counter()
+def idle_seconds() -> float:
+    """For each core of the machine."""
+    idle, waiting = map(int, Path("/proc/stat").read_text().split()[4:6])
+    return (idle + waiting) / os.sysconf("SC_CLK_TCK") / (os.cpu_count() or 1)
 
-    def create_topics(self) -> None:
-        # Longer than a consumer pauses for a restart, and short enough to level off within the first third.
-        kept_seconds = int(min(60, max(20, self.seconds / 10)))
-        topics = {
-            PLAIN: {"retention.ms": f"{kept_seconds}s"},
-            TRANSACTIONAL: {"retention.bytes": f"{4 * kept_seconds}KiB"},
-            COMPACTED: {"cleanup.policy": "compact", "max.compaction.lag.ms": "10s", "delete.retention.ms": "10s"},
+
+class Soak:
+    def __init__(self, options: argparse.Namespace, directory: Path, report: Report, cleanup: ExitStack) -> None:
+        self.report, self.seconds, self.started = report, 60 * options.minutes, time.monotonic()
+        self.partitions, self.judges_levels = options.partitions, options.minutes >= JUDGED_FROM_MINUTES
+        # Longer than a fault may hold up a record, and short enough to level off within a cycle.
+        self.retention_seconds = 60 + self.partitions // 50
+        self.levels: list[levels.Sample] = []
+        self.objects: set[str] = set()
+        disks = cleanup.enter_context(ExitStack())
+        self.bucket = cleanup.enter_context(closing(S3Server(options.minio, directory)))
+        self.source = Cluster(options.sq, directory / "source", RETENTION_CHECKS, standalone=True)
+        cleanup.callback(self.source.close)
+        self.brokers = cleanup.enter_context(closing(Brokers(options.sq, directory, self.bucket, options.memory_mib)))
+        if options.disk != "local":
+            for broker in BROKERS:
+                disks.enter_context(modelled_disk(options.sq_bench, options.disk, self.brokers.disk(broker)))
+        self.bucket.start()
+        self.source.form(1)
+        self.brokers.set_up()
+        self.monitor = monitor.Monitor(self.brokers, report, options.memory_mib, TIMEOUT + self.partitions / 50)
+        self.monitor.judges_incidents = not options.busy_machine
+        self.workload = workload.Workload(self.brokers, self.source, self.partitions, report)
+
+    def run(self) -> None:
+        workload.create_topics(self.brokers, self.source, self.partitions, self.retention_seconds)
+        with self.phase("first writes"):
+            self.workload.start()
+            self.settle()
+        for cycle, broker in enumerate(KILLED, 1):
+            with self.phase(f"overload {cycle}"):
+                self.overload()
+            with self.phase(f"recovery {cycle}"):
+                self.catch_up()
+            with self.phase(f"kill of broker {broker}"):
+                self.kill(broker, DOWN_SECONDS)
+            with self.phase(f"steady load {cycle}"):
+                self.measure_levels(self.started + cycle * CYCLE * self.seconds)
+        with self.phase("kill of the controller"):
+            self.kill(self.brokers.wait_healthy(), min(MAX_OUTAGE_SECONDS, OUTAGE * self.seconds))
+        for broker in BROKERS:
+            with self.phase(f"restart of broker {broker}"):
+                self.restart(broker)
+        with self.phase("last steady load"):
+            self.monitor.sleep(self.started + self.seconds - time.monotonic())
+            self.monitor.wait("retention has deleted records", self.workload.untrimmed, interval_seconds=3)
+        with self.phase("final checks"):
+            self.check_records()
+        self.check_totals()
+
+    @contextmanager
+    def phase(self, name: str) -> Iterator[None]:
+        """Prints a line at its end. An error ends only the phase."""
+        self.report.phase = name
+        began, idle = time.monotonic(), idle_seconds()
+        with self.report.catching("an error"):
+            yield
+        with self.report.catching("an error afterwards"):
+            self.brokers.start(*(each for each in BROKERS if each not in self.brokers.live))
+            self.monitor.scrape()
+            self.list_objects()
+        now, senders = time.monotonic(), (self.workload.steady, self.workload.sweeper)
+        facts = [
+            f"{now - began:4.0f} s",
+            f"CPU {1 - (idle_seconds() - idle) / (now - began):4.0%}",
+            f"slowest write {max(each.longest_seconds for each in senders):4.1f} s",
+            f"peak MiB {' '.join(map(str, self.monitor.peaks_mib.values()))}",
+            *(
+                f"{count} {kind}"
+                for kind in (FAILOVER, FAILURE_ROLL, ELECTION)
+                if (count := self.monitor.incidents[kind])
+            ),
+        ]
+        print(time.strftime("%H:%M:%S", time.gmtime()), f"{name:22}", ", ".join(facts), flush=True)
+        self.monitor.fault = None
+        self.monitor.incidents.clear()
+        for sender in senders:
+            sender.longest_seconds, sender.latencies_ms = 0, []
+
+    def catch_up(self) -> None:
+        ledger = self.workload.ledger
+        self.monitor.wait("the groups have caught up", partial(ledger.behind, ledger.written.copy()))
+
+    def settle(self) -> None:
+        """A partition may notice a fault only at its next write, so this writes to all of them."""
+        self.monitor.wait_metrics("the cluster is healthy", monitor.HEALTHY)
+        self.workload.sweep.set()
+        self.monitor.wait("every partition is written", self.workload.sweep.is_set)
+        self.catch_up()
+
+    def overload(self) -> None:
+        seconds = min(MAX_OVERLOAD_SECONDS, max(MIN_OVERLOAD_SECONDS, OVERLOAD * self.seconds))
+        clients = overload.Overload(self.workload, seconds)
+        try:
+            self.monitor.sleep(seconds)
+        finally:
+            clients.stop.set()
+        self.monitor.wait("the overload's clients have finished", clients.running)
+
+    def begin_fault(self, broker: int) -> None:
+        self.brokers.run("cluster", "safe-to-stop", broker, f"--wait={TIMEOUT:.0f}s")
+        self.monitor.fault = Fault(broker, bool(self.monitor.scrape()[broker]["sq_raft_is_leader"]))
+
+    def kill(self, broker: int, down_seconds: float) -> None:
+        self.begin_fault(broker)
+        self.brokers.kill(broker)
+        self.monitor.sleep(down_seconds)
+        self.brokers.start(broker)
+        self.settle()
+
+    def restart(self, broker: int) -> None:
+        self.begin_fault(broker)
+        process, end = self.brokers.processes[broker], time.monotonic() + TIMEOUT
+        process.terminate()
+        while process.poll() is None and time.monotonic() < end:
+            self.monitor.check_memory(broker)
+            time.sleep(0.1)
+        self.brokers.kill(broker)
+        if process.returncode:
+            self.report.fail("no clean stop after SIGTERM", f"exit code {process.returncode}")
+        self.brokers.start(broker)
+        self.settle()
+
+    def list_objects(self) -> int:
+        before, self.objects = self.objects, set(self.bucket.list_all(""))
+        self.report.count("deleted objects", len(before - self.objects))
+        return len(self.objects)
+
+    def measure_levels(self, end: float) -> None:
+        """To be judged, a cycle goes on until retention has deleted what its overload and its kill left."""
+        samples, interval = (SAMPLES, SAMPLE_SECONDS) if self.judges_levels else (1, 2)
+        least_seconds = self.retention_seconds if self.judges_levels else 0
+        self.monitor.sleep(max(least_seconds, end - time.monotonic() - samples * interval))
+        self.levels.append(levels.lowest([self.take_sample(interval) for _ in range(samples)]))
+
+    def take_sample(self, seconds: float) -> levels.Sample:
+        self.workload.steady.latencies_ms = []
+        self.monitor.sleep(seconds)
+        latencies_ms = self.workload.steady.latencies_ms.copy()
+        brokers = {
+            each: levels.measure_broker(self.brokers.processes[each].pid, self.brokers.data_dir(each), metrics)
+            for each, metrics in self.monitor.scrape().items()
         }
-        for name, settings in topics.items():
-            flags = f"--partitions={PARTITIONS}", "--replication-factor=3"
-            self.topic("create", name, settings | {"segment.bytes": "32KiB"}, *flags)
-            self.leaders(name)
+        return levels.sample(brokers, SPARED, self.list_objects(), latencies_ms)
 
-    def run(self, workload: Workload) -> list[levels.Sample]:
-        """Samples and restarts the brokers, and prints each tenth of the run as it ends."""
-        sample_seconds, restart_seconds = min(5, self.seconds / 60), min(120, self.seconds / 4)
-        samples: list[levels.Sample] = []
-        started, restarts = time.monotonic(), 0
-        levels.print_header(BROKERS)
-        for tenth in range(10):
-            while (elapsed := time.monotonic() - started) < self.seconds * (tenth + 1) / 10:
-                if elapsed > (restarts + 0.5) * restart_seconds:
-                    self.restart(RESTARTED[restarts % len(RESTARTED)], is_graceful=restarts % 2 == 0)
-                    restarts += 1
-                time.sleep(sample_seconds)
-                self.cluster.check_alive()
-                workload.check()
-                progress = (time.monotonic() - started) / self.seconds
-                samples.append(levels.take_sample(self.cluster, progress, workload.take_latencies_ms()))
-            levels.print_tenth(samples, tenth)
-        return samples
+    def check_records(self) -> None:
+        load, wait = self.workload, self.monitor.wait
+        load.writers.stop.set()
+        wait("every record is acknowledged", load.writers.running)
+        wait("every record is read", load.ledger.unread)
+        with self.report.catching("the groups' offsets"):
+            wait("the groups have committed their offsets", load.uncommitted, interval_seconds=2)
+        with self.report.catching("the compacted topic"):
+            wait("no key is stored twice", load.check_compacted, interval_seconds=2)
+        with self.report.catching("the backup"):
+            self.brokers.run("backup", "--verify", f"--wait={TIMEOUT:.0f}s")
+        load.ledger.check_end()
+        self.monitor.wait_metrics("no work is left", monitor.AT_REST)
+        load.readers.stop.set()
+        wait("the consumers have left their groups", load.readers.running)
 
-    def restart(self, broker: int, is_graceful: bool) -> None:
-        self.add_counters(broker)
-        (self.cluster.stop if is_graceful else self.cluster.kill)(broker)
-        time.sleep(DOWN_SECONDS)
-        self.cluster.start(broker)
-        self.cluster.wait_healthy()
-        self.events["SIGTERM restarts" if is_graceful else "SIGKILL restarts"] += 1
-
-    def add_counters(self, broker: int) -> None:
-        """Call it once per process, at its end."""
-        metrics = self.cluster.metrics(broker)
-        for event, metric in COUNTERS.items():
-            self.events[event] += sum(map(int, re.findall(rf"^{metric}\b.* (\d+)$", metrics, re.MULTILINE)))
-
-    def check_events(self, workload: Workload) -> None:
-        for broker in self.cluster.live:
-            self.add_counters(broker)
-        with wire.Connection(self.port, TIMEOUT) as connection:
-            for topic, limit in ((PLAIN, "time"), (TRANSACTIONAL, "size")):
-                starts = [connection.list_offset(topic, each, -2) for each in range(PARTITIONS)]
-                self.events[f"offsets deleted by {limit}"] = sum(starts) if all(starts) else 0
-        self.events.update({"records": workload.acknowledged, "commits": workload.commits, "aborts": workload.aborts})
-        self.events.update({"SIGTERM restarts": 0, "SIGKILL restarts": 0})
-        print(", ".join(f"{count} {event}" for event, count in self.events.items()), flush=True)
-        if missing := [event for event, count in self.events.items() if not count]:
-            raise CheckFailed(f"the run had no {', '.join(missing)}")
-        # The workload fills about four segments a second.
-        if self.events["rolls"] < self.seconds:
-            raise CheckFailed("the run had less than one roll a second")
+    def check_totals(self) -> None:
+        print(", ".join(f"{count} {work}" for work, count in sorted(self.report.work.items())))
+        if missing := [work for work in WORK if not self.report.work[work]]:
+            self.report.fail("a feature did no work", f"the run had no {', '.join(missing)}")
+        # A cycle without levels has reported its error.
+        if len(self.levels) > 1:
+            levels.print_table(self.levels)
+            if self.judges_levels:
+                levels.judge(self.levels, self.report)
+            else:
+                print(f"the levels are not judged below {JUDGED_FROM_MINUTES} minutes")
 
 
-def run_soak(sq: Path, minutes: float, directory: Path) -> None:
-    with Soak(sq, directory, minutes) as soak:
-        soak.create_topics()
-        with closing(Workload(soak)) as workload:
-            samples = soak.run(workload)
-            grown = levels.compare_thirds(samples, (f"broker {SPARED}", "all", "producer"))
-            workload.finish()
-            soak.check_events(workload)
-    if minutes < JUDGED_FROM_MINUTES:
-        print(f"levelling is not judged below {JUDGED_FROM_MINUTES} minutes")
-    elif grown:
-        raise CheckFailed("; ".join(grown))
+def ignore_signals() -> None:
+    for each in SIGNALS:
+        signal.signal(each, lambda *_: None)
+
+
+def interrupt(*_: object) -> None:
+    # A second signal must not end the clean-up.
+    ignore_signals()
+    raise KeyboardInterrupt
+
+
+def run_soak(options: argparse.Namespace, directory: Path) -> None:
+    print(f"logs: {directory}", flush=True)
+    logging.basicConfig(filename=directory / "clients.log", format="%(asctime)s %(threadName)s: %(message)s")
+    report = Report()
+    with report.catching("the clean-up"), ExitStack() as cleanup, report.catching("the run ended early"):
+        try:
+            for each in SIGNALS:
+                # As under nohup, an ignored SIGHUP stays ignored.
+                if each != signal.SIGHUP or signal.getsignal(each) != signal.SIG_IGN:
+                    signal.signal(each, interrupt)
+            Soak(options, directory, report, cleanup).run()
+        except KeyboardInterrupt:
+            raise CheckFailed("interrupted") from None
+        finally:
+            ignore_signals()
+    if failures := report.failures():
+        raise CheckFailed("\n    ".join(failures))
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--sq", type=Path, default=TOOLS.parent / "release" / "sq", help="binary under test")
-    parser.add_argument("--minutes", type=float, default=30, help="length of the run; 1 is a smoke run")
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.ArgumentDefaultsHelpFormatter)
+    parser.add_argument("--sq", type=Path, default=TOOLS.parent / "release/sq", help="binary under test")
+    parser.add_argument("--sq-bench", type=Path, default=TOOLS.parent / "release/sq-bench", help="serves the disks")
+    parser.add_argument("--minio", type=Path, default=ROOT / "target/s3/bin/minio", help="the S3 server's binary")
+    parser.add_argument("--minutes", type=float, default=30, help="length of the run; slow recoveries extend it")
+    parser.add_argument("--partitions", type=int, default=5000, help="partitions of the largest topic")
+    parser.add_argument("--memory-mib", type=int, default=1024, help="memory of each broker")
+    parser.add_argument(
+        "--disk", choices=("ext4", "xfs", "local"), default="ext4", help="a modelled disk, or the machine's own"
+    )
+    parser.add_argument(
+        "--busy-machine", action="store_true", help="allow failovers without a fault: other programs may stall a broker"
+    )
     options = parser.parse_args()
-    if options.minutes < 1:
-        parser.error("needs at least 1 minute")
-    return 1 if run_job("soak", partial(run_soak, options.sq, options.minutes)) else 0
+    is_modelled = options.disk != "local"
+    if not 1 <= options.minutes < float("inf"):
+        parser.error("--minutes must be at least 1")
+    if not 1 <= options.partitions <= 10_000:
+        parser.error("--partitions must be from 1 to 10000")
+    if is_modelled and os.geteuid():
+        parser.error("modelled disks need root; run as root, or pass --disk local")
+    for binary in (options.sq, options.minio, *([options.sq_bench] if is_modelled else [])):
+        if not binary.is_file():
+            parser.error(f"{binary} is missing; `bash .ci/run soak` builds and installs what this test needs")
+    return 1 if run_job("soak", partial(run_soak, options)) else 0
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    code = main()
+    sys.stdout.flush()
+    # After a failure, clients may still be waiting for the brokers inside librdkafka.
+    os._exit(code)

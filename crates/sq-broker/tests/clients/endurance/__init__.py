@@ -1,1 +1,1 @@
-"""The workload and the measurements of soak.py."""
+"""The servers, the workload and the checks of soak.py."""

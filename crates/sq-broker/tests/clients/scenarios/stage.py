@@ -62,13 +62,11 @@ class Program:
 class Stage:
     """A standalone broker or a cluster. Leaving the context ends it and every program started on it."""
 
-    def __init__(
-        self, sq: Path, directory: Path, nodes: int, config: str = "", kafka: Kafka | None = None, steady: bool = True
-    ) -> None:
-        """`config` is appended to sq.toml. `kafka` takes the place of sq's brokers. `steady` is that of `Cluster`."""
+    def __init__(self, sq: Path, directory: Path, nodes: int, config: str = "", kafka: Kafka | None = None) -> None:
+        """`config` is appended to sq.toml. `kafka` takes the place of sq's brokers."""
         self.sq, self.directory, self.nodes = sq, directory, nodes
         self.cleanup = contextlib.ExitStack()
-        self.brokers = kafka or Cluster(sq, directory, CONFIG + config, standalone=nodes == 1, steady=steady)
+        self.brokers = kafka or Cluster(sq, directory, CONFIG + config, standalone=nodes == 1, steady=True)
         self._programs: list[Program] = []
 
     def __enter__(self) -> Self:

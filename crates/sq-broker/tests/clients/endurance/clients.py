@@ -1,0 +1,108 @@
+"""What the clients of the steady load and of an overload have in common."""
+
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager
+from typing import Any
+
+from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaError, Message, Producer, TopicPartition
+
+from suite.checks import CheckFailed
+
+from .ledger import Ledger, Partition
+from .report import Report
+
+Settings = dict[str, Any]
+
+
+class Threads:
+    """Clients that stop together. A client's error is reported, and ends only that client."""
+
+    def __init__(self, report: Report) -> None:
+        self.stop = threading.Event()
+        self._report = report
+        self._threads: list[threading.Thread] = []
+
+    def start(self, name: str, client: Callable[..., None], *arguments: object) -> None:
+        def run() -> None:
+            with self._report.catching(f"the {name} failed"):
+                client(*arguments)
+
+        self._threads.append(threading.Thread(target=run, name=name, daemon=True))
+        self._threads[-1].start()
+
+    def running(self) -> list[str]:
+        return [each.name for each in self._threads if each.is_alive()]
+
+
+class Sender:
+    """A producer that retries until each record is acknowledged."""
+
+    def __init__(self, settings: Settings, report: Report, work: str) -> None:
+        self.longest_seconds = 0.0
+        self.latencies_ms: list[float] = []
+        self._report, self._work = report, work
+        defaults = {"enable.idempotence": True, "message.timeout.ms": 0, "on_delivery": self._on_delivery}
+        self.producer = Producer(defaults | settings)
+
+    def send(self, partition: Partition, value: bytes | None, key: bytes | None = None) -> None:
+        while True:
+            try:
+                return self.producer.produce(partition[0], value, key, partition[1])
+            except BufferError:
+                self._report.count(f"waits to send {self._work}")
+                time.sleep(0.05)
+                self.producer.poll(0)
+
+    def wait(self, seconds: float) -> None:
+        # A latency ends when its callback runs, so wait in `poll`.
+        end = time.monotonic() + seconds
+        while (left := end - time.monotonic()) > 0.001:
+            self.producer.poll(left)
+
+    def close(self) -> None:
+        self.producer.flush()
+        self.producer.close()
+
+    def _on_delivery(self, error: KafkaError | None, message: Message) -> None:
+        if error:
+            self._report.fail(f"a write to {message.topic()} failed", f"partition {message.partition()}: {error}")
+            return
+        self._report.count(self._work)
+        self.longest_seconds = max(self.longest_seconds, message.latency())
+        self.latencies_ms.append(message.latency() * 1000)
+
+
+def check(ledger: Ledger, message: Message) -> int:
+    return ledger.read((message.topic(), message.partition()), message.offset(), message.value() or b"")
+
+
+def is_record(message: Message | None, report: Report) -> bool:
+    """A consumer recovers from an error that is not fatal. The ledger shows whether it has missed anything."""
+    if message is not None and (error := message.error()):
+        if error.fatal():
+            raise CheckFailed(str(error))
+        report.count(f"consumer errors {error.name()}")
+    return message is not None and not message.error()
+
+
+@contextmanager
+def reading_from_start(settings: Settings, topic: str, partitions: int) -> Iterator[Consumer]:
+    """A partition ends with an error, at its last record or if retention overtakes the consumer."""
+    alone = {"group.id": "unused", "enable.auto.commit": False}
+    ends = {"enable.partition.eof": True, "auto.offset.reset": "error"}
+    with closing(Consumer(settings | alone | ends)) as consumer:
+        consumer.assign([TopicPartition(topic, each, OFFSET_BEGINNING) for each in range(partitions)])
+        yield consumer
+
+
+def to_end(consumer: Consumer, report: Report, stop: Callable[[], bool]) -> Iterator[Message]:
+    unfinished = {each.partition for each in consumer.assignment()}
+    ends = KafkaError._PARTITION_EOF, KafkaError._AUTO_OFFSET_RESET
+    while unfinished and not stop():
+        message = consumer.poll(0.5)
+        if message is not None and message.error() and message.error().code() in ends:
+            unfinished.discard(message.partition())
+        elif is_record(message, report):
+            yield message
