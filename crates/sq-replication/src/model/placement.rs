@@ -92,11 +92,12 @@ impl Health {
         let pool = self.pool(demand.leader, demand.count);
         let key = |broker| {
             let lacks_room = self.nearly_full.contains(&broker) || self.is_short_of_room(broker);
+            let speed = (
+                self.is_slow(broker),
+                self.is_slow_from(demand.leader, broker),
+            );
             let tier = (self.of(broker), lacks_room, !demand.is_assigned(broker));
-            (
-                tier,
-                (self.is_slow_from(demand.leader, broker), tie(broker)),
-            )
+            (tier, (speed, tie(broker)))
         };
         self.racks
             .fill(vec![demand.leader], demand.count.wanted, pool, key)
@@ -120,17 +121,17 @@ impl Health {
                 .iter()
                 .filter(|b| busy && self.nearly_full.contains(b));
             let assigned = brokers.iter().filter(|b| demand.is_assigned(**b));
-            let slow = brokers
-                .iter()
-                .filter(|b| busy && self.is_slow_from(demand.leader, **b))
-                .count();
+            let slow = brokers.iter().filter(|b| busy && self.is_slow(**b)).count();
             let spread = (assigned.count(), self.racks.count(brokers.iter().copied()));
             let spread = counts_spread.then_some(spread);
-            (Reverse(full.count()), spread, Reverse(slow))
+            let late = brokers
+                .iter()
+                .filter(|b| busy && counts_spread && self.is_slow_from(demand.leader, **b));
+            (Reverse(full.count()), spread, Reverse((slow, late.count())))
         };
         let can_improve = || {
             let best = self.choose(demand, |broker| !replicas.contains(broker));
-            // Neither a rack nor an assignment is worth an early roll onto a disk without room.
+            // No rack, assignment or faster link is worth an early roll onto a disk without room.
             let has_room = |b: &BrokerId| replicas.contains(*b) || !self.is_short_of_room(*b);
             let counts_spread = best.iter().all(has_room);
             best.len() >= replicas.len()

@@ -159,6 +159,10 @@ impl Sample {
     }
 }
 
+fn are_most_busy(samples: &BTreeMap<BrokerId, Sample>) -> bool {
+    2 * samples.values().filter(|sample| sample.is_busy).count() > samples.len()
+}
+
 /// A broker's lateness in each of the last seconds, the newest first. Zero is in time.
 #[derive(Debug, Default)]
 struct History(VecDeque<u64>);
@@ -240,7 +244,7 @@ impl Judge {
             };
             self.observe(delay, others_us, lateness(delay, others_us));
         }
-        let is_overloaded = 2 * samples.values().filter(|s| s.is_busy).count() > samples.len();
+        let is_overloaded = are_most_busy(samples);
         // Round trips then measure run queues, and taking out the longest would only lower the capacity.
         let is_queueing = |delay: &Delay| {
             is_overloaded

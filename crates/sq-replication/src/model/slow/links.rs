@@ -9,7 +9,7 @@ use std::time::Duration;
 use prost::Message;
 use sq_meta::BrokerId;
 
-use super::{MIN_PROBATION_SECONDS, Sample, Slowness, Stage, WINDOW_SECONDS};
+use super::{MIN_PROBATION_SECONDS, Sample, Slowness, Stage, WINDOW_SECONDS, are_most_busy};
 
 /// Two brokers, the lower id first.
 pub(crate) type Link = (BrokerId, BrokerId);
@@ -46,6 +46,14 @@ struct Spread {
     high: u64,
 }
 
+impl Spread {
+    /// What a link with this much jitter may take by chance.
+    fn ceiling(&self) -> u64 {
+        self.high
+            .saturating_add((self.high - self.low).saturating_mul(2))
+    }
+}
+
 impl LinkJudge {
     pub(crate) fn new(threshold: Duration, verdicts: LinkVerdicts) -> Self {
         Self {
@@ -76,7 +84,7 @@ impl LinkJudge {
             let leg = |from, to| {
                 spreads
                     .get(&link(from, to))
-                    .map(|leg| slow.map_or(leg.high, |_| leg.median))
+                    .map(|leg| slow.map_or(leg.ceiling(), |_| leg.median))
             };
             let detours = samples
                 .keys()
@@ -89,7 +97,7 @@ impl LinkJudge {
                         .filter(|us| excess > us.saturating_add(us / 2))
                 });
             let mut verdict = match (detour_us, before) {
-                (Some(others_us), _) if slow.is_some() || self.may_add(ends, samples.len()) => {
+                (Some(others_us), _) if slow.is_some() || self.may_add(ends, samples) => {
                     let first = Slowness::after(before.as_ref(), Stage::Slow, incarnation(ends));
                     Slowness {
                         link_us,
@@ -109,7 +117,7 @@ impl LinkJudge {
         }
     }
 
-    fn may_add(&self, ends: [&Sample; 2], brokers: usize) -> bool {
+    fn may_add(&self, ends: [&Sample; 2], samples: &BTreeMap<BrokerId, Sample>) -> bool {
         // Regular freezes can hit every call of one peer, and none of another.
         let freezes = |end: &Sample| {
             end.timings
@@ -117,7 +125,8 @@ impl LinkJudge {
                 .is_some_and(|own| own.count > 1 && own.quiet_seconds < 2)
         };
         !ends.into_iter().any(freezes)
-            && self.verdicts.values().filter(|v| v.is_slow()).count() < brokers
+            && self.verdicts.values().filter(|v| v.is_slow()).count() < samples.len()
+            && !are_most_busy(samples)
     }
 
     /// Records the samples, and returns the links that have a full window.

@@ -410,3 +410,16 @@ fn a_disk_that_keeps_filling_up_gains_leaderships_only_once_its_room_lasts() {
     });
     assert_eq!(first_gain, Some(630));
 }
+
+#[test]
+fn a_slow_link_causes_no_roll_onto_a_disk_without_room() {
+    let mut health = health([Healthy; 4]);
+    health.slow_links.insert((BrokerId(1), BrokerId(2)));
+    for (free, rolls) in [(50, true), (3, false)] {
+        health.set_room(&room::disks([room::usage(free); 4]));
+        assert_eq!(
+            health.is_misplaced(&set(&[1, 2, 3]), demand(3), true),
+            rolls
+        );
+    }
+}

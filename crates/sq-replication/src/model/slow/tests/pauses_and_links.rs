@@ -184,3 +184,11 @@ fn overload_of_most_brokers_excuses_round_trips_but_not_a_disk() {
         assert_eq!(lab.pass(20).len(), slow);
     }
 }
+
+#[test]
+fn no_link_is_slow_while_most_brokers_are_busy() {
+    let mut lab = Lab::new("---");
+    (0..2).for_each(|id| lab.sample(id).is_busy = true);
+    lab.links(200, |from, to| from + to == 1);
+    assert_eq!(slow_links(&mut link_judge(), &lab, 20), []);
+}
