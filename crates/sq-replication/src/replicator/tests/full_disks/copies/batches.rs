@@ -96,8 +96,9 @@ async fn a_failing_and_a_hung_copy_hold_up_no_other() {
 async fn drains_and_moves_share_commits() {
     for is_drain in [true, false] {
         let cluster = filled(5, SEGMENTS, 1000).await;
+        // Without the leader, which proposes rolls.
         let total = || {
-            (0..5)
+            (1..5)
                 .map(|broker| proposals(&cluster, broker))
                 .sum::<u64>()
         };
