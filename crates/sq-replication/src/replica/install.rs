@@ -149,7 +149,7 @@ impl<F: FileSystem> Store<F> {
         batches: Vec<Batch>,
     ) -> Result<(), ReplicaError> {
         let (disk, root) = (&self.disk, self.copy_path(INCOMING, key));
-        let topic = TopicName::new(key.to_string()).map_err(ReplicaError::unavailable)?;
+        let topic = TopicName::new(&key.to_string()).map_err(ReplicaError::unavailable)?;
         let files = encode_sealed_log(&disk.config, &topic, batches, disk.clock.wall_ms())?;
         let (dir, mut written) = (root.join("0"), Vec::new());
         let _permit = self.installs.writes.acquire().await;
