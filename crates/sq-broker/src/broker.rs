@@ -29,7 +29,7 @@ use self::journal::{BrokerJournal, start_journal};
 use self::replication::start_replication;
 pub(crate) use self::security::Waiting;
 use sq_config::{Config, DEFAULT_LISTENER, HostPort, Settings};
-use sq_protocol::batch::decoding::Decoding;
+use sq_protocol::batch::decoding::{Decoding, MAX_JOBS};
 use sq_security::Security;
 use sq_util::budget::Budget;
 use sq_util::log_throttle::LogThrottle;
@@ -44,6 +44,7 @@ use crate::cluster::sockets::PeerNetwork;
 use crate::compaction::{self, CompactionStatus};
 use crate::coordinator::{GroupCoordinator, TransactionCoordinator};
 use crate::dynamic::DynamicSettings;
+use crate::handlers::fetch::LargeReads;
 use crate::metrics::Metrics;
 use crate::mirror;
 use crate::quota::Quotas;
@@ -70,9 +71,6 @@ pub struct Identity {
     pub advertised: HostPort,
 }
 
-/// At least 100,000 partitions, summed over consumers. Consumers beyond it send full fetches.
-const FETCH_SESSION_BYTES: usize = 128 << 20;
-
 /// A broker without its listener.
 #[derive(Debug)]
 pub struct Broker<F: FileSystem> {
@@ -94,6 +92,7 @@ pub struct Broker<F: FileSystem> {
     pub fetch_memory: Budget,
     /// Bytes of the partitions that connections keep between fetches.
     pub(crate) fetch_session_memory: Budget,
+    pub(crate) large_reads: Arc<LargeReads>,
     /// The pool that decompresses batches.
     pub decoding: Decoding,
     pub(crate) future_timestamps: LogThrottle,
@@ -247,7 +246,6 @@ impl<F: FileSystem> Broker<F> {
         let clock = sq_sim::task::supervised(clock);
         settings.security.sasl_mechanisms = settings.offered_mechanisms();
         settings.derive_sizes(sq_config::Resources::default());
-        let config = &settings.config;
         let secrets = Box::pin(security::secrets(&fs, &settings.security, &clock)).await?;
         let (data_dir, wal) = open_storage(&settings, &fs, &appends.fs, &clock, &mut rng).await?;
         let journal = start_journal(&settings, &appends, &wal, &clock).await?;
@@ -258,7 +256,7 @@ impl<F: FileSystem> Broker<F> {
             broker: registration(&settings, &advertised, rng.random()),
             segment_ids: wal.segment_ids.clone(),
             reserve: wal.reserve.clone(),
-            commit_delay: config.meta.commit_delay,
+            commit_delay: settings.config.meta.commit_delay,
         };
         let membership = Membership {
             settings: &settings,
@@ -266,7 +264,7 @@ impl<F: FileSystem> Broker<F> {
             cluster_id: cluster_id.clone(),
             enrolling,
         };
-        let topic_wal = |topic: &_| topic_wal(&wal, config, topic);
+        let topic_wal = |topic: &_| topic_wal(&wal, &settings.config, topic);
         let report =
             |c: &_| drop(waiting.send(Waiting::new(c, &settings, secrets.clone(), &clock)));
         let meta = membership.open(&data_dir, setup, topic_wal, report).await?;
@@ -328,7 +326,8 @@ impl<F: FileSystem> Broker<F> {
             metrics,
             request_memory: RequestMemory::new(limits.node_in_flight_bytes, limits.max_frame_bytes),
             fetch_memory,
-            fetch_session_memory: Budget::new(FETCH_SESSION_BYTES),
+            fetch_session_memory: Budget::new(settings.fetch_session_bytes),
+            large_reads: Arc::new(LargeReads::new(limits.fetch_memory_bytes)),
             decoding,
             future_timestamps: LogThrottle::default(),
             in_place,
@@ -504,7 +503,8 @@ fn decoding(settings: &Settings) -> Decoding {
     if settings.inline_decoding {
         Decoding::inline()
     } else {
-        Decoding::default()
+        // With a single job, one slow lookup would stop all validation.
+        Decoding::default().with_own_limit(settings.concurrent_jobs(MAX_JOBS).max(2))
     }
 }
 
@@ -562,7 +562,9 @@ fn partition_limits(settings: &Settings) -> PartitionLimits {
         mark_after: config.idle_mark,
         producers: ProducerLimits {
             expiry: config.producer_id_expiry,
-            max_producers: background::producers::max_per_partition(settings.producer_state_bytes),
+            max_producers: background::producers::max_per_partition(
+                settings.producer_ceiling_bytes(),
+            ),
         },
         ..PartitionLimits::default()
     }

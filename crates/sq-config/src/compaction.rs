@@ -24,6 +24,8 @@ pub struct CompactionSettings {
     pub check_interval_ms: u64,
     /// The limit on the key map of a pass.
     pub memory_bytes: usize,
+    /// How far stored data may raise a derived `memory_bytes`. Not a key.
+    pub memory_ceiling_bytes: usize,
 }
 
 impl Default for CompactionSettings {
@@ -32,6 +34,7 @@ impl Default for CompactionSettings {
             bytes_per_second: 64 << 20,
             check_interval_ms: 5_000,
             memory_bytes: 96 << 20,
+            memory_ceiling_bytes: 0,
         }
     }
 }

@@ -36,6 +36,8 @@ pub struct ConnectionSettings {
     pub rate: Option<u32>,
     /// The highest `limits.max_connections` that the open-file limit allows. Not a key.
     pub ceiling: Option<usize>,
+    /// The connections that the memory limit has room for. Not a key.
+    pub by_memory: Option<usize>,
 }
 
 impl ConnectionSettings {

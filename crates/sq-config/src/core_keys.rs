@@ -15,7 +15,7 @@ use super::{ConfigError, ConfigType, MAX_SYNC_INTERVAL_MS, RollMode, SoftMark, T
 /// The largest frame length, in bytes.
 const FRAME: i64 = i32::MAX as i64;
 /// The smallest value of `limits.memory_bytes`.
-pub const MIN_MEMORY_BYTES: u64 = 64 << 20;
+pub(super) const MIN_MEMORY_BYTES: u64 = 64 << 20;
 const PARTITIONS: i64 = (sq_meta::MAX_PARTITIONS_PER_TOPIC as u64).cast_signed();
 
 pub(super) const KEYS: &[Key] = &[
@@ -112,6 +112,9 @@ pub(super) const KEYS: &[Key] = &[
         .described(ConfigType::Long, "Maximum size of the cache of the newest batches."),
     key!("limits.memory_bytes" => memory_bytes = Some(whole(MIN_MEMORY_BYTES.cast_signed(), MAX_BYTES)))
         .described(ConfigType::Long, "The memory from which default sizes are derived."),
+    key!("limits.partition_memory_bytes" => partition_memory_bytes = Some(whole(1024, MAX_BYTES))),
+    key!("limits.fetch_session_bytes" => fetch_session_bytes = whole(1024, MAX_BYTES)),
+    key!("limits.share_session_bytes" => share_session_bytes = whole(1024, MAX_BYTES)),
     key!("limits.max_decompressed_bytes" => config.limits.max_decompressed_bytes = whole(1024, MAX_BYTES)),
     key!("limits.producer_state_bytes" => producer_state_bytes = whole(1024, MAX_BYTES)),
 ];

@@ -61,6 +61,9 @@ pub struct GroupConfig {
     pub max_size: usize,
     /// Limit on the estimated memory of all groups, members and offsets on this broker.
     pub memory_bytes: usize,
+    /// How far stored data may raise a derived `memory_bytes`. Not a key.
+    #[doc(hidden)]
+    pub memory_ceiling_bytes: usize,
     /// Partitions of the state log. Has no effect once the log exists.
     pub log_partitions: u32,
     /// Whether to load a damaged state log without the lost records, which may hold offsets.
@@ -81,6 +84,7 @@ impl Default for GroupConfig {
             offset_metadata_max_bytes: 4_096,
             max_size: 10_000,
             memory_bytes: 1 << 30,
+            memory_ceiling_bytes: 0,
             log_partitions: 8,
             skip_damaged_records: false,
             share: ShareConfig::default(),

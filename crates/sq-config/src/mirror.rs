@@ -18,6 +18,8 @@ pub struct MirrorSettings {
     pub quiet_ms: u64,
     /// How often new topics, partitions and settings are looked for.
     pub topics_interval_ms: u64,
+    /// The size of a fetch. A broker holds one for each broker of the source. Not a key.
+    pub fetch_bytes: i32,
 }
 
 impl Default for MirrorSettings {
@@ -26,6 +28,7 @@ impl Default for MirrorSettings {
             offsets_interval_ms: 5_000,
             quiet_ms: 10_000,
             topics_interval_ms: 10_000,
+            fetch_bytes: 8 << 20,
         }
     }
 }

@@ -25,6 +25,8 @@ pub struct Origins {
     pub(super) given: BTreeSet<&'static str>,
     /// The keys whose defaults were derived from the memory or the disk.
     pub(super) derived: BTreeSet<&'static str>,
+    /// Whether the memory is only a share of the machine, which nothing enforces.
+    pub(super) is_memory_estimated: bool,
     /// The values that were taken from the record.
     inherited: BTreeMap<&'static str, String>,
 }

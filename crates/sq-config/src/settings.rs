@@ -33,6 +33,15 @@ pub struct Settings {
     /// The memory from which default sizes are derived (`limits.memory_bytes`).
     #[doc(hidden)]
     pub memory_bytes: Option<u64>,
+    /// `None` leaves only the fixed limit on partitions.
+    #[doc(hidden)]
+    pub partition_memory_bytes: Option<usize>,
+    /// Consumers beyond it send full fetches.
+    #[doc(hidden)]
+    pub fetch_session_bytes: usize,
+    /// Share sessions and their queues, without the records that were read for them.
+    #[doc(hidden)]
+    pub share_session_bytes: usize,
     #[doc(hidden)]
     pub compaction: super::CompactionSettings,
     #[doc(hidden)]
@@ -64,6 +73,9 @@ impl Default for Settings {
             derive_max_connections: true,
             producer_state_bytes: 256 << 20,
             memory_bytes: None,
+            partition_memory_bytes: None,
+            fetch_session_bytes: 128 << 20,
+            share_session_bytes: 256 << 20,
             compaction: super::CompactionSettings::default(),
             transaction: super::TransactionSettings::default(),
             remote: super::RemoteSettings::default(),
@@ -109,7 +121,7 @@ impl Settings {
         if self.cluster.requires_cluster() {
             self.validate_member()?;
         }
-        self.config.validate()
+        self.config_as_given().validate()
     }
 
     /// Whether authentication or authorization is on.

@@ -15,6 +15,8 @@ const TAIL_CACHE: &str = "limits.tail_cache_bytes";
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Resources {
     pub memory_bytes: Option<u64>,
+    /// Whether the memory is only a share of the machine, which nothing enforces.
+    pub is_estimate: bool,
     /// The total and the available bytes of the journal's disk.
     pub disk_space: Option<(u64, u64)>,
 }
@@ -31,6 +33,7 @@ impl Settings {
             && self.derives("limits.memory_bytes")
         {
             self.memory_bytes = Some(whole_mib(bytes).max(MIN_MEMORY_BYTES));
+            self.origins.is_memory_estimated = resources.is_estimate;
         }
         let Some(memory) = self.memory_bytes else {
             return;
@@ -39,13 +42,17 @@ impl Settings {
             self.config.limits.tail_cache_bytes =
                 usize::try_from(whole_mib(memory / 16)).unwrap_or(usize::MAX);
         }
-        if !self.derives("journal.max_bytes") {
-            return;
+        if self.derives("journal.max_bytes") {
+            self.derive_journal(memory, resources.disk_space);
         }
+        self.derive_pools(memory);
+    }
+
+    fn derive_journal(&mut self, memory: u64, disk_space: Option<(u64, u64)>) {
         // Checkpoints of a smaller journal cost too much, so a small broker gives it a larger share.
         let least = JournalConfig::DEFAULT_MAX_BYTES;
         let mut bytes = (memory / 16).max(least.min(memory / 8));
-        if let Some((total, free)) = resources.disk_space {
+        if let Some((total, free)) = disk_space {
             let is_shared = self.journal.dir.is_none();
             let divisor = if is_shared { 16 } else { 4 };
             // A disk that is full now may be freed while the broker runs.
@@ -60,7 +67,7 @@ impl Settings {
     }
 
     /// Marks a key as derived, unless it is set or already derived.
-    fn derives(&mut self, name: &'static str) -> bool {
+    pub(super) fn derives(&mut self, name: &'static str) -> bool {
         let is_default =
             keys::find(name).is_some_and(|key| key.text(self) == key.text(&Self::default()));
         is_default && !self.origins.given.contains(name) && self.origins.derived.insert(name)
@@ -92,6 +99,7 @@ mod tests {
         let mut settings = Settings::from_toml(text).unwrap();
         settings.derive_sizes(Resources {
             memory_bytes: Some(memory << 20),
+            is_estimate: false,
             disk_space: Some((total << 20, free << 20)),
         });
         settings.derive_sizes(Resources::default());

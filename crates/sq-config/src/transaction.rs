@@ -31,6 +31,8 @@ pub struct TransactionSettings {
     /// The limit on the estimated memory of all transactional ids on this broker. At the limit, the
     /// least recently used idle ones are evicted.
     pub memory_bytes: usize,
+    /// How far stored data may raise a derived `memory_bytes`. Not a key.
+    pub memory_ceiling_bytes: usize,
     /// A partition that remembers more aborted transactions moves them to its archive.
     pub max_aborted_ranges: usize,
     /// Partitions of the state log. Has no effect once the log exists.
@@ -45,6 +47,7 @@ impl Default for TransactionSettings {
             max_timeout_ms: 900_000,
             id_expiry_ms: 604_800_000,
             memory_bytes: 1 << 30,
+            memory_ceiling_bytes: 0,
             max_aborted_ranges: 65_536,
             log_partitions: 8,
             skip_damaged_records: false,

@@ -2,9 +2,11 @@
 //! bytes arrive, never on the declared length alone.
 
 use std::io::{self, IoSlice};
+use std::mem::MaybeUninit;
+use std::pin::Pin;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
 
 use super::response::Encoded;
 
@@ -14,7 +16,10 @@ pub const LENGTH_PREFIX: usize = 4;
 /// The buffer grows before a read if it has less free space than this.
 const LEAST_ROOM: usize = 4 * 1024;
 
-/// The minimum growth of a buffer, in bytes.
+/// The size of a read into an empty buffer.
+const FIRST_READ: usize = 8 * 1024;
+
+/// The most that a buffer grows before a frame's bytes have arrived.
 pub const READ_CHUNK: usize = 64 * 1024;
 
 /// The maximum growth of a buffer, as a multiple of the bytes received.
@@ -231,18 +236,37 @@ fn checked_length(length: i32, max: usize) -> Result<usize, FrameError> {
 
 /// Reads once towards `want` bytes in `buf`; false at the end of the stream.
 ///
-/// The buffer grows by [`READ_CHUNK`], or by up to [`TRUST`] times what has arrived: a peer that only
+/// The buffer grows by up to [`READ_CHUNK`], or by up to [`TRUST`] times what has arrived: a peer that only
 /// announces a large frame gets no memory for it.
 async fn fill<R: AsyncRead + Unpin>(
     reader: &mut R,
     buf: &mut BytesMut,
     want: usize,
 ) -> io::Result<bool> {
-    if buf.capacity() - buf.len() < LEAST_ROOM {
-        let missing = want.saturating_sub(buf.len());
-        buf.reserve(missing.min(buf.len() * TRUST).max(READ_CHUNK));
+    if buf.is_empty() {
+        return read_first(reader, buf).await;
     }
-    // Limit the read, since bytes after a large frame would have to be copied out of its buffer.
-    let most = want.saturating_sub(buf.len()).max(READ_CHUNK);
+    let missing = want.saturating_sub(buf.len());
+    // A larger frame gets a buffer of its own size. The next length shows that the client pipelines.
+    let most = if want > FIRST_READ {
+        missing + LENGTH_PREFIX
+    } else {
+        READ_CHUNK
+    };
+    if buf.capacity() - buf.len() < most.min(LEAST_ROOM) {
+        buf.reserve(most.min((buf.len() * TRUST).max(READ_CHUNK)));
+    }
     Ok(reader.read_buf(&mut buf.limit(most)).await? > 0)
+}
+
+/// Reads through the stack, so that an idle connection holds no buffer and a small frame pins little.
+async fn read_first<R: AsyncRead + Unpin>(reader: &mut R, buf: &mut BytesMut) -> io::Result<bool> {
+    std::future::poll_fn(|context| {
+        let mut room = [const { MaybeUninit::uninit() }; FIRST_READ];
+        let mut read = ReadBuf::uninit(&mut room);
+        let polled = Pin::new(&mut *reader).poll_read(context, &mut read);
+        *buf = BytesMut::from(read.filled());
+        polled.map_ok(|()| !buf.is_empty())
+    })
+    .await
 }

@@ -30,6 +30,9 @@ const SHARE_OF_SMALL: usize = 8;
 /// How often a request waiting for the reserve pool retries the common pool.
 const RETRY: Duration = Duration::from_millis(100);
 
+/// How many small requests, and how many large ones, wait for memory with their first part read.
+const READ_AHEAD_REQUESTS: usize = 64;
+
 /// The node's memory for requests.
 #[derive(Debug)]
 pub struct RequestMemory {
@@ -38,6 +41,8 @@ pub struct RequestMemory {
     reserve: Budget,
     elements: Budget,
     listings: ListingMemory,
+    small_turns: Budget,
+    large_turns: Budget,
 }
 
 impl RequestMemory {
@@ -50,6 +55,8 @@ impl RequestMemory {
             reserve: Budget::new(reserve),
             elements: Budget::new(elements),
             listings: ListingMemory::new(total / SHARE_OF_LISTINGS),
+            small_turns: Budget::new(READ_AHEAD_REQUESTS),
+            large_turns: Budget::new(READ_AHEAD_REQUESTS),
         }
     }
 
@@ -62,12 +69,26 @@ impl RequestMemory {
             reserve: self.reserve.clone(),
             elements: self.elements.of(user),
             listings: self.listings.of(user),
+            small_turns: self.small_turns.of(user),
+            large_turns: self.large_turns.of(user),
         }
     }
 
     #[doc(hidden)]
     pub const fn listings(&self) -> &ListingMemory {
         &self.listings
+    }
+
+    /// Waits until a request's first part may be read, which no pool counts yet. The holder must not
+    /// wait for its client.
+    #[doc(hidden)]
+    pub async fn turn(&self, length: usize) -> MemoryPermit {
+        let turns = if length <= SMALL_BYTES {
+            &self.small_turns
+        } else {
+            &self.large_turns
+        };
+        turns.take(1).await
     }
 
     /// Grows `held` to cover the first `bytes` of a request of `length` bytes, waiting if needed.

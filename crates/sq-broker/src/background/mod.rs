@@ -45,12 +45,13 @@ impl BackgroundTasks {
         let handles = || (Arc::downgrade(topics), Arc::clone(clock));
 
         let (all, timer) = handles();
-        let (bytes, timeout_ms) = (
+        let (bytes, ceiling, timeout_ms) = (
             settings.producer_state_bytes,
+            settings.producer_ceiling_bytes(),
             settings.transaction.max_timeout_ms,
         );
         tasks.spawn("producer_expiry", move || {
-            producers::run(all.clone(), timer.clone(), bytes, timeout_ms)
+            producers::run(all.clone(), timer.clone(), bytes, ceiling, timeout_ms)
         });
 
         let (all, timer) = handles();

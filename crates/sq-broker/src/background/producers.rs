@@ -48,6 +48,7 @@ pub(super) async fn run<F: FileSystem>(
     topics: Weak<Topics<F>>,
     clock: Arc<dyn Clock>,
     limit_bytes: usize,
+    ceiling_bytes: usize,
     max_transaction_ms: u64,
 ) {
     let (throttle, mut evicted, mut last) = (LogThrottle::default(), 0, None);
@@ -60,7 +61,10 @@ pub(super) async fn run<F: FileSystem>(
         else {
             return;
         };
-        let expire = |partition: &Partition<F>| {
+        let mut loaded_bytes = 0;
+        let mut expire = |partition: &Partition<F>| {
+            // Until then a replay may add more.
+            let is_loaded = ceiling_bytes > limit_bytes && partition.try_readable().is_ok();
             partition.with_state(|state, live_start| {
                 let (table, transactions) = (&mut state.producers, &mut state.transactions);
                 transactions.prune_below(live_start);
@@ -68,13 +72,21 @@ pub(super) async fn run<F: FileSystem>(
                 transactions.expire(now_ms, idle_ms, |id| table.contains(id));
                 table.expire(now_ms);
                 table.shrink();
-                (table.len(), transactions.producers().len())
+                let transactional = transactions.producers().len();
+                let bytes = table.len() * ENTRY_BYTES + transactional * TRANSACTIONAL_BYTES;
+                loaded_bytes += if is_loaded {
+                    table.loaded_bytes(bytes)
+                } else {
+                    bytes
+                };
+                (table.len(), transactional)
             })
         };
         let partitions = current.all().flat_map(|topic| topic.partitions());
         let (partitions, sizes): (Vec<_>, Vec<_>) = partitions
             .map(|partition| (partition, expire(partition).unwrap_or_default()))
             .unzip();
+        let limit_bytes = sq_config::raised_limit(limit_bytes, ceiling_bytes, loaded_bytes);
         let (cap, transactional_cap) = caps(&sizes, limit_bytes);
         for (partition, (size, transactional)) in partitions.into_iter().zip(sizes) {
             let is_crowded = transactional >= transactional_cap;
@@ -234,6 +246,7 @@ mod tests {
                 Arc::downgrade(&broker.topics),
                 Arc::new(clock.clone()),
                 100 * ENTRY_BYTES,
+                0,
                 0,
             ));
             pass(&clock, Duration::from_secs(3)).await;

@@ -8,7 +8,7 @@ use sq_cli::output::{Cell, Format, FormatFlag, Table, note};
 use sq_cli::{ClientCommand, SettingsCommand, finish};
 use sq_config::{Loader, variable_name};
 
-use super::{ServeArgs, security_checks};
+use super::{ServeArgs, resources, security_checks};
 
 /// The `sq config` commands.
 #[derive(Clone, Debug, Args)]
@@ -65,6 +65,7 @@ impl Sources {
             .validate(&loader.settings)
             .map_err(anyhow::Error::from);
         if checked.is_ok() && !shows {
+            resources::warn_of_excess(&loader.settings);
             checked = security_checks::dry_run(&loader.settings).await;
         }
         if shows {

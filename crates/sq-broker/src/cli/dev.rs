@@ -153,10 +153,7 @@ impl DevArgs {
         else {
             return;
         };
-        if let (None, Some(total)) = (settings.memory_bytes, resources::memory_bytes()) {
-            let share = (total / u64::from(self.nodes)).max(sq_config::MIN_MEMORY_BYTES);
-            command.env("SQ_LIMITS_MEMORY_BYTES", share.to_string());
-        }
+        command.env(resources::BROKERS_VARIABLE, self.nodes.to_string());
         if let Some(dir) = settings.journal.dir {
             command.env("SQ_JOURNAL_DIR", dir.join(format!("broker-{node}")));
         }

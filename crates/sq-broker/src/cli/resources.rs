@@ -8,14 +8,37 @@ use sq_storage::journal::JOURNAL_DIR;
 /// Without a limit, the rest of the machine is left to the page cache and other programs.
 const MACHINE_DIVISOR: u64 = 3;
 
+/// The number of brokers that share the memory. `sq dev` sets it.
+pub(super) const BROKERS_VARIABLE: &str = "_SQ_DEV_BROKERS";
+
 type Read<'a> = &'a dyn Fn(&Path) -> Option<String>;
 
 pub(super) fn detect(settings: &Settings) -> Resources {
     let dir = settings.journal.dir.clone();
     let dir = dir.unwrap_or_else(|| settings.config.data_dir.join(JOURNAL_DIR));
+    let brokers = std::env::var(BROKERS_VARIABLE)
+        .ok()
+        .and_then(|count| count.parse().ok());
     Resources {
-        memory_bytes: memory_bytes(),
+        memory_bytes: usable_memory(&read_file)
+            .map(|bytes| bytes / brokers.unwrap_or(1_u64).max(1)),
+        is_estimate: container_limit(&read_file).is_none(),
         disk_space: disk_space(&dir),
+    }
+}
+
+/// Warns if the settings allow more memory than the broker has.
+pub(super) fn warn_of_excess(settings: &Settings) {
+    if let Some(warning) = settings.memory_warning() {
+        tracing::warn!("{warning}");
+    }
+    if let Some(limit_bytes) = container_limit(&read_file)
+        && settings.memory_bytes > Some(limit_bytes)
+    {
+        tracing::warn!(
+            limit_bytes,
+            "limits.memory_bytes exceeds the container's memory limit; lower or remove it"
+        );
     }
 }
 
@@ -23,8 +46,8 @@ pub(super) fn detect(settings: &Settings) -> Resources {
     clippy::disallowed_methods,
     reason = "`FileSystem` reads the kernel's files as empty"
 )]
-pub(super) fn memory_bytes() -> Option<u64> {
-    usable_memory(&|path| std::fs::read_to_string(path).ok())
+fn read_file(path: &Path) -> Option<String> {
+    std::fs::read_to_string(path).ok()
 }
 
 /// The directory may not exist yet.
@@ -38,11 +61,16 @@ fn disk_space(dir: &Path) -> Option<(u64, u64)> {
 }
 
 fn usable_memory(read: Read<'_>) -> Option<u64> {
-    let kib = read("/proc/meminfo".as_ref()).and_then(|text| number(&text, "MemTotal:"));
-    let machine = kib.map(|kib| kib.saturating_mul(1024));
+    container_limit(read).or_else(|| Some(machine_memory(read)? / MACHINE_DIVISOR))
+}
+
+fn machine_memory(read: Read<'_>) -> Option<u64> {
+    Some(number(&read("/proc/meminfo".as_ref())?, "MemTotal:")?.saturating_mul(1024))
+}
+
+fn container_limit(read: Read<'_>) -> Option<u64> {
     // Cgroup v1 shows a missing limit as a number near 2^63.
-    let limit = cgroup_limit(read).filter(|limit| *limit <= machine.unwrap_or(1 << 60));
-    limit.or(machine.map(|bytes| bytes / MACHINE_DIVISOR))
+    cgroup_limit(read).filter(|limit| *limit <= machine_memory(read).unwrap_or(1 << 60))
 }
 
 /// The lowest limit of the process's cgroup and those above it.

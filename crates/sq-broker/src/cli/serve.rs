@@ -287,14 +287,22 @@ fn log_sizes(settings: &Settings) {
             0
         },
         journal_dir = journal.dir.as_ref().map(tracing::field::debug),
+        division = settings.memory_division(),
         "memory sizes"
     );
+    resources::warn_of_excess(settings);
 }
 
 fn divide_descriptors(settings: &mut Settings) -> DescriptorBudget {
     let max_connections = &mut settings.config.limits.max_connections;
     let configured = (!settings.derive_max_connections).then_some(*max_connections);
-    let budget = DescriptorBudget::new(open_files::raise_limit(), configured);
+    let limit = open_files::raise_limit();
+    let by_files = DescriptorBudget::new(limit, None).connections;
+    let by_memory = settings
+        .connections
+        .by_memory
+        .filter(|count| *count < by_files);
+    let budget = DescriptorBudget::new(limit, configured.or(by_memory));
     *max_connections = budget.connections;
     settings.connections.ceiling = Some(budget.ceiling);
     tracing::info!(budget.connections, budget.files, "file descriptor limits");

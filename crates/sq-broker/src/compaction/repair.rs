@@ -18,6 +18,7 @@ use sq_partition::{ReadError, StoredBatch};
 use sq_sim::FileSystem;
 
 use super::filter::Filter;
+use super::key_map::KeyMap;
 use super::pass::{CHUNK_BYTES, Pass};
 use super::plan::Layout;
 
@@ -131,6 +132,18 @@ impl<F: FileSystem> Pass<'_, F> {
                 }
                 read => read?,
             };
+            // The first batch must fit whole, even if it has more keys than a derived limit allows.
+            if let Some(first) = batches.first().filter(|_| next == from) {
+                let needed = KeyMap::bytes_for(first.end_offset.saturating_sub(first.base_offset));
+                let memory_bytes = needed.min(self.env.settings.memory_ceiling_bytes);
+                if memory_bytes > self.memory_bytes {
+                    let larger = Pass {
+                        memory_bytes,
+                        ..*self
+                    };
+                    filter = larger.filter(&layout, cleaned, self.topic.compaction.as_ref());
+                }
+            }
             next = batches.last().map_or(cleaned, |last| last.end_offset);
             let mapping = self.env.compute(move |go_on| {
                 for batch in &batches {

@@ -48,7 +48,7 @@ impl TransactionCoordinator {
 
     async fn run_round(&self, keep: Arc<str>, bytes: usize) -> Result<(), ResponseError> {
         let _round = self.env.shared.evictions.round.lock().await;
-        let limit = self.env.log.memory_bytes;
+        let limit = self.env.limit_bytes();
         let missing = || (self.used_bytes() + bytes).saturating_sub(limit);
         if missing() == 0 {
             return Ok(());

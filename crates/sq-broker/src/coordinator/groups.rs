@@ -295,6 +295,7 @@ impl GroupCoordinator {
             log: LogSettings {
                 partitions: config.log_partitions,
                 memory_bytes: config.memory_bytes,
+                memory_ceiling_bytes: config.memory_ceiling_bytes,
                 skip_damaged_records: config.skip_damaged_records,
             },
             clock,
@@ -305,6 +306,7 @@ impl GroupCoordinator {
             },
             host,
             used_bytes: 0.into(),
+            loaded_bytes: 0.into(),
             accounts: Accounts::default(),
             memory_warnings: sq_util::log_throttle::LogThrottle::default(),
         };

@@ -25,7 +25,9 @@ use super::state_log::{BATCH_BYTES, LogPartition, StateLog};
 /// A snapshot starts when the log has grown by this much, or by the size of the state if larger.
 const SNAPSHOT_AFTER_BYTES: usize = 512 << 10;
 
-/// Requests wait while more than this is queued for the log.
+/// Requests wait while this part of the memory limit is queued for the log, within the bounds below.
+const QUEUE_DIVISOR: usize = 64;
+const MIN_QUEUED_BYTES: usize = 1 << 20;
 const MAX_QUEUED_BYTES: usize = 16 << 20;
 
 static ANONYMOUS: LazyLock<Principal> = LazyLock::new(Principal::anonymous);
@@ -61,6 +63,7 @@ pub(crate) trait Machine: Sized + Send + 'static {
 pub(super) struct LogSettings {
     pub(super) partitions: u32,
     pub(super) memory_bytes: usize,
+    pub(super) memory_ceiling_bytes: usize,
     pub(super) skip_damaged_records: bool,
 }
 
@@ -73,9 +76,24 @@ pub(super) struct Env<M: Machine> {
     pub(super) host: Arc<dyn Host>,
     pub(super) shared: M::Shared,
     pub(super) used_bytes: AtomicUsize,
+    /// The least that was in use since a shard was last loaded.
+    pub(super) loaded_bytes: parking_lot::Mutex<usize>,
     /// The keys of anonymous clients, and those not used since their load, are in no account.
     pub(super) accounts: Accounts,
     pub(super) memory_warnings: LogThrottle,
+}
+
+impl<M: Machine> Env<M> {
+    /// The memory limit in force.
+    pub(super) fn limit_bytes(&self) -> usize {
+        let mut loaded = self.loaded_bytes.lock();
+        *loaded = self.used_bytes.load(Relaxed).min(*loaded);
+        sq_config::raised_limit(
+            self.log.memory_bytes,
+            self.log.memory_ceiling_bytes,
+            *loaded,
+        )
+    }
 }
 
 /// A snapshot rewrites one key at a time, between ordinary records.
@@ -137,8 +155,24 @@ impl<M: Machine> Shard<M> {
             // The barrier's commit starts the snapshot that deletes the damaged records.
             shard.log.push(Vec::new());
         }
+        shard.count_loaded();
         M::resume(&mut shard, has_gaps);
         Ok(shard)
+    }
+
+    fn count_loaded(&mut self) {
+        self.write([]);
+        let mut loaded = self.env.loaded_bytes.lock();
+        let (used, limit) = (self.env.used_bytes.load(Relaxed), self.env.log.memory_bytes);
+        *loaded = used;
+        if used > limit {
+            tracing::warn!(
+                used,
+                limit,
+                "the stored state exceeds {}.memory_bytes; give the broker more memory",
+                M::NAME
+            );
+        }
     }
 
     /// Serves jobs until an append fails.
@@ -180,7 +214,8 @@ impl<M: Machine> Shard<M> {
 
     /// Whether the log may take more records. A small request can write a large one.
     pub(super) fn has_room(&self) -> bool {
-        self.log.queued_bytes() < MAX_QUEUED_BYTES
+        let share = self.env.log.memory_bytes / QUEUE_DIVISOR;
+        self.log.queued_bytes() < share.clamp(MIN_QUEUED_BYTES, MAX_QUEUED_BYTES)
     }
 
     /// Runs the jobs that are queued now. Returns false if some have to wait for the log.
@@ -231,14 +266,14 @@ impl<M: Machine> Shard<M> {
 
     /// Work that has begun may use half of the headroom, whoever its user is.
     pub(super) fn finishing_bytes(&self) -> usize {
-        let (used, limit) = (self.env.used_bytes.load(Relaxed), self.env.log.memory_bytes);
+        let (used, limit) = (self.env.used_bytes.load(Relaxed), self.env.limit_bytes());
         limit
             .saturating_add(accounts::headroom_bytes(limit) / 2)
             .saturating_sub(used)
     }
 
     pub(super) fn free_bytes(&self) -> usize {
-        let (used, limit) = (self.env.used_bytes.load(Relaxed), self.env.log.memory_bytes);
+        let (used, limit) = (self.env.used_bytes.load(Relaxed), self.env.limit_bytes());
         let warnings = &self.env.memory_warnings;
         if used > limit - limit / 10 && warnings.should_log(self.env.clock.now()).is_some() {
             tracing::warn!(

@@ -180,6 +180,7 @@ impl TransactionCoordinator {
             log: LogSettings {
                 partitions: config.log_partitions,
                 memory_bytes: config.memory_bytes,
+                memory_ceiling_bytes: config.memory_ceiling_bytes,
                 skip_damaged_records: config.skip_damaged_records,
             },
             clock: Arc::clone(&groups.env.clock),
@@ -196,6 +197,7 @@ impl TransactionCoordinator {
                 evictions: Evictions::default(),
             },
             used_bytes: 0.into(),
+            loaded_bytes: 0.into(),
             accounts: Accounts::default(),
             memory_warnings: LogThrottle::default(),
         };

@@ -13,7 +13,7 @@ pub(super) fn export<F: FileSystem>(broker: &Broker<F>, out: &mut Exposition) {
     let usage = |budget: &Budget| (budget.used_bytes(), budget.total_bytes());
     let producer_bytes = producers::used_bytes(&broker.topics.current());
     let cache = broker.topics.tail_cache();
-    let pools = [
+    let mut pools = vec![
         (
             "transactions",
             (
@@ -33,17 +33,25 @@ pub(super) fn export<F: FileSystem>(broker: &Broker<F>, out: &mut Exposition) {
         ("admin_listings", usage(listings.pool(Listing::Admin))),
         ("tail_cache", (cache.held_bytes(), cache.max_bytes())),
     ];
+    if let Some(limit) = settings.partition_memory_bytes {
+        let used = usize::try_from(broker.topics.partition_bytes()).unwrap_or(usize::MAX);
+        pools.push(("partitions", (used, limit)));
+    }
     out.gauges(
         "memory_used_bytes",
         "Estimated memory that counts toward a limit",
         ["pool"],
-        pools.map(|(name, (used, _))| ([name.to_owned()], used as u64)),
+        pools
+            .iter()
+            .map(|&(name, (used, _))| ([name.to_owned()], used as u64)),
     );
     out.gauges(
         "memory_limit_bytes",
         "The limit on a pool's memory",
         ["pool"],
-        pools.map(|(name, (_, limit))| ([name.to_owned()], limit as u64)),
+        pools
+            .iter()
+            .map(|&(name, (_, limit))| ([name.to_owned()], limit as u64)),
     );
     let (evictions, idle) = broker.transactions.evictions();
     out.counter(

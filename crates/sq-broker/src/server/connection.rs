@@ -231,8 +231,8 @@ where
             Connection::new(broker, session, Expiry::default(), &shares),
             track(),
         );
-        return connection
-            .run((&mut reader, &mut writer), &mut buffer, activity, stop)
+        // Boxed, so that connections with a login do not have room for it too.
+        return Box::pin(connection.run((&mut reader, &mut writer), &mut buffer, activity, stop))
             .await
             .map(drop);
     }
@@ -469,24 +469,39 @@ impl<F: FileSystem> Connection<F> {
         let (node, clock) = (&self.node_memory, &*self.broker.clock);
         let mut bytes = MemoryPermit::nothing();
         let mut part = length.min(SMALL_BYTES);
-        self.part(reader, buffer, (length, part), &bytes).await?;
-        let client = (&*self.broker.quotas, &self.session.principal);
-        let start = (
-            buffer
-                .get(frame::LENGTH_PREFIX..frame::LENGTH_PREFIX + part)
-                .unwrap_or_default(),
-            length,
-        );
-        self.metering.admit(client, start, clock.now()).await;
+        let mut turn = None;
+        if buffer.len() < part && node.is_wanted() {
+            turn = Some(Box::pin(node.turn(length)).await);
+        }
+        {
+            let mut first = std::pin::pin!(async {
+                self.part(reader, buffer, (length, part), &bytes).await?;
+                let client = (&*self.broker.quotas, &self.session.principal);
+                let start = buffer.get(frame::LENGTH_PREFIX..frame::LENGTH_PREFIX + part);
+                self.metering
+                    .admit(client, (start.unwrap_or_default(), length), clock.now())
+                    .await;
+                Ok::<_, ConnectionError>(())
+            });
+            std::future::poll_fn(|context| {
+                let polled = first.as_mut().poll(context);
+                // A slow or throttled client must not hold up the others.
+                turn.take_if(|_| polled.is_pending());
+                polled
+            })
+            .await?;
+        }
         while part < length {
             part = length.min(part * frame::TRUST);
             node.grow(clock, &mut bytes, part, length).await;
+            turn = None;
             self.part(reader, buffer, (length, part), &bytes).await?;
         }
         let frame = frame::take_body(buffer, length);
         let metrics = self.broker.metrics.as_ref();
         let start = metrics.and_then(|metrics| metrics.start_request(&frame));
         node.grow(clock, &mut bytes, length, length).await;
+        drop(turn);
         let frame = RequestFrame::new(frame);
         let weight = frame.as_ref().map_or(0, RequestFrame::weight);
         let elements = node.take_for_elements(weight).await;

@@ -14,6 +14,7 @@ use tokio::net::TcpStream;
 use tokio::sync::watch;
 
 use super::connection::{self, ConnectionError};
+use super::handshakes::Handshakes;
 use crate::broker::Broker;
 use crate::quota::Activity;
 
@@ -30,6 +31,7 @@ pub(super) struct Endpoint {
     pub(super) requires_sasl: bool,
     pub(super) tls: Option<Acceptor>,
     pub(super) failures: FailureLog,
+    pub(super) handshakes: Handshakes,
 }
 
 /// Throttles each cause separately, so that a port scan does not hide a rejected certificate.
@@ -67,8 +69,14 @@ impl Endpoint {
             Box::pin(self.serve_tls(broker, acceptor, stream, (session, activity), stop)).await
         } else {
             let (mut reader, mut writer) = stream.into_split();
-            let outcome =
-                serve_halves(broker, (session, activity), &mut reader, &mut writer, stop).await;
+            let outcome = Box::pin(serve_halves(
+                broker,
+                (session, activity),
+                &mut reader,
+                &mut writer,
+                stop,
+            ))
+            .await;
             drop(writer);
             outcome.inspect(|()| discard_unread(reader.as_ref()))
         };
@@ -86,7 +94,7 @@ impl Endpoint {
         let accepted = tokio::select! {
             biased;
             _ = stop.wait_for(|stop| *stop) => return Ok(()),
-            accepted = handshake(acceptor, stream, &mut session) => accepted,
+            accepted = Box::pin(self.handshakes.run(handshake(acceptor, stream, &mut session))) => accepted,
         };
         let mut stream = match accepted {
             Ok(stream) => stream,

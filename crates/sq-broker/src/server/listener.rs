@@ -10,7 +10,7 @@ use sq_config::{ClientAuth, HostPort, ListenerConfig, Settings};
 use sq_security::tls::Acceptor;
 use sq_sim::{Clock, FileSystem, Instant};
 use sq_util::log_throttle::LogThrottle;
-use tokio::net::{TcpListener, TcpStream, lookup_host};
+use tokio::net::{TcpListener, TcpSocket, TcpStream, lookup_host};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
@@ -23,6 +23,9 @@ pub(super) const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// How long connections may write pending responses at shutdown.
 const DRAIN: Duration = Duration::from_secs(10);
+
+/// Connections that wait to be accepted. The kernel lowers it to `net.core.somaxconn`.
+const BACKLOG: u32 = 65_535;
 
 /// The bound client listeners.
 #[derive(Debug)]
@@ -116,6 +119,8 @@ impl Server {
                     continue;
                 }
             };
+            // Further connections wait in the backlog, where they take no memory and have no time limit.
+            endpoint.handshakes.wait().await;
             let layers = broker.topics.dynamic.layers();
             let Some(slot) = broker.quotas.open(peer.ip(), &layers.effective) else {
                 continue;
@@ -188,10 +193,27 @@ impl AcceptRate {
 }
 
 async fn bind(address: &str) -> io::Result<(TcpListener, SocketAddr)> {
-    let addresses = in_order(lookup_host(address).await?);
-    let listener = TcpListener::bind(&*addresses).await?;
+    let mut bound = Err(io::Error::new(
+        io::ErrorKind::InvalidInput,
+        "the name has no address",
+    ));
+    for address in in_order(lookup_host(address).await?) {
+        bound = bound.or_else(|_| listen(address));
+    }
+    let listener = bound?;
     let address = listener.local_addr()?;
     Ok((listener, address))
+}
+
+fn listen(address: SocketAddr) -> io::Result<TcpListener> {
+    let socket = if address.is_ipv4() {
+        TcpSocket::new_v4()?
+    } else {
+        TcpSocket::new_v6()?
+    };
+    socket.set_reuseaddr(true)?;
+    socket.bind(address)?;
+    socket.listen(BACKLOG)
 }
 
 fn warn_if_exposed(address: SocketAddr, config: Option<&ListenerConfig>) {

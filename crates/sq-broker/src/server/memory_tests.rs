@@ -158,3 +158,25 @@ fn a_listing_ends_with_its_client_and_a_stalled_reader_makes_room() {
         assert!(waiting.receive(None).await > 20 * NAME_BYTES);
     });
 }
+
+#[tokio::test]
+async fn an_idle_stream_holds_no_buffer() {
+    let ((mut client, mut stream), mut buffer) = (duplex(MIB), BytesMut::new());
+    for length in [10, 8_188, 20_000, 200_000] {
+        let body = vec![7; length as usize];
+        for _ in 0..3 {
+            client.write_u32(length).await.unwrap();
+            client.write_all(&body).await.unwrap();
+        }
+        for _ in 0..3 {
+            let read = sq_protocol::read_frame(&mut stream, &mut buffer, MIB).await;
+            assert_eq!(read.unwrap().unwrap(), body);
+        }
+        assert!(
+            sq_protocol::read_frame(&mut stream, &mut buffer, MIB)
+                .now_or_never()
+                .is_none()
+        );
+        assert_eq!(buffer.capacity(), 0);
+    }
+}

@@ -2,6 +2,7 @@
 
 mod connection;
 mod endpoint;
+mod handshakes;
 mod lease;
 mod listener;
 mod listing;

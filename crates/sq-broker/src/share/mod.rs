@@ -37,9 +37,6 @@ use env::Env;
 use memory::ReadMemory;
 use queue::Queue;
 
-/// The memory of all sessions and queues, without the records that were read for them.
-const MEMORY_BYTES: usize = 256 << 20;
-
 /// The estimated memory of a queue and its task.
 const QUEUE_BYTES: usize = 8 << 10;
 
@@ -77,7 +74,7 @@ impl<F: FileSystem> Shares<F> {
                 memory: ReadMemory::new(fetch_memory),
                 warnings: Arc::<LogThrottle>::default(),
             },
-            memory: Budget::new(MEMORY_BYTES),
+            memory: Budget::new(topics.dynamic.started().share_session_bytes),
             queues: Arc::default(),
         });
         if let Some(replicator) = topics.metadata().replicator() {
@@ -220,10 +217,4 @@ impl<F: FileSystem> fmt::Debug for Shares<F> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Shares").finish_non_exhaustive()
     }
-}
-
-#[test]
-fn limits_match_the_manual() {
-    let name = "Memory of share sessions and their partitions, per broker, bytes";
-    sq_util::testing::assert_limit(name, MEMORY_BYTES);
 }

@@ -51,8 +51,6 @@ use progress::Progress;
 use writer::Writer;
 
 const MAX_UPLOADS: usize = 16;
-/// Uploads past their first mebibyte. Each holds a few parts in memory.
-const MAX_LARGE_UPLOADS: usize = 3;
 /// Objects that are read back at once. Each holds a block in memory.
 const MAX_VERIFICATIONS: usize = 4;
 /// How often a task looks whether it has become the controller, or the cluster has begun to use the bucket.
@@ -172,6 +170,7 @@ impl<F: FileSystem> Tiering<F> {
             }
             return None;
         };
+        let jobs = |most| Semaphore::new(topics.dynamic.started().concurrent_jobs(most));
         let tiering = Arc::new(Self {
             remote: Arc::clone(remote),
             topics: Arc::downgrade(topics),
@@ -181,10 +180,10 @@ impl<F: FileSystem> Tiering<F> {
             clock: Arc::clone(clock),
             partitions: Mutex::default(),
             wake: Notify::new(),
-            large_uploads: Semaphore::new(MAX_LARGE_UPLOADS),
+            large_uploads: jobs(sq_config::MAX_LARGE_UPLOADS),
             merge_limit_bytes: AtomicU64::new(u64::MAX),
             throttle: Throttle::new(clock, 0),
-            verifications: Semaphore::new(MAX_VERIFICATIONS),
+            verifications: jobs(MAX_VERIFICATIONS),
             read_back_throttle: Throttle::new(clock, 0),
             verified_bytes: AtomicU64::new(0),
             writer: Writer::default(),

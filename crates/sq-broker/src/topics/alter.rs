@@ -13,6 +13,7 @@ use sq_partition::metadata::{FeatureUnavailable, MetaError, TopicId};
 use sq_sim::FileSystem;
 
 use super::factor::with_max_factor;
+use super::memory::ADVICE;
 use super::{Assignment, Changes, MAX_PARTITIONS, MAX_PARTITIONS_PER_TOPIC, Topic, Topics};
 
 /// Each failed attempt means that another change to the topic has committed.
@@ -31,7 +32,7 @@ pub(crate) enum AlterError {
         "the topic has {current} partitions; the new count must be higher and at most {MAX_PARTITIONS_PER_TOPIC}, not {requested}"
     )]
     Partitions { current: u32, requested: i32 },
-    #[error("the limit over all topics is {MAX_PARTITIONS} partitions")]
+    #[error("the limit over all topics is {MAX_PARTITIONS} partitions, {ADVICE}")]
     BrokerFull,
     #[error(transparent)]
     Config(#[from] TopicConfigError),
@@ -141,7 +142,9 @@ impl<F: FileSystem> Topics<F> {
         if !assigned.is_empty() && assigned.len() != (count - current) as usize {
             return Err(AlterError::Assignments(count - current));
         }
-        if self.current().partitions() + u64::from(count - current) > MAX_PARTITIONS {
+        if self.current().partitions() + u64::from(count - current) > MAX_PARTITIONS
+            || !self.has_memory_for(count - current, topic.replicas.wanted)
+        {
             return Err(AlterError::BrokerFull);
         }
         let add = Operation::AddPartitions {

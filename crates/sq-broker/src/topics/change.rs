@@ -19,6 +19,7 @@ use sq_storage::TopicName;
 use tokio::sync::MutexGuard;
 
 use super::factor::with_max_factor;
+use super::memory::ADVICE;
 use super::placement::Assignment;
 use super::{Changes, INTERNAL_KEY, MAX_PARTITIONS, MAX_PARTITIONS_PER_TOPIC, Topic, Topics};
 
@@ -50,7 +51,9 @@ pub enum CreateTopicError {
     #[error("{0} partitions; a topic has 1 to {MAX_PARTITIONS_PER_TOPIC}")]
     Partitions(u32),
     /// The broker's partition limit would be exceeded.
-    #[error("there are {present} partitions, and the limit over all topics is {MAX_PARTITIONS}")]
+    #[error(
+        "there are {present} partitions, and the limit over all topics is {MAX_PARTITIONS}, {ADVICE}"
+    )]
     BrokerFull {
         /// The number of partitions.
         present: u64,
@@ -114,6 +117,16 @@ impl<F: FileSystem> Topics<F> {
     /// # Errors
     /// The error that creating it would return.
     pub fn check(&self, topic: &NewTopic) -> Result<(), CreateTopicError> {
+        self.check_restored(topic)?;
+        if !self.has_memory_for(topic.partitions, topic.overrides.replicas().wanted) {
+            let present = self.current().partitions();
+            return Err(CreateTopicError::BrokerFull { present });
+        }
+        Ok(())
+    }
+
+    /// Like [`check`](Self::check), without the memory limit, which never refuses stored data.
+    pub(crate) fn check_restored(&self, topic: &NewTopic) -> Result<(), CreateTopicError> {
         self.check_definition(topic)?;
         let present = self.current().partitions();
         if present + u64::from(topic.partitions) > MAX_PARTITIONS {

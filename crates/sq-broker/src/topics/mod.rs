@@ -7,6 +7,7 @@ mod alter;
 mod change;
 mod factor;
 mod map;
+mod memory;
 mod mirrored;
 mod placement;
 mod reconcile;

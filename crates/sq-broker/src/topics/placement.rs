@@ -16,7 +16,7 @@ use super::factor::active_members;
 pub(crate) type Assignment = (BrokerId, ReplicaSet);
 
 impl<F: FileSystem> Topics<F> {
-    fn eligible_brokers(&self) -> BTreeSet<BrokerId> {
+    pub(super) fn eligible_brokers(&self) -> BTreeSet<BrokerId> {
         match self.meta.cluster() {
             Some(cluster) => active_members(&cluster.state()),
             None => [self.meta.broker()].into(),

@@ -109,7 +109,7 @@ impl<F: FileSystem> Topics<F> {
         tiered: &TieredTopic,
     ) -> Result<sq_meta::NewTopic, CreateTopicError> {
         let topic = &tiered.topic;
-        self.check(topic)?;
+        self.check_restored(topic)?;
         self.free_name(&topic.name).await?;
         self.meta.register().await?;
         let configs = with_max_factor(topic.overrides.to_map(), tiered.max_factor);

@@ -48,6 +48,9 @@ pub struct TransactionalCommit {
 pub(super) struct Transaction {
     progress: Progress,
     pending: BTreeMap<TopicPartition, Committed>,
+    /// Whether offsets were accepted since the load. An entry that only a marker made may be older than
+    /// an unrecorded marker.
+    is_verified: bool,
 }
 
 impl Transaction {
@@ -95,6 +98,7 @@ impl Groups {
         if let Some(progress) = record.progress {
             let continues =
                 |old: &Transaction| old.progress.number == progress.number && !progress.is_ended;
+            let is_verified = old.as_ref().is_some_and(|old| old.is_verified);
             let mut pending = old.filter(continues).unwrap_or_default().pending;
             for offset in record.pending {
                 let key = (offset.topic.into(), offset.partition);
@@ -103,7 +107,11 @@ impl Groups {
                     None => pending.remove(&key),
                 };
             }
-            let transaction = Transaction { progress, pending };
+            let transaction = Transaction {
+                progress,
+                pending,
+                is_verified,
+            };
             after = transaction.bytes();
             all.insert(record.producer_id, transaction);
         }
@@ -200,7 +208,11 @@ impl Groups {
         token: Option<u64>,
     ) -> Result<(), u64> {
         let (id, producer_id) = (&commit.request.group_id, commit.producer_id);
-        if token.is_none() && self.transaction(id, producer_id).is_some() {
+        if token.is_none()
+            && self
+                .transaction(id, producer_id)
+                .is_some_and(|t| t.is_verified)
+        {
             return Ok(());
         }
         let slot = self.commit_tokens.entry(producer_id % TOKEN_SLOTS);
@@ -258,6 +270,11 @@ impl Groups {
                 updated_ms: cx.wall_ms,
             };
             groups.write_all(cx, records(id, commit.producer_id, Some(progress), pending));
+            if let Some(group) = groups.by_id.get_mut(id.as_str())
+                && let Some(open) = group.transactions.get_mut(&commit.producer_id)
+            {
+                open.is_verified = true;
+            }
             Ok(())
         })
     }

@@ -34,8 +34,6 @@ use crate::source::{Link, OtherCluster, Source};
 use failure::Failure;
 use slot::{Lane, Order, Route, Slot};
 
-/// The size of a fetch. A broker holds one for each broker of the source.
-const MAX_FETCH_BYTES: i32 = 8 << 20;
 const MIN_FETCH_BYTES: i32 = 4 << 10;
 const FETCH_TIMEOUT: Duration = Duration::from_mins(1);
 /// The shortest and the longest time between two looks at the source's metadata.
@@ -171,9 +169,10 @@ impl Copier<'_> {
         let Some(mut link) = self.links.get_mut(&lane).and_then(Option::take) else {
             return self.idle.extend(slots);
         };
+        let most = self.cx.env.settings.fetch_bytes;
         let max_bytes = match i32::try_from(self.bytes_per_second / 4) {
-            Ok(bytes) if self.bytes_per_second > 0 => bytes.clamp(MIN_FETCH_BYTES, MAX_FETCH_BYTES),
-            _ => MAX_FETCH_BYTES,
+            Ok(bytes) if self.bytes_per_second > 0 => bytes.min(most).max(MIN_FETCH_BYTES),
+            _ => most,
         };
         let cx = self.cx;
         self.jobs.push(Box::pin(async move {

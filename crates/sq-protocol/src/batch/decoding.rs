@@ -11,7 +11,8 @@ use super::header::BatchHeader;
 use super::record::{RecordError, RecordSummary, validate_records, validate_within};
 
 /// Concurrent jobs. This bounds the memory used for decompression.
-const MAX_JOBS: usize = 4;
+#[doc(hidden)]
+pub const MAX_JOBS: usize = 4;
 
 /// Up to these sizes validation costs about as much as handing the batch to another thread.
 const INLINE_UNCOMPRESSED_BYTES: usize = 1 << 20;

@@ -6,21 +6,22 @@ use std::time::Duration;
 
 use sq_config::{ClientAuth, TlsFiles};
 use sq_sim::{Clock, FileSystem, Stream};
-use tokio::io::{AsyncWriteExt, BufReader};
+use tokio::io::AsyncWriteExt;
 use tokio::sync::watch;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::rustls::ServerConfig;
 use tokio_rustls::rustls::server::WebPkiClientVerifier;
 
+use super::buffered::Buffered;
 use super::reload::watch_files;
 use super::trust::Trust;
-use super::{PemFiles, READ_BUFFER_BYTES, explain};
+use super::{PemFiles, explain};
 
 pub(super) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a rejected client has to read the alert.
 const LINGER: Duration = Duration::from_secs(1);
 
-pub type ServerStream<S> = tokio_rustls::server::TlsStream<BufReader<S>>;
+pub type ServerStream<S> = tokio_rustls::server::TlsStream<Buffered<S>>;
 
 /// Accepts TLS connections with the latest valid certificates.
 #[derive(Clone, Debug)]
@@ -44,7 +45,7 @@ impl Acceptor {
     /// Runs the handshake, for at most `HANDSHAKE_TIMEOUT`.
     pub async fn accept<S: Stream>(&self, stream: S) -> io::Result<ServerStream<S>> {
         let acceptor = TlsAcceptor::from(Arc::clone(&self.config.borrow()));
-        let stream = BufReader::with_capacity(READ_BUFFER_BYTES, stream);
+        let stream = Buffered::new(stream);
         let (error, mut stream) = tokio::select! {
             biased;
             () = self.clock.sleep(HANDSHAKE_TIMEOUT) => return Err(io::ErrorKind::TimedOut.into()),
@@ -56,7 +57,7 @@ impl Acceptor {
         // Closing a socket with unread bytes resets it, and the client may lose the alert.
         let drain = async {
             stream.shutdown().await?;
-            tokio::io::copy_buf(&mut stream, &mut tokio::io::sink()).await
+            tokio::io::copy(&mut stream, &mut tokio::io::sink()).await
         };
         tokio::select! {
             biased;

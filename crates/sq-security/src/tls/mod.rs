@@ -1,6 +1,7 @@
 //! TLS for client listeners, peer connections and the CLI.
 
 mod acceptor;
+mod buffered;
 mod connector;
 mod errors;
 mod network;

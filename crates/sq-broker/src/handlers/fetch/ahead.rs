@@ -13,6 +13,7 @@ use sq_util::budget::Budget;
 use tokio::sync::oneshot;
 
 use super::background::{BackgroundReads, Ready, size_bytes, top_up};
+use super::large::LargeReads;
 use super::rack::Redirects;
 use super::request::ReadPosition;
 use super::session::SessionSlot;
@@ -55,6 +56,7 @@ impl ReadAhead {
         place: ReadPosition,
         reader: PartitionReader<F>,
         memory: &Budget,
+        reads: Arc<LargeReads>,
         clock: Arc<dyn Clock>,
     ) {
         if memory.is_wanted() {
@@ -83,7 +85,7 @@ impl ReadAhead {
             }
             let end = reader.high_watermark();
             // A fetch that meets the error itself reports it.
-            let Ok(batches) = reader.read(place.offset, place.room).await else {
+            let Ok(batches) = reads.read(&reader, place).await else {
                 return;
             };
             // The first batch may exceed the room.

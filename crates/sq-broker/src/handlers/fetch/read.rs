@@ -15,6 +15,7 @@ use sq_util::budget::{Budget, MemoryPermit};
 
 use super::ahead::ReadAhead;
 use super::background::{Finished, Ready, State, size_bytes, top_up};
+use super::large::LARGE_BYTES;
 use super::rack::Redirect;
 use super::request::{Fetch, FetchTarget, ReadPosition};
 use super::sleep_until;
@@ -23,6 +24,9 @@ use crate::handlers::{unavailable, wire_offset};
 
 /// How long a fetch waits for the search for a marker, which may need the bucket.
 const SEARCH_WAIT: Duration = Duration::from_secs(1);
+
+/// How long a batch that needs much of the fetch memory waits for other responses to be sent.
+const LARGE_BATCH_WAIT: Duration = Duration::from_secs(5);
 
 /// What a read at an offset with data gives.
 pub(super) enum Found {
@@ -267,8 +271,8 @@ impl Pass {
             && next >= reader.local_start_offset()
         {
             place.offset = next;
-            let clock = Arc::clone(&broker.clock);
-            ahead.plan(place, reader, &self.budget, clock);
+            let (reads, clock) = (Arc::clone(&broker.large_reads), Arc::clone(&broker.clock));
+            ahead.plan(place, reader, &self.budget, reads, clock);
         }
         let mut records = Vec::with_capacity(batches.len());
         records.extend(batches.iter().flat_map(StoredBatch::parts).cloned());
@@ -303,7 +307,7 @@ impl Pass {
         &self,
         broker: &Broker<F>,
         reader: &PartitionReader<F>,
-        ReadPosition { offset, room, .. }: ReadPosition,
+        place @ ReadPosition { offset, room, .. }: ReadPosition,
         were_read: Option<Ready>,
         deadline: Instant,
     ) -> Result<Found, ReadError> {
@@ -316,7 +320,7 @@ impl Pass {
                 .find_memory(broker, room.max(1), is_first, deadline)
                 .await
             {
-                Some(held) => (reader.read(offset, room).await?, held),
+                Some(held) => (broker.large_reads.read(reader, place).await?, held),
                 None => return Ok(Found::NoRoom),
             },
         };
@@ -329,6 +333,11 @@ impl Pass {
         }
         // The first batch exceeds its reservation. Release it before waiting for more memory.
         drop((batches, held));
+        let deadline = if is_first && bytes > LARGE_BYTES.max(self.budget.total_bytes() / 4) {
+            deadline.max(broker.clock.now() + LARGE_BATCH_WAIT)
+        } else {
+            deadline
+        };
         let Some(held) = self.find_memory(broker, bytes, true, deadline).await else {
             return Ok(Found::NoRoom);
         };
@@ -568,11 +577,18 @@ mod tests {
                 partition: 0,
                 offset: 0,
                 room: 2 * records.len(),
+                max_batch_bytes: records.len(),
             };
             let (ahead, memory) = (ReadAhead::default(), &broker.fetch_memory);
             let plan = || {
                 let reader = topic.partition(0).unwrap().try_readable().unwrap();
-                ahead.plan(place, reader, memory, Arc::new(clock.clone()));
+                ahead.plan(
+                    place,
+                    reader,
+                    memory,
+                    broker.large_reads.clone(),
+                    Arc::new(clock.clone()),
+                );
             };
             for is_sent in [false, true] {
                 plan();

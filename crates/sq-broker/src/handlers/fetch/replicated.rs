@@ -65,6 +65,7 @@ impl Pass {
             }
         }
         let (source, memory) = (reader.clone(), self.budget.clone());
+        let limiter = Arc::clone(&broker.large_reads);
         let mut read = Box::pin(async move {
             if let Some(planned) = planned
                 && let Ok(ready) = planned.await
@@ -79,7 +80,7 @@ impl Pass {
                 Some(held) => held,
                 None => memory.take(place.room).await,
             };
-            Ok((source.read(place.offset, place.room).await?, held))
+            Ok((limiter.read(&source, place).await?, held))
         });
         if !is_remote {
             let too_long = async {

@@ -39,6 +39,8 @@ pub(super) struct ReadPosition {
     pub(super) offset: u64,
     /// The fetch's byte limit.
     pub(super) room: usize,
+    /// The topic's `max.message.bytes`.
+    pub(super) max_batch_bytes: usize,
 }
 
 impl ReadPosition {
@@ -258,6 +260,7 @@ impl<F: FileSystem> FetchTarget<F> {
             partition: self.asked.partition,
             offset,
             room,
+            max_batch_bytes: self.source.as_ref().ok()?.config.max_message_bytes as usize,
         })
     }
 

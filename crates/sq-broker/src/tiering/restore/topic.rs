@@ -82,7 +82,9 @@ impl<F: FileSystem> Tiering<F> {
         let mut planned = planned.context("the manifest lacks the topic")?;
         check_size(&planned, number)?;
         let (topic, max_factor) = new_topic(name, &planned)?;
-        self.live_topics()?.check(&topic).map_err(refusal)?;
+        self.live_topics()?
+            .check_restored(&topic)
+            .map_err(refusal)?;
 
         let random = || self.meta.new_segment().id.0;
         planned.id = TopicId::from_random(u128::from(random()) << 64 | u128::from(random()));

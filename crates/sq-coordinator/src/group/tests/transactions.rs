@@ -175,3 +175,23 @@ fn an_unrecorded_marker_stops_the_offsets_that_were_verified_before_it() {
     assert_eq!(w.send(7, 2, commit("t", 0, 1)), None);
     assert_eq!(check(&mut w, None), Ok(()));
 }
+
+#[test]
+fn an_older_marker_does_not_admit_late_offsets() {
+    let mut w = World::new();
+    let late = TransactionalCommit {
+        producer_id: 7,
+        number: 2,
+        request: commit("t", 0, 1),
+    };
+    let ample = std::mem::replace(&mut w.config.memory_bytes, 4_000);
+    w.end(7, 2, false);
+    assert!(w.log.is_empty());
+    w.config.memory_bytes = ample;
+    w.end(7, 1, false);
+    assert!(w.groups.is_transactional("g"));
+    assert!(
+        w.run(|all, cx| all.check_commit_token(cx, &late, None))
+            .is_err()
+    );
+}

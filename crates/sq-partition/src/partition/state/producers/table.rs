@@ -65,6 +65,7 @@ pub struct ProducerTable {
     order: BTreeMap<u64, i64>,
     next_tick: u64,
     evicted: u64,
+    loaded_bytes: usize,
 }
 
 impl ProducerTable {
@@ -76,6 +77,7 @@ impl ProducerTable {
             order: BTreeMap::new(),
             next_tick: 0,
             evicted: 0,
+            loaded_bytes: usize::MAX,
         }
     }
 
@@ -164,6 +166,13 @@ impl ProducerTable {
     #[doc(hidden)]
     pub fn take_evicted(&mut self) -> u64 {
         std::mem::take(&mut self.evicted)
+    }
+
+    /// The least `used_bytes` of all calls, which estimates what is left of the state that was loaded.
+    #[doc(hidden)]
+    pub fn loaded_bytes(&mut self, used_bytes: usize) -> usize {
+        self.loaded_bytes = self.loaded_bytes.min(used_bytes);
+        self.loaded_bytes
     }
 
     /// Releases the memory of removed producers.

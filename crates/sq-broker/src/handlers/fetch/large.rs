@@ -1,0 +1,44 @@
+//! Limits the reads of topics that allow large batches. A read returns its first batch whole, and
+//! only then shows how much memory it needs.
+
+use sq_partition::{PartitionReader, ReadError, StoredBatch};
+use sq_sim::FileSystem;
+use sq_util::budget::Budget;
+
+use super::request::ReadPosition;
+
+/// Twice the default of `max.message.bytes`.
+pub(super) const LARGE_BYTES: usize = 2 << 20;
+
+/// What the running reads may find beyond their reservations.
+#[derive(Debug)]
+pub(crate) struct LargeReads {
+    local: Budget,
+    /// Apart, so that a slow broker or bucket delays no local read.
+    remote: Budget,
+}
+
+impl LargeReads {
+    pub(crate) fn new(fetch_memory_bytes: usize) -> Self {
+        Self {
+            local: Budget::new(fetch_memory_bytes),
+            remote: Budget::new(fetch_memory_bytes),
+        }
+    }
+
+    /// The caller must charge or drop the batches before it waits again.
+    pub(super) async fn read<F: FileSystem>(
+        &self,
+        reader: &PartitionReader<F>,
+        place: ReadPosition,
+    ) -> Result<Vec<StoredBatch>, ReadError> {
+        let _held = if place.max_batch_bytes > place.room.max(LARGE_BYTES) {
+            let is_remote = reader.needs_download(place.offset) || reader.is_remote(place.offset);
+            let budget = if is_remote { &self.remote } else { &self.local };
+            Some(Box::pin(budget.take(place.max_batch_bytes)).await)
+        } else {
+            None
+        };
+        reader.read(place.offset, place.room).await
+    }
+}
