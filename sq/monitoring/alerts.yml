@@ -236,11 +236,11 @@ groups:
           summary: Transactional ids that were used within a day are being evicted; raise transaction.memory_bytes
           runbook: sq/docs/runbooks.md#sqtransactionalidsevictedearly
       - alert: SqMemoryLimitNear
-        expr: sq_memory_used_bytes{pool=~"groups|producers|share_sessions"} / sq_memory_limit_bytes > 0.9
+        expr: sq_memory_used_bytes{pool=~"groups|partitions|producers|share_sessions"} / sq_memory_limit_bytes > 0.9
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: A memory limit is nearly reached; raise group.memory_bytes or limits.producer_state_bytes
+          summary: A memory limit is nearly reached; give the broker more memory, or raise the pool's limit
           runbook: sq/docs/runbooks.md#sqmemorylimitnear
       # Above transaction.max_timeout_ms, by which a coordinator has aborted any transaction that it knows.
       - alert: SqTransactionOpenTooLong

@@ -122,7 +122,9 @@ class Project:
     """A compose file. Only the services that build the Containerfile, or use one of `others`, are started."""
 
     # Any other key would be ignored here, and so go untested.
-    KEYS = "build command configs depends_on environment image networks ports restart stop_grace_period volumes"
+    KEYS = (
+        "build command configs depends_on environment image mem_limit networks ports restart stop_grace_period volumes"
+    )
 
     def __init__(self, name: str, network: Network, image: Image, others: Mapping[str, Image] | None = None) -> None:
         self.model = render(DEPLOY / "compose" / name / "compose.yaml")
@@ -172,7 +174,11 @@ class Project:
             if name not in self.running:
                 spec = self.model["services"][name]
                 ports = {int(port["published"]): port["target"] for port in spec["ports"]}
-                settings = spec.get("command"), spec.get("environment"), list(self._mounts(spec)), ports
+                environment = dict(spec.get("environment") or {})
+                if "mem_limit" in spec:
+                    # These containers have no cgroup of their own.
+                    environment["SQ_LIMITS_MEMORY_BYTES"] = str(spec["mem_limit"])
+                settings = spec.get("command"), environment, list(self._mounts(spec)), ports
                 self.running[name] = Service(self.network, name, self.images[name], *settings)
         for service in self.running.values():
             service.wait_healthy()

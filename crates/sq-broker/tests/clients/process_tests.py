@@ -70,6 +70,7 @@ SUITES = (
     Suite("kill quick", "kill.py --rounds=2 --seed={seed}", HEAVY, 45, whole=True),
     Suite("kill long", "kill.py --rounds=3 --seed={seed}", HEAVY, 70, whole=True),
     Suite("failover", "failover.py --rounds=1 --seed={seed}", LIGHT, 20),
+    Suite("memory", "memory.py", ALONE, 120),
     Suite("operations", "operations.py", CLUSTER, 60),
     Suite("tiering", "tiering.py", CLUSTER, 60),
     Suite("upgrade", "upgrade.py --releases={releases}", ALONE - IDLE, 150),
@@ -81,6 +82,8 @@ SUITES = (
 )
 # The weight and seconds of jobs that are unlike the rest of their suite. The first match applies.
 COSTS = {
+    "memory (settings|stored state)": (LIGHT, 20),
+    "memory mixed quick": (HEAVY, 40),
     "applications mirror.* cluster": (ALONE, 150),
     "applications (mirror|spark|flink|kafka tools)": (HEAVY, 120),
 }
@@ -97,6 +100,7 @@ DEFAULT: dict[str, tuple[str, ...]] = {
     "quotas_and_racks": ("quotas",),
     "kill quick": EVERY_CASE,
     "failover": ("kill leader",),
+    "memory": ("settings", "stored state", "mixed quick"),
     "tiering": ("cluster restore",),
     "upgrade": (f"{releases.LATEST} controller first",),
     "monitoring": ("alerts", "prometheus", "console"),

@@ -60,6 +60,8 @@ storage:
   # Defaults to the cluster's default class. It should bind with WaitForFirstConsumer, so that zones stay balanced.
   className: ""
 
+# A broker divides its memory limit among its pools, which also limits its partitions and connections. Under load it can
+# use all of it, so request as much in production. See sq/docs/sizing.md.
 resources:
   requests:
     cpu: 250m
