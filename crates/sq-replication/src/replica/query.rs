@@ -3,7 +3,7 @@
 use sq_sim::FileSystem;
 use sq_storage::LogReader;
 
-use super::envelope::{decode_envelope, stored_bytes};
+use super::envelope::{ENVELOPE_LEN, decode_envelope};
 use super::staging::Staged;
 use crate::model::entry::Entry;
 use crate::model::messages::{Query, Read, ReplicaError, Response, Summary};
@@ -58,7 +58,7 @@ pub(super) fn run_staged(staged: &Staged, read: Read) -> Result<Response, Replic
         Query::Entries(most_bytes) => {
             let mut bytes = 0;
             for entry in wanted {
-                bytes += stored_bytes(entry);
+                bytes += (ENVELOPE_LEN + entry.payload.len()) as u64;
                 if entry.offset > next || bytes > most_bytes && next > read.from {
                     break;
                 }

@@ -76,7 +76,7 @@ impl<F: FileSystem> Store<F> {
                 // Never cancelled, because a late call could change the files of the next attempt.
                 running.push(sq_sim::task::spawn(async move {
                     let unstaged = replica.unstage(&store).await;
-                    release_if_full(&store.disk.config, unstaged).await;
+                    release_if_full(&store.disk.config, &unstaged).await;
                     unstaged
                 }));
             }

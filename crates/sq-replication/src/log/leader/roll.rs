@@ -27,6 +27,7 @@ use sq_roll::{
 
 use super::{Acks, Completion, Leader, Stream};
 use crate::log::shared::Shared;
+use crate::model::health::Condition;
 use crate::model::messages::{Call, Prepare, ReplicaError};
 use crate::model::placement::Demand;
 use crate::model::segment::{Location, SegmentKey};
@@ -284,16 +285,24 @@ impl Leader {
         let size = (needs_files && !(self.uncommitted.is_empty() && self.is_out_of_space()))
             .then_some(self.config.roll.limits.cap_bytes);
         self.successor_has_files = size.is_some();
+        // The trigger does not tell: a review of the placement may request the roll before the failure does.
+        let health = self.context.health();
+        let is_gone = |broker| health.of(broker) >= Condition::Failing;
+        let is_urgent = trigger == Trigger::Failure
+            || self.active.broken
+            || self.active.location.replicas.iter().any(is_gone);
         let call = Call::Prepare(Prepare {
             segment_bytes: size,
-            background: size.is_some() && matches!(trigger, Trigger::Age | Trigger::Seal),
-            is_urgent: trigger == Trigger::Failure,
+            background: size.is_some()
+                && !is_urgent
+                && matches!(trigger, Trigger::Age | Trigger::Seal),
+            is_urgent,
             ..self.prepare_call()
         });
         let (replicas, key) = (&segment.replicas, self.key(successor.segment));
-        let written = if size.is_some() && trigger == Trigger::Size {
+        let written = if size.is_some() && trigger == Trigger::Size && !is_urgent {
             self.write_in_turn(replicas.clone(), key, call)
-        } else if size.is_some() && trigger == Trigger::Failure {
+        } else if size.is_some() && is_urgent {
             self.write_in_pool(replicas.clone(), key, call)
         } else {
             Box::pin(self.context.write_all(replicas, key, &call))
@@ -304,7 +313,7 @@ impl Leader {
             if written.await.is_err() {
                 return Some(Completion::Failed(successor.segment));
             }
-            if is_planned {
+            if is_planned && !is_urgent {
                 node.prepared_in(node.now().saturating_sub(requested));
             }
             Some(Completion::Event(Event::Ready { successor }))

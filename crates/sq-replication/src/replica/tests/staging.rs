@@ -193,7 +193,7 @@ async fn check_restarts(fs: &InMemoryFileSystem, mode: Mode, ends: [u64; 3], cas
 
 #[tokio::test(start_paused = true)]
 async fn a_crash_at_any_step_loses_no_confirmed_entry() {
-    for (mode, step, stop) in test_sample(101, cases(&Stop::ALL).await) {
+    for (mode, step, stop) in test_sample(251, cases(&Stop::ALL).await) {
         let fs = InMemoryFileSystem::new(step);
         let broker = Broker::start(&fs, mode, SMALL).await;
         fs.crash_after(step);
@@ -209,7 +209,7 @@ async fn a_failure_at_any_step_loses_no_confirmed_entry() {
     let mut effects = SyncFailure::ALL.map(Effect::FailSync).to_vec();
     effects.extend([Errno::Io, Errno::NoSpace].map(Effect::Fail));
     effects.push(Effect::FailAfterwards(Errno::Io));
-    for (mode, step, effect) in test_sample(101, cases(&effects).await) {
+    for (mode, step, effect) in test_sample(251, cases(&effects).await) {
         let (fs, case) = (
             InMemoryFileSystem::new(step),
             format!("{mode:?}, {effect:?} at {step}"),
@@ -232,7 +232,7 @@ async fn a_failure_at_any_step_loses_no_confirmed_entry() {
 #[tokio::test(start_paused = true)]
 async fn a_full_disk_keeps_staged_entries_readable() {
     for mode in MODES {
-        for pages in test_sample(3, 0..24) {
+        for pages in test_sample(7, 0..24) {
             let (fs, case) = (
                 InMemoryFileSystem::new(pages),
                 format!("{mode:?}, {pages} pages"),
@@ -259,7 +259,7 @@ async fn a_full_disk_keeps_staged_entries_readable() {
 async fn losing_the_log_or_the_files_at_any_step_shortens_no_replica() {
     let mut cases = cases(&[LOG.to_owned(), format!("{DIR}/{}", key(2))]).await;
     cases.retain(|(mode, ..)| *mode == Mode::NoJournal);
-    for (mode, step, lost) in test_sample(5, cases) {
+    for (mode, step, lost) in test_sample(9, cases) {
         let fs = InMemoryFileSystem::new(step);
         let broker = Broker::start(&fs, mode, SMALL).await;
         fs.crash_after(step);
@@ -343,7 +343,7 @@ async fn force_rewrite(broker: &Broker, fs: &InMemoryFileSystem) {
 
 #[tokio::test(start_paused = true)]
 async fn a_crash_at_any_step_of_a_rewrite_loses_no_entry() {
-    for (step, stop) in test_sample(7, (0..).zip(Stop::ALL.into_iter().cycle())) {
+    for (step, stop) in test_sample(13, (0..).zip(Stop::ALL.into_iter().cycle())) {
         let fs = InMemoryFileSystem::new(step);
         let broker = Broker::plain(&fs).await;
         broker.append(0, entries(BASE..BASE + 2)).await.unwrap();
@@ -374,7 +374,7 @@ async fn queries_get_the_same_answers_from_memory_and_from_files() {
         broker.append(0, vec![entry]).await.unwrap();
     }
     let mut queries = vec![Query::Summary(()), Query::Intact(())];
-    queries.extend([1, 200, 1 << 20].map(Query::Entries));
+    queries.extend([1, 60, 1 << 20].map(Query::Entries));
     queries.extend([0, 6, 10, 13].map(Query::Timestamp));
     let ask = async || {
         let mut answers = vec![(String::new(), broker.call(0, Call::Fence(0)).await)];
