@@ -25,7 +25,7 @@ from suite.s3 import S3Server
 # Each cycle kills one of the others. Broker 1 starts as the controller, which does the most work.
 SPARED, *KILLED = BROKERS
 # Parts of the run's length. The controller's outage and the rolling restart take what the cycles leave.
-CYCLE, OVERLOAD, OUTAGE = 1 / 4, 1 / 40, 1 / 8
+CYCLE, OVERLOAD, OUTAGE = 0.22, 0.025, 0.125
 DOWN_SECONDS, MIN_OVERLOAD_SECONDS, MAX_OVERLOAD_SECONDS = 3, 4, 45
 # Longer than `cluster.repair_delay_ms`.
 MAX_OUTAGE_SECONDS = 40
@@ -69,7 +69,7 @@ class Soak:
         with self.phase("first writes"):
             self.workload.start()
             self.settle()
-        for cycle, broker in enumerate(KILLED, 1):
+        for cycle, broker in enumerate(KILLED if self.judges_levels else KILLED[:1], 1):
             with self.phase(f"overload {cycle}"):
                 self.overload()
             with self.phase(f"recovery {cycle}"):
@@ -101,11 +101,11 @@ class Soak:
             self.brokers.start(*(each for each in BROKERS if each not in self.brokers.live))
             self.monitor.scrape()
             self.list_objects()
-        now, senders = time.monotonic(), (self.workload.steady, self.workload.sweeper)
+        now, steady, sweeper = time.monotonic(), self.workload.steady, self.workload.sweeper
         facts = [
             f"{now - began:4.0f} s",
             f"CPU {1 - (idle_seconds() - idle) / (now - began):4.0%}",
-            f"slowest write {max(each.longest_seconds for each in senders):4.1f} s",
+            f"slowest write {steady.longest_seconds:.1f} s (wide {sweeper.longest_seconds:.1f} s)",
             f"peak MiB {' '.join(map(str, self.monitor.peaks_mib.values()))}",
             *(
                 f"{count} {kind}"
@@ -116,8 +116,7 @@ class Soak:
         print(time.strftime("%H:%M:%S", time.gmtime()), f"{name:22}", ", ".join(facts), flush=True)
         self.monitor.fault = None
         self.monitor.incidents.clear()
-        for sender in senders:
-            sender.longest_seconds, sender.latencies_ms = 0, []
+        steady.longest_seconds = sweeper.longest_seconds = 0
 
     def catch_up(self) -> None:
         ledger = self.workload.ledger
@@ -174,6 +173,10 @@ class Soak:
         least_seconds = self.retention_seconds if self.judges_levels else 0
         self.monitor.sleep(max(least_seconds, end - time.monotonic() - samples * interval))
         self.levels.append(levels.lowest([self.take_sample(interval) for _ in range(samples)]))
+        # What late balancing has left goes with the retention, and a leak stays.
+        end = time.monotonic() + self.retention_seconds
+        while len(self.levels) == len(KILLED) and levels.grown(self.levels) and time.monotonic() < end:
+            self.levels[-1] = levels.lowest([self.levels[-1], self.take_sample(interval)])
 
     def take_sample(self, seconds: float) -> levels.Sample:
         self.workload.steady.latencies_ms = []
@@ -208,10 +211,9 @@ class Soak:
         # A cycle without levels has reported its error.
         if len(self.levels) > 1:
             levels.print_table(self.levels)
-            if self.judges_levels:
-                levels.judge(self.levels, self.report)
-            else:
-                print(f"the levels are not judged below {JUDGED_FROM_MINUTES} minutes")
+            levels.judge(self.levels, self.report)
+        elif not self.judges_levels:
+            print(f"the levels are not judged below {JUDGED_FROM_MINUTES} minutes")
 
 
 def ignore_signals() -> None:

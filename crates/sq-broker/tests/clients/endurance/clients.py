@@ -1,14 +1,19 @@
 """What the clients of the steady load and of an overload have in common."""
 
+import asyncio
+import logging
+import ssl
 import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
-from typing import Any
+from functools import partial
+from typing import Any, Self
 
+from aiokafka import AIOKafkaProducer
 from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaError, Message, Producer, TopicPartition
 
-from suite.checks import CheckFailed
+from suite.checks import TIMEOUT, CheckFailed
 
 from .ledger import Ledger, Partition
 from .report import Report
@@ -72,6 +77,45 @@ class Sender:
         self._report.count(self._work)
         self.longest_seconds = max(self.longest_seconds, message.latency())
         self.latencies_ms.append(message.latency() * 1000)
+
+
+class WideSender:
+    """Like Java's producer, aiokafka writes to many partitions in one request. librdkafka needs one for each."""
+
+    def __init__(self, settings: Settings, report: Report, work: str) -> None:
+        self.longest_seconds = 0.0
+        self._settings, self._report, self._work = settings, report, work
+        # It warns of each batch that it retries.
+        logging.getLogger("aiokafka").setLevel(logging.ERROR)
+
+    async def __aenter__(self) -> Self:
+        self._producer = AIOKafkaProducer(
+            bootstrap_servers=self._settings["bootstrap.servers"],
+            security_protocol=self._settings["security.protocol"],
+            ssl_context=ssl.create_default_context(cafile=self._settings["ssl.ca.location"]),
+            sasl_mechanism=self._settings["sasl.mechanism"],
+            sasl_plain_username=self._settings["sasl.username"],
+            sasl_plain_password=self._settings["sasl.password"],
+            enable_idempotence=True,
+            request_timeout_ms=int(TIMEOUT * 1000),
+            retry_backoff_ms=1000,
+        )
+        await self._producer.start()
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self._producer.stop()
+
+    async def send(self, partition: Partition, value: bytes) -> None:
+        delivery = await self._producer.send(partition[0], value, partition=partition[1])
+        delivery.add_done_callback(partial(self._on_delivery, partition, time.monotonic()))
+
+    def _on_delivery(self, partition: Partition, sent: float, delivery: asyncio.Future[object]) -> None:
+        if error := delivery.exception():
+            self._report.fail(f"a write to {partition[0]} failed", f"partition {partition[1]}: {error!r}")
+            return
+        self._report.count(self._work)
+        self.longest_seconds = max(self.longest_seconds, time.monotonic() - sent)
 
 
 def check(ledger: Ledger, message: Message) -> int:

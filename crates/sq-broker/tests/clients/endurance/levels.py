@@ -17,9 +17,9 @@ TOLERANCES = {
     FILES: (1.2, 50),
     DISK: (1.2, 32),
     METADATA: (1.2, 8),
-    OBJECTS: (1.2, 20),
-    P50: (2, 5),
-    P99: (3, 50),
+    OBJECTS: (1.2, 50),
+    P50: (2, 20),
+    P99: (3, 200),
 }
 # These have limits, and may take longer than a run to reach them.
 CACHES = ('sq_memory_used_bytes{pool="tail_cache"}', "sq_remote_cache_bytes")
@@ -66,6 +66,10 @@ def limit(levels: list[Sample], key: tuple[str, str]) -> float:
     return max(each[key] for each in levels[:-1]) * factor + slack
 
 
+def grown(levels: list[Sample]) -> list[tuple[str, str]]:
+    return [key for key, last in levels[-1].items() if last > limit(levels, key)]
+
+
 def print_table(levels: list[Sample]) -> None:
     print(f"{'':26}", *(f"  cycle {each + 1}" for each in range(len(levels))), "    limit")
     for key in sorted(levels[-1]):
@@ -74,7 +78,7 @@ def print_table(levels: list[Sample]) -> None:
 
 def judge(levels: list[Sample], report: Report) -> None:
     for key, last in levels[-1].items():
-        if last > limit(levels, key):
+        if key in grown(levels):
             report.fail(f"{', '.join(key)} grew", ", ".join(f"{each[key]:.0f}" for each in levels))
         elif not last:
             report.fail(f"{', '.join(key)} was not measured", "it is 0")

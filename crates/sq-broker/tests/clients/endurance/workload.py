@@ -1,5 +1,6 @@
 """The topics, and the steady traffic that uses every feature at once."""
 
+import asyncio
 import random
 import threading
 import time
@@ -14,7 +15,7 @@ from suite.checks import TIMEOUT
 from suite.cluster import Cluster
 from suite.group import SILENT
 
-from .clients import Sender, Settings, Threads, check, is_record, reading_from_start, to_end
+from .clients import Sender, Settings, Threads, WideSender, check, is_record, reading_from_start, to_end
 from .ledger import RECORD_BYTES, Ledger, Partition, Positions
 from .report import Report
 from .servers import LIMITED, Brokers
@@ -23,10 +24,10 @@ WIDE, BULK, TIERED, TRANSACTIONAL = "wide", "bulk", "tiered", "transactional"
 COMPACTED, JOBS, THROTTLED, MIRRORED = "compacted", "jobs", "throttled", "mirrored"
 # Each group is named after its protocol.
 GROUPS = {"consumer": [WIDE], "classic": [BULK, TIERED, TRANSACTIONAL, THROTTLED, MIRRORED]}
-PARTITIONS, BULK_PARTITIONS, KEYS, WORKERS = 3, 32, 1000, 3
+PARTITIONS, BULK_PARTITIONS, KEYS, WORKERS = 3, 32, 300, 3
 TICK_SECONDS, TRANSACTION_SECONDS, JOB_SECONDS, VISIT_SECONDS = 0.25, 0.5, 0.1, 15
 # Each partition of the wide topic is written at least this often.
-SWEEP_SECONDS = 30
+SWEEP_SECONDS = 60
 WIDE_RECORD_BYTES, QUOTA_BYTES, THROTTLED_RECORD_BYTES = 100, 16 << 10, 8 << 10
 WORK = (
     *(f"{each} records" for each in (WIDE, "steady", THROTTLED, MIRRORED, "replayed")),
@@ -77,12 +78,12 @@ class Workload:
         # Set it to write to every partition at once. It is cleared when those records are in the ledger.
         self.sweep = threading.Event()
         self.steady = Sender(self.settings, report, "steady records")
-        self.sweeper = Sender(self.settings, report, f"{WIDE} records")
+        self.sweeper = WideSender(self.settings, report, f"{WIDE} records")
         self._limited, self._source = brokers.client(LIMITED), {"bootstrap.servers": source.bootstrap, "logger": SILENT}
         self._table: dict[bytes, bytes | None] = {}
 
     def start(self) -> None:
-        self.writers.start("wide producer", self._produce_wide)
+        self.writers.start("wide producer", asyncio.run, self._produce_wide())
         self.writers.start("steady producer", self._produce)
         self.writers.start("transactional producer", self._transact)
         self.writers.start("throttled producer", self._exceed_quota)
@@ -120,18 +121,18 @@ class Workload:
         check_equal("the last value of each key", got, expected)
         return len(stored) - len(dict(stored))
 
-    def _produce_wide(self) -> None:
-        turns, per_tick = cycle(self.wide), int(len(self.wide) * TICK_SECONDS / SWEEP_SECONDS) + 1
-        with closing(self.sweeper) as sender:
+    async def _produce_wide(self) -> None:
+        turns, per_tick = cycle(self.wide), len(self.wide) // SWEEP_SECONDS + 1
+        async with self.sweeper as sender:
             while not self.writers.stop.is_set():
                 is_sweep = self.sweep.is_set()
                 for partition in self.wide if is_sweep else islice(turns, per_tick):
-                    sender.send(partition, self.ledger.link(partition, WIDE_RECORD_BYTES))
+                    await sender.send(partition, self.ledger.link(partition, WIDE_RECORD_BYTES))
                 if is_sweep:
                     for partition in ((BULK, each) for each in range(BULK_PARTITIONS)):
-                        sender.send(partition, self.ledger.unordered(partition))
+                        await sender.send(partition, self.ledger.unordered(partition))
                     self.sweep.clear()
-                sender.wait(TICK_SECONDS)
+                await asyncio.sleep(1)
 
     def _produce(self) -> None:
         versions, indexes = count(), cycle(range(PARTITIONS))
