@@ -18,6 +18,8 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 pub(crate) const PERMITS: usize = 256;
 /// Work counts as hung once it has run for this long, and none in its pool has finished meanwhile.
 const LEASE: Duration = Duration::from_secs(2);
+/// Even while others finish, or a single permit might be left to serve the whole queue.
+const LONGEST_LEASE: Duration = Duration::from_secs(8);
 
 /// Separate, so that no kind of work waits for another.
 #[derive(Debug)]
@@ -99,7 +101,7 @@ impl Permit {
     /// Lets other work start if this has hung. Returns when to check again.
     pub(crate) fn release_if_hung(&mut self) -> Option<Duration> {
         let since = self.granted_at.max(*self.pool.finished_at.lock());
-        let left = since + LEASE - self.pool.clock.now();
+        let left = (since + LEASE).min(self.granted_at + LONGEST_LEASE) - self.pool.clock.now();
         self.slot.take_if(|_| left.is_zero());
         self.slot.as_ref().map(|_| left)
     }
@@ -154,5 +156,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn work_that_hangs_gives_up_its_permit() {
         assert_eq!(starts(&[99, 99, 1, 1, 1], None).await, [0, 0, 2, 2, 3]);
+        let one_hung = [&[99][..], &[1; 10]].concat();
+        assert_eq!(starts(&one_hung, None).await[8..], [7, 8, 8]);
     }
 }

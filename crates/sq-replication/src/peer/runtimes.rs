@@ -11,8 +11,8 @@ use tokio::sync::oneshot;
 
 /// Applying a large metadata change occupies one.
 const WORKER_THREADS: usize = 2;
-/// For the metadata log and the disk probes.
-const BLOCKING_THREADS: usize = 16;
+/// They start on demand. Name lookups that hang must leave some to the metadata log and the disk probes.
+const BLOCKING_THREADS: usize = 512;
 /// If the system cannot create a thread, work queues for an existing one. With none, spawning panics.
 const THREAD_KEEP_ALIVE: Duration = Duration::from_hours(24 * 365);
 
