@@ -86,6 +86,7 @@ impl ArchiveStore {
             segment_bytes: u64::MAX,
             entries,
             is_archive: true,
+            is_only_copy: segment.replicas.len() == 1,
         };
         match &self.0 {
             Backend::Local(me, store) => Arc::clone(store)

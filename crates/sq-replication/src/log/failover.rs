@@ -105,6 +105,7 @@ async fn attempt(
         segment_bytes: config.roll.limits.cap_bytes,
         entries: tail,
         is_archive: false,
+        is_only_copy: segment.replicas.len() == 1,
     };
     let prepared = context.write_all(&segment.replicas, key, &prepare);
     if base < next {

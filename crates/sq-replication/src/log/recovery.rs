@@ -168,6 +168,7 @@ async fn attempt(
             segment_bytes,
             entries,
             is_archive: false,
+            is_only_copy: segment.replicas.len() == 1,
         };
         log.context.append_all(&segment.replicas, key, append)
     };

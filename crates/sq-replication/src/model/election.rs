@@ -43,7 +43,10 @@ impl Ballot {
         };
         if extent.damaged {
             let active = &chain.active;
-            if segment != active.segment.id.0 || active.segment.replicas.len() > 1 {
+            if segment != active.segment.id.0
+                || active.segment.replicas.len() > 1
+                || extent.base.is_some()
+            {
                 return;
             }
             // There is no better copy. Its offsets stay taken and read as damaged.

@@ -105,6 +105,9 @@ pub(crate) struct Append {
     /// The segment is written for an archive, so no consumer waits for its tail.
     #[prost(bool, tag = "5")]
     pub(crate) is_archive: bool,
+    /// The segment has no other replica. It is never staged, since nothing could repair it.
+    #[prost(bool, tag = "6")]
+    pub(crate) is_only_copy: bool,
 }
 
 impl Append {
@@ -234,7 +237,8 @@ pub(crate) struct Extent {
     pub(crate) end: u64,
     #[prost(uint64, tag = "3")]
     pub(crate) high_watermark: u64,
-    /// The last entry is unreadable, so the base is unknown and `end` counts from zero.
+    /// The last entry is unreadable, so the base is unknown and `end` counts from zero. A damaged
+    /// staged replica knows its base, but may have had entries after `end`.
     #[prost(bool, tag = "4")]
     pub(crate) damaged: bool,
     /// The running process wrote the replica, so it has lost no acknowledged entry.

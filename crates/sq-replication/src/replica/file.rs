@@ -46,6 +46,7 @@ struct Queue {
     accepted: Extent,
     batches: Vec<Batch>,
     is_archive: bool,
+    may_stage: bool,
 }
 
 #[derive(Debug)]
@@ -107,8 +108,10 @@ impl<F: FileSystem> Replica<F> {
             accepted,
             batches,
             is_archive,
+            may_stage,
         } = &mut *self.queue.lock();
         *is_archive = append.is_archive;
+        *may_stage = !append.is_archive && !append.is_only_copy;
         accepted.high_watermark = accepted.high_watermark.max(append.high_watermark);
         for entry in append.entries {
             let base = *accepted.base.get_or_insert(append.base);
@@ -175,10 +178,10 @@ impl<F: FileSystem> Replica<F> {
     ) -> Result<bool, ReplicaError> {
         let Queue {
             accepted,
-            is_archive,
+            may_stage,
             ..
         } = *self.queue.lock();
-        let Some(base) = accepted.base.filter(|_| !is_archive && !batches.is_empty()) else {
+        let Some(base) = accepted.base.filter(|_| may_stage && !batches.is_empty()) else {
             return Ok(false);
         };
         if writer.staged_records == 0 && !store.admit_to_staging() {
@@ -338,18 +341,12 @@ impl<F: FileSystem> Replica<F> {
     /// The synced offsets.
     pub(super) async fn extent(&self, store: &Store<F>) -> Result<Extent, ReplicaError> {
         let (disk, announced) = (&store.disk, self.queue.lock().accepted.high_watermark);
-        let staged = self.staged(store, |staged| Extent {
-            base: Some(staged.append.base),
-            end: staged.end(),
-            high_watermark: staged.append.high_watermark.max(announced),
-            damaged: staged.is_damaged,
-            is_exact: !self.recovered,
-        });
-        match staged {
-            // Not even its end is known.
-            Some(extent) if extent.damaged => return Err(missing(self.key)),
-            Some(extent) => return Ok(extent),
-            None => {}
+        if let Some(extent) = self.staged(store, Staged::extent) {
+            return Ok(Extent {
+                high_watermark: extent.high_watermark.max(announced),
+                is_exact: !self.recovered,
+                ..extent
+            });
         }
         if !self.recovered {
             let records = self.reader.get().map_or(0, LogReader::end_offset);

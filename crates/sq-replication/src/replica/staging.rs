@@ -26,7 +26,7 @@ use super::disk::{CATALOG, Disk, list};
 use super::envelope::stored_bytes;
 use super::shared_log::{SharedLog, State, log_bytes, replay, rewrite};
 use crate::model::entry::Entry;
-use crate::model::messages::{Append, ReplicaError};
+use crate::model::messages::{Append, Extent, ReplicaError};
 use crate::model::segment::SegmentKey;
 
 /// The log's directory within the catalog's.
@@ -73,6 +73,22 @@ impl Staged {
             .entries
             .last()
             .map_or(self.append.base, Entry::end)
+    }
+
+    pub(super) fn extent(&self) -> Extent {
+        let (base, damaged) = (self.append.base, self.is_damaged);
+        let (end, high_watermark) = if damaged {
+            (self.end() - base, 0)
+        } else {
+            (self.end(), self.append.high_watermark)
+        };
+        Extent {
+            base: Some(base),
+            end,
+            high_watermark,
+            damaged,
+            is_exact: false,
+        }
     }
 
     /// The size that its file will have.
@@ -157,6 +173,13 @@ impl<F: FileSystem> Staging<F> {
             if disk.has_complete_files(key).await? {
                 staging.forget(key);
             }
+        }
+        let replicas = staging.keys().len() - staging.keys_by_size().len();
+        if replicas > 0 {
+            tracing::error!(
+                replicas,
+                "the staging log is damaged; these replicas will be repaired from their peers"
+            );
         }
         Ok(staging)
     }

@@ -16,6 +16,7 @@ const DELAY: Duration = Duration::from_millis(10);
 fn first_append() -> Call {
     Call::Append(Append {
         is_archive: false,
+        is_only_copy: false,
         base: 0,
         high_watermark: 0,
         segment_bytes: 1 << 16,
@@ -174,6 +175,7 @@ async fn a_shortened_replica_does_not_answer_a_fence_as_intact() {
                 segment_bytes: 1 << 16,
                 entries: entries(offset..offset + 1),
                 is_archive: false,
+                is_only_copy: false,
             };
             store
                 .clone()

@@ -209,6 +209,7 @@ impl Leader {
             segment_bytes: self.config.roll.limits.cap_bytes,
             entries,
             is_archive: false,
+            is_only_copy: self.active.location.replicas.len() == 1,
         }
     }
 

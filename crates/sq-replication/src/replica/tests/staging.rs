@@ -86,6 +86,7 @@ impl Broker {
             segment_bytes: 1 << 30,
             entries,
             is_archive: false,
+            is_only_copy: false,
         };
         self.call(partition, Call::Append(append))
     }
@@ -278,7 +279,7 @@ async fn losing_the_log_or_the_files_at_any_step_shortens_no_replica() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_replica_with_a_damaged_record_answers_no_fence_until_it_is_repaired() {
+async fn a_replica_with_a_damaged_record_counts_as_damaged_until_it_is_repaired() {
     for lost in 0..3 {
         let fs = InMemoryFileSystem::new(1);
         let broker = Broker::plain(&fs).await;
@@ -299,7 +300,17 @@ async fn a_replica_with_a_damaged_record_answers_no_fence_until_it_is_repaired()
         for round in 0..2 {
             let broker = Broker::plain(&fs).await;
             assert_eq!(broker.store.is_damaged(key(0)), Some(true));
-            assert_eq!(broker.end(0).await, Err(missing(key(0))));
+            let extent = broker
+                .call(0, Call::Fence(0))
+                .await
+                .unwrap()
+                .extent
+                .unwrap();
+            // A recovery keeps the readable entries up to this end.
+            assert_eq!(
+                (extent.damaged, extent.base, extent.end),
+                (true, Some(BASE), 3 - lost / 2)
+            );
             for n in 0..3 {
                 let read = broker.query(0, BASE + n..BASE + 3, Query::Entries(1 << 20));
                 assert_eq!(read.await.is_ok(), n != lost);
@@ -483,4 +494,23 @@ async fn a_staged_replica_that_the_metadata_lacks_is_set_aside_as_files() {
         .await
         .unwrap();
     assert_eq!(Broker::plain(&fs).await.end(0).await, Ok(BASE + 2));
+}
+
+#[tokio::test(start_paused = true)]
+async fn archive_segments_and_only_copies_are_not_staged() {
+    let fs = InMemoryFileSystem::new(1);
+    let broker = Broker::plain(&fs).await;
+    for is_archive in [false, true] {
+        let append = Append {
+            entries: entries(0..1),
+            is_archive,
+            is_only_copy: !is_archive,
+            ..Append::default()
+        };
+        broker
+            .call(is_archive.into(), Call::Append(append))
+            .await
+            .unwrap();
+    }
+    assert!(files_in(&fs, LOG).is_empty());
 }

@@ -83,6 +83,7 @@ async fn the_successor_outlives_the_active_segment() {
         segment_bytes: 1 << 20,
         entries: vec![entry],
         is_archive: false,
+        is_only_copy: false,
     });
     let (context, key) = (
         &cluster.replicator(3).context,
