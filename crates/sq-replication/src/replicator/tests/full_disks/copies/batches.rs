@@ -93,30 +93,31 @@ async fn a_failing_and_a_hung_copy_hold_up_no_other() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn drains_and_moves_share_commits() {
+async fn drains_and_moves_list_many_segments_at_once() {
     for is_drain in [true, false] {
-        let cluster = filled(5, SEGMENTS, 1000).await;
-        // Without the leader, which proposes rolls.
-        let total = || {
-            (1..5)
-                .map(|broker| proposals(&cluster, broker))
-                .sum::<u64>()
-        };
+        let mut cluster = filled(4, SEGMENTS, 1000).await;
+        for host in 1..4 {
+            let slow = Fault::delay(Duration::from_millis(100)).path(under("@incoming".into()));
+            cluster
+                .world
+                .disk(host)
+                .await
+                .inject(slow.on(&[OpKind::SyncAll]));
+        }
         let source = if is_drain { 3 } else { 0 };
-        let held = held_by(&cluster, &[source]).len();
+        let (mut held, mut steps) = (held_by(&cluster, &[source]).len(), Vec::new());
         if is_drain {
             drain(&cluster, source).await;
         } else {
             propose(&cluster, Change::PauseBalancing(false).into()).await;
         }
-        let before = total();
-        pass(3).await;
-        let moved = (held - held_by(&cluster, &[source]).len()) as u64;
-        assert!(
-            moved >= 10 && total() - before <= moved / 2,
-            "{moved} in {}",
-            total() - before
-        );
+        for _ in 0..20 {
+            SystemClock.sleep(Duration::from_millis(100)).await;
+            let before = std::mem::replace(&mut held, held_by(&cluster, &[source]).len());
+            steps.push(before.saturating_sub(held));
+        }
+        // One by one, each of the three targets would list at most one segment in a step.
+        assert!(steps.iter().any(|listed| *listed > 3), "{steps:?}");
     }
 }
 
