@@ -174,7 +174,7 @@ impl World {
         }
     }
 
-    /// Deletes a broker's replicas, with or without the catalog, but keeps its identity.
+    /// Deletes a broker's replicas, staged ones too, with or without the catalog. It keeps its identity.
     pub(crate) fn wipe_replicas(&mut self, victim: usize, down_for: Duration) -> Result<()> {
         self.crash(victim, Stop::Power(Keep::All), down_for)?;
         let (host, keep_catalog) = (self.host(victim)?, self.rng.random::<bool>());
@@ -182,10 +182,9 @@ impl World {
         host.lost_data.set(true);
         let disk = host.disk.borrow();
         for path in disk.files() {
-            if path
-                .strip_prefix(SEGMENTS)
-                .is_ok_and(|rest| !(keep_catalog && rest.starts_with("catalog")))
-            {
+            if path.strip_prefix(SEGMENTS).is_ok_and(|rest| {
+                rest.starts_with("catalog/1") || !(keep_catalog && rest.starts_with("catalog"))
+            }) {
                 disk.delete_file(path)?;
             }
         }
