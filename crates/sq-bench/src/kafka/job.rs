@@ -6,7 +6,7 @@ use clap::ValueEnum;
 use super::results::Figure;
 use super::session::Session;
 use super::subject::Mode;
-use super::{disk_jobs, faults, loads, perf, share};
+use super::{disk_jobs, failover, faults, loads, perf, share};
 
 /// In the order of the table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
@@ -69,6 +69,8 @@ pub(super) enum Job {
     DiskLagging,
     /// A restart of sq after kill -9 with a full journal (--disk, standalone).
     DiskRestart,
+    /// The write pause when a broker is killed while --failover-partitions are busy (--disk, cluster).
+    DiskFailover,
 }
 
 impl Job {
@@ -99,6 +101,7 @@ impl Job {
             Self::DiskSyncs => disk_jobs::syncs(session),
             Self::DiskLagging => disk_jobs::lagging(session),
             Self::DiskRestart => disk_jobs::restart(session),
+            Self::DiskFailover => failover::pause(session),
         }
     }
 
@@ -112,6 +115,7 @@ impl Job {
                 | Self::DiskSyncs
                 | Self::DiskLagging
                 | Self::DiskRestart
+                | Self::DiskFailover
         )
     }
 
@@ -138,7 +142,7 @@ impl Job {
     }
 
     fn is_fault(self) -> bool {
-        matches!(self, Self::KillLeader | Self::SlowDisk)
+        matches!(self, Self::KillLeader | Self::SlowDisk | Self::DiskFailover)
     }
 
     /// Topics stay until the session ends, and idle partitions slow down Kafka's followers. The jobs that add
@@ -158,7 +162,11 @@ impl Job {
             | Self::DiskSyncs
             | Self::DiskLagging => 3,
             Self::Wide1000 | Self::Tail1000 | Self::Disk1000 => 4,
-            Self::Memory | Self::KillLeader | Self::SlowDisk | Self::DiskRestart => 5,
+            Self::Memory
+            | Self::KillLeader
+            | Self::SlowDisk
+            | Self::DiskRestart
+            | Self::DiskFailover => 5,
         }
     }
 }

@@ -13,6 +13,7 @@ mod brokers;
 mod chart;
 mod disk_jobs;
 mod disks;
+mod failover;
 mod faults;
 mod job;
 mod launcher;
@@ -82,9 +83,12 @@ pub(crate) struct Args {
     /// One short round, to check that the jobs work. The figures are not meaningful.
     #[arg(long)]
     quick: bool,
-    /// Records per second in the fixed-rate job.
+    /// Records per second in the fixed-rate and disk-failover jobs.
     #[arg(long, default_value_t = 2_000, value_parser = value_parser!(u32).range(1..=100_000))]
     rate: u32,
+    /// Partitions in the disk-failover job.
+    #[arg(long, value_name = "COUNT", default_value_t = 1_000, value_parser = value_parser!(u32).range(1..=100_000))]
+    failover_partitions: u32,
     /// A line of configuration for the subject sq, such as journal.enabled=false.
     #[arg(long, value_name = "KEY=VALUE")]
     set: Vec<String>,
@@ -255,9 +259,12 @@ impl Bench<'_> {
         // What one job leaves in sq's journal would take the disk from the next. The memory job needs one session.
         let is_isolated = self.disk.is_some() && subject.is_sq();
         let has_memory = others.contains(&Job::Memory);
-        for jobs in
-            others.chunk_by(|_, next| !is_isolated || (has_memory && *next != Job::DiskRestart))
-        {
+        let shares_session = |next| match next {
+            Job::DiskFailover => false,
+            Job::DiskRestart => !is_isolated,
+            _ => !is_isolated || has_memory,
+        };
+        for jobs in others.chunk_by(|_, next| shares_session(*next)) {
             self.sessions(subject, turn.mode, jobs, None, &mut record);
         }
         if slow.is_empty() {
