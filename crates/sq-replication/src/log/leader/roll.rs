@@ -370,6 +370,10 @@ impl Leader {
 
     /// Returns the bytes that go out again on the new segment.
     fn switch(&mut self, switch: &Switch, mark: Mark) -> u64 {
+        // The time that the preparation spent in a queue does not count against the new segment.
+        if self.active.broken && self.is_behind_others() {
+            self.started_at = mark.at;
+        }
         let Some((_, replicas)) = self.successor.take() else {
             self.resigned = true;
             return 0;

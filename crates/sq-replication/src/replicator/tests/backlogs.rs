@@ -153,3 +153,19 @@ async fn queued_failure_rolls_cause_no_resignation() {
     assert_eq!(queued.committed().await.unwrap(), 1);
     assert_eq!(log.status().epoch, 0);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_failure_roll_that_waited_for_a_backlog_has_time_to_commit() {
+    let brokers = start_with_files(1).await;
+    let (own, syncs) = (&brokers[0], [OpKind::SyncData]);
+    brokers[1].fs.inject(Fault::delay(HANG).on(&syncs));
+    own.fs.inject(slow_creation(Duration::from_secs(22)));
+    own.fs
+        .inject(Fault::delay(Duration::from_millis(300)).on(&syncs));
+    let queued = append(&own.logs[0]).await;
+    for _ in 0..9 {
+        pass(3).await;
+        own.replicator.cluster().record_busy(BrokerId(0));
+    }
+    assert_eq!(queued.committed().await.unwrap(), 1);
+}
