@@ -25,6 +25,8 @@ const FETCHES: &str = "limits.fetch_memory_bytes";
 const ONE_FETCH: &str = "limits.max_fetch_bytes";
 const COMPACTION: &str = "compaction.memory_bytes";
 const BUCKET_CACHE: &str = "remote.cache_bytes";
+const PARTITIONS: &str = "limits.partition_memory_bytes";
+const SHARE_SESSIONS: &str = "limits.share_session_bytes";
 const GROUPS: &str = "group.memory_bytes";
 const TRANSACTIONS: &str = "transaction.memory_bytes";
 const PRODUCERS: &str = "limits.producer_state_bytes";
@@ -32,7 +34,7 @@ const PRODUCERS: &str = "limits.producer_state_bytes";
 /// The pools that only slow their work down when they are full, each with its percentage.
 const SLOWING: [(&str, u64); 5] = [
     (REQUESTS, 7),
-    (FETCHES, 10),
+    (FETCHES, 8),
     ("limits.fetch_session_bytes", 2),
     (COMPACTION, 2),
     (BUCKET_CACHE, 4),
@@ -40,20 +42,22 @@ const SLOWING: [(&str, u64); 5] = [
 
 /// The pools that refuse or evict. An estimate of the memory is no reason for that.
 const REFUSING: [(&str, u64); 5] = [
-    ("limits.partition_memory_bytes", 28),
+    (PARTITIONS, 28),
     (GROUPS, 6),
     (TRANSACTIONS, 2),
     (PRODUCERS, 4),
-    ("limits.share_session_bytes", 2),
+    (SHARE_SESSIONS, 9),
 ];
 
 /// The limit in force for a pool that has loaded `loaded_bytes`. It rises up to the ceiling, so that
-/// stored state is not evicted and its clients can go on.
+/// stored state is not evicted and its clients can go on. It rises in steps, so that loading a
+/// full pool again does not raise it further.
 pub fn raised_limit(limit_bytes: usize, ceiling_bytes: usize, loaded_bytes: usize) -> usize {
     if loaded_bytes <= limit_bytes {
         return limit_bytes;
     }
-    (loaded_bytes + limit_bytes / 4)
+    loaded_bytes
+        .next_multiple_of((limit_bytes / 2).max(1))
         .min(ceiling_bytes)
         .max(limit_bytes)
 }
@@ -73,10 +77,9 @@ impl Settings {
         }
         // One connection must leave room for the others.
         for (key, pool) in [(CONNECTION_REQUESTS, REQUESTS), (ONE_FETCH, FETCHES)] {
-            if let Some(bytes) = self
-                .number(pool)
-                .filter(|_| self.origins.derived.contains(pool))
-            {
+            if let Some(bytes) = self.number(pool).filter(|bytes| {
+                self.origins.derived.contains(pool) || Some(*bytes) < self.number(key)
+            }) {
                 self.lower(key, bytes / 4);
             }
         }
@@ -122,8 +125,12 @@ impl Settings {
 
     /// The settings to validate. A request or batch that exceeds a derived pool has the pool to itself.
     pub(super) fn config_as_given(&self) -> Config {
+        let mut requests = self.ceiling(REQUESTS);
+        if self.origins.derived.contains(CONNECTION_REQUESTS) {
+            requests = requests.max(self.ceiling(CONNECTION_REQUESTS));
+        }
         let limits = Limits {
-            node_in_flight_bytes: self.ceiling(REQUESTS),
+            node_in_flight_bytes: requests,
             connection_in_flight_bytes: self.ceiling(CONNECTION_REQUESTS),
             fetch_memory_bytes: self.ceiling(FETCHES),
             ..self.config.limits
@@ -177,6 +184,7 @@ impl Settings {
         parts.extend(pools.filter_map(|(key, _)| Some((key, self.number(key)?))));
         parts.extend([
             ("listings", requests / 2),
+            ("waiting fetches", requests / 4),
             // The copies for followers, and what other leaders have sent.
             ("replication", requests.saturating_mul(2)),
             (
@@ -188,6 +196,13 @@ impl Settings {
             *bytes > 0 && (*name != BUCKET_CACHE || self.remote.url.is_some())
         });
         parts
+    }
+
+    fn total_bytes(&self) -> u64 {
+        let parts = self.parts().into_iter().map(|(_, bytes)| bytes);
+        // A partition's estimate has room for the queue of one share group.
+        let queues = self.number(PARTITIONS).unwrap_or(0) / 4;
+        parts.fold(0, u64::saturating_add) - queues.min(self.share_session_bytes as u64)
     }
 
     /// The division of the memory, for the log.
@@ -203,10 +218,7 @@ impl Settings {
             .memory_bytes
             .filter(|_| !self.origins.is_memory_estimated)?;
         let mut parts = self.parts();
-        let total = parts
-            .iter()
-            .map(|(_, bytes)| *bytes)
-            .fold(0, u64::saturating_add);
+        let total = self.total_bytes();
         parts.retain(|(key, _)| self.origins.given.contains(key));
         let advice = if parts.is_empty() {
             String::new()
@@ -253,7 +265,7 @@ mod tests {
         for text in ["", EXAMPLE, "remote.url = 's3://bucket/sq'"] {
             for mib in [320, 512, 1_000, 1_024, 4_096, 65_536] {
                 let settings = derived(text, mib, false);
-                let total: u64 = settings.parts().iter().map(|(_, bytes)| bytes).sum();
+                let total = settings.total_bytes();
                 assert!(
                     total <= mib * MIB / 16 * 15,
                     "{}",
@@ -300,6 +312,8 @@ mod tests {
         let text =
             "limits.max_fetch_bytes = '200MiB'\nlimits.connection_in_flight_bytes = '200MiB'";
         assert_eq!(derived(text, 512, false).validate(), Ok(()));
+        let text = "limits.node_in_flight_bytes = '32MiB'\nlimits.fetch_memory_bytes = '32MiB'";
+        assert_eq!(derived(text, 512, false).validate(), Ok(()));
         assert!(derived("", 64, false).memory_warning().is_some());
     }
 
@@ -313,7 +327,10 @@ mod tests {
                 loaded_mib << 20,
             ) >> 20
         };
-        assert_eq!([42, 100, 2_000].map(|mib| limit("", mib)), [42, 110, 1_024]);
+        assert_eq!(
+            [42, 100, 105, 2_000].map(|mib| limit("", mib)),
+            [42, 105, 105, 1_024]
+        );
         assert_eq!(limit("group.memory_bytes = '42MiB'", 100), 42);
     }
 }

@@ -6,7 +6,8 @@
 //!   Otherwise partly read requests could deadlock.
 //! - The element pool holds decoded elements until the response is sent.
 //!
-//! A large response keeps the memory of its request until it is written. Listings have pools of their own.
+//! A large response keeps the memory of its request until it is written. Listings have pools of their own,
+//! and so have the elements of fetches, which wait for records.
 
 use std::time::Duration;
 
@@ -40,6 +41,7 @@ pub struct RequestMemory {
     /// For large requests when the common pool is full.
     reserve: Budget,
     elements: Budget,
+    fetch_elements: Budget,
     listings: ListingMemory,
     small_turns: Budget,
     large_turns: Budget,
@@ -54,6 +56,7 @@ impl RequestMemory {
             common: Budget::new(total - elements - reserve),
             reserve: Budget::new(reserve),
             elements: Budget::new(elements),
+            fetch_elements: Budget::new(elements),
             listings: ListingMemory::new(total / SHARE_OF_LISTINGS),
             small_turns: Budget::new(READ_AHEAD_REQUESTS),
             large_turns: Budget::new(READ_AHEAD_REQUESTS),
@@ -68,6 +71,7 @@ impl RequestMemory {
             common: self.common.of(user),
             reserve: self.reserve.clone(),
             elements: self.elements.of(user),
+            fetch_elements: self.fetch_elements.of(user),
             listings: self.listings.of(user),
             small_turns: self.small_turns.of(user),
             large_turns: self.large_turns.of(user),
@@ -134,9 +138,18 @@ impl RequestMemory {
         }
     }
 
+    /// Like [`take_for_elements`](Self::take_for_elements), so that idle consumers hold up no other request.
+    #[doc(hidden)]
+    pub async fn take_for_fetch_elements(&self, bytes: usize) -> MemoryPermit {
+        match bytes {
+            0 => MemoryPermit::nothing(),
+            _ => self.fetch_elements.take(bytes).await,
+        }
+    }
+
     /// Whether any pool has waiters.
     pub fn is_wanted(&self) -> bool {
-        self.parts().iter().any(|part| part.is_wanted())
+        self.parts().iter().any(|part| part.is_wanted()) || self.fetch_elements.is_wanted()
     }
 
     const fn parts(&self) -> [&Budget; 3] {

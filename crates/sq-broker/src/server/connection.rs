@@ -504,7 +504,10 @@ impl<F: FileSystem> Connection<F> {
         drop(turn);
         let frame = RequestFrame::new(frame);
         let weight = frame.as_ref().map_or(0, RequestFrame::weight);
-        let elements = node.take_for_elements(weight).await;
+        let elements = match frame.as_ref().map(|frame| frame.head().api) {
+            Ok(ApiId::Fetch | ApiId::ShareFetch) => node.take_for_fetch_elements(weight).await,
+            _ => node.take_for_elements(weight).await,
+        };
         if weight > 0 {
             // Only this connection uses this budget, so the wait depends only on its own responses.
             drop(own);

@@ -91,10 +91,19 @@ impl Endpoint {
         (mut session, activity): (Session, &Activity),
         mut stop: watch::Receiver<bool>,
     ) -> Result<(), ConnectionError> {
+        let clock = &*broker.clock;
+        let accepting = Box::pin(async {
+            let has_begun =
+                sq_sim::task::timeout(clock, tls::HANDSHAKE_TIMEOUT, stream.readable()).await;
+            has_begun.ok_or(io::ErrorKind::TimedOut)??;
+            self.handshakes
+                .run(clock, handshake(acceptor, stream, &mut session))
+                .await
+        });
         let accepted = tokio::select! {
             biased;
             _ = stop.wait_for(|stop| *stop) => return Ok(()),
-            accepted = Box::pin(self.handshakes.run(handshake(acceptor, stream, &mut session))) => accepted,
+            accepted = accepting => accepted,
         };
         let mut stream = match accepted {
             Ok(stream) => stream,

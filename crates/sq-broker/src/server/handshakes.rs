@@ -1,36 +1,57 @@
 //! Keeps a burst of TLS handshakes from delaying heartbeats and requests.
 //!
-//! A handshake needs a turn for each step of its computation, and holds none while it waits for its
-//! client. So only a few steps are ever ahead of other work in the runtime's queue.
+//! 1. A handshake is admitted once its client has sent something, and its time limit starts then.
+//!    Otherwise all would advance together, and time out together.
+//! 2. It needs a turn for each step of its computation, and holds none while it waits for its client.
+//!    So only a few steps are ever ahead of other work in the runtime's queue.
 
 use std::future::poll_fn;
 use std::pin::pin;
 use std::task::Poll;
+use std::time::Duration;
 
+use sq_sim::Clock;
+use sq_sim::task::timeout;
 use tokio::sync::Semaphore;
 
+const ADMITTED: usize = 256;
+/// After this long, a handshake with a slow client goes on without keeping another out.
+const ADMITTED_FOR: Duration = Duration::from_millis(500);
 /// A step takes up to about a millisecond, with an RSA key.
 const TURNS: usize = 16;
 
 #[derive(Debug)]
-pub(super) struct Handshakes(Semaphore);
+pub(super) struct Handshakes {
+    admitted: Semaphore,
+    turns: Semaphore,
+}
 
 impl Default for Handshakes {
     fn default() -> Self {
-        Self(Semaphore::new(TURNS))
+        Self {
+            admitted: Semaphore::new(ADMITTED),
+            turns: Semaphore::new(TURNS),
+        }
     }
 }
 
 impl Handshakes {
-    /// Waits for the steps that are in line now.
-    pub(super) async fn wait(&self) {
-        drop(self.0.acquire().await);
+    pub(super) async fn run<T>(&self, clock: &dyn Clock, handshake: impl Future<Output = T>) -> T {
+        let admitted = self.admitted.acquire().await;
+        // Nothing more is admitted while the broker is behind.
+        drop(self.turns.acquire().await);
+        let mut running = Box::pin(self.in_turns(handshake));
+        if let Some(output) = timeout(clock, ADMITTED_FOR, &mut running).await {
+            return output;
+        }
+        drop(admitted);
+        running.await
     }
 
-    pub(super) async fn run<T>(&self, handshake: impl Future<Output = T>) -> T {
+    async fn in_turns<T>(&self, handshake: impl Future<Output = T>) -> T {
         let mut handshake = pin!(handshake);
         loop {
-            let mut turn = Some(self.0.acquire().await);
+            let mut turn = Some(self.turns.acquire().await);
             tokio::task::yield_now().await;
             let step = poll_fn(|context| match turn.take() {
                 Some(_turn) => handshake.as_mut().poll(context).map(Some),
@@ -44,7 +65,7 @@ impl Handshakes {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn handshakes_take_turns() {
     use std::sync::Arc;
 
@@ -57,13 +78,15 @@ async fn handshakes_take_turns() {
                 steps.add_permits(1);
                 clients.acquire().await.is_ok()
             };
-            handshakes.run(handshake).await
+            handshakes.run(&sq_sim::SystemClock, handshake).await
         });
     }
     let counted = steps.clone();
     let heartbeat = tokio::spawn(async move { counted.available_permits() });
     assert!(heartbeat.await.unwrap() <= TURNS);
-    // Clients that are silent hold no turn.
+    sq_sim::SystemClock.sleep(ADMITTED_FOR / 2).await;
+    assert_eq!(steps.available_permits(), ADMITTED);
+    // Slow clients keep nobody out.
     drop(steps.acquire_many(1_000).await);
     clients.add_permits(1);
     assert_eq!(tasks.join_all().await, [true; 1_000]);

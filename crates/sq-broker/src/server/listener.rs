@@ -119,8 +119,6 @@ impl Server {
                     continue;
                 }
             };
-            // Further connections wait in the backlog, where they take no memory and have no time limit.
-            endpoint.handshakes.wait().await;
             let layers = broker.topics.dynamic.layers();
             let Some(slot) = broker.quotas.open(peer.ip(), &layers.effective) else {
                 continue;

@@ -109,7 +109,7 @@ impl<F: FileSystem> Shares<F> {
         else {
             self.env.warn(
                 &key,
-                "this broker serves too many partitions of share groups",
+                "this broker serves too many partitions of share groups; raise limits.share_session_bytes",
             );
             return Err(ResponseError::KafkaStorageError);
         };

@@ -83,7 +83,7 @@ async def mixed(cluster: Cluster, mib: int, partitions: int) -> None:
     await asyncio.gather(
         *(link.metadata("wide") for link in idle[:256]),
         *(write(cluster, "bulk", range(n % 48, n % 48 + 1), large) for n in range(producers)),
-        *(write(cluster, "wide", range(n % 8, partitions, 8), small) for n in range(8 * 8192 // partitions)),
+        *(write(cluster, "wide", range(partitions), small) for _ in range(-(-8192 // partitions))),
         *(write(cluster, "keyed", range(4), large) for _ in range(8)),
         *(read(port, "bulk", led, len(large), 2) for port, led in leaders.items() for _ in range(consumers)),
     )
@@ -150,8 +150,8 @@ async def stored_state(cluster: Cluster, _mib: int) -> None:
     with contextlib.closing(await Link.open(cluster.port)) as link:
         for number in range(200):
             await write(cluster, "t", range(100), batch(1, producer_id=number))
-            check(not await loaded(partial(link.init_producer, f"{number:020000}")), "an id is stored")
-        for number in range(25):
+            check(not await loaded(partial(link.init_producer, f"{number:017000}")), "an id is stored")
+        for number in range(22):
             check(not await loaded(partial(link.commit, f"{number}", "t", 100)), "a group is stored")
     stored = {name: pool(cluster, name) for name in names}
     cluster.stop(1)

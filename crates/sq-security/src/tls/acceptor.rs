@@ -17,7 +17,7 @@ use super::reload::watch_files;
 use super::trust::Trust;
 use super::{PemFiles, explain};
 
-pub(super) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a rejected client has to read the alert.
 const LINGER: Duration = Duration::from_secs(1);
 

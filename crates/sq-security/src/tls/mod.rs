@@ -16,7 +16,7 @@ use std::sync::Arc;
 
 use tokio_rustls::rustls::crypto::{CryptoProvider, ring};
 
-pub use acceptor::{Acceptor, ServerStream};
+pub use acceptor::{Acceptor, HANDSHAKE_TIMEOUT, ServerStream};
 pub use connector::{ClientStream, Connector};
 pub use errors::{explain, is_disconnect};
 pub use network::TlsNetwork;

@@ -14,8 +14,9 @@ pub(super) const LARGE_BYTES: usize = 2 << 20;
 #[derive(Debug)]
 pub(crate) struct LargeReads {
     local: Budget,
-    /// Apart, so that a slow broker or bucket delays no local read.
+    /// Apart, so that a slow broker or bucket delays no other read.
     remote: Budget,
+    bucket: Budget,
 }
 
 impl LargeReads {
@@ -23,6 +24,7 @@ impl LargeReads {
         Self {
             local: Budget::new(fetch_memory_bytes),
             remote: Budget::new(fetch_memory_bytes),
+            bucket: Budget::new(fetch_memory_bytes),
         }
     }
 
@@ -33,8 +35,13 @@ impl LargeReads {
         place: ReadPosition,
     ) -> Result<Vec<StoredBatch>, ReadError> {
         let _held = if place.max_batch_bytes > place.room.max(LARGE_BYTES) {
-            let is_remote = reader.needs_download(place.offset) || reader.is_remote(place.offset);
-            let budget = if is_remote { &self.remote } else { &self.local };
+            let budget = if reader.needs_download(place.offset) {
+                &self.bucket
+            } else if reader.is_remote(place.offset) {
+                &self.remote
+            } else {
+                &self.local
+            };
             Some(Box::pin(budget.take(place.max_batch_bytes)).await)
         } else {
             None

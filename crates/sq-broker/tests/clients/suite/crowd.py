@@ -42,7 +42,9 @@ class Link:
 
     @classmethod
     async def open(cls, port: int, tls: ssl.SSLContext | None = None) -> Self:
-        return cls(*await asyncio.open_connection("127.0.0.1", port, ssl=tls))
+        return cls(
+            *await asyncio.open_connection("127.0.0.1", port, ssl=tls, ssl_handshake_timeout=600 if tls else None)
+        )
 
     def close(self) -> None:
         self._writer.transport.abort()
