@@ -139,6 +139,7 @@ impl RequestMemory {
     }
 
     /// Like [`take_for_elements`](Self::take_for_elements), so that idle consumers hold up no other request.
+    /// The holder may still take the bytes of a small request.
     #[doc(hidden)]
     pub async fn take_for_fetch_elements(&self, bytes: usize) -> MemoryPermit {
         match bytes {

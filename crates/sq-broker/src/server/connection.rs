@@ -500,13 +500,20 @@ impl<F: FileSystem> Connection<F> {
         let frame = frame::take_body(buffer, length);
         let metrics = self.broker.metrics.as_ref();
         let start = metrics.and_then(|metrics| metrics.start_request(&frame));
-        node.grow(clock, &mut bytes, length, length).await;
-        drop(turn);
         let frame = RequestFrame::new(frame);
         let weight = frame.as_ref().map_or(0, RequestFrame::weight);
-        let elements = match frame.as_ref().map(|frame| frame.head().api) {
-            Ok(ApiId::Fetch | ApiId::ShareFetch) => node.take_for_fetch_elements(weight).await,
-            _ => node.take_for_elements(weight).await,
+        let api = frame.as_ref().map(|frame| frame.head().api).ok();
+        let mut elements = None;
+        if matches!(api, Some(ApiId::Fetch | ApiId::ShareFetch)) {
+            // It may queue behind idle consumers, and must hold nothing then that producers need.
+            turn = None;
+            elements = Some(node.take_for_fetch_elements(weight).await);
+        }
+        node.grow(clock, &mut bytes, length, length).await;
+        drop(turn);
+        let elements = match elements {
+            Some(elements) => elements,
+            None => node.take_for_elements(weight).await,
         };
         if weight > 0 {
             // Only this connection uses this budget, so the wait depends only on its own responses.
