@@ -39,7 +39,7 @@ AUTHORIZATION = 'security.authorization = true\nsecurity.super_users = ["User:AN
 RECORDS_PER_BATCH = 3
 NO_PRODUCER = (-1, -1, -1)
 KINDS = (
-    *("clean", "killed", "cluster", "four-brokers", "state", "tiered", "journal"),
+    *("clean", "killed", "cluster", "four-brokers", "state", "tiered", "journal", "staging"),
     *("backup", "backup-cluster", "mirror", "overrides", "share", "features", "features-cluster"),
 )
 
@@ -512,6 +512,28 @@ def write_journal(binary: Path, directory: Path) -> dict[str, Any]:
     return {"topics": {}, "groups": {}}
 
 
+def write_staging(binary: Path, directory: Path) -> dict[str, Any]:
+    """Leaves three brokers with replicas that are only in their staging logs."""
+    (directory / "secret").write_text("the secret of the fixture")
+    config = f'{CONFIG}{AUTHORIZATION}group.log_partitions = 2\ncluster.secret_file = "{directory}/secret"\n'
+    partitions = 32
+    with closing(Cluster(binary, directory, config)) as cluster:
+        brokers = [cluster.add() for _ in range(3)]
+        cluster.wait_healthy()
+        workload = Workload(cluster)
+        workload.write_logs()
+        workload.write_groups()
+        workload.write_idempotent()
+        workload.write_user_and_acl()
+        workload.create("staged", partitions)
+        for n in range(2 * partitions):
+            workload.append("staged", n % partitions)
+        peers = list(map(cluster.peer_address, brokers))
+    if list(directory.glob(f"*/@segments/*-{partitions - 1}-*")):
+        raise CheckFailed("the last partition is not staged")
+    return {"topics": workload.topics, "groups": workload.groups, "peers": peers}
+
+
 def write_fixture(binary: Path, version: int, kind: str, directory: Path) -> None:
     if kind == "four-brokers":
         expected = write_four_brokers(binary, directory)
@@ -525,6 +547,8 @@ def write_fixture(binary: Path, version: int, kind: str, directory: Path) -> Non
         expected = write_overrides(binary, directory)
     elif kind == "journal":
         expected = write_journal(binary, directory)
+    elif kind == "staging":
+        expected = write_staging(binary, directory)
     elif kind == "tiered":
         expected = write_tiered(binary, directory)
     elif kind in ("backup", "backup-cluster", "features", "features-cluster"):

@@ -97,6 +97,11 @@ fn opens_four_brokers_of_version_6_after_a_kill() {
     assert!(state.is_balancing_paused());
 }
 
+#[test]
+fn opens_staged_replicas_of_version_14_after_a_kill() {
+    check_cluster_fixture("v14-staging");
+}
+
 fn check_cluster_fixture(name: &str) -> tempfile::TempDir {
     let dir = tempfile::tempdir().unwrap();
     let mut expected = unpack(name, dir.path());
