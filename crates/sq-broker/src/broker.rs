@@ -44,7 +44,7 @@ use crate::cluster::sockets::PeerNetwork;
 use crate::compaction::{self, CompactionStatus};
 use crate::coordinator::{GroupCoordinator, TransactionCoordinator};
 use crate::dynamic::DynamicSettings;
-use crate::handlers::fetch::LargeReads;
+use crate::large_reads::LargeReads;
 use crate::metrics::Metrics;
 use crate::mirror;
 use crate::quota::Quotas;

@@ -26,6 +26,7 @@ pub mod data_dir;
 mod dynamic;
 pub mod handlers;
 mod http;
+mod large_reads;
 mod metrics;
 mod mirror;
 pub mod partition;

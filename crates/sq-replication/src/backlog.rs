@@ -4,50 +4,22 @@
 //! limit would count a working broker as failed, and the retry would queue behind the abandoned call.
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
-use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use sq_meta::{BrokerId, ReplicaSet};
 use tokio::sync::mpsc;
 
-use crate::context::{BACKLOG_TIMEOUT, Context, RECENT_PROGRESS};
-use crate::membership::timings::micros;
+use crate::context::{BACKLOG_TIMEOUT, Context};
 use crate::model::messages::{Append, ReplicaError};
 use crate::model::segment::SegmentKey;
 use crate::peer::{Answer, Ticket};
+use crate::progress::RECENT_PROGRESS;
 
 /// The time limit of a call to a broker that shows no backlog.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// A call that succeeds after this long has waited in a queue.
 const QUEUED_CALL: Duration = Duration::from_secs(1);
-
-/// What a broker's answers have shown, in microseconds on `Node::now`.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Progress(Arc<Times>);
-
-#[derive(Debug, Default)]
-struct Times {
-    /// It acknowledged an append to any partition, or reported that its queue moves.
-    advanced_at: AtomicU64,
-    backlog_until: AtomicU64,
-}
-
-impl Progress {
-    pub(crate) fn record(&self, now: Duration) {
-        self.0.advanced_at.store(micros(now), Relaxed);
-    }
-
-    pub(crate) fn last(&self) -> Duration {
-        Duration::from_micros(self.0.advanced_at.load(Relaxed))
-    }
-
-    pub(crate) fn record_backlog(&self, now: Duration) {
-        let until = micros(now + RECENT_PROGRESS);
-        self.0.backlog_until.store(until, Relaxed);
-    }
-}
 
 impl Context {
     /// The time since the threads at either end of a call to `broker` were busy.
@@ -58,7 +30,7 @@ impl Context {
 
     /// Whether calls to `broker` have lately waited in a queue that moves.
     pub(crate) fn has_backlog(&self, broker: BrokerId) -> bool {
-        micros(self.node.now()) < self.progress(broker).0.backlog_until.load(Relaxed)
+        self.progress(broker).has_backlog(self.node.now())
             || self.since_busy(broker) < RECENT_PROGRESS
     }
 

@@ -16,7 +16,6 @@ use sq_sim::Clock;
 use sq_storage::{Reserve, SegmentIds, WalConfig};
 use tokio::sync::{Semaphore, watch};
 
-use crate::backlog::Progress;
 use crate::membership::Cluster;
 use crate::model::disks::Disks;
 use crate::model::health::{Condition, Health};
@@ -26,6 +25,7 @@ use crate::model::racks::Racks;
 use crate::model::segment::SegmentKey;
 use crate::peer::{Channel, Lane, PeerError, Ticket};
 use crate::pools::Pools;
+use crate::progress::Progress;
 use crate::replica::Reply;
 use crate::replica::driver::Driver;
 use crate::replica::work::Work;
@@ -33,8 +33,6 @@ use crate::replica::work::Work;
 /// How long a broker that failed a write gets no segment at all, and how long it is avoided.
 const FAILING_FOR: Duration = Duration::from_millis(500);
 const SUSPECT_FOR: Duration = Duration::from_secs(30);
-/// A broker that completed other writes this recently is working off a backlog, not hung.
-pub(crate) const RECENT_PROGRESS: Duration = Duration::from_secs(5);
 /// The longest that a write waits behind such a backlog.
 pub(crate) const BACKLOG_TIMEOUT: Duration = Duration::from_mins(2);
 /// Uncommitted bytes over all partitions; below the bound of a peer's send queue.

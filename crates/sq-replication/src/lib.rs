@@ -16,6 +16,7 @@ mod model;
 pub mod mutants;
 pub mod peer;
 mod pools;
+mod progress;
 mod reads;
 mod replica;
 mod replicator;

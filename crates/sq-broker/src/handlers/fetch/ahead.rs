@@ -13,10 +13,10 @@ use sq_util::budget::Budget;
 use tokio::sync::oneshot;
 
 use super::background::{BackgroundReads, Ready, size_bytes, top_up};
-use super::large::LargeReads;
 use super::rack::Redirects;
 use super::request::ReadPosition;
 use super::session::SessionSlot;
+use crate::large_reads::LargeReads;
 
 /// How long memory is held while the response is sent, and again while waiting for the next fetch.
 const HOLD_TIME: Duration = Duration::from_secs(1);
@@ -85,7 +85,7 @@ impl ReadAhead {
             }
             let end = reader.high_watermark();
             // A fetch that meets the error itself reports it.
-            let Ok(batches) = reads.read(&reader, place).await else {
+            let Ok(batches) = place.read(&reader, &reads).await else {
                 return;
             };
             // The first batch may exceed the room.

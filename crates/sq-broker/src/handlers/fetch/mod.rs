@@ -6,7 +6,6 @@
 
 mod ahead;
 mod background;
-mod large;
 mod partitions;
 mod rack;
 mod read;
@@ -35,7 +34,6 @@ use request::{Fetch, Request, TopicKey};
 use session::Session;
 
 pub use ahead::ReadAhead;
-pub(crate) use large::LargeReads;
 pub(super) use read::fair_share;
 pub use request::FetchCursor;
 pub(crate) use request::{BY_ID, Client};

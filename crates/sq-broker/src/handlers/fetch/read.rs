@@ -15,12 +15,12 @@ use sq_util::budget::{Budget, MemoryPermit};
 
 use super::ahead::ReadAhead;
 use super::background::{Finished, Ready, State, size_bytes, top_up};
-use super::large::LARGE_BYTES;
 use super::rack::Redirect;
 use super::request::{Fetch, FetchTarget, ReadPosition};
 use super::sleep_until;
 use crate::broker::Broker;
 use crate::handlers::{unavailable, wire_offset};
+use crate::large_reads::LARGE_BYTES;
 
 /// How long a fetch waits for the search for a marker, which may need the bucket.
 const SEARCH_WAIT: Duration = Duration::from_secs(1);
@@ -320,7 +320,7 @@ impl Pass {
                 .find_memory(broker, room.max(1), is_first, deadline)
                 .await
             {
-                Some(held) => (broker.large_reads.read(reader, place).await?, held),
+                Some(held) => (place.read(reader, &broker.large_reads).await?, held),
                 None => return Ok(Found::NoRoom),
             },
         };

@@ -80,7 +80,7 @@ impl Pass {
                 Some(held) => held,
                 None => memory.take(place.room).await,
             };
-            Ok((limiter.read(&source, place).await?, held))
+            Ok((place.read(&source, &limiter).await?, held))
         });
         if !is_remote {
             let too_long = async {

@@ -7,8 +7,8 @@ use kafka_protocol::messages::fetch_request::FetchPartition;
 use kafka_protocol::messages::{FetchRequest, TopicName as WireName};
 use sq_config::CompressionType;
 use sq_meta::PartitionId;
-use sq_partition::Partition;
 use sq_partition::metadata::TopicId;
+use sq_partition::{Partition, PartitionReader, ReadError, StoredBatch};
 use sq_protocol::ResponseError;
 use sq_sim::FileSystem;
 use sq_util::budget::Budget;
@@ -17,6 +17,7 @@ use uuid::Uuid;
 use super::rack::Locality;
 use crate::broker::Broker;
 use crate::handlers::{READ_COMMITTED, check_leader_epoch, text};
+use crate::large_reads::LargeReads;
 use crate::quota::Meter;
 use crate::topics::{Topic, TopicMap};
 
@@ -41,6 +42,18 @@ pub(super) struct ReadPosition {
     pub(super) room: usize,
     /// The topic's `max.message.bytes`.
     pub(super) max_batch_bytes: usize,
+}
+
+impl ReadPosition {
+    pub(super) async fn read<F: FileSystem>(
+        self,
+        reader: &PartitionReader<F>,
+        limits: &LargeReads,
+    ) -> Result<Vec<StoredBatch>, ReadError> {
+        limits
+            .read(reader, self.offset, self.room, self.max_batch_bytes)
+            .await
+    }
 }
 
 impl ReadPosition {

@@ -7,10 +7,10 @@ use parking_lot::Mutex;
 use sq_meta::{BrokerId, ReplicaSet};
 use tokio::sync::Notify;
 
-use crate::backlog::Progress;
 use crate::context::Context;
 use crate::model::messages::ReplicaError;
 use crate::peer::{Answer, Recipient};
+use crate::progress::Progress;
 
 /// The token of an append is its end offset.
 pub(super) struct Acks {

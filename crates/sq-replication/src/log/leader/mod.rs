@@ -31,11 +31,12 @@ use self::acks::Acks;
 use self::admission::FirstAppend;
 use super::api::{AppendError, LogConfig, Role};
 use super::shared::{Acknowledger, Command, Proposal, Shared};
-use crate::context::{BACKLOG_TIMEOUT, Context, RECENT_PROGRESS};
+use crate::context::{BACKLOG_TIMEOUT, Context};
 use crate::model::health::Condition;
 use crate::model::messages::ReplicaError;
 use crate::model::meter::Meter;
 use crate::model::segment::Location;
+use crate::progress::RECENT_PROGRESS;
 
 /// The timer period of a partition that has work in flight. An idle one has no such timer.
 const TICK: Duration = Duration::from_millis(100);

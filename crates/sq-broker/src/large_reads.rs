@@ -5,10 +5,8 @@ use sq_partition::{PartitionReader, ReadError, StoredBatch};
 use sq_sim::FileSystem;
 use sq_util::budget::Budget;
 
-use super::request::ReadPosition;
-
 /// Twice the default of `max.message.bytes`.
-pub(super) const LARGE_BYTES: usize = 2 << 20;
+pub(crate) const LARGE_BYTES: usize = 2 << 20;
 
 /// What the running reads may find beyond their reservations.
 #[derive(Debug)]
@@ -29,23 +27,25 @@ impl LargeReads {
     }
 
     /// The caller must charge or drop the batches before it waits again.
-    pub(super) async fn read<F: FileSystem>(
+    pub(crate) async fn read<F: FileSystem>(
         &self,
         reader: &PartitionReader<F>,
-        place: ReadPosition,
+        offset: u64,
+        room: usize,
+        max_batch_bytes: usize,
     ) -> Result<Vec<StoredBatch>, ReadError> {
-        let _held = if place.max_batch_bytes > place.room.max(LARGE_BYTES) {
-            let budget = if reader.needs_download(place.offset) {
+        let _held = if max_batch_bytes > room.max(LARGE_BYTES) {
+            let budget = if reader.needs_download(offset) {
                 &self.bucket
-            } else if reader.is_remote(place.offset) {
+            } else if reader.is_remote(offset) {
                 &self.remote
             } else {
                 &self.local
             };
-            Some(Box::pin(budget.take(place.max_batch_bytes)).await)
+            Some(Box::pin(budget.take(max_batch_bytes)).await)
         } else {
             None
         };
-        reader.read(place.offset, place.room).await
+        reader.read(offset, room).await
     }
 }
