@@ -1,6 +1,6 @@
 //! Three healthy, equal brokers whose disks cannot keep up with the producers.
 //!
-//! 1. Every partition gets its files while the disks are fast.
+//! 1. Every partition is written while the disks are fast. With an even seed, most replicas stay staged.
 //! 2. The disks are limited, so that a journal checkpoint takes longer than a follower may be silent.
 //! 3. Producers write without a pause. No segment may end, and no leader may change.
 //! 4. The limits are lifted, and every record is read back.
@@ -65,6 +65,9 @@ fn start(seed: u64) -> Result<World> {
         world.spawn(|workload| workload.produce(partition, Duration::ZERO));
     }
     world.join("the first appends")?;
+    if !seed.is_multiple_of(2) {
+        world.run_for(5 * SECOND)?;
+    }
     world.workload.stopped.set(false);
     Ok(world)
 }

@@ -149,7 +149,8 @@ impl<F: FileSystem> Replica<F> {
             && !Box::pin(self.stage(store, writer, &batches, segment_bytes)).await?
         {
             let _permit = Box::pin(permit()).await;
-            Box::pin(self.create(store, writer, segment_bytes)).await?;
+            let creating = Box::pin(self.create(store, writer, segment_bytes));
+            disk.turns.in_steps(turn, creating).await?;
             // The entries queue behind the writes that began meanwhile.
             disk.turns.begin(&self.turn);
         }
@@ -222,7 +223,8 @@ impl<F: FileSystem> Replica<F> {
             writer.state = WriterState::Writing;
         }
         let turn = disk.turns.begin(&self.turn);
-        Box::pin(self.create(store, writer, 0)).await?;
+        let creating = Box::pin(self.create(store, writer, 0));
+        disk.turns.in_steps(turn, creating).await?;
         disk.turns.complete(turn);
         writer.state = state;
         if state == WriterState::Closed {

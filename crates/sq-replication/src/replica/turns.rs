@@ -3,6 +3,8 @@
 //! The journal and the disk serve writes about in the order in which they begin. So a write is
 //! getting closer while earlier ones complete. Later ones prove nothing: they pass a hung file.
 
+use std::future::poll_fn;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
@@ -39,6 +41,23 @@ impl Turns {
 
     pub(super) fn complete(&self, number: u64) {
         self.earliest_completed.fetch_min(number, Relaxed);
+    }
+
+    /// Runs a write that takes many I/O calls, and counts each as progress, for that write too.
+    /// Concurrent ones advance together, so that none may complete for a long time.
+    pub(super) async fn in_steps<T>(
+        &self,
+        number: u64,
+        mut write: Pin<Box<impl Future<Output = T>>>,
+    ) -> T {
+        let mut was_woken = false;
+        poll_fn(|cx| {
+            if std::mem::replace(&mut was_woken, true) {
+                self.complete(number.saturating_sub(1));
+            }
+            write.as_mut().poll(cx)
+        })
+        .await
     }
 
     /// The lowest number that completed since the last call, or `u64::MAX`.
