@@ -41,13 +41,13 @@ impl Pools {
         }
     }
 
-    /// The number of waiting partitions for each kind of work.
-    pub(crate) fn queued(&self) -> [(&'static str, usize); 3] {
+    /// The numbers of waiting first appends, failure rolls and elections.
+    pub(crate) fn queued(&self) -> [usize; 3] {
         let elections = self.elections.queued() + self.repeated_elections.queued();
         [
-            ("first_append", self.first_appends.queued()),
-            ("failure_roll", self.failure_rolls.queued()),
-            ("election", elections),
+            self.first_appends.queued(),
+            self.failure_rolls.queued(),
+            elections,
         ]
     }
 }

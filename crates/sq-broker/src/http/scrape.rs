@@ -147,7 +147,8 @@ impl<F: FileSystem> Scrape<'_, F> {
             damaged,
         );
         let queued = broker.replicator().map(|all| all.queued_partitions());
-        let queued = queued.into_iter().flatten();
+        let kinds = ["first_append", "failure_roll", "election"];
+        let queued = kinds.into_iter().zip(queued.unwrap_or_default());
         out.gauges(
             "queued_partitions",
             "Partitions that wait for their turn",

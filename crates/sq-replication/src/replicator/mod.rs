@@ -376,9 +376,9 @@ impl<F: FileSystem> Replicator<F> {
         self.store.totals.damaged.load(Ordering::Relaxed)
     }
 
-    /// The number of partitions that wait for their turn, by kind of work.
+    /// The numbers of first appends, failure rolls and elections that wait for their turn.
     #[doc(hidden)]
-    pub fn queued_partitions(&self) -> [(&'static str, usize); 3] {
+    pub fn queued_partitions(&self) -> [usize; 3] {
         self.context.pools.queued()
     }
 

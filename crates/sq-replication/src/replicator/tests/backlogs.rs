@@ -113,7 +113,7 @@ async fn queued_first_appends_have_no_time_limit() {
     let queued = [append(&logs[0]).await, append(&logs[0]).await];
     pass(25).await;
     append(&logs[2]).await.committed().await.unwrap();
-    assert_eq!(pools.queued()[0], ("first_append", 1));
+    assert_eq!(pools.queued(), [1, 0, 0]);
     pools.first_appends.permits.add_permits(1);
     for (offset, append) in (0..).zip(queued) {
         assert_eq!(append.committed().await.unwrap(), offset);
@@ -148,7 +148,7 @@ async fn queued_failure_rolls_cause_no_resignation() {
     brokers[1].fs.inject(late.times(1));
     let queued = append(log).await;
     pass(25).await;
-    assert_eq!(pools.queued()[1], ("failure_roll", 1));
+    assert_eq!(pools.queued(), [0, 1, 0]);
     pools.failure_rolls.permits.add_permits(1);
     assert_eq!(queued.committed().await.unwrap(), 1);
     assert_eq!(log.status().epoch, 0);
