@@ -105,7 +105,7 @@ class Features:
         """Makes changes through `broker`, which `other` must show."""
         cluster, self._uses = self._cluster, self._uses + 1
         cluster.run("quota", "set", f"--user=user-{self._uses}", "producer_byte_rate=1MiB", broker=broker)
-        cluster.run("consume", TOPIC, "--share-group=queue", "-n5", broker=broker)
+        cluster.run("consume", TOPIC, "--share-group=queue", "-n5", f"--timeout-ms={TIMEOUT:.0f}s", broker=broker)
         accepted = sum(accepted for _, accepted in share_progress(cluster))
         expect(accepted, 5 * self._uses, "the records that the share group accepted")
         self._write(self._source)
