@@ -223,6 +223,8 @@ impl<F: FileSystem> Replica<F> {
             writer.state = WriterState::Writing;
         }
         let turn = disk.turns.begin(&self.turn);
+        // More at once would fill the disk's queue ahead of the metadata log.
+        let _permit = disk.first_appends.acquire_for_unstaging().await;
         let creating = Box::pin(self.create(store, writer, 0));
         disk.turns.in_steps(turn, creating).await?;
         disk.turns.complete(turn);

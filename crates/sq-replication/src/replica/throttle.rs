@@ -28,6 +28,11 @@ impl Throttle {
         }
     }
 
+    /// Waits for a permit to give a staged replica its files.
+    pub(super) async fn acquire_for_unstaging(&self) -> impl Send {
+        self.running.acquire().await
+    }
+
     /// Waits for a permit to create one replica for `leader`.
     pub(super) async fn acquire(&self, leader: BrokerId) -> impl Send {
         let new = || Arc::new(Semaphore::new(PER_LEADER));

@@ -20,7 +20,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(5);
 /// Few enough to leave most of the disk to appends.
 const CONCURRENT: usize = 4;
 /// While over half of the memory is used, and at a stop.
-pub(super) const CONCURRENT_IF_URGENT: usize = 32;
+pub(super) const CONCURRENT_IF_URGENT: usize = 16;
 
 impl<F: FileSystem> Store<F> {
     /// Unstages replicas once their burst is over, and keeps the staging log short.
