@@ -109,7 +109,7 @@ async def many_partitions(cluster: Cluster, _mib: int) -> None:
 
 
 async def reconnect(cluster: Cluster, _mib: int) -> None:
-    """Ten thousand clients log in to the controller at once. It keeps as many as it has memory for."""
+    """Ten thousand clients log in to the controller in a burst. It keeps as many as it has memory for."""
     tls = ssl.create_default_context(cafile=cluster.directory / "ca.pem")
     # Python would take 256 KiB for each connection.
     asyncio.sslproto.SSLProtocol.max_size = 4096
@@ -121,12 +121,16 @@ async def reconnect(cluster: Cluster, _mib: int) -> None:
 
     first_term, before = term(), resident_mib(cluster)
 
+    # This one process advances all its handshakes together, and would miss the broker's time limit with more.
+    turns = asyncio.Semaphore(100)
+
     async def connect() -> Link | None:
         with contextlib.suppress(OSError, EOFError):
-            link = await Link.open(port, tls)
-            await link.log_in("admin", PASSWORD)
-            await link.call(18, 0, b"")
-            return link
+            async with turns:
+                link = await Link.open(port, tls)
+                await link.log_in("admin", PASSWORD)
+                await link.call(18, 0, b"")
+                return link
         return None
 
     links = [link for link in await asyncio.gather(*(connect() for _ in range(10_000))) if link]

@@ -100,7 +100,6 @@ DEFAULT: dict[str, tuple[str, ...]] = {
     "quotas_and_racks": ("quotas",),
     "kill quick": EVERY_CASE,
     "failover": ("kill leader",),
-    "memory": ("settings", "stored state", "mixed quick"),
     "tiering": ("cluster restore",),
     "upgrade": (f"{releases.LATEST} controller first",),
     "monitoring": ("alerts", "prometheus", "console"),
