@@ -1,7 +1,6 @@
 //! Bounds on the memory that the broker and its storage allocate.
 
 use std::collections::BTreeSet;
-use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,7 +8,7 @@ use bytes::Bytes;
 use futures_util::FutureExt;
 use kafka_protocol::messages::produce_request::TopicProduceData;
 use kafka_protocol::messages::{MetadataRequest, ProduceRequest};
-use sq_sim::{Clock, FileSystem, OsFileSystem, SystemClock, VirtualClock};
+use sq_sim::{FileSystem, OsFileSystem, VirtualClock};
 use sq_storage::Record;
 use sq_storage::frame::Frame;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -18,7 +17,7 @@ use tokio::task::JoinSet;
 use crate::alloc;
 use crate::support::child::in_own_process;
 use crate::support::{
-    self, Batch, Client, FETCH, METADATA, PRODUCE, TestBroker, block_on, encode, fetch,
+    self, Batch, Client, FETCH, METADATA, PRODUCE, TestBroker, block_on, by_and_by, encode, fetch,
     fetch_partition, produce,
 };
 
@@ -72,21 +71,6 @@ fn a_fetch_of_many_partitions_uses_memory_bounded_by_max_bytes() {
     });
 }
 
-/// Advances the clock a second at a time until `work` completes.
-async fn by_and_by<T>(clock: &VirtualClock, work: impl Future<Output = T>) -> T {
-    let mut work = std::pin::pin!(work);
-    loop {
-        tokio::select! {
-            biased;
-            done = &mut work => return done,
-            // Sockets need real time to make progress.
-            () = SystemClock.sleep(Duration::from_millis(5)) => {
-                clock.advance(Duration::from_secs(1));
-            }
-        }
-    }
-}
-
 /// The number of hostile connections of each kind.
 const EACH: usize = 8;
 
@@ -133,10 +117,10 @@ fn hostile_clients_stay_within_memory_limits_and_others_progress() {
             config.roll.longest_wait = Duration::from_hours(1);
         })
         .await;
-        let mut producer = broker.client_with("t").await;
-        assert_eq!(producer.create("quiet", 1, &[]).await, 0);
-        assert_eq!(producer.create("wide", 500, &[]).await, 0);
-        let mut consumer = broker.client().await;
+        // It also fetches. A second client would reach the idle timeout during a slow sync.
+        let mut client = broker.client_with("t").await;
+        assert_eq!(client.create("quiet", 1, &[]).await, 0);
+        assert_eq!(client.create("wide", 500, &[]).await, 0);
         let (small, large) = (Batch::of(1).bytes(), Batch::of(1).sized(500_000).bytes());
 
         let requests = hostile_requests();
@@ -157,10 +141,10 @@ fn hostile_clients_stay_within_memory_limits_and_others_progress() {
         let working = async {
             for round in 0..40 {
                 let batch = if round % 4 == 0 { &large } else { &small };
-                assert_eq!(producer.append("t", batch.clone()).await, round);
+                assert_eq!(client.append("t", batch.clone()).await, round);
                 loop {
                     let request = fetch("t", 0, round).with_max_wait_ms(1_000);
-                    let response = consumer.call(FETCH, &request).await;
+                    let response = client.call(FETCH, &request).await;
                     let records = response.responses[0].partitions[0].records.clone();
                     if let Some((offset, _)) = support::values(records).first() {
                         served.insert(*offset);
@@ -177,8 +161,7 @@ fn hostile_clients_stay_within_memory_limits_and_others_progress() {
         let allowed = (24 + 16 + 1) * MIB + 5 * EACH * 128 * 1024;
         assert!(most < allowed, "{most} of {allowed}");
         hostile.shutdown().await;
-        drop(producer);
-        drop(consumer);
+        drop(client);
         by_and_by(&clock, broker.stop()).await;
     });
 }

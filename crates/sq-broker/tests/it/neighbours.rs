@@ -1,6 +1,5 @@
 //! Resource isolation between connections.
 
-use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,8 +18,8 @@ use sq_sim::{Clock, SystemClock, VirtualClock};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use crate::support::{
-    Batch, Client, FETCH, METADATA, PRODUCE, TestBroker, block_on, code, encode, eventually,
-    expect_done, fetch, metadata, produce, values,
+    Batch, Client, FETCH, METADATA, PRODUCE, TestBroker, advance_while, block_on, by_and_by, code,
+    encode, eventually, expect_done, fetch, metadata, produce, values,
 };
 
 const MANY: i32 = 50_000;
@@ -28,21 +27,6 @@ const MANY: i32 = 50_000;
 /// A fetch with the maximum wait.
 fn patient_fetch(topic: &str) -> FetchRequest {
     fetch(topic, 0, 0).with_max_wait_ms(i32::MAX)
-}
-
-/// Advances the clock a second at a time until `work` completes.
-async fn by_and_by<T>(clock: &VirtualClock, work: impl Future<Output = T>) -> T {
-    let mut work = std::pin::pin!(work);
-    loop {
-        tokio::select! {
-            biased;
-            done = &mut work => return done,
-            // Sockets need real time to make progress.
-            () = SystemClock.sleep(Duration::from_millis(5)) => {
-                clock.advance(Duration::from_secs(1));
-            }
-        }
-    }
 }
 
 /// The free bytes for request bodies, measured by taking them all. The reserve pool counts only if
@@ -298,7 +282,10 @@ fn requests_queued_after_a_waiting_fetch_hold_memory_only_briefly() {
         wait_until_started(&mut waiting, &mut other, "loud").await;
         assert!(free_request_bytes(&broker) < idle_bytes);
         let batch = Batch::of(1).sized(1_000_000).bytes();
-        assert_eq!(by_and_by(&clock, other.append("loud", batch)).await, 1);
+        // The time of the real sync does not count.
+        let is_waiting = || broker.inner().request_memory.is_wanted();
+        let append = other.append("loud", batch);
+        assert_eq!(advance_while(&clock, is_waiting, append).await, 1);
         assert!(clock.elapsed() < Duration::from_mins(1));
         assert_no_request_memory_held(&broker, idle_bytes).await;
         broker.stop().await;

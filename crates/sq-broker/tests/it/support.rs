@@ -35,7 +35,7 @@ use sq_broker::in_place::InPlace;
 use sq_broker::partition::Appends;
 use sq_broker::protocol::{ResponseError, read_frame};
 use sq_broker::server::Server;
-use sq_sim::{Clock, OsFileSystem, SystemClock};
+use sq_sim::{Clock, OsFileSystem, SystemClock, VirtualClock};
 use sq_storage::journal::JournaledFileSystem;
 use sq_storage::log::{AppendThreads, Executor};
 use tempfile::TempDir;
@@ -72,6 +72,32 @@ pub(crate) fn block_on<T>(future: impl Future<Output = T>) -> T {
 pub(crate) async fn expect_done<T>(what: &str, future: impl Future<Output = T>) -> T {
     let limit = Duration::from_mins(1);
     tokio::time::timeout(limit, future).await.expect(what)
+}
+
+/// Advances the clock a second at a time until `work` completes.
+pub(crate) async fn by_and_by<T>(clock: &VirtualClock, work: impl Future<Output = T>) -> T {
+    advance_while(clock, || true, work).await
+}
+
+/// Like [`by_and_by`], but the clock stands still unless `condition` holds.
+pub(crate) async fn advance_while<T>(
+    clock: &VirtualClock,
+    condition: impl Fn() -> bool,
+    work: impl Future<Output = T>,
+) -> T {
+    let mut work = std::pin::pin!(work);
+    loop {
+        tokio::select! {
+            biased;
+            done = &mut work => return done,
+            // Sockets need real time to make progress.
+            () = SystemClock.sleep(Duration::from_millis(5)) => {
+                if condition() {
+                    clock.advance(Duration::from_secs(1));
+                }
+            }
+        }
+    }
 }
 
 /// Polls `holds`, and fails with `what` if it never does.
@@ -293,7 +319,9 @@ impl Client {
 
     /// Produces and returns the base offset.
     pub(crate) async fn append(&mut self, topic: &str, records: Bytes) -> i64 {
-        let response = self.produce(topic, records).await;
+        // A virtual clock can pass any shorter timeout during one real sync.
+        let request = produce(topic, 0, -1, records).with_timeout_ms(i32::MAX);
+        let response = &self.call(PRODUCE, &request).await.responses[0].partition_responses[0];
         assert_eq!(response.error_code, 0, "{:?}", response.error_message);
         response.base_offset
     }
