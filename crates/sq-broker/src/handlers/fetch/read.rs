@@ -28,6 +28,9 @@ const SEARCH_WAIT: Duration = Duration::from_secs(1);
 /// How long a batch that needs much of the fetch memory waits for other responses to be sent.
 const LARGE_BATCH_WAIT: Duration = Duration::from_secs(5);
 
+/// The size of the largest batch that clients write by default.
+const ORDINARY_BATCH_BYTES: usize = 1 << 20;
+
 /// What a read at an offset with data gives.
 pub(super) enum Found {
     Batches(Ready),
@@ -317,7 +320,7 @@ impl Pass {
             Some(ready) => ready,
             None if room == 0 && !is_first => return Ok(Found::NoRoom),
             None => match self
-                .find_memory(broker, room.max(1), is_first, deadline)
+                .find_memory(broker, self.reservation(&place), is_first, deadline)
                 .await
             {
                 Some(held) => (place.read(reader, &broker.large_reads).await?, held),
@@ -361,6 +364,14 @@ impl Pass {
 
     fn add_readable(&mut self, bytes: usize) {
         self.readable = self.readable.saturating_add(bytes);
+    }
+
+    /// The memory to reserve before a read. The first batch comes whole, however little room is left.
+    pub(super) fn reservation(&self, place: &ReadPosition) -> usize {
+        // A small part of the pool, so that it also fits a user's headroom.
+        let batch = ORDINARY_BATCH_BYTES.min(self.budget.total_bytes() / 32);
+        let least = if self.bytes == 0 { batch } else { 0 };
+        place.room.max(least.min(place.max_batch_bytes)).max(1)
     }
 
     /// Reserves memory for a read. Waits only while holding none, so that two fetches cannot deadlock.
@@ -559,6 +570,24 @@ mod tests {
                 (pass.bytes, pass.memory.bytes()),
                 (records.len(), records.len())
             );
+        });
+    }
+
+    #[test]
+    fn nothing_is_read_without_memory_for_an_ordinary_batch() {
+        // Regression: each waiting fetch reserved one byte, so all read their batches at once.
+        block_on(async {
+            let (records, clock) = (batch(None, 1, 10_000), VirtualClock::new());
+            let fs = disk(1).await;
+            // Force reads from files.
+            let set = |config: &mut Config| config.limits.tail_cache_bytes = 0;
+            let (broker, fetch) = broker_with(&fs, &records, &clock, set).await;
+            let memory = &broker.fetch_memory;
+            let _held = memory.try_take(memory.total_bytes() - 100).unwrap();
+            fs.take_trace();
+            let pass = Pass::run(&broker, &ReadAhead::default(), &fetch, 0, clock.now()).await;
+            assert_eq!((pass.bytes, pass.no_room_at), (0, Some(0)));
+            assert!(!fs.take_trace().iter().any(|op| op.kind == OpKind::ReadAt));
         });
     }
 

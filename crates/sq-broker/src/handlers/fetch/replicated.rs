@@ -54,7 +54,7 @@ impl Pass {
         if planned.is_none() && !is_download {
             // The memory may be held by this connection's own reads, which only a response frees.
             let has_others = is_remote && !background.is_empty();
-            let (bytes, waits) = (place.room.max(1), is_first && !has_others);
+            let (bytes, waits) = (self.reservation(&place), is_first && !has_others);
             held = self.find_memory(broker, bytes, waits, deadline).await;
             if held.is_none() {
                 return Ok(if has_others {
