@@ -12,6 +12,8 @@ use crate::accounts::{Account, Accounts, Charge};
 pub struct Budget {
     free: Arc<Semaphore>,
     total: u32,
+    /// The size of the pool that the headroom is a part of.
+    pool_bytes: usize,
     waiting: Arc<AtomicUsize>,
     accounts: Arc<Accounts>,
     /// The user that this handle takes memory for.
@@ -36,10 +38,16 @@ impl Budget {
         Self {
             free: Arc::new(Semaphore::new(permits)),
             total,
+            pool_bytes: permits,
             waiting: Arc::default(),
             accounts: Arc::default(),
             user: None,
         }
+    }
+
+    /// Gives this part of a pool the headroom of the whole pool.
+    pub(crate) fn part_of(self, pool_bytes: usize) -> Self {
+        Self { pool_bytes, ..self }
     }
 
     /// The same budget for one user, who may also take headroom while others fill it.
@@ -107,7 +115,7 @@ impl Budget {
     /// The free bytes; zero while there are waiters.
     pub fn free_bytes(&self) -> usize {
         let allowance = self.user.as_ref().map_or(0, |user| {
-            user.allowance(self.total_bytes(), self.accounts.used_headroom_bytes())
+            user.allowance(self.pool_bytes, self.accounts.used_headroom_bytes())
         });
         self.free.available_permits().max(allowance)
     }
@@ -131,10 +139,7 @@ impl Budget {
     }
 
     fn try_take_headroom(&self, bytes: usize) -> Option<MemoryPermit> {
-        let charge = self
-            .user
-            .as_ref()?
-            .take_headroom(self.total_bytes(), bytes)?;
+        let charge = self.user.as_ref()?.take_headroom(self.pool_bytes, bytes)?;
         Some(MemoryPermit {
             permit: None,
             charge,

@@ -53,7 +53,7 @@ impl RequestMemory {
         let elements = total / SHARE_OF_ELEMENTS;
         let reserve = largest.min(total / 2);
         Self {
-            common: Budget::new(total - elements - reserve),
+            common: Budget::new(total - elements - reserve).part_of(total),
             reserve: Budget::new(reserve),
             elements: Budget::new(elements),
             fetch_elements: Budget::new(elements),
@@ -199,6 +199,22 @@ mod tests {
             let free: usize = memory.parts().iter().map(|part| part.free_bytes()).sum();
             assert_eq!(free, total);
             assert!(!memory.is_wanted());
+        });
+    }
+
+    #[test]
+    fn an_ordinary_large_request_waits_for_no_other_user() {
+        block_on(async {
+            // The pool of a broker with 512 MiB.
+            let (memory, clock) = (RequestMemory::new(22 * MIB, 100 * MIB), VirtualClock::new());
+            let [slow, other] = ["slow", "other"].map(|user| memory.of(user));
+            let _held = [&slow.common, &slow.reserve].map(|part| part.try_take(usize::MAX));
+            let mut held = MemoryPermit::nothing();
+            for arrived in [MIB / 4, MIB] {
+                let growing = other.grow(&clock, &mut held, arrived, MIB);
+                assert!(sq_sim::poll_n_then_drop(growing, 1).await.is_some());
+            }
+            assert_eq!(held.bytes(), MIB);
         });
     }
 

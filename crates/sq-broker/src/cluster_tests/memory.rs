@@ -96,6 +96,28 @@ async fn a_user_that_fills_the_group_memory_stops_no_other() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_member_commits_after_other_users_have_taken_the_headroom() {
+    let cluster = start(1).await;
+    let connect = |user| Client::connect_as(&cluster.brokers[&1], "", Principal::user(user));
+    let mut large = connect("large");
+    let joined = large.call(1, &subscribe("a", &["t"])).await;
+    fill_groups(&mut large).await;
+    for user in ["second", "third"] {
+        let mut client = connect(user);
+        for number in 0..10 {
+            let _ = store(&mut client, &format!("{user}-{number}")).await;
+        }
+    }
+    assert!(cluster.brokers[&1].coordinator.used_bytes() > 210_000);
+    let mut request = commit("t", 0, 1)
+        .with_member_id(text("a"))
+        .with_generation_id_or_member_epoch(joined.member_epoch);
+    request.topics[0].partitions[0].committed_metadata = Some(text(&"m".repeat(4_000)));
+    let response = large.call(9, &request).await;
+    assert_eq!(result(response.topics[0].partitions[0].error_code), Ok(()));
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_user_that_fills_the_transaction_memory_stops_no_other() {
     let cluster = start(1).await;
     let broker = &cluster.brokers[&1];

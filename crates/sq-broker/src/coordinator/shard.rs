@@ -264,11 +264,13 @@ impl<M: Machine> Shard<M> {
         }
     }
 
-    /// Work that has begun may use half of the headroom, whoever its user is.
+    /// Work that has begun may use half as much as the headroom, on top of what other users took of it.
     pub(super) fn finishing_bytes(&self) -> usize {
         let (used, limit) = (self.env.used_bytes.load(Relaxed), self.env.limit_bytes());
+        let headroom = accounts::headroom_bytes(limit);
+        let others = used.saturating_sub(self.user_bytes.unwrap_or(used));
         limit
-            .saturating_add(accounts::headroom_bytes(limit) / 2)
+            .saturating_add(headroom / 2 + others.min(headroom))
             .saturating_sub(used)
     }
 

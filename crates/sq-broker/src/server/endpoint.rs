@@ -96,9 +96,12 @@ impl Endpoint {
             let has_begun =
                 sq_sim::task::timeout(clock, tls::HANDSHAKE_TIMEOUT, stream.readable()).await;
             has_begun.ok_or(io::ErrorKind::TimedOut)??;
-            self.handshakes
-                .run(clock, handshake(acceptor, stream, &mut session))
-                .await
+            // It is not idle while it waits for its turn. The handshake has a time limit of its own.
+            activity.set_answering();
+            let accepting = handshake(acceptor, stream, &mut session);
+            let accepted = self.handshakes.run(clock, accepting).await;
+            activity.settle(|| clock.now());
+            accepted
         });
         let accepted = tokio::select! {
             biased;
