@@ -31,6 +31,10 @@ const GROUPS: &str = "group.memory_bytes";
 const TRANSACTIONS: &str = "transaction.memory_bytes";
 const PRODUCERS: &str = "limits.producer_state_bytes";
 
+/// Each limit for one client, and its pool.
+const SHARES_OF_ONE_CLIENT: [(&str, &str); 2] =
+    [(CONNECTION_REQUESTS, REQUESTS), (ONE_FETCH, FETCHES)];
+
 /// The pools that only slow their work down when they are full, each with its percentage.
 const SLOWING: [(&str, u64); 5] = [
     (REQUESTS, 7),
@@ -76,7 +80,7 @@ impl Settings {
             self.lower(key, share(percent));
         }
         // One connection must leave room for the others.
-        for (key, pool) in [(CONNECTION_REQUESTS, REQUESTS), (ONE_FETCH, FETCHES)] {
+        for (key, pool) in SHARES_OF_ONE_CLIENT {
             if let Some(bytes) = self.number(pool).filter(|bytes| {
                 self.origins.derived.contains(pool) || Some(*bytes) < self.number(key)
             }) {
@@ -219,6 +223,12 @@ impl Settings {
             .filter(|_| !self.origins.is_memory_estimated)?;
         let mut parts = self.parts();
         let total = self.total_bytes();
+        // Left behind, these would let one client take a whole pool.
+        for (key, pool) in SHARES_OF_ONE_CLIENT {
+            if self.origins.given.contains(pool) {
+                parts.extend(self.number(key).map(|bytes| (key, bytes)));
+            }
+        }
         parts.retain(|(key, _)| self.origins.given.contains(key));
         let advice = if parts.is_empty() {
             String::new()
@@ -315,6 +325,9 @@ mod tests {
         let text = "limits.node_in_flight_bytes = '32MiB'\nlimits.fetch_memory_bytes = '32MiB'";
         assert_eq!(derived(text, 512, false).validate(), Ok(()));
         assert!(derived("", 64, false).memory_warning().is_some());
+        let text = "limits.fetch_memory_bytes = '512MiB'\nlimits.max_fetch_bytes = '55MiB'";
+        let warning = derived(text, 512, false).memory_warning().unwrap();
+        assert!(warning.ends_with("(512 MiB), limits.max_fetch_bytes (55 MiB)"));
     }
 
     #[test]
