@@ -60,7 +60,10 @@ impl<F: FileSystem> Store<F> {
                 let staged = replica.staged(self, |s| (s.file_bytes(), s.is_damaged));
                 let (bytes, is_damaged) = match staged {
                     Some(staged) => staged,
-                    None => (self.size_on_disk(key).await?, false),
+                    None => (
+                        self.size_on_disk(key).await?,
+                        self.disk.is_marked_incomplete(key).await?,
+                    ),
                 };
                 replica.size.set(bytes);
                 if is_damaged || bytes < SEGMENT_HEADER_LEN as u64 {

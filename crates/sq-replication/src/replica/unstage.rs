@@ -88,19 +88,16 @@ impl<F: FileSystem> Store<F> {
     }
 }
 
-/// Copies a staged replica to new files. A damaged one is copied up to its first gap, and stays marked.
+/// Copies a staged replica to new files. A damaged one stays marked, and is never served from them.
 pub(super) async fn write_files<F: FileSystem>(
     disk: &Disk<F>,
     key: SegmentKey,
     staged: Staged,
 ) -> Result<Box<WalWriter<F>>, ReplicaError> {
     let (append, mut batches) = (staged.append, Vec::new());
-    let mut next = append.base;
     for entry in append.entries {
-        if entry.offset == next {
-            next = entry.end();
-            batches.push(envelope::encode(entry, append.high_watermark.min(next)));
-        }
+        let high_watermark = append.high_watermark.min(entry.end());
+        batches.push(envelope::encode(entry, high_watermark));
     }
     disk.mark_incomplete(key).await?;
     let mut wal = disk.create(key, append.segment_bytes, false).await?;
@@ -131,10 +128,13 @@ pub(super) async fn unstage_offline<F: FileSystem>(
     };
     for group in keys.chunks(CONCURRENT_IF_URGENT) {
         let jobs: Vec<_> = group.iter().copied().map(unstage).collect();
-        futures_util::future::join_all(jobs)
-            .await
-            .into_iter()
-            .collect::<Result<(), _>>()?;
+        let outcomes = futures_util::future::join_all(jobs).await;
+        if let Some(error) = outcomes.into_iter().find_map(Result::err) {
+            return Err(ReplicaError::Unavailable(format!(
+                "{error}; {} staged replicas need files of their own to be set aside, so make room on the disk or repair it, and try again",
+                keys.len()
+            )));
+        }
     }
     Ok(())
 }

@@ -270,9 +270,12 @@ async fn losing_the_log_or_the_files_at_any_step_shortens_no_replica() {
         delete_tree(&fs, &lost);
         let broker = Broker::plain(&fs).await;
         for (partition, confirmed) in (0..).zip(ends) {
+            // Repair and `safe-to-stop` rely on this before anything reads the replica.
+            let is_reported = broker.store.is_damaged(key(partition)) != Some(false);
             match broker.end(partition).await {
                 Ok(end) => assert!(end >= confirmed, "{lost} at {step}"),
-                Err(error) => assert!(matches!(error, ReplicaError::Damaged(_)), "{error}"),
+                Err(ReplicaError::Damaged(_)) => assert!(is_reported, "{lost} at {step}"),
+                Err(error) => panic!("{error}"),
             }
         }
     }
@@ -494,6 +497,28 @@ async fn a_staged_replica_that_the_metadata_lacks_is_set_aside_as_files() {
         .await
         .unwrap();
     assert_eq!(Broker::plain(&fs).await.end(0).await, Ok(BASE + 2));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_damaged_staged_replica_is_set_aside_with_every_readable_entry() {
+    let fs = InMemoryFileSystem::new(1);
+    let broker = Broker::plain(&fs).await;
+    for entry in entries(BASE..BASE + 3) {
+        broker.append(0, vec![entry]).await.unwrap();
+    }
+    drop(broker);
+    fs.power_loss(Keep::All);
+    // The second of the three entries.
+    fs.flip_bit(&files_in(&fs, LOG)[0], 400 + 620, 0).unwrap();
+    let offline = Arc::new(Journal::default().wrap(Arc::new(fs.for_this_process())));
+    let (dir, state) = (Path::new(DIR), MetaState::default());
+    unlisted::set_aside_unassigned(&offline, dir, &state, BrokerId(1), unlisted::Pending::Keep)
+        .await
+        .unwrap();
+    let kept = files_in(&fs, &format!("{DIR}/@unlisted/{}/0", key(0)));
+    let kept = fs.read_file(&kept[0]).unwrap();
+    let payloads = kept.split(|byte| *byte != 7).filter(|run| run.len() >= 500);
+    assert_eq!(payloads.count(), 2);
 }
 
 #[tokio::test(start_paused = true)]
