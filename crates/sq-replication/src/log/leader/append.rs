@@ -10,7 +10,8 @@
 //!
 //! A replica that fails or falls silent ends the segment, and a roll sends the uncommitted entries
 //! again at the same offsets. One that reports a moving queue is not silent, however long that is.
-//! Silence also proves nothing while the threads of either broker are busy.
+//! Silence also proves nothing while the threads of either broker are busy, or for a few seconds after
+//! such a report.
 //!
 //! Invariant: an entry is acknowledged only after all earlier ones, and only once every replica of
 //! its segment has synced it. A failover can therefore rely on any one intact replica.
@@ -302,15 +303,18 @@ impl Leader {
             for replica in acks.replicas.iter_mut().filter(|r| Some(r.synced) < own) {
                 let since = *replica.lagging_since.get_or_insert(now);
                 let silent_since = since.max(replica.progress.last());
-                let busy = if stream.is_creating(replica.synced) {
+                // Under a backlog, one sync can take seconds, and an append may still be on its way.
+                let has_backlog = replica.progress.has_backlog(now);
+                let busy = if has_backlog || stream.is_creating(replica.synced) {
                     BACKLOG_TIMEOUT
                 } else {
                     BUSY_FOLLOWER
                 };
                 let is_silent = now >= silent_since + SILENT_FOLLOWER + transfer
+                    && !has_backlog
                     && self.context.since_busy(replica.broker) >= SILENT_FOLLOWER;
                 if is_silent || now >= since + busy + transfer {
-                    slow.push((stream.id(), replica.broker));
+                    slow.push((stream.id(), replica.broker, is_silent));
                 }
             }
         }
@@ -321,18 +325,20 @@ impl Leader {
         let health = self.context.health();
         let is_usable = |broker: &&BrokerId| {
             health.of(**broker) <= Condition::Suspect
-                && slow.iter().all(|(_, slow)| slow != *broker)
+                && slow.iter().all(|(_, slow, _)| slow != *broker)
         };
         if health.brokers.keys().filter(is_usable).count() < self.config.replicas.least {
             return;
         }
-        for (_, broker) in &slow {
-            self.context.report_failure(
-                *broker,
-                &ReplicaError::unavailable("the follower is not acknowledging appends"),
-            );
+        for (_, broker, is_silent) in &slow {
+            let error = ReplicaError::unavailable(if *is_silent {
+                "the follower is not acknowledging appends"
+            } else {
+                "the follower is not acknowledging appends to one of its segments"
+            });
+            self.context.report_failure(*broker, &error);
         }
-        for (segment, _) in slow {
+        for (segment, ..) in slow {
             self.fail(segment);
         }
     }

@@ -325,7 +325,8 @@ impl Leader {
         waited > BACKLOG_TIMEOUT || waited > COMMIT_TIMEOUT && !self.is_behind_others()
     }
 
-    /// Creating a replica, for a first append or after a failure, may queue behind many others.
+    /// Creating a replica, for a first append or after a failure, may queue behind many others. So may
+    /// an append on its way to a follower with a backlog.
     fn is_behind_others(&self) -> bool {
         if self.active.broken {
             let mut replicas = self.successor.iter().flat_map(|(_, set)| set.iter());
@@ -335,8 +336,11 @@ impl Leader {
             self.now() < self.context.progress(broker).last() + RECENT_PROGRESS
                 || self.context.has_backlog(broker)
         };
-        self.active.is_creating(self.roll.committed())
-            && self.active.location.replicas.iter().all(is_progressing)
+        let (me, replicas) = (self.context.cluster.id(), &self.active.location.replicas);
+        let is_behind =
+            |broker| broker != me && self.context.progress(broker).has_backlog(self.now());
+        (self.active.is_creating(self.roll.committed()) || replicas.iter().any(is_behind))
+            && replicas.iter().all(is_progressing)
     }
 
     fn is_out_of_space(&self) -> bool {

@@ -62,10 +62,22 @@ async fn a_follower_that_freezes_with_a_backlog_is_evicted() {
         .inject(Fault::delay(HANG).on(&[OpKind::SyncData]).skip(4));
     backlog(&brokers).await;
     append(&brokers[0].logs[0]).await;
-    pass_ms(2900).await;
-    assert_eq!(healthy(&brokers[0]), 2);
-    pass_ms(400).await;
+    pass_ms(7300).await;
     assert_eq!(healthy(&brokers[0]), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn one_long_sync_in_a_backlog_evicts_nobody() {
+    let brokers = start_with_files(12).await;
+    let long = Fault::delay(Duration::from_millis(2500)).on(&[OpKind::SyncData]);
+    brokers[1].fs.inject(long.skip(4));
+    let queued = backlog(&brokers).await;
+    append(&brokers[0].logs[0]).await.committed().await.unwrap();
+    for append in queued {
+        append.committed().await.unwrap();
+    }
+    assert!(brokers.iter().all(|broker| healthy(broker) == 2));
+    assert_eq!(leaders(&brokers).flat_map(ReplicatedLog::rolls).count(), 0);
 }
 
 #[tokio::test(start_paused = true)]
