@@ -112,7 +112,7 @@ async fn a_member_commits_after_other_users_have_taken_the_headroom() {
     let mut request = commit("t", 0, 1)
         .with_member_id(text("a"))
         .with_generation_id_or_member_epoch(joined.member_epoch);
-    request.topics[0].partitions[0].committed_metadata = Some(text(&"m".repeat(4_000)));
+    request.topics[0].partitions[0].committed_metadata = Some(text("m".repeat(4_000)));
     let response = large.call(9, &request).await;
     assert_eq!(result(response.topics[0].partitions[0].error_code), Ok(()));
 }
