@@ -585,7 +585,9 @@ mod tests {
             let memory = &broker.fetch_memory;
             let _held = memory.try_take(memory.total_bytes() - 100).unwrap();
             fs.take_trace();
-            let pass = Pass::run(&broker, &ReadAhead::default(), &fetch, 0, clock.now()).await;
+            let ahead = ReadAhead::default();
+            let reading = Pass::run(&broker, &ahead, &fetch, 0, clock.now());
+            let pass = Box::pin(in_time(&clock, reading)).await;
             assert_eq!((pass.bytes, pass.no_room_at), (0, Some(0)));
             assert!(!fs.take_trace().iter().any(|op| op.kind == OpKind::ReadAt));
         });
