@@ -118,7 +118,9 @@ fn hostile_clients_stay_within_memory_limits_and_others_progress() {
         })
         .await;
         // It also fetches. A second client would reach the idle timeout during a slow sync.
-        let mut client = broker.client_with("t").await;
+        let mut client = broker.client().await;
+        // Retention would delete the test's old records between an append and its fetch.
+        assert_eq!(client.create("t", 1, &[("retention.ms", "-1")]).await, 0);
         assert_eq!(client.create("quiet", 1, &[]).await, 0);
         assert_eq!(client.create("wide", 500, &[]).await, 0);
         let (small, large) = (Batch::of(1).bytes(), Batch::of(1).sized(500_000).bytes());
@@ -145,7 +147,9 @@ fn hostile_clients_stay_within_memory_limits_and_others_progress() {
                 loop {
                     let request = fetch("t", 0, round).with_max_wait_ms(1_000);
                     let response = client.call(FETCH, &request).await;
-                    let records = response.responses[0].partitions[0].records.clone();
+                    let partition = &response.responses[0].partitions[0];
+                    assert_eq!(partition.error_code, 0);
+                    let records = partition.records.clone();
                     if let Some((offset, _)) = support::values(records).first() {
                         served.insert(*offset);
                         break;
