@@ -5,6 +5,7 @@ use sq_sim::{DiskLimits, PathPattern};
 use super::cluster::pass;
 use super::*;
 use crate::PendingAppend;
+use crate::context::BACKLOG_TIMEOUT;
 use crate::pools::PERMITS;
 
 const HANG: Duration = Duration::from_hours(1);
@@ -98,6 +99,25 @@ async fn one_hung_file_is_evicted_while_other_writes_complete() {
         }
         assert_eq!(healthy(&brokers[0]), 1);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_hung_file_behind_an_endless_backlog_is_found_after_two_minutes() {
+    let brokers = start_with_files(3).await;
+    let (context, logs) = (&brokers[0].replicator.context, &brokers[0].logs);
+    let file = PathPattern::Contains("-0-0-".to_owned());
+    brokers[1].fs.inject(Fault::delay(HANG).path(file));
+    append(&logs[0]).await;
+    let is_undisturbed = || (logs[0].status().epoch, healthy(&brokers[0])) == (0, 2);
+    let began = SystemClock.now();
+    while is_undisturbed() && SystemClock.now() - began < 2 * BACKLOG_TIMEOUT {
+        let progress = context.progress(BrokerId(1));
+        progress.record_backlog(context.node.now());
+        append(&logs[2]).await.committed().await.unwrap();
+        pass_ms(500).await;
+    }
+    let seconds = (SystemClock.now() - began).as_secs();
+    assert!((120..122).contains(&seconds), "{seconds}");
 }
 
 #[tokio::test(start_paused = true)]
