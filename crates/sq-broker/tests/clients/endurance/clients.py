@@ -108,7 +108,10 @@ class WideSender:
 
     async def send(self, partition: Partition, value: bytes) -> None:
         delivery = await self._producer.send(partition[0], value, partition=partition[1])
-        delivery.add_done_callback(partial(self._on_delivery, partition, time.monotonic()))
+        # Nothing is sent until the caller yields, and queueing a record for every partition can take half a minute.
+        asyncio.get_running_loop().call_soon(
+            lambda: delivery.add_done_callback(partial(self._on_delivery, partition, time.monotonic()))
+        )
 
     def _on_delivery(self, partition: Partition, sent: float, delivery: asyncio.Future[object]) -> None:
         if error := delivery.exception():
