@@ -2,7 +2,8 @@
 //!
 //! A **writer** creates the staging file `{key}#{number}`, locks it, and renames it once it is synced.
 //! Listings leave such names out. A **cleaner** removes one only if nobody holds its lock and it has
-//! been idle for a while, because older releases and some network file systems do not lock.
+//! been idle for a while, because older releases and some network file systems do not lock. It also
+//! removes empty data folders, so a writer may have to create its folder again.
 
 #![expect(
     clippy::disallowed_methods,
@@ -25,6 +26,10 @@ use tokio::task::JoinHandle;
 
 /// The folder whose files hold password hashes.
 const MANIFESTS: &str = "manifests";
+/// The folder that has one for each topic, which has one for each partition.
+const DATA: &str = "data";
+/// How often a writer creates its folder. Each broker's cleaner may remove it once.
+const FOLDER_TRIES: u32 = 100;
 
 pub(super) struct Directory {
     root: PathBuf,
@@ -69,14 +74,14 @@ impl Directory {
 
 fn write(path: &Path, mut chunks: mpsc::Receiver<Option<Bytes>>) -> io::Result<()> {
     let folder = path.parent().ok_or(ErrorKind::InvalidInput)?;
-    create_folder(folder)?;
-    let mode = if folder.ends_with(MANIFESTS) {
-        make_private(folder);
-        0o600
-    } else {
-        0o666
-    };
-    let (mut file, staged) = stage(path, mode)?;
+    let (mut file, staged) = in_folder(folder, || {
+        if folder.ends_with(MANIFESTS) {
+            make_private(folder);
+            stage(path, 0o600)
+        } else {
+            stage(path, 0o666)
+        }
+    })?;
     let mut publish = || loop {
         match chunks.blocking_recv().ok_or(ErrorKind::Interrupted)? {
             Some(chunk) => file.write_all(&chunk)?,
@@ -85,6 +90,17 @@ fn write(path: &Path, mut chunks: mpsc::Receiver<Option<Bytes>>) -> io::Result<(
     };
     publish().inspect_err(|_| drop(fs::remove_file(&staged)))?;
     File::open(folder)?.sync_all()
+}
+
+/// Creates `folder` and runs `create`, both again if a cleaner has removed the folder in between.
+fn in_folder<T>(folder: &Path, mut create: impl FnMut() -> io::Result<T>) -> io::Result<T> {
+    let mut tries = 1;
+    loop {
+        match create_folder(folder).and_then(|()| create()) {
+            Err(error) if error.kind() == ErrorKind::NotFound && tries < FOLDER_TRIES => tries += 1,
+            created => return created,
+        }
+    }
 }
 
 fn stage(path: &Path, mode: u32) -> io::Result<(File, PathBuf)> {
@@ -145,11 +161,13 @@ async fn keep_clean(folder: PathBuf, max_idle: Duration) {
     }
 }
 
-/// Removes the abandoned staging files below `folder`. What fails is tried again in the next round.
+/// Removes the abandoned staging files and the empty data folders below a cluster's `folder`. What
+/// fails is tried again in the next round.
 fn clean(folder: PathBuf, idle_since: Duration) {
-    let mut folders = vec![folder];
+    let data = folder.join(DATA);
+    let (mut folders, mut visited) = (vec![folder], Vec::new());
     while let Some(folder) = folders.pop() {
-        for entry in fs::read_dir(folder).into_iter().flatten().flatten() {
+        for entry in fs::read_dir(&folder).into_iter().flatten().flatten() {
             let is_staged = entry.file_name().to_str().is_some_and(is_staging_name);
             match entry.file_type() {
                 Ok(kind) if kind.is_dir() => folders.push(entry.path()),
@@ -159,6 +177,13 @@ fn clean(folder: PathBuf, idle_since: Duration) {
                 _ => {}
             }
         }
+        if folder.starts_with(&data) && folder != data {
+            visited.push(folder);
+        }
+    }
+    // Children first. The removal of a folder that holds anything fails.
+    for folder in visited.iter().rev() {
+        let _ = fs::remove_dir(folder);
     }
 }
 
@@ -217,6 +242,33 @@ mod tests {
         assert_eq!(names(&folder).len(), kept.len() + 1);
         clean(root.path().into(), Duration::MAX);
         assert_eq!(names(&folder), kept);
+    }
+
+    #[test]
+    fn empty_data_folders_are_removed() {
+        let root = tempfile::tempdir().unwrap();
+        let path = |key: &str| root.path().join(key);
+        for folder in ["data/deleted/0", "data/deleted/1", "data/live/0", "other"] {
+            fs::create_dir_all(path(folder)).unwrap();
+        }
+        put(&path("data/live/1/00-1-ab"));
+        clean(root.path().into(), Duration::ZERO);
+        assert_eq!(names(root.path()), [path("data"), path("other")].into());
+        assert_eq!(names(&path("data")), [path("data/live")].into());
+        assert_eq!(names(&path("data/live")), [path("data/live/1")].into());
+    }
+
+    #[test]
+    fn a_write_outlasts_the_removal_of_its_folder() {
+        let root = tempfile::tempdir().unwrap();
+        let (folder, mut cleanups) = (root.path().join("data/topic/0"), 0..2);
+        let staged = in_folder(&folder, || {
+            if cleanups.next().is_some() {
+                clean(root.path().into(), Duration::ZERO);
+            }
+            stage(&folder.join("00-1-ab"), 0o600)
+        });
+        assert_eq!(names(&folder), [staged.unwrap().1].into());
     }
 
     #[test]
