@@ -34,3 +34,18 @@ pub fn value(name: &str, typed: &str) -> Result<String, ConfigError> {
         _ => text.to_owned(),
     })
 }
+
+/// A warning if the settings that `value` finds keep compaction from meeting its maximum lag.
+pub fn crossed_lags(value: impl Fn(&str) -> Option<String>) -> Option<String> {
+    let lag_ms = |name| value(name)?.parse::<u64>().ok();
+    let (min, max) = (
+        lag_ms("min.compaction.lag.ms")?,
+        lag_ms("max.compaction.lag.ms")?,
+    );
+    (min > max && value("cleanup.policy")?.contains("compact")).then(|| {
+        format!(
+            "min.compaction.lag.ms={min} is above max.compaction.lag.ms={max}, so old values outlive the \
+             maximum; lower the minimum or raise the maximum"
+        )
+    })
+}

@@ -5,7 +5,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use sq_config::{Tiering, TopicConfigError, TopicOverrides};
+use sq_config::{Tiering, TopicConfigError, TopicOverrides, topic_input};
 use sq_meta::MetaState;
 use sq_partition::metadata::TopicRecord;
 use sq_partition::{Partition, PartitionId};
@@ -206,6 +206,9 @@ impl<F: FileSystem> Topics<F> {
             // The source may have accepted larger batches earlier.
             let largest = sq_mirror::Mirrors::MAX_BATCH_BYTES + FRAME_HEADER_LEN;
             wal.max_frame_bytes = wal.max_frame_bytes.max(largest);
+        }
+        if let Some(warning) = topic_input::crossed_lags(|name| stored.configs.get(name).cloned()) {
+            tracing::warn!(topic = %record.name, "{warning}");
         }
         let compaction = overrides.compaction();
         if let Some(max_lag_ms) = compaction.and_then(|policy| policy.max_lag_ms) {

@@ -468,3 +468,21 @@ fn a_topic_is_described_and_trimmed_in_a_cluster() {
     check_describe_and_trim(sq);
     selection::check_several_topics(sq);
 }
+
+#[test]
+fn crossed_compaction_lags_get_a_warning() {
+    with_broker(async |sq, _| {
+        let crossed = "min.compaction.lag.ms=2000 is above max.compaction.lag.ms=1000";
+        let lags = "--config min.compaction.lag.ms=2s --config max.compaction.lag.ms=1s";
+        let compact = "--config cleanup.policy=compact";
+        sq.warns(&format!("topic create a {lags} {compact}"), "", crossed);
+        sq.warns(&format!("topic create b {lags}"), "", "");
+        sq.warns(&format!("topic alter b {compact}"), "", crossed);
+        sq.warns("topic alter b --config min.compaction.lag.ms=1s", "", "");
+        sq.warns(
+            "topic alter a --delete-config max.compaction.lag.ms",
+            "",
+            "",
+        );
+    });
+}

@@ -183,6 +183,9 @@ impl AlterTopicArgs {
                 }
             }
             let set = canonical(&self.name, &self.config)?;
+            warn_of_crossed_lags(|name| {
+                retention::value_after(&settings, &set, &self.delete_config, name)
+            });
             if let Some(limits) = retention::new_limits(&settings, &set, &self.delete_config) {
                 note(format_args!(
                     "warning: with this change, retention deletes records of {} in every partition, by {limits}",
@@ -252,6 +255,12 @@ impl AlterTopicArgs {
     }
 }
 
+fn warn_of_crossed_lags(value: impl Fn(&str) -> Option<String>) {
+    if let Some(warning) = topic_input::crossed_lags(value) {
+        note(format_args!("warning: {warning}"));
+    }
+}
+
 async fn create(
     name: &str,
     partitions: Option<i32>,
@@ -269,6 +278,7 @@ async fn create(
             ));
         }
     }
+    warn_of_crossed_lags(|name| retention::value_after(&[], &config, &[], name));
     let configs = config.iter().map(|(key, value)| {
         CreatableTopicConfig::default()
             .with_name(text(key))

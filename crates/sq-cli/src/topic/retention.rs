@@ -5,31 +5,34 @@ use sq_config::topic_input;
 
 use super::describe::SET_FOR_TOPIC;
 
+/// The value of the setting `name`, once `set` and `deleted` change `settings`.
+pub(super) fn value_after(
+    settings: &[Setting],
+    set: &[(&str, String)],
+    deleted: &[String],
+    name: &str,
+) -> Option<String> {
+    if let Some((_, value)) = set.iter().rfind(|(key, _)| *key == name) {
+        return Some(value.clone());
+    }
+    let setting = settings.iter().find(|s| s.name.as_str() == name)?;
+    let value = if deleted.iter().any(|key| topic_input::name(key) == name) {
+        let mut synonyms = setting.synonyms.iter();
+        &synonyms.find(|s| s.source != SET_FOR_TOPIC)?.value
+    } else {
+        &setting.value
+    };
+    Some(value.as_ref()?.to_string())
+}
+
 /// The limits that start to apply, or become lower, once `set` and `deleted` change `settings`.
 pub(super) fn new_limits(
     settings: &[Setting],
     set: &[(&str, String)],
     deleted: &[String],
 ) -> Option<String> {
-    let find = |name: &str| {
-        settings
-            .iter()
-            .find(|setting| setting.name.as_str() == name)
-    };
-    let before = |name: &str| Some(find(name)?.value.as_ref()?.to_string());
-    let after = |name: &str| {
-        if let Some((_, value)) = set.iter().rfind(|(key, _)| *key == name) {
-            Some(value.clone())
-        } else if deleted.iter().any(|key| topic_input::name(key) == name) {
-            let default = find(name)?
-                .synonyms
-                .iter()
-                .find(|s| s.source != SET_FOR_TOPIC);
-            Some(default?.value.as_ref()?.to_string())
-        } else {
-            before(name)
-        }
-    };
+    let before = |name: &str| value_after(settings, &[], &[], name);
+    let after = |name: &str| value_after(settings, set, deleted, name);
     let lower: Vec<_> = ["retention.ms", "retention.bytes"]
         .into_iter()
         .filter_map(|name| {
