@@ -1,7 +1,7 @@
 //! Pauses retention and compaction after a loss of metadata, which may have undone a change of a
 //! topic's settings.
 //!
-//! 1. A **broker** that accepts the loss creates `@deletions-paused` in its data directory.
+//! 1. A quorum recovery, or a **broker** that accepts the loss, creates `@deletions-paused` in its data directory.
 //! 2. At each start with that file, it reports the pause in the metadata.
 //! 3. **Every broker** pauses while any reports it, because any may lead the partition.
 //! 4. The **operator** checks the settings, deletes the file and restarts its broker.

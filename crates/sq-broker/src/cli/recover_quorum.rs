@@ -71,6 +71,9 @@ impl RecoverQuorumArgs {
         let text = report.render(self.format.get(), self.yes)?;
         if self.yes {
             dir.upgrade().await.map_err(|error| failed(&error))?;
+            // No survivor can know whether the lost brokers had lengthened a retention.
+            let paused = dir.pause_deletions().await;
+            paused.map_err(|error| failed(&error))?;
             // First, because the recovery raises the revision above the marks.
             if is_outdated {
                 dir.accept_loss().await.map_err(|error| failed(&error))?;
@@ -143,6 +146,7 @@ impl<'a> Report<'a> {
                 "term": term,
                 "index": index,
                 "outdated": self.is_outdated,
+                "deletions_paused": is_applied,
                 "keeps_majority": plan.keeps_majority(),
                 "brokers": self.brokers.json(),
                 "lost_segments": self.lost_segments.json(),
@@ -164,10 +168,13 @@ impl<'a> Report<'a> {
         let outcome = if is_applied {
             format!(
                 "Recovered. Start broker {source}, then the other survivors. Do not run this on them.\n\
-                 Join new brokers if fewer remain than min.insync.replicas requires.\n"
+                 Join new brokers if fewer remain than min.insync.replicas requires.\n\
+                 Retention and compaction are paused, because lost changes may have lengthened a retention. Check\n\
+                 the topics' settings, then delete {DELETIONS_PAUSED_FILE} in this directory and restart broker {source}.\n"
             )
         } else {
-            "Nothing was changed. To recover from this broker, run again with --lost and --yes.\n"
+            "Nothing was changed. To recover from this broker, run again with --lost and --yes.\n\
+             That pauses retention and compaction until you have checked the topics' settings.\n"
                 .to_owned()
         };
         let lost = "Sealed segments without a surviving replica";
@@ -190,11 +197,12 @@ impl<'a> Report<'a> {
             ));
         }
         if self.is_outdated {
-            parts.push(format!(
+            parts.push(
                 "This metadata is older than the other files in the directory. A recovery from it accepts that\n\
-                 loss: the broker sets aside the files that it does not know, and pauses retention and compaction\n\
-                 until you delete {DELETIONS_PAUSED_FILE}. See \"Outdated metadata\" in the operations manual.\n"
-            ));
+                 loss: the broker sets aside the files that it does not know. See \"Outdated metadata\" in the\n\
+                 operations manual.\n"
+                    .to_owned(),
+            );
         } else if plan.keeps_majority() && !is_applied {
             parts.push(majority.to_owned());
         }

@@ -275,7 +275,8 @@ fn a_quorum_is_recovered_from_one_survivor() {
         let lost = format!("{SERVE} sq-dev-data/broker-1 --join {address}");
         fails(dir, &lost, "recovered without this broker");
         assert!(applied["outdated"] == false);
-        assert!(!dir.join("sq-dev-data/broker-2/@deletions-paused").exists());
+        assert!(shown["deletions_paused"] == false && applied["deletions_paused"] == true);
+        assert!(dir.join("sq-dev-data/broker-2/@deletions-paused").exists());
     });
 }
 

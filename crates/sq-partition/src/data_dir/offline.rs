@@ -9,7 +9,7 @@ use sq_sim::FileSystem;
 use sq_util::atomic_file;
 
 use super::identity::STAMP_LEN;
-use super::layout::{self, ACCEPT_LOSS_FILE, META_LOG_DIR};
+use super::layout::{self, ACCEPT_LOSS_FILE, DELETIONS_PAUSED_FILE, META_LOG_DIR};
 use super::{DataDir, DataDirError, DirectoryIdentity, LOCK_FILE, STAMP_FILE, write_stamp};
 
 /// A locked data directory. Unlike an opened [`DataDir`], it is not created or upgraded.
@@ -62,6 +62,11 @@ impl<F: FileSystem> OfflineDir<F> {
     pub async fn accept_loss(&self) -> io::Result<()> {
         let log_dir = self.dir.path.join(META_LOG_DIR);
         layout::create_marker(&*self.dir.fs, &log_dir, ACCEPT_LOSS_FILE).await
+    }
+
+    /// Pauses retention and compaction until the operator deletes the marker.
+    pub async fn pause_deletions(&self) -> io::Result<()> {
+        layout::create_marker(&*self.dir.fs, &self.dir.path, DELETIONS_PAUSED_FILE).await
     }
 
     /// Raises the directory version. Call it before writing any current format.

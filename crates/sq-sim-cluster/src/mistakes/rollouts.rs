@@ -270,7 +270,7 @@ impl Operator {
         safe.with_context(|| format!("liveness: host{host} never became safe to stop"))
     }
 
-    /// Does what `sq cluster recover-quorum --yes` does.
+    /// Does what `sq cluster recover-quorum --yes` does, and resumes deletions at once.
     fn recover_quorum(&mut self, source: usize, lost: &BTreeSet<BrokerId>) -> Result<()> {
         tracing::info!("recovering the quorum from host{source}, without {lost:?}");
         let (host, lost) = (self.world.host(source)?, lost.clone());
