@@ -205,7 +205,11 @@ impl<F: FileSystem> Pass<'_, F> {
             while next < input.offsets.end {
                 let entries = std::mem::take(&mut output.unwritten);
                 let filtering = async {
-                    let batches = self.read_input(next..input.offsets.end).await?;
+                    let mut batches = self.read_input(next..input.offsets.end).await?;
+                    let (segment_ms, clock) = (self.topic.config.segment_ms, &*self.env.clock);
+                    self.partition
+                        .correct_times(&mut batches, segment_ms, clock)
+                        .await;
                     let last = batches
                         .last()
                         .map(|last| (last.end_offset, Output::stamp_of(last)));

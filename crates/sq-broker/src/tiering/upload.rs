@@ -228,7 +228,7 @@ impl<'a, F: FileSystem> Upload<'a, F> {
         output.last.1 = clock.wall_ms();
         let chunk_bytes = usize::try_from(object_bytes(&self.topic.config)).unwrap_or(usize::MAX);
         while next < offsets.end {
-            let batches = match reader
+            let mut batches = match reader
                 .read_annotated(next, offsets.end, chunk_bytes.min(CHUNK_BYTES))
                 .await
             {
@@ -246,6 +246,9 @@ impl<'a, F: FileSystem> Upload<'a, F> {
                 }
                 read => read?,
             };
+            self.partition
+                .correct_times(&mut batches, self.topic.config.segment_ms, &**clock)
+                .await;
             next = batches
                 .last()
                 .map_or(u64::MAX, |last| last.end_offset)

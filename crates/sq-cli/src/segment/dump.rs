@@ -247,6 +247,7 @@ fn batch_json(batch: &CheckedBatch) -> Value {
         "archived": batch.archived.map(|archived| json!({
             "aborted_from": archived.aborted_from,
             "delete_after_ms": archived.deadline_ms,
+            "corrected_time_ms": archived.corrected_ms,
         })),
     })
 }

@@ -87,6 +87,9 @@ pub struct Annotations {
     pub aborted_from: Option<u64>,
     /// When its tombstones, or the marker that it is, may be removed.
     pub deadline_ms: Option<u64>,
+    /// The time from which retention counts its age, if the clock was behind at its append. It is
+    /// not stored for an aborted batch.
+    pub corrected_ms: Option<u64>,
 }
 
 /// The target of a record deletion.

@@ -137,9 +137,28 @@ impl ReplicatedLog {
     /// The age by which retention would judge the segment that holds `offset`, if that is known.
     #[doc(hidden)]
     pub async fn age_at(&self, offset: u64) -> Option<Duration> {
+        Some(self.age(self.summary_at(offset).await?))
+    }
+
+    /// The stored time of the last append to the segment that holds `offset`, and how long ago a
+    /// replica saw it.
+    #[doc(hidden)]
+    pub async fn last_append(&self, offset: u64) -> Option<(u64, Duration)> {
+        let cached = self.summary_at(offset).await?;
+        let since = self
+            .shared
+            .context
+            .node
+            .now()
+            .saturating_sub(cached.taken_at)
+            + Duration::from_millis(cached.summary.since_append_ms?);
+        Some((cached.summary.last_append_ms, since))
+    }
+
+    async fn summary_at(&self, offset: u64) -> Option<CachedSummary> {
         let location = self.locate(offset, 1).ok()?.1.pop()?;
         let cached = self.summary_if_readable(&location).await.ok()??;
-        (location.offsets.start <= offset).then(|| self.age(cached))
+        (location.offsets.start <= offset).then_some(cached)
     }
 
     /// `None` for a segment without an intact replica, which then expires with a later one.

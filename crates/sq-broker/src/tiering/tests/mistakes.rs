@@ -382,3 +382,58 @@ async fn records_that_a_slow_clock_stamped_do_not_expire_early() {
         );
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn compaction_keeps_records_that_a_slow_clock_stamped() {
+    for uploads in ["true", "false"] {
+        let settings = [
+            ("cleanup.policy", "compact,delete"),
+            ("min.cleanable.dirty.ratio", "0"),
+            ("retention.ms", "60000"),
+            ("remote.storage.enable", uploads),
+        ];
+        let (mut fixture, clock) = (Fixture::new(10, &settings).await, Arc::new(SetClock::new()));
+        fixture.restart_with(clock.clone(), |_| {}).await;
+        // The second pass merges these with later records, which have the right time.
+        for (behind_ms, keys) in [(30 * 86_400_000, 0..10), (0, 10..20)] {
+            clock.behind_ms.store(behind_ms, Relaxed);
+            for key in keys {
+                let (mut builder, now_ms) = (BatchBuilder::new(), clock.wall_ms().cast_signed());
+                builder.push(now_ms, Some(&[key]), Some(&[0; 500]), &[]);
+                fixture.reader().await;
+                fixture.partition().append(builder.finish()).await.unwrap();
+            }
+            pass(20).await;
+        }
+        fixture.restart_with(clock.clone(), |_| {}).await;
+        pass(10).await;
+        let reader = fixture.reader().await;
+        assert!(reader.view().archive().cleaned > 10);
+        assert_eq!(reader.start_offset(), 0, "{uploads}");
+        pass(25).await;
+        let start = reader.start_offset();
+        assert!((6..=10).contains(&start), "{uploads}: {start}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn records_from_the_future_leave_the_brokers() {
+    for future in [0..1, 9..10, 0..10] {
+        let limits = [("local.retention.ms", "30000")];
+        let (mut fixture, clock) = (Fixture::new(10, &limits).await, Arc::new(SetClock::new()));
+        fixture.restart_with(clock.clone(), |_| {}).await;
+        for offset in 0..10 {
+            let ahead_ms = i64::from(future.contains(&offset)) * 365 * 86_400_000;
+            let (mut builder, now_ms) = (BatchBuilder::new(), clock.wall_ms().cast_signed());
+            builder.push(now_ms + ahead_ms, None, Some(&[0; 500]), &[]);
+            fixture.reader().await;
+            fixture.partition().append(builder.finish()).await.unwrap();
+        }
+        for expected in [0, 10] {
+            pass(20).await;
+            let reader = fixture.reader().await;
+            let starts = (reader.start_offset(), reader.local_start_offset());
+            assert_eq!(starts, (0, expected), "{future:?}");
+        }
+    }
+}

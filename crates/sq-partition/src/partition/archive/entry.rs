@@ -2,7 +2,8 @@
 //!
 //! ```text
 //!   0  version = 1       1
-//!   1  aborted from      8   the first offset of the batch's transaction if that aborted, or -1
+//!   1  aborted from      8   the first offset of the batch's transaction if that aborted; else -1, or
+//!                            -2 minus its corrected time, which older releases read as -1
 //!   9  delete deadline   8   Unix milliseconds, or -1
 //!  17  batch                 with its base offset and leader epoch
 //! ```
@@ -21,6 +22,7 @@ pub use crate::partition::types::Annotations;
 /// The bytes in front of the batch.
 pub const ANNOTATIONS_LEN: usize = 17;
 const VERSION: u8 = 1;
+const MAX_CORRECTED_MS: u64 = i64::MAX as u64 - 1;
 
 /// The most offsets that one empty batch covers.
 pub const MAX_GAP: u64 = i32::MAX as u64;
@@ -30,7 +32,10 @@ pub fn encode(from: u64, batch: &StoredBatch) -> Entry {
     let annotations = batch.archived.unwrap_or_default();
     let mut payload = Vec::with_capacity(ANNOTATIONS_LEN + batch.size_bytes());
     payload.put_u8(VERSION);
-    payload.put_u64(annotations.aborted_from.unwrap_or(u64::MAX));
+    let corrected = annotations
+        .corrected_ms
+        .map(|ms| !(ms.min(MAX_CORRECTED_MS) + 1));
+    payload.put_u64(annotations.aborted_from.or(corrected).unwrap_or(u64::MAX));
     payload.put_u64(annotations.deadline_ms.unwrap_or(u64::MAX));
     for part in batch.parts() {
         payload.put_slice(part);
@@ -51,8 +56,12 @@ pub fn decode(entry: &Entry) -> Option<StoredBatch> {
         .payload
         .get(..ANNOTATIONS_LEN)?
         .strip_prefix(&[VERSION])?;
+    let first = front.get_i64();
     let annotations = Annotations {
-        aborted_from: front.get_i64().try_into().ok(),
+        aborted_from: first.try_into().ok(),
+        corrected_ms: (-2_i64)
+            .checked_sub(first)
+            .and_then(|ms| ms.try_into().ok()),
         deadline_ms: front.get_i64().try_into().ok(),
     };
     let batch = entry.payload.slice(ANNOTATIONS_LEN..);
@@ -98,6 +107,7 @@ fn entries_round_trip_and_a_wrong_size_is_refused() {
     batch.archived = Some(Annotations {
         aborted_from: Some(0),
         deadline_ms: Some(1 << 41),
+        corrected_ms: None,
     });
     let entry = encode(4, &batch);
     assert_eq!((entry.offset, entry.end(), entry.leader_epoch), (4, 15, 3));
@@ -109,5 +119,19 @@ fn entries_round_trip_and_a_wrong_size_is_refused() {
         let mut short = entry.clone();
         short.payload.truncate(length);
         assert!(decode(&short).is_none());
+    }
+}
+
+#[test]
+fn a_corrected_time_is_stored_as_a_negative_offset() {
+    for corrected_ms in [None, Some(0), Some(1 << 41), Some(MAX_CORRECTED_MS)] {
+        let mut batch = gap(10..15, 3, 77);
+        batch.archived = Some(Annotations {
+            corrected_ms,
+            ..Annotations::default()
+        });
+        let entry = encode(4, &batch);
+        assert!((&entry.payload[1..]).get_i64() < 0);
+        assert_eq!(decode(&entry).unwrap().archived, batch.archived);
     }
 }

@@ -1,5 +1,6 @@
 //! Deletion and retention across the tier, the archive and the live log.
 
+mod slow_clock;
 mod tier;
 
 use std::time::Duration;
@@ -23,6 +24,9 @@ const SCAN_BYTES: usize = 64 << 20;
 impl StoredBatch {
     /// The time from which retention counts the batch's age.
     pub(crate) fn retention_time_ms(&self) -> u64 {
+        if let Some(corrected_ms) = self.archived.and_then(|known| known.corrected_ms) {
+            return corrected_ms;
+        }
         let latest_ms = self.append_time_ms.saturating_add(MAX_TIMESTAMP_AHEAD_MS);
         let timestamp = u64::try_from(self.max_timestamp_ms).ok();
         timestamp

@@ -113,6 +113,15 @@ impl<F: FileSystem> Partition<F> {
             local: &local,
             now_ms: archive.clock.earliest_ms(),
         };
+        // Only the last object has no later one to show when its appends had ended.
+        let last_append_ms = match view.tier().objects.last() {
+            Some(last) if last.newest_ms > copies.now_ms && start < last.end => {
+                let batches = Box::pin(reader.read_segment(last.end - 1, 1)).await;
+                batches.ok().and_then(|b| Some(b.first()?.append_time_ms))
+            }
+            _ => None,
+        };
+        let expired = copies.expired_locally(retention, last_append_ms);
         let mut bytes = 0_u64;
         let last = local
             .iter()
@@ -124,7 +133,7 @@ impl<F: FileSystem> Partition<F> {
         let limit = last
             .map_or(u64::MAX, |last| last.offsets.end)
             .min(uploaded(&view));
-        let offsets = start..copies.local_start(retention, limit, reader.high_watermark());
+        let offsets = start..copies.local_start(retention, expired, limit, reader.high_watermark());
         let objects = holding(&view, &offsets).filter(|_| !offsets.is_empty());
         Ok(objects.map(|objects| Eviction { offsets, objects }))
     }
@@ -255,18 +264,39 @@ impl Copies<'_> {
         purge_to(retention, &all).max(self.tier.start)
     }
 
-    /// Where the brokers' copy starts after `retention`: at the end of a segment below `uploaded`.
-    fn local_start(&self, retention: Retention, uploaded: u64, high_watermark: u64) -> u64 {
+    /// The end of the objects that are too old for local `retention`. That deletes no last copy, so
+    /// an object with a timestamp in the future ages from its last append.
+    fn expired_locally(&self, retention: Retention, last_append_ms: Option<u64>) -> u64 {
+        let (mut all, mut appended_by_ms) = (self.objects(), last_append_ms.unwrap_or(u64::MAX));
+        for (candidate, object) in all.iter_mut().zip(&self.tier.objects).rev() {
+            if object.newest_ms > self.now_ms {
+                let age_ms = self.now_ms.saturating_sub(appended_by_ms);
+                candidate.age = Some(Duration::from_millis(age_ms));
+            }
+            appended_by_ms = appended_by_ms.min(object.oldest_ms);
+        }
         let by_age = Retention {
             max_bytes: None,
             ..retention
         };
+        purge_to(by_age, &all)
+    }
+
+    /// Where the brokers' copy starts after `retention`, by which the offsets below `expired` are
+    /// too old: at the end of a segment below `uploaded`.
+    fn local_start(
+        &self,
+        retention: Retention,
+        expired: u64,
+        uploaded: u64,
+        high_watermark: u64,
+    ) -> u64 {
         let sizes = self
             .local
             .iter()
             .map(|s| local_candidate(s.offsets.end, s.bytes, !s.is_sealed));
         let by_size = purge_to(retention, &sizes.collect::<Vec<_>>());
-        let limit = purge_to(by_age, &self.objects()).max(by_size).min(uploaded);
+        let limit = expired.max(by_size).min(uploaded);
         let ends = self.local.iter().filter(|segment| segment.is_sealed);
         let ends = ends
             .map(|segment| segment.offsets.end)
@@ -335,9 +365,13 @@ fn retention_counts_records_once_and_keeps_what_is_not_uploaded() {
         age(1500),
         age(0),
     ];
+    let local_start = |retention, high_watermark| {
+        let expired = copies.expired_locally(retention, None);
+        copies.local_start(retention, expired, 45, high_watermark)
+    };
     assert_eq!(
-        all.map(|retention| copies.local_start(retention, 45, 80)),
+        all.map(|retention| local_start(retention, 80)),
         [0, 20, 40, 0, 20, 40]
     );
-    assert_eq!(copies.local_start(age(0), 45, 45), 45);
+    assert_eq!(local_start(age(0), 45), 45);
 }

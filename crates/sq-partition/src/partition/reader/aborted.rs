@@ -211,7 +211,7 @@ impl<F: FileSystem> PartitionReader<F> {
         for batch in batches.iter_mut().filter(|batch| batch.archived.is_none()) {
             batch.archived = Some(entry::Annotations {
                 aborted_from: aborted.first_offset(batch),
-                deadline_ms: None,
+                ..Default::default()
             });
         }
         Ok(batches)
