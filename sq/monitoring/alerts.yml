@@ -207,7 +207,7 @@ groups:
         expr: sq_set_aside_directories > 0
         labels: {severity: warning}
         annotations:
-          summary: The broker keeps files that its metadata does not list, or deletions are paused after a loss of metadata
+          summary: The broker keeps files that its metadata does not list, or deletions are paused after a quorum recovery or a loss of metadata
           runbook: sq/docs/runbooks.md#sqfilessetaside
       - alert: SqRecoveredFromOlderMetadata
         expr: sq_newer_metadata_copies > 0
@@ -215,6 +215,13 @@ groups:
         annotations:
           summary: The quorum was recovered from older metadata than this broker had; recover again from this broker, or delete its copy to accept the loss
           runbook: sq/docs/runbooks.md#sqrecoveredfromoldermetadata
+      - alert: SqRetentionConflict
+        expr: sq_retention_conflicts > 0
+        for: 20m
+        labels: {severity: warning}
+        annotations:
+          summary: This broker keeps more than it is set to, because another broker has a longer retention; give all brokers the same value
+          runbook: sq/docs/runbooks.md#sqretentionconflict
       - alert: SqMetadataLarge
         expr: last_over_time(sq_metadata_bytes[1h]) > 0.5 * sq_metadata_capacity_bytes
         for: 10m

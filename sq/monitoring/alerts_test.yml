@@ -40,6 +40,7 @@ tests:
       - {series: 'sq_compaction_overdue_partitions', values: 0x27 1x2}
       - {series: 'sq_foreign_seeds', values: 0x29 1}
       - {series: 'sq_newer_metadata_copies', values: 1x20 0x9}
+      - {series: 'sq_retention_conflicts', values: 0x15 1x14}
       - {series: 'sq_metadata_bytes', values: 500x27 900x2}
       - {series: 'sq_metadata_capacity_bytes', values: 1000x30}
       - {series: 'sq_partitions', values: 80000x27 90000x2}
@@ -108,6 +109,7 @@ tests:
       - {series: 'sq_compaction_overdue_partitions', values: 1x30}
       - {series: 'sq_foreign_seeds', values: 1x30}
       - {series: 'sq_newer_metadata_copies', values: 1x30}
+      - {series: 'sq_retention_conflicts', values: 1x30}
       - {series: 'sq_metadata_bytes', values: 501x30}
       - {series: 'sq_metadata_capacity_bytes', values: 1000x30}
       - {series: 'sq_partitions', values: 80001x30}
@@ -162,6 +164,7 @@ tests:
           - {labels: '{alertname="SqCompactionOverdue"}', value: 1}
           - {labels: '{alertname="SqSecondCluster"}', value: 1}
           - {labels: '{alertname="SqRecoveredFromOlderMetadata"}', value: 1}
+          - {labels: '{alertname="SqRetentionConflict"}', value: 1}
           - {labels: '{alertname="SqMetadataLarge"}', value: 1}
           - {labels: '{alertname="SqPartitionLimitNear"}', value: 1}
           - {labels: '{alertname="SqConsumerLagGrowing"}', value: 1}

@@ -1,11 +1,14 @@
 //! The settings in force on this broker: those that it started with, under the metadata's overrides.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::Relaxed;
 
 use parking_lot::Mutex;
-use sq_config::dynamic::{Layers, RETENTION_KEYS};
+use sq_config::dynamic::{LONGEST_KEYS, Layers};
 use sq_config::{GroupConfig, Settings};
-use sq_meta::internal::{Overrides, Scope, Values, amount_kept};
+use sq_meta::internal::{Scope, Values, amount_kept};
 use sq_meta::{BrokerId, MetaState};
 use tokio::sync::watch;
 
@@ -18,6 +21,7 @@ pub(crate) struct DynamicSettings {
     /// longest retention of any broker.
     inputs: Mutex<[Values; 4]>,
     layers: watch::Sender<Arc<Layers>>,
+    conflicts: AtomicUsize,
 }
 
 impl DynamicSettings {
@@ -32,6 +36,7 @@ impl DynamicSettings {
             broker,
             state,
             inputs: Mutex::default(),
+            conflicts: AtomicUsize::new(0),
             layers: watch::Sender::new(Arc::new(layers)),
         };
         settings.refresh();
@@ -45,6 +50,11 @@ impl DynamicSettings {
 
     pub(crate) fn layers(&self) -> Arc<Layers> {
         Arc::clone(&self.layers.borrow())
+    }
+
+    /// The number of settings for which another broker's longer retention applies.
+    pub(crate) fn conflicts(&self) -> usize {
+        self.conflicts.load(Relaxed)
     }
 
     /// Reads from the settings in force.
@@ -93,11 +103,17 @@ impl DynamicSettings {
     /// Takes in the current metadata.
     pub(crate) fn refresh(&self) {
         let mut inputs = self.inputs.lock();
+        let mut keepers = BTreeMap::new();
         {
             let state = self.state.borrow();
             let [cluster, own] = [Scope::Cluster, Scope::Broker(self.broker)];
             let overrides = state.overrides();
-            let longest = &longest_retention(overrides);
+            let longest = LONGEST_KEYS.into_iter().filter_map(|key| {
+                let (broker, value) = longest(&state, self.broker, key)?;
+                keepers.insert(key, broker.0);
+                Some((key.to_owned(), value.clone()))
+            });
+            let longest = &longest.collect();
             let current = [
                 state.defaults(),
                 overrides.of(&cluster),
@@ -119,9 +135,12 @@ impl DynamicSettings {
             warn_of_inherited(&taken);
         }
         let mut layers = Layers::new(configured, cluster, own);
-        for (key, value) in layers.keep_at_least(longest) {
+        let kept = layers.keep_at_least(longest);
+        self.conflicts.store(kept.len(), Relaxed);
+        for (key, value) in kept {
             tracing::warn!(
-                "{key}={value} is set for another broker, and applies here too because it keeps more; see `sq config list`"
+                broker = keepers.get(key.as_str()),
+                "another broker has {key}={value}, which applies here too because it keeps more; give all brokers the same value"
             );
         }
         for error in layers
@@ -135,17 +154,23 @@ impl DynamicSettings {
     }
 }
 
-/// Partitions change leaders, so what one broker is told to keep, no other may delete.
-fn longest_retention(overrides: &Overrides) -> Values {
+/// The value of `key` that keeps the most among the other members and all brokers' overrides, and
+/// its broker. Partitions change leaders, so what one broker is told to keep, no other may delete.
+fn longest<'a>(state: &'a MetaState, own: BrokerId, key: &str) -> Option<(BrokerId, &'a String)> {
+    let overrides = state.overrides();
     let brokers = Scope::Broker(BrokerId(0))..=Scope::Broker(BrokerId(u32::MAX));
-    let longest = RETENTION_KEYS.into_iter().filter_map(|key| {
-        let all = overrides.settings().range(brokers.clone());
-        let value = all
-            .filter_map(|(_, values)| values.get(key))
-            .max_by_key(|v| amount_kept(v))?;
-        Some((key.to_owned(), value.clone()))
+    let overridden = overrides.settings().range(brokers);
+    let overridden = overridden.filter_map(|(scope, values)| match scope {
+        Scope::Broker(id) => Some((*id, values.get(key)?)),
+        _ => None,
     });
-    longest.collect()
+    let others = state.members().map(|member| member.id).filter(|id| {
+        *id != own && !state.is_removed(*id) && !overrides.of(&Scope::Broker(*id)).contains_key(key)
+    });
+    let of_cluster = overrides.of(&Scope::Cluster).get(key);
+    let others = others.filter_map(|id| Some((id, of_cluster.or(state.reported(id, key))?)));
+    let all = overridden.chain(others);
+    all.max_by_key(|(_, value)| amount_kept(value))
 }
 
 pub(crate) fn warn_of_inherited(inherited: &[(&str, String)]) {

@@ -28,6 +28,13 @@ fn group_names() -> String {
 /// The keys whose values decide which records retention deletes.
 pub const RETENTION_KEYS: [&str; 2] = ["topic.retention.bytes", "topic.retention.ms"];
 
+/// The keys of which every broker applies the value that keeps the most in its cluster.
+pub const LONGEST_KEYS: [&str; 3] = [
+    "group.offsets_retention_ms",
+    "topic.retention.bytes",
+    "topic.retention.ms",
+];
+
 /// A change that is refused.
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
 pub enum DynamicError {
@@ -156,7 +163,10 @@ impl Layers {
     pub fn keep_at_least<'a>(&mut self, retention: &'a Values) -> Vec<(&'a String, &'a String)> {
         let longer = retention.iter().filter(|(key, value)| {
             let own = self.effective.text(key).unwrap_or_default();
-            amount_kept(value) > amount_kept(&own) && self.effective.set_dynamic(key, value).is_ok()
+            amount_kept(value) > amount_kept(&own)
+                && keys::find(key).is_some_and(|key| {
+                    (key.set)(&mut self.effective, key.name, &value.as_str().into()).is_ok()
+                })
         });
         longer.collect()
     }

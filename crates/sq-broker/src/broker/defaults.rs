@@ -5,7 +5,7 @@
 //!    a partition.
 //! 2. Reports the values that it starts with, and whether it pauses deletions, as soon as the
 //!    feature level allows.
-//! 3. Follows the recorded topic defaults, which another broker may raise (`dynamic.rs`).
+//! 3. Follows the longest retention of any member, whatever it was given itself (`dynamic.rs`).
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;

@@ -182,7 +182,13 @@ pub(crate) fn describe_topic<F: FileSystem>(
     let own = TopicKey::ALL.into_iter();
     let own = own.map(|key| {
         let set = overrides.get(key).map(|value| value.to_string());
-        broker_key(key, layers).inherited_by(key.name(), set, Source::Topic)
+        let mut default = broker_key(key, layers);
+        // Another broker's longer retention applies to the topic.
+        let in_force = layers.effective.config.topic.get(key).to_string();
+        if in_force != default.value {
+            default.set(Some(in_force), Source::Broker);
+        }
+        default.inherited_by(key.name(), set, Source::Topic)
     });
     let options = FixedSetting::accepted().map(|option| {
         let set = overrides.option(option.name);

@@ -92,6 +92,11 @@ pub(super) async fn collect<F: FileSystem>(
             .gauge("newer_metadata_copies", help, copies.len());
     }
     scrape.out.gauge(
+        "retention_conflicts",
+        "Settings for which this broker applies another broker's longer retention",
+        broker.topics.dynamic.conflicts(),
+    );
+    scrape.out.gauge(
         "omitted_series",
         "Series beyond http.max_series",
         scrape.omitted,

@@ -45,6 +45,9 @@ pub(super) async fn confirm(
         "this shortens the retention of every topic that has none of its own. Of those that you may describe, it deletes about:\n{}",
         table.render(Format::Terminal).trim_end()
     ));
+    if !matches!(scope, Scope::Cluster) {
+        note("in a cluster, that happens only once no other broker keeps more");
+    }
     ensure!(
         io::stdin().is_terminal(),
         "nothing was changed; repeat with --yes"

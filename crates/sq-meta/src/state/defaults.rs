@@ -27,6 +27,12 @@ impl MetaState {
         &self.defaults
     }
 
+    /// The value of a setting with which a broker last started.
+    #[doc(hidden)]
+    pub fn reported(&self, broker: BrokerId, key: &str) -> Option<&String> {
+        self.reported_defaults.get(&broker)?.get(key)
+    }
+
     /// Whether a broker's report of these values would change nothing.
     #[doc(hidden)]
     pub fn has_reported(&self, broker: BrokerId, values: &Values) -> bool {

@@ -2,6 +2,7 @@
 
 use kafka_protocol::messages::DescribeConfigsRequest;
 use kafka_protocol::messages::describe_configs_request::DescribeConfigsResource;
+use sq_meta::internal::{OverrideChange, Scope};
 use sq_sim::VirtualClock;
 
 use super::super::*;
@@ -87,6 +88,43 @@ async fn a_broker_that_lost_its_settings_keeps_the_longest_of_those_that_disagre
     assert_eq!(explicit, "604800000");
     cluster.restart_with(1, WEEK).await;
     assert_eq!(cluster.recorded_retention(), "604800000");
+}
+
+#[tokio::test(start_paused = true)]
+async fn one_broker_shortens_no_retention() {
+    let mut cluster = Cluster::default();
+    let long = format!("{UNLIMITED}\ngroup.offsets_retention_ms = '30d'");
+    let short = format!("{WEEK}\ngroup.offsets_retention_ms = '1d'");
+    for (id, retention) in [(1, &long), (2, &long), (3, &short)] {
+        cluster.try_boot(id, retention).await.unwrap();
+    }
+    cluster.create(1, 3, &[]).await;
+    cluster.append(3, 0, batch(None, 3, 0)).await;
+    let in_force = async |cluster: &Cluster| {
+        let dynamic = &cluster.brokers[&3].topics.dynamic;
+        let offsets_days = dynamic.of_group("g").offsets_retention_ms / 86_400_000;
+        let records_ms = cluster.describe(3, TOPIC, "retention.ms").await;
+        (records_ms, offsets_days, dynamic.conflicts())
+    };
+    // Neither by its file nor at run time.
+    let mut change = OverrideChange::new(Scope::Broker(BrokerId(3)));
+    change.set.insert("topic.retention.ms".into(), "1".into());
+    pass(400).await;
+    let proposed = cluster.brokers[&1].meta.propose(change.into()).await;
+    proposed.unwrap();
+    cluster.restart_with(1, &short).await;
+    pass(400).await;
+    let leader = |cluster: &Cluster| {
+        let serves = |id: &u32| cluster.partition(*id, 0).try_readable().is_ok();
+        (1..=3).find(serves).unwrap()
+    };
+    assert_eq!(cluster.start_offset(leader(&cluster)), 0);
+    assert_eq!(in_force(&cluster).await, ("-1".into(), 30, 2));
+
+    cluster.restart_with(2, &short).await;
+    pass(400).await;
+    assert_eq!(cluster.start_offset(leader(&cluster)), 3);
+    assert_eq!(in_force(&cluster).await, ("604800000".into(), 1, 1));
 }
 
 #[tokio::test(start_paused = true)]
