@@ -4,6 +4,7 @@
 import asyncio
 import contextlib
 import itertools
+import resource
 import statistics
 import sys
 import time
@@ -21,6 +22,9 @@ from suite.racks import metric
 # Partitions in a topic, and in a request of the steady load.
 WIDTH, REQUEST_WIDTH = 1000, 100
 RECORD = batch(100)
+# For each broker. Each has one request in flight, so this bounds the queue.
+OVERLOADING_PRODUCERS = 1024
+ROUNDS = 3
 FAILURES = [message for kind, message in incidents.MESSAGES.items() if kind != incidents.DOWN]
 
 
@@ -108,15 +112,24 @@ async def excess_load(cluster: Cluster, topics: list[str]) -> None:
             starts = range(0, len(led) - REQUEST_WIDTH, REQUEST_WIDTH)
             requests.setdefault(port, []).extend((topic, led[at : at + REQUEST_WIDTH]) for at in starts)
     load = Load(requests)
+
+    async def best_rate() -> float:
+        return max([(await load.run(producers, 3))[0] for producers in (16, 64, 256)])
+
     with without_failures(cluster):
-        await load.run(4, 15)
-        best, _ = max([await load.run(producers, 3) for producers in (4, 16, 64)])
-        _, before = await load.run(4, 2, best / 10)
-        ended = time.monotonic() + 15
-        delivered, _ = await load.run(256, 15, 2 * best)
-        drained = time.monotonic() - ended
-        _, after = await load.run(4, 2, best / 10)
-    print(f"    best rate {best:.0f} batches/s; offered twice that, it delivers {delivered / best:.2f} of it")
+        await load.run(64, 15)
+        best = await best_rate()
+        # A new cluster gets faster. A round counts if it has offered about twice the best rate of all rounds.
+        for _ in range(ROUNDS):
+            _, before = await load.run(4, 2, best / 10)
+            offered, ended = 2 * best, time.monotonic() + 15
+            delivered, _ = await load.run(OVERLOADING_PRODUCERS, 15, offered)
+            drained = time.monotonic() - ended
+            _, after = await load.run(4, 2, best / 10)
+            best = max(best, await best_rate())
+            if offered > 1.8 * best:
+                break
+    print(f"    best rate {best:.0f} batches/s; offered {offered / best:.2f} of it, delivered {delivered / best:.2f}")
     print(f"    drained in {drained:.1f} s; p50 {before * 1e3:.1f} ms before, and {after * 1e3:.1f} ms afterwards")
 
 
@@ -124,6 +137,8 @@ def main() -> int:
     parser = argument_parser(__doc__, jobs=1)
     parser.add_argument("--topics", type=int, default=2, help=f"topics of {WIDTH} partitions")
     options = parser.parse_args()
+    _, most_files = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (most_files, most_files))
 
     def run(test: Callable[[Cluster, list[str]], Awaitable[None]], directory: Path) -> None:
         with contextlib.closing(Cluster(options.sq, directory, 'http.listen = "127.0.0.1:0"')) as cluster:

@@ -75,7 +75,7 @@ SUITES = (
     Suite("tiering", "tiering.py", CLUSTER, 60),
     Suite("upgrade", "upgrade.py --releases={releases}", ALONE - IDLE, 150),
     Suite("monitoring", "monitoring.py --releases={releases}", LIGHT, 15),
-    Suite("overload", "overload.py", ALONE, 80),
+    Suite("overload", "overload.py", ALONE, 140),
     Suite("soak", "soak.py --minutes=1 --partitions=20 --disk=local --busy-machine", ALONE, 200, whole=True),
     Suite("compose", "compose.py", HEAVY, 60),
     Suite("chart", "chart.py --all", CLUSTER, 180),
