@@ -258,6 +258,8 @@ def test_clients(sq: Path, directory: Path) -> None:
         expect(tile(page, "Throttled")).to_have_text("1")
         expect(page.locator("tbody tr").first).to_contain_text(f"ANONYMOUS{MARKUP}Throttled")
         follow(page, "Quotas")
+        # The last page's rows stay until this one has loaded, and several matches would fail at once.
+        expect(page.locator("tbody tr")).to_have_count(1)
         expect(page.locator("tbody tr")).to_contain_text("1 KiB/s")
         expect(page.locator("main img")).to_have_count(0)
         follow(page, "Configuration")
