@@ -41,6 +41,7 @@ mod share;
 mod testing;
 mod tiering;
 pub mod topics;
+mod undo;
 pub mod util;
 #[cfg(test)]
 mod wire_testing;

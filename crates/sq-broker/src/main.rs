@@ -69,7 +69,7 @@ enum Command {
     Cluster(ClusterArgs),
     #[command(skip)]
     RecoverQuorum(RecoverQuorumArgs),
-    /// Create, list, describe, alter, trim and delete topics.
+    /// Create, list, describe, alter, trim and delete topics, and undo deletions.
     Topic(WithFormat<TopicSubcommand>),
     /// Write each line of standard input to a topic.
     Produce(ProduceArgs),
@@ -116,10 +116,16 @@ enum TopicSubcommand {
     Basic(TopicCommand),
     #[command(skip)]
     DescribeWide(DescribeTopicArgs),
+    #[command(skip)]
+    AskAndDelete(sq_cli::DeleteTopicArgs),
     /// Add partitions or change settings.
     Alter(AlterTopicArgs),
     /// Delete the records before an offset or a time.
     Trim(TrimArgs),
+    /// List the deleted topics and records that can be brought back, or bring them back.
+    Undo(sq_cli::UndoArgs),
+    /// Erase a topic's deleted records now, so that they can no longer be brought back.
+    Purge(sq_cli::PurgeArgs),
     /// Show each partition's segments with their offsets and replicas.
     Segments(SegmentsArgs),
     /// List offline partitions, or bring back one that lost all replicas of an open segment.
@@ -130,9 +136,10 @@ enum TopicSubcommand {
 
 const FACTOR_FLAG: &str = "replication-factor";
 const WIDE_FLAG: &str = "wide";
+const YES_FLAG: &str = "yes";
 const RECOVER_QUORUM: &str = "recover-quorum";
 
-/// Adds `topic create --replication-factor` and `topic describe --wide`, for which the public
+/// Adds `topic create --replication-factor`, `describe --wide` and `delete --yes`, for which the public
 /// `TopicCommand` has no fields, and `cluster recover-quorum`, which is no client command.
 fn command_line() -> clap::Command {
     let flag = clap::Arg::new(FACTOR_FLAG)
@@ -144,6 +151,10 @@ fn command_line() -> clap::Command {
         .long(WIDE_FLAG)
         .action(clap::ArgAction::SetTrue)
         .help("Print the tables with offsets, sizes and groups to a pipe too");
+    let yes = clap::Arg::new(YES_FLAG)
+        .long(YES_FLAG)
+        .action(clap::ArgAction::SetTrue)
+        .help("Do not ask on a terminal");
     let recover = RecoverQuorumArgs::augment_args(clap::Command::new(RECOVER_QUORUM))
         .about("Rebuild the metadata quorum from a stopped survivor, after most voters were lost");
     let command = Cli::command().long_version(&*sq_broker::cli::long_version().leak());
@@ -152,6 +163,7 @@ fn command_line() -> clap::Command {
         topic
             .mut_subcommand("create", |create| create.arg(flag))
             .mut_subcommand("describe", |describe| describe.arg(wide))
+            .mut_subcommand("delete", |delete| delete.arg(yes))
     }))
 }
 
@@ -204,6 +216,12 @@ fn add_topic_flags(command: &mut TopicSubcommand, flags: &clap::ArgMatches) {
             let (name, broker) = (name.clone(), broker.clone());
             *command = TopicSubcommand::DescribeWide(DescribeTopicArgs { name, broker });
         }
+        TopicSubcommand::Basic(TopicCommand::Delete { name, broker })
+            if !flags.get_flag(YES_FLAG) =>
+        {
+            let (name, broker) = (name.clone(), broker.clone());
+            *command = TopicSubcommand::AskAndDelete(sq_cli::DeleteTopicArgs { name, broker });
+        }
         _ => {}
     }
 }
@@ -253,6 +271,11 @@ async fn run(command: Command, log: &Arc<LogLines>) -> ExitCode {
         Command::Topic(args) => match args.command {
             TopicSubcommand::Basic(command) => ClientCommand::Topic(command, args.format),
             TopicSubcommand::DescribeWide(wide) => ClientCommand::DescribeTopic(wide, args.format),
+            TopicSubcommand::AskAndDelete(delete) => {
+                ClientCommand::DeleteTopic(delete, args.format)
+            }
+            TopicSubcommand::Undo(args) => ClientCommand::Undo(args),
+            TopicSubcommand::Purge(args) => ClientCommand::Purge(args),
             TopicSubcommand::Trim(args) => ClientCommand::Trim(args),
             TopicSubcommand::Alter(args) => ClientCommand::AlterTopic(args),
             TopicSubcommand::Segments(args) => ClientCommand::Segments(args),

@@ -42,6 +42,19 @@ impl Broker {
         !self.bootstrap.is_empty() || self.profile.is_named()
     }
 
+    /// The flags that lead a suggested command to the same cluster, each after a space.
+    pub(super) fn flags(&self) -> String {
+        let addresses: Vec<_> = self
+            .given()
+            .addresses
+            .iter()
+            .map(ToString::to_string)
+            .collect();
+        let bootstrap =
+            (!addresses.is_empty()).then(|| format!(" --bootstrap {}", addresses.join(",")));
+        self.profile.flag().into_iter().chain(bootstrap).collect()
+    }
+
     pub(super) fn has_several_addresses(&self) -> bool {
         self.connection().is_ok_and(|c| c.addresses.len() > 1)
     }

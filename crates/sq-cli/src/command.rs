@@ -7,7 +7,7 @@ use futures_util::future::LocalBoxFuture;
 use sq_sim::OsFileSystem;
 use sq_storage::journal::Journal;
 
-use crate::topic::SkipDamageArgs;
+use crate::topic::{DeleteTopicArgs, PurgeArgs, SkipDamageArgs, UndoArgs};
 use crate::{
     AclArgs, AlterTopicArgs, BackupArgs, ClusterArgs, ConsumeArgs, DescribeTopicArgs, FormatFlag,
     GroupCommand, MirrorArgs, ProduceArgs, QuotaArgs, RecoverArgs, RollCommand, SegmentCommand,
@@ -20,10 +20,12 @@ pub enum ClientCommand {
     Backup(BackupArgs),
     Cluster(ClusterArgs),
     Consume(ConsumeArgs),
+    DeleteTopic(DeleteTopicArgs, FormatFlag),
     DescribeTopic(DescribeTopicArgs, FormatFlag),
     Group(GroupCommand, FormatFlag),
     Mirror(MirrorArgs),
     Produce(ProduceArgs),
+    Purge(PurgeArgs),
     Quota(QuotaArgs),
     Recover(RecoverArgs),
     Roll(RollCommand, FormatFlag),
@@ -34,6 +36,7 @@ pub enum ClientCommand {
     Topic(TopicCommand, FormatFlag),
     Transaction(TransactionCommand, FormatFlag),
     Trim(TrimArgs),
+    Undo(UndoArgs),
     User(UserArgs),
 }
 
@@ -48,10 +51,12 @@ impl ClientCommand {
             Self::Backup(args) => Box::pin(args.run()),
             Self::Cluster(args) => Box::pin(args.run()),
             Self::Consume(args) => Box::pin(args.run()),
+            Self::DeleteTopic(args, format) => Box::pin(args.run(format)),
             Self::DescribeTopic(args, format) => Box::pin(args.run(format)),
             Self::Group(command, format) => Box::pin(command.run(format)),
             Self::Mirror(args) => Box::pin(args.run()),
             Self::Produce(args) => Box::pin(args.run()),
+            Self::Purge(args) => Box::pin(args.run()),
             Self::Quota(args) => Box::pin(args.run()),
             Self::Recover(args) => Box::pin(args.run()),
             Self::Roll(command, format) => Box::pin(command.run_with(format)),
@@ -66,6 +71,7 @@ impl ClientCommand {
             Self::Topic(command, format) => Box::pin(command.run_with(format)),
             Self::Transaction(command, format) => Box::pin(command.run(format)),
             Self::Trim(args) => Box::pin(args.run()),
+            Self::Undo(args) => Box::pin(args.run()),
             Self::User(args) => Box::pin(args.run()),
         }
     }

@@ -18,6 +18,7 @@ mod command;
 mod compat;
 mod completions;
 mod config;
+mod confirm;
 mod consume;
 mod credentials;
 mod delimiter;
@@ -64,7 +65,10 @@ pub use profile::ProfileArgs;
 pub use quota::QuotaArgs;
 pub use roll::RollCommand;
 pub use segment::{SegmentCommand, SegmentError};
-pub use topic::{AlterTopicArgs, DescribeTopicArgs, SkipDamageArgs, TopicCommand, TrimArgs};
+pub use topic::{
+    AlterTopicArgs, DeleteTopicArgs, DescribeTopicArgs, PurgeArgs, SkipDamageArgs, TopicCommand,
+    TrimArgs, UndoArgs,
+};
 pub use transaction::TransactionCommand;
 pub use user::UserArgs;
 

@@ -35,6 +35,9 @@ pub(super) const KEYS: &[Key] = &[
     key!("producer_id_expiry_ms" => config.producer_id_expiry = millis())
         .kafka("producer.id.expiration.ms")
         .described(ConfigType::Int, "How long an idle producer's state is kept."),
+    key!("undo.window_ms" => undo_window_ms = whole(0, i64::MAX))
+        .dynamic()
+        .described(ConfigType::Long, "Default of undo.window.ms."),
     key!("idle_mark_ms" => config.idle_mark = millis()),
     Key::new(
         "sync_interval_ms",

@@ -29,10 +29,11 @@ fn group_names() -> String {
 pub const RETENTION_KEYS: [&str; 2] = ["topic.retention.bytes", "topic.retention.ms"];
 
 /// The keys of which every broker applies the value that keeps the most in its cluster.
-pub const LONGEST_KEYS: [&str; 3] = [
+pub const LONGEST_KEYS: [&str; 4] = [
     "group.offsets_retention_ms",
     "topic.retention.bytes",
     "topic.retention.ms",
+    "undo.window_ms",
 ];
 
 /// A change that is refused.

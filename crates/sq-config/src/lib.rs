@@ -90,7 +90,7 @@ pub use tls::TlsFiles;
 pub use topic::{ConfigType, TopicConfig, TopicConfigError, TopicKey, TopicOverrides};
 pub use topic_edit::{ConfigEdit, EditKind};
 pub use topic_options::{CompressionType, FixedSetting, TimestampType};
-pub use topic_options::{MIN_INSYNC_REPLICAS, REPLICATION_FACTOR};
+pub use topic_options::{MIN_INSYNC_REPLICAS, REPLICATION_FACTOR, UNDO_WINDOW};
 pub use transaction::TransactionSettings;
 pub use units::Unit;
 pub use value::Secret;

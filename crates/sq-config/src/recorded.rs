@@ -9,13 +9,14 @@ use super::key::Key;
 use super::{Settings, keys};
 
 /// Local retention is not among them: it deletes no last copy, and by default keeps the most.
-const RECORDED: [&str; 6] = [
+const RECORDED: [&str; 7] = [
     "group.offsets_retention_ms",
     "producer_id_expiry_ms",
     "remote.delete_delay_ms",
     "topic.retention.bytes",
     "topic.retention.ms",
     "transaction.id_expiry_ms",
+    "undo.window_ms",
 ];
 
 /// Where values came from. No part of the settings' own value.
@@ -91,6 +92,7 @@ mod tests {
         group.offsets_retention_ms = '30d'
         transaction.id_expiry_ms = '30d'
         producer_id_expiry_ms = '30d'
+        undo.window_ms = '30d'
         remote.delete_delay_ms = '30d'";
 
     fn record() -> BTreeMap<String, String> {

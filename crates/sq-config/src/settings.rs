@@ -42,6 +42,9 @@ pub struct Settings {
     /// Share sessions and their queues, without the records that were read for them.
     #[doc(hidden)]
     pub share_session_bytes: usize,
+    /// The running time for which deleted records can be brought back.
+    #[doc(hidden)]
+    pub undo_window_ms: u64,
     #[doc(hidden)]
     pub compaction: super::CompactionSettings,
     #[doc(hidden)]
@@ -76,6 +79,7 @@ impl Default for Settings {
             partition_memory_bytes: None,
             fetch_session_bytes: 128 << 20,
             share_session_bytes: 256 << 20,
+            undo_window_ms: 86_400_000,
             compaction: super::CompactionSettings::default(),
             transaction: super::TransactionSettings::default(),
             remote: super::RemoteSettings::default(),

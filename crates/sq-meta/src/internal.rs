@@ -7,7 +7,7 @@ pub use crate::state::archive::{Archive, ArchiveChange, Archived};
 pub use crate::state::change::{
     ARCHIVE_LEVEL, BATCH_LEVEL, Change, EVIDENCE_LEVEL, FEATURE_LEVEL, Guard, LINEAGE_LEVEL,
     MIRROR_LEVEL, MIRROR_SERVICE_LEVEL, OVERRIDE_LEVEL, OwnProtection, PLACEMENT_LEVEL, Protection,
-    RACK_READ_LEVEL, SHARE_GROUP_LEVEL, TIER_LEVEL,
+    RACK_READ_LEVEL, SHARE_GROUP_LEVEL, TIER_LEVEL, UNDO_LEVEL,
 };
 pub use crate::state::claims::{Claim, Claims};
 pub use crate::state::defaults::{PAUSES_DELETIONS, amount_kept};
@@ -22,3 +22,4 @@ pub use crate::state::overrides::{
 };
 pub use crate::state::placement::Assignment;
 pub use crate::state::tier::{Backups, Tier, TierChange, TierObject};
+pub use crate::state::undo::{Cause, Contents, HeldTopic, Hidden, Hold, Undo, UndoChange};

@@ -167,7 +167,8 @@ impl<F: FileSystem> Log for Partition<F> {
     }
 
     async fn delete_before(&self, offset: u64) -> Result<()> {
-        self.delete_records(DeleteTo::Offset(offset)).await?;
+        self.hide_records(DeleteTo::Offset(offset), sq_meta::internal::Cause::Mirror)
+            .await?;
         Ok(())
     }
 

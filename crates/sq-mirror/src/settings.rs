@@ -15,9 +15,9 @@ pub(crate) struct Described<'a> {
     pub(crate) is_default: bool,
 }
 
-/// Whether a setting is about replication, tiering or Kafka's own files, which are sq's business.
+/// Whether a setting is about replication, tiering, undo or Kafka's own files, which are sq's business.
 fn is_local(name: &str) -> bool {
-    let prefixes = ["remote.", "local.retention.", "internal."];
+    let prefixes = ["remote.", "local.retention.", "internal.", "undo."];
     prefixes.iter().any(|prefix| name.starts_with(prefix))
         || name.ends_with(".throttled.replicas")
         || matches!(

@@ -23,6 +23,7 @@ pub enum AdminCommand {
     Status,
     /// Returns the broker's peer address.
     PeerAddress,
+    Undo(crate::undo::UndoCommand),
     /// Returns [`Readiness`].
     Readiness,
     /// Returns [`StopCheck`].

@@ -41,6 +41,7 @@ pub mod sensitive;
 pub mod share;
 pub mod table;
 mod throttle;
+pub mod undo;
 
 pub use fetch::{FetchResponse, FetchedPartition, FetchedTopic};
 pub use frame::{FrameError, read_frame, write_frame};

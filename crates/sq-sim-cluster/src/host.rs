@@ -48,10 +48,15 @@ pub(crate) fn settings(seed: u64, bucket: Option<&mut SharedBucket>) -> String {
         "retention_check_interval_ms = 2000".into(),
         SharedBucket::settings,
     );
+    let mut windows = crate::mistakes::WINDOWS.into_iter().cycle();
+    let window_ms = windows
+        .nth(usize::from(seed.to_le_bytes()[0]))
+        .unwrap_or("0");
     let mut rng = StdRng::seed_from_u64(!seed);
     let mut either = |a: u32, b: u32| if rng.random() { a } else { b };
     format!(
         "{SETTINGS}{retention}
+undo.window_ms = {window_ms}
 compaction.check_interval_ms = {}
 compaction.memory_bytes = {}
 compaction.bytes_per_second = {}

@@ -233,6 +233,7 @@ impl World {
             };
             // The live log also loses what was moved to the archive or the bucket.
             let start = self.state.start_offset(id, chain.log_start);
+            let start = start.max(self.state.hidden_end(id));
             ensure!(
                 start.cast_signed() <= deleted,
                 "safety: retention deleted records of {partition} that had not expired"

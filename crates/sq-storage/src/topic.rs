@@ -8,6 +8,9 @@ use std::sync::Arc;
 /// name.
 pub const MAX_TOPIC_NAME_LEN: usize = 249;
 
+/// No client can choose a name that starts like this.
+const HELD_PREFIX: &str = "@held-";
+
 /// A topic's name: 1 to 249 characters of `[a-zA-Z0-9._-]`, neither `.` nor `..`.
 ///
 /// The rule is Kafka's (`org.apache.kafka.common.internals.Topic`). It leaves no way to write a
@@ -62,6 +65,26 @@ impl TopicName {
             return Err(InvalidTopicName::TooLong(name.len()));
         }
         Ok(Self(name.into()))
+    }
+
+    /// The name under which a broker keeps the deleted topic with this id.
+    #[doc(hidden)]
+    pub fn held(id: u128) -> Self {
+        Self(format!("{HELD_PREFIX}{id:032x}").into())
+    }
+
+    /// Like [`new`](Self::new), but also accepts a [held](Self::held) name.
+    #[doc(hidden)]
+    pub fn stored(name: &str) -> Result<Self, InvalidTopicName> {
+        let id = name.strip_prefix(HELD_PREFIX);
+        let held = id.and_then(|id| u128::from_str_radix(id, 16).ok().map(Self::held));
+        held.filter(|held| held.as_str() == name)
+            .map_or_else(|| Self::new(name), Ok)
+    }
+
+    #[doc(hidden)]
+    pub fn is_held(&self) -> bool {
+        self.0.starts_with(HELD_PREFIX)
     }
 
     /// The name.

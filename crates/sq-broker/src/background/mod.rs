@@ -87,6 +87,10 @@ impl BackgroundTasks {
             pause::unless_paused(all.clone(), run).map(drop)
         });
 
+        let (all, timer) = handles();
+        tasks.spawn("undo_window", move || {
+            crate::undo::run(all.clone(), timer.clone())
+        });
         let ((all, timer), found) = (handles(), Arc::clone(&tasks.damage_found));
         tasks.follow(
             "scrub",

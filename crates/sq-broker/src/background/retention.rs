@@ -4,12 +4,14 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use sq_partition::Partition;
 use sq_sim::task::{isolate, timeout};
 use sq_sim::{Clock, FileSystem, Instant};
 use tokio::sync::Notify;
 
 use crate::topics::{Topic, Topics};
+use crate::undo::Expired;
 
 /// How long one step is waited for, so that a hung log does not block the others.
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -39,9 +41,14 @@ pub(super) async fn run<F: FileSystem>(
             clock: &*clock,
             partitions: partitions.collect(),
             next: AtomicUsize::new(0),
+            expired: Mutex::default(),
         };
         // Only two at a time: each costs several syncs on a shared append thread.
         tokio::join!(check.trim(), check.trim());
+        let expired = std::mem::take(&mut *check.expired.lock());
+        check
+            .step(crate::undo::judge_expiry(&topics, &*clock, expired))
+            .await;
         check.partitions.retain(|(_, p)| p.is_emptied());
         check.next = AtomicUsize::new(0);
         let until = clock.now() + interval / 2;
@@ -56,6 +63,7 @@ struct Check<'a, F: FileSystem> {
     clock: &'a dyn Clock,
     partitions: Vec<(&'a Topic<F>, &'a Partition<F>)>,
     next: AtomicUsize,
+    expired: Mutex<Expired>,
 }
 
 impl<F: FileSystem> Check<'_, F> {
@@ -95,14 +103,18 @@ impl<F: FileSystem> Check<'_, F> {
         topics.dynamic.refresh();
         let (current, defaults) = (topics.current(), topics.defaults_in_force());
         drop(topics);
-        let topic = current.by_id(topic.record.id).map_or(topic, |t| &**t);
+        let topic = current.stored(topic.record.id).map_or(topic, |t| &**t);
         // New defaults have yet to reach the topic. They start another check if they differ in retention.
         if topic.config.retention() != topic.overrides.over(&defaults).retention() {
             return;
         }
-        partition
-            .retain_with(topic.retention(), topic.tiering, may_roll)
-            .await;
+        let retention = (topic.retention(), topic.guard());
+        if let Some(hold) = partition
+            .expire_records(retention, topic.tiering, may_roll)
+            .await
+        {
+            *self.expired.lock().entry(topic.record.id).or_default() += hold.bytes;
+        }
     }
 
     /// Returns whether `work` finished in time, without a panic.

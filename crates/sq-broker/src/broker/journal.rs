@@ -58,6 +58,14 @@ impl<F: FileSystem> Broker<F> {
         }
     }
 
+    /// Deletes the journal's copies of the appends so far.
+    pub(crate) async fn erase_journal(&self) -> std::io::Result<()> {
+        match &self.journal {
+            Some(journal) => journal.running.erase().await,
+            None => Ok(()),
+        }
+    }
+
     pub(super) async fn close_journal(&self) {
         if let Some(journal) = &self.journal
             && let Err(error) = journal.running.close().await

@@ -32,7 +32,11 @@ pub(super) fn start<F: FileSystem>(
     let topic_defaults = |settings: &Settings| {
         let remote = &settings.remote;
         let local = (remote.local_retention_ms, remote.local_retention_bytes);
-        (settings.config.topic.clone(), local)
+        (
+            settings.config.topic.clone(),
+            local,
+            settings.undo_window_ms,
+        )
     };
     let weak = Arc::downgrade(topics);
     background.follow("dynamic_settings", dynamic, topic_defaults, move |_| {

@@ -107,7 +107,7 @@ impl CoverageCache {
             return None;
         }
         let (mut unavailable, mut lost) = (0, 0);
-        for topic in state.topics() {
+        for topic in state.topics().filter(|topic| !topic.name.is_held()) {
             for (partition, chain) in (0..).zip(&topic.partitions) {
                 let id = PartitionId {
                     topic: topic.id,

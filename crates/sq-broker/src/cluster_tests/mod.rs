@@ -16,6 +16,7 @@ mod share;
 mod slow_reads;
 mod stores;
 mod tiering;
+mod undo;
 mod wakeups;
 
 use std::collections::BTreeMap;
@@ -168,7 +169,12 @@ impl Cluster {
     /// Runs a command on broker 1.
     async fn admin<T: DeserializeOwned>(&self, command: &AdminCommand) -> Result<T, String> {
         let request = ClusterAdminRequest::of(command);
-        let response = cluster_admin::handle(&self.brokers[&1], &request).await;
+        let response = cluster_admin::handle(
+            &self.brokers[&1],
+            &sq_security::Principal::anonymous(),
+            &request,
+        )
+        .await;
         response.result().map_err(|error| error.to_string())
     }
 

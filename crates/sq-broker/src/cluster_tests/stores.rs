@@ -239,7 +239,12 @@ impl Stores {
             drops_in_doubt: false,
         }));
         let broker = &self.cluster.brokers[&self.leader()];
-        let response = cluster_admin::handle(broker, &ClusterAdminRequest::of(&command)).await;
+        let response = cluster_admin::handle(
+            broker,
+            &sq_security::Principal::anonymous(),
+            &ClusterAdminRequest::of(&command),
+        )
+        .await;
         response.result().map_err(|error| error.to_string())
     }
 

@@ -279,7 +279,7 @@ impl<F: FileSystem> Pass<'_, F> {
     }
 
     async fn give_up(&self, repair: &Repair, uploader: Option<&dyn Uploader>) -> Result<()> {
-        let reader = self.partition.try_readable()?;
+        let reader = self.partition.try_stored()?;
         if let Some(uploader) = uploader {
             // Outdated objects are left to the uploader, which must rewrite them oldest first.
             let view = reader.view();

@@ -132,7 +132,7 @@ impl<F: FileSystem> Pass<'_, F> {
             .view
             .current()
             .map_or(0, |archive| archive.end());
-        if self.partition.try_readable()?.live_start_offset() < end {
+        if self.partition.try_stored()?.live_start_offset() < end {
             self.partition
                 .delete_live(DeleteTo::Offset(end), "archive")
                 .await?;
@@ -277,7 +277,7 @@ impl<F: FileSystem> Pass<'_, F> {
         if offsets.is_empty() {
             return Ok(Vec::new());
         }
-        let reader = self.partition.try_readable()?;
+        let reader = self.partition.try_stored()?;
         let batches = reader
             .read_annotated(offsets.start, offsets.end, CHUNK_BYTES)
             .await?;

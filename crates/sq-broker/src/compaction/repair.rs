@@ -82,7 +82,7 @@ impl<F: FileSystem> Pass<'_, F> {
 
     /// The next offset to try after [`salvage`](Self::salvage) found damage at `offset`.
     pub(super) async fn damage_end(&self, repair: &Repair, offset: u64) -> Result<u64> {
-        let end = self.partition.try_readable()?.damage_end(offset).await?;
+        let end = self.partition.try_stored()?.damage_end(offset).await?;
         let obstacle = repair.obstacle.lock().as_ref().map(|(end, _)| *end);
         Ok(obstacle
             .filter(|at| *at > offset)
@@ -107,7 +107,7 @@ impl<F: FileSystem> Pass<'_, F> {
     }
 
     async fn map_uploaded(&self, repair: &Repair, from: u64) -> Result<Filter> {
-        let reader = self.partition.try_readable()?;
+        let reader = self.partition.try_stored()?;
         let view = reader.view();
         let cleaned = view.archive().cleaned;
         let layout = Layout {
@@ -174,7 +174,7 @@ impl<F: FileSystem> Pass<'_, F> {
 
     /// Reads the start of `offsets` as the bucket has it.
     async fn read_uploaded(&self, offsets: Range<u64>) -> Result<Vec<StoredBatch>> {
-        let reader = self.partition.try_readable()?;
+        let reader = self.partition.try_stored()?;
         let Some(copy) = reader.view().copy(offsets.start, None) else {
             return self.read(offsets).await;
         };

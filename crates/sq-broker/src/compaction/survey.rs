@@ -19,7 +19,7 @@ impl<F: FileSystem> Env<F> {
         partition: &Partition<F>,
     ) -> Result<(Layout, Option<(Work, Demand)>)> {
         let (reader, archive) = (
-            partition.try_readable()?,
+            partition.try_stored()?,
             partition.archive().ok_or(ReadError::NotLeader)?,
         );
         let (live, view) = (reader.live_segments().await?, reader.view());

@@ -167,6 +167,10 @@ impl<F: FileSystem> Catalog for TopicMap<F> {
     fn all(&self) -> Vec<TopicInfo<'_>> {
         self.iter().map(info).collect()
     }
+
+    fn is_held(&self, id: Uuid) -> bool {
+        Self::is_held(self, TopicId::from_uuid(id))
+    }
 }
 
 /// The topics, and the ACLs that decide who sees them.
@@ -183,6 +187,10 @@ impl Catalog for RestrictedCatalog {
 
     fn all(&self) -> Vec<TopicInfo<'_>> {
         self.0.all()
+    }
+
+    fn is_held(&self, id: Uuid) -> bool {
+        self.0.is_held(id)
     }
 
     fn is_restricted(&self) -> bool {

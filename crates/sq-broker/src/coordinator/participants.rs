@@ -65,7 +65,7 @@ pub(super) struct BrokerParticipants<F: FileSystem> {
 impl<F: FileSystem> BrokerParticipants<F> {
     fn partition(&self, participant: &Participant) -> Option<Partition<F>> {
         let current = self.topics.upgrade()?.current();
-        let topic = current.by_id(TopicId::from_uuid(participant.topic()))?;
+        let topic = current.stored(TopicId::from_uuid(participant.topic()))?;
         topic.partition(participant.partition).cloned()
     }
 
@@ -143,8 +143,16 @@ impl<F: FileSystem> BrokerParticipants<F> {
             return;
         };
         let is_deleted = |participant: &Participant| {
-            let topic = TopicId::from_uuid(participant.topic());
-            participant.group_id.is_none() && metadata.state().topic(topic).is_none()
+            let (id, state) = (TopicId::from_uuid(participant.topic()), metadata.state());
+            // Nobody can recover a held partition that has lost an open segment.
+            let is_lost = |topic: &Arc<sq_meta::Topic>| {
+                let chain = topic
+                    .partitions
+                    .get(participant.partition.cast_unsigned() as usize);
+                let mut open = chain.into_iter().flat_map(|chain| chain.open_segments());
+                topic.name.is_held() && open.any(|s| s.replicas.iter().all(|b| state.is_removed(b)))
+            };
+            participant.group_id.is_none() && state.topic(id).is_none_or(is_lost)
         };
         // This broker's metadata may lag behind that of the coordinator that added the topic.
         if participants.iter().any(is_deleted) && metadata.settle().await.is_ok() {

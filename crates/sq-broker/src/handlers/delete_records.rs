@@ -11,6 +11,7 @@ use kafka_protocol::messages::delete_records_response::{
 use kafka_protocol::messages::{
     DeleteRecordsRequest, DeleteRecordsResponse, TopicName as WireName,
 };
+use sq_meta::internal::Cause;
 use sq_partition::{DeleteError, DeleteTo};
 use sq_protocol::ResponseError;
 use sq_sim::FileSystem;
@@ -129,7 +130,7 @@ fn find<F: FileSystem>(
 async fn delete<F: FileSystem>(topic: &Topic<F>, index: i32, to: DeleteTo) -> Outcome {
     let partition = topic.partition(index);
     let partition = partition.ok_or(ResponseError::UnknownTopicOrPartition)?;
-    let deleted = partition.delete_records(to).await;
+    let deleted = partition.hide_records(to, Cause::Request).await;
     deleted.map_err(|error| match error {
         DeleteError::BeyondEnd { .. } => ResponseError::OffsetOutOfRange,
         DeleteError::Storage(_) => ResponseError::KafkaStorageError,

@@ -199,6 +199,7 @@ pub(crate) fn describe_topic<F: FileSystem>(
                 let replicas = topics.replica_defaults.with_factor(factor);
                 (replicas.least.to_string(), set)
             }
+            sq_config::UNDO_WINDOW => (layers.effective.undo_window_ms.to_string(), set),
             name => {
                 let remote = topics.metadata().tiering();
                 let default = remote.and_then(|remote| remote.topic_default(name));

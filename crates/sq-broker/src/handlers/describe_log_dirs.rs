@@ -29,7 +29,7 @@ pub(super) async fn handle<F: FileSystem>(
         (dir.total_bytes, dir.usable_bytes) = (total.cast_signed(), usable.cast_signed());
     }
     let replica_sizes = match broker.meta.replicator() {
-        Some(replicator) => Some(replicator.sizes().await),
+        Some(replicator) => Some(replicator.visible_sizes().await),
         None => None,
     };
     broker.topics.catch_up().await;

@@ -172,7 +172,10 @@ pub(crate) async fn dispatch<'a, F: FileSystem>(
         R::AlterClientQuotas(r) => in_order!(quotas::alter(&broker, by, &r)),
         R::AlterPartitionReassignments(r) => later!(reassignments::alter(&broker, &r)),
         R::ListPartitionReassignments(_) => ready(reassignments::list()),
-        R::ClusterAdmin(r) => later!(cluster_admin::handle(&broker, &r)),
+        R::ClusterAdmin(r) => {
+            let by = by.clone();
+            later!(cluster_admin::handle(&broker, &by, &r))
+        }
 
         // Topic administration.
         R::CreateTopics(r) => {

@@ -365,7 +365,7 @@ impl<F: FileSystem> Inspector<F> {
     async fn topic_bytes(&self) -> BTreeMap<String, u64> {
         let mut replica_bytes = BTreeMap::<_, u64>::new();
         if let Some(replicator) = self.broker.replicator() {
-            for (id, bytes) in replicator.sizes().await {
+            for (id, bytes) in replicator.visible_sizes().await {
                 *replica_bytes.entry(id.topic).or_default() += bytes;
             }
         }

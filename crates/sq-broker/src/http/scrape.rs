@@ -3,6 +3,7 @@
 mod clients;
 mod metadata;
 mod shares;
+mod undo;
 
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -69,6 +70,7 @@ pub(super) async fn collect<F: FileSystem>(
     scrape.slowness();
     scrape.compaction();
     scrape.tiering();
+    scrape.undo(viewer);
     crate::metrics::tasks::export(&*broker.clock, &mut scrape.out);
     crate::metrics::mirrors::export(&broker.mirrors.gauges(), &mut scrape.out);
     if let Some((open, oldest_ms)) = transactions {
@@ -211,7 +213,7 @@ impl<F: FileSystem> Scrape<'_, F> {
             .members()
             .filter(|member| member.state == MemberState::Active);
         let rack_count = racks.count(active.filter_map(|member| Some(state.broker(member.id)?.id)));
-        for topic in topics.all() {
+        for topic in topics.in_use() {
             for partition in cluster.partitions(topic) {
                 if partition.health == Health::Offline {
                     offline += 1;

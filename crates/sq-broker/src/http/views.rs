@@ -89,6 +89,7 @@ impl<'a, F: FileSystem> View<'a, F> {
             }
             "transactions" => self.transactions().await,
             "mirrors" => self.mirrors().await,
+            "undo" => self.undo(),
             "clients" => self.clients().await,
             "quotas" => self.quotas(),
             "config" => self.config().await,

@@ -94,7 +94,7 @@ impl<F: FileSystem> Rollout<F> {
         if self.meta.cluster().is_none() && !self.is_recovered.load(Ordering::Relaxed) {
             let topics = self.topics.upgrade().ok_or("the broker is stopping")?;
             let topics = topics.current();
-            let mut partitions = topics.all().flat_map(|topic| topic.partitions());
+            let mut partitions = topics.in_use().flat_map(|topic| topic.partitions());
             if partitions.any(Partition::is_opening) {
                 return Err("partitions are recovering".to_owned());
             }

@@ -92,7 +92,7 @@ impl Survey {
             partitions: BTreeMap::new(),
         };
         let counts: BTreeMap<_, _> = topics.all().map(|t| (t.record.id, t.replicas)).collect();
-        for topic in state.topics() {
+        for topic in state.topics().filter(|topic| !topic.name.is_held()) {
             for (partition, chain) in (0..).zip(&topic.partitions) {
                 // A topic that was just created has not been opened here yet.
                 let (factor, min_insync) = match counts.get(&topic.id) {

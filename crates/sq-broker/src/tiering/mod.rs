@@ -324,7 +324,7 @@ impl<F: FileSystem> Tiering<F> {
         partition: &Partition<F>,
         action: impl FnOnce(PartitionId, &mut Progress, &Log) -> T,
     ) -> Option<T> {
-        let (reader, view) = (partition.try_readable().ok()?, &partition.archive()?.view);
+        let (reader, view) = (partition.try_stored().ok()?, &partition.archive()?.view);
         let (start, high_watermark) = (reader.start_offset(), reader.high_watermark());
         let tier = view.tier().unwrap_or_default();
         let log = Log {
@@ -371,7 +371,7 @@ impl<F: FileSystem> Tiering<F> {
         let offsets = topics
             .internal(GROUPS_KIND)
             .filter(|topic| topic.record.id == id.topic);
-        let topic = Arc::clone(offsets.or(topics.by_id(id.topic))?);
+        let topic = Arc::clone(offsets.or(topics.stored(id.topic))?);
         drop(topics);
         let partition = topic.partition(id.partition.cast_signed())?;
         let job: Job =
@@ -401,7 +401,7 @@ impl<F: FileSystem> Tiering<F> {
         let Some(topics) = self.topics.upgrade().map(|topics| topics.current()) else {
             return uploads;
         };
-        for topic in uploaded(&topics) {
+        for topic in uploaded(&topics).filter(|topic| !topic.is_held()) {
             let name = topic.record.name.to_string();
             for partition in topic.partitions() {
                 let status = self.with_progress(topic, partition, |id, progress, log| {

@@ -96,7 +96,7 @@ impl<F: FileSystem> Tiering<F> {
         for (id, objects) in unlisted {
             let led = self
                 .partition_of(id)?
-                .and_then(|p| Some((p.try_readable().ok()?, p)));
+                .and_then(|p| Some((p.try_stored().ok()?, p)));
             let Some((reader, partition)) = led else {
                 continue;
             };
@@ -141,7 +141,7 @@ impl<F: FileSystem> Tiering<F> {
     fn partition_of(&self, id: PartitionId) -> Result<Option<Partition<F>>> {
         let (topics, index) = (self.topics()?.current(), id.partition.cast_signed());
         Ok(topics
-            .by_id(id.topic)
+            .stored(id.topic)
             .and_then(|topic| topic.partition(index).cloned()))
     }
 

@@ -107,7 +107,7 @@ impl<F: FileSystem> Tiering<F> {
                 error.downcast_ref(),
                 Some(ProposeError::Rejected(Rejection::Conflict))
             )
-            || partition.try_readable().is_err()
+            || partition.try_stored().is_err()
             || archive.view.epoch() != epoch;
         (!is_overtaken).then(|| {
             Err(Failure {
@@ -219,7 +219,7 @@ impl<'a, F: FileSystem> Upload<'a, F> {
         may_stop: bool,
         on_damage: OnDamage<'_>,
     ) -> Result<TierObject> {
-        let reader = self.partition.try_readable()?;
+        let reader = self.partition.try_stored()?;
         let offsets = offsets.start.max(reader.start_offset())..offsets.end;
         anyhow::ensure!(!offsets.is_empty(), ReadError::OutOfRange(offsets.start));
         let (mut upload, mut output) = (self.begin(offsets.start), Output::new(offsets.start));
@@ -305,7 +305,7 @@ impl<'a, F: FileSystem> Upload<'a, F> {
 
     /// Records the unreadable start of `offsets` as lost, and returns its end.
     async fn skip_damage(&self, offsets: Range<u64>, output: &mut Output) -> Result<u64> {
-        let (reader, mut next) = (self.partition.try_readable()?, offsets.start);
+        let (reader, mut next) = (self.partition.try_stored()?, offsets.start);
         let end = offsets.end.min(offsets.start + entry::MAX_GAP);
         loop {
             tokio::task::consume_budget().await;

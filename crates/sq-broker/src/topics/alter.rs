@@ -7,7 +7,7 @@ use std::io;
 use std::sync::Arc;
 
 use sq_config::{ConfigEdit, REPLICATION_FACTOR, TopicConfigError, TopicOverrides};
-use sq_meta::internal::{Change, Guard};
+use sq_meta::internal::Change;
 use sq_meta::{Operation, ProposeError, Rejection};
 use sq_partition::metadata::{FeatureUnavailable, MetaError, TopicId};
 use sq_sim::FileSystem;
@@ -184,10 +184,6 @@ impl<F: FileSystem> Topics<F> {
         if !self.is_clustered() || !self.has_guards() {
             return Ok(operation);
         }
-        let guard = Guard::TopicConfigs {
-            topic: topic.record.id,
-            expected: with_max_factor(topic.record.configs.clone(), topic.max_factor),
-        };
-        Ok(guard.around(operation))
+        Ok(topic.guard().around(operation))
     }
 }

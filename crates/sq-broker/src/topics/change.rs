@@ -149,7 +149,7 @@ impl<F: FileSystem> Topics<F> {
         Ok(())
     }
 
-    fn check_directory(&self, name: &TopicName) -> Result<(), CreateTopicError> {
+    pub(super) fn check_directory(&self, name: &TopicName) -> Result<(), CreateTopicError> {
         match self.meta.topic_in_directory_of(name) {
             Some(other) => Err(CreateTopicError::InTheWay(io::Error::other(NameCollision(
                 other,
@@ -289,6 +289,11 @@ impl<F: FileSystem> Topics<F> {
     pub(super) async fn free_name(&self, name: &TopicName) -> Result<(), CreateTopicError> {
         let state = self.meta.state();
         let is_same = |other: &TopicName| self.meta.is_same_directory(other, name);
+        let former = |id: &TopicId| state.former_name(&id.held_name());
+        if self.current().moving.iter().filter_map(former).any(is_same) {
+            let error = io::Error::other("it is that of a deleted topic; see the broker's log");
+            return Err(CreateTopicError::InTheWay(error));
+        }
         for (id, deleted) in state
             .deleted()
             .filter(|(_, deleted)| is_same(&deleted.name))
@@ -313,7 +318,8 @@ impl<F: FileSystem> Topics<F> {
         Ok(())
     }
 
-    /// Deletes a topic. On return its name is free and its records are unreadable.
+    /// Deletes a topic. On return its name is free and its records are unreadable. A broker keeps
+    /// the files for the topic's undo window.
     ///
     /// # Errors
     /// The topic was not deleted. If the outcome is [in doubt](MetaError::InDoubt), the topic stays
@@ -332,18 +338,20 @@ impl<F: FileSystem> Topics<F> {
             .ok_or(DeleteTopicError::Stopping)?;
         let topic = self.current().by_id(id).cloned();
         let topic = topic.ok_or(MetaError::UnknownTopic(id))?;
-        if self.is_clustered() {
+        let deleted = if self.may_hold(&topic).await {
+            self.hold(&topic).await
+        } else if self.is_clustered() {
             let holders = self
                 .meta
                 .state()
                 .brokers()
                 .map(|broker| broker.id)
                 .collect();
-            let deleted = self.delete_replicated(id, holders).await;
-            return Ok(self.end_change(&mut changing, deleted).await?);
-        }
-        let deleted = self.meta.delete_topic(id).await;
-        if matches!(deleted, Err(MetaError::InDoubt(_))) {
+            self.delete_replicated(id, holders).await
+        } else {
+            self.meta.delete_topic(id).await
+        };
+        if !self.is_clustered() && matches!(deleted, Err(MetaError::InDoubt(_))) {
             topic.close(false).await;
             // If the deletion has not committed, no change of the metadata names the topic.
             *self.reconciled.lock() = None;
@@ -370,7 +378,7 @@ impl<F: FileSystem> Topics<F> {
     /// Closes a topic that the metadata has deleted, and removes its directory.
     pub(super) async fn finish_deletion(self: &Arc<Self>, topic: &Topic<F>) {
         let (record, id) = (&topic.record, topic.record.id);
-        self.edit(|map| map.remove(record));
+        self.edit(|map| map.remove(id));
         topic.close(true).await;
         // A partition that opened late is one epoch ahead, and a new topic must not start below it.
         let is_ahead =
@@ -382,8 +390,13 @@ impl<F: FileSystem> Topics<F> {
             tracing::warn!(%error, "cannot raise the leader epoch");
         }
         tracing::info!(name = %record.name, %id, "topic deleted");
-        if let Err(error) = self.remove_directory(&record.name, id).await {
-            self.retry_remove_directory(record.name.clone(), id, &error);
+        self.remove_files(&record.name, id).await;
+    }
+
+    /// Removes the directory of a deleted topic that is closed.
+    pub(super) async fn remove_files(self: &Arc<Self>, name: &TopicName, id: TopicId) {
+        if let Err(error) = self.remove_directory(name, id).await {
+            self.retry_remove_directory(name.clone(), id, &error);
         }
     }
 

@@ -39,6 +39,24 @@ impl ReplicaDefaults {
         }
     }
 
+    /// Like [`count`](Self::count). A held topic shrinks with the cluster, because nobody can lower its factor.
+    pub(super) fn of_topic(
+        self,
+        state: &MetaState,
+        topic: &sq_meta::Topic,
+        overrides: &TopicOverrides,
+    ) -> ReplicaCount {
+        let count = self.count(state, &topic.configs, overrides);
+        if !topic.name.is_held() {
+            return count;
+        }
+        let wanted = count.wanted.min(active_members(state).len().max(1));
+        ReplicaCount {
+            wanted,
+            least: count.least.min(wanted),
+        }
+    }
+
     /// The counts of a topic, from its stored `configs` and the `overrides` among them.
     pub(super) fn count(
         self,

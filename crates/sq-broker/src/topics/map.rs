@@ -1,9 +1,9 @@
 //! The served topics, by name and by id.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use sq_partition::metadata::{TopicId, TopicRecord};
+use sq_partition::metadata::TopicId;
 use sq_sim::FileSystem;
 use sq_storage::TopicName;
 
@@ -16,29 +16,48 @@ pub struct TopicMap<F: FileSystem> {
     pub(super) by_id: BTreeMap<TopicId, Arc<Topic<F>>>,
     internal: BTreeMap<String, TopicId>,
     pub(super) partitions: u64,
+    /// Standalone topics that are closed until their directory has moved to or from its held name.
+    pub(super) moving: BTreeSet<TopicId>,
 }
 
 impl<F: FileSystem> TopicMap<F> {
     /// Looks up a topic by an unvalidated name.
     pub fn by_name(&self, name: &str) -> Option<&Arc<Topic<F>>> {
-        self.by_name
-            .get(name)
-            .filter(|topic| topic.internal_kind().is_none())
+        self.by_name.get(name).filter(|topic| topic.is_visible())
     }
 
     /// The topic with this id.
     pub fn by_id(&self, id: TopicId) -> Option<&Arc<Topic<F>>> {
+        self.by_id.get(&id).filter(|topic| topic.is_visible())
+    }
+
+    /// Like [`by_id`](Self::by_id), but also finds a held topic, which no client may reach.
+    pub(crate) fn stored(&self, id: TopicId) -> Option<&Arc<Topic<F>>> {
         self.by_id
             .get(&id)
             .filter(|topic| topic.internal_kind().is_none())
     }
 
-    /// All topics, sorted by name.
-    pub fn iter(&self) -> impl Iterator<Item = &Arc<Topic<F>>> {
-        self.all().filter(|topic| topic.internal_kind().is_none())
+    /// Whether a topic that clients do not see may return.
+    pub(crate) fn is_held(&self, id: TopicId) -> bool {
+        self.is_moving(id) || self.stored(id).is_some_and(|topic| topic.is_held())
     }
 
-    /// All topics including internal ones, which the other lookups hide from clients.
+    pub(crate) fn is_moving(&self, id: TopicId) -> bool {
+        self.moving.contains(&id)
+    }
+
+    /// The topics that are not held, including internal ones.
+    pub(crate) fn in_use(&self) -> impl Iterator<Item = &Arc<Topic<F>>> {
+        self.all().filter(|topic| !topic.is_held())
+    }
+
+    /// All topics, sorted by name.
+    pub fn iter(&self) -> impl Iterator<Item = &Arc<Topic<F>>> {
+        self.all().filter(|topic| topic.is_visible())
+    }
+
+    /// All topics including internal and held ones, which the other lookups hide from clients.
     pub(crate) fn all(&self) -> impl Iterator<Item = &Arc<Topic<F>>> {
         self.by_name.values()
     }
@@ -48,28 +67,35 @@ impl<F: FileSystem> TopicMap<F> {
         self.by_id.get(self.internal.get(kind)?)
     }
 
-    /// The number of partitions, without those of internal topics.
+    /// The number of partitions, without those of internal and held topics.
     pub(crate) fn partitions(&self) -> u64 {
         self.partitions
     }
 
     /// Adds or replaces a topic.
     pub(super) fn add(&mut self, topic: Arc<Topic<F>>) {
-        self.remove(&topic.record);
+        self.remove(topic.record.id);
         match topic.internal_kind() {
             Some(kind) => drop(self.internal.insert(kind.to_owned(), topic.record.id)),
+            None if topic.is_held() => {}
             None => self.partitions += topic.partitions.len() as u64,
         }
         self.by_id.insert(topic.record.id, Arc::clone(&topic));
         self.by_name.insert(topic.record.name.clone(), topic);
     }
 
-    pub(super) fn remove(&mut self, topic: &TopicRecord) {
-        self.partitions -= self
-            .by_id(topic.id)
-            .map_or(0, |t| t.partitions.len() as u64);
-        self.by_id.remove(&topic.id);
-        self.by_name.remove(&topic.name);
+    pub(super) fn remove(&mut self, id: TopicId) {
+        self.partitions -= self.by_id(id).map_or(0, |t| t.partitions.len() as u64);
+        self.moving.remove(&id);
+        // Another topic may have taken the name already.
+        if let Some(old) = self.by_id.remove(&id)
+            && self
+                .by_name
+                .get(&old.record.name)
+                .is_some_and(|t| t.record.id == id)
+        {
+            self.by_name.remove(&old.record.name);
+        }
     }
 }
 
@@ -80,6 +106,7 @@ impl<F: FileSystem> Clone for TopicMap<F> {
             by_id: self.by_id.clone(),
             internal: self.internal.clone(),
             partitions: self.partitions,
+            moving: self.moving.clone(),
         }
     }
 }
@@ -91,6 +118,7 @@ impl<F: FileSystem> Default for TopicMap<F> {
             by_id: BTreeMap::new(),
             internal: BTreeMap::new(),
             partitions: 0,
+            moving: BTreeSet::new(),
         }
     }
 }

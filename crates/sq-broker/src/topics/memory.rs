@@ -1,8 +1,9 @@
 //! The estimated memory of partitions, which limits how many can be created.
 
+use sq_meta::TopicId;
 use sq_sim::FileSystem;
 
-use super::Topics;
+use super::{MAX_PARTITIONS, Topic, Topics};
 
 /// What every broker holds of a partition, and what one with a replica of its open segment adds.
 const PARTITION_BYTES: u64 = 12 << 10;
@@ -19,13 +20,42 @@ fn bytes_each(factor: usize, brokers: usize) -> u64 {
 }
 
 impl<F: FileSystem> Topics<F> {
-    /// Without internal topics.
+    /// Without internal and held topics.
     pub(crate) fn partition_bytes(&self) -> u64 {
         let (topics, brokers) = (self.current(), self.eligible_brokers().len());
         let sizes = topics.iter().map(|topic| {
             u64::from(topic.record.partitions) * bytes_each(topic.replicas.wanted, brokers)
         });
         sizes.sum()
+    }
+
+    /// The held topics that do not fit within the limits on partitions beside the others, given the
+    /// order in which to keep them.
+    pub(crate) fn beyond_limits(&self, held: &[TopicId]) -> Vec<TopicId> {
+        let (topics, brokers) = (self.current(), self.eligible_brokers().len());
+        let limit = self.dynamic.started().partition_memory_bytes;
+        let (mut count, mut bytes) = (
+            topics.partitions(),
+            limit.map_or(0, |_| self.partition_bytes()),
+        );
+        let mut fits = |topic: &Topic<F>| {
+            let added = u64::from(topic.record.partitions);
+            let with = (
+                count + added,
+                bytes + added * bytes_each(topic.replicas.wanted, brokers),
+            );
+            let fits = with.0 <= MAX_PARTITIONS && limit.is_none_or(|limit| with.1 <= limit as u64);
+            if fits {
+                (count, bytes) = with;
+            }
+            fits
+        };
+        let open = held
+            .iter()
+            .filter_map(|id| topics.stored(*id).filter(|t| t.is_held()));
+        open.filter(|topic| !fits(topic))
+            .map(|topic| topic.record.id)
+            .collect()
     }
 
     pub(super) fn has_memory_for(&self, partitions: u32, factor: usize) -> bool {

@@ -6,6 +6,7 @@
 mod alter;
 mod change;
 mod factor;
+mod held;
 mod map;
 mod memory;
 mod mirrored;
@@ -13,11 +14,13 @@ mod placement;
 mod reconcile;
 mod tiered;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::{Mutex, RwLock};
 use rand::rngs::StdRng;
+use sq_meta::internal::Guard;
 use sq_partition::data_dir::DataDir;
 use sq_partition::metadata::{Metadata, TopicId, TopicRecord};
 use sq_partition::{Partition, PartitionEnv};
@@ -28,6 +31,7 @@ use sq_storage::{MaintenanceMode, Retention, TopicName, WalConfig};
 pub(crate) use alter::{AlterError, Alteration};
 pub use change::{CreateTopicError, DeleteTopicError, NewTopic};
 pub(crate) use factor::ReplicaDefaults;
+pub(crate) use held::UndoStatus;
 pub use map::TopicMap;
 pub(crate) use placement::Assignment;
 pub(crate) use tiered::{MAX_TIERED_OBJECTS, TieredTopic};
@@ -69,6 +73,8 @@ pub struct Topic<F: FileSystem> {
     pub(crate) replicas: sq_meta::placement::ReplicaCount,
     /// The mirror that alone may write to it.
     pub(crate) mirror: Option<String>,
+    /// The running time for which its deletions can be undone.
+    pub(crate) undo_window_ms: u64,
     /// The factor up to which the topic follows the cluster, if it does.
     max_factor: Option<usize>,
     partitions: Vec<Partition<F>>,
@@ -94,6 +100,28 @@ impl<F: FileSystem> Topic<F> {
         self.record.configs.get(INTERNAL_KEY).map(String::as_str)
     }
 
+    /// Whether it is deleted, and kept for the undo window.
+    pub(crate) fn is_held(&self) -> bool {
+        self.record.name.is_held()
+    }
+
+    fn is_visible(&self) -> bool {
+        self.internal_kind().is_none() && !self.is_held()
+    }
+
+    /// The config overrides as the metadata stores them.
+    pub(crate) fn stored_configs(&self) -> BTreeMap<String, String> {
+        factor::with_max_factor(self.record.configs.clone(), self.max_factor)
+    }
+
+    /// Holds for as long as the metadata has the settings of this value.
+    pub(crate) fn guard(&self) -> Guard {
+        Guard::TopicConfigs {
+            topic: self.record.id,
+            expected: self.stored_configs(),
+        }
+    }
+
     /// Fails with the message for a client if only a mirror may change the topic's records.
     pub(crate) fn check_writable(&self) -> Result<(), String> {
         self.mirror.as_ref().map_or(Ok(()), |mirror| {
@@ -104,12 +132,12 @@ impl<F: FileSystem> Topic<F> {
         })
     }
 
-    /// A mirrored topic deletes only what its source has deleted.
+    /// A mirrored topic deletes only what its source has deleted, and a held one returns as it was.
     pub(crate) fn retention(&self) -> Retention {
-        match self.mirror {
-            Some(_) => Retention::default(),
-            None => self.config.retention(),
+        if self.mirror.is_some() || self.is_held() {
+            return Retention::default();
         }
+        self.config.retention()
     }
 
     async fn close(&self, discard: bool) {
@@ -143,6 +171,7 @@ pub struct Topics<F: FileSystem> {
     following: Mutex<bool>,
     /// Wakes the retention task.
     pub(crate) retention_changed: Arc<tokio::sync::Notify>,
+    pub(crate) undo: Arc<UndoStatus>,
     /// Serializes the removal of deleted topics' files.
     removing: Arc<tokio::sync::Mutex<()>>,
 }
@@ -187,6 +216,8 @@ impl<F: FileSystem> Topics<F> {
     ) -> Result<Arc<Self>, TopicsError> {
         let mut settings = Settings::default();
         settings.config.topic = defaults;
+        // Only a whole broker runs the task that ends holds.
+        settings.undo_window_ms = 0;
         let dynamic = DynamicSettings::new(settings, meta.broker(), meta.watch());
         Self::start_with(env, meta, data_dir, dynamic, rng).await
     }
@@ -217,10 +248,18 @@ impl<F: FileSystem> Topics<F> {
                 }
             }
         });
+        let unmoved = match meta.cluster() {
+            Some(_) => BTreeMap::new(),
+            None => BTreeMap::from_iter(data_dir.move_all_held(&state).await?),
+        };
+        let is_unmoved = |name: &TopicName, id: &TopicId| {
+            *name == id.held_name() || state.former_name(&id.held_name()) == Some(name)
+        };
         // A deleted topic's directory must be removed, not quarantined.
         let is_topic = |name: &TopicName| {
             state.topic_named(name).is_some()
                 || meta.topic_in_directory_of(name).is_some()
+                || unmoved.keys().any(|id| is_unmoved(name, id))
                 || state
                     .deleted()
                     .any(|(_, deleted)| meta.is_same_directory(&deleted.name, name))
@@ -241,9 +280,11 @@ impl<F: FileSystem> Topics<F> {
             reconciled: Mutex::default(),
             following: Mutex::new(true),
             retention_changed: Arc::default(),
+            undo: Arc::default(),
             removing: Arc::default(),
         });
-        for topic in state.topics() {
+        topics.edit(|map| map.moving.extend(unmoved.keys()));
+        for topic in state.topics().filter(|t| !unmoved.contains_key(&t.id)) {
             let opened = topics.open(topic, &[]);
             let topic = opened.map_err(|error| TopicsError::Config {
                 topic: topic.name.clone(),
@@ -370,6 +411,10 @@ impl<F: FileSystem> Topics<F> {
 
     pub(crate) fn metadata(&self) -> &Metadata<F> {
         &self.meta
+    }
+
+    pub(crate) async fn is_disk_full(&self) -> bool {
+        self.env.is_disk_full().await
     }
 
     pub(crate) fn is_clustered(&self) -> bool {

@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use sq_config::{REPLICATION_FACTOR, TopicConfigError, TopicOverrides};
-use sq_meta::internal::{ARCHIVE_LEVEL, PLACEMENT_LEVEL};
+use sq_config::{REPLICATION_FACTOR, TopicConfigError, TopicOverrides, UNDO_WINDOW};
+use sq_meta::internal::{ARCHIVE_LEVEL, PLACEMENT_LEVEL, UNDO_LEVEL};
 use sq_meta::placement::{Placer, ReplicaCount};
 use sq_meta::{BrokerId, NewPartition, ReplicaSet};
 use sq_partition::metadata::{FeatureUnavailable, MetaError};
@@ -72,6 +72,9 @@ impl<F: FileSystem> Topics<F> {
         &self,
         overrides: &TopicOverrides,
     ) -> Result<(), FeatureUnavailable> {
+        if overrides.option(UNDO_WINDOW).is_some() {
+            return self.meta.require_feature(UNDO_WINDOW, UNDO_LEVEL);
+        }
         if overrides.compaction().is_some() {
             return self
                 .meta

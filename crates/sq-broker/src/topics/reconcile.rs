@@ -11,10 +11,11 @@ use sq_partition::metadata::TopicRecord;
 use sq_partition::{Partition, PartitionId};
 use sq_sim::FileSystem;
 use sq_sim::task::{Restarts, boxed};
+use sq_storage::Retention;
 use sq_storage::frame::FRAME_HEADER_LEN;
 
 use super::factor::{ReplicaDefaults, max_factor};
-use super::{Changes, INTERNAL_KEY, Topic, Topics, overrides_of, wal_config};
+use super::{Changes, INTERNAL_KEY, Topic, Topics, held, overrides_of, wal_config};
 
 const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -57,9 +58,17 @@ impl<F: FileSystem> Topics<F> {
         for topic in deleted {
             self.finish_deletion(&topic).await;
         }
+        self.forget_unmoved().await;
         for record in outdated {
             let name = record.name.clone();
             let mut served = self.served(&record);
+            let renamed = served.take_if(|topic| topic.record.name != name);
+            if (renamed.is_some() || self.current().is_moving(record.id))
+                && !Box::pin(self.move_files(&record, renamed)).await
+            {
+                *self.reconciled.lock() = None;
+                continue;
+            }
             // Closing it for a deletion that then failed may have lost unsynced records.
             if served.take_if(|topic| topic.is_closed()).is_some()
                 && let Err(error) = self.data_dir.raise_leader_epoch().await
@@ -91,6 +100,8 @@ impl<F: FileSystem> Topics<F> {
                 (Some(served), Some(wanted))
                     if served.serves(&state, wanted, self.replica_defaults)
                         && served.config == served.overrides.over(&defaults)
+                        && served.undo_window_ms
+                            == self.undo_window_ms(&served.record, &served.overrides)
                         && served.tiering == self.tiering(&served.record, &served.overrides) => {}
                 (_, Some(wanted)) => outdated.push(Arc::clone(wanted)),
                 (served, None) => deleted.extend(served.cloned()),
@@ -135,7 +146,7 @@ impl<F: FileSystem> Topics<F> {
         }
         let (deleted, outdated) = self.diff();
         for topic in deleted {
-            self.edit(|map| map.remove(&topic.record));
+            self.edit(|map| map.remove(topic.record.id));
             tracing::info!(name = %topic.record.name, id = %topic.record.id, "topic deleted");
             sq_sim::task::spawn(async move { topic.close(true).await });
         }
@@ -167,7 +178,15 @@ impl<F: FileSystem> Topics<F> {
 
     fn publish(&self, record: &sq_meta::Topic, served: Option<&Arc<Topic<F>>>) {
         let name = record.name.clone();
-        match self.open(record, served.map_or(&[], |topic| topic.partitions())) {
+        let mut running = served.map_or_else(Vec::new, |topic| topic.partitions.clone());
+        if let Some(old) = served
+            .map(|topic| &topic.record)
+            .filter(|old| old.name != name)
+        {
+            held::log_rename(&old.name, record);
+            running = running.iter().map(|p| p.renamed(name.clone())).collect();
+        }
+        match self.open(record, &running) {
             Ok(topic) => {
                 let retention = (topic.retention(), topic.tiering);
                 self.edit(|map| map.add(topic));
@@ -182,12 +201,17 @@ impl<F: FileSystem> Topics<F> {
         }
     }
 
-    /// A state log's records are not tiered.
+    /// A state log's records are not tiered, and a held topic's stay on the brokers.
     fn tiering(&self, record: &TopicRecord, overrides: &TopicOverrides) -> Tiering {
         let has_bucket =
             self.meta.tiering().is_some() && !record.configs.contains_key(INTERNAL_KEY);
-        self.dynamic
+        match self
+            .dynamic
             .get(|settings| overrides.tiering(has_bucket.then_some(&settings.remote)))
+        {
+            Tiering::On(_) if record.name.is_held() => Tiering::On(Retention::default()),
+            tiering => tiering,
+        }
     }
 
     /// Builds a topic from its `running` partitions, reconfiguring them and starting the rest.
@@ -219,7 +243,7 @@ impl<F: FileSystem> Topics<F> {
         }
         let replicas = self
             .replica_defaults
-            .count(&self.meta.state(), &stored.configs, &overrides);
+            .of_topic(&self.meta.state(), stored, &overrides);
         for partition in running {
             partition.set_replicas(replicas);
             partition.reconfigure(&wal);
@@ -239,8 +263,14 @@ impl<F: FileSystem> Topics<F> {
             };
             Partition::replicated(&self.env, replicator, id, meta_id, &wal, replicas)
         });
+        let partitions: Vec<_> = running.iter().cloned().chain(started).collect();
+        let undo_window_ms = self.undo_window_ms(&record, &overrides);
+        for partition in &partitions {
+            partition.set_holds(undo_window_ms > 0);
+        }
         Ok(Arc::new(Topic {
-            partitions: running.iter().cloned().chain(started).collect(),
+            partitions,
+            undo_window_ms,
             timestamp_type: overrides.timestamp_type(),
             timestamp_before_max_ms: overrides.timestamp_before_max_ms(),
             compression: overrides.compression(),
@@ -264,9 +294,10 @@ impl<F: FileSystem> Topic<F> {
         defaults: ReplicaDefaults,
     ) -> bool {
         self.partitions.len() == wanted.partitions.len()
+            && self.record.name == wanted.name
             && TopicRecord::configs_of(wanted).eq(&self.record.configs)
             && self.max_factor == max_factor(&wanted.configs)
-            && self.replicas == defaults.count(state, &wanted.configs, &self.overrides)
+            && self.replicas == defaults.of_topic(state, wanted, &self.overrides)
             && self.mirror.as_deref() == state.mirror_of(wanted)
             && !self.is_closed()
     }

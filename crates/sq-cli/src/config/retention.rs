@@ -1,7 +1,7 @@
 //! Shows what a shorter default retention would delete, and asks before it is set.
 
 use std::collections::BTreeMap;
-use std::io::{self, IsTerminal, Write};
+use std::io::{self, IsTerminal};
 
 use anyhow::{Result, anyhow, ensure};
 use kafka_protocol::messages::describe_configs_request::DescribeConfigsResource;
@@ -52,12 +52,7 @@ pub(super) async fn confirm(
         io::stdin().is_terminal(),
         "nothing was changed; repeat with --yes"
     );
-    write!(io::stderr(), "Go ahead? [y/N] ")?;
-    let mut answer = String::new();
-    io::stdin().read_line(&mut answer)?;
-    let agrees = matches!(&*answer.trim().to_lowercase(), "y" | "yes");
-    ensure!(agrees, "nothing was changed");
-    Ok(())
+    crate::confirm::ask(client, "Shorten the default retention").await
 }
 
 /// The lowest new limits of the brokers whose limits fall. Any broker may come to lead a partition.

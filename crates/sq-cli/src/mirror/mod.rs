@@ -229,6 +229,11 @@ impl Command {
             } => {
                 let action = MirrorAction::Delete { delete_topics };
                 target.call::<()>(action).await?;
+                if delete_topics {
+                    crate::output::note(
+                        "`sq topic undo` lists the deleted topics that can be brought back",
+                    );
+                }
                 format.done("deleted", &target.name)
             }
             Self::Promote(args) => args.run(format).await?,

@@ -68,6 +68,11 @@ impl ProfileFlag {
         self.name.is_some()
     }
 
+    /// The flag as it was given, after a space.
+    pub(crate) fn flag(&self) -> Option<String> {
+        self.name.as_ref().map(|name| format!(" --profile {name}"))
+    }
+
     fn is_variable(&self, id: &str) -> bool {
         self.from_variables.iter().any(|other| other == id)
     }

@@ -1,9 +1,12 @@
 //! `sq topic`: creates, lists, describes, alters, trims and deletes topics.
 
 mod damage;
+mod delete;
 mod describe;
+mod purge;
 mod retention;
 mod trim;
+mod undo;
 mod usage;
 
 use std::io::Write;
@@ -13,26 +16,25 @@ use clap::{ArgGroup, Args, Subcommand};
 use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::create_partitions_request::CreatePartitionsTopic;
 use kafka_protocol::messages::create_topics_request::{CreatableTopic, CreatableTopicConfig};
-use kafka_protocol::messages::delete_topics_request::DeleteTopicState;
 use kafka_protocol::messages::incremental_alter_configs_request::{
     AlterConfigsResource, AlterableConfig,
 };
 use kafka_protocol::messages::{
-    CreatePartitionsRequest, CreateTopicsRequest, DeleteTopicsRequest,
-    IncrementalAlterConfigsRequest,
+    CreatePartitionsRequest, CreateTopicsRequest, IncrementalAlterConfigsRequest,
 };
-use sq_config::{REPLICATION_FACTOR, topic_input};
+use sq_config::{REPLICATION_FACTOR, UNDO_WINDOW, topic_input};
 
 use super::cluster_client::{
     Broker, ClusterClient, Route, TopicError, accepted, first, text, topic_name,
 };
 use super::output::{Format, FormatFlag, note};
-use super::{finish, key_value};
+use super::{confirm, finish, key_value};
 pub use damage::SkipDamageArgs;
 pub use describe::DescribeTopicArgs;
 pub(crate) use describe::SET_FOR_TOPIC;
 pub(crate) use describe::settings;
 pub use trim::TrimArgs;
+pub use {delete::DeleteTopicArgs, purge::PurgeArgs, undo::UndoArgs};
 
 /// `ListOffsets` timestamps for the start and the end of a partition.
 pub(crate) const EARLIEST: i64 = -2;
@@ -121,7 +123,7 @@ impl TopicCommand {
                 describe::describe(&name, &broker, format, false).await?
             }
             Self::Delete { name, broker } => {
-                delete(&name, &broker).await?;
+                delete::delete(&name, &broker, &mut ClusterClient::connect(&broker).await?).await?;
                 format.done("deleted", &name)
             }
         };
@@ -150,6 +152,9 @@ pub struct AlterTopicArgs {
     /// Check the changes without applying them.
     #[arg(long)]
     validate_only: bool,
+    /// Do not ask on a terminal before a shorter retention is set.
+    #[arg(long)]
+    yes: bool,
     #[command(flatten)]
     format: FormatFlag,
     #[command(flatten)]
@@ -164,10 +169,11 @@ impl AlterTopicArgs {
         finish(&out, result)
     }
 
-    async fn execute(&self, out: &mut impl Write) -> Result<(), TopicError> {
+    async fn execute(&self, out: &mut impl Write) -> anyhow::Result<()> {
         let mut client = ClusterClient::connect(&self.broker).await?;
         // Validate both changes first, so that a mistake in one does not leave the other applied.
         self.send(&mut client, true).await?;
+        let mut is_undoable = false;
         // A user may be allowed to alter settings but not to describe them.
         if let Ok(settings) = describe::settings(&self.name, &mut client).await {
             for key in &self.delete_config {
@@ -191,12 +197,29 @@ impl AlterTopicArgs {
                     "warning: with this change, retention deletes records of {} in every partition, by {limits}",
                     self.name
                 ));
+                if !self.yes && !self.validate_only && confirm::is_interactive() {
+                    confirm::ask(
+                        &mut client,
+                        &format!("Shorten the retention of {}", self.name),
+                    )
+                    .await?;
+                    client = ClusterClient::connect(&self.broker).await?;
+                }
+                let window =
+                    retention::value_after(&settings, &set, &self.delete_config, UNDO_WINDOW);
+                is_undoable = window.is_some_and(|ms| ms != "0");
             }
         }
         let verb = if self.validate_only {
             "validated"
         } else {
             self.send(&mut client, false).await?;
+            if is_undoable {
+                let command = undo::command(&self.broker, &self.name, "");
+                note(format_args!(
+                    "if that is a mistake, `{command}` brings back what has expired"
+                ));
+            }
             "altered"
         };
         Ok(write!(out, "{}", self.format.get().done(verb, &self.name))?)
@@ -297,30 +320,6 @@ async fn create(
     });
     let results = response.await?.topics.into_iter();
     let result = first(name, results.filter(|topic| topic.name.as_str() == name))?;
-    accepted(name, result.error_code, result.error_message.as_deref())
-}
-
-async fn delete(name: &str, broker: &Broker) -> Result<(), TopicError> {
-    let mut client = ClusterClient::connect(broker).await?;
-    // Version 6 replaced the field that lists the topics.
-    let request = DeleteTopicsRequest::default().with_timeout_ms(client.timeout_ms());
-    let request = if client
-        .highest::<DeleteTopicsRequest>()
-        .is_some_and(|version| version >= 6)
-    {
-        let topic = DeleteTopicState::default().with_name(Some(topic_name(name)));
-        request.with_topics(vec![topic])
-    } else {
-        request.with_topic_names(vec![topic_name(name)])
-    };
-    let response = client.call(Route::Controller, 6, &request, |r| {
-        r.responses.first().map_or(0, |r| r.error_code)
-    });
-    let results = response.await?.responses.into_iter();
-    let result = first(
-        name,
-        results.filter(|topic| topic.name == Some(topic_name(name))),
-    )?;
     accepted(name, result.error_code, result.error_message.as_deref())
 }
 

@@ -97,6 +97,9 @@ impl TrimArgs {
             }
             done.push(trim);
         }
+        if self.yes && done.iter().any(|trim| trim.new_start > trim.old_start) {
+            super::undo::suggest(client, &self.broker, &self.topic, |held| !held.is_deleted).await;
+        }
         Ok(())
     }
 

@@ -43,6 +43,10 @@ pub trait Catalog: Send + Sync {
     fn named(&self, name: &str) -> Option<TopicInfo<'_>>;
     fn with_id(&self, id: Uuid) -> Option<TopicInfo<'_>>;
     fn all(&self) -> Vec<TopicInfo<'_>>;
+    /// Whether a topic that the other methods do not show may return.
+    fn is_held(&self, _id: Uuid) -> bool {
+        false
+    }
     /// Whether ACLs limit the topics that a regular expression selects.
     fn is_restricted(&self) -> bool {
         false

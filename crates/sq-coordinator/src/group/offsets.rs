@@ -376,8 +376,12 @@ impl Groups {
             let is_unused = subscribed
                 .as_ref()
                 .is_some_and(|topics| !topics.contains(topic));
-            cx.topics.with_id(*topic).is_none()
-                || (is_unused && !has_pending && idle_ms(committed.timestamp_ms) >= retention_ms)
+            match cx.topics.with_id(*topic) {
+                Some(_) => {
+                    is_unused && !has_pending && idle_ms(committed.timestamp_ms) >= retention_ms
+                }
+                None => !cx.topics.is_held(*topic),
+            }
         });
         let changes: Vec<_> = expired.map(|(key, _)| (*key, None)).collect();
         let is_idle = !membership.is_in_use() && idle_ms(0) >= check_interval_ms(cx.config);

@@ -328,7 +328,8 @@ impl Groups {
             .get(id)
             .into_iter()
             .flat_map(|group| group.shares.keys());
-        let deleted = keys.filter(|(topic, _)| cx.topics.with_id(*topic).is_none());
+        let deleted =
+            keys.filter(|(id, _)| cx.topics.with_id(*id).is_none() && !cx.topics.is_held(*id));
         for key in deleted.copied().collect::<Vec<_>>() {
             self.write_share_state(cx, id, key, None);
         }

@@ -18,6 +18,7 @@
 //!    14 mirror (level 6)      name 4 + n, then a change as in `mirror.rs`
 //!    15 override (level 7)    a change as in `overrides.rs`
 //!    16 mark progress         broker 4, stored marks 8 (level 3)
+//!    17 undo (level 11)       a change as in `undo.rs`
 //!   table      level 4, first epoch 4, required protection 1, count 4, each broker 4 and protection 1, sorted
 //! ```
 
@@ -29,7 +30,7 @@ use super::command::{put_configs, read_configs};
 use super::snapshot::{insert, put_broker_ids, read_broker_ids};
 use super::{
     Damage, Reader, archive, claims, mirror, operation, overrides, put_bool, put_count, put_text,
-    put_topic_id, tier,
+    put_topic_id, tier, undo,
 };
 use crate::ids::BrokerId;
 use crate::state::Features;
@@ -51,6 +52,7 @@ const REPORT_DEFAULTS: u8 = 13;
 const MIRROR: u8 = 14;
 const OVERRIDE: u8 = 15;
 const MARK_PROGRESS: u8 = 16;
+const UNDO: u8 = 17;
 
 pub(super) fn put_change(out: &mut BytesMut, change: &Change) {
     match change {
@@ -141,6 +143,10 @@ pub(super) fn put_change(out: &mut BytesMut, change: &Change) {
             put_text(out, name);
             mirror::put_change(out, change);
         }
+        Change::Undo(change) => {
+            out.put_u8(UNDO);
+            undo::put_change(out, change);
+        }
         Change::Override(change) => {
             out.put_u8(OVERRIDE);
             overrides::put_change(out, change);
@@ -198,6 +204,7 @@ pub(super) fn read_change(reader: &mut Reader<'_>, depth: usize) -> Result<Chang
             reader.text()?.to_owned(),
             Box::new(mirror::read_change(reader)?),
         ),
+        UNDO => Change::Undo(Box::new(undo::read_change(reader)?)),
         OVERRIDE => Change::Override(Box::new(overrides::read_change(reader)?)),
         _ => return Err(Damage::Content("unknown kind of change")),
     })

@@ -14,6 +14,7 @@ mod overrides;
 mod placement;
 pub mod snapshot;
 mod tier;
+mod undo;
 
 use bytes::{Buf, BufMut, BytesMut};
 use sq_storage::TopicName;
@@ -119,7 +120,7 @@ impl<'a> Reader<'a> {
     }
 
     pub(crate) fn topic_name(&mut self) -> Result<TopicName, Damage> {
-        TopicName::new(self.text()?).map_err(|_| Damage::Content("invalid topic name"))
+        TopicName::stored(self.text()?).map_err(|_| Damage::Content("invalid topic name"))
     }
 
     pub(crate) fn replicas(&mut self) -> Result<ReplicaSet, Damage> {

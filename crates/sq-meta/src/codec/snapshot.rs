@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   0  magic "SQMS"          4
-//!   4  version = 1 to 10     2
+//!   4  version = 1 to 11     2
 //!   6  zero                  2
 //!   8  revision              8
 //!  16  next producer id      8
@@ -34,6 +34,7 @@
 //!   …  reports (v8)          4   then for each, sorted by broker: broker 4, defaults as above
 //!   …  mirrors (v9)              as in `mirror.rs`
 //!   …  overrides (v10)           as in `overrides.rs`
+//!   …  undo (v11)                as in `undo.rs`
 //!   …  CRC-32 of all before  4   ends the snapshot
 //! ```
 
@@ -46,7 +47,7 @@ use super::command::{put_broker, put_configs, read_broker, read_configs};
 use super::operation::{put_member_state, put_proposal_id, read_member_state, read_proposal_id};
 use super::{
     Damage, Reader, access, archive, claims, features, lineage, mirror, overrides, placement,
-    put_bool, put_count, put_option, put_replicas, put_text, put_topic_id, tier,
+    put_bool, put_count, put_option, put_replicas, put_text, put_topic_id, tier, undo,
 };
 use crate::ids::{BrokerId, SegmentId};
 use crate::state::change::PLACEMENT_LEVEL;
@@ -55,6 +56,7 @@ use crate::state::lineage::Lineage;
 use crate::state::overrides::Overrides;
 use crate::state::placement::Placement;
 use crate::state::tier::Backups;
+use crate::state::undo::Undo;
 use crate::state::{
     AccessControl, ActiveSegment, Broker, Deleted, Features, Member, MetaState, Partition,
     SealedSegment, Segment, Topic,
@@ -71,9 +73,10 @@ const TIER_VERSION: u16 = 7;
 const EVIDENCE_VERSION: u16 = 8;
 const MIRROR_VERSION: u16 = 9;
 const OVERRIDES_VERSION: u16 = 10;
+const UNDO_VERSION: u16 = 11;
 /// The newest version that [`decode`] reads.
 #[doc(hidden)]
-pub const NEWEST_VERSION: u16 = OVERRIDES_VERSION;
+pub const NEWEST_VERSION: u16 = UNDO_VERSION;
 const CRC_LEN: usize = 4;
 
 /// The shortest encoding of a segment.
@@ -160,12 +163,17 @@ fn put_state(out: &mut BytesMut, state: &MetaState, drain: Drain<'_>) {
     if version_for(state) >= OVERRIDES_VERSION {
         overrides::put_table(out, &state.overrides, drain);
     }
+    if version_for(state) >= UNDO_VERSION {
+        undo::put_table(out, &state.undo, drain);
+    }
 }
 
 fn version_for(state: &MetaState) -> u16 {
     let has_listeners = state.members().any(|member| !member.listeners.is_empty());
     let has_defaults = !state.defaults.is_empty() || !state.reported_defaults.is_empty();
-    if state.overrides != Overrides::default() {
+    if state.undo != Undo::default() {
+        UNDO_VERSION
+    } else if state.overrides != Overrides::default() {
         OVERRIDES_VERSION
     } else if !state.mirrors.is_empty() {
         MIRROR_VERSION
@@ -317,6 +325,9 @@ pub fn decode(bytes: &[u8]) -> Result<MetaState, Damage> {
     }
     if version >= OVERRIDES_VERSION {
         state.overrides = overrides::read_table(&mut reader)?;
+    }
+    if version >= UNDO_VERSION {
+        state.undo = undo::read_table(&mut reader)?;
     }
     if version != version_for(&state) {
         return Err(Damage::Content(

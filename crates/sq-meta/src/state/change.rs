@@ -9,6 +9,7 @@ use super::mirror::MirrorChange;
 use super::operation::Operation;
 use super::overrides::OverrideChange;
 use super::tier::{Backups, TierChange};
+use super::undo::UndoChange;
 use crate::ids::{BrokerId, PartitionId, TopicId};
 
 /// The highest feature level that this build supports.
@@ -26,7 +27,11 @@ use crate::ids::{BrokerId, PartitionId, TopicId};
 /// | 8 | Share groups: their peer calls, and version 3 of the group state log's records |
 /// | 9 | The peer service of mirrors |
 /// | 10 | Batches of appends between brokers |
-pub const FEATURE_LEVEL: u32 = 10;
+/// | 11 | [`Change::Undo`] and snapshot version 11 |
+pub const FEATURE_LEVEL: u32 = 11;
+
+/// The level that the undo window needs.
+pub const UNDO_LEVEL: u32 = 11;
 /// The level from which appends reach a follower in batches.
 pub const BATCH_LEVEL: u32 = 10;
 /// The level from which mirrors use a peer service of their own.
@@ -127,6 +132,14 @@ pub enum Change {
     Mirror(String, Box<MirrorChange>),
     /// Changes dynamic settings or quotas. Needs [`OVERRIDE_LEVEL`].
     Override(Box<OverrideChange>),
+    /// Changes what the undo window holds. Needs [`UNDO_LEVEL`].
+    Undo(Box<UndoChange>),
+}
+
+impl From<UndoChange> for Operation {
+    fn from(change: UndoChange) -> Self {
+        Change::Undo(Box::new(change)).into()
+    }
 }
 
 impl From<Change> for Operation {

@@ -78,6 +78,7 @@ impl MetaState {
             Change::MarkProgress { broker, stored } => self.mark_progress(*broker, *stored),
             Change::PauseBalancing(paused) => self.pause_balancing(*paused),
             Change::Mirror(name, change) => self.change_mirror(name, change)?,
+            Change::Undo(change) => self.change_undo(change)?,
             Change::Override(change) => self.revision += u64::from(self.overrides.apply(change)),
         }
         Ok(Outcome::Done)

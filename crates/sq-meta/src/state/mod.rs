@@ -25,6 +25,7 @@ mod retention;
 mod roll;
 pub(crate) mod tier;
 mod topic;
+pub(crate) mod undo;
 mod validate;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -71,6 +72,7 @@ pub struct MetaState {
     pub(crate) lineage: lineage::Lineage,
     pub(crate) mirrors: BTreeMap<String, Arc<mirror::Mirror>>,
     pub(crate) overrides: overrides::Overrides,
+    pub(crate) undo: undo::Undo,
     /// The topics by name, derived from `topics`.
     names: BTreeMap<TopicName, TopicId>,
     /// Each broker's load, derived from `topics`.

@@ -124,7 +124,8 @@ impl Tier {
         self.objects.get(first..).unwrap_or_default()
     }
 
-    fn trim(&mut self, start: u64) {
+    /// Raises the start offset and drops the objects below it.
+    pub fn trim(&mut self, start: u64) {
         self.start = self.start.max(start);
         let kept = self.from(self.start).len();
         self.objects.drain(..self.objects.len() - kept);
@@ -172,10 +173,11 @@ impl MetaState {
         self.backups
     }
 
-    /// The offset up to which the archive or the bucket proves that a partition had records.
+    /// The offset up to which the archive, the bucket or a hold proves that a partition had records.
     #[doc(hidden)]
     pub fn archived_end(&self, id: PartitionId) -> u64 {
         let archived = self.archive(id).map_or(0, |archive| archive.end());
+        let archived = archived.max(self.hidden_end(id));
         archived.max(self.tier(id).map_or(0, |tier| tier.end()))
     }
 

@@ -233,6 +233,7 @@ impl MetaState {
         self.retire_epochs(&topic);
         self.forget_assignments(id);
         self.forget_mirrored(&topic);
+        self.undo.topics.remove(&id);
         for (chain, partition) in topic.partitions.iter().zip(0..) {
             self.loads.remove(chain);
             let id = PartitionId {
@@ -241,6 +242,7 @@ impl MetaState {
             };
             self.archives.remove(&id);
             self.tiers.remove(&id);
+            self.undo.ranges.remove(&id);
         }
         // Any broker may still have files of a segment that has left the chain.
         let deleted = Deleted {
@@ -304,7 +306,7 @@ fn segment(new: &NewSegment, predecessor: Option<SegmentId>, writer_epoch: u32) 
     }
 }
 
-fn check_configs(configs: &BTreeMap<String, String>) -> Result<(), Refusal> {
+pub(super) fn check_configs(configs: &BTreeMap<String, String>) -> Result<(), Refusal> {
     let too_long = |(name, value): &(&String, &String)| {
         name.len() > MAX_ADDRESS_LEN || value.len() > MAX_SETTING_LEN
     };

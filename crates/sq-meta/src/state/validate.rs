@@ -44,10 +44,12 @@ impl MetaState {
     /// # Errors
     /// The first that does not hold.
     pub fn validate(&self) -> Result<(), Violation> {
-        self.check_names().map_err(|broken| Violation {
-            partition: None,
-            broken,
-        })?;
+        self.check_names()
+            .and(self.check_undo())
+            .map_err(|broken| Violation {
+                partition: None,
+                broken,
+            })?;
         for topic in self.topics.values() {
             for (partition, number) in topic.partitions.iter().zip(0..) {
                 self.check_partition(partition)

@@ -30,3 +30,4 @@ mod roll;
 mod support;
 mod tier;
 mod topics;
+mod undo;

@@ -91,6 +91,19 @@ impl<F: FileSystem> DataDir<F> {
         Ok(leftovers)
     }
 
+    /// The directories of the `chosen` deleted topics that are still being removed.
+    #[doc(hidden)]
+    pub async fn deleted_dirs(&self, chosen: impl Fn(TopicId) -> bool) -> io::Result<Vec<PathBuf>> {
+        let names = self
+            .fs
+            .list_dir(&self.path)
+            .await?
+            .into_iter()
+            .map(|entry| entry.name);
+        let names = names.filter(|name| name.to_str().and_then(deleted_id).is_some_and(&chosen));
+        Ok(names.map(|name| self.path.join(name)).collect())
+    }
+
     /// Moves non-empty directories that belong to no topic into `@orphans` and returns their new paths.
     /// They may hold the only copy of some data, so they are never deleted. One that cannot be moved
     /// stays until [`quarantine_stray`](Self::quarantine_stray) needs its name.
@@ -106,7 +119,7 @@ impl<F: FileSystem> DataDir<F> {
             let name = entry
                 .name
                 .to_str()
-                .and_then(|name| TopicName::new(name).ok());
+                .and_then(|name| TopicName::stored(name).ok());
             let (Some(name), EntryKind::Directory) = (name, entry.kind) else {
                 continue;
             };
@@ -170,7 +183,7 @@ impl<F: FileSystem> DataDir<F> {
     }
 
     /// Durably moves `path`, relative to the data directory, into a new directory under `@orphans`.
-    async fn quarantine(&self, path: &Path) -> io::Result<PathBuf> {
+    pub(super) async fn quarantine(&self, path: &Path) -> io::Result<PathBuf> {
         let orphans = self.path.join(ORPHANS);
         create_dir_durably(&*self.fs, &orphans).await?;
         let taken = self.fs.list_dir(&orphans).await?;

@@ -101,7 +101,7 @@ impl EndOffsetRecord {
     fn decode(bytes: &[u8]) -> Option<Self> {
         let (content, crc) = bytes.split_last_chunk()?;
         let (offset, topic) = content.split_first_chunk()?;
-        let topic = TopicName::new(str::from_utf8(topic).ok()?).ok()?;
+        let topic = TopicName::stored(str::from_utf8(topic).ok()?).ok()?;
         let end_offset = u64::from_be_bytes(*offset);
         (crc32fast::hash(content) == u32::from_be_bytes(*crc)).then_some(Self { topic, end_offset })
     }

@@ -40,7 +40,7 @@ pub fn is_topic(entry: &DirEntry) -> bool {
         && entry
             .name
             .to_str()
-            .is_some_and(|name| TopicName::new(name).is_ok())
+            .is_some_and(|name| TopicName::stored(name).is_ok())
 }
 
 /// The number of an entry that is a partition directory, or a link named like one.

@@ -19,12 +19,14 @@
 //! | `@import-cleanup`, `@imported` | The standalone logs were imported as replicas |
 //! | `@restoring` | A restore has not finished |
 //! | `@meta` | Legacy metadata, until it is migrated |
+//! | `@held-{id}` | A deleted topic that can be brought back |
 //! | `@deleted-{id}` | A deleted topic that is being removed |
 //! | `@orphans/{n}` | A quarantined topic or partition directory |
 
 mod cleanup;
 pub mod end_offset_record;
 mod epoch;
+mod held;
 pub mod identity;
 mod import;
 pub mod layout;

@@ -72,6 +72,8 @@ impl<F: FileSystem> DataDir<F> {
     /// A directory may be that of a later topic with the name of one that `state` knows.
     async fn quarantine_reused_names(&self, state: &MetaState) -> io::Result<()> {
         let mut names: Vec<_> = state.deleted().map(|(_, d)| d.name.clone()).collect();
+        let held = state.undo().topics.values().map(|held| held.name.clone());
+        names.extend(held.filter(|name| state.topic_named(name).is_none()));
         for name in end_offset_record::topic_names(&*self.fs, &self.path).await? {
             // A deletion removes its topic's records.
             if let Some(listed) = state.topic_named(&name) {

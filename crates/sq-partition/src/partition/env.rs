@@ -1,5 +1,6 @@
 //! Resources and limits shared by the partitions of a broker.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -7,8 +8,8 @@ use sq_config::RollConfig;
 use sq_roll::internal::{ExpiryClock, expiry_clock};
 use sq_roll::{Limits, Node, RollSettings, SlackSettings};
 use sq_sim::{Clock, FileSystem};
-use sq_storage::WalConfig;
 use sq_storage::log::Executor;
+use sq_storage::{Reserve, WalConfig};
 use sq_util::log_throttle::LogThrottle;
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
@@ -47,6 +48,45 @@ impl<F: FileSystem> PartitionEnv<F> {
     #[doc(hidden)]
     pub fn expiry_clock(&self) -> &ExpiryClock {
         expiry_clock(&self.node)
+    }
+
+    /// Whether a deletion must free its space at once.
+    #[doc(hidden)]
+    pub async fn is_disk_full(&self) -> bool {
+        Disk::of(self).is_full().await
+    }
+}
+
+/// The volume of the data directory.
+#[derive(Debug)]
+pub(super) struct Disk<F> {
+    fs: Arc<F>,
+    dir: PathBuf,
+    reserve: Option<Reserve>,
+}
+
+impl<F: FileSystem> Disk<F> {
+    /// With less free space than this, or than a twentieth of a small volume, metadata commits may fail.
+    const MIN_FREE_BYTES: u64 = 16 << 20;
+
+    pub(super) fn of(env: &PartitionEnv<F>) -> Self {
+        Self {
+            fs: Arc::clone(&env.fs),
+            dir: env.wal.data_dir.clone(),
+            reserve: env.wal.reserve.clone(),
+        }
+    }
+
+    pub(super) async fn is_full(&self) -> bool {
+        let is_short = |(total, free): (u64, u64)| free < Self::MIN_FREE_BYTES.min(total / 20);
+        self.reserve.as_ref().is_some_and(Reserve::is_given_back)
+            || self
+                .fs
+                .disk_space(&self.dir)
+                .await
+                .ok()
+                .flatten()
+                .is_some_and(is_short)
     }
 }
 

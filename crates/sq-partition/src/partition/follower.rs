@@ -104,6 +104,7 @@ impl<F: FileSystem> Partition<F> {
             state: Arc::clone(&partition.state.state),
             archive: self.shared_archive(),
             followed: Some(bounds),
+            sees_held: false,
         })
     }
 }

@@ -8,7 +8,7 @@ use sq_protocol::batch::{BatchHeader, Marker};
 use sq_replication::Replicator;
 use sq_roll::RollRecord;
 use sq_sim::FileSystem;
-use sq_storage::{LogReader, Retention, WalConfig};
+use sq_storage::{LogReader, Retention, TopicName, WalConfig};
 use tokio::sync::{Notify, watch};
 
 use super::archive::{ArchiveView, PartitionArchive};
@@ -20,7 +20,7 @@ use super::state::leader_epochs::EpochEnd;
 use super::state::producers::ProducerStamp;
 use super::waiters::{Waiter, Waiters, Wakeups};
 use super::{
-    Committed, DeleteError, DeleteTo, Leadership, NewBatch, PartitionEnv, PartitionId,
+    AppendError, Committed, DeleteError, DeleteTo, Leadership, NewBatch, PartitionEnv, PartitionId,
     PartitionReader, Unavailable, WaitGuard, WriteError,
 };
 
@@ -32,9 +32,21 @@ use super::{
 pub struct Partition<F: FileSystem>(
     Backend<Arc<LocalPartition<F>>, Arc<ReplicatedPartition>>,
     Option<Arc<PartitionArchive<F>>>,
-    /// Whether its transactional producers have used up their share of the memory.
-    Arc<AtomicBool>,
+    Arc<Flags>,
 );
+
+/// What the clones of one handle share.
+#[derive(Debug, Default)]
+struct Flags {
+    /// Whether its transactional producers have used up their share of the memory.
+    is_crowded: AtomicBool,
+    /// Whether deletions go through the undo window.
+    holds: AtomicBool,
+    /// Whether the topic was renamed. The log runs on, but is closed to this handle.
+    is_retired: AtomicBool,
+    /// Set if the log was started under another name.
+    id: Option<PartitionId>,
+}
 
 #[derive(Clone, Debug)]
 enum Backend<L, R> {
@@ -113,10 +125,46 @@ impl<F: FileSystem> Partition<F> {
 
     /// The topic name and partition index.
     pub fn id(&self) -> &PartitionId {
-        match &self.0 {
+        self.2.id.as_ref().unwrap_or(match &self.0 {
             Backend::Local(p) => &p.id,
             Backend::Replicated(p) => &p.id,
-        }
+        })
+    }
+
+    /// Returns a new handle to a replicated log. Requests that have the old one find it closed.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn renamed(&self, topic: TopicName) -> Self {
+        self.2.is_retired.store(true, Relaxed);
+        self.wake_readers();
+        let id = Some(PartitionId {
+            topic,
+            ..*self.id()
+        });
+        Self(
+            self.0.clone(),
+            self.1.clone(),
+            Arc::new(Flags {
+                id,
+                ..Flags::default()
+            }),
+        )
+    }
+
+    fn check_current(&self) -> Result<(), Unavailable> {
+        (!self.2.is_retired.load(Relaxed))
+            .then_some(())
+            .ok_or(Unavailable::Closed)
+    }
+
+    /// Chooses whether deletions go through the undo window.
+    #[doc(hidden)]
+    pub fn set_holds(&self, holds: bool) {
+        self.2.holds.store(holds, Relaxed);
+    }
+
+    pub(super) fn holds(&self) -> bool {
+        self.2.holds.load(Relaxed)
     }
 
     /// Whether the log is still being opened.
@@ -133,6 +181,7 @@ impl<F: FileSystem> Partition<F> {
     }
 
     fn availability(&self) -> Result<(), Unavailable> {
+        self.check_current()?;
         match &self.0 {
             Backend::Local(p) => p.log_now().map(drop),
             Backend::Replicated(p) => p.leading().map(drop),
@@ -145,7 +194,7 @@ impl<F: FileSystem> Partition<F> {
             Backend::Local(p) => {
                 matches!(p.log_now(), Err(Unavailable::Closed))
             }
-            Backend::Replicated(p) => p.state.is_closed(),
+            Backend::Replicated(p) => p.state.is_closed() || self.check_current().is_err(),
         }
     }
 
@@ -196,6 +245,7 @@ impl<F: FileSystem> Partition<F> {
     pub async fn submit(&self, batch: NewBatch) -> Result<PendingAppend<F>, WriteError> {
         Ok(PendingAppend(match &self.0 {
             Backend::Local(p) => Backend::Local(p.submit(batch, false).await?),
+            Backend::Replicated(_) if self.is_closed() => return Err(AppendError::Closed.into()),
             Backend::Replicated(p) => Backend::Replicated(p.submit(batch).await?),
         }))
     }
@@ -241,14 +291,14 @@ impl<F: FileSystem> Partition<F> {
 
     #[doc(hidden)]
     pub fn set_crowded(&self, is_crowded: bool) {
-        self.2.store(is_crowded, Relaxed);
+        self.2.is_crowded.store(is_crowded, Relaxed);
     }
 
     /// Whether a transactional producer's batches may be written. A crowded partition
     /// makes new producers wait, because it cannot safely forget the others early.
     #[doc(hidden)]
     pub fn has_room_for(&self, producer_id: i64) -> bool {
-        !self.2.load(Relaxed)
+        !self.2.is_crowded.load(Relaxed)
             || self.with_state(|state, _| state.transactions.producers().contains_key(&producer_id))
                 == Some(true)
     }
@@ -342,13 +392,20 @@ impl<F: FileSystem> Partition<F> {
     pub fn try_readable(&self) -> Result<PartitionReader<F>, Unavailable> {
         match &self.0 {
             Backend::Local(p) => Ok(self.local_reader(&*p.log_now()?)),
-            Backend::Replicated(p) => p.leading().map(|_| PartitionReader {
+            Backend::Replicated(p) => self.availability().map(|()| PartitionReader {
                 live: LiveLog::Replicated(p.log.clone()),
                 state: Arc::clone(&p.state.state),
                 archive: self.1.clone(),
                 followed: None,
+                sees_held: false,
             }),
         }
+    }
+
+    /// Like [`try_readable`](Self::try_readable), [with what is held](PartitionReader::with_held).
+    #[doc(hidden)]
+    pub fn try_stored(&self) -> Result<PartitionReader<F>, Unavailable> {
+        self.try_readable().map(PartitionReader::with_held)
     }
 
     fn local_reader(&self, open: &OpenLog<F>) -> PartitionReader<F> {
@@ -357,6 +414,7 @@ impl<F: FileSystem> Partition<F> {
             state: Arc::clone(&open.state),
             archive: self.1.clone(),
             followed: None,
+            sees_held: false,
         }
     }
 
@@ -420,6 +478,12 @@ impl<F: FileSystem> Partition<F> {
             key: self.waiters().add(Waiter::Numbered(Arc::clone(to), number)),
             partition: self.clone(),
         }
+    }
+
+    /// Lets waiting fetches see a new start offset.
+    #[doc(hidden)]
+    pub fn wake_readers(&self) {
+        self.waiters().wake();
     }
 
     fn waiters(&self) -> &Waiters {

@@ -58,10 +58,14 @@ impl<F: FileSystem> LiveLog<F> {
         }
     }
 
-    pub(super) fn size_bytes(&self) -> u64 {
+    /// Without the segments that end by `hidden_end`.
+    pub(super) fn size_bytes(&self, hidden_end: u64) -> u64 {
         match self {
             Self::Local(log) => {
-                let sizes = log.segments().into_iter().map(|segment| segment.bytes);
+                let all = log.segments().into_iter();
+                let shown =
+                    all.filter(|segment| hidden_end == 0 || segment.end_offset > hidden_end);
+                let sizes = shown.map(|segment| segment.bytes);
                 sizes.fold(0, u64::saturating_add)
             }
             Self::Replicated(_) => 0,
@@ -98,7 +102,6 @@ impl<F: FileSystem> LiveLog<F> {
         }
     }
 
-    /// A local log searches from its start, whatever `from` is.
     pub(super) async fn find_by_timestamp(
         &self,
         from: u64,
@@ -106,7 +109,7 @@ impl<F: FileSystem> LiveLog<F> {
     ) -> Result<Option<StoredBatch>, ReadError> {
         match self {
             Self::Local(log) => {
-                let frame = log.find_by_timestamp(timestamp_ms).await?;
+                let frame = log.find_by_timestamp_from(timestamp_ms, from).await?;
                 frame.map(stored_batch).transpose()
             }
             Self::Replicated(log) => {

@@ -27,6 +27,7 @@ mod waiters;
 
 pub use append::Committed;
 pub use append::NewBatch;
+pub use deletion::{Piece, Remains};
 pub use env::{Appends, PartitionEnv, PartitionLimits};
 pub use error::WriteError;
 pub use error::{AppendError, DeleteError, ReadError, TransactionError, Unavailable};

@@ -32,6 +32,7 @@ pub struct PartitionReader<F: FileSystem> {
     pub(super) archive: Option<Arc<PartitionArchive<F>>>,
     /// Set on a broker that does not lead. It stands in for `state`, which only the leader keeps.
     pub(super) followed: Option<super::followed::Bounds>,
+    pub(super) sees_held: bool,
 }
 
 impl<F: FileSystem> Clone for PartitionReader<F> {
@@ -41,6 +42,7 @@ impl<F: FileSystem> Clone for PartitionReader<F> {
             state: Arc::clone(&self.state),
             archive: self.archive.clone(),
             followed: self.followed,
+            sees_held: self.sees_held,
         }
     }
 }
@@ -61,8 +63,21 @@ impl<F: FileSystem> PartitionReader<F> {
             matches!(self.live, LiveLog::Replicated(_)),
         );
         match &self.archive {
+            Some(archive) if self.sees_held => {
+                archive.view.stores(live_start, is_replicated).with_held()
+            }
             Some(archive) => archive.view.stores(live_start, is_replicated),
             None => PartitionView::live_only(live_start),
+        }
+    }
+
+    /// A reader that also sees what the undo window holds. It must serve no client.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_held(self) -> Self {
+        Self {
+            sees_held: true,
+            ..self
         }
     }
 
@@ -102,8 +117,9 @@ impl<F: FileSystem> PartitionReader<F> {
             return 0;
         }
         let view = self.view();
-        let archived = view.archive().segments.iter().map(|segment| segment.bytes);
-        archived.fold(self.live.size_bytes(), u64::saturating_add)
+        let archived = view.archive().from(view.start()).iter();
+        let archived = archived.map(|segment| segment.bytes);
+        archived.fold(self.live.size_bytes(view.hidden_end()), u64::saturating_add)
     }
 
     #[doc(hidden)]
@@ -172,8 +188,14 @@ impl<F: FileSystem> PartitionReader<F> {
         offset: u64,
         max_bytes: usize,
     ) -> Result<Vec<StoredBatch>, ReadError> {
-        self.with_view(Access::Read, |view| self.read_any(view, offset, max_bytes))
-            .await
+        let read = self.with_view(Access::Read, |view| self.read_any(view, offset, max_bytes));
+        let read = read.await;
+        if self.sees_held
+            && let (Err(ReadError::Damaged(_)), Some(archive)) = (&read, &self.archive)
+        {
+            *archive.blocked_at.lock() = Some(offset);
+        }
+        read
     }
 
     /// Repeats `attempt` until its outcome does not stem from a move of the records.

@@ -6,6 +6,8 @@
 //!     | tier . . . . . . . . . . . . . . . . . . . . . . . . . |
 //! ```
 //!
+//! A client's view starts after the records that the undo window holds.
+//!
 //! Records reach their new store in the metadata before they leave the old one. So if a store lacks
 //! what a view expects there, either a newer view differs, or the store is damaged.
 
@@ -29,6 +31,7 @@ static NO_TIER: LazyLock<Tier> = LazyLock::new(Tier::default);
 #[derive(Clone, Debug)]
 pub struct PartitionView {
     live_start: u64,
+    hidden_end: u64,
     archive: Option<Arc<Archive>>,
     tier: Option<Arc<Tier>>,
 }
@@ -68,6 +71,7 @@ impl PartitionView {
     pub(super) fn live_only(live_start: u64) -> Self {
         Self {
             live_start,
+            hidden_end: 0,
             archive: None,
             tier: None,
         }
@@ -88,8 +92,22 @@ impl PartitionView {
         }
         Self {
             live_start,
+            hidden_end: state.hidden_end(id),
             archive: state.archive(id).cloned(),
             tier,
+        }
+    }
+
+    /// The undo window hides the offsets below this.
+    pub(super) fn hidden_end(&self) -> u64 {
+        self.hidden_end
+    }
+
+    /// The view of everything that is stored.
+    pub(super) fn with_held(self) -> Self {
+        Self {
+            hidden_end: 0,
+            ..self
         }
     }
 
@@ -110,7 +128,7 @@ impl PartitionView {
     /// The first readable offset.
     pub fn start(&self) -> u64 {
         let on_brokers = self.archive().partition_start(self.live_start);
-        self.tier().partition_start(on_brokers)
+        self.tier().partition_start(on_brokers).max(self.hidden_end)
     }
 
     /// The first offset that a read finds on the brokers.
@@ -174,7 +192,7 @@ impl PartitionView {
             .max()
     }
 
-    /// The archive's segments, and then those of the `live` log that reach beyond them.
+    /// The archive's segments, and then those of the `live` log that reach beyond them, without hidden ones.
     pub fn segments(&self, live: Vec<LiveSegment>) -> Vec<LocalSegment<'_>> {
         let archive = self.archive();
         let archived = archive.segments.iter().map(|segment| LocalSegment {
@@ -190,7 +208,9 @@ impl PartitionView {
             is_sealed: segment.is_sealed,
             archived: None,
         });
-        archived.chain(live).collect()
+        let is_shown =
+            |s: &LocalSegment<'_>| self.hidden_end == 0 || s.offsets.end > self.hidden_end;
+        archived.chain(live).filter(is_shown).collect()
     }
 
     /// Whether records may have left the brokers' files in which `before` expects them, for

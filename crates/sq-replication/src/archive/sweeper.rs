@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use sq_meta::{BrokerId, MetaState, PartitionId, Segment, SegmentId};
+use sq_meta::{BrokerId, MetaState, PartitionId, Segment, SegmentId, TopicId};
 use sq_sim::{Clock, FileSystem};
 use sq_storage::{Scrub, WalConfig};
 
@@ -118,6 +118,11 @@ impl<F: FileSystem> Sweeper<F> {
             }
         }
         found
+    }
+
+    /// The size of the `chosen` topics' segments that `state` does not list, with one more for each.
+    pub async fn weigh_unlisted(&self, state: &MetaState, chosen: impl Fn(TopicId) -> bool) -> u64 {
+        self.store.weigh_unlisted(state, chosen).await
     }
 
     /// Closes all files.

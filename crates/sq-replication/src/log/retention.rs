@@ -59,6 +59,14 @@ impl ReplicatedLog {
         Ok(offset)
     }
 
+    /// Asks for a roll of the active segment.
+    #[doc(hidden)]
+    pub fn end_segment(&self) {
+        if let Some(chain) = self.shared.chain() {
+            self.roll(chain.active.segment.id.0);
+        }
+    }
+
     /// Only sealed segments are removed from disk.
     fn roll_if_emptied(&self) {
         let status = self.status();
@@ -84,12 +92,10 @@ impl ReplicatedLog {
         }
     }
 
-    /// Deletes whole segments that exceed the size or age limit, by the rules of a standalone log.
-    ///
-    /// # Errors
-    /// [`LogError`]; nothing is deleted while a segment's size and age are unknown.
-    pub async fn retain(&self, retention: Retention) -> Result<(), LogError> {
-        let (status, locations) = self.locate(0, usize::MAX)?;
+    /// The end of the segments that [`retain`](Self::retain) would delete if the log began at `start`.
+    #[doc(hidden)]
+    pub async fn expired_from(&self, retention: Retention, start: u64) -> Result<u64, LogError> {
+        let (_, locations) = self.locate(start, usize::MAX)?;
         let sealed_end = self.shared.chain().map_or(0, |chain| chain.active.base);
         let mut segments = Vec::new();
         for location in locations
@@ -105,9 +111,17 @@ impl ReplicatedLog {
                 is_empty: false,
             });
         }
-        let expired = retention
-            .expiry(&segments)
-            .map_or(0, |expiry| expiry.purge_to);
+        let expiry = retention.expiry(&segments);
+        Ok(expiry.map_or(0, |expiry| expiry.purge_to))
+    }
+
+    /// Deletes whole segments that exceed the size or age limit, by the rules of a standalone log.
+    ///
+    /// # Errors
+    /// [`LogError`]; nothing is deleted while a segment's size and age are unknown.
+    pub async fn retain(&self, retention: Retention) -> Result<(), LogError> {
+        let (status, _) = self.locate(0, 0)?;
+        let expired = self.expired_from(retention, 0).await?;
         let start = self.delete_before(expired).await?;
         let Some(chain) = self.shared.chain() else {
             return Ok(());

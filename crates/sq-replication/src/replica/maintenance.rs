@@ -104,6 +104,30 @@ impl<F: FileSystem> Store<F> {
         }
     }
 
+    /// The size of the `chosen` topics' replicas that `state` does not list, with one more for each.
+    pub(crate) async fn weigh_unlisted(
+        &self,
+        state: &sq_meta::MetaState,
+        chosen: impl Fn(sq_meta::TopicId) -> bool,
+    ) -> u64 {
+        let mut amount = 0;
+        for key in self
+            .keys()
+            .into_iter()
+            .filter(|key| chosen(key.partition().topic))
+        {
+            let (id, segment) = (key.partition(), SegmentId(key.id));
+            let is_listed = state
+                .partition(id)
+                .is_some_and(|chain| chain.find(segment).is_some())
+                || state.archive(id).is_some_and(|a| a.find(segment).is_some());
+            if !is_listed {
+                amount += self.size_on_disk(key).await.unwrap_or(0) + 1;
+            }
+        }
+        amount
+    }
+
     pub(super) async fn size_on_disk(&self, key: SegmentKey) -> io::Result<u64> {
         let dir = self.disk.path(&key.to_string()).join("0");
         let entries = self.disk.list(&dir).await?.into_iter();

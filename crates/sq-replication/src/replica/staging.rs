@@ -249,10 +249,16 @@ impl<F: FileSystem> Staging<F> {
 
     /// Rewrites the log if most of it is obsolete, and writes a sync marker.
     pub(super) async fn maintain(&self, disk: &Disk<F>) -> Result<(), ReplicaError> {
+        self.clean_up(disk, false).await
+    }
+
+    /// With `erases`, no obsolete entry stays on the disk.
+    pub(super) async fn clean_up(&self, disk: &Disk<F>, erases: bool) -> Result<(), ReplicaError> {
         let removal = {
             let writer = &mut *self.writer.lock().await;
             let most_bytes = match self.memory_bytes() {
                 0 => 0,
+                _ if erases => 0,
                 _ if disk.is_full() => u64::MAX,
                 live => 4 * live + COMPACTION_SLACK_BYTES,
             };

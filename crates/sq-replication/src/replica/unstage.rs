@@ -60,6 +60,11 @@ impl<F: FileSystem> Store<F> {
         futures_util::future::join(unstaging, maintaining).await;
     }
 
+    /// Removes the entries of deleted replicas from the staging log.
+    pub(crate) async fn erase_staged(&self) -> Result<(), ReplicaError> {
+        Box::pin(self.staging.clean_up(&self.disk, true)).await
+    }
+
     /// Unstages the replicas that are staged now, until `concurrency` is zero or the disk is full.
     pub(super) async fn unstage(
         self: &Arc<Self>,

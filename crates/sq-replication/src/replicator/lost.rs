@@ -67,7 +67,8 @@ pub(super) async fn log_lost_segments(context: Arc<Context>) {
 
 fn log(state: &MetaState) {
     let is_lost = |segment: &Segment| segment.replicas.iter().all(|id| state.is_removed(id));
-    let chains = state.topics().flat_map(|topic| {
+    let topics = state.topics().filter(|topic| !topic.name.is_held());
+    let chains = topics.flat_map(|topic| {
         let indexed = (0..).zip(&topic.partitions);
         indexed.map(move |(partition, chain)| (topic, partition, chain))
     });

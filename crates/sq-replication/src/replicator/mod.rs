@@ -3,6 +3,7 @@
 mod balance;
 mod controller;
 mod garbage;
+mod held;
 mod lost;
 mod registry;
 mod repair;

@@ -10,6 +10,7 @@ use sq_protocol::backup::{Backup, TakeOver, TakeOverCheck, Uploads};
 use sq_protocol::cluster_admin::AdminCommand;
 use sq_protocol::damage::{DamageCommand, DamageReport, SkipDamage};
 use sq_protocol::restore::{PointFilter, Progress, RestoreCommand, TopicRestore};
+use sq_protocol::undo::{UndoCommand, UndoRequest, Undone};
 use sq_sim::Clock;
 
 use super::brokers::{BACKOFF, Brokers};
@@ -33,6 +34,8 @@ pub(super) enum Command {
     AcceptDataLoss,
     /// Brings a deleted topic back from the newest manifest that has it.
     Restore(TopicPartition),
+    /// Brings back a deleted topic, or else its deleted records.
+    Undo(TopicPartition),
     /// The brokers may refuse it.
     Admin(AdminCommand),
 }
@@ -47,6 +50,19 @@ impl Command {
                     .retry(async |c| c.alter_topic(*topic, key, value).await)
                     .await
             }
+            // Kafka's request is refused for a compacted topic.
+            Self::Trim(TABLE, offset) => {
+                let command = AdminCommand::Damage(DamageCommand::Trim {
+                    topic: TABLE.topic.to_owned(),
+                    partition: TABLE.index,
+                    offset: offset.cast_unsigned(),
+                });
+                brokers
+                    .retry(async |c| c.admin(&command).await?.result::<u64>())
+                    .await
+                    .map(drop)
+            }
+            Self::Undo(topic) => undo(brokers, topic.topic).await,
             Self::Trim(partition, offset) => {
                 brokers
                     .retry(async |c| c.delete_records(*partition, *offset).await)
@@ -184,6 +200,22 @@ async fn restore(brokers: &mut Brokers, topic: &str) -> Result<()> {
         }
     });
     restored.await
+}
+
+/// Does what `sq topic undo --yes` does. A repeat finds nothing to undo.
+async fn undo(brokers: &mut Brokers, topic: &str) -> Result<()> {
+    let command = AdminCommand::Undo(UndoCommand::Restore(UndoRequest {
+        topic: topic.to_owned(),
+        ..UndoRequest::default()
+    }));
+    let undone =
+        brokers.retry(
+            async |client| match client.admin(&command).await?.result::<Undone>() {
+                Err(error) if error.to_string().starts_with("nothing of") => Ok(()),
+                outcome => outcome.map(drop),
+            },
+        );
+    undone.await
 }
 
 /// Does what `sq topic skip-damage --yes --drop-in-doubt` does, and returns the dropped offsets.

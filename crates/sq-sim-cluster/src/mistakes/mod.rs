@@ -18,6 +18,7 @@ mod operator;
 mod queue;
 pub(crate) mod rollouts;
 mod settings;
+mod undo;
 
 use anyhow::{Context, Result};
 use rand::RngExt;
@@ -39,7 +40,7 @@ type Mistake = (&'static str, Tiered, fn(&mut Operator) -> Result<()>);
 /// their meaning.
 const MISTAKES: [Mistake; 16] = [
     ("an unusable bucket", Tiered::Always, bucket::deny),
-    ("a damaged marker", Tiered::Sometimes, disk::flip_in_marker),
+    ("wrong deletions", Tiered::Sometimes, undo::delete_and_undo),
     ("old metadata", Tiered::Sometimes, disk::cut_metadata),
     ("an emptied bucket", Tiered::Always, bucket::empty),
     ("another bucket", Tiered::Always, bucket::replace),
@@ -75,6 +76,9 @@ const SHAPES: [Shape; 4] = [
     Shape::SoleMember,
 ];
 
+/// The undo window: none, one that ends during a scenario, and one that outlasts it.
+pub(crate) const WINDOWS: [&str; 3] = ["0", "2000", "86400000"];
+
 /// Returns the number of records.
 pub(crate) fn run(seed: u64) -> Result<usize> {
     let index = usize::try_from(seed)?;
@@ -82,6 +86,10 @@ pub(crate) fn run(seed: u64) -> Result<usize> {
     let shape = SHAPES.get(index / MISTAKES.len() % SHAPES.len());
     let shape = *shape.context("no shape")?;
     let mut operator = Operator::new(seed, shape, *tiered == Tiered::Always)?;
+    let window = WINDOWS.get(index / MISTAKES.len() % WINDOWS.len());
+    operator
+        .settings
+        .insert(undo::WINDOW, window.context("no window")?);
     tracing::info!("the mistake is {name}, on a {shape:?}");
     mistake(&mut operator).with_context(|| format!("{shape:?} with {name}"))?;
     verify(&mut operator).with_context(|| format!("{shape:?} after {name}"))?;

@@ -151,6 +151,21 @@ async fn retire(service: &Arc<Service>) -> io::Result<()> {
     Ok(())
 }
 
+/// Retires a healthy journal, whose files keep freed entries. The next load creates another.
+pub(super) async fn erase(service: Arc<Service>) -> io::Result<()> {
+    let _checkpointing = service.checkpointing.lock().await;
+    match service.phase() {
+        Phase::Unused => return Ok(()),
+        Phase::Closed => return Err(closed()),
+        Phase::Open | Phase::Degraded => service.set_phase(Phase::Degraded),
+    }
+    let retired = retire(&service).await;
+    if retired.is_err() {
+        service.demand.notify_one();
+    }
+    retired
+}
+
 pub(super) async fn close(service: Arc<Service>) -> io::Result<()> {
     let was_degraded = service.phase() == Phase::Degraded;
     service.set_phase(Phase::Closed);

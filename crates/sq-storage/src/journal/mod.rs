@@ -132,6 +132,12 @@ impl RunningJournal {
         self.0.run(checkpoint::once(Arc::clone(&self.0))).await
     }
 
+    /// Syncs all segment files, and deletes every copy of the appends so far.
+    #[doc(hidden)]
+    pub async fn erase(&self) -> io::Result<()> {
+        self.0.run(checkpoint::erase(Arc::clone(&self.0))).await
+    }
+
     /// Syncs all segment files and deletes the journal. Later writes go directly to their files.
     ///
     /// # Errors

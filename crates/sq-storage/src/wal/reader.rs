@@ -291,7 +291,17 @@ impl<F: FileSystem> LogReader<F> {
         &self,
         timestamp_ms: i64,
     ) -> Result<Option<StoredFrame>, ReadError> {
-        let attempt = || self.find_by_timestamp_once(timestamp_ms, 0);
+        self.find_by_timestamp_from(timestamp_ms, 0).await
+    }
+
+    /// Like [`find_by_timestamp`](Self::find_by_timestamp), among the frames that end after `from`.
+    #[doc(hidden)]
+    pub async fn find_by_timestamp_from(
+        &self,
+        timestamp_ms: i64,
+        from: u64,
+    ) -> Result<Option<StoredFrame>, ReadError> {
+        let attempt = || self.find_by_timestamp_once(timestamp_ms, from);
         self.undisturbed(attempt, |found| self.is_found(found))
             .await
     }
@@ -304,7 +314,7 @@ impl<F: FileSystem> LogReader<F> {
         let offsets = self.start_offset().max(from)..self.end_offset();
         for segment in self.state.segments().iter() {
             let is_before = |times: SegmentTimes| times.max_timestamp_ms < timestamp_ms;
-            if segment.times().is_some_and(is_before) {
+            if segment.times().is_some_and(is_before) || segment.extent().end_offset < from {
                 continue;
             }
             let found = self.find_in(segment, timestamp_ms, &offsets).await;

@@ -75,7 +75,12 @@ impl Cluster {
         command: RestoreCommand,
     ) -> Result<T, String> {
         let request = ClusterAdminRequest::of(&AdminCommand::Restore(command));
-        let response = cluster_admin::handle(&self.brokers[&self.controller_id()], &request).await;
+        let response = cluster_admin::handle(
+            &self.brokers[&self.controller_id()],
+            &sq_security::Principal::anonymous(),
+            &request,
+        )
+        .await;
         response.result().map_err(|error| error.to_string())
     }
 

@@ -43,7 +43,12 @@ impl Cluster {
     /// The reason why a broker is not ready, or nothing.
     async fn unready(&self, id: u32) -> String {
         let request = ClusterAdminRequest::of(&AdminCommand::Readiness);
-        let response = cluster_admin::handle(&self.brokers[&id], &request).await;
+        let response = cluster_admin::handle(
+            &self.brokers[&id],
+            &sq_security::Principal::anonymous(),
+            &request,
+        )
+        .await;
         let readiness: Readiness = response.result().unwrap();
         assert_eq!(readiness.ready, readiness.reason.is_empty());
         readiness.reason

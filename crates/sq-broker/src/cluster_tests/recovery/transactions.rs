@@ -126,7 +126,12 @@ impl Cluster {
                 drops_in_doubt,
             })));
         loop {
-            let response = cluster_admin::handle(&self.brokers[&1], &request).await;
+            let response = cluster_admin::handle(
+                &self.brokers[&1],
+                &sq_security::Principal::anonymous(),
+                &request,
+            )
+            .await;
             let report: DamageReport = response.result().unwrap();
             if report.is_done {
                 return report;

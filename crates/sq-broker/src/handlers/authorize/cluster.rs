@@ -9,6 +9,7 @@ use sq_protocol::cluster_admin::{
     AdminCommand, ClusterAdminRequest, ClusterAdminResponse, ClusterStatus,
 };
 use sq_protocol::table::AnyResponse;
+use sq_protocol::undo::{Held, UndoCommand};
 use sq_security::Operation::{Alter, AlterConfigs, Describe, DescribeConfigs};
 use sq_security::Resource::{Cluster, Topic};
 
@@ -115,6 +116,14 @@ pub(super) fn admin(auth: Authorizer, request: &ClusterAdminRequest) -> Verdict 
                 }
             });
         }
+        Ok(AdminCommand::Undo(UndoCommand::List { .. })) => {
+            return filter!(AnyResponse::ClusterAdmin, |response| {
+                if let Ok(mut all) = response.result::<Vec<Held>>() {
+                    all.retain(|held| auth.allows(Describe, Topic(&held.topic)));
+                    *response = ClusterAdminResponse::of(&Ok::<_, ()>(all));
+                }
+            });
+        }
         Ok(
             AdminCommand::Status
             | AdminCommand::PeerAddress
@@ -136,6 +145,7 @@ pub(super) fn admin(auth: Authorizer, request: &ClusterAdminRequest) -> Verdict 
             | AdminCommand::Restore(_)
             | AdminCommand::Damage(_)
             | AdminCommand::Mirror(_)
+            | AdminCommand::Undo(_)
             | AdminCommand::Recover { .. },
         )
         | Err(_) => auth.check(Alter, Cluster),

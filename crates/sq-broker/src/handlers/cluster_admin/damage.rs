@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use anyhow::{Context, Result, bail};
 use async_trait::async_trait;
+use sq_meta::internal::Cause;
 use sq_partition::{DeleteTo, Partition, Unavailable};
 use sq_protocol::cluster_admin::ClusterAdminResponse;
 use sq_protocol::damage::{DamageCommand, NOT_LEADER};
@@ -48,7 +49,9 @@ pub(super) async fn execute<F: FileSystem>(
         } => {
             let (topic, partition) = find_led(this, &topic, partition)?;
             topic.check_writable().map_err(anyhow::Error::msg)?;
-            let start = partition.delete_records(DeleteTo::Offset(offset)).await?;
+            let start = partition
+                .hide_records(DeleteTo::Offset(offset), Cause::Request)
+                .await?;
             tracing::info!(id = %partition.id(), start, "trimmed a partition");
             Ok(success(start))
         }

@@ -5,6 +5,7 @@ mod recovery;
 mod restore;
 mod segments;
 mod status;
+mod undo;
 
 use anyhow::{Context, ensure};
 use serde::Serialize;
@@ -13,7 +14,7 @@ use sq_meta::{BrokerId, MemberState, Operation};
 use sq_protocol::cluster_admin::{
     AdminCommand, ClusterAdminRequest, ClusterAdminResponse, Readiness,
 };
-use sq_security::{Resource, Session};
+use sq_security::{Principal, Resource, Session};
 use sq_sim::FileSystem;
 
 use crate::broker::{Broker, Waiting};
@@ -34,9 +35,10 @@ const MAX_COMMAND_BYTES: usize = 64 << 10;
 
 pub(crate) async fn handle<F: FileSystem>(
     broker: &Broker<F>,
+    by: &Principal,
     request: &ClusterAdminRequest,
 ) -> ClusterAdminResponse {
-    let response = execute(broker, request).await;
+    let response = execute(broker, by, request).await;
     response.unwrap_or_else(|error| ClusterAdminResponse::of(&Err::<(), _>(error.to_string())))
 }
 
@@ -77,6 +79,7 @@ pub(super) fn parse(request: &ClusterAdminRequest) -> anyhow::Result<AdminComman
 
 async fn execute<F: FileSystem>(
     this: &Broker<F>,
+    by: &Principal,
     request: &ClusterAdminRequest,
 ) -> anyhow::Result<ClusterAdminResponse> {
     let cluster = || this.cluster().context(STANDALONE);
@@ -128,6 +131,7 @@ async fn execute<F: FileSystem>(
         }
         AdminCommand::Restore(command) => return Box::pin(restore::execute(this, command)).await,
         AdminCommand::Damage(command) => return Box::pin(damage::execute(this, command)).await,
+        AdminCommand::Undo(command) => return Box::pin(undo::execute(this, by, command)).await,
         AdminCommand::Mirror(command) => {
             let executed = Box::pin(this.mirrors.execute(command)).await;
             return executed.map_err(|error| anyhow::anyhow!("{error:#}"));
@@ -196,7 +200,7 @@ async fn check_drain<F: FileSystem>(this: &Broker<F>, broker: BrokerId) -> anyho
     if others.is_empty() || !is_active(broker) {
         return Ok(());
     }
-    let mut blocking = topics.all().filter_map(|topic| {
+    let mut blocking = topics.in_use().filter_map(|topic| {
         // State logs and default factors shrink with the number of active brokers.
         let shrunk = topic.replicas.wanted.min(others.len());
         let factor = topic.overrides.replicas().wanted.max(shrunk);

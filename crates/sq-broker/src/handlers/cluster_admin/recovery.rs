@@ -22,7 +22,7 @@ pub(super) async fn list<F: FileSystem>(
     let liveness = replicator.cluster().liveness().borrow().clone();
     anyhow::ensure!(liveness.in_session, "the broker cannot reach a controller");
     let mut checks = Vec::new();
-    for topic in this.meta.state().topics() {
+    for topic in this.meta.state().topics().filter(|t| !t.name.is_held()) {
         for (partition, chain) in (0..).zip(&topic.partitions) {
             if !chain.elected || !liveness.alive.contains(&chain.leader) {
                 let (name, topic) = (topic.name.to_string(), topic.id);

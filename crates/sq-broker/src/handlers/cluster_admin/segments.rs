@@ -37,7 +37,9 @@ pub(super) fn segments(
                 partition,
                 leader: chain.elected.then_some(chain.leader.0),
                 epoch: chain.epoch,
-                log_start_offset: state.start_offset(id, chain.log_start),
+                log_start_offset: state
+                    .start_offset(id, chain.log_start)
+                    .max(state.hidden_end(id)),
                 segments: describe_chain(state, id, chain, 0..usize::MAX),
             }
         })

@@ -29,6 +29,13 @@ impl<F: FileSystem> View<'_, F> {
         Some(setting_rows(all))
     }
 
+    /// What `sq topic undo` lists.
+    pub(super) fn undo(&mut self) -> Value {
+        let mut all = crate::undo::list(&self.inspector.broker.topics, None);
+        all.retain(|held| self.matches(&held.topic) && self.viewer.sees_topic(&held.topic));
+        json!(self.page(all))
+    }
+
     /// The traffic of a topic or of the cluster, summed over brokers.
     pub(super) async fn throughput(&mut self, topic: Option<String>) -> Value {
         let query = Query::Throughput(topic);

@@ -194,7 +194,7 @@ fn summarize(ids: (String, String), chosen: &Chosen, planned: &[Planned]) -> Res
         manifest_time_ms: chosen.manifest.time_ms,
         topics: planned
             .iter()
-            .filter(|topic| !is_internal(&topic.source))
+            .filter(|topic| !is_internal(&topic.source) && !topic.source.name.is_held())
             .count(),
         objects: planned.iter().map(Planned::objects).sum(),
         bytes: planned

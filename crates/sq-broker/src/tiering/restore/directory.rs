@@ -175,6 +175,7 @@ impl<F: FileSystem> Writer<'_, F> {
                     })
                 }));
             }
+            operations.extend(topic.holds(self.old).into_iter().map(Operation::from));
         }
         operations
     }

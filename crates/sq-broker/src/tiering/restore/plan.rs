@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use sq_config::REPLICATION_FACTOR;
-use sq_meta::internal::Tier;
+use sq_meta::internal::{Tier, UndoChange};
 use sq_meta::{MetaState, Partition, PartitionId, Topic, TopicId};
 use sq_partition::metadata::MAX_FACTOR_KEY;
 use sq_protocol::restore::PartitionOffsets;
@@ -16,7 +16,7 @@ use crate::topics::INTERNAL_KEY;
 /// The offsets that a partition has after a restore.
 pub(crate) fn offsets(state: &MetaState, id: PartitionId, chain: &Partition) -> Range<u64> {
     if let Some(tier) = state.tier(id).filter(|tier| !tier.objects.is_empty()) {
-        return tier.start..tier.end();
+        return state.hidden_end(id).clamp(tier.start, tier.end())..tier.end();
     }
     let end = state
         .archived_end(id)
@@ -46,11 +46,13 @@ impl Planned {
                 .map(|tier| Tier::clone(tier))
                 .unwrap_or_default();
             // The group offsets are written to a new log.
-            tier.start = if is_internal(source) {
-                0
-            } else {
-                offsets(state, id, chain).start
-            };
+            if is_internal(source) {
+                tier.start = 0;
+            } else if tier.objects.is_empty() {
+                tier.start = offsets(state, id, chain).start;
+            } else if let Some(hidden) = state.undo().ranges.get(&id) {
+                tier.trim(hidden.released.min(tier.end()));
+            }
             tier
         });
         Self {
@@ -60,7 +62,47 @@ impl Planned {
         }
     }
 
-    /// The clients' topics and the group offsets. Transactions are not restored.
+    /// Like [`new`](Self::new), without the records that the undo window holds.
+    pub(super) fn visible(state: &MetaState, source: &Arc<Topic>) -> Self {
+        let mut planned = Self::new(state, source);
+        for (tier, partition) in planned.tiers.iter_mut().zip(0..) {
+            let topic = source.id;
+            tier.trim(
+                state
+                    .hidden_end(PartitionId { topic, partition })
+                    .min(tier.end()),
+            );
+        }
+        planned
+    }
+
+    /// What keeps the held records, or the held topic, hidden after the restore of a cluster. Their
+    /// windows start again.
+    pub(super) fn holds(&self, state: &MetaState) -> Vec<UndoChange> {
+        let mut changes = Vec::new();
+        for (id, tier) in self.partitions() {
+            let Some(hidden) = state.undo().ranges.get(&id) else {
+                continue;
+            };
+            let released = hidden.released.clamp(tier.start, tier.end());
+            let holds = hidden.within(&(released..tier.end())).into_iter();
+            changes.extend(holds.map(|hold| UndoChange::Hide(id, released, hold)));
+        }
+        changes.extend(
+            state
+                .undo()
+                .topics
+                .get(&self.id)
+                .map(|held| UndoChange::HoldTopic {
+                    topic: self.id,
+                    name: held.name.clone(),
+                    time_ms: held.time_ms,
+                }),
+        );
+        changes
+    }
+
+    /// The clients' topics, held ones too, and the group offsets. Transactions are not restored.
     pub(super) fn all(state: &MetaState) -> Vec<Self> {
         let is_restored = |topic: &&Arc<Topic>| {
             let kind = topic.configs.get(INTERNAL_KEY);

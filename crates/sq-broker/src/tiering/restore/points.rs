@@ -193,8 +193,8 @@ pub(super) fn topics<'a>(
     state
         .topics()
         .filter(move |topic| wanted.is_none_or(|name| topic.name.as_str() == name))
-        .filter(|topic| !is_internal(topic))
-        .map(move |topic| Planned::new(state, topic))
+        .filter(|topic| !is_internal(topic) && !topic.name.is_held())
+        .map(move |topic| Planned::visible(state, topic))
 }
 
 fn point(number: u64, time_ms: u64, manifest: Option<Manifest>, filter: &PointFilter) -> Point {

@@ -25,6 +25,7 @@ use sq_sim::{Clock, FileSystem};
 use tokio::sync::{Mutex, watch};
 
 use super::entries::read_error;
+use super::env::Disk;
 use super::view::PartitionView;
 use super::{PartitionEnv, PartitionId, ReadError, StoredBatch};
 use crate::metadata::Metadata;
@@ -54,8 +55,16 @@ impl ArchiveView {
         self.states.borrow().archive(self.id).cloned()
     }
 
+    /// The first stored offset.
     pub(super) fn start_offset(&self, live_start: u64) -> u64 {
         self.states.borrow().start_offset(self.id, live_start)
+    }
+
+    /// The first offset that clients may read.
+    pub(super) fn visible_start(&self, live_start: u64) -> u64 {
+        let state = self.states.borrow();
+        let stored = (live_start > 0).then(|| state.start_offset(self.id, live_start));
+        stored.unwrap_or(0).max(state.hidden_end(self.id))
     }
 
     pub(super) fn stores(&self, live_start: u64, is_replicated: bool) -> PartitionView {
@@ -72,6 +81,13 @@ impl ArchiveView {
             .borrow()
             .partition(self.id)
             .map_or(0, |chain| chain.epoch)
+    }
+
+    /// Whether the topic is held, and the metadata lacks this partition's contents.
+    pub fn is_unmeasured(&self) -> bool {
+        let state = self.states.borrow();
+        let held = state.undo().topics.get(&self.id.topic);
+        held.is_some_and(|held| !held.contents.contains_key(&self.id.partition))
     }
 
     /// Whether a job has begun and can still commit.
@@ -93,6 +109,9 @@ pub struct PartitionArchive<F: FileSystem> {
     pub writing: Mutex<()>,
     hints: parking_lot::Mutex<repair::Hints>,
     timer: Arc<dyn Clock>,
+    pub(super) disk: Disk<F>,
+    /// The offset at which compaction or an upload last found damage.
+    pub blocked_at: parking_lot::Mutex<Option<u64>>,
 }
 
 impl<F: FileSystem> PartitionArchive<F> {
@@ -105,6 +124,8 @@ impl<F: FileSystem> PartitionArchive<F> {
             writing: Mutex::default(),
             hints: parking_lot::Mutex::default(),
             timer: Arc::clone(&env.clock),
+            disk: Disk::of(env),
+            blocked_at: None.into(),
         }))
     }
 

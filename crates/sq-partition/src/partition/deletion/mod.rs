@@ -1,5 +1,7 @@
 //! Deletion and retention across the tier, the archive and the live log.
 
+mod erase;
+mod hide;
 mod slow_clock;
 mod tier;
 
@@ -14,6 +16,9 @@ use sq_storage::Retention;
 use sq_storage::wal::retention::{Candidate, MAX_TIMESTAMP_AHEAD_MS};
 use tokio::sync::MutexGuard;
 
+pub use erase::Remains;
+pub use hide::Piece;
+
 use super::archive::PartitionArchive;
 use super::view::{LocalSegment, PartitionView};
 use super::{DeleteError, DeleteTo, Partition, PartitionReader, ReadError, StoredBatch};
@@ -24,9 +29,16 @@ const SCAN_BYTES: usize = 64 << 20;
 impl StoredBatch {
     /// The time from which retention counts the batch's age.
     pub(crate) fn retention_time_ms(&self) -> u64 {
-        if let Some(corrected_ms) = self.archived.and_then(|known| known.corrected_ms) {
-            return corrected_ms;
-        }
+        let corrected_ms = self.archived.and_then(|known| known.corrected_ms);
+        corrected_ms.unwrap_or_else(|| self.stamped_ms())
+    }
+
+    /// Like [`retention_time_ms`](Self::retention_time_ms), for a clock that shows `now_ms`.
+    fn retention_time_at(&self, now_ms: u64) -> u64 {
+        slow_clock::choose(self.stamped_ms(), self.retention_time_ms(), now_ms)
+    }
+
+    fn stamped_ms(&self) -> u64 {
         let latest_ms = self.append_time_ms.saturating_add(MAX_TIMESTAMP_AHEAD_MS);
         let timestamp = u64::try_from(self.max_timestamp_ms).ok();
         timestamp
@@ -95,7 +107,7 @@ impl<F: FileSystem> Partition<F> {
             retention = Retention::default();
         }
         if archive.view.current().is_some() {
-            if let Ok(reader) = self.try_readable()
+            if let Ok(reader) = self.try_stored()
                 && retention != Retention::default()
                 && let Err(error) = Box::pin(archive.retain(&reader, retention)).await
             {
@@ -133,7 +145,7 @@ impl<F: FileSystem> Partition<F> {
         segment: Option<NewSegment>,
     ) -> anyhow::Result<()> {
         let _guard = self.exclude_deletions(archive).await;
-        let start = self.try_readable()?.local_start_offset();
+        let start = self.try_stored()?.local_start_offset();
         // After a power loss the log must still hold what the job reads.
         self.sync().await?;
         Ok(archive
@@ -200,12 +212,13 @@ impl<F: FileSystem> PartitionArchive<F> {
         };
         let all: Vec<_> = view.segments(live).into_iter().map(candidate).collect();
         let expiry = retention.expiry(&all);
-        let mut start = expiry.map_or(view.archive().start, |expiry| expiry.purge_to);
+        let start = expiry.map_or(view.archive().start, |expiry| expiry.purge_to);
+        let mut start = start.max(view.hidden_end());
         // A merged segment may span any time, so its batches expire one by one.
         let scanned = match retention.max_age {
             Some(max_age) => {
-                skip_expired(reader, &mut start, view.archive().end(), |ms| {
-                    age(ms) > max_age
+                skip_expired(reader, &mut start, view.archive().end(), |batch| {
+                    age(batch.retention_time_at(now_ms)) > max_age
                 })
                 .await
             }
@@ -219,7 +232,7 @@ async fn skip_expired<F: FileSystem>(
     reader: &PartitionReader<F>,
     start: &mut u64,
     end: u64,
-    is_expired: impl Fn(u64) -> bool,
+    is_expired: impl Fn(&StoredBatch) -> bool,
 ) -> Result<(), ReadError> {
     let (mut next, mut scanned) = (*start, 0);
     while next < end && scanned < SCAN_BYTES {
@@ -230,7 +243,7 @@ async fn skip_expired<F: FileSystem>(
             if batch.is_empty() {
                 continue;
             }
-            if !is_expired(batch.retention_time_ms()) {
+            if !is_expired(batch) {
                 return Ok(());
             }
             *start = batch.end_offset;

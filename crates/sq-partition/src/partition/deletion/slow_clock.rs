@@ -35,6 +35,16 @@ impl LastAppend {
     }
 }
 
+/// The time from which a clock that shows `now_ms` counts a batch's age. A clock that was set back
+/// for good stays nearer to the times that it stamped than to their correction, and agrees with those.
+pub(super) fn choose(stamped_ms: u64, corrected_ms: u64, now_ms: u64) -> u64 {
+    if now_ms < stamped_ms.midpoint(corrected_ms) {
+        stamped_ms
+    } else {
+        corrected_ms
+    }
+}
+
 impl<F: FileSystem> Partition<F> {
     /// Annotates `batches`, which come from one segment of a topic with this `segment.ms`.
     #[doc(hidden)]
@@ -93,6 +103,14 @@ mod tests {
         };
         let corrected_ms = last.correct(append * HOUR, timestamp * HOUR, 10 * HOUR);
         corrected_ms.map(|ms| ms / HOUR)
+    }
+
+    #[test]
+    fn a_correction_counts_only_once_the_clock_has_caught_up() {
+        assert_eq!(
+            [1_100, 8_900, 9_100].map(|now_ms| choose(1_000, 9_000, now_ms)),
+            [1_000, 9_000, 9_000]
+        );
     }
 
     #[test]

@@ -16,7 +16,7 @@ use crate::partition::archive::PartitionArchive;
 use crate::partition::live::LiveLog;
 use crate::partition::outdated::stale;
 use crate::partition::view::{LocalSegment, PartitionView};
-use crate::partition::{DeleteTo, Partition};
+use crate::partition::{DeleteTo, Partition, PartitionReader, ReadError};
 
 /// Offsets that local retention would delete from the brokers, and the objects that hold them.
 pub struct Eviction {
@@ -51,7 +51,7 @@ impl<F: FileSystem> Partition<F> {
         object: TierObject,
     ) -> anyhow::Result<()> {
         let _guard = self.exclude_deletions(archive).await;
-        let start = self.try_readable()?.start_offset();
+        let start = self.try_stored()?.start_offset();
         Ok(archive
             .change_tier(epoch, TierChange::Commit { object, start })
             .await?)
@@ -64,7 +64,7 @@ impl<F: FileSystem> Partition<F> {
         retention: Retention,
         tiering: Tiering,
     ) -> anyhow::Result<()> {
-        let (Ok(reader), true) = (self.try_readable(), archive.view.tier().is_some()) else {
+        let (Ok(reader), true) = (self.try_stored(), archive.view.tier().is_some()) else {
             return Ok(());
         };
         if tiering == (Tiering::Off { deletes: true }) {
@@ -72,26 +72,7 @@ impl<F: FileSystem> Partition<F> {
                 .change_tier(archive.view.epoch(), TierChange::Clear)
                 .await?);
         }
-        let live = match retention.max_bytes {
-            Some(_) => reader.live_segments().await?,
-            None => Vec::new(),
-        };
-        let view = reader.view();
-        // Objects that follow compaction may be out of date, and span any time.
-        let is_archived =
-            !view.archive().segments.is_empty() && view.local_start() <= view.tier().start;
-        let (start, scanned) = if is_archived {
-            archive.expire(&view, live, &reader, retention).await
-        } else {
-            let copies = Copies {
-                tier: view.tier(),
-                local: &view.segments(live),
-                now_ms: archive.clock.earliest_ms(),
-            };
-            (copies.start(retention), Ok(()))
-        };
-        let start = start.min(view.tier().end());
-        drop(view);
+        let (start, scanned) = archive.expire_tiered(&reader, retention).await?;
         archive.trim_tier(start).await?;
         self.delete_local(archive, start).await?;
         Ok(scanned?)
@@ -105,7 +86,7 @@ impl<F: FileSystem> Partition<F> {
         retention: Retention,
         max_bytes: u64,
     ) -> anyhow::Result<Option<Eviction>> {
-        let reader = self.try_readable()?;
+        let reader = self.try_stored()?;
         let (live, view) = (reader.live_segments().await?, reader.view());
         let (local, start) = (view.segments(live), view.local_start());
         let copies = Copies {
@@ -146,7 +127,7 @@ impl<F: FileSystem> Partition<F> {
         eviction: &Eviction,
     ) -> anyhow::Result<bool> {
         let _guard = archive.deleting.lock().await;
-        let (view, offsets) = (self.try_readable()?.view(), &eviction.offsets);
+        let (view, offsets) = (self.try_stored()?.view(), &eviction.offsets);
         // A download for compaction may have put earlier offsets back on the brokers.
         let is_unchanged = holding(&view, offsets).as_ref() == Some(&eviction.objects)
             && view.local_start() == offsets.start;
@@ -158,7 +139,7 @@ impl<F: FileSystem> Partition<F> {
     }
 
     async fn delete_local(&self, archive: &PartitionArchive<F>, start: u64) -> anyhow::Result<()> {
-        let (reader, epoch) = (self.try_readable()?, archive.view.epoch());
+        let (reader, epoch) = (self.try_stored()?, archive.view.epoch());
         let current = archive.view.current().unwrap_or_default();
         if start > current.partition_start(reader.live_start_offset()) {
             archive.trim(start).await?;
@@ -177,7 +158,7 @@ impl<F: FileSystem> Partition<F> {
     /// Unlike the stored times, it is right even if the clock was wrong at the append.
     #[doc(hidden)]
     pub async fn newest_live_ms(&self, offset: u64, clock: &dyn Clock) -> Option<u64> {
-        let (reader, steady) = (self.try_readable().ok()?, &self.archive()?.clock);
+        let (reader, steady) = (self.try_stored().ok()?, &self.archive()?.clock);
         let age = match &reader.live {
             LiveLog::Replicated(log) => Box::pin(log.age_at(offset)).await?,
             LiveLog::Local(log) => {
@@ -202,6 +183,33 @@ fn millis(duration: Duration) -> u64 {
 }
 
 impl<F: FileSystem> PartitionArchive<F> {
+    /// The start offset after `retention`, and whether the scan for a later one failed.
+    pub(super) async fn expire_tiered(
+        &self,
+        reader: &PartitionReader<F>,
+        retention: Retention,
+    ) -> Result<(u64, Result<(), ReadError>), ReadError> {
+        let live = match retention.max_bytes {
+            Some(_) => reader.live_segments().await?,
+            None => Vec::new(),
+        };
+        let view = reader.view();
+        // Objects that follow compaction may be out of date, and span any time.
+        let is_archived = !view.archive().from(view.hidden_end()).is_empty()
+            && view.local_start() <= view.tier().start.max(view.hidden_end());
+        let (start, scanned) = if is_archived {
+            self.expire(&view, live, reader, retention).await
+        } else {
+            let copies = Copies {
+                tier: view.tier(),
+                local: &view.segments(live),
+                now_ms: self.clock.earliest_ms(),
+            };
+            (copies.start(retention, view.hidden_end()), Ok(()))
+        };
+        Ok((start.min(view.tier().end()), scanned))
+    }
+
     /// A standalone log tells the metadata only at its next roll, and until then the segment chain
     /// would show records on the broker that only the bucket has.
     async fn drop_deleted_segments(&self, epoch: u32, live_start: u64) -> Result<(), MetaError> {
@@ -249,8 +257,9 @@ impl Copies<'_> {
     }
 
     /// The partition's start offset after `retention`, which counts each record once.
-    fn start(&self, retention: Retention) -> u64 {
+    fn start(&self, retention: Retention, hidden_end: u64) -> u64 {
         let (mut all, end) = (self.objects(), self.tier.end());
+        all.retain(|object| object.end_offset > hidden_end);
         let later = self
             .local
             .iter()
@@ -354,7 +363,7 @@ fn retention_counts_records_once_and_keeps_what_is_not_uploaded() {
     };
     let all = [bytes(651), bytes(650), bytes(0), age(1500), age(0)];
     assert_eq!(
-        all.map(|retention| copies.start(retention)),
+        all.map(|retention| copies.start(retention, 0)),
         [0, 15, 45, 30, 45]
     );
     let all = [

@@ -208,8 +208,8 @@ impl<F: FileSystem> AppendHook<F> for Appender<F> {
         let expiry_ms = steady_ms.min(self.group.now_ms);
         self.group.active_ms = steady_ms.max(self.group.now_ms);
         let live_start = self.reader.start_offset();
-        let archive = self.archive.as_ref().filter(|_| live_start > 0);
-        self.group.log_start_offset = archive.map_or(live_start, |a| a.start_offset(live_start));
+        let archive = self.archive.as_ref();
+        self.group.log_start_offset = archive.map_or(live_start, |a| a.visible_start(live_start));
         self.resume_writes(writer);
         let mut state = self.state.lock();
         state.begin_group(expiry_ms);

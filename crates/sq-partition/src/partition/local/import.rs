@@ -32,6 +32,9 @@ pub async fn import_standalone<F: FileSystem>(
     let was_imported =
         !data_dir.holds_topics() && has_replica_store(&*env.fs, data_dir.path()).await?;
     if data_dir.needs_import().await? && !was_imported {
+        if let Some((_, error)) = data_dir.move_all_held(&metadata.state()).await?.pop() {
+            return Err(format!("cannot move a deleted topic's directory: {error}").into());
+        }
         let imports = local_partitions(env, metadata);
         // The quick step comes first for all, before brokers that join can begin a failover.
         for import in &imports {

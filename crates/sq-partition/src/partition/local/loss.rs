@@ -55,13 +55,18 @@ impl Evidence {
             let sealed = state.partition(id)?.active.base.max(archived);
             Some((id, sealed, latest_start(&state, id)))
         });
-        let Some((id, sealed, latest_start)) = known else {
+        let Some((known, sealed, latest_start)) = known else {
             return Ok(Self::default());
         };
-        let path = end_offset_record::path(data_dir, id);
-        let recorded_end = EndOffsetRecord::read(&*env.fs, &path)
-            .await?
-            .map(|found| found.end_offset);
+        let path = end_offset_record::path(data_dir, known);
+        let found = EndOffsetRecord::read(&*env.fs, &path).await?;
+        let recorded_end = found.as_ref().map(|found| found.end_offset);
+        if let Some(found) = found.filter(|found| found.topic != id.topic) {
+            // Offline tools find the log by this name.
+            let topic = id.topic.clone();
+            super::end_offset_recorder::write(EndOffsetRecord { topic, ..found }, &*env.fs, &path)
+                .await;
+        }
         Ok(Self {
             record_path: Some(path),
             recorded_end,
@@ -150,9 +155,8 @@ impl Evidence {
         let mut config = config.clone();
         let mut log = loop {
             let (fs, clock) = (Arc::clone(&env.fs), Arc::clone(&env.clock));
-            match WalWriter::with_clock(fs, config.clone(), id.topic.clone(), id.partition, clock)
-                .await
-            {
+            let names = (id.topic.clone(), super::owner::former_name(env, id));
+            match WalWriter::open_as(fs, config.clone(), names, id.partition, clock, None).await {
                 // Recovery treats an empty file as a damaged segment and serves the others.
                 Err(sq_storage::Error::MissingSegment { path, .. }) => {
                     drop(env.fs.create_new(&path).await?);

@@ -128,9 +128,10 @@ pub(super) async fn recover<F: FileSystem>(
         .await
         .map_err(|e| format!("producer snapshots in {}: {e}", directory.display()))?;
     let mut loader = StateLoader::new(limits, legacy.newest.take());
+    let names = (topic, owner::former_name(env, id));
     let opening = async move {
         let visitor = &mut loader;
-        let writer = WalWriter::visited(fs, config, topic, partition, clock, visitor).await;
+        let writer = WalWriter::open_as(fs, config, names, partition, clock, Some(visitor)).await;
         writer.map(|writer| (writer, loader))
     };
     let opened = where_it_may_block(env, opening).await?;

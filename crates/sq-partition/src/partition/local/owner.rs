@@ -7,6 +7,7 @@ use std::path::Path;
 
 use sq_meta::{MetaState, SegmentId};
 use sq_sim::{DirEntry, FileSystem};
+use sq_storage::TopicName;
 use sq_storage::frame::SEGMENT_ID_POSITION;
 use sq_storage::wal::segment::{SEGMENT_HEADER_LEN, SegmentHeader, SegmentName};
 
@@ -14,6 +15,18 @@ use crate::partition::{PartitionEnv, PartitionId};
 
 pub(super) const REMEDY: &str = "stop the broker and move each partition directory to the topic that it belongs to; \
     see \"Another topic's files\" in sq/docs/recovery.md";
+
+/// The name in the segment headers of a held topic.
+pub(super) fn former_name<F: FileSystem>(
+    env: &PartitionEnv<F>,
+    id: &PartitionId,
+) -> Option<TopicName> {
+    env.metadata
+        .as_ref()?
+        .state()
+        .former_name(&id.topic)
+        .cloned()
+}
 
 /// Fails with the reason if the log in `directory`, which has `files`, must not be served as `id`.
 pub(super) async fn check<F: FileSystem>(
@@ -71,7 +84,8 @@ impl Identity {
             chain.is_some_and(|chain| chain.find(self.id).is_some())
         };
         let is_listed = !is_shared && state.topic_named(&id.topic).is_some_and(|t| lists(t));
-        let expected = SegmentHeader::new(&id.topic, id.partition);
+        let name = state.former_name(&id.topic).unwrap_or(&id.topic);
+        let expected = SegmentHeader::new(name, id.partition);
         if let Err(error) = self.header.check_place(&expected) {
             // Releases up to 0.1.2 listed the segments of any log that they found.
             let is_other_case = self.header.topic != expected.topic
@@ -81,7 +95,7 @@ impl Identity {
                 .then_some(())
                 .ok_or_else(|| error.to_string());
         }
-        if is_listed || id.topic.as_str().len() <= expected.topic.len() {
+        if is_listed || name.as_str().len() <= expected.topic.len() {
             return Ok(());
         }
         let mut alike = state.topics().filter(|topic| {

@@ -59,6 +59,43 @@ impl<F: FileSystem> LocalPartition<F> {
         let _ = retained.await;
     }
 
+    /// The end of the segments that [`retain`](Self::retain) would delete if the log began at `start`.
+    pub(crate) async fn expired_from(
+        &self,
+        retention: Retention,
+        start: u64,
+    ) -> Result<u64, Unavailable> {
+        let open = self.log_now()?;
+        let guard = Arc::clone(&self.deleting).lock_owned().await;
+        let expiry = open.log.with_writer(move |head, _| {
+            Box::pin(async move {
+                let _guard = guard;
+                head.as_mut()?
+                    .writer_mut()
+                    .expiry_from(&retention, Some(start))
+                    .await
+            })
+        });
+        let expiry = expiry.await.map_err(|_| Unavailable::Closed)?;
+        Ok(expiry.map_or(0, |expiry| expiry.purge_to))
+    }
+
+    /// Completes a requested roll, and deletes the files that are kept for recycling.
+    pub(crate) async fn discard_spares(&self) -> Result<(), Unavailable> {
+        let open = self.log_now()?;
+        let guard = Arc::clone(&self.deleting).lock_owned().await;
+        let discarded = open.log.with_writer(move |head, appender| {
+            Box::pin(async move {
+                let _guard = guard;
+                let Some(head) = head else { return };
+                head.writer().removal().discard_spares();
+                head.finish_roll().await;
+                clean_up(head, appender, appender.reader.start_offset(), "purge");
+            })
+        });
+        discarded.await.map_err(|_| Unavailable::Closed)
+    }
+
     /// Waits for a queued deletion whose caller has gone.
     pub(crate) async fn finish_deleting(&self) {
         drop(self.deleting.lock().await);

@@ -68,6 +68,11 @@ impl<F: FileSystem> PartitionHead<F> {
         self.writer.apply_retention(retention, may_end).await
     }
 
+    /// Switches to the successor of a requested roll. After a failure, the next append does.
+    pub(crate) async fn finish_roll(&mut self) {
+        let _ = self.writer.settle().await;
+    }
+
     /// Stops all I/O on a log that will be deleted.
     pub(crate) async fn abandon(self) {
         let Self {

@@ -67,6 +67,7 @@ impl<F: FileSystem> PartitionReader<F> {
     }
 
     async fn greatest(&self, view: PartitionView, from: u64) -> Found {
+        let from = from.max(view.hidden_end());
         let (live_from, uploaded) = (from.max(view.archive().end()), view.tier().end());
         let mut best = match self.live.find_max_timestamp(live_from).await {
             Err(_) if uploaded > live_from => self.live.find_max_timestamp(uploaded).await?,

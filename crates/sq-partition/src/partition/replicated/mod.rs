@@ -106,7 +106,7 @@ impl ReplicatedPartition {
         let status = self.leading()?;
         Ok(state.epochs.end_of(
             epoch,
-            &(self.state.start_offset(&status)..status.high_watermark),
+            &(self.state.visible_start(&status)..status.high_watermark),
         ))
     }
 
@@ -169,7 +169,7 @@ impl ReplicatedAppend {
             log_start_offset: self
                 .partition
                 .state
-                .start_offset(&self.partition.log.status()),
+                .visible_start(&self.partition.log.status()),
             append_time_ms: self.append_time_ms,
         })
     }

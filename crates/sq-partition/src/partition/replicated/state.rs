@@ -109,8 +109,14 @@ impl ReplicatedState {
         refused.push_front((*producer, now_ms));
     }
 
-    /// The partition's start offset, which lies in its archive if it has one.
-    pub(super) fn start_offset(&self, status: &Status) -> u64 {
+    /// The first offset that clients may read.
+    pub(super) fn visible_start(&self, status: &Status) -> u64 {
+        let archive = self.archive.as_ref();
+        archive.map_or(status.log_start, |a| a.visible_start(status.log_start))
+    }
+
+    /// The first stored offset, which lies in the archive if there is one.
+    fn start_offset(&self, status: &Status) -> u64 {
         let archive = self.archive.as_ref().filter(|_| status.log_start > 0);
         archive.map_or(status.log_start, |archive| {
             archive.start_offset(status.log_start)

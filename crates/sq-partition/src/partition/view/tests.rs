@@ -178,6 +178,7 @@ fn a_copy_is_exact_until_its_own_segment_is_replaced() {
     let mut after = before.clone();
     after.segments[0] = segment(8, 0..4);
     let view = PartitionView {
+        hidden_end: 0,
         live_start: 12,
         archive: Some(Arc::new(after)),
         tier: Some(Arc::new(Tier {

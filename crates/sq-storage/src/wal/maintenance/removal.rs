@@ -503,6 +503,12 @@ impl<F: FileSystem> Removal<F> {
         self.deletes.state.lock().is_urgent = true;
     }
 
+    /// Queues the files that are kept for recycling, and deletes with the shortest pauses.
+    #[doc(hidden)]
+    pub fn discard_spares(&self) {
+        self.deletes.give_up_spares();
+    }
+
     /// Whether any file awaits deletion, including an expired spare.
     pub fn is_pending(&self) -> bool {
         self.deletes.is_pending(self.clock.now())

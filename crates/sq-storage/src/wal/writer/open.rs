@@ -48,7 +48,7 @@ impl<F: FileSystem> WalWriter<F> {
         partition: u32,
         clock: Arc<dyn Clock>,
     ) -> Result<Self> {
-        Self::open(fs, config, topic, partition, clock, None).await
+        Self::open_as(fs, config, (topic, None), partition, clock, None).await
     }
 
     /// Like [`with_clock`](Self::with_clock), and rebuilds application state through `visitor`.
@@ -63,13 +63,15 @@ impl<F: FileSystem> WalWriter<F> {
         clock: Arc<dyn Clock>,
         visitor: &mut dyn RecoveryVisitor,
     ) -> Result<Self> {
-        Self::open(fs, config, topic, partition, clock, Some(visitor)).await
+        Self::open_as(fs, config, (topic, None), partition, clock, Some(visitor)).await
     }
 
-    async fn open(
+    /// Opens the log in the directory of `topic`. Its segment headers have the `former` name, if any.
+    #[doc(hidden)]
+    pub async fn open_as(
         fs: Arc<F>,
         config: WalConfig,
-        topic: TopicName,
+        (topic, former): (TopicName, Option<TopicName>),
         partition: u32,
         clock: Arc<dyn Clock>,
         visitor: Option<&mut dyn RecoveryVisitor>,
@@ -79,7 +81,7 @@ impl<F: FileSystem> WalWriter<F> {
                 .data_dir
                 .join(topic.as_str())
                 .join(partition.to_string()),
-            header: SegmentHeader::new(&topic, partition),
+            header: SegmentHeader::new(former.as_ref().unwrap_or(&topic), partition),
         };
         // Boxed to keep the caller's future small: this one is several kilobytes.
         let recovered = Box::pin(recover(&fs, &config, &place, &*clock, visitor)).await?;

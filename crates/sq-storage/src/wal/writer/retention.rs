@@ -30,6 +30,16 @@ impl<F: FileSystem> WalWriter<F> {
     /// Returns what [`apply_retention`](Self::apply_retention) would remove now, so that the caller can
     /// roll first.
     pub async fn expiry(&mut self, retention: &Retention) -> Option<Expiry> {
+        self.expiry_from(retention, None).await
+    }
+
+    /// Like [`expiry`](Self::expiry), as if the log began at `start`.
+    #[doc(hidden)]
+    pub async fn expiry_from(
+        &mut self,
+        retention: &Retention,
+        start: Option<u64>,
+    ) -> Option<Expiry> {
         self.retire_if_abandoned();
         let segments = self.state.segments();
         let mut candidates = Vec::with_capacity(segments.len());
@@ -37,6 +47,9 @@ impl<F: FileSystem> WalWriter<F> {
         let mut by_age = retention.max_age.is_some();
         for segment in segments.iter() {
             let extent = segment.extent();
+            if Some(extent.end_offset) <= start {
+                continue;
+            }
             let is_empty = extent.end_offset == segment.name.base_offset;
             let age = if by_age && !is_empty {
                 self.age_of(segment).await

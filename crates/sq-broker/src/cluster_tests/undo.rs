@@ -1,0 +1,617 @@
+//! The undo window, standalone and in a cluster.
+
+use std::sync::atomic::Ordering::Relaxed;
+
+use sq_meta::internal::Cause;
+use sq_partition::{DeleteTo, PartitionReader, ReadError};
+use sq_protocol::batch::BatchBuilder;
+use sq_protocol::undo::{Held, Leftover, Purged, UndoCommand, UndoRequest, Undone};
+use sq_remote::MemoryBucket;
+use sq_sim::Stop;
+
+use super::*;
+use crate::testing::{block_on, cut_short_anywhere, disk, try_start_with};
+use crate::topics::Alteration;
+
+const SMALL: (&str, &str) = ("segment.bytes", "4096");
+
+/// A batch of one record whose value names `topic` and `offset`, and whose timestamp is the offset.
+fn record(topic: &str, offset: u64) -> Bytes {
+    let (mut builder, value) = (
+        BatchBuilder::new(),
+        format!("{topic}-{offset:05}-{}", "x".repeat(900)),
+    );
+    builder.push(
+        offset.cast_signed(),
+        Some(&offset.to_be_bytes()),
+        Some(value.as_bytes()),
+        &[],
+    );
+    builder.finish()
+}
+
+fn has(bytes: &[u8], text: &str) -> bool {
+    bytes
+        .windows(text.len())
+        .any(|part| part == text.as_bytes())
+}
+
+fn request(name: Option<&str>) -> UndoRequest {
+    UndoRequest {
+        topic: "t".to_owned(),
+        name: name.map(str::to_owned),
+        ..UndoRequest::default()
+    }
+}
+
+impl Cluster {
+    /// Topic `t` has the 20 records `secret-OFFSET`.
+    async fn with_secrets(brokers: u32, settings: &'static str, config: &[(&str, &str)]) -> Self {
+        let mut cluster = Self {
+            settings,
+            is_standalone: brokers == 1,
+            bucket: settings
+                .contains("remote.")
+                .then(|| MemoryBucket::new(0, Arc::new(SystemClock))),
+            ..Self::default()
+        };
+        for id in 1..=brokers {
+            cluster.boot(&[id]).await;
+        }
+        cluster.create(1, 1, &[&[SMALL], config].concat()).await;
+        cluster.put("secret", 0..20).await;
+        cluster
+    }
+
+    fn led(&self, name: &str) -> Partition<InMemoryFileSystem> {
+        let all = self.brokers.values();
+        let mut all =
+            all.filter_map(|broker| broker.topics.current().by_name(name)?.partition(0).cloned());
+        all.find(|partition| partition.try_readable().is_ok())
+            .unwrap()
+    }
+
+    async fn put(&self, text: &str, offsets: std::ops::Range<u64>) {
+        for offset in offsets {
+            assert_eq!(
+                self.led("t")
+                    .append(record(text, offset))
+                    .await
+                    .unwrap()
+                    .base_offset,
+                offset
+            );
+        }
+    }
+
+    fn reader_of(&self, name: &str) -> PartitionReader<InMemoryFileSystem> {
+        self.led(name).try_readable().unwrap()
+    }
+
+    /// Checks that a topic has exactly these records.
+    async fn expect(&self, name: &str, text: &str, offsets: std::ops::Range<u64>) {
+        let reader = self.reader_of(name);
+        assert_eq!(reader.start_offset()..reader.high_watermark(), offsets);
+        for offset in offsets {
+            let batch = reader.read(offset, 1).await.unwrap().remove(0);
+            assert!(has(&batch.to_bytes(), &format!("{text}-{offset:05}")));
+        }
+    }
+
+    async fn trim(&self, offset: u64) {
+        let start = self
+            .led("t")
+            .hide_records(DeleteTo::Offset(offset), Cause::Request)
+            .await;
+        assert_eq!(start, Ok(offset));
+    }
+
+    async fn delete(&self) {
+        let topics = &self.brokers[&1].topics;
+        let id = topics.current().by_name("t").unwrap().record.id;
+        topics.delete(id).await.unwrap();
+    }
+
+    async fn configure(&self, key: &str, value: &str) {
+        let topics = &self.brokers[&1].topics;
+        let id = topics.current().by_name("t").unwrap().record.id;
+        let edit = sq_config::ConfigEdit {
+            name: key.to_owned(),
+            kind: sq_config::EditKind::Set(value.to_owned()),
+        };
+        topics
+            .alter(id, Alteration::EditConfigs(vec![edit]), false)
+            .await
+            .unwrap();
+        pass(1).await;
+    }
+
+    async fn held(&self) -> Vec<Held> {
+        let list = UndoCommand::List {
+            topic: None,
+            waits: true,
+        };
+        self.admin(&AdminCommand::Undo(list)).await.unwrap()
+    }
+
+    async fn undo(&self, request: UndoRequest) -> Result<Undone, String> {
+        let undone = self
+            .admin(&AdminCommand::Undo(UndoCommand::Restore(request)))
+            .await;
+        pass(2).await;
+        undone
+    }
+
+    /// Does what `sq topic purge t --yes` does, and returns what is left.
+    async fn purge(&self) -> Vec<String> {
+        let purge = UndoCommand::Purge {
+            topic: "t".to_owned(),
+            id: None,
+            dry_run: false,
+        };
+        let purged: Purged = self.admin(&AdminCommand::Undo(purge)).await.unwrap();
+        let ask = async |is_last| {
+            let mut left: Vec<Leftover> = Vec::new();
+            for broker in self.brokers.values() {
+                let erased = crate::undo::purge::erase(
+                    broker,
+                    &purged.topics,
+                    purged.held.is_empty(),
+                    is_last,
+                    true,
+                );
+                left.extend(erased.await.unwrap());
+            }
+            left
+        };
+        for _ in 0..20 {
+            if ask(false).await.iter().all(|left| left.progress.is_none()) {
+                let left = ask(true).await;
+                if left.iter().all(|left| left.progress.is_none()) {
+                    return left.into_iter().map(|left| left.reason).collect();
+                }
+            }
+            pass(1).await;
+        }
+        panic!("the purge does not end: {:?}", ask(true).await)
+    }
+
+    /// Whether any file of any broker has this text.
+    fn stores(&self, text: &str) -> bool {
+        let has_text = |disk: &InMemoryFileSystem| {
+            disk.files()
+                .iter()
+                .any(|path| has(&disk.read_file(path).unwrap(), text))
+        };
+        self.disks.values().any(has_text)
+    }
+
+    async fn restart_all(&mut self) {
+        let ids: Vec<_> = self.brokers.keys().copied().collect();
+        self.kill(&ids).await;
+        self.boot(&ids).await;
+        pass(5).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn trimmed_records_are_hidden_from_every_read_and_return() {
+    let tiered = "remote.upload_interval_ms = 500\nretention_check_interval_ms = 500";
+    let compacted = [
+        ("cleanup.policy", "compact,delete"),
+        ("min.cleanable.dirty.ratio", "0.01"),
+    ];
+    let setups = [
+        (1, "", &[][..]),
+        (2, "", &[]),
+        (1, "", &compacted),
+        (2, tiered, &[("local.retention.bytes", "0")]),
+    ];
+    for (brokers, settings, config) in setups {
+        let mut cluster = Cluster::with_secrets(brokers, settings, config).await;
+        let size = cluster.reader_of("t").size_bytes();
+        cluster.trim(13).await;
+        // Compaction and uploads go on meanwhile.
+        cluster.put("secret", 20..30).await;
+        cluster.restart_all().await;
+        cluster.expect("t", "secret", 13..30).await;
+        let reader = cluster.reader_of("t");
+        assert_eq!(
+            reader.read(12, 1).await.unwrap_err(),
+            ReadError::OutOfRange(12)
+        );
+        assert_eq!(
+            reader
+                .find_by_timestamp(0)
+                .await
+                .unwrap()
+                .unwrap()
+                .base_offset,
+            13
+        );
+        assert!(reader.size_bytes() <= size);
+        drop(reader);
+        let held = cluster.held().await.remove(0);
+        assert_eq!(
+            (held.cause.as_str(), held.offsets, held.is_deleted),
+            ("trimmed", 13, false)
+        );
+        assert!((12_000..16_000).contains(&held.bytes), "{held:?}");
+
+        cluster
+            .undo(UndoRequest {
+                dry_run: true,
+                ..request(None)
+            })
+            .await
+            .unwrap();
+        cluster
+            .undo(UndoRequest {
+                from_offset: Some(5),
+                ..request(None)
+            })
+            .await
+            .unwrap();
+        cluster.expect("t", "secret", 5..30).await;
+        let undone = cluster.undo(request(None)).await.unwrap();
+        assert_eq!(
+            (undone.partitions[0].offsets, &*undone.lifted),
+            (Some(5), &[][..])
+        );
+        cluster.expect("t", "secret", 0..30).await;
+        assert!(
+            cluster
+                .undo(request(None))
+                .await
+                .unwrap_err()
+                .contains("nothing of t is held")
+        );
+        assert!(cluster.brokers[&1].meta.state().undo().is_empty());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_mistyped_retention_raises_the_alert_and_is_lifted_by_the_undo() {
+    for brokers in [1, 2] {
+        let cluster =
+            Cluster::with_secrets(brokers, "retention_check_interval_ms = 500", &[]).await;
+        let alerts = || {
+            let all = cluster.brokers.values();
+            all.flat_map(|broker| crate::undo::sudden_expiries(&broker.topics, SystemClock.now()))
+                .count()
+        };
+        cluster.configure("retention.bytes", "16000").await;
+        assert!(cluster.reader_of("t").start_offset() > 0 && alerts() == 0);
+        cluster.undo(request(None)).await.unwrap();
+        cluster.configure("retention.ms", "30").await;
+        cluster.expect("t", "secret", 20..20).await;
+        assert_eq!(alerts(), 1);
+        assert_eq!(cluster.held().await[0].cause, "expired by retention.ms=30");
+        let lifted = cluster.undo(request(None)).await.unwrap().lifted;
+        assert_eq!(
+            (
+                lifted.len(),
+                lifted[0].setting.as_str(),
+                lifted[0].old_value
+            ),
+            (1, "retention.ms", 30)
+        );
+        cluster.put("secret", 20..21).await;
+        cluster.expect("t", "secret", 0..21).await;
+        assert_eq!(alerts(), 0);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_deleted_topic_returns_beside_a_new_one_of_its_name() {
+    for brokers in [1, 2] {
+        let mut cluster =
+            Cluster::with_secrets(brokers, "", &[("max.message.bytes", "7777")]).await;
+        let before = cluster.led("t");
+        cluster.delete().await;
+        assert!(before.is_closed() && before.append(record("late", 20)).await.is_err());
+        drop(before);
+        assert_eq!(cluster.brokers[&1].topics.current().iter().count(), 0);
+        cluster.create(1, 1, &[]).await;
+        cluster.put("new", 0..2).await;
+        cluster.restart_all().await;
+        cluster.expect("t", "new", 0..2).await;
+        let held = cluster.held().await.remove(0);
+        assert_eq!(
+            (held.topic.as_str(), held.offsets, held.is_deleted),
+            ("t", 20, true)
+        );
+        assert!(
+            cluster
+                .undo(request(None))
+                .await
+                .unwrap_err()
+                .contains("--as")
+        );
+        assert!(
+            cluster
+                .undo(request(Some("t")))
+                .await
+                .unwrap_err()
+                .contains("exists")
+        );
+        cluster.undo(request(Some("old"))).await.unwrap();
+        for _ in 0..2 {
+            cluster.expect("old", "secret", 0..20).await;
+            cluster.expect("t", "new", 0..2).await;
+            assert_eq!(cluster.led("old").id().topic.as_str(), "old");
+            cluster.restart_all().await;
+        }
+        let topic = cluster.brokers[&1]
+            .topics
+            .current()
+            .by_name("old")
+            .cloned()
+            .unwrap();
+        assert_eq!(topic.config.max_message_bytes, 7777);
+        cluster
+            .led("old")
+            .append(record("secret", 20))
+            .await
+            .unwrap();
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_returning_topic_gets_an_epoch_above_that_of_its_successor() {
+    let cluster = Cluster::with_secrets(2, "", &[]).await;
+    cluster.delete().await;
+    let first = cluster.held().await.remove(0).id;
+    cluster.create(1, 2, &[]).await;
+    let seen = cluster.led("t").leader_epoch();
+    cluster.delete().await;
+    cluster
+        .undo(UndoRequest {
+            id: Some(first),
+            ..request(None)
+        })
+        .await
+        .unwrap();
+    assert!(cluster.led("t").leader_epoch() > seen);
+    cluster.expect("t", "secret", 0..20).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_running_time_ends_a_hold() {
+    for (brokers, is_whole) in [(1, false), (1, true), (2, false), (2, true)] {
+        let mut cluster = Cluster::with_secrets(
+            brokers,
+            "undo.window_ms = 30000\nspare_segment_bytes = 0",
+            &[],
+        )
+        .await;
+        if is_whole {
+            cluster.delete().await;
+        } else {
+            cluster.trim(20).await;
+        }
+        let ids: Vec<_> = (1..=brokers).collect();
+        cluster.kill(&ids).await;
+        pass(600).await;
+        cluster.boot(&ids).await;
+        pass(18).await;
+        assert!((1..12_000).contains(&cluster.held().await[0].remaining_ms));
+        assert!(cluster.stores("secret-00000"));
+        pass(20).await;
+        assert!(cluster.brokers[&1].meta.state().undo().is_empty());
+        assert!(!cluster.stores("secret"));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn without_a_window_nothing_is_held() {
+    let setups = [
+        (1, "undo.window_ms = 0", &[][..]),
+        (2, "", &[("undo.window.ms", "0")]),
+    ];
+    for (brokers, settings, config) in setups {
+        let cluster = Cluster::with_secrets(brokers, settings, config).await;
+        cluster.trim(10).await;
+        assert_eq!(cluster.led("t").try_stored().unwrap().start_offset(), 10);
+        cluster.delete().await;
+        pass(5).await;
+        assert!(cluster.held().await.is_empty() && !cluster.stores("secret"));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_purge_reports_what_it_could_not_erase() {
+    for brokers in [1, 2] {
+        let cluster = Cluster::with_secrets(brokers, "", &[]).await;
+        cluster.trim(10).await;
+        let left = cluster.purge().await;
+        assert!(
+            left.len() == 1 && cluster.stores("secret-00009"),
+            "{left:?}"
+        );
+        assert!(cluster.undo(request(None)).await.is_err());
+        // The advice works.
+        let end = left[0]
+            .split("--before-offset ")
+            .nth(1)
+            .unwrap()
+            .split(' ')
+            .next()
+            .unwrap();
+        cluster.trim(end.parse().unwrap()).await;
+        assert_eq!(cluster.purge().await, [""; 0]);
+        assert!(!cluster.stores("secret-0000") && cluster.stores("secret-00019"));
+        cluster.trim(20).await;
+        assert_eq!(cluster.purge().await, [""; 0]);
+        assert!(!cluster.stores("secret"));
+        cluster.put("later", 20..22).await;
+        cluster.delete().await;
+        assert_eq!(cluster.purge().await, [""; 0]);
+        assert!(!cluster.stores("later"));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_purge_waits_for_the_buckets_restore_points() {
+    let settings = "remote.upload_interval_ms = 500\nremote.manifest_interval_ms = 500\nremote.delete_delay_ms = 20000";
+    let cluster = Cluster::with_secrets(1, settings, &[]).await;
+    pass(3).await;
+    cluster.delete().await;
+    assert!(cluster.purge().await[0].contains("objects in the bucket"));
+    pass(60).await;
+    assert_eq!(cluster.purge().await, [""; 0]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_disk_that_runs_short_gives_up_records_before_a_topic() {
+    for brokers in [1, 2] {
+        let cluster = Cluster::with_secrets(brokers, "spare_segment_bytes = 0", &[]).await;
+        cluster.delete().await;
+        cluster.create(1, 1, &[SMALL]).await;
+        cluster.put("later", 0..40).await;
+        cluster.trim(36).await;
+        pass(2).await;
+        // Only the last broker is short of space, and in a cluster it does not lead.
+        let (disk, status) = (
+            &cluster.disks[&brokers],
+            &cluster.brokers[&brokers].topics.undo,
+        );
+        let leave_free = async |missing: u64| {
+            disk.set_free_space(Some(0));
+            let (used, _) = sq_sim::FileSystem::disk_space(disk, DIR.as_ref())
+                .await
+                .unwrap()
+                .unwrap();
+            disk.set_free_space(Some(used / 3 - missing));
+            pass(4).await;
+            disk.set_free_space(None);
+            pass(6).await;
+        };
+        leave_free(4000).await;
+        let held = cluster.held().await;
+        assert!(
+            held.len() == 2 && (1..36).contains(&held[0].offsets),
+            "{held:?}"
+        );
+        assert!(!cluster.stores("later-00000") && status.disk_releases.load(Relaxed) > 0);
+        disk.set_free_space(Some(2000));
+        pass(10).await;
+        disk.set_free_space(None);
+        pass(30).await;
+        assert!(!cluster.stores("secret"));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_held_topic_blocks_neither_a_new_one_nor_a_drain() {
+    let cluster = Cluster::with_secrets(1, "limits.partition_memory_bytes = 65536", &[]).await;
+    cluster.delete().await;
+    cluster.create(1, 1, &[]).await;
+    assert_eq!(cluster.held().await.len(), 1);
+    cluster.brokers[&1]
+        .topics
+        .create(new_topic("u"))
+        .await
+        .unwrap();
+    pass(1).await;
+    assert_eq!(cluster.held().await, []);
+
+    let cluster = Cluster::with_secrets(3, "", &[("replication.factor", "3")]).await;
+    cluster.delete().await;
+    cluster
+        .admin::<()>(&AdminCommand::Drain {
+            broker: 3,
+            cancel: false,
+        })
+        .await
+        .unwrap();
+    pass(30).await;
+    cluster
+        .admin::<()>(&AdminCommand::Decommission {
+            broker: 3,
+            force: false,
+        })
+        .await
+        .unwrap();
+    cluster.undo(request(None)).await.unwrap();
+    cluster.expect("t", "secret", 0..20).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_trim_past_damage_lets_compaction_go_on() {
+    let cluster = Cluster::with_secrets(1, "", &[]).await;
+    cluster.disks[&1]
+        .flip_bit(format!("{DIR}/t/0/{:020}.wal", 0), 300, 0)
+        .unwrap();
+    cluster.configure("cleanup.policy", "compact").await;
+    let cleaned = || cluster.reader_of("t").view().archive().cleaned;
+    assert_eq!(cleaned(), 0);
+    cluster.trim(2).await;
+    pass(10).await;
+    assert!(cleaned() > 10 && cluster.held().await.is_empty());
+    cluster.expect("t", "secret", 2..20).await;
+}
+
+#[test]
+fn a_crash_at_any_step_of_a_deletion_and_its_undo_keeps_both_topics() {
+    block_on(cut_short_anywhere(async |stop: Stop, at| {
+        let fs = disk(at).await;
+        let start = async |seed| {
+            let set = |config: &mut sq_config::Config| config.topic.retention_ms = None;
+            let broker = try_start_with(&fs, seed, Arc::new(SystemClock), set)
+                .await
+                .unwrap();
+            Cluster {
+                brokers: [(1, broker)].into(),
+                ..Cluster::default()
+            }
+        };
+        let cluster = start(1).await;
+        let topics = &cluster.brokers[&1].topics;
+        let old = topics.create(new_topic("t")).await.unwrap();
+        old.partitions()[0].append(record("old", 0)).await.unwrap();
+        let id = old.record.id;
+        fs.crash_after(at);
+        let mut is_stored = false;
+        let life = async {
+            topics.delete(id).await.ok()?;
+            let new = topics.create(new_topic("t")).await.ok()?;
+            new.partitions()[0].append(record("new", 0)).await.ok()?;
+            is_stored = true;
+            topics
+                .restore_held(id, "old".parse().unwrap(), BTreeMap::new())
+                .await
+                .ok()
+        };
+        life.await;
+        let has_crashed = fs.is_crashed();
+        drop((cluster, old));
+        stop.strike(&fs);
+
+        let cluster = start(2).await;
+        let topics = &cluster.brokers[&1].topics;
+        if topics.current().is_held(id) {
+            topics
+                .restore_held(id, "old".parse().unwrap(), BTreeMap::new())
+                .await
+                .unwrap();
+        }
+        let current = topics.current();
+        for topic in current.iter() {
+            topic.partitions()[0].wait_readable().await.unwrap();
+        }
+        cluster
+            .expect(current.by_id(id).unwrap().record.name.as_str(), "old", 0..1)
+            .await;
+        if is_stored {
+            cluster.expect("t", "new", 0..1).await;
+        }
+        assert_eq!(
+            cluster.brokers[&1].set_aside_count().await,
+            Some(0),
+            "{stop:?} at {at}"
+        );
+        cluster.brokers[&1].close().await;
+        has_crashed
+    }));
+}

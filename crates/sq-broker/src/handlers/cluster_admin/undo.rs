@@ -1,0 +1,66 @@
+//! The commands behind `sq topic undo` and `sq topic purge`.
+
+use sq_protocol::cluster_admin::ClusterAdminResponse;
+use sq_protocol::undo::UndoCommand;
+use sq_security::Principal;
+use sq_sim::FileSystem;
+use sq_util::quote::quote;
+
+use super::success;
+use crate::broker::Broker;
+use crate::undo::{self, purge, restore};
+
+pub(super) async fn execute<F: FileSystem>(
+    broker: &Broker<F>,
+    by: &Principal,
+    command: UndoCommand,
+) -> anyhow::Result<ClusterAdminResponse> {
+    let (topics, clock) = (&broker.topics, &*broker.clock);
+    match command {
+        UndoCommand::List { topic, waits } => {
+            topics.catch_up().await;
+            if waits {
+                restore::wait_until_measured(topics, clock, topic.as_deref()).await;
+            }
+            Ok(success(undo::list(topics, topic.as_deref())))
+        }
+        UndoCommand::Restore(request) => {
+            let outcome = restore::restore(topics, clock, &request).await;
+            let topic = quote(&request.topic);
+            match &outcome {
+                _ if request.dry_run => {}
+                Ok(undone) => {
+                    let lifted: Vec<_> = undone.lifted.iter().map(|l| &l.setting).collect();
+                    tracing::info!(target: "sq_broker::audit", %by, ?topic, id = undone.id, name = undone.topic,
+                        was_deleted = undone.was_deleted, ?lifted, "undid a deletion");
+                }
+                Err(error) => {
+                    tracing::info!(target: "sq_broker::audit", %by, ?topic, %error, "failed to undo a deletion");
+                }
+            }
+            outcome.map(success)
+        }
+        UndoCommand::Purge { topic, id, dry_run } => {
+            if dry_run {
+                restore::wait_until_measured(topics, clock, Some(&topic)).await;
+            } else {
+                // What is held must be known for certain.
+                broker.meta.settle().await?;
+                topics.reconcile().await;
+                tracing::info!(target: "sq_broker::audit", %by, topic = ?quote(&topic), id = ?id.as_deref().map(quote),
+                    "purging deleted records");
+            }
+            purge::release(topics, &topic, id.as_deref(), dry_run)
+                .await
+                .map(success)
+        }
+        UndoCommand::Erase {
+            topics,
+            all_deleted,
+            is_last,
+            checks_bucket,
+        } => purge::erase(broker, &topics, all_deleted, is_last, checks_bucket)
+            .await
+            .map(success),
+    }
+}

@@ -1,0 +1,192 @@
+//! Deleted topics that the undo window holds.
+//!
+//! The metadata renames such a topic, and it keeps running where no client can reach it, so that
+//! transaction markers, repair and uploads still do. A standalone broker stores topics by name, so
+//! it closes the topic, moves its directory and opens it again.
+
+use std::collections::BTreeMap;
+use std::io::ErrorKind::{CrossesDevices, QuotaExceeded, ResourceBusy, StorageFull};
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+
+use anyhow::{Context, bail, ensure};
+use parking_lot::Mutex;
+use sq_config::{TopicOverrides, UNDO_WINDOW};
+use sq_meta::internal::{UNDO_LEVEL, UndoChange};
+use sq_partition::metadata::{MetaError, TopicId, TopicRecord};
+use sq_sim::{FileSystem, Instant};
+use sq_storage::TopicName;
+
+use super::{INTERNAL_KEY, Topic, Topics};
+
+/// What this broker's metrics show of the undo window.
+#[derive(Debug, Default)]
+pub(crate) struct UndoStatus {
+    pub(crate) disk_releases: AtomicU64,
+    pub(crate) partition_releases: AtomicU64,
+    pub(crate) damage_releases: AtomicU64,
+    /// Notified when a directory could not be moved.
+    pub(crate) unmoved: tokio::sync::Notify,
+    pub(crate) expiries: Mutex<BTreeMap<TopicId, Expiries>>,
+}
+
+/// What retention has hidden of the partitions of a topic that this broker leads.
+#[derive(Debug, Default)]
+pub(crate) struct Expiries {
+    pub(crate) last_bytes: u64,
+    /// The time and the bytes of the last sudden one.
+    pub(crate) sudden: Option<(Instant, u64)>,
+}
+
+pub(super) fn log_rename(old: &TopicName, new: &sq_meta::Topic) {
+    if new.name.is_held() {
+        tracing::info!(name = %old, id = %new.id, "topic deleted; `sq topic undo` can bring it back");
+    } else {
+        tracing::info!(name = %new.name, id = %new.id, "topic brought back");
+    }
+}
+
+impl<F: FileSystem> Topics<F> {
+    pub(super) fn undo_window_ms(&self, record: &TopicRecord, overrides: &TopicOverrides) -> u64 {
+        if record.configs.contains_key(INTERNAL_KEY) || self.meta.feature_level() < UNDO_LEVEL {
+            return 0;
+        }
+        let own = overrides.option(UNDO_WINDOW).and_then(|ms| ms.parse().ok());
+        own.unwrap_or_else(|| self.dynamic.get(|settings| settings.undo_window_ms))
+    }
+
+    /// A directory that another topic uses too cannot move.
+    pub(super) async fn may_hold(&self, topic: &Topic<F>) -> bool {
+        topic.undo_window_ms > 0
+            && self
+                .meta
+                .topic_in_directory_of(&topic.record.name)
+                .is_none()
+            && !self.is_disk_full().await
+    }
+
+    pub(super) async fn hold(&self, topic: &Topic<F>) -> Result<(), MetaError> {
+        let change = UndoChange::HoldTopic {
+            topic: topic.record.id,
+            name: topic.record.name.clone(),
+            time_ms: self.expiry_clock().latest_ms(),
+        };
+        self.meta.propose(change.into()).await?;
+        Ok(())
+    }
+
+    /// Gives a standalone topic the directory of its new name. Returns whether it can be opened there.
+    pub(super) async fn move_files(
+        self: &Arc<Self>,
+        record: &sq_meta::Topic,
+        served: Option<Arc<Topic<F>>>,
+    ) -> bool {
+        let id = record.id;
+        if let Some(old) = served {
+            // In one step, or a group coordinator could drop the topic's offsets.
+            self.edit(|map| {
+                map.remove(id);
+                map.moving.insert(id);
+            });
+            old.close(false).await;
+            log_rename(&old.record.name, record);
+        }
+        let moving = async {
+            self.data_dir.move_held(&self.meta.state(), record).await?;
+            // The close may have lost unsynced records, and the name may have had a later topic.
+            self.data_dir.raise_leader_epoch().await
+        };
+        let Err(error) = moving.await else {
+            return true;
+        };
+        // A mount point cannot move, and a deletion must free a full disk.
+        let is_final = matches!(
+            error.kind(),
+            ResourceBusy | CrossesDevices | StorageFull | QuotaExceeded
+        );
+        if is_final
+            && record.name.is_held()
+            && let Ok(is_moved) = self.data_dir.has_topic_dir(&record.name).await
+        {
+            tracing::warn!(%id, %error, "a deleted topic cannot be held, so its files are removed now");
+            let release = UndoChange::ReleaseTopic {
+                topic: id,
+                is_moved,
+            };
+            // After a failure the topic is still moving, and the next attempt repeats this.
+            let _ = self.meta.propose(release.into()).await;
+            self.forget_unmoved().await;
+        } else {
+            tracing::error!(name = %record.name, %id, %error, "cannot move a topic's directory; will retry");
+        }
+        self.undo.unmoved.notify_waiters();
+        false
+    }
+
+    /// Removes the files of the topics that were deleted while they were closed for a move.
+    pub(super) async fn forget_unmoved(self: &Arc<Self>) {
+        let (state, moving) = (self.meta.state(), self.current().moving.clone());
+        for id in moving.into_iter().filter(|id| state.topic(*id).is_none()) {
+            self.edit(|map| map.remove(id));
+            if let Some((_, deleted)) = state.deleted().find(|(deleted, _)| *deleted == id) {
+                self.remove_files(&deleted.name, id).await;
+            }
+        }
+    }
+
+    /// Whether a directory has yet to move, which [`reconcile`](Self::reconcile) retries.
+    pub(crate) fn has_moving(&self) -> bool {
+        !self.current().moving.is_empty()
+    }
+
+    /// Fails unless a held topic can take this name.
+    pub(crate) fn check_free(&self, name: &TopicName) -> anyhow::Result<()> {
+        ensure!(
+            self.meta.state().topic_named(name).is_none(),
+            "topic {name} exists; give --as a name that is not in use"
+        );
+        Ok(self.check_directory(name)?)
+    }
+
+    /// Shows a held topic again. On return it is served here.
+    pub(crate) async fn restore_held(
+        self: &Arc<Self>,
+        topic: TopicId,
+        name: TopicName,
+        configs: BTreeMap<String, String>,
+    ) -> anyhow::Result<()> {
+        let this = Arc::clone(self);
+        let restoring = async move {
+            let mut changes = this
+                .begin_change()
+                .await
+                .context("the broker is stopping")?;
+            if this.current().is_moving(topic) {
+                bail!("the topic's directory cannot be moved; see the broker's log");
+            }
+            this.check_free(&name)?;
+            this.free_name(&name).await?;
+            ensure!(
+                this.is_clustered() || !this.data_dir.has_topic_dir(&name).await?,
+                "{} exists; remove it, or give --as another name",
+                this.data_dir.topic_path(&name).display()
+            );
+            let change = UndoChange::RestoreTopic {
+                topic,
+                name,
+                configs,
+            };
+            let restored = this.meta.propose(change.into()).await;
+            this.end_change(&mut changes, restored.map_err(Into::into))
+                .await?;
+            ensure!(
+                !this.current().is_moving(topic),
+                "the topic is restored, but stays offline until its directory has moved; see the broker's log"
+            );
+            Ok(())
+        };
+        sq_sim::task::spawn(restoring)
+            .await
+            .context("the broker is stopping")?
+    }
+}

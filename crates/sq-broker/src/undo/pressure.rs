@@ -1,0 +1,255 @@
+//! Ends holds early, so that they never cost this broker a write, a repair or a new topic.
+
+use std::collections::BTreeSet;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use anyhow::Result;
+use sq_meta::PartitionId;
+use sq_meta::internal::UndoChange;
+use sq_sim::{Clock, FileSystem, Instant};
+use sq_util::log_throttle::LogThrottle;
+
+use super::plan::{self, Rank, Victim};
+use super::{ROUND, held_topics, propose, release_topics, wait_for_holds};
+use crate::topics::{TopicMap, Topics};
+
+/// Released files take about this long to start going.
+const SETTLE: Duration = Duration::from_secs(5);
+/// How long the size of the stored records is reused, and a search that found nothing to release.
+const SURVEY_INTERVAL: Duration = Duration::from_secs(2);
+/// A disk that fills fast must keep room for this many rounds.
+const ROUNDS_AHEAD: u64 = 8;
+
+#[derive(Default)]
+struct Pressure {
+    /// At the last round.
+    free_bytes: Option<u64>,
+    stored: Option<(Instant, u64)>,
+    /// Until when to let the last release take effect, and the free space at which to stop waiting.
+    waiting: Option<(Instant, u64)>,
+    /// The topics that the limits on partitions were last checked for.
+    checked: Option<(u64, usize)>,
+}
+
+pub(super) async fn run<F: FileSystem>(topics: &Weak<Topics<F>>, clock: &dyn Clock) -> Option<()> {
+    let (mut pressure, errors) = (Pressure::default(), LogThrottle::default());
+    loop {
+        if wait_for_holds(topics).await? {
+            pressure = Pressure::default();
+        }
+        let this = topics.upgrade()?;
+        let relieved = pressure.relieve_disk(&this, clock.now()).await;
+        if let Err(error) = relieved.and(pressure.relieve_partitions(&this).await)
+            && let Some(suppressed) = errors.should_log(clock.now())
+        {
+            tracing::warn!(%error, suppressed, "cannot release deleted records to make room; will retry");
+        }
+        drop(this);
+        clock.sleep(ROUND).await;
+    }
+}
+
+impl Pressure {
+    async fn relieve_partitions<F: FileSystem>(&mut self, topics: &Arc<Topics<F>>) -> Result<()> {
+        let (state, current) = (topics.metadata().state(), topics.current());
+        let open = state
+            .undo()
+            .topics
+            .keys()
+            .filter(|id| current.stored(**id).is_some());
+        let counts = Some((current.partitions(), open.count()));
+        if counts == self.checked {
+            return Ok(());
+        }
+        let held: Vec<_> = held_topics(&state).into_iter().map(|(id, _)| id).collect();
+        let excess = topics.beyond_limits(&held);
+        for held in excess.iter().filter_map(|id| state.undo().topics.get(id)) {
+            tracing::warn!(topic = %held.name,
+                "a deleted topic can no longer be brought back, because other topics need its share of the limit on partitions");
+        }
+        drop((state, current));
+        release_topics(topics, &excess).await?;
+        topics
+            .undo
+            .partition_releases
+            .fetch_add(excess.len() as u64, Relaxed);
+        self.checked = counts;
+        Ok(())
+    }
+
+    async fn relieve_disk<F: FileSystem>(
+        &mut self,
+        topics: &Arc<Topics<F>>,
+        now: Instant,
+    ) -> Result<()> {
+        let Some((needed_bytes, free_bytes)) = self.shortage(topics, now).await else {
+            return Ok(());
+        };
+        let victims = plan::choose(victims(topics).await, needed_bytes, free_bytes);
+        let pause = if victims.is_empty() {
+            SURVEY_INTERVAL
+        } else {
+            SETTLE
+        };
+        self.waiting = Some((now + pause, free_bytes / 2));
+        if victims.is_empty() {
+            return Ok(());
+        }
+        let (whole, records): (Vec<_>, Vec<_>) = victims
+            .iter()
+            .partition::<Vec<&Victim>, _>(|v| v.rank == Rank::Topic);
+        let ids: Vec<_> = whole.iter().map(|victim| victim.id.topic).collect();
+        let partitions: BTreeSet<_> = records.iter().map(|victim| victim.id).collect();
+        tracing::warn!(
+            free_bytes,
+            bytes = victims.iter().map(|victim| victim.bytes).sum::<u64>(),
+            partitions = partitions.len(),
+            topics = ids.len(),
+            "the disk is short of space, so some deleted records can no longer be brought back"
+        );
+        let changes = records
+            .iter()
+            .map(|victim| UndoChange::Release(victim.id, victim.end));
+        propose(topics.metadata(), changes.collect()).await?;
+        release_topics(topics, &ids).await?;
+        topics
+            .undo
+            .disk_releases
+            .fetch_add((partitions.len() + ids.len()) as u64, Relaxed);
+        Ok(())
+    }
+
+    /// The bytes to free now, and those that are free.
+    async fn shortage<F: FileSystem>(
+        &mut self,
+        topics: &Topics<F>,
+        now: Instant,
+    ) -> Option<(u64, u64)> {
+        if topics.is_disk_full().await {
+            let is_waiting = self
+                .waiting
+                .is_some_and(|(until, least)| now < until && least == 0);
+            return (!is_waiting).then_some((u64::MAX, 0));
+        }
+        let (total_bytes, free_bytes) = topics.disk_space().await?;
+        let before = self.free_bytes.replace(free_bytes).unwrap_or(free_bytes);
+        if let Some((until, least_bytes)) = &mut self.waiting
+            && now < *until
+            && free_bytes >= *least_bytes
+        {
+            // The files are still going.
+            if free_bytes > before {
+                *until = now + SETTLE;
+            }
+            return None;
+        }
+        if free_bytes >= total_bytes / 2 {
+            return None;
+        }
+        let stored = self.stored.filter(|(at, _)| now < *at + SURVEY_INTERVAL);
+        let (_, stored_bytes) = *self
+            .stored
+            .insert(stored.unwrap_or_else(|| (now, stored_bytes(topics))));
+        let quarter = plan::wanted_bytes(total_bytes, free_bytes, stored_bytes);
+        let ahead = before
+            .saturating_sub(free_bytes)
+            .saturating_mul(ROUNDS_AHEAD);
+        let repairs = topics
+            .metadata()
+            .replicator()
+            .map_or(0, |r| r.shortfall().bytes);
+        let needed_bytes = (quarter + ahead.min(quarter))
+            .saturating_sub(free_bytes)
+            .max(repairs);
+        (needed_bytes > 0).then_some((needed_bytes, free_bytes))
+    }
+}
+
+fn stored_bytes<F: FileSystem>(topics: &Topics<F>) -> u64 {
+    if let Some(cluster) = topics.metadata().cluster() {
+        return cluster
+            .usage()
+            .get(&cluster.id())
+            .map_or(0, |usage| usage.stored_bytes);
+    }
+    let current = topics.current();
+    let partitions = current.all().flat_map(|topic| topic.partitions());
+    partitions
+        .filter_map(|p| Some(p.try_stored().ok()?.size_bytes()))
+        .sum()
+}
+
+/// The end offset and the size of each segment here that ends by `offset`.
+async fn segments_below<F: FileSystem>(
+    topics: &Topics<F>,
+    current: &TopicMap<F>,
+    id: PartitionId,
+    offset: u64,
+) -> Vec<(u64, u64)> {
+    if let Some(replicator) = topics.metadata().replicator() {
+        return replicator.sizes_below(id, offset).await;
+    }
+    let partition = current
+        .stored(id.topic)
+        .and_then(|t| t.partition(id.partition.cast_signed()));
+    let Some(reader) = partition.and_then(|partition| partition.try_stored().ok()) else {
+        return Vec::new();
+    };
+    let (live, view) = (
+        reader.live_segments().await.unwrap_or_default(),
+        reader.view(),
+    );
+    let all = view
+        .segments(live)
+        .into_iter()
+        .map(|s| (s.offsets.end, s.bytes));
+    all.filter(|(end, _)| *end <= offset).collect()
+}
+
+async fn victims<F: FileSystem>(topics: &Topics<F>) -> Vec<Victim> {
+    let (undo, current) = (topics.metadata().state().undo().clone(), topics.current());
+    let mut victims = Vec::new();
+    for (id, hidden) in undo
+        .ranges
+        .iter()
+        .filter(|(id, _)| !undo.topics.contains_key(&id.topic))
+    {
+        let segments = segments_below(topics, &current, *id, hidden.end())
+            .await
+            .into_iter();
+        let held = segments.filter(|(end, _)| *end > hidden.released);
+        victims.extend(held.map(|(end, bytes)| Victim::segment(*id, hidden, end, bytes)));
+    }
+    let mut replica_bytes = std::collections::BTreeMap::<_, u64>::new();
+    if let Some(replicator) = topics
+        .metadata()
+        .replicator()
+        .filter(|_| !undo.topics.is_empty())
+    {
+        for (id, bytes) in replicator.sizes().await {
+            *replica_bytes.entry(id.topic).or_default() += bytes;
+        }
+    }
+    for (&topic, held) in &undo.topics {
+        let bytes = if topics.is_clustered() {
+            replica_bytes.get(&topic).copied().unwrap_or(0)
+        } else {
+            // By its files, since its partitions may not be open.
+            let dir = topics.data_dir().topic_path(&topic.held_name());
+            topics.data_dir().weigh(&dir).await.unwrap_or(0)
+        };
+        victims.push(Victim {
+            rank: Rank::Topic,
+            at_ms: held.revision,
+            id: PartitionId {
+                topic,
+                partition: 0,
+            },
+            end: u64::MAX,
+            bytes,
+        });
+    }
+    victims
+}

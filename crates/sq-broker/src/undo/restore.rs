@@ -1,0 +1,269 @@
+//! `sq topic undo`: shows held records or a held topic again. One commit does that and lifts the
+//! limits that would expire them at once.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail, ensure};
+use sq_meta::internal::{Contents, UNDO_LEVEL, UndoChange};
+use sq_meta::{MetaState, PartitionId, ProposeError, Rejection, TopicId};
+use sq_protocol::undo::{Held, Lifted, UndoRequest, Undone, UndonePartition};
+use sq_sim::task::timeout;
+use sq_sim::{Clock, FileSystem};
+use sq_storage::TopicName;
+use sq_util::quote::quote;
+
+use super::plan::{self, Returning};
+use crate::topics::{Topic, Topics};
+
+/// How long a command waits for the leaders to measure a topic that was just deleted.
+const MEASURE_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Waits briefly until the contents of the held topics with this name, or of all, are known.
+pub(crate) async fn wait_until_measured<F: FileSystem>(
+    topics: &Topics<F>,
+    clock: &dyn Clock,
+    name: Option<&str>,
+) {
+    topics.catch_up().await;
+    let is_measured = |state: &Arc<MetaState>| {
+        let mut all = state.undo().topics.iter();
+        all.all(|(id, held)| {
+            name.is_some_and(|name| name != held.name.as_str())
+                || state
+                    .topic(*id)
+                    .is_none_or(|topic| topic.partitions.len() == held.contents.len())
+        })
+    };
+    let mut states = topics.metadata().watch();
+    timeout(clock, MEASURE_TIMEOUT, async {
+        drop(states.wait_for(is_measured).await);
+    })
+    .await;
+}
+
+pub(super) fn parse_id(id: &str) -> Result<TopicId> {
+    let parsed = uuid::Uuid::try_parse(id).ok().map(TopicId::from_uuid);
+    parsed.with_context(|| format!("{:?} is no topic id; `sq topic undo` lists them", quote(id)))
+}
+
+/// The entry that a request means: the records of the topic that has the name, or else the last
+/// topic that had it.
+fn choose<'a>(all: &'a [Held], request: &UndoRequest, is_in_use: bool) -> Result<&'a Held> {
+    let name = quote(&request.topic).escape_debug().to_string();
+    let id = request
+        .id
+        .as_deref()
+        .map(parse_id)
+        .transpose()?
+        .map(|id| id.to_string());
+    let mut matching = all
+        .iter()
+        .filter(|held| id.as_ref().is_none_or(|id| held.id == *id));
+    let Some(found) = matching.find(|held| held.is_deleted || request.name.is_none()) else {
+        match (all.is_empty(), &request.name) {
+            (true, _) => bail!("nothing of {name} is held; `sq topic undo` lists what is"),
+            (false, Some(_)) => {
+                bail!("--as is for a deleted topic, and no such one is held; see `sq topic undo`")
+            }
+            (false, None) => bail!("nothing of {name} with this id is held; see `sq topic undo`"),
+        }
+    };
+    ensure!(
+        !found.is_deleted || !is_in_use || request.name.is_some(),
+        "the deleted topic's name is in use again; give it another with `sq topic undo {name} --as NAME`"
+    );
+    Ok(found)
+}
+
+pub(crate) async fn restore<F: FileSystem>(
+    topics: &Arc<Topics<F>>,
+    clock: &dyn Clock,
+    request: &UndoRequest,
+) -> Result<Undone> {
+    topics.metadata().require_feature("undo", UNDO_LEVEL)?;
+    wait_until_measured(topics, clock, Some(&request.topic)).await;
+    let mut all = super::list(topics, Some(&request.topic));
+    let is_in_use = topics.current().by_name(&request.topic).is_some();
+    let chosen = choose(&all, request, is_in_use)?.clone();
+    let topic = topics.current().stored(parse_id(&chosen.id)?).cloned();
+    let topic = topic.context("the topic's directory cannot be moved; see the broker's log")?;
+    all.retain(|held| held.id != chosen.id);
+    let undone = if chosen.is_deleted {
+        restore_topic(topics, &topic, request).await?
+    } else {
+        restore_records(topics, &topic, request).await?
+    };
+    Ok(Undone {
+        id: chosen.id,
+        others: all,
+        ..undone
+    })
+}
+
+/// The settings under which `records` stay, and the changes that those are.
+fn settings_for<F: FileSystem>(
+    topics: &Topics<F>,
+    topic: &Topic<F>,
+    records: &[Returning],
+) -> (BTreeMap<String, String>, Vec<Lifted>) {
+    let now_ms = topics.expiry_clock().latest_ms();
+    let limits = plan::limits_to_lift(topic.config.retention(), records, now_ms);
+    let age_ms = limits
+        .max_age
+        .map(|age| age.as_millis().try_into().unwrap_or(u64::MAX));
+    let mut configs = topic.stored_configs();
+    let all = [
+        ("retention.ms", age_ms),
+        ("retention.bytes", limits.max_bytes),
+    ];
+    let lifted = all.into_iter().filter_map(|(setting, limit)| {
+        Some(Lifted {
+            old_value: limit?,
+            was_set: configs
+                .insert(setting.to_owned(), "-1".to_owned())
+                .is_some(),
+            setting: setting.to_owned(),
+        })
+    });
+    let lifted = lifted.collect();
+    (configs, lifted)
+}
+
+async fn restore_topic<F: FileSystem>(
+    topics: &Arc<Topics<F>>,
+    topic: &Topic<F>,
+    request: &UndoRequest,
+) -> Result<Undone> {
+    ensure!(
+        request.partitions.is_empty() && request.from_offset.is_none(),
+        "a deleted topic returns whole, so --partition and --from-offset do not apply"
+    );
+    let name = TopicName::new(request.name.as_ref().unwrap_or(&request.topic))?;
+    topics.check_free(&name)?;
+    let id = topic.record.id;
+    let held = topics.metadata().state().undo().topics.get(&id).cloned();
+    let held = held.context("the topic is no longer held")?;
+    let all = || (0..topic.record.partitions).map(|index| (index, held.contents.get(&index)));
+    let unknown = Contents {
+        offsets: 1,
+        bytes: u64::MAX,
+        oldest_ms: 0,
+    };
+    let filled = all()
+        .map(|(_, contents)| contents.unwrap_or(&unknown))
+        .filter(|c| c.offsets > 0);
+    let records = filled.map(|contents| Returning {
+        cause: None,
+        oldest_ms: contents.oldest_ms,
+        partition_bytes: contents.bytes,
+    });
+    let (configs, lifted) = settings_for(topics, topic, &records.collect::<Vec<_>>());
+    let partitions = all().map(|(partition, contents)| UndonePartition {
+        partition,
+        start: None,
+        offsets: contents.map(|contents| contents.offsets),
+        bytes: contents.map(|contents| contents.bytes),
+    });
+    let undone = Undone {
+        topic: name.to_string(),
+        was_deleted: true,
+        partitions: partitions.collect(),
+        lifted,
+        ..Undone::default()
+    };
+    if !request.dry_run {
+        topics.restore_held(id, name, configs).await?;
+    }
+    Ok(undone)
+}
+
+async fn restore_records<F: FileSystem>(
+    topics: &Arc<Topics<F>>,
+    topic: &Topic<F>,
+    request: &UndoRequest,
+) -> Result<Undone> {
+    let (id, name, meta) = (topic.record.id, &topic.record.name, topics.metadata());
+    if let Some(mirror) = &topic.mirror {
+        bail!(
+            "{name} follows its source, which would delete the records again; run `sq mirror promote {mirror}` first"
+        );
+    }
+    ensure!(
+        request.from_offset.is_none()
+            || request.partitions.len() == 1
+            || topic.record.partitions == 1,
+        "each partition has its own offsets, so --from-offset needs one --partition"
+    );
+    let from = request.from_offset.unwrap_or(0);
+    let (mut records, mut before) = (Vec::new(), BTreeMap::new());
+    for (id, hidden) in meta.state().undo().ranges_of(id) {
+        let holds = hidden.within(&(from..u64::MAX));
+        if !holds.is_empty()
+            && (request.partitions.is_empty() || request.partitions.contains(&id.partition))
+        {
+            records.extend(holds.iter().map(|hold| Returning {
+                cause: Some(hold.cause),
+                oldest_ms: hold.oldest_ms,
+                partition_bytes: plan::bound_bytes(hidden),
+            }));
+            before.insert(id.partition, hidden.clone());
+        }
+    }
+    ensure!(
+        !before.is_empty(),
+        "none of these records of {name} are held; see `sq topic undo`"
+    );
+    let (configs, lifted) = settings_for(topics, topic, &records);
+    if !request.dry_run {
+        let starts = before.keys().map(|partition| (*partition, from)).collect();
+        let change = UndoChange::RestoreRecords {
+            topic: id,
+            starts,
+            configs,
+        };
+        match meta.propose(topic.guard().around(change.into())).await {
+            Err(ProposeError::Rejected(Rejection::Conflict)) => {
+                bail!("the topic's settings have just changed; try again")
+            }
+            outcome => outcome?,
+        };
+        topics.reconcile().await;
+    }
+    let state = meta.state();
+    let partitions = before.iter().map(|(&partition, hidden)| {
+        // A release may have come first.
+        let id = PartitionId {
+            topic: id,
+            partition,
+        };
+        let stored = state
+            .partition(id)
+            .map_or(0, |chain| state.start_offset(id, chain.log_start));
+        let released = state
+            .undo()
+            .ranges
+            .get(&id)
+            .map_or(stored, |now| now.released);
+        let start = from.max(released).clamp(hidden.released, hidden.end());
+        UndonePartition {
+            partition,
+            start: Some(start),
+            offsets: Some(hidden.end() - start),
+            bytes: Some(
+                hidden
+                    .within(&(start..u64::MAX))
+                    .iter()
+                    .map(|hold| hold.bytes)
+                    .sum(),
+            ),
+        }
+    });
+    Ok(Undone {
+        topic: name.to_string(),
+        partitions: partitions.collect(),
+        lifted,
+        ..Undone::default()
+    })
+}

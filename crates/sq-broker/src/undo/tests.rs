@@ -1,0 +1,177 @@
+use std::time::Duration;
+
+use proptest::prelude::*;
+use sq_meta::internal::{Cause, Hidden, Hold};
+use sq_meta::{PartitionId, TopicId};
+use sq_partition::Piece;
+use sq_storage::Retention;
+
+use super::plan::{self, Rank, Returning, Victim};
+
+const MIB: u64 = 1 << 20;
+const EXPIRY: Cause = Cause::Retention(Retention {
+    max_bytes: Some(1),
+    max_age: None,
+});
+
+fn hold(end: u64, cause: Cause, bytes: u64, live_bytes: u64) -> Hold {
+    Hold {
+        end,
+        cause,
+        time_ms: 0,
+        at_ms: Some(end),
+        span_ms: 0,
+        bytes,
+        oldest_ms: 0,
+        live_bytes,
+    }
+}
+
+/// Segments of `each` offsets, with a mebibyte for every offset.
+fn pieces(start: u64, end: u64, each: u64) -> Vec<Piece> {
+    let all = (start / each..end.div_ceil(each)).map(|n| Piece {
+        offsets: n * each..(n + 1) * each,
+        bytes: each * MIB,
+    });
+    all.filter_map(|piece| piece.within(&(start..end)))
+        .collect()
+}
+
+fn space(pieces: &[Piece]) -> u64 {
+    pieces.iter().map(Piece::space).sum()
+}
+
+proptest! {
+    #[test]
+    fn a_sudden_loss_stays_until_new_records_need_its_space(live in 1..5000_u64, each in 1..300_u64, added in 0..6000_u64) {
+        let peak = space(&pieces(0, live, each));
+        let hidden = Hidden { released: 0, holds: vec![hold(live, Cause::Request, peak, peak)] };
+        let (stored, now) = (pieces(0, live + added, each), space(&pieces(live, live + added, each)));
+        let (cut, _) = plan::size_bound(&hidden, &stored);
+        let bound = peak.max(now) + (peak.max(now) / 10).max(64 * MIB);
+        prop_assert_eq!(cut == 0, space(&stored) <= bound);
+        prop_assert!(cut <= live && space(&pieces(cut, live + added, each)) <= bound);
+        // At most a segment and a sixteenth of the slack more than was needed.
+        let excess = space(&stored).saturating_sub(bound);
+        prop_assert!(cut * MIB <= excess + (bound - peak.max(now)) / 16 + each * MIB);
+    }
+}
+
+#[test]
+fn a_hold_lasts_its_whole_window_from_the_next_tick() {
+    let mut hidden = Hidden {
+        released: 5,
+        holds: vec![hold(10, EXPIRY, 1, 1), hold(20, EXPIRY, 1, 1)],
+    };
+    hidden.holds[1].at_ms = None;
+    let ended = [109, 110, u64::MAX].map(|now_ms| plan::ended_before(&hidden, now_ms, 100));
+    assert_eq!(ended, [5, 10, 10]);
+    assert_eq!(plan::ended_before(&hidden, 0, 0), 20);
+    let day_ms = 86_400_000;
+    assert_eq!(plan::remaining_ms(None, 7, day_ms), day_ms);
+    assert_eq!(plan::remaining_ms(Some(7), 7, day_ms), day_ms - 600_000);
+}
+
+#[test]
+fn space_comes_from_routine_expiry_first_and_from_topics_last() {
+    let id = |partition| PartitionId {
+        topic: TopicId::from_random(1),
+        partition,
+    };
+    let trimmed = Hidden {
+        released: 0,
+        holds: vec![hold(1, Cause::Request, 1, 9), hold(2, EXPIRY, 1, 9)],
+    };
+    let steady = Hidden {
+        released: 0,
+        holds: vec![hold(3, EXPIRY, 1, 9), hold(4, EXPIRY, 8, 9)],
+    };
+    let topic = Victim {
+        rank: Rank::Topic,
+        at_ms: 0,
+        id: id(0),
+        end: 9,
+        bytes: 100,
+    };
+    let segments = [
+        (1, &trimmed, 1),
+        (1, &trimmed, 2),
+        (2, &steady, 3),
+        (2, &steady, 4),
+    ];
+    let segments =
+        segments.map(|(partition, hidden, end)| Victim::segment(id(partition), hidden, end, 100));
+    let ends = |needed, free| {
+        let chosen = plan::choose([&[topic][..], &segments].concat(), needed, free);
+        chosen.iter().map(|victim| victim.end).collect::<Vec<_>>()
+    };
+    assert_eq!(ends(100, 0), [3]);
+    assert_eq!(ends(101, 0), [3, 1]);
+    assert_eq!(ends(u64::MAX, 0), [3, 1, 2, 4, 9]);
+    assert_eq!(ends(u64::MAX, 50_000), [0; 0]);
+    // Other files do not count against a small broker on a large volume.
+    let wanted =
+        |total_bytes, stored_bytes| plan::wanted_bytes(total_bytes, 10 << 30, stored_bytes) >> 30;
+    assert_eq!(
+        [wanted(1000 << 30, 0), wanted(100 << 30, 90 << 30)],
+        [5, 25]
+    );
+}
+
+#[test]
+fn only_a_limit_that_would_expire_the_records_again_is_lifted() {
+    let (day, now_ms) = (Duration::from_hours(24), 1 << 40);
+    let limits = Retention {
+        max_age: Some(day),
+        max_bytes: None,
+    };
+    let lifts = |limits, cause, age_hours: u64| {
+        let oldest_ms = now_ms - age_hours * 3_600_000;
+        plan::limits_to_lift(
+            limits,
+            &[Returning {
+                cause,
+                oldest_ms,
+                partition_bytes: 100,
+            }],
+            now_ms,
+        )
+    };
+    let typo = Cause::Retention(Retention {
+        max_age: Some(Duration::from_millis(30)),
+        max_bytes: None,
+    });
+    assert_eq!(lifts(limits, Some(typo), 1), Retention::default());
+    assert_eq!(lifts(limits, None, 23), Retention::default());
+    assert_eq!(lifts(limits, None, 24), limits);
+    // Only a wrong clock can have expired them.
+    assert_eq!(lifts(limits, Some(Cause::Retention(limits)), 1), limits);
+    let size = |bytes| {
+        lifts(
+            Retention {
+                max_bytes: Some(bytes),
+                ..limits
+            },
+            None,
+            1,
+        )
+        .max_bytes
+    };
+    assert_eq!([size(99), size(100)], [Some(99), None]);
+}
+
+#[test]
+fn frequent_trims_make_few_small_segments() {
+    let small = |count| {
+        (0..count)
+            .map(|n| Piece {
+                offsets: n..n + 1,
+                bytes: 100,
+            })
+            .collect::<Vec<_>>()
+    };
+    assert!(plan::is_worth_a_roll(&small(8)) && !plan::is_worth_a_roll(&small(9)));
+    assert!(plan::is_worth_a_roll(
+        &[small(9), pieces(9, 18, 9)].concat()
+    ));
+}

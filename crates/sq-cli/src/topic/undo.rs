@@ -1,0 +1,231 @@
+//! `sq topic undo`.
+
+use std::process::ExitCode;
+
+use anyhow::Result;
+use clap::Args;
+use serde_json::json;
+use sq_protocol::cluster_admin::{AdminCommand, ClusterAdminRequest};
+use sq_protocol::undo::{Held, Lifted, UndoCommand, UndoRequest, Undone};
+
+use crate::cluster::call_admin;
+use crate::cluster_client::{Broker, ClusterClient, Route};
+use crate::finish;
+use crate::output::{Cell, Format, FormatFlag, Table, note};
+
+/// Arguments of `sq topic undo`.
+#[derive(Clone, Debug, Args)]
+pub struct UndoArgs {
+    /// Topic name. Without it, list everything that can be brought back.
+    topic: Option<String>,
+    /// Give a deleted topic this name, for example because its own is in use again.
+    #[arg(long = "as", value_name = "NAME", requires = "topic")]
+    name: Option<String>,
+    /// Choose among several topics that had the name [default: the one in use, or the last deleted].
+    #[arg(long, requires = "topic")]
+    id: Option<String>,
+    /// Bring back the records of only this partition (repeatable).
+    #[arg(short, long, value_name = "N", requires = "topic")]
+    partition: Vec<u32>,
+    /// Leave the records below this offset deleted. Needs --partition if the topic has several.
+    #[arg(long, value_name = "OFFSET", requires = "topic")]
+    from_offset: Option<u64>,
+    /// Bring them back. Without it, only show what would be done.
+    #[arg(long, requires = "topic")]
+    yes: bool,
+    #[command(flatten)]
+    format: FormatFlag,
+    #[command(flatten)]
+    broker: Broker,
+}
+
+/// The command that undoes a deletion of `topic`. Each of the `flags` follows a space.
+pub(super) fn command(broker: &Broker, topic: &str, flags: &str) -> String {
+    let flags = format!("{flags} --yes{}", broker.flags());
+    if topic.starts_with('-') {
+        format!("sq topic undo{flags} -- {topic}")
+    } else {
+        format!("sq topic undo {topic}{flags}")
+    }
+}
+
+async fn list(
+    client: &mut ClusterClient,
+    route: Route<'_>,
+    topic: Option<&str>,
+    waits: bool,
+) -> Result<Vec<Held>> {
+    let topic = topic.map(str::to_owned);
+    call_admin(
+        client,
+        route,
+        &AdminCommand::Undo(UndoCommand::List { topic, waits }),
+    )
+    .await
+}
+
+/// Tells how to undo a deletion, if the cluster holds what `is_deletion` looks for.
+pub(super) async fn suggest(
+    client: &mut ClusterClient,
+    broker: &Broker,
+    topic: &str,
+    is_deletion: impl Fn(&Held) -> bool,
+) {
+    if client.highest::<ClusterAdminRequest>().is_none() {
+        return;
+    }
+    let all = list(client, Route::Any, Some(topic), false)
+        .await
+        .unwrap_or_default();
+    if let Some(held) = all
+        .iter()
+        .filter(|held| is_deletion(held))
+        .max_by_key(|held| held.remaining_ms)
+    {
+        let left = Cell::millis(held.remaining_ms).text(Format::Terminal);
+        note(format_args!(
+            "to undo this within {left}, run `{}`",
+            command(broker, topic, "")
+        ));
+    }
+}
+
+pub(super) fn held_table(all: &[Held]) -> Table<9> {
+    let rows = all.iter().map(|held| {
+        [
+            held.topic.as_str().into(),
+            if held.is_deleted { "topic" } else { "records" }.into(),
+            held.partitions.into(),
+            held.offsets.into(),
+            Cell::bytes(held.bytes),
+            Cell::time_ms(held.time_ms),
+            Cell::millis(held.remaining_ms),
+            held.id.as_str().into(),
+            held.cause.as_str().into(),
+        ]
+    });
+    let header = [
+        "topic",
+        "held",
+        "partitions",
+        "offsets",
+        "bytes",
+        "time_ms",
+        "remaining_ms",
+        "id",
+        "cause",
+    ];
+    Table::new(header).with_rows(rows)
+}
+
+impl UndoArgs {
+    /// Runs the command.
+    pub async fn run(self) -> ExitCode {
+        match self.execute().await {
+            Ok(output) => finish(output.as_bytes(), anyhow::Ok(())),
+            Err(error) => finish(&[], Err(error)),
+        }
+    }
+
+    async fn execute(&self) -> Result<String> {
+        let (client, format) = (
+            &mut ClusterClient::connect(&self.broker).await?,
+            self.format.get(),
+        );
+        let Some(topic) = &self.topic else {
+            let all = list(client, Route::Any, None, true).await?;
+            if all.is_empty() && format == Format::Terminal {
+                return Ok("nothing is held\n".to_owned());
+            }
+            return Ok(held_table(&all).render(format));
+        };
+        let request = UndoRequest {
+            topic: topic.clone(),
+            id: self.id.clone(),
+            name: self.name.clone(),
+            partitions: self.partition.clone(),
+            from_offset: self.from_offset,
+            dry_run: !self.yes,
+        };
+        let command = AdminCommand::Undo(UndoCommand::Restore(request));
+        let undone: Undone = call_admin(client, Route::Any, &command).await?;
+        if self.yes {
+            // A broker catches up before it answers, so that the next client finds the records.
+            let brokers = client.every_broker().await.unwrap_or_default();
+            for (_, route) in brokers.iter().filter(|_| brokers.len() > 1) {
+                let _ = list(client, *route, Some(topic), false).await;
+            }
+        }
+        for other in undone.others.iter().filter(|other| other.is_deleted) {
+            let time = Cell::time_ms(other.time_ms).text(Format::Terminal);
+            let command = self::command(
+                &self.broker,
+                topic,
+                &format!(" --id {} --as NAME", other.id),
+            );
+            note(format_args!(
+                "another topic {topic}, with {} offsets, was deleted at {time}; `{command}` brings it back",
+                other.offsets
+            ));
+        }
+        Ok(self.report(&undone, format))
+    }
+
+    fn report(&self, undone: &Undone, format: Format) -> String {
+        let rows = undone.partitions.iter().map(|p| {
+            [
+                p.partition.into(),
+                p.start.into(),
+                p.offsets.into(),
+                Cell::bytes(p.bytes),
+            ]
+        });
+        let table = Table::new(["partition", "new_start", "offsets", "bytes"]).with_rows(rows);
+        let Undone {
+            topic,
+            id,
+            was_deleted,
+            lifted,
+            ..
+        } = undone;
+        if format == Format::Json {
+            let report = json!({
+                "topic": topic,
+                "id": id,
+                "was_deleted": was_deleted,
+                "dry_run": !self.yes,
+                "partitions": table.json(),
+                "lifted": lifted,
+            });
+            return format!("{report}\n");
+        }
+        let mut lines: Vec<_> = lifted
+            .iter()
+            .map(|lifted| self.describe(topic, lifted))
+            .collect();
+        lines.push(match (self.yes, was_deleted) {
+            (true, true) => format!("brought back topic {topic}, with its settings and its groups' offsets"),
+            (true, false) => format!("brought back the records of {topic}; groups that have passed them keep their offsets"),
+            (false, true) => format!("nothing was changed; repeat with --yes to bring back the deleted topic as {topic}"),
+            (false, false) => "nothing was changed; repeat with --yes".to_owned(),
+        });
+        format!("{}{}\n", table.render(format), lines.join("\n"))
+    }
+
+    fn describe(
+        &self,
+        topic: &str,
+        Lifted {
+            setting,
+            old_value,
+            was_set,
+        }: &Lifted,
+    ) -> String {
+        let verb = if self.yes { "is now" } else { "would become" };
+        let origin = if *was_set { "" } else { " by default" };
+        format!(
+            "{setting} {verb} -1, because {old_value}{origin} would expire the records again; set a limit with \
+             `sq topic alter {topic} --config {setting}=VALUE`"
+        )
+    }
+}

@@ -1,0 +1,350 @@
+//! The undo window: records and topics that clients can no longer see, but that are still stored.
+//!
+//! 1. A partition's **leader** commits `Hide` in place of a deletion. **Any broker** commits `HoldTopic` in place of
+//!    a topic's deletion, which renames the topic.
+//! 2. The **controller** counts the running time with `Tick`, which also dates the new holds.
+//! 3. Either the **operator** restores what is held, or a **broker** releases it.
+//! 4. The **leader** deletes the released records, and commits `Forget` once no hold is left.
+//!
+//! Invariants:
+//! - Nothing is deleted before its release is committed, and nothing released returns.
+//! - To repair, compaction and tiering, what is held is live.
+
+mod holds;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use sq_storage::TopicName;
+
+pub use holds::{Cause, Hidden, Hold};
+
+use super::MetaState;
+use super::command::Refusal;
+use super::failover::MAX_EPOCH;
+use super::operation::Rejection;
+use super::topic::check_configs;
+use crate::ids::{PartitionId, TopicId};
+
+/// Everything that is held.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Undo {
+    /// The running time. It stands still while nothing is held.
+    pub elapsed_ms: u64,
+    /// The partitions whose first records are hidden.
+    pub ranges: BTreeMap<PartitionId, Arc<Hidden>>,
+    /// The deleted topics. Each is among the topics under its [held name](TopicName::held).
+    pub topics: BTreeMap<TopicId, Arc<HeldTopic>>,
+}
+
+/// A deleted topic that can return.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct HeldTopic {
+    /// The name that it had.
+    pub name: TopicName,
+    /// The wall clock time of the deletion. It decides nothing.
+    pub time_ms: u64,
+    /// The running time at the first tick after the deletion.
+    pub at_ms: Option<u64>,
+    /// The revision before the deletion.
+    pub revision: u64,
+    /// The epoch of new partitions after the deletion.
+    pub first_epoch: u32,
+    /// What the leaders have reported so far.
+    pub contents: BTreeMap<u32, Contents>,
+}
+
+/// The size and age of some records.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Contents {
+    /// The number of offsets.
+    pub offsets: u64,
+    /// The size of one copy.
+    pub bytes: u64,
+    /// The time from which retention counts the age of the first; 0 if unknown.
+    pub oldest_ms: u64,
+}
+
+/// A change to what is held. Each is safe to repeat.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum UndoChange {
+    /// Hides the records from this offset, the first that is stored, to the hold's end.
+    Hide(PartitionId, u64, Hold),
+    /// Gives up the hidden records below this offset.
+    Release(PartitionId, u64),
+    /// Records that the offsets below this one are deleted.
+    Forget(PartitionId, u64),
+    /// Hides a topic and frees its name.
+    HoldTopic {
+        /// The topic.
+        topic: TopicId,
+        /// The name to remember.
+        name: TopicName,
+        /// The wall clock time.
+        time_ms: u64,
+    },
+    /// Records what a partition of a held topic has.
+    Measure(PartitionId, Contents),
+    /// Deletes a topic if it is held.
+    ReleaseTopic {
+        /// The topic.
+        topic: TopicId,
+        /// Otherwise a standalone broker still has its files under the former name.
+        is_moved: bool,
+    },
+    /// Shows hidden records again.
+    RestoreRecords {
+        /// The topic.
+        topic: TopicId,
+        /// The new start offsets, by partition. Those of released records count as the lowest possible.
+        starts: BTreeMap<u32, u64>,
+        /// The topic's new config overrides.
+        configs: BTreeMap<String, String>,
+    },
+    /// Shows a held topic again.
+    RestoreTopic {
+        /// The topic.
+        topic: TopicId,
+        /// Any free name.
+        name: TopicName,
+        /// Its new config overrides.
+        configs: BTreeMap<String, String>,
+    },
+    /// Moves the running time from the first value to the second, unless another tick came first.
+    Tick(u64, u64),
+}
+
+impl Undo {
+    /// Whether nothing is held or waits for its deletion.
+    pub fn is_empty(&self) -> bool {
+        self.ranges.is_empty() && self.topics.is_empty()
+    }
+
+    /// The hidden ranges of a topic.
+    pub fn ranges_of(&self, topic: TopicId) -> impl Iterator<Item = (PartitionId, &Hidden)> {
+        let [first, last] = [0, u32::MAX].map(|partition| PartitionId { topic, partition });
+        let all = self.ranges.range(first..=last);
+        all.map(|(id, hidden)| (*id, &**hidden))
+    }
+
+    fn tick(&mut self, now_ms: u64) {
+        self.elapsed_ms = now_ms;
+        for hidden in self.ranges.values_mut().filter(|h| h.has_undated()) {
+            Arc::make_mut(hidden).date(now_ms);
+        }
+        for topic in self.topics.values_mut().filter(|t| t.at_ms.is_none()) {
+            Arc::make_mut(topic).at_ms = Some(now_ms);
+        }
+    }
+}
+
+impl MetaState {
+    /// What the undo window holds.
+    #[doc(hidden)]
+    pub fn undo(&self) -> &Undo {
+        &self.undo
+    }
+
+    /// The offset below which clients may read nothing, whatever is stored.
+    #[doc(hidden)]
+    pub fn hidden_end(&self, id: PartitionId) -> u64 {
+        self.undo.ranges.get(&id).map_or(0, |hidden| hidden.end())
+    }
+
+    /// The name that a topic had, if it is held.
+    #[doc(hidden)]
+    pub fn former_name(&self, name: &TopicName) -> Option<&TopicName> {
+        let topic = self.topic_named(name).filter(|_| name.is_held())?;
+        Some(&self.undo.topics.get(&topic.id)?.name)
+    }
+
+    pub(super) fn change_undo(&mut self, change: &UndoChange) -> Result<(), Rejection> {
+        match change {
+            UndoChange::Hide(id, start, hold) => self.hide(*id, *start, *hold)?,
+            UndoChange::Release(id, offset) => self.edit_hidden(*id, |h| h.release(*offset)),
+            UndoChange::Forget(id, offset) => {
+                let is_over = |h: &Arc<Hidden>| h.holds.is_empty() && h.released <= *offset;
+                if self.undo.ranges.get(id).is_some_and(is_over) {
+                    self.undo.ranges.remove(id);
+                    self.revision += 1;
+                }
+            }
+            UndoChange::HoldTopic {
+                topic,
+                name,
+                time_ms,
+            } => self.hold_topic(*topic, name, *time_ms)?,
+            UndoChange::Measure(id, contents) => {
+                self.known(*id)?;
+                if let Some(topic) = self.undo.topics.get_mut(&id.topic) {
+                    let all = &mut Arc::make_mut(topic).contents;
+                    self.revision +=
+                        u64::from(all.insert(id.partition, *contents) != Some(*contents));
+                }
+            }
+            UndoChange::ReleaseTopic { topic, is_moved } => {
+                self.release_topic(*topic, *is_moved)?;
+            }
+            UndoChange::RestoreRecords {
+                topic,
+                starts,
+                configs,
+            } => {
+                self.set_topic_configs(*topic, configs)?;
+                for (&partition, start) in starts {
+                    let topic = *topic;
+                    self.edit_hidden(PartitionId { topic, partition }, |h| h.restore(*start));
+                }
+            }
+            UndoChange::RestoreTopic {
+                topic,
+                name,
+                configs,
+            } => self.restore_topic(*topic, name, configs)?,
+            UndoChange::Tick(from_ms, to_ms) => {
+                if *from_ms == self.undo.elapsed_ms && to_ms > from_ms {
+                    self.undo.tick(*to_ms);
+                    self.revision += 1;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn hide(&mut self, id: PartitionId, start: u64, hold: Hold) -> Result<(), Refusal> {
+        self.known(id)?;
+        if start >= hold.end || hold.end > i64::MAX.unsigned_abs() {
+            let (base, end) = (start, hold.end);
+            return Err(Refusal::Offsets { base, end });
+        }
+        let now_ms = self.undo.elapsed_ms;
+        self.undo.ranges.entry(id).or_default();
+        self.edit_hidden(id, |hidden| hidden.add(start, hold, now_ms));
+        Ok(())
+    }
+
+    fn edit_hidden(&mut self, id: PartitionId, edit: impl FnOnce(&mut Hidden)) {
+        if let Some(hidden) = self.undo.ranges.get_mut(&id) {
+            let mut edited = Hidden::clone(hidden);
+            edit(&mut edited);
+            if edited != **hidden {
+                *hidden = Arc::new(edited);
+                self.revision += 1;
+            }
+        }
+    }
+
+    fn hold_topic(&mut self, id: TopicId, name: &TopicName, time_ms: u64) -> Result<(), Rejection> {
+        if self.undo.topics.contains_key(&id) {
+            return Ok(());
+        }
+        let topic = Arc::clone(self.topic(id).ok_or(Refusal::UnknownTopic(id))?);
+        if name.is_held() {
+            return Err(Rejection::Conflict);
+        }
+        let revision = self.revision;
+        self.rename(id, id.held_name())?;
+        self.retire_epochs(&topic);
+        self.forget_mirrored(&topic);
+        let held = HeldTopic {
+            name: name.clone(),
+            time_ms,
+            at_ms: None,
+            revision,
+            first_epoch: self.features.first_epoch,
+            contents: BTreeMap::new(),
+        };
+        self.undo.topics.insert(id, Arc::new(held));
+        Ok(())
+    }
+
+    fn release_topic(&mut self, id: TopicId, is_moved: bool) -> Result<(), Refusal> {
+        let Some(held) = self.undo.topics.get(&id) else {
+            return Ok(());
+        };
+        if !is_moved {
+            self.rename(id, held.name.clone())?;
+        }
+        self.delete_topic(id)?;
+        // Replicas are stored by topic id and garbage collected.
+        if !self.members.is_empty() {
+            self.deleted.remove(&id);
+        }
+        Ok(())
+    }
+
+    fn restore_topic(
+        &mut self,
+        id: TopicId,
+        name: &TopicName,
+        configs: &BTreeMap<String, String>,
+    ) -> Result<(), Rejection> {
+        let topic = Arc::clone(self.topic(id).ok_or(Refusal::UnknownTopic(id))?);
+        let Some(held) = self
+            .undo
+            .topics
+            .get(&id)
+            .filter(|_| !name.is_held())
+            .cloned()
+        else {
+            let is_done = topic.name == *name && !name.is_held();
+            return is_done.then_some(()).ok_or(Rejection::Conflict);
+        };
+        check_configs(configs)?;
+        self.rename(id, name.clone())?;
+        self.undo.topics.remove(&id);
+        self.set_topic_configs(id, configs)?;
+        // Clients ignore an epoch below one that they have seen under this name.
+        let first_epoch = self.features.first_epoch;
+        if !self.members.is_empty() && (held.name != *name || held.first_epoch != first_epoch) {
+            for (chain, partition) in topic.partitions.iter().zip(0..) {
+                if chain.epoch < first_epoch.min(MAX_EPOCH) {
+                    let id = PartitionId {
+                        topic: id,
+                        partition,
+                    };
+                    self.change(id, |chain| {
+                        (chain.epoch, chain.elected) = (first_epoch, false);
+                    });
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn rename(&mut self, id: TopicId, name: TopicName) -> Result<(), Refusal> {
+        if let Some(&other) = self.names.get(&name).filter(|other| **other != id) {
+            return Err(Refusal::TopicExists { name, id: other });
+        }
+        if self.deleted.values().any(|deleted| deleted.name == name) {
+            return Err(Refusal::BeingDeleted(name));
+        }
+        let topic = Arc::make_mut(self.topics.get_mut(&id).ok_or(Refusal::UnknownTopic(id))?);
+        self.names
+            .remove(&std::mem::replace(&mut topic.name, name.clone()));
+        self.names.insert(name, id);
+        let partitions = topic.partitions.len();
+        self.revise_topic(id, partitions);
+        Ok(())
+    }
+
+    pub(super) fn check_undo(&self) -> Result<(), &'static str> {
+        let (mut ranges, mut topics) = (self.undo.ranges.iter(), self.undo.topics.iter());
+        let is_renamed = |id: &TopicId| self.names.get(&id.held_name()) == Some(id);
+        if !ranges.all(|(id, hidden)| self.partition(*id).is_some() && hidden.is_valid()) {
+            Err("holds belong to a partition and follow each other")
+        } else if !topics.all(|(id, held)| is_renamed(id) && !held.name.is_held()) {
+            Err("a held topic has its held name, and remembers another")
+        } else {
+            Ok(())
+        }
+    }
+}
+
+impl TopicId {
+    /// The topic's name while it is held.
+    #[doc(hidden)]
+    pub fn held_name(self) -> TopicName {
+        TopicName::held(self.uuid().as_u128())
+    }
+}

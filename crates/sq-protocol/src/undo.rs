@@ -1,0 +1,111 @@
+//! The `ClusterAdmin` commands behind `sq topic undo` and `sq topic purge`.
+
+use serde::{Deserialize, Serialize};
+
+#[derive(Debug, Serialize, Deserialize)]
+pub enum UndoCommand {
+    /// Returns a [`Held`] for each deleted topic and each cause of hidden records, of one name or all.
+    List {
+        topic: Option<String>,
+        /// Whether to wait briefly for the sizes of a topic that was just deleted.
+        waits: bool,
+    },
+    /// Returns [`Undone`].
+    Restore(UndoRequest),
+    /// Releases what is held under a name, and returns [`Purged`].
+    Purge {
+        topic: String,
+        id: Option<String>,
+        dry_run: bool,
+    },
+    /// Makes this broker erase its copies of deleted records. Returns a [`Leftover`] for each kind that it still has.
+    Erase {
+        /// Topic ids.
+        topics: Vec<String>,
+        /// Also every topic that the metadata has deleted.
+        all_deleted: bool,
+        /// Once no broker has files left: also empties the logs that all partitions share.
+        is_last: bool,
+        /// Only one broker needs to.
+        checks_bucket: bool,
+    },
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Held {
+    pub topic: String,
+    pub id: String,
+    /// Whether the whole topic was deleted.
+    pub is_deleted: bool,
+    pub cause: String,
+    /// The wall clock time of the last deletion.
+    pub time_ms: u64,
+    pub partitions: usize,
+    pub offsets: u64,
+    /// The size of one copy.
+    pub bytes: u64,
+    /// The least running time until the window of the oldest record ends.
+    pub remaining_ms: u64,
+}
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct UndoRequest {
+    pub topic: String,
+    /// Chooses among the topics that have or had this name.
+    pub id: Option<String>,
+    /// The name for a deleted topic, if not its former one.
+    pub name: Option<String>,
+    /// Empty for all.
+    pub partitions: Vec<u32>,
+    /// The records below it stay hidden.
+    pub from_offset: Option<u64>,
+    pub dry_run: bool,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Undone {
+    /// The name that the topic has afterwards.
+    pub topic: String,
+    pub id: String,
+    pub was_deleted: bool,
+    pub partitions: Vec<UndonePartition>,
+    /// The limits that become unlimited, because they would expire the records again.
+    pub lifted: Vec<Lifted>,
+    /// What else is held under the requested name.
+    pub others: Vec<Held>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UndonePartition {
+    pub partition: u32,
+    /// The start offset afterwards. `None` for a deleted topic, which returns as it was.
+    pub start: Option<u64>,
+    /// `None` if the partition's leader has not reported it.
+    pub offsets: Option<u64>,
+    pub bytes: Option<u64>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Lifted {
+    pub setting: String,
+    pub old_value: u64,
+    /// Otherwise it was the broker's default.
+    pub was_set: bool,
+}
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct Purged {
+    pub held: Vec<Held>,
+    /// The ids of the topics whose files must be checked.
+    pub topics: Vec<String>,
+    /// The brokers that may have such files.
+    pub brokers: Vec<i32>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Leftover {
+    /// What remains, and how to get rid of it.
+    pub reason: String,
+    /// For files that the broker is deleting, a figure that changes with its progress.
+    pub progress: Option<u64>,
+}
