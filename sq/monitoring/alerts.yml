@@ -153,6 +153,18 @@ groups:
         annotations:
           summary: Appends wait for rolls; see sq roll log, and raise segment.bytes
           runbook: sq/docs/runbooks.md#sqrollsstallappends
+      - alert: SqSuddenExpiry
+        expr: sq_sudden_expiry_bytes > 0
+        labels: {severity: critical}
+        annotations:
+          summary: Retention took most of topic {{ $labels.topic }} at once; if that is a mistake, run sq topic undo now
+          runbook: sq/docs/runbooks.md#sqsuddenexpiry
+      - alert: SqUndoWindowShortened
+        expr: increase(sq_undo_early_releases_total[15m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: Deleted records were given up before their undo window ended ({{ $labels.reason }})
+          runbook: sq/docs/runbooks.md#squndowindowshortened
       - alert: SqCompactionOverdue
         expr: sq_compaction_overdue_partitions > 0
         for: 5m

@@ -41,6 +41,8 @@ tests:
       - {series: 'sq_foreign_seeds', values: 0x29 1}
       - {series: 'sq_newer_metadata_copies', values: 1x20 0x9}
       - {series: 'sq_retention_conflicts', values: 0x15 1x14}
+      - {series: 'sq_sudden_expiry_bytes{topic="undone"}', values: 900x28 stale}
+      - {series: 'sq_undo_early_releases_total{reason="disk"}', values: 0x9 3x20}
       - {series: 'sq_metadata_bytes', values: 500x27 900x2}
       - {series: 'sq_metadata_capacity_bytes', values: 1000x30}
       - {series: 'sq_partitions', values: 80000x27 90000x2}
@@ -110,6 +112,9 @@ tests:
       - {series: 'sq_foreign_seeds', values: 1x30}
       - {series: 'sq_newer_metadata_copies', values: 1x30}
       - {series: 'sq_retention_conflicts', values: 1x30}
+      - {series: 'sq_sudden_expiry_bytes{topic="orders"}', values: _x30 900}
+      - {series: 'sq_undo_early_releases_total{reason="disk"}', values: 0x25 1x4}
+      - {series: 'sq_undo_early_releases_total{reason="damage"}', values: 0x30}
       - {series: 'sq_metadata_bytes', values: 501x30}
       - {series: 'sq_metadata_capacity_bytes', values: 1000x30}
       - {series: 'sq_partitions', values: 80001x30}
@@ -165,6 +170,8 @@ tests:
           - {labels: '{alertname="SqSecondCluster"}', value: 1}
           - {labels: '{alertname="SqRecoveredFromOlderMetadata"}', value: 1}
           - {labels: '{alertname="SqRetentionConflict"}', value: 1}
+          - {labels: '{alertname="SqSuddenExpiry"}', value: 1}
+          - {labels: '{alertname="SqUndoWindowShortened"}', value: 1}
           - {labels: '{alertname="SqMetadataLarge"}', value: 1}
           - {labels: '{alertname="SqPartitionLimitNear"}', value: 1}
           - {labels: '{alertname="SqConsumerLagGrowing"}', value: 1}
