@@ -40,7 +40,7 @@ RECORDS_PER_BATCH = 3
 NO_PRODUCER = (-1, -1, -1)
 KINDS = (
     *("clean", "killed", "cluster", "four-brokers", "state", "tiered", "journal", "staging"),
-    *("backup", "backup-cluster", "mirror", "overrides", "share", "features", "features-cluster"),
+    *("backup", "backup-cluster", "mirror", "overrides", "share", "features", "features-cluster", "undo"),
 )
 
 
@@ -534,6 +534,36 @@ def write_staging(binary: Path, directory: Path) -> dict[str, Any]:
     return {"topics": workload.topics, "groups": workload.groups, "peers": peers}
 
 
+def write_undo(binary: Path, directory: Path) -> dict[str, Any]:
+    """Leaves held records of `trimmed`, a held and a new topic `reused`, and `before` brought back as `after`."""
+    # A test opens the fixture at today's date, when the group's offset must still be there.
+    config = f"{CONFIG}group.log_partitions = 1\ngroup.offsets_retention_ms = 3000000000000\n"
+    with Deployment(binary, directory, config=config) as sq:
+
+        def run(line: str, records: str = "") -> str:
+            command = [str(binary), *line.split(), f"--bootstrap={sq.bootstrap}"]
+            return subprocess.check_output(command, input=records, text=True)
+
+        def create(topic: str, records: str, *settings: str) -> None:
+            run(f"topic create {topic} --config=retention.ms=-1 {' '.join(settings)}")
+            run(f"produce {topic}", records)
+
+        create("trimmed", "a\nb\nc\nd\n")
+        run("topic trim trimmed --before-offset=2 --yes")
+        create("reused", "e\nf\ng\n", "--config=max.message.bytes=123456")
+        run("consume reused --group=g -n 1")
+        run("topic delete reused")
+        create("reused", "new\n")
+        create("before", "h\ni\n")
+        run("topic delete before")
+        run("topic undo before --as=after --yes")
+        run("produce after", "j\n")
+        held = [(row["topic"], row["held"], row["offsets"]) for row in json.loads(run("topic undo --json"))]
+        if held != [("reused", "topic", 3), ("trimmed", "records", 2)]:
+            raise CheckFailed(f"the broker holds {held}")
+    return {"topics": {}, "groups": {}}
+
+
 def write_fixture(binary: Path, version: int, kind: str, directory: Path) -> None:
     if kind == "four-brokers":
         expected = write_four_brokers(binary, directory)
@@ -549,6 +579,8 @@ def write_fixture(binary: Path, version: int, kind: str, directory: Path) -> Non
         expected = write_journal(binary, directory)
     elif kind == "staging":
         expected = write_staging(binary, directory)
+    elif kind == "undo":
+        expected = write_undo(binary, directory)
     elif kind == "tiered":
         expected = write_tiered(binary, directory)
     elif kind in ("backup", "backup-cluster", "features", "features-cluster"):
