@@ -79,7 +79,7 @@ def test_alerts(_sq: Path, _directory: Path) -> None:
 
 
 def test_prometheus(sq: Path, directory: Path) -> None:
-    config = SMALL_SEGMENTS + '[roll]\nmode = "reactive"\n'
+    config = "retention_check_interval_ms = 200\n" + SMALL_SEGMENTS + '[roll]\nmode = "reactive"\n'
     config += f'[security.oauth]\nissuer = "i"\naudience = "a"\njwks_file = "{directory}/missing"\n'
     with Deployment(sq, directory, config=config, flags=(HTTP,)) as broker:
         [http] = consoles(directory / "sq.out")
@@ -97,6 +97,8 @@ def test_prometheus(sq: Path, directory: Path) -> None:
         exported = set(re.findall(r"(?m)^sq_\w+", http.body("/metrics")))
         # test_share_group checks these.
         exported |= set(re.findall(r"sq_share_\w+", METRICS))
+        # The end of this test checks that one.
+        exported.add("sq_sudden_expiry_bytes")
         families = {re.sub("_(bucket|sum|count)$", "", name) for name in exported}
         documented = set(re.findall(r"`(sq_\w+)`", METRICS))
         assert families == documented, families ^ documented
@@ -124,6 +126,12 @@ def test_prometheus(sq: Path, directory: Path) -> None:
                 wait_until(partial(query, server, f"({expression}) == {value}"), f"{expression} is {value}")
             for example in re.findall(r"`(\w.*\(.*\))` \|", MANUAL):
                 wait_until(partial(query, server, example), f"{example} has a result")
+        sudden = 'sq_sudden_expiry_bytes{topic="orders"}'
+        assert sudden not in http.metrics()
+        run(broker.sq, "topic", "alter", "orders", "--config=retention.ms=30", f"--bootstrap={broker.bootstrap}")
+        wait_until(lambda: http.metrics().get(sudden, 0) > 40_000, "the sudden expiry is exported")
+        run(broker.sq, "topic", "undo", "orders", "--yes", f"--bootstrap={broker.bootstrap}")
+        assert sudden not in http.metrics()
         broker.stop()
 
 
@@ -241,6 +249,13 @@ def test_console(sq: Path, directory: Path) -> None:
         follow(page, "orders / 0")
         page.set_viewport_size({"width": 360, "height": 700})
         expect(tile(page, "End offset")).to_have_text("7")
+        assert page.evaluate("document.documentElement.scrollWidth") == 360
+        follow(page, "Undo")
+        expect(page.get_by_text("Nothing is held.")).to_be_visible()
+        run(sq, "topic", "trim", "orders", "--before-offset=2", "--yes", f"--bootstrap={broker.bootstrap}")
+        expect(page.get_by_role("row", name="orders")).to_contain_text("Records")
+        run(sq, "topic", "delete", "orders", f"--bootstrap={broker.bootstrap}")
+        expect(page.get_by_role("row", name="orders")).to_contain_text("topic deleted")
         assert page.evaluate("document.documentElement.scrollWidth") == 360
         broker.stop()
         expect(page.get_by_role("status")).to_contain_text("Cannot refresh")
@@ -455,7 +470,7 @@ def test_login(sq: Path, directory: Path) -> None:
             browsing.send(producer, "secret", {"value": "pending"})
         assert anonymous.get("/healthz")[0] == anonymous.get("/readyz")[0] == 200
         named = ("topic", "partition", "group", "records", "consumers", "settings")
-        for view in ("overview", "topics", "groups", "transactions", "users", "acls", *named):
+        for view in ("overview", "topics", "groups", "transactions", "undo", "users", "acls", *named):
             assert anonymous.get(f"/api/{view}?name=open")[0] == 401
             assert "secret" not in checkout.body(f"/api/{view}?name=open")
         for view in (*named, "search"):

@@ -73,6 +73,7 @@ SUITES = (
     Suite("memory", "memory.py", ALONE, 120),
     Suite("operations", "operations.py", CLUSTER, 60),
     Suite("tiering", "tiering.py", CLUSTER, 60),
+    Suite("undo", "undo.py", LIGHT, 15),
     Suite("upgrade", "upgrade.py --releases={releases}", ALONE - IDLE, 150),
     Suite("monitoring", "monitoring.py --releases={releases}", LIGHT, 15),
     Suite("overload", "overload.py", ALONE, 140),
@@ -84,6 +85,7 @@ SUITES = (
 COSTS = {
     "memory (settings|stored state)": (LIGHT, 20),
     "memory mixed quick": (HEAVY, 40),
+    "undo (purge|bound .*) cluster": (CLUSTER, 45),
     "applications mirror.* cluster": (ALONE, 150),
     "applications (mirror|spark|flink|kafka tools)": (HEAVY, 120),
 }
@@ -101,6 +103,7 @@ DEFAULT: dict[str, tuple[str, ...]] = {
     "kill quick": EVERY_CASE,
     "failover": ("kill leader",),
     "tiering": ("cluster restore",),
+    "undo": ("group cluster", "commands standalone"),
     "upgrade": (f"{releases.LATEST} controller first",),
     "monitoring": ("alerts", "prometheus", "console"),
 }

@@ -369,7 +369,8 @@ def shared_bucket(scenario: Scenario) -> None:
     # The first broker has more than two parts of 8 MiB, so one object is large even if an early upload splits them.
     for brokers, ledger, count in zip((first, second), ledgers, (36, 2), strict=True):
         brokers.add()
-        brokers.create("large", 1, BRIEF)
+        # Without an undo window, a deleted topic's objects are collected at once.
+        brokers.create("large", 1, BRIEF, "undo.window.ms=0")
         ledger.write(producer(brokers), [(("large", 0), "key", 500_000)] * count)
         ids.append(scenario.backup(brokers)["cluster_id"])
         wait_only_in_bucket(brokers, ledger.logs("large"))

@@ -20,11 +20,12 @@ from suite.secured import CERTIFICATE_RECIPE, PEER_TLS
 BROKERS = (1, 2, 3, 4)
 ADMIN, APPLICATION, LIMITED = "admin", "application", "limited"
 RETENTION_CHECKS = "retention_check_interval_ms = 5000\n"
-# The intervals are short and the spare files few, so that everything levels off within one cycle.
+# The intervals and the undo window are short and the spare files few, so that everything levels off within one cycle.
 CONFIG = f"""
 {RETENTION_CHECKS}
 auto_create_topics = false
 spare_segment_bytes = "16MiB"
+undo.window_ms = 5000
 http = {{ listen = "127.0.0.1:0", tls = true }}
 tls = {{ cert_file = "broker.pem", key_file = "broker.key" }}
 security = {{ authorization = true, bootstrap_password_file = "admin.password" }}
