@@ -155,7 +155,7 @@ groups:
           runbook: sq/docs/runbooks.md#sqrollsstallappends
       - alert: SqSuddenExpiry
         expr: sq_sudden_expiry_bytes > 0
-        labels: {severity: critical}
+        labels: {severity: warning}
         annotations:
           summary: Retention took most of topic {{ $labels.topic }} at once; if that is a mistake, run sq topic undo now
           runbook: sq/docs/runbooks.md#sqsuddenexpiry

@@ -53,7 +53,10 @@ pub(crate) async fn try_start_with(
     // Fail fast when a faulty disk cannot provide a successor.
     config.roll.longest_wait = Duration::from_millis(1);
     set(&mut config);
-    try_start_on(fs, seed, clock, config.into()).await
+    let mut settings = Settings::from(config);
+    // Most tests are about the deletion that follows a release.
+    settings.undo_window_ms = 0;
+    try_start_on(fs, seed, clock, settings).await
 }
 
 pub(crate) async fn try_start_on(

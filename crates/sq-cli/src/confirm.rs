@@ -5,6 +5,7 @@ use std::io::{self, IsTerminal, Write};
 use anyhow::{Result, ensure};
 
 use crate::cluster_client::ClusterClient;
+use crate::output::{Cell, Format, note};
 
 /// Whether a person can see a question and answer it.
 pub(crate) fn is_interactive() -> bool {
@@ -28,5 +29,24 @@ pub(crate) async fn ask(client: &mut ClusterClient, action: &str) -> Result<()> 
     io::stdin().read_line(&mut answer)?;
     let agrees = matches!(&*answer.trim().to_lowercase(), "y" | "yes");
     ensure!(agrees, "nothing was changed");
+    Ok(())
+}
+
+/// Warns if the undo window gets shorter, and asks on a terminal unless the user `has_agreed`.
+pub(crate) async fn shorter_window(
+    client: &mut ClusterClient,
+    [old, new]: [Option<&str>; 2],
+    has_agreed: bool,
+) -> Result<()> {
+    let [old_ms, new_ms] = [old, new].map(|text| text?.parse::<u64>().ok());
+    if let Some((old_ms, new_ms)) = old_ms.zip(new_ms).filter(|(old, new)| new < old) {
+        let [old, new] = [old_ms, new_ms].map(|ms| Cell::millis(ms).text(Format::Terminal));
+        note(format_args!(
+            "warning: the undo window falls from {old} to {new}, so older deletions become final at once"
+        ));
+        if !has_agreed && is_interactive() {
+            ask(client, "Shorten the undo window").await?;
+        }
+    }
     Ok(())
 }

@@ -10,6 +10,8 @@ pub enum UndoCommand {
         /// Whether to wait briefly for the sizes of a topic that was just deleted.
         waits: bool,
     },
+    /// Returns the size of the topic's largest partition with held records that this broker leads.
+    Measure { topic: String },
     /// Returns [`Undone`].
     Restore(UndoRequest),
     /// Releases what is held under a name, and returns [`Purged`].
@@ -59,6 +61,8 @@ pub struct UndoRequest {
     pub partitions: Vec<u32>,
     /// The records below it stay hidden.
     pub from_offset: Option<u64>,
+    /// The largest answer to `Measure`, if every broker gave one.
+    pub largest_bytes: Option<u64>,
     pub dry_run: bool,
 }
 
@@ -71,6 +75,8 @@ pub struct Undone {
     pub partitions: Vec<UndonePartition>,
     /// The limits that become unlimited, because they would expire the records again.
     pub lifted: Vec<Lifted>,
+    /// The partitions with a segment whose replicas were all decommissioned.
+    pub lost: Vec<u32>,
     /// What else is held under the requested name.
     pub others: Vec<Held>,
 }

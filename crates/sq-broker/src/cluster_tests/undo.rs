@@ -10,7 +10,7 @@ use sq_remote::MemoryBucket;
 use sq_sim::Stop;
 
 use super::*;
-use crate::testing::{block_on, cut_short_anywhere, disk, try_start_with};
+use crate::testing::{block_on, cut_short_anywhere, disk, try_start_on};
 use crate::topics::Alteration;
 
 const SMALL: (&str, &str) = ("segment.bytes", "4096");
@@ -153,10 +153,10 @@ impl Cluster {
         let ask = async |is_last| {
             let mut left: Vec<Leftover> = Vec::new();
             for broker in self.brokers.values() {
-                let erased = crate::undo::purge::erase(
+                let erased = crate::handlers::cluster_admin::erase::erase(
                     broker,
                     &purged.topics,
-                    purged.held.is_empty(),
+                    true,
                     is_last,
                     true,
                 );
@@ -465,7 +465,7 @@ async fn a_purge_waits_for_the_buckets_restore_points() {
 #[tokio::test(start_paused = true)]
 async fn a_disk_that_runs_short_gives_up_records_before_a_topic() {
     for brokers in [1, 2] {
-        let cluster = Cluster::with_secrets(brokers, "spare_segment_bytes = 0", &[]).await;
+        let cluster = Cluster::with_secrets(brokers, "", &[]).await;
         cluster.delete().await;
         cluster.create(1, 1, &[SMALL]).await;
         cluster.put("later", 0..40).await;
@@ -500,6 +500,52 @@ async fn a_disk_that_runs_short_gives_up_records_before_a_topic() {
         pass(30).await;
         assert!(!cluster.stores("secret"));
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn hiding_all_records_allocates_no_segment() {
+    let mut cluster = Cluster::with_secrets(1, "", &[]).await;
+    cluster.delete().await;
+    cluster.create(1, 1, &[("segment.bytes", "1048576")]).await;
+    cluster.put("later", 0..2).await;
+    cluster.trim(2).await;
+    pass(2).await;
+    let is_prepared = |path: &std::path::PathBuf| {
+        path.starts_with("/data/t") && path.extension().is_some_and(|e| e == "prepared")
+    };
+    assert!(!cluster.disks[&1].files().iter().any(is_prepared));
+    cluster.put("later", 2..3).await;
+    assert_eq!(
+        cluster
+            .led("t")
+            .try_stored()
+            .unwrap()
+            .pieces()
+            .await
+            .unwrap()
+            .len(),
+        2
+    );
+    cluster.trim(3).await;
+    pass(2).await;
+    cluster.restart_all().await;
+    cluster.put("later", 3..4).await;
+    cluster.undo(request(None)).await.unwrap();
+    cluster.expect("t", "later", 0..4).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn records_that_were_deleted_outright_are_no_longer_listed() {
+    let cluster = Cluster::with_secrets(1, "", &[]).await;
+    cluster.trim(5).await;
+    pass(1).await;
+    cluster
+        .led("t")
+        .delete_records(DeleteTo::Offset(8))
+        .await
+        .unwrap();
+    pass(1).await;
+    assert_eq!(cluster.held().await, []);
 }
 
 #[tokio::test(start_paused = true)]
@@ -557,8 +603,9 @@ fn a_crash_at_any_step_of_a_deletion_and_its_undo_keeps_both_topics() {
     block_on(cut_short_anywhere(async |stop: Stop, at| {
         let fs = disk(at).await;
         let start = async |seed| {
-            let set = |config: &mut sq_config::Config| config.topic.retention_ms = None;
-            let broker = try_start_with(&fs, seed, Arc::new(SystemClock), set)
+            let text = format!("data_dir = '{DIR}'\nreserve_bytes = 0\ntopic.retention.ms = -1");
+            let settings = Settings::from_toml(&text).unwrap();
+            let broker = try_start_on(&fs, seed, Arc::new(SystemClock), settings)
                 .await
                 .unwrap();
             Cluster {

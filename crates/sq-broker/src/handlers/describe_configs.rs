@@ -199,6 +199,11 @@ pub(crate) fn describe_topic<F: FileSystem>(
                 let replicas = topics.replica_defaults.with_factor(factor);
                 (replicas.least.to_string(), set)
             }
+            sq_config::UNDO_WINDOW
+                if topics.metadata().feature_level() < sq_meta::internal::UNDO_LEVEL =>
+            {
+                ("0".to_owned(), set)
+            }
             sq_config::UNDO_WINDOW => (layers.effective.undo_window_ms.to_string(), set),
             name => {
                 let remote = topics.metadata().tiering();

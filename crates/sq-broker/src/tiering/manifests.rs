@@ -202,7 +202,10 @@ impl<F: FileSystem> Tiering<F> {
                     partition,
                 };
                 let offsets = restore::offsets(&state, id, chain);
-                let objects = state.tier(id).into_iter().flat_map(|tier| &tier.objects);
+                let objects = state
+                    .tier(id)
+                    .into_iter()
+                    .flat_map(|tier| tier.from(offsets.start));
                 BackedUpPartition {
                     partition,
                     start_offset: offsets.start,

@@ -174,7 +174,10 @@ impl<F: FileSystem> Tiering<F> {
                 strays.push(key);
                 continue;
             };
-            if topic.configs.contains_key(INTERNAL_KEY) {
+            // The other copy has deleted a topic that it only holds.
+            if topic.configs.contains_key(INTERNAL_KEY)
+                || topic.name.is_held() && own.topic(id.topic).is_none()
+            {
                 continue;
             }
             let keeper = theirs.filter(|theirs| lists(theirs, key));

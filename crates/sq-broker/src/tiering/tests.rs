@@ -25,6 +25,7 @@ use crate::testing::{DIR, TestBroker, new_topic};
 use crate::topics::{Alteration, NewTopic};
 
 const SETTINGS: &str = "reserve_bytes = 0
+undo.window_ms = 0
 sync_interval_ms = 600000
 retention_check_interval_ms = 1000
 topic.retention.ms = -1

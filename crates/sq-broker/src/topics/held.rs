@@ -81,7 +81,10 @@ impl<F: FileSystem> Topics<F> {
         record: &sq_meta::Topic,
         served: Option<Arc<Topic<F>>>,
     ) -> bool {
-        let id = record.id;
+        let (id, in_headers) = (
+            record.id,
+            served.as_ref().and_then(|old| old.former_name.clone()),
+        );
         if let Some(old) = served {
             // In one step, or a group coordinator could drop the topic's offsets.
             self.edit(|map| {
@@ -92,7 +95,9 @@ impl<F: FileSystem> Topics<F> {
             log_rename(&old.record.name, record);
         }
         let moving = async {
-            self.data_dir.move_held(&self.meta.state(), record).await?;
+            self.data_dir
+                .move_held(&self.meta.state(), record, in_headers.as_ref())
+                .await?;
             // The close may have lost unsynced records, and the name may have had a later topic.
             self.data_dir.raise_leader_epoch().await
         };

@@ -75,6 +75,8 @@ pub struct Topic<F: FileSystem> {
     pub(crate) mirror: Option<String>,
     /// The running time for which its deletions can be undone.
     pub(crate) undo_window_ms: u64,
+    /// The name that it had, if it is held.
+    former_name: Option<TopicName>,
     /// The factor up to which the topic follows the cluster, if it does.
     max_factor: Option<usize>,
     partitions: Vec<Partition<F>>,
@@ -411,6 +413,11 @@ impl<F: FileSystem> Topics<F> {
 
     pub(crate) fn metadata(&self) -> &Metadata<F> {
         &self.meta
+    }
+
+    /// The size of the files that are kept for recycling.
+    pub(crate) fn spare_bytes(&self) -> u64 {
+        self.env.wal.spares.used_bytes()
     }
 
     pub(crate) async fn is_disk_full(&self) -> bool {

@@ -271,6 +271,7 @@ impl<F: FileSystem> Topics<F> {
         Ok(Arc::new(Topic {
             partitions,
             undo_window_ms,
+            former_name: self.meta.state().former_name(&stored.name).cloned(),
             timestamp_type: overrides.timestamp_type(),
             timestamp_before_max_ms: overrides.timestamp_before_max_ms(),
             compression: overrides.compression(),

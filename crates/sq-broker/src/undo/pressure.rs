@@ -1,6 +1,6 @@
 //! Ends holds early, so that they never cost this broker a write, a repair or a new topic.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -8,6 +8,8 @@ use std::time::Duration;
 use anyhow::Result;
 use sq_meta::PartitionId;
 use sq_meta::internal::UndoChange;
+use sq_partition::Partition;
+use sq_sim::task::timeout;
 use sq_sim::{Clock, FileSystem, Instant};
 use sq_util::log_throttle::LogThrottle;
 
@@ -40,7 +42,7 @@ pub(super) async fn run<F: FileSystem>(topics: &Weak<Topics<F>>, clock: &dyn Clo
             pressure = Pressure::default();
         }
         let this = topics.upgrade()?;
-        let relieved = pressure.relieve_disk(&this, clock.now()).await;
+        let relieved = pressure.relieve_disk(&this, clock).await;
         if let Err(error) = relieved.and(pressure.relieve_partitions(&this).await)
             && let Some(suppressed) = errors.should_log(clock.now())
         {
@@ -82,18 +84,29 @@ impl Pressure {
     async fn relieve_disk<F: FileSystem>(
         &mut self,
         topics: &Arc<Topics<F>>,
-        now: Instant,
+        clock: &dyn Clock,
     ) -> Result<()> {
+        let now = clock.now();
         let Some((needed_bytes, free_bytes)) = self.shortage(topics, now).await else {
             return Ok(());
         };
-        let victims = plan::choose(victims(topics).await, needed_bytes, free_bytes);
+        let mut victims = plan::choose(victims(topics).await, needed_bytes, free_bytes);
         let pause = if victims.is_empty() {
             SURVEY_INTERVAL
         } else {
             SETTLE
         };
         self.waiting = Some((now + pause, free_bytes / 2));
+        if victims.is_empty() {
+            return Ok(());
+        }
+        // Files that are kept for recycling go first, and no released segment may become one.
+        victims = plan::choose(
+            victims,
+            needed_bytes.saturating_sub(topics.spare_bytes()),
+            0,
+        );
+        timeout(clock, SETTLE, discard_spares(&topics.current())).await;
         if victims.is_empty() {
             return Ok(());
         }
@@ -167,6 +180,16 @@ impl Pressure {
     }
 }
 
+async fn discard_spares<F: FileSystem>(current: &TopicMap<F>) {
+    let partitions = current.all().flat_map(|topic| topic.partitions());
+    futures_util::future::join_all(
+        partitions
+            .map(Partition::discard_spares)
+            .collect::<Vec<_>>(),
+    )
+    .await;
+}
+
 fn stored_bytes<F: FileSystem>(topics: &Topics<F>) -> u64 {
     if let Some(cluster) = topics.metadata().cluster() {
         return cluster
@@ -222,7 +245,7 @@ async fn victims<F: FileSystem>(topics: &Topics<F>) -> Vec<Victim> {
         let held = segments.filter(|(end, _)| *end > hidden.released);
         victims.extend(held.map(|(end, bytes)| Victim::segment(*id, hidden, end, bytes)));
     }
-    let mut replica_bytes = std::collections::BTreeMap::<_, u64>::new();
+    let mut replica_bytes = BTreeMap::<_, u64>::new();
     if let Some(replicator) = topics
         .metadata()
         .replicator()

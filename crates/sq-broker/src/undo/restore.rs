@@ -17,33 +17,59 @@ use sq_util::quote::quote;
 use super::plan::{self, Returning};
 use crate::topics::{Topic, Topics};
 
-/// How long a command waits for the leaders to measure a topic that was just deleted.
+/// How long a command waits for the next measurement of a topic that was just deleted.
 const MEASURE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Waits briefly until the contents of the held topics with this name, or of all, are known.
+/// Waits until the contents of the held topics with this name, or of all, are known, unless that stalls.
 pub(crate) async fn wait_until_measured<F: FileSystem>(
     topics: &Topics<F>,
     clock: &dyn Clock,
     name: Option<&str>,
 ) {
     topics.catch_up().await;
-    let is_measured = |state: &Arc<MetaState>| {
-        let mut all = state.undo().topics.iter();
-        all.all(|(id, held)| {
-            name.is_some_and(|name| name != held.name.as_str())
-                || state
-                    .topic(*id)
-                    .is_none_or(|topic| topic.partitions.len() == held.contents.len())
-        })
+    let count_missing = |state: &Arc<MetaState>| -> usize {
+        let all = state.undo().topics.iter();
+        let wanted = all.filter(|(_, held)| name.is_none_or(|name| name == held.name.as_str()));
+        let missing = wanted.filter_map(|(id, held)| {
+            state
+                .topic(*id)?
+                .partitions
+                .len()
+                .checked_sub(held.contents.len())
+        });
+        missing.sum()
     };
     let mut states = topics.metadata().watch();
-    timeout(clock, MEASURE_TIMEOUT, async {
-        drop(states.wait_for(is_measured).await);
-    })
-    .await;
+    let mut missing = count_missing(&states.borrow());
+    while missing > 0 {
+        let fewer = async {
+            states
+                .wait_for(|s| count_missing(s) < missing)
+                .await
+                .map(|s| count_missing(&s))
+        };
+        missing = timeout(clock, MEASURE_TIMEOUT, fewer)
+            .await
+            .and_then(Result::ok)
+            .unwrap_or(0);
+    }
 }
 
-pub(super) fn parse_id(id: &str) -> Result<TopicId> {
+/// The size of the topic's largest partition with held records, among those that this broker leads.
+pub(crate) async fn largest_bytes<F: FileSystem>(topics: &Topics<F>, name: &str) -> Result<u64> {
+    let (topic, mut largest) = (topics.current().by_name(name).cloned(), 0);
+    for partition in topic.iter().flat_map(|topic| topic.partitions()) {
+        if let Ok(reader) = partition.try_readable()
+            && reader.start_offset() > reader.clone().with_held().start_offset()
+        {
+            let pieces = reader.with_held().pieces().await?;
+            largest = largest.max(pieces.iter().map(|piece| piece.bytes).sum());
+        }
+    }
+    Ok(largest)
+}
+
+pub(crate) fn parse_id(id: &str) -> Result<TopicId> {
     let parsed = uuid::Uuid::try_parse(id).ok().map(TopicId::from_uuid);
     parsed.with_context(|| format!("{:?} is no topic id; `sq topic undo` lists them", quote(id)))
 }
@@ -83,6 +109,8 @@ pub(crate) async fn restore<F: FileSystem>(
     request: &UndoRequest,
 ) -> Result<Undone> {
     topics.metadata().require_feature("undo", UNDO_LEVEL)?;
+    // Also waits for a deletion that is still moving the topic's directory.
+    topics.reconcile().await;
     wait_until_measured(topics, clock, Some(&request.topic)).await;
     let mut all = super::list(topics, Some(&request.topic));
     let is_in_use = topics.current().by_name(&request.topic).is_some();
@@ -95,8 +123,33 @@ pub(crate) async fn restore<F: FileSystem>(
     } else {
         restore_records(topics, &topic, request).await?
     };
+    let (state, id) = (topics.metadata().state(), topic.record.id);
+    let is_lost = |partition: &u32| {
+        let id = PartitionId {
+            topic: id,
+            partition: *partition,
+        };
+        let live = state
+            .partition(id)
+            .into_iter()
+            .flat_map(|chain| chain.chain().map(|link| link.segment));
+        let mut all = state.archived(id).map(|sealed| &sealed.segment).chain(live);
+        all.any(|segment| {
+            segment
+                .replicas
+                .iter()
+                .all(|broker| state.is_removed(broker))
+        })
+    };
+    let lost = undone
+        .partitions
+        .iter()
+        .map(|p| p.partition)
+        .filter(is_lost)
+        .collect();
     Ok(Undone {
         id: chosen.id,
+        lost,
         others: all,
         ..undone
     })
@@ -203,10 +256,14 @@ async fn restore_records<F: FileSystem>(
         if !holds.is_empty()
             && (request.partitions.is_empty() || request.partitions.contains(&id.partition))
         {
-            records.extend(holds.iter().map(|hold| Returning {
-                cause: Some(hold.cause),
-                oldest_ms: hold.oldest_ms,
-                partition_bytes: plan::bound_bytes(hidden),
+            records.extend(holds.iter().map(|hold| {
+                Returning {
+                    cause: Some(hold.cause),
+                    oldest_ms: hold.oldest_ms,
+                    partition_bytes: request
+                        .largest_bytes
+                        .unwrap_or_else(|| plan::bound_bytes(hidden)),
+                }
             }));
             before.insert(id.partition, hidden.clone());
         }
@@ -241,12 +298,11 @@ async fn restore_records<F: FileSystem>(
         let stored = state
             .partition(id)
             .map_or(0, |chain| state.start_offset(id, chain.log_start));
-        let released = state
-            .undo()
-            .ranges
-            .get(&id)
-            .map_or(stored, |now| now.released);
-        let start = from.max(released).clamp(hidden.released, hidden.end());
+        let released = state.undo().ranges.get(&id).map_or(0, |now| now.released);
+        let start = from
+            .max(released)
+            .max(stored)
+            .clamp(hidden.released, hidden.end());
         UndonePartition {
             partition,
             start: Some(start),

@@ -121,7 +121,7 @@ impl Task {
         let visits = undo.ranges.iter().filter_map(|(id, hidden)| {
             let topic = current.stored(id.topic)?;
             let partition = topic.partition(id.partition.cast_signed())?;
-            partition.try_readable().ok()?;
+            let stored = partition.try_stored().ok()?.start_offset();
             let (ended, lost) = if is_paused {
                 (0, 0)
             } else {
@@ -142,7 +142,7 @@ impl Task {
                 Some(Next::After(before, appended_bytes)) => {
                     *before != basis(hidden, partition)
                         || partition.appended_bytes() > *appended_bytes
-                        || ended.max(lost) > hidden.released
+                        || ended.max(lost).max(stored) > hidden.released
                         || !is_paused && blocked_at.is_some_and(|offset| offset < hidden.end())
                 }
             };

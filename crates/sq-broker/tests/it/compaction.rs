@@ -224,6 +224,8 @@ fn deletion_and_retention_trim_compacted_records() {
                 .unwrap()
                 .any(is_archived)
         };
+        assert!(has_files(), "the undo window holds the records");
+        alter(&broker, "undo.window.ms=0 --yes").await;
         eventually("the files are deleted", async || !has_files()).await;
     });
 }

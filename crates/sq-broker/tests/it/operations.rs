@@ -14,6 +14,7 @@ use sq_sim::{Clock, OsFileSystem, SystemClock};
 use sq_storage::{TopicName, WalConfig, WalWriter};
 use tempfile::TempDir;
 
+use crate::commands;
 use crate::support::child::{RunToExit, Watched, wait_for};
 use crate::support::{Batch, Client, PRODUCE, TestBroker, block_on, forged, name, produce};
 
@@ -195,10 +196,15 @@ fn linked_directories_are_served_verified_and_deleted() {
             let request = DeleteTopicsRequest::default()
                 .with_timeout_ms(30_000)
                 .with_topic_names(vec![name("t")]);
+            let sq = |line| commands::sq(broker.address, line, "").unwrap();
+            sq("topic delete t");
+            sq("topic undo t --yes");
+            assert_eq!(append(&broker).await, (0, RECORDS + 1));
             assert_eq!(
                 broker.client().await.call(4, &request).await.responses[0].error_code,
                 0
             );
+            sq("topic purge t --yes");
             while list(broker.data_dir())
                 .iter()
                 .any(|path| path.to_string_lossy().contains("@deleted"))

@@ -312,7 +312,7 @@ fn offsets_epochs_and_producer_state_survive_failovers() {
 fn a_new_broker_takes_new_segments_and_deletion_frees_every_disk() {
     block_on(async {
         let mut cluster = Cluster::start().await;
-        cluster.sq("topic create t --config min.insync.replicas=3");
+        cluster.sq("topic create t --config min.insync.replicas=3 --config undo.window.ms=0");
         cluster.write(0..10).await;
         let first = cluster.segments().remove(0);
         // On a slow machine, balancing has time to move the first segment.

@@ -11,6 +11,8 @@ use sq_sim::{Clock, DirEntry, FileSystem, OsFileSystem, SystemClock, VirtualCloc
 
 use crate::support::{Batch, Client, TestBroker, block_on, code, name};
 
+const NO_UNDO: (&str, &str) = ("undo.window.ms", "0");
+
 const EARLIEST: i64 = -2;
 const LIST_OFFSETS: i16 = 7;
 const DELETE_TOPICS: i16 = 3;
@@ -157,7 +159,11 @@ fn deleted_segment_files_are_recycled_unless_disabled() {
             let set = |config: &mut Config| config.spare_segment_bytes = bytes;
             let broker = TestBroker::on(Arc::new(clock.clone()), set).await;
             let mut client = broker.client().await;
-            let configs = [("retention.bytes", "6000"), ("segment.bytes", "4096")];
+            let configs = [
+                ("retention.bytes", "6000"),
+                ("segment.bytes", "4096"),
+                NO_UNDO,
+            ];
             assert_eq!(client.create("turns", 1, &configs).await, 0);
             let path = broker.data_dir().join("turns");
             // A file that is still in use when its segment is deleted, such as by a seal job, is
@@ -205,7 +211,8 @@ fn a_deleted_topic_is_removed_incrementally_across_a_restart() {
     block_on(async {
         let clock = VirtualClock::new();
         let broker = TestBroker::on(Arc::new(clock.clone()), |_| {}).await;
-        let mut client = broker.client_with("large").await;
+        let mut client = broker.client().await;
+        assert_eq!(client.create("large", 1, &[NO_UNDO]).await, 0);
         for _ in 0..6 {
             client
                 .append("large", Batch::of(1).sized(1_000_000).bytes())

@@ -230,6 +230,7 @@ impl Change {
         scope.alter(client, edits, true).await?;
         if !self.yes {
             retention::confirm(client, &scope, edits).await?;
+            retention::confirm_window(client, &scope, edits).await?;
         }
         // A user may be allowed to alter settings but not to describe them.
         let _ = warn_of_no_effect(client, &scope, edits).await;

@@ -55,6 +55,34 @@ pub(super) async fn confirm(
     crate::confirm::ask(client, "Shorten the default retention").await
 }
 
+/// Warns of a shorter undo window, and asks on a terminal.
+pub(super) async fn confirm_window(
+    client: &mut ClusterClient,
+    scope: &Scope,
+    edits: &[Edit],
+) -> Result<()> {
+    const KEY: &str = "undo.window_ms";
+    let Some((_, Some(value))) = edits
+        .iter()
+        .find(|(name, _)| dynamic::find(name) == Some(KEY))
+    else {
+        return Ok(());
+    };
+    let new = Settings::default().set_dynamic(KEY, value)?;
+    let broker = match scope {
+        Scope::Cluster => scopes_of(client, vec![BROKER]).await?.pop(),
+        scope => Some(scope.clone()),
+    };
+    let mut settings = Vec::new();
+    if let Some(broker) = broker {
+        // A user may be allowed to alter settings but not to describe them.
+        settings = broker.describe(client).await.unwrap_or_default();
+    }
+    let old = settings.iter().find(|setting| &*setting.name == KEY);
+    let old = old.and_then(|setting| setting.value.as_deref());
+    crate::confirm::shorter_window(client, [old, Some(&new)], false).await
+}
+
 /// The lowest new limits of the brokers whose limits fall. Any broker may come to lead a partition.
 async fn lowered(client: &mut ClusterClient, scope: &Scope, edits: &[Edit]) -> Result<Limits> {
     let mut limits = [None; 2];

@@ -5,6 +5,7 @@ use std::process::ExitCode;
 use kafka_protocol::messages::DeleteTopicsRequest;
 use kafka_protocol::messages::delete_topics_request::DeleteTopicState;
 
+use super::undo;
 use crate::cluster_client::{
     Broker, ClusterClient, Route, TopicError, accepted, first, topic_name,
 };
@@ -36,8 +37,6 @@ impl DeleteTopicArgs {
                 &format!("Delete topic {}", self.name.escape_debug()),
             )
             .await?;
-            // The broker may have closed the idle connection.
-            *client = ClusterClient::connect(&self.broker).await?;
         }
         Ok(delete(&self.name, &self.broker, client).await?)
     }
@@ -48,6 +47,7 @@ pub(super) async fn delete(
     broker: &Broker,
     client: &mut ClusterClient,
 ) -> Result<(), TopicError> {
+    let has_window = undo::has_window(client, name).await;
     // Version 6 replaced the field that lists the topics.
     let request = DeleteTopicsRequest::default().with_timeout_ms(client.timeout_ms());
     let request = if client
@@ -69,6 +69,13 @@ pub(super) async fn delete(
     )?;
     accepted(name, result.error_code, result.error_message.as_deref())?;
     let id = result.topic_id.simple().to_string();
-    super::undo::suggest(client, broker, name, |held| held.id == id).await;
+    if has_window
+        && let Some(held) = undo::held(client, name)
+            .await
+            .iter()
+            .find(|held| held.id == id)
+    {
+        undo::suggest(broker, held, "");
+    }
     Ok(())
 }

@@ -152,7 +152,7 @@ pub struct AlterTopicArgs {
     /// Check the changes without applying them.
     #[arg(long)]
     validate_only: bool,
-    /// Do not ask on a terminal before a shorter retention is set.
+    /// Do not ask on a terminal before a shorter retention or undo window is set.
     #[arg(long)]
     yes: bool,
     #[command(flatten)]
@@ -192,21 +192,23 @@ impl AlterTopicArgs {
             warn_of_crossed_lags(|name| {
                 retention::value_after(&settings, &set, &self.delete_config, name)
             });
+            let old = retention::value_after(&settings, &[], &[], UNDO_WINDOW);
+            let window = retention::value_after(&settings, &set, &self.delete_config, UNDO_WINDOW);
+            let has_agreed = self.yes || self.validate_only;
+            confirm::shorter_window(&mut client, [old.as_deref(), window.as_deref()], has_agreed)
+                .await?;
             if let Some(limits) = retention::new_limits(&settings, &set, &self.delete_config) {
                 note(format_args!(
                     "warning: with this change, retention deletes records of {} in every partition, by {limits}",
                     self.name
                 ));
-                if !self.yes && !self.validate_only && confirm::is_interactive() {
+                if !has_agreed && confirm::is_interactive() {
                     confirm::ask(
                         &mut client,
                         &format!("Shorten the retention of {}", self.name),
                     )
                     .await?;
-                    client = ClusterClient::connect(&self.broker).await?;
                 }
-                let window =
-                    retention::value_after(&settings, &set, &self.delete_config, UNDO_WINDOW);
                 is_undoable = window.is_some_and(|ms| ms != "0");
             }
         }

@@ -11,7 +11,7 @@ use sq_protocol::cluster_admin::AdminCommand;
 use sq_protocol::undo::{Leftover, Purged, UndoCommand};
 use sq_sim::{Clock, SystemClock};
 
-use super::undo::held_table;
+use super::undo::{be_patient, held_table};
 use crate::cluster::call_admin;
 use crate::cluster_client::{Broker, ClusterClient, Route};
 use crate::finish;
@@ -49,6 +49,7 @@ impl PurgeArgs {
 
     async fn execute(&self, output: &mut String) -> Result<()> {
         let client = &mut ClusterClient::connect(&self.broker).await?;
+        be_patient(client).await?;
         let (topic, id, dry_run) = (self.topic.clone(), self.id.clone(), !self.yes);
         let command = AdminCommand::Undo(UndoCommand::Purge { topic, id, dry_run });
         let purged: Purged = call_admin(client, Route::Any, &command).await?;
@@ -67,13 +68,13 @@ impl PurgeArgs {
             Vec::new()
         };
         *output = self.report(&purged, &left);
-        let only = match &purged.topics[..] {
-            [id] if !purged.held.is_empty() || self.id.is_some() => format!(" --id {id}"),
-            _ => String::new(),
-        };
+        let only = self
+            .id
+            .as_ref()
+            .map_or_else(String::new, |id| format!(" --id {id}"));
         ensure!(
             left.is_empty(),
-            "the deleted records of {name} can no longer be brought back, but not all are erased; \
+            "nothing of {name} can be brought back any more, but its erasure is not confirmed; \
              to check again, run `sq topic purge {name}{only} --yes{}`",
             self.broker.flags()
         );
@@ -113,7 +114,7 @@ impl PurgeArgs {
         for broker in &purged.brokers {
             let command = AdminCommand::Undo(UndoCommand::Erase {
                 topics: purged.topics.clone(),
-                all_deleted: purged.held.is_empty() && self.id.is_none(),
+                all_deleted: self.id.is_none(),
                 is_last,
                 checks_bucket,
             });

@@ -15,7 +15,7 @@ use sq_protocol::damage::DamageCommand;
 use sq_sim::{Clock, SystemClock};
 
 use super::damage::call_leader;
-use super::{EARLIEST, LATEST};
+use super::{EARLIEST, LATEST, undo};
 use crate::cluster_client::{Broker, ClusterClient, Route, check, topic_name};
 use crate::finish;
 use crate::output::{Format, FormatFlag, Table, note};
@@ -97,10 +97,46 @@ impl TrimArgs {
             }
             done.push(trim);
         }
-        if self.yes && done.iter().any(|trim| trim.new_start > trim.old_start) {
-            super::undo::suggest(client, &self.broker, &self.topic, |held| !held.is_deleted).await;
+        if self.yes {
+            self.suggest_undo(client, done).await;
         }
         Ok(())
+    }
+
+    async fn suggest_undo(&self, client: &mut ClusterClient, done: &[Trim]) {
+        let trims: Vec<_> = done
+            .iter()
+            .filter(|trim| trim.new_start > trim.old_start)
+            .collect();
+        if trims.is_empty() || !undo::has_window(client, &self.topic).await {
+            return;
+        }
+        let mut all = undo::held(client, &self.topic).await;
+        all.retain(|held| !held.is_deleted);
+        let own: u64 = trims
+            .iter()
+            .map(|trim| trim.new_start.abs_diff(trim.old_start))
+            .sum();
+        let has_earlier = all.iter().map(|held| held.offsets).sum::<u64>() > own;
+        let Some(held) = all.iter().max_by_key(|held| held.remaining_ms) else {
+            return;
+        };
+        match trims[..] {
+            _ if !has_earlier => undo::suggest(&self.broker, held, ""),
+            [trim] => {
+                let flags = format!(
+                    " --partition {} --from-offset {}",
+                    trim.partition, trim.old_start
+                );
+                undo::suggest(&self.broker, held, &flags);
+            }
+            _ => {
+                undo::suggest(&self.broker, held, "");
+                note(
+                    "that also brings back earlier deletions, unless --partition and --from-offset leave them out",
+                );
+            }
+        }
     }
 
     async fn partitions(&self, client: &mut ClusterClient) -> Result<BTreeSet<i32>> {

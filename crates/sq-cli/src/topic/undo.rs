@@ -5,7 +5,8 @@ use std::process::ExitCode;
 use anyhow::Result;
 use clap::Args;
 use serde_json::json;
-use sq_protocol::cluster_admin::{AdminCommand, ClusterAdminRequest};
+use sq_config::UNDO_WINDOW;
+use sq_protocol::cluster_admin::AdminCommand;
 use sq_protocol::undo::{Held, Lifted, UndoCommand, UndoRequest, Undone};
 
 use crate::cluster::call_admin;
@@ -64,30 +65,49 @@ async fn list(
     .await
 }
 
-/// Tells how to undo a deletion, if the cluster holds what `is_deletion` looks for.
-pub(super) async fn suggest(
-    client: &mut ClusterClient,
-    broker: &Broker,
-    topic: &str,
-    is_deletion: impl Fn(&Held) -> bool,
-) {
-    if client.highest::<ClusterAdminRequest>().is_none() {
-        return;
-    }
-    let all = list(client, Route::Any, Some(topic), false)
+/// Whether the topic has an undo window. Other servers close the connection at sq's own requests.
+pub(super) async fn has_window(client: &mut ClusterClient, topic: &str) -> bool {
+    let settings = super::settings(topic, client).await.unwrap_or_default();
+    super::retention::value_after(&settings, &[], &[], UNDO_WINDOW).is_some_and(|ms| ms != "0")
+}
+
+/// What is held under a name. Nothing if the broker does not tell.
+pub(super) async fn held(client: &mut ClusterClient, topic: &str) -> Vec<Held> {
+    list(client, Route::Any, Some(topic), false)
         .await
-        .unwrap_or_default();
-    if let Some(held) = all
-        .iter()
-        .filter(|held| is_deletion(held))
-        .max_by_key(|held| held.remaining_ms)
-    {
-        let left = Cell::millis(held.remaining_ms).text(Format::Terminal);
-        note(format_args!(
-            "to undo this within {left}, run `{}`",
-            command(broker, topic, "")
-        ));
+        .unwrap_or_default()
+}
+
+/// Tells how to undo a deletion that is `held`.
+pub(super) fn suggest(broker: &Broker, held: &Held, flags: &str) {
+    let left = Cell::millis(held.remaining_ms).text(Format::Terminal);
+    note(format_args!(
+        "to undo this within {left}, run `{}`",
+        command(broker, &held.topic, flags)
+    ));
+}
+
+/// A standalone broker may close and move every partition of a topic before it answers.
+pub(super) async fn be_patient(client: &mut ClusterClient) -> Result<()> {
+    if client.every_broker().await?.len() == 1 {
+        client.allow_for_throttle(120_000);
     }
+    Ok(())
+}
+
+/// `None` unless every broker answers.
+async fn largest_bytes(client: &mut ClusterClient, topic: &str) -> Option<u64> {
+    let command = AdminCommand::Undo(UndoCommand::Measure {
+        topic: topic.to_owned(),
+    });
+    let mut largest = 0;
+    for (_, route) in client.every_broker().await.ok()? {
+        largest = call_admin::<u64>(client, route, &command)
+            .await
+            .ok()?
+            .max(largest);
+    }
+    Some(largest)
 }
 
 pub(super) fn held_table(all: &[Held]) -> Table<9> {
@@ -145,8 +165,10 @@ impl UndoArgs {
             name: self.name.clone(),
             partitions: self.partition.clone(),
             from_offset: self.from_offset,
+            largest_bytes: largest_bytes(client, topic).await,
             dry_run: !self.yes,
         };
+        be_patient(client).await?;
         let command = AdminCommand::Undo(UndoCommand::Restore(request));
         let undone: Undone = call_admin(client, Route::Any, &command).await?;
         if self.yes {
@@ -155,6 +177,12 @@ impl UndoArgs {
             for (_, route) in brokers.iter().filter(|_| brokers.len() > 1) {
                 let _ = list(client, *route, Some(topic), false).await;
             }
+        }
+        if !undone.lost.is_empty() {
+            note(format_args!(
+                "warning: partitions {:?} have lost records with their brokers; see `sq topic segments` and `sq topic recover`",
+                undone.lost
+            ));
         }
         for other in undone.others.iter().filter(|other| other.is_deleted) {
             let time = Cell::time_ms(other.time_ms).text(Format::Terminal);
@@ -196,6 +224,7 @@ impl UndoArgs {
                 "dry_run": !self.yes,
                 "partitions": table.json(),
                 "lifted": lifted,
+                "partitions_with_lost_records": undone.lost,
             });
             return format!("{report}\n");
         }

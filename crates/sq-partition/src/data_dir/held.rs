@@ -11,12 +11,15 @@ use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
+use futures_util::future::join_all;
 use sq_meta::{MetaState, TopicId};
 use sq_sim::FileSystem;
 use sq_storage::TopicName;
 use sq_storage::wal::segment::{SEGMENT_HEADER_LEN, SegmentHeader, SegmentName, prepared_id};
 
 use super::{DataDir, layout};
+
+const CONCURRENT_FILES: usize = 32;
 
 #[doc(hidden)]
 impl<F: FileSystem> DataDir<F> {
@@ -31,27 +34,39 @@ impl<F: FileSystem> DataDir<F> {
         // A held topic must leave its directory before another returns to it.
         moves.sort_by_key(|topic| !topic.name.is_held());
         for topic in moves {
-            let outcome = self.move_held(state, topic).await;
+            let outcome = self.move_held(state, topic, None).await;
             failed.extend(outcome.err().map(|error| (topic.id, error)));
         }
         Ok(failed)
     }
 
-    /// Durably gives a closed topic the directory of its present name. Safe to repeat.
-    pub async fn move_held(&self, state: &MetaState, topic: &sq_meta::Topic) -> io::Result<()> {
+    /// Durably gives a closed topic the directory of its present name. `in_headers` is the name
+    /// that its segment headers have, if that is known. Safe to repeat.
+    pub async fn move_held(
+        &self,
+        state: &MetaState,
+        topic: &sq_meta::Topic,
+        in_headers: Option<&TopicName>,
+    ) -> io::Result<()> {
         let held = self.topic_path(&topic.id.held_name());
         match (state.former_name(&topic.name), self.is_there(&held).await?) {
             (Some(former), false) => {
                 // An operator may have removed the directory after the name was used again.
-                let from = self.topic_path(former);
-                if state.topic_named(former).is_none() && self.is_there(&from).await? {
-                    self.fs.rename(&from, &held).await?;
-                } else {
-                    self.fs.create_dir_all(&held).await?;
+                let moved = match state.topic_named(former) {
+                    Some(_) => Err(ErrorKind::NotFound.into()),
+                    None => self.fs.rename(&self.topic_path(former), &held).await,
+                };
+                match moved {
+                    Err(error) if error.kind() == ErrorKind::NotFound => {
+                        self.fs.create_dir_all(&held).await?;
+                    }
+                    moved => moved?,
                 }
             }
             (None, true) => {
-                self.rename_in_headers(&held, &topic.name).await?;
+                if in_headers != Some(&topic.name) {
+                    self.rename_in_headers(&held, &topic.name).await?;
+                }
                 if self.has_topic_dir(&topic.name).await? {
                     let path = self.quarantine(Path::new(topic.name.as_str())).await?;
                     tracing::warn!(name = %topic.name, path = %path.display(),
@@ -75,7 +90,7 @@ impl<F: FileSystem> DataDir<F> {
     }
 
     async fn is_there(&self, path: &Path) -> io::Result<bool> {
-        match self.fs.path_info(path).await {
+        match self.fs.list_dir(path).await {
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),
             found => found.map(|_| true),
         }
@@ -94,34 +109,47 @@ impl<F: FileSystem> DataDir<F> {
         Ok(files)
     }
 
-    /// A header lies within one sector, so a crash leaves the old or the new one.
     async fn rename_in_headers(&self, topic: &Path, name: &TopicName) -> io::Result<()> {
-        for (_, path, _) in self.partition_files(topic).await? {
-            let file_name = path.file_name().unwrap_or_default();
-            if SegmentName::parse(file_name).is_none() && prepared_id(file_name).is_none() {
-                continue;
+        let mut paths: Vec<_> = self.partition_files(topic).await?;
+        paths.retain(|(_, path, _)| {
+            let name = path.file_name().unwrap_or_default();
+            SegmentName::parse(name).is_some() || prepared_id(name).is_some()
+        });
+        for some in paths.chunks(CONCURRENT_FILES) {
+            let mut renames = Vec::new();
+            for (_, path, _) in some {
+                renames.push(self.rename_in_header(path, name));
             }
-            let file = self.fs.open(&path).await?;
-            let old = file.read_at(0, SEGMENT_HEADER_LEN).await?;
-            // Recovery reports a damaged header.
-            let Ok(found) = SegmentHeader::decode(&old) else {
-                continue;
-            };
-            let wanted = SegmentHeader {
-                is_recycled: found.is_recycled,
-                ..SegmentHeader::new(name, found.partition)
-            };
-            if wanted != found {
-                file.write_at(0, &[Bytes::copy_from_slice(&wanted.encode())])
-                    .await?;
-            }
-            // Also without a write, which a process that crashed may have left unsynced.
-            if let Err(error) = file.sync_data().await {
-                // The page may now count as clean. With the old header in it, the retry writes it again.
-                let _ = file.write_at(0, &[old]).await;
-                return Err(error);
-            }
+            join_all(renames)
+                .await
+                .into_iter()
+                .collect::<io::Result<()>>()?;
         }
         Ok(())
+    }
+
+    /// A header lies within one sector, so a crash leaves the old or the new one.
+    async fn rename_in_header(&self, path: &Path, name: &TopicName) -> io::Result<()> {
+        let file = self.fs.open(path).await?;
+        let old = file.read_at(0, SEGMENT_HEADER_LEN).await?;
+        // Recovery reports a damaged header.
+        let Ok(found) = SegmentHeader::decode(&old) else {
+            return Ok(());
+        };
+        let wanted = SegmentHeader {
+            is_recycled: found.is_recycled,
+            ..SegmentHeader::new(name, found.partition)
+        };
+        if wanted != found {
+            file.write_at(0, &[Bytes::copy_from_slice(&wanted.encode())])
+                .await?;
+        }
+        // Also without a write, which a process that crashed may have left unsynced.
+        let synced = file.sync_data().await;
+        if synced.is_err() {
+            // The page may now count as clean. With the old header in it, the retry writes it again.
+            let _ = file.write_at(0, &[old]).await;
+        }
+        synced
     }
 }

@@ -326,7 +326,8 @@ impl<F: FileSystem, S: SuccessorSource> std::fmt::Debug for Driver<F, S> {
 /// segment's worth of space: on a full disk, the space of the emptied segment.
 fn needs_file<F: FileSystem>(core: &Core<F>, reader: &LogReader<F>) -> bool {
     // `next_offset` includes writes in flight.
-    let is_emptied = reader.start_offset() == core.roll.next_offset();
+    let end = core.roll.next_offset();
+    let is_emptied = reader.start_offset() == end || core.idle_end == Some(end);
     let is_lost = core.roll.trigger() == Some(Trigger::Failure);
     !is_emptied || !core.roll.is_ending() || is_lost
 }

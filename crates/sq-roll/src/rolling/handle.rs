@@ -69,6 +69,17 @@ impl<F: FileSystem> RollHandle<F> {
         self.until_left(segment).await;
     }
 
+    /// Like [`seal`](Self::seal), for a log that may stay idle. Unless an append comes first, the successor
+    /// gets no file, which would take a segment's worth of space.
+    #[doc(hidden)]
+    pub async fn seal_idle(&self) {
+        {
+            let mut core = self.shared.core.lock();
+            core.idle_end = Some(core.roll.next_offset());
+        }
+        self.seal().await;
+    }
+
     /// Whether the active segment ends as soon as a successor is ready.
     pub fn is_ending(&self) -> bool {
         self.shared.core.lock().roll.is_ending()

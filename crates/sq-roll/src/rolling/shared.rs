@@ -77,6 +77,8 @@ pub(super) struct Core<F: FileSystem> {
     pub(super) prepared: Option<Prepared<F>>,
     /// A successor that is ready without a file. The first append to it creates one.
     pub(super) unmade: Option<SegmentId>,
+    /// While the log ends here, it counts as emptied.
+    pub(super) idle_end: Option<u64>,
     /// A switch that the writer has yet to perform.
     pub(super) switch: Option<Switch>,
     /// When appends began to stall or fail.
@@ -112,6 +114,7 @@ impl<F: FileSystem> Shared<F> {
             inbox: Vec::new(),
             prepared: None,
             unmade: None,
+            idle_end: None,
             switch: None,
             stalled_since: None,
             paused: Duration::ZERO,

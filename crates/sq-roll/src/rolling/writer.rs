@@ -190,9 +190,14 @@ impl<F: FileSystem> RollingWriter<F> {
 
     /// Deletes an emptied log's prepared file. The next append creates it again.
     fn keep_no_file(&self) {
-        if self.writer.active_segment().is_some() || !self.is_bare() {
-            return;
+        if self.writer.active_segment().is_none() && self.is_bare() {
+            self.drop_successor_file();
         }
+    }
+
+    /// Deletes the prepared file of a pending switch. The switch creates another.
+    #[doc(hidden)]
+    pub fn drop_successor_file(&self) {
         let mut core = self.shared.core.lock();
         let next = core.switch.as_ref().map(|switch| switch.to);
         if core

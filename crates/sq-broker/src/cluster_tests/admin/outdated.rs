@@ -299,7 +299,8 @@ async fn without_marks_unlisted_segments_are_set_aside_and_a_hole_is_an_error() 
 #[tokio::test(start_paused = true)]
 async fn current_metadata_sets_nothing_aside() {
     for is_standalone in [true, false] {
-        let mut cluster = Cluster::alone(is_standalone, &COMPACTED).await;
+        let config = [&COMPACTED[..], &[("undo.window.ms", "0")]].concat();
+        let mut cluster = Cluster::alone(is_standalone, &config).await;
         cluster.write(0, 0..4).await;
         cluster.kill(&[1]).await;
         cluster.remove_marks();

@@ -22,7 +22,7 @@ async fn backed_up(brokers: u32) -> (Cluster, MemoryBucket) {
     let bucket = MemoryBucket::new(0, Arc::new(SystemClock));
     let mut cluster = Cluster {
         settings: "retention_check_interval_ms = 1000\nremote.upload_interval_ms = 1000\n\
-            remote.manifest_interval_ms = 1000\nremote.delete_delay_ms = 20000",
+            remote.manifest_interval_ms = 1000\nremote.delete_delay_ms = 20000\nundo.window_ms = 0",
         bucket: Some(bucket.clone()),
         is_standalone: brokers == 1,
         ..Cluster::default()

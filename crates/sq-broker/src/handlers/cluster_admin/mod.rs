@@ -1,6 +1,7 @@
 //! `ClusterAdmin`: the commands behind `sq cluster`, `sq topic segments` and `sq topic recover`.
 
 mod damage;
+pub(crate) mod erase;
 mod recovery;
 mod restore;
 mod segments;
@@ -10,7 +11,7 @@ mod undo;
 use anyhow::{Context, ensure};
 use serde::Serialize;
 use sq_meta::internal::{Change, PLACEMENT_LEVEL};
-use sq_meta::{BrokerId, MemberState, Operation};
+use sq_meta::{BrokerId, MemberState, Operation, ProposeError, Rejection};
 use sq_protocol::cluster_admin::{
     AdminCommand, ClusterAdminRequest, ClusterAdminResponse, Readiness,
 };
@@ -160,13 +161,21 @@ async fn execute<F: FileSystem>(
         AdminCommand::Decommission { broker, force } => (broker, MemberState::Removed, force),
     };
     let broker = BrokerId(broker);
-    cluster()?
+    let outcome = cluster()?
         .propose(Operation::SetMemberState {
             broker,
             state,
             force,
         })
-        .await?;
+        .await;
+    if let Err(error @ ProposeError::Rejected(Rejection::MemberNotEmpty { .. })) = &outcome
+        && !this.meta.state().undo().topics.is_empty()
+    {
+        anyhow::bail!(
+            "{error}. The deleted topics that `sq topic undo` lists count too, until `sq topic purge` erases them"
+        );
+    }
+    outcome?;
     tracing::info!(%broker, ?state, force, "changed a broker's state");
     Ok(success(()))
 }

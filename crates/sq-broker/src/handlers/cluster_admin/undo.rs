@@ -24,6 +24,7 @@ pub(super) async fn execute<F: FileSystem>(
             }
             Ok(success(undo::list(topics, topic.as_deref())))
         }
+        UndoCommand::Measure { topic } => restore::largest_bytes(topics, &topic).await.map(success),
         UndoCommand::Restore(request) => {
             let outcome = restore::restore(topics, clock, &request).await;
             let topic = quote(&request.topic);
@@ -41,9 +42,8 @@ pub(super) async fn execute<F: FileSystem>(
             outcome.map(success)
         }
         UndoCommand::Purge { topic, id, dry_run } => {
-            if dry_run {
-                restore::wait_until_measured(topics, clock, Some(&topic)).await;
-            } else {
+            restore::wait_until_measured(topics, clock, Some(&topic)).await;
+            if !dry_run {
                 // What is held must be known for certain.
                 broker.meta.settle().await?;
                 topics.reconcile().await;
@@ -59,7 +59,7 @@ pub(super) async fn execute<F: FileSystem>(
             all_deleted,
             is_last,
             checks_bucket,
-        } => purge::erase(broker, &topics, all_deleted, is_last, checks_bucket)
+        } => super::erase::erase(broker, &topics, all_deleted, is_last, checks_bucket)
             .await
             .map(success),
     }

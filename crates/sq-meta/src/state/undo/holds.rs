@@ -53,7 +53,7 @@ impl fmt::Display for Cause {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Request => f.write_str("trimmed"),
-            Self::Mirror => f.write_str("deleted at the mirror's source"),
+            Self::Mirror => f.write_str("deleted at the source"),
             Self::Retention(limits) => {
                 let age = limits
                     .max_age

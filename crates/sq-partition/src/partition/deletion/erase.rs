@@ -24,6 +24,15 @@ pub struct Remains {
 }
 
 impl<F: FileSystem> Partition<F> {
+    /// Deletes the files that a standalone log keeps for recycling, and keeps none until its next roll.
+    #[doc(hidden)]
+    pub async fn discard_spares(&self) {
+        if let Ok(local) = self.local() {
+            // A log that is not open has none.
+            let _ = local.discard_spares(false).await;
+        }
+    }
+
     /// On the leader, speeds up the deletion of what lies below the stored start, and tells what is left.
     #[doc(hidden)]
     pub async fn erase(&self) -> anyhow::Result<Remains> {
@@ -51,7 +60,7 @@ impl<F: FileSystem> Partition<F> {
         let shared = all.filter(|offsets| offsets.start < start && start < offsets.end);
         remains.shared_end = shared.map(|offsets| offsets.end).max();
         if let Ok(local) = self.local() {
-            local.discard_spares().await?;
+            local.discard_spares(false).await?;
             find_files(local, start, &mut remains).await?;
         }
         Ok(remains)
@@ -88,7 +97,8 @@ async fn find_files<F: FileSystem>(
         remains.set_aside += usize::from(text.contains(".aside"));
     }
     if needs_roll {
-        open.rolls.seal().await;
+        open.rolls.seal_idle().await;
+        local.discard_spares(true).await?;
     }
     Ok(())
 }

@@ -227,7 +227,7 @@ impl<F: FileSystem> Partition<F> {
         if let Some(partition) = self.as_replicated() {
             partition.log.end_segment();
         } else if let Ok(open) = self.local().and_then(LocalPartition::log_now) {
-            open.rolls.seal().await;
+            open.rolls.seal_idle().await;
         }
     }
 

@@ -80,8 +80,8 @@ impl<F: FileSystem> LocalPartition<F> {
         Ok(expiry.map_or(0, |expiry| expiry.purge_to))
     }
 
-    /// Completes a requested roll, and deletes the files that are kept for recycling.
-    pub(crate) async fn discard_spares(&self) -> Result<(), Unavailable> {
+    /// Deletes the files that are kept for recycling. `finishes_roll` also completes a requested roll.
+    pub(crate) async fn discard_spares(&self, finishes_roll: bool) -> Result<(), Unavailable> {
         let open = self.log_now()?;
         let guard = Arc::clone(&self.deleting).lock_owned().await;
         let discarded = open.log.with_writer(move |head, appender| {
@@ -89,7 +89,9 @@ impl<F: FileSystem> LocalPartition<F> {
                 let _guard = guard;
                 let Some(head) = head else { return };
                 head.writer().removal().discard_spares();
-                head.finish_roll().await;
+                if finishes_roll {
+                    head.finish_roll().await;
+                }
                 clean_up(head, appender, appender.reader.start_offset(), "purge");
             })
         });

@@ -68,8 +68,9 @@ impl<F: FileSystem> PartitionHead<F> {
         self.writer.apply_retention(retention, may_end).await
     }
 
-    /// Switches to the successor of a requested roll. After a failure, the next append does.
+    /// Completes a requested roll with a new file, since the prepared one may be recycled. After a failure, the next append does.
     pub(crate) async fn finish_roll(&mut self) {
+        self.writer.drop_successor_file();
         let _ = self.writer.settle().await;
     }
 

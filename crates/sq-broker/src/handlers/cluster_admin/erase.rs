@@ -1,0 +1,193 @@
+//! One broker's part of `sq topic purge`: erases its copies of released records, and reports what is left.
+
+use std::collections::BTreeSet;
+
+use anyhow::Result;
+use sq_meta::{MetaState, PartitionId, TopicId};
+use sq_protocol::undo::Leftover;
+use sq_sim::FileSystem;
+
+use crate::broker::Broker;
+use crate::topics::Topic;
+use crate::undo::restore::parse_id;
+
+/// The most partitions that one answer names.
+const NAMED_PARTITIONS: usize = 20;
+
+/// What a purge checks.
+#[derive(Clone)]
+struct Scope {
+    topics: BTreeSet<TopicId>,
+    /// The metadata forgets a deleted topic's name, so a repeated purge cannot tell which was meant.
+    has_all_deleted: bool,
+}
+
+impl Scope {
+    fn has(&self, state: &MetaState, id: TopicId) -> bool {
+        self.topics.contains(&id) || self.has_all_deleted && state.topic(id).is_none()
+    }
+}
+
+fn stuck(reason: String) -> Leftover {
+    Leftover {
+        reason,
+        progress: None,
+    }
+}
+
+fn going(reason: &str, amount: u64) -> Option<Leftover> {
+    (amount > 0).then(|| Leftover {
+        reason: reason.to_owned(),
+        progress: Some(amount),
+    })
+}
+
+pub(crate) async fn erase<F: FileSystem>(
+    broker: &Broker<F>,
+    ids: &[String],
+    has_all_deleted: bool,
+    is_last: bool,
+    checks_bucket: bool,
+) -> Result<Vec<Leftover>> {
+    let topics = ids.iter().map(|id| parse_id(id)).collect::<Result<_>>()?;
+    let scope = Scope {
+        topics,
+        has_all_deleted,
+    };
+    broker.meta.settle().await?;
+    broker.topics.reconcile().await;
+    let mut left = Vec::new();
+    for id in &scope.topics {
+        let current = broker.topics.current();
+        if current.is_held(*id) {
+            left.push(stuck(
+                "the deleted topic is still held; see the broker's log".to_owned(),
+            ));
+        } else if let Some(topic) = current.by_id(*id) {
+            left.extend(erase_records(broker, topic).await);
+        }
+    }
+    left.extend(going(
+        "files are still being deleted",
+        deleted_files(broker, &scope).await?,
+    ));
+    if !is_last {
+        return Ok(left);
+    }
+    if let Some(replicator) = broker.replicator() {
+        replicator.erase_staged().await?;
+    }
+    broker.erase_journal().await?;
+    let recoveries = broker.meta.state().lineage().recoveries();
+    if broker.topics.data_dir().count_set_aside(recoveries).await? > 0 {
+        let reason = "directories in @orphans or @segments/@unlisted may have such records; check and remove them";
+        left.push(stuck(reason.to_owned()));
+    }
+    if checks_bucket {
+        left.extend(check_bucket(broker, &scope).await?.map(stuck));
+    }
+    Ok(left)
+}
+
+/// The partitions of a topic in use. Their leaders know the offsets of all replicas.
+async fn erase_records<F: FileSystem>(broker: &Broker<F>, topic: &Topic<F>) -> Vec<Leftover> {
+    let (name, mut reasons, mut pending) = (&topic.record.name, Vec::new(), 0);
+    for (partition, index) in topic.partitions().iter().zip(0..) {
+        let (id, state) = (
+            PartitionId {
+                topic: topic.record.id,
+                partition: index,
+            },
+            broker.meta.state(),
+        );
+        let is_led = state
+            .partition(id)
+            .is_some_and(|chain| chain.leader == broker.meta.broker());
+        let released = state
+            .undo()
+            .ranges
+            .get(&id)
+            .map_or(0, |hidden| hidden.released);
+        drop(state);
+        match partition.try_stored() {
+            Ok(reader) if released.max(reader.start_offset()) == 0 => {}
+            Ok(reader) if released <= reader.start_offset() => {
+                match partition.erase().await {
+                    Ok(remains) => {
+                        pending += remains.pending;
+                        reasons.extend(remains.shared_end.map(|end| format!(
+                        "a segment of {name}/{index} has both deleted and readable records. It goes when retention reaches \
+                         offset {end}, or after `sq topic trim {name} --partition {index} --before-offset {end} --yes` and another purge"
+                    )));
+                        if remains.set_aside > 0 {
+                            reasons.push(format!("recovery has set files of {name}/{index} aside; check and remove them"));
+                        }
+                    }
+                    Err(error) => reasons.push(format!("cannot check {name}/{index}: {error:#}")),
+                }
+            }
+            Ok(_) => pending += 1,
+            Err(_) => pending += u64::from(is_led),
+        }
+    }
+    if let Some(more @ 1..) = reasons.len().checked_sub(NAMED_PARTITIONS) {
+        reasons.truncate(NAMED_PARTITIONS);
+        reasons.push(format!("and {more} more partitions of {name}"));
+    }
+    let pending = going(
+        "a partition is offline, or has yet to delete or overwrite old files",
+        pending,
+    );
+    reasons.into_iter().map(stuck).chain(pending).collect()
+}
+
+/// A measure of the files that the metadata no longer lists.
+async fn deleted_files<F: FileSystem>(broker: &Broker<F>, scope: &Scope) -> Result<u64> {
+    let (state, dir) = (broker.meta.state(), broker.topics.data_dir());
+    let is_chosen = |id: TopicId| scope.has(&state, id);
+    let mut amount = match (broker.replicator(), broker.meta.sweeper().await?) {
+        (Some(replicator), _) => replicator.weigh_unlisted(&state, is_chosen).await,
+        (None, Some(sweeper)) => sweeper.weigh_unlisted(&state, is_chosen).await,
+        (None, None) => 0,
+    };
+    amount += state
+        .deleted()
+        .filter(|(id, _)| scope.has(&state, *id))
+        .count() as u64;
+    for path in dir.deleted_dirs(|id| scope.has(&state, id)).await? {
+        amount += dir.weigh(&path).await? + 1;
+    }
+    Ok(amount)
+}
+
+async fn check_bucket<F: FileSystem>(broker: &Broker<F>, scope: &Scope) -> Result<Option<String>> {
+    let Some(remote) = broker.meta.remote() else {
+        let was_used = broker.meta.state().backups().manifest > 0;
+        return Ok(was_used.then(|| {
+            "the cluster has used a bucket, but this broker has no remote.url".to_owned()
+        }));
+    };
+    let whose = if scope.has_all_deleted {
+        ", of this topic or of any deleted one, whose names are no longer known (--id checks one topic)"
+    } else {
+        ""
+    };
+    let (keys, state, scope) = (remote.keys.clone(), broker.meta.state(), scope.clone());
+    let is_left = move |key: &str| {
+        keys.parse_object(key).is_some_and(|key| {
+            let (id, tier) = (key.partition.topic, state.tier(key.partition));
+            scope.has(&state, id)
+                && (state.topic(id).is_none() || tier.is_some_and(|t| key.base < t.start))
+        })
+    };
+    let count = remote
+        .list(&remote.keys.data(), Box::new(is_left))
+        .await?
+        .len();
+    Ok((count > 0).then(|| {
+        format!(
+            "{count} objects in the bucket have deleted records{whose}. Restore points keep each until \
+             remote.delete_delay_ms has passed since its last record was released"
+        )
+    }))
+}
