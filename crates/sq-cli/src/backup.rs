@@ -75,6 +75,20 @@ impl Waiting {
         }
     }
 
+    /// Forgets the partitions of other topics than `topics`.
+    fn keep(&mut self, topics: &BTreeMap<String, u32>) {
+        self.0.retain(|(topic, _), _| topics.contains_key(topic));
+    }
+
+    /// Takes out the partitions that have no leader, or whose upload fails.
+    fn take_stuck(&mut self) -> Self {
+        let is_going = |status: &UploadStatus| status.error.is_none() && status.lost.is_empty();
+        let stuck = self
+            .0
+            .extract_if(.., |_, status| !status.as_ref().is_some_and(is_going));
+        Self(stuck.collect())
+    }
+
     /// The objects that cannot be uploaded again.
     fn lost(&self) -> impl Iterator<Item = &String> {
         self.0.values().flatten().flat_map(|status| &status.lost)
@@ -224,12 +238,14 @@ impl BackupArgs {
     }
 
     async fn wait_for_uploads(&self, client: &mut ClusterClient, request: u64) -> Result<Waiting> {
-        let mut waiting = Waiting::new(&self.ask(client, Route::Any, request).await?);
+        let first = self.ask(client, Route::Any, request).await?;
+        let mut waiting = Waiting::new(&first);
+        let mut deleted = Waiting::new(&first.deleted.unwrap_or_default());
         let (mut advanced_at, mut noted_at) = (SystemClock.now(), SystemClock.now());
         // What each broker had read back at first, and has now.
         let mut verified = BTreeMap::new();
         loop {
-            let mut topics = BTreeMap::new();
+            let (mut topics, mut deleted_topics) = (BTreeMap::new(), BTreeMap::new());
             for (id, route) in client.every_broker().await? {
                 let mut uploads = match self.ask(client, route, request).await {
                     Ok(uploads) => uploads,
@@ -252,16 +268,32 @@ impl BackupArgs {
                     advanced_at = SystemClock.now();
                 }
                 topics.extend(uploads.topics.drain(..));
+                if let Some(mut uploads) = uploads.deleted.take() {
+                    deleted_topics.extend(uploads.topics.drain(..));
+                    deleted.update(*uploads);
+                }
                 waiting.update(uploads);
             }
-            // A topic may have been deleted.
-            waiting
-                .0
-                .retain(|(topic, _), _| topics.is_empty() || topics.contains_key(topic));
+            // A topic may have been deleted or released.
+            if !topics.is_empty() {
+                waiting.keep(&topics);
+                deleted.keep(&deleted_topics);
+            }
             let now = SystemClock.now();
-            let is_over = waiting.is_settled()
+            let is_over = waiting.is_settled() && deleted.is_settled()
                 || now - advanced_at >= Duration::from_millis(self.wait.unsigned_abs());
             if is_over || now >= noted_at + NOTE_INTERVAL {
+                // A topic may have been deleted because it is broken, so it must not fail the backup.
+                let left_out = if is_over {
+                    std::mem::take(&mut deleted)
+                } else {
+                    deleted.take_stuck()
+                };
+                if let Some(reason) = left_out.describe() {
+                    note(format_args!(
+                        "warning: the backup lacks records of deleted topics: {reason}"
+                    ));
+                }
                 let read = verified
                     .values()
                     .filter_map(|(first, last)| (*last)?.checked_sub((*first)?));
@@ -274,7 +306,11 @@ impl BackupArgs {
                 if is_over {
                     return Ok(waiting);
                 }
-                waiting.describe().into_iter().for_each(note);
+                waiting
+                    .describe()
+                    .or_else(|| deleted.describe())
+                    .into_iter()
+                    .for_each(note);
                 noted_at = now;
             }
             SystemClock.sleep(POLL_INTERVAL).await;

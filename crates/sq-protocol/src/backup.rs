@@ -12,6 +12,9 @@ pub struct Uploads {
     pub led: Vec<UploadStatus>,
     /// The bytes that the broker has read back since its start. An older broker checks nothing.
     pub verified_bytes: Option<u64>,
+    /// The same `topics` and `led` for the deleted topics that can still be brought back.
+    #[serde(default)]
+    pub deleted: Option<Box<Self>>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]

@@ -401,8 +401,16 @@ impl<F: FileSystem> Tiering<F> {
         let Some(topics) = self.topics.upgrade().map(|topics| topics.current()) else {
             return uploads;
         };
-        for topic in uploaded(&topics).filter(|topic| !topic.is_held()) {
-            let name = topic.record.name.to_string();
+        let state = self.meta.state();
+        for topic in uploaded(&topics) {
+            let (name, uploads) = match state.undo().topics.get(&topic.record.id) {
+                Some(held) => (
+                    format!("{} (deleted, id {})", held.name, topic.record.id),
+                    &mut **uploads.deleted.get_or_insert_default(),
+                ),
+                None if topic.is_held() => continue,
+                None => (topic.record.name.to_string(), &mut uploads),
+            };
             for partition in topic.partitions() {
                 let status = self.with_progress(topic, partition, |id, progress, log| {
                     let flushed = progress.flush(log, request, verifies);

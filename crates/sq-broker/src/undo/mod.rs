@@ -122,13 +122,17 @@ pub(crate) fn list<F: FileSystem>(topics: &Topics<F>, name: Option<&str>) -> Vec
         .filter(|(_, held)| is_wanted(&held.name))
     {
         let window_ms = current.stored(id).map_or(0, |topic| topic.undo_window_ms);
+        let partitions = state.topic(id).map_or(0, |topic| topic.partitions.len());
         all.push(Held {
             topic: held.name.to_string(),
             id: id.to_string(),
             is_deleted: true,
-            cause: "topic deleted".to_owned(),
+            cause: match partitions.saturating_sub(held.contents.len()) {
+                0 => "topic deleted".to_owned(),
+                count => format!("topic deleted; {count} partitions are not counted yet"),
+            },
             time_ms: held.time_ms,
-            partitions: state.topic(id).map_or(0, |topic| topic.partitions.len()),
+            partitions,
             offsets: held
                 .contents
                 .values()
