@@ -216,11 +216,9 @@ fn add_topic_flags(command: &mut TopicSubcommand, flags: &clap::ArgMatches) {
             let (name, broker) = (name.clone(), broker.clone());
             *command = TopicSubcommand::DescribeWide(DescribeTopicArgs { name, broker });
         }
-        TopicSubcommand::Basic(TopicCommand::Delete { name, broker })
-            if !flags.get_flag(YES_FLAG) =>
-        {
-            let (name, broker) = (name.clone(), broker.clone());
-            *command = TopicSubcommand::AskAndDelete(sq_cli::DeleteTopicArgs { name, broker });
+        TopicSubcommand::Basic(TopicCommand::Delete { name, broker }) => {
+            let (name, broker, yes) = (name.clone(), broker.clone(), flags.get_flag(YES_FLAG));
+            *command = TopicSubcommand::AskAndDelete(sq_cli::DeleteTopicArgs { name, broker, yes });
         }
         _ => {}
     }

@@ -107,7 +107,7 @@ mod tests {
         expected.config.topic.retention_bytes = None;
         let example = Settings::from_toml(EXAMPLE).unwrap();
         for mut settings in [Config::default().into(), example] {
-            assert_eq!(settings.inherit(&record()).len(), 5);
+            assert_eq!(settings.inherit(&record()).len(), 6);
             assert_eq!(settings, expected);
             assert_eq!(settings.inherit(&record()), []);
         }

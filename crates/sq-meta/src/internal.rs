@@ -12,6 +12,7 @@ pub use crate::state::change::{
 pub use crate::state::claims::{Claim, Claims};
 pub use crate::state::defaults::{PAUSES_DELETIONS, amount_kept};
 pub use crate::state::feed::Changes;
+pub use crate::state::holds::{Cause, Hidden, Hold};
 pub use crate::state::lineage::{Lineage, Recovery};
 pub use crate::state::mirror::{
     CopyFailure, CopyReport, Mirror, MirrorChange, MirrorConfig, MirrorPhase, MirroredTopic,
@@ -22,4 +23,5 @@ pub use crate::state::overrides::{
 };
 pub use crate::state::placement::Assignment;
 pub use crate::state::tier::{Backups, Tier, TierChange, TierObject};
-pub use crate::state::undo::{Cause, Contents, HeldTopic, Hidden, Hold, Undo, UndoChange};
+pub use crate::state::undo::{HeldTopic, Undo};
+pub use crate::state::undo_change::{Contents, UndoChange};

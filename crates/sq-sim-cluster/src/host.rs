@@ -30,6 +30,8 @@ pub(crate) const CLIENT_PORT: u16 = 9092;
 const FIRST_PEER_PORT: u16 = 9093;
 pub(crate) const SEGMENTS: &str = "/data/@segments";
 pub(crate) const SOURCE_CONFIG: &str = "/source.properties";
+/// None, one that ends during a scenario, and one that outlasts it.
+pub(crate) const UNDO_WINDOWS: [&str; 3] = ["0", "2000", "86400000"];
 
 const SETTINGS: &str = r#"
 data_dir = "/data"
@@ -48,7 +50,7 @@ pub(crate) fn settings(seed: u64, bucket: Option<&mut SharedBucket>) -> String {
         "retention_check_interval_ms = 2000".into(),
         SharedBucket::settings,
     );
-    let mut windows = crate::mistakes::WINDOWS.into_iter().cycle();
+    let mut windows = UNDO_WINDOWS.into_iter().cycle();
     let window_ms = windows
         .nth(usize::from(seed.to_le_bytes()[0]))
         .unwrap_or("0");

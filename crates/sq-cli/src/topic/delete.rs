@@ -12,11 +12,12 @@ use crate::cluster_client::{
 use crate::output::FormatFlag;
 use crate::{confirm, finish};
 
-/// Arguments of `sq topic delete` without `--yes`.
+/// Arguments of `sq topic delete`.
 #[derive(Clone, Debug)]
 pub struct DeleteTopicArgs {
     pub name: String,
     pub broker: Broker,
+    pub yes: bool,
 }
 
 impl DeleteTopicArgs {
@@ -31,23 +32,29 @@ impl DeleteTopicArgs {
 
     async fn execute(&self) -> anyhow::Result<()> {
         let client = &mut ClusterClient::connect(&self.broker).await?;
-        if confirm::is_interactive() {
+        if !self.yes && confirm::is_interactive() {
             confirm::ask(
                 client,
                 &format!("Delete topic {}", self.name.escape_debug()),
             )
             .await?;
         }
-        Ok(delete(&self.name, &self.broker, client).await?)
+        let has_window = undo::has_window(client, &self.name).await;
+        let id = delete(&self.name, client).await?;
+        if has_window
+            && let Some(held) = undo::held(client, &self.name)
+                .await
+                .iter()
+                .find(|held| held.id == id)
+        {
+            undo::suggest(&self.broker, held, "");
+        }
+        Ok(())
     }
 }
 
-pub(super) async fn delete(
-    name: &str,
-    broker: &Broker,
-    client: &mut ClusterClient,
-) -> Result<(), TopicError> {
-    let has_window = undo::has_window(client, name).await;
+/// Returns the topic's id.
+pub(super) async fn delete(name: &str, client: &mut ClusterClient) -> Result<String, TopicError> {
     // Version 6 replaced the field that lists the topics.
     let request = DeleteTopicsRequest::default().with_timeout_ms(client.timeout_ms());
     let request = if client
@@ -68,14 +75,5 @@ pub(super) async fn delete(
         results.filter(|topic| topic.name == Some(topic_name(name))),
     )?;
     accepted(name, result.error_code, result.error_message.as_deref())?;
-    let id = result.topic_id.simple().to_string();
-    if has_window
-        && let Some(held) = undo::held(client, name)
-            .await
-            .iter()
-            .find(|held| held.id == id)
-    {
-        undo::suggest(broker, held, "");
-    }
-    Ok(())
+    Ok(result.topic_id.simple().to_string())
 }

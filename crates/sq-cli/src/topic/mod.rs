@@ -123,7 +123,7 @@ impl TopicCommand {
                 describe::describe(&name, &broker, format, false).await?
             }
             Self::Delete { name, broker } => {
-                delete::delete(&name, &broker, &mut ClusterClient::connect(&broker).await?).await?;
+                delete::delete(&name, &mut ClusterClient::connect(&broker).await?).await?;
                 format.done("deleted", &name)
             }
         };

@@ -31,7 +31,9 @@ use super::archive::{put_partition_id, read_partition_id};
 use super::command::{put_configs, read_configs};
 use super::snapshot::{Drain, insert};
 use super::{Damage, Reader, put_bool, put_count, put_option, put_text, put_topic_id};
-use crate::state::undo::{Cause, Contents, HeldTopic, Hidden, Hold, Undo, UndoChange};
+use crate::state::holds::{Cause, Hidden, Hold};
+use crate::state::undo::{HeldTopic, Undo};
+use crate::state::undo_change::{Contents, UndoChange};
 
 const HIDE: u8 = 1;
 const RELEASE: u8 = 2;

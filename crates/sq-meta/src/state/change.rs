@@ -9,7 +9,7 @@ use super::mirror::MirrorChange;
 use super::operation::Operation;
 use super::overrides::OverrideChange;
 use super::tier::{Backups, TierChange};
-use super::undo::UndoChange;
+use super::undo_change::UndoChange;
 use crate::ids::{BrokerId, PartitionId, TopicId};
 
 /// The highest feature level that this build supports.

@@ -11,6 +11,7 @@ pub(crate) mod defaults;
 mod failover;
 mod features;
 pub(crate) mod feed;
+pub(crate) mod holds;
 pub(crate) mod lineage;
 mod load;
 mod member;
@@ -26,6 +27,7 @@ mod roll;
 pub(crate) mod tier;
 mod topic;
 pub(crate) mod undo;
+pub(crate) mod undo_change;
 mod validate;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -26,6 +26,7 @@ use rand::RngExt;
 use self::commands::Command;
 use self::ledger::Excused;
 use self::operator::{Operator, Shape};
+use crate::host::UNDO_WINDOWS;
 
 /// Whether the brokers have a bucket.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -76,9 +77,6 @@ const SHAPES: [Shape; 4] = [
     Shape::SoleMember,
 ];
 
-/// The undo window: none, one that ends during a scenario, and one that outlasts it.
-pub(crate) const WINDOWS: [&str; 3] = ["0", "2000", "86400000"];
-
 /// Returns the number of records.
 pub(crate) fn run(seed: u64) -> Result<usize> {
     let index = usize::try_from(seed)?;
@@ -86,7 +84,7 @@ pub(crate) fn run(seed: u64) -> Result<usize> {
     let shape = SHAPES.get(index / MISTAKES.len() % SHAPES.len());
     let shape = *shape.context("no shape")?;
     let mut operator = Operator::new(seed, shape, *tiered == Tiered::Always)?;
-    let window = WINDOWS.get(index / MISTAKES.len() % WINDOWS.len());
+    let window = UNDO_WINDOWS.get(index / MISTAKES.len() % UNDO_WINDOWS.len());
     operator
         .settings
         .insert(undo::WINDOW, window.context("no window")?);
