@@ -340,6 +340,7 @@ impl<F: FileSystem> Tiering<F> {
                 _ => Retention::default(),
             },
             suspects: self.suspects(view.id, &tier),
+            hidden_end: self.meta.state().hidden_end(view.id),
             object_bytes: plan::object_bytes(&topic.config),
             merge_limit_bytes: self.merge_limit_bytes.load(Relaxed),
             object_ms: topic.config.segment_ms,

@@ -97,6 +97,8 @@ pub(super) struct Log {
     pub(super) local_retention: Retention,
     /// The ids of the objects that were found missing or corrupt, with the reason.
     pub(super) suspects: BTreeMap<u64, String>,
+    /// The records below this offset are deleted, and at most held for an undo.
+    pub(super) hidden_end: u64,
     pub(super) object_bytes: u64,
     /// A larger merge would keep a slow link from the new records for too long.
     pub(super) merge_limit_bytes: u64,

@@ -335,6 +335,12 @@ impl Progress {
             let failure = self.repairs.get(&object.id).map(|failing| &failing.last);
             match (log.suspects.get(&object.id), failure) {
                 (None, _) => {}
+                // The damage ends the hold, and the object goes with it.
+                (_, Some(failure))
+                    if failure.is_damage && (1..=log.hidden_end).contains(&object.end) =>
+                {
+                    is_repairing = true;
+                }
                 (_, Some(failure)) if failure.is_damage => lost.push(failure.reason.clone()),
                 (Some(reason), _) if object.base >= paused_from => {
                     lost.push(format!(
@@ -390,6 +396,7 @@ fn small_uploads_end_as_few_objects_and_are_rewritten_few_times() {
         is_paused: false,
         local_retention: Retention::default(),
         suspects: BTreeMap::new(),
+        hidden_end: 0,
         object_bytes: 1000,
         merge_limit_bytes: u64::MAX,
         object_ms: 1,

@@ -217,14 +217,17 @@ impl<F: FileSystem> Tiering<F> {
         survey: &mut Survey,
     ) -> Result<()> {
         let (keys, topics) = (&self.remote.keys, self.topics()?.current());
-        for partition in topics.all().flat_map(|topic| topic.partitions()) {
+        // Deleting records or their topic is how an operator gives them up, so what is only held does not count.
+        let in_use = topics.all().filter(|topic| !topic.is_held());
+        for partition in in_use.flat_map(|topic| topic.partitions()) {
             let id = partition.archive().map(|archive| archive.view.id);
             let Some((id, tier, chain)) =
                 id.and_then(|id| Some((id, state.tier(id)?, state.partition(id)?)))
             else {
                 continue;
             };
-            let mut objects = tier.objects.iter();
+            let hidden_end = state.hidden_end(id);
+            let mut objects = tier.objects.iter().filter(|o| o.end > hidden_end);
             let Some(missing) =
                 objects.find(|o| !stored.contains_key(&keys.object(ObjectKey::of(id, o))))
             else {
@@ -236,7 +239,7 @@ impl<F: FileSystem> Tiering<F> {
                 partition.readable().await?.live_start_offset()
             };
             let (start, local_start) = state.start_offsets(id, live_start);
-            if missing.base.max(start) < local_start {
+            if missing.base.max(start).max(hidden_end) < local_start {
                 survey.losses.insert(format!(
                     "the bucket lacks objects of {}, whose offsets below {local_start} are not on the brokers; if another \
                      bucket has them, copy them here",
