@@ -461,7 +461,7 @@ def purge_without_a_broker(scenario: Scenario, brokers: Brokers) -> None:
     brokers.run("topic", "delete", "missed")
     down = max(set(brokers.live) - {brokers.wait_healthy()})
     brokers.kill(down)
-    failed = scenario.sq(brokers, "topic purge missed --yes --json", error="not all are erased")
+    failed = scenario.sq(brokers, "topic purge missed --yes --json", error="erasure is not confirmed")
     result = json.loads(failed.stdout)
     expect((result["erased"], {row["broker"] for row in result["remaining"]}), (False, {down}), f"the result {result}")
     expect(
