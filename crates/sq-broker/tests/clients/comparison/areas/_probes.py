@@ -53,8 +53,9 @@ def _records() -> Iterator[Step]:
     yield from (fetch("by topic", version, *(at(0, 0, name) for name in NAMES)) for version in (4, 17))
     yield from (list_offsets("by topic", version, *(since(LATEST, 0, name) for name in NAMES)) for version in (1, 10))
     yield from (delete_records("by topic", version, *((name, 0, 0) for name in NAMES)) for version in (0, 2))
+    # Each topic has its own first epoch, because sq raises it whenever any topic is deleted.
     for version in (2, 4):
-        yield end_of_epoch("by topic", version, *((name, 0, {"LeaderEpoch": epoch()}) for name in NAMES))
+        yield end_of_epoch("by topic", version, *((name, 0, {"LeaderEpoch": epoch(0, name)}) for name in NAMES))
 
 
 def _topics() -> Iterator[Probe]:
