@@ -5,9 +5,10 @@ pub use crate::raft::{MAX_WHOLE_SNAPSHOT_BYTES, StoredLog, asks_for_vote};
 pub use crate::state::access::AclVersion;
 pub use crate::state::archive::{Archive, ArchiveChange, Archived};
 pub use crate::state::change::{
-    ARCHIVE_LEVEL, BATCH_LEVEL, Change, EVIDENCE_LEVEL, FEATURE_LEVEL, Guard, LINEAGE_LEVEL,
-    MIRROR_LEVEL, MIRROR_SERVICE_LEVEL, OVERRIDE_LEVEL, OwnProtection, PLACEMENT_LEVEL, Protection,
-    RACK_READ_LEVEL, SHARE_GROUP_LEVEL, TIER_LEVEL, UNDO_LEVEL,
+    ARCHIVE_LEVEL, BATCH_LEVEL, Change, DEAD_LETTER_LEVEL, EVIDENCE_LEVEL, FEATURE_LEVEL, Guard,
+    LINEAGE_LEVEL, MIRROR_LEVEL, MIRROR_SERVICE_LEVEL, OVERRIDE_LEVEL, OwnProtection,
+    PLACEMENT_LEVEL, Protection, RACK_READ_LEVEL, RECONCILE_LEVEL, SHARE_GROUP_LEVEL, TIER_LEVEL,
+    UNDO_LEVEL,
 };
 pub use crate::state::claims::{Claim, Claims};
 pub use crate::state::defaults::{PAUSES_DELETIONS, amount_kept};

@@ -28,8 +28,13 @@ use crate::ids::{BrokerId, PartitionId, TopicId};
 /// | 9 | The peer service of mirrors |
 /// | 10 | Batches of appends between brokers |
 /// | 11 | [`Change::Undo`] and snapshot version 11 |
-pub const FEATURE_LEVEL: u32 = 11;
+/// | 12 | What mirrors have followed and missed, dead-letter topics, and snapshot version 12 |
+pub const FEATURE_LEVEL: u32 = 12;
 
+/// The level from which mirrors store what they have followed and missed.
+pub const RECONCILE_LEVEL: u32 = 12;
+/// The level that dead-letter topics need.
+pub const DEAD_LETTER_LEVEL: u32 = 12;
 /// The level that the undo window needs.
 pub const UNDO_LEVEL: u32 = 11;
 /// The level from which appends reach a follower in batches.
