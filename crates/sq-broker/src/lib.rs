@@ -53,6 +53,8 @@ pub use sq_partition::data_dir::end_offset_record::fuzz_end_offset_record;
 #[cfg(fuzzing)]
 pub use sq_partition::fuzz::fuzz_partition_state;
 #[cfg(fuzzing)]
+pub use sq_security::oauth::fuzz::fuzz_token_parsers;
+#[cfg(fuzzing)]
 pub use sq_security::sasl::fuzz::fuzz_sasl_parsers;
 
 #[doc(hidden)]

@@ -8,7 +8,7 @@ use clap::Args;
 use clap::builder::BoolishValueParser;
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize};
-use sq_client::{Credentials, Overrides, Properties, properties};
+use sq_client::{Credentials, OAuthOverrides, Overrides, Properties, properties};
 use sq_config::HostPort;
 use sq_security::Mechanism;
 use sq_sim::{Clock, OsFileSystem, SystemClock};
@@ -44,7 +44,7 @@ pub(super) struct SecurityFlags {
     #[arg(long, value_name = "NAME", env = "SQ_CLIENT_SASL_MECHANISM", help_heading = HEADING)]
     pub(super) sasl_mechanism: Option<Mechanism>,
     /// Log in with a token from this URL. The user and the password are the OAuth client's id and secret.
-    #[arg(long, value_name = "URL", env = "SQ_CLIENT_OAUTH_TOKEN_URL", help_heading = HEADING)]
+    #[arg(long, value_name = "URL", env = "SQ_CLIENT_OAUTH_TOKEN_URL", hide_env_values = true, help_heading = HEADING)]
     pub(super) oauth_token_url: Option<String>,
     /// The scope to request a token for.
     #[arg(long, value_name = "SCOPE", env = "SQ_CLIENT_OAUTH_SCOPE", help_heading = HEADING)]
@@ -52,6 +52,15 @@ pub(super) struct SecurityFlags {
     /// CA certificates to trust at the token URL (PEM) [default: the system's].
     #[arg(long, value_name = "FILE", env = "SQ_CLIENT_OAUTH_CA", help_heading = HEADING)]
     pub(super) oauth_ca: Option<PathBuf>,
+    /// How to send the id and secret: basic, basic-urlencoded or post [default: basic].
+    #[arg(long, value_name = "METHOD", env = "SQ_CLIENT_OAUTH_CLIENT_AUTH", help_heading = HEADING)]
+    pub(super) oauth_client_auth: Option<String>,
+    /// A further form field of the token request, such as audience=NAME. Repeatable.
+    #[arg(long, value_name = "NAME=VALUE", env = "SQ_CLIENT_OAUTH_PARAM", hide_env_values = true, help_heading = HEADING)]
+    pub(super) oauth_param: Vec<String>,
+    /// A SASL extension to send with the token. Repeatable.
+    #[arg(long, value_name = "NAME=VALUE", env = "SQ_CLIENT_OAUTH_EXTENSION", hide_env_values = true, help_heading = HEADING)]
+    pub(super) oauth_extension: Vec<String>,
     /// Java or librdkafka client properties. Flags and variables override them.
     #[arg(long, value_name = "FILE", env = "SQ_CLIENT_CONFIG", help_heading = HEADING)]
     pub(super) command_config: Option<PathBuf>,
@@ -123,9 +132,14 @@ impl SecurityFlags {
             sasl: self.sasl_password_file.is_some(),
             username: self.sasl_username.clone(),
             mechanism: self.sasl_mechanism,
-            token_url: self.oauth_token_url.clone(),
-            token_scope: self.oauth_scope.clone(),
-            token_ca: self.oauth_ca.clone(),
+            oauth: OAuthOverrides {
+                url: self.oauth_token_url.clone(),
+                scope: self.oauth_scope.clone(),
+                ca: self.oauth_ca.clone(),
+                client_auth: self.oauth_client_auth.clone(),
+                params: self.oauth_param.clone(),
+                extensions: self.oauth_extension.clone(),
+            },
         };
         let (fs, now_ms) = (OsFileSystem::inline(), SystemClock.wall_ms());
         let password = |username: &str, in_file| self.password(username, in_file);

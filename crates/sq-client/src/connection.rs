@@ -159,8 +159,11 @@ impl Connection {
             }
             Some(_) => return Err(denied(&"this listener does not use SASL")),
         }
-        let (mut sasl, first) = SaslClient::start(login.mechanism, &login.username, &secret)
+        let (mut sasl, mut first) = SaslClient::start(login.mechanism, &login.username, &secret)
             .map_err(|error| denied(&error))?;
+        if let Some(tokens) = &login.tokens {
+            first = tokens.extensions.message(&secret);
+        }
         let mut next = Some(first);
         while let Some(token) = next {
             let sent_at = self.dialer.clock.now();

@@ -6,12 +6,11 @@ use std::sync::Arc;
 use anyhow::{Context, Result, ensure};
 use sq_config::{HostPort, SecurityProtocol};
 use sq_security::Mechanism;
-use sq_security::oauth::TokenSource;
 use sq_security::tls::{Connector, PemFiles, PemSource, system_ca_bundle};
 use sq_sim::FileSystem;
-use sq_util::user_path;
 
-use crate::properties::{self, Properties};
+use crate::oauth::{Bearer, OAuthOverrides};
+use crate::properties::{self, Properties, expand};
 
 /// Settings that take precedence over the properties.
 #[derive(Debug, Default)]
@@ -25,9 +24,7 @@ pub struct Overrides {
     pub sasl: bool,
     pub username: Option<String>,
     pub mechanism: Option<Mechanism>,
-    pub token_url: Option<String>,
-    pub token_scope: Option<String>,
-    pub token_ca: Option<PathBuf>,
+    pub oauth: OAuthOverrides,
 }
 
 /// How to secure a connection. The default is anonymous plaintext.
@@ -43,7 +40,7 @@ pub struct Login {
     pub username: String,
     pub password: String,
     /// For OAUTHBEARER. The user name and the password are then the client's id and secret.
-    pub tokens: Option<Arc<TokenSource>>,
+    pub tokens: Option<Arc<Bearer>>,
 }
 
 impl std::fmt::Debug for Login {
@@ -74,7 +71,7 @@ impl Credentials {
             .as_mut()
             .filter(|_| mechanism == Some(Mechanism::OAuthBearer))
         {
-            let tokens = overrides.tokens(file, fs, now_ms).await?;
+            let tokens = overrides.oauth.bearer(file, fs, now_ms).await?;
             if tokens.is_exposed() {
                 warn("the token URL is not encrypted, so the network sees the secret".to_owned());
             }
@@ -157,7 +154,7 @@ impl Overrides {
     ) -> Result<Option<Login>> {
         let allows_sasl = protocol.is_none_or(SecurityProtocol::uses_sasl);
         let has_token_url =
-            self.token_url.is_some() || allows_sasl && file.get(properties::TOKEN_URL).is_some();
+            self.oauth.url.is_some() || allows_sasl && self.oauth.url(file).is_some();
         let wants_sasl = self.username.is_some()
             || allows_sasl && file.sasl("username").is_some()
             || protocol.is_some_and(SecurityProtocol::uses_sasl)
@@ -170,17 +167,24 @@ impl Overrides {
         // Before the user, which an unsupported mechanism such as GSSAPI does not have.
         let mechanism = match (self.mechanism, file.get(properties::MECHANISM)) {
             (Some(mechanism), _) => mechanism,
-            (None, Some(name)) if self.token_url.is_none() => {
+            (None, Some(name)) if self.oauth.url.is_none() => {
                 name.parse().map_err(anyhow::Error::msg)?
             }
             _ if has_token_url => Mechanism::OAuthBearer,
             _ => Mechanism::ScramSha256,
         };
         let (name, secret, missing) = if mechanism == Mechanism::OAuthBearer {
-            let [id, secret, _] = file.client_credentials();
+            if let Some(path) = self.oauth.token_file(file) {
+                return Ok(Some(Login {
+                    mechanism,
+                    username: format!("the user of {}", path.display()),
+                    password: String::new(),
+                    tokens: None,
+                }));
+            }
             (
-                id,
-                secret,
+                file.setting(properties::CLIENT_ID),
+                file.setting(properties::CLIENT_SECRET),
                 "OAUTHBEARER requires a client id; set sasl.oauthbearer.client.id",
             )
         } else {
@@ -196,32 +200,6 @@ impl Overrides {
             tokens: None,
         }))
     }
-
-    async fn tokens(
-        &self,
-        file: &Properties,
-        fs: &impl FileSystem,
-        now_ms: u64,
-    ) -> Result<TokenSource> {
-        let url = self.token_url.as_deref();
-        let url = url.or(file.get(properties::TOKEN_URL));
-        let url = url.context("OAUTHBEARER requires a token URL; set --oauth-token-url")?;
-        let [_, _, scope] = file.client_credentials();
-        let scope = self.token_scope.clone().or(scope);
-        let ca = self.token_ca.clone().map(PemSource::Path);
-        let ca = expand(ca.or_else(|| file.pem(properties::TOKEN_CA)))?;
-        let tokens = TokenSource::new((url, scope), ca, fs, now_ms).await;
-        tokens.context("the token URL")
-    }
-}
-
-/// No shell has expanded a `~` in a path from a file.
-fn expand(source: Option<PemSource>) -> Result<Option<PemSource>> {
-    let Some(PemSource::Path(path)) = source else {
-        return Ok(source);
-    };
-    let expanded = user_path::expand(&path).with_context(|| path.display().to_string())?;
-    Ok(Some(PemSource::Path(expanded)))
 }
 
 #[tokio::test]

@@ -2,10 +2,12 @@
 
 use std::collections::BTreeMap;
 
+use anyhow::Context;
 use regex_lite::Regex;
 use sq_security::Mechanism;
 use sq_security::tls::PemSource;
 use sq_util::text::{self, DecodeError};
+use sq_util::user_path;
 
 /// The names of one setting. The first that is set counts.
 pub type Keys = &'static [&'static str];
@@ -30,24 +32,35 @@ pub const TOKEN_URL: Keys = &["sasl.oauthbearer.token.endpoint.url"];
 pub const TOKEN_CA: Keys = &["https.ca.location", "https.ca.pem"];
 const JAAS: &str = "sasl.jaas.config";
 
-/// The client's id, secret and scope: their keys in librdkafka and Java, and their JAAS options.
-const CLIENT_CREDENTIALS: [(Keys, &str); 3] = [
-    (
-        &[
-            "sasl.oauthbearer.client.id",
-            "sasl.oauthbearer.client.credentials.client.id",
-        ],
-        "clientId",
-    ),
-    (
-        &[
-            "sasl.oauthbearer.client.secret",
-            "sasl.oauthbearer.client.credentials.client.secret",
-        ],
-        "clientSecret",
-    ),
-    (&["sasl.oauthbearer.scope"], "scope"),
+/// An OAuth setting: its keys, and its options in `sasl.jaas.config`, of Kafka's and Strimzi's clients.
+pub(crate) type Setting = (Keys, Keys);
+
+pub(crate) const TOKEN_ENDPOINT: Setting = (TOKEN_URL, &["oauth.token.endpoint.uri"]);
+pub(crate) const CLIENT_ID: Setting = (
+    &[
+        "sasl.oauthbearer.client.id",
+        "sasl.oauthbearer.client.credentials.client.id",
+    ],
+    &["clientId", "oauth.client.id"],
+);
+pub(crate) const CLIENT_SECRET: Setting = (
+    &[
+        "sasl.oauthbearer.client.secret",
+        "sasl.oauthbearer.client.credentials.client.secret",
+    ],
+    &["clientSecret", "oauth.client.secret"],
+);
+pub(crate) const SCOPE: Setting = (&["sasl.oauthbearer.scope"], &["scope", "oauth.scope"]);
+pub(crate) const AUDIENCE: Setting = (&[], &["oauth.audience"]);
+pub(crate) const URLENCODE: &str = "sasl.oauthbearer.header.urlencode";
+pub(crate) const EXTENSIONS: &str = "sasl.oauthbearer.extensions";
+pub(crate) const TOKEN_TIMEOUTS: [&str; 2] = [
+    "sasl.login.connect.timeout.ms",
+    "sasl.login.read.timeout.ms",
 ];
+/// sq's own keys, for what Kafka's clients cannot say. The second is a prefix.
+pub(crate) const CLIENT_AUTH: &str = "sasl.oauthbearer.client.auth";
+pub(crate) const TOKEN_PARAM: &str = "sasl.oauthbearer.param.";
 
 /// Other clients need these to get a token with client credentials.
 const OAUTH_SWITCHES: Keys = &[
@@ -61,6 +74,7 @@ const VERBATIM: Keys = &[
     "sasl.username",
     "sasl.password",
     "sasl.oauthbearer.client.secret",
+    EXTENSIONS,
     "https.ca.location",
     "ssl.ca.location",
     "ssl.certificate.location",
@@ -150,17 +164,25 @@ impl Properties {
         }
     }
 
-    /// The id, the secret and the scope for OAUTHBEARER.
-    pub(crate) fn client_credentials(&self) -> [Option<String>; 3] {
-        CLIENT_CREDENTIALS.map(|(keys, option)| {
-            let own = self.get(keys).map(str::to_owned);
-            own.or_else(|| self.jaas_options().remove(option))
-        })
+    pub(crate) fn setting(&self, (keys, options): Setting) -> Option<String> {
+        let own = self.get(keys).map(str::to_owned);
+        own.or_else(|| self.jaas().get(options).map(str::to_owned))
+    }
+
+    /// The options of `sasl.jaas.config`.
+    pub(crate) fn jaas(&self) -> Self {
+        Self(self.jaas_options())
+    }
+
+    /// The rest of each key that starts with `prefix`, and its value.
+    pub(crate) fn below<'a>(&'a self, prefix: &'a str) -> impl Iterator<Item = (&'a str, &'a str)> {
+        let all = self.0.iter();
+        all.filter_map(move |(key, value)| Some((key.strip_prefix(prefix)?, value.as_str())))
     }
 
     fn jaas_options(&self) -> BTreeMap<String, String> {
         let mut options = BTreeMap::new();
-        let pattern = r#"(\w+)\s*=\s*(?:"((?:\\.|[^"\\])*)"|'((?:\\.|[^'\\])*)'|([^\s;]+))"#;
+        let pattern = r#"([\w.]+)\s*=\s*(?:"((?:\\.|[^"\\])*)"|'((?:\\.|[^'\\])*)'|([^\s;]+))"#;
         let (Some(jaas), Ok(pattern)) = (self.get(&[JAAS]), Regex::new(pattern)) else {
             return options;
         };
@@ -176,8 +198,17 @@ impl Properties {
 
     /// The security settings that have no effect, each with the reason.
     pub(crate) fn unused(&self, uses_tls: bool, sasl: Option<Mechanism>) -> Vec<(&str, String)> {
-        let credentials = CLIENT_CREDENTIALS.map(|(keys, _)| keys).concat();
-        let for_tokens = [&credentials, TOKEN_URL, OAUTH_SWITCHES].concat();
+        let mut for_tokens = [
+            TOKEN_URL,
+            CLIENT_ID.0,
+            CLIENT_SECRET.0,
+            SCOPE.0,
+            OAUTH_SWITCHES,
+        ]
+        .concat();
+        for_tokens.extend([URLENCODE, EXTENSIONS, CLIENT_AUTH]);
+        for_tokens.extend(TOKEN_TIMEOUTS);
+        let is_for_tokens = |key: &str| for_tokens.contains(&key) || key.starts_with(TOKEN_PARAM);
         let reason = |key: &str, value: &str| {
             let is = |expected: &str| value.eq_ignore_ascii_case(expected);
             let names = [CA, CERTIFICATE, KEY, MECHANISM];
@@ -200,7 +231,7 @@ impl Properties {
                     "SASL needs a user name, and security.protocol SASL_SSL or SASL_PLAINTEXT"
                         .to_owned()
                 }
-                _ if sasl == Some(Mechanism::OAuthBearer) && for_tokens.contains(&key) => {
+                _ if sasl == Some(Mechanism::OAuthBearer) && is_for_tokens(key) => {
                     return None;
                 }
                 "sasl.username" | "sasl.password" => return None,
@@ -233,6 +264,15 @@ impl Properties {
         all.filter_map(|(key, value)| Some((key.as_str(), reason(key, value)?)))
             .collect()
     }
+}
+
+/// No shell has expanded a `~` in a path from a file.
+pub(crate) fn expand(source: Option<PemSource>) -> anyhow::Result<Option<PemSource>> {
+    let Some(PemSource::Path(path)) = source else {
+        return Ok(source);
+    };
+    let expanded = user_path::expand(&path).with_context(|| path.display().to_string())?;
+    Ok(Some(PemSource::Path(expanded)))
 }
 
 /// Splits a list of addresses at commas and spaces.
@@ -274,7 +314,7 @@ pub fn fuzz(text: &str) {
             let _ = (
                 file.sasl("password"),
                 file.pem(CA),
-                file.client_credentials(),
+                file.setting(CLIENT_SECRET),
             );
             let _ = file.unused(true, Some(Mechanism::Plain));
         }

@@ -51,6 +51,7 @@ pub mod topic_input;
 mod topic_options;
 mod transaction;
 mod units;
+mod url;
 mod value;
 
 use std::num::NonZeroU64;
@@ -93,6 +94,7 @@ pub use topic_options::{CompressionType, FixedSetting, TimestampType};
 pub use topic_options::{MIN_INSYNC_REPLICAS, REPLICATION_FACTOR, UNDO_WINDOW};
 pub use transaction::TransactionSettings;
 pub use units::Unit;
+pub use url::redact_url;
 pub use value::Secret;
 
 /// The maximum `sync_interval_ms`: one hour.

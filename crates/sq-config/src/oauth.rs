@@ -10,11 +10,14 @@ use super::value::{boolean, list, millis, path, string};
 pub(super) const KEYS: &[Key] = &[
     key!("security.oauth.issuer" => security.oauth.issuer = Some(string()))
         .kafka("sasl.oauthbearer.expected.issuer"),
+    key!("security.oauth.issuer_aliases" => security.oauth.issuer_aliases = list(string)),
     key!("security.oauth.audience" => security.oauth.audience = list(string))
         .kafka("sasl.oauthbearer.expected.audience"),
+    key!("security.oauth.audience_claim" => security.oauth.audience_claim = string()),
     key!("security.oauth.jwks_url" => security.oauth.jwks_url = Some(string()))
         .kafka("sasl.oauthbearer.jwks.endpoint.url"),
     key!("security.oauth.jwks_file" => security.oauth.jwks_file = Some(path())),
+    key!("security.oauth.jwks_token_file" => security.oauth.jwks_token_file = Some(path())),
     key!("security.oauth.ca_file" => security.oauth.ca_file = Some(path())),
     key!("security.oauth.jwks_refresh_ms" => security.oauth.jwks_refresh = millis())
         .kafka("sasl.oauthbearer.jwks.endpoint.refresh.ms"),
@@ -29,10 +32,16 @@ pub(super) const KEYS: &[Key] = &[
 pub struct OAuthSettings {
     /// `None` turns the mechanism off.
     pub issuer: Option<String>,
+    /// Other `iss` claims of the same issuer.
+    pub issuer_aliases: Vec<String>,
     /// A token must be meant for one of these.
     pub audience: Vec<String>,
+    /// The claim that says whom a token is meant for.
+    pub audience_claim: String,
     pub jwks_url: Option<String>,
     pub jwks_file: Option<PathBuf>,
+    /// A file with the bearer token that `jwks_url` asks for.
+    pub jwks_token_file: Option<PathBuf>,
     /// The CAs of `jwks_url`, in place of the system's.
     pub ca_file: Option<PathBuf>,
     pub jwks_refresh: Duration,
@@ -45,7 +54,10 @@ impl Default for OAuthSettings {
     fn default() -> Self {
         Self {
             issuer: None,
+            issuer_aliases: Vec::new(),
             audience: Vec::new(),
+            audience_claim: "aud".into(),
+            jwks_token_file: None,
             jwks_url: None,
             jwks_file: None,
             ca_file: None,
@@ -70,6 +82,20 @@ impl OAuthSettings {
         if self.audience.is_empty() || self.audience.iter().any(String::is_empty) {
             let wanted = "the aud claim of the tokens, which OAUTHBEARER requires";
             return invalid("security.oauth.audience", wanted, "none");
+        }
+        if self.issuer_aliases.iter().any(String::is_empty) {
+            return invalid(
+                "security.oauth.issuer_aliases",
+                "iss claims",
+                "an empty one",
+            );
+        }
+        if self.audience_claim.is_empty() {
+            return invalid("security.oauth.audience_claim", "a claim's name", "none");
+        }
+        if self.jwks_token_file.is_some() && self.jwks_url.is_none() {
+            let wanted = "the URL that security.oauth.jwks_token_file is for";
+            return invalid("security.oauth.jwks_url", wanted, "none");
         }
         if self.principal_claim.is_empty() {
             return invalid("security.oauth.principal_claim", "a claim's name", "none");

@@ -9,6 +9,7 @@ use sq_util::user_path;
 use toml::Value;
 
 use super::units::Unit;
+use super::url::redact_url;
 use super::{ConfigError, HostPort};
 
 type Parsed<T> = Result<T, ConfigError>;
@@ -229,7 +230,7 @@ show! {
     bool, i32, i64, u32 => |value| *value;
     u64, usize => |number| i64::try_from(*number).ok()?;
     Duration => |duration| i64::try_from(duration.as_millis()).ok()?;
-    String => |text| text.as_str();
+    String => |text| redact_url(text);
     HostPort => |address| address.to_string();
     PathBuf => |path| path.display().to_string();
 }

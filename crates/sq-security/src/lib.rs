@@ -9,12 +9,14 @@
 )]
 
 pub mod acl;
+pub mod lanes;
 pub mod oauth;
 pub mod sasl;
 mod service;
 mod session;
 pub mod tls;
 mod users;
+mod verifiers;
 
 pub use acl::{Operation, Resource};
 pub use sasl::{Mechanism, SaslClient, SaslError};

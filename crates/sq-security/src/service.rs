@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::io;
+use std::net::IpAddr;
 use std::path::Path;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
@@ -163,19 +164,27 @@ impl Security {
     }
 
     /// The grant that a SCRAM login has yet to prove.
-    pub async fn claim(&self, user: &str, mechanism: Mechanism) -> Grant {
-        self.users.claim(&self.access(), user, mechanism).await
+    pub async fn claim(&self, address: IpAddr, user: &str, mechanism: Mechanism) -> Grant {
+        self.users
+            .claim(&self.access(), (address, user), mechanism)
+            .await
     }
 
     /// Returns a grant if the password is right.
-    pub async fn verify(&self, user: &str, password: &str) -> Option<Grant> {
-        self.users.verify(&self.access(), user, password).await
+    pub async fn verify(&self, address: IpAddr, user: &str, password: &str) -> Option<Grant> {
+        self.users
+            .verify(&self.access(), (address, user), password)
+            .await
     }
 
     /// Returns a grant, and the time until it expires, if the token is valid.
-    pub async fn verify_token(&self, token: &str) -> Result<(Grant, Duration), TokenError> {
+    pub async fn verify_token(
+        &self,
+        address: IpAddr,
+        token: &str,
+    ) -> Result<(Grant, Duration), TokenError> {
         let issuer = self.issuer.as_ref().ok_or(TokenError::NoKeys)?;
-        let Identity { user, lifetime } = issuer.verify(token).await?;
+        let Identity { user, lifetime } = issuer.verify(token, address).await?;
         if self.reserved.contains(Principal::user(&user).as_str()) {
             return Err(TokenError::Invalid(SaslError::new(
                 "the token names a super user or a reserved name; see security.oauth.allow_super_users",

@@ -1,17 +1,12 @@
 //! Looks up credentials and verifies passwords without revealing which users exist.
 
-use std::sync::Arc;
-
 use parking_lot::Mutex;
 use sq_config::{Mechanism, Secret};
 use sq_meta::{AccessControl, Credential};
 use subtle::ConstantTimeEq;
-use tokio::sync::Semaphore;
 
 use super::sasl::scram::{DEFAULT_ITERATIONS, ScramHash};
-
-/// Bounds the CPU time that unauthenticated clients can use.
-const CONCURRENT_HASHES: usize = 2;
+use super::verifiers::{Claimant, Verifiers};
 
 /// An administrator that is defined by the broker's settings instead of the metadata log.
 #[derive(Debug)]
@@ -51,7 +46,7 @@ pub(super) struct Users {
     /// Cached, so that the bootstrap user is answered as fast as any other.
     bootstrap_credentials: Mutex<Vec<Credential>>,
     cluster_id: String,
-    hashing: Arc<Semaphore>,
+    verifiers: Verifiers,
 }
 
 impl Users {
@@ -60,7 +55,7 @@ impl Users {
             bootstrap,
             bootstrap_credentials: Mutex::default(),
             cluster_id: cluster_id.to_owned(),
-            hashing: Arc::new(Semaphore::new(CONCURRENT_HASHES)),
+            verifiers: Verifiers::default(),
         }
     }
 
@@ -78,14 +73,14 @@ impl Users {
     pub(super) async fn claim(
         &self,
         access: &AccessControl,
-        user: &str,
+        claimant @ (_, user): Claimant<'_>,
         mechanism: Mechanism,
     ) -> Grant {
         Grant {
             user: user.to_owned(),
             mechanism,
             credential: self
-                .credential(access, user, hash_of(access, user, mechanism))
+                .credential(access, claimant, hash_of(access, user, mechanism))
                 .await,
         }
     }
@@ -103,7 +98,12 @@ impl Users {
     }
 
     /// The user's credential, or a decoy that no password matches.
-    async fn credential(&self, access: &AccessControl, user: &str, hash: ScramHash) -> Credential {
+    async fn credential(
+        &self,
+        access: &AccessControl,
+        claimant @ (_, user): Claimant<'_>,
+        hash: ScramHash,
+    ) -> Credential {
         let decoy = self.decoy(access, user, hash);
         let Some(bootstrap) = self.bootstrap_named(user) else {
             return stored(access, user, hash).cloned().unwrap_or(decoy);
@@ -117,7 +117,8 @@ impl Users {
         if let Some(credential) = cached {
             return credential;
         }
-        let Some(credential) = self.derive(hash, bootstrap.password.expose(), &decoy).await else {
+        let password = bootstrap.password.expose();
+        let Some(credential) = self.derive(claimant, hash, password, &decoy).await else {
             return decoy;
         };
         let mut cache = self.bootstrap_credentials.lock();
@@ -143,35 +144,33 @@ impl Users {
     pub(super) async fn verify(
         &self,
         access: &AccessControl,
-        user: &str,
+        claimant @ (_, user): Claimant<'_>,
         password: &str,
     ) -> Option<Grant> {
-        let grant = self.claim(access, user, Mechanism::Plain).await;
+        let grant = self.claim(access, claimant, Mechanism::Plain).await;
         let (hash, expected) = (hash_of(access, user, grant.mechanism), &grant.credential);
-        let derived = self.derive(hash, password, expected).await?;
+        let derived = self.derive(claimant, hash, password, expected).await?;
         bool::from(derived.stored_key.ct_eq(&expected.stored_key)).then_some(grant)
     }
 
     /// Hashes a password with the parameters of `like`. `None` if the runtime is stopping.
     async fn derive(
         &self,
+        claimant: Claimant<'_>,
         hash: ScramHash,
         password: &str,
         like: &Credential,
     ) -> Option<Credential> {
-        let permit = Arc::clone(&self.hashing).acquire_owned().await.ok()?;
         let (password, salt, iterations) =
             (password.to_owned(), like.salt.clone(), like.iterations);
-        let job = tokio::task::spawn_blocking(move || {
-            // Held by the job, which outlives a client that disconnects.
-            let _permit = permit;
+        let job = move || {
             hash.credential(
                 &hash.salted_password(&password, &salt, iterations),
                 &salt,
                 iterations,
             )
-        });
-        job.await.ok()
+        };
+        self.verifiers.run(claimant, job).await
     }
 }
 

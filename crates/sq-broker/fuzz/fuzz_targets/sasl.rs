@@ -1,5 +1,8 @@
-//! PLAIN and SCRAM messages, as the broker and the CLI parse them.
+//! SASL messages, tokens and key sets, as the broker and the CLI parse them.
 
 #![no_main]
 
-libfuzzer_sys::fuzz_target!(|bytes: &[u8]| sq_broker::fuzz_sasl_parsers(bytes));
+libfuzzer_sys::fuzz_target!(|bytes: &[u8]| {
+    sq_broker::fuzz_sasl_parsers(bytes);
+    sq_broker::fuzz_token_parsers(bytes);
+});

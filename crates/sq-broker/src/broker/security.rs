@@ -93,7 +93,7 @@ impl<F: FileSystem> Broker<F> {
         password: &str,
         peer: SocketAddr,
     ) -> Option<Grant> {
-        let grant = self.security.verify(user, password).await;
+        let grant = self.security.verify(peer.ip(), user, password).await;
         if grant.is_none() {
             self.security
                 .login_failed(&Session::anonymous(peer), user, INVALID_CREDENTIALS)

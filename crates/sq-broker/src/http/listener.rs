@@ -1,6 +1,7 @@
 //! Accepts HTTP connections, bounded in number and time.
 
 use std::collections::VecDeque;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,6 +13,8 @@ use sq_security::tls::Acceptor;
 use sq_sim::{Clock, Stream};
 use tokio::net::TcpListener;
 use tokio_util::task::AbortOnDropHandle;
+
+use crate::quota::oldest_of_largest;
 
 /// Fits in the descriptors that `sq serve` reserves.
 const MAX_CONNECTIONS: usize = 64;
@@ -28,16 +31,17 @@ pub(super) async fn run(
     router: Router,
     clock: Arc<dyn Clock>,
 ) {
-    let mut connections = VecDeque::<AbortOnDropHandle<()>>::new();
+    let mut connections = VecDeque::<(IpAddr, AbortOnDropHandle<()>)>::new();
     loop {
         let Ok((stream, peer)) = socket.accept().await else {
             clock.sleep(ACCEPT_BACKOFF).await;
             continue;
         };
-        connections.retain(|task| !task.is_finished());
-        // Idle sockets must not lock out health checks.
+        connections.retain(|(_, task)| !task.is_finished());
+        // Idle sockets must not lock out health checks, nor one host's flood close another's login.
         if connections.len() >= MAX_CONNECTIONS
-            && let Some(oldest) = connections.pop_front()
+            && let Some(index) = oldest_of_largest(connections.iter().map(|(address, _)| *address))
+            && let Some((_, oldest)) = connections.remove(index)
         {
             oldest.abort();
             let _ = oldest.await;
@@ -55,7 +59,7 @@ pub(super) async fn run(
             };
             serve(stream, router, &*clock).await;
         });
-        connections.push_back(AbortOnDropHandle::new(task));
+        connections.push_back((peer.ip(), AbortOnDropHandle::new(task)));
     }
 }
 

@@ -25,7 +25,7 @@ impl Bucket {
     }
 
     pub(super) fn debt(&self, now: Instant) -> Duration {
-        self.balance.lock().debt(now)
+        self.balance.lock().debt(0.0, now)
     }
 
     pub(super) fn charge(&self, amount: f64, now: Instant) {
@@ -35,18 +35,19 @@ impl Bucket {
     /// Charges any amount, unless there is a debt.
     pub(super) fn try_charge(&self, amount: f64, now: Instant) -> bool {
         let mut balance = self.balance.lock();
-        let is_paid = balance.debt(now).is_zero();
+        let is_paid = balance.debt(amount, now).is_zero();
         if is_paid {
             balance.charge(amount, now);
         }
         is_paid
     }
 
-    /// Waits until the debt is paid. Waiters pass one by one, so that each sees the charge of the last.
-    pub(super) async fn turn(&self, clock: &dyn Clock) -> Turn<'_> {
+    /// Waits until `amount` may be charged. Waiters pass one by one, so that each sees the charge of the last.
+    pub(super) async fn turn(&self, amount: f64, clock: &dyn Clock) -> Turn<'_> {
         let turn = self.queue.lock().await;
         loop {
-            match self.debt(clock.now()) {
+            let debt = self.balance.lock().debt(amount, clock.now());
+            match debt {
                 Duration::ZERO => return turn,
                 debt => clock.sleep(debt).await,
             }

@@ -1,19 +1,15 @@
-//! Decides which connections a broker keeps.
-//!
-//! A full broker makes room for a new connection by closing another one:
+//! Decides which admitted connection a full broker closes for another.
 //!
 //! 1. An idle one, of the same address or of one that has more connections.
-//! 2. Otherwise any of the address that has the most, if it has far more than the new one's.
+//! 2. Otherwise any of the address, or else the user, that has the most, if it has far more than the new one's.
 //!
-//! So one address can use every slot that nobody else wants, but cannot keep others out.
+//! So one address or user can have every slot that nobody else wants, but cannot keep others out.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use sq_config::Settings;
 use sq_sim::Instant;
 use tokio::task::AbortHandle;
 
@@ -21,7 +17,7 @@ use tokio::task::AbortHandle;
 pub(super) const IDLE: Duration = Duration::from_secs(10);
 
 /// Bound the work for one new connection.
-const SEARCHED_ADDRESSES: usize = 8;
+const SEARCHED_OWNERS: usize = 8;
 const SEARCHED_CONNECTIONS: usize = 64;
 
 /// The states of a busy connection: a request is arriving, or responses may be pending.
@@ -64,7 +60,7 @@ impl Activity {
     }
 
     /// `None` while it is busy.
-    fn idle_time(&self, now: Instant) -> Option<Duration> {
+    pub(super) fn idle_time(&self, now: Instant) -> Option<Duration> {
         let since = Some(self.idle_since.load(Relaxed)).filter(|ms| *ms < ANSWERING)?;
         Some(now.saturating_duration_since(self.opened + Duration::from_millis(since)))
     }
@@ -102,65 +98,68 @@ impl Closure {
     }
 }
 
-/// A connection's address and number.
-pub(super) type SlotId = (IpAddr, u64);
-
 #[derive(Debug, Default)]
-struct Address {
+struct Owner {
     connections: BTreeMap<u64, Arc<Activity>>,
     /// Where the next search begins.
     cursor: u64,
 }
 
-#[derive(Debug, Default)]
-pub(super) struct Connections {
-    addresses: BTreeMap<IpAddr, Address>,
-    by_count: BTreeSet<(usize, IpAddr)>,
+/// The numbers of connections, by their address or their user.
+#[derive(Debug)]
+pub(super) struct Connections<K> {
+    owners: BTreeMap<K, Owner>,
+    by_count: BTreeSet<(usize, K)>,
     total: usize,
-    last_number: u64,
 }
 
-impl Connections {
-    /// Returns the connection that must be closed before one from `address` is [added](Self::add).
-    pub(super) fn make_room(
-        &mut self,
-        address: IpAddr,
-        settings: &Settings,
-        now: Instant,
-    ) -> Result<Option<SlotId>, Closure> {
-        let own = self
-            .addresses
-            .get(&address)
-            .map_or(0, |a| a.connections.len());
-        if own >= settings.connections.limit_of(address) {
-            return Err(Closure::AddressFull);
+impl<K> Default for Connections<K> {
+    fn default() -> Self {
+        Self {
+            owners: BTreeMap::new(),
+            by_count: BTreeSet::new(),
+            total: 0,
         }
-        if self.total < settings.config.limits.max_connections {
-            return Ok(None);
-        }
+    }
+}
+
+impl<K: Clone + Ord> Connections<K> {
+    pub(super) fn len(&self) -> usize {
+        self.total
+    }
+
+    pub(super) fn count(&self, owner: &K) -> usize {
+        self.owners.get(owner).map_or(0, |o| o.connections.len())
+    }
+
+    /// An idle connection of `owner`, or of one that has more.
+    pub(super) fn idle(&mut self, owner: &K, now: Instant) -> Option<u64> {
+        let own = self.count(owner);
         let larger = self.largest().take_while(|(_, count)| *count > own);
-        let mut candidates: Vec<_> = larger.take(SEARCHED_ADDRESSES).collect();
-        candidates.push((address, own));
-        let mut fallback = None;
-        for (other, count) in candidates {
-            let Some((number, idle_time)) = self.idlest(other, now) else {
-                continue;
-            };
-            if idle_time >= Some(IDLE) {
-                return Ok(Some((other, number)));
-            }
-            // The margin keeps two busy addresses from taking turns.
-            fallback = fallback.or((count > 2 * (own + 1)).then_some((other, number)));
+        let larger = larger.take(SEARCHED_OWNERS).map(|(other, _)| other);
+        let candidates: Vec<_> = larger.chain([owner]).cloned().collect();
+        candidates.iter().find_map(|other| {
+            let (number, idle_time) = self.idlest(other, now)?;
+            (idle_time >= Some(IDLE)).then_some(number)
+        })
+    }
+
+    /// A connection of the owner that has the most, if it has far more than `owner`.
+    pub(super) fn surplus(&mut self, owner: &K, now: Instant) -> Option<u64> {
+        let (count, other) = self.by_count.last()?.clone();
+        // The margin keeps two busy owners from taking turns.
+        if count <= 2 * (self.count(owner) + 1) {
+            return None;
         }
-        fallback.map(Some).ok_or(Closure::Full)
+        self.idlest(&other, now).map(|(number, _)| number)
     }
 
     /// The connection that has been idle the longest, among the next few.
-    fn idlest(&mut self, address: IpAddr, now: Instant) -> Option<(u64, Option<Duration>)> {
-        let Address {
+    fn idlest(&mut self, owner: &K, now: Instant) -> Option<(u64, Option<Duration>)> {
+        let Owner {
             connections,
             cursor,
-        } = self.addresses.get_mut(&address)?;
+        } = self.owners.get_mut(owner)?;
         let next = connections
             .range(*cursor..)
             .chain(connections.range(..*cursor));
@@ -171,38 +170,30 @@ impl Connections {
         times.max_by_key(|(_, time)| *time)
     }
 
-    pub(super) fn add(&mut self, address: IpAddr, activity: Arc<Activity>) -> SlotId {
-        self.last_number += 1;
-        let number = self.last_number;
-        self.edit(address, |all| all.insert(number, activity));
-        (address, number)
+    pub(super) fn insert(&mut self, owner: &K, number: u64, activity: &Arc<Activity>) {
+        self.edit(owner, |all| drop(all.insert(number, Arc::clone(activity))));
     }
 
-    pub(super) fn remove(&mut self, (address, number): SlotId) -> Option<Arc<Activity>> {
-        self.edit(address, |all| all.remove(&number))
+    pub(super) fn remove(&mut self, owner: &K, number: u64) {
+        self.edit(owner, |all| drop(all.remove(&number)));
     }
 
-    fn edit<T>(
-        &mut self,
-        address: IpAddr,
-        edit: impl FnOnce(&mut BTreeMap<u64, Arc<Activity>>) -> T,
-    ) -> T {
-        let connections = &mut self.addresses.entry(address).or_default().connections;
+    fn edit(&mut self, owner: &K, edit: impl FnOnce(&mut BTreeMap<u64, Arc<Activity>>)) {
+        let connections = &mut self.owners.entry(owner.clone()).or_default().connections;
         let before = connections.len();
-        let output = edit(connections);
+        edit(connections);
         let after = connections.len();
         self.total = self.total + after - before;
-        self.by_count.remove(&(before, address));
+        self.by_count.remove(&(before, owner.clone()));
         if after == 0 {
-            self.addresses.remove(&address);
+            self.owners.remove(owner);
         } else {
-            self.by_count.insert((after, address));
+            self.by_count.insert((after, owner.clone()));
         }
-        output
     }
 
-    /// The addresses and their numbers of connections, the largest first.
-    pub(super) fn largest(&self) -> impl Iterator<Item = (IpAddr, usize)> {
-        self.by_count.iter().rev().map(|(count, ip)| (*ip, *count))
+    /// The owners and their numbers of connections, the largest first.
+    pub(super) fn largest(&self) -> impl Iterator<Item = (&K, usize)> {
+        self.by_count.iter().rev().map(|(count, key)| (key, *count))
     }
 }

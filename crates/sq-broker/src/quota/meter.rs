@@ -6,6 +6,7 @@
 )]
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -18,9 +19,6 @@ use tokio::sync::watch;
 
 use super::bucket::{Bucket, Turn};
 use super::usage::Usage;
-
-/// The longest `throttle_time_ms`. A client cannot be called back early when its quota is raised.
-pub(super) const MAX_THROTTLE: Duration = Duration::from_secs(30);
 
 /// The longest wait of a request whose client was not told to wait. It is below clients' request
 /// timeouts, because a client that gives up sends its records again.
@@ -61,6 +59,8 @@ pub(crate) struct Meter {
     pub(super) changes: watch::Receiver<()>,
     /// The end of the time that has been counted as throttled.
     pub(super) throttled_until: Mutex<Instant>,
+    /// The size of the next fetch, if an earlier one suggests it.
+    pub(super) expected_fetch_bytes: AtomicUsize,
     pub(super) clock: Arc<dyn Clock>,
 }
 
@@ -105,7 +105,7 @@ impl Meter {
                 continue;
             };
             if !bucket.try_charge(amount, self.clock.now()) {
-                let _turn = Box::pin(self.wait(bucket, arrived)).await;
+                let _turn = Box::pin(self.wait(bucket, amount, arrived)).await;
                 if self.is_outdated() {
                     return false;
                 }
@@ -121,13 +121,18 @@ impl Meter {
     }
 
     /// `None` if the wait ended early.
-    async fn wait<'a>(&self, bucket: &'a Bucket, arrived: Instant) -> Option<Turn<'a>> {
+    async fn wait<'a>(
+        &self,
+        bucket: &'a Bucket,
+        amount: f64,
+        arrived: Instant,
+    ) -> Option<Turn<'a>> {
         let deadline = (arrived + MAX_WAIT).max(*self.throttled_until.lock());
         let (mut changes, began) = (self.changes.clone(), self.clock.now());
         let turn = tokio::select! {
             biased;
             Ok(()) = changes.changed() => None,
-            turn = bucket.turn(&*self.clock) => Some(turn),
+            turn = bucket.turn(amount, &*self.clock) => Some(turn),
             () = self.clock.sleep(deadline.saturating_duration_since(began)) => None,
         };
         self.count_throttled(began, self.clock.now());
@@ -143,7 +148,7 @@ impl Meter {
     /// The time for which a bucket's debt holds the connection back.
     fn throttle(&self, bucket: &Bucket) -> Duration {
         let now = self.clock.now();
-        let time = bucket.debt(now).min(MAX_THROTTLE);
+        let time = bucket.debt(now);
         if !time.is_zero() {
             self.count_throttled(now, now + time);
         }
@@ -192,10 +197,19 @@ impl Meter {
         Some((per_second * FETCH_SECONDS).ceil() as usize)
     }
 
-    /// Charges fetched bytes. Returns false, without a charge, if there is a debt.
+    /// Charges fetched bytes. Returns false, without a charge, if there is a debt. With 0, it tells
+    /// whether a read is worth starting.
     pub(crate) fn try_fetch(&self, bytes: usize) -> bool {
-        let try_charge = |bucket: &Bucket| bucket.try_charge(bytes as f64, self.clock.now());
-        let is_charged = self.bucket(Fetch).is_none_or(try_charge);
+        let is_charged = self.bucket(Fetch).is_none_or(|bucket| {
+            let (now, expected) = (self.clock.now(), &self.expected_fetch_bytes);
+            if bytes == 0 {
+                let amount = expected.load(Relaxed) as f64;
+                return bucket.balance.lock().debt(amount, now).is_zero();
+            }
+            let is_charged = bucket.try_charge(bytes as f64, now);
+            expected.store(if is_charged { 0 } else { bytes }, Relaxed);
+            is_charged
+        });
         if is_charged {
             self.count_fetched(bytes);
         }
@@ -204,18 +218,36 @@ impl Meter {
 
     /// Waits until the debt is paid. `None` if the wait ended early.
     pub(crate) async fn fetch_turn(&self) -> Option<Turn<'_>> {
-        self.wait(self.bucket(Fetch)?, self.clock.now()).await
+        let expected = self.expected_fetch_bytes.load(Relaxed) as f64;
+        self.wait(self.bucket(Fetch)?, expected, self.clock.now())
+            .await
+    }
+
+    /// Whether a turn has read so much that it must wait for a debt that a smaller read is spared.
+    pub(crate) fn defers_fetch(&self, bytes: usize) -> bool {
+        let is_deferred = self.bucket(Fetch).is_some_and(|bucket| {
+            let (balance, now) = (bucket.balance.lock(), self.clock.now());
+            balance.debt(bytes as f64, now) > balance.debt(0.0, now)
+        });
+        if is_deferred {
+            self.expected_fetch_bytes.store(bytes, Relaxed);
+        }
+        is_deferred
     }
 
     /// Charges the bytes that were read in a turn.
     pub(crate) fn end_fetch_turn(&self, bytes: usize, _turn: Turn<'_>) {
         self.charge_fetch(bytes);
+        self.expected_fetch_bytes.store(0, Relaxed);
     }
 
-    /// Charges fetched bytes, whatever the debt.
+    /// Charges fetched bytes, whatever the debt. The next fetch waits as one of that size would.
     pub(crate) fn charge_fetch(&self, bytes: usize) {
         if let Some(bucket) = self.bucket(Fetch) {
             bucket.charge(bytes as f64, self.clock.now());
+            if bytes > 0 {
+                self.expected_fetch_bytes.store(bytes, Relaxed);
+            }
         }
         self.count_fetched(bytes);
     }

@@ -13,13 +13,14 @@ mod balance;
 mod bucket;
 mod connections;
 mod entity;
+mod logins;
 mod meter;
 mod registry;
+mod slots;
 #[cfg(test)]
 mod tests;
 mod usage;
 
-use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,18 +31,19 @@ use sq_meta::MetaState;
 use sq_meta::internal::{Overrides, TableVersion};
 use sq_security::Principal;
 use sq_sim::Clock;
-use sq_util::log_throttle::LogThrottle;
 use sq_util::quote::quote;
 use sq_util::work_timer::WorkTimer;
 use tokio::sync::watch;
 
 pub(crate) use balance::Balance;
 use bucket::Bucket;
-pub(crate) use connections::{Activity, Closure};
-use connections::{Connections, SlotId};
+pub(crate) use connections::Closure;
 use entity::BucketKey;
+pub(crate) use logins::{Stage, oldest_of_largest};
 pub(crate) use meter::Meter;
 use registry::Registry;
+pub(crate) use slots::Slot;
+use slots::Slots;
 use usage::Usage;
 pub(crate) use usage::{Amounts, ClientReport};
 
@@ -63,23 +65,7 @@ pub(crate) struct Quotas {
     changes: watch::Sender<()>,
     buckets: Mutex<Registry<BucketKey, Bucket>>,
     clients: Mutex<Clients>,
-    connections: Mutex<Connections>,
-    closures: Mutex<BTreeMap<Closure, (u64, LogThrottle)>>,
-}
-
-/// A connection's place among those of the broker. Dropping it frees the place.
-pub(crate) struct Slot {
-    quotas: Arc<Quotas>,
-    id: SlotId,
-    pub(crate) activity: Arc<Activity>,
-    /// How long the connection has to wait for its address's rate.
-    pub(crate) delay: Duration,
-}
-
-impl Drop for Slot {
-    fn drop(&mut self) {
-        self.quotas.connections.lock().remove(self.id);
-    }
+    slots: Arc<Slots>,
 }
 
 impl Quotas {
@@ -89,6 +75,7 @@ impl Quotas {
         let is_gone = |usage: &Mutex<Usage>, now| usage.lock().is_idle(now);
         Arc::new(Self {
             state,
+            slots: Slots::new(Arc::clone(&clock)),
             clock,
             version: Mutex::new(version),
             changes: watch::Sender::default(),
@@ -98,8 +85,6 @@ impl Quotas {
                 |(user, _)| (user, None),
                 is_gone,
             )),
-            connections: Mutex::default(),
-            closures: Mutex::default(),
         })
     }
 
@@ -143,6 +128,7 @@ impl Quotas {
             timer,
             changes,
             throttled_until: Mutex::new(now),
+            expected_fetch_bytes: 0.into(),
             clock: Arc::clone(&self.clock),
         })
     }
@@ -159,58 +145,28 @@ impl Quotas {
 
 /// Connections.
 impl Quotas {
-    /// Finds a place for a new connection, if need be by closing another.
-    pub(crate) fn open(self: &Arc<Self>, address: IpAddr, settings: &Settings) -> Option<Slot> {
+    /// Finds a place for a new connection, if need be by closing one that has not logged in.
+    pub(crate) fn open(&self, address: IpAddr, stage: Stage, settings: &Settings) -> Option<Slot> {
         let (address, now) = (address.to_canonical(), self.clock.now());
         let rate = self.bucket(|all| BucketKey::of_address(all, address));
         let delay = rate.as_ref().map_or(Duration::ZERO, |rate| rate.debt(now));
         if delay > CONNECTION_WAIT {
-            self.count(Closure::AddressRate, address);
+            self.slots.count(Closure::AddressRate, address);
             return None;
         }
-        let mut connections = self.connections.lock();
-        let displaced = match connections.make_room(address, settings, now) {
-            Ok(id) => id.and_then(|id| Some((id.0, connections.remove(id)?))),
-            Err(closure) => {
-                self.count(closure, address);
-                return None;
-            }
-        };
-        let activity = Activity::new(now);
-        let id = connections.add(address, Arc::clone(&activity));
-        drop(connections);
+        let mut slot = self.slots.open(address, stage, settings)?;
         rate.inspect(|rate| rate.charge(1.0, now));
-        if let Some((address, displaced)) = displaced {
-            self.count(Closure::Displaced, address);
-            displaced.task.get().inspect(|task| task.abort());
-        }
-        Some(Slot {
-            quotas: Arc::clone(self),
-            id,
-            activity,
-            delay,
-        })
-    }
-
-    fn count(&self, closure: Closure, peer: IpAddr) {
-        let mut closures = self.closures.lock();
-        let (count, log) = closures.entry(closure).or_default();
-        *count += 1;
-        if let Some(left_out) = log.should_log(self.clock.now()) {
-            tracing::warn!(target: "sq_broker::server::listener", %peer, left_out, "{closure}");
-        }
+        slot.delay = delay;
+        Some(slot)
     }
 
     /// How many connections were closed for a reason.
     pub(crate) fn closures(&self, closure: Closure) -> u64 {
-        self.closures
-            .lock()
-            .get(&closure)
-            .map_or(0, |(count, _)| *count)
+        self.slots.closures(closure)
     }
 
     /// The addresses with the most connections.
     pub(crate) fn addresses(&self, limit: usize) -> Vec<(IpAddr, usize)> {
-        self.connections.lock().largest().take(limit).collect()
+        self.slots.addresses().into_iter().take(limit).collect()
     }
 }

@@ -114,21 +114,16 @@ fn settings(text: &str) -> Settings {
 #[tokio::test(start_paused = true)]
 async fn a_host_that_leaks_connections_keeps_nobody_out() {
     let (quotas, settings) = (quotas([]), settings("limits.max_connections = 20"));
-    let open = |number| quotas.open(host(number), &settings);
+    let open = |number| quotas.open(host(number), Stage::Unused, &settings);
     let mut slots: Vec<_> = std::iter::from_fn(|| open(1)).collect();
     assert_eq!((slots.len(), quotas.closures(Closure::Full)), (20, 1));
     slots.extend(std::iter::from_fn(|| open(2)));
-    assert_eq!(quotas.addresses(9), [(host(1), 14), (host(2), 6)]);
-    // The operator may be on the same host. A connection with a request in progress stays.
-    let busy = &slots[20..];
-    for slot in busy {
-        slot.activity.set_answering();
-    }
+    assert_eq!(quotas.addresses(9), [(host(2), 11), (host(1), 9)]);
+    // The operator may be on the same host.
     SystemClock.sleep(connections::IDLE).await;
-    let operator = open(1);
-    assert!(operator.is_some());
-    assert_eq!(quotas.addresses(9), [(host(1), 14), (host(2), 6)]);
-    assert_eq!(quotas.closures(Closure::Displaced), 7);
+    let operator = open(1).unwrap();
+    assert!(operator.admit(&Principal::anonymous()));
+    assert_eq!(quotas.closures(Closure::Displaced), 12);
     drop((slots, operator));
     assert_eq!(quotas.addresses(9), []);
 }
@@ -142,7 +137,9 @@ async fn an_address_has_its_limit_and_its_rate() {
     let mut slots = Vec::new();
     let mut delays_ms = |address| {
         let before = slots.len();
-        slots.extend(std::iter::from_fn(|| quotas.open(address, &settings)));
+        slots.extend(std::iter::from_fn(|| {
+            quotas.open(address, Stage::Unused, &settings)
+        }));
         slots[before..]
             .iter()
             .map(|slot| slot.delay.as_millis())

@@ -33,7 +33,7 @@ use crate::broker::Broker;
 use crate::handlers::authorize::{self, Verdict};
 use crate::handlers::{self, Authorizer, Caller, FetchCursor, ReadAhead, RequestContext, Started};
 use crate::metrics::{Metrics, RequestStart};
-use crate::quota::Activity;
+use crate::quota::Slot;
 use crate::share::Sessions;
 
 /// The maximum requests in flight per connection.
@@ -181,8 +181,8 @@ pub async fn serve_connection<F: FileSystem>(
     writer: impl AsyncWrite + Unpin,
     stop: watch::Receiver<bool>,
 ) -> io::Result<()> {
-    let activity = Activity::new(broker.clock.now());
-    let client = (Session::anonymous(peer), &*activity);
+    let slot = Slot::unlimited(broker.clock.now());
+    let client = (Session::anonymous(peer), &slot);
     let served = Box::pin(serve(broker, client, reader, writer, stop)).await;
     served.map_err(io::Error::other)
 }
@@ -197,11 +197,13 @@ pub(crate) async fn serve_user<F: FileSystem>(
 ) {
     let mut session = Session::anonymous(([127, 0, 0, 1], 1).into());
     session.principal = user;
-    let (activity, (reader, writer)) =
-        (Activity::new(broker.clock.now()), tokio::io::split(stream));
+    let (slot, (reader, writer)) = (
+        Slot::unlimited(broker.clock.now()),
+        tokio::io::split(stream),
+    );
     let _ = Box::pin(serve(
         &broker,
-        (session, &activity),
+        (session, &slot),
         reader,
         writer,
         stop.subscribe(),
@@ -212,7 +214,7 @@ pub(crate) async fn serve_user<F: FileSystem>(
 /// Serves a connection until the client closes it, an error occurs or the broker stops.
 pub(super) async fn serve<F, R, W>(
     broker: &Arc<Broker<F>>,
-    (mut session, activity): (Session, &Activity),
+    (mut session, slot): (Session, &Slot),
     mut reader: R,
     mut writer: W,
     mut stop: watch::Receiver<bool>,
@@ -232,15 +234,20 @@ where
             track(),
         );
         // Boxed, so that connections with a login do not have room for it too.
-        return Box::pin(connection.run((&mut reader, &mut writer), &mut buffer, activity, stop))
+        return Box::pin(connection.run((&mut reader, &mut writer), &mut buffer, slot, stop))
             .await
             .map(drop);
     }
     let (mut renewal, mut open) = (None, None);
     loop {
         let stream = tokio::io::join(&mut reader, &mut writer);
-        let login =
-            login::authenticate(LoginEnv::of(broker), &session, renewal, stream, &mut buffer);
+        let login = login::authenticate(
+            LoginEnv::of(broker, slot),
+            &session,
+            renewal,
+            stream,
+            &mut buffer,
+        );
         let lease = tokio::select! {
             biased;
             _ = stop.wait_for(|stop| *stop) => None,
@@ -255,7 +262,7 @@ where
         let connection = Connection::new(broker, session.clone(), expiry, &shares);
         let (close, closing) = watch::channel(false);
         let stream = (&mut reader, &mut writer);
-        let running = Box::pin(connection.run(stream, &mut buffer, activity, closing));
+        let running = Box::pin(connection.run(stream, &mut buffer, slot, closing));
         let revoked = broker.security.revoked(&grant);
         let Some(handshake) = connection
             .supervise(running, revoked, &close, &mut stop)
@@ -327,11 +334,11 @@ impl<F: FileSystem> Connection<F> {
         &self,
         (reader, writer): (impl AsyncRead + Unpin, impl AsyncWrite + Unpin),
         buffer: &mut BytesMut,
-        activity: &Activity,
+        slot: &Slot,
         stop: watch::Receiver<bool>,
     ) -> Ended {
         let reading = async {
-            let outcome = self.read_all(reader, buffer, activity, stop).await;
+            let outcome = self.read_all(reader, buffer, slot, stop).await;
             if !matches!(outcome, Ok(Some(_))) {
                 // No more requests will arrive, so waiting fetches respond at once.
                 self.respond_now.send_replace(true);
@@ -362,7 +369,7 @@ impl<F: FileSystem> Connection<F> {
         std::future::poll_fn(|context| {
             let polled = WorkTimer::time(self.metering.timer().as_ref(), || poll(context));
             if self.responses.is_settled() {
-                activity.settle(|| self.broker.clock.now());
+                slot.activity.settle(|| self.broker.clock.now());
             }
             polled
         })
@@ -373,12 +380,12 @@ impl<F: FileSystem> Connection<F> {
         &self,
         mut reader: R,
         buffer: &mut BytesMut,
-        activity: &Activity,
+        slot: &Slot,
         mut stop: watch::Receiver<bool>,
     ) -> Ended {
         let mut unpipelined_requests = 0_u32;
         loop {
-            activity.set_answering();
+            slot.activity.set_answering();
             let next = tokio::select! {
                 biased;
                 // An error means that the stop sender was dropped.
@@ -386,12 +393,15 @@ impl<F: FileSystem> Connection<F> {
                 next = self.next_length(&mut reader, buffer) => next?,
             };
             let Some(length) = next else { return Ok(None) };
-            activity.set_reading();
+            slot.activity.set_reading();
             let mut arrived = tokio::select! {
                 biased;
                 arrived = self.read_request(&mut reader, buffer, length) => arrived?,
                 _ = stop.wait_for(|stop| *stop) => return Ok(None),
             };
+            if arrived.frame.is_ok() && !slot.admit(&self.session.principal) {
+                return Ok(None);
+            }
             let bytes = arrived.memory_for_handler();
             let Arrived {
                 frame,

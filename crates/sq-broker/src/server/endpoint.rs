@@ -16,7 +16,7 @@ use tokio::sync::watch;
 use super::connection::{self, ConnectionError};
 use super::handshakes::Handshakes;
 use crate::broker::Broker;
-use crate::quota::Activity;
+use crate::quota::{Slot, Stage};
 
 /// The maximum reads, of up to 16 KiB each, that discard unread input at close.
 const MAX_DISCARDS: usize = 1024;
@@ -46,6 +46,14 @@ impl FailureLog {
 }
 
 impl Endpoint {
+    pub(super) fn first_stage(&self) -> Stage {
+        if self.requires_sasl || self.tls.is_some() {
+            Stage::Silent
+        } else {
+            Stage::Unused
+        }
+    }
+
     pub(super) fn session(&self, peer: SocketAddr) -> Session {
         let mut session = Session::anonymous(peer);
         session.listener.clone_from(&self.name);
@@ -57,7 +65,7 @@ impl Endpoint {
         &self,
         broker: &Arc<Broker<F>>,
         stream: TcpStream,
-        (peer, activity): (SocketAddr, &Activity),
+        (peer, slot): (SocketAddr, &Slot),
         stop: watch::Receiver<bool>,
     ) {
         // A response is one write, so Nagle's algorithm would only delay it.
@@ -66,12 +74,12 @@ impl Endpoint {
         }
         let session = self.session(peer);
         let outcome = if let Some(acceptor) = &self.tls {
-            Box::pin(self.serve_tls(broker, acceptor, stream, (session, activity), stop)).await
+            Box::pin(self.serve_tls(broker, acceptor, stream, (session, slot), stop)).await
         } else {
             let (mut reader, mut writer) = stream.into_split();
             let outcome = Box::pin(serve_halves(
                 broker,
-                (session, activity),
+                (session, slot),
                 &mut reader,
                 &mut writer,
                 stop,
@@ -88,7 +96,7 @@ impl Endpoint {
         broker: &Arc<Broker<F>>,
         acceptor: &Acceptor,
         stream: TcpStream,
-        (mut session, activity): (Session, &Activity),
+        (mut session, slot): (Session, &Slot),
         mut stop: watch::Receiver<bool>,
     ) -> Result<(), ConnectionError> {
         let clock = &*broker.clock;
@@ -96,12 +104,11 @@ impl Endpoint {
             let has_begun =
                 sq_sim::task::timeout(clock, tls::HANDSHAKE_TIMEOUT, stream.readable()).await;
             has_begun.ok_or(io::ErrorKind::TimedOut)??;
-            // It is not idle while it waits for its turn. The handshake has a time limit of its own.
-            activity.set_answering();
+            slot.advance(Stage::Handshaking);
+            let address = session.peer.ip();
             let accepting = handshake(acceptor, stream, &mut session);
-            let accepted = self.handshakes.run(clock, accepting).await;
-            activity.settle(|| clock.now());
-            accepted
+            let accepted = self.handshakes.run(clock, address, accepting).await;
+            accepted.inspect(|_| slot.advance(Stage::Negotiating))
         });
         let accepted = tokio::select! {
             biased;
@@ -123,7 +130,7 @@ impl Endpoint {
         };
         let outcome = {
             let (mut reader, mut writer) = tokio::io::split(&mut stream);
-            serve_halves(broker, (session, activity), &mut reader, &mut writer, stop).await
+            serve_halves(broker, (session, slot), &mut reader, &mut writer, stop).await
         };
         tokio::select! {
             biased;
@@ -137,7 +144,7 @@ impl Endpoint {
 /// Plaintext and TLS connections share one compiled copy of the connection loop.
 fn serve_halves<'a, F: FileSystem>(
     broker: &'a Arc<Broker<F>>,
-    client: (Session, &'a Activity),
+    client: (Session, &'a Slot),
     reader: &'a mut (dyn AsyncRead + Send + Unpin),
     writer: &'a mut (dyn AsyncWrite + Send + Unpin),
     stop: watch::Receiver<bool>,

@@ -1,15 +1,17 @@
 //! Keeps a burst of TLS handshakes from delaying heartbeats and requests.
 //!
 //! 1. A handshake is admitted once its client has sent something, and its time limit starts then.
-//!    Otherwise all would advance together, and time out together.
+//!    Otherwise all would advance together, and time out together. Addresses take turns at admission.
 //! 2. It needs a turn for each step of its computation, and holds none while it waits for its client.
 //!    So only a few steps are ever ahead of other work in the runtime's queue.
 
 use std::future::poll_fn;
+use std::net::IpAddr;
 use std::pin::pin;
 use std::task::Poll;
 use std::time::Duration;
 
+use sq_security::lanes::Lanes;
 use sq_sim::Clock;
 use sq_sim::task::timeout;
 use tokio::sync::Semaphore;
@@ -22,6 +24,7 @@ const TURNS: usize = 16;
 
 #[derive(Debug)]
 pub(super) struct Handshakes {
+    addresses: Lanes,
     admitted: Semaphore,
     turns: Semaphore,
 }
@@ -29,6 +32,7 @@ pub(super) struct Handshakes {
 impl Default for Handshakes {
     fn default() -> Self {
         Self {
+            addresses: Lanes::new(ADMITTED),
             admitted: Semaphore::new(ADMITTED),
             turns: Semaphore::new(TURNS),
         }
@@ -36,7 +40,13 @@ impl Default for Handshakes {
 }
 
 impl Handshakes {
-    pub(super) async fn run<T>(&self, clock: &dyn Clock, handshake: impl Future<Output = T>) -> T {
+    pub(super) async fn run<T>(
+        &self,
+        clock: &dyn Clock,
+        address: IpAddr,
+        handshake: impl Future<Output = T>,
+    ) -> T {
+        let lane = self.addresses.enter(address).await;
         let admitted = self.admitted.acquire().await;
         // Nothing more is admitted while the broker is behind.
         drop(self.turns.acquire().await);
@@ -44,7 +54,7 @@ impl Handshakes {
         if let Some(output) = timeout(clock, ADMITTED_FOR, &mut running).await {
             return output;
         }
-        drop(admitted);
+        drop((admitted, lane));
         running.await
     }
 
@@ -78,7 +88,9 @@ async fn handshakes_take_turns() {
                 steps.add_permits(1);
                 clients.acquire().await.is_ok()
             };
-            handshakes.run(&sq_sim::SystemClock, handshake).await
+            handshakes
+                .run(&sq_sim::SystemClock, [10, 0, 0, 1].into(), handshake)
+                .await
         });
     }
     let counted = steps.clone();
@@ -90,4 +102,20 @@ async fn handshakes_take_turns() {
     drop(steps.acquire_many(1_000).await);
     clients.add_permits(1);
     assert_eq!(tasks.join_all().await, [true; 1_000]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_flood_does_not_delay_another_address() {
+    let (handshakes, clock) = (
+        std::sync::Arc::new(Handshakes::default()),
+        &sq_sim::SystemClock,
+    );
+    let mut flood = tokio::task::JoinSet::new();
+    for _ in 0..10 * ADMITTED {
+        let (handshakes, stalled) = (handshakes.clone(), std::future::pending::<()>());
+        flood.spawn(async move { handshakes.run(clock, [10, 0, 0, 1].into(), stalled).await });
+    }
+    clock.sleep(ADMITTED_FOR / 2).await;
+    let other = handshakes.run(clock, [10, 0, 0, 2].into(), async {});
+    assert_eq!(timeout(clock, ADMITTED_FOR, other).await, Some(()));
 }

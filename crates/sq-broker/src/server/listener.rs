@@ -8,15 +8,15 @@ use std::time::Duration;
 
 use sq_config::{ClientAuth, HostPort, ListenerConfig, Settings};
 use sq_security::tls::Acceptor;
-use sq_sim::{Clock, FileSystem, Instant};
+use sq_sim::{Clock, FileSystem};
 use sq_util::log_throttle::LogThrottle;
 use tokio::net::{TcpListener, TcpSocket, TcpStream, lookup_host};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use super::endpoint::Endpoint;
+use super::pace::Pace;
 use crate::broker::Broker;
-use crate::quota::Balance;
 
 /// The pause after a failed accept, usually for lack of file descriptors.
 pub(super) const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
@@ -100,14 +100,14 @@ impl Server {
         mut stop: watch::Receiver<bool>,
     ) -> usize {
         let mut connections = JoinSet::new();
-        let (failures, mut pace) = (LogThrottle::default(), AcceptRate::default());
+        let (failures, pace) = (LogThrottle::default(), Arc::new(Pace::default()));
         loop {
             let (accepted, endpoint) = tokio::select! {
                 biased;
                 // An error means that the stop sender was dropped.
                 _ = stop.wait_for(|stop| *stop) => break,
                 Some(_) = connections.join_next(), if !connections.is_empty() => continue,
-                accepted = async { pace.wait(&*broker.clock).await; self.accept().await } => accepted,
+                accepted = self.accept() => accepted,
             };
             let (stream, peer) = match accepted {
                 Ok(accepted) => accepted,
@@ -120,25 +120,32 @@ impl Server {
                 }
             };
             let layers = broker.topics.dynamic.layers();
-            let Some(slot) = broker.quotas.open(peer.ip(), &layers.effective) else {
+            let stage = endpoint.first_stage();
+            let Some(slot) = broker.quotas.open(peer.ip(), stage, &layers.effective) else {
                 continue;
             };
-            // Refused connections do not count, or one host could use up the rate of all.
-            pace.count(layers.effective.connections.rate, broker.clock.now());
             let clock = &*broker.clock;
-            let (broker, stop, activity) = (broker.clone(), stop.clone(), slot.activity.clone());
+            let (broker, mut stop, pace) = (broker.clone(), stop.clone(), pace.clone());
+            let activity = slot.activity.clone();
             let task =
                 connections.spawn(sq_sim::task::job(clock, "client_connection", async move {
-                    // The whole slot, so that it is held until the task ends.
-                    let slot = slot;
-                    if !slot.delay.is_zero() {
-                        broker.clock.sleep(slot.delay).await;
+                    let waiting = async {
+                        if !slot.delay.is_zero() {
+                            broker.clock.sleep(slot.delay).await;
+                        }
+                        let rate = || broker.setting(|settings| settings.connections.rate);
+                        pace.wait(peer.ip(), rate, &*broker.clock).await;
+                    };
+                    tokio::select! {
+                        biased;
+                        () = Box::pin(waiting) => {}
+                        _ = stop.wait_for(|stop| *stop) => return,
                     }
-                    endpoint
-                        .serve(&broker, stream, (peer, &*slot.activity), stop)
-                        .await;
+                    endpoint.serve(&broker, stream, (peer, &slot), stop).await;
                 }));
             let _ = activity.task.set(task);
+            // Otherwise a flood could close a connection before its first bytes have been read.
+            tokio::task::yield_now().await;
         }
         drop(self.listeners);
         let drained = async { while connections.join_next().await.is_some() {} };
@@ -165,28 +172,6 @@ impl Server {
             Poll::Pending
         })
         .await
-    }
-}
-
-/// `limits.max_connection_rate` and its balance. Connections over it wait in the listen backlog.
-#[derive(Default)]
-struct AcceptRate(Option<(u32, Balance)>);
-
-impl AcceptRate {
-    fn count(&mut self, rate: Option<u32>, now: Instant) {
-        self.0 = rate.map(|rate| {
-            let kept = self.0.filter(|(old, _)| *old == rate);
-            let (_, mut balance) = kept.unwrap_or((rate, Balance::full(rate.into(), now)));
-            balance.charge(1.0, now);
-            (rate, balance)
-        });
-    }
-
-    async fn wait(&self, clock: &dyn Clock) {
-        let debt = self.0.map(|(_, balance)| balance.debt(clock.now()));
-        if let Some(debt) = debt.filter(|debt| !debt.is_zero()) {
-            clock.sleep(debt).await;
-        }
     }
 }
 

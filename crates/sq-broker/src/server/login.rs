@@ -6,6 +6,7 @@
 //! 3. The last answer carries the session's lifetime. After a failure the connection is closed.
 
 use std::io;
+use std::net::IpAddr;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
@@ -19,13 +20,14 @@ use sq_security::oauth::TokenError;
 use sq_security::sasl::bearer::{ClientMessage, MAX_MESSAGE_BYTES, REFUSAL};
 use sq_security::sasl::scram::{ScramHash, new_nonce};
 use sq_security::sasl::server::{ClientFirst, INVALID_CREDENTIALS, parse_plain};
-use sq_security::{Grant, Mechanism, SaslError, Security, Session};
+use sq_security::{Grant, Mechanism, Principal, SaslError, Security, Session};
 use sq_sim::{Clock, FileSystem};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 
 use super::lease::{Expiry, Lease};
 use crate::broker::Broker;
 use crate::handlers::api_versions;
+use crate::quota::{Slot, Stage};
 
 pub(super) const MAX_FRAME_BYTES: usize = 16 << 10;
 pub(super) const TIMEOUT: Duration = Duration::from_secs(20);
@@ -58,7 +60,7 @@ pub(super) enum LoginError {
     #[error(transparent)]
     Rejected(#[from] SaslError),
     /// Clients try again after a closed connection, but many give up after a refusal.
-    #[error("cannot check a token, because the OAuth issuer's keys have not been read yet")]
+    #[error("cannot check a token, because the OAuth issuer's keys cannot be read")]
     NoKeys,
     #[error("closed before authentication")]
     Closed,
@@ -76,14 +78,16 @@ pub(super) struct LoginEnv<'a> {
     pub(super) security: &'a Security,
     pub(super) settings: &'a SecuritySettings,
     pub(super) clock: &'a dyn Clock,
+    pub(super) slot: &'a Slot,
 }
 
 impl<'a> LoginEnv<'a> {
-    pub(super) fn of<F: FileSystem>(broker: &'a Broker<F>) -> Self {
+    pub(super) fn of<F: FileSystem>(broker: &'a Broker<F>, slot: &'a Slot) -> Self {
         Self {
             security: &broker.security,
             settings: &broker.settings.security,
             clock: &*broker.clock,
+            slot,
         }
     }
 }
@@ -99,6 +103,7 @@ pub(super) async fn authenticate(
 ) -> Result<Option<Lease>, LoginError> {
     let login = Login {
         env,
+        address: session.peer.ip(),
         stream,
         buffer,
         is_framed: false,
@@ -114,6 +119,7 @@ pub(super) async fn authenticate(
 
 struct Login<'a, S> {
     env: LoginEnv<'a>,
+    address: IpAddr,
     stream: S,
     buffer: &'a mut BytesMut,
     /// Whether tokens travel in `SaslAuthenticate`. After `SaslHandshake` v0 they have only a length.
@@ -134,6 +140,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Login<'_, S> {
             Ok(lease) => Ok(Some(lease)),
             Err(LoginError::Closed) => Ok(None),
             Err(LoginError::Rejected(error)) => {
+                self.env.slot.advance(Stage::Refused);
                 self.env
                     .security
                     .login_failed(session, &self.user, error)
@@ -157,6 +164,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Login<'_, S> {
             Some(renewal) => (renewal.handshake, Some(renewal.previous)),
             None => (self.negotiate().await?, None),
         };
+        self.env.slot.advance(Stage::Authenticating);
         let mechanism = self.handshake(handshake).await?;
         let mut lifetime = self.env.settings.session_lifetime;
         let (grant, last_token) = match ScramHash::of(mechanism) {
@@ -177,6 +185,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Login<'_, S> {
         if !self.env.security.is_current(&grant) {
             return Err(INVALID_CREDENTIALS.into());
         }
+        // Clients try again after a closed connection.
+        if !self.env.slot.admit(&Principal::user(&grant.user)) {
+            return Err(LoginError::Closed);
+        }
         // Before the write, so that a client cannot prolong its session by reading slowly.
         let expiry = Expiry::after(lifetime, self.env.clock.now());
         self.write_token(&last_token, lifetime).await?;
@@ -191,6 +203,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Login<'_, S> {
                 return Ok(RequestFrame::new(frame)?);
             }
             let response = answer_api_versions(frame).ok_or(LoginError::Unexpected)?;
+            self.env.slot.advance(Stage::Negotiating);
             sq_protocol::write_frame(&mut self.stream, &response).await?;
         }
         Err(LoginError::Unexpected)
@@ -220,7 +233,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Login<'_, S> {
         let token = self.read_token(MAX_FRAME_BYTES).await?;
         let (user, password) = parse_plain(&token)?;
         user.clone_into(&mut self.user);
-        let grant = self.env.security.verify(user, password).await;
+        self.env.slot.advance(Stage::Checking);
+        let grant = self.env.security.verify(self.address, user, password).await;
         Ok(grant.ok_or(INVALID_CREDENTIALS)?)
     }
 
@@ -228,13 +242,20 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Login<'_, S> {
     async fn bearer(&mut self) -> Result<(Grant, Duration), LoginError> {
         let message = self.read_token(MAX_FRAME_BYTES + MAX_MESSAGE_BYTES).await?;
         let message = ClientMessage::parse(&message)?;
-        match self.env.security.verify_token(message.token).await {
+        self.env.slot.advance(Stage::Checking);
+        match self
+            .env
+            .security
+            .verify_token(self.address, message.token)
+            .await
+        {
             Ok((grant, lifetime)) => {
                 message.check_user(&grant.user)?;
                 Ok((grant, lifetime))
             }
             Err(TokenError::NoKeys) => Err(LoginError::NoKeys),
             Err(TokenError::Invalid(error)) => {
+                self.env.slot.advance(Stage::Refused);
                 // Some clients leave instead of acknowledging the refusal. It is counted either way.
                 if self.write_token(REFUSAL, Duration::ZERO).await.is_ok() {
                     let _ = self.read_token(MAX_FRAME_BYTES).await;
@@ -253,7 +274,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Login<'_, S> {
         let token = self.read_token(MAX_FRAME_BYTES).await?;
         let first = ClientFirst::parse(&token)?;
         self.user.clone_from(&first.user);
-        let grant = self.env.security.claim(&first.user, mechanism).await;
+        self.env.slot.advance(Stage::Checking);
+        let grant = self
+            .env
+            .security
+            .claim(self.address, &first.user, mechanism)
+            .await;
         let challenge = first.challenge(hash, grant.credential.clone(), &new_nonce()?);
         self.write_token(&challenge.message, Duration::ZERO).await?;
         let signature = challenge.verify(&self.read_token(MAX_FRAME_BYTES).await?)?;
@@ -339,8 +365,15 @@ fn a_stalled_login_times_out() {
             Session::anonymous(([127, 0, 0, 1], 1).into()),
             BytesMut::new(),
         );
+        let slot = Slot::unlimited(clock.now());
         let (result, ()) = tokio::join!(
-            authenticate(LoginEnv::of(&broker), &session, None, stream, &mut buffer),
+            authenticate(
+                LoginEnv::of(&broker, &slot),
+                &session,
+                None,
+                stream,
+                &mut buffer
+            ),
             pass(&clock, TIMEOUT)
         );
         assert!(matches!(result, Err(LoginError::Timeout)));

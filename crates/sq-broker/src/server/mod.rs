@@ -10,6 +10,7 @@ mod login;
 #[cfg(test)]
 mod memory_tests;
 mod metering;
+mod pace;
 #[cfg(test)]
 mod quota_tests;
 mod reply;

@@ -122,6 +122,64 @@ async fn consumers_that_ignore_throttling_share_their_quota() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_burst_is_forgotten() {
+    for (connections, bytes) in [(60, 100_000), (1, 900_000)] {
+        let broker = &start("producer_byte_rate", 1_000.0).await;
+        let mut clients: Vec<_> = (0..connections)
+            .map(|_| Client::connect(broker, "flood"))
+            .collect();
+        let throttles_ms = join_all(clients.iter_mut().map(|client| client.produce(bytes))).await;
+        assert!(throttles_ms.iter().all(|ms| (1..=30_000).contains(ms)));
+        SystemClock.sleep(Duration::from_secs(30)).await;
+        let began = SystemClock.now();
+        for client in [&mut clients[0], &mut Client::connect(broker, "flood")] {
+            assert!(client.produce(1).await < 1_000);
+        }
+        assert_eq!((SystemClock.now() - began).as_secs(), 0);
+        broker.close().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn large_batches_keep_to_the_quota() {
+    // Each is worth 45 seconds.
+    const BATCH_BYTES: usize = 45_000;
+    let broker = &start("producer_byte_rate", 1_000.0).await;
+    set_quota(broker, "consumer_byte_rate", Some(1_000.0)).await;
+    let assert_paced = |times: &[sq_sim::Instant]| {
+        let seconds = (times[4] - times[0]).as_secs();
+        assert!(seconds.abs_diff(180) <= 3, "{seconds}");
+    };
+    let (mut client, mut times) = (Client::connect(broker, "flood"), Vec::new());
+    for _ in 0..5 {
+        let throttle_ms = client.produce(BATCH_BYTES).await.unsigned_abs();
+        times.push(SystemClock.now());
+        SystemClock
+            .sleep(Duration::from_millis(throttle_ms.into()))
+            .await;
+    }
+    assert_paced(&times);
+    for honours_throttle in [true, false] {
+        let request = fetch("t", [(0, 0)], 1 << 20, Isolation::ReadUncommitted);
+        times.clear();
+        while times.len() < 5 {
+            if !honours_throttle {
+                client = Client::connect(broker, "flood");
+            }
+            let response = client.call(12, &request).await;
+            let records = response.responses[0].partitions[0].records.as_ref();
+            times.extend(records.filter(|r| !r.is_empty()).map(|_| SystemClock.now()));
+            let pause_ms = response.throttle_time_ms.unsigned_abs() * u32::from(honours_throttle);
+            SystemClock
+                .sleep(Duration::from_millis(pause_ms.into()))
+                .await;
+        }
+        assert_paced(&times);
+    }
+    broker.close().await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_debt_delays_only_its_own_client_and_ends_with_its_quota() {
     let broker = &start("producer_byte_rate", RATE.into()).await;
     let [mut flood, mut quiet] = ["flood", "quiet"].map(|id| Client::connect(broker, id));

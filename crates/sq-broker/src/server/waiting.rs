@@ -6,7 +6,7 @@
 //! connection, so that its client tries another broker.
 
 use std::convert::Infallible;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,17 +20,38 @@ use sq_sim::{Clock, SystemClock};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::sync::{oneshot, watch};
-use tokio::task::JoinSet;
+use tokio_util::task::AbortOnDropHandle;
 
 use super::endpoint::{self, Endpoint};
 use super::listener::{ACCEPT_PAUSE, Server};
 use super::login::{self, LoginEnv};
 use crate::broker::Waiting;
 use crate::handlers::cluster_admin;
+use crate::quota::{Slot, oldest_of_largest};
 
 /// Clients of a broker that starts normally wait in the listen backlog instead.
 const GRACE: Duration = Duration::from_secs(3);
 const MAX_CONNECTIONS: usize = 256;
+
+/// The connections, oldest first.
+#[derive(Default)]
+struct Pool(Vec<(IpAddr, AbortOnDropHandle<()>)>);
+
+impl Pool {
+    /// A full pool closes a connection, so that silent ones keep nobody out.
+    async fn spawn(&mut self, peer: SocketAddr, task: impl Future<Output = ()> + Send + 'static) {
+        self.0.retain(|(_, task)| !task.is_finished());
+        if self.0.len() >= MAX_CONNECTIONS
+            && let Some(index) = oldest_of_largest(self.0.iter().map(|(address, _)| *address))
+        {
+            drop(self.0.remove(index));
+        }
+        let task = AbortOnDropHandle::new(sq_sim::task::spawn(task));
+        self.0.push((peer.ip(), task));
+        // A closed connection frees its descriptor only when its task runs.
+        tokio::task::yield_now().await;
+    }
+}
 
 impl Server {
     /// Runs until it is dropped. Returns `None` if the broker will not wait for others.
@@ -55,21 +76,18 @@ impl Server {
     ) -> Option<Infallible> {
         let mut enrolling = enrolling?;
         let address = enrolling.wait_for(Option::is_some).await.ok()?.clone()?;
-        let mut connections = JoinSet::new();
+        let mut connections = Pool::default();
         SystemClock.sleep(GRACE).await;
         loop {
             let (accepted, endpoint) = tokio::select! {
                 biased;
-                Some(_) = connections.join_next() => continue,
-                accepted = self.accept(), if connections.len() < MAX_CONNECTIONS => accepted,
+                accepted = self.accept() => accepted,
             };
             match accepted {
                 Ok(_) if endpoint.requires_sasl || endpoint.tls.is_some() => {}
-                Ok((stream, _)) => {
-                    connections.spawn(sq_sim::task::boxed(tell_peer_address(
-                        stream,
-                        address.clone(),
-                    )));
+                Ok((stream, peer)) => {
+                    let telling = tell_peer_address(stream, address.clone());
+                    connections.spawn(peer, async { drop(telling.await) }).await;
                 }
                 Err(_) => SystemClock.sleep(ACCEPT_PAUSE).await,
             }
@@ -77,7 +95,7 @@ impl Server {
     }
 
     async fn serve_waiting(&mut self, broker: Waiting) -> Infallible {
-        let (broker, mut connections) = (Arc::new(broker), JoinSet::new());
+        let (broker, mut connections) = (Arc::new(broker), Pool::default());
         let mut liveness = broker.cluster.liveness();
         broker.clock.sleep(GRACE).await;
         loop {
@@ -89,17 +107,12 @@ impl Server {
             let (accepted, endpoint) = tokio::select! {
                 biased;
                 _ = liveness.changed() => continue,
-                Some(_) = connections.join_next() => continue,
-                accepted = self.accept(), if connections.len() < MAX_CONNECTIONS => accepted,
+                accepted = self.accept() => accepted,
             };
             match accepted {
                 Ok((stream, peer)) => {
-                    connections.spawn(sq_sim::task::boxed(serve(
-                        Arc::clone(&broker),
-                        endpoint,
-                        stream,
-                        peer,
-                    )));
+                    let serving = serve(Arc::clone(&broker), endpoint, stream, peer);
+                    connections.spawn(peer, serving).await;
                 }
                 Err(_) => broker.clock.sleep(ACCEPT_PAUSE).await,
             }
@@ -157,6 +170,7 @@ async fn answer(
             security: &broker.security,
             settings: &broker.settings,
             clock: &*broker.clock,
+            slot: &Slot::unlimited(broker.clock.now()),
         };
         let lease = login::authenticate(env, &session, None, &mut stream, &mut buffer).await?;
         session.principal = Principal::user(&lease.context("not authenticated")?.grant.user);

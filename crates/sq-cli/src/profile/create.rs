@@ -54,6 +54,15 @@ pub(super) struct CreateArgs {
     /// CA certificates to trust at the token URL (PEM) [default: the system's].
     #[arg(long, value_name = "FILE", requires = "oauth_token_url")]
     oauth_ca: Option<PathBuf>,
+    /// How to send the id and secret: basic, basic-urlencoded or post [default: basic].
+    #[arg(long, value_name = "METHOD", requires = "oauth_token_url")]
+    oauth_client_auth: Option<String>,
+    /// A further form field of the token request, such as audience=NAME. Repeatable.
+    #[arg(long, value_name = "NAME=VALUE", requires = "oauth_token_url")]
+    oauth_param: Vec<String>,
+    /// A SASL extension to send with the token. Repeatable.
+    #[arg(long, value_name = "NAME=VALUE", requires = "oauth_token_url")]
+    oauth_extension: Vec<String>,
     /// Replace all settings of an existing profile with this name.
     #[arg(long)]
     replace: bool,
@@ -105,6 +114,9 @@ impl CreateArgs {
             oauth_token_url: self.oauth_token_url.clone(),
             oauth_scope: self.oauth_scope.clone(),
             oauth_ca: self.oauth_ca.clone(),
+            oauth_client_auth: self.oauth_client_auth.clone(),
+            oauth_param: self.oauth_param.clone(),
+            oauth_extension: self.oauth_extension.clone(),
         };
         for path in profile.paths() {
             *path = lasting(path).map_err(|error| anyhow!("{}: {error}", path.display()))?;

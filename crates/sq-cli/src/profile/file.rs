@@ -45,6 +45,11 @@ pub(super) struct Profile {
     pub(super) oauth_token_url: Option<String>,
     pub(super) oauth_scope: Option<String>,
     pub(super) oauth_ca: Option<PathBuf>,
+    pub(super) oauth_client_auth: Option<String>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) oauth_param: Vec<String>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) oauth_extension: Vec<String>,
 }
 
 impl Profile {

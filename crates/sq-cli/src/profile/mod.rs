@@ -156,10 +156,20 @@ fn show(all: &Profiles, name: Option<&String>, format: Format) -> Result<String>
         ("has_saved_password", profile.sasl_password.is_some().into()),
     ];
     if let Some(url) = profile.oauth_token_url {
+        // A value may be a secret.
+        let names = |pairs: &[String]| {
+            let names = pairs
+                .iter()
+                .filter_map(|pair| Some(pair.split_once('=')?.0));
+            Value::from((!pairs.is_empty()).then(|| names.collect::<Vec<_>>().join(",")))
+        };
         settings.extend([
-            ("oauth_token_url", url.into()),
+            ("oauth_token_url", sq_config::redact_url(&url).into()),
             ("oauth_scope", profile.oauth_scope.into()),
             ("oauth_ca", text(profile.oauth_ca)),
+            ("oauth_client_auth", profile.oauth_client_auth.into()),
+            ("oauth_param_names", names(&profile.oauth_param)),
+            ("oauth_extension_names", names(&profile.oauth_extension)),
         ]);
     }
     if format == Format::Json {

@@ -168,6 +168,9 @@ impl ProfileFlag {
                 "oauth_token_url" => flags.oauth_token_url = None,
                 "oauth_scope" => flags.oauth_scope = None,
                 "oauth_ca" => flags.oauth_ca = None,
+                "oauth_client_auth" => flags.oauth_client_auth = None,
+                "oauth_param" => flags.oauth_param.clear(),
+                "oauth_extension" => flags.oauth_extension.clear(),
                 "command_config" => flags.command_config = None,
                 _ => continue,
             }
@@ -213,6 +216,10 @@ fn fill(flags: &mut SecurityFlags, profile: Profile, has_password: bool) -> Resu
         flags.oauth_token_url = profile.oauth_token_url;
         flags.oauth_scope = flags.oauth_scope.take().or(profile.oauth_scope);
         flags.oauth_ca = flags.oauth_ca.take().or(profile.oauth_ca);
+        flags.oauth_client_auth = flags.oauth_client_auth.take().or(profile.oauth_client_auth);
+        // Of two with the same name, the later counts.
+        flags.oauth_param.splice(..0, profile.oauth_param);
+        flags.oauth_extension.splice(..0, profile.oauth_extension);
     }
     if flags.sasl_username.is_none() || flags.sasl_username == profile.sasl_username {
         flags.sasl_username = profile.sasl_username;

@@ -3,11 +3,14 @@
 use std::error::Error;
 use std::io;
 use std::net::IpAddr;
+use std::path::Path;
 use std::time::Duration;
 
 use reqwest::{Client, RequestBuilder, StatusCode, Url, redirect};
 use sq_sim::FileSystem;
+use sq_util::{atomic_file, text};
 
+use crate::sasl::bearer::MAX_MESSAGE_BYTES;
 use crate::tls::{Connector, PemFiles, PemSource, system_ca_bundle};
 
 pub(super) const MAX_RESPONSE_BYTES: usize = 1 << 20;
@@ -42,6 +45,8 @@ impl Endpoint {
             // A redirect could lead the secret, or the trust in the keys, to another host.
             .redirect(redirect::Policy::none())
             .http1_only()
+            // Firewalls refuse requests without one.
+            .user_agent(concat!("sq/", env!("CARGO_PKG_VERSION")))
             .timeout(TIMEOUT);
         if is_loopback(&url) {
             builder = builder.no_proxy();
@@ -62,7 +67,6 @@ fn is_loopback(url: &Url) -> bool {
 }
 
 pub(super) async fn send(request: RequestBuilder) -> io::Result<(StatusCode, Vec<u8>)> {
-    let request = request.header("accept", "application/json");
     let (mut response, mut body) = (request.send().await.map_err(describe)?, Vec::new());
     while let Some(chunk) = response.chunk().await.map_err(describe)? {
         if body.len() + chunk.len() > MAX_RESPONSE_BYTES {
@@ -72,6 +76,28 @@ pub(super) async fn send(request: RequestBuilder) -> io::Result<(StatusCode, Vec
         body.extend_from_slice(&chunk);
     }
     Ok((response.status(), body))
+}
+
+pub(super) fn explain(status: StatusCode) -> String {
+    if status.is_redirection() {
+        return format!("HTTP status {status}; sq follows no redirects, so set the final URL");
+    }
+    format!("HTTP status {status}")
+}
+
+/// Reads a bearer token that another program keeps current, as Kubernetes does.
+pub async fn read_token_file(fs: &impl FileSystem, path: &Path) -> io::Result<String> {
+    let failed =
+        |why: &dyn std::fmt::Display| io::Error::other(format!("{}: {why}", path.display()));
+    let content = atomic_file::read_whole(fs, path, MAX_MESSAGE_BYTES).await;
+    let content = content.map_err(|error| failed(&error))?;
+    let content = content.ok_or_else(|| failed(&"no such file"))?;
+    let content = text::decode(&content).unwrap_or_default();
+    let token = content.trim();
+    if token.is_empty() || !token.bytes().all(|byte| byte.is_ascii_graphic()) {
+        return Err(failed(&"expected a token on one line"));
+    }
+    Ok(token.to_owned())
 }
 
 /// Leaves out the URL, which may hold a secret.

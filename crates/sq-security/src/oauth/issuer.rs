@@ -2,24 +2,37 @@
 //!
 //! The keys are read in the background: at the start, periodically, and when a token fits none of
 //! them. A failed read keeps the last ones. Any valid key set replaces them, even an empty one.
+//!
+//! A token is refused for its key only after a read that began later than its login. So tokens with
+//! made-up keys can delay one with a new key, but cannot get it refused.
 
+use std::net::IpAddr;
+use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 use std::{fmt, io};
 
 use async_trait::async_trait;
-use parking_lot::Mutex;
 use sq_config::OAuthSettings;
-use sq_sim::{Clock, FileSystem, Instant};
+use sq_sim::{Clock, FileSystem};
 use sq_util::atomic_file;
+use tokio::sync::watch;
 
 use super::http::{self, Endpoint, MAX_RESPONSE_BYTES};
-use super::keys::{KeySet, is_about_keys};
+use super::jwt::Jwt;
+use super::keys::KeySet;
 use crate::sasl::SaslError;
 use crate::tls::PemSource;
+use crate::verifiers::Verifiers;
 
-/// The time between reads of a file, reads after a failure, and reads that tokens cause.
+/// The time between reads of a file, and between reads after a failure.
 pub(super) const RETRY_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The least time between reads that tokens cause.
+pub(super) const READ_PAUSE: Duration = Duration::from_secs(2);
+
+/// Kubernetes serves its keys only under the first type.
+const KEY_SET_TYPES: &str = "application/jwk-set+json, application/json, */*;q=0.1";
 
 #[async_trait]
 pub(super) trait KeySource: Send + Sync {
@@ -40,9 +53,13 @@ impl<F: FileSystem> KeySource for Configured<F> {
             return KeySet::parse(&content.ok_or_else(|| io::Error::other("no such file"))?);
         }
         let endpoint = endpoint(&self.settings, &*self.fs, self.clock.wall_ms()).await?;
-        match http::send(endpoint.client.get(endpoint.url)).await? {
+        let mut request = endpoint.client.get(endpoint.url);
+        if let Some(path) = &self.settings.jwks_token_file {
+            request = request.bearer_auth(http::read_token_file(&*self.fs, path).await?);
+        }
+        match http::send(request.header("accept", KEY_SET_TYPES)).await? {
             (status, body) if status.is_success() => KeySet::parse(&body),
-            (status, _) => Err(io::Error::other(format!("HTTP status {status}"))),
+            (status, _) => Err(io::Error::other(http::explain(status))),
         }
     }
 }
@@ -90,7 +107,7 @@ pub struct Identity {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TokenError {
     Invalid(SaslError),
-    /// The token may be valid, so its client should try again.
+    /// The keys cannot be read. The token may be valid, so its client should try again.
     NoKeys,
 }
 
@@ -101,14 +118,25 @@ pub struct KeyStatus {
     pub is_failing: bool,
 }
 
+/// What the reads so far have found.
+#[derive(Clone, Default)]
+struct Known {
+    /// The last valid key set.
+    keys: Option<Arc<KeySet>>,
+    /// The number of the last read that has ended.
+    read: u64,
+    has_read_failed: bool,
+}
+
 pub struct Issuer {
     settings: OAuthSettings,
     source: Box<dyn KeySource>,
     clock: Arc<dyn Clock>,
-    /// The last valid key set, and [`KeyStatus::is_failing`].
-    keys: Mutex<(Option<Arc<KeySet>>, bool)>,
-    /// Held during a read. It has the time of the last one that a token caused.
-    reading: tokio::sync::Mutex<Option<Instant>>,
+    known: watch::Sender<Known>,
+    begun_reads: AtomicU64,
+    /// Whether a token waits for a read that has not begun.
+    is_read_wanted: watch::Sender<bool>,
+    verifiers: Verifiers,
 }
 
 impl fmt::Debug for Issuer {
@@ -148,8 +176,10 @@ impl Issuer {
             settings: settings.clone(),
             source,
             clock: Arc::clone(clock),
-            keys: Mutex::default(),
-            reading: None.into(),
+            known: watch::Sender::default(),
+            begun_reads: AtomicU64::new(0),
+            is_read_wanted: watch::Sender::default(),
+            verifiers: Verifiers::default(),
         });
         let weak = Arc::downgrade(&issuer);
         let refresh = move || Self::refresh(weak.clone());
@@ -158,21 +188,28 @@ impl Issuer {
     }
 
     async fn refresh(issuer: Weak<Self>) {
-        let mut due = None;
         while let Some(issuer) = issuer.upgrade() {
-            let (clock, interval) = (Arc::clone(&issuer.clock), issuer.settings.jwks_refresh);
-            let is_urgent = issuer.settings.jwks_file.is_some() || issuer.status().is_failing;
-            if is_urgent || due.is_none_or(|due| clock.now() >= due) {
-                let _reading = issuer.reading.lock().await;
-                issuer.read().await;
-                due = Some(clock.now() + interval);
+            issuer.read().await;
+            let mut interval = issuer.settings.jwks_refresh;
+            if issuer.settings.jwks_file.is_some() || issuer.status().is_failing {
+                interval = interval.min(RETRY_INTERVAL);
             }
+            let (clock, mut wanted) =
+                (Arc::clone(&issuer.clock), issuer.is_read_wanted.subscribe());
             drop(issuer);
-            clock.sleep(interval.min(RETRY_INTERVAL)).await;
+            let asked = async {
+                clock.sleep(READ_PAUSE).await;
+                // An error means that the issuer was dropped.
+                let _ = wanted.wait_for(|is_wanted| *is_wanted).await;
+            };
+            sq_sim::task::timeout(&*clock, interval, asked).await;
         }
     }
 
     async fn read(&self) {
+        // In this order, so that no token's wish is cleared by a read that it cannot count.
+        self.is_read_wanted.send_replace(false);
+        let number = self.begun_reads.fetch_add(1, SeqCst) + 1;
         let (read, before) = (self.source.read().await, self.status());
         let problem = read.as_ref().ok().and_then(KeySet::problem);
         match (&read, &problem) {
@@ -187,39 +224,57 @@ impl Issuer {
             }
             _ => {}
         }
-        let mut keys = self.keys.lock();
-        keys.1 = read.is_err() || problem.is_some();
-        keys.0 = read.ok().map(Arc::new).or(keys.0.take());
+        self.known.send_modify(|known| {
+            (known.read, known.has_read_failed) = (number, read.is_err());
+            known.keys = read.ok().map(Arc::new).or(known.keys.take());
+        });
     }
 
     pub fn status(&self) -> KeyStatus {
-        let (keys, is_failing) = &*self.keys.lock();
+        let known = self.known.borrow();
+        let keys = known.keys.as_deref();
         KeyStatus {
-            keys: keys.as_ref().map_or(0, |keys| keys.len()),
-            is_failing: *is_failing,
+            keys: keys.map_or(0, KeySet::len),
+            is_failing: known.has_read_failed || keys.and_then(KeySet::problem).is_some(),
         }
     }
 
-    pub async fn verify(&self, token: &str) -> Result<Identity, TokenError> {
-        match self.check(token) {
-            Err(TokenError::NoKeys) => {}
-            Err(TokenError::Invalid(error)) if is_about_keys(error) => {}
-            checked => return checked,
+    /// Checks a token that came from `address`.
+    pub async fn verify(&self, token: &str, address: IpAddr) -> Result<Identity, TokenError> {
+        let jwt = Jwt::parse(token, &self.settings, self.clock.wall_ms());
+        let jwt = Arc::new(jwt.map_err(TokenError::Invalid)?);
+        let (next_read, mut reads) = (self.begun_reads.load(SeqCst) + 1, self.known.subscribe());
+        loop {
+            let known = reads.borrow_and_update().clone();
+            match self.check_signature(known.keys, &jwt, address).await {
+                Some(Ok(())) => break,
+                _ if known.read < next_read => {}
+                Some(Err(error)) if !known.has_read_failed => {
+                    return Err(TokenError::Invalid(error));
+                }
+                _ => return Err(TokenError::NoKeys),
+            }
+            if self.begun_reads.load(SeqCst) < next_read {
+                self.is_read_wanted.send_replace(true);
+            }
+            reads.changed().await.map_err(|_| TokenError::NoKeys)?;
         }
-        let mut read_at = self.reading.lock().await;
-        let now = self.clock.now();
-        if read_at.is_none_or(|at| now >= at + RETRY_INTERVAL) {
-            *read_at = Some(now);
-            self.read().await;
-        }
-        drop(read_at);
-        self.check(token)
+        let lifetime = jwt.lifetime(self.clock.wall_ms());
+        Ok(Identity {
+            user: jwt.user.clone(),
+            lifetime: lifetime.map_err(TokenError::Invalid)?,
+        })
     }
 
-    fn check(&self, token: &str) -> Result<Identity, TokenError> {
-        let keys = self.keys.lock().0.clone().ok_or(TokenError::NoKeys)?;
-        let checked = keys.check(token, &self.settings, self.clock.wall_ms());
-        let (user, lifetime) = checked.map_err(TokenError::Invalid)?;
-        Ok(Identity { user, lifetime })
+    /// `None` if it cannot be checked.
+    async fn check_signature(
+        &self,
+        keys: Option<Arc<KeySet>>,
+        jwt: &Arc<Jwt>,
+        address: IpAddr,
+    ) -> Option<Result<(), SaslError>> {
+        let (keys, signed) = (keys?, Arc::clone(jwt));
+        let check = move || keys.verify(&signed);
+        self.verifiers.run((address, &jwt.user), check).await
     }
 }

@@ -1,72 +1,123 @@
-//! An issuer's public keys (RFC 7517), and the check of a token against them.
+//! An issuer's public keys (RFC 7517), and the check of a token's signature against them.
 
 use std::io;
-use std::time::Duration;
 
-use jsonwebtoken::errors::ErrorKind;
-use jsonwebtoken::jwk::{AlgorithmParameters, EllipticCurve, Jwk, PublicKeyUse};
-use jsonwebtoken::{Algorithm, AlgorithmFamily, DecodingKey, Validation};
+use p521::ecdsa::signature::Verifier;
+use ring::signature::{self, RsaPublicKeyComponents, UnparsedPublicKey, VerificationAlgorithm};
 use serde_json::Value;
-use sq_config::OAuthSettings;
 
-use super::provider;
+use super::jwt::{Algorithm, Jwt, decode, key_id};
 use crate::sasl::SaslError;
 
 /// A token without a key id is tried against every key.
 pub(super) const MAX_KEYS: usize = 100;
 
-/// How far the issuer's clock may be ahead. Expiry has no such allowance.
-const CLOCK_SKEW_SECONDS: f64 = 30.0;
-
-/// Keeps a far expiry within the range of clocks.
-const MAX_LIFETIME_SECONDS: f64 = 10.0 * 365.0 * 86_400.0;
-
-/// The same as for a stored user.
-const MAX_USER_BYTES: usize = 4_096;
-
-const MALFORMED: SaslError = SaslError::new("the token is not a JWT with a supported algorithm");
 const WRONG_ALGORITHM: SaslError = SaslError::new("the token's algorithm is not that of its key");
-const UNKNOWN_KEY: SaslError = SaslError::new("the issuer has no key with the token's key id");
+const UNKNOWN_KEY: SaslError =
+    SaslError::new("the issuer has no key with the token's key id that sq can use");
 const WRONG_SIGNATURE: SaslError = SaslError::new("the token's signature is wrong");
 
-/// Whether newer keys might accept the token.
-pub(super) fn is_about_keys(error: SaslError) -> bool {
-    [WRONG_ALGORITHM, UNKNOWN_KEY, WRONG_SIGNATURE].contains(&error)
+#[derive(Debug)]
+enum PublicKey {
+    Rsa(RsaPublicKeyComponents<Vec<u8>>),
+    /// A point, and the only algorithm of its curve.
+    Curve(Vec<u8>, Algorithm),
+}
+
+impl PublicKey {
+    fn parse(jwk: &Value) -> Option<Self> {
+        let bytes = |name| decode(text(jwk, name)?);
+        // Some issuers add a sign byte to their numbers, and some leave leading zeros out.
+        let number = |name| -> Option<Vec<u8>> {
+            Some(bytes(name)?.into_iter().skip_while(|b| *b == 0).collect())
+        };
+        let point = |length: usize, hash_bits| {
+            let mut point = vec![4];
+            for coordinate in [number("x")?, number("y")?] {
+                point.resize(point.len() + length.checked_sub(coordinate.len())?, 0);
+                point.extend(coordinate);
+            }
+            Some(Self::Curve(point, Algorithm::Ecdsa(hash_bits)))
+        };
+        match (text(jwk, "kty")?, text(jwk, "crv")) {
+            ("RSA", _) => {
+                let n = number("n").filter(|n| (256..=1024).contains(&n.len()))?;
+                Some(Self::Rsa(RsaPublicKeyComponents { n, e: number("e")? }))
+            }
+            ("EC", Some("P-256")) => point(32, 256),
+            ("EC", Some("P-384")) => point(48, 384),
+            ("EC", Some("P-521")) => point(66, 512),
+            ("OKP", Some("Ed25519")) => Some(Self::Curve(bytes("x")?, Algorithm::Ed25519)),
+            _ => None,
+        }
+    }
+
+    fn suits(&self, algorithm: Algorithm) -> bool {
+        match self {
+            Self::Rsa(_) => matches!(algorithm, Algorithm::Pkcs1(_) | Algorithm::Pss(_)),
+            Self::Curve(_, own) => *own == algorithm,
+        }
+    }
+
+    fn has_signed(&self, jwt: &Jwt) -> bool {
+        let (message, signed) = (jwt.message.as_bytes(), &*jwt.signature);
+        match self {
+            Self::Rsa(key) => {
+                let parameters = match jwt.algorithm {
+                    Algorithm::Pkcs1(256) => &signature::RSA_PKCS1_2048_8192_SHA256,
+                    Algorithm::Pkcs1(384) => &signature::RSA_PKCS1_2048_8192_SHA384,
+                    Algorithm::Pkcs1(512) => &signature::RSA_PKCS1_2048_8192_SHA512,
+                    Algorithm::Pss(256) => &signature::RSA_PSS_2048_8192_SHA256,
+                    Algorithm::Pss(384) => &signature::RSA_PSS_2048_8192_SHA384,
+                    Algorithm::Pss(512) => &signature::RSA_PSS_2048_8192_SHA512,
+                    _ => return false,
+                };
+                key.verify(parameters, message, signed).is_ok()
+            }
+            Self::Curve(point, algorithm) => {
+                let algorithm: &dyn VerificationAlgorithm = match algorithm {
+                    Algorithm::Ecdsa(256) => &signature::ECDSA_P256_SHA256_FIXED,
+                    Algorithm::Ecdsa(384) => &signature::ECDSA_P384_SHA384_FIXED,
+                    Algorithm::Ecdsa(512) => return verify_p521(point, message, signed).is_ok(),
+                    Algorithm::Ed25519 => &signature::ED25519,
+                    _ => return false,
+                };
+                let key = UnparsedPublicKey::new(algorithm, point);
+                key.verify(message, signed).is_ok()
+            }
+        }
+    }
+}
+
+/// ring lacks this curve.
+fn verify_p521(point: &[u8], message: &[u8], signed: &[u8]) -> Result<(), p521::ecdsa::Error> {
+    let signed = p521::ecdsa::Signature::from_slice(signed)?;
+    p521::ecdsa::VerifyingKey::from_sec1_bytes(point)?.verify(message, &signed)
+}
+
+fn text<'a>(jwk: &'a Value, name: &str) -> Option<&'a str> {
+    jwk.get(name)?.as_str().filter(|text| !text.is_empty())
 }
 
 #[derive(Debug)]
 struct Key {
     id: Option<String>,
-    /// Only asymmetric ones, and only those that suit the key.
-    algorithms: Vec<Algorithm>,
-    public: DecodingKey,
+    /// The only algorithm that the issuer allows for it.
+    declared: Option<Algorithm>,
+    public: PublicKey,
 }
 
 impl Key {
-    fn parse(value: &Value) -> Option<Self> {
-        let jwk: Jwk = serde_json::from_value(value.clone()).ok()?;
-        let mut algorithms = match &jwk.algorithm {
-            AlgorithmParameters::RSA(_) => AlgorithmFamily::Rsa.algorithms().to_vec(),
-            AlgorithmParameters::EllipticCurve(key) => match key.curve {
-                EllipticCurve::P256 => vec![Algorithm::ES256],
-                EllipticCurve::P384 => vec![Algorithm::ES384],
-                _ => return None,
-            },
-            AlgorithmParameters::OctetKeyPair(key) if key.curve == EllipticCurve::Ed25519 => {
-                vec![Algorithm::EdDSA]
-            }
-            _ => return None,
+    fn parse(jwk: &Value) -> Option<Self> {
+        let public = PublicKey::parse(jwk)?;
+        let declared = match text(jwk, "alg") {
+            Some(name) => Some(Algorithm::parse(name).filter(|each| public.suits(*each))?),
+            None => None,
         };
-        let declared = jwk.common.key_algorithm;
-        algorithms.retain(|each| declared.is_none_or(|declared| declared == (*each).into()));
-        let signs = matches!(
-            jwk.common.public_key_use,
-            None | Some(PublicKeyUse::Signature)
-        );
-        (signs && !algorithms.is_empty()).then_some(Self {
-            public: DecodingKey::from_jwk(&jwk).ok()?,
-            id: jwk.common.key_id,
-            algorithms,
+        matches!(text(jwk, "use"), None | Some("sig")).then(|| Self {
+            id: jwk.get("kid").and_then(key_id),
+            declared,
+            public,
         })
     }
 }
@@ -82,13 +133,17 @@ pub(super) struct KeySet {
 impl KeySet {
     /// Skips the keys that sq cannot use.
     pub(super) fn parse(document: &[u8]) -> io::Result<Self> {
-        let document: Value = serde_json::from_slice(document).unwrap_or_default();
-        let listed = document.get("keys").and_then(Value::as_array);
-        let listed = listed.ok_or_else(|| io::Error::other("not a JSON Web Key Set"))?;
+        let document = sq_util::text::decode(document).unwrap_or_default();
+        let document: Value = serde_json::from_str(&document).unwrap_or_default();
+        let Some(listed) = document.get("keys").and_then(Value::as_array) else {
+            return Err(io::Error::other(match document.get("jwks_uri") {
+                Some(_) => "not a JSON Web Key Set, but a discovery document; use its jwks_uri",
+                None => "not a JSON Web Key Set",
+            }));
+        };
         let mut usable = listed.iter().filter_map(Key::parse);
         let keys = usable.by_ref().take(MAX_KEYS).collect();
         let is_cut = usable.next().is_some();
-        provider::install();
         Ok(Self { keys, is_cut })
     }
 
@@ -99,7 +154,7 @@ impl KeySet {
                 "the key set has over {MAX_KEYS} signing keys, and only the first {MAX_KEYS} are used"
             ));
         }
-        let none = "the key set has no signing key of type RSA, P-256, P-384 or Ed25519, so every token is refused";
+        let none = "the key set has no signing key of type RSA (2048 to 8192 bits), P-256, P-384, P-521 or Ed25519, so every token is refused";
         self.keys.is_empty().then(|| none.to_owned())
     }
 
@@ -107,73 +162,23 @@ impl KeySet {
         self.keys.len()
     }
 
-    /// Returns the token's user, and the time until it expires. Keys and URLs in its header are ignored.
-    pub(super) fn check(
-        &self,
-        token: &str,
-        settings: &OAuthSettings,
-        now_ms: u64,
-    ) -> Result<(String, Duration), SaslError> {
-        let claims = self.decode(token, settings)?;
-        let now = Duration::from_millis(now_ms).as_secs_f64();
-        let time = |name| claims.get(name).map(Value::as_f64);
-        let left = time("exp").flatten().map_or(0.0, |expiry| expiry - now);
-        if left < 0.001 {
-            return Err(SaslError::new("the token has expired"));
-        }
-        if time("nbf").is_some_and(|at| at.is_none_or(|at| at > now + CLOCK_SKEW_SECONDS)) {
-            return Err(SaslError::new("the token is not valid yet"));
-        }
-        let user = claims
-            .get(&settings.principal_claim)
-            .and_then(Value::as_str);
-        let user = user.filter(|user| (1..=MAX_USER_BYTES).contains(&user.len()));
-        let user = user.ok_or(SaslError::new(
-            "the token has no user name in the claim that security.oauth.principal_claim names",
-        ))?;
-        let lifetime = Duration::from_secs_f64(left.min(MAX_LIFETIME_SECONDS));
-        Ok((user.to_owned(), lifetime))
-    }
-
-    /// Checks the signature, the issuer and the audience.
-    fn decode(&self, token: &str, settings: &OAuthSettings) -> Result<Value, SaslError> {
-        let header = jsonwebtoken::decode_header(token).map_err(|_| MALFORMED)?;
-        if header.crit.is_some() {
-            return Err(SaslError::new("the token has a critical header extension"));
-        }
-        let mut validation = Validation::new(header.alg);
-        // The crate would read the system's clock.
-        validation.validate_exp = false;
-        validation.set_required_spec_claims(&["exp", "iss", "aud"]);
-        validation.set_issuer(settings.issuer.as_slice());
-        validation.set_audience(&settings.audience);
+    /// Fails unless one of the keys has signed the token.
+    pub(super) fn verify(&self, jwt: &Jwt) -> Result<(), SaslError> {
         let mut failure = UNKNOWN_KEY;
         for key in &self.keys {
-            if header.kid.is_some() && key.id.is_some() && header.kid != key.id {
+            if jwt.key_id.is_some() && key.id.is_some() && jwt.key_id != key.id {
                 continue;
             }
-            if !key.algorithms.contains(&header.alg) {
+            let is_declared = key.declared.is_none_or(|own| own == jwt.algorithm);
+            if is_declared && key.public.suits(jwt.algorithm) {
+                if key.public.has_signed(jwt) {
+                    return Ok(());
+                }
+                failure = WRONG_SIGNATURE;
+            } else if failure == UNKNOWN_KEY {
                 failure = WRONG_ALGORITHM;
-                continue;
-            }
-            failure = match jsonwebtoken::decode(token, &key.public, &validation) {
-                Ok(decoded) => return Ok(decoded.claims),
-                Err(error) => refusal(error.kind()),
-            };
-            if failure != WRONG_SIGNATURE {
-                break;
             }
         }
         Err(failure)
     }
-}
-
-fn refusal(error: &ErrorKind) -> SaslError {
-    SaslError::new(match error {
-        ErrorKind::InvalidSignature => return WRONG_SIGNATURE,
-        ErrorKind::InvalidIssuer => "the token's issuer is not security.oauth.issuer",
-        ErrorKind::InvalidAudience => "the token's audience is not in security.oauth.audience",
-        ErrorKind::MissingRequiredClaim(_) => "the token lacks a valid iss, aud or exp claim",
-        _ => return MALFORMED,
-    })
 }

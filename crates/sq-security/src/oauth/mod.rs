@@ -8,15 +8,18 @@
 //!
 //! No error and no `Debug` output contains a token, a secret or the body of a response.
 
+#[cfg(any(test, fuzzing))]
+pub mod fuzz;
 mod http;
 mod issuer;
+mod jwt;
 mod keys;
-mod provider;
 #[cfg(any(test, feature = "test-support"))]
 pub mod testing;
 #[cfg(test)]
 mod tests;
 mod tokens;
 
+pub use http::read_token_file;
 pub use issuer::{Identity, Issuer, KeyStatus, TokenError, check_keys};
-pub use tokens::TokenSource;
+pub use tokens::{ClientAuthMethod, TokenRequest, TokenSource};

@@ -1,4 +1,5 @@
 use std::io;
+use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -8,16 +9,18 @@ use parking_lot::Mutex;
 use ring::hmac;
 use serde_json::{Value, json};
 use sq_config::{OAuthSettings, Settings};
-use sq_sim::{Clock, VirtualClock};
-use sq_util::testing::{assert_limit, block_on, pass};
+use sq_sim::{Clock, SystemClock};
+use sq_util::testing::assert_limit;
 
-use super::issuer::{KeySource, RETRY_INTERVAL};
+use super::issuer::{KeySource, READ_PAUSE, RETRY_INTERVAL};
+use super::jwt::Jwt;
 use super::keys::{KeySet, MAX_KEYS};
 use super::testing::{SigningKey, token};
 use super::{Issuer, KeyStatus, TokenError};
 use crate::sasl::bearer::{ClientMessage, MAX_MESSAGE_BYTES};
 
 const NOW: u64 = 1_800_000_000;
+const PEER: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 
 fn settings() -> OAuthSettings {
     let text = "security.oauth = { issuer = 'i', audience = 'a, b', jwks_url = 'https://i' }";
@@ -39,10 +42,12 @@ fn claims(changes: &Value) -> Value {
 
 /// The user and the seconds left, or the reason for the refusal.
 fn check(keys: &KeySet, token: &str) -> String {
-    match keys.check(token, &settings(), NOW * 1000) {
-        Ok((user, lifetime)) => format!("{user} for {}", lifetime.as_secs_f64()),
-        Err(error) => error.to_string(),
-    }
+    let checked = Jwt::parse(token, &settings(), NOW * 1000).and_then(|jwt| {
+        keys.verify(&jwt)?;
+        let seconds = jwt.lifetime(NOW * 1000)?.as_secs_f64();
+        Ok(format!("{} for {seconds}", jwt.user))
+    });
+    checked.unwrap_or_else(|error| error.to_string())
 }
 
 #[test]
@@ -73,10 +78,112 @@ fn every_claim_is_checked() {
         let found = check(&keys, &key.sign(&claims(&changes)));
         assert!(found.contains(expected), "{changes}: {found}");
     }
-    let mut settings = settings();
-    settings.principal_claim = "azp".into();
-    let token = key.sign(&claims(&json!({ "azp": "billing" })));
-    assert_eq!(keys.check(&token, &settings, 0).unwrap().0, "billing");
+}
+
+#[test]
+fn claims_of_common_issuers_are_accepted() {
+    let key = SigningKey::new(1);
+    let user = |(name, value): (&str, &str), changes: Value| {
+        let mut loader = sq_config::Loader::default();
+        loader.settings.security.oauth = settings();
+        loader
+            .set(&format!("security.oauth.{name}"), value)
+            .unwrap();
+        let token = key.sign(&claims(&changes));
+        let parsed = Jwt::parse(&token, &loader.settings.security.oauth, NOW * 1000);
+        parsed.map_or_else(|error| error.to_string(), |jwt| jwt.user)
+    };
+    let [by_client, by_scope] = ["client_id", "scope"].map(|name| ("audience_claim", name));
+    for (setting, changes, expected) in [
+        (
+            ("principal_claim", "azp"),
+            json!({ "azp": "billing" }),
+            "billing",
+        ),
+        (
+            ("issuer_aliases", "j, k"),
+            json!({ "iss": "k" }),
+            "checkout",
+        ),
+        (("issuer_aliases", "j, k"), json!({}), "checkout"),
+        (
+            ("issuer_aliases", "j"),
+            json!({ "iss": "k" }),
+            "issuer is not",
+        ),
+        (
+            by_client,
+            json!({ "aud": null, "client_id": "a" }),
+            "checkout",
+        ),
+        (
+            by_client,
+            json!({ "aud": "x", "client_id": "a" }),
+            "checkout",
+        ),
+        (by_client, json!({ "client_id": "x a" }), "audience is not"),
+        (by_client, json!({}), "audience_claim"),
+        (by_scope, json!({ "scope": "x a" }), "checkout"),
+        (by_scope, json!({ "scope": "ab" }), "audience is not"),
+    ] {
+        let found = user(setting, changes.clone());
+        assert!(found.contains(expected), "{changes}: {found}");
+    }
+}
+
+/// Keys and tokens that OpenSSL made. One coordinate of each point starts with a zero byte.
+const SIGNED: &str = include_str!("signed.json");
+
+#[test]
+fn keys_are_read_in_the_forms_that_issuers_publish() {
+    use base64::prelude::{BASE64_STANDARD, BASE64_URL_SAFE};
+
+    let forms: [fn(Vec<u8>) -> String; 5] = [
+        |number| BASE64.encode(number),
+        |number| BASE64_URL_SAFE.encode(number),
+        |number| BASE64_STANDARD.encode(number) + "\n",
+        |number| BASE64.encode([&[0], &*number].concat()),
+        |number| BASE64.encode(number.strip_prefix(&[0]).unwrap_or(&number)),
+    ];
+    for case in serde_json::from_str::<Vec<Value>>(SIGNED).unwrap() {
+        let token = case["token"].as_str().unwrap();
+        let mut jwk = case["key"].clone();
+        let read = forms.map(|form| {
+            for name in ["n", "e", "x", "y"] {
+                if let Some(number) = case["key"][name].as_str() {
+                    jwk[name] = form(BASE64.decode(number).unwrap()).into();
+                }
+            }
+            keys(std::slice::from_ref(&jwk)).unwrap()
+        });
+        assert!(
+            read.iter()
+                .all(|keys| format!("{keys:?}") == format!("{:?}", read[0]))
+        );
+        assert_eq!(check(&read[0], token), "checkout for 60", "{case}");
+        let (_, signature) = token.rsplit_once('.').unwrap();
+        let (header, _) = token.split_once('.').unwrap();
+        let forged = BASE64.encode(claims(&json!({ "sub": "admin" })).to_string());
+        let found = check(&read[0], &format!("{header}.{forged}.{signature}"));
+        assert_eq!(found, "the token's signature is wrong");
+    }
+}
+
+#[test]
+fn unusual_members_of_a_key_set_or_a_header_are_ignored() {
+    let key = SigningKey::new(1);
+    let mut jwk = key.jwk();
+    let more = json!({ "kid": 1, "alg": "Ed25519", "use": null, "x5c": "", "issuer": "i" });
+    jwk.as_object_mut()
+        .unwrap()
+        .extend(more.as_object().unwrap().clone());
+    let document = format!("\u{feff}{}", json!({ "keys": [jwk] }));
+    let keys = KeySet::parse(document.as_bytes()).unwrap();
+    let header = json!({ "alg": "EdDSA", "kid": "1", "typ": "at+jwt", "ver": 1, "jwk": {} });
+    let token = key.sign_with(&header, &claims(&json!({})));
+    assert_eq!(check(&keys, &format!("{token}==")), "checkout for 60");
+    let error = KeySet::parse(br#"{"jwks_uri": "https://i"}"#).unwrap_err();
+    assert!(error.to_string().contains("discovery document"));
 }
 
 #[test]
@@ -116,7 +223,7 @@ fn only_a_listed_key_with_its_own_algorithm_signs() {
             "algorithm is not",
         ),
         (with_hmac("1", &public), "algorithm is not"),
-        (with_hmac("s", b"secret"), "no key with"),
+        (with_hmac("s", b"secret"), "algorithm is not"),
         (
             token(&json!({ "alg": "none" }), &valid, |_| vec![]),
             "not a JWT",
@@ -175,43 +282,76 @@ impl KeySource for Source {
     }
 }
 
-#[test]
-fn keys_rotate_and_outlast_an_outage() {
-    block_on(async {
-        let (source, clock) = (Source::default(), VirtualClock::new());
-        let shared: Arc<dyn Clock> = Arc::new(clock.clone());
-        let issuer = Issuer::with_source(&settings(), Box::new(source.clone()), &shared);
-        let verify = async |number| {
-            let token = SigningKey::new(number).sign(&claims(&json!({ "exp": 1e11 })));
-            issuer.verify(&token).await.map(drop)
-        };
-        let status = |keys, is_failing| KeyStatus { keys, is_failing };
-        assert_eq!(verify(1).await, Err(TokenError::NoKeys));
-        source.0.lock().0 = 1;
-        pass(&clock, 2 * RETRY_INTERVAL).await;
-        assert_eq!(issuer.status(), status(1, false));
+fn start(source: impl KeySource + 'static) -> Arc<Issuer> {
+    let clock: Arc<dyn Clock> = Arc::new(SystemClock);
+    Issuer::with_source(&settings(), Box::new(source), &clock)
+}
 
-        // A new key works at once, and a flood of unknown ones causes no further read.
-        *source.0.lock() = (2, 0);
-        assert_eq!(verify(2).await, Ok(()));
-        for number in 3..50 {
-            assert!(matches!(verify(number).await, Err(TokenError::Invalid(_))));
-        }
-        assert_eq!((verify(1).await.is_err(), source.0.lock().1), (true, 1));
+/// Checks a token of the key with this number.
+async fn verify(issuer: &Issuer, number: u8) -> Result<(), TokenError> {
+    let token = SigningKey::new(number).sign(&claims(&json!({ "exp": 1e11 })));
+    issuer.verify(&token, PEER).await.map(drop)
+}
 
-        source.0.lock().0 = 0;
-        clock.advance(Duration::from_hours(1));
-        pass(&clock, Duration::from_secs(1)).await;
-        assert_eq!(
-            (verify(2).await, issuer.status()),
-            (Ok(()), status(1, true))
-        );
+#[tokio::test(start_paused = true)]
+async fn keys_rotate_and_outlast_an_outage() {
+    let source = Source::default();
+    let issuer = &start(source.clone());
+    let status = |keys, is_failing| KeyStatus { keys, is_failing };
+    assert_eq!(verify(issuer, 1).await, Err(TokenError::NoKeys));
+    source.0.lock().0 = 1;
+    SystemClock.sleep(2 * RETRY_INTERVAL).await;
+    assert_eq!(issuer.status(), status(1, false));
 
-        // A withdrawn key goes without a token of its successor.
-        source.0.lock().0 = 3;
-        pass(&clock, 2 * RETRY_INTERVAL).await;
-        assert!(verify(2).await.is_err());
-    });
+    source.0.lock().0 = 2;
+    assert_eq!(verify(issuer, 2).await, Ok(()));
+    assert!(matches!(
+        verify(issuer, 1).await,
+        Err(TokenError::Invalid(_))
+    ));
+
+    // During an outage, nothing shows that an unknown key is wrong.
+    source.0.lock().0 = 0;
+    assert_eq!(verify(issuer, 3).await, Err(TokenError::NoKeys));
+    assert_eq!(
+        (verify(issuer, 2).await, issuer.status()),
+        (Ok(()), status(1, true))
+    );
+
+    // A withdrawn key goes without a token of its successor.
+    source.0.lock().0 = 3;
+    SystemClock.sleep(2 * RETRY_INTERVAL).await;
+    assert!(verify(issuer, 2).await.is_err());
+}
+
+#[tokio::test(start_paused = true)]
+async fn unknown_keys_get_no_token_of_a_new_key_refused() {
+    let source = Source(Arc::new(Mutex::new((1, 0))));
+    let issuer = start(source.clone());
+    assert_eq!(verify(&issuer, 1).await, Ok(()));
+    let mut flood = tokio::task::JoinSet::new();
+    for number in 3..50 {
+        let issuer = Arc::clone(&issuer);
+        flood.spawn(async move { verify(&issuer, number).await });
+    }
+    let refusals = flood.join_all().await;
+    assert!(
+        refusals
+            .iter()
+            .all(|r| matches!(r, Err(TokenError::Invalid(_))))
+    );
+    assert_eq!(source.0.lock().1, 2);
+
+    source.0.lock().0 = 2;
+    let began = SystemClock.now();
+    assert_eq!(verify(&issuer, 2).await, Ok(()));
+    assert_eq!((SystemClock.now() - began).as_secs(), READ_PAUSE.as_secs());
+
+    // No key could make another issuer's token valid.
+    let foreign = SigningKey::new(9).sign(&claims(&json!({ "iss": "x", "exp": 1e11 })));
+    assert!(issuer.verify(&foreign, PEER).await.is_err());
+    SystemClock.sleep(RETRY_INTERVAL).await;
+    assert_eq!(source.0.lock().1, 3);
 }
 
 #[async_trait]
@@ -221,32 +361,29 @@ impl KeySource for Arc<Mutex<Vec<Value>>> {
     }
 }
 
-#[test]
-fn a_valid_set_without_a_usable_key_withdraws_the_old_keys() {
-    let unsupported = json!({ "kty": "EC", "crv": "P-521", "x": "AA", "y": "AA" });
+#[tokio::test(start_paused = true)]
+async fn a_valid_set_without_a_usable_key_withdraws_the_old_keys() {
+    let unsupported = json!({ "kty": "EC", "crv": "secp256k1", "x": "AA", "y": "AA" });
     let too_many = vec![SigningKey::new(2).jwk(); MAX_KEYS + 1];
     for (successor, usable) in [(vec![], 0), (vec![unsupported], 0), (too_many, MAX_KEYS)] {
-        block_on(async {
-            let (key, clock) = (SigningKey::new(1), VirtualClock::new());
-            let listed = Arc::new(Mutex::new(vec![key.jwk()]));
-            let shared: Arc<dyn Clock> = Arc::new(clock.clone());
-            let issuer = Issuer::with_source(&settings(), Box::new(listed.clone()), &shared);
-            let token = key.sign(&claims(&json!({ "exp": 1e11 })));
-            assert!(issuer.verify(&token).await.is_ok());
+        let key = SigningKey::new(1);
+        let listed = Arc::new(Mutex::new(vec![key.jwk()]));
+        let issuer = &start(listed.clone());
+        assert_eq!(verify(issuer, 1).await, Ok(()));
 
-            *listed.lock() = successor;
-            clock.advance(Duration::from_hours(1));
-            pass(&clock, Duration::from_secs(1)).await;
-            let refused = issuer.verify(&token).await;
-            assert!(matches!(refused, Err(TokenError::Invalid(_))));
-            let status = issuer.status();
-            assert_eq!((status.keys, status.is_failing), (usable, true));
+        *listed.lock() = successor;
+        SystemClock.sleep(Duration::from_mins(61)).await;
+        assert!(matches!(
+            verify(issuer, 1).await,
+            Err(TokenError::Invalid(_))
+        ));
+        let status = issuer.status();
+        assert_eq!((status.keys, status.is_failing), (usable, true));
 
-            *listed.lock() = vec![key.jwk()];
-            pass(&clock, 2 * RETRY_INTERVAL).await;
-            assert!(!issuer.status().is_failing);
-            assert!(issuer.verify(&token).await.is_ok());
-        });
+        *listed.lock() = vec![key.jwk()];
+        SystemClock.sleep(2 * RETRY_INTERVAL).await;
+        assert!(!issuer.status().is_failing);
+        assert_eq!(verify(issuer, 1).await, Ok(()));
     }
 }
 

@@ -1,5 +1,8 @@
 //! The messages of the OAUTHBEARER mechanism.
 
+use std::collections::BTreeMap;
+use std::fmt;
+
 use super::SaslError;
 use super::scram::{escape, utf8};
 
@@ -16,6 +19,42 @@ pub const ACKNOWLEDGEMENT: &[u8] = &[SEPARATOR as u8];
 
 const MALFORMED: SaslError = SaslError::new("malformed OAUTHBEARER message");
 
+/// What a client sends besides its token (KIP-342).
+#[derive(Clone, Default)]
+pub struct Extensions(BTreeMap<String, String>);
+
+impl Extensions {
+    /// Adds an extension, or replaces the one of that name.
+    pub fn set(&mut self, name: &str, value: &str) -> Result<(), SaslError> {
+        if name.is_empty() || name == "auth" || !name.bytes().all(|b| b.is_ascii_alphabetic()) {
+            return Err(SaslError::new(
+                "the name must have only letters, and not be auth",
+            ));
+        }
+        if !value
+            .bytes()
+            .all(|b| b.is_ascii_graphic() || b" \t\r\n".contains(&b))
+        {
+            return Err(SaslError::new("the value must be printable ASCII"));
+        }
+        self.0.insert(name.to_owned(), value.to_owned());
+        Ok(())
+    }
+
+    /// A client's first message.
+    pub fn message(&self, token: &str) -> Vec<u8> {
+        let mut parts = vec!["n,,".to_owned(), format!("auth=Bearer {token}")];
+        parts.extend(self.0.iter().map(|(name, value)| format!("{name}={value}")));
+        format!("{}{SEPARATOR}{SEPARATOR}", parts.join("\x01")).into()
+    }
+}
+
+impl fmt::Debug for Extensions {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_list().entries(self.0.keys()).finish()
+    }
+}
+
 /// A client's first message. Its extensions are ignored.
 pub struct ClientMessage<'a> {
     pub token: &'a str,
@@ -25,7 +64,7 @@ pub struct ClientMessage<'a> {
 
 impl<'a> ClientMessage<'a> {
     pub fn encode(token: &str) -> Vec<u8> {
-        format!("n,,{SEPARATOR}auth=Bearer {token}{SEPARATOR}{SEPARATOR}").into()
+        Extensions::default().message(token)
     }
 
     pub fn parse(message: &'a [u8]) -> Result<Self, SaslError> {

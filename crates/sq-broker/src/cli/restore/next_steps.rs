@@ -34,7 +34,7 @@ impl<'a> NextSteps<'a> {
             .filter(|(key, ..)| !RESOLVED.contains(key))
         {
             let is_key = |name: &str| variable_name(name.trim()) == variable_name(key);
-            let is_secret = shown.is_some_and(|shown| shown.as_str() == Some(redacted.as_str()));
+            let is_secret = shown.is_some_and(|shown| shown.to_string().contains(&redacted));
             match set.iter().rfind(|(name, _)| is_key(name)) {
                 Some(_) if is_secret => secrets.push(key),
                 Some((_, value)) => settings.push(format!("{key}={value}")),
@@ -204,6 +204,7 @@ fn the_command_has_the_real_settings_quoted_and_no_secret() {
         ("remote.url", "s3://b/it's"),
         ("topic.retention.ms", "30 days"),
         ("security.bootstrap_password", "hidden"),
+        ("security.oauth.jwks_url", "https://al:hidden@h/keys"),
     ]
     .map(|(key, value)| (key.to_owned(), value.to_owned()));
     let mut loader = Loader::default();

@@ -143,20 +143,24 @@ async fn serve_within_quota<F: FileSystem>(
     }
     Box::pin(async {
         let mut hurry = caller.hurry.clone();
-        let turn = tokio::select! {
+        let mut turn = tokio::select! {
             biased;
             turn = meter.fetch_turn() => turn,
             () = wait_out(broker, broker.clock.now() + request::MAX_WAIT) => None,
             // An error means that the connection is closed.
             _ = hurry.wait_for(|hurry| *hurry) => None,
         };
-        fetch.is_withheld = turn.is_none();
-        partitions.make_all_due();
-        let pass = pass(broker, caller, fetch, partitions, broker.clock.now()).await;
-        if let Some(turn) = turn {
-            meter.end_fetch_turn(pass.bytes, turn);
+        loop {
+            fetch.is_withheld = turn.is_none();
+            partitions.make_all_due();
+            let pass = pass(broker, caller, fetch, partitions, broker.clock.now()).await;
+            match turn.take() {
+                Some(_) if meter.defers_fetch(pass.bytes) => continue,
+                Some(turn) => meter.end_fetch_turn(pass.bytes, turn),
+                None => {}
+            }
+            return pass;
         }
-        pass
     })
     .await
 }

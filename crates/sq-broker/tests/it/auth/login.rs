@@ -4,9 +4,10 @@ use bytes::Bytes;
 use rustix::process::Signal;
 use sq_broker::security::Mechanism::{self, Plain, ScramSha256};
 use sq_broker::security::SaslClient;
+use tempfile::TempDir;
 use tokio::io::AsyncWriteExt;
 
-use super::{ADMIN_PASSWORD, PASSWORD, Secured, send_token};
+use super::{ADMIN_PASSWORD, PASSWORD, Secured, authenticate, send_token};
 use crate::support::{Batch, block_on, encode, metadata};
 
 #[test]
@@ -251,5 +252,28 @@ fn invalid_credentials_are_refused_per_user() {
             listed.iter().map(|row| &row["user"]).collect::<Vec<_>>(),
             ["checkout", "checkout", "valid"]
         );
+    });
+}
+
+#[test]
+fn connections_without_a_login_close_only_each_other() {
+    block_on(async {
+        let broker = Secured::run(TempDir::new().unwrap(), &["--set=limits.max_connections=8"]);
+        let (mut working, mut silent) = (Vec::new(), Vec::new());
+        for _ in 0..6 {
+            working.push(broker.admin().await);
+        }
+        let mut slow = broker.handshake(1, Mechanism::Plain).await;
+        for _ in 0..40 {
+            silent.push(broker.connect().await);
+        }
+        assert_eq!(silent[0].receive_frame().await, None);
+        working.push(broker.admin().await);
+        let login = authenticate(&mut slow, Mechanism::Plain, "admin", ADMIN_PASSWORD);
+        login.await.unwrap();
+        working.push(slow);
+        for client in &mut working {
+            assert_eq!(client.describe("missing").await.error_code, 3);
+        }
     });
 }

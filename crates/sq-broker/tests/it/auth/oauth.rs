@@ -235,3 +235,63 @@ fn commands_and_a_mirror_log_in_with_client_credentials() {
         assert_no_token_in_log(&target);
     });
 }
+
+/// Its keys are behind a token, as in Kubernetes. Its tokens need an audience, as in Auth0, and have
+/// none, as in Cognito.
+async fn start_demanding_issuer() -> String {
+    let keys = async |headers: HeaderMap| {
+        let accepted = headers["accept"].to_str().unwrap();
+        assert!(accepted.contains("application/jwk-set+json"));
+        assert!(headers.contains_key("user-agent"));
+        assert_eq!(headers["authorization"], "Bearer reader");
+        Json(json!({ "keys": [SigningKey::new(1).jwk()] }))
+    };
+    let is_busy = Arc::new(Mutex::new(true));
+    let tokens = move |headers: HeaderMap, form: String| async move {
+        assert!(headers.contains_key("user-agent"));
+        // app:a%2Bb
+        assert_eq!(headers["authorization"], "Basic YXBwOmElMkJi");
+        assert_eq!(form, "grant_type=client_credentials&audience=urn%3Asq");
+        if std::mem::take(&mut *is_busy.lock()) {
+            return Err(StatusCode::SERVICE_UNAVAILABLE);
+        }
+        Ok(Json(json!({ "access_token": token_without_audience() })))
+    };
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = format!("http://{}", listener.local_addr().unwrap());
+    let routes = Router::new().route("/keys", get(keys));
+    tokio::spawn(axum::serve(listener, routes.route("/token", post(tokens))).into_future());
+    url
+}
+
+fn token_without_audience() -> String {
+    SigningKey::new(1).sign(&json!({ "iss": "idp", "client_id": "sq", "sub": "app", "exp": 1e11 }))
+}
+
+#[test]
+fn a_demanding_issuer_gets_the_headers_and_fields_that_it_needs() {
+    block_on(async {
+        let (url, dir) = (start_demanding_issuer().await, TempDir::new().unwrap());
+        let [file, saved] = ["properties", "token"].map(|name| dir.path().join(name));
+        fs::write(dir.path().join("reader"), "reader\n").unwrap();
+        fs::write(&saved, token_without_audience()).unwrap();
+        let flags = [
+            "--set=security.oauth.issuer=idp",
+            "--set=security.oauth.audience=sq",
+            "--set=security.oauth.audience_claim=client_id",
+            "--set=security.oauth.jwks_token_file=reader",
+            &format!("--set=security.oauth.jwks_url={url}/keys"),
+        ];
+        let broker = Secured::run(dir, &flags);
+        let from_endpoint = format!(
+            "{url}/token\nsasl.oauthbearer.header.urlencode=true\nsasl.oauthbearer.param.audience=urn:sq\n\
+             sasl.jaas.config=M required clientId='app' clientSecret='a+b' extension_pool='p';"
+        );
+        for rest in [from_endpoint, format!("file://{}", saved.display())] {
+            fs::write(&file, format!("sasl.oauthbearer.token.endpoint.url={rest}")).unwrap();
+            let line = format!("topic list --command-config {}", file.display());
+            commands::sq(broker.process.address, &line, "").unwrap();
+        }
+        assert_no_token_in_log(&broker);
+    });
+}
