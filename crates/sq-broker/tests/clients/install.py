@@ -16,7 +16,7 @@ import time
 import venv
 
 from suite import maven
-from suite.clients import GO_CLIENT, HERE, PYTHON, ROOT, TOOLS
+from suite.clients import GO_CLIENT, GO_SHARE_WORKERS, HERE, PYTHON, ROOT, TOOLS
 
 JAVA_CLIENT = "org.apache.kafka:kafka-clients:4.3.0"
 CONNECT_VERSION = "3.9.1"
@@ -122,7 +122,10 @@ def go_clients() -> None:
     # An older Go then names the version that it lacks, instead of downloading it. Go rebuilds only what changed.
     environment = dict(os.environ, GOTOOLCHAIN="local", CGO_ENABLED="0")
     flags = ("-buildvcs=false", "-trimpath")
-    run("go", "build", *flags, "-o", GO_CLIENT.resolve(), ".", cwd=HERE / "clients" / "go", env=environment)
+    programs = [("go", ".", GO_CLIENT), *((name, "./share", path) for name, path in GO_SHARE_WORKERS.items())]
+    for module, package, path in programs:
+        command = ("go", "build", *flags, f"-modfile={module}.mod", "-o", path.resolve(), package)
+        run(*command, cwd=HERE / "clients" / "go", env=environment)
 
 
 def rust_client():

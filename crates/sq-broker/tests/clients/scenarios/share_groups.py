@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 from suite import kafka, maven
 from suite.checks import CheckFailed
-from suite.clients import HERE, ROOT
+from suite.clients import GO_SHARE_WORKERS, HERE, ROOT
 
 from .feed import PARTITIONS, Feed
 from .java_program import JavaProgram
@@ -131,6 +131,38 @@ def run_workers(stage: Stage) -> None:
     wait_progress(*workers[:2])
     feed.flush()
     check_fates(workers, wait_finished(stage, "workers", PARTITIONS), feed.count)
+
+
+def verdicts(number: int) -> list[str]:
+    """What a worker decides at each delivery of a record, if no lock expires."""
+    if number % 200 == 7:
+        return ["RELEASE"] * 5
+    return ["RELEASE"] * (number % 10 == 3) + ["REJECT" if number % 50 == 14 else "ACCEPT"]
+
+
+def run_franz_go(module: str, stage: Stage) -> None:
+    """Without a fault, every acknowledgement is confirmed and no other delivery happens. Then a leader crashes."""
+    feed = Feed(stage, lambda number: b"%d" % number)
+    configure(stage, "workers", auto_offset_reset="earliest", record_lock_duration_ms=60_000)
+    feed.fill(STEP)
+    feed.flush()
+    worker = stage.start("franz-go", GO_SHARE_WORKERS[module], stage.bootstrap)
+    expected = [(number, *each) for number in range(STEP) for each in enumerate(verdicts(number), 1)]
+
+    def has_finished() -> bool:
+        check_equal("refused acknowledgements", re.findall(r"(?m)^refused .*", worker.log.read_text()), [])
+        return len(decisions("confirmed", worker)) >= len(expected)
+
+    stage.wait(has_finished, "every acknowledgement is confirmed")
+    wait_finished(stage, "workers", PARTITIONS)
+    decided = sorted((each.number, each.delivery, each.verdict) for each in decisions("decided", worker))
+    check_equal("the deliveries", decided, expected)
+
+    configure(stage, "workers", record_lock_duration_ms=3000)
+    stage.crash(stage.leaders("input")[0])
+    feed.fill(2 * STEP)
+    feed.flush()
+    check_fates([worker], wait_finished(stage, "workers", PARTITIONS), feed.count)
 
 
 def run_modes(stage: Stage) -> None:

@@ -11,6 +11,8 @@ ROOT = HERE.parents[3]
 TOOLS = Path(os.environ.get("CARGO_TARGET_DIR", ROOT / "target")) / "clients"
 PYTHON = TOOLS / "venv" / "bin" / "python"
 GO_CLIENT = TOOLS / "go" / "sq-client-go"
+# The share worker by the name of the `.mod` file that pins its franz-go.
+GO_SHARE_WORKERS = {name: GO_CLIENT.with_name(f"sq-share-{name}") for name in ("go", "franz-1.21")}
 CODECS = ("none", "gzip", "snappy", "lz4", "zstd")
 # pip and npm have their packages here; see `install.py`.
 ENVIRONMENT = dict(os.environ, SQ_NODE_MODULES=str(TOOLS / "node"), KAFKAJS_NO_PARTITIONER_WARNING="1")
