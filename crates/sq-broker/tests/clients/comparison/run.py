@@ -41,6 +41,12 @@ def error_codes(value: object) -> Iterator[int]:
         yield from error_codes(item)
 
 
+def scram_credential(user: str, password: str) -> Message:
+    """For SCRAM-SHA-256."""
+    salted = hashlib.pbkdf2_hmac("sha256", password.encode(), b"salt", 4096)
+    return {"Name": user, "Mechanism": 1, "Iterations": 4096, "Salt": b"salt", "SaltedPassword": salted}
+
+
 class Connection:
     """One request at a time. What is not a valid response is returned as a message with the field `Failure`."""
 
@@ -104,9 +110,7 @@ class Broker:
     def prepare(self, has_share_groups: bool) -> None:
         """Creates the users, and waits until the coordinators work."""
         for user, password in PASSWORDS.items():
-            salted = hashlib.pbkdf2_hmac("sha256", password.encode(), b"salt", 4096)
-            credential = {"Name": user, "Mechanism": 1, "Iterations": 4096, "Salt": b"salt", "SaltedPassword": salted}
-            self.call("AlterUserScramCredentials", 0, {"Upsertions": [credential]})
+            self.call("AlterUserScramCredentials", 0, {"Upsertions": [scram_credential(user, password)]})
         self.call("CreateTopics", 4, create_topic(str(BARRIER["ResourceName"])).body)
         name = {"TransactionalId": BARRIER["ResourceName"], "TransactionTimeoutMs": 1000}
         requests: list[tuple[str, int, Message]] = [("FindCoordinator", 1, {"Key": "x", "KeyType": n}) for n in (0, 1)]
@@ -196,7 +200,8 @@ class Run:
             self._deferred[step.connection] = step
             return None
         response = self._call(step)
-        if step.api in METADATA_CHANGES or step.body.get("AllowAutoTopicCreation"):
+        is_change = step.api in METADATA_CHANGES and not step.body.get("ValidateOnly")
+        if is_change or step.body.get("AllowAutoTopicCreation"):
             self.broker.settle()
         return step, response
 
@@ -211,7 +216,7 @@ class Run:
                     if "Failure" in response:
                         self._connections.pop(step.connection).close()
                     try:
-                        results.append((position, request, self._normalizer.apply(response)))
+                        results.append((position, request, self._normalizer.apply(request.view(response))))
                     except WireError as error:
                         results.append((position, request, {"Failure": str(error)}))
         finally:

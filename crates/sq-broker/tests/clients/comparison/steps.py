@@ -36,6 +36,8 @@ class Step:
     defer: bool = False
     # Repeats the request until its response satisfies this, for what a broker does in the background.
     until: Callable[[Message], object] | None = None
+    # Turns the response into what is compared.
+    view: Callable[[Message], Message] = lambda response: response
 
 
 @dataclass(frozen=True, eq=False)

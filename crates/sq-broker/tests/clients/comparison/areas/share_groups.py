@@ -9,6 +9,7 @@ from ..batches import batch, numbered
 from ..codec import Message
 from ..run import Run
 from ..steps import Sequence, Step, topic_id
+from . import security
 from ._groups import GROUP, Classic, Consumer, commit, delete_groups, delete_offsets, describe, list_groups, remembered
 from ._records import delete_records, produce, ready_topic
 
@@ -150,6 +151,19 @@ def sessions(version: int) -> Steps:
     yield Member("b", version).idle("unknown partition", Topics=acknowledgements((), partition=7))
 
 
+def connections() -> Steps:
+    """A session is used on a second connection, opened again on a third, and then used by another principal."""
+    a = Member("a")
+    yield from (*queue(4), a.join("set-up"), a.fetch("set-up"))
+    yield replace(a.acknowledge("second connection", (0, 0, [ACCEPT])), connection="second")
+    yield replace(a.idle("second connection", (1, 1, [ACCEPT])), connection="second")
+    yield replace(a.idle("opened again", ShareSessionEpoch=0), connection="third")
+    yield a.acknowledge("after opening again", (2, 2, [ACCEPT]), ShareSessionEpoch=1)
+    yield security.create("set-up", 3, security.acl(), security.acl(kind=security.GROUP, name=GROUP))
+    yield from (security.alter("set-up", security.credential()), *security.scram("set-up", "sasl"))
+    yield replace(a.acknowledge("another principal", (3, 3, [ACCEPT]), ShareSessionEpoch=2), connection="sasl")
+
+
 def membership() -> Steps:
     a, b = Member("a"), Member("b")
     bad: dict[str, Message] = {
@@ -218,7 +232,7 @@ def sequences(rng: random.Random, rounds: int) -> Iterator[Sequence]:
     for version in (1, 2):
         for steps in (deliveries, bad_acknowledgements, sessions):
             yield Sequence(f"{steps.__name__} v{version}", list(steps(version)))
-    for others in (record_limit_and_renewal, membership, other_kinds, start_offsets):
+    for others in (record_limit_and_renewal, connections, membership, other_kinds, start_offsets):
         yield Sequence(others.__name__, list(others()))
     for number in range(rounds):
         yield Sequence(f"random {number}", list(random_work(rng)))
