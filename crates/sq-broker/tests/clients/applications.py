@@ -15,6 +15,7 @@ from scenarios import (
     mirror,
     mirror_maker,
     quixstreams_restore,
+    secured_move,
     share_groups,
     spark,
     spring,
@@ -22,6 +23,7 @@ from scenarios import (
 )
 from scenarios.stage import Stage
 from suite import kafka
+from suite.cluster import PLAINTEXT
 from suite.jobs import argument_parser, run_jobs
 
 Scenario = Callable[[Stage], None]
@@ -35,12 +37,15 @@ SCENARIOS: dict[str, Scenario] = {
     "gaps": gaps.run,
     "quixstreams": quixstreams_restore.run,
     **{f"copy {client}": partial(transactional_copy.run, client) for client in transactional_copy.CLIENTS},
+    "share franz-go": partial(share_groups.run_franz_go, "go"),
+    "share franz-go 1.21": partial(share_groups.run_franz_go, "franz-1.21"),
     "share modes": share_groups.run_modes,
     "share manual": share_groups.run_manual,
 }
 # These run only with --all. They fetch their Java libraries on first use.
 ON_DEMAND: dict[str, Scenario] = {
     "mirror 3.9": partial(mirror.run, kafka.OLD_VERSION),
+    "mirror secured": secured_move.run,
     "mirror flink": mirror.run_flink,
     "mirrormaker": mirror_maker.run,
     "kafka tools": kafka_tools.run,
@@ -53,6 +58,7 @@ CONFIGS: dict[Scenario, Callable[[Path, int], str]] = {
     SCENARIOS["mirror 4.4"]: mirror.broker_config,
     ON_DEMAND["mirror 3.9"]: mirror.broker_config,
     mirror.run_flink: mirror.broker_config,
+    secured_move.run: secured_move.broker_config,
     mirror_maker.run: mirror_maker.broker_config,
     kafka_tools.run: kafka_tools.broker_config,
 }
@@ -60,7 +66,8 @@ CONFIGS: dict[Scenario, Callable[[Path, int], str]] = {
 
 def run_scenario(scenario: Scenario, sq: Path, nodes: int, directory: Path) -> None:
     config = CONFIGS[scenario](directory, nodes) if scenario in CONFIGS else ""
-    with Stage(sq, directory, nodes, config) as stage:
+    listeners = secured_move.LISTENERS if scenario is secured_move.run else PLAINTEXT
+    with Stage(sq, directory, nodes, config, listeners=listeners) as stage:
         scenario(stage)
 
 

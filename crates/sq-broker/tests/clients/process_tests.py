@@ -86,6 +86,7 @@ COSTS = {
     "memory (settings|stored state)": (LIGHT, 20),
     "memory mixed quick": (HEAVY, 40),
     "undo (purge|bound .*) cluster": (CLUSTER, 45),
+    "applications share franz-go": (LIGHT, 15),
     "applications mirror.* cluster": (ALONE, 150),
     "applications (mirror|spark|flink|kafka tools)": (HEAVY, 120),
 }
@@ -96,7 +97,12 @@ DEFAULT: dict[str, tuple[str, ...]] = {
     "clients quick": EVERY_CASE,
     "groups": ("java consumer",),
     "differential quick": EVERY_CASE,
-    "applications": ("mirror 4.4 cluster", "copy java-4 cluster", "share workers standalone"),
+    "applications": (
+        "mirror 4.4 cluster",
+        "copy java-4 cluster",
+        "share workers standalone",
+        "share franz-go 1.21 standalone",
+    ),
     "security": EVERY_CASE,
     "oauth": ("tokens librdkafka",),
     "quotas_and_racks": ("quotas",),

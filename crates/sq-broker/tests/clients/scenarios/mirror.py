@@ -8,6 +8,7 @@
 
 import json
 import time
+from collections.abc import Mapping
 from pathlib import Path
 
 from suite import kafka
@@ -71,8 +72,8 @@ def wait_copied(source: Stage, stage: Stage) -> None:
     stage.wait(has_arrived, "the mirror has caught up")
 
 
-def check_copies(source: Stage, stage: Stage) -> None:
-    for topic in COMPARED:
+def check_copies(source: Stage, stage: Stage, topics: tuple[str, ...] = COMPARED) -> None:
+    for topic in topics:
         check_equal(f"the ends of {topic}", [stage.end_offsets(topic)], [source.end_offsets(topic)])
         stored = ([record for batch in each.stored(topic) for record in batch.records] for each in (stage, source))
         check_equal(f"the stored records of {topic}", *stored)
@@ -82,9 +83,14 @@ def check_copies(source: Stage, stage: Stage) -> None:
         check_equal(f"the committed records of {topic}", [*copy.records.items()], [*original.records.items()])
 
 
-def start_source(stage: Stage, version: str = kafka.VERSION) -> Stage:
+def start_source(
+    stage: Stage,
+    version: str = kafka.VERSION,
+    settings: Mapping[str, object] | None = None,
+    certificates: Path | None = None,
+) -> Stage:
     nodes, directory = min(stage.nodes, kafka.MAX_NODES), stage.directory / "source"
-    brokers = kafka.Kafka(directory, nodes, SETTINGS, version)
+    brokers = kafka.Kafka(directory, nodes, {**SETTINGS, **(settings or {})}, version, certificates=certificates)
     return stage.cleanup.enter_context(Stage(stage.sq, directory, nodes, kafka=brokers))
 
 

@@ -20,13 +20,14 @@ PROGRESS, BACKLOG = 250, 150
 class Reader:
     """A read_committed consumer that follows every partition of a topic."""
 
-    def __init__(self, stage: Stage, topic: str) -> None:
+    def __init__(self, stage: Stage, topic: str, login: dict[str, str] | None = None) -> None:
         self._stage, self._topic = stage, topic
         # By partition: offset, key and value.
         self.records: dict[int, list[tuple[int, bytes, bytes]]] = {each: [] for each in sorted(stage.leaders(topic))}
         self._reached = dict.fromkeys(self.records, 0)
         settings = {"group.id": "unused", "enable.auto.commit": False, "enable.partition.eof": True}
-        self._consumer = Consumer(stage.client_settings | settings | {"isolation.level": "read_committed"})
+        settings |= {"isolation.level": "read_committed"}
+        self._consumer = Consumer(stage.client_settings | settings | (login or {}))
         stage.cleanup.callback(self._consumer.close)
         self._consumer.assign([TopicPartition(topic, partition, OFFSET_BEGINNING) for partition in self.records])
 

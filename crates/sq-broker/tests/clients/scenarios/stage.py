@@ -12,7 +12,7 @@ from confluent_kafka import Producer
 from suite import wire
 from suite.checks import TIMEOUT, CheckFailed, wait_until
 from suite.clients import ENVIRONMENT
-from suite.cluster import Cluster
+from suite.cluster import PLAINTEXT, Cluster
 from suite.group import SILENT
 from suite.kafka import Kafka
 from suite.routing import parse_metadata
@@ -62,11 +62,21 @@ class Program:
 class Stage:
     """A standalone broker or a cluster. Leaving the context ends it and every program started on it."""
 
-    def __init__(self, sq: Path, directory: Path, nodes: int, config: str = "", kafka: Kafka | None = None) -> None:
+    def __init__(
+        self,
+        sq: Path,
+        directory: Path,
+        nodes: int,
+        config: str = "",
+        kafka: Kafka | None = None,
+        listeners: tuple[str, ...] = PLAINTEXT,
+    ) -> None:
         """`config` is appended to sq.toml. `kafka` takes the place of sq's brokers."""
         self.sq, self.directory, self.nodes = sq, directory, nodes
         self.cleanup = contextlib.ExitStack()
-        self.brokers = kafka or Cluster(sq, directory, CONFIG + config, standalone=nodes == 1, steady=True)
+        self.brokers = kafka or Cluster(
+            sq, directory, CONFIG + config, standalone=nodes == 1, steady=True, listeners=listeners
+        )
         self._programs: list[Program] = []
 
     def __enter__(self) -> Self:

@@ -45,7 +45,10 @@ def tools_class_path() -> str:
 
 
 class Kafka:
-    """Keeps its data and logs in `directory`. Node ids count from 1, and addresses stay the same across restarts."""
+    """Keeps its data and logs in `directory`. Node ids count from 1, and addresses stay the same across restarts.
+
+    The SASL listener uses TLS if `certificates` names a directory with `broker.key` and `broker.pem`.
+    """
 
     def __init__(
         self,
@@ -54,11 +57,12 @@ class Kafka:
         settings: Mapping[str, object] | None = None,
         version: str = VERSION,
         java: tuple[str, ...] = TEST_JAVA,
+        certificates: Path | None = None,
     ) -> None:
         if not 1 <= nodes <= MAX_NODES:
             raise ValueError(f"Kafka runs with 1 to {MAX_NODES} nodes, not {nodes}")
         self.directory, self.nodes = directory, range(1, nodes + 1)
-        self._settings = settings or {}
+        self._settings, self._certificates = settings or {}, certificates
         self._class_path = class_path(version)
         self._java = (*java, "-cp", self._class_path)
         self._processes: dict[int, subprocess.Popen[bytes]] = {}
@@ -87,9 +91,10 @@ class Kafka:
         def address(listener: int, of_node: int = node) -> str:
             return f"127.0.0.1:{self.port + listener * MAX_NODES + of_node - 1}"
 
-        clients = f"PLAINTEXT://{address(0)},SASL_PLAINTEXT://{address(1)}"
+        sasl = "SASL_SSL" if self._certificates else "SASL_PLAINTEXT"
+        clients = f"PLAINTEXT://{address(0)},{sasl}://{address(1)}"
         users = " ".join(f'user_{user}="{password}"' for user, password in PASSWORDS.items())
-        listener, modules = "listener.name.sasl_plaintext", "org.apache.kafka.common.security"
+        listener, modules = f"listener.name.{sasl.lower()}", "org.apache.kafka.common.security"
         scram = f"{modules}.scram.ScramLoginModule required;"
         settings = {
             "node.id": node,
@@ -98,7 +103,7 @@ class Kafka:
             "listeners": f"{clients},CONTROLLER://{address(2)}",
             "advertised.listeners": clients,
             "controller.listener.names": "CONTROLLER",
-            "listener.security.protocol.map": "PLAINTEXT:PLAINTEXT,SASL_PLAINTEXT:SASL_PLAINTEXT,CONTROLLER:PLAINTEXT",
+            "listener.security.protocol.map": f"PLAINTEXT:PLAINTEXT,{sasl}:{sasl},CONTROLLER:PLAINTEXT",
             "controller.quorum.voters": ",".join(f"{each}@{address(2, each)}" for each in self.nodes),
             "sasl.enabled.mechanisms": "PLAIN,SCRAM-SHA-256,SCRAM-SHA-512",
             f"{listener}.plain.sasl.jaas.config": f"{modules}.plain.PlainLoginModule required {users};",
@@ -112,6 +117,10 @@ class Kafka:
             "transaction.state.log.min.isr": min(2, len(self.nodes)),
             **self._settings,
         }
+        if self._certificates:
+            store = self._file(node, ".pem")
+            store.write_text("".join((self._certificates / name).read_text() for name in ("broker.key", "broker.pem")))
+            settings |= {"ssl.keystore.type": "PEM", "ssl.keystore.location": store}
         properties = self._file(node, ".properties")
         properties.write_text("".join(f"{key}={value}\n" for key, value in settings.items()))
         tool = [*TEST_JAVA, "-cp", self._class_path, "kafka.tools.StorageTool", "format", "--ignore-formatted"]
