@@ -336,11 +336,11 @@ groups:
           summary: The copy of a partition has stopped; sq mirror status has the remedy
           runbook: sq/docs/runbooks.md#sqmirrorfailed
       - alert: SqMirrorIncomplete
-        expr: sq_mirror_failing + sq_mirror_skipped_topics > 0 unless sq_mirror_paused == 1
+        expr: sq_mirror_failing + sq_mirror_skipped_topics > 0
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: A mirror does not follow some topics or groups of its source; see sq mirror status
+          summary: A mirror does not follow or watch some topics or groups of its source; see sq mirror status
           runbook: sq/docs/runbooks.md#sqmirrorincomplete
       - alert: SqMirrorMissedRecords
         expr: increase(sq_mirror_missed_records_total[1h]) > 0

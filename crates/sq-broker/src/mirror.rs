@@ -9,8 +9,8 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use sq_config::ConfigEdit;
-use sq_coordinator::group::CopiedOffsets;
-use sq_meta::internal::{MIRROR_LEVEL, MIRROR_SERVICE_LEVEL};
+use sq_coordinator::group::{CopiedOffsets, GroupOffsets, LocalGroup, PromotedLogs};
+use sq_meta::internal::{MIRROR_LEVEL, MIRROR_SERVICE_LEVEL, RECONCILE_LEVEL};
 use sq_meta::{BrokerId, Operation, Outcome, PartitionId, TopicId};
 use sq_mirror::{Host, Log, Mirrors, NewTopic, Query, Shards};
 use sq_protocol::ResponseError;
@@ -18,7 +18,6 @@ use sq_replication::internal::{Codec, QUERY_TAG, Service};
 use sq_replication::membership::Cluster;
 use sq_replication::peer::Lane;
 use sq_sim::{Clock, FileSystem, Network};
-use uuid::Uuid;
 
 use crate::background::BackgroundTasks;
 use crate::coordinator::{GroupCoordinator, shard_index};
@@ -139,6 +138,15 @@ impl<F: FileSystem> Host for BrokerHost<F> {
             .require_feature("mirroring", MIRROR_LEVEL)?)
     }
 
+    fn reconciles(&self) -> bool {
+        let topics = self.topics.upgrade();
+        topics.is_some_and(|t| {
+            t.metadata()
+                .require_feature("reconciliation", RECONCILE_LEVEL)
+                .is_ok()
+        })
+    }
+
     async fn read_config(&self, path: &Path) -> Result<sq_client::Config> {
         let fs = Arc::clone(self.topics()?.fs());
         let (network, clock) = (Arc::clone(&self.network), Arc::clone(&self.clock));
@@ -198,7 +206,11 @@ impl<F: FileSystem> Host for BrokerHost<F> {
 
     async fn add_partitions(&self, topic: TopicId, count: u32) -> Result<()> {
         let alteration = Alteration::PartitionCount(count.cast_signed(), Vec::new());
-        match self.topics()?.alter(topic, alteration, false).await {
+        match self
+            .topics()?
+            .alter(topic, Alteration::OfMirror(alteration.into()), false)
+            .await
+        {
             Err(AlterError::Partitions { current, .. }) if current >= count => Ok(()),
             altered => Ok(altered?),
         }
@@ -206,7 +218,10 @@ impl<F: FileSystem> Host for BrokerHost<F> {
 
     async fn edit_settings(&self, topic: TopicId, edits: Vec<ConfigEdit>) -> Result<()> {
         let alteration = Alteration::EditConfigs(edits);
-        Ok(self.topics()?.alter(topic, alteration, false).await?)
+        Ok(self
+            .topics()?
+            .alter(topic, Alteration::OfMirror(alteration.into()), false)
+            .await?)
     }
 
     async fn delete_topic(&self, topic: TopicId) -> Result<()> {
@@ -228,17 +243,45 @@ impl<F: FileSystem> Host for BrokerHost<F> {
     async fn copy_offsets(
         &self,
         shard: u32,
-        group: String,
-        offsets: CopiedOffsets,
+        (id, offsets): (String, CopiedOffsets),
+        is_share: bool,
     ) -> Result<bool> {
         let groups = self.groups()?;
-        let copied = groups.run_synced(shard, move |all, cx| all.copy_offsets(cx, &group, offsets));
+        let copied = groups.run_synced(shard, move |all, cx| {
+            if is_share {
+                all.copy_share_offsets(cx, &id, &offsets)
+            } else {
+                all.copy_offsets(cx, &id, offsets)
+            }
+        });
         copied.await.flatten().map_err(group_error)
     }
 
-    async fn lower_offsets(&self, shard: u32, ends: Arc<BTreeMap<(Uuid, i32), i64>>) -> Result<()> {
+    async fn confirm_offsets(&self, shard: u32, safe: Arc<GroupOffsets>) -> Result<()> {
         let groups = self.groups()?;
-        let lowered = groups.run_synced(shard, move |all, cx| all.lower_offsets(cx, &ends));
+        let confirmed = groups.run_synced(shard, move |all, cx| all.confirm_offsets(cx, &safe));
+        confirmed.await.map_err(group_error)
+    }
+
+    async fn offsets_in(
+        &self,
+        shard: u32,
+        logs: Arc<PromotedLogs>,
+    ) -> Result<BTreeMap<String, LocalGroup>> {
+        let groups = self.groups()?;
+        let found = groups.run_synced(shard, move |all, _| all.offsets_in(&logs));
+        found.await.map_err(group_error)
+    }
+
+    async fn lower_offsets(&self, shard: u32, logs: Arc<PromotedLogs>) -> Result<()> {
+        #[cfg(feature = "mutants")]
+        let logs = PromotedLogs {
+            is_forced: logs.is_forced
+                && !sq_replication::mutants::Mutant::TrustCopiedOffsets.is_planted(),
+            ..PromotedLogs::clone(&logs)
+        };
+        let groups = self.groups()?;
+        let lowered = groups.run_synced(shard, move |all, cx| all.lower_offsets(cx, &logs));
         lowered.await.map_err(group_error)
     }
 }

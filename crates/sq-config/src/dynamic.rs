@@ -25,6 +25,9 @@ fn group_names() -> String {
     names.join(", ")
 }
 
+/// Low, because altering a group needs no right on the cluster.
+pub const MAX_GROUPS_WITH_SETTINGS: usize = 10_000;
+
 /// The keys whose values decide which records retention deletes.
 pub const RETENTION_KEYS: [&str; 2] = ["topic.retention.bytes", "topic.retention.ms"];
 

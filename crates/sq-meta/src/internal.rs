@@ -19,6 +19,9 @@ pub use crate::state::mirror::{
     CopyFailure, CopyReport, Mirror, MirrorChange, MirrorConfig, MirrorPhase, MirroredTopic,
     Promotion, PromotionRequest,
 };
+pub use crate::state::mirror_evidence::{
+    Evidence, EvidenceChange, Finding, PartitionEvidence, TopicEvidence,
+};
 pub use crate::state::overrides::{
     EntityName, OverrideChange, Overrides, Scope, TableVersion, Values,
 };

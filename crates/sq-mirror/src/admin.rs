@@ -1,19 +1,23 @@
 //! The operator's commands, except for promotions.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
+use std::sync::Arc;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use serde::Serialize;
-use sq_meta::internal::{Mirror, MirrorChange, MirrorConfig, MirrorPhase};
+use sq_meta::internal::{
+    EvidenceChange, Mirror, MirrorChange, MirrorConfig, MirrorPhase, TopicEvidence,
+};
 use sq_protocol::cluster_admin::ClusterAdminResponse;
 use sq_protocol::mirror::{Found, MirrorAction, MirrorCommand, MirrorOptions};
+use sq_storage::TopicName;
 
 use crate::context::{Context, some_of};
 use crate::filter::Filter;
 use crate::peers::{self, Query};
 use crate::service::Mirrors;
-use crate::source::Source;
+use crate::source::{EARLIEST, Source};
 use crate::topics::{self, Survey};
 use crate::{groups, promotion};
 
@@ -39,13 +43,21 @@ impl Mirrors {
             "a mirror's name has 1 to {MAX_NAME_BYTES} letters, digits, dots, hyphens and underscores"
         );
         let cx = &*self.context(&name);
-        if !matches!(action, MirrorAction::Create(_) | MirrorAction::Finish(_)) {
+        if !matches!(
+            action,
+            MirrorAction::Create(_) | MirrorAction::Finish(_) | MirrorAction::Accept(_)
+        ) {
             cx.mirror()?;
         }
         let logged = format!("{action:?}");
         let response = match action {
             MirrorAction::Status => return self.status(&name).await.map(success),
-            MirrorAction::Finish(id) => return promotion::finish(self, cx, id).await.map(success),
+            MirrorAction::Finish(id) => {
+                return promotion::finish(self, cx, id, false).await.map(success);
+            }
+            MirrorAction::Accept(id) => {
+                return promotion::finish(self, cx, id, true).await.map(success);
+            }
             MirrorAction::Create(options) => create(cx, options).await.map(success),
             MirrorAction::Alter(options) => alter(cx, options).await.map(success),
             MirrorAction::Pause => cx.propose(MirrorChange::Pause).await.map(success),
@@ -121,19 +133,62 @@ pub(crate) fn require_topics(survey: &Survey, is_needed: impl Fn(&str) -> bool) 
     Ok(())
 }
 
-/// Checks everything that `mirror` would read. It changes nothing.
-async fn check_source(cx: &Context, source: &mut Source, mirror: &Mirror) -> Result<Found> {
+/// Checks everything that `mirror` would read, and also returns the topics. It changes nothing.
+async fn check_source(
+    cx: &Context,
+    source: &mut Source,
+    mirror: &Mirror,
+) -> Result<(Found, Vec<TopicName>)> {
     let survey = topics::survey(cx, source, mirror).await?;
     require_topics(&survey, |_| true)?;
-    let groups = groups::check(&cx.env, source, &mirror.config).await?;
+    let (groups, unmatched) = groups::check(&cx.env, source, &mirror.config).await?;
     let partitions = survey.wanted.values().map(|t| u64::from(t.partitions));
-    Ok(Found {
+    let found = Found {
         source_cluster_id: mirror.config.source_cluster_id.clone(),
         topics: survey.wanted.len(),
         partitions: partitions.sum(),
         groups,
         skipped_settings: survey.skipped_settings,
-    })
+        unmatched_filters: [survey.unmatched_filters, unmatched].concat(),
+    };
+    Ok((found, survey.wanted.into_keys().collect()))
+}
+
+/// Records where the source starts in topics that the mirror is about to take. It counts as missed what the source deletes from
+/// there on, and anything that it deletes in later topics and partitions.
+async fn begin(
+    cx: &Context,
+    source: &mut Source,
+    config: &MirrorConfig,
+    names: &[TopicName],
+) -> Result<Option<MirrorChange>> {
+    if !cx.env.host.reconciles() {
+        return Ok(None);
+    }
+    let asked: Vec<_> = names.iter().map(TopicName::as_str).collect();
+    let topics = source.topics(&cx.env, config, Some(&asked)).await?;
+    let ((starts, _), mut all) = (source.offsets(&topics, EARLIEST).await, BTreeMap::new());
+    for topic in &topics {
+        let name = TopicName::new(topic.name.as_ref().map_or("", |name| name.as_str()))?;
+        let mut evidence = TopicEvidence::default();
+        for index in topic.partitions.iter().map(|p| p.partition_index) {
+            match starts.get(&(name.to_string(), index)) {
+                Some(0) => {}
+                Some(start) => {
+                    evidence
+                        .partitions
+                        .entry(index.cast_unsigned())
+                        .or_default()
+                        .counted = *start;
+                }
+                None => evidence.has_unknown_start = true,
+            }
+        }
+        if evidence != TopicEvidence::default() {
+            all.insert(name, Arc::new(evidence));
+        }
+    }
+    Ok(Some(MirrorChange::Evidence(EvidenceChange::Begin(all))))
 }
 
 async fn create(cx: &Context, options: MirrorOptions) -> Result<Found> {
@@ -154,12 +209,23 @@ async fn create(cx: &Context, options: MirrorOptions) -> Result<Found> {
         }
     };
     let source = &mut Source::default();
-    let found = check_source(cx, source, &mirror).await?;
+    let (found, names) = check_source(cx, source, &mirror).await?;
     ensure!(
         found.topics > 0 || mirror.config.topics.is_empty() || mirror.id > 0,
         "the source has no topic that matches --topics and that its user has the Describe permission on"
     );
-    cx.propose(MirrorChange::Create(mirror.config)).await?;
+    if mirror.id == 0 {
+        // One commit, because the controller starts to copy at once.
+        let begun = begin(cx, source, &mirror.config, &names).await?;
+        let changes = [MirrorChange::Create(mirror.config.clone())]
+            .into_iter()
+            .chain(begun);
+        cx.propose_all(changes.collect()).await?;
+        ensure!(
+            cx.mirror()?.config == mirror.config,
+            "another command has just created the mirror"
+        );
+    }
     if !mirror.is_paused {
         let created = topics::follow(cx, source).await;
         let created = created.and_then(|survey| require_topics(&survey, |_| true));
@@ -174,7 +240,7 @@ async fn alter(cx: &Context, options: MirrorOptions) -> Result<Option<Found>> {
     let mut mirror = Mirror::clone(&*cx.mirror()?);
     let config = with_options(mirror.config.clone(), options)?;
     mirror.config.bytes_per_second = config.bytes_per_second;
-    let mut found = None;
+    let (mut found, before) = (None, Filter::of_topics(&mirror.config)?);
     if std::mem::replace(&mut mirror.config, config) != mirror.config {
         let (path, expected) = (
             &mirror.config.source_config,
@@ -185,7 +251,12 @@ async fn alter(cx: &Context, options: MirrorOptions) -> Result<Option<Found>> {
             id == *expected,
             "{path} leads to cluster {id:?}, but the mirror copies cluster {expected:?}"
         );
-        found = Some(check_source(cx, &mut Source::default(), &mirror).await?);
+        let source = &mut Source::default();
+        let (checked, mut added) = check_source(cx, source, &mirror).await?;
+        added.retain(|name| !before.selects(name.as_str()) && !mirror.topics.contains_key(name));
+        let begun = begin(cx, source, &mirror.config, &added).await?;
+        cx.propose_all(Vec::from_iter(begun)).await?;
+        found = Some(checked);
     }
     cx.propose(MirrorChange::Alter(mirror.config)).await?;
     Ok(found)

@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use parking_lot::Mutex;
 use sq_config::MirrorSettings;
-use sq_meta::internal::{Change, Mirror, MirrorChange};
+use sq_meta::internal::{Change, Evidence, EvidenceChange, Finding, Mirror, MirrorChange};
 use sq_meta::{MetaState, Operation, PartitionId};
 use sq_protocol::mirror::{GroupsStatus, PartitionStatus};
 use sq_sim::{Clock, Instant};
@@ -19,6 +19,8 @@ use crate::host::Host;
 pub(crate) const TICK: Duration = Duration::from_millis(200);
 /// The most changes in one commit.
 const MAX_CHANGES: usize = 500;
+/// The most findings that one broker adds to a reconciliation.
+const MAX_FINDINGS: usize = 1_000;
 
 /// What all mirrors of a broker share.
 pub(crate) struct Env {
@@ -47,10 +49,19 @@ impl Env {
 pub(crate) enum Task {
     Topics,
     Groups,
+    GroupSettings,
+    Checkpoints,
+    Watch,
 }
 
 /// The status of a partition as of its last step, given the time. Its lag grows while the next step is overdue.
-pub(crate) type Observation = Box<dyn Fn(u64) -> PartitionStatus + Send>;
+pub(crate) type Observation = Box<dyn Fn(u64) -> Observed + Send>;
+
+pub(crate) struct Observed {
+    pub(crate) status: PartitionStatus,
+    /// A lower bound, for a lag that is unknown.
+    pub(crate) least_lag_ms: u64,
+}
 
 /// What this broker knows of a mirror, beyond the metadata.
 #[derive(Default)]
@@ -58,10 +69,14 @@ pub(crate) struct Progress {
     pub(crate) partitions: BTreeMap<PartitionId, Observation>,
     pub(crate) copied_bytes: u64,
     pub(crate) missed_records: u64,
-    /// Only the controller has this and the next.
+    /// Only the controller has this and the next two.
     pub(crate) skipped_topics: BTreeMap<String, String>,
     pub(crate) skipped_settings: BTreeSet<String>,
-    pub(crate) groups: GroupsStatus,
+    pub(crate) unmatched_filters: Vec<String>,
+    /// `None` until the source has answered.
+    pub(crate) groups: Option<GroupsStatus>,
+    /// The Unix time of the last checkpoint that was reached.
+    pub(crate) complete_at_ms: Option<u64>,
     pub(crate) errors: BTreeMap<Task, String>,
 }
 
@@ -85,7 +100,50 @@ impl Context {
         mirror.with_context(|| format!("there is no mirror {:?}; see `sq mirror list`", self.name))
     }
 
-    fn operation(&self, change: MirrorChange) -> Operation {
+    pub(crate) fn evidence(&self) -> Arc<Evidence> {
+        let mirror = self.mirror().ok();
+        mirror.and_then(|m| m.evidence.clone()).unwrap_or_default()
+    }
+
+    /// Ignores a time from a clock that was ahead.
+    pub(crate) fn stored_complete_at_ms(&self) -> Option<u64> {
+        Some(self.evidence().complete_at_ms)
+            .filter(|ms| (1..=self.env.clock.wall_ms()).contains(ms))
+    }
+
+    /// Does nothing below the feature level.
+    pub(crate) async fn record(&self, change: EvidenceChange) -> Result<()> {
+        if self.env.host.reconciles() {
+            self.propose(MirrorChange::Evidence(change)).await?;
+        }
+        Ok(())
+    }
+
+    /// Fails if the promotion has left this round.
+    pub(crate) async fn record_findings(
+        &self,
+        round: u64,
+        mut findings: BTreeSet<Finding>,
+    ) -> Result<()> {
+        if let Some(first) = findings.iter().nth(MAX_FINDINGS).cloned() {
+            let text = format!(
+                "{} more findings are not shown",
+                findings.split_off(&first).len()
+            );
+            findings.insert(match first {
+                Finding::Difference(_) => Finding::Difference(text),
+                Finding::Note(_) => Finding::Note(text),
+            });
+        }
+        let evidence = self.evidence();
+        if findings.is_empty() || evidence.round == round && findings.is_subset(&evidence.findings)
+        {
+            return Ok(());
+        }
+        self.record(EvidenceChange::Found(round, findings)).await
+    }
+
+    pub(crate) fn operation(&self, change: MirrorChange) -> Operation {
         Change::Mirror(self.name.clone(), Box::new(change)).into()
     }
 

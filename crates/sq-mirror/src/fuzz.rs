@@ -16,7 +16,7 @@ pub fn run(input: &[u8]) {
         return;
     };
     let version = i16::from(*variant % 16);
-    match kind % 12 {
+    match kind % 14 {
         0 => response::<kafka::ApiVersionsRequest>(bytes, version),
         1 => response::<kafka::SaslHandshakeRequest>(bytes, version),
         2 => response::<kafka::SaslAuthenticateRequest>(bytes, version),
@@ -26,6 +26,8 @@ pub fn run(input: &[u8]) {
         6 => response::<kafka::ListOffsetsRequest>(bytes, version),
         7 => response::<kafka::ListGroupsRequest>(bytes, version),
         8 => response::<kafka::OffsetFetchRequest>(bytes, version),
+        9 => response::<kafka::ListConfigResourcesRequest>(bytes, version),
+        10 => response::<sq_protocol::share::DescribeShareGroupOffsetsRequest>(bytes, version),
         _ => records(bytes.to_vec(), (*variant).into()),
     }
 }

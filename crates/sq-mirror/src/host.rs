@@ -10,7 +10,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use sq_client::Config;
 use sq_config::{ConfigEdit, TopicOverrides};
-use sq_coordinator::group::CopiedOffsets;
+use sq_coordinator::group::{CopiedOffsets, GroupOffsets, LocalGroup, PromotedLogs};
 use sq_meta::{Operation, Outcome, PartitionId, TopicId};
 use sq_partition::{DeleteTo, NewBatch, Partition, StoredBatch};
 use sq_protocol::batch::Marker;
@@ -30,6 +30,8 @@ pub trait Host: Send + Sync {
     fn is_controller(&self) -> bool;
     /// Fails, naming the brokers to upgrade, while one of them does not know mirrors.
     fn require_support(&self) -> Result<()>;
+    /// Whether every broker can read what a mirror stores for its reconciliation.
+    fn reconciles(&self) -> bool;
     /// See [`read_config`](crate::read_config).
     async fn read_config(&self, path: &Path) -> Result<Config>;
 
@@ -57,9 +59,19 @@ pub trait Host: Send + Sync {
     async fn shards(&self) -> Result<Shards>;
     fn shard_of(&self, group: &str, count: u32) -> Option<u32>;
     /// Returns false if the group keeps offsets of its own.
-    async fn copy_offsets(&self, shard: u32, group: String, offsets: CopiedOffsets)
-    -> Result<bool>;
-    async fn lower_offsets(&self, shard: u32, ends: Arc<BTreeMap<(Uuid, i32), i64>>) -> Result<()>;
+    async fn copy_offsets(
+        &self,
+        shard: u32,
+        group: (String, CopiedOffsets),
+        is_share: bool,
+    ) -> Result<bool>;
+    async fn confirm_offsets(&self, shard: u32, safe: Arc<GroupOffsets>) -> Result<()>;
+    async fn offsets_in(
+        &self,
+        shard: u32,
+        logs: Arc<PromotedLogs>,
+    ) -> Result<BTreeMap<String, LocalGroup>>;
+    async fn lower_offsets(&self, shard: u32, logs: Arc<PromotedLogs>) -> Result<()>;
 }
 
 /// A topic that is created as part of a mirror.

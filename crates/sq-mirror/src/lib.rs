@@ -1,6 +1,7 @@
 //! Copies the topics and group offsets of another cluster, the *source*, with every record at its own offset.
 //!
-//! - The **controller** creates the topics, and follows their partitions and settings (`topics`).
+//! - The **controller** creates the topics, and follows their partitions and settings (`topics`). It watches the source of
+//!   promoted topics (`watch`).
 //! - Each partition's **leader** fetches from the source as a `read_uncommitted` consumer, and appends the batches
 //!   (`copy`). The log end is its only record of progress.
 //! - Each **group coordinator** copies the offsets of its groups (`groups`).
@@ -27,14 +28,17 @@ mod groups;
 mod host;
 mod peers;
 mod promotion;
+mod reconcile;
 mod service;
 mod settings;
 mod source;
 mod status;
 mod topics;
+mod watch;
 
 pub use host::{Host, Log, NewTopic, Position, Shards};
 pub use peers::Query;
 pub use service::Mirrors;
+pub use settings::check_edit;
 pub use source::read_config;
 pub use status::Gauges;

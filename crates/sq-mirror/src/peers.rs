@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use sq_meta::internal::MirrorConfig;
+use sq_meta::internal::{MirrorConfig, MirrorPhase};
 use sq_meta::{PartitionId, TopicId};
 use uuid::Uuid;
 
-use crate::context::{Env, describe};
-use crate::source::Source;
+use crate::context::{Context, Env, describe};
+use crate::source::{Offsets, Source};
 
 /// Longer than a check of the source takes to time out.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(25);
@@ -26,6 +26,8 @@ pub enum Query {
     Ends(Vec<u128>, bool),
     /// Answered once the broker has applied what is committed.
     CatchUp,
+    /// The start and the stable end of each copy that the broker leads for a mirror. Needs feature level 12.
+    Copies(String),
 }
 
 impl Query {
@@ -95,6 +97,58 @@ pub(crate) fn ends(env: &Env, topics: &[u128], if_refusing: bool) -> Vec<BTreeMa
         led.collect()
     });
     ends.collect()
+}
+
+/// The partitions of a mirror whose leaders have answered.
+#[derive(Default)]
+pub(crate) struct Copies {
+    pub(crate) starts: Offsets,
+    /// Below these, a copy has the source's records and the outcomes of their transactions.
+    pub(crate) stable: Offsets,
+}
+
+/// The index, the start and the stable end of each partition, by topic.
+type LedCopies = BTreeMap<String, Vec<(i32, u64, u64)>>;
+
+pub(crate) async fn copies(cx: &Context) -> Copies {
+    let (query, mut copies) = (Query::Copies(cx.name.clone()), Copies::default());
+    let answers = ask_all(&cx.env, &query, async { led_copies(cx) }).await;
+    for (topic, partitions) in answers.into_values().flatten().flatten() {
+        for (index, start, stable) in partitions {
+            copies.starts.insert((topic.clone(), index), start);
+            copies.stable.insert((topic.clone(), index), stable);
+        }
+    }
+    copies
+}
+
+pub(crate) fn led_copies(cx: &Context) -> LedCopies {
+    let state = cx.env.state();
+    let Some(mirror) = state.mirrors().get(&cx.name) else {
+        return LedCopies::new();
+    };
+    let topics = mirror
+        .topics
+        .iter()
+        .filter(|(_, t)| t.phase == MirrorPhase::Copying);
+    let all = topics.map(|(name, listed)| {
+        let (topic, stored) = (listed.id, state.topic(listed.id));
+        // Its abort markers are not the source's.
+        let is_forced = mirror.promotion_of(name).is_some_and(|p| p.request.force);
+        let partitions = (0..).take(stored.map_or(0, |stored| stored.partitions.len()));
+        let led = partitions.filter_map(|partition| {
+            let position = cx
+                .env
+                .host
+                .log(PartitionId { topic, partition })?
+                .position()?;
+            let is_true = !is_forced && !listed.failures.contains_key(&partition);
+            let stable = if is_true { position.stable } else { 0 };
+            Some((partition.cast_signed(), position.offsets.start, stable))
+        });
+        (name.to_string(), led.collect())
+    });
+    all.collect()
 }
 
 /// Connects to every broker of the source, and returns its cluster id.

@@ -3,15 +3,16 @@
 use std::collections::BTreeSet;
 
 use anyhow::{Context as _, Result, ensure};
-use sq_meta::internal::{Mirror, MirrorChange, PromotionRequest};
-use sq_protocol::mirror::PromotionStep;
+use sq_meta::internal::{Finding, Mirror, MirrorChange, Promotion, PromotionRequest};
+use sq_protocol::mirror::{DIFFERS, PromotionStep};
 use sq_util::quote::quote;
 
 use crate::admin::require_topics;
 use crate::context::{Context, describe, some_of};
 use crate::service::Mirrors;
-use crate::source::Source;
-use crate::{peers, topics};
+use crate::source::{LATEST, Source};
+use crate::topics::{self, Survey};
+use crate::{groups, peers, reconcile};
 
 /// Returns the promotion's id.
 pub(crate) async fn start(
@@ -37,8 +38,15 @@ pub(crate) async fn start(
         verify,
         force,
     };
-    let checked = check_topics(cx, &request).await;
-    checked.context("cannot promote (--force is for a source that is gone)")?;
+    if !force {
+        let source = &mut Source::default();
+        let checked = check_topics(cx, source, &request).await;
+        checked.context("cannot promote (--force is for a source that is gone)")?;
+        // They say where a share group starts. The last step reports an error.
+        if !cx.mirror()?.is_promoted {
+            groups::settings::follow(cx, source).await.ok();
+        }
+    }
     cx.propose(MirrorChange::Promote(request.clone())).await?;
     let started = cx.mirror()?.promotion.clone();
     let started = started.filter(|promotion| promotion.request == request);
@@ -46,23 +54,34 @@ pub(crate) async fn start(
 }
 
 /// Makes sure that the mirror has the topics and partitions that the source has now.
-async fn check_topics(cx: &Context, request: &PromotionRequest) -> Result<()> {
-    if request.force || cx.mirror()?.is_promoted {
-        return Ok(());
+async fn check_topics(
+    cx: &Context,
+    source: &mut Source,
+    request: &PromotionRequest,
+) -> Result<Survey> {
+    if cx.mirror()?.is_promoted {
+        return Ok(Survey::default());
     }
-    let survey = topics::follow(cx, &mut Source::default()).await?;
+    let survey = topics::follow(cx, source).await?;
     require_topics(&survey, |name| {
         request.topics.is_empty() || request.topics.contains(name)
-    })
+    })?;
+    Ok(survey)
 }
 
-/// Makes sure that the source still ends at the final ends. A leader that has lost touch with it withdraws none.
-async fn check_ends(cx: &Context) -> Result<()> {
-    let (mirror, mut source) = (Mirror::clone(&*cx.mirror()?), Source::default());
+/// Compares the mirror with the source for the last time. Fails if the promotion has to wait.
+async fn check_source(cx: &Context, request: &PromotionRequest) -> Result<BTreeSet<Finding>> {
+    let source = &mut Source::default();
+    let survey = check_topics(cx, source, request).await?;
+    let mirror = Mirror::clone(&*cx.mirror()?);
     let names: Vec<_> = mirror.promoting().map(|(name, _)| name.as_str()).collect();
     let topics = source.topics(&cx.env, &mirror.config, Some(&names)).await?;
-    let (source_ends, outcome) = source.ends(&topics).await;
-    outcome?;
+    let mut findings = BTreeSet::new();
+    if cx.env.host.reconciles() {
+        findings = reconcile::with_source(cx, source, (&mirror, survey), &topics).await?;
+    }
+    // A leader that has lost touch with the source withdraws no final end.
+    let source_ends = source.all_offsets(&topics, LATEST).await?;
     for (name, topic) in mirror.promoting() {
         for (partition, end) in &topic.ends {
             let found = source_ends.get(&(name.to_string(), partition.cast_signed()));
@@ -74,11 +93,66 @@ async fn check_ends(cx: &Context) -> Result<()> {
             );
         }
     }
-    Ok(())
+    Ok(findings)
 }
 
-/// Allows writes if every leader and every coordinator is ready.
-pub(crate) async fn finish(mirrors: &Mirrors, cx: &Context, id: u64) -> Result<PromotionStep> {
+/// Ends a promotion for which every leader and every coordinator is ready. `None` if it has to start a new round.
+async fn conclude(
+    cx: &Context,
+    promotion: &Promotion,
+    shards: u32,
+    accepts: bool,
+) -> Result<Option<PromotionStep>> {
+    let (is_forced, mut findings) = (promotion.request.force, BTreeSet::new());
+    if !is_forced {
+        match check_source(cx, &promotion.request).await {
+            Ok(found) => findings = found,
+            Err(error) => return Ok(Some(PromotionStep::Waiting(vec![describe(&error)]))),
+        }
+    }
+    let (mirror, evidence) = (cx.mirror()?, cx.evidence());
+    if mirror.promotion.as_ref() != Some(promotion) || !mirror.has_all_ends(&cx.env.state()) {
+        return Ok(None);
+    }
+    findings.extend(reconcile::stored(&mirror, &evidence));
+    let count = mirror.promoting().count();
+    drop(mirror);
+    let all = findings.iter().chain(evidence.findings_of(promotion.round));
+    let differences = all.filter_map(|finding| match finding {
+        Finding::Difference(text) => Some(text.as_str()),
+        Finding::Note(_) => None,
+    });
+    let differences: Vec<_> = differences.collect::<BTreeSet<_>>().into_iter().collect();
+    if !differences.is_empty() && !accepts && !is_forced {
+        let reason = format!("{DIFFERS}:\n  {}", differences.join("\n  "));
+        return Ok(Some(PromotionStep::Failed(reason)));
+    }
+    let accepted = differences.len();
+    cx.record_findings(promotion.round, findings).await?;
+    // It is refused if the source has grown meanwhile.
+    cx.propose_all(vec![MirrorChange::Finish(promotion.id, shards)])
+        .await?;
+    if cx.mirror()?.finished_promotion != promotion.id {
+        return Ok(None);
+    }
+    tracing::info!(
+        mirror = cx.name,
+        topics = count,
+        force = is_forced,
+        accepted,
+        "promoted mirrored topics"
+    );
+    peers::catch_up(&cx.env).await;
+    Ok(Some(PromotionStep::Done))
+}
+
+/// Allows writes if every leader and every coordinator is ready, and nothing differs or the operator `accepts` it.
+pub(crate) async fn finish(
+    mirrors: &Mirrors,
+    cx: &Context,
+    id: u64,
+    accepts: bool,
+) -> Result<PromotionStep> {
     let shards = cx.env.host.shards().await?.count;
     let Ok(mirror) = cx.mirror() else {
         return Ok(PromotionStep::Failed("the mirror was deleted".to_owned()));
@@ -108,29 +182,11 @@ pub(crate) async fn finish(mirrors: &Mirrors, cx: &Context, id: u64) -> Result<P
     let has_all_ends = mirror.has_all_ends(&cx.env.state());
     let promoting: BTreeSet<_> = mirror.promoting().map(|(n, _)| n.to_string()).collect();
     drop(mirror);
-    if has_all_ends && promotion.shards.len() >= shards as usize {
-        let checking = async {
-            check_topics(cx, &promotion.request).await?;
-            check_ends(cx).await
-        };
-        if !promotion.request.force
-            && let Err(error) = checking.await
-        {
-            return Ok(PromotionStep::Waiting(vec![describe(&error)]));
-        }
-        // It is refused if the source has grown meanwhile.
-        cx.propose_all(vec![MirrorChange::Finish(id, shards)])
-            .await?;
-        if cx.mirror()?.finished_promotion == id {
-            tracing::info!(
-                mirror = cx.name,
-                topics = promoting.len(),
-                force = promotion.request.force,
-                "promoted mirrored topics"
-            );
-            peers::catch_up(&cx.env).await;
-            return Ok(PromotionStep::Done);
-        }
+    if has_all_ends
+        && promotion.shards.len() >= shards as usize
+        && let Some(step) = conclude(cx, &promotion, shards, accepts).await?
+    {
+        return Ok(step);
     }
     let status = mirrors.status(&cx.name).await?;
     let topics = status

@@ -88,6 +88,7 @@ impl Mirrors {
             Query::Ends(topics, if_refusing) => {
                 encode(&peers::ends(&self.env, &topics, if_refusing))
             }
+            Query::Copies(name) => encode(&peers::led_copies(&self.context(&name))),
             Query::CatchUp => {
                 self.env.host.catch_up().await;
                 encode(&())

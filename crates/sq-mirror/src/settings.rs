@@ -7,6 +7,8 @@ use sq_util::quote::quote;
 
 pub(crate) type Settings = BTreeMap<String, String>;
 
+const DELETE_ON_DISABLE: &str = "remote.log.delete.on.disable";
+
 /// A setting as the source describes it.
 pub(crate) struct Described<'a> {
     pub(crate) name: &'a str,
@@ -30,6 +32,28 @@ fn is_local(name: &str) -> bool {
         )
 }
 
+/// Refuses a client's change to a mirrored topic if the mirror would take it back, or if it could delete records.
+pub fn check_edit(before: &TopicOverrides, after: &TopicOverrides) -> Result<(), String> {
+    let [before, after] = [before, after].map(|overrides| without_defaults(overrides.to_map()));
+    let names = before.keys().chain(after.keys());
+    let mut changed = names.filter(|name| before.get(*name) != after.get(*name));
+    let is_refused =
+        |name: &&String| !is_local(name) || *name == DELETE_ON_DISABLE && after.contains_key(*name);
+    match changed.find(is_refused) {
+        Some(name) if name == DELETE_ON_DISABLE => {
+            Err(format!("{name} would delete records that the source has"))
+        }
+        Some(name) => Err(format!("{name} follows the source, so change it there")),
+        None => Ok(()),
+    }
+}
+
+/// Keeps the settings whose defaults are in `sq.toml`, because those must not apply.
+fn without_defaults(mut all: Settings) -> Settings {
+    all.retain(|name, value| !FixedSetting::accepted().any(|s| (s.name, s.value) == (name, value)));
+    all
+}
+
 /// The overrides that give a topic the source's effective settings. Adds those that sq refuses to `skipped`.
 pub(crate) fn overrides<'a>(
     described: impl Iterator<Item = Described<'a>>,
@@ -43,9 +67,7 @@ pub(crate) fn overrides<'a>(
             Err(_) => drop(skipped.insert(quote(setting.name))),
         }
     }
-    // The other settings have defaults in `sq.toml`, which must not apply.
-    all.retain(|name, value| !FixedSetting::accepted().any(|s| (s.name, s.value) == (name, value)));
-    all
+    without_defaults(all)
 }
 
 /// The edits that turn a topic's `stored` overrides into the `wanted` ones.

@@ -1,11 +1,12 @@
 //! Connections to the source cluster, and its metadata. Every request here only reads.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, ensure};
+use kafka_protocol::ResponseError;
 use kafka_protocol::messages::metadata_request::MetadataRequestTopic;
 use kafka_protocol::messages::metadata_response::MetadataResponseTopic;
 use kafka_protocol::messages::{
@@ -33,6 +34,9 @@ const OPERATIONS_SINCE: i16 = 8;
 /// The timestamps that ask for a partition's start and end offsets.
 pub(crate) const EARLIEST: i64 = -2;
 pub(crate) const LATEST: i64 = -1;
+
+/// By topic and partition.
+pub(crate) type Offsets = BTreeMap<(String, i32), u64>;
 
 /// Reads a client properties file. No error or warning quotes a password.
 pub async fn read_config<F: FileSystem>(
@@ -142,7 +146,7 @@ impl Link {
         &mut self,
         partitions: &[(&str, i32)],
         timestamp: i64,
-    ) -> Result<BTreeMap<(String, i32), u64>> {
+    ) -> Result<Offsets> {
         let mut topics = BTreeMap::<_, Vec<_>>::new();
         for (topic, partition) in partitions {
             topics.entry(*topic).or_default().push(*partition);
@@ -240,11 +244,59 @@ impl Source {
         })
     }
 
-    /// The end offsets of those partitions whose leaders answer, and the last error.
-    pub(crate) async fn ends(
+    /// Those of the topics of which the source will not say whether it has them.
+    pub(crate) async fn hidden<'a>(
+        &mut self,
+        env: &Env,
+        config: &MirrorConfig,
+        names: &[&'a str],
+    ) -> Result<Vec<&'a str>> {
+        if names.is_empty() {
+            return Ok(Vec::new());
+        }
+        let topics = self.topics(env, config, Some(names)).await?;
+        let known = topics
+            .iter()
+            .filter(|t| [0, ResponseError::UnknownTopicOrPartition.code()].contains(&t.error_code));
+        let known: BTreeSet<_> = known
+            .filter_map(|t| Some(t.name.as_ref()?.as_str()))
+            .collect();
+        Ok(names
+            .iter()
+            .copied()
+            .filter(|n| !known.contains(n))
+            .collect())
+    }
+
+    /// Like [`offsets`](Self::offsets), but fails unless every partition has one.
+    pub(crate) async fn all_offsets(
         &mut self,
         topics: &[MetadataResponseTopic],
-    ) -> (BTreeMap<(String, i32), u64>, Result<()>) {
+        timestamp: i64,
+    ) -> Result<Offsets> {
+        let (offsets, outcome) = self.offsets(topics, timestamp).await;
+        outcome?;
+        for topic in topics {
+            let name = topic.name.as_ref().map_or("", |name| name.as_str());
+            sq_client::check(&quote(name), topic.error_code, None)?;
+            for index in topic.partitions.iter().map(|p| p.partition_index) {
+                let is_found = offsets.contains_key(&(name.to_owned(), index));
+                ensure!(
+                    is_found,
+                    "{}/{index}: the source reports no offsets",
+                    quote(name)
+                );
+            }
+        }
+        Ok(offsets)
+    }
+
+    /// The offsets at a timestamp of those partitions whose leaders answer, and the last error.
+    pub(crate) async fn offsets(
+        &mut self,
+        topics: &[MetadataResponseTopic],
+        timestamp: i64,
+    ) -> (Offsets, Result<()>) {
         let mut by_leader = BTreeMap::<_, Vec<_>>::new();
         for (name, topic) in topics.iter().filter_map(|t| Some((t.name.as_ref()?, t))) {
             for partition in topic.partitions.iter().filter(|p| p.leader_id.0 >= 0) {
@@ -254,7 +306,7 @@ impl Source {
         }
         let (mut ends, mut outcome) = (BTreeMap::new(), Ok(()));
         for (leader, partitions) in by_leader {
-            match async { self.link(leader)?.offsets(&partitions, LATEST).await }.await {
+            match async { self.link(leader)?.offsets(&partitions, timestamp).await }.await {
                 Ok(found) => ends.extend(found),
                 Err(error) => outcome = Err(error),
             }

@@ -5,13 +5,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use anyhow::Result;
 use serde::{Deserialize, Serialize};
 use sq_meta::MetaState;
-use sq_meta::internal::{Mirror, MirrorPhase, MirroredTopic};
+use sq_meta::internal::{Evidence, Finding, Mirror, MirrorPhase, MirroredTopic};
 use sq_protocol::mirror::{
     GroupsStatus, MirrorOptions, MirrorStatus, PartitionStatus, TopicStatus, Totals,
 };
 use sq_storage::TopicName;
 
-use crate::context::Task;
+use crate::context::{Observed, Task};
+use crate::filter::Filter;
 use crate::peers::{self, Query};
 use crate::service::Mirrors;
 
@@ -35,6 +36,13 @@ pub(crate) struct Report {
     skipped_settings: BTreeSet<String>,
     groups: GroupsStatus,
     errors: Vec<String>,
+    #[serde(default)]
+    unmatched_filters: Vec<String>,
+    #[serde(default)]
+    complete_at_ms: Option<u64>,
+    /// Whether it has yet to hear from the source about its groups.
+    #[serde(default)]
+    lacks_groups: bool,
 }
 
 /// The metrics of a mirror on one broker.
@@ -46,8 +54,10 @@ pub struct Gauges {
     pub failed_partitions: u64,
     pub grown_topics: u64,
     pub skipped_topics: u64,
-    /// Whether the last attempt to follow the topics or the groups failed.
+    /// Whether the last attempt to follow the topics or the groups, or to watch the source, failed.
     pub is_failing: bool,
+    /// The partitions led here whose lag is unknown. They count with the lag that was last seen.
+    pub unknown_partitions: u64,
     pub lag_records: u64,
     pub lag_ms: u64,
     pub copied_bytes: u64,
@@ -60,13 +70,16 @@ impl Mirrors {
         let (progress, mut partitions) = (cx.progress.lock(), BTreeMap::<_, Vec<_>>::new());
         for (id, observation) in &progress.partitions {
             if let Some(topic) = state.topic(id.topic) {
-                let status = observation(now_ms);
+                let status = observation(now_ms).status;
                 partitions.entry(&topic.name).or_default().push(status);
             }
         }
         let errors = progress.errors.iter().map(|(task, error)| match task {
             Task::Topics => format!("cannot follow the topics: {error}"),
             Task::Groups => format!("cannot copy the groups' offsets: {error}"),
+            Task::GroupSettings => format!("cannot copy the groups' settings: {error}"),
+            Task::Checkpoints => format!("cannot record which offsets are safe: {error}"),
+            Task::Watch => format!("cannot watch the source for writes to promoted topics: {error}; if the source has been shut down, run `sq mirror delete {name}` once all topics are promoted"),
         });
         Report {
             partitions: (partitions.into_iter())
@@ -74,7 +87,10 @@ impl Mirrors {
                 .collect(),
             skipped_topics: progress.skipped_topics.clone(),
             skipped_settings: progress.skipped_settings.clone(),
-            groups: progress.groups.clone(),
+            groups: progress.groups.clone().unwrap_or_default(),
+            lacks_groups: progress.groups.is_none(),
+            unmatched_filters: progress.unmatched_filters.clone(),
+            complete_at_ms: progress.complete_at_ms,
             errors: errors.collect(),
         }
     }
@@ -87,32 +103,35 @@ impl Mirrors {
     pub async fn status(&self, name: &str) -> Result<MirrorStatus> {
         let query = Query::Report(name.to_owned());
         let reports = peers::ask_all(&self.env, &query, async { self.report(name) }).await;
-        let (mirror, state) = (self.context(name).mirror()?, self.env.state());
-        let mut status = describe(name, &mirror);
-        let mut reported = BTreeMap::<_, BTreeMap<_, _>>::new();
-        for (broker, report) in reports {
-            let Some(report) = report else {
-                status
-                    .errors
-                    .push(format!("broker {broker} does not answer"));
-                continue;
-            };
-            for (topic, partitions) in report.partitions {
-                let by_index = partitions.into_iter().map(|p| (p.partition, p));
-                reported.entry(topic).or_default().extend(by_index);
-            }
-            let errors = report.errors.iter().map(|e| format!("broker {broker} {e}"));
-            status.errors.extend(errors);
-            status.skipped_topics.extend(report.skipped_topics);
-            status.skipped_settings.extend(report.skipped_settings);
-            let groups = &mut status.groups;
-            groups.copied.extend(report.groups.copied);
-            groups.moved.extend(report.groups.moved);
-            (groups.active_at_source).extend(report.groups.active_at_source);
+        let (cx, state) = (self.context(name), self.env.state());
+        let (mirror, evidence) = (cx.mirror()?, cx.evidence());
+        let mut status = describe(name, &mirror, &evidence);
+        (status.reconciles, status.complete_at_ms) =
+            (self.env.host.reconciles(), cx.stored_complete_at_ms());
+        let lacks_groups = reports
+            .values()
+            .any(|r| r.as_ref().is_none_or(|r| r.lacks_groups));
+        let mut reported = merge(&mut status, reports);
+        if lacks_groups && !mirror.is_promoted {
+            let (filter, groups) = (Filter::of_groups(&mirror.config)?, &mut status.groups);
+            let unknown = evidence.groups.iter().filter(|id| {
+                filter.selects(id) && !groups.copied.contains(*id) && !groups.moved.contains(*id)
+            });
+            groups.unknown.extend(unknown.cloned());
         }
         for (name, topic) in &mirror.topics {
             let reported = reported.remove(name.as_str()).unwrap_or_default();
-            let partitions = partitions(&state, topic, reported);
+            let mut partitions = partitions(&state, topic, reported);
+            let is_forced = evidence.topics.get(name).is_some_and(|t| t.is_forced);
+            for partition in &mut partitions {
+                let stored = evidence.partition(name, partition.partition);
+                partition.missed_records = partition.missed_records.max(stored.missed);
+                if is_forced || topic.phase == MirrorPhase::SourceGrew {
+                    (partition.lag_records, partition.lag_ms) = (None, None);
+                } else if mirror.is_paused && !topic.phase.is_promoted() || partition.is_failed {
+                    partition.lag_records = None;
+                }
+            }
             status.topics.push(TopicStatus {
                 topic: name.to_string(),
                 state: state_of(&mirror, name, topic).to_owned(),
@@ -156,10 +175,16 @@ impl Mirrors {
                 gauges.grown_topics += u64::from(topic.phase == MirrorPhase::SourceGrew);
             }
             for observation in progress.partitions.values() {
-                let status = observation(now_ms);
-                let lag_records = status.lag_records.unwrap_or(0);
+                let Observed {
+                    status,
+                    least_lag_ms,
+                } = observation(now_ms);
+                let ends = status.source_end_offset.zip(status.end_offset);
+                let lag_records = ends.map_or(0, |(theirs, ours)| theirs.saturating_sub(ours));
                 gauges.lag_records = gauges.lag_records.saturating_add(lag_records);
-                gauges.lag_ms = gauges.lag_ms.max(status.lag_ms.unwrap_or(0));
+                gauges.lag_ms = gauges.lag_ms.max(status.lag_ms.unwrap_or(least_lag_ms));
+                gauges.unknown_partitions +=
+                    u64::from(status.lag_records.is_none() || mirror.is_paused);
             }
             gauges
         });
@@ -167,7 +192,46 @@ impl Mirrors {
     }
 }
 
-fn describe(name: &str, mirror: &Mirror) -> MirrorStatus {
+/// Adds the brokers' reports to a status, and returns their partitions by topic and index.
+fn merge(
+    status: &mut MirrorStatus,
+    reports: BTreeMap<u32, Option<Report>>,
+) -> BTreeMap<String, BTreeMap<u32, PartitionStatus>> {
+    let mut reported = BTreeMap::<_, BTreeMap<_, _>>::new();
+    for (broker, report) in reports {
+        let Some(report) = report else {
+            status
+                .errors
+                .push(format!("broker {broker} does not answer"));
+            continue;
+        };
+        for (topic, partitions) in report.partitions {
+            let by_index = partitions.into_iter().map(|p| (p.partition, p));
+            reported.entry(topic).or_default().extend(by_index);
+        }
+        let errors = report.errors.iter().map(|e| format!("broker {broker} {e}"));
+        status.errors.extend(errors);
+        status.skipped_topics.extend(report.skipped_topics);
+        status.skipped_settings.extend(report.skipped_settings);
+        status.unmatched_filters.extend(report.unmatched_filters);
+        status.complete_at_ms = status.complete_at_ms.max(report.complete_at_ms);
+        let groups = &mut status.groups;
+        groups.copied.extend(report.groups.copied);
+        groups.moved.extend(report.groups.moved);
+        groups.unknown.extend(report.groups.unknown);
+        (groups.active_at_source).extend(report.groups.active_at_source);
+    }
+    reported
+}
+
+fn describe(name: &str, mirror: &Mirror, evidence: &Evidence) -> MirrorStatus {
+    let (mut accepted_differences, mut promotion_notes) = (Vec::new(), Vec::new());
+    for finding in evidence.accepted.iter().cloned() {
+        match finding {
+            Finding::Difference(text) => accepted_differences.push(text),
+            Finding::Note(text) => promotion_notes.push(text),
+        }
+    }
     let config = &mirror.config;
     let pattern = |text: &String| Some(text.clone()).filter(|text| !text.is_empty());
     MirrorStatus {
@@ -182,6 +246,8 @@ fn describe(name: &str, mirror: &Mirror) -> MirrorStatus {
             exclude_groups: pattern(&config.excluded_groups),
             bytes_per_second: Some(config.bytes_per_second).filter(|rate| *rate > 0),
         },
+        accepted_differences,
+        promotion_notes,
         ..MirrorStatus::default()
     }
 }

@@ -25,9 +25,9 @@ use uuid::Uuid;
 use crate::context::{Context, TICK, Task, describe};
 use crate::filter::Filter;
 use crate::host::NewTopic;
-use crate::peers;
 use crate::settings::{self, Described, Settings};
 use crate::source::Source;
+use crate::{groups, peers, watch};
 
 /// The time for the writes that were accepted before a topic began to refuse them.
 const ADOPTION_DELAY: Duration = Duration::from_secs(1);
@@ -52,8 +52,9 @@ pub(crate) struct Survey {
     pub(crate) wanted: BTreeMap<TopicName, Wanted>,
     pub(crate) skipped_topics: BTreeMap<String, String>,
     pub(crate) skipped_settings: BTreeSet<String>,
-    /// The source's side of the promoted topics.
-    promoted: Vec<(TopicName, MetadataResponseTopic)>,
+    pub(crate) unmatched_filters: Vec<String>,
+    /// The plain names among those filters.
+    pub(crate) unmatched_names: Vec<TopicName>,
 }
 
 impl Survey {
@@ -66,27 +67,53 @@ impl Survey {
 /// The controller's task.
 pub(crate) async fn run(cx: &Context) -> Result<()> {
     let (env, mut source, mut due_ms) = (&cx.env, Source::default(), 0);
+    let mut was_following = false;
     loop {
         let mirror = cx.mirror()?;
         let is_forced = mirror.promotion.as_ref().is_some_and(|p| p.request.force);
-        let (is_wanted, is_promoted) = (!mirror.is_paused && !is_forced, mirror.is_promoted);
+        let (is_controller, is_promoted) = (env.host.is_controller(), mirror.is_promoted);
+        let is_following = is_controller && !mirror.is_paused && !is_forced;
         drop(mirror);
-        if !env.host.is_controller() || !is_wanted {
+        if std::mem::replace(&mut was_following, is_following) != is_following {
             (source, due_ms) = (Source::default(), 0);
             cx.note(Task::Topics, Ok(()));
-            cx.progress.lock().skipped_topics.clear();
-        } else if env.now_ms() >= due_ms {
-            let outcome = follow(cx, &mut source).await;
-            if outcome.is_err() {
-                source.disconnect();
+            cx.note(Task::GroupSettings, Ok(()));
+            publish(cx, Survey::default());
+        }
+        if !is_controller {
+            cx.note(Task::Watch, Ok(()));
+        } else if env.now_ms() >= due_ms && !is_forced {
+            if is_following {
+                follow_all(cx, &mut source, is_promoted).await;
             }
-            let outcome = outcome.map(|survey| publish(cx, survey));
-            // The source of a promoted mirror is expected to go away.
-            cx.note(Task::Topics, if is_promoted { Ok(()) } else { outcome });
+            let watched = watch::look(cx, &mut source).await;
+            cx.note(Task::Watch, watched.inspect_err(|_| source.disconnect()));
             due_ms = env.now_ms() + env.settings.topics_interval_ms;
         }
         env.clock.sleep(TICK).await;
     }
+}
+
+/// Follows the topics and the groups' settings.
+async fn follow_all(cx: &Context, source: &mut Source, is_promoted: bool) {
+    let mut outcome = follow(cx, source)
+        .await
+        .inspect_err(|_| source.disconnect());
+    let mut reviewed = Ok(());
+    match &mut outcome {
+        Ok(survey) if is_promoted => survey.unmatched_filters.clear(),
+        Ok(survey) => {
+            reviewed = groups::settings::follow(cx, source).await.map(|review| {
+                survey.unmatched_filters.extend(review.unmatched_filters);
+                survey.skipped_settings.extend(review.skipped);
+            });
+        }
+        Err(_) => {}
+    }
+    cx.note(Task::GroupSettings, reviewed);
+    let outcome = outcome.map(|survey| publish(cx, survey));
+    // The watch reports that the source of a promoted mirror is gone.
+    cx.note(Task::Topics, if is_promoted { Ok(()) } else { outcome });
 }
 
 fn publish(cx: &Context, survey: Survey) {
@@ -98,6 +125,7 @@ fn publish(cx: &Context, survey: Survey) {
     }
     progress.skipped_topics = survey.skipped_topics;
     progress.skipped_settings = survey.skipped_settings;
+    progress.unmatched_filters = survey.unmatched_filters;
 }
 
 /// Brings the mirror's topics up to date. Any broker may do that at any time.
@@ -111,22 +139,28 @@ pub(crate) async fn follow(cx: &Context, source: &mut Source) -> Result<Survey> 
             Err(error) => survey.skip(name.as_str(), &error),
         }
     }
-    watch_promoted(cx, source, &mirror, &survey.promoted).await?;
     Ok(survey)
 }
 
 /// Finds out what `mirror` should have. It changes nothing.
 pub(crate) async fn survey(cx: &Context, source: &mut Source, mirror: &Mirror) -> Result<Survey> {
     let (filter, mut survey) = (Filter::of_topics(&mirror.config)?, Survey::default());
-    for topic in source.topics(&cx.env, &mirror.config, None).await? {
+    let topics = source.topics(&cx.env, &mirror.config, None).await?;
+    let names: Vec<_> = topics
+        .iter()
+        .filter_map(|t| Some(t.name.as_ref()?.as_str()))
+        .collect();
+    survey.unmatched_filters = filter.warnings(&names);
+    let unmatched = filter.unmatched(&names).into_iter();
+    survey.unmatched_names = unmatched
+        .filter_map(|name| TopicName::new(name).ok())
+        .collect();
+    for topic in topics {
         let name = topic.name.as_ref().map_or("", |n| n.as_str()).to_owned();
-        match mirror.topics.get_key_value(&*name) {
+        match mirror.topics.get(&*name) {
             // The copy reports that the topic was created anew.
-            Some((_, listed))
-                if !listed.source_id.is_nil() && listed.source_id != topic.topic_id => {}
-            Some((name, listed)) if listed.phase.is_promoted() => {
-                survey.promoted.push((name.clone(), topic));
-            }
+            Some(listed) if !listed.source_id.is_nil() && listed.source_id != topic.topic_id => {}
+            Some(listed) if listed.phase.is_promoted() => {}
             None if topic.is_internal || !filter.selects(&name) => {}
             _ => match check(&name, &topic, mirror.is_promoted) {
                 Ok((name, wanted)) => drop(survey.wanted.insert(name, wanted)),
@@ -308,44 +342,4 @@ async fn configure(cx: &Context, id: TopicId, wanted: &Wanted) -> Result<()> {
         cx.env.host.add_partitions(id, wanted.partitions).await?;
     }
     Ok(())
-}
-
-/// Records the promoted topics to which somebody has written at the source.
-async fn watch_promoted(
-    cx: &Context,
-    source: &mut Source,
-    mirror: &Mirror,
-    promoted: &[(TopicName, MetadataResponseTopic)],
-) -> Result<()> {
-    let watched = |name: &str| {
-        let listed = mirror.topics.get(name);
-        listed.filter(|listed| listed.phase == MirrorPhase::Promoted)
-    };
-    let topics = promoted
-        .iter()
-        .filter(|(name, _)| watched(name.as_str()).is_some());
-    let topics: Vec<_> = topics.map(|(_, topic)| topic.clone()).collect();
-    let ((ends, outcome), mut grown) = (source.ends(&topics).await, BTreeSet::new());
-    for ((topic, partition), source_end) in ends {
-        let Some(listed) = watched(&topic) else {
-            continue;
-        };
-        let final_end = listed
-            .ends
-            .get(&partition.cast_unsigned())
-            .map_or(0, |e| *e);
-        if source_end > final_end {
-            tracing::error!(
-                mirror = cx.name,
-                topic,
-                partition,
-                final_end,
-                source_end,
-                "the source has records that the promoted topic lacks; stop its producers"
-            );
-            grown.insert(listed.id);
-        }
-    }
-    let changes = grown.into_iter().map(MirrorChange::SourceGrew);
-    cx.propose_all(changes.collect()).await.and(outcome)
 }

@@ -33,6 +33,8 @@ pub enum MirrorAction {
     },
     /// Finishes a promotion if it is ready. Returns [`PromotionStep`].
     Finish(u64),
+    /// Like `Finish`, despite the differences between the copy and the source.
+    Accept(u64),
     /// Returns whether the promotion was finished instead.
     Cancel(u64),
 }
@@ -56,7 +58,12 @@ pub struct Found {
     pub partitions: u64,
     pub groups: usize,
     pub skipped_settings: BTreeSet<String>,
+    #[serde(default)]
+    pub unmatched_filters: Vec<String>,
 }
+
+/// The start of a [`PromotionStep::Failed`] that [`MirrorAction::Accept`] overrides.
+pub const DIFFERS: &str = "the copy differs from the source";
 
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PromotionStep {
@@ -79,11 +86,26 @@ pub struct MirrorStatus {
     pub topics: Vec<TopicStatus>,
     /// The topics that the filters select but that are not copied or not kept up to date, and why.
     pub skipped_topics: BTreeMap<String, String>,
-    /// The topic settings of the source that sq does not accept.
+    /// The topic and group settings of the source that sq does not accept.
     pub skipped_settings: BTreeSet<String>,
     pub groups: GroupsStatus,
     /// What keeps brokers from following the source's topics and groups. They keep trying.
     pub errors: Vec<String>,
+    /// A line for each pattern that matches nothing at the source.
+    #[serde(default)]
+    pub unmatched_filters: Vec<String>,
+    /// Whether the cluster's feature level lets a promotion compare groups and remember missed records.
+    #[serde(default)]
+    pub reconciles: bool,
+    /// The last known Unix time at which the source had nothing that the copy lacks.
+    #[serde(default)]
+    pub complete_at_ms: Option<u64>,
+    /// The differences that the last promotion accepted.
+    #[serde(default)]
+    pub accepted_differences: Vec<String>,
+    /// What else the last promotion found or changed.
+    #[serde(default)]
+    pub promotion_notes: Vec<String>,
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -94,6 +116,9 @@ pub struct GroupsStatus {
     pub moved: BTreeSet<String>,
     /// Those of both kinds that have members at the source.
     pub active_at_source: BTreeSet<String>,
+    /// The groups that were followed, and whose offsets at the source cannot be read now.
+    #[serde(default)]
+    pub unknown: BTreeSet<String>,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -114,12 +139,14 @@ pub struct PartitionStatus {
     pub start_offset: Option<u64>,
     /// After a promotion, the end of the copied records.
     pub end_offset: Option<u64>,
+    /// As it was last seen.
     pub source_end_offset: Option<u64>,
+    /// Unknown unless the source is being asked.
     pub lag_records: Option<u64>,
     /// How long ago the source last had nothing that the copy lacks now.
     pub lag_ms: Option<u64>,
     pub records_per_second: u64,
-    /// The offsets that the source deleted before they were copied, since this leader took over.
+    /// The offsets that the source deleted before they were copied.
     pub missed_records: u64,
     /// What a promotion would have to wait for.
     pub waiting_for: Option<String>,

@@ -16,6 +16,8 @@ pub(super) fn of(api: ApiId) -> Option<(&'static Struct, i16)> {
         ApiId::ApiVersions => (&API_VERSIONS, 0),
         ApiId::DescribeConfigs => (&DESCRIBE_CONFIGS, 4),
         ApiId::SaslAuthenticate => (&SASL_AUTHENTICATE, 2),
+        ApiId::ListConfigResources => (&LIST_CONFIG_RESOURCES, 1),
+        ApiId::DescribeShareGroupOffsets => (&SHARE_GROUP_OFFSETS, 1),
         _ => return None,
     })
 }
@@ -154,6 +156,45 @@ static LIST_GROUPS: Struct = plain(&[
             text("group_id"),
             text("protocol_type"),
             text("group_state").since(4),
+        ]
+    ),
+]);
+
+static LIST_CONFIG_RESOURCES: Struct = plain(&[
+    i32("throttle_time_ms"),
+    i16("error_code"),
+    structs!(
+        "config_resources",
+        [text("resource_name"), i8("resource_type").since(1)]
+    ),
+]);
+
+static SHARE_GROUP_OFFSETS: Struct = plain(&[
+    i32("throttle_time_ms"),
+    structs!(
+        "groups",
+        [
+            text("group_id"),
+            structs!(
+                "topics",
+                [
+                    text("topic_name"),
+                    uuid("topic_id"),
+                    structs!(
+                        "partitions",
+                        [
+                            i32("partition_index"),
+                            i64("start_offset"),
+                            i32("leader_epoch"),
+                            i64("lag").since(1),
+                            i16("error_code"),
+                            text("error_message").null_since(0),
+                        ]
+                    ),
+                ]
+            ),
+            i16("error_code"),
+            text("error_message").null_since(0),
         ]
     ),
 ]);

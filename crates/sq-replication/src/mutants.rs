@@ -42,6 +42,9 @@ pub enum Mutant {
     /// A broker starts on metadata that is older than its files.
     #[doc(hidden)]
     TrustOldMetadata,
+    /// A forced promotion keeps group offsets whose outputs were not copied.
+    #[doc(hidden)]
+    TrustCopiedOffsets,
 }
 
 thread_local! {

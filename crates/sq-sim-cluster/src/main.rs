@@ -35,7 +35,7 @@ use crate::seed::{Family, Seed};
 
 const FULL_LOG: &str = "info,openraft=off,turmoil=off,sq_sim_cluster=debug";
 /// Planted bugs, with the first seed and the step of the seeds that look for each.
-const BUGS: [(Mutant, Seed, usize); 13] = [
+const BUGS: [(Mutant, Seed, usize); 14] = [
     (Mutant::ReadLocalEnd, Seed::fault(3), 7),
     (Mutant::EarlyDuplicateAck, Seed::fault(3), 7),
     (Mutant::SealAtSwitch, Seed::fault(3), 7),
@@ -49,6 +49,7 @@ const BUGS: [(Mutant, Seed, usize); 13] = [
     (Mutant::EvictUnseen, Seed::mistake(0), 16),
     (Mutant::IgnoreLostMarker, Seed::mistake(46), 32),
     (Mutant::TrustOldMetadata, Seed::mistake(2), 32),
+    (Mutant::TrustCopiedOffsets, Seed(Family::Mirrors, 1), 4),
 ];
 /// The index of the bug that is planted in the journal.
 const JOURNAL_BUG: usize = BUGS.len();

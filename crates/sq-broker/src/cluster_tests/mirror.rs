@@ -1,5 +1,6 @@
 //! Mirroring a scripted source, standalone and in a cluster.
 
+mod evidence;
 mod outcomes;
 mod source;
 
@@ -517,7 +518,7 @@ async fn a_forced_promotion_aborts_transactions_and_lowers_offsets() {
         assert_eq!(world.finish(promotion).await, PromotionStep::Done);
         assert_eq!(
             (world.offsets(0)[1], world.committed("g").await),
-            (3, (3, -1))
+            (3, (0, -1))
         );
         assert!(world.cluster.brokers[&1].meta.state().next_producer_id() > producer_id);
     }

@@ -71,7 +71,7 @@ impl From<AlterError> for Refusal {
     fn from(error: AlterError) -> Self {
         let code = match error {
             AlterError::Partitions { .. } => ResponseError::InvalidPartitions,
-            AlterError::BrokerFull => ResponseError::PolicyViolation,
+            AlterError::BrokerFull | AlterError::Mirrored { .. } => ResponseError::PolicyViolation,
             AlterError::Config(_) | AlterError::Feature(_) => ResponseError::InvalidConfig,
             AlterError::Assignments(_) => ResponseError::InvalidReplicaAssignment,
             AlterError::Meta(MetaError::UnknownTopic(_)) => ResponseError::UnknownTopicOrPartition,

@@ -1,5 +1,6 @@
 //! Commits changes to dynamic settings and quotas, and writes them to the audit log.
 
+use sq_config::dynamic::MAX_GROUPS_WITH_SETTINGS;
 use sq_meta::internal::{OVERRIDE_LEVEL, OverrideChange, Scope};
 use sq_meta::{Operation, ProposeError};
 use sq_protocol::ResponseError;
@@ -13,8 +14,6 @@ use crate::broker::Broker;
 const MAX_NAME_BYTES: usize = 4_096;
 
 const MAX_QUOTA_ENTITIES: usize = 100_000;
-/// Lower, because altering a group needs no right on the cluster.
-const MAX_GROUPS: usize = 10_000;
 
 pub(super) fn check_name(name: &str) -> Result<String, Refusal> {
     if name.len() > MAX_NAME_BYTES {
@@ -55,7 +54,7 @@ pub(super) fn check<F: FileSystem>(
         (
             groups,
             all.settings().len() - others,
-            MAX_GROUPS,
+            MAX_GROUPS_WITH_SETTINGS,
             "groups with settings",
         ),
         (
@@ -133,5 +132,8 @@ fn limits_match_the_manual() {
         MAX_NAME_BYTES,
     );
     assert_limit("Entities with quotas, per cluster", MAX_QUOTA_ENTITIES);
-    assert_limit("Groups with settings, per cluster", MAX_GROUPS);
+    assert_limit(
+        "Groups with settings, per cluster",
+        MAX_GROUPS_WITH_SETTINGS,
+    );
 }

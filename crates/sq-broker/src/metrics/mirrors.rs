@@ -6,7 +6,7 @@ use super::Exposition;
 
 type Metric = (&'static str, &'static str, fn(&Gauges) -> u64);
 
-const GAUGES: [Metric; 7] = [
+const GAUGES: [Metric; 8] = [
     (
         "mirror_lag_records",
         "Offsets of the source that the mirrored partitions led here lack",
@@ -16,6 +16,11 @@ const GAUGES: [Metric; 7] = [
         "mirror_lag_seconds",
         "The longest time since a mirrored partition led here had all that its source had",
         |mirror| mirror.lag_ms / 1000,
+    ),
+    (
+        "mirror_unknown_lag_partitions",
+        "Mirrored partitions led here whose source is not being read, so that their lag is only the last one seen",
+        |mirror| mirror.unknown_partitions,
     ),
     ("mirror_paused", "Whether the mirror is paused", |mirror| {
         mirror.is_paused.into()
@@ -27,7 +32,7 @@ const GAUGES: [Metric; 7] = [
     ),
     (
         "mirror_failing",
-        "Whether this broker's last attempt to follow the source's topics or groups failed",
+        "Whether this broker's last attempt to follow the source's topics or groups, or to watch it, failed",
         |mirror| mirror.is_failing.into(),
     ),
     (

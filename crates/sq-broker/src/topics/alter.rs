@@ -24,6 +24,8 @@ pub(crate) enum Alteration {
     PartitionCount(i32, Vec<Assignment>),
     ReplaceConfigs(TopicOverrides),
     EditConfigs(Vec<ConfigEdit>),
+    /// One that the topic's mirror makes.
+    OfMirror(Box<Self>),
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -36,6 +38,8 @@ pub(crate) enum AlterError {
     BrokerFull,
     #[error(transparent)]
     Config(#[from] TopicConfigError),
+    #[error("the topic is a copy until `sq mirror promote {mirror}` has finished, and {reason}")]
+    Mirrored { mirror: String, reason: String },
     #[error("expected {0} assignments, one per new partition")]
     Assignments(u32),
     #[error(transparent)]
@@ -48,6 +52,27 @@ pub(crate) enum AlterError {
     Quarantine(#[from] io::Error),
     #[error("the broker is stopping")]
     Stopping,
+}
+
+/// A copy has its source's partitions and settings.
+fn check_mirror<F: FileSystem>(
+    topic: &Topic<F>,
+    alteration: &Alteration,
+) -> Result<(), AlterError> {
+    let Some(mirror) = topic.mirror.clone() else {
+        return Ok(());
+    };
+    let checked = match alteration {
+        Alteration::OfMirror(_) => Ok(()),
+        Alteration::PartitionCount(..) => {
+            Err("its partitions follow the source, so add them there".to_owned())
+        }
+        Alteration::ReplaceConfigs(new) => sq_mirror::check_edit(&topic.overrides, new),
+        Alteration::EditConfigs(edits) => {
+            sq_mirror::check_edit(&topic.overrides, &topic.overrides.edited(edits)?)
+        }
+    };
+    checked.map_err(|reason| AlterError::Mirrored { mirror, reason })
 }
 
 impl<F: FileSystem> Topics<F> {
@@ -83,6 +108,7 @@ impl<F: FileSystem> Topics<F> {
         for _ in 0..MAX_ATTEMPTS {
             let topic = self.current().by_id(id).cloned();
             let topic = topic.ok_or(MetaError::UnknownTopic(id))?;
+            check_mirror(&topic, &alteration)?;
             let operation = self.plan(&topic, &alteration)?;
             if validate_only {
                 return Ok(());
@@ -123,6 +149,7 @@ impl<F: FileSystem> Topics<F> {
                 let sets_factor = edits.iter().any(|edit| edit.name == REPLICATION_FACTOR);
                 self.set_configs(topic, topic.overrides.edited(edits)?, sets_factor)
             }
+            Alteration::OfMirror(alteration) => self.plan(topic, alteration),
         }
     }
 

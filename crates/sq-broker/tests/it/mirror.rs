@@ -73,3 +73,48 @@ fn mirror_without_marker(setting: &str) {
         );
     });
 }
+
+#[test]
+fn share_groups_and_their_settings_move_and_filters_add_up() {
+    let dir = TempDir::new().unwrap();
+    let start =
+        |name: &str| Process::run(serve(&dir.path().join(name)).env("SQ_MIRROR_QUIET_MS", "0"));
+    let (source, target) = (start("source"), start("target"));
+    let old = |line: &str| sq(source.address, line, "a\nb\nc\n").unwrap();
+    let new = |line: &str| sq(target.address, line, "");
+    for topic in ["jobs", "x", "y"] {
+        old(&format!("produce {topic}"));
+    }
+    old("group reset workers --share --topic jobs --to-offset 1");
+    old("config set share.delivery.count.limit=3 --group workers");
+    old("config set share.auto.offset.reset=earliest --group later");
+    let file = dir.path().join("source.properties");
+    std::fs::write(&file, format!("bootstrap.servers={}", source.address)).unwrap();
+    let filters = "--exclude-topics x --groups workers,later,typo";
+    new(&format!(
+        "mirror create old --source-config {} {filters}",
+        file.display()
+    ))
+    .unwrap();
+    new("mirror alter old --exclude-topics y").unwrap();
+    new("mirror promote old --yes --verify --max-wait 1m").unwrap();
+    let status = new("mirror status old").unwrap();
+    for expected in [
+        "filters: --exclude-topics 'x|y' --groups 'workers,later,typo'",
+        "--groups 'typo' matches no group",
+    ] {
+        assert!(status.contains(expected), "{status}");
+    }
+    let settings = new("config list").unwrap();
+    let settings = settings.split_whitespace().collect::<Vec<_>>().join(" ");
+    for expected in [
+        "group workers share.delivery.count.limit 3",
+        "group later share.auto.offset.reset earliest",
+    ] {
+        assert!(settings.contains(expected), "{settings}");
+    }
+    assert_eq!(
+        new("consume jobs --share-group workers -n 2").unwrap(),
+        "b\nc\n"
+    );
+}

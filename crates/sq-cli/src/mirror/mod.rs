@@ -44,6 +44,8 @@ enum Command {
         selection: Selection,
     },
     /// Change a mirror's file, filters or rate limit. Topics that it has already stay in it.
+    ///
+    /// Exclusions are added to the earlier ones. An empty one, as in --exclude-topics '', removes those.
     Alter {
         #[command(flatten)]
         target: Target,
@@ -94,7 +96,7 @@ struct Target {
 
 #[derive(Debug, Args)]
 struct Selection {
-    /// Copy only the topics whose whole name matches. Repeat it for several patterns [default: all].
+    /// Copy only the topics whose whole name matches. Repeat it, or separate patterns with commas [default: all].
     #[arg(long, value_name = "REGEX")]
     topics: Vec<String>,
     /// Leave out the topics whose whole name matches.
@@ -198,9 +200,7 @@ impl Command {
                 source_config,
                 selection,
             } => {
-                let options = selection.options(source_config.as_deref())?;
-                let found: Option<Found> = target.call(MirrorAction::Alter(options)).await?;
-                found.iter().for_each(announce);
+                alter(&target, selection.options(source_config.as_deref())?).await?;
                 format.done("altered", &target.name)
             }
             Self::List(broker) => {
@@ -243,6 +243,45 @@ impl Command {
     }
 }
 
+async fn alter(target: &Target, mut options: MirrorOptions) -> Result<()> {
+    let session = &mut target.connect().await?;
+    if options.exclude_topics.is_some() || options.exclude_groups.is_some() {
+        let earlier = session
+            .call::<MirrorStatus>(MirrorAction::Status)
+            .await?
+            .options;
+        options.exclude_topics = options
+            .exclude_topics
+            .map(|new| add(earlier.exclude_topics, &new));
+        options.exclude_groups = options
+            .exclude_groups
+            .map(|new| add(earlier.exclude_groups, &new));
+    }
+    if let Some(found) = session.call(MirrorAction::Alter(options)).await? {
+        announce(&found);
+        let status: MirrorStatus = session.call(MirrorAction::Status).await?;
+        note(status::printable(&status::filters(&status.options)));
+    }
+    Ok(())
+}
+
+/// Adds exclusions to the earlier ones, unless the first is empty.
+fn add(earlier: Option<String>, new: &str) -> String {
+    match earlier {
+        Some(earlier) if !new.is_empty() && !new.starts_with('|') => {
+            if format!("|{earlier}|").contains(&format!("|{new}|"))
+                && !earlier.contains(['(', '[', '\\'])
+                || earlier == new
+            {
+                earlier
+            } else {
+                format!("{earlier}|{new}")
+            }
+        }
+        _ => new.trim_start_matches('|').to_owned(),
+    }
+}
+
 /// An error with its causes. The client's errors name theirs already.
 fn describe(error: &anyhow::Error) -> String {
     let causes = error.chain().skip(1).map(ToString::to_string);
@@ -267,14 +306,31 @@ fn announce(found: &Found) {
         "the source lists only the topics and groups that its user has the Describe permission on",
     );
     status::note_settings(&found.skipped_settings);
+    for line in &found.unmatched_filters {
+        note(format_args!("warning: {}", status::printable(line)));
+    }
 }
 
 fn counted(count: u64, noun: &str) -> String {
     format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
 }
 
-#[test]
-fn commas_separate_topics_except_in_a_repetition() {
-    assert_eq!(separate("a, b.*|c"), "a|b.*|c");
-    assert_eq!(separate("a{1,2}"), "a{1,2}");
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn commas_separate_topics_except_in_a_repetition() {
+        assert_eq!(separate("a, b.*|c"), "a|b.*|c");
+        assert_eq!(separate("a{1,2}"), "a{1,2}");
+    }
+
+    #[test]
+    fn exclusions_add_up_until_an_empty_one() {
+        for (new, expected) in [("c", "a|b|c"), ("b", "a|b"), ("", ""), ("|c", "c")] {
+            assert_eq!(add(Some("a|b".into()), new), expected);
+        }
+        assert_eq!(add(Some("x(a|b|c)".into()), "b"), "x(a|b|c)|b");
+        assert_eq!(add(None, "a"), "a");
+    }
 }

@@ -1,15 +1,15 @@
 //! `sq mirror promote`. The brokers allow writes only when this command asks them to, so an interrupted
 //! command promotes nothing.
 
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::{Result, bail, ensure};
 use clap::Args;
 use serde_json::json;
-use sq_protocol::mirror::{MirrorAction, MirrorStatus, PromotionStep, TopicStatus};
+use sq_protocol::mirror::{DIFFERS, MirrorAction, MirrorStatus, PromotionStep, TopicStatus};
 use sq_sim::{Clock, SystemClock};
 
-use super::status::{names, printable, problems, topics_table};
+use super::status::{findings, names, printable, problems, topics_table};
 use super::{Session, Target, counted, describe};
 use crate::output::{Format, note};
 
@@ -19,6 +19,7 @@ const NOTE_INTERVAL: Duration = Duration::from_secs(3);
 const LISTED: usize = 20;
 
 #[derive(Debug, Args)]
+#[expect(clippy::struct_excessive_bools, reason = "independent flags")]
 pub(super) struct PromoteArgs {
     #[command(flatten)]
     target: Target,
@@ -31,7 +32,11 @@ pub(super) struct PromoteArgs {
     /// Also compare every batch with the source's, which reads the topics again.
     #[arg(long)]
     verify: bool,
-    /// Do not ask the source, because it is gone. What was not copied is missing, and open transactions are aborted.
+    /// Promote although the copy or its groups differ from the source. The differences are printed.
+    #[arg(long)]
+    accept_differences: bool,
+    /// Do not ask the source, because it is gone. What was not copied is missing, open transactions are aborted, and groups
+    /// go back to offsets whose outputs were copied.
     #[arg(long, conflicts_with_all = ["verify", "max_wait"])]
     force: bool,
     /// Give up after this long, such as 5m, and go on copying [default: no limit].
@@ -71,6 +76,9 @@ impl PromoteArgs {
             self.promote(session).await?;
         }
         let status: MirrorStatus = session.call(MirrorAction::Status).await?;
+        for line in findings(&status).filter(|_| !is_done) {
+            note(printable(&line));
+        }
         let promoted = status.topics.iter().filter(|t| self.selects(&t.topic));
         Ok(render(true, &promoted.collect::<Vec<_>>(), format))
     }
@@ -81,7 +89,9 @@ impl PromoteArgs {
             .iter()
             .flat_map(|topic| topic.partitions.iter().map(|p| (&topic.topic, p)));
         let mut details = partitions.filter_map(|(topic, partition)| {
-            let detail = match (self.force, partition.end_offset, partition.lag_records) {
+            let ends = partition.source_end_offset.zip(partition.end_offset);
+            let last_lag = ends.map(|(theirs, ours)| theirs.saturating_sub(ours));
+            let detail = match (self.force, partition.end_offset, last_lag) {
                 (false, ..) if self.yes => return None,
                 (false, ..) => format!("would wait: {}", partition.waiting_for.as_ref()?),
                 (true, Some(end), Some(lag @ 1..)) => {
@@ -101,7 +111,13 @@ impl PromoteArgs {
                 "and {more} more; see `sq mirror status --partitions`"
             ));
         }
+        if !status.reconciles && !open.is_empty() {
+            let warning = "warning: until all brokers are upgraded, a promotion does not compare groups, copy share groups or \
+                           check that a group's outputs were copied, so groups may skip records";
+            lines.push(warning.to_owned());
+        }
         if self.force && !open.is_empty() {
+            lines.push(lost_span(status.complete_at_ms, SystemClock.wall_ms()));
             let warning = "warning: open transactions are aborted, so a transaction that the source committed may be \
                            here in part, and groups may read records again";
             lines.push(warning.to_owned());
@@ -132,9 +148,22 @@ impl PromoteArgs {
         let id = session.call(start).await?;
         let (began, mut noted) = (SystemClock.now(), (Vec::new(), SystemClock.now()));
         let limit = self.max_wait.map(|ms| Duration::from_millis(ms.into()));
+        let mut finish: fn(u64) -> MirrorAction = MirrorAction::Finish;
         let reason = loop {
-            let waiting = match session.call(MirrorAction::Finish(id)).await {
+            let waiting = match session.call(finish(id)).await {
                 Ok(PromotionStep::Done) => return Ok(()),
+                // An older broker reports no differences, and does not know that action.
+                Ok(PromotionStep::Failed(reason))
+                    if reason.starts_with(DIFFERS) && self.accept_differences =>
+                {
+                    finish = MirrorAction::Accept;
+                    continue;
+                }
+                Ok(PromotionStep::Failed(reason)) if reason.starts_with(DIFFERS) => {
+                    let lines: Vec<_> = reason.lines().map(printable).collect();
+                    break lines.join("\n")
+                        + "\nCorrect these and promote again, or pass --accept-differences";
+                }
                 Ok(PromotionStep::Failed(reason)) => break reason,
                 Ok(PromotionStep::Waiting(reasons)) => reasons,
                 // A broker may be restarting.
@@ -163,6 +192,18 @@ impl PromoteArgs {
             ),
         }
     }
+}
+
+/// Says since when the source's records may be missing.
+fn lost_span(complete_at_ms: Option<u64>, now_ms: u64) -> String {
+    let Some(at_ms) = complete_at_ms.map(|ms| ms.min(now_ms)) else {
+        return "warning: the copy is not known to have ever been complete, so records of any age may be lost".to_owned();
+    };
+    format!(
+        "warning: what the source has received since {} may be lost; that is the last {}",
+        humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_millis(at_ms)),
+        humantime::format_duration(Duration::from_secs((now_ms - at_ms).div_ceil(1000))),
+    )
 }
 
 fn render(is_done: bool, topics: &[&TopicStatus], format: Format) -> String {

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use anyhow::Result;
-use sq_protocol::mirror::{MirrorStatus, TopicStatus, Totals};
+use sq_protocol::mirror::{MirrorOptions, MirrorStatus, TopicStatus, Totals};
 
 use crate::output::{Cell, Format, Table, note};
 
@@ -109,6 +109,13 @@ pub(super) fn describe(
             names(&status.groups.moved)
         ),
     ];
+    if !status.groups.unknown.is_empty() {
+        lines.push(format!(
+            "groups whose state at the source is unknown: {}",
+            names(&status.groups.unknown)
+        ));
+    }
+    lines.push(filters(&status.options));
     if !status.skipped_settings.is_empty() {
         lines.push(format!(
             "skipped settings: {}",
@@ -116,11 +123,40 @@ pub(super) fn describe(
         ));
     }
     lines.extend(problems(status, |_| true));
+    lines.extend(findings(status));
     let lines = lines.iter().map(|line| printable(line) + "\n");
     Ok(format!(
         "{mirror}\n{details}\n{}",
         lines.collect::<String>()
     ))
+}
+
+pub(super) fn filters(options: &MirrorOptions) -> String {
+    let all = [
+        ("topics", &options.topics),
+        ("exclude-topics", &options.exclude_topics),
+        ("groups", &options.groups),
+        ("exclude-groups", &options.exclude_groups),
+    ];
+    let set = all
+        .iter()
+        .filter_map(|(flag, value)| Some(format!("--{flag} '{}'", value.as_ref()?)));
+    match set.collect::<Vec<_>>().join(" ") {
+        none if none.is_empty() => "filters: none".to_owned(),
+        flags => format!("filters: {flags}"),
+    }
+}
+
+/// What the last promotion found.
+pub(super) fn findings(status: &MirrorStatus) -> impl Iterator<Item = String> {
+    let accepted = status.accepted_differences.iter();
+    let accepted = accepted.map(|text| format!("promoted despite a difference: {text}"));
+    accepted.chain(
+        status
+            .promotion_notes
+            .iter()
+            .map(|text| format!("at the promotion: {text}")),
+    )
 }
 
 /// What is wrong with the mirror and with its selected topics.
@@ -133,6 +169,12 @@ pub(super) fn problems(status: &MirrorStatus, is_selected: impl Fn(&str) -> bool
     for (topic, reason) in status.skipped_topics.iter().filter(|(t, _)| is_selected(t)) {
         lines.push(format!("error: {topic} is not mirrored: {reason}"));
     }
+    lines.extend(
+        status
+            .unmatched_filters
+            .iter()
+            .map(|line| format!("warning: {line}")),
+    );
     for topic in status.topics.iter().filter(|t| is_selected(&t.topic)) {
         let name = &topic.topic;
         lines.extend(topic.error.iter().map(|e| format!("error: {name}, {e}")));

@@ -34,7 +34,7 @@ pub use context::{
     TopicInfo, error_code,
 };
 pub use lag::{Lag, LogRanges, Position};
-pub use mirror::CopiedOffsets;
+pub use mirror::{CopiedOffsets, GroupOffsets, LocalGroup, LocalOffset, PromotedLogs};
 pub use offsets::commit_response;
 pub use record::{Record, Viewer};
 pub use share::SHARE;

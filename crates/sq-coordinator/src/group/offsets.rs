@@ -179,6 +179,7 @@ impl Groups {
                     retention_ms: u64::try_from(request.retention_time_ms).ok(),
                     pending_order: 0,
                     is_copied: false,
+                    safe_offset: None,
                 };
                 Some((
                     locate(cx.topics, &topic.name, partition.partition_index).ok()?,

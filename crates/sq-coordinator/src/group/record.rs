@@ -90,6 +90,12 @@ pub(super) struct ShareState {
     /// The partitions that the topic had when the group began it.
     #[prost(int32, tag = "4")]
     pub(super) topic_partitions: i32,
+    /// Whether a mirror stored it. It may replace it while there is no token.
+    #[prost(bool, tag = "5")]
+    pub(super) is_copied: bool,
+    /// As in [`Committed`].
+    #[prost(int64, optional, tag = "6")]
+    pub(super) safe_offset: Option<i64>,
 }
 
 /// A change to what one transactional producer has in a group.
@@ -289,6 +295,9 @@ pub(super) struct Committed {
     /// Whether a mirror stored it, and so may replace it.
     #[prost(bool, tag = "7")]
     pub(super) is_copied: bool,
+    /// The newest copied offset whose records and outputs are known to be copied too.
+    #[prost(int64, optional, tag = "8")]
+    pub(super) safe_offset: Option<i64>,
 }
 
 #[derive(Clone, Copy, PartialEq, Message)]

@@ -97,7 +97,7 @@ impl Groups {
         self.resize(id, old.as_ref().map_or(0, ShareState::bytes), after);
     }
 
-    fn write_share_state(
+    pub(super) fn write_share_state(
         &mut self,
         cx: &mut Context<'_>,
         id: &str,

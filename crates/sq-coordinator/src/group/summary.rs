@@ -147,7 +147,7 @@ impl Groups {
 
 impl Group {
     /// A summary that has only the members and their partitions.
-    fn members(&self, topics: &dyn Catalog) -> GroupSummary {
+    pub(super) fn members(&self, topics: &dyn Catalog) -> GroupSummary {
         let mut summary = GroupSummary::default();
         match &self.membership {
             Membership::Classic(group) => {

@@ -18,6 +18,7 @@
 //!    12 offsets copied    round 8, shards
 //!    13 finish            promotion 8, number of shards 4
 //!    14 source grew       topic 16
+//!    15 evidence          a change as in `mirror_evidence.rs` (level 12)
 //!   table      count 4, each: name, id 8, config, paused 1, promoted 1, finished promotion 8,
 //!              promotion 1 (+ id 8, request, round 8, shards), count 4, each topic:
 //!                name, id 16, source id 16, phase 1, count 4, each partition 4 and failure,
@@ -31,8 +32,11 @@ use bytes::{BufMut, BytesMut};
 use uuid::Uuid;
 
 use super::archive::{put_partition_id, read_partition_id};
-use super::snapshot::insert;
-use super::{Damage, Reader, command, put_bool, put_count, put_option, put_text, put_topic_id};
+use super::lists::{read_map, read_set, read_string};
+use super::{
+    Damage, Reader, command, mirror_evidence, put_bool, put_count, put_option, put_text,
+    put_topic_id,
+};
 use crate::state::mirror::{
     CopyFailure, CopyReport, Mirror, MirrorChange, MirrorConfig, MirrorPhase, MirroredTopic,
     Promotion, PromotionRequest,
@@ -104,6 +108,10 @@ pub(super) fn put_change(out: &mut BytesMut, change: &MirrorChange) {
             out.put_u8(14);
             put_topic_id(out, *topic);
         }
+        MirrorChange::Evidence(change) => {
+            out.put_u8(15);
+            mirror_evidence::put_change(out, change);
+        }
     }
 }
 
@@ -127,6 +135,7 @@ pub(super) fn read_change(reader: &mut Reader<'_>) -> Result<MirrorChange, Damag
         12 => MirrorChange::OffsetsCopied(reader.u64()?, read_set(reader, Reader::u32)?),
         13 => MirrorChange::Finish(reader.u64()?, reader.u32()?),
         14 => MirrorChange::SourceGrew(reader.topic_id()?),
+        15 => MirrorChange::Evidence(mirror_evidence::read_change(reader)?),
         _ => return Err(Damage::Content("unknown kind of change to a mirror")),
     })
 }
@@ -256,6 +265,7 @@ pub(super) fn read_table(reader: &mut Reader<'_>) -> Result<Table, Damage> {
                 })
             })?,
             topics: read_map(reader, Reader::topic_name, read_topic)?,
+            evidence: None,
         }))
     })
 }
@@ -287,30 +297,6 @@ fn read_topic(reader: &mut Reader<'_>) -> Result<Arc<MirroredTopic>, Damage> {
     }))
 }
 
-fn read_string(reader: &mut Reader<'_>) -> Result<String, Damage> {
-    reader.text().map(str::to_owned)
-}
-
 fn read_uuid(reader: &mut Reader<'_>) -> Result<Uuid, Damage> {
     reader.u128().map(Uuid::from_u128)
-}
-
-/// Every key takes at least four bytes.
-fn read_map<'a, K: Ord, V>(
-    reader: &mut Reader<'a>,
-    key: impl Fn(&mut Reader<'a>) -> Result<K, Damage>,
-    value: impl Fn(&mut Reader<'a>) -> Result<V, Damage>,
-) -> Result<BTreeMap<K, V>, Damage> {
-    let mut map = BTreeMap::new();
-    for _ in 0..reader.count(4)? {
-        insert(&mut map, key(reader)?, value(reader)?)?;
-    }
-    Ok(map)
-}
-
-fn read_set<'a, K: Ord>(
-    reader: &mut Reader<'a>,
-    key: impl Fn(&mut Reader<'a>) -> Result<K, Damage>,
-) -> Result<BTreeSet<K>, Damage> {
-    Ok(read_map(reader, key, |_| Ok(()))?.into_keys().collect())
 }

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   0  magic "SQMS"          4
-//!   4  version = 1 to 11     2
+//!   4  version = 1 to 12     2
 //!   6  zero                  2
 //!   8  revision              8
 //!  16  next producer id      8
@@ -35,6 +35,7 @@
 //!   …  mirrors (v9)              as in `mirror.rs`
 //!   …  overrides (v10)           as in `overrides.rs`
 //!   …  undo (v11)                as in `undo.rs`
+//!   …  evidence (v12)            as in `mirror_evidence.rs`
 //!   …  CRC-32 of all before  4   ends the snapshot
 //! ```
 
@@ -46,8 +47,8 @@ use bytes::{BufMut, Bytes, BytesMut};
 use super::command::{put_broker, put_configs, read_broker, read_configs};
 use super::operation::{put_member_state, put_proposal_id, read_member_state, read_proposal_id};
 use super::{
-    Damage, Reader, access, archive, claims, features, lineage, mirror, overrides, placement,
-    put_bool, put_count, put_option, put_replicas, put_text, put_topic_id, tier, undo,
+    Damage, Reader, access, archive, claims, features, lineage, mirror, mirror_evidence, overrides,
+    placement, put_bool, put_count, put_option, put_replicas, put_text, put_topic_id, tier, undo,
 };
 use crate::ids::{BrokerId, SegmentId};
 use crate::state::change::PLACEMENT_LEVEL;
@@ -74,9 +75,10 @@ const EVIDENCE_VERSION: u16 = 8;
 const MIRROR_VERSION: u16 = 9;
 const OVERRIDES_VERSION: u16 = 10;
 const UNDO_VERSION: u16 = 11;
+const RECONCILE_VERSION: u16 = 12;
 /// The newest version that [`decode`] reads.
 #[doc(hidden)]
-pub const NEWEST_VERSION: u16 = UNDO_VERSION;
+pub const NEWEST_VERSION: u16 = RECONCILE_VERSION;
 const CRC_LEN: usize = 4;
 
 /// The shortest encoding of a segment.
@@ -166,12 +168,17 @@ fn put_state(out: &mut BytesMut, state: &MetaState, drain: Drain<'_>) {
     if version_for(state) >= UNDO_VERSION {
         undo::put_table(out, &state.undo, drain);
     }
+    if version_for(state) >= RECONCILE_VERSION {
+        mirror_evidence::put_table(out, &state.mirrors);
+    }
 }
 
 fn version_for(state: &MetaState) -> u16 {
     let has_listeners = state.members().any(|member| !member.listeners.is_empty());
     let has_defaults = !state.defaults.is_empty() || !state.reported_defaults.is_empty();
-    if state.undo != Undo::default() {
+    if state.mirrors.values().any(|m| m.evidence.is_some()) {
+        RECONCILE_VERSION
+    } else if state.undo != Undo::default() {
         UNDO_VERSION
     } else if state.overrides != Overrides::default() {
         OVERRIDES_VERSION
@@ -328,6 +335,9 @@ pub fn decode(bytes: &[u8]) -> Result<MetaState, Damage> {
     }
     if version >= UNDO_VERSION {
         state.undo = undo::read_table(&mut reader)?;
+    }
+    if version >= RECONCILE_VERSION {
+        mirror_evidence::read_table(&mut reader, &mut state.mirrors)?;
     }
     if version != version_for(&state) {
         return Err(Damage::Content(

@@ -2,8 +2,8 @@
 //!
 //! 1. The **operator** starts a promotion.
 //! 2. Each partition's **leader** stops copying and records the final end offset. It withdraws that if the source grows.
-//! 3. Once all ends are recorded, each **group coordinator** copies its groups' offsets and records that. Any change of
-//!    an end starts this step again.
+//! 3. Once all ends are recorded, each **group coordinator** copies its groups' offsets, compares them with
+//!    the source's, and records that. Any change of an end starts this step again.
 //! 4. The **operator** finishes the promotion, which allows writes to all its topics at once.
 //!
 //! Until step 4 a promotion can be cancelled or replaced.
@@ -15,6 +15,7 @@ use sq_storage::TopicName;
 use uuid::Uuid;
 
 use super::command::{NewTopic, Refusal};
+use super::mirror_evidence::{Evidence, EvidenceChange, TopicEvidence};
 use super::operation::Rejection;
 use super::{MetaState, Topic};
 use crate::ids::{PartitionId, TopicId};
@@ -55,6 +56,8 @@ pub struct Mirror {
     pub promotion: Option<Promotion>,
     /// The id of the last promotion that was finished.
     pub finished_promotion: u64,
+    /// What it has followed and missed.
+    pub evidence: Option<Arc<Evidence>>,
 }
 
 /// A topic of a mirror.
@@ -149,6 +152,8 @@ pub enum MirrorChange {
     Finish(u64, u32),
     /// Records that the source of a promoted topic has grown.
     SourceGrew(TopicId),
+    /// Needs [`RECONCILE_LEVEL`](super::change::RECONCILE_LEVEL).
+    Evidence(EvidenceChange),
 }
 
 /// What the leader of a mirrored partition reports.
@@ -250,7 +255,7 @@ impl MetaState {
             Some(promotion) if promotion.request.force => Ok(()),
             _ => Err(format!(
                 "{topic} is mirrored; delete it, and mirror {name} copies it again. If the source is gone, start \
-                 `sq mirror promote {name} --force --yes` first"
+                 `sq mirror promote {name} --topic {topic} --force --yes` first"
             )),
         }
     }
@@ -258,7 +263,15 @@ impl MetaState {
     /// Lets the mirror copy a deleted topic again.
     pub(super) fn forget_mirrored(&mut self, topic: &Topic) {
         if let Some(name) = self.mirror_of(topic).map(str::to_owned) {
-            self.edit_mirror(&name, |mirror| drop(mirror.topics.remove(&topic.name)));
+            self.edit_mirror(&name, |mirror| {
+                mirror.topics.remove(&topic.name);
+                if let Some(evidence) = mirror.evidence.as_mut().map(Arc::make_mut) {
+                    *evidence.topic_mut(&topic.name) = TopicEvidence {
+                        has_unknown_start: true,
+                        ..TopicEvidence::default()
+                    };
+                }
+            });
         }
     }
 
@@ -354,17 +367,41 @@ impl MetaState {
                 });
             }
             MirrorChange::Finish(id, shards) => return self.finish_promotion(name, *id, *shards),
-            MirrorChange::SourceGrew(id) => {
-                let mut topics = self.mirror(name)?.topics.values();
-                require(topics.any(|topic| topic.id == *id && topic.phase.is_promoted()))?;
-                self.edit_mirror(name, |mirror| {
-                    for topic in mirror.topics.values_mut().filter(|topic| topic.id == *id) {
-                        Arc::make_mut(topic).phase = MirrorPhase::SourceGrew;
-                    }
-                });
-            }
+            MirrorChange::SourceGrew(id) => self.source_grew(name, *id)?,
+            MirrorChange::Evidence(change) => self.change_evidence(name, change)?,
         }
         self.revision = revision;
+        Ok(())
+    }
+
+    fn source_grew(&mut self, name: &str, id: TopicId) -> Result<(), Rejection> {
+        let mut topics = self.mirror(name)?.topics.values();
+        require(topics.any(|topic| topic.id == id && topic.phase.is_promoted()))?;
+        self.edit_mirror(name, |mirror| {
+            for topic in mirror.topics.values_mut().filter(|topic| topic.id == id) {
+                Arc::make_mut(topic).phase = MirrorPhase::SourceGrew;
+            }
+        });
+        Ok(())
+    }
+
+    fn change_evidence(&mut self, name: &str, change: &EvidenceChange) -> Result<(), Rejection> {
+        let (mirror, mut stored) = (self.mirror(name)?, None);
+        match change {
+            EvidenceChange::Begin(topics) => {
+                require(!topics.keys().any(|name| mirror.topics.contains_key(name)))?;
+            }
+            EvidenceChange::Partition(id, epoch, _) => {
+                self.led(*id, *epoch)?;
+                stored = Some(self.mirrored(name, id.topic)?.0);
+            }
+            EvidenceChange::Found(round, _) => require(self.promotion(name)?.round == *round)?,
+            _ => {}
+        }
+        self.edit_mirror(name, |mirror| {
+            let evidence = Arc::make_mut(mirror.evidence.get_or_insert_default());
+            evidence.apply(change, stored.as_ref().map(|topic| &topic.name));
+        });
         Ok(())
     }
 
@@ -483,6 +520,7 @@ impl MetaState {
         require(promotion.id == id && mirror.has_all_ends(self))?;
         require((0..shards).all(|shard| promotion.shards.contains(&shard)))?;
         let is_whole = promotion.request.topics.is_empty();
+        let (round, is_forced) = (promotion.round, promotion.request.force);
         let promoted = mirror.promoting().filter_map(|(_, t)| self.topic(t.id));
         let promoted: Vec<_> = promoted.cloned().collect();
         self.edit_mirror(name, |mirror| {
@@ -493,6 +531,13 @@ impl MetaState {
                         topic.failures.clear();
                     }
                     _ => drop(mirror.topics.remove(&stored.name)),
+                }
+            }
+            if let Some(evidence) = mirror.evidence.as_mut().map(Arc::make_mut) {
+                evidence.accepted = evidence.findings_of(round).cloned().collect();
+                evidence.findings.clear();
+                for stored in promoted.iter().filter(|_| is_forced) {
+                    evidence.topic_mut(&stored.name).is_forced = true;
                 }
             }
             (mirror.promotion, mirror.finished_promotion) = (None, id);

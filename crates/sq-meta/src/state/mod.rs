@@ -16,6 +16,7 @@ pub(crate) mod lineage;
 mod load;
 mod member;
 pub(crate) mod mirror;
+pub(crate) mod mirror_evidence;
 pub(crate) mod operation;
 pub(crate) mod overrides;
 mod partition;

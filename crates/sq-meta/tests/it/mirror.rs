@@ -1,9 +1,11 @@
 //! Mirrors and their promotions in the metadata.
 
+use std::sync::Arc;
+
 use sq_meta::codec::{operation, snapshot};
 use sq_meta::internal::{
-    Change, CopyFailure, CopyReport, Mirror, MirrorChange, MirrorConfig, MirrorPhase,
-    PromotionRequest,
+    Change, CopyFailure, CopyReport, EvidenceChange, Finding, Mirror, MirrorChange, MirrorConfig,
+    MirrorPhase, PartitionEvidence, PromotionRequest,
 };
 use sq_meta::{BrokerId, Command, NewPartition, Operation, PartitionId};
 use uuid::Uuid;
@@ -163,4 +165,65 @@ fn an_adopted_topic_is_given_back_unless_it_has_proved_empty() {
     assert!(!change(cluster, MirrorChange::Adopted(topic, false)));
     assert!(change(cluster, MirrorChange::Pause) && !change(cluster, create(4, "c")));
     assert!(change(cluster, MirrorChange::Resume) && change(cluster, create(4, "c")));
+}
+
+#[test]
+fn evidence_is_stored_only_once_reported_and_only_by_the_leader() {
+    let cluster = &mut mirroring();
+    let (topic, name) = (topic_id(2), new_topic(2, "a", vec![]).name);
+    cluster.must(&Command::DeleteTopic { topic: topic_id(3) });
+    assert_eq!(mirror(cluster).evidence, None);
+    let missed = |epoch, offsets| {
+        let mut stored = PartitionEvidence {
+            difference: Some("why".into()),
+            ..PartitionEvidence::default()
+        };
+        stored.miss(&(0..5));
+        stored.miss(&offsets);
+        EvidenceChange::Partition(
+            PartitionId {
+                topic,
+                partition: 0,
+            },
+            epoch,
+            stored,
+        )
+    };
+    let record = |cluster: &mut Cluster, new| change(cluster, MirrorChange::Evidence(new));
+    let unlisted = new_topic(4, "c", vec![]).name;
+    for (new, is_accepted) in [
+        (missed(0, 3..9), true),
+        (missed(0, 0..5), true),
+        (missed(1, 9..20), false),
+        (
+            EvidenceChange::Begin([(name.clone(), Arc::default())].into()),
+            false,
+        ),
+        (
+            EvidenceChange::Begin([(unlisted, Arc::default())].into()),
+            true,
+        ),
+        (
+            EvidenceChange::Groups(["g".into(), "h".into()].into(), ["h".into()].into()),
+            true,
+        ),
+        (
+            EvidenceChange::GroupSettings("g".into(), [("k".into(), "v".into())].into()),
+            true,
+        ),
+        (EvidenceChange::Complete(7), true),
+    ] {
+        assert_eq!(record(cluster, new), is_accepted);
+    }
+    let found =
+        |round, text: &str| EvidenceChange::Found(round, [Finding::Note(text.into())].into());
+    let id = promote(cluster, PromotionRequest::default());
+    assert!(record(cluster, found(id, "outdated")) && end(cluster, 2, id));
+    let round = mirror(cluster).promotion.as_ref().unwrap().round;
+    assert!(!record(cluster, found(id, "late")) && record(cluster, found(round, "kept")));
+    assert!(change(cluster, MirrorChange::Finish(id, 0)));
+    let evidence = mirror(cluster).evidence.as_ref().unwrap();
+    assert_eq!(evidence.accepted, [Finding::Note("kept".into())].into());
+    assert_eq!(*evidence.groups, ["g".into()].into());
+    assert_eq!(evidence.partition(&name, 0).missed, 9);
 }

@@ -207,11 +207,24 @@ fn convert(header: &BatchHeader, bytes: Bytes) -> Result<Option<(Bytes, i64)>, &
     Ok(Some((bytes, max_timestamp_ms.max(-1))))
 }
 
+/// A committed batch as each side has it.
+pub(super) struct Pair {
+    pub(super) source: Option<Bytes>,
+    pub(super) copy: Option<Bytes>,
+}
+
+impl Pair {
+    pub(super) fn is_equal(&self) -> bool {
+        let [source, copy] = [&self.source, &self.copy].map(|side| side.as_ref()?.get(MAGIC_AT..));
+        source == copy
+    }
+}
+
 /// Compares the source's batches of some offsets with the local ones, which arrive in order.
 pub(crate) struct Comparison {
     source: VecDeque<Copied>,
-    /// The base offsets of the source's batches that the copy lacks, in order.
-    pub(super) absent: Vec<u64>,
+    /// The committed batches that were compared, in order.
+    pub(super) pairs: Vec<Pair>,
     /// Whether either side may lack records that the other has.
     is_compacted: bool,
 }
@@ -220,7 +233,7 @@ impl Comparison {
     pub(crate) fn new(source: Vec<Copied>, is_compacted: bool) -> Self {
         Self {
             source: source.into_iter().filter(|b| !b.is_empty()).collect(),
-            absent: Vec::new(),
+            pairs: Vec::new(),
             is_compacted,
         }
     }
@@ -239,8 +252,9 @@ impl Comparison {
     ) -> Result<(), Failure> {
         self.skip_to(offsets.start)?;
         let overlaps = |source: &mut Copied| source.offsets.start < offsets.end;
-        let is_same = match self.source.pop_front_if(overlaps) {
-            Some(source) if source.offsets != *offsets || !self.is_same(&source, local) => false,
+        let source = self.source.pop_front_if(overlaps);
+        let is_same = match &source {
+            Some(source) if source.offsets != *offsets || !self.is_same(source, local) => false,
             Some(source) => match source.is_committed.zip(is_committed) {
                 Some((theirs, ours)) if theirs != ours => {
                     return Err(Failure::OtherOutcome(offsets.start));
@@ -249,7 +263,26 @@ impl Comparison {
             },
             None => self.is_compacted,
         };
+        let outcome = is_committed.or(source.as_ref().and_then(|source| source.is_committed));
+        self.pair(
+            source.map(|source| source.bytes),
+            Some(local.clone()),
+            outcome,
+        );
         is_same.then_some(()).ok_or(Failure::Differs(offsets.start))
+    }
+
+    fn pair(&mut self, source: Option<Bytes>, copy: Option<Bytes>, is_committed: Option<bool>) {
+        let header = copy
+            .as_ref()
+            .or(source.as_ref())
+            .and_then(|bytes| BatchHeader::parse(bytes));
+        let attributes = header.map(|header| header.attributes);
+        if attributes
+            .is_some_and(|a| !a.is_control() && is_committed.unwrap_or(!a.is_transactional()))
+        {
+            self.pairs.push(Pair { source, copy });
+        }
     }
 
     /// Passes the offsets below `offset`, where the local log has no more records.
@@ -258,7 +291,7 @@ impl Comparison {
             if !self.is_compacted && source.is_committed != Some(false) {
                 return Err(Failure::Differs(source.offsets.start));
             }
-            self.absent.push(source.offsets.start);
+            self.pair(Some(source.bytes), None, source.is_committed);
         }
         Ok(())
     }

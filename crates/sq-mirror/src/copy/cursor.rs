@@ -19,6 +19,8 @@ const MIN_PAUSE_MS: u64 = 5_000;
 const MIN_LAG_MS: u64 = 3_600_000;
 /// A copy that was complete this recently has no lag. It is longer than a fetch waits.
 const FRESH_MS: u64 = 2_000;
+/// After this long without an answer, the source may have any number of new records.
+const STALE_MS: u64 = 3_000;
 /// The rate is measured over one to two of these.
 const RATE_WINDOW_MS: u64 = 5_000;
 
@@ -57,6 +59,8 @@ pub(crate) struct Plan {
     pub(crate) delete_before: Option<u64>,
     /// The offsets that the source deleted before they were copied.
     pub(crate) missed: Range<u64>,
+    /// Whether the new batches pass a gap that may have held a tombstone or a marker for a record of the copy.
+    pub(crate) is_in_doubt: bool,
     /// Where the answer ends.
     pub(crate) next: u64,
 }
@@ -76,6 +80,8 @@ pub(crate) struct Cursor {
     shorter_since_ms: Option<u64>,
     /// The copy has everything that the source had at this time.
     complete_at_ms: u64,
+    /// Whether that was seen. Until then it is only the time at which this cursor began.
+    is_timed: bool,
     /// The end that the source had at a later time.
     goal: Option<(u64, u64)>,
     answered_ms: u64,
@@ -99,6 +105,7 @@ impl Cursor {
             quiet_since_ms: None,
             shorter_since_ms: None,
             complete_at_ms: now_ms,
+            is_timed: false,
             goal: None,
             answered_ms: now_ms,
             paused_ms,
@@ -169,7 +176,7 @@ impl Cursor {
             next = cut(&mut known, len).unwrap_or(next);
         }
         let mut later = known.split_off(known.partition_point(|batch| batch.offsets.start < end));
-        if answer.aborted.is_some() {
+        if answer.aborted.is_some() && answer.may_drop_markers {
             // Compaction could remove a marker between the search and the copy.
             let len = lookahead.settle(&mut later, next, local.delete_retention_ms.is_none());
             next = cut(&mut later, len).unwrap_or(next);
@@ -198,14 +205,18 @@ impl Cursor {
         if start < end {
             self.check_gaps(&new, answer, local)?;
         }
+        let is_late = |limit_ms| !self.is_timed || now_ms - self.complete_at_ms > limit_ms;
         Ok(Plan {
+            is_in_doubt: start < end
+                && !local.offsets.is_empty()
+                && local.delete_retention_ms.is_some_and(is_late)
+                && new.iter().any(|batch| batch.is_compacted),
             compared: from..next.min(end).max(from),
             known,
             new,
             delete_before: Some(start.min(covered.max(end)))
                 .filter(|start| *start > local.offsets.start && next >= end),
-            // A copy that has not begun misses nothing.
-            missed: if end == 0 { 0..0 } else { deleted },
+            missed: deleted,
             next,
         })
     }
@@ -234,7 +245,7 @@ impl Cursor {
         let paused_ms = std::mem::take(&mut self.paused_ms)
             .saturating_add(now_ms - std::mem::replace(&mut self.answered_ms, now_ms));
         if local.offsets.is_empty() {
-            (self.is_exposed, self.complete_at_ms) = (false, now_ms);
+            (self.is_exposed, self.is_timed, self.complete_at_ms) = (false, true, now_ms);
         } else if let Some(limit_ms) = local.delete_retention_ms {
             self.is_exposed |= paused_ms > limit_ms.max(MIN_PAUSE_MS)
                 || now_ms - self.complete_at_ms > limit_ms.max(MIN_LAG_MS);
@@ -248,9 +259,10 @@ impl Cursor {
         self.checked = next;
         if end >= source_end {
             (self.complete_at_ms, self.goal, self.is_exposed) = (now_ms, None, false);
+            self.is_timed = true;
         } else {
             if let Some((_, at_ms)) = self.goal.take_if(|(goal, _)| *goal <= end) {
-                self.complete_at_ms = self.complete_at_ms.max(at_ms);
+                (self.complete_at_ms, self.is_timed) = (self.complete_at_ms.max(at_ms), true);
             }
             self.goal.get_or_insert((source_end, now_ms));
         }
@@ -287,7 +299,17 @@ impl Cursor {
         self.source_end
     }
 
-    /// How long ago the source last had nothing that the copy lacks.
+    /// As of the last answer. A lag of 0 holds only while answers keep coming.
+    pub(crate) fn lag_records(&self, end: u64, now_ms: u64) -> Option<u64> {
+        let is_fresh = now_ms.saturating_sub(self.answered_ms) <= STALE_MS;
+        Some(self.source_end?.saturating_sub(end)).filter(|lag| *lag > 0 || is_fresh)
+    }
+
+    pub(crate) fn is_timed(&self) -> bool {
+        self.is_timed
+    }
+
+    /// How long ago the source last had nothing that the copy lacks. Only a lower bound unless it [is timed](Self::is_timed).
     pub(crate) fn lag_ms(&self, now_ms: u64) -> u64 {
         match now_ms.saturating_sub(self.complete_at_ms) {
             ..FRESH_MS if self.goal.is_none() => 0,

@@ -18,6 +18,19 @@ pub(crate) enum Failure {
     )]
     OtherOutcome(u64),
     #[error(
+        "the copy lacks the source's committed record at offset {0}, and no later record has its key; {COPY_AGAIN}"
+    )]
+    LacksValue(u64),
+    #[error(
+        "the copy has a record at offset {0} that the source has removed as deleted or aborted, and may have more; \
+         {COPY_AGAIN}"
+    )]
+    ExtraValue(u64),
+    #[error(
+        "the copy was compacted, and lacks records up to offset {0} that the source has; {COPY_AGAIN}"
+    )]
+    Compacted(u64),
+    #[error(
         "the copy has an open transaction at offset {0} whose marker the source may have removed; {COPY_AGAIN}"
     )]
     MayLackMarker(u64),
@@ -39,9 +52,9 @@ pub(crate) enum Failure {
     Recreated(u64),
     #[error(
         "the copy ends at offset {0}, and the source no longer has the partition; delete the topic on sq, or keep it \
-         with `sq mirror promote --force`"
+         with `sq mirror promote {1} --force`"
     )]
-    Deleted(u64),
+    Deleted(u64, String),
     #[error(
         "the copy ends at offset {0}, and {1}; correct bootstrap.servers and run `sq mirror resume`, or keep the \
          records with `sq mirror promote --force`"
@@ -56,6 +69,9 @@ impl Failure {
             self,
             Self::Differs(_)
                 | Self::OtherOutcome(_)
+                | Self::LacksValue(_)
+                | Self::ExtraValue(_)
+                | Self::Compacted(_)
                 | Self::MayLackMarker(_)
                 | Self::MayLackTombstone(_)
         )

@@ -45,8 +45,8 @@ pub(super) async fn run(
 ) -> Result<usize> {
     let (committed, uncommitted): (Vec<_>, Vec<_>) = slots
         .iter_mut()
-        .partition(|slot| lane.may_drop_markers && slot.needs_outcomes(cx));
-    let is_hurried = lane.may_drop_markers && !uncommitted.is_empty();
+        .partition(|slot| slot.needs_outcomes(cx, lane));
+    let is_hurried = !uncommitted.is_empty() && (lane.may_drop_markers || !committed.is_empty());
     let mut bytes = 0;
     for (slots, reads_committed) in [(uncommitted, false), (committed, true)] {
         let options = Options {

@@ -7,7 +7,6 @@
 //!
 //! A slot is either idle or owned by one job.
 
-mod absent;
 pub(crate) mod batch;
 pub(crate) mod cursor;
 mod failure;
@@ -16,6 +15,7 @@ pub(crate) mod outcomes;
 mod slot;
 #[cfg(test)]
 mod tests;
+mod verification;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -134,7 +134,7 @@ impl Copier<'_> {
         let (mut unrouted, mut forced) = (Vec::new(), Vec::new());
         let mut fetches = BTreeMap::<_, Vec<_>>::new();
         for mut slot in std::mem::take(&mut self.idle) {
-            match (slot.begin(mirror), slot.route) {
+            match (slot.begin(mirror, self.open.len()), slot.route) {
                 (Order::Leave, _) => {
                     self.open.remove(&slot.id);
                     self.cx.progress.lock().partitions.remove(&slot.id);
@@ -249,12 +249,8 @@ async fn route(
             let by_name = by_name.filter_map(|topic| Some((topic.name.as_ref()?.as_str(), topic)));
             let (by_name, now_ms): (BTreeMap<_, _>, _) = (by_name.collect(), cx.env.now_ms());
             for slot in &mut slots {
-                match locate(
-                    slot,
-                    by_name.get(slot.topic.as_str()).copied(),
-                    source.may_drop_markers,
-                    now_ms,
-                ) {
+                let topic = by_name.get(slot.topic.as_str()).copied();
+                match locate((&cx.name, slot), topic, source.may_drop_markers, now_ms) {
                     Ok(route) => slot.route = Some(route),
                     Err(error) => slot.fail(cx, &error),
                 }
@@ -277,7 +273,7 @@ async fn route(
 
 /// The partitions of `topic` are in order.
 fn locate(
-    slot: &mut Slot,
+    (mirror, slot): (&str, &mut Slot),
     topic: Option<&MetadataResponseTopic>,
     may_drop_markers: bool,
     now_ms: u64,
@@ -315,7 +311,9 @@ fn locate(
             })
         }
         Some(_) => Err(fetch::refusal(ResponseError::LeaderNotAvailable.code())),
-        None if now_ms - missing_since_ms >= MISSING_LIMIT_MS => Err(Failure::Deleted(end).into()),
+        None if now_ms - missing_since_ms >= MISSING_LIMIT_MS => {
+            Err(Failure::Deleted(end, format!("{mirror} --topic {}", slot.topic)).into())
+        }
         None => {
             slot.missing_since_ms = Some(missing_since_ms);
             Err(fetch::refusal(unknown))

@@ -6,24 +6,29 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, Result};
 use sq_meta::PartitionId;
-use sq_meta::internal::{CopyFailure, CopyReport, Mirror, MirrorChange, MirrorPhase};
+use sq_meta::internal::{
+    CopyFailure, CopyReport, EvidenceChange, Mirror, MirrorChange, MirrorPhase, PartitionEvidence,
+};
 use sq_partition::NewBatch;
 use sq_protocol::mirror::PartitionStatus;
 use sq_storage::TopicName;
 use uuid::Uuid;
 
-use super::absent::AbsentValues;
 use super::batch::{self, Comparison, Copied};
-use super::cursor::{Answer, Cursor, Local};
+use super::cursor::{Answer, Cursor, Local, Plan};
 use super::failure::Failure;
 use super::outcomes::Lookahead;
-use crate::context::{Context, Observation, TICK, describe};
+use super::verification::{Verdict, Verification};
+use crate::context::{Context, Observation, Observed, TICK, describe};
 use crate::host::{Log, Position};
 
 /// A copy whose last batch stays unreadable counts as paused for too long.
 const MAX_READ_TRIES: u32 = 25;
 /// One answer may report a transaction as ended just before its marker is readable. After this long, there is none.
 const MARKER_WAIT_MS: u64 = 5_000;
+/// The values that a broker's verifications of one mirror note at once, and the least for each partition.
+const MAX_NOTED_VALUES: usize = 1_000_000;
+const MIN_NOTED_VALUES: usize = 1_000;
 
 /// One connection for fetches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -72,11 +77,11 @@ pub(super) struct Slot {
     pub(super) served_ms: u64,
     pub(super) cursor: Cursor,
     lookahead: Lookahead,
-    absent: AbsentValues,
-    /// The first offset that was compared while a transaction was open there, on either side.
-    undecided_from: Option<u64>,
+    /// That of the current promotion.
+    verification: Option<Verification>,
     /// The promotion for which the cursor has gone back.
     promotion: Option<u64>,
+    /// Since this slot was opened.
     missed_records: u64,
     error: Option<String>,
     /// What the metadata has yet to be told.
@@ -112,8 +117,7 @@ impl Slot {
             cursor: Cursor::new(position.offsets.end, 0, cx.env.now_ms()),
             position,
             lookahead: Lookahead::default(),
-            absent: AbsentValues::default(),
-            undecided_from: None,
+            verification: None,
             promotion: None,
             missed_records: 0,
             error: None,
@@ -154,12 +158,16 @@ impl Slot {
         ahead.unwrap_or_else(|| self.cursor.fetch_offset(&self.position.offsets))
     }
 
-    /// Whether the next fetch from a source that may drop markers is `read_committed`. A compacted topic waits at an open
-    /// transaction, whose marker might not last until it is copied.
-    pub(super) fn needs_outcomes(&self, cx: &Context) -> bool {
+    /// Whether the next fetch is `read_committed`. From a source that may drop markers, a compacted topic waits at an open
+    /// transaction, whose marker might not last until it is copied. Other sources are asked only to verify the outcomes.
+    pub(super) fn needs_outcomes(&self, cx: &Context, lane: Lane) -> bool {
+        let offset = self.fetch_offset();
+        let is_stable = !self.cursor.unstable().contains(&offset);
+        if !lane.may_drop_markers {
+            return is_stable && self.verification.is_some() && offset < self.position.offsets.end;
+        }
         self.lookahead.position().is_none()
-            && (!self.cursor.unstable().contains(&self.fetch_offset())
-                || cx.env.host.delete_retention_ms(self.id.topic).is_some())
+            && (is_stable || cx.env.host.delete_retention_ms(self.id.topic).is_some())
     }
 
     /// Gives up the search for a marker, so that the copy gets as far as it can. Returns whether there was one.
@@ -177,16 +185,30 @@ impl Slot {
             start_offset: Some(start),
             end_offset: Some(end),
             source_end_offset: cursor.source_end(),
-            lag_records: cursor.source_end().map(|far| far.saturating_sub(end)),
             missed_records: self.missed_records,
             waiting_for: self.error.as_deref().or(obstacle).map(str::to_owned),
             error: self.error.clone(),
             ..PartitionStatus::default()
         };
-        Box::new(move |now_ms| PartitionStatus {
-            lag_ms: Some(cursor.lag_ms(now_ms)),
-            records_per_second: cursor.records_per_second(end, now_ms),
-            ..status.clone()
+        // A new leader knows only the stored time, which may be too early.
+        let stored = cx
+            .stored_complete_at_ms()
+            .map(|ms| (cx.env.clock.wall_ms().saturating_sub(ms), cx.env.now_ms()));
+        Box::new(move |now_ms| {
+            let least_lag_ms = cursor.lag_ms(now_ms);
+            let stored_ms = stored.map(|(age_ms, at_ms)| age_ms + now_ms.saturating_sub(at_ms));
+            let status = PartitionStatus {
+                lag_records: cursor
+                    .lag_records(end, now_ms)
+                    .filter(|_| status.error.is_none()),
+                lag_ms: cursor.is_timed().then_some(least_lag_ms).or(stored_ms),
+                records_per_second: cursor.records_per_second(end, now_ms),
+                ..status.clone()
+            };
+            Observed {
+                status,
+                least_lag_ms,
+            }
         })
     }
 
@@ -203,27 +225,42 @@ impl Slot {
                 Some(_) => Order::Wait,
             },
             _ if mirror.is_paused || topic.failures.contains_key(&self.id.partition) => Order::Wait,
-            promotion => Order::Copy(promotion.map(|p| (p.id, p.request.verify)), end),
+            promotion => {
+                let is_suspect = || {
+                    let stored = mirror
+                        .evidence
+                        .as_ref()
+                        .map(|e| e.partition(&self.topic, self.id.partition));
+                    stored.is_some_and(|stored| stored.is_in_doubt || stored.difference.is_some())
+                };
+                Order::Copy(
+                    promotion.map(|p| (p.id, p.request.verify || is_suspect())),
+                    end,
+                )
+            }
         }
     }
 
-    /// Starts a step.
-    pub(super) fn begin(&mut self, mirror: &Mirror) -> Order {
+    /// Starts a step. The broker has this many `slots` of the mirror.
+    pub(super) fn begin(&mut self, mirror: &Mirror, slots: usize) -> Order {
         match self.log.position() {
             Some(position) if position.epoch == self.epoch => self.position = position,
             _ => return Order::Leave,
         }
         let order = self.order(mirror);
         match order {
-            Order::Copy(Some((id, verifies)), end) if self.promotion != Some(id) => {
-                self.promotion = Some(id);
-                self.check_last_batch();
-                if verifies && end.is_none() {
+            Order::Copy(Some((id, verifies)), end) => {
+                if self.promotion.replace(id) != Some(id) {
+                    self.verification = None;
+                    self.check_last_batch();
+                }
+                if verifies && end.is_none() && self.verification.is_none() {
+                    let limit = (MAX_NOTED_VALUES / slots.max(1)).max(MIN_NOTED_VALUES);
+                    self.verification = Some(Verification::new(limit));
                     self.cursor.check_from(0);
-                    (self.undecided_from, self.absent) = Default::default();
                 }
             }
-            Order::Copy(..) | Order::Leave => {}
+            Order::Copy(None, _) | Order::Leave => self.verification = None,
             Order::Wait | Order::Force(_) => self.reroute(),
         }
         order
@@ -289,30 +326,16 @@ impl Slot {
         let plan = self
             .cursor
             .plan(answer, &local, &mut self.lookahead, env.now_ms())?;
-        let is_compacted = local.delete_retention_ms.is_some() || self.position.has_archive;
-        let mut comparison = Comparison::new(plan.known.clone(), is_compacted);
-        let undecided = answer
-            .stable
-            .min(self.position.stable)
-            .max(plan.compared.start);
-        if answer.may_drop_markers && undecided < plan.compared.end {
-            self.undecided_from = self.undecided_from.into_iter().chain([undecided]).min();
-        }
-        self.compare(plan.compared, &mut comparison).await?;
-        if promotion.is_some_and(|(_, verifies)| verifies) {
-            for batch in plan.known.iter().chain(&plan.new) {
-                let found = comparison.absent.binary_search(&batch.offsets.start);
-                self.absent.pass(batch, found.is_ok());
-            }
-        }
+        let is_compacted = local.delete_retention_ms.is_some();
+        self.compare(answer, &plan, is_compacted).await?;
         let has_grown = answer.offsets.end != end || !plan.new.is_empty();
         if final_end.is_some_and(|final_end| final_end != end || has_grown) {
             self.report = Some(CopyReport::Reopened);
             return Ok(());
         }
         let new_end = plan.new.last().map_or(end, |last| last.offsets.end);
+        self.record_gaps(cx, &plan).await?;
         self.append(cx, plan.new, response_bytes).await?;
-        self.note_missed(cx, &plan.missed);
         if let Some(start) = plan.delete_before {
             self.log.delete_before(start).await?;
             self.cursor.skipped_to(start);
@@ -326,21 +349,50 @@ impl Slot {
         {
             return Err(Failure::MayLackMarker(self.position.stable).into());
         }
-        if let Some((id, verifies)) = promotion.filter(|(id, _)| self.promotion == Some(*id))
+        if let Some((id, _)) = promotion.filter(|(id, _)| self.promotion == Some(*id))
             && final_end.is_none()
             && obstacle(&self.cursor, &self.position, env.settings.quiet_ms).is_none()
         {
-            match self.undecided_from.take().filter(|_| verifies) {
-                Some(offset) => self.cursor.check_from(offset),
-                None if verifies
-                    && let Some(offset) = self.absent.first(self.position.offsets.start) =>
-                {
-                    return Err(Failure::OtherOutcome(offset).into());
-                }
-                None => self.end(id).await?,
-            }
+            self.conclude(cx, id, is_compacted).await?;
         }
         Ok(())
+    }
+
+    /// Records the final end, unless the verification has more to compare or has yet to begin.
+    async fn conclude(&mut self, cx: &Context, promotion: u64, is_compacted: bool) -> Result<()> {
+        let Some(verification) = &mut self.verification else {
+            let order = self.order(&*cx.mirror()?);
+            if matches!(order, Order::Copy(Some((_, false)), _)) {
+                self.end(promotion).await?;
+            }
+            return Ok(());
+        };
+        let difference = match verification.conclude(&self.position.offsets, is_compacted) {
+            Verdict::Repeat(offset) => {
+                self.cursor.check_from(offset);
+                return Ok(());
+            }
+            Verdict::Equal => None,
+            Verdict::Differs(found) if cx.env.host.reconciles() => Some(found.to_string()),
+            Verdict::Differs(found) | Verdict::Fails(found) => return Err(found.into()),
+        };
+        self.record(cx, |stored| {
+            (stored.is_in_doubt, stored.difference) = (false, difference);
+        })
+        .await?;
+        self.end(promotion).await
+    }
+
+    /// Changes what the metadata knows of the partition.
+    async fn record(&self, cx: &Context, edit: impl FnOnce(&mut PartitionEvidence)) -> Result<()> {
+        let before = cx.evidence().partition(&self.topic, self.id.partition);
+        let mut after = before.clone();
+        edit(&mut after);
+        if after == before {
+            return Ok(());
+        }
+        cx.record(EvidenceChange::Partition(self.id, self.epoch, after))
+            .await
     }
 
     fn search(&mut self, answer: &Answer, from: u64) {
@@ -352,24 +404,51 @@ impl Slot {
         }
     }
 
-    async fn compare(&self, offsets: Range<u64>, comparison: &mut Comparison) -> Result<()> {
-        let (mut next, stable) = (offsets.start, self.position.stable);
-        while next < offsets.end {
-            let batches = if next < stable && comparison.has_outcomes() {
-                self.log.read_with_outcomes(next, stable).await
+    async fn compare(&mut self, answer: &Answer, plan: &Plan, is_compacted: bool) -> Result<()> {
+        let (offsets, stable) = (&plan.compared, self.position.stable);
+        let mut comparison = Comparison::new(
+            plan.known.clone(),
+            is_compacted || self.position.has_archive,
+        );
+        // A transaction that is open on either side is compared again once it has an outcome.
+        let decided = answer
+            .aborted
+            .as_ref()
+            .map_or(0, |_| answer.stable.min(stable));
+        if let Some(verification) = &mut self.verification
+            && decided.max(offsets.start) < offsets.end
+        {
+            verification.repeat_from(decided.max(offsets.start));
+        }
+        let mut next = offsets.start;
+        loop {
+            let is_last = next >= offsets.end;
+            if is_last {
+                comparison.skip_to(u64::MAX)?;
             } else {
-                self.log.read(next).await
-            };
-            let batches = batches.with_context(|| format!("cannot read the copy at {next}"))?;
-            next = batches.last().context("the copy has shrunk")?.end_offset;
-            let within = batches.iter().filter(|b| b.base_offset < offsets.end);
-            for batch in within.filter(|batch| !batch.is_empty()) {
-                let is_committed = batch.archived.map(|known| known.aborted_from.is_none());
-                let offsets = batch.base_offset..batch.end_offset;
-                comparison.check(&offsets, &batch.to_bytes(), is_committed)?;
+                let batches = if next < stable
+                    && (self.verification.is_some() || comparison.has_outcomes())
+                {
+                    self.log.read_with_outcomes(next, stable).await
+                } else {
+                    self.log.read(next).await
+                };
+                let batches = batches.with_context(|| format!("cannot read the copy at {next}"))?;
+                next = batches.last().context("the copy has shrunk")?.end_offset;
+                let within = batches.iter().filter(|b| b.base_offset < offsets.end);
+                for batch in within.filter(|batch| !batch.is_empty()) {
+                    let is_committed = batch.archived.map(|known| known.aborted_from.is_none());
+                    let offsets = batch.base_offset..batch.end_offset;
+                    comparison.check(&offsets, &batch.to_bytes(), is_committed)?;
+                }
+            }
+            for pair in comparison.pairs.drain(..) {
+                self.verification.iter_mut().for_each(|v| v.pass(&pair));
+            }
+            if is_last {
+                return Ok(());
             }
         }
-        Ok(comparison.skip_to(u64::MAX)?)
     }
 
     async fn append(&self, cx: &Context, new: Vec<Copied>, response_bytes: usize) -> Result<()> {
@@ -388,15 +467,38 @@ impl Slot {
         Ok(())
     }
 
-    fn note_missed(&mut self, cx: &Context, offsets: &Range<u64>) {
-        if !offsets.is_empty() {
-            let count = offsets.end - offsets.start;
+    /// Stores what the new batches pass over, before the log forgets it.
+    async fn record_gaps(&mut self, cx: &Context, plan: &Plan) -> Result<()> {
+        if plan.missed.is_empty() && !plan.is_in_doubt {
+            return Ok(());
+        }
+        if let Some(verification) = self.verification.as_mut().filter(|_| plan.is_in_doubt) {
+            verification.repeat_from(0);
+        }
+        let evidence = cx.evidence();
+        let knows_start = cx.env.host.reconciles()
+            && evidence
+                .topics
+                .get(&self.topic)
+                .is_none_or(|t| !t.has_unknown_start);
+        let (offsets, mut count) = (&plan.missed, 0);
+        self.record(cx, |stored| {
+            let before = stored.missed;
+            if offsets.start > 0 || knows_start {
+                stored.miss(offsets);
+            }
+            count = stored.missed - before;
+            stored.is_in_doubt |= plan.is_in_doubt;
+        })
+        .await?;
+        if count > 0 {
             self.missed_records = self.missed_records.saturating_add(count);
             let total = &mut cx.progress.lock().missed_records;
             *total = total.saturating_add(count);
-            tracing::warn!(mirror = cx.name, topic = %self.topic, partition = self.id.partition, ?offsets,
-                "the source deleted records before they were copied");
+            tracing::warn!(mirror = cx.name, topic = %self.topic, partition = self.id.partition,
+                offsets = ?(offsets.end - count..offsets.end), "the source deleted records before they were copied");
         }
+        Ok(())
     }
 
     /// Ends the copy where it is, without asking the source.

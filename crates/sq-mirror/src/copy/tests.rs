@@ -180,7 +180,7 @@ fn committed_batches_whose_marker_may_be_gone_leave_their_transaction() {
         data(3, 7),
     ];
     let mut answer = answer(0..20, &batches);
-    answer.aborted = Some(vec![(3, 7), (1, 2)]);
+    (answer.aborted, answer.may_drop_markers) = (Some(vec![(3, 7), (1, 2)]), true);
     let plan = checked(0)
         .plan_once(&answer, &local(0..0, Some(0)), 0)
         .unwrap();
@@ -200,7 +200,7 @@ fn committed_batches_whose_marker_may_be_gone_leave_their_transaction() {
 #[test]
 fn a_later_start_is_reached_with_lost_offsets_and_counted() {
     for (end, batches, expected, missed) in [
-        (0, vec![batch(98..105, "a")], "x0..98 98..105", 0..0),
+        (0, vec![batch(98..105, "a")], "x0..98 98..105", 0..98),
         (
             10,
             vec![batch(103..105, "a")],

@@ -157,7 +157,7 @@ async fn a_compacted_copy_may_lack_a_committed_value_only_if_a_later_one_replace
                 || world
                     .failure()
                     .await
-                    .contains("offset 0 has another outcome")
+                    .contains("lacks the source's committed record at offset 0")
         );
     }
 }

@@ -107,6 +107,8 @@ pub(super) struct Script {
     pub(super) topics: BTreeMap<&'static str, Topic>,
     /// Each group's offset in partition 0 of `t`.
     pub(super) groups: BTreeMap<&'static str, i64>,
+    /// The topics and groups that the mirror's user may not describe.
+    pub(super) hidden: Vec<&'static str>,
     /// A fetch for an earlier leader epoch is refused.
     pub(super) epoch: i32,
     /// Otherwise it passes for Apache Kafka.
@@ -123,14 +125,39 @@ impl Script {
         &mut self.topics.get_mut("t").unwrap().logs[partition]
     }
 
+    fn visible<'a>(
+        &self,
+        names: impl Iterator<Item = &'a &'static str>,
+    ) -> impl Iterator<Item = &'static str> {
+        names.copied().filter(|name| !self.hidden.contains(name))
+    }
+
+    fn committed(&self, group: &str) -> kafka::OffsetFetchResponse {
+        let response = kafka::OffsetFetchResponse::default();
+        if self.hidden.contains(&group) {
+            return response.with_error_code(30);
+        }
+        let topics = self.groups.get(group).map(|offset| {
+            let partition = OffsetFetchResponsePartition::default()
+                .with_committed_offset(*offset)
+                .with_committed_leader_epoch(5);
+            let topic = OffsetFetchResponseTopic::default().with_name(text("t").into());
+            topic.with_partitions(vec![partition])
+        });
+        response.with_topics(topics.into_iter().collect())
+    }
+
     fn metadata(&self, request: &kafka::MetadataRequest) -> kafka::MetadataResponse {
         let asked = request.topics.as_ref().map(|topics| {
             let names = topics.iter().map(|t| t.name.as_ref().unwrap().as_str());
             names.collect::<Vec<_>>()
         });
-        let names = asked.unwrap_or_else(|| self.topics.keys().copied().collect());
+        let names = asked.unwrap_or_else(|| self.visible(self.topics.keys()).collect());
         let topics = names.into_iter().map(|name| {
             let described = MetadataResponseTopic::default().with_name(Some(text(name).into()));
+            if self.hidden.contains(&name) {
+                return described.with_error_code(29);
+            }
             let Some(topic) = self.topics.get(name) else {
                 return described.with_error_code(3);
             };
@@ -248,17 +275,12 @@ impl Script {
             }
             ApiKey::ListGroups => {
                 let listed = |id| ListedGroup::default().with_group_id(text(id).into());
-                let groups = self.groups.keys().map(listed).collect();
+                let groups = self.visible(self.groups.keys()).map(listed).collect();
                 (kafka::ListGroupsResponse::default().with_groups(groups)).encode(out, version)
             }
             _ => {
                 let request: &kafka::OffsetFetchRequest = request!();
-                let partition = OffsetFetchResponsePartition::default()
-                    .with_committed_offset(self.groups[request.group_id.as_str()])
-                    .with_committed_leader_epoch(5);
-                let topic = OffsetFetchResponseTopic::default().with_name(text("t").into());
-                let topics = vec![topic.with_partitions(vec![partition])];
-                (kafka::OffsetFetchResponse::default().with_topics(topics)).encode(out, version)
+                self.committed(&request.group_id).encode(out, version)
             }
         }
         .unwrap();

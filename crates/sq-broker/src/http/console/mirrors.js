@@ -25,7 +25,7 @@ const progress = (of) => ({
 
 function problems({ status }) {
   const skipped = Object.entries(status.skipped_topics).map(([topic, reason]) => `${topic} is not mirrored: ${reason}`)
-  return [...status.errors, ...skipped].map((text) => ({ mirror: status.name, text }))
+  return [...status.errors, ...skipped, ...status.unmatched_filters].map((text) => ({ mirror: status.name, text }))
 }
 
 export function mirrors({ data, paging }, { filter }) {

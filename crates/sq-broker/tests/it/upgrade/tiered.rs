@@ -209,3 +209,8 @@ fn opens_a_cluster_of_version_12_with_all_its_state() {
 fn opens_a_cluster_of_version_13_with_all_its_state() {
     check_opens("v13-features-cluster");
 }
+
+#[test]
+fn opens_a_cluster_of_version_16_with_all_its_state() {
+    check_opens("v16-features-cluster");
+}

@@ -4,6 +4,10 @@
 //! 2. The **operator** creates a mirror. Faults strike both sides, and the operator makes mistakes.
 //! 3. The applications stop. The operator promotes, during more faults.
 //! 4. The source is shut down. Every check of the clients must pass on the copy, before and after they run there.
+//!
+//! One seed in four loses the source instead ([`forced`]).
+
+mod forced;
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -16,7 +20,7 @@ use rand::seq::IndexedRandom;
 use sq_protocol::batch::BatchBuilder;
 use sq_protocol::cluster_admin::{AdminCommand, ClusterAdminResponse};
 use sq_protocol::mirror::{
-    MirrorAction, MirrorCommand, MirrorOptions, MirrorStatus, PromotionStep,
+    DIFFERS, MirrorAction, MirrorCommand, MirrorOptions, MirrorStatus, PromotionStep,
 };
 use sq_sim::{Clock, Stop};
 
@@ -39,6 +43,9 @@ mirror.offsets_interval_ms = 1000";
 pub(crate) fn run(seed: u64) -> Result<usize> {
     let hosts = if seed % 3 == 2 { 1 } else { 3 };
     let world = &mut start(seed, hosts)?;
+    if seed % 4 == 1 {
+        return forced::run(world, hosts);
+    }
     scenarios::start_applications(world);
     world.spawn(Workload::commit);
     let history = world.millis(5000);
@@ -242,15 +249,25 @@ async fn promote(hosts: usize, verify: bool) -> Result<()> {
             continue;
         };
         let id = started.result()?;
+        let mut finish: fn(u64) -> MirrorAction = MirrorAction::Finish;
         loop {
-            match operator
-                .repeat(|| MirrorAction::Finish(id))
-                .await?
-                .result()?
-            {
+            match operator.repeat(|| finish(id)).await?.result()? {
                 PromotionStep::Done => break 'start,
                 PromotionStep::Failed(reason) if reason.starts_with("the copy has failed") => {
                     bail!("safety: {reason}")
+                }
+                // A fault may keep the source from serving a group for too long, but nothing else differs.
+                PromotionStep::Failed(reason) if reason.starts_with(DIFFERS) => {
+                    // The applications delete records that a paused or deleted copy has yet to get.
+                    let mut differences = reason
+                        .lines()
+                        .skip(1)
+                        .filter(|line| !line.contains("before they were copied"));
+                    match differences.next() {
+                        None => finish = MirrorAction::Accept,
+                        Some(line) if line.contains("cannot be compared") => break,
+                        Some(line) => bail!("safety: {line}"),
+                    }
                 }
                 PromotionStep::Failed(_) => break,
                 PromotionStep::Waiting(reasons) => {
