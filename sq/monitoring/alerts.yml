@@ -287,13 +287,22 @@ groups:
         annotations:
           summary: Records wait in a partition where the group has never committed; see sq group describe
           runbook: sq/docs/runbooks.md#sqconsumernotcommitting
-      # The counter is stored with the group, so it keeps its value at another coordinator.
+      # The age also covers a series that is new. Brokers of 0.1.2 have only the counter, which moves with its group.
       - alert: SqShareRecordsExhausted
-        expr: increase(max without (instance) (sq_share_finished_records_total{outcome="exhausted"})[1h:1m]) > 0
+        expr: >-
+          min without (instance) (min_over_time(sq_share_last_exhausted_seconds[2m])) < 3600
+          or increase(max without (instance, outcome) (sq_share_finished_records_total{outcome="exhausted"})[1h:1m]) > 0
         labels: {severity: warning}
         annotations:
           summary: A share group gave up records at its delivery limit; see sq group describe
           runbook: sq/docs/runbooks.md#sqsharerecordsexhausted
+      - alert: SqShareDeadLettersBlocked
+        expr: max without (instance) (max_over_time(sq_share_blocked_dead_letters[2m])) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: A share group cannot write to its dead-letter topic; see sq group describe
+          runbook: sq/docs/runbooks.md#sqsharedeadlettersblocked
       - alert: SqShareRecordsWaiting
         expr: max without (instance) (max_over_time(sq_share_oldest_unfinished_seconds[2m])) > 3600
         for: 15m

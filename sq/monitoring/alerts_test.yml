@@ -66,6 +66,8 @@ tests:
       - {series: 'sq_share_finished_records_total{outcome="exhausted", instance="2"}', values: _x11 4x19}
       - {series: 'sq_share_finished_records_total{outcome="accepted"}', values: 0+5x30}
       - {series: 'sq_share_oldest_unfinished_seconds', values: 60x30}
+      - {series: 'sq_share_last_exhausted_seconds', values: 3600+60x30}
+      - {series: 'sq_share_blocked_dead_letters', values: 0x27 1x2}
     promql_expr_test:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 30m
@@ -136,6 +138,9 @@ tests:
       - {series: 'sq_share_finished_records_total{outcome="exhausted", instance="1"}', values: 4x10}
       - {series: 'sq_share_finished_records_total{outcome="exhausted", instance="2"}', values: _x11 5x19}
       - {series: 'sq_share_oldest_unfinished_seconds', values: 3600+60x30}
+      - {series: 'sq_share_last_exhausted_seconds', values: _x11 0+60x19}
+      - {series: 'sq_share_last_exhausted_seconds{group="new"}', values: _x28 0+60x2}
+      - {series: 'sq_share_blocked_dead_letters', values: 1x30}
     promql_expr_test:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 30m
@@ -176,7 +181,8 @@ tests:
           - {labels: '{alertname="SqPartitionLimitNear"}', value: 1}
           - {labels: '{alertname="SqConsumerLagGrowing"}', value: 1}
           - {labels: '{alertname="SqConsumerNotCommitting"}', value: 1}
-          - {labels: '{alertname="SqShareRecordsExhausted"}', value: 1}
+          - {labels: '{alertname="SqShareRecordsExhausted"}', value: 2}
+          - {labels: '{alertname="SqShareDeadLettersBlocked"}', value: 1}
           - {labels: '{alertname="SqShareRecordsWaiting"}', value: 1}
           - {labels: '{alertname="SqConnectionLimit"}', value: 1}
           - {labels: '{alertname="SqOAuthKeysFailing"}', value: 1}

@@ -7,19 +7,34 @@ use sq_meta::internal::{Values, amount_kept};
 use sq_util::quote::quote;
 
 use super::kafka_settings::{self, Equivalent};
-use super::key::variable_name;
-use super::value::unquote;
+use super::key::{Key, variable_name};
+use super::value::{unquote, whole};
 use super::{ConfigError, GroupConfig, Settings, keys};
 
-/// The keys that one group can override.
-fn group_keys() -> impl Iterator<Item = &'static str> {
-    keys::all()
-        .filter(|key| key.is_per_group)
-        .map(|key| key.name)
+/// The heartbeat interval and the session timeout of each kind of group.
+const GROUP_TIMEOUT_KEYS: [[&str; 2]; 2] = [
+    [
+        "group.consumer_heartbeat_interval_ms",
+        "group.consumer_session_timeout_ms",
+    ],
+    [
+        "group.share_heartbeat_interval_ms",
+        "group.share_session_timeout_ms",
+    ],
+];
+
+/// Their bounds when they are set at run time. Files and stored overrides may have any value that a release accepted.
+const GROUP_TIMEOUT_BOUNDS_MS: [(i64, i64); 2] = [(500, 60_000), (3_000, 3_600_000)];
+
+/// Kafka's name for a group's setting.
+fn name_in_group(key: &Key) -> &'static str {
+    key.kafka_name
+        .unwrap_or(key.name)
+        .trim_start_matches("group.")
 }
 
 fn group_names() -> String {
-    let names = group_keys().map(|key| key.trim_start_matches("group.").replace('_', "."));
+    let names = keys::of_groups().map(name_in_group);
     let mut names: Vec<_> = names.collect();
     names.sort_unstable();
     names.join(", ")
@@ -53,6 +68,8 @@ pub enum DynamicError {
         "group.min_session_timeout_ms ({0}) must not exceed group.max_session_timeout_ms ({1})"
     )]
     CrossedTimeouts(u64, u64),
+    #[error("{0} ({1}) must be below the group's session timeout ({2})")]
+    LateHeartbeat(&'static str, u64, u64),
 }
 
 /// sq's name for a broker setting that is named in sq's way or in Kafka's.
@@ -75,13 +92,52 @@ pub fn broker_key(name: &str) -> Result<&'static str, DynamicError> {
 
 /// sq's name for a group's setting. Kafka's lacks the prefix.
 pub fn group_key(name: &str) -> Result<&'static str, DynamicError> {
+    find_of_group(name).map(|key| key.name)
+}
+
+fn find_of_group(name: &str) -> Result<&'static Key, DynamicError> {
     let name = quote(name);
     let spellings = [
         variable_name(&name),
         variable_name(&format!("group.{name}")),
     ];
-    let found = group_keys().find(|key| spellings.contains(&variable_name(key)));
+    let is_meant = |known| spellings.contains(&variable_name(known));
+    let found = keys::of_groups().find(|key| is_meant(key.name) || is_meant(name_in_group(key)));
     found.ok_or(DynamicError::NotOfGroup(name))
+}
+
+/// Checks a value that is about to be stored under sq's name `key`.
+pub fn check_bounds(key: &str, text: &str) -> Result<(), DynamicError> {
+    let all = GROUP_TIMEOUT_KEYS
+        .into_iter()
+        .flat_map(|keys| keys.into_iter().zip(GROUP_TIMEOUT_BOUNDS_MS));
+    for (key, (least, most)) in all.filter(|(known, _)| *known == key) {
+        whole::<i64>(key, &text.into(), least, most)?;
+    }
+    Ok(())
+}
+
+/// Checks a group's own heartbeat intervals in `values`, if they or their session timeouts are in `changed`.
+pub fn check_heartbeats(
+    defaults: &Settings,
+    values: &Values,
+    changed: &Values,
+) -> Result<(), DynamicError> {
+    let own = |key: &str| values.get(key)?.parse::<u64>().ok();
+    for [heartbeat, session] in GROUP_TIMEOUT_KEYS {
+        if (changed.contains_key(heartbeat) || changed.contains_key(session))
+            && let Some(interval_ms) = own(heartbeat)
+            && let Some(timeout_ms) = own(session).or_else(|| defaults.text(session)?.parse().ok())
+            && interval_ms >= timeout_ms
+        {
+            return Err(DynamicError::LateHeartbeat(
+                heartbeat,
+                interval_ms,
+                timeout_ms,
+            ));
+        }
+    }
+    Ok(())
 }
 
 impl Settings {
@@ -104,6 +160,14 @@ impl Settings {
         *self = changed;
         Ok(self.text(key.name).unwrap_or_default())
     }
+
+    /// Like [`set_dynamic`](Self::set_dynamic), for a setting of one group.
+    #[doc(hidden)]
+    pub fn set_for_group(&mut self, name: &str, text: &str) -> Result<String, DynamicError> {
+        let key = find_of_group(name)?;
+        (key.set)(self, key.name, &unquote(text).into())?;
+        Ok(key.text(self).unwrap_or_default())
+    }
 }
 
 impl GroupConfig {
@@ -111,11 +175,8 @@ impl GroupConfig {
     #[doc(hidden)]
     #[must_use]
     pub fn overridden(&self, values: &Values) -> Self {
-        let [heartbeat, session] = [
-            "group.consumer_heartbeat_interval_ms",
-            "group.consumer_session_timeout_ms",
-        ]
-        .map(|key| values.get(key)?.parse().ok());
+        let [consumer_keys, _] = GROUP_TIMEOUT_KEYS;
+        let [heartbeat, session] = consumer_keys.map(|key| values.get(key)?.parse().ok());
         Self {
             consumer_heartbeat_interval_ms: heartbeat
                 .unwrap_or(self.consumer_heartbeat_interval_ms),
@@ -238,6 +299,34 @@ mod tests {
             assert!(error.contains(reason), "{error}");
         }
         assert_eq!(settings, before);
+    }
+
+    #[test]
+    fn only_new_values_have_bounds() {
+        for [heartbeat, session] in GROUP_TIMEOUT_KEYS {
+            let allowed = |key, texts: [&str; 4]| texts.map(|text| check_bounds(key, text).is_ok());
+            let inner = [false, true, true, false];
+            assert_eq!(allowed(heartbeat, ["499", "500", "60000", "60001"]), inner);
+            assert_eq!(
+                allowed(session, ["2999", "3000", "3600000", "3600001"]),
+                inner
+            );
+            let late = values(&[(heartbeat, "45000")]);
+            let check = |changed| check_heartbeats(&Settings::default(), &late, changed);
+            assert_eq!(
+                check(&late),
+                Err(DynamicError::LateHeartbeat(heartbeat, 45_000, 45_000))
+            );
+            assert_eq!(check(&[].into()), Ok(()));
+        }
+        let stored = values(&[("group.share_heartbeat_interval_ms", "1")]);
+        let layers = Layers::new(Settings::default(), &stored, &[].into());
+        for group in [
+            layers.effective.group,
+            GroupConfig::default().overridden(&stored),
+        ] {
+            assert_eq!(group.share.heartbeat_interval_ms, 1);
+        }
     }
 
     #[test]

@@ -63,11 +63,10 @@ pub fn broker(settings: &Settings) -> Vec<Row> {
 /// The defaults of a group's settings, by name. The group's own names lack the prefix.
 pub fn group(settings: &Settings) -> Vec<Row> {
     let built_in = Settings::default();
-    let keys = keys::all().filter(|key| key.is_per_group);
-    let mut rows: Vec<_> = keys
+    let mut rows: Vec<_> = keys::of_groups()
         .filter_map(|key| row(key, settings, &built_in))
         .collect();
-    rows.sort_by_key(|row| row.name);
+    rows.sort_by_key(|row| row.name.trim_start_matches("group."));
     rows
 }
 

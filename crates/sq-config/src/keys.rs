@@ -28,6 +28,12 @@ pub(super) fn all() -> impl Iterator<Item = &'static Key> {
     AREAS.iter().copied().flatten()
 }
 
+/// The keys that one group can set.
+pub(super) fn of_groups() -> impl Iterator<Item = &'static Key> {
+    let inherited = all().filter(|key| key.is_per_group);
+    inherited.chain(super::share::GROUP_ONLY_KEYS)
+}
+
 /// Ignores case and the difference between `.`, `_` and `-`.
 pub(super) fn find(name: &str) -> Option<&'static Key> {
     let variable = variable_name(name);

@@ -82,7 +82,7 @@ pub use sasl::SaslError;
 pub use security::user_principal;
 pub use security::{Mechanism, SecuritySettings};
 pub use settings::Settings;
-pub use share::{IsolationLevel, OffsetReset, ShareConfig};
+pub use share::{DeadLetterConfig, IsolationLevel, OffsetReset, ShareConfig};
 pub use sizes::Resources;
 pub use sq_roll::{Mode as RollMode, SoftMark};
 pub use tls::ClientAuth;

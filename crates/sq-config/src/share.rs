@@ -1,12 +1,13 @@
-//! The settings of share groups, in the `[group]` section of `sq.toml`. Each group can override them all.
+//! The settings of share groups, in the `[group]` section of `sq.toml`, and those that only a group has.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use sq_meta::internal::Values;
 use toml::Value;
 
 use super::key::{Key, key};
-use super::value::{Choice, Show, boolean, choice, neither, text, whole};
+use super::value::{Choice, Show, boolean, choice, neither, string, text, whole};
 use super::{ConfigError, ConfigType};
 
 pub(super) const KEYS: &[Key] = &[
@@ -42,7 +43,76 @@ pub(super) const KEYS: &[Key] = &[
         .per_group()
         .kafka("group.share.renew.acknowledge.enable")
         .described(ConfigType::Boolean, "Whether share consumers may renew their locks."),
+    key!("group.dead_letter_topic_prefix" => group.share.dead_letter.topic_prefix = string())
+        .dynamic()
+        .kafka("errors.deadletterqueue.topic.name.prefix")
+        .described(ConfigType::String, "What the name of a dead-letter topic must start with."),
+    key!("group.dead_letter_auto_create" => group.share.dead_letter.auto_create = boolean())
+        .dynamic()
+        .kafka("errors.deadletterqueue.auto.create.topics.enable")
+        .described(ConfigType::Boolean, "Whether a missing dead-letter topic is created."),
 ];
+
+/// These have no default for all groups.
+pub(super) const GROUP_ONLY_KEYS: &[Key] = &[
+    key!("group.dead_letter_topic" => group.share.dead_letter.topic = dead_letter_topic())
+        .per_group()
+        .kafka("errors.deadletterqueue.topic.name")
+        .described(
+            ConfigType::String,
+            "The topic for the records that a share group gives up.",
+        ),
+    key!("group.dead_letter_copy_record" => group.share.dead_letter.copy_record = boolean())
+        .per_group()
+        .kafka("errors.deadletterqueue.copy.record.enable")
+        .described(
+            ConfigType::Boolean,
+            "Whether a dead letter has the record's key and value.",
+        ),
+];
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct DeadLetterConfig {
+    /// Empty if the group has none.
+    pub topic: String,
+    pub copy_record: bool,
+    /// The principal and address that chose those two, whose ACLs apply. `None` if authorization was off.
+    pub set_by: Option<(String, IpAddr)>,
+    pub topic_prefix: String,
+    pub auto_create: bool,
+}
+
+impl DeadLetterConfig {
+    /// What the names of all its keys start with.
+    pub const KEY_PREFIX: &str = "group.dead_letter_";
+    pub const TOPIC_KEY: &str = "group.dead_letter_topic";
+    pub const COPY_KEY: &str = "group.dead_letter_copy_record";
+    /// Stored beside a group's settings, as an address, a space and a principal. No client can set it.
+    pub const SET_BY_KEY: &str = "group.dead_letter_set_by";
+
+    fn take_overrides(&mut self, values: &Values) {
+        self.topic = values.get(Self::TOPIC_KEY).cloned().unwrap_or_default();
+        self.copy_record = values
+            .get(Self::COPY_KEY)
+            .is_some_and(|text| text == "true");
+        self.set_by = values.get(Self::SET_BY_KEY).map(|text| {
+            let (address, principal) = text.split_once(' ').unwrap_or_default();
+            let address = address.parse().unwrap_or(IpAddr::from([0; 4]));
+            (principal.to_owned(), address)
+        });
+    }
+}
+
+/// As in Kafka, the topic itself is checked only when a dead letter is due.
+fn dead_letter_topic(key: &'static str, value: &Value) -> Result<String, ConfigError> {
+    let name = string(key, value)?;
+    if name.starts_with("__") || name.len() > 249 {
+        let known = "empty nor a name of at most 249 bytes that does not start with __";
+        return Err(neither(key, &name, known));
+    }
+    Ok(name)
+}
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
@@ -56,6 +126,7 @@ pub struct ShareConfig {
     pub auto_offset_reset: OffsetReset,
     pub isolation_level: IsolationLevel,
     pub renew_acknowledge_enable: bool,
+    pub dead_letter: DeadLetterConfig,
 }
 
 impl Default for ShareConfig {
@@ -69,6 +140,13 @@ impl Default for ShareConfig {
             auto_offset_reset: OffsetReset::Latest,
             isolation_level: IsolationLevel::ReadUncommitted,
             renew_acknowledge_enable: true,
+            dead_letter: DeadLetterConfig {
+                topic: String::new(),
+                copy_record: false,
+                set_by: None,
+                topic_prefix: "dlq.".to_owned(),
+                auto_create: false,
+            },
         }
     }
 }
@@ -89,6 +167,7 @@ impl ShareConfig {
             delivery_count_limit, partition_max_record_locks, renew_acknowledge_enable);
         take!(OffsetReset::parse => auto_offset_reset);
         take!(|text| choice("", &text.into()).ok() => isolation_level);
+        config.dead_letter.take_overrides(values);
         config
     }
 }
@@ -201,14 +280,17 @@ mod tests {
 
     #[test]
     fn a_group_overrides_every_key() {
-        let texts = "200 7 1500 3 101 by_duration:PT1H read_committed false".split(' ');
+        let texts =
+            "7000 700 1500 3 101 by_duration:PT1H read_committed false dlq.a true".split(' ');
         let (mut settings, mut values) = (Settings::default(), Values::new());
-        for (key, text) in KEYS.iter().zip(texts) {
-            let stored = settings.set_dynamic(key.name, text).unwrap();
+        let keys = KEYS.iter().chain(GROUP_ONLY_KEYS);
+        let keys: Vec<_> = keys.filter(|key| key.is_per_group).collect();
+        for (key, text) in keys.iter().zip(texts) {
+            let stored = settings.set_for_group(key.name, text).unwrap();
             assert_eq!(stored, text);
             values.insert(key.name.to_owned(), stored);
         }
-        assert_eq!(values.len(), KEYS.len());
+        assert_eq!(values.len(), keys.len());
         let overridden = ShareConfig::default().overridden(&values);
         assert_eq!(overridden, settings.group.share);
     }

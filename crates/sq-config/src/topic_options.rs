@@ -142,7 +142,7 @@ const OPTIONS: [(FixedSetting, Accepts); 36] = [
     option("compression.lz4.level", "9", Int, Integer(1, 17, "an integer from 1 to 17"), IGNORED),
     option("compression.zstd.level", "3", Int, Integer(-131_072, 22, "an integer from -131072 to 22"), IGNORED),
     option("delete.retention.ms", "86400000", Long, NON_NEGATIVE, "How long compaction keeps a tombstone, in milliseconds."),
-    option("errors.deadletterqueue.group.enable", "false", Boolean, EITHER, IGNORED),
+    option("errors.deadletterqueue.group.enable", "false", Boolean, EITHER, "Whether share groups may write dead letters to the topic."),
     option("file.delete.delay.ms", "60000", Long, NON_NEGATIVE, IGNORED),
     option("follower.replication.throttled.replicas", "", List, ThrottledReplicas, IGNORED),
     option("index.interval.bytes", "4096", Int, NON_NEGATIVE, IGNORED),

@@ -17,7 +17,7 @@ impl Handler for Echo {
 async fn each_service_keeps_its_tag_and_encoding() {
     let cluster = Cluster::start().await;
     let _inspector = crate::http::Inspector::start(&cluster.brokers[&2]);
-    let exchanges: [(&str, &[u8], &[u8]); 6] = [
+    let exchanges: [(&str, &[u8], &[u8]); 7] = [
         ("console", b"\x42\x0a\"GroupIds\"", b"[]"),
         (
             "mirrors below level 9",
@@ -27,6 +27,11 @@ async fn each_service_keeps_its_tag_and_encoding() {
         ("no transaction markers", b"\x4a\x02\x12\x00", b"\x00"),
         ("a rack subscription", b"\x52\x02\x12\x00", b"\x08\x01"),
         ("no share probes", b"\x5a\x00", b"\x00"),
+        (
+            "dead letters",
+            b"\xc2\x02\x00",
+            b"\x24\x0a\x22its leader does not know the topic",
+        ),
         ("mirrors", b"\x82\x02\x09\"CatchUp\"", b"null"),
     ];
     for (name, field, response) in exchanges {

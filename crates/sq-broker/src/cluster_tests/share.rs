@@ -1,8 +1,12 @@
 //! Share groups as a client sees them.
 
+mod dead_letters;
+mod fairness;
+mod sessions;
+
 use std::ops::RangeInclusive;
 
-use kafka_protocol::messages::ShareGroupHeartbeatRequest;
+use kafka_protocol::messages::{IncrementalAlterConfigsRequest, ShareGroupHeartbeatRequest};
 use sq_client::share::ShareSession;
 use sq_coordinator::share::PartitionStatus;
 use sq_partition::DeleteTo;
@@ -21,6 +25,8 @@ const EARLIEST: &str =
     "group.share_auto_offset_reset = 'earliest'\ngroup.share_delivery_count_limit = 3
 group.share_session_timeout_ms = 1000000\ncluster.slow_broker_ms = 0";
 
+const GROUP: (i8, &str) = (32, "g");
+
 /// First offset, last offset and delivery count.
 type Run = (i64, i64, i16);
 
@@ -30,6 +36,9 @@ struct Worker {
     session: ShareSession,
     topic: Uuid,
     partitions: Vec<i32>,
+    /// The partitions that its last fetch had records of, and that response's `throttle_time_ms`.
+    served: Vec<i32>,
+    throttle_ms: i32,
 }
 
 impl Cluster {
@@ -127,17 +136,23 @@ impl Cluster {
                 .id
                 .uuid(),
             partitions: vec![0],
+            served: Vec::new(),
+            throttle_ms: 0,
         }
     }
 
     async fn share_status(&self) -> PartitionStatus {
+        self.share_statuses().await.remove(0)
+    }
+
+    async fn share_statuses(&self) -> Vec<PartitionStatus> {
         let broker = self.coordinator().await;
         let queued = broker
             .coordinator
             .submit("g", |groups, cx| groups.share_status(cx, "g"));
         let mut all = queued.await.response().await.unwrap().unwrap();
         broker.shares.measure(vec![("g", &mut all)]).await;
-        all.remove(0)
+        all
     }
 
     /// Accepted, rejected, exhausted, deleted and skipped.
@@ -167,6 +182,44 @@ impl Cluster {
         queued.await.response().await.unwrap()
     }
 
+    /// Changes settings of a resource through the coordinator. `None` removes one.
+    async fn set_config_as(
+        &self,
+        user: Principal,
+        (kind, name): (i8, &str),
+        edits: &[(&str, Option<&str>)],
+    ) -> Result<(), E> {
+        use kafka_protocol::messages::incremental_alter_configs_request::{
+            AlterConfigsResource, AlterableConfig,
+        };
+        let configs = edits.iter().map(|(key, value)| {
+            let config = AlterableConfig::default()
+                .with_name(text(key))
+                .with_value(value.map(text));
+            config.with_config_operation(value.is_none().into())
+        });
+        let resource = AlterConfigsResource::default()
+            .with_resource_type(kind)
+            .with_resource_name(text(name));
+        let request = IncrementalAlterConfigsRequest::default()
+            .with_resources(vec![resource.with_configs(configs.collect())]);
+        let response = Client::connect_as(self.coordinator().await, "admin", user)
+            .call(1, &request)
+            .await;
+        pass(3).await;
+        E::try_from_code(response.responses[0].error_code).map_or(Ok(()), Err)
+    }
+
+    async fn set_config(
+        &self,
+        resource: (i8, &str),
+        key: &str,
+        value: Option<&str>,
+    ) -> Result<(), E> {
+        self.set_config_as(Principal::anonymous(), resource, &[(key, value)])
+            .await
+    }
+
     async fn add(&self, records: i32) {
         self.append(self.queue_leader(), 0, batch(None, records, 10))
             .await;
@@ -185,6 +238,7 @@ impl Worker {
         let response = self.client.call(2, &request).await;
         E::try_from_code(response.error_code).map_or(Ok(()), Err)?;
         let mut runs = Vec::new();
+        (self.served, self.throttle_ms) = (Vec::new(), response.throttle_time_ms);
         for data in response
             .responses
             .iter()
@@ -192,6 +246,8 @@ impl Worker {
         {
             E::try_from_code(data.error_code).map_or(Ok(()), Err)?;
             assert_eq!(data.acknowledge_error_code, 0);
+            self.served
+                .extend(data.acquired_records.first().map(|_| data.partition_index));
             runs.extend(
                 data.acquired_records
                     .iter()
@@ -208,7 +264,7 @@ impl Worker {
     async fn send(&mut self, offsets: RangeInclusive<i64>, kind: i8) -> Result<(), E> {
         self.session.acknowledge((self.topic, 0), offsets, kind);
         let response = self.client.call(2, &self.session.commit(false)).await;
-        assert_eq!(response.error_code, 0);
+        E::try_from_code(response.error_code).map_or(Ok(()), Err)?;
         E::try_from_code(response.responses[0].partitions[0].error_code).map_or(Ok(()), Err)
     }
 
@@ -668,5 +724,95 @@ async fn a_user_that_holds_every_pool_stops_no_other() {
         let response = other.client.call(12, &request).await;
         let records = response.responses[0].partitions[0].records.as_ref();
         assert!(response.session_id != 0 && !records.unwrap().is_empty());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_backlog_includes_partitions_that_were_never_fetched() {
+    let by_duration = "group.share_auto_offset_reset = 'by_duration:PT1H'";
+    for (settings, expected) in [
+        ("", &[0, 3][..]),
+        (EARLIEST, &[3, 3, 3]),
+        (by_duration, &[1, 1, 3]),
+    ] {
+        let mut cluster = Cluster {
+            settings,
+            is_standalone: true,
+            ..Cluster::default()
+        };
+        cluster.boot(&[1]).await;
+        cluster.create(2, 1, &[]).await;
+        let fill = async |partition| {
+            cluster.append(1, partition, batch(None, 2, 10)).await;
+            let mut recent = BatchBuilder::new();
+            recent.push(SystemClock.wall_ms().cast_signed(), None, None, &[]);
+            cluster.append(1, partition, recent.finish()).await;
+        };
+        fill(0).await;
+        fill(1).await;
+        // The group fetches only partition 0, and stops before partition 2 is added.
+        cluster.worker("a").await.fetch(1).await;
+        cluster.beat("a", -1).await;
+        let topics = &cluster.brokers[&1].topics;
+        let id = topics.current().by_name("t").unwrap().record.id;
+        topics
+            .alter(
+                id,
+                crate::topics::Alteration::PartitionCount(3, Vec::new()),
+                false,
+            )
+            .await
+            .unwrap();
+        fill(2).await;
+        let all = cluster.share_statuses().await;
+        let backlogs: Vec<_> = all
+            .iter()
+            .map(|status| status.backlog.unwrap().records)
+            .collect();
+        assert_eq!(backlogs, expected, "{settings}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn settings_outside_their_bounds_are_refused() {
+    let cluster = Cluster::with_queue(1, "", &[]).await;
+    for (resource, key, value, expected) in [
+        (
+            GROUP,
+            "share.heartbeat.interval.ms",
+            "1",
+            Err(E::InvalidConfig),
+        ),
+        (
+            GROUP,
+            "consumer.session.timeout.ms",
+            "100",
+            Err(E::InvalidConfig),
+        ),
+        (
+            (4, ""),
+            "group.share.heartbeat.interval.ms",
+            "1",
+            Err(E::InvalidConfig),
+        ),
+        (GROUP, "share.heartbeat.interval.ms", "15000", Ok(())),
+        (
+            GROUP,
+            "share.session.timeout.ms",
+            "15000",
+            Err(E::InvalidConfig),
+        ),
+        (
+            GROUP,
+            "errors.deadletterqueue.topic.name",
+            "__x",
+            Err(E::InvalidConfig),
+        ),
+    ] {
+        assert_eq!(
+            cluster.set_config(resource, key, Some(value)).await,
+            expected,
+            "{key}={value}"
+        );
     }
 }

@@ -338,6 +338,11 @@ impl GroupCoordinator {
         queued.await
     }
 
+    /// The ACLs in force. `None` if authorization is off.
+    pub(crate) fn policy(&self) -> Option<sq_security::acl::Policy> {
+        self.env.host.policy()
+    }
+
     /// Serves the leader of a share group's partition, if this broker is the coordinator.
     pub(crate) async fn serve_share(
         &self,

@@ -3,7 +3,7 @@
 use kafka_protocol::messages::api_versions_response::{FinalizedFeatureKey, SupportedFeatureKey};
 use kafka_protocol::messages::{ApiVersionsRequest, ApiVersionsResponse};
 use kafka_protocol::protocol::StrBytes;
-use sq_meta::internal::{ARCHIVE_LEVEL, SHARE_GROUP_LEVEL};
+use sq_meta::internal::{ARCHIVE_LEVEL, DEAD_LETTER_LEVEL, SHARE_GROUP_LEVEL};
 use sq_protocol::{ResponseError, response};
 
 /// The first version with the client's software name and version.
@@ -22,10 +22,13 @@ pub(crate) fn handle(version: i16, request: &ApiVersionsRequest) -> ApiVersionsR
     response::all_api_versions(0)
 }
 
-/// Kafka's features (KIP-584), each with its version and the cluster's feature level that allows it.
-const FEATURES: [(&str, i16, u32); 2] = [
-    ("transaction.version", 2, ARCHIVE_LEVEL),
-    ("share.version", 1, SHARE_GROUP_LEVEL),
+/// Kafka's features (KIP-584), each with its versions and the cluster's feature levels that allow them, the newest first.
+const FEATURES: [(&str, &[(i16, u32)]); 2] = [
+    ("transaction.version", &[(2, ARCHIVE_LEVEL)]),
+    (
+        "share.version",
+        &[(2, DEAD_LETTER_LEVEL), (1, SHARE_GROUP_LEVEL)],
+    ),
 ];
 
 pub(super) fn with_features(
@@ -33,7 +36,8 @@ pub(super) fn with_features(
     version: i16,
     level: u32,
 ) -> ApiVersionsResponse {
-    for (name, newest, needed_level) in FEATURES {
+    for (name, versions) in FEATURES {
+        let newest = versions.first().map_or(0, |(newest, _)| *newest);
         let name = StrBytes::from_static_str(name);
         if version >= ZERO_MINIMUM_SINCE {
             let supported = SupportedFeatureKey::default().with_name(name.clone());
@@ -41,12 +45,14 @@ pub(super) fn with_features(
                 .supported_features
                 .push(supported.with_max_version(newest));
         }
-        if version >= SOFTWARE_NAME_SINCE && level >= needed_level {
+        if version >= SOFTWARE_NAME_SINCE
+            && let Some(&(allowed, _)) = versions.iter().find(|(_, needed)| level >= *needed)
+        {
             let finalized = FinalizedFeatureKey::default().with_name(name);
             response.finalized_features.push(
                 finalized
-                    .with_min_version_level(newest)
-                    .with_max_version_level(newest),
+                    .with_min_version_level(allowed)
+                    .with_max_version_level(allowed),
             );
             response.finalized_features_epoch = level.into();
         }

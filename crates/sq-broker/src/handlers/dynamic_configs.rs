@@ -12,7 +12,7 @@ use sq_sim::FileSystem;
 use sq_util::quote::quote;
 
 use super::admin::{BROKER, BROKER_LOGGER, GROUP, Refusal, invalid_request};
-use super::overrides;
+use super::{overrides, share};
 use crate::broker::Broker;
 
 const LOG_LEVEL: &str = "log_level";
@@ -40,12 +40,9 @@ pub(super) async fn alter<F: FileSystem>(
     if alteration.resource.0 == BROKER_LOGGER {
         alteration.edits = vec![edit_loggers(broker, &scope, &alteration)?];
     }
-    let changes = vec![plan(
-        broker,
-        scope,
-        &alteration,
-        by.peer.ip().to_canonical(),
-    )?];
+    let mut change = plan(broker, scope, &alteration, by.peer.ip().to_canonical())?;
+    share::settings::check_dead_letters(broker, by, &mut change)?;
+    let changes = vec![change];
     overrides::check(broker, &changes)?;
     if alteration.validate_only {
         return Ok(());
@@ -106,7 +103,15 @@ fn plan<F: FileSystem>(
         }
         match kind {
             EditKind::Set(text) => {
-                let value = base.clone().set_dynamic(key, text).map_err(refusal)?;
+                let value = match change.scope {
+                    Scope::Group(_) => base.clone().set_for_group(key, text),
+                    _ => base.clone().set_dynamic(key, text),
+                };
+                let value = value.map_err(refusal)?;
+                // AlterConfigs repeats the settings that it keeps.
+                if stored.get(key) != Some(&value) {
+                    dynamic::check_bounds(key, &value).map_err(refusal)?;
+                }
                 change.set.insert(key.to_owned(), value);
             }
             EditKind::Delete => drop(change.unset.insert(key.to_owned())),
@@ -123,6 +128,12 @@ fn plan<F: FileSystem>(
         state.overrides().of(&Scope::Cluster),
         change.applied_to(stored),
     );
+    if matches!(change.scope, Scope::Group(_)) {
+        let mut new = change.set.clone();
+        new.retain(|key, value| stored.get(key) != Some(value));
+        let defaults = &broker.topics.dynamic.layers().effective;
+        dynamic::check_heartbeats(defaults, &after, &new).map_err(refusal)?;
+    }
     // The cluster's values are checked on their own, like those of a broker without overrides.
     let [before, after] = [stored, &after].map(|values| match change.scope {
         Scope::Cluster => Layers::new(base.clone(), values, &[].into()),

@@ -290,7 +290,12 @@ impl<'a, F: FileSystem> View<'a, F> {
         });
         let exhausted = share::exhausted(all).into_iter().take(MAX_EXHAUSTED_RUNS);
         let exhausted = exhausted.map(|(share, run)| json!({ "topic": share.topic, "partition": share.partition, "run": run }));
+        let blocked = all.iter().filter_map(|share| {
+            let (error, records) = (share.dead_letter_error.as_ref()?, share.progress.dead_letters());
+            Some(json!({ "topic": share.topic, "partition": share.partition, "records": records, "error": error }))
+        });
         json!({
+            "blocked": blocked.take(MAX_EXHAUSTED_RUNS).collect::<Value>(),
             "totals": Totals::of(all),
             "partitions": rows.collect::<Value>(),
             "exhausted": exhausted.collect::<Value>(),

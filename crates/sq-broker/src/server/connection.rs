@@ -224,8 +224,8 @@ where
 {
     let mut buffer = BytesMut::new();
     let track = || broker.metrics.as_deref().map(Metrics::track_connection);
-    // They outlast a new login, which would otherwise release their records.
-    let shares = Arc::new(Sessions::new(stop.clone()));
+    // A new login does not end the connection's use of them.
+    let shares = Arc::<Sessions>::default();
     if !session.requires_sasl {
         let (connection, _open) = (
             Connection::new(broker, session, Expiry::default(), &shares),
@@ -330,6 +330,7 @@ impl<F: FileSystem> Connection<F> {
         activity: &Activity,
         stop: watch::Receiver<bool>,
     ) -> Ended {
+        let closing = stop.clone();
         let reading = async {
             let outcome = self.read_all(reader, buffer, activity, stop).await;
             if !matches!(outcome, Ok(Some(_))) {
@@ -359,14 +360,22 @@ impl<F: FileSystem> Connection<F> {
                 }
             }
         };
-        std::future::poll_fn(|context| {
+        let ended = std::future::poll_fn(|context| {
             let polled = WorkTimer::time(self.metering.timer().as_ref(), || poll(context));
             if self.responses.is_settled() {
                 activity.settle(|| self.broker.clock.now());
             }
             polled
         })
-        .await
+        .await;
+        if ended
+            .as_ref()
+            .map_or_else(ConnectionError::is_disconnect, Option::is_none)
+            && !*closing.borrow()
+        {
+            self.share_sessions.set_closed_by_client();
+        }
+        ended
     }
 
     async fn read_all<R: AsyncRead + Unpin>(
@@ -465,6 +474,7 @@ impl<F: FileSystem> Connection<F> {
         buffer: &mut BytesMut,
         length: usize,
     ) -> Result<Arrived, ConnectionError> {
+        let _paused = self.share_sessions.pause();
         let mut own = self.memory.take(length).await;
         let (node, clock) = (&self.node_memory, &*self.broker.clock);
         let mut bytes = MemoryPermit::nothing();
@@ -596,6 +606,7 @@ impl<F: FileSystem> Connection<F> {
             head,
             filter: None,
             meter: meter.clone(),
+            share_sessions: Arc::clone(&self.share_sessions),
         };
         match verdict {
             Verdict::Allow => {}

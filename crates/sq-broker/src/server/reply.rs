@@ -15,6 +15,7 @@ use tokio_util::task::AbortOnDropHandle;
 use crate::handlers::authorize::ResponseFilter;
 use crate::handlers::{ProduceFailed, Produced, ResponseFuture, Started};
 use crate::quota::Meter;
+use crate::share::Sessions;
 
 /// An encoded response and the memory that it holds until it is written.
 #[derive(Debug)]
@@ -75,6 +76,7 @@ pub(super) struct Responder {
     /// Adds the errors of resources that the client may not use.
     pub(super) filter: Option<ResponseFilter>,
     pub(super) meter: Option<Arc<Meter>>,
+    pub(super) share_sessions: Arc<Sessions>,
 }
 
 impl Responder {
@@ -84,6 +86,7 @@ impl Responder {
         }
         if let Some(time_ms @ 1..) = self.meter.map(|m| m.throttle_time_ms(self.head.api)) {
             body.set_throttle_time_ms(time_ms);
+            self.share_sessions.throttle(time_ms);
         }
         let encoded = self.head.encode_response(body)?;
         Ok(Reply::new(encoded, memory))

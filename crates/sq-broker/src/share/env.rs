@@ -5,6 +5,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use kafka_protocol::ResponseError;
+use sq_config::ShareConfig;
 use sq_coordinator::share::{Answer, Call, Key, Request};
 use sq_meta::internal::SHARE_GROUP_LEVEL;
 use sq_meta::{BrokerId, TopicId};
@@ -18,7 +19,7 @@ use sq_util::quote::quote;
 
 use super::memory::ReadMemory;
 use crate::coordinator::GroupCoordinator;
-use crate::topics::Topics;
+use crate::topics::{Topic, Topics};
 
 pub(super) static SERVICE: Service<Call, Answer> = Service {
     tag: 11,
@@ -61,10 +62,17 @@ impl<F: FileSystem> Env<F> {
         Some(self.topics.upgrade()?.metadata().broker().0.cast_signed())
     }
 
-    pub(super) fn max_batch_bytes(&self, key: &Key) -> Option<usize> {
+    pub(super) fn topic(&self, id: uuid::Uuid) -> Option<Arc<Topic<F>>> {
         let topics = self.topics.upgrade()?.current();
-        let topic = topics.by_id(TopicId::from_uuid(key.topic()))?;
-        Some(topic.config.max_message_bytes as usize)
+        topics.by_id(TopicId::from_uuid(id)).cloned()
+    }
+
+    pub(super) fn max_batch_bytes(&self, key: &Key) -> Option<usize> {
+        Some(self.topic(key.topic())?.config.max_message_bytes as usize)
+    }
+
+    pub(super) fn config(&self, group_id: &str) -> Option<ShareConfig> {
+        Some(self.topics.upgrade()?.dynamic.of_group(group_id).share)
     }
 
     /// Sends a request to the group's coordinator, which may be this broker.

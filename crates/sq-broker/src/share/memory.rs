@@ -1,13 +1,14 @@
 //! The memory of the batches that queues have read.
 //!
-//! A fetch may start a read in each of its partitions, and take records from just one. Queues therefore
-//! get only half of the fetch memory, and wait for that half in a line of their own.
+//! A queue keeps what it has read for later fetches. Queues therefore get only half of the fetch memory, and
+//! wait for that half in a line of their own.
 
 use sq_util::budget::{Budget, MemoryPermit};
 
-/// The size of a read, which serves many fetches, and its least size when memory is short.
+use super::read_size::MIN_READ_BYTES;
+
+/// The largest read, which serves many fetches.
 const READ_BYTES: usize = 1 << 20;
-const MIN_READ_BYTES: usize = 16 << 10;
 
 #[derive(Clone)]
 pub(super) struct ReadMemory {
@@ -16,12 +17,21 @@ pub(super) struct ReadMemory {
     queues: Budget,
     /// Limits the running reads whose first batch may be far larger than their reservation.
     oversized: Budget,
+    /// The part of `fetches` that dead letters may hold.
+    dead_letters: Budget,
 }
 
 /// The same bytes of both budgets.
 pub(super) struct Reservation {
     pub(super) fetches: MemoryPermit,
-    queues: MemoryPermit,
+    part: MemoryPermit,
+}
+
+impl Reservation {
+    pub(super) fn shrink_to(&mut self, bytes: usize) {
+        self.fetches.shrink_to(bytes);
+        self.part.shrink_to(bytes);
+    }
 }
 
 impl ReadMemory {
@@ -30,6 +40,7 @@ impl ReadMemory {
             fetches: fetches.clone(),
             queues: Budget::new(fetches.total_bytes() / 2),
             oversized: Budget::new(fetches.total_bytes() / 4),
+            dead_letters: Budget::new(fetches.total_bytes() / 8),
         }
     }
 
@@ -38,6 +49,7 @@ impl ReadMemory {
             fetches: self.fetches.of(user),
             queues: self.queues.of(user),
             oversized: self.oversized.clone(),
+            dead_letters: self.dead_letters.of(user),
         }
     }
 
@@ -67,15 +79,22 @@ impl ReadMemory {
     }
 
     pub(super) async fn reserve(&self, bytes: usize) -> Reservation {
-        let queues = self.queues.take(bytes).await;
         Reservation {
-            queues,
+            part: self.queues.take(bytes).await,
             fetches: self.fetches.take(bytes).await,
         }
     }
 
+    pub(super) async fn reserve_for_dead_letters(&self, bytes: usize) -> Reservation {
+        let part = self.dead_letters.take(bytes).await;
+        Reservation {
+            fetches: self.fetches.take(part.bytes()).await,
+            part,
+        }
+    }
+
     pub(super) fn try_resize(&self, held: &mut Reservation, bytes: usize) -> bool {
-        self.queues.try_resize(&mut held.queues, bytes)
+        self.queues.try_resize(&mut held.part, bytes)
             && self.fetches.try_resize(&mut held.fetches, bytes)
     }
 

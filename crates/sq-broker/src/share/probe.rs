@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures_util::{FutureExt, StreamExt, stream};
+use sq_config::OffsetReset;
 use sq_coordinator::share::{Key, PartitionStatus, Probe, Reading};
 use sq_meta::TopicId;
 use sq_partition::{PartitionReader, StoredBatch};
@@ -12,6 +13,7 @@ use sq_sim::FileSystem;
 use sq_sim::task::timeout;
 
 use super::env::Env;
+use super::read::first_offset;
 
 /// A leader leaves out the timestamps that it has not read by then.
 const READ_TIME: Duration = Duration::from_secs(1);
@@ -37,6 +39,8 @@ pub(super) fn by_leader<'a, F: FileSystem>(
                 probes.push(Probe {
                     key: Key::new(group_id, (topic.record.id.uuid(), share.partition)),
                     offset: share.progress.start(),
+                    is_new: share.is_new,
+                    has_dead_letters: share.progress.dead_letters() > 0,
                 });
                 asked.push(share);
             }
@@ -49,56 +53,81 @@ pub(super) fn by_leader<'a, F: FileSystem>(
 pub(super) async fn answer<F: FileSystem>(env: &Env<F>, probes: &[Probe]) -> Vec<Reading> {
     let (mut led, mut reads) = (led(env, probes), Vec::new());
     for partition in &mut led {
-        reads.push(read_timestamp(partition).boxed());
+        reads.push(complete(env, partition).boxed());
     }
     let reads = stream::iter(reads)
         .buffer_unordered(CONCURRENT_READS)
         .count()
         .boxed();
     timeout(&*env.clock, READ_TIME, reads).await;
-    led.into_iter().map(|(reading, ..)| reading).collect()
+    let known = led.into_iter().filter(|led| led.offset.is_some());
+    known.map(|led| led.reading).collect()
 }
 
-/// A partition's reading so far, and where its first unfinished record is.
-type Led<F> = (Reading, PartitionReader<F>, u64);
+struct Led<'a, F: FileSystem> {
+    reading: Reading,
+    reader: PartitionReader<F>,
+    group_id: &'a str,
+    /// That of the first unfinished record. `None` until a new group's start is found.
+    offset: Option<u64>,
+}
 
-fn led<F: FileSystem>(env: &Env<F>, probes: &[Probe]) -> Vec<Led<F>> {
+fn led<'a, F: FileSystem>(env: &Env<F>, probes: &'a [Probe]) -> Vec<Led<'a, F>> {
     let Some(topics) = env.topics.upgrade().map(|topics| topics.current()) else {
         return Vec::new();
     };
-    let led = (0..)
-        .zip(probes)
-        .filter_map(|(index, Probe { key, offset })| {
-            let partition = topics
-                .by_id(TopicId::from_uuid(key.topic()))?
-                .partition(key.partition)?;
-            let reader = partition.try_readable().ok()?;
-            let reading = Reading {
-                index,
-                start: reader.start_offset(),
-                end: reader.high_watermark(),
-                in_flight: 0,
-                timestamp_ms: None,
-            };
-            Some((reading, reader, reading.start.max(*offset)))
-        });
+    let led = (0..).zip(probes).filter_map(|(index, probe)| {
+        let key = &probe.key;
+        let partition = topics
+            .by_id(TopicId::from_uuid(key.topic()))?
+            .partition(key.partition)?;
+        let reader = partition.try_readable().ok()?;
+        let reading = Reading {
+            index,
+            start: reader.start_offset(),
+            end: reader.high_watermark(),
+            ..Reading::default()
+        };
+        // Only a start at a time needs a read.
+        let is_searched =
+            probe.is_new && env.config(&key.group_id)?.auto_offset_reset != OffsetReset::Earliest;
+        Some(Led {
+            offset: (!is_searched).then_some(reading.start.max(probe.offset)),
+            group_id: &key.group_id,
+            reading,
+            reader,
+        })
+    });
     let mut led: Vec<_> = led.collect();
     // Those that need the bucket come last, so that they do not use up the time of the others.
-    led.sort_by_cached_key(|(_, reader, offset)| reader.needs_download(*offset));
+    led.sort_by_cached_key(|led| {
+        led.offset
+            .is_some_and(|offset| led.reader.needs_download(offset))
+    });
     led
 }
 
-/// The batch's first timestamp stands for that of the record, which would need decompression.
-async fn read_timestamp<F: FileSystem>((reading, reader, offset): &mut Led<F>) {
-    if *offset >= reading.end {
-        return;
+/// Adds what needs a read.
+async fn complete<F: FileSystem>(env: &Env<F>, led: &mut Led<'_, F>) {
+    if led.offset.is_none()
+        && let Some(config) = env.config(led.group_id)
+        && let Ok(start) = first_offset(env, &led.reader, &config).await
+    {
+        (led.reading.start, led.offset) = (start, Some(start));
     }
-    let batches = reader.read(*offset, 1).await.unwrap_or_default();
+    if let Some(offset) = led.offset.filter(|offset| *offset < led.reading.end) {
+        led.reading.timestamp_ms = timestamp_ms(&led.reader, offset).await;
+    }
+}
+
+/// The batch's first timestamp stands for that of the record, which would need decompression.
+async fn timestamp_ms<F: FileSystem>(reader: &PartitionReader<F>, offset: u64) -> Option<u64> {
+    let batches = reader.read(offset, 1).await.unwrap_or_default();
     let header = batches
         .iter()
         .find(|batch| !batch.is_empty())
         .and_then(StoredBatch::header);
-    reading.timestamp_ms = header.and_then(|header| {
+    header.and_then(|header| {
         let is_stamped = header.attributes.is_log_append_time();
         let time_ms = if is_stamped {
             header.max_timestamp
@@ -106,5 +135,5 @@ async fn read_timestamp<F: FileSystem>((reading, reader, offset): &mut Led<F>) {
             header.base_timestamp
         };
         time_ms.try_into().ok()
-    });
+    })
 }

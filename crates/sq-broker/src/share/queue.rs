@@ -13,16 +13,33 @@ use kafka_protocol::ResponseError;
 use parking_lot::Mutex;
 use sq_config::{IsolationLevel, ShareConfig};
 use sq_coordinator::share::{
-    Acknowledgement, Acquired, Demand, Key, Moment, Owner, Progress, SharePartition,
+    Acknowledgement, Acquired, Demand, GivenUp, Key, Moment, Owner, Progress, SharePartition,
 };
 use sq_sim::{Clock, Instant};
 use sq_util::budget::{Budget, MemoryPermit};
 use tokio::sync::{Notify, Semaphore, watch};
 
+use super::presence::{LONG_WAIT_MS, Presence, Report};
 use super::read::Cache;
+use super::read_size::ReadSize;
 
 /// How soon the client of a fetch without records is expected to send the next.
 const RETURN_MS: u64 = 1_000;
+
+/// How long a fetch lets a partition's load or read keep that partition's turn.
+pub(crate) const TURN_MS: u64 = 100;
+
+/// How long a queue that no session needs may take to load.
+const LOAD_MS: u64 = 10_000;
+
+/// What a queue's task knows at a tick.
+pub(super) struct Tick {
+    pub(super) config: Option<ShareConfig>,
+    /// How long the broker has stood still.
+    pub(super) stalled_ms: u64,
+    /// How long a cache may be unused.
+    pub(super) cache_ms: u64,
+}
 
 pub(super) struct Queue {
     pub(super) key: Key,
@@ -35,6 +52,7 @@ pub(super) struct Queue {
     /// These wake the task.
     pub(super) reads: Arc<Notify>,
     pub(super) writes: Notify,
+    pub(super) dead_letters: Notify,
     /// The last version that the coordinator has confirmed. It closes when the task ends.
     stored: watch::Receiver<u64>,
 }
@@ -44,17 +62,22 @@ struct State {
     partition: Option<SharePartition>,
     config: ShareConfig,
     cache: Option<Cache>,
-    /// Whether a fetch has used or asked for the cache since the last tick.
-    is_cache_used: bool,
-    is_read_wanted: bool,
+    cache_used_ms: u64,
+    /// Since when a read is wanted, until it ends.
+    read_wanted_ms: Option<u64>,
+    read_size: ReadSize,
+    /// Whether a fetch has come since the last tick.
+    is_fetched: bool,
     /// Until then, a client whose fetch got no records is expected back.
     expected_until_ms: u64,
     /// The end of the readable offsets, as the task last saw it.
     log_end: u64,
     read_error: Option<ResponseError>,
+    dead_letter_error: Option<String>,
     /// By order of arrival.
     waiters: BTreeMap<u64, Waiter>,
-    attachments: u64,
+    /// The attached sessions, and the last report that their locks have followed.
+    sessions: BTreeMap<Owner, (Arc<Presence>, Report)>,
     /// The last number that a waiter or an owner got.
     last_number: u64,
     /// Rises with each change that must be stored, and each check of the token.
@@ -114,7 +137,22 @@ impl State {
         );
         self.cache
             .as_ref()
-            .filter(|cache| cache.has(offset) && cache.isolation == isolation)
+            .filter(|cache| cache.offsets().contains(&offset) && cache.isolation == isolation)
+    }
+
+    /// Makes up for what the broker has done to a session since the last call. Returns whether it is absent.
+    fn follow(&mut self, owner: Owner, stalled_ms: u64) -> bool {
+        let Some((presence, last)) = self.sessions.get_mut(&owner) else {
+            return false;
+        };
+        let before = std::mem::replace(last, presence.report());
+        if let Some(partition) = &mut self.partition {
+            let delay_ms = stalled_ms.max(last.delay_ms - before.delay_ms);
+            let is_interrupted =
+                last.interruptions > before.interruptions || stalled_ms >= LONG_WAIT_MS;
+            partition.compensate(owner, delay_ms, is_interrupted);
+        }
+        last.is_absent
     }
 
     fn wake_all(&self) {
@@ -138,13 +176,16 @@ impl Queue {
             partition: None,
             config: config.clone(),
             cache: None,
-            is_cache_used: false,
-            is_read_wanted: false,
+            cache_used_ms: 0,
+            read_wanted_ms: None,
+            read_size: ReadSize::default(),
+            is_fetched: false,
             expected_until_ms: 0,
             log_end: u64::MAX,
             read_error: None,
+            dead_letter_error: None,
             waiters: BTreeMap::new(),
-            attachments: 0,
+            sessions: BTreeMap::new(),
             last_number: 0,
             version: 0,
             stored_version: 0,
@@ -160,6 +201,7 @@ impl Queue {
             state: Mutex::new(state),
             reads: Arc::default(),
             writes: Notify::new(),
+            dead_letters: Notify::new(),
             stored,
         };
         (Arc::new(queue), sender)
@@ -196,9 +238,8 @@ impl Queue {
             let next_offset = state.partition.as_ref().map(SharePartition::next_offset);
             if state.useful_cache().is_some() {
                 waiter.wake.notify_one();
-            } else if next_offset < Some(state.log_end)
-                && !std::mem::replace(&mut state.is_read_wanted, true)
-            {
+            } else if next_offset < Some(state.log_end) && state.read_wanted_ms.is_none() {
+                state.read_wanted_ms = Some(self.now_ms());
                 self.reads.notify_one();
             }
         }
@@ -213,7 +254,20 @@ impl Queue {
         {
             state.is_dirty = true;
             self.raise_version(state);
+            if state
+                .partition
+                .as_ref()
+                .is_some_and(SharePartition::has_dead_letters)
+            {
+                self.dead_letters.notify_one();
+            }
         }
+    }
+
+    /// Tells whether the coordinator has confirmed `version`.
+    fn confirmed(&self, version: u64) -> impl Future<Output = bool> + use<> {
+        let mut stored = self.stored.clone();
+        async move { stored.wait_for(|stored| *stored >= version).await.is_ok() }
     }
 
     fn raise_version(&self, state: &mut State) -> u64 {
@@ -223,18 +277,21 @@ impl Queue {
     }
 
     /// `None` if the queue is closed.
-    pub(super) fn attach(self: &Arc<Self>) -> Option<Attachment> {
+    pub(super) fn attach(self: &Arc<Self>, presence: &Arc<Presence>) -> Option<Attachment> {
         let state = &mut *self.state.lock();
         if state.is_closed() {
             return None;
         }
-        state.attachments += 1;
         state.last_number += 1;
+        state
+            .sessions
+            .insert(state.last_number, (Arc::clone(presence), presence.report()));
         Some(Attachment {
             queue: Arc::clone(self),
             owner: state.last_number,
             // The group may have been reset before this session began.
             checked_version: self.raise_version(state),
+            attached_ms: self.now_ms(),
             waiter: None,
         })
     }
@@ -243,6 +300,10 @@ impl Queue {
         let state = self.state.lock();
         let partition = state.partition.as_ref().filter(|_| !state.is_closed());
         partition.map_or(0, SharePartition::in_flight)
+    }
+
+    pub(super) fn dead_letter_error(&self) -> Option<String> {
+        self.state.lock().dead_letter_error.clone()
     }
 }
 
@@ -269,12 +330,19 @@ impl Queue {
             partition.trim(log.start);
             let offsets = partition.next_offset()..log.end;
             // A fetch that does not wait has left by now, and its client will be back.
-            let is_wanted = state.is_read_wanted || state.next_waiter().is_some();
-            state.is_read_wanted =
-                is_wanted && !offsets.is_empty() && state.useful_cache().is_none();
-            state.cache.take_if(|_| state.is_read_wanted);
-            state.is_read_wanted.then_some((offsets, isolation))
+            let is_wanted = state.read_wanted_ms.is_some() || state.next_waiter().is_some();
+            if !is_wanted || offsets.is_empty() || state.useful_cache().is_some() {
+                state.read_wanted_ms = None;
+                return None;
+            }
+            state.read_wanted_ms.get_or_insert(self.now_ms());
+            state.cache = None;
+            Some((offsets, isolation))
         })
+    }
+
+    pub(super) fn read_bytes(&self, offset: u64) -> usize {
+        self.state.lock().read_size.bytes_at(offset)
     }
 
     /// Whether a consumer is waiting for records, rather than working on those of another partition.
@@ -286,9 +354,16 @@ impl Queue {
     /// Fetches get an error until the next read ends.
     pub(super) fn end_read(&self, result: Result<Option<Cache>, ResponseError>) {
         self.update(|state| {
-            (state.is_read_wanted, state.is_cache_used) = (false, true);
+            (state.read_wanted_ms, state.cache_used_ms) = (None, self.now_ms());
             state.read_error = result.as_ref().err().copied();
             state.cache = result.ok().flatten();
+            if let Some(cache) = &state.cache {
+                let bytes = cache
+                    .batches
+                    .iter()
+                    .map(sq_partition::StoredBatch::size_bytes);
+                state.read_size.note_read(cache.offsets(), bytes.sum());
+            }
             if state.read_error.is_some() {
                 state.wake_all();
             }
@@ -329,12 +404,52 @@ impl Queue {
         self.raise_version(&mut self.state.lock());
     }
 
-    /// Ends the locks that are due, and frees a cache that is idle or whose memory is wanted. Returns the
-    /// milliseconds until the next lock ends.
-    pub(super) fn tick(&self, is_memory_wanted: bool) -> Option<u64> {
+    /// The first records that wait for their dead letters, and the write that stores them as such.
+    pub(super) fn begin_dead_letters(
+        &self,
+        limit: usize,
+    ) -> (Vec<(u64, GivenUp)>, impl Future<Output = bool> + use<>) {
+        let state = self.state.lock();
+        let due = state
+            .partition
+            .iter()
+            .flat_map(SharePartition::dead_letters);
+        (due.take(limit).collect(), self.confirmed(state.version))
+    }
+
+    /// Finishes the records whose dead letters are stored, or notes why there are none.
+    pub(super) fn end_dead_letters(&self, result: Result<&[(u64, GivenUp)], String>) {
         self.update(|state| {
-            if !std::mem::take(&mut state.is_cache_used) || is_memory_wanted {
+            self.transition(state, |partition, at| {
+                for (offset, _) in result.as_deref().unwrap_or_default() {
+                    partition.finish_dead_letter(*offset, at.wall_ms);
+                }
+            });
+            state.dead_letter_error = result.err();
+        });
+    }
+
+    /// Ends the locks that are due, and frees an idle cache. Returns the milliseconds until the next lock ends.
+    pub(super) fn tick(&self, tick: Tick) -> Option<u64> {
+        self.update(|state| {
+            if let Some(config) = tick.config {
+                state.config = config;
+            }
+            // A cache that is used up serves only redeliveries.
+            let kept_ms = if state.useful_cache().is_some() {
+                tick.cache_ms
+            } else {
+                tick.cache_ms.min(RETURN_MS)
+            };
+            if self.now_ms() >= state.cache_used_ms + kept_ms {
                 state.cache = None;
+            }
+            // An absent member may be back, so it keeps its records while no other asks for work.
+            let is_wanted = std::mem::take(&mut state.is_fetched) || !state.waiters.is_empty();
+            for owner in state.partition.as_ref()?.owners() {
+                if state.follow(owner, tick.stalled_ms) && is_wanted {
+                    self.transition(state, |partition, at| partition.close(owner, at));
+                }
             }
             self.transition(state, |partition, at| {
                 partition.expire(at);
@@ -352,14 +467,18 @@ impl Queue {
             .map(SharePartition::exhausted)
     }
 
-    /// Closes the queue if it has no session, or in any case. Returns whether it is closed.
+    /// Closes the queue if it has no session and no work, or in any case. Returns whether it is closed.
     pub(super) fn close(&self, only_if_idle: bool) -> bool {
         let state = &mut *self.state.lock();
         // A queue that takes this one's place would cut its last write short.
         let is_writing = state.partition.is_some()
             && state.version > state.stored_version
             && state.phase == Phase::Open;
-        if !only_if_idle || state.attachments == 0 && !is_writing {
+        let has_work = state
+            .partition
+            .as_ref()
+            .map_or(self.now_ms() < LOAD_MS, SharePartition::has_dead_letters);
+        if !only_if_idle || state.sessions.is_empty() && !is_writing && !has_work {
             (state.phase, state.cache) = (Phase::Closed, None);
             state.wake_all();
             self.writes.notify_one();
@@ -378,6 +497,7 @@ pub(crate) struct Attachment {
     owner: Owner,
     /// It gets no records until this version is stored.
     checked_version: u64,
+    attached_ms: u64,
     waiter: Option<u64>,
 }
 
@@ -404,6 +524,7 @@ impl Attachment {
         let queue = &self.queue;
         let version = queue.update(|state| {
             state.config.clone_from(config);
+            state.follow(self.owner, 0);
             let before = state.version;
             let result = queue.transition(state, |partition, at| {
                 partition.acknowledge(self.owner, acknowledgements, at)
@@ -417,8 +538,60 @@ impl Attachment {
                 0
             })
         })?;
-        let mut stored = queue.stored.clone();
-        Ok(async move { stored.wait_for(|stored| *stored >= version).await.is_ok() })
+        Ok(queue.confirmed(version))
+    }
+
+    /// The broker could not take an acknowledgement, so the end of these locks does not count as a delivery.
+    pub(crate) fn excuse(&self) {
+        if let Some(partition) = &mut self.queue.state.lock().partition {
+            partition.compensate(self.owner, 0, true);
+        }
+    }
+
+    /// About how many of the records in `log` the session could lock after a load or read. Zero if
+    /// they have been read, or if that has taken too long.
+    pub(crate) fn unread(&self, log: &Range<u64>) -> u64 {
+        let state = self.queue.state.lock();
+        let is_ready = state.partition.is_some() && self.checked_version <= state.stored_version;
+        let since_ms = match state.useful_cache() {
+            _ if state.phase != Phase::Open || state.read_error.is_some() => return 0,
+            _ if !is_ready => Some(self.attached_ms),
+            Some(_) => return 0,
+            None => state.read_wanted_ms,
+        };
+        if since_ms.is_some_and(|ms| self.queue.now_ms() >= ms + TURN_MS) {
+            return 0;
+        }
+        let (next, room) = state.partition.as_ref().map_or((0, u64::MAX), |partition| {
+            (
+                partition.next_offset(),
+                partition.room(self.owner, &state.config),
+            )
+        });
+        let end = log.end.min(state.log_end);
+        end.saturating_sub(next.max(log.start)).min(room)
+    }
+
+    /// Waits in line, which starts a read if one is needed.
+    pub(crate) fn wait(&mut self, demand: Demand, wake: &Arc<Notify>) {
+        let queue = Arc::clone(&self.queue);
+        queue.update(|state| self.join_line(state, demand, wake));
+    }
+
+    /// Returns its number in the line.
+    fn join_line(&mut self, state: &mut State, demand: Demand, wake: &Arc<Notify>) -> u64 {
+        state.is_fetched = true;
+        state.read_size.note_demand(demand);
+        *self.waiter.get_or_insert_with(|| {
+            state.last_number += 1;
+            let waiter = Waiter {
+                owner: self.owner,
+                checked_version: self.checked_version,
+                wake: Arc::clone(wake),
+            };
+            state.waiters.insert(state.last_number, waiter);
+            state.last_number
+        })
     }
 
     /// Locks records if it is this session's turn and some have been read. Otherwise the session waits in
@@ -430,30 +603,22 @@ impl Attachment {
         wake: &Arc<Notify>,
         budget: &Budget,
     ) -> Result<Option<Delivery>, ResponseError> {
-        let (queue, owner) = (&self.queue, self.owner);
+        let (queue, owner) = (Arc::clone(&self.queue), self.owner);
         let locked = queue.update(|state| {
             state.read_error.map_or(Ok(()), Err)?;
             state.config.clone_from(config);
-            let number = *self.waiter.get_or_insert_with(|| {
-                state.last_number += 1;
-                let waiter = Waiter {
-                    owner,
-                    checked_version: self.checked_version,
-                    wake: Arc::clone(wake),
-                };
-                state.waiters.insert(state.last_number, waiter);
-                state.last_number
-            });
+            let number = self.join_line(state, demand, wake);
             if state.next_waiter().is_none_or(|(next, _)| *next != number) {
                 return Ok(None);
             }
-            state.is_cache_used = true;
             queue.transition(state, |partition, _| partition.trim(log_start));
             let cache = state.useful_cache().is_some().then(|| state.cache.take());
             let Some(cache) = cache.flatten() else {
                 return Ok(None);
             };
-            let session = (owner, state.attachments);
+            state.cache_used_ms = queue.now_ms();
+            state.follow(owner, 0);
+            let session = (owner, state.sessions.len() as u64);
             let acquired = queue.transition(state, |partition, at| {
                 partition.acquire(session, &cache.spans, demand, at)
             });
@@ -493,15 +658,10 @@ impl Attachment {
         }))
     }
 
-    /// Ends the queue for all its sessions, without counting their deliveries.
-    pub(super) fn close_queue(&self) {
-        self.queue.close(false);
-    }
-
     /// Notes that the session's fetch ends without records.
     pub(crate) fn expect_return(&self) {
         let state = &mut *self.queue.state.lock();
-        if state.is_read_wanted {
+        if state.read_wanted_ms.is_some() {
             state.expected_until_ms = self.queue.now_ms() + RETURN_MS;
         }
     }
@@ -517,7 +677,8 @@ impl Drop for Attachment {
     fn drop(&mut self) {
         self.stop_waiting();
         self.queue.update(|state| {
-            state.attachments -= 1;
+            state.follow(self.owner, 0);
+            state.sessions.remove(&self.owner);
             // Without the leadership, a consumer's leaving says nothing about its records.
             if !state.is_closed() {
                 self.queue

@@ -24,9 +24,9 @@ pub(super) struct Cache {
 }
 
 impl Cache {
-    pub(super) fn has(&self, offset: u64) -> bool {
+    pub(super) fn offsets(&self) -> Range<u64> {
         let ends = self.spans.first().zip(self.spans.last());
-        ends.is_some_and(|(first, last)| (first.offsets.start..last.offsets.end).contains(&offset))
+        ends.map_or(0..0, |(first, last)| first.offsets.start..last.offsets.end)
     }
 }
 
@@ -64,7 +64,7 @@ pub(super) async fn read<F: FileSystem>(
                 return Ok(None);
             }
         }
-        let room = env.memory.read_bytes();
+        let room = env.memory.read_bytes().min(queue.read_bytes(offsets.start));
         let mut memory = env.memory.reserve(bytes).await;
         let _running = env.memory.admit(&memory, max_batch_bytes).await;
         let batches = if is_committed {

@@ -1,5 +1,5 @@
-//! The task of a queue. It loads the progress, and then reads, stores and ends locks side by side, so
-//! that neither a slow bucket nor a slow coordinator holds up the other work.
+//! The task of a queue. It loads the progress, and then reads, stores, ends locks and writes dead letters side by
+//! side, so that neither a slow bucket nor a slow coordinator holds up the other work.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,11 +14,21 @@ use sq_util::quote::quote;
 use tokio::sync::watch;
 
 use super::env::Env;
-use super::queue::Queue;
-use super::read;
+use super::queue::{Queue, Tick};
+use super::{dead_letter, read};
 
 /// No lock is shorter, so a new one need not wake the task.
 const TICK: Duration = Duration::from_secs(1);
+
+/// A lock whose time is stopped stays about to end.
+const MIN_TICK: Duration = Duration::from_millis(20);
+
+/// A tick that is this late shows that the broker stood still, and could not take acknowledgements.
+const STALL: Duration = Duration::from_millis(200);
+
+/// How long a read is kept for a slow worker's next fetch, and how long if memory is short.
+const CACHE_MS: u64 = 60_000;
+const SCARCE_CACHE_MS: u64 = 3_000;
 
 /// A session that outlived its membership learns of a reset within this time.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
@@ -61,6 +71,7 @@ pub(super) fn run<F: FileSystem>(
             biased;
             () = &mut storing => return,
             () = Box::pin(task.read()) => {}
+            () = Box::pin(dead_letter::run(&task.env, &task.queue, &task.partition)) => {}
             () = task.tick() => {}
         }
         // The token holds until the next leader has loaded, so the last acknowledgements may still succeed.
@@ -224,15 +235,31 @@ impl<F: FileSystem> Task<F> {
         }
     }
 
-    /// Ends with the leadership, or once no session is left.
+    fn observe(&self, late: Duration) -> Tick {
+        let stalled = if late < STALL { Duration::ZERO } else { late };
+        Tick {
+            config: self.env.config(&self.queue.key.group_id),
+            stalled_ms: stalled.as_millis().try_into().unwrap_or(u64::MAX),
+            cache_ms: match &self.env.memory {
+                memory if memory.is_wanted() => 0,
+                memory if memory.is_short() => SCARCE_CACHE_MS,
+                _ => CACHE_MS,
+            },
+        }
+    }
+
+    /// Ends with the leadership, or once no session and no dead letter is left.
     async fn tick(&self) {
         let (queue, clock) = (&self.queue, &self.env.clock);
         let (mut wait, mut check_at) = (TICK, clock.now() + CHECK_INTERVAL);
         let mut reported = queue.exhausted();
         loop {
+            let due = clock.now() + wait;
             clock.sleep(wait).await;
-            let left_ms = queue.tick(self.env.memory.is_wanted());
-            wait = left_ms.map_or(TICK, Duration::from_millis).min(TICK);
+            let left_ms = queue.tick(self.observe(clock.now().saturating_duration_since(due)));
+            wait = left_ms
+                .map_or(TICK, Duration::from_millis)
+                .clamp(MIN_TICK, TICK);
             let exhausted = queue.exhausted();
             if let Some(((before, _), (total, newest_offset))) =
                 std::mem::replace(&mut reported, exhausted).zip(exhausted)

@@ -100,10 +100,14 @@ async fn survey(consumer: &mut ShareConsumer, group: &str) -> Result<(Option<u64
         let status = all
             .iter()
             .find(|status| (status.topic.as_str(), status.partition) == partition);
-        let backlog = status.and_then(|status| status.backlog);
-        waiting = waiting
-            .zip(backlog)
-            .map(|(sum, backlog)| sum + backlog.records.saturating_sub(backlog.in_flight));
+        let undelivered = status.filter(|status| !status.is_new).and_then(|status| {
+            let backlog = status.backlog?;
+            let taken = backlog
+                .in_flight
+                .saturating_add(status.progress.dead_letters());
+            Some(backlog.records.saturating_sub(taken))
+        });
+        waiting = waiting.zip(undelivered).map(|(sum, records)| sum + records);
         accepted += status.map_or(0, |status| status.progress.counts.accepted);
     }
     Ok((waiting, accepted))

@@ -91,10 +91,8 @@ fn status(topic: &str, partition: &PartitionOffset) -> Option<PartitionStatus> {
         oldest_age_ms: None,
     };
     Some(PartitionStatus {
-        topic: topic.to_owned(),
-        partition: partition.partition_index,
-        progress,
         backlog: partition.lag.try_into().ok().map(backlog),
+        ..PartitionStatus::new(topic, partition.partition_index, progress)
     })
 }
 
@@ -110,7 +108,7 @@ fn statuses_of(group: &GroupOffsets) -> Vec<PartitionStatus> {
     all
 }
 
-/// The partitions in which a share group has a start offset.
+/// The partitions in which a share group has a start offset or a backlog.
 pub(crate) async fn statuses(client: &mut ClusterClient, id: &str) -> Result<Vec<PartitionStatus>> {
     let groups = offsets(client, Route::Coordinator(id), vec![text(id).into()]).await?;
     Ok(groups.iter().flat_map(statuses_of).collect())
@@ -210,6 +208,7 @@ pub(super) async fn describe(
         let object = json!({
             "group": id, "type": SHARE, "state": state, "lag": totals.backlog, "in_flight": totals.in_flight,
             "partitions": partitions.json(), "exhausted": given_up.json(), "members": members.json(),
+            "dead_letters": dead_letters(&all).json(),
         });
         return Ok(format!("{object}\n"));
     }
@@ -224,8 +223,25 @@ pub(super) async fn describe(
     ]);
     let mut tables = vec![summary.render(format), partitions.render(format)];
     tables.extend((!runs.is_empty()).then(|| given_up.render(format)));
+    tables.extend((totals.dead_letters > 0).then(|| dead_letters(&all).render(format)));
     tables.extend((!group.members.is_empty()).then(|| members.render(format)));
     Ok(tables.join("\n"))
+}
+
+/// The partitions in which records wait for their dead letters.
+fn dead_letters(all: &[PartitionStatus]) -> Table<4> {
+    let due = all
+        .iter()
+        .filter(|status| status.progress.dead_letters() > 0);
+    let rows = due.map(|status| {
+        [
+            status.topic.as_str().into(),
+            status.partition.into(),
+            status.progress.dead_letters().into(),
+            status.dead_letter_error.as_deref().into(),
+        ]
+    });
+    Table::new(["topic", "partition", "pending_dead_letters", "error"]).with_rows(rows)
 }
 
 pub(super) async fn start_offsets(

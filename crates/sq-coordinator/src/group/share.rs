@@ -323,6 +323,10 @@ impl ShareGroup {
         self.subscribers.contains_key(topic)
     }
 
+    pub(super) fn topics(&self) -> impl Iterator<Item = &str> {
+        self.subscribers.keys().map(String::as_str)
+    }
+
     /// Member id, client id and host.
     pub(super) fn identities(&self) -> Vec<[String; 3]> {
         let all = self.members.values().map(|member| &member.stored.identity);

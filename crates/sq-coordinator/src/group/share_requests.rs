@@ -1,17 +1,18 @@
 //! The requests of share groups, and the progress that the coordinator stores for their partitions.
 //! [`crate::share`] describes the protocol.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use kafka_protocol::ResponseError;
 use kafka_protocol::messages::{
     ShareGroupHeartbeatRequest, ShareGroupHeartbeatResponse, share_group_describe_response,
 };
 use rand::RngExt;
+use sq_config::OffsetReset;
 use uuid::Uuid;
 
 use super::consumer::HeartbeatError;
-use super::context::{Catalog, Client, Context, ENTRY_BYTES, TopicPartition};
+use super::context::{Client, Context, ENTRY_BYTES, TopicInfo, TopicPartition};
 use super::record::{Record, ShareState, ShareStateRecord};
 use super::requests::check_group_id;
 use super::share::{self, ShareGroup};
@@ -21,6 +22,12 @@ use crate::share::{Answer, Key, PartitionStatus, Progress, Request, Store};
 impl ShareState {
     pub(super) fn bytes(&self) -> usize {
         ENTRY_BYTES + self.progress.as_ref().map_or(0, Progress::bytes)
+    }
+
+    fn has_dead_letters(&self) -> bool {
+        self.progress
+            .as_ref()
+            .is_some_and(|progress| progress.dead_letters() > 0)
     }
 }
 
@@ -48,21 +55,46 @@ impl Group {
         self.shares.range((topic, 0)..=(topic, i32::MAX))
     }
 
-    /// The partitions in which a share group has a start offset.
-    pub(super) fn share_status(&self, topics: &dyn Catalog) -> Vec<PartitionStatus> {
-        let all = self
-            .shares
-            .iter()
-            .filter_map(|((topic, partition), state)| {
-                Some(PartitionStatus {
-                    topic: topics.with_id(*topic)?.name.to_owned(),
-                    partition: *partition,
-                    progress: state.progress.clone()?,
-                    backlog: None,
-                })
-            });
-        let mut all: Vec<_> = all.collect();
-        all.sort_by(|a, b| a.topic.cmp(&b.topic));
+    /// The state of a partition that the group has not read. One that was added after the group began the
+    /// topic holds only new work.
+    fn first_share_state(&self, topic: TopicInfo<'_>, partition: i32) -> ShareState {
+        let first = self.shares_of(topic.id).next();
+        let known = first.map_or(topic.partitions, |(_, state)| state.topic_partitions);
+        ShareState {
+            progress: (partition >= known).then(Progress::default),
+            topic_partitions: known,
+            ..ShareState::default()
+        }
+    }
+
+    /// The partitions of a share group's topics, except those that a first fetch would start at their end.
+    pub(super) fn share_status(&self, cx: &Context<'_>, id: &str) -> Vec<PartitionStatus> {
+        let Membership::Share(members) = &self.membership else {
+            return Vec::new();
+        };
+        let read: BTreeSet<_> = self.shares.keys().map(|(topic, _)| *topic).collect();
+        let read = read.into_iter().filter_map(|id| cx.topics.with_id(id));
+        let subscribed = members.topics().filter_map(|name| cx.topics.named(name));
+        let topics: BTreeMap<_, _> = read
+            .chain(subscribed)
+            .map(|topic| (topic.name, topic))
+            .collect();
+        let skips_old = (cx.config_of)(id).share.auto_offset_reset == OffsetReset::Latest;
+        let mut all = Vec::new();
+        for topic in topics.into_values() {
+            for partition in 0..topic.partitions {
+                let progress = match self.shares.get(&(topic.id, partition)) {
+                    Some(state) => state.progress.clone(),
+                    None => self.first_share_state(topic, partition).progress,
+                };
+                if progress.is_some() || !skips_old {
+                    all.push(PartitionStatus {
+                        is_new: progress.is_none(),
+                        ..PartitionStatus::new(topic.name, partition, progress.unwrap_or_default())
+                    });
+                }
+            }
+        }
         all
     }
 }
@@ -168,7 +200,25 @@ impl Groups {
         cx: &Context<'_>,
         id: &str,
     ) -> Result<Vec<PartitionStatus>, ResponseError> {
-        Ok(self.share_group(id)?.0.share_status(cx.topics))
+        Ok(self.share_group(id)?.0.share_status(cx, id))
+    }
+
+    /// The partitions in which a group's records wait for their dead letters.
+    pub fn due_dead_letters(&self, cx: &Context<'_>, id: &str) -> Vec<PartitionStatus> {
+        let states = self
+            .by_id
+            .get(id)
+            .into_iter()
+            .flat_map(|group| &group.shares);
+        let due = states.filter_map(|((topic, partition), state)| {
+            let progress = state
+                .progress
+                .as_ref()
+                .filter(|_| state.has_dead_letters())?;
+            let name = cx.topics.with_id(*topic)?.name;
+            Some(PartitionStatus::new(name, *partition, progress.clone()))
+        });
+        due.collect()
     }
 
     /// Handles a request of a partition's leader.
@@ -188,23 +238,15 @@ impl Groups {
         let topic = cx.topics.with_id(key.topic());
         let topic = topic.filter(|topic| (0..topic.partitions).contains(&key.partition));
         let topic = topic.ok_or(ResponseError::UnknownTopicOrPartition)?;
-        if !members.subscribes_to(topic.name) {
+        let partition = (topic.id, key.partition);
+        let state = group.shares.get(&partition);
+        if !members.subscribes_to(topic.name) && !state.is_some_and(ShareState::has_dead_letters) {
             return Err(ResponseError::UnknownMemberId);
         }
-        let partition = (topic.id, key.partition);
-        let mut state = match group.shares.get(&partition) {
+        let mut state = match state {
             Some(state) => state.clone(),
             None if cx.free_bytes < ENTRY_BYTES => return Err(ResponseError::GroupMaxSizeReached),
-            None => {
-                // A partition that was added after the group began the topic holds only new work.
-                let first = group.shares_of(topic.id).next();
-                let known = first.map_or(topic.partitions, |(_, state)| state.topic_partitions);
-                ShareState {
-                    progress: (key.partition >= known).then(Progress::default),
-                    topic_partitions: known,
-                    ..ShareState::default()
-                }
-            }
+            None => group.first_share_state(topic, key.partition),
         };
         let token = cx.rng.random();
         (state.token, state.sequence) = (Some(token), 0);

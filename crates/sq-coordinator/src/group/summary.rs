@@ -181,7 +181,7 @@ impl Group {
             offsets,
             ..self.members(cx.topics)
         };
-        summary.set_shares(self.share_status(cx.topics));
+        summary.set_shares(self.share_status(cx, id));
         summary
     }
 }

@@ -9,6 +9,8 @@ pub enum Verdict {
     Accept,
     Release,
     Reject,
+    /// A rejection without a dead letter.
+    Gap,
     Renew,
 }
 
@@ -48,8 +50,9 @@ impl Acknowledgement {
                 let verdict = match run.first() {
                     Some(&ACCEPT) => Verdict::Accept,
                     Some(&RELEASE) => Verdict::Release,
+                    Some(&REJECT) => Verdict::Reject,
                     // Only offsets that have a record are delivered, so a gap gives up a record too.
-                    Some(&REJECT | &GAP) => Verdict::Reject,
+                    Some(&GAP) => Verdict::Gap,
                     Some(&RENEW) if may_renew => Verdict::Renew,
                     Some(&RENEW) => return Err("a renewal needs version 2 and is_renew_ack"),
                     _ => return Err("unknown acknowledgement type"),

@@ -82,10 +82,16 @@ pub struct Probe {
     /// The offset whose timestamp is wanted.
     #[prost(uint64, tag = "2")]
     pub offset: u64,
+    /// Whether the group has no start yet. The reading then starts where a first fetch would.
+    #[prost(bool, tag = "3")]
+    pub is_new: bool,
+    /// Whether dead letters are due. The leader then loads the partition, even without a consumer.
+    #[prost(bool, tag = "4")]
+    pub has_dead_letters: bool,
 }
 
 /// A leader's answer to a probe.
-#[derive(Clone, Copy, PartialEq, Message)]
+#[derive(Clone, PartialEq, Message)]
 pub struct Reading {
     /// The probe's position in the call.
     #[prost(uint32, tag = "1")]
@@ -99,6 +105,8 @@ pub struct Reading {
     pub in_flight: u64,
     #[prost(uint64, optional, tag = "5")]
     pub timestamp_ms: Option<u64>,
+    #[prost(string, optional, tag = "6")]
+    pub dead_letter_error: Option<String>,
 }
 
 #[derive(Clone, PartialEq, Message)]

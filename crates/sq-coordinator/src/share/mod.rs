@@ -11,6 +11,8 @@
 //!    stored the whole progress under that token.
 //! 4. A release, an expired lock or a closed session makes a record available again, until its last delivery.
 //! 5. A reset removes the token. The leader's next write or check fails, and it loads again.
+//! 6. In a group with a dead-letter topic, a rejected or exhausted record is stored as given up. It is finished
+//!    once the leader has written its dead letter.
 //!
 //! Invariants: a record has at most one lock under a token. A record whose acceptance was confirmed is not
 //! delivered again. Every finished offset is counted once. A new leader delivers the locked records again,
@@ -26,6 +28,6 @@ mod tests;
 
 pub use acknowledgement::{Acknowledgement, Verdict};
 pub use call::{Answer, Call, Key, Probe, Reading, Request, Store};
-pub use partition::{Acquired, Content, Demand, Moment, Owner, SharePartition, Span};
+pub use partition::{Acquired, Content, Demand, GivenUp, Moment, Owner, SharePartition, Span};
 pub use progress::{Counts, Exhausted, Progress};
 pub use status::{Backlog, PartitionStatus, Totals, exhausted};

@@ -1,7 +1,8 @@
 //! Which records of a partition a share group has finished, and who holds the others.
 //!
 //! Finished offsets take no memory, so a record that stays locked holds up no later one. New records are
-//! delivered only when none waits for a redelivery, so the limit on locks also bounds the state.
+//! delivered only when none waits for a redelivery, and a record that waits for its dead letter still takes up a
+//! lock, so the limit on locks also bounds the state.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -75,6 +76,16 @@ struct Lock {
     owner: Owner,
     deadline_ms: u64,
     delivery: u32,
+    /// Whether the broker has kept the owner from acknowledging. Only its own release then counts as a delivery.
+    is_excused: bool,
+}
+
+/// A record that waits for its dead letter.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct GivenUp {
+    pub deliveries: u32,
+    /// Otherwise it has reached the delivery limit.
+    pub is_rejected: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -91,6 +102,8 @@ pub struct SharePartition {
     available: RangeMap<u64, u32>,
     locked: RangeMap<u64, Lock>,
     in_flight: u64,
+    given_up: RangeMap<u64, GivenUp>,
+    given_up_records: u64,
     holdings: BTreeMap<Owner, Holding>,
     exhausted: Vec<Exhausted>,
     counts: Counts,
@@ -108,11 +121,26 @@ fn is_last_chance(deliveries: u32, config: &ShareConfig) -> bool {
 
 impl SharePartition {
     pub fn new(progress: Progress) -> Self {
-        let runs = progress.unfinished.iter();
-        let runs = runs.map(|run| (run.start..run.end.min(progress.next), run.deliveries));
+        let (mut available, mut given_up) = (RangeMap::new(), RangeMap::new());
+        for run in &progress.unfinished {
+            let (offsets, deliveries) = (run.start..run.end.min(progress.next), run.deliveries);
+            match run.is_given_up {
+                _ if offsets.is_empty() => {}
+                true => given_up.insert(
+                    offsets,
+                    GivenUp {
+                        deliveries,
+                        is_rejected: run.is_rejected,
+                    },
+                ),
+                false => available.insert(offsets, deliveries),
+            }
+        }
         Self {
             next: progress.next,
-            available: runs.filter(|(offsets, _)| !offsets.is_empty()).collect(),
+            available,
+            given_up_records: given_up.iter().map(|(offsets, _)| count(offsets)).sum(),
+            given_up,
             locked: RangeMap::new(),
             in_flight: 0,
             holdings: BTreeMap::new(),
@@ -126,14 +154,25 @@ impl SharePartition {
         let locked = self.locked.iter();
         let mut unfinished = self.available.clone();
         unfinished.extend(locked.map(|(offsets, lock)| (offsets.clone(), lock.delivery - 1)));
-        let run = |(Range { start, end }, deliveries)| Unfinished {
-            start,
-            end,
+        let run = |offsets: &Range<u64>, deliveries, given_up: Option<&GivenUp>| Unfinished {
+            start: offsets.start,
+            end: offsets.end,
             deliveries,
+            is_given_up: given_up.is_some(),
+            is_rejected: given_up.is_some_and(|why| why.is_rejected),
         };
+        let open = unfinished
+            .iter()
+            .map(|(offsets, deliveries)| run(offsets, *deliveries, None));
+        let given_up = self
+            .given_up
+            .iter()
+            .map(|(offsets, why)| run(offsets, why.deliveries, Some(why)));
+        let mut unfinished: Vec<_> = open.chain(given_up).collect();
+        unfinished.sort_by_key(|run| run.start);
         Progress {
             next: self.next,
-            unfinished: unfinished.into_iter().map(run).collect(),
+            unfinished,
             exhausted: self.exhausted.clone(),
             counts: self.counts,
             leader_epoch: Some(leader_epoch),
@@ -175,7 +214,7 @@ impl SharePartition {
             return 0;
         }
         let limit = config.partition_max_record_locks;
-        let free = limit.saturating_sub(self.in_flight);
+        let free = limit.saturating_sub(self.in_flight + self.given_up_records);
         free.min((limit / 2).saturating_sub(held.records))
     }
 
@@ -259,6 +298,7 @@ impl SharePartition {
                 owner,
                 deadline_ms: at.now_ms + at.config.record_lock_duration_ms,
                 delivery,
+                is_excused: false,
             };
             self.locked.insert(offsets, lock);
         }
@@ -310,17 +350,34 @@ impl SharePartition {
                     offsets,
                     Lock {
                         deadline_ms,
+                        is_excused: false,
                         ..lock
                     },
                 );
             }
             Verdict::Accept => self.counts.accepted += records,
-            Verdict::Reject => self.counts.rejected += records,
+            Verdict::Gap => self.counts.rejected += records,
             Verdict::Release if lock.delivery < at.config.delivery_count_limit => {
                 self.available.insert(offsets.clone(), lock.delivery);
             }
-            Verdict::Release => self.exhaust(&offsets, at.wall_ms),
+            Verdict::Reject | Verdict::Release => {
+                let why = GivenUp {
+                    deliveries: lock.delivery,
+                    is_rejected: verdict == Verdict::Reject,
+                };
+                if at.config.dead_letter.topic.is_empty() {
+                    self.finish(&offsets, why, at.wall_ms);
+                } else {
+                    self.given_up.insert(offsets.clone(), why);
+                    self.given_up_records += records;
+                }
+            }
         }
+        self.unlock(offsets, lock);
+    }
+
+    fn unlock(&mut self, offsets: Range<u64>, lock: Lock) {
+        let records = count(&offsets);
         self.locked.remove(offsets);
         self.in_flight -= records;
         let holding = self.holdings.entry(lock.owner).or_default();
@@ -331,7 +388,32 @@ impl SharePartition {
         self.is_dirty = true;
     }
 
-    fn exhaust(&mut self, offsets: &Range<u64>, time_ms: u64) {
+    /// The records that wait for their dead letters, in order.
+    pub fn dead_letters(&self) -> impl Iterator<Item = (u64, GivenUp)> {
+        let runs = self.given_up.iter();
+        runs.flat_map(|(offsets, why)| offsets.clone().map(|offset| (offset, *why)))
+    }
+
+    pub fn has_dead_letters(&self) -> bool {
+        self.given_up_records > 0
+    }
+
+    /// Finishes a record whose dead letter is stored.
+    pub fn finish_dead_letter(&mut self, offset: u64, wall_ms: u64) {
+        if let Some(&why) = self.given_up.get(&offset) {
+            let offsets = offset..offset + 1;
+            self.finish(&offsets, why, wall_ms);
+            self.given_up.remove(offsets);
+            self.given_up_records -= 1;
+            self.is_dirty = true;
+        }
+    }
+
+    fn finish(&mut self, offsets: &Range<u64>, why: GivenUp, time_ms: u64) {
+        if why.is_rejected {
+            self.counts.rejected += count(offsets);
+            return;
+        }
         self.counts.exhausted += count(offsets);
         let before = self
             .exhausted
@@ -361,12 +443,37 @@ impl SharePartition {
         }
     }
 
+    fn locks_where(&self, is_wanted: impl Fn(&Lock) -> bool) -> Vec<(Range<u64>, Lock)> {
+        let wanted = self.locked.iter().filter(|(_, lock)| is_wanted(lock));
+        wanted.map(|(run, lock)| (run.clone(), *lock)).collect()
+    }
+
     fn release_if(&mut self, ends: impl Fn(&Lock) -> bool, at: Moment<'_>) {
-        let ended = self.locked.iter().filter(|(_, lock)| ends(lock));
-        let ended: Vec<_> = ended.map(|(run, lock)| (run.clone(), *lock)).collect();
-        for (offsets, lock) in ended {
-            self.settle(offsets, lock, Verdict::Release, at);
+        for (offsets, lock) in self.locks_where(ends) {
+            if lock.is_excused {
+                self.available.insert(offsets.clone(), lock.delivery - 1);
+                self.unlock(offsets, lock);
+            } else {
+                self.settle(offsets, lock, Verdict::Release, at);
+            }
         }
+    }
+
+    /// Makes up for what the broker did to a session: its locks last `delay_ms` longer, and if it was
+    /// interrupted, their end does not count as a delivery.
+    pub fn compensate(&mut self, owner: Owner, delay_ms: u64, is_interrupted: bool) {
+        if self.holds_locks(owner) && (delay_ms > 0 || is_interrupted) {
+            for (offsets, mut lock) in self.locks_where(|lock| lock.owner == owner) {
+                lock.deadline_ms = lock.deadline_ms.saturating_add(delay_ms);
+                lock.is_excused |= is_interrupted;
+                self.locked.insert(offsets, lock);
+            }
+        }
+    }
+
+    /// The sessions that hold locks.
+    pub fn owners(&self) -> Vec<Owner> {
+        self.holdings.keys().copied().collect()
     }
 
     /// The number of records that have reached the delivery limit, and the newest of them.

@@ -35,6 +35,14 @@ pub(super) struct Unfinished {
     /// The deliveries that have ended.
     #[prost(uint32, tag = "3")]
     pub(super) deliveries: u32,
+    /// Whether only their dead letters are missing. Set from `DEAD_LETTER_LEVEL` on.
+    #[prost(bool, tag = "4")]
+    #[serde(default)]
+    pub(super) is_given_up: bool,
+    /// Whether a consumer gave them up, rather than the delivery limit.
+    #[prost(bool, tag = "5")]
+    #[serde(default)]
+    pub(super) is_rejected: bool,
 }
 
 /// Records that reached the delivery limit.
@@ -115,6 +123,13 @@ impl Progress {
         let delivered = self.unfinished.iter().map(|run| (run.start, run.end));
         let all = delivered.chain([(self.next, log.end)]);
         let counts = all.map(|(start, end)| end.min(log.end).saturating_sub(start.max(log.start)));
+        counts.fold(0, u64::saturating_add)
+    }
+
+    /// The number of records that wait for their dead letters.
+    pub fn dead_letters(&self) -> u64 {
+        let runs = self.unfinished.iter().filter(|run| run.is_given_up);
+        let counts = runs.map(|run| run.end.saturating_sub(run.start));
         counts.fold(0, u64::saturating_add)
     }
 

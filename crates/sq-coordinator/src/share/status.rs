@@ -12,6 +12,12 @@ pub struct PartitionStatus {
     pub progress: Progress,
     /// `None` until the partition's leader has answered.
     pub backlog: Option<Backlog>,
+    /// Whether the group has no start yet. `progress` then shows where a fetch would start now.
+    #[serde(default)]
+    pub is_new: bool,
+    /// Why the leader cannot write the dead letters that are due.
+    #[serde(default)]
+    pub dead_letter_error: Option<String>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -26,7 +32,23 @@ pub struct Backlog {
 }
 
 impl PartitionStatus {
+    pub fn new(topic: &str, partition: i32, progress: Progress) -> Self {
+        Self {
+            topic: topic.to_owned(),
+            partition,
+            progress,
+            backlog: None,
+            is_new: false,
+            dead_letter_error: None,
+        }
+    }
+
     pub fn add_reading(&mut self, reading: &Reading, wall_ms: u64) {
+        if self.is_new {
+            self.progress.reset(reading.start);
+        }
+        self.dead_letter_error
+            .clone_from(&reading.dead_letter_error);
         let records = self.progress.backlog(&(reading.start..reading.end));
         let age_ms = reading.timestamp_ms.map(|ms| wall_ms.saturating_sub(ms));
         self.backlog = Some(Backlog {
@@ -45,6 +67,11 @@ pub struct Totals {
     pub in_flight: Option<u64>,
     /// The highest that is known.
     pub oldest_age_ms: Option<u64>,
+    /// The records that wait for their dead letters, and those of them whose write has failed.
+    pub dead_letters: u64,
+    pub blocked_dead_letters: u64,
+    /// Unix time.
+    pub last_exhausted_ms: Option<u64>,
     #[serde(flatten)]
     pub counts: Counts,
 }
@@ -61,7 +88,18 @@ impl Totals {
                 .map(|partition| of(partition.progress.counts));
             counts.fold(0, u64::saturating_add)
         };
+        let dead_letters = |is_counted: fn(&&PartitionStatus) -> bool| {
+            let counted = partitions.iter().filter(is_counted);
+            let counts = counted.map(|partition| partition.progress.dead_letters());
+            counts.fold(0, u64::saturating_add)
+        };
+        let newest = partitions
+            .iter()
+            .filter_map(|partition| partition.progress.exhausted.last());
         Self {
+            dead_letters: dead_letters(|_| true),
+            blocked_dead_letters: dead_letters(|partition| partition.dead_letter_error.is_some()),
+            last_exhausted_ms: newest.map(|run| run.time_ms).max(),
             backlog: sum(|backlog| backlog.records),
             in_flight: sum(|backlog| backlog.in_flight),
             oldest_age_ms: backlogs()

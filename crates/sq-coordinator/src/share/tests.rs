@@ -251,7 +251,7 @@ impl World {
             if !is_wrong {
                 *self.state(offset) = match verdict {
                     Verdict::Accept => State::Accepted,
-                    Verdict::Reject => State::Rejected,
+                    Verdict::Reject | Verdict::Gap => State::Rejected,
                     Verdict::Release => Self::released(delivery),
                     Verdict::Renew => State::Locked {
                         owner,
@@ -416,6 +416,90 @@ fn a_record_that_stays_locked_holds_up_no_later_one() {
 }
 
 #[test]
+fn a_given_up_record_is_unfinished_until_its_dead_letter_is_stored() {
+    let (mut config, mut partition) = (config(), SharePartition::new(Progress::default()));
+    config.dead_letter.topic = "dlq.t".into();
+    let (log, at) = ([records(0, 0..100)], at(&config, 0));
+    let mut deliver = |verdict| {
+        let got = partition.acquire(
+            (0, 1),
+            &log,
+            Demand {
+                is_exact: true,
+                ..demand(1)
+            },
+            at,
+        );
+        for (offsets, _) in got.runs {
+            partition
+                .acknowledge(0, &all(offsets, verdict), at)
+                .unwrap();
+        }
+    };
+    [
+        Verdict::Gap,
+        Verdict::Release,
+        Verdict::Release,
+        Verdict::Release,
+    ]
+    .into_iter()
+    .for_each(&mut deliver);
+    // Delivery stops once the records that wait have taken up all 40 locks.
+    (0..60).for_each(|_| deliver(Verdict::Reject));
+    let stored = partition.progress(0);
+    assert_eq!(
+        (stored.start(), stored.next(), stored.dead_letters()),
+        (1, 41, 40)
+    );
+    assert_eq!((stored.counts.rejected, stored.counts.exhausted), (1, 0));
+
+    let mut partition = SharePartition::new(stored);
+    partition.trim(10);
+    let due: Vec<_> = partition
+        .dead_letters()
+        .map(|(offset, why)| (offset, why.deliveries, why.is_rejected))
+        .collect();
+    assert_eq!(
+        (&due[..2], due.len()),
+        (&[(1, 3, false), (2, 1, true)][..], 40)
+    );
+    for offset in [1, 2, 2] {
+        partition.finish_dead_letter(offset, 0);
+    }
+    let stored = partition.progress(0);
+    assert_eq!(
+        (
+            stored.start(),
+            stored.counts.rejected,
+            stored.counts.exhausted
+        ),
+        (3, 2, 1)
+    );
+    assert_eq!(
+        partition.acquire((0, 1), &log, demand(9), at).runs,
+        [(41..43, 1)]
+    );
+}
+
+#[test]
+fn the_broker_makes_up_for_delays_and_interruptions() {
+    let (config, mut partition) = (config(), SharePartition::new(Progress::default()));
+    let log = [records(0, 0..1), records(1, 1..2), records(2, 2..3)];
+    for owner in 0..3 {
+        partition.acquire((owner, 3), &log, demand(1), at(&config, 0));
+        partition.compensate(owner, 5_000, owner > 0);
+    }
+    partition.expire(at(&config, 34_999));
+    assert_eq!(partition.in_flight(), 3);
+    partition
+        .acknowledge(2, &all(2..3, Verdict::Release), at(&config, 0))
+        .unwrap();
+    partition.expire(at(&config, 35_000));
+    let got = partition.acquire((0, 1), &log, demand(9), at(&config, 0));
+    assert_eq!(got.runs, [(0..1, 2), (1..2, 1), (2..3, 2)]);
+}
+
+#[test]
 fn a_gap_of_any_size_is_one_step() {
     let (config, mut partition) = (config(), SharePartition::new(Progress::default()));
     let (far, content) = (1 << 60, Content::Deleted);
@@ -460,7 +544,7 @@ fn malformed_acknowledgements_are_refused() {
     let expected = [
         all(3..5, Verdict::Accept),
         all(5..6, Verdict::Renew),
-        all(6..1 << 63, Verdict::Reject),
+        all(6..1 << 63, Verdict::Gap),
     ];
     assert_eq!(
         parse(&[(3, 5, &[1, 1, 4]), (6, i64::MAX, &[0])], true),

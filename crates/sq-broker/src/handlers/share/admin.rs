@@ -160,7 +160,9 @@ fn topic_offsets<F: FileSystem>(
             .and_then(|share| serde_json::to_vec(share).ok());
         let partition = PartitionOffset {
             partition_index,
-            start_offset: share.map_or(-1, |share| wire_offset(share.progress.start())),
+            start_offset: share
+                .filter(|share| !share.is_new)
+                .map_or(-1, |share| wire_offset(share.progress.start())),
             leader_epoch: share
                 .and_then(|share| share.progress.leader_epoch)
                 .unwrap_or(0),

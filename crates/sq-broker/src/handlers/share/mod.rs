@@ -2,4 +2,6 @@
 
 pub(super) mod admin;
 mod exchange;
+mod fetch;
 pub(super) mod records;
+pub(super) mod settings;

@@ -341,7 +341,7 @@ export const consumers = (body, { name, filter }) => [
 
 const partitionLink = (row) => link(`${row.topic} / ${row.partition}`, 'partition', { name: row.topic, partition: row.partition })
 
-function shareProgress({ summary, share: { totals, partitions, exhausted } }, paging, filter) {
+function shareProgress({ summary, share: { totals, partitions, exhausted, blocked } }, paging, filter) {
   return [
     tiles({
       'Backlog': count(totals.backlog),
@@ -351,6 +351,11 @@ function shareProgress({ summary, share: { totals, partitions, exhausted } }, pa
       'Members': count(summary.members),
       'Coordinator': brokerName(summary.coordinator),
     }),
+    blocked.length > 0 && card({ name: 'Blocked dead letters', hint: 'These records stay unfinished until their dead letters are written.' }, table(blocked, {
+      'Partition': partitionLink,
+      '#Records': (row) => count(row.records),
+      'Cause': (row) => row.error,
+    })),
     card({ name: 'Partitions', hint: 'This is a share group.', controls: filterBox('Filter by topic') }, table(partitions, {
       'Partition': partitionLink,
       '#Start offset': (row) => count(row.start),

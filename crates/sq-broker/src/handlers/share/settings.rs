@@ -1,0 +1,63 @@
+//! Checks a change to the settings of dead-letter topics, and records who made it.
+
+use sq_config::DeadLetterConfig as Keys;
+use sq_meta::internal::{DEAD_LETTER_LEVEL, OverrideChange};
+use sq_protocol::ResponseError;
+use sq_security::{Operation, Resource, Session};
+use sq_sim::FileSystem;
+use sq_util::quote::quote;
+
+use crate::broker::Broker;
+use crate::handlers::admin::Refusal;
+
+/// Dead letters are written with the rights of the last user who chose their topic or turned copies on.
+pub(in crate::handlers) fn check_dead_letters<F: FileSystem>(
+    broker: &Broker<F>,
+    by: &Session,
+    change: &mut OverrideChange,
+) -> Result<(), Refusal> {
+    if change
+        .set
+        .keys()
+        .any(|key| key.starts_with(Keys::KEY_PREFIX))
+    {
+        let available = broker
+            .meta
+            .require_feature("a dead-letter topic", DEAD_LETTER_LEVEL);
+        available.map_err(|error| (ResponseError::InvalidConfig, error.to_string()))?;
+    }
+    change.unset.remove(Keys::SET_BY_KEY);
+    let state = broker.meta.state();
+    let after = change.applied_to(state.overrides().of(&change.scope));
+    let topic = after.get(Keys::TOPIC_KEY).filter(|name| !name.is_empty());
+    let is_chosen = change.set.contains_key(Keys::TOPIC_KEY)
+        || change
+            .set
+            .get(Keys::COPY_KEY)
+            .is_some_and(|text| text == "true");
+    match topic {
+        Some(_) if !is_chosen => {}
+        Some(topic) if broker.security.policy().is_some() => {
+            if !broker.authorize(by, Operation::Write, Resource::Topic(topic)) {
+                broker
+                    .security
+                    .record_denial(by, Operation::Write, Resource::Topic(topic));
+                let message = format!(
+                    "not authorized: requires Write on the dead-letter topic {:?}",
+                    quote(topic)
+                );
+                return Err((ResponseError::TopicAuthorizationFailed, message));
+            }
+            let (principal, address) = by.subject();
+            change.set.insert(
+                Keys::SET_BY_KEY.to_owned(),
+                format!("{address} {principal}"),
+            );
+        }
+        _ if after.contains_key(Keys::SET_BY_KEY) => {
+            change.unset.insert(Keys::SET_BY_KEY.to_owned());
+        }
+        _ => {}
+    }
+    Ok(())
+}

@@ -1,0 +1,203 @@
+//! Finds or creates a dead-letter topic, and appends to it on the broker that leads the partition.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use prost::Message;
+use sq_config::{CompressionType, DeadLetterConfig, TimestampType, TopicOverrides};
+use sq_meta::BrokerId;
+use sq_meta::internal::DEAD_LETTER_LEVEL;
+use sq_partition::NewBatch;
+use sq_protocol::batch::{BatchHeader, Compression};
+use sq_replication::internal::{Codec, Service};
+use sq_replication::peer::Lane;
+use sq_sim::FileSystem;
+use sq_sim::task::timeout;
+use sq_storage::TopicName;
+use sq_util::quote::quote;
+use uuid::Uuid;
+
+use super::STOPPING;
+use crate::cluster::membership::MAX_REPLICATED_BATCH_BYTES;
+use crate::share::env::Env;
+use crate::topics::{NewTopic, Topic};
+
+const ENABLE: &str = "errors.deadletterqueue.group.enable";
+
+/// A batch that takes longer may still be stored, and is then repeated.
+const APPEND_TIMEOUT: Duration = Duration::from_secs(15);
+
+pub(in crate::share) static SERVICE: Service<Append, Appended> = Service {
+    tag: 40,
+    lane: Lane::Bulk,
+    level: DEAD_LETTER_LEVEL,
+    request: Codec::PROTOBUF,
+    response: Codec::DELIMITED,
+};
+
+#[derive(Clone, PartialEq, Message)]
+pub(in crate::share) struct Append {
+    #[prost(fixed64, tag = "1")]
+    topic_high: u64,
+    #[prost(fixed64, tag = "2")]
+    topic_low: u64,
+    #[prost(int32, tag = "3")]
+    partition: i32,
+    #[prost(bytes = "bytes", tag = "4")]
+    batch: Bytes,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub(in crate::share) struct Appended {
+    /// `None` once the batch is durable.
+    #[prost(string, optional, tag = "1")]
+    error: Option<String>,
+}
+
+pub(super) fn is_enabled<F: FileSystem>(topic: &Topic<F>) -> bool {
+    topic.overrides.option(ENABLE) == Some("true")
+}
+
+pub(super) fn max_batch_bytes<F: FileSystem>(topic: &Topic<F>) -> usize {
+    (topic.config.max_message_bytes as usize).min(MAX_REPLICATED_BATCH_BYTES)
+}
+
+pub(super) fn codec<F: FileSystem>(topic: &Topic<F>) -> Compression {
+    match topic.compression {
+        CompressionType::Gzip => Compression::Gzip,
+        CompressionType::Snappy => Compression::Snappy,
+        CompressionType::Lz4 => Compression::Lz4,
+        CompressionType::Zstd => Compression::Zstd,
+        _ => Compression::None,
+    }
+}
+
+fn check<F: FileSystem>(topic: &Topic<F>) -> Result<(), String> {
+    if !is_enabled(topic) {
+        return Err(format!(
+            "topic {} takes no dead letters; set {ENABLE}=true on it",
+            topic.record.name
+        ));
+    }
+    topic.check_writable()
+}
+
+/// The group's dead-letter topic, if it may be written.
+pub(super) async fn find<F: FileSystem>(
+    env: &Env<F>,
+    config: &DeadLetterConfig,
+) -> Result<Arc<Topic<F>>, String> {
+    let name = TopicName::new(&config.topic)
+        .map_err(|error| format!("errors.deadletterqueue.topic.name: {error}"))?;
+    if !config.topic.starts_with(&config.topic_prefix) {
+        let prefix = quote(&config.topic_prefix);
+        return Err(format!(
+            "topic {name} does not start with {prefix:?}; choose another, or change group.dead_letter_topic_prefix"
+        ));
+    }
+    let topics = env.topics.upgrade().ok_or(STOPPING)?;
+    let found = topics.current().by_name(&config.topic).cloned();
+    let topic = match found {
+        Some(topic) => topic,
+        None if config.auto_create => {
+            let settings = [
+                (ENABLE, Some("true")),
+                ("message.timestamp.type", Some("CreateTime")),
+            ];
+            let new = NewTopic {
+                name: name.clone(),
+                partitions: topics
+                    .dynamic
+                    .get(|settings| settings.config.default_partitions),
+                overrides: TopicOverrides::from_pairs(settings)
+                    .map_err(|error| error.to_string())?,
+            };
+            topics
+                .create(new)
+                .await
+                .map_err(|error| format!("cannot create topic {name}: {error}"))?
+        }
+        None => {
+            return Err(format!(
+                "topic {name} does not exist; create it with {ENABLE}=true"
+            ));
+        }
+    };
+    check(&topic).map(|()| topic)
+}
+
+/// Makes a batch durable in the partition that belongs to `source_partition`.
+pub(super) async fn append<F: FileSystem>(
+    env: &Env<F>,
+    topic: &Topic<F>,
+    source_partition: i32,
+    batch: Bytes,
+) -> Result<(), String> {
+    let partition = source_partition
+        .checked_rem(topic.record.partitions.cast_signed())
+        .unwrap_or(0);
+    let (topic_high, topic_low) = topic.record.id.uuid().as_u64_pair();
+    let request = Append {
+        topic_high,
+        topic_low,
+        partition,
+        batch,
+    };
+    let leader = topic
+        .partition(partition)
+        .and_then(|partition| partition.watch_leadership().borrow().leader);
+    let replicator = env
+        .topics
+        .upgrade()
+        .ok_or(STOPPING)?
+        .metadata()
+        .replicator()
+        .cloned();
+    let error = match (leader, replicator) {
+        (None, Some(_)) => Some("it has no leader".to_owned()),
+        (Some(id), Some(replicator)) if leader != env.broker_id() => {
+            let to = BrokerId(id.cast_unsigned());
+            let answer = replicator
+                .services()
+                .call(&SERVICE, to, &request, APPEND_TIMEOUT)
+                .await;
+            answer.map_or_else(
+                |_| Some(format!("broker {id} did not answer")),
+                |answer| answer.error,
+            )
+        }
+        _ => serve(env, request).await.error,
+    };
+    error.map_or(Ok(()), |cause| {
+        Err(format!(
+            "cannot write to {}/{partition}: {cause}",
+            topic.record.name
+        ))
+    })
+}
+
+/// The side of the dead-letter partition's leader.
+pub(in crate::share) async fn serve<F: FileSystem>(env: &Env<F>, request: Append) -> Appended {
+    let storing = async {
+        let topic = env.topic(Uuid::from_u64_pair(request.topic_high, request.topic_low));
+        let topic = topic.ok_or("its leader does not know the topic")?;
+        check(&topic)?;
+        let partition = topic
+            .partition(request.partition)
+            .ok_or("its leader does not know the partition")?;
+        let header = BatchHeader::parse(&request.batch).ok_or("the batch is malformed")?;
+        let is_stamped = topic.timestamp_type == TimestampType::LogAppendTime;
+        let batch = NewBatch::with_timestamp_type(request.batch, &header, is_stamped);
+        let stored = async {
+            partition.submit(batch).await?.committed().await?;
+            // The record is about to be finished for good, whatever the sync interval.
+            partition.sync().await
+        };
+        stored.await.map_err(|error| error.to_string())
+    };
+    let result = timeout(&*env.clock, APPEND_TIMEOUT, storing).await;
+    Appended {
+        error: result.map_or_else(|| Some("the append timed out".to_owned()), Result::err),
+    }
+}
