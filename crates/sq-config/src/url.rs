@@ -7,11 +7,18 @@ const SECRET_WORDS: [&str; 9] = [
     "auth", "code", "cred", "jwt", "key", "pass", "secret", "sig", "token",
 ];
 
-/// Replaces the password of an HTTP URL, and query parameters that look like credentials. Other text
+/// Replaces the password of a URL, and query parameters that look like credentials. Other text
 /// is returned as it is. The URL need not be valid, because a password often lacks its escapes.
 pub fn redact_url(text: &str) -> String {
     let is_http = |scheme: &str| ["http", "https"].contains(&&*scheme.trim().to_ascii_lowercase());
-    let Some((scheme, rest)) = text.split_once("://").filter(|(scheme, _)| is_http(scheme)) else {
+    // The scheme may be mistyped. Other URIs, such as audiences, may have a harmless name before an `@`.
+    let has_password = |rest: &str| {
+        rest.split_once('@')
+            .is_some_and(|(login, _)| login.contains(':'))
+    };
+    let url = text.split_once("://");
+    let Some((scheme, rest)) = url.filter(|(scheme, rest)| is_http(scheme) || has_password(rest))
+    else {
         return text.to_owned();
     };
     let (login, rest) = match rest.rsplit_once('@').filter(|_| has_login(rest)) {
@@ -55,6 +62,7 @@ mod tests {
         for (url, expected) in [
             ("https://al:pw@h/keys", "https://al:*@h/keys"),
             ("HTTP://al:p@w/?#:@h:1/keys", "HTTP://al:*@h:1/keys"),
+            ("htps://al:pw@h", "htps://al:*@h"),
             ("https://al:p/w@h", "https://al:*@h"),
             ("https://al:/w@h", "https://al:*@h"),
             ("https://token@[::1]/", "https://*@[::1]/"),

@@ -137,8 +137,12 @@ fn own_values(described: &DescribeConfigsResult, skipped: &mut BTreeSet<String>)
         .filter(|config| config.config_source == GROUP_SOURCE);
     let accepted = own.filter_map(|config| {
         let value = config.value.as_deref()?;
-        let stored = dynamic::group_key(&config.name)
-            .and_then(|key| Ok((key.to_owned(), Settings::default().set_dynamic(key, value)?)));
+        let stored = dynamic::group_key(&config.name).and_then(|key| {
+            Ok((
+                key.to_owned(),
+                Settings::default().set_for_group(key, value)?,
+            ))
+        });
         if stored.is_err() {
             skipped.insert(format!(
                 "{} of group {}",
