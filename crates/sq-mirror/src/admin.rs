@@ -149,7 +149,7 @@ async fn check_source(
         partitions: partitions.sum(),
         groups,
         skipped_settings: survey.skipped_settings,
-        unmatched_filters: [survey.unmatched_filters, unmatched].concat(),
+        warnings: [survey.unmatched_filters, unmatched].concat(),
     };
     Ok((found, survey.wanted.into_keys().collect()))
 }
@@ -252,10 +252,25 @@ async fn alter(cx: &Context, options: MirrorOptions) -> Result<Option<Found>> {
             "{path} leads to cluster {id:?}, but the mirror copies cluster {expected:?}"
         );
         let source = &mut Source::default();
-        let (checked, mut added) = check_source(cx, source, &mirror).await?;
+        let (mut checked, mut added) = check_source(cx, source, &mirror).await?;
         added.retain(|name| !before.selects(name.as_str()) && !mirror.topics.contains_key(name));
         let begun = begin(cx, source, &mirror.config, &added).await?;
         cx.propose_all(Vec::from_iter(begun)).await?;
+        let filter = Filter::of_topics(&mirror.config)?;
+        let open = mirror
+            .topics
+            .iter()
+            .filter(|(_, topic)| !topic.phase.is_promoted());
+        let kept = some_of(
+            open.map(|(name, _)| name.to_string())
+                .filter(|name| !filter.selects(name)),
+        );
+        checked.warnings.extend((!kept.is_empty()).then(|| {
+            format!(
+                "the mirror goes on copying these topics until you delete them on this cluster: {}",
+                kept.join(", ")
+            )
+        }));
         found = Some(checked);
     }
     cx.propose(MirrorChange::Alter(mirror.config)).await?;

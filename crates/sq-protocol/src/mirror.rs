@@ -58,8 +58,9 @@ pub struct Found {
     pub partitions: u64,
     pub groups: usize,
     pub skipped_settings: BTreeSet<String>,
+    /// About the filters.
     #[serde(default)]
-    pub unmatched_filters: Vec<String>,
+    pub warnings: Vec<String>,
 }
 
 /// The start of a [`PromotionStep::Failed`] that [`MirrorAction::Accept`] overrides.

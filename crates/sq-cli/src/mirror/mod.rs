@@ -306,7 +306,7 @@ fn announce(found: &Found) {
         "the source lists only the topics and groups that its user has the Describe permission on",
     );
     status::note_settings(&found.skipped_settings);
-    for line in &found.unmatched_filters {
+    for line in &found.warnings {
         note(format_args!("warning: {}", status::printable(line)));
     }
 }

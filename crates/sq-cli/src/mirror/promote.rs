@@ -128,7 +128,9 @@ impl PromoteArgs {
                 names(&status.groups.active_at_source)
             ));
         }
-        if !status.groups.moved.is_empty() && !open.is_empty() {
+        // The reconciliation knows better than a status from before the last copy.
+        let is_reconciled = self.yes && status.reconciles && !self.force;
+        if !status.groups.moved.is_empty() && !open.is_empty() && !is_reconciled {
             lines.push(format!(
                 "these groups have consumed here, and keep their offsets here instead of the source's: {}",
                 names(&status.groups.moved)

@@ -203,8 +203,7 @@ impl TrimArgs {
                 offset: trim.new_start.try_into()?,
             };
             let trimmed = call_leader(client, topic, partition, command).await;
-            return trimmed
-                .map_err(|error| anyhow!("cannot trim the compacted topic {topic}: {error}"));
+            return trimmed.map_err(|error| anyhow!("cannot trim {topic}: {error}"));
         }
         check(&format!("{topic}/{partition}"), result.error_code, None)?;
         Ok(result.low_watermark)

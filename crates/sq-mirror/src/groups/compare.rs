@@ -7,10 +7,14 @@ use uuid::Uuid;
 
 use crate::filter::Selection;
 
+const DELETE: &str =
+    "stop it here and remove it with `sq group delete`, so that it follows the source";
+
 /// Gives a partition's name.
 pub(super) type Names<'a> = &'a dyn Fn((Uuid, i32)) -> String;
 
 /// What the source says of a group.
+#[expect(clippy::struct_excessive_bools, reason = "independent facts")]
 pub(super) struct Theirs {
     pub(super) selection: Selection,
     /// Whether the filter of groups has a pattern that matches nothing, and so may have a typo.
@@ -18,6 +22,7 @@ pub(super) struct Theirs {
     /// Whether the mirror has ever copied its offsets.
     pub(super) is_followed: bool,
     pub(super) has_members: bool,
+    pub(super) is_share: bool,
     /// Or why they cannot be read.
     pub(super) offsets: Result<CopiedOffsets, String>,
 }
@@ -42,6 +47,16 @@ pub(super) fn compare(
             };
         }
     };
+    let has_offsets = offsets.keys().any(|key| logs.offsets.contains_key(key));
+    if has_offsets
+        && !ours.offsets.is_empty()
+        && ours.is_share != theirs.is_share
+        && theirs.selection == Selection::Selected
+    {
+        return Some(Finding::Difference(format!(
+            "group {id:?} is a share group on only one side; {DELETE}"
+        )));
+    }
     let mut keys: Vec<_> = offsets.keys().chain(ours.offsets.keys()).collect();
     keys.sort_unstable();
     keys.dedup();
@@ -85,7 +100,7 @@ fn in_partition(
         (Some(offset), None) if theirs.selection == Selection::Selected => Some((
             true,
             format!(
-                "it is at {offset} at the source, and has no offset here, because the id is in use here; {RESET}"
+                "it is at {offset} at the source, and has no offset here, because the id is in use here; {DELETE}"
             ),
         )),
         (Some(offset), None) => Some((
@@ -179,6 +194,7 @@ mod tests {
         Theirs {
             selection,
             is_filter_suspect: false,
+            is_share: false,
             is_followed: false,
             has_members,
             offsets: Ok(offsets.into_iter().collect()),
@@ -213,6 +229,9 @@ mod tests {
         let mut mistyped = theirs(Unmatched, Some(5), false);
         mistyped.is_filter_suspect = true;
         assert_eq!(kind(&mistyped, None), 'D');
+        let mut queue = theirs(Selected, Some(5), false);
+        queue.is_share = true;
+        assert_eq!(kind(&queue, own(9)), 'D');
     }
 
     #[test]

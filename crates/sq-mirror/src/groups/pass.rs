@@ -24,7 +24,6 @@ const IDS_PER_CHANGE: usize = 5_000;
 pub(super) struct Group {
     shard: u32,
     is_listed: bool,
-    is_share: bool,
     pub(super) theirs: Theirs,
     /// An offset of it that lies beyond the source's end, with its partition.
     pub(super) beyond_end: Option<String>,
@@ -73,6 +72,7 @@ impl Pass {
             let theirs = Theirs {
                 selection,
                 is_filter_suspect,
+                is_share,
                 is_followed: listed.is_some() || followed.contains(id),
                 has_members: listed.is_some_and(|listed| listed.has_members),
                 offsets: Ok(CopiedOffsets::new()),
@@ -80,7 +80,6 @@ impl Pass {
             let group = Group {
                 shard,
                 is_listed: listed.is_some(),
-                is_share,
                 theirs,
                 beyond_end: None,
             };
@@ -154,7 +153,7 @@ impl Pass {
             let copied = cx
                 .env
                 .host
-                .copy_offsets(group.shard, copy, group.is_share)
+                .copy_offsets(group.shard, copy, group.theirs.is_share)
                 .await;
             let id = quote(id);
             if group.theirs.has_members {

@@ -30,7 +30,7 @@ const GROUPS_PER_REQUEST: usize = 200;
 #[derive(Default)]
 pub(crate) struct Review {
     pub(crate) unmatched_filters: Vec<String>,
-    /// The settings that sq does not accept.
+    /// The settings that sq lacks.
     pub(crate) skipped: BTreeSet<String>,
     pub(crate) findings: BTreeSet<Finding>,
 }
@@ -67,7 +67,7 @@ pub(crate) async fn follow(cx: &Context, source: &mut Source) -> Result<Review> 
                 || cx.evidence().group_settings.contains_key(id);
             match found.filter(|_| code == 0) {
                 Some(found) => {
-                    store(cx, id, own_values(found, &mut review.skipped), &mut review).await?;
+                    store(cx, id, own_values(found, &mut review), &mut review).await?;
                 }
                 None if is_needed => {
                     let cause = if is_denied {
@@ -129,30 +129,31 @@ async fn describe(source: &mut Source, ids: &[String]) -> Result<Vec<DescribeCon
     Ok(source.any()?.call(&request).await?.results)
 }
 
-/// As sq stores them. Adds the names of those that it refuses to `skipped`.
-fn own_values(described: &DescribeConfigsResult, skipped: &mut BTreeSet<String>) -> Values {
-    let own = described
+/// As sq stores them. A setting that sq lacks is only skipped, but a value that it refuses is a difference.
+fn own_values(described: &DescribeConfigsResult, review: &mut Review) -> Values {
+    let (group, mut values) = (quote(&described.resource_name), Values::new());
+    for config in described
         .configs
         .iter()
-        .filter(|config| config.config_source == GROUP_SOURCE);
-    let accepted = own.filter_map(|config| {
-        let value = config.value.as_deref()?;
-        let stored = dynamic::group_key(&config.name).and_then(|key| {
-            Ok((
-                key.to_owned(),
-                Settings::default().set_for_group(key, value)?,
-            ))
-        });
-        if stored.is_err() {
-            skipped.insert(format!(
-                "{} of group {}",
-                quote(&config.name),
-                quote(&described.resource_name)
-            ));
+        .filter(|config| config.config_source == GROUP_SOURCE)
+    {
+        let Ok(key) = dynamic::group_key(&config.name) else {
+            review
+                .skipped
+                .insert(format!("{} of group {group}", quote(&config.name)));
+            continue;
+        };
+        let stored =
+            Settings::default().set_for_group(key, config.value.as_deref().unwrap_or_default());
+        match stored.and_then(|value| dynamic::check_bounds(key, &value).map(|()| value)) {
+            Ok(value) => drop(values.insert(key.to_owned(), value)),
+            Err(error) => {
+                let text = format!("a setting of group {group:?} cannot be copied: {error}");
+                review.findings.insert(Finding::Difference(text));
+            }
         }
-        stored.ok()
-    });
-    accepted.collect()
+    }
+    values
 }
 
 /// The change that follows the source from `last` to `theirs`, in the values that nobody has changed here.
