@@ -60,6 +60,8 @@ pub enum DynamicError {
     NeedsRestart(&'static str),
     #[error("a group has no setting {0:?}; it has {names}", names = group_names())]
     NotOfGroup(String),
+    #[error("{0} is a setting of one group; add --group GROUP")]
+    OnlyOfGroup(&'static str),
     #[error(
         "limits.max_connections: the open-file limit allows at most {0}; raise it with `ulimit -n` and restart the broker"
     )]
@@ -86,7 +88,12 @@ pub fn broker_key(name: &str) -> Result<&'static str, DynamicError> {
     match find(&quote(name)) {
         Some(key) if keys::all().any(|known| known.name == key && known.is_dynamic) => Ok(key),
         Some(key) => Err(DynamicError::NeedsRestart(key)),
-        None => Err(keys::unknown(name).into()),
+        None => Err(match find_of_group(name) {
+            Ok(key) if keys::find(key.name).is_none() => {
+                DynamicError::OnlyOfGroup(name_in_group(key))
+            }
+            _ => keys::unknown(name).into(),
+        }),
     }
 }
 
@@ -292,6 +299,7 @@ mod tests {
             ("log.retention.ms", "soon", "a duration such as"),
             ("max.connections", "2001", "allows at most 2000"),
             ("max.connections.per.ip.overrides", "host:1", "IP:COUNT"),
+            ("errors.deadletterqueue.topic.name", "dlq.a", "add --group"),
             ("log_level", "loud", "off, error, warn"),
             ("log_level", "a[b]=info", "a module path"),
         ] {

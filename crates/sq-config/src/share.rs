@@ -4,6 +4,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use sq_meta::internal::Values;
+use sq_storage::TopicName;
 use toml::Value;
 
 use super::key::{Key, key};
@@ -62,7 +63,7 @@ pub(super) const GROUP_ONLY_KEYS: &[Key] = &[
             ConfigType::String,
             "The topic for the records that a share group gives up.",
         ),
-    key!("group.dead_letter_copy_record" => group.share.dead_letter.copy_record = boolean())
+    key!("group.dead_letter_copy_record" => group.share.dead_letter.copy_record = true_or_false())
         .per_group()
         .kafka("errors.deadletterqueue.copy.record.enable")
         .described(
@@ -104,11 +105,18 @@ impl DeadLetterConfig {
     }
 }
 
+/// Kafka takes no other spelling.
+fn true_or_false(key: &'static str, value: &Value) -> Result<bool, ConfigError> {
+    let text = text(key, value)?;
+    let parsed = text.to_ascii_lowercase().parse();
+    parsed.map_err(|_| neither(key, text, "true nor false"))
+}
+
 /// As in Kafka, the topic itself is checked only when a dead letter is due.
 fn dead_letter_topic(key: &'static str, value: &Value) -> Result<String, ConfigError> {
     let name = string(key, value)?;
-    if name.starts_with("__") || name.len() > 249 {
-        let known = "empty nor a name of at most 249 bytes that does not start with __";
+    if name.starts_with("__") || !name.is_empty() && TopicName::new(&name).is_err() {
+        let known = "empty nor a valid topic name that does not start with __";
         return Err(neither(key, &name, known));
     }
     Ok(name)
@@ -276,6 +284,16 @@ mod tests {
         {
             assert_eq!(duration_ms(invalid), None, "{invalid}");
         }
+    }
+
+    #[test]
+    fn dead_letter_settings_that_cannot_work_are_refused() {
+        let is_valid = |key, text| Settings::default().set_for_group(key, text).is_ok();
+        let names =
+            ["", "dlq.a", "__a", "dlq.a b"].map(|text| is_valid(DeadLetterConfig::TOPIC_KEY, text));
+        assert_eq!(names, [true, true, false, false]);
+        let flags = ["TRUE", "yes"].map(|text| is_valid(DeadLetterConfig::COPY_KEY, text));
+        assert_eq!(flags, [true, false]);
     }
 
     #[test]

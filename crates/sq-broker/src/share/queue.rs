@@ -66,8 +66,8 @@ struct State {
     /// Since when a read is wanted, until it ends.
     read_wanted_ms: Option<u64>,
     read_size: ReadSize,
-    /// Whether a fetch has come since the last tick.
-    is_fetched: bool,
+    /// The session of the last fetch since the last tick.
+    last_fetcher: Option<Owner>,
     /// Until then, a client whose fetch got no records is expected back.
     expected_until_ms: u64,
     /// The end of the readable offsets, as the task last saw it.
@@ -179,7 +179,7 @@ impl Queue {
             cache_used_ms: 0,
             read_wanted_ms: None,
             read_size: ReadSize::default(),
-            is_fetched: false,
+            last_fetcher: None,
             expected_until_ms: 0,
             log_end: u64::MAX,
             read_error: None,
@@ -445,8 +445,10 @@ impl Queue {
                 state.cache = None;
             }
             // An absent member may be back, so it keeps its records while no other asks for work.
-            let is_wanted = std::mem::take(&mut state.is_fetched) || !state.waiters.is_empty();
+            let fetcher = state.last_fetcher.take();
             for owner in state.partition.as_ref()?.owners() {
+                let is_wanted =
+                    fetcher.is_some_and(|last| last != owner) || !state.waiters.is_empty();
                 if state.follow(owner, tick.stalled_ms) && is_wanted {
                     self.transition(state, |partition, at| partition.close(owner, at));
                 }
@@ -580,7 +582,7 @@ impl Attachment {
 
     /// Returns its number in the line.
     fn join_line(&mut self, state: &mut State, demand: Demand, wake: &Arc<Notify>) -> u64 {
-        state.is_fetched = true;
+        state.last_fetcher = Some(self.owner);
         state.read_size.note_demand(demand);
         *self.waiter.get_or_insert_with(|| {
             state.last_number += 1;

@@ -1,5 +1,6 @@
 //! `sq config set`, `unset` and `list`: the settings of a running cluster.
 
+mod dead_letters;
 mod retention;
 
 use std::process::ExitCode;
@@ -234,6 +235,7 @@ impl Change {
         }
         // A user may be allowed to alter settings but not to describe them.
         let _ = warn_of_no_effect(client, &scope, edits).await;
+        let _ = dead_letters::warn(client, edits).await;
         scope.alter(client, edits, false).await?;
         Ok(format.done("altered", &scope.to_string()))
     }

@@ -134,12 +134,14 @@ async fn all_groups(client: &mut ClusterClient) -> Result<Vec<[String; 3]>> {
 }
 
 async fn delete(client: &mut ClusterClient, group: &str, format: Format) -> Result<String> {
+    let dropped = share::pending_dead_letters(client, group, None).await;
     let request = DeleteGroupsRequest::default().with_groups_names(vec![text(group).into()]);
     let code = |r: &DeleteGroupsResponse| r.results.first().map_or(-1, |result| result.error_code);
     let response = client
         .call(Route::Coordinator(group), 2, &request, code)
         .await?;
     check_group(group, code(&response))?;
+    share::warn_of_dropped(dropped, "were");
     Ok(match format {
         Format::Json => format.done("deleted", group),
         _ => format!("deleted group {group:?}\n"),

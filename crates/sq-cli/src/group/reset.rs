@@ -95,11 +95,13 @@ impl ResetArgs {
             "group {group:?} has no committed offsets; pass --topic{}",
             unknown.unwrap_or_default()
         );
+        let dropped = share::pending_dead_letters(client, group, Some(&offsets)).await;
         match (self.dry_run, is_share) {
             (true, _) => {}
             (_, true) => share::set_start_offsets(client, group, &offsets).await?,
             (_, false) => commit(client, group, &offsets).await?,
         }
+        share::warn_of_dropped(dropped, if self.dry_run { "would be" } else { "were" });
         if let Some(suggestion) = unknown {
             let verb = if self.dry_run { "would be" } else { "was" };
             note(format_args!(

@@ -23,7 +23,7 @@ use sq_protocol::share::{
 
 use super::{ByPartition, check_group};
 use crate::cluster_client::{ClusterClient, Route, check, text, topic_name};
-use crate::output::{Cell, Format, Table};
+use crate::output::{Cell, Format, Table, note};
 
 /// `None` unless there is a share group with this id.
 pub(crate) async fn find(client: &mut ClusterClient, id: &str) -> Result<Option<DescribedGroup>> {
@@ -242,6 +242,30 @@ fn dead_letters(all: &[PartitionStatus]) -> Table<4> {
         ]
     });
     Table::new(["topic", "partition", "pending_dead_letters", "error"]).with_rows(rows)
+}
+
+/// The records that wait for their dead letters in these partitions, or in all. Zero if that is unknown.
+pub(super) async fn pending_dead_letters(
+    client: &mut ClusterClient,
+    id: &str,
+    only: Option<&ByPartition<i64>>,
+) -> u64 {
+    if !matches!(find(client, id).await, Ok(Some(_))) {
+        return 0;
+    }
+    let mut all = statuses(client, id).await.unwrap_or_default();
+    all.retain(|status| {
+        only.is_none_or(|only| only.contains_key(&(status.topic.clone(), status.partition)))
+    });
+    Totals::of(&all).dead_letters
+}
+
+pub(super) fn warn_of_dropped(dead_letters: u64, verb: &str) {
+    if dead_letters > 0 {
+        note(format_args!(
+            "warning: {dead_letters} dead letters that were not written yet {verb} dropped"
+        ));
+    }
 }
 
 pub(super) async fn start_offsets(

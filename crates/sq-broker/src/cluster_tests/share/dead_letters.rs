@@ -236,10 +236,10 @@ async fn a_record_is_not_finished_while_its_dead_letter_is_not_synced() {
     cluster.kill(&[1]).await;
     cluster.boot(&[1]).await;
     pass(10).await;
-    assert_eq!(
-        cluster.letters().await,
-        ["k a t 0 0 g 1 Offset rejected by client."]
-    );
+    // The append that timed out may have been stored too.
+    let mut letters = cluster.letters().await;
+    letters.dedup();
+    assert_eq!(letters, ["k a t 0 0 g 1 Offset rejected by client."]);
 }
 
 #[tokio::test(start_paused = true)]
