@@ -14,14 +14,14 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
-from confluent_kafka import AcknowledgeType, Consumer, KafkaException, Producer, ShareConsumer, TopicPartition
+from confluent_kafka import AcknowledgeType, Consumer, Producer, ShareConsumer
 
 from comparison.codec import Message, Protocol
 from comparison.run import Connection, error_codes, scram_credential
 from suite import kafka
 from suite.checks import TIMEOUT, CheckFailed
 from suite.cluster import Cluster
-from suite.secured import CERTIFICATE_RECIPE, PEER_TLS
+from suite.secured import CERTIFICATE_RECIPE
 
 from . import mirror
 from .feed import PARTITIONS, Feed
@@ -75,7 +75,11 @@ def broker_config(directory: Path, nodes: int) -> str:
     """Also creates the certificates and the cluster's secret."""
     script = f"{CERTIFICATE_RECIPE}openssl rand -hex 32 > cluster.secret"
     subprocess.run(["bash", "-ec", script], cwd=directory, capture_output=True, check=True)
-    return mirror.broker_config(directory, nodes) + CONFIG + (PEER_TLS if nodes > 1 else "")
+    return (
+        mirror.broker_config(directory, nodes)
+        + CONFIG
+        + ('cluster.secret_file = "cluster.secret"' if nodes > 1 else "")
+    )
 
 
 class Side:
@@ -225,10 +229,9 @@ def check_refusals(side: Side) -> None:
         producer.produce(topic, b"0", on_delivery=lambda error, _: errors.append(error.name() if error else "none"))
         producer.flush(TIMEOUT)
     with contextlib.closing(Consumer(side.settings("worker") | {"group.id": "billing"})) as consumer:
-        try:
-            consumer.committed([TopicPartition("input", 0)], TIMEOUT)
-        except KafkaException as error:
-            errors.append(error.args[0].name())
+        consumer.subscribe(["input"])
+        error = message.error() if (message := consumer.poll(TIMEOUT)) is not None else None
+        errors.append(error.name() if error else "none")
     check_equal("the refusals", errors, [*["TOPIC_AUTHORIZATION_FAILED"] * 3, "GROUP_AUTHORIZATION_FAILED"])
 
 
