@@ -40,7 +40,7 @@ RECORDS_PER_BATCH = 3
 NO_PRODUCER = (-1, -1, -1)
 KINDS = (
     *("clean", "killed", "cluster", "four-brokers", "state", "tiered", "journal", "staging"),
-    *("backup", "backup-cluster", "mirror", "overrides", "share", "features", "features-cluster", "undo"),
+    *("backup", "backup-cluster", "mirror", "overrides", "share", "features", "features-cluster", "undo", "dead-letters"),
 )
 
 
@@ -473,12 +473,12 @@ def acknowledge_some(bootstrap: str, topic: str) -> ShareConsumer:
     return worker
 
 
-def write_share_group(binary: Path, directory: Path) -> dict[str, Any]:
+def write_share_group(binary: Path, directory: Path, settings: str = "") -> dict[str, Any]:
     """Leaves a member of the group `q`. Of six records, it has accepted, exhausted, rejected and locked some."""
     with Deployment(binary, directory, config=CONFIG) as sq:
         for line in (
             "config set log.retention.ms=-1",
-            "config set share.auto.offset.reset=earliest share.delivery.count.limit=2 --group=q",
+            f"config set share.auto.offset.reset=earliest share.delivery.count.limit=2 {settings} --group=q",
             "produce t",
         ):
             command = [str(binary), *line.split(), f"--bootstrap={sq.bootstrap}"]
@@ -573,6 +573,10 @@ def write_fixture(binary: Path, version: int, kind: str, directory: Path) -> Non
         expected = write_mirror(binary, directory)
     elif kind == "share":
         expected = write_share_group(binary, directory)
+    elif kind == "dead-letters":
+        # The topic does not exist, so the records that the group gives up wait for it.
+        settings = "errors.deadletterqueue.topic.name=dlq.t errors.deadletterqueue.copy.record.enable=true"
+        expected = write_share_group(binary, directory, settings)
     elif kind == "overrides":
         expected = write_overrides(binary, directory)
     elif kind == "journal":

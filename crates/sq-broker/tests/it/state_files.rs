@@ -9,6 +9,7 @@ mod version_10;
 mod version_11;
 mod version_13;
 mod version_15;
+mod version_16;
 mod version_8;
 mod version_9;
 
