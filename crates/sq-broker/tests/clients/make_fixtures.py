@@ -40,7 +40,17 @@ RECORDS_PER_BATCH = 3
 NO_PRODUCER = (-1, -1, -1)
 KINDS = (
     *("clean", "killed", "cluster", "four-brokers", "state", "tiered", "journal", "staging"),
-    *("backup", "backup-cluster", "mirror", "overrides", "share", "features", "features-cluster", "undo", "dead-letters"),
+    *(
+        "backup",
+        "backup-cluster",
+        "mirror",
+        "overrides",
+        "share",
+        "features",
+        "features-cluster",
+        "undo",
+        "dead-letters",
+    ),
 )
 
 

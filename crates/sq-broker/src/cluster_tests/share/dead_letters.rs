@@ -224,7 +224,7 @@ async fn a_record_is_not_finished_while_its_dead_letter_is_not_synced() {
     let settings = "group.share_auto_offset_reset = 'earliest'\nsync_interval_ms = 600000\njournal.enabled = false";
     let mut cluster = Cluster::with_dead_letters(1, settings).await;
     cluster.create_dead_letter_topic(&[(ENABLE, "true")]).await;
-    let hung = Fault::delay(Duration::from_secs(60))
+    let hung = Fault::delay(Duration::from_mins(1))
         .on(&[OpKind::SyncData])
         .always();
     cluster.disks[&1].inject(hung.path(PathPattern::Contains("/dlq.t/".into())));
