@@ -38,6 +38,8 @@ pub struct ConnectionSettings {
     pub ceiling: Option<usize>,
     /// The connections that the memory limit has room for. Not a key.
     pub by_memory: Option<usize>,
+    /// The unfinished logins that descriptors and memory are set aside for. Not a key.
+    pub logins: usize,
 }
 
 impl ConnectionSettings {

@@ -149,6 +149,7 @@ impl Users {
     ) -> Option<Grant> {
         let grant = self.claim(access, claimant, Mechanism::Plain).await;
         let (hash, expected) = (hash_of(access, user, grant.mechanism), &grant.credential);
+        let _attempt = self.verifiers.attempts.enter((claimant, password)).await;
         let derived = self.derive(claimant, hash, password, expected).await?;
         bool::from(derived.stored_key.ct_eq(&expected.stored_key)).then_some(grant)
     }

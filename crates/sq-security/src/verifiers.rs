@@ -18,6 +18,8 @@ pub(super) type Claimant<'a> = (IpAddr, &'a str);
 
 #[derive(Debug)]
 pub(super) struct Verifiers {
+    /// By password, so that clients with a user's old one do not queue ahead of those with the new one.
+    pub(super) attempts: Lanes,
     names: Lanes,
     addresses: Lanes,
     running: Arc<Semaphore>,
@@ -26,6 +28,7 @@ pub(super) struct Verifiers {
 impl Default for Verifiers {
     fn default() -> Self {
         Self {
+            attempts: Lanes::new(CONCURRENT_CHECKS),
             names: Lanes::new(CONCURRENT_CHECKS),
             addresses: Lanes::new(CONCURRENT_CHECKS),
             running: Arc::new(Semaphore::new(CONCURRENT_CHECKS)),

@@ -8,6 +8,9 @@ const RESERVED: usize = 128;
 /// The limit assumed when the real one is higher or absent.
 const CEILING: usize = 1 << 20;
 
+/// The most connections without a login that a full broker keeps.
+const MAX_LOGINS: usize = 2_048;
+
 #[derive(Debug)]
 pub(super) struct DescriptorBudget {
     pub(super) connections: usize,
@@ -35,6 +38,16 @@ impl DescriptorBudget {
             ceiling,
         }
     }
+
+    /// Takes descriptors from the log files for the logins of a full broker, and returns their number.
+    /// It does not depend on `limits.max_connections`, because the size of a flood does not.
+    pub(super) fn set_aside_for_logins(&mut self, by_memory: Option<usize>) -> usize {
+        let by_files = (self.connections + self.files) / 16;
+        let by_memory = by_memory.map_or(usize::MAX, |connections| connections / 4);
+        let logins = by_files.min(by_memory).min(MAX_LOGINS);
+        self.files -= logins;
+        logins
+    }
 }
 
 /// Raises the soft limit, often only 1,024, to the hard limit. Returns the limit in effect.
@@ -54,6 +67,19 @@ pub(super) fn raise_limit() -> usize {
 #[cfg(test)]
 mod tests {
     use super::DescriptorBudget;
+
+    #[test]
+    fn logins_fit_the_open_file_limit_and_the_memory() {
+        for (limit, configured, by_memory, expected) in [
+            (1024, 5_000, None, (56, 168)),
+            (65_536, 40, None, (2_048, 63_320)),
+            (65_536, 40, Some(1_000), (250, 65_118)),
+        ] {
+            let mut budget = DescriptorBudget::new(limit, Some(configured));
+            let logins = budget.set_aside_for_logins(by_memory);
+            assert_eq!((logins, budget.files), expected);
+        }
+    }
 
     #[test]
     fn both_budgets_fit_the_open_file_limit() {

@@ -302,7 +302,8 @@ fn divide_descriptors(settings: &mut Settings) -> DescriptorBudget {
         .connections
         .by_memory
         .filter(|count| *count < by_files);
-    let budget = DescriptorBudget::new(limit, configured.or(by_memory));
+    let mut budget = DescriptorBudget::new(limit, configured.or(by_memory));
+    settings.connections.logins = budget.set_aside_for_logins(settings.connections.by_memory);
     *max_connections = budget.connections;
     settings.connections.ceiling = Some(budget.ceiling);
     tracing::info!(budget.connections, budget.files, "file descriptor limits");

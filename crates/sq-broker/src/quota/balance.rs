@@ -11,7 +11,7 @@ use sq_sim::Instant;
 /// An idle client saves up this much of its rate.
 pub(super) const BURST: Duration = Duration::from_secs(1);
 
-/// The longest wait for a debt, and so the longest `throttle_time_ms`.
+/// The longest wait for a debt.
 pub(super) const MAX_DEBT: Duration = Duration::from_secs(30);
 
 /// Keeps the time of a large debt at a tiny rate within the range of clocks.
@@ -50,6 +50,18 @@ impl Balance {
             self.amount = self.amount(now).max(-owed) - amount;
             self.at = self.at.max(now);
         }
+    }
+
+    /// Charges without forgetting, and returns the debt, which grows to at most `limit`.
+    pub(super) fn charge_in_full(
+        &mut self,
+        amount: f64,
+        limit: Duration,
+        now: Instant,
+    ) -> Duration {
+        self.amount = (self.amount(now) - amount).max(-limit.as_secs_f64() * self.per_second);
+        self.at = self.at.max(now);
+        Duration::try_from_secs_f64(-self.amount / self.per_second).unwrap_or_default()
     }
 
     /// How long a request for `amount` has to wait; zero without a debt.

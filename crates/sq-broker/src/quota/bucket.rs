@@ -13,6 +13,8 @@ pub(crate) type Turn<'a> = tokio::sync::MutexGuard<'a, ()>;
 #[derive(Debug)]
 pub(super) struct Bucket {
     pub(super) balance: Mutex<Balance>,
+    /// What [steady](super::steady) producers owe.
+    pub(super) steady: Mutex<Balance>,
     queue: tokio::sync::Mutex<()>,
 }
 
@@ -20,6 +22,7 @@ impl Bucket {
     pub(super) fn new(per_second: f64, now: Instant) -> Self {
         Self {
             balance: Mutex::new(Balance::full(per_second, now)),
+            steady: Mutex::new(Balance::full(per_second, now)),
             queue: tokio::sync::Mutex::default(),
         }
     }

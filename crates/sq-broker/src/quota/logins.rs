@@ -100,11 +100,14 @@ impl Logins {
             .map(|(ip, stages)| (*ip, stages.len()))
     }
 
+    pub(super) fn long_silent(&self, now: Instant) -> Option<u64> {
+        let (number, opened) = self.silent.first_key_value()?;
+        (now >= *opened + SILENCE).then_some(*number)
+    }
+
     pub(super) fn first_to_close(&self, now: Instant) -> Option<u64> {
-        match self.silent.first_key_value() {
-            Some((number, opened)) if now >= *opened + SILENCE => Some(*number),
-            _ => self.ranks.first().map(|(_, _, number)| *number),
-        }
+        let ranked = || self.ranks.first().map(|(_, _, number)| *number);
+        self.long_silent(now).or_else(ranked)
     }
 
     pub(super) fn first_to_close_of(&self, address: IpAddr) -> Option<u64> {

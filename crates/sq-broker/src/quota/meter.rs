@@ -18,11 +18,15 @@ use sq_util::work_timer::WorkTimer;
 use tokio::sync::watch;
 
 use super::bucket::{Bucket, Turn};
+use super::steady::Pacing;
 use super::usage::Usage;
 
 /// The longest wait of a request whose client was not told to wait. It is below clients' request
 /// timeouts, because a client that gives up sends its records again.
 pub(super) const MAX_WAIT: Duration = Duration::from_secs(20);
+
+/// The longest wait of any request. librdkafka ignores throttle times, and gives up after a minute.
+const MAX_HOLD: Duration = Duration::from_secs(55);
 
 /// A fetch returns at most this much of its rate, so that none starts a long debt.
 const FETCH_SECONDS: f64 = 0.5;
@@ -59,6 +63,7 @@ pub(crate) struct Meter {
     pub(super) changes: watch::Receiver<()>,
     /// The end of the time that has been counted as throttled.
     pub(super) throttled_until: Mutex<Instant>,
+    pub(super) pacing: Mutex<Pacing>,
     /// The size of the next fetch, if an earlier one suggests it.
     pub(super) expected_fetch_bytes: AtomicUsize,
     pub(super) clock: Arc<dyn Clock>,
@@ -97,6 +102,10 @@ impl Meter {
         });
         // Only a produce request knows its cost in advance.
         let produced = if head.api == ApiId::Produce { bytes } else { 0 };
+        let paced = self.bucket(Produce).filter(|_| produced > 0);
+        if paced.is_some() && !self.wait_out_pause(arrived).await {
+            return false;
+        }
         for (kind, amount) in [(Some(RequestTime), 0.0), (own, produced as f64)] {
             let Some(bucket) = kind
                 .filter(|_| !is_exempt)
@@ -113,11 +122,40 @@ impl Meter {
             }
             self.throttle(bucket);
         }
+        if let Some(bucket) = paced {
+            let (now, mut pacing) = (self.clock.now(), self.pacing.lock());
+            pacing.charge(&mut bucket.steady.lock(), produced as f64, now);
+            if pacing.paused_until > now {
+                self.count_throttled(now, pacing.paused_until);
+            }
+        }
         let mut usage = self.usage.lock();
         let totals = usage.at(arrived);
         totals.requests += 1;
         totals.produced_bytes += produced as u64;
         true
+    }
+
+    /// Holds a steady producer that has not paused by itself. Returns false if the quotas change.
+    async fn wait_out_pause(&self, arrived: Instant) -> bool {
+        let throttled_until = *self.throttled_until.lock();
+        self.pacing.lock().arrive(arrived, throttled_until);
+        let pause = self.pause().min(MAX_HOLD);
+        if !pause.is_zero() {
+            let mut changes = self.changes.clone();
+            Box::pin(sq_sim::task::timeout(
+                &*self.clock,
+                pause,
+                changes.changed(),
+            ))
+            .await;
+        }
+        !self.is_outdated()
+    }
+
+    fn pause(&self) -> Duration {
+        let until = self.pacing.lock().paused_until;
+        until.saturating_duration_since(self.clock.now())
     }
 
     /// `None` if the wait ended early.
@@ -127,7 +165,7 @@ impl Meter {
         amount: f64,
         arrived: Instant,
     ) -> Option<Turn<'a>> {
-        let deadline = (arrived + MAX_WAIT).max(*self.throttled_until.lock());
+        let deadline = (*self.throttled_until.lock()).clamp(arrived + MAX_WAIT, arrived + MAX_HOLD);
         let (mut changes, began) = (self.changes.clone(), self.clock.now());
         let turn = tokio::select! {
             biased;
@@ -167,6 +205,8 @@ impl Meter {
         self.charge_time();
         let kinds = [Some(RequestTime), kind_of(api)].into_iter().flatten();
         let times = kinds.filter_map(|kind| Some(self.throttle(self.bucket(kind)?)));
+        let paced = self.bucket(Produce).filter(|_| api == ApiId::Produce);
+        let times = times.chain(paced.map(|_| self.pause()));
         let micros = times.max().unwrap_or_default().as_micros();
         i32::try_from(micros.div_ceil(1000)).unwrap_or(i32::MAX)
     }

@@ -17,6 +17,7 @@ mod logins;
 mod meter;
 mod registry;
 mod slots;
+mod steady;
 #[cfg(test)]
 mod tests;
 mod usage;
@@ -128,6 +129,7 @@ impl Quotas {
             timer,
             changes,
             throttled_until: Mutex::new(now),
+            pacing: Mutex::new(steady::Pacing::new(now)),
             expected_fetch_bytes: 0.into(),
             clock: Arc::clone(&self.clock),
         })

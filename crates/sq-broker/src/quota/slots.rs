@@ -1,7 +1,7 @@
 //! Gives out a broker's connection slots.
 //!
 //! 1. A new connection takes a slot as a **login**. On a full broker it closes only another login, which
-//!    [`Logins`] picks. A few logins may exceed the limit, so that there is always room to try one.
+//!    [`Logins`] picks. Logins may exceed the limit, so that a good one has time to finish amid a flood.
 //! 2. Once it has logged in, it is **admitted**. Only then may it close an admitted connection, which
 //!    [`Connections`] picks. On a listener without SASL, the first request stands for the login.
 
@@ -21,7 +21,7 @@ use sq_util::log_throttle::LogThrottle;
 use super::connections::{Activity, Closure, Connections, IDLE};
 use super::logins::{Logins, Stage};
 
-/// They fit in the descriptors that `sq serve` reserves.
+/// The logins that a full broker keeps even if nothing is set aside for them.
 const MAX_EXTRA_LOGINS: usize = 32;
 const MIN_EXTRA_LOGINS: usize = 4;
 
@@ -87,7 +87,9 @@ impl Table {
                 .ok_or(Closure::Full)?;
         }
         let extra = (self.limit / 4).clamp(MIN_EXTRA_LOGINS, MAX_EXTRA_LOGINS);
-        let is_crowded = self.places.len() - self.by_address.len() >= extra;
+        let logins = self.places.len() - self.by_address.len();
+        let is_crowded = logins >= extra
+            && (logins >= settings.connections.logins || self.logins.long_silent(now).is_some());
         Ok(login
             .filter(|_| is_crowded)
             .map(|n| (n, Closure::Displaced)))
@@ -368,6 +370,20 @@ mod tests {
                 );
                 assert!(broker.kept(&flood) <= 8);
             }
+        }
+    }
+
+    #[test]
+    fn a_flood_at_the_same_address_and_stage_leaves_time_for_a_good_login() {
+        for stage in [Stage::Silent, Stage::Checking] {
+            let mut broker = Fixture::new("max_connections = 8");
+            broker.1.connections.logins = 100;
+            let reach = |_| broker.open(1, stage).unwrap();
+            let mut flood: Vec<_> = (0..300).map(reach).collect();
+            let good = reach(0);
+            flood.extend((0..99).map(reach));
+            assert!(good.admit(&Principal::user("a")), "{stage:?}");
+            assert_eq!(broker.kept(&flood), 99);
         }
     }
 

@@ -141,6 +141,39 @@ async fn a_burst_is_forgotten() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn many_steady_producers_keep_to_a_low_quota() {
+    // One request of each connection is worth 50 or 150 seconds.
+    for (connections, bytes, honours_throttle) in [(10, 5_000, false), (15, 10_000, true)] {
+        let broker = &start("producer_byte_rate", 1_000.0).await;
+        let from = SystemClock.now() + Duration::from_secs(150);
+        let counted = from..from + Duration::from_mins(5);
+        let produce = async |_| {
+            let (mut client, mut sum) = (Client::connect(broker, "flood"), 0);
+            let mut next = SystemClock.now();
+            while next < counted.end {
+                SystemClock.sleep(next - SystemClock.now()).await;
+                let pause_ms = client.produce(bytes).await.unsigned_abs();
+                let (now, pause_ms) = (SystemClock.now(), pause_ms * u32::from(honours_throttle));
+                assert!(now - next < Duration::from_mins(1));
+                sum += bytes * usize::from(counted.contains(&now));
+                next = now + Duration::from_millis(pause_ms.into());
+            }
+            sum
+        };
+        let sums = join_all((0..connections).map(produce)).await;
+        let total: usize = sums.iter().sum();
+        assert!(
+            total.abs_diff(300_000) <= 30_000 && !sums.contains(&0),
+            "{sums:?}"
+        );
+        // Their debt is not that of the user's other connections.
+        SystemClock.sleep(Duration::from_secs(31)).await;
+        assert!(Client::connect(broker, "flood").produce(1).await < 1_000);
+        broker.close().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn large_batches_keep_to_the_quota() {
     // Each is worth 45 seconds.
     const BATCH_BYTES: usize = 45_000;

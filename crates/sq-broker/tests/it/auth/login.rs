@@ -256,7 +256,7 @@ fn invalid_credentials_are_refused_per_user() {
 }
 
 #[test]
-fn connections_without_a_login_close_only_each_other() {
+fn a_flood_closes_no_working_connection_and_no_good_login() {
     block_on(async {
         let broker = Secured::run(TempDir::new().unwrap(), &["--set=limits.max_connections=8"]);
         let (mut working, mut silent) = (Vec::new(), Vec::new());
@@ -267,8 +267,11 @@ fn connections_without_a_login_close_only_each_other() {
         for _ in 0..40 {
             silent.push(broker.connect().await);
         }
-        assert_eq!(silent[0].receive_frame().await, None);
         working.push(broker.admin().await);
+        // These stall at the same step as the slow login, and come from the same address.
+        for _ in 0..12 {
+            silent.push(broker.handshake(1, Mechanism::Plain).await);
+        }
         let login = authenticate(&mut slow, Mechanism::Plain, "admin", ADMIN_PASSWORD);
         login.await.unwrap();
         working.push(slow);
