@@ -104,6 +104,7 @@ pub struct Broker<F: FileSystem> {
     pub nonsense: LogThrottle,
     /// Throttles warnings about other closed connections.
     pub cut_off: LogThrottle,
+    pub(crate) hidden_offsets_warning: std::sync::Once,
     pub(crate) meta: Metadata<F>,
     /// `None` without `http.listen`.
     pub(crate) metrics: Option<Arc<Metrics>>,
@@ -334,6 +335,7 @@ impl<F: FileSystem> Broker<F> {
             groups: LogThrottle::default(),
             nonsense: LogThrottle::default(),
             cut_off: LogThrottle::default(),
+            hidden_offsets_warning: std::sync::Once::new(),
             #[cfg(test)]
             _panics: panics,
             config,

@@ -180,6 +180,23 @@ impl Policy {
             })
     }
 
+    /// Whether a topic that shows all groups' offsets is granted by its name, or else shows nothing that is hidden
+    /// otherwise. A wildcard on topics was not written with that topic in mind.
+    pub fn allows_all_offsets(&self, subject: Subject<'_>, topic: &str) -> bool {
+        let describes_all = |resource: Resource<'_>| {
+            let (kind, describe) = (resource.type_and_name().0, Operation::Describe);
+            let acls = [subject.0, ANY_PRINCIPAL].map(|principal| self.access.acls_of(principal));
+            let mut denials = acls.into_iter().flatten().filter(|acl| !acl.allows);
+            let mut grants = self.matching(subject, describe, resource);
+            grants.any(|acl| !acl.is_prefix)
+                && !denials.any(|acl| applies(acl, subject.1, describe, kind))
+        };
+        let mut grants = self.matching(subject, Operation::Read, Resource::Topic(topic));
+        self.super_users.contains(subject.0)
+            || grants.any(|acl| acl.allows && acl.name == topic)
+            || describes_all(Resource::Group(WILDCARD)) && describes_all(Resource::Topic(WILDCARD))
+    }
+
     fn matching<'a>(
         &'a self,
         (principal, host): Subject<'a>,
@@ -234,6 +251,39 @@ mod tests {
         Policy {
             access: Arc::new(access),
             super_users: Arc::new(["User:root".into()].into()),
+        }
+    }
+
+    #[test]
+    fn the_offsets_view_shows_nothing_that_is_hidden_otherwise() {
+        for (topics, groups, expected) in [
+            ("allow u read view", "", true),
+            ("allow u read *", "allow * describe *", true),
+            ("allow u all *; allow u read vi..", "allow u all own", false),
+            (
+                "allow u read *; allow u describe view",
+                "allow u all *..",
+                false,
+            ),
+            ("allow u read vi..", "allow u describe *", false),
+            ("allow u read *", "allow u all *; deny * all other", false),
+            ("allow u read *; deny u all other", "allow u all *", false),
+        ] {
+            let (mut all, groups) = (policy(topics), policy(groups).access);
+            for acl in groups.acls_of("User:u").chain(groups.acls_of("User:*")) {
+                let resource_type = ResourceType::Group as i8;
+                let acl = Acl {
+                    resource_type,
+                    ..acl.clone()
+                };
+                Arc::make_mut(&mut all.access).apply(&AccessChange::AddAcl(acl));
+            }
+            let allows = |user| all.allows_all_offsets((user, HOST), "view");
+            assert_eq!(
+                (allows("User:u"), allows("User:root")),
+                (expected, true),
+                "{topics}"
+            );
         }
     }
 

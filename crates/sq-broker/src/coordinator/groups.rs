@@ -32,10 +32,7 @@ use super::matcher::Matcher;
 use super::shard::{Env, Job, LogSettings, Machine, Shard};
 use super::state_log::InlineFlush;
 use super::{Coordinator, Queued};
-use crate::topics::Topics;
-
-/// The kind of the internal topic that holds the groups.
-pub(crate) const GROUPS_KIND: &str = "groups";
+use crate::topics::{GROUPS_KIND, Topics};
 
 pub(crate) type GroupCoordinator = Coordinator<GroupMachine>;
 

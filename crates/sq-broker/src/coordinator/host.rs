@@ -157,11 +157,11 @@ impl<F: FileSystem> LogPartition for Partition<F> {
 
 impl<F: FileSystem> Catalog for TopicMap<F> {
     fn named(&self, name: &str) -> Option<TopicInfo<'_>> {
-        self.by_name(name).map(info)
+        self.readable(name).map(info)
     }
 
     fn with_id(&self, id: Uuid) -> Option<TopicInfo<'_>> {
-        self.by_id(TopicId::from_uuid(id)).map(info)
+        self.readable_by_id(TopicId::from_uuid(id)).map(info)
     }
 
     fn all(&self) -> Vec<TopicInfo<'_>> {
@@ -215,7 +215,7 @@ impl Catalog for RestrictedCatalog {
 fn info<F: FileSystem>(topic: &Arc<Topic<F>>) -> TopicInfo<'_> {
     TopicInfo {
         id: topic.record.id.uuid(),
-        name: topic.record.name.as_str(),
+        name: topic.client_name(),
         partitions: topic.record.partitions.cast_signed(),
     }
 }

@@ -20,7 +20,7 @@ use std::fmt;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, OnceLock};
 
-pub(crate) use groups::{GROUPS_KIND, GroupCoordinator};
+pub(crate) use groups::GroupCoordinator;
 use kafka_protocol::ResponseError;
 use lifecycle::ShardHandle;
 use rand::SeedableRng;

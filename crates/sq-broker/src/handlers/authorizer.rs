@@ -9,6 +9,7 @@ use sq_security::{Operation, Resource, Security, Session};
 
 use super::operations::NOT_ASKED;
 use super::text;
+use crate::topics::OFFSETS_VIEW;
 
 /// A client and the ACLs that were in force when its request arrived.
 pub(crate) struct Authorizer {
@@ -61,6 +62,21 @@ impl Authorizer {
 
     pub(crate) fn may_read(&self, topic: &str) -> bool {
         self.allows(Operation::Read, Resource::Topic(topic))
+    }
+
+    /// Decides on `__consumer_offsets`, and logs the first permission that is missing.
+    pub(super) fn may_read_offsets_view(&self) -> bool {
+        let view = Resource::Topic(OFFSETS_VIEW);
+        if !self
+            .policy
+            .allows_all_offsets(self.session.subject(), OFFSETS_VIEW)
+        {
+            self.security
+                .record_denial(&self.session, Operation::Read, view);
+            return false;
+        }
+        self.check(Operation::Read, view).is_ok()
+            && self.check(Operation::Describe, Resource::Cluster).is_ok()
     }
 
     pub(super) fn allows_any_topic(&self, operation: Operation) -> bool {

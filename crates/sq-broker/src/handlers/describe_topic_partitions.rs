@@ -15,6 +15,7 @@ use sq_storage::TopicName;
 
 use super::{metadata, operations, text};
 use crate::broker::Broker;
+use crate::topics::OFFSETS_VIEW;
 
 /// Partitions per response: Kafka's `max.request.partition.size.limit`.
 const MAX_PAGE: i32 = 2_000;
@@ -29,6 +30,13 @@ pub(super) async fn handle<F: FileSystem>(
         .lacks_any(request.topics.iter().map(|topic| topic.name.as_str()))
     {
         broker.topics.catch_up().await;
+    }
+    if request
+        .topics
+        .iter()
+        .any(|t| t.name.as_str() == OFFSETS_VIEW)
+    {
+        metadata::prepare_offsets_view(broker, session).await;
     }
     let topics = broker.topics.current();
     let mut response = DescribeTopicPartitionsResponse::default();
@@ -69,7 +77,7 @@ pub(super) async fn handle<F: FileSystem>(
         if room == 0 {
             return response.with_next_cursor(Some(cursor(name, 0)));
         }
-        let Some(topic) = topics.by_name(name) else {
+        let Some(topic) = topics.readable(name) else {
             let error = TopicName::new(name).map_or(ResponseError::InvalidTopicException, |_| {
                 ResponseError::UnknownTopicOrPartition
             });

@@ -9,7 +9,6 @@ use sq_sim::FileSystem;
 use sq_util::budget::MemoryPermit;
 use tokio::sync::watch;
 
-use super::authorizer::Authorizer;
 use super::security::{self, acls, users};
 use super::transaction::init_producer_id;
 use super::{
@@ -97,15 +96,13 @@ pub(crate) async fn dispatch<'a, F: FileSystem>(
         R::Fetch(r) => {
             let (caller, memory) = (caller(), context.memory);
             Started::Concurrent(Box::pin(async move {
-                let authorizer = || Authorizer::new(&broker.security, &context.session);
                 let client = fetch::Client {
                     user: context.session.principal.as_str(),
                     meter: context.meter.as_deref(),
-                    listener: context.session.listener.as_deref(),
+                    session: Some(&context.session),
                 };
                 let client = (&caller, client);
-                let (response, memory) =
-                    fetch::handle(&broker, client, (version, r), memory, authorizer).await;
+                let (response, memory) = fetch::handle(&broker, client, (version, r), memory).await;
                 (response.into(), memory)
             }))
         }

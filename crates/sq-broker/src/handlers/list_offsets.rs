@@ -155,7 +155,7 @@ fn queries<'a, F: FileSystem>(
         name, partitions, ..
     } in topics
     {
-        let topic = current.by_name(name);
+        let topic = current.readable(name);
         for asked in partitions {
             let index = asked.partition_index;
             all.push(
@@ -236,6 +236,12 @@ async fn answer_all<F: FileSystem>(
         let bytes = query.memory_bytes();
         let answered = async move {
             let found = answer_by(deadline, broker, mode, &query).await?;
+            if query.topic.is_offsets_view()
+                && let Ok(offset) = u64::try_from(found.offset)
+            {
+                let offset = wire_offset(query.topic.client_offset(offset));
+                return Ok((Found { offset, ..found }, NO_EPOCH));
+            }
             Ok((found, epoch_of(query.partition, found)))
         };
         searches.start(at, bytes, Box::pin(answered)).await;

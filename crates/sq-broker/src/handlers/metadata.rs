@@ -15,7 +15,7 @@ use sq_partition::Partition;
 use sq_partition::metadata::{MetaError, TopicId};
 use sq_protocol::ResponseError;
 use sq_replication::membership::Cluster;
-use sq_security::Session;
+use sq_security::{Operation, Resource, Session};
 use sq_sim::FileSystem;
 use sq_storage::TopicName;
 use uuid::Uuid;
@@ -24,7 +24,7 @@ use super::context::Mutations;
 use super::{operations, text};
 use crate::broker::Broker;
 use crate::cluster::coverage::CoverageCache;
-use crate::topics::{CreateTopicError, NewTopic, Topic};
+use crate::topics::{CreateTopicError, NewTopic, OFFSETS_VIEW, Topic};
 
 /// The leader id of a partition that has no leader.
 const NO_LEADER: BrokerId = BrokerId(-1);
@@ -73,6 +73,13 @@ pub(super) async fn handle<F: FileSystem>(
                 if !seen.insert((topic.name.clone(), topic.topic_id)) {
                     continue;
                 }
+                if topic
+                    .name
+                    .as_ref()
+                    .is_some_and(|n| n.as_str() == OFFSETS_VIEW)
+                {
+                    prepare_offsets_view(broker, session).await;
+                }
                 let creates = creates
                     && topic
                         .name
@@ -118,11 +125,26 @@ pub(super) async fn handle<F: FileSystem>(
         .with_cluster_authorized_operations(with_cluster)
 }
 
+/// Creates the group state log for a monitor that starts before the first group.
+pub(super) async fn prepare_offsets_view<F: FileSystem>(broker: &Broker<F>, session: &Session) {
+    let is_hidden = broker.topics.current().by_name(OFFSETS_VIEW).is_some();
+    if is_hidden {
+        broker.hidden_offsets_warning.call_once(|| {
+            tracing::warn!(
+                "an ordinary topic is named {OFFSETS_VIEW}, so lag monitors that read it see no groups; \
+                 unless you need its records, run `sq topic delete {OFFSETS_VIEW}` and restart the monitors"
+            );
+        });
+    } else if broker.authorize(session, Operation::Describe, Resource::Topic(OFFSETS_VIEW)) {
+        Box::pin(broker.coordinator.ensure_log()).await;
+    }
+}
+
 fn is_unknown<F: FileSystem>(broker: &Broker<F>, topic: &MetadataRequestTopic) -> bool {
     let topics = broker.topics.current();
-    let by_name = topic.name.as_ref().and_then(|name| topics.by_name(name));
+    let by_name = topic.name.as_ref().and_then(|name| topics.readable(name));
     by_name
-        .or(topics.by_id(TopicId::from_uuid(topic.topic_id)))
+        .or(topics.readable_by_id(TopicId::from_uuid(topic.topic_id)))
         .is_none()
 }
 
@@ -177,7 +199,11 @@ async fn one<F: FileSystem>(
     };
     let Some(name) = asked.name else {
         let id = asked.topic_id;
-        return match broker.topics.current().by_id(TopicId::from_uuid(id)) {
+        return match broker
+            .topics
+            .current()
+            .readable_by_id(TopicId::from_uuid(id))
+        {
             Some(topic) => describe(broker, topic),
             None => failed(ResponseError::UnknownTopicId, None, id),
         };
@@ -193,7 +219,7 @@ async fn find_or_create<F: FileSystem>(
     name: &str,
     creates: Option<Mutations<'_>>,
 ) -> Result<Arc<Topic<F>>, ResponseError> {
-    let served = || broker.topics.current().by_name(name).map(Arc::clone);
+    let served = || broker.topics.current().readable(name).map(Arc::clone);
     let mut topic = served();
     if topic.as_ref().is_some_and(|topic| topic.is_closed()) {
         // Its deletion is in doubt or failed.
@@ -202,6 +228,9 @@ async fn find_or_create<F: FileSystem>(
     }
     if let Some(topic) = topic {
         return Ok(topic);
+    }
+    if name == OFFSETS_VIEW {
+        return Err(ResponseError::LeaderNotAvailable);
     }
     let name = TopicName::new(name).map_err(|_| ResponseError::InvalidTopicException)?;
     let quota = creates.ok_or(ResponseError::UnknownTopicOrPartition)?;
@@ -242,7 +271,8 @@ pub(super) fn describe<F: FileSystem>(
 ) -> MetadataResponseTopic {
     let partition = |partition| describe_partition(broker, topic, partition);
     MetadataResponseTopic::default()
-        .with_name(Some(WireName(text(&topic.record.name))))
+        .with_name(Some(WireName(text(topic.client_name()))))
+        .with_is_internal(topic.is_offsets_view())
         .with_topic_id(topic.record.id.uuid())
         .with_partitions(topic.partitions().iter().map(partition).collect())
 }

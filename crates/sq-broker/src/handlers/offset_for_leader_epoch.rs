@@ -30,13 +30,18 @@ pub(super) async fn handle<F: FileSystem>(
         ..
     } in request.topics
     {
-        let topic = current.by_name(&name);
+        let topic = current.readable(&name);
         let mut ends = Vec::with_capacity(partitions.len());
         for asked in partitions {
             let end = match topic.and_then(|topic| topic.partition(asked.partition)) {
                 Some(partition) => end(partition, &asked).await,
                 None => Err(ResponseError::UnknownTopicOrPartition),
             };
+            let end = end.map(|end| {
+                let mut end = end?;
+                end.offset = topic?.client_offset(end.offset);
+                Some(end)
+            });
             ends.push(response(asked.partition, end));
         }
         topics.push(

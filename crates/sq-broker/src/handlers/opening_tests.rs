@@ -167,7 +167,6 @@ impl Machine {
             (&caller, super::fetch::Client::default()),
             (12, request),
             memory,
-            || None,
         )
         .await;
         response.response.topics[0].partitions[0].error_code

@@ -42,9 +42,9 @@ use sq_util::throttle::Throttle;
 use tokio::sync::{Notify, RwLock, RwLockReadGuard, Semaphore};
 
 use crate::background::BackgroundTasks;
-use crate::coordinator::{GROUPS_KIND, GroupCoordinator};
+use crate::coordinator::GroupCoordinator;
 use crate::dynamic::DynamicSettings;
-use crate::topics::{Topic, TopicMap, Topics};
+use crate::topics::{GROUPS_KIND, Topic, TopicMap, Topics};
 use manifests::ManifestState;
 use plan::{Job, Log};
 use progress::Progress;

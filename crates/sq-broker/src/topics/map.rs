@@ -7,7 +7,7 @@ use sq_partition::metadata::TopicId;
 use sq_sim::FileSystem;
 use sq_storage::TopicName;
 
-use super::Topic;
+use super::{GROUPS_KIND, OFFSETS_VIEW, Topic};
 
 /// A snapshot of the topics.
 #[derive(Debug)]
@@ -29,6 +29,18 @@ impl<F: FileSystem> TopicMap<F> {
     /// The topic with this id.
     pub fn by_id(&self, id: TopicId) -> Option<&Arc<Topic<F>>> {
         self.by_id.get(&id).filter(|topic| topic.is_visible())
+    }
+
+    /// Like [`by_name`](Self::by_name), but also finds the [offsets view](Topic::is_offsets_view), unless
+    /// a user's topic has its name.
+    pub(crate) fn readable(&self, name: &str) -> Option<&Arc<Topic<F>>> {
+        let view = || self.internal(GROUPS_KIND).filter(|_| name == OFFSETS_VIEW);
+        self.by_name(name).or_else(view)
+    }
+
+    pub(crate) fn readable_by_id(&self, id: TopicId) -> Option<&Arc<Topic<F>>> {
+        let view = || self.readable(OFFSETS_VIEW).filter(|t| t.record.id == id);
+        self.by_id(id).or_else(view)
     }
 
     /// Like [`by_id`](Self::by_id), but also finds a held topic, which no client may reach.

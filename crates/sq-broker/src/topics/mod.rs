@@ -52,6 +52,12 @@ pub const MAX_PARTITIONS: u64 = 100_000;
 /// The config key that marks an internal topic; its value is the kind. Clients cannot set it.
 pub(crate) const INTERNAL_KEY: &str = "sq.internal";
 
+/// The kind of the group state log.
+pub(crate) const GROUPS_KIND: &str = "groups";
+
+/// The name under which clients read the group state log in Kafka's format.
+pub(crate) const OFFSETS_VIEW: &str = "__consumer_offsets";
+
 /// A topic that is served.
 #[derive(Debug)]
 pub struct Topic<F: FileSystem> {
@@ -100,6 +106,29 @@ impl<F: FileSystem> Topic<F> {
 
     pub(crate) fn internal_kind(&self) -> Option<&str> {
         self.record.configs.get(INTERNAL_KEY).map(String::as_str)
+    }
+
+    /// Whether clients read it only in translation, as [`OFFSETS_VIEW`].
+    pub(crate) fn is_offsets_view(&self) -> bool {
+        self.internal_kind() == Some(GROUPS_KIND)
+    }
+
+    /// Its name, as clients see it.
+    pub(crate) fn client_name(&self) -> &str {
+        if self.is_offsets_view() {
+            OFFSETS_VIEW
+        } else {
+            self.record.name.as_str()
+        }
+    }
+
+    /// A stored offset, as clients see it.
+    pub(crate) fn client_offset(&self, offset: u64) -> u64 {
+        if self.is_offsets_view() {
+            offset.saturating_mul(sq_coordinator::group::offsets_view::SLOTS)
+        } else {
+            offset
+        }
     }
 
     /// Whether it is deleted, and kept for the undo window.

@@ -65,6 +65,7 @@ SUITES = (
     Suite("debezium standalone", "debezium.py", CLUSTER, 60, whole=True),
     Suite("debezium cluster", "debezium.py --nodes=3", CLUSTER, 70, whole=True),
     Suite("security", "security.py", LIGHT, 10),
+    Suite("lag_monitors", "lag_monitors.py", CLUSTER, 60),
     Suite("oauth", "oauth.py", LIGHT, 30),
     Suite("quotas_and_racks", "quotas_and_racks.py", LIGHT, 25),
     Suite("kill quick", "kill.py --rounds=2 --seed={seed}", HEAVY, 45, whole=True),

@@ -17,7 +17,9 @@ use kafka_protocol::messages::{
 };
 
 use crate::support::child::RunToExit;
-use crate::support::{Batch, Client, METADATA, TestBroker, block_on, code, metadata, name};
+use crate::support::{
+    Batch, Client, FETCH, METADATA, TestBroker, block_on, code, fetch, metadata, name, values,
+};
 
 fn group() -> GroupId {
     GroupId("g".into())
@@ -219,6 +221,64 @@ fn pipelined_commits_and_large_groups_survive_a_restart() {
             committed(&mut broker.client_with("t").await, 7).await,
             [-1, -1]
         );
+        broker.stop().await;
+    });
+}
+
+#[test]
+fn consumer_offsets_shows_commits_and_is_read_only() {
+    const VIEW: &str = "__consumer_offsets";
+    block_on(async {
+        let broker = TestBroker::start().await;
+        let mut monitor = broker.client_with("t").await;
+        let view = monitor.describe(VIEW).await;
+        assert_eq!((view.is_internal, view.partitions.len()), (true, 8));
+        assert_eq!(
+            monitor.call(METADATA, &metadata(None)).await.topics.len(),
+            1
+        );
+        let refused = monitor.produce(VIEW, Batch::of(1).bytes()).await;
+        assert_eq!(
+            refused.error_code,
+            code(ResponseError::InvalidTopicException)
+        );
+        let delete = DeleteTopicsRequest::default().with_topic_names(vec![name(VIEW)]);
+        assert_ne!(monitor.call(4, &delete).await.responses[0].error_code, 0);
+
+        let in_partition_0 = |id: &String| crc32c::crc32c(id.as_bytes()).is_multiple_of(8);
+        let id = (0..99)
+            .map(|n| format!("g{n}"))
+            .find(in_partition_0)
+            .unwrap();
+        let large_commit = |offset| {
+            let mut request = commit(offset).with_group_id(GroupId(id.clone().into()));
+            request.topics[0].partitions[0].committed_metadata = Some("m".repeat(4_000).into());
+            request
+        };
+        let offset_in = |value: &[u8]| i64::from_be_bytes(value[2..10].try_into().unwrap());
+        let mut client = loaded(&broker).await;
+        client.call(8, &large_commit(0)).await;
+        let mut waiting = fetch(VIEW, 0, monitor.end(VIEW).await);
+        (waiting.min_bytes, waiting.max_wait_ms) = (1, 300_000);
+        let request = large_commit(1);
+        let (woken, _) = tokio::join!(monitor.call(FETCH, &waiting), client.call(8, &request));
+        let woken = values(woken.responses[0].partitions[0].records.clone());
+        assert_eq!((woken.len(), offset_in(&woken[0].1)), (1, 1));
+
+        // Until a snapshot has trimmed the log.
+        let mut last = 1;
+        while monitor.fetch_at(VIEW, 0, false, 1).await.log_start_offset == 0 {
+            last += 1;
+            client.call(8, &large_commit(last)).await;
+        }
+        for max_bytes in [1, 1 << 20] {
+            let records = monitor.consume(VIEW, 0, true, max_bytes).await.unwrap();
+            let newest = records.last().unwrap();
+            assert_eq!(offset_in(newest.value.as_ref().unwrap()), last);
+            assert_eq!(newest.offset + 1, monitor.end(VIEW).await);
+        }
+        let beyond = monitor.fetch_at(VIEW, i64::MAX, false, 1).await;
+        assert_eq!(beyond.error_code, code(ResponseError::OffsetOutOfRange));
         broker.stop().await;
     });
 }

@@ -13,6 +13,7 @@ mod members;
 mod membership;
 mod mirror;
 mod offsets;
+pub mod offsets_view;
 mod record;
 mod requests;
 mod share;
@@ -269,10 +270,19 @@ impl Groups {
     }
 
     fn remove_durably(&mut self, cx: &mut Context<'_>, id: &str) {
-        self.remove(id);
-        cx.effects.records.push(Record {
+        // Readers of `__consumer_offsets` need a tombstone for each offset.
+        let keys = self
+            .by_id
+            .get(id)
+            .into_iter()
+            .flat_map(|g| g.offsets.keys());
+        let mut records: Vec<_> = offsets::to_records(id, keys.map(|key| (*key, None))).collect();
+        let last = records.pop().unwrap_or_else(|| Record::new(id));
+        records.push(Record {
             deleted: true,
-            ..Record::new(id)
+            ..last
         });
+        cx.effects.records.extend(records);
+        self.remove(id);
     }
 }

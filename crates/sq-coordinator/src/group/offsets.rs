@@ -27,7 +27,7 @@ use super::transactions::Transaction;
 use super::{Group, Groups, Membership, group_bytes};
 
 /// Keeps a record within the log's batch size even if every offset has the largest metadata.
-const OFFSETS_PER_RECORD: usize = 1_000;
+pub(super) const OFFSETS_PER_RECORD: usize = 1_000;
 
 /// The first `OffsetCommit` version that can report `GROUP_ID_NOT_FOUND`.
 const GROUP_NOT_FOUND_VERSION: i16 = 9;

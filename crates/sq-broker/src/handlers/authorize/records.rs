@@ -69,12 +69,10 @@ pub(super) fn fetch<F: FileSystem>(
         }
         let name = if version >= fetch::BY_ID {
             // An unknown id is answered here, because it may exist by the time the handler runs.
-            let found = topics.by_id(TopicId::from_uuid(topic.topic_id));
+            let found = topics.readable_by_id(TopicId::from_uuid(topic.topic_id));
             found
                 .ok_or(ResponseError::UnknownTopicId.code())?
-                .record
-                .name
-                .as_str()
+                .client_name()
         } else {
             topic.topic.as_str()
         };

@@ -6,6 +6,7 @@
 
 mod ahead;
 mod background;
+mod offsets_view;
 mod partitions;
 mod rack;
 mod read;
@@ -46,14 +47,12 @@ const OPEN_WAIT: Duration = Duration::from_secs(1);
 /// How often a waiting fetch checks whether request memory is short.
 const MEMORY_CHECK: Duration = Duration::from_secs(1);
 
-/// Returns the response and the fetch memory that its batches hold. `authorizer` is for the topics
-/// of a session, which the request does not name.
+/// Returns the response and the fetch memory that its batches hold.
 pub(crate) async fn handle<F: FileSystem>(
     broker: &Broker<F>,
     (caller, client): (&Caller, Client<'_>),
     (version, request): (i16, FetchRequest),
     mut memory: MemoryPermit,
-    authorizer: impl FnOnce() -> Option<Authorizer>,
 ) -> (FetchAnswer, MemoryPermit) {
     let mut fetch = Fetch::new(broker, &request, client);
     let request = Request::new(version, request);
@@ -68,6 +67,7 @@ pub(crate) async fn handle<F: FileSystem>(
     // hold all of the node's fetch memory.
     caller.turn().await;
 
+    let authorizer = || fetch.authorizer(broker);
     let mut session = match begin(broker, caller, client.user, &request, authorizer) {
         Ok(session) => session,
         Err(error) => {
@@ -113,7 +113,7 @@ fn begin<F: FileSystem>(
     {
         let topics = broker.topics.current();
         let is_allowed = |key: &TopicKey| match key.find(&topics, request.version) {
-            Ok(topic) => auth.may_read(topic.record.name.as_str()),
+            Ok(topic) => auth.may_read(topic.client_name()),
             // The topic may be created later.
             Err(_) => request.version < BY_ID && auth.may_read(&key.name),
         };

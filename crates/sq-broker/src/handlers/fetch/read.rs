@@ -54,7 +54,7 @@ impl Offsets {
         stable: -1,
     };
 
-    fn new(start: u64, end: u64, stable: u64) -> Self {
+    pub(super) fn new(start: u64, end: u64, stable: u64) -> Self {
         let [start, end, stable] = [start, end, stable].map(wire_offset);
         Self { start, end, stable }
     }
@@ -159,7 +159,11 @@ impl Pass {
             };
             let place = (fetch, wanted, at);
             let opening = pass.opening;
-            let mut outcome = pass.read(broker, ahead, place, deadline).await;
+            let mut outcome = if wanted.is_offsets_view() {
+                Box::pin(pass.read_offsets_view(broker, ahead, place, deadline)).await
+            } else {
+                pass.read(broker, ahead, place, deadline).await
+            };
             if matches!(outcome, Err(ResponseError::NotLeaderOrFollower))
                 && let redirect @ Some(_) = fetch.locality.way_back(wanted)
             {
@@ -206,36 +210,17 @@ impl Pass {
         if offset >= limit || nothing.redirect.is_some() || fetch.is_withheld {
             return Ok(nothing);
         }
-        let room = wanted
-            .asked
-            .max_bytes
-            .min(self.max_bytes.saturating_sub(self.bytes));
         let mut place = wanted
-            .place(offset, room)
+            .place(offset, self.room(wanted))
             .ok_or_else(|| wanted.error_code())?;
-        let found = if partition.is_replicated() || reader.has_objects() {
-            self.read_replicated(broker, ahead, &reader, &mut place, deadline)
-                .await
-        } else {
-            let was_read = ahead.take(place).await;
-            self.read_batches(broker, &reader, place, was_read, deadline)
-                .await
+        let found = self
+            .find(broker, ahead, (wanted, at, &reader), &mut place, deadline)
+            .await;
+        let Some((mut batches, mut held)) =
+            found.map_err(|e| error_code(partition, &reader, &e))?
+        else {
+            return Ok(nothing);
         };
-        let (mut batches, mut held) =
-            match found.map_err(|error| error_code(partition, &reader, &error))? {
-                Found::Batches(ready) => ready,
-                Found::NoRoom => {
-                    self.had_no_room(wanted, at);
-                    return Ok(nothing);
-                }
-                Found::Later => {
-                    self.is_reading = true;
-                    if matches!(ahead.background.state(&place), State::Absent) {
-                        self.no_room_at.get_or_insert(at);
-                    }
-                    return Ok(nothing);
-                }
-            };
         let mut aborted = Some(Vec::new());
         if fetch.is_committed {
             let cut = cut_for_committed(broker, (wanted, &reader), (offset, limit), &mut batches);
@@ -288,7 +273,44 @@ impl Pass {
         })
     }
 
-    fn reader<F: FileSystem>(
+    /// Reads at `place`. `None` if the batches do not fit, or are not there yet.
+    pub(super) async fn find<F: FileSystem>(
+        &mut self,
+        broker: &Broker<F>,
+        ahead: &ReadAhead,
+        (wanted, at, reader): (&FetchTarget<F>, usize, &PartitionReader<F>),
+        place: &mut ReadPosition,
+        deadline: Instant,
+    ) -> Result<Option<Ready>, ReadError> {
+        let is_replicated = wanted.partition().is_some_and(Partition::is_replicated);
+        let found = if is_replicated || reader.has_objects() {
+            self.read_replicated(broker, ahead, reader, place, deadline)
+                .await
+        } else {
+            let was_read = ahead.take(*place).await;
+            self.read_batches(broker, reader, *place, was_read, deadline)
+                .await
+        };
+        match found? {
+            Found::Batches(ready) => return Ok(Some(ready)),
+            Found::NoRoom => self.had_no_room(wanted, at),
+            Found::Later => {
+                self.is_reading = true;
+                if matches!(ahead.background.state(place), State::Absent) {
+                    self.no_room_at.get_or_insert(at);
+                }
+            }
+        }
+        Ok(None)
+    }
+
+    /// The bytes that a partition may add to the response.
+    pub(super) fn room<F: FileSystem>(&self, wanted: &FetchTarget<F>) -> usize {
+        let left = self.max_bytes.saturating_sub(self.bytes);
+        wanted.asked.max_bytes.min(left)
+    }
+
+    pub(super) fn reader<F: FileSystem>(
         &mut self,
         partition: &Partition<F>,
         fetch: &Fetch<F>,
@@ -357,12 +379,12 @@ impl Pass {
     }
 
     /// Records a partition whose data did not fit.
-    fn had_no_room<F: FileSystem>(&mut self, wanted: &FetchTarget<F>, at: usize) {
+    pub(super) fn had_no_room<F: FileSystem>(&mut self, wanted: &FetchTarget<F>, at: usize) {
         self.no_room_at.get_or_insert(at);
         self.add_readable(wanted.asked.max_bytes);
     }
 
-    fn add_readable(&mut self, bytes: usize) {
+    pub(super) fn add_readable(&mut self, bytes: usize) {
         self.readable = self.readable.saturating_add(bytes);
     }
 
@@ -486,7 +508,7 @@ pub(in crate::handlers) fn fair_share(memory: &Budget) -> usize {
     }
 }
 
-fn error_code<F: FileSystem>(
+pub(super) fn error_code<F: FileSystem>(
     partition: &Partition<F>,
     reader: &PartitionReader<F>,
     error: &ReadError,

@@ -6,17 +6,19 @@ use std::time::Duration;
 use kafka_protocol::messages::fetch_request::FetchPartition;
 use kafka_protocol::messages::{FetchRequest, TopicName as WireName};
 use sq_config::CompressionType;
+use sq_coordinator::group::offsets_view::SLOTS;
 use sq_meta::PartitionId;
 use sq_partition::metadata::TopicId;
 use sq_partition::{Partition, PartitionReader, ReadError, StoredBatch};
 use sq_protocol::ResponseError;
+use sq_security::Session;
 use sq_sim::FileSystem;
 use sq_util::budget::Budget;
 use uuid::Uuid;
 
 use super::rack::Locality;
 use crate::broker::Broker;
-use crate::handlers::{READ_COMMITTED, check_leader_epoch, text};
+use crate::handlers::{Authorizer, READ_COMMITTED, check_leader_epoch, text};
 use crate::large_reads::LargeReads;
 use crate::quota::Meter;
 use crate::topics::{Topic, TopicMap};
@@ -85,10 +87,10 @@ impl TopicKey {
         version: i16,
     ) -> Result<&'a Arc<Topic<F>>, ResponseError> {
         if version >= BY_ID {
-            let found = topics.by_id(TopicId::from_uuid(self.id));
+            let found = topics.readable_by_id(TopicId::from_uuid(self.id));
             found.ok_or(ResponseError::UnknownTopicId)
         } else {
-            let found = topics.by_name(&self.name);
+            let found = topics.readable(&self.name);
             found.ok_or(ResponseError::UnknownTopicOrPartition)
         }
     }
@@ -152,7 +154,7 @@ impl Request {
 pub(crate) struct Client<'a> {
     pub(crate) user: &'a str,
     pub(crate) meter: Option<&'a Meter>,
-    pub(crate) listener: Option<&'a str>,
+    pub(crate) session: Option<&'a Arc<Session>>,
 }
 
 /// A fetch.
@@ -171,6 +173,7 @@ pub(super) struct Fetch<F: FileSystem> {
     pub(super) is_withheld: bool,
     /// The broker's fetch memory, as the sender may take it.
     pub(super) budget: Budget,
+    session: Option<Arc<Session>>,
 }
 
 /// A partition of a fetch.
@@ -190,6 +193,7 @@ impl<F: FileSystem> Clone for FetchTarget<F> {
 
 impl<F: FileSystem> Fetch<F> {
     pub(super) fn new(broker: &Broker<F>, request: &FetchRequest, client: Client<'_>) -> Self {
+        let listener = client.session.and_then(|s| s.listener.as_deref());
         let allowed = client.meter.and_then(Meter::max_fetch_bytes);
         let max_bytes = size(request.max_bytes)
             .min(broker.config.limits.max_fetch_bytes)
@@ -202,10 +206,16 @@ impl<F: FileSystem> Fetch<F> {
             is_committed: request.isolation_level == READ_COMMITTED,
             max_bytes,
             wanted: Vec::new(),
-            locality: Locality::of(broker, request, client.listener),
+            locality: Locality::of(broker, request, listener),
             is_withheld: false,
             budget: broker.fetch_memory.of(client.user),
+            session: client.session.cloned(),
         }
+    }
+
+    /// For what the request itself does not show, such as the topics of its session.
+    pub(super) fn authorizer(&self, broker: &Broker<F>) -> Option<Authorizer> {
+        Authorizer::new(&broker.security, self.session.as_ref()?)
     }
 
     /// The index of the partition to begin with.
@@ -227,7 +237,10 @@ impl<F: FileSystem> FetchTarget<F> {
     /// Looks the partition up, and checks the client's leader epoch.
     pub(super) fn resolve(&mut self, topics: &TopicMap<F>, version: i16, key: &TopicKey) {
         self.source = key.find(topics, version).and_then(|topic| {
-            if version < ZSTD_SINCE && topic.compression == CompressionType::Zstd {
+            if version < ZSTD_SINCE
+                && topic.compression == CompressionType::Zstd
+                && !topic.is_offsets_view()
+            {
                 return Err(ResponseError::UnsupportedCompressionType);
             }
             let partition = topic.partition(self.asked.partition);
@@ -253,10 +266,28 @@ impl<F: FileSystem> FetchTarget<F> {
             .is_ok_and(|topic| topic.mirror.is_some())
     }
 
-    /// The partition's id, if it was resolved.
+    pub(super) fn is_offsets_view(&self) -> bool {
+        self.source.as_ref().is_ok_and(|t| t.is_offsets_view())
+    }
+
+    /// The stored offset that a read begins at.
+    pub(super) fn stored_offset(&self) -> Option<u64> {
+        let offset = u64::try_from(self.asked.offset).ok()?;
+        if !self.is_offsets_view() {
+            return Some(offset);
+        }
+        // A snapshot repeats what it has trimmed, and Burrow would stop for good at an error.
+        let start = self
+            .partition()?
+            .try_readable()
+            .map_or(0, |r| r.start_offset());
+        Some(start.max(offset / SLOTS))
+    }
+
+    /// The partition's id, if it was resolved and followers may serve it.
     pub(super) fn id(&self) -> Option<PartitionId> {
         Some(PartitionId {
-            topic: self.topic_id()?,
+            topic: self.topic_id().filter(|_| !self.is_offsets_view())?,
             partition: self.asked.partition.try_into().ok()?,
         })
     }
@@ -279,7 +310,7 @@ impl<F: FileSystem> FetchTarget<F> {
 
     /// Whether this target reads from `place`, ignoring the byte limit.
     pub(super) fn is_at(&self, place: &ReadPosition) -> bool {
-        self.is_for(place) && u64::try_from(self.asked.offset) == Ok(place.offset)
+        self.is_for(place) && self.stored_offset() == Some(place.offset)
     }
 
     /// Whether this target reads the partition of `place`.

@@ -200,6 +200,12 @@ pub(super) async fn begin<F: FileSystem>(
             let index = data.index;
             let queued = if let Some(rejection) = &rejection {
                 Err(rejection.clone())
+            } else if topic.is_none() && name.as_str() == crate::topics::OFFSETS_VIEW {
+                let message = "this topic is a read-only view of the groups' offsets";
+                Err(Rejection::new(
+                    ResponseError::InvalidTopicException,
+                    message,
+                ))
             } else {
                 let topic = topic.map(|topic| &**topic);
                 let queue = queue(broker, topic, data, &append);

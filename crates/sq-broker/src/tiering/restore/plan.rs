@@ -10,8 +10,7 @@ use sq_meta::{MetaState, Partition, PartitionId, Topic, TopicId};
 use sq_partition::metadata::MAX_FACTOR_KEY;
 use sq_protocol::restore::PartitionOffsets;
 
-use crate::coordinator::GROUPS_KIND;
-use crate::topics::INTERNAL_KEY;
+use crate::topics::{GROUPS_KIND, INTERNAL_KEY};
 
 /// The offsets that a partition has after a restore.
 pub(crate) fn offsets(state: &MetaState, id: PartitionId, chain: &Partition) -> Range<u64> {
