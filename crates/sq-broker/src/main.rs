@@ -128,6 +128,8 @@ enum TopicSubcommand {
     Purge(sq_cli::PurgeArgs),
     /// Show each partition's segments with their offsets and replicas.
     Segments(SegmentsArgs),
+    /// Hand partitions that a replica list pinned to brokers back to the balancer.
+    Unpin(sq_cli::UnpinArgs),
     /// List offline partitions, or bring back one that lost all replicas of an open segment.
     Recover(RecoverArgs),
     /// Find the offsets of a partition that no store can serve, and give them up.
@@ -274,6 +276,7 @@ async fn run(command: Command, log: &Arc<LogLines>) -> ExitCode {
             }
             TopicSubcommand::Undo(args) => ClientCommand::Undo(args),
             TopicSubcommand::Purge(args) => ClientCommand::Purge(args),
+            TopicSubcommand::Unpin(args) => ClientCommand::Unpin(args),
             TopicSubcommand::Trim(args) => ClientCommand::Trim(args),
             TopicSubcommand::Alter(args) => ClientCommand::AlterTopic(args),
             TopicSubcommand::Segments(args) => ClientCommand::Segments(args),

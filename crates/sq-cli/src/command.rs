@@ -11,7 +11,7 @@ use crate::topic::{DeleteTopicArgs, PurgeArgs, SkipDamageArgs, UndoArgs};
 use crate::{
     AclArgs, AlterTopicArgs, BackupArgs, ClusterArgs, ConsumeArgs, DescribeTopicArgs, FormatFlag,
     GroupCommand, MirrorArgs, ProduceArgs, QuotaArgs, RecoverArgs, RollCommand, SegmentCommand,
-    SegmentsArgs, SettingsCommand, TopicCommand, TransactionCommand, TrimArgs, UserArgs,
+    SegmentsArgs, SettingsCommand, TopicCommand, TransactionCommand, TrimArgs, UnpinArgs, UserArgs,
 };
 
 pub enum ClientCommand {
@@ -37,6 +37,7 @@ pub enum ClientCommand {
     Transaction(TransactionCommand, FormatFlag),
     Trim(TrimArgs),
     Undo(UndoArgs),
+    Unpin(UnpinArgs),
     User(UserArgs),
 }
 
@@ -72,6 +73,7 @@ impl ClientCommand {
             Self::Transaction(command, format) => Box::pin(command.run(format)),
             Self::Trim(args) => Box::pin(args.run()),
             Self::Undo(args) => Box::pin(args.run()),
+            Self::Unpin(args) => Box::pin(args.run()),
             Self::User(args) => Box::pin(args.run()),
         }
     }

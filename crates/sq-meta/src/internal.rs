@@ -7,8 +7,8 @@ pub use crate::state::archive::{Archive, ArchiveChange, Archived};
 pub use crate::state::change::{
     ARCHIVE_LEVEL, BATCH_LEVEL, Change, DEAD_LETTER_LEVEL, EVIDENCE_LEVEL, FEATURE_LEVEL, Guard,
     LINEAGE_LEVEL, MIRROR_LEVEL, MIRROR_SERVICE_LEVEL, OVERRIDE_LEVEL, OwnProtection,
-    PLACEMENT_LEVEL, Protection, RACK_READ_LEVEL, RECONCILE_LEVEL, SHARE_GROUP_LEVEL, TIER_LEVEL,
-    UNDO_LEVEL,
+    PLACEMENT_LEVEL, Protection, RACK_READ_LEVEL, REASSIGNMENT_LEVEL, RECONCILE_LEVEL,
+    SHARE_GROUP_LEVEL, TIER_LEVEL, UNDO_LEVEL,
 };
 pub use crate::state::claims::{Claim, Claims};
 pub use crate::state::defaults::{PAUSES_DELETIONS, amount_kept};
@@ -26,6 +26,7 @@ pub use crate::state::overrides::{
     EntityName, OverrideChange, Overrides, Scope, TableVersion, Values,
 };
 pub use crate::state::placement::Assignment;
+pub use crate::state::reassignment::{AssignmentChange, Reassignment, ReassignmentPlan};
 pub use crate::state::tier::{Backups, Tier, TierChange, TierObject};
 pub use crate::state::undo::{HeldTopic, Undo};
 pub use crate::state::undo_change::{Contents, UndoChange};

@@ -3,6 +3,7 @@
 //!
 //! Both bodies are JSON with a 4-byte length. A response is `{"Ok": …}` or `{"Err": "message"}`.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::ops::Range;
 
@@ -46,6 +47,11 @@ pub enum AdminCommand {
     },
     PauseBalancing {
         paused: bool,
+    },
+    /// Without `partitions`, unpins all. Returns [`Unpinned`](crate::pins::Unpinned).
+    Unpin {
+        topic: String,
+        partitions: BTreeSet<u32>,
     },
     /// Returns a list of [`OfflinePartition`].
     OfflinePartitions,
@@ -104,11 +110,14 @@ pub struct ClusterStatus {
     pub balancing_paused: Option<bool>,
     #[serde(default)]
     pub moves: Vec<SegmentMove>,
+    #[serde(default)]
+    pub pinned: Vec<crate::pins::PinnedTopic>,
 }
 
 impl ClusterStatus {
     /// Removes the names of the topics that a user may not describe.
     pub fn hide_topics(&mut self, is_visible: impl Fn(&str) -> bool) {
+        self.pinned.retain(|pinned| is_visible(&pinned.topic));
         for copy in &mut self.moves {
             if !copy.topic.as_deref().is_some_and(&is_visible) {
                 (copy.topic, copy.partition) = (None, None);

@@ -30,6 +30,8 @@ mod legacy_responses;
 pub mod message;
 #[doc(hidden)]
 pub mod mirror;
+#[doc(hidden)]
+pub mod pins;
 pub mod response;
 mod response_schemas;
 #[doc(hidden)]

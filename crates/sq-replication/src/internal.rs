@@ -10,6 +10,7 @@ pub use crate::membership::old_log::newer_logs;
 pub use crate::membership::recovery::{QuorumRecoveryError, RecoveryPlan};
 pub use crate::membership::watchdog::Stall;
 pub use crate::model::racks::Racks;
+pub use crate::model::reassignment::Obstacle;
 pub use crate::model::slow::{Slowness, Stage};
 pub use crate::model::usage::{Copying, Reason, Usage};
 pub use crate::replica::staging::staged_offsets;

@@ -5,5 +5,6 @@ pub(crate) mod ids;
 pub(crate) mod membership;
 pub mod metadata;
 pub mod producer_ids;
+pub(crate) mod replica_lists;
 mod seeds;
 pub(crate) mod sockets;

@@ -368,6 +368,23 @@ async fn new_topics_partitions_and_settings_are_followed_unless_paused() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_copy_can_be_reassigned_and_goes_on_copying() {
+    let world = World::start(false, vec![log(0, &[plain(1)])]).await;
+    world.create().await;
+    let target = world.leader(0) % 3 + 1;
+    assert_eq!(world.cluster.reassign(&[&[target.cast_signed()]]).await, 0);
+    {
+        let topics = &mut world.source.lock().topics;
+        let topic = topics.get_mut("t").unwrap();
+        topic.logs = vec![log(0, &[plain(1), plain(1)])];
+        topic.settings = vec![("retention.ms", "2000")];
+    }
+    pass(5).await;
+    world.cluster.finish_on(&[target]).await;
+    assert_eq!(world.offsets(0), [0, 2, 2]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn creation_waits_for_a_coordinator_that_is_loading() {
     let world = World::start(true, vec![Log::default()]).await;
     world.source.lock().groups.insert("g", 0);

@@ -11,6 +11,7 @@ mod peer_services;
 mod placement;
 mod producers;
 mod racks;
+mod reassignments;
 mod recovery;
 mod share;
 mod slow_reads;

@@ -1,7 +1,7 @@
 //! Placement, repair and balancing on whole brokers.
 
 use sq_config::{ConfigEdit, EditKind};
-use sq_meta::internal::Change;
+use sq_meta::internal::{Assignment, Change};
 use sq_meta::{MemberState, Operation, ReplicaSet};
 use sq_replication::internal::{Racks, Reason};
 use sq_sim::{Fault, OpKind};
@@ -10,14 +10,14 @@ use super::*;
 use crate::testing::batch;
 use crate::topics::Alteration;
 
-const SMALL_SEGMENTS: (&str, &str) = ("segment.bytes", "4096");
+pub(super) const SMALL_SEGMENTS: (&str, &str) = ("segment.bytes", "4096");
 
-fn set(ids: &[u32]) -> ReplicaSet {
+pub(super) fn set(ids: &[u32]) -> ReplicaSet {
     ReplicaSet::new(ids.iter().copied().map(BrokerId).collect::<Vec<_>>()).unwrap()
 }
 
 impl Cluster {
-    async fn of(count: u32, racks: &'static str, settings: &'static str) -> Self {
+    pub(super) async fn of(count: u32, racks: &'static str, settings: &'static str) -> Self {
         let mut cluster = Self {
             racks,
             settings,
@@ -29,7 +29,7 @@ impl Cluster {
         cluster
     }
 
-    async fn propose(&self, operation: impl Into<Operation>) {
+    pub(super) async fn propose(&self, operation: impl Into<Operation>) {
         self.brokers[&1]
             .meta
             .propose(operation.into())
@@ -37,14 +37,14 @@ impl Cluster {
             .unwrap();
     }
 
-    fn chain(&self, partition: usize) -> Arc<sq_meta::Partition> {
+    pub(super) fn chain(&self, partition: usize) -> Arc<sq_meta::Partition> {
         let state = self.brokers[&1].meta.state();
         let topic = state.topics().find(|topic| topic.name.as_str() == "t");
         Arc::clone(&topic.unwrap().partitions[partition])
     }
 
     /// The replicas of partition 0's sealed and active segments.
-    fn placements(&self) -> Vec<ReplicaSet> {
+    pub(super) fn placements(&self) -> Vec<ReplicaSet> {
         let chain = self.chain(0);
         let sealed = chain.sealed.iter().map(|sealed| &sealed.segment);
         let all = sealed.chain([&chain.active.segment]);
@@ -57,7 +57,7 @@ impl Cluster {
     }
 
     /// Fills about as many small segments of partition 0.
-    async fn fill(&self, segments: usize) {
+    pub(super) async fn fill(&self, segments: usize) {
         for _ in 0..segments {
             self.append(self.chain(0).leader.0, 0, batch(None, 1, 3000))
                 .await;
@@ -65,7 +65,7 @@ impl Cluster {
         }
     }
 
-    fn factor(&self) -> (usize, usize) {
+    pub(super) fn factor(&self) -> (usize, usize) {
         let replicas = self.brokers[&1]
             .topics
             .current()
@@ -75,7 +75,7 @@ impl Cluster {
         (replicas.wanted, replicas.least)
     }
 
-    async fn edit(&self, name: &str, value: &str) {
+    pub(super) async fn edit(&self, name: &str, value: &str) {
         let topics = &self.brokers[&1].topics;
         let edit = ConfigEdit {
             name: name.into(),
@@ -198,7 +198,7 @@ async fn an_assignment_holds_and_is_restored_after_an_outage() {
     let mut topic = new_topic("t");
     let pairs = [SMALL_SEGMENTS, ("replication.factor", "2")].map(|(k, v)| (k, Some(v)));
     (topic.overrides, topic.partitions) = (TopicOverrides::from_pairs(pairs).unwrap(), 3);
-    let assigned = vec![(BrokerId(3), set(&[2, 3])); 3];
+    let assigned = vec![Assignment::sorted(BrokerId(3), set(&[2, 3])); 3];
     let topics = &cluster.brokers[&1].topics;
     topics.create_assigned(topic, assigned, None).await.unwrap();
     pass(1).await;
@@ -274,12 +274,13 @@ async fn a_silent_replica_delays_one_read_only() {
     topic.overrides = TopicOverrides::from_pairs(pairs).unwrap();
     let (topics, assigned) = (
         &cluster.brokers[&1].topics,
-        vec![(BrokerId(3), set(&[2, 3]))],
+        vec![Assignment::sorted(BrokerId(3), set(&[2, 3]))],
     );
     topics.create_assigned(topic, assigned, None).await.unwrap();
     cluster.propose(Change::PauseBalancing(true)).await;
     pass(1).await;
     cluster.fill(12).await;
+    cluster.unpin(&[]).await.unwrap();
     cluster.transfer(0, 1).await;
     let silence = Fault::delay(Duration::from_mins(1)).on(&[OpKind::ReadAt]);
     cluster.disks[&2].inject(silence.always());

@@ -73,6 +73,7 @@ impl From<AlterError> for Refusal {
             AlterError::Partitions { .. } => ResponseError::InvalidPartitions,
             AlterError::BrokerFull | AlterError::Mirrored { .. } => ResponseError::PolicyViolation,
             AlterError::Config(_) | AlterError::Feature(_) => ResponseError::InvalidConfig,
+            AlterError::Reassigning => ResponseError::ReassignmentInProgress,
             AlterError::Assignments(_) => ResponseError::InvalidReplicaAssignment,
             AlterError::Meta(MetaError::UnknownTopic(_)) => ResponseError::UnknownTopicOrPartition,
             AlterError::Meta(_) | AlterError::Quarantine(_) => ResponseError::KafkaStorageError,

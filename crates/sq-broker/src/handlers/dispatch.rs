@@ -163,12 +163,12 @@ pub(crate) async fn dispatch<'a, F: FileSystem>(
         R::DescribeUserScramCredentials(r) => later!(users::describe(&broker, &r)),
         R::DescribeAcls(r) => later!(acls::describe(&broker, r)),
 
-        // Cluster administration. sq moves segments rather than partitions.
+        // Cluster administration.
         R::DescribeQuorum(r) => in_order!(describe_quorum::handle(&broker, version, &r)),
         R::DescribeClientQuotas(r) => later!(quotas::describe(&broker, &r)),
         R::AlterClientQuotas(r) => in_order!(quotas::alter(&broker, by, &r)),
-        R::AlterPartitionReassignments(r) => later!(reassignments::alter(&broker, &r)),
-        R::ListPartitionReassignments(_) => ready(reassignments::list()),
+        R::AlterPartitionReassignments(r) => in_order!(reassignments::alter(&broker, &r)),
+        R::ListPartitionReassignments(r) => later!(reassignments::list(&broker, &r)),
         R::ClusterAdmin(r) => {
             let by = by.clone();
             later!(cluster_admin::handle(&broker, &by, &r))

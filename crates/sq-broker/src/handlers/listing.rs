@@ -19,8 +19,7 @@ pub(crate) const fn releases_request_early(api: ApiId) -> bool {
 pub(crate) fn as_listing(api: ApiId, request: &R) -> Option<Listing> {
     match request {
         R::Metadata(_) | R::OffsetFetch(_) | R::ListOffsets(_) => Some(Listing::Client),
-        // A reassignment changes nothing, and each of its partitions gets a message.
-        R::AlterPartitionReassignments(_)
+        R::ListPartitionReassignments(_)
         | R::DescribeConfigs(_)
         | R::DescribeRolls(_)
         | R::DescribeTopicPartitions(_)

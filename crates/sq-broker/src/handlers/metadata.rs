@@ -24,6 +24,7 @@ use super::context::Mutations;
 use super::{operations, text};
 use crate::broker::Broker;
 use crate::cluster::coverage::CoverageCache;
+use crate::cluster::replica_lists::ReplicaLists;
 use crate::topics::{CreateTopicError, NewTopic, OFFSETS_VIEW, Topic};
 
 /// The leader id of a partition that has no leader.
@@ -148,7 +149,7 @@ fn is_unknown<F: FileSystem>(broker: &Broker<F>, topic: &MetadataRequestTopic) -
         .is_none()
 }
 
-fn wire_id(id: sq_meta::BrokerId) -> BrokerId {
+pub(super) fn wire_id(id: sq_meta::BrokerId) -> BrokerId {
     BrokerId(id.0.cast_signed())
 }
 
@@ -265,7 +266,7 @@ async fn find_or_create<F: FileSystem>(
     }
 }
 
-pub(super) fn describe<F: FileSystem>(
+pub(crate) fn describe<F: FileSystem>(
     broker: &Broker<F>,
     topic: &Topic<F>,
 ) -> MetadataResponseTopic {
@@ -327,25 +328,33 @@ fn describe_replicas(
         .or_else(|| Some(&archive?.segments.last()?.sealed))
         .into_iter()
         .flat_map(|sealed| sealed.segment.replicas.iter());
-    for id in previous.chain(state.brokers().map(|broker| broker.id)) {
+    let pinned = state.assignment(id).map_or(&[][..], |pin| pin.order());
+    let displaced = pinned.iter().copied().chain(previous);
+    for id in displaced.chain(state.brokers().map(|broker| broker.id)) {
         if replicas.len() < factor && !replicas.contains(&id) && !state.is_removed(id) {
             replicas.push(id);
         }
     }
-    for id in replicas {
-        described.replica_nodes.push(wire_id(id));
-        if !liveness.alive.contains(&id) {
-            described.offline_replicas.push(wire_id(id));
-        } else if active.contains(id) || id == chain.leader {
-            described.isr_nodes.push(wire_id(id));
-        }
+    let is_alive = |id: &sq_meta::BrokerId| liveness.alive.contains(id);
+    let mut isr = replicas.clone();
+    isr.retain(|id| is_alive(id) && (active.contains(*id) || *id == chain.leader));
+    let coverage = coverage.get(id, chain, archive, &liveness);
+    let copies = isr
+        .len()
+        .min(coverage.fewest_replicas().unwrap_or(usize::MAX));
+    if let Some(lists) = ReplicaLists::of(&state, id, &coverage) {
+        // As in Kafka, the old brokers are in sync until the end, and so is whichever broker leads.
+        isr.clone_from(&lists.replicas);
+        isr.retain(|id| is_alive(id) && (!lists.adding.contains(id) || *id == chain.leader));
+        isr.sort_by_key(|id| (*id != chain.leader, !active.contains(*id)));
+        replicas = lists.replicas;
+    } else {
+        replicas.sort_by_key(|id| pinned.iter().take_while(|other| *other != id).count());
     }
-    if let Some(fewest) = coverage
-        .get(id, chain, archive, &liveness)
-        .fewest_replicas()
-    {
-        described.isr_nodes.truncate(fewest);
-    }
+    let offline = replicas.iter().copied().filter(|id| !is_alive(id));
+    described.offline_replicas = offline.map(wire_id).collect();
+    described.replica_nodes = replicas.into_iter().map(wire_id).collect();
+    described.isr_nodes = isr.into_iter().take(copies).map(wire_id).collect();
     if liveness.in_session && liveness.alive.contains(&chain.leader) {
         described.leader_id = wire_id(chain.leader);
     }

@@ -1,63 +1,164 @@
 //! `AlterPartitionReassignments` and `ListPartitionReassignments` (KIP-455).
 //!
-//! An admin client sends the replicas that it wants for each partition, or null to cancel a move.
-//! The broker validates the list as Kafka does, accepts one that changes nothing, and refuses any
-//! other with the sq command to use. So no reassignment is ever in progress.
+//! 1. An **admin client** sends the replicas that it wants for each partition, or null to cancel.
+//! 2. **Any broker** validates each list as Kafka does, and commits the valid ones of a topic together.
+//! 3. The client polls the listing or `Metadata` until the **controller** has committed the end.
 //!
-//! Both APIs must be advertised, or Terraform changes a topic's factor by deleting the topic.
+//! Both APIs must always be advertised, or Terraform changes a topic's factor by deleting the topic.
 
+use std::collections::{BTreeMap, BTreeSet};
+
+use futures_util::future::join_all;
 use kafka_protocol::messages::alter_partition_reassignments_request::ReassignablePartition;
 use kafka_protocol::messages::alter_partition_reassignments_response::{
     ReassignablePartitionResponse, ReassignableTopicResponse,
 };
+use kafka_protocol::messages::list_partition_reassignments_response::{
+    OngoingPartitionReassignment, OngoingTopicReassignment,
+};
 use kafka_protocol::messages::{
     AlterPartitionReassignmentsRequest, AlterPartitionReassignmentsResponse,
-    ListPartitionReassignmentsResponse,
+    ListPartitionReassignmentsRequest, ListPartitionReassignmentsResponse,
 };
 use kafka_protocol::protocol::StrBytes;
+use sq_meta::internal::REASSIGNMENT_LEVEL;
+use sq_meta::{PartitionId, ProposeError, Rejection};
 use sq_protocol::ResponseError;
 use sq_sim::FileSystem;
 
-use super::admin::{Refusal, error_fields, find_topic, invalid_request};
-use super::metadata::describe_partition;
+use super::admin::{Deadline, Refusal, error_fields, find_topic, invalid_request};
+use super::metadata::{describe_partition, wire_id};
+use super::text;
 use crate::broker::Broker;
+use crate::cluster::replica_lists::ReplicaLists;
+use crate::topics::{AlterError, Assignment, Targets, Topic};
 
-pub(super) fn list() -> ListPartitionReassignmentsResponse {
-    ListPartitionReassignmentsResponse::default().with_error_message(None)
+/// Topics that are proposed together share an entry of the metadata log.
+const CONCURRENT_TOPICS: usize = 256;
+/// Each failed attempt means that another change to the topic has committed.
+const MAX_ATTEMPTS: usize = 16;
+/// Further errors get only a code, so that a response stays about as small as its request.
+const MAX_MESSAGES: usize = 1000;
+
+/// An error code and its message.
+type Fields = (i16, Option<StrBytes>);
+
+pub(crate) async fn list<F: FileSystem>(
+    broker: &Broker<F>,
+    request: &ListPartitionReassignmentsRequest,
+) -> ListPartitionReassignmentsResponse {
+    let response = ListPartitionReassignmentsResponse::default().with_error_message(None);
+    let Some(cluster) = broker.meta.cluster() else {
+        return response;
+    };
+    // Tools take an empty list for completion, so outdated metadata must not answer.
+    let catch_up = async { Ok(broker.meta.settle().await.map_err(AlterError::from)?) };
+    if let Err(refusal) = Deadline::new(broker, request.timeout_ms)
+        .run(catch_up)
+        .await
+    {
+        let (code, message) = error_fields(Err(refusal));
+        return response.with_error_code(code).with_error_message(message);
+    }
+    let (state, liveness) = (cluster.state(), cluster.liveness().borrow().clone());
+    let describe = |id: PartitionId| {
+        let coverage =
+            (broker.coverage).get(id, state.partition(id)?, state.archive(id), &liveness);
+        let lists = ReplicaLists::of(&state, id, &coverage)?;
+        Some(
+            OngoingPartitionReassignment::default()
+                .with_partition_index(id.partition.cast_signed())
+                .with_replicas(lists.replicas.into_iter().map(wire_id).collect())
+                .with_adding_replicas(lists.adding.into_iter().map(wire_id).collect())
+                .with_removing_replicas(lists.removing.into_iter().map(wire_id).collect()),
+        )
+    };
+    let mut asked = BTreeMap::<&str, BTreeSet<i32>>::new();
+    for topic in request.topics.iter().flatten() {
+        let indexes = asked.entry(topic.name.as_str()).or_default();
+        indexes.extend(&topic.partition_indexes);
+    }
+    let visible = state.topics().filter(|topic| !topic.name.is_held());
+    let topics = visible.filter_map(|topic| {
+        let indexes = asked.get(topic.name.as_str());
+        let is_asked = |id: &PartitionId| {
+            request.topics.is_none()
+                || indexes.is_some_and(|all| all.contains(&id.partition.cast_signed()))
+        };
+        let ids = state.reassignments_of(topic.id).map(|one| one.id);
+        let partitions: Vec<_> = ids.filter(is_asked).filter_map(describe).collect();
+        (!partitions.is_empty()).then(|| {
+            OngoingTopicReassignment::default()
+                .with_name(text(&topic.name).into())
+                .with_partitions(partitions)
+        })
+    });
+    response.with_topics(topics.collect())
 }
 
-pub(super) async fn alter<F: FileSystem>(
+pub(crate) async fn alter<F: FileSystem>(
     broker: &Broker<F>,
     request: &AlterPartitionReassignmentsRequest,
 ) -> AlterPartitionReassignmentsResponse {
+    let deadline = Deadline::new(broker, request.timeout_ms);
     broker.topics.catch_up().await;
     let may_change_factor = request.allow_replication_factor_change;
-    let mut is_logged = false;
-    let response = respond(request, |topic, target| {
-        let result = check(broker, topic, target, may_change_factor);
-        // sarama drops the message, and its text for this code refers to the broker's log.
-        if !is_logged && let Err((ResponseError::InvalidRequest, advice)) = &result {
-            tracing::warn!(topic, "refused a partition reassignment: {advice}");
-            is_logged = true;
+    let mut by_topic = BTreeMap::<_, Vec<_>>::new();
+    for topic in &request.topics {
+        let entries = by_topic.entry(topic.name.as_str()).or_default();
+        entries.extend(&topic.partitions);
+    }
+    let mut results = BTreeMap::new();
+    while !by_topic.is_empty() {
+        let mut group = Vec::new();
+        while group.len() < CONCURRENT_TOPICS
+            && let Some((name, entries)) = by_topic.pop_first()
+        {
+            let (deadline, mut topic) = (
+                &deadline,
+                TopicRequest {
+                    broker,
+                    name,
+                    may_change_factor,
+                    results: vec![(0, None); entries.len()],
+                    entries,
+                },
+            );
+            group.push(async move {
+                let outcome = error_fields(deadline.run(topic.commit()).await);
+                for result in topic.results.iter_mut().filter(|(code, _)| *code == 0) {
+                    result.clone_from(&outcome);
+                }
+                (name, topic.results.into_iter())
+            });
         }
-        error_fields(result)
+        results.extend(join_all(group).await);
+    }
+    // The next request must see the new factors.
+    broker.topics.catch_up().await;
+    let response = respond(request, |topic| {
+        let next = results.get_mut(topic).and_then(Iterator::next);
+        next.unwrap_or((ResponseError::UnknownServerError.code(), None))
     });
+    log_first_refusal(&response);
     // Kafka repeats the flag only if the request has a topic.
     response.with_allow_replication_factor_change(may_change_factor || request.topics.is_empty())
 }
 
-/// A response with the error code and message that `result` gives each partition.
+/// A response with the error code and message that `result` gives each partition, in order.
 pub(super) fn respond(
     request: &AlterPartitionReassignmentsRequest,
-    mut result: impl FnMut(&str, &ReassignablePartition) -> (i16, Option<StrBytes>),
+    mut result: impl FnMut(&str) -> Fields,
 ) -> AlterPartitionReassignmentsResponse {
+    let mut messages = 0;
     let topics = request.topics.iter().map(|topic| {
         let partitions = topic.partitions.iter().map(|target| {
-            let (code, message) = result(topic.name.as_str(), target);
+            let (code, message) = result(topic.name.as_str());
+            messages += usize::from(message.is_some());
             ReassignablePartitionResponse::default()
                 .with_partition_index(target.partition_index)
                 .with_error_code(code)
-                .with_error_message(message)
+                .with_error_message(message.filter(|_| messages <= MAX_MESSAGES))
         });
         ReassignableTopicResponse::default()
             .with_name(topic.name.clone())
@@ -68,46 +169,118 @@ pub(super) fn respond(
         .with_responses(topics.collect())
 }
 
-fn check<F: FileSystem>(
-    broker: &Broker<F>,
-    name: &str,
-    target: &ReassignablePartition,
+/// sarama drops the message, and these codes alone do not say what to do.
+fn log_first_refusal(response: &AlterPartitionReassignmentsResponse) {
+    let codes = [
+        ResponseError::InvalidRequest.code(),
+        ResponseError::InvalidReplicationFactor.code(),
+    ];
+    let first = response.responses.iter().find_map(|topic| {
+        let mut partitions = topic.partitions.iter();
+        let refused = partitions.find(|one| codes.contains(&one.error_code))?;
+        Some((topic.name.as_str(), refused.error_message.as_deref()?))
+    });
+    if let Some((topic, reason)) = first {
+        tracing::warn!(topic, "refused a partition reassignment: {reason}");
+    }
+}
+
+/// The entries of a request that name one topic.
+struct TopicRequest<'a, F: FileSystem> {
+    broker: &'a Broker<F>,
+    name: &'a str,
     may_change_factor: bool,
-) -> Result<(), Refusal> {
-    let topic = find_topic(broker, name)?;
-    let Some(partition) = topic.partition(target.partition_index) else {
-        let message = format!("the topic has no partition {}", target.partition_index);
-        return Err((ResponseError::UnknownTopicOrPartition, message));
-    };
-    let Some(replicas) = &target.replicas else {
-        let message = "the partition has no reassignment to cancel";
-        return Err((ResponseError::NoReassignmentInProgress, message.into()));
-    };
-    let (current, factor) = (topic.replicas.wanted, replicas.len());
-    if factor == current && *replicas == describe_partition(broker, &topic, partition).replica_nodes
-    {
-        return Ok(());
+    entries: Vec<&'a ReassignablePartition>,
+    /// What the validation of each entry gave.
+    results: Vec<Fields>,
+}
+
+impl<F: FileSystem> TopicRequest<'_, F> {
+    /// The outcome for all valid entries.
+    async fn commit(&mut self) -> Result<(), Refusal> {
+        let broker = self.broker;
+        for _ in 0..MAX_ATTEMPTS {
+            let topic = find_topic(broker, self.name)?;
+            let targets = self.validate(&topic);
+            // A standalone broker is its own only valid target.
+            if targets.is_empty() || !broker.topics.is_clustered() {
+                return Ok(());
+            }
+            if let Err(error) = (broker.meta).require_feature("reassignment", REASSIGNMENT_LEVEL) {
+                let is_noop = self.is_noop(&topic, &targets).then_some(());
+                return is_noop.ok_or_else(|| invalid_request(error.to_string()));
+            }
+            let started = targets.values().flatten().count();
+            let cancelled = targets.len() - started;
+            let operation = topic
+                .plan_reassignment(&broker.meta.state(), targets)
+                .map_err(|error| (ResponseError::InvalidReplicationFactor, error.to_string()))?;
+            match broker.meta.propose(operation).await {
+                Ok(_) => {
+                    let (name, id) = (&topic.record.name, topic.record.id);
+                    tracing::info!(%name, %id, started, cancelled, "partition reassignments altered");
+                    return Ok(());
+                }
+                Err(ProposeError::Rejected(Rejection::Conflict)) => broker.topics.catch_up().await,
+                Err(error) => return Err(AlterError::Meta(error.into()).into()),
+            }
+        }
+        Err(AlterError::Contended.into())
     }
-    broker
-        .topics
-        .assignment(replicas.iter().map(|id| id.0), factor)
-        .map_err(|message| (ResponseError::InvalidReplicaAssignment, message))?;
-    if factor == current {
-        return Err(invalid_request(
-            "sq places replicas and leaders itself; run `sq cluster balance` to see the balance, \
-             or `sq cluster drain ID` to move everything off a broker",
-        ));
+
+    /// As in Kafka, the last valid entry of a partition counts.
+    fn validate(&mut self, topic: &Topic<F>) -> Targets {
+        let mut targets = Targets::new();
+        let results = self.entries.iter().map(|entry| {
+            error_fields(self.check(topic, entry).map(|target| {
+                targets.insert(entry.partition_index.cast_unsigned(), target);
+            }))
+        });
+        self.results = results.collect();
+        targets
     }
-    if !may_change_factor {
-        let message = format!("the request forbids changing the factor from {current} to {factor}");
-        return Err((ResponseError::InvalidReplicationFactor, message));
+
+    fn check(
+        &self,
+        topic: &Topic<F>,
+        entry: &ReassignablePartition,
+    ) -> Result<Option<Assignment>, Refusal> {
+        if topic.partition(entry.partition_index).is_none() {
+            let message = format!("the topic has no partition {}", entry.partition_index);
+            return Err((ResponseError::UnknownTopicOrPartition, message));
+        }
+        let Some(replicas) = &entry.replicas else {
+            let id = PartitionId {
+                topic: topic.record.id,
+                partition: entry.partition_index.cast_unsigned(),
+            };
+            if self.broker.meta.state().reassignment(id).is_some() {
+                return Ok(None);
+            }
+            let message = "the partition has no reassignment to cancel";
+            return Err((ResponseError::NoReassignmentInProgress, message.into()));
+        };
+        let (current, factor) = (topic.replicas.wanted, replicas.len());
+        let target = (self.broker.topics)
+            .assignment(replicas.iter().map(|id| id.0), factor)
+            .map_err(|message| (ResponseError::InvalidReplicaAssignment, message))?;
+        if factor != current && !self.may_change_factor {
+            let message =
+                format!("the request forbids changing the factor from {current} to {factor}");
+            return Err((ResponseError::InvalidReplicationFactor, message));
+        }
+        Ok(Some(target))
     }
-    let arguments = if name.starts_with('-') {
-        format!("--replication-factor {factor} -- {name}")
-    } else {
-        format!("{name} --replication-factor {factor}")
-    };
-    Err(invalid_request(format!(
-        "sq places replicas itself; to change the topic's factor, run `sq topic alter {arguments}`"
-    )))
+
+    /// Whether `Metadata` already lists these targets.
+    fn is_noop(&self, topic: &Topic<F>, targets: &Targets) -> bool {
+        targets.iter().all(|(index, target)| {
+            let both = topic.partition(index.cast_signed()).zip(target.as_ref());
+            both.is_some_and(|(partition, target)| {
+                let listed = describe_partition(self.broker, topic, partition).replica_nodes;
+                listed.len() == topic.replicas.wanted
+                    && target.order().iter().copied().map(wire_id).eq(listed)
+            })
+        })
+    }
 }

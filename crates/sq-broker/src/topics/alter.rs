@@ -7,7 +7,6 @@ use std::io;
 use std::sync::Arc;
 
 use sq_config::{ConfigEdit, REPLICATION_FACTOR, TopicConfigError, TopicOverrides};
-use sq_meta::internal::Change;
 use sq_meta::{Operation, ProposeError, Rejection};
 use sq_partition::metadata::{FeatureUnavailable, MetaError, TopicId};
 use sq_sim::FileSystem;
@@ -42,6 +41,10 @@ pub(crate) enum AlterError {
     Mirrored { mirror: String, reason: String },
     #[error("expected {0} assignments, one per new partition")]
     Assignments(u32),
+    #[error(
+        "the replication factor cannot change during a reassignment; wait for it, cancel it, or end it with `sq topic unpin`"
+    )]
+    Reassigning,
     #[error(transparent)]
     Feature(#[from] FeatureUnavailable),
     #[error("other changes to the topic keep committing first; try again")]
@@ -179,11 +182,7 @@ impl<F: FileSystem> Topics<F> {
             first_index: current,
             partitions: self.place(count - current, topic.replicas, assigned)?,
         };
-        Ok(if self.keeps_assignment(assigned) {
-            Change::Assigned(Box::new(add)).into()
-        } else {
-            add
-        })
+        Ok(self.pin(add, assigned))
     }
 
     fn set_configs(
@@ -201,6 +200,10 @@ impl<F: FileSystem> Topics<F> {
                 topic.max_factor,
             )
         };
+        let is_moving = || self.meta.state().reassignments_of(topic.record.id).count() > 0;
+        if sets_factor && new.replicas().wanted != topic.replicas.wanted && is_moving() {
+            return Err(AlterError::Reassigning);
+        }
         self.check_replication(&new, topic.replicas.wanted)?;
         self.check_features(&new)?;
         let operation = Operation::SetTopicConfigs {

@@ -269,10 +269,7 @@ impl<F: FileSystem> Topics<F> {
                 let change = MirrorChange::CreateTopic(*source_id, new);
                 Change::Mirror(mirror.clone(), Box::new(change)).into()
             }
-            Origin::Client(_) if self.keeps_assignment(assigned) => {
-                Change::Assigned(Box::new(Command::CreateTopic(new).into())).into()
-            }
-            Origin::Client(_) => Command::CreateTopic(new).into(),
+            Origin::Client(_) => self.pin(Command::CreateTopic(new).into(), assigned),
         };
         self.meta.register().await?;
         let asked_at = self.env.clock.now();

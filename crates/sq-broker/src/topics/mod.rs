@@ -11,6 +11,7 @@ mod map;
 mod memory;
 mod mirrored;
 mod placement;
+mod reassign;
 mod reconcile;
 mod tiered;
 
@@ -34,6 +35,7 @@ pub(crate) use factor::ReplicaDefaults;
 pub(crate) use held::UndoStatus;
 pub use map::TopicMap;
 pub(crate) use placement::Assignment;
+pub(crate) use reassign::Targets;
 pub(crate) use tiered::{MAX_TIERED_OBJECTS, TieredTopic};
 
 use sq_config::dynamic::Layers;

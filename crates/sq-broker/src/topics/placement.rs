@@ -3,17 +3,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use sq_config::{REPLICATION_FACTOR, TopicConfigError, TopicOverrides, UNDO_WINDOW};
-use sq_meta::internal::{ARCHIVE_LEVEL, PLACEMENT_LEVEL, UNDO_LEVEL};
+pub(crate) use sq_meta::internal::Assignment;
+use sq_meta::internal::{ARCHIVE_LEVEL, Change, PLACEMENT_LEVEL, REASSIGNMENT_LEVEL, UNDO_LEVEL};
 use sq_meta::placement::{Placer, ReplicaCount};
-use sq_meta::{BrokerId, NewPartition, ReplicaSet};
+use sq_meta::{BrokerId, NewPartition, Operation};
 use sq_partition::metadata::{FeatureUnavailable, MetaError};
 use sq_sim::FileSystem;
 
 use super::Topics;
 use super::factor::active_members;
-
-/// A partition's leader and replicas, chosen by the client.
-pub(crate) type Assignment = (BrokerId, ReplicaSet);
 
 impl<F: FileSystem> Topics<F> {
     pub(super) fn eligible_brokers(&self) -> BTreeSet<BrokerId> {
@@ -47,9 +45,15 @@ impl<F: FileSystem> Topics<F> {
             .is_ok()
     }
 
-    /// Whether new partitions that were `assigned` keep those brokers.
-    pub(super) fn keeps_assignment(&self, assigned: &[Assignment]) -> bool {
-        !assigned.is_empty() && self.is_clustered() && self.has_placement()
+    /// Makes the partitions that `operation` creates keep the brokers that they were `assigned`.
+    pub(super) fn pin(&self, operation: Operation, assigned: &[Assignment]) -> Operation {
+        if assigned.is_empty() || !self.is_clustered() || !self.has_placement() {
+            operation
+        } else if self.meta.feature_level() < REASSIGNMENT_LEVEL {
+            Change::Assigned(Box::new(operation)).into()
+        } else {
+            Change::AssignedInOrder(assigned.to_vec(), Box::new(operation)).into()
+        }
     }
 
     /// Checks the replication factor. A topic may keep its `current` factor in a shrunk cluster.
@@ -94,8 +98,8 @@ impl<F: FileSystem> Topics<F> {
         let eligible = self.eligible_brokers();
         let ids: Vec<_> = replicas.map(|id| BrokerId(id.cast_unsigned())).collect();
         let is_valid = ids.len() == factor && ids.iter().all(|id| eligible.contains(id));
-        let leader = ids.first().copied().filter(|_| is_valid);
-        leader.zip(ReplicaSet::new(ids).ok()).ok_or_else(|| {
+        let assignment = Assignment::in_order(&ids).filter(|_| is_valid);
+        assignment.ok_or_else(|| {
             let eligible: Vec<_> = eligible.iter().map(|id| id.0).collect();
             format!(
                 "each partition needs {} distinct replicas among brokers {eligible:?}",
@@ -153,7 +157,8 @@ impl<F: FileSystem> Topics<F> {
         let mut next_leaders = leaders.clone();
         for (index, partition) in partitions.iter_mut().enumerate() {
             if let Some(assignment) = assigned.get(index) {
-                (partition.leader, partition.active.replicas) = assignment.clone();
+                partition.leader = assignment.leader;
+                partition.active.replicas = assignment.replicas.clone();
                 continue;
             }
             partition.leader = placer

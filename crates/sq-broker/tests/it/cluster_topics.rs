@@ -6,8 +6,7 @@ use std::time::Duration;
 
 use kafka_protocol::messages::alter_user_scram_credentials_request::ScramCredentialDeletion;
 use kafka_protocol::messages::{
-    AlterPartitionReassignmentsRequest, AlterUserScramCredentialsRequest, DescribeLogDirsRequest,
-    ElectLeadersRequest,
+    AlterUserScramCredentialsRequest, DescribeLogDirsRequest, ElectLeadersRequest,
 };
 use sq_broker::protocol::ResponseError;
 use sq_sim::{Clock, SystemClock};
@@ -16,7 +15,7 @@ use crate::admin::{SET, edit, grow, overrides, reassignment};
 use crate::commands;
 use crate::process::{Process, serve};
 use crate::support::child::RunToExit;
-use crate::support::{Client, METADATA, block_on, eventually, metadata};
+use crate::support::{Client, METADATA, block_on, metadata};
 
 async fn wait_for_brokers(client: &mut Client, count: usize) {
     while client.call(METADATA, &metadata(None)).await.brokers.len() != count {
@@ -175,44 +174,38 @@ fn a_broker_without_a_quorum_does_not_judge_access_changes() {
 }
 
 #[test]
-fn a_refused_reassignment_names_a_command_that_works() {
+fn a_blocked_reassignment_names_a_command_that_works() {
     block_on(async {
         let dir = tempfile::tempdir().unwrap();
-        let (brokers, [mut one, mut two]) = pair(dir.path()).await;
+        let ([first, second], [mut one, _]) = pair(dir.path()).await;
         let sq = |line: &str| {
             let mut command = Command::new(env!("CARGO_BIN_EXE_sq"));
-            command.env("SQ_BOOTSTRAP", brokers[0].address.to_string());
+            command.env("SQ_BOOTSTRAP", first.address.to_string());
             let output = command.args(line.split(' ').skip(1)).run_to_exit();
             assert!(output.status.success(), "{line}: {output:?}");
+            [output.stdout, output.stderr].map(|bytes| String::from_utf8(bytes).unwrap())
         };
-        let mut refuse = async |request: AlterPartitionReassignmentsRequest,
-                                expected: ResponseError| {
-            let mut response = two.call(1, &request).await;
-            let found = response.responses.remove(0).partitions.remove(0);
-            assert_eq!(found.error_code, expected.code(), "{found:?}");
-            found
-                .error_message
-                .unwrap()
-                .split('`')
-                .nth(1)
-                .map(str::to_owned)
-        };
+        drop(second);
+        wait_for_brokers(&mut one, 1).await;
         for topic in ["t", "-t"] {
             sq(&format!(
                 "sq topic create --replication-factor 1 -- {topic}"
             ));
-            let other = 3 - one.describe(topic).await.partitions[0].replica_nodes[0].0;
-            let moved = reassignment(topic, 0, Some(&[other]));
-            sq(&refuse(moved, ResponseError::InvalidRequest).await.unwrap());
-
-            let raised = reassignment(topic, 0, Some(&[1, 2]));
-            let forbidden = raised.clone().with_allow_replication_factor_change(false);
-            refuse(forbidden, ResponseError::InvalidReplicationFactor).await;
-            sq(&refuse(raised, ResponseError::InvalidRequest).await.unwrap());
-            eventually("the topic has two replicas", async || {
-                one.describe(topic).await.partitions[0].isr_nodes.len() == 2
-            })
-            .await;
+            for (is_allowed, code) in [
+                (false, ResponseError::InvalidReplicationFactor.code()),
+                (true, 0),
+            ] {
+                let request = reassignment(topic, 0, Some(&[1, 2]))
+                    .with_allow_replication_factor_change(is_allowed);
+                let response = one.call(1, &request).await;
+                assert_eq!(response.responses[0].partitions[0].error_code, code);
+            }
+            let [_, warning] = sq("sq cluster status");
+            assert!(warning.contains("because broker 2 is down"), "{warning}");
+            let advice = warning.split('`').nth(1).unwrap();
+            assert_eq!(sq(advice)[0], format!("unpinned partition 0 of {topic}\n"));
+            assert_eq!(sq(advice)[0], format!("nothing to unpin in {topic}\n"));
+            assert_eq!(sq("sq cluster status")[1], "");
         }
     });
 }

@@ -5,12 +5,12 @@ use clap::Subcommand;
 use serde_json::json;
 use sq_protocol::cluster_admin::{AdminCommand, BrokerStatus, ClusterStatus};
 
-use super::Options;
+use super::{Options, pins};
 use crate::output::{Cell, Format, Table};
 
 #[derive(Clone, Debug, Subcommand)]
 pub(super) enum BalanceCommand {
-    /// Stop balancing. Repairs and drains continue.
+    /// Stop balancing. Repairs, drains and reassignments continue.
     Pause(Options),
     /// Start balancing again.
     Resume(Options),
@@ -32,6 +32,7 @@ pub(super) async fn show(options: &Options) -> Result<()> {
         "balancing_paused": status.balancing_paused,
         "brokers": disks(&status).json(),
         "moves": status.moves,
+        "pinned": status.pinned,
     });
     options.print(&value, &tables(&status, options.format.get()))
 }
@@ -72,7 +73,13 @@ pub(super) fn tables(status: &ClusterStatus, format: Format) -> String {
         Table::new(header).with_rows(rows).render(format)
     };
     let (state, disks) = (state(status.balancing_paused), disks(status).render(format));
-    format!("{state}\n{disks}\n{moves}")
+    let tables = format!("{state}\n{disks}\n{moves}");
+    // Scripts parse the plain output, so it gains nothing.
+    if status.pinned.is_empty() || format != Format::Terminal {
+        return tables;
+    }
+    let pinned = pins::lines(&status.pinned).join("\n");
+    format!("{}\n\n{pinned}", tables.trim_end())
 }
 
 fn disks(status: &ClusterStatus) -> Table<6> {

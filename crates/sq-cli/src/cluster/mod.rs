@@ -1,6 +1,7 @@
 //! `sq cluster`, and the `sq topic` commands that use sq's own admin API.
 
 mod balance;
+mod pins;
 mod recover;
 mod resize;
 mod safe_to_stop;
@@ -24,6 +25,7 @@ use super::cluster_client::{Broker, ClusterClient, Route};
 use super::finish;
 use super::output::{Cell, Format, FormatFlag, Table};
 use balance::BalanceCommand;
+pub use pins::UnpinArgs;
 pub use recover::RecoverArgs;
 use resize::ResizeArgs;
 use safe_to_stop::SafeToStopArgs;

@@ -2,7 +2,7 @@
 
 use sq_protocol::cluster_admin::{BrokerStatus, ClusterStatus};
 
-use super::balance;
+use super::{balance, pins};
 use crate::output::{Cell, Format, Table};
 
 pub(super) fn status_table(status: &ClusterStatus, format: Format) -> String {
@@ -144,6 +144,7 @@ pub(super) fn warnings(status: &ClusterStatus) -> Vec<String> {
              broker or disk space, or shorten retention"
         ));
     }
+    warnings.extend(pins::warnings(&status.pinned));
     warnings
 }
 

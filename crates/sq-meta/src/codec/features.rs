@@ -19,6 +19,8 @@
 //!    15 override (level 7)    a change as in `overrides.rs`
 //!    16 mark progress         broker 4, stored marks 8 (level 3)
 //!    17 undo (level 11)       a change as in `undo.rs`
+//!    18 reassign (level 13)   topic 16, then a change as in `reassignment.rs`
+//!    19 assigned in order     count 4, each assignment as in `reassignment.rs`, then the operation (level 13)
 //!   table      level 4, first epoch 4, required protection 1, count 4, each broker 4 and protection 1, sorted
 //! ```
 
@@ -30,7 +32,7 @@ use super::command::{put_configs, read_configs};
 use super::snapshot::{insert, put_broker_ids, read_broker_ids};
 use super::{
     Damage, Reader, archive, claims, mirror, operation, overrides, put_bool, put_count, put_text,
-    put_topic_id, tier, undo,
+    put_topic_id, reassignment, tier, undo,
 };
 use crate::ids::BrokerId;
 use crate::state::Features;
@@ -53,7 +55,10 @@ const MIRROR: u8 = 14;
 const OVERRIDE: u8 = 15;
 const MARK_PROGRESS: u8 = 16;
 const UNDO: u8 = 17;
+const REASSIGN: u8 = 18;
+const ASSIGNED_IN_ORDER: u8 = 19;
 
+#[expect(clippy::too_many_lines, reason = "one arm for each change")]
 pub(super) fn put_change(out: &mut BytesMut, change: &Change) {
     match change {
         Change::RaiseFeatureLevel {
@@ -97,6 +102,16 @@ pub(super) fn put_change(out: &mut BytesMut, change: &Change) {
         Change::Assigned(assigned) => {
             out.put_u8(ASSIGNED);
             operation::put(out, assigned);
+        }
+        Change::AssignedInOrder(given, assigned) => {
+            out.put_u8(ASSIGNED_IN_ORDER);
+            reassignment::put_assignments(out, given);
+            operation::put(out, assigned);
+        }
+        Change::Reassign(topic, change) => {
+            out.put_u8(REASSIGN);
+            put_topic_id(out, *topic);
+            reassignment::put_change(out, change);
         }
         Change::MarkProgress { broker, stored } => {
             out.put_u8(MARK_PROGRESS);
@@ -160,7 +175,7 @@ pub(super) fn read_change(reader: &mut Reader<'_>, depth: usize) -> Result<Chang
             level: reader.u32()?,
             supported_by: read_broker_ids(reader)?,
         },
-        GUARD_TOPIC_CONFIGS | ASSIGNED if depth == 0 => {
+        GUARD_TOPIC_CONFIGS | ASSIGNED | ASSIGNED_IN_ORDER if depth == 0 => {
             return Err(Damage::Content("guards are nested too deeply"));
         }
         GUARD_TOPIC_CONFIGS => {
@@ -182,6 +197,14 @@ pub(super) fn read_change(reader: &mut Reader<'_>, depth: usize) -> Result<Chang
             change: archive::read_change(reader)?,
         },
         ASSIGNED => Change::Assigned(Box::new(operation::read(reader, depth - 1)?)),
+        ASSIGNED_IN_ORDER => Change::AssignedInOrder(
+            reassignment::read_assignments(reader)?,
+            Box::new(operation::read(reader, depth - 1)?),
+        ),
+        REASSIGN => Change::Reassign(
+            reader.topic_id()?,
+            Box::new(reassignment::read_change(reader)?),
+        ),
         MARK_PROGRESS => Change::MarkProgress {
             broker: BrokerId(reader.u32()?),
             stored: reader.u64()?,

@@ -1,4 +1,4 @@
-//! Reads texts, and the sorted maps and sets of mirrors.
+//! Reads texts, and sorted maps and sets.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -14,6 +14,7 @@ mod mirror_evidence;
 pub mod operation;
 mod overrides;
 mod placement;
+mod reassignment;
 pub mod snapshot;
 mod tier;
 mod undo;

@@ -29,14 +29,12 @@ pub(super) fn read_table(reader: &mut Reader<'_>) -> Result<Placement, Damage> {
     let mut assignments = BTreeMap::new();
     for _ in 0..reader.count(16 + 4 + 4 + 1 + 4)? {
         let id = read_partition_id(reader)?;
-        let assignment = Assignment {
-            leader: BrokerId(reader.u32()?),
-            replicas: reader.replicas()?,
-        };
+        let assignment = Assignment::sorted(BrokerId(reader.u32()?), reader.replicas()?);
         insert(&mut assignments, id, assignment)?;
     }
     Ok(Placement {
         is_balancing_paused,
         assignments: assignments.into(),
+        ..Placement::default()
     })
 }

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   0  magic "SQMS"          4
-//!   4  version = 1 to 12     2
+//!   4  version = 1 to 13     2
 //!   6  zero                  2
 //!   8  revision              8
 //!  16  next producer id      8
@@ -36,6 +36,7 @@
 //!   …  overrides (v10)           as in `overrides.rs`
 //!   …  undo (v11)                as in `undo.rs`
 //!   …  evidence (v12)            as in `mirror_evidence.rs`
+//!   …  reassignments (v13)       as in `reassignment.rs`
 //!   …  CRC-32 of all before  4   ends the snapshot
 //! ```
 
@@ -48,7 +49,8 @@ use super::command::{put_broker, put_configs, read_broker, read_configs};
 use super::operation::{put_member_state, put_proposal_id, read_member_state, read_proposal_id};
 use super::{
     Damage, Reader, access, archive, claims, features, lineage, mirror, mirror_evidence, overrides,
-    placement, put_bool, put_count, put_option, put_replicas, put_text, put_topic_id, tier, undo,
+    placement, put_bool, put_count, put_option, put_replicas, put_text, put_topic_id, reassignment,
+    tier, undo,
 };
 use crate::ids::{BrokerId, SegmentId};
 use crate::state::change::PLACEMENT_LEVEL;
@@ -76,9 +78,10 @@ const MIRROR_VERSION: u16 = 9;
 const OVERRIDES_VERSION: u16 = 10;
 const UNDO_VERSION: u16 = 11;
 const RECONCILE_VERSION: u16 = 12;
+const REASSIGNMENT_VERSION: u16 = 13;
 /// The newest version that [`decode`] reads.
 #[doc(hidden)]
-pub const NEWEST_VERSION: u16 = RECONCILE_VERSION;
+pub const NEWEST_VERSION: u16 = REASSIGNMENT_VERSION;
 const CRC_LEN: usize = 4;
 
 /// The shortest encoding of a segment.
@@ -109,8 +112,9 @@ pub fn encoded_len(state: &MetaState) -> usize {
 pub(super) type Drain<'a> = &'a mut dyn FnMut(&mut BytesMut);
 
 fn put_state(out: &mut BytesMut, state: &MetaState, drain: Drain<'_>) {
+    let version = version_for(state);
     out.put_slice(MAGIC);
-    out.put_u16(version_for(state));
+    out.put_u16(version);
     out.put_u16(0);
     out.put_u64(state.revision);
     out.put_i64(state.next_producer_id);
@@ -128,29 +132,29 @@ fn put_state(out: &mut BytesMut, state: &MetaState, drain: Drain<'_>) {
         put_text(out, deleted.name.as_str());
         put_broker_ids(out, &deleted.holders);
     }
-    if version_for(state) >= CLUSTER_VERSION {
+    if version >= CLUSTER_VERSION {
         put_cluster_tables(out, state);
     }
-    if version_for(state) >= SECURITY_VERSION {
+    if version >= SECURITY_VERSION {
         access::put_changes(out, &state.access.to_changes());
         for member in state.members() {
             put_configs(out, &member.listeners);
         }
     }
-    if version_for(state) >= FEATURES_VERSION {
+    if version >= FEATURES_VERSION {
         features::put_table(out, &state.features);
     }
-    if version_for(state) >= ARCHIVE_VERSION {
+    if version >= ARCHIVE_VERSION {
         archive::put_table(out, &state.archives, drain);
     }
-    if version_for(state) >= PLACEMENT_VERSION {
+    if version >= PLACEMENT_VERSION {
         placement::put_table(out, &state.placement);
         lineage::put_table(out, &state.lineage);
     }
-    if version_for(state) >= TIER_VERSION {
+    if version >= TIER_VERSION {
         tier::put_table(out, state, drain);
     }
-    if version_for(state) >= EVIDENCE_VERSION {
+    if version >= EVIDENCE_VERSION {
         claims::put_table(out, &state.claims);
         put_configs(out, &state.defaults);
         put_count(out, state.reported_defaults.len());
@@ -159,24 +163,31 @@ fn put_state(out: &mut BytesMut, state: &MetaState, drain: Drain<'_>) {
             put_configs(out, values);
         }
     }
-    if version_for(state) >= MIRROR_VERSION {
+    if version >= MIRROR_VERSION {
         mirror::put_table(out, &state.mirrors);
     }
-    if version_for(state) >= OVERRIDES_VERSION {
+    if version >= OVERRIDES_VERSION {
         overrides::put_table(out, &state.overrides, drain);
     }
-    if version_for(state) >= UNDO_VERSION {
+    if version >= UNDO_VERSION {
         undo::put_table(out, &state.undo, drain);
     }
-    if version_for(state) >= RECONCILE_VERSION {
+    if version >= RECONCILE_VERSION {
         mirror_evidence::put_table(out, &state.mirrors);
+    }
+    if version >= REASSIGNMENT_VERSION {
+        reassignment::put_table(out, &state.placement);
     }
 }
 
 fn version_for(state: &MetaState) -> u16 {
     let has_listeners = state.members().any(|member| !member.listeners.is_empty());
     let has_defaults = !state.defaults.is_empty() || !state.reported_defaults.is_empty();
-    if state.mirrors.values().any(|m| m.evidence.is_some()) {
+    // An older version would restore such an ACL and never match it, even if it denies.
+    let has_cidr_hosts = state.access.acls().any(|acl| acl.host.contains('/'));
+    if reassignment::needs_table(&state.placement) || has_cidr_hosts {
+        REASSIGNMENT_VERSION
+    } else if state.mirrors.values().any(|m| m.evidence.is_some()) {
         RECONCILE_VERSION
     } else if state.undo != Undo::default() {
         UNDO_VERSION
@@ -338,6 +349,9 @@ pub fn decode(bytes: &[u8]) -> Result<MetaState, Damage> {
     }
     if version >= RECONCILE_VERSION {
         mirror_evidence::read_table(&mut reader, &mut state.mirrors)?;
+    }
+    if version >= REASSIGNMENT_VERSION {
+        reassignment::read_table(&mut reader, &mut state.placement)?;
     }
     if version != version_for(&state) {
         return Err(Damage::Content(

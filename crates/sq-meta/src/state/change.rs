@@ -8,6 +8,8 @@ use super::claims::Claim;
 use super::mirror::MirrorChange;
 use super::operation::Operation;
 use super::overrides::OverrideChange;
+use super::placement::Assignment;
+use super::reassignment::AssignmentChange;
 use super::tier::{Backups, TierChange};
 use super::undo_change::UndoChange;
 use crate::ids::{BrokerId, PartitionId, TopicId};
@@ -29,8 +31,11 @@ use crate::ids::{BrokerId, PartitionId, TopicId};
 /// | 10 | Batches of appends between brokers |
 /// | 11 | [`Change::Undo`] and snapshot version 11 |
 /// | 12 | What mirrors have followed and missed, dead-letter topics, and snapshot version 12 |
-pub const FEATURE_LEVEL: u32 = 12;
+/// | 13 | [`Change::Reassign`], [`Change::AssignedInOrder`] and snapshot version 13 |
+pub const FEATURE_LEVEL: u32 = 13;
 
+/// The level that reassignments need.
+pub const REASSIGNMENT_LEVEL: u32 = 13;
 /// The level from which mirrors store what they have followed and missed.
 pub const RECONCILE_LEVEL: u32 = 12;
 /// The level that dead-letter topics need.
@@ -97,7 +102,7 @@ pub enum Change {
         change: ArchiveChange,
     },
     /// Applies the operation, and keeps the leader and replicas of each partition that it creates
-    /// as that partition's [`Assignment`](super::placement::Assignment). Needs [`PLACEMENT_LEVEL`].
+    /// as that partition's [`Assignment`]. Needs [`PLACEMENT_LEVEL`].
     Assigned(Box<Operation>),
     /// Changes a partition's tier. Needs [`TIER_LEVEL`].
     Tier {
@@ -139,6 +144,10 @@ pub enum Change {
     Override(Box<OverrideChange>),
     /// Changes what the undo window holds. Needs [`UNDO_LEVEL`].
     Undo(Box<UndoChange>),
+    /// Changes the assignments of a topic. Needs [`REASSIGNMENT_LEVEL`].
+    Reassign(TopicId, Box<AssignmentChange>),
+    /// Like [`Assigned`](Self::Assigned), but keeps these assignments. Needs [`REASSIGNMENT_LEVEL`].
+    AssignedInOrder(Vec<Assignment>, Box<Operation>),
 }
 
 impl From<UndoChange> for Operation {

@@ -74,7 +74,11 @@ impl MetaState {
             Change::ConfirmClaim(claim) => self.confirm_claim(*claim)?,
             Change::RecordDefaults(values) => self.record_defaults(values),
             Change::ReportDefaults { broker, values } => self.report_defaults(*broker, values)?,
-            Change::Assigned(operation) => return self.execute_assigned(operation),
+            Change::Assigned(operation) => return self.execute_assigned(operation, &[]),
+            Change::AssignedInOrder(given, operation) => {
+                return self.execute_assigned(operation, given);
+            }
+            Change::Reassign(topic, change) => self.change_assignments(*topic, change)?,
             Change::MarkProgress { broker, stored } => self.mark_progress(*broker, *stored),
             Change::PauseBalancing(paused) => self.pause_balancing(*paused),
             Change::Mirror(name, change) => self.change_mirror(name, change)?,

@@ -21,6 +21,7 @@ pub(crate) mod operation;
 pub(crate) mod overrides;
 mod partition;
 pub(crate) mod placement;
+pub(crate) mod reassignment;
 mod recovery;
 mod repair;
 mod retention;

@@ -128,9 +128,9 @@ impl Operation {
     pub fn fits_depth(&self, depth: usize) -> bool {
         match self {
             Self::Batch(all) => depth > 0 && all.iter().all(|one| one.fits_depth(depth - 1)),
-            Self::Internal(Change::Guarded(_, one) | Change::Assigned(one)) => {
-                depth > 0 && one.fits_depth(depth - 1)
-            }
+            Self::Internal(
+                Change::Guarded(_, one) | Change::Assigned(one) | Change::AssignedInOrder(_, one),
+            ) => depth > 0 && one.fits_depth(depth - 1),
             _ => true,
         }
     }

@@ -1,9 +1,11 @@
 //! The operator's say in placement: manual assignments, and whether balancing is paused.
 
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use super::MetaState;
+use super::reassignment::Origin;
 use crate::ids::{BrokerId, PartitionId, ReplicaSet, TopicId};
 use crate::state::command::Command;
 use crate::state::operation::{Operation, Outcome, Rejection};
@@ -15,16 +17,56 @@ pub struct Assignment {
     pub leader: BrokerId,
     /// The preferred replicas of every segment.
     pub replicas: ReplicaSet,
+    order: Arc<[BrokerId]>,
+}
+
+impl Assignment {
+    /// The first broker leads. `None` unless they are a valid [`ReplicaSet`].
+    pub fn in_order(order: &[BrokerId]) -> Option<Self> {
+        Some(Self {
+            leader: *order.first()?,
+            replicas: ReplicaSet::new(order).ok()?,
+            order: order.into(),
+        })
+    }
+
+    /// With the followers in ascending order, which is all that feature levels below 13 store.
+    pub fn sorted(leader: BrokerId, replicas: ReplicaSet) -> Self {
+        let followers = replicas.iter().filter(|broker| *broker != leader);
+        Self {
+            order: [leader].into_iter().chain(followers).collect(),
+            leader,
+            replicas,
+        }
+    }
+
+    /// The replicas as the client listed them. Tools wait until they see this order.
+    pub fn order(&self) -> &[BrokerId] {
+        &self.order
+    }
+
+    pub(crate) fn is_sorted(&self) -> bool {
+        self.order.iter().skip(1).is_sorted()
+    }
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Placement {
     pub(crate) is_balancing_paused: bool,
     pub(crate) assignments: Arc<BTreeMap<PartitionId, Assignment>>,
+    /// The partitions that are being reassigned.
+    pub(crate) origins: Arc<BTreeMap<PartitionId, Origin>>,
+    /// The topics whose reassignments change their replication factor.
+    pub(crate) former_factors: BTreeMap<TopicId, usize>,
+}
+
+pub(super) fn all_of(topic: TopicId) -> RangeInclusive<PartitionId> {
+    let [first, last] = [0, u32::MAX].map(|partition| PartitionId { topic, partition });
+    first..=last
 }
 
 impl MetaState {
-    /// A partition's manual assignment, if it was created with one and any of those brokers is left.
+    /// A partition's manual assignment, if it has one and any of those brokers is left.
     #[doc(hidden)]
     pub fn assignment(&self, id: PartitionId) -> Option<&Assignment> {
         let assignment = self.placement.assignments.get(&id)?;
@@ -33,6 +75,13 @@ impl MetaState {
             .iter()
             .any(|broker| !self.is_removed(broker));
         is_left.then_some(assignment)
+    }
+
+    /// The stored assignments of a topic, by partition.
+    #[doc(hidden)]
+    pub fn assignments_of(&self, topic: TopicId) -> impl Iterator<Item = (u32, &Assignment)> {
+        let all = self.placement.assignments.range(all_of(topic));
+        all.map(|(id, assignment)| (id.partition, assignment))
     }
 
     /// Whether an operator has paused balancing.
@@ -46,7 +95,11 @@ impl MetaState {
         self.revision += u64::from(before != paused);
     }
 
-    pub(super) fn execute_assigned(&mut self, operation: &Operation) -> Result<Outcome, Rejection> {
+    pub(super) fn execute_assigned(
+        &mut self,
+        operation: &Operation,
+        given: &[Assignment],
+    ) -> Result<Outcome, Rejection> {
         let (topic, first, partitions) = match operation {
             Operation::Command(Command::CreateTopic(new)) => (new.id, 0, &new.partitions),
             Operation::AddPartitions {
@@ -61,11 +114,10 @@ impl MetaState {
         // A retry creates nothing.
         if self.revision != before {
             let assignments = Arc::make_mut(&mut self.placement.assignments);
+            let mut given = given.iter().cloned();
             for (new, partition) in partitions.iter().zip(first..) {
-                let assignment = Assignment {
-                    leader: new.leader,
-                    replicas: new.active.replicas.clone(),
-                };
+                let sorted = || Assignment::sorted(new.leader, new.active.replicas.clone());
+                let assignment = given.next().unwrap_or_else(sorted);
                 assignments.insert(PartitionId { topic, partition }, assignment);
             }
         }
@@ -73,11 +125,15 @@ impl MetaState {
     }
 
     pub(super) fn forget_assignments(&mut self, topic: TopicId) {
-        let [first, last] = [0, u32::MAX].map(|partition| PartitionId { topic, partition });
-        let assignments = &mut self.placement.assignments;
-        if assignments.range(first..=last).next().is_some() {
-            let all = Arc::make_mut(assignments).extract_if(first..=last, |_, _| true);
-            all.for_each(drop);
-        }
+        forget(&mut self.placement.assignments, topic);
+        forget(&mut self.placement.origins, topic);
+        self.placement.former_factors.remove(&topic);
+    }
+}
+
+fn forget<T: Clone>(table: &mut Arc<BTreeMap<PartitionId, T>>, topic: TopicId) {
+    if table.range(all_of(topic)).next().is_some() {
+        let all = Arc::make_mut(table).extract_if(all_of(topic), |_, _| true);
+        all.for_each(drop);
     }
 }

@@ -5,7 +5,7 @@ use std::fmt;
 
 use super::load::Loads;
 use super::{MAX_PARTITIONS_PER_TOPIC, MetaState, Partition};
-use crate::ids::PartitionId;
+use crate::ids::{MAX_REPLICAS, PartitionId};
 
 /// A violated invariant.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -108,6 +108,10 @@ impl MetaState {
             self.placement.assignments.iter().all(|(id, assignment)| {
                 self.partition(*id).is_some() && assignment.replicas.contains(assignment.leader)
             }), "an assignment belongs to a partition and includes its leader";
+            self.reassignments().count() == self.placement.origins.len(), "a reassignment has a target";
+            self.placement.former_factors.iter().all(|(topic, factor)| {
+                self.reassignments_of(*topic).next().is_some() && (1..=MAX_REPLICAS).contains(factor)
+            }), "a former factor is in range and belongs to a reassignment";
         }
         Ok(())
     }

@@ -87,3 +87,13 @@ fn encodings_round_trip_and_detect_damage() {
         assert!(snapshot::decode(&flipped).is_err() && snapshot::decode(&bytes[..at]).is_err());
     }
 }
+
+#[test]
+fn a_cidr_host_needs_snapshot_version_13() {
+    let (mut state, mut denied) = (MetaState::default(), acl("t".into(), false));
+    (denied.host, denied.allows) = ("10.0.0.0/8".into(), false);
+    let add = Operation::ChangeAccess(vec![AccessChange::AddAcl(denied)]);
+    state.execute(&add).unwrap();
+    let bytes = snapshot::encode(&state);
+    assert_eq!((bytes[5], snapshot::decode(&bytes)), (13, Ok(state)));
+}

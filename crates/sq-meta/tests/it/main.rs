@@ -26,6 +26,7 @@ mod oracle;
 mod overrides;
 mod placement;
 mod quorum;
+mod reassignment;
 mod roll;
 mod support;
 mod tier;

@@ -17,7 +17,7 @@ pub(super) const STAMP_LEN: usize = 32;
 
 const MAGIC: &[u8; 4] = b"SQDD";
 /// The directory version that this build writes.
-pub const VERSION: u16 = 16;
+pub const VERSION: u16 = 17;
 const CRC_LEN: usize = 4;
 
 /// The cluster and broker that own the directory.

@@ -3,6 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
+use sq_meta::internal::Assignment;
 use sq_meta::placement::Placer;
 use sq_meta::{BrokerId, MetaState, Operation, Partition, PartitionId};
 
@@ -48,6 +49,32 @@ pub(crate) fn failovers(state: &MetaState, health: &Health) -> Vec<Operation> {
         })
     };
     leaderless.filter_map(nominate).collect()
+}
+
+/// The best broker of an assignment that may lead, unless it leads already.
+pub(super) fn assigned_leader(
+    health: &Health,
+    assignment: &Assignment,
+    chain: &Partition,
+) -> Option<BrokerId> {
+    let usable = health
+        .fit_to_lead()
+        .filter(|b| assignment.replicas.contains(*b));
+    let usable = usable.filter(|b| *b == chain.leader || health.may_gain_leaders(*b));
+    let best = usable.max_by_key(|b| (*b == assignment.leader, *b == chain.leader));
+    best.filter(|to| chain.elected && *to != chain.leader)
+}
+
+/// The transfers of leaders that are outside their assignment, as after a cancelled reassignment. These
+/// go on while balancing is paused, or repair would have to move every segment that they write.
+pub(crate) fn return_to_pins(state: &MetaState, health: &Health) -> Vec<(PartitionId, BrokerId)> {
+    let transfers = partitions(state).filter_map(|(id, chain)| {
+        let pin = state
+            .assignment(id)
+            .filter(|pin| !pin.replicas.contains(chain.leader))?;
+        Some((id, assigned_leader(health, pin, chain)?))
+    });
+    transfers.collect()
 }
 
 /// The bytes per second that are written to each partition. Quiet ones are not listed.
@@ -138,15 +165,10 @@ impl Balancer<'_> {
     }
 
     fn follow_assignments(&mut self) {
-        for (id, chain) in partitions(self.state).filter(|(_, chain)| chain.elected) {
-            let Some(assignment) = self.state.assignment(id) else {
-                continue;
-            };
-            let usable = assignment.replicas.iter();
-            let usable = usable.filter(|broker| self.brokers.contains_key(broker));
-            let usable = usable.filter(|b| *b == chain.leader || self.health.may_gain_leaders(*b));
-            let best = usable.max_by_key(|b| (*b == assignment.leader, *b == chain.leader));
-            if let Some(to) = best.filter(|to| *to != chain.leader) {
+        for (id, chain) in partitions(self.state) {
+            if let Some(assignment) = self.state.assignment(id)
+                && let Some(to) = assigned_leader(self.health, assignment, chain)
+            {
                 self.transfer(id, chain.leader, to);
             }
         }

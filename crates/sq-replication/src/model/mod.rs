@@ -12,6 +12,7 @@ pub(crate) mod meter;
 pub(crate) mod pauses;
 pub(crate) mod placement;
 pub(crate) mod racks;
+pub(crate) mod reassignment;
 pub(crate) mod recovery;
 pub(crate) mod repair;
 pub(crate) mod room;

@@ -49,6 +49,8 @@ pub(crate) struct Work {
     pub(super) created: Mutex<Vec<SegmentKey>>,
     /// The repairs that are not due because they wait for room.
     pub(crate) shortfall: Mutex<Shortfall>,
+    /// The partitions with a copy that waits for room, each with a broker that would make it.
+    pub(crate) room_waits: Mutex<BTreeSet<(PartitionId, BrokerId)>>,
     /// The revision of the metadata whose changes have been added.
     revision: Mutex<u64>,
 }

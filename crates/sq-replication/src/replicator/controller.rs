@@ -9,7 +9,7 @@ use sq_meta::internal::PLACEMENT_LEVEL;
 use sq_meta::{BrokerId, PartitionId};
 
 use crate::context::Context;
-use crate::model::leadership::{Rates, failovers, rebalance};
+use crate::model::leadership::{Rates, failovers, rebalance, return_to_pins};
 use crate::model::messages::{Call, ReplicaError};
 use crate::model::segment::SegmentKey;
 
@@ -20,7 +20,7 @@ const BALANCE_INTERVAL: Duration = Duration::from_secs(5);
 const SUSTAINED: Duration = Duration::from_mins(1);
 /// How long a busy partition that has moved stays where it is, whatever its rate.
 const REST: Duration = Duration::from_mins(5);
-const CONCURRENT_TRANSFERS: usize = 64;
+pub(super) const CONCURRENT_TRANSFERS: usize = 64;
 
 pub(super) async fn replace_dead_leaders(context: Arc<Context>) {
     let mut changes = context.health.subscribe();
@@ -77,17 +77,18 @@ pub(super) async fn balance_leaders(context: Arc<Context>) {
         for id in rates.keys() {
             rests_until.entry(*id).or_insert(now + SUSTAINED);
         }
-        // Only now, so that the wait for a sustained rate does not begin again after a pause.
-        if context.cluster.state().is_balancing_paused() {
-            continue;
-        }
         let is_resting = |id| rests_until.get(&id).is_some_and(|until| now < *until);
-        let transfers = rebalance(
-            &context.cluster.state(),
-            &context.health(),
-            &rates,
-            is_resting,
-        );
+        // Only now, so that the wait for a sustained rate does not begin again after a pause.
+        let transfers = if context.cluster.state().is_balancing_paused() {
+            return_to_pins(&context.cluster.state(), &context.health())
+        } else {
+            rebalance(
+                &context.cluster.state(),
+                &context.health(),
+                &rates,
+                is_resting,
+            )
+        };
         settled = idle_at.filter(|_| transfers.is_empty());
         let busy = transfers.iter().filter(|(id, _)| rates.contains_key(id));
         rests_until.extend(busy.map(|(id, _)| (*id, now + REST)));

@@ -5,6 +5,7 @@ mod controller;
 mod garbage;
 mod held;
 mod lost;
+mod reassignments;
 mod registry;
 mod repair;
 mod reports;
@@ -262,6 +263,7 @@ impl<F: FileSystem> Replicator<F> {
         self.spawn("lost_segments", context, lost::log_lost_segments);
         self.spawn("failover", context, controller::replace_dead_leaders);
         self.spawn("leader_balance", context, controller::balance_leaders);
+        self.spawn("reassignments", context, reassignments::drive);
         self.spawn("slow_brokers", context, move |context| {
             slow::find_slow_brokers(context, threshold)
         });

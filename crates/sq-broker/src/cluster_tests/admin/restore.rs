@@ -139,6 +139,23 @@ impl Cluster {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_topic_that_was_backed_up_during_a_reassignment_returns_unpinned() {
+    let (mut cluster, _bucket) = backed_up(3).await;
+    cluster.kill(&[3]).await;
+    assert_eq!(cluster.reassign(&[&[1, 3], &[3, 1]]).await, 0);
+    pass(4).await;
+    cluster.restore(request("r")).await.unwrap();
+    assert_eq!(cluster.offsets_of("r").await, Some((0..RECORDS).collect()));
+    let (state, topics) = (
+        cluster.brokers[&1].meta.state(),
+        cluster.brokers[&1].topics.current(),
+    );
+    let restored = topics.by_name("r").unwrap();
+    assert_eq!(restored.replicas.wanted, 2);
+    assert_eq!(state.assignments_of(restored.record.id).count(), 0);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_deleted_topic_returns_whole_takes_appends_and_outlives_its_source() {
     for brokers in [1, 3] {
         let (mut cluster, bucket) = backed_up(brokers).await;

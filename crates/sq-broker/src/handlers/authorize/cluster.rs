@@ -78,7 +78,7 @@ pub(super) fn reassign(
 ) -> Verdict {
     require(auth.check(Alter, Cluster), |denied| {
         let message = denied.message();
-        reassignments::respond(request, |_, _| (denied.code(), message.clone()))
+        reassignments::respond(request, |_| (denied.code(), message.clone()))
             .with_error_code(denied.code())
             .with_error_message(message)
     })
@@ -135,6 +135,7 @@ pub(super) fn admin(auth: Authorizer, request: &ClusterAdminRequest) -> Verdict 
             AdminCommand::Drain { .. }
             | AdminCommand::Decommission { .. }
             | AdminCommand::PauseBalancing { .. }
+            | AdminCommand::Unpin { .. }
             | AdminCommand::OfflinePartitions
             | AdminCommand::Upload { .. }
             | AdminCommand::Verify { .. }

@@ -2,6 +2,7 @@
 
 mod damage;
 pub(crate) mod erase;
+mod pins;
 mod recovery;
 mod restore;
 mod segments;
@@ -114,6 +115,11 @@ async fn execute<F: FileSystem>(
                 .await?;
             tracing::info!(paused, "changed the state of balancing");
             return Ok(success(()));
+        }
+        AdminCommand::Unpin { topic, partitions } => {
+            return Box::pin(pins::unpin(this, topic, partitions))
+                .await
+                .map(success);
         }
         AdminCommand::Upload { request } => return Ok(success(tiering()?.flush(request, false))),
         AdminCommand::Verify { request } => return Ok(success(tiering()?.flush(request, true))),

@@ -25,6 +25,7 @@ pub(crate) async fn status<F: FileSystem>(this: &Broker<F>) -> ClusterStatus {
     let (cluster_id, own_id) = (&this.identity.cluster_id, this.meta.broker());
     let mut status = ClusterStatus {
         moves: cluster.map_or_else(Vec::new, |cluster| moves(cluster, &state)),
+        pinned: super::pins::describe(this, &state),
         unavailable_segments,
         lost_segments,
         offline_transaction_partitions: liveness.map_or(Some(0), |view| {
@@ -195,6 +196,7 @@ pub(super) fn describe_brokers(
         balancing_paused: (cluster.is_some() && state.feature_level() >= PLACEMENT_LEVEL)
             .then(|| state.is_balancing_paused()),
         moves: Vec::new(),
+        pinned: Vec::new(),
         brokers: ids
             .into_iter()
             .filter(|id| !state.is_removed(*id))

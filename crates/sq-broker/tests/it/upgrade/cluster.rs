@@ -120,6 +120,30 @@ fn opens_staged_replicas_of_version_14_after_a_kill() {
     check_cluster_fixture("v14-staging");
 }
 
+#[test]
+fn opens_a_reassignment_of_version_17_after_a_kill() {
+    let dir = check_cluster_fixture("v17-reassignment");
+    let store = StoreConfig::new(dir.path().join("broker-1/@raft"));
+    let stored = MetaLog::inspect(Arc::new(OsFileSystem::inline()), &store);
+    let state = block_on(stored).unwrap().unwrap();
+    let id = |name: &str| state.topics().find(|t| t.name.as_str() == name).unwrap().id;
+    let orders = |name| -> Vec<Vec<u32>> {
+        let pins = state.assignments_of(id(name));
+        pins.map(|(_, pin)| pin.order().iter().map(|id| id.0).collect())
+            .collect()
+    };
+    assert_eq!(orders("ordered"), [[1, 3, 2]]);
+    assert_eq!(orders("moved"), [[3, 2]]);
+    assert_eq!(orders("moving"), [[2, 4, 1]]);
+    assert!(
+        state
+            .reassignments()
+            .map(|one| one.id.topic)
+            .eq([id("moving")])
+    );
+    assert_eq!(state.former_factor(id("moving")), Some(2));
+}
+
 fn check_cluster_fixture(name: &str) -> tempfile::TempDir {
     let dir = tempfile::tempdir().unwrap();
     let mut expected = unpack(name, dir.path());

@@ -131,10 +131,7 @@ fn a_segment_returns_to_its_assignment_and_to_all_racks() {
     );
     assert!(health.is_misplaced(&set(&[1, 2, 4]), demand(3), false));
 
-    let assigned = |brokers: &[u32]| Assignment {
-        leader: BrokerId(1),
-        replicas: set(brokers),
-    };
+    let assigned = |brokers: &[u32]| Assignment::sorted(BrokerId(1), set(brokers));
     let (here, elsewhere) = (assigned(&[1, 2, 4]), assigned(&[1, 3, 4]));
     let with = |assignment| Demand {
         assignment: Some(assignment),

@@ -4,11 +4,14 @@ use std::time::Duration;
 
 use proptest::prelude::*;
 use sq_meta::Ends;
+use sq_meta::internal::{Assignment, AssignmentChange, Change, ReassignmentPlan};
 use sq_storage::SegmentIds;
 
 use super::room::{PERCENT, sealed};
 use super::*;
 use crate::model::balance::{self, Movable, moved};
+use crate::model::leadership::return_to_pins;
+use crate::model::reassignment::{next_leader, obstacle};
 use crate::model::repair::{Outcome, Urgency};
 use crate::model::room::RoomWait;
 use crate::model::slow::Stage;
@@ -51,6 +54,7 @@ struct Model {
     rates: Rates,
     /// Whether other files now take a percent more of the disks than on average, or a percent less.
     is_high_tide: bool,
+    is_paused: bool,
     /// What the rules did, except where a full disk left them no choice.
     actions: Vec<String>,
 }
@@ -78,6 +82,7 @@ impl Model {
             disks: Disks::default(),
             waits: BTreeMap::new(),
             is_high_tide: true,
+            is_paused: false,
             actions: Vec::new(),
             setup,
             state,
@@ -153,6 +158,10 @@ impl Model {
     fn lead(&mut self, partition: PartitionId, leader: BrokerId) {
         let n = self.active.iter().position(|(id, _)| *id == partition);
         let segment = self.roll(n.unwrap(), leader);
+        self.elect(partition, leader, 0, segment);
+    }
+
+    fn elect(&mut self, partition: PartitionId, leader: BrokerId, end: u64, segment: NewSegment) {
         let begin = Command::BeginFailover { partition };
         self.state.apply(&begin).unwrap();
         let elect = Command::ElectLeader {
@@ -160,7 +169,7 @@ impl Model {
             epoch: self.state.partition(partition).unwrap().epoch,
             leader,
             ends: Ends {
-                active_end: 0,
+                active_end: end,
                 successor: None,
             },
             segment,
@@ -192,16 +201,58 @@ impl Model {
     }
 
     fn balance_leaders(&mut self) {
-        for (id, to) in rebalance(&self.state, &self.health, &self.rates, |_| false) {
+        let transfers = if self.is_paused {
+            return_to_pins(&self.state, &self.health)
+        } else {
+            rebalance(&self.state, &self.health, &self.rates, |_| false)
+        };
+        for (id, to) in transfers {
             assert_eq!(self.usage[&to].room_wait_seconds, 0, "{id} returns to {to}");
             self.actions.push(format!("{id}: balanced to {to}"));
             self.lead(id, to);
         }
     }
 
+    /// Gives the first partition a target, and every partition its length as the factor.
+    fn reassign(&mut self, target: &[u32]) {
+        let order: Vec<_> = target.iter().copied().map(BrokerId).collect();
+        let change = AssignmentChange::Alter(ReassignmentPlan {
+            targets: [(0, Assignment::in_order(&order))].into(),
+            old_factor: std::mem::replace(&mut self.setup.factor, target.len()),
+            new_factor: target.len(),
+            configs: BTreeMap::new(),
+        });
+        let change = Change::Reassign(self.active[0].0.topic, Box::new(change));
+        self.state.execute(&change.into()).unwrap();
+    }
+
+    fn follow_reassignment(&mut self) {
+        let id = self.active[0].0;
+        if let Some(to) = next_leader(&self.state, &self.health, id) {
+            self.actions.push(format!("{id}: reassigned to {to}"));
+            self.lead(id, to);
+        }
+    }
+
+    /// Writes the first partition's segments into the metadata, which the model otherwise leaves out.
+    fn record_segments(&mut self) {
+        let (partition, active) = self.active[0].clone();
+        let own = self.sealed.iter().filter(|(id, ..)| *id == partition);
+        let sealed = own.map(|(_, s, _)| (s.replicas.iter().next().unwrap(), s.replicas.clone()));
+        let all: Vec<_> = sealed
+            .chain([(self.demand(partition).leader, active)])
+            .collect();
+        for (end, (leader, replicas)) in (0..).zip(all) {
+            let id = SegmentId(self.ids.draw());
+            self.elect(partition, leader, end, NewSegment { id, replicas });
+        }
+    }
+
     fn set_replicas(&mut self, n: usize, replicas: &ReplicaSet, least_free_percent: u64) {
         let old = std::mem::replace(&mut self.sealed[n].1.replicas, replicas.clone());
-        self.actions.push(format!("{old:?} becomes {replicas:?}"));
+        let id = self.sealed[n].0;
+        self.actions
+            .push(format!("{id}: {old:?} becomes {replicas:?}"));
         self.measure();
         for added in replicas.iter().filter(|broker| !old.contains(*broker)) {
             let usage = self.usage[&added];
@@ -258,7 +309,10 @@ impl Model {
             let done = self.actions.len();
             let has_changed = self.review_leaders();
             self.repair();
-            self.balance_disks();
+            self.follow_reassignment();
+            if !self.is_paused {
+                self.balance_disks();
+            }
             self.balance_leaders();
             if !has_changed && self.actions.len() == done {
                 return;
@@ -362,6 +416,30 @@ proptest! {
         model.health.slow_links = slow_links.collect();
         let is_calm = (0..8).any(|_| model.tide().is_empty());
         prop_assert!(is_calm, "{:?}", model.tide());
+    }
+
+    #[test]
+    fn a_reassignment_settles_on_its_target_or_has_an_obstacle(
+        setup in prop_oneof![any_cluster(), any_setup(vec![40, 70], vec![Stage::Normal])],
+        target in prop::sample::subsequence(vec![1_u32, 2, 3, 4, 5], 1..4).prop_shuffle(),
+        is_paused in any::<bool>(),
+    ) {
+        let mut model = Model { is_paused, ..Model::new(setup) };
+        model.reassign(&target);
+        let id = model.active[0].0.to_string();
+        let is_calm = (0..8).any(|_| !model.tide().iter().any(|action| action.starts_with(&id)));
+        prop_assert!(is_calm, "{:?}", model.tide());
+        model.record_segments();
+        let Model { state, health, disks, sealed, .. } = &model;
+        for one in state.reassignments() {
+            let lacks_room = |broker| sealed.iter().filter(|s| s.0 == one.id).any(|(id, segment, bytes)| {
+                let planner = Planner { bytes: *bytes, ..health.planner(disks, segment, model.demand(*id)) };
+                matches!(planner.plan(), Outcome::NoRoom(wait) if wait.targets.contains(&broker))
+            });
+            let left: Vec<_> = state.segments_to_move(one).collect();
+            let found = obstacle(state, health, one, target.len(), lacks_room);
+            prop_assert_eq!(left.is_empty(), found.is_none(), "{:?}", left);
+        }
     }
 }
 

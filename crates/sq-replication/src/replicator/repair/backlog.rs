@@ -183,6 +183,12 @@ impl Backlog {
         }
     }
 
+    pub(super) fn room_waits(&self) -> BTreeSet<(PartitionId, BrokerId)> {
+        let all = self.partitions.iter();
+        all.flat_map(|(id, partition)| partition.waits.smallest.keys().map(|(to, _)| (*id, *to)))
+            .collect()
+    }
+
     pub(super) fn shortfall(&self) -> Shortfall {
         let mut all = Shortfall::default();
         for partition in self.partitions.values() {

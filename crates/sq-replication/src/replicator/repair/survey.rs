@@ -174,6 +174,7 @@ impl<F: FileSystem> Repair<F> {
         let (context, shortfall) = (&self.context, backlog.shortfall());
         let may_offer = context.cluster.state().feature_level() >= EVIDENCE_LEVEL;
         *self.unreplaced.lock() = backlog.offer(context.node.now()).filter(|_| may_offer);
+        *context.work.room_waits.lock() = backlog.room_waits();
         let (segments, bytes) = (shortfall.segments, shortfall.bytes);
         let before = std::mem::replace(&mut *context.work.shortfall.lock(), shortfall);
         if before.segments == 0 && segments > 0 {
