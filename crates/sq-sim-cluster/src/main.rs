@@ -13,6 +13,7 @@ mod mirror;
 mod mistakes;
 mod producer;
 mod queues;
+mod reassignments;
 mod saturation;
 mod scenarios;
 mod seed;

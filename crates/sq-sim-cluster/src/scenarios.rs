@@ -14,6 +14,7 @@ use crate::history::{OUTPUTS, PARTITIONS, TABLE, TRIMMED_TABLE};
 use crate::host::{Layout, name};
 use crate::invariants::check_repaired;
 use crate::queues;
+use crate::reassignments;
 use crate::spread::{check_balance, check_racks};
 use crate::workload::Workload;
 use crate::world::World;
@@ -101,8 +102,16 @@ fn run_with_faults(world: &mut World, seed: u64, partitions: i32) -> Result<()> 
     if world.bucket.is_some() {
         world.spawn_application(Workload::reread);
     }
+    // The self-test uses none of these seeds.
+    let reassigns = seed % 7 >= 5;
+    if reassigns {
+        reassignments::start(world);
+    }
     random_faults(world, 8)?;
     verify(world, partitions)?;
+    if reassigns {
+        reassignments::finish(world)?;
+    }
     verify_repair(world, seed)?;
     let Some(bucket) = &world.bucket else {
         return Ok(());

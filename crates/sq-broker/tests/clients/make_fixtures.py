@@ -23,7 +23,7 @@ import lz4.frame
 from confluent_kafka import AcknowledgeType, Consumer, Producer, ShareConsumer, TopicCollection, TopicPartition
 from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, ConfigResource, NewPartitions, NewTopic
 
-from suite import wire
+from suite import reassign, wire
 from suite.checks import CheckFailed, wait_until
 from suite.clients import CODECS, HERE
 from suite.cluster import Cluster
@@ -50,6 +50,7 @@ KINDS = (
         "features-cluster",
         "undo",
         "dead-letters",
+        "reassignment",
     ),
 )
 
@@ -544,6 +545,31 @@ def write_staging(binary: Path, directory: Path) -> dict[str, Any]:
     return {"topics": workload.topics, "groups": workload.groups, "peers": peers}
 
 
+def write_reassignment(binary: Path, directory: Path) -> dict[str, Any]:
+    """Leaves three brokers with an ordered pin, a finished reassignment, and one whose target was decommissioned."""
+    (directory / "secret").write_text("the secret of the fixture")
+    config = f'{CONFIG}{AUTHORIZATION}group.log_partitions = 2\ncluster.secret_file = "{directory}/secret"\n'
+    with closing(Cluster(binary, directory, config, steady=True)) as cluster:
+        cluster.form(4)
+        cluster.stop(4)
+        workload = Workload(cluster)
+        for topic, brokers in {"ordered": (1, 3, 2), "moved": (1, 2), "moving": (2, 1)}.items():
+            workload.create(topic, brokers=brokers)
+            workload.fill(topic, 8)
+        with reassign.Connection(cluster.port) as connection:
+            connection.reassign("moved", {0: [3, 2]})
+            connection.reassign("moving", {0: [2, 4, 1]})
+            wait_until(lambda: not connection.ongoing("moved", [0]), "the partition has moved")
+        cluster.run("cluster", "decommission", 4, "--force")
+        workload.write_logs()
+        workload.write_groups()
+        workload.write_idempotent()
+        workload.write_user_and_acl()
+        peers = list(map(cluster.peer_address, cluster.live))
+    shutil.rmtree(cluster.data_dir(4))
+    return {"topics": workload.topics, "groups": workload.groups, "peers": peers}
+
+
 def write_undo(binary: Path, directory: Path) -> dict[str, Any]:
     """Leaves held records of `trimmed`, a held and a new topic `reused`, and `before` brought back as `after`."""
     # A test opens the fixture at today's date, when the group's offset must still be there.
@@ -593,6 +619,8 @@ def write_fixture(binary: Path, version: int, kind: str, directory: Path) -> Non
         expected = write_journal(binary, directory)
     elif kind == "staging":
         expected = write_staging(binary, directory)
+    elif kind == "reassignment":
+        expected = write_reassignment(binary, directory)
     elif kind == "undo":
         expected = write_undo(binary, directory)
     elif kind == "tiered":

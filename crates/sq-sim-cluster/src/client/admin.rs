@@ -5,6 +5,7 @@ use kafka_protocol::ResponseError;
 use kafka_protocol::messages as kafka;
 use sq_client::request::{self, EARLIEST_LOCAL};
 use sq_protocol::cluster_admin::{AdminCommand, ClusterAdminRequest, ClusterAdminResponse};
+use sq_protocol::pins::Unpinned;
 
 use super::{Client, TopicPartition, check};
 
@@ -56,6 +57,35 @@ impl Client {
         let request = request::alter_topic(topic.topic, key, value);
         let response = self.call(1, request).await?;
         check(response.responses.first().context("no topic")?.error_code)
+    }
+
+    /// Without a target, cancels the reassignment.
+    pub(crate) async fn reassign(
+        &mut self,
+        partition: TopicPartition,
+        target: Option<&[i32]>,
+    ) -> Result<()> {
+        let entry = kafka::alter_partition_reassignments_request::ReassignablePartition::default()
+            .with_partition_index(partition.index)
+            .with_replicas(target.map(|ids| ids.iter().copied().map(kafka::BrokerId).collect()));
+        let topic = kafka::alter_partition_reassignments_request::ReassignableTopic::default()
+            .with_name(partition.name())
+            .with_partitions(vec![entry]);
+        let request = kafka::AlterPartitionReassignmentsRequest::default()
+            .with_timeout_ms(1000)
+            .with_topics(vec![topic]);
+        let response = self.call(1, request).await?;
+        let topic = response.responses.first().context("no topic")?;
+        let answer = topic.partitions.first().context("no partition")?;
+        check_unless(answer.error_code, ResponseError::NoReassignmentInProgress)
+    }
+
+    pub(crate) async fn unpin(&mut self, partition: TopicPartition) -> Result<()> {
+        let command = AdminCommand::Unpin {
+            topic: partition.topic.to_owned(),
+            partitions: [partition.index.cast_unsigned()].into(),
+        };
+        self.admin(&command).await?.result::<Unpinned>().map(drop)
     }
 
     /// The first offset that the brokers have.

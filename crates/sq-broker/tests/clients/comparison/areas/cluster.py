@@ -66,6 +66,23 @@ def reassign() -> Iterator[Step]:
     yield reassignments("afterwards", SELECTIONS["some"])
 
 
+def reassign_mixed() -> Iterator[Step]:
+    """Each entry has a result of its own, in the request's order."""
+    yield from SET_UP
+    plans: dict[str, list[tuple[str, int, list[int] | None]]] = {
+        "valid beside invalid": [("~a", 1, [99]), ("~b", 0, [1]), ("~unknown", 0, [1]), ("~a", 0, [1])],
+        "set, then cancel": [("~a", 0, [1]), ("~a", 0, None)],
+        "cancel, then set": [("~a", 0, None), ("~a", 0, [1])],
+        "whole topic": [("~a", 0, [1]), ("~a", 1, [1])],
+        "whole topic, higher factor": [("~a", 0, [1, 2]), ("~a", 1, [1, 2])],
+        "too many replicas": [("~b", 0, list(range(1, 20)))],
+    }
+    for (case, plan), version in itertools.product(plans.items(), (0, 1)):
+        topics = [{"Name": name, "Partitions": [{"PartitionIndex": n, "Replicas": to}]} for name, n, to in plan]
+        yield Step(case, "AlterPartitionReassignments", version, {"TimeoutMs": TIMEOUT_MS, "Topics": topics})
+        yield reassignments(f"after {case}", None)
+
+
 def versions() -> Iterator[Step]:
     for version in range(5):
         yield Step("valid", "ApiVersions", version, {"ClientSoftwareName": "a-1.b", "ClientSoftwareVersion": "1"})
@@ -140,7 +157,7 @@ def random_step(rng: random.Random) -> Step:
 
 
 def sequences(rng: random.Random, rounds: int) -> Iterator[Sequence]:
-    for steps in (versions, brokers, quorum, quotas, reassign):
+    for steps in (versions, brokers, quorum, quotas, reassign, reassign_mixed):
         yield Sequence(steps.__name__, [*steps()])
     # A request for all partitions would meet those that another run is creating.
     yield Sequence("partitions", [*partitions()], alone=True)
