@@ -44,6 +44,7 @@ pub mod share;
 pub mod table;
 mod throttle;
 pub mod undo;
+mod wire;
 
 pub use fetch::{FetchResponse, FetchedPartition, FetchedTopic};
 pub use frame::{FrameError, read_frame, write_frame};

@@ -1,8 +1,6 @@
 //! The messages of share groups whose newest versions `kafka-protocol` lacks: those with lock renewal
 //! (KIP-1222), record limits (KIP-1206) and lag (KIP-1226). Their unchanged parts are that crate's.
 
-mod wire;
-
 use kafka_protocol::messages::describe_share_group_offsets_request::DescribeShareGroupOffsetsRequestGroup;
 pub use kafka_protocol::messages::share_acknowledge_response::ShareAcknowledgeTopicResponse;
 pub use kafka_protocol::messages::share_fetch_request::{
@@ -14,7 +12,7 @@ pub use kafka_protocol::messages::share_fetch_response::{
 use kafka_protocol::protocol::StrBytes;
 use uuid::Uuid;
 
-use wire::{apis, borrowed, structures};
+use crate::wire::{self, apis, borrowed, structures};
 
 /// The session epochs that open and close a share session.
 pub const OPEN_SESSION: i32 = 0;
