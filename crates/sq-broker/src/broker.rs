@@ -47,6 +47,7 @@ use crate::dynamic::DynamicSettings;
 use crate::large_reads::LargeReads;
 use crate::metrics::Metrics;
 use crate::mirror;
+use crate::old_clients::OldClients;
 use crate::quota::Quotas;
 use crate::rack::RackReads;
 use crate::rollout::Rollout;
@@ -96,6 +97,7 @@ pub struct Broker<F: FileSystem> {
     /// The pool that decompresses batches.
     pub decoding: Decoding,
     pub(crate) future_timestamps: LogThrottle,
+    pub(crate) old_clients: OldClients,
     /// Decides which batches are flushed on the network thread.
     pub in_place: InlineFlushPolicy,
     /// Unused; kept for compatibility.
@@ -331,6 +333,7 @@ impl<F: FileSystem> Broker<F> {
             large_reads: Arc::new(LargeReads::new(limits.fetch_memory_bytes)),
             decoding,
             future_timestamps: LogThrottle::default(),
+            old_clients: OldClients::default(),
             in_place,
             groups: LogThrottle::default(),
             nonsense: LogThrottle::default(),

@@ -29,6 +29,7 @@ mod http;
 mod large_reads;
 mod metrics;
 mod mirror;
+mod old_clients;
 pub mod partition;
 pub mod protocol;
 mod quota;

@@ -49,8 +49,10 @@ pub mod request {
 
 /// Response encoding for the core APIs.
 pub mod response {
-    pub use sq_protocol::compat::response::{EncodeError, ResponseBody, api_versions, encode};
-    pub use sq_protocol::response::{Encoded, all_api_versions};
+    pub use sq_protocol::compat::response::{
+        EncodeError, ResponseBody, all_api_versions, api_versions, encode,
+    };
+    pub use sq_protocol::response::Encoded;
 }
 
 /// The messages of `DescribeRolls`.

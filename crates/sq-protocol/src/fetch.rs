@@ -13,6 +13,9 @@ use super::chunks::Chunks;
 use super::response::TooLarge;
 use super::table::ApiId;
 
+/// The first version that may carry zstd batches (KIP-110).
+pub const ZSTD_SINCE: i16 = 10;
+
 /// A Fetch response that shares its record buffers with the log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FetchResponse {
@@ -107,7 +110,7 @@ impl FetchAnswer {
         MOST_FIELDS + self.response.topics.iter().map(topic).sum::<usize>()
     }
 
-    /// Appends the body in `version`, 4 to 17.
+    /// Appends the body in `version`, 4 to 18.
     pub(super) fn encode(self, out: &mut Chunks, version: i16) -> Result<(), TooLarge> {
         let (layout, response) = (Layout::of(version), self.response);
         out.own().put_i32(response.throttle_time_ms);

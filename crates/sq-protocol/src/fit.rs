@@ -1,10 +1,11 @@
-//! Clears response fields that the request's version lacks, which `kafka-protocol` would reject.
+//! Clears response fields that the request's version lacks, which `kafka-protocol` would reject, and
+//! chooses the error codes of that version.
 
 use kafka_protocol::messages as kafka;
 use kafka_protocol::protocol::StrBytes;
 
 use super::ResponseError;
-use super::table::AnyResponse;
+use super::table::{AnyResponse, ApiId};
 
 /// The value of an authorized-operations field that was not requested.
 const NO_OPERATIONS: i32 = i32::MIN;
@@ -27,6 +28,15 @@ impl AnyResponse {
                 }
                 Self::Fetch(body)
             }
+            Self::OffsetCommit(body) if ApiId::OffsetCommit.has_topic_ids(version) => {
+                Self::OffsetCommit(commit_by_id(body))
+            }
+            Self::TxnOffsetCommit(commit) if ApiId::TxnOffsetCommit.has_topic_ids(version) => {
+                Self::TxnOffsetCommit(commit_by_id(commit.body).into())
+            }
+            Self::OffsetFetch(body) if ApiId::OffsetFetch.has_topic_ids(version) => {
+                Self::OffsetFetch(offsets_by_id(body))
+            }
             Self::Metadata(body) => Self::Metadata(metadata(body, version)),
             Self::ListOffsets(body) => Self::ListOffsets(list_offsets(body, version)),
             Self::FindCoordinator(body) => Self::FindCoordinator(coordinator(body, version)),
@@ -43,6 +53,27 @@ impl AnyResponse {
             other => other,
         }
     }
+}
+
+/// The broker has named every topic whose id it knows.
+fn commit_by_id(mut body: kafka::OffsetCommitResponse) -> kafka::OffsetCommitResponse {
+    let unknown = body.topics.iter_mut().filter(|t| t.name.is_empty());
+    for partition in unknown.flat_map(|topic| &mut topic.partitions) {
+        if partition.error_code == ResponseError::UnknownTopicOrPartition.code() {
+            partition.error_code = ResponseError::UnknownTopicId.code();
+        }
+    }
+    body
+}
+
+/// An unknown name merely has no offsets, but an unknown id is an error.
+fn offsets_by_id(mut body: kafka::OffsetFetchResponse) -> kafka::OffsetFetchResponse {
+    let topics = body.groups.iter_mut().flat_map(|group| &mut group.topics);
+    let unknown = topics.filter(|topic| topic.name.is_empty());
+    for partition in unknown.flat_map(|topic| &mut topic.partitions) {
+        partition.error_code = ResponseError::UnknownTopicId.code();
+    }
+    body
 }
 
 fn join_group(mut body: kafka::JoinGroupResponse, version: i16) -> kafka::JoinGroupResponse {

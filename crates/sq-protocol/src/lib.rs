@@ -30,6 +30,7 @@ mod legacy_responses;
 pub mod message;
 #[doc(hidden)]
 pub mod mirror;
+pub mod newest;
 #[doc(hidden)]
 pub mod pins;
 pub mod response;

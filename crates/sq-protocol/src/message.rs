@@ -56,6 +56,11 @@ pub enum RequestError {
 }
 
 impl RequestError {
+    /// See [`RequestHead::is_too_old`].
+    pub fn is_too_old(&self) -> bool {
+        matches!(self, Self::UnsupportedVersion { head, .. } if head.is_too_old())
+    }
+
     /// The error response to send. `None` means that the connection must be closed.
     pub fn answer(&self) -> Option<Encoded> {
         match self {
@@ -122,6 +127,11 @@ impl RequestHead {
             rest.get(..usize::try_from(i16::from_be_bytes(*length)).ok()?)
         });
         id.unwrap_or_default()
+    }
+
+    /// Whether Kafka once had this version, and sq serves only later ones.
+    pub fn is_too_old(self) -> bool {
+        (0..*self.api.versions().start()).contains(&self.version)
     }
 
     /// Checks every length and count in the frame. Allocates only for an `UNSUPPORTED_VERSION` response.

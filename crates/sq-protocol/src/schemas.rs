@@ -128,7 +128,10 @@ static FETCH_PARTITION: Struct = Struct {
         i64("log_start_offset").since(5),
         i32("partition_max_bytes"),
     ],
-    tagged: &[(0, uuid("replica_directory_id").since(17))],
+    tagged: &[
+        (0, uuid("replica_directory_id").since(17)),
+        (1, i64("high_watermark").since(18)),
+    ],
 };
 
 pub(super) static LIST_OFFSETS: Struct = plain(&[
@@ -177,6 +180,8 @@ pub(super) static FIND_COORDINATOR: Struct = plain(&[
 pub(super) static API_VERSIONS: Struct = plain(&[
     text("client_software_name").since(3),
     text("client_software_version").since(3),
+    text("cluster_id").since(5).null_since(5),
+    i32("node_id").since(5),
 ]);
 
 pub(super) static CREATE_TOPICS: Struct = plain(&[
@@ -286,7 +291,8 @@ pub(super) static OFFSET_COMMIT: Struct = plain(&[
     structs!(
         "topics",
         [
-            text("name"),
+            text("name").until(9),
+            uuid("topic_id").since(10),
             structs!(
                 "partitions",
                 [
@@ -310,7 +316,10 @@ pub(super) static OFFSET_FETCH: Struct = plain(&[
             text("group_id"),
             text("member_id").since(9).null_since(9),
             i32("member_epoch").since(9),
-            OPTIONAL_TOPICS
+            OPTIONAL_TOPICS.until(9),
+            structs!("topics", [uuid("topic_id"), PARTITIONS])
+                .since(10)
+                .null_since(10)
         ]
     )
     .since(8),
@@ -595,6 +604,7 @@ pub(super) static WRITE_TXN_MARKERS: Struct = plain(&[structs!(
         boolean("transaction_result"),
         list("topics", &TOPIC_PARTITIONS),
         i32("coordinator_epoch"),
+        i8("transaction_version").since(2),
     ]
 )]);
 
@@ -609,7 +619,8 @@ pub(super) static TXN_OFFSET_COMMIT: Struct = plain(&[
     structs!(
         "topics",
         [
-            text("name"),
+            text("name").until(5),
+            uuid("topic_id").since(6),
             structs!(
                 "partitions",
                 [
@@ -631,6 +642,7 @@ pub(super) static LIST_TRANSACTIONS: Struct = plain(&[
     list("state_filters", &Kind::Text),
     list("producer_id_filters", &Kind::Fixed(8)),
     i64("duration_filter").since(1),
+    text("transactional_id_pattern").since(2).null_since(2),
 ]);
 
 pub(super) static SHARE_GROUP_HEARTBEAT: Struct = plain(&[

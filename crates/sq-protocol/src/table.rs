@@ -14,7 +14,7 @@ use super::chunks::Chunks;
 use super::fetch::FetchAnswer;
 use super::schema::Struct;
 use super::sensitive::Sensitive;
-use super::{cluster_admin, legacy_requests, legacy_responses, rolls, schemas, share};
+use super::{cluster_admin, legacy_requests, legacy_responses, newest, rolls, schemas, share};
 
 /// The first flexible version of an API that has none.
 const NEVER: i16 = i16::MAX;
@@ -75,6 +75,9 @@ macro_rules! apis {
                 if let Some(decoded) = legacy_requests::decode(self, body, version) {
                     return decoded;
                 }
+                if let Some(decoded) = newest::requests::decode(self, body, version) {
+                    return decoded;
+                }
                 match self {
                     $(Self::$name => {
                         Decodable::decode(body, self.codec_version::<$request>(version)).map(AnyRequest::$name)
@@ -89,6 +92,9 @@ macro_rules! apis {
                 if let Some(encoded) = legacy_responses::encode(&self, out.own(), version) {
                     return encoded;
                 }
+                if let Some(encoded) = newest::responses::encode(&self, out.own(), version) {
+                    return encoded;
+                }
                 match self { $(Self::$name(body) => body.append_to(out, ApiId::$name, version),)* }
             }
         }
@@ -97,12 +103,12 @@ macro_rules! apis {
 
 // Name = key, versions, first flexible version, schema, request => response.
 apis! {
-    Produce = 0, 3..=12, 9, PRODUCE, kafka::ProduceRequest => kafka::ProduceResponse;
-    Fetch = 1, 4..=17, 12, FETCH, kafka::FetchRequest => FetchAnswer;
-    ListOffsets = 2, 0..=10, 6, LIST_OFFSETS, kafka::ListOffsetsRequest => kafka::ListOffsetsResponse;
+    Produce = 0, 3..=13, 9, PRODUCE, kafka::ProduceRequest => kafka::ProduceResponse;
+    Fetch = 1, 4..=18, 12, FETCH, kafka::FetchRequest => FetchAnswer;
+    ListOffsets = 2, 0..=11, 6, LIST_OFFSETS, kafka::ListOffsetsRequest => kafka::ListOffsetsResponse;
     Metadata = 3, 0..=13, 9, METADATA, kafka::MetadataRequest => kafka::MetadataResponse;
-    OffsetCommit = 8, 0..=9, 8, OFFSET_COMMIT, kafka::OffsetCommitRequest => kafka::OffsetCommitResponse;
-    OffsetFetch = 9, 0..=9, 6, OFFSET_FETCH, kafka::OffsetFetchRequest => kafka::OffsetFetchResponse;
+    OffsetCommit = 8, 0..=10, 8, OFFSET_COMMIT, kafka::OffsetCommitRequest => kafka::OffsetCommitResponse;
+    OffsetFetch = 9, 0..=10, 6, OFFSET_FETCH, kafka::OffsetFetchRequest => kafka::OffsetFetchResponse;
     FindCoordinator = 10, 0..=6, 3, FIND_COORDINATOR, kafka::FindCoordinatorRequest => kafka::FindCoordinatorResponse;
     JoinGroup = 11, 0..=9, 6, JOIN_GROUP, kafka::JoinGroupRequest => kafka::JoinGroupResponse;
     Heartbeat = 12, 0..=4, 4, HEARTBEAT, kafka::HeartbeatRequest => kafka::HeartbeatResponse;
@@ -111,7 +117,7 @@ apis! {
     DescribeGroups = 15, 0..=6, 5, DESCRIBE_GROUPS, kafka::DescribeGroupsRequest => kafka::DescribeGroupsResponse;
     ListGroups = 16, 0..=5, 3, LIST_GROUPS, kafka::ListGroupsRequest => kafka::ListGroupsResponse;
     SaslHandshake = 17, 0..=1, NEVER, SASL_HANDSHAKE, kafka::SaslHandshakeRequest => kafka::SaslHandshakeResponse;
-    ApiVersions = 18, 0..=4, 3, API_VERSIONS, kafka::ApiVersionsRequest => kafka::ApiVersionsResponse;
+    ApiVersions = 18, 0..=5, 3, API_VERSIONS, newest::ApiVersionsRequest => kafka::ApiVersionsResponse;
     CreateTopics = 19, 0..=7, 5, CREATE_TOPICS, kafka::CreateTopicsRequest => kafka::CreateTopicsResponse;
     DeleteTopics = 20, 0..=6, 4, DELETE_TOPICS, kafka::DeleteTopicsRequest => kafka::DeleteTopicsResponse;
     DeleteRecords = 21, 0..=2, 2, DELETE_RECORDS, kafka::DeleteRecordsRequest => kafka::DeleteRecordsResponse;
@@ -122,19 +128,19 @@ apis! {
         kafka::AddPartitionsToTxnRequest => kafka::AddPartitionsToTxnResponse;
     AddOffsetsToTxn = 25, 0..=4, 3, ADD_OFFSETS_TO_TXN, kafka::AddOffsetsToTxnRequest => kafka::AddOffsetsToTxnResponse;
     EndTxn = 26, 0..=5, 3, END_TXN, kafka::EndTxnRequest => kafka::EndTxnResponse;
-    WriteTxnMarkers = 27, 0..=1, 1, WRITE_TXN_MARKERS, kafka::WriteTxnMarkersRequest => kafka::WriteTxnMarkersResponse;
-    TxnOffsetCommit = 28, 0..=5, 3, TXN_OFFSET_COMMIT, kafka::TxnOffsetCommitRequest => kafka::TxnOffsetCommitResponse;
+    WriteTxnMarkers = 27, 0..=2, 1, WRITE_TXN_MARKERS, newest::WriteTxnMarkersRequest => kafka::WriteTxnMarkersResponse;
+    TxnOffsetCommit = 28, 0..=6, 3, TXN_OFFSET_COMMIT, newest::TxnOffsetCommitRequest => newest::TxnOffsetCommitResponse;
     DescribeAcls = 29, 0..=3, 2, DESCRIBE_ACLS, kafka::DescribeAclsRequest => kafka::DescribeAclsResponse;
     CreateAcls = 30, 0..=3, 2, CREATE_ACLS, kafka::CreateAclsRequest => kafka::CreateAclsResponse;
     DeleteAcls = 31, 0..=3, 2, DELETE_ACLS, kafka::DeleteAclsRequest => kafka::DeleteAclsResponse;
     DescribeConfigs = 32, 0..=4, 4, DESCRIBE_CONFIGS, kafka::DescribeConfigsRequest => kafka::DescribeConfigsResponse;
     AlterConfigs = 33, 0..=2, 2, ALTER_CONFIGS, kafka::AlterConfigsRequest => kafka::AlterConfigsResponse;
-    DescribeLogDirs = 35, 0..=4, 2, DESCRIBE_LOG_DIRS, kafka::DescribeLogDirsRequest => kafka::DescribeLogDirsResponse;
+    DescribeLogDirs = 35, 0..=5, 2, DESCRIBE_LOG_DIRS, kafka::DescribeLogDirsRequest => newest::DescribeLogDirsResponse;
     SaslAuthenticate = 36, 0..=2, 2, SASL_AUTHENTICATE,
         Sensitive<kafka::SaslAuthenticateRequest> => kafka::SaslAuthenticateResponse;
     CreatePartitions = 37, 0..=3, 2, CREATE_PARTITIONS,
         kafka::CreatePartitionsRequest => kafka::CreatePartitionsResponse;
-    DeleteGroups = 42, 0..=2, 2, DELETE_GROUPS, kafka::DeleteGroupsRequest => kafka::DeleteGroupsResponse;
+    DeleteGroups = 42, 0..=3, 2, DELETE_GROUPS, kafka::DeleteGroupsRequest => kafka::DeleteGroupsResponse;
     ElectLeaders = 43, 0..=2, 2, ELECT_LEADERS, kafka::ElectLeadersRequest => kafka::ElectLeadersResponse;
     IncrementalAlterConfigs = 44, 0..=1, 1, INCREMENTAL_ALTER_CONFIGS,
         kafka::IncrementalAlterConfigsRequest => kafka::IncrementalAlterConfigsResponse;
@@ -157,7 +163,7 @@ apis! {
         kafka::DescribeProducersRequest => kafka::DescribeProducersResponse;
     DescribeTransactions = 65, 0..=0, 0, DESCRIBE_TRANSACTIONS,
         kafka::DescribeTransactionsRequest => kafka::DescribeTransactionsResponse;
-    ListTransactions = 66, 0..=1, 0, LIST_TRANSACTIONS, kafka::ListTransactionsRequest => kafka::ListTransactionsResponse;
+    ListTransactions = 66, 0..=2, 0, LIST_TRANSACTIONS, kafka::ListTransactionsRequest => kafka::ListTransactionsResponse;
     ConsumerGroupHeartbeat = 68, 0..=1, 0, CONSUMER_GROUP_HEARTBEAT,
         kafka::ConsumerGroupHeartbeatRequest => kafka::ConsumerGroupHeartbeatResponse;
     ConsumerGroupDescribe = 69, 0..=1, 0, CONSUMER_GROUP_DESCRIBE,
@@ -210,11 +216,11 @@ impl ApiId {
         !matches!(self, Self::ApiVersions) && self.is_flexible(version)
     }
 
-    /// `kafka-protocol` lacks the versions that Kafka 4 removed. Those without a legacy codec
-    /// have the layout of the oldest remaining version.
+    /// `kafka-protocol` lacks the versions that Kafka 4 removed, and some of the newest. Those without
+    /// a codec in this crate have the layout of the nearest version that it knows.
     fn codec_version<M: Message>(self, version: i16) -> i16 {
         if self.versions().contains(&version) {
-            version.max(M::VERSIONS.min)
+            version.clamp(M::VERSIONS.min, M::VERSIONS.max)
         } else {
             version
         }
@@ -247,8 +253,9 @@ fn keys_and_versions_match_the_kafka_protocol() {
     for &api in ApiId::ALL.iter().filter(|api| api.is_advertised()) {
         let key = kafka::ApiKey::try_from(api.key()).unwrap();
         assert_eq!(format!("{key:?}"), format!("{api:?}"));
-        // `share.rs` has one more version of these.
-        let newest = key.valid_versions().max + i16::from(matches!(api.key(), 78 | 79 | 90));
+        // `share` and `newest` have one more version of these.
+        let is_ahead = matches!(api.key(), 2 | 8 | 9 | 18 | 27 | 28 | 35 | 42 | 78 | 79 | 90);
+        let newest = key.valid_versions().max + i16::from(is_ahead);
         assert!(*api.versions().end() <= newest, "{api:?}");
         let known = key.valid_versions().min;
         for version in api.versions().filter(|version| *version >= known) {

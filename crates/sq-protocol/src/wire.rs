@@ -14,7 +14,7 @@ pub(super) trait Wire: Sized {
     fn size(&self, version: i16) -> Result<usize>;
 }
 
-fn put_varint(out: &mut impl ByteBufMut, value: usize) -> Result<()> {
+pub(super) fn put_varint(out: &mut impl ByteBufMut, value: usize) -> Result<()> {
     let mut value = u32::try_from(value)?;
     while value >= 0x80 {
         out.put_u8(value.to_le_bytes()[0] | 0x80);
@@ -24,7 +24,7 @@ fn put_varint(out: &mut impl ByteBufMut, value: usize) -> Result<()> {
     Ok(())
 }
 
-fn get_varint(input: &mut impl ByteBuf) -> Result<usize> {
+pub(super) fn get_varint(input: &mut impl ByteBuf) -> Result<usize> {
     let mut value = 0_u64;
     for shift in [0, 7, 14, 21, 28] {
         let byte = input.try_get_u8()?;
@@ -122,7 +122,9 @@ impl<T: Wire> Wire for Vec<T> {
 }
 
 /// Tagged fields.
-impl Wire for BTreeMap<u32, Bytes> {
+pub(super) type Tags = BTreeMap<u32, Bytes>;
+
+impl Wire for Tags {
     fn put(&self, out: &mut impl ByteBufMut, _: i16) -> Result<()> {
         put_varint(out, self.len())?;
         for (tag, value) in self {

@@ -366,6 +366,11 @@ impl GroupCoordinator {
         Some(matches.await.map_err(|error| error.to_string()))
     }
 
+    /// Runs the patterns that clients send.
+    pub(crate) fn pattern_executor(&self) -> &Decoding {
+        &self.env.shared.matcher.requests
+    }
+
     /// A page of the committed offsets in one partition of the state log. `None` after the last.
     pub(crate) async fn offsets_page(
         &self,

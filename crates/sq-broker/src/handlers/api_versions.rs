@@ -1,10 +1,13 @@
 //! `ApiVersions`: version negotiation (KIP-35, KIP-511).
 
+use kafka_protocol::messages::ApiVersionsResponse;
 use kafka_protocol::messages::api_versions_response::{FinalizedFeatureKey, SupportedFeatureKey};
-use kafka_protocol::messages::{ApiVersionsRequest, ApiVersionsResponse};
 use kafka_protocol::protocol::StrBytes;
 use sq_meta::internal::{ARCHIVE_LEVEL, DEAD_LETTER_LEVEL, SHARE_GROUP_LEVEL};
+use sq_protocol::newest::{ApiVersionsRequest, Target};
 use sq_protocol::{ResponseError, response};
+
+use crate::broker::Identity;
 
 /// The first version with the client's software name and version.
 const SOFTWARE_NAME_SINCE: i16 = 3;
@@ -16,10 +19,26 @@ pub(crate) fn handle(version: i16, request: &ApiVersionsRequest) -> ApiVersionsR
         &request.client_software_name,
         &request.client_software_version,
     ];
-    if version >= SOFTWARE_NAME_SINCE && !named.iter().all(|text| is_software_name(text)) {
+    let is_named = version < SOFTWARE_NAME_SINCE || named.iter().all(|text| is_software_name(text));
+    if !is_named || request.extra.cluster_id.is_some() != request.extra.node_id.is_some() {
         return response::all_api_versions(ResponseError::InvalidRequest.code());
     }
     response::all_api_versions(0)
+}
+
+/// Sends a client back to its bootstrap servers if it expects another broker at this address (KIP-1242).
+/// As in Kafka, a SASL listener checks this only after the login.
+pub(super) fn check_target(
+    response: ApiVersionsResponse,
+    target: &Target,
+    own: &Identity,
+) -> ApiVersionsResponse {
+    let expected = target.cluster_id.as_deref().zip(target.node_id);
+    let is_other = expected.is_some_and(|ids| ids != (own.cluster_id.as_str(), own.broker_id));
+    if is_other && response.error_code == 0 {
+        return response.with_error_code(ResponseError::RebootstrapRequired.code());
+    }
+    response
 }
 
 /// Kafka's features (KIP-584), each with its versions and the cluster's feature levels that allow them, the newest first.

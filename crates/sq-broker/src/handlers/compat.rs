@@ -5,7 +5,7 @@ use std::sync::Arc;
 use kafka_protocol::messages::ApiVersionsResponse;
 use sq_protocol::ResponseError;
 use sq_protocol::compat::request::{Request, RequestBody};
-use sq_protocol::compat::response::ResponseBody;
+use sq_protocol::compat::response::{ResponseBody, all_api_versions};
 use sq_security::Session;
 use sq_sim::FileSystem;
 use sq_util::budget::MemoryPermit;
@@ -94,10 +94,14 @@ pub async fn finish<F: FileSystem>(
         Started::Concurrent(response) => response.await,
     };
     // A core request always has a core response.
-    let body = ResponseBody::from_table(response).unwrap_or_else(|| {
+    let mut body = ResponseBody::from_table(response).unwrap_or_else(|| {
         let code = ResponseError::UnknownServerError.code();
         ResponseBody::ApiVersions(ApiVersionsResponse::default().with_error_code(code))
     });
+    if let ResponseBody::ApiVersions(response) = &mut body {
+        // The program decodes its requests with the released views.
+        response.api_keys = all_api_versions(0).api_keys;
+    }
     Answer { body, memory }
 }
 

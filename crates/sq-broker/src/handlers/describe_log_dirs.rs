@@ -1,4 +1,4 @@
-//! `DescribeLogDirs`: partition sizes and free disk space (KIP-113, KIP-827).
+//! `DescribeLogDirs`: partition sizes and free disk space (KIP-113, KIP-827, KIP-1066).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,6 +6,8 @@ use kafka_protocol::messages::describe_log_dirs_response::{
     DescribeLogDirsPartition, DescribeLogDirsResult, DescribeLogDirsTopic,
 };
 use kafka_protocol::messages::{DescribeLogDirsRequest, DescribeLogDirsResponse};
+use sq_meta::MemberState;
+use sq_protocol::newest;
 use sq_sim::FileSystem;
 
 use super::text;
@@ -14,7 +16,7 @@ use crate::broker::Broker;
 pub(super) async fn handle<F: FileSystem>(
     broker: &Broker<F>,
     request: DescribeLogDirsRequest,
-) -> DescribeLogDirsResponse {
+) -> newest::DescribeLogDirsResponse {
     let mut wanted = BTreeMap::<&str, BTreeSet<i32>>::new();
     for topic in request.topics.iter().flatten() {
         wanted
@@ -66,7 +68,17 @@ pub(super) async fn handle<F: FileSystem>(
             dir.topics.push(described);
         }
     }
-    DescribeLogDirsResponse::default().with_results(vec![dir])
+    newest::DescribeLogDirsResponse {
+        body: DescribeLogDirsResponse::default().with_results(vec![dir]),
+        extra: is_cordoned(broker),
+    }
+}
+
+/// A draining broker gets no new replicas, like a cordoned directory in Kafka.
+fn is_cordoned<F: FileSystem>(broker: &Broker<F>) -> bool {
+    let state = broker.meta.state();
+    let member = state.member(broker.meta.broker());
+    member.is_some_and(|member| member.state == MemberState::Draining)
 }
 
 /// Whether a segment of the partition is assigned to this broker. An empty one has no files.

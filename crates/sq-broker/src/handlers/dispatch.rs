@@ -140,6 +140,7 @@ pub(crate) async fn dispatch<'a, F: FileSystem>(
                 api_versions::handle(version, &r),
                 broker.meta.feature_level(),
             );
+            let response = api_versions::check_target(response, &r.extra, &broker.identity);
             ready(api_versions::with_features(response, version, level))
         }
         R::Metadata(r) => in_turn!({

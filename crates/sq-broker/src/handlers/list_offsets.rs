@@ -34,6 +34,7 @@ const EARLIEST: i64 = -2;
 const GREATEST_TIMESTAMP: i64 = -3;
 const EARLIEST_LOCAL: i64 = -4;
 const LATEST_TIERED: i64 = -5;
+const EARLIEST_PENDING_UPLOAD: i64 = -6;
 
 /// "No epoch".
 const NO_EPOCH: i32 = -1;
@@ -329,6 +330,10 @@ async fn answer<F: FileSystem>(
         LATEST_TIERED => Ok(reader
             .tiered_end()
             .map_or(Found::NOTHING, |end| Found::at(end - 1))),
+        EARLIEST_PENDING_UPLOAD => Ok(match reader.tiered_end() {
+            None if !query.topic.tiering.uploads() => Found::NOTHING,
+            uploaded => Found::at(uploaded.unwrap_or(0).max(reader.start_offset())),
+        }),
         timestamp => {
             let now = Basis::of(query, &reader);
             let found = match query.early {
@@ -376,13 +381,14 @@ async fn by_time<F: FileSystem>(
     })
 }
 
-/// Whether this request version supports `timestamp` (KIP-734, KIP-405, KIP-1005).
+/// Whether this request version supports `timestamp` (KIP-734, KIP-405, KIP-1005, KIP-1023).
 fn is_known(timestamp: i64, version: i16) -> bool {
     match timestamp {
         LATEST | EARLIEST => true,
         GREATEST_TIMESTAMP => version >= 7,
         EARLIEST_LOCAL => version >= 8,
         LATEST_TIERED => version >= 9,
+        EARLIEST_PENDING_UPLOAD => version >= 11,
         time => time >= 0,
     }
 }

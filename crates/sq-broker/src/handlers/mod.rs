@@ -37,6 +37,7 @@ mod quotas;
 pub(crate) mod reassignments;
 pub(crate) mod security;
 mod share;
+pub(crate) mod topic_ids;
 pub(crate) mod transaction;
 
 use std::fmt::Display;

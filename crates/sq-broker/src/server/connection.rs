@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use sq_protocol::frame::{self, FrameError, Unsent};
-use sq_protocol::message::{RequestError, RequestFrame};
+use sq_protocol::message::{RequestError, RequestFrame, RequestHead};
 use sq_protocol::table::ApiId;
 use sq_security::{Principal, Session};
 use sq_sim::FileSystem;
@@ -33,6 +33,7 @@ use crate::broker::Broker;
 use crate::handlers::authorize::{self, Verdict};
 use crate::handlers::{self, Authorizer, Caller, FetchCursor, ReadAhead, RequestContext, Started};
 use crate::metrics::{Metrics, RequestStart};
+use crate::old_clients::Cause;
 use crate::quota::Slot;
 use crate::share::Sessions;
 
@@ -520,7 +521,12 @@ impl<F: FileSystem> Connection<F> {
         let frame = frame::take_body(buffer, length);
         let metrics = self.broker.metrics.as_ref();
         let start = metrics.and_then(|metrics| metrics.start_request(&frame));
-        let frame = RequestFrame::new(frame);
+        let frame = RequestHead::parse(&frame).and_then(|head| {
+            if let Some(cause) = Cause::of_version(head) {
+                self.report_old_client(RequestHead::client_id(&frame), head, cause);
+            }
+            head.check(frame)
+        });
         let weight = frame.as_ref().map_or(0, RequestFrame::weight);
         let api = frame.as_ref().map(|frame| frame.head().api).ok();
         let mut elements = None;
@@ -581,12 +587,19 @@ impl<F: FileSystem> Connection<F> {
         }
     }
 
+    fn report_old_client(&self, client_id: &[u8], head: RequestHead, cause: Cause) {
+        let (clients, now) = (&self.broker.old_clients, self.broker.clock.now());
+        clients.report(&self.session, client_id, head, cause, now);
+    }
+
     /// Answers an invalid request if its client can parse an answer.
     fn refuse(&self, error: RequestError) -> Result<PendingResponse<F>, RequestError> {
         let Some(answer) = error.answer() else {
             return Err(error);
         };
-        tracing::info!(peer = %self.session.peer, %error, "unsupported API version; sent UNSUPPORTED_VERSION");
+        if !error.is_too_old() {
+            tracing::info!(peer = %self.session.peer, %error, "unsupported API version; sent UNSUPPORTED_VERSION");
+        }
         Ok(PendingResponse::ready(answer))
     }
 
@@ -604,6 +617,9 @@ impl<F: FileSystem> Connection<F> {
         let listing = handlers::as_listing(head.api, &request).zip(copy);
         if !handlers::is_served_in_isolation(head.api) && broker.is_isolated() {
             return Err(io::Error::other("this broker has lost contact with its cluster").into());
+        }
+        if head.api.has_topic_ids(head.version) {
+            handlers::topic_ids::resolve(&broker.topics, &mut request).await;
         }
         let verdict = match Authorizer::new(&broker.security, &self.session) {
             Some(auth) => {
@@ -628,9 +644,13 @@ impl<F: FileSystem> Connection<F> {
                 ));
             }
         }
+        let client_id = header.client_id.unwrap_or_default();
+        if let Some(cause) = Cause::of_request(&broker.topics, head.version, &request) {
+            self.report_old_client(client_id.as_bytes(), head, cause);
+        }
         let context = RequestContext {
             version: head.version,
-            client_id: header.client_id.unwrap_or_default(),
+            client_id,
             session: Arc::clone(&self.session),
             // A sync on this thread would count as request time.
             is_closed_loop: is_closed_loop && meter.as_ref().is_none_or(|m| m.timer().is_none()),

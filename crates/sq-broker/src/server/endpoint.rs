@@ -174,6 +174,10 @@ fn log_outcome<F: FileSystem>(
         Err(error) if error.is_disconnect() => {
             tracing::debug!(%peer, %error, "connection lost");
         }
+        // It has had its warning, and keeps reconnecting.
+        Err(ConnectionError::Request(error)) if error.is_too_old() => {
+            tracing::debug!(%peer, %error, "connection closed");
+        }
         Err(error) => {
             // Port scans must not hide the errors of real clients.
             let throttle = if error.is_malformed() {

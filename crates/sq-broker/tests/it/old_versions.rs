@@ -11,7 +11,7 @@ const TOPIC: &[u8] = b"\0\0\0\x01\0\x01t";
 const TIMEOUT: &[u8] = &10_000_i32.to_be_bytes();
 
 /// Returns the response's body.
-async fn call(client: &mut Client, api: ApiKey, version: i16, body: &[&[u8]]) -> Bytes {
+pub(crate) async fn call(client: &mut Client, api: ApiKey, version: i16, body: &[&[u8]]) -> Bytes {
     let header = [api as i16, version, 0, 7, -1].map(i16::to_be_bytes);
     let frame = [header.concat(), body.concat()].concat();
     let length = u32::try_from(frame.len()).unwrap().to_be_bytes();

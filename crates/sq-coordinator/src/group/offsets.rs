@@ -3,7 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use kafka_protocol::ResponseError;
-use kafka_protocol::messages::offset_commit_request::OffsetCommitRequestPartition;
+use kafka_protocol::messages::offset_commit_request::{
+    OffsetCommitRequestPartition, OffsetCommitRequestTopic,
+};
 use kafka_protocol::messages::offset_commit_response::{
     OffsetCommitResponsePartition, OffsetCommitResponseTopic,
 };
@@ -16,9 +18,10 @@ use kafka_protocol::messages::offset_fetch_response::{
 };
 use kafka_protocol::messages::{OffsetCommitRequest, OffsetCommitResponse, OffsetDeleteRequest};
 use sq_config::GroupConfig;
+use uuid::Uuid;
 
 use super::context::{
-    Catalog, Context, ITEM_BYTES, MAX_ID_BYTES, TopicPartition, error_code, wire,
+    Catalog, Context, ITEM_BYTES, MAX_ID_BYTES, TopicInfo, TopicPartition, error_code, wire,
 };
 use super::embedded::CONSUMER;
 use super::record::{Committed, OffsetRecord, Record};
@@ -60,26 +63,40 @@ pub(super) fn to_records(
 /// Builds a response with the given result for each partition of the request.
 pub fn commit_response(
     request: &OffsetCommitRequest,
-    result: impl Fn(&str, &OffsetCommitRequestPartition) -> Result<(), ResponseError>,
+    result: impl Fn(
+        &OffsetCommitRequestTopic,
+        &OffsetCommitRequestPartition,
+    ) -> Result<(), ResponseError>,
 ) -> OffsetCommitResponse {
     let topics = request.topics.iter().filter(|t| !t.partitions.is_empty());
     let topics = topics.map(|topic| {
         let partitions = topic.partitions.iter().map(|partition| {
             OffsetCommitResponsePartition::default()
                 .with_partition_index(partition.partition_index)
-                .with_error_code(error_code(result(&topic.name, partition)))
+                .with_error_code(error_code(result(topic, partition)))
         });
         OffsetCommitResponseTopic::default()
             .with_name(topic.name.clone())
+            .with_topic_id(topic.topic_id)
             .with_partitions(partitions.collect())
     });
     OffsetCommitResponse::default().with_topics(topics.collect())
 }
 
-fn locate(catalog: &dyn Catalog, name: &str, index: i32) -> Result<TopicPartition, ResponseError> {
-    let topic = catalog
+/// `id` is nil unless the request has topic ids. A recreated topic has the name, but not the id.
+fn find<'a>(catalog: &'a dyn Catalog, name: &str, id: Uuid) -> Option<TopicInfo<'a>> {
+    catalog
         .named(name)
-        .filter(|topic| (0..topic.partitions).contains(&index));
+        .filter(|topic| id.is_nil() || topic.id == id)
+}
+
+fn locate(
+    catalog: &dyn Catalog,
+    name: &str,
+    id: Uuid,
+    index: i32,
+) -> Result<TopicPartition, ResponseError> {
+    let topic = find(catalog, name, id).filter(|topic| (0..topic.partitions).contains(&index));
     Ok((
         topic.ok_or(ResponseError::UnknownTopicOrPartition)?.id,
         index,
@@ -182,14 +199,25 @@ impl Groups {
                     safe_offset: None,
                 };
                 Some((
-                    locate(cx.topics, &topic.name, partition.partition_index).ok()?,
+                    locate(
+                        cx.topics,
+                        &topic.name,
+                        topic.topic_id,
+                        partition.partition_index,
+                    )
+                    .ok()?,
                     committed,
                 ))
             }));
         }
         let allowed = store(self, cx, offsets);
         commit_response(request, |topic, partition| {
-            locate(cx.topics, topic, partition.partition_index)?;
+            locate(
+                cx.topics,
+                &topic.name,
+                topic.topic_id,
+                partition.partition_index,
+            )?;
             allowed.and(metadata(cx.config, partition).map(drop))
         })
     }
@@ -266,35 +294,37 @@ impl Groups {
                 request.member_epoch,
             )?;
         }
-        let topic = |name: &str, partitions| {
+        let topic = |name: &str, id, partitions| {
             OffsetFetchResponseTopics::default()
                 .with_name(wire(name).into())
+                .with_topic_id(id)
                 .with_partitions(partitions)
         };
         let Some(wanted) = &request.topics else {
             let mut all = BTreeMap::<_, Vec<_>>::new();
             for ((id, index), committed) in group.iter().flat_map(|group| &group.offsets) {
                 if let Some(topic) = cx.topics.with_id(*id) {
-                    all.entry(topic.name)
+                    all.entry((topic.name, *id))
                         .or_default()
                         .push(fetched(*index, Some(committed)));
                 }
             }
             return Ok(all
                 .into_iter()
-                .map(|(name, partitions)| topic(name, partitions))
+                .map(|((name, id), partitions)| topic(name, id, partitions))
                 .collect());
         };
         // Repeating a partition must not multiply its metadata in the response.
         let mut seen = BTreeSet::new();
         let topics = wanted.iter().map(|wanted| {
-            let id = cx.topics.named(&wanted.name).map(|topic| topic.id);
+            let id = find(cx.topics, &wanted.name, wanted.topic_id).map(|topic| topic.id);
             let committed = |index| group?.offsets.get(&(id?, index));
             let indexes = wanted.partition_indexes.iter().copied();
             let indexes =
                 indexes.filter(|index| committed(*index).is_none() || seen.insert((id, *index)));
             topic(
                 &wanted.name,
+                wanted.topic_id,
                 indexes
                     .map(|index| fetched(index, committed(index)))
                     .collect(),
@@ -321,7 +351,7 @@ impl Groups {
         let subscribed = membership.subscribed_topics(cx.topics);
         let mut changes = BTreeMap::new();
         let mut delete = |name: &str, index| {
-            let key = locate(cx.topics, name, index)?;
+            let key = locate(cx.topics, name, Uuid::nil(), index)?;
             if subscribed
                 .as_ref()
                 .is_none_or(|topics| topics.contains(&key.0))

@@ -41,6 +41,8 @@ pub struct TransactionalCommit {
     pub producer_id: i64,
     pub number: u32,
     pub request: OffsetCommitRequest,
+    /// Whether the producer knows `STALE_MEMBER_EPOCH` and `GROUP_ID_NOT_FOUND` (KIP-1319).
+    pub knows_group_errors: bool,
 }
 
 /// What one producer has in a group.
@@ -240,7 +242,9 @@ impl Groups {
             {
                 match groups.check_committer(cx, COMMIT_VERSION, request, &offsets) {
                     Ok(()) | Err(ResponseError::RebalanceInProgress) => {}
-                    Err(ResponseError::StaleMemberEpoch | ResponseError::GroupIdNotFound) => {
+                    Err(ResponseError::StaleMemberEpoch | ResponseError::GroupIdNotFound)
+                        if !commit.knows_group_errors =>
+                    {
                         return Err(ResponseError::IllegalGeneration);
                     }
                     Err(error) => return Err(error),
@@ -380,7 +384,7 @@ impl Groups {
             }
         }
         if request.topics.is_none() {
-            add_first_commits(&mut topics, unstable);
+            add_first_commits(cx, &mut topics, unstable);
         }
         Ok(topics)
     }
@@ -388,6 +392,7 @@ impl Groups {
 
 /// Lists the unstable partitions that have no committed offset yet.
 fn add_first_commits(
+    cx: &Context<'_>,
     topics: &mut Vec<OffsetFetchResponseTopics>,
     mut unstable: BTreeMap<&str, BTreeMap<i32, OffsetFetchResponsePartitions>>,
 ) {
@@ -401,6 +406,7 @@ fn add_first_commits(
     topics.extend(unstable.into_iter().map(|(name, errors)| {
         OffsetFetchResponseTopics::default()
             .with_name(wire(name).into())
+            .with_topic_id(cx.topics.named(name).map(|t| t.id).unwrap_or_default())
             .with_partitions(errors.into_values().collect())
     }));
 }

@@ -36,4 +36,6 @@ pub use record::{
     RawRecord, Record, RecordError, RecordSummary, records, validate_records, verify,
 };
 pub use thin::{Thinned, Unpacked, compacted_batch, empty_batch};
-pub use validate::{BatchError, check_timestamp, validate_in_transaction, validate_produced};
+pub use validate::{
+    BatchError, check_timestamp, too_old, validate_in_transaction, validate_produced,
+};

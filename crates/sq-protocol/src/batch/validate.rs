@@ -155,6 +155,16 @@ impl BatchError {
     }
 }
 
+/// The error that a batch gets because its producer is too old, if any. Reads only the header.
+pub fn too_old(records: &[u8], version: i16) -> Option<BatchError> {
+    if let magic @ (0 | 1) = records.get(MAGIC_AT)?.cast_signed() {
+        return Some(BatchError::Magic { magic });
+    }
+    let is_early = version < ZSTD_SINCE
+        && BatchHeader::parse(records)?.attributes.compression() == Some(Compression::Zstd);
+    is_early.then_some(BatchError::ZstdTooEarly { version })
+}
+
 /// Checks that `records` is exactly one version 2 batch with a valid header and checksum.
 ///
 /// The size is checked last, so the header of a [`BatchError::TooLarge`] batch can be trusted.

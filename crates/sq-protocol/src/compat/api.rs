@@ -4,6 +4,7 @@ use std::ops::RangeInclusive;
 
 use super::request::RequestBody;
 use super::response::ResponseBody;
+use crate::newest;
 use crate::table::{AnyRequest, AnyResponse, ApiId};
 
 /// A core API. The discriminant is its key.
@@ -74,7 +75,7 @@ impl Api {
         self as i16
     }
 
-    /// The versions that [`decode`](super::request::decode) accepts. The broker also takes older
+    /// The versions that [`decode`](super::request::decode) accepts. The broker also takes older and newer
     /// versions of some APIs.
     pub const fn served(self) -> RangeInclusive<i16> {
         super::released_versions(self.id())
@@ -87,7 +88,7 @@ impl Api {
     /// Apache Kafka advertises 0 for the same reason (KIP-896).
     pub const fn advertised(self) -> RangeInclusive<i16> {
         match self {
-            Self::Produce => self.id().advertised(),
+            Self::Produce => 0..=*self.served().end(),
             _ => self.served(),
         }
     }
@@ -121,12 +122,12 @@ macro_rules! conversions {
 
         impl RequestBody {
             pub(super) fn from_table(request: AnyRequest) -> Option<Self> {
-                match request { $(AnyRequest::$name(body) => Some(Self::$name(body)),)* _ => None }
+                match request { $(AnyRequest::$name(body) => Some(Self::$name(body.into())),)* _ => None }
             }
 
             #[doc(hidden)]
             pub fn into_table(self) -> AnyRequest {
-                match self { $(Self::$name(body) => AnyRequest::$name(body),)* }
+                match self { $(Self::$name(body) => AnyRequest::$name(body.into()),)* }
             }
         }
 
@@ -151,6 +152,12 @@ macro_rules! conversions {
 conversions! {
     Produce Fetch ListOffsets Metadata FindCoordinator ApiVersions CreateTopics DeleteTopics DeleteRecords
     InitProducerId OffsetForLeaderEpoch DescribeConfigs DescribeCluster DescribeRolls
+}
+
+impl From<newest::ApiVersionsRequest> for kafka_protocol::messages::ApiVersionsRequest {
+    fn from(request: newest::ApiVersionsRequest) -> Self {
+        request.body
+    }
 }
 
 impl std::fmt::Display for Api {

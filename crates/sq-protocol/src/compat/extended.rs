@@ -58,7 +58,7 @@ macro_rules! apis {
 
         impl ExtendedResponse {
             fn into_table(self) -> AnyResponse {
-                match self { $(Self::$name(body) => AnyResponse::$name(body),)* }
+                match self { $(Self::$name(body) => AnyResponse::from(body),)* }
             }
         }
     };
@@ -102,7 +102,7 @@ impl ExtendedApi {
         self as i16
     }
 
-    /// The versions that [`Header::check`] accepts. The broker also takes version 0 of the ACL APIs.
+    /// The versions that [`Header::check`] accepts. The broker also takes older and newer versions of some APIs.
     pub const fn versions(self) -> RangeInclusive<i16> {
         super::released_versions(self.id())
     }

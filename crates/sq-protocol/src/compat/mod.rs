@@ -11,12 +11,13 @@ use std::ops::RangeInclusive;
 use api::Api;
 use bytes::Bytes;
 
+use crate::ResponseError;
 use crate::message::{RequestError, RequestFrame, RequestHead};
 use crate::schema::{SchemaError, check_frame};
 use crate::table::ApiId;
 
 /// The versions in these views. Released programs encode each of them with `kafka-protocol`, so the
-/// older ones that the table has gained are left out.
+/// older and newer ones that the table has gained are left out.
 const fn released_versions(api: ApiId) -> RangeInclusive<i16> {
     let oldest = match api {
         ApiId::CreateTopics | ApiId::OffsetForLeaderEpoch => 2,
@@ -26,14 +27,30 @@ const fn released_versions(api: ApiId) -> RangeInclusive<i16> {
         | ApiId::DescribeAcls
         | ApiId::CreateAcls
         | ApiId::DeleteAcls => 1,
-        _ => return api.versions(),
+        _ => *api.versions().start(),
     };
-    oldest..=*api.versions().end()
+    let newest = match api {
+        ApiId::Produce => 12,
+        ApiId::Fetch => 17,
+        ApiId::ListOffsets => 10,
+        ApiId::OffsetCommit | ApiId::OffsetFetch => 9,
+        ApiId::ApiVersions | ApiId::DescribeLogDirs => 4,
+        ApiId::DeleteGroups => 2,
+        _ => *api.versions().end(),
+    };
+    oldest..=newest
 }
 
 /// [`RequestHead::check`] for the released versions only.
 fn check_released(head: RequestHead, frame: Bytes) -> Result<RequestFrame, RequestError> {
     let RequestHead { api, version, .. } = head;
+    if api == ApiId::ApiVersions && !released_versions(api).contains(&version) {
+        // The client retries with the newest version that the response lists.
+        let body = response::all_api_versions(ResponseError::UnsupportedVersion.code());
+        let oldest = RequestHead { version: 0, ..head };
+        let answer = oldest.encode_response(body.into()).ok();
+        return Err(RequestError::UnsupportedVersion { head, answer });
+    }
     if api.versions().contains(&version) && !released_versions(api).contains(&version) {
         return Err(RequestError::UnsupportedVersion { head, answer: None });
     }

@@ -7,6 +7,7 @@ use crate::fetch::FetchResponse;
 use crate::message::RequestHead;
 use crate::response::{Encoded, TooLarge, list_versions};
 use crate::rolls::DescribeRollsResponse;
+use crate::table::ApiId;
 
 /// The body of a response.
 #[derive(Clone, Debug, PartialEq)]
@@ -95,4 +96,14 @@ pub fn encode(
 pub fn api_versions(error_code: i16) -> kafka::ApiVersionsResponse {
     let apis = Api::ALL.map(|api| (api.id(), api.advertised()));
     list_versions(apis.into_iter(), error_code)
+}
+
+/// An `ApiVersions` response that lists all of the broker's APIs. It leaves out the versions that
+/// are newer than [`decode`](super::request::decode) and [`Header`](super::extended::Header) accept.
+pub fn all_api_versions(error_code: i16) -> kafka::ApiVersionsResponse {
+    let versions = |api: ApiId| *api.advertised().start()..=*super::released_versions(api).end();
+    list_versions(
+        ApiId::ALL.iter().map(|&api| (api, versions(api))),
+        error_code,
+    )
 }

@@ -70,7 +70,7 @@ pub(super) struct Matcher {
     host: Arc<dyn Host>,
     index: Mutex<TopicIndex>,
     /// Separate queues, so that a reload of many patterns does not hold up joining members.
-    requests: Decoding,
+    pub(super) requests: Decoding,
     background: Decoding,
 }
 

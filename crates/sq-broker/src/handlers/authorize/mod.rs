@@ -26,9 +26,9 @@ mod transactions;
 use kafka_protocol::messages as kafka;
 use sq_sim::FileSystem;
 
-use sq_protocol::table::{AnyRequest, AnyResponse};
-use sq_security::Operation::{Describe, DescribeConfigs, Read, Write};
-use sq_security::Resource::{Cluster, Group, TransactionalId};
+use sq_protocol::table::{AnyRequest, AnyResponse, ApiId};
+use sq_security::Operation::{self, Describe, DescribeConfigs, Read, Write};
+use sq_security::Resource::{Cluster, Group, Topic, TransactionalId};
 
 use super::authorizer::{Authorizer, Denied};
 use crate::broker::Broker;
@@ -69,6 +69,20 @@ fn remove_denied<T, D, E>(
     errors
 }
 
+/// The check of a topic for an API whose newest versions have [topic ids](super::topic_ids). An unknown id
+/// passes, because clients retry `UNKNOWN_TOPIC_ID` but give up on a denial.
+fn topic_rule(
+    auth: &Authorizer,
+    operation: Operation,
+    api: ApiId,
+    version: i16,
+) -> impl Fn(&str) -> Result<(), Denied> {
+    move |name| match name {
+        "" if api.has_topic_ids(version) => Ok(()),
+        name => auth.check(operation, Topic(name)),
+    }
+}
+
 /// Applies the rule of the request's API.
 pub(crate) async fn check<F: FileSystem>(
     broker: &Broker<F>,
@@ -87,7 +101,7 @@ pub(crate) async fn check<F: FileSystem>(
     }
     match request {
         R::ApiVersions(_) | R::SaslHandshake(_) | R::SaslAuthenticate(_) => Verdict::Allow,
-        R::Produce(r) => records::produce(&auth, r),
+        R::Produce(r) => records::produce(&auth, version, r),
         R::Fetch(r) => records::fetch(&auth, &broker.topics.current(), version, r),
         R::ListOffsets(r) => records::list_offsets(&auth, r),
         R::OffsetForLeaderEpoch(r) => records::offset_for_leader_epoch(&auth, r),
@@ -97,7 +111,7 @@ pub(crate) async fn check<F: FileSystem>(
             transactions::add_partitions(&auth, &broker.topics.current(), r)
         }
         R::AddOffsetsToTxn(r) => transactions::add_offsets(&auth, r),
-        R::TxnOffsetCommit(r) => transactions::commit_offsets(&auth, r),
+        R::TxnOffsetCommit(r) => transactions::commit_offsets(&auth, version, r),
         R::EndTxn(r) => needs!(Write, TransactionalId(&r.transactional_id), EndTxnResponse),
         R::WriteTxnMarkers(r) => transactions::abort(&auth, r),
         R::DescribeProducers(r) => transactions::describe_producers(&auth, r),
@@ -133,7 +147,7 @@ pub(crate) async fn check<F: FileSystem>(
         R::DescribeGroups(r) => groups::describe(auth, r),
         R::ConsumerGroupDescribe(r) => groups::consumer_describe(auth, r),
         R::DeleteGroups(r) => groups::delete(&auth, r),
-        R::OffsetCommit(r) => offsets::commit(&auth, r),
+        R::OffsetCommit(r) => offsets::commit(&auth, version, r),
         R::OffsetFetch(r) => offsets::fetch(auth, version, r),
         R::OffsetDelete(r) => offsets::delete(&auth, r),
         R::ShareFetch(r) => share::fetch(&auth, r),

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use kafka_protocol::messages as kafka;
+use kafka_protocol::messages::offset_commit_request::OffsetCommitRequestTopic;
 use kafka_protocol::messages::offset_commit_response::{
     OffsetCommitResponsePartition, OffsetCommitResponseTopic,
 };
@@ -13,28 +14,39 @@ use kafka_protocol::messages::offset_fetch_request::OffsetFetchRequestTopics;
 use kafka_protocol::messages::offset_fetch_response::{
     OffsetFetchResponseGroup, OffsetFetchResponsePartitions, OffsetFetchResponseTopics,
 };
-use sq_protocol::table::AnyResponse;
+use sq_protocol::table::{AnyResponse, ApiId};
 use sq_security::Operation::{Delete, Describe, Read};
 use sq_security::Resource::{Group, Topic};
 
-use super::{Authorizer, Denied, Verdict, remove_denied};
+use super::{Authorizer, Denied, Verdict, remove_denied, topic_rule};
 use crate::handlers::group::offsets::{BATCHED_FETCH_VERSION, TOP_LEVEL_ERROR_VERSION, failed};
 
-pub(super) fn commit(auth: &Authorizer, request: &mut kafka::OffsetCommitRequest) -> Verdict {
+pub(super) fn commit_error(
+    topic: &OffsetCommitRequestTopic,
+    denied: Denied,
+) -> OffsetCommitResponseTopic {
+    let error = OffsetCommitResponsePartition::default().with_error_code(denied.code());
+    let partitions = topic
+        .partitions
+        .iter()
+        .map(|p| error.clone().with_partition_index(p.partition_index));
+    OffsetCommitResponseTopic::default()
+        .with_name(topic.name.clone())
+        .with_topic_id(topic.topic_id)
+        .with_partitions(partitions.collect())
+}
+
+pub(super) fn commit(
+    auth: &Authorizer,
+    version: i16,
+    request: &mut kafka::OffsetCommitRequest,
+) -> Verdict {
     let group = auth.check(Read, Group(&request.group_id));
+    let check = topic_rule(auth, Read, ApiId::OffsetCommit, version);
     let errors = remove_denied(
         &mut request.topics,
-        |topic| group.and_then(|()| auth.check(Read, Topic(&topic.name))),
-        |topic, denied| {
-            let error = OffsetCommitResponsePartition::default().with_error_code(denied.code());
-            let partitions = topic
-                .partitions
-                .iter()
-                .map(|p| error.clone().with_partition_index(p.partition_index));
-            OffsetCommitResponseTopic::default()
-                .with_name(topic.name.clone())
-                .with_partitions(partitions.collect())
-        },
+        |topic| group.and_then(|()| check(&topic.name)),
+        commit_error,
     );
     if request.topics.is_empty() {
         return Verdict::Deny(
@@ -78,7 +90,7 @@ pub(super) fn fetch(
     request: &mut kafka::OffsetFetchRequest,
 ) -> Verdict {
     if version >= BATCHED_FETCH_VERSION {
-        return fetch_groups(auth, request);
+        return fetch_groups(auth, version, request);
     }
     let group = auth.check(Describe, Group(&request.group_id));
     let errors = remove_denied(
@@ -100,7 +112,11 @@ pub(super) fn fetch(
     }
 }
 
-fn fetch_groups(auth: Authorizer, request: &mut kafka::OffsetFetchRequest) -> Verdict {
+fn fetch_groups(
+    auth: Authorizer,
+    version: i16,
+    request: &mut kafka::OffsetFetchRequest,
+) -> Verdict {
     let group_errors = remove_denied(
         &mut request.groups,
         |group| auth.check(Describe, Group(&group.group_id)),
@@ -113,11 +129,8 @@ fn fetch_groups(auth: Authorizer, request: &mut kafka::OffsetFetchRequest) -> Ve
     let mut topic_errors = BTreeMap::new();
     for group in &mut request.groups {
         if let Some(topics) = &mut group.topics {
-            let errors = remove_denied(
-                topics,
-                |topic| auth.check(Describe, Topic(&topic.name)),
-                topic_error,
-            );
+            let check = topic_rule(&auth, Describe, ApiId::OffsetFetch, version);
+            let errors = remove_denied(topics, |topic| check(&topic.name), topic_error);
             topic_errors.entry(group.group_id.clone()).or_insert(errors);
         }
     }
@@ -125,7 +138,7 @@ fn fetch_groups(auth: Authorizer, request: &mut kafka::OffsetFetchRequest) -> Ve
         for group in &mut response.groups {
             group
                 .topics
-                .retain(|topic| auth.allows(Describe, Topic(&topic.name)));
+                .retain(|topic| topic.name.is_empty() || auth.allows(Describe, Topic(&topic.name)));
             group
                 .topics
                 .extend(topic_errors.remove(&group.group_id).unwrap_or_default());
@@ -144,5 +157,6 @@ fn topic_error(topic: &OffsetFetchRequestTopics, denied: Denied) -> OffsetFetchR
         .map(|index| error.clone().with_partition_index(*index));
     OffsetFetchResponseTopics::default()
         .with_name(topic.name.clone())
+        .with_topic_id(topic.topic_id)
         .with_partitions(partitions.collect())
 }

@@ -13,26 +13,31 @@ use kafka_protocol::messages::offset_for_leader_epoch_response::{
 };
 use kafka_protocol::messages::produce_response::{PartitionProduceResponse, TopicProduceResponse};
 use sq_meta::TopicId;
-use sq_protocol::table::AnyResponse;
+use sq_protocol::table::{AnyResponse, ApiId};
 use sq_protocol::{FetchedPartition, FetchedTopic, ResponseError};
 use sq_security::Operation::{ClusterAction, Delete, Describe, IdempotentWrite, Read, Write};
 use sq_security::Resource::{Cluster, Topic, TransactionalId};
 use sq_sim::FileSystem;
 
-use super::{Authorizer, Denied, Verdict, remove_denied, require};
+use super::{Authorizer, Denied, Verdict, remove_denied, require, topic_rule};
 use crate::handlers::{fetch, text};
 use crate::topics::TopicMap;
 
 /// Returns a filter only if something is denied, which closes the connection under `acks=0`.
-pub(super) fn produce(auth: &Authorizer, request: &mut kafka::ProduceRequest) -> Verdict {
+pub(super) fn produce(
+    auth: &Authorizer,
+    version: i16,
+    request: &mut kafka::ProduceRequest,
+) -> Verdict {
     let id = request
         .transactional_id
         .as_ref()
         .filter(|id| !id.is_empty());
     let transaction = id.map_or(Ok(()), |id| auth.check(Write, TransactionalId(id)));
+    let check = topic_rule(auth, Write, ApiId::Produce, version);
     let errors = remove_denied(
         &mut request.topic_data,
-        |topic| transaction.and_then(|()| auth.check(Write, Topic(&topic.name))),
+        |topic| transaction.and_then(|()| check(&topic.name)),
         |topic, denied| {
             let error = PartitionProduceResponse::default()
                 .with_base_offset(-1)
@@ -45,6 +50,7 @@ pub(super) fn produce(auth: &Authorizer, request: &mut kafka::ProduceRequest) ->
             // A shared name would keep the request's buffer alive.
             TopicProduceResponse::default()
                 .with_name(text(topic.name.as_str()).into())
+                .with_topic_id(topic.topic_id)
                 .with_partition_responses(partitions.collect())
         },
     );

@@ -4,13 +4,14 @@ use kafka_protocol::messages as kafka;
 use kafka_protocol::messages::describe_producers_response::{PartitionResponse, TopicResponse};
 use kafka_protocol::messages::describe_transactions_response::TransactionState;
 use sq_protocol::ResponseError;
-use sq_protocol::table::AnyResponse;
+use sq_protocol::newest::TxnOffsetCommitRequest;
+use sq_protocol::table::{AnyResponse, ApiId};
 use sq_security::Operation::{Alter, Describe, Read, Write};
 use sq_security::Resource::{Cluster, Group, Topic, TransactionalId};
 use sq_sim::FileSystem;
 
-use super::{Authorizer, Verdict, remove_denied, require};
-use crate::handlers::transaction::{admin, offsets, partitions_response};
+use super::{Authorizer, Verdict, offsets, remove_denied, require, topic_rule};
+use crate::handlers::transaction::{admin, partitions_response};
 use crate::topics::TopicMap;
 
 /// One denied topic fails the whole request.
@@ -53,22 +54,21 @@ pub(super) fn add_offsets(auth: &Authorizer, request: &kafka::AddOffsetsToTxnReq
 
 pub(super) fn commit_offsets(
     auth: &Authorizer,
-    request: &mut kafka::TxnOffsetCommitRequest,
+    version: i16,
+    request: &mut TxnOffsetCommitRequest,
 ) -> Verdict {
-    let check = auth
+    let whole = auth
         .check(Write, TransactionalId(&request.transactional_id))
-        .and_then(|()| auth.check(Read, Group(&request.group_id)));
+        .and_then(|()| auth.check(Read, Group(&request.commit.group_id)));
+    let check = topic_rule(auth, Read, ApiId::TxnOffsetCommit, version);
     let errors = remove_denied(
-        &mut request.topics,
-        |topic| check.and_then(|()| auth.check(Read, Topic(&topic.name))),
-        |topic, denied| offsets::failed(topic, denied.code()),
+        &mut request.commit.topics,
+        |topic| whole.and_then(|()| check(&topic.name)),
+        offsets::commit_error,
     );
-    if request.topics.is_empty() {
-        return Verdict::Deny(
-            kafka::TxnOffsetCommitResponse::default()
-                .with_topics(errors)
-                .into(),
-        );
+    if request.commit.topics.is_empty() {
+        let response = kafka::OffsetCommitResponse::default().with_topics(errors);
+        return Verdict::Deny(AnyResponse::TxnOffsetCommit(response.into()));
     }
     filter!(AnyResponse::TxnOffsetCommit, |r| r.topics.extend(errors))
 }

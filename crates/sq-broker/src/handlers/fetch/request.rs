@@ -11,6 +11,7 @@ use sq_meta::PartitionId;
 use sq_partition::metadata::TopicId;
 use sq_partition::{Partition, PartitionReader, ReadError, StoredBatch};
 use sq_protocol::ResponseError;
+use sq_protocol::fetch::ZSTD_SINCE;
 use sq_security::Session;
 use sq_sim::FileSystem;
 use sq_util::budget::Budget;
@@ -25,9 +26,6 @@ use crate::topics::{Topic, TopicMap};
 
 /// The first version that names topics by id (KIP-516).
 pub(crate) const BY_ID: i16 = 13;
-
-/// The first version that can read zstd (KIP-110). Like Kafka, sq checks only the topic setting.
-const ZSTD_SINCE: i16 = 10;
 
 /// The partition at which a connection's next fetch starts: the first that did not fit the last
 /// response. This keeps partitions at the end of a long list from starving.
@@ -237,6 +235,7 @@ impl<F: FileSystem> FetchTarget<F> {
     /// Looks the partition up, and checks the client's leader epoch.
     pub(super) fn resolve(&mut self, topics: &TopicMap<F>, version: i16, key: &TopicKey) {
         self.source = key.find(topics, version).and_then(|topic| {
+            // Like Kafka, sq checks only the topic setting.
             if version < ZSTD_SINCE
                 && topic.compression == CompressionType::Zstd
                 && !topic.is_offsets_view()

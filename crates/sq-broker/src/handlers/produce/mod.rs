@@ -24,16 +24,19 @@ use sq_partition::{AppendError, Committed, NewBatch, Partition, PendingAppend, W
 use sq_protocol::ResponseError;
 use sq_protocol::batch::BatchHeader;
 use sq_protocol::frame::READ_CHUNK;
+use sq_protocol::table::ApiId;
 use sq_sim::{Clock, FileSystem, Instant};
 use sq_storage::SyncPolicy;
 use sq_util::budget::MemoryPermit;
 use sq_util::quote::quote;
 use tokio::sync::watch;
+use uuid::Uuid;
 
 use super::{text, wire_offset};
 use crate::broker::Broker;
+use crate::cluster::ids::kafka_text;
 use crate::metrics::{BatchSize, Metrics};
-use crate::topics::Topic;
+use crate::topics::{Topic, TopicMap};
 
 /// No acknowledgement: the response is left out.
 const ACKS_NONE: i16 = 0;
@@ -57,7 +60,7 @@ const NONE: i64 = -1;
 /// A produce request whose batches are queued.
 #[derive(Debug)]
 pub struct Produced<F: FileSystem> {
-    topics: Vec<(WireName, Partitions<F>)>,
+    topics: Vec<(WireName, Uuid, Partitions<F>)>,
     silent: bool,
     clock: Arc<dyn Clock>,
     deadline: Option<Instant>,
@@ -190,11 +193,12 @@ pub(super) async fn begin<F: FileSystem>(
     let mut topics = Vec::with_capacity(request.topic_data.len());
     for TopicProduceData {
         name,
+        topic_id,
         partition_data,
         ..
     } in request.topic_data
     {
-        let topic = current.by_name(&name);
+        let topic = find(&current, &name, topic_id);
         let mut partitions = Vec::with_capacity(partition_data.len());
         for data in partition_data {
             let index = data.index;
@@ -207,7 +211,6 @@ pub(super) async fn begin<F: FileSystem>(
                     message,
                 ))
             } else {
-                let topic = topic.map(|topic| &**topic);
                 let queue = queue(broker, topic, data, &append);
                 tokio::select! {
                     biased;
@@ -219,7 +222,7 @@ pub(super) async fn begin<F: FileSystem>(
             partitions.push((index, queued));
         }
         // Copied, because the name would pin the whole request buffer.
-        topics.push((WireName(text(name.as_str())), partitions));
+        topics.push((WireName(text(name.as_str())), topic_id, partitions));
     }
     Produced {
         topics,
@@ -228,6 +231,12 @@ pub(super) async fn begin<F: FileSystem>(
         deadline,
         metrics,
     }
+}
+
+/// `id` is nil unless the request has topic ids. A recreated topic has the name, but not the id.
+fn find<'a, F: FileSystem>(current: &'a TopicMap<F>, name: &str, id: Uuid) -> Option<&'a Topic<F>> {
+    let topic = current.by_name(name)?;
+    (id.is_nil() || topic.record.id.uuid() == id).then_some(&**topic)
 }
 
 fn check_request(request: &ProduceRequest) -> Result<(), Rejection> {
@@ -267,6 +276,12 @@ async fn queue<F: FileSystem>(
             "no such topic or partition",
         )
     };
+    if topic.is_none() && ApiId::Produce.has_topic_ids(version) {
+        return Err(Rejection::new(
+            ResponseError::UnknownTopicId,
+            "no topic has this id",
+        ));
+    }
     let topic = topic.ok_or_else(unknown)?;
     let partition = topic.partition(data.index).ok_or_else(unknown)?;
     let read_only = |message| Rejection::new(ResponseError::PolicyViolation, message);
@@ -363,7 +378,7 @@ impl<F: FileSystem> Produced<F> {
     /// Waits for every batch.
     pub async fn finish(mut self) -> Outcome {
         let mut responses = Vec::with_capacity(self.topics.len());
-        for (name, partitions) in std::mem::take(&mut self.topics) {
+        for (name, id, partitions) in std::mem::take(&mut self.topics) {
             let mut answers = Vec::with_capacity(partitions.len());
             let mut partitions = VecDeque::from(partitions);
             while !partitions.is_empty() {
@@ -376,6 +391,7 @@ impl<F: FileSystem> Produced<F> {
             responses.push(
                 TopicProduceResponse::default()
                     .with_name(name)
+                    .with_topic_id(id)
                     .with_partition_responses(answers),
             );
         }
@@ -413,7 +429,10 @@ fn first_failure(topics: &[TopicProduceResponse]) -> Option<ProduceFailed> {
         let mut partitions = topic.partition_responses.iter();
         let failed = partitions.find(|partition| partition.error_code != 0)?;
         Some(ProduceFailed {
-            topic: quote(&topic.name),
+            topic: match topic.name.as_str() {
+                "" if !topic.topic_id.is_nil() => kafka_text(topic.topic_id),
+                name => quote(name),
+            },
             partition: failed.index,
             reason: failed.error_message.as_deref().unwrap_or("").to_owned(),
         })

@@ -10,7 +10,7 @@ use sq_protocol::ResponseError;
 use sq_protocol::batch::BatchHeader;
 use sq_sim::FileSystem;
 
-use super::Rejection;
+use super::{Rejection, find};
 use crate::broker::Broker;
 use crate::handlers::transaction::verification_error;
 use crate::topics::TopicMap;
@@ -37,7 +37,7 @@ pub(super) async fn verify<F: FileSystem>(
     let named = request
         .topic_data
         .iter()
-        .filter_map(|data| Some((current.by_name(&data.name)?, data)))
+        .filter_map(|data| Some((find(current, &data.name, data.topic_id)?, data)))
         // A partition in a transaction gets a marker, even if it refuses the batch.
         .filter(|(topic, _)| topic.mirror.is_none());
     for (topic, data) in

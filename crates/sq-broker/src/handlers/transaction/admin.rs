@@ -15,7 +15,7 @@ use kafka_protocol::messages::write_txn_markers_response::{
 use kafka_protocol::messages::{
     DescribeProducersRequest, DescribeProducersResponse, DescribeTransactionsRequest,
     DescribeTransactionsResponse, ListTransactionsRequest, ListTransactionsResponse,
-    WriteTxnMarkersRequest, WriteTxnMarkersResponse,
+    WriteTxnMarkersResponse,
 };
 use sq_coordinator::group::error_code;
 use sq_coordinator::transaction::{Phase, Record};
@@ -24,10 +24,12 @@ use sq_partition::Partition;
 use sq_partition::state::PartitionState;
 use sq_protocol::ResponseError;
 use sq_protocol::batch::Marker;
+use sq_protocol::newest::WriteTxnMarkersRequest;
 use sq_security::Session;
 use sq_sim::FileSystem;
 use sq_storage::TopicName;
 
+use super::id_pattern;
 use crate::broker::Broker;
 use crate::handlers::{text, unavailable, wire_offset};
 use crate::topics::TopicMap;
@@ -76,7 +78,12 @@ pub(crate) async fn list<F: FileSystem>(
                 .with_transaction_state(text(name(record.phase())))
         })
     };
-    match broker.transactions.list(select).await {
+    let pattern = request.transactional_id_pattern.unwrap_or_default();
+    let listed = async {
+        let listed = broker.transactions.list(select).await?;
+        id_pattern::filter(broker.coordinator.pattern_executor(), &pattern, listed).await
+    };
+    match listed.await {
         Ok(listed) => response.with_transaction_states(listed),
         Err(error) => response.with_error_code(error.code()),
     }
@@ -272,7 +279,9 @@ pub(crate) async fn abort<F: FileSystem>(
     request: WriteTxnMarkersRequest,
 ) -> WriteTxnMarkersResponse {
     let (current, mut response) = (broker.topics.current(), WriteTxnMarkersResponse::default());
-    for asked in &request.markers {
+    for (at, asked) in request.markers.iter().enumerate() {
+        // With transaction version 2 a marker raises the epoch, so one with the same epoch is late (KIP-1228).
+        let raises_epoch = request.extra.get(at).is_some_and(|version| *version >= 2);
         let marker = Marker {
             producer_id: asked.producer_id.0,
             producer_epoch: asked.producer_epoch,
@@ -287,6 +296,9 @@ pub(crate) async fn abort<F: FileSystem>(
             for index in &topic.partition_indexes {
                 codes.push(error_code(match led(&current, &topic.name, *index) {
                     Ok(_) if is_mirrored => Err(ResponseError::PolicyViolation),
+                    Ok(partition) if raises_epoch && is_open_in_epoch(partition, marker) => {
+                        Err(ResponseError::InvalidProducerEpoch)
+                    }
                     Ok(partition) => {
                         let now_ms = broker.topics.expiry_clock().latest_ms();
                         abort_on(partition, marker, session, now_ms).await
@@ -300,6 +312,11 @@ pub(crate) async fn abort<F: FileSystem>(
             .push(marker_result(asked, codes.into_iter()));
     }
     response
+}
+
+fn is_open_in_epoch<F: FileSystem>(partition: &Partition<F>, marker: Marker) -> bool {
+    let (id, epoch) = (marker.producer_id, marker.producer_epoch);
+    partition.with_state(|state, _| state.transactions.is_open(id, epoch)) == Some(true)
 }
 
 async fn abort_on<F: FileSystem>(

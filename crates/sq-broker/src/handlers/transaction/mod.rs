@@ -1,6 +1,7 @@
 //! The requests of transactional producers, and of the operators who watch them.
 
 pub(crate) mod admin;
+mod id_pattern;
 pub(super) mod init_producer_id;
 pub(super) mod offsets;
 #[cfg(test)]

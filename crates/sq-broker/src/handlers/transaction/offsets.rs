@@ -1,18 +1,10 @@
 //! `TxnOffsetCommit`: offsets that commit with a transaction.
 
-use kafka_protocol::messages::offset_commit_request::{
-    OffsetCommitRequestPartition, OffsetCommitRequestTopic,
-};
-use kafka_protocol::messages::txn_offset_commit_request::TxnOffsetCommitRequestTopic;
-use kafka_protocol::messages::txn_offset_commit_response::{
-    TxnOffsetCommitResponsePartition, TxnOffsetCommitResponseTopic,
-};
-use kafka_protocol::messages::{
-    OffsetCommitRequest, OffsetCommitResponse, TxnOffsetCommitRequest, TxnOffsetCommitResponse,
-};
-use sq_coordinator::group::TransactionalCommit;
+use kafka_protocol::messages::OffsetCommitResponse;
+use sq_coordinator::group::{TransactionalCommit, commit_response};
 use sq_coordinator::transaction::{Producer, Verify};
 use sq_protocol::ResponseError;
+use sq_protocol::newest::{TxnOffsetCommitRequest, TxnOffsetCommitResponse};
 use sq_security::Principal;
 use sq_sim::FileSystem;
 
@@ -23,6 +15,8 @@ use crate::broker::Broker;
 const ABORTABLE_SINCE: i16 = 4;
 /// The first version that adds the group to the transaction itself (KIP-890).
 const ADDS_GROUP_SINCE: i16 = 5;
+/// The first version that tells a stale epoch and a missing group from a wrong generation (KIP-1319).
+const GROUP_ERRORS_SINCE: i16 = 6;
 
 pub(crate) async fn commit<F: FileSystem>(
     broker: &Broker<F>,
@@ -30,45 +24,9 @@ pub(crate) async fn commit<F: FileSystem>(
     version: i16,
     request: TxnOffsetCommitRequest,
 ) -> TxnOffsetCommitResponse {
-    let topics = match store(broker, user, version, &request).await {
-        Ok(response) => {
-            let topics = response.topics.into_iter().map(|topic| {
-                let partitions = topic
-                    .partitions
-                    .iter()
-                    .map(|p| result(p.partition_index, p.error_code));
-                TxnOffsetCommitResponseTopic::default()
-                    .with_partitions(partitions.collect())
-                    .with_name(topic.name)
-            });
-            topics.collect()
-        }
-        Err(error) => request
-            .topics
-            .iter()
-            .map(|topic| failed(topic, error.code()))
-            .collect(),
-    };
-    TxnOffsetCommitResponse::default().with_topics(topics)
-}
-
-pub(crate) fn failed(
-    topic: &TxnOffsetCommitRequestTopic,
-    error_code: i16,
-) -> TxnOffsetCommitResponseTopic {
-    let partitions = topic
-        .partitions
-        .iter()
-        .map(|p| result(p.partition_index, error_code));
-    TxnOffsetCommitResponseTopic::default()
-        .with_name(topic.name.clone())
-        .with_partitions(partitions.collect())
-}
-
-fn result(index: i32, error_code: i16) -> TxnOffsetCommitResponsePartition {
-    TxnOffsetCommitResponsePartition::default()
-        .with_partition_index(index)
-        .with_error_code(error_code)
+    let failed = |error| commit_response(&request.commit, |_, _| Err(error));
+    let stored = store(broker, user, version, &request).await;
+    stored.unwrap_or_else(failed).into()
 }
 
 async fn store<F: FileSystem>(
@@ -81,16 +39,18 @@ async fn store<F: FileSystem>(
     let mut token = None;
     for _ in 0..2 {
         let commit = TransactionalCommit {
-            producer_id: request.producer_id.0,
+            producer_id: request.producer_id,
             number: verify(broker, version, request, token.is_some()).await?,
-            request: plain(request),
+            request: request.commit.clone(),
+            knows_group_errors: version >= GROUP_ERRORS_SINCE,
         };
-        let queued = broker
-            .coordinator
-            .submit_as(user, &request.group_id, move |groups, cx| {
-                groups.check_commit_token(cx, &commit, token)?;
-                Ok(groups.commit_in_transaction(cx, &commit))
-            });
+        let queued =
+            broker
+                .coordinator
+                .submit_as(user, &request.commit.group_id, move |groups, cx| {
+                    groups.check_commit_token(cx, &commit, token)?;
+                    Ok(groups.commit_in_transaction(cx, &commit))
+                });
         match queued.await.response().await? {
             Ok(response) => return Ok(response),
             Err(current) => token = Some(current),
@@ -108,8 +68,8 @@ async fn verify<F: FileSystem>(
 ) -> Result<u32, ResponseError> {
     let verify = Verify {
         id: request.transactional_id.to_string(),
-        producer: Producer::new(request.producer_id.0, request.producer_epoch),
-        participants: vec![group(&request.group_id)?],
+        producer: Producer::new(request.producer_id, request.producer_epoch),
+        participants: vec![group(&request.commit.group_id)?],
         adds: version >= ADDS_GROUP_SINCE && !confirms,
         confirms,
     };
@@ -121,25 +81,4 @@ async fn verify<F: FileSystem>(
             Err(error.unwrap_or(ResponseError::CoordinatorLoadInProgress))
         }
     }
-}
-
-fn plain(request: &TxnOffsetCommitRequest) -> OffsetCommitRequest {
-    let topics = request.topics.iter().map(|topic| {
-        let partitions = topic.partitions.iter().map(|partition| {
-            OffsetCommitRequestPartition::default()
-                .with_partition_index(partition.partition_index)
-                .with_committed_offset(partition.committed_offset)
-                .with_committed_leader_epoch(partition.committed_leader_epoch)
-                .with_committed_metadata(partition.committed_metadata.clone())
-        });
-        OffsetCommitRequestTopic::default()
-            .with_name(topic.name.clone())
-            .with_partitions(partitions.collect())
-    });
-    OffsetCommitRequest::default()
-        .with_group_id(request.group_id.clone())
-        .with_generation_id_or_member_epoch(request.generation_id)
-        .with_member_id(request.member_id.clone())
-        .with_group_instance_id(request.group_instance_id.clone())
-        .with_topics(topics.collect())
 }

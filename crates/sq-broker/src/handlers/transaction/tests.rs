@@ -77,7 +77,7 @@ async fn transact(broker: &TestBroker, producer: Producer) -> Option<Producer> {
         .with_producer_epoch(producer.epoch())
         .with_group_id(text("g").into())
         .with_topics(vec![topic]);
-    (offsets::commit(broker, &Principal::anonymous(), 5, request)
+    (offsets::commit(broker, &Principal::anonymous(), 5, request.into())
         .await
         .topics[0]
         .partitions[0]

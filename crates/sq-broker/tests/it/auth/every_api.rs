@@ -93,7 +93,8 @@ impl Walk {
         *is_checked = true;
         let requests: Vec<_> = versions
             .clone()
-            .filter(|v| *v >= R::VERSIONS.min)
+            // The comparison with Kafka checks the permissions of newer versions.
+            .filter(|v| (R::VERSIONS.min..=R::VERSIONS.max).contains(v))
             .map(|v| (v, request(v)))
             .collect();
         for (version, request) in &requests {
@@ -147,10 +148,12 @@ impl Walk {
     async fn records(&mut self) {
         let id = self.admin.describe("t").await.topic_id;
         self.check(&[(WRITE, TOPIC)], |_| {
-            produce("t", 0, -1, Batch::of(1).bytes())
+            let mut request = produce("t", 0, -1, Batch::of(1).bytes());
+            request.topic_data[0].topic_id = id;
+            request
         })
         .await;
-        assert_eq!(self.admin.end("t").await, 10, "one record for each version");
+        assert_eq!(self.admin.end("t").await, 11, "one record for each version");
         self.check(&[(READ, TOPIC)], |_| {
             let mut request = fetch("t", 0, 0);
             request.topics[0].topic_id = id;

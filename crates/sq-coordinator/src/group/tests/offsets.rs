@@ -130,3 +130,12 @@ fn the_stored_format_is_fixed_and_damage_causes_no_panic() {
         }
     }
 }
+
+#[test]
+fn a_commit_by_id_does_not_reach_a_topic_that_was_recreated_meanwhile() {
+    let (mut w, mut request) = (World::new(), commit("t", 0, 1));
+    request.topics[0].topic_id = uuid::Uuid::max();
+    assert_eq!(w.commit(&request), Err(E::UnknownTopicOrPartition));
+    request.topics[0].topic_id = w.run(|_, cx| cx.topics.named("t").unwrap().id);
+    assert_eq!((w.commit(&request), w.offsets()), (Ok(()), vec![1]));
+}

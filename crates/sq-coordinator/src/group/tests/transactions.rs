@@ -7,6 +7,7 @@ use crate::group::TransactionalCommit;
 impl World {
     fn send(&mut self, producer_id: i64, number: u32, request: OffsetCommitRequest) -> Option<E> {
         let commit = TransactionalCommit {
+            knows_group_errors: false,
             producer_id,
             number,
             request,
@@ -157,6 +158,7 @@ fn pending_offsets_and_markers_stay_within_the_memory_limit() {
 fn an_unrecorded_marker_stops_the_offsets_that_were_verified_before_it() {
     let mut w = World::new();
     let late = TransactionalCommit {
+        knows_group_errors: false,
         producer_id: 7,
         number: 1,
         request: commit("t", 0, 1),
@@ -180,6 +182,7 @@ fn an_unrecorded_marker_stops_the_offsets_that_were_verified_before_it() {
 fn an_older_marker_does_not_admit_late_offsets() {
     let mut w = World::new();
     let late = TransactionalCommit {
+        knows_group_errors: false,
         producer_id: 7,
         number: 2,
         request: commit("t", 0, 1),
