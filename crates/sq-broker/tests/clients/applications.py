@@ -20,6 +20,7 @@ from scenarios import (
     spark,
     spring,
     transactional_copy,
+    versions,
 )
 from scenarios.stage import Stage
 from suite import kafka
@@ -39,6 +40,8 @@ SCENARIOS: dict[str, Scenario] = {
     **{f"copy {client}": partial(transactional_copy.run, client) for client in transactional_copy.CLIENTS},
     "share franz-go": partial(share_groups.run_franz_go, "go"),
     "share franz-go 1.21": partial(share_groups.run_franz_go, "franz-1.21"),
+    "old sarama": versions.run_old_sarama,
+    "newest versions": versions.run_newest,
     "share modes": share_groups.run_modes,
     "share manual": share_groups.run_manual,
 }

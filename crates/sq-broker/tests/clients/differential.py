@@ -1,8 +1,9 @@
 #!/usr/bin/env python3
 """Sends the same seeded request sequences to sq and to Apache Kafka, and compares the responses.
 
-Fails on a difference that differences.toml does not list. Without filters, it also fails on a listed difference that is
-gone, on an API that was not compared at its lowest and highest version, and on an outdated compatibility page.
+Fails on a difference that differences.toml does not list, such as an API or a newer version that sq lacks. Without
+filters, it also fails on a listed difference that is gone, on an API that was not compared at its lowest and highest
+version, and on an outdated compatibility page.
 """
 
 import argparse
@@ -91,9 +92,9 @@ def compare(brokers: pair.Pair, sequences: dict[str, Sequence], options: argpars
         report.check(name, errors)
 
 
-def advertised(sq: Broker) -> dict[str, tuple[int, int]]:
-    names = {key: name for name, key in sq.protocol.keys.items()}
-    rows = sq.call("ApiVersions", 3, {"ClientSoftwareName": "test", "ClientSoftwareVersion": "1"})["ApiKeys"]
+def advertised(broker: Broker) -> dict[str, tuple[int, int]]:
+    names = {key: name for name, key in broker.protocol.keys.items()}
+    rows = broker.call("ApiVersions", 3, {"ClientSoftwareName": "test", "ClientSoftwareVersion": "1"})["ApiKeys"]
     return {names[row["ApiKey"]]: (row["MinVersion"], row["MaxVersion"]) for row in rows}
 
 
@@ -112,7 +113,9 @@ def main() -> int:
         with pair.start(options.sq, version, directory / version) as (reference, sq):
             compare(pair.Pair(reference, sq, patterns, options.verbose), sequences, options, report)
             # An older Kafka has another name for some APIs.
-            versions = advertised(sq) if version == kafka.VERSION else versions
+            if version == kafka.VERSION:
+                versions = advertised(sq)
+                report.check("newest versions", known.lag_errors(advertised(reference), versions))
     if panic := find_panic(directory):
         report.check("log", [panic])
     if not options.filters:

@@ -18,7 +18,7 @@ import venv
 from suite import maven
 from suite.clients import GO_CLIENT, GO_SHARE_WORKERS, HERE, PYTHON, ROOT, TOOLS
 
-JAVA_CLIENT = "org.apache.kafka:kafka-clients:4.3.0"
+JAVA_CLIENT = "org.apache.kafka:kafka-clients:4.4.0"
 CONNECT_VERSION = "3.9.1"
 APT = {"kcat": "kcat", "javac": "default-jdk-headless", "node": "nodejs", "npm": "npm"}
 # pip records its interpreter's path, and `TOOLS` may be a link to a cache that outlives this checkout.

@@ -25,6 +25,7 @@ from suite.s3 import PAGE_KEYS, URL, Credentials, S3Server
 from suite.tiered import (
     EARLIEST,
     EARLIEST_LOCAL,
+    EARLIEST_PENDING_UPLOAD,
     LATEST,
     LATEST_TIERED,
     PASSWORD,
@@ -174,6 +175,8 @@ def outage(
         local, uploaded = cluster.offsets(tiered, EARLIEST_LOCAL), cluster.offsets(tiered, LATEST_TIERED)
         if not all(local[each] <= uploaded[each] + 1 <= stopped_at[each] for each in tiered):
             raise CheckFailed(f"local from {local} and tiered to {uploaded}, after a stop at {stopped_at}")
+        pending = {each: last + 1 for each, last in uploaded.items()} | dict.fromkeys(partitions("untiered"), -1)
+        expect(cluster.offsets(pending, EARLIEST_PENDING_UPLOAD), pending, "the first offsets to upload")
         logs = ledger.logs("plain", "transactional")
         logs = {each: [record for record in log if record.offset >= stopped_at[each]] for each, log in logs.items()}
         reader.check(logs)

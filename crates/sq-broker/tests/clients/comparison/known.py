@@ -96,3 +96,20 @@ def version_errors(advertised: dict[str, tuple[int, int]]) -> list[str]:
     page = {api: (int(low), int(high or low)) for api, low, high in entries}
     wrong = sorted(api for api in page | advertised if page.get(api) != advertised.get(api))
     return [f"{api}: {PAGE.name} has {page.get(api)}, and sq advertises {advertised.get(api)}" for api in wrong]
+
+
+def lag_errors(kafka: dict[str, tuple[int, int]], sq: dict[str, tuple[int, int]]) -> list[str]:
+    """`[[unserved]]` must list exactly the versions that Kafka has beyond sq's newest, and the APIs that sq lacks."""
+    listed = set[tuple[str, int]]()
+    for entry in tomllib.loads((HERE / "differences.toml").read_text())["unserved"]:
+        if entry.keys() != {"versions", "reason"} or not all(entry.values()):
+            raise CheckFailed(f"an unserved entry needs exactly its versions and a reason: {entry}")
+        listed.update((api, version) for api, versions in entry["versions"].items() for version in versions)
+    lacking = {
+        (api, version)
+        for api, (low, high) in kafka.items()
+        for version in range(sq[api][1] + 1 if api in sq else low, high + 1)
+    }
+    errors = [f"sq lacks {api} v{version}; serve it, or list it as unserved" for api, version in lacking - listed]
+    errors += [f"{api} v{version} is listed as unserved, but sq is not behind" for api, version in listed - lacking]
+    return sorted(errors)

@@ -21,7 +21,7 @@ from .cluster import Cluster
 from .group import SILENT
 from .routing import follow_leader
 
-LATEST, EARLIEST, EARLIEST_LOCAL, LATEST_TIERED = -1, -2, -4, -5
+LATEST, EARLIEST, EARLIEST_LOCAL, LATEST_TIERED, EARLIEST_PENDING_UPLOAD = -1, -2, -4, -5, -6
 PASSWORD = "password-of-the-tests"
 PARTITIONS = range(3)
 ROUND_SECONDS = 0.1
@@ -38,10 +38,11 @@ def expect(found: object, expected: object, what: str) -> None:
 class Connection(wire.Connection):
     @follow_leader(wire.WireError)
     def list_offset_v9(self, topic: str, partition: int, timestamp: int) -> int:
-        """librdkafka cannot ask for the earliest local or the latest tiered offset."""
+        """librdkafka cannot ask for the earliest local or the latest tiered offset. Pending uploads need version 11."""
         name = bytes([len(topic) + 1]) + topic.encode()
-        body = struct.pack(">xibb", -1, 0, 2) + name + struct.pack(">biiqxxx", 2, partition, -1, timestamp)
-        error, _, offset = struct.unpack_from(">hqq", self._call(2, 9, body), 11 + len(name))
+        body = struct.pack(">xibb", -1, 0, 2) + name + struct.pack(">biiqxx", 2, partition, -1, timestamp)
+        version, end = (11, bytes(5)) if timestamp == EARLIEST_PENDING_UPLOAD else (9, bytes(1))
+        error, _, offset = struct.unpack_from(">hqq", self._call(2, version, body + end), 11 + len(name))
         if error:
             raise wire.WireError(f"ListOffsets of {topic}-{partition}: error {error}")
         return int(offset)

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"log"
+	"os"
 	"sync"
 	"time"
 
@@ -13,9 +14,13 @@ import (
 type saramaGo struct{ brokers []string }
 
 // saramaConfig allows the newest request versions. The default is those of Kafka 2.8.
+// SARAMA_VERSION names another release.
 func saramaConfig() *sarama.Config {
 	config := sarama.NewConfig()
 	config.Version = sarama.MaxVersion
+	if release := os.Getenv("SARAMA_VERSION"); release != "" {
+		config.Version = must(sarama.ParseKafkaVersion(release))
+	}
 	config.Producer.Partitioner = sarama.NewManualPartitioner
 	config.Producer.Return.Successes = true
 	config.Consumer.Retry.Backoff = 100 * time.Millisecond
@@ -57,7 +62,7 @@ func (s saramaGo) produce(topic, codec string, idempotent bool, records []record
 	config.Producer.Flush.Frequency = 5 * time.Millisecond
 	if idempotent {
 		saramaEnableIdempotence(config)
-	} else {
+	} else if config.Version == sarama.MaxVersion {
 		config.Version = sarama.DefaultVersion
 	}
 	producer := must(sarama.NewAsyncProducer(s.brokers, config))

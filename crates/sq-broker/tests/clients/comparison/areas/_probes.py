@@ -11,6 +11,7 @@ from ..batches import TRANSACTIONAL, batch, numbered
 from ..codec import Message
 from ..steps import Step, saved, topic_id
 from ._records import LATEST, at, delete_records, end_of_epoch, epoch, fetch, list_offsets, produce, ready_topic, since
+from ._topic_ids import by_id
 
 EXISTING = ["~a", "~b"]
 NAMES = [*EXISTING, "~a-missing", "~b-missing"]
@@ -50,8 +51,8 @@ def _records() -> Iterator[Step]:
     transactional = batch(numbered(1), "none", TRANSACTIONAL, BaseSequence=0, **WRONG_PRODUCER)
     yield produce("in a transaction", 11, ("~a-missing", 0, transactional), TransactionalId="~a")
     yield produce("plain batch with a transactional id", 11, ("~a-missing", 0, data), TransactionalId="~b")
-    yield from (fetch("by topic", version, *(at(0, 0, name) for name in NAMES)) for version in (4, 17))
-    yield from (list_offsets("by topic", version, *(since(LATEST, 0, name) for name in NAMES)) for version in (1, 10))
+    yield from (fetch("by topic", version, *(at(0, 0, name) for name in NAMES)) for version in (4, 18))
+    yield from (list_offsets("by topic", version, *(since(LATEST, 0, name) for name in NAMES)) for version in (1, 11))
     yield from (delete_records("by topic", version, *((name, 0, 0) for name in NAMES)) for version in (0, 2))
     # Each topic has its own first epoch, because sq raises it whenever any topic is deleted.
     for version in (2, 4):
@@ -101,7 +102,7 @@ def _groups() -> Iterator[Probe]:
     yield "all", "ListGroups", (0, 5), {}
     yield "by group", "DescribeGroups", (0, 6), {"Groups": NAMES, "IncludeAuthorizedOperations": True}
     yield "by group", "ConsumerGroupDescribe", (0, 1), {"GroupIds": NAMES, "IncludeAuthorizedOperations": True}
-    yield "missing", "DeleteGroups", (0, 2), {"GroupsNames": NAMES[2:]}
+    yield "missing", "DeleteGroups", (0, 3), {"GroupsNames": NAMES[2:]}
     yield (
         "by topic",
         "OffsetCommit",
@@ -126,15 +127,15 @@ def _transactions() -> Iterator[Probe]:
     yield "by topic", "TxnOffsetCommit", (0, 5), producer | {"GroupId": "~a", "Topics": topics("Partitions", [{}])}
     yield "wrong producer", "EndTxn", (0, 5), producer
     marker = WRONG_PRODUCER | {"Topics": topics("PartitionIndexes", [0])[2:]}
-    yield "missing", "WriteTxnMarkers", (1,), {"Markers": [marker]}
+    yield "missing", "WriteTxnMarkers", (1, 2), {"Markers": [marker]}
     yield "by topic", "DescribeProducers", (0,), {"Topics": topics("PartitionIndexes", [0])}
     yield "by id", "DescribeTransactions", (0,), {"TransactionalIds": NAMES}
-    yield "all", "ListTransactions", (0, 1), {}
+    yield "all", "ListTransactions", (0, 2), {}
 
 
 def _cluster() -> Iterator[Probe]:
     yield "cluster", "DescribeCluster", (0, 2), {"IncludeClusterAuthorizedOperations": True}
-    yield "cluster", "DescribeLogDirs", (1, 3), {"Topics": []}
+    yield "cluster", "DescribeLogDirs", (1, 3, 5), {"Topics": []}
     yield "cluster", "DescribeQuorum", (0, 2), {"Topics": [{"TopicName": "~a", "Partitions": [{}]}]}
     yield "cluster", "DescribeClientQuotas", (0, 1), {"Components": [{"EntityType": "user", "Match": "~a"}]}
     yield "cluster", "ListPartitionReassignments", (0,), {}
@@ -156,4 +157,5 @@ def probes(connection: str) -> list[Step]:
         *_records(),
         *(Step(case, api, version, body) for case, api, versions, body in rows for version in versions),
     ]
+    steps += [newer for step in steps if (newer := by_id(step)) is not step]
     return [replace(step, case=f"access: {step.case}", connection=connection) for step in steps]

@@ -84,7 +84,7 @@ def reassign_mixed() -> Iterator[Step]:
 
 
 def versions() -> Iterator[Step]:
-    for version in range(5):
+    for version in range(6):
         yield Step("valid", "ApiVersions", version, {"ClientSoftwareName": "a-1.b", "ClientSoftwareVersion": "1"})
     for version, (name, release) in itertools.product((3, 4), (("", "1"), ("a b", "1"), ("a", "1."), ("a_b", "1"))):
         body = {"ClientSoftwareName": name, "ClientSoftwareVersion": release}
@@ -135,7 +135,7 @@ def quotas() -> Iterator[Step]:
 def partitions() -> Iterator[Step]:
     yield from SET_UP
     for case, asked in SELECTIONS.items():
-        yield from (log_dirs(case, version, asked) for version in (1, 3, 4))
+        yield from (log_dirs(case, version, asked) for version in (1, 3, 4, 5))
         yield from (elect(case, *each, asked) for each in ((0, PREFERRED), (1, UNCLEAN), (2, PREFERRED)))
         yield reassignments(case, asked)
     yield elect("unknown election type", 2, 2, SELECTIONS["some"])

@@ -317,8 +317,8 @@ def mixed(rng: random.Random) -> Steps:
 
 
 def directed() -> Iterator[tuple[str, Steps]]:
-    by_version = {producing: (3, 12), sequence_numbers: (3, 12), fetching: (4, 12, 17), sessions: (7, 17)}
-    by_version |= {offsets: (1, 7, 10), deleting: (0, 2), epochs: (2, 4)}
+    by_version = {producing: (3, 12), sequence_numbers: (3, 12), fetching: (4, 12, 18), sessions: (7, 18)}
+    by_version |= {offsets: (1, 7, 10, 11), deleting: (0, 2), epochs: (2, 4)}
     for steps, versions in by_version.items():
         yield from ((f"{steps.__name__} v{version}", steps(version)) for version in versions)
     yield from ((steps.__name__, steps()) for steps in (producer_ids, first_sequence_in_an_empty_log))
