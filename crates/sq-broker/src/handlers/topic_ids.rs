@@ -59,5 +59,9 @@ fn fill_names<F: FileSystem>(current: &TopicMap<F>, request: &mut R) -> bool {
 }
 
 fn name_of<F: FileSystem>(current: &TopicMap<F>, id: Uuid) -> Option<&str> {
-    Some(current.by_id(TopicId::from_uuid(id))?.record.name.as_str())
+    Some(
+        current
+            .readable_by_id(TopicId::from_uuid(id))?
+            .client_name(),
+    )
 }
