@@ -317,6 +317,20 @@ groups:
         annotations:
           summary: The broker is at limits.max_connections, and closes connections; see sq_address_connections
           runbook: sq/docs/runbooks.md#sqconnectionlimit
+      - alert: SqCertificateExpiring
+        expr: sq_certificate_expiry_timestamp_seconds - time() < 14 * 86400
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: The certificate {{ $labels.subject }} expires within 14 days, or has expired
+          runbook: sq/docs/runbooks.md#sqcertificateexpiring
+      - alert: SqCertificateReloadFailing
+        expr: sq_certificate_reload_failing == 1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: The broker has refused its new certificate files, and may be unreachable after a restart
+          runbook: sq/docs/runbooks.md#sqcertificatereloadfailing
       - alert: SqOAuthKeysFailing
         expr: sq_oauth_keys_failing == 1
         for: 10m

@@ -60,6 +60,8 @@ tests:
       - {series: 'sq_limited_connections_total{reason="rate"}', values: 0+5x30}
       - {series: 'sq_oauth_keys_failing', values: 0x27 1x2}
       - {series: 'sq_oauth_keys', values: 2x29 0}
+      - {series: 'sq_certificate_expiry_timestamp_seconds', values: 1296000x30}
+      - {series: 'sq_certificate_reload_failing', values: 0x27 1x2}
       - {series: 'sq_task_panics_total', values: 1x30}
       - {series: 'sq_tasks_stopped', values: 0x30}
       - {series: 'sq_share_finished_records_total{outcome="exhausted", instance="1"}', values: 4x10}
@@ -132,6 +134,9 @@ tests:
       - {series: 'sq_limited_connections_total{reason="displaced"}', values: 0+5x30}
       - {series: 'sq_oauth_keys_failing', values: 1x30}
       - {series: 'sq_oauth_keys', values: 0x30}
+      - {series: 'sq_certificate_expiry_timestamp_seconds{role="own"}', values: 1123200x30}
+      - {series: 'sq_certificate_expiry_timestamp_seconds{role="ca"}', values: 60x30}
+      - {series: 'sq_certificate_reload_failing', values: 1x30}
       - {series: 'sq_task_panics_total{instance="1"}', values: 0x25 1x4}
       - {series: 'sq_task_panics_total{instance="2"}', values: _x26 1x4}
       - {series: 'sq_tasks_stopped', values: 1x30}
@@ -187,6 +192,8 @@ tests:
           - {labels: '{alertname="SqConnectionLimit"}', value: 1}
           - {labels: '{alertname="SqOAuthKeysFailing"}', value: 1}
           - {labels: '{alertname="SqOAuthNoKeys"}', value: 1}
+          - {labels: '{alertname="SqCertificateExpiring"}', value: 2}
+          - {labels: '{alertname="SqCertificateReloadFailing"}', value: 1}
           - {labels: '{alertname="SqTaskPanicked"}', value: 2}
           - {labels: '{alertname="SqTaskStopped"}', value: 1}
           - {labels: '{alertname="SqMirrorBehind"}', value: 1}

@@ -261,11 +261,13 @@ impl<F: FileSystem> Broker<F> {
             reserve: wal.reserve.clone(),
             commit_delay: settings.config.meta.commit_delay,
         };
+        let mut peer_tls = None;
         let membership = Membership {
             settings: &settings,
             network: Arc::clone(&network),
             cluster_id: cluster_id.clone(),
             enrolling,
+            acceptor: &mut peer_tls,
         };
         let topic_wal = |topic: &_| topic_wal(&wal, &settings.config, topic);
         let report =
@@ -303,6 +305,7 @@ impl<F: FileSystem> Broker<F> {
         let tiering = Tiering::start(&topics, &coordinator, &clock, &decoding, tasks);
         let mirrors = mirror::start(&topics, &coordinator, network, &clock, &cluster_id, tasks);
         let fetch_memory = Budget::new(limits.fetch_memory_bytes);
+        security.add_acceptors(peer_tls);
         Ok(Arc::new(Self {
             shares: Shares::start(&topics, &coordinator, &clock, &decoding, &fetch_memory),
             mirrors,

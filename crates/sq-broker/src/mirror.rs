@@ -149,8 +149,9 @@ impl<F: FileSystem> Host for BrokerHost<F> {
 
     async fn read_config(&self, path: &Path) -> Result<sq_client::Config> {
         let fs = Arc::clone(self.topics()?.fs());
+        let settings = Box::new(self.topics()?.dynamic.started().clone());
         let (network, clock) = (Arc::clone(&self.network), Arc::clone(&self.clock));
-        sq_mirror::read_config(&*fs, path, network, clock).await
+        sq_mirror::read_config(&*fs, path, &settings, network, clock).await
     }
 
     async fn catch_up(&self) {

@@ -25,13 +25,13 @@ pub(super) struct SecurityFlags {
     /// Connect with TLS. Implied by the other --tls flags.
     #[arg(long, env = "SQ_CLIENT_TLS", value_parser = BoolishValueParser::new(), help_heading = HEADING)]
     pub(super) tls: bool,
-    /// CA certificates to trust: a PEM file, or a directory of them [default: the system's].
+    /// CA certificates to trust: a file, a trust store or a directory [default: the system's].
     #[arg(long, value_name = "FILE", env = "SQ_CLIENT_TLS_CA", help_heading = HEADING)]
     pub(super) tls_ca: Option<PathBuf>,
-    /// Client certificate for mutual TLS (PEM).
+    /// Client certificate or key store for mutual TLS.
     #[arg(long, value_name = "FILE", env = "SQ_CLIENT_TLS_CERT", help_heading = HEADING)]
     pub(super) tls_cert: Option<PathBuf>,
-    /// Its private key (PEM) [default: the certificate file].
+    /// Its private key [default: the certificate file].
     #[arg(long, value_name = "FILE", env = "SQ_CLIENT_TLS_KEY", help_heading = HEADING)]
     pub(super) tls_key: Option<PathBuf>,
     /// Log in with SASL as this user.
@@ -105,9 +105,17 @@ impl SecurityFlags {
 
     /// Reads the files. Fills `addresses` from `bootstrap.servers` if it is empty.
     pub(super) async fn load(&self, addresses: &mut Vec<HostPort>) -> Result<Credentials> {
+        let (fs, now_ms) = (OsFileSystem::inline(), SystemClock.wall_ms());
         let file = match &self.command_config {
             Some(path) => {
-                Properties::decode(&read(path)?).with_context(|| path.display().to_string())?
+                let name = || path.display().to_string();
+                let mut file = Properties::decode(&read(path)?)
+                    .with_context(name)?
+                    .at(path);
+                file.resolve(&fs, |name| std::env::var(name).ok())
+                    .await
+                    .with_context(name)?;
+                file
             }
             None => Properties::default(),
         };
@@ -141,14 +149,11 @@ impl SecurityFlags {
                 extensions: self.oauth_extension.clone(),
             },
         };
-        let (fs, now_ms) = (OsFileSystem::inline(), SystemClock.wall_ms());
         let password = |username: &str, in_file| self.password(username, in_file);
         let warn = |warning: String| note(format_args!("{warning}"));
         let credentials = Credentials::load(&file, &overrides, &fs, now_ms, password, warn).await?;
-        if addresses.is_empty()
-            && let Some(list) = file.get(properties::SERVERS)
-        {
-            *addresses = credentials.servers(list, warn)?;
+        if addresses.is_empty() && file.get(properties::SERVERS).is_some() {
+            *addresses = credentials.servers(&file, warn)?;
         }
         Ok(credentials)
     }

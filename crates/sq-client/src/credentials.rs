@@ -3,14 +3,18 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, anyhow, ensure};
 use sq_config::{HostPort, SecurityProtocol};
 use sq_security::Mechanism;
-use sq_security::tls::{Connector, PemFiles, PemSource, system_ca_bundle};
+use sq_security::tls::{Connector, Material, Source, WeakConnector, system_ca_bundle};
 use sq_sim::FileSystem;
 
 use crate::oauth::{Bearer, OAuthOverrides};
-use crate::properties::{self, Properties, expand};
+use crate::properties::{self, Properties, Provided, expand};
+
+const NO_HOST_CHECK: &str = "ssl.endpoint.identification.algorithm turns off the host name check, so anyone with a \
+    certificate from a trusted CA can pose as a broker";
+const NO_KEY: &str = "the key store has no private key, so no client certificate is sent";
 
 /// Settings that take precedence over the properties.
 #[derive(Debug, Default)]
@@ -32,6 +36,9 @@ pub struct Overrides {
 pub struct Credentials {
     pub tls: Option<Connector>,
     pub sasl: Option<Login>,
+    /// How the TLS settings protect less than they might.
+    pub warnings: Vec<&'static str>,
+    pub provided: Provided,
 }
 
 #[derive(Clone)]
@@ -58,12 +65,27 @@ impl Credentials {
         fs: &impl FileSystem,
         now_ms: u64,
         password: impl FnOnce(&str, Option<String>) -> Result<String>,
+        warn: impl FnMut(String),
+    ) -> Result<Self> {
+        let loaded = Self::load_quoting(file, overrides, fs, now_ms, password, warn).await;
+        loaded.map_err(|error| anyhow!(file.provided().hide(&format!("{error:#}"))))
+    }
+
+    async fn load_quoting(
+        file: &Properties,
+        overrides: &Overrides,
+        fs: &impl FileSystem,
+        now_ms: u64,
+        password: impl FnOnce(&str, Option<String>) -> Result<String>,
         mut warn: impl FnMut(String),
     ) -> Result<Self> {
         let protocol = file
             .get(properties::PROTOCOL)
             .map(|name| SecurityProtocol::parse("security.protocol", name));
-        let protocol = protocol.transpose()?;
+        let protocol = file.unquoted(
+            properties::PROTOCOL,
+            protocol.transpose().map_err(Into::into),
+        )?;
         let tls = overrides.connector(file, protocol, fs, now_ms).await?;
         let mut sasl = overrides.login(file, protocol, password)?;
         let mechanism = sasl.as_ref().map(|login| login.mechanism);
@@ -81,13 +103,44 @@ impl Credentials {
         for (key, reason) in file.unused(uses_tls, mechanism) {
             warn(format!("ignoring {}: {reason}", key.escape_debug()));
         }
-        Ok(Self { tls, sasl })
+        let mut warnings = Vec::new();
+        if let Some(tls) = &tls {
+            let has_store =
+                overrides.cert.is_some() || uses_tls && file.get(properties::CERTIFICATE).is_some();
+            warnings.extend((uses_tls && file.skips_host_check()).then_some(NO_HOST_CHECK));
+            warnings.extend((has_store && !tls.has_key()).then_some(NO_KEY));
+        }
+        warnings.iter().copied().map(str::to_owned).for_each(warn);
+        Ok(Self {
+            tls,
+            sasl,
+            warnings,
+            provided: file.provided(),
+        })
+    }
+
+    /// Those for the brokers and for the token URL.
+    pub fn connectors(&self) -> Vec<WeakConnector> {
+        let for_tokens = self
+            .sasl
+            .as_ref()
+            .and_then(|login| login.tokens.as_ref()?.connector());
+        self.tls
+            .iter()
+            .chain(for_tokens)
+            .map(Connector::downgrade)
+            .collect()
     }
 
     /// The valid addresses of `bootstrap.servers`. As in Java, a `NAME://` prefix selects no protocol.
-    pub fn servers(&self, list: &str, mut warn: impl FnMut(String)) -> Result<Vec<HostPort>> {
+    pub fn servers(
+        &self,
+        file: &Properties,
+        mut warn: impl FnMut(String),
+    ) -> Result<Vec<HostPort>> {
         let mut addresses = Vec::new();
-        for entry in properties::split_addresses(list) {
+        for entry in properties::split_addresses(file.get(properties::SERVERS).unwrap_or_default())
+        {
             let (prefix, address) = entry.split_once("://").unwrap_or(("", entry));
             if let Ok(protocol) = SecurityProtocol::parse("bootstrap.servers", prefix)
                 && (protocol.uses_tls() && self.tls.is_none()
@@ -97,7 +150,10 @@ impl Credentials {
                     "ignoring {prefix}:// in bootstrap.servers: set security.protocol instead"
                 ));
             }
-            match address.parse() {
+            match file.unquoted(
+                properties::SERVERS,
+                address.parse::<HostPort>().map_err(Into::into),
+            ) {
                 Ok(address) => addresses.push(address),
                 Err(error) => warn(format!("ignoring an entry of bootstrap.servers: {error}")),
             }
@@ -118,17 +174,26 @@ impl Overrides {
         fs: &impl FileSystem,
         now_ms: u64,
     ) -> Result<Option<Connector>> {
-        let source = |flag: &Option<PathBuf>, keys| {
-            let in_file = file
-                .pem(keys)
-                .filter(|_| protocol.is_none_or(SecurityProtocol::uses_tls));
-            flag.clone().map(PemSource::Path).or(in_file)
+        let allows_tls = protocol.is_none_or(SecurityProtocol::uses_tls);
+        let source = |flag: &Option<PathBuf>, keys, passwords| {
+            let source = flag
+                .clone()
+                .map(Source::file)
+                .or(file.source(keys).filter(|_| allows_tls))?;
+            Some(Source {
+                passwords: file.passwords(passwords),
+                ..source
+            })
         };
-        let ca = source(&self.ca, properties::CA);
-        let cert = source(&self.cert, properties::CERTIFICATE);
-        let key = source(&self.key, properties::KEY);
-        let has_pem = ca.is_some() || cert.is_some() || key.is_some();
-        if !(self.tls || has_pem || protocol.is_some_and(SecurityProtocol::uses_tls)) {
+        let ca = source(&self.ca, properties::CA, properties::CA_PASSWORDS);
+        let cert = source(
+            &self.cert,
+            properties::CERTIFICATE,
+            properties::KEY_PASSWORDS,
+        );
+        let key = source(&self.key, properties::KEY, properties::KEY_PASSWORDS);
+        let has_files = ca.is_some() || cert.is_some() || key.is_some();
+        if !(self.tls || has_files || protocol.is_some_and(SecurityProtocol::uses_tls)) {
             return Ok(None);
         }
         ensure!(
@@ -138,12 +203,16 @@ impl Overrides {
         // librdkafka's word for the system's CAs.
         let is_probe = |path: &Path| path == Path::new("probe") && !path.exists();
         let ca = ca
-            .filter(|ca| !matches!(ca, PemSource::Path(path) if is_probe(path)))
-            .or_else(|| system_ca_bundle().map(PemSource::Path))
+            .filter(|ca| !is_probe(&ca.path))
+            .or_else(|| system_ca_bundle().map(Source::file))
             .context("this system has no CA bundle; set --tls-ca")?;
         let (cert, key, ca) = (expand(cert)?, expand(key)?, expand(Some(ca))?);
-        let pem = PemFiles::read_sources(fs, cert, key, ca).await?;
-        Ok(Some(Connector::new(&pem, now_ms)?))
+        let material = Material::read_sources(fs, cert, key, ca).await?;
+        Ok(Some(if allows_tls && file.skips_host_check() {
+            Connector::without_host_check(&material, now_ms)?
+        } else {
+            Connector::new(&material, now_ms)?
+        }))
     }
 
     fn login(
@@ -167,9 +236,10 @@ impl Overrides {
         // Before the user, which an unsupported mechanism such as GSSAPI does not have.
         let mechanism = match (self.mechanism, file.get(properties::MECHANISM)) {
             (Some(mechanism), _) => mechanism,
-            (None, Some(name)) if self.oauth.url.is_none() => {
-                name.parse().map_err(anyhow::Error::msg)?
-            }
+            (None, Some(name)) if self.oauth.url.is_none() => file.unquoted(
+                properties::MECHANISM,
+                name.parse().map_err(anyhow::Error::msg),
+            )?,
             _ if has_token_url => Mechanism::OAuthBearer,
             _ => Mechanism::ScramSha256,
         };

@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use sq_security::oauth::{ClientAuthMethod, TokenRequest, TokenSource, read_token_file};
 use sq_security::sasl::bearer::Extensions;
-use sq_security::tls::PemSource;
+use sq_security::tls::{self, Connector};
 use sq_sim::{Clock, FileSystem, OsFileSystem};
 
 use crate::properties::{self, Keys, Properties, expand};
@@ -20,6 +20,8 @@ const JAAS_CA: Keys = &[
     "oauth.ssl.truststore.location",
     "oauth.ssl.truststore.certificates",
 ];
+
+const JAAS_CA_PASSWORDS: Keys = &["ssl.truststore.password", "oauth.ssl.truststore.password"];
 
 /// The prefixes of extensions in `sasl.jaas.config`, of Kafka's and Strimzi's clients.
 const JAAS_EXTENSIONS: [&str; 2] = ["extension_", "oauth.sasl.extension."];
@@ -78,6 +80,13 @@ impl Bearer {
         }
     }
 
+    pub(crate) fn connector(&self) -> Option<&Connector> {
+        match &self.source {
+            Source::Endpoint(source) => Some(source.connector()),
+            Source::File(_) => None,
+        }
+    }
+
     /// Whether others on the network can read the secret.
     pub(crate) fn is_exposed(&self) -> bool {
         matches!(&self.source, Source::Endpoint(source) if source.is_exposed())
@@ -94,7 +103,7 @@ impl OAuthOverrides {
     pub(crate) fn token_file(&self, file: &Properties) -> Option<PathBuf> {
         let url = self.url(file)?;
         let path = url.strip_prefix("file:")?;
-        Some(path.strip_prefix("//").unwrap_or(path).into())
+        Some(file.locate(path.strip_prefix("//").unwrap_or(path).as_ref()))
     }
 
     pub(crate) async fn bearer(
@@ -110,9 +119,13 @@ impl OAuthOverrides {
         }
         let url = self.url(file);
         let url = url.context("OAUTHBEARER requires a token URL; set --oauth-token-url")?;
-        let ca = self.ca.clone().map(PemSource::Path);
-        let ca = ca.or_else(|| file.pem(properties::TOKEN_CA));
-        let ca = expand(ca.or_else(|| file.jaas().pem(JAAS_CA)))?;
+        let ca = self.ca.clone().map(tls::Source::file);
+        let ca = ca.or_else(|| file.source(properties::TOKEN_CA));
+        let jaas = file.jaas();
+        let mut passwords = jaas.passwords(JAAS_CA_PASSWORDS);
+        passwords.store_setting = "the option ssl.truststore.password of sasl.jaas.config".into();
+        let ca =
+            expand(ca.or_else(|| jaas.source(JAAS_CA)))?.map(|ca| tls::Source { passwords, ..ca });
         let source = TokenSource::new((&url, self.request(file)?), ca, fs, now_ms).await;
         let source = Source::Endpoint(Box::new(source.context("the token URL")?));
         Ok(Bearer { source, extensions })

@@ -1,13 +1,23 @@
 //! Reads the client properties files of Kafka's tools and of librdkafka.
 
+mod provided;
+mod providers;
+
 use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 use regex_lite::Regex;
+use sq_config::Secret;
 use sq_security::Mechanism;
-use sq_security::tls::PemSource;
+use sq_security::tls::{Passwords, Source};
 use sq_util::text::{self, DecodeError};
 use sq_util::user_path;
+
+pub use provided::Provided;
+pub use providers::{Variables, read_file};
+
+const MAX_FILE_BYTES: usize = 1 << 20;
 
 /// The names of one setting. The first that is set counts.
 pub type Keys = &'static [&'static str];
@@ -30,6 +40,10 @@ pub const CERTIFICATE: Keys = &[
 pub const KEY: Keys = &["ssl.key.location", "ssl.key.pem", "ssl.keystore.key"];
 pub const TOKEN_URL: Keys = &["sasl.oauthbearer.token.endpoint.url"];
 pub const TOKEN_CA: Keys = &["https.ca.location", "https.ca.pem"];
+const HOST_CHECK: &str = "ssl.endpoint.identification.algorithm";
+/// The store's password comes first, and the key's last.
+pub(crate) const KEY_PASSWORDS: Keys = &["ssl.keystore.password", "ssl.key.password"];
+pub(crate) const CA_PASSWORDS: Keys = &["ssl.truststore.password"];
 const JAAS: &str = "sasl.jaas.config";
 
 /// An OAuth setting: its keys, and its options in `sasl.jaas.config`, of Kafka's and Strimzi's clients.
@@ -82,24 +96,46 @@ const VERBATIM: Keys = &[
 ];
 
 #[derive(Default)]
-pub struct Properties(BTreeMap<String, String>);
+pub struct Properties {
+    values: BTreeMap<String, String>,
+    /// The values that had references, before those were resolved.
+    written: BTreeMap<String, String>,
+    /// The passwords with backslashes as librdkafka reads them. Java has the same keys.
+    verbatim: BTreeMap<String, String>,
+    directory: PathBuf,
+    is_binary: bool,
+}
+
+/// Also reads Latin-1, which is Java's encoding for properties.
+fn decode_text(bytes: &[u8]) -> Result<String, DecodeError> {
+    match text::decode(bytes) {
+        Err(DecodeError::NotUtf8) => Ok(text::strip_bom(bytes)?
+            .iter()
+            .copied()
+            .map(char::from)
+            .collect()),
+        decoded => decoded,
+    }
+}
+
+fn is_location(key: &str) -> bool {
+    key.rsplit('.').next() == Some("location")
+}
 
 impl Properties {
-    /// Also reads Latin-1, which is Java's encoding for properties.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
-        let text = match text::decode(bytes) {
-            Err(DecodeError::NotUtf8) => text::strip_bom(bytes)?
-                .iter()
-                .copied()
-                .map(char::from)
-                .collect(),
-            decoded => decoded?,
-        };
-        Ok(Self::parse(&text))
+        Ok(Self::parse(&decode_text(bytes)?))
     }
 
     pub fn parse(text: &str) -> Self {
-        let mut values = BTreeMap::new();
+        Self::parse_with(text, VERBATIM)
+    }
+
+    fn parse_with(text: &str, verbatim_keys: Keys) -> Self {
+        let mut file = Self {
+            is_binary: text.contains('\0'),
+            ..Self::default()
+        };
         // Joined files have byte order marks between their lines.
         let mut lines = text
             .lines()
@@ -116,21 +152,86 @@ impl Properties {
             {
                 let (key, rest) = (unescape(key), rest.trim_start());
                 let value = rest.strip_prefix(['=', ':']).unwrap_or(rest).trim();
-                let value = if VERBATIM.contains(&&*key) {
+                if KEY_PASSWORDS.contains(&&*key) && value.contains('\\') {
+                    file.verbatim.insert(key.clone(), value.to_owned());
+                }
+                let value = if verbatim_keys.contains(&&*key) {
                     value.to_owned()
                 } else {
                     unescape(value).trim().to_owned()
                 };
-                values.insert(key, value);
+                file.values.insert(key, value);
+            } else if line == HOST_CHECK {
+                // In Java, a key alone has the empty value.
+                file.values.insert(line, String::new());
             }
         }
-        Self(values)
+        file
+    }
+
+    /// Records where the file is, for the relative paths in it.
+    #[must_use]
+    pub fn at(self, path: &Path) -> Self {
+        let directory = path.parent().unwrap_or(path).to_owned();
+        Self { directory, ..self }
+    }
+
+    /// The working directory comes first, as in Java and librdkafka, and then the file's directory.
+    pub(crate) fn locate(&self, path: &Path) -> PathBuf {
+        if path.to_string_lossy().starts_with(['~', '$']) {
+            path.to_owned()
+        } else if path.exists() {
+            // Errors then show which of the two was read.
+            std::path::absolute(path).unwrap_or_else(|_| path.to_owned())
+        } else {
+            self.directory.join(path)
+        }
+    }
+
+    pub fn is_binary(&self) -> bool {
+        self.is_binary
+    }
+
+    /// False for a log, whose lines start with a time or a brace.
+    pub fn has_only_settings(&self) -> bool {
+        self.values
+            .keys()
+            .all(|key| key.starts_with(char::is_alphabetic))
+    }
+
+    pub fn has_token_file(&self) -> bool {
+        self.setting(TOKEN_ENDPOINT)
+            .is_some_and(|url| url.starts_with("file:"))
+    }
+
+    /// Java's value for that is empty, and librdkafka's is `none`.
+    pub(crate) fn skips_host_check(&self) -> bool {
+        self.values
+            .get(HOST_CHECK)
+            .is_some_and(|value| value.is_empty() || value.eq_ignore_ascii_case("none"))
+    }
+
+    pub(crate) fn passwords(&self, keys: Keys) -> Passwords {
+        let given = keys
+            .iter()
+            .flat_map(|key| [self.values.get(*key), self.verbatim.get(*key)]);
+        let setting =
+            |key: Option<&&str>| format!("{} in the --command-config file", key.unwrap_or(&""));
+        Passwords {
+            candidates: given
+                .flatten()
+                .filter(|text| !text.is_empty())
+                .map(Secret::new)
+                .collect(),
+            store_setting: setting(keys.first()),
+            key_setting: setting(keys.last()),
+        }
     }
 
     /// The first of `keys` that is set, and its value.
     fn find<'k>(&self, keys: &[&'k str]) -> Option<(&'k str, &str)> {
         keys.iter().find_map(|key| {
-            let value = self.0.get(*key).filter(|value| !value.is_empty())?;
+            let value = self.values.get(*key).filter(|value| !value.is_empty())?;
             Some((*key, value.as_str()))
         })
     }
@@ -139,20 +240,28 @@ impl Properties {
         self.find(keys).map(|(_, value)| value)
     }
 
-    pub fn pem(&self, keys: Keys) -> Option<PemSource> {
+    pub fn source(&self, keys: Keys) -> Option<Source> {
         let (key, value) = self.find(keys)?;
         // Errors quote a path, so a key that was pasted as one must not be taken for it.
-        if key.rsplit('.').next() == Some("location") && !value.contains("-----BEGIN") {
-            return Some(PemSource::Path(value.into()));
+        if is_location(key) && !value.contains("-----BEGIN") {
+            // librdkafka's word for the system's CAs.
+            let path = if value == "probe" {
+                value.into()
+            } else {
+                self.locate(Path::new(value))
+            };
+            return Some(Source::file(path));
         }
         // Continued lines are joined, and PEM needs its line breaks back.
-        let parts = Regex::new(r"-----(?:BEGIN|END) [^-]+-----|[^\s-]+").ok()?;
+        let parts =
+            Regex::new(r"-----(?:BEGIN|END) [^-]+-----|(?:Proc-Type|DEK-Info): \S+|[^\s-]+")
+                .ok()?;
         let lines = parts
             .find_iter(value)
             .flat_map(|part| [part.as_str(), "\n"]);
-        Some(PemSource::Inline {
-            key: key.to_owned(),
-            text: lines.collect(),
+        Some(Source {
+            inline: Some(lines.collect()),
+            ..Source::file(key.into())
         })
     }
 
@@ -171,18 +280,24 @@ impl Properties {
 
     /// The options of `sasl.jaas.config`.
     pub(crate) fn jaas(&self) -> Self {
-        Self(self.jaas_options())
+        Self {
+            values: self.jaas_options(),
+            directory: self.directory.clone(),
+            ..Self::default()
+        }
     }
 
     /// The rest of each key that starts with `prefix`, and its value.
     pub(crate) fn below<'a>(&'a self, prefix: &'a str) -> impl Iterator<Item = (&'a str, &'a str)> {
-        let all = self.0.iter();
+        let all = self.values.iter();
         all.filter_map(move |(key, value)| Some((key.strip_prefix(prefix)?, value.as_str())))
     }
 
     fn jaas_options(&self) -> BTreeMap<String, String> {
         let mut options = BTreeMap::new();
-        let pattern = r#"([\w.]+)\s*=\s*(?:"((?:\\.|[^"\\])*)"|'((?:\\.|[^'\\])*)'|([^\s;]+))"#;
+        let comment = r"/\*[^*]*\*+(?:[^/*][^*]*\*+)*/|//[^\n]*(?:\n|$)";
+        let value = r#""((?:\\.|[^"\\])*)"|'((?:\\.|[^'\\])*)'|([^\s;]+)"#;
+        let pattern = &format!(r"{comment}|([\w.]+)(?:\s|{comment})*=(?:\s|{comment})*(?:{value})");
         let (Some(jaas), Ok(pattern)) = (self.get(&[JAAS]), Regex::new(pattern)) else {
             return options;
         };
@@ -217,13 +332,19 @@ impl Properties {
             let mut words = lower.split(['.', '_', '-']);
             Some(match key {
                 "security.protocol" => return None,
-                "ssl.endpoint.identification.algorithm" if is("https") => return None,
+                HOST_CHECK if is("https") || self.skips_host_check() => return None,
+                HOST_CHECK => "expected https, or no value to skip the host name check".to_owned(),
                 "enable.ssl.certificate.verification" if is("true") => return None,
-                "ssl.endpoint.identification.algorithm" | "enable.ssl.certificate.verification" => {
-                    "sq always verifies certificates and host names".to_owned()
+                "enable.ssl.certificate.verification" => {
+                    "sq always verifies certificates; add the broker's CA to ssl.ca.location"
+                        .to_owned()
                 }
                 _ if value.is_empty() => return None,
-                "ssl.truststore.type" | "ssl.keystore.type" if is("PEM") => return None,
+                "ssl.truststore.type" | "ssl.keystore.type"
+                    if ["PEM", "JKS", "JCEKS", "PKCS12"].into_iter().any(is) =>
+                {
+                    return None;
+                }
                 _ if key.starts_with("ssl.") && !uses_tls => {
                     "security.protocol is not SSL or SASL_SSL".to_owned()
                 }
@@ -234,6 +355,7 @@ impl Properties {
                 _ if sasl == Some(Mechanism::OAuthBearer) && is_for_tokens(key) => {
                     return None;
                 }
+                _ if KEY_PASSWORDS.contains(&key) || CA_PASSWORDS.contains(&key) => return None,
                 "sasl.username" | "sasl.password" => return None,
                 JAAS => {
                     let is_used = |(name, value): &(String, String)| {
@@ -260,19 +382,20 @@ impl Properties {
                 _ => return None,
             })
         };
-        let all = self.0.iter();
+        let all = self.values.iter();
         all.filter_map(|(key, value)| Some((key.as_str(), reason(key, value)?)))
             .collect()
     }
 }
 
 /// No shell has expanded a `~` in a path from a file.
-pub(crate) fn expand(source: Option<PemSource>) -> anyhow::Result<Option<PemSource>> {
-    let Some(PemSource::Path(path)) = source else {
-        return Ok(source);
+pub(crate) fn expand(source: Option<Source>) -> anyhow::Result<Option<Source>> {
+    let Some(source) = source else {
+        return Ok(None);
     };
-    let expanded = user_path::expand(&path).with_context(|| path.display().to_string())?;
-    Ok(Some(PemSource::Path(expanded)))
+    let path =
+        user_path::expand(&source.path).with_context(|| source.path.display().to_string())?;
+    Ok(Some(Source { path, ..source }))
 }
 
 /// Splits a list of addresses at commas and spaces.
@@ -313,7 +436,9 @@ pub fn fuzz(text: &str) {
         if let Ok(file) = Properties::decode(format!("{key}{text}").as_bytes()) {
             let _ = (
                 file.sasl("password"),
-                file.pem(CA),
+                file.source(CA),
+                file.has_references(),
+                file.provided().hide(text),
                 file.setting(CLIENT_SECRET),
             );
             let _ = file.unused(true, Some(Mechanism::Plain));
@@ -325,7 +450,7 @@ pub fn fuzz(text: &str) {
 mod tests {
     use proptest::prelude::*;
 
-    use super::{CA, PemSource, Properties, SERVERS};
+    use super::{CA, Properties, SERVERS};
 
     #[test]
     fn reads_java_and_librdkafka_files() {
@@ -333,6 +458,8 @@ mod tests {
             "# note\\\nsasl.username = al\r\n\r\nsasl.password=p=#é;\r\n",
             "sasl.jaas.config=a.Module required \\\r\n  username=\"al\" \\\n  password=\"p=#é;\";",
             r"sasl.jaas.config: a.Module required password\='p\=\#\u00e9;' username = al;",
+            r#"sasl.jaas.config=M required /* username="old" **/ username /* it's */ = al password="p=#é;"; // a=b"#,
+            r#"sasl.jaas.config=M required // password="old"\n a="/*" username=al b="*/ //" password="p=#é;";"#,
         ] {
             let file = Properties::parse(text);
             assert_eq!(file.sasl("username").unwrap(), "al");
@@ -360,9 +487,7 @@ mod tests {
             "ssl.truststore.certificates=-----BEGIN X Y----- \\\n ab+/= \\\n -----END X Y-----",
             "ssl.truststore.certificates=-----BEGIN X Y-----\\\nab\\\n+/=\\\n-----END X Y-----",
         ] {
-            let Some(PemSource::Inline { text, .. }) = Properties::parse(text).pem(CA) else {
-                panic!("{text}");
-            };
+            let text = Properties::parse(text).source(CA).unwrap().inline.unwrap();
             assert_eq!(text, "-----BEGIN X Y-----\nab+/=\n-----END X Y-----\n");
         }
     }
@@ -388,7 +513,7 @@ mod tests {
                 "ssl.ca.location is set too",
             ),
             (
-                "ssl.endpoint.identification.algorithm=",
+                "enable.ssl.certificate.verification=false",
                 true,
                 "always verifies",
             ),

@@ -39,8 +39,10 @@ const STATE_LOGS: Equivalent = Note(
 const FILES: Equivalent = Note("not needed: it tunes Kafka's files, and sq has its own format");
 const LEADERS: Equivalent = Note("not needed: the controller balances leaders by itself");
 const BUCKET: Equivalent = Note("sq needs no plugin for tiered storage; set remote.url");
-const PEM: Equivalent = Note("use tls.cert_file and tls.key_file, with unencrypted PEM files");
-const CA: Equivalent = Note("use tls.ca_file, with a PEM file");
+const KEYSTORE: Equivalent = Note(
+    "use tls.cert_file, with its passwords in tls.cert_password_file and tls.key_password_file",
+);
+const CA: Equivalent = Note("use tls.ca_file, with its password in tls.ca_password_file");
 const LEVEL: Equivalent =
     Note("not needed: a cluster raises its feature level once every broker is upgraded");
 
@@ -138,8 +140,8 @@ const FAMILIES: &[(&str, Equivalent)] = &[
     ("sasl.kerberos.", Note("sq does not support Kerberos")),
     ("sasl.oauthbearer.", Note("sq has no equivalent; [security.oauth] has its settings for tokens")),
     ("share.", Note("not needed: the state of share groups is in the group state log")),
-    ("ssl.key.", PEM),
-    ("ssl.keystore.", PEM),
+    ("ssl.key.", KEYSTORE),
+    ("ssl.keystore.", KEYSTORE),
     ("ssl.truststore.", CA),
     ("ssl.", Note("sq has no equivalent: it offers TLS 1.2 and 1.3, and [tls] names its certificates")),
     ("transaction.state.log.", STATE_LOGS),

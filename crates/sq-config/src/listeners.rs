@@ -6,7 +6,7 @@ use std::fmt;
 use toml::Value;
 
 use super::key::{Key, key};
-use super::value::{Choice, Show, address, choice, list, path, text};
+use super::value::{Choice, Show, address, boolean, choice, list, path, text};
 use super::{ClientAuth, Config, ConfigError, ConfigType, HostPort, Settings, TlsFiles};
 
 /// The name of the listener that `listen` configures.
@@ -23,10 +23,17 @@ pub(super) const KEYS: &[Key] = &[
     key!("tls.cert_file" => listeners.tls.cert_file = Some(path())),
     key!("tls.key_file" => listeners.tls.key_file = Some(path())),
     key!("tls.ca_file" => listeners.tls.ca_file = Some(path())),
+    key!("tls.cert_password_file" => listeners.tls.cert_password_file = Some(path())),
+    key!("tls.key_password_file" => listeners.tls.key_password_file = Some(path())),
+    key!("tls.ca_password_file" => listeners.tls.ca_password_file = Some(path())),
+    key!("tls.allow_other_hosts" => listeners.allow_other_hosts = boolean()),
     key!("tls.client_auth" => listeners.client_auth = list(named_choice)).kafka("ssl.client.auth"),
     key!("cluster.tls.cert_file" => cluster.tls.cert_file = Some(path())),
     key!("cluster.tls.key_file" => cluster.tls.key_file = Some(path())),
     key!("cluster.tls.ca_file" => cluster.tls.ca_file = Some(path())),
+    key!("cluster.tls.cert_password_file" => cluster.tls.cert_password_file = Some(path())),
+    key!("cluster.tls.key_password_file" => cluster.tls.key_password_file = Some(path())),
+    key!("cluster.tls.ca_password_file" => cluster.tls.ca_password_file = Some(path())),
 ];
 
 fn protocol_map(settings: &Settings) -> String {
@@ -49,6 +56,9 @@ pub struct ListenerSettings {
     client_auth: Vec<NamedChoice<ClientAuth>>,
     /// The certificates of all TLS listeners (`tls.*`).
     pub tls: TlsFiles,
+    /// Whether the certificate need not name the advertised hosts.
+    #[doc(hidden)]
+    pub allow_other_hosts: bool,
 }
 
 /// One listener with its defaults applied.

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use super::value::Choice;
 
-/// Paths of PEM files.
+/// Paths of PEM, DER, PKCS#12 or JKS files.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct TlsFiles {
@@ -14,6 +14,12 @@ pub struct TlsFiles {
     pub key_file: Option<PathBuf>,
     /// The CAs that sign the other side's certificates.
     pub ca_file: Option<PathBuf>,
+    #[doc(hidden)]
+    pub cert_password_file: Option<PathBuf>,
+    #[doc(hidden)]
+    pub key_password_file: Option<PathBuf>,
+    #[doc(hidden)]
+    pub ca_password_file: Option<PathBuf>,
 }
 
 impl TlsFiles {

@@ -149,7 +149,7 @@ async fn check_source(
         partitions: partitions.sum(),
         groups,
         skipped_settings: survey.skipped_settings,
-        warnings: [survey.unmatched_filters, unmatched].concat(),
+        warnings: [source.warnings.clone(), survey.unmatched_filters, unmatched].concat(),
     };
     Ok((found, survey.wanted.into_keys().collect()))
 }

@@ -13,6 +13,7 @@ use sq_protocol::mirror::{GroupsStatus, PartitionStatus};
 use sq_sim::{Clock, Instant};
 use tokio::sync::watch;
 
+use crate::certificates::Certificates;
 use crate::host::Host;
 
 /// How often a task looks for new work.
@@ -28,6 +29,7 @@ pub(crate) struct Env {
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) settings: MirrorSettings,
     pub(crate) states: watch::Receiver<Arc<MetaState>>,
+    pub(crate) certificates: Certificates,
     pub(crate) started: Instant,
 }
 

@@ -19,8 +19,10 @@
 )]
 
 mod admin;
+mod certificates;
 mod context;
 mod copy;
+mod file;
 mod filter;
 #[cfg(any(test, fuzzing))]
 pub mod fuzz;
@@ -36,9 +38,9 @@ mod status;
 mod topics;
 mod watch;
 
+pub use file::read_config;
 pub use host::{Host, Log, NewTopic, Position, Shards};
 pub use peers::Query;
 pub use service::Mirrors;
 pub use settings::check_edit;
-pub use source::read_config;
 pub use status::Gauges;

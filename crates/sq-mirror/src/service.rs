@@ -14,6 +14,7 @@ use sq_sim::task::{self, Boxed};
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 
+use crate::certificates::Certificates;
 use crate::context::{Context, Env};
 use crate::host::Host;
 use crate::peers::{self, Query};
@@ -37,6 +38,7 @@ impl Mirrors {
     ) -> Arc<Self> {
         let env = Env {
             host,
+            certificates: Certificates::default(),
             started: clock.now(),
             clock,
             settings,

@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
-use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, ensure};
@@ -14,20 +13,17 @@ use kafka_protocol::messages::{
 };
 use kafka_protocol::protocol::Request;
 use sq_client::request::{list_offsets_in, topic_name};
-use sq_client::{
-    ClientError, Config, Connection, Credentials, Dialer, Overrides, Properties, properties,
-};
+use sq_client::{ClientError, Config, Connection, Dialer};
 use sq_config::HostPort;
 use sq_meta::internal::MirrorConfig;
-use sq_sim::{Clock, FileSystem, Network};
-use sq_util::atomic_file;
 use sq_util::quote::quote;
 
-use crate::context::Env;
+use crate::context::{Env, describe};
 
-const MAX_FILE_BYTES: usize = 1 << 20;
+/// How often a source with TLS is connected anew, to pick up renewed certificates.
+const RELOAD_INTERVAL_MS: u64 = 10 * 60 * 1000;
 /// The limit for connecting and for a request, except for a fetch.
-const TIMEOUT: Duration = Duration::from_secs(10);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(10);
 /// The first version of `Metadata` that can ask for the client's permissions.
 const OPERATIONS_SINCE: i16 = 8;
 
@@ -38,43 +34,12 @@ pub(crate) const LATEST: i64 = -1;
 /// By topic and partition.
 pub(crate) type Offsets = BTreeMap<(String, i32), u64>;
 
-/// Reads a client properties file. No error or warning quotes a password.
-pub async fn read_config<F: FileSystem>(
-    fs: &F,
-    path: &Path,
-    network: Arc<dyn Network>,
-    clock: Arc<dyn Clock>,
-) -> Result<Config> {
-    let bytes = atomic_file::read_whole(fs, path, MAX_FILE_BYTES).await?;
-    let file = Properties::decode(&bytes.context("no such file")?)?;
-    let servers = file.get(properties::SERVERS);
-    let servers = servers.context("bootstrap.servers is not set")?;
-    let password = |_: &str, password: Option<String>| {
-        password.context(
-            "no password; set sasl.password, sasl.oauthbearer.client.secret or sasl.jaas.config",
-        )
-    };
-    let warn = |warning: String| tracing::debug!(path = %path.display(), "{warning}");
-    let (overrides, now_ms) = (Overrides::default(), clock.wall_ms());
-    let credentials = Credentials::load(&file, &overrides, fs, now_ms, password, warn).await;
-    let credentials = credentials.map_err(|error| without_flags(&format!("{error:#}")))?;
-    Ok(Config {
-        bootstrap: credentials.servers(servers, warn)?,
-        dialer: Dialer {
-            network,
-            clock,
-            credentials,
-            timeout: TIMEOUT,
-            checks_responses: true,
-        },
-    })
-}
-
 /// The client's advice names the flags of the commands, where a mirror has only its file.
-fn without_flags(message: &str) -> anyhow::Error {
+pub(crate) fn without_flags(message: &str) -> anyhow::Error {
     let advice = [
         ("--tls or --tls-ca", "security.protocol=SSL or SASL_SSL"),
         ("--oauth-token-url", "sasl.oauthbearer.token.endpoint.url"),
+        (" in the --command-config file", ""),
         ("--tls-ca", "ssl.ca.location"),
         ("--tls-cert", "ssl.certificate.location"),
         ("--tls-key", "ssl.key.location"),
@@ -84,8 +49,8 @@ fn without_flags(message: &str) -> anyhow::Error {
     anyhow!(advice.into_iter().fold(message.to_owned(), replace))
 }
 
-pub(crate) fn client_error(error: &ClientError) -> anyhow::Error {
-    without_flags(&error.to_string())
+fn client_error(error: &ClientError, dialer: &Dialer) -> anyhow::Error {
+    without_flags(&dialer.credentials.provided.hide(&error.to_string()))
 }
 
 /// The addresses in the file lead to another cluster than they did.
@@ -108,7 +73,7 @@ impl Link {
         let connection = match self.connection.take() {
             Some(connection) => connection,
             None => (Connection::open(&self.dialer, &self.address).await)
-                .map_err(|error| client_error(&error))?,
+                .map_err(|error| client_error(&error, &self.dialer))?,
         };
         Ok(self.connection.insert(connection))
     }
@@ -137,7 +102,7 @@ impl Link {
         };
         response.map_err(|error| {
             self.connection = None;
-            client_error(&error)
+            client_error(&error, &self.dialer)
         })
     }
 
@@ -172,6 +137,9 @@ pub(crate) struct Source {
     /// From the last metadata, so that the bootstrap addresses may all fail.
     brokers: BTreeMap<i32, HostPort>,
     links: BTreeMap<i32, Link>,
+    read_at_ms: u64,
+    /// About the file.
+    pub(crate) warnings: Vec<String>,
     pub(crate) cluster_id: String,
     /// Whether it may lack the markers of records that it keeps, as sq does after compaction or a restore.
     pub(crate) may_drop_markers: bool,
@@ -192,6 +160,21 @@ impl Source {
                 config.source_config.clone(),
             ),
         };
+        if link.dialer.credentials.tls.is_some()
+            && env.now_ms() > self.read_at_ms + RELOAD_INTERVAL_MS
+        {
+            match self
+                .connect(env, &path)
+                .await
+                .map_err(|error| describe(&error))
+            {
+                Ok(renewed) => link = renewed,
+                Err(error) => tracing::warn!(
+                    error,
+                    "cannot reconnect to the source; keeping the previous certificates"
+                ),
+            }
+        }
         let connection = link.connect().await?;
         let version = connection.highest::<MetadataRequest>();
         // Apache Kafka keeps them. It has listed this API since version 1.1, and sq does not.
@@ -227,6 +210,7 @@ impl Source {
     }
 
     async fn connect(&mut self, env: &Env, path: &str) -> Result<Link> {
+        self.read_at_ms = env.now_ms();
         let config = env.host.read_config(Path::new(path)).await;
         let Config {
             mut bootstrap,
@@ -235,7 +219,14 @@ impl Source {
         let known = self.brokers.values().filter(|a| !bootstrap.contains(a));
         bootstrap.extend(known.cloned().collect::<Vec<_>>());
         let connected = sq_client::connect_to_any(&bootstrap, &dialer).await;
-        let (address, connection) = connected.map_err(|error| client_error(&error))?;
+        let (address, connection) = connected.map_err(|error| client_error(&error, &dialer))?;
+        env.certificates.add(path, &dialer.credentials);
+        self.warnings = dialer
+            .credentials
+            .warnings
+            .iter()
+            .map(|text| format!("{path}: {text}"))
+            .collect();
         self.links.clear();
         Ok(Link {
             address,

@@ -62,6 +62,7 @@ pub struct Gauges {
     pub lag_ms: u64,
     pub copied_bytes: u64,
     pub missed_records: u64,
+    pub certificates: Vec<sq_security::tls::Expiry>,
 }
 
 impl Mirrors {
@@ -168,6 +169,7 @@ impl Mirrors {
                 is_failing: !progress.errors.is_empty(),
                 copied_bytes: progress.copied_bytes,
                 missed_records: progress.missed_records,
+                certificates: self.env.certificates.expiries(&mirror.config.source_config),
                 ..Gauges::default()
             };
             for topic in topics {

@@ -21,6 +21,7 @@ use super::acl::{Operation, Policy, Resource};
 use super::oauth::{Identity, Issuer, KeyStatus, TokenError};
 use super::sasl::{SaslError, password_from_file};
 use super::session::{Principal, Session};
+use super::tls::{Acceptor, Expiry};
 use super::users::{BootstrapUser, Grant, Users};
 
 /// Slows down clients that retry a wrong password. Kafka's `connection.failed.authentication.delay.ms`.
@@ -28,6 +29,7 @@ const FAILED_LOGIN_DELAY: Duration = Duration::from_millis(100);
 
 #[derive(Debug)]
 pub struct Security {
+    acceptors: parking_lot::Mutex<Vec<Acceptor>>,
     state: watch::Receiver<Arc<MetaState>>,
     /// Signals changes of users and ACLs, so that rolls do not wake every connection. Started on first use.
     access_changes: OnceLock<watch::Receiver<()>>,
@@ -139,6 +141,7 @@ impl Security {
         }
         Arc::new(Self {
             state,
+            acceptors: Vec::new().into(),
             access_changes: OnceLock::new(),
             super_users: settings.authorization.then(|| Arc::new(super_users)),
             users: Users::new(bootstrap, cluster_id),
@@ -196,6 +199,23 @@ impl Security {
     /// `None` without an issuer.
     pub fn key_status(&self) -> Option<KeyStatus> {
         Some(self.issuer.as_ref()?.status())
+    }
+
+    /// The CAs of the issuer's URL.
+    pub fn issuer_expiries(&self) -> Vec<Expiry> {
+        self.issuer
+            .as_ref()
+            .map(|issuer| issuer.expiries())
+            .unwrap_or_default()
+    }
+
+    /// Records ports that use TLS, for the metrics.
+    pub fn add_acceptors(&self, acceptors: impl IntoIterator<Item = Acceptor>) {
+        self.acceptors.lock().extend(acceptors);
+    }
+
+    pub fn acceptors(&self) -> Vec<Acceptor> {
+        self.acceptors.lock().clone()
     }
 
     /// False once the user is deleted or has a new password.

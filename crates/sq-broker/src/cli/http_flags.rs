@@ -4,8 +4,8 @@ use std::io::{self, Write};
 use std::sync::Arc;
 
 use clap::Args;
-use sq_config::{ClientAuth, HostPort, Settings};
-use sq_security::tls::Acceptor;
+use sq_config::{HostPort, Settings};
+use sq_security::tls::{Acceptor, Usage};
 use sq_sim::{Clock, FileSystem, OsFileSystem};
 use tokio::net::{TcpListener, lookup_host};
 use tokio::sync::watch;
@@ -43,10 +43,8 @@ impl HttpFlags {
             };
             let tls = if settings.http.tls {
                 let fs = Arc::new(OsFileSystem::blocking_pool());
-                Some(
-                    Acceptor::start(&settings.listeners.tls, ClientAuth::None, fs, clock.clone())
-                        .await?,
-                )
+                let usage = Usage::http(&settings.listeners);
+                Some(Acceptor::start(&settings.listeners.tls, usage, fs, clock.clone()).await?)
             } else {
                 None
             };

@@ -10,12 +10,12 @@ use rand::rngs::SysRng;
 use sq_config::{BucketUrl, ConfigError, RemoteSettings, Settings};
 use sq_security::oauth::check_keys;
 use sq_security::read_password;
-use sq_security::tls::PemFiles;
+use sq_security::tls::{Usage, check_files};
 use sq_sim::{Clock, OsFileSystem, SystemClock};
 use tokio::net::lookup_host;
 
 use super::cluster_flags::waits_for_peers;
-use crate::cluster::membership::read_secret;
+use crate::cluster::membership::{peer_host, read_secret};
 
 /// Refuses an unsafe cluster member, and warns about settings that protect less than they seem to.
 pub(super) async fn before_start(settings: &Settings) -> Result<(), ConfigError> {
@@ -52,11 +52,7 @@ pub(super) async fn before_start(settings: &Settings) -> Result<(), ConfigError>
 pub(super) async fn dry_run(settings: &Settings) -> Result<()> {
     before_start(settings).await?;
     let fs = OsFileSystem::inline();
-    for files in [&settings.listeners.tls, &settings.cluster.tls] {
-        PemFiles::read(&fs, files)
-            .await?
-            .check(SystemClock.wall_ms())?;
-    }
+    check_certificates(settings).await?;
     check_bucket(settings).await?;
     let oauth = &settings.security.oauth;
     if oauth.issuer.is_some() {
@@ -83,6 +79,39 @@ pub(super) async fn dry_run(settings: &Settings) -> Result<()> {
         );
     }
     Ok(())
+}
+
+async fn check_certificates(settings: &Settings) -> Result<()> {
+    let (listeners, cluster) = (&settings.listeners, &settings.cluster);
+    let secured = listeners.iter().filter(|l| l.protocol.uses_tls());
+    let mut usages: Vec<_> = secured.map(|l| Usage::listener(&l, listeners)).collect();
+    usages.extend(settings.http.tls.then(|| Usage::http(listeners)));
+    let (fs, now_ms) = (OsFileSystem::inline(), SystemClock.wall_ms());
+    let mut flaws = check_files(&fs, &listeners.tls, &usages, now_ms).await?;
+    if cluster.tls.is_set() {
+        let client = listeners
+            .iter()
+            .next()
+            .map_or_else(|| settings.config.advertised(0), |l| l.advertised);
+        let usage = Usage::peer(peer_host(cluster, client.socket_host()).await);
+        flaws.extend(check_files(&fs, &cluster.tls, &[usage], now_ms).await?);
+    }
+    // Installed units run this check before each start, and a broker starts with such a certificate.
+    ensure!(
+        flaws.is_empty() || is_run_by_systemd(),
+        "{}",
+        Vec::from_iter(flaws).join("\n")
+    );
+    for flaw in flaws {
+        tracing::warn!("{flaw}");
+    }
+    Ok(())
+}
+
+/// The children of a service inherit both variables. systemd sets the first since version 248.
+fn is_run_by_systemd() -> bool {
+    std::env::var("SYSTEMD_EXEC_PID").is_ok_and(|pid| pid.parse() == Ok(std::process::id()))
+        || std::env::var_os("INVOCATION_ID").is_some() && std::os::unix::process::parent_id() == 1
 }
 
 /// Writes, reads and deletes one small object.

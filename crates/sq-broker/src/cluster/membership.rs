@@ -4,7 +4,7 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-use sq_config::Settings;
+use sq_config::{ClusterSettings, Settings};
 use sq_meta::{MetaLog, MetaLogConfig};
 use sq_partition::data_dir::DataDir;
 use sq_partition::metadata::{
@@ -12,7 +12,7 @@ use sq_partition::metadata::{
 };
 use sq_replication::membership::{Cluster, ClusterConfig, StartError, StartMode, is_member};
 use sq_replication::peer::Secret;
-use sq_security::tls::TlsNetwork;
+use sq_security::tls::{Acceptor, TlsNetwork};
 use sq_sim::{FileSystem, Network};
 use sq_storage::WalConfig;
 use sq_util::atomic_file;
@@ -35,6 +35,8 @@ pub(crate) struct Membership<'a> {
     pub(crate) cluster_id: String,
     /// Receives the peer address when a broker that is not a member begins to look for a cluster.
     pub(crate) enrolling: watch::Sender<Option<String>>,
+    /// Receives the peer listener's TLS side.
+    pub(crate) acceptor: &'a mut Option<Acceptor>,
 }
 
 impl Membership<'_> {
@@ -104,6 +106,7 @@ impl Membership<'_> {
             mut network,
             cluster_id,
             enrolling,
+            acceptor,
         } = self;
         let (listeners, protection) = (settings.listeners.advertised(), settings.protection());
         let (settings, journal) = (&settings.cluster, &settings.journal);
@@ -111,13 +114,16 @@ impl Membership<'_> {
             let tls = TlsNetwork::start(
                 network,
                 &settings.tls,
+                peer_host(settings, &setup.broker.host).await,
                 setup.fs.clone(),
                 setup.clock.clone(),
             );
-            network = Arc::new(Box::pin(tls).await.map_err(|error| OpenError::Io {
+            let tls = Box::pin(tls).await.map_err(|error| OpenError::Io {
                 path: "cluster.tls".into(),
                 error,
-            })?);
+            })?;
+            *acceptor = Some(tls.acceptor.clone());
+            network = Arc::new(tls);
         }
         let mut log = MetaLogConfig::new(setup.broker.id, dir.join(META_LOG_DIR));
         log.store.segment_ids = setup.segment_ids.clone();
@@ -172,6 +178,25 @@ async fn is_empty<F: FileSystem>(
             MetaLog::inspect(Arc::clone(fs), &config.log.store).await,
             Ok(None)
         )
+}
+
+/// The host that a member will give its peers. `None` if `peer_listen` does not resolve.
+pub(crate) async fn peer_host(settings: &ClusterSettings, client_host: &str) -> Option<String> {
+    let listen = match (&settings.peer_advertise, &settings.peer_listen) {
+        (Some(advertised), _) => return Some(advertised.socket_host().to_owned()),
+        (None, Some(listen)) => listen.socket_host(),
+        (None, None) => "127.0.0.1",
+    };
+    let bound = tokio::net::lookup_host((listen, 0))
+        .await
+        .ok()?
+        .next()?
+        .ip();
+    Some(if bound.is_unspecified() {
+        client_host.to_owned()
+    } else {
+        bound.to_string()
+    })
 }
 
 pub(crate) async fn read_secret<F: FileSystem>(fs: &F, path: &Path) -> io::Result<Secret> {

@@ -47,6 +47,7 @@ pub(crate) struct HttpServer<F: FileSystem> {
     app: Arc<App<F>>,
     url: String,
     address: SocketAddr,
+    acceptor: Option<Acceptor>,
     _task: AbortOnDropHandle<()>,
 }
 
@@ -73,6 +74,7 @@ impl<F: FileSystem> HttpServer<F> {
             routes::router(Arc::clone(&app)),
             Arc::clone(clock),
         );
+        let acceptor = tls.clone();
         let listen =
             move || listener::run(socket.clone(), tls.clone(), router.clone(), timer.clone());
         let task = sq_sim::task::spawn(sq_sim::task::restarting(clock, "http", listen));
@@ -80,6 +82,7 @@ impl<F: FileSystem> HttpServer<F> {
             app,
             url: format!("{scheme}://{address}"),
             address,
+            acceptor,
             _task: AbortOnDropHandle::new(task),
         })
     }
@@ -101,6 +104,10 @@ impl<F: FileSystem> HttpServer<F> {
                 tracing::warn!(%address, "console passwords are sent unencrypted; set http.tls");
             }
         }
+        inspector
+            .broker
+            .security
+            .add_acceptors(self.acceptor.clone());
         let _ = self.app.storage_metrics.set(Box::new(storage_metrics));
         let _ = self.app.inspector.set(inspector);
     }

@@ -72,7 +72,9 @@ pub(super) async fn collect<F: FileSystem>(
     scrape.tiering();
     scrape.undo(viewer);
     crate::metrics::tasks::export(&*broker.clock, &mut scrape.out);
-    crate::metrics::mirrors::export(&broker.mirrors.gauges(), &mut scrape.out);
+    let mirrors = broker.mirrors.gauges();
+    crate::metrics::certificates::export(&broker.security, &mirrors, &mut scrape.out);
+    crate::metrics::mirrors::export(&mirrors, &mut scrape.out);
     if let Some((open, oldest_ms)) = transactions {
         scrape.transactions(open, oldest_ms);
     }

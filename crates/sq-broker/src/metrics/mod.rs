@@ -1,5 +1,6 @@
 //! Measurements taken as events happen. All other metrics are read at scrape time.
 
+pub(crate) mod certificates;
 mod disk;
 mod exposition;
 pub(crate) mod mirrors;

@@ -7,7 +7,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use sq_config::{ClientAuth, HostPort, ListenerConfig, Settings};
-use sq_security::tls::Acceptor;
+use sq_security::tls::{Acceptor, Usage};
 use sq_sim::{Clock, FileSystem};
 use sq_util::log_throttle::LogThrottle;
 use tokio::net::{TcpListener, TcpSocket, TcpStream, lookup_host};
@@ -66,8 +66,8 @@ impl Server {
             };
             if config.protocol.uses_tls() {
                 let files = &settings.listeners.tls;
-                let acceptor =
-                    Acceptor::start(files, config.client_auth, fs.clone(), clock.clone());
+                let usage = Usage::listener(&config, &settings.listeners);
+                let acceptor = Acceptor::start(files, usage, fs.clone(), clock.clone());
                 endpoint.tls = Some(acceptor.await.map_err(failed)?);
             }
             let (listener, address) = bind(&config.listen.to_string()).await.map_err(failed)?;
@@ -99,6 +99,9 @@ impl Server {
         broker: Arc<Broker<F>>,
         mut stop: watch::Receiver<bool>,
     ) -> usize {
+        broker
+            .security
+            .add_acceptors(self.listeners.iter().filter_map(|(_, e)| e.tls.clone()));
         let mut connections = JoinSet::new();
         let (failures, pace) = (LogThrottle::default(), Arc::new(Pace::default()));
         loop {

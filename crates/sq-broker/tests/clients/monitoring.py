@@ -97,6 +97,8 @@ def test_prometheus(sq: Path, directory: Path) -> None:
         exported = set(re.findall(r"(?m)^sq_\w+", http.body("/metrics")))
         # test_share_group checks these.
         exported |= set(re.findall(r"sq_share_\w+", METRICS))
+        # certificates.py checks these.
+        exported |= set(re.findall(r"sq_certificate_\w+", METRICS))
         # The end of this test checks that one.
         exported.add("sq_sudden_expiry_bytes")
         families = {re.sub("_(bucket|sum|count)$", "", name) for name in exported}

@@ -18,7 +18,14 @@ from suite.scheduler import CAPACITY, Command, run_queue
 DEPLOY = ROOT / "sq/deploy/tests"
 INTERPRETERS = {"monitoring.py": ROOT / "target/monitoring/bin/python", "chart.py": ROOT / "target/deploy/bin/python"}
 # These take --install.
-INSTALLERS = ("applications.py", "differential.py", "debezium.py", "librdkafka_tests.py")
+INSTALLERS = (
+    "applications.py",
+    "certificates.py",
+    "certificates.py",
+    "differential.py",
+    "debezium.py",
+    "librdkafka_tests.py",
+)
 # No two heavy jobs fit the capacity.
 IDLE, LIGHT, CLUSTER, HEAVY, ALONE = 1, 2, 3, 4, CAPACITY
 # A job's limit leaves room for a busy machine, and for its own timeouts, whose messages say more.

@@ -180,14 +180,13 @@ def certificates(sq: Secured) -> None:
         openssl pkcs12 -in store.p12 -passin pass:secret -nodes -out store.pem
         openssl pkey -in client.key -aes128 -passout pass:secret -out pkcs8.key
         openssl rsa -in client.key -traditional -aes128 -passout pass:secret -out pkcs1.key""")
-    sq.shell(f"{kcat_mutual(sq, 'v1.pem')} -L -m 8", error="alert")
-    wait_until(lambda: "X.509 v1, and v3 is required" in sq.log(), "the remedy is logged")
+    sq.shell(f"{kcat_mutual(sq, 'v1.pem')} -L -m 8")
     for files, error in (
         ("store.pem", ""),
-        ("store.p12", "PKCS#12"),
+        ("store.p12", "set ssl.keystore.password"),
         ("client.pem --tls-key pkcs8.key", "encrypted"),
         ("client.pem --tls-key pkcs1.key", "encrypted"),
-        ("v1.pem --tls-key client.key", "X.509 v1"),
+        ("v1.pem --tls-key client.key", ""),
     ):
         sq.shell(f"sq topic list --tls-ca ca.pem --tls-cert {files}", "MUTUAL", error)
     sq.shell("sq config check sq.toml --set tls.key_file=client.key", error="matches no certificate")

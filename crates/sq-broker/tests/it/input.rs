@@ -119,7 +119,7 @@ fn client_settings_are_reported() {
         (
             "ssl.ca.pem=hunter2",
             false,
-            "sq: ssl.ca.pem: is not PEM: it has no BEGIN line\n",
+            "sq: ssl.ca.pem: is not PEM, DER, PKCS#12 or JKS; export it in one of these formats\n",
         ),
     ] {
         fs::write(dir.path().join("client"), text).unwrap();

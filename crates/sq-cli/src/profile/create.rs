@@ -23,13 +23,13 @@ pub(super) struct CreateArgs {
     /// Connect with TLS. Implied by the other --tls flags.
     #[arg(long)]
     tls: bool,
-    /// CA certificates to trust: a PEM file, or a directory of them [default: the system's].
+    /// CA certificates to trust: a file, a trust store or a directory [default: the system's].
     #[arg(long, value_name = "FILE")]
     tls_ca: Option<PathBuf>,
-    /// Client certificate for mutual TLS (PEM).
+    /// Client certificate or key store for mutual TLS.
     #[arg(long, value_name = "FILE")]
     tls_cert: Option<PathBuf>,
-    /// Its private key (PEM) [default: the certificate file].
+    /// Its private key [default: the certificate file].
     #[arg(long, value_name = "FILE", requires = "tls_cert")]
     tls_key: Option<PathBuf>,
     /// Log in with SASL as this user.

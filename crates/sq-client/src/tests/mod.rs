@@ -2,4 +2,5 @@
 
 mod connection;
 mod network;
+mod providers;
 mod routing;

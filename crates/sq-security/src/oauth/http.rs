@@ -11,7 +11,7 @@ use sq_sim::FileSystem;
 use sq_util::{atomic_file, text};
 
 use crate::sasl::bearer::MAX_MESSAGE_BYTES;
-use crate::tls::{Connector, PemFiles, PemSource, system_ca_bundle};
+use crate::tls::{Connector, Material, Source, system_ca_bundle};
 
 pub(super) const MAX_RESPONSE_BYTES: usize = 1 << 20;
 
@@ -21,13 +21,14 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) struct Endpoint {
     pub(super) url: Url,
     pub(super) client: Client,
+    pub(super) connector: Connector,
 }
 
 impl Endpoint {
     /// `ca` replaces the system's CAs.
     pub(super) async fn new(
         url: &str,
-        ca: Option<PemSource>,
+        ca: Option<Source>,
         fs: &impl FileSystem,
         now_ms: u64,
     ) -> io::Result<Self> {
@@ -35,13 +36,13 @@ impl Endpoint {
         let connector = match url.scheme() {
             "http" => Connector::trusting_nobody()?,
             "https" => {
-                let ca = ca.or_else(|| system_ca_bundle().map(PemSource::Path));
-                Connector::new(&PemFiles::read_sources(fs, None, None, ca).await?, now_ms)?
+                let ca = ca.or_else(|| system_ca_bundle().map(Source::file));
+                Connector::new(&Material::read_sources(fs, None, None, ca).await?, now_ms)?
             }
             _ => return Err(io::Error::other("expected an https:// or http:// URL")),
         };
         let mut builder = Client::builder()
-            .tls_backend_preconfigured(connector.into_config())
+            .tls_backend_preconfigured(connector.config())
             // A redirect could lead the secret, or the trust in the keys, to another host.
             .redirect(redirect::Policy::none())
             .http1_only()
@@ -52,7 +53,11 @@ impl Endpoint {
             builder = builder.no_proxy();
         }
         let client = builder.build().map_err(describe)?;
-        Ok(Self { url, client })
+        Ok(Self {
+            url,
+            client,
+            connector,
+        })
     }
 
     /// Whether others on the network can read and change the requests.

@@ -22,7 +22,7 @@ use super::http::{self, Endpoint, MAX_RESPONSE_BYTES};
 use super::jwt::Jwt;
 use super::keys::KeySet;
 use crate::sasl::SaslError;
-use crate::tls::PemSource;
+use crate::tls::{Expiry, Source};
 use crate::verifiers::Verifiers;
 
 /// The time between reads of a file, and between reads after a failure.
@@ -37,12 +37,18 @@ const KEY_SET_TYPES: &str = "application/jwk-set+json, application/json, */*;q=0
 #[async_trait]
 pub(super) trait KeySource: Send + Sync {
     async fn read(&self) -> io::Result<KeySet>;
+
+    fn expiries(&self) -> Vec<Expiry> {
+        Vec::new()
+    }
 }
 
 struct Configured<F> {
     settings: OAuthSettings,
     fs: Arc<F>,
     clock: Arc<dyn Clock>,
+    /// Of the CAs at the last request.
+    expiries: parking_lot::Mutex<Vec<Expiry>>,
 }
 
 #[async_trait]
@@ -57,10 +63,16 @@ impl<F: FileSystem> KeySource for Configured<F> {
         if let Some(path) = &self.settings.jwks_token_file {
             request = request.bearer_auth(http::read_token_file(&*self.fs, path).await?);
         }
-        match http::send(request.header("accept", KEY_SET_TYPES)).await? {
+        let response = http::send(request.header("accept", KEY_SET_TYPES)).await;
+        *self.expiries.lock() = endpoint.connector.expiries();
+        match response? {
             (status, body) if status.is_success() => KeySet::parse(&body),
             (status, _) => Err(io::Error::other(http::explain(status))),
         }
+    }
+
+    fn expiries(&self) -> Vec<Expiry> {
+        self.expiries.lock().clone()
     }
 }
 
@@ -70,13 +82,7 @@ async fn endpoint(
     now_ms: u64,
 ) -> io::Result<Endpoint> {
     let url = settings.jwks_url.as_deref().unwrap_or_default();
-    Endpoint::new(
-        url,
-        settings.ca_file.clone().map(PemSource::Path),
-        fs,
-        now_ms,
-    )
-    .await
+    Endpoint::new(url, settings.ca_file.clone().map(Source::file), fs, now_ms).await
 }
 
 /// Reads the keys once, and returns their number.
@@ -90,6 +96,7 @@ pub async fn check_keys<F: FileSystem>(
         settings,
         fs,
         clock,
+        expiries: Vec::new().into(),
     };
     let keys = source.read().await?;
     keys.problem()
@@ -163,6 +170,7 @@ impl Issuer {
             settings: settings.clone(),
             fs: Arc::clone(fs),
             clock: Arc::clone(clock),
+            expiries: Vec::new().into(),
         };
         Some(Self::with_source(settings, Box::new(source), clock))
     }
@@ -185,6 +193,10 @@ impl Issuer {
         let refresh = move || Self::refresh(weak.clone());
         sq_sim::task::spawn(sq_sim::task::restarting(clock, "oauth_keys", refresh));
         issuer
+    }
+
+    pub(crate) fn expiries(&self) -> Vec<Expiry> {
+        self.source.expiries()
     }
 
     async fn refresh(issuer: Weak<Self>) {

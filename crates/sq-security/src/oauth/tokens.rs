@@ -8,7 +8,7 @@ use serde_json::Value;
 use sq_sim::{Clock, FileSystem, Instant};
 
 use super::http::{self, Endpoint};
-use crate::tls::PemSource;
+use crate::tls::{Connector, Source};
 
 /// The errors of RFC 6749 and RFC 8707. Any other text of a response is not repeated, because it may
 /// hold the secret.
@@ -87,7 +87,7 @@ impl TokenSource {
     /// `ca` replaces the system's CAs.
     pub async fn new(
         (url, request): (&str, TokenRequest),
-        ca: Option<PemSource>,
+        ca: Option<Source>,
         fs: &impl FileSystem,
         now_ms: u64,
     ) -> io::Result<Self> {
@@ -96,6 +96,10 @@ impl TokenSource {
             request,
             last: None.into(),
         })
+    }
+
+    pub fn connector(&self) -> &Connector {
+        &self.endpoint.connector
     }
 
     /// Whether others on the network can read the secret.
@@ -148,7 +152,7 @@ impl TokenSource {
     }
 
     fn build(&self, (id, secret): (&str, &str)) -> RequestBuilder {
-        let Endpoint { url, client } = &self.endpoint;
+        let Endpoint { url, client, .. } = &self.endpoint;
         let encode = |fields: &[(&str, &str)]| {
             let mut form = url.clone();
             form.query_pairs_mut().clear().extend_pairs(fields);

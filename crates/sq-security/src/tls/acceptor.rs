@@ -4,18 +4,15 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use sq_config::{ClientAuth, TlsFiles};
+use sq_config::TlsFiles;
 use sq_sim::{Clock, FileSystem, Stream};
 use tokio::io::AsyncWriteExt;
 use tokio::sync::watch;
 use tokio_rustls::TlsAcceptor;
-use tokio_rustls::rustls::ServerConfig;
-use tokio_rustls::rustls::server::WebPkiClientVerifier;
 
 use super::buffered::Buffered;
-use super::reload::watch_files;
-use super::trust::Trust;
-use super::{PemFiles, explain};
+use super::reload::{Current, watch_files};
+use super::{Connector, Expiry, Port, Usage, explain};
 
 pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a rejected client has to read the alert.
@@ -26,25 +23,44 @@ pub type ServerStream<S> = tokio_rustls::server::TlsStream<Buffered<S>>;
 /// Accepts TLS connections with the latest valid certificates.
 #[derive(Clone, Debug)]
 pub struct Acceptor {
-    config: watch::Receiver<Arc<ServerConfig>>,
+    pub port: Port,
+    current: watch::Receiver<Current>,
     clock: Arc<dyn Clock>,
 }
 
 impl Acceptor {
     pub async fn start<F: FileSystem>(
         files: &TlsFiles,
-        client_auth: ClientAuth,
+        usage: Usage,
         fs: Arc<F>,
         clock: Arc<dyn Clock>,
     ) -> io::Result<Self> {
-        let build = move |pem: &PemFiles, now_ms| server_config(pem, client_auth, now_ms);
-        let config = watch_files(files.clone(), fs, Arc::clone(&clock), build).await?;
-        Ok(Self { config, clock })
+        let port = usage.port.clone();
+        let current = Box::pin(watch_files(files.clone(), usage, fs, Arc::clone(&clock))).await?;
+        Ok(Self {
+            port,
+            current,
+            clock,
+        })
+    }
+
+    pub fn expiries(&self) -> Vec<Expiry> {
+        self.current.borrow().loaded.expiries()
+    }
+
+    /// Whether the files on disk were refused, so that older certificates are in use.
+    pub fn is_reload_failing(&self) -> bool {
+        self.current.borrow().error.is_some()
+    }
+
+    pub(super) fn connector(&self) -> io::Result<Connector> {
+        let connector = self.current.borrow().loaded.connector.clone();
+        connector.ok_or_else(|| io::Error::other("no CA file is configured"))
     }
 
     /// Runs the handshake, for at most `HANDSHAKE_TIMEOUT`.
     pub async fn accept<S: Stream>(&self, stream: S) -> io::Result<ServerStream<S>> {
-        let acceptor = TlsAcceptor::from(Arc::clone(&self.config.borrow()));
+        let acceptor = TlsAcceptor::from(Arc::clone(&self.current.borrow().loaded.server));
         let stream = Buffered::new(stream);
         let (error, mut stream) = tokio::select! {
             biased;
@@ -66,25 +82,4 @@ impl Acceptor {
         }
         Err(explain(error))
     }
-}
-
-/// Each configuration has its own session cache, so no session outlives the CA that allowed it.
-fn server_config(
-    pem: &PemFiles,
-    client_auth: ClientAuth,
-    now_ms: u64,
-) -> io::Result<Arc<ServerConfig>> {
-    let identity = pem.identity(now_ms)?;
-    let identity = identity.ok_or_else(|| io::Error::other("tls.cert_file is not set"))?;
-    let verifier = match client_auth {
-        ClientAuth::None => WebPkiClientVerifier::no_client_auth(),
-        ClientAuth::Requested => Arc::new(Trust::new(pem)?.or_anonymous()),
-        ClientAuth::Required => Arc::new(Trust::new(pem)?),
-    };
-    let config = ServerConfig::builder_with_provider(super::provider())
-        .with_safe_default_protocol_versions()
-        .map_err(io::Error::other)?
-        .with_client_cert_verifier(verifier)
-        .with_cert_resolver(identity);
-    Ok(Arc::new(config))
 }

@@ -4,9 +4,6 @@ use std::io;
 
 use tokio_rustls::rustls::{AlertDescription, CertificateError, Error, InvalidMessage};
 
-pub(super) const VERSION_1: &str = "the certificate is X.509 v1, and v3 is required: reissue it \
-    with an extension, such as extendedKeyUsage (openssl x509 -extfile)";
-
 /// Whether the other side just left, as health checks do.
 pub fn is_disconnect(error: &io::Error) -> bool {
     use io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
@@ -18,13 +15,20 @@ pub fn explain(error: io::Error) -> io::Error {
     let Some(cause) = error.get_ref().and_then(|e| e.downcast_ref::<Error>()) else {
         return error;
     };
+    io::Error::new(error.kind(), describe(cause))
+}
+
+pub(super) fn describe(error: &Error) -> String {
     // The text can quote names from the other side's certificate.
-    let text = cause.to_string().replace(char::is_control, "?");
-    let text = match hint(cause) {
+    let text = error.to_string().replace(char::is_control, "?");
+    match hint(error) {
+        // webpki's own text lists every algorithm, as bytes.
+        Some(hint) if matches!(error, Error::InvalidCertificate(CertificateError::Other(_))) => {
+            hint.to_owned()
+        }
         Some(hint) => format!("{hint} ({text})"),
         None => text,
-    };
-    io::Error::new(error.kind(), text)
+    }
 }
 
 fn hint(error: &Error) -> Option<&'static str> {
@@ -47,18 +51,30 @@ fn hint(error: &Error) -> Option<&'static str> {
 fn certificate_hint(error: &CertificateError) -> Option<&'static str> {
     Some(match error {
         CertificateError::UnknownIssuer | CertificateError::BadSignature => {
-            "the certificate is not signed by a trusted CA: check the CA file, and that the \
-             certificate file includes any intermediates"
+            "the certificate is not signed by a trusted CA: add its CA, or the certificate if it is \
+             self-signed, to the CA file, and check that the certificate file includes any intermediates"
         }
         CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. } => {
             "the certificate's subjectAltName must list the host name or IP address in use"
         }
-        // rustls does not export the type of these errors.
-        CertificateError::Other(other) => match other.to_string().as_str() {
-            "UnsupportedCertVersion" => VERSION_1,
-            "CaUsedAsEndEntity" => {
-                "the certificate is a CA's, probably self-signed: add it to the CA file, \
-                 or reissue it with basicConstraints=CA:FALSE"
+        CertificateError::InvalidPurpose => {
+            "the certificate's extendedKeyUsage must have serverAuth for a server, and clientAuth for a client"
+        }
+        CertificateError::ExpiredContext { .. } => {
+            "the certificate or an intermediate has expired: renew it"
+        }
+        CertificateError::Other(other) => match other.0.downcast_ref()? {
+            webpki::Error::UnsupportedCertVersion | webpki::Error::EndEntityUsedAsCa => {
+                "the chain does not lead to a trusted CA: check the CA file, and that each intermediate has \
+                 basicConstraints=CA:TRUE"
+            }
+            webpki::Error::NameConstraintViolation => {
+                "the CA limits the names that it certifies: reissue the certificate with a permitted subjectAltName"
+            }
+            webpki::Error::UnsupportedSignatureAlgorithmContext(_)
+            | webpki::Error::UnsupportedSignatureAlgorithmForPublicKeyContext(_) => {
+                "the certificate is signed with an unsupported algorithm, such as SHA-1: reissue it with SHA-256, \
+                 or add the certificate itself to the CA file"
             }
             _ => return None,
         },

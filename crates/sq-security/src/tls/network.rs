@@ -5,14 +5,12 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use sq_config::{ClientAuth, HostPort, TlsFiles};
+use sq_config::{HostPort, TlsFiles};
 use sq_sim::{Clock, FileSystem, Listener, Network, Stream};
 use sq_util::log_throttle::LogThrottle;
-use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use super::reload::watch_files;
-use super::{Acceptor, Connector, is_disconnect};
+use super::{Acceptor, Usage, is_disconnect};
 
 /// Further connections wait in the socket's backlog.
 const MAX_HANDSHAKES: usize = 256;
@@ -21,24 +19,23 @@ const MAX_HANDSHAKES: usize = 256;
 #[derive(Clone, Debug)]
 pub struct TlsNetwork {
     inner: Arc<dyn Network>,
-    acceptor: Acceptor,
-    connector: watch::Receiver<Connector>,
+    pub acceptor: Acceptor,
     clock: Arc<dyn Clock>,
     failures: Arc<LogThrottle>,
 }
 
 impl TlsNetwork {
+    /// Peers connect to this broker at `host`.
     pub async fn start<F: FileSystem>(
         inner: Arc<dyn Network>,
         files: &TlsFiles,
+        host: Option<String>,
         fs: Arc<F>,
         clock: Arc<dyn Clock>,
     ) -> io::Result<Self> {
         Ok(Self {
             inner,
-            acceptor: Acceptor::start(files, ClientAuth::Required, fs.clone(), clock.clone())
-                .await?,
-            connector: watch_files(files.clone(), fs, clock.clone(), Connector::new).await?,
+            acceptor: Acceptor::start(files, Usage::peer(host), fs, clock.clone()).await?,
             clock,
             failures: Arc::default(),
         })
@@ -67,7 +64,7 @@ impl Network for TlsNetwork {
     async fn connect(&self, address: &str) -> io::Result<Box<dyn Stream>> {
         let HostPort { host, .. } = address.parse().map_err(io::Error::other)?;
         let stream = self.inner.connect(address).await?;
-        let connector = self.connector.borrow().clone();
+        let connector = self.acceptor.connector()?;
         match connector.connect(&host, stream).await {
             Ok(stream) => Ok(Box::new(stream)),
             Err(error) if error.kind() == io::ErrorKind::InvalidData => {

@@ -9,49 +9,108 @@ use sq_sim::task;
 use sq_sim::{Clock, FileSystem};
 use tokio::sync::watch;
 
-use super::PemFiles;
+use super::loaded::Loaded;
+use super::{Material, Usage};
 
 /// Comparing contents also catches renames and symlink swaps.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// Refused files can become valid with time, but decrypting them at every poll would be costly.
+const POLLS_PER_RETRY: u32 = 5;
 
-/// Builds a value from the files and the time, and rebuilds it until the last receiver is dropped.
-pub(super) async fn watch_files<F: FileSystem, T: Send + Sync + 'static>(
+#[derive(Debug)]
+pub(super) struct Current {
+    pub(super) loaded: Loaded,
+    /// Why the files on disk are not in use.
+    pub(super) error: Option<String>,
+}
+
+/// Loads the files, and reloads them until the last receiver is dropped.
+pub(super) async fn watch_files<F: FileSystem>(
     files: TlsFiles,
+    usage: Usage,
     fs: Arc<F>,
     clock: Arc<dyn Clock>,
-    build: impl Fn(&PemFiles, u64) -> io::Result<T> + Send + Sync + 'static,
-) -> io::Result<watch::Receiver<T>> {
-    let mut loaded = PemFiles::read(&*fs, &files).await?;
-    let (sender, receiver) = watch::channel(build(&loaded, clock.wall_ms())?);
+) -> io::Result<watch::Receiver<Current>> {
+    let in_use = Material::read(&*fs, &files, usage.section()).await?;
+    let loaded = Loaded::new(&in_use, &usage, clock.wall_ms())?;
+    // A flaw does not stop a start: some clients may accept the certificate, and there is no other to keep.
+    loaded.warn();
+    let (sender, receiver) = watch::channel(Current {
+        loaded,
+        error: None,
+    });
+    let mut reloader = Reloader {
+        usage,
+        sender,
+        in_use,
+        refused: None,
+    };
     task::spawn(task::job(&*Arc::clone(&clock), "tls_reload", async move {
-        let mut last_error = None;
         loop {
             tokio::select! {
                 biased;
-                () = sender.closed() => return,
+                () = reloader.sender.closed() => return,
                 () = clock.sleep(POLL_INTERVAL) => {}
             }
-            let reloading = task::isolate(async {
-                let current = PemFiles::read(&*fs, &files).await?;
-                if current != loaded {
-                    sender.send_replace(build(&current, clock.wall_ms())?);
-                    loaded = current;
-                    let file = files.cert_file.as_ref().map(tracing::field::debug);
-                    tracing::info!(target: "sq_broker::security::tls::reload", file, "reloaded TLS certificates");
+            task::isolate(async {
+                match Material::read(&*fs, &files, reloader.usage.section()).await {
+                    Ok(found) => reloader.consider(found, clock.wall_ms()),
+                    Err(error) => reloader.report(Err(error)),
                 }
-                io::Result::Ok(())
-            });
-            let error = reloading
-                .await
-                .and_then(Result::err)
-                .map(|error| error.to_string());
-            if error.is_some() && error != last_error {
-                tracing::warn!(target: "sq_broker::security::tls::reload", error,
-                    "TLS reload failed; keeping the previous certificates"
-                );
-            }
-            last_error = error;
+            })
+            .await;
         }
     }));
     Ok(receiver)
+}
+
+struct Reloader {
+    usage: Usage,
+    sender: watch::Sender<Current>,
+    in_use: Material,
+    /// With the number of polls that have found it since the last attempt.
+    refused: Option<(Material, u32)>,
+}
+
+impl Reloader {
+    fn consider(&mut self, found: Material, now_ms: u64) {
+        match self.refused.take() {
+            _ if found == self.in_use => self.report(Ok(())),
+            Some((refused, polls)) if refused == found && polls < POLLS_PER_RETRY => {
+                self.refused = Some((refused, polls + 1));
+            }
+            _ => {
+                let outcome = self.load(&found, now_ms);
+                if outcome.is_ok() {
+                    self.in_use = found;
+                } else {
+                    self.refused = Some((found, 1));
+                }
+                self.report(outcome);
+            }
+        }
+    }
+
+    fn load(&self, found: &Material, now_ms: u64) -> io::Result<()> {
+        let loaded = Loaded::new(found, &self.usage, now_ms)?;
+        loaded.check_replaces(&self.sender.borrow().loaded, now_ms)?;
+        loaded.warn();
+        self.sender.send_replace(Current {
+            loaded,
+            error: None,
+        });
+        let file = found.cert_name();
+        tracing::info!(target: "sq_broker::security::tls::reload", file, "reloaded TLS certificates");
+        Ok(())
+    }
+
+    fn report(&self, outcome: io::Result<()>) {
+        let error = outcome.err().map(|error| error.to_string());
+        if error.is_some() && error != self.sender.borrow().error {
+            tracing::warn!(target: "sq_broker::security::tls::reload", error,
+                "TLS reload failed; keeping the previous certificates"
+            );
+        }
+        self.sender.send_modify(|current| current.error = error);
+    }
 }

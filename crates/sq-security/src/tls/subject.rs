@@ -6,6 +6,7 @@ use std::io;
 use x509_cert::Certificate;
 use x509_cert::attr::AttributeTypeAndValue;
 use x509_cert::der::{self, Any, Decode, Encode, Tag, Tagged};
+use x509_cert::name::Name;
 
 use super::ServerStream;
 
@@ -36,8 +37,12 @@ pub fn client_subject<S>(stream: &ServerStream<S>) -> io::Result<Option<String>>
 
 fn subject(certificate: &[u8]) -> der::Result<String> {
     let certificate = Certificate::from_der(certificate)?;
+    format(certificate.tbs_certificate().subject())
+}
+
+pub(super) fn format(subject: &Name) -> der::Result<String> {
     let mut names = Vec::new();
-    for name in certificate.tbs_certificate().subject().iter_rdn() {
+    for name in subject.iter_rdn() {
         let attributes: der::Result<Vec<_>> = name.iter().map(attribute).collect();
         names.push(attributes?.join("+"));
     }
@@ -61,7 +66,7 @@ fn attribute(attribute: &AttributeTypeAndValue) -> der::Result<String> {
     Ok(out)
 }
 
-fn text(value: &Any) -> Option<String> {
+pub(super) fn text(value: &Any) -> Option<String> {
     let bytes = value.value();
     match value.tag() {
         Tag::Utf8String | Tag::PrintableString | Tag::Ia5String => {

@@ -1,90 +1,130 @@
 //! Verifies the other side's certificate against the CA file.
 //!
-//! A certificate is trusted if a listed CA issued it, or if it is itself listed, as in Java and OpenSSL. rustls alone
-//! rejects the usual self-signed certificate, because `openssl req -x509` marks it as a CA. Either way the certificate
-//! must be valid now, and the handshake proves that its sender has the key.
+//! A certificate is trusted if a listed CA issued it, or if it is itself listed, as in Java and OpenSSL. Either way the
+//! certificate must be valid now, and the handshake proves that its sender has the key.
 
 use std::io;
-use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 
 use tokio_rustls::rustls::client::danger::{
     HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier,
 };
-use tokio_rustls::rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
-use tokio_rustls::rustls::crypto::{self, WebPkiSupportedAlgorithms};
-use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, TrustAnchor, UnixTime};
 use tokio_rustls::rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
-use tokio_rustls::rustls::server::{ParsedCertificate, WebPkiClientVerifier};
 use tokio_rustls::rustls::{
-    CertificateError, DigitallySignedStruct, DistinguishedName, Error, RootCertStore,
-    SignatureScheme,
+    CertificateError, DigitallySignedStruct, DistinguishedName, Error, SignatureScheme, crypto,
 };
-use x509_cert::Certificate;
-use x509_cert::der::Decode;
-use x509_cert::ext::pkix::BasicConstraints;
+use webpki::KeyUsage;
 
-use super::PemFiles;
-use super::pem::check_validity;
+use super::certificate::Certificate;
+use super::chain::Leaf;
+use super::p521::algorithms;
+use super::{Expiry, Material};
+
+/// A larger CA file is a general bundle, in which some unused CA is always about to expire.
+const MAX_REPORTED_UNUSED: usize = 32;
+
+#[derive(Debug, Default)]
+pub(super) struct Trust {
+    pub(super) file: String,
+    pub(super) skips_host_check: bool,
+    admits_anonymous: bool,
+    /// Those that may issue certificates come first, in the order of `issuers`.
+    listed: Vec<Listed>,
+    issuers: Vec<TrustAnchor<'static>>,
+    /// A client chooses its certificate by these.
+    subjects: Vec<DistinguishedName>,
+}
 
 #[derive(Debug)]
-pub(super) struct Trust {
-    listed: Vec<CertificateDer<'static>>,
-    /// The subjects of `listed`, by which a client chooses its certificate.
-    subjects: Vec<DistinguishedName>,
-    /// Those of `listed` that may issue certificates.
-    issuers: Arc<RootCertStore>,
-    /// `None` if there are no issuers.
-    client_chains: Option<Arc<dyn ClientCertVerifier>>,
-    is_client_certificate_required: bool,
-    algorithms: WebPkiSupportedAlgorithms,
+struct Listed {
+    der: CertificateDer<'static>,
+    expiry: Option<Expiry>,
+    is_used: AtomicBool,
 }
 
 impl Trust {
-    pub(super) fn new(pem: &PemFiles) -> io::Result<Self> {
-        let (provider, (all, listed)) = (super::provider(), pem.roots()?);
-        let mut issuers = RootCertStore::empty();
-        issuers.add_parsable_certificates(listed.iter().filter(|c| may_issue(c)).cloned());
-        let issuers = Arc::new(issuers);
-        let algorithms = provider.signature_verification_algorithms;
-        let chains = WebPkiClientVerifier::builder_with_provider(Arc::clone(&issuers), provider);
-        let client_chains = (!issuers.is_empty()).then(|| chains.build());
-        Ok(Self {
-            listed,
-            subjects: all.subjects(),
-            issuers,
-            client_chains: client_chains.transpose().map_err(io::Error::other)?,
-            is_client_certificate_required: true,
-            algorithms,
-        })
+    pub(super) fn new(material: &Material) -> io::Result<Self> {
+        let (file, certificates) = material.trusted()?;
+        let mut trust = Self {
+            file,
+            ..Self::default()
+        };
+        for der in certificates {
+            let Ok(anchor) = webpki::anchor_from_trusted_cert(&der) else {
+                continue;
+            };
+            let (parsed, position) = (Certificate::parse(&der), trust.issuers.len());
+            trust
+                .subjects
+                .push(DistinguishedName::in_sequence(&anchor.subject));
+            // webpki lets every anchor issue others, so a listed client could name itself a super user.
+            if parsed.as_ref().and_then(Certificate::is_ca) != Some(false) {
+                trust.issuers.push(anchor.to_owned());
+            }
+            let expiry = parsed.map(|parsed| Expiry::new("ca", &parsed));
+            trust.listed.insert(
+                position,
+                Listed {
+                    der,
+                    expiry,
+                    is_used: false.into(),
+                },
+            );
+        }
+        if trust.listed.is_empty() {
+            let message = format!(
+                "{}: contains no valid CA certificate; export it again",
+                trust.file
+            );
+            return Err(io::Error::new(io::ErrorKind::InvalidInput, message));
+        }
+        Ok(trust)
     }
 
     /// Also admits clients that send no certificate.
     pub(super) fn or_anonymous(self) -> Self {
         Self {
-            is_client_certificate_required: false,
+            admits_anonymous: true,
             ..self
         }
     }
 
-    /// Whether a certificate is itself listed. An error if it is, but is not valid now.
-    fn lists(&self, leaf: &CertificateDer<'_>, now: UnixTime) -> Result<bool, Error> {
-        let is_listed = self.listed.iter().any(|listed| **listed == **leaf);
-        if is_listed {
-            check_validity(leaf, now.as_secs() * 1000).map_err(Error::General)?;
+    pub(super) fn verify(
+        &self,
+        der: &[u8],
+        intermediates: &[CertificateDer<'_>],
+        usage: KeyUsage,
+        name: Option<&ServerName<'_>>,
+        now: UnixTime,
+    ) -> Result<(), Error> {
+        let leaf = Leaf::new(der);
+        let naming = name.map(|name| leaf.verify_name(name)).transpose();
+        let mut index = self.listed.iter().position(|listed| *listed.der == *der);
+        if index.is_some() {
+            let parsed = leaf.parsed.ok_or(CertificateError::BadEncoding)?;
+            parsed
+                .check_validity(now.as_secs() * 1000)
+                .map_err(Error::General)?;
+        } else {
+            let named_in = naming.clone().unwrap_or_default();
+            index = leaf.verify_path(intermediates, &self.issuers, usage, named_in, now)?;
         }
-        Ok(is_listed)
+        if let Some(listed) = index.and_then(|index| self.listed.get(index)) {
+            listed.is_used.store(true, Relaxed);
+        }
+        naming.map(drop)
     }
-}
 
-/// rustls lets every trusted certificate issue others, so a listed client could name itself a super user.
-fn may_issue(der: &[u8]) -> bool {
-    !Certificate::from_der(der).is_ok_and(|certificate| {
-        let constraints = certificate.tbs_certificate().get_extension();
-        matches!(
-            constraints,
-            Ok(Some((_, BasicConstraints { ca: false, .. })))
-        )
-    })
+    pub(super) fn expiries(&self) -> impl Iterator<Item = Expiry> {
+        let is_small = self.listed.len() <= MAX_REPORTED_UNUSED;
+        let used = self
+            .listed
+            .iter()
+            .filter(move |listed| is_small || listed.is_used.load(Relaxed));
+        used.filter_map(|listed| listed.expiry.clone())
+    }
 }
 
 /// The methods that both verifier traits have.
@@ -96,7 +136,7 @@ macro_rules! verify_signatures {
             cert: &CertificateDer<'_>,
             signature: &DigitallySignedStruct,
         ) -> Result<HandshakeSignatureValid, Error> {
-            crypto::verify_tls12_signature(message, cert, signature, &self.algorithms)
+            crypto::verify_tls12_signature(message, &Leaf::new(cert).der, signature, algorithms())
         }
 
         fn verify_tls13_signature(
@@ -105,11 +145,11 @@ macro_rules! verify_signatures {
             cert: &CertificateDer<'_>,
             signature: &DigitallySignedStruct,
         ) -> Result<HandshakeSignatureValid, Error> {
-            crypto::verify_tls13_signature(message, cert, signature, &self.algorithms)
+            crypto::verify_tls13_signature(message, &Leaf::new(cert).der, signature, algorithms())
         }
 
         fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-            self.algorithms.supported_schemes()
+            algorithms().supported_schemes()
         }
     };
 }
@@ -123,18 +163,8 @@ impl ServerCertVerifier for Trust {
         _ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let parsed = ParsedCertificate::try_from(leaf)?;
-        if !self.lists(leaf, now)? {
-            let (issuers, algorithms) = (&self.issuers, self.algorithms.all);
-            verify_server_cert_signed_by_trust_anchor(
-                &parsed,
-                issuers,
-                intermediates,
-                now,
-                algorithms,
-            )?;
-        }
-        verify_server_name(&parsed, name)?;
+        let name = (!self.skips_host_check).then_some(name);
+        self.verify(leaf, intermediates, KeyUsage::server_auth(), name, now)?;
         Ok(ServerCertVerified::assertion())
     }
 
@@ -143,7 +173,7 @@ impl ServerCertVerifier for Trust {
 
 impl ClientCertVerifier for Trust {
     fn client_auth_mandatory(&self) -> bool {
-        self.is_client_certificate_required
+        !self.admits_anonymous
     }
 
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
@@ -156,13 +186,8 @@ impl ClientCertVerifier for Trust {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        if self.lists(leaf, now)? {
-            return Ok(ClientCertVerified::assertion());
-        }
-        let chains = self.client_chains.as_ref();
-        chains
-            .ok_or(CertificateError::UnknownIssuer)?
-            .verify_client_cert(leaf, intermediates, now)
+        self.verify(leaf, intermediates, KeyUsage::client_auth(), None, now)?;
+        Ok(ClientCertVerified::assertion())
     }
 
     verify_signatures!();

@@ -1,3 +1,6 @@
+mod checks;
+mod stores;
+
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
@@ -59,6 +62,14 @@ impl Identity {
     }
 }
 
+fn listener(client_auth: ClientAuth) -> Usage {
+    Usage {
+        port: Port::Listener("SSL".into()),
+        host: Some("127.0.0.1".into()),
+        client_auth,
+    }
+}
+
 struct Fixture {
     fs: Arc<InMemoryFileSystem>,
     clock: Arc<VirtualClock>,
@@ -90,7 +101,7 @@ impl Fixture {
 
     async fn server(&self, pem: impl AsRef<[u8]>, auth: ClientAuth) -> io::Result<Acceptor> {
         let files = self.write("server", pem, &self.ca).await;
-        Acceptor::start(&files, auth, self.fs.clone(), self.clock.clone()).await
+        Acceptor::start(&files, listener(auth), self.fs.clone(), self.clock.clone()).await
     }
 
     /// Returns the client's subject, or the error of the side that failed first.
@@ -101,7 +112,7 @@ impl Fixture {
         ca: &Identity,
     ) -> Result<Option<String>, String> {
         let files = self.write("client", pem, ca).await;
-        let pem = PemFiles::read(&*self.fs, &files).await.unwrap();
+        let pem = Material::read(&*self.fs, &files, "tls").await.unwrap();
         let connector = Connector::new(&pem, self.clock.wall_ms()).unwrap();
         let (near, far) = duplex(1 << 16);
         let client = async {
@@ -145,8 +156,8 @@ fn accepts_pem_as_tools_write_it() {
 fn reads_inline_pem_and_ca_directories() {
     block_on(async {
         let f = Fixture::new().await;
-        let directory = || Some(PemSource::Path("/data".into()));
-        let empty = PemFiles::read_sources(&*f.fs, None, None, directory()).await;
+        let directory = || Some(Source::file("/data".into()));
+        let empty = Material::read_sources(&*f.fs, None, None, directory()).await;
         assert_fails(empty.map(drop), "has no readable PEM certificate");
         let other = Identity::ca("other", None);
         let utf16 = other.cert.encode_utf16().flat_map(u16::to_le_bytes);
@@ -160,13 +171,15 @@ fn reads_inline_pem_and_ca_directories() {
                 .await
                 .unwrap();
         }
-        let (key, text) = ("ssl.certificate.pem".to_owned(), f.ca.issue("client"));
-        let inline = Some(PemSource::Inline { key, text });
-        let pem = PemFiles::read_sources(&*f.fs, inline, None, directory()).await;
+        let inline = Some(Source {
+            inline: Some(f.ca.issue("client")),
+            ..Source::file("ssl.certificate.pem".into())
+        });
+        let pem = Material::read_sources(&*f.fs, inline, None, directory()).await;
         let pem = pem.unwrap();
-        assert!(pem.identity(f.clock.wall_ms()).unwrap().is_some());
+        assert_eq!(pem.identities(f.clock.wall_ms()).unwrap().len(), 1);
         assert_eq!(
-            pem.roots().unwrap().1,
+            pem.trusted().unwrap().1,
             [&f.ca, &other].map(|ca| CertificateDer::from_pem_slice(ca.cert.as_bytes()).unwrap())
         );
     });
@@ -189,12 +202,18 @@ fn explains_unusable_files() {
                 "matches no certificate",
             ),
             (
-                old.pem().replace("PRIVATE", "ENCRYPTED PRIVATE").as_bytes(),
-                "openssl pkey",
+                include_bytes!("fixtures/pbes2.pem"),
+                "set tls.key_password_file",
             ),
-            (b"\xfe\xed\xfe\xed\0\0\0\x02", "JKS"),
-            (b"\x30\x82\x09\x00\x02\x01\x03", "PKCS#12"),
-            (b"\x30\x82\x01\x00\x30", "/data/server.pem: is DER"),
+            (
+                include_bytes!("fixtures/legacy.p12"),
+                "set tls.cert_password_file",
+            ),
+            (
+                include_bytes!("fixtures/trust.jks"),
+                "contains no private key",
+            ),
+            (b"\x30\x82\x01\x00\x30", "/data/server.pem: is truncated"),
         ] {
             assert_fails(f.server(bytes, ClientAuth::None).await, expected);
         }
@@ -253,7 +272,7 @@ impl Fixture {
     async fn server_trusting(&self, trusted: &Identity) -> Acceptor {
         let files = self.write("server", self.ca.issue("server"), trusted).await;
         let (fs, clock) = (self.fs.clone(), self.clock.clone());
-        Acceptor::start(&files, ClientAuth::Required, fs, clock)
+        Acceptor::start(&files, listener(ClientAuth::Required), fs, clock)
             .await
             .unwrap()
     }
@@ -267,7 +286,7 @@ impl Fixture {
         version: &'static SupportedProtocolVersion,
     ) -> io::Result<Option<String>> {
         let files = self.write("client", "", &self.ca).await;
-        let trust = trust::Trust::new(&PemFiles::read(&*self.fs, &files).await?)?;
+        let trust = trust::Trust::new(&Material::read(&*self.fs, &files, "tls").await?)?;
         let key = any_supported_type(&PrivateKeyDer::from_pem_slice(key.as_bytes()).unwrap());
         let chain = vec![CertificateDer::from_pem_slice(cert.as_bytes()).unwrap()];
         let identity = SingleCertAndKey::from(CertifiedKey::new(chain, key.unwrap()));
@@ -363,8 +382,13 @@ fn a_trusted_certificate_connects_peers() {
         let f = Fixture::new().await;
         let shared = Identity::ca("broker", None);
         let files = f.write("peer", shared.pem(), &shared).await;
-        let network =
-            TlsNetwork::start(Arc::new(TcpNetwork), &files, f.fs.clone(), f.clock.clone());
+        let network = TlsNetwork::start(
+            Arc::new(TcpNetwork),
+            &files,
+            None,
+            f.fs.clone(),
+            f.clock.clone(),
+        );
         let network = network.await.unwrap();
         let mut listener = network.listen("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
@@ -420,9 +444,15 @@ fn peers_need_a_certificate_and_do_not_wait_for_each_other() {
         let f = Fixture::new().await;
         let start = async |name, issuer: &Identity| {
             let files = f.write(name, issuer.issue(name), &f.ca).await;
-            TlsNetwork::start(Arc::new(TcpNetwork), &files, f.fs.clone(), f.clock.clone())
-                .await
-                .unwrap()
+            TlsNetwork::start(
+                Arc::new(TcpNetwork),
+                &files,
+                None,
+                f.fs.clone(),
+                f.clock.clone(),
+            )
+            .await
+            .unwrap()
         };
         let member = start("member", &f.ca).await;
         let stranger = start("stranger", &Identity::ca("other", None)).await;
@@ -454,6 +484,6 @@ fn limits_match_the_manual() {
         "TLS handshake, seconds",
         acceptor::HANDSHAKE_TIMEOUT.as_secs(),
     );
-    assert_limit("Certificate or key file, bytes", pem::MAX_FILE_BYTES);
+    assert_limit("Certificate or key file, bytes", material::MAX_FILE_BYTES);
     assert_limit("Listeners per broker", sq_meta::MAX_LISTENERS);
 }

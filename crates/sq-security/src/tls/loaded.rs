@@ -1,0 +1,178 @@
+//! The certificates that one port of a broker uses at one time.
+
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use sq_config::{ClientAuth, TlsFiles};
+use sq_sim::FileSystem;
+use tokio_rustls::rustls::ServerConfig;
+use tokio_rustls::rustls::pki_types::UnixTime;
+use tokio_rustls::rustls::server::WebPkiClientVerifier;
+use tokio_rustls::rustls::sign::SingleCertAndKey;
+use webpki::KeyUsage;
+
+use super::identity::{Identities, Identity};
+use super::trust::Trust;
+use super::usage::Flaws;
+use super::{Connector, Expiry, Material, Port, Usage};
+
+/// The threshold of the alert `SqCertificateExpiring`.
+const WARNING_DAYS: u64 = 14;
+
+#[derive(Debug)]
+pub(super) struct Loaded {
+    /// Each has its own session cache, so no session outlives the CA that allowed it.
+    pub(super) server: Arc<ServerConfig>,
+    /// With the same key and CAs, if the port has CAs.
+    pub(super) connector: Option<Connector>,
+    identity: Arc<Identities>,
+    trust: Option<Arc<Trust>>,
+    flaws: Flaws,
+    doubts: Vec<String>,
+    file: String,
+}
+
+impl Loaded {
+    /// Of several keys, takes the one that suits `usage` best, and then the one that lasts longest.
+    pub(super) fn new(material: &Material, usage: &Usage, now_ms: u64) -> io::Result<Self> {
+        let (identities, file) = (material.identities(now_ms)?, material.cert_name());
+        let trust = match usage.client_auth {
+            ClientAuth::None => None,
+            ClientAuth::Requested => Some(Arc::new(Trust::new(material)?.or_anonymous())),
+            ClientAuth::Required => Some(Arc::new(Trust::new(material)?)),
+        };
+        let rated = identities
+            .into_iter()
+            .map(|i| (usage.flaws(&i, trust.as_deref(), now_ms), i));
+        let best = rated.min_by_key(|(flaws, i)| {
+            (
+                flaws.len(),
+                i.leaf.is_self_issued(),
+                Reverse(i.leaf.not_after()),
+            )
+        });
+        let (flaws, identity) = best.ok_or_else(|| {
+            let section = usage.section();
+            io::Error::other(format!(
+                "{file}: contains no private key; set {section}.cert_file to the key store"
+            ))
+        })?;
+        let verifier = match &trust {
+            None => WebPkiClientVerifier::no_client_auth(),
+            Some(trust) => Arc::clone(trust) as _,
+        };
+        let server = ServerConfig::builder_with_provider(super::provider())
+            .with_safe_default_protocol_versions()
+            .map_err(io::Error::other)?
+            .with_client_cert_verifier(verifier)
+            .with_cert_resolver(Arc::new(SingleCertAndKey::from(Arc::clone(&identity.pair))));
+        let clients_cas = trust
+            .as_deref()
+            .filter(|_| usage.port != Port::Peer && flaws.is_empty());
+        let doubts = doubts(&identity, clients_cas, now_ms);
+        let identity = Arc::new(Identities(vec![identity]));
+        let connector = trust
+            .clone()
+            .map(|trust| Connector::with(trust, Arc::clone(&identity)));
+        Ok(Self {
+            server: Arc::new(server),
+            connector: connector.transpose()?,
+            identity,
+            trust,
+            flaws,
+            doubts,
+            file,
+        })
+    }
+
+    /// A flaw that the working certificate has too must not hold up its renewal, and nothing is worse than an expired one.
+    pub(super) fn check_replaces(&self, working: &Self, now_ms: u64) -> io::Result<()> {
+        if working
+            .identity
+            .0
+            .iter()
+            .any(|i| i.leaf.check_validity(now_ms).is_err())
+        {
+            return Ok(());
+        }
+        let new = self
+            .flaws
+            .iter()
+            .filter(|(flaw, _)| !working.flaws.contains_key(flaw));
+        let new: Vec<_> = new.map(|(_, text)| text.as_str()).collect();
+        if new.is_empty() {
+            return Ok(());
+        }
+        Err(io::Error::other(format!(
+            "{}: {}",
+            self.file,
+            new.join(". Also, ")
+        )))
+    }
+
+    pub(super) fn warn(&self) {
+        for text in self.flaws.values().chain(&self.doubts) {
+            tracing::warn!("{}: {text}", self.file);
+        }
+    }
+
+    pub(super) fn expiries(&self) -> Vec<Expiry> {
+        Expiry::list(&self.identity.0, self.trust.as_deref())
+    }
+}
+
+/// What deserves a warning, but may be intended.
+fn doubts(identity: &Identity, trust: Option<&Trust>, now_ms: u64) -> Vec<String> {
+    let (mut all, now) = (
+        Vec::new(),
+        UnixTime::since_unix_epoch(Duration::from_millis(now_ms)),
+    );
+    if identity.leaf.not_after() < now.as_secs() + WARNING_DAYS * 24 * 60 * 60 {
+        let end = identity.leaf.fields().validity().not_after;
+        all.push(format!("the certificate expires at {end}; renew it"));
+    }
+    if let (Some(trust), Some((leaf, rest))) = (trust, identity.pair.cert.split_first())
+        && trust
+            .verify(leaf, rest, KeyUsage::server_auth(), None, now)
+            .is_err()
+    {
+        all.push(format!(
+            "clients that trust only {} will reject the certificate; unless they have other CAs, check \
+             its issuer and that the file includes any intermediates",
+            trust.file
+        ));
+    }
+    all
+}
+
+/// For `sq config check`. Fails where a start would, and returns why peers or clients would reject the certificate.
+pub async fn check_files<F: FileSystem>(
+    fs: &F,
+    files: &TlsFiles,
+    usages: &[Usage],
+    now_ms: u64,
+) -> io::Result<BTreeSet<String>> {
+    let material = Material::read(fs, files, usages.first().map_or("tls", Usage::section)).await?;
+    if files.ca_file.is_some() {
+        Trust::new(&material)?;
+    }
+    material.identities(now_ms)?;
+    let (mut flaws, mut doubts) = (BTreeSet::new(), BTreeSet::new());
+    for usage in usages {
+        let loaded = Loaded::new(&material, usage, now_ms)?;
+        flaws.extend(
+            loaded
+                .flaws
+                .values()
+                .map(|text| format!("{}: {text}", loaded.file)),
+        );
+        doubts.extend(loaded.doubts);
+    }
+    for text in doubts {
+        tracing::warn!("{}: {text}", material.cert_name());
+    }
+    Ok(flaws)
+}
