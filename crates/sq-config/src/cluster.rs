@@ -13,6 +13,7 @@ use super::{ConfigError, ConfigType, HostPort};
 
 pub(super) const KEYS: &[Key] = &[
     key!("cluster.join" => cluster.join = list(address)),
+    key!("cluster.initial_brokers" => cluster.initial_brokers = list(address)),
     key!("cluster.peer_listen" => cluster.peer_listen = Some(address())),
     key!("cluster.peer_advertise" => cluster.peer_advertise = Some(address())),
     key!("cluster.secret_file" => cluster.secret_file = Some(path())),
@@ -51,6 +52,8 @@ pub struct ClusterSettings {
     pub has_join_flag: bool,
     /// Client or peer addresses of existing brokers (`cluster.join`).
     pub join: Vec<HostPort>,
+    #[doc(hidden)]
+    pub initial_brokers: Vec<HostPort>,
     /// The peer listener; `None` picks a free loopback port (`cluster.peer_listen`).
     pub peer_listen: Option<HostPort>,
     /// The address that peers connect to (`cluster.peer_advertise`).
@@ -87,6 +90,7 @@ impl Default for ClusterSettings {
             bootstrap: false,
             has_join_flag: false,
             join: Vec::new(),
+            initial_brokers: Vec::new(),
             peer_listen: None,
             peer_advertise: None,
             secret_file: None,

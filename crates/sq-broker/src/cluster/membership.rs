@@ -70,11 +70,11 @@ impl Membership<'_> {
         let required = required.map_err(|error| failed(error.into()))?;
         config.required_revision = required;
         let (broker, segment_ids) = (setup.broker.clone(), setup.segment_ids.clone());
+        let has_others = !config.seeds.is_empty() || !config.initial_brokers.is_empty();
         match config.mode {
             _ if is_member => {}
             // It must stay empty, in case the seeds have a cluster to join.
-            StartMode::Bootstrap(_)
-                if !config.seeds.is_empty() && is_empty(data_dir, &fs, &config).await => {}
+            StartMode::Bootstrap(_) if has_others && is_empty(data_dir, &fs, &config).await => {}
             StartMode::Bootstrap(_) => {
                 // Migrates old formats, and refuses topics whose metadata is missing.
                 let standalone = metadata::open(data_dir, setup, wal).await?;
@@ -133,6 +133,8 @@ impl Membership<'_> {
         let mut config = ClusterConfig::new(dir, log, setup.broker.clone(), Arc::clone(&network));
         config.seed_network = Arc::new(SeedNetwork(network));
         config.seeds = settings.join.iter().map(ToString::to_string).collect();
+        let initial_brokers = settings.initial_brokers.iter();
+        config.initial_brokers = initial_brokers.map(ToString::to_string).collect();
         // Earlier versions bootstrap whatever `cluster.join` says, so it may list only the others.
         config.is_only_founder = !settings.has_join_flag;
         config.enrolling = enrolling;

@@ -99,6 +99,9 @@ pub struct ClusterConfig {
     /// bootstrap joins them if they have a cluster, and otherwise leaves that to the first of them.
     #[doc(hidden)]
     pub seeds: Vec<String>,
+    /// Addresses that must all answer that they have no cluster before an empty broker founds one.
+    #[doc(hidden)]
+    pub initial_brokers: Vec<String>,
     /// Whether a broker that is not among its seeds may bootstrap while they refuse connections.
     #[doc(hidden)]
     pub is_only_founder: bool,
@@ -139,6 +142,7 @@ impl ClusterConfig {
             link_delay: Duration::ZERO,
             protection: OwnProtection::default(),
             seeds: Vec::new(),
+            initial_brokers: Vec::new(),
             is_only_founder: false,
             enrolling: watch::Sender::default(),
             required_revision: 0,

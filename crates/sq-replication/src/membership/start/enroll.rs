@@ -93,11 +93,12 @@ struct Enrollment<'a> {
 
 impl Enrollment<'_> {
     async fn run(&self, identity: &mut Identity, has_metadata: bool) -> Result<(), StartError> {
+        let is_alone = self.seeds.is_empty() && self.config.initial_brokers.is_empty();
         let (joined, new_cluster_id) = match &self.config.mode {
             StartMode::Resume => return Err(StartError::NotMember),
             StartMode::Join(_) if has_metadata => return Err(StartError::NotEmpty),
             StartMode::Join(_) => (Some(self.join(identity).await?), ""),
-            StartMode::Bootstrap(id) if has_metadata || self.seeds.is_empty() => {
+            StartMode::Bootstrap(id) if has_metadata || is_alone => {
                 self.refuse_second_cluster().await?;
                 (None, id.as_str())
             }
@@ -114,7 +115,7 @@ impl Enrollment<'_> {
     /// A directory with data cannot join. It waits for no seed, since after a restore they may be
     /// gone for good.
     async fn refuse_second_cluster(&self) -> Result<(), StartError> {
-        for (seed, found) in self.ask_seeds().await {
+        for (seed, found) in self.ask_seeds(&[]).await {
             if let Ok(Occupant::Foreign(cluster)) = found {
                 let reason = format!(
                     "it belongs to cluster {cluster}, and this directory has data of its own. Join with \
@@ -168,8 +169,14 @@ impl Enrollment<'_> {
 
     /// `seen` is the id of a cluster that this directory has seen, or empty.
     async fn decide(&self, seen: &str) -> Decision {
-        let (answers, config) = (self.ask_seeds().await, self.config);
-        let decision = founder::decide(&answers, config.broker.incarnation, config.is_only_founder);
+        let config = self.config;
+        let answers = self.ask_seeds(&config.initial_brokers).await;
+        let decision = founder::decide(
+            &answers,
+            &config.initial_brokers,
+            config.broker.incarnation,
+            config.is_only_founder,
+        );
         let has_member = |(_, found): &Answer| matches!(found, Ok(Occupant::Foreign(_)));
         match self.lobby.caller.lock().take() {
             _ if answers.iter().any(has_member) => decision,
@@ -184,7 +191,8 @@ impl Enrollment<'_> {
         }
     }
 
-    async fn ask_seeds(&self) -> Vec<Answer> {
+    /// The answers of `others` follow those of the seeds.
+    async fn ask_seeds(&self, others: &[String]) -> Vec<Answer> {
         // A member names its cluster only to a sender with a broker id.
         let id = self.config.broker.id;
         let endpoint = Endpoint::new(Local {
@@ -194,6 +202,7 @@ impl Enrollment<'_> {
         let answers: Vec<_> = self
             .seeds
             .iter()
+            .chain(others.iter().filter(|other| !self.seeds.contains(other)))
             .map(|seed| self.ask_seed(&endpoint, seed))
             .collect();
         join_all(answers).await

@@ -5,10 +5,11 @@
 //! 1. If a seed is a member of a cluster, the broker joins that.
 //! 2. If a seed may be one, because it is silent or fails the handshake, the broker waits.
 //! 3. It also waits unless every seed that is listed before it has answered that it only joins.
-//! 4. Otherwise it founds a cluster, once the answers have allowed that for a while.
+//! 4. It waits for every **initial broker** that is absent, since its disk may hold the cluster.
+//! 5. Otherwise it founds a cluster, once the answers have allowed that for a while.
 //!
-//! A later seed that is absent cannot be waited for, since an orchestrator may start it only when
-//! this broker is ready.
+//! It does not wait for other absent seeds that are listed after it, since an orchestrator may start
+//! them only when this broker is ready.
 
 use std::time::Duration;
 
@@ -36,7 +37,12 @@ pub(super) enum Decision {
 
 /// `answers` are in the order of the seeds. With `is_only_founder`, a broker that is not among its
 /// seeds passes over those that refuse connections.
-pub(super) fn decide(answers: &[Answer], incarnation: u64, is_only_founder: bool) -> Decision {
+pub(super) fn decide(
+    answers: &[Answer],
+    initial_brokers: &[String],
+    incarnation: u64,
+    is_only_founder: bool,
+) -> Decision {
     if let Some(decision) = join(answers) {
         return decision;
     }
@@ -68,6 +74,7 @@ pub(super) fn decide(answers: &[Answer], incarnation: u64, is_only_founder: bool
             Ok(Occupant::Nobody) => format!("refuses connections. {FIRST_SEED_FOUNDS}"),
             Ok(Occupant::Unresolved) => format!("does not resolve. {FIRST_SEED_FOUNDS}"),
             Ok(_) => "belongs to a cluster".to_owned(),
+            Err(_) if initial_brokers.contains(seed) => continue,
             Err(error) => format!(
                 "may belong to a cluster, so none is founded: {error}. Repair or stop that broker, \
                  or remove it from the seeds. In a secured cluster the seeds must be peer addresses"
@@ -75,7 +82,30 @@ pub(super) fn decide(answers: &[Answer], incarnation: u64, is_only_founder: bool
         };
         return Decision::Wait(format!("the seed {seed} {reason}"));
     }
-    Decision::Found(wait)
+    wait_for_absent(answers, initial_brokers).unwrap_or(Decision::Found(wait))
+}
+
+/// `None` if every initial broker has answered.
+fn wait_for_absent(answers: &[Answer], initial_brokers: &[String]) -> Option<Decision> {
+    let absent: Vec<_> = answers
+        .iter()
+        .filter(|(address, _)| initial_brokers.contains(address))
+        .filter_map(|(address, found)| match found {
+            Ok(Occupant::Nobody) => Some(format!("{address} (refuses connections)")),
+            Ok(Occupant::Unresolved) => Some(format!("{address} (does not resolve)")),
+            Err(error) => Some(format!("{address} ({error})")),
+            Ok(_) => None,
+        })
+        .collect();
+    (!absent.is_empty()).then(|| {
+        Decision::Wait(format!(
+            "this broker is empty, and a cluster may exist on brokers that have not answered: {}. \
+             Start them. If they have no data, you can instead restart this broker without them in \
+             cluster.initial_brokers and the seeds (with Helm, lower `replicas` with --no-hooks and \
+             delete this pod)",
+            absent.join(", ")
+        ))
+    })
 }
 
 const FIRST_SEED_FOUNDS: &str =
@@ -106,7 +136,7 @@ mod tests {
     use crate::peer::Newcomer;
 
     /// One letter for each seed. The asker has incarnation 5.
-    fn decision(seeds: &str, is_only_founder: bool) -> Decision {
+    fn answers(seeds: &str) -> Vec<Answer> {
         let newcomer = |incarnation, intent| {
             Ok(Occupant::Newcomer(Newcomer {
                 incarnation,
@@ -126,10 +156,27 @@ mod tests {
             cluster => Ok(Occupant::Foreign(String::from(cluster))),
         };
         let answers = seeds.chars().enumerate();
-        let answers: Vec<_> = answers
+        answers
             .map(|(n, letter)| (n.to_string(), answer(letter)))
-            .collect();
-        decide(&answers, 5, is_only_founder)
+            .collect()
+    }
+
+    fn decision(seeds: &str, is_only_founder: bool) -> Decision {
+        decide(&answers(seeds), &[], 5, is_only_founder)
+    }
+
+    #[test]
+    fn an_absent_initial_broker_is_waited_for() {
+        let decision = |seeds| decide(&answers(seeds), &["0".into(), "1".into()], 5, true);
+        for seeds in ["*-m", "*?m", "*!m", "j-", "j!*"] {
+            assert!(
+                matches!(decision(seeds), Decision::Wait(why) if why.contains("answered: 1 (")),
+                "{seeds}"
+            );
+        }
+        assert_eq!(decision("*mm"), Decision::Found(WAIT));
+        assert_eq!(decision("*j?"), Decision::Found(WAIT_IF_UNRESOLVED));
+        assert!(matches!(decision("*-A"), Decision::Join(..)));
     }
 
     #[test]

@@ -186,6 +186,41 @@ async fn a_seed_that_may_be_a_member_prevents_a_new_cluster() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn initial_brokers_that_are_down_prevent_a_second_cluster() {
+    for seeds in [3, 0] {
+        let mut world = World::of(3).await;
+        world.wipe(0).await;
+        world.kill_all().await;
+        let change = |config: &mut ClusterConfig| {
+            config.initial_brokers = (0..3).map(address).collect();
+            config.seeds.truncate(seeds);
+        };
+        let first = world.launch_with(0, change).await;
+        assert_waits(&first).await;
+        let all = [first, world.launch(1).await, world.launch(2).await];
+        for (host, starting) in all.into_iter().enumerate() {
+            assert_eq!(world.finish(host, starting).await, "cluster-1");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn initial_brokers_found_a_cluster_once_all_have_started() {
+    // Host 3 is not among the seeds.
+    let change =
+        |config: &mut ClusterConfig| config.initial_brokers = (0..4).map(address).collect();
+    let (mut world, mut all) = (World::default(), Vec::new());
+    for host in 0..3 {
+        all.push(world.launch_with(host, change).await);
+    }
+    assert_waits(&all[0]).await;
+    all.push(world.launch_with(3, change).await);
+    for (host, starting) in all.into_iter().enumerate() {
+        assert_eq!(world.finish(host, starting).await, "cluster-1");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_cluster_that_was_seen_is_never_founded_again() {
     let mut world = World::of(3).await;
     world.wipe(0).await;
