@@ -8,7 +8,7 @@ root=$1 sq=$2 busybox=$3 license=$4
 here=$(dirname "$0")
 
 install -D -m 755 "$sq" "$root/usr/local/bin/sq"
-install -m 755 "$here/sq-entrypoint" "$here/sq-health" "$root/usr/local/bin"
+install -m 755 "$here/sq-entrypoint" "$here/sq-health" "$here/sq-advertise" "$root/usr/local/bin"
 install -D -m 755 "$busybox" "$root/bin/busybox"
 for applet in $("$busybox" --list); do
   [ "$applet" = busybox ] || ln -s busybox "$root/bin/$applet"

@@ -7,6 +7,7 @@ import argparse
 import json
 import os
 import re
+import runpy
 import shutil
 import subprocess
 import sys
@@ -14,12 +15,15 @@ from collections.abc import Callable
 from contextlib import closing
 from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
+from unittest.mock import patch
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[3] / "crates/sq-broker/tests/clients"))
 
 import dashboard
 import sandbox
-from engine import DEPLOY, REPOSITORY, Image, Project, Service, run, sq_image, stop, wait_for
+from engine import DEPLOY, REPOSITORY, Image, MappedContainer, Project, Service, run, sq_image, stop, wait_for
+from manual import code_blocks
 from sandbox import Mount, Network
 
 from suite.jobs import argument_parser, run_jobs
@@ -112,6 +116,36 @@ def test_own_settings(network: Network, image: Image) -> None:
     assert "SQ_LISTEN" in broker.log.read_text()
 
 
+def test_mapped_port(network: Network, image: Image) -> None:
+    """Runs the manual's Testcontainers recipe while another broker has the host's port 9092."""
+    (data := network.directory / "data").mkdir()
+    (temporary := network.directory / "tmp").mkdir()
+    mounts = [Mount(data, "/var/lib/sq"), Mount(temporary, "/tmp")]
+    other = Service(network, "other", image, mounts=mounts, ports={9092: 9092})
+    other.wait_healthy()
+    (recipe := network.directory / "recipe.py").write_text(code_blocks("deployment.md", "Testcontainers")[0])
+    container, clients = MappedContainer(network, image), Clients(network, image, "", "sq:9092")
+    library = SimpleNamespace(DockerContainer=lambda _: container)
+    with patch.dict(sys.modules, {"testcontainers.core.container": library}):
+        sq_broker = runpy.run_path(str(recipe))["sq_broker"]
+
+    # A restart keeps the container's files, and maps another port.
+    for _ in range(2):
+        with sq_broker() as clients.host_address:
+            clients.check()
+            assert len(container.service.exec("sq", "consume", "orders").splitlines()) == len(clients.written)
+            container.service.exec("sq-advertise", clients.host_address)
+            for address, text in (("127.0.0.1:1", b"already advertises"), ("9092", b"expected one HOST:PORT")):
+                status, output = container.exec(["sq-advertise", address])
+                assert (status, text in output) == (1, True), output
+    assert "orders" not in other.exec("sq", "topic", "list")
+    assert "must be serve-mapped" in other.box.run(["sq-advertise", "127.0.0.1:1"], other.env).stderr
+
+    # It stops cleanly while it waits.
+    with container:
+        wait_for(lambda: container.service.log.read_text().count("waiting for sq-advertise") == 3, "it waits")
+
+
 def test_one_broker(network: Network, image: Image) -> None:
     project, clients = Project("broker", network, image), Clients(network, image, "127.0.0.1:9092", "sq:9092")
     for _ in range(2):
@@ -176,6 +210,11 @@ def test_cluster(network: Network, image: Image) -> None:
     # The first seed is the one that could found a second cluster.
     project.down()
     project.wipe("sq-1")
+    project.start("sq-1")
+    log = project.running["sq-1"].log
+    log.write_text("")
+    # The warnings are ten seconds apart, so three outlast every wait for absent seeds.
+    wait_for(lambda: log.read_text().count("have not answered: sq-2:9093") >= 3, "sq-1 keeps waiting")
     project.up()
     clients.check()
     [old] = wait_for(lambda: [str(id) for id, alive in brokers().items() if not alive], "the old broker is down")
@@ -209,7 +248,7 @@ def main() -> int:
     sandbox.enter()
     target = REPOSITORY / "target"
     os.environ["PATH"] = f"{target}/containers/bin:{target}/monitoring/usr/bin:{os.environ['PATH']}"
-    tests = [test_docker_run, test_unready, test_own_settings, test_one_broker, test_cluster]
+    tests = [test_docker_run, test_unready, test_own_settings, test_mapped_port, test_one_broker, test_cluster]
     if shutil.which("systemd-analyze"):
         tests.append(test_systemd_unit)
     return run_jobs({test.__name__: partial(run_test, test, options) for test in tests}, options)

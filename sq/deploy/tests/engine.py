@@ -7,9 +7,8 @@ import signal
 import subprocess
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from graphlib import TopologicalSorter
 from pathlib import Path
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple, Self, TypeVar
 
 from sandbox import Mount, Network
 
@@ -79,8 +78,7 @@ class Service:
         self.box = network.container(name, mounts=[*image.files, *mounts], user=image.user, root=image.root)
         self.log = network.directory / f"{name}.log"
         network.set_names(name, {name: [self.box.address]})
-        for host_port, port in (ports or {}).items():
-            self.box.publish(host_port, port)
+        self.host_ports = {port: self.box.publish(host_port, port) for host_port, port in (ports or {}).items()}
         self.process = self.box.start([*image.entrypoint, *(command or image.command)], self.env, self.log)
 
     def exec(self, *argv: str, stdin: str = "") -> str:
@@ -110,6 +108,42 @@ def stop(*services: Service) -> None:
         service.remove()
 
 
+class MappedContainer:
+    """The methods of Testcontainers' `DockerContainer` that the manual uses. A relay on a free port leads to it."""
+
+    def __init__(self, network: Network, image: Image) -> None:
+        self._network, self._image = network, image
+        self._command, self._ports = image.command, dict[int, int]()
+        self._mounts = [Mount(network.directory / f"mapped{path}", path) for path in ("/tmp", "/var/lib/sq")]
+        for mount in self._mounts:
+            mount.source.mkdir(parents=True)
+
+    def with_command(self, command: str) -> Self:
+        self._command = command.split()
+        return self
+
+    def with_exposed_ports(self, port: int) -> Self:
+        self._ports = {0: port}
+        return self
+
+    def __enter__(self) -> Self:
+        self.service = Service(self._network, "sq", self._image, self._command, None, self._mounts, self._ports)
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        stop(self.service)
+
+    def get_container_host_ip(self) -> str:
+        return "127.0.0.1"
+
+    def get_exposed_port(self, port: int) -> int:
+        return self.service.host_ports[port]
+
+    def exec(self, command: list[str]) -> tuple[int, bytes]:
+        result = self.service.box.run(command, self.service.env)
+        return result.returncode, (result.stdout + result.stderr).encode()
+
+
 def render(file: Path | str, stdin: str = "") -> dict[str, Any]:
     """Validates a compose file, and returns its canonical form."""
     argv = ["docker-compose", "--file", str(file), "config", "--format", "json"]
@@ -122,9 +156,7 @@ class Project:
     """A compose file. Only the services that build the Containerfile, or use one of `others`, are started."""
 
     # Any other key would be ignored here, and so go untested.
-    KEYS = (
-        "build command configs depends_on environment image mem_limit networks ports restart stop_grace_period volumes"
-    )
+    KEYS = "build command configs environment image mem_limit networks ports restart stop_grace_period volumes"
 
     def __init__(self, name: str, network: Network, image: Image, others: Mapping[str, Image] | None = None) -> None:
         self.model = render(DEPLOY / "compose" / name / "compose.yaml")
@@ -146,9 +178,6 @@ class Project:
         else:
             assert re.fullmatch(r"[a-z]+/[a-z]+:v?[\d.]+", spec["image"]), f"{spec['image']} is not pinned"
 
-    def _dependencies(self, service: str) -> Iterable[str]:
-        return self.model["services"][service].get("depends_on", ())
-
     def _mounts(self, spec: dict[str, Any]) -> Iterable[Mount]:
         for volume in spec["volumes"]:
             source = Path(volume["source"])
@@ -168,9 +197,9 @@ class Project:
     def wipe(self, volume: str) -> None:
         shutil.rmtree(self.volume(volume))
 
-    def up(self) -> None:
-        """Like `up --wait`. Each new container gets a new address."""
-        for name in TopologicalSorter({name: self._dependencies(name) for name in self.images}).static_order():
+    def start(self, *names: str) -> None:
+        """Each new container gets a new address."""
+        for name in names:
             if name not in self.running:
                 spec = self.model["services"][name]
                 ports = {int(port["published"]): port["target"] for port in spec["ports"]}
@@ -180,6 +209,10 @@ class Project:
                     environment["SQ_LIMITS_MEMORY_BYTES"] = str(spec["mem_limit"])
                 settings = spec.get("command"), environment, list(self._mounts(spec)), ports
                 self.running[name] = Service(self.network, name, self.images[name], *settings)
+
+    def up(self) -> None:
+        """Like `up --wait`."""
+        self.start(*self.images)
         for service in self.running.values():
             service.wait_healthy()
 
@@ -187,6 +220,4 @@ class Project:
         stop(*(self.running.pop(name) for name in names))
 
     def down(self) -> None:
-        while self.running:
-            needed = {other for name in self.running for other in self._dependencies(name)}
-            self.stop(*(self.running.keys() - needed))
+        self.stop(*self.running)

@@ -170,9 +170,11 @@ class Container:
                 if int(stat.read_text().rpartition(")")[2].split()[1]) == process.pid:
                     os.kill(int(stat.parent.name), number)
 
-    def publish(self, host_port: int, port: int) -> None:
-        """Forwards a port on the test's loopback address to the container."""
-        self._forward(socket.create_server(("127.0.0.1", host_port)), (self.address, port))
+    def publish(self, host_port: int, port: int, host: str = "127.0.0.1") -> int:
+        """Forwards a port on a loopback address of the test to the container. Returns it; 0 picks a free one."""
+        listener = socket.create_server((host, host_port))
+        self._forward(listener, (self.address, port))
+        return listener.getsockname()[1]
 
     def borrow(self, port: int) -> None:
         """Forwards a port on the container's loopback address to the same port on the test's."""

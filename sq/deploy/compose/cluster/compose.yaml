@@ -24,6 +24,8 @@ x-settings: &settings
   # A client is told the addresses of the listener that it connected to, so each side needs its own.
   SQ_LISTENERS: NETWORK://0.0.0.0:9092,HOST://0.0.0.0:19092
   SQ_LISTENER_PROTOCOLS: NETWORK:PLAINTEXT,HOST:PLAINTEXT
+  # With an empty volume, sq-1 creates a cluster only after all of these have answered that they have none.
+  SQ_CLUSTER_INITIAL_BROKERS: sq-1:9093,sq-2:9093,sq-3:9093
   SQ_CLUSTER_PEER_LISTEN: 0.0.0.0:9093
   SQ_CLUSTER_SECRET_FILE: /etc/sq/cluster-secret
   SQ_HTTP_BROWSE_RECORDS: "true"
@@ -40,8 +42,6 @@ services:
       - 127.0.0.1:9080:9080
     volumes:
       - sq-1:/var/lib/sq
-    # The first seed starts last. With a wiped volume and nobody to answer, it would found a second cluster.
-    depends_on: [sq-2, sq-3]
 
   sq-2:
     <<: *broker
