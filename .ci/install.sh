@@ -76,7 +76,7 @@ conda_install() {
     echo "$2 is installed with micromamba, which is not on PATH; install micromamba"
     return 1
   fi
-  retry micromamba create -q -y -p "$1" --override-channels -c conda-forge "$2"
+  retry micromamba create -q -y -p "$1" --override-channels -c conda-forge "${@:2}"
 }
 
 # What Cargo needs.
@@ -140,10 +140,15 @@ install_helm() {
   conda_install "$1" kubernetes-helm=4.2.0
 }
 
+install_kubernetes() {
+  conda_install "$1" kubernetes-server=1.34.3 kubernetes-client=1.34.3 etcd=3.4.16
+}
+
 deploy_tools() {
   container_tools
   cached deploy sq/deploy/tests/requirements.txt
   cached helm
+  cached kubernetes
 }
 
 # build_release COMMIT: builds target/releases/sq-COMMIT, with the dependencies that `cargo test` compiled.

@@ -24,9 +24,11 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[3] / "crates/sq-broker/t
 import kubernetes_validate
 import sandbox
 import yaml
-from kubelet import COPY_SECONDS, ZONES, HookFailed, Manifest, Namespace, of_kind
+from engine import run
+from kubelet import BUSYBOX, COPY_SECONDS, ZONES, HookFailed, Manifest, Namespace, of_kind
+from manual import code_blocks
 
-from suite import s3
+from suite import releases, s3
 from suite.checks import TIMEOUT, CheckFailed, wait_until
 from suite.clients import ROOT
 from suite.jobs import argument_parser, run_jobs
@@ -41,7 +43,8 @@ SECURED = {
     "tls": {"secretName": "tls"},
     "metrics": {"enabled": True, "podMonitor": True},
 }
-EVERYTHING = SECURED | {
+# The values that the released chart has.
+RELEASED_VALUES = SECURED | {
     "image": {"tag": "1", "pullSecrets": ["registry"]},
     "bucket": {"url": s3.URL, "region": s3.REGION, "secretName": "s3", "caSecretName": "s3"},
     "config": {"topic": {"retention.bytes": 10**10}, "cluster.voters": 5, "security.super_users": ["User:$(A)"]},
@@ -56,7 +59,42 @@ EVERYTHING = SECURED | {
     "priorityClassName": "high",
     "env": [{"name": "SQ_LOG_FORMAT", "value": "json"}],
 }
+REQUIRED = "requiredDuringSchedulingIgnoredDuringExecution"
+NODE_AFFINITY = {REQUIRED: {"nodeSelectorTerms": [{"matchExpressions": [{"key": "a", "operator": "Exists"}]}]}}
+DIGEST = f"sha256:{'0' * 64}"
+MIRROR_FILE = yaml.safe_load(code_blocks("kubernetes.md", "Mount other files")[0])
+EVERYTHING = {
+    **RELEASED_VALUES,
+    **MIRROR_FILE,
+    "nameOverride": "kafka",
+    "image": {"tag": "1", "digest": DIGEST, "pullSecrets": ["registry"]},
+    "tls": {"secretName": "tls", "caConfigMapName": "trust", "caKey": "root.pem"},
+    "journal": {"size": "5Gi", "className": "fast"},
+    "affinity": {"nodeAffinity": NODE_AFFINITY, "podAntiAffinity": {REQUIRED: [{"topologyKey": "rack"}]}},
+    "hooks": {"podAnnotations": {"inject": "false"}, "podLabels": {"mesh": "off"}},
+    "external": {
+        "type": "LoadBalancer",
+        "domain": "kafka.test",
+        "annotations": {"pool": "all"},
+        "brokers": [{"host": "192.0.2.1", "loadBalancerIP": "192.0.2.1", "annotations": {"pool": "own"}}],
+        "sourceRanges": ["192.0.2.0/24"],
+        "loadBalancerClass": "kafka.test/internal",
+        "trafficPolicy": "Local",
+    },
+}
 BAD_VALUES: list[tuple[Manifest, str]] = [
+    ({"external": {"type": "LoadBalancer", "brokers": [{"host": "a"}]}}, "a host for every broker"),
+    ({"external": {"type": "LoadBalancer", "brokers": [{"host": "a"}] * 3}}, "must differ"),
+    ({"external": {"type": "LoadBalancer", "host": "a"}}, "needs the type NodePort"),
+    ({"external": {"type": "NodePort", "host": "a:9092"}}, "external/host"),
+    ({"external": {"type": "NodePort", "sourceRanges": ["192.0.2.0/24"]}}, "need the type LoadBalancer"),
+    ({"external": {"type": "NodePort"}, "tls": {"secretName": "tls"}}, "that the certificate names"),
+    ({"journal": {"size": "5Gi"}, "config": {"journal": {"dir": "/x"}}}, "is set by the chart"),
+    ({"extraVolumes": [{"name": "data"}]}, "already in use"),
+    ({"extraVolumeMounts": [{"name": "a", "mountPath": "/a"}]}, "not in extraVolumes"),
+    ({"tls": {"caSecretName": "ca"}}, "need tls.secretName"),
+    ({"image": {"digest": "latest"}}, "image/digest"),
+    ({"fullnameOverride": "a" * 51}, "at most 50"),
     ({"replicas": 0}, "replicas"),
     ({"replicaCount": 5}, "replicaCount"),
     ({"config": {"security": {"bootstrap_password": "x"}}}, "is set by the chart"),
@@ -83,8 +121,15 @@ def check_fails(action: Callable[[], object], error: type[Exception], text: str)
         raise CheckFailed(f"expected a failure with {text!r}")
 
 
-def helm(options: Options, values: Manifest, *words: str) -> str:
-    command = [options.helm, *words, str(CHART), "--values=-"]
+def released_chart(directory: Path) -> Path:
+    archive = directory / "released.tgz"
+    tree = f"{releases.LATEST}:{CHART.parent.relative_to(ROOT)}"
+    subprocess.run(["git", "archive", f"--output={archive}", tree], cwd=ROOT, check=True)
+    return archive
+
+
+def helm(options: Options, values: Manifest, *words: str, chart: Path = CHART) -> str:
+    command = [options.helm, *words, str(chart), "--values=-"]
     variables = {"HOME": "/nonexistent"}
     done = subprocess.run(command, input=json.dumps(values), env=variables, capture_output=True, text=True, check=False)
     if done.returncode:
@@ -92,8 +137,8 @@ def helm(options: Options, values: Manifest, *words: str) -> str:
     return done.stdout
 
 
-def template(options: Options, values: Manifest, namespace: str = "default") -> list[Manifest]:
-    return list(filter(None, yaml.safe_load_all(helm(options, values, "template", "sq", f"--namespace={namespace}"))))
+def template(options: Options, values: Manifest, *flags: str, chart: Path = CHART) -> list[Manifest]:
+    return list(filter(None, yaml.safe_load_all(helm(options, values, "template", "sq", *flags, chart=chart))))
 
 
 def pod_template(manifests: list[Manifest]) -> Any:
@@ -124,13 +169,33 @@ def render(options: Options, _: Path) -> None:
     kubernetes_validate.validate(of_kind(idle, "StatefulSet")[0], KUBERNETES_VERSIONS[-1], strict=True)
     (container,) = pod_template(idle)["spec"]["containers"]
     check((container["command"][0], "livenessProbe" in container, of_kind(idle, "Job")), ("sleep", False, []), "idling")
-    jobs = of_kind(template(options, {"hooks": {"drain": False}}), "Job")
-    check([job["metadata"]["name"] for job in jobs], ["sq-finish"], "the Jobs without a drain")
+    jobs = of_kind(template(options, {"hooks": {"drain": False, "skipCheck": True}}), "Job")
+    check([job["metadata"]["name"] for job in jobs], ["sq-finish"], "the Jobs without a drain and a check")
     for values, text in BAD_VALUES:
         check_fails(partial(template, options, values), CheckFailed, text)
     for values, is_warned in (({}, True), (SECURED, False)):
         notes = helm(options, values, "install", "sq", "--dry-run=client").partition("NOTES:")[2]
         check("unencrypted" in notes, is_warned, "the notes warn of plaintext")
+
+
+def overrides(options: Options, _: Path) -> None:
+    manifests = template(options, EVERYTHING)
+    check({manifest["metadata"]["name"][:8] for manifest in manifests}, {"sq-kafka"}, "the names")
+    renamed = template(options, EVERYTHING | {"fullnameOverride": "log"})
+    check(json.dumps(renamed), json.dumps(manifests).replace("sq-kafka", "log"), "the manifests with another name")
+    broker, hooks = pod_template(manifests), [job["spec"]["template"] for job in of_kind(manifests, "Job")]
+    ca = {"configMap": {"name": "trust", "items": [{"key": "root.pem", "path": "ca.crt"}]}}
+    for spec in (pod["spec"] for pod in (broker, *hooks)):
+        check(spec["containers"][0]["image"], f"sq@{DIGEST}", "the image")
+        check(spec["affinity"]["nodeAffinity"], NODE_AFFINITY, "the node affinity")
+        check([v["projected"]["sources"][0] for v in spec["volumes"] if v["name"] == "tls"], [ca], "the CA")
+    marks = [(hook["metadata"]["annotations"], hook["metadata"]["labels"]["mesh"]) for hook in hooks]
+    check(marks, [({"inject": "false"}, "off")] * 4, "the hooks' annotations and labels")
+    terms = broker["spec"]["affinity"]["podAntiAffinity"][REQUIRED]
+    check([term["topologyKey"] for term in terms], ["rack", "kubernetes.io/hostname"], "the anti-affinity")
+    balancers = [service for service in of_kind(manifests, "Service") if "type" in service["spec"]]
+    check([each["metadata"]["annotations"]["pool"] for each in balancers], ["all", "own", "all", "all"], "annotations")
+    check(of_kind(manifests, "NetworkPolicy")[0]["spec"]["ingress"][-1], {"ports": [{"port": 9094}]}, "the last rule")
 
 
 class Release(ExitStack):
@@ -143,13 +208,15 @@ class Release(ExitStack):
         keys = ("cluster-secret", "admin-password", "app-password", "prometheus-password")
         self.kube.secrets["sq"] = {key: secrets.token_hex(16) for key in keys}
         self.host = f"sq.{name}.svc.cluster.local"
-        self.bootstrap = f"{self.host}:9092"
+        self.bootstrap, self.chart = f"{self.host}:9092", CHART
         # Fewer segments to copy.
         few = [{"name": "SQ_GROUP_LOG_PARTITIONS", "value": "1"}]
         self.options, self.values = options, {"hooks": {"timeoutSeconds": COPY_SECONDS}, "env": few} | values
 
     def helm(self, action: str, before_change: Callable[[], None] | None = None, **values: object) -> None:
-        self.kube.release(action, template(self.options, self.values | values, self.kube.name), before_change)
+        flags = (f"--namespace={self.kube.name}", f"--is-upgrade={action == 'upgrade'}")
+        manifests = template(self.options, self.values | values, *flags, chart=self.chart)
+        self.kube.release(action, manifests, before_change)
         self.values |= values
 
     def run(self, *words: object, stdin: str = "") -> str:
@@ -226,7 +293,7 @@ def restarts(options: Options, directory: Path) -> None:
 
 
 def scaling(options: Options, directory: Path) -> None:
-    with Release(options, directory, OPEN) as release:
+    with Release(options, directory, OPEN | {"journal": {"size": "5Gi"}}) as release:
         kube = release.kube
         # As before Kubernetes 1.35.
         kube.zones = ("",)
@@ -246,7 +313,9 @@ def scaling(options: Options, directory: Path) -> None:
         release.check_members(3)
         load.wait_progress()
 
-        shutil.rmtree(kube.volume(4))
+        check((kube.volume(0, "journal") / "journal/owner").exists(), True, "the journal is on its own volume")
+        for claim in ("data", "journal"):
+            shutil.rmtree(kube.volume(4, claim))
         release.helm("upgrade", replicas=5)
         release.check_members(5)
         check("was decommissioned" in kube.pods[3].problems.pop(), True, "the old volume causes one restart")
@@ -259,6 +328,7 @@ def scaling(options: Options, directory: Path) -> None:
 def issue_certificate(release: Release, directory: Path) -> Path:
     """Creates the Secret with the names that values.yaml asks for. Returns the CA's file."""
     names = f"DNS:{release.host},DNS:*.sq-brokers.{release.kube.name}.svc.cluster.local"
+    names += ",DNS:*.kafka.example.com,IP:127.0.3.1"
     request = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes"
     script = f"""{request} -subj /CN=ca -keyout ca.key -out ca.crt -addext keyUsage=keyCertSign
         {request} -subj /CN=sq -keyout tls.key -out tls.crt -CA ca.crt -CAkey ca.key -addext 'subjectAltName={names}' \
@@ -288,6 +358,8 @@ def scrape(kube: Namespace, ordinal: int) -> str:
 def secured(options: Options, directory: Path) -> None:
     with closing(s3.S3Server(options.minio, directory)) as server, Release(options, directory, SECURED) as release:
         kube, ca = release.kube, issue_certificate(release, directory)
+        kube.secrets["ca"] = {"root.pem": kube.secrets["tls"].pop("ca.crt")}
+        release.values["tls"] = {"secretName": "tls", "caSecretName": "ca", "caKey": "root.pem"}
         server.use_private_ca()
         server.start()
         kube.loopback_ports.append(int(server.endpoint.rpartition(":")[2]))
@@ -368,17 +440,148 @@ def one_broker(options: Options, directory: Path) -> None:
         load.finish()
 
 
+def empty_first_pod(options: Options, directory: Path) -> None:
+    with Release(options, directory, OPEN) as release:
+        kube = release.kube
+        release.helm("install")
+        release.run("produce", "orders", stdin="kept\n")
+        release.run("cluster", "safe-to-stop", "--wait=2m")
+
+        def start_alone(warnings: int) -> None:
+            for ordinal in list(kube.pods):
+                kube.delete_pod(ordinal, graceful=False)
+            shutil.rmtree(kube.volume(0))
+            log, text = directory / "sq-0.log", "have not answered: sq-1."
+            expected = log.read_text().count(text) + warnings
+            kube.create_pod(0)
+            wait_until(lambda: kube.pods[0].ready or log.read_text().count(text) >= expected, "sq-0 says why it waits")
+            check(kube.pods[0].ready, False, "the empty pod is ready")
+            release.check_alive()
+
+        # The warnings are ten seconds apart, so three outlast every wait for absent seeds.
+        start_alone(warnings=3)
+        kube.scale(3)
+        kube.wait_ready()
+        check(release.run("consume", "orders"), "kept\n", "the first cluster's records")
+
+        # The warning's advice. An installation has no hooks here, like an upgrade with --no-hooks.
+        start_alone(warnings=1)
+        kube.delete_pod(0, graceful=False)
+        release.helm("install", replicas=1)
+        release.check_members(1)
+
+
+def broker_down(options: Options, directory: Path) -> None:
+    with Release(options, directory, {"replicas": 4}) as release:
+        kube = release.kube
+        # Argo CD runs the check before the installation too. In a real upgrade, silence is a refusal.
+        values = release.values | {"hooks": {"drain": False}, "safeToStopSeconds": 0}
+        synced = template(options, values, f"--namespace={kube.name}")
+        kube.run_hooks(synced, "pre-upgrade")
+        refused = partial(release.helm, "upgrade", safeToStopSeconds=0)
+        check_fails(refused, HookFailed, "The upgrade was refused")
+
+        release.helm("install")
+        load = release.load(release.login("admin", "SASL_PLAINTEXT"))
+        kube.delete_pod(1)
+        # The cluster could now spare another broker, but the upgrade still does not begin.
+        release.run("cluster", "safe-to-stop", "--wait=3m")
+        running, down = dict(kube.pods), f"sq-1.sq-brokers.{kube.name}.svc.cluster.local:9093 is down"
+        check_fails(refused, HookFailed, down)
+        check_fails(partial(kube.run_hooks, synced, "pre-upgrade"), HookFailed, down)
+
+        release.helm("upgrade", updateStrategy="OnDelete", podAnnotations={"repaired": "1"})
+        kube.wait_ready()
+        check(running.items() <= kube.pods.items(), True, "the other pods kept running")
+        release.helm("upgrade", updateStrategy="RollingUpdate")
+        release.check_members(4)
+        load.wait_progress()
+        load.finish()
+
+
+def check_outside_client(release: Release, *flags: str) -> None:
+    """Writes to every broker and reads it back, with a client that cannot resolve the names inside Kubernetes."""
+    (hosts := release.kube.directory / "outside-hosts").write_text(release.kube.expose())
+
+    def outside(*words: str, stdin: str = "") -> str:
+        hide_names = ["unshare", "--mount", "sh", "-c", 'mount --bind "$0" /etc/hosts && exec "$@"']
+        return run(*hide_names, hosts, release.options.sq, *words, *flags, "--timeout-ms=1m", stdin=stdin)
+
+    outside("topic", "create", "outside", "--partitions=9", "--replication-factor=1")
+    lines = sorted(map(str, range(200)))
+    outside("produce", "outside", "-K:", stdin="".join(f"{line}:{line}\n" for line in lines))
+    check(sorted(outside("consume", "outside").split()), lines, "the records")
+    partitions = json.loads(release.run("topic", "segments", "outside", "--json"))["partitions"]
+    check(len({partition["leader"] for partition in partitions}), len(release.kube.pods), "the number of leaders")
+
+
+def load_balancers(options: Options, directory: Path) -> None:
+    values = yaml.safe_load(code_blocks("kubernetes.md", "Connect from outside")[0])
+    values["external"]["brokers"] = [{}, {"host": "127.0.3.1", "loadBalancerIP": "127.0.3.1"}]
+    with Release(options, directory, values | {"tls": {"secretName": "tls", "caKey": "tls.crt"}}) as release:
+        ca = issue_certificate(release, directory)
+        del release.kube.secrets["tls"]["ca.crt"]
+        release.helm("install")
+        release.helm("upgrade")
+        (password := directory / "password").write_text(release.kube.secrets["sq"]["admin-password"])
+        login = ("--sasl-username=admin", f"--sasl-password-file={password}", f"--tls-ca={ca}")
+        check_outside_client(release, "--bootstrap=sq.kafka.example.com:9094", *login)
+        check(release.kube.delete_pod(2, graceful=True), 0, "the status of preStop")
+
+
+def node_ports(options: Options, directory: Path) -> None:
+    (other := directory / "source").mkdir()
+    with Release(options, directory, OPEN) as release, Release(options, other, OPEN) as source:
+        release.kube.secrets["old-kafka"] = {"kafka.properties": f"bootstrap.servers={source.bootstrap}"}
+        release.helm("install")
+        release.helm("upgrade", external={"type": "NodePort"}, **MIRROR_FILE)
+        release.helm("upgrade", replicas=4)
+        check_outside_client(release, f"--bootstrap={release.kube.pods[0].node_ip}:30094")
+
+        source.helm("install", replicas=1)
+        source.run("produce", "orders", stdin="copied\n")
+        release.run(*code_blocks("kubernetes.md", "Mount other files")[1].partition("-- sq ")[2].split())
+        consume = partial(release.kube.pods[0].exec, "sq", "consume", "orders")
+        wait_until(lambda: consume().stdout == "copied\n", "the mirror has copied the record")
+
+
+def released(options: Options, directory: Path) -> None:
+    def immutable_fields(values: Manifest, chart: Path) -> list[object]:
+        (found,) = of_kind(template(options, values, chart=chart), "StatefulSet")
+        fields = ("selector", "serviceName", "podManagementPolicy", "volumeClaimTemplates")
+        return [found["metadata"]["name"], *(found["spec"][field] for field in fields)]
+
+    old = released_chart(directory)
+    for values in ({}, RELEASED_VALUES, {"config": {"journal.dir": "/var/lib/sq/journal"}}):
+        check(immutable_fields(values, CHART), immutable_fields(values, old), "the immutable fields")
+    with Release(options, directory, SECURED | {"image": {"tag": "old"}}) as release:
+        ca = issue_certificate(release, directory)
+        release.chart, release.kube.sq = old, releases.binary(options.releases, releases.LATEST)
+        release.helm("install")
+        load = release.load(release.login("app", "SASL_SSL") | {"ssl.ca.location": str(ca)})
+        # Unchanged values keep the old image, also for the hooks.
+        release.chart = CHART
+        release.helm("upgrade")
+        release.kube.sq = options.sq
+        release.helm("upgrade", image={"tag": "new"})
+        release.check_members(3)
+        load.wait_progress()
+        load.finish()
+
+
 def main() -> int:
     sandbox.enter()
     parser = argument_parser(__doc__, jobs=2)
     parser.add_argument("--helm", type=Path, default=ROOT / "target/helm/bin/helm", help="Helm's binary")
     parser.add_argument("--minio", type=Path, default=ROOT / "target/s3/bin/minio", help="the S3 server's binary")
     parser.add_argument("--all", action="store_true", help="also run the slower tests and steps")
+    parser.add_argument("--releases", type=Path, default=ROOT / "target/releases", help=releases.HELP)
     options = parser.parse_args()
-    for tool, function in ((options.helm, "deploy_tools"), (options.minio, "s3_server")):
+    for tool, function in ((options.helm, "deploy_tools"), (BUSYBOX, "deploy_tools"), (options.minio, "s3_server")):
         if not tool.is_file():
             parser.error(f"{tool} is missing; run `bash .ci/run {function}`")
-    tests = [restarts, scaling, secured, render, *([mistakes, slow_drain, one_broker] if options.all else [])]
+    tests = [restarts, scaling, secured, render, overrides, empty_first_pod, broker_down, load_balancers, node_ports]
+    tests += [mistakes, slow_drain, one_broker, released] if options.all else []
     with tempfile.TemporaryDirectory() as directory, closing(sandbox.Network(Path(directory))) as options.network:
         return run_jobs({test.__name__: partial(test, options) for test in tests}, options)
 

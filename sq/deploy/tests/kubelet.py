@@ -10,6 +10,7 @@ Nothing here schedules pods, enforces a NetworkPolicy or a disruption budget, or
 import contextlib
 import http.client
 import re
+import shutil
 import signal
 import ssl
 import subprocess
@@ -23,9 +24,12 @@ from typing import Any
 from sandbox import Mount, Network
 
 from suite.checks import CheckFailed
+from suite.clients import ROOT
 
 Manifest = dict[str, Any]
 ZONES = ("zone-a", "zone-b", "zone-c")
+POD_NAME = "statefulset.kubernetes.io/pod-name"
+BUSYBOX = ROOT / "target/containers/bin/busybox"
 POLL_SECONDS = 0.25
 # Copying a broker's segments takes minutes with a debug build on a busy machine.
 COPY_SECONDS = 400
@@ -44,14 +48,17 @@ def expand(text: str, variables: dict[str, str]) -> str:
 
 
 class Pod:
-    def __init__(self, namespace: "Namespace", name: str, template: Manifest, zone: str = "") -> None:
+    def __init__(
+        self, namespace: "Namespace", name: str, template: Manifest, zone: str = "", node_ip: str = ""
+    ) -> None:
         self.name, self.template, self._namespace = name, template, namespace
         self.labels = template["metadata"]["labels"] | ({"topology.kubernetes.io/zone": zone} if zone else {})
-        self._spec = template["spec"]
+        self.labels[POD_NAME] = name
+        self._spec, self.node_ip = template["spec"], node_ip
         self._main, self.log = self._spec["containers"][0], namespace.directory / f"{name}.log"
         mounts = [self._mount(mount) for mount in self._main.get("volumeMounts") or []]
         user = (self._spec["securityContext"]["runAsUser"], self._spec["securityContext"]["runAsGroup"])
-        self.box = namespace.network.container(name, namespace.sq, mounts, user)
+        self.box = namespace.network.container(name, namespace.sq, [namespace.busybox, *mounts], user)
         for port in namespace.loopback_ports:
             self.box.borrow(port)
         self.ready = False
@@ -62,13 +69,16 @@ class Pod:
 
     def _mount(self, mount: Manifest) -> Mount:
         volumes = {volume["name"]: volume for volume in self._spec.get("volumes") or []}
-        if secret := volumes.get(mount["name"], {}).get("secret"):
+        if volume := volumes.get(mount["name"]):
             source = self._namespace.directory / f"{self.name}-{mount['name']}"
             source.mkdir(exist_ok=True)
-            for item in secret["items"]:
-                (source / item["path"]).unlink(missing_ok=True)
-                (source / item["path"]).write_text(self._namespace.secrets[secret["secretName"]][item["key"]])
-                (source / item["path"]).chmod(secret["defaultMode"])
+            spec = volume.get("projected") or volume["secret"]
+            for secret in (part["secret"] for part in spec.get("sources", [volume])):
+                data = self._namespace.secrets[secret.get("name") or secret["secretName"]]
+                for item in secret.get("items") or [{"key": key, "path": key} for key in data]:
+                    (source / item["path"]).unlink(missing_ok=True)
+                    (source / item["path"]).write_text(data[item["key"]])
+                    (source / item["path"]).chmod(spec.get("defaultMode", 0o644))
             return Mount(source / mount.get("subPath", ""), mount["mountPath"], read_only=True)
         source = self._namespace.directory / f"{mount['name']}-{self.name}"
         (source / "lost+found").mkdir(parents=True, exist_ok=True)
@@ -82,6 +92,11 @@ class Pod:
                     value = expand(variable["value"], variables)
                 case {"secretKeyRef": {"name": secret, "key": key}}:
                     value = self._namespace.secrets[secret][key]
+                case {"configMapKeyRef": {"name": name, "key": key}}:
+                    maps = of_kind(self._namespace.manifests, "ConfigMap")
+                    (value,) = (each["data"][key] for each in maps if each["metadata"]["name"] == name)
+                case {"fieldRef": {"fieldPath": "status.hostIP"}}:
+                    value = self.node_ip
                 case {"fieldRef": {"fieldPath": "metadata.name"}}:
                     value = self.name
                 case {"fieldRef": {"fieldPath": path}} if label := re.fullmatch(r"metadata\.labels\['(.+)'\]", path):
@@ -107,9 +122,12 @@ class Pod:
         self._process = self._start(self._main)
         self._thread.start()
 
+    def port(self, name: str) -> int:
+        return next(port["containerPort"] for port in self._main["ports"] if port["name"] == name)
+
     def _probe(self, probe: Manifest) -> bool:
         get, timeout = probe["httpGet"], probe["timeoutSeconds"]
-        port = next(port["containerPort"] for port in self._main["ports"] if port["name"] == get["port"])
+        port = self.port(get["port"])
         connection = http.client.HTTPConnection(self.box.address, port, timeout)
         if get["scheme"] == "HTTPS":
             # The kubelet does not verify certificates.
@@ -174,6 +192,9 @@ class Namespace:
         self.manifests: list[Manifest] = []
         self.pods: dict[int, Pod] = {}
         self._dns = threading.Lock()
+        self.busybox = Mount(directory / "bin", "/bin", read_only=True)
+        self.busybox.source.mkdir()
+        subprocess.run([shutil.copy(BUSYBOX, self.busybox.source), "--install", self.busybox.source], check=True)
 
     def close(self) -> None:
         for pod in self.pods.values():
@@ -199,13 +220,27 @@ class Namespace:
                             names[f"{pod.name}.{host}"] = [pod.box.address]
             self.network.set_names(self.name, names)
 
-    def volume(self, ordinal: int) -> Path:
-        (claim,) = self._set["spec"]["volumeClaimTemplates"]
-        return self.directory / f"{claim['metadata']['name']}-{self._set['metadata']['name']}-{ordinal}"
+    def expose(self) -> str:
+        """Relays each node port and load balancer to its first pod. Returns the hosts file of an outside client."""
+        hosts = ""
+        for number, service in enumerate(of_kind(self.manifests, "Service"), 1):
+            spec, port = service["spec"], service["spec"]["ports"][0]
+            pod = next(pod for _, pod in sorted(self.pods.items()) if spec["selector"].items() <= pod.labels.items())
+            if spec.get("type") == "NodePort":
+                pod.box.publish(port["nodePort"], pod.port(port["targetPort"]), pod.node_ip)
+            elif spec.get("type") == "LoadBalancer":
+                address = spec.get("loadBalancerIP", f"127.0.2.{number}")
+                pod.box.publish(port["port"], pod.port(port["targetPort"]), address)
+                if name := service["metadata"].get("annotations", {}).get("external-dns.alpha.kubernetes.io/hostname"):
+                    hosts += f"{address} {name}\n"
+        return hosts
+
+    def volume(self, ordinal: int, claim: str = "data") -> Path:
+        return self.directory / f"{claim}-{self._set['metadata']['name']}-{ordinal}"
 
     def create_pod(self, ordinal: int) -> None:
         name, zone = f"{self._set['metadata']['name']}-{ordinal}", self.zones[ordinal % len(self.zones)]
-        self.pods[ordinal] = Pod(self, name, self._set["spec"]["template"], zone)
+        self.pods[ordinal] = Pod(self, name, self._set["spec"]["template"], zone, f"127.0.1.{ordinal + 1}")
         self.publish_names()
         self.pods[ordinal].start()
 
@@ -235,6 +270,8 @@ class Namespace:
 
     def _roll_out(self) -> None:
         self.scale(self._set["spec"]["replicas"])
+        if self._set["spec"]["updateStrategy"]["type"] == "OnDelete":
+            return
         for ordinal in sorted(self.pods, reverse=True):
             # Kubernetes does not look at the pods that it has yet to update.
             self.wait_ready(ordinal + 1)
@@ -244,7 +281,7 @@ class Namespace:
                 self.create_pod(ordinal)
         self.wait_ready()
 
-    def _run_hooks(self, manifests: list[Manifest], event: str) -> None:
+    def run_hooks(self, manifests: list[Manifest], event: str) -> None:
         jobs = of_kind(manifests, "Job")
         for job in sorted(jobs, key=lambda job: int(job["metadata"]["annotations"]["helm.sh/hook-weight"])):
             if event not in job["metadata"]["annotations"]["helm.sh/hook"].split(","):
@@ -258,12 +295,12 @@ class Namespace:
                 raise HookFailed(f"{name} failed: {(self.directory / f'{name}.log').read_text()[-1000:]}")
 
     def release(self, action: str, manifests: list[Manifest], before_change: Callable[[], None] | None = None) -> None:
-        """`action` is install, upgrade or rollback. Returns once the hooks are done and all pods are ready."""
-        self._run_hooks(manifests, f"pre-{action}")
+        """`action` is install, upgrade or rollback. Returns once the hooks and the rollout are done."""
+        self.run_hooks(manifests, f"pre-{action}")
         if before_change:
             before_change()
         self.manifests = manifests
         with ThreadPoolExecutor(1) as pool:
-            hooks = pool.submit(self._run_hooks, manifests, f"post-{action}")
+            hooks = pool.submit(self.run_hooks, manifests, f"post-{action}")
             self._roll_out()
             hooks.result()

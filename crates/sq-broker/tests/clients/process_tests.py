@@ -16,7 +16,11 @@ from suite.jobs import SCRATCH
 from suite.scheduler import CAPACITY, Command, run_queue
 
 DEPLOY = ROOT / "sq/deploy/tests"
-INTERPRETERS = {"monitoring.py": ROOT / "target/monitoring/bin/python", "chart.py": ROOT / "target/deploy/bin/python"}
+INTERPRETERS = {
+    "monitoring.py": ROOT / "target/monitoring/bin/python",
+    "chart.py": ROOT / "target/deploy/bin/python",
+    "api_server.py": ROOT / "target/deploy/bin/python",
+}
 # These take --install.
 INSTALLERS = (
     "applications.py",
@@ -88,7 +92,8 @@ SUITES = (
     Suite("overload", "overload.py", ALONE, 140),
     Suite("soak", "soak.py --minutes=1 --partitions=20 --disk=local --busy-machine", ALONE, 200, whole=True),
     Suite("compose", "compose.py", HEAVY, 60),
-    Suite("chart", "chart.py --all", CLUSTER, 180),
+    Suite("chart", "chart.py --all --releases={releases}", CLUSTER, 180),
+    Suite("kubernetes", "api_server.py", CLUSTER, 180),
 )
 # The weight and seconds of jobs that are unlike the rest of their suite. The first match applies.
 COSTS = {

@@ -1,8 +1,17 @@
+{{/* `helm upgrade --reuse-values` omits the defaults of values that are newer than the installed chart. The templates
+therefore repeat those defaults, and put parentheses around a map that may be missing. */}}
+
+{{- define "sq.appName" -}}
+{{ .Values.nameOverride | default "sq" }}
+{{- end -}}
+
 {{/* Short enough for the suffixes that Kubernetes and the chart add. */}}
 {{- define "sq.name" -}}
-{{- $name := ternary .Release.Name (printf "%s-sq" .Release.Name) (has "sq" (splitList "-" .Release.Name)) -}}
+{{- $app := include "sq.appName" . -}}
+{{- $hasApp := contains (printf "-%s-" $app) (printf "-%s-" .Release.Name) -}}
+{{- $name := .Values.fullnameOverride | default (ternary .Release.Name (printf "%s-%s" .Release.Name $app) $hasApp) -}}
 {{- if not (regexMatch "^[a-z][a-z0-9-]{0,49}$" $name) -}}
-{{- fail "the release name must start with a letter, have no dot, and be at most 47 characters long" -}}
+{{- fail (printf "the name %s must start with a letter, have no dot, and be at most 50 characters long; change the release name or fullnameOverride" $name) -}}
 {{- end -}}
 {{- $name -}}
 {{- end -}}
@@ -12,7 +21,7 @@
 {{- end -}}
 
 {{- define "sq.releaseLabels" -}}
-app.kubernetes.io/name: sq
+app.kubernetes.io/name: {{ include "sq.appName" . | quote }}
 app.kubernetes.io/instance: {{ .Release.Name | quote }}
 {{- end -}}
 
@@ -52,14 +61,21 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" }}
 {{ . | replace "$" "$$" | quote }}
 {{- end -}}
 
-{{/* A --set flag for each key of `config`, which Helm's own --set nests. Takes (list PREFIX MAP). */}}
+{{/* A --set flag for each key of `config`, which Helm's own --set nests. Takes (list PREFIX ROOT MAP). */}}
 {{- define "sq.configFlags" -}}
 {{- $prefix := first . -}}
+{{- $root := index . 1 -}}
 {{- range $key, $value := last . -}}
 {{- $key = print $prefix $key -}}
 {{- $owned := `^(data.dir|listen|advertise|(advertised.)?listeners|http.(listen|tls)|cluster.(join|peer.listen|peer.advertise|secret.file|rack|tls..*)|tls.(cert|key).file|remote.(url|endpoint|region)|security.(authorization|bootstrap..*))$` -}}
+{{- if ($root.Values.external).type -}}
+{{- $owned = print $owned `|^listener.(protocols|security.protocol.map)$` -}}
+{{- end -}}
+{{- if ($root.Values.journal).size -}}
+{{- $owned = print $owned `|^journal.dir$` -}}
+{{- end -}}
 {{- if kindIs "map" $value -}}
-{{- include "sq.configFlags" (list (print $key ".") $value) -}}
+{{- include "sq.configFlags" (list (print $key ".") $root $value) -}}
 {{- else if regexMatch $owned (lower $key) -}}
 {{- fail (printf "config.%s is set by the chart; see values.yaml" $key) -}}
 {{- else if not (kindIs "invalid" $value) }}
@@ -89,7 +105,11 @@ tolerations: {{- toYaml . | nindent 2 }}
 {{- end -}}
 
 {{- define "sq.container" -}}
+{{- if .Values.image.digest -}}
+image: {{ printf "%s@%s" .Values.image.repository .Values.image.digest | quote }}
+{{- else -}}
 image: {{ printf "%s:%s" .Values.image.repository (.Values.image.tag | default .Chart.AppVersion) | quote }}
+{{- end }}
 imagePullPolicy: {{ .Values.image.pullPolicy }}
 terminationMessagePolicy: FallbackToLogsOnError
 securityContext: {{- toYaml .Values.securityContext | nindent 2 }}
@@ -118,7 +138,91 @@ securityContext: {{- toYaml .Values.securityContext | nindent 2 }}
       {{- end }}
 {{- end -}}
 
+{{/* The kind, name and key of the object that has the CA's certificate. */}}
+{{- define "sq.ca" -}}
+kind: {{ if .Values.tls.caConfigMapName }}configMap{{ else }}secret{{ end }}
+name: {{ coalesce .Values.tls.caConfigMapName .Values.tls.caSecretName .Values.tls.secretName | quote }}
+key: {{ .Values.tls.caKey | default "ca.crt" | quote }}
+{{- end -}}
+
+{{/* A volume with ca.crt, and with these keys of the TLS Secret. Takes (list ROOT KEYS). */}}
+{{- define "sq.tlsVolume" -}}
+{{- $ca := include "sq.ca" (first .) | fromYaml -}}
+- name: tls
+  projected:
+    defaultMode: 288 # 0440
+    sources:
+      - {{ $ca.kind }}:
+          name: {{ quote $ca.name }}
+          items: [{key: {{ quote $ca.key }}, path: ca.crt}]
+      {{- with last . }}
+      - secret:
+          name: {{ (first $).Values.tls.secretName | quote }}
+          items:
+            {{- range . }}
+            - {key: {{ . }}, path: {{ . }}}
+            {{- end }}
+      {{- end }}
+{{- end -}}
+
+{{/* The value `affinity`, with the term of spread.nodes added. */}}
+{{- define "sq.affinity" -}}
+{{- $affinity := .Values.affinity | default dict | deepCopy -}}
+{{- if has .Values.spread.nodes (list "required" "preferred") -}}
+{{- $term := dict "topologyKey" "kubernetes.io/hostname" "labelSelector" (dict "matchLabels" (include "sq.brokerLabels" . | fromYaml)) -}}
+{{- if eq .Values.spread.nodes "preferred" -}}
+{{- $term = dict "weight" 100 "podAffinityTerm" $term -}}
+{{- end -}}
+{{- $anti := $affinity.podAntiAffinity | default dict -}}
+{{- $key := print .Values.spread.nodes "DuringSchedulingIgnoredDuringExecution" -}}
+{{- $_ := set $affinity "podAntiAffinity" (set $anti $key (append (get $anti $key | default list) $term)) -}}
+{{- end -}}
+{{- toYaml $affinity -}}
+{{- end -}}
+
+{{/* These are immutable, so unchanged values must always give the same result. */}}
+{{- define "sq.claims" -}}
+{{- range $name, $volume := dict "data" .Values.storage "journal" (.Values.journal | default dict) }}
+{{- if $volume.size }}
+- apiVersion: v1
+  kind: PersistentVolumeClaim
+  metadata:
+    name: {{ $name }}
+  spec:
+    accessModes: [ReadWriteOnce]
+    {{- with $volume.className }}
+    storageClassName: {{ quote . }}
+    {{- end }}
+    resources:
+      requests:
+        storage: {{ $volume.size }}
+{{- end }}
+{{- end }}
+{{- end -}}
+
 {{- define "sq.checkValues" -}}
+{{- $tls := .Values.tls -}}
+{{- if and (not $tls.secretName) (or $tls.caSecretName $tls.caConfigMapName) -}}
+{{- fail "the other tls values need tls.secretName" -}}
+{{- end -}}
+{{- if and $tls.caSecretName $tls.caConfigMapName -}}
+{{- fail "set only one of tls.caSecretName and tls.caConfigMapName" -}}
+{{- end -}}
+{{- if and (.Values.journal).className (not (.Values.journal).size) -}}
+{{- fail "journal.className needs journal.size" -}}
+{{- end -}}
+{{- $volumes := list "data" "journal" "secrets" "tls" "bucket" -}}
+{{- range .Values.extraVolumes -}}
+{{- if has .name $volumes -}}
+{{- fail (printf "extraVolumes: the name %s is already in use" .name) -}}
+{{- end -}}
+{{- $volumes = append $volumes .name -}}
+{{- end -}}
+{{- range .Values.extraVolumeMounts -}}
+{{- if not (has .name $volumes) -}}
+{{- fail (printf "extraVolumeMounts: %s is not in extraVolumes" .name) -}}
+{{- end -}}
+{{- end -}}
 {{- $bucket := .Values.bucket -}}
 {{- if and (not $bucket.url) (or $bucket.endpoint $bucket.region $bucket.secretName $bucket.caSecretName) -}}
 {{- fail "the other bucket values need bucket.url" -}}

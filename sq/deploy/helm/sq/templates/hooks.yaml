@@ -1,4 +1,6 @@
 {{- /*
+The `check` Job refuses an upgrade while a broker is down. A rollback skips it, since it usually undoes the cause.
+
 Scaling down has three steps:
 
 1. The `drain` Job empties the surplus brokers. If it fails, Helm changes nothing.
@@ -8,7 +10,7 @@ Scaling down has three steps:
 Both name the brokers to keep, because a rollback runs the hooks that were rendered for the old revision.
 */ -}}
 
-{{- /* Runs commands one after the other. */ -}}
+{{- /* Runs commands one after the other. Each step has the arguments of `program`, which is sq by default. */ -}}
 {{- define "sq.job" -}}
 {{- $root := .root -}}
 apiVersion: batch/v1
@@ -28,11 +30,17 @@ spec:
   ttlSecondsAfterFinished: 86400
   template:
     metadata:
-      labels:
-        {{- include "sq.releaseLabels" $root | nindent 8 }}
-        app.kubernetes.io/component: hook
+      {{- $labels := set (include "sq.releaseLabels" $root | fromYaml) "app.kubernetes.io/component" "hook" }}
+      labels: {{- merge $labels ($root.Values.hooks.podLabels | default dict) | toYaml | nindent 8 }}
+      {{- with $root.Values.hooks.podAnnotations }}
+      annotations: {{- toYaml . | nindent 8 }}
+      {{- end }}
     spec:
       {{- include "sq.pod" $root | nindent 6 }}
+      {{- with ($root.Values.affinity).nodeAffinity }}
+      affinity:
+        nodeAffinity: {{- toYaml . | nindent 10 }}
+      {{- end }}
       restartPolicy: Never
       {{- range $index, $step := .steps }}
       {{- if eq (add1 $index) (len $.steps) }}
@@ -43,7 +51,7 @@ spec:
         - name: step-{{ add1 $index }}
           {{- include "sq.container" $root | nindent 10 }}
           command:
-            - sq
+            - {{ $.program | default "sq" }}
             {{- range $step }}
             - {{ include "sq.literal" . }}
             {{- end }}
@@ -51,6 +59,9 @@ spec:
             - name: SQ_BOOTSTRAP
               value: {{ include "sq.addresses" (list $root (min 3 $root.Values.replicas) 9092) }}
             {{- include "sq.clientEnv" $root | trim | nindent 12 }}
+            {{- range $name, $value := $.env }}
+            - {name: {{ $name }}, value: {{ quote $value }}}
+            {{- end }}
           resources:
             requests: {cpu: 10m, memory: 32Mi}
             limits: {memory: 256Mi}
@@ -66,15 +77,27 @@ spec:
         {{- if $root.Values.auth.enabled }}
         {{- include "sq.secretVolume" (list "secrets" (include "sq.secretName" $root) (uniq .keys)) | nindent 8 }}
         {{- end }}
-        {{- with $root.Values.tls.secretName }}
-        {{- include "sq.secretVolume" (list "tls" . (list "ca.crt")) | nindent 8 }}
+        {{- if $root.Values.tls.secretName }}
+        {{- include "sq.tlsVolume" (list $root list) | nindent 8 }}
         {{- end }}
 {{- end -}}
 
 {{- if not .Values.maintenance }}
-{{- $keep := printf "--keep=%s" (include "sq.addresses" (list . .Values.replicas 9093)) }}
+{{- $peers := include "sq.addresses" (list . .Values.replicas 9093) }}
+{{- $keep := printf "--keep=%s" $peers }}
 {{- $resize := list "cluster" "resize" $keep (printf "--wait=%ds" (int .Values.hooks.timeoutSeconds)) }}
 {{- $job := dict "root" . "keys" (list "admin-password") "weight" 1 }}
+
+{{- if not (or .Values.hooks.skipCheck (eq (toString .Values.updateStrategy) "OnDelete")) }}
+{{- $env := dict "KEEP" $peers "WAIT_SECONDS" (int .Values.safeToStopSeconds) }}
+{{- /* A tool that uses `helm template` runs pre-upgrade hooks before the installation too. */}}
+{{- if .Release.IsInstall }}
+{{- $_ := set $env "BROKERS_SERVICE" (printf "%s:9092" (include "sq.brokerDomain" .)) }}
+{{- end }}
+{{- $check := dict "program" "sh" "steps" (list (list "-uc" (.Files.Get "files/check.sh" | replace "\r" ""))) "env" $env }}
+---
+{{ include "sq.job" (merge (dict "name" "check" "events" "pre-upgrade" "weight" -1 "retries" 0) $check $job) }}
+{{- end }}
 
 {{- if .Values.hooks.drain }}
 {{- /* An upgrade that removes no pod must work while the cluster is down, since it may be the fix. */}}

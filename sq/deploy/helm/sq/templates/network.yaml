@@ -51,4 +51,10 @@ spec:
             matchLabels: {{- include "sq.releaseLabels" $ | nindent 14 }}
         {{- toYaml . | nindent 8 }}
       {{- end }}
+    {{- if (.Values.external).type }}
+    - ports: [{port: 9094}]
+      {{- with .Values.networkPolicy.externalClients }}
+      from: {{- toYaml . | nindent 8 }}
+      {{- end }}
+    {{- end }}
 {{- end }}

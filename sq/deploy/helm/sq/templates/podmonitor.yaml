@@ -21,12 +21,12 @@ metadata:
 spec:
   selector:
     matchLabels: {{- include "sq.brokerLabels" . | nindent 6 }}
-  # The alert rules expect the job to be named sq.
-  jobLabel: app.kubernetes.io/name
   podMetricsEndpoints:
     - port: http
       path: /metrics
       relabelings:
+        # The alert rules expect the job to be named sq.
+        - {action: replace, replacement: sq, targetLabel: job}
         # A pod's address changes at every restart.
         - {action: replace, sourceLabels: [__meta_kubernetes_pod_name], targetLabel: instance}
       {{- if .Values.auth.enabled }}
@@ -34,11 +34,12 @@ spec:
         username: {name: {{ $name }}-metrics-user, key: username}
         password: {name: {{ include "sq.secretName" . | quote }}, key: prometheus-password}
       {{- end }}
-      {{- with .Values.tls.secretName }}
+      {{- if .Values.tls.secretName }}
+      {{- $ca := include "sq.ca" . | fromYaml }}
       scheme: https
       tlsConfig:
         serverName: {{ include "sq.serviceHost" $ }}
         ca:
-          secret: {name: {{ quote . }}, key: ca.crt}
+          {{ $ca.kind }}: {name: {{ quote $ca.name }}, key: {{ quote $ca.key }}}
       {{- end }}
 {{- end }}

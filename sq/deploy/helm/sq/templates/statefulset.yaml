@@ -1,4 +1,8 @@
 {{- include "sq.checkValues" . -}}
+{{- if .Release.IsUpgrade -}}
+{{- include "sq.checkImmutable" . -}}
+{{- end -}}
+{{- $external := (.Values.external).type | default "" -}}
 {{- $name := include "sq.name" . -}}
 {{- $host := printf "$(POD_NAME).%s" (include "sq.brokerDomain" .) -}}
 {{- $scheme := .Values.tls.secretName | empty | ternary "HTTP" "HTTPS" -}}
@@ -13,6 +17,16 @@ metadata:
   annotations: {{- toYaml . | nindent 4 }}
   {{- end }}
 ---
+# An empty first pod creates a cluster only after all of these have answered that they have none.
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: {{ $name }}-brokers
+  namespace: {{ .Release.Namespace | quote }}
+  labels: {{- include "sq.labels" . | nindent 4 }}
+data:
+  peers: {{ include "sq.addresses" (list . .Values.replicas 9093) }}
+---
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -25,7 +39,7 @@ spec:
   # No broker is ready without a majority of the voters, so they must start together.
   podManagementPolicy: Parallel
   updateStrategy:
-    type: RollingUpdate
+    type: {{ .Values.updateStrategy | default "RollingUpdate" }}
   persistentVolumeClaimRetentionPolicy:
     whenDeleted: Retain
     whenScaled: Retain
@@ -46,17 +60,8 @@ spec:
       {{- end }}
       # The preStop hook, and then the handover of leaderships and the last sync.
       terminationGracePeriodSeconds: {{ .Values.maintenance | ternary 1 (add .Values.safeToStopSeconds 60) }}
-      {{- $apart := dict "topologyKey" "kubernetes.io/hostname" "labelSelector" (dict "matchLabels" (include "sq.brokerLabels" . | fromYaml)) }}
-      {{- if eq .Values.spread.nodes "required" }}
-      affinity:
-        podAntiAffinity:
-          requiredDuringSchedulingIgnoredDuringExecution: {{- list $apart | toYaml | nindent 12 }}
-      {{- else if eq .Values.spread.nodes "preferred" }}
-      affinity:
-        podAntiAffinity:
-          preferredDuringSchedulingIgnoredDuringExecution:
-            - weight: 100
-              podAffinityTerm: {{- toYaml $apart | nindent 16 }}
+      {{- with include "sq.affinity" . | fromYaml }}
+      affinity: {{- toYaml . | nindent 8 }}
       {{- end }}
       {{- if ne .Values.spread.zones "none" }}
       topologySpreadConstraints:
@@ -73,6 +78,12 @@ spec:
           command: [sleep, "2147483647"]
           {{- else }}
           command:
+            {{- if $external }}
+            - sh
+            - -euc
+            - | {{- include "sq.advertiseScript" . | replace "$" "$$" | nindent 14 }}
+            - sh
+            {{- end }}
             - sq
             - serve
             - --bootstrap-cluster
@@ -82,8 +93,13 @@ spec:
             - --peer-advertise={{ $host }}:9093
             - --secret-file=/etc/sq/secrets/cluster-secret
             - --http={{ .Values.listenHost }}:9080
+            {{- if $external }}
+            - --set=listeners={{ include "sq.protocol" . }}://{{ .Values.listenHost }}:9092,EXTERNAL://{{ .Values.listenHost }}:9094
+            - --set=listener_protocols=EXTERNAL:{{ include "sq.protocol" . }}
+            {{- else }}
             - --set=listeners={{ include "sq.protocol" . }}://{{ .Values.listenHost }}:9092
             - --set=advertised_listeners={{ include "sq.protocol" . }}://{{ $host }}:9092
+            {{- end }}
             {{- if .Values.auth.enabled }}
             - --set=security.authorization=true
             - --set=security.bootstrap_password_file=/etc/sq/secrets/admin-password
@@ -104,11 +120,21 @@ spec:
             - {{ include "sq.literal" (printf "--set=remote.%s=%s" $key $value) }}
             {{- end }}
             {{- end }}
-            {{- include "sq.configFlags" (list "" .Values.config) | trim | nindent 12 }}
+            {{- include "sq.configFlags" (list "" . .Values.config) | trim | nindent 12 }}
           {{- end }}
           env:
             # Below the mount point, so that --rejoin can rename it.
             - {name: SQ_DATA_DIR, value: /var/lib/sq/data}
+            {{- if (.Values.journal).size }}
+            # Below the mount point, because it must start empty.
+            - {name: SQ_JOURNAL_DIR, value: /var/lib/sq-journal/journal}
+            {{- end }}
+            - name: SQ_CLUSTER_INITIAL_BROKERS
+              valueFrom: {configMapKeyRef: {name: {{ $name }}-brokers, key: peers}}
+            {{- if eq $external "NodePort" }}
+            - name: NODE_IP
+              valueFrom: {fieldRef: {fieldPath: status.hostIP}}
+            {{- end }}
             - name: POD_NAME
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
             {{- with .Values.rack.label }}
@@ -134,6 +160,9 @@ spec:
             - {name: kafka, containerPort: 9092}
             - {name: peer, containerPort: 9093}
             - {name: http, containerPort: 9080}
+            {{- if $external }}
+            - {name: external, containerPort: 9094}
+            {{- end }}
           {{- if not .Values.maintenance }}
           # It holds up a rollout until the segments have their replicas again.
           readinessProbe:
@@ -155,6 +184,9 @@ spec:
           resources: {{- toYaml .Values.resources | nindent 12 }}
           volumeMounts:
             - {name: data, mountPath: /var/lib/sq}
+            {{- if (.Values.journal).size }}
+            - {name: journal, mountPath: /var/lib/sq-journal}
+            {{- end }}
             # A subPath keeps the content that the broker has read, so preStop can log in after the Secret changes.
             {{- range $keys }}
             - {name: secrets, mountPath: /etc/sq/secrets/{{ . }}, subPath: {{ . }}, readOnly: true}
@@ -165,27 +197,21 @@ spec:
             {{- if .Values.bucket.caSecretName }}
             - {name: bucket, mountPath: /etc/sq/bucket, readOnly: true}
             {{- end }}
+            {{- with .Values.extraVolumeMounts }}
+            {{- toYaml . | nindent 12 }}
+            {{- end }}
       volumes:
         {{- include "sq.secretVolume" (list "secrets" (include "sq.secretName" .) $keys) | nindent 8 }}
-        {{- with .Values.tls.secretName }}
-        {{- include "sq.secretVolume" (list "tls" . (list "tls.crt" "tls.key" "ca.crt")) | nindent 8 }}
+        {{- if .Values.tls.secretName }}
+        {{- include "sq.tlsVolume" (list . (list "tls.crt" "tls.key")) | nindent 8 }}
         {{- end }}
         {{- with .Values.bucket.caSecretName }}
         {{- include "sq.secretVolume" (list "bucket" . (list "ca.crt")) | nindent 8 }}
         {{- end }}
-  volumeClaimTemplates:
-    - apiVersion: v1
-      kind: PersistentVolumeClaim
-      metadata:
-        name: data
-      spec:
-        accessModes: [ReadWriteOnce]
-        {{- with .Values.storage.className }}
-        storageClassName: {{ quote . }}
+        {{- with .Values.extraVolumes }}
+        {{- toYaml . | nindent 8 }}
         {{- end }}
-        resources:
-          requests:
-            storage: {{ .Values.storage.size }}
+  volumeClaimTemplates: {{- include "sq.claims" . | trim | nindent 4 }}
 {{- if .Values.disruptionBudget.enabled }}
 ---
 apiVersion: policy/v1
