@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 
+pub use ipnet::IpNet;
 use sq_meta::{AccessControl, Acl};
 
 /// The name of the only cluster resource.
@@ -135,16 +136,14 @@ impl Policy {
         self.access.acl_version()
     }
 
-    /// The addresses that a principal's ACLs name. It has the same permissions at all others.
-    pub fn named_hosts(&self, principal: &str) -> BTreeSet<IpAddr> {
+    /// The ranges that a principal's ACLs name. It has the same permissions at all other addresses.
+    pub fn named_hosts(&self, principal: &str) -> BTreeSet<IpNet> {
         let acls = [principal, ANY_PRINCIPAL].map(|principal| self.access.acls_of(principal));
         let named = acls
             .into_iter()
             .flatten()
             .filter(|acl| acl.host != WILDCARD);
-        named
-            .filter_map(|acl| Some(acl.host.parse::<IpAddr>().ok()?.to_canonical()))
-            .collect()
+        named.filter_map(|acl| host_range(&acl.host).ok()).collect()
     }
 
     /// Super users may do anything. Others need an ACL that allows, and none that denies.
@@ -217,11 +216,26 @@ impl Policy {
     }
 }
 
+/// The addresses of an ACL's host: one address, or a CIDR range (KIP-1276).
+pub fn host_range(host: &str) -> Result<IpNet, &'static str> {
+    if let Ok(address) = host.parse::<IpAddr>() {
+        return Ok(address.to_canonical().into());
+    }
+    match host.parse() {
+        // A client with a mapped address counts as IPv4, so this would never match.
+        Ok(IpNet::V6(range)) if range.addr().to_ipv4_mapped().is_some() => {
+            Err("write a range of IPv4-mapped addresses as an IPv4 range, such as 192.0.2.0/24")
+        }
+        Ok(range) => Ok(range.trunc()),
+        Err(_) => Err("the host must be an IP address, a CIDR range such as 192.0.2.0/24, or *"),
+    }
+}
+
 fn applies(acl: &Acl, host: IpAddr, operation: Operation, resource_type: ResourceType) -> bool {
-    let is_host = |address: IpAddr| address.to_canonical() == host.to_canonical();
+    let has_host = |range: IpNet| range.contains(&host.to_canonical());
     acl.resource_type == resource_type as i8
         && operation.is_covered_by(acl)
-        && (acl.host == WILDCARD || acl.host.parse().is_ok_and(is_host))
+        && (acl.host == WILDCARD || host_range(&acl.host).is_ok_and(has_host))
 }
 
 #[cfg(test)]
@@ -322,11 +336,62 @@ mod tests {
     }
 
     #[test]
+    fn a_range_allows_and_denies_exactly_its_addresses() {
+        for (range, inside, outside) in [
+            (
+                "10.1.0.0/16",
+                "10.1.0.0 10.1.255.255 ::ffff:10.1.2.3",
+                "10.0.255.255 10.2.0.0 ::10.1.2.3",
+            ),
+            ("10.1.2.3/31", "10.1.2.2 10.1.2.3", "10.1.2.1 10.1.2.4"),
+            ("10.1.2.3/32", "10.1.2.3", "10.1.2.2"),
+            ("0.0.0.0/0", "255.255.255.255 ::ffff:10.1.2.3", "::1"),
+            (
+                "2001:DB8::/33",
+                "2001:db8:: 2001:db8:7fff::1",
+                "2001:db8:8000:: 32.1.13.184",
+            ),
+            ("0:0:0:0:0:0:0:1/128", "::1", "::2 0.0.0.1"),
+            ("::/0", "::1 ffff::", "10.1.2.3 ::ffff:10.1.2.3"),
+        ] {
+            let allowing = policy(&format!("allow u read a {range}"));
+            let denying = policy(&format!("allow u read a; deny * all * {range}"));
+            for host in inside.split(' ').chain(outside.split(' ')) {
+                let subject = ("User:u", host.parse().unwrap());
+                let is_inside = inside.split(' ').any(|listed| listed == host);
+                for (policy, expected) in [(&allowing, is_inside), (&denying, !is_inside)] {
+                    let one = policy.allows(subject, Operation::Read, Resource::Topic("a"));
+                    let any = policy.allows_any_topic(subject, Operation::Read);
+                    assert_eq!([one, any], [expected; 2], "{host} in {range}");
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn a_range_that_could_not_match_is_refused() {
+        for host in [
+            "10.0.0.0/33",
+            "::/129",
+            "10.0.0.0/",
+            "/8",
+            "10/8",
+            "10.0.0.0/-1",
+            "10.0.0.0/8/8",
+            "*/0",
+        ] {
+            assert!(host_range(host).unwrap_err().contains("CIDR"), "{host}");
+        }
+        let mapped = host_range("::ffff:10.0.0.0/104").unwrap_err();
+        assert!(mapped.contains("as an IPv4 range"));
+    }
+
+    #[test]
     fn named_hosts_include_those_of_any_principal() {
         let policy = policy(
-            "allow u read a; allow u read a ::ffff:127.0.0.1; deny * read a ::1; deny v read a ::2",
+            "allow u read a; allow u read a ::ffff:127.0.0.1; deny * read a ::1/64; deny v read a ::2",
         );
-        let expected = [HOST, std::net::Ipv6Addr::LOCALHOST.into()];
+        let expected = [IpNet::from(HOST), "::/64".parse().unwrap()];
         assert_eq!(policy.named_hosts("User:u"), expected.into());
     }
 

@@ -1,7 +1,6 @@
 //! Connects a coordinator to the broker's topics.
 
 use std::collections::BTreeSet;
-use std::net::IpAddr;
 use std::sync::{Arc, Weak};
 
 use anyhow::{Context, Result};
@@ -13,7 +12,7 @@ use sq_meta::TopicId;
 use sq_partition::local::inline_flush::InlineFlushPermit;
 use sq_partition::{DeleteTo, Leadership, NewBatch, Partition, StoredBatch};
 use sq_protocol::batch::BatchHeader;
-use sq_security::acl::Policy;
+use sq_security::acl::{IpNet, Policy};
 use sq_security::{Operation, Resource, Security};
 use sq_sim::FileSystem;
 use tokio::sync::watch;
@@ -197,7 +196,7 @@ impl Catalog for RestrictedCatalog {
         true
     }
 
-    fn named_hosts(&self, principal: &str) -> BTreeSet<IpAddr> {
+    fn named_hosts(&self, principal: &str) -> BTreeSet<IpNet> {
         self.1.named_hosts(principal)
     }
 

@@ -34,7 +34,7 @@ pub(super) struct Selection {
     /// List or remove both the allow and the deny ACLs of a principal.
     #[arg(long)]
     principal: Vec<String>,
-    /// A client IP address [default: any].
+    /// A client IP address, or a CIDR range such as 192.0.2.0/24 [default: any].
     #[arg(long, value_name = "IP")]
     host: Vec<String>,
     /// Operations, separated by commas.

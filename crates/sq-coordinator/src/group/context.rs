@@ -1,9 +1,9 @@
 //! Inputs and outputs shared by the group state machines.
 
 use std::collections::BTreeSet;
-use std::net::IpAddr;
 use std::sync::Arc;
 
+use ipnet::IpNet;
 use kafka_protocol::ResponseError;
 use kafka_protocol::messages::{JoinGroupResponse, SyncGroupResponse};
 use kafka_protocol::protocol::StrBytes;
@@ -51,8 +51,8 @@ pub trait Catalog: Send + Sync {
     fn is_restricted(&self) -> bool {
         false
     }
-    /// The addresses at which a principal may see other topics than at all others.
-    fn named_hosts(&self, _principal: &str) -> BTreeSet<IpAddr> {
+    /// The address ranges in which a principal may see other topics than elsewhere.
+    fn named_hosts(&self, _principal: &str) -> BTreeSet<IpNet> {
         BTreeSet::new()
     }
 

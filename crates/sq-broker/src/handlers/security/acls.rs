@@ -1,7 +1,6 @@
-//! `CreateAcls`, `DescribeAcls` and `DeleteAcls` (KIP-140, KIP-290).
+//! `CreateAcls`, `DescribeAcls` and `DeleteAcls` (KIP-140, KIP-290, KIP-1276).
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
 
 use clap::ValueEnum;
 use kafka_protocol::messages as kafka;
@@ -15,7 +14,7 @@ use kafka_protocol::messages::describe_acls_response::{AclDescription, DescribeA
 use sq_meta::{AccessChange, AccessControl, Acl};
 use sq_protocol::ResponseError;
 use sq_security::acl::code::{ALLOW, ANY, DENY, LITERAL, MATCH, PREFIXED};
-use sq_security::acl::{CLUSTER_NAME, ResourceType, WILDCARD};
+use sq_security::acl::{CLUSTER_NAME, ResourceType, WILDCARD, host_range};
 use sq_security::{Operation, Principal};
 use sq_sim::FileSystem;
 
@@ -23,6 +22,9 @@ use super::{catch_up, check_capacity, check_length, commit};
 use crate::broker::Broker;
 use crate::handlers::admin::{Refusal, error_fields, invalid_request};
 use crate::handlers::text;
+
+/// The feature level from which an ACL's host may be a range. An older broker would ignore such a denial.
+const CIDR_LEVEL: u32 = 13;
 
 fn check_enabled<F: FileSystem>(broker: &Broker<F>) -> Result<(), Refusal> {
     if broker.settings.security.authorization {
@@ -39,8 +41,17 @@ pub(crate) async fn create<F: FileSystem>(
     by: &Principal,
     request: &kafka::CreateAclsRequest,
 ) -> kafka::CreateAclsResponse {
-    let parse =
-        |creation| check_enabled(broker).and_then(|()| validate(creation).map_err(invalid_request));
+    let parse = |creation| -> Result<Acl, Refusal> {
+        check_enabled(broker)?;
+        let acl = validate(creation).map_err(invalid_request)?;
+        if acl.host.contains('/') {
+            let available = broker
+                .meta
+                .require_feature("a CIDR range in an ACL", CIDR_LEVEL);
+            available.map_err(|error| (ResponseError::UnsupportedVersion, error.to_string()))?;
+        }
+        Ok(acl)
+    };
     let acls: Vec<_> = request.creations.iter().map(parse).collect();
     let changes: Vec<_> = acls
         .iter()
@@ -133,10 +144,9 @@ fn validate(new: &AclCreation) -> Result<Acl, String> {
             .is_some_and(|(kind, _)| kind == "User" || !kind.trim().eq_ignore_ascii_case("User")),
         "the principal type is case-sensitive; write User:NAME",
     )?;
-    ensure(
-        acl.host == WILDCARD || acl.host.parse::<IpAddr>().is_ok(),
-        "the host must be an IP address or *",
-    )?;
+    if acl.host != WILDCARD {
+        host_range(&acl.host)?;
+    }
     Ok(acl)
 }
 

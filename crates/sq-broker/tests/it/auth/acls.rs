@@ -407,6 +407,23 @@ fn the_cli_adds_lists_and_removes_acls() {
             "add --deny-principal a --operation all --cluster --host localhost",
             Err("IP address"),
         ),
+        (
+            "add --deny-principal b --operation all --cluster --host 10.0.0.0/33",
+            Err("CIDR"),
+        ),
+        (
+            "add --deny-principal b --operation all --cluster --host 10.0.0.0/8 --host fd00::/8",
+            Ok(2),
+        ),
+        ("list --host 10.0.0.0/8", Ok(1)),
+        (
+            "remove --principal b --host 10.0.0.1",
+            Err("no ACL matches"),
+        ),
+        (
+            "remove --principal b --host 10.0.0.0/8 --host fd00::/8",
+            Ok(2),
+        ),
         ("list", Ok(5)),
         ("list --topic app.x", Ok(4)),
         ("list --principal a --operation read", Ok(2)),

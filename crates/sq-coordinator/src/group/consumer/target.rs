@@ -11,6 +11,7 @@ use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 
+use ipnet::IpNet;
 use sq_util::quote::quote;
 use uuid::Uuid;
 
@@ -99,15 +100,18 @@ impl ConsumerGroup {
         // Finding the named hosts takes a pass over a principal's ACLs.
         let (is_one_host, mut named_hosts) = (hosts().min() == hosts().max(), BTreeMap::new());
         for wanted in subscriptions() {
-            // Addresses that no ACL names all see the same topics.
+            // Ranges nest, so addresses with the same narrowest named range see the same topics.
             let rights = wanted.viewer.as_ref().map(|viewer| {
                 if is_one_host {
                     return (&viewer.principal, None);
                 }
                 let named = named_hosts.entry(&viewer.principal);
                 let named = named.or_insert_with(|| catalog.named_hosts(&viewer.principal));
-                let address = viewer.address().map(|a| named.get(&a).copied());
-                (&viewer.principal, address)
+                let range = viewer.address().map(|address| {
+                    std::iter::successors(Some(address.into()), IpNet::supernet)
+                        .find(|range| named.contains(range))
+                });
+                (&viewer.principal, range)
             });
             let index = indexes.entry((&wanted.topics, &wanted.regex, rights));
             resolved.by_member.push(*index.or_insert_with(|| {

@@ -1,6 +1,7 @@
 use std::collections::BTreeSet;
-use std::net::IpAddr;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+
+use ipnet::IpNet;
 
 use super::*;
 use crate::group::{Catalog, Viewer};
@@ -25,8 +26,10 @@ impl Catalog for Restricted {
         true
     }
 
-    fn named_hosts(&self, _: &str) -> BTreeSet<IpAddr> {
-        [[10, 0, 0, 7].into()].into()
+    fn named_hosts(&self, _: &str) -> BTreeSet<IpNet> {
+        ["10.0.0.6/31", "10.0.0.6/32"]
+            .map(|range| range.parse().unwrap())
+            .into()
     }
 
     fn is_visible(&self, viewer: &Viewer, topic: &str) -> bool {
@@ -62,8 +65,8 @@ fn members_on_many_hosts_share_one_resolution() {
     let group = send(&mut w, 49, &beat("49", 50));
     assert_eq!(
         catalog.1.load(Relaxed),
-        4,
-        "two topics for two kinds of host"
+        6,
+        "two topics for three kinds of host"
     );
     for member in group.members {
         let topics = member.target_assignment.topic_partitions;
