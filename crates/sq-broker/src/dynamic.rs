@@ -130,7 +130,10 @@ impl DynamicSettings {
         let mut taken = followed.inherit(record);
         // The other recorded settings are read only at a start.
         configured.config.topic = followed.config.topic;
-        if configured.config.topic != before.configured.config.topic {
+        configured.topic_defaults = followed.topic_defaults;
+        if configured.config.topic != before.configured.config.topic
+            || configured.topic_defaults != before.configured.topic_defaults
+        {
             taken.retain(|(key, _)| key.starts_with("topic."));
             warn_of_inherited(&taken);
         }

@@ -9,7 +9,7 @@ use super::key::{Key, key};
 use super::value::{
     MAX_BYTES, address, boolean, delay, integer, list, millis, neither, path, string, whole,
 };
-use super::{ConfigError, ConfigType, HostPort};
+use super::{ConfigError, ConfigType, HostPort, TOPIC_DEFAULTS_LEVEL};
 
 pub(super) const KEYS: &[Key] = &[
     key!("cluster.join" => cluster.join = list(address)),
@@ -35,6 +35,7 @@ pub(super) const KEYS: &[Key] = &[
     key!("cluster.default_replication_factor" => cluster.default_replication_factor = whole(1, 15))
         .kafka("default.replication.factor"),
     key!("cluster.min_insync_replicas" => cluster.min_insync_replicas = Some(whole(1, 15)))
+        .dynamic_since(TOPIC_DEFAULTS_LEVEL)
         .kafka("min.insync.replicas"),
     key!("cluster.peer_delay_ms" => cluster.peer_delay = delay(200)),
 ];

@@ -1,7 +1,6 @@
 //! The `[compaction]` section of `sq.toml`, and a topic's compaction settings.
 
 use super::key::{Key, key};
-use super::topic_options::CLEANUP_POLICY;
 use super::value::{MAX_BYTES, whole};
 use super::{ConfigType, FixedSetting, TopicOverrides};
 
@@ -53,7 +52,7 @@ impl TopicOverrides {
     /// Whether `cleanup.policy` lists `policy`.
     #[doc(hidden)]
     pub fn has_policy(&self, policy: &str) -> bool {
-        let mut policies = self.or_default(CLEANUP_POLICY).split(',');
+        let mut policies = self.policy().split(',');
         policies.any(|listed| listed == policy)
     }
 

@@ -100,6 +100,12 @@ pub fn broker_key(name: &str) -> Result<&'static str, DynamicError> {
     }
 }
 
+/// The feature level from which every broker applies an override of `key`, if it applies any.
+pub fn required_level(key: &str) -> u32 {
+    let found = keys::all().find(|known| known.name == key);
+    found.map_or(0, |key| key.level)
+}
+
 /// sq's name for a group's setting. Kafka's lacks the prefix.
 pub fn group_key(name: &str) -> Result<&'static str, DynamicError> {
     find_of_group(name).map(|key| key.name)
@@ -303,6 +309,12 @@ mod tests {
             ("max.connections", "2001", "allows at most 2000"),
             ("max.connections.per.ip.overrides", "host:1", "IP:COUNT"),
             ("errors.deadletterqueue.topic.name", "dlq.a", "add --group"),
+            ("log.cleanup.policy", "shred", "delete, compact or both"),
+            (
+                "leader.replication.throttled.rate",
+                "-1",
+                "not between 0 and",
+            ),
             ("log_level", "loud", "off, error, warn"),
             ("log_level", "a[b]=info", "a module path"),
         ] {
@@ -346,6 +358,10 @@ mod tests {
             ("log.retention.ms", "2d", "172800000"),
             ("log.retention.bytes", "unlimited", "-1"),
             ("auto.create.topics.enable", "off", "false"),
+            ("log.cleanup.policy", "Compact, delete", "compact,delete"),
+            ("log.cleanup.policy", "", ""),
+            ("compression.type", "ZSTD", "zstd"),
+            ("follower.replication.throttled.rate", "1MiB/s", "1048576"),
             ("log_level", "sq_meta=DEBUG", "info,sq_meta=debug"),
             (
                 "max.connections.per.ip.overrides",

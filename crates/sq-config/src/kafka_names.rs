@@ -1,11 +1,18 @@
 //! Broker settings under Kafka's names, for `DescribeConfigs`.
 
+use std::sync::LazyLock;
+
 use sq_storage::SyncPolicy;
 
-use super::ConfigType::{self, Boolean, Int, List, Long};
+use super::ConfigType::{self, Boolean, Int, Long};
 use super::core_keys::TOPIC_KEYS;
 use super::key::Key;
-use super::{Settings, TopicKey, keys};
+use super::{Settings, TopicKey, keys, throttle, topic_defaults};
+
+/// The Kafka release that sq stands in for, as Kafka names its metadata version.
+const RELEASE: &str = "4.4-IV2";
+/// The same release, as a level of the feature `metadata.version`.
+pub const METADATA_VERSION: i16 = 33;
 
 /// A broker setting as `DescribeConfigs` lists it.
 #[derive(Debug)]
@@ -32,18 +39,16 @@ const TEXT: ConfigType = ConfigType::String;
 /// Kafka's settings that have no key with the same meaning and values.
 #[rustfmt::skip]
 const DERIVED: &[Derived] = &[
-    ("compression.type", TEXT, "Default codec of stored batches.", |_| "producer".into()),
     ("delete.topic.enable", Boolean, "Whether topics can be deleted.", |_| "true".into()),
-    ("log.cleanup.policy", List, "Default cleanup policy.", |_| "delete".into()),
+    ("inter.broker.protocol.version", TEXT, "The Kafka release that sq stands in for.", |_| RELEASE.into()),
     ("log.flush.interval.ms", Long, "Maximum time from acknowledgement to sync.", flush_interval_ms),
-    ("log.message.timestamp.type", TEXT, "Default timestamp type.", |_| "CreateTime".into()),
     ("log.retention.hours", Int, "log.retention.ms in whole hours.", |s| s.config.topic.retention_ms.map_or("-1".into(), |ms| (ms / 3_600_000).to_string())),
     ("offsets.retention.minutes", Int, "How long unused offsets are kept.", |s| (s.group.offsets_retention_ms / 60_000).to_string()),
     ("remote.log.storage.system.enable", Boolean, "Whether the broker has a bucket.", |s| s.remote.url.is_some().to_string()),
     ("unclean.leader.election.enable", Boolean, "Whether a lagging replica may become leader.", |_| "false".into()),
 ];
 
-/// A broker's settings, except for the defaults of each [`TopicKey`].
+/// A broker's settings, except for the defaults of each [`TopicKey`] and of `min.insync.replicas`.
 pub fn broker(settings: &Settings) -> Vec<Row> {
     let built_in = Settings::default();
     let derived = DERIVED
@@ -75,6 +80,24 @@ pub fn topic_default(setting: TopicKey) -> &'static str {
     let is_default = |key: &&Key| key.name.strip_prefix("topic.") == Some(setting.name());
     let key = TOPIC_KEYS.iter().find(is_default);
     key.and_then(|key| key.kafka_name).unwrap_or(setting.name())
+}
+
+/// The broker setting that supplies the default of a topic's cleanup policy, codec or timestamp type.
+pub fn option_default(option: &str, settings: &Settings) -> Option<Row> {
+    static BUILT_IN: LazyLock<Settings> = LazyLock::new(Settings::default);
+    let is_default = |key: &&Key| key.name.strip_prefix("topic.") == Some(option);
+    row(
+        topic_defaults::KEYS.iter().find(is_default)?,
+        settings,
+        &BUILT_IN,
+    )
+}
+
+/// Whether this is Kafka's name of a replication throttle.
+pub fn is_throttle(name: &str) -> bool {
+    throttle::KEYS
+        .iter()
+        .any(|key| key.kafka_name == Some(name))
 }
 
 fn row(key: &Key, settings: &Settings, built_in: &Settings) -> Option<Row> {
@@ -124,6 +147,7 @@ fn the_protocol_map_lists_every_listener() {
 #[test]
 fn every_dynamic_key_is_described_once() {
     let mut names = Vec::from(TopicKey::ALL.map(topic_default));
+    names.push(super::MIN_INSYNC_REPLICAS);
     names.extend(broker(&Settings::default()).iter().map(|row| row.name));
     for key in keys::all().filter(|key| key.is_dynamic) {
         let rows = names

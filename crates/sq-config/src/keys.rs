@@ -8,10 +8,12 @@ use super::{ConfigError, advice};
 const AREAS: &[&[Key]] = &[
     super::core_keys::KEYS,
     super::core_keys::TOPIC_KEYS,
+    super::topic_defaults::KEYS,
     super::connections::KEYS,
     super::log_level::KEYS,
     super::listeners::KEYS,
     super::cluster::KEYS,
+    super::throttle::KEYS,
     super::group::KEYS,
     super::share::KEYS,
     super::transaction::KEYS,

@@ -107,9 +107,9 @@ fn the_translation_follows_kafkas_precedence_and_keeps_syncs() {
         log.roll.hours=3\nlog.flush.interval.ms=1000\nlog.cleanup.policy=compact\nmin.insync.replicas=2";
     let message = recognize(file).unwrap().to_string();
     let toml: Vec<_> = message.lines().filter(|l| l.starts_with("  ")).collect();
-    let expected =
-        "topic.retention.ms = 120000\ntopic.segment.ms = '3h'\ncluster.min_insync_replicas = 2";
+    let expected = "topic.retention.ms = 120000\ntopic.segment.ms = '3h'\ncluster.min_insync_replicas = 2\n\
+        topic.cleanup.policy = 'compact'";
     let parse = |text: &str| super::Settings::from_toml(text).unwrap();
     assert_eq!(parse(&toml.join("\n")), parse(expected));
-    assert!(message.contains("--config cleanup.policy="), "{message}");
+    assert!(message.contains("syncs every write"), "{message}");
 }

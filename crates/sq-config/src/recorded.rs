@@ -9,15 +9,21 @@ use super::key::Key;
 use super::{Settings, keys};
 
 /// Local retention is not among them: it deletes no last copy, and by default keeps the most.
-const RECORDED: [&str; 7] = [
+const RECORDED: [&str; 8] = [
     "group.offsets_retention_ms",
     "producer_id_expiry_ms",
     "remote.delete_delay_ms",
+    TIMESTAMP_TYPE,
     "topic.retention.bytes",
     "topic.retention.ms",
     "transaction.id_expiry_ms",
     "undo.window_ms",
 ];
+
+/// Retention goes by timestamps, and a producer's may be far older than the append.
+const TIMESTAMP_TYPE: &str = "topic.message.timestamp.type";
+/// Its values, and the numbers that stand for them in the record. The higher keeps more.
+const TIMESTAMP_TYPES: [(&str, &str); 2] = [("CreateTime", "0"), ("LogAppendTime", "1")];
 
 /// Where values came from. No part of the settings' own value.
 #[derive(Clone, Debug, Default)]
@@ -42,6 +48,13 @@ fn recorded_keys() -> impl Iterator<Item = &'static Key> {
     keys::all().filter(|key| RECORDED.contains(&key.name))
 }
 
+/// A recorded value as its key takes it.
+fn spelled<'a>(key: &Key, recorded: &'a str) -> &'a str {
+    let mut types = TIMESTAMP_TYPES.into_iter();
+    let found = types.find(|(_, number)| key.name == TIMESTAMP_TYPE && *number == recorded);
+    found.map_or(recorded, |(name, _)| name)
+}
+
 impl Settings {
     /// The values to record, by key, as plain numbers.
     #[doc(hidden)]
@@ -58,11 +71,11 @@ impl Settings {
             if let Some(recorded) = record.get(key.name)
                 && !self.is_explicit(key)
                 && amount_kept(recorded) > amount_kept(&self.text_of(key))
-                && (key.set)(self, key.name, &recorded.as_str().into()).is_ok()
+                && (key.set)(self, key.name, &spelled(key, recorded).into()).is_ok()
             {
                 let value = self.text_of(key);
-                self.origins.inherited.insert(key.name, value.clone());
-                taken.push((key.name, value));
+                taken.push((key.name, spelled(key, &value).to_owned()));
+                self.origins.inherited.insert(key.name, value);
             }
         }
         taken
@@ -77,8 +90,9 @@ impl Settings {
 
     /// Only a value too large for the key has no text, and that is as good as unlimited.
     fn text_of(&self, key: &Key) -> String {
-        let number = (key.get)(self).and_then(|value| value.as_integer());
-        number.unwrap_or(i64::MAX).to_string()
+        let text = key.text(self).unwrap_or_else(|| i64::MAX.to_string());
+        let found = TIMESTAMP_TYPES.into_iter().find(|(name, _)| *name == text);
+        found.map_or(text, |(_, number)| number.to_owned())
     }
 }
 
@@ -89,6 +103,7 @@ mod tests {
 
     const LONG: &str = "topic.retention.ms = -1
         topic.retention.bytes = 1000
+        topic.message.timestamp.type = 'LogAppendTime'
         group.offsets_retention_ms = '30d'
         transaction.id_expiry_ms = '30d'
         producer_id_expiry_ms = '30d'
@@ -107,7 +122,7 @@ mod tests {
         expected.config.topic.retention_bytes = None;
         let example = Settings::from_toml(EXAMPLE).unwrap();
         for mut settings in [Config::default().into(), example] {
-            assert_eq!(settings.inherit(&record()).len(), 6);
+            assert_eq!(settings.inherit(&record()).len(), 7);
             assert_eq!(settings, expected);
             assert_eq!(settings.inherit(&record()), []);
         }

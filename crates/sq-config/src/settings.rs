@@ -46,6 +46,10 @@ pub struct Settings {
     #[doc(hidden)]
     pub undo_window_ms: u64,
     #[doc(hidden)]
+    pub topic_defaults: super::TopicDefaults,
+    #[doc(hidden)]
+    pub throttles: super::Throttles,
+    #[doc(hidden)]
     pub compaction: super::CompactionSettings,
     #[doc(hidden)]
     pub transaction: super::TransactionSettings,
@@ -80,6 +84,8 @@ impl Default for Settings {
             fetch_session_bytes: 128 << 20,
             share_session_bytes: 256 << 20,
             undo_window_ms: 86_400_000,
+            topic_defaults: super::TopicDefaults::default(),
+            throttles: super::Throttles::default(),
             compaction: super::CompactionSettings::default(),
             transaction: super::TransactionSettings::default(),
             remote: super::RemoteSettings::default(),

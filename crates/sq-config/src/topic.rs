@@ -207,7 +207,7 @@ pub enum TopicConfigError {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TopicOverrides {
     values: BTreeMap<TopicKey, i64>,
-    options: BTreeMap<&'static str, String>,
+    pub(super) options: BTreeMap<&'static str, String>,
 }
 
 impl TopicOverrides {
@@ -321,22 +321,12 @@ impl TopicOverrides {
 
     /// The value of `message.timestamp.type`.
     pub fn timestamp_type(&self) -> TimestampType {
-        match self.option("message.timestamp.type") {
-            Some("LogAppendTime") => TimestampType::LogAppendTime,
-            _ => TimestampType::CreateTime,
-        }
+        TimestampType::named(self.option("message.timestamp.type").unwrap_or_default())
     }
 
     /// The value of `compression.type`.
     pub fn compression(&self) -> CompressionType {
-        match self.option("compression.type") {
-            Some("uncompressed") => CompressionType::Uncompressed,
-            Some("gzip") => CompressionType::Gzip,
-            Some("snappy") => CompressionType::Snappy,
-            Some("lz4") => CompressionType::Lz4,
-            Some("zstd") => CompressionType::Zstd,
-            _ => CompressionType::Producer,
-        }
+        CompressionType::named(self.option("compression.type").unwrap_or_default())
     }
 
     /// The value that was set, if one was.

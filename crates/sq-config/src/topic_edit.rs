@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::topic_options::items;
+use super::topic_options::{CLEANUP_POLICY, items};
 use super::{ConfigType, FixedSetting, TopicConfigError, TopicKey, TopicOverrides};
 
 #[derive(Debug)]
@@ -19,6 +19,17 @@ pub enum EditKind {
     Append(String),
     /// Removes comma-separated items from a list.
     Subtract(String),
+}
+
+/// Subtracts the items of `operand` from a list if `kind` says so, and otherwise appends them.
+pub fn edit_list(old: &str, operand: &str, kind: &EditKind) -> String {
+    let joined = format!("{old},{operand}");
+    let mut list: Vec<_> = items(&joined).collect();
+    if matches!(kind, EditKind::Subtract(_)) {
+        let removed: BTreeSet<_> = items(operand).collect();
+        list.retain(|item| !removed.contains(item));
+    }
+    list.join(",")
 }
 
 impl TopicOverrides {
@@ -40,18 +51,16 @@ impl TopicOverrides {
                     let only = "SET or DELETE, since the setting is not a list";
                     let list = option.filter(|option| option.config_type == ConfigType::List);
                     let default = list.ok_or(TopicConfigError::Fixed { name, only })?.value;
-                    let old = old.as_deref().unwrap_or(default);
-                    let joined = format!("{old},{operand}");
-                    let mut list: Vec<_> = items(&joined).collect();
-                    if matches!(edit.kind, EditKind::Subtract(_)) {
-                        let removed: BTreeSet<_> = items(operand).collect();
-                        list.retain(|item| !removed.contains(item));
-                    }
-                    list.join(",")
+                    let default = if name == CLEANUP_POLICY {
+                        self.inherited_policy()
+                    } else {
+                        default
+                    };
+                    edit_list(old.as_deref().unwrap_or(default), operand, &edit.kind)
                 }
             };
             values.insert(name.to_owned(), new);
         }
-        Self::from_pairs(values.iter().map(|(name, value)| (&**name, Some(&**value))))
+        Self::from_stored(&values)
     }
 }

@@ -1,4 +1,4 @@
-//! Kafka topic settings that have no broker-wide default in `sq.toml`, and the values sq accepts.
+//! The topic settings that are not a [`TopicKey`](super::TopicKey), and the values sq accepts.
 
 use std::collections::BTreeSet;
 
@@ -8,7 +8,7 @@ use super::topic::TopicConfigError;
 pub const REPLICATION_FACTOR: &str = "replication.factor";
 pub const MIN_INSYNC_REPLICAS: &str = "min.insync.replicas";
 pub const UNDO_WINDOW: &str = "undo.window.ms";
-pub(super) const CLEANUP_POLICY: &str = "cleanup.policy";
+pub const CLEANUP_POLICY: &str = "cleanup.policy";
 pub(super) const TIMESTAMP_DIFFERENCE: &str = "message.timestamp.difference.max.ms";
 
 /// The longest string that every version of `DescribeConfigs` can carry, and Kafka's limit.
@@ -23,6 +23,15 @@ pub enum TimestampType {
     CreateTime,
     /// The broker's clock at the append.
     LogAppendTime,
+}
+
+impl TimestampType {
+    pub(super) fn named(canonical: &str) -> Self {
+        match canonical {
+            "LogAppendTime" => Self::LogAppendTime,
+            _ => Self::CreateTime,
+        }
+    }
 }
 
 /// The codec of stored batches (`compression.type`).
@@ -42,6 +51,19 @@ pub enum CompressionType {
     Lz4,
     /// Zstandard.
     Zstd,
+}
+
+impl CompressionType {
+    pub(super) fn named(canonical: &str) -> Self {
+        match canonical {
+            "uncompressed" => Self::Uncompressed,
+            "gzip" => Self::Gzip,
+            "snappy" => Self::Snappy,
+            "lz4" => Self::Lz4,
+            "zstd" => Self::Zstd,
+            _ => Self::Producer,
+        }
+    }
 }
 
 /// A topic setting whose default is built in.
@@ -104,6 +126,8 @@ const TEXT: ConfigType = ConfigType::String;
 const EITHER: Accepts = OneOf("true or false");
 const MAX: &str = "9223372036854775807";
 const IGNORED: &str = "Accepted for compatibility; has no effect.";
+const ALL_THROTTLED: &str =
+    "Has no effect: follower.replication.throttled.rate limits the moves of every topic.";
 
 const fn option(
     name: &'static str,
@@ -144,10 +168,10 @@ const OPTIONS: [(FixedSetting, Accepts); 36] = [
     option("delete.retention.ms", "86400000", Long, NON_NEGATIVE, "How long compaction keeps a tombstone, in milliseconds."),
     option("errors.deadletterqueue.group.enable", "false", Boolean, EITHER, "Whether share groups may write dead letters to the topic."),
     option("file.delete.delay.ms", "60000", Long, NON_NEGATIVE, IGNORED),
-    option("follower.replication.throttled.replicas", "", List, ThrottledReplicas, IGNORED),
+    option("follower.replication.throttled.replicas", "", List, ThrottledReplicas, ALL_THROTTLED),
     option("index.interval.bytes", "4096", Int, NON_NEGATIVE, IGNORED),
     option("internal.segment.bytes", "1073741824", Int, Integer(i64::MIN, i64::MAX, "an integer"), IGNORED),
-    option("leader.replication.throttled.replicas", "", List, ThrottledReplicas, IGNORED),
+    option("leader.replication.throttled.replicas", "", List, ThrottledReplicas, ALL_THROTTLED),
     option("local.retention.bytes", "-2", Long, FROM_MINUS_2, "Bytes of a tiered partition that the brokers keep; -2 follows retention.bytes."),
     option("local.retention.ms", "-2", Long, FROM_MINUS_2, "How long the brokers keep uploaded records, in milliseconds; -2 follows retention.ms."),
     option("max.compaction.lag.ms", MAX, Long, NON_NEGATIVE, "Time after which a record is compacted whatever the dirty ratio, in milliseconds."),

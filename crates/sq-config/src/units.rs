@@ -43,7 +43,9 @@ impl Unit {
         match key.rsplit(['.', '_']).next() {
             Some("ms") => Self::Millis,
             Some("bytes") => Self::Bytes,
-            _ if key.ends_with("bytes_per_second") => Self::BytesPerSecond,
+            _ if key.ends_with("bytes_per_second") || key.ends_with(".throttled.rate") => {
+                Self::BytesPerSecond
+            }
             _ => Self::Count,
         }
     }

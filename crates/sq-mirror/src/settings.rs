@@ -2,7 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use sq_config::{ConfigEdit, EditKind, FixedSetting, TopicKey, TopicOverrides};
+use sq_config::{
+    CLEANUP_POLICY, ConfigEdit, EditKind, FixedSetting, INHERITED_POLICY, TopicKey, TopicOverrides,
+};
 use sq_util::quote::quote;
 
 pub(crate) type Settings = BTreeMap<String, String>;
@@ -48,9 +50,13 @@ pub fn check_edit(before: &TopicOverrides, after: &TopicOverrides) -> Result<(),
     }
 }
 
-/// Keeps the settings whose defaults are in `sq.toml`, because those must not apply.
+/// Keeps the settings whose defaults are in `sq.toml`, because those must not apply. The default
+/// cleanup policy never applies to a copy.
 fn without_defaults(mut all: Settings) -> Settings {
-    all.retain(|name, value| !FixedSetting::accepted().any(|s| (s.name, s.value) == (name, value)));
+    all.retain(|name, value| {
+        matches!(&**name, "compression.type" | "message.timestamp.type")
+            || !FixedSetting::accepted().any(|s| (s.name, s.value) == (name, value))
+    });
     all
 }
 
@@ -72,6 +78,12 @@ pub(crate) fn overrides<'a>(
 
 /// The edits that turn a topic's `stored` overrides into the `wanted` ones.
 pub(crate) fn edits(stored: &Settings, wanted: &Settings) -> Vec<ConfigEdit> {
+    let mut wanted = wanted.clone();
+    if stored.contains_key(INHERITED_POLICY) {
+        // An adopted topic must not keep the default that it was created with.
+        let policy = wanted.entry(CLEANUP_POLICY.to_owned());
+        policy.or_insert_with(|| "delete".to_owned());
+    }
     let changed = wanted.iter().filter(|(k, v)| stored.get(*k) != Some(*v));
     let changed = changed.map(|(name, value)| (name, EditKind::Set(value.clone())));
     // A retention that the source leaves out must not fall to this broker's default.
@@ -125,6 +137,7 @@ mod tests {
         let wanted = or_unlimited_retention(overrides(described.into_iter(), &mut skipped));
         let expected = [
             ("cleanup.policy", "compact"),
+            ("compression.type", "producer"),
             ("retention.bytes", "-1"),
             ("retention.ms", "604800000"),
         ];

@@ -34,6 +34,8 @@ pub(super) fn start<F: FileSystem>(
         let local = (remote.local_retention_ms, remote.local_retention_bytes);
         (
             settings.config.topic.clone(),
+            settings.topic_defaults.clone(),
+            settings.cluster.min_insync_replicas,
             local,
             settings.undo_window_ms,
         )
@@ -54,6 +56,7 @@ pub(super) fn start<F: FileSystem>(
             BackgroundRates {
                 repair: cluster.repair_bytes_per_second,
                 balance: cluster.balance_bytes_per_second,
+                reassign: settings.throttles.reassign,
                 scrub: scrub.bytes_per_second.map(|rate| (rate, scrub.pause)),
             }
         };

@@ -575,3 +575,36 @@ async fn the_rate_limit_holds_and_gives_an_estimate() {
     pass(1).await;
     assert_eq!(world.offsets(0)[2], 400);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_copy_takes_no_default_of_its_own_cluster() {
+    for is_adopted in [false, true] {
+        let world = World::start(true, vec![log(0, &[plain(3)])]).await;
+        let (cluster, timestamps) = (&world.cluster, ("message.timestamp.type", "CreateTime"));
+        world
+            .source
+            .lock()
+            .topics
+            .get_mut("t")
+            .unwrap()
+            .settings
+            .push(timestamps);
+        cluster.set("topic.cleanup.policy", "compact").await;
+        cluster
+            .set("topic.message.timestamp.type", "LogAppendTime")
+            .await;
+        if is_adopted {
+            cluster.create(1, 1, &[]).await;
+        }
+        world.create().await;
+        pass(3).await;
+        assert_eq!(world.offsets(0), [0, 3, 3]);
+        let topics = cluster.brokers[&1].topics.current();
+        let copy = topics.by_name("t").unwrap();
+        assert_eq!(
+            [copy.overrides.policy(), copy.overrides.inherited_policy()],
+            ["delete"; 2]
+        );
+        assert_eq!(copy.timestamp_type, sq_config::TimestampType::CreateTime);
+    }
+}

@@ -16,6 +16,7 @@ mod recovery;
 mod share;
 mod slow_reads;
 mod stores;
+mod throttle;
 mod tiering;
 mod undo;
 mod wakeups;

@@ -6,13 +6,20 @@ use sq_protocol::batch::BatchBuilder;
 use super::*;
 
 impl Cluster {
-    async fn set(&self, key: &str, value: &str) {
+    pub(super) async fn set(&self, key: &str, value: &str) {
         self.set_for(Scope::Cluster, key, value).await;
     }
 
     async fn set_for(&self, scope: Scope, key: &str, value: &str) {
         let mut change = OverrideChange::new(scope);
         change.set.insert(key.into(), value.into());
+        self.brokers[&1].meta.propose(change.into()).await.unwrap();
+        pass(1).await;
+    }
+
+    pub(super) async fn unset(&self, key: &str) {
+        let mut change = OverrideChange::new(Scope::Cluster);
+        change.unset.insert(key.into());
         self.brokers[&1].meta.propose(change.into()).await.unwrap();
         pass(1).await;
     }

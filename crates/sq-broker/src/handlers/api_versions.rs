@@ -3,6 +3,7 @@
 use kafka_protocol::messages::ApiVersionsResponse;
 use kafka_protocol::messages::api_versions_response::{FinalizedFeatureKey, SupportedFeatureKey};
 use kafka_protocol::protocol::StrBytes;
+use sq_config::kafka_names::METADATA_VERSION;
 use sq_meta::internal::{ARCHIVE_LEVEL, DEAD_LETTER_LEVEL, SHARE_GROUP_LEVEL};
 use sq_protocol::newest::{ApiVersionsRequest, Target};
 use sq_protocol::{ResponseError, response};
@@ -41,12 +42,25 @@ pub(super) fn check_target(
     response
 }
 
-/// Kafka's features (KIP-584), each with its versions and the cluster's feature levels that allow them, the newest first.
-const FEATURES: [(&str, &[(i16, u32)]); 2] = [
-    ("transaction.version", &[(2, ARCHIVE_LEVEL)]),
+/// The feature level from which every broker stands in for the release of [`METADATA_VERSION`].
+const RELEASE_LEVEL: u32 = 13;
+
+/// A name, the lowest supported version, and the versions with the cluster's feature levels that allow them, the newest first.
+type Feature = (&'static str, i16, &'static [(i16, u32)]);
+
+/// Kafka's features (KIP-584).
+const FEATURES: [Feature; 3] = [
+    ("transaction.version", 0, &[(2, ARCHIVE_LEVEL)]),
     (
         "share.version",
+        0,
         &[(2, DEAD_LETTER_LEVEL), (1, SHARE_GROUP_LEVEL)],
+    ),
+    // Tools read the release from it. Clients choose no protocol by it.
+    (
+        "metadata.version",
+        METADATA_VERSION,
+        &[(METADATA_VERSION, RELEASE_LEVEL)],
     ),
 ];
 
@@ -55,14 +69,14 @@ pub(super) fn with_features(
     version: i16,
     level: u32,
 ) -> ApiVersionsResponse {
-    for (name, versions) in FEATURES {
+    for (name, lowest, versions) in FEATURES {
         let newest = versions.first().map_or(0, |(newest, _)| *newest);
         let name = StrBytes::from_static_str(name);
-        if version >= ZERO_MINIMUM_SINCE {
+        if version >= ZERO_MINIMUM_SINCE || version >= SOFTWARE_NAME_SINCE && lowest > 0 {
             let supported = SupportedFeatureKey::default().with_name(name.clone());
             response
                 .supported_features
-                .push(supported.with_max_version(newest));
+                .push(supported.with_min_version(lowest).with_max_version(newest));
         }
         if version >= SOFTWARE_NAME_SINCE
             && let Some(&(allowed, _)) = versions.iter().find(|(_, needed)| level >= *needed)

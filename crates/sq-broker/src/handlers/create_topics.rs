@@ -108,6 +108,7 @@ async fn create<F: FileSystem>(
         .factor_to_reach(&overrides)
         .filter(|_| is_default);
     let overrides = with_factor(broker, &topic, overrides)?;
+    let overrides = broker.topics.with_default_policy(overrides);
     broker
         .topics
         .check_features(&overrides)

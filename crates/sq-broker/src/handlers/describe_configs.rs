@@ -9,8 +9,8 @@ use kafka_protocol::messages::describe_configs_response::{
 use kafka_protocol::messages::{DescribeConfigsRequest, DescribeConfigsResponse};
 use sq_config::dynamic::{self, Layers};
 use sq_config::{
-    ConfigType, FixedSetting, ListenerConfig, LogLevel, MIN_INSYNC_REPLICAS, REPLICATION_FACTOR,
-    Settings, TopicConfig, TopicKey, TopicOverrides, kafka_names,
+    CLEANUP_POLICY, ConfigType, FixedSetting, ListenerConfig, LogLevel, MIN_INSYNC_REPLICAS,
+    REPLICATION_FACTOR, Settings, TopicConfig, TopicKey, TopicOverrides, kafka_names,
 };
 use sq_meta::internal::Scope;
 use sq_protocol::ResponseError;
@@ -192,13 +192,13 @@ pub(crate) fn describe_topic<F: FileSystem>(
     });
     let options = FixedSetting::accepted().map(|option| {
         let set = overrides.option(option.name);
+        if let Some(mut default) = option_default(option.name, overrides, factor, layers) {
+            default.documentation = option.documentation;
+            return default.inherited_by(option.name, set.map(str::to_owned), Source::Topic);
+        }
         let (default, set) = match option.name {
             // Tools copy a topic's own settings to Kafka, which refuses this one.
             REPLICATION_FACTOR => (factor.to_string(), None),
-            MIN_INSYNC_REPLICAS => {
-                let replicas = topics.replica_defaults.with_factor(factor);
-                (replicas.least.to_string(), set)
-            }
             sq_config::UNDO_WINDOW
                 if topics.metadata().feature_level() < sq_meta::internal::UNDO_LEVEL =>
             {
@@ -242,6 +242,48 @@ fn broker_key(key: TopicKey, layers: &Layers) -> Described {
         built_in,
     )
     .overridden(&format!("topic.{}", key.name()), layers)
+}
+
+/// The broker setting that supplies the default of a topic's option, if one does.
+fn option_default(
+    name: &str,
+    overrides: &TopicOverrides,
+    factor: usize,
+    layers: &Layers,
+) -> Option<Described> {
+    if name == MIN_INSYNC_REPLICAS {
+        return Some(min_insync_default(factor, layers));
+    }
+    let row = kafka_names::option_default(name, &layers.configured)?;
+    let (config_type, built_in) = (row.config_type, row.built_in.clone());
+    let current = describe_row(row, layers);
+    let kept = overrides.fallback_policy(&current.value);
+    if name == CLEANUP_POLICY && kept != current.value {
+        // Not shown as the topic's own, which tools that manage topics would try to remove.
+        return Some(setting(
+            current.name,
+            config_type,
+            current.documentation,
+            kept.to_owned(),
+            built_in,
+        ));
+    }
+    Some(current)
+}
+
+/// Its built-in value depends on the replication factor.
+fn min_insync_default(factor: usize, layers: &Layers) -> Described {
+    let built_in = TopicOverrides::default().or_factor(factor).replicas().least;
+    let mut described = setting(
+        MIN_INSYNC_REPLICAS,
+        ConfigType::Int,
+        "Default of a topic's min.insync.replicas.",
+        built_in.to_string(),
+        built_in.to_string(),
+    );
+    let configured = layers.configured.cluster.min_insync_replicas;
+    described.set(configured.map(|count| count.to_string()), Source::Broker);
+    described.overridden("cluster.min_insync_replicas", layers)
 }
 
 fn describe_row(row: kafka_names::Row, layers: &Layers) -> Described {
@@ -323,23 +365,25 @@ pub(crate) fn describe_broker<F: FileSystem>(broker: &Broker<F>) -> Vec<Describe
         )
     }));
     let new_topic = broker.topics.with_default_factor(TopicOverrides::default());
-    let replicas = broker
-        .topics
-        .replica_defaults
-        .with_factor(new_topic.replicas().wanted);
-    for (name, value) in [
-        ("default.replication.factor", replicas.wanted),
-        (MIN_INSYNC_REPLICAS, replicas.least),
-    ] {
-        all.push(setting(
-            name,
-            ConfigType::Int,
-            "The default for new topics.",
-            value.to_string(),
-            value.to_string(),
-        ));
-    }
+    let factor = new_topic.replicas().wanted;
+    all.push(setting(
+        "default.replication.factor",
+        ConfigType::Int,
+        "The default for new topics.",
+        factor.to_string(),
+        factor.to_string(),
+    ));
+    all.push(min_insync_default(factor, layers));
     all.extend(describe_listeners(broker));
+    // As in Kafka, a throttle has no default, so tools take any that is listed as set.
+    all.retain_mut(|described| {
+        if kafka_names::is_throttle(described.name) {
+            described
+                .synonyms
+                .retain(|(.., source)| *source != Source::Default);
+        }
+        !described.synonyms.is_empty()
+    });
     all.sort_by_key(|described| described.name);
     all
 }

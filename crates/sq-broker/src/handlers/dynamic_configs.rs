@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use sq_config::dynamic::{self, DynamicError, Layers};
-use sq_config::{ConfigEdit, EditKind, Settings};
+use sq_config::{ConfigEdit, EditKind, Settings, edit_list};
 use sq_meta::BrokerId;
 use sq_meta::internal::{OverrideChange, Scope};
 use sq_protocol::ResponseError;
@@ -16,6 +16,7 @@ use super::{overrides, share};
 use crate::broker::Broker;
 
 const LOG_LEVEL: &str = "log_level";
+const DEFAULT_POLICY: &str = "topic.cleanup.policy";
 
 /// A change to one resource.
 pub(super) struct Alteration<'a> {
@@ -101,25 +102,41 @@ fn plan<F: FileSystem>(
         if change.set.contains_key(key) || change.unset.contains(key) {
             return Err(invalid_request(format!("{key} is named more than once")));
         }
-        match kind {
-            EditKind::Set(text) => {
-                let value = match change.scope {
-                    Scope::Group(_) => base.clone().set_for_group(key, text),
-                    _ => base.clone().set_dynamic(key, text),
-                };
-                let value = value.map_err(refusal)?;
-                // AlterConfigs repeats the settings that it keeps.
-                if stored.get(key) != Some(&value) {
-                    dynamic::check_bounds(key, &value).map_err(refusal)?;
-                }
-                change.set.insert(key.to_owned(), value);
+        let text = match kind {
+            EditKind::Set(text) => text.clone(),
+            EditKind::Delete => {
+                change.unset.insert(key.to_owned());
+                continue;
             }
-            EditKind::Delete => drop(change.unset.insert(key.to_owned())),
+            EditKind::Append(items) | EditKind::Subtract(items) if key == DEFAULT_POLICY => {
+                let old = stored
+                    .get(key)
+                    .or(state.overrides().of(&Scope::Cluster).get(key));
+                edit_list(
+                    old.unwrap_or(&base.topic_defaults.cleanup_policy),
+                    items,
+                    kind,
+                )
+            }
             EditKind::Append(_) | EditKind::Subtract(_) => {
                 let message = format!("{name}: only SET and DELETE apply to this setting");
                 return Err((ResponseError::InvalidConfig, message));
             }
+        };
+        let value = match change.scope {
+            Scope::Group(_) => base.clone().set_for_group(key, &text),
+            _ => base.clone().set_dynamic(key, &text),
+        };
+        let value = value.map_err(refusal)?;
+        // AlterConfigs repeats the settings that it keeps.
+        if stored.get(key) != Some(&value) {
+            dynamic::check_bounds(key, &value).map_err(refusal)?;
         }
+        let available = broker
+            .meta
+            .require_feature(name, dynamic::required_level(key));
+        available.map_err(|error| invalid_request(error.to_string()))?;
+        change.set.insert(key.to_owned(), value);
     }
     if alteration.replaces && alteration.resource.0 != BROKER_LOGGER {
         change.unset.extend(stored.keys().cloned());

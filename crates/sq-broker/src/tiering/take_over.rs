@@ -67,7 +67,8 @@ fn is_another_copys(manifest: &MetaState, own: &MetaState) -> bool {
 /// The settings that decide when a topic's records expire.
 fn retention(state: &MetaState, id: TopicId) -> Vec<(&String, &String)> {
     let own = state.topic(id).into_iter().flat_map(|topic| &topic.configs);
-    let own = own.filter(|(key, _)| key.starts_with("retention.") || *key == "cleanup.policy");
+    let own =
+        own.filter(|(key, _)| key.starts_with("retention.") || key.ends_with("cleanup.policy"));
     let inherited = (state.overrides().settings().values().flatten()).chain(state.defaults());
     own.chain(inherited.filter(|(key, _)| RETENTION_KEYS.contains(&key.as_str())))
         .collect()

@@ -191,6 +191,7 @@ impl<F: FileSystem> Topics<F> {
         new: TopicOverrides,
         sets_factor: bool,
     ) -> Result<Operation, AlterError> {
+        let new = self.with_inherited_policy(topic, new);
         // Omitting the factor must not drop replicas.
         let (new, max_factor) = if sets_factor {
             (new.or_factor(topic.replicas.wanted), None)

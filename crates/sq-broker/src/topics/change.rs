@@ -166,6 +166,15 @@ impl<F: FileSystem> Topics<F> {
         self: &Arc<Self>,
         topic: NewTopic,
     ) -> Result<Arc<Topic<F>>, CreateTopicError> {
+        let overrides = self.with_default_policy(topic.overrides);
+        self.create_without_default_policy(NewTopic { overrides, ..topic })
+            .await
+    }
+
+    pub(crate) async fn create_without_default_policy(
+        self: &Arc<Self>,
+        topic: NewTopic,
+    ) -> Result<Arc<Topic<F>>, CreateTopicError> {
         let max_factor = self.factor_to_reach(&topic.overrides);
         let overrides = self.with_default_factor(topic.overrides);
         self.create_assigned(NewTopic { overrides, ..topic }, Vec::new(), max_factor)
@@ -255,9 +264,9 @@ impl<F: FileSystem> Topics<F> {
         self.free_name(&topic.name).await?;
         configs.extend(topic.overrides.to_map());
         let id = TopicId::from_random(self.rng.lock().random());
-        let replicas = self
-            .replica_defaults
-            .count(&self.meta.state(), &configs, &topic.overrides);
+        let replicas =
+            self.replica_defaults()
+                .count(&self.meta.state(), &configs, &topic.overrides);
         let new = sq_meta::NewTopic {
             id,
             name: topic.name.clone(),

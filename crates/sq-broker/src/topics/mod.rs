@@ -5,6 +5,7 @@
 
 mod alter;
 mod change;
+mod defaults;
 mod factor;
 mod held;
 mod map;
@@ -193,7 +194,6 @@ pub struct Topics<F: FileSystem> {
     pub(crate) dynamic: Arc<DynamicSettings>,
     /// The settings whose topic defaults all topics are known to have.
     applied: Mutex<Arc<Layers>>,
-    pub(crate) replica_defaults: ReplicaDefaults,
     rng: Mutex<StdRng>,
     current: RwLock<Arc<TopicMap<F>>>,
     /// Serializes changes.
@@ -305,7 +305,6 @@ impl<F: FileSystem> Topics<F> {
             meta,
             data_dir,
             applied: Mutex::new(dynamic.layers()),
-            replica_defaults: ReplicaDefaults::of(&dynamic.started().cluster),
             dynamic,
             rng: Mutex::new(rng),
             current: RwLock::default(),
@@ -495,7 +494,7 @@ pub fn overrides_of(record: &TopicRecord) -> Result<TopicOverrides, TopicConfigE
         .configs
         .iter()
         .filter(|(key, _)| *key != INTERNAL_KEY);
-    TopicOverrides::from_pairs(pairs.map(|(key, value)| (key.as_str(), Some(value.as_str()))))
+    TopicOverrides::from_stored(pairs)
 }
 
 #[cfg(test)]

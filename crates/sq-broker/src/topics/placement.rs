@@ -2,7 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use sq_config::{REPLICATION_FACTOR, TopicConfigError, TopicOverrides, UNDO_WINDOW};
+use sq_config::{
+    INHERITED_POLICY, REPLICATION_FACTOR, TOPIC_DEFAULTS_LEVEL, TopicConfigError, TopicOverrides,
+    UNDO_WINDOW,
+};
 pub(crate) use sq_meta::internal::Assignment;
 use sq_meta::internal::{ARCHIVE_LEVEL, Change, PLACEMENT_LEVEL, REASSIGNMENT_LEVEL, UNDO_LEVEL};
 use sq_meta::placement::{Placer, ReplicaCount};
@@ -26,13 +29,13 @@ impl<F: FileSystem> Topics<F> {
         overrides.or_factor(
             self.eligible_brokers()
                 .len()
-                .min(self.replica_defaults.factor),
+                .min(self.replica_defaults().factor),
         )
     }
 
     /// The default factor, if a new topic with these overrides takes it and must grow to reach it.
     pub(crate) fn factor_to_reach(&self, overrides: &TopicOverrides) -> Option<usize> {
-        let factor = self.replica_defaults.factor;
+        let factor = self.replica_defaults().factor;
         let follows = overrides.option(REPLICATION_FACTOR).is_none()
             && self.eligible_brokers().len() < factor
             && self.has_placement();
@@ -76,6 +79,11 @@ impl<F: FileSystem> Topics<F> {
         &self,
         overrides: &TopicOverrides,
     ) -> Result<(), FeatureUnavailable> {
+        if overrides.option(INHERITED_POLICY).is_some() {
+            return self
+                .meta
+                .require_feature("a default cleanup policy", TOPIC_DEFAULTS_LEVEL);
+        }
         if overrides.option(UNDO_WINDOW).is_some() {
             return self.meta.require_feature(UNDO_WINDOW, UNDO_LEVEL);
         }

@@ -5,7 +5,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use sq_config::{Tiering, TopicConfigError, TopicOverrides, topic_input};
+use sq_config::{CLEANUP_POLICY, Tiering, TopicConfigError, TopicOverrides, topic_input};
 use sq_meta::MetaState;
 use sq_partition::metadata::TopicRecord;
 use sq_partition::{Partition, PartitionId};
@@ -98,8 +98,10 @@ impl<F: FileSystem> Topics<F> {
         for id in ids {
             match (current.by_id.get(&id), state.topic(id)) {
                 (Some(served), Some(wanted))
-                    if served.serves(&state, wanted, self.replica_defaults)
+                    if served.serves(&state, wanted, self.replica_defaults())
                         && served.config == served.overrides.over(&defaults)
+                        && (served.compression, served.timestamp_type)
+                            == self.batch_format(&served.record, &served.overrides)
                         && served.undo_window_ms
                             == self.undo_window_ms(&served.record, &served.overrides)
                         && served.tiering == self.tiering(&served.record, &served.overrides) => {}
@@ -231,7 +233,11 @@ impl<F: FileSystem> Topics<F> {
             let largest = sq_mirror::Mirrors::MAX_BATCH_BYTES + FRAME_HEADER_LEN;
             wal.max_frame_bytes = wal.max_frame_bytes.max(largest);
         }
-        if let Some(warning) = topic_input::crossed_lags(|name| stored.configs.get(name).cloned()) {
+        let setting = |name: &str| match name {
+            CLEANUP_POLICY => Some(overrides.policy().to_owned()),
+            name => stored.configs.get(name).cloned(),
+        };
+        if let Some(warning) = topic_input::crossed_lags(setting) {
             tracing::warn!(topic = %record.name, "{warning}");
         }
         let compaction = overrides.compaction();
@@ -242,7 +248,7 @@ impl<F: FileSystem> Topics<F> {
                 .min(Duration::from_millis(max_lag_ms.max(1)));
         }
         let replicas = self
-            .replica_defaults
+            .replica_defaults()
             .of_topic(&self.meta.state(), stored, &overrides);
         for partition in running {
             partition.set_replicas(replicas);
@@ -268,13 +274,14 @@ impl<F: FileSystem> Topics<F> {
         for partition in &partitions {
             partition.set_holds(undo_window_ms > 0);
         }
+        let (compression, timestamp_type) = self.batch_format(&record, &overrides);
         Ok(Arc::new(Topic {
             partitions,
             undo_window_ms,
             former_name: self.meta.state().former_name(&stored.name).cloned(),
-            timestamp_type: overrides.timestamp_type(),
+            timestamp_type,
             timestamp_before_max_ms: overrides.timestamp_before_max_ms(),
-            compression: overrides.compression(),
+            compression,
             tiering: self.tiering(&record, &overrides),
             record: Arc::new(record),
             max_factor: max_factor(&stored.configs),

@@ -113,9 +113,9 @@ impl<F: FileSystem> Topics<F> {
         self.free_name(&topic.name).await?;
         self.meta.register().await?;
         let configs = with_max_factor(topic.overrides.to_map(), tiered.max_factor);
-        let replicas = self
-            .replica_defaults
-            .count(&self.meta.state(), &configs, &topic.overrides);
+        let replicas =
+            self.replica_defaults()
+                .count(&self.meta.state(), &configs, &topic.overrides);
         Ok(sq_meta::NewTopic {
             id: tiered.id,
             name: topic.name.clone(),

@@ -4,6 +4,7 @@
 import argparse
 import json
 import re
+import secrets
 import shutil
 import struct
 import subprocess
@@ -71,8 +72,8 @@ def check_refuses_new_setting(cluster: Cluster, upgraded: int, old: set[int]) ->
     wait_until(names_old_brokers, f"the error names brokers {old}")
 
 
-def check_refuses_new_features(cluster: Cluster, upgraded: int) -> None:
-    for words in (SET_QUOTA, CREATE_SHARE_GROUP):
+def check_refuses_new_features(cluster: Cluster, upgraded: int, *commands: tuple[str, ...]) -> None:
+    for words in commands:
         command = [str(cluster.sq), *words, f"--bootstrap={cluster.address(upgraded)}"]
         result = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT, check=False)
         if result.returncode != 1 or "level" not in result.stderr:
@@ -217,6 +218,42 @@ def upgrade_untiered(commit: str, controller_first: bool, options: argparse.Name
         check_old_copy(cluster, released, broker)
 
 
+def upgrade_settings(options: argparse.Namespace, directory: Path) -> None:
+    """What an old broker would ignore is refused, and it can read a policy that a topic takes from a file."""
+    commands = [("config", "set", each) for each in ("min.insync.replicas=2", "log.cleanup.policy=delete")]
+    deny = ("acl", "add", "--deny-principal=billing", "--operation=all", "--cluster", "--host=192.0.2.0/24")
+    secret = directory / "secret"
+    config = f'security = {{ authorization = true, super_users = "User:ANONYMOUS" }}\ncluster.secret_file = "{secret}"'
+    released = releases.binary(options.releases, "60cb836")
+    with closing(Cluster(released, directory, config)) as cluster:
+
+        def upgrade(broker: int) -> None:
+            cluster.stop(broker)
+            cluster.sq = options.sq.resolve()
+            cluster.start(broker, flags=("--set=topic.cleanup.policy=compact",))
+            cluster.wait_healthy()
+
+        secret.touch(0o600)
+        secret.write_text(secrets.token_hex())
+        cluster.form(4)
+        for broker in (1, 2, 3):
+            upgrade(broker)
+        # The commands must not reach the old broker.
+        cluster.stop(4)
+        cluster.wait_healthy()
+        check_refuses_new_features(cluster, 2, deny, *commands)
+        cluster.run("config", "unset", "follower.replication.throttled.rate")
+        cluster.run("topic", "create", "table")
+        cluster.sq = released
+        cluster.start(4)
+        cluster.wait_healthy()
+        expect("compact" in cluster.run("topic", "describe", "table", broker=4), True, "whether it is compacted")
+        upgrade(4)
+        check_upgraded(cluster)
+        for words in (deny, *commands):
+            cluster.run(*words)
+
+
 def back_up(cluster: Brokers, ledger: Ledger, sq: Path, broker: int) -> None:
     """Runs `sq backup` of the given binary against `broker`. The backup must have all that was written before."""
     ends = tiered.ends(ledger.logs("plain", "transactional", "compacted"))
@@ -275,7 +312,7 @@ def upgrade_tiered(commit: str, controller_first: bool, options: argparse.Namesp
                         first, second = (broker, min(old)) if len(old) % 2 else (min(old), broker)
                         features.use(first, second)
                     else:
-                        check_refuses_new_features(cluster, broker)
+                        check_refuses_new_features(cluster, broker, SET_QUOTA, CREATE_SHARE_GROUP)
                     back_up(cluster, ledger, options.sq, min(old))
                     back_up(cluster, ledger, released, broker)
                     expect(feature_level(cluster, broker), level, f"the feature level with old brokers {old}")
@@ -324,6 +361,7 @@ def main() -> int:
         for order, first in orders.items()
         for commit, upgrade in upgrades.items()
     }
+    jobs["settings"] = partial(upgrade_settings, options)
     return run_jobs(jobs, options)
 
 

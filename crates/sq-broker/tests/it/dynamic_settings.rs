@@ -291,3 +291,32 @@ fn quotas_are_set_listed_and_removed_also_after_a_crash() {
     }]);
     assert_eq!(broker.json("quota list"), expected);
 }
+
+#[test]
+fn a_default_cleanup_policy_is_for_new_topics_and_outlasts_its_removal() {
+    block_on(async {
+        let broker = Running::start(TempDir::new().unwrap());
+        broker.sq("topic create old").unwrap();
+        broker.sq("config set log.cleanup.policy=compact").unwrap();
+        assert_eq!(
+            broker.setting("--broker 1", "log.cleanup.policy"),
+            "compact cluster"
+        );
+        broker.sq("topic create new").unwrap();
+        let check = |broker: &Running| {
+            let produce = |topic| {
+                commands::sq(
+                    broker.process.address,
+                    &format!("produce {topic}"),
+                    "no key\n",
+                )
+            };
+            produce("old").unwrap();
+            assert!(produce("new").unwrap_err().contains("compacted"));
+        };
+        check(&broker);
+        broker.sq("config unset topic.cleanup.policy").unwrap();
+        broker.logs("old=\"compact\"").await;
+        check(&broker.kill_and_restart());
+    });
+}

@@ -214,7 +214,8 @@ fn transaction_version_2_is_advertised_to_the_clients_that_can_read_it() {
                 ("transaction.version", 2)
             );
             assert!(response.finalized_features_epoch >= 0);
-            assert_eq!(response.supported_features.is_empty(), version == 3);
+            let mut supported = response.supported_features.iter();
+            assert_eq!(supported.any(|f| f.min_version == 0), version == 4);
         }
     });
 }

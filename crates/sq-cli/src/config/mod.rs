@@ -237,7 +237,31 @@ impl Change {
         let _ = warn_of_no_effect(client, &scope, edits).await;
         let _ = dead_letters::warn(client, edits).await;
         scope.alter(client, edits, false).await?;
+        for remark in edits.iter().filter_map(remark) {
+            note(remark);
+        }
         Ok(format.done("altered", &scope.to_string()))
+    }
+}
+
+/// What an operator may not expect of a change.
+fn remark((name, value): &Edit) -> Option<&'static str> {
+    let is_append_time = |text: &str| text.eq_ignore_ascii_case("LogAppendTime");
+    match dynamic::find(name)? {
+        "topic.cleanup.policy" => Some(
+            "existing topics keep their cleanup policy; change one with `sq topic alter TOPIC --config cleanup.policy=POLICY`",
+        ),
+        "topic.message.timestamp.type" if !value.as_deref().is_some_and(is_append_time) => Some(
+            "warning: with CreateTime, retention deletes new records by the timestamps that their producers set",
+        ),
+        "leader.replication.throttled.rate" | "replica.alter.log.dirs.io.max.bytes.per.second"
+            if value.is_some() =>
+        {
+            Some(
+                "warning: of Kafka's throttles, only follower.replication.throttled.rate has an effect",
+            )
+        }
+        _ => None,
     }
 }
 

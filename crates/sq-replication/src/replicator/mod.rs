@@ -105,6 +105,8 @@ pub struct BackgroundRates {
     pub repair: u64,
     /// Of copies that balance the disks.
     pub balance: u64,
+    /// Of copies that move replicas to their assigned brokers. `repair` limits those too.
+    pub reassign: Option<u64>,
     /// With the pause between passes; `None` disables the scrub.
     pub scrub: Option<(NonZeroU64, Duration)>,
 }
@@ -175,6 +177,7 @@ impl<F: FileSystem> Replicator<F> {
             rates: watch::Sender::new(BackgroundRates {
                 repair: config.repair_bytes_per_second,
                 balance: config.balance_bytes_per_second,
+                reassign: None,
                 scrub: config.scrub,
             }),
             inherited: state

@@ -25,6 +25,7 @@
 mod backlog;
 mod copy;
 mod survey;
+mod throttle;
 mod window;
 
 use std::collections::BTreeSet;
@@ -87,9 +88,10 @@ pub(super) struct Repair<F: FileSystem> {
     /// Replicas being copied or deleted. A new copy is unlisted until its update commits.
     pub(super) busy: parking_lot::Mutex<BTreeSet<SegmentKey>>,
     window: Window,
+    debt: parking_lot::Mutex<throttle::Debt>,
     jobs: Arc<Semaphore>,
     ended: parking_lot::Mutex<Ended>,
-    /// Makes balancing copies leave the window.
+    /// Makes balancing copies leave the window, and lifts the throttle.
     is_repair_waiting: AtomicBool,
     /// The copy that the heartbeats name: the last to make progress.
     pub(super) copying: parking_lot::Mutex<Option<Copying>>,
@@ -126,6 +128,7 @@ impl<F: FileSystem> Repair<F> {
             logs,
             busy: parking_lot::Mutex::default(),
             window: Window::new(),
+            debt: parking_lot::Mutex::default(),
             jobs: Arc::new(Semaphore::new(MAX_JOBS)),
             ended: parking_lot::Mutex::default(),
             is_repair_waiting: AtomicBool::new(false),
@@ -181,10 +184,19 @@ impl<F: FileSystem> Repair<F> {
     /// Starts the queued jobs. Returns whether the pass ended before the queue did.
     async fn work_off(self: &Arc<Self>, queue: Queue, backlog: &mut Backlog) -> bool {
         self.ended.lock().copying = Duration::ZERO;
+        let mut is_throttled = false;
         for mut task in queue.into_values().flatten() {
             let (key, context) = (task.key, &self.context);
             let slot = Arc::clone(&self.jobs).acquire_owned().await;
-            let share = self.admit(&task).await;
+            let share = match self.throttle(&task.job) {
+                None => Some(self.admit(&task).await),
+                Some(_) if is_throttled => None,
+                Some(rate) => self.admit_throttled(&task, rate).await,
+            };
+            let Some(share) = share else {
+                is_throttled = true;
+                continue;
+            };
             if self.ended.lock().copying >= COPYING_PER_PASS {
                 return true;
             }

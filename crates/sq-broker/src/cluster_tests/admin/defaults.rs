@@ -1,7 +1,8 @@
-//! A lost configuration shortens no retention.
+//! A lost configuration shortens no retention, and a changed default alters no cleanup policy.
 
 use kafka_protocol::messages::DescribeConfigsRequest;
 use kafka_protocol::messages::describe_configs_request::DescribeConfigsResource;
+use sq_config::{CompressionType, TimestampType};
 use sq_meta::internal::{OverrideChange, Scope};
 use sq_sim::VirtualClock;
 
@@ -9,6 +10,7 @@ use super::super::*;
 use crate::handlers::admin::{BROKER, TOPIC};
 use crate::handlers::describe_configs;
 use crate::testing::{Logged, batch, disk, try_start_with};
+use crate::topics::Alteration;
 
 const UNLIMITED: &str = "topic.retention.ms = -1";
 const WEEK: &str = "topic.retention.ms = 604800000";
@@ -156,4 +158,109 @@ async fn a_longer_retention_is_recorded_before_an_embedded_broker_serves() {
     let broker = try_start_with(&fs, 3, clock, |_| {}).await.unwrap();
     assert_eq!(broker.topics.defaults().retention_ms, None);
     assert_eq!(broker.config.topic.retention_ms, None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_topic_keeps_its_cleanup_policy_whatever_becomes_of_the_default() {
+    const KEY: &str = "topic.cleanup.policy";
+    let mut cluster = Cluster::default();
+    for (id, policy) in [
+        (1, "'compact'"),
+        (2, "'delete'"),
+        (3, "['compact', 'delete']"),
+    ] {
+        cluster
+            .try_boot(id, &format!("{KEY} = {policy}"))
+            .await
+            .unwrap();
+    }
+    cluster.create(1, 2, &[]).await;
+    cluster.append(2, 0, batch(None, 3, 0)).await;
+    cluster.brokers[&2]
+        .topics
+        .create(new_topic("events"))
+        .await
+        .unwrap();
+    cluster.brokers[&1].coordinator.ensure_log().await;
+    let check = async |cluster: &Cluster| {
+        for name in ["t", "events"] {
+            // As a tool does that replaces all settings, and knows of no policy.
+            let topics = &cluster.brokers[&3].topics;
+            topics.catch_up().await;
+            let id = topics.current().by_name(name).unwrap().record.id;
+            let nothing = Alteration::ReplaceConfigs(TopicOverrides::default());
+            topics.alter(id, nothing, false).await.unwrap();
+        }
+        pass(2).await;
+        for (id, broker) in &cluster.brokers {
+            assert_eq!(
+                cluster.describe(*id, TOPIC, "cleanup.policy").await,
+                "compact"
+            );
+            let topics = broker.topics.current();
+            assert_eq!(topics.all().count(), 3);
+            for topic in topics.all() {
+                assert_eq!(
+                    topic.compaction.is_some(),
+                    topic.record.name.as_str() == "t"
+                );
+            }
+        }
+        let reader = (1..=3).find_map(|id| cluster.partition(id, 0).try_readable().ok());
+        assert_eq!(reader.unwrap().start_offset(), 0);
+    };
+    for policy in ["compact", "delete"] {
+        cluster.set(KEY, policy).await;
+        check(&cluster).await;
+    }
+    cluster.unset(KEY).await;
+    cluster.restart_with(1, "").await;
+    check(&cluster).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn existing_topics_follow_the_other_defaults_unless_they_are_internal() {
+    let cluster = Cluster::start().await;
+    cluster.create(1, 1, &[]).await;
+    cluster.brokers[&1].coordinator.ensure_log().await;
+    let built_in = (2, CompressionType::Producer, TimestampType::CreateTime);
+    let check = |expected| {
+        for broker in cluster.brokers.values() {
+            for topic in broker.topics.current().all() {
+                let found = (
+                    topic.replicas.least,
+                    topic.compression,
+                    topic.timestamp_type,
+                );
+                assert_eq!(found, topic.internal_kind().map_or(expected, |_| built_in));
+            }
+        }
+    };
+    cluster.set("cluster.min_insync_replicas", "3").await;
+    check((3, built_in.1, built_in.2));
+    cluster.set("topic.compression.type", "lz4").await;
+    cluster
+        .set("topic.message.timestamp.type", "LogAppendTime")
+        .await;
+    check((3, CompressionType::Lz4, TimestampType::LogAppendTime));
+    cluster.unset("cluster.min_insync_replicas").await;
+    cluster.unset("topic.compression.type").await;
+    check((2, built_in.1, TimestampType::LogAppendTime));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_broker_that_lost_its_file_goes_on_setting_timestamps() {
+    const KEY: &str = "message.timestamp.type";
+    let mut cluster = Cluster::default();
+    cluster
+        .try_boot(1, &format!("topic.{KEY} = 'LogAppendTime'"))
+        .await
+        .unwrap();
+    cluster.create(1, 1, &[]).await;
+    cluster.restart_with(1, "").await;
+    assert_eq!(cluster.describe(1, TOPIC, KEY).await, "LogAppendTime");
+    cluster
+        .restart_with(1, &format!("topic.{KEY} = 'CreateTime'"))
+        .await;
+    assert_eq!(cluster.describe(1, TOPIC, KEY).await, "CreateTime");
 }

@@ -412,3 +412,22 @@ async fn a_crash_at_any_write_leaves_the_whole_topic_or_none() {
         }
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_restored_topic_has_its_own_cleanup_policy_and_not_the_default() {
+    let (cluster, _bucket) = backed_up(1).await;
+    let topics = &cluster.brokers[&1].topics;
+    cluster.set("topic.cleanup.policy", "compact").await;
+    topics.create(new_topic("table")).await.unwrap();
+    cluster.set("topic.cleanup.policy", "compact,delete").await;
+    pass(4).await;
+    for (source, policy) in [("t", "delete"), ("table", "compact")] {
+        let mut restore = request(policy);
+        restore.source.topic = Some(source.into());
+        cluster.restore(restore).await.unwrap();
+        assert_eq!(
+            topics.current().by_name(policy).unwrap().overrides.policy(),
+            policy
+        );
+    }
+}

@@ -113,8 +113,9 @@ pub(super) async fn find<F: FileSystem>(
                 overrides: TopicOverrides::from_pairs(settings)
                     .map_err(|error| error.to_string())?,
             };
+            // Compaction would drop dead letters, and refuse those without a key.
             topics
-                .create(new)
+                .create_without_default_policy(new)
                 .await
                 .map_err(|error| format!("cannot create topic {name}: {error}"))?
         }

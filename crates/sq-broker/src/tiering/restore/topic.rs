@@ -173,13 +173,10 @@ fn new_topic(name: TopicName, planned: &Planned) -> Result<(NewTopic, Option<usi
         .and_then(|factor| factor.parse().ok());
     configs.remove(DELETE_ON_DISABLE);
     configs.extend(RETENTION.map(|key| (key.to_owned(), "-1".to_owned())));
-    let pairs = configs
-        .iter()
-        .map(|(key, value)| (key.as_str(), Some(value.as_str())));
     let topic = NewTopic {
         name,
         partitions: planned.tiers.len().try_into()?,
-        overrides: TopicOverrides::from_pairs(pairs)?,
+        overrides: TopicOverrides::from_stored(&configs)?,
     };
     Ok((topic, max_factor))
 }

@@ -146,7 +146,8 @@ def describe_brokers(stage: Stage, tools: Tools) -> None:
     tools.check("BrokerApiVersionsCommand", "", r"^(\S+) \(id: \d+", addresses)
     tools.check("ClusterTool", "list-endpoints {server}", r"127\.0\.0\.1\s+(\d+)", ports)
     tools.check("MetadataQuorumCommand", "describe --replication", r"\s(Leader)\s*$", ["Leader"])
-    tools.check("FeatureCommand", "describe", r"Feature: transaction\.version\s.*FinalizedVersionLevel: (\d+)", [2])
+    features: list[object] = [("metadata", "4.4-IV2"), ("share", 2), ("transaction", 2)]
+    tools.check("FeatureCommand", "describe", r"Feature: (\S+)\.version\s.*FinalizedVersionLevel: (\S+)", features)
     tools.check("ConfigCommand", "--describe --topic orders", r"^\s+(retention\.\w+=\d+)", ["retention.ms=86400000"])
     output = tools.run("LogDirsCommand", "--describe --topic-list orders")
     brokers = json.loads(output[output.index("{") :])["brokers"]
@@ -156,8 +157,9 @@ def describe_brokers(stage: Stage, tools: Tools) -> None:
 
 
 def manage_acls(tools: Tools) -> None:
-    entry = r"principal=User:(\w+), host=\*, operation=(\w+), permissionType=ALLOW"
-    tools.run("AclCommand", "--add --allow-principal User:billing --consumer --topic orders --group billing")
+    entry = r"principal=User:(\w+), host=192\.0\.2\.0/24, operation=(\w+), permissionType=ALLOW"
+    client = "--allow-principal User:billing --allow-host 192.0.2.0/24"
+    tools.run("AclCommand", f"--add {client} --consumer --topic orders --group billing")
     tools.check("AclCommand", "--list --topic orders", entry, [("billing", "READ"), ("billing", "DESCRIBE")])
     tools.run("AclCommand", "--remove --force --topic orders")
     # Only the ACL of the group is left.
@@ -171,10 +173,12 @@ def manage_settings(tools: Tools) -> None:
         ("--entity-type ips --entity-name 192.0.2.1", "connection_creation_rate=5"),
         ("--entity-type brokers --entity-default", "log.retention.ms=999999999"),
         ("--entity-type brokers --entity-name 1", "max.connections.per.ip=900"),
+        ("--entity-type brokers --entity-default", "log.cleanup.policy=compact"),
+        ("--entity-type brokers --entity-name 1", "follower.replication.throttled.rate=1000000"),
         ("--entity-type groups --entity-name billing", "consumer.session.timeout.ms=50000"),
     ):
         key, value = setting.split("=")
-        pattern = rf"^(?:Quota.*are|\s+) {re.escape(key)}=(\d+)"
+        pattern = rf"^(?:Quota.*are|\s+) {re.escape(key)}=(\w+)"
         tools.run(tool, f"--alter {entity} --add-config {setting}")
         tools.check(tool, f"--describe {entity}", pattern, [value])
         tools.run(tool, f"--alter {entity} --delete-config {key}")

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
+use futures_util::future::join;
 use sq_meta::{BrokerId, Operation, SealedSegment};
 use sq_sim::FileSystem;
 use sq_sim::task::isolate;
@@ -215,7 +216,8 @@ impl<F: FileSystem> Repair<F> {
                 .await?;
             let bytes: u64 = entries.iter().map(|entry| entry.payload.len() as u64).sum();
             announce(bytes);
-            self.window.pace(context, bytes, || self.rate(reason)).await;
+            let paced = self.window.pace(context, bytes, || self.rate(reason));
+            join(paced, self.pace_throttled(task, bytes, progress)).await;
             progress.notify_one();
             // Appends and other programs use the disk too.
             if self.measure().await.room(headroom) < bytes {
@@ -246,7 +248,7 @@ impl<F: FileSystem> Repair<F> {
         }
     }
 
-    async fn measure(&self) -> Usage {
+    pub(super) async fn measure(&self) -> Usage {
         let (total_bytes, free_bytes) = self.store.space().await.unwrap_or_default();
         Usage {
             total_bytes,

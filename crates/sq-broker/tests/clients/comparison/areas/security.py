@@ -177,7 +177,7 @@ def creating(version: int) -> Steps:
         "ResourceName": ("", "*", "~not valid"),
         "ResourcePatternType": (UNKNOWN, ANY, MATCH, PREFIXED, 99),
         "Principal": ("", "~user", "User:", ":~user", "user:~user", "Group:~user", "User:~a:b"),
-        "Host": ("", "127.0.0.1", "::1", "localhost", "127.0.0.0/8"),
+        "Host": ("", "127.0.0.1", "::1", "localhost", "127.0.0.0/8", "010.0.0.0/8"),
         "Operation": (UNKNOWN, ANY, 12, 13, 14, 15, 99),
         "PermissionType": (UNKNOWN, ANY, DENY, 99),
     }
@@ -258,6 +258,21 @@ def fetch_access() -> Steps:
     yield from as_user(fetch("access: revoked in a session", 12, **in_session))
 
 
+def ranges() -> Steps:
+    """The client is at 127.0.0.1."""
+    hosts = ["127.0.0.0/8", "127.0.0.1/32", "127.0.0.0/31", "127.0.0.2/31", "127.9.9.9/8", "0.0.0.0/0"]
+    hosts += ["::/0", "::1/128", "2001:DB8::/32", "::ffff:127.0.0.0/104", "::ffff:7f00:0/8", "::127.0.0.0/104"]
+    hosts += ["127.0.0.0/33", "::/129", "127.0.0.0/", "/8", "127/8", "127.0.0.0/-1", "127.0.0.0/255.0.0.0", "*/0"]
+    yield from session(acl(name="~b"))
+    for host in hosts:
+        case = f"range {host}"
+        yield create(case, 3, acl(Host=host), acl(name="~b", Host=host, PermissionType=DENY))
+        for name in ("~a", "~b"):
+            yield from as_user(fetch(f"access: {case}", 12, at(0, 0, name)))
+        yield from (Step(case, "DescribeAcls", 3, matching(HostFilter=each)) for each in (host, "127.0.0.1"))
+        yield delete(case, 3, matching(HostFilter=host))
+
+
 def cluster_wide() -> Steps:
     yield from session(*(acl(operation, CLUSTER) for operation in CLUSTER_WIDE))
     apis = ("OffsetForLeaderEpoch", "WriteTxnMarkers", "DeleteTopics")
@@ -317,7 +332,7 @@ def sequences(rng: random.Random, rounds: int) -> Iterator[Sequence]:
     for steps, versions in ((logging_in, (0, 2)), (creating, (1, 3)), (filtering, (1, 3))):
         # Some of the principals that `creating` tries have no prefix.
         yield from (Sequence(f"{steps.__name__} v{n}", list(steps(n)), alone=steps is creating) for n in versions)
-    for each in (out_of_order, unknown_scram_user, credentials, all_users, fetch_access, cluster_wide):
+    for each in (out_of_order, unknown_scram_user, credentials, all_users, fetch_access, ranges, cluster_wide):
         yield Sequence(each.__name__, list(each()))
     for number, (name, acls) in enumerate(grants()):
         yield Sequence(f"access to {name}", list(access(acls, every_version=number < 3)))

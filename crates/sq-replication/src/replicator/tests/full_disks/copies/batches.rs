@@ -57,6 +57,7 @@ async fn concurrent_copies_share_the_rate_limit() {
     cluster.replicator(2).set_rates(BackgroundRates {
         repair: 10_000,
         balance: 10_000,
+        reassign: None,
         scrub: None,
     });
     pass(2).await;

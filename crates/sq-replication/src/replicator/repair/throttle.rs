@@ -1,0 +1,76 @@
+//! Limits the copies that move replicas to their assigned brokers.
+//!
+//! A throttle may be forgotten, so it never holds up a repair. A throttled copy does not block the
+//! queue, and goes on at the rate of repair once a repair waits for it or its own segment needs one.
+
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use sq_sim::FileSystem;
+use tokio::sync::Notify;
+
+use super::copy::Task;
+use super::window::Share;
+use super::{INTERVAL, Repair};
+use crate::model::repair::{Job, Outcome, Urgency};
+use crate::model::usage::{Headroom, Reason};
+
+/// How often a paused copy checks whether its throttle still applies.
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The bytes that throttled copies have read ahead of their rate.
+#[derive(Debug, Default)]
+pub(super) struct Debt {
+    bytes: f64,
+    at: Duration,
+}
+
+impl Debt {
+    /// Adds `bytes`, and returns how long it takes to pay all at `rate`.
+    #[expect(clippy::cast_precision_loss, reason = "a rate need not be exact")]
+    fn add(&mut self, bytes: u64, rate: u64, now: Duration) -> Duration {
+        let paid = now.saturating_sub(self.at).as_secs_f64() * rate as f64;
+        (self.bytes, self.at) = ((self.bytes - paid).max(0.0) + bytes as f64, now);
+        Duration::from_secs_f64(self.bytes / rate as f64)
+    }
+}
+
+impl<F: FileSystem> Repair<F> {
+    /// The job's throttle in bytes per second, if it has one.
+    pub(super) fn throttle(&self, job: &Job) -> Option<u64> {
+        let is_move = job.urgency == Urgency::Move
+            && job.copy.is_some()
+            && job.step.as_ref()?.reason == Reason::Assignment;
+        let rates = self.rates.borrow();
+        let rate = rates
+            .reassign
+            .filter(|rate| is_move && *rate < rates.repair)?;
+        Some(rate.max(1))
+    }
+
+    /// Gives up after a while, so that the next survey can find more urgent work.
+    pub(super) async fn admit_throttled(&self, task: &Task, rate: u64) -> Option<Share> {
+        let share = self
+            .window
+            .admit(task.bytes, rate, Headroom::Move, self.measure());
+        self.context.within(INTERVAL, share).await
+    }
+
+    /// Waits until the task's throttle allows `bytes` more, or no longer applies.
+    pub(super) async fn pace_throttled(&self, task: &Task, mut bytes: u64, progress: &Notify) {
+        while let Some(rate) = self.throttle(&task.job) {
+            let outcome = self.outcome(task.key, &task.sealed, task.bytes).await;
+            let is_move = matches!(&outcome, Outcome::Here(job) if job.urgency == Urgency::Move);
+            if !is_move || self.is_repair_waiting.load(Ordering::Relaxed) {
+                return;
+            }
+            let now = self.context.node.now();
+            let pause = self.debt.lock().add(std::mem::take(&mut bytes), rate, now);
+            self.context.clock.sleep(pause.min(CHECK_INTERVAL)).await;
+            if pause <= CHECK_INTERVAL {
+                return;
+            }
+            progress.notify_one();
+        }
+    }
+}
