@@ -25,7 +25,6 @@ INTERPRETERS = {
 INSTALLERS = (
     "applications.py",
     "certificates.py",
-    "certificates.py",
     "differential.py",
     "debezium.py",
     "librdkafka_tests.py",
@@ -77,6 +76,7 @@ SUITES = (
     Suite("debezium cluster", "debezium.py --nodes=3", CLUSTER, 70, whole=True),
     Suite("security", "security.py", LIGHT, 10),
     Suite("lag_monitors", "lag_monitors.py", CLUSTER, 60),
+    Suite("certificates", "certificates.py", CLUSTER, 120, whole=True),
     Suite("oauth", "oauth.py", LIGHT, 30),
     Suite("quotas_and_racks", "quotas_and_racks.py", LIGHT, 25),
     Suite("kill quick", "kill.py --rounds=2 --seed={seed}", HEAVY, 45, whole=True),

@@ -91,7 +91,7 @@ impl<'a> Element<'a> {
     }
 
     pub(crate) fn oid(self) -> Result<String> {
-        let oid = ObjectIdentifier::from_der(self.encoded);
+        let oid = <ObjectIdentifier>::from_der(self.encoded);
         Ok(oid.map_err(|_| Error::Damaged)?.to_string())
     }
 
