@@ -200,23 +200,19 @@ mod tests {
 
     /// Reads the whole view in fetches of `max_bytes`.
     fn read(log: &[Record], max_bytes: usize) -> Vec<batch::Record> {
-        let (mut offset, mut all) = (0, Vec::new());
+        let mut builder = BatchBuilder::new();
+        for record in log {
+            builder.push(9, None, Some(&record.to_value()), &[]);
+        }
+        let (stored, mut offset, mut all) = (builder.finish(), 0, Vec::new());
         while offset < log.len() as u64 * SLOTS {
             let mut translation = Translation::new(offset, max_bytes);
-            for (offset, record) in (0..).zip(log) {
-                let stored = batch::Record {
-                    offset,
-                    timestamp: 9,
-                    key: None,
-                    value: Some(record.to_value().into()),
-                    headers: Vec::new(),
-                };
-                let _ = translation.add(&stored, &OneTopic).unwrap();
+            for record in batch::records(&stored, usize::MAX).unwrap() {
+                let _ = translation.add(&record.unwrap(), &OneTopic).unwrap();
             }
-            let (mut bytes, next) = translation.finish(log.len() as u64, 9);
+            let (bytes, next) = translation.finish(log.len() as u64, 9);
             let (size, before) = (bytes.len(), all.len());
-            while let Some(header) = batch::BatchHeader::parse(&bytes) {
-                let one = bytes.split_to(usize::try_from(header.batch_length).unwrap() + 12);
+            for one in batch::split(bytes) {
                 batch::verify(&one, usize::MAX).unwrap();
                 all.extend(
                     batch::records(&one, usize::MAX)
