@@ -227,8 +227,7 @@ impl Consumer {
             .with_topics(vec![topic]);
         let nothing = MemoryPermit::nothing();
         let client = (&self.caller, fetch::Client::default());
-        let (answer, memory) =
-            fetch::handle(&self.broker, client, (12, request), nothing, || None).await;
+        let (answer, memory) = fetch::handle(&self.broker, client, (12, request), nothing).await;
         let partitions = &answer.response.topics[0].partitions;
         let records = partitions.iter().flat_map(|partition| &partition.records);
         assert_eq!(memory.bytes(), records.map(Bytes::len).sum::<usize>());

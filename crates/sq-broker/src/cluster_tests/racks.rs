@@ -94,7 +94,7 @@ impl Consumer {
             (&self.caller, fetch::Client::default()),
             MemoryPermit::nothing(),
         );
-        fetch::handle(&self.broker, client, (12, request), memory, || None)
+        fetch::handle(&self.broker, client, (12, request), memory)
             .await
             .0
     }

@@ -109,7 +109,7 @@ impl Cluster {
             &consumer.broker,
             (&consumer.caller, fetch::Client::default()),
         );
-        let (answer, _) = fetch::handle(broker, caller, (12, request), nothing, || None).await;
+        let (answer, _) = fetch::handle(broker, caller, (12, request), nothing).await;
         let fetched = &answer.response.topics[0].partitions[0];
         assert_eq!(fetched.error_code == 0, !fetched.records.is_empty());
         fetched.error_code == ResponseError::CorruptMessage.code()
