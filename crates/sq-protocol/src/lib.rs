@@ -31,6 +31,8 @@ pub mod message;
 #[doc(hidden)]
 pub mod mirror;
 pub mod newest;
+mod newest_requests;
+mod newest_responses;
 #[doc(hidden)]
 pub mod pins;
 pub mod response;

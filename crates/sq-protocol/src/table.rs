@@ -14,7 +14,10 @@ use super::chunks::Chunks;
 use super::fetch::FetchAnswer;
 use super::schema::Struct;
 use super::sensitive::Sensitive;
-use super::{cluster_admin, legacy_requests, legacy_responses, newest, rolls, schemas, share};
+use super::{
+    cluster_admin, legacy_requests, legacy_responses, newest, newest_requests, newest_responses,
+    rolls, schemas, share,
+};
 
 /// The first flexible version of an API that has none.
 const NEVER: i16 = i16::MAX;
@@ -75,7 +78,7 @@ macro_rules! apis {
                 if let Some(decoded) = legacy_requests::decode(self, body, version) {
                     return decoded;
                 }
-                if let Some(decoded) = newest::requests::decode(self, body, version) {
+                if let Some(decoded) = newest_requests::decode(self, body, version) {
                     return decoded;
                 }
                 match self {
@@ -92,7 +95,7 @@ macro_rules! apis {
                 if let Some(encoded) = legacy_responses::encode(&self, out.own(), version) {
                     return encoded;
                 }
-                if let Some(encoded) = newest::responses::encode(&self, out.own(), version) {
+                if let Some(encoded) = newest_responses::encode(&self, out.own(), version) {
                     return encoded;
                 }
                 match self { $(Self::$name(body) => body.append_to(out, ApiId::$name, version),)* }

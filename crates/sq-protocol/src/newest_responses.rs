@@ -6,8 +6,8 @@ use kafka_protocol::messages as kafka;
 use kafka_protocol::protocol::buf::ByteBufMut;
 use kafka_protocol::protocol::{Encodable, StrBytes};
 
-use super::{DescribeLogDirsResponse, Extended};
 use crate::ResponseError;
+use crate::newest::{DescribeLogDirsResponse, Extended};
 use crate::table::AnyResponse as R;
 use crate::wire::{Tags, Wire, put_varint};
 

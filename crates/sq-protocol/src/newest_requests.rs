@@ -13,7 +13,7 @@ use kafka_protocol::messages::write_txn_markers_request::WritableTxnMarker;
 use kafka_protocol::protocol::Decodable;
 use kafka_protocol::protocol::buf::ByteBuf;
 
-use super::{Extended, Target, TxnOffsetCommitRequest};
+use crate::newest::{Extended, Target, TxnOffsetCommitRequest};
 use crate::table::{AnyRequest as R, ApiId};
 use crate::wire::{Tags, Wire, get_varint};
 

@@ -1,10 +1,8 @@
 //! The versions of Kafka 4.4 that `kafka-protocol` lacks.
 //!
-//! Each is decoded into that crate's message, or encoded from it. A field that the message has no place for
-//! travels beside it, in an [`Extended`]. A version whose layout did not change needs no code here.
-
-pub(super) mod requests;
-pub(super) mod responses;
+//! `newest_requests.rs` decodes them into that crate's messages, and `newest_responses.rs` encodes from
+//! those. A field that a message has no place for travels beside it, in an [`Extended`]. A version
+//! whose layout did not change needs no codec.
 
 use std::ops::{Deref, DerefMut};
 
