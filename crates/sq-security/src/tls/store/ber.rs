@@ -90,13 +90,32 @@ impl<'a> Element<'a> {
             .collect())
     }
 
+    /// With definite lengths and whole strings, as the `der` crate needs it.
+    pub(crate) fn to_der(self) -> Result<Vec<u8>> {
+        self.to_der_within(MAX_DEPTH)
+    }
+
+    fn to_der_within(self, depth: usize) -> Result<Vec<u8>> {
+        if self.tag & CONSTRUCTED == 0 || self.tag == OCTET_STRING | CONSTRUCTED {
+            return Ok(encode(self.tag & !CONSTRUCTED, &[&self.octets()?]));
+        }
+        let depth = depth.checked_sub(1).ok_or(Error::Damaged)?;
+        let children = self
+            .children()?
+            .into_iter()
+            .map(|child| child.to_der_within(depth));
+        Ok(encode(
+            self.tag,
+            &[&children.collect::<Result<Vec<_>>>()?.concat()],
+        ))
+    }
+
     pub(crate) fn oid(self) -> Result<String> {
-        let oid = <ObjectIdentifier>::from_der(self.encoded);
-        Ok(oid.map_err(|_| Error::Damaged)?.to_string())
+        Ok(<ObjectIdentifier>::from_der(self.encoded)?.to_string())
     }
 
     pub(crate) fn number(self) -> Result<u32> {
-        u32::from_der(self.encoded).map_err(|_| Error::Damaged)
+        Ok(u32::from_der(self.encoded)?)
     }
 }
 

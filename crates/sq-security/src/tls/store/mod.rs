@@ -34,6 +34,12 @@ pub(crate) enum Error {
     Other(&'static str),
 }
 
+impl From<x509_cert::der::Error> for Error {
+    fn from(_: x509_cert::der::Error) -> Self {
+        Self::Damaged
+    }
+}
+
 #[derive(Default)]
 pub(super) struct Store {
     /// The certificates to trust if it is a CA file.

@@ -1,8 +1,12 @@
 //! PKCS#12 key stores (RFC 7292). A MAC covers a list of safes, which may be encrypted. Each safe holds bags with a key
 //! or a certificate, and a key shares an id with its certificate.
 
+use pkcs12::CertBag;
+use pkcs12::pfx::Pfx;
+use pkcs12::safe_bag::{SafeBag, SafeContents};
 use sq_config::Secret;
 use tokio_rustls::rustls::pki_types::CertificateDer;
+use x509_cert::der::Decode;
 
 use super::ber::Element;
 use super::{Chain, Error, Key, Result, Store, pbe, with_any};
@@ -10,13 +14,9 @@ use crate::tls::certificate::path_from;
 
 const DATA: &str = "1.2.840.113549.1.7.1";
 const ENCRYPTED_DATA: &str = "1.2.840.113549.1.7.6";
-const KEY_BAG: &str = "1.2.840.113549.1.12.10.1.1";
-const ENCRYPTED_KEY_BAG: &str = "1.2.840.113549.1.12.10.1.2";
-const CERTIFICATE_BAG: &str = "1.2.840.113549.1.12.10.1.3";
 const LOCAL_KEY_ID: &str = "1.2.840.113549.1.9.21";
 const TRUSTED_BY_JAVA: &str = "2.16.840.1.113894.746875.1.1";
 
-#[derive(Default)]
 struct Attributes {
     key_id: Option<Vec<u8>>,
     is_trusted: bool,
@@ -30,21 +30,26 @@ struct Bags {
 
 /// As in Java, the MAC is checked only if there is a password.
 pub(super) fn decode(file: Element<'_>, passwords: &[Secret]) -> Result<Store> {
-    let [_version, content] = file.fields()?;
-    let safes = open(content, passwords)?;
-    if let (Ok([_, _, mac]), [_, ..]) = (file.fields(), passwords) {
-        with_any(passwords, |password| pbe::verify_mac(mac, &safes, password))?;
+    let Pfx {
+        auth_safe,
+        mac_data,
+        ..
+    } = Pfx::from_der(&file.to_der()?)?;
+    let safes = auth_safe.content.value();
+    if let (Some(mac), [_, ..]) = (&mac_data, passwords) {
+        with_any(passwords, |password| pbe::verify_mac(mac, safes, password))?;
     }
     let mut bags = Bags::default();
-    for safe in Element::parse(&safes)?.children()? {
-        for bag in Element::parse(&open(safe, passwords)?)?.children()? {
-            bags.add(bag)?;
+    for safe in Element::parse(safes)?.children()? {
+        let contents = Element::parse(&open(safe, passwords)?)?.to_der()?;
+        for bag in SafeContents::from_der(&contents)? {
+            bags.add(&bag)?;
         }
     }
     Ok(bags.into_store())
 }
 
-/// The content of a `ContentInfo` of PKCS#7.
+/// The content of a `ContentInfo` of PKCS#7. Its ciphertext may be in pieces, under a tag that `to_der` cannot recognize.
 fn open(info: Element<'_>, passwords: &[Secret]) -> Result<Vec<u8>> {
     let [kind, content] = info.fields()?;
     match &*kind.oid()? {
@@ -62,30 +67,28 @@ fn open(info: Element<'_>, passwords: &[Secret]) -> Result<Vec<u8>> {
 }
 
 impl Bags {
-    fn add(&mut self, bag: Element<'_>) -> Result<()> {
-        let mut attributes = Attributes::default();
-        if let Ok([_, _, set]) = bag.fields() {
-            for attribute in set.children()? {
-                let [name, values] = attribute.fields()?;
-                match name.oid().as_deref() {
-                    Ok(LOCAL_KEY_ID) => attributes.key_id = Some(values.inner()?.octets()?),
-                    Ok(TRUSTED_BY_JAVA) => attributes.is_trusted = true,
-                    _ => {}
-                }
+    fn add(&mut self, bag: &SafeBag) -> Result<()> {
+        let attribute = |oid: &str| {
+            let found = bag
+                .bag_attributes
+                .as_ref()?
+                .iter()
+                .find(|a| a.oid.to_string() == oid)?;
+            Some(found.values.get(0)?.value().to_vec())
+        };
+        let attributes = Attributes {
+            key_id: attribute(LOCAL_KEY_ID),
+            is_trusted: attribute(TRUSTED_BY_JAVA).is_some(),
+        };
+        let value = Element::parse(&bag.bag_value)?.content.to_vec();
+        match bag.bag_id {
+            pkcs12::PKCS_12_KEY_BAG_OID => self.keys.push((Key::Plain(value), attributes)),
+            pkcs12::PKCS_12_PKCS8_KEY_BAG_OID => {
+                self.keys.push((Key::Encrypted(value), attributes))
             }
-        }
-        let [kind, value] = bag.fields()?;
-        match &*kind.oid()? {
-            KEY_BAG => self
-                .keys
-                .push((Key::Plain(value.content.to_vec()), attributes)),
-            ENCRYPTED_KEY_BAG => self
-                .keys
-                .push((Key::Encrypted(value.content.to_vec()), attributes)),
-            CERTIFICATE_BAG => {
-                let [_kind, der] = value.inner()?.fields()?;
-                self.certificates
-                    .push((der.inner()?.octets()?.into(), attributes));
+            pkcs12::PKCS_12_CERT_BAG_OID => {
+                let der = CertBag::from_der(&value)?.cert_value.as_bytes().to_vec();
+                self.certificates.push((der.into(), attributes));
             }
             _ => {}
         }
