@@ -34,7 +34,7 @@ pub async fn read_config<F: FileSystem>(
         "bootstrap.servers is not set, or this is not a text file"
     );
     if file.has_references() || file.has_token_file() {
-        check_author(&file, &real, settings)
+        check_author(&file, path, &real, settings)
             .context("it refers to the broker's files or variables")?;
     }
     file.resolve(fs, |name| std::env::var(name).ok()).await?;
@@ -59,7 +59,7 @@ pub async fn read_config<F: FileSystem>(
     })
 }
 
-fn check_author(file: &Properties, real: &Path, settings: &Settings) -> Result<()> {
+fn check_author(file: &Properties, path: &Path, real: &Path, settings: &Settings) -> Result<()> {
     let bucket = match &settings.remote.url {
         Some(BucketUrl::Directory(path)) => Some(path),
         _ => None,
@@ -80,8 +80,8 @@ fn check_author(file: &Properties, real: &Path, settings: &Settings) -> Result<(
         "remove the lines that are neither settings nor comments"
     );
     let user = rustix::process::geteuid().as_raw();
-    // A directory's owner could swap the file after it was read.
-    for part in real.ancestors() {
+    // A directory's owner could swap the file after it was read. Relative paths start beside a link, not its target.
+    for part in real.ancestors().chain(path.ancestors()) {
         ensure!(
             [0, user].contains(&part.symlink_metadata()?.uid()),
             "it and the directories above it must belong to root or to the broker's user; copy it to /etc/sq as root"

@@ -233,7 +233,7 @@ def references(site: Site) -> None:
     site.serve("ec.p12")
     target, secret = site.target(), "${env:STORE_PASSWORD}"
     for key in ("bootstrap.servers", "security.protocol", "sasl.mechanism", "ssl.truststore.location", "sasl.username"):
-        site.mirror(target, site.properties("misplaced", f"{login(site.sasl, ADMIN)}{key}={secret}"), "hidden|env:")
+        site.mirror(target, site.properties("misplaced", f"{login(site.sasl, ADMIN)}{key}={secret}"), "hidden|valid")
     path = site.properties("good", TRUST + store("keystore", "ec.p12", secret))
     site.mirror(target, Path(shutil.copy(path, target.data_dir(1) / "@copy")), "move it out")
     site.mirror(target, site.properties("binary", path.read_text() + "\0"), "not a text file")
@@ -247,6 +247,11 @@ def references(site: Site) -> None:
         os.chown(path, 1, -1)
         site.mirror(target, path, "must belong to root")
         os.chown(path, 0, -1)
+        link = site.directory / "foreign/link"
+        link.parent.mkdir()
+        link.symlink_to(path)
+        os.chown(link.parent, 1, -1)
+        site.mirror(target, link, "must belong to root")
     site.mirror(target, path)
     site.properties("good", login(site.sasl, ADMIN.replace("admin", secret)))
     site.serve("ec.p12")

@@ -64,6 +64,16 @@ impl Identity {
         })
     }
 
+    /// Whether `other` shows that our issuer is an intermediate, which we do not send.
+    pub(super) fn lacks_intermediate_of(&self, other: &Self) -> bool {
+        let is_issuer = |ca: &Certificate| ca.fields().subject() == self.leaf.fields().issuer();
+        !self.issuers.iter().any(is_issuer)
+            && other
+                .issuers
+                .iter()
+                .any(|ca| is_issuer(ca) && !ca.is_self_issued())
+    }
+
     fn is_issued_by(&self, name: &[u8]) -> bool {
         self.issuers
             .iter()

@@ -33,6 +33,7 @@ pub(super) struct Loaded {
     flaws: Flaws,
     doubts: Vec<String>,
     file: String,
+    is_for_clients: bool,
 }
 
 impl Loaded {
@@ -69,10 +70,10 @@ impl Loaded {
             .map_err(io::Error::other)?
             .with_client_cert_verifier(verifier)
             .with_cert_resolver(Arc::new(SingleCertAndKey::from(Arc::clone(&identity.pair))));
-        let clients_cas = trust
-            .as_deref()
-            .filter(|_| usage.port != Port::Peer && flaws.is_empty());
-        let doubts = doubts(&identity, clients_cas, now_ms);
+        // A separate copy, because a listener without client certificates has none.
+        let clients_cas =
+            (usage.port != Port::Peer && flaws.is_empty()).then(|| Trust::new(material));
+        let doubts = doubts(&identity, clients_cas.and_then(Result::ok).as_ref(), now_ms);
         let identity = Arc::new(Identities(vec![identity]));
         let connector = trust
             .clone()
@@ -84,6 +85,7 @@ impl Loaded {
             trust,
             flaws,
             doubts,
+            is_for_clients: usage.port != Port::Peer,
             file,
         })
     }
@@ -102,7 +104,11 @@ impl Loaded {
             .flaws
             .iter()
             .filter(|(flaw, _)| !working.flaws.contains_key(flaw));
-        let new: Vec<_> = new.map(|(_, text)| text.as_str()).collect();
+        let mut new: Vec<_> = new.map(|(_, text)| text.as_str()).collect();
+        let mut pairs = self.identity.0.iter().zip(&working.identity.0);
+        if self.is_for_clients && pairs.any(|(renewed, old)| renewed.lacks_intermediate_of(old)) {
+            new.push("it lacks the intermediate that the previous file had; append the issuer's certificate");
+        }
         if new.is_empty() {
             return Ok(());
         }

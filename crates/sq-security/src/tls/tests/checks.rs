@@ -140,6 +140,24 @@ fn a_check_and_a_reload_catch_what_the_other_side_would_reject() {
 }
 
 #[test]
+fn a_reload_refuses_a_renewal_without_its_intermediate() {
+    block_on(async {
+        let f = Fixture::new().await;
+        let middle = Identity::ca("middle", Some(&f.ca));
+        let server = f
+            .server(middle.issue("old") + &middle.cert, ClientAuth::None)
+            .await
+            .unwrap();
+        for (issuer, in_use) in [(&middle, "CN=old"), (&f.ca, "CN=new")] {
+            f.write("server", issuer.issue("new"), &f.ca).await;
+            pass(&f.clock, 2 * reload::POLL_INTERVAL).await;
+            assert_eq!(server.expiries()[0].subject, in_use);
+            assert_eq!(f.connect(&server, "", &f.ca).await, Ok(None));
+        }
+    });
+}
+
+#[test]
 fn a_large_bundle_reports_only_the_cas_in_use() {
     block_on(async {
         let (f, mut bundle) = (
