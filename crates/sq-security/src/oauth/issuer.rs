@@ -286,6 +286,10 @@ impl Issuer {
         address: IpAddr,
     ) -> Option<Result<(), SaslError>> {
         let (keys, signed) = (keys?, Arc::clone(jwt));
+        // Made-up key ids cost nothing, and must not queue ahead of the user's good tokens.
+        if !keys.may_have_signed(jwt) {
+            return Some(keys.verify(jwt));
+        }
         let check = move || keys.verify(&signed);
         self.verifiers.run((address, &jwt.user), check).await
     }

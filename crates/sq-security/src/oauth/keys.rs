@@ -162,13 +162,20 @@ impl KeySet {
         self.keys.len()
     }
 
+    /// Whether [`verify`](Self::verify) may have to check a signature.
+    pub(super) fn may_have_signed(&self, jwt: &Jwt) -> bool {
+        self.named_by(jwt).next().is_some()
+    }
+
+    fn named_by(&self, jwt: &Jwt) -> impl Iterator<Item = &Key> {
+        let fits = |key: &&Key| jwt.key_id.is_none() || key.id.is_none() || jwt.key_id == key.id;
+        self.keys.iter().filter(fits)
+    }
+
     /// Fails unless one of the keys has signed the token.
     pub(super) fn verify(&self, jwt: &Jwt) -> Result<(), SaslError> {
         let mut failure = UNKNOWN_KEY;
-        for key in &self.keys {
-            if jwt.key_id.is_some() && key.id.is_some() && jwt.key_id != key.id {
-                continue;
-            }
+        for key in self.named_by(jwt) {
             let is_declared = key.declared.is_none_or(|own| own == jwt.algorithm);
             if is_declared && key.public.suits(jwt.algorithm) {
                 if key.public.has_signed(jwt) {
