@@ -59,12 +59,12 @@ pub(super) fn find_topic<F: FileSystem>(
     name: &str,
 ) -> Result<Arc<Topic<F>>, Refusal> {
     let topic = broker.topics.current().by_name(name).cloned();
-    topic.ok_or_else(|| {
-        (
-            ResponseError::UnknownTopicOrPartition,
-            format!("topic {} does not exist", quote(name)),
-        )
-    })
+    topic.ok_or_else(|| unknown_topic(name))
+}
+
+pub(super) fn unknown_topic(name: &str) -> Refusal {
+    let message = format!("topic {} does not exist", quote(name));
+    (ResponseError::UnknownTopicOrPartition, message)
 }
 
 impl From<AlterError> for Refusal {

@@ -17,7 +17,7 @@ use sq_protocol::ResponseError;
 use sq_sim::FileSystem;
 use sq_storage::TopicName;
 
-use super::admin::{BROKER, BROKER_LOGGER, GROUP, Refusal, TOPIC, find_topic};
+use super::admin::{BROKER, BROKER_LOGGER, GROUP, Refusal, TOPIC, unknown_topic};
 use super::dynamic_configs::is_dynamic;
 use super::{overrides, short, text};
 use crate::broker::{BROKER_ID, Broker, Identity};
@@ -149,7 +149,8 @@ fn describe<F: FileSystem>(
         TOPIC => {
             let name = TopicName::new(name)
                 .map_err(|e| (ResponseError::InvalidTopicException, e.to_string()))?;
-            let topic = find_topic(broker, name.as_str())?;
+            let topic = broker.topics.current().readable(name.as_str()).cloned();
+            let topic = topic.ok_or_else(|| unknown_topic(name.as_str()))?;
             Ok(describe_topic(
                 &broker.topics,
                 &topic.overrides,

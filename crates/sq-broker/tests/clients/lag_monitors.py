@@ -165,6 +165,7 @@ def acls(sq: Path, directory: Path) -> None:
         site.shell(f"sq topic create orders {ADMIN}; sq user add monitor --password-file monitor.password {ADMIN}")
         with closing(Consumer(site.login() | {"group.id": "billing"})) as consumer:
             commit(consumer, 40)
+        site.shell(f"sq topic describe {VIEW} --json {ADMIN}")
         denied = KafkaError.TOPIC_AUTHORIZATION_FAILED
         for change, expected in (
             ("add --operation read --topic '*' --group own", denied),

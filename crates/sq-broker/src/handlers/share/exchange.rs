@@ -180,13 +180,14 @@ impl<F: FileSystem> Exchange<'_, F> {
                 .broker
                 .topics
                 .current()
-                .by_id(TopicId::from_uuid(topic_id))
+                .readable_by_id(TopicId::from_uuid(topic_id))
                 .cloned();
             let allowed = topic
                 .ok_or(ResponseError::UnknownTopicId)
                 .and_then(|topic| {
                     let resource = Resource::Topic(topic.record.name.as_str());
                     match &self.auth {
+                        _ if topic.is_offsets_view() => Err(ResponseError::InvalidTopicException),
                         Some(auth) if auth.check(Operation::Read, resource).is_err() => {
                             Err(ResponseError::TopicAuthorizationFailed)
                         }
