@@ -219,6 +219,21 @@ async fn a_cancelled_move_returns_to_its_previous_brokers() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_cancellation_stops_the_copy_and_leaves_an_unpinned_partition_where_it_was() {
+    let cluster = Cluster::of(3, "", "cluster.repair_bytes_per_second = 1024").await;
+    cluster.propose(Change::PauseBalancing(true)).await;
+    cluster.create(1, 2, &[("replication.factor", "1")]).await;
+    cluster.fill(4).await;
+    assert_eq!(cluster.reassign(&[&[3]]).await, 0);
+    pass(3).await;
+    assert_eq!(cluster.placements(), [set(&[2]), set(&[3])]);
+    assert_eq!(cluster.reassign(&[CANCEL]).await, 0);
+    pass(15).await;
+    cluster.finish_on(&[2]).await;
+    assert!(cluster.pinned().await.is_none());
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_reassigned_topic_no_longer_follows_the_cluster() {
     let mut cluster = Cluster::of(2, "", "").await;
     cluster.create(1, 1, &[]).await;

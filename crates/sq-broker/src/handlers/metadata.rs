@@ -11,6 +11,7 @@ use kafka_protocol::messages::{
     BrokerId, MetadataRequest, MetadataResponse, TopicName as WireName,
 };
 use sq_config::TopicOverrides;
+use sq_meta::internal::Assignment;
 use sq_partition::Partition;
 use sq_partition::metadata::{MetaError, TopicId};
 use sq_protocol::ResponseError;
@@ -328,7 +329,7 @@ fn describe_replicas(
         .or_else(|| Some(&archive?.segments.last()?.sealed))
         .into_iter()
         .flat_map(|sealed| sealed.segment.replicas.iter());
-    let pinned = state.assignment(id).map_or(&[][..], |pin| pin.order());
+    let pinned = state.assignment(id).map_or(&[][..], Assignment::order);
     let displaced = pinned.iter().copied().chain(previous);
     for id in displaced.chain(state.brokers().map(|broker| broker.id)) {
         if replicas.len() < factor && !replicas.contains(&id) && !state.is_removed(id) {

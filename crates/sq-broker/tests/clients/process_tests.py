@@ -98,6 +98,7 @@ SUITES = (
 # The weight and seconds of jobs that are unlike the rest of their suite. The first match applies.
 COSTS = {
     "memory (settings|stored state)": (LIGHT, 20),
+    "reassignment kafka tool": (HEAVY, 120),
     "memory mixed quick": (HEAVY, 40),
     "undo (purge|bound .*) cluster": (CLUSTER, 45),
     "applications share franz-go": (LIGHT, 15),

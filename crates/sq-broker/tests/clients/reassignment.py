@@ -31,7 +31,6 @@ Plan = dict[int, list[int]]
 NODES = 4
 TOOL = "reassign.ReassignPartitionsCommand"
 THROTTLE = "follower.replication.throttled.rate"
-COPY_RATE = "cluster.repair_bytes_per_second"
 # More than a segment.
 RECORDS_PER_STEP = 300
 
@@ -84,16 +83,15 @@ def kafka_tool(stage: Stage, operator: Operator, traffic: Traffic) -> None:
         producer.produce("idle", value)
     expect(producer.flush(TIMEOUT), 0, "the records that are not written")
 
-    # The copy would take half an hour.
-    cluster.run("config", "set", f"{COPY_RATE}=1024")
     flag = plan_flag(stage.directory, "idle", {0: [4, 2]})
-    tools.run(TOOL, f"--execute --throttle 50000000 {flag}")
+    # The copy would take half an hour.
+    tools.run(TOOL, f"--execute --throttle 1024 {flag}")
     expect(THROTTLE in cluster.run("config", "list"), True, "whether a throttle is set")
     tools.check(TOOL, "--list", r"^idle-0: (.*)", ["replicas: 4,2,1. adding: 4. removing: 1."])
     tools.check(TOOL, f"--verify {flag}", r"idle-0 is (.*)\.", ["still in progress"])
     tools.check(TOOL, f"--cancel {flag}", r"Successfully cancelled .*: (.*)", ["idle-0"])
-    cluster.run("config", "set", f"{COPY_RATE}=64MiB")
     operator.wait_listed("idle", before)
+    operator.check_stored("idle", before)
     expect(cluster.run("consume", "idle").split(), values, "the records after the cancellation")
 
     plan = {0: [4, 3, 2], 1: [2, 4, 3], 2: [3, 2, 4]}

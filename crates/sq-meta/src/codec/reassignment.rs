@@ -6,9 +6,11 @@
 //!     1 alter    count 4, each index 4 and target 1 (+ assignment), sorted; old factor 4, new factor 4, settings
 //!     2 finish
 //!     3 unpin    count 4, each index 4, sorted
+//!     4 returned count 4, each index 4, sorted
 //!   table        count 4, then sorted: partition, assignment; only those whose followers are not in ascending order
-//!                count 4, then sorted: partition, original replicas 1 + 4 n, previous assignment 1 (+ assignment)
+//!                count 4, then sorted: partition, original brokers as an assignment, previous assignment 1 (+ assignment)
 //!                count 4, then sorted: topic 16, former factor 4
+//!                count 4, then sorted: partition whose assignment is temporary
 //! ```
 
 use std::sync::Arc;
@@ -18,7 +20,7 @@ use bytes::{BufMut, BytesMut};
 use super::archive::{put_partition_id, read_partition_id};
 use super::command::{put_configs, read_configs};
 use super::lists::{read_map, read_set};
-use super::{Damage, Reader, put_count, put_option, put_replicas, put_topic_id};
+use super::{Damage, Reader, put_count, put_option, put_topic_id};
 use crate::ids::BrokerId;
 use crate::state::placement::{Assignment, Placement};
 use crate::state::reassignment::{AssignmentChange, Origin, ReassignmentPlan};
@@ -26,6 +28,7 @@ use crate::state::reassignment::{AssignmentChange, Origin, ReassignmentPlan};
 const ALTER: u8 = 1;
 const FINISH: u8 = 2;
 const UNPIN: u8 = 3;
+const RETURNED: u8 = 4;
 
 fn put_assignment(out: &mut BytesMut, assignment: &Assignment) {
     put_count(out, assignment.order().len());
@@ -70,8 +73,9 @@ pub(super) fn put_change(out: &mut BytesMut, change: &AssignmentChange) {
             put_configs(out, &plan.configs);
         }
         AssignmentChange::Finish => out.put_u8(FINISH),
-        AssignmentChange::Unpin(partitions) => {
-            out.put_u8(UNPIN);
+        AssignmentChange::Unpin(partitions) | AssignmentChange::Returned(partitions) => {
+            let is_unpin = matches!(change, AssignmentChange::Unpin(_));
+            out.put_u8(if is_unpin { UNPIN } else { RETURNED });
             put_count(out, partitions.len());
             for index in partitions {
                 out.put_u32(*index);
@@ -90,12 +94,15 @@ pub(super) fn read_change(reader: &mut Reader<'_>) -> Result<AssignmentChange, D
         }),
         FINISH => AssignmentChange::Finish,
         UNPIN => AssignmentChange::Unpin(read_set(reader, Reader::u32)?),
+        RETURNED => AssignmentChange::Returned(read_set(reader, Reader::u32)?),
         _ => return Err(Damage::Content("unknown kind of assignment change")),
     })
 }
 
 pub(super) fn needs_table(placement: &Placement) -> bool {
-    !placement.origins.is_empty() || !placement.assignments.values().all(Assignment::is_sorted)
+    !placement.origins.is_empty()
+        || !placement.returning.is_empty()
+        || !placement.assignments.values().all(Assignment::is_sorted)
 }
 
 pub(super) fn put_table(out: &mut BytesMut, placement: &Placement) {
@@ -108,13 +115,17 @@ pub(super) fn put_table(out: &mut BytesMut, placement: &Placement) {
     put_count(out, placement.origins.len());
     for (id, origin) in &*placement.origins {
         put_partition_id(out, *id);
-        put_replicas(out, &origin.replicas);
+        put_assignment(out, &origin.placed);
         put_option(out, origin.assignment.as_ref(), put_assignment);
     }
     put_count(out, placement.former_factors.len());
     for (topic, factor) in &placement.former_factors {
         put_topic_id(out, *topic);
         put_count(out, *factor);
+    }
+    put_count(out, placement.returning.len());
+    for id in &placement.returning {
+        put_partition_id(out, *id);
     }
 }
 
@@ -128,10 +139,11 @@ pub(super) fn read_table(reader: &mut Reader<'_>, placement: &mut Placement) -> 
     }
     placement.origins = Arc::new(read_map(reader, read_partition_id, |reader| {
         Ok(Origin {
-            replicas: reader.replicas()?,
+            placed: read_assignment(reader)?,
             assignment: reader.option(read_assignment)?,
         })
     })?);
     placement.former_factors = read_map(reader, Reader::topic_id, read_factor)?;
+    placement.returning = read_set(reader, read_partition_id)?;
     Ok(())
 }

@@ -1,6 +1,6 @@
 //! The operator's say in placement: manual assignments, and whether balancing is paused.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
@@ -58,6 +58,8 @@ pub(crate) struct Placement {
     pub(crate) origins: Arc<BTreeMap<PartitionId, Origin>>,
     /// The topics whose reassignments change their replication factor.
     pub(crate) former_factors: BTreeMap<TopicId, usize>,
+    /// The partitions whose assignment is temporary.
+    pub(crate) returning: BTreeSet<PartitionId>,
 }
 
 pub(super) fn all_of(topic: TopicId) -> RangeInclusive<PartitionId> {
@@ -128,6 +130,7 @@ impl MetaState {
         forget(&mut self.placement.assignments, topic);
         forget(&mut self.placement.origins, topic);
         self.placement.former_factors.remove(&topic);
+        self.placement.returning.retain(|id| id.topic != topic);
     }
 }
 

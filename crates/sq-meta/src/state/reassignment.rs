@@ -5,7 +5,8 @@
 //! 2. **Leaders** roll and **targets** copy, as for any assignment. The **controller** moves the leader.
 //! 3. The **controller** commits `Finish`, which checks the segments again. The assignment stays.
 //!
-//! Until then, a cancellation restores the previous assignment, or none.
+//! Until then, a cancellation restores the previous assignment. A partition that had none gets a
+//! temporary one, until the controller has seen its leader and active segment return.
 //!
 //! Invariants:
 //! - A reassignment finishes only when every segment is on exactly the target.
@@ -24,7 +25,8 @@ use crate::ids::{MAX_REPLICAS, PartitionId, ReplicaSet, TopicId};
 /// Where a partition was before its reassignment. A new target does not change this.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Origin {
-    pub(crate) replicas: ReplicaSet,
+    /// Its leader, and the replicas of its active segment.
+    pub(crate) placed: Assignment,
     pub(crate) assignment: Option<Assignment>,
 }
 
@@ -61,6 +63,8 @@ pub enum AssignmentChange {
     Finish,
     /// Removes the assignments of these partitions, and ends their reassignments.
     Unpin(BTreeSet<u32>),
+    /// Removes the assignments of those of these partitions that are [returning](MetaState::returning).
+    Returned(BTreeSet<u32>),
 }
 
 #[doc(hidden)]
@@ -69,7 +73,7 @@ impl MetaState {
     pub fn reassignment(&self, id: PartitionId) -> Option<Reassignment<'_>> {
         Some(Reassignment {
             id,
-            original: &self.placement.origins.get(&id)?.replicas,
+            original: &self.placement.origins.get(&id)?.placed.replicas,
             target: self.placement.assignments.get(&id)?,
         })
     }
@@ -84,6 +88,11 @@ impl MetaState {
     pub fn reassignments_of(&self, topic: TopicId) -> impl Iterator<Item = Reassignment<'_>> {
         let origins = self.placement.origins.range(all_of(topic));
         origins.filter_map(|(id, _)| self.reassignment(*id))
+    }
+
+    /// The partitions with a temporary assignment, which undoes a cancelled reassignment.
+    pub fn returning(&self) -> &BTreeSet<PartitionId> {
+        &self.placement.returning
     }
 
     /// The factor that a cancellation restores, while reassignments are changing it.
@@ -129,6 +138,14 @@ impl MetaState {
         match change {
             AssignmentChange::Alter(plan) => self.reassign(topic, plan)?,
             AssignmentChange::Finish => {}
+            AssignmentChange::Returned(partitions) => {
+                for &partition in partitions {
+                    let id = PartitionId { topic, partition };
+                    if self.returning().contains(&id) {
+                        self.set_assignment(id, None);
+                    }
+                }
+            }
             AssignmentChange::Unpin(partitions) => {
                 for &partition in partitions {
                     let id = PartitionId { topic, partition };
@@ -155,13 +172,14 @@ impl MetaState {
         factors.extend((former != plan.new_factor).then_some((topic, former)));
         for (&partition, target) in &plan.targets {
             let id = PartitionId { topic, partition };
-            let assignment = if target.is_some() {
+            if target.is_some() {
                 self.begin_reassignment(id);
-                target.clone()
-            } else {
-                self.end_reassignment(id).and_then(|was| was.assignment)
-            };
-            self.set_assignment(id, assignment);
+                self.set_assignment(id, target.clone());
+            } else if let Some(Origin { placed, assignment }) = self.end_reassignment(id) {
+                let is_temporary = assignment.is_none();
+                self.set_assignment(id, assignment.or(Some(placed)));
+                self.placement.returning.extend(is_temporary.then_some(id));
+            }
         }
         Ok(())
     }
@@ -194,9 +212,15 @@ impl MetaState {
 
     fn begin_reassignment(&mut self, id: PartitionId) {
         if let (Some(chain), None) = (self.partition(id), self.reassignment(id)) {
+            let replicas = &chain.active.segment.replicas;
+            // A candidate need not be a replica.
+            let leader = replicas.iter().max_by_key(|broker| *broker == chain.leader);
+            let current = Assignment::sorted(leader.unwrap_or(chain.leader), replicas.clone());
+            let mut assignment = self.placement.assignments.get(&id).cloned();
+            let temporary = assignment.take_if(|_| self.returning().contains(&id));
             let origin = Origin {
-                replicas: chain.active.segment.replicas.clone(),
-                assignment: self.placement.assignments.get(&id).cloned(),
+                placed: temporary.unwrap_or(current),
+                assignment,
             };
             Arc::make_mut(&mut self.placement.origins).insert(id, origin);
             self.revision += 1;
@@ -210,6 +234,7 @@ impl MetaState {
     }
 
     fn set_assignment(&mut self, id: PartitionId, assignment: Option<Assignment>) {
+        self.placement.returning.remove(&id);
         if self.placement.assignments.get(&id) != assignment.as_ref() {
             let all = Arc::make_mut(&mut self.placement.assignments);
             all.remove(&id);

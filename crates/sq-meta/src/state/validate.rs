@@ -109,6 +109,8 @@ impl MetaState {
                 self.partition(*id).is_some() && assignment.replicas.contains(assignment.leader)
             }), "an assignment belongs to a partition and includes its leader";
             self.reassignments().count() == self.placement.origins.len(), "a reassignment has a target";
+            self.returning().iter().all(|id| self.placement.assignments.contains_key(id)),
+                "a returning partition has an assignment";
             self.placement.former_factors.iter().all(|(topic, factor)| {
                 self.reassignments_of(*topic).next().is_some() && (1..=MAX_REPLICAS).contains(factor)
             }), "a former factor is in range and belongs to a reassignment";

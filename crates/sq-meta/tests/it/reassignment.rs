@@ -119,6 +119,15 @@ fn a_cancellation_restores_what_came_before_the_first_target() {
         Err(Rejection::Conflict)
     );
     assert_eq!(change(cluster, alter([2, 2], &[(1, CANCEL)])), Ok(vec![]));
+    assert_eq!(pins(cluster)[0], assignment(&[0, 1]));
+    // The temporary assignment does not become the previous one of another reassignment.
+    change(cluster, alter([2, 2], &[(0, &[1, 2])])).unwrap();
+    assert_eq!(
+        change(cluster, AssignmentChange::Returned([0].into())),
+        Ok(vec![0])
+    );
+    change(cluster, alter([2, 2], &[(0, CANCEL)])).unwrap();
+    change(cluster, AssignmentChange::Returned([0, 1].into())).unwrap();
     assert_eq!(pins(cluster), [None, assignment(&[3, 2])]);
     change(cluster, AssignmentChange::Unpin([1, 5].into())).unwrap();
     assert_eq!(pins(cluster), [None, None]);

@@ -48,9 +48,21 @@ impl fmt::Display for Obstacle {
     }
 }
 
-/// The broker that should take over a partition for its reassignment, if any.
+/// The broker that should take over a partition that is being reassigned or is returning, if any.
 pub(crate) fn next_leader(state: &MetaState, health: &Health, id: PartitionId) -> Option<BrokerId> {
-    assigned_leader(health, state.reassignment(id)?.target, state.partition(id)?)
+    assigned_leader(health, state.assignment(id)?, state.partition(id)?)
+}
+
+/// Whether a returning partition's leader or active segment is still away, although its brokers are healthy.
+pub(crate) fn is_on_its_way_back(state: &MetaState, health: &Health, id: PartitionId) -> bool {
+    let both = state.assignment(id).zip(state.partition(id));
+    state.returning().contains(&id)
+        && both.is_some_and(|(pin, chain)| {
+            let active = &chain.active.segment.replicas;
+            let back = active.iter().filter(|b| pin.replicas.contains(*b)).count();
+            (!chain.elected || back < active.len().min(pin.replicas.len()))
+                && pin.replicas.iter().all(|b| health.takes_moves(b))
+        })
 }
 
 /// The most lasting obstacle, if there is one. `lacks_room` tells whether a copy waits for room on a broker.

@@ -2,10 +2,12 @@
 //!
 //! 1. Transfer each partition to a leader in its target, even while balancing is paused.
 //! 2. Commit the end of the reassignments whose segments have all arrived.
+//! 3. Take each returning partition back to its leader, wait briefly for its roll, and remove its
+//!    temporary assignment. Waiting for sealed segments would gather those that never moved.
 //!
 //! Each round starts from the metadata, so a new controller carries on where the last one stopped.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,7 +20,7 @@ use sq_sim::FileSystem;
 use super::Replicator;
 use super::controller::{CONCURRENT_TRANSFERS, transfer};
 use crate::context::Context;
-use crate::model::reassignment::{Obstacle, next_leader, obstacle};
+use crate::model::reassignment::{Obstacle, is_on_its_way_back, next_leader, obstacle};
 
 const INTERVAL: Duration = Duration::from_millis(250);
 /// Added for each reassignment, so that many blocked ones cost little.
@@ -40,7 +42,9 @@ impl<F: FileSystem> Replicator<F> {
 
 pub(super) async fn drive(context: Arc<Context>) {
     let (context, mut metadata) = (&context, context.cluster.watch());
-    let has_any = |state: &Arc<MetaState>| state.reassignments().next().is_some();
+    let has_any = |state: &Arc<MetaState>| {
+        state.reassignments().next().is_some() || !state.returning().is_empty()
+    };
     while metadata.wait_for(has_any).await.is_ok() {
         let mut pending = Vec::new();
         if is_in_charge(context) {
@@ -52,6 +56,9 @@ pub(super) async fn drive(context: Arc<Context>) {
             .for_each_concurrent(CONCURRENT_TRANSFERS, |id| move_leader(context, id))
             .await;
         join_all(topics.into_iter().map(|topic| finish(context, topic))).await;
+        if is_in_charge(context) {
+            end_returns(context).await;
+        }
         context.clock.sleep(INTERVAL + pause).await;
     }
 }
@@ -66,6 +73,43 @@ async fn move_leader(context: &Arc<Context>, id: PartitionId) {
     let next = next_leader(&context.cluster.state(), &context.health(), id);
     if let Some(to) = next.filter(|_| is_in_charge(context)) {
         transfer(context, id, to, TRANSFER_TIMEOUT).await;
+    }
+}
+
+async fn end_returns(context: &Arc<Context>) {
+    let returning: Vec<_> = context
+        .cluster
+        .state()
+        .returning()
+        .iter()
+        .copied()
+        .collect();
+    let mut topics = BTreeMap::<_, BTreeSet<_>>::new();
+    for id in &returning {
+        topics.entry(id.topic).or_default().insert(id.partition);
+    }
+    stream::iter(returning)
+        .for_each_concurrent(CONCURRENT_TRANSFERS, |id| move_back(context, id))
+        .await;
+    let mut proposals = Vec::new();
+    for (topic, partitions) in topics {
+        let change = Change::Reassign(topic, Box::new(AssignmentChange::Returned(partitions)));
+        proposals.push(context.cluster.propose(change.into()));
+    }
+    if is_in_charge(context) {
+        join_all(proposals).await;
+    }
+}
+
+async fn move_back(context: &Arc<Context>, id: PartitionId) {
+    let deadline = context.node.now() + TRANSFER_TIMEOUT;
+    loop {
+        move_leader(context, id).await;
+        let is_moving = is_on_its_way_back(&context.cluster.state(), &context.health(), id);
+        if !is_moving || context.node.now() >= deadline {
+            return;
+        }
+        context.clock.sleep(INTERVAL).await;
     }
 }
 

@@ -219,6 +219,11 @@ impl<F: FileSystem> Repair<F> {
             let paced = self.window.pace(context, bytes, || self.rate(reason));
             join(paced, self.pace_throttled(task, bytes, progress)).await;
             progress.notify_one();
+            if self.is_overruled(task.key, reason, from) {
+                return Err(ReplicaError::unavailable(
+                    "the partition's assignment has changed",
+                ));
+            }
             // Appends and other programs use the disk too.
             if self.measure().await.room(headroom) < bytes {
                 lacks_room.store(true, Ordering::Relaxed);
@@ -237,6 +242,18 @@ impl<F: FileSystem> Repair<F> {
             Err(error) => return Err(error.into()),
         }
         Ok(())
+    }
+
+    /// Whether a reassignment, a cancellation or an unpinning has made a move to this broker pointless.
+    fn is_overruled(&self, key: SegmentKey, reason: Reason, from: Option<BrokerId>) -> bool {
+        let (state, me) = (self.context.cluster.state(), self.context.cluster.id());
+        let pin = state.assignment(key.partition());
+        let is_pinned = |broker| pin.is_some_and(|pin| pin.replicas.contains(broker));
+        match reason {
+            Reason::Assignment => !is_pinned(me) || from.is_some_and(is_pinned),
+            Reason::Balance | Reason::Rack => from.is_some_and(is_pinned),
+            Reason::Repair | Reason::Drain => false,
+        }
     }
 
     fn rate(&self, reason: Reason) -> u64 {
