@@ -80,6 +80,7 @@ pub use mirror::MirrorSettings;
 pub use oauth::OAuthSettings;
 pub use pools::{MAX_LARGE_UPLOADS, raised_limit};
 pub use quota::{QuotaError, QuotaKind};
+pub use recorded::spell_recorded;
 pub use remote::{BucketUrl, RemoteSettings, Tiering, check_endpoint};
 pub use sasl::SaslError;
 pub use security::user_principal;

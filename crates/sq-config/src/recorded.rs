@@ -49,9 +49,9 @@ fn recorded_keys() -> impl Iterator<Item = &'static Key> {
 }
 
 /// A recorded value as its key takes it.
-fn spelled<'a>(key: &Key, recorded: &'a str) -> &'a str {
+pub fn spell_recorded<'a>(key: &str, recorded: &'a str) -> &'a str {
     let mut types = TIMESTAMP_TYPES.into_iter();
-    let found = types.find(|(_, number)| key.name == TIMESTAMP_TYPE && *number == recorded);
+    let found = types.find(|(_, number)| key == TIMESTAMP_TYPE && *number == recorded);
     found.map_or(recorded, |(name, _)| name)
 }
 
@@ -71,10 +71,10 @@ impl Settings {
             if let Some(recorded) = record.get(key.name)
                 && !self.is_explicit(key)
                 && amount_kept(recorded) > amount_kept(&self.text_of(key))
-                && (key.set)(self, key.name, &spelled(key, recorded).into()).is_ok()
+                && (key.set)(self, key.name, &spell_recorded(key.name, recorded).into()).is_ok()
             {
                 let value = self.text_of(key);
-                taken.push((key.name, spelled(key, &value).to_owned()));
+                taken.push((key.name, spell_recorded(key.name, &value).to_owned()));
                 self.origins.inherited.insert(key.name, value);
             }
         }

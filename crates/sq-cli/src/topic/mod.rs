@@ -322,6 +322,19 @@ async fn create(
     });
     let results = response.await?.topics.into_iter();
     let result = first(name, results.filter(|topic| topic.name.as_str() == name))?;
+    let inherits_compaction = result.configs.iter().flatten().any(|setting| {
+        setting.name.as_str() == "cleanup.policy"
+            && setting.config_source != describe::SET_FOR_TOPIC
+            && setting
+                .value
+                .as_deref()
+                .is_some_and(|policy| policy.contains("compact"))
+    });
+    if inherits_compaction {
+        note(format_args!(
+            "{name} is compacted, because that is the broker's default cleanup policy"
+        ));
+    }
     accepted(name, result.error_code, result.error_message.as_deref())
 }
 

@@ -117,7 +117,7 @@ impl<'a> NextSteps<'a> {
         let defaults = self.restored.defaults.iter();
         if self.restored.has_source_defaults {
             let all: Vec<_> = defaults
-                .map(|(key, value)| format!("{key}={value}"))
+                .map(|(key, value)| format!("{key}={}", sq_config::spell_recorded(key, value)))
                 .collect();
             return format!(
                 "Unless the brokers set other values, they keep data at least as long as the source's settings did: {}.",
