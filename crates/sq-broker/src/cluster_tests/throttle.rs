@@ -80,3 +80,20 @@ async fn a_forgotten_throttle_delays_no_repair() {
     pass(5).await;
     assert_eq!(lacking(&cluster, "moved", 3), 0);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_reassignment_to_a_higher_factor_is_throttled_until_a_replica_is_lost() {
+    let mut cluster = Cluster::start().await;
+    create(&cluster, "t", 2).await;
+    for _ in 0..10 {
+        cluster.append(1, 0, batch(None, 1, 10_000)).await;
+        SystemClock.sleep(Duration::from_millis(50)).await;
+    }
+    cluster.set(RATE, "100").await;
+    assert_eq!(cluster.reassign(&[&[1, 2, 3]]).await, 0);
+    pass(10).await;
+    assert!(lacking(&cluster, "t", 3) >= 7);
+    cluster.kill(&[2]).await;
+    pass(5).await;
+    assert_eq!(lacking(&cluster, "t", 3), 0);
+}

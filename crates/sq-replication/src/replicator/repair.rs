@@ -185,10 +185,12 @@ impl<F: FileSystem> Repair<F> {
     async fn work_off(self: &Arc<Self>, queue: Queue, backlog: &mut Backlog) -> bool {
         self.ended.lock().copying = Duration::ZERO;
         let mut is_throttled = false;
-        for mut task in queue.into_values().flatten() {
+        let mut tasks: Vec<_> = queue.into_values().flatten().collect();
+        tasks.sort_by_cached_key(|task| self.throttle(task).is_some());
+        for mut task in tasks {
             let (key, context) = (task.key, &self.context);
             let slot = Arc::clone(&self.jobs).acquire_owned().await;
-            let share = match self.throttle(&task.job) {
+            let share = match self.throttle(&task) {
                 None => Some(self.admit(&task).await),
                 Some(_) if is_throttled => None,
                 Some(rate) => self.admit_throttled(&task, rate).await,

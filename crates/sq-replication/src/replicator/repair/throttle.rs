@@ -1,4 +1,4 @@
-//! Limits the copies that move replicas to their assigned brokers.
+//! Limits the copies that move replicas to their assigned brokers, or that a reassignment adds.
 //!
 //! A throttle may be forgotten, so it never holds up a repair. A throttled copy does not block the
 //! queue, and goes on at the rate of repair once a repair waits for it or its own segment needs one.
@@ -13,7 +13,7 @@ use super::copy::Task;
 use super::window::Share;
 use super::{INTERVAL, Repair};
 use crate::model::repair::{Job, Outcome, Urgency};
-use crate::model::usage::{Headroom, Reason};
+use crate::model::usage::Reason;
 
 /// How often a paused copy checks whether its throttle still applies.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
@@ -36,31 +36,44 @@ impl Debt {
 }
 
 impl<F: FileSystem> Repair<F> {
-    /// The job's throttle in bytes per second, if it has one.
-    pub(super) fn throttle(&self, job: &Job) -> Option<u64> {
-        let is_move = job.urgency == Urgency::Move
-            && job.copy.is_some()
-            && job.step.as_ref()?.reason == Reason::Assignment;
-        let rates = self.rates.borrow();
-        let rate = rates
-            .reassign
-            .filter(|rate| is_move && *rate < rates.repair)?;
-        Some(rate.max(1))
+    /// The task's throttle in bytes per second, if it has one.
+    pub(super) fn throttle(&self, task: &Task) -> Option<u64> {
+        let rates = *self.rates.borrow();
+        let rate = rates.reassign.filter(|rate| *rate < rates.repair)?;
+        self.only_reassigns(task, &task.job).then_some(rate.max(1))
+    }
+
+    /// Whether `job` copies the task's segment for an assignment, and restores nothing that it has lost.
+    fn only_reassigns(&self, task: &Task, job: &Job) -> bool {
+        let Some(step) = job.step.as_ref().filter(|_| job.copy.is_some()) else {
+            return false;
+        };
+        let Urgency::Missing(live) = job.urgency else {
+            return step.reason == Reason::Assignment;
+        };
+        let former = self
+            .context
+            .cluster
+            .state()
+            .former_factor(task.key.partition().topic);
+        let (health, replicas) = (self.context.health(), &task.sealed.segment.replicas);
+        former.is_some_and(|former| live >= former.max(replicas.len()))
+            && !replicas.iter().any(|broker| health.is_leaving(broker))
     }
 
     /// Gives up after a while, so that the next survey can find more urgent work.
     pub(super) async fn admit_throttled(&self, task: &Task, rate: u64) -> Option<Share> {
         let share = self
             .window
-            .admit(task.bytes, rate, Headroom::Move, self.measure());
+            .admit(task.bytes, rate, task.job.copy?, self.measure());
         self.context.within(INTERVAL, share).await
     }
 
     /// Waits until the task's throttle allows `bytes` more, or no longer applies.
     pub(super) async fn pace_throttled(&self, task: &Task, mut bytes: u64, progress: &Notify) {
-        while let Some(rate) = self.throttle(&task.job) {
+        while let Some(rate) = self.throttle(task) {
             let outcome = self.outcome(task.key, &task.sealed, task.bytes).await;
-            let is_move = matches!(&outcome, Outcome::Here(job) if job.urgency == Urgency::Move);
+            let is_move = matches!(&outcome, Outcome::Here(job) if self.only_reassigns(task, job));
             if !is_move || self.is_repair_waiting.load(Ordering::Relaxed) {
                 return;
             }
