@@ -40,6 +40,7 @@ until report=$(check 2>&1); do
     echo "The upgrade was refused and has changed nothing, because it may not be safe to restart a broker."
     echo "Repair the cluster and upgrade again. If this upgrade is the repair, add --set updateStrategy=OnDelete, which"
     echo "restarts no pod. Then delete the failing pods, wait until they are ready, and upgrade without that flag."
+    echo "Without a quorum, the first of these upgrades also needs --no-hooks, and must not lower replicas."
     exit 1
   fi
   sleep 2
