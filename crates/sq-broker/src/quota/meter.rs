@@ -25,8 +25,8 @@ use super::usage::Usage;
 /// timeouts, because a client that gives up sends its records again.
 pub(super) const MAX_WAIT: Duration = Duration::from_secs(20);
 
-/// The longest wait of any request. librdkafka ignores throttle times, and gives up after a minute.
-const MAX_HOLD: Duration = Duration::from_secs(55);
+/// The longest wait of any request. aiokafka ignores throttle times, and gives up after 40 seconds.
+const MAX_HOLD: Duration = Duration::from_secs(30);
 
 /// A fetch returns at most this much of its rate, so that none starts a long debt.
 const FETCH_SECONDS: f64 = 0.5;
@@ -102,7 +102,8 @@ impl Meter {
         });
         // Only a produce request knows its cost in advance.
         let produced = if head.api == ApiId::Produce { bytes } else { 0 };
-        let paced = self.bucket(Produce).filter(|_| produced > 0);
+        let paced = self.buckets.get(Produce as usize).and_then(Option::as_ref);
+        let paced = paced.filter(|_| produced > 0);
         if paced.is_some() && !self.wait_out_pause(arrived).await {
             return false;
         }
@@ -124,7 +125,9 @@ impl Meter {
         }
         if let Some(bucket) = paced {
             let (now, mut pacing) = (self.clock.now(), self.pacing.lock());
-            pacing.charge(&mut bucket.steady.lock(), produced as f64, now);
+            // Each connection's meter holds the bucket.
+            let connections = Arc::strong_count(bucket) as f64;
+            pacing.charge(&mut bucket.steady.lock(), produced as f64, connections, now);
             if pacing.paused_until > now {
                 self.count_throttled(now, pacing.paused_until);
             }

@@ -3,7 +3,7 @@
 //! A produce request passes before its client would time out, and its debt is soon forgotten. That suits a
 //! burst, but enough connections could exceed any quota that way. So a connection that stays throttled
 //! becomes **steady**. It then also pays into a second balance, which forgets nothing, and pauses for that
-//! debt. No other connection of its user waits for it.
+//! debt, but no longer than an equal share of the rate requires. So light connections do not pay for heavy ones.
 
 use std::time::Duration;
 
@@ -44,9 +44,30 @@ impl Pacing {
     }
 
     /// Records that the request has passed. `balance` is that of the steady connections.
-    pub(super) fn charge(&mut self, balance: &mut Balance, bytes: f64, now: Instant) {
+    pub(super) fn charge(
+        &mut self,
+        balance: &mut Balance,
+        bytes: f64,
+        connections: f64,
+        now: Instant,
+    ) {
         if self.is_steady {
-            self.paused_until = now + balance.charge_in_full(bytes, MAX_PAUSE, now);
+            let debt = balance.charge_in_full(bytes, MAX_PAUSE, now);
+            let share = Duration::try_from_secs_f64(bytes * connections / balance.per_second());
+            self.paused_until = now + share.map_or(debt, |share| share.min(debt));
         }
     }
+}
+
+#[test]
+fn a_light_connection_does_not_pause_for_heavy_ones() {
+    let start = sq_sim::Clock::now(&sq_sim::VirtualClock::new());
+    let (mut balance, now) = (Balance::full(1_000.0, start), start + STEADY_AFTER);
+    let pauses = [101_000.0, 100_000.0, 500.0, 900_000.0].map(|bytes| {
+        let mut pacing = Pacing::new(start);
+        pacing.arrive(now, now);
+        pacing.charge(&mut balance, bytes, 4.0, now);
+        (pacing.paused_until - now).as_secs()
+    });
+    assert_eq!(pauses, [100, 200, 2, 300]);
 }

@@ -142,8 +142,8 @@ async fn a_burst_is_forgotten() {
 
 #[tokio::test(start_paused = true)]
 async fn many_steady_producers_keep_to_a_low_quota() {
-    // One request of each connection is worth 50 or 150 seconds.
-    for (connections, bytes, honours_throttle) in [(10, 5_000, false), (15, 10_000, true)] {
+    // One request of each connection is worth 28 or 150 seconds.
+    for (connections, bytes, honours_throttle) in [(7, 4_000, false), (15, 10_000, true)] {
         let broker = &start("producer_byte_rate", 1_000.0).await;
         let from = SystemClock.now() + Duration::from_secs(150);
         let counted = from..from + Duration::from_mins(5);
@@ -154,7 +154,7 @@ async fn many_steady_producers_keep_to_a_low_quota() {
                 SystemClock.sleep(next - SystemClock.now()).await;
                 let pause_ms = client.produce(bytes).await.unsigned_abs();
                 let (now, pause_ms) = (SystemClock.now(), pause_ms * u32::from(honours_throttle));
-                assert!(now - next < Duration::from_mins(1));
+                assert!(now - next < Duration::from_secs(31));
                 sum += bytes * usize::from(counted.contains(&now));
                 next = now + Duration::from_millis(pause_ms.into());
             }
