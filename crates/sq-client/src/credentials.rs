@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use anyhow::{Context, Result, anyhow, ensure};
+use anyhow::{Context, Result, ensure};
 use sq_config::{HostPort, SecurityProtocol};
 use sq_security::Mechanism;
 use sq_security::tls::{Connector, Material, Source, WeakConnector, system_ca_bundle};
@@ -68,7 +68,7 @@ impl Credentials {
         warn: impl FnMut(String),
     ) -> Result<Self> {
         let loaded = Self::load_quoting(file, overrides, fs, now_ms, password, warn).await;
-        loaded.map_err(|error| anyhow!(file.provided().hide(&format!("{error:#}"))))
+        loaded.map_err(|error| file.hide_in(&error))
     }
 
     async fn load_quoting(

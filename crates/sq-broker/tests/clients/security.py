@@ -191,7 +191,8 @@ def certificates(sq: Secured) -> None:
         sq.shell(f"sq topic list --tls-ca ca.pem --tls-cert {files}", "MUTUAL", error)
     sq.shell("sq config check sq.toml --set tls.key_file=client.key", error="matches no certificate")
     sq.shell("""openssl req -x509 -newkey ed25519 -nodes -subj /CN=new -addext subjectAltName=IP:127.0.0.1 \
-        -keyout broker.key -out broker.pem""")
+        -keyout broker.key -out broker.pem
+        cat broker.pem >> ca.pem""")
     wait_until(lambda: sq.log().count("reloaded TLS") >= 2, "both TLS listeners have reloaded")
     sq.shell(f"sq topic list --tls-ca broker.pem {ADMIN_LOGIN}")
 

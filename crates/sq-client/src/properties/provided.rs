@@ -86,6 +86,20 @@ impl Properties {
         all
     }
 
+    /// Hides the provided values, and names the settings that have them.
+    pub(crate) fn hide_in(&self, error: &anyhow::Error) -> anyhow::Error {
+        let message = self.provided().hide(&format!("{error:#}"));
+        if !message.contains(HIDDEN) {
+            return anyhow!(message);
+        }
+        let keys: Vec<_> = self
+            .written
+            .keys()
+            .map(|key| key.escape_debug().to_string())
+            .collect();
+        anyhow!("{message}; check the references in {}", keys.join(", "))
+    }
+
     /// Replaces an error that may quote a provided value of `keys`.
     pub(crate) fn unquoted<T>(&self, keys: Keys, parsed: Result<T>) -> Result<T> {
         match self

@@ -60,7 +60,10 @@ async fn errors_name_the_reference_and_not_its_value() {
             "sasl.username=a\nsasl.mechanism=${env:SET}",
             "invalid value",
         ),
-        ("ssl.ca.location=${env:SET}", "[hidden]: no such file"),
+        (
+            "ssl.ca.location=${env:SET}",
+            "[hidden]: no such file; check the references in ssl.ca.location",
+        ),
         ("ssl.ca.location=~/${env:SET}", "[hidden]: "),
     ] {
         let (fs, overrides) = (OsFileSystem::inline(), Overrides::default());

@@ -39,6 +39,10 @@ impl Certificate {
         self.fields().subject() == self.fields().issuer()
     }
 
+    pub(super) fn is_version_1_root(&self) -> bool {
+        self.fields().version() == x509_cert::Version::V1 && self.is_self_issued()
+    }
+
     pub(super) fn is_issued_by(&self, name: &[u8]) -> bool {
         self.fields()
             .issuer()

@@ -22,6 +22,13 @@ use super::{Connector, Expiry, Material, Port, Usage};
 /// The threshold of the alert `SqCertificateExpiring`.
 const WARNING_DAYS: u64 = 14;
 
+const UNVERIFIED: &str = "clients that trust only tls.ca_file will reject the certificate; unless they have other CAs, \
+    check its issuer and that the file includes any intermediates";
+const NO_INTERMEDIATE: &str =
+    "it lacks the intermediate that the previous file had; append the issuer's certificate";
+const OTHER_CA: &str = "tls.ca_file verified the previous certificate, but not this one; append any intermediates, or \
+    restart the broker once the clients trust the new CA";
+
 #[derive(Debug)]
 pub(super) struct Loaded {
     /// Each has its own session cache, so no session outlives the CA that allowed it.
@@ -31,9 +38,12 @@ pub(super) struct Loaded {
     identity: Arc<Identities>,
     trust: Option<Arc<Trust>>,
     flaws: Flaws,
+    /// What deserves a warning, but may be intended.
     doubts: Vec<String>,
     file: String,
     is_for_clients: bool,
+    /// Whether the CA file verifies a certificate for clients. `None` without such a file.
+    is_verified: Option<bool>,
 }
 
 impl Loaded {
@@ -71,9 +81,14 @@ impl Loaded {
             .with_client_cert_verifier(verifier)
             .with_cert_resolver(Arc::new(SingleCertAndKey::from(Arc::clone(&identity.pair))));
         // A separate copy, because a listener without client certificates has none.
-        let clients_cas =
-            (usage.port != Port::Peer && flaws.is_empty()).then(|| Trust::new(material));
-        let doubts = doubts(&identity, clients_cas.and_then(Result::ok).as_ref(), now_ms);
+        let cas = (usage.port != Port::Peer).then(|| Trust::new(material));
+        let is_verified = cas
+            .and_then(Result::ok)
+            .map(|cas| verifies(&cas, &identity, now_ms));
+        let mut doubts = Vec::from_iter(expiry_warning(&identity, now_ms));
+        doubts.extend(
+            (is_verified == Some(false) && flaws.is_empty()).then(|| UNVERIFIED.to_owned()),
+        );
         let identity = Arc::new(Identities(vec![identity]));
         let connector = trust
             .clone()
@@ -85,6 +100,7 @@ impl Loaded {
             trust,
             flaws,
             doubts,
+            is_verified,
             is_for_clients: usage.port != Port::Peer,
             file,
         })
@@ -105,9 +121,17 @@ impl Loaded {
             .iter()
             .filter(|(flaw, _)| !working.flaws.contains_key(flaw));
         let mut new: Vec<_> = new.map(|(_, text)| text.as_str()).collect();
-        let mut pairs = self.identity.0.iter().zip(&working.identity.0);
-        if self.is_for_clients && pairs.any(|(renewed, old)| renewed.lacks_intermediate_of(old)) {
-            new.push("it lacks the intermediate that the previous file had; append the issuer's certificate");
+        // A change of the CA file alone must apply, since it may shut clients out on purpose.
+        if let ([renewed], [old]) = (&*self.identity.0, &*working.identity.0)
+            && self.is_for_clients
+            && new.is_empty()
+            && renewed.pair.cert != old.pair.cert
+        {
+            if renewed.lacks_intermediate_of(old) {
+                new.push(NO_INTERMEDIATE);
+            } else if (working.is_verified, self.is_verified) == (Some(true), Some(false)) {
+                new.push(OTHER_CA);
+            }
         }
         if new.is_empty() {
             return Ok(());
@@ -130,28 +154,20 @@ impl Loaded {
     }
 }
 
-/// What deserves a warning, but may be intended.
-fn doubts(identity: &Identity, trust: Option<&Trust>, now_ms: u64) -> Vec<String> {
-    let (mut all, now) = (
-        Vec::new(),
-        UnixTime::since_unix_epoch(Duration::from_millis(now_ms)),
-    );
-    if identity.leaf.not_after() < now.as_secs() + WARNING_DAYS * 24 * 60 * 60 {
-        let end = identity.leaf.fields().validity().not_after;
-        all.push(format!("the certificate expires at {end}; renew it"));
-    }
-    if let (Some(trust), Some((leaf, rest))) = (trust, identity.pair.cert.split_first())
-        && trust
+fn verifies(trust: &Trust, identity: &Identity, now_ms: u64) -> bool {
+    let now = UnixTime::since_unix_epoch(Duration::from_millis(now_ms));
+    let chain = identity.pair.cert.split_first();
+    chain.is_some_and(|(leaf, rest)| {
+        trust
             .verify(leaf, rest, KeyUsage::server_auth(), None, now)
-            .is_err()
-    {
-        all.push(format!(
-            "clients that trust only {} will reject the certificate; unless they have other CAs, check \
-             its issuer and that the file includes any intermediates",
-            trust.file
-        ));
-    }
-    all
+            .is_ok()
+    })
+}
+
+fn expiry_warning(identity: &Identity, now_ms: u64) -> Option<String> {
+    let end = identity.leaf.fields().validity().not_after;
+    let is_near = identity.leaf.not_after() < now_ms / 1000 + WARNING_DAYS * 24 * 60 * 60;
+    is_near.then(|| format!("the certificate expires at {end}; renew it"))
 }
 
 /// For `sq config check`. Fails where a start would, and returns why peers or clients would reject the certificate.

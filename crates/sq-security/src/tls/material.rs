@@ -161,23 +161,20 @@ impl Material {
         Ok(usable)
     }
 
-    /// The name of the CA file, and its certificates.
-    pub(super) fn trusted(&self) -> io::Result<(String, Chain)> {
+    /// The name of the CA file, and its content.
+    pub(super) fn trusted(&self) -> io::Result<(String, Store)> {
         let file = self.ca.as_ref();
         let file = file.ok_or_else(|| io::Error::other("no CA file is configured"))?;
-        Ok((
-            file.path.display().to_string(),
-            file.decode_certificates()?.certificates,
-        ))
+        Ok((file.path.display().to_string(), file.decode_certificates()?))
     }
 }
 
 async fn password<F: FileSystem>(fs: &F, path: Option<&Path>) -> io::Result<Option<Secret>> {
-    let Some(path) = path else {
+    let Some(file) = File::read(fs, path.map(|path| Source::file(path.into()))).await? else {
         return Ok(None);
     };
-    let password = crate::read_password(fs, path).await.map(Some);
-    password.map_err(|error| io::Error::other(format!("{}: {error}", path.display())))
+    let text = sq_util::text::decode(&file.bytes).map_err(|error| file.error(error))?;
+    Ok(Some(Secret::new(text.trim_end_matches(['\r', '\n']))))
 }
 
 #[derive(PartialEq)]

@@ -3,12 +3,11 @@
 use std::fmt::Write;
 use std::io;
 
+use tokio_rustls::server::TlsStream;
 use x509_cert::Certificate;
 use x509_cert::attr::AttributeTypeAndValue;
 use x509_cert::der::{self, Any, Decode, Encode, Tag, Tagged};
 use x509_cert::name::Name;
-
-use super::ServerStream;
 
 /// The attributes that RFC 2253 names. Others are written as `OID=#hex`.
 const KEYWORDS: [(&str, &str); 9] = [
@@ -24,7 +23,7 @@ const KEYWORDS: [(&str, &str); 9] = [
 ];
 
 /// The subject of the client's verified certificate, if it sent one.
-pub fn client_subject<S>(stream: &ServerStream<S>) -> io::Result<Option<String>> {
+pub fn client_subject<S>(stream: &TlsStream<S>) -> io::Result<Option<String>> {
     let leaf = stream
         .get_ref()
         .1

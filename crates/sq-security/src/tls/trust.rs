@@ -46,12 +46,12 @@ struct Listed {
 
 impl Trust {
     pub(super) fn new(material: &Material) -> io::Result<Self> {
-        let (file, certificates) = material.trusted()?;
+        let (file, store) = material.trusted()?;
         let mut trust = Self {
             file,
             ..Self::default()
         };
-        for der in certificates {
+        for der in store.certificates {
             let Ok(anchor) = webpki::anchor_from_trusted_cert(&der) else {
                 continue;
             };
@@ -60,7 +60,14 @@ impl Trust {
                 .subjects
                 .push(DistinguishedName::in_sequence(&anchor.subject));
             // webpki lets every anchor issue others, so a listed client could name itself a super user.
-            if parsed.as_ref().and_then(Certificate::is_ca) != Some(false) {
+            // Releases took an unmarked PEM certificate for a CA, and keytool leaves a client's unmarked.
+            let if_unmarked =
+                !store.is_key_store || parsed.as_ref().is_none_or(Certificate::is_version_1_root);
+            if parsed
+                .as_ref()
+                .and_then(Certificate::is_ca)
+                .unwrap_or(if_unmarked)
+            {
                 trust.issuers.push(anchor.to_owned());
             }
             let expiry = parsed.map(|parsed| Expiry::new("ca", &parsed));

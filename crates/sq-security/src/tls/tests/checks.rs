@@ -140,7 +140,7 @@ fn a_check_and_a_reload_catch_what_the_other_side_would_reject() {
 }
 
 #[test]
-fn a_reload_refuses_a_renewal_without_its_intermediate() {
+fn a_reload_refuses_a_renewal_without_its_intermediate_or_from_another_ca() {
     block_on(async {
         let f = Fixture::new().await;
         let middle = Identity::ca("middle", Some(&f.ca));
@@ -148,7 +148,11 @@ fn a_reload_refuses_a_renewal_without_its_intermediate() {
             .server(middle.issue("old") + &middle.cert, ClientAuth::None)
             .await
             .unwrap();
-        for (issuer, in_use) in [(&middle, "CN=old"), (&f.ca, "CN=new")] {
+        for (issuer, in_use) in [
+            (&middle, "CN=old"),
+            (&Identity::ca("other", None), "CN=old"),
+            (&f.ca, "CN=new"),
+        ] {
             f.write("server", issuer.issue("new"), &f.ca).await;
             pass(&f.clock, 2 * reload::POLL_INTERVAL).await;
             assert_eq!(server.expiries()[0].subject, in_use);

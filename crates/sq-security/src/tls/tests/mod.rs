@@ -179,7 +179,7 @@ fn reads_inline_pem_and_ca_directories() {
         let pem = pem.unwrap();
         assert_eq!(pem.identities(f.clock.wall_ms()).unwrap().len(), 1);
         assert_eq!(
-            pem.trusted().unwrap().1,
+            pem.trusted().unwrap().1.certificates,
             [&f.ca, &other].map(|ca| CertificateDer::from_pem_slice(ca.cert.as_bytes()).unwrap())
         );
     });

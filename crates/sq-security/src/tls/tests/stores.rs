@@ -99,7 +99,11 @@ fn password_errors_name_the_file_and_the_setting() {
 
 #[test]
 fn trust_stores_need_a_password_only_if_encrypted() {
-    let trusted = |name, passwords| read(name, passwords).trusted().map(|found| found.1);
+    let trusted = |name, passwords| {
+        read(name, passwords)
+            .trusted()
+            .map(|found| found.1.certificates)
+    };
     let expected = trusted("trust.p12", BOTH).unwrap();
     assert_eq!(trusted("trust.jks", &[]).unwrap(), expected);
     assert_eq!(trusted("open-trust.p12", &[]).unwrap(), expected);
@@ -109,6 +113,31 @@ fn trust_stores_need_a_password_only_if_encrypted() {
         trusted("keytool-p256.jks.der", &[]).unwrap()
     );
     assert!(!trusted("aliases.jks", &[]).unwrap().contains(&expected[0]));
+}
+
+#[test]
+fn a_self_signed_entry_of_a_store_issues_no_others() {
+    let material = read("keytool-p256.jks", BOTH);
+    let pair = material.identities(NOW_MS).unwrap().remove(0).pair;
+    let [signed, algorithm] = Element::parse(&pair.cert[0]).unwrap().fields().unwrap();
+    let signer = pair
+        .key
+        .choose_scheme(&crate::tls::p521::algorithms().supported_schemes());
+    // ECDSA is randomized, so this is another certificate from the same issuer.
+    let signature = signer.unwrap().sign(signed.encoded).unwrap();
+    let issued = encode(
+        0x30,
+        &[
+            signed.encoded,
+            algorithm.encoded,
+            &encode(3, &[&[0], &signature]),
+        ],
+    );
+    let trust = trust::Trust::new(&material).unwrap();
+    let now = UnixTime::since_unix_epoch(Duration::from_millis(NOW_MS));
+    let verify = |leaf: &[u8]| trust.verify(leaf, &[], KeyUsage::client_auth(), None, now);
+    verify(&pair.cert[0]).unwrap();
+    assert_fails(verify(&issued), "UnknownIssuer");
 }
 
 #[test]
