@@ -262,13 +262,8 @@ impl<F: FileSystem> Broker<F> {
             commit_delay: settings.config.meta.commit_delay,
         };
         let mut peer_tls = None;
-        let membership = Membership {
-            settings: &settings,
-            network: Arc::clone(&network),
-            cluster_id: cluster_id.clone(),
-            enrolling,
-            acceptor: &mut peer_tls,
-        };
+        let membership =
+            Membership::new(&settings, &network, &cluster_id, enrolling, &mut peer_tls);
         let topic_wal = |topic: &_| topic_wal(&wal, &settings.config, topic);
         let report =
             |c: &_| drop(waiting.send(Waiting::new(c, &settings, secrets.clone(), &clock)));

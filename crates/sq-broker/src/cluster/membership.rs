@@ -39,7 +39,23 @@ pub(crate) struct Membership<'a> {
     pub(crate) acceptor: &'a mut Option<Acceptor>,
 }
 
-impl Membership<'_> {
+impl<'a> Membership<'a> {
+    pub(crate) fn new(
+        settings: &'a Settings,
+        network: &Arc<dyn Network>,
+        cluster_id: &str,
+        enrolling: watch::Sender<Option<String>>,
+        acceptor: &'a mut Option<Acceptor>,
+    ) -> Self {
+        Self {
+            settings,
+            network: Arc::clone(network),
+            cluster_id: cluster_id.to_owned(),
+            enrolling,
+            acceptor,
+        }
+    }
+
     /// Like [`metadata::open`]. A member returns only once its metadata is current.
     pub(crate) async fn open<F: FileSystem>(
         self,
