@@ -10,7 +10,7 @@ from ..batches import batch, numbered
 from ..codec import Message
 from ..steps import Sequence, Step, saved
 from . import security, transactions
-from ._groups import Classic, Consumer, commit, delete_groups, fetch_offsets, shifted, topics
+from ._groups import Classic, Consumer, Partitions, commit, delete_groups, fetch_offsets, shifted, topics
 from ._records import at, fetch, produce, ready_topic
 from ._topic_ids import by_id
 from .group_offsets import delete_topic
@@ -29,7 +29,8 @@ def topic_ids() -> Steps:
     yield from (fetch_offsets("no group", 9, EVERY_KIND), commit("unknown ids only", 9, {"~unknown": [0]}))
     yield commit("no group", 9, EVERY_KIND, GenerationIdOrMemberEpoch=1)
     yield from (commit("each kind of partition", 9, EVERY_KIND, CommittedMetadata="m"), commit("name", 8, {"~b": [0]}))
-    for version, wanted in itertools.product((8, 9), (EVERY_KIND, {"~a": []}, {}, None)):
+    selections: list[Partitions | None] = [EVERY_KIND, {"~a": []}, {}, None]
+    for version, wanted in itertools.product((8, 9), selections):
         yield fetch_offsets("committed", version, wanted)
     member = Consumer("member")
     yield from (member.join("new group, first member", GroupId="~h"), member.commit("member", GroupId="~h"))
