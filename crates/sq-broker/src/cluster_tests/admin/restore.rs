@@ -418,7 +418,9 @@ async fn a_restored_topic_has_its_own_cleanup_policy_and_not_the_default() {
     let (cluster, _bucket) = backed_up(1).await;
     let topics = &cluster.brokers[&1].topics;
     cluster.set("topic.cleanup.policy", "compact").await;
-    topics.create(new_topic("table")).await.unwrap();
+    let table = topics.create(new_topic("table")).await.unwrap();
+    let appended = table.partitions()[0].append(batch(None, 1, 10)).await;
+    appended.unwrap();
     cluster.set("topic.cleanup.policy", "compact,delete").await;
     pass(4).await;
     for (source, policy) in [("t", "delete"), ("table", "compact")] {
