@@ -76,7 +76,8 @@ pub(crate) async fn try_start_on(
         clock,
         rng: StdRng::seed_from_u64(seed),
     };
-    Broker::start_with(settings, HostPort::new("localhost", 9092), surroundings).await
+    let advertised = HostPort::new("localhost", 9092);
+    Box::pin(Broker::start_with(settings, advertised, surroundings)).await
 }
 
 /// Starts a broker on a simulated disk and clock, without a reserve or time-based retention.

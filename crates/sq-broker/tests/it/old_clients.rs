@@ -67,15 +67,15 @@ fn each_old_client_gets_one_warning_with_its_remedy() {
     });
     broker.signal(Signal::TERM);
     assert_eq!(broker.wait(), Some(0));
-    let log = std::fs::read_to_string(path).unwrap();
-    let lines: Vec<_> = log
+    let logged = std::fs::read_to_string(path).unwrap();
+    let lines: Vec<_> = logged
         .lines()
         .filter(|line| line.contains("client is too old"))
         .collect();
-    assert_eq!(lines.len(), old.len(), "{log}");
+    assert_eq!(lines.len(), old.len(), "{logged}");
     for (line, (.., expected)) in lines.iter().zip(&old) {
         assert!(line.contains(expected) && line.len() < 1_000, "{line}");
     }
-    assert!(lines[0].contains(r#"client_id="Telegraf""#), "{log}");
-    assert!(!log.contains("not supported"), "{log}");
+    assert!(lines[0].contains(r#"client_id="Telegraf""#), "{logged}");
+    assert!(!logged.contains("not supported"), "{logged}");
 }

@@ -141,12 +141,12 @@ impl Material {
         let store = cert_file.decode_certificates()?;
         let (key_file, keys) = match &self.key {
             Some(file) => (file, file.decode()?.keys),
-            None if store.is_key_store && store.keys.is_empty() => return Ok(Vec::new()),
+            None if store.is_keystore && store.keys.is_empty() => return Ok(Vec::new()),
             None => (cert_file, store.keys),
         };
         let (mut usable, mut failure) = (Vec::new(), None);
         for (key, own) in &keys {
-            let has_own = store.is_key_store && !own.is_empty();
+            let has_own = store.is_keystore && !own.is_empty();
             let chain = if has_own { own } else { &store.certificates };
             match key_file.identity(key, chain, cert_file, now_ms) {
                 Ok(identity) => usable.push(identity),

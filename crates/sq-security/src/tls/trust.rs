@@ -62,7 +62,7 @@ impl Trust {
             // webpki lets every anchor issue others, so a listed client could name itself a super user.
             // Releases took an unmarked PEM certificate for a CA, and keytool leaves a client's unmarked.
             let if_unmarked =
-                !store.is_key_store || parsed.as_ref().is_none_or(Certificate::is_version_1_root);
+                !store.is_keystore || parsed.as_ref().is_none_or(Certificate::is_version_1_root);
             if parsed
                 .as_ref()
                 .and_then(Certificate::is_ca)

@@ -166,8 +166,17 @@ async fn execute<F: FileSystem>(
         }
         AdminCommand::Decommission { broker, force } => (broker, MemberState::Removed, force),
     };
-    let broker = BrokerId(broker);
-    let outcome = cluster()?
+    set_member_state(this, BrokerId(broker), state, force).await
+}
+
+async fn set_member_state<F: FileSystem>(
+    this: &Broker<F>,
+    broker: BrokerId,
+    state: MemberState,
+    force: bool,
+) -> anyhow::Result<ClusterAdminResponse> {
+    let cluster = this.cluster().context(STANDALONE)?;
+    let outcome = cluster
         .propose(Operation::SetMemberState {
             broker,
             state,

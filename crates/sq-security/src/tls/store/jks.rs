@@ -21,7 +21,7 @@ pub(super) fn decode(bytes: &[u8], passwords: &[Secret]) -> Result<Store> {
         return Err(Error::Damaged);
     }
     let mut store = Store {
-        is_key_store: true,
+        is_keystore: true,
         ..Store::default()
     };
     for _ in 0..count {

@@ -46,7 +46,7 @@ pub(super) struct Store {
     pub(super) certificates: Chain,
     /// Each with its chain, which is empty if the file does not say.
     pub(super) keys: Vec<(Key, Chain)>,
-    pub(super) is_key_store: bool,
+    pub(super) is_keystore: bool,
 }
 
 /// A key is decrypted only when it is needed, so that a key store can serve as a CA file without the key's password.
@@ -91,7 +91,7 @@ impl Store {
                 ));
             }
             _ if second.tag == ber::OCTET_STRING => {
-                store.keys.push((Key::Encrypted(der), Chain::new()))
+                store.keys.push((Key::Encrypted(der), Chain::new()));
             }
             _ if Certificate::parse(&der).is_some() => store.certificates.push(der.into()),
             _ => return Err(Error::Damaged),

@@ -50,7 +50,7 @@ pub(super) fn decode(text: &str) -> Result<Store> {
     Ok(Store {
         certificates,
         keys: Vec::from_iter(key.map(|key| (key, Chain::new()))),
-        is_key_store: false,
+        is_keystore: false,
     })
 }
 

@@ -84,7 +84,7 @@ impl Bags {
         match bag.bag_id {
             pkcs12::PKCS_12_KEY_BAG_OID => self.keys.push((Key::Plain(value), attributes)),
             pkcs12::PKCS_12_PKCS8_KEY_BAG_OID => {
-                self.keys.push((Key::Encrypted(value), attributes))
+                self.keys.push((Key::Encrypted(value), attributes));
             }
             pkcs12::PKCS_12_CERT_BAG_OID => {
                 let der = CertBag::from_der(&value)?.cert_value.as_bytes().to_vec();
@@ -118,7 +118,7 @@ impl Bags {
         Store {
             certificates: certificates.into_iter().map(|(der, _)| der).collect(),
             keys,
-            is_key_store: true,
+            is_keystore: true,
         }
     }
 }

@@ -68,13 +68,13 @@ fn a_check_and_a_reload_catch_what_the_other_side_would_reject() {
         let (f, log) = (Fixture::new().await, Logged::begin());
         let only = |purpose| {
             Identity::new("new", Some(&f.ca), |p| {
-                p.extended_key_usages = vec![purpose]
+                p.extended_key_usages = vec![purpose];
             })
             .pem()
         };
         let other_host = Identity::new("new", Some(&f.ca), elsewhere).pem();
         let old = Identity::new("old", Some(&f.ca), |p| {
-            p.not_after = rcgen::date_time_ymd(1980, 1, 1)
+            p.not_after = rcgen::date_time_ymd(1980, 1, 1);
         });
         let (peer, listener) = (
             Usage::peer(Some("127.0.0.1".into())),

@@ -120,11 +120,11 @@ fn a_self_signed_entry_of_a_store_issues_no_others() {
     let material = read("keytool-p256.jks", BOTH);
     let pair = material.identities(NOW_MS).unwrap().remove(0).pair;
     let [signed, algorithm] = Element::parse(&pair.cert[0]).unwrap().fields().unwrap();
-    let signer = pair
+    let key = pair
         .key
         .choose_scheme(&crate::tls::p521::algorithms().supported_schemes());
     // ECDSA is randomized, so this is another certificate from the same issuer.
-    let signature = signer.unwrap().sign(signed.encoded).unwrap();
+    let signature = key.unwrap().sign(signed.encoded).unwrap();
     let issued = encode(
         0x30,
         &[
