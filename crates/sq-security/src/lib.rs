@@ -9,6 +9,7 @@
 )]
 
 pub mod acl;
+pub mod http;
 pub mod lanes;
 pub mod oauth;
 pub mod sasl;

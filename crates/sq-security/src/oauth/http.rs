@@ -1,15 +1,15 @@
 //! Requests to one URL of an issuer.
 
-use std::error::Error;
 use std::io;
-use std::net::IpAddr;
 use std::path::Path;
 use std::time::Duration;
 
-use reqwest::{Client, RequestBuilder, StatusCode, Url, redirect};
+use reqwest::{Client, RequestBuilder, StatusCode, Url};
 use sq_sim::FileSystem;
 use sq_util::{atomic_file, text};
 
+pub(super) use crate::http::explain;
+use crate::http::{client_builder, describe, is_loopback};
 use crate::sasl::bearer::MAX_MESSAGE_BYTES;
 use crate::tls::{Connector, Material, Source, system_ca_bundle};
 
@@ -41,17 +41,7 @@ impl Endpoint {
             }
             _ => return Err(io::Error::other("expected an https:// or http:// URL")),
         };
-        let mut builder = Client::builder()
-            .tls_backend_preconfigured(connector.config())
-            // A redirect could lead the secret, or the trust in the keys, to another host.
-            .redirect(redirect::Policy::none())
-            .http1_only()
-            // Firewalls refuse requests without one.
-            .user_agent(concat!("sq/", env!("CARGO_PKG_VERSION")))
-            .timeout(TIMEOUT);
-        if is_loopback(&url) {
-            builder = builder.no_proxy();
-        }
+        let builder = client_builder(&url, &connector).timeout(TIMEOUT);
         let client = builder.build().map_err(describe)?;
         Ok(Self {
             url,
@@ -66,28 +56,8 @@ impl Endpoint {
     }
 }
 
-fn is_loopback(url: &Url) -> bool {
-    let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
-    host == "localhost" || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
-}
-
 pub(super) async fn send(request: RequestBuilder) -> io::Result<(StatusCode, Vec<u8>)> {
-    let (mut response, mut body) = (request.send().await.map_err(describe)?, Vec::new());
-    while let Some(chunk) = response.chunk().await.map_err(describe)? {
-        if body.len() + chunk.len() > MAX_RESPONSE_BYTES {
-            let message = format!("the response is larger than {MAX_RESPONSE_BYTES} bytes");
-            return Err(io::Error::other(message));
-        }
-        body.extend_from_slice(&chunk);
-    }
-    Ok((response.status(), body))
-}
-
-pub(super) fn explain(status: StatusCode) -> String {
-    if status.is_redirection() {
-        return format!("HTTP status {status}; sq follows no redirects, so set the final URL");
-    }
-    format!("HTTP status {status}")
+    crate::http::send(request, MAX_RESPONSE_BYTES).await
 }
 
 /// Reads a bearer token that another program keeps current, as Kubernetes does.
@@ -103,12 +73,4 @@ pub async fn read_token_file(fs: &impl FileSystem, path: &Path) -> io::Result<St
         return Err(failed(&"expected a token on one line"));
     }
     Ok(token.to_owned())
-}
-
-/// Leaves out the URL, which may hold a secret.
-fn describe(error: reqwest::Error) -> io::Error {
-    let error = error.without_url();
-    let causes = std::iter::successors(Some(&error as &dyn Error), |error| (*error).source());
-    let causes: Vec<_> = causes.map(ToString::to_string).collect();
-    io::Error::other(causes.join(": "))
 }

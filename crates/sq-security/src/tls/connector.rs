@@ -54,7 +54,7 @@ impl Connector {
     }
 
     /// For a library that insists on a configuration where none is needed.
-    pub(crate) fn trusting_nobody() -> io::Result<Self> {
+    pub fn trusting_nobody() -> io::Result<Self> {
         Self::with(Arc::default(), Identities(Vec::new()).into())
     }
 
