@@ -24,6 +24,7 @@ const AREAS: &[&[Key]] = &[
     super::security::KEYS,
     super::oauth::KEYS,
     super::http::KEYS,
+    super::schema_registry::KEYS,
 ];
 
 pub(super) fn all() -> impl Iterator<Item = &'static Key> {

@@ -58,6 +58,8 @@ pub struct Settings {
     #[doc(hidden)]
     pub mirror: super::MirrorSettings,
     #[doc(hidden)]
+    pub schema_registry: super::SchemaRegistrySettings,
+    #[doc(hidden)]
     pub connections: super::ConnectionSettings,
     /// `None` leaves the log to `SQ_LOG`.
     #[doc(hidden)]
@@ -90,6 +92,7 @@ impl Default for Settings {
             transaction: super::TransactionSettings::default(),
             remote: super::RemoteSettings::default(),
             mirror: super::MirrorSettings::default(),
+            schema_registry: super::SchemaRegistrySettings::default(),
             connections: super::ConnectionSettings::default(),
             log_level: None,
             origins: super::recorded::Origins::default(),
@@ -128,6 +131,7 @@ impl Settings {
         self.remote.validate(&self.config.data_dir)?;
         self.journal.validate(&self.config.data_dir)?;
         self.http.validate(&self.listeners.tls)?;
+        self.schema_registry.validate()?;
         if self.cluster.requires_cluster() {
             self.validate_member()?;
         }
