@@ -23,11 +23,12 @@ use sq_broker::protocol::ResponseError;
 use sq_sim::{Clock, SystemClock};
 use tempfile::TempDir;
 
+use crate::admin::reassignment;
 use crate::commands;
 use crate::process::{Process, delete_records, serve};
 use crate::support::child::RunToExit;
 use crate::support::stateful::{Producer, keyed, words};
-use crate::support::{Batch, Client, FETCH, LIST_OFFSETS, block_on, fetch, name};
+use crate::support::{Batch, Client, FETCH, LIST_OFFSETS, block_on, expect_done, fetch, name};
 
 const CONFIG: &str = "retention_check_interval_ms = 200
 cluster.repair_delay_ms = 500
@@ -42,13 +43,15 @@ const NOT_LEADER: i16 = 6;
 const STORAGE_ERROR: i16 = 56;
 
 async fn retry<T>(what: &str, mut attempt: impl AsyncFnMut() -> Option<T>) -> T {
-    for _ in 0..1200 {
-        if let Some(value) = attempt().await {
-            return value;
+    let polling = async {
+        loop {
+            if let Some(value) = attempt().await {
+                return value;
+            }
+            SystemClock.sleep(Duration::from_millis(50)).await;
         }
-        SystemClock.sleep(Duration::from_millis(50)).await;
-    }
-    attempt().await.expect(what)
+    };
+    expect_done(what, Box::pin(polling)).await
 }
 
 async fn eventually(what: &str, mut holds: impl AsyncFnMut() -> bool) {
@@ -231,6 +234,12 @@ impl Cluster {
     }
 }
 
+fn elect_all() -> ElectLeadersRequest {
+    ElectLeadersRequest::default()
+        .with_topic_partitions(None)
+        .with_timeout_ms(5000)
+}
+
 fn is_on(segment: &Value, broker: i32) -> bool {
     segment["replicas"]
         .as_array()
@@ -362,11 +371,8 @@ fn elect_leaders_spreads_leadership() {
         cluster.stop(2, Signal::TERM);
         cluster.start_broker(2);
         let mut client = cluster.client(1).await;
-        let elect = ElectLeadersRequest::default()
-            .with_topic_partitions(None)
-            .with_timeout_ms(5000);
         eventually("one leader per broker", async || {
-            assert_eq!(client.call(2, &elect).await.error_code, 0);
+            assert_eq!(client.call(2, &elect_all()).await.error_code, 0);
             let partitions = client.describe("t").await.partitions;
             let leaders: BTreeSet<_> = partitions.iter().map(|p| p.leader_id.0).collect();
             leaders == BTreeSet::from([1, 2, 3])
@@ -392,14 +398,6 @@ fn lost_and_damaged_replicas_are_copied_from_peers() {
         })
         .await;
 
-        // The drains below need a fourth live broker, which must not take the damaged replica.
-        cluster.sq("cluster balance pause");
-        cluster.start_broker(3);
-        eventually("broker 3", async || {
-            cluster.json("cluster status")["brokers"][2]["alive"] == true
-        })
-        .await;
-
         // Broker 4 has not read its copy yet, so no cache hides the damage.
         let file = cluster
             .segments()
@@ -421,14 +419,17 @@ fn lost_and_damaged_replicas_are_copied_from_peers() {
             verify.run_to_exit().status.success() && file.exists()
         };
         assert!(!is_intact());
-        // Short drains move the leadership on to broker 4, which reads its own copy first.
-        while let (old, _) = cluster.leader().await
-            && old != 4
-        {
-            cluster.sq(&format!("cluster drain {old} --no-wait"));
-            eventually("another leader", async || cluster.leader().await.0 != old).await;
-            cluster.sq(&format!("cluster drain {old} --cancel"));
-        }
+        // A leader reads its own copy first. With broker 3 down, that copy cannot move elsewhere.
+        let mut client = cluster.client(1).await;
+        let pinned = client
+            .call(0, &reassignment("t", 0, Some(&[4, 1, 2])))
+            .await;
+        assert_eq!(pinned.responses[0].partitions[0].error_code, 0);
+        eventually("broker 4 leads", async || {
+            client.call(2, &elect_all()).await;
+            cluster.leader().await.0 == 4
+        })
+        .await;
         eventually("an intact copy", async || {
             cluster.assert_reads(0..16).await;
             is_intact()

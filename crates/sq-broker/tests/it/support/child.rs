@@ -96,7 +96,11 @@ impl Drop for Watched {
         let _ = self.child.kill();
         let _ = self.child.wait();
         // A second panic would abort every test.
-        if !std::thread::panicking() {
+        if std::thread::panicking() {
+            let log = self.log();
+            let tail = String::from_utf8_lossy(&log[log.len().saturating_sub(2000)..]);
+            eprintln!("the end of the log of process {}:\n{tail}", self.child.id());
+        } else {
             assert_no_panic(&self.log());
         }
     }
