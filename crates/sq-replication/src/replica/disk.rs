@@ -23,6 +23,8 @@ use crate::model::segment::SegmentKey;
 pub(super) const CATALOG: &str = "catalog";
 /// Exists in a replica's directory while its staged entries are copied there.
 const INCOMPLETE: &str = "@incomplete";
+/// Holds a replica's files while they are deleted.
+const DELETING: &str = "@deleting";
 
 #[derive(Debug)]
 pub(super) struct Disk<F: FileSystem> {
@@ -205,6 +207,14 @@ impl<F: FileSystem> Disk<F> {
     /// Lists a directory. A missing one has no entries.
     pub(super) async fn list(&self, dir: &Path) -> io::Result<Vec<DirEntry>> {
         list(&*self.fs, dir).await
+    }
+
+    /// Renames the replica's log first, so that a stop leaves no part of it that would look damaged.
+    pub(super) async fn remove_replica(&self, key: SegmentKey, backlog: usize) -> io::Result<()> {
+        let dir = self.path(&key.to_string());
+        // A full disk may refuse the new name, and must still be able to delete.
+        let _ = self.fs.rename(&dir.join("0"), &dir.join(DELETING)).await;
+        self.remove_tree(&dir, backlog).await
     }
 
     /// Removes a directory tree. Large files shrink in steps, faster the longer the `backlog`.

@@ -220,9 +220,7 @@ impl<F: FileSystem> Store<F> {
             replica.abandon().await;
         }
         self.work().appended.lock().remove(&key);
-        self.disk
-            .remove_tree(&self.disk.path(&key.to_string()), backlog)
-            .await?;
+        self.disk.remove_replica(key, backlog).await?;
         self.staging.forget(key);
         let removed = self.replicas.write().remove(&key);
         let damaged = usize::from(removed.is_some_and(|replica| replica.forget_damage()));

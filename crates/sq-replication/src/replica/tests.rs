@@ -164,6 +164,33 @@ async fn a_crash_at_any_step_of_an_install_keeps_the_old_or_the_new_replica() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_stop_at_any_step_of_a_deletion_leaves_the_whole_log_or_none_of_it() {
+    let source = |from| async move { Ok(entries(from..4)) };
+    for step in 0.. {
+        let fs = InMemoryFileSystem::new(step);
+        let store = reopen(&fs).await;
+        store.install(key(0), 0..4, source).await.unwrap();
+        let dir = store.disk.path(&key(0).to_string());
+        let whole = store.disk.list(&dir.join("0")).await.unwrap();
+        fs.crash_after(step);
+        let is_last = store.remove(key(0), 0).await.is_ok();
+        drop(store);
+        sq_sim::Stop::Process.strike(&fs);
+        let store = reopen(&fs).await;
+        let left = store.disk.list(&dir.join("0")).await.unwrap();
+        assert!(left == whole || left.is_empty(), "at {step}: {left:?}");
+        assert_eq!(store.intact_size(key(0)).is_some(), left == whole);
+        for key in store.keys() {
+            store.remove(key, 0).await.unwrap();
+        }
+        assert!(fs.list_dir(&dir).await.is_err(), "at {step}");
+        if is_last {
+            break;
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_shortened_replica_does_not_answer_a_fence_as_intact() {
     for len in [0, 10, 32, 700] {
         let fs = InMemoryFileSystem::new(1);

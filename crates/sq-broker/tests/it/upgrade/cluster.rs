@@ -70,25 +70,7 @@ pub(super) fn with_cluster(
         }
     }));
     for id in 1..=peers.len() {
-        let data_dir = dir.join(format!("broker-{id}"));
-        finish_deletions(&data_dir);
-        verify(&data_dir);
-    }
-}
-
-/// A stop may interrupt the deletion of a replica after its segment file, which `sq segment verify` reports as damage (SQ-263).
-#[expect(clippy::disallowed_methods, reason = "edits a stopped broker's files")]
-fn finish_deletions(data_dir: &Path) {
-    let list = |dir: &Path| {
-        let entries = std::fs::read_dir(dir).into_iter().flatten();
-        entries.map(|entry| entry.unwrap().path())
-    };
-    for replica in list(&data_dir.join("@segments")) {
-        let files: Vec<_> = list(&replica.join("0")).collect();
-        let is_segment = |file: &std::path::PathBuf| file.extension().is_some_and(|e| e == "wal");
-        if replica.join("0/manifest").exists() && !files.iter().any(is_segment) {
-            std::fs::remove_dir_all(replica).unwrap();
-        }
+        verify(&dir.join(format!("broker-{id}")));
     }
 }
 
