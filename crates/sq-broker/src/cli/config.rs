@@ -8,7 +8,8 @@ use sq_cli::output::{Cell, Format, FormatFlag, Table, note};
 use sq_cli::{ClientCommand, SettingsCommand, finish};
 use sq_config::{Loader, variable_name};
 
-use super::{ServeArgs, resources, security_checks};
+use super::security_checks::{self, Check};
+use super::{ServeArgs, resources};
 
 /// The `sq config` commands.
 #[derive(Clone, Debug, Args)]
@@ -24,7 +25,13 @@ enum ConfigCommand {
     /// Show every setting with its value, source and environment variable.
     Show(Sources),
     /// Check the settings without starting a broker.
-    Check(Sources),
+    Check {
+        /// Fail only on what stops a broker from starting, and contact neither the bucket nor the OAuth issuer. Implied when systemd runs the command.
+        #[arg(long)]
+        startup: bool,
+        #[command(flatten)]
+        sources: Sources,
+    },
     #[command(flatten)]
     Running(SettingsCommand),
 }
@@ -41,21 +48,21 @@ struct Sources {
 impl ConfigArgs {
     /// Runs the command.
     pub async fn run(self) -> ExitCode {
-        let (sources, shows) = match self.command {
-            ConfigCommand::Show(sources) => (sources, true),
-            ConfigCommand::Check(sources) => (sources, false),
+        let (sources, check) = match self.command {
+            ConfigCommand::Show(sources) => (sources, None),
+            ConfigCommand::Check { startup, sources } => (sources, Some(Check::choose(startup))),
             ConfigCommand::Running(command) => {
                 return ClientCommand::Settings(command, self.format).run().await;
             }
         };
         let mut out = String::new();
-        let result = sources.examine(shows, self.format.get(), &mut out).await;
+        let result = sources.examine(check, self.format.get(), &mut out).await;
         finish(out.as_bytes(), result)
     }
 }
 
 impl Sources {
-    async fn examine(self, shows: bool, format: Format, out: &mut String) -> Result<()> {
+    async fn examine(self, check: Option<Check>, format: Format, out: &mut String) -> Result<()> {
         let mut serve = self.serve;
         serve.config = self.file.or(serve.config);
         let loader = serve.clone().load()?;
@@ -64,11 +71,11 @@ impl Sources {
         let mut checked = serve
             .validate(&loader.settings)
             .map_err(anyhow::Error::from);
-        if checked.is_ok() && !shows {
+        if let (Ok(()), Some(check)) = (&checked, check) {
             resources::warn_of_excess(&loader.settings);
-            checked = security_checks::dry_run(&loader.settings).await;
+            checked = security_checks::dry_run(&loader.settings, check).await;
         }
-        if shows {
+        if check.is_none() {
             let mut table = Table::new(["key", "value", "source", "variable"]);
             for (key, value, source) in loader.describe() {
                 let value = Cell::setting(key, serde_json::to_value(value)?);

@@ -1,5 +1,6 @@
 //! The security and bucket checks of `sq serve` and `sq config check` that depend on the machine.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
@@ -48,30 +49,76 @@ pub(super) async fn before_start(settings: &Settings) -> Result<(), ConfigError>
     Ok(())
 }
 
+/// How much `sq config check` demands.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Check {
+    Full,
+    /// Guards a start, so it must pass whenever `sq serve` would start.
+    Startup,
+}
+
+impl Check {
+    /// The units of earlier releases run the check before each start, without the flag.
+    pub(super) fn choose(has_startup_flag: bool) -> Self {
+        if has_startup_flag || is_run_by_systemd() {
+            Self::Startup
+        } else {
+            Self::Full
+        }
+    }
+
+    /// Judges the result of a check whose failure may not stop a broker.
+    fn unless_starting(self, result: Result<()>) -> Result<()> {
+        match result {
+            Err(error) if self == Self::Startup => {
+                tracing::warn!("{error}");
+                Ok(())
+            }
+            result => result,
+        }
+    }
+}
+
 /// Also finds the errors that a broker reports later in its start.
-pub(super) async fn dry_run(settings: &Settings) -> Result<()> {
-    before_start(settings).await?;
-    let fs = OsFileSystem::inline();
-    check_certificates(settings).await?;
-    check_bucket(settings).await?;
-    let oauth = &settings.security.oauth;
-    if oauth.issuer.is_some() {
-        let keys = check_keys(
-            oauth,
-            Arc::new(OsFileSystem::inline()),
-            Arc::new(SystemClock),
-        );
-        keys.await
-            .map_err(|error| anyhow!("the OAuth issuer's keys: {error}"))?;
-    }
-    let failed = |path: &Path, error: io::Error| anyhow!("{}: {error}", path.display());
+pub(super) async fn dry_run(settings: &Settings, check: Check) -> Result<()> {
+    // A unit may pass the cluster's flags, such as --secret-file, only to `sq serve`.
+    check.unless_starting(before_start(settings).await.map_err(Into::into))?;
+    check_certificates(settings, check).await?;
+    check.unless_starting(check_peer_settings(settings).await)?;
     if let Some(path) = &settings.security.bootstrap_password_file {
-        read_password(&fs, path)
-            .await
-            .map_err(|e| failed(path, e))?;
+        let password = read_password(&OsFileSystem::inline(), path).await;
+        password.map_err(|error| file_error(path, &error))?;
     }
-    if let Some(path) = &settings.cluster.secret_file {
-        read_secret(&fs, path).await.map_err(|e| failed(path, e))?;
+    check_bucket(settings, check).await?;
+    let oauth = &settings.security.oauth;
+    if check == Check::Full && oauth.issuer.is_some() {
+        let fs = Arc::new(OsFileSystem::inline());
+        let keys = check_keys(oauth, fs, Arc::new(SystemClock)).await;
+        keys.map_err(|error| anyhow!("the OAuth issuer's keys: {error}"))?;
+    }
+    if check == Check::Startup && (oauth.issuer.is_some() || settings.remote.url.is_some()) {
+        tracing::info!(
+            "no bucket or OAuth issuer was contacted, since a broker starts without them"
+        );
+    }
+    Ok(())
+}
+
+fn file_error(path: &Path, error: &io::Error) -> anyhow::Error {
+    anyhow!("{}: {error}", path.display())
+}
+
+async fn check_peer_settings(settings: &Settings) -> Result<()> {
+    let (fs, cluster) = (OsFileSystem::inline(), &settings.cluster);
+    if cluster.tls.is_set() {
+        let first = settings.listeners.iter().next();
+        let client = first.map_or_else(|| settings.config.advertised(0), |l| l.advertised);
+        let usage = Usage::peer(peer_host(cluster, client.socket_host()).await);
+        refuse_flaws(check_files(&fs, &cluster.tls, &[usage], SystemClock.wall_ms()).await?)?;
+    }
+    if let Some(path) = &cluster.secret_file {
+        let secret = read_secret(&fs, path).await;
+        secret.map_err(|error| file_error(path, &error))?;
     } else {
         ensure!(
             !is_peer_listener_exposed(settings).await,
@@ -81,30 +128,22 @@ pub(super) async fn dry_run(settings: &Settings) -> Result<()> {
     Ok(())
 }
 
-async fn check_certificates(settings: &Settings) -> Result<()> {
-    let (listeners, cluster) = (&settings.listeners, &settings.cluster);
+async fn check_certificates(settings: &Settings, check: Check) -> Result<()> {
+    let listeners = &settings.listeners;
     let secured = listeners.iter().filter(|l| l.protocol.uses_tls());
     let mut usages: Vec<_> = secured.map(|l| Usage::listener(&l, listeners)).collect();
     usages.extend(settings.http.tls.then(|| Usage::http(listeners)));
     let (fs, now_ms) = (OsFileSystem::inline(), SystemClock.wall_ms());
-    let mut flaws = check_files(&fs, &listeners.tls, &usages, now_ms).await?;
-    if cluster.tls.is_set() {
-        let client = listeners
-            .iter()
-            .next()
-            .map_or_else(|| settings.config.advertised(0), |l| l.advertised);
-        let usage = Usage::peer(peer_host(cluster, client.socket_host()).await);
-        flaws.extend(check_files(&fs, &cluster.tls, &[usage], now_ms).await?);
+    match check_files(&fs, &listeners.tls, &usages, now_ms).await {
+        Ok(flaws) => check.unless_starting(refuse_flaws(flaws)),
+        // A broker reads only the files that it uses.
+        Err(error) if usages.is_empty() => check.unless_starting(Err(error.into())),
+        Err(error) => Err(error.into()),
     }
-    // Installed units run this check before each start, and a broker starts with such a certificate.
-    ensure!(
-        flaws.is_empty() || is_run_by_systemd(),
-        "{}",
-        Vec::from_iter(flaws).join("\n")
-    );
-    for flaw in flaws {
-        tracing::warn!("{flaw}");
-    }
+}
+
+fn refuse_flaws(flaws: BTreeSet<String>) -> Result<()> {
+    ensure!(flaws.is_empty(), "{}", Vec::from_iter(flaws).join("\n"));
     Ok(())
 }
 
@@ -114,15 +153,17 @@ fn is_run_by_systemd() -> bool {
         || std::env::var_os("INVOCATION_ID").is_some() && std::os::unix::process::parent_id() == 1
 }
 
-/// Writes, reads and deletes one small object.
-async fn check_bucket(settings: &Settings) -> Result<()> {
+/// A full check writes, reads and deletes one small object.
+async fn check_bucket(settings: &Settings, check: Check) -> Result<()> {
     let mut settings = settings.clone();
     // If the check created the directory, the broker's user might not own it.
     if let Some(BucketUrl::Directory(path)) = &mut settings.remote.url {
         *path = std::path::absolute(&path)?;
         while !path.exists() && path.pop() {}
     }
-    if let Some(bucket) = crate::broker::open_bucket(&settings)? {
+    if let Some(bucket) = crate::broker::open_bucket(&settings)?
+        && check == Check::Full
+    {
         bucket.check_access(SysRng.try_next_u64()?).await?;
     }
     Ok(())
