@@ -62,25 +62,31 @@ pub(super) async fn confirm_window(
     edits: &[Edit],
 ) -> Result<()> {
     const KEY: &str = "undo.window_ms";
-    let Some((_, Some(value))) = edits
-        .iter()
-        .find(|(name, _)| dynamic::find(name) == Some(KEY))
-    else {
+    let is_it = |name: &str| dynamic::find(name) == Some(KEY);
+    let Some((_, value)) = edits.iter().find(|(name, _)| is_it(name)) else {
         return Ok(());
     };
-    let new = Settings::default().set_dynamic(KEY, value)?;
-    let broker = match scope {
-        Scope::Cluster => scopes_of(client, vec![BROKER]).await?.pop(),
-        scope => Some(scope.clone()),
-    };
-    let mut settings = Vec::new();
-    if let Some(broker) = broker {
+    let number = |text| Settings::default().set_dynamic(KEY, text);
+    let value = value.as_deref().map(number).transpose()?;
+    // The longest window of any broker applies on all of them.
+    let mut longest: [Option<u64>; 2] = [None; 2];
+    for (id, _) in client.every_broker().await? {
         // A user may be allowed to alter settings but not to describe them.
-        settings = broker.describe(client).await.unwrap_or_default();
+        let settings = Scope::Broker(id).describe(client).await.unwrap_or_default();
+        let Some(setting) = settings.iter().find(|setting| is_it(&setting.name)) else {
+            continue;
+        };
+        let before = setting.value.as_deref();
+        let after = match scope {
+            Scope::Broker(changed) if *changed != id => before,
+            _ => value_after(setting, scope.source(), value.as_deref()),
+        };
+        for (longest, text) in longest.iter_mut().zip([before, after]) {
+            *longest = (*longest).max(text.and_then(|text| text.parse().ok()));
+        }
     }
-    let old = settings.iter().find(|setting| &*setting.name == KEY);
-    let old = old.and_then(|setting| setting.value.as_deref());
-    crate::confirm::shorter_window(client, [old, Some(&new)], false).await
+    let [old, new] = longest.map(|ms| ms.map(|ms| ms.to_string()));
+    crate::confirm::shorter_window(client, [old.as_deref(), new.as_deref()], false).await
 }
 
 /// The lowest new limits of the brokers whose limits fall. Any broker may come to lead a partition.
@@ -110,12 +116,18 @@ async fn lowered(client: &mut ClusterClient, scope: &Scope, edits: &[Edit]) -> R
     Ok(limits)
 }
 
-/// A broker's limit once `source` has `value`, if it is lower than before.
-fn new_limit(setting: &Setting, source: i8, value: Option<&str>) -> Option<u64> {
+/// A broker's value once `source` has `value`.
+fn value_after<'a>(setting: &'a Setting, source: i8, value: Option<&'a str>) -> Option<&'a str> {
     // A lower source takes precedence.
     let synonyms = setting.synonyms.iter().filter(|s| s.source != source);
     let others = synonyms.filter_map(|s| Some((s.source, s.value.as_deref()?)));
     let (_, after) = others.chain(value.map(|value| (source, value))).min()?;
+    Some(after)
+}
+
+/// A broker's limit once `source` has `value`, if it is lower than before.
+fn new_limit(setting: &Setting, source: i8, value: Option<&str>) -> Option<u64> {
+    let after = value_after(setting, source, value)?;
     let before: Option<u64> = setting.value.as_ref().and_then(|text| text.parse().ok());
     after
         .parse()
