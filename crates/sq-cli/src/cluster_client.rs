@@ -86,6 +86,15 @@ impl Broker {
 #[doc(hidden)]
 #[async_trait]
 impl ConfigSource for Broker {
+    fn report_connection(
+        &self,
+        dialer: &Dialer,
+        outcome: Result<&sq_config::HostPort, &ClientError>,
+    ) {
+        crate::suggestion::set_flags(self.flags());
+        crate::diagnosis::record(dialer, outcome);
+    }
+
     async fn config(&self) -> Result<Config, ClientError> {
         let connection = self.connection()?;
         let mut bootstrap = connection.addresses.clone();

@@ -23,6 +23,7 @@ mod consume;
 mod credentials;
 mod delimiter;
 pub mod demo;
+mod diagnosis;
 pub mod flags;
 #[cfg(fuzzing)]
 mod fuzz;
@@ -35,6 +36,7 @@ mod quota;
 pub mod restore;
 mod roll;
 mod segment;
+mod suggestion;
 mod time;
 mod topic;
 mod transaction;
@@ -55,6 +57,7 @@ pub use config::SettingsCommand;
 pub use consume::ConsumeArgs;
 #[cfg(fuzzing)]
 pub use consume::fuzz_format;
+pub use diagnosis::explain_failure;
 #[cfg(fuzzing)]
 pub use fuzz::fuzz_client_properties;
 pub use group::{GroupCommand, ResetArgs};
@@ -88,7 +91,7 @@ pub fn finish<E: Display>(output: &[u8], result: Result<(), E>) -> ExitCode {
     let Some(failure) = failure else {
         return ExitCode::SUCCESS;
     };
-    let _ = writeln!(std::io::stderr(), "sq: {failure}");
+    output::note(failure);
     ExitCode::FAILURE
 }
 

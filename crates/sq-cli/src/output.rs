@@ -13,6 +13,7 @@ const MAX_COLUMN_WIDTH: usize = 100;
 
 /// Tells the user something on standard error, which keeps piped output unchanged.
 pub fn note(message: impl std::fmt::Display) {
+    let message = crate::suggestion::complete(&message.to_string());
     let _ = writeln!(io::stderr(), "sq: {message}");
 }
 

@@ -26,6 +26,9 @@ pub struct Config {
 #[async_trait]
 pub trait ConfigSource: Sync {
     async fn config(&self) -> Result<Config, ClientError>;
+
+    /// Learns which bootstrap address has answered, or why none has.
+    fn report_connection(&self, _dialer: &Dialer, _outcome: Result<&HostPort, &ClientError>) {}
 }
 
 #[async_trait]

@@ -75,7 +75,9 @@ impl ClusterClient {
             if bootstrap.is_empty() {
                 bootstrap.push(default_address());
             }
-            let (current, connection) = connect_to_any(&bootstrap, &dialer).await?;
+            let connected = connect_to_any(&bootstrap, &dialer).await;
+            source.report_connection(&dialer, connected.as_ref().map(|(address, _)| address));
+            let (current, connection) = connected?;
             Ok(Self {
                 connections: [(current.to_string(), connection)].into(),
                 current,

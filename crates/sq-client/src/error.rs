@@ -37,9 +37,7 @@ pub enum ClientError {
         source: FrameError,
     },
     /// The broker closed the connection without responding.
-    #[error(
-        "{broker} closed the connection without an answer (a SASL listener needs --sasl-username)"
-    )]
+    #[error("{broker} closed the connection without an answer")]
     Closed {
         /// The broker's address.
         broker: HostPort,

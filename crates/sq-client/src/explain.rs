@@ -58,14 +58,20 @@ fn about_request(error: E) -> Option<&'static str> {
         E::TransactionalIdNotFound => "the transactional id does not exist",
         E::InvalidProducerEpoch | E::ProducerFenced => "a newer producer has taken over",
         E::InvalidTxnState => "the transaction's state does not allow this",
-        E::TopicAuthorizationFailed => "not authorized for this topic; see `sq acl list`",
-        E::GroupAuthorizationFailed => "not authorized for this group; see `sq acl list`",
+        E::TopicAuthorizationFailed => {
+            "not authorized for this topic; ask an administrator for access"
+        }
+        E::GroupAuthorizationFailed => {
+            "not authorized for this group; ask an administrator for access"
+        }
         E::ClusterAuthorizationFailed => "not authorized for the cluster; ask an administrator",
         E::TransactionalIdAuthorizationFailed => {
-            "not authorized for this transactional id; see `sq acl list`"
+            "not authorized for this transactional id; ask an administrator for access"
         }
         E::SaslAuthenticationFailed => "the login failed; check the user name and password",
-        E::SecurityDisabled => "authorization is off; set security.authorization = true",
+        E::SecurityDisabled => {
+            "authorization is off; set security.super_users and security.authorization = true on every broker, and restart them"
+        }
         E::UnacceptableCredential => "the broker refused the credential",
         E::ResourceNotFound => "it does not exist",
         E::DuplicateResource => "it is named more than once",

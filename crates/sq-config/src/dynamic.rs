@@ -66,7 +66,7 @@ pub enum DynamicError {
     #[error("{0} is a setting of one group; add --group GROUP")]
     OnlyOfGroup(&'static str),
     #[error(
-        "limits.max_connections: the open-file limit allows at most {0}; raise it with `ulimit -n` and restart the broker"
+        "limits.max_connections: the open-file limit allows at most {0}; raise it with `ulimit -n` or systemd's LimitNOFILE, and restart the broker"
     )]
     TooManyConnections(usize),
     #[error(

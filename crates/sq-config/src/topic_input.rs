@@ -5,7 +5,7 @@ use super::value::{integer, parse_boolean, unquote};
 use super::{ConfigError, ConfigType, FixedSetting, TopicKey};
 
 /// The name of every topic setting.
-pub(super) fn names() -> impl Iterator<Item = &'static str> {
+pub fn names() -> impl Iterator<Item = &'static str> {
     let others = FixedSetting::accepted().map(|setting| setting.name);
     TopicKey::ALL.into_iter().map(TopicKey::name).chain(others)
 }

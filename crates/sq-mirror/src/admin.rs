@@ -198,7 +198,10 @@ async fn create(cx: &Context, options: MirrorOptions) -> Result<Found> {
     // Repeating the command completes it.
     let mirror = match cx.mirror() {
         Ok(mirror) if mirror.config == config => Mirror::clone(&mirror),
-        Ok(_) => bail!("the mirror exists with other settings; change them with `sq mirror alter`"),
+        Ok(_) => bail!(
+            "the mirror exists with other settings; change them with `sq mirror alter {}`",
+            cx.name
+        ),
         Err(_) => {
             let count = cx.env.state().mirrors().len();
             ensure!(count < MAX_MIRRORS, "the limit is {MAX_MIRRORS} mirrors");
@@ -302,8 +305,9 @@ async fn delete(cx: &Context, delete_topics: bool) -> Result<()> {
     let copying = some_of(in_phase(MirrorPhase::Copying)?.into_iter().map(|t| t.0));
     ensure!(
         copying.is_empty() || delete_topics,
-        "the mirror has topics that are not promoted: {}; keep them with `sq mirror promote`, or pass --delete-topics --yes",
-        copying.join(", ")
+        "the mirror has topics that are not promoted: {}; keep them with `sq mirror promote {} --yes`, or pass --delete-topics --yes",
+        copying.join(", "),
+        cx.name
     );
     // A paused mirror takes no more topics.
     cx.propose(MirrorChange::Pause).await?;

@@ -24,7 +24,8 @@ pub(crate) async fn start(
     ensure!(!(verify && force), "a forced promotion verifies nothing");
     ensure!(
         force || !cx.mirror()?.is_paused,
-        "the mirror is paused; run `sq mirror resume` first"
+        "the mirror is paused; run `sq mirror resume {}` first",
+        cx.name
     );
     let (mirror, mut topics) = (cx.mirror()?, BTreeSet::new());
     for name in names {

@@ -50,7 +50,11 @@ pub(crate) fn without_flags(message: &str) -> anyhow::Error {
 }
 
 fn client_error(error: &ClientError, dialer: &Dialer) -> anyhow::Error {
-    without_flags(&dialer.credentials.provided.hide(&error.to_string()))
+    let mut message = error.to_string();
+    if matches!(error, ClientError::Closed { .. }) && dialer.credentials.sasl.is_none() {
+        message += " (the broker has no quorum, or its listener needs --sasl-username)";
+    }
+    without_flags(&dialer.credentials.provided.hide(&message))
 }
 
 /// The addresses in the file lead to another cluster than they did.

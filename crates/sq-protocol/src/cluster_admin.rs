@@ -203,9 +203,13 @@ pub struct BrokerStatus {
     /// Whether its disk is nearly full.
     #[serde(default)]
     pub nearly_full: bool,
-    /// This and the next two are unknown without a controller.
+    /// Unknown without a controller, like `metadata_lag`.
     pub alive: Option<bool>,
+    /// Without a controller, it is what the reporting broker last knew.
     pub voter: Option<bool>,
+    /// Whether a voter answers the reporting broker. Given only without a controller.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub reachable: Option<bool>,
     pub metadata_lag: Option<u64>,
     pub leaders: u64,
     pub segments: u64,

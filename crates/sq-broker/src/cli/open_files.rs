@@ -29,7 +29,7 @@ impl DescriptorBudget {
             tracing::warn!(
                 limit,
                 connections,
-                "limits.max_connections lowered to fit the open-file limit; raise it with `ulimit -n`"
+                "limits.max_connections lowered to fit the open-file limit; raise it with `ulimit -n` or systemd's LimitNOFILE"
             );
         }
         Self {

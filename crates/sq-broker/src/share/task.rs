@@ -266,7 +266,7 @@ impl<F: FileSystem> Task<F> {
                 && total > before
             {
                 tracing::warn!(group = ?quote(&queue.key.group_id), id = %self.partition.id(), records = total - before,
-                    newest_offset, "a share group gave up records at its delivery limit; see `sq group describe`");
+                    newest_offset, "a share group gave up records at its delivery limit; see `sq group describe GROUP`");
             }
             if !self.leads() || queue.close(true) {
                 return;

@@ -42,7 +42,7 @@ pub(crate) enum AlterError {
     #[error("expected {0} assignments, one per new partition")]
     Assignments(u32),
     #[error(
-        "the replication factor cannot change during a reassignment; wait for it, cancel it, or end it with `sq topic unpin`"
+        "the replication factor cannot change during a reassignment; wait for it, cancel it, or end it with `sq topic unpin TOPIC`"
     )]
     Reassigning,
     #[error(transparent)]

@@ -23,7 +23,7 @@ pub(crate) enum FactorError {
     Partial(u32),
     #[error(
         "the reassignment changes the topic's replication factor; cancel it for all {0} partitions \
-         in one request, or end it with `sq topic unpin`"
+         in one request, or end it with `sq topic unpin TOPIC`"
     )]
     PartialCancel(usize),
     #[error(
@@ -33,7 +33,7 @@ pub(crate) enum FactorError {
     BelowMinInsync { factor: usize, min_insync: usize },
     #[error(
         "too few brokers are active to restore replication factor {0}; add a broker, or end the \
-         reassignment with `sq topic unpin`"
+         reassignment with `sq topic unpin TOPIC`"
     )]
     TooFewBrokers(usize),
 }

@@ -120,6 +120,7 @@ impl ClusterArgs {
                 let status = options.call(&AdminCommand::Status).await?;
                 options.print(&status, &status_table(&status, options.format.get()))?;
                 for warning in status::warnings(&status) {
+                    let warning = crate::suggestion::complete(&warning);
                     tracing::warn!(target: "sq_broker::cli::cluster", "{warning}");
                 }
                 Ok(())

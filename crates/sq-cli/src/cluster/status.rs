@@ -130,11 +130,11 @@ fn room(broker: &BrokerStatus) -> Option<String> {
 
 /// What needs an operator. It goes to standard error in every format.
 pub(super) fn warnings(status: &ClusterStatus) -> Vec<String> {
-    let mut warnings = Vec::new();
+    let mut warnings = Vec::from_iter(crate::diagnosis::missing_controller(status));
     if let (Some(count @ 1..), Some(lost)) = (status.unavailable_segments, status.lost_segments) {
         warnings.push(format!(
             "{count} segments have no live replica and cannot be read, of which {lost} are lost \
-             with decommissioned brokers; see `sq topic segments` and the brokers' logs"
+             with decommissioned brokers; see `sq topic segments TOPIC` and the brokers' logs"
         ));
     }
     if let Some(count @ 1..) = status.segments_waiting_for_room {

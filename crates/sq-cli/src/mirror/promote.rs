@@ -108,7 +108,7 @@ impl PromoteArgs {
         lines.extend(details.by_ref().take(LISTED));
         if let more @ 1.. = details.count() {
             lines.push(format!(
-                "and {more} more; see `sq mirror status --partitions`"
+                "and {more} more; see `sq mirror status NAME --partitions`"
             ));
         }
         if !status.reconciles && !open.is_empty() {
@@ -189,7 +189,7 @@ impl PromoteArgs {
             Ok(true) => Ok(()),
             Ok(false) => bail!("nothing was promoted: {reason}"),
             Err(error) => bail!(
-                "{reason}\nthen: {}; see `sq mirror status`",
+                "{reason}\nthen: {}; see `sq mirror status NAME`",
                 describe(&error)
             ),
         }

@@ -148,7 +148,7 @@ async fn abort_in_progress(client: &mut ClusterClient, id: &str) -> Result<()> {
         ensure!(
             SystemClock.now() < deadline,
             "the abort of {id:?} has not reached all its partitions yet; \
-             follow it with `sq transaction describe`"
+             follow it with `sq transaction describe ID`"
         );
         SystemClock.sleep(POLL_INTERVAL).await;
     }

@@ -40,7 +40,7 @@ pub(crate) enum Failure {
     Shorter { end: u64, source_end: u64 },
     #[error(
         "the source's batch at offset {0} cannot be copied, because {1}; repair it or delete the records up to it at \
-         the source, and run `sq mirror resume`"
+         the source, and run `sq mirror resume NAME`"
     )]
     Unreadable(u64, &'static str),
     #[error(
@@ -56,8 +56,8 @@ pub(crate) enum Failure {
     )]
     Deleted(u64, String),
     #[error(
-        "the copy ends at offset {0}, and {1}; correct bootstrap.servers and run `sq mirror resume`, or keep the \
-         records with `sq mirror promote --force`"
+        "the copy ends at offset {0}, and {1}; correct bootstrap.servers and run `sq mirror resume NAME`, or keep the \
+         records with `sq mirror promote NAME --force`"
     )]
     OtherCluster(u64, String),
 }

@@ -8,7 +8,7 @@ use uuid::Uuid;
 use crate::filter::Selection;
 
 const DELETE: &str =
-    "stop it here and remove it with `sq group delete`, so that it follows the source";
+    "stop it here and remove it with `sq group delete GROUP`, so that it follows the source";
 
 /// Gives a partition's name.
 pub(super) type Names<'a> = &'a dyn Fn((Uuid, i32)) -> String;
@@ -86,7 +86,7 @@ fn in_partition(
     here: Option<&LocalOffset>,
     end: i64,
 ) -> Option<(bool, String)> {
-    const RESET: &str = "`sq group reset` sets its offsets here";
+    const RESET: &str = "`sq group reset GROUP` sets its offsets here";
     let is_excluded = theirs.selection == Selection::Excluded;
     match (at_source, here) {
         (None, Some(here)) if here.is_copied => Some((

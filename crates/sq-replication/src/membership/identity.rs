@@ -6,6 +6,7 @@ use std::path::Path;
 
 use bytes::{BufMut, Bytes};
 use prost::Message;
+use sq_meta::BrokerId;
 use sq_sim::FileSystem;
 
 /// The name of the membership file in the data directory.
@@ -42,9 +43,17 @@ pub(super) struct Identity {
 /// # Errors
 /// The membership file is unreadable or corrupt.
 pub async fn is_member<F: FileSystem>(fs: &F, data_dir: &Path) -> io::Result<bool> {
-    Ok(Identity::read(fs, data_dir)
-        .await?
-        .is_some_and(|identity| identity.id.is_some()))
+    Ok(member_id(fs, data_dir).await?.is_some())
+}
+
+/// The broker id of a data directory that has bootstrapped or joined a cluster.
+///
+/// # Errors
+/// The membership file is unreadable or corrupt.
+#[doc(hidden)]
+pub async fn member_id<F: FileSystem>(fs: &F, data_dir: &Path) -> io::Result<Option<BrokerId>> {
+    let identity = Identity::read(fs, data_dir).await?;
+    Ok(identity.and_then(|identity| identity.id).map(BrokerId))
 }
 
 /// Whether [`record_replica_store`] was called, so that a missing replica store means data loss.

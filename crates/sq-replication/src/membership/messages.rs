@@ -15,7 +15,7 @@ use crate::peer::{Channel, Endpoint, PeerError};
 
 #[derive(Message)]
 pub(super) struct RequestEnvelope {
-    #[prost(oneof = "Request", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11")]
+    #[prost(oneof = "Request", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12")]
     pub(super) request: Option<Request>,
 }
 
@@ -49,6 +49,9 @@ pub(super) enum Request {
     /// The sender works, but its answers on the data lanes are late.
     #[prost(message, tag = "11")]
     Busy(()),
+    /// Asks for the voters in the receiver's log. A broker sends it only to itself.
+    #[prost(message, tag = "12")]
+    OwnQuorum(()),
 }
 
 #[derive(Clone, Message)]

@@ -25,6 +25,7 @@ mod one_way;
 mod pauses;
 mod proposer;
 mod quorum;
+mod reachable;
 pub(crate) mod recovery;
 mod service;
 mod session;
@@ -51,6 +52,8 @@ use sq_sim::{Clock, Instant};
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
+#[doc(hidden)]
+pub use identity::member_id;
 pub use identity::{MEMBER_FILE, has_replica_store, is_member, record_replica_store};
 pub use messages::{Quorum, QuorumNode};
 pub use sq_meta::ProposeError;

@@ -143,6 +143,9 @@ impl<F: FileSystem> Service<F> {
             Request::Addresses(address) => {
                 Response::Addresses(self.cluster.exchange_addresses(from, &address))
             }
+            Request::OwnQuorum(()) => {
+                Response::Quorum(Quorum::new(self.cluster.id(), &self.log.quorum().await?))
+            }
             Request::DescribeQuorum(()) => Response::Quorum(self.describe_quorum().await?),
         })
     }

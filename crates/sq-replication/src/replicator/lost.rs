@@ -90,7 +90,7 @@ fn log(state: &MetaState) {
             let first = segments.next()?;
             let more = match segments.count() {
                 0 => String::new(),
-                count => format!("; {count} later segments are lost too, see `sq topic segments`"),
+                count => format!("; {count} later segments are lost too, see `sq topic segments TOPIC`"),
             };
             lost_offsets(&(first.base..first.end)) + &more
         };

@@ -23,12 +23,13 @@ use crate::broker::{Broker, Waiting};
 use crate::rollout;
 use segments::segments;
 pub(crate) use segments::{count_segments, describe_chain};
-use status::describe_brokers;
 pub(crate) use status::status;
+use status::{add_last_voters, describe_brokers};
 
 const STANDALONE: &str =
     "the broker is standalone; restart it with --bootstrap-cluster to form a cluster";
-const NO_BUCKET: &str = "the broker has no bucket; set remote.url and restart it";
+const NO_BUCKET: &str =
+    "the broker has no bucket; set remote.url on every broker, and restart them";
 const NO_QUORUM: &str = "the broker is waiting for a majority of the voters";
 /// How many topics the refusal of a drain names.
 const NAMED_TOPICS: usize = 3;
@@ -45,29 +46,32 @@ pub(crate) async fn handle<F: FileSystem>(
 }
 
 /// Answers for a member that waits for a quorum. It can only report its status.
-pub(crate) fn handle_waiting(
+pub(crate) async fn handle_waiting(
     this: &Waiting,
     session: &Session,
     request: &ClusterAdminRequest,
 ) -> ClusterAdminResponse {
     let (cluster, describe) = (&this.cluster, sq_security::Operation::Describe);
     let policy = this.security.policy();
-    let refusal =
-        if policy.is_some_and(|p| !p.allows(session.subject(), describe, Resource::Cluster)) {
-            this.security
-                .record_denial(session, describe, Resource::Cluster);
-            "not authorized: requires Describe on the Cluster resource"
-        } else if matches!(parse(request), Ok(AdminCommand::PeerAddress)) {
-            return success(cluster.peer_address());
-        } else if matches!(parse(request), Ok(AdminCommand::Status)) {
-            let (id, state) = (cluster.id(), cluster.state());
-            let status = describe_brokers(cluster.cluster_id(), id, Some(cluster), &state, None);
-            return success(status);
-        } else if let Ok(AdminCommand::SafeToStop { broker, .. }) = parse(request) {
-            return success(rollout::unknown(BrokerId(broker), NO_QUORUM));
-        } else {
-            NO_QUORUM
-        };
+    let refusal = if policy
+        .is_some_and(|p| !p.allows(session.subject(), describe, Resource::Cluster))
+    {
+        this.security
+            .record_denial(session, describe, Resource::Cluster);
+        "not authorized: requires Describe on the Cluster resource"
+    } else if matches!(parse(request), Ok(AdminCommand::PeerAddress)) {
+        return success(cluster.peer_address());
+    } else if matches!(parse(request), Ok(AdminCommand::Status)) {
+        let (id, state) = (cluster.id(), cluster.state());
+        let mut status = describe_brokers(cluster.cluster_id(), id, Some(cluster), &state, None);
+        drop(state);
+        add_last_voters(&mut status, cluster).await;
+        return success(status);
+    } else if let Ok(AdminCommand::SafeToStop { broker, .. }) = parse(request) {
+        return success(rollout::unknown(BrokerId(broker), NO_QUORUM));
+    } else {
+        NO_QUORUM
+    };
     ClusterAdminResponse::of(&Err::<(), _>(refusal))
 }
 

@@ -33,6 +33,10 @@ pub(crate) async fn status<F: FileSystem>(this: &Broker<F>) -> ClusterStatus {
         }),
         ..describe_brokers(cluster_id, own_id, cluster, &state, quorum.as_ref())
     };
+    if let (Some(cluster), None) = (cluster, &quorum) {
+        drop(state);
+        add_last_voters(&mut status, cluster).await;
+    }
     if status.unavailable_segments.is_some() {
         let shortfall = this.replicator().map(|r| r.shortfall()).unwrap_or_default();
         status.segments_waiting_for_room = Some(shortfall.segments);
@@ -46,6 +50,15 @@ pub(crate) async fn status<F: FileSystem>(this: &Broker<F>) -> ClusterStatus {
         (own.disk_total_bytes, own.disk_free_bytes) = this.topics.disk_space().await.unzip();
     }
     status
+}
+
+/// Without a controller, the operator needs to know which voters to start.
+pub(super) async fn add_last_voters(status: &mut ClusterStatus, cluster: &Cluster) {
+    let voters = Box::pin(cluster.probe_voters()).await;
+    for broker in &mut status.brokers {
+        broker.reachable = voters.get(&BrokerId(broker.id)).copied();
+        broker.voter = (!voters.is_empty()).then_some(broker.reachable.is_some());
+    }
 }
 
 fn moves(cluster: &Cluster, state: &MetaState) -> Vec<SegmentMove> {
@@ -168,6 +181,7 @@ pub(super) fn describe_brokers(
                     .is_none_or(|view| view.alive.contains(&id))
             }),
             voter: node.map(|node| node.is_voter),
+            reachable: None,
             metadata_lag: quorum
                 .and_then(|quorum| Some(quorum.high_watermark.saturating_sub(node?.log_end?))),
             leaders: state.load(id).leaderships,
