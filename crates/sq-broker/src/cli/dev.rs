@@ -11,20 +11,20 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
+use futures_util::future::BoxFuture;
 use rustix::process::{Pid, Signal, kill_process};
 use sq_cli::Client;
 use sq_cli::demo::{self, Demo};
 use sq_config::HostPort;
 use sq_protocol::cluster_admin::{AdminCommand, ClusterAdminRequest, ClusterStatus};
-use sq_replication::membership::is_member;
-use sq_sim::{Clock, OsFileSystem, SystemClock};
+use sq_sim::{Clock, SystemClock};
 use tokio::io::{AsyncBufReadExt, BufReader, Lines};
 use tokio::net::unix::pipe;
 use tokio::task::JoinSet;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::serve::{load_settings, may_take_hangups, stop_signal};
-use super::{LogFormat, LogLines, http_flags, resources};
+use super::{LogFormat, LogLines, dev_layout, http_flags, resources};
 
 const DEFAULT_HTTP_PORT: u16 = 9080;
 /// Settings that cannot be the same for every broker.
@@ -116,16 +116,17 @@ impl DevArgs {
         ExitCode::FAILURE
     }
 
-    fn http_flags(&self, node: u16) -> Vec<String> {
-        let flag =
-            |host: &str, first| format!("--http={}", HostPort::new(host, nth_port(first, node)));
+    fn http_flags(&self, position: u16) -> Vec<String> {
+        let flag = |host: &str, first| {
+            format!("--http={}", HostPort::new(host, nth_port(first, position)))
+        };
         match &self.http {
             Some(first) => vec![flag(first.socket_host(), first.port)],
             None if self.no_http => Vec::new(),
             None if self.base_port == 0 => vec![flag("127.0.0.1", 0)],
             None => {
                 // The default must not take a port that a later broker needs for its clients.
-                let offset = nth_port(DEFAULT_HTTP_PORT, node).checked_sub(self.base_port);
+                let offset = nth_port(DEFAULT_HTTP_PORT, position).checked_sub(self.base_port);
                 let is_needed = offset.is_some_and(|offset| offset < self.nodes);
                 vec![
                     flag("127.0.0.1", if is_needed { 0 } else { DEFAULT_HTTP_PORT }),
@@ -159,21 +160,45 @@ impl DevArgs {
         }
     }
 
-    fn dir(&self, node: u16) -> PathBuf {
-        self.data_dir.join(format!("broker-{node}"))
+    /// Boxed, so that it is compiled in this crate, where it shares the broker's storage code.
+    #[cfg_attr(fuzzing, inline)]
+    fn choose_nodes(&self) -> BoxFuture<'_, Result<BTreeMap<u16, bool>>> {
+        Box::pin(dev_layout::choose_nodes(&self.data_dir, self.nodes))
     }
 
-    async fn is_member(&self, node: u16) -> io::Result<bool> {
-        is_member(&OsFileSystem::inline(), &self.dir(node)).await
+    /// Runs before any broker starts, since a broker's own advice would name the flags of `sq serve`.
+    async fn check_ports(&self) -> Result<()> {
+        let (nodes, base_port) = (self.nodes, self.base_port);
+        ensure!(
+            base_port.checked_add(nodes - 1).is_some(),
+            "--base-port {base_port} leaves no room for {nodes} ports"
+        );
+        if let Some(http) = &self.http {
+            ensure!(
+                http.port.checked_add(nodes - 1).is_some(),
+                "--http {http} leaves no room for {nodes} ports"
+            );
+            let host = http.socket_host();
+            let advice = |port| format!("--http {}", HostPort::new(host, port));
+            dev_layout::check_ports(host, http.port, nodes, advice).await?;
+        }
+        let advice =
+            |port| format!("--base-port {port}, and give other commands -b 127.0.0.1:{port}");
+        dev_layout::check_ports("127.0.0.1", base_port, nodes, advice).await
     }
 }
 
 impl Supervisor {
     async fn supervise(&mut self) -> Result<()> {
         let needs_acls = self.args.needs_acls();
+        let nodes = self.args.choose_nodes().await?;
         // A resumed cluster may have them.
-        ensure!(!needs_acls || self.args.is_member(1).await?, ANONYMOUS_HINT);
-        self.start_all().await?;
+        ensure!(
+            !needs_acls || nodes.values().any(|is_member| *is_member),
+            ANONYMOUS_HINT
+        );
+        self.args.check_ports().await?;
+        self.start_all(nodes).await?;
         for ((_, address), child) in self.addresses.iter().zip(self.children.values()) {
             let id = wait_for_cluster(address, self.children.len()).await;
             let id = if needs_acls {
@@ -215,51 +240,34 @@ impl Supervisor {
         let _ = io::stdout().write_all(lines.concat().as_bytes());
     }
 
-    async fn start_all(&mut self) -> Result<()> {
-        let DevArgs {
-            nodes, base_port, ..
-        } = self.args;
-        ensure!(
-            base_port.checked_add(nodes - 1).is_some(),
-            "--base-port {base_port} leaves no room for {nodes} ports"
-        );
-        if let Some(http) = &self.args.http {
-            ensure!(
-                http.port.checked_add(nodes - 1).is_some(),
-                "--http {http} leaves no room for {nodes} ports"
-            );
-        }
-        ensure!(
-            !self.args.is_member(nodes + 1).await?,
-            "{} holds a cluster of more than {nodes} brokers; raise --nodes or use another --data-dir",
-            self.args.data_dir.display()
-        );
+    async fn start_all(&mut self, nodes: BTreeMap<u16, bool>) -> Result<()> {
         // Existing members need each other for a quorum, so they start together.
         let mut new = Vec::new();
-        for node in 1..=nodes {
-            if self.args.is_member(node).await? {
-                self.spawn(node, None)?;
+        for ((node, is_member), position) in nodes.into_iter().zip(1..) {
+            if is_member {
+                self.spawn(node, position, None)?;
             } else {
-                new.push(node);
+                new.push((node, position));
             }
         }
         self.wait_until_listening().await?;
         // New ones join in turn, so that their ids follow their ports.
-        for node in new {
+        for (node, position) in new {
             let seed = self.addresses.values().next();
             let flag = seed.map_or_else(
                 || "--bootstrap-cluster".to_owned(),
                 |seed| format!("--join={seed}"),
             );
-            self.spawn(node, Some(&flag))?;
+            self.spawn(node, position, Some(&flag))?;
             self.wait_until_listening().await?;
         }
         Ok(())
     }
 
-    fn spawn(&mut self, node: u16, flag: Option<&str>) -> Result<()> {
+    /// Ports follow `position`, so that a decommissioned broker leaves no gap.
+    fn spawn(&mut self, node: u16, position: u16, flag: Option<&str>) -> Result<()> {
         let args = &self.args;
-        let port = nth_port(args.base_port, node);
+        let port = nth_port(args.base_port, position);
         let mut command = Command::new(std::env::current_exe()?);
         command
             .args([
@@ -268,9 +276,9 @@ impl Supervisor {
                 &format!("--listen=127.0.0.1:{port}"),
                 "--data-dir",
             ])
-            .arg(args.dir(node))
+            .arg(dev_layout::dir(&args.data_dir, node))
             .args(flag)
-            .args(args.http_flags(node))
+            .args(args.http_flags(position))
             .arg(match self.log.format() {
                 LogFormat::Text => "--log-format=text",
                 LogFormat::Json => "--log-format=json",
@@ -356,8 +364,12 @@ impl Supervisor {
 }
 
 /// Ports count up from `first`, unless it is 0.
-fn nth_port(first: u16, node: u16) -> u16 {
-    if first == 0 { 0 } else { first + (node - 1) }
+fn nth_port(first: u16, position: u16) -> u16 {
+    if first == 0 {
+        0
+    } else {
+        first + (position - 1)
+    }
 }
 
 async fn read_greeting(

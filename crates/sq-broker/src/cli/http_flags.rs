@@ -11,6 +11,7 @@ use tokio::net::{TcpListener, lookup_host};
 use tokio::sync::watch;
 
 use super::ServeError;
+use crate::cluster::sockets::explain_bind;
 use crate::http::HttpServer;
 
 /// Precedes the URL on standard output, where `sq dev` reads it.
@@ -52,7 +53,7 @@ impl HttpFlags {
         };
         started.await.map_err(|error| ServeError::Listen {
             address: address.clone(),
-            error,
+            error: explain_bind(error, "--http"),
         })
     }
 }

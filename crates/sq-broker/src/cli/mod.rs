@@ -3,6 +3,7 @@
 mod cluster_flags;
 mod config;
 mod dev;
+mod dev_layout;
 mod http_flags;
 mod log_filter;
 mod log_lines;

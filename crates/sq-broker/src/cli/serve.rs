@@ -25,7 +25,7 @@ use super::http_flags::{self, HttpFlags};
 use super::open_files::{self, DescriptorBudget};
 use super::{LogLines, log_filter, resources, security_checks};
 use crate::broker::{Broker, BrokerEnv, StartError, open_bucket};
-use crate::cluster::sockets::PeerNetwork;
+use crate::cluster::sockets::{PeerNetwork, explain_bind};
 use crate::dynamic::DynamicSettings;
 use crate::http::Inspector;
 use crate::metrics::{DiskMetrics, MeteredFileSystem};
@@ -128,7 +128,13 @@ impl ServeArgs {
         match self.serve_boxed(log).await {
             Ok(()) => ExitCode::SUCCESS,
             Err(error) => {
-                log.push(format!("sq: {error}\n").as_bytes());
+                let remedy = match error {
+                    ServeError::Start(StartError::DataDir(DataDirError::Locked(_))) => {
+                        "; stop that process, or give this broker its own --data-dir and, if set, journal.dir"
+                    }
+                    _ => "",
+                };
+                log.push(format!("sq: {error}{remedy}\n").as_bytes());
                 ExitCode::FAILURE
             }
         }
@@ -160,7 +166,7 @@ impl ServeArgs {
         let clock = task::supervised(Arc::new(SystemClock));
         let (mut server, advertised) = Server::bind_all(&mut settings, fs, Arc::clone(&clock))
             .await
-            .map_err(|(address, error)| ServeError::Listen { address, error })?;
+            .map_err(|(address, error)| listen_error(&settings, address, error))?;
         let config = &settings.config;
         let descriptors = &*Box::leak(Box::new(DescriptorCache::new(budget.files)));
         let disk_metrics = DiskMetrics::new(Arc::new(SystemClock));
@@ -274,6 +280,16 @@ impl ServeArgs {
         }
         Ok(())
     }
+}
+
+fn listen_error(settings: &Settings, address: HostPort, error: io::Error) -> ServeError {
+    let option = if settings.listeners.is_empty() {
+        "--listen"
+    } else {
+        "the setting listeners"
+    };
+    let error = explain_bind(error, option);
+    ServeError::Listen { address, error }
 }
 
 fn log_sizes(settings: &Settings) {

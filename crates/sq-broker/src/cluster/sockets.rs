@@ -20,12 +20,26 @@ pub(crate) struct PeerNetwork;
 #[async_trait]
 impl Network for PeerNetwork {
     async fn listen(&self, address: &str) -> io::Result<Box<dyn Listener>> {
-        Ok(Box::new(PeerListener(TcpListener::bind(address).await?)))
+        let bound = TcpListener::bind(address).await;
+        let listener = bound.map_err(|error| explain_bind(error, "--peer-listen"))?;
+        Ok(Box::new(PeerListener(listener)))
     }
 
     async fn connect(&self, address: &str) -> io::Result<Box<dyn Stream>> {
         TcpNetwork.connect(address).await
     }
+}
+
+/// Adds what to do about an address that cannot be bound. `option` is what chooses it.
+pub(crate) fn explain_bind(error: io::Error, option: &str) -> io::Error {
+    let remedy = match error.kind() {
+        io::ErrorKind::AddrInUse => {
+            "stop the program that has the port, which may be another sq, or choose another port"
+        }
+        io::ErrorKind::AddrNotAvailable => "choose an address of this machine",
+        _ => return error,
+    };
+    io::Error::new(error.kind(), format!("{error}; {remedy} with {option}"))
 }
 
 struct PeerListener(TcpListener);
