@@ -16,12 +16,12 @@ const PLAIN_CLIENT: &str = "topic list";
 type Row = (String, String);
 
 #[derive(Default)]
-struct Help {
-    path: String,
+pub(crate) struct Help {
+    pub(crate) path: String,
     about: String,
     usages: Vec<String>,
     subcommands: Vec<String>,
-    rows: Vec<Row>,
+    pub(crate) rows: Vec<Row>,
 }
 
 impl Help {
@@ -56,7 +56,7 @@ impl Help {
     }
 
     /// Every command at or below `path` that runs without a subcommand.
-    fn collect(path: &str, all: &mut Vec<Self>) {
+    pub(crate) fn collect(path: &str, all: &mut Vec<Self>) {
         let mut help = Self::of(path);
         let subcommands = std::mem::take(&mut help.subcommands);
         all.extend((!help.usages.is_empty()).then_some(help));

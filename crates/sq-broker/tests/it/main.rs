@@ -8,6 +8,8 @@
 )]
 
 mod admin;
+mod advice;
+mod advised_names;
 mod alloc;
 mod auth;
 mod cli_reference;
