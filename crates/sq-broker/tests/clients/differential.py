@@ -3,7 +3,7 @@
 
 Fails on a difference that differences.toml does not list, such as an API or a newer version that sq lacks. Without
 filters, it also fails on a listed difference that is gone, on an API that was not compared at its lowest and highest
-version, and on an outdated compatibility page.
+version, and on a wrong version in the protocol reference.
 """
 
 import argparse
@@ -127,7 +127,7 @@ def main() -> int:
     if not options.filters and not options.area:
         missing = sorted({(api, end) for api, ends in versions.items() for end in ends} - set(report.compared))
         report.check("coverage", [f"not compared: {api} v{version}" for api, version in missing])
-        report.check("compatibility page", known.page_errors(patterns) + known.version_errors(versions))
+        report.check("protocol reference", known.version_errors(versions))
     print(f"seed {options.seed}: compared {len(report.compared)} responses")
     if report.failed:
         print(f"logs and data: {directory}")

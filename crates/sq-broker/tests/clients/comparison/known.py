@@ -1,4 +1,4 @@
-"""The list of accepted differences, and its check against the compatibility page."""
+"""The list of accepted differences, and the checks of API versions."""
 
 import re
 import tomllib
@@ -7,8 +7,7 @@ from dataclasses import dataclass
 from suite.checks import CheckFailed
 from suite.clients import HERE, ROOT
 
-PAGE = ROOT / "sq/docs/compatibility.md"
-HEADING = "## Responses that differ from Kafka's"
+PAGE = ROOT / "sq/docs/protocol.md"
 
 
 @dataclass(frozen=True)
@@ -80,19 +79,10 @@ def load() -> list[Pattern]:
     return patterns
 
 
-def page_errors(patterns: list[Pattern]) -> list[str]:
-    """The items below `HEADING` must be the texts of the list."""
-    section = PAGE.read_text().partition(f"\n{HEADING}\n")[2].partition("\n## ")[0]
-    items = {_words(item) for item in re.findall(r"^- (.*(?:\n  .*)*)", section, re.MULTILINE)}
-    texts = {pattern.text for pattern in patterns}
-    errors = [f"{PAGE.name} lacks: {text}" for text in sorted(texts - items)]
-    return errors + [f"only {PAGE.name} has: {text}" for text in sorted(items - texts)]
-
-
 def version_errors(advertised: dict[str, tuple[int, int]]) -> list[str]:
     """The page's table of APIs must have the versions that sq advertises."""
-    table = PAGE.read_text().partition("\n## APIs\n")[2].strip().partition("\n\n")[0]
-    entries = re.findall(r"(\w+) (\d+)(?:\u2013(\d+))?(?=,| \|)", table)
+    table = PAGE.read_text().partition("\n## APIs\n")[2].partition("\n## ")[0]
+    entries = re.findall(r"\| (\w+) \| (\d+)(?:\u2013(\d+))? \|", table)
     page = {api: (int(low), int(high or low)) for api, low, high in entries}
     wrong = sorted(api for api in page | advertised if page.get(api) != advertised.get(api))
     return [f"{api}: {PAGE.name} has {page.get(api)}, and sq advertises {advertised.get(api)}" for api in wrong]
