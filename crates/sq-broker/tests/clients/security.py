@@ -20,7 +20,16 @@ from suite.clients import ENVIRONMENT, HERE, KINDS, PYTHON
 from suite.group import SILENT
 from suite.jobs import argument_parser, run_jobs
 from suite.process import Client
-from suite.secured import ADMIN, ADMIN_LOGIN, LISTENERS, PEER_TLS, QUICK_START_COMMANDS, QUICK_START_CONFIG, Secured
+from suite.secured import (
+    ADMIN,
+    ADMIN_LOGIN,
+    CERTIFICATE_RECIPE,
+    LISTENERS,
+    PEER_TLS,
+    QUICK_START_COMMANDS,
+    QUICK_START_CONFIG,
+    Secured,
+)
 
 MECHANISMS = ("PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512")
 COMMANDS = {name: kind.command for name, kind in KINDS.items() if kind.authenticates}
@@ -36,7 +45,11 @@ def expect(actual: object, expected: object) -> None:
 
 def quick_start(sq: Secured) -> None:
     sq.start(QUICK_START_CONFIG.replace("localhost:9092", sq.address()))
-    expect(sq.shell(QUICK_START_COMMANDS.replace("localhost:9092", sq.address())).splitlines()[-1], "hello")
+    commands = QUICK_START_COMMANDS.replace("localhost:9092", sq.address())
+    expect(sq.shell(commands).splitlines()[-1], "hello")
+    # A renewal must lock out neither the administrator nor the clients that trust the CA.
+    sq.shell(f"cp ca.pem first-ca.pem\n{CERTIFICATE_RECIPE}openssl verify -CAfile first-ca.pem broker.pem")
+    expect(sq.shell(commands).splitlines()[-2:], ["hello", "hello"])
 
 
 def round_trip(name: str, sq: Secured) -> None:
