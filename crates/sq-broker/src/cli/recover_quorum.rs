@@ -164,11 +164,12 @@ impl<'a> Report<'a> {
             plan.cluster_id.escape_debug()
         );
         let majority = "The brokers that are kept include a majority of the voters. Unless more are lost, \
-                        start them instead.\n";
+                        start them instead.\nBrokers that were restored from copies of different ages do need this recovery.\n";
         let outcome = if is_applied {
             format!(
                 "Recovered. Start broker {source}, then the other survivors. Do not run this on them.\n\
                  Join new brokers if fewer remain than min.insync.replicas requires.\n\
+                 Then run `sq topic recover --all`, which shows the partitions that have lost their newest records.\n\
                  Retention and compaction are paused, because lost changes may have lengthened a retention. Check\n\
                  the topics' settings, then delete {DELETIONS_PAUSED_FILE} in this directory and restart broker {source}.\n"
             )
@@ -199,8 +200,8 @@ impl<'a> Report<'a> {
         if self.is_outdated {
             parts.push(
                 "This metadata is older than the other files in the directory. A recovery from it accepts that\n\
-                 loss: the broker sets aside the files that it does not know. See \"Outdated metadata\" in the\n\
-                 operations manual.\n"
+                 loss: the broker sets aside the files that it does not know. See \"Outdated metadata\" in\n\
+                 sq/docs/recovery.md.\n"
                     .to_owned(),
             );
         } else if plan.keeps_majority() && !is_applied {

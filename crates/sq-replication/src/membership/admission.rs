@@ -10,6 +10,9 @@
 //! A starting member shakes hands with every member that it can reach before it runs Raft. A
 //! controller has all committed marks, so an old copy cannot catch up from one and hide its age.
 //!
+//! A quorum recovery forgives every old copy. Once a peer has reported one, the marks that another
+//! survivor remembers from before it exclude nobody.
+//!
 //! A copy can register while the original hangs or is cut off. The original then stops, as soon as
 //! a peer or its own metadata shows that. It lacks what the copy has acknowledged, so it never
 //! takes its place back.
@@ -25,6 +28,7 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use sq_meta::internal::{Change, LINEAGE_LEVEL, Lineage};
 use sq_meta::{BrokerId, MetaState, ProposeError};
 use sq_sim::FileSystem;
@@ -48,8 +52,9 @@ pub enum Exclusion {
     #[error(
         "the data directory is an old copy: broker {0} has seen this broker store later changes, so \
          it has forgotten votes or records that it acknowledged. Start it on its current directory, \
-         or join with an empty one and decommission this broker id. To go back to a backup, stop all \
-         brokers and restore them all"
+         or join with an empty one and decommission this broker id. If all brokers were restored from \
+         copies of different ages, stop them all, run `sq cluster recover-quorum --data-dir DIR --lost` on \
+         each, and repeat it with --yes on the newest. Start that one before the others"
     )]
     OldCopy(BrokerId),
     /// A quorum recovery counted it as lost.
@@ -118,6 +123,8 @@ pub(super) struct Admission {
     old_log: Option<OldLog>,
     /// Whether a peer has reported a recovery that the stored log lacks.
     has_missed_recovery: AtomicBool,
+    /// The most recoveries that a peer has reported. Locked while a claim is judged.
+    reported_recoveries: Mutex<u32>,
 }
 
 impl Admission {
@@ -137,6 +144,7 @@ impl Admission {
             exclusion: watch::Sender::default(),
             old_log,
             has_missed_recovery: AtomicBool::new(false),
+            reported_recoveries: Mutex::new(0),
         }
     }
 
@@ -217,6 +225,16 @@ impl Gate for Admission {
                 "the quorum was recovered without broker {peer}, which can rejoin only with an empty data directory"
             ));
         }
+        let mut reported = self.reported_recoveries.lock();
+        if claim.recoveries > *reported {
+            *reported = claim.recoveries;
+            // A starting broker meets its peers in any order, and acts only when it has met all.
+            if self.applied.get().is_none() {
+                self.exclusion.send_modify(|first| {
+                    first.take_if(|first| matches!(first, Exclusion::OldCopy(_)));
+                });
+            }
+        }
         let is_started = self.is_started.load(Ordering::Acquire);
         let replaced = (claim.replaced == Some(self.incarnation)).then_some(Exclusion::Replaced);
         let Some(exclusion) = self
@@ -229,6 +247,11 @@ impl Gate for Admission {
                 .fetch_or(is_missed, Ordering::AcqRel);
             return Ok(());
         };
+        if matches!(exclusion, Exclusion::OldCopy(_)) && claim.recoveries < *reported {
+            return Err(format!(
+                "broker {peer} has yet to join the recovered quorum"
+            ));
+        }
         // Of two rivals, the one that already serves clients stays.
         if !(is_started && matches!(exclusion, Exclusion::RivalRecovery(..))) {
             self.exclude(exclusion);
@@ -371,5 +394,42 @@ impl Cluster {
         let stored = self.inner.state.borrow().lineage().marks_of(broker);
         let mark = Change::MarkProgress { broker, stored };
         self.propose(mark.into()).await.map(drop)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn exclusion_after(claims: [(u32, u64); 2]) -> Option<Exclusion> {
+        let admission = Admission::new((BrokerId(1), 1), None, None);
+        for (peer, (recoveries, marks)) in (2..).zip(claims) {
+            let claim = Claim {
+                recoveries,
+                marks,
+                ..Claim::empty(BrokerId(peer))
+            };
+            let admitted = admission.admit(claim);
+            assert!(marks == 0 || admitted.is_err());
+        }
+        admission.exclusion()
+    }
+
+    #[test]
+    fn a_recovery_voids_only_the_marks_from_before_it() {
+        let (recovered, before, since) = ((1, 0), (0, 9), (1, 9));
+        assert_eq!(exclusion_after([recovered, before]), None);
+        assert_eq!(exclusion_after([before, recovered]), None);
+        for claims in [
+            [since, recovered],
+            [recovered, since],
+            [before, since],
+            [before, (0, 0)],
+        ] {
+            assert!(matches!(
+                exclusion_after(claims),
+                Some(Exclusion::OldCopy(_))
+            ));
+        }
     }
 }
