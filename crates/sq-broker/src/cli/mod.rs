@@ -2,6 +2,7 @@
 
 mod cluster_flags;
 mod config;
+mod data_checks;
 mod dev;
 mod dev_layout;
 mod http_flags;

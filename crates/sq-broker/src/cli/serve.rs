@@ -23,7 +23,7 @@ use tokio::sync::{oneshot, watch};
 use super::cluster_flags::{self, ClusterFlags};
 use super::http_flags::{self, HttpFlags};
 use super::open_files::{self, DescriptorBudget};
-use super::{LogLines, log_filter, resources, security_checks};
+use super::{LogLines, data_checks, log_filter, resources, security_checks};
 use crate::broker::{Broker, BrokerEnv, StartError, open_bucket};
 use crate::cluster::sockets::{PeerNetwork, explain_bind};
 use crate::dynamic::DynamicSettings;
@@ -156,6 +156,7 @@ impl ServeArgs {
         self.validate(&settings)?;
         log_filter::set_level(settings.log_level.as_ref());
         security_checks::before_start(&settings).await?;
+        data_checks::before_start(&settings.config.data_dir).await?;
         let budget = divide_descriptors(&mut settings);
         log_sizes(&settings);
         // Installed before anything is opened, so that a signal during a long recovery also stops the broker cleanly.
@@ -218,6 +219,7 @@ impl ServeArgs {
             cluster_flags::set_aside_if_decommissioned(error, dir).await;
         }
         let broker = started?;
+        data_checks::remove_late_markers(&broker.config.data_dir, &broker.clock);
         follow_settings(&broker.topics.dynamic, &broker.clock, descriptors, &budget);
         greet(&server, &advertised, &broker.settings);
         if let Some(replicator) = broker.replicator() {

@@ -3,6 +3,7 @@
 //! While a broker runs, a write in progress may look like a torn tail.
 
 mod batch_state;
+mod copies;
 mod dump;
 mod journal;
 mod report;

@@ -124,6 +124,7 @@ pub(super) async fn verify<F: FileSystem>(
         progress.set_length(segment_bytes(fs, partitions.keys()).await);
     }
     let mut report = Report::new(out, format, dir);
+    super::copies::check(fs, dir, &mut report).await?;
     // Read after the end offset records, so that it holds every record that they cover.
     let mut view = None;
     if let Some(journal) = find_journal(journal_fs.clone(), dir).await {

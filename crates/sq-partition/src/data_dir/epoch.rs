@@ -37,7 +37,7 @@ fn encode(epoch: i32) -> String {
     format!("{PREFIX}{epoch}")
 }
 
-fn decode(name: &str) -> Option<i32> {
+pub(super) fn decode(name: &str) -> Option<i32> {
     let epoch: i32 = name.strip_prefix(PREFIX)?.parse().ok()?;
     (epoch > 0 && name == encode(epoch)).then_some(epoch)
 }

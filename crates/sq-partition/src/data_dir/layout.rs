@@ -20,7 +20,7 @@ pub const SEGMENTS_DIR: &str = "@segments";
 pub(crate) const LOST_AND_FOUND: &str = "lost+found";
 
 /// An operator creates this file in a log's directory to resume without what was lost.
-pub(crate) const ACCEPT_LOSS_FILE: &str = "accept-data-loss";
+pub const ACCEPT_LOSS_FILE: &str = "accept-data-loss";
 
 /// Pauses retention and compaction. An accepted loss of metadata creates it, and an operator deletes it.
 pub const DELETIONS_PAUSED_FILE: &str = "@deletions-paused";
@@ -51,7 +51,7 @@ pub fn partition_number(entry: &DirEntry) -> Option<u32> {
 }
 
 /// Whether an entry of a partition directory is one of the log's files.
-pub(super) fn is_log_file(entry: &DirEntry) -> bool {
+pub(crate) fn is_log_file(entry: &DirEntry) -> bool {
     const EXTENSIONS: [&str; 9] = [
         "wal",
         "index",

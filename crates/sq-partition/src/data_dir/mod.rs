@@ -24,6 +24,7 @@
 //! | `@orphans/{n}` | A quarantined topic or partition directory |
 
 mod cleanup;
+pub mod copies;
 pub mod end_offset_record;
 mod epoch;
 mod held;

@@ -65,7 +65,7 @@ impl<F: FileSystem> RevisionMarks<F> {
              but had reached {required}. It was truncated or replaced by an old copy, and using it could \
              delete acknowledged records, so nothing was changed. Restore the current {META_LOG_DIR}, or \
              replace this broker if the rest of its cluster is intact. To continue without the lost \
-             changes, read \"Outdated metadata\" in the operations manual and create the empty file {}",
+             changes, read \"Outdated metadata\" in sq/docs/recovery.md and create the empty file {}",
             self.accept_path().display()
         ))
     }

@@ -50,7 +50,7 @@ impl<F: FileSystem> DataDir<F> {
             tracing::error!(
                 target: "sq_broker::data_dir::unlisted",
                 path = %path.display(),
-                "the quorum was recovered from older metadata than this broker had, so acknowledged records may be missing. The newer metadata is kept, and retention and compaction are paused. To get the records back, stop all brokers and repeat `sq cluster recover-quorum` on this one, with --metadata and the name of this directory. To accept the loss, delete this directory and restart this broker"
+                "the quorum was recovered from older metadata than this broker had, so acknowledged records may be missing. The newer metadata is kept, and retention and compaction are paused. To get the records back, stop all brokers and repeat `sq cluster recover-quorum` on this one, with the same --lost, and with --metadata and the name of this directory. To accept the loss, delete this directory and restart this broker"
             );
         }
         Ok(())
