@@ -251,7 +251,7 @@ impl<F: FileSystem> Broker<F> {
         settings.derive_sizes(sq_config::Resources::default());
         let secrets = Box::pin(security::secrets(&fs, &settings.security, &clock)).await?;
         let (data_dir, wal) = open_storage(&settings, &fs, &appends.fs, &clock, &mut rng).await?;
-        let journal = start_journal(&settings, &appends, &wal, &clock).await?;
+        let (journal, is_lost) = start_journal(&settings, &appends, &wal, &clock).await?;
         let cluster_id = kafka_text(data_dir.stamp().cluster_id);
         let setup = metadata::Setup {
             fs: Arc::clone(&fs),
@@ -269,6 +269,9 @@ impl<F: FileSystem> Broker<F> {
             |c: &_| drop(waiting.send(Waiting::new(c, &settings, secrets.clone(), &clock)));
         let meta = membership.open(&data_dir, setup, topic_wal, report).await?;
         Box::pin(meta.adopt(&data_dir)).await?;
+        if is_lost {
+            meta.accept_lost_journal();
+        }
         Box::pin(defaults::load(&mut settings, &meta, &data_dir, &*clock)).await;
         let config = settings.config.clone();
         let cluster_id = meta.cluster().map_or(cluster_id, |c| c.cluster_id().into());

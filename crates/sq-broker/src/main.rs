@@ -130,7 +130,7 @@ enum TopicSubcommand {
     Segments(SegmentsArgs),
     /// Hand partitions that a replica list pinned to brokers back to the balancer.
     Unpin(sq_cli::UnpinArgs),
-    /// List offline partitions, or bring back one that lost all replicas of an open segment.
+    /// List offline partitions, or bring back those that lost files or all replicas of an open segment.
     Recover(RecoverArgs),
     /// Find the offsets of a partition that no store can serve, and give them up.
     SkipDamage(sq_cli::SkipDamageArgs),

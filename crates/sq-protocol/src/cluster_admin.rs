@@ -300,9 +300,13 @@ pub struct OfflinePartition {
     pub topic: String,
     pub partition: u32,
     /// `lost` if it needs a recovery, `waiting` for brokers, `electing` a leader, or `unknown`.
+    /// On a standalone broker it is `lost`, `opening`, or `failed` for another reason.
     pub state: String,
     /// The brokers on which a replica may still return.
     pub waiting_for: Vec<u32>,
+    /// Why a standalone broker cannot open it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reason: Option<String>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -319,6 +323,9 @@ pub struct RecoveredPartition {
     pub lost_sealed: Vec<Range<u64>>,
     /// `group` or `transaction`, for the state log of that coordinator.
     pub state_log: Option<String>,
+    /// What a standalone broker misses. It may not know all of the `lost` offsets.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reason: Option<String>,
 }
 
 /// A JSON body that follows a header of version `HEADER`.

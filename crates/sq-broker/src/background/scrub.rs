@@ -110,7 +110,7 @@ impl Findings {
             }) => {
                 let path = path.display();
                 tracing::error!(%id, %path, position, ?offsets, %reason, %evidence,
-                    "scrub found corrupt records; restore the segment from a backup. Other offsets are still served");
+                    "scrub found corrupt records; restore the segment from a backup, or give them up with `sq topic skip-damage`. Other offsets are still served");
             }
             ScrubFinding::Unreadable { path, source } => {
                 let path = path.display();

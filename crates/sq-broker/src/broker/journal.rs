@@ -1,18 +1,21 @@
 //! Replays, starts and closes the broker's shared journal.
 
 use std::any::Any;
+use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
 use sq_config::Settings;
 use sq_partition::Appends;
 use sq_partition::data_dir::DataDirError;
-use sq_partition::data_dir::layout::SEGMENTS_DIR;
+use sq_partition::data_dir::layout::{ACCEPT_LOSS_FILE, SEGMENTS_DIR};
 use sq_partition::metadata::META_LOG_DIR;
+use sq_replication::membership::has_replica_store;
 use sq_sim::{Clock, FileLock, FileSystem};
 use sq_storage::WalConfig;
 use sq_storage::journal::{
     JOURNAL_DIR, Journal, JournalConfig, JournalStats, JournaledFileSystem, RunningJournal,
+    is_in_use,
 };
 
 use super::{Broker, BrokerEnv};
@@ -59,7 +62,7 @@ impl<F: FileSystem> Broker<F> {
     }
 
     /// Deletes the journal's copies of the appends so far.
-    pub(crate) async fn erase_journal(&self) -> std::io::Result<()> {
+    pub(crate) async fn erase_journal(&self) -> io::Result<()> {
         match &self.journal {
             Some(journal) => journal.running.erase().await,
             None => Ok(()),
@@ -76,12 +79,13 @@ impl<F: FileSystem> Broker<F> {
 }
 
 /// Replays what a crash left, and starts the journal if the broker has one. Runs before any log opens.
+/// Also returns whether the operator has given up the journal's records.
 pub(super) async fn start_journal<F: FileSystem>(
     settings: &Settings,
     appends: &Appends<F>,
     wal: &WalConfig,
     clock: &Arc<dyn Clock>,
-) -> Result<Option<BrokerJournal>, DataDirError> {
+) -> Result<(Option<BrokerJournal>, bool), DataDirError> {
     let mut config = JournalConfig::new(wal, Arc::clone(clock));
     config.max_bytes = settings.journal.max_bytes;
     // Elections and topic deletions must not wait behind a full journal.
@@ -98,14 +102,55 @@ pub(super) async fn start_journal<F: FileSystem>(
         error,
     };
     let dir = journaled.and(settings.journal.dir.as_deref());
-    let recovered = config.recover(appends.fs.clone(), dir, &appends.executor);
-    let lock = recovered.await.map_err(failed)?;
+    let marker = wal.data_dir.join(JOURNAL_DIR).join(ACCEPT_LOSS_FILE);
+    let is_lost = is_in_use(&*appends.fs, &wal.data_dir)
+        .await
+        .map_err(failed)?
+        && appends.fs.open_read_only(&marker).await.is_ok();
+    let lock = match config
+        .recover(appends.fs.clone(), dir, &appends.executor)
+        .await
+    {
+        Ok(lock) => lock,
+        Err(error) => {
+            return Err(failed(
+                Box::pin(explain(&*appends.fs, &wal.data_dir, error)).await,
+            ));
+        }
+    };
     let Some(fs) = journaled else {
-        return Ok(None);
+        return Ok((None, is_lost));
     };
     let started = Box::pin(fs.start(config, appends.executor.clone()));
-    Ok(Some(BrokerJournal {
+    let journal = BrokerJournal {
         running: started.await.map_err(failed)?,
         _lock: lock,
-    }))
+    };
+    Ok((Some(journal), is_lost))
+}
+
+/// Completes a refusal that offers to give up the journal, and makes a place for the operator's file.
+async fn explain<F: FileSystem>(fs: &F, data_dir: &Path, error: io::Error) -> io::Error {
+    if !error.to_string().contains(ACCEPT_LOSS_FILE) {
+        return error;
+    }
+    let dir = data_dir.join(JOURNAL_DIR);
+    let link = match fs.create_dir_all(&dir).await {
+        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => format!(
+            ". {} is a link to a missing directory: mount its disk, or first replace the link with an empty directory",
+            dir.display()
+        ),
+        _ => String::new(),
+    };
+    let member = if has_replica_store(fs, data_dir).await.unwrap_or(false) {
+        ". Other replicas make up for that only if their brokers are running, so start all of those first. \
+         If every partition has other replicas, it is safer to replace this broker's disk"
+    } else {
+        ""
+    };
+    let message = format!(
+        "{error}{link}. Every partition may then lose the records and offset commits of about the last \
+         30 seconds before the crash{member}"
+    );
+    io::Error::new(error.kind(), message)
 }

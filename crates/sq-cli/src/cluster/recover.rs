@@ -1,18 +1,20 @@
 //! `sq topic recover`.
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::process::ExitCode;
 
-use anyhow::Result;
-use clap::Args;
-use sq_protocol::cluster_admin::{AdminCommand, OfflinePartition, RecoveredPartition};
+use anyhow::{Result, ensure};
+use clap::{ArgGroup, Args};
+use sq_protocol::cluster_admin::{AdminCommand, OfflinePartition, Readiness, RecoveredPartition};
 
 use super::Options;
 use crate::finish;
-use crate::output::{Format, Table};
+use crate::output::{Format, Table, note};
 
 /// Arguments of `sq topic recover`.
 #[derive(Clone, Debug, Args)]
+#[command(group(ArgGroup::new("chosen").args(["topic", "all"])))]
 pub struct RecoverArgs {
     /// Topic name. Without it, list the offline partitions of all topics.
     #[arg(requires = "partition")]
@@ -20,8 +22,11 @@ pub struct RecoverArgs {
     /// The partition to recover.
     #[arg(long, value_name = "N", requires = "topic")]
     partition: Option<u32>,
+    /// Recover every offline partition, those of internal topics included.
+    #[arg(long, conflicts_with = "partition")]
+    all: bool,
     /// Give up the lost offsets. Without it, only show them.
-    #[arg(long, requires = "topic")]
+    #[arg(long, requires = "chosen")]
     yes: bool,
     #[command(flatten)]
     options: Options,
@@ -35,9 +40,19 @@ impl RecoverArgs {
 
     async fn execute(self) -> Result<()> {
         let options = self.options;
+        if self.all {
+            return recover_all(&options, !self.yes).await;
+        }
         let Some((topic, partition)) = self.topic.zip(self.partition) else {
             let offline: Vec<_> = options.call(&AdminCommand::OfflinePartitions).await?;
-            return options.print(&offline, &offline_table(&offline, options.format.get()));
+            options.print(&offline, &offline_table(&offline, options.format.get()))?;
+            if offline.iter().any(|offline| offline.state == "lost") {
+                let flags = options.broker.flags();
+                note(format!(
+                    "`sq topic recover --all{flags}` shows what they have lost"
+                ));
+            }
+            return Ok(());
         };
         let command = AdminCommand::Recover {
             topic,
@@ -45,13 +60,72 @@ impl RecoverArgs {
             dry_run: !self.yes,
         };
         let recovered = options.call(&command).await?;
-        options.print(&recovered, &report(&recovered))
+        let text = report(std::slice::from_ref(&recovered), &options.broker.flags());
+        options.print(&recovered, &text)
     }
+}
+
+/// One failure does not hold up the other partitions. A recovery succeeds only if none is left offline.
+async fn recover_all(options: &Options, dry_run: bool) -> Result<()> {
+    let list = AdminCommand::OfflinePartitions;
+    let (mut recovered, mut errors) = (Vec::<RecoveredPartition>::new(), BTreeMap::new());
+    for offline in options.call::<Vec<OfflinePartition>>(&list).await? {
+        let command = AdminCommand::Recover {
+            topic: offline.topic.clone(),
+            partition: offline.partition,
+            dry_run,
+        };
+        match options.call(&command).await {
+            Ok(done) => recovered.push(done),
+            Err(error) => {
+                errors.insert((offline.topic, offline.partition), format!("{error:#}"));
+                // Otherwise each of the others would wait for a broker that is gone.
+                if options
+                    .call::<Readiness>(&AdminCommand::Readiness)
+                    .await
+                    .is_err()
+                {
+                    break;
+                }
+            }
+        }
+    }
+    options.print(&recovered, &report(&recovered, &options.broker.flags()))?;
+    // A partition may have failed only because it came back by itself.
+    let left: Vec<OfflinePartition> = options.call(&list).await?;
+    for offline in &left {
+        let (topic, partition) = (&offline.topic, offline.partition);
+        if offline.state == "electing" {
+            note(format!(
+                "{topic}/{partition} needs no recovery, and is electing a leader"
+            ));
+        } else if let Some(error) = errors.get(&(topic.clone(), partition)) {
+            note(error);
+        }
+    }
+    ensure!(
+        dry_run || left.is_empty(),
+        "partitions that are still offline: {}; deal with any cause above, and run the command again",
+        left.len()
+    );
+    Ok(())
 }
 
 fn offline_table(offline: &[OfflinePartition], format: Format) -> String {
     if offline.is_empty() && format == Format::Terminal {
         return "no partition is offline".to_owned();
+    }
+    if offline.iter().any(|offline| offline.reason.is_some()) {
+        let rows = offline.iter().map(|offline| {
+            [
+                offline.topic.as_str().into(),
+                offline.partition.into(),
+                offline.state.as_str().into(),
+                offline.reason.as_deref().into(),
+            ]
+        });
+        let header = ["topic", "partition", "state", "reason"];
+        return Table::new(header).with_rows(rows).render(format);
     }
     let rows = offline.iter().map(|offline| {
         [
@@ -65,7 +139,25 @@ fn offline_table(offline: &[OfflinePartition], format: Format) -> String {
     Table::new(header).with_rows(rows).render(format)
 }
 
-fn report(recovered: &RecoveredPartition) -> String {
+/// What each partition loses, and then each next step once.
+fn report(all: &[RecoveredPartition], flags: &str) -> String {
+    if all.is_empty() {
+        return "no partition has records to give up".to_owned();
+    }
+    let mut lines: Vec<_> = all.iter().flat_map(|each| losses(each, flags)).collect();
+    if all.iter().any(|each| each.reason.is_some()) {
+        lines.push(format!(
+            "later records may be lost too, and their offsets are assigned again; if consumers stop at \
+             a missing segment, run `sq topic skip-damage TOPIC --partition N{flags}`"
+        ));
+    }
+    let mut steps: Vec<_> = all.iter().map(|each| next_step(each, flags)).collect();
+    steps.dedup();
+    lines.extend(steps);
+    lines.join("\n")
+}
+
+fn losses(recovered: &RecoveredPartition, flags: &str) -> Vec<String> {
     let RecoveredPartition {
         topic,
         partition,
@@ -78,6 +170,9 @@ fn report(recovered: &RecoveredPartition) -> String {
     } else {
         ("recovered", "gave up")
     };
+    if let Some(reason) = &recovered.reason {
+        return vec![format!("{verb} {topic}/{partition}: {reason}")];
+    }
     let mut lines = vec![
         format!("{verb} {topic}/{partition} in leader epoch {leader_epoch}"),
         format!("{gives_up} offsets {}", ranges(&recovered.lost)),
@@ -89,23 +184,30 @@ fn report(recovered: &RecoveredPartition) -> String {
     if !recovered.lost_sealed.is_empty() {
         let remedy = match &recovered.state_log {
             Some(name) => format!("restart with {name}.skip_damaged_records = true"),
-            None => "move consumers past them, or delete up to their end".to_owned(),
+            None => format!(
+                "give them up with `sq topic skip-damage {topic} --partition {partition}{flags}`"
+            ),
         };
         let sealed = ranges(&recovered.lost_sealed);
         lines.push(format!(
             "the sealed offsets {sealed} are lost too; {remedy}"
         ));
     }
-    lines.push(match recovered.state_log.as_deref() {
+    lines
+}
+
+fn next_step(recovered: &RecoveredPartition, flags: &str) -> String {
+    match recovered.state_log.as_deref() {
         _ if recovered.dry_run => "nothing was changed; repeat with --yes".to_owned(),
-        Some("group") => "check the offsets of the groups with `sq group describe`".to_owned(),
+        Some("group") => {
+            format!("check the offsets of the groups with `sq group describe GROUP{flags}`")
+        }
         log => format!(
             "if transactions are in use, look for hanging ones with \
-             `sq transaction describe --topic {}`",
-            log.map_or(topic.as_str(), |_| "TOPIC")
+             `sq transaction describe --topic {}{flags}`",
+            log.map_or(recovered.topic.as_str(), |_| "TOPIC")
         ),
-    });
-    lines.join("\n")
+    }
 }
 
 fn ranges(all: &[Range<u64>]) -> String {

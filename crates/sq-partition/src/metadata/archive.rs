@@ -20,6 +20,8 @@ pub(super) struct LocalStore<F: FileSystem> {
     setup: OnceLock<(Arc<F>, Arc<dyn Clock>, WalConfig)>,
     sweeper: OnceCell<Sweeper<F>>,
     pub(super) marks: OnceLock<RevisionMarks<F>>,
+    /// The partitions that have not tried to open since this start gave up the journal.
+    pub(super) lost_journal: parking_lot::Mutex<std::collections::BTreeSet<sq_meta::PartitionId>>,
 }
 
 impl<F: FileSystem> Default for LocalStore<F> {
@@ -28,6 +30,7 @@ impl<F: FileSystem> Default for LocalStore<F> {
             setup: OnceLock::new(),
             sweeper: OnceCell::new(),
             marks: OnceLock::new(),
+            lost_journal: parking_lot::Mutex::default(),
         }
     }
 }

@@ -3,6 +3,7 @@
 //! [`Metadata`] wraps a standalone [`MetaLog`] or a [`Cluster`].
 
 mod archive;
+mod lost_journal;
 mod marks;
 mod open;
 pub mod reconcile;

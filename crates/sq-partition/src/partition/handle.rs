@@ -13,6 +13,7 @@ use tokio::sync::{Notify, watch};
 
 use super::archive::{ArchiveView, PartitionArchive};
 use super::live::LiveLog;
+use super::local::offline::OpenOutcome;
 use super::local::{LifecycleState, LocalAppend, LocalPartition, OpenLog};
 use super::replicated::{ReplicatedAppend, ReplicatedPartition};
 use super::state::PartitionState;
@@ -178,6 +179,24 @@ impl<F: FileSystem> Partition<F> {
             self.availability(),
             Err(Unavailable::Failed(_) | Unavailable::Closed)
         )
+    }
+
+    /// How the last attempt to open a standalone log ended.
+    #[doc(hidden)]
+    pub async fn last_open(&self) -> OpenOutcome {
+        match &self.0 {
+            Backend::Local(p) => p.last_open().await,
+            Backend::Replicated(_) => OpenOutcome::Online,
+        }
+    }
+
+    /// Tries now to open a standalone log that has failed to.
+    #[doc(hidden)]
+    pub async fn retry_open(&self, accepts_loss: bool) -> OpenOutcome {
+        match &self.0 {
+            Backend::Local(p) => p.retry_open(accepts_loss).await,
+            Backend::Replicated(_) => OpenOutcome::Online,
+        }
     }
 
     fn availability(&self) -> Result<(), Unavailable> {

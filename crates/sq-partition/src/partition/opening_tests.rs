@@ -72,7 +72,7 @@ fn a_missing_segment_logs_a_hint_and_accept_data_loss_recovers() {
         pass(&machine.clock, Duration::from_secs(30)).await;
         assert!(partition.is_unavailable());
         assert!(log.lines_with("is missing; it held").len() > 2);
-        assert_eq!(log.lines_with("accept-data-loss").len(), 1);
+        assert_eq!(log.lines_with("sq topic recover --all").len(), 1);
         machine
             .fs
             .write_file(file.with_file_name("accept-data-loss"), Vec::new())

@@ -99,6 +99,6 @@ impl Location {
 pub(crate) fn lost_offsets(Range { start, end }: &Range<u64>) -> String {
     format!(
         "offsets {start}..{end} are lost, because all their replicas were decommissioned; \
-         move consumers to offset {end}, or delete the records before it with DeleteRecords"
+         give them up with `sq topic skip-damage`, or move consumers to offset {end}"
     )
 }

@@ -2,6 +2,7 @@
 
 mod damage;
 pub(crate) mod erase;
+mod local_recovery;
 mod pins;
 mod recovery;
 mod restore;
@@ -89,7 +90,6 @@ async fn execute<F: FileSystem>(
     request: &ClusterAdminRequest,
 ) -> anyhow::Result<ClusterAdminResponse> {
     let cluster = || this.cluster().context(STANDALONE);
-    let replicator = || this.replicator().context(STANDALONE);
     let tiering = || this.tiering.as_ref().context(NO_BUCKET);
     let failed = |error| anyhow::anyhow!("broker {}: {error:#}", this.identity.broker_id);
     let (broker, state, force) = match parse(request)? {
@@ -148,16 +148,14 @@ async fn execute<F: FileSystem>(
             return executed.map_err(|error| anyhow::anyhow!("{error:#}"));
         }
         AdminCommand::OfflinePartitions => {
-            return recovery::list(this, replicator()?).await.map(success);
+            return Box::pin(recovery::list(this)).await.map(success);
         }
         AdminCommand::Recover {
             topic,
             partition,
             dry_run,
         } => {
-            // An older leader would not get producers and state logs across the gap.
-            cluster()?.require_feature("partition recovery", PLACEMENT_LEVEL)?;
-            let recovered = recovery::recover(this, replicator()?, topic, partition, dry_run);
+            let recovered = recovery::recover(this, topic, partition, dry_run);
             return Box::pin(recovered).await.map(success);
         }
         AdminCommand::Drain {

@@ -2,22 +2,24 @@
 
 use anyhow::Context;
 use futures_util::StreamExt;
-use sq_meta::PartitionId;
+use sq_meta::internal::PLACEMENT_LEVEL;
+use sq_meta::{PartitionId, TopicId};
 use sq_protocol::cluster_admin::{OfflinePartition, RecoveredPartition};
 use sq_replication::Replicator;
 use sq_replication::internal::RecoveryError;
 use sq_sim::FileSystem;
 
+use super::local_recovery;
 use super::segments::find_topic;
 use crate::broker::Broker;
 
 const CONCURRENT_CHECKS: usize = 32;
 
 /// The partitions without a live leader, those of internal topics included.
-pub(super) async fn list<F: FileSystem>(
-    this: &Broker<F>,
-    replicator: &Replicator<F>,
-) -> anyhow::Result<Vec<OfflinePartition>> {
+pub(super) async fn list<F: FileSystem>(this: &Broker<F>) -> anyhow::Result<Vec<OfflinePartition>> {
+    let Some(replicator) = this.replicator() else {
+        return Ok(local_recovery::list(this).await);
+    };
     this.topics.catch_up().await;
     let liveness = replicator.cluster().liveness().borrow().clone();
     anyhow::ensure!(liveness.in_session, "the broker cannot reach a controller");
@@ -56,18 +58,23 @@ async fn check<F: FileSystem>(
         partition: id.partition,
         state: state.to_owned(),
         waiting_for,
+        reason: None,
     }
 }
 
 pub(super) async fn recover<F: FileSystem>(
     this: &Broker<F>,
-    replicator: &Replicator<F>,
     topic: String,
     partition: u32,
     dry_run: bool,
 ) -> anyhow::Result<RecoveredPartition> {
+    let Some(replicator) = this.replicator() else {
+        return local_recovery::recover(this, topic, partition, dry_run).await;
+    };
+    // An older leader would not get producers and state logs across the gap.
+    (replicator.cluster()).require_feature("partition recovery", PLACEMENT_LEVEL)?;
     this.topics.catch_up().await;
-    let (state, topics) = (this.meta.state(), this.topics.current());
+    let state = this.meta.state();
     let id = PartitionId {
         topic: find_topic(&state, &topic)?.id,
         partition,
@@ -81,9 +88,6 @@ pub(super) async fn recover<F: FileSystem>(
     let live = chain.sealed.iter().filter(|s| s.end > chain.log_start);
     let lost_sealed = (state.archived(id).chain(live))
         .filter(|s| s.base < s.end && s.segment.replicas.iter().all(|b| state.is_removed(b)));
-    let state_log = [("groups", "group"), ("transactions", "transaction")]
-        .into_iter()
-        .find(|(kind, _)| topics.internal(kind).map(|log| log.record.id) == Some(id.topic));
     Ok(RecoveredPartition {
         topic,
         partition,
@@ -92,6 +96,16 @@ pub(super) async fn recover<F: FileSystem>(
         next_offset: recovery.lost.last().map_or(0, |lost| lost.end),
         lost: recovery.lost,
         lost_sealed: lost_sealed.map(|s| s.base..s.end).collect(),
-        state_log: state_log.map(|(_, name)| name.to_owned()),
+        state_log: state_log(this, id.topic),
+        reason: None,
     })
+}
+
+/// The coordinator whose state log the topic is.
+pub(super) fn state_log<F: FileSystem>(this: &Broker<F>, topic: TopicId) -> Option<String> {
+    let topics = this.topics.current();
+    [("groups", "group"), ("transactions", "transaction")]
+        .into_iter()
+        .find(|(kind, _)| topics.internal(kind).map(|log| log.record.id) == Some(topic))
+        .map(|(_, name)| name.to_owned())
 }

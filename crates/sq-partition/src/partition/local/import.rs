@@ -96,9 +96,15 @@ impl<F: FileSystem> Import<'_, F> {
     }
 
     async fn recover(&self) -> Result<Recovered<F>> {
-        recover(self.env, &self.name, self.env.wal.clone())
+        recover(self.env, &self.name, self.env.wal.clone(), None)
             .await
             .map_err(|error| match error.advice {
+                // No command reaches a broker that cannot start.
+                Some(_) if error.loss.is_some() => format!(
+                    "{}; restore or mount the missing files. To continue without them, create an empty file \
+                     named accept-data-loss in the partition directory (create the directory if needed)",
+                    error.reason
+                ).into(),
                 Some(advice) => format!("{}; {advice}", error.reason).into(),
                 None => error.reason.into(),
             })

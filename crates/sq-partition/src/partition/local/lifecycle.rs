@@ -10,9 +10,10 @@ use sq_sim::{FileSystem, Instant};
 use sq_storage::WalConfig;
 use sq_storage::log::{Log, LogConfig};
 use sq_util::log_throttle::LogThrottle;
-use tokio::sync::watch;
+use tokio::sync::{mpsc, watch};
 
 use super::append::Appender;
+use super::offline::{Loss, Offline, OpenOutcome, Retry};
 use super::open::{self, NotOpened, Opened};
 use super::{LocalPartition, OpenLog, backoff, flush, uploaded};
 use crate::partition::waiters::Waiters;
@@ -85,6 +86,7 @@ impl<F: FileSystem> LocalPartition<F> {
             started_at: env.clock.now(),
             opening_since: OnceLock::new(),
             refused: Mutex::default(),
+            offline: Mutex::default(),
             appended_bytes: AtomicU64::new(0),
             deleting: Arc::default(),
         });
@@ -268,19 +270,30 @@ impl<F: FileSystem> Opener<F> {
             first_epoch,
             false,
         );
+        let (mut channel, mut request) = (None, None::<Retry>);
         loop {
             let permit = self.unless_closed(env.opening.acquire()).await?;
+            let accepts_loss = request.as_ref().is_some_and(|request| request.accepts_loss);
             // Boxed to keep the thousands of waiting tasks small.
-            let opened = Box::pin(self.open(&env, epoch)).await?;
+            let (opened, outcome) = Box::pin(self.attempt(&env, epoch, accepts_loss)).await?;
             drop(permit);
             let partition = self.partition.upgrade()?;
-            let NotOpened { reason, advice } = match opened {
+            let reply = request.take().map(|request| request.reply);
+            let NotOpened { reason, advice, .. } = match opened {
                 Ok(opened) => {
                     Box::pin(partition.serve(opened)).await;
-                    return Some(());
+                    return reply?.send(outcome).ok();
                 }
                 Err(error) => error,
             };
+            let (retries, requests) = channel.get_or_insert_with(|| mpsc::channel::<Retry>(1));
+            *partition.offline.lock() = Some(Box::new(Offline {
+                outcome: outcome.clone(),
+                retries: retries.clone(),
+            }));
+            if let Some(reply) = reply {
+                let _ = reply.send(outcome);
+            }
             let pause = pauses.next_delay();
             // A topic that was deleted meanwhile has no storage error, and is about to be closed.
             if !is_deleted(&env, &partition.id) {
@@ -298,9 +311,40 @@ impl<F: FileSystem> Opener<F> {
                 });
             }
             drop(partition);
-            self.unless_closed(env.clock.sleep(pause)).await?;
+            let asked = task::timeout(&*env.clock, pause, requests.recv());
+            request = self.unless_closed(asked).await?.flatten();
             // After seeing no leader, some clients accept one only with a greater epoch.
             epoch = first_epoch + 1;
+        }
+    }
+
+    /// Opens the log as it is. Only if that finds a loss, and it is accepted, is anything given up.
+    async fn attempt(
+        &self,
+        env: &PartitionEnv<F>,
+        epoch: i32,
+        accepts_loss: bool,
+    ) -> Option<(Result<Opened<F>, NotOpened>, OpenOutcome)> {
+        let id = self.partition.upgrade()?.id.clone();
+        let accepts_tail = (env.metadata.as_ref())
+            .is_some_and(|metadata| metadata.take_lost_journal(&id.topic, id.partition));
+        let mut accepted = None;
+        loop {
+            match self.open(env, epoch, accepted.as_ref()).await? {
+                Ok(opened) => {
+                    let outcome = accepted.map_or(OpenOutcome::Online, OpenOutcome::GaveUp);
+                    return Some((Ok(opened), outcome));
+                }
+                Err(NotOpened {
+                    loss: Some(loss), ..
+                }) if accepted.is_none() && (accepts_loss || accepts_tail && loss.is_tail) => {
+                    accepted = Some(loss);
+                }
+                Err(error) => {
+                    let outcome = error.outcome();
+                    return Some((Err(error), outcome));
+                }
+            }
         }
     }
 
@@ -308,13 +352,14 @@ impl<F: FileSystem> Opener<F> {
         &self,
         env: &PartitionEnv<F>,
         epoch: i32,
+        accepted: Option<&Loss>,
     ) -> Option<Result<Opened<F>, NotOpened>> {
         let partition = self.partition.upgrade()?;
         partition.opening_since.get_or_init(|| env.clock.now());
         let (id, mut config) = (partition.id.clone(), partition.config.borrow().clone());
         drop(partition);
         loop {
-            let opened = open::open(env, &id, config.clone(), epoch).await;
+            let opened = open::open(env, &id, config.clone(), epoch, accepted).await;
             if opened.is_ok()
                 || config.serve_around_missing
                 || !uploaded::covers_missing_segments(env, &id, &config).await

@@ -7,17 +7,27 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use sq_meta::MetaState;
-use sq_sim::FileSystem;
-use sq_storage::{WalConfig, WalWriter};
+use sq_protocol::batch::empty_batch;
+use sq_sim::{FileSystem, create_dir_durably};
+use sq_storage::{Batch, WalConfig, WalWriter};
 use sq_util::atomic_file;
 
 use super::end_offset_recorder::EndOffsetRecorder;
+use super::offline::Loss;
 use crate::data_dir::end_offset_record::{self, EndOffsetRecord};
 use crate::data_dir::layout::ACCEPT_LOSS_FILE;
 use crate::partition::{PartitionEnv, PartitionId};
 
-pub(super) const REMEDY: &str = "restore or mount the missing files; or, to continue without the lost records, create \
-    an empty file named accept-data-loss in the partition directory (create the directory if needed)";
+pub(super) const REMEDY: &str = "restore or mount the missing files. Then run `sq topic recover --all`, which shows \
+    what each offline partition still lacks, and with --yes continues without it";
+
+/// A loss that an operator has accepted.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Accepted<'a> {
+    pub(super) loss: &'a Loss,
+    /// At least that of any record in the log, and below that of the next.
+    pub(super) gap_epoch: i32,
+}
 
 /// Leaves room below Kafka's largest offset.
 const MAX_RESUME_OFFSET: u64 = 1 << 62;
@@ -81,34 +91,45 @@ impl Evidence {
         &self,
         fs: &F,
         log: &WalWriter<F>,
-    ) -> Option<String> {
+        has_files: bool,
+    ) -> Option<Loss> {
         let (dir, end, proven) = (log.dir(), log.next_offset(), self.end_offset);
+        let end_offset = end.max(proven);
+        let loss = |reason, offsets, is_tail| Loss {
+            reason,
+            offsets,
+            end_offset,
+            is_tail,
+        };
+        // A recovery point is a lower bound: later offsets may have been acknowledged too.
+        let short_file = log.recovery_report().damage.last().filter(|damage| {
+            damage.evidence == sq_storage::Evidence::Readable(end) && damage.offsets.end == end
+        });
+        let readable = short_file.map_or(end, |damage| damage.offsets.start);
         if end < proven {
-            return Some(format!(
-                "acknowledged records are missing from {}: the log ends at offset {end}, but had reached {proven}",
+            let reason = format!(
+                "acknowledged records are missing from {}: the log ends at offset {readable}, but had reached {proven}",
                 dir.display()
-            ));
+            );
+            return Some(loss(reason, readable..proven, has_files));
         }
         let start = log.reader().start_offset();
         if let Some(archived) = self.latest_start.filter(|archived| *archived < start)
             && !self.is_accepted.load(Ordering::Relaxed)
         {
-            return Some(format!(
+            let reason = format!(
                 "offsets {archived}..{start} are neither in {} nor in the archive that the metadata lists: \
                  segments are missing, or the metadata is out of date",
                 dir.display()
-            ));
+            );
+            return Some(loss(reason, archived..start, false));
         }
-        // A recovery point is a lower bound: later offsets may have been acknowledged too.
-        if let Some(damage) = log.recovery_report().damage.last()
-            && damage.evidence == sq_storage::Evidence::Readable(end)
-            && damage.offsets.end == end
-        {
-            return Some(format!(
-                "acknowledged records are missing from {}: it ends at offset {}, but had reached {end}",
-                damage.path.display(),
-                damage.offsets.start
-            ));
+        if let Some(damage) = short_file {
+            let reason = format!(
+                "acknowledged records are missing from {}: it ends at offset {readable}, but had reached {end}",
+                damage.path.display()
+            );
+            return Some(loss(reason, readable..end, true));
         }
         // With a sync interval, the directory is durable before any offset is.
         let is_gone = end == 0
@@ -117,7 +138,22 @@ impl Evidence {
                 .list_dir(dir)
                 .await
                 .is_err_and(|e| e.kind() == ErrorKind::NotFound);
-        is_gone.then(|| format!("partition directory {} is missing", dir.display()))
+        let reason = || format!("partition directory {} is missing", dir.display());
+        is_gone.then(|| loss(reason(), 0..0, false))
+    }
+
+    /// The loss that an error of opening the log stands for, if any.
+    pub(super) fn loss_in(&self, error: &sq_storage::Error) -> Option<Loss> {
+        let is_missing = matches!(
+            error,
+            sq_storage::Error::MissingSegment { .. } | sq_storage::Error::UnknownStart { .. }
+        );
+        is_missing.then(|| Loss {
+            reason: error.to_string(),
+            offsets: 0..0,
+            end_offset: self.end_offset,
+            is_tail: false,
+        })
     }
 
     pub(super) async fn into_recorder<F: FileSystem>(
@@ -128,30 +164,33 @@ impl Evidence {
         Some(EndOffsetRecorder::start(env, self.record_path?, self.recorded_end, log).await)
     }
 
-    /// If the operator has accepted the loss, moves the end of the log past the lost offsets.
-    /// The operator's file is removed last, so a crash repeats the repair.
+    /// If the operator has accepted the loss, here or with a file, moves the end of the log past the
+    /// lost offsets. The file is removed last, so a crash repeats the repair.
     pub(super) async fn repair_if_accepted<F: FileSystem>(
         &self,
         env: &PartitionEnv<F>,
         id: &PartitionId,
         config: &WalConfig,
         dir: &Path,
+        accepted: Option<Accepted<'_>>,
     ) -> Result<(), Box<dyn Error + Send + Sync>> {
         let path = dir.join(ACCEPT_LOSS_FILE);
-        let Some(content) = atomic_file::read_whole(&*env.fs, &path, 64).await? else {
+        let content = atomic_file::read_whole(&*env.fs, &path, 64).await?;
+        if content.is_none() && accepted.is_none() {
             return Ok(());
-        };
+        }
         if let Some(metadata) = &env.metadata
             && let Some(known) = metadata.partition_id(&id.topic, id.partition)
         {
             metadata.state().check_may_lose(known.topic)?;
         }
-        let requested = parse_offset(&content).ok_or_else(|| {
+        let requested = parse_offset(&content.unwrap_or_default()).ok_or_else(|| {
             format!(
                 "{} must be empty or hold an offset up to {MAX_RESUME_OFFSET}",
                 path.display()
             )
         })?;
+        create_dir_durably(&*env.fs, dir).await?;
         let mut config = config.clone();
         let mut log = loop {
             let (fs, clock) = (Arc::clone(&env.fs), Arc::clone(&env.clock));
@@ -166,6 +205,9 @@ impl Evidence {
             }
         };
         let next_offset = log.next_offset().max(self.end_offset).max(requested);
+        if let Some(accepted) = accepted.filter(|accepted| accepted.loss.is_tail) {
+            self.replace_tail(&*env.fs, &mut log, accepted).await?;
+        }
         log.skip_to(next_offset).await?;
         if self.latest_start.is_some() {
             // The metadata can record a start offset only up to the active segment's base.
@@ -173,10 +215,50 @@ impl Evidence {
         }
         log.close().await?;
         self.is_accepted.store(true, Ordering::Relaxed);
-        env.fs.remove_file(&path).await?;
+        atomic_file::remove_if_there(&*env.fs, &path).await?;
         env.fs.sync_dir(dir).await?;
+        let reason = accepted.map(|accepted| accepted.loss.reason.as_str());
         tracing::warn!(target: "sq_broker::partition::local::loss",
-            %id, next_offset, "data loss accepted; the partition resumes after the lost offsets");
+            %id, next_offset, reason, "data loss accepted; the partition resumes after the lost offsets");
+        Ok(())
+    }
+
+    /// Writes gaps for the lost end of a log. Consumers pass those, but would stop at damage.
+    async fn replace_tail<F: FileSystem>(
+        &self,
+        fs: &F,
+        log: &mut WalWriter<F>,
+        Accepted { loss, gap_epoch }: Accepted<'_>,
+    ) -> Result<(), Box<dyn Error + Send + Sync>> {
+        if self.find_loss(fs, log, true).await.as_ref() != Some(loss) {
+            return Err("the partition's files have just changed; try again".into());
+        }
+        let (topic, end_offset) = (log.topic().clone(), loss.end_offset);
+        if let Some(path) = &self.record_path {
+            // The truncation may remove the only other evidence of the end.
+            EndOffsetRecord { topic, end_offset }
+                .write(fs, path)
+                .await?;
+        }
+        let from = loss.offsets.start.max(log.reader().start_offset());
+        match log.truncate_from(from).await {
+            // Nothing was changed, and the offsets stay damaged.
+            Err(error) if error.action() == sq_storage::Action::Repair => {}
+            truncated => truncated?,
+        }
+        while log.next_offset() < end_offset {
+            let offset = log.next_offset();
+            let count = i32::try_from(end_offset - offset).unwrap_or(i32::MAX);
+            let gap = Batch {
+                payload: vec![empty_batch(offset.cast_signed(), count, gap_epoch)],
+                record_count: count.unsigned_abs(),
+                max_timestamp_ms: -1,
+                leader_epoch: gap_epoch.unsigned_abs(),
+            };
+            log.append_batches(&[gap]).await?;
+        }
+        // The metadata may list a later segment, which the next one must follow.
+        log.close_active_segment().await?;
         Ok(())
     }
 }

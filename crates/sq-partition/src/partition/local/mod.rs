@@ -12,6 +12,7 @@ pub mod inline_flush;
 mod lifecycle;
 mod loss;
 mod maintenance;
+pub mod offline;
 mod open;
 mod owner;
 mod retention;
@@ -58,6 +59,8 @@ pub(super) struct LocalPartition<F: FileSystem> {
     opening_since: OnceLock<Instant>,
     /// Producers whose batches were rejected before the log was open.
     refused: Mutex<Option<Box<ProducerTable>>>,
+    /// Set once an attempt to open has failed.
+    offline: Mutex<Option<Box<offline::Offline>>>,
     appended_bytes: AtomicU64,
     /// Keeps at most one deletion or retention job in the queue while the disk is slow.
     deleting: Arc<tokio::sync::Mutex<()>>,

@@ -11,7 +11,8 @@ use sq_storage::log::Executor;
 use sq_storage::wal::manifest::MANIFEST_NAME;
 use sq_storage::{Damage, RecoveryReport, WalConfig, WalWriter};
 
-use super::loss::{Evidence, REMEDY};
+use super::loss::{Accepted, Evidence, REMEDY};
+use super::offline::{Loss, OpenOutcome};
 use super::owner;
 use super::writer::PartitionHead;
 use crate::data_dir::layout;
@@ -36,25 +37,43 @@ pub(crate) struct NotOpened {
     pub(crate) reason: String,
     /// The remedy, if it needs an operator.
     pub(crate) advice: Option<&'static str>,
+    /// Set if the log opens once this is accepted.
+    pub(crate) loss: Option<Loss>,
+}
+
+impl NotOpened {
+    pub(super) fn outcome(&self) -> OpenOutcome {
+        match (&self.loss, self.advice) {
+            (Some(loss), _) => OpenOutcome::Lost(loss.clone()),
+            (None, Some(advice)) => OpenOutcome::Failed(format!("{}; {advice}", self.reason)),
+            (None, None) => OpenOutcome::Failed(self.reason.clone()),
+        }
+    }
 }
 
 impl From<String> for NotOpened {
     fn from(reason: String) -> Self {
-        let advice = None;
-        Self { reason, advice }
+        Self {
+            reason,
+            advice: None,
+            loss: None,
+        }
+    }
+}
+
+impl From<Loss> for NotOpened {
+    fn from(loss: Loss) -> Self {
+        Self {
+            reason: loss.reason.clone(),
+            advice: Some(REMEDY),
+            loss: Some(loss),
+        }
     }
 }
 
 impl From<sq_storage::Error> for NotOpened {
     fn from(error: sq_storage::Error) -> Self {
-        let is_missing = matches!(
-            error,
-            sq_storage::Error::MissingSegment { .. } | sq_storage::Error::UnknownStart { .. }
-        );
-        Self {
-            reason: error.to_string(),
-            advice: is_missing.then_some(REMEDY),
-        }
+        error.to_string().into()
     }
 }
 
@@ -64,12 +83,15 @@ pub(crate) async fn open<F: FileSystem>(
     id: &PartitionId,
     config: WalConfig,
     leader_epoch: i32,
+    accepted: Option<&Loss>,
 ) -> Result<Opened<F>, NotOpened> {
+    let gap_epoch = (leader_epoch - 1).max(0);
+    let accepted = accepted.map(|loss| Accepted { loss, gap_epoch });
     let Recovered {
         mut writer,
         mut state,
         evidence,
-    } = recover(env, id, config).await?;
+    } = recover(env, id, config, accepted).await?;
     let given = leader_epoch;
     let leader_epoch = state.epochs.above_all(given);
     if leader_epoch != given {
@@ -102,6 +124,7 @@ pub(super) async fn recover<F: FileSystem>(
     env: &PartitionEnv<F>,
     id: &PartitionId,
     config: WalConfig,
+    accepted: Option<Accepted<'_>>,
 ) -> Result<Recovered<F>, NotOpened> {
     let (fs, clock) = (Arc::clone(&env.appends.fs), Arc::clone(&env.clock));
     let (topic, partition, limits) = (id.topic.clone(), id.partition, env.limits.producers);
@@ -111,13 +134,17 @@ pub(super) async fn recover<F: FileSystem>(
     let files = files.map_err(|e| e.to_string())?;
     if let Err(reason) = owner::check(env, id, &directory, &files).await {
         let advice = Some(owner::REMEDY);
-        return Err(NotOpened { reason, advice });
+        return Err(NotOpened {
+            reason,
+            advice,
+            loss: None,
+        });
     }
     let evidence = Evidence::read(env, id, &config.data_dir)
         .await
         .map_err(|e| e.to_string())?;
     evidence
-        .repair_if_accepted(env, id, &config, &directory)
+        .repair_if_accepted(env, id, &config, &directory, accepted)
         .await
         .map_err(|e| e.to_string())?;
     let knows_start = has_manifest(&*env.fs, &directory).await;
@@ -135,12 +162,13 @@ pub(super) async fn recover<F: FileSystem>(
         writer.map(|writer| (writer, loader))
     };
     let opened = where_it_may_block(env, opening).await?;
-    let (mut writer, loader) = opened?;
-    if let Some(reason) = evidence.find_loss(&*env.fs, &writer).await {
-        return Err(NotOpened {
-            reason,
-            advice: Some(REMEDY),
-        });
+    let (mut writer, loader) = opened.map_err(|error| match evidence.loss_in(&error) {
+        Some(loss) => NotOpened::from(loss),
+        None => NotOpened::from(error),
+    })?;
+    let has_files = files.iter().any(layout::is_log_file);
+    if let Some(loss) = evidence.find_loss(&*env.fs, &writer, has_files).await {
+        return Err(loss.into());
     }
     if loader.has_snapshot {
         legacy.remove(&*env.fs).await;
@@ -239,7 +267,8 @@ fn report(id: &PartitionId, report: &RecoveryReport) {
         let path = path.display();
         tracing::error!(target: "sq_broker::partition::local::open",
             %id, %path, position, ?offsets, %reason, %evidence,
-            "acknowledged records are damaged; restore the segment or move consumers past these offsets");
+            "acknowledged records are damaged; restore the segment, or give them up with `sq topic skip-damage {} --partition {}`",
+            id.topic, id.partition);
     }
     if let Some(tail) = &report.unacknowledged_tail {
         let path = tail.path.display();

@@ -175,7 +175,8 @@ impl PartitionState {
                 %id, producer_id, ?offsets,
                 "a transaction is in doubt, because its marker may be among unreadable records; \
                  read_committed consumers get CORRUPT_MESSAGE at its batches until the marker is found; \
-                 restore the segment or move consumers past these offsets");
+                 restore the segment, or see what to give up with `sq topic skip-damage {} --partition {}`",
+                id.topic, id.partition);
         }
     }
 
