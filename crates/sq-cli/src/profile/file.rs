@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use serde::{Deserialize, Serialize};
+use sq_partition::data_dir::STAMP_FILE;
 use sq_util::{text, user_path};
 
 use crate::credentials::Password;
@@ -156,6 +157,7 @@ impl Profiles {
     /// Changes the file atomically. Concurrent changes take turns, so that none is lost.
     pub(super) fn update(change: impl FnOnce(&mut Self) -> Result<()>) -> Result<()> {
         let path = path()?;
+        refuse_place_of_topic(&path)?;
         let failed = |error| anyhow!("can't write {}: {error}", path.display());
         let _lock = lock(&path).map_err(failed)?;
         let mut all = Self::load()?;
@@ -168,6 +170,20 @@ impl Profiles {
         );
         replace(&path, &text).map_err(failed)
     }
+}
+
+/// A broker leaves only hidden directories of its data directory alone.
+fn refuse_place_of_topic(path: &Path) -> Result<()> {
+    for dir in path.ancestors().skip(1) {
+        let name = dir.file_name().unwrap_or_default().to_string_lossy();
+        ensure!(
+            name.starts_with('.') || !dir.with_file_name(STAMP_FILE).exists(),
+            "{} is in a data directory, whose broker would set it aside; set XDG_CONFIG_HOME to {}",
+            dir.display(),
+            dir.with_file_name(".config").display()
+        );
+    }
+    Ok(())
 }
 
 fn private_file() -> OpenOptions {

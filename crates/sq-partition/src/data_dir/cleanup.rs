@@ -115,7 +115,7 @@ impl<F: FileSystem> DataDir<F> {
         is_topic: impl Fn(&TopicName) -> bool,
     ) -> io::Result<BTreeMap<TopicName, PathBuf>> {
         let mut moved = BTreeMap::new();
-        for entry in self.fs.list_dir(&self.path).await? {
+        for entry in layout::list_without_home(&*self.fs, &self.path).await? {
             let name = entry
                 .name
                 .to_str()

@@ -43,6 +43,27 @@ pub fn is_topic(entry: &DirEntry) -> bool {
             .is_some_and(|name| TopicName::stored(name).is_ok())
 }
 
+/// Lists a data directory without the hidden directories that have no partition, such as `.config`
+/// and `.ssh`. The data directory is often the home of the broker's user.
+pub(super) async fn list_without_home<F: FileSystem>(
+    fs: &F,
+    dir: &Path,
+) -> io::Result<Vec<DirEntry>> {
+    let mut entries = Vec::new();
+    for entry in fs.list_dir(dir).await? {
+        // A topic's name may start with a dot too.
+        if is_topic(&entry)
+            && entry.name.to_string_lossy().starts_with('.')
+            && let Ok(inside) = fs.list_dir(&dir.join(&entry.name)).await
+            && inside.iter().all(|e| partition_number(e).is_none())
+        {
+            continue;
+        }
+        entries.push(entry);
+    }
+    Ok(entries)
+}
+
 /// The number of an entry that is a partition directory, or a link named like one.
 pub fn partition_number(entry: &DirEntry) -> Option<u32> {
     let name = entry.name.to_str()?;

@@ -52,7 +52,8 @@ use identity::STAMP_LEN;
 use sq_util::atomic_file::{self, TEMPORARY_SUFFIX};
 
 const LOCK_FILE: &str = "@lock";
-const STAMP_FILE: &str = "@stamp";
+#[doc(hidden)]
+pub const STAMP_FILE: &str = "@stamp";
 const RESERVE_FILE: &str = "@reserve";
 
 /// An error opening a data directory. No topic data was changed.
@@ -151,7 +152,7 @@ impl<F: FileSystem> DataDir<F> {
                 io::ErrorKind::WouldBlock => DataDirError::Locked(path.to_owned()),
                 _ => io(error),
             })?;
-        let entries = fs.list_dir(path).await.map_err(io)?;
+        let entries = layout::list_without_home(&*fs, path).await.map_err(io)?;
         let journal_lock = lock_linked_journal(&*fs, path, &entries).await?;
         let ours: Vec<&DirEntry> = entries.iter().filter(|e| counts_as_data(e)).collect();
 

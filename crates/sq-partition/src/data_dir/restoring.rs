@@ -8,7 +8,7 @@ use sq_util::atomic_file;
 use uuid::Uuid;
 
 use super::remove::remove_tree;
-use super::{LOCK_FILE, STAMP_FILE, counts_as_data};
+use super::{LOCK_FILE, STAMP_FILE, counts_as_data, layout};
 
 pub(super) const FILE: &str = "@restoring";
 
@@ -24,7 +24,7 @@ pub async fn begin<F: FileSystem>(fs: &F, dir: &Path, new_id: Uuid) -> io::Resul
             }
             _ => error,
         })?;
-    let mut entries = fs.list_dir(dir).await?;
+    let mut entries = layout::list_without_home(fs, dir).await?;
     entries.retain(|entry| counts_as_data(entry) || entry.name == STAMP_FILE);
     let Some(mark) = atomic_file::read_durably(fs, &dir.join(FILE), 16).await? else {
         if !entries.is_empty() {

@@ -178,6 +178,28 @@ fn a_malformed_epoch_file_fails_startup() {
 }
 
 #[test]
+fn the_hidden_directories_of_a_home_stay_in_place() {
+    block_on(async {
+        let (fs, profiles) = (disk(1).await, Path::new("/data/.config/sq/profiles.toml"));
+        fs.create_dir_all(profiles.parent().unwrap()).await.unwrap();
+        fs.write_file(profiles, "x").unwrap();
+        // The second attempt empties the directory.
+        for _ in 0..2 {
+            super::restoring::begin(&fs, Path::new(DIR), Uuid::nil())
+                .await
+                .unwrap();
+        }
+        super::restoring::finish(&fs, Path::new(DIR)).await.unwrap();
+        let data_dir = open(&fs).await.unwrap();
+        assert!(!data_dir.holds_topics());
+        put_topic(&fs, ".topic").await;
+        let moved = data_dir.quarantine_orphans(|_| false).await.unwrap();
+        assert_eq!(Vec::from_iter(moved.into_keys()), [name(".topic")]);
+        assert!(fs.files().contains(&profiles.to_owned()));
+    });
+}
+
+#[test]
 fn orphan_topic_directories_are_quarantined() {
     block_on(async {
         let fs = disk(1).await;
