@@ -95,7 +95,9 @@ pub use throttle::Throttles;
 pub use tls::ClientAuth;
 pub use tls::TlsFiles;
 pub use topic::{ConfigType, TopicConfig, TopicConfigError, TopicKey, TopicOverrides};
-pub use topic_defaults::{INHERITED_POLICY, TOPIC_DEFAULTS_LEVEL, TopicDefaults};
+pub use topic_defaults::{
+    FORMER_DEFAULT_POLICY, INHERITED_POLICY, TOPIC_DEFAULTS_LEVEL, TopicDefaults,
+};
 pub use topic_edit::{ConfigEdit, EditKind, edit_list};
 pub use topic_options::{CLEANUP_POLICY, MIN_INSYNC_REPLICAS, REPLICATION_FACTOR, UNDO_WINDOW};
 pub use topic_options::{CompressionType, FixedSetting, TimestampType};

@@ -19,6 +19,11 @@ pub const TOPIC_DEFAULTS_LEVEL: u32 = 13;
 /// The key under which a topic stores its default policy, unless that is `delete`. Clients cannot set it.
 pub const INHERITED_POLICY: &str = "sq.default.cleanup.policy";
 
+/// Describes an inherited policy that is no longer the default. Kafka has no config source for that, so
+/// `sq topic describe` looks for this text.
+pub const FORMER_DEFAULT_POLICY: &str =
+    "The cleanup policy that the topic inherited at its creation. New topics get another.";
+
 const BUILT_IN_POLICY: &str = "delete";
 
 pub(super) const KEYS: &[Key] = &[

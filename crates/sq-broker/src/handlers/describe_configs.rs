@@ -9,8 +9,9 @@ use kafka_protocol::messages::describe_configs_response::{
 use kafka_protocol::messages::{DescribeConfigsRequest, DescribeConfigsResponse};
 use sq_config::dynamic::{self, Layers};
 use sq_config::{
-    CLEANUP_POLICY, ConfigType, FixedSetting, ListenerConfig, LogLevel, MIN_INSYNC_REPLICAS,
-    REPLICATION_FACTOR, Settings, TopicConfig, TopicKey, TopicOverrides, kafka_names,
+    CLEANUP_POLICY, ConfigType, FORMER_DEFAULT_POLICY, FixedSetting, ListenerConfig, LogLevel,
+    MIN_INSYNC_REPLICAS, REPLICATION_FACTOR, Settings, TopicConfig, TopicKey, TopicOverrides,
+    kafka_names,
 };
 use sq_meta::internal::Scope;
 use sq_protocol::ResponseError;
@@ -194,7 +195,9 @@ pub(crate) fn describe_topic<F: FileSystem>(
     let options = FixedSetting::accepted().map(|option| {
         let set = overrides.option(option.name);
         if let Some(mut default) = option_default(option.name, overrides, factor, layers) {
-            default.documentation = option.documentation;
+            if set.is_some() || default.documentation != FORMER_DEFAULT_POLICY {
+                default.documentation = option.documentation;
+            }
             return default.inherited_by(option.name, set.map(str::to_owned), Source::Topic);
         }
         let (default, set) = match option.name {
@@ -264,7 +267,7 @@ fn option_default(
         return Some(setting(
             current.name,
             config_type,
-            current.documentation,
+            FORMER_DEFAULT_POLICY,
             kept.to_owned(),
             built_in,
         ));

@@ -10,7 +10,7 @@ use kafka_protocol::messages::describe_configs_response::DescribeConfigsResource
 use kafka_protocol::messages::metadata_response::MetadataResponsePartition;
 use serde_json::json;
 use sq_client::explain;
-use sq_config::{FixedSetting, TopicKey};
+use sq_config::{FORMER_DEFAULT_POLICY, FixedSetting, TopicKey};
 
 use super::TOPIC;
 use super::usage::Usage;
@@ -126,6 +126,9 @@ fn setting_table(settings: &[DescribeConfigsResourceResult], plain: &mut String)
         let is_listed = is_always_listed(key) || is_compacted && COMPACTION.contains(&key);
         let (source, phrase) = match (is_set, is_listed) {
             (true, _) => ("topic", "set for this topic"),
+            _ if setting.documentation.as_deref() == Some(FORMER_DEFAULT_POLICY) => {
+                ("inherited", "inherited at creation")
+            }
             (false, true) => ("default", "default"),
             (false, false) => continue,
         };
@@ -197,7 +200,8 @@ pub(crate) async fn settings(
         .with_configuration_keys(None);
     let request = DescribeConfigsRequest::default()
         .with_resources(vec![resource])
-        .with_include_synonyms(true);
+        .with_include_synonyms(true)
+        .with_include_documentation(client.highest::<DescribeConfigsRequest>() >= Some(3));
     let response = client.call(Route::Any, 4, &request, |r| {
         r.results.first().map_or(0, |r| r.error_code)
     });
