@@ -21,8 +21,8 @@ pub(super) type CommandError = anyhow::Error;
 pub struct Broker {
     #[command(flatten)]
     profile: Box<ProfileFlag>,
-    /// Address of any broker, or a comma-separated list to try [default: 127.0.0.1:9092].
-    #[arg(short, long, value_name = "HOST:PORT", env = "SQ_BOOTSTRAP")]
+    /// Address of any broker, or a comma-separated list to try. A missing port is 9092 [default: 127.0.0.1:9092].
+    #[arg(short, long, value_name = "HOST[:PORT]", env = "SQ_BOOTSTRAP")]
     bootstrap: Vec<AddressList>,
     /// How long to wait for a response, and to retry: milliseconds, or a duration such as 30s.
     #[arg(long, value_name = "MS", default_value_t = 10_000,
@@ -30,6 +30,8 @@ pub struct Broker {
     timeout_ms: u32,
     #[command(flatten)]
     security: Box<SecurityFlags>,
+    #[arg(skip)]
+    ignores_profiles: bool,
     /// Decided once, so that a command that reconnects stays with its cluster.
     #[arg(skip)]
     connection: OnceLock<Box<Connection>>,
@@ -39,20 +41,19 @@ impl Broker {
     /// Whether a flag or a variable gives an address or a profile.
     #[doc(hidden)]
     pub fn is_named(&self) -> bool {
-        !self.bootstrap.is_empty() || self.profile.is_named()
+        !self.bootstrap.is_empty()
+            || self.profile.is_named()
+            || self.security.properties.has(sq_client::properties::SERVERS)
     }
 
     /// The flags that lead a suggested command to the same cluster, each after a space.
     pub(super) fn flags(&self) -> String {
-        let addresses: Vec<_> = self
-            .given()
-            .addresses
+        let has_profile = self.connection().is_ok_and(|c| c.has_profile);
+        let words = self.profile.words(self.given(), has_profile);
+        words
             .iter()
-            .map(ToString::to_string)
-            .collect();
-        let bootstrap =
-            (!addresses.is_empty()).then(|| format!(" --bootstrap {}", addresses.join(",")));
-        self.profile.flag().into_iter().chain(bootstrap).collect()
+            .flat_map(|word| [" ".to_owned(), quoted(word)])
+            .collect()
     }
 
     pub(super) fn has_several_addresses(&self) -> bool {
@@ -60,7 +61,7 @@ impl Broker {
     }
 
     pub(super) fn without_profile(mut self) -> Self {
-        self.connection = Box::new(self.given()).into();
+        (self.ignores_profiles, self.connection) = (true, OnceLock::new());
         self
     }
 
@@ -69,6 +70,7 @@ impl Broker {
         Connection {
             addresses: lists.flat_map(|list| list.0.clone()).collect(),
             security: (*self.security).clone(),
+            has_profile: false,
         }
     }
 
@@ -76,11 +78,20 @@ impl Broker {
         if let Some(connection) = self.connection.get() {
             return Ok(connection);
         }
-        let resolved = self.profile.resolve(self.given());
+        let resolved = self.profile.resolve(self.given(), !self.ignores_profiles);
         let resolved =
             resolved.map_err(|error| ClientError::unconnected(&[], error.to_string()))?;
         Ok(self.connection.get_or_init(|| Box::new(resolved)))
     }
+}
+
+/// The word as a shell must get it.
+fn quoted(word: &str) -> String {
+    let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_.,:/=@+".contains(c);
+    if !word.is_empty() && word.chars().all(is_plain) {
+        return word.to_owned();
+    }
+    format!("'{}'", word.replace('\'', r"'\''"))
 }
 
 #[doc(hidden)]
@@ -101,7 +112,10 @@ impl ConfigSource for Broker {
         let credentials = connection.security.load(&mut bootstrap).await;
         let credentials = credentials
             .map_err(|error| ClientError::unconnected(&bootstrap, format!("{error:#}")))?;
-        let dialer = Dialer::system(credentials, Duration::from_millis(self.timeout_ms.into()));
+        let mut dialer = Dialer::system(credentials, Duration::from_millis(self.timeout_ms.into()));
+        if let Some(id) = self.security.properties.client_id() {
+            dialer.client_id = id.leak();
+        }
         Ok(Config { bootstrap, dialer })
     }
 }

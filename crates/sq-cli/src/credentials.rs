@@ -2,6 +2,7 @@
 
 use std::io::{IsTerminal, Read};
 use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
 
 use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
@@ -15,6 +16,7 @@ use sq_sim::{Clock, OsFileSystem, SystemClock};
 use sq_util::text;
 
 use super::output::note;
+use super::property_flags::PropertyFlags;
 
 pub(super) const PASSWORD_VARIABLE: &str = "SQ_CLIENT_SASL_PASSWORD";
 const MAX_FILE_BYTES: usize = 1 << 20;
@@ -64,6 +66,11 @@ pub(super) struct SecurityFlags {
     /// Java or librdkafka client properties. Flags and variables override them.
     #[arg(long, value_name = "FILE", env = "SQ_CLIENT_CONFIG", help_heading = HEADING)]
     pub(super) command_config: Option<PathBuf>,
+    #[command(flatten)]
+    pub(super) properties: PropertyFlags,
+    /// Of `command_config`, which may be a pipe and is therefore read once.
+    #[arg(skip)]
+    content: Content,
     /// From a profile.
     #[arg(skip)]
     pub(super) saved_password: Option<Password>,
@@ -73,6 +80,15 @@ pub(super) struct SecurityFlags {
     /// The profile that gave the addresses. The properties file must not name others.
     #[arg(skip)]
     pub(super) addresses_from: Option<String>,
+}
+
+#[derive(Clone, Default)]
+struct Content(OnceLock<Vec<u8>>);
+
+impl std::fmt::Debug for Content {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Content").finish_non_exhaustive()
+    }
 }
 
 /// Appears in no message.
@@ -103,22 +119,111 @@ impl SecurityFlags {
         }
     }
 
+    /// The properties file, with `-X` applied.
+    pub(super) async fn properties(&self) -> Result<Properties> {
+        let (mut file, mut name) = (Properties::default(), "-X".to_owned());
+        if let Some(path) = &self.command_config {
+            name = path.display().to_string();
+            let bytes = self
+                .content
+                .0
+                .get()
+                .cloned()
+                .map_or_else(|| read(path), Ok)?;
+            let decoded = Properties::decode(self.content.0.get_or_init(|| bytes));
+            file = decoded.context(name.clone())?.at(path);
+        }
+        let mut file = self.properties.apply_to(file);
+        file.resolve(&OsFileSystem::inline(), |name| std::env::var(name).ok())
+            .await
+            .context(name)?;
+        Ok(file)
+    }
+
+    /// Drops the settings that `-X` replaces, because they would take precedence over properties.
+    pub(super) fn yield_to_properties(&mut self) {
+        let (flags, set) = (&self.properties, self.properties.alone());
+        self.tls |= self.tls_ca.is_some() || self.tls_cert.is_some();
+        let protocol = set.get(properties::PROTOCOL).map(str::to_ascii_uppercase);
+        if protocol.is_some_and(|name| {
+            self.tls && !name.contains("SSL")
+                || self.sasl_username.is_some() && !name.contains("SASL")
+        }) {
+            note(
+                "warning: -X security.protocol does not turn off the TLS or the login of a flag, variable or profile",
+            );
+        }
+        let has_certificate = flags.has(properties::CERTIFICATE);
+        let had_certificate = self.tls_cert.take_if(|_| has_certificate).is_some();
+        self.tls_key
+            .take_if(|_| had_certificate || flags.has(properties::KEY));
+        self.tls_ca.take_if(|_| flags.has(properties::CA));
+        self.sasl_mechanism
+            .take_if(|_| flags.has(properties::MECHANISM));
+        self.sasl_username.take_if(|_| set.user().is_some());
+        self.oauth_token_url.take_if(|_| set.token_url().is_some());
+        self.oauth_ca.take_if(|_| flags.has(properties::TOKEN_CA));
+        self.oauth_scope
+            .take_if(|_| flags.has(&["sasl.oauthbearer.scope"]));
+        self.oauth_client_auth
+            .take_if(|_| flags.has(&["sasl.oauthbearer.client.auth"]));
+        if set.has_password() {
+            (self.sasl_password_file, self.saved_password) = (None, None);
+            self.ignores_password_variable = true;
+        }
+    }
+
+    /// The words that repeat these flags, with `...` for each value that may be a secret.
+    pub(super) fn words(&self) -> Vec<String> {
+        let path = |path: &Option<PathBuf>| path.as_ref().map(|path| path.display().to_string());
+        let hidden = |pair: &String| Some(format!("{}=...", pair.split_once('=')?.0));
+        let mut all = vec![
+            ("--tls-ca", path(&self.tls_ca)),
+            ("--tls-cert", path(&self.tls_cert)),
+            ("--tls-key", path(&self.tls_key)),
+            ("--sasl-username", self.sasl_username.clone()),
+            ("--sasl-password-file", path(&self.sasl_password_file)),
+            (
+                "--sasl-mechanism",
+                self.sasl_mechanism.map(|m| m.name().to_owned()),
+            ),
+            (
+                "--oauth-token-url",
+                self.oauth_token_url.as_deref().map(sq_config::redact_url),
+            ),
+            ("--oauth-scope", self.oauth_scope.clone()),
+            ("--oauth-ca", path(&self.oauth_ca)),
+            ("--oauth-client-auth", self.oauth_client_auth.clone()),
+            ("--command-config", path(&self.command_config)),
+        ];
+        all.extend(
+            self.oauth_param
+                .iter()
+                .map(|pair| ("--oauth-param", hidden(pair))),
+        );
+        all.extend(
+            self.oauth_extension
+                .iter()
+                .map(|pair| ("--oauth-extension", hidden(pair))),
+        );
+        all.extend(
+            self.properties
+                .without_secrets()
+                .map(|pair| ("-X", Some(pair))),
+        );
+        let pairs = all
+            .into_iter()
+            .filter_map(|(flag, value)| Some([flag.to_owned(), value?]));
+        pairs
+            .flatten()
+            .chain(self.tls.then(|| "--tls".to_owned()))
+            .collect()
+    }
+
     /// Reads the files. Fills `addresses` from `bootstrap.servers` if it is empty.
     pub(super) async fn load(&self, addresses: &mut Vec<HostPort>) -> Result<Credentials> {
         let (fs, now_ms) = (OsFileSystem::inline(), SystemClock.wall_ms());
-        let file = match &self.command_config {
-            Some(path) => {
-                let name = || path.display().to_string();
-                let mut file = Properties::decode(&read(path)?)
-                    .with_context(name)?
-                    .at(path);
-                file.resolve(&fs, |name| std::env::var(name).ok())
-                    .await
-                    .with_context(name)?;
-                file
-            }
-            None => Properties::default(),
-        };
+        let file = self.properties().await?;
         if let (Some(name), Some(list)) = (&self.addresses_from, file.get(properties::SERVERS)) {
             let is_listed = |entry: &str| {
                 let address = entry.split_once("://").map_or(entry, |(_, rest)| rest);

@@ -32,6 +32,7 @@ mod mirror;
 pub mod output;
 mod produce;
 mod profile;
+mod property_flags;
 mod quota;
 pub mod restore;
 mod roll;

@@ -25,8 +25,6 @@ use crate::error::ClientError;
 use crate::explain::explain;
 use crate::transport::{Dialer, Transport};
 
-const CLIENT_ID: &str = "sq";
-
 /// Longer session lifetimes count as this, so that adding one to the clock cannot overflow.
 const MAX_LIFETIME: Duration = Duration::from_hours(48);
 
@@ -112,7 +110,7 @@ impl Connection {
         self.renew_session().await?;
         let version = self.negotiate(call.api())?.min(max_version);
         let id = self.next_correlation_id();
-        let frame = call.encode(version, id, CLIENT_ID);
+        let frame = call.encode(version, id, self.dialer.client_id);
         let response = self.exchange(frame, call.api().key, version).await?;
         call.accept(response, version, id)
             .map_err(|error| self.not_kafka(&error))
@@ -218,7 +216,7 @@ impl Connection {
         version: i16,
     ) -> Result<R::Response, ClientError> {
         let id = self.next_correlation_id();
-        let frame = codec::encode(request, version, id, CLIENT_ID);
+        let frame = codec::encode(request, version, id, self.dialer.client_id);
         let response = self.exchange(frame, R::KEY, version).await?;
         codec::decode::<R>(response, version, id).map_err(|error| self.not_kafka(&error))
     }

@@ -1,5 +1,6 @@
 //! Reads the client properties files of Kafka's tools and of librdkafka.
 
+pub mod keys;
 mod provided;
 mod providers;
 

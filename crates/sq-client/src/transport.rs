@@ -22,6 +22,7 @@ pub struct Dialer {
     pub network: Arc<dyn Network>,
     pub clock: Arc<dyn Clock>,
     pub credentials: Credentials,
+    pub client_id: &'static str,
     /// The limit for connecting and for each request.
     pub timeout: Duration,
     /// Whether responses are checked against a schema, which bounds the memory that decoding takes. It allows only the
@@ -30,12 +31,15 @@ pub struct Dialer {
 }
 
 impl Dialer {
+    pub const CLIENT_ID: &str = "sq";
+
     /// Uses the operating system's network and clock.
     pub fn system(credentials: Credentials, timeout: Duration) -> Self {
         Self {
             network: Arc::new(TcpNetwork),
             clock: Arc::new(SystemClock),
             credentials,
+            client_id: Self::CLIENT_ID,
             timeout,
             checks_responses: false,
         }

@@ -53,6 +53,7 @@ pub async fn read_config<F: FileSystem>(
             network,
             clock,
             credentials,
+            client_id: Dialer::CLIENT_ID,
             timeout: TIMEOUT,
             checks_responses: true,
         },

@@ -17,8 +17,8 @@ pub(super) struct CreateArgs {
     /// Profile name: letters, digits, dots, hyphens and underscores.
     #[arg(value_parser = super::name)]
     pub(super) name: String,
-    /// Address of any broker, or a comma-separated list to try.
-    #[arg(short, long, value_name = "HOST:PORT", required = true)]
+    /// Address of any broker, or a comma-separated list to try. A missing port is 9092.
+    #[arg(short, long, value_name = "HOST[:PORT]", required = true)]
     bootstrap: Vec<AddressList>,
     /// Connect with TLS. Implied by the other --tls flags.
     #[arg(long)]

@@ -8,6 +8,7 @@ use std::io::{self, IsTerminal};
 use anyhow::{Result, anyhow, bail};
 use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, Args, Command, FromArgMatches};
+use sq_client::properties::{MECHANISM, SERVERS};
 use sq_config::{HostPort, Mechanism};
 
 use super::file::{Profile, Profiles};
@@ -23,6 +24,7 @@ const FLAG: &str = "profile";
 pub(crate) struct Connection {
     pub(crate) addresses: Vec<HostPort>,
     pub(crate) security: SecurityFlags,
+    pub(crate) has_profile: bool,
 }
 
 /// `--profile`, and which arguments came from variables. It must be parsed before those arguments,
@@ -68,21 +70,62 @@ impl ProfileFlag {
         self.name.is_some()
     }
 
-    /// The flag as it was given, after a space.
-    pub(crate) fn flag(&self) -> Option<String> {
-        self.name.as_ref().map(|name| format!(" --profile {name}"))
+    /// Whether the command line names a profile, which then overrides the variables.
+    pub(crate) fn is_flag(&self) -> bool {
+        self.is_named() && !self.is_variable(FLAG)
     }
 
-    fn is_variable(&self, id: &str) -> bool {
+    /// The words that lead another command to the same cluster, as the same user.
+    pub(crate) fn words(&self, mut given: Connection, is_used: bool) -> Vec<String> {
+        if self.is_flag() {
+            self.drop_variables(&mut given);
+        }
+        // The variable has the value, which the words would hide.
+        given
+            .security
+            .oauth_param
+            .retain(|_| !self.is_variable("oauth_param"));
+        given
+            .security
+            .oauth_extension
+            .retain(|_| !self.is_variable("oauth_extension"));
+        let mut words = Vec::new();
+        if let Some(name) = self.name.clone().filter(|_| is_used) {
+            words.extend(["--profile".to_owned(), name]);
+        }
+        if !given.addresses.is_empty() {
+            let addresses: Vec<_> = given.addresses.iter().map(ToString::to_string).collect();
+            words.extend(["--bootstrap".to_owned(), addresses.join(",")]);
+        }
+        words.extend(given.security.words());
+        words
+    }
+
+    pub(crate) fn is_variable(&self, id: &str) -> bool {
         self.from_variables.iter().any(|other| other == id)
     }
 
     /// Adds the settings of the profile that applies, if any, to those of flags and variables.
-    pub(crate) fn resolve(&self, mut given: Connection) -> Result<Connection> {
-        let is_flag = self.is_named() && !self.is_variable(FLAG);
-        if is_flag {
-            self.drop_variables(&mut given);
+    pub(crate) fn resolve(&self, mut given: Connection, uses_profiles: bool) -> Result<Connection> {
+        given.security.properties.check()?;
+        if uses_profiles && self.is_flag() {
+            let dropped = self.drop_variables(&mut given).join(", ");
+            if !dropped.is_empty() {
+                note(format_args!("warning: --profile overrides {dropped}"));
+            }
         }
+        if let Some(addresses) = given.security.properties.addresses()? {
+            given.addresses = addresses;
+        }
+        if uses_profiles {
+            given = self.add_profile(given)?;
+        }
+        given.security.yield_to_properties();
+        Ok(given)
+    }
+
+    fn add_profile(&self, mut given: Connection) -> Result<Connection> {
+        let is_flag = self.is_flag();
         let rival = self.rival(&given);
         let (name, profile, addresses) = match self.load() {
             Ok(Some(found)) => found,
@@ -107,6 +150,7 @@ impl ProfileFlag {
         if !self.is_named() && io::stderr().is_terminal() {
             note(format_args!("using profile {name:?}"));
         }
+        given.has_profile = true;
         if given.addresses.is_empty() {
             given.addresses = addresses;
             given.security.addresses_from = Some(name.clone());
@@ -142,6 +186,9 @@ impl ProfileFlag {
 
     /// The flag or variable that names a cluster too.
     fn rival(&self, given: &Connection) -> Option<&'static str> {
+        if given.security.properties.has(SERVERS) {
+            return Some("-X bootstrap.servers");
+        }
         let (id, flag, variable) = if !given.addresses.is_empty() {
             ("bootstrap", "--bootstrap", "SQ_BOOTSTRAP")
         } else if given.security.command_config.is_some() {
@@ -152,8 +199,8 @@ impl ProfileFlag {
         Some(if self.is_variable(id) { variable } else { flag })
     }
 
-    /// They were probably set for another cluster.
-    fn drop_variables(&self, given: &mut Connection) {
+    /// They were probably set for another cluster. Returns their names.
+    fn drop_variables(&self, given: &mut Connection) -> Vec<String> {
         let (flags, mut dropped) = (&mut given.security, Vec::new());
         for id in &self.from_variables {
             match id.as_str() {
@@ -185,12 +232,7 @@ impl ProfileFlag {
         if flags.ignores_password_variable && std::env::var_os(PASSWORD_VARIABLE).is_some() {
             dropped.push(PASSWORD_VARIABLE.to_owned());
         }
-        if !dropped.is_empty() {
-            note(format_args!(
-                "warning: --profile overrides {}",
-                dropped.join(", ")
-            ));
-        }
+        dropped
     }
 }
 
@@ -206,11 +248,14 @@ fn fill(flags: &mut SecurityFlags, profile: Profile, has_password: bool) -> Resu
     if let (None, Some(name)) = (flags.sasl_mechanism, profile.sasl_mechanism) {
         flags.sasl_mechanism = Some(name.parse()?);
     }
-    if flags.oauth_token_url.is_some() && flags.oauth_token_url != profile.oauth_token_url {
+    let set = flags.properties.alone();
+    let token_url = set.token_url().or(flags.oauth_token_url.clone());
+    if token_url.is_some() && token_url != profile.oauth_token_url {
         return Ok(());
     }
-    if flags
-        .sasl_mechanism
+    let mechanism = set.get(MECHANISM).and_then(|name| name.parse().ok());
+    if mechanism
+        .or(flags.sasl_mechanism)
         .is_none_or(|m| m == Mechanism::OAuthBearer)
     {
         flags.oauth_token_url = profile.oauth_token_url;
@@ -221,7 +266,8 @@ fn fill(flags: &mut SecurityFlags, profile: Profile, has_password: bool) -> Resu
         flags.oauth_param.splice(..0, profile.oauth_param);
         flags.oauth_extension.splice(..0, profile.oauth_extension);
     }
-    if flags.sasl_username.is_none() || flags.sasl_username == profile.sasl_username {
+    let user = set.user().or(flags.sasl_username.clone());
+    if user.is_none() || user == profile.sasl_username {
         flags.sasl_username = profile.sasl_username;
         if flags.sasl_password_file.is_none() && !has_password {
             flags.sasl_password_file = profile.sasl_password_file;

@@ -254,7 +254,8 @@ impl UndoArgs {
         let origin = if *was_set { "" } else { " by default" };
         format!(
             "{setting} {verb} -1, because {old_value}{origin} would expire the records again; set a limit with \
-             `sq topic alter {topic} --config {setting}=VALUE`"
+             `sq topic alter {topic} --config {setting}=VALUE{}`",
+            self.broker.flags()
         )
     }
 }

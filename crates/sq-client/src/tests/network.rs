@@ -104,6 +104,7 @@ impl Brokers {
     pub(super) fn dialer(&self) -> Dialer {
         Dialer {
             checks_responses: false,
+            client_id: Dialer::CLIENT_ID,
             network: Arc::new(self.clone()),
             clock: Arc::new(self.clock.clone()),
             credentials: Credentials::default(),

@@ -1,0 +1,79 @@
+//! The keys that sq reads, for properties that are set one at a time.
+
+use super::{
+    CA, CA_PASSWORDS, CERTIFICATE, CLIENT_AUTH, CLIENT_ID, CLIENT_SECRET, EXTENSIONS, HOST_CHECK,
+    JAAS, KEY, KEY_PASSWORDS, Keys, MECHANISM, OAUTH_SWITCHES, PROTOCOL, Properties, SCOPE,
+    SERVERS, TOKEN_CA, TOKEN_ENDPOINT, TOKEN_PARAM, TOKEN_TIMEOUTS, TOKEN_URL, URLENCODE,
+};
+
+/// The settings that have several names.
+const SYNONYMS: [Keys; 8] = [
+    SERVERS,
+    MECHANISM,
+    CA,
+    CERTIFICATE,
+    KEY,
+    TOKEN_CA,
+    CLIENT_ID.0,
+    CLIENT_SECRET.0,
+];
+const LOGIN: Keys = &["sasl.username", "sasl.password"];
+const OTHERS: [Keys; 9] = [
+    PROTOCOL,
+    TOKEN_URL,
+    KEY_PASSWORDS,
+    CA_PASSWORDS,
+    SCOPE.0,
+    OAUTH_SWITCHES,
+    LOGIN,
+    &TOKEN_TIMEOUTS,
+    &[
+        HOST_CHECK,
+        URLENCODE,
+        EXTENSIONS,
+        CLIENT_AUTH,
+        "enable.ssl.certificate.verification",
+        "ssl.truststore.type",
+        "ssl.keystore.type",
+        "config.providers",
+    ],
+];
+
+/// The keys with a fixed name.
+pub fn all() -> impl Iterator<Item = &'static str> {
+    SYNONYMS.into_iter().chain(OTHERS).flatten().copied()
+}
+
+pub fn is_read(key: &str) -> bool {
+    all().any(|known| known == key)
+        || key.starts_with(TOKEN_PARAM)
+        || key.starts_with("config.providers.")
+}
+
+impl Properties {
+    /// Replaces a setting under all of its names. The value has no escapes.
+    pub fn set(&mut self, key: &str, value: &str) {
+        let synonyms = SYNONYMS.into_iter().find(|keys| keys.contains(&key));
+        for other in synonyms
+            .or((key == JAAS).then_some(LOGIN))
+            .unwrap_or_default()
+        {
+            self.values.remove(*other);
+        }
+        self.verbatim.remove(key);
+        self.values.insert(key.to_owned(), value.to_owned());
+    }
+
+    /// The SASL user, or the OAuth client's id.
+    pub fn user(&self) -> Option<String> {
+        self.sasl("username").or_else(|| self.setting(CLIENT_ID))
+    }
+
+    pub fn has_password(&self) -> bool {
+        self.sasl("password").is_some() || self.setting(CLIENT_SECRET).is_some()
+    }
+
+    pub fn token_url(&self) -> Option<String> {
+        self.setting(TOKEN_ENDPOINT)
+    }
+}
