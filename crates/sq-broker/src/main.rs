@@ -11,8 +11,8 @@ use clap::builder::{PathBufValueParser, TypedValueParser as _};
 use clap::{Args, CommandFactory, FromArgMatches, Parser, Subcommand};
 use sq_broker::cli::{
     AclArgs, AlterTopicArgs, ClusterArgs, CompletionsArgs, ConfigArgs, ConsumeArgs, DevArgs,
-    FormatFlag, GroupCommand, LogFormat, LogLines, ProduceArgs, RecoverQuorumArgs, RestoreArgs,
-    RollCommand, SegmentCommand, SegmentsArgs, ServeArgs, TopicCommand, UserArgs,
+    FormatFlag, LogFormat, LogLines, ProduceArgs, RecoverQuorumArgs, RestoreArgs, RollCommand,
+    SegmentCommand, SegmentsArgs, ServeArgs, TopicCommand, UserArgs,
 };
 use sq_cli::{
     BackupArgs, ClientCommand, DescribeTopicArgs, RecoverArgs, TransactionCommand, TrimArgs,
@@ -78,7 +78,7 @@ enum Command {
     /// Inspect segment rolls.
     Roll(WithFormat<RollCommand>),
     /// List, describe, reset and delete consumer groups.
-    Group(WithFormat<GroupCommand>),
+    Group(WithFormat<sq_cli::GroupSubcommand>),
     /// List, describe and abort transactions.
     Transaction(WithFormat<TransactionCommand>),
     /// Add, list and delete SASL users.
@@ -112,12 +112,14 @@ struct WithFormat<C: Subcommand> {
 
 #[derive(Debug, Subcommand)]
 enum TopicSubcommand {
-    #[command(flatten)]
-    Basic(TopicCommand),
-    #[command(skip)]
-    DescribeWide(DescribeTopicArgs),
-    #[command(skip)]
-    AskAndDelete(sq_cli::DeleteTopicArgs),
+    /// Create topics.
+    Create(sq_cli::CreateTopicArgs),
+    /// List the topics.
+    List(sq_cli::Broker),
+    /// Show each topic's partitions with their offsets and sizes, its settings and its groups.
+    Describe(DescribeTopicArgs),
+    /// Delete topics and their records.
+    Delete(sq_cli::DeleteTopicArgs),
     /// Add partitions or change settings.
     Alter(AlterTopicArgs),
     /// Delete the records before an offset or a time.
@@ -136,37 +138,24 @@ enum TopicSubcommand {
     SkipDamage(sq_cli::SkipDamageArgs),
 }
 
-const FACTOR_FLAG: &str = "replication-factor";
-const WIDE_FLAG: &str = "wide";
-const YES_FLAG: &str = "yes";
 const RECOVER_QUORUM: &str = "recover-quorum";
 
-/// Adds `topic create --replication-factor`, `describe --wide` and `delete --yes`, for which the public
-/// `TopicCommand` has no fields, and `cluster recover-quorum`, which is no client command.
+/// Adds `cluster recover-quorum`, which is no client command.
 fn command_line() -> clap::Command {
-    let flag = clap::Arg::new(FACTOR_FLAG)
-        .long(FACTOR_FLAG)
-        .value_name("N")
-        .value_parser(clap::value_parser!(u8))
-        .help("Replicas of each partition [default: 3, or the number of brokers if fewer]");
-    let wide = clap::Arg::new(WIDE_FLAG)
-        .long(WIDE_FLAG)
-        .action(clap::ArgAction::SetTrue)
-        .help("Print the tables with offsets, sizes and groups to a pipe too");
-    let yes = clap::Arg::new(YES_FLAG)
-        .long(YES_FLAG)
-        .action(clap::ArgAction::SetTrue)
-        .help("Do not ask on a terminal");
     let recover = RecoverQuorumArgs::augment_args(clap::Command::new(RECOVER_QUORUM))
         .about("Rebuild the metadata quorum from a stopped survivor, after most voters were lost");
     let command = Cli::command().long_version(&*sq_broker::cli::long_version().leak());
     let command = command.mut_subcommand("cluster", |cluster| cluster.subcommand(recover));
-    expand_paths(command.mut_subcommand("topic", |topic| {
-        topic
-            .mut_subcommand("create", |create| create.arg(flag))
-            .mut_subcommand("describe", |describe| describe.arg(wide))
-            .mut_subcommand("delete", |delete| delete.arg(yes))
-    }))
+    shorten_partition(expand_paths(command))
+}
+
+/// Lets `-p` stand for `--partition` in every command.
+fn shorten_partition(command: clap::Command) -> clap::Command {
+    let shorten = |arg: clap::Arg| match arg.get_long() {
+        Some("partition") => arg.short('p'),
+        _ => arg,
+    };
+    command.mut_args(shorten).mut_subcommands(shorten_partition)
 }
 
 /// Makes every path argument resolve `~`, which a shell leaves alone in `--flag=~/x`, in quotes and
@@ -195,35 +184,7 @@ fn parse_arguments() -> Cli {
             command: Command::RecoverQuorum(args.unwrap_or_else(|error| error.exit())),
         };
     }
-    let mut cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
-    if let Command::Topic(topic) = &mut cli.command
-        && let Some((_, flags)) = matches
-            .subcommand()
-            .and_then(|(_, topic)| topic.subcommand())
-    {
-        add_topic_flags(&mut topic.command, flags);
-    }
-    cli
-}
-
-fn add_topic_flags(command: &mut TopicSubcommand, flags: &clap::ArgMatches) {
-    match command {
-        TopicSubcommand::Basic(TopicCommand::Create { config, .. }) => {
-            let factor = flags.get_one::<u8>(FACTOR_FLAG);
-            config.extend(factor.map(|factor| ("replication.factor".into(), factor.to_string())));
-        }
-        TopicSubcommand::Basic(TopicCommand::Describe { name, broker })
-            if flags.get_flag(WIDE_FLAG) =>
-        {
-            let (name, broker) = (name.clone(), broker.clone());
-            *command = TopicSubcommand::DescribeWide(DescribeTopicArgs { name, broker });
-        }
-        TopicSubcommand::Basic(TopicCommand::Delete { name, broker }) => {
-            let (name, broker, yes) = (name.clone(), broker.clone(), flags.get_flag(YES_FLAG));
-            *command = TopicSubcommand::AskAndDelete(sq_cli::DeleteTopicArgs { name, broker, yes });
-        }
-        _ => {}
-    }
+    Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit())
 }
 
 fn main() -> ExitCode {
@@ -275,11 +236,12 @@ async fn run(command: Command, log: &Arc<LogLines>) -> ExitCode {
         Command::Backup(args) => ClientCommand::Backup(args),
         Command::Cluster(args) => ClientCommand::Cluster(args),
         Command::Topic(args) => match args.command {
-            TopicSubcommand::Basic(command) => ClientCommand::Topic(command, args.format),
-            TopicSubcommand::DescribeWide(wide) => ClientCommand::DescribeTopic(wide, args.format),
-            TopicSubcommand::AskAndDelete(delete) => {
-                ClientCommand::DeleteTopic(delete, args.format)
+            TopicSubcommand::Create(create) => ClientCommand::CreateTopic(create, args.format),
+            TopicSubcommand::List(broker) => {
+                ClientCommand::Topic(TopicCommand::List { broker }, args.format)
             }
+            TopicSubcommand::Describe(topics) => ClientCommand::DescribeTopic(topics, args.format),
+            TopicSubcommand::Delete(delete) => ClientCommand::DeleteTopic(delete, args.format),
             TopicSubcommand::Undo(args) => ClientCommand::Undo(args),
             TopicSubcommand::Purge(args) => ClientCommand::Purge(args),
             TopicSubcommand::Unpin(args) => ClientCommand::Unpin(args),

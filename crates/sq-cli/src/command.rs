@@ -7,10 +7,10 @@ use futures_util::future::LocalBoxFuture;
 use sq_sim::OsFileSystem;
 use sq_storage::journal::Journal;
 
-use crate::topic::{DeleteTopicArgs, PurgeArgs, SkipDamageArgs, UndoArgs};
+use crate::topic::{CreateTopicArgs, DeleteTopicArgs, PurgeArgs, SkipDamageArgs, UndoArgs};
 use crate::{
     AclArgs, AlterTopicArgs, BackupArgs, ClusterArgs, ConsumeArgs, DescribeTopicArgs, FormatFlag,
-    GroupCommand, MirrorArgs, ProduceArgs, QuotaArgs, RecoverArgs, RollCommand, SegmentCommand,
+    GroupSubcommand, MirrorArgs, ProduceArgs, QuotaArgs, RecoverArgs, RollCommand, SegmentCommand,
     SegmentsArgs, SettingsCommand, TopicCommand, TransactionCommand, TrimArgs, UnpinArgs, UserArgs,
 };
 
@@ -20,9 +20,10 @@ pub enum ClientCommand {
     Backup(BackupArgs),
     Cluster(ClusterArgs),
     Consume(ConsumeArgs),
+    CreateTopic(CreateTopicArgs, FormatFlag),
     DeleteTopic(DeleteTopicArgs, FormatFlag),
     DescribeTopic(DescribeTopicArgs, FormatFlag),
-    Group(GroupCommand, FormatFlag),
+    Group(GroupSubcommand, FormatFlag),
     Mirror(MirrorArgs),
     Produce(ProduceArgs),
     Purge(PurgeArgs),
@@ -52,6 +53,7 @@ impl ClientCommand {
             Self::Backup(args) => Box::pin(args.run()),
             Self::Cluster(args) => Box::pin(args.run()),
             Self::Consume(args) => Box::pin(args.run()),
+            Self::CreateTopic(args, format) => Box::pin(args.run(format)),
             Self::DeleteTopic(args, format) => Box::pin(args.run(format)),
             Self::DescribeTopic(args, format) => Box::pin(args.run(format)),
             Self::Group(command, format) => Box::pin(command.run(format)),

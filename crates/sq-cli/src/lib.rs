@@ -37,6 +37,7 @@ mod quota;
 pub mod restore;
 mod roll;
 mod segment;
+mod several;
 mod suggestion;
 mod time;
 mod topic;
@@ -61,7 +62,7 @@ pub use consume::fuzz_format;
 pub use diagnosis::explain_failure;
 #[cfg(fuzzing)]
 pub use fuzz::fuzz_client_properties;
-pub use group::{GroupCommand, ResetArgs};
+pub use group::{GroupCommand, GroupSubcommand, ResetArgs};
 pub use mirror::MirrorArgs;
 pub use output::FormatFlag;
 pub use produce::ProduceArgs;
@@ -70,8 +71,8 @@ pub use quota::QuotaArgs;
 pub use roll::RollCommand;
 pub use segment::{SegmentCommand, SegmentError};
 pub use topic::{
-    AlterTopicArgs, DeleteTopicArgs, DescribeTopicArgs, PurgeArgs, SkipDamageArgs, TopicCommand,
-    TrimArgs, UndoArgs,
+    AlterTopicArgs, CreateTopicArgs, DeleteTopicArgs, DescribeTopicArgs, PurgeArgs, SkipDamageArgs,
+    TopicCommand, TrimArgs, UndoArgs,
 };
 pub use transaction::TransactionCommand;
 pub use user::UserArgs;

@@ -34,6 +34,27 @@ impl Format {
             _ => format!("{verb} {name}\n"),
         }
     }
+
+    /// Reports that `--if-not-exists` found something, such as a topic.
+    pub(crate) fn exists(self, kind: &str, name: &str) -> String {
+        note(format_args!(
+            "{kind} {name:?} already exists, and was left as it is"
+        ));
+        self.skipped(name)
+    }
+
+    /// Reports that `--if-exists` found nothing.
+    pub(crate) fn missing(self, kind: &str, name: &str) -> String {
+        note(format_args!("{kind} {name:?} does not exist"));
+        self.skipped(name)
+    }
+
+    pub(crate) fn skipped(self, name: &str) -> String {
+        match self {
+            Self::Json => self.done("skipped", name),
+            _ => String::new(),
+        }
+    }
 }
 
 /// The `--json` flag.

@@ -6,6 +6,7 @@ use std::process::ExitCode;
 
 use anyhow::{Context, Result, ensure};
 use clap::{Args, Subcommand};
+use kafka_protocol::ResponseError::ResourceNotFound;
 use kafka_protocol::messages::alter_user_scram_credentials_request::{
     ScramCredentialDeletion, ScramCredentialUpsertion,
 };
@@ -20,7 +21,7 @@ use sq_security::sasl::{MAX_PASSWORD_BYTES, password_from_file, secure_random};
 
 use super::cluster_client::{Broker, ClusterClient, Route, check, first, text};
 use super::finish;
-use super::output::{FormatFlag, Table};
+use super::output::{Format, FormatFlag, Table};
 
 /// The arguments of `sq user`.
 #[derive(Debug, Args)]
@@ -43,6 +44,9 @@ enum UserCommand {
         #[arg(long, value_name = "N", default_value_t = DEFAULT_ITERATIONS,
             value_parser = clap::value_parser!(u32).range(4_096..=16_384))]
         iterations: u32,
+        /// Leave the password of an existing user as it is.
+        #[arg(long)]
+        if_not_exists: bool,
         #[command(flatten)]
         broker: Broker,
     },
@@ -58,6 +62,9 @@ enum UserCommand {
     Delete {
         /// The user name.
         name: String,
+        /// Succeed if the user does not exist.
+        #[arg(long)]
+        if_exists: bool,
         #[command(flatten)]
         broker: Broker,
     },
@@ -71,12 +78,26 @@ impl UserArgs {
                 name,
                 password_file,
                 iterations,
+                if_not_exists,
                 broker,
-            } => add(broker, name, password_file.as_deref(), *iterations).await,
+            } => {
+                add(
+                    broker,
+                    name,
+                    password_file.as_deref(),
+                    *iterations,
+                    *if_not_exists,
+                )
+                .await
+            }
             UserCommand::List { format, broker } => {
                 list(broker).await.map(|table| table.render(format.get()))
             }
-            UserCommand::Delete { name, broker } => delete(broker, name).await,
+            UserCommand::Delete {
+                name,
+                if_exists,
+                broker,
+            } => delete(broker, name, *if_exists).await,
         };
         match output {
             Ok(output) => finish::<String>(output.as_bytes(), Ok(())),
@@ -109,12 +130,25 @@ fn new_password(file: Option<&Path>) -> Result<String> {
     Ok(password_from_file(&content)?)
 }
 
-async fn add(broker: &Broker, name: &str, file: Option<&Path>, iterations: u32) -> Result<String> {
+async fn add(
+    broker: &Broker,
+    name: &str,
+    file: Option<&Path>,
+    iterations: u32,
+    if_not_exists: bool,
+) -> Result<String> {
     ensure!(
         !name.starts_with("User:"),
         "give the user name without \"User:\""
     );
     let client = &mut ClusterClient::connect(broker).await?;
+    if if_not_exists {
+        let user = first(name, describe(client, Some(name)).await?)?;
+        if user.error_code != ResourceNotFound.code() {
+            check(name, user.error_code, user.error_message.as_deref())?;
+            return Ok(Format::Plain.exists("user", name));
+        }
+    }
     let password = new_password(file)?;
     let mut request = AlterUserScramCredentialsRequest::default();
     for hash in ScramHash::ALL {
@@ -150,9 +184,12 @@ async fn list(broker: &Broker) -> Result<Table<3>> {
     Ok(table)
 }
 
-async fn delete(broker: &Broker, name: &str) -> Result<String> {
+async fn delete(broker: &Broker, name: &str, if_exists: bool) -> Result<String> {
     let client = &mut ClusterClient::connect(broker).await?;
     let user = first(name, describe(client, Some(name)).await?)?;
+    if if_exists && user.error_code == ResourceNotFound.code() {
+        return Ok(Format::Plain.missing("user", name));
+    }
     check(name, user.error_code, user.error_message.as_deref())?;
     let deletions = user.credential_infos.iter().map(|info| {
         ScramCredentialDeletion::default()

@@ -35,7 +35,13 @@ enum AclCommand {
     List(Options),
     /// Remove the ACLs that match the flags, and print them.
     #[command(alias = "delete")]
-    Remove(Options),
+    Remove {
+        #[command(flatten)]
+        options: Options,
+        /// Succeed if no ACL matches.
+        #[arg(long)]
+        if_exists: bool,
+    },
 }
 
 #[derive(Debug, Args)]
@@ -70,7 +76,9 @@ impl AclArgs {
         let (options, result) = match &self.command {
             AclCommand::Add(options) => (options, options.add(&mut acls).await),
             AclCommand::List(options) => (options, options.list(&mut acls).await),
-            AclCommand::Remove(options) => (options, options.remove(&mut acls).await),
+            AclCommand::Remove { options, if_exists } => {
+                (options, options.remove(&mut acls, *if_exists).await)
+            }
         };
         if result.is_ok() {
             for warning in options.selection.unused(&acls) {
@@ -161,7 +169,7 @@ impl Options {
         Ok(())
     }
 
-    async fn remove(&self, removed: &mut BTreeSet<Acl>) -> Result<()> {
+    async fn remove(&self, removed: &mut BTreeSet<Acl>, if_exists: bool) -> Result<()> {
         ensure!(
             self.selection.has_principal() || self.selection.has_resource(),
             "name a principal or a resource whose ACLs to remove"
@@ -183,7 +191,7 @@ impl Options {
             );
         }
         ensure!(
-            !removed.is_empty(),
+            if_exists || !removed.is_empty(),
             "no ACL matches; a prefixed ACL needs --prefixed"
         );
         Ok(())

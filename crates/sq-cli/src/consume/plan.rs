@@ -9,7 +9,7 @@ use super::fetch::Fetch;
 use super::group::Group;
 use super::position::{Position, is_future};
 use super::{ConsumeArgs, Partition, damage, visible};
-use crate::cluster_client::{ClusterClient, Isolation};
+use crate::cluster_client::{ClusterClient, Isolation, TopicError};
 use crate::output::note;
 use crate::topic::{EARLIEST, LATEST};
 
@@ -63,10 +63,8 @@ impl<'a> Planner<'_, 'a> {
 
     /// The selected partitions, in order.
     async fn partitions(&mut self) -> Result<Vec<Partition<'a>>> {
-        let topics: BTreeSet<&'a str> = self.args.topics.iter().map(String::as_str).collect();
         let mut all = Vec::new();
-        for topic in topics {
-            let count = i32::try_from(self.client.topic(topic, false).await?.partitions.len())?;
+        for (topic, count) in partition_counts(self.client, &self.args.topics).await? {
             match self.args.partition {
                 None => all.extend((0..count).map(|index| (topic, index))),
                 Some(index) if index < count => all.push((topic, index)),
@@ -217,6 +215,22 @@ impl<'a> Planner<'_, 'a> {
         }
         Ok(end)
     }
+}
+
+/// Fails with every topic that cannot be read.
+pub(super) async fn partition_counts<'a>(
+    client: &mut ClusterClient,
+    topics: &'a [String],
+) -> Result<Vec<(&'a str, i32)>> {
+    let (mut counts, mut errors) = (Vec::new(), Vec::new());
+    for topic in topics.iter().collect::<BTreeSet<_>>() {
+        match client.topic(topic, false).await {
+            Err(error @ TopicError::Refused { .. }) => errors.push(error.to_string()),
+            found => counts.push((topic.as_str(), found?.partitions.len().try_into()?)),
+        }
+    }
+    ensure!(errors.is_empty(), errors.join("; "));
+    Ok(counts)
 }
 
 impl Findings {

@@ -24,9 +24,7 @@ const WAIT_MS: i32 = 200;
 
 pub(super) async fn run(args: &ConsumeArgs, group: &str, out: &mut impl Write) -> Result<()> {
     let mut client = ClusterClient::connect(&args.broker).await?;
-    for topic in &args.topics {
-        client.topic(topic, false).await?;
-    }
+    super::plan::partition_counts(&mut client, &args.topics).await?;
     let member_id = format!("sq-{:016x}", SysRng.try_next_u64()?);
     let mut consumer = ShareConsumer::new(client, group, &member_id, &args.topics);
     let printed = print_all(args, group, &mut consumer, out).await;

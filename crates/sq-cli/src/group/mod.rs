@@ -1,5 +1,6 @@
 //! `sq group`: lists, describes, resets and deletes consumer groups and share groups.
 
+mod delete_offsets;
 mod describe;
 mod list;
 mod reset;
@@ -16,11 +17,12 @@ use kafka_protocol::messages::{
     DeleteGroupsRequest, DeleteGroupsResponse, ListGroupsRequest, OffsetFetchRequest,
 };
 
+use delete_offsets::DeleteOffsetsArgs;
 pub use reset::ResetArgs;
 
 use super::cluster_client::{Broker, ClusterClient, Route, check, text};
-use super::finish;
 use super::output::{Format, FormatFlag};
+use super::{finish, several};
 
 /// `ListOffsets` timestamps for the start and the end of a partition.
 const EARLIEST: i64 = -2;
@@ -81,14 +83,80 @@ impl GroupCommand {
             Self::Reset(args) => args.run(client, format).await,
             Self::Delete { group, .. } => delete(client, group, format).await,
         };
-        if let Err(error) = &result
-            && let Some(UnknownGroup(group)) = error.downcast_ref()
-            && let Some(suggestion) = suggest_if_unknown(client, group).await
-        {
-            bail!("{error}{suggestion}");
-        }
-        result
+        with_suggestion(client, result).await
     }
+}
+
+/// What the binary parses. The variants of [`GroupCommand`] are stable, and can gain no flags.
+#[derive(Clone, Debug, Subcommand)]
+pub enum GroupSubcommand {
+    /// List groups with their type and state and, on a terminal or as JSON, members and lag.
+    List(Broker),
+    /// Show a group's members, and each partition's committed offset, lag and owner. For a share group,
+    /// show its backlog and the records that ran out of deliveries.
+    Describe {
+        /// The group id.
+        group: String,
+        #[command(flatten)]
+        broker: Broker,
+    },
+    /// Set the committed offsets, or a share group's start offsets, while the group has no members.
+    Reset(ResetArgs),
+    /// Delete groups that have no members, and their offsets.
+    Delete {
+        /// The group ids.
+        #[arg(value_name = "GROUP", required = true)]
+        groups: Vec<String>,
+        /// Succeed if a group does not exist.
+        #[arg(long)]
+        if_exists: bool,
+        #[command(flatten)]
+        broker: Broker,
+    },
+    /// Delete a group's offsets for topics that it no longer reads, and print them.
+    #[command(alias = "offset-delete")]
+    DeleteOffsets(DeleteOffsetsArgs),
+}
+
+impl GroupSubcommand {
+    pub async fn run(self, format: FormatFlag) -> ExitCode {
+        let stable = match self {
+            Self::List(broker) => GroupCommand::List { broker },
+            Self::Describe { group, broker } => GroupCommand::Describe { group, broker },
+            Self::Reset(args) => GroupCommand::Reset(args),
+            Self::DeleteOffsets(args) => return args.run(format.get()).await,
+            Self::Delete {
+                groups,
+                if_exists,
+                broker,
+            } => {
+                return several::run(&broker, &groups, None, async |client, group| match delete(
+                    client,
+                    group,
+                    format.get(),
+                )
+                .await
+                {
+                    Err(error) if if_exists && error.is::<UnknownGroup>() => {
+                        Ok(format.get().missing("group", group))
+                    }
+                    result => with_suggestion(client, result).await,
+                })
+                .await;
+            }
+        };
+        stable.run(format).await
+    }
+}
+
+async fn with_suggestion(client: &mut ClusterClient, result: Result<String>) -> Result<String> {
+    if let Err(error) = &result
+        && let Some(UnknownGroup(group)) = error.downcast_ref()
+        && let Some(suggestion) = suggest_if_unknown(client, group).await
+    {
+        bail!("{error}{suggestion}");
+    }
+    result
 }
 
 #[derive(Debug, thiserror::Error)]

@@ -40,6 +40,9 @@ enum Command {
         /// Client properties of the source. Every broker needs the file at this path.
         #[arg(long, value_name = "FILE")]
         source_config: PathBuf,
+        /// Succeed if the mirror exists, and leave it as it is.
+        #[arg(long)]
+        if_not_exists: bool,
         #[command(flatten)]
         selection: Selection,
     },
@@ -78,6 +81,9 @@ enum Command {
         /// Also delete its topics that are not promoted. Needs --yes.
         #[arg(long, requires = "yes")]
         delete_topics: bool,
+        /// Succeed if the mirror does not exist.
+        #[arg(long)]
+        if_exists: bool,
         /// Confirm the deletion of topics.
         #[arg(long)]
         yes: bool,
@@ -163,6 +169,13 @@ impl Target {
         Ok(Session { client, name })
     }
 
+    async fn exists(&self) -> Result<bool> {
+        let client = &mut self.connect().await?.client;
+        let command = AdminCommand::Mirror(MirrorCommand::List);
+        let all: Vec<MirrorStatus> = call_admin(client, Route::Any, &command).await?;
+        Ok(all.iter().any(|mirror| mirror.name == self.name))
+    }
+
     async fn call<T: DeserializeOwned>(&self, action: MirrorAction) -> Result<T> {
         self.connect().await?.call(action).await
     }
@@ -188,8 +201,19 @@ impl Command {
         *output = match self {
             Self::Create {
                 target,
+                if_not_exists: true,
+                ..
+            } if target.exists().await? => format.exists("mirror", &target.name),
+            Self::Delete {
+                target,
+                if_exists: true,
+                ..
+            } if !target.exists().await? => format.missing("mirror", &target.name),
+            Self::Create {
+                target,
                 source_config,
                 selection,
+                ..
             } => {
                 let options = selection.options(Some(&source_config))?;
                 announce(&target.call(MirrorAction::Create(options)).await?);

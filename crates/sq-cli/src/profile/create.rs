@@ -13,6 +13,7 @@ use crate::credentials::{PASSWORD_VARIABLE, Password, read_password};
 use crate::output::note;
 
 #[derive(Debug, Args)]
+#[expect(clippy::struct_excessive_bools, reason = "each is a flag")]
 pub(super) struct CreateArgs {
     /// Profile name: letters, digits, dots, hyphens and underscores.
     #[arg(value_parser = super::name)]
@@ -66,6 +67,9 @@ pub(super) struct CreateArgs {
     /// Replace all settings of an existing profile with this name.
     #[arg(long)]
     replace: bool,
+    /// Succeed if the profile exists, and leave it as it is.
+    #[arg(long, conflicts_with = "replace")]
+    pub(super) if_not_exists: bool,
 }
 
 impl CreateArgs {

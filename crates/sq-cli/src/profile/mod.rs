@@ -53,6 +53,9 @@ enum ProfileCommand {
     Delete {
         /// Profile name.
         name: String,
+        /// Succeed if the profile does not exist.
+        #[arg(long)]
+        if_exists: bool,
     },
 }
 
@@ -76,7 +79,11 @@ impl ProfileCommand {
     fn output(&self, format: Format) -> Result<String> {
         const UNSELECTED: &str = "no profile is selected now, so commands that name no cluster use \
             127.0.0.1:9092";
+        let exists = |name: &str| Profiles::load().map(|all| all.profiles.contains_key(name));
         Ok(match self {
+            Self::Create(args) if args.if_not_exists && exists(&args.name)? => {
+                format.exists("profile", &args.name)
+            }
             Self::Create(args) => {
                 args.run()?;
                 format.done("saved", &args.name)
@@ -106,7 +113,11 @@ impl ProfileCommand {
                 note(UNSELECTED);
                 format.done("cleared", "selection")
             }
-            Self::Delete { name } => {
+            Self::Delete {
+                name,
+                if_exists: true,
+            } if !exists(name)? => format.missing("profile", name),
+            Self::Delete { name, .. } => {
                 let mut was_selected = false;
                 Profiles::update(|all| {
                     all.get(name)?;

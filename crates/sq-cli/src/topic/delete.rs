@@ -2,6 +2,7 @@
 
 use std::process::ExitCode;
 
+use clap::Args;
 use kafka_protocol::messages::DeleteTopicsRequest;
 use kafka_protocol::messages::delete_topics_request::DeleteTopicState;
 
@@ -10,46 +11,54 @@ use crate::cluster_client::{
     Broker, ClusterClient, Route, TopicError, accepted, first, topic_name,
 };
 use crate::output::FormatFlag;
-use crate::{confirm, finish};
+use crate::{confirm, several};
 
 /// Arguments of `sq topic delete`.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Args)]
 pub struct DeleteTopicArgs {
-    pub name: String,
-    pub broker: Broker,
-    pub yes: bool,
+    /// Topic names.
+    #[arg(value_name = "NAME", required = true, value_delimiter = ',')]
+    names: Vec<String>,
+    /// Succeed if a topic does not exist.
+    #[arg(long)]
+    if_exists: bool,
+    /// Do not ask on a terminal.
+    #[arg(long)]
+    yes: bool,
+    #[command(flatten)]
+    broker: Broker,
 }
 
 impl DeleteTopicArgs {
     /// Runs the command. On a terminal it asks first.
     pub async fn run(self, format: FormatFlag) -> ExitCode {
-        let result = self.execute().await;
-        let output = result
-            .is_ok()
-            .then(|| format.get().done("deleted", &self.name));
-        finish(output.unwrap_or_default().as_bytes(), result)
-    }
-
-    async fn execute(&self) -> anyhow::Result<()> {
-        let client = &mut ClusterClient::connect(&self.broker).await?;
-        if !self.yes && confirm::is_interactive() {
-            confirm::ask(
-                client,
-                &format!("Delete topic {}", self.name.escape_debug()),
-            )
-            .await?;
-        }
-        let has_window = undo::has_window(client, &self.name).await;
-        let id = delete(&self.name, client).await?;
-        if has_window
-            && let Some(held) = undo::held(client, &self.name)
-                .await
-                .iter()
-                .find(|held| held.id == id)
-        {
-            undo::suggest(&self.broker, held, "");
-        }
-        Ok(())
+        let question = (!self.yes && confirm::is_interactive()).then(|| {
+            let noun = if self.names.len() == 1 {
+                "topic"
+            } else {
+                "topics"
+            };
+            format!("Delete {noun} {}", self.names.join(", ").escape_debug())
+        });
+        several::run(&self.broker, &self.names, question, async |client, name| {
+            let has_window = undo::has_window(client, name).await;
+            let id = match delete(name, client).await {
+                Err(error) if self.if_exists && several::is_unknown_topic(&error) => {
+                    return Ok(format.get().missing("topic", name));
+                }
+                id => id?,
+            };
+            if has_window
+                && let Some(held) = undo::held(client, name)
+                    .await
+                    .iter()
+                    .find(|held| held.id == id)
+            {
+                undo::suggest(&self.broker, held, "");
+            }
+            Ok(format.get().done("deleted", name))
+        })
+        .await
     }
 }
 

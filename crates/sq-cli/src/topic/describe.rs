@@ -3,6 +3,7 @@
 use std::fmt::Write as _;
 use std::process::ExitCode;
 
+use clap::Args;
 use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::DescribeConfigsRequest;
 use kafka_protocol::messages::describe_configs_request::DescribeConfigsResource;
@@ -15,8 +16,8 @@ use sq_config::{FORMER_DEFAULT_POLICY, FixedSetting, TopicKey};
 use super::TOPIC;
 use super::usage::Usage;
 use crate::cluster_client::{Broker, ClusterClient, Route, TopicError, accepted, first, text};
-use crate::finish;
 use crate::output::{Cell, Format, FormatFlag, Table, note};
+use crate::several;
 
 /// The `config_source` of a setting that the topic overrides.
 pub(crate) const SET_FOR_TOPIC: i8 = 1;
@@ -45,32 +46,48 @@ pub(super) async fn list(broker: &Broker, format: Format) -> Result<String, Topi
     })
 }
 
-/// `sq topic describe --wide`, for which [`TopicCommand`](super::TopicCommand) has no field.
-#[derive(Clone, Debug)]
+/// Arguments of `sq topic describe`.
+#[derive(Clone, Debug, Args)]
 pub struct DescribeTopicArgs {
-    pub name: String,
-    pub broker: Broker,
+    /// Topic names.
+    #[arg(value_name = "NAME", required = true, value_delimiter = ',')]
+    names: Vec<String>,
+    /// Print the tables with offsets, sizes and groups to a pipe too.
+    #[arg(long)]
+    wide: bool,
+    /// Succeed if a topic does not exist.
+    #[arg(long)]
+    if_exists: bool,
+    #[command(flatten)]
+    broker: Broker,
 }
 
 impl DescribeTopicArgs {
     pub async fn run(self, format: FormatFlag) -> ExitCode {
-        match describe(&self.name, &self.broker, format.get(), true).await {
-            Ok(output) => finish::<String>(output.as_bytes(), Ok(())),
-            Err(error) => finish(&[], Err(error)),
-        }
+        let (format, mut separator) = (format.get(), "");
+        several::run(&self.broker, &self.names, None, async |client, name| {
+            let output = match describe(name, client, format, self.wide).await {
+                Err(error) if self.if_exists && several::is_unknown_topic(&error) => {
+                    return Ok(format.missing("topic", name));
+                }
+                output => format!("{separator}{}", output?),
+            };
+            separator = if format == Format::Json { "" } else { "\n" };
+            Ok(output)
+        })
+        .await
     }
 }
 
 pub(super) async fn describe(
     name: &str,
-    broker: &Broker,
+    client: &mut ClusterClient,
     format: Format,
     is_wide: bool,
 ) -> Result<String, TopicError> {
-    let mut client = ClusterClient::connect(broker).await?;
     let topic = client.topic(name, false).await?;
     let id = topic.topic_id.to_string();
-    let settings = settings(name, &mut client).await;
+    let settings = settings(name, client).await;
     if format == Format::Plain && !is_wide {
         let count = topic.partitions.len();
         let mut plain = format!("topic\t{name}\nid\t{id}\npartitions\t{count}\n");
@@ -88,7 +105,7 @@ pub(super) async fn describe(
         }
         settings => Some(setting_table(&settings?, &mut String::new())),
     };
-    let usage = Usage::gather(&mut client, name, &topic.partitions).await?;
+    let usage = Usage::gather(client, name, &topic.partitions).await?;
     let (partitions, groups) = (
         partition_table(&topic.partitions, &usage),
         usage.group_table(),

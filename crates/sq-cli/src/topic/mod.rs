@@ -1,5 +1,6 @@
 //! `sq topic`: creates, lists, describes, alters, trims and deletes topics.
 
+mod create;
 mod damage;
 mod delete;
 mod describe;
@@ -15,20 +16,18 @@ use std::process::ExitCode;
 use clap::{ArgGroup, Args, Subcommand};
 use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::create_partitions_request::CreatePartitionsTopic;
-use kafka_protocol::messages::create_topics_request::{CreatableTopic, CreatableTopicConfig};
 use kafka_protocol::messages::incremental_alter_configs_request::{
     AlterConfigsResource, AlterableConfig,
 };
-use kafka_protocol::messages::{
-    CreatePartitionsRequest, CreateTopicsRequest, IncrementalAlterConfigsRequest,
-};
+use kafka_protocol::messages::{CreatePartitionsRequest, IncrementalAlterConfigsRequest};
 use sq_config::{REPLICATION_FACTOR, UNDO_WINDOW, topic_input};
 
 use super::cluster_client::{
     Broker, ClusterClient, Route, TopicError, accepted, first, text, topic_name,
 };
 use super::output::{Format, FormatFlag, note};
-use super::{confirm, finish, key_value};
+use super::{confirm, finish, key_value, several};
+pub use create::CreateTopicArgs;
 pub use damage::SkipDamageArgs;
 pub use describe::DescribeTopicArgs;
 pub(crate) use describe::SET_FOR_TOPIC;
@@ -43,7 +42,7 @@ pub(crate) const LATEST: i64 = -1;
 /// The `ConfigResource` type of a topic.
 pub(crate) const TOPIC: i8 = 2;
 
-/// The `sq topic` subcommands, except [`alter`](AlterTopicArgs).
+/// The basic `sq topic` subcommands, each for one topic. [`AlterTopicArgs`] changes one.
 #[derive(Clone, Debug, Subcommand)]
 pub enum TopicCommand {
     /// Create a topic.
@@ -115,12 +114,14 @@ impl TopicCommand {
                 config,
                 broker,
             } => {
-                create(&name, partitions, &config, &broker).await?;
+                let client = &mut ClusterClient::connect(&broker).await?;
+                create::create(&name, partitions, &config, client).await?;
                 format.done("created", &name)
             }
             Self::List { broker } => describe::list(&broker, format).await?,
             Self::Describe { name, broker } => {
-                describe::describe(&name, &broker, format, false).await?
+                let client = &mut ClusterClient::connect(&broker).await?;
+                describe::describe(&name, client, format, false).await?
             }
             Self::Delete { name, broker } => {
                 delete::delete(&name, &mut ClusterClient::connect(&broker).await?).await?;
@@ -138,17 +139,20 @@ pub struct AlterTopicArgs {
     /// Topic name.
     name: String,
     /// New partition count. It can only grow.
-    #[arg(long, group = "change", value_parser = clap::value_parser!(i32).range(1..))]
+    #[arg(short, long, group = "change", value_parser = clap::value_parser!(i32).range(1..))]
     partitions: Option<i32>,
     /// Set a topic setting, such as retention.ms=7d (repeatable).
     #[arg(long, group = "change", value_name = "KEY=VALUE", value_parser = key_value)]
     config: Vec<(String, String)>,
     /// New replication factor.
-    #[arg(long, group = "change", value_name = "N")]
+    #[arg(short, long, group = "change", value_name = "N")]
     replication_factor: Option<u8>,
     /// Reset a topic setting to its default (repeatable).
     #[arg(long, group = "change", value_name = "KEY")]
     delete_config: Vec<String>,
+    /// Succeed if the topic does not exist.
+    #[arg(long)]
+    if_exists: bool,
     /// Check the changes without applying them.
     #[arg(long)]
     validate_only: bool,
@@ -172,7 +176,16 @@ impl AlterTopicArgs {
     async fn execute(&self, out: &mut impl Write) -> anyhow::Result<()> {
         let mut client = ClusterClient::connect(&self.broker).await?;
         // Validate both changes first, so that a mistake in one does not leave the other applied.
-        self.send(&mut client, true).await?;
+        match self.send(&mut client, true).await {
+            Err(error) if self.if_exists && several::is_unknown_topic(&error) => {
+                return Ok(write!(
+                    out,
+                    "{}",
+                    self.format.get().missing("topic", &self.name)
+                )?);
+            }
+            validated => validated?,
+        }
         let mut is_undoable = false;
         // A user may be allowed to alter settings but not to describe them.
         if let Ok(settings) = describe::settings(&self.name, &mut client).await {
@@ -284,58 +297,6 @@ fn warn_of_crossed_lags(value: impl Fn(&str) -> Option<String>) {
     if let Some(warning) = topic_input::crossed_lags(value) {
         note(format_args!("warning: {warning}"));
     }
-}
-
-async fn create(
-    name: &str,
-    partitions: Option<i32>,
-    config: &[(String, String)],
-    broker: &Broker,
-) -> Result<(), TopicError> {
-    let mut client = ClusterClient::connect(broker).await?;
-    let config = canonical(name, config)?;
-    for (index, (key, value)) in config.iter().enumerate() {
-        let last = config.iter().skip(index).rfind(|(other, _)| other == key);
-        if let Some((_, last)) = last.filter(|(_, last)| last != value) {
-            let [key, value, last] = [*key, value, last].map(str::escape_debug);
-            note(format_args!(
-                "warning: {key}={value} has no effect, because {key}={last} overrides it"
-            ));
-        }
-    }
-    warn_of_crossed_lags(|name| retention::value_after(&[], &config, &[], name));
-    let configs = config.iter().map(|(key, value)| {
-        CreatableTopicConfig::default()
-            .with_name(text(key))
-            .with_value(Some(text(value)))
-    });
-    let topic = CreatableTopic::default()
-        .with_name(topic_name(name))
-        .with_num_partitions(partitions.unwrap_or(-1))
-        .with_replication_factor(-1)
-        .with_configs(configs.collect());
-    let request = CreateTopicsRequest::default()
-        .with_topics(vec![topic])
-        .with_timeout_ms(client.timeout_ms());
-    let response = client.call(Route::Controller, 7, &request, |r| {
-        r.topics.first().map_or(0, |r| r.error_code)
-    });
-    let results = response.await?.topics.into_iter();
-    let result = first(name, results.filter(|topic| topic.name.as_str() == name))?;
-    let inherits_compaction = result.configs.iter().flatten().any(|setting| {
-        setting.name.as_str() == "cleanup.policy"
-            && setting.config_source != describe::SET_FOR_TOPIC
-            && setting
-                .value
-                .as_deref()
-                .is_some_and(|policy| policy.contains("compact"))
-    });
-    if inherits_compaction {
-        note(format_args!(
-            "{name} is compacted, because that is the broker's default cleanup policy"
-        ));
-    }
-    accepted(name, result.error_code, result.error_message.as_deref())
 }
 
 /// Converts units and spellings in `--config`, which brokers do not accept.
