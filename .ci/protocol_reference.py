@@ -55,7 +55,7 @@ does not compress otherwise. It also has unadvertised APIs for its own commands.
 ## Responses that differ from Kafka's
 
 [A test](testing.md#comparison-with-kafka) sends the same requests to a standalone sq broker and to Kafka. It accepts
-only these differences.
+only these differences. Versions that Kafka 4 removed are compared with Kafka 3.9.
 {differences}
 
 ## Differences that the test does not cover
