@@ -1,1 +1,39 @@
 //! Converts Avro, Protobuf and JSON Schema records to and from JSON.
+//!
+//! A [`Registry`] decodes any record that names its schema. A [`Codec`] converts the records of one
+//! schema in both directions. Records and schemas are untrusted, and a broker decodes them.
+//!
+//! This crate is internal.
+
+#![cfg(test)]
+#![expect(
+    missing_docs,
+    clippy::missing_errors_doc,
+    reason = "most items are public only for other sq crates"
+)]
+
+mod avro;
+mod codec;
+mod error;
+mod file;
+#[cfg(any(test, fuzzing))]
+pub mod fuzz;
+mod integer;
+mod json;
+mod json_schema;
+mod limits;
+mod output;
+mod protobuf;
+mod registry;
+mod sources;
+#[cfg(test)]
+mod tests;
+mod wire;
+
+pub use codec::{Codec, Decoded};
+pub use error::Error;
+pub use integer::Integer;
+pub use limits::MAX_DECODED_BYTES;
+pub use registry::{Registry, Settings, redact_url};
+pub use sources::Format;
+pub use wire::{KEY_ID_HEADER, SchemaId, VALUE_ID_HEADER, is_framed};

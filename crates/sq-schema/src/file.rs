@@ -1,0 +1,88 @@
+//! Reads a local schema file and its imports. Nothing else in this crate reads a schema from a file.
+
+use std::collections::BTreeSet;
+use std::path::{Component, Path};
+
+use sq_sim::FileSystem;
+use sq_util::{atomic_file, text};
+
+use crate::codec::Codec;
+use crate::error::{Error, Result, ensure, error};
+use crate::json::Json;
+use crate::limits::MAX_SCHEMA_BYTES;
+use crate::protobuf;
+use crate::sources::{Format, Sources, check_references};
+
+impl Codec {
+    /// `message` names a Protobuf message. Imports are looked for in the file's directory and its parents.
+    pub async fn from_file(
+        fs: &impl FileSystem,
+        path: &Path,
+        message: Option<&str>,
+    ) -> Result<Self> {
+        let codec = load(fs, path)
+            .await
+            .and_then(|sources| Self::new(&sources, message));
+        codec.map_err(|why| why.context(path.display()))
+    }
+}
+
+async fn load(fs: &impl FileSystem, path: &Path) -> Result<Sources> {
+    let root = read(fs, path)
+        .await?
+        .ok_or_else(|| error!("no such file"))?;
+    let mut sources = Sources::new(format_of(path, &root)?, root)?;
+    if sources.format != Format::Protobuf {
+        return Ok(sources);
+    }
+    let path = std::path::absolute(path).map_err(Error::new)?;
+    let (mut pending, mut seen) = (protobuf::imports(&sources.root)?, BTreeSet::new());
+    while let Some(name) = pending.pop() {
+        if !seen.insert(name.clone()) {
+            continue;
+        }
+        check_references(seen.len())?;
+        let is_plain = Path::new(&name)
+            .components()
+            .all(|part| matches!(part, Component::Normal(_)));
+        ensure!(
+            is_plain,
+            "the import {name} must be a relative path without `..`"
+        );
+        for directory in path.ancestors().skip(1) {
+            let found = read(fs, &directory.join(&name)).await;
+            if let Some(text) = found.map_err(|why| why.context(&name))? {
+                pending.extend(protobuf::imports(&text).map_err(|why| why.context(&name))?);
+                sources.add(name, text)?;
+                break;
+            }
+        }
+    }
+    Ok(sources)
+}
+
+async fn read(fs: &impl FileSystem, path: &Path) -> Result<Option<String>> {
+    let bytes = atomic_file::read_whole(fs, path, MAX_SCHEMA_BYTES)
+        .await
+        .map_err(Error::new)?;
+    bytes
+        .map(|bytes| text::decode(&bytes).map_err(Error::new))
+        .transpose()
+}
+
+fn format_of(path: &Path, text: &str) -> Result<Format> {
+    match path
+        .extension()
+        .unwrap_or_default()
+        .to_ascii_lowercase()
+        .to_str()
+    {
+        Some("avsc") => Ok(Format::Avro),
+        Some("proto") => Ok(Format::Protobuf),
+        Some("json") if Json::parse(text)?.text("type") == Some("record") => Ok(Format::Avro),
+        Some("json") => Ok(Format::Json),
+        _ => Err(error!(
+            "the name of a schema file must end in .avsc, .proto or .json"
+        )),
+    }
+}

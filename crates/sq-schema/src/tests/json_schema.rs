@@ -1,0 +1,71 @@
+use serde_json::{Map, json};
+
+use super::{assert_fails, codec, nested, round_trip};
+use crate::Codec;
+use crate::Format::Json;
+use crate::sources::Sources;
+
+#[test]
+fn values_round_trip() {
+    let json = "{ \"z\" : [ 1.10, 123456789012345678901234567890 ],\n \"a\": \"\\u00e9 \\\" \" } ";
+    let expected = r#"{"z":[1.10,123456789012345678901234567890],"a":"é \" "}"#;
+    assert_eq!(round_trip(&codec(Json, "{}"), json), expected);
+}
+
+#[test]
+fn damaged_records_are_refused() {
+    let any = codec(Json, "{}");
+    assert_fails(any.decode(b"{}x"), "trailing");
+    assert_fails(any.decode(b"[1"), "EOF");
+    assert_fails(
+        any.decode(nested("[", "", "]", 100_000).as_bytes()),
+        "deeper than 100",
+    );
+}
+
+#[test]
+fn wrong_input_names_the_field() {
+    for (id, name) in [
+        ("", "n.json"),
+        ("https://a.invalid/b/c", "../n.json"),
+        ("", "https://a.invalid/n"),
+    ] {
+        let root =
+            json!({"$id": id, "properties": {"n": {"$ref": name}}, "additionalProperties": false});
+        let mut sources = Sources::new(Json, root.to_string()).unwrap();
+        sources.add(name.into(), r#"{"minimum":1}"#.into()).unwrap();
+        let codec = Codec::new(&sources, None).unwrap();
+        codec.encode(br#"{"n":1}"#).unwrap();
+        assert_fails(codec.encode(br#"{"n":0}"#), "field n:");
+        assert_fails(codec.encode(br#"{"nope":0}"#), "nope");
+    }
+}
+
+#[test]
+fn references_stay_in_the_registry() {
+    let server = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    server.set_nonblocking(true).unwrap();
+    let file = format!("file://{}/src/samples/all.avsc", env!("CARGO_MANIFEST_DIR"));
+    for url in [file, format!("http://{}/a", server.local_addr().unwrap())] {
+        for keyword in ["$ref", "$schema"] {
+            let codec = codec(Json, &json!({keyword: url}).to_string());
+            assert_fails(codec.encode(b"1"), "stored in the registry");
+        }
+    }
+    assert!(server.accept().is_err());
+}
+
+#[test]
+fn schemas_are_bounded() {
+    let deepest = codec(Json, &nested(r#"{"items":"#, "{}", "}", 99));
+    deepest.encode(nested("[", "", "]", 63).as_bytes()).unwrap();
+    assert_fails(codec(Json, r##"{"$ref":"#"}"##).encode(b"1"), "cycle");
+    let link = |n: usize| json!({"$ref": format!("#/definitions/{n}")});
+    let mut chain: Map<_, _> = (0..50).map(|n| (n.to_string(), link(n + 1))).collect();
+    chain.insert("50".into(), json!({"items": link(0)}));
+    let long = codec(
+        Json,
+        &json!({"definitions": chain, "allOf": [link(0)]}).to_string(),
+    );
+    long.encode(nested("[", "", "]", 100).as_bytes()).unwrap();
+}

@@ -1,0 +1,216 @@
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use serde_json::{Value, json};
+use sq_config::Secret;
+use sq_sim::{InMemoryFileSystem, VirtualClock};
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+use tokio::net::TcpListener;
+
+use super::assert_fails;
+use crate::error::Result;
+use crate::{Registry, Settings, redact_url};
+
+/// A status with any headers after it, and a body.
+type Response = (String, Value);
+
+#[derive(Default)]
+struct Server {
+    url: String,
+    requests: Mutex<Vec<String>>,
+    hangs: AtomicBool,
+    clock: Arc<VirtualClock>,
+}
+
+impl Server {
+    async fn start(respond: impl Fn(&str) -> Response + Send + 'static) -> Arc<Self> {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = format!("http://{}", listener.local_addr().unwrap());
+        let handle = Arc::new(Self {
+            url,
+            ..Self::default()
+        });
+        let server = Arc::clone(&handle);
+        tokio::spawn(async move {
+            loop {
+                let (mut stream, mut head) = (
+                    BufReader::new(listener.accept().await.unwrap().0),
+                    String::new(),
+                );
+                while stream.read_line(&mut head).await.unwrap() > 2 {}
+                let (status, body) = respond(head.split([' ', '?']).nth(1).unwrap());
+                server.requests.lock().push(head);
+                if server.hangs.load(Ordering::Relaxed) {
+                    server.clock.advance_to_next().unwrap();
+                    drop(stream.fill_buf().await);
+                } else {
+                    let response = format!("HTTP/1.1 {status}\r\nconnection: close\r\n\r\n{body}");
+                    drop(stream.write_all(response.as_bytes()).await);
+                }
+            }
+        });
+        handle
+    }
+
+    async fn client(&self) -> Registry {
+        self.client_of(self.url.clone(), None).await.unwrap()
+    }
+
+    async fn client_of(&self, url: String, token: Option<Secret>) -> Result<Registry> {
+        let settings = Settings {
+            url,
+            token,
+            ..Settings::default()
+        };
+        Registry::new(settings, &InMemoryFileSystem::new(1), self.clock.clone()).await
+    }
+
+    fn count(&self) -> usize {
+        self.requests.lock().len()
+    }
+}
+
+fn found(schema: &str, references: &[&str]) -> Response {
+    let references: Vec<_> = references
+        .iter()
+        .map(|name| json!({"name": name, "subject": name, "version": 1}))
+        .collect();
+    (
+        "200 OK".into(),
+        json!({"schema": schema, "id": 1, "references": references}),
+    )
+}
+
+fn only_one(path: &str) -> Response {
+    if path.ends_with("/1") {
+        found(r#""int""#, &[])
+    } else {
+        ("404 Not Found".into(), Value::Null)
+    }
+}
+
+async fn read(registry: &Registry, id: u32) -> Result<String> {
+    let record = [[0].as_slice(), &id.to_be_bytes(), &[0]].concat();
+    Ok(registry.decode(&record, None).await.unwrap()?.json)
+}
+
+#[tokio::test]
+async fn references_are_fetched_once() {
+    let server = Server::start(|path| {
+        let (name, uses): (_, &[_]) = match path.split('/').nth(2).unwrap() {
+            name @ ("B" | "C") => (name, &["D"]),
+            "D" => ("D", &["A"]),
+            _ => ("A", &["B", "C"]),
+        };
+        let union = [["null"].as_slice(), uses].concat();
+        found(
+            &json!({"type": "record", "name": name, "fields": [{"name": "n", "type": union}]})
+                .to_string(),
+            uses,
+        )
+    })
+    .await;
+    let registry = server.client().await;
+    let (first, second) = tokio::join!(read(&registry, 1), read(&registry, 1));
+    assert_eq!([first.unwrap(), second.unwrap()], [r#"{"n":null}"#; 2]);
+    assert_eq!(server.count(), 5);
+    let codec = registry.subject("A", None, None).await.unwrap();
+    assert_eq!(
+        codec.encode(br#"{"n":{"C":{"n":{"n":null}}}}"#).unwrap(),
+        [0, 0, 0, 0, 1, 4, 2, 0]
+    );
+}
+
+#[tokio::test]
+async fn responses_and_references_are_bounded() {
+    let server = Server::start(|path| match path {
+        "/schemas/ids/2" => found(&" ".repeat(2 << 20), &[]),
+        _ => found(
+            r#""int""#,
+            &[&format!("{}x", path.split('/').nth(2).unwrap())],
+        ),
+    })
+    .await;
+    let registry = server.client().await;
+    assert_fails(read(&registry, 2).await, "response is larger than");
+    assert_fails(read(&registry, 1).await, "more than 200 references");
+}
+
+#[tokio::test]
+async fn a_hung_registry_is_left_alone_and_used_again() {
+    let server = Server::start(only_one).await;
+    let registry = server.client().await;
+    server.hangs.store(true, Ordering::Relaxed);
+    for id in 1..100 {
+        assert_fails(read(&registry, id).await, "no response within 3s");
+    }
+    assert_eq!(server.count(), 1);
+    server.hangs.store(false, Ordering::Relaxed);
+    server.clock.advance(Duration::from_secs(15));
+    assert_eq!(read(&registry, 1).await.unwrap(), "0");
+}
+
+#[tokio::test]
+async fn binary_data_causes_few_requests() {
+    let server = Server::start(only_one).await;
+    let registry = server.client().await;
+    for id in (1 << 30)..(1 << 30) + 1000 {
+        assert_fails(read(&registry, id).await, "not found");
+    }
+    assert_eq!(server.count(), 16);
+    assert_eq!(read(&registry, 1).await.unwrap(), "0");
+    server.clock.advance(Duration::from_secs(5));
+    assert_fails(read(&registry, 1 << 30).await, "not found");
+    assert_eq!(server.count(), 18);
+}
+
+#[tokio::test]
+async fn redirects_are_not_followed() {
+    let other = Server::start(only_one).await;
+    let status = format!("302 Found\r\nlocation: {}/1", other.url);
+    let server = Server::start(move |_| (status.clone(), Value::Null)).await;
+    assert_fails(
+        read(&server.client().await, 1).await,
+        "follows no redirects",
+    );
+    assert_eq!(other.count(), 0);
+}
+
+#[tokio::test]
+async fn the_next_url_takes_over_with_its_own_login() {
+    let down = Server::start(|_| ("503 Unavailable".into(), Value::Null)).await;
+    let up = Server::start(only_one).await;
+    let list = format!("{}, {}/api/", down.url, up.url.replace("//", "//u:p%40@"));
+    assert_eq!(redact_url(&list), format!("{},{}/api", down.url, up.url));
+    let registry = up.client_of(list, Some(Secret::new("t"))).await.unwrap();
+    registry.subject("../a?b", Some(1), None).await.unwrap();
+    assert_fails(read(&registry, 2).await, &format!("at {}/api", up.url));
+    assert_eq!(down.count(), 1);
+    assert!(down.requests.lock()[0].contains("Bearer t\r"));
+    let request = up.requests.lock()[0].clone();
+    assert!(
+        request.starts_with("GET /api/subjects/..%2Fa%3Fb/versions/1 "),
+        "{request}"
+    );
+    assert!(request.contains("Basic dTpwQA==") && !request.contains("Bearer"));
+    for url in [
+        "http://u:1/hidden@h",
+        "u:hidden@h",
+        "http://u:1,hidden@h",
+        "http://u:#hidden@h",
+    ] {
+        assert_eq!(redact_url(url), "(invalid URL)");
+        assert_fails(up.client_of(url.into(), None).await, "percent-encode");
+    }
+}
+
+#[tokio::test]
+async fn a_schema_with_rules_is_only_read() {
+    let body = json!({"schema": "\"int\"", "ruleSet": {"domainRules": [{"type": "ENCRYPT"}]}});
+    let server = Server::start(move |_| ("200 OK".into(), body.clone())).await;
+    let registry = server.client().await;
+    assert_eq!(read(&registry, 1).await.unwrap(), "0");
+    assert_fails(registry.id(1, None).await, "has rules");
+}
