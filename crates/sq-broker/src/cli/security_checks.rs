@@ -25,6 +25,14 @@ pub(super) async fn before_start(settings: &Settings) -> Result<(), ConfigError>
         settings.validate_member()?;
     }
     warn_of_unused_s3_settings(&settings.remote);
+    if settings.schema_registry != sq_config::SchemaRegistrySettings::default()
+        && let Err(error) =
+            crate::http::open_registry(&settings.schema_registry, Arc::new(SystemClock)).await
+    {
+        tracing::warn!(
+            "the console cannot decode records with the schema_registry settings: {error}"
+        );
+    }
     let (listeners, security) = (&settings.listeners, &settings.security);
     let has_http = settings.http.listen.is_some();
     let uses_tls = listeners.iter().any(|l| l.protocol.uses_tls()) || has_http && settings.http.tls;

@@ -9,6 +9,8 @@ use serde::Deserialize;
 use sq_meta::BrokerId;
 use sq_sim::FileSystem;
 
+use super::decode::Format;
+use super::filter::Filter;
 use super::health::{ClusterView, Health};
 use super::inspector::{Inspector, Query, Unanswered};
 use super::login::Viewer;
@@ -16,7 +18,7 @@ use super::search::{Bounds, Page, Search};
 use super::{Failure, NOT_FOUND};
 
 pub(super) const MAX_PARTITIONS: u32 = 256;
-const MAX_KEY_BYTES: usize = 1024;
+const MAX_FILTER_BYTES: usize = 1024;
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
@@ -31,8 +33,14 @@ pub(super) struct Request {
     /// `PARTITION:START:END,…` replaces the start of these partitions. `END` may be empty.
     ranges: String,
     key: String,
+    value: String,
+    header: String,
+    key_format: Option<Format>,
+    value_format: Option<Format>,
     uncommitted: bool,
     detailed: bool,
+    /// Asks for lines of JSON, from this byte of each.
+    export: Option<usize>,
 }
 
 impl Request {
@@ -48,19 +56,31 @@ impl Request {
         self.ranges.split_terminator(',').map(parse).collect()
     }
 
-    /// `0x…` may be text or hex, so it matches both.
-    fn key_parts(&self) -> Vec<Vec<u8>> {
-        let digit = |digit: &u8| u8::try_from(char::from(*digit).to_digit(16)?).ok();
-        let byte = |pair: &[u8]| Some(digit(pair.first()?)? * 16 + digit(pair.get(1)?)?);
-        let hex = self.key.strip_prefix("0x");
-        let hex = hex.and_then(|hex| {
-            hex.as_bytes()
-                .chunks(2)
-                .map(byte)
-                .collect::<Option<Vec<_>>>()
-        });
-        let parts = hex.into_iter().chain([self.key.clone().into_bytes()]);
-        parts.filter(|part| !part.is_empty()).collect()
+    /// The search, without its partitions.
+    fn search(&self) -> Result<Search, Failure> {
+        let filters = [&self.key, &self.value, &self.header];
+        if filters.iter().any(|text| text.len() > MAX_FILTER_BYTES) {
+            return Err((StatusCode::BAD_REQUEST, "A filter exceeds 1 KiB.\n"));
+        }
+        // This bounds the response.
+        if self.export.is_some() && self.last != Some(self.first) {
+            return Err((StatusCode::BAD_REQUEST, "An export reads one partition.\n"));
+        }
+        Ok(Search {
+            topic: self.name.clone(),
+            partitions: BTreeMap::new(),
+            is_backward: self.offset.is_none() && self.time.is_none(),
+            key: Filter::new(&self.key),
+            value: Filter::new(&self.value),
+            header: Filter::new(&self.header),
+            decoded_key: Filter::for_json(&self.key),
+            decoded_value: Filter::for_json(&self.value),
+            key_format: self.key_format.unwrap_or(Format::Auto),
+            value_format: self.value_format.unwrap_or(Format::Auto),
+            with_uncommitted: self.uncommitted,
+            is_detailed: self.detailed,
+            export_skip_bytes: self.export,
+        })
     }
 }
 
@@ -69,17 +89,7 @@ pub(super) async fn search<F: FileSystem>(
     viewer: &Viewer<'_, F>,
     request: &Request,
 ) -> Result<Page, Failure> {
-    if request.key.len() > MAX_KEY_BYTES {
-        return Err((StatusCode::BAD_REQUEST, "The key filter exceeds 1 KiB.\n"));
-    }
-    let search = Search {
-        topic: request.name.clone(),
-        partitions: BTreeMap::new(),
-        is_backward: request.offset.is_none() && request.time.is_none(),
-        key_parts: request.key_parts(),
-        with_uncommitted: request.uncommitted,
-        is_detailed: request.detailed,
-    };
+    let search = request.search()?;
     let asked = by_leader(inspector, viewer, request)?.into_iter();
     let pages = asked.map(|((leader, is_online), partitions)| {
         let search = Search {
@@ -143,9 +153,12 @@ async fn ask<F: FileSystem>(
     if !is_online {
         return search.failed(&format!("Offline. The last leader was broker {id}."));
     }
-    let answer = inspector
-        .try_ask(leader, &Query::Search(search.clone()))
-        .await;
+    let query = if search.is_extended() {
+        Query::ExtendedSearch(search.clone())
+    } else {
+        Query::Search(search.clone())
+    };
+    let answer = inspector.try_ask(leader, &query).await;
     answer.unwrap_or_else(|why| {
         search.failed(&match why {
             Unanswered::Silent => format!("The leader, broker {id}, does not answer."),

@@ -73,6 +73,8 @@ pub(super) enum Query {
     Transactions(String),
     /// A page of records from partitions that it leads.
     Search(Search),
+    /// The same, for a search that an older broker would answer wrongly by ignoring its new fields.
+    ExtendedSearch(Search),
     /// A question of a mirror on the other broker, below feature level 9.
     Mirror(sq_mirror::Query),
     /// Its busiest clients that match this filter.
@@ -84,7 +86,7 @@ pub(super) enum Query {
 impl Query {
     fn timeout(&self) -> Duration {
         match self {
-            Self::Search(_) => SEARCH_TIMEOUT,
+            Self::Search(_) | Self::ExtendedSearch(_) => SEARCH_TIMEOUT,
             Self::Mirror(query) => query.timeout(),
             _ => QUERY_TIMEOUT,
         }
@@ -281,7 +283,9 @@ impl<F: FileSystem> Inspector<F> {
                     .answer_in_time(query)
                     .await?
             }
-            Query::Search(search) => encode(&self.scanner.search(&*self.broker, search).await),
+            Query::Search(search) | Query::ExtendedSearch(search) => {
+                encode(&self.scanner.search(&*self.broker, search).await)
+            }
         })
     }
 

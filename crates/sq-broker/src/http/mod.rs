@@ -6,11 +6,15 @@
 
 mod browse;
 mod clients;
+mod decode;
+mod export;
+mod filter;
 mod health;
 mod inspector;
 mod listener;
 mod login;
 mod memory;
+mod offload;
 mod routes;
 mod scan;
 mod scrape;
@@ -28,6 +32,7 @@ use tokio::net::TcpListener;
 use tokio::sync::{Semaphore, watch};
 use tokio_util::task::AbortOnDropHandle;
 
+pub(crate) use decode::open_registry;
 pub(crate) use inspector::Inspector;
 
 use sq_security::tls::Acceptor;

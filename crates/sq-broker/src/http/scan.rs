@@ -12,10 +12,13 @@ use futures_util::{StreamExt, stream};
 use sq_partition::{PartitionReader, ReadError, StoredBatch};
 use sq_protocol::batch::decoding::Decoding;
 use sq_protocol::batch::{Marker, Record, RecordError, records};
-use sq_sim::{Clock, FileSystem, Instant, task};
-use tokio::sync::Semaphore;
+use sq_schema::Registry;
+use sq_sim::{FileSystem, task};
+use tokio::sync::{OnceCell, Semaphore};
 
-use super::search::{Bounds, Page, Progress, Row, Search, State};
+use super::decode::{Decoder, Outcome, open_registry};
+use super::offload::offload;
+use super::search::{Bounds, Counts, Page, Progress, Row, Search, State, fields};
 use crate::broker::Broker;
 use crate::handlers::list_offsets::offset_at_time;
 
@@ -26,14 +29,18 @@ const MAX_BATCH_BYTES: usize = 32 << 20;
 const READ_BYTES: usize = 256 << 10;
 /// Makes empty records count against the budget.
 const RECORD_OVERHEAD_BYTES: usize = 64;
+/// The parsed records of a batch that a search holds at once. One record may exceed it.
+const PARSED_BYTES: usize = 8 << 20;
 /// The offsets that a backward search reads first.
 const FIRST_WINDOW: u64 = 64;
 /// The partitions whose first block a search downloads from the bucket at once.
 const MAX_DOWNLOADS: usize = 16;
 
 const QUEUE_TIME: Duration = Duration::from_secs(2);
-/// No read starts after this.
+/// No read starts after this. Waits for the schema registry do not count.
 const SCAN_TIME: Duration = Duration::from_secs(2);
+/// A batch that was read gets this long, even if the partition's share of the time is over.
+const BATCH_TIME: Duration = Duration::from_millis(100);
 /// A read in progress is given up after this.
 const READ_TIME: Duration = Duration::from_secs(5);
 /// Exceeds the time to queue and read.
@@ -43,6 +50,7 @@ pub(super) struct Scanner {
     permits: Semaphore,
     /// Its own, so that searches do not delay produce requests.
     decoding: Decoding,
+    registry: OnceCell<Arc<Registry>>,
     budget_bytes: usize,
 }
 
@@ -51,6 +59,7 @@ impl Scanner {
         Self {
             permits: Semaphore::new(MAX_SEARCHES),
             decoding: decoding.with_own_limit(MAX_SEARCHES),
+            registry: OnceCell::new(),
             budget_bytes: SCAN_BYTES,
         }
     }
@@ -72,29 +81,52 @@ impl Scanner {
         }
     }
 
+    /// Opened by a search, so that nothing about the registry can keep the broker from starting.
+    async fn registry<F: FileSystem>(&self, broker: &Broker<F>) -> Result<Arc<Registry>, String> {
+        let open = || async {
+            let settings = broker.settings.schema_registry.clone();
+            let clock = Arc::clone(&broker.clock);
+            let open = Box::pin(async move { open_registry(&settings, clock).await });
+            let opened = offload(&self.decoding, open).await;
+            let failed = || Err("cannot set up the schema registry's client".to_owned());
+            opened.unwrap_or_else(failed).map(Arc::new)
+        };
+        let (registry, id) = (
+            self.registry.get_or_try_init(open).await,
+            broker.identity.broker_id,
+        );
+        registry
+            .cloned()
+            .map_err(|why| format!("on broker {id}, {why}"))
+    }
+
     async fn scan_all<F: FileSystem>(&self, broker: &Broker<F>, search: &Arc<Search>) -> Page {
         let (clock, id) = (&*broker.clock, broker.identity.broker_id);
+        let mut decoder = Decoder::new(self.registry(broker).await, &broker.clock);
         let started = clock.now();
         let (mut page, mut bytes_left) = (Page::default(), self.budget_bytes);
         for (done, (&partition, bounds)) in search.partitions.iter().enumerate() {
             // Equal shares, so that one long partition does not starve the others.
             let (shares, elapsed) = (search.partitions.len() - done, clock.now() - started);
-            let time = SCAN_TIME.saturating_sub(elapsed) / shares.try_into().unwrap_or(u32::MAX);
+            let worked = decoder.working_time();
+            let time = SCAN_TIME.saturating_sub(worked) / shares.try_into().unwrap_or(u32::MAX);
             let mut cursor = Cursor {
                 search: Arc::clone(search),
-                clock: Arc::clone(&broker.clock),
+                decoder,
                 partition,
                 max_batch_bytes: MAX_BATCH_BYTES.min(broker.config.limits.max_decompressed_bytes),
                 budget_bytes: bytes_left / shares,
-                until: clock.now() + time,
+                until: worked + time,
                 spent_bytes: 0,
                 stable_offset: 0,
                 window: FIRST_WINDOW,
                 rest: 0..0,
                 rows: Vec::new(),
+                counts: Counts::default(),
+                decode_error: None,
             };
             let mut progress = Progress::default();
-            if bytes_left == 0 || time.is_zero() {
+            if bytes_left == 0 || time.is_zero() || cursor.decoder.is_exhausted() {
                 progress.is_limited = true;
             } else {
                 let scan = self.scan(broker, bounds, &mut cursor, &mut progress);
@@ -104,6 +136,8 @@ impl Scanner {
             }
             bytes_left = bytes_left.saturating_sub(cursor.spent_bytes);
             progress.rest = progress.end.map(|_| cursor.rest.clone());
+            (progress.counts, progress.decode_error) = (Some(cursor.counts), cursor.decode_error);
+            decoder = cursor.decoder;
             let found = Page {
                 rows: cursor.rows,
                 partitions: [(partition, progress)].into(),
@@ -152,7 +186,7 @@ impl Scanner {
             })?;
             // A copy, so that a timeout keeps the rows found so far.
             let copy = cursor.clone();
-            let decoded = self.decoding.run(move || copy.consume(from, batches)).await;
+            let decoded = offload(&self.decoding, Box::pin(copy.consume(from, batches))).await;
             *cursor = decoded.ok_or("Decoding the records failed.")?;
             progress.is_limited = cursor.is_spent() && !cursor.is_done();
         }
@@ -202,26 +236,52 @@ fn reader<F: FileSystem>(
 #[derive(Clone)]
 struct Cursor {
     search: Arc<Search>,
-    clock: Arc<dyn Clock>,
+    decoder: Decoder,
     partition: u32,
     max_batch_bytes: usize,
     budget_bytes: usize,
-    until: Instant,
+    /// The working time of the search at which this partition's share ends.
+    until: Duration,
     spent_bytes: usize,
     stable_offset: u64,
     /// The number of offsets that the next backward read tries.
     window: u64,
     rest: Range<u64>,
     rows: Vec<Row>,
+    counts: Counts,
+    decode_error: Option<String>,
+}
+
+/// The next records of a batch, oldest first.
+#[derive(Default)]
+struct Parsed {
+    records: VecDeque<Record>,
+    /// Whether the batch has further records for the search.
+    is_partial: bool,
+    /// Follows the last record that could be parsed.
+    next: u64,
 }
 
 impl Cursor {
     fn is_done(&self) -> bool {
-        self.rest.is_empty() || self.rows.len() >= self.search.max_rows()
+        self.rest.is_empty() || self.search.is_full(&self.rows)
     }
 
     fn is_spent(&self) -> bool {
-        self.spent_bytes >= self.budget_bytes || self.clock.now() >= self.until
+        self.spent_bytes >= self.budget_bytes || self.is_past(self.until)
+    }
+
+    fn is_past(&self, working_time: Duration) -> bool {
+        self.decoder.working_time() >= working_time || self.decoder.is_exhausted()
+    }
+
+    /// Takes these offsets from `rest`, with all that the search has met before them.
+    fn pass(&mut self, offsets: Range<u64>) {
+        if self.search.is_backward {
+            self.rest.end = offsets.start.clamp(self.rest.start, self.rest.end);
+        } else {
+            self.rest.start = offsets.end.clamp(self.rest.start, self.rest.end);
+        }
     }
 
     /// Reads at least one batch.
@@ -274,19 +334,20 @@ impl Cursor {
     }
 
     /// Decodes the batches that were read at `from`, and moves past them.
-    fn consume(mut self, from: u64, mut batches: Vec<StoredBatch>) -> Self {
+    async fn consume(mut self, from: u64, mut batches: Vec<StoredBatch>) -> Self {
         if self.search.is_backward {
             batches.reverse();
         }
         for batch in &batches {
-            self.visit(batch);
-            if self.search.is_backward {
-                self.rest.end = batch.base_offset.clamp(self.rest.start, self.rest.end);
-            } else {
-                self.rest.start = batch.end_offset.clamp(self.rest.start, self.rest.end);
-            }
-            if self.is_done() || self.is_spent() {
-                return self;
+            let mut is_passed = false;
+            while !is_passed {
+                is_passed = self.visit(batch).await;
+                if is_passed {
+                    self.pass(batch.base_offset..batch.end_offset);
+                }
+                if self.is_done() || self.is_spent() {
+                    return self;
+                }
             }
         }
         if self.search.is_backward {
@@ -309,68 +370,123 @@ impl Cursor {
         }
     }
 
-    fn visit(&mut self, batch: &StoredBatch) {
+    /// Passes at least one record. Returns whether the batch has no more.
+    async fn visit(&mut self, batch: &StoredBatch) -> bool {
         let state = self.state(batch);
         if batch.is_empty() || state != State::Committed && !self.search.with_uncommitted {
-            return;
+            return true;
         }
-        let (mut found, mut next) = (VecDeque::new(), batch.base_offset.max(self.rest.start));
-        let result = self.decode(batch, state, &mut found, &mut next);
-        let codec = batch.header().and_then(|h| h.attributes.compression());
-        let mut rows = Vec::from(found);
-        if let Err(error) = result
-            && next < self.rest.end
-        {
-            let last = batch.end_offset - 1;
-            rows.push(Row {
-                offset: next,
-                timestamp_ms: batch.max_timestamp_ms,
-                error: Some(format!("Cannot show offsets {next} to {last}: {error}.")),
-                ..self.search.row(self.partition, &Record::default(), state)
-            });
-            self.spent_bytes += self.max_batch_bytes;
-        }
-        for row in &mut rows {
-            row.compression = codec.map(|codec| codec.to_string());
-        }
+        let mut parsed = Parsed::default();
+        let error = self.parse(batch, &mut parsed).err();
+        let mut items: Vec<_> = parsed.records.into_iter().map(Ok).collect();
+        items.extend(error.filter(|_| parsed.next < self.rest.end).map(Err));
         if self.search.is_backward {
-            rows.reverse();
+            items.reverse();
         }
-        self.rows.extend(rows);
+        let codec = batch.header().and_then(|h| h.attributes.compression());
+        let until = self.until.max(self.decoder.working_time() + BATCH_TIME);
+        for (index, item) in items.into_iter().enumerate() {
+            if index > 0 && (self.is_done() || self.is_past(until)) {
+                return false;
+            }
+            let counts_before = Some(self.counts);
+            let row = match item {
+                Ok(record) => self.examine(&record, state).await,
+                Err(error) => Some(self.skip(batch, parsed.next, &error)),
+            };
+            self.rows.extend(row.map(|row| Row {
+                compression: codec.map(|codec| codec.to_string()),
+                counts_before,
+                ..row
+            }));
+        }
+        !parsed.is_partial
     }
 
-    /// Keeps the first matches in the direction of the search, and one more than fits. That one marks
-    /// where the next page starts. `next` follows the last record that was decoded.
-    fn decode(
-        &mut self,
-        batch: &StoredBatch,
-        state: State,
-        found: &mut VecDeque<Row>,
-        next: &mut u64,
-    ) -> Result<(), RecordError> {
-        let room = self.search.max_rows().saturating_sub(self.rows.len());
+    /// Keeps the first records in the direction of the search. A batch parses only forward.
+    fn parse(&mut self, batch: &StoredBatch, parsed: &mut Parsed) -> Result<(), RecordError> {
+        let max_records = if self.search.has_filter() {
+            usize::MAX
+        } else {
+            self.search.max_rows()
+        };
+        let mut held_bytes = 0;
+        parsed.next = batch.base_offset.max(self.rest.start);
         for record in records(&batch.to_bytes(), self.max_batch_bytes)? {
             let record = record?;
             let offset = record.offset.cast_unsigned();
-            let headers = record.headers.iter();
-            let headers = headers.flat_map(|(name, value)| [Some(name), value.as_ref()]);
-            let fields = headers.chain([record.key.as_ref(), record.value.as_ref()]);
-            let sizes = fields.map(|field| field.map_or(0, bytes::Bytes::len) + 1);
-            self.spent_bytes += RECORD_OVERHEAD_BYTES + sizes.sum::<usize>();
-            *next = (offset + 1).max(*next);
-            if self.rest.contains(&offset) && self.search.matches(record.key.as_deref()) {
-                if found.len() > room {
-                    found.pop_front();
+            self.spent_bytes += RECORD_OVERHEAD_BYTES + content_bytes(&record);
+            parsed.next = parsed.next.max(offset + 1);
+            if self.rest.contains(&offset) {
+                while held_bytes >= PARSED_BYTES || parsed.records.len() >= max_records {
+                    parsed.is_partial = true;
+                    if !self.search.is_backward {
+                        return Ok(());
+                    }
+                    held_bytes -= parsed.records.pop_front().as_ref().map_or(0, memory_bytes);
                 }
-                // A row is bounded, unlike a record's decoded headers.
-                found.push_back(self.search.row(self.partition, &record, state));
+                held_bytes += memory_bytes(&record);
+                parsed.records.push_back(record);
             }
-            if *next >= self.rest.end || found.len() > room && !self.search.is_backward {
+            if parsed.next >= self.rest.end {
                 break;
             }
         }
         Ok(())
     }
+
+    /// Passes a record, and returns its row if it matches.
+    async fn examine(&mut self, record: &Record, state: State) -> Option<Row> {
+        let (search, mut outcomes): (_, [Outcome; 2]) = (&self.search, [None, None]);
+        let is_match = if matches!(state, State::CommitMarker | State::AbortMarker) {
+            // The page shows neither the key nor the value of a marker.
+            !search.has_filter()
+        } else {
+            search
+                .matches(record, &mut self.decoder, &mut outcomes)
+                .await
+        };
+        self.counts.searched += 1;
+        let attempts = outcomes.iter().flatten();
+        self.spent_bytes += attempts
+            .clone()
+            .flatten()
+            .map(|decoded| decoded.json.len())
+            .sum::<usize>();
+        if let Some(reason) = attempts.clone().find_map(|attempt| attempt.as_ref().err()) {
+            self.counts.undecoded += 1;
+            self.decode_error.get_or_insert_with(|| reason.clone());
+        }
+        let offset = record.offset.cast_unsigned();
+        self.pass(offset..offset + 1);
+        is_match.then(|| self.search.row(self.partition, record, state, outcomes))
+    }
+
+    /// Passes the unreadable end of a batch, and returns the row that reports it.
+    fn skip(&mut self, batch: &StoredBatch, first: u64, error: &RecordError) -> Row {
+        self.spent_bytes += self.max_batch_bytes;
+        self.pass(first..batch.end_offset);
+        let (last, state) = (batch.end_offset - 1, self.state(batch));
+        Row {
+            offset: first,
+            timestamp_ms: batch.max_timestamp_ms,
+            error: Some(format!("Cannot show offsets {first} to {last}: {error}.")),
+            line: None,
+            ..self
+                .search
+                .row(self.partition, &Record::default(), state, [None, None])
+        }
+    }
+}
+
+fn content_bytes(record: &Record) -> usize {
+    fields(record)
+        .map(|field| field.map_or(0, <[u8]>::len) + 1)
+        .sum()
+}
+
+fn memory_bytes(record: &Record) -> usize {
+    size_of::<Record>() + size_of_val(record.headers.as_slice()) + content_bytes(record)
 }
 
 fn size_bytes(batches: &[StoredBatch]) -> usize {

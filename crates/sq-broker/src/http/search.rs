@@ -2,7 +2,7 @@
 //!
 //! 1. The broker that serves the console checks the ACLs and sends each leader a [`Search`] of its
 //!    partitions (`browse`).
-//! 2. A leader reads them within a budget, and answers with one [`Page`] (`scan`).
+//! 2. A leader reads and decodes them within a budget, and answers with one [`Page`] (`scan`).
 //! 3. The pages are merged. The result names the offsets that are left in each partition, which the
 //!    browser sends back for the next page. No broker keeps any state.
 
@@ -14,6 +14,10 @@ use base64::prelude::BASE64_STANDARD;
 use serde::{Deserialize, Serialize};
 use sq_protocol::batch::Record;
 
+use super::decode::{Decoder, Format, Outcome};
+use super::export::{PART_BYTES, Part};
+use super::filter::Filter;
+
 const PAGE_ROWS: usize = 50;
 const PREVIEW_BYTES: usize = 512;
 const DETAIL_BYTES: usize = 1 << 20;
@@ -21,17 +25,27 @@ const MAX_HEADERS: usize = 100;
 const HEADER_BYTES: usize = 4 << 10;
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub(super) struct Search {
     pub(super) topic: String,
     pub(super) partitions: BTreeMap<u32, Bounds>,
     /// Newest first.
     pub(super) is_backward: bool,
-    /// A key must contain one of these, unless there are none.
-    pub(super) key_parts: Vec<Vec<u8>>,
+    #[serde(rename = "key_parts")]
+    pub(super) key: Filter,
+    pub(super) value: Filter,
+    pub(super) header: Filter,
+    /// A key or value whose bytes do not match may contain these once it is decoded.
+    pub(super) decoded_key: Filter,
+    pub(super) decoded_value: Filter,
+    pub(super) key_format: Format,
+    pub(super) value_format: Format,
     /// Includes what a `read_committed` consumer would not get.
     pub(super) with_uncommitted: bool,
     /// Asks for one record with its headers, instead of a page of previews.
     pub(super) is_detailed: bool,
+    /// Asks for each row's `line`, from this byte on.
+    pub(super) export_skip_bytes: Option<usize>,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -58,6 +72,17 @@ pub(super) struct Progress {
     /// Whether the budget ran out before the page was full.
     pub(super) is_limited: bool,
     pub(super) error: Option<String>,
+    /// Covers the offsets that this page took from `rest`. An older leader neither counts nor decodes.
+    pub(super) counts: Option<Counts>,
+    /// The reason for the first of the undecoded records.
+    pub(super) decode_error: Option<String>,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(super) struct Counts {
+    pub(super) searched: u64,
+    /// The records with a key or value that the search needed and could not decode.
+    pub(super) undecoded: u64,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -84,6 +109,13 @@ pub(super) struct Row {
     pub(super) headers: Vec<(Field, Option<Field>)>,
     /// Set if the row stands for the records of a batch that cannot be decoded.
     pub(super) error: Option<String>,
+    /// Tells the record from another that later has its offset.
+    pub(super) checksum: Option<u32>,
+    /// The partition's counts if the page ends before this row.
+    pub(super) counts_before: Option<Counts>,
+    /// The size of the record's line of JSON, and the part that was asked for.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) line: Option<Field>,
 }
 
 /// The size of some bytes, and their beginning.
@@ -91,6 +123,18 @@ pub(super) struct Row {
 pub(super) struct Field {
     size: usize,
     base64: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    decoded: Option<Box<DecodedField>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    decode_error: Option<String>,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+struct DecodedField {
+    format: String,
+    schema_id: Option<String>,
+    /// Sent as bytes, because a browser's parser would round 64-bit integers.
+    json: Field,
 }
 
 impl Field {
@@ -98,7 +142,25 @@ impl Field {
         Self {
             size: bytes.len(),
             base64: BASE64_STANDARD.encode(bytes.get(..max_bytes).unwrap_or(bytes)),
+            decoded: None,
+            decode_error: None,
         }
+    }
+
+    fn with_outcome(bytes: &[u8], outcome: Outcome, max_bytes: usize) -> Self {
+        let mut field = Self::new(bytes, max_bytes);
+        match outcome {
+            Some(Ok(decoded)) => {
+                field.decoded = Some(Box::new(DecodedField {
+                    format: decoded.format,
+                    schema_id: decoded.schema_id,
+                    json: Self::new(decoded.json.as_bytes(), max_bytes),
+                }));
+            }
+            Some(Err(reason)) => field.decode_error = Some(reason),
+            None => {}
+        }
+        field
     }
 }
 
@@ -107,18 +169,74 @@ impl Search {
         if self.is_detailed { 1 } else { PAGE_ROWS }
     }
 
-    pub(super) fn matches(&self, key: Option<&[u8]>) -> bool {
-        let contains = |part: &Vec<u8>| key.and_then(|key| memchr::memmem::find(key, part));
-        self.key_parts.is_empty() || self.key_parts.iter().find_map(contains).is_some()
+    pub(super) fn is_full(&self, rows: &[Row]) -> bool {
+        let lines = rows.iter().filter_map(|row| row.line.as_ref());
+        rows.len() >= self.max_rows()
+            || self.export_skip_bytes.is_some()
+                && lines.map(|line| line.size).sum::<usize>() >= PART_BYTES / 2
     }
 
-    pub(super) fn row(&self, partition: u32, record: &Record, state: State) -> Row {
+    pub(super) fn has_filter(&self) -> bool {
+        !(self.key.is_empty() && self.value.is_empty() && self.header.is_empty())
+    }
+
+    /// Whether it needs more of a leader than release 0.1.2 does. Decoding may be left out.
+    pub(super) fn is_extended(&self) -> bool {
+        !self.value.is_empty() || !self.header.is_empty() || self.export_skip_bytes.is_some()
+    }
+
+    /// Whether the record matches. Decodes its key and value into `outcomes` if it does, and otherwise
+    /// only what the filters need.
+    pub(super) async fn matches(
+        &self,
+        record: &Record,
+        decoder: &mut Decoder,
+        outcomes: &mut [Outcome; 2],
+    ) -> bool {
+        let [key, value] = outcomes;
+        if !self.header.matches_headers(&record.headers) {
+            return false;
+        }
+        let needs_key = !self.key.matches(record.key.as_deref());
+        if needs_key {
+            *key = decoder.key(record, self.key_format).await;
+            if !self.decoded_key.is_in_decoded(key) {
+                return false;
+            }
+        }
+        *value = decoder.value(record, self.value_format).await;
+        if !self.value.matches(record.value.as_deref()) && !self.decoded_value.is_in_decoded(value)
+        {
+            return false;
+        }
+        if !needs_key {
+            *key = decoder.key(record, self.key_format).await;
+        }
+        true
+    }
+
+    pub(super) fn row(
+        &self,
+        partition: u32,
+        record: &Record,
+        state: State,
+        decoded: [Outcome; 2],
+    ) -> Row {
         let (max_bytes, max_headers) = if self.is_detailed {
             (DETAIL_BYTES, MAX_HEADERS)
         } else {
             (PREVIEW_BYTES, 0)
         };
-        let field = |bytes: &[u8]| Field::new(bytes, max_bytes);
+        let line = self.export_skip_bytes.map(|skip_bytes| {
+            let part = Part::of(partition, record, &decoded, skip_bytes);
+            Field {
+                size: part.line_bytes,
+                ..Field::new(&part.kept, PART_BYTES)
+            }
+        });
+        let [key, value] = decoded;
+        let field =
+            |bytes: Option<&[u8]>, outcome| Some(Field::with_outcome(bytes?, outcome, max_bytes));
         let header = |bytes: &[u8]| Field::new(bytes, HEADER_BYTES);
         let headers = record.headers.iter().take(max_headers);
         Row {
@@ -127,13 +245,16 @@ impl Search {
             timestamp_ms: record.timestamp,
             state,
             compression: None,
-            key: record.key.as_deref().map(field),
-            value: record.value.as_deref().map(field),
+            key: field(record.key.as_deref(), key),
+            value: field(record.value.as_deref(), value),
             header_count: record.headers.len(),
             headers: headers
                 .map(|(name, value)| (header(name), value.as_deref().map(header)))
                 .collect(),
             error: None,
+            checksum: Some(checksum(record)),
+            counts_before: None,
+            line,
         }
     }
 
@@ -169,11 +290,31 @@ impl Search {
         }
         rows.extend(ours);
         for row in rows.split_off(rows.len().min(self.max_rows())) {
-            let progress = partitions.get_mut(&row.partition);
-            if let Some(rest) = progress.and_then(|progress| progress.rest.as_mut()) {
+            if let Some(progress) = partitions.get_mut(&row.partition)
+                && let Some(rest) = &mut progress.rest
+            {
+                progress.counts = progress.counts.min(row.counts_before);
                 *rest = rest.start.min(row.offset)..rest.end.max(row.offset.saturating_add(1));
             }
         }
         Page { rows, partitions }
     }
+}
+
+/// The key, the value, and the name and value of each header.
+pub(super) fn fields(record: &Record) -> impl Iterator<Item = Option<&[u8]>> {
+    let headers = record.headers.iter();
+    let headers = headers.flat_map(|(name, value)| [Some(&**name), value.as_deref()]);
+    [record.key.as_deref(), record.value.as_deref()]
+        .into_iter()
+        .chain(headers)
+}
+
+/// Saved links contain it, so it must not change.
+fn checksum(record: &Record) -> u32 {
+    fields(record).fold(0, |sum, field| {
+        let size = field.map_or(u64::MAX, |bytes| bytes.len() as u64);
+        let sum = crc32c::crc32c_append(sum, &size.to_be_bytes());
+        crc32c::crc32c_append(sum, field.unwrap_or_default())
+    })
 }

@@ -1,8 +1,8 @@
-// Shows the bytes of a key, value or header as JSON, text or hex. They only ever become text nodes.
+// Shows a key, value or header decoded, or its bytes as JSON, text or hex. They only ever become text nodes.
 
 import { bytes, html } from './ui.js'
 
-export const FORMATS = { json: 'JSON', text: 'Text', hex: 'Hex' }
+const DECODED_FORMATS = { 'avro': 'Avro', 'protobuf': 'Protobuf', 'json-schema': 'JSON Schema' }
 const HEX_BYTES = 64 << 10
 const PREVIEW_HEX_BYTES = 48
 const MAX_COLORED_TOKENS = 5000
@@ -11,17 +11,21 @@ const MAX_INDENT = 24
 const CONTROL = /(?![\t\n\r])\p{Cc}/u
 const JSON_TOKEN = /"[^"\\]*(?:\\.[^"\\]*)*"|\{\s*\}|\[\s*\]|[{}[\],:]|[^\s{}[\],:"]+/g
 
+export const fromBase64 = (text) => Uint8Array.from(atob(text), (char) => char.charCodeAt(0))
+
 /** A field of the API is its size, and its first bytes in Base64. */
 export function decode(field) {
   if (!field) return null
-  const data = Uint8Array.from(atob(field.base64), (char) => char.charCodeAt(0))
+  const data = fromBase64(field.base64)
   const isCut = data.length < field.size
   // A cut may fall inside a character.
   const read = (fatal) => new TextDecoder('utf-8', { fatal, ignoreBOM: true }).decode(data, { stream: isCut })
   const text = read(false)
   const isText = succeeds(() => read(true)) && !CONTROL.test(text)
   const isJson = isText && !isCut && succeeds(() => JSON.parse(text))
-  return { size: field.size, data, isCut, text, isText, isJson }
+  const { json, format, schema_id } = field.decoded ?? {}
+  const decoded = json && { ...decode(json), isText: true, name: DECODED_FORMATS[format] ?? format, schemaId: schema_id }
+  return { size: field.size, data, isCut, text, isText, isJson, decoded, error: field.decode_error }
 }
 
 function succeeds(action) {
@@ -33,13 +37,17 @@ function succeeds(action) {
   }
 }
 
-export const bestFormat = ({ isJson, isText, text }) => (isJson && /^\s*[{[]/.test(text) ? 'json' : isText ? 'text' : 'hex')
+export const formatsOf = ({ decoded }) => ({ ...(decoded ? { decoded: 'Decoded' } : { json: 'JSON' }), text: 'Text', hex: 'Hex' })
+export const bestFormat = ({ decoded, isJson, isText, text }) =>
+  (decoded ? 'decoded' : isJson && /^\s*[{[]/.test(text) ? 'json' : isText ? 'text' : 'hex')
 const hex = (data) => Array.from(data, (byte) => byte.toString(16).padStart(2, '0')).join(' ')
 export const absent = (text) => html('i', { class: 'neutral' }, text)
 
 /** One line. Binary data is cut after `hexBytes`. */
 export function preview(payload, hexBytes = PREVIEW_HEX_BYTES) {
   if (!payload) return absent('null')
+  if (payload.decoded) return [html('span', { class: 'tag' }, payload.decoded.name), preview(payload.decoded)]
+  if (payload.error) return [html('span', { class: 'tag warn', title: payload.error }, 'not decoded'), preview({ ...payload, error: null })]
   if (payload.size === 0) return absent('empty')
   const more = (isCut) => (isCut ? '…' : '')
   if (payload.isText) return html('span', { class: 'data' }, payload.text + more(payload.isCut))
@@ -74,7 +82,14 @@ function indentJson(text) {
   return isColored ? parts : parts.join('')
 }
 
+/** Returns a function for the clipboard's text. Null if the page lacks part of it, or if text would change its bytes. */
+export function wholeText(payload, format) {
+  const { isCut, isText, text, data } = format === 'decoded' ? payload.decoded : payload
+  return isCut ? null : format === 'hex' ? () => hex(data).replaceAll(' ', '') : isText ? () => text : null
+}
+
 export function block(payload, format, width) {
+  if (format === 'decoded') return block(payload.decoded, payload.decoded.isCut ? 'text' : 'json', width)
   const data = format === 'hex' ? payload.data.subarray(0, HEX_BYTES) : payload.data
   const content = {
     json: () => indentJson(payload.text),
@@ -83,6 +98,6 @@ export function block(payload, format, width) {
   }
   return [
     html('pre', { class: format, tabindex: 0 }, content[format]()),
-    data.length < payload.size && html('p', {}, `The first ${bytes(data.length)}. sq consume prints all of it.`),
+    data.length < payload.size && html('p', {}, `The first ${bytes(data.length)}. A copy or download of the record has all of it.`),
   ]
 }

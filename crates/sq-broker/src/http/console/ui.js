@@ -41,6 +41,12 @@ export const get = (view, params, ...signals) => fetch(`api/${encodeURIComponent
   signal: AbortSignal.any([...signals, AbortSignal.timeout(TIMEOUT_MS)]),
 })
 
+export async function getPage(params) {
+  const response = await get('search', params)
+  if (!response.ok) throw new Error((await response.text()).trim(), { cause: response.status })
+  return response.json()
+}
+
 export function href(view, params = {}) {
   const query = encode(params)
   return `#/${view}${query && '?'}${query}`

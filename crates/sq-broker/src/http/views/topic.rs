@@ -13,8 +13,9 @@ use crate::metrics::throughput::{STEP_SECONDS, Traffic, add};
 impl<F: FileSystem> View<'_, F> {
     /// The records themselves come from `/api/search`.
     pub(super) fn records(&self) -> Option<Value> {
-        let partitions = self.named_topic()?.record.partitions;
-        Some(json!({ "partitions": partitions, "max_partitions": MAX_PARTITIONS }))
+        let topic = self.named_topic()?;
+        let (id, partitions) = (topic.record.id.to_string(), topic.record.partitions);
+        Some(json!({ "id": id, "partitions": partitions, "max_partitions": MAX_PARTITIONS }))
     }
 
     /// Null without `DescribeConfigs`.

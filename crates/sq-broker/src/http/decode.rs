@@ -1,0 +1,183 @@
+//! Decodes the keys and values of a search, with the schema registry of this broker's settings.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use serde::{Deserialize, Serialize};
+use sq_config::{SchemaRegistrySettings, Secret};
+use sq_protocol::batch::Record;
+use sq_schema::{Integer, KEY_ID_HEADER, Registry, VALUE_ID_HEADER, is_framed};
+use sq_security::read_password;
+use sq_security::tls::Source;
+use sq_sim::{Clock, Instant, OsFileSystem, task};
+
+/// No search waits for the registry beyond this time from its start.
+const LOOKUP_TIME: Duration = Duration::from_secs(4);
+/// Binary records can look as if each had another schema, so a search stops after this many lookups.
+const MAX_LOOKUPS: usize = 100;
+const MAX_REASON_CHARS: usize = 500;
+
+/// How to read a key or a value.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub(super) enum Format {
+    /// Not decoded, which is what the console of an older broker expects.
+    #[default]
+    Raw,
+    /// Decoded if it has a schema id.
+    Auto,
+    Integer,
+}
+
+#[derive(Debug)]
+pub(super) struct Decoded {
+    pub(super) json: String,
+    pub(super) format: String,
+    pub(super) schema_id: Option<String>,
+}
+
+/// A decoded key or value, or the reason why it is not. `None` if there was nothing to decode.
+pub(super) type Outcome = Option<Result<Decoded, String>>;
+
+/// Reads the files that the settings name. It does not contact the registry.
+pub(crate) async fn open_registry(
+    settings: &SchemaRegistrySettings,
+    clock: Arc<dyn Clock>,
+) -> Result<Registry, String> {
+    let url = settings.expose_urls();
+    let url = url.ok_or("schema_registry.url is not set")?;
+    let password = read_secret(settings.password_file.clone()).await?;
+    let password = password.or_else(|| settings.password.clone());
+    let login = settings.user.clone().zip(password);
+    let login = login.map(|(user, password)| format!("{user}:{}", password.expose()));
+    let settings = sq_schema::Settings {
+        url,
+        user_info: login.map(Secret::new),
+        token: read_secret(settings.token_file.clone()).await?,
+        ca: settings.ca_file.clone().map(Source::file),
+        cert: settings.cert_file.clone().map(Source::file),
+        key: settings.key_file.clone().map(Source::file),
+        ..sq_schema::Settings::default()
+    };
+    let registry = Registry::new(settings, &OsFileSystem::inline(), clock).await;
+    registry.map_err(|error| error.to_string())
+}
+
+async fn read_secret(path: Option<PathBuf>) -> Result<Option<Secret>, String> {
+    let Some(path) = path else { return Ok(None) };
+    match read_password(&OsFileSystem::inline(), &path).await {
+        Ok(secret) => Ok(Some(secret)),
+        Err(error) => Err(format!("{}: {error}", path.display())),
+    }
+}
+
+/// One search's use of the registry.
+#[derive(Clone)]
+pub(super) struct Decoder {
+    /// The registry, or why the search cannot use it.
+    registry: Result<Arc<Registry>, String>,
+    clock: Arc<dyn Clock>,
+    started: Instant,
+    lookups: usize,
+    waited: Duration,
+    /// Whether the registry was down or refused the login.
+    is_unavailable: bool,
+}
+
+impl Decoder {
+    pub(super) fn new(registry: Result<Arc<Registry>, String>, clock: &Arc<dyn Clock>) -> Self {
+        Self {
+            registry,
+            clock: Arc::clone(clock),
+            started: clock.now(),
+            lookups: 0,
+            waited: Duration::ZERO,
+            is_unavailable: false,
+        }
+    }
+
+    /// The time since the search began, without its waits for the registry.
+    pub(super) fn working_time(&self) -> Duration {
+        (self.clock.now() - self.started).saturating_sub(self.waited)
+    }
+
+    /// Whether the search should leave further records to its next page.
+    pub(super) fn is_exhausted(&self) -> bool {
+        // Once the registry has failed, nothing waits for it, and the page can still fill with bytes.
+        let limit = if self.is_unavailable {
+            LOOKUP_TIME + LOOKUP_TIME / 8
+        } else {
+            LOOKUP_TIME * 7 / 8
+        };
+        self.lookups >= MAX_LOOKUPS || self.clock.now() - self.started >= limit
+    }
+
+    pub(super) async fn key(&mut self, record: &Record, format: Format) -> Outcome {
+        let id = last_header(record, KEY_ID_HEADER);
+        self.decode(record.key.as_deref()?, id, format).await
+    }
+
+    pub(super) async fn value(&mut self, record: &Record, format: Format) -> Outcome {
+        let id = last_header(record, VALUE_ID_HEADER);
+        self.decode(record.value.as_deref()?, id, format).await
+    }
+
+    async fn decode(&mut self, bytes: &[u8], id: Option<&[u8]>, format: Format) -> Outcome {
+        match format {
+            Format::Auto if is_framed(bytes, id) => self.with_schema(bytes, id).await,
+            Format::Auto | Format::Raw => None,
+            Format::Integer => Some(integer(bytes)),
+        }
+    }
+
+    async fn with_schema(&mut self, bytes: &[u8], id: Option<&[u8]>) -> Outcome {
+        let registry = match self.registry.clone() {
+            Ok(registry) => registry,
+            Err(reason) => return Some(Err(reason)),
+        };
+        let mut decoding = Box::pin(registry.decode(bytes, id));
+        let mut answer = decoding.as_mut().now_or_never();
+        if answer.is_none() {
+            let since = self.clock.now();
+            let limit = LOOKUP_TIME.saturating_sub(since - self.started);
+            answer = task::timeout(&*self.clock, limit, decoding).await;
+            self.waited += self.clock.now() - since;
+            self.lookups += 1;
+        }
+        let Some(answer) = answer else {
+            let reason = "the schema registry did not answer in time".to_owned();
+            (self.registry, self.is_unavailable) = (Err(reason.clone()), true);
+            return Some(Err(reason));
+        };
+        Some(match answer? {
+            Ok(decoded) => Ok(Decoded {
+                format: decoded.format.to_string(),
+                schema_id: decoded.id.map(|id| id.to_string()),
+                json: decoded.json,
+            }),
+            Err(error) => {
+                self.is_unavailable |= error.is_unavailable();
+                Err(error.to_string().chars().take(MAX_REASON_CHARS).collect())
+            }
+        })
+    }
+}
+
+fn last_header<'a>(record: &'a Record, name: &str) -> Option<&'a [u8]> {
+    let mut headers = record.headers.iter();
+    let (_, value) = headers.rfind(|(key, _)| &**key == name.as_bytes())?;
+    value.as_deref()
+}
+
+fn integer(bytes: &[u8]) -> Result<Decoded, String> {
+    let size = bytes.len();
+    let number = Integer::of_len(size).and_then(|integer| integer.decode(bytes).ok());
+    let number = number.ok_or_else(|| format!("an integer has 2, 4 or 8 bytes, not {size}"))?;
+    Ok(Decoded {
+        json: number.to_string(),
+        format: format!("int{}", size * 8),
+        schema_id: None,
+    })
+}
