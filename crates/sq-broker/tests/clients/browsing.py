@@ -174,6 +174,10 @@ def test_records_in_a_cluster(sq: Path, directory: Path) -> None:
         for http in ports.values():
             assert sorted(values(http.search(name="orders"))) == expected
             assert sorted(values(http.search(name="orders", time=0))) == expected
+            page = http.search(name="orders", value="4", value_format="integer")
+            assert sorted(values(page)) == [value for value in expected if "4" in value]
+            assert [found["counts"] for found in page["partitions"].values()] == [{"searched": 15, "undecoded": 15}] * 3
+            assert all(row["line"]["size"] > 500 for row in http.search(name="orders", last=0, export=0)["rows"])
 
         def produced(view: str) -> int:
             return sum(step[0] for step in ports[1].api(view, name="orders")["throughput"]["steps"])
@@ -210,6 +214,12 @@ def check_released_leader(binaries: Path, release: str, sq: Path, directory: Pat
             expect(page.locator(".note")).to_contain_text("Partition 0: The leader, broker 1, runs an older release")
         else:
             expect(column(page, "Key")).to_have_text(["order-0"])
+            expect(page.locator(".note")).to_contain_text("neither decodes nor counts")
+            page.get_by_role("button", name="Download").click()
+            expect(page.get_by_text("Nothing was downloaded.")).to_contain_text("runs an older release")
+            search(page, "Value contains", "absent")
+            expect(page.locator(".note")).to_contain_text("Partition 0: The leader, broker 1, runs an older release")
+            expect(page.locator("#coverage")).to_have_text("Searched 0 records. Not searched: 1 partition.")
 
 
 def is_online(http: Http) -> bool:

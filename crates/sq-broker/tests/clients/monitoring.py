@@ -15,6 +15,7 @@ from confluent_kafka import AcknowledgeType, Consumer, Producer, ShareConsumer
 from playwright.sync_api import expect
 
 import browsing
+import decoding
 from suite import releases
 from suite.checks import TIMEOUT, wait_until
 from suite.clients import ROOT
@@ -477,7 +478,8 @@ def test_login(sq: Path, directory: Path) -> None:
             assert "secret" not in checkout.body(f"/api/{view}?name=open")
         for view in (*named, "search"):
             assert checkout.get(f"/api/{view}?name=secret") == checkout.get(f"/api/{view}?name=missing")
-        assert [http.get("/api/search?name=open")[0] for http in (anonymous, checkout)] == [401, 403]
+        for params in ("", "&value=1", "&export=0&last=0"):
+            assert [http.get(f"/api/search?name=open{params}")[0] for http in (anonymous, checkout)] == [401, 403]
         assert [checkout.api(view, name="open") for view in ("settings", "users", "acls")] == [None] * 3
         assert [(row["id"], row["topics"]) for row in checkout.api("transactions")["rows"]] == [("open", {})]
         overview = checkout.api("overview")
@@ -535,7 +537,7 @@ def test_startup(sq: Path, directory: Path) -> None:
 def main() -> int:
     parser = argument_parser(__doc__, jobs=2)
     parser.add_argument("--releases", type=Path, help=f"{releases.HELP}, for the tests of mixed clusters")
-    options, names = parser.parse_args(), globals() | vars(browsing)
+    options, names = parser.parse_args(), globals() | vars(browsing) | vars(decoding)
     tests = {name.removeprefix("test_"): test for name, test in names.items() if name.startswith("test_")}
     for release in releases.LEVELS if options.releases else ():
         tests[f"records_of_a_released_leader {release}"] = partial(
