@@ -4,14 +4,20 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 use sq_config::{SchemaRegistrySettings, Secret};
 use sq_protocol::batch::Record;
+use sq_protocol::batch::decoding::Decoding;
 use sq_schema::{Integer, KEY_ID_HEADER, Registry, VALUE_ID_HEADER, is_framed};
 use sq_security::read_password;
 use sq_security::tls::Source;
 use sq_sim::{Clock, Instant, OsFileSystem, task};
+use tokio::sync::Semaphore;
+
+use super::offload::offload;
 
 /// No search waits for the registry beyond this time from its start.
 const LOOKUP_TIME: Duration = Duration::from_secs(4);
@@ -73,11 +79,37 @@ async fn read_secret(path: Option<PathBuf>) -> Result<Option<Secret>, String> {
     }
 }
 
+/// The registry that all searches of a broker share.
+pub(super) struct SharedRegistry {
+    client: Registry,
+    executor: Decoding,
+    late_lookups: Semaphore,
+}
+
+impl SharedRegistry {
+    pub(super) fn new(client: Registry, executor: &Decoding) -> Arc<Self> {
+        Arc::new(Self {
+            client,
+            executor: executor.clone(),
+            late_lookups: Semaphore::new(1),
+        })
+    }
+
+    /// Otherwise a schema that takes longer than one search would never reach the cache.
+    fn finish_later(self: Arc<Self>, lookup: BoxFuture<'static, ()>) {
+        task::spawn(async move {
+            if let Ok(_permit) = self.late_lookups.try_acquire() {
+                offload(&self.executor, lookup).await;
+            }
+        });
+    }
+}
+
 /// One search's use of the registry.
 #[derive(Clone)]
 pub(super) struct Decoder {
     /// The registry, or why the search cannot use it.
-    registry: Result<Arc<Registry>, String>,
+    registry: Result<Arc<SharedRegistry>, String>,
     clock: Arc<dyn Clock>,
     started: Instant,
     lookups: usize,
@@ -87,7 +119,10 @@ pub(super) struct Decoder {
 }
 
 impl Decoder {
-    pub(super) fn new(registry: Result<Arc<Registry>, String>, clock: &Arc<dyn Clock>) -> Self {
+    pub(super) fn new(
+        registry: Result<Arc<SharedRegistry>, String>,
+        clock: &Arc<dyn Clock>,
+    ) -> Self {
         Self {
             registry,
             clock: Arc::clone(clock),
@@ -116,37 +151,42 @@ impl Decoder {
 
     pub(super) async fn key(&mut self, record: &Record, format: Format) -> Outcome {
         let id = last_header(record, KEY_ID_HEADER);
-        self.decode(record.key.as_deref()?, id, format).await
+        self.decode(record.key.as_ref()?, id, format).await
     }
 
     pub(super) async fn value(&mut self, record: &Record, format: Format) -> Outcome {
         let id = last_header(record, VALUE_ID_HEADER);
-        self.decode(record.value.as_deref()?, id, format).await
+        self.decode(record.value.as_ref()?, id, format).await
     }
 
-    async fn decode(&mut self, bytes: &[u8], id: Option<&[u8]>, format: Format) -> Outcome {
+    async fn decode(&mut self, bytes: &Bytes, id: Option<Bytes>, format: Format) -> Outcome {
         match format {
-            Format::Auto if is_framed(bytes, id) => self.with_schema(bytes, id).await,
+            Format::Auto if is_framed(bytes, id.as_deref()) => {
+                self.with_schema(bytes.clone(), id).await
+            }
             Format::Auto | Format::Raw => None,
             Format::Integer => Some(integer(bytes)),
         }
     }
 
-    async fn with_schema(&mut self, bytes: &[u8], id: Option<&[u8]>) -> Outcome {
+    async fn with_schema(&mut self, bytes: Bytes, id: Option<Bytes>) -> Outcome {
         let registry = match self.registry.clone() {
             Ok(registry) => registry,
             Err(reason) => return Some(Err(reason)),
         };
-        let mut decoding = Box::pin(registry.decode(bytes, id));
+        let shared = Arc::clone(&registry);
+        let mut decoding =
+            Box::pin(async move { shared.client.decode(&bytes, id.as_deref()).await });
         let mut answer = decoding.as_mut().now_or_never();
         if answer.is_none() {
             let since = self.clock.now();
             let limit = LOOKUP_TIME.saturating_sub(since - self.started);
-            answer = task::timeout(&*self.clock, limit, decoding).await;
+            answer = task::timeout(&*self.clock, limit, decoding.as_mut()).await;
             self.waited += self.clock.now() - since;
             self.lookups += 1;
         }
         let Some(answer) = answer else {
+            registry.finish_later(Box::pin(decoding.map(drop)));
             let reason = "the schema registry did not answer in time".to_owned();
             (self.registry, self.is_unavailable) = (Err(reason.clone()), true);
             return Some(Err(reason));
@@ -165,10 +205,10 @@ impl Decoder {
     }
 }
 
-fn last_header<'a>(record: &'a Record, name: &str) -> Option<&'a [u8]> {
+fn last_header(record: &Record, name: &str) -> Option<Bytes> {
     let mut headers = record.headers.iter();
     let (_, value) = headers.rfind(|(key, _)| &**key == name.as_bytes())?;
-    value.as_deref()
+    value.clone()
 }
 
 fn integer(bytes: &[u8]) -> Result<Decoded, String> {

@@ -12,11 +12,10 @@ use futures_util::{StreamExt, stream};
 use sq_partition::{PartitionReader, ReadError, StoredBatch};
 use sq_protocol::batch::decoding::Decoding;
 use sq_protocol::batch::{Marker, Record, RecordError, records};
-use sq_schema::Registry;
 use sq_sim::{FileSystem, task};
 use tokio::sync::{OnceCell, Semaphore};
 
-use super::decode::{Decoder, Outcome, open_registry};
+use super::decode::{Decoder, Outcome, SharedRegistry, open_registry};
 use super::offload::offload;
 use super::search::{Bounds, Counts, Page, Progress, Row, Search, State, fields};
 use crate::broker::Broker;
@@ -50,7 +49,7 @@ pub(super) struct Scanner {
     permits: Semaphore,
     /// Its own, so that searches do not delay produce requests.
     decoding: Decoding,
-    registry: OnceCell<Arc<Registry>>,
+    registry: OnceCell<Arc<SharedRegistry>>,
     budget_bytes: usize,
 }
 
@@ -82,14 +81,19 @@ impl Scanner {
     }
 
     /// Opened by a search, so that nothing about the registry can keep the broker from starting.
-    async fn registry<F: FileSystem>(&self, broker: &Broker<F>) -> Result<Arc<Registry>, String> {
+    async fn registry<F: FileSystem>(
+        &self,
+        broker: &Broker<F>,
+    ) -> Result<Arc<SharedRegistry>, String> {
         let open = || async {
             let settings = broker.settings.schema_registry.clone();
             let clock = Arc::clone(&broker.clock);
             let open = Box::pin(async move { open_registry(&settings, clock).await });
             let opened = offload(&self.decoding, open).await;
             let failed = || Err("cannot set up the schema registry's client".to_owned());
-            opened.unwrap_or_else(failed).map(Arc::new)
+            opened
+                .unwrap_or_else(failed)
+                .map(|client| SharedRegistry::new(client, &self.decoding))
         };
         let (registry, id) = (
             self.registry.get_or_try_init(open).await,
