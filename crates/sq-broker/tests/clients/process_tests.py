@@ -84,6 +84,7 @@ SUITES = (
     Suite("failover", "failover.py --rounds=1 --seed={seed}", LIGHT, 20),
     Suite("memory", "memory.py", ALONE, 120),
     Suite("operations", "operations.py", CLUSTER, 60),
+    Suite("advice", "advice.py", CLUSTER, 60),
     Suite("reassignment", "reassignment.py --releases={releases}", CLUSTER, 60),
     Suite("tiering", "tiering.py", CLUSTER, 60),
     Suite("undo", "undo.py", LIGHT, 15),

@@ -109,9 +109,13 @@ class Cluster:
 
     def start(self, *brokers: int, flags: tuple[str, ...] = ()) -> None:
         for broker in brokers:
-            self.processes[broker] = self.spawn(broker, "serve", *self._serve_flags(broker), *flags)
+            self.launch(broker, flags)
         for broker in brokers:
             self.wait_output(broker, "sq listens")
+
+    def launch(self, broker: int, flags: tuple[str, ...] = ()) -> None:
+        """Starts a broker without waiting for it."""
+        self.processes[broker] = self.spawn(broker, "serve", *self._serve_flags(broker), *flags)
 
     def _serve_flags(self, broker: int) -> list[str]:
         flags = [f"--rack=RACK{broker}"] if self.has_racks else []
