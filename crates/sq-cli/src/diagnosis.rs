@@ -19,8 +19,8 @@ use crate::output::note;
 /// A broker may wait four seconds for its peers before it gives its status.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
 
-const NOT_SERVING: &str = "a broker does not answer while it is starting, waits for other brokers to \
-    form or join a cluster, or is at its connection limit; see its log";
+const NOT_SERVING: &str = "the broker may be starting, waiting for other brokers to form a cluster, \
+    hung, or at its connection limit; check the address and the broker's log";
 const NEEDS_LOGIN: &str =
     "this listener requires a SASL login; pass --sasl-username, --command-config or --profile";
 const NO_STATUS: &str = "the broker cannot reach a controller; ask an administrator to check that a \

@@ -70,7 +70,7 @@ fn about_request(error: E) -> Option<&'static str> {
         }
         E::SaslAuthenticationFailed => "the login failed; check the user name and password",
         E::SecurityDisabled => {
-            "authorization is off; set security.super_users and security.authorization = true on every broker, and restart them"
+            "authorization is off; set security.authorization = true once clients log in, as in sq/docs/security.md"
         }
         E::UnacceptableCredential => "the broker refused the credential",
         E::ResourceNotFound => "it does not exist",

@@ -11,7 +11,7 @@ use sq_config::{Loader, dynamic, topic_input};
 use crate::cli_reference::Help;
 
 const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
-/// Names that look like sq's, but belong to Kafka's clients or to Helm.
+/// The beginnings of names that look like sq's, but belong to Kafka's clients or to Helm.
 const FOREIGN: &str = "advised_names.txt";
 
 struct Names {
@@ -55,7 +55,7 @@ impl Names {
             };
             unknown.extend((!is_known).then(|| word.to_owned()));
         }
-        unknown.retain(|name| !self.foreign.lines().any(|line| line == name));
+        unknown.retain(|name| !self.foreign.lines().any(|line| name.starts_with(line)));
         unknown
     }
 
@@ -102,7 +102,8 @@ fn words(text: &str) -> impl Iterator<Item = &str> {
 
 /// One that ends in a hyphen continues with a placeholder.
 fn is_long_flag(word: &str) -> bool {
-    word.starts_with("--") && !word.ends_with('-') && word != "--help"
+    let name = word.strip_prefix("--").unwrap_or_default();
+    name.starts_with(char::is_alphabetic) && !name.ends_with('-') && name != "help"
 }
 
 fn has_flag(help: &Help, flag: &str) -> bool {
@@ -110,13 +111,20 @@ fn has_flag(help: &Help, flag: &str) -> bool {
     rows.any(|(name, _)| words(name).any(|word| word == flag))
 }
 
-/// The string literals that have a space, up to the file's tests.
+/// Neither a single word nor a list of properties.
+fn is_sentence(text: &str) -> bool {
+    let dotted = words(text).filter(|word| word.contains('.'));
+    text.contains(' ') && dotted.count() * 3 <= words(text).count() * 2
+}
+
+/// The sentences among the string literals, up to the file's tests.
 fn messages(source: &str) -> Vec<String> {
     let (mut all, mut open) = (Vec::new(), None::<String>);
     let is_test = |line: &str| line == "#[test]" || line.ends_with("mod tests {");
     let lines = source.lines().map(str::trim);
     for line in lines.take_while(|line| !is_test(line)) {
-        if open.is_none() && (line.starts_with("//") || !line.contains('"')) {
+        let is_raw = line.contains("r#\"") && line.contains("\"#");
+        if open.is_none() && (is_raw || line.starts_with("//") || !line.contains('"')) {
             continue;
         }
         let line = line.replace("'\"'", "");
@@ -124,7 +132,7 @@ fn messages(source: &str) -> Vec<String> {
         while let Some(letter) = letters.next() {
             match (letter, open.as_mut()) {
                 ('"', None) => open = Some(String::new()),
-                ('"', Some(_)) => all.extend(open.take().filter(|text| text.contains(' '))),
+                ('"', Some(_)) => all.extend(open.take().filter(|text| is_sentence(text))),
                 ('\\', Some(text)) => text.extend(letters.next().map(|_| '\n')),
                 (_, Some(text)) => text.push(letter),
                 (_, None) => {}

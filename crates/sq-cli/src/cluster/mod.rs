@@ -251,13 +251,23 @@ async fn wait_until_drained(options: &Options, id: u32) -> Result<&'static str> 
                 &format!("broker {id}: {leaders} leaders and {segments} segment replicas left"),
             )?;
         } else if unchanged == STALLED_POLLS && !lacked_room {
-            tracing::warn!(
-                target: "sq_broker::cli::cluster",
-                "no progress; check that enough other brokers are alive for each topic's replication factor"
-            );
+            let advice = crate::diagnosis::missing_controller(&status)
+                .unwrap_or_else(|| stalled_drain_advice(id, broker.alive));
+            tracing::warn!(target: "sq_broker::cli::cluster", "no progress; {advice}");
         }
         SystemClock.sleep(POLL_INTERVAL).await;
     }
+}
+
+fn stalled_drain_advice(id: u32, alive: Option<bool>) -> String {
+    let check = "check that enough other brokers are alive for each topic's replication factor";
+    if alive != Some(false) {
+        return check.to_owned();
+    }
+    crate::suggestion::complete(&format!(
+        "{check}. If broker {id} has the only replica of a segment, start it, or give those records \
+         up with `sq cluster decommission {id} --force`"
+    ))
 }
 
 /// The brokers, then `bucket` if that has the whole segment, or `bucket<N` if it has the offsets below N.

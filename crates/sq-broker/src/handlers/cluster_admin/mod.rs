@@ -27,8 +27,7 @@ pub(crate) use segments::{count_segments, describe_chain};
 pub(crate) use status::status;
 use status::{add_last_voters, describe_brokers};
 
-const STANDALONE: &str =
-    "the broker is standalone; restart it with --bootstrap-cluster to form a cluster";
+const STANDALONE: &str = "the broker is standalone; restart it with --bootstrap-cluster to form a cluster, which cannot be undone";
 const NO_BUCKET: &str =
     "the broker has no bucket; set remote.url on every broker, and restart them";
 const NO_QUORUM: &str = "the broker is waiting for a majority of the voters";

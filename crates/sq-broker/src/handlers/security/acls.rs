@@ -32,7 +32,7 @@ fn check_enabled<F: FileSystem>(broker: &Broker<F>) -> Result<(), Refusal> {
     }
     Err((
         ResponseError::SecurityDisabled,
-        "authorization is off; set security.super_users and security.authorization = true on every broker, and restart them".into(),
+        "authorization is off; set security.authorization = true once clients log in, as in sq/docs/security.md".into(),
     ))
 }
 
