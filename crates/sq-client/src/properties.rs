@@ -3,6 +3,7 @@
 pub mod keys;
 mod provided;
 mod providers;
+mod registry;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -17,6 +18,7 @@ use sq_util::user_path;
 
 pub use provided::Provided;
 pub use providers::{Variables, read_file};
+pub use registry::is_registry_key;
 
 const MAX_FILE_BYTES: usize = 1 << 20;
 
@@ -41,6 +43,8 @@ pub const CERTIFICATE: Keys = &[
 pub const KEY: Keys = &["ssl.key.location", "ssl.key.pem", "ssl.keystore.key"];
 pub const TOKEN_URL: Keys = &["sasl.oauthbearer.token.endpoint.url"];
 pub const TOKEN_CA: Keys = &["https.ca.location", "https.ca.pem"];
+pub const REGISTRY_URL: Keys = &["schema.registry.url"];
+const REGISTRY_PREFIX: &str = "schema.registry.";
 const HOST_CHECK: &str = "ssl.endpoint.identification.algorithm";
 /// The store's password comes first, and the key's last.
 pub(crate) const KEY_PASSWORDS: Keys = &["ssl.keystore.password", "ssl.key.password"];
@@ -105,6 +109,8 @@ pub struct Properties {
     verbatim: BTreeMap<String, String>,
     directory: PathBuf,
     is_binary: bool,
+    /// A reference that could not be resolved. It fails only commands that use the schema registry.
+    registry_error: Option<String>,
 }
 
 /// Also reads Latin-1, which is Java's encoding for properties.
@@ -340,7 +346,7 @@ impl Properties {
                     "sq always verifies certificates; add the broker's CA to ssl.ca.location"
                         .to_owned()
                 }
-                _ if value.is_empty() => return None,
+                _ if value.is_empty() || is_registry_key(key) => return None,
                 "ssl.truststore.type" | "ssl.keystore.type"
                     if ["PEM", "JKS", "JCEKS", "PKCS12"].into_iter().any(is) =>
                 {

@@ -5,7 +5,6 @@
 //!
 //! This crate is internal.
 
-#![cfg(test)]
 #![expect(
     missing_docs,
     clippy::missing_errors_doc,

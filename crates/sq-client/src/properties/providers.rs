@@ -36,44 +36,64 @@ impl Properties {
             .collect();
         let mut count = 0;
         for (key, written) in referring {
-            let (mut value, mut rest) = (String::new(), written.as_str());
-            while let Some(Reference {
-                before,
-                provider,
-                argument,
-                after,
-            }) = self.first_reference(rest)
+            match self
+                .resolved(&key, &written, &mut count, fs, variables)
+                .await
             {
-                count += 1;
-                ensure!(
-                    count <= MAX_REFERENCES,
-                    "the limit is {MAX_REFERENCES} references"
-                );
-                let provided = self.provide(provider, argument, fs, variables).await;
-                let place = || {
-                    format!("{key}: ${{{provider}:{argument}}}")
-                        .escape_debug()
-                        .to_string()
-                };
-                value.extend([before, &provided.with_context(place)?]);
-                ensure!(
-                    value.len() <= MAX_FILE_BYTES,
-                    "{}: the value is over {MAX_FILE_BYTES} bytes",
-                    place()
-                );
-                rest = after;
+                Ok(value) => _ = self.values.insert(key.clone(), value),
+                Err(error) if super::is_registry_key(&key) => {
+                    self.registry_error = Some(format!("{error:#}"))
+                }
+                Err(error) => return Err(error),
             }
-            self.values
-                .insert(key.clone(), (value + rest).trim().to_owned());
             self.written.insert(key, written);
         }
         Ok(())
     }
 
+    async fn resolved(
+        &self,
+        key: &str,
+        written: &str,
+        count: &mut usize,
+        fs: &impl FileSystem,
+        variables: Variables,
+    ) -> Result<String> {
+        let (mut value, mut rest) = (String::new(), written);
+        while let Some(Reference {
+            before,
+            provider,
+            argument,
+            after,
+        }) = self.first_reference(rest)
+        {
+            *count += 1;
+            ensure!(
+                *count <= MAX_REFERENCES,
+                "the limit is {MAX_REFERENCES} references"
+            );
+            let provided = self.provide(provider, argument, fs, variables).await;
+            let place = || {
+                format!("{key}: ${{{provider}:{argument}}}")
+                    .escape_debug()
+                    .to_string()
+            };
+            value.extend([before, &provided.with_context(place)?]);
+            ensure!(
+                value.len() <= MAX_FILE_BYTES,
+                "{}: the value is over {MAX_FILE_BYTES} bytes",
+                place()
+            );
+            rest = after;
+        }
+        Ok((value + rest).trim().to_owned())
+    }
+
     fn referring(&self) -> impl Iterator<Item = (&String, &String)> {
         self.values.iter().filter(|(key, value)| {
-            let is_used =
-                SERVERS.contains(&key.as_str()) || USED_PREFIXES.iter().any(|p| key.starts_with(p));
+            let is_used = SERVERS.contains(&key.as_str())
+                || super::is_registry_key(key)
+                || USED_PREFIXES.iter().any(|p| key.starts_with(p));
             is_used && self.first_reference(value).is_some()
         })
     }

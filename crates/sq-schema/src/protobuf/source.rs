@@ -82,6 +82,12 @@ fn simplify(text: &str) -> Result<String> {
             (count, word) != (1, "edition"),
             "sq reads proto2 and proto3, but no editions"
         );
+        // The parser refuses these too, but blames a group's name.
+        let is_bad_import = matches!(previous, "import" | "public" | "weak") && word.contains("./");
+        ensure!(
+            !is_bad_import,
+            "the import {word} must be a path without `.` or `..`"
+        );
         if brackets > 0 || (in_ranges && word == "[") {
             brackets = brackets + usize::from(word == "[") - usize::from(word == "]");
             out.push(' ');
