@@ -86,7 +86,7 @@ impl Broker {
 }
 
 /// The word as a shell must get it.
-fn quoted(word: &str) -> String {
+pub(super) fn quoted(word: &str) -> String {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_.,:/=@+".contains(c);
     if !word.is_empty() && word.chars().all(is_plain) {
         return word.to_owned();

@@ -127,6 +127,10 @@ fn new_password(file: Option<&Path>) -> Result<String> {
     source
         .take(4 * MAX_PASSWORD_BYTES as u64)
         .read_to_end(&mut content)?;
+    ensure!(
+        file.is_some() || !content.is_empty(),
+        "the password is empty; pass it on standard input, or with --password-file"
+    );
     Ok(password_from_file(&content)?)
 }
 

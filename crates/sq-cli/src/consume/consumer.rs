@@ -230,7 +230,10 @@ impl<'a> Consumer<'a> {
         } else if self.group.is_some() {
             bail!("{damaged}; read on with --skip-damaged")
         } else {
-            bail!("{damaged}; read on with --skip-damaged, or with -p {partition} --from {next}")
+            bail!(
+                "{damaged}; print the rest of that partition with -p {partition} --from {next}, or start again with \
+                 --skip-damaged, which repeats what was printed"
+            )
         }
     }
 }

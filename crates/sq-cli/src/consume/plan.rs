@@ -9,7 +9,7 @@ use super::fetch::Fetch;
 use super::group::Group;
 use super::position::{Position, is_future};
 use super::{ConsumeArgs, Partition, damage, visible};
-use crate::cluster_client::{ClusterClient, Isolation, TopicError};
+use crate::cluster_client::{ClusterClient, Isolation, TopicError, quoted};
 use crate::output::note;
 use crate::topic::{EARLIEST, LATEST};
 
@@ -127,9 +127,13 @@ impl<'a> Planner<'_, 'a> {
             "{topic}/{index}: group {:?} is at offset {offset}",
             group.id
         );
+        let reset = format!(
+            "sq group reset {} --topic {topic} --partition {index}",
+            quoted(group.id)
+        );
         ensure!(
             offset <= latest,
-            "{subject}, past the end ({latest}); move it with `sq group reset`"
+            "{subject}, past the end ({latest}); move it with `{reset} --to-earliest`, or with --to-latest"
         );
         if offset < earliest {
             note(format_args!(
@@ -137,7 +141,7 @@ impl<'a> Planner<'_, 'a> {
             ));
         } else if !matches!(self.from, Position::Earliest | Position::BeforeEnd(0)) {
             note(format_args!(
-                "{subject}, so --from is ignored; move it with `sq group reset`"
+                "{subject}, so --from is ignored; move it with `{reset} --to-offset OFFSET`"
             ));
         }
         Ok(Some(offset.max(earliest)))

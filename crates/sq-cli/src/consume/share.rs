@@ -15,7 +15,7 @@ use super::ConsumeArgs;
 use super::format::Consumed;
 use super::print::Printer;
 use super::visible::MAX_DECOMPRESSED_BYTES;
-use crate::cluster_client::ClusterClient;
+use crate::cluster_client::{ClusterClient, quoted};
 use crate::group::share::statuses;
 use crate::output::note;
 
@@ -82,7 +82,8 @@ async fn print_all(
             });
             ensure!(
                 SystemClock.now() < deadline,
-                "group {group:?} has {what} that it cannot deliver now; see `sq group describe`"
+                "group {group:?} has {what} that it cannot deliver now; see `sq group describe {}`",
+                quoted(group)
             );
         }
     }

@@ -20,8 +20,7 @@ struct JsonRecord {
     partition: Option<u32>,
     #[serde(rename = "topic")]
     _topic: Option<IgnoredAny>,
-    #[serde(rename = "offset")]
-    _offset: Option<IgnoredAny>,
+    offset: Option<IgnoredAny>,
 }
 
 #[derive(Deserialize)]
@@ -29,6 +28,15 @@ struct JsonRecord {
 struct Header {
     key: Value,
     value: Value,
+}
+
+/// Reads only the partition.
+pub(super) fn partition(line: &[u8]) -> Option<i32> {
+    #[derive(Deserialize)]
+    struct Placed {
+        partition: i32,
+    }
+    Some(serde_json::from_slice::<Placed>(line).ok()?.partition)
 }
 
 pub(super) fn parse(line: &[u8]) -> Result<Record> {
@@ -52,6 +60,7 @@ pub(super) fn parse(line: &[u8]) -> Result<Record> {
         headers.push((key.into(), value.map(Into::into)));
     }
     Ok(Record {
+        is_copy: record.offset.is_some(),
         partition: record.partition.map(i32::try_from).transpose()?,
         timestamp_ms: record.timestamp_ms,
         key: bytes("the key", record.key)?,

@@ -2,24 +2,29 @@
 
 mod input;
 mod json;
+mod placement;
 mod producer;
+mod resume;
 mod unused;
 
 use std::io::{self, Read};
 use std::process::ExitCode;
 
-use anyhow::{anyhow, ensure};
+use anyhow::anyhow;
 use bytes::Bytes;
 use clap::builder::{NonEmptyStringValueParser, TypedValueParser as _};
 use clap::{Args, ValueEnum};
 use sq_protocol::batch::Compression;
+use sq_sim::{Clock, SystemClock};
 
 use super::cluster_client::{Broker, ClusterClient, CommandError};
 use super::delimiter::{self, Delimiter};
 use super::output::note;
 use super::{finish, key_value};
 use input::Input;
+use placement::Placement;
 use producer::Producer;
+use resume::{Position, Probes};
 use unused::Seen;
 
 const BATCH_BYTES: usize = 256 << 10;
@@ -49,6 +54,9 @@ pub struct ProduceArgs {
     /// Ignore the partitions in the JSON, and place the records by key.
     #[arg(long, requires = "json", conflicts_with = "partition")]
     repartition: bool,
+    /// Skip the lines that a failed run has written. Its error gives the value.
+    #[arg(long, value_name = "LINE:CHECKSUM", overrides_with = "resume")]
+    resume: Option<Position>,
     /// Header of every record (repeatable).
     #[arg(short = 'H', long, value_name = "KEY=VALUE", value_parser = key_value)]
     header: Vec<(String, String)>,
@@ -92,6 +100,8 @@ impl From<Codec> for Compression {
 
 #[derive(Default)]
 struct Record {
+    /// Whether it has an offset, as the lines of `sq consume --json` do.
+    is_copy: bool,
     partition: Option<i32>,
     timestamp_ms: Option<i64>,
     key: Option<Vec<u8>>,
@@ -100,63 +110,88 @@ struct Record {
 }
 
 struct Line {
-    number: u64,
+    position: Position,
     record: Record,
 }
 
 impl ProduceArgs {
     /// Runs the command. It succeeds only if every record was acknowledged.
     pub async fn run(self) -> ExitCode {
-        finish(&[], self.execute(io::stdin()).await)
+        finish(&[], Box::pin(self.execute()).await)
     }
 
-    async fn execute(&self, input: impl Read) -> Result<(), CommandError> {
+    async fn execute(&self) -> Result<(), CommandError> {
         let mut client = ClusterClient::connect(&self.broker).await?;
         let count = i32::try_from(client.topic(&self.topic, true).await?.partitions.len())?;
-        let wanted = self.partition.unwrap_or(0);
-        ensure!(
-            wanted < count,
-            "{} has no partition {wanted} (partition count: {count})",
-            self.topic
-        );
         let compression = self.compression.into();
         unused::warn_of_recompression(&mut client, &self.topic, compression).await;
         let mut producer = Producer::start(client, &self.topic, compression).await?;
-        let mut input = Input::new(input, &self.delimiter, self.raw);
-        let mut unkeyed = i32::try_from(producer.id.rem_euclid(count.into()))?;
-        let (mut has_warned, mut seen) = (false, Seen::default());
+        let placement = Placement::new(self, count, producer.id)?;
+        placement.check_file()?;
+        let mut input = Input::new(io::stdin(), &self.delimiter, self.raw);
+        let mut next = self.resume.unwrap_or(Position::START);
+        next.seek(&mut input)?;
+        let written = self.write(input, &mut next, placement, &mut producer).await;
+        written.map_err(|error| anyhow!("{error}\nsq: {}", producer.progress(next)))
+    }
+
+    /// Keeps `next` at the first line that the producer has not got.
+    async fn write(
+        &self,
+        mut input: Input<'_, impl Read>,
+        next: &mut Position,
+        mut placement: Placement<'_>,
+        producer: &mut Producer<'_>,
+    ) -> Result<(), CommandError> {
+        let (mut has_warned, mut seen, mut probes) = (false, Seen::default(), Probes::default());
+        let start_ms = i64::try_from(SystemClock.wall_ms())?;
         let result = loop {
             // Send before any read that could block.
-            if !input.has_line() && !producer.pending.is_empty() {
+            if !input.has_line() {
                 producer.flush().await?;
-                unkeyed = (unkeyed + 1) % count;
+                placement.rotate();
             }
             let line = match input.read_line() {
-                Ok(Some(line)) if self.json && line.trim_ascii().is_empty() => continue,
                 Ok(Some(line)) => line,
                 end => break end.map(drop),
             };
-            let number = input.number;
+            let (position, after) = (*next, next.after(&line));
+            if self.json && line.trim_ascii().is_empty() {
+                *next = after;
+                continue;
+            }
             let mut warn = |warning: Option<&str>| {
                 if let Some(warning) = warning.filter(|_| !has_warned) {
                     has_warned = true;
-                    note(format_args!("line {number} {warning}"));
+                    note(format_args!("line {} {warning}", position.line));
                 }
             };
             warn(self.line_end_warning(&line));
             seen.line(&line);
-            match self.record(line, count, &mut seen) {
-                Ok(record) => {
-                    let is_odd = record.timestamp_ms.is_some_and(crate::time::is_other_unit);
-                    warn(is_odd.then_some(
-                        "has a timestamp_ms that looks like another unit; it is written as it is",
-                    ));
-                    let by_key = |key| (murmur2(key) & i32::MAX) % count;
-                    let partition = record.partition.or(record.key.as_deref().map(by_key));
-                    let lines = producer.pending.entry(partition.unwrap_or(unkeyed));
-                    lines.or_default().push(Line { number, record });
-                }
+            let placed = self
+                .record(line)
+                .and_then(|record| Ok((placement.choose(&record, position.line)?, record)));
+            let (partition, record) = match placed {
+                Ok(placed) => placed,
                 Err(error) => break Err(error),
+            };
+            seen.record(&record);
+            let is_odd = record.timestamp_ms.is_some_and(crate::time::is_other_unit);
+            warn(is_odd.then_some(
+                "has a timestamp_ms that looks like another unit; it is written as it is",
+            ));
+            let is_alone = placement.has_several() && probes.is_needed(&record, start_ms);
+            if is_alone {
+                producer.flush().await?;
+            }
+            producer
+                .pending
+                .entry(partition)
+                .or_default()
+                .push(Line { position, record });
+            *next = after;
+            if is_alone {
+                producer.flush().await?;
             }
         };
         // After a bad line too, so that the user knows where to resume.
@@ -164,10 +199,7 @@ impl ProduceArgs {
         if result.is_ok() {
             seen.warn(self, input.has_delimiter);
         }
-        result.map_err(|error| match input.number {
-            1 => anyhow!("line 1: {error}"),
-            number => anyhow!("line {number}: {error} (the lines before it were written)"),
-        })
+        result.map_err(|error| anyhow!("line {}: {error}", next.line))
     }
 
     fn line_end_warning(&self, line: &[u8]) -> Option<&'static str> {
@@ -175,7 +207,7 @@ impl ProduceArgs {
             _ if self.raw || self.json => None,
             b"\n" if line.ends_with(b"\r") => Some(
                 "ends in CRLF, and its record keeps the carriage return; \
-                 pass -D '\\r\\n' to drop it, or --raw to keep it without this warning",
+                 for further input, pass -D '\\r\\n' to drop it, or --raw to keep it without this warning",
             ),
             b"\r\n" if line.contains(&b'\n') => Some(
                 "has a line feed without a carriage return, which does not end its record; \
@@ -185,12 +217,7 @@ impl ProduceArgs {
         }
     }
 
-    fn record(
-        &self,
-        mut line: Vec<u8>,
-        partition_count: i32,
-        seen: &mut Seen,
-    ) -> Result<Record, CommandError> {
+    fn record(&self, mut line: Vec<u8>) -> Result<Record, CommandError> {
         let mut record = if self.json {
             json::parse(&line)?
         } else {
@@ -206,16 +233,6 @@ impl ProduceArgs {
                 ..Record::default()
             }
         };
-        seen.record(&record);
-        let own = record.partition.filter(|_| !self.repartition);
-        record.partition = self.partition.or(own);
-        let partition = record.partition.unwrap_or(0);
-        ensure!(
-            partition < partition_count,
-            "{} has no partition {partition} (partition count: {partition_count}); \
-             pass --repartition to place the records by key",
-            self.topic
-        );
         let headers = self.header.iter().cloned();
         let headers = headers.map(|(key, value)| (key.into(), Some(value.into())));
         record.headers.extend(headers);

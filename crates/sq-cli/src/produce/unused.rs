@@ -48,7 +48,7 @@ impl Seen {
             _ if has_delimiter => {}
             b"\n" if self.has_inner_return && !args.raw && !args.json => note(
                 "warning: the input has carriage returns but no line feed, so it became one record; \
-                 pass -D '\\r' to split it, or --raw to keep it without this warning",
+                 for further input, pass -D '\\r' to split it, or --raw to keep it without this warning",
             ),
             b"" | b"\n" => {}
             other => note(format_args!(

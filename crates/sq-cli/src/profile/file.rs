@@ -135,7 +135,7 @@ impl Profiles {
         if names.is_empty() {
             let path = path()?;
             bail!(
-                "there is no profile {name:?} in {}; create it with `sq profile create`",
+                "there is no profile {name:?} in {}; create it with `sq profile create {name} --bootstrap HOST`",
                 path.display()
             );
         }

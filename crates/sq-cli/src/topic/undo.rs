@@ -180,8 +180,8 @@ impl UndoArgs {
         }
         if !undone.lost.is_empty() {
             note(format_args!(
-                "warning: partitions {:?} have lost records with their brokers; see `sq topic segments` and `sq topic recover`",
-                undone.lost
+                "warning: partitions {:?} have lost records with their brokers; see `sq topic segments {}` and `sq topic recover`",
+                undone.lost, undone.topic
             ));
         }
         for other in undone.others.iter().filter(|other| other.is_deleted) {
