@@ -13,6 +13,7 @@ pub(super) use sq_client::{ClusterClient, Route, accepted, check, first, is_tran
 use super::bootstrap::AddressList;
 use super::credentials::SecurityFlags;
 use super::profile::{Connection, ProfileFlag};
+use super::registry::{RegistryFlags, URL_FLAG};
 
 pub(super) type CommandError = anyhow::Error;
 
@@ -56,6 +57,24 @@ impl Broker {
             .collect()
     }
 
+    /// Whether the command line itself names the registry. `flags` must be parsed after these options.
+    pub(super) fn is_registry_flag(&self, flags: &RegistryFlags) -> bool {
+        flags.url.is_some() && !self.profile.is_variable(URL_FLAG)
+    }
+
+    /// The schema registry of the flags, the properties or the profile. It is not contacted yet.
+    pub(super) async fn registry(
+        &self,
+        flags: &RegistryFlags,
+    ) -> anyhow::Result<Option<sq_schema::Registry>> {
+        let (connection, mut flags) = (self.connection()?, flags.clone());
+        if self.profile.is_flag() {
+            flags.drop_variables(|id| self.profile.is_variable(id));
+        }
+        let opened = Box::pin(flags.open(&connection.security, &connection.saved_registry)).await;
+        opened.map_err(|error| anyhow::anyhow!("{error:#}"))
+    }
+
     pub(super) fn has_several_addresses(&self) -> bool {
         self.connection().is_ok_and(|c| c.addresses.len() > 1)
     }
@@ -71,6 +90,7 @@ impl Broker {
             addresses: lists.flat_map(|list| list.0.clone()).collect(),
             security: (*self.security).clone(),
             has_profile: false,
+            saved_registry: RegistryFlags::default(),
         }
     }
 

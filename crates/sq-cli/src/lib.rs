@@ -34,18 +34,20 @@ mod produce;
 mod profile;
 mod property_flags;
 mod quota;
+mod registry;
 pub mod restore;
 mod roll;
 mod segment;
 mod several;
 mod suggestion;
+mod terminal;
 mod time;
 mod topic;
 mod transaction;
 mod user;
 
 use std::fmt::Display;
-use std::io::{ErrorKind, Write};
+use std::io::ErrorKind;
 use std::process::ExitCode;
 
 pub use acl::AclArgs;
@@ -79,9 +81,7 @@ pub use user::UserArgs;
 
 /// Prints a command's output and returns its exit code.
 pub fn finish<E: Display>(output: &[u8], result: Result<(), E>) -> ExitCode {
-    let written = std::io::stdout()
-        .write_all(output)
-        .and_then(|()| std::io::stdout().flush());
+    let written = terminal::write(std::io::stdout(), output);
     let lost = match written {
         // A closed pipe (`| head`) is not a failure.
         Err(error) if error.kind() != ErrorKind::BrokenPipe => {

@@ -1,6 +1,6 @@
 //! Tables for terminals, pipes and `--json`.
 
-use std::io::{self, IsTerminal as _, Write as _};
+use std::io::{self, IsTerminal as _};
 use std::time::{Duration, UNIX_EPOCH};
 
 use clap::Args;
@@ -14,7 +14,7 @@ const MAX_COLUMN_WIDTH: usize = 100;
 /// Tells the user something on standard error, which keeps piped output unchanged.
 pub fn note(message: impl std::fmt::Display) {
     let message = crate::suggestion::complete(&message.to_string());
-    let _ = writeln!(io::stderr(), "sq: {message}");
+    let _ = crate::terminal::write(io::stderr(), format!("sq: {message}\n").as_bytes());
 }
 
 /// The output format of a command.

@@ -69,7 +69,7 @@ impl PropertyFlags {
                 note(format_args!("warning: -X {key} has no effect on sq"));
             } else {
                 ensure!(
-                    key == CLIENT_ID || keys::is_read(key),
+                    key == CLIENT_ID || keys::is_read(key) || properties::is_registry_key(key),
                     "-X {key}: sq has no such property{}",
                     suggestion(key)
                 );
@@ -135,7 +135,7 @@ fn split(text: &str) -> Option<(&str, &str)> {
 fn suggestion(key: &str) -> String {
     let lower = key.to_ascii_lowercase();
     let nearest = keys::all()
-        .chain([CLIENT_ID])
+        .chain([CLIENT_ID, "schema.registry.url", "basic.auth.user.info"])
         .map(|known| (strsim::osa_distance(&lower, known), known))
         .filter(|(distance, _)| *distance <= 3)
         .min();

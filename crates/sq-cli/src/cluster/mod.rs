@@ -7,7 +7,7 @@ mod resize;
 mod safe_to_stop;
 mod status;
 
-use std::io::{self, Write};
+use std::io;
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -204,7 +204,7 @@ impl Options {
         } else {
             text.trim_end()
         };
-        match writeln!(io::stdout(), "{line}") {
+        match crate::terminal::write(io::stdout(), format!("{line}\n").as_bytes()) {
             Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
             written => Ok(written?),
         }

@@ -15,7 +15,8 @@ use super::group::Group;
 use super::plan::{Findings, Planner};
 use super::position::{Position, is_future};
 use super::print::Printer;
-use super::{ConsumeArgs, Partition, damage, visible};
+use super::visible::Visible;
+use super::{ConsumeArgs, Partition, damage};
 use crate::cluster_client::ClusterClient;
 use crate::output::note;
 use crate::topic::LATEST;
@@ -39,8 +40,8 @@ pub(super) struct Consumer<'a> {
 
 impl<'a> Consumer<'a> {
     pub(super) async fn connect(args: &'a ConsumeArgs) -> Result<Self> {
-        let printer = args.output.printer(args.topics.len() > 1);
         let mut client = ClusterClient::connect(&args.broker).await?;
+        let printer = Printer::open(args).await?;
         let group = match &args.group {
             Some(id) => Some(Group::open(&mut client, id).await?),
             None => None,
@@ -169,22 +170,35 @@ impl<'a> Consumer<'a> {
             if damage::is_damage(data.error_code) {
                 self.skip_damage((topic, data.partition_index)).await?;
             } else {
-                self.print(topic, data, out)?;
+                self.print(topic, data, out).await?;
             }
         }
         Ok(())
     }
 
-    fn print(&mut self, topic: &'a str, data: PartitionData, out: &mut dyn Write) -> Result<()> {
+    async fn print(
+        &mut self,
+        topic: &'a str,
+        data: PartitionData,
+        out: &mut impl Write,
+    ) -> Result<()> {
         let (partition, stop_time_ms) = (data.partition_index, self.stop_time_ms());
         let Some(unread) = self.unread.get_mut(&(topic, partition)) else {
             return Ok(());
         };
         // The records decide where a time stops, because a lookup could find one before the start.
         let (mut stop, mut has_older) = (None, false);
-        visible::read(topic, data, unread, |record| {
+        let mut records = Visible::new(topic, data, unread.start)?;
+        while !has_older {
+            let record = &match records.next(unread) {
+                Ok(Some(record)) => record,
+                // A bad batch after the stop does not matter.
+                Err(error) if stop.is_none() => return Err(error),
+                _ => break,
+            };
             if self.args.count == Some(self.printed) {
-                return Ok(false);
+                unread.start = record.offset;
+                break;
             }
             if stop_time_ms.is_some_and(|ms| record.timestamp >= ms) {
                 stop = stop.or(Some(record.offset));
@@ -198,12 +212,9 @@ impl<'a> Consumer<'a> {
                     number: self.printed,
                     record,
                 };
-                self.printer.print(consumed, out)?;
+                self.printer.print(consumed, out).await?;
             }
-            Ok(!has_older)
-        })
-        // A bad batch after the stop does not matter.
-        .or_else(|error| if stop.is_some() { Ok(()) } else { Err(error) })?;
+        }
         if let Some(offset) = stop {
             *unread = offset..offset;
             self.is_cut_short = true;

@@ -8,6 +8,7 @@ use sq_protocol::batch::Record;
 
 use crate::delimiter::{self, Delimiter};
 use crate::output::{Cell, Format};
+use crate::terminal;
 
 const TOKENS: &str = "%t %p %o %k %s %v %K %S %V %R %T %d %h %H %i %% %{ %}";
 const HEADER_TOKENS: &str = "%k %s %v %K %S %V %R %% %{ %}";
@@ -20,6 +21,25 @@ pub(super) struct Consumed<'a> {
     /// Its position in the output, from 1.
     pub(super) number: u64,
     pub(super) record: &'a Record,
+}
+
+/// How the bytes of a record are shown.
+#[derive(Clone, Copy, Default)]
+pub(super) struct View<'a> {
+    /// The decoded key and value.
+    pub(super) key: Option<&'a [u8]>,
+    pub(super) value: Option<&'a [u8]>,
+    pub(super) escapes: bool,
+}
+
+impl View<'_> {
+    pub(super) fn write(self, bytes: &[u8], out: &mut dyn Write) -> io::Result<()> {
+        if self.escapes {
+            terminal::write_escaped(bytes, out)
+        } else {
+            out.write_all(bytes)
+        }
+    }
 }
 
 /// What to print for each record.
@@ -88,15 +108,33 @@ impl Template {
         self.0.iter().any(|p| !matches!(p, Piece::Literal(_)))
     }
 
-    pub(super) fn write(&self, consumed: Consumed<'_>, out: &mut dyn Write) -> io::Result<()> {
+    /// Whether it prints the key as text, and the value.
+    pub(super) fn printed_parts(&self) -> [bool; 2] {
+        [
+            self.0
+                .iter()
+                .any(|p| matches!(p, Piece::Key(Encoding::Raw))),
+            self.0
+                .iter()
+                .any(|p| matches!(p, Piece::Value(Encoding::Raw))),
+        ]
+    }
+
+    pub(super) fn write(
+        &self,
+        consumed: Consumed<'_>,
+        view: View<'_>,
+        out: &mut dyn Write,
+    ) -> io::Result<()> {
         let Record { key, value, .. } = consumed.record;
-        self.write_pair(consumed, key.as_deref(), value.as_deref(), out)
+        self.write_pair(consumed, view, key.as_deref(), value.as_deref(), out)
     }
 
     /// `key` and `value` are those of the record or of one of its headers.
     fn write_pair(
         &self,
         consumed: Consumed<'_>,
+        view: View<'_>,
         key: Option<&[u8]>,
         value: Option<&[u8]>,
         out: &mut dyn Write,
@@ -114,20 +152,27 @@ impl Template {
                 let time = Cell::time_ms(record.timestamp).text(Format::Terminal);
                 out.write_all(time.as_bytes())
             }
-            Piece::Key(encoding) => encoding.write(key.unwrap_or_default(), out),
-            Piece::Value(encoding) => encoding.write(value.unwrap_or_default(), out),
+            Piece::Key(Encoding::Raw) if let Some(json) = view.key => view.write(json, out),
+            Piece::Value(Encoding::Raw) if let Some(json) = view.value => view.write(json, out),
+            Piece::Key(encoding) => encoding.write(key.unwrap_or_default(), view, out),
+            Piece::Value(encoding) => encoding.write(value.unwrap_or_default(), view, out),
             Piece::KeySize => write!(out, "{}", size(key).unwrap_or(-1)),
             Piece::ValueSize { if_null } => write!(out, "{}", size(value).unwrap_or(*if_null)),
-            Piece::BinaryValueSize => out.write_all(&size(value).unwrap_or(-1).to_be_bytes()),
+            Piece::BinaryValueSize => view.write(&size(value).unwrap_or(-1).to_be_bytes(), out),
             Piece::Headers => {
                 let pairs = record
                     .headers
                     .iter()
                     .map(|(key, value)| [&**key, value.as_deref().unwrap_or_default()].join(&b'='));
-                out.write_all(&pairs.collect::<Vec<_>>().join(&b','))
+                view.write(&pairs.collect::<Vec<_>>().join(&b','), out)
             }
             Piece::EachHeader(template) => record.headers.iter().try_for_each(|(key, value)| {
-                template.write_pair(consumed, Some(key), value.as_deref(), out)
+                let view = View {
+                    key: None,
+                    value: None,
+                    ..view
+                };
+                template.write_pair(consumed, view, Some(key), value.as_deref(), out)
             }),
             Piece::HeaderCount => write!(out, "{}", record.headers.len()),
         })
@@ -188,9 +233,9 @@ impl Piece {
 }
 
 impl Encoding {
-    fn write(self, bytes: &[u8], out: &mut dyn Write) -> io::Result<()> {
+    fn write(self, bytes: &[u8], view: View<'_>, out: &mut dyn Write) -> io::Result<()> {
         match self {
-            Self::Raw => out.write_all(bytes),
+            Self::Raw => view.write(bytes, out),
             Self::Hex => bytes.iter().try_for_each(|byte| write!(out, "{byte:02x}")),
             Self::Base64 => out.write_all(BASE64_STANDARD.encode(bytes).as_bytes()),
         }
@@ -214,7 +259,7 @@ fn print_sample(text: &str) -> Result<Vec<u8>, String> {
         record: &record,
     };
     let mut out = Vec::new();
-    let written = Template::parse(text)?.write(consumed, &mut out);
+    let written = Template::parse(text)?.write(consumed, View::default(), &mut out);
     written.map(|()| out).map_err(|error| error.to_string())
 }
 

@@ -2,6 +2,7 @@
 
 mod consumer;
 mod damage;
+mod decode;
 mod fetch;
 mod format;
 mod group;
@@ -77,6 +78,8 @@ pub struct ConsumeArgs {
     output: PrintFlags,
     #[command(flatten)]
     broker: Broker,
+    #[command(flatten)]
+    schemas: Box<decode::DecodeFlags>,
 }
 
 /// kcat and rpk take the format string after `-f`, where it would pass for a topic.
@@ -90,7 +93,7 @@ fn topic(name: &str) -> Result<String, &'static str> {
 impl ConsumeArgs {
     /// Runs the command.
     pub async fn run(self) -> ExitCode {
-        match self.execute().await {
+        match Box::pin(self.execute()).await {
             // The pipe was closed, as with `| head`.
             Err(error)
                 if error.downcast_ref().map(io::Error::kind) == Some(io::ErrorKind::BrokenPipe) =>

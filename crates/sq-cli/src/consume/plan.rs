@@ -8,7 +8,8 @@ use anyhow::{Result, ensure};
 use super::fetch::Fetch;
 use super::group::Group;
 use super::position::{Position, is_future};
-use super::{ConsumeArgs, Partition, damage, visible};
+use super::visible::Visible;
+use super::{ConsumeArgs, Partition, damage};
 use crate::cluster_client::{ClusterClient, Isolation, TopicError, quoted};
 use crate::output::note;
 use crate::topic::{EARLIEST, LATEST};
@@ -201,13 +202,13 @@ impl<'a> Planner<'_, 'a> {
                             damage::next_readable(self.client, topic, partition, &unread).await?;
                         continue;
                     }
-                    visible::read(topic, data, &mut unread, |record| {
+                    let mut records = Visible::new(topic, data, unread.start)?;
+                    while let Some(record) = records.next(&mut unread)? {
                         if last.len() == limit {
                             last.pop_front();
                         }
                         last.push_back(record.offset);
-                        Ok(true)
-                    })?;
+                    }
                 }
             }
             missing -= i64::try_from(last.len())?;

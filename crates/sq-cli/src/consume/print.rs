@@ -1,14 +1,19 @@
-//! The flags that choose how records are printed.
+//! Prints records in the layout that the flags choose.
 
-use std::io::{self, Write};
+use std::collections::BTreeMap;
+use std::io::{self, IsTerminal, Write};
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use clap::{Args, ValueEnum};
 use serde_json::{Value, json};
 
-use super::format::{Consumed, Encoding, Piece, Template};
+use super::ConsumeArgs;
+use super::decode::{Decoder, Outcome};
+use super::format::{Consumed, Encoding, Piece, Template, View};
 use crate::delimiter::{self, Delimiter};
 use crate::output::note;
+
+const PARTS: [&str; 2] = ["key", "value"];
 
 #[derive(Clone, Debug, Args)]
 pub(super) struct PrintFlags {
@@ -27,7 +32,10 @@ pub(super) struct PrintFlags {
     /// and %T{iso} convert.
     #[arg(short = 'F', long, conflicts_with_all = ["print", "delimiter", "json"],
         allow_hyphen_values = true, value_parser = format)]
-    format: Option<Printer>,
+    format: Option<Layout>,
+    /// Print to a terminal as to a pipe: escape no control bytes, and decode only if a flag asks for it.
+    #[arg(long)]
+    raw: bool,
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
@@ -42,31 +50,31 @@ enum Field {
 }
 
 #[derive(Clone, Debug)]
-pub(super) enum Printer {
+enum Layout {
     Text(Template),
     Json { has_topic: bool },
 }
 
-fn format(text: &str) -> Result<Printer, String> {
+fn format(text: &str) -> Result<Layout, String> {
     match text {
         // As in rpk.
-        "json" => Ok(Printer::Json { has_topic: true }),
-        _ => Template::parse(text).map(Printer::Text),
+        "json" => Ok(Layout::Json { has_topic: true }),
+        _ => Template::parse(text).map(Layout::Text),
     }
 }
 
 impl PrintFlags {
     /// The topic is printed unasked only if there are several, because scripts depend on the output
     /// for one.
-    pub(super) fn printer(&self, has_several_topics: bool) -> Printer {
-        if let Some(printer) = &self.format {
-            if matches!(printer, Printer::Text(template) if !template.has_token()) {
+    fn layout(&self, has_several_topics: bool) -> Layout {
+        if let Some(layout) = &self.format {
+            if matches!(layout, Layout::Text(template) if !template.has_token()) {
                 note("warning: --format has no token such as %v, so it prints no part of a record");
             }
-            return printer.clone();
+            return layout.clone();
         }
         if self.json {
-            return Printer::Json {
+            return Layout::Json {
                 has_topic: has_several_topics,
             };
         }
@@ -81,7 +89,7 @@ impl PrintFlags {
         }
         pieces.pop();
         pieces.push(Piece::Literal(self.delimiter.clone()));
-        Printer::Text(Template(pieces))
+        Layout::Text(Template(pieces))
     }
 }
 
@@ -99,13 +107,109 @@ impl Field {
     }
 }
 
+pub(super) struct Printer {
+    layout: Layout,
+    decoder: Decoder,
+    escapes: bool,
+}
+
 impl Printer {
-    pub(super) fn print(&self, consumed: Consumed<'_>, out: &mut dyn Write) -> io::Result<()> {
-        match self {
-            Self::Text(template) => template.write(consumed, out),
-            Self::Json { has_topic } => writeln!(out, "{}", record_json(consumed, *has_topic)),
+    pub(super) async fn open(args: &ConsumeArgs) -> anyhow::Result<Self> {
+        let layout = args.output.layout(args.topics.len() > 1);
+        let is_terminal = io::stdout().is_terminal() && !args.output.raw;
+        let printed = match &layout {
+            Layout::Text(template) => template.printed_parts(),
+            Layout::Json { .. } => [true; 2],
+        };
+        let decoder = Decoder::open(&args.schemas, &args.broker, is_terminal, printed).await?;
+        Ok(Self {
+            layout,
+            decoder,
+            escapes: is_terminal,
+        })
+    }
+
+    pub(super) async fn print(
+        &mut self,
+        consumed: Consumed<'_>,
+        out: &mut impl Write,
+    ) -> io::Result<()> {
+        let outcomes = self.decoder.decode(consumed.record).await;
+        for message in self.notes(consumed, &outcomes) {
+            // Keeps the note beside its record.
+            out.flush()?;
+            note(message);
+        }
+        let [key, value] = outcomes
+            .each_ref()
+            .map(|outcome| Some(outcome.as_ref()?.as_ref().ok()?.json.as_bytes()));
+        let view = View {
+            key,
+            value,
+            escapes: self.escapes,
+        };
+        match &self.layout {
+            Layout::Text(template) => template.write(consumed, view, out),
+            Layout::Json { has_topic } => {
+                let line = with_documents(&record_json(consumed, *has_topic), &outcomes) + "\n";
+                view.write(line.as_bytes(), out)
+            }
         }
     }
+
+    fn notes(&mut self, consumed: Consumed<'_>, outcomes: &[Outcome; 2]) -> Vec<String> {
+        let Consumed {
+            topic,
+            partition,
+            record,
+            ..
+        } = consumed;
+        let mut notes = Vec::new();
+        for (name, outcome) in PARTS.into_iter().zip(outcomes) {
+            if let Some(Err(error)) = outcome
+                && let Some(reason) = self.decoder.reason(error)
+            {
+                let offset = record.offset;
+                notes.push(format!("warning: {topic}/{partition} at offset {offset}: can't decode the {name}: {reason}"));
+            }
+        }
+        notes.extend(self.decoder.hint(record, outcomes).map(str::to_owned));
+        notes
+    }
+}
+
+/// Joins the fields as text, which keeps the order and the long numbers of a document.
+fn with_documents(record: &Value, outcomes: &[Outcome; 2]) -> String {
+    if outcomes.iter().all(Option::is_none) {
+        return record.to_string();
+    }
+    let fields = record.as_object().into_iter().flatten();
+    let mut fields: BTreeMap<_, _> = fields
+        .map(|(name, value)| (name.clone(), value.to_string()))
+        .collect();
+    for (name, outcome) in PARTS.into_iter().zip(outcomes) {
+        let mut set =
+            |suffix: &str, json: String| drop(fields.insert(format!("{name}{suffix}"), json));
+        match outcome {
+            None => {}
+            Some(Err(error)) => set("_error", json!(error.to_string()).to_string()),
+            Some(Ok(document)) => {
+                set("", document.json.clone());
+                set("_format", json!(document.format).to_string());
+                if let Some(id) = document.id.map(|id| id.to_string()) {
+                    set(
+                        "_schema_id",
+                        id.parse::<u32>().map_or(json!(id), Value::from).to_string(),
+                    );
+                }
+            }
+        }
+    }
+    let fields: Vec<_> = fields
+        .iter()
+        .map(|(name, json)| format!("\"{name}\":{json}"))
+        .collect();
+    format!("{{{}}}", fields.join(","))
 }
 
 fn record_json(consumed: Consumed<'_>, has_topic: bool) -> Value {

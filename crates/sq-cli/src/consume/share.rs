@@ -45,7 +45,7 @@ async fn print_all(
     consumer: &mut ShareConsumer,
     out: &mut impl Write,
 ) -> Result<()> {
-    let format = args.output.printer(args.topics.len() > 1);
+    let mut format = Printer::open(args).await?;
     let mut interrupt = Box::pin(tokio::signal::ctrl_c());
     let (mut printed, mut deadline) = (0, consumer.client.deadline());
     while args.count != Some(printed) && !matches!((&mut interrupt).now_or_never(), Some(Ok(()))) {
@@ -56,7 +56,7 @@ async fn print_all(
             .fetch(left.unwrap_or(i32::MAX).min(MAX_RECORDS), true, WAIT_MS)
             .await?;
         for locked in &all {
-            let last = print(&format, locked, (&mut printed, args.count), out)?;
+            let last = print(&mut format, locked, (&mut printed, args.count), out).await?;
             out.flush()?;
             for offsets in locked
                 .offsets
@@ -113,11 +113,11 @@ async fn survey(consumer: &mut ShareConsumer, group: &str) -> Result<(Option<u64
 }
 
 /// Prints the locked records, up to `count` in all. Returns the offset up to which they are done.
-fn print(
-    format: &Printer,
+async fn print(
+    format: &mut Printer,
     locked: &Locked,
     (printed, count): (&mut u64, Option<u64>),
-    out: &mut dyn Write,
+    out: &mut impl Write,
 ) -> Result<i64> {
     let (topic, partition) = (locked.topic.as_str(), locked.partition);
     let invalid = |error| anyhow::anyhow!("{topic}/{partition}: {error}");
@@ -140,15 +140,17 @@ fn print(
             }
             *printed += 1;
             let number = *printed;
-            format.print(
-                Consumed {
-                    topic,
-                    partition,
-                    number,
-                    record,
-                },
-                out,
-            )?;
+            format
+                .print(
+                    Consumed {
+                        topic,
+                        partition,
+                        number,
+                        record,
+                    },
+                    out,
+                )
+                .await?;
         }
     }
     Ok(i64::MAX)

@@ -1,5 +1,6 @@
 //! `sq produce`: writes each line of standard input as a record.
 
+mod encode;
 mod input;
 mod json;
 mod placement;
@@ -21,6 +22,7 @@ use super::cluster_client::{Broker, ClusterClient, CommandError};
 use super::delimiter::{self, Delimiter};
 use super::output::note;
 use super::{finish, key_value};
+use encode::{EncodeFlags, Encoders};
 use input::Input;
 use placement::Placement;
 use producer::Producer;
@@ -74,6 +76,8 @@ pub struct ProduceArgs {
     compression: Codec,
     #[command(flatten)]
     broker: Broker,
+    #[command(flatten)]
+    schemas: Box<EncodeFlags>,
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
@@ -122,6 +126,7 @@ impl ProduceArgs {
 
     async fn execute(&self) -> Result<(), CommandError> {
         let mut client = ClusterClient::connect(&self.broker).await?;
+        let encoders = Encoders::load(self).await?;
         let count = i32::try_from(client.topic(&self.topic, true).await?.partitions.len())?;
         let compression = self.compression.into();
         unused::warn_of_recompression(&mut client, &self.topic, compression).await;
@@ -131,7 +136,9 @@ impl ProduceArgs {
         let mut input = Input::new(io::stdin(), &self.delimiter, self.raw);
         let mut next = self.resume.unwrap_or(Position::START);
         next.seek(&mut input)?;
-        let written = self.write(input, &mut next, placement, &mut producer).await;
+        let written = self
+            .write(input, &mut next, &encoders, placement, &mut producer)
+            .await;
         written.map_err(|error| anyhow!("{error}\nsq: {}", producer.progress(next)))
     }
 
@@ -140,6 +147,7 @@ impl ProduceArgs {
         &self,
         mut input: Input<'_, impl Read>,
         next: &mut Position,
+        encoders: &Encoders,
         mut placement: Placement<'_>,
         producer: &mut Producer<'_>,
     ) -> Result<(), CommandError> {
@@ -156,7 +164,7 @@ impl ProduceArgs {
                 end => break end.map(drop),
             };
             let (position, after) = (*next, next.after(&line));
-            if self.json && line.trim_ascii().is_empty() {
+            if (self.json || encoders.value.is_some()) && line.trim_ascii().is_empty() {
                 *next = after;
                 continue;
             }
@@ -166,10 +174,13 @@ impl ProduceArgs {
                     note(format_args!("line {} {warning}", position.line));
                 }
             };
-            warn(self.line_end_warning(&line));
+            warn(
+                self.line_end_warning(&line)
+                    .filter(|_| encoders.value.is_none()),
+            );
             seen.line(&line);
             let placed = self
-                .record(line)
+                .record(line, encoders)
                 .and_then(|record| Ok((placement.choose(&record, position.line)?, record)));
             let (partition, record) = match placed {
                 Ok(placed) => placed,
@@ -217,15 +228,21 @@ impl ProduceArgs {
         }
     }
 
-    fn record(&self, mut line: Vec<u8>) -> Result<Record, CommandError> {
+    fn record(&self, mut line: Vec<u8>, encoders: &Encoders) -> Result<Record, CommandError> {
         let mut record = if self.json {
-            json::parse(&line)?
+            json::parse(&line, encoders)?
         } else {
             let mut key = self.key.clone().map(String::into_bytes);
             if let Some(separator) = &self.key_separator
                 && let Some(at) = memchr::memmem::find(&line, separator)
             {
                 key = Some(line.drain(..at + separator.len()).take(at).collect());
+            }
+            if let Some(encoder) = &encoders.key {
+                key = key.map(|key| encoder.encode_word(&key)).transpose()?;
+            }
+            if let Some(encoder) = &encoders.value {
+                line = encoder.encode(&line)?;
             }
             Record {
                 key,

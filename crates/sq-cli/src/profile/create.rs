@@ -11,9 +11,11 @@ use super::file::{Profile, Profiles};
 use crate::bootstrap::AddressList;
 use crate::credentials::{PASSWORD_VARIABLE, Password, read_password};
 use crate::output::note;
+use crate::registry::RegistryFlags;
 
 #[derive(Debug, Args)]
 #[expect(clippy::struct_excessive_bools, reason = "each is a flag")]
+#[command(mut_args(|arg| arg.env(None)))]
 pub(super) struct CreateArgs {
     /// Profile name: letters, digits, dots, hyphens and underscores.
     #[arg(value_parser = super::name)]
@@ -70,6 +72,8 @@ pub(super) struct CreateArgs {
     /// Succeed if the profile exists, and leave it as it is.
     #[arg(long, conflicts_with = "replace")]
     pub(super) if_not_exists: bool,
+    #[command(flatten)]
+    registry: RegistryFlags,
 }
 
 impl CreateArgs {
@@ -100,6 +104,10 @@ impl CreateArgs {
     }
 
     fn profile(&self) -> Result<Profile> {
+        ensure!(
+            self.registry.url.is_some() || self.registry.is_empty(),
+            "the registry's settings need --schema-registry"
+        );
         let addresses = self.bootstrap.iter().flat_map(|list| &list.0);
         let addresses: Vec<_> = addresses.map(ToString::to_string).collect();
         let mut profile = Profile {
@@ -121,6 +129,7 @@ impl CreateArgs {
             oauth_client_auth: self.oauth_client_auth.clone(),
             oauth_param: self.oauth_param.clone(),
             oauth_extension: self.oauth_extension.clone(),
+            schema_registry: self.registry.clone(),
         };
         for path in profile.paths() {
             *path = lasting(path).map_err(|error| anyhow!("{}: {error}", path.display()))?;

@@ -17,6 +17,7 @@ use sq_util::{text, user_path};
 
 use crate::credentials::Password;
 use crate::output::note;
+use crate::registry::RegistryFlags;
 
 const MAX_FILE_BYTES: usize = 1 << 20;
 const NO_HOME: &str = "profiles need HOME or XDG_CONFIG_HOME to be set to an absolute path";
@@ -51,6 +52,8 @@ pub(super) struct Profile {
     pub(super) oauth_param: Vec<String>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) oauth_extension: Vec<String>,
+    #[serde(default, skip_serializing_if = "RegistryFlags::is_empty")]
+    pub(super) schema_registry: RegistryFlags,
 }
 
 impl Profile {
@@ -65,6 +68,10 @@ impl Profile {
             &mut self.tls_key,
             &mut self.sasl_password_file,
             &mut self.oauth_ca,
+            &mut self.schema_registry.ca,
+            &mut self.schema_registry.cert,
+            &mut self.schema_registry.key,
+            &mut self.schema_registry.password_file,
         ];
         all.into_iter().flatten()
     }

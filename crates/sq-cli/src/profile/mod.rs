@@ -183,6 +183,20 @@ fn show(all: &Profiles, name: Option<&String>, format: Format) -> Result<String>
             ("oauth_extension_names", names(&profile.oauth_extension)),
         ]);
     }
+    let registry = profile.schema_registry;
+    if let Some(url) = registry.url {
+        settings.extend([
+            ("schema_registry", sq_schema::redact_url(&url).into()),
+            ("schema_registry_ca", text(registry.ca)),
+            ("schema_registry_cert", text(registry.cert)),
+            ("schema_registry_key", text(registry.key)),
+            ("schema_registry_username", registry.username.into()),
+            (
+                "schema_registry_password_file",
+                text(registry.password_file),
+            ),
+        ]);
+    }
     if format == Format::Json {
         return Ok(format!("{}\n", Value::from_iter(settings)));
     }

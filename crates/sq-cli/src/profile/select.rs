@@ -15,6 +15,7 @@ use super::file::{Profile, Profiles};
 use crate::bootstrap::AddressList;
 use crate::credentials::{PASSWORD_VARIABLE, SecurityFlags};
 use crate::output::note;
+use crate::registry::RegistryFlags;
 
 pub(super) const VARIABLE: &str = "SQ_PROFILE";
 const FLAG: &str = "profile";
@@ -25,6 +26,7 @@ pub(crate) struct Connection {
     pub(crate) addresses: Vec<HostPort>,
     pub(crate) security: SecurityFlags,
     pub(crate) has_profile: bool,
+    pub(crate) saved_registry: RegistryFlags,
 }
 
 /// `--profile`, and which arguments came from variables. It must be parsed before those arguments,
@@ -150,7 +152,7 @@ impl ProfileFlag {
         if !self.is_named() && io::stderr().is_terminal() {
             note(format_args!("using profile {name:?}"));
         }
-        given.has_profile = true;
+        (given.has_profile, given.saved_registry) = (true, profile.schema_registry.clone());
         if given.addresses.is_empty() {
             given.addresses = addresses;
             given.security.addresses_from = Some(name.clone());
