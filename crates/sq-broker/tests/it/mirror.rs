@@ -58,7 +58,10 @@ fn mirror_without_marker(setting: &str) {
         let file = dir.path().join("source.properties");
         std::fs::write(&file, format!("bootstrap.servers={}", source.address)).unwrap();
         let create = format!("mirror create old --source-config {}", file.display());
-        sq(target.address, &create, "").unwrap();
+        for printed in ["created old\n", ""] {
+            let line = format!("{create} --if-not-exists");
+            assert_eq!(sq(target.address, &line, "").unwrap(), printed);
+        }
         sq(
             target.address,
             "mirror promote old --yes --verify --max-wait 1m",

@@ -2,7 +2,10 @@
 #![expect(clippy::disallowed_methods, reason = "a test damages a segment file")]
 
 mod compression;
+mod copying;
+mod schemas;
 mod selection;
+mod several;
 mod warnings;
 
 use std::fs;

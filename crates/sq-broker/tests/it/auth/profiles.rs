@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use super::{ADMIN_PASSWORD, Secured};
+use crate::process::{Process, serve};
 use crate::support::child::wait_for_output;
 use crate::support::{TestBroker, block_on};
 
@@ -231,5 +232,134 @@ fn acl_flags_that_match_nothing_are_reported() {
         ("list", ""),
     ] {
         user.run(&format!("acl {line} --profile prod"), 0, warning);
+    }
+}
+
+#[test]
+fn properties_on_the_command_line_are_checked_and_never_echoed() {
+    let (prod, user) = (block_on(Secured::start()), User::new());
+    let login = format!(
+        "-X bootstrap.servers={} -X sasl.username=admin",
+        prod.process.address
+    );
+    let jaas = format!("-X sasl.jaas.config=username=admin;password={ADMIN_PASSWORD};");
+    fs::write(
+        user.0.path().join("file"),
+        "sasl.password=wrong\nsasl.mechanism=GSSAPI",
+    )
+    .unwrap();
+    for (flags, status, message) in [
+        (
+            format!("-X sasl.password={ADMIN_PASSWORD} -X client.id=a"),
+            0,
+            "",
+        ),
+        (
+            format!("{jaas} -X sasl.mechanisms=SCRAM-SHA-256 --command-config file"),
+            0,
+            "",
+        ),
+        (format!("{jaas} -X acks=1"), 0, "acks has no effect"),
+        (format!("{jaas} -X group.id=g"), 1, "pass --group"),
+        (
+            format!("-X sasl.pasword={ADMIN_PASSWORD}"),
+            1,
+            "did you mean sasl.password?",
+        ),
+        (
+            format!("-X sasl.password:{ADMIN_PASSWORD}="),
+            1,
+            "expects KEY=VALUE",
+        ),
+        (format!("-X {ADMIN_PASSWORD}"), 1, "expects KEY=VALUE"),
+    ] {
+        user.run(
+            &format!("SQ_CLIENT_SASL_PASSWORD=wrong topic list {login} {flags}"),
+            status,
+            message,
+        );
+    }
+    user.run(
+        &format!("topic create x --config undo.window.ms=1d {login} {jaas}"),
+        0,
+        "",
+    );
+    user.run(
+        &format!("topic delete x {login} {jaas}"),
+        0,
+        &format!("{login} -X sasl.jaas.config=..."),
+    );
+    user.save(&prod);
+    user.run(
+        "topic list --profile prod -X sasl.username=checkout",
+        1,
+        "no password",
+    );
+}
+
+#[test]
+fn a_suggested_command_reaches_the_same_cluster_as_the_same_user() {
+    let (prod, user) = (block_on(Secured::start()), User::new());
+    user.save(&prod);
+    fs::write(user.0.path().join("password"), ADMIN_PASSWORD).unwrap();
+    let login = format!(
+        "-b {} --sasl-username admin --sasl-password-file password",
+        prod.process.address
+    );
+    user.run(
+        "topic create x --config undo.window.ms=1d --profile prod",
+        0,
+        "",
+    );
+    for line in [
+        &*format!("topic delete x {login}"),
+        "SQ_CLIENT_SASL_USERNAME=other topic delete x --profile prod",
+    ] {
+        let errors = String::from_utf8(wait_for_output(user.spawn(line, "")).stderr).unwrap();
+        let undo = errors
+            .split('`')
+            .nth(1)
+            .unwrap()
+            .strip_prefix("sq ")
+            .unwrap();
+        assert!(user.run(undo, 0, "").contains("brought back topic x"));
+    }
+}
+
+#[test]
+fn users_acls_and_profiles_can_be_set_up_twice() {
+    let (prod, user) = (block_on(Secured::start()), User::new());
+    user.save(&prod);
+    user.run("profile use prod", 0, "");
+    let saved = fs::read(user.file()).unwrap();
+    user.run(
+        "profile create prod -b other --if-not-exists",
+        0,
+        "already exists",
+    );
+    user.run("profile delete other --if-exists", 0, "does not exist");
+    assert_eq!(fs::read(user.file()).unwrap(), saved);
+    fs::write(user.0.path().join("password"), "a long password").unwrap();
+    for (line, again) in [
+        (
+            "user add u --password-file password --if-not-exists",
+            "already exists",
+        ),
+        ("user delete u --if-exists", "does not exist"),
+    ] {
+        assert_ne!(user.run(line, 0, ""), "");
+        assert_eq!(user.run(line, 0, again), "");
+    }
+    prod.sq("acl remove --topic none", "").unwrap_err();
+    prod.sq("acl remove --topic none --if-exists", "").unwrap();
+}
+
+#[test]
+fn a_profile_survives_in_a_home_that_is_the_data_directory() {
+    let user = User::new();
+    user.run("profile create p -b host", 0, "pass --profile");
+    for _ in 0..2 {
+        let _broker = Process::run(serve(user.0.path()).env("SQ_RESERVE_BYTES", "0"));
+        assert!(user.run("profile show p", 0, "").contains("host:9092"));
     }
 }
