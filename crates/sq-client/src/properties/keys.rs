@@ -2,8 +2,9 @@
 
 use super::{
     CA, CA_PASSWORDS, CERTIFICATE, CLIENT_AUTH, CLIENT_ID, CLIENT_SECRET, EXTENSIONS, HOST_CHECK,
-    JAAS, KEY, KEY_PASSWORDS, Keys, MECHANISM, OAUTH_SWITCHES, PROTOCOL, Properties, SCOPE,
-    SERVERS, TOKEN_CA, TOKEN_ENDPOINT, TOKEN_PARAM, TOKEN_TIMEOUTS, TOKEN_URL, URLENCODE,
+    JAAS, KEY, KEY_PASSWORDS, Keys, MECHANISM, OAUTH_SWITCHES, PROTOCOL, Properties,
+    REGISTRY_PREFIX, SCOPE, SERVERS, TOKEN_CA, TOKEN_ENDPOINT, TOKEN_PARAM, TOKEN_TIMEOUTS,
+    TOKEN_URL, URLENCODE, is_registry_key,
 };
 
 /// The settings that have several names.
@@ -53,12 +54,19 @@ pub fn is_read(key: &str) -> bool {
 impl Properties {
     /// Replaces a setting under all of its names. The value has no escapes.
     pub fn set(&mut self, key: &str, value: &str) {
-        let synonyms = SYNONYMS.into_iter().find(|keys| keys.contains(&key));
+        let (prefix, name) = key
+            .strip_prefix(REGISTRY_PREFIX)
+            .map_or(("", key), |name| (REGISTRY_PREFIX, name));
+        let synonyms = SYNONYMS.into_iter().find(|keys| keys.contains(&name));
         for other in synonyms
             .or((key == JAAS).then_some(LOGIN))
             .unwrap_or_default()
         {
-            self.values.remove(*other);
+            self.values.remove(&format!("{prefix}{other}"));
+        }
+        // The registry's login has its keys with and without the prefix.
+        if is_registry_key(key) {
+            self.values.remove(&format!("{REGISTRY_PREFIX}{name}"));
         }
         self.verbatim.remove(key);
         self.values.insert(key.to_owned(), value.to_owned());
