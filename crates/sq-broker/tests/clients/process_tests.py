@@ -88,6 +88,7 @@ SUITES = (
     Suite("reassignment", "reassignment.py --releases={releases}", CLUSTER, 60),
     Suite("terminal", "terminal.py", LIGHT, 5),
     Suite("tiering", "tiering.py", CLUSTER, 60),
+    Suite("recovery", "recovery.py", CLUSTER, 40),
     Suite("undo", "undo.py", LIGHT, 15),
     Suite("upgrade", "upgrade.py --releases={releases}", ALONE - IDLE, 150),
     Suite("monitoring", "monitoring.py --releases={releases}", LIGHT, 15),
