@@ -269,9 +269,7 @@ impl<F: FileSystem> Broker<F> {
             |c: &_| drop(waiting.send(Waiting::new(c, &settings, secrets.clone(), &clock)));
         let meta = membership.open(&data_dir, setup, topic_wal, report).await?;
         Box::pin(meta.adopt(&data_dir)).await?;
-        if is_lost {
-            meta.accept_lost_journal();
-        }
+        meta.set_journal_lost(is_lost);
         Box::pin(defaults::load(&mut settings, &meta, &data_dir, &*clock)).await;
         let config = settings.config.clone();
         let cluster_id = meta.cluster().map_or(cluster_id, |c| c.cluster_id().into());

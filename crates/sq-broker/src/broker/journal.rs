@@ -135,12 +135,11 @@ async fn explain<F: FileSystem>(fs: &F, data_dir: &Path, error: io::Error) -> io
         return error;
     }
     let dir = data_dir.join(JOURNAL_DIR);
-    let link = match fs.create_dir_all(&dir).await {
-        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => format!(
-            ". {} is a link to a missing directory: mount its disk, or first replace the link with an empty directory",
-            dir.display()
-        ),
-        _ => String::new(),
+    let _ = fs.create_dir_all(&dir).await;
+    let link = if fs.list_dir(&dir).await.is_err() {
+        ". If @journal is a link, mount its disk, or first replace the link with an empty directory"
+    } else {
+        ""
     };
     let member = if has_replica_store(fs, data_dir).await.unwrap_or(false) {
         ". Other replicas make up for that only if their brokers are running, so start all of those first. \

@@ -102,6 +102,7 @@ SUITES = (
 COSTS = {
     "memory (settings|stored state)": (LIGHT, 20),
     "reassignment kafka tool": (HEAVY, 120),
+    "recovery (copy standalone|nested copy)": (LIGHT, 5),
     "memory mixed quick": (HEAVY, 40),
     "undo (purge|bound .*) cluster": (CLUSTER, 45),
     "applications share franz-go": (LIGHT, 15),
@@ -128,6 +129,7 @@ DEFAULT: dict[str, tuple[str, ...]] = {
     "failover": ("kill leader",),
     "terminal": ("escapes", "decoding"),
     "tiering": ("cluster restore",),
+    "recovery": ("copy standalone", "nested copy"),
     "undo": ("group cluster", "commands standalone"),
     "upgrade": (f"{releases.LATEST} controller first",),
     "monitoring": ("alerts", "prometheus", "console"),

@@ -22,6 +22,7 @@ CONFIG = """
 reserve_bytes = 0
 auto_create_topics = false
 journal.max_bytes = "16MiB"
+group = { log_partitions = 2, initial_rebalance_delay_ms = 0 }
 """
 # The journal is used only while more than four partitions are busy.
 PARTITIONS = 8
@@ -243,6 +244,32 @@ def lost_files(site: Site) -> None:
     site.shell("sq segment verify /var/lib/sq")
 
 
+def lost_segments(site: Site) -> None:
+    consume = f"sq consume orders --group readers --from earliest --count {PARTITIONS}"
+    site.shell(consume)
+    site.stop(1)
+    site.shell("rm /var/lib/sq/orders/3/*.wal /var/lib/sq/__sq_groups/*/*.wal")
+    site.start(1)
+    setting = find(r"restart with (\S+) = true", site.shell(recipe("recovery.md", "Lost files")))
+    site.stop(1)
+    site.start(1, flags=(f"--set={setting}=true",))
+    site.fill()
+    for _ in range(2):
+        site.shell(recipe("recovery.md", "Giving up damaged offsets"))
+    site.shell(consume)
+    logs = site.ledger.logs("orders")
+    check_records(site, logs | {("orders", 3): logs["orders", 3][1:]})
+
+
+def purge(site: Site) -> None:
+    site.fill()
+    site.run("topic", "trim", "orders", "--partition=0", "--before-offset=1", "--yes")
+    shown = site.shell("sq topic purge orders --yes", fails=True)
+    for name in ("trim", "purge") * 2:
+        # Without the address, a command would delete from whichever broker is the default.
+        site.shell(find(rf"`(sq topic {name} [^`]* --bootstrap {site.address(1)})`", shown))
+
+
 def lost_broker(site: Site) -> None:
     site.run("topic", "create", "single", f"--partitions={PARTITIONS}", "--replication-factor=1")
     site.fill("single")
@@ -330,6 +357,8 @@ def main() -> int:
         "lost journal with a bucket": (covered_journal, (1, True)),
         "lost journal of a member": (covered_journal, (3, True)),
         "lost files": (lost_files, (1, False)),
+        "lost segments": (lost_segments, (1, False)),
+        "purge": (purge, (1, False)),
         "lost broker": (lost_broker, (3, False)),
         "outdated metadata": (outdated_metadata, (1, False)),
         "snapshots": (snapshots, (3, False)),

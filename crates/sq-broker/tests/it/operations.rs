@@ -163,6 +163,42 @@ fn a_log_that_ends_before_its_recovery_point_stays_offline_until_the_loss_is_acc
 }
 
 #[test]
+fn a_shortened_log_continues_after_a_lost_journal_or_topic_recover() {
+    block_on(async {
+        let shorter = filled().await;
+        let broker = TestBroker::again(copy(&shorter)).await;
+        assert_eq!(append(&broker).await, (0, RECORDS));
+        let longer = broker.stop().await;
+        for has_lost_journal in [true, false] {
+            let (dir, old) = (copy(&longer), copy(&shorter));
+            let data = dir.path().join("data");
+            fs::remove_dir_all(data.join("t")).unwrap();
+            fs::rename(old.path().join("data/t"), data.join("t")).unwrap();
+            fs::create_dir_all(data.join("@journal")).unwrap();
+            fs::write(data.join("@journal/accept-data-loss"), "").unwrap();
+            if has_lost_journal {
+                fs::write(data.join("@journal-in-use"), "").unwrap();
+            }
+            let broker = TestBroker::again(dir).await;
+            let sq = |line| commands::sq(broker.address, line, "").unwrap();
+            for (line, verb) in [
+                ("topic recover --all", "would recover"),
+                ("topic recover --all --yes", "recovered"),
+            ] {
+                let shown = sq(line);
+                assert_eq!(shown.starts_with(verb), !has_lost_journal, "{shown}");
+            }
+            assert_eq!(append(&broker).await, (0, RECORDS + 1));
+            let damage = sq("topic skip-damage t --partition 0");
+            assert!(damage.contains("can be read"), "{damage}");
+            assert!(!data.join("@journal/accept-data-loss").exists());
+            let (is_intact, report) = verify(&*broker.stop().await);
+            assert!(is_intact, "{report}");
+        }
+    });
+}
+
+#[test]
 fn a_lost_manifest_alone_loses_no_record() {
     block_on(async {
         let dir = filled().await;

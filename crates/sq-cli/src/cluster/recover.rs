@@ -9,8 +9,8 @@ use clap::{ArgGroup, Args};
 use sq_protocol::cluster_admin::{AdminCommand, OfflinePartition, Readiness, RecoveredPartition};
 
 use super::Options;
-use crate::finish;
 use crate::output::{Format, Table, note};
+use crate::{finish, suggestion};
 
 /// Arguments of `sq topic recover`.
 #[derive(Clone, Debug, Args)]
@@ -47,10 +47,7 @@ impl RecoverArgs {
             let offline: Vec<_> = options.call(&AdminCommand::OfflinePartitions).await?;
             options.print(&offline, &offline_table(&offline, options.format.get()))?;
             if offline.iter().any(|offline| offline.state == "lost") {
-                let flags = options.broker.flags();
-                note(format!(
-                    "`sq topic recover --all{flags}` shows what they have lost"
-                ));
+                note("`sq topic recover --all` shows what they have lost");
             }
             return Ok(());
         };
@@ -60,7 +57,7 @@ impl RecoverArgs {
             dry_run: !self.yes,
         };
         let recovered = options.call(&command).await?;
-        let text = report(std::slice::from_ref(&recovered), &options.broker.flags());
+        let text = report(std::slice::from_ref(&recovered));
         options.print(&recovered, &text)
     }
 }
@@ -90,14 +87,14 @@ async fn recover_all(options: &Options, dry_run: bool) -> Result<()> {
             }
         }
     }
-    options.print(&recovered, &report(&recovered, &options.broker.flags()))?;
+    options.print(&recovered, &report(&recovered))?;
     // A partition may have failed only because it came back by itself.
     let left: Vec<OfflinePartition> = options.call(&list).await?;
     for offline in &left {
         let (topic, partition) = (&offline.topic, offline.partition);
         if offline.state == "electing" {
             note(format!(
-                "{topic}/{partition} needs no recovery, and is electing a leader"
+                "{topic}/{partition} needs no recovery; it elects a leader once enough brokers are running"
             ));
         } else if let Some(error) = errors.get(&(topic.clone(), partition)) {
             note(error);
@@ -140,24 +137,23 @@ fn offline_table(offline: &[OfflinePartition], format: Format) -> String {
 }
 
 /// What each partition loses, and then each next step once.
-fn report(all: &[RecoveredPartition], flags: &str) -> String {
+fn report(all: &[RecoveredPartition]) -> String {
     if all.is_empty() {
         return "no partition has records to give up".to_owned();
     }
-    let mut lines: Vec<_> = all.iter().flat_map(|each| losses(each, flags)).collect();
+    let mut lines: Vec<_> = all.iter().flat_map(losses).collect();
     if all.iter().any(|each| each.reason.is_some()) {
-        lines.push(format!(
-            "later records may be lost too, and their offsets are assigned again; if consumers stop at \
-             a missing segment, run `sq topic skip-damage TOPIC --partition N{flags}`"
-        ));
+        let caveat = "later records may be lost too, and their offsets are assigned again; if consumers stop at \
+             a missing segment, run `sq topic skip-damage TOPIC --partition N`";
+        lines.push(caveat.to_owned());
     }
-    let mut steps: Vec<_> = all.iter().map(|each| next_step(each, flags)).collect();
+    let mut steps: Vec<_> = all.iter().map(next_step).collect();
     steps.dedup();
     lines.extend(steps);
-    lines.join("\n")
+    suggestion::complete(&lines.join("\n"))
 }
 
-fn losses(recovered: &RecoveredPartition, flags: &str) -> Vec<String> {
+fn losses(recovered: &RecoveredPartition) -> Vec<String> {
     let RecoveredPartition {
         topic,
         partition,
@@ -171,7 +167,10 @@ fn losses(recovered: &RecoveredPartition, flags: &str) -> Vec<String> {
         ("recovered", "gave up")
     };
     if let Some(reason) = &recovered.reason {
-        return vec![format!("{verb} {topic}/{partition}: {reason}")];
+        let remedy = recovered.state_log.as_ref().map_or_else(String::new, |name| {
+            format!("; if its coordinator then stays unavailable, restart with {name}.skip_damaged_records = true")
+        });
+        return vec![format!("{verb} {topic}/{partition}: {reason}{remedy}")];
     }
     let mut lines = vec![
         format!("{verb} {topic}/{partition} in leader epoch {leader_epoch}"),
@@ -184,9 +183,9 @@ fn losses(recovered: &RecoveredPartition, flags: &str) -> Vec<String> {
     if !recovered.lost_sealed.is_empty() {
         let remedy = match &recovered.state_log {
             Some(name) => format!("restart with {name}.skip_damaged_records = true"),
-            None => format!(
-                "give them up with `sq topic skip-damage {topic} --partition {partition}{flags}`"
-            ),
+            None => {
+                format!("give them up with `sq topic skip-damage {topic} --partition {partition}`")
+            }
         };
         let sealed = ranges(&recovered.lost_sealed);
         lines.push(format!(
@@ -196,15 +195,15 @@ fn losses(recovered: &RecoveredPartition, flags: &str) -> Vec<String> {
     lines
 }
 
-fn next_step(recovered: &RecoveredPartition, flags: &str) -> String {
+fn next_step(recovered: &RecoveredPartition) -> String {
     match recovered.state_log.as_deref() {
         _ if recovered.dry_run => "nothing was changed; repeat with --yes".to_owned(),
         Some("group") => {
-            format!("check the offsets of the groups with `sq group describe GROUP{flags}`")
+            "check the offsets of the groups with `sq group describe GROUP`".to_owned()
         }
         log => format!(
             "if transactions are in use, look for hanging ones with \
-             `sq transaction describe --topic {}{flags}`",
+             `sq transaction describe --topic {}`",
             log.map_or(recovered.topic.as_str(), |_| "TOPIC")
         ),
     }

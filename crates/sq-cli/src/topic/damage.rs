@@ -116,9 +116,11 @@ impl SkipDamageArgs {
     fn doubt_advice(&self) -> String {
         format!(
             "the records in doubt are intact and may have been committed; save each range with \
-             `sq consume {} --partition {} --from START --count OFFSETS --json`, then repeat with \
+             `sq consume {} --partition {} --from START --count OFFSETS --json{}`, then repeat with \
              --yes --drop-in-doubt",
-            self.topic, self.partition
+            self.topic,
+            self.partition,
+            self.broker.flags()
         )
     }
 

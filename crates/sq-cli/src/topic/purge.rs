@@ -159,7 +159,9 @@ impl PurgeArgs {
         }
         let mut lines: Vec<_> = left
             .iter()
-            .map(|(broker, l)| format!("broker {broker}: {}\n", l.reason))
+            .map(|(broker, l)| {
+                crate::suggestion::complete(&format!("broker {broker}: {}\n", l.reason))
+            })
             .collect();
         if is_erased {
             lines.push(format!(

@@ -6,10 +6,10 @@ use sq_storage::TopicName;
 use super::{Backend, Metadata};
 
 impl<F: FileSystem> Metadata<F> {
-    /// Lets each existing partition give up the end of its log at its first attempt to open.
+    /// If `is_lost`, each existing partition may give up the end of its log at its first attempt to open.
     #[doc(hidden)]
-    pub fn accept_lost_journal(&self) {
-        let Backend::Standalone(_, store) = &*self.backend else {
+    pub fn set_journal_lost(&self, is_lost: bool) {
+        let (Backend::Standalone(_, store), true) = (&*self.backend, is_lost) else {
             return;
         };
         let (state, mut accepted) = (self.state(), store.lost_journal.lock());

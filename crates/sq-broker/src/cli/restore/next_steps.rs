@@ -90,6 +90,10 @@ impl<'a> NextSteps<'a> {
             format!("The source set {key}={value} with `sq config set`. It still applies, and beats the configuration file.")
         }));
         lines.push(String::new());
+        if let Some(dir) = &self.loader.settings.journal.dir {
+            let dir = quote_path(dir);
+            lines.push(format!("If journal.dir {dir} is not empty, move its contents away, and keep them with the old data directory."));
+        }
         let variables = match self.loader.settings.remote.url {
             Some(BucketUrl::S3 { .. }) => ", with the same AWS_* variables",
             _ => "",

@@ -117,7 +117,8 @@ async fn erase_records<F: FileSystem>(broker: &Broker<F>, topic: &Topic<F>) -> V
                         pending += remains.pending;
                         reasons.extend(remains.shared_end.map(|end| format!(
                         "a segment of {name}/{index} has both deleted and readable records. It goes when retention reaches \
-                         offset {end}, or after `sq topic trim {name} --partition {index} --before-offset {end} --yes` and another purge"
+                         offset {end}, or after `sq topic trim {name} --partition {index} --before-offset {end} --yes` and another purge. \
+                         That trim deletes the readable ones too"
                     )));
                         if remains.set_aside > 0 {
                             reasons.push(format!("recovery has set files of {name}/{index} aside; check and remove them"));

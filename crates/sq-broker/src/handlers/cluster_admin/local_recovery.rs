@@ -43,7 +43,9 @@ pub(super) async fn recover<F: FileSystem>(
 ) -> anyhow::Result<RecoveredPartition> {
     let id = find_topic(&this.meta.state(), &topic)?.id;
     let may_lose = this.meta.state().check_may_lose(id);
-    let stored = this.topics.current().stored(id).cloned();
+    let stored = (this.topics.current().in_use())
+        .find(|stored| stored.record.id == id)
+        .cloned();
     let log = stored
         .and_then(|stored| stored.partitions().get(partition as usize).cloned())
         .with_context(|| format!("topic {topic} has no partition {partition}"))?;
@@ -64,13 +66,14 @@ pub(super) async fn recover<F: FileSystem>(
             loss
         }
     };
+    let offsets = Some(loss.offsets).filter(|offsets| !offsets.is_empty());
     Ok(RecoveredPartition {
         topic,
         partition,
         dry_run,
         leader_epoch: log.leader_epoch().unsigned_abs() + u32::from(dry_run),
         next_offset: (log.reader_now()).map_or(loss.end_offset, |reader| reader.end_offset()),
-        lost: Vec::from_iter(Some(loss.offsets).filter(|offsets| !offsets.is_empty())),
+        lost: Vec::from_iter(offsets),
         lost_sealed: Vec::new(),
         state_log: state_log(this, id),
         reason: Some(loss.reason),

@@ -264,11 +264,15 @@ fn report(id: &PartitionId, report: &RecoveryReport) {
         evidence,
     } in &report.damage
     {
-        let path = path.display();
+        let (path, topic, partition) = (path.display(), &id.topic, id.partition);
+        let remedy = if topic.as_str().starts_with("__sq_") {
+            "see \"A damaged state log\" in sq/docs/recovery.md".to_owned()
+        } else {
+            format!("give them up with `sq topic skip-damage {topic} --partition {partition}`")
+        };
         tracing::error!(target: "sq_broker::partition::local::open",
             %id, %path, position, ?offsets, %reason, %evidence,
-            "acknowledged records are damaged; restore the segment, or give them up with `sq topic skip-damage {} --partition {}`",
-            id.topic, id.partition);
+            "acknowledged records are damaged; restore the segment, or {remedy}");
     }
     if let Some(tail) = &report.unacknowledged_tail {
         let path = tail.path.display();
