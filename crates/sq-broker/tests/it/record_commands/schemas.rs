@@ -12,8 +12,8 @@ fn records_are_encoded_decoded_and_copied() {
     std::fs::write(&file, schema.to_string()).unwrap();
     let flags = format!("--key-type int32 --value-schema {}", file.display());
     with_broker(async |sq, _| {
-        let produce = format!("produce t -K= {flags} --value-schema-id 7");
-        let (_, error) = sq.run(&produce, b"-2={\"n\":3}\n\n4={\"n\":[]}\n5={\"n\":1}\n", 1);
+        let produce = format!("produce t -K| {flags} --value-schema-id 7");
+        let (_, error) = sq.run(&produce, b"-2|{\"n\":3}\n\n4|{\"n\":[]}\n5|{\"n\":1}\n", 1);
         assert!(
             error.contains("line 3: can't encode the value") && error.contains("--resume 3:"),
             "{error}"
