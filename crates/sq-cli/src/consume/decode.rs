@@ -35,8 +35,8 @@ pub(super) struct Decoder {
     key: PartDecoder,
     value: PartDecoder,
     may_hint: bool,
-    /// Repeats for each record while the registry is down, so it is reported once.
-    outage: Option<String>,
+    /// The reason repeats for each record while the registry is down, so it is reported once.
+    has_reported_outage: bool,
 }
 
 struct PartDecoder {
@@ -59,7 +59,7 @@ impl Decoder {
             key: PartDecoder::open(&key, has_key).await?,
             value: PartDecoder::open(&value, has_value).await?,
             may_hint: is_terminal,
-            outage: None,
+            has_reported_outage: false,
         };
         if flags.decode || broker.is_registry_flag(&flags.registry) {
             decoder.registry = broker.registry(&flags.registry).await?;
@@ -103,8 +103,9 @@ impl Decoder {
         if !error.is_unavailable() {
             return Some(reason);
         }
-        let is_new = self.outage.replace(reason.clone()).as_ref() != Some(&reason);
-        is_new.then(|| format!("{reason}; further records print as bytes while that lasts"))
+        let is_new = !std::mem::replace(&mut self.has_reported_outage, true);
+        is_new
+            .then(|| format!("{reason}; further records print as bytes whenever it is unavailable"))
     }
 
     /// Once, the flag that would make the record readable.

@@ -194,7 +194,7 @@ fn the_hidden_directories_of_a_home_stay_in_place() {
         assert!(!data_dir.holds_topics());
         put_topic(&fs, ".topic").await;
         let moved = data_dir.quarantine_orphans(|_| false).await.unwrap();
-        assert_eq!(Vec::from_iter(moved.into_keys()), [name(".topic")]);
+        assert_eq!(moved.into_keys().collect::<Vec<_>>(), [name(".topic")]);
         assert!(fs.files().contains(&profiles.to_owned()));
     });
 }

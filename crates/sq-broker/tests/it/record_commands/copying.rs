@@ -33,7 +33,7 @@ fn a_topic_with_fewer_partitions_gets_each_record_once() {
         };
         assert!(from_file("produce by-key --json").contains("pass --repartition"));
         assert_eq!(from_file("produce by-key --json --repartition"), "");
-        assert_eq!(numbers(sq, "by-key"), Vec::from_iter(0..60));
+        assert_eq!(numbers(sq, "by-key"), (0..60).collect::<Vec<_>>());
 
         let error = from_file("produce exact --json");
         sq.text(
@@ -49,7 +49,7 @@ fn a_topic_with_fewer_partitions_gets_each_record_once() {
 
         sq.text("topic create piped -p 2");
         sq.warns("produce piped --json", &dump, "modulo 2");
-        assert_eq!(numbers(sq, "piped"), Vec::from_iter(0..60));
+        assert_eq!(numbers(sq, "piped"), (0..60).collect::<Vec<_>>());
     });
 }
 
@@ -87,13 +87,13 @@ fn a_run_resumes_after_each_kind_of_failure() {
             let (_, advice) = error.split_once("and no others").expect(&error);
             line.push_str(advice[advice.find(" --resume").unwrap()..].trim_end());
             sq.fails(&line, input.as_bytes(), advice);
-            assert_eq!(numbers(sq, "t"), Vec::from_iter(0..written));
+            assert_eq!(numbers(sq, "t"), (0..written).collect::<Vec<_>>());
             sq.text(&format!("topic alter t {remedy}"));
         }
         for other in ["", input.split_once('\n').unwrap().1] {
             sq.fails(&line, other.as_bytes(), "not what the failed run read");
         }
         sq.write(&line, &input);
-        assert_eq!(numbers(sq, "t"), Vec::from_iter(0..60));
+        assert_eq!(numbers(sq, "t"), (0..60).collect::<Vec<_>>());
     });
 }
