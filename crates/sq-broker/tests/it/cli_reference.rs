@@ -30,6 +30,8 @@ impl Help {
         // The help shows the values of variables.
         command.env_clear().args(path.split_whitespace()).arg("-h");
         let text = String::from_utf8(command.run_to_exit().stdout).unwrap();
+        // In a section with a long flag, each description has a line of its own.
+        let text = text.replace("\n          ", "  ");
         let mut help = Self {
             path: path.to_owned(),
             about: text.lines().next().unwrap().to_owned(),
