@@ -23,6 +23,14 @@ AVRO = json.dumps({"type": "record", "name": "Order", "fields": FIELDS})
 PROTOBUF = 'syntax = "proto3"; message Order { int64 id = 1; string note = 2; }'
 # Browsers have no navigator.clipboard on plain HTTP, except on loopback.
 HIDE_CLIPBOARD = "() => { window.clipboard = navigator.clipboard; delete Navigator.prototype.clipboard }"
+NAVIGATE_DURING_A_REFRESH = """(url) => {
+    const original = window.fetch
+    window.fetch = (...request) => {
+        window.fetch = original
+        history.pushState(null, '', url)
+        return original(...request)
+    }
+}"""
 
 
 def varint(number: int) -> bytes:
@@ -69,9 +77,9 @@ def check_searches(page: Page) -> None:
     ):
         search(page, label, text)
         expect(column(page, "Offset")).to_have_text(offsets)
-        expect(page.locator("#coverage")).to_contain_text("Searched 6 records, to the newest.")
+        expect(page.locator("#coverage")).to_contain_text("Searched 6 records and reached the newest.")
         if label == "Value contains":
-            expect(page.locator(".note")).to_contain_text("2 records could not be decoded, so only the stored bytes")
+            expect(page.locator(".note")).to_contain_text("2 records could not be decoded, so the search may miss")
         page.get_by_label(label).fill("")
 
 
@@ -85,7 +93,7 @@ def test_decoded_records(sq: Path, directory: Path) -> None:
             framed(
                 registry.register("json", '{"type": "object"}', "JSON"), json.dumps(order, ensure_ascii=False).encode()
             ),
-            avro_order(avro, 7, "x" * 100_000 + "the end"),
+            avro_order(avro, 7, "\u202e" + "x" * 100_000 + "the end"),
             framed(avro, b"\x02\x7e"),
             framed(404, b"\x02"),
         ]
@@ -100,6 +108,7 @@ def test_decoded_records(sq: Path, directory: Path) -> None:
                 open_records(page, http, "orders")
                 tags = ["Avro", "Protobuf", "JSON Schema", "Avro", "not decoded", "not decoded"]
                 expect(column(page, "Value").locator(".tag:first-child")).to_have_text(tags)
+                expect(column(page, "Value").nth(3)).to_contain_text(r'"\u202exxx')
                 page.get_by_label("Read keys as").select_option("Integers")
                 expect(column(page, "Key")).to_have_text([f"int64{LARGEST - n}" for n in range(6)])
                 value = page.get_by_role("region", name="Value")
@@ -208,7 +217,7 @@ def test_exported_records(sq: Path, directory: Path) -> None:
             search(page, "Value contains", "small")
             expect(page.locator("#coverage")).to_contain_text("Searched 53 records. Not searched: 10 offsets.")
             page.get_by_role("button", name="Load more").click()
-            expect(page.locator("#coverage")).to_contain_text("Searched 63 records, to the newest.")
+            expect(page.locator("#coverage")).to_contain_text("Searched 63 records and reached the newest.")
             search(page, "Value contains", "small 5")
             expect(column(page, "Offset")).to_have_count(11)
             assert parse_lines(downloaded(page, "Download")) == [stored[8], *stored[53:]]
@@ -233,7 +242,8 @@ def test_linked_records(sq: Path, directory: Path) -> None:
             open_records(page, http, "orders")
             page.get_by_label("Record 0:1").click()
             link = copied(page, "link")
-            page.goto(link)
+            page.evaluate(NAVIGATE_DURING_A_REFRESH, link)
+            expect(page.locator(".linked pre")).to_have_text("second")
             page.reload()
             expect(page.locator("pre")).to_have_text("second")
             assert [line["value"] for line in parse_lines(downloaded(page, "Download"))] == ["second"]

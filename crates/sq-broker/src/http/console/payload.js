@@ -9,6 +9,8 @@ const MAX_COLORED_TOKENS = 5000
 const MAX_INDENT = 24
 /** Control characters, except white space. */
 const CONTROL = /(?![\t\n\r])\p{Cc}/u
+/** These reorder the text after them, so that one field could read as another. */
+const BIDI_CONTROL = /\p{Bidi_Control}/gu
 const JSON_TOKEN = /"[^"\\]*(?:\\.[^"\\]*)*"|\{\s*\}|\[\s*\]|[{}[\],:]|[^\s{}[\],:"]+/g
 
 export const fromBase64 = (text) => Uint8Array.from(atob(text), (char) => char.charCodeAt(0))
@@ -25,6 +27,7 @@ export function decode(field) {
   const isJson = isText && !isCut && succeeds(() => JSON.parse(text))
   const { json, format, schema_id } = field.decoded ?? {}
   const decoded = json && { ...decode(json), isText: true, name: DECODED_FORMATS[format] ?? format, schemaId: schema_id }
+  if (decoded) decoded.text = decoded.text.replace(BIDI_CONTROL, (char) => `\\u${char.charCodeAt(0).toString(16).padStart(4, '0')}`)
   return { size: field.size, data, isCut, text, isText, isJson, decoded, error: field.decode_error }
 }
 
@@ -98,6 +101,6 @@ export function block(payload, format, width) {
   }
   return [
     html('pre', { class: format, tabindex: 0 }, content[format]()),
-    data.length < payload.size && html('p', {}, `The first ${bytes(data.length)}. A copy or download of the record has all of it.`),
+    data.length < payload.size && html('p', {}, `The first ${bytes(data.length)}. A download has all of it.`),
   ]
 }

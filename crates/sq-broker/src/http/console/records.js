@@ -147,11 +147,13 @@ async function download(own, isDecodedForm) {
 export function poll(params, draw) {
   redraw = draw
   if (!params) return void (session = null)
-  if (session?.hash !== location.hash) {
-    session = { hash: location.hash, params, rows: [], partitions: {}, searched: 0, undecoded: 0 }
+  // The URL may already be another than the one that this refresh was for.
+  const hash = href('records', params)
+  if (session?.hash !== hash) {
+    session = { hash, params, rows: [], partitions: {}, searched: 0, undecoded: 0 }
     redraw()
     // After Back or a link, the form must show the new search.
-    if (submitted !== location.hash) document.querySelector('#search')?.reset()
+    if (submitted !== hash) document.querySelector('#search')?.reset()
     submitted = null
     if (params.record) openLink(session)
   }
@@ -215,8 +217,8 @@ function form({ partitions, max_partitions }, params) {
       input('uncommitted', { type: 'checkbox', value: 'true', checked: params.uncommitted === 'true' && '' }),
       'Include uncommitted'),
     html('div', {},
-      field('Key contains', input('key', { placeholder: 'Text, or hex after 0x' })),
-      field('Value contains', input('value', { placeholder: 'Text, or hex after 0x' })),
+      field('Key contains', input('key', { placeholder: 'Text or 0xcafe' })),
+      field('Value contains', input('value', { placeholder: 'Text or 0xcafe' })),
       field('Header contains', input('header', { placeholder: 'A part of name=value' })),
       html('button', { class: 'primary' }, 'Search')))
 }
@@ -237,7 +239,7 @@ function payloadSection(name, payload, formats, width) {
       hasContent && html('div', { class: 'controls' },
         Object.entries(formatsOf(payload)).map(choice),
         html('button', { 'data-copy': part, 'data-as': format, disabled: !wholeText(payload, format) && '' }, `Copy ${part}`))),
-    error && html('p', { class: 'warn wrapped' }, `Not decoded: ${error}`),
+    error && html('p', { class: 'warn wrapped' }, `Not decoded: ${error}`, size === 8 && `. If it is a number, read ${part}s as integers.`),
     hasContent && block(payload, format, width))
 }
 
@@ -300,7 +302,7 @@ function warnings({ partitions, max_partitions }) {
   const errors = Map.groupBy(matching(({ error }) => error), ([, { error }]) => error)
   const [held, limited] = [matching(({ held_back }) => held_back), matching(({ is_limited }) => is_limited)]
   const [searched, older] = [Object.keys(session.partitions), matching(({ isOlder }) => isOlder)]
-  const consequence = hasFilter(session.params) ? ', so only the stored bytes were searched' : ''
+  const consequence = hasFilter(session.params) ? ', so the search may miss matches there' : ''
   return [
     session.rows.length > 0 && session.error,
     ...[...errors].map(([error, entries]) => `${partitionNames(entries)}: ${error}`),
@@ -323,7 +325,7 @@ function coverage({ params, partitions, searched, hasUnreadable }) {
   const missing = [left > 0 && plural(left, 'offset'), unstarted > 0 && plural(unstarted, 'partition'), hasUnreadable && 'unreadable batches']
     .filter(Boolean).join(' and ')
   if (params.from === 'tail') return `${total}.`
-  return missing ? `${total}. Not searched: ${missing}.` : `${total}, to the ${isOldestFirst(params) ? 'newest' : 'oldest'}.`
+  return missing ? `${total}. Not searched: ${missing}.` : `${total} and reached the ${isOldestFirst(params) ? 'newest' : 'oldest'}.`
 }
 
 function downloadButtons(rows) {
@@ -337,7 +339,7 @@ function downloadButtons(rows) {
 function linkedRecord(topic, params, width) {
   const isReplaced = params.topic_id && params.topic_id !== topic.id
   const [partition, offset] = params.record.split(':')
-  const detail = session?.hash === location.hash ? session.detail : null
+  const detail = session?.hash === href('records', params) ? session.detail : null
   const shown = isReplaced ? { error: 'The record is gone. Its topic was deleted, and this is another of the same name.' } : detail
   return html('section', { class: 'card linked' },
     html('div', { class: 'heading' },
