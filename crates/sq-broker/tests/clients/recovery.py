@@ -75,10 +75,6 @@ class Site(Brokers):
         expect(result.returncode, int(fails), f"the exit code of {script}\n{result.stdout[-2000:]}")
         return result.stdout
 
-    def launch(self, broker: int) -> None:
-        """Starts a broker without waiting for it."""
-        self.processes[broker] = self.spawn(broker, "serve", *self._serve_flags(broker))
-
     def refusal(self, broker: int = 1) -> str:
         """Returns the error with which a start fails."""
         logged = len(self.log(broker))
