@@ -143,3 +143,21 @@ fn every_change_that_shortens_the_undo_window_warns() {
         assert_eq!(said.contains("window falls"), warns, "{change}: {said}");
     }
 }
+
+/// Regression: a retention check that began before the undo hid the records again.
+#[test]
+fn the_undo_that_a_trim_suggests_lasts_beside_retention_checks() {
+    let dir = TempDir::new().unwrap();
+    let serve = "sq serve --listen 127.0.0.1:0 --set retention_check_interval_ms=1";
+    let broker = Process::run(&mut shell(&dir, serve));
+    let sq = |line: &str| run(&dir, &format!("sq {line} -b {}", broker.address)).unwrap();
+    fs::write(dir.path().join("lines"), "a\nb\nc\n").unwrap();
+    sq("produce t <lines");
+    for _ in 0..sq_sim::test_scale(2, 600) {
+        let said = sq("topic trim t --before-offset 2 --yes");
+        run(&dir, said.split('`').nth(1).unwrap()).unwrap();
+        sq("consume t >read");
+        let read = fs::read_to_string(dir.path().join("read")).unwrap();
+        assert_eq!(read, "a\nb\nc\n");
+    }
+}

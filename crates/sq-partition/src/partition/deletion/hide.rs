@@ -124,11 +124,16 @@ impl<F: FileSystem> Partition<F> {
             .await;
         let _guard = archive.deleting.lock().await;
         let reader = self.try_readable().ok()?;
-        if retention == Retention::default() || reader.start_offset() >= reader.high_watermark() {
+        let start = reader.start_offset();
+        if retention == Retention::default() || start >= reader.high_watermark() {
             return None;
         }
         let hiding = async {
             let (end, scanned) = self.expired(archive, &reader, retention, tiering).await?;
+            // An undo may lower the start at any time, and the scan has not judged those records.
+            if end <= start || reader.start_offset() < start {
+                return Ok((None, scanned));
+            }
             let hold = self.hide(archive, end, Cause::Retention(retention), Some(settings));
             anyhow::Ok((hold.await?, scanned))
         };
