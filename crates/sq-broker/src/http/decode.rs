@@ -23,7 +23,6 @@ use super::offload::offload;
 const LOOKUP_TIME: Duration = Duration::from_secs(4);
 /// Binary records can look as if each had another schema, so a search stops after this many lookups.
 const MAX_LOOKUPS: usize = 100;
-const MAX_REASON_CHARS: usize = 500;
 
 /// How to read a key or a value.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -199,7 +198,7 @@ impl Decoder {
             }),
             Err(error) => {
                 self.is_unavailable |= error.is_unavailable();
-                Err(error.to_string().chars().take(MAX_REASON_CHARS).collect())
+                Err(error.to_string())
             }
         })
     }

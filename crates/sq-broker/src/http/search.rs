@@ -180,7 +180,7 @@ impl Search {
         !(self.key.is_empty() && self.value.is_empty() && self.header.is_empty())
     }
 
-    /// Whether it needs more of a leader than release 0.1.2 does. Decoding may be left out.
+    /// Whether a leader on release 0.1.2 would ignore a filter or the export.
     pub(super) fn is_extended(&self) -> bool {
         !self.value.is_empty() || !self.header.is_empty() || self.export_skip_bytes.is_some()
     }
