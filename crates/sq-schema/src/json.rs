@@ -3,7 +3,6 @@
 
 use std::collections::BTreeMap;
 
-use serde::Deserialize;
 use serde_json::Value;
 use serde_json::value::RawValue;
 use sq_util::quote::quote;
@@ -23,38 +22,64 @@ pub(crate) enum Json {
     Object(Vec<(String, Json)>),
 }
 
-fn read<'a, T: Deserialize<'a>>(text: &'a str) -> Result<T> {
-    serde_json::from_str(text).map_err(|why| error!("invalid JSON: {why}"))
+/// The functions below walk only text that has passed this check.
+fn checked(text: &str) -> Result<&str> {
+    serde_json::from_str::<&RawValue>(text)
+        .map(RawValue::get)
+        .map_err(|why| error!("invalid JSON: {why}"))
+}
+
+fn take_string(rest: &mut &str) -> Result<String> {
+    let mut strings = serde_json::Deserializer::from_str(rest).into_iter::<String>();
+    let string = strings
+        .next()
+        .transpose()
+        .map_err(|why| error!("invalid JSON: {why}"))?;
+    *rest = rest.get(strings.byte_offset()..).unwrap_or_default();
+    Ok(string.unwrap_or_default())
+}
+
+/// Skips spaces and separators, and then `bracket` if that comes next.
+fn take_bracket(rest: &mut &str, bracket: char) -> bool {
+    *rest = rest.trim_start_matches([' ', '\t', '\r', '\n', ',', ':']);
+    let after = rest.strip_prefix(bracket);
+    *rest = after.unwrap_or(*rest);
+    after.is_some()
 }
 
 impl Json {
     pub(crate) fn parse(text: &str) -> Result<Self> {
-        Self::from_raw(read(text)?, 0)
+        Self::take(&mut checked(text)?, 0)
     }
 
-    fn from_raw(raw: &RawValue, depth: usize) -> Result<Self> {
-        let text = raw.get();
-        Ok(match text.as_bytes().first() {
-            Some(b'n') => Self::Null,
-            Some(b't' | b'f') => Self::Bool(text == "true"),
-            Some(b'"') => Self::String(read(text)?),
-            Some(b'[') => {
-                let (depth, raw) = (descend(depth)?, read::<Vec<&RawValue>>(text)?);
-                let mut items = Vec::with_capacity(raw.len());
-                for item in raw {
-                    items.push(Self::from_raw(item, depth)?);
-                }
-                Self::Array(items)
+    fn take(rest: &mut &str, depth: usize) -> Result<Self> {
+        if take_bracket(rest, '[') {
+            let (depth, mut items) = (descend(depth)?, Vec::new());
+            while !take_bracket(rest, ']') {
+                items.push(Self::take(rest, depth)?);
             }
-            Some(b'{') => {
-                let (depth, raw) = (descend(depth)?, read::<BTreeMap<String, &RawValue>>(text)?);
-                let mut members = Vec::with_capacity(raw.len());
-                for (name, value) in raw {
-                    members.push((name, Self::from_raw(value, depth)?));
-                }
-                Self::Object(members)
+            items.shrink_to_fit();
+            return Ok(Self::Array(items));
+        }
+        if take_bracket(rest, '{') {
+            let (depth, mut members) = (descend(depth)?, BTreeMap::new());
+            while !take_bracket(rest, '}') {
+                members.insert(take_string(rest)?, Self::take(rest, depth)?);
             }
-            _ => Self::Number(text.to_owned()),
+            let mut sorted = Vec::with_capacity(members.len());
+            sorted.extend(members);
+            return Ok(Self::Object(sorted));
+        }
+        if rest.starts_with('"') {
+            return take_string(rest).map(Self::String);
+        }
+        let (word, after) = rest.split_at(rest.find([',', ']', '}']).unwrap_or(rest.len()));
+        *rest = after;
+        Ok(match word.trim_end() {
+            "null" => Self::Null,
+            "true" => Self::Bool(true),
+            "false" => Self::Bool(false),
+            number => Self::Number(number.to_owned()),
         })
     }
 
@@ -118,15 +143,12 @@ impl Json {
 
 /// Checks `text` and removes its spaces. Needless escapes go too, so that a search finds `é`.
 pub(crate) fn compact(text: &str) -> Result<String> {
-    let mut rest = read::<&RawValue>(text)?.get();
+    let mut rest = checked(text)?;
     let (mut out, mut depth) = (Output::default(), 0);
     while let Some((next, after)) = rest.trim_ascii_start().split_at_checked(1) {
         match next {
             "\"" => {
-                let mut strings = serde_json::Deserializer::from_str(rest).into_iter::<String>();
-                let string = strings.next().transpose();
-                out.value(string.map_err(|why| error!("invalid JSON: {why}"))?)?;
-                rest = rest.get(strings.byte_offset()..).unwrap_or_default();
+                out.value(take_string(&mut rest)?)?;
                 continue;
             }
             "[" | "{" => depth = descend(depth)?,

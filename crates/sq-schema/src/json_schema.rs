@@ -1,6 +1,8 @@
 //! Validates a record against a JSON Schema before it is written.
 
-use boon::{CompileError, Compiler, Draft, SchemaIndex, Schemas, UrlLoader};
+use boon::{
+    CompileError, Compiler, Draft, ErrorKind, SchemaIndex, Schemas, UrlLoader, ValidationError,
+};
 use serde_json::Value;
 
 use crate::error::{Error, Result, ensure, error};
@@ -72,14 +74,43 @@ impl Validator {
 
     pub(crate) fn check(&self, value: &Value) -> Result<()> {
         with_stack((self.in_place_keywords + 1) * depth(value), || {
-            self.schemas.validate(value, self.root).map_err(|failure| {
-                let causes = std::iter::successors(Some(&failure), |outer| outer.causes.first());
-                let cause = causes.last().unwrap_or(&failure);
-                let pointer = cause.instance_location.to_string();
-                Error::new(&cause.kind).at(pointer.trim_start_matches('/').replace('/', "."))
-            })
+            let failure = self.schemas.validate(value, self.root).err();
+            let Some(cause) = failure.as_ref().and_then(root_cause) else {
+                return Ok(());
+            };
+            let pointer = cause.instance_location.to_string();
+            Err(Error::new(&cause.kind).at(pointer.trim_start_matches('/').replace('/', ".")))
         })
     }
+}
+
+/// The failure that is deepest in the record. `None` if all are due to rounding: boon divides
+/// doubles, so it takes 19.99 for no multiple of 0.01.
+fn root_cause<'a, 's, 'v>(
+    failure: &'a ValidationError<'s, 'v>,
+) -> Option<&'a ValidationError<'s, 'v>> {
+    let real: Vec<_> = failure.causes.iter().filter_map(root_cause).collect();
+    let excused = failure.causes.len() - real.len();
+    let is_valid = match &failure.kind {
+        ErrorKind::MultipleOf { got, want } if want.is_f64() => {
+            let quotient = got
+                .as_f64()
+                .zip(want.as_f64())
+                .map_or(f64::NAN, |(got, want)| got / want);
+            (quotient - quotient.round()).abs() <= 2.0 * f64::EPSILON * quotient.abs()
+        }
+        ErrorKind::AnyOf | ErrorKind::Contains => excused > 0,
+        ErrorKind::OneOf(None) => excused == 1,
+        ErrorKind::Group
+        | ErrorKind::Schema { .. }
+        | ErrorKind::Reference { .. }
+        | ErrorKind::AllOf => excused > 0 && real.is_empty(),
+        _ => false,
+    };
+    let deepest = real
+        .into_iter()
+        .max_by_key(|cause| cause.instance_location.tokens.len());
+    (!is_valid).then_some(deepest.unwrap_or(failure))
 }
 
 fn explain(failure: CompileError) -> Error {

@@ -175,7 +175,17 @@ impl Encoder<'_> {
         Ok(())
     }
 
-    /// Accepts both `{"TYPE": value}` and a plain value, which takes the first branch that fits.
+    /// Ranks the branches that would round a number, or take text for base64, after the others.
+    fn loss(&self, kind: &Type) -> u8 {
+        match kind {
+            Type::Double | Type::Bytes(_) => 1,
+            Type::Named(name) => matches!(self.schema.named(name), Ok(Named::Fixed(..))).into(),
+            Type::Float => 2,
+            _ => 0,
+        }
+    }
+
+    /// Accepts both `{"TYPE": value}` and a plain value, which takes the branch that fits best.
     fn union(&mut self, branches: &[Type], json: &Json, depth: usize) -> Result<()> {
         let all = branches.iter().enumerate();
         let may_be_tag =
@@ -186,7 +196,10 @@ impl Encoder<'_> {
             .find_map(|(index, kind)| Some((index, kind, json.get(kind.name())?)));
         let plain =
             all.filter(|(_, kind)| matches!(kind, Type::Null) == matches!(json, Json::Null));
-        let plain = plain.map(|(index, kind)| (index, kind, json));
+        let mut plain: Vec<_> = plain.map(|(index, kind)| (index, kind, json)).collect();
+        if !self.in_default {
+            plain.sort_by_key(|(_, kind, _)| self.loss(kind));
+        }
         // The form that decoding prints comes first, so that it keeps its meaning.
         let (before, after) = if is_tagged(branches) {
             (named, None)

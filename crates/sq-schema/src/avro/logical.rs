@@ -186,18 +186,19 @@ fn unscaled(json: &Json, precision: usize, scale: usize) -> Option<BigInt> {
         return None;
     };
     let (sign, text) = text.split_at(usize::from(text.starts_with('-')));
+    let (text, exponent) = text.split_once(['e', 'E']).unwrap_or((text, "0"));
     let (whole, fraction) = text.split_once('.').unwrap_or((text, ""));
-    let is_number = !whole.is_empty()
-        && whole
-            .bytes()
-            .chain(fraction.bytes())
-            .all(|byte| byte.is_ascii_digit());
-    let (whole, fraction) = (
-        whole.trim_start_matches('0'),
-        fraction.trim_end_matches('0'),
-    );
-    if !is_number || fraction.len() > scale || whole.len() + scale > precision {
+    let all = [whole, fraction].concat();
+    if whole.is_empty() || !all.bytes().all(|byte| byte.is_ascii_digit()) {
         return None;
     }
-    format!("{sign}0{whole}{fraction:0<scale$}").parse().ok()
+    let (exponent, digits) = (exponent.parse().ok()?, all.trim_matches('0'));
+    if digits.is_empty() {
+        return Some(BigInt::default());
+    }
+    // The unscaled value ends this many digits after the start of the text.
+    let end = (whole.len() + scale).checked_add_signed(exponent)?;
+    let zeros = end.checked_sub(all.trim_end_matches('0').len())?;
+    let width = Some(digits.len() + zeros).filter(|width| *width <= precision)?;
+    format!("{sign}{digits:0<width$}").parse().ok()
 }

@@ -249,6 +249,9 @@ impl Decoder {
     }
 
     fn any(&mut self, any: &MessageDescriptor, fields: &[Field<'_>], depth: usize) -> Result<()> {
+        if fields.is_empty() {
+            return self.out.raw("{}");
+        }
         let url = utf8(bytes(numbered(fields, 1))?)?;
         let value = numbered(fields, 2).last().copied();
         let value = value.as_slice();

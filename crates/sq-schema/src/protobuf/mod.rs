@@ -8,6 +8,7 @@ mod source;
 
 use prost::Message;
 use prost_reflect::{DynamicMessage, FileDescriptor, MessageDescriptor};
+use serde_json::Value;
 use serde_path_to_error::{Deserializer, Track};
 
 use crate::error::{Error, Result, ensure, error};
@@ -54,10 +55,16 @@ impl Schema {
             let (first, rest) = indexes.split_first()?;
             rest.iter()
                 .try_fold(self.file.messages().nth(*first)?, |outer, index| {
-                    // Not every serializer counts the types that map fields imply.
-                    let is_declared = |inner: &MessageDescriptor| !inner.is_map_entry();
-                    let inner = outer.child_messages().nth(*index).filter(is_declared);
-                    inner.or_else(|| outer.child_messages().filter(is_declared).nth(*index))
+                    let inner = outer.child_messages().nth(*index)?;
+                    if !inner.is_map_entry() {
+                        return Some(inner);
+                    }
+                    // This writer counted map entries first, as protoc does if the fields come first.
+                    let entries = outer
+                        .child_messages()
+                        .filter(MessageDescriptor::is_map_entry)
+                        .count();
+                    outer.child_messages().nth(index.checked_sub(entries)?)
                 })
         });
         found.ok_or_else(|| error!("the schema has no message at the indexes {indexes:?}"))
@@ -68,14 +75,12 @@ impl Schema {
     }
 
     pub(crate) fn encode(&self, json: &Json, is_framed: bool) -> Result<Vec<u8>> {
-        let (kind, mut track) = (self.message(&[0])?, Track::new());
-        let message = DynamicMessage::deserialize(
-            kind.clone(),
-            Deserializer::new(json.to_value()?, &mut track),
-        );
-        let message = message
-            .map_err(|why| Error::new(why).at(track.path().to_string().trim_matches('.')))?;
-        let bytes = message.encode_to_vec();
+        let (kind, mut value) = (self.message(&[0])?, json.to_value()?);
+        let bytes = deserialize(&kind, &value)?.encode_to_vec();
+        // prost-reflect accepts a rounded double for an integer field, but refuses a fraction.
+        if replace_rounded(&mut value) {
+            deserialize(&kind, &value)?;
+        }
         // prost-reflect does not check required fields.
         decode::decode(&kind, &bytes)?;
         Ok(if is_framed {
@@ -121,4 +126,26 @@ fn find(file: &FileDescriptor, name: &str) -> Result<MessageDescriptor> {
                 names.join(", ")
             )
         })
+}
+
+fn deserialize(kind: &MessageDescriptor, value: &Value) -> Result<DynamicMessage> {
+    let mut track = Track::new();
+    let message = DynamicMessage::deserialize(kind.clone(), Deserializer::new(value, &mut track));
+    message.map_err(|why| Error::new(why).at(track.path().to_string().trim_matches('.')))
+}
+
+/// Replaces each double that is too large to hold every integer with a fraction. Returns whether there was one.
+fn replace_rounded(value: &mut Value) -> bool {
+    let visit = |found: bool, inner: &mut Value| replace_rounded(inner) || found;
+    match value {
+        Value::Array(items) => items.iter_mut().fold(false, visit),
+        Value::Object(members) => members.values_mut().fold(false, visit),
+        Value::Number(number)
+            if number.is_f64() && number.as_f64().map(f64::abs) >= Some(2_f64.powi(53)) =>
+        {
+            *value = Value::from(0.5_f64);
+            true
+        }
+        _ => false,
+    }
 }

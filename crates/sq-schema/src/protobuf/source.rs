@@ -3,7 +3,7 @@
 use base64::prelude::{BASE64_STANDARD, Engine};
 use logos::Logos;
 use prost::Message;
-use prost_reflect::prost_types::FileDescriptorProto;
+use prost_reflect::prost_types::{DescriptorProto, FileDescriptorProto};
 
 use crate::error::{Error, Result, ensure, error};
 use crate::limits::check_name;
@@ -23,13 +23,28 @@ pub(super) fn parse(text: &str) -> Result<FileDescriptorProto> {
         return FileDescriptorProto::decode(bytes.as_slice()).map_err(Error::new);
     }
     let text = simplify(text)?;
-    protox_parse::parse("", &text).map_err(|why| {
+    let mut file = protox_parse::parse("", &text).map_err(|why| {
         at_line(
             &text,
             why.span().map_or(text.len(), |span| span.start),
             Error::new(why),
         )
-    })
+    })?;
+    put_map_entries_last(&mut file.message_type);
+    Ok(file)
+}
+
+/// Confluent's message indexes count only the messages that the text declares.
+fn put_map_entries_last(messages: &mut [DescriptorProto]) {
+    messages.sort_by_key(|message| {
+        message
+            .options
+            .as_ref()
+            .and_then(|options| options.map_entry)
+    });
+    for message in messages {
+        put_map_entries_last(&mut message.nested_type);
+    }
 }
 
 fn at_line(text: &str, offset: usize, why: Error) -> Error {

@@ -63,6 +63,19 @@ fn defaults_and_other_spellings_are_accepted() {
     let with_default = record(r#"{"name":"b","type":["bytes","null"],"default":"\u00ff"}"#);
     for (schema, json, expected) in [
         (with_default.as_str(), "{}", r#"{"b":"/w=="}"#),
+        (
+            r#"["float","double"]"#,
+            "0.1234567890123",
+            r#"{"double":0.1234567890123}"#,
+        ),
+        (
+            r#"["double","long"]"#,
+            "9007199254740993",
+            r#"{"long":9007199254740993}"#,
+        ),
+        (r#"["bytes","string"]"#, r#""test""#, r#"{"string":"test"}"#),
+        (PRICE, "-10e-03", r#""-0.01""#),
+        (PRICE, "0.015E+4", r#""150.00""#),
         (r#"["null","int"]"#, r#"{"int":1}"#, "1"),
         (r#"["int","long"]"#, "4000000000", r#"{"long":4000000000}"#),
         (

@@ -69,3 +69,18 @@ fn schemas_are_bounded() {
     );
     long.encode(nested("[", "", "]", 100).as_bytes()).unwrap();
 }
+
+#[test]
+fn multiples_are_decimal() {
+    let price = json!({"properties": {"price": {"multipleOf": 0.01, "maximum": 20}}});
+    let codec = codec(
+        Json,
+        &json!({"oneOf": [{"type": "null"}, price]}).to_string(),
+    );
+    codec.encode(br#"{"price":19.99}"#).unwrap();
+    assert_fails(
+        codec.encode(br#"{"price":19.991}"#),
+        "field price: 19.991 is not",
+    );
+    assert_fails(codec.encode(br#"{"price":20.01}"#), "field price: must be");
+}

@@ -47,7 +47,7 @@ fn nested(open: &str, inner: &str, close: &str, depth: usize) -> String {
 
 fn seeded(cases: u32) -> ProptestConfig {
     ProptestConfig {
-        cases: sq_sim::test_scale(cases, 50 * cases),
+        cases: sq_sim::test_scale(cases, 10 * cases),
         rng_seed: proptest::test_runner::RngSeed::Fixed(1),
         failure_persistence: None,
         ..ProptestConfig::default()

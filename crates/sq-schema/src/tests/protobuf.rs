@@ -80,7 +80,7 @@ fn indexes_select_the_message() {
     let inner = Codec::new(&sources, Some("Lists.Inner"))
         .unwrap()
         .with_id(7);
-    assert_eq!(inner.encode(b"{}").unwrap(), [0, 0, 0, 0, 7, 4, 2, 2]);
+    assert_eq!(inner.encode(b"{}").unwrap(), [0, 0, 0, 0, 7, 4, 2, 0]);
     for index in [0, 2] {
         assert_eq!(
             decoded(&all, &[0, 0, 0, 0, 7, 4, 2, index]),
@@ -106,6 +106,7 @@ fn wrong_input_names_the_field() {
     );
     assert_fails(all.encode(br#"{"nope":1}"#), "nope");
     assert_fails(all.encode(br#"{"side":"HOLD"}"#), "field side:");
+    assert_fails(all.encode(br#"{"id":-9223372036854775809}"#), "field id:");
     assert_fails(all.encode(br#"{"id":1.5}"#), "field id:");
 }
 
@@ -181,4 +182,13 @@ fn decoded_records_encode_again() {
         encoding::uint64::encode(9, &big_id, &mut bytes);
         prop_assert_eq!(all.encode(decoded(&all, &bytes).as_bytes()).unwrap(), bytes);
     });
+}
+
+#[test]
+fn indexes_skip_the_entries_of_map_fields() {
+    let text = "syntax = 'proto3'; message O { map<bool, bool> m = 1; message A {} message B { bool b = 1; } }";
+    assert_eq!(
+        decoded(&codec(Protobuf, text), &[0, 0, 0, 0, 7, 4, 0, 2]),
+        r#"{"b":false}"#
+    );
 }
