@@ -95,6 +95,12 @@ impl CreateArgs {
                 "the profile has no password, so commands read {PASSWORD_VARIABLE} or prompt for it"
             ));
         }
+        if self.registry.url.iter().any(|url| url.contains('@')) {
+            note(
+                "warning: the login in the registry's URL is stored unencrypted; to avoid that, use \
+                 --schema-registry-username and --schema-registry-password-file",
+            );
+        }
         if !is_selected {
             note(format_args!(
                 "pass --profile {name} to a command, or select it with `sq profile use {name}`"

@@ -355,6 +355,17 @@ fn users_acls_and_profiles_can_be_set_up_twice() {
 }
 
 #[test]
+fn saving_a_registry_url_with_a_login_warns() {
+    let user = User::new();
+    let create = "profile create p -b host --replace --schema-registry";
+    let line = format!("{create} http://ada:secret@registry");
+    user.run(&line, 0, "stored unencrypted");
+    user.run("profile use p", 0, "");
+    assert!(!user.run("profile show", 0, "").contains("secret"));
+    user.run(&format!("{create} http://registry"), 0, "");
+}
+
+#[test]
 fn a_profile_survives_in_a_home_that_is_the_data_directory() {
     let user = User::new();
     user.run("profile create p -b host", 0, "pass --profile");
