@@ -2,8 +2,9 @@
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use sq_schema::Integer;
 
-use super::decode::Outcome;
+use super::decode::{Format, Outcome};
 
 /// The bytes must contain one of these parts, unless there are none.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -40,7 +41,11 @@ impl Filter {
         parts.any(|part| memchr::memmem::find(bytes, part).is_some())
     }
 
-    pub(super) fn matches(&self, bytes: Option<&[u8]>) -> bool {
+    pub(super) fn matches(&self, bytes: Option<&[u8]>, format: Format) -> bool {
+        // The bytes of an integer are no text: 55 is stored as the character 7.
+        let is_hex = self.0.iter().any(|part| part.starts_with(b"0x"));
+        let is_integer = |size| format == Format::Integer && Integer::of_len(size).is_some();
+        let bytes = bytes.filter(|bytes| is_hex || !is_integer(bytes.len()));
         self.is_empty() || bytes.is_some_and(|bytes| self.is_in(bytes))
     }
 

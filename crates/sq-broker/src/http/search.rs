@@ -180,9 +180,12 @@ impl Search {
         !(self.key.is_empty() && self.value.is_empty() && self.header.is_empty())
     }
 
-    /// Whether a leader on release 0.1.2 would ignore a filter or the export.
+    /// Whether a leader on release 0.1.2 would misread a filter or ignore the export.
     pub(super) fn is_extended(&self) -> bool {
-        !self.value.is_empty() || !self.header.is_empty() || self.export_skip_bytes.is_some()
+        !self.value.is_empty()
+            || !self.header.is_empty()
+            || !self.key.is_empty() && self.key_format == Format::Integer
+            || self.export_skip_bytes.is_some()
     }
 
     /// Whether the record matches. Decodes its key and value into `outcomes` if it does, and otherwise
@@ -197,7 +200,7 @@ impl Search {
         if !self.header.matches_headers(&record.headers) {
             return false;
         }
-        let needs_key = !self.key.matches(record.key.as_deref());
+        let needs_key = !self.key.matches(record.key.as_deref(), self.key_format);
         if needs_key {
             *key = decoder.key(record, self.key_format).await;
             if !self.decoded_key.is_in_decoded(key) {
@@ -205,7 +208,10 @@ impl Search {
             }
         }
         *value = decoder.value(record, self.value_format).await;
-        if !self.value.matches(record.value.as_deref()) && !self.decoded_value.is_in_decoded(value)
+        if !self
+            .value
+            .matches(record.value.as_deref(), self.value_format)
+            && !self.decoded_value.is_in_decoded(value)
         {
             return false;
         }

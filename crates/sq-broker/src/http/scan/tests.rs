@@ -188,6 +188,9 @@ fn filters_match_whole_values_headers_and_integers() {
             ("-9223372036854775808", "", "", &[0]),
             ("42", "end", "", &[1]),
             ("end", "", "", &[2]),
+            // 42 is stored as this character.
+            ("*", "", "", &[]),
+            ("0x002a", "", "", &[1]),
         ] {
             let search = Search {
                 key: Filter::new(key),
