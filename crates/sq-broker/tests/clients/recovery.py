@@ -59,7 +59,7 @@ class Site(Brokers):
     def shell(self, script: str, broker: int = 1, fails: bool = False) -> str:
         """Runs a script with the manual's paths on the files of `broker`. Returns all its output."""
         paths = {"/var/lib/sq": self.data_dir(broker), "/backup": self.directory / "backup"}
-        script = re.sub(r"(?<= )(/var/lib/sq|/backup)", lambda path: str(paths[path[0]]), script)
+        script = re.sub(r"(?<=[ =])(/var/lib/sq|/backup)(?=[/\s;]|$)", lambda path: str(paths[path[0]]), script)
         variables = {"PATH": f"{self.directory}:{os.environ['PATH']}", "SQ_BOOTSTRAP": self.address(broker)}
         result = subprocess.run(
             ["bash", "-ec", script],
@@ -150,6 +150,9 @@ def copy(site: Site) -> None:
 def nested_copy(site: Site) -> None:
     site.stop(1)
     site.shell("cp -aL /var/lib/sq /backup/sq; sq segment verify /backup/sq")
+    for name in ("@raft", "@stamp"):
+        script = f"cp -a /backup/sq part{name}; rm -r part{name}/{name}; sq segment verify part{name}"
+        find(f"/{name}\tis missing", site.shell(script, fails=True))
     site.start(1)
     site.fill()
     site.stop(1)

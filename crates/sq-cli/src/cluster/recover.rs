@@ -35,7 +35,7 @@ pub struct RecoverArgs {
 impl RecoverArgs {
     /// Runs the command.
     pub async fn run(self) -> ExitCode {
-        finish(&[], self.execute().await)
+        finish(&[], self.execute().await.map_err(explain_old_broker))
     }
 
     async fn execute(self) -> Result<()> {
@@ -60,6 +60,17 @@ impl RecoverArgs {
         let text = report(std::slice::from_ref(&recovered));
         options.print(&recovered, &text)
     }
+}
+
+/// A standalone broker up to version 0.1.2 advises forming a cluster, which recovers nothing.
+fn explain_old_broker(error: anyhow::Error) -> anyhow::Error {
+    if !format!("{error:#}").contains("--bootstrap-cluster") {
+        return error;
+    }
+    anyhow::anyhow!(
+        "this standalone broker is too old for the command; upgrade it, or create an empty file named \
+         accept-data-loss in the directory of each offline partition that its log names"
+    )
 }
 
 /// One failure does not hold up the other partitions. A recovery succeeds only if none is left offline.
