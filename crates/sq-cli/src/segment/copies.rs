@@ -33,9 +33,7 @@ pub(super) async fn check<F: FileSystem, W: Write>(
 /// The entries that the others prove a data directory to have had.
 fn missing(entries: &[DirEntry]) -> Vec<&'static str> {
     let has = |name: &str| entries.iter().any(|entry| entry.name == name);
-    let is_data_dir = ["@stamp", "@offsets", "@revision", META_LOG_DIR]
-        .into_iter()
-        .any(has);
+    let is_data_dir = ["@stamp", "@offsets", "@revision"].into_iter().any(has);
     let required = [
         ("@stamp", is_data_dir),
         // The oldest directories have their metadata in `@meta`.
