@@ -271,7 +271,6 @@ impl<F: FileSystem> Broker<F> {
         Box::pin(meta.adopt(&data_dir)).await?;
         meta.set_journal_lost(is_lost);
         Box::pin(defaults::load(&mut settings, &meta, &data_dir, &*clock)).await;
-        let config = settings.config.clone();
         let cluster_id = meta.cluster().map_or(cluster_id, |c| c.cluster_id().into());
         let remote = crate::tiering::complete_settings(&settings, &*fs).await;
         meta.set_bucket(bucket, &cluster_id, &remote, &clock);
@@ -294,13 +293,13 @@ impl<F: FileSystem> Broker<F> {
         let (id, group) = (meta.broker().0.cast_signed(), settings.group.clone());
         let (timer, seed) = (Arc::clone(&clock), rng.random());
         let groups = GroupCoordinator::start(&topics, &security, id, group, timer, &decoding, seed);
-        let (coordinator, limits, coverage) = (Arc::new(groups), &config.limits, Arc::default());
+        let (coordinator, limits) = (Arc::new(groups), &settings.config.limits);
         let (compaction, rng) = (Arc::default(), StdRng::from_rng(&mut rng));
         let compactor = compaction::run(&topics, &clock, &settings, &decoding, &compaction, rng);
         tasks.add(compactor);
         let tiering = Tiering::start(&topics, &coordinator, &clock, &decoding, tasks);
         let mirrors = mirror::start(&topics, &coordinator, network, &clock, &cluster_id, tasks);
-        let fetch_memory = Budget::new(limits.fetch_memory_bytes);
+        let (fetch_memory, coverage) = (Budget::new(limits.fetch_memory_bytes), Arc::default());
         security.add_acceptors(peer_tls);
         Ok(Arc::new(Self {
             shares: Shares::start(&topics, &coordinator, &clock, &decoding, &fetch_memory),
@@ -340,7 +339,7 @@ impl<F: FileSystem> Broker<F> {
             hidden_offsets_warning: std::sync::Once::new(),
             #[cfg(test)]
             _panics: panics,
-            config,
+            config: settings.config.clone(),
             settings,
         }))
     }

@@ -154,9 +154,9 @@ impl SecurityFlags {
             );
         }
         let has_certificate = flags.has(properties::CERTIFICATE);
-        let had_certificate = self.tls_cert.take_if(|_| has_certificate).is_some();
+        let is_replaced = self.tls_cert.take_if(|_| has_certificate).is_some();
         self.tls_key
-            .take_if(|_| had_certificate || flags.has(properties::KEY));
+            .take_if(|_| is_replaced || flags.has(properties::KEY));
         self.tls_ca.take_if(|_| flags.has(properties::CA));
         self.sasl_mechanism
             .take_if(|_| flags.has(properties::MECHANISM));

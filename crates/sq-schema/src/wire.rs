@@ -45,8 +45,8 @@ pub(crate) struct Frame<'a> {
 
 impl<'a> Frame<'a> {
     pub(crate) fn parse(bytes: &'a [u8], id_header: Option<&'a [u8]>) -> Option<Self> {
-        let in_header = id_header.and_then(|header| guid(header).or_else(|| number(header)));
-        if let Some((id, rest)) = in_header {
+        let found = id_header.and_then(|header| guid(header).or_else(|| number(header)));
+        if let Some((id, rest)) = found {
             return Some(Self {
                 id,
                 indexes: Some(rest),

@@ -42,7 +42,7 @@ impl Properties {
             {
                 Ok(value) => _ = self.values.insert(key.clone(), value),
                 Err(error) if super::is_registry_key(&key) => {
-                    self.registry_error = Some(format!("{error:#}"))
+                    self.registry_error = Some(format!("{error:#}"));
                 }
                 Err(error) => return Err(error),
             }

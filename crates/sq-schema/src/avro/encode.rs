@@ -76,13 +76,13 @@ impl Encoder<'_> {
             (Type::Null, Json::Null) => {}
             (Type::Boolean, Json::Bool(value)) => self.out.push(u8::from(*value)),
             (Type::Int(time) | Type::Long(time), _) => {
-                put_long(integer(kind, *time, json)?, &mut self.out)
+                put_long(integer(kind, *time, json)?, &mut self.out);
             }
             (Type::Float, _) if let Some(value) = float::<f32>(json) => {
-                self.out.extend(value.to_le_bytes())
+                self.out.extend(value.to_le_bytes());
             }
             (Type::Double, _) if let Some(value) = float::<f64>(json) => {
-                self.out.extend(value.to_le_bytes())
+                self.out.extend(value.to_le_bytes());
             }
             (Type::Bytes(binary), _) => self.binary(*binary, json, None)?,
             (Type::String, Json::String(text)) => self.string(text),

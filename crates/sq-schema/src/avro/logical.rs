@@ -9,7 +9,7 @@ use crate::error::{Result, ensure};
 use crate::json::Json;
 use crate::output::Output;
 
-/// Converting a decimal takes quadratic time. PostgreSQL's columns have the same limit.
+/// Converting a decimal takes quadratic time. Postgres columns have the same limit.
 const MAX_DECIMAL_DIGITS: usize = 1000;
 const MAX_DECIMAL_BYTES: usize = 512;
 const SECOND_NANOS: i128 = 1_000_000_000;

@@ -230,7 +230,10 @@ fn pages_count_each_record_once() {
                     ..search(&Bounds::Offsets(0..u64::MAX), is_backward)
                 };
                 let pages = pages(&broker, search, budget_bytes).await;
-                assert_eq!(offsets(&pages, is_backward)[1], Vec::from_iter(0..rows));
+                assert_eq!(
+                    offsets(&pages, is_backward)[1],
+                    (0..rows).collect::<Vec<_>>()
+                );
                 assert_eq!(counts(&pages), (400, 180));
             }
         }
@@ -252,7 +255,7 @@ fn a_batch_of_many_records_is_searched_in_parts() {
             search.key = Filter::new("k");
             search.partitions.remove(&1);
             let pages = pages(&broker, search, 1).await;
-            assert_eq!(offsets(&pages, is_backward)[0], Vec::from_iter(0..21));
+            assert_eq!(offsets(&pages, is_backward)[0], (0..21).collect::<Vec<_>>());
             assert_eq!((pages.len(), counts(&pages)), (2, (21, 0)));
         }
     });
