@@ -279,7 +279,10 @@ def lost_broker(site: Site) -> None:
     site.add()
     site.fill()
     site.wait_offline(lost, "waiting")
-    find("may still return on broker 3", site.shell("sq topic recover --all --yes", fails=True))
+    for flag, problem in (("", "could not be checked"), ("--yes", "are still offline")):
+        shown = site.shell(f"sq topic recover --all {flag}", fails=True)
+        find(rf"(?s)may still return on broker 3.*{problem}: {len(lost)};", shown)
+        expect("no partition has records" in shown, False, "whether it reports that nothing is lost")
     shown = site.shell(recipe("recovery.md", "Recovering a partition"))
     expect(len(re.findall(r"(?m)^recovered single/", shown)), len(lost), "the recovered partitions")
     site.shell(recipe("recovery.md", "Recovering a partition"))

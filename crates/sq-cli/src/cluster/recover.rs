@@ -6,11 +6,16 @@ use std::process::ExitCode;
 
 use anyhow::{Result, ensure};
 use clap::{ArgGroup, Args};
+use futures_util::future::join_all;
 use sq_protocol::cluster_admin::{AdminCommand, OfflinePartition, Readiness, RecoveredPartition};
 
-use super::Options;
+use super::{Options, call_admin};
+use crate::cluster_client::{ClusterClient, Route};
 use crate::output::{Format, Table, note};
 use crate::{finish, suggestion};
+
+/// A recovery mostly waits for syncs, and a connection runs one at a time.
+const CONNECTIONS: usize = 16;
 
 /// Arguments of `sq topic recover`.
 #[derive(Clone, Debug, Args)]
@@ -73,50 +78,80 @@ fn explain_old_broker(error: anyhow::Error) -> anyhow::Error {
     )
 }
 
-/// One failure does not hold up the other partitions. A recovery succeeds only if none is left offline.
+/// One failure does not hold up the other partitions. A dry run succeeds only if it has checked
+/// every offline partition, and a recovery only if none is left.
 async fn recover_all(options: &Options, dry_run: bool) -> Result<()> {
     let list = AdminCommand::OfflinePartitions;
-    let (mut recovered, mut errors) = (Vec::<RecoveredPartition>::new(), BTreeMap::new());
-    for offline in options.call::<Vec<OfflinePartition>>(&list).await? {
+    let offline: Vec<OfflinePartition> = options.call(&list).await?;
+    let shares = offline.chunks(offline.len().div_ceil(CONNECTIONS).max(1));
+    let shares = join_all(shares.map(|share| recover_each(options, share, dry_run))).await;
+    let (mut recovered, mut outcomes) = (Vec::new(), BTreeMap::new());
+    for (offline, result) in shares.into_iter().flatten() {
+        let outcome = result.map(|done| recovered.push(done));
+        outcomes.insert((&offline.topic, offline.partition), outcome);
+    }
+    // What was given up is shown even if the broker has stopped answering.
+    if !recovered.is_empty() {
+        options.print(&recovered, &report(&recovered))?;
+    }
+    // A partition may have failed only because it came back by itself.
+    let left: Vec<OfflinePartition> = options.call(&list).await?;
+    let mut unchecked = 0;
+    for offline in &left {
+        let (topic, partition) = (&offline.topic, offline.partition);
+        match outcomes.get(&(topic, partition)) {
+            _ if offline.state == "electing" => note(format!(
+                "{topic}/{partition} needs no recovery; it elects a leader once enough brokers are running"
+            )),
+            Some(Ok(())) => {}
+            Some(Err(error)) => {
+                note(format!("{error:#}"));
+                unchecked += 1;
+            }
+            None => unchecked += 1,
+        }
+    }
+    if recovered.is_empty() && unchecked == 0 {
+        options.print(&recovered, "no partition has records to give up")?;
+    }
+    let (problem, count) = if dry_run {
+        ("could not be checked", unchecked)
+    } else {
+        ("are still offline", left.len())
+    };
+    ensure!(
+        count == 0,
+        "partitions that {problem}: {count}; deal with any cause above, and run the command again"
+    );
+    Ok(())
+}
+
+/// Uses one connection, and omits the remaining partitions once the broker stops answering.
+async fn recover_each<'a>(
+    options: &Options,
+    share: &'a [OfflinePartition],
+    dry_run: bool,
+) -> Vec<(&'a OfflinePartition, Result<RecoveredPartition>)> {
+    let mut client = match ClusterClient::connect(&options.broker).await {
+        Ok(client) => client,
+        Err(error) => return share.iter().zip([Err(error.into())]).collect(),
+    };
+    let mut results = Vec::new();
+    for offline in share {
         let command = AdminCommand::Recover {
             topic: offline.topic.clone(),
             partition: offline.partition,
             dry_run,
         };
-        match options.call(&command).await {
-            Ok(done) => recovered.push(done),
-            Err(error) => {
-                errors.insert((offline.topic, offline.partition), format!("{error:#}"));
-                // Otherwise each of the others would wait for a broker that is gone.
-                if options
-                    .call::<Readiness>(&AdminCommand::Readiness)
-                    .await
-                    .is_err()
-                {
-                    break;
-                }
-            }
+        let result = call_admin(&mut client, Route::Any, &command).await;
+        let probe = call_admin::<Readiness>(&mut client, Route::Any, &AdminCommand::Readiness);
+        let is_gone = result.is_err() && probe.await.is_err();
+        results.push((offline, result));
+        if is_gone {
+            break;
         }
     }
-    options.print(&recovered, &report(&recovered))?;
-    // A partition may have failed only because it came back by itself.
-    let left: Vec<OfflinePartition> = options.call(&list).await?;
-    for offline in &left {
-        let (topic, partition) = (&offline.topic, offline.partition);
-        if offline.state == "electing" {
-            note(format!(
-                "{topic}/{partition} needs no recovery; it elects a leader once enough brokers are running"
-            ));
-        } else if let Some(error) = errors.get(&(topic.clone(), partition)) {
-            note(error);
-        }
-    }
-    ensure!(
-        dry_run || left.is_empty(),
-        "partitions that are still offline: {}; deal with any cause above, and run the command again",
-        left.len()
-    );
-    Ok(())
+    results
 }
 
 fn offline_table(offline: &[OfflinePartition], format: Format) -> String {
@@ -149,9 +184,6 @@ fn offline_table(offline: &[OfflinePartition], format: Format) -> String {
 
 /// What each partition loses, and then each next step once.
 fn report(all: &[RecoveredPartition]) -> String {
-    if all.is_empty() {
-        return "no partition has records to give up".to_owned();
-    }
     let mut lines: Vec<_> = all.iter().flat_map(losses).collect();
     if all.iter().any(|each| each.reason.is_some()) {
         let caveat = "later records may be lost too, and their offsets are assigned again; if consumers stop at \
