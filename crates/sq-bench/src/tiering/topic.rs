@@ -93,10 +93,14 @@ impl<'a> Topic<'a> {
         Ok(topic)
     }
 
-    /// Restarts the broker, which empties its cache.
+    /// Restarts the broker, which empties its cache, and waits until it serves every partition.
     pub(super) fn restart(self) -> Result<Self> {
         self.broker.stop()?;
-        self.setup.start()
+        let mut topic = self.setup.start()?;
+        for partition in 0..topic.setup.partitions {
+            retry(|| topic.connection.end_offset(TOPIC, partition))?;
+        }
+        Ok(topic)
     }
 
     pub(super) fn folder(&self) -> Result<&Folder<'a>> {
