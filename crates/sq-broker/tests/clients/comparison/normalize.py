@@ -47,6 +47,13 @@ class Normalizer:
             self._labels[kind, value] = f"<{name} {self._counts[name]}>"
         return self._labels[kind, value]
 
+    def has_unnamed_topic(self, value: object) -> bool:
+        """Whether a topic first appears by its id alone. Its number would then depend on the order of a list."""
+        if isinstance(value, dict):
+            is_new = value.get("TopicId") not in UNSET and ("id", value["TopicId"]) not in self._labels
+            return (is_new and not _topic_name(value)) or any(map(self.has_unnamed_topic, value.values()))
+        return isinstance(value, list) and any(map(self.has_unnamed_topic, value))
+
     def _is_foreign(self, item: object) -> bool:
         """Whether an item of a listing belongs to another run."""
         values = [*item.values(), str(item.get("Entity"))] if isinstance(item, dict) else [item]
@@ -62,7 +69,7 @@ class Normalizer:
                 readable = [each for each in aborted if each["FirstOffset"] < value["LastStableOffset"]]
                 value = value | {"AbortedTransactions": readable}
             if value.get("TopicId") not in UNSET:
-                self.number("id", value["TopicId"], value.get("Name") or value.get("TopicName") or "")
+                self.number("id", value["TopicId"], _topic_name(value))
             # The host of an ACL is not a broker's address.
             kept = {"Host": value["Host"]} if "PermissionType" in value else {}
             return {key: self.apply(item, key) for key, item in value.items() if key not in DROPPED} | kept
@@ -91,6 +98,10 @@ class Normalizer:
         if isinstance(value, bytes):
             return value.replace(self._prefix.encode(), b"~")
         return value.replace(self._prefix, "~") if isinstance(value, str) else value
+
+
+def _topic_name(item: Message) -> str:
+    return str(item.get("Name") or item.get("TopicName") or "")
 
 
 def _identity(item: Message) -> str:

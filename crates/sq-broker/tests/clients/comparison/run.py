@@ -215,6 +215,9 @@ class Run:
                     self.saved[step.save or request.save] = response
                     if "Failure" in response:
                         self._connections.pop(step.connection).close()
+                    if self._normalizer.has_unnamed_topic(response):
+                        for topic in self._topics():
+                            self._normalizer.number("id", topic["TopicId"], topic["Name"])
                     try:
                         results.append((position, request, self._normalizer.apply(request.view(response))))
                     except WireError as error:
@@ -225,7 +228,10 @@ class Run:
         self._delete_topics()
         return results
 
+    def _topics(self) -> list[Message]:
+        topics = self.broker.call("Metadata", 12, {"Topics": None})["Topics"]
+        return [topic for topic in topics if self.prefix in topic["Name"]]
+
     def _delete_topics(self) -> None:
-        topics = self.broker.call("Metadata", 1, {"Topics": None})["Topics"]
-        if names := [topic["Name"] for topic in topics if self.prefix in topic["Name"]]:
+        if names := [topic["Name"] for topic in self._topics()]:
             self.broker.call("DeleteTopics", 1, {"TopicNames": names, "TimeoutMs": 30_000})

@@ -62,8 +62,10 @@ def probes(state: str, member: Consumer) -> Iterator[Step]:
         yield member.commit(f"{state}, epoch {by:+}", offsets={"~a": [0]}, GenerationIdOrMemberEpoch=epoch)
         yield member.commit(f"{state}, epoch {by:+}", offsets={"~a": [2], "~b": [0]}, GenerationIdOrMemberEpoch=epoch)
         yield member.fetch_offsets(f"{state}, epoch {by:+}", MemberEpoch=epoch)
-    for case, fields in (("unknown member", {"MemberId": "unknown"}), ("no member", {"MemberId": ""})):
-        yield from (request(f"{state}, {case}", **fields) for request in (member.commit, member.fetch_offsets))
+    yield from (each(f"{state}, unknown member", MemberId="unknown") for each in (member.commit, member.fetch_offsets))
+    yield member.commit(f"{state}, no member", MemberId="")
+    # A member that has left has no epoch, which is a case of its own below.
+    yield member.fetch_offsets(f"{state}, no member", MemberId="", MemberEpoch=lambda run: max(member.epoch(run), 0))
     yield from (member.commit(f"{state}, old version", version=8), commit(f"{state}, not a member"))
     yield member.commit(f"{state}, no epoch", GenerationIdOrMemberEpoch=-1)
     yield member.commit(f"{state}, unknown instance", GroupInstanceId="unknown")
