@@ -39,6 +39,10 @@ def broker_config(_directory: Path, _nodes: int) -> str:
     return "retention_check_interval_ms = 200\nmirror.quiet_ms = 1000\nmirror.topics_interval_ms = 1000\n"
 
 
+def trim_gaps(source: Stage) -> None:
+    source.command("topic", "trim", "gaps", "--before-offset=3", "--yes")
+
+
 def write_gaps(source: Stage) -> None:
     """Leaves a trimmed start, removed and thinned batches, a tombstone and an aborted transaction."""
     settings = {"cleanup.policy": "compact,delete", "segment.ms": "1000", "min.cleanable.dirty.ratio": "0"}
@@ -55,7 +59,7 @@ def write_gaps(source: Stage) -> None:
             producer.produce("gaps", value, b"%d" % each, timestamp=began_ms if index < 4 else began_ms + 120_000)
         producer.flush(TIMEOUT)
         (producer.abort_transaction if index == 2 else producer.commit_transaction)(TIMEOUT)
-    source.command("topic", "trim", "gaps", "--before-offset=3", "--yes")
+    trim_gaps(source)
     source.wait_compacted("gaps")
 
 
@@ -154,6 +158,8 @@ def run(version: str, stage: Stage) -> None:
     stage.crash(stage.leaders("orders")[0], wait_progress)
     # The test's own requests go to node 1.
     source.crash(source.nodes, wait_progress)
+    # Kafka stores log start offsets once a minute, so a crash can undo a trim. The promotion would report that.
+    trim_gaps(source)
     old.consume("billing", stop=ROUND)
 
     application.kill()
