@@ -328,7 +328,7 @@ pub(super) async fn windowed<H: LogWriter<OsFileSystem>>(
     let begun = now();
     let mut under_way: VecDeque<Pending<OsFileSystem, Direct, H>> = VecDeque::with_capacity(size);
     let mut count = 0;
-    while now().duration_since(begun) < time {
+    while count == 0 || now().duration_since(begun) < time {
         if under_way.len() >= size
             && let Some(oldest) = under_way.pop_front()
         {

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::thread;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result};
 use bytes::Bytes;
 use rustix::fs::{Mode, OFlags};
 use sq_storage::log::LogConfig;
@@ -143,7 +143,8 @@ pub(super) fn callers(
                 .name(format!("caller-{caller}"))
                 .spawn_scoped(scope, move || -> Result<u64> {
                     let mut count = 0;
-                    while now().duration_since(begun) < time {
+                    // On a busy machine, the time may be over before a thread starts.
+                    while count == 0 || now().duration_since(begun) < time {
                         log.append(caller, record)?;
                         count += 1;
                     }
@@ -156,6 +157,5 @@ pub(super) fn callers(
         };
         threads.into_iter().map(join).sum::<Result<u64>>()
     })?;
-    ensure!(counts > 0, "no caller appended anything");
     Ok(per_second(counts, now().duration_since(begun)))
 }
