@@ -6,10 +6,13 @@ import json
 import os
 import re
 import shutil
+import socket
+import socketserver
 import subprocess
 import sys
-from collections.abc import Callable
-from contextlib import closing
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager
 from functools import partial
 from pathlib import Path
 
@@ -243,6 +246,56 @@ def lost_files(site: Site) -> None:
     site.shell("sq segment verify /var/lib/sq")
 
 
+@contextmanager
+def without_recovery_responses(site: Site) -> Iterator[str]:
+    """The address of a relay that closes a connection once the broker has answered a recovery."""
+
+    def frame(source: socket.socket) -> bytes:
+        size = source.recv(4, socket.MSG_WAITALL)
+        return size and size + source.recv(int.from_bytes(size, "big"), socket.MSG_WAITALL)
+
+    class Relay(socketserver.BaseRequestHandler):
+        def handle(self) -> None:
+            with socket.create_connection(("127.0.0.1", site.listener_port(1))) as broker:
+                while request := frame(self.request):
+                    broker.sendall(request)
+                    response = frame(broker)
+                    if b'"Recover"' in request:
+                        return
+                    self.request.sendall(response)
+
+    with socketserver.ThreadingTCPServer(("127.0.0.1", 0), Relay) as server:
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        try:
+            yield f"127.0.0.1:{server.server_address[1]}"
+        finally:
+            server.shutdown()
+
+
+def lost_responses(site: Site) -> None:
+    site.create("busy", PARTITIONS)
+    lost = site.shorten_logs()
+    site.start(1)
+    site.wait_offline(sorted(lost))
+    with without_recovery_responses(site) as address:
+        commands = (f"sq topic recover {chosen} --yes -b {address}" for chosen in ("orders --partition 0", "--all"))
+        shown = "".join(site.shell(command, fails=True) for command in commands)
+    expect(shown.count("may have been recovered"), len(lost), "the unknown outcomes")
+    find(f"every partition is online, but the losses of {len(lost) - 1} ", shown)
+    expect("no partition has records" in shown, False, "whether it reports that nothing is lost")
+    expect(site.log(1).count("data loss accepted"), len(lost), "the losses in the broker's log")
+
+
+def connection_limit(site: Site) -> None:
+    site.create("busy", PARTITIONS)
+    lost = site.shorten_logs()
+    site.start(1, flags=("--set=limits.max_connections_per_ip=3",))
+    site.wait_offline(sorted(lost))
+    for flag, verb in (("", "would recover"), ("--yes", "recovered")):
+        shown = re.findall(rf"(?m)^{verb} (\w+)/(\d+)", site.shell(f"sq topic recover --all {flag}"))
+        expect([(topic, int(index)) for topic, index in shown], sorted(lost), "the partitions")
+
+
 def lost_segments(site: Site) -> None:
     consume = f"sq consume orders --group readers --from earliest --count {PARTITIONS}"
     site.shell(consume)
@@ -359,6 +412,8 @@ def main() -> int:
         "lost journal with a bucket": (covered_journal, (1, True)),
         "lost journal of a member": (covered_journal, (3, True)),
         "lost files": (lost_files, (1, False)),
+        "lost responses": (lost_responses, (1, False)),
+        "connection limit": (connection_limit, (1, False)),
         "lost segments": (lost_segments, (1, False)),
         "purge": (purge, (1, False)),
         "lost broker": (lost_broker, (3, False)),

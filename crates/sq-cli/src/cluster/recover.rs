@@ -1,12 +1,16 @@
 //! `sq topic recover`.
 
 use std::collections::BTreeMap;
+use std::iter;
 use std::ops::Range;
 use std::process::ExitCode;
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::Relaxed;
 
-use anyhow::{Result, ensure};
+use anyhow::{Result, bail, ensure};
 use clap::{ArgGroup, Args};
-use futures_util::future::join_all;
+use futures_util::future::{join, join_all};
+use sq_client::{ClientError, TopicError};
 use sq_protocol::cluster_admin::{AdminCommand, OfflinePartition, Readiness, RecoveredPartition};
 
 use super::{Options, call_admin};
@@ -57,11 +61,16 @@ impl RecoverArgs {
             return Ok(());
         };
         let command = AdminCommand::Recover {
-            topic,
+            topic: topic.clone(),
             partition,
             dry_run: !self.yes,
         };
-        let recovered = options.call(&command).await?;
+        let recovered = match options.call(&command).await {
+            Err(error) if self.yes && is_unanswered(&error) => {
+                bail!(unknown_outcome(&topic, partition, &error))
+            }
+            result => result?,
+        };
         let text = report(std::slice::from_ref(&recovered));
         options.print(&recovered, &text)
     }
@@ -79,26 +88,42 @@ fn explain_old_broker(error: anyhow::Error) -> anyhow::Error {
 }
 
 /// One failure does not hold up the other partitions. A dry run succeeds only if it has checked
-/// every offline partition, and a recovery only if none is left.
+/// every offline partition, and a recovery only if none is left and it has shown every loss.
 async fn recover_all(options: &Options, dry_run: bool) -> Result<()> {
     let list = AdminCommand::OfflinePartitions;
-    let offline: Vec<OfflinePartition> = options.call(&list).await?;
-    let shares = offline.chunks(offline.len().div_ceil(CONNECTIONS).max(1));
-    let shares = join_all(shares.map(|share| recover_each(options, share, dry_run))).await;
-    let (mut recovered, mut outcomes) = (Vec::new(), BTreeMap::new());
-    for (offline, result) in shares.into_iter().flatten() {
-        let outcome = result.map(|done| recovered.push(done));
-        outcomes.insert((&offline.topic, offline.partition), outcome);
+    let mut client = ClusterClient::connect(&options.broker).await?;
+    let offline: Vec<OfflinePartition> = call_admin(&mut client, Route::Any, &list).await?;
+    let taken = AtomicUsize::new(0);
+    let queue = || iter::from_fn(|| offline.get(taken.fetch_add(1, Relaxed)));
+    // A broker at its connection limit may refuse these.
+    let others = (1..offline.len().min(CONNECTIONS)).map(|_| async {
+        let mut client = ClusterClient::connect(&options.broker).await.ok()?;
+        responds(&mut client).await.then_some(())?;
+        Some(recover_each(&mut client, queue(), dry_run).await)
+    });
+    let first = recover_each(&mut client, queue(), dry_run);
+    let (mut results, others) = join(first, join_all(others)).await;
+    results.extend(others.into_iter().flatten().flatten());
+
+    let (mut recovered, mut outcomes, mut unknown) = (Vec::new(), BTreeMap::new(), 0);
+    for (key @ (topic, partition), result) in results {
+        match result {
+            Err(error) if !dry_run && is_unanswered(&error) => {
+                note(unknown_outcome(topic, partition, &error));
+                unknown += 1;
+            }
+            result => drop(outcomes.insert(key, result.map(|done| recovered.push(done)))),
+        }
     }
     // What was given up is shown even if the broker has stopped answering.
     if !recovered.is_empty() {
         options.print(&recovered, &report(&recovered))?;
     }
-    // A partition may have failed only because it came back by itself.
-    let left: Vec<OfflinePartition> = options.call(&list).await?;
+    // A partition may have been refused only because it came back by itself.
+    let left: Vec<OfflinePartition> = call_admin(&mut client, Route::Any, &list).await?;
     let mut unchecked = 0;
     for offline in &left {
-        let (topic, partition) = (&offline.topic, offline.partition);
+        let (topic, partition) = (offline.topic.as_str(), offline.partition);
         match outcomes.get(&(topic, partition)) {
             _ if offline.state == "electing" => note(format!(
                 "{topic}/{partition} needs no recovery; it elects a leader once enough brokers are running"
@@ -111,7 +136,7 @@ async fn recover_all(options: &Options, dry_run: bool) -> Result<()> {
             None => unchecked += 1,
         }
     }
-    if recovered.is_empty() && unchecked == 0 {
+    if recovered.is_empty() && unchecked + unknown == 0 {
         options.print(&recovered, "no partition has records to give up")?;
     }
     let (problem, count) = if dry_run {
@@ -123,35 +148,56 @@ async fn recover_all(options: &Options, dry_run: bool) -> Result<()> {
         count == 0,
         "partitions that {problem}: {count}; deal with any cause above, and run the command again"
     );
+    ensure!(
+        unknown == 0,
+        "every partition is online, but the losses of {unknown} could not be shown"
+    );
     Ok(())
 }
 
-/// Uses one connection, and omits the remaining partitions once the broker stops answering.
+/// Takes no more partitions from the queue once the broker stops answering.
 async fn recover_each<'a>(
-    options: &Options,
-    share: &'a [OfflinePartition],
+    client: &mut ClusterClient,
+    queue: impl Iterator<Item = &'a OfflinePartition>,
     dry_run: bool,
-) -> Vec<(&'a OfflinePartition, Result<RecoveredPartition>)> {
-    let mut client = match ClusterClient::connect(&options.broker).await {
-        Ok(client) => client,
-        Err(error) => return share.iter().zip([Err(error.into())]).collect(),
-    };
-    let mut results = Vec::new();
-    for offline in share {
+) -> BTreeMap<(&'a str, u32), Result<RecoveredPartition>> {
+    let mut results = BTreeMap::new();
+    for offline in queue {
         let command = AdminCommand::Recover {
             topic: offline.topic.clone(),
             partition: offline.partition,
             dry_run,
         };
-        let result = call_admin(&mut client, Route::Any, &command).await;
-        let probe = call_admin::<Readiness>(&mut client, Route::Any, &AdminCommand::Readiness);
-        let is_gone = result.is_err() && probe.await.is_err();
-        results.push((offline, result));
+        let result = call_admin(client, Route::Any, &command).await;
+        let is_gone = result.as_ref().is_err_and(is_unanswered) && !responds(client).await;
+        results.insert((offline.topic.as_str(), offline.partition), result);
         if is_gone {
             break;
         }
     }
     results
+}
+
+async fn responds(client: &mut ClusterClient) -> bool {
+    let probe = call_admin::<Readiness>(client, Route::Any, &AdminCommand::Readiness);
+    probe.await.is_ok()
+}
+
+/// A broker that responds with an error has recovered nothing. Without a response, it may have.
+fn is_unanswered(error: &anyhow::Error) -> bool {
+    use ClientError::{Closed, Connection, NotKafka, Timeout};
+    matches!(
+        error.downcast_ref(),
+        Some(TopicError::Client(
+            Timeout { .. } | Connection { .. } | Closed { .. } | NotKafka { .. }
+        ))
+    )
+}
+
+fn unknown_outcome(topic: &str, partition: u32, error: &anyhow::Error) -> String {
+    format!(
+        "{topic}/{partition} may have been recovered: {error}; the broker logs the records that it gives up"
+    )
 }
 
 fn offline_table(offline: &[OfflinePartition], format: Format) -> String {
