@@ -4,7 +4,7 @@
 //! 2. While that is slow, it sends `Busy` to every live broker. An older one answers with an error.
 //! 3. A **leader** does not count silence against a follower while either of them is busy.
 //!
-//! Invariant: a broker that is frozen or cut off sends nothing, and one whose job never runs stalls.
+//! Invariant: a broker that is frozen or cut off sends nothing, and one that runs no task stalls.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -23,8 +23,21 @@ const BUSY_DELAY: Duration = Duration::from_millis(20);
 #[derive(Debug, Default)]
 pub(super) struct Load {
     busy_at: BTreeMap<BrokerId, Instant>,
-    /// How long the job has waited for a worker thread. A pause of the process does not count.
+    /// Whether the job has waited for a worker thread for longer than [`CHECK_INTERVAL`].
+    pub(super) is_queued: bool,
+    /// How long it has waited while no other task ran. A pause of the process does not count.
     pub(super) blocked: Duration,
+}
+
+impl Load {
+    fn record_wait(&mut self, wait: Duration, has_run_tasks: bool) {
+        self.is_queued = wait >= CHECK_INTERVAL;
+        self.blocked = if has_run_tasks {
+            Duration::ZERO
+        } else {
+            self.blocked + wait
+        };
+    }
 }
 
 impl Cluster {
@@ -44,13 +57,15 @@ impl Cluster {
         loop {
             self.clock().sleep(CHECK_INTERVAL).await;
             let mut job = runtimes.enter(true, || spawn(async {}));
-            let mut wait = BUSY_DELAY;
+            let (mut wait, mut earlier) = (BUSY_DELAY, runtimes.data_activity());
             while timeout(self.clock(), wait, &mut job).await.is_none() {
-                self.inner.load.lock().blocked += wait;
+                let activity = runtimes.data_activity();
+                let has_run_tasks = activity.has_advanced_since(earlier);
+                self.inner.load.lock().record_wait(wait, has_run_tasks);
                 self.announce_busy();
-                wait = CHECK_INTERVAL;
+                (wait, earlier) = (CHECK_INTERVAL, activity);
             }
-            self.inner.load.lock().blocked = Duration::ZERO;
+            self.inner.load.lock().record_wait(Duration::ZERO, true);
         }
     }
 
@@ -61,5 +76,20 @@ impl Cluster {
             let this = self.clone();
             spawn(async move { drop(this.ask(peer, Request::Busy(())).await) });
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_wait_since_the_last_task_counts_as_blocked() {
+        let mut load = Load::default();
+        for has_run_tasks in [false, false, false, true, false, false] {
+            load.record_wait(CHECK_INTERVAL, has_run_tasks);
+            assert!(load.is_queued);
+        }
+        assert_eq!(load.blocked, 2 * CHECK_INTERVAL);
     }
 }

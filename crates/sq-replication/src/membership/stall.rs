@@ -103,10 +103,12 @@ impl Cluster {
             let pending = probe.as_ref().map_or(Duration::ZERO, |_| now - began);
             let longest = last_times.into_iter().fold(pending, Duration::max);
             self.inner.usage.lock().timings.own.disk_us = micros(longest);
+            let is_queued = self.inner.load.lock().is_queued;
             let stall = watchdog.check(Observation {
                 pending_writes: self.inner.writes.pending.load(Relaxed),
                 completed_writes: self.inner.writes.completed(),
                 blocked: self.inner.load.lock().blocked,
+                is_queued,
                 is_probing: probe.is_some(),
                 applied_revision: self.inner.state.borrow().revision(),
                 committed_revision: self.inner.committed_revision.load(Relaxed),

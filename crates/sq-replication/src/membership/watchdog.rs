@@ -38,6 +38,8 @@ pub(super) struct Observation {
     pub(super) pending_writes: u64,
     pub(super) completed_writes: u64,
     pub(super) blocked: Duration,
+    /// Tasks wait for a thread, so a finished write may not be counted yet.
+    pub(super) is_queued: bool,
     pub(super) is_probing: bool,
     pub(super) applied_revision: u64,
     pub(super) committed_revision: u64,
@@ -48,6 +50,8 @@ pub(super) struct Observation {
 pub(super) struct Watchdog {
     last: Observation,
     write_wait: Duration,
+    /// The part of it in which threads were free.
+    unqueued_write_wait: Duration,
     probe_wait: Duration,
     metadata_wait: Duration,
     stall: Option<Stall>,
@@ -73,6 +77,11 @@ impl Watchdog {
                 Duration::ZERO
             };
         }
+        if self.write_wait.is_zero() {
+            self.unqueued_write_wait = Duration::ZERO;
+        } else if !now.is_queued {
+            self.unqueued_write_wait += CHECK_INTERVAL;
+        }
         self.update(self.cause());
         self.stall
     }
@@ -87,7 +96,7 @@ impl Watchdog {
         };
         if self.last.blocked >= BLOCKED_TIMEOUT {
             Some(Stall::Threads)
-        } else if self.probe_wait >= probe_timeout || self.write_wait >= WRITE_TIMEOUT {
+        } else if self.probe_wait >= probe_timeout || self.unqueued_write_wait >= WRITE_TIMEOUT {
             Some(Stall::Disk)
         } else {
             (self.metadata_wait >= METADATA_TIMEOUT).then_some(Stall::Metadata)
@@ -150,6 +159,22 @@ mod tests {
         };
         assert_eq!(stalls_after(slow), None);
         assert_eq!(stalls_after(|now| now.is_probing = false), None);
+    }
+
+    #[test]
+    fn a_wait_for_a_thread_does_not_count_against_the_disk() {
+        let queued = |now: &mut Observation| (now.pending_writes, now.is_queued) = (1, true);
+        assert_eq!(stalls_after(queued), Some(2000));
+        let with_working_probe = |now: &mut Observation| {
+            queued(now);
+            now.is_probing = false;
+        };
+        assert_eq!(stalls_after(with_working_probe), None);
+        let half_the_time = |now: &mut Observation| {
+            (now.pending_writes, now.is_probing) = (1, false);
+            now.is_queued = !now.is_queued;
+        };
+        assert_eq!(stalls_after(half_the_time), Some(30_000));
     }
 
     #[test]

@@ -26,6 +26,20 @@ struct Separate {
     _in_use: oneshot::Sender<()>,
 }
 
+/// Counters that show from another thread whether a runtime runs tasks.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Activity {
+    busy: Duration,
+    queued_tasks: usize,
+}
+
+impl Activity {
+    /// A worker publishes its busy time only every 61 tasks, so slow tasks show in the queue first.
+    pub(crate) fn has_advanced_since(self, earlier: Self) -> bool {
+        self.busy != earlier.busy || self.queued_tasks < earlier.queued_tasks
+    }
+}
+
 struct Owner(Option<Runtime>);
 
 impl Drop for Owner {
@@ -63,6 +77,17 @@ impl Runtimes {
         self.0.is_some()
     }
 
+    pub(crate) fn data_activity(&self) -> Activity {
+        self.0.as_ref().map_or_else(Activity::default, |both| {
+            let metrics = both.data.metrics();
+            let workers = 0..metrics.num_workers();
+            Activity {
+                busy: workers.map(|n| metrics.worker_total_busy_duration(n)).sum(),
+                queued_tasks: metrics.global_queue_depth(),
+            }
+        })
+    }
+
     /// Calls `work` so that its tasks, timers and sockets belong to one of the planes.
     pub(crate) fn enter<T>(&self, is_data: bool, work: impl FnOnce() -> T) -> T {
         let _entered = self.0.as_ref().map(|both| {
@@ -75,5 +100,39 @@ impl Runtimes {
     /// The same for a future of the control plane, which the caller still polls.
     pub(crate) async fn in_control<T>(&self, mut work: Pin<Box<impl Future<Output = T>>>) -> T {
         poll_fn(|cx| self.enter(false, || work.as_mut().poll(cx))).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Barrier;
+
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+    async fn activity_advances_only_while_tasks_run() {
+        let (runtimes, barrier) = (Runtimes::separate().unwrap(), Arc::new(Barrier::new(2)));
+        let queue = |tasks| (0..tasks).for_each(|_| drop(sq_sim::task::spawn(async {})));
+        let queue_blocker = || {
+            let barrier = Arc::clone(&barrier);
+            sq_sim::task::spawn(async move { [barrier.wait(), barrier.wait()] });
+        };
+        queue_blocker();
+        barrier.wait();
+        let mut advances = Vec::new();
+        // One slow task, and then many while the queue grows.
+        for (ahead, behind) in [(0, 0), (1000, 2000)] {
+            let blocked = runtimes.data_activity();
+            queue(ahead);
+            queue_blocker();
+            let queued = runtimes.data_activity();
+            barrier.wait();
+            barrier.wait();
+            queue(behind);
+            let moved = runtimes.data_activity().has_advanced_since(queued);
+            advances.push((queued.has_advanced_since(blocked), moved));
+        }
+        barrier.wait();
+        assert_eq!(advances, [(false, true); 2]);
     }
 }
