@@ -106,6 +106,7 @@ pub struct Broker<F: FileSystem> {
     pub nonsense: LogThrottle,
     /// Throttles warnings about other closed connections.
     pub cut_off: LogThrottle,
+    pub(crate) listing_turns: crate::server::ListingTurns,
     pub(crate) hidden_offsets_warning: std::sync::Once,
     pub(crate) meta: Metadata<F>,
     /// `None` without `http.listen`.
@@ -252,7 +253,7 @@ impl<F: FileSystem> Broker<F> {
         let secrets = Box::pin(security::secrets(&fs, &settings.security, &clock)).await?;
         let (data_dir, wal) = open_storage(&settings, &fs, &appends.fs, &clock, &mut rng).await?;
         let (journal, is_lost) = start_journal(&settings, &appends, &wal, &clock).await?;
-        let cluster_id = kafka_text(data_dir.stamp().cluster_id);
+        let (cluster_id, mut peer_tls) = (kafka_text(data_dir.stamp().cluster_id), None);
         let setup = metadata::Setup {
             fs: Arc::clone(&fs),
             clock: Arc::clone(&clock),
@@ -261,7 +262,6 @@ impl<F: FileSystem> Broker<F> {
             reserve: wal.reserve.clone(),
             commit_delay: settings.config.meta.commit_delay,
         };
-        let mut peer_tls = None;
         let membership =
             Membership::new(&settings, &network, &cluster_id, enrolling, &mut peer_tls);
         let topic_wal = |topic: &_| topic_wal(&wal, &settings.config, topic);
@@ -336,6 +336,7 @@ impl<F: FileSystem> Broker<F> {
             groups: LogThrottle::default(),
             nonsense: LogThrottle::default(),
             cut_off: LogThrottle::default(),
+            listing_turns: crate::server::ListingTurns::default(),
             hidden_offsets_warning: std::sync::Once::new(),
             #[cfg(test)]
             _panics: panics,

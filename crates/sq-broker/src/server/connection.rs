@@ -631,6 +631,7 @@ impl<F: FileSystem> Connection<F> {
         let mut responder = Responder {
             head,
             filter: None,
+            listing_turns: listing.is_some().then(|| broker.listing_turns.clone()),
             meter: meter.clone(),
             share_sessions: Arc::clone(&self.share_sessions),
         };

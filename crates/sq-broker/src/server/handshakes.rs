@@ -5,16 +5,16 @@
 //! 2. It needs a turn for each step of its computation, and holds none while it waits for its client.
 //!    So only a few steps are ever ahead of other work in the runtime's queue.
 
-use std::future::poll_fn;
 use std::net::IpAddr;
 use std::pin::pin;
-use std::task::Poll;
 use std::time::Duration;
 
 use sq_security::lanes::Lanes;
 use sq_sim::Clock;
 use sq_sim::task::timeout;
 use tokio::sync::Semaphore;
+
+use super::turns::in_turns;
 
 const ADMITTED: usize = 256;
 /// After this long, a handshake with a slow client goes on without keeping another out.
@@ -59,19 +59,12 @@ impl Handshakes {
     }
 
     async fn in_turns<T>(&self, handshake: impl Future<Output = T>) -> T {
-        let mut handshake = pin!(handshake);
-        loop {
-            let mut turn = Some(self.turns.acquire().await);
+        let take_turn = || async {
+            let turn = self.turns.acquire().await;
             tokio::task::yield_now().await;
-            let step = poll_fn(|context| match turn.take() {
-                Some(_turn) => handshake.as_mut().poll(context).map(Some),
-                // The handshake was woken, and needs another turn.
-                None => Poll::Ready(None),
-            });
-            if let Some(output) = step.await {
-                return output;
-            }
-        }
+            turn
+        };
+        in_turns(take_turn, pin!(handshake)).await.0
     }
 }
 

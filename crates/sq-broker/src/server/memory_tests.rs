@@ -6,6 +6,7 @@ use bytes::{Bytes, BytesMut};
 use futures_util::FutureExt;
 use futures_util::future::join_all;
 use kafka_protocol::messages::add_partitions_to_txn_request::AddPartitionsToTxnTopic;
+use kafka_protocol::messages::metadata_request::MetadataRequestTopic;
 use kafka_protocol::messages::{
     AddPartitionsToTxnRequest, InitProducerIdRequest, ListTransactionsRequest, MetadataRequest,
     RequestHeader,
@@ -18,6 +19,7 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
 use super::serve_connection;
+use super::turns::LISTING_TURNS;
 use crate::testing::{self, TestBroker, block_on, disk, pass};
 
 const MIB: usize = 1 << 20;
@@ -126,6 +128,29 @@ fn unread_listings_wait_for_memory() {
         assert_eq!(count_unread(&broker, &clock, &request).await, 1);
         let pool = broker.request_memory.listings().pool(Listing::Admin);
         assert_eq!(pool.free_bytes(), MIB);
+    });
+}
+
+#[test]
+fn other_tasks_run_between_costly_listings() {
+    block_on(async {
+        let (broker, _clock) = start().await;
+        // A response repeats the name.
+        for (name, is_costly) in [("?".into(), false), (long_name(0), true)] {
+            let topic = MetadataRequestTopic::default().with_name(Some(name.into()));
+            let request = frame(
+                9,
+                &MetadataRequest::default().with_topics(Some(vec![topic])),
+            );
+            let send = |_| Client::send(&broker, request.clone());
+            let (mut waiting, mut most): (Vec<_>, _) = ((0..20).map(send).collect(), 0);
+            while !waiting.is_empty() {
+                tokio::task::yield_now().await;
+                let answered = waiting.extract_if(.., |client| client.peek().is_some());
+                most = most.max(answered.count());
+            }
+            assert_eq!(most <= LISTING_TURNS, is_costly, "{most}");
+        }
     });
 }
 

@@ -1,5 +1,6 @@
 //! Pending and encoded responses.
 
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::Context;
 
@@ -12,6 +13,7 @@ use sq_util::work_timer::WorkTimer;
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 
+use super::turns::ListingTurns;
 use crate::handlers::authorize::ResponseFilter;
 use crate::handlers::{ProduceFailed, Produced, ResponseFuture, Started};
 use crate::quota::Meter;
@@ -75,6 +77,7 @@ pub(super) struct Responder {
     pub(super) head: RequestHead,
     /// Adds the errors of resources that the client may not use.
     pub(super) filter: Option<ResponseFilter>,
+    pub(super) listing_turns: Option<ListingTurns>,
     pub(super) meter: Option<Arc<Meter>>,
     pub(super) share_sessions: Arc<Sessions>,
 }
@@ -91,6 +94,17 @@ impl Responder {
         let encoded = self.head.encode_response(body)?;
         Ok(Reply::new(encoded, memory))
     }
+}
+
+async fn build(
+    turns: Option<ListingTurns>,
+    reply: Pin<&mut impl Future<Output = Result<Reply, ReplyError>>>,
+) -> Result<Reply, ReplyError> {
+    let Some(turns) = turns else {
+        return reply.await;
+    };
+    let bytes = |reply: &Result<Reply, _>| reply.as_ref().map_or(0, |reply| reply.encoded.len());
+    Box::pin(turns.build(reply, bytes)).await
 }
 
 /// A response that may not be ready yet.
@@ -125,14 +139,17 @@ impl<F: FileSystem> PendingResponse<F> {
             Started::Deferred(response) => Kind::Deferred(responder, response),
             Started::Concurrent(mut response) => {
                 let timer = responder.meter.as_ref().and_then(|m| m.timer().cloned());
-                let task = AbortOnDropHandle::new(sq_sim::task::spawn(async move {
+                let turns = responder.listing_turns.clone();
+                let reply = async move {
                     let timer = timer.as_ref();
                     let poll = |cx: &mut Context<'_>| {
                         WorkTimer::time(timer, || response.as_mut().poll(cx))
                     };
                     let (body, memory) = std::future::poll_fn(poll).await;
                     WorkTimer::time(timer, || responder.reply(body, memory))
-                }));
+                };
+                let reply = async { build(turns, pin!(reply)).await };
+                let task = AbortOnDropHandle::new(sq_sim::task::spawn(reply));
                 Kind::Task { task, turn }
             }
         }))
@@ -143,7 +160,11 @@ impl<F: FileSystem> PendingResponse<F> {
         let memory = MemoryPermit::nothing();
         let reply = match self.0 {
             Kind::Ready(encoded) => Reply::new(encoded, memory),
-            Kind::Deferred(responder, response) => responder.reply(response.await, memory)?,
+            Kind::Deferred(responder, response) => {
+                let turns = responder.listing_turns.clone();
+                let reply = async { responder.reply(response.await, memory) };
+                build(turns, pin!(reply)).await?
+            }
             Kind::Queued(responder, produced) => {
                 let is_silent = produced.is_silent();
                 let outcome = produced.finish().await;

@@ -25,6 +25,8 @@ RECORD = batch(100)
 # For each broker. Each has one request in flight, so this bounds the queue.
 OVERLOADING_PRODUCERS = 1024
 ROUNDS = 3
+# For each broker. Their requests occupy a debug build for longer than its failure timeouts.
+METADATA_CLIENTS, METADATA_WIDTH = 800, 8000
 FAILURES = [message for kind, message in incidents.MESSAGES.items() if kind != incidents.DOWN]
 
 
@@ -133,6 +135,34 @@ async def excess_load(cluster: Cluster, topics: list[str]) -> None:
     print(f"    drained in {drained:.1f} s; p50 {before * 1e3:.1f} ms before, and {after * 1e3:.1f} ms afterwards")
 
 
+async def metadata_burst(cluster: Cluster, topics: list[str]) -> None:
+    topic, written = topics[0], range(12)
+    waits: list[float] = []
+    await for_topics(cluster, [topic], "create", f"--partitions={METADATA_WIDTH}")
+    await write(cluster, topic, written, RECORD)
+    leaders = await by_leader(cluster, topic)
+    links = [await Link.open(port) for port in leaders for _ in range(METADATA_CLIENTS)]
+
+    async def ask(link: Link) -> None:
+        with contextlib.closing(link):
+            await link.metadata(topic)
+
+    async def produce(port: int) -> None:
+        own = set(written).intersection(leaders[port])
+        with contextlib.closing(await Link.open(port)) as link:
+            while not responses.done():
+                began = time.monotonic()
+                errors = await link.produce(topic, own, RECORD)
+                if any(errors.values()):
+                    raise CheckFailed(f"a write failed: {set(errors.values())}")
+                waits.append(time.monotonic() - began)
+
+    with without_failures(cluster), timed("all responses"):
+        responses = asyncio.gather(*map(ask, links))
+        await asyncio.gather(responses, *map(produce, leaders))
+        print(f"    the longest of {len(waits)} writes: {max(waits):.2f} s")
+
+
 def main() -> int:
     parser = argument_parser(__doc__, jobs=1)
     parser.add_argument("--topics", type=int, default=2, help=f"topics of {WIDTH} partitions")
@@ -146,7 +176,8 @@ def main() -> int:
             cluster.run("cluster", "balance", "pause")
             asyncio.run(asyncio.wait_for(test(cluster, [f"t{n}" for n in range(options.topics)]), 5 * TIMEOUT))
 
-    return run_jobs({"bursts": partial(run, bursts), "excess load": partial(run, excess_load)}, options)
+    tests = {"bursts": bursts, "excess load": excess_load, "metadata burst": metadata_burst}
+    return run_jobs({name: partial(run, test) for name, test in tests.items()}, options)
 
 
 if __name__ == "__main__":
