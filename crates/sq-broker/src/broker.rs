@@ -106,7 +106,7 @@ pub struct Broker<F: FileSystem> {
     pub nonsense: LogThrottle,
     /// Throttles warnings about other closed connections.
     pub cut_off: LogThrottle,
-    pub(crate) listing_turns: crate::server::ListingTurns,
+    pub(crate) listing_turns: crate::turns::ListingTurns,
     pub(crate) hidden_offsets_warning: std::sync::Once,
     pub(crate) meta: Metadata<F>,
     /// `None` without `http.listen`.
@@ -336,7 +336,7 @@ impl<F: FileSystem> Broker<F> {
             groups: LogThrottle::default(),
             nonsense: LogThrottle::default(),
             cut_off: LogThrottle::default(),
-            listing_turns: crate::server::ListingTurns::default(),
+            listing_turns: crate::turns::ListingTurns::default(),
             hidden_offsets_warning: std::sync::Once::new(),
             #[cfg(test)]
             _panics: panics,

@@ -42,6 +42,7 @@ mod share;
 mod testing;
 mod tiering;
 pub mod topics;
+mod turns;
 mod undo;
 pub mod util;
 #[cfg(test)]

@@ -14,7 +14,7 @@ use sq_sim::Clock;
 use sq_sim::task::timeout;
 use tokio::sync::Semaphore;
 
-use super::turns::in_turns;
+use crate::turns::in_turns;
 
 const ADMITTED: usize = 256;
 /// After this long, a handshake with a slow client goes on without keeping another out.

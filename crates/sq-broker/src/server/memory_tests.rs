@@ -19,8 +19,8 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
 use super::serve_connection;
-use super::turns::LISTING_TURNS;
 use crate::testing::{self, TestBroker, block_on, disk, pass};
+use crate::turns::LISTING_TURNS;
 
 const MIB: usize = 1 << 20;
 /// Twenty of these make a response that fits a pool once, but not twice.

@@ -16,11 +16,9 @@ mod quota_tests;
 mod reply;
 mod response_queue;
 mod timeouts;
-mod turns;
 mod waiting;
 
 pub use connection::serve_connection;
 #[cfg(test)]
 pub(crate) use connection::serve_user;
 pub use listener::Server;
-pub(crate) use turns::ListingTurns;

@@ -13,11 +13,11 @@ use sq_util::work_timer::WorkTimer;
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::turns::ListingTurns;
 use crate::handlers::authorize::ResponseFilter;
 use crate::handlers::{ProduceFailed, Produced, ResponseFuture, Started};
 use crate::quota::Meter;
 use crate::share::Sessions;
+use crate::turns::ListingTurns;
 
 /// An encoded response and the memory that it holds until it is written.
 #[derive(Debug)]

@@ -8,7 +8,7 @@ use std::task::Poll;
 use tokio::sync::Semaphore;
 
 /// How many costly responses are built before the other ready tasks have run.
-pub(super) const LISTING_TURNS: usize = 4;
+pub(crate) const LISTING_TURNS: usize = 4;
 /// About the metadata of 400 partitions.
 const COSTLY_BYTES: usize = 16 << 10;
 
@@ -24,7 +24,7 @@ impl Default for ListingTurns {
 
 impl ListingTurns {
     /// The cost is known only afterwards, so a costly response delays the next ones, and not itself.
-    pub(super) async fn build<T>(
+    pub(crate) async fn build<T>(
         self,
         response: Pin<&mut impl Future<Output = T>>,
         bytes: fn(&T) -> usize,
@@ -41,7 +41,7 @@ impl ListingTurns {
 }
 
 /// Polls `work` only with a turn, and holds none while it waits. Returns its output and the last turn.
-pub(super) async fn in_turns<T, Take: Future>(
+pub(crate) async fn in_turns<T, Take: Future>(
     take_turn: impl Fn() -> Take,
     mut work: Pin<&mut impl Future<Output = T>>,
 ) -> (T, Take::Output) {
