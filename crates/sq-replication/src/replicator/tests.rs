@@ -12,6 +12,7 @@ mod peer_services;
 mod quorum;
 mod recovery;
 mod slow;
+mod triggers;
 mod work;
 
 use std::error::Error;

@@ -382,6 +382,11 @@ impl Leader {
         if switch.reissue.is_empty() {
             self.send();
         }
+        // `roll_now` ends an empty segment as if a replica had failed.
+        let mut reported = switch.clone();
+        if switch.trigger == Trigger::Failure && !self.active.broken {
+            reported.trigger = Trigger::Seal;
+        }
         self.sent = switch.end;
         self.active.location.offsets.end = switch.end;
         let acks = Acks::new(&self.context, &self.answered, &replicas, switch.end);
@@ -397,7 +402,7 @@ impl Leader {
         self.slack.switched(switch.to);
         self.update_limits();
         self.end_wait(mark.at);
-        self.log.history.lock().switched(switch, mark);
+        self.log.history.lock().switched(&reported, mark);
         self.publish_segments();
         let entries = self.uncommitted.iter().map(|proposal| &proposal.entry);
         entries
