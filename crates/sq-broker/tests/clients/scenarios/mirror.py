@@ -18,7 +18,7 @@ from . import flink, kafka_streams
 from .feed import Feed
 from .moving import KAFKA_SETTINGS, PARTITIONS, ROUND, TOPICS, Applications, wait_retention_check
 from .pipeline import Pipeline, check_by_key, create_output, key, running_totals
-from .reading import Reader
+from .reading import Reader, wait_committed
 from .stage import Stage, check_equal
 
 SETTINGS = KAFKA_SETTINGS | {
@@ -32,6 +32,8 @@ SETTINGS = KAFKA_SETTINGS | {
 }
 # Streams' own topics are left out, because each side compacts or trims them at its own pace.
 COMPARED = (*TOPICS, "gaps", "input", "output")
+REPARTITION = "streams-counts-repartition"
+OPEN_STATES = "Ongoing,PrepareCommit,PrepareAbort"
 
 
 def broker_config(_directory: Path, _nodes: int) -> str:
@@ -74,6 +76,18 @@ def wait_copied(source: Stage, stage: Stage) -> None:
         return all((copied.get((topic, each)) or 0) >= ends[topic][each] for topic, each in PARTITIONS)
 
     stage.wait(has_arrived, "the mirror has caught up")
+
+
+def wait_idle(source: Stage, pipeline: Pipeline) -> None:
+    """Waits until the Streams application has no open transaction, and no reason to begin one."""
+
+    def are_complete() -> bool:
+        return not json.loads(source.command("transaction", "list", "--json", f"--state={OPEN_STATES}"))
+
+    pipeline.catch_up()
+    source.wait(are_complete, "the input's transactions are complete")
+    wait_committed(source, "streams", REPARTITION, source.end_offsets(REPARTITION))
+    source.wait(are_complete, "all transactions are complete")
 
 
 def check_copies(source: Stage, stage: Stage, topics: tuple[str, ...] = COMPARED) -> None:
@@ -156,6 +170,9 @@ def run(version: str, stage: Stage) -> None:
     wait_progress()
     old.consume("billing", "earliest", stop=ROUND)
     stage.crash(stage.leaders("orders")[0], wait_progress)
+    if source.nodes == 1:
+        # A single Kafka broker can skip a transaction's markers while it restarts, which leaves the transaction open.
+        wait_idle(source, pipeline)
     # The test's own requests go to node 1.
     source.crash(source.nodes, wait_progress)
     # Kafka stores log start offsets once a minute, so a crash can undo a trim. The promotion would report that.
