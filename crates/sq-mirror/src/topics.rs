@@ -67,7 +67,7 @@ impl Survey {
 /// The controller's task.
 pub(crate) async fn run(cx: &Context) -> Result<()> {
     let (env, mut source, mut due_ms) = (&cx.env, Source::default(), 0);
-    let mut was_following = false;
+    let (mut was_following, mut markers) = (false, watch::MarkerEnds::new());
     loop {
         let mirror = cx.mirror()?;
         let is_forced = mirror.promotion.as_ref().is_some_and(|p| p.request.force);
@@ -86,7 +86,7 @@ pub(crate) async fn run(cx: &Context) -> Result<()> {
             if is_following {
                 follow_all(cx, &mut source, is_promoted).await;
             }
-            let watched = watch::look(cx, &mut source).await;
+            let watched = watch::look(cx, &mut source, &mut markers).await;
             cx.note(Task::Watch, watched.inspect_err(|_| source.disconnect()));
             due_ms = env.now_ms() + env.settings.topics_interval_ms;
         }

@@ -1,17 +1,36 @@
 //! Watches the source of promoted topics for producers that have not moved.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use anyhow::{Result, anyhow};
+use anyhow::{Context as _, Result, anyhow, ensure};
 use kafka_protocol::ResponseError;
+use kafka_protocol::messages::FetchRequest;
+use kafka_protocol::messages::fetch_request::{FetchPartition, FetchTopic};
+use kafka_protocol::messages::fetch_response::PartitionData;
+use kafka_protocol::messages::metadata_response::{
+    MetadataResponsePartition, MetadataResponseTopic,
+};
+use sq_meta::TopicId;
 use sq_meta::internal::{Mirror, MirrorChange, MirrorPhase, MirroredTopic};
-use uuid::Uuid;
+use sq_protocol::batch::Marker;
 
 use crate::context::Context;
+use crate::copy::batch;
+use crate::copy::fetch::{IDS_SINCE, MAX_WAIT_MS, refusal};
 use crate::source::{LATEST, Source};
 
+/// Enough for several hundred markers.
+const FETCH_BYTES: i32 = 64 << 10;
+
+/// By partition, the end of the abort markers that follow the copy. The source may delete them later.
+pub(crate) type MarkerEnds = BTreeMap<(TopicId, i32), u64>;
+
 /// Records the topics to whose name somebody has written. Fails unless it has seen all the others.
-pub(crate) async fn look(cx: &Context, source: &mut Source) -> Result<()> {
+pub(crate) async fn look(
+    cx: &Context,
+    source: &mut Source,
+    markers: &mut MarkerEnds,
+) -> Result<()> {
     let mirror = Mirror::clone(&*cx.mirror()?);
     let watched = mirror
         .topics
@@ -41,23 +60,30 @@ pub(crate) async fn look(cx: &Context, source: &mut Source) -> Result<()> {
             ));
         }
         outcome = outcome.and(sq_client::check(name, topic.error_code, None));
-        for partition in topic.partitions.iter().map(|p| p.partition_index) {
-            match ends.get(&(name.to_owned(), partition)) {
-                Some(end) if is_written(listed, topic.topic_id, partition, *end) => {
+        for partition in &topic.partitions {
+            let index = partition.partition_index;
+            let Some(&end) = ends.get(&(name.to_owned(), index)) else {
+                outcome = outcome.and(Err(anyhow!(
+                    "the source reports no end offset for {name}/{index}"
+                )));
+                continue;
+            };
+            match is_written(source, markers, listed, (topic, partition), end).await {
+                Ok(true) => {
                     tracing::error!(
                         mirror = cx.name,
                         topic = name,
-                        partition,
+                        partition = index,
                         source_end = end,
                         "the source has records that the promoted topic lacks; stop its producers"
                     );
                     grown.insert(listed.id);
+                    break;
                 }
-                Some(_) => {}
-                None => {
-                    outcome = outcome.and(Err(anyhow!(
-                        "the source reports no end offset for {name}/{partition}"
-                    )));
+                Ok(false) => {}
+                Err(error) => {
+                    outcome = outcome.and(Err(error.context(format!("{name}/{index}"))));
+                    break;
                 }
             }
         }
@@ -66,17 +92,91 @@ pub(crate) async fn look(cx: &Context, source: &mut Source) -> Result<()> {
     cx.propose_all(changes.collect()).await.and(outcome)
 }
 
-/// A producer may have created the topic anew.
-fn is_written(listed: &MirroredTopic, source_id: Uuid, partition: i32, end: u64) -> bool {
-    let final_end = listed
-        .ends
-        .get(&partition.cast_unsigned())
-        .map_or(0, |end| *end);
-    if listed.source_id.is_nil() || source_id.is_nil() {
-        end > 0 && end != final_end
-    } else if listed.source_id == source_id {
-        end > final_end
+/// Abort markers do not count, because a stopped producer's empty transaction can time out after the promotion.
+async fn is_written(
+    source: &mut Source,
+    markers: &mut MarkerEnds,
+    listed: &MirroredTopic,
+    (topic, partition): (&MetadataResponseTopic, &MetadataResponsePartition),
+    end: u64,
+) -> Result<bool> {
+    let index = partition.partition_index;
+    let final_end = *listed.ends.get(&index.cast_unsigned()).unwrap_or(&0);
+    let is_recreated = if listed.source_id.is_nil() || topic.topic_id.is_nil() {
+        end < final_end
     } else {
-        end > 0
+        listed.source_id != topic.topic_id
+    };
+    if is_recreated {
+        return Ok(end > 0);
     }
+    let mut next = final_end.max(*markers.get(&(listed.id, index)).unwrap_or(&0));
+    while next < end {
+        let data = fetch(source, topic, partition, next).await?;
+        let Some(after) = skip_abort_markers(data, next)? else {
+            return Ok(true);
+        };
+        next = after;
+        markers.insert((listed.id, index), next);
+    }
+    Ok(false)
+}
+
+/// The end of the abort markers at `from`. `None` if that offset has anything else, or is unreadable.
+fn skip_abort_markers(data: PartitionData, from: u64) -> Result<Option<u64>> {
+    match ResponseError::try_from_code(data.error_code) {
+        None => {}
+        Some(
+            ResponseError::OffsetOutOfRange
+            | ResponseError::CorruptMessage
+            | ResponseError::TopicAuthorizationFailed,
+        ) => return Ok(None),
+        Some(_) => return Err(refusal(data.error_code)),
+    }
+    let Ok((batches, covered)) = batch::parse(data.records.unwrap_or_default(), from) else {
+        return Ok(None);
+    };
+    ensure!(
+        covered > from,
+        "the source returns nothing at offset {from}"
+    );
+    let aborts = batches.iter().zip(from..).take_while(|(batch, offset)| {
+        batch.offsets.start == *offset && Marker::parse(&batch.bytes).is_some_and(|m| !m.is_commit)
+    });
+    Ok(aborts.last().map(|(batch, _)| batch.offsets.end))
+}
+
+async fn fetch(
+    source: &mut Source,
+    topic: &MetadataResponseTopic,
+    partition: &MetadataResponsePartition,
+    offset: u64,
+) -> Result<PartitionData> {
+    let link = source.link(partition.leader_id.0)?;
+    let highest = link.connect().await?.highest::<FetchRequest>();
+    let asked = FetchPartition::default()
+        .with_partition(partition.partition_index)
+        .with_current_leader_epoch(partition.leader_epoch)
+        .with_fetch_offset(offset.cast_signed())
+        .with_partition_max_bytes(FETCH_BYTES);
+    let asked = FetchTopic::default().with_partitions(vec![asked]);
+    let (version, asked) = if highest >= Some(IDS_SINCE) && !topic.topic_id.is_nil() {
+        (IDS_SINCE, asked.with_topic_id(topic.topic_id))
+    } else {
+        (
+            IDS_SINCE - 1,
+            asked.with_topic(topic.name.clone().unwrap_or_default()),
+        )
+    };
+    let request = FetchRequest::default()
+        .with_max_wait_ms(MAX_WAIT_MS)
+        .with_min_bytes(1)
+        .with_max_bytes(FETCH_BYTES)
+        .with_topics(vec![asked]);
+    let response = link.call_up_to(version, &request).await?;
+    sq_client::check("the source", response.error_code, None)?;
+    let mut answers = response.responses.into_iter().flat_map(|t| t.partitions);
+    answers
+        .next()
+        .context("the source's answer leaves the partition out")
 }

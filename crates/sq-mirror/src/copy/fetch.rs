@@ -19,13 +19,13 @@ use super::slot::{Lane, Slot};
 use crate::context::Context;
 use crate::source::{EARLIEST, LATEST, Link};
 
-const MAX_WAIT_MS: i32 = 500;
+pub(crate) const MAX_WAIT_MS: i32 = 500;
 /// The wait while other partitions have records to fetch.
 const SHORT_WAIT_MS: i32 = 10;
 /// The longest wait after the source has refused a fetch for its quota.
 const MAX_THROTTLE: Duration = Duration::from_secs(30);
 /// The first version of `Fetch` that names topics by id.
-const IDS_SINCE: i16 = 13;
+pub(crate) const IDS_SINCE: i16 = 13;
 
 #[derive(Clone, Copy)]
 struct Options {
@@ -206,7 +206,7 @@ async fn take(
 }
 
 /// The source's error for a topic or a partition.
-pub(super) fn refusal(code: i16) -> anyhow::Error {
+pub(crate) fn refusal(code: i16) -> anyhow::Error {
     if code == ResponseError::TopicAuthorizationFailed.code() {
         return anyhow!("the source's user needs the Read permission on the topic");
     }

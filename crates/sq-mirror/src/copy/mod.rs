@@ -10,7 +10,7 @@
 pub(crate) mod batch;
 pub(crate) mod cursor;
 mod failure;
-mod fetch;
+pub(crate) mod fetch;
 pub(crate) mod outcomes;
 mod slot;
 #[cfg(test)]

@@ -325,3 +325,36 @@ async fn the_watch_reports_a_topic_that_is_written_anew_and_when_it_cannot_look(
     pass(3).await;
     assert_eq!(world.status().await.state, "source-grew");
 }
+
+#[tokio::test(start_paused = true)]
+async fn the_watch_ignores_only_abort_markers() {
+    let writes: [fn(&mut Log); 5] = [
+        |log| log.push(&plain(1)),
+        |log| log.push(&in_transaction(1)),
+        |log| log.push(&marker(1, true)),
+        // Compaction, and then retention, has removed what was written.
+        |log| log.end += 1,
+        |log| log.start = log.end,
+    ];
+    for (case, write) in writes.into_iter().enumerate() {
+        let world = World::start(case > 0, vec![log(0, &[plain(5)])]).await;
+        world.create().await;
+        let promotion = world.promote(false, false).await;
+        assert_eq!(world.finish(promotion).await, PromotionStep::Done);
+        // More than one fetch returns.
+        for producer in 0..2000 {
+            world.source.lock().log(0).push(&marker(producer, false));
+        }
+        for start in [0, 2005] {
+            world.source.lock().log(0).start = start;
+            pass(3).await;
+            let status = world.status().await;
+            assert_eq!((&*status.state, status.errors), ("promoted", vec![]));
+        }
+        world.source.lock().log(0).push(&marker(1, false));
+        write(world.source.lock().log(0));
+        world.source.lock().log(0).push(&marker(1, false));
+        pass(3).await;
+        assert_eq!(world.status().await.state, "source-grew", "case {case}");
+    }
+}

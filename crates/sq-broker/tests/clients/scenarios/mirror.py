@@ -92,13 +92,38 @@ def wait_idle(source: Stage, pipeline: Pipeline) -> None:
 
 def check_copies(source: Stage, stage: Stage, topics: tuple[str, ...] = COMPARED) -> None:
     for topic in topics:
-        check_equal(f"the ends of {topic}", [stage.end_offsets(topic)], [source.end_offsets(topic)])
+        ends, expected = stage.end_offsets(topic), source.end_offsets(topic)
+        if topic == "output":
+            # The killed application may have left an empty transaction, whose abort marker follows the promotion.
+            expected |= {each: end for each, end in ends.items() if expected[each] == end + 1}
+        check_equal(f"the ends of {topic}", [ends], [expected])
         stored = ([record for batch in each.stored(topic) for record in batch.records] for each in (stage, source))
         check_equal(f"the stored records of {topic}", *stored)
         copy, original = Reader(stage, topic), Reader(source, topic)
         copy.finish()
         original.finish()
         check_equal(f"the committed records of {topic}", [*copy.records.items()], [*original.records.items()])
+
+
+def check_watch(source: Stage, stage: Stage) -> None:
+    """After the promotion, a record at the source is reported, and the marker of an empty transaction is not."""
+    end = source.end_offsets("payments")[0]
+    producer = source.producer({"transactional.id": "late", "message.max.bytes": 4 << 20})
+    producer.init_transactions(TIMEOUT)
+    producer.begin_transaction()
+    # Kafka adds the partition to the transaction, and then refuses the record for its size.
+    producer.produce("payments", bytes(2 << 20), partition=0)
+    producer.flush(TIMEOUT)
+    producer.abort_transaction(TIMEOUT)
+    source.wait(lambda: source.end_offsets("payments")[0] == end + 1, "Kafka has written the marker")
+    source.producer().produce("orders", b"late")
+
+    def grown() -> list[str]:
+        topics = json.loads(stage.command("mirror", "status", "old", "--json"))["topics"]
+        return [each["topic"] for each in topics if each["state"] == "source-grew"]
+
+    stage.wait(grown, "the mirror reports a write to the source")
+    check_equal("the topics whose source grew", grown(), ["orders"])
 
 
 def start_source(
@@ -185,6 +210,7 @@ def run(version: str, stage: Stage) -> None:
     stage.command("mirror", "promote", "old", "--yes", "--verify", f"--max-wait={TIMEOUT:.0f}s")
     wait_retention_check(stage)
     check_copies(source, stage)
+    check_watch(source, stage)
     source.cleanup.close()
 
     new = Applications(stage, stage.client_settings, old.count)
