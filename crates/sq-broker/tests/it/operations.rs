@@ -397,7 +397,7 @@ fn bootstrapping_a_cluster_keeps_records_producers_and_epochs() {
             assert_eq!(append_when_ready(&mut client, 0, &Batch::of(1)).await, next);
             assert!(client.describe("t").await.partitions[0].leader_epoch > epoch);
             for record in &records {
-                assert_eq!(client.fetch("t", record.0).await.1[0], *record);
+                assert_eq!(client.poll("t", record.0).await.1[0], *record);
             }
         }
         assert!(!dir.path().join("data/t").exists());

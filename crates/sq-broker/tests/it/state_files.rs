@@ -203,7 +203,7 @@ async fn check(original: &Path, file: &Path, damage: Damage) {
                 "{topic} is not served: {}",
                 case()
             );
-            let (code, records) = client.fetch(topic, next).await;
+            let (code, records) = client.poll(topic, next).await;
             assert!(
                 code != 0 || !records.is_empty(),
                 "{topic} ends at {next}: {}",

@@ -333,6 +333,19 @@ impl Client {
         (partition.error_code, values(partition.records.clone()))
     }
 
+    /// Like [`Self::fetch`], but waits for a slow read, which a cluster member finishes in the
+    /// background. An empty result means an error or the end of the log.
+    pub(crate) async fn poll(&mut self, topic: &str, offset: i64) -> (i16, Vec<(i64, Bytes)>) {
+        loop {
+            let response = self.call(FETCH, &fetch(topic, 0, offset)).await;
+            let partition = &response.responses[0].partitions[0];
+            let (code, records) = (partition.error_code, values(partition.records.clone()));
+            if code != 0 || !records.is_empty() || offset >= partition.high_watermark {
+                return (code, records);
+            }
+        }
+    }
+
     pub(crate) async fn list_offsets(
         &mut self,
         version: i16,

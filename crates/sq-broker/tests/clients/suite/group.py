@@ -18,6 +18,8 @@ from .deployment import Deployment
 TOPIC, GROUP = "events", "readers"
 PARTITIONS = range(6)
 RECORDS_PER_ROUND = 5
+# On a busy machine, a member that commits every record is slower than the producer.
+MAX_LAG = 100
 # The harness's own clients would log every broker restart.
 SILENT = logging.getLogger("harness")
 SILENT.disabled = True
@@ -130,7 +132,9 @@ class Group:
             member.active.clear()
 
         def is_balanced() -> bool:
-            self.produce()
+            # The fastest partition sets the pace, so traffic goes on while others have no owner.
+            if self._end - max(self._consumed.values(), default=self._end) < MAX_LAG:
+                self.produce()
             share = len(PARTITIONS) // len(self.members)
             return (
                 set().union(*(member.owned for member in self.members)) == set(PARTITIONS)

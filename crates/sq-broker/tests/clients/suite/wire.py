@@ -171,7 +171,11 @@ def read_compacted(port: int, topic: str, partition: int = 0) -> list[Batch]:
     with Connection(port) as connection:
         start, end = (connection.list_offset(topic, partition, which) for which in (-2, -1))
         while start < end:
-            got = split(connection.fetch(topic, partition, start)[1], decode=False)
+            _, data = connection.fetch(topic, partition, start)
+            if not data:
+                # A slow read goes on in the background. Waiting from the start would delay every empty batch.
+                _, data = connection.fetch(topic, partition, start, max_wait_ms=10_000)
+            got = split(data, decode=False)
             if not got:
                 raise WireError(f"{topic}-{partition}: nothing at {start}, yet the log ends at {end}")
             for batch in got:
