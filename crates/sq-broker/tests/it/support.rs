@@ -317,13 +317,19 @@ impl Client {
             .clone()
     }
 
-    /// Produces and returns the base offset.
+    /// Produces once the log is open, and returns the base offset.
     pub(crate) async fn append(&mut self, topic: &str, records: Bytes) -> i64 {
         // A virtual clock can pass any shorter timeout during one real sync.
         let request = produce(topic, 0, -1, records).with_timeout_ms(i32::MAX);
-        let response = &self.call(PRODUCE, &request).await.responses[0].partition_responses[0];
-        assert_eq!(response.error_code, 0, "{:?}", response.error_message);
-        response.base_offset
+        loop {
+            let response = &self.call(PRODUCE, &request).await.responses[0].partition_responses[0];
+            // The broker itself waits only two seconds for a log. It has written nothing.
+            if response.error_message.as_deref() != Some("the log is still being opened") {
+                assert_eq!(response.error_code, 0, "{:?}", response.error_message);
+                return response.base_offset;
+            }
+            SystemClock.sleep(Duration::from_millis(10)).await;
+        }
     }
 
     /// Fetches one partition: its error code, and its records' offsets and values.
