@@ -56,10 +56,13 @@ class Operator:
         """Whenever a tool sees the end, every segment must be on the target."""
         # The listing brings that broker's metadata up to date.
         with Connection(self.cluster.ports[max(self.cluster.live)]) as connection:
-            expect(connection.ongoing(topic, list(plan)), {}, "the reassignments in progress")
-        for partition in self.cluster.partitions(topic):
-            for segment in partition["segments"]:
-                expect(segment["replicas"], sorted(plan[partition["partition"]]), f"the replicas of {segment}")
+            for each in connection.ongoing(topic, list(plan)).values():
+                expect(each.adding + each.removing, [], "the brokers that are being added or removed")
+            for partition in self.cluster.partitions(topic):
+                for segment in partition["segments"]:
+                    expect(segment["replicas"], sorted(plan[partition["partition"]]), f"the replicas of {segment}")
+            # If only older segments had to move, Metadata shows their arrival before the controller commits the end.
+            wait_until(lambda: not connection.ongoing(topic, list(plan)), "no reassignment is listed")
 
     def own_settings(self, topic: str) -> dict[str, str]:
         resource = ConfigResource("topic", topic)
@@ -142,6 +145,29 @@ def topicctl_requests(_: Stage, operator: Operator, traffic: Traffic) -> None:
     operator.wait_listed(TOPIC, plan)
 
 
+def older_segments(stage: Stage, operator: Operator, _: Traffic) -> None:
+    """The active segment is on the target already, so no broker is listed as added."""
+    cluster = operator.cluster
+    cluster.run("topic", "create", "idle", "--partitions=1", "--replication-factor=3", "--config=segment.bytes=4096")
+    producer = stage.producer({})
+
+    def placements() -> list[list[int]]:
+        return [segment["replicas"] for segment in cluster.partitions("idle")[0]["segments"]]
+
+    def is_spread() -> bool:
+        producer.produce("idle", bytes(2000))
+        expect(producer.flush(TIMEOUT), 0, "the records that are not written")
+        return len(set(map(tuple, placements()))) > 1
+
+    wait_until(is_spread, "the segments are on different brokers")
+    # Only a pinned partition is listed in descending order.
+    plan = {0: sorted(operator.replicas("idle")[0], reverse=True)}
+    with Connection(cluster.port) as connection:
+        connection.reassign("idle", plan)
+    operator.wait_listed("idle", plan)
+    operator.check_stored("idle", plan)
+
+
 def topicctl_program(stage: Stage, operator: Operator, _: Traffic) -> None:
     plan = {0: [4, 3, 2], 1: [1, 4, 3], 2: [2, 4, 1], 3: [3, 2, 1]}
     meta = {"name": "test", "environment": "test", "region": "test"}
@@ -203,6 +229,7 @@ def main() -> int:
         "kafka tool": partial(under_load, kafka_tool, options),
         "terraform requests": partial(under_load, terraform_requests, options),
         "topicctl requests": partial(under_load, topicctl_requests, options),
+        "older segments": partial(under_load, older_segments, options),
         "mixed cluster": partial(mixed_cluster, options),
     }
     if shutil.which("topicctl"):
