@@ -105,6 +105,8 @@ COSTS = {
     "reassignment kafka tool": (HEAVY, 120),
     "recovery (copy standalone|nested copy)": (LIGHT, 5),
     "memory mixed quick": (HEAVY, 40),
+    # Deleting the files of thousands of partitions can take as long as the test.
+    "memory mixed": (ALONE, 400),
     "undo (purge|bound .*) cluster": (CLUSTER, 45),
     "applications share franz-go": (LIGHT, 15),
     "applications mirror.* cluster": (ALONE, 150),
