@@ -148,22 +148,24 @@ def topicctl_requests(_: Stage, operator: Operator, traffic: Traffic) -> None:
 def older_segments(stage: Stage, operator: Operator, _: Traffic) -> None:
     """The active segment is on the target already, so no broker is listed as added."""
     cluster = operator.cluster
-    cluster.run("topic", "create", "idle", "--partitions=1", "--replication-factor=3", "--config=segment.bytes=4096")
+    cluster.run("config", "set", f"{THROTTLE}=1024")
+    cluster.run("topic", "create", "idle", "--partitions=1", "--replication-factor=3", "--config=segment.bytes=1MiB")
     producer = stage.producer({})
 
-    def placements() -> list[list[int]]:
-        return [segment["replicas"] for segment in cluster.partitions("idle")[0]["segments"]]
-
-    def is_spread() -> bool:
-        producer.produce("idle", bytes(2000))
+    def has_left_first_brokers() -> bool:
+        producer.produce("idle", bytes(300_000))
         expect(producer.flush(TIMEOUT), 0, "the records that are not written")
-        return len(set(map(tuple, placements()))) > 1
+        first = cluster.partitions("idle")[0]["segments"][0]["replicas"]
+        return sorted(operator.replicas("idle").get(0, first)) != first
 
-    wait_until(is_spread, "the segments are on different brokers")
+    wait_until(has_left_first_brokers, "the active segment is on other brokers than the first")
     # Only a pinned partition is listed in descending order.
     plan = {0: sorted(operator.replicas("idle")[0], reverse=True)}
     with Connection(cluster.port) as connection:
         connection.reassign("idle", plan)
+        removed = list(set(cluster.live) - set(plan[0]))
+        expect(connection.ongoing("idle", [0])[0].removing, removed, "the brokers that are being removed")
+    cluster.run("config", "set", f"{THROTTLE}=50000000")
     operator.wait_listed("idle", plan)
     operator.check_stored("idle", plan)
 
