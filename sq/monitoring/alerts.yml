@@ -234,6 +234,15 @@ groups:
         annotations:
           summary: This broker keeps more than it is set to, because another broker has a longer retention; give all brokers the same value
           runbook: sq/docs/runbooks.md#sqretentionconflict
+      - alert: SqUpgradeNotFinalized
+        # A restart of a broker or of Prometheus would reset a week-long `for`.
+        expr: >-
+          max by (job, cluster_id, version) (sq_upgrade_open) == 1
+          and max by (job, cluster_id, version) (max_over_time(sq_upgrade_open[1h] offset 7d)) == 1
+        labels: {severity: info}
+        annotations:
+          summary: The upgrade to version {{ $labels.version }} has been open for a week; see sq upgrade
+          runbook: sq/docs/runbooks.md#squpgradenotfinalized
       - alert: SqMetadataLarge
         expr: last_over_time(sq_metadata_bytes[1h]) > 0.5 * sq_metadata_capacity_bytes
         for: 10m

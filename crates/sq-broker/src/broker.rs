@@ -38,7 +38,7 @@ use sq_util::request_memory::RequestMemory;
 use crate::background::{self, BackgroundTasks};
 pub use crate::cluster::ids::BROKER_ID;
 use crate::cluster::ids::kafka_text;
-use crate::cluster::membership::Membership;
+use crate::cluster::membership::{Membership, first_level};
 use crate::cluster::producer_ids::ProducerIds;
 use crate::cluster::sockets::PeerNetwork;
 use crate::compaction::{self, CompactionStatus};
@@ -463,7 +463,7 @@ async fn open_storage<F: FileSystem>(
         Arc::clone(fs),
         &config.data_dir,
         BROKER_ID,
-        new_cluster_id,
+        (new_cluster_id, first_level(&settings.cluster)),
         clock.wall_ms(),
     )
     .await?;

@@ -67,6 +67,8 @@ enum Command {
     Dev(DevArgs),
     /// Show the cluster; drain and decommission brokers.
     Cluster(ClusterArgs),
+    /// Show the brokers' versions and whether they can go back, or finalize an upgrade.
+    Upgrade(sq_cli::UpgradeArgs),
     #[command(skip)]
     RecoverQuorum(RecoverQuorumArgs),
     /// Create, list, describe, alter, trim and delete topics, and undo deletions.
@@ -235,6 +237,7 @@ async fn run(command: Command, log: &Arc<LogLines>) -> ExitCode {
         Command::Mirror(args) => ClientCommand::Mirror(args),
         Command::Backup(args) => ClientCommand::Backup(args),
         Command::Cluster(args) => ClientCommand::Cluster(args),
+        Command::Upgrade(args) => ClientCommand::Upgrade(args),
         Command::Topic(args) => match args.command {
             TopicSubcommand::Create(create) => ClientCommand::CreateTopic(create, args.format),
             TopicSubcommand::List(broker) => {

@@ -11,7 +11,8 @@ use crate::topic::{CreateTopicArgs, DeleteTopicArgs, PurgeArgs, SkipDamageArgs, 
 use crate::{
     AclArgs, AlterTopicArgs, BackupArgs, ClusterArgs, ConsumeArgs, DescribeTopicArgs, FormatFlag,
     GroupSubcommand, MirrorArgs, ProduceArgs, QuotaArgs, RecoverArgs, RollCommand, SegmentCommand,
-    SegmentsArgs, SettingsCommand, TopicCommand, TransactionCommand, TrimArgs, UnpinArgs, UserArgs,
+    SegmentsArgs, SettingsCommand, TopicCommand, TransactionCommand, TrimArgs, UnpinArgs,
+    UpgradeArgs, UserArgs,
 };
 
 pub enum ClientCommand {
@@ -39,6 +40,7 @@ pub enum ClientCommand {
     Trim(TrimArgs),
     Undo(UndoArgs),
     Unpin(UnpinArgs),
+    Upgrade(UpgradeArgs),
     User(UserArgs),
 }
 
@@ -76,6 +78,7 @@ impl ClientCommand {
             Self::Trim(args) => Box::pin(args.run()),
             Self::Undo(args) => Box::pin(args.run()),
             Self::Unpin(args) => Box::pin(args.run()),
+            Self::Upgrade(args) => Box::pin(args.run()),
             Self::User(args) => Box::pin(args.run()),
         }
     }

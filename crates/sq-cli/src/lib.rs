@@ -53,7 +53,7 @@ use std::process::ExitCode;
 pub use acl::AclArgs;
 pub use backup::BackupArgs;
 pub use client::{Client, ClientError};
-pub use cluster::{ClusterArgs, RecoverArgs, SegmentsArgs, UnpinArgs};
+pub use cluster::{ClusterArgs, RecoverArgs, SegmentsArgs, UnpinArgs, UpgradeArgs};
 pub use cluster_client::{Broker, TopicError};
 pub use command::ClientCommand;
 pub use completions::CompletionsArgs;

@@ -48,6 +48,8 @@ pub enum AdminCommand {
     PauseBalancing {
         paused: bool,
     },
+    /// Returns the feature level.
+    FinalizeUpgrade,
     /// Without `partitions`, unpins all. Returns [`Unpinned`](crate::pins::Unpinned).
     Unpin {
         topic: String,
@@ -95,6 +97,8 @@ pub struct ClusterStatus {
     /// An older broker omits it, and its cluster is at level 0.
     #[serde(default)]
     pub feature_level: u32,
+    /// Present while the reporting broker supports a level that has yet to be finalized.
+    pub upgrade: Option<OpenUpgrade>,
     /// Segments without a live replica. Unknown without a controller, and to an older broker.
     pub unavailable_segments: Option<usize>,
     /// Those whose brokers were all decommissioned.
@@ -124,6 +128,17 @@ impl ClusterStatus {
             }
         }
     }
+}
+
+/// An upgrade that has not been finalized.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct OpenUpgrade {
+    /// The release that can take the brokers back, and its feature level.
+    pub previous_version: Option<String>,
+    pub previous_level: u32,
+    pub new_level: u32,
+    /// What finalizing enables.
+    pub enables: Vec<String>,
 }
 
 /// What `/readyz` reports until the broker is told to stop.
@@ -215,8 +230,14 @@ pub struct BrokerStatus {
     pub segments: u64,
     /// Those that cannot leave it, while it is draining or lost, because no other disk has room.
     pub segments_waiting_for_room: Option<usize>,
-    /// The highest feature level that it supports, if known.
+    /// The highest feature level that it is known to support.
     pub feature_level: Option<u32>,
+    /// This and the next two are unknown if it does not answer, and to an older broker.
+    pub version: Option<String>,
+    /// The feature level that a release needs to open its data directory.
+    pub directory_level: Option<u32>,
+    /// Whether older releases refuse that directory for now, whatever its level.
+    pub refuses_older_releases: Option<bool>,
     /// This and the rest are as it last reported them. An older broker reports none.
     pub disk_total_bytes: Option<u64>,
     pub disk_free_bytes: Option<u64>,

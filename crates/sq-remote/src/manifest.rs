@@ -2,21 +2,25 @@
 //!
 //! ```text
 //!   0  magic "SQBM"         4
-//!   4  version = 1          2
+//!   4  version              2   1 up to feature level 13, and then the level
 //!   6  time                 8   Unix milliseconds
 //!  14  leader epoch         4   of the writer's data directory
 //!  18  CRC-32               4   of the 18 bytes before
 //!  22  metadata snapshot        with a checksum of its own
 //! ```
 
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use bytes::{Buf, BufMut, Bytes};
 use sq_meta::MetaState;
 use sq_meta::codec::{Damage, snapshot};
+use sq_meta::internal::{AUTOMATIC_LEVEL, FEATURE_LEVEL, Feature};
 
 const MAGIC: &[u8; 4] = b"SQBM";
-const VERSION: u16 = 1;
+const FIRST_VERSION: u16 = 1;
+/// The feature levels that are their own version.
+const LEVELS: RangeInclusive<u32> = Feature::LevelInBackups.level()..=FEATURE_LEVEL;
 const HEADER_LEN: usize = 18;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -24,6 +28,8 @@ pub struct Manifest {
     pub time_ms: u64,
     /// A standalone broker's epochs are not in its metadata.
     pub leader_epoch: u32,
+    /// Nor is its feature level. Those below [`AUTOMATIC_LEVEL`] are read as that one.
+    pub feature_level: u32,
     pub state: Arc<MetaState>,
 }
 
@@ -33,7 +39,9 @@ impl Manifest {
 
     pub fn encode(&self) -> Bytes {
         let mut out = MAGIC.to_vec();
-        out.put_u16(VERSION);
+        let level = Some(self.feature_level).filter(|level| LEVELS.contains(level));
+        let version = level.and_then(|level| level.try_into().ok());
+        out.put_u16(version.unwrap_or(FIRST_VERSION));
         out.put_u64(self.time_ms);
         out.put_u32(self.leader_epoch);
         out.put_u32(crc32fast::hash(&out));
@@ -42,7 +50,7 @@ impl Manifest {
     }
 
     pub fn decode(bytes: &[u8]) -> Result<Self, Damage> {
-        let (time_ms, leader_epoch, rest) = decode_header(bytes)?;
+        let (time_ms, leader_epoch, feature_level, rest) = decode_header(bytes)?;
         let state = match snapshot::decode(rest) {
             // The snapshot's version is read before its checksum.
             Err(Damage::Version(_)) if !has_checksum(rest) => {
@@ -53,6 +61,7 @@ impl Manifest {
         Ok(Self {
             time_ms,
             leader_epoch,
+            feature_level,
             state,
         })
     }
@@ -68,8 +77,8 @@ fn has_checksum(bytes: &[u8]) -> bool {
     parts.is_some_and(|(content, crc)| crc32fast::hash(content) == u32::from_be_bytes(*crc))
 }
 
-/// The time, the leader epoch and the bytes after the header.
-fn decode_header(bytes: &[u8]) -> Result<(u64, u32, &[u8]), Damage> {
+/// The time, the leader epoch, the feature level and the bytes after the header.
+fn decode_header(bytes: &[u8]) -> Result<(u64, u32, u32, &[u8]), Damage> {
     let (header, mut rest) = bytes.split_at_checked(HEADER_LEN).ok_or(Damage::TooShort)?;
     let mut fields = header.strip_prefix(MAGIC).ok_or(Damage::Magic)?;
     let stored = rest.try_get_u32().map_err(|_| Damage::TooShort)?;
@@ -77,8 +86,10 @@ fn decode_header(bytes: &[u8]) -> Result<(u64, u32, &[u8]), Damage> {
     if stored != computed {
         return Err(Damage::Checksum { stored, computed });
     }
-    match fields.get_u16() {
-        VERSION => Ok((fields.get_u64(), fields.get_u32(), rest)),
-        version => Err(Damage::Version(version)),
-    }
+    let level = match fields.get_u16() {
+        FIRST_VERSION => AUTOMATIC_LEVEL,
+        level if LEVELS.contains(&level.into()) => level.into(),
+        version => return Err(Damage::Version(version)),
+    };
+    Ok((fields.get_u64(), fields.get_u32(), level, rest))
 }

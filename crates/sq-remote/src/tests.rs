@@ -117,13 +117,20 @@ async fn every_flipped_bit_and_truncation_of_an_object_is_damage() {
 
 #[test]
 fn a_manifest_round_trips_and_detects_damage() {
-    let manifest = Manifest {
-        time_ms: 5,
-        leader_epoch: 9,
-        state: Arc::default(),
+    let encode = |feature_level| {
+        let manifest = Manifest {
+            time_ms: 5,
+            leader_epoch: 9,
+            feature_level,
+            state: Arc::default(),
+        };
+        let bytes = manifest.encode();
+        assert_eq!(Manifest::decode(&bytes), Ok(manifest));
+        bytes
     };
-    let bytes = manifest.encode();
-    assert_eq!(Manifest::decode(&bytes), Ok(manifest));
+    // Release 0.1.3 reads only this version.
+    assert_eq!(encode(13)[4..6], [0, 1]);
+    let bytes = encode(14);
     for at in 0..bytes.len() {
         let mut flipped = bytes.to_vec();
         flipped[at] ^= 1;

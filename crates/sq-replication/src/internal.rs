@@ -8,6 +8,7 @@ pub use crate::membership::admission::Exclusion;
 pub use crate::membership::features::FeatureUnavailable;
 pub use crate::membership::old_log::newer_logs;
 pub use crate::membership::recovery::{QuorumRecoveryError, RecoveryPlan};
+pub use crate::membership::upgrade::{DirectoryLevel, FinalizeError, Release, Unversioned};
 pub use crate::membership::watchdog::Stall;
 pub use crate::model::racks::Racks;
 pub use crate::model::reassignment::Obstacle;

@@ -5,6 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use sq_config::{ClusterSettings, Settings};
+use sq_meta::internal::{AUTOMATIC_LEVEL, FEATURE_LEVEL};
 use sq_meta::{MetaLog, MetaLogConfig};
 use sq_partition::data_dir::DataDir;
 use sq_partition::metadata::{
@@ -85,6 +86,7 @@ impl<'a> Membership<'a> {
         let required = marks.required().await;
         let required = required.map_err(|error| failed(error.into()))?;
         config.required_revision = required;
+        config.directory = data_dir.level();
         let (broker, segment_ids) = (setup.broker.clone(), setup.segment_ids.clone());
         let has_others = !config.seeds.is_empty() || !config.initial_brokers.is_empty();
         match config.mode {
@@ -178,6 +180,16 @@ impl<'a> Membership<'a> {
         config.voters = settings.voters;
         config.link_delay = settings.peer_delay;
         Ok(config)
+    }
+}
+
+/// The feature level of an empty directory. One that may join a cluster rises when it enrolls.
+pub(crate) fn first_level(settings: &ClusterSettings) -> u32 {
+    let is_alone = settings.join.is_empty() && settings.initial_brokers.is_empty();
+    if !settings.requires_cluster() || settings.bootstrap && is_alone {
+        FEATURE_LEVEL
+    } else {
+        AUTOMATIC_LEVEL
     }
 }
 

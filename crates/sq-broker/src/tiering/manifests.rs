@@ -143,6 +143,8 @@ impl<F: FileSystem> Tiering<F> {
             time_ms: topics.expiry_clock().latest_ms(),
             leader_epoch: topics.leader_epoch().unsigned_abs(),
             state: self.meta.state(),
+            // Read after the state, so that it covers all of that.
+            feature_level: self.meta.feature_level(),
         };
         drop(topics);
         let state = Arc::clone(&manifest.state);

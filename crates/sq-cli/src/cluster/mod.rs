@@ -6,6 +6,7 @@ mod recover;
 mod resize;
 mod safe_to_stop;
 mod status;
+mod upgrade;
 
 use std::io;
 use std::process::ExitCode;
@@ -30,6 +31,7 @@ pub use recover::RecoverArgs;
 use resize::ResizeArgs;
 use safe_to_stop::SafeToStopArgs;
 use status::status_table;
+pub use upgrade::UpgradeArgs;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Polls without progress before a drain prints a hint.

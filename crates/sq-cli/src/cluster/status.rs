@@ -1,5 +1,7 @@
 //! The output of `sq cluster status`.
 
+use std::collections::BTreeMap;
+
 use sq_protocol::cluster_admin::{BrokerStatus, ClusterStatus};
 
 use super::{balance, pins};
@@ -17,7 +19,7 @@ pub(super) fn status_table(status: &ClusterStatus, format: Format) -> String {
     // Scripts parse the plain output, so it gains nothing.
     let (level, balancing) = match format {
         Format::Terminal => (
-            format!(", {}", feature_level(status)),
+            format!(", {}{}", versions(status), feature_level(status)),
             format!(
                 "{}\n{}",
                 status
@@ -148,6 +150,27 @@ pub(super) fn warnings(status: &ClusterStatus) -> Vec<String> {
     warnings
 }
 
+/// The versions that the brokers have reported. Brokers are named unless all have the same.
+fn versions(status: &ClusterStatus) -> String {
+    let mut by_version = BTreeMap::<_, Vec<_>>::new();
+    for broker in &status.brokers {
+        if let Some(version) = &broker.version {
+            by_version
+                .entry(version)
+                .or_default()
+                .push(broker.id.to_string());
+        }
+    }
+    let parts = by_version.iter().map(|(version, ids)| {
+        if ids.len() == status.brokers.len() {
+            format!("version {version}, ")
+        } else {
+            format!("version {version} (on {}), ", ids.join(", "))
+        }
+    });
+    parts.collect()
+}
+
 /// The cluster's level, and the brokers that hold it back.
 fn feature_level(status: &ClusterStatus) -> String {
     let newest = status.brokers.iter().map(|b| b.feature_level).max();
@@ -157,7 +180,9 @@ fn feature_level(status: &ClusterStatus) -> String {
         .filter(|b| Some(b.feature_level) < newest);
     let old: Vec<_> = old.map(|broker| broker.id.to_string()).collect();
     let level = status.feature_level;
-    if old.is_empty() {
+    if status.upgrade.is_some() {
+        format!("feature level {level} (not finalized; see `sq upgrade`)")
+    } else if old.is_empty() {
         format!("feature level {level}")
     } else {
         format!("feature level {level} (not upgraded: {})", old.join(", "))
@@ -216,6 +241,16 @@ mod tests {
         assert_eq!(shown[4], "balancing is paused");
         assert_eq!(shown[6], "1 1.0 KiB 3.0 KiB 8.0 KiB 25 100 B");
         assert_eq!(shown[9], "t 0 ab 2.0 KiB 2 1 drain");
+    }
+
+    #[test]
+    fn only_a_terminal_shows_the_versions() {
+        let mut status = new_answer();
+        status.brokers[0].version = Some("0.1.4".into());
+        assert!(status_table(&status, Format::Terminal).contains(", version 0.1.4, feature"));
+        status.brokers.extend(new_answer().brokers);
+        assert!(status_table(&status, Format::Terminal).contains(", version 0.1.4 (on 1), "));
+        assert!(!status_table(&status, Format::Plain).contains("0.1.4"));
     }
 
     #[test]

@@ -32,7 +32,9 @@ use crate::ids::{BrokerId, PartitionId, TopicId};
 /// | 11 | [`Change::Undo`] and snapshot version 11 |
 /// | 12 | What mirrors have followed and missed, dead-letter topics, and snapshot version 12 |
 /// | 13 | [`Change::Reassign`], [`Change::AssignedInOrder`] and snapshot version 13 |
-pub const FEATURE_LEVEL: u32 = 13;
+///
+/// [`Feature`](super::levels::Feature) lists what the later levels add.
+pub const FEATURE_LEVEL: u32 = 14;
 
 /// The level that reassignments need.
 pub const REASSIGNMENT_LEVEL: u32 = 13;

@@ -12,6 +12,7 @@ mod failover;
 mod features;
 pub(crate) mod feed;
 pub(crate) mod holds;
+pub(crate) mod levels;
 pub(crate) mod lineage;
 mod load;
 mod member;

@@ -3,22 +3,47 @@
 //! ```text
 //!   0  magic "SQDD"     4
 //!   4  version          2     of the layout of the whole directory
-//!   6  zero             2
+//!   6  own version      2     zero, unless the version above is raised only for now
 //!   8  cluster id      16
 //!  24  broker id        4
 //!  28  CRC-32           4     of the 28 bytes before
 //! ```
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use sq_meta::internal::{AUTOMATIC_LEVEL, FEATURE_LEVEL};
 use uuid::Uuid;
 
 /// The length of a stamp in bytes.
 pub(super) const STAMP_LEN: usize = 32;
 
 const MAGIC: &[u8; 4] = b"SQDD";
-/// The directory version that this build writes.
-pub const VERSION: u16 = 17;
+/// The newest directory version.
+pub const VERSION: u16 = version_at(FEATURE_LEVEL);
+/// From [`AUTOMATIC_LEVEL`] on, the directory version rises in step with the feature level.
+const VERSIONS_AHEAD: u16 = 4;
 const CRC_LEN: usize = 4;
+
+#[expect(clippy::cast_possible_truncation, reason = "levels are small")]
+const fn version_at(level: u32) -> u16 {
+    level as u16 + VERSIONS_AHEAD
+}
+
+/// Which releases can open the directory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Version {
+    pub(super) level: u32,
+    pub(super) refuses_older_releases: bool,
+}
+
+impl Version {
+    /// The version that a start gives a directory of feature level `level`.
+    pub(super) fn at(level: u32) -> Self {
+        Self {
+            level: level.max(AUTOMATIC_LEVEL),
+            refuses_older_releases: false,
+        }
+    }
+}
 
 /// The cluster and broker that own the directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -47,11 +72,16 @@ pub enum StampDamage {
 }
 
 impl DirectoryIdentity {
-    pub(super) fn encode(&self) -> Bytes {
+    pub(super) fn encode(&self, version: Version) -> Bytes {
         let mut file = BytesMut::with_capacity(STAMP_LEN);
         file.put_slice(MAGIC);
-        file.put_u16(VERSION);
-        file.put_u16(0);
+        if version.refuses_older_releases {
+            file.put_u16(VERSION);
+            file.put_u16(version_at(version.level));
+        } else {
+            file.put_u16(version_at(version.level));
+            file.put_u16(0);
+        }
         file.put_u128(self.cluster_id.as_u128());
         file.put_i32(self.broker_id);
         let crc = crc32fast::hash(&file);
@@ -59,7 +89,7 @@ impl DirectoryIdentity {
         file.freeze()
     }
 
-    pub(super) fn decode(file: &[u8]) -> Result<Self, StampDamage> {
+    pub(super) fn decode(file: &[u8]) -> Result<(Self, Version), StampDamage> {
         if file.len() != STAMP_LEN {
             return Err(StampDamage::Length(file.len()));
         }
@@ -79,12 +109,16 @@ impl DirectoryIdentity {
         if crc32fast::hash(content) != u32::from_be_bytes(*crc) {
             return Err(StampDamage::Checksum);
         }
-        let _zero = rest.get_u16();
-        let cluster_id = Uuid::from_u128(rest.get_u128());
-        Ok(Self {
-            cluster_id,
+        let own = Some(rest.get_u16()).filter(|own| (1..=version).contains(own));
+        let version = Version {
+            refuses_older_releases: own.is_some(),
+            ..Version::at(own.unwrap_or(version).saturating_sub(VERSIONS_AHEAD).into())
+        };
+        let identity = Self {
+            cluster_id: Uuid::from_u128(rest.get_u128()),
             broker_id: rest.get_i32(),
-        })
+        };
+        Ok((identity, version))
     }
 }
 
@@ -101,14 +135,15 @@ mod tests {
 
     #[test]
     fn an_identity_round_trips() {
-        let bytes = stamp().encode();
+        let version = Version::at(FEATURE_LEVEL);
+        let bytes = stamp().encode(version);
         assert_eq!(bytes.len(), STAMP_LEN);
-        assert_eq!(DirectoryIdentity::decode(&bytes), Ok(stamp()));
+        assert_eq!(DirectoryIdentity::decode(&bytes), Ok((stamp(), version)));
     }
 
     #[test]
     fn an_identity_with_a_flipped_bit_or_wrong_length_is_refused() {
-        let bytes = stamp().encode();
+        let bytes = stamp().encode(Version::at(FEATURE_LEVEL));
         for bit in 0..bytes.len() * 8 {
             let mut bad = bytes.to_vec();
             bad[bit / 8] ^= 1 << (bit % 8);

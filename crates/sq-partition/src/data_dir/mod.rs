@@ -35,6 +35,7 @@ pub mod offline;
 mod remove;
 pub mod restoring;
 pub(crate) mod revision;
+mod stamp;
 mod unlisted;
 
 use std::io;
@@ -42,14 +43,16 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI32, Ordering};
 
+use sq_meta::internal::FEATURE_LEVEL;
 use sq_sim::{DirEntry, EntryKind, FileLock, FileSystem, create_dir_durably};
 use sq_storage::journal::JOURNAL_DIR;
 use uuid::Uuid;
 
 pub use identity::{DirectoryIdentity, StampDamage};
 
-use identity::STAMP_LEN;
+use identity::{STAMP_LEN, Version};
 use sq_util::atomic_file::{self, TEMPORARY_SUFFIX};
+use stamp::Stamp;
 
 const LOCK_FILE: &str = "@lock";
 #[doc(hidden)]
@@ -106,7 +109,7 @@ pub enum DataDirError {
 pub struct DataDir<F: FileSystem> {
     fs: Arc<F>,
     path: PathBuf,
-    stamp: DirectoryIdentity,
+    stamp: Arc<Stamp<F>>,
     leader_epoch: AtomicI32,
     holds_topics: bool,
     is_new: bool,
@@ -127,17 +130,17 @@ impl<F: FileSystem> DataDir<F> {
         broker_id: i32,
         new_cluster_id: Uuid,
     ) -> Result<Self, DataDirError> {
-        Self::open_at(fs, path, broker_id, new_cluster_id, 0).await
+        Self::open_at(fs, path, broker_id, (new_cluster_id, FEATURE_LEVEL), 0).await
     }
 
-    /// Like [`open`](Self::open), with the wall clock time that keeps a restored directory from
-    /// reusing leader epochs.
+    /// Like [`open`](Self::open), with the feature level of an empty directory, and the wall clock
+    /// time that keeps a restored directory from reusing leader epochs.
     #[doc(hidden)]
     pub async fn open_at(
         fs: Arc<F>,
         path: &Path,
         broker_id: i32,
-        new_cluster_id: Uuid,
+        (new_cluster_id, new_level): (Uuid, u32),
         now_ms: u64,
     ) -> Result<Self, DataDirError> {
         let io = |error| DataDirError::Io {
@@ -160,7 +163,7 @@ impl<F: FileSystem> DataDir<F> {
         let content = atomic_file::read_whole(&*fs, &stamp_path, STAMP_LEN + 1)
             .await
             .map_err(io)?;
-        let stamp = if let Some(content) = &content {
+        let (stamp, version) = if let Some(content) = &content {
             DirectoryIdentity::decode(content).map_err(|damage| DataDirError::Stamp {
                 path: stamp_path.clone(),
                 damage,
@@ -173,10 +176,11 @@ impl<F: FileSystem> DataDir<F> {
                     name,
                 });
             }
-            DirectoryIdentity {
+            let identity = DirectoryIdentity {
                 cluster_id: new_cluster_id,
                 broker_id,
-            }
+            };
+            (identity, Version::at(new_level))
         };
         if stamp.broker_id != broker_id {
             let (path, found) = (path.to_owned(), stamp.broker_id);
@@ -191,10 +195,9 @@ impl<F: FileSystem> DataDir<F> {
         let leader_epoch = with_reserve(&*fs, path, || epoch::raise(&*fs, path, &entries, now_ms))
             .await
             .map_err(io)?;
+        let stamp = Stamp::new(&fs, path, stamp, version);
         // Also syncs the directory, and with it the epoch file's name.
-        write_stamp(&*fs, path, stamp, content.as_deref())
-            .await
-            .map_err(io)?;
+        stamp.store(content.as_deref()).await.map_err(io)?;
         let mut holds_topics = entries.iter().any(is_topics);
         for link in entries
             .iter()
@@ -229,7 +232,7 @@ impl<F: FileSystem> DataDir<F> {
 
     /// The cluster and broker that own the directory.
     pub fn stamp(&self) -> DirectoryIdentity {
-        self.stamp
+        self.stamp.identity
     }
 
     /// The leader epoch for logs opened now. The next one is reserved for logs that fail to open at
@@ -284,25 +287,6 @@ impl<F: FileSystem> DataDir<F> {
     pub fn holds_topics(&self) -> bool {
         self.holds_topics
     }
-}
-
-/// Makes the stamp durable in the current version. After that, older releases refuse the directory.
-async fn write_stamp<F: FileSystem>(
-    fs: &F,
-    dir: &Path,
-    stamp: DirectoryIdentity,
-    found: Option<&[u8]>,
-) -> io::Result<()> {
-    let (path, content) = (dir.join(STAMP_FILE), stamp.encode());
-    if found != Some(&content[..]) {
-        let replace = || async { Ok(atomic_file::replace(fs, &path, content.clone()).await?) };
-        match with_reserve(fs, dir, replace).await {
-            // Overwriting needs no space, and the stamp lies within one sector.
-            Err(error) if found.is_some() && is_full(&error) => {}
-            replaced => return replaced,
-        }
-    }
-    atomic_file::make_durable(fs, &path, &content).await
 }
 
 /// Runs a start-up step, releasing the reserve and retrying if the disk is full.

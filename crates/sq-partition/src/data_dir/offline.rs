@@ -10,7 +10,8 @@ use sq_util::atomic_file;
 
 use super::identity::STAMP_LEN;
 use super::layout::{self, ACCEPT_LOSS_FILE, DELETIONS_PAUSED_FILE, META_LOG_DIR};
-use super::{DataDir, DataDirError, DirectoryIdentity, LOCK_FILE, STAMP_FILE, write_stamp};
+use super::stamp::Stamp;
+use super::{DataDir, DataDirError, DirectoryIdentity, LOCK_FILE, STAMP_FILE};
 
 /// A locked data directory. Unlike an opened [`DataDir`], it is not created or upgraded.
 pub struct OfflineDir<F: FileSystem> {
@@ -34,10 +35,12 @@ impl<F: FileSystem> OfflineDir<F> {
         let found = found
             .and_then(|found| found.ok_or_else(missing))
             .map_err(io)?;
-        let stamp = DirectoryIdentity::decode(&found).map_err(|damage| DataDirError::Stamp {
-            path: stamp_path,
-            damage,
-        })?;
+        let (identity, version) =
+            DirectoryIdentity::decode(&found).map_err(|damage| DataDirError::Stamp {
+                path: stamp_path,
+                damage,
+            })?;
+        let stamp = Stamp::new(&fs, path, identity, version);
         let dir = DataDir {
             _lock: fs.lock(&path.join(LOCK_FILE)).await.map_err(io)?,
             _journal_lock: None,
@@ -69,9 +72,8 @@ impl<F: FileSystem> OfflineDir<F> {
         layout::create_marker(&*self.dir.fs, &self.dir.path, DELETIONS_PAUSED_FILE).await
     }
 
-    /// Raises the directory version. Call it before writing any current format.
+    /// Raises the directory version as a start does. Call it before writing any current format.
     pub async fn upgrade(&self) -> io::Result<()> {
-        let dir = &self.dir;
-        write_stamp(&*dir.fs, &dir.path, dir.stamp, Some(&self.found)).await
+        self.dir.stamp.store(Some(&self.found)).await
     }
 }

@@ -5,7 +5,6 @@ use sq_sim::{FileSystem, InMemoryFileSystem, Keep, OpKind, VirtualClock};
 use sq_storage::TopicName;
 use uuid::Uuid;
 
-use super::identity::VERSION;
 use super::{DataDir, DataDirError};
 use crate::metadata::TopicId;
 use crate::testing::{DIR, block_on, cut_short_anywhere, disk};
@@ -348,10 +347,7 @@ fn version_1_is_upgraded_despite_a_crash_at_any_point() {
             Uuid::from_u128(7)
         );
         fs.power_loss(Keep::None);
-        assert_eq!(
-            fs.read_file("/data/@stamp").unwrap()[4..6],
-            VERSION.to_be_bytes()
-        );
+        assert_eq!(fs.read_file("/data/@stamp").unwrap()[4..6], [0, 17]);
         crashed
     }));
 }
@@ -364,10 +360,7 @@ fn version_1_is_upgraded_on_a_full_disk() {
         downgrade(&fs);
         fs.set_free_space(Some(0));
         open(&fs).await.unwrap();
-        assert_eq!(
-            fs.read_file("/data/@stamp").unwrap()[4..6],
-            VERSION.to_be_bytes()
-        );
+        assert_eq!(fs.read_file("/data/@stamp").unwrap()[4..6], [0, 17]);
     });
 }
 
@@ -378,9 +371,10 @@ fn a_rolled_back_snapshot_reuses_no_leader_epoch() {
         for now_ms in [1_800_000_000_000, 1_800_000_060_000] {
             let fs = disk(1).await;
             drop(open(&fs).await.unwrap());
-            let opened = DataDir::open_at(Arc::new(fs), Path::new(DIR), 1, Uuid::nil(), now_ms)
-                .await
-                .unwrap();
+            let opened =
+                DataDir::open_at(Arc::new(fs), Path::new(DIR), 1, (Uuid::nil(), 0), now_ms)
+                    .await
+                    .unwrap();
             assert!(opened.leader_epoch() > last + 1);
             last = opened.leader_epoch();
         }

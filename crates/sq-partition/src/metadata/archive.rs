@@ -4,7 +4,7 @@ use std::sync::{Arc, OnceLock};
 
 use futures_util::future::BoxFuture;
 use sq_replication::ReplicaError;
-use sq_replication::internal::{ArchiveStore, Sweeper};
+use sq_replication::internal::{ArchiveStore, DirectoryLevel, Sweeper};
 use sq_sim::{Clock, FileSystem};
 use sq_storage::WalConfig;
 use tokio::sync::OnceCell;
@@ -19,6 +19,7 @@ use crate::data_dir::revision::RevisionMarks;
 pub(super) struct LocalStore<F: FileSystem> {
     setup: OnceLock<(Arc<F>, Arc<dyn Clock>, WalConfig)>,
     sweeper: OnceCell<Sweeper<F>>,
+    pub(super) directory: OnceLock<Arc<dyn DirectoryLevel>>,
     pub(super) marks: OnceLock<RevisionMarks<F>>,
     /// The partitions that have not tried to open since this start gave up the journal.
     pub(super) lost_journal: parking_lot::Mutex<std::collections::BTreeSet<sq_meta::PartitionId>>,
@@ -29,6 +30,7 @@ impl<F: FileSystem> Default for LocalStore<F> {
         Self {
             setup: OnceLock::new(),
             sweeper: OnceCell::new(),
+            directory: OnceLock::new(),
             marks: OnceLock::new(),
             lost_journal: parking_lot::Mutex::default(),
         }

@@ -8,6 +8,7 @@ mod marks;
 mod open;
 pub mod reconcile;
 mod source;
+mod upgrade;
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -284,21 +285,6 @@ impl<F: FileSystem> Metadata<F> {
             }
             Backend::Clustered(cluster, _) => cluster.quorum().await,
         }
-    }
-
-    /// Checks that every member supports feature level `level`. Always true standalone.
-    #[doc(hidden)]
-    pub fn require_feature(&self, feature: &str, level: u32) -> Result<(), FeatureUnavailable> {
-        self.cluster()
-            .map_or(Ok(()), |cluster| cluster.require_feature(feature, level))
-    }
-
-    #[doc(hidden)]
-    pub fn feature_level(&self) -> u32 {
-        self.cluster()
-            .map_or(sq_meta::internal::FEATURE_LEVEL, |cluster| {
-                cluster.state().feature_level()
-            })
     }
 
     #[doc(hidden)]

@@ -13,7 +13,7 @@ use sq_meta::{
 use sq_sim::{Clock, FileSystem};
 use sq_storage::{Reserve, SegmentIds, SegmentInfo, WalConfig, WalWriter};
 
-use super::{MetaError, Metadata, TopicRecord};
+use super::{Backend, MetaError, Metadata, TopicRecord};
 use crate::data_dir::{DataDir, layout};
 use crate::migrate::metadata_v1::{self, MetaImage};
 
@@ -114,6 +114,9 @@ pub async fn open<F: FileSystem>(
     let ignores_case = data_dir.ignores_case().await.map_err(io)?;
     let log = MetaLog::open(Arc::clone(&fs), config).await?;
     let metadata = Metadata::standalone(log, setup.broker, setup.segment_ids, ignores_case);
+    if let Backend::Standalone(_, store) = &*metadata.backend {
+        let _ = store.directory.set(data_dir.level());
+    }
     // A broker registers before any topic is created, so a log without brokers is empty.
     if must_be_there && metadata.state().brokers().len() == 0 {
         metadata.close().await;

@@ -1,16 +1,17 @@
 //! Negotiates the cluster's feature level, and records each member's protection.
 //!
-//! While the level is below what it supports, every broker asks the other members for theirs. Once
-//! all support a higher one, any broker proposes it, and the state machine rejects the proposal if
-//! a member has joined meanwhile. From then on, older brokers cannot join. A member never goes back
-//! to an older version, so an answer stays true.
+//! While the level is below that of its directory, every broker asks the other members for theirs.
+//! Once all have a higher one, any broker proposes it, and the state machine rejects the proposal if
+//! a member has joined meanwhile. From then on, older brokers cannot join. A directory's level never
+//! falls, so an answer stays true. A start raises it to [`AUTOMATIC_LEVEL`], and only
+//! [finalizing](super::upgrade) takes it further.
 //!
 //! Invariant: no member receives an operation or call above the level that it supports.
 
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use sq_meta::internal::{Change, FEATURE_LEVEL, OwnProtection, Protection};
+use sq_meta::internal::{AUTOMATIC_LEVEL, Change, OwnProtection, Protection};
 use sq_meta::{BrokerId, ProposeError, Rejection};
 use sq_sim::task::timeout;
 
@@ -19,22 +20,40 @@ use super::{Cluster, TICK};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// A feature that some members are too old for.
+/// A feature above the current feature level.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{feature} needs cluster feature level {level}; {}", remedy(.old_brokers))]
+#[error("{feature} needs cluster feature level {level}; {}", remedy(*.level, .old_brokers))]
 pub struct FeatureUnavailable {
     feature: String,
     level: u32,
     old_brokers: Vec<BrokerId>,
 }
 
-fn remedy(old_brokers: &[BrokerId]) -> String {
-    let ids: Vec<_> = old_brokers.iter().map(ToString::to_string).collect();
-    match ids.as_slice() {
-        [] => "all brokers support it, so retry in a moment".to_owned(),
-        [id] => format!("upgrade or decommission broker {id}"),
-        _ => format!("upgrade or decommission brokers {}", ids.join(", ")),
+impl FeatureUnavailable {
+    /// `old_brokers` hold back a level that rises by itself.
+    pub fn new(feature: &str, level: u32, old_brokers: Vec<BrokerId>) -> Self {
+        Self {
+            feature: feature.to_owned(),
+            level,
+            old_brokers,
+        }
     }
+}
+
+fn remedy(level: u32, old_brokers: &[BrokerId]) -> String {
+    if level > AUTOMATIC_LEVEL {
+        "once every broker is upgraded, run `sq upgrade finalize --yes`".to_owned()
+    } else if old_brokers.is_empty() {
+        "all brokers support it, so retry in a moment".to_owned()
+    } else {
+        format!("upgrade or decommission {}", name_brokers(old_brokers))
+    }
+}
+
+pub(super) fn name_brokers(ids: &[BrokerId]) -> String {
+    let names: Vec<_> = ids.iter().map(ToString::to_string).collect();
+    let plural = if names.len() > 1 { "s" } else { "" };
+    format!("broker{plural} {}", names.join(", "))
 }
 
 fn protection_refusal(own: OwnProtection, required: Protection) -> Option<String> {
@@ -49,12 +68,13 @@ fn protection_refusal(own: OwnProtection, required: Protection) -> Option<String
 }
 
 impl Cluster {
-    /// The highest feature level that a member supports, if this broker knows it.
+    /// The feature level that a member's directory is known to have reached.
     #[doc(hidden)]
     pub fn supported_level(&self, id: BrokerId) -> Option<u32> {
         let level = self.inner.state.borrow().feature_level();
-        if id == self.id() || level >= FEATURE_LEVEL {
-            return Some(FEATURE_LEVEL.max(level));
+        let own = self.inner.directory.level();
+        if id == self.id() || level >= own {
+            return Some(own.max(level));
         }
         self.inner.supported_levels.lock().get(&id).copied()
     }
@@ -70,18 +90,14 @@ impl Cluster {
         }
         let mut old_brokers = self.current_members();
         old_brokers.retain(|id| self.supported_level(*id) < Some(level));
-        Err(FeatureUnavailable {
-            feature: feature.to_owned(),
-            level,
-            old_brokers,
-        })
+        Err(FeatureUnavailable::new(feature, level, old_brokers))
     }
 
     fn is_upgraded(&self) -> bool {
-        self.inner.state.borrow().feature_level() >= FEATURE_LEVEL
+        self.inner.state.borrow().feature_level() >= self.inner.directory.level()
     }
 
-    fn current_members(&self) -> Vec<BrokerId> {
+    pub(super) fn current_members(&self) -> Vec<BrokerId> {
         let state = self.inner.state.borrow();
         let ids = state.members().map(|member| member.id);
         ids.filter(|id| !state.is_removed(*id)).collect()
@@ -136,7 +152,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Returns whether the cluster is at this build's level.
+    /// Returns whether the cluster is at the level of this broker's directory.
     async fn raise_level(&self) -> bool {
         if self.is_upgraded() {
             return true;
@@ -159,17 +175,21 @@ impl Cluster {
     }
 
     async fn learn_level(&self, id: BrokerId) {
-        if self.supported_level(id) >= Some(FEATURE_LEVEL) {
-            return;
+        if self.supported_level(id) < Some(self.inner.directory.level())
+            && let Some(Some(level)) =
+                timeout(self.clock(), POLL_INTERVAL, self.ask_level(id)).await
+        {
+            self.inner.supported_levels.lock().insert(id, level);
         }
-        let asking = self.ask(id, Request::FeatureLevel(()));
-        let level = match timeout(self.clock(), POLL_INTERVAL, asking).await {
-            Some(Ok(Response::FeatureLevel(level))) => level,
+    }
+
+    pub(super) async fn ask_level(&self, id: BrokerId) -> Option<u32> {
+        match self.ask(id, Request::FeatureLevel(())).await {
+            Ok(Response::FeatureLevel(level)) => Some(level),
             // Level 0 does not know the request.
-            Some(Ok(Response::Failed(_))) => 0,
-            _ => return,
-        };
-        self.inner.supported_levels.lock().insert(id, level);
+            Ok(Response::Failed(_)) => Some(0),
+            _ => None,
+        }
     }
 
     async fn report_protection(&self, own: OwnProtection) -> Result<(), String> {

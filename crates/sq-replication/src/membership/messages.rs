@@ -7,6 +7,7 @@ use bytes::Bytes;
 use prost::{Message, Oneof};
 use sq_meta::{BrokerId, QuorumStatus};
 
+use super::upgrade::Release;
 use crate::model::delay::Timings;
 use crate::model::slow::Slowness;
 use crate::model::slow::links::LinkVerdict;
@@ -15,7 +16,10 @@ use crate::peer::{Channel, Endpoint, PeerError};
 
 #[derive(Message)]
 pub(super) struct RequestEnvelope {
-    #[prost(oneof = "Request", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12")]
+    #[prost(
+        oneof = "Request",
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 20, 21"
+    )]
     pub(super) request: Option<Request>,
 }
 
@@ -34,9 +38,14 @@ pub(super) enum Request {
     Join(Join),
     #[prost(message, tag = "6")]
     DescribeQuorum(()),
-    /// Asks for the highest feature level that the receiver supports.
+    /// Asks for the feature level of the receiver's directory.
     #[prost(message, tag = "7")]
     FeatureLevel(()),
+    #[prost(message, tag = "20")]
+    Release(()),
+    /// Raises the receiver's directory to this feature level.
+    #[prost(uint32, tag = "21")]
+    RaiseDirectory(u32),
     /// Gives the sender's peer address, and asks for those of the other members.
     #[prost(string, tag = "8")]
     Addresses(String),
@@ -95,7 +104,7 @@ pub(super) struct Join {
 
 #[derive(Message)]
 pub(super) struct ResponseEnvelope {
-    #[prost(oneof = "Response", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11")]
+    #[prost(oneof = "Response", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 20")]
     pub(super) response: Option<Response>,
 }
 
@@ -121,6 +130,8 @@ pub(super) enum Response {
     Removed(()),
     #[prost(uint32, tag = "9")]
     FeatureLevel(u32),
+    #[prost(message, tag = "20")]
+    Release(Release),
     #[prost(message, tag = "10")]
     Addresses(Addresses),
     #[prost(bool, tag = "11")]
@@ -166,6 +177,9 @@ pub(super) struct Joined {
     pub(super) cluster_id: String,
     #[prost(uint32, tag = "2")]
     pub(super) id: u32,
+    /// The level after the joiner was added. A later rise needs its answer.
+    #[prost(uint32, tag = "3")]
+    pub(super) feature_level: u32,
 }
 
 /// The state of the metadata Raft group, as seen by its leader.
@@ -233,6 +247,7 @@ pub(super) async fn ask(
         | Request::CutOff(())
         | Request::Busy(())
         | Request::FeatureLevel(())
+        | Request::Release(())
         | Request::Addresses(_) => Channel::Heartbeat,
         _ => Channel::Raft,
     };

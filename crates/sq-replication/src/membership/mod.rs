@@ -34,6 +34,7 @@ mod start;
 #[cfg(test)]
 pub(crate) mod tests;
 pub(crate) mod timings;
+pub(crate) mod upgrade;
 mod usage;
 mod voters;
 pub(crate) mod watchdog;
@@ -116,7 +117,8 @@ struct Inner {
     /// Both are `Some` only while this broker is the controller.
     detector: Mutex<Option<detector::Detector>>,
     view: watch::Sender<Option<View>>,
-    /// What the other members answered while the cluster was below this build's feature level.
+    directory: Arc<dyn upgrade::DirectoryLevel>,
+    /// What the other members answered while the cluster was below this directory's feature level.
     supported_levels: Mutex<BTreeMap<BrokerId, u32>>,
     usage: Mutex<usage::Reports>,
     proposals: mpsc::Sender<proposer::Pending>,

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use bytes::Bytes;
 use prost::Message;
-use sq_meta::internal::{FEATURE_LEVEL, asks_for_vote};
+use sq_meta::internal::asks_for_vote;
 use sq_meta::{
     BrokerId, MemberState, MetaLog, Operation, Outcome, ProposalId, ProposeError, Transport,
 };
@@ -19,6 +19,7 @@ use super::controller::HEARTBEAT_INTERVAL;
 use super::messages::{
     self, Forward, Join, Joined, Quorum, Request, RequestEnvelope, Response, ResponseEnvelope,
 };
+use super::upgrade::Release;
 use crate::peer::{Endpoint, Handler, UNASSIGNED};
 
 type Failure = Box<dyn std::error::Error + Send + Sync>;
@@ -83,11 +84,14 @@ impl<F: FileSystem> Handler for Service<F> {
 
 impl<F: FileSystem> Service<F> {
     async fn respond(&self, from: BrokerId, request: Option<Request>) -> Result<Response, Failure> {
+        let directory = &*self.cluster.inner.directory;
         Ok(match request.ok_or("malformed request")? {
             Request::Join(join) => self.join(join).await?,
             _ if from == UNASSIGNED => return Err("the sender has not joined the cluster".into()),
-            Request::FeatureLevel(()) => Response::FeatureLevel(FEATURE_LEVEL),
+            Request::FeatureLevel(()) => Response::FeatureLevel(directory.level()),
+            Request::Release(()) => Response::Release(Release::own(directory)),
             _ if self.has_left(from).await => Response::Removed(()),
+            Request::RaiseDirectory(level) => Response::Done(directory.raise(level).await?),
             // Survivors that include a majority of the old voters would depose the recovered quorum.
             Request::Raft(request)
                 if self.cluster.inner.admission.awaits_recovery() && asks_for_vote(&request) =>
@@ -194,6 +198,7 @@ impl<F: FileSystem> Service<F> {
             Ok(Outcome::MemberAdded(id)) => Ok(Response::Joined(Joined {
                 cluster_id: self.cluster.cluster_id().to_owned(),
                 id: id.0,
+                feature_level: self.cluster.state().feature_level(),
             })),
             Ok(other) => Err(format!("unexpected outcome {other:?}").into()),
             Err(ProposeError::Rejected(rejection)) => Ok(Response::Rejected(rejection.to_string())),

@@ -43,6 +43,7 @@ use super::discovery::Seeds;
 use super::identity::Identity;
 use super::old_log::OldLog;
 use super::service::{RaftTransport, Service};
+use super::upgrade::{DirectoryLevel, Unversioned};
 use super::{Cluster, Inner, PROPOSE_TIMEOUT, TICK, proposer};
 use crate::peer::{Endpoint, Local, Runtimes, Secret, UNASSIGNED};
 
@@ -111,6 +112,9 @@ pub struct ClusterConfig {
     /// A revision that the stored metadata is known to have reached.
     #[doc(hidden)]
     pub required_revision: u64,
+    /// The feature level of the data directory, above which the cluster does not rise.
+    #[doc(hidden)]
+    pub directory: Arc<dyn DirectoryLevel>,
     /// The journal's directory, if it is apart from the data. Its disk is probed too.
     #[doc(hidden)]
     pub journal_dir: Option<PathBuf>,
@@ -146,6 +150,7 @@ impl ClusterConfig {
             is_only_founder: false,
             enrolling: watch::Sender::default(),
             required_revision: 0,
+            directory: Arc::new(Unversioned),
             journal_dir: None,
             has_own_threads: false,
         }
@@ -306,6 +311,9 @@ impl Cluster {
             cluster.await_missed_recovery().await;
             cluster.register(&config.broker, directory).await?;
             cluster.supervise("own_registration", Self::watch_own_registration);
+            // The directory may be a copy from just before the upgrade was finalized.
+            let level = cluster.state().feature_level();
+            config.directory.raise(level).await?;
             let negotiated = cluster.negotiate(config.protection).await;
             negotiated.map_err(StartError::Unprotected)?;
             cluster.advertise(&config.listeners).await?;
@@ -356,6 +364,7 @@ impl Cluster {
             load: Mutex::default(),
             detector: Mutex::default(),
             view: watch::Sender::default(),
+            directory: Arc::clone(&config.directory),
             supported_levels: Mutex::default(),
             usage: Mutex::default(),
             proposals,

@@ -7,6 +7,7 @@ mod handover;
 mod moves;
 mod recovery;
 mod stalls;
+mod upgrade;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

@@ -135,6 +135,7 @@ pub(super) fn admin(auth: Authorizer, request: &ClusterAdminRequest) -> Verdict 
             AdminCommand::Drain { .. }
             | AdminCommand::Decommission { .. }
             | AdminCommand::PauseBalancing { .. }
+            | AdminCommand::FinalizeUpgrade
             | AdminCommand::Unpin { .. }
             | AdminCommand::OfflinePartitions
             | AdminCommand::Upload { .. }

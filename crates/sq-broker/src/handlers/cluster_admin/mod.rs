@@ -9,6 +9,7 @@ mod restore;
 mod segments;
 mod status;
 mod undo;
+mod upgrade;
 
 use anyhow::{Context, ensure};
 use serde::Serialize;
@@ -66,6 +67,7 @@ pub(crate) async fn handle_waiting(
         let mut status = describe_brokers(cluster.cluster_id(), id, Some(cluster), &state, None);
         drop(state);
         add_last_voters(&mut status, cluster).await;
+        upgrade::describe(&mut status, Box::pin(cluster.releases()).await);
         return success(status);
     } else if let Ok(AdminCommand::SafeToStop { broker, .. }) = parse(request) {
         return success(rollout::unknown(BrokerId(broker), NO_QUORUM));
@@ -118,6 +120,9 @@ async fn execute<F: FileSystem>(
                 .await?;
             tracing::info!(paused, "changed the state of balancing");
             return Ok(success(()));
+        }
+        AdminCommand::FinalizeUpgrade => {
+            return Box::pin(upgrade::finalize(this, by)).await.map(success);
         }
         AdminCommand::Unpin { topic, partitions } => {
             return Box::pin(pins::unpin(this, topic, partitions))

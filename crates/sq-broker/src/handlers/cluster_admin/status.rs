@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use sq_config::HostPort;
-use sq_meta::internal::{FEATURE_LEVEL, PLACEMENT_LEVEL};
+use sq_meta::internal::PLACEMENT_LEVEL;
 use sq_meta::{BrokerId, MemberState, MetaState};
 use sq_protocol::cluster_admin::{
     BrokerStatus, ClusterStatus, PauseStatus, SegmentMove, SlowLink, SlowStatus,
@@ -15,6 +15,7 @@ use sq_sim::FileSystem;
 use crate::broker::Broker;
 
 pub(crate) async fn status<F: FileSystem>(this: &Broker<F>) -> ClusterStatus {
+    let releases = Box::pin(this.meta.releases()).await;
     let quorum = this.meta.quorum().await;
     let (state, cluster) = (this.meta.state(), this.cluster());
     let liveness = cluster.map(|cluster| cluster.liveness().borrow().clone());
@@ -26,6 +27,7 @@ pub(crate) async fn status<F: FileSystem>(this: &Broker<F>) -> ClusterStatus {
     let mut status = ClusterStatus {
         moves: cluster.map_or_else(Vec::new, |cluster| moves(cluster, &state)),
         pinned: super::pins::describe(this, &state),
+        feature_level: this.meta.feature_level(),
         unavailable_segments,
         lost_segments,
         offline_transaction_partitions: liveness.map_or(Some(0), |view| {
@@ -33,6 +35,7 @@ pub(crate) async fn status<F: FileSystem>(this: &Broker<F>) -> ClusterStatus {
         }),
         ..describe_brokers(cluster_id, own_id, cluster, &state, quorum.as_ref())
     };
+    super::upgrade::describe(&mut status, releases);
     if let (Some(cluster), None) = (cluster, &quorum) {
         drop(state);
         add_last_voters(&mut status, cluster).await;
@@ -187,8 +190,10 @@ pub(super) fn describe_brokers(
             leaders: state.load(id).leaderships,
             segments: replicas.get(&id).copied().unwrap_or(0),
             segments_waiting_for_room: None,
-            feature_level: cluster
-                .map_or(Some(FEATURE_LEVEL), |cluster| cluster.supported_level(id)),
+            feature_level: cluster.and_then(|cluster| cluster.supported_level(id)),
+            version: None,
+            directory_level: None,
+            refuses_older_releases: None,
             disk_total_bytes: disk.map(|disk| disk.total_bytes),
             disk_free_bytes: disk.map(|disk| disk.free_bytes),
             stored_bytes: usage.map(|usage| usage.stored_bytes),
@@ -206,7 +211,8 @@ pub(super) fn describe_brokers(
         reported_by: own_id.0,
         controller: quorum.map(|quorum| quorum.leader),
         term: quorum.map(|quorum| quorum.term),
-        feature_level: cluster.map_or(FEATURE_LEVEL, |_| state.feature_level()),
+        feature_level: state.feature_level(),
+        upgrade: None,
         balancing_paused: (cluster.is_some() && state.feature_level() >= PLACEMENT_LEVEL)
             .then(|| state.is_balancing_paused()),
         moves: Vec::new(),

@@ -74,6 +74,7 @@ function brokersCard({ status, disks }) {
     'Broker': (broker) => brokerName(broker.id),
     'State': brokerBadge,
     'Role': (broker) => (status.standalone ? 'Standalone' : role(broker)),
+    'Version': (broker) => broker.version ?? UNKNOWN,
     'Address': (broker) => broker.address,
     'Rack': (broker) => broker.rack,
     '#Partitions led': (broker) => count(broker.leaders),

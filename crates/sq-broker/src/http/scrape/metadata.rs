@@ -1,7 +1,7 @@
-//! The size of the metadata, and how far it may grow.
+//! The size of the metadata, how far it may grow, and its feature level.
 
 use sq_meta::codec::snapshot;
-use sq_meta::internal::{MAX_WHOLE_SNAPSHOT_BYTES, SHARE_GROUP_LEVEL};
+use sq_meta::internal::{FEATURE_LEVEL, MAX_WHOLE_SNAPSHOT_BYTES, SHARE_GROUP_LEVEL};
 use sq_sim::FileSystem;
 
 use super::Scrape;
@@ -45,6 +45,19 @@ impl<F: FileSystem> Scrape<'_, F> {
             "metadata_capacity_bytes",
             "The metadata size that this broker's memory and the oldest member allow",
             capacity_bytes(broker.settings.memory_bytes, broker.meta.feature_level()),
+        );
+        let upgrade = [
+            env!("CARGO_PKG_VERSION").to_owned(),
+            broker.identity.cluster_id.clone(),
+        ];
+        out.gauges(
+            "upgrade_open",
+            "Whether the upgrade to this broker's version has yet to be finalized",
+            ["version", "cluster_id"],
+            [(
+                upgrade,
+                i32::from(broker.meta.feature_level() < FEATURE_LEVEL),
+            )],
         );
         out.gauge(
             "partitions",

@@ -124,7 +124,10 @@ impl<F: FileSystem> Restore<F> {
         let id = restoring::begin(&*self.fs, path, random_id).await;
         let id = id.with_context(|| path.display().to_string())?;
         let (fs, now_ms) = (Arc::clone(&self.fs), self.clock.wall_ms());
-        let data_dir = DataDir::open_at(fs, path, BROKER_ID, id, now_ms).await?;
+        let level = manifest.feature_level;
+        let data_dir = DataDir::open_at(fs, path, BROKER_ID, (id, level), now_ms).await?;
+        // An interrupted restore may have chosen an older manifest.
+        data_dir.level().raise(level).await?;
         if data_dir.ignores_case().await? {
             check_names_differ(&planned)?;
         }

@@ -629,6 +629,7 @@ impl Walk {
             (alter, r#"{"Drain":{"broker":1,"cancel":false}}"#),
             (alter, r#"{"Decommission":{"broker":1,"force":true}}"#),
             (alter, r#"{"PauseBalancing":{"paused":true}}"#),
+            (alter, r#""FinalizeUpgrade""#),
             (alter, r#""OfflinePartitions""#),
             (
                 alter,

@@ -104,6 +104,11 @@ impl Enrollment<'_> {
             }
             StartMode::Bootstrap(id) => (self.join_if_any(identity).await?, id.as_str()),
         };
+        match &joined {
+            Some(joined) => self.config.directory.raise(joined.feature_level).await?,
+            None if has_metadata => {}
+            None => self.config.directory.raise(FEATURE_LEVEL).await?,
+        }
         identity.is_founder = joined.is_none();
         (identity.id, identity.cluster_id) = match joined {
             Some(joined) => (Some(joined.id), joined.cluster_id),

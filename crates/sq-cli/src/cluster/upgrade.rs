@@ -1,0 +1,304 @@
+//! `sq upgrade`.
+
+use std::process::ExitCode;
+
+use anyhow::{Result, ensure};
+use clap::{Args, Subcommand};
+use serde::Serialize;
+use serde_json::json;
+use sq_meta::internal::release_at;
+use sq_protocol::cluster_admin::{AdminCommand, BrokerStatus, ClusterStatus, OpenUpgrade};
+
+use super::{Options, call_admin};
+use crate::cluster_client::{ClusterClient, Route};
+use crate::output::{Cell, Format, Table};
+use crate::{confirm, finish, suggestion};
+
+/// Arguments of `sq upgrade`.
+#[derive(Clone, Debug, Args)]
+#[command(args_conflicts_with_subcommands = true)]
+pub struct UpgradeArgs {
+    #[command(subcommand)]
+    command: Option<UpgradeCommand>,
+    #[command(flatten)]
+    options: Options,
+}
+
+#[derive(Clone, Debug, Subcommand)]
+enum UpgradeCommand {
+    /// Enable the new version's features. The previous version can then no longer open the data.
+    Finalize {
+        /// Do not ask first.
+        #[arg(long)]
+        yes: bool,
+        #[command(flatten)]
+        options: Options,
+    },
+}
+
+impl UpgradeArgs {
+    pub(crate) async fn run(self) -> ExitCode {
+        let done = match self.command {
+            None => show(&self.options).await,
+            Some(UpgradeCommand::Finalize { yes, options }) => finalize(&options, yes).await,
+        };
+        finish(&[], done)
+    }
+}
+
+async fn show(options: &Options) -> Result<()> {
+    let mut client = ClusterClient::connect(&options.broker).await?;
+    let (_, status) = newest_status(&mut client).await?;
+    let report = Report::of(&status);
+    options.print(&report, &report.text(options.format.get()))
+}
+
+async fn finalize(options: &Options, has_agreed: bool) -> Result<()> {
+    let mut client = ClusterClient::connect(&options.broker).await?;
+    let (route, status) = newest_status(&mut client).await?;
+    let print = |level: u32, changed: bool, text: &str| {
+        let value = json!({ "feature_level": level, "changed": changed });
+        options.print(&value, &format!("{text}; the feature level is {level}"))
+    };
+    let Some(upgrade) = &status.upgrade else {
+        return print(
+            status.feature_level,
+            false,
+            "no running broker has an upgrade to finalize",
+        );
+    };
+    if !has_agreed {
+        let previous = previous(upgrade);
+        ensure!(
+            confirm::is_interactive(),
+            "after finalizing, {previous} can no longer open the data; pass --yes to go on"
+        );
+        let action = format!("Give up the way back to {previous}, and finalize the upgrade");
+        confirm::ask(&mut client, &action).await?;
+    }
+    let level = call_admin(&mut client, route, &AdminCommand::FinalizeUpgrade).await?;
+    print(level, true, "the upgrade is finalized")
+}
+
+/// The status from a broker that knows of the upgrade, if there is one. An older broker does not.
+async fn newest_status(client: &mut ClusterClient) -> Result<(Route<'static>, ClusterStatus)> {
+    let mut first: ClusterStatus = call_admin(client, Route::Any, &AdminCommand::Status).await?;
+    let brokers = || first.brokers.iter();
+    let is_informed = brokers().any(|broker| broker.version.is_some())
+        && brokers().all(|broker| broker.feature_level <= Some(first.feature_level));
+    if first.upgrade.is_some() || is_informed {
+        return Ok((Route::Any, first));
+    }
+    for (_, route) in client.every_broker().await? {
+        let status: ClusterStatus = call_admin(client, route, &AdminCommand::Status).await?;
+        if status.upgrade.is_some() {
+            return Ok((route, status));
+        }
+        let is_reporter = |broker: &BrokerStatus| broker.id == status.reported_by;
+        let own = status.brokers.iter().find(|broker| is_reporter(broker));
+        let release = own.and_then(|own| release_at(own.feature_level.unwrap_or(0)));
+        for broker in first.brokers.iter_mut().filter(|b| is_reporter(b)) {
+            broker.version = broker.version.take().or(release.map(str::to_owned));
+        }
+    }
+    Ok((Route::Any, first))
+}
+
+fn previous(upgrade: &OpenUpgrade) -> &str {
+    let version = upgrade.previous_version.as_deref();
+    version.unwrap_or("the previous version")
+}
+
+/// How far a broker has come.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Stage {
+    Unknown,
+    NotUpgraded,
+    Upgraded,
+    /// It cannot go back for now.
+    Blocked,
+    Finalized,
+}
+
+impl Stage {
+    fn of(broker: &BrokerStatus, upgrade: Option<&OpenUpgrade>) -> Self {
+        let Some(upgrade) = upgrade else {
+            return broker
+                .version
+                .as_ref()
+                .map_or(Self::Unknown, |_| Self::Finalized);
+        };
+        match broker.directory_level {
+            None => Self::Unknown,
+            Some(level) if level > upgrade.previous_level => Self::Finalized,
+            _ if broker.feature_level < Some(upgrade.new_level) => Self::NotUpgraded,
+            _ if broker.refuses_older_releases == Some(true) => Self::Blocked,
+            _ => Self::Upgraded,
+        }
+    }
+
+    fn name(self) -> &'static str {
+        match self {
+            Self::Unknown => "unknown",
+            Self::NotUpgraded => "not-upgraded",
+            Self::Upgraded => "upgraded",
+            Self::Blocked => "blocked",
+            Self::Finalized => "finalized",
+        }
+    }
+}
+
+impl Serialize for Stage {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(self.name())
+    }
+}
+
+#[derive(Serialize)]
+struct Row<'a> {
+    id: u32,
+    version: Option<&'a str>,
+    stage: Stage,
+}
+
+#[derive(Serialize)]
+struct Report<'a> {
+    feature_level: u32,
+    /// Unknown while it depends on a broker that does not answer.
+    can_go_back: Option<bool>,
+    upgrade: Option<&'a OpenUpgrade>,
+    brokers: Vec<Row<'a>>,
+}
+
+impl<'a> Report<'a> {
+    fn of(status: &'a ClusterStatus) -> Self {
+        let upgrade = status.upgrade.as_ref();
+        let rows = status.brokers.iter().map(|broker| Row {
+            id: broker.id,
+            version: broker.version.as_deref(),
+            stage: Stage::of(broker, upgrade),
+        });
+        let brokers: Vec<_> = rows.collect();
+        let has = |stage| brokers.iter().any(|row| row.stage == stage);
+        let is_closed = upgrade.is_none() || has(Stage::Finalized) || has(Stage::Blocked);
+        Self {
+            feature_level: status.feature_level,
+            can_go_back: (is_closed || !has(Stage::Unknown)).then_some(!is_closed),
+            upgrade,
+            brokers,
+        }
+    }
+
+    /// Names the brokers at `stage`, if there are any.
+    fn at(&self, stage: Stage) -> Option<String> {
+        let rows = self.brokers.iter().filter(|row| row.stage == stage);
+        let ids: Vec<_> = rows.map(|row| row.id.to_string()).collect();
+        let plural = if ids.len() > 1 { "s" } else { "" };
+        (!ids.is_empty()).then(|| format!("broker{plural} {}", ids.join(", ")))
+    }
+
+    fn text(&self, format: Format) -> String {
+        let rows = self.brokers.iter();
+        let rows = rows.map(|row| {
+            [
+                row.id.into(),
+                Cell::from(row.version),
+                row.stage.name().into(),
+            ]
+        });
+        let table = Table::new(["id", "version", "stage"]).with_rows(rows);
+        let table = table.render(format);
+        let level = self.feature_level;
+        let Some(upgrade) = self.upgrade else {
+            return format!(
+                "{table}No upgrade is open, so going back is not possible. The feature level is {level}."
+            );
+        };
+        format!(
+            "{table}Going back to {} is {}.\nFinalizing raises the feature level from {level} to {}, and enables: {}.\n{}",
+            previous(upgrade),
+            self.way_back(),
+            upgrade.new_level,
+            upgrade.enables.join("; "),
+            suggestion::complete(&self.next_step()),
+        )
+    }
+
+    fn way_back(&self) -> String {
+        if let Some(brokers) = self.at(Stage::Finalized) {
+            format!("not possible for {brokers}, where the data directory has the new version")
+        } else if let Some(brokers) = self.at(Stage::Blocked) {
+            format!("not possible for {brokers} until a repair there has finished; see the log")
+        } else if let Some(brokers) = self.at(Stage::Unknown) {
+            format!("possible for the brokers that answered, and unknown for {brokers}")
+        } else {
+            "possible".to_owned()
+        }
+    }
+
+    fn next_step(&self) -> String {
+        let steps = [
+            (Stage::NotUpgraded, "upgrade"),
+            (Stage::Unknown, "start or decommission"),
+        ];
+        let steps = steps.map(|(stage, verb)| Some(format!("{verb} {}, then ", self.at(stage)?)));
+        let before: String = steps.into_iter().flatten().collect();
+        format!("To finalize, {before}run `sq upgrade finalize --yes`.")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The report on an upgraded broker 1, and a broker 2 with these levels.
+    fn beside(supported: u32, directory: Option<u32>, refuses: bool) -> (Option<bool>, String) {
+        let broker = |id, supported, directory, refuses| {
+            json!({
+                "id": id, "state": "active", "leaders": 0, "segments": 0, "feature_level": supported,
+                "directory_level": directory, "refuses_older_releases": refuses,
+            })
+        };
+        let status = serde_json::from_value(json!({
+            "cluster_id": "c", "standalone": false, "reported_by": 1, "feature_level": 13,
+            "upgrade": {"previous_version": "0.1.3", "previous_level": 13, "new_level": 14, "enables": ["a"]},
+            "brokers": [broker(1, 14, Some(13), false), broker(2, supported, directory, refuses)],
+        }));
+        let status = status.unwrap();
+        let report = Report::of(&status);
+        (report.can_go_back, report.text(Format::Plain))
+    }
+
+    #[test]
+    fn the_way_back_is_promised_only_for_brokers_that_confirm_it() {
+        for ((can_go_back, text), expected, part) in [
+            (
+                beside(14, Some(13), false),
+                Some(true),
+                "0.1.3 is possible.",
+            ),
+            (
+                beside(13, Some(13), false),
+                Some(true),
+                "upgrade broker 2, then run",
+            ),
+            (beside(13, None, false), None, "unknown for broker 2"),
+            (
+                beside(14, Some(13), true),
+                Some(false),
+                "for broker 2 until",
+            ),
+            (
+                beside(14, Some(14), false),
+                Some(false),
+                "for broker 2, where",
+            ),
+        ] {
+            assert_eq!(can_go_back, expected, "{text}");
+            assert!(
+                text.contains(part) && text.contains("enables: a."),
+                "{text}"
+            );
+        }
+    }
+}

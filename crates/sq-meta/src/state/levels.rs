@@ -1,0 +1,42 @@
+//! The feature levels that wait for the operator, and the releases that they belong to.
+
+/// The highest level that an upgrade reaches without being finalized.
+pub const AUTOMATIC_LEVEL: u32 = 13;
+
+/// A format, metadata operation or peer call above [`AUTOMATIC_LEVEL`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Feature {
+    /// A manifest in the bucket has the feature level as its version.
+    LevelInBackups,
+}
+
+impl Feature {
+    /// Every feature, in the order of their levels.
+    pub const ALL: &[Self] = &[Self::LevelInBackups];
+
+    /// The level from which it may be used.
+    pub const fn level(self) -> u32 {
+        match self {
+            Self::LevelInBackups => 14,
+        }
+    }
+
+    /// What it gives an operator.
+    pub const fn description(self) -> &'static str {
+        match self {
+            Self::LevelInBackups => "backups that record their feature level",
+        }
+    }
+}
+
+/// The earlier release whose highest feature level is `level`.
+pub fn release_at(level: u32) -> Option<&'static str> {
+    match level {
+        0 => Some("0.1.0"),
+        4 => Some("0.1.1"),
+        8 => Some("0.1.2"),
+        13 => Some("0.1.3"),
+        _ => None,
+    }
+}

@@ -1,0 +1,116 @@
+//! Finalizing an upgrade.
+
+use std::io;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU32};
+
+use sq_meta::internal::{AUTOMATIC_LEVEL, FEATURE_LEVEL};
+
+use super::*;
+use crate::membership::upgrade::{DirectoryLevel, FinalizeError};
+
+#[derive(Debug, Default)]
+struct Directory {
+    level: AtomicU32,
+    fails: AtomicBool,
+}
+
+#[async_trait::async_trait]
+impl DirectoryLevel for Directory {
+    fn level(&self) -> u32 {
+        self.level.load(Relaxed).max(AUTOMATIC_LEVEL)
+    }
+
+    fn refuses_older_releases(&self) -> bool {
+        false
+    }
+
+    async fn raise(&self, level: u32) -> io::Result<()> {
+        if self.fails.load(Relaxed) {
+            return Err(io::Error::other("the disk failed"));
+        }
+        self.level.fetch_max(level, Relaxed);
+        Ok(())
+    }
+}
+
+#[derive(Default)]
+struct Upgrade {
+    world: World,
+    directories: BTreeMap<usize, Arc<Directory>>,
+}
+
+impl Upgrade {
+    /// Three members, whose founder had been a standalone broker of the previous release.
+    async fn open() -> Self {
+        let mut this = Self::default();
+        let (fs, config) = this.world.prepare(0).await;
+        let standalone = MetaLog::start(fs, config.log).await.unwrap();
+        standalone.propose(ONE_ID.into()).await.unwrap();
+        standalone.shut_down().await;
+        for host in 0..3 {
+            this.start(host).await;
+        }
+        this
+    }
+
+    async fn start(&mut self, host: usize) {
+        let directory = Arc::clone(self.directories.entry(host).or_default());
+        let change = |config: &mut ClusterConfig| config.directory = directory;
+        self.world.start_with(host, change).await.unwrap();
+        sleep(2000).await;
+    }
+
+    fn assert_level(&self, level: u32) {
+        assert_eq!(self.world.node(0).state().feature_level(), level);
+        assert!(self.directories.values().all(|dir| dir.level() == level));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_level_rises_only_when_the_upgrade_is_finalized() {
+    let mut upgrade = Upgrade::open().await;
+    upgrade.assert_level(AUTOMATIC_LEVEL);
+    let node = upgrade.world.node(0).clone();
+    let refusal = node.require_feature("it", FEATURE_LEVEL).unwrap_err();
+    assert!(refusal.to_string().contains("`sq upgrade finalize --yes`"));
+    let both = [0, 1].map(|host| upgrade.world.node(host).finalize_upgrade());
+    assert!(join_all(both).await.iter().all(Result::is_ok));
+    assert_eq!(node.require_feature("it", FEATURE_LEVEL), Ok(()));
+    upgrade.start(3).await;
+    upgrade.assert_level(FEATURE_LEVEL);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_member_that_is_down_keeps_the_way_back_open_for_all() {
+    let mut upgrade = Upgrade::open().await;
+    let id = upgrade.world.node(2).id();
+    upgrade.world.kill(2).await;
+    let refusal = upgrade.world.node(0).finalize_upgrade().await;
+    assert!(matches!(refusal, Err(FinalizeError::Silent(ids)) if ids == [id]));
+    assert_eq!(upgrade.world.node(0).releases().await.len(), 2);
+    upgrade.start(2).await;
+    upgrade.assert_level(AUTOMATIC_LEVEL);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_level_waits_for_the_last_directory() {
+    let mut upgrade = Upgrade::open().await;
+    upgrade.directories[&2].fails.store(true, Relaxed);
+    let node = upgrade.world.node(0).clone();
+    let failure = node.finalize_upgrade().await.unwrap_err();
+    assert!(failure.to_string().contains("the disk failed"), "{failure}");
+    upgrade.world.kill(1).await;
+    upgrade.start(1).await;
+    assert_eq!(node.state().feature_level(), AUTOMATIC_LEVEL);
+    upgrade.directories[&2].fails.store(false, Relaxed);
+    node.finalize_upgrade().await.unwrap();
+    upgrade.assert_level(FEATURE_LEVEL);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_empty_founder_starts_at_the_newest_level() {
+    let mut upgrade = Upgrade::default();
+    upgrade.start(0).await;
+    upgrade.assert_level(FEATURE_LEVEL);
+}
