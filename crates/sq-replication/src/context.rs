@@ -19,6 +19,7 @@ use tokio::sync::{Semaphore, watch};
 use crate::membership::Cluster;
 use crate::model::disks::Disks;
 use crate::model::health::{Condition, Health};
+use crate::model::lowering::Lowering;
 use crate::model::messages::{Append, Call, ReplicaError, Report, Response};
 use crate::model::placement::Planned;
 use crate::model::racks::Racks;
@@ -60,6 +61,7 @@ pub(crate) struct Context {
     pub(crate) may_lack_replicas: AtomicBool,
     /// Whether the cluster is at [`BATCH_LEVEL`].
     may_batch: AtomicBool,
+    pub(crate) lowering: Mutex<Lowering>,
     disks: Mutex<Arc<Disks>>,
     repair_delay: Duration,
     peers: Mutex<BTreeMap<BrokerId, Peer>>,
@@ -109,6 +111,7 @@ impl Context {
             failed_reads: Mutex::default(),
             may_lack_replicas: AtomicBool::new(true),
             may_batch: AtomicBool::new(false),
+            lowering: Mutex::default(),
             disks: Mutex::default(),
             peers: Mutex::default(),
         };
@@ -124,9 +127,23 @@ impl Context {
         Arc::clone(&self.disks.lock())
     }
 
+    /// `count`, unless a reassignment has yet to lower it. It applies to the segments of this leader.
+    pub(crate) fn replica_count(
+        &self,
+        id: sq_meta::PartitionId,
+        count: ReplicaCount,
+    ) -> ReplicaCount {
+        let state = self.cluster.state();
+        let health = self.health();
+        self.lowering
+            .lock()
+            .count(&state, &health, (id, self.cluster.id()), count)
+    }
+
     /// Chooses the replicas of a segment that this broker will write.
     pub(crate) fn place(&self, segment: Planned, count: ReplicaCount) -> Option<ReplicaSet> {
         let (state, me) = (self.cluster.state(), self.cluster.id());
+        let count = self.replica_count(segment.partition, count);
         self.health()
             .place(&state, &self.disks(), segment, me, count)
     }

@@ -397,3 +397,56 @@ async fn one_request_moves_many_partitions() {
     let held = cluster.lowest().meta.state().replica_counts();
     assert_eq!(held, [(BrokerId(2), u64::from(partitions))].into());
 }
+
+const RATE: &str = "cluster.reassign_bytes_per_second";
+
+#[tokio::test(start_paused = true)]
+async fn a_lower_factor_waits_until_the_target_has_every_segment() {
+    for failed in [2, 4] {
+        let mut cluster = Cluster::of(4, "", "").await;
+        cluster.create_on(1, &[1, 2, 3], &[]).await;
+        cluster.fill(10).await;
+        cluster.set(RATE, "1000").await;
+        assert_eq!(cluster.reassign(&[&[4]]).await, 0);
+        pass(10).await;
+        cluster.fill(3).await;
+        let placements = cluster.placements();
+        assert!(placements.iter().all(|p| p.len() == 3), "{placements:?}");
+        assert!(placements[..5].iter().any(|p| p.contains(BrokerId(4))));
+        cluster.kill(&[failed]).await;
+        assert_eq!(cluster.reassign(&[CANCEL]).await, 0);
+        pass(5).await;
+        cluster.assert_serves(cluster.chain(0).leader.0, 13).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lower_factor_waits_for_a_target_that_is_down() {
+    let mut cluster = Cluster::of(4, "", "").await;
+    cluster.create_on(1, &[1, 2, 3], &[]).await;
+    cluster.fill(5).await;
+    cluster.kill(&[3]).await;
+    assert_eq!(cluster.reassign(&[&[3]]).await, 0);
+    pass(5).await;
+    cluster.fill(3).await;
+    let placements = cluster.placements();
+    assert!(placements.iter().all(|p| p.len() == 3), "{placements:?}");
+    cluster.boot(&[3]).await;
+    cluster.finish_on(&[3]).await;
+    cluster.assert_serves(3, 8).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_throttled_higher_factor_keeps_no_broker_unready() {
+    let mut cluster = Cluster::of(4, "", "").await;
+    cluster.create_on(1, &[1, 2], &[]).await;
+    cluster.fill(10).await;
+    cluster.set(RATE, "100").await;
+    assert_eq!(cluster.reassign(&[&[1, 2, 4]]).await, 0);
+    for id in [3, 4] {
+        cluster.kill(&[id]).await;
+        cluster.boot(&[id]).await;
+        assert_eq!(cluster.brokers[&id].rollout.readiness(), Ok(()));
+    }
+    assert_eq!(cluster.ongoing().await.len(), 1);
+}

@@ -74,7 +74,7 @@ impl Role {
             Self::Replacement => true,
             _ if need != Need::Repair => false,
             Self::PossibleReplacement => true,
-            Self::Returning => replicas.len() < placement.factor && !replicas.contains(me),
+            Self::Returning => replicas.len() < placement.repair_factor && !replicas.contains(me),
         }
     }
 }

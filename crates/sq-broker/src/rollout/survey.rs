@@ -39,6 +39,8 @@ pub(super) struct Member {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Placement {
     pub(super) factor: usize,
+    /// The factor without the replicas that a reassignment is adding, perhaps under a throttle.
+    pub(super) repair_factor: usize,
     pub(super) min_insync: usize,
     /// Active or prepared. These get other replicas by a roll, not by a copy.
     pub(super) is_open: bool,
@@ -99,6 +101,7 @@ impl Survey {
                     Some(count) => (count.wanted, count.least),
                     None => (chain.active.segment.replicas.len(), 1),
                 };
+                let repair_factor = factor.min(state.former_factor(topic.id).unwrap_or(factor));
                 *survey.partitions.entry(min_insync).or_default() += 1;
                 let id = PartitionId {
                     topic: topic.id,
@@ -114,6 +117,7 @@ impl Survey {
                 {
                     let placement = Placement {
                         factor,
+                        repair_factor,
                         min_insync,
                         is_open,
                         replicas: replicas.clone(),
@@ -184,7 +188,7 @@ impl Survey {
             let may_return = replicas.iter().any(|id| self.members.contains_key(&id));
             return may_return.then_some(Need::Source);
         }
-        if live >= placement.factor {
+        if live >= placement.repair_factor {
             return None;
         }
         let mut targets = self.targets().filter(|(id, _)| !replicas.contains(*id));

@@ -27,6 +27,7 @@ fn survey(me: u32, brokers: &str, segments: &[(usize, &[u32])]) -> Survey {
     };
     let placement = |&(factor, ids): &(usize, &[u32])| Placement {
         factor,
+        repair_factor: factor,
         min_insync: if factor >= 3 { 2 } else { 1 },
         is_open: false,
         replicas: ReplicaSet::new(ids.iter().copied().map(BrokerId).collect::<Vec<_>>()).unwrap(),

@@ -7,6 +7,7 @@ pub(crate) mod election;
 pub(crate) mod entry;
 pub(crate) mod health;
 pub(crate) mod leadership;
+pub(crate) mod lowering;
 pub(crate) mod messages;
 pub(crate) mod meter;
 pub(crate) mod pauses;

@@ -88,7 +88,11 @@ impl Health {
         self.choose(demand, |_| ())
     }
 
-    fn choose<T: Ord>(&self, demand: Demand<'_>, tie: impl Fn(BrokerId) -> T) -> Vec<BrokerId> {
+    pub(super) fn choose<T: Ord>(
+        &self,
+        demand: Demand<'_>,
+        tie: impl Fn(BrokerId) -> T,
+    ) -> Vec<BrokerId> {
         let pool = self.pool(demand.leader, demand.count);
         let key = |broker| {
             let lacks_room = self.nearly_full.contains(&broker) || self.is_short_of_room(broker);

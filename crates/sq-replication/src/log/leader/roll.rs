@@ -155,7 +155,8 @@ impl Leader {
         let (me, health, count) = (
             self.context.cluster.id(),
             self.context.health(),
-            self.config.replicas,
+            self.context
+                .replica_count(self.log.id, self.config.replicas),
         );
         let assignment = self
             .context

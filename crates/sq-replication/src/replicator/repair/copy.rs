@@ -188,6 +188,8 @@ impl<F: FileSystem> Repair<F> {
         let (context, step) = (&self.context, task.job.step.as_ref());
         let location = &Location::sealed(task.key.partition(), &task.sealed);
         let reason = step.map_or(Reason::Repair, |step| step.reason);
+        // Readiness waits for as long as any broker reports a repair.
+        let reported = self.throttle(task).map_or(reason, |_| Reason::Assignment);
         let is_move = reason == Reason::Balance;
         let from = step.and_then(|step| {
             let mut replicas = location.replicas.iter();
@@ -198,7 +200,7 @@ impl<F: FileSystem> Repair<F> {
             *self.copying.lock() = Some(Copying {
                 key: task.key,
                 from: from.map(|broker| broker.0),
-                reason: reason.into(),
+                reason: reported.into(),
                 bytes: copied.fetch_add(bytes, Ordering::Relaxed) + bytes,
             });
         };

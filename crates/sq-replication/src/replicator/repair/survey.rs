@@ -221,12 +221,18 @@ impl<F: FileSystem> Repair<F> {
         let Some((chain, log)) = state.partition(id).zip(self.logs.get(id)) else {
             return Outcome::Settled;
         };
+        let health = &context.health();
+        let floor = context.lowering.lock().floor(state, health, id);
+        let kept = floor.min(sealed.segment.replicas.len());
+        let mut count = log.config().replicas;
+        let has_spares = kept > count.wanted;
+        count.wanted = count.wanted.max(kept);
         let planner = Planner {
-            health: &context.health(),
+            health,
             disks: &context.disks(),
             demand: Demand {
                 leader: chain.leader,
-                count: log.config().replicas,
+                count,
                 assignment: state.assignment(id),
             },
             key,
@@ -238,6 +244,10 @@ impl<F: FileSystem> Repair<F> {
             },
             may_pass_on: state.feature_level() >= EVIDENCE_LEVEL,
         };
-        planner.outcome(context.cluster.id(), damaged_bytes)
+        match planner.outcome(context.cluster.id(), damaged_bytes) {
+            // Its spare replicas wait for other segments, whose arrival would not make this one due.
+            Outcome::Settled if has_spares => Outcome::Elsewhere,
+            outcome => outcome,
+        }
     }
 }
