@@ -558,12 +558,20 @@ def released(options: Options, directory: Path) -> None:
         ca = issue_certificate(release, directory)
         release.chart, release.kube.sq = old, releases.binary(options.releases, releases.LATEST)
         release.helm("install")
+        installed = release.kube.manifests
         load = release.load(release.login("app", "SASL_SSL") | {"ssl.ca.location": str(ca)})
         # Unchanged values keep the old image, also for the hooks.
         release.chart = CHART
         release.helm("upgrade")
         release.kube.sq = options.sq
         release.helm("upgrade", image={"tag": "new"})
+        load.wait_progress()
+        release.kube.sq = releases.binary(options.releases, releases.LATEST)
+        release.kube.release("rollback", installed)
+        load.wait_progress()
+        release.kube.sq = options.sq
+        release.helm("upgrade")
+        check(json.loads(release.run("upgrade", "finalize", "--yes", "--json"))["changed"], True, "finalizing")
         release.check_members(3)
         load.wait_progress()
         load.finish()

@@ -208,10 +208,14 @@ def check_released_leader(binaries: Path, release: str, sq: Path, directory: Pat
     with console_beside(releases.binary(binaries, release), sq, directory) as page:
         if release == releases.OLDEST:
             expect(page.get_by_role("status")).to_contain_text("Broker 1 runs an older release")
+        for version in (releases.VERSIONS[release], run(sq, "--version").split()[1]):
+            expect(page.get_by_role("cell", name=version, exact=True)).to_be_visible()
         follow(page, "orders")
         follow(page, "Records")
         if release == releases.OLDEST:
             expect(page.locator(".note")).to_contain_text("Partition 0: The leader, broker 1, runs an older release")
+        elif releases.LEVELS[release] >= releases.LEVELS["0cba74f"]:
+            expect(column(page, "Key")).to_have_text(["order-0"])
         else:
             expect(column(page, "Key")).to_have_text(["order-0"])
             expect(page.locator(".note")).to_contain_text("neither decodes nor counts")

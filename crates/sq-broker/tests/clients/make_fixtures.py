@@ -38,6 +38,8 @@ CONFIG = "reserve_bytes = 0\nrecovery_point_bytes = 4096\n"
 AUTHORIZATION = 'security.authorization = true\nsecurity.super_users = ["User:ANONYMOUS"]\n'
 RECORDS_PER_BATCH = 3
 NO_PRODUCER = (-1, -1, -1)
+# The topic does not exist, so the records that the group gives up wait for it.
+DEAD_LETTERS = "errors.deadletterqueue.topic.name=dlq.t errors.deadletterqueue.copy.record.enable=true"
 KINDS = (
     *("clean", "killed", "cluster", "four-brokers", "state", "tiered", "journal", "staging"),
     *(
@@ -51,6 +53,8 @@ KINDS = (
         "undo",
         "dead-letters",
         "reassignment",
+        "holds",
+        "holds-cluster",
     ),
 )
 
@@ -484,17 +488,21 @@ def acknowledge_some(bootstrap: str, topic: str) -> ShareConsumer:
     return worker
 
 
+def share_records(sq: Deployment | Cluster, settings: str) -> ShareConsumer:
+    for line in (
+        "config set log.retention.ms=-1",
+        f"config set share.auto.offset.reset=earliest share.delivery.count.limit=2 {settings} --group=q",
+        "produce t",
+    ):
+        command = [str(sq.sq), *line.split(), f"--bootstrap={sq.bootstrap}"]
+        subprocess.check_output(command, input=b"a\nb\nc\nd\ne\nf\n")
+    return acknowledge_some(sq.bootstrap, "t")
+
+
 def write_share_group(binary: Path, directory: Path, settings: str = "") -> dict[str, Any]:
     """Leaves a member of the group `q`. Of six records, it has accepted, exhausted, rejected and locked some."""
     with Deployment(binary, directory, config=CONFIG) as sq:
-        for line in (
-            "config set log.retention.ms=-1",
-            f"config set share.auto.offset.reset=earliest share.delivery.count.limit=2 {settings} --group=q",
-            "produce t",
-        ):
-            command = [str(binary), *line.split(), f"--bootstrap={sq.bootstrap}"]
-            subprocess.check_output(command, input=b"a\nb\nc\nd\ne\nf\n")
-        _member = acknowledge_some(sq.bootstrap, "t")
+        _member = share_records(sq, settings)
         sq.kill()
     return {"topics": {}, "groups": {}}
 
@@ -570,34 +578,71 @@ def write_reassignment(binary: Path, directory: Path) -> dict[str, Any]:
     return {"topics": workload.topics, "groups": workload.groups, "peers": peers}
 
 
+def hold_records(sq: Deployment | Cluster) -> None:
+    def run(line: str, records: str = "") -> str:
+        command = [str(sq.sq), *line.split(), f"--bootstrap={sq.bootstrap}"]
+        return subprocess.check_output(command, input=records, text=True)
+
+    def create(topic: str, records: str, *settings: str) -> None:
+        run(f"topic create {topic} --config=retention.ms=-1 {' '.join(settings)}")
+        run(f"produce {topic}", records)
+
+    create("trimmed", "a\nb\nc\nd\n")
+    run("topic trim trimmed --before-offset=2 --yes")
+    create("reused", "e\nf\ng\n", "--config=max.message.bytes=123456")
+    run("consume reused --group=g -n 1")
+    run("topic delete reused")
+    create("reused", "new\n")
+    create("before", "h\ni\n")
+    run("topic delete before")
+    run("topic undo before --as=after --yes")
+    run("produce after", "j\n")
+    held = [(row["topic"], row["held"], row["offsets"]) for row in json.loads(run("topic undo --json"))]
+    if held != [("reused", "topic", 3), ("trimmed", "records", 2)]:
+        raise CheckFailed(f"the broker holds {held}")
+
+
 def write_undo(binary: Path, directory: Path) -> dict[str, Any]:
     """Leaves held records of `trimmed`, a held and a new topic `reused`, and `before` brought back as `after`."""
     # A test opens the fixture at today's date, when the group's offset must still be there.
     config = f"{CONFIG}group.log_partitions = 1\ngroup.offsets_retention_ms = 3000000000000\n"
     with Deployment(binary, directory, config=config) as sq:
-
-        def run(line: str, records: str = "") -> str:
-            command = [str(binary), *line.split(), f"--bootstrap={sq.bootstrap}"]
-            return subprocess.check_output(command, input=records, text=True)
-
-        def create(topic: str, records: str, *settings: str) -> None:
-            run(f"topic create {topic} --config=retention.ms=-1 {' '.join(settings)}")
-            run(f"produce {topic}", records)
-
-        create("trimmed", "a\nb\nc\nd\n")
-        run("topic trim trimmed --before-offset=2 --yes")
-        create("reused", "e\nf\ng\n", "--config=max.message.bytes=123456")
-        run("consume reused --group=g -n 1")
-        run("topic delete reused")
-        create("reused", "new\n")
-        create("before", "h\ni\n")
-        run("topic delete before")
-        run("topic undo before --as=after --yes")
-        run("produce after", "j\n")
-        held = [(row["topic"], row["held"], row["offsets"]) for row in json.loads(run("topic undo --json"))]
-        if held != [("reused", "topic", 3), ("trimmed", "records", 2)]:
-            raise CheckFailed(f"the broker holds {held}")
+        hold_records(sq)
     return {"topics": {}, "groups": {}}
+
+
+def write_holds(binary: Path, standalone: bool, directory: Path) -> dict[str, Any]:
+    """Leaves holds, dead letters, and records that are only in `journals/`. A cluster adds a pin and staged replicas."""
+    (directory / "secret").write_text("the secret of the fixture")
+    (directory / "journals").mkdir()
+    config = f'{CONFIG}{AUTHORIZATION}group.log_partitions = 1\njournal.max_bytes = "16MiB"\n'
+    config += "" if standalone else f'cluster.secret_file = "{directory}/secret"\n'
+    partitions = 32
+    with closing(Cluster(binary, directory, config, standalone=standalone)) as cluster:
+        for broker in (1,) if standalone else (1, 2, 3):
+            cluster.variables["SQ_JOURNAL_DIR"] = str(directory / "journals" / cluster.data_dir(broker).name)
+            cluster.add()
+        workload = Workload(cluster)
+        if not standalone:
+            cluster.wait_healthy()
+            workload.create("pinned", brokers=(1, 3, 2))
+            workload.fill("pinned", 8)
+        workload.create("rolled")
+        workload.fill("rolled", 8)
+        workload.create("idempotent")
+        workload.write_idempotent()
+        workload.write_user_and_acl()
+        hold_records(cluster)
+        workload.consumers.append(share_records(cluster, DEAD_LETTERS))
+        workload.write_journaled(*map(cluster.data_dir, cluster.live))
+        workload.create("staged", partitions)
+        for n in range(2 * partitions):
+            workload.append("staged", n % partitions)
+        peers = [] if standalone else list(map(cluster.peer_address, cluster.live))
+    if list(directory.glob(f"*/@segments/*-{partitions - 1}-*")):
+        raise CheckFailed("the last partition is not staged")
+    others = ["trimmed", "reused", "after", "old", "g", "t", "dlq.t", "q"]
+    return {"topics": workload.topics, "groups": {}, "peers": peers, "features": others}
 
 
 def write_fixture(binary: Path, version: int, kind: str, directory: Path) -> None:
@@ -610,9 +655,9 @@ def write_fixture(binary: Path, version: int, kind: str, directory: Path) -> Non
     elif kind == "share":
         expected = write_share_group(binary, directory)
     elif kind == "dead-letters":
-        # The topic does not exist, so the records that the group gives up wait for it.
-        settings = "errors.deadletterqueue.topic.name=dlq.t errors.deadletterqueue.copy.record.enable=true"
-        expected = write_share_group(binary, directory, settings)
+        expected = write_share_group(binary, directory, DEAD_LETTERS)
+    elif kind in ("holds", "holds-cluster"):
+        expected = write_holds(binary, kind == "holds", directory)
     elif kind == "overrides":
         expected = write_overrides(binary, directory)
     elif kind == "journal":

@@ -101,6 +101,8 @@ SUITES = (
 )
 # The weight and seconds of jobs that are unlike the rest of their suite. The first match applies.
 COSTS = {
+    "upgrade back standalone": (CLUSTER, 60),
+    "upgrade back cluster": (ALONE - IDLE, 200),
     "memory (settings|stored state)": (LIGHT, 20),
     "reassignment kafka tool": (HEAVY, 120),
     "recovery (copy standalone|nested copy)": (LIGHT, 5),
@@ -135,7 +137,7 @@ DEFAULT: dict[str, tuple[str, ...]] = {
     "tiering": ("cluster restore",),
     "recovery": ("copy standalone", "nested copy"),
     "undo": ("group cluster", "commands standalone"),
-    "upgrade": (f"{releases.LATEST} controller first",),
+    "upgrade": ("back cluster", "back standalone"),
     "monitoring": ("alerts", "prometheus", "console"),
 }
 

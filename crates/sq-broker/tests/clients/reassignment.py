@@ -199,7 +199,7 @@ def under_load(test: Callable[[Stage, Operator, Traffic], None], options: argpar
 
 
 def mixed_cluster(options: argparse.Namespace, directory: Path) -> None:
-    with closing(Cluster(releases.binary(options.releases, releases.LATEST), directory, steady=True)) as cluster:
+    with closing(Cluster(releases.binary(options.releases, "60cb836"), directory, steady=True)) as cluster:
         cluster.form(3)
         cluster.sq = options.sq.resolve()
 

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Upgrades a cluster of each release one broker at a time, under checked load. See README.md."""
+"""Upgrades a cluster of each release one broker at a time, and takes an upgrade back, under checked load. See README.md."""
 
 import argparse
 import json
@@ -24,6 +24,8 @@ from suite.tiered import Brokers, Ledger, Load, Reader, expect
 from suite.traffic import PARTITIONS, TOPIC, Traffic
 from tiering import TOPICS, check_all_readers, check_compacted, snapshot, wait_only_in_bucket
 
+# Up to this level, an upgrade needs no finalizing.
+AUTOMATIC_LEVEL = 13
 # From this level on, a cluster has all of `Features`.
 SHARE_GROUP_LEVEL = 8
 SET_QUOTA = ("quota", "set", "--user=billing", "producer_byte_rate=1MiB")
@@ -100,7 +102,7 @@ class Features:
         properties = self._source.directory / "client.properties"
         properties.write_text(f"bootstrap.servers={self._source.bootstrap}\n")
         self._cluster.run("mirror", "create", "old", f"--source-config={properties}")
-        self.use(*self._cluster.live[:2])
+        self.use(self._cluster.live[0], self._cluster.live[-1])
 
     def use(self, broker: int, other: int) -> None:
         """Makes changes through `broker`, which `other` must show."""
@@ -132,19 +134,21 @@ class Features:
         return ends == tiered.ends(self.mirrored.logs("mirrored"))
 
 
-def check_upgraded(cluster: Cluster) -> int:
-    """Returns the feature level, which must become the highest that the new binary supports."""
-    brokers = json.loads(cluster.run("cluster", "status", "--json"))["brokers"]
-    level: int = max(each["feature_level"] or 0 for each in brokers)
-
+def wait_level(cluster: Cluster, level: int) -> None:
     def has_risen() -> bool:
         return all(feature_level(cluster, broker) == level for broker in cluster.live)
 
     wait_until(has_risen, f"the feature level is {level}")
+
+
+def finalize(cluster: Cluster) -> None:
+    wait_level(cluster, AUTOMATIC_LEVEL)
+    finalized = json.loads(cluster.run("upgrade", "finalize", "--yes", "--json"))
+    expect(finalized["feature_level"] > AUTOMATIC_LEVEL, True, f"whether the level rose in {finalized}")
+    wait_level(cluster, finalized["feature_level"])
     with Connection(cluster.port) as connection:
         if error := connection.create_with_new_setting():
             raise CheckFailed(f"after the upgrade, {NEW_SETTING[0]} got: {error}")
-    return level
 
 
 def check_old_join(cluster: Cluster, released: Path) -> None:
@@ -211,7 +215,7 @@ def upgrade_untiered(commit: str, controller_first: bool, options: argparse.Name
                 if old:
                     check_refuses_new_setting(cluster, broker, old)
                     expect(feature_level(cluster, broker), level, f"the feature level with old brokers {old}")
-            check_upgraded(cluster)
+            finalize(cluster)
             check_old_join(cluster, released)
             traffic.wait_progress(RECORDS_PER_STEP)
             traffic.finish()
@@ -249,7 +253,7 @@ def upgrade_settings(options: argparse.Namespace, directory: Path) -> None:
         cluster.wait_healthy()
         expect("compact" in cluster.run("topic", "describe", "table", broker=4), True, "whether it is compacted")
         upgrade(4)
-        check_upgraded(cluster)
+        wait_level(cluster, AUTOMATIC_LEVEL)
         for words in (deny, *commands):
             cluster.run(*words)
 
@@ -285,6 +289,12 @@ def read_traffic(cluster: Brokers) -> tuple[tiered.Logs, int]:
         return reader.read_to(ends), committed.offset
 
 
+def restore(restored: Cluster, bucket: Path) -> None:
+    command = [str(restored.sq), "restore", str(bucket), f"--data-dir={restored.data_dir(1)}"]
+    result = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT, check=False)
+    expect(result.returncode, 0, f"the exit code of sq restore ({result.stderr})")
+
+
 def upgrade_tiered(commit: str, controller_first: bool, options: argparse.Namespace, directory: Path) -> None:
     released, level = releases.binary(options.releases, commit), releases.LEVELS[commit]
     ledger, bucket = Ledger(), directory / "bucket"
@@ -316,8 +326,8 @@ def upgrade_tiered(commit: str, controller_first: bool, options: argparse.Namesp
                     back_up(cluster, ledger, options.sq, min(old))
                     back_up(cluster, ledger, released, broker)
                     expect(feature_level(cluster, broker), level, f"the feature level with old brokers {old}")
-            if check_upgraded(cluster) > level:
-                check_old_join(cluster, released)
+            finalize(cluster)
+            check_old_join(cluster, released)
             if has_features:
                 features.use(*cluster.live[:2])
             else:
@@ -334,9 +344,7 @@ def upgrade_tiered(commit: str, controller_first: bool, options: argparse.Namesp
         back_up(cluster, ledger, options.sq, broker)
         check_old_copy(cluster, released, broker)
     with closing(Brokers(options.sq, directory / "restored", config)) as restored:
-        command = [options.sq, "restore", bucket, f"--data-dir={restored.data_dir(1)}"]
-        result = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT, check=False)
-        expect(result.returncode, 0, f"the exit code of sq restore ({result.stderr})")
+        restore(restored, bucket)
         restored.form(3)
         expect([restored.run(what, "list") for what in ("quota", "config")], overrides, "the quotas and settings")
         expect(share_progress(restored), progress, "the share group")
@@ -344,6 +352,112 @@ def upgrade_tiered(commit: str, controller_first: bool, options: argparse.Namesp
         check_compacted(restored, ledger.logs("compacted"))
         tiered.check_records(restored, features.mirrored.logs("mirrored"))
         expect(read_traffic(restored), sent, "the traffic after the restore")
+
+
+def check_open(cluster: Cluster, old: set[int]) -> None:
+    """`sq upgrade` must offer the way back and name the `old` brokers, also through one of those."""
+    asked = min(old or cluster.live)
+    stages = {each: "not-upgraded" if each in old else "upgraded" for each in cluster.live}
+
+    def is_reported() -> bool:
+        report = json.loads(cluster.run("upgrade", "--json", broker=asked))
+        return report["can_go_back"] and {each["id"]: each["stage"] for each in report["brokers"]} == stages
+
+    wait_until(is_reported, f"sq upgrade reports {stages}")
+    if old:
+        command = [str(cluster.sq), "upgrade", "finalize", "--yes", f"--bootstrap={cluster.address(asked)}"]
+        result = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT, check=False)
+        expect(result.returncode, 1, "the exit code of finalizing beside an old broker")
+        expect("upgrade broker" in result.stderr, True, f"whether {result.stderr!r} names the remedy")
+
+
+def check_refuses_directory(cluster: Cluster, released: Path) -> None:
+    cluster.kill(1)
+    with cluster.spawn(1, "serve", "--listen=127.0.0.1:0", sq=released) as process:
+        try:
+            expect(process.wait(TIMEOUT), 1, "the exit code of the release after finalizing")
+        finally:
+            process.kill()
+    expect("directory version" in cluster.log(1).splitlines()[-1], True, "whether it names the directory version")
+
+
+def check_release_restores(released: Path, directory: Path, ledger: Ledger, cluster: Brokers) -> None:
+    """The release must restore a backup that the new binary has written."""
+    logs = snapshot(ledger)
+    back_up(cluster, ledger, cluster.sq, 1)
+    config = f'{TIERING}remote.url = "{directory}/bucket"\n'
+    with closing(Brokers(released, directory / "restored", config, standalone=True)) as restored:
+        restore(restored, directory / "bucket")
+        restored.add()
+        check_all_readers(restored, *logs)
+
+
+def go_back(standalone: bool, options: argparse.Namespace, directory: Path) -> None:
+    """Goes from the last release to the new binary, back, and forward again."""
+    released = releases.binary(options.releases, releases.LATEST)
+    new = options.sq.resolve()
+    ledger = Ledger()
+    # Objects must outlast a restore that runs beside the load.
+    config = TIERING.replace("delete_delay_ms = 2000", "delete_delay_ms = 600000")
+    config += f'remote.url = "{directory}/bucket"\nmirror.quiet_ms = 0\n'
+
+    def switch(sq: Path, *brokers: int, crash: bool = False) -> None:
+        traffic.commit()
+        if crash:
+            cluster.kill(*brokers)
+        else:
+            for broker in brokers:
+                cluster.stop(broker)
+        cluster.sq = sq
+        cluster.start(*brokers)
+        if not standalone:
+            cluster.wait_healthy()
+        traffic.wait_progress(RECORDS_PER_STEP)
+        traffic.check_commit()
+        load.wait_rounds(3)
+        features.use(brokers[0], cluster.live[0])
+
+    with (
+        closing(Brokers(released, directory / "upgraded", config, standalone=standalone)) as cluster,
+        closing(Brokers(released, directory / "source", standalone=True)) as source,
+    ):
+        features = Features(cluster, source)
+        cluster.form(1 if standalone else 3)
+        for topic, settings in TOPICS.items():
+            cluster.create(topic, len(tiered.PARTITIONS), *settings)
+        with closing(Traffic(cluster, subscribe=True)) as traffic, closing(Load(cluster, ledger)) as load:
+            traffic.wait_progress(RECORDS_PER_STEP)
+            features.create()
+            old = set(cluster.live)
+            for broker in sorted(old):
+                switch(new, broker)
+                old.remove(broker)
+                check_open(cluster, old)
+            if not standalone:
+                # Its directory has known only the new binary.
+                cluster.add()
+            check_tiering(cluster, ledger, load)
+            check_release_restores(released, directory, ledger, cluster)
+            cluster.create("held", 1)
+            ledger.write(tiered.producer(cluster), [(("held", 0), "key", 100)])
+            cluster.run("topic", "delete", "held")
+            switch(released, 1)
+            if standalone:
+                switch(new, 1, crash=True)
+            switch(released, *cluster.live, crash=True)
+            cluster.run("topic", "undo", "held", "--yes")
+            check_tiering(cluster, ledger, load)
+            switch(new, *cluster.live, crash=True)
+            check_open(cluster, set())
+            finalize(cluster)
+            check_tiering(cluster, ledger, load)
+            features.promote()
+            traffic.finish()
+        expect(len(cluster.run("consume", "held", "--print=offset").split()), 1, "the records of the undone topic")
+        wait_until(lambda: check_compacted(cluster, ledger.logs("compacted")), "every partition is compacted")
+        if not standalone:
+            check_old_join(cluster, released)
+        check_refuses_directory(cluster, released)
 
 
 def main() -> int:
@@ -362,6 +476,8 @@ def main() -> int:
         for commit, upgrade in upgrades.items()
     }
     jobs["settings"] = partial(upgrade_settings, options)
+    jobs["back cluster"] = partial(go_back, False, options)
+    jobs["back standalone"] = partial(go_back, True, options)
     return run_jobs(jobs, options)
 
 

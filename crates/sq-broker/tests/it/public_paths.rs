@@ -1,4 +1,4 @@
-//! Compile test: imports every public path of releases c999d8d, d767419, 7521971 and 60cb836, in all six library crates.
+//! Compile test: imports every public path of releases c999d8d, d767419, 7521971, 60cb836 and 0cba74f, in all six library crates.
 //!
 //! Never remove or change an entry. If an item moves, add an alias to its crate's `compat` module.
 //! `.ci/semver` checks methods, fields and trait impls.

@@ -8,8 +8,8 @@
 mod version_10;
 mod version_11;
 mod version_13;
-mod version_15;
-mod version_16;
+pub(crate) mod version_15;
+pub(crate) mod version_16;
 mod version_8;
 mod version_9;
 

@@ -2,6 +2,8 @@
 
 mod cluster;
 mod features;
+mod finalize;
+mod holds;
 mod tiered;
 mod transactions;
 
@@ -226,6 +228,7 @@ fn settings(dir: &Path, data_dir: &str) -> Settings {
     let url = format!("remote.url = '{}'", bucket.display());
     let mut settings = Settings::from_toml(if bucket.exists() { &url } else { "" }).unwrap();
     settings.config.data_dir = dir.join(data_dir);
+    settings.journal.dir = Some(dir.join("journals").join(data_dir)).filter(|dir| dir.exists());
     settings
 }
 

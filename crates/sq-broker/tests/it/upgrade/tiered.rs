@@ -23,7 +23,12 @@ const EARLIEST_LOCAL: i64 = -4;
 const STARTS: usize = 2;
 
 /// Runs `check` against a broker on the fixture's `data` and `bucket`, and stops it.
-fn with_broker(dir: &Path, now_ms: u64, seed: u64, check: impl AsyncFnOnce(&[SocketAddr])) {
+pub(super) fn with_broker(
+    dir: &Path,
+    now_ms: u64,
+    seed: u64,
+    check: impl AsyncFnOnce(&[SocketAddr]),
+) {
     let settings = settings(dir, "data");
     block_on(Box::pin(async {
         let (stop, stopped) = watch::channel(false);
@@ -213,4 +218,34 @@ fn opens_a_cluster_of_version_13_with_all_its_state() {
 #[test]
 fn opens_a_cluster_of_version_16_with_all_its_state() {
     check_opens("v16-features-cluster");
+}
+
+#[test]
+fn opens_a_broker_of_release_0_1_3_with_all_its_state() {
+    check_opens("v17-features");
+}
+
+#[test]
+fn opens_a_cluster_of_release_0_1_3_with_all_its_state() {
+    check_opens("v17-features-cluster");
+}
+
+#[test]
+fn restores_the_bucket_of_a_broker_of_release_0_1_3() {
+    check_restores("v17-features");
+}
+
+#[test]
+fn restores_the_bucket_of_a_cluster_of_release_0_1_3() {
+    check_restores("v17-features-cluster");
+}
+
+#[test]
+fn opens_a_cluster_of_version_18_with_all_its_state() {
+    check_opens("v18-features-cluster");
+}
+
+#[test]
+fn restores_the_bucket_of_version_18() {
+    check_restores("v18-features-cluster");
 }

@@ -1,0 +1,72 @@
+//! An upgrade from release 0.1.3 stays open until it is finalized.
+
+use std::net::SocketAddr;
+use std::path::Path;
+use std::process::Command;
+
+use serde_json::Value;
+use sq_partition::data_dir::identity::VERSION;
+
+use super::cluster::with_cluster;
+use super::tiered::with_broker;
+use super::{run, unpack};
+use crate::commands;
+
+const RELEASED_VERSION: u16 = 17;
+
+#[expect(clippy::disallowed_methods, reason = "reads what a release would")]
+fn version(data_dir: &Path) -> u16 {
+    std::fs::read(data_dir.join("@stamp")).unwrap()[5].into()
+}
+
+fn check_finalizes(dir: &Path, broker: SocketAddr, data_dirs: &[&str]) {
+    let sq = |line| commands::sq(broker, line, "");
+    let json = |line| serde_json::from_str::<Value>(&sq(line).unwrap()).unwrap();
+    let check_version = |expected: u16| {
+        let restored = format!("restored-{expected}");
+        sq("backup").unwrap();
+        run(Command::new(env!("CARGO_BIN_EXE_sq"))
+            .args(["restore", "bucket", "--data-dir", &restored])
+            .current_dir(dir));
+        for name in data_dirs.iter().chain([&&*restored]) {
+            assert_eq!(version(&dir.join(name)), expected, "{name}");
+        }
+    };
+    assert!(sq("upgrade finalize").unwrap_err().contains("--yes"));
+    let report = json("upgrade --json");
+    assert_eq!(report["upgrade"]["previous_version"], "0.1.3");
+    check_version(RELEASED_VERSION);
+    assert_eq!(json("upgrade finalize --yes --json")["changed"], true);
+    assert_eq!(json("upgrade finalize --yes --json")["changed"], false);
+    assert_eq!(json("upgrade --json")["can_go_back"], false);
+    check_version(VERSION);
+}
+
+#[test]
+fn a_broker_and_its_backups_keep_the_released_version_until_then() {
+    let dir = tempfile::tempdir().unwrap();
+    let expected = unpack("v17-features", dir.path());
+    with_broker(dir.path(), expected.written_at_ms, 0, async |brokers| {
+        check_finalizes(dir.path(), brokers[0], &["data"]);
+    });
+}
+
+#[test]
+fn a_cluster_and_its_backups_keep_the_released_version_until_then() {
+    let dir = tempfile::tempdir().unwrap();
+    let expected = unpack("v17-features-cluster", dir.path());
+    let check = async |brokers: &[SocketAddr]| {
+        check_finalizes(
+            dir.path(),
+            brokers[0],
+            &["broker-1", "broker-2", "broker-3"],
+        );
+    };
+    with_cluster(
+        dir.path(),
+        &expected.peers,
+        expected.written_at_ms,
+        0,
+        check,
+    );
+}
