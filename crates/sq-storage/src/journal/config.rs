@@ -2,6 +2,7 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use sq_sim::Clock;
@@ -30,6 +31,12 @@ pub struct JournalConfig {
     /// Directories, relative to the data directory, whose files have copies elsewhere. Replay skips
     /// such a file if it is missing, instead of failing.
     pub replicated: Vec<PathBuf>,
+    /// The pause before a replay starts again after an I/O error. It doubles each time.
+    #[doc(hidden)]
+    pub retry_pause: Duration,
+    /// Rises while a replay makes progress, so that another thread can notice a hang.
+    #[doc(hidden)]
+    pub replay_steps: Arc<AtomicU64>,
     /// Set if the other logs sync by interval. Replicas always sync.
     only_replicated: bool,
     pub(super) data_dir: PathBuf,
@@ -53,6 +60,8 @@ impl JournalConfig {
             direct_files: 4,
             excluded: Vec::new(),
             replicated: Vec::new(),
+            retry_pause: Duration::ZERO,
+            replay_steps: Arc::default(),
             only_replicated: wal.sync != SyncPolicy::Always,
             data_dir: wal.data_dir.clone(),
             own_dir: None,

@@ -64,6 +64,8 @@ use std::sync::Arc;
 
 pub use self::config::{JOURNAL_DIR, JournalConfig};
 pub use self::fs::{Journal, JournaledFileSystem};
+#[doc(hidden)]
+pub use self::recovery::offers_loss;
 pub use self::recovery::{inspect, replay};
 pub use self::service::JournalStats;
 use self::service::Service;

@@ -7,27 +7,39 @@
 //! 3. Delete the journal.
 //!
 //! Invariant: the journal stays until every file is synced, so an interrupted replay can be repeated.
-//! Damage or a missing file stops the replay, unless the operator accepts the loss or the missing
-//! file has copies elsewhere.
+//!
+//! An I/O error makes the replay start again, a few times. Damage, a bad sector of the journal or a
+//! missing file stops it, unless the operator accepts the loss or the missing file has copies
+//! elsewhere. Even then it gives up only what an attempt has just failed on.
 
 mod apply;
 mod contents;
 mod directory;
+mod failure;
+mod sectors;
 
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
+use sq_sim::task::{Boxed, boxed};
 use sq_sim::{FileLock, FileSystem, InMemoryFileSystem};
 
 use self::apply::{Applier, missing};
 use self::contents::{Contents, Progress, Writes};
+pub use self::failure::offers_loss;
+use self::failure::{Loss, Refusal};
+use self::sectors::SectorReader;
 use super::config::{ACCEPT_LOSS, JOURNAL_DIR, JournalConfig};
 use super::file::Lease;
 use super::fs::{Journal, JournaledFileSystem};
 use super::log::LOG;
 use super::store::{self, Found, LINK_DIR, Link, found, list};
 use crate::log::Executor;
+
+/// How often a replay starts again after an I/O error.
+const RETRIES: u32 = 5;
 
 /// Writes the entries that a crash left in the journal to their files, then deletes the journal.
 /// Does nothing if there is none. An interrupted replay is safe to repeat.
@@ -37,7 +49,7 @@ use crate::log::Executor;
 /// missing file. The journal is kept, and the message names the remedy.
 pub async fn replay(fs: Arc<dyn FileSystem>, config: &JournalConfig) -> io::Result<()> {
     if config.own_dir.is_some() {
-        return Box::pin(replay_once(&fs, config, &Executor::Inline)).await;
+        return Box::pin(replay_once(&fs, config, &Executor::Inline, Loss::Nothing)).await;
     }
     let mut config = config.clone();
     config.recover(fs, None, &Executor::Inline).await.map(drop)
@@ -53,14 +65,76 @@ impl JournalConfig {
         dir: Option<&Path>,
         executor: &Executor,
     ) -> io::Result<Option<Box<dyn FileLock>>> {
+        self.recover_with(fs, dir, executor, boxed(async { Ok(()) }))
+            .await
+    }
+
+    /// Like [`recover`](Self::recover). Gives up nothing before `before_loss` has succeeded, and
+    /// runs that only if there is something to give up.
+    #[doc(hidden)]
+    pub async fn recover_with(
+        &mut self,
+        fs: Arc<dyn FileSystem>,
+        dir: Option<&Path>,
+        executor: &Executor,
+        before_loss: Boxed<'_, io::Result<()>>,
+    ) -> io::Result<Option<Box<dyn FileLock>>> {
         let dir = dir.map(directory::absolute).transpose()?;
-        let result = Box::pin(self.recover_once(&fs, dir.as_deref(), executor)).await;
-        if let (Err(error), Some(reserve)) = (&result, &self.reserve)
-            && reserve.give_back_for(error).await
-        {
-            return Box::pin(self.recover_once(&fs, dir.as_deref(), executor)).await;
+        let mut before_loss = Some(before_loss);
+        let mut allowed = Loss::Nothing;
+        loop {
+            let error = match self
+                .recover_retrying(&fs, dir.as_deref(), executor, allowed)
+                .await
+            {
+                Ok(lock) => return Ok(lock),
+                Err(error) => error,
+            };
+            let needed = failure::loss_in(&error);
+            if needed <= allowed || !store::accepts_loss(&*fs, self).await? {
+                return Err(failure::with_remedy(error));
+            }
+            if let Some(before_loss) = before_loss.take() {
+                before_loss.await.map_err(failure::with_remedy)?;
+            }
+            tracing::warn!(target: "sq_storage::journal", loss = ?needed, "{ACCEPT_LOSS} exists; replaying what is left of the journal");
+            allowed = needed;
         }
-        result
+    }
+
+    async fn recover_retrying(
+        &mut self,
+        fs: &Arc<dyn FileSystem>,
+        wanted: Option<&Path>,
+        executor: &Executor,
+        allowed: Loss,
+    ) -> io::Result<Option<Box<dyn FileLock>>> {
+        let mut reserve = self.reserve.clone();
+        let mut retries = 0;
+        loop {
+            self.replay_steps.fetch_add(1, Ordering::Relaxed);
+            let error = match Box::pin(self.recover_once(fs, wanted, executor, allowed)).await {
+                Ok(lock) => return Ok(lock),
+                Err(error) => error,
+            };
+            if let Some(held) = &reserve
+                && held.give_back_for(&error).await
+            {
+                reserve = None;
+                continue;
+            }
+            if retries == RETRIES || !failure::may_pass(&error) {
+                return Err(error);
+            }
+            let pause = self.retry_pause * (1 << retries);
+            retries += 1;
+            // A refusal's advice does not apply while the error may still pass.
+            let error = (error.kind() != io::ErrorKind::InvalidData).then(|| error.to_string());
+            tracing::warn!(target: "sq_storage::journal", error, ?pause, "a disk error interrupted the journal's recovery; will retry");
+            if !pause.is_zero() {
+                self.clock.sleep(pause).await;
+            }
+        }
     }
 
     async fn recover_once(
@@ -68,15 +142,16 @@ impl JournalConfig {
         fs: &Arc<dyn FileSystem>,
         wanted: Option<&Path>,
         executor: &Executor,
+        allowed: Loss,
     ) -> io::Result<Option<Box<dyn FileLock>>> {
         let links = self.data_dir.join(LINK_DIR);
         if found(fs.list_dir(&links).await)?.is_some() {
             // A link that a crashed process removed must not reappear.
             fs.sync_dir(&links).await?;
         }
-        let mut last = directory::find(&**fs, self, wanted).await?;
+        let mut last = directory::find(&**fs, self, wanted, allowed).await?;
         self.own_dir = last.as_ref().map(|last| last.path.clone());
-        replay_once(fs, self, executor).await?;
+        replay_once(fs, self, executor, allowed).await?;
         if let Some(old) = last.take_if(|last| wanted != Some(&last.path)) {
             tracing::info!(target: "sq_storage::journal", dir = ?old.path, "leaving the previous journal.dir");
             directory::leave(&**fs, &self.data_dir, old).await?;
@@ -96,6 +171,7 @@ async fn replay_once(
     fs: &Arc<dyn FileSystem>,
     config: &JournalConfig,
     executor: &Executor,
+    allowed: Loss,
 ) -> io::Result<()> {
     let accepts_loss = store::accepts_loss(&**fs, config).await?;
     match Found::on(&**fs, config).await? {
@@ -104,23 +180,16 @@ async fn replay_once(
         Found::Nothing => {}
         Found::Obsolete => store::remove(&**fs, config).await?,
         Found::InUse => {
-            let (began, mut progress) = (config.clock.now(), Progress::new(config));
-            tracing::info!(target: "sq_storage::journal", dir = ?config.dir(), "replaying the journal");
-            let on_progress = |done, total| progress.report("read", done, total);
-            let contents =
-                Contents::scan(Arc::clone(fs), config, accepts_loss, on_progress).await?;
-            let (bytes, files) = (contents.bytes, contents.files.len());
-            let applier = Arc::new(Applier {
+            let applier = Applier {
                 fs: Arc::clone(fs),
                 config: config.clone(),
                 executor: executor.clone(),
-                accepts_loss,
-            });
-            applier.apply(contents, progress).await?;
-            store::remove(&**fs, config).await?;
-            let elapsed_ms =
-                u64::try_from((config.clock.now() - began).as_millis()).unwrap_or(u64::MAX);
-            tracing::info!(target: "sq_storage::journal", bytes, files, elapsed_ms, "replayed the journal");
+                accepts_loss: allowed >= Loss::Damage,
+                may_lack_commits: accepts_loss,
+            };
+            let journal = SectorReader::new(Arc::clone(fs), allowed >= Loss::BadSectors);
+            let replayed = replay_log(applier, journal.clone()).await;
+            replayed.map_err(|error| blame_sector(config, &journal, error))?;
         }
     }
     if accepts_loss {
@@ -133,6 +202,44 @@ async fn replay_once(
         .await?;
     }
     Ok(())
+}
+
+async fn replay_log(applier: Applier, journal: SectorReader) -> io::Result<()> {
+    let applier = Arc::new(applier);
+    let config = &applier.config;
+    let began = config.clock.now();
+    let mut progress = Progress::new(config);
+    tracing::info!(target: "sq_storage::journal", dir = ?config.dir(), "replaying the journal");
+    let on_progress = |done, total| progress.report("read", done, total);
+    let contents =
+        Contents::scan(Arc::new(journal), config, applier.accepts_loss, on_progress).await?;
+    let bytes = contents.bytes;
+    let files = contents.files.len();
+    Arc::clone(&applier).apply(contents, progress).await?;
+    store::remove(&*applier.fs, config).await?;
+    let elapsed_ms = u64::try_from((config.clock.now() - began).as_millis()).unwrap_or(u64::MAX);
+    tracing::info!(target: "sq_storage::journal", bytes, files, elapsed_ms, "replayed the journal");
+    Ok(())
+}
+
+/// Describes the bad sector of the journal, if a replay has failed on one.
+fn blame_sector(config: &JournalConfig, journal: &SectorReader, error: io::Error) -> io::Error {
+    let Some((path, position)) = journal.failed_page() else {
+        return error;
+    };
+    let message = format!(
+        "cannot replay the journal: every read of {} fails at byte {position} ({error}). If its disk was \
+         unavailable, start the broker again. If it has a bad sector, create {} to start without the \
+         affected records",
+        path.display(),
+        config.accept_loss_path().display()
+    );
+    Refusal {
+        message,
+        loss: Loss::BadSectors,
+        may_pass: true,
+    }
+    .into()
 }
 
 /// Returns a view, for reading only, of the files as [`replay`] would leave them, and the problems

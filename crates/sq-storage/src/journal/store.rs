@@ -6,6 +6,7 @@
 //! | `@journal/obsolete` | Exists while the log is created or deleted, which makes both atomic |
 //! | `@journal-in-use` | Proves that this data directory has a log |
 //! | `@journal-dir/token-{id}` | The path of a directory that replaces `@journal` |
+//! | `@journal-dir/retired-token-{id}` | The log with that token could not be deleted, and is not needed |
 //! | `token-{id}` in that directory | Proves that the two belong together, and are of the same age |
 
 use std::io;
@@ -18,11 +19,13 @@ use super::config::{ACCEPT_LOSS, JOURNAL_DIR, JournalConfig};
 use super::format::VERSION;
 use super::fs::JournaledFileSystem;
 use super::log::{LOG, Store, to_io};
+use crate::reserve::is_out_of_space;
 
 const OBSOLETE: &str = "obsolete";
 pub(super) const MARKER: &str = "@journal-in-use";
 pub(super) const LINK_DIR: &str = "@journal-dir";
 pub(super) const TOKEN: &str = "token-";
+const RETIRED: &str = "retired-";
 /// More than the longest path.
 const MAX_TEXT_BYTES: usize = 8192;
 
@@ -59,10 +62,16 @@ impl Found {
             Self::Obsolete
         } else if is_in_use(fs, data_dir).await? {
             Self::InUse
-        } else if has(LOG) {
-            Self::Foreign
-        } else {
+        } else if !has(LOG) {
             Self::Nothing
+        } else if retired_tokens(fs, data_dir)
+            .await?
+            .iter()
+            .any(|token| has(token))
+        {
+            Self::Obsolete
+        } else {
+            Self::Foreign
         })
     }
 }
@@ -113,6 +122,15 @@ pub(super) async fn tokens(fs: &dyn FileSystem, dir: &Path) -> io::Result<Vec<St
     let entries = list(fs, dir).await?.into_iter();
     let names = entries.filter_map(|entry| entry.name.into_string().ok());
     Ok(names.filter(|name| name.starts_with(TOKEN)).collect())
+}
+
+/// A new log gets a new token before its first record, so none of these can stand for it.
+async fn retired_tokens(fs: &dyn FileSystem, data_dir: &Path) -> io::Result<Vec<String>> {
+    let entries = list(fs, &data_dir.join(LINK_DIR)).await?;
+    let tokens = entries
+        .iter()
+        .filter_map(|entry| entry.name.to_str()?.strip_prefix(RETIRED));
+    Ok(tokens.map(str::to_owned).collect())
 }
 
 pub(super) async fn add_token(
@@ -193,8 +211,16 @@ impl Store {
         store.append(vec![VERSION.into()]).await?;
         store.log.maintenance().run().await.map_err(to_io)?;
         set_flag(&**fs, &config.data_dir, MARKER, true).await?;
-        set_flag(&**fs, &dir, OBSOLETE, false).await?;
-        renew_token(&**fs, config).await?;
+        let activated = async {
+            set_flag(&**fs, &dir, OBSOLETE, false).await?;
+            renew_token(&**fs, config).await
+        };
+        if let Err(error) = activated.await {
+            // Otherwise the next start would insist on this empty log.
+            store.log.abandon().await;
+            remove(&**fs, config).await?;
+            return Err(error);
+        }
         Ok(store)
     }
 }
@@ -221,6 +247,10 @@ pub(super) async fn set_flag(
 async fn clear(fs: &dyn FileSystem, config: &JournalConfig) -> io::Result<()> {
     let dir = config.dir();
     set_flag(fs, &dir, OBSOLETE, true).await?;
+    let links = config.data_dir.join(LINK_DIR);
+    for token in retired_tokens(fs, &config.data_dir).await? {
+        set_flag(fs, &links, &format!("{RETIRED}{token}"), false).await?;
+    }
     let files = dir.join(LOG).join("0");
     for entry in list(fs, &files).await? {
         found(fs.remove_file(&files.join(entry.name)).await)?;
@@ -245,6 +275,14 @@ pub(super) async fn remove(fs: &dyn FileSystem, config: &JournalConfig) -> io::R
         renew_token(fs, config).await
     };
     if let Err(error) = removed.await {
+        let links = config.data_dir.join(LINK_DIR);
+        for token in tokens(fs, &links).await? {
+            match set_flag(fs, &links, &format!("{RETIRED}{token}"), true).await {
+                // Deletions wait for this removal, and only they can free space.
+                Err(error) if is_out_of_space(&error) => {}
+                recorded => recorded?,
+            }
+        }
         // Without the marker the log is never replayed, so the broker can outlive the journal's disk.
         set_flag(fs, &config.data_dir, MARKER, false).await?;
         tracing::error!(?dir, %error, "cannot delete the journal; its records are all in the data directory");

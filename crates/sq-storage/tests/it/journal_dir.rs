@@ -3,9 +3,10 @@
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use sq_sim::{
-    Effect, Errno, Fault, FileLock, FileSystem, Keep, OpKind, OsFileSystem, PathPattern,
+    Clock, Effect, Errno, Fault, FileLock, FileSystem, Keep, OpKind, OsFileSystem, PathPattern,
     SyncFailure, test_sample,
 };
 use sq_storage::journal::{Journal, JournaledFileSystem, inspect, replay};
@@ -13,7 +14,7 @@ use sq_storage::log::Executor;
 use sq_storage::{Record, TopicName, WalWriter};
 
 use crate::journal::{Process, config};
-use crate::support::{Machine, Stop, block_on, value};
+use crate::support::{Machine, Stop, as_time_passes, block_on, value};
 
 const A: Option<&str> = Some("/a");
 const B: Option<&str> = Some("/b");
@@ -333,6 +334,100 @@ fn appends_survive_the_loss_of_the_journal_disk() {
     });
 }
 
+fn failing(dir: &str) -> Fault {
+    Fault::new(Effect::Fail(Errno::Io))
+        .path(PathPattern::Under(dir.into()))
+        .always()
+}
+
+#[test]
+fn a_journal_disk_that_fails_at_any_step_and_returns_needs_no_operator() {
+    let whole = block_on(stopped(false));
+    whole.fs.take_trace();
+    block_on(workload(&whole, A, &mut 1)).unwrap();
+    let trace = whole.fs.take_trace();
+    let steps = trace.iter().filter(|op| op.path.starts_with("/a")).count() as u64;
+    for step in test_sample(17, 0..steps) {
+        let machine = block_on(stopped(false));
+        let mut acknowledged = 1;
+        machine.fs.inject(failing("/a").skip(step));
+        block_on(workload(&machine, A, &mut acknowledged));
+        machine.fs.power_loss(Keep::None);
+        machine.fs.clear_faults();
+        block_on(check(&machine, A, acknowledged));
+    }
+}
+
+#[test]
+fn only_a_log_that_the_broker_has_retired_is_deleted_without_a_replay() {
+    block_on(async {
+        let machine = stopped(false).await;
+        let mut broker = Broker::start(&machine, A).await.unwrap();
+        broker.append().await.unwrap();
+        machine.fs.inject(failing("/a"));
+        broker.process.journal.close().await.unwrap();
+        drop(broker);
+        machine.fs.power_loss(Keep::None);
+        machine.fs.clear_faults();
+        assert!(!files(&machine, "/a/log").is_empty());
+        check(&machine, A, 2).await;
+        assert_eq!(files(&machine, "/data/@journal-dir").len(), 1);
+
+        machine.fs.delete_file("/data/@journal-in-use").unwrap();
+        assert_refused(&machine, A, &["create it again", "delete /a/log"]).await;
+        machine.fs.write_file("/data/@journal-in-use", "").unwrap();
+        check(&machine, A, 3).await;
+    });
+}
+
+/// Recovers the journal in `/a` with pauses between its attempts. Fails in place of any loss.
+async fn recover_without_loss(machine: &Machine) -> io::Result<()> {
+    let mut config = config(machine, 1 << 18);
+    config.retry_pause = Duration::from_secs(1);
+    let fs = Arc::new(machine.fs.for_this_process());
+    let before_loss = Box::pin(async { Err(io::Error::other("about to lose records")) });
+    let recovered = config.recover_with(fs, A.map(Path::new), &Executor::Inline, before_loss);
+    as_time_passes(&machine.clock, recovered).await.map(drop)
+}
+
+#[test]
+fn a_passing_error_at_any_step_of_a_replay_loses_nothing() {
+    let whole = block_on(stopped(false));
+    let before = whole.fs.operations();
+    block_on(recover_without_loss(&whole)).unwrap();
+    let steps = 0..whole.fs.operations() - before;
+    let cases = steps.flat_map(|step| [(step, 1), (step, 4)]);
+    for (step, errors) in test_sample(13, cases) {
+        let machine = block_on(stopped(false));
+        machine.fs.write_file(ACCEPT_LOSS, "").unwrap();
+        machine.fs.inject(failing("/").skip(step).times(errors));
+        block_on(recover_without_loss(&machine)).unwrap();
+        machine.fs.power_loss(Keep::None);
+        machine.fs.clear_faults();
+        block_on(check(&machine, A, 1));
+    }
+}
+
+#[test]
+fn an_accepted_loss_waits_for_the_retries_and_for_its_announcement() {
+    for fault in [failing("/a"), failing("/a/log").on(&[OpKind::ReadAt])] {
+        block_on(async {
+            let machine = stopped(false).await;
+            machine.fs.write_file(ACCEPT_LOSS, "").unwrap();
+            machine.fs.inject(fault);
+            let began = machine.clock.now();
+            let error = recover_without_loss(&machine)
+                .await
+                .unwrap_err()
+                .to_string();
+            assert!(error.contains("about to lose"), "{error}");
+            assert_eq!(machine.clock.now() - began, Duration::from_secs(31));
+            machine.fs.clear_faults();
+            check(&machine, A, 1).await;
+        });
+    }
+}
+
 const FILES: u8 = 20;
 
 fn target(file: u8) -> PathBuf {
@@ -411,8 +506,19 @@ fn replay_keeps_the_journal_if_a_sync_fails() {
         block_on(async {
             let machine = crashed_with_many_files(1).await;
             let fault = Fault::new(Effect::FailSync(failure)).path(PathPattern::Exactly(target(7)));
-            machine.fs.inject(fault);
-            assert!(recover(&machine, None, 70_000).await.is_err());
+            machine.fs.inject(fault.always());
+            // No acceptance covers records that are intact.
+            machine.fs.write_file(ACCEPT_LOSS, "").unwrap();
+            let error = recover(&machine, None, 70_000)
+                .await
+                .err()
+                .unwrap()
+                .to_string();
+            assert!(
+                error.contains("start the broker again") && !error.contains("accept"),
+                "{error}"
+            );
+            machine.fs.clear_faults();
             replay_and_check(&machine).await;
         });
     }
@@ -434,4 +540,54 @@ fn crash_at_every_step_of_a_replay_in_rounds() {
         stop.strike(&machine.fs);
         block_on(replay_and_check(&machine));
     }
+}
+
+#[test]
+fn a_replay_rewrites_each_file_whose_sync_fails_once() {
+    for failure in SyncFailure::ALL {
+        block_on(async {
+            let machine = crashed_with_many_files(1).await;
+            for file in 1..FILES {
+                let fault = Fault::new(Effect::FailSync(failure));
+                machine
+                    .fs
+                    .inject(fault.path(PathPattern::Exactly(target(file))));
+            }
+            replay_and_check(&machine).await;
+        });
+    }
+}
+
+#[test]
+fn a_bad_sector_costs_only_the_files_with_entries_in_it() {
+    const SEGMENT: &str = "/data/@journal/log/0/00000000000000000000.wal";
+    block_on(async {
+        let machine = crashed_with_many_files(1).await;
+        let journal = machine.fs.read_file(SEGMENT).unwrap();
+        let at = memchr::memmem::find(&journal, &[7; 1500]).unwrap() as u64;
+        machine.fs.inject(failing(SEGMENT).bytes(at..at + 1));
+        let error = recover(&machine, None, 1 << 20)
+            .await
+            .err()
+            .unwrap()
+            .to_string();
+        assert!(
+            error.contains("bad sector") && error.contains(ACCEPT_LOSS),
+            "{error}"
+        );
+        machine.fs.write_file(ACCEPT_LOSS, "").unwrap();
+        let fs = Arc::new(machine.fs.clone());
+        replay(fs, &config(&machine, 1 << 20)).await.unwrap();
+        let is_short = |file: &u8| {
+            let expected = [0, 1, 2].map(|round| [file + round; 1500]).concat();
+            !machine
+                .fs
+                .read_durable(target(*file))
+                .unwrap()
+                .starts_with(&expected)
+        };
+        let short: Vec<_> = (1..FILES).filter(is_short).collect();
+        // A page has parts of at most four entries.
+        assert!(short.contains(&7) && short.len() <= 4, "{short:?}");
+    });
 }

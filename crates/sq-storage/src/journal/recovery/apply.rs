@@ -9,6 +9,7 @@ use sq_sim::{FileHandle, FileSystem};
 use tokio::sync::oneshot;
 
 use super::contents::{Contents, Progress};
+use super::failure::{Loss, Refusal, may_pass};
 use crate::journal::config::JournalConfig;
 use crate::journal::pending::Pending;
 use crate::journal::store::found;
@@ -17,6 +18,8 @@ use crate::log::Executor;
 /// The files that a task writes before it syncs them, so that they share a commit of the file system.
 const GROUP_FILES: usize = 16;
 const MAX_TASKS: usize = 8;
+/// How often one file is written again, before the whole replay has to be.
+const REWRITES: usize = 3;
 
 /// Files by their names in the journal.
 type Group = Vec<(String, Pending)>;
@@ -33,6 +36,8 @@ pub(super) struct Applier {
     pub(super) config: JournalConfig,
     pub(super) executor: Executor,
     pub(super) accepts_loss: bool,
+    /// Set while the operator's file exists, because an interrupted replay may have hidden the damage.
+    pub(super) may_lack_commits: bool,
 }
 
 impl Applier {
@@ -56,7 +61,7 @@ impl Applier {
             let mut round = Vec::new();
             for (name, writes) in &mut contents.files {
                 let pending = &mut writes.pending;
-                if self.accepts_loss {
+                if self.may_lack_commits {
                     // The file's release may be among the lost commits, and newer records may follow these.
                     pending.drop_padding();
                 }
@@ -110,14 +115,13 @@ impl Applier {
         let (mut written, mut bytes) = (Vec::new(), 0);
         for (name, pending) in group {
             bytes += pending.end() - pending.unsynced().start;
-            if let Some(file) = self.open(&name, pending.range().start).await?
-                && self.check(pending.write_unsynced(&*file).await)?.is_some()
-            {
-                written.push(file);
+            if let Some(file) = self.open(&name, pending.range().start).await? {
+                let result = pending.write_unsynced(&*file).await;
+                written.push((file, pending, result));
             }
         }
-        for file in written {
-            self.check(file.sync_data().await)?;
+        for (file, pending, result) in written {
+            sync_or_rewrite(&*file, &pending, result).await?;
         }
         Ok(bytes)
     }
@@ -125,11 +129,9 @@ impl Applier {
     /// Opens a file that should reach `position`. `None` if it is skipped.
     async fn open(&self, name: &str, position: u64) -> io::Result<Option<Box<dyn FileHandle>>> {
         let path = self.config.data_dir.join(name);
-        let Some(file) = self.check(found(self.fs.open(&path).await))? else {
-            return Ok(None);
-        };
+        let file = found(self.fs.open(&path).await)?;
         let len = match &file {
-            Some(file) => self.check(file.len().await)?,
+            Some(file) => Some(file.len().await?),
             None => None,
         };
         if len < Some(position) {
@@ -138,17 +140,6 @@ impl Applier {
         }
         // A truncated file gets its entries too. They show recovery how far it reached.
         Ok(file)
-    }
-
-    /// Maps an error whose loss is accepted to `None`.
-    fn check<T>(&self, result: io::Result<T>) -> io::Result<Option<T>> {
-        match result {
-            Err(error) if !crate::reserve::is_out_of_space(&error) => {
-                self.report(&error.to_string(), self.accepts_loss)?;
-                Ok(None)
-            }
-            result => result.map(Some),
-        }
     }
 
     fn report(&self, problem: &str, is_accepted: bool) -> io::Result<()> {
@@ -160,6 +151,33 @@ impl Applier {
             "cannot replay the journal: {problem}; restore the file, or create {} to start without the affected records",
             self.config.accept_loss_path().display()
         );
-        Err(io::Error::new(io::ErrorKind::InvalidData, message))
+        Err(Refusal {
+            message,
+            loss: Loss::Damage,
+            may_pass: false,
+        }
+        .into())
+    }
+}
+
+/// Syncs a file. After a failed write or sync, every unsynced byte is written again.
+async fn sync_or_rewrite(
+    file: &dyn FileHandle,
+    pending: &Pending,
+    mut result: io::Result<()>,
+) -> io::Result<()> {
+    let mut rewrites = 0;
+    loop {
+        if result.is_ok() {
+            result = file.sync_data().await;
+        }
+        match result {
+            Err(error) if rewrites < REWRITES && may_pass(&error) => {
+                tracing::warn!(target: "sq_storage::journal", %error, "a write of the journal's replay failed; will retry");
+            }
+            result => return result,
+        }
+        rewrites += 1;
+        result = pending.write_unsynced(file).await;
     }
 }

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -24,6 +25,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 pub(super) struct Progress {
     clock: Arc<dyn Clock>,
     logged_at: Instant,
+    steps: Arc<AtomicU64>,
 }
 
 impl Progress {
@@ -31,10 +33,12 @@ impl Progress {
         Self {
             clock: Arc::clone(&config.clock),
             logged_at: config.clock.now(),
+            steps: Arc::clone(&config.replay_steps),
         }
     }
 
     pub(super) fn report(&mut self, step: &str, done: u64, total: u64) {
+        self.steps.fetch_add(1, Ordering::Relaxed);
         let now = self.clock.now();
         if now - self.logged_at >= PROGRESS_INTERVAL {
             self.logged_at = now;

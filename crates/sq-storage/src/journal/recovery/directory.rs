@@ -13,7 +13,9 @@ use std::path::{Path, PathBuf};
 
 use sq_sim::{FileLock, FileSystem, create_dir_durably};
 
+use super::failure::{Loss, Refusal, may_pass};
 use crate::journal::config::{JOURNAL_DIR, JournalConfig};
+use crate::journal::log::LOG;
 use crate::journal::store::{self, Found, LINK_DIR, Link, found, list};
 
 const OWNER: &str = "owner";
@@ -35,6 +37,8 @@ pub(super) enum Mismatch {
     Foreign,
     #[error("belongs to the data directory that this one was copied or moved from")]
     Copied,
+    #[error("has a log, but the data directory has no @journal-in-use")]
+    Unmarked,
     #[error("is in use by another process")]
     Locked,
     #[error("cannot be opened: {0}")]
@@ -117,7 +121,7 @@ async fn open(
     check_token(fs, link, dir).await?;
     let state = Found::at(fs, data_dir, dir).await?;
     if state == Found::Foreign {
-        return Err(Mismatch::Foreign);
+        return Err(Mismatch::Unmarked);
     }
     let own = Owner::of(fs, data_dir).await?;
     let owner = store::read_text(fs, &dir.join(OWNER)).await?;
@@ -134,6 +138,7 @@ pub(super) async fn find(
     fs: &dyn FileSystem,
     config: &JournalConfig,
     wanted: Option<&Path>,
+    allowed: Loss,
 ) -> io::Result<Option<Directory>> {
     let data_dir = &config.data_dir;
     let Some(link) = Link::read(fs, data_dir).await? else {
@@ -141,17 +146,29 @@ pub(super) async fn find(
     };
     // The disk may have been mounted elsewhere.
     let dir = match wanted {
-        Some(wanted) if check_token(fs, &link, wanted).await.is_ok() => wanted,
-        _ => &link.dir,
+        Some(wanted) => match check_token(fs, &link, wanted).await {
+            Ok(()) => wanted,
+            // It may hold the journal, which must not be reported as missing.
+            Err(Mismatch::Io(error)) if wanted != link.dir && may_pass(&error) => {
+                return Err(error);
+            }
+            Err(_) => &link.dir,
+        },
+        None => &link.dir,
     };
     let mismatch = match open(fs, data_dir, &link, dir).await {
         Ok(directory) => return Ok(Some(directory)),
         Err(mismatch) => mismatch,
     };
     let has_records = store::is_in_use(fs, data_dir).await?;
-    if (has_records || wanted == Some(dir)) && !store::accepts_loss(fs, config).await? {
+    let loss = match mismatch {
+        _ if !has_records => Loss::Nothing,
+        Mismatch::Io(_) => Loss::Directory,
+        _ => Loss::Damage,
+    };
+    if loss > allowed || wanted == Some(dir) && !store::accepts_loss(fs, config).await? {
         let advice = advice(config, dir, &mismatch, has_records);
-        return Err(refusal(dir, &mismatch, &advice));
+        return Err(refusal(dir, &mismatch, &advice, loss));
     }
     if has_records {
         tracing::error!(target: "sq_storage::journal", ?dir, %mismatch, "giving up the journal; acknowledged records may be lost from this disk");
@@ -166,6 +183,18 @@ fn advice(config: &JournalConfig, dir: &Path, mismatch: &Mismatch, has_records: 
             "if the original will never use this journal again, delete {}",
             dir.join(OWNER).display()
         ),
+        Mismatch::Unmarked => {
+            return format!(
+                "if that file was deleted by hand, create it again, empty. Otherwise the broker stopped using \
+             this log after disk errors and needs no records from it, so delete {}",
+                dir.join(LOG).display()
+            );
+        }
+        Mismatch::Io(_) => {
+            "check its disk and its permissions, and start the broker again. The rest of \
+            this message applies only if that disk has failed for good"
+                .into()
+        }
         Mismatch::Locked => "each broker needs a journal of its own".into(),
         _ => "mount this broker's journal disk, or set journal.dir to where its journal is now"
             .into(),
@@ -184,9 +213,15 @@ fn advice(config: &JournalConfig, dir: &Path, mismatch: &Mismatch, has_records: 
     )
 }
 
-fn refusal(dir: &Path, mismatch: &Mismatch, advice: &str) -> io::Error {
+fn refusal(dir: &Path, mismatch: &Mismatch, advice: &str, loss: Loss) -> io::Error {
     let message = format!("the journal in {} {mismatch}; {advice}", dir.display());
-    io::Error::new(io::ErrorKind::InvalidData, message)
+    let may_pass = matches!(mismatch, Mismatch::Io(error) if may_pass(error));
+    Refusal {
+        message,
+        loss,
+        may_pass,
+    }
+    .into()
 }
 
 /// Makes the data directory refer to no journal directory.
@@ -210,7 +245,7 @@ pub(super) async fn claim(
     dir: &Path,
 ) -> io::Result<Directory> {
     const ADVICE: &str = "give journal.dir an empty directory that only this broker uses";
-    let refuse = |mismatch| refusal(dir, &mismatch, ADVICE);
+    let refuse = |mismatch| refusal(dir, &mismatch, ADVICE, Loss::Nothing);
     let created = create_dir_durably(fs, dir).await;
     created.map_err(|error| refuse(error.into()))?;
     let directory = lock(fs, data_dir, dir).await.map_err(refuse)?;
