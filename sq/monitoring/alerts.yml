@@ -100,6 +100,13 @@ groups:
         annotations:
           summary: Segments are in fewer racks than they could be
           runbook: sq/docs/runbooks.md#sqrackspread
+      - alert: SqUnverifiedReplicas
+        expr: sq_unverified_replicas > 0 and delta(sq_unverified_replicas[10m]) >= 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: Replicas may be short after the loss of a journal, and their verification makes no progress
+          runbook: sq/docs/runbooks.md#squnverifiedreplicas
       - alert: SqDamagedData
         expr: sq_scrub_damage_total > 0 or sq_damaged_replicas > 0 or rate(sq_remote_damaged_reads_total[15m]) > 0
         for: 5m

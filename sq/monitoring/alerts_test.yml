@@ -15,6 +15,7 @@ tests:
       - {series: 'sq_under_min_isr_partitions', values: 0x30}
       - {series: 'sq_under_replicated_segments', values: 0x25 9x4}
       - {series: 'sq_rack_violating_segments', values: 0x25 9x4}
+      - {series: 'sq_unverified_replicas', values: 100-1x30}
       - {series: 'sq_damaged_replicas', values: 0x30}
       - {series: 'sq_disk_size_bytes', values: 100x30}
       - {series: 'sq_disk_free_bytes', values: 11x30}
@@ -88,6 +89,7 @@ tests:
       - {series: 'sq_under_min_isr_partitions', values: 1x30}
       - {series: 'sq_under_replicated_segments', values: 9x30}
       - {series: 'sq_rack_violating_segments', values: 9x30}
+      - {series: 'sq_unverified_replicas', values: 1x30}
       - {series: 'sq_damaged_replicas', values: 1x30}
       - {series: 'sq_disk_size_bytes', values: 100x30}
       - {series: 'sq_disk_free_bytes', values: 9x30}
@@ -159,6 +161,7 @@ tests:
           - {labels: '{alertname="SqUnavailableSegments"}', value: 1}
           - {labels: '{alertname="SqUnderReplicated"}', value: 1}
           - {labels: '{alertname="SqRackSpread"}', value: 1}
+          - {labels: '{alertname="SqUnverifiedReplicas"}', value: 1}
           - {labels: '{alertname="SqDamagedData"}', value: 1}
           - {labels: '{alertname="SqDiskAlmostFull"}', value: 1}
           - {labels: '{alertname="SqDiskErrors"}', value: 1}

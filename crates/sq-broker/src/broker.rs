@@ -252,7 +252,8 @@ impl<F: FileSystem> Broker<F> {
         settings.derive_sizes(sq_config::Resources::default());
         let secrets = Box::pin(security::secrets(&fs, &settings.security, &clock)).await?;
         let (data_dir, wal) = open_storage(&settings, &fs, &appends.fs, &clock, &mut rng).await?;
-        let (journal, is_lost) = start_journal(&settings, &appends, &wal, &clock).await?;
+        let (journal, is_lost) =
+            start_journal(&settings, &data_dir, &appends, &wal, &clock).await?;
         let (cluster_id, mut peer_tls) = (kafka_text(data_dir.stamp().cluster_id), None);
         let setup = metadata::Setup {
             fs: Arc::clone(&fs),

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -59,6 +59,8 @@ pub(crate) struct Context {
     pub(crate) failed_reads: Mutex<BTreeMap<BrokerId, Duration>>,
     /// See [`Report::may_lack_replicas`].
     pub(crate) may_lack_replicas: AtomicBool,
+    /// See [`Report::unverified_replicas`].
+    pub(crate) unverified_replicas: AtomicUsize,
     /// Whether the cluster is at [`BATCH_LEVEL`].
     may_batch: AtomicBool,
     pub(crate) lowering: Mutex<Lowering>,
@@ -76,6 +78,7 @@ struct Peer {
     is_succeeded: bool,
     failed_at: Option<Duration>,
     is_full: bool,
+    unverified_replicas: usize,
     progress: Progress,
 }
 
@@ -110,6 +113,7 @@ impl Context {
             repair_delay,
             failed_reads: Mutex::default(),
             may_lack_replicas: AtomicBool::new(true),
+            unverified_replicas: AtomicUsize::new(0),
             may_batch: AtomicBool::new(false),
             lowering: Mutex::default(),
             disks: Mutex::default(),
@@ -237,6 +241,7 @@ impl Context {
             now_ms: expiry_clock(&self.node).own_ms(),
             is_full: self.is_full(),
             may_lack_replicas: self.may_lack_replicas.load(Ordering::Relaxed),
+            unverified_replicas: self.unverified_replicas.load(Ordering::Relaxed) as u64,
         }
     }
 
@@ -246,7 +251,26 @@ impl Context {
 
     fn record_report(&self, broker: BrokerId, report: Report) {
         expiry_clock(&self.node).set_peer(broker.0, Some(report.now_ms));
-        self.peers.lock().entry(broker).or_default().is_full = report.is_full;
+        let mut peers = self.peers.lock();
+        let peer = peers.entry(broker).or_default();
+        peer.is_full = report.is_full;
+        peer.unverified_replicas = report.unverified_replicas.try_into().unwrap_or(usize::MAX);
+    }
+
+    /// The number of unverified replicas on each broker that has last reported any.
+    pub(crate) fn unverified_by_broker(&self) -> BTreeMap<BrokerId, usize> {
+        let own = (
+            self.cluster.id(),
+            self.unverified_replicas.load(Ordering::Relaxed),
+        );
+        let peers = self.peers.lock();
+        let counts = peers
+            .iter()
+            .map(|(id, peer)| (*id, peer.unverified_replicas));
+        counts
+            .chain([own])
+            .filter(|(_, count)| *count > 0)
+            .collect()
     }
 
     /// Keeps new segments off a broker that failed a write.

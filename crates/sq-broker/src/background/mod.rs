@@ -5,6 +5,7 @@ pub(crate) mod producers;
 mod retention;
 mod scrub;
 mod sweep;
+mod unverified;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -56,6 +57,10 @@ impl BackgroundTasks {
 
         let (all, timer) = handles();
         if topics.is_clustered() {
+            tasks.spawn("replica_verification", {
+                let (all, timer) = handles();
+                move || unverified::run(all.clone(), timer.clone()).map(drop)
+            });
             tasks.spawn("revision_marks", move || {
                 let marking = all
                     .upgrade()

@@ -4,21 +4,29 @@ use std::any::Any;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use sq_config::Settings;
 use sq_partition::Appends;
-use sq_partition::data_dir::DataDirError;
-use sq_partition::data_dir::layout::{ACCEPT_LOSS_FILE, SEGMENTS_DIR};
+use sq_partition::data_dir::layout::{self, ACCEPT_LOSS_FILE, SEGMENTS_DIR};
+use sq_partition::data_dir::{DataDir, DataDirError};
 use sq_partition::metadata::META_LOG_DIR;
 use sq_replication::membership::has_replica_store;
-use sq_sim::{Clock, FileLock, FileSystem};
+use sq_sim::{Clock, FileLock, FileSystem, task};
 use sq_storage::WalConfig;
 use sq_storage::journal::{
     JOURNAL_DIR, Journal, JournalConfig, JournalStats, JournaledFileSystem, RunningJournal,
-    is_in_use,
+    is_in_use, offers_loss,
 };
+use tokio::sync::oneshot;
 
 use super::{Broker, BrokerEnv};
+
+/// With this first pause, a replay outlasts a disk error of about eight seconds.
+const RETRY_PAUSE: Duration = Duration::from_millis(250);
+/// A replay without progress for this long is reported.
+const HANG_AFTER: Duration = Duration::from_secs(10);
 
 #[derive(Debug)]
 pub(super) struct BrokerJournal {
@@ -82,12 +90,14 @@ impl<F: FileSystem> Broker<F> {
 /// Also returns whether the operator has given up the journal's records.
 pub(super) async fn start_journal<F: FileSystem>(
     settings: &Settings,
+    data_dir: &DataDir<F>,
     appends: &Appends<F>,
     wal: &WalConfig,
     clock: &Arc<dyn Clock>,
 ) -> Result<(Option<BrokerJournal>, bool), DataDirError> {
     let mut config = JournalConfig::new(wal, Arc::clone(clock));
     config.max_bytes = settings.journal.max_bytes;
+    config.retry_pause = RETRY_PAUSE;
     // Elections and topic deletions must not wait behind a full journal.
     config.excluded = vec![META_LOG_DIR.into(), Path::new(SEGMENTS_DIR).join("catalog")];
     config.replicated.push(SEGMENTS_DIR.into());
@@ -103,12 +113,22 @@ pub(super) async fn start_journal<F: FileSystem>(
     };
     let dir = journaled.and(settings.journal.dir.as_deref());
     let marker = wal.data_dir.join(JOURNAL_DIR).join(ACCEPT_LOSS_FILE);
-    let is_lost = is_in_use(&*appends.fs, &wal.data_dir)
+    let _watching = watch_for_hang(Arc::clone(&config.replay_steps), clock);
+    let has_records = is_in_use(&*appends.fs, &wal.data_dir)
         .await
-        .map_err(failed)?
-        && appends.fs.open_read_only(&marker).await.is_ok();
+        .map_err(failed)?;
+    let is_lost = has_records && appends.fs.open_read_only(&marker).await.is_ok();
+    let mark = || task::boxed(mark_replicas(&*appends.fs, data_dir, wal));
+    // The replay skips missing replicas, which are short if they return.
+    if has_records
+        && lacks_replica_store(&*appends.fs, &wal.data_dir)
+            .await
+            .map_err(failed)?
+    {
+        mark().await.map_err(failed)?;
+    }
     let lock = match config
-        .recover(appends.fs.clone(), dir, &appends.executor)
+        .recover_with(appends.fs.clone(), dir, &appends.executor, mark())
         .await
     {
         Ok(lock) => lock,
@@ -129,9 +149,50 @@ pub(super) async fn start_journal<F: FileSystem>(
     Ok((Some(journal), is_lost))
 }
 
+/// Keeps a member's replicas from passing for complete ones.
+async fn mark_replicas<F: FileSystem>(
+    fs: &F,
+    data_dir: &DataDir<F>,
+    wal: &WalConfig,
+) -> io::Result<()> {
+    if has_replica_store(fs, data_dir.path()).await? {
+        data_dir.set_unverified_mark(wal.segment_ids.draw()).await?;
+    }
+    Ok(())
+}
+
+/// Whether `@segments` looks like a disk that is not mounted.
+async fn lacks_replica_store<F: FileSystem>(fs: &F, data_dir: &Path) -> io::Result<bool> {
+    let dir = data_dir.join(SEGMENTS_DIR);
+    // The catalog comes first, because the directory may hold a million replicas.
+    Ok(layout::list(fs, &dir.join("catalog")).await?.is_empty()
+        && layout::list(fs, &dir).await?.is_empty())
+}
+
+/// Logs a replay that stands still, until the result is dropped. A hung call may block the replay's thread.
+fn watch_for_hang(steps: Arc<AtomicU64>, clock: &Arc<dyn Clock>) -> oneshot::Sender<()> {
+    let (guard, mut ended) = oneshot::channel();
+    let timer = Arc::clone(clock);
+    task::spawn(task::job(&**clock, "log_maintenance", async move {
+        let mut seen = steps.load(Ordering::Relaxed);
+        while task::timeout(&*timer, HANG_AFTER, &mut ended)
+            .await
+            .is_none()
+        {
+            let before = std::mem::replace(&mut seen, steps.load(Ordering::Relaxed));
+            if before == seen {
+                tracing::warn!(
+                    "the journal's replay waits for a disk that hangs or is very slow; nothing is lost, and it goes on when the disk answers. Check the data disk and that of journal.dir"
+                );
+            }
+        }
+    }));
+    guard
+}
+
 /// Completes a refusal that offers to give up the journal, and makes a place for the operator's file.
 async fn explain<F: FileSystem>(fs: &F, data_dir: &Path, error: io::Error) -> io::Error {
-    if !error.to_string().contains(ACCEPT_LOSS_FILE) {
+    if !offers_loss(&error) {
         return error;
     }
     let dir = data_dir.join(JOURNAL_DIR);
@@ -142,8 +203,7 @@ async fn explain<F: FileSystem>(fs: &F, data_dir: &Path, error: io::Error) -> io
         ""
     };
     let member = if has_replica_store(fs, data_dir).await.unwrap_or(false) {
-        ". Other replicas make up for that only if their brokers are running, so start all of those first. \
-         If every partition has other replicas, it is safer to replace this broker's disk"
+        ", unless it has an intact replica on another broker. It waits for that one, so the brokers may start in any order"
     } else {
         ""
     };

@@ -71,6 +71,11 @@ async fn open_replicator<F: FileSystem>(
         config.direct_creations_per_second = 0;
     }
     config.scrub = scrub.bytes_per_second.map(|rate| (rate, scrub.pause));
+    config.unverified_mark = data_dir.unverified_mark().await?;
+    if config.unverified_mark.is_none() {
+        // A stop may have interrupted the mark's removal.
+        data_dir.allow_older_releases().await?;
+    }
     let opening = Replicator::open(
         Arc::clone(fs),
         Arc::clone(&env.clock),

@@ -70,6 +70,8 @@ struct Cluster {
     settings: &'static str,
     bucket: Option<sq_remote::MemoryBucket>,
     is_standalone: bool,
+    /// Whether the appends of a single partition go to the journal too.
+    journals_all: bool,
     /// The brokers' clock, unless it is the system's.
     clock: Option<Arc<dyn Clock>>,
     _panics: sq_sim::task::PanicCheck,
@@ -97,6 +99,7 @@ impl Cluster {
             settings.cluster.rack = self.racks.chars().nth(id as usize - 1).map(String::from);
             settings.config.data_dir = DIR.into();
             settings.inline_decoding = true;
+            settings.journal.always |= self.journals_all;
             settings.cluster.peer_listen = (!self.is_standalone).then(|| peer(id));
             settings.cluster.bootstrap = id == 1 && !self.is_standalone;
             settings.cluster.join.extend((id > 1).then(|| peer(1)));

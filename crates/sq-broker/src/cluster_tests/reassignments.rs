@@ -27,7 +27,12 @@ fn ids(brokers: &[kafka::BrokerId]) -> Vec<i32> {
 
 impl Cluster {
     /// Creates `t` with its partitions pinned to these brokers.
-    async fn create_on(&self, partitions: u32, brokers: &[u32], config: &[(&str, &str)]) {
+    pub(super) async fn create_on(
+        &self,
+        partitions: u32,
+        brokers: &[u32],
+        config: &[(&str, &str)],
+    ) {
         self.propose(Change::PauseBalancing(true)).await;
         let pairs = config.iter().chain([&SMALL_SEGMENTS]);
         let overrides = TopicOverrides::from_pairs(pairs.map(|(k, v)| (*k, Some(*v)))).unwrap();

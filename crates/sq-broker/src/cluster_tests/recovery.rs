@@ -1,6 +1,7 @@
 //! What clients see after `sq topic recover`.
 
 mod transactions;
+mod unverified;
 
 use bytes::Bytes;
 use sq_coordinator::group::testing::{all_offsets, commit};

@@ -155,6 +155,13 @@ impl<F: FileSystem> Scrape<'_, F> {
             "Local replicas awaiting repair",
             damaged,
         );
+        out.gauge(
+            "unverified_replicas",
+            "Local replicas that may be short after the loss of the journal",
+            broker
+                .replicator()
+                .map_or(0, |all| all.unverified_replicas()),
+        );
         let queued = broker.replicator().map(|all| all.queued_partitions());
         let kinds = ["first_append", "failure_roll", "election"];
         let queued = kinds.into_iter().zip(queued.unwrap_or_default());

@@ -17,6 +17,8 @@ const PATIENCE: Duration = Duration::from_mins(1);
 /// The same where none may be possible soon: without room, for a roll by a leader that still avoids
 /// this broker, and for its own missing files, which the other replicas may have lost too.
 const SHORT_PATIENCE: Duration = Duration::from_secs(10);
+/// The longest wait for unverified replicas. All brokers may have some, and reading a disk takes hours.
+const VERIFICATION_PATIENCE: Duration = Duration::from_mins(10);
 /// The smallest number of voters that can spare one.
 const REDUNDANT_VOTERS: usize = 3;
 
@@ -105,6 +107,7 @@ pub(super) struct Gate {
     repair_delay: Duration,
     segments: Progress,
     damage: Progress,
+    unverified: Progress,
 }
 
 impl Gate {
@@ -114,6 +117,7 @@ impl Gate {
             repair_delay,
             segments: Progress::default(),
             damage: Progress::default(),
+            unverified: Progress::default(),
         }
     }
 
@@ -161,6 +165,24 @@ impl Gate {
         Verdict::Wait(reasons.join("\n"))
     }
 
+    fn verification(&mut self, survey: &Survey, damaged: usize, now: Duration) -> Option<String> {
+        let left = *survey.unverified.get(&survey.me)?;
+        let idle = self.unverified.update(left, false, now);
+        // The rest may need a broker that has yet to start, or have no intact replica at all.
+        let may_be_stuck = left <= damaged || !survey.with(Presence::Down).is_empty();
+        let patience = if may_be_stuck {
+            SHORT_PATIENCE
+        } else {
+            VERIFICATION_PATIENCE
+        };
+        (idle < patience && now < VERIFICATION_PATIENCE).then(|| {
+            let most = count_of(self.unverified.most, "replica");
+            format!(
+                "verifying what may be short after the loss of the journal: {left} of {most} left"
+            )
+        })
+    }
+
     fn own_disk(
         &mut self,
         survey: &Survey,
@@ -175,6 +197,9 @@ impl Gate {
             .get(&survey.me)
             .is_some_and(|m| m.is_repairing);
         let idle = self.damage.update(damaged, is_copying, now);
+        if let Some(reason) = self.verification(survey, damaged, now) {
+            return Some(reason);
+        }
         (damaged > 0 && idle < SHORT_PATIENCE).then(|| {
             let most = count_of(self.damage.most, "replica");
             format!("restoring what is missing or damaged on this disk: {damaged} of {most} left")

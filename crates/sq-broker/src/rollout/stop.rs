@@ -168,6 +168,7 @@ fn segments(survey: &Survey, broker: BrokerId) -> Vec<StopRisk> {
 /// A broker does not say which replicas it lacks, so any of them may be the one that matters.
 fn damage(survey: &Survey, broker: BrokerId) -> Option<StopRisk> {
     let (mut segments, mut holders) = (0, BTreeSet::new());
+    let mut copy = "the last intact replica";
     for (placement, count) in &survey.segments {
         let replicas = &placement.replicas;
         let left = || {
@@ -176,15 +177,20 @@ fn damage(survey: &Survey, broker: BrokerId) -> Option<StopRisk> {
                 .filter(|id| *id != broker && survey.is_up(*id))
         };
         let is_in_doubt = left().next().is_some() && left().all(|id| survey.damaged.contains(&id));
-        if replicas.contains(broker) && is_in_doubt {
+        let unverified = || left().filter(|id| survey.unverified.contains_key(id));
+        let is_needed = unverified().count() > left().count().saturating_sub(placement.min_insync);
+        if replicas.contains(broker) && (is_in_doubt || is_needed) {
             segments += count;
-            holders.extend(left());
+            holders.extend(left().filter(|_| is_in_doubt).chain(unverified()));
+            if !is_in_doubt {
+                copy = "one of too few intact replicas";
+            }
         }
     }
     (segments > 0).then(|| {
         let (segments, holders) = (count_of(segments, "segment"), name_brokers(&holders));
         let message = format!(
-            "it may have the last intact replica of {segments}, because replicas on {holders} are \
+            "it may have {copy} of {segments}, because replicas on {holders} are \
              missing, damaged or not checked yet; wait for repair, or see the log there"
         );
         risk("damaged", message)

@@ -59,6 +59,8 @@ pub(super) struct Survey {
     pub(super) current: BTreeSet<BrokerId>,
     /// The brokers that have missing or damaged replicas, or have yet to check.
     pub(super) damaged: BTreeSet<BrokerId>,
+    /// The number of replicas that may be short, on each broker that has any.
+    pub(super) unverified: BTreeMap<BrokerId, usize>,
     pub(super) segments: BTreeMap<Placement, usize>,
     /// The segments that lack a replica because no disk has room for the copy.
     pub(super) without_room: usize,
@@ -89,6 +91,7 @@ impl Survey {
             voters: BTreeSet::new(),
             current: BTreeSet::new(),
             damaged: BTreeSet::new(),
+            unverified: replicator.unverified_by_broker(),
             segments: BTreeMap::new(),
             without_room: replicator.shortfall().segments,
             partitions: BTreeMap::new(),

@@ -41,6 +41,7 @@ fn survey(me: u32, brokers: &str, segments: &[(usize, &[u32])]) -> Survey {
             .collect(),
         superseded: [].into(),
         damaged: [].into(),
+        unverified: [].into(),
         without_room: usize::from(brokers.contains('F')),
         voters: voters.map(|(id, _)| id).collect(),
         current: letters().map(|(id, _)| id).collect(),
@@ -152,6 +153,33 @@ fn missing_files_hold_a_broker_while_it_restores_them() {
         gate.step(&survey, damaged, Duration::from_secs(seconds)) == Verdict::Open
     });
     assert_eq!(is_open, [false, false, false, false, true]);
+}
+
+#[test]
+fn unverified_replicas_hold_a_broker_unless_they_may_be_stuck() {
+    for (brokers, damaged, seconds) in [("UUU", 0, 600), ("UUU", 5, 10), ("DUU", 0, 10)] {
+        let mut survey = survey(3, brokers, &[]);
+        survey.unverified.insert(BrokerId(3), 5);
+        let mut gate = Gate::new(false, REPAIR_DELAY);
+        let is_open = [0, seconds - 1, seconds].map(|now| {
+            gate.step(&survey, Some(damaged), Duration::from_secs(now)) == Verdict::Open
+        });
+        assert_eq!(is_open, [false, false, true], "{brokers} {damaged}");
+    }
+}
+
+#[test]
+fn an_unverified_replica_does_not_count_toward_the_minimum() {
+    for (replicas, holder, is_safe) in [
+        (&[1, 2, 3][..], 2, false),
+        (&[1, 2, 3], 1, true),
+        (&[1, 2, 3], 4, true),
+        (&[1, 2, 3, 4], 2, true),
+    ] {
+        let mut survey = survey(1, "UUUu", &[(replicas.len(), replicas)]);
+        survey.unverified.insert(BrokerId(holder), 1);
+        assert_eq!(risks(&survey).is_empty(), is_safe, "{replicas:?} {holder}");
+    }
 }
 
 /// The kinds of risk in stopping broker 1, with `!` after a permanent one.

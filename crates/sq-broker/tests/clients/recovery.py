@@ -213,7 +213,7 @@ def covered_journal(site: Site) -> None:
             site.fill()
         shutil.rmtree(site.journal(1))
         refusal = site.refusal()
-        expect("start all of those first" in refusal, not site.standalone, refusal)
+        expect("may start in any order" in refusal, not site.standalone, refusal)
         Path(find(r"create (\S+accept-data-loss)", refusal)).touch()
         site.start(1)
         site.check()

@@ -16,6 +16,7 @@
 //! | `@revision` | How far the metadata has come |
 //! | `@deletions-paused` | Metadata was lost, and an operator has yet to check the settings |
 //! | `@segments` | The replicas of a cluster member |
+//! | `@unverified-{id}` | The replicas may lack acknowledged records |
 //! | `@import-cleanup`, `@imported` | The standalone logs were imported as replicas |
 //! | `@restoring` | A restore has not finished |
 //! | `@meta` | Legacy metadata, until it is migrated |
@@ -37,6 +38,7 @@ pub mod restoring;
 pub(crate) mod revision;
 mod stamp;
 mod unlisted;
+mod unverified;
 
 use std::io;
 use std::path::{Path, PathBuf};

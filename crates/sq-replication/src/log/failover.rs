@@ -38,6 +38,8 @@ use crate::replica::envelope::stored_bytes;
 
 /// How long to wait for more live replicas once the answers suffice for a decision.
 const STRAGGLER_WAIT: Duration = Duration::from_secs(1);
+/// The same after a restart, when the others may have to recover their replicas first.
+const RECOVERY_WAIT: Duration = Duration::from_secs(10);
 const READ_BYTES: u64 = 1 << 20;
 /// The search for the end of damage advances by this fraction of the distance that it has covered.
 const PROBE_DIVISOR: u64 = 64;
@@ -205,12 +207,14 @@ async fn fence(
     loop {
         let decision = ballot.decide(chain);
         // One answer may suffice, but a longer one exposes a replica that silently lost its tail.
+        let wait = if ballot.rests_on_recovered_replicas() {
+            RECOVERY_WAIT
+        } else {
+            STRAGGLER_WAIT
+        };
         let reply = match &decision {
             Ok(_) if awaited == 0 => None,
-            Ok(_) => context
-                .within(STRAGGLER_WAIT, replies.next())
-                .await
-                .flatten(),
+            Ok(_) => context.within(wait, replies.next()).await.flatten(),
             Err(_) => replies.next().await,
         };
         let Some((segment, broker, reply)) = reply else {
@@ -228,7 +232,12 @@ async fn fence(
             Ok(_) if unreadable.contains(&(segment, broker)) => {
                 failures.push(format!("broker {broker}: its tail is damaged"));
             }
-            Ok(response) => ballot.record(chain, segment, broker, response),
+            Ok(response) => {
+                if response.extent.is_some_and(|extent| extent.is_unverified) {
+                    failures.push(format!("broker {broker}: its replica may be short"));
+                }
+                ballot.record(chain, segment, broker, response);
+            }
             Err(error @ ReplicaError::Fenced(_)) => return Err(error),
             Err(error) => failures.push(format!("broker {broker}: {error}")),
         }

@@ -1,5 +1,6 @@
 //! Brings back a partition that no failover can, because an open segment has no intact replica.
-//! An **operator** asks any broker, which becomes the **candidate**.
+//! An **operator** asks any broker, which becomes the **candidate**. If all replicas of that segment
+//! are unverified, the loss is accepted already, and the failover's candidate takes steps 1 and 3 to 5.
 //!
 //! 1. Fence the **replicas** of the open segments. Refuse if a failover would succeed, or if a
 //!    replica that is not decommissioned gives no answer. A dry run then only reads what is left.
@@ -16,6 +17,7 @@ use std::ops::Range;
 
 use futures_util::future::join_all;
 use sq_meta::failover::Decision;
+use sq_meta::internal::PLACEMENT_LEVEL;
 use sq_meta::{BrokerId, Ends, Operation, Partition, SegmentId};
 use sq_roll::Start;
 use tokio::sync::oneshot;
@@ -26,7 +28,7 @@ use super::shared::Shared;
 use crate::model::election::Ballot;
 use crate::model::entry::{Entry, StateSnapshot};
 use crate::model::messages::{Append, Call, Prepare, ReplicaError};
-use crate::model::recovery::{Answer, Plan, silent_brokers};
+use crate::model::recovery::{Answer, Plan, is_loss_accepted, silent_brokers};
 use crate::model::segment::{Location, SegmentKey};
 use crate::replica::envelope::stored_bytes;
 
@@ -120,7 +122,7 @@ fn superseded() -> ReplicaError {
 
 /// Runs the recovery for which `chain` nominates this broker, and answers the request.
 pub(super) async fn run(log: &Shared, chain: &Partition, request: Request) -> Option<Start> {
-    let outcome = attempt(log, chain).await;
+    let outcome = async { attempt(log, chain, survey(log, chain).await?).await }.await;
     let start = outcome.as_ref().ok().map(|(start, _)| *start);
     let epoch = chain.epoch;
     match &outcome {
@@ -135,11 +137,33 @@ pub(super) async fn run(log: &Shared, chain: &Partition, request: Request) -> Op
     start
 }
 
+/// Runs the failover that `chain` nominates this broker for, or else a recovery whose loss is accepted.
+pub(super) async fn fail_over(log: &Shared, chain: &Partition) -> Result<Start, ReplicaError> {
+    let cluster = &log.context.cluster;
+    let error = match failover::run(log, chain).await {
+        Err(error) if !log.context.unverified_by_broker().is_empty() => error,
+        outcome => return outcome,
+    };
+    let answers = match Box::pin(survey(log, chain)).await {
+        Ok(answers) if is_loss_accepted(chain, &answers) => answers,
+        _ => return Err(error),
+    };
+    let supported = cluster.require_feature("partition recovery", PLACEMENT_LEVEL);
+    supported.map_err(ReplicaError::unavailable)?;
+    let allowed = cluster.state().check_may_lose(log.id.topic);
+    allowed.map_err(ReplicaError::Unavailable)?;
+    let recovered = Box::pin(attempt(log, chain, answers)).await;
+    let (start, skipped) = recovered.map_err(ReplicaError::unavailable)?;
+    tracing::error!(partition = %log.id, ?skipped, "every replica may have lost acknowledged records with its journal; the log goes on after the longest, and skips these offsets");
+    Ok(start)
+}
+
 async fn attempt(
     log: &Shared,
     chain: &Partition,
+    answers: Vec<Answer>,
 ) -> Result<(Start, Vec<Range<u64>>), RecoveryError> {
-    let plan = plan(log, chain, survey(log, chain).await?).await;
+    let plan = plan(log, chain, answers).await;
     let (base, next) = (plan.start, plan.next);
     let decision = Decision {
         ends: Ends {

@@ -21,8 +21,8 @@ use tokio_util::sync::CancellationToken;
 
 use super::api::{AppendError, Role};
 use super::leader::Leader;
+use super::recovery;
 use super::shared::{Command, Shared};
-use super::{failover, recovery};
 
 /// How long requests wait for an election before they are refused.
 const ELECTION_WAIT: Duration = Duration::from_secs(2);
@@ -127,7 +127,7 @@ impl Task {
         let electing = Box::pin(async {
             let permit = Arc::clone(pool).acquire(log.machine.is_urgent()).await;
             log.chain().filter(|now| now.epoch == chain.epoch)?;
-            Some(permit.run(Box::pin(failover::run(&log, chain))).await)
+            Some(permit.run(Box::pin(recovery::fail_over(&log, chain))).await)
         });
         let error = match self.holding(electing).await {
             Some(Ok(start)) => return self.lead(start).await,

@@ -69,6 +69,13 @@ impl Ballot {
         }
     }
 
+    /// Whether a segment's entries are known only from files, which may have been cut unnoticed.
+    pub(crate) fn rests_on_recovered_replicas(&self) -> bool {
+        self.longest.iter().any(|(segment, (_, extent))| {
+            extent.base.is_some() && !self.shortest_exact.contains_key(segment)
+        })
+    }
+
     pub(crate) fn decide(&self, chain: &Partition) -> Result<Decision, Undecided> {
         self.decide_by(chain, &self.longest)
     }

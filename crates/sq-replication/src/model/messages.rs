@@ -222,9 +222,12 @@ pub(crate) struct Report {
     /// It has released its disk reserve, and refuses records.
     #[prost(bool, tag = "2")]
     pub(crate) is_full: bool,
-    /// It has missing or damaged replicas, or has yet to look for them. An older broker never says so.
+    /// It has missing, damaged or unverified replicas, or has yet to look for them. An older broker never says so.
     #[prost(bool, tag = "3")]
     pub(crate) may_lack_replicas: bool,
+    /// The number of its replicas that may lack acknowledged entries.
+    #[prost(uint64, tag = "8")]
+    pub(crate) unverified_replicas: u64,
 }
 
 /// The offsets that a replica holds.
@@ -244,6 +247,30 @@ pub(crate) struct Extent {
     /// The running process wrote the replica, so it has lost no acknowledged entry.
     #[prost(bool, tag = "5")]
     pub(crate) is_exact: bool,
+    /// Its broker has accepted a loss, so it may have had entries after `end`. Implies `damaged`.
+    #[prost(bool, tag = "6")]
+    pub(crate) is_unverified: bool,
+}
+
+impl Extent {
+    /// Takes the form of a damaged staged replica. A broker of version 0.1.3 then ignores it in a
+    /// failover too, and keeps its entries in a recovery. Without a base, an only replica would count.
+    pub(crate) fn into_unverified(self, active_base: Option<u64>) -> Self {
+        let counted_from = self.base.filter(|_| !self.damaged).unwrap_or(0);
+        Self {
+            base: self.base.or(active_base),
+            end: self.end.saturating_sub(counted_from),
+            high_watermark: self.high_watermark,
+            damaged: true,
+            is_exact: false,
+            is_unverified: true,
+        }
+    }
+
+    /// The offset after its last entry, in a segment that starts at `base`.
+    pub(crate) fn end_offset(&self, base: u64) -> u64 {
+        self.end.saturating_add(if self.damaged { base } else { 0 })
+    }
 }
 
 /// The inputs of retention and timestamp lookups.

@@ -27,6 +27,24 @@ pub(crate) fn silent_brokers(answers: &[Answer]) -> BTreeSet<BrokerId> {
     answers.iter().filter(is_silent).map(|a| a.broker).collect()
 }
 
+/// Whether each open segment without an intact replica has only unverified ones. Their brokers have
+/// accepted the loss, so a recovery needs no further consent.
+pub(crate) fn is_loss_accepted(chain: &Partition, answers: &[Answer]) -> bool {
+    let mut is_any_lost = false;
+    for segment in chain.open_segments() {
+        let own = answers.iter().filter(|a| a.segment == segment.id.0);
+        let extents: Vec<_> = own.map(|a| a.reply.as_ref().ok()?.extent).collect();
+        if extents.iter().flatten().any(|extent| !extent.damaged) {
+            continue;
+        }
+        if extents.is_empty() || !extents.iter().all(|e| e.is_some_and(|e| e.is_unverified)) {
+            return false;
+        }
+        is_any_lost = true;
+    }
+    is_any_lost
+}
+
 #[derive(Debug)]
 pub(crate) struct Plan<'a> {
     /// The active segment is sealed here, and the new one starts.
@@ -47,9 +65,7 @@ impl<'a> Plan<'a> {
             own.filter_map(|a| a.reply.as_ref().ok()?.extent).collect()
         };
         let held = |extents: &[Extent], base: u64| {
-            let ends = extents
-                .iter()
-                .map(|e| e.end.saturating_add(if e.damaged { base } else { 0 }));
+            let ends = extents.iter().map(|e| e.end_offset(base));
             base..ends.fold(base, u64::max)
         };
         let active = extents(&chain.active.segment);
@@ -62,7 +78,9 @@ impl<'a> Plan<'a> {
             first.end = first.end.min(base);
             (segment, held(&extents, base))
         });
-        let committed = active.iter().map(|e| e.high_watermark.min(e.end));
+        let committed = active
+            .iter()
+            .map(|e| e.high_watermark.min(e.end_offset(first.start)));
         let start = committed.fold(first.start, u64::max).min(first.end);
         let remains: Vec<_> = [(&chain.active.segment, first)]
             .into_iter()

@@ -269,8 +269,8 @@ fn without_space_the_log_ends_with_its_shortest_exact_replica() {
             base: Some(0),
             end,
             high_watermark: 3,
-            damaged: false,
             is_exact,
+            ..Extent::default()
         });
         let response = Response {
             extent,
@@ -283,6 +283,51 @@ fn without_space_the_log_ends_with_its_shortest_exact_replica() {
             (decision.ends.active_end, decision.tail),
             (sealed_end, 3..sealed_end)
         );
+    }
+}
+
+#[test]
+fn an_unverified_replica_offers_its_entries_but_never_votes() {
+    use super::recovery::{Answer, Plan, is_loss_accepted};
+
+    let state = state(&[1]);
+    let mut chain = partitions(&state).next().unwrap().1.clone();
+    chain.active.base = 10;
+    chain.active.segment.replicas = set(&[1]);
+    for (base, end, damaged, kept) in [
+        (Some(10), 14, false, 14),
+        (None, 4, true, 14),
+        (None, 0, false, 10),
+    ] {
+        // Version 0.1.3 decides by the same rules, but does not see the flag.
+        for sees_flag in [true, false] {
+            let found = Extent {
+                base,
+                end,
+                damaged,
+                ..Extent::default()
+            };
+            let mut extent = found.into_unverified(Some(10));
+            extent.is_unverified &= sees_flag;
+            let response = Response {
+                extent: Some(extent),
+                ..Response::default()
+            };
+            let mut ballot = Ballot::default();
+            ballot.record(&chain, 1, BrokerId(1), response.clone());
+            assert!(ballot.decide(&chain).is_err() && ballot.decide_in_place(&chain).is_err());
+
+            let answer = |reply| Answer {
+                segment: 1,
+                broker: BrokerId(1),
+                reply,
+            };
+            let mut answers = vec![answer(Ok(response))];
+            assert_eq!(Plan::new(&chain, 0, &answers).remains[0].1, 10..kept);
+            assert_eq!(is_loss_accepted(&chain, &answers), sees_flag);
+            answers.push(answer(Err(crate::ReplicaError::Damaged("missing".into()))));
+            assert!(!is_loss_accepted(&chain, &answers));
+        }
     }
 }
 

@@ -24,14 +24,18 @@ pub(super) struct Record {
     pub(super) created: bool,
     #[prost(message, optional, tag = "3")]
     pub(super) snapshot: Option<StateSnapshot>,
+    /// The broker's [mark](super::unverified) with this id does not cover the replica.
+    #[prost(fixed64, optional, tag = "4")]
+    pub(super) verified_under: Option<u64>,
 }
 
 impl Record {
-    pub(super) fn created(key: SegmentKey) -> Self {
+    pub(super) fn created(key: SegmentKey, verified_under: Option<u64>) -> Self {
         Self {
             key,
             created: true,
             snapshot: None,
+            verified_under,
         }
     }
 }
@@ -41,6 +45,10 @@ impl Record {
 pub(super) struct Contents {
     pub(super) created: BTreeSet<SegmentKey>,
     pub(super) snapshots: BTreeMap<PartitionId, (SegmentKey, StateSnapshot)>,
+    /// The id of the mark with which the broker has started.
+    pub(super) mark: Option<u64>,
+    /// See [`Record::verified_under`].
+    pub(super) verified: BTreeMap<SegmentKey, u64>,
     /// The log's size after the last compaction.
     compacted_bytes: u64,
 }
@@ -52,6 +60,9 @@ impl State for Contents {
         if record.created {
             self.created.insert(record.key);
         }
+        if let Some(mark) = record.verified_under {
+            self.verified.insert(record.key, mark);
+        }
         if let Some(snapshot) = record.snapshot {
             let known = self.snapshots.entry(record.key.partition()).or_default();
             if snapshot.offset >= known.1.offset {
@@ -62,12 +73,21 @@ impl State for Contents {
 }
 
 impl Contents {
+    pub(super) fn remove(&mut self, key: SegmentKey) {
+        self.created.remove(&key);
+        self.verified.remove(&key);
+    }
+
     fn records(&self) -> Vec<Record> {
-        let created = self.created.iter().copied().map(Record::created);
+        let created = self
+            .created
+            .iter()
+            .map(|key| Record::created(*key, self.verified.get(key).copied()));
         let snapshots = self.snapshots.values().map(|(key, snapshot)| Record {
             key: *key,
             created: false,
             snapshot: Some(snapshot.clone()),
+            verified_under: None,
         });
         // An empty record distinguishes an empty catalog from a missing one.
         created
@@ -110,7 +130,13 @@ impl<F: FileSystem> Catalog<F> {
         if self.contents.lock().created.contains(&key) {
             return Ok(());
         }
-        self.write(Record::created(key)).await
+        self.add_verified(key).await
+    }
+
+    /// Records that a replica exists, and has lost nothing to the cause of the broker's mark.
+    pub(super) async fn add_verified(&self, key: SegmentKey) -> Result<(), ReplicaError> {
+        let mark = self.contents.lock().mark;
+        self.write(Record::created(key, mark)).await
     }
 
     /// Rewrites the log if most of it is obsolete.

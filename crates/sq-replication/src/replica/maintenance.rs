@@ -225,7 +225,8 @@ impl<F: FileSystem> Store<F> {
         let removed = self.replicas.write().remove(&key);
         let damaged = usize::from(removed.is_some_and(|replica| replica.forget_damage()));
         self.totals.damaged.fetch_sub(damaged, Ordering::Relaxed);
-        self.catalog.contents.lock().created.remove(&key);
+        self.catalog.contents.lock().remove(key);
+        self.unmark(key);
         Ok(())
     }
 

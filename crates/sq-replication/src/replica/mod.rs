@@ -13,7 +13,8 @@
 //! A replica takes no more appends after a failed write or a restart.
 //!
 //! Invariant: the answer to a `Fence` covers every append of an older epoch that the replica
-//! confirms, whether before or after it. A replica that was lost answers with an error, not as empty.
+//! confirms, whether before or after it. A replica that was lost answers with an error, not as empty,
+//! and one that may be short answers as [unverified].
 
 mod burst;
 mod catalog;
@@ -34,6 +35,7 @@ mod throttle;
 mod turns;
 pub(crate) mod unlisted;
 mod unstage;
+mod unverified;
 pub(crate) mod work;
 
 use std::collections::BTreeMap;
@@ -109,6 +111,7 @@ pub(crate) struct Store<F: FileSystem> {
     pub(crate) staging_limits: StagingLimits,
     replicas: RwLock<BTreeMap<SegmentKey, Arc<Replica<F>>>>,
     fences: Mutex<BTreeMap<PartitionId, Fence>>,
+    unverified: Mutex<unverified::Unverified>,
     recoveries: Semaphore,
     installs: install::Installs,
     pub(crate) totals: Arc<size::Totals>,
@@ -168,6 +171,7 @@ impl<F: FileSystem> Store<F> {
             disk,
             replicas: RwLock::new(replicas.collect()),
             fences: Mutex::new(fences),
+            unverified: Mutex::default(),
             installs: install::Installs::new(),
             recoveries: Semaphore::new(CONCURRENT_RECOVERIES),
             totals,
@@ -251,6 +255,7 @@ impl<F: FileSystem> Store<F> {
                 key,
                 created: false,
                 snapshot: Some(snapshot),
+                verified_under: None,
             };
             with_reserve(&self.disk.config, || self.catalog.write(record.clone())).await?;
             // The topic may have been deleted meanwhile.
@@ -270,6 +275,7 @@ impl<F: FileSystem> Store<F> {
         let _permit = self.recoveries.acquire().await;
         // Read first, because a first append may complete meanwhile.
         let was_created = self.was_created(key);
+        let unverified = self.unverified.lock().get(&key).copied();
         let extent = match self.get(key) {
             Some(replica) => with_reserve(&self.disk.config, || replica.extent(&self)).await?,
             None => Extent::default(),
@@ -286,7 +292,7 @@ impl<F: FileSystem> Store<F> {
             .get(&key.partition())
             .map(|(_, snapshot)| snapshot.clone());
         Ok(Response {
-            extent: Some(extent),
+            extent: Some(unverified.map_or(extent, |base| extent.into_unverified(base))),
             snapshot,
             ..Response::default()
         })

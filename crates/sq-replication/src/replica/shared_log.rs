@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use parking_lot::Mutex;
 use prost::Message;
 use sq_sim::FileSystem;
-use sq_storage::{Batch, ReadError, WalWriter};
+use sq_storage::{Batch, DamageReason, ReadError, WalWriter};
 use tokio::sync::oneshot;
 
 use super::disk::append_all;
@@ -115,7 +115,16 @@ pub(super) async fn replay<F: FileSystem, R: Message + Default>(
             }
         }
     }
+    if has_lost_end(writer) {
+        visit(None);
+    }
     Ok(())
+}
+
+/// Whether the log's last file is missing, and nothing tells how many records that had.
+pub(super) fn has_lost_end<F: FileSystem>(writer: &WalWriter<F>) -> bool {
+    let mut damage = writer.recovery_report().damage.iter();
+    damage.any(|d| d.reason == DamageReason::Missing && d.offsets.start == writer.next_offset())
 }
 
 /// Appends `records`, and then drops all earlier ones.

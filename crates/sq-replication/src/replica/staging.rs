@@ -24,7 +24,7 @@ use sq_storage::wal::segment::{SEGMENT_HEADER_LEN, SegmentName};
 
 use super::disk::{CATALOG, Disk, list};
 use super::envelope::stored_bytes;
-use super::shared_log::{SharedLog, State, log_bytes, replay, rewrite};
+use super::shared_log::{SharedLog, State, has_lost_end, log_bytes, replay, rewrite};
 use crate::model::entry::Entry;
 use crate::model::messages::{Append, Extent, ReplicaError};
 use crate::model::segment::SegmentKey;
@@ -87,7 +87,7 @@ impl Staged {
             end,
             high_watermark,
             damaged,
-            is_exact: false,
+            ..Extent::default()
         }
     }
 
@@ -155,7 +155,7 @@ pub(super) type Staging<F> = SharedLog<F, Contents>;
 impl<F: FileSystem> Staging<F> {
     /// Loads the log. Its files are created by the first write.
     pub(super) async fn open(disk: &Disk<F>) -> Result<Self, ReplicaError> {
-        let writer = disk
+        let mut writer = disk
             .open_shared(PARTITION, disk.config.reserve.clone())
             .await?;
         let mut contents = Contents::default();
@@ -168,6 +168,13 @@ impl<F: FileSystem> Staging<F> {
                 .for_each(|s| s.is_damaged = true),
         };
         replay(&writer, visit).await?;
+        // The next append would hide the loss from a later start.
+        if has_lost_end(&writer)
+            && let Err(error) = rewrite(&mut writer, contents.records()).await
+            && !error.is_disk_full()
+        {
+            return Err(error);
+        }
         let staging = Self::new(writer, contents);
         for key in staging.keys() {
             if disk.has_complete_files(key).await? {

@@ -29,7 +29,7 @@ impl<F: FileSystem> Replicator<F> {
     #[doc(hidden)]
     pub async fn is_intact(&self, broker: BrokerId) -> Option<bool> {
         if broker == self.cluster().id() {
-            return Some(self.checked_damage() == Some(0));
+            return Some(self.unverified_replicas() == 0 && self.checked_damage() == Some(0));
         }
         // A roll of an unknown segment does nothing, but its response carries the peer's report.
         let call = self

@@ -77,6 +77,9 @@ pub struct ReplicatorConfig {
     /// Up to this rate, new replicas get their files at once.
     #[doc(hidden)]
     pub direct_creations_per_second: u32,
+    /// The id of the broker's mark, while replicas from before it may lack acknowledged entries.
+    #[doc(hidden)]
+    pub unverified_mark: Option<u64>,
     /// The scrub rate and the pause between passes; `None` disables the scrub.
     pub scrub: Option<(NonZeroU64, Duration)>,
 }
@@ -93,6 +96,7 @@ impl ReplicatorConfig {
             slow_threshold: Duration::from_millis(20),
             staging_bytes: 64 << 20,
             direct_creations_per_second: 16,
+            unverified_mark: None,
             scrub: None,
         }
     }
@@ -151,6 +155,9 @@ impl<F: FileSystem> Replicator<F> {
             bytes: config.staging_bytes,
             direct_per_second: config.direct_creations_per_second,
         };
+        if let Some(mark) = config.unverified_mark {
+            store.apply_mark(mark, &state);
+        }
         let store = Arc::new(store);
         let (driver, task) = Driver::new(store.clone(), cluster.writes());
         let context = Arc::new(Context::new(
@@ -161,6 +168,9 @@ impl<F: FileSystem> Replicator<F> {
             (Arc::new(driver), Arc::clone(store.work())),
             config.repair_delay,
         ));
+        context
+            .unverified_replicas
+            .store(store.unverified_count(), Ordering::Relaxed);
         let reporter = Arc::downgrade(&context);
         let report = move || reporter.upgrade().map(|context| context.own_report());
         let writing = task.run(Arc::clone(&context.clock), report);
@@ -284,6 +294,9 @@ impl<F: FileSystem> Replicator<F> {
         self.spawn("replica_unstaging", &self.store, Store::run_unstaging);
         self.spawn("replica_markers", &repair, Repair::mark_idle_replicas);
         self.spawn("replica_scrub", &repair, Repair::scrub);
+        if self.unverified_replicas() > 0 {
+            self.spawn("replica_verification", &repair, Repair::verify_replicas);
+        }
     }
 
     /// Replaces the rates of the configuration. A new one for the scrub starts its pass again.

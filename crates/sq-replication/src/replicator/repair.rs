@@ -19,13 +19,15 @@
 //!
 //! The scrub verifies checksums and marks damaged replicas for repair.
 //!
-//! Invariants: repair lists a replica only after its copy is durable. Reports may be stale, so a copy
+//! Invariants: repair lists a replica only after its copy is durable, and drops a surplus one only if
+//! the live ones that stay are intact. Reports may be stale, so a copy
 //! measures the disk before each write, and stops short of its headroom.
 
 mod backlog;
 mod copy;
 mod survey;
 mod throttle;
+mod verify;
 mod window;
 
 use std::collections::BTreeSet;
@@ -232,6 +234,7 @@ impl<F: FileSystem> Repair<F> {
                     return;
                 }
                 Err(CopyError::NoRoom) => RETRY_AFTER + took,
+                Err(CopyError::KeptInDoubt) => RETRY_AFTER,
                 Err(CopyError::Failed(error)) => {
                     tracing::warn!(segment = %key, %error, "cannot repair segment; will retry");
                     match error {

@@ -67,7 +67,9 @@ pub(super) async fn measure_usage<F: FileSystem>(context: Arc<Context>, repair: 
         usage.stored_bytes = store.totals.stored.load(Relaxed);
         usage.copying = *repair.copying.lock();
         usage.unreplaced = *repair.unreplaced.lock();
-        let is_intact = store.totals.checked_damage() == Some(0);
+        let unverified = store.unverified_count();
+        context.unverified_replicas.store(unverified, Relaxed);
+        let is_intact = unverified == 0 && store.totals.checked_damage() == Some(0);
         context.may_lack_replicas.store(!is_intact, Relaxed);
         // Until then the broker would look empty, and the others keep its last report.
         if repair.is_measured.load(Relaxed) {

@@ -64,7 +64,8 @@ pub(super) fn answer<F: FileSystem>(
         ));
     }
     let amount = |key| store.intact_size(key).map(|value| Amount { key, value });
-    Ok(keys.into_iter().filter_map(amount).collect())
+    let verified = keys.into_iter().filter(|key| !store.is_unverified(*key));
+    Ok(verified.filter_map(amount).collect())
 }
 
 #[cfg(test)]

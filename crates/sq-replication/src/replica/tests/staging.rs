@@ -539,3 +539,53 @@ async fn archive_segments_and_only_copies_are_not_staged() {
     }
     assert!(files_in(&fs, LOG).is_empty());
 }
+
+#[tokio::test(start_paused = true)]
+async fn losing_only_the_last_file_of_the_log_shortens_no_replica() {
+    let fs = InMemoryFileSystem::new(1);
+    let broker = Broker::plain(&fs).await;
+    broker.append(0, entries(BASE..BASE + 1)).await.unwrap();
+    let mut log = broker.store.staging.writer.lock().await;
+    log.close_active_segment().await.unwrap();
+    drop(log);
+    broker.append(0, entries(BASE + 1..BASE + 2)).await.unwrap();
+    drop(broker);
+    fs.power_loss(Keep::All);
+    fs.delete_file(files_in(&fs, LOG).pop().unwrap()).unwrap();
+    for other in 1..3 {
+        let broker = Broker::plain(&fs).await;
+        let answer = broker.call(0, Call::Fence(0)).await.unwrap();
+        assert!(answer.extent.unwrap().damaged);
+        broker.append(other, entries(BASE..BASE + 1)).await.unwrap();
+        assert_eq!(broker.end(1).await, Ok(BASE + 1));
+        drop(broker);
+        fs.power_loss(Keep::All);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_mark_covers_what_was_neither_created_nor_verified_under_it() {
+    let fs = InMemoryFileSystem::new(1);
+    let rounds: [(u64, &[u32]); 5] = [
+        (6, &[]),
+        (6, &[]),
+        (7, &[0, 1]),
+        (7, &[1]),
+        (8, &[0, 1, 2, 3]),
+    ];
+    for (new, (mark, expected)) in (0..).zip(rounds) {
+        let broker = Broker::plain(&fs).await;
+        broker.store.apply_mark(mark, &MetaState::default());
+        broker.append(new, entries(BASE..BASE + 1)).await.unwrap();
+        for partition in 0..5 {
+            let answer = broker.call(partition, Call::Fence(0)).await.unwrap();
+            assert_eq!(
+                answer.extent.unwrap().is_unverified,
+                expected.contains(&partition)
+            );
+        }
+        broker.store.set_verified(key(0)).await.unwrap();
+        drop(broker);
+        fs.power_loss(Keep::None);
+    }
+}

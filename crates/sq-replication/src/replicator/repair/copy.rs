@@ -6,11 +6,13 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures_util::future::join;
+use sq_meta::internal::PLACEMENT_LEVEL;
 use sq_meta::{BrokerId, Operation, SealedSegment};
 use sq_sim::FileSystem;
 use sq_sim::task::isolate;
 use tokio::sync::{Notify, mpsc};
 
+use super::survey::SIZES_TIMEOUT;
 use super::window::Share;
 use super::{INTERVAL, Repair};
 use crate::membership::ProposeError;
@@ -19,6 +21,7 @@ use crate::model::messages::{Query, ReplicaError};
 use crate::model::repair::{Job, Step, Urgency};
 use crate::model::segment::{Location, SegmentKey};
 use crate::model::usage::{Copying, Headroom, Reason, Usage, space_for};
+use crate::replicator::sizes;
 
 const COPY_BYTES: u64 = 1 << 20;
 /// Smaller for a move, which is in no hurry: an append may have to wait for one such write.
@@ -40,6 +43,8 @@ pub(super) struct Task {
 pub(super) enum CopyError {
     #[error("the copy would leave too little of the disk free")]
     NoRoom,
+    #[error("a replica that would stay is damaged or unverified")]
+    KeptInDoubt,
     #[error(transparent)]
     Failed(#[from] ReplicaError),
 }
@@ -79,7 +84,8 @@ impl<F: FileSystem> Repair<F> {
             .admit(bytes, rate, Headroom::Move, self.measure())
             .await;
         let (report, mut outcome) = mpsc::unbounded_channel();
-        if self.context.health().takes_moves(me) {
+        // The controller gets no sizes of unverified replicas, and takes their space for free.
+        if self.context.health().takes_moves(me) && self.store.unverified_count() == 0 {
             // The controller has checked the size.
             let task = Task {
                 key,
@@ -126,7 +132,10 @@ impl<F: FileSystem> Repair<F> {
         sq_sim::task::spawn(self.stop.clone().run_until_cancelled_owned(async move {
             let mut share = share;
             let hung = || report(Err(ReplicaError::unavailable("the copy hangs").into()));
-            let done = repair.copy_if_needed(&task, &mut share, hung).await;
+            let mut done = repair.copy_if_needed(&task, &mut share, hung).await;
+            if done.is_ok() && repair.drops_too_early(&task).await {
+                done = Err(CopyError::KeptInDoubt);
+            }
             if let Some(step) = task.job.step.as_ref().filter(|_| done.is_ok()) {
                 if !share.is_whole() {
                     drop(std::mem::take(&mut share));
@@ -139,6 +148,33 @@ impl<F: FileSystem> Repair<F> {
             report(done);
             repair.busy.lock().remove(&key);
         }));
+    }
+
+    /// Whether the job only drops replicas, and a live broker that would keep its own cannot vouch for it.
+    async fn drops_too_early(&self, task: &Task) -> bool {
+        let context = &self.context;
+        let old = &task.sealed.segment.replicas;
+        let Some(kept) = task.job.step.as_ref().map(|step| &step.replicas) else {
+            return false;
+        };
+        if task.sealed.base == task.sealed.end
+            || kept.iter().any(|broker| !old.contains(broker))
+            || old
+                .iter()
+                .all(|b| kept.contains(b) || context.cluster.state().is_removed(b))
+            || context.cluster.state().feature_level() < PLACEMENT_LEVEL
+        {
+            return false;
+        }
+        for broker in kept.iter() {
+            if context.health().is_alive(broker) {
+                let intact = sizes::ask(context, broker, &[task.key], SIZES_TIMEOUT).await;
+                if !intact.is_ok_and(|intact| intact.iter().any(|size| size.key == task.key)) {
+                    return true;
+                }
+            }
+        }
+        false
     }
 
     fn end_copying(&self, key: SegmentKey) {

@@ -21,7 +21,7 @@ use crate::replica::work::due_segments;
 use crate::replicator::sizes;
 
 /// Repair goes on without the sizes of a broker that takes longer.
-const SIZES_TIMEOUT: Duration = Duration::from_secs(3);
+pub(super) const SIZES_TIMEOUT: Duration = Duration::from_secs(3);
 const CONCURRENT_ROLL_CALLS: usize = 256;
 
 type Segments = Vec<(SegmentKey, SealedSegment)>;
@@ -67,12 +67,16 @@ impl<F: FileSystem> Repair<F> {
         queue
     }
 
-    /// The partition's leader and active segment, if the replica of that here is damaged.
+    /// The partition's leader and active segment, if the replica of that here is damaged, or an open
+    /// one is unverified.
     fn damaged_active(&self, id: PartitionId) -> Option<(BrokerId, SegmentKey)> {
         let state = self.context.cluster.state();
         let chain = state.partition(id)?;
         let key = SegmentKey::of(id, &chain.active.segment);
-        self.store.is_damaged(key)?.then_some((chain.leader, key))
+        let is_unverified = |segment| self.store.is_unverified(SegmentKey::of(id, segment));
+        let must_roll = self.store.is_damaged(key) == Some(true)
+            || chain.elected && chain.open_segments().any(is_unverified);
+        must_roll.then_some((chain.leader, key))
     }
 
     fn unsettled(&self, id: PartitionId, from: u64) -> Segments {

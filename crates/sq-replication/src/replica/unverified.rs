@@ -1,0 +1,72 @@
+//! Replicas that may lack acknowledged entries, because their broker gave up its journal.
+//!
+//! 1. Before the loss, the **broker** durably sets a *mark* with a random id.
+//! 2. While that exists, the **store** counts each replica that it finds at a start as *unverified*,
+//!    unless the **catalog** has recorded it as created or verified under this id.
+//! 3. An unverified replica serves reads, but answers a fence as a damaged one does.
+//! 4. Once its segment is sealed, **repair** reads it up to that end, or else copies it again.
+//! 5. When none is left, the broker removes the mark.
+//!
+//! Invariant: an unverified replica never decides where a log ends, and counts as no copy.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use sq_meta::{MetaState, PartitionId};
+use sq_sim::FileSystem;
+
+use super::{Store, with_reserve};
+use crate::model::messages::ReplicaError;
+use crate::model::segment::SegmentKey;
+
+/// Each with its segment's base, if that was active at the start.
+pub(super) type Unverified = BTreeMap<SegmentKey, Option<u64>>;
+
+impl<F: FileSystem> Store<F> {
+    /// Applies the broker's mark. Call it before the store serves anything.
+    pub(crate) fn apply_mark(&self, mark: u64, state: &MetaState) {
+        let mut keys = self.keys();
+        let mut catalog = self.catalog.contents.lock();
+        catalog.mark = Some(mark);
+        keys.retain(|key| catalog.verified.get(key) != Some(&mark));
+        let base = |key: SegmentKey| {
+            let active = &state.partition(key.partition())?.active;
+            (active.segment.id.0 == key.id).then_some(active.base)
+        };
+        *self.unverified.lock() = keys.into_iter().map(|key| (key, base(key))).collect();
+    }
+
+    pub(crate) fn is_unverified(&self, key: SegmentKey) -> bool {
+        self.unverified.lock().contains_key(&key)
+    }
+
+    pub(crate) fn unverified_count(&self) -> usize {
+        self.unverified.lock().len()
+    }
+
+    pub(crate) fn unverified_partitions(&self) -> BTreeSet<PartitionId> {
+        self.unverified
+            .lock()
+            .keys()
+            .map(|key| key.partition())
+            .collect()
+    }
+
+    /// Durably records that a replica has all of its sealed segment.
+    pub(crate) async fn set_verified(&self, key: SegmentKey) -> Result<(), ReplicaError> {
+        with_reserve(&self.disk.config, || self.catalog.add_verified(key)).await?;
+        self.unmark(key);
+        Ok(())
+    }
+
+    /// Stops counting a replica as unverified, until the next start.
+    pub(crate) fn unmark(&self, key: SegmentKey) {
+        self.unverified.lock().remove(&key);
+    }
+
+    /// Has repair replace a replica that cannot be verified.
+    pub(crate) fn set_unreadable(&self, key: SegmentKey) {
+        if let Some(replica) = self.get(key).filter(|_| self.is_unverified(key)) {
+            replica.set_damaged(&self.disk);
+        }
+    }
+}
