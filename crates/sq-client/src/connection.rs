@@ -46,6 +46,7 @@ impl Connection {
         broker: &'a HostPort,
     ) -> BoxFuture<'a, Result<Self, ClientError>> {
         Box::pin(async move {
+            dialer.resolve(broker).await?;
             let opening =
                 Transport::open(&*dialer.network, broker, dialer.credentials.tls.as_ref());
             let mut connection = Self {

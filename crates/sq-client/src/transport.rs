@@ -23,7 +23,7 @@ pub struct Dialer {
     pub clock: Arc<dyn Clock>,
     pub credentials: Credentials,
     pub client_id: &'static str,
-    /// The limit for connecting and for each request.
+    /// The limit for a name lookup, for connecting and for each request.
     pub timeout: Duration,
     /// Whether responses are checked against a schema, which bounds the memory that decoding takes. It allows only the
     /// APIs and versions that have one.
@@ -43,6 +43,18 @@ impl Dialer {
             timeout,
             checks_responses: false,
         }
+    }
+
+    /// Waits until the broker's host has an address.
+    pub async fn resolve(&self, broker: &HostPort) -> Result<(), ClientError> {
+        let Some(resolver) = self.network.resolver() else {
+            return Ok(());
+        };
+        let prepared = resolver.prepare(&broker.to_string(), self.timeout).await;
+        prepared.map_err(|source| ClientError::Connect {
+            broker: broker.clone(),
+            source,
+        })
     }
 
     pub(crate) async fn within_timeout<T>(

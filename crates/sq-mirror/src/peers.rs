@@ -160,6 +160,7 @@ pub(crate) async fn check(env: &Env, source_config: &str) -> Result<String, Stri
     let mut source = Source::default();
     let checking = async {
         source.topics(env, &config, Some(&[])).await?;
+        source.resolve_brokers().await;
         for broker in source.broker_ids() {
             let connected = source.link(broker)?.connect().await;
             connected.map_err(|error| error.context("the source's advertised address"))?;

@@ -5,6 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, ensure};
+use futures_util::future::join_all;
 use kafka_protocol::ResponseError;
 use kafka_protocol::messages::metadata_request::MetadataRequestTopic;
 use kafka_protocol::messages::metadata_response::MetadataResponseTopic;
@@ -24,6 +25,8 @@ use crate::context::{Env, describe};
 const RELOAD_INTERVAL_MS: u64 = 10 * 60 * 1000;
 /// The limit for connecting and for a request, except for a fetch.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(10);
+/// Each takes a thread.
+const MAX_PARALLEL_LOOKUPS: usize = 128;
 /// The first version of `Metadata` that can ask for the client's permissions.
 const OPERATIONS_SINCE: i16 = 8;
 
@@ -237,6 +240,18 @@ impl Source {
             dialer,
             connection: Some(connection),
         })
+    }
+
+    /// Resolves the brokers' names together, so that slow lookups do not add up. Connecting reports a failure.
+    pub(crate) async fn resolve_brokers(&self) {
+        let Some((link, _)) = &self.current else {
+            return;
+        };
+        let mut lookups = Vec::new();
+        for address in self.brokers.values().take(MAX_PARALLEL_LOOKUPS) {
+            lookups.push(link.dialer.resolve(address));
+        }
+        join_all(lookups).await;
     }
 
     /// Those of the topics of which the source will not say whether it has them.

@@ -4,9 +4,22 @@ use std::error::Error;
 use std::io;
 use std::net::IpAddr;
 
+use reqwest::dns::{Addrs, Name, Resolve, Resolving};
 use reqwest::{Client, ClientBuilder, RequestBuilder, StatusCode, Url, redirect};
+use sq_sim::Resolver;
 
 use crate::tls::Connector;
+
+struct Dns;
+
+impl Resolve for Dns {
+    fn resolve(&self, name: Name) -> Resolving {
+        Box::pin(async move {
+            let addresses = Resolver::system().resolve(name.as_str()).await?;
+            Ok(Box::new(addresses.into_iter()) as Addrs)
+        })
+    }
+}
 
 /// The caller applies a timeout.
 pub fn client_builder(url: &Url, connector: &Connector) -> ClientBuilder {
@@ -14,6 +27,7 @@ pub fn client_builder(url: &Url, connector: &Connector) -> ClientBuilder {
         .tls_backend_preconfigured(connector.config())
         // A redirect could lead the secret, or the trust in the response, to another host.
         .redirect(redirect::Policy::none())
+        .dns_resolver(Dns)
         .http1_only()
         // Firewalls refuse requests without one.
         .user_agent(concat!("sq/", env!("CARGO_PKG_VERSION")));
@@ -27,6 +41,23 @@ pub fn client_builder(url: &Url, connector: &Connector) -> ClientBuilder {
 pub(crate) fn is_loopback(url: &Url) -> bool {
     let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
     host == "localhost" || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
+}
+
+/// Resolves the URL's host, so that a slow name server does not use up a request's timeout.
+pub async fn resolve(url: &Url) -> io::Result<()> {
+    // Behind a proxy, the name may not resolve here at all.
+    let has_proxy = [url.scheme(), "all"]
+        .into_iter()
+        .map(|scheme| format!("{scheme}_proxy"))
+        .flat_map(|name| [name.to_uppercase(), name])
+        .any(|name| std::env::var_os(name).is_some_and(|value| !value.is_empty()));
+    let Some(host) = url.domain().filter(|_| !has_proxy) else {
+        return Ok(());
+    };
+    let address = format!("{host}:0");
+    Resolver::system()
+        .prepare(&address, Resolver::FIRST_LOOKUP_TIMEOUT)
+        .await
 }
 
 pub async fn send(request: RequestBuilder, max_bytes: usize) -> io::Result<(StatusCode, Vec<u8>)> {

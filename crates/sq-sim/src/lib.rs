@@ -114,6 +114,7 @@ mod memory;
 #[cfg(feature = "net")]
 mod net;
 mod os;
+mod resolver;
 mod step;
 mod supervisor;
 #[doc(hidden)]
@@ -136,6 +137,8 @@ pub use memory::{
 #[cfg(feature = "net")]
 pub use net::{Listener, Network, Stream, TcpNetwork};
 pub use os::{DescriptorCache, OsFileSystem};
+#[doc(hidden)]
+pub use resolver::{Lookup, Resolver};
 pub use step::poll_n_then_drop;
 pub use test_depth::{test_sample, test_scale};
 pub use virtual_clock::VirtualClock;

@@ -8,6 +8,8 @@ use async_trait::async_trait;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 
+use crate::Resolver;
+
 /// A reliable, ordered byte stream.
 pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin + 'static {}
 
@@ -27,6 +29,12 @@ pub trait Network: Debug + Send + Sync + 'static {
     /// # Errors
     /// [`io::ErrorKind::ConnectionRefused`] if the host is reachable and nothing listens there.
     async fn connect(&self, address: &str) -> io::Result<Box<dyn Stream>>;
+
+    /// The resolver that [`connect`](Self::connect) uses.
+    #[doc(hidden)]
+    fn resolver(&self) -> Option<&Resolver> {
+        None
+    }
 }
 
 /// A bound socket. Connections are refused once it is dropped.
@@ -45,7 +53,8 @@ pub trait Listener: Send + 'static {
     fn local_addr(&self) -> io::Result<SocketAddr>;
 }
 
-/// The operating system's TCP, with `TCP_NODELAY` set.
+/// The operating system's TCP, with `TCP_NODELAY` set. If a name lookup is slow or fails, it connects to
+/// the name's last known addresses.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct TcpNetwork;
 
@@ -56,13 +65,18 @@ impl Network for TcpNetwork {
     }
 
     async fn connect(&self, address: &str) -> io::Result<Box<dyn Stream>> {
-        let stream = TcpStream::connect(address).await?;
+        let open = |all: Vec<SocketAddr>| async move { TcpStream::connect(all.as_slice()).await };
+        let stream = Resolver::system().connect(address, open).await?;
         // Retrying a closed local port in the ephemeral range can connect a socket to itself.
         if stream.local_addr()? == stream.peer_addr()? {
             return Err(io::ErrorKind::ConnectionRefused.into());
         }
         stream.set_nodelay(true)?;
         Ok(Box::new(stream))
+    }
+
+    fn resolver(&self) -> Option<&Resolver> {
+        Some(Resolver::system())
     }
 }
 

@@ -9,7 +9,7 @@ use kafka_protocol::messages::RequestHeader;
 use kafka_protocol::protocol::{Decodable, Encodable};
 use sq_protocol::cluster_admin::{AdminCommand, ClusterAdminRequest, ClusterAdminResponse, KEY};
 use sq_protocol::read_frame;
-use sq_sim::{Listener, Network, Stream};
+use sq_sim::{Listener, Network, Resolver, Stream};
 use tokio::io::AsyncWriteExt;
 
 const MAX_RESPONSE_BYTES: usize = 4096;
@@ -33,6 +33,10 @@ impl Network for SeedNetwork {
             .map_err(|error| io::Error::new(io::ErrorKind::Unsupported, error))?;
         let connected = self.0.connect(&peer).await;
         connected.map_err(|error| io::Error::other(format!("its peer listener {peer:?}: {error}")))
+    }
+
+    fn resolver(&self) -> Option<&Resolver> {
+        self.0.resolver()
     }
 }
 

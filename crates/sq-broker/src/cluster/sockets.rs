@@ -9,7 +9,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 
 use async_trait::async_trait;
-use sq_sim::{Listener, Network, Stream, TcpNetwork};
+use sq_sim::{Listener, Network, Resolver, Stream, TcpNetwork};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::{Handle, Id};
@@ -27,6 +27,10 @@ impl Network for PeerNetwork {
 
     async fn connect(&self, address: &str) -> io::Result<Box<dyn Stream>> {
         TcpNetwork.connect(address).await
+    }
+
+    fn resolver(&self) -> Option<&Resolver> {
+        TcpNetwork.resolver()
     }
 }
 

@@ -1,5 +1,6 @@
 //! Configures the S3 client from the settings and the `AWS_*` variables.
 
+mod dns;
 mod http;
 mod link;
 pub(crate) mod send_queues;

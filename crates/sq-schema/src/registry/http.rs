@@ -171,6 +171,7 @@ impl Servers {
     }
 
     async fn send(&self, client: &Client, url: Url) -> io::Result<(StatusCode, Vec<u8>)> {
+        http::resolve(&url).await?;
         // reqwest moves a login from the URL to a header.
         let has_login = !url.username().is_empty() || url.password().is_some();
         let request = client.get(url).header(

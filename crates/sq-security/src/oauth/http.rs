@@ -9,7 +9,7 @@ use sq_sim::FileSystem;
 use sq_util::{atomic_file, text};
 
 pub(super) use crate::http::explain;
-use crate::http::{client_builder, describe, is_loopback};
+use crate::http::{client_builder, describe, is_loopback, resolve};
 use crate::sasl::bearer::MAX_MESSAGE_BYTES;
 use crate::tls::{Connector, Material, Source, system_ca_bundle};
 
@@ -57,7 +57,14 @@ impl Endpoint {
 }
 
 pub(super) async fn send(request: RequestBuilder) -> io::Result<(StatusCode, Vec<u8>)> {
-    crate::http::send(request, MAX_RESPONSE_BYTES).await
+    let (client, request) = request.build_split();
+    let request = request.map_err(describe)?;
+    resolve(request.url()).await?;
+    crate::http::send(
+        RequestBuilder::from_parts(client, request),
+        MAX_RESPONSE_BYTES,
+    )
+    .await
 }
 
 /// Reads a bearer token that another program keeps current, as Kubernetes does.

@@ -22,6 +22,7 @@ use object_store::{ClientConfigKey as Key, ClientOptions};
 use parking_lot::Mutex;
 use reqwest::{Certificate, NoProxy, Proxy};
 
+use super::dns::Dns;
 use super::link::{Link, Progress, Stalled};
 use super::send_queues;
 
@@ -39,8 +40,9 @@ pub(super) struct Connector {
 
 impl HttpConnector for Connector {
     fn connect(&self, options: &ClientOptions) -> object_store::Result<HttpClient> {
-        let client =
-            ReqwestConnector::default().connect(&options.clone().with_timeout_disabled())?;
+        let turn = is_set(options, Key::RandomizeAddresses).then(Default::default);
+        let resolving = options.clone().with_dns_resolver(Arc::new(Dns { turn }));
+        let client = ReqwestConnector::default().connect(&resolving.with_timeout_disabled())?;
         let uploads = self.upload_client(options);
         Ok(HttpClient::new(Service {
             client,
@@ -59,11 +61,9 @@ impl Connector {
     /// Applies the options that decide how the store is reached. The other client has checked them.
     fn upload_client(&self, options: &ClientOptions) -> reqwest::Result<reqwest::Client> {
         let value = |key| options.get_config_value(&key);
-        let is_set = |key| {
-            let value = value(key).unwrap_or_default().to_ascii_lowercase();
-            matches!(&*value, "1" | "true" | "on" | "yes" | "y")
-        };
+        let is_set = |key| is_set(options, key);
         let mut builder = reqwest::Client::builder()
+            .dns_resolver(Dns::default())
             .http1_only()
             .https_only(!is_set(Key::AllowHttp))
             .danger_accept_invalid_certs(is_set(Key::AllowInvalidCertificates))
@@ -92,6 +92,14 @@ impl Connector {
             builder.tls_certs_merge(certificates).build()
         }
     }
+}
+
+fn is_set(options: &ClientOptions, key: Key) -> bool {
+    let value = options.get_config_value(&key).unwrap_or_default();
+    matches!(
+        &*value.to_ascii_lowercase(),
+        "1" | "true" | "on" | "yes" | "y"
+    )
 }
 
 #[derive(Debug)]
