@@ -154,6 +154,13 @@ groups:
         annotations:
           summary: Replication avoids a slow link between this broker and another; see sq cluster status
           runbook: sq/docs/runbooks.md#sqslowlink
+      - alert: SqPeerUnreachable
+        expr: sq_unreachable_peers > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: This broker cannot open new connections to another, so the next restart or failure may stop the cluster; see its log
+          runbook: sq/docs/runbooks.md#sqpeerunreachable
       - alert: SqRollsStallAppends
         expr: increase(sq_roll_stall_seconds_sum[10m]) > 1
         labels: {severity: warning}

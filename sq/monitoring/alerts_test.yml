@@ -37,6 +37,7 @@ tests:
       - {series: 'sq_repair_no_room_last_replica_segments', values: 0x27 1x2}
       - {series: 'sq_broker_slow{broker="4"}', values: 0x27 1x2}
       - {series: 'sq_broker_slow_links', values: 0x27 1x2}
+      - {series: 'sq_unreachable_peers', values: 0x29 1}
       - {series: 'sq_broker_slow_delay_seconds{broker="4", source="disk"}', values: 0.3x30}
       - {series: 'sq_compaction_overdue_partitions', values: 0x27 1x2}
       - {series: 'sq_foreign_seeds', values: 0x29 1}
@@ -111,6 +112,7 @@ tests:
       - {series: 'sq_repair_no_room_last_replica_segments', values: 1x30}
       - {series: 'sq_broker_slow{broker="4"}', values: 1x30}
       - {series: 'sq_broker_slow_links', values: 1x30}
+      - {series: 'sq_unreachable_peers', values: 1x30}
       - {series: 'sq_broker_slow_delay_seconds{broker="4", source="disk"}', values: 0.3x30}
       - {series: 'sq_broker_slow_delay_seconds{broker="4", source="link"}', values: 0.001x30}
       - {series: 'sq_broker_slow_delay_seconds{broker="4", source="others"}', values: 0.003x30}
@@ -179,6 +181,7 @@ tests:
           - {labels: '{alertname="SqLastReplicaNoRoom"}', value: 1}
           - {labels: '{alertname="SqSlowBroker"}', value: 1}
           - {labels: '{alertname="SqSlowLink"}', value: 1}
+          - {labels: '{alertname="SqPeerUnreachable"}', value: 1}
           - {labels: '{alertname="SqCompactionOverdue"}', value: 1}
           - {labels: '{alertname="SqSecondCluster"}', value: 1}
           - {labels: '{alertname="SqRecoveredFromOlderMetadata"}', value: 1}

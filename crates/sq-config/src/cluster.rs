@@ -17,6 +17,7 @@ pub(super) const KEYS: &[Key] = &[
     key!("cluster.peer_listen" => cluster.peer_listen = Some(address())),
     key!("cluster.peer_advertise" => cluster.peer_advertise = Some(address())),
     key!("cluster.secret_file" => cluster.secret_file = Some(path())),
+    key!("cluster.previous_secret_file" => cluster.previous_secret_file = Some(path())),
     key!("cluster.rack" => cluster.rack = Some(string()))
         .kafka("broker.rack")
         .described(ConfigType::String, "The broker's failure domain."),
@@ -61,6 +62,8 @@ pub struct ClusterSettings {
     pub peer_advertise: Option<HostPort>,
     /// The file that holds the shared secret (`cluster.secret_file`).
     pub secret_file: Option<PathBuf>,
+    #[doc(hidden)]
+    pub previous_secret_file: Option<PathBuf>,
     /// Certificates for mutual TLS between brokers (`cluster.tls.*`).
     pub tls: super::TlsFiles,
     /// The broker's failure domain (`cluster.rack`).
@@ -95,6 +98,7 @@ impl Default for ClusterSettings {
             peer_listen: None,
             peer_advertise: None,
             secret_file: None,
+            previous_secret_file: None,
             tls: super::TlsFiles::default(),
             rack: None,
             rack_local_reads: true,
@@ -126,6 +130,13 @@ impl ClusterSettings {
         let invalid = |key, wanted, found| Err(ConfigError::WrongType { key, wanted, found });
         if self.tls.is_set() && (self.tls.cert_file.is_none() || self.tls.ca_file.is_none()) {
             return invalid("cluster.tls", "cert_file and ca_file", "one missing");
+        }
+        if self.previous_secret_file.is_some() && self.secret_file.is_none() {
+            return invalid(
+                "cluster.secret_file",
+                "the new secret's file",
+                "only cluster.previous_secret_file",
+            );
         }
         if self
             .rack

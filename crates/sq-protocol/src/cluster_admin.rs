@@ -161,7 +161,7 @@ pub struct StopCheck {
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StopRisk {
     /// `quorum`, `min-insync`, `last-replica`, `under-replicated`, `unreplicated`, `damaged`,
-    /// `stopping`, `standalone` or `unknown`.
+    /// `connection`, `stopping`, `standalone` or `unknown`.
     pub kind: String,
     pub message: String,
     /// Whether it follows from the cluster's size or a topic's settings, so that no wait ends it.

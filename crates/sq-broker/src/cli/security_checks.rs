@@ -16,7 +16,7 @@ use sq_sim::{Clock, OsFileSystem, SystemClock};
 use tokio::net::lookup_host;
 
 use super::cluster_flags::waits_for_peers;
-use crate::cluster::membership::{peer_host, read_secret};
+use crate::cluster::membership::{peer_host, read_secrets};
 
 /// Refuses an unsafe cluster member, and warns about settings that protect less than they seem to.
 pub(super) async fn before_start(settings: &Settings) -> Result<(), ConfigError> {
@@ -124,10 +124,9 @@ async fn check_peer_settings(settings: &Settings) -> Result<()> {
         let usage = Usage::peer(peer_host(cluster, client.socket_host()).await);
         refuse_flaws(check_files(&fs, &cluster.tls, &[usage], SystemClock.wall_ms()).await?)?;
     }
-    if let Some(path) = &cluster.secret_file {
-        let secret = read_secret(&fs, path).await;
-        secret.map_err(|error| file_error(path, &error))?;
-    } else {
+    let secret = read_secrets(&fs, cluster).await;
+    let secret = secret.map_err(|(path, error)| file_error(&path, &error))?;
+    if secret.is_none() {
         ensure!(
             !is_peer_listener_exposed(settings).await,
             "cluster.peer_listen is not on loopback, which requires cluster.secret_file"

@@ -1,7 +1,7 @@
 //! Start-up: opens the metadata, standalone or as a cluster member.
 
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use sq_config::{ClusterSettings, Settings};
@@ -164,12 +164,12 @@ impl<'a> Membership<'a> {
         if let Some(listen) = &settings.peer_listen {
             config.listen = listen.to_string();
         }
-        if let Some(path) = &settings.secret_file {
-            let secret = read_secret(&*setup.fs, path).await;
-            config.secret = Some(secret.map_err(|error| OpenError::Io {
-                path: path.clone(),
-                error,
-            })?);
+        let secret = read_secrets(&*setup.fs, settings).await;
+        config.secret = secret.map_err(|(path, error)| OpenError::Io { path, error })?;
+        if settings.previous_secret_file.is_some() {
+            tracing::warn!(
+                "the previous cluster secret is still accepted; remove cluster.previous_secret_file once every broker has the new one"
+            );
         }
         config.advertise = settings.peer_advertise.as_ref().map(ToString::to_string);
         config.listeners = listeners;
@@ -229,7 +229,25 @@ pub(crate) async fn peer_host(settings: &ClusterSettings, client_host: &str) -> 
     })
 }
 
-pub(crate) async fn read_secret<F: FileSystem>(fs: &F, path: &Path) -> io::Result<Secret> {
+/// The cluster secret, together with the previous one. An error names its file.
+pub(crate) async fn read_secrets<F: FileSystem>(
+    fs: &F,
+    settings: &ClusterSettings,
+) -> Result<Option<Secret>, (PathBuf, io::Error)> {
+    let Some(path) = &settings.secret_file else {
+        return Ok(None);
+    };
+    let mut secret = read_secret(fs, path)
+        .await
+        .map_err(|error| (path.clone(), error))?;
+    if let Some(path) = &settings.previous_secret_file {
+        let previous = read_secret(fs, path).await;
+        secret = secret.with_previous(&previous.map_err(|error| (path.clone(), error))?);
+    }
+    Ok(Some(secret))
+}
+
+async fn read_secret<F: FileSystem>(fs: &F, path: &Path) -> io::Result<Secret> {
     let content = atomic_file::read_whole(fs, path, MAX_SECRET_BYTES).await?;
     let content =
         content.ok_or_else(|| io::Error::other("the cluster secret file does not exist"))?;

@@ -111,7 +111,7 @@ impl Cluster {
                 clock: self.clock.clone().unwrap_or(Arc::new(SystemClock)),
                 rng: StdRng::seed_from_u64(self.starts),
             };
-            let (address, network) = (HostPort::new("localhost", 9092), self.network.clone());
+            let (address, network) = (HostPort::new("localhost", 9092), self.network.host(id));
             let bucket = self.bucket.clone().map(|bucket| Arc::new(bucket) as _);
             starting.push(async move {
                 let started =

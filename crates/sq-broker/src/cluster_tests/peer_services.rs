@@ -17,7 +17,7 @@ impl Handler for Echo {
 async fn each_service_keeps_its_tag_and_encoding() {
     let cluster = Cluster::start().await;
     let _inspector = crate::http::Inspector::start(&cluster.brokers[&2]);
-    let exchanges: [(&str, &[u8], &[u8]); 7] = [
+    let exchanges: [(&str, &[u8], &[u8]); 8] = [
         ("console", b"\x42\x0a\"GroupIds\"", b"[]"),
         (
             "mirrors below level 9",
@@ -32,6 +32,7 @@ async fn each_service_keeps_its_tag_and_encoding() {
             b"\xc2\x02\x00",
             b"\x24\x0a\x22its leader does not know the topic",
         ),
+        ("no connections to check", b"\x82\x03\x00", b"\x00"),
         ("mirrors", b"\x82\x02\x09\"CatchUp\"", b"null"),
     ];
     for (name, field, response) in exchanges {

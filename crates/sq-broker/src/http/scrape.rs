@@ -320,6 +320,11 @@ impl<F: FileSystem> Scrape<'_, F> {
             "Links of this broker that replication avoids because they are slow",
             links.filter(|((a, b), _)| *a == me || *b == me).count(),
         );
+        self.out.gauge(
+            "unreachable_peers",
+            "Live brokers to which this one cannot open a new connection",
+            cluster.map_or(0, Cluster::unreachable_peers),
+        );
         let delays = [
             ("disk", slowness.disk_us),
             ("link", slowness.link_us),

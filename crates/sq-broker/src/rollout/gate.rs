@@ -1,7 +1,9 @@
 //! Decides when a member that has just started becomes ready, as a pure state machine.
 //!
-//! It waits until the next broker can stop: until the voters can spare one, and the segments that
-//! depend on this broker have their replicas. It never waits for more replicas or voters than the
+//! It waits until the next broker can stop: until new connections to and from this broker work, the voters
+//! can spare one, and the segments that depend on this broker have their replicas.
+//!
+//! It never waits for more replicas or voters than the
 //! live brokers can supply, so it does not wait for a broker that has yet to start.
 
 use std::collections::BTreeSet;
@@ -130,6 +132,10 @@ impl Gate {
         now: Duration,
     ) -> Verdict {
         let role = *self.role.get_or_insert_with(|| Role::after_restart(survey));
+        let failures = survey.connections.describe(|id| survey.is_running(id));
+        if !failures.is_empty() {
+            return Verdict::Wait(failures.join("\n"));
+        }
         let silent = survey.with(Presence::Silent);
         if !silent.is_empty() {
             return Verdict::Wait(format!(

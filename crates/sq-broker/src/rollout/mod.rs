@@ -3,10 +3,12 @@
 //! 1. A started **member** takes a `survey` of the cluster a few times a second.
 //! 2. Its `gate` keeps it unready until the replicas and the vote that its absence cost are back.
 //!    The gate then stays open, so that the failure of another broker does not close it.
-//! 3. Any **broker** decides from a fresh survey whether a broker can `stop`.
+//! 3. Any **broker** decides from a fresh survey whether a broker can `stop`. The others must be
+//!    able to open new `connections` to each other.
 //!
 //! Readiness is advice to an orchestrator. A broker that waits serves clients and peers as usual.
 
+mod connections;
 mod gate;
 mod stop;
 mod survey;
@@ -18,31 +20,48 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use futures_util::future::join_all;
+use futures_util::future::{join, join_all};
 use parking_lot::Mutex;
 use sq_meta::BrokerId;
+use sq_meta::internal::MIRROR_SERVICE_LEVEL;
 use sq_partition::Partition;
 use sq_partition::metadata::Metadata;
 use sq_protocol::cluster_admin::StopCheck;
 use sq_replication::Replicator;
+use sq_replication::internal::{Codec, Service, Unanswered};
+use sq_replication::peer::Lane;
 use sq_sim::{Clock, FileSystem};
 
 use crate::background::BackgroundTasks;
 use crate::cluster::coverage::CoverageCache;
 use crate::topics::Topics;
+use connections::Connections;
 use gate::{Gate, Verdict};
 pub(crate) use stop::unknown;
-use survey::{Answers, Survey};
+use survey::{Answers, Presence, Survey};
 
 const SURVEY_INTERVAL: Duration = Duration::from_millis(200);
 /// The pause after a survey is at least this multiple of the time that it took.
 const SURVEY_PAUSE_FACTOR: u32 = 10;
 const PING_TIMEOUT: Duration = Duration::from_secs(2);
+const FORWARD_TIMEOUT: Duration = Duration::from_secs(3);
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 const NO_CONTROLLER: &str = "no controller is reachable";
 const SECOND_CLUSTER: &str = "this broker is alone in its cluster, and a seed belongs to another one
 if it founded a cluster on a wiped disk, stop it, move its data directory aside and start it again; \
 otherwise correct its seeds";
+
+/// Asks whether the sender can stop. The request says whether to ignore permanent risks.
+static STOP_SERVICE: Service<bool, StopCheck> = Service {
+    tag: 49,
+    lane: Lane::Control,
+    level: MIRROR_SERVICE_LEVEL,
+    request: Codec::PROTOBUF,
+    response: Codec {
+        encode: |check| serde_json::to_vec(check).unwrap_or_default().into(),
+        decode: |bytes| serde_json::from_slice(&bytes).ok(),
+    },
+};
 
 #[derive(Debug)]
 pub(crate) struct Rollout<F: FileSystem> {
@@ -73,6 +92,15 @@ impl<F: FileSystem> Rollout<F> {
             is_recovered: AtomicBool::new(false),
         });
         if let Some(replicator) = meta.replicator() {
+            connections::serve(replicator);
+            let services = replicator.services();
+            services.serve(
+                &STOP_SERVICE,
+                &rollout,
+                |rollout, from, ignore_permanent| {
+                    Box::pin(async move { rollout.check_stop(from, ignore_permanent).await.ok() })
+                },
+            );
             *rollout.waiting.lock() = Some("checking the cluster's replicas".to_owned());
             let (rollout, replicator) = (Arc::clone(&rollout), Arc::clone(replicator));
             background.spawn("readiness", move || {
@@ -125,7 +153,10 @@ impl<F: FileSystem> Rollout<F> {
         let Some(replicator) = self.meta.replicator() else {
             return Ok(stop::standalone(broker, ignore_permanent));
         };
-        let answered = self.ping(replicator, Answers::new()).await;
+        let pinging = self.ping(replicator, Answers::new());
+        let connecting = Connections::check(replicator, |from, to| from != broker && to != broker);
+        let (mut answered, connections) = join(pinging, connecting).await;
+        answered.retain(|id, _| !connections.silent.contains(id));
         let quorum = self.meta.quorum().await;
         if let Err(reason) = self.check_session() {
             return Ok(unknown(broker, &reason));
@@ -135,6 +166,20 @@ impl<F: FileSystem> Rollout<F> {
         };
         survey.add_quorum(&quorum);
         survey.add_answers(&answered);
+        survey.connections = connections;
+        // A broker that needs a restart to reach the others cannot tell whether they are healthy.
+        if broker == survey.me && !survey.with(Presence::Silent).is_empty() {
+            let services = replicator.services();
+            answered.remove(&broker);
+            for other in answered.into_keys() {
+                let call = services.call(&STOP_SERVICE, other, &ignore_permanent, FORWARD_TIMEOUT);
+                match call.await {
+                    Ok(check) => return Ok(check),
+                    Err(Unanswered::Silent) => break,
+                    Err(Unanswered::Unsupported) => {}
+                }
+            }
+        }
         Ok(stop::check(&survey, broker, ignore_permanent))
     }
 
@@ -168,7 +213,13 @@ impl<F: FileSystem> Rollout<F> {
         if config.first_start {
             replicator.succeed_down_members();
         }
+        let me = self.meta.broker();
+        let mut has_connected = false;
         loop {
+            let connections = Connections::check(&replicator, |from, to| {
+                !has_connected && (from == me || to == me)
+            })
+            .await;
             // The broker that this one replaces may still count as alive.
             if config.first_start {
                 answered = self.ping(&replicator, answered).await;
@@ -180,6 +231,8 @@ impl<F: FileSystem> Rollout<F> {
                 if config.first_start {
                     survey.add_answers(&answered);
                 }
+                has_connected = connections.failures.is_empty();
+                survey.connections = connections;
                 let damaged = replicator.checked_damage();
                 let reason = match gate.step(&survey, damaged, now - started) {
                     Verdict::Wait(reason) => reason,

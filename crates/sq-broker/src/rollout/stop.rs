@@ -31,6 +31,7 @@ pub(super) fn check(survey: &Survey, broker: BrokerId, ignore_permanent: bool) -
             risks.push(risk(kind, format!("{text} {}", name_brokers(&others))));
         }
     }
+    risks.extend(connections(survey, broker));
     risks.extend(quorum(survey, broker));
     risks.extend(writes(survey, broker));
     risks.extend(segments(survey, broker));
@@ -72,6 +73,14 @@ fn permanent(kind: &str, message: String) -> StopRisk {
         permanent: true,
         ..risk(kind, message)
     }
+}
+
+/// A failover needs new connections. Those of the broker itself do not count, since its restart may be the fix.
+fn connections(survey: &Survey, broker: BrokerId) -> impl Iterator<Item = StopRisk> {
+    let lines = survey
+        .connections
+        .describe(|id| id != broker && survey.is_running(id));
+    lines.into_iter().map(|line| risk("connection", line))
 }
 
 fn quorum(survey: &Survey, broker: BrokerId) -> Option<StopRisk> {

@@ -8,6 +8,7 @@ use sq_replication::internal::{Reason, Stage};
 use sq_replication::membership::{Cluster, Liveness, Quorum};
 use sq_sim::FileSystem;
 
+use super::connections::Connections;
 use crate::cluster::coverage::CoverageCache;
 use crate::topics::TopicMap;
 
@@ -61,6 +62,7 @@ pub(super) struct Survey {
     pub(super) damaged: BTreeSet<BrokerId>,
     /// The number of replicas that may be short, on each broker that has any.
     pub(super) unverified: BTreeMap<BrokerId, usize>,
+    pub(super) connections: Connections,
     pub(super) segments: BTreeMap<Placement, usize>,
     /// The segments that lack a replica because no disk has room for the copy.
     pub(super) without_room: usize,
@@ -92,6 +94,7 @@ impl Survey {
             current: BTreeSet::new(),
             damaged: BTreeSet::new(),
             unverified: replicator.unverified_by_broker(),
+            connections: Connections::default(),
             segments: BTreeMap::new(),
             without_room: replicator.shortfall().segments,
             partitions: BTreeMap::new(),
@@ -165,6 +168,12 @@ impl Survey {
         self.members
             .get(&id)
             .is_some_and(|member| member.presence == Presence::Up)
+    }
+
+    /// Whether the controller counts it as alive, and it is not stopping.
+    pub(super) fn is_running(&self, id: BrokerId) -> bool {
+        let member = self.members.get(&id);
+        member.is_some_and(|member| matches!(member.presence, Presence::Up | Presence::Silent))
     }
 
     /// The brokers that can be given replicas and votes.

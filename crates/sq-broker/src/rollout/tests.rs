@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use sq_meta::{BrokerId, ReplicaSet};
 
+use super::connections::Connections;
 use super::gate::{Gate, Verdict};
 use super::stop;
 use super::survey::{Member, Placement, Presence, Survey};
@@ -42,6 +43,7 @@ fn survey(me: u32, brokers: &str, segments: &[(usize, &[u32])]) -> Survey {
         superseded: [].into(),
         damaged: [].into(),
         unverified: [].into(),
+        connections: Connections::default(),
         without_room: usize::from(brokers.contains('F')),
         voters: voters.map(|(id, _)| id).collect(),
         current: letters().map(|(id, _)| id).collect(),
@@ -261,4 +263,20 @@ fn a_lagging_broker_neither_votes_nor_vouches() {
         survey.current.remove(&BrokerId(lagging));
         assert_eq!(risks(&survey), [expected]);
     }
+}
+
+#[test]
+fn only_connections_between_running_survivors_prevent_a_stop() {
+    let failing = |from, to| {
+        let mut survey = survey(1, "UUUd", &[]);
+        let pair = (BrokerId(from), BrokerId(to));
+        survey.connections.failures.insert(pair, "expired".into());
+        survey
+    };
+    assert_eq!(risks(&failing(3, 2)), ["connection"]);
+    for (from, to) in [(1, 2), (2, 1), (2, 4)] {
+        assert_eq!(risks(&failing(from, to)), [""; 0]);
+    }
+    assert_holds(false, &failing(1, 2), "to broker 2: expired");
+    assert_opens(false, &failing(1, 4));
 }

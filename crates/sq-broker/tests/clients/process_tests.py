@@ -77,6 +77,8 @@ SUITES = (
     Suite("security", "security.py", LIGHT, 10),
     Suite("lag_monitors", "lag_monitors.py", CLUSTER, 60),
     Suite("certificates", "certificates.py", CLUSTER, 120, whole=True),
+    Suite("connections", "connections.py --releases={releases}", CLUSTER, 60),
+    Suite("slow_names", "slow_names.py", LIGHT, 60),
     Suite("oauth", "oauth.py", LIGHT, 30),
     Suite("schemas", "schemas.py", LIGHT, 10),
     Suite("quotas_and_racks", "quotas_and_racks.py", LIGHT, 25),

@@ -7,7 +7,7 @@
 //! 3. It asks who listens at its **seeds**, at the addresses that it was just told, and at those
 //!    where nobody answered. The next round calls the members that it found there.
 //!
-//! Each connection resolves host names anew. An older broker answers in steps 1 and 3, so it is
+//! Each connection looks its host name up again. An older broker answers in steps 1 and 3, so it is
 //! found and learns the searcher's address, but it does not search.
 //!
 //! A cluster's only member asks its seeds too. It may have founded the cluster on a wiped disk while
@@ -146,7 +146,7 @@ impl Cluster {
         others.any(|id| !liveness.alive.contains(&id))
     }
 
-    fn other_addresses(&self) -> Book {
+    pub(super) fn other_addresses(&self) -> Book {
         let mut book = self.inner.endpoint.addresses();
         let state = self.inner.state.borrow();
         book.retain(|id, _| *id != self.id() && !state.is_removed(*id));

@@ -14,6 +14,7 @@
 
 pub(crate) mod admission;
 mod busy;
+mod connectivity;
 mod controller;
 mod detector;
 mod discovery;
@@ -120,6 +121,7 @@ struct Inner {
     directory: Arc<dyn upgrade::DirectoryLevel>,
     /// What the other members answered while the cluster was below this directory's feature level.
     supported_levels: Mutex<BTreeMap<BrokerId, u32>>,
+    connectivity: Mutex<connectivity::Checks>,
     usage: Mutex<usage::Reports>,
     proposals: mpsc::Sender<proposer::Pending>,
     commit_delay: Duration,

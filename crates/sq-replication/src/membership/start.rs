@@ -362,6 +362,7 @@ impl Cluster {
             writes: Arc::default(),
             stall: Mutex::default(),
             load: Mutex::default(),
+            connectivity: Mutex::default(),
             detector: Mutex::default(),
             view: watch::Sender::default(),
             directory: Arc::clone(&config.directory),
@@ -392,6 +393,7 @@ impl Cluster {
             .run_proposer(config.broker.incarnation, queue);
         endpoint.spawn(task::job(cluster.clock(), "proposer", proposer));
         cluster.supervise("session_expiry", Self::expire_sessions);
+        cluster.supervise("connectivity", Self::watch_connectivity);
         // A new run would not know which processes have been replaced meanwhile.
         let registrations = cluster.clone().follow_registrations();
         endpoint.spawn(task::once(cluster.clock(), "registrations", registrations));

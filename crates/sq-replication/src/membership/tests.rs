@@ -1,6 +1,7 @@
 //! Whole control planes on simulated disks and an in-memory network, in virtual time.
 
 mod bootstrap;
+mod connections;
 mod copies;
 mod features;
 mod handover;

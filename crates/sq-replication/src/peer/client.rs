@@ -180,6 +180,21 @@ impl Endpoint {
         Ok((stream, process.map_err(PeerError::Unreachable)?))
     }
 
+    /// Opens a connection and closes it. It also fails if only the last known address of a name
+    /// works, because a restarted broker would not have that.
+    pub(crate) async fn check_connection(&self, to: BrokerId) -> Result<(), String> {
+        let address = self.addresses.lock().get(&to).cloned();
+        if let Some((resolver, address)) = self.local.network.resolver().zip(address) {
+            let prepared = resolver.prepare(&address, handshake::TIMEOUT).await;
+            let failure = prepared.err().map(|error| error.to_string());
+            if let Some(cause) = resolver.failure(&address).or(failure) {
+                return Err(format!("{}: {cause}", address.escape_debug()));
+            }
+        }
+        let connected = self.connect(to, Channel::Heartbeat).await;
+        connected.map(drop).map_err(|error| error.to_string())
+    }
+
     pub(super) async fn dial(
         &self,
         network: &dyn Network,
@@ -187,12 +202,16 @@ impl Endpoint {
         to: BrokerId,
         is_data: bool,
     ) -> Result<Dialed, PeerError> {
-        let (key, fallback) = self.local.keys();
+        let (key, fallbacks) = self.local.keys();
         let dial = |key| self.dial_with(key, network, address, to, is_data);
-        match (dial(key).await, fallback) {
-            (Err(error), Some(key)) if error == handshake::wrong_secret() => dial(key).await,
-            (outcome, _) => outcome,
+        let mut outcome = dial(key).await;
+        for key in fallbacks {
+            if outcome.as_ref().err() != Some(&handshake::wrong_secret()) {
+                break;
+            }
+            outcome = dial(key).await;
         }
+        outcome
     }
 
     async fn dial_with(

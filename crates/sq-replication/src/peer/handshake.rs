@@ -10,8 +10,8 @@
 //! Each message is `SQPR`, a 2-byte protocol version, a 2-byte length and a protobuf body. Without
 //! a secret the key is empty. Encryption is left to the network.
 //!
-//! A secret may have a fallback key. The server answers with the key that the client used, and a
-//! client whose key is refused connects again with the fallback.
+//! A secret may have fallback keys. The server answers with the key that the client used, and a
+//! client whose key is refused connects again with the next one.
 //!
 //! An older broker drops unknown fields before it checks a proof. So the client's [`Claim`] is
 //! appended to its nonce, and the server answers with its own only if it got one.
@@ -149,8 +149,9 @@ pub(super) async fn answer<T>(
     let is_proven = |key: &&[u8]| {
         mac(key, "client", &hello, &challenge).is_ok_and(|mac| mac.verify_slice(&proof).is_ok())
     };
-    let (key, fallback) = local.keys();
-    let Some(key) = std::iter::once(key).chain(fallback).find(is_proven) else {
+    let (key, fallbacks) = local.keys();
+    let fallbacks = fallbacks.iter().map(Vec::as_slice);
+    let Some(key) = std::iter::once(key).chain(fallbacks).find(is_proven) else {
         write(stream, &Verdict::default()).await?;
         return Err(wrong_secret());
     };
@@ -219,7 +220,9 @@ pub(super) fn other_protocol() -> PeerError {
 
 pub(super) fn wrong_secret() -> PeerError {
     PeerError::Handshake(
-        "the cluster secrets differ; give every broker the same secret file".to_owned(),
+        "the cluster secrets differ; give every broker the same secret file, or set \
+         cluster.previous_secret_file while you change it"
+            .to_owned(),
     )
 }
 

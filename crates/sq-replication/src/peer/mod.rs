@@ -21,17 +21,18 @@ pub(crate) mod test_network;
 mod tests;
 mod ticket;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::join_all;
 use parking_lot::{Mutex, RwLock};
 use sq_meta::BrokerId;
 use sq_sim::task::{self, Boxed};
-use sq_sim::{Clock, Network};
+use sq_sim::{Clock, Network, Resolver};
 use sq_storage::SegmentIds;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -123,7 +124,8 @@ pub enum PeerError {
 #[derive(Clone, PartialEq, Eq)]
 pub struct Secret {
     key: Vec<u8>,
-    fallback: Option<Vec<u8>>,
+    /// Also accepted, and tried in this order if a peer refuses `key`.
+    fallbacks: Vec<Vec<u8>>,
 }
 
 impl Secret {
@@ -131,7 +133,7 @@ impl Secret {
     pub fn new(key: impl Into<Vec<u8>>) -> Self {
         Self {
             key: key.into(),
-            fallback: None,
+            fallbacks: Vec::new(),
         }
     }
 
@@ -139,8 +141,18 @@ impl Secret {
     #[doc(hidden)]
     #[must_use]
     pub fn with_fallback(mut self, key: &[u8]) -> Self {
-        self.fallback = (key != self.key).then(|| key.to_vec());
+        if key != self.key && self.fallbacks.iter().all(|known| known != key) {
+            self.fallbacks.push(key.to_vec());
+        }
         self
+    }
+
+    /// Adds the secret that other brokers may still have. Either secret is accepted.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_previous(self, previous: &Self) -> Self {
+        let keys = std::iter::once(&previous.key).chain(&previous.fallbacks);
+        keys.fold(self, |secret, key| secret.with_fallback(key))
     }
 }
 
@@ -166,12 +178,25 @@ pub(crate) struct Local {
 }
 
 impl Local {
-    /// The handshake's key, which is empty without a secret, and the key to try if that one fails.
-    fn keys(&self) -> (&[u8], Option<&[u8]>) {
+    /// The handshake's key, which is empty without a secret, and the keys to try if that one fails.
+    fn keys(&self) -> (&[u8], &[Vec<u8>]) {
         match &self.secret {
-            Some(secret) => (&secret.key, secret.fallback.as_deref()),
-            None => (&[], None),
+            Some(secret) => (&secret.key, &secret.fallbacks),
+            None => (&[], &[]),
         }
+    }
+
+    /// Waits for the first lookups of these addresses, which can take longer than a handshake may.
+    /// Connecting reports a failure.
+    pub(crate) async fn resolve(&self, addresses: &BTreeSet<String>) {
+        let Some(resolver) = self.network.resolver() else {
+            return;
+        };
+        let mut lookups = Vec::new();
+        for address in addresses {
+            lookups.push(resolver.prepare(address, Resolver::FIRST_LOOKUP_TIMEOUT));
+        }
+        join_all(lookups).await;
     }
 
     /// Admits a connection with the process that made the claim. Hold the result while it is open.

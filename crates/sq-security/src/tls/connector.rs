@@ -6,6 +6,7 @@ use std::sync::{Arc, Weak};
 use sq_sim::Stream;
 use tokio::io::BufReader;
 use tokio_rustls::TlsConnector;
+use tokio_rustls::rustls::client::Resumption;
 use tokio_rustls::rustls::pki_types::ServerName;
 use tokio_rustls::rustls::{CertificateError, ClientConfig, Error};
 
@@ -74,6 +75,16 @@ impl Connector {
 
     pub(crate) fn config(&self) -> ClientConfig {
         ClientConfig::clone(&self.0.config)
+    }
+
+    pub(super) fn without_resumption(&self) -> Self {
+        let mut config = self.config();
+        config.resumption = Resumption::disabled();
+        Self(Arc::new(Shared {
+            config: config.into(),
+            trust: Arc::clone(&self.0.trust),
+            identities: Arc::clone(&self.0.identities),
+        }))
     }
 
     pub fn has_key(&self) -> bool {

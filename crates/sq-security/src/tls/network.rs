@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use sq_config::{HostPort, TlsFiles};
-use sq_sim::{Clock, FileSystem, Listener, Network, Stream};
+use sq_sim::{Clock, FileSystem, Listener, Network, Resolver, Stream};
 use sq_util::log_throttle::LogThrottle;
 use tokio::task::JoinSet;
 
@@ -64,7 +64,8 @@ impl Network for TlsNetwork {
     async fn connect(&self, address: &str) -> io::Result<Box<dyn Stream>> {
         let HostPort { host, .. } = address.parse().map_err(io::Error::other)?;
         let stream = self.inner.connect(address).await?;
-        let connector = self.acceptor.connector()?;
+        // A resumed session checks no certificate, and would hide an expired one until a restart.
+        let connector = self.acceptor.connector()?.without_resumption();
         match connector.connect(&host, stream).await {
             Ok(stream) => Ok(Box::new(stream)),
             Err(error) if error.kind() == io::ErrorKind::InvalidData => {
@@ -74,6 +75,10 @@ impl Network for TlsNetwork {
             }
             Err(error) => Err(error),
         }
+    }
+
+    fn resolver(&self) -> Option<&Resolver> {
+        self.inner.resolver()
     }
 }
 

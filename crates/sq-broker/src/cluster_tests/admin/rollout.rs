@@ -230,3 +230,39 @@ async fn a_standalone_broker_is_safe_to_stop_only_if_its_downtime_is_accepted() 
         "the cluster has no broker 2"
     );
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_fault_that_open_connections_hide_is_counted_and_prevents_a_stop() {
+    let cluster = Cluster::filled("3", 1).await;
+    let counts = || [1, 2, 3].map(|id| cluster.brokers[&id].cluster().unwrap().unreachable_peers());
+    cluster.network.block(&[(1, 3), (2, 3)]);
+    pass(1).await;
+    assert_eq!(cluster.risks(1).await, ["connection"]);
+    assert_eq!(cluster.risks(2).await, ["connection"]);
+    assert_eq!(cluster.risks(3).await, [""; 0]);
+    pass(15).await;
+    assert_eq!(counts(), [1, 1, 0]);
+    assert_eq!(cluster.unready(3).await, "");
+    cluster.network.block(&[]);
+    pass(8).await;
+    assert_eq!(counts(), [0; 3]);
+    assert_eq!(cluster.risks(1).await, [""; 0]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_broker_that_cannot_connect_to_another_is_unready_but_can_stop() {
+    let mut cluster = Cluster::filled("3", 1).await;
+    cluster.network.block(&[(2, 3), (3, 2)]);
+    cluster.kill(&[2]).await;
+    cluster.boot(&[2]).await;
+    let reason = cluster.unready(2).await;
+    assert!(reason.contains("a new connection to broker 3"), "{reason}");
+    assert_eq!(cluster.risks(1).await, ["connection"; 2]);
+    for id in [2, 3] {
+        let check = cluster.brokers[&id].rollout.check_stop(BrokerId(id), false);
+        assert_eq!(check.await.unwrap().reasons, []);
+    }
+    cluster.network.block(&[]);
+    pass(15).await;
+    assert_eq!(cluster.unready(2).await, "");
+}

@@ -45,6 +45,16 @@ fn unsafe_settings_are_refused_or_reported() {
             1,
             "none: the password file",
         ),
+        (
+            "config check --set cluster.previous_secret_file=old",
+            1,
+            "cluster.secret_file",
+        ),
+        (
+            "config check --secret-file acl.toml --set cluster.previous_secret_file=old",
+            1,
+            "old: the cluster secret",
+        ),
         ("config check --peer-listen 0.0.0.0:0", 1, "not on loopback"),
         (
             "config check --peer-listen 0.0.0.0:0 --secret-file secret",

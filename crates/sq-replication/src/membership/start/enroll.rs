@@ -93,6 +93,9 @@ struct Enrollment<'a> {
 
 impl Enrollment<'_> {
     async fn run(&self, identity: &mut Identity, has_metadata: bool) -> Result<(), StartError> {
+        let others = self.seeds.iter().chain(&self.config.initial_brokers);
+        let others = others.cloned().collect();
+        self.local.resolve(&others).await;
         let is_alone = self.seeds.is_empty() && self.config.initial_brokers.is_empty();
         let (joined, new_cluster_id) = match &self.config.mode {
             StartMode::Resume => return Err(StartError::NotMember),

@@ -33,6 +33,7 @@ pub(super) async fn meet_members(
             addresses.insert(member.peer_address.clone());
         }
     }
+    local.resolve(&(&addresses | &seeds.addresses)).await;
     let started = local.clock.now();
     for round in 0_u32.. {
         let found = seeds.identify(endpoint, &addresses, SEARCH_AFTER).await;
