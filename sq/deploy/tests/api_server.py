@@ -175,6 +175,18 @@ def add_journal(kube: Kubernetes) -> None:
     check(claims, [f"journal-sq-{ordinal}" for ordinal in range(3)], "the pods' journals")
 
 
+def change_secret(kube: Kubernetes) -> None:
+    add_key, *steps = code_blocks("kubernetes.md", "Change the cluster secret")
+    kube.shell("kubectl create secret generic sq --from-literal=cluster-secret=old")
+    kube.shell(add_key)
+    check(sorted(kube.objects("secrets")["sq"]["data"]), ["cluster-secret", "cluster-secret-2"], "the Secret's keys")
+    for values in steps:
+        old = kube.pod_ids()
+        (kube.directory / "step.yaml").write_text(values)
+        kube.shell(f"{UPGRADE} -f step.yaml; {ROLLOUT}")
+        check(old & kube.pod_ids(), set(), "the old pods")
+
+
 def lifecycle(options: Options, directory: Path) -> None:
     # Kubernetes stores this size as 1536Mi.
     installed = {"storage": {"size": "1.5Gi", "className": "fast"}, "tls": {"secretName": "tls"}}
@@ -187,6 +199,7 @@ def lifecycle(options: Options, directory: Path) -> None:
             (changed, repair_by_upgrade),
             (grown, grow_volumes),
             (grown | {"journal": {"size": "5Gi"}}, add_journal),
+            (grown | {"journal": {"size": "5Gi"}}, change_secret),
         ):
             kube.set_values(values)
             step(kube)

@@ -440,6 +440,23 @@ def one_broker(options: Options, directory: Path) -> None:
         load.finish()
 
 
+def new_secret(options: Options, directory: Path) -> None:
+    with Release(options, directory, {}) as release:
+        release.helm("install")
+        load = release.load(release.login("admin", "SASL_PLAINTEXT"))
+        _, both, only_new = code_blocks("kubernetes.md", "Change the cluster secret")
+        release.kube.secrets["sq"]["cluster-secret-2"] = secrets.token_hex(32)
+        for values in (both, only_new):
+            release.helm("upgrade", **yaml.safe_load(values))
+            load.wait_progress()
+        del release.kube.secrets["sq"]["cluster-secret"]
+        release.kube.delete_pod(0)
+        release.kube.create_pod(0)
+        release.kube.wait_ready()
+        release.check_members(3)
+        load.finish()
+
+
 def empty_first_pod(options: Options, directory: Path) -> None:
     with Release(options, directory, OPEN) as release:
         kube = release.kube
@@ -589,7 +606,7 @@ def main() -> int:
         if not tool.is_file():
             parser.error(f"{tool} is missing; run `bash .ci/run {function}`")
     tests = [restarts, scaling, secured, render, overrides, empty_first_pod, broker_down, load_balancers, node_ports]
-    tests += [mistakes, slow_drain, one_broker, released] if options.all else []
+    tests += [mistakes, slow_drain, one_broker, new_secret, released] if options.all else []
     with tempfile.TemporaryDirectory() as directory, closing(sandbox.Network(Path(directory))) as options.network:
         return run_jobs({test.__name__: partial(test, options) for test in tests}, options)
 

@@ -18,12 +18,19 @@ image:
   pullSecrets: []
 
 # A Secret that you create. Defaults to the name of the StatefulSet. Its keys are:
-#   cluster-secret   At least 16 bytes, with which brokers recognize each other. To change it, delete all pods together.
+#   cluster-secret   At least 16 bytes, with which brokers recognize each other. To change it, see clusterSecret.
 #   admin-password   The password of the super user `admin`, also for the console. After changing it, run
 #                    `kubectl rollout restart statefulset/sq`.
 #   NAME-password    The password of each of auth.users, and of `prometheus` if metrics.enabled is true. Add it first:
 #     kubectl patch secret sq --patch-file <(printf '{"stringData":{"NAME-password":"%s"}}' "$(openssl rand -hex 16)")
 secretName: ""
+
+# These change the cluster secret without downtime. See "Change the cluster secret" in sq/docs/kubernetes.md.
+clusterSecret:
+  # The key of the Secret that holds it.
+  key: cluster-secret
+  # The key of another secret that brokers accept. It needs an image of version 0.1.4 or later.
+  previousKey: ""
 
 auth:
   # Require a SASL login, and deny what no ACL allows. Choose this at installation.

@@ -6,7 +6,9 @@
 {{- $name := include "sq.name" . -}}
 {{- $host := printf "$(POD_NAME).%s" (include "sq.brokerDomain" .) -}}
 {{- $scheme := .Values.tls.secretName | empty | ternary "HTTP" "HTTPS" -}}
-{{- $keys := .Values.auth.enabled | ternary (list "cluster-secret" "admin-password") (list "cluster-secret") -}}
+{{- $secretKey := (.Values.clusterSecret).key | default "cluster-secret" -}}
+{{- $previousKey := (.Values.clusterSecret).previousKey | default "" -}}
+{{- $keys := list $secretKey $previousKey (.Values.auth.enabled | ternary "admin-password" "") | compact | uniq -}}
 apiVersion: v1
 kind: ServiceAccount
 metadata:
@@ -91,7 +93,7 @@ spec:
             - --rejoin
             - --peer-listen={{ .Values.listenHost }}:9093
             - --peer-advertise={{ $host }}:9093
-            - --secret-file=/etc/sq/secrets/cluster-secret
+            - --secret-file=/etc/sq/secrets/{{ $secretKey }}
             - --http={{ .Values.listenHost }}:9080
             {{- if $external }}
             - --set=listeners={{ include "sq.protocol" . }}://{{ .Values.listenHost }}:9092,EXTERNAL://{{ .Values.listenHost }}:9094
@@ -128,6 +130,9 @@ spec:
             {{- if (.Values.journal).size }}
             # Below the mount point, because it must start empty.
             - {name: SQ_JOURNAL_DIR, value: /var/lib/sq-journal/journal}
+            {{- end }}
+            {{- with $previousKey }}
+            - {name: SQ_CLUSTER_PREVIOUS_SECRET_FILE, value: /etc/sq/secrets/{{ . }}}
             {{- end }}
             - name: SQ_CLUSTER_INITIAL_BROKERS
               valueFrom: {configMapKeyRef: {name: {{ $name }}-brokers, key: peers}}
