@@ -2,12 +2,29 @@
 
 # The stages that were started, in order.
 stages=()
+# Empty unless the run resumes.
+setup_stages=()
+readonly PASSED=$(dirname "${BASH_SOURCE[0]}")/passed
 
 begin_stages() {
   SECONDS=0
   rm -rf "$LOGS"
   mkdir -p "$LOGS"
   trap 'stop_stages; exit 130' INT TERM
+}
+
+# resume_except NAME...: skips the stages that have passed on the same code. The named ones prepare others, and always run.
+resume_except() {
+  bash "$PASSED" begin
+  setup_stages=("$@")
+}
+
+may_skip() {
+  local name
+  for name in "${setup_stages[@]}"; do
+    [[ $name != "$1" ]] || return 1
+  done
+  ((${#setup_stages[@]} > 0))
 }
 
 # `timeout` puts each stage in a process group of its own, which Ctrl-C does not reach.
@@ -31,6 +48,12 @@ stage() {
 run_stage() {
   local name=$1 file=$LOGS/${1// /-} seconds=$(($2 * 60)) left=$((LIMIT_SECONDS - SECONDS)) status=0
   local TIMEFORMAT='%0R %0U %0S' result
+  if may_skip "$name" && bash "$PASSED" has "$name" "${@:3}"; then
+    echo '0 0 0' >"$file.time"
+    echo 'ok in an earlier run' >"$file.result"
+    echo "=== $name: skipped, because it has passed on this code" | tee "$file.log"
+    return
+  fi
   ((seconds < left)) || seconds=$((left > 0 ? left : 1))
   {
     time {
@@ -46,6 +69,10 @@ run_stage() {
     *) result="FAILED with exit code $status" ;;
   esac
   echo "$result" >"$file.result"
+  # Setup stages too, because that notices a binary built from changed code.
+  if ((status == 0 && ${#setup_stages[@]} > 0)); then
+    bash "$PASSED" add "$name" "${@:3}" || echo "cannot record that $name has passed"
+  fi
   cat "$file.log"
   echo "=== $name: $result"
 }
@@ -59,7 +86,7 @@ end_stages() {
     file=$LOGS/${name// /-}
     read -r elapsed user system < <(tail -n 1 "$file.time")
     printf '%-20s %10d %8d  %s\n' "$name" "$elapsed" $((user + system)) "$(<"$file.result")"
-    [[ $(<"$file.result") == ok ]] || failed+=("$name")
+    [[ $(<"$file.result") == ok* ]] || failed+=("$name")
   done
   for name in "${failed[@]}"; do
     file=$LOGS/${name// /-}.log

@@ -12,6 +12,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from .clients import ROOT
 from .jobs import file_name
 
 # The total weight that two cores can run without causing timeouts.
@@ -101,8 +102,19 @@ class Run:
         return ": ".join([f"exit code {code}", *tail[-1:]])[:300]
 
 
-def run_queue(commands: Sequence[Command], logs: Path) -> int:
-    """Ends with each failure and the totals, also after a signal. Returns the exit code."""
+def ask_records(checkout: Path, action: str, command: Command) -> bool:
+    return not subprocess.call(["bash", ROOT / ".ci/passed", action, command.name, *command.words], cwd=checkout)
+
+
+def run_queue(commands: Sequence[Command], logs: Path, resume_in: Path | None = None) -> int:
+    """Ends with each failure and the totals, also after a signal. Returns the exit code.
+
+    `resume_in` names a checkout. The commands that have passed on its code are skipped, and new passes are recorded.
+    """
+    if resume_in:
+        total = len(commands)
+        commands = [command for command in commands if not ask_records(resume_in, "has", command)]
+        print(f"skipping {total - len(commands)} of {total} jobs, which have passed on this code", flush=True)
     logs.mkdir(parents=True, exist_ok=True)
     waiting, running, signals = list(commands), list[Run](), list[int]()
     failures: list[tuple[str, str]] = []
@@ -118,6 +130,8 @@ def run_queue(commands: Sequence[Command], logs: Path) -> int:
                 running.remove(over)
                 if reason := over.finish(bool(signals)):
                     failures.append((over.command.name, reason))
+                elif resume_in:
+                    ask_records(resume_in, "add", over.command)
             else:
                 time.sleep(POLL_SECONDS)
     finally:
