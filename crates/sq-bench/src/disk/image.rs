@@ -1,23 +1,25 @@
 //! A FUSE file system of one file, whose reads and writes complete when [`Admission`] says so.
 //!
-//! It has no write cache, so it leaves `fsync` unimplemented, which the kernel takes for success.
+//! Without a write cache it leaves `fsync` unimplemented, which the kernel takes for success.
 
 use std::io::{self, Write as _};
 use std::sync::{Arc, mpsc};
 use std::thread;
 use std::time::{Duration, UNIX_EPOCH};
 
-use anyhow::Result;
+use anyhow::{Context as _, Result};
 use fuser::{
     Errno, FileAttr, FileHandle, FileType, Filesystem, INodeNo, InitFlags, KernelConfig, LockOwner,
-    OpenFlags, ReplyAttr, ReplyData, ReplyWrite, Request, WriteFlags,
+    OpenFlags, ReplyAttr, ReplyData, ReplyEmpty, ReplyWrite, Request, WriteFlags,
 };
-use parking_lot::Mutex;
+use parking_lot::{Condvar, Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use sq_sim::Instant;
 
 use super::admission::{Admission, Limits};
+use super::cache::{Loss, WriteCache};
 use super::contents::Contents;
+use super::faults::{Errors, Faults};
 use crate::time::{now, sleep};
 
 const SIZE_BYTES: u64 = 64 << 30;
@@ -26,6 +28,8 @@ pub(super) const OPERATION_BYTES: u32 = 256 << 10;
 const QUEUE_DEPTH: u16 = 256;
 /// How soon a waiting operation notices that the limits were lifted.
 const LIFT_POLL: Duration = Duration::from_millis(20);
+/// A disk hangs after this long even if the chosen flush has not arrived.
+const FLUSH_WAIT: Duration = Duration::from_secs(2);
 
 /// What one or more disks have been asked to do.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
@@ -33,6 +37,9 @@ pub(crate) struct Counts {
     pub(crate) operations: u64,
     pub(crate) written_bytes: u64,
     pub(crate) read_bytes: u64,
+    pub(crate) injected_errors: u64,
+    /// Written, but not flushed before a power cut.
+    pub(crate) lost_bytes: u64,
 }
 
 impl Counts {
@@ -49,6 +56,8 @@ impl Counts {
             operations: with(self.operations, other.operations),
             written_bytes: with(self.written_bytes, other.written_bytes),
             read_bytes: with(self.read_bytes, other.read_bytes),
+            injected_errors: with(self.injected_errors, other.injected_errors),
+            lost_bytes: with(self.lost_bytes, other.lost_bytes),
         }
     }
 }
@@ -74,12 +83,100 @@ struct State {
     failure: Option<String>,
 }
 
+struct Device {
+    contents: Contents,
+    cache: Option<WriteCache>,
+    faults: Faults,
+}
+
+impl Device {
+    /// Returns false for an injected error, which stores nothing.
+    fn write(&mut self, offset: u64, data: &[u8]) -> Result<bool> {
+        if self.faults.errors.fails_write(data) {
+            return Ok(false);
+        }
+        match &mut self.cache {
+            Some(cache) => cache.write(&mut self.contents, offset, data)?,
+            None => self.contents.write(offset, data)?,
+        }
+        Ok(true)
+    }
+
+    fn cache(&mut self) -> Result<(&mut WriteCache, &mut Contents)> {
+        let cache = self
+            .cache
+            .as_mut()
+            .context("a power cut needs --write-cache")?;
+        Ok((cache, &mut self.contents))
+    }
+}
+
 pub(super) struct Model {
     state: Mutex<State>,
-    contents: Mutex<Contents>,
+    device: Mutex<Device>,
+    /// Signals the start and the end of a hang.
+    faults_changed: Condvar,
 }
 
 impl Model {
+    pub(super) fn new(memory_mib: Option<u32>, has_write_cache: bool) -> Result<Arc<Self>> {
+        Ok(Arc::new(Self {
+            state: Mutex::default(),
+            device: Mutex::new(Device {
+                contents: Contents::new(SIZE_BYTES, memory_mib)?,
+                cache: has_write_cache.then(WriteCache::default),
+                faults: Faults::default(),
+            }),
+            faults_changed: Condvar::new(),
+        }))
+    }
+
+    /// Returns once the disk hangs.
+    pub(super) fn hang(&self, at_flush: u32) {
+        let mut device = self.device.lock();
+        device.faults.flushes_left.get_or_insert(at_flush);
+        self.faults_changed.wait_while_for(
+            &mut device,
+            |device| !device.faults.is_hung(),
+            FLUSH_WAIT,
+        );
+        device.faults.flushes_left = Some(0);
+    }
+
+    pub(super) fn inject(&self, errors: Errors) {
+        self.device.lock().faults.errors = errors;
+    }
+
+    pub(super) fn heal(&self) {
+        self.device.lock().faults = Faults::default();
+        self.faults_changed.notify_all();
+    }
+
+    pub(super) fn cut_power(&self) -> Result<()> {
+        self.device.lock().cache()?.0.cut_power();
+        Ok(())
+    }
+
+    pub(super) fn restore_power(&self, loss: Loss) -> Result<()> {
+        let mut device = self.device.lock();
+        let (cache, contents) = device.cache()?;
+        self.state.lock().counts.lost_bytes += cache.restore_power(contents, loss)?;
+        Ok(())
+    }
+
+    /// Blocks during a hang. The kernel queues the other requests meanwhile.
+    fn responding_device(&self) -> MutexGuard<'_, Device> {
+        let mut device = self.device.lock();
+        self.faults_changed
+            .wait_while(&mut device, |device| device.faults.is_hung());
+        device
+    }
+
+    fn injected_error(&self) -> Errno {
+        self.state.lock().counts.injected_errors += 1;
+        Errno::EIO
+    }
+
     pub(super) fn limit(&self, limits: Option<Limits>) {
         self.state.lock().admission = limits.map(|limits| (now(), Admission::new(limits)));
     }
@@ -96,6 +193,7 @@ impl Model {
             operations: 1,
             written_bytes: written_bytes.into(),
             read_bytes: read_bytes.into(),
+            ..Counts::default()
         });
         let (origin, admission) = state.admission.as_mut()?;
         Some(*origin + admission.admit(now() - *origin, read_bytes + written_bytes))
@@ -117,10 +215,16 @@ impl Model {
                 reply,
                 offset,
                 size,
-            } => match self.contents.lock().read(offset, size as usize) {
-                Some(data) => reply.data(data),
-                None => reply.error(Errno::EINVAL),
-            },
+            } => {
+                let device = &mut *self.responding_device();
+                match device.contents.read(offset, size as usize) {
+                    Some(data) if device.faults.errors.fails_read(data) => {
+                        reply.error(self.injected_error())
+                    }
+                    Some(data) => reply.data(data),
+                    None => reply.error(Errno::EINVAL),
+                }
+            }
         }
     }
 
@@ -135,17 +239,13 @@ impl Model {
 }
 
 pub(super) struct Image {
-    pub(super) model: Arc<Model>,
+    model: Arc<Model>,
     /// The kernel bounds it, by [`QUEUE_DEPTH`].
     queue: mpsc::Sender<(Instant, Reply)>,
 }
 
 impl Image {
-    pub(super) fn new(memory_mib: Option<u32>) -> Result<Self> {
-        let model = Arc::new(Model {
-            state: Mutex::default(),
-            contents: Mutex::new(Contents::new(SIZE_BYTES, memory_mib)?),
-        });
+    pub(super) fn new(model: Arc<Model>) -> Result<Self> {
         let (queue, waiting) = mpsc::channel();
         let completer = Arc::clone(&model);
         thread::Builder::new()
@@ -196,6 +296,18 @@ impl Filesystem for Image {
         reply.attr(&Duration::from_hours(24), &attributes);
     }
 
+    fn fsync(&self, _: &Request, _: INodeNo, _: FileHandle, _: bool, reply: ReplyEmpty) {
+        self.model.device.lock().faults.count_flush();
+        self.model.faults_changed.notify_all();
+        match &mut self.model.responding_device().cache {
+            Some(cache) => {
+                cache.flush();
+                reply.ok();
+            }
+            None => reply.error(Errno::ENOSYS),
+        }
+    }
+
     fn read(
         &self,
         _: &Request,
@@ -234,9 +346,10 @@ impl Filesystem for Image {
         };
         // Admitting first makes the copy a part of the latency.
         let due = self.model.admit(0, size);
-        let stored = self.model.contents.lock().write(offset, data);
+        let stored = self.model.responding_device().write(offset, data);
         match stored {
-            Ok(()) => self.complete_at(due, Reply::Write { reply, size }),
+            Ok(false) => reply.error(self.model.injected_error()),
+            Ok(true) => self.complete_at(due, Reply::Write { reply, size }),
             Err(error) => {
                 self.model.fail(&error);
                 reply.error(Errno::EIO);

@@ -1,7 +1,9 @@
 //! A model of a network disk, with a latency and limits on operations and bytes, under a real file system.
 
 mod admission;
+mod cache;
 mod contents;
+mod faults;
 mod image;
 pub(crate) mod probe;
 pub(crate) mod server;
@@ -173,21 +175,21 @@ impl Disk {
 
     /// Sets the limits, or lifts them.
     pub(crate) fn limit(&self, limits: Option<Limits>) -> Result<()> {
-        self.call(Control::Limit(limits)).map(drop)
+        self.call(&Control::Limit(limits)).map(drop)
     }
 
     /// It fails if any write has failed.
     pub(crate) fn counts(&self) -> Result<Counts> {
-        self.call(Control::Count)
+        self.call(&Control::Count)
     }
 
-    fn call(&self, control: Control) -> Result<Counts> {
+    fn call(&self, control: &Control) -> Result<Counts> {
         let exchange = |server: &mut Child| -> Option<Answer> {
             let mut line = String::new();
             writeln!(
                 server.stdin.as_mut()?,
                 "{}",
-                serde_json::to_string(&control).ok()?
+                serde_json::to_string(control).ok()?
             )
             .ok()?;
             BufReader::new(server.stdout.as_mut()?)

@@ -66,7 +66,7 @@ mod tests {
         Counts {
             operations,
             written_bytes: megabytes * 1_000_000,
-            read_bytes: 0,
+            ..Counts::default()
         }
     }
 

@@ -84,6 +84,7 @@ SUITES = (
     Suite("quotas_and_racks", "quotas_and_racks.py", LIGHT, 25),
     Suite("kill quick", "kill.py --rounds=2 --seed={seed}", HEAVY, 45, whole=True),
     Suite("kill long", "kill.py --rounds=3 --seed={seed}", HEAVY, 70, whole=True),
+    Suite("power", "power_cuts.py --seed={seed}", HEAVY, 120),
     Suite("failover", "failover.py --rounds=1 --seed={seed}", LIGHT, 20),
     Suite("memory", "memory.py", ALONE, 120),
     Suite("operations", "operations.py", CLUSTER, 60),
@@ -183,6 +184,8 @@ def main() -> int:
     parser.add_argument("--sq", type=Path, default=TOOLS.parent / "release" / "sq", help="binary under test")
     parser.add_argument("--releases", type=Path, default=TOOLS.parent / "releases", help=releases.HELP)
     parser.add_argument("--seed", type=int, default=1, help="seed of the records, requests and faults")
+    # Only for `.ci/run full`, which has built the binaries from the code that the records are about.
+    parser.add_argument("--resume", action="store_true", help=argparse.SUPPRESS)
     options = parser.parse_intermixed_args()
     by_name = {suite.name: suite for suite in SUITES}
     suites = list(SUITES) if options.full else [by_name[name] for name in DEFAULT]
@@ -199,7 +202,7 @@ def main() -> int:
         return 0
     if not options.sq.is_file():
         parser.error(f"{options.sq} is missing; build sq, and name it with --sq")
-    return run_queue(selected, SCRATCH)
+    return run_queue(selected, SCRATCH, ROOT if options.resume else None)
 
 
 if __name__ == "__main__":

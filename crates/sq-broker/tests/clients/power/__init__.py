@@ -1,0 +1,1 @@
+"""The disks, the load and the checks of power_cuts.py."""
