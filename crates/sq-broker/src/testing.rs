@@ -10,6 +10,7 @@ use sq_partition::local::inline_flush::InlineFlushPolicy;
 pub(crate) use sq_partition::testing::{Stop, batch, cut_short_anywhere};
 use sq_sim::{Clock, Effect, Errno, Fault, InMemoryFileSystem, OpKind, PathPattern, VirtualClock};
 use sq_storage::TopicName;
+use sq_storage::journal::JournaledFileSystem;
 use sq_storage::log::Executor;
 pub(crate) use sq_util::testing::{DIR, Logged, block_on, disk, in_time, pass};
 
@@ -35,7 +36,27 @@ pub(crate) fn failing_metadata() -> Fault {
         .always()
 }
 
-pub(crate) type TestBroker = Arc<Broker<InMemoryFileSystem>>;
+/// The file system type of `sq serve`. A broker on any other type has no journal.
+pub(crate) type TestFs = JournaledFileSystem;
+pub(crate) type TestBroker = Arc<Broker<TestFs>>;
+
+/// The environment of a new simulated process on `disk`.
+pub(crate) fn broker_env(
+    disk: &InMemoryFileSystem,
+    seed: u64,
+    clock: Arc<dyn Clock>,
+) -> BrokerEnv<TestFs> {
+    let fs = Arc::new(disk.for_this_process());
+    let executor = Executor::Runtime(tokio::runtime::Handle::current());
+    let env = BrokerEnv {
+        fs: Arc::clone(&fs),
+        appends: Appends { fs, executor },
+        in_place: InlineFlushPolicy::never(),
+        clock,
+        rng: StdRng::seed_from_u64(seed),
+    };
+    env.with_journal()
+}
 
 /// Starts a broker on `fs` as a new simulated process.
 pub(crate) async fn try_start_with(
@@ -53,31 +74,20 @@ pub(crate) async fn try_start_with(
     // Fail fast when a faulty disk cannot provide a successor.
     config.roll.longest_wait = Duration::from_millis(1);
     set(&mut config);
-    let mut settings = Settings::from(config);
-    // Most tests are about the deletion that follows a release.
-    settings.undo_window_ms = 0;
-    try_start_on(fs, seed, clock, settings).await
+    try_start_on(fs, seed, clock, config.into()).await
 }
 
 pub(crate) async fn try_start_on(
     fs: &InMemoryFileSystem,
     seed: u64,
     clock: Arc<dyn Clock>,
-    settings: Settings,
+    mut settings: Settings,
 ) -> Result<TestBroker, StartError> {
-    let fs = Arc::new(fs.for_this_process());
-    let surroundings = BrokerEnv {
-        fs: Arc::clone(&fs),
-        appends: Appends {
-            fs,
-            executor: Executor::Runtime(tokio::runtime::Handle::current()),
-        },
-        in_place: InlineFlushPolicy::never(),
-        clock,
-        rng: StdRng::seed_from_u64(seed),
-    };
+    // Few tests write to enough partitions for the journal to take their appends otherwise.
+    settings.journal.always = std::env::var("SQ_TEST_JOURNAL").is_ok();
+    let env = broker_env(fs, seed, clock);
     let advertised = HostPort::new("localhost", 9092);
-    Box::pin(Broker::start_with(settings, advertised, surroundings)).await
+    Box::pin(Broker::start_with(settings, advertised, env)).await
 }
 
 /// Starts a broker on a simulated disk and clock, without a reserve or time-based retention.
@@ -95,4 +105,20 @@ pub(crate) async fn broker(
     };
     let started = try_start_with(fs, 1, Arc::new(clock.clone()), set).await;
     started.unwrap()
+}
+
+#[test]
+fn the_fixture_journals_appends_and_holds_deletions() {
+    block_on(async {
+        let broker = broker(&disk(1).await, &VirtualClock::new(), |_| {}).await;
+        let topic = broker.topics.create(new_topic("t")).await.unwrap();
+        for _ in 0..3 {
+            topic.partitions()[0]
+                .append(batch(None, 1, 10))
+                .await
+                .unwrap();
+        }
+        assert!(broker.journal_stats().unwrap().entries > 0);
+        assert!(topic.undo_window_ms > 0);
+    });
 }

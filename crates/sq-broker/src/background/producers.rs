@@ -153,14 +153,14 @@ fn fair_cap(mut sizes: Vec<usize>, mut budget: usize) -> usize {
 mod tests {
     use sq_partition::NewBatch;
     use sq_protocol::batch::BatchHeader;
-    use sq_sim::{InMemoryFileSystem, VirtualClock};
+    use sq_sim::VirtualClock;
 
     use super::*;
-    use crate::testing::{self, Logged, batch, block_on, disk, new_topic, pass};
+    use crate::testing::{self, Logged, TestFs, batch, block_on, disk, new_topic, pass};
     use crate::topics::NewTopic;
 
     /// Sends the first batch of each producer and returns the last offset.
-    async fn send(partition: &Partition<InMemoryFileSystem>, ids: std::ops::Range<i64>) -> u64 {
+    async fn send(partition: &Partition<TestFs>, ids: std::ops::Range<i64>) -> u64 {
         let mut last = None;
         for id in ids {
             let bytes = batch(Some((id, 0, 0)), 1, 1);

@@ -8,10 +8,12 @@ use sq_partition::{NewBatch, Partition};
 use sq_protocol::batch::BatchHeader;
 use sq_sim::{Fault, FileSystem, InMemoryFileSystem, OpKind, PathPattern, VirtualClock};
 
-use crate::testing::{self, DIR, TestBroker, batch, block_on, disk, in_time, new_topic, pass};
+use crate::testing::{
+    self, DIR, TestBroker, TestFs, batch, block_on, disk, in_time, new_topic, pass,
+};
 use crate::topics::{Alteration, NewTopic, Topic};
 
-async fn append(partition: &Partition<InMemoryFileSystem>) {
+async fn append(partition: &Partition<TestFs>) {
     let bytes = batch(None, 1, 100);
     let header = BatchHeader::parse(&bytes).unwrap();
     let pending = partition.enqueue(NewBatch::new(bytes, &header)).await;
@@ -23,7 +25,7 @@ async fn expiring(
     fs: &InMemoryFileSystem,
     clock: &VirtualClock,
     partitions: u32,
-) -> (TestBroker, Arc<Topic<InMemoryFileSystem>>) {
+) -> (TestBroker, Arc<Topic<TestFs>>) {
     fs.create_dir_all(Path::new(DIR)).await.unwrap();
     let expires = Some(1_000);
     let broker = testing::broker(fs, clock, |c| c.topic.retention_ms = expires).await;

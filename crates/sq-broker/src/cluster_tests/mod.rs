@@ -28,24 +28,20 @@ use std::time::Duration;
 use bytes::Bytes;
 use kafka_protocol::messages::fetch_request::{FetchPartition, FetchTopic};
 use kafka_protocol::messages::{FetchRequest, TopicName as WireName};
-use rand::SeedableRng;
-use rand::rngs::StdRng;
 use serde::de::DeserializeOwned;
 use sq_config::{HostPort, Settings, TopicOverrides};
 use sq_meta::{BrokerId, PartitionId};
-use sq_partition::local::inline_flush::InlineFlushPolicy;
-use sq_partition::{Appends, Partition};
+use sq_partition::Partition;
 use sq_protocol::FetchedPartition;
 use sq_protocol::batch::BatchHeader;
 use sq_protocol::cluster_admin::{AdminCommand, ClusterAdminRequest};
 use sq_sim::{Clock, InMemoryFileSystem, SystemClock};
-use sq_storage::log::Executor;
 use sq_util::budget::MemoryPermit;
 use tokio::sync::watch;
 
-use crate::broker::{Broker, BrokerEnv};
+use crate::broker::Broker;
 use crate::handlers::{Caller, cluster_admin, fetch, text};
-use crate::testing::{DIR, TestBroker, new_topic};
+use crate::testing::{DIR, TestBroker, TestFs, broker_env, new_topic};
 use network::TestNetwork;
 
 const SETTINGS: &str = "reserve_bytes = 0
@@ -92,25 +88,23 @@ impl Cluster {
         for &id in ids {
             self.starts += 1;
             let new = || InMemoryFileSystem::with_clock(id.into(), Arc::new(SystemClock));
-            let fs = Arc::new(self.disks.entry(id).or_insert_with(new).for_this_process());
+            let disk = self.disks.entry(id).or_insert_with(new);
             let peer = |id| HostPort::new("127.0.0.1", u16::try_from(9100 + id).unwrap());
             let mut settings =
                 Settings::from_toml(&format!("{SETTINGS}\n{}", self.settings)).unwrap();
             settings.cluster.rack = self.racks.chars().nth(id as usize - 1).map(String::from);
             settings.config.data_dir = DIR.into();
             settings.inline_decoding = true;
+            settings.journal.always = id != 2 && std::env::var("SQ_TEST_JOURNAL").is_ok();
             settings.journal.always |= self.journals_all;
             settings.cluster.peer_listen = (!self.is_standalone).then(|| peer(id));
             settings.cluster.bootstrap = id == 1 && !self.is_standalone;
             settings.cluster.join.extend((id > 1).then(|| peer(1)));
-            let executor = Executor::Runtime(tokio::runtime::Handle::current());
-            let env = BrokerEnv {
-                fs: Arc::clone(&fs),
-                appends: Appends { fs, executor },
-                in_place: InlineFlushPolicy::never(),
-                clock: self.clock.clone().unwrap_or(Arc::new(SystemClock)),
-                rng: StdRng::seed_from_u64(self.starts),
-            };
+            let env = broker_env(
+                disk,
+                self.starts,
+                self.clock.clone().unwrap_or(Arc::new(SystemClock)),
+            );
             let (address, network) = (HostPort::new("localhost", 9092), self.network.host(id));
             let bucket = self.bucket.clone().map(|bucket| Arc::new(bucket) as _);
             starting.push(async move {
@@ -156,7 +150,7 @@ impl Cluster {
         pass(1).await;
     }
 
-    fn partition(&self, broker: u32, partition: i32) -> Partition<InMemoryFileSystem> {
+    fn partition(&self, broker: u32, partition: i32) -> Partition<TestFs> {
         let topics = self.brokers[&broker].topics.current();
         topics
             .by_name("t")

@@ -106,7 +106,7 @@ impl Stores {
         self.cluster.brokers.keys().copied().find(leads).unwrap()
     }
 
-    fn reader(&self) -> PartitionReader<InMemoryFileSystem> {
+    fn reader(&self) -> PartitionReader<TestFs> {
         self.cluster
             .partition(self.leader(), 0)
             .try_readable()

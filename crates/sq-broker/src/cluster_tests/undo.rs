@@ -63,7 +63,7 @@ impl Cluster {
         cluster
     }
 
-    fn led(&self, name: &str) -> Partition<InMemoryFileSystem> {
+    fn led(&self, name: &str) -> Partition<TestFs> {
         let all = self.brokers.values();
         let mut all =
             all.filter_map(|broker| broker.topics.current().by_name(name)?.partition(0).cloned());
@@ -84,7 +84,7 @@ impl Cluster {
         }
     }
 
-    fn reader_of(&self, name: &str) -> PartitionReader<InMemoryFileSystem> {
+    fn reader_of(&self, name: &str) -> PartitionReader<TestFs> {
         self.led(name).try_readable().unwrap()
     }
 

@@ -11,7 +11,8 @@ use sq_sim::{Effect, Errno, Fault, InMemoryFileSystem, PathPattern, VirtualClock
 
 use super::*;
 use crate::testing::{
-    DIR, TestBroker, block_on, cut_short_anywhere, disk, in_time, new_topic, pass, try_start_on,
+    DIR, TestBroker, TestFs, block_on, cut_short_anywhere, disk, in_time, new_topic, pass,
+    try_start_on,
 };
 use crate::topics::NewTopic;
 
@@ -68,7 +69,7 @@ impl Fixture {
         }
     }
 
-    fn partition(&self) -> Partition<InMemoryFileSystem> {
+    fn partition(&self) -> Partition<TestFs> {
         self.broker
             .topics
             .current()

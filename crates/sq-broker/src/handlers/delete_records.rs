@@ -171,7 +171,7 @@ mod tests {
     use super::super::text;
     use super::*;
     use crate::testing::{
-        DIR, TestBroker, batch, block_on, cut_short_anywhere, in_time, pass, try_start_with,
+        DIR, TestBroker, TestFs, batch, block_on, cut_short_anywhere, in_time, pass, try_start_with,
     };
     use crate::topics::NewTopic;
 
@@ -196,7 +196,7 @@ mod tests {
         in_time(clock, Box::pin(started)).await.unwrap()
     }
 
-    async fn create(broker: &TestBroker) -> Arc<Topic<Fs>> {
+    async fn create(broker: &TestBroker) -> Arc<Topic<TestFs>> {
         let topic = NewTopic {
             name: sq_storage::TopicName::new("t").unwrap(),
             partitions: 1,

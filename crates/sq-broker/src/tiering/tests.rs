@@ -11,21 +11,18 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use sq_config::{HostPort, Settings, TopicOverrides};
 use sq_meta::internal::Tier;
-use sq_partition::local::inline_flush::InlineFlushPolicy;
-use sq_partition::{Appends, DeleteTo, PartitionReader, ReadError};
+use sq_partition::{DeleteTo, PartitionReader, ReadError};
 use sq_protocol::batch::{self, BatchBuilder};
 use sq_remote::{Faults, MemoryBucket};
 use sq_sim::{InMemoryFileSystem, Stop, SystemClock, TcpNetwork};
-use sq_storage::log::Executor;
 
 use super::restore::{Restore, Restored};
 use super::*;
-use crate::broker::{Broker, BrokerEnv, StartError};
-use crate::testing::{DIR, TestBroker, new_topic};
+use crate::broker::{Broker, StartError};
+use crate::testing::{DIR, TestBroker, TestFs, broker_env, new_topic};
 use crate::topics::{Alteration, NewTopic};
 
 const SETTINGS: &str = "reserve_bytes = 0
-undo.window_ms = 0
 sync_interval_ms = 600000
 retention_check_interval_ms = 1000
 topic.retention.ms = -1
@@ -85,19 +82,10 @@ async fn start_with(
     change: impl FnOnce(&mut Settings),
 ) -> Result<TestBroker, StartError> {
     let mut settings = Settings::from_toml(SETTINGS).unwrap();
+    settings.journal.always = std::env::var("SQ_TEST_JOURNAL").is_ok();
     change(&mut settings);
     (settings.config.data_dir, settings.inline_decoding) = (DIR.into(), true);
-    let (fs, executor) = (
-        Arc::new(disk.for_this_process()),
-        Executor::Runtime(tokio::runtime::Handle::current()),
-    );
-    let env = BrokerEnv {
-        fs: Arc::clone(&fs),
-        appends: Appends { fs, executor },
-        in_place: InlineFlushPolicy::never(),
-        clock,
-        rng: StdRng::seed_from_u64(seed),
-    };
+    let env = broker_env(disk, seed, clock);
     let bucket = bucket.map(|bucket| Arc::new(bucket.clone()) as _);
     Broker::start_with_bucket(
         settings,
@@ -164,15 +152,15 @@ impl Fixture {
         }
     }
 
-    fn topic(&self) -> Arc<Topic<InMemoryFileSystem>> {
+    fn topic(&self) -> Arc<Topic<TestFs>> {
         Arc::clone(self.broker.topics.current().by_name("t").unwrap())
     }
 
-    fn partition(&self) -> Partition<InMemoryFileSystem> {
+    fn partition(&self) -> Partition<TestFs> {
         self.topic().partitions()[0].clone()
     }
 
-    async fn reader(&self) -> PartitionReader<InMemoryFileSystem> {
+    async fn reader(&self) -> PartitionReader<TestFs> {
         self.partition().wait_readable().await.unwrap()
     }
 
@@ -185,7 +173,7 @@ impl Fixture {
             .unwrap_or_default()
     }
 
-    fn tiering(&self) -> &Tiering<InMemoryFileSystem> {
+    fn tiering(&self) -> &Tiering<TestFs> {
         self.broker.tiering.as_ref().unwrap()
     }
 

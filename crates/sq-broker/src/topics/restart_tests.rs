@@ -10,7 +10,7 @@ use sq_sim::{InMemoryFileSystem, OpKind, VirtualClock};
 
 use super::Topic;
 use super::tests::new_topic;
-use crate::testing::{Stop, batch, block_on, broker, disk, pass};
+use crate::testing::{Stop, TestFs, batch, block_on, broker, disk, pass};
 
 const SEGMENT: &str = "/data/t/0/00000000000000000000.wal";
 
@@ -18,11 +18,7 @@ const SEGMENT: &str = "/data/t/0/00000000000000000000.wal";
 const INTERVAL: u64 = 5_000;
 
 /// Appends a producer's batch of one record.
-async fn send(
-    topic: &Topic<InMemoryFileSystem>,
-    producer: i64,
-    sequence: i32,
-) -> Result<u64, AppendError> {
+async fn send(topic: &Topic<TestFs>, producer: i64, sequence: i32) -> Result<u64, AppendError> {
     let bytes = batch(Some((producer, 0, sequence)), 1, 100);
     let header = BatchHeader::parse(&bytes).unwrap();
     let partition = topic.partition(0).unwrap();

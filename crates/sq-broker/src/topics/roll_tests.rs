@@ -15,7 +15,7 @@ use sq_storage::{Retention, SyncPolicy};
 
 use super::tests::{append, append_on, append_to, new_topic};
 use super::{NewTopic, Topic};
-use crate::testing::{TestBroker, block_on, broker, disk, in_time, pass, try_start_with};
+use crate::testing::{TestBroker, TestFs, block_on, broker, disk, in_time, pass, try_start_with};
 
 type Fs = InMemoryFileSystem;
 
@@ -326,13 +326,13 @@ async fn start_with_small_segments(fs: &Fs, clock: &VirtualClock, seed: u64) -> 
     broker.unwrap()
 }
 
-async fn segments(topic: &Topic<Fs>) -> usize {
+async fn segments(topic: &Topic<TestFs>) -> usize {
     let reader = topic.partition(0).unwrap().reader().await.unwrap();
     reader.segments().len()
 }
 
 /// A deterministic broker whose log holds `records` records.
-async fn filled(records: u64) -> (Fs, VirtualClock, TestBroker, Arc<Topic<Fs>>) {
+async fn filled(records: u64) -> (Fs, VirtualClock, TestBroker, Arc<Topic<TestFs>>) {
     let (fs, clock) = (disk(1).await, VirtualClock::new());
     let broker = start_with_small_segments(&fs, &clock, 1).await;
     let topic = broker.topics.create(new_topic("t")).await.unwrap();

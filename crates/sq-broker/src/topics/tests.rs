@@ -14,8 +14,8 @@ use sq_storage::TopicName;
 use super::{CreateTopicError, DeleteTopicError, NewTopic, Topic};
 use crate::broker::StartError;
 use crate::testing::{
-    TestBroker, batch, block_on, broker, cut_short_anywhere, disk, failing_metadata, in_time, pass,
-    try_start_with,
+    TestBroker, TestFs, batch, block_on, broker, cut_short_anywhere, disk, failing_metadata,
+    in_time, pass, try_start_with,
 };
 
 async fn try_start(fs: &InMemoryFileSystem, seed: u64) -> Result<TestBroker, StartError> {
@@ -36,15 +36,12 @@ pub(super) fn new_topic(name: &str) -> NewTopic {
 }
 
 /// Appends a batch that is identified by its size, `mark`.
-pub(super) async fn append(
-    topic: &Topic<InMemoryFileSystem>,
-    mark: usize,
-) -> Result<u64, AppendError> {
+pub(super) async fn append(topic: &Topic<TestFs>, mark: usize) -> Result<u64, AppendError> {
     append_to(topic.partition(0).unwrap(), mark).await
 }
 
 pub(super) async fn append_to(
-    partition: &Partition<InMemoryFileSystem>,
+    partition: &Partition<TestFs>,
     mark: usize,
 ) -> Result<u64, AppendError> {
     let bytes = batch(None, 1, mark);
@@ -56,7 +53,7 @@ pub(super) async fn append_to(
 /// Appends while advancing the clock, so that timeouts fire.
 pub(super) async fn append_on(
     clock: &VirtualClock,
-    topic: &Topic<InMemoryFileSystem>,
+    topic: &Topic<TestFs>,
     mark: usize,
 ) -> Result<u64, AppendError> {
     let time = async {
@@ -75,7 +72,7 @@ pub(super) async fn append_on(
 }
 
 /// The marks of a topic's batches.
-pub(super) async fn marks(topic: &Topic<InMemoryFileSystem>) -> Vec<usize> {
+pub(super) async fn marks(topic: &Topic<TestFs>) -> Vec<usize> {
     let reader = topic.partition(0).unwrap().reader().await.unwrap();
     let frames = reader.read(0, 1 << 20).await.unwrap();
     frames

@@ -8,7 +8,7 @@ impl Cluster {
     pub(super) async fn try_boot(&mut self, id: u32, settings: &str) -> Result<(), StartError> {
         self.starts += 1;
         let new = || InMemoryFileSystem::with_clock(id.into(), Arc::new(SystemClock));
-        let fs = Arc::new(self.disks.entry(id).or_insert_with(new).for_this_process());
+        let disk = self.disks.entry(id).or_insert_with(new);
         let text = format!("reserve_bytes = 0\nretention_check_interval_ms = 500\n{settings}");
         let mut settings = Settings::from_toml(&text).unwrap();
         (settings.config.data_dir, settings.inline_decoding) = (DIR.into(), true);
@@ -18,14 +18,7 @@ impl Cluster {
             settings.cluster.bootstrap = id == 1;
             settings.cluster.join.extend((id > 1).then(|| peer(1)));
         }
-        let executor = Executor::Runtime(tokio::runtime::Handle::current());
-        let env = BrokerEnv {
-            fs: Arc::clone(&fs),
-            appends: Appends { fs, executor },
-            in_place: InlineFlushPolicy::never(),
-            clock: Arc::new(SystemClock),
-            rng: StdRng::seed_from_u64(self.starts),
-        };
+        let env = broker_env(disk, self.starts, Arc::new(SystemClock));
         let (address, network) = (HostPort::new("localhost", 9092), self.network.clone());
         let broker = Broker::start_on(settings, address, env, Arc::new(network)).await?;
         self.brokers.insert(id, broker);

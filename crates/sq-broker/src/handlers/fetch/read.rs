@@ -548,7 +548,9 @@ mod tests {
     use super::super::request::Request;
     use super::*;
     use crate::handlers::text;
-    use crate::testing::{self, TestBroker, batch, block_on, disk, in_time, new_topic, pass};
+    use crate::testing::{
+        self, TestBroker, TestFs, batch, block_on, disk, in_time, new_topic, pass,
+    };
 
     /// A broker with one batch, and a fetch for it with a one-byte limit.
     async fn broker_with(
@@ -556,7 +558,7 @@ mod tests {
         records: &Bytes,
         clock: &VirtualClock,
         set: impl FnOnce(&mut Config),
-    ) -> (TestBroker, Fetch<InMemoryFileSystem>) {
+    ) -> (TestBroker, Fetch<TestFs>) {
         let broker = testing::broker(fs, clock, set).await;
         let topic = broker.topics.create(new_topic("t")).await.unwrap();
         let header = BatchHeader::parse(records).unwrap();

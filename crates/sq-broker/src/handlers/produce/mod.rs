@@ -478,12 +478,12 @@ mod tests {
     use sq_sim::{Effect, Errno, Fault, InMemoryFileSystem, OpKind, PathPattern, VirtualClock};
 
     use super::*;
-    use crate::testing::{self, batch, block_on, disk, in_time, pass};
+    use crate::testing::{self, TestFs, batch, block_on, disk, in_time, pass};
     use crate::topics::NewTopic;
 
     /// Produces a batch of about a fifth of a segment, advancing the clock.
     async fn produce(
-        broker: &Broker<InMemoryFileSystem>,
+        broker: &Broker<TestFs>,
         clock: &VirtualClock,
         sequence: i32,
     ) -> PartitionProduceResponse {
@@ -492,7 +492,7 @@ mod tests {
 
     /// Like `produce`, with a batch of about `bytes`.
     async fn produce_sized(
-        broker: &Broker<InMemoryFileSystem>,
+        broker: &Broker<TestFs>,
         clock: &VirtualClock,
         sequence: i32,
         bytes: usize,
@@ -515,7 +515,7 @@ mod tests {
     }
 
     async fn send(
-        broker: &Broker<InMemoryFileSystem>,
+        broker: &Broker<TestFs>,
         clock: &VirtualClock,
         request: ProduceRequest,
     ) -> PartitionProduceResponse {

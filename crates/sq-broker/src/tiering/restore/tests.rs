@@ -11,17 +11,14 @@ use rand::SeedableRng;
 use rand::rngs::StdRng;
 use sq_config::{HostPort, Settings};
 use sq_meta::internal::Change;
-use sq_partition::Appends;
-use sq_partition::local::inline_flush::InlineFlushPolicy;
 use sq_protocol::batch::decoding::Decoding;
 use sq_protocol::restore::{Loss, PointFilter, PointQuery};
 use sq_remote::{Bucket, Error, Faults, Filter, Listing, Manifest, MemoryBucket, Upload};
 use sq_sim::{Clock, InMemoryFileSystem, SystemClock, TcpNetwork};
-use sq_storage::log::Executor;
 
 use super::*;
-use crate::broker::{Broker, BrokerEnv};
-use crate::testing::{DIR, TestBroker, batch, new_topic};
+use crate::broker::Broker;
+use crate::testing::{DIR, TestBroker, batch, broker_env, new_topic};
 
 const SETTINGS: &str = "reserve_bytes = 0
 retention_check_interval_ms = 1000
@@ -43,15 +40,7 @@ fn new_bucket() -> MemoryBucket {
 async fn start(disk: &InMemoryFileSystem, bucket: &MemoryBucket, more: &str) -> TestBroker {
     let mut settings = Settings::from_toml(&format!("{SETTINGS}\n{more}")).unwrap();
     (settings.config.data_dir, settings.inline_decoding) = (DIR.into(), true);
-    let fs = Arc::new(disk.for_this_process());
-    let executor = Executor::Runtime(tokio::runtime::Handle::current());
-    let env = BrokerEnv {
-        fs: Arc::clone(&fs),
-        appends: Appends { fs, executor },
-        in_place: InlineFlushPolicy::never(),
-        clock: Arc::new(SystemClock),
-        rng: StdRng::seed_from_u64(bucket.requests()),
-    };
+    let env = broker_env(disk, bucket.requests(), Arc::new(SystemClock));
     let (address, network) = (HostPort::new("localhost", 9092), Arc::new(TcpNetwork));
     let bucket = Some(Arc::new(bucket.clone()) as _);
     Broker::start_with_bucket(settings, address, env, network, bucket)
