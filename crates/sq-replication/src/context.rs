@@ -280,6 +280,8 @@ impl Context {
         }
         if self.health().of(broker) < Condition::Suspect {
             tracing::warn!(%broker, %error, "replica write failed; placing new segments on other brokers");
+            self.cluster
+                .count_incident(|counts| *counts.replica_failures.entry(broker).or_default() += 1);
         }
         self.peers.lock().entry(broker).or_default().failed_at = Some(self.node.now());
         self.refresh_health();

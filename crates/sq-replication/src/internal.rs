@@ -6,8 +6,12 @@ pub use crate::log::reader::LiveSegment;
 pub use crate::log::recovery::{Recovery, RecoveryError};
 pub use crate::membership::admission::Exclusion;
 pub use crate::membership::features::FeatureUnavailable;
+pub use crate::membership::incidents::Incidents;
 pub use crate::membership::old_log::newer_logs;
 pub use crate::membership::recovery::{QuorumRecoveryError, RecoveryPlan};
+pub use crate::membership::stall::{
+    JOURNAL_PROBE_FILE, PROBE_BYTES, PROBE_FILE, PendingWrite, Writes, write_probe_of,
+};
 pub use crate::membership::upgrade::{DirectoryLevel, FinalizeError, Release, Unversioned};
 pub use crate::membership::watchdog::Stall;
 pub use crate::model::racks::Racks;

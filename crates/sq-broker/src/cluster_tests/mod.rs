@@ -2,6 +2,7 @@
 
 mod admin;
 mod copies;
+mod incidents;
 mod memory;
 mod mirror;
 mod network;

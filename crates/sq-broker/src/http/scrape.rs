@@ -1,6 +1,7 @@
 //! `/metrics`: the recorded metrics, and gauges read from the broker's state.
 
 mod clients;
+mod incidents;
 mod metadata;
 mod shares;
 mod undo;
@@ -68,6 +69,7 @@ pub(super) async fn collect<F: FileSystem>(
     scrape.balancing();
     scrape.shortfall();
     scrape.slowness();
+    scrape.incidents();
     scrape.compaction();
     scrape.tiering();
     scrape.undo(viewer);

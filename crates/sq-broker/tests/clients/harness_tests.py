@@ -19,11 +19,12 @@ from endurance.report import Report
 from process_tests import DEPLOY, HEAVY, LIGHT, SUITES
 from suite.broker import Broker, BrokerFailed
 from suite.checks import TIMEOUT, wait_until
-from suite.clients import HERE, ROOT
+from suite.clients import HERE
 from suite.cluster import Cluster
 from suite.deployment import Deployment
 from suite.dev_cluster import DevCluster
 from suite.jobs import TimingSensitive, argument_parser, run_job, run_jobs
+from suite.metrics import Metrics
 from suite.scheduler import CAPACITY, Command, startable
 from suite.secured import Secured
 
@@ -215,22 +216,33 @@ def test_soak_levels(_sq: Path, _directory: Path) -> None:
         assert "not measured" in judge(name, [0], [0], [0]), name
 
 
-def test_soak_incidents(_sq: Path, _directory: Path) -> None:
-    source = "".join(path.read_text() for path in (ROOT / "crates/sq-replication/src").rglob("*.rs"))
-    for message in incidents.MESSAGES.values():
-        assert f'{message}"' in source, f"the brokers no longer log {message!r}"
+def test_soak_incidents(sq: Path, directory: Path) -> None:
+    with contextlib.closing(Cluster(sq, directory, flags=("--http=127.0.0.1:0",))) as cluster:
+        cluster.form(3)
+        text = cluster.metrics(1)
+
+    def find(later: str) -> list[incidents.Incident]:
+        return list(incidents.find(1, (1, 2, 3), Metrics(text), Metrics(later)))
+
+    assert not find(text)
     faults = None, incidents.Fault(2, is_controller=False), incidents.Fault(3, is_controller=True)
     explained = {
-        (incidents.DOWN, "controller=1 alive=[1, 3, 4] stopping=[]"): [False, True, False],
-        (incidents.EVICTION, "broker=3 error=127.0.0.1:2"): [False, False, True],
-        (incidents.FAILOVER, "partitions=7"): [False, True, True],
+        (incidents.DOWN, '{peer="2"}'): [False, True, False],
+        (incidents.EVICTION, '{peer="3"}'): [False, False, True],
+        (incidents.FAILOVER, ""): [False, True, True],
         (incidents.EXPIRY, ""): [False, False, True],
         (incidents.STALL, ""): [False, False, False],
     }
-    for (kind, fields), expected in explained.items():
-        (incident,) = incidents.find(1, f"{incidents.MESSAGES[kind]} {fields}")
-        assert list(map(incident.is_explained_by, faults)) == expected, incident
-    assert not list(incidents.find(1, "rebalancing leaders partitions=64"))
+    for (kind, labels), expected in explained.items():
+        (incident,) = find(f"{text}{incidents.COUNTERS[kind]}{labels} 7\n")
+        assert (incident.amount, list(map(incident.is_explained_by, faults))) == (7, expected), incident
+
+    def find_without(name: str, report: Report) -> None:
+        with report.catching("a scrape"):
+            find(text.replace(name, "sq_renamed"))
+
+    for name in incidents.COUNTERS.values():
+        assert "is missing" in soak_failures(partial(find_without, name)), name
 
 
 def main() -> int:

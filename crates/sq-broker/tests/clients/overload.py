@@ -17,7 +17,7 @@ from suite.checks import TIMEOUT, CheckFailed
 from suite.cluster import Cluster
 from suite.crowd import Link, batch, by_leader, write
 from suite.jobs import argument_parser, run_jobs
-from suite.racks import metric
+from suite.metrics import Metrics
 
 # Partitions in a topic, and in a request of the steady load.
 WIDTH, REQUEST_WIDTH = 1000, 100
@@ -27,7 +27,7 @@ OVERLOADING_PRODUCERS = 1024
 ROUNDS = 3
 # For each broker. Their requests occupy a debug build for longer than its failure timeouts.
 METADATA_CLIENTS, METADATA_WIDTH = 800, 8000
-FAILURES = [message for kind, message in incidents.MESSAGES.items() if kind != incidents.DOWN]
+FAILURES = ("sq_raft_term", *incidents.COUNTERS.values())
 
 
 @contextlib.contextmanager
@@ -40,9 +40,8 @@ def timed(what: str) -> Iterator[None]:
 @contextlib.contextmanager
 def without_failures(cluster: Cluster) -> Iterator[None]:
     def counts() -> dict[str, float]:
-        logs = "".join(map(cluster.log, cluster.live))
-        metrics = {name: metric(cluster, name) for name in ("sq_raft_term", 'sq_rolls_total{trigger="failure"}')}
-        return {**metrics, **{message: logs.count(message) for message in FAILURES}}
+        scrapes = [Metrics(cluster.metrics(broker)) for broker in cluster.live]
+        return {name: sum(each[name] for each in scrapes) for name in FAILURES}
 
     before = counts()
     yield

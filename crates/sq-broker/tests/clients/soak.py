@@ -201,6 +201,7 @@ class Soak:
             self.brokers.run("backup", "--verify", f"--wait={TIMEOUT:.0f}s")
         load.ledger.check_end()
         self.monitor.wait_metrics("no work is left", monitor.AT_REST)
+        self.monitor.check_series()
         load.readers.stop.set()
         wait("the consumers have left their groups", load.readers.running)
 

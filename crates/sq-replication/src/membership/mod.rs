@@ -20,6 +20,7 @@ mod detector;
 mod discovery;
 pub(crate) mod features;
 mod identity;
+pub(crate) mod incidents;
 mod messages;
 pub(crate) mod old_log;
 mod one_way;
@@ -114,6 +115,7 @@ struct Inner {
     committed_revision: AtomicU64,
     writes: Arc<stall::Writes>,
     stall: Mutex<stall::Signs>,
+    incidents: Mutex<incidents::Incidents>,
     load: Mutex<busy::Load>,
     /// Both are `Some` only while this broker is the controller.
     detector: Mutex<Option<detector::Detector>>,

@@ -167,7 +167,10 @@ impl Cluster {
         };
         if is_new || **self.inner.liveness.borrow() != next {
             tracing::info!(%controller, alive = ?view.alive, stopping = ?view.stopping, stalled = ?view.stalled, "cluster view changed");
-            self.inner.liveness.send_replace(Arc::new(next));
+            let last = self.inner.liveness.send_replace(Arc::new(next));
+            for id in last.alive.iter().filter(|id| !view.alive.contains(&id.0)) {
+                self.count_incident(|counts| *counts.departures.entry(*id).or_default() += 1);
+            }
         }
     }
 
@@ -186,6 +189,7 @@ impl Cluster {
                     at + SESSION_TIMEOUT - self.clock().now()
                 });
                 if remaining.is_zero() && self.end_session() {
+                    self.count_incident(|counts| counts.session_expirations += 1);
                     tracing::warn!(
                         "no contact with a controller for {SESSION_TIMEOUT:?}; session expired"
                     );

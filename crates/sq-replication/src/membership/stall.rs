@@ -25,11 +25,12 @@ use super::timings::micros;
 use super::watchdog::{CHECK_INTERVAL, Observation, Stall, Watchdog};
 
 /// Overwritten and synced by the probe. Its content means nothing.
-const PROBE_FILE: &str = "@probe";
+pub const PROBE_FILE: &str = "@probe";
 /// The same in the journal's own directory, which tolerates only hidden files.
-const JOURNAL_PROBE_FILE: &str = ".probe";
+pub const JOURNAL_PROBE_FILE: &str = ".probe";
 const PROBE_INTERVAL: Duration = Duration::from_millis(500);
-pub(super) const PROBE_BYTES: usize = 8;
+/// The size of an ordinary probe.
+pub const PROBE_BYTES: usize = 8;
 const LARGE_PROBE_BYTES: usize = 256 << 10;
 
 /// What shows that this broker has stalled.
@@ -40,33 +41,38 @@ pub(super) struct Signs {
     pub(super) probes_left: u32,
 }
 
-/// Counts this broker's replica writes.
+/// Counts pending and completed writes.
 #[derive(Debug, Default)]
-pub(crate) struct Writes {
+pub struct Writes {
     pending: AtomicU64,
     completed: AtomicU64,
 }
 
 /// A write that is pending until this is dropped.
-pub(crate) struct PendingWrite(Arc<Writes>);
+#[derive(Debug)]
+pub struct PendingWrite(Arc<Writes>);
 
 impl Writes {
-    pub(super) fn is_pending(&self) -> bool {
+    /// Whether any write is pending.
+    pub fn is_pending(&self) -> bool {
         self.pending.load(Relaxed) > 0
     }
 
-    pub(super) fn completed(&self) -> u64 {
+    /// The number of completed writes.
+    pub fn completed(&self) -> u64 {
         self.completed.load(Relaxed)
     }
 
-    pub(crate) fn begin(self: &Arc<Self>) -> PendingWrite {
+    /// Counts a write as pending.
+    pub fn begin(self: &Arc<Self>) -> PendingWrite {
         self.pending.fetch_add(1, Relaxed);
         PendingWrite(Arc::clone(self))
     }
 }
 
 impl PendingWrite {
-    pub(crate) fn complete(&self) {
+    /// Counts the write as completed.
+    pub fn complete(&self) {
         self.0.completed.fetch_add(1, Relaxed);
     }
 }
@@ -117,7 +123,10 @@ impl Cluster {
                 std::mem::replace(&mut self.inner.stall.lock().found, stall),
                 stall,
             ) {
-                (None, Some(cause)) => tracing::error!(%cause, "this broker has stalled"),
+                (None, Some(cause)) => {
+                    self.count_incident(|counts| counts.stalls += 1);
+                    tracing::error!(%cause, "this broker has stalled");
+                }
                 (Some(_), None) => tracing::info!("this broker is no longer stalled"),
                 _ => {}
             }
@@ -169,7 +178,11 @@ pub(super) async fn write_probe(fs: &dyn FileSystem, data_dir: &Path) -> io::Res
     write_probe_of(fs, &data_dir.join(PROBE_FILE), PROBE_BYTES).await
 }
 
-async fn write_probe_of(fs: &dyn FileSystem, path: &Path, bytes: usize) -> io::Result<()> {
+/// Overwrites and syncs the start of a probe file, which it creates if necessary.
+///
+/// # Errors
+/// An I/O error.
+pub async fn write_probe_of(fs: &dyn FileSystem, path: &Path, bytes: usize) -> io::Result<()> {
     let file = match fs.open(path).await {
         Err(error) if error.kind() == io::ErrorKind::NotFound => fs.create_new(path).await?,
         opened => opened?,

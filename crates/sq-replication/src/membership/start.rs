@@ -361,6 +361,7 @@ impl Cluster {
             committed_revision: 0.into(),
             writes: Arc::default(),
             stall: Mutex::default(),
+            incidents: Mutex::default(),
             load: Mutex::default(),
             connectivity: Mutex::default(),
             detector: Mutex::default(),

@@ -42,6 +42,9 @@ pub(super) async fn replace_dead_leaders(context: Arc<Context>) {
                 partitions = operations.len(),
                 "leader is down; starting failover"
             );
+            context
+                .cluster
+                .count_incident(|counts| counts.failovers += operations.len() as u64);
             // The next round repeats whatever fails.
             join_all(
                 operations

@@ -1,21 +1,21 @@
-"""Finds the cluster's reactions to a failure in the brokers' logs, and judges whether a fault explains them."""
+"""Finds the cluster's reactions to a failure in the brokers' metrics, and judges whether a fault explains them."""
 
-import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
-from .servers import BROKERS
+from suite.metrics import Metrics
 
 FAILOVER, FAILURE_ROLL, ELECTION = "failovers", "failure rolls", "controller elections"
 EVICTION, RESIGNATION, EXPIRY, STALL, DOWN = "evictions", "resignations", "expired sessions", "stalls", "brokers down"
-# No metric counts these. A planned move of a leader logs none of them.
-MESSAGES = {
-    FAILOVER: "leader is down; starting failover",
-    EVICTION: "replica write failed; placing new segments on other brokers",
-    RESIGNATION: "resigning leadership",
-    EXPIRY: "session expired",
-    STALL: "this broker has stalled",
-    DOWN: "cluster view changed",
+# A planned move of a leader raises none of these.
+COUNTERS = {
+    FAILOVER: "sq_failovers_total",
+    FAILURE_ROLL: 'sq_rolls_total{trigger="failure"}',
+    EVICTION: "sq_replica_failures_total",
+    RESIGNATION: "sq_leader_resignations_total",
+    EXPIRY: "sq_session_expirations_total",
+    STALL: "sq_stalls_total",
+    DOWN: "sq_broker_departures_total",
 }
 
 
@@ -39,18 +39,12 @@ class Incident(NamedTuple):
         return self.broker in (None, fault.broker)
 
 
-def numbers(field: str, line: str) -> list[int]:
-    """The value of a log line's field, which is a number or a set of them."""
-    (value,) = re.findall(rf" {field}=([\[{{].*?[\]}}]|\S+)", line)
-    return list(map(int, re.findall(r"\d+", value)))
-
-
-def find(broker: int, line: str) -> Iterator[Incident]:
-    kind = next((kind for kind, message in MESSAGES.items() if message in line), None)
-    evidence = f"broker {broker} logged {line.strip()}"
-    if kind == DOWN:
-        yield from (Incident(kind, evidence, broker=each) for each in BROKERS if each not in numbers("alive", line))
-    elif kind == FAILOVER:
-        yield Incident(kind, evidence, amount=numbers("partitions", line)[0])
-    elif kind:
-        yield Incident(kind, evidence, broker=numbers("broker", line)[0] if kind == EVICTION else broker)
+def find(broker: int, peers: Iterable[int], earlier: Metrics, now: Metrics) -> Iterator[Incident]:
+    """The incidents between two scrapes of a broker."""
+    for kind, name in COUNTERS.items():
+        blamed = {name: None if kind in (FAILOVER, FAILURE_ROLL) else broker}
+        if kind in (EVICTION, DOWN):
+            blamed = {f'{name}{{peer="{peer}"}}': peer for peer in peers}
+        for series, failed in blamed.items():
+            if amount := now.rise(series, earlier):
+                yield Incident(kind, f"{series} rose by {amount} on broker {broker}", amount, failed)

@@ -4,8 +4,10 @@ import os
 import subprocess
 from pathlib import Path
 
+from suite.metrics import Metrics
+
 from .report import Report
-from .servers import Metrics, process_status
+from .servers import process_status
 
 MEMORY, DESCRIPTORS, THREADS, FILES, DISK = "memory MiB", "descriptors", "threads", "files", "disk MiB"
 METADATA, OBJECTS, P50, P99 = "metadata KiB", "bucket objects", "ack p50 ms", "ack p99 ms"

@@ -1,16 +1,21 @@
-"""Watches the brokers' processes, logs and metrics while a run waits."""
+"""Watches the brokers' processes and metrics while a run waits."""
 
 import time
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Callable
 
+from suite.metrics import Metrics
+
 from . import incidents
-from .incidents import ELECTION, FAILURE_ROLL, Fault, Incident
+from .incidents import ELECTION, Fault, Incident
 from .report import Report
-from .servers import BROKERS, Brokers, Metrics, process_status
+from .servers import BROKERS, Brokers, process_status
 
 POLL_SECONDS = 0.5
-FAILURE_ROLLS = 'sq_rolls_total{trigger="failure"}'
+# Only the broker that serves such a client or group has these. Some broker must have each by the end of the run.
+SPARSE = ("sq_client_throttled_seconds_total", "sq_share_backlog_records")
+# A scrape leaves these out if they take too long, as under overload or without a controller. The last scrapes must have them.
+TIMED = ("sq_set_aside_directories", "sq_transactions_open", "sq_raft_term")
 WORK = {
     "rolls by size": 'sq_rolls_total{trigger="size"}',
     "journal checkpoints": "sq_journal_checkpoints_total",
@@ -59,8 +64,7 @@ class Monitor:
         self.peaks_mib = dict.fromkeys(BROKERS, 0)
         self._brokers, self._report = brokers, report
         self._memory_mib, self._timeout_seconds = memory_mib, timeout_seconds
-        self._logs = {each: brokers.directory / f"broker-{each}.log" for each in BROKERS}
-        self._log_positions = {each: path.stat().st_size for each, path in self._logs.items()}
+        self._seen: set[str] = set()
         # By process, because a restart resets the counters.
         self._last: dict[object, Metrics] = {each: brokers.scrape(id) for id, each in brokers.processes.items()}
         self._term = max(each["sq_raft_term"] for each in self._last.values())
@@ -82,8 +86,12 @@ class Monitor:
 
     def wait_metrics(self, what: str, wanted: dict[str, int]) -> None:
         def differences() -> list[str]:
-            found = ((broker, name, metrics[name]) for broker, metrics in self.scrape().items() for name in wanted)
-            return [f"{name} is {value:.0f} on broker {each}" for each, name, value in found if value != wanted[name]]
+            return [
+                f"{name} is {metrics.get(name, 'missing')} on broker {broker}"
+                for broker, metrics in self.scrape().items()
+                for name, value in wanted.items()
+                if metrics.get(name) != value and (name in metrics or name not in SPARSE)
+            ]
 
         self.wait(what, differences, interval_seconds=2)
 
@@ -95,14 +103,6 @@ class Monitor:
                 self._report.fail(f"broker {broker} exited", f"code {process.returncode}")
                 self._brokers.kill(broker)
                 self._brokers.start(broker)
-        for broker, path in self._logs.items():
-            with path.open("rb") as log:
-                log.seek(self._log_positions[broker])
-                *lines, _unfinished = log.read().split(b"\n")
-            for line in lines:
-                self._log_positions[broker] += len(line) + 1
-                for incident in incidents.find(broker, line.decode(errors="replace")):
-                    self._judge(incident)
 
     def check_memory(self, broker: int) -> None:
         # The kernel keeps the peak, so none is missed between two polls.
@@ -116,18 +116,35 @@ class Monitor:
         scraped = {broker: self._brokers.scrape(broker) for broker in self._brokers.live}
         for broker, metrics in scraped.items():
             process = self._brokers.processes[broker]
-            last, self._last[process] = self._last.get(process, {}), metrics
-            rises = defaultdict(int, {name: max(0, int(now) - int(last.get(name, 0))) for name, now in metrics.items()})
-            for work, name in WORK.items():
-                self._report.count(work, rises[name])
-            for name in filter(rises.get, NEVER_RISE):
-                self._report.fail(f"{name} rose", f"to {metrics[name]:.0f} on broker {broker}")
-            if rolls := rises[FAILURE_ROLLS]:
-                self._judge(Incident(FAILURE_ROLL, f"broker {broker} made {rolls}", rolls))
-            if (term := metrics["sq_raft_term"]) > self._term:
-                self._judge(Incident(ELECTION, f"the Raft term rose from {self._term:.0f} to {term:.0f}"))
-                self._term = term
+            last = self._last.setdefault(process, Metrics())
+            with self._report.catching(f"the metrics of broker {broker}"):
+                self._compare(broker, last, metrics)
+            last.update(metrics)
+            self._seen.update(metrics)
         return scraped
+
+    def check_series(self) -> None:
+        """Fails if a series that may be absent for a while has stayed so."""
+
+        def missing() -> list[str]:
+            timed = [name for metrics in self.scrape().values() for name in TIMED if name not in metrics]
+            return timed + [name for name in SPARSE if name not in self._seen]
+
+        self.wait("no series is missing", missing, interval_seconds=2)
+
+    def _compare(self, broker: int, last: Metrics, metrics: Metrics) -> None:
+        absent = {*SPARSE, *TIMED}.difference(metrics)
+        for incident in incidents.find(broker, BROKERS, last, metrics):
+            self._judge(incident)
+        if "sq_raft_term" not in absent and (term := metrics["sq_raft_term"]) > self._term:
+            self._judge(Incident(ELECTION, f"the Raft term rose from {self._term:.0f} to {term:.0f}"))
+            self._term = term
+        for work, name in WORK.items():
+            if name not in absent:
+                self._report.count(work, metrics.rise(name, last))
+        for name in NEVER_RISE:
+            if name not in absent and metrics.rise(name, last):
+                self._report.fail(f"{name} rose", f"to {metrics[name]:.0f} on broker {broker}")
 
     def _judge(self, incident: Incident) -> None:
         self.incidents[incident.kind] += incident.amount

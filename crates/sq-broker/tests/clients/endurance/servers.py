@@ -5,7 +5,6 @@ import logging
 import secrets
 import ssl
 import subprocess
-from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -15,6 +14,7 @@ from urllib.request import HTTPSHandler, ProxyHandler, Request, build_opener
 from suite import s3
 from suite.checks import TIMEOUT, CheckFailed, wait_until
 from suite.cluster import Cluster
+from suite.metrics import Metrics
 from suite.secured import CERTIFICATE_RECIPE, PEER_TLS
 
 BROKERS = (1, 2, 3, 4)
@@ -36,9 +36,6 @@ share_delivery_count_limit = 1000
 share_record_lock_duration_ms = "10s"
 {PEER_TLS}
 """
-
-# Each series is there by its full name, and adds to the entry of its metric's bare name.
-Metrics = dict[str, float]
 
 
 @contextmanager
@@ -117,11 +114,7 @@ class Brokers(Cluster):
         with self._https.open(request, timeout=TIMEOUT) as response:
             text = response.read().decode()
         self._file(broker, ".metrics").write_text(text)
-        metrics: Metrics = defaultdict(float)
-        for series, value in (line.rsplit(" ", 1) for line in text.splitlines() if line.startswith("sq_")):
-            for name in {series, series.partition("{")[0]}:
-                metrics[name] += float(value)
-        return metrics
+        return Metrics(text)
 
 
 def process_status(pid: int) -> dict[str, int]:

@@ -5,6 +5,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from .cluster import Cluster
+from .metrics import Metrics
 
 
 @contextlib.contextmanager
@@ -17,11 +18,10 @@ def three_racks(sq: Path, directory: Path, config: str = "") -> Iterator[Cluster
 
 
 def metric(cluster: Cluster, series: str) -> float:
-    """The sum over the running brokers."""
-    lines = (line for broker in cluster.live for line in cluster.metrics(broker).splitlines())
-    return sum(float(line.split()[-1]) for line in lines if line.startswith(series))
+    """The sum over the running brokers, of which at least one must have the series."""
+    return Metrics("".join(map(cluster.metrics, cluster.live)))[series]
 
 
 def rack_bytes(cluster: Cluster) -> tuple[float, float]:
     """The fetched bytes that stayed in their rack, and those that did not."""
-    return metric(cluster, "sq_fetch_same_rack_bytes"), metric(cluster, "sq_fetch_cross_rack_bytes")
+    return metric(cluster, "sq_fetch_same_rack_bytes_total"), metric(cluster, "sq_fetch_cross_rack_bytes_total")

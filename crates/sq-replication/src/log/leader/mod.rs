@@ -384,6 +384,9 @@ impl Leader {
             Some(_) if self.active.broken && self.is_out_of_space() => self.end_epoch(),
             Some(oldest) if self.has_timed_out() => {
                 tracing::warn!(partition = %self.log.id, "no append committed for at least {COMMIT_TIMEOUT:?}; resigning leadership");
+                self.context
+                    .cluster
+                    .count_incident(|counts| counts.resignations += 1);
                 let me = self.context.cluster.id();
                 let synced = self.active.acks.state.lock().synced_by(me);
                 if !self.active.broken && synced <= Some(oldest.entry.offset) {

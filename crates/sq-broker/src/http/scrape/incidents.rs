@@ -1,0 +1,42 @@
+//! This broker's reactions to failures in its cluster.
+
+use std::collections::BTreeMap;
+
+use sq_meta::BrokerId;
+use sq_replication::membership::Cluster;
+use sq_sim::FileSystem;
+
+use super::Scrape;
+
+impl<F: FileSystem> Scrape<'_, F> {
+    pub(super) fn incidents(&mut self) {
+        let counts = self
+            .broker
+            .cluster()
+            .map(Cluster::incidents)
+            .unwrap_or_default();
+        let out = &mut self.out;
+        let help = "Failovers of partitions that this broker proposed as the controller";
+        out.counter("failovers", help, counts.failovers);
+        let help = "Leaderships given up because no append committed";
+        out.counter("leader_resignations", help, counts.resignations);
+        let help = "Sessions that ended for lack of a controller";
+        out.counter("session_expirations", help, counts.session_expirations);
+        let help = "Stalls of this member's disk, metadata or threads";
+        out.counter("stalls", help, counts.stalls);
+        // Every broker has a series, or Prometheus would miss its first increase.
+        let rows = |counts: BTreeMap<BrokerId, u64>| {
+            let row = move |id: BrokerId| ([id.to_string()], counts.get(&id).copied().unwrap_or(0));
+            self.cluster.brokers().map(row)
+        };
+        let help = "Times that this broker began to avoid a broker after a failed replica write";
+        out.counters(
+            "replica_failures",
+            help,
+            ["peer"],
+            rows(counts.replica_failures),
+        );
+        let help = "Times that this broker saw a broker go down";
+        out.counters("broker_departures", help, ["peer"], rows(counts.departures));
+    }
+}
