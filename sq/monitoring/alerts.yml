@@ -127,6 +127,13 @@ groups:
         annotations:
           summary: Writes or syncs failed; the disk is full or failing
           runbook: sq/docs/runbooks.md#sqdiskerrors
+      - alert: SqDiskHung
+        expr: sq_disk_hung == 1
+        for: 15s
+        labels: {severity: critical}
+        annotations:
+          summary: A disk is not responding, and the broker's writes wait for it
+          runbook: sq/docs/runbooks.md#sqdiskhung
       - alert: SqJournalCheckpointFailed
         expr: increase(sq_journal_failed_checkpoints_total[10m]) > 0
         labels: {severity: critical}

@@ -20,6 +20,7 @@ tests:
       - {series: 'sq_disk_size_bytes', values: 100x30}
       - {series: 'sq_disk_free_bytes', values: 11x30}
       - {series: 'sq_disk_errors_total', values: 4x30}
+      - {series: 'sq_disk_hung{disk="data"}', values: 1x20 0x8 1}
       - {series: 'sq_journal_failed_checkpoints_total', values: 4x30}
       - {series: 'sq_disk_sync_seconds_bucket{le="0.1"}', values: 0+9x30}
       - {series: 'sq_disk_sync_seconds_bucket{le="1.0"}', values: 0+9x30}
@@ -95,6 +96,7 @@ tests:
       - {series: 'sq_disk_size_bytes', values: 100x30}
       - {series: 'sq_disk_free_bytes', values: 9x30}
       - {series: 'sq_disk_errors_total', values: 0+1x30}
+      - {series: 'sq_disk_hung{disk="journal"}', values: 0x28 1 1}
       - {series: 'sq_journal_failed_checkpoints_total', values: 0+1x30}
       - {series: 'sq_disk_sync_seconds_bucket{le="0.1"}', values: 0+5x30}
       - {series: 'sq_disk_sync_seconds_bucket{le="1.0"}', values: 0+9x30}
@@ -167,6 +169,7 @@ tests:
           - {labels: '{alertname="SqDamagedData"}', value: 1}
           - {labels: '{alertname="SqDiskAlmostFull"}', value: 1}
           - {labels: '{alertname="SqDiskErrors"}', value: 1}
+          - {labels: '{alertname="SqDiskHung"}', value: 1}
           - {labels: '{alertname="SqJournalCheckpointFailed"}', value: 1}
           - {labels: '{alertname="SqSlowSyncs"}', value: 1}
           - {labels: '{alertname="SqRollsStallAppends"}', value: 1}

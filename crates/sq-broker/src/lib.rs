@@ -23,6 +23,7 @@ mod compat;
 pub mod config;
 mod coordinator;
 pub mod data_dir;
+mod disk_monitor;
 mod dynamic;
 pub mod handlers;
 mod http;

@@ -26,6 +26,7 @@ use super::open_files::{self, DescriptorBudget};
 use super::{LogLines, data_checks, log_filter, resources, security_checks};
 use crate::broker::{Broker, BrokerEnv, StartError, open_bucket};
 use crate::cluster::sockets::{PeerNetwork, explain_bind};
+use crate::disk_monitor::DiskMonitor;
 use crate::dynamic::DynamicSettings;
 use crate::http::Inspector;
 use crate::metrics::{DiskMetrics, MeteredFileSystem};
@@ -170,7 +171,8 @@ impl ServeArgs {
             .map_err(|(address, error)| listen_error(&settings, address, error))?;
         let config = &settings.config;
         let descriptors = &*Box::leak(Box::new(DescriptorCache::new(budget.files)));
-        let disk_metrics = DiskMetrics::new(Arc::new(SystemClock));
+        let monitor = DiskMonitor::new(&settings);
+        let disk_metrics = DiskMetrics::new(Arc::new(SystemClock), Arc::clone(&monitor));
         let disk = |disk: OsFileSystem| {
             let disk = disk.with_descriptor_cache(descriptors);
             let disk = if config.direct_writes {
@@ -178,12 +180,7 @@ impl ServeArgs {
             } else {
                 disk
             };
-            let metrics = settings
-                .http
-                .listen
-                .as_ref()
-                .map(|_| Arc::clone(&disk_metrics));
-            Arc::new(MeteredFileSystem::new(disk, metrics))
+            Arc::new(MeteredFileSystem::new(disk, Arc::clone(&disk_metrics)))
         };
         let http = self.http.start(&settings, &clock, stop.clone()).await?;
         let rng = StdRng::try_from_rng(&mut SysRng)
@@ -219,6 +216,9 @@ impl ServeArgs {
             cluster_flags::set_aside_if_decommissioned(error, dir).await;
         }
         let broker = started?;
+        let _monitoring = monitor.start(&broker.clock).inspect_err(|error| {
+            tracing::warn!(%error, "cannot start the thread that detects hung disks");
+        });
         data_checks::remove_late_markers(&broker.config.data_dir, &broker.clock);
         follow_settings(&broker.topics.dynamic, &broker.clock, descriptors, &budget);
         greet(&server, &advertised, &broker.settings);
@@ -231,7 +231,7 @@ impl ServeArgs {
         }
         let inspector = Inspector::start(&broker);
         if let Some(http) = &http {
-            http.attach(Arc::clone(&inspector), move |out| disk_metrics.export(out));
+            http.attach(Arc::clone(&inspector), disk_metrics);
             http_flags::greet(http.url());
         }
         let (cluster, path) = (broker.cluster().cloned(), broker.config.data_dir.clone());

@@ -37,7 +37,7 @@ pub(crate) use inspector::Inspector;
 
 use sq_security::tls::Acceptor;
 
-use crate::metrics::Exposition;
+use crate::metrics::DiskMetrics;
 use routes::App;
 
 type Failure = (StatusCode, &'static str);
@@ -67,7 +67,7 @@ impl<F: FileSystem> HttpServer<F> {
         let app = Arc::new(App {
             is_loopback: address.ip().to_canonical().is_loopback(),
             inspector: OnceLock::new(),
-            storage_metrics: OnceLock::new(),
+            disks: OnceLock::new(),
             stopping,
             stop_checks: Semaphore::new(routes::MAX_STOP_CHECKS),
             logins: login::Logins::default(),
@@ -92,12 +92,8 @@ impl<F: FileSystem> HttpServer<F> {
         })
     }
 
-    /// Supplies the started broker, and the metrics of the layers below it.
-    pub(crate) fn attach(
-        &self,
-        inspector: Arc<Inspector<F>>,
-        storage_metrics: impl Fn(&mut Exposition) + Send + Sync + 'static,
-    ) {
+    /// Supplies the started broker, and the metrics of its disks.
+    pub(crate) fn attach(&self, inspector: Arc<Inspector<F>>, disks: Arc<DiskMetrics>) {
         let (settings, address) = (&inspector.broker.settings, self.address);
         if !self.app.is_loopback {
             if !settings.is_secured() {
@@ -113,7 +109,7 @@ impl<F: FileSystem> HttpServer<F> {
             .broker
             .security
             .add_acceptors(self.acceptor.clone());
-        let _ = self.app.storage_metrics.set(Box::new(storage_metrics));
+        let _ = self.app.disks.set(disks);
         let _ = self.app.inspector.set(inspector);
     }
 

@@ -22,7 +22,7 @@ use super::login::Logins;
 use super::search::Page;
 use super::views::{Params, View};
 use super::{Failure, NOT_FOUND, browse, memory, scrape};
-use crate::metrics::Exposition;
+use crate::metrics::DiskMetrics;
 
 /// Each scrape holds a summary of all groups.
 pub(super) const MAX_SCRAPES: usize = 4;
@@ -74,8 +74,6 @@ const ASSETS: [(&str, &str, &str); 14] = [
     ("/ui.js", JAVASCRIPT, include_str!("console/ui.js")),
 ];
 
-type Exporter = Box<dyn Fn(&mut Exposition) + Send + Sync>;
-
 const UNAUTHORIZED: Failure = (
     StatusCode::UNAUTHORIZED,
     "a valid user name and password are required\n",
@@ -84,7 +82,7 @@ const UNAUTHORIZED: Failure = (
 pub(super) struct App<F: FileSystem> {
     pub(super) is_loopback: bool,
     pub(super) inspector: OnceLock<Arc<Inspector<F>>>,
-    pub(super) storage_metrics: OnceLock<Exporter>,
+    pub(super) disks: OnceLock<Arc<DiskMetrics>>,
     pub(super) stopping: watch::Receiver<bool>,
     pub(super) stop_checks: Semaphore,
     pub(super) logins: Logins,
@@ -105,6 +103,9 @@ impl<F: FileSystem> App<F> {
         )?;
         if *self.stopping.borrow() {
             return Err("the broker is stopping".to_owned());
+        }
+        if let Some(disks) = self.disks.get() {
+            disks.monitor.readiness()?;
         }
         inspector.broker.rollout.readiness()
     }
@@ -252,8 +253,8 @@ async fn metrics<F: FileSystem>(
     let mut out = scrape::collect(inspector, &viewer).await;
     memory::export(&inspector.broker, &mut out);
     out.gauge("ready", "Whether /readyz succeeds", app.readiness().is_ok());
-    if let Some(export) = app.storage_metrics.get() {
-        export(&mut out);
+    if let Some(disks) = app.disks.get() {
+        disks.export(&mut out);
     }
     Ok(([(header::CONTENT_TYPE, PROMETHEUS_TEXT)], out.finish()).into_response())
 }

@@ -9,11 +9,13 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::histogram::Histogram;
+use sq_replication::internal::Writes;
 use sq_sim::{
     Clock, DirEntry, DurableWriteError, FileHandle, FileLock, FileSystem, PathInfo, ReadAhead,
 };
 
 use super::{Exposition, latency_histogram};
+use crate::disk_monitor::DiskMonitor;
 
 #[derive(Debug)]
 pub(crate) struct DiskMetrics {
@@ -21,15 +23,17 @@ pub(crate) struct DiskMetrics {
     syncs: Histogram,
     written_bytes: Counter,
     errors: Counter,
+    pub(crate) monitor: Arc<DiskMonitor>,
 }
 
 impl DiskMetrics {
-    pub(crate) fn new(clock: Arc<dyn Clock>) -> Arc<Self> {
+    pub(crate) fn new(clock: Arc<dyn Clock>, monitor: Arc<DiskMonitor>) -> Arc<Self> {
         Arc::new(Self {
             clock,
             syncs: latency_histogram(),
             written_bytes: Counter::default(),
             errors: Counter::default(),
+            monitor,
         })
     }
 
@@ -45,6 +49,14 @@ impl DiskMetrics {
             self.written_bytes.get(),
         );
         out.counter("disk_errors", "Failed writes and syncs", self.errors.get());
+        let states = self.monitor.states();
+        let rows = states.map(|(disk, is_hung)| ([disk.to_owned()], u64::from(is_hung)));
+        out.gauges(
+            "disk_hung",
+            "Whether a disk is not responding",
+            ["disk"],
+            rows,
+        );
     }
 
     async fn time_sync<E>(&self, sync: impl Future<Output = Result<(), E>>) -> Result<(), E> {
@@ -65,23 +77,23 @@ impl DiskMetrics {
     }
 }
 
-/// Without metrics it returns the inner file handles, so file I/O costs nothing extra.
 #[derive(Debug)]
 pub(crate) struct MeteredFileSystem<F> {
     inner: F,
-    metrics: Option<Arc<DiskMetrics>>,
+    metrics: Arc<DiskMetrics>,
 }
 
 impl<F> MeteredFileSystem<F> {
-    pub(crate) fn new(inner: F, metrics: Option<Arc<DiskMetrics>>) -> Self {
+    pub(crate) fn new(inner: F, metrics: Arc<DiskMetrics>) -> Self {
         Self { inner, metrics }
     }
 
-    fn wrap(&self, inner: Box<dyn FileHandle>) -> Box<dyn FileHandle> {
-        match self.metrics.clone() {
-            Some(metrics) => Box::new(MeteredFile { inner, metrics }),
-            None => inner,
-        }
+    fn wrap(&self, path: &Path, inner: Box<dyn FileHandle>) -> Box<dyn FileHandle> {
+        Box::new(MeteredFile {
+            inner,
+            metrics: Arc::clone(&self.metrics),
+            writes: self.metrics.monitor.writes(path),
+        })
     }
 }
 
@@ -89,15 +101,15 @@ impl<F> MeteredFileSystem<F> {
 #[async_trait]
 impl<F: FileSystem> FileSystem for MeteredFileSystem<F> {
     async fn create_new(&self, path: &Path) -> io::Result<Box<dyn FileHandle>> {
-        Ok(self.wrap(self.inner.create_new(path).await?))
+        Ok(self.wrap(path, self.inner.create_new(path).await?))
     }
 
     async fn open(&self, path: &Path) -> io::Result<Box<dyn FileHandle>> {
-        Ok(self.wrap(self.inner.open(path).await?))
+        Ok(self.wrap(path, self.inner.open(path).await?))
     }
 
     async fn open_read_only(&self, path: &Path) -> io::Result<Box<dyn FileHandle>> {
-        Ok(self.wrap(self.inner.open_read_only(path).await?))
+        Ok(self.wrap(path, self.inner.open_read_only(path).await?))
     }
 
     async fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
@@ -137,10 +149,8 @@ impl<F: FileSystem> FileSystem for MeteredFileSystem<F> {
     }
 
     async fn sync_dir(&self, path: &Path) -> io::Result<()> {
-        match &self.metrics {
-            Some(metrics) => metrics.time_sync(self.inner.sync_dir(path)).await,
-            None => self.inner.sync_dir(path).await,
-        }
+        // This is no sign of progress: syncing an unchanged directory may not reach the disk.
+        self.metrics.time_sync(self.inner.sync_dir(path)).await
     }
 }
 
@@ -148,6 +158,21 @@ impl<F: FileSystem> FileSystem for MeteredFileSystem<F> {
 struct MeteredFile {
     inner: Box<dyn FileHandle>,
     metrics: Arc<DiskMetrics>,
+    writes: Arc<Writes>,
+}
+
+impl MeteredFile {
+    /// Runs an operation that waits for the disk. A buffered write does not, so it shows no progress.
+    async fn track<E>(&self, write: impl Future<Output = Result<(), E>>) -> Result<(), E> {
+        let pending = self.writes.begin();
+        let result = write.await;
+        pending.complete();
+        self.metrics.count_error(result)
+    }
+
+    async fn track_sync<E>(&self, sync: impl Future<Output = Result<(), E>>) -> Result<(), E> {
+        self.track(self.metrics.time_sync(sync)).await
+    }
 }
 
 #[deny(clippy::missing_trait_methods)]
@@ -169,8 +194,7 @@ impl FileHandle for MeteredFile {
 
     async fn write_direct_at(&self, offset: u64, data: &[Bytes]) -> io::Result<()> {
         self.metrics.count_write(data);
-        self.metrics
-            .count_error(self.inner.write_direct_at(offset, data).await)
+        self.track(self.inner.write_direct_at(offset, data)).await
     }
 
     async fn write_and_sync_at(
@@ -179,11 +203,8 @@ impl FileHandle for MeteredFile {
         data: &[Bytes],
     ) -> Result<(), DurableWriteError> {
         self.metrics.count_write(data);
-        let result = self
-            .metrics
-            .time_sync(self.inner.write_and_sync_at(offset, data))
-            .await;
-        self.metrics.count_error(result)
+        self.track_sync(self.inner.write_and_sync_at(offset, data))
+            .await
     }
 
     async fn expect_write_at(&self, offset: u64, before: Bytes) {
@@ -191,13 +212,11 @@ impl FileHandle for MeteredFile {
     }
 
     async fn sync_data(&self) -> io::Result<()> {
-        let result = self.metrics.time_sync(self.inner.sync_data()).await;
-        self.metrics.count_error(result)
+        self.track_sync(self.inner.sync_data()).await
     }
 
     async fn sync_data_in_background(&self) -> io::Result<()> {
-        let sync = self.inner.sync_data_in_background();
-        self.metrics.count_error(self.metrics.time_sync(sync).await)
+        self.track_sync(self.inner.sync_data_in_background()).await
     }
 
     fn is_journaled(&self) -> bool {
@@ -205,8 +224,7 @@ impl FileHandle for MeteredFile {
     }
 
     async fn sync_all(&self) -> io::Result<()> {
-        let result = self.metrics.time_sync(self.inner.sync_all()).await;
-        self.metrics.count_error(result)
+        self.track_sync(self.inner.sync_all()).await
     }
 
     async fn allocate(&self, offset: u64, len: u64) -> io::Result<()> {
@@ -244,8 +262,9 @@ mod tests {
     #[test]
     fn counts_syncs_bytes_and_errors() {
         block_on(async {
-            let metrics = DiskMetrics::new(Arc::new(VirtualClock::new()));
-            let fs = MeteredFileSystem::new(disk(1).await, Some(metrics.clone()));
+            let monitor = DiskMonitor::new(&sq_config::Config::default().into());
+            let metrics = DiskMetrics::new(Arc::new(VirtualClock::new()), monitor);
+            let fs = MeteredFileSystem::new(disk(1).await, metrics.clone());
             let file = fs.create_new(Path::new("/data/a")).await.unwrap();
             file.write_at(0, &["ab".into(), "c".into()]).await.unwrap();
             file.write_and_sync_at(3, &["de".into()]).await.unwrap();
