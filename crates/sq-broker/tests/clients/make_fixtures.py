@@ -14,6 +14,7 @@ import subprocess
 import tarfile
 import tempfile
 import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from pathlib import Path
 from typing import Any
@@ -636,11 +637,12 @@ def write_holds(binary: Path, standalone: bool, directory: Path) -> dict[str, An
         workload.consumers.append(share_records(cluster, DEAD_LETTERS))
         workload.write_journaled(*map(cluster.data_dir, cluster.live))
         workload.create("staged", partitions)
-        for n in range(2 * partitions):
-            workload.append("staged", n % partitions)
+        # Only a burst of new replicas is staged.
+        with ThreadPoolExecutor(partitions) as pool:
+            list(pool.map(lambda index: workload.append("staged", index), range(partitions)))
         peers = [] if standalone else list(map(cluster.peer_address, cluster.live))
-    if list(directory.glob(f"*/@segments/*-{partitions - 1}-*")):
-        raise CheckFailed("the last partition is not staged")
+    if peers and all(len(list(directory.glob(f"*/@segments/*-{n}-*"))) >= len(peers) for n in range(partitions)):
+        raise CheckFailed("no replica is staged")
     others = ["trimmed", "reused", "after", "old", "g", "t", "dlq.t", "q"]
     return {"topics": workload.topics, "groups": {}, "peers": peers, "features": others}
 
