@@ -4,7 +4,7 @@ use std::fmt;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use rand::rngs::StdRng;
@@ -42,6 +42,8 @@ struct Shared {
     is_filling: AtomicBool,
     /// The last preparation of a successor ran out of space.
     is_short: AtomicBool,
+    /// The unused space that logs had given back by the last attempt.
+    freed_bytes: AtomicU64,
     /// The earliest time for the next attempt to reacquire the space.
     next_try: Mutex<Option<Instant>>,
 }
@@ -65,6 +67,7 @@ impl Reserve {
             given_back: AtomicBool::new(true),
             is_filling: AtomicBool::new(false),
             is_short: AtomicBool::new(false),
+            freed_bytes: AtomicU64::new(0),
             next_try: Mutex::new(None),
         }));
         match reserve.fill(SHARE_AT_START).await {
@@ -76,6 +79,10 @@ impl Reserve {
     /// The file.
     pub fn path(&self) -> &Path {
         &self.0.path
+    }
+
+    pub(crate) fn bytes(&self) -> u64 {
+        self.0.bytes
     }
 
     /// Whether the reserve is released because the disk is full.
@@ -169,6 +176,17 @@ impl Reserve {
         self.fill(SHARE_BESIDE).await.map_err(|_| full())?;
         tracing::info!(path = %self.0.path.display(), "disk space is available again; accepting appends");
         Ok(())
+    }
+
+    /// Like [`restore`](Self::restore), but tries at once, and only if the total of `freed_bytes` has grown.
+    /// Returns whether the reserve is held.
+    pub(crate) async fn restore_after(&self, freed_bytes: u64) -> bool {
+        let _turn = self.0.next_try.lock().await;
+        let has_grown = self.0.freed_bytes.fetch_max(freed_bytes, Ordering::Relaxed) < freed_bytes;
+        if has_grown && self.is_given_back() && self.fill(SHARE_BESIDE).await.is_ok() {
+            tracing::info!(path = %self.0.path.display(), "freed preallocated disk space; accepting appends");
+        }
+        !self.is_given_back()
     }
 
     /// Allocates the reserve if there is also headroom of its size divided by `share`. Otherwise releases it.

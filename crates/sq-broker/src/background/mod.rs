@@ -2,6 +2,7 @@
 
 mod pause;
 pub(crate) mod producers;
+mod reclaim;
 mod retention;
 mod scrub;
 mod sweep;
@@ -92,6 +93,10 @@ impl BackgroundTasks {
             pause::unless_paused(all.clone(), run).map(drop)
         });
 
+        let (all, timer) = handles();
+        tasks.spawn("unused_space", move || {
+            reclaim::run(all.clone(), timer.clone()).map(drop)
+        });
         let (all, timer) = handles();
         tasks.spawn("undo_window", move || {
             crate::undo::run(all.clone(), timer.clone())

@@ -503,6 +503,53 @@ async fn a_disk_that_runs_short_gives_up_records_before_a_topic() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_disk_that_is_full_of_preallocated_space_keeps_its_holds() {
+    for free_bytes in [0, 1 << 20] {
+        let mut cluster = Cluster::with_secrets(1, "", &[]).await;
+        cluster.delete().await;
+        cluster.create(1, 1, &[]).await;
+        cluster.put("later", 0..2).await;
+        cluster.kill(&[1]).await;
+        // Version 0.1.3 allocated whole segments.
+        let disk = cluster.disks[&1].clone();
+        let path = format!("{DIR}/t/0/{:020}.wal", 0);
+        let mut content = disk.read_file(&path).unwrap();
+        content.resize(8 << 20, 0);
+        disk.write_file(&path, content).unwrap();
+        disk.set_free_space(Some(free_bytes + (64 << 10)));
+        let slow_open = sq_sim::Fault::delay(Duration::from_secs(2));
+        disk.inject(slow_open.path_ends_with(&path).times(2));
+        cluster.boot(&[1]).await;
+        pass(10).await;
+        assert!(disk.allocated_bytes(&path).unwrap() < 64 << 10);
+        assert_eq!(cluster.held().await.len(), 1);
+        cluster.put("later", 2..4).await;
+        cluster.expect("t", "later", 0..4).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn space_ahead_of_appends_goes_before_a_hold() {
+    for brokers in [1, 2] {
+        let cluster = Cluster::with_secrets(brokers, "", &[]).await;
+        cluster.delete().await;
+        cluster.create(1, 1, &[]).await;
+        cluster.put("later", 0..80).await;
+        pass(15).await;
+        let disk = &cluster.disks[&brokers];
+        disk.set_free_space(Some(0));
+        let space = sq_sim::FileSystem::disk_space(disk, DIR.as_ref()).await;
+        let (used, _) = space.unwrap().unwrap();
+        disk.set_free_space(Some(used / 3 - 4000));
+        pass(15).await;
+        assert!(disk.free_space() > Some(used / 3));
+        assert_eq!(cluster.held().await.len(), 1);
+        cluster.put("later", 80..82).await;
+        cluster.expect("t", "later", 0..82).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn hiding_all_records_allocates_no_segment() {
     let mut cluster = Cluster::with_secrets(1, "", &[]).await;
     cluster.delete().await;

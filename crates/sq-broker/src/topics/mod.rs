@@ -28,6 +28,7 @@ use sq_partition::metadata::{Metadata, TopicId, TopicRecord};
 use sq_partition::{Partition, PartitionEnv};
 use sq_sim::FileSystem;
 use sq_storage::frame::FRAME_HEADER_LEN;
+use sq_storage::wal::{Reclaimed, Shortage};
 use sq_storage::{MaintenanceMode, Retention, TopicName, WalConfig};
 
 pub(crate) use alter::{AlterError, Alteration};
@@ -429,7 +430,8 @@ impl<F: FileSystem> Topics<F> {
         not_durable
     }
 
-    pub(crate) fn tail_cache(&self) -> &sq_storage::TailCache {
+    #[doc(hidden)]
+    pub fn tail_cache(&self) -> &sq_storage::TailCache {
         &self.env.wal.tail_cache
     }
 
@@ -441,13 +443,27 @@ impl<F: FileSystem> Topics<F> {
         &self.data_dir
     }
 
-    pub(crate) fn metadata(&self) -> &Metadata<F> {
+    #[doc(hidden)]
+    pub fn metadata(&self) -> &Metadata<F> {
         &self.meta
     }
 
-    /// The size of the files that are kept for recycling.
-    pub(crate) fn spare_bytes(&self) -> u64 {
-        self.env.wal.spares.used_bytes()
+    /// Frees preallocated space and spare files, of partitions and replicas alike.
+    pub(crate) async fn reclaim(&self, shortage: Shortage, wanted_bytes: u64) -> Reclaimed {
+        let env = Arc::clone(&self.env);
+        // In a task, because a cancelled truncation ends its segment.
+        let pass = sq_sim::task::spawn(async move {
+            env.wal.reclaim(&*env.clock, shortage, wanted_bytes).await
+        });
+        let reclaimed = pass.await.unwrap_or_default();
+        if reclaimed.bytes > 0 {
+            tracing::debug!(
+                bytes = reclaimed.bytes,
+                ?shortage,
+                "freed unused disk space"
+            );
+        }
+        reclaimed
     }
 
     pub(crate) async fn is_disk_full(&self) -> bool {

@@ -11,6 +11,7 @@ use sq_meta::internal::UndoChange;
 use sq_partition::Partition;
 use sq_sim::task::timeout;
 use sq_sim::{Clock, FileSystem, Instant};
+use sq_storage::wal::Shortage;
 use sq_util::log_throttle::LogThrottle;
 
 use super::plan::{self, Rank, Victim};
@@ -21,6 +22,8 @@ use crate::topics::{TopicMap, Topics};
 const SETTLE: Duration = Duration::from_secs(5);
 /// How long the size of the stored records is reused, and a search that found nothing to release.
 const SURVEY_INTERVAL: Duration = Duration::from_secs(2);
+/// How long holds stay for the sake of logs that are still opening.
+const OPENING_WAIT: Duration = Duration::from_mins(1);
 /// A disk that fills fast must keep room for this many rounds.
 const ROUNDS_AHEAD: u64 = 8;
 
@@ -31,6 +34,8 @@ struct Pressure {
     stored: Option<(Instant, u64)>,
     /// Until when to let the last release take effect, and the free space at which to stop waiting.
     waiting: Option<(Instant, u64)>,
+    /// Since when a release has waited for logs to open.
+    opening_since: Option<Instant>,
     /// The topics that the limits on partitions were last checked for.
     checked: Option<(u64, usize)>,
 }
@@ -100,16 +105,20 @@ impl Pressure {
         if victims.is_empty() {
             return Ok(());
         }
-        // Files that are kept for recycling go first, and no released segment may become one.
-        victims = plan::choose(
-            victims,
-            needed_bytes.saturating_sub(topics.spare_bytes()),
-            0,
-        );
-        timeout(clock, SETTLE, discard_spares(&topics.current())).await;
+        if self.waits_for_logs(topics, now) {
+            self.waiting = None;
+            return Ok(());
+        }
+        let Some(needed_bytes) = reclaim(topics, clock, needed_bytes, free_bytes).await else {
+            self.waiting = None;
+            return Ok(());
+        };
+        victims = plan::choose(victims, needed_bytes, 0);
         if victims.is_empty() {
             return Ok(());
         }
+        // No released segment may become a spare file.
+        timeout(clock, SETTLE, discard_spares(&topics.current())).await;
         let (whole, records): (Vec<_>, Vec<_>) = victims
             .iter()
             .partition::<Vec<&Victim>, _>(|v| v.rank == Rank::Topic);
@@ -132,6 +141,17 @@ impl Pressure {
             .disk_releases
             .fetch_add((partitions.len() + ids.len()) as u64, Relaxed);
         Ok(())
+    }
+
+    /// Whether logs are still opening. Only an open one can give back its unused space.
+    fn waits_for_logs<F: FileSystem>(&mut self, topics: &Topics<F>, now: Instant) -> bool {
+        let current = topics.current();
+        let mut partitions = current.all().flat_map(|topic| topic.partitions());
+        let is_opening = !topics.is_clustered()
+            && (topics.has_moving() || partitions.any(Partition::is_opening));
+        self.opening_since = is_opening.then(|| self.opening_since.unwrap_or(now));
+        self.opening_since
+            .is_some_and(|since| now < since + OPENING_WAIT)
     }
 
     /// The bytes to free now, and those that are free.
@@ -178,6 +198,33 @@ impl Pressure {
             .max(repairs);
         (needed_bytes > 0).then_some((needed_bytes, free_bytes))
     }
+}
+
+/// Frees unused space. Returns how many of `needed_bytes` the holds must still give, or `None` to measure again.
+async fn reclaim<F: FileSystem>(
+    topics: &Topics<F>,
+    clock: &dyn Clock,
+    needed_bytes: u64,
+    free_bytes: u64,
+) -> Option<u64> {
+    let was_full = needed_bytes == u64::MAX;
+    let shortage = if was_full {
+        Shortage::Full
+    } else {
+        Shortage::Low
+    };
+    let pass = timeout(clock, SETTLE, topics.reclaim(shortage, needed_bytes))
+        .await
+        .unwrap_or_default();
+    if was_full {
+        let is_progressing = pass.has_more && pass.bytes > 0;
+        return (!is_progressing && topics.is_disk_full().await).then_some(needed_bytes);
+    }
+    // Another pass may have come first, and some file systems report freed space late.
+    let space = topics.disk_space().await;
+    let gained_bytes = space.map_or(0, |(_, free)| free.saturating_sub(free_bytes));
+    let is_progressing = pass.has_more && gained_bytes > 0;
+    (!is_progressing).then(|| needed_bytes.saturating_sub(gained_bytes.max(pass.bytes)))
 }
 
 async fn discard_spares<F: FileSystem>(current: &TopicMap<F>) {

@@ -1,10 +1,13 @@
 //! Shared byte budgets for zero-filled and recycled space.
 
+mod holders;
 mod tuner;
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+pub(super) use self::holders::{Caller, Holder, Holders};
+pub use self::holders::{Reclaimed, Shortage};
 use self::tuner::ZeroFillTuner;
 
 /// A small segment may use only the limit divided by this, so that many slow segments cannot starve a fast one.
@@ -20,6 +23,7 @@ struct Budget {
     limit: u64,
     used: AtomicU64,
     tuner: Mutex<ZeroFillTuner>,
+    holders: Holders,
 }
 
 impl Zeroing {
@@ -29,12 +33,18 @@ impl Zeroing {
             limit: limit_bytes,
             used: AtomicU64::new(0),
             tuner: Mutex::default(),
+            holders: Holders::default(),
         }))
     }
 
     /// Bytes reserved for zero-fill and not yet appended to.
     pub fn used_bytes(&self) -> u64 {
         self.0.used.load(Ordering::Acquire)
+    }
+
+    /// The logs that share this budget, and therefore a disk.
+    pub(super) fn holders(&self) -> &Holders {
+        &self.0.holders
     }
 
     pub(super) fn tuner(&self) -> MutexGuard<'_, ZeroFillTuner> {

@@ -28,6 +28,7 @@ use super::format::scan::end_of_file;
 use super::format::snapshot::StateSnapshot;
 use super::format::{index, snapshot};
 use super::manifest::{MANIFEST_NAME, ManifestEntry};
+use super::prealloc::space::Space;
 use super::prealloc::zero_fill::ZeroFiller;
 use super::state::{Segment, dir};
 use crate::error::{Error, Result};
@@ -248,10 +249,11 @@ pub(super) struct Backlog {
     pending: Mutex<Pending>,
     /// Held while jobs run.
     manifest: tokio::sync::Mutex<Manifest>,
-    /// Held by a preparation that creates or removes its file.
+    /// Held by a preparation that creates or removes its file, and while unused space is freed.
     turn: tokio::sync::Mutex<()>,
     news: Notify,
     ahead: ZeroFiller,
+    space: Space,
 }
 
 #[derive(Debug, Default)]
@@ -275,6 +277,7 @@ impl Backlog {
             turn: tokio::sync::Mutex::default(),
             news: Notify::new(),
             ahead: ZeroFiller::default(),
+            space: Space::default(),
         }
     }
 
@@ -329,7 +332,7 @@ impl Backlog {
     }
 
     /// Runs `work` until the writer is dropped. After that, it could modify the next writer's files.
-    async fn unless_abandoned<T>(&self, work: impl Future<Output = T>) -> Option<T> {
+    pub(super) async fn unless_abandoned<T>(&self, work: impl Future<Output = T>) -> Option<T> {
         let mut work = std::pin::pin!(work);
         std::future::poll_fn(|context| {
             if self.pending.lock().is_abandoned {
@@ -338,6 +341,10 @@ impl Backlog {
             work.as_mut().poll(context).map(Some)
         })
         .await
+    }
+
+    pub(super) fn space(&self) -> &Space {
+        &self.space
     }
 
     /// The active segment's zero filler.

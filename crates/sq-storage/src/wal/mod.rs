@@ -21,6 +21,8 @@ mod writer;
 pub use crate::error::Damage;
 pub use budget::Spares;
 pub use budget::Zeroing;
+#[doc(hidden)]
+pub use budget::{Reclaimed, Shortage};
 pub use cache::SegmentCache;
 pub use cache::tail::TailCache;
 pub use config::{MaintenanceMode, Rotation, SegmentIds, SyncPolicy, WalConfig};

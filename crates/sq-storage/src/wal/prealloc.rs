@@ -1,4 +1,6 @@
-//! Preallocation: zero-filling ahead of appends and recycling deleted segment files.
+//! Preallocation: sizing it, zero-filling ahead of appends, recycling deleted segment files, and tracking unused space.
 
+mod demand;
 pub(super) mod recycle;
+pub(super) mod space;
 pub(super) mod zero_fill;

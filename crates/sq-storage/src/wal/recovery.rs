@@ -132,6 +132,7 @@ pub(super) struct Recovered {
 pub(super) struct RecoveredActive {
     pub(super) file: Box<dyn FileHandle>,
     pub(super) segment: Arc<Segment>,
+    pub(super) file_len: u64,
     /// The wall clock age of its first frame.
     pub(super) age: Duration,
     /// The highest `committed_before` in its frames.

@@ -8,6 +8,7 @@ mod layout;
 mod open;
 pub(super) mod prepared;
 pub(super) mod previous;
+mod reclaim;
 mod recovery_points;
 mod retention;
 mod roll;
@@ -29,6 +30,7 @@ use self::batch::{ActiveSegment, Batch, ClosedSegment};
 use self::framed::{FrameContent, Framed};
 use self::prepared::Prepared;
 use self::previous::Previous;
+use self::reclaim::Reclaimer;
 use self::truncate::Uncommitted;
 use super::cache::write_buffer::WriteBuffer;
 use super::config::{Rotation, WalConfig};
@@ -42,6 +44,7 @@ use super::state::{LogState, Segment};
 use crate::error::{Error, Result};
 use crate::frame::FRAME_HEADER_LEN;
 use crate::record::{Header, Record, encode_record};
+use crate::reserve::Reserve;
 use crate::topic::TopicName;
 
 /// The delay before a failed roll by age is retried.
@@ -114,6 +117,8 @@ pub struct WalWriter<F: FileSystem> {
     /// Supplies state snapshots at seals and recovery points.
     snapshot_source: Option<SnapshotSource>,
     report: RecoveryReport,
+    /// Kept alive for the list of logs that share the disk.
+    reclaimer: Option<Arc<Reclaimer<F>>>,
 }
 
 impl<F: FileSystem> WalWriter<F> {
@@ -180,6 +185,7 @@ impl<F: FileSystem> WalWriter<F> {
     /// now on. Use it when the writer's own file system blocks the calling thread.
     pub fn set_background_fs(&mut self, fs: Arc<F>) {
         self.background_fs = fs;
+        self.offer_space();
     }
 
     /// Returns a reader that follows this log.
@@ -266,14 +272,38 @@ impl<F: FileSystem> WalWriter<F> {
 
     /// Like [`append_batches`](Self::append_batches), for any kind of frame.
     pub(crate) async fn append_frames<B: Framed + Sync>(&mut self, frames: &[B]) -> Result<usize> {
-        if let Some(reserve) = self.config.reserve.as_ref().filter(|r| r.is_given_back()) {
-            Box::pin(reserve.restore()).await?;
+        let reclaimed = self.reclaimed_bytes();
+        if self
+            .config
+            .reserve
+            .as_ref()
+            .is_some_and(Reserve::is_given_back)
+        {
+            Box::pin(self.restore_reserve()).await?;
         }
-        let appended = self.append_now(frames).await;
+        let mut appended = self.append_now(frames).await;
+        if matches!(&appended, Err(error) if error.is_out_of_space())
+            && Box::pin(self.reclaim_for_write(reclaimed)).await
+            && self.active_segment.is_some()
+        {
+            appended = Box::pin(self.append_now(frames)).await;
+        }
         if matches!(&appended, Err(error) if error.is_out_of_space()) {
             Box::pin(self.make_room()).await;
         }
         appended
+    }
+
+    /// Reacquires a released reserve, if need be with the unused space of other logs.
+    async fn restore_reserve(&self) -> Result<()> {
+        let Some(reserve) = &self.config.reserve else {
+            return Ok(());
+        };
+        let restored = reserve.restore().await;
+        if restored.is_err() && self.reclaim_for_write(0).await {
+            return Ok(());
+        }
+        restored
     }
 
     /// Handles a full disk by releasing the spares and the reserve.
@@ -350,6 +380,7 @@ impl<F: FileSystem> WalWriter<F> {
             bytes,
         };
         segment.append(extent, now);
+        self.backlog.space().record_append(group.bytes, bytes, now);
         let tail = self.state.tail();
         // After a failed sync, unsynced records may be readable only from the cache.
         if (!is_journaled || !sync || tail.admit_journaled()) && tail.is_on() {

@@ -38,6 +38,7 @@ mod retention;
 mod rolling;
 mod scrub;
 mod sidecar;
+mod space;
 mod states;
 mod successors;
 mod support;

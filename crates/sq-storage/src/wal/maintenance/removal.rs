@@ -8,6 +8,7 @@ use std::collections::{HashSet, VecDeque};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -303,6 +304,37 @@ impl DeleteQueue {
         while let Some(spare) = self.take_spare() {
             drop(spare);
         }
+    }
+
+    fn queued_spares(&self) -> Vec<PathBuf> {
+        let state = self.state.lock();
+        let paths = state.waiting.iter().map(|pending| &pending.path);
+        paths
+            .filter(|path| path.file_name().is_some_and(recycle::is_spare))
+            .cloned()
+            .collect()
+    }
+
+    /// Estimates the size of the spares, including those that await deletion.
+    pub(crate) fn spare_bytes(&self) -> u64 {
+        let count = self.pool.count() + self.queued_spares().len();
+        (count as u64).saturating_mul(self.pool.segment_bytes.load(Ordering::Relaxed))
+    }
+
+    /// Unlinks all spares at once, and returns their size. They stay queued, so a failure is retried.
+    pub(crate) async fn unlink_spares<F: FileSystem>(&self, fs: &F) -> u64 {
+        if self.spare_bytes() > 0 {
+            self.give_up_spares();
+        }
+        let mut bytes = 0;
+        for path in self.queued_spares() {
+            let unlinked = async {
+                let len = fs.open_read_only(&path).await?.len().await?;
+                fs.remove_file(&path).await.map(|()| len)
+            };
+            bytes += unlinked.await.unwrap_or(0);
+        }
+        bytes
     }
 
     /// Discards expired spares, or all of them on a full disk.

@@ -141,6 +141,10 @@ impl RecyclePool {
         })
     }
 
+    pub(crate) fn count(&self) -> usize {
+        self.state.lock().spares.len()
+    }
+
     pub(crate) fn put(&self, spare: Spare) {
         self.state.lock().spares.push_back(spare);
     }

@@ -96,6 +96,8 @@ pub(crate) struct Zone {
     pub(crate) end: u64,
     /// In a recycled file, the blocks before this position are already written and need no zeros.
     written: u64,
+    /// The lead grows with the bytes written after this position.
+    origin: u64,
     /// The maximum lead in bytes.
     pub(crate) most: u64,
     /// Positions before this are reserved for appends and are never zero-filled.
@@ -165,6 +167,7 @@ impl Zone {
             budget: budget.clone(),
             end: whole_pages(end),
             written: 0,
+            origin: 0,
             most,
             reserved,
             zeros: reserved..reserved,
@@ -204,6 +207,13 @@ impl Zone {
         self.held.shrink_to(self.zeros.end - self.zeros.start);
     }
 
+    fn cut(&mut self, length: u64) {
+        let length = length - length % PAGE_LEN;
+        self.zeros.end = self.zeros.end.min(length);
+        self.written = self.written.min(length);
+        self.pass(self.reserved);
+    }
+
     fn reserve(&mut self, end: u64) -> Way {
         if self.spoilt_from.is_some_and(|from| from < end) {
             return Way::Spoilt;
@@ -229,7 +239,9 @@ impl Zone {
             2 * LARGE_PIECE_LEN
         } else {
             let writes = self.writes.len.saturating_mul(LEAD_WRITES);
-            (self.reserved / LEAD_SHARE).min(writes).max(LEAST_LEAD)
+            ((self.reserved - self.origin) / LEAD_SHARE)
+                .min(writes)
+                .max(LEAST_LEAD)
         };
         lead.min(self.most)
     }
@@ -249,7 +261,8 @@ impl Zone {
 
     /// Whether zero-filling saves more than it costs.
     fn pays(&self) -> bool {
-        (self.end <= SMALL_SEGMENT_LEN || self.reserved >= START_LEN)
+        let starts_at_once = self.end <= SMALL_SEGMENT_LEN && self.origin == 0;
+        (starts_at_once || self.reserved - self.origin >= START_LEN)
             && self.writes.want_zeros(&self.budget)
     }
 
@@ -354,10 +367,20 @@ impl ZeroFiller {
     /// Records that the file was truncated to `length`.
     pub(crate) fn cut(&self, length: u64) {
         if let Some(zone) = &mut *self.zone.lock() {
-            let length = length - length % PAGE_LEN;
-            zone.zeros.end = zone.zeros.end.min(length);
-            zone.written = zone.written.min(length);
-            zone.pass(zone.reserved);
+            zone.cut(length);
+        }
+    }
+
+    /// Records that segment `id` gave back its space beyond `length`. Its lead grows again like a new segment's.
+    pub(crate) fn restart_at(&self, id: u64, length: u64) {
+        if let Some(zone) = self
+            .zone
+            .lock()
+            .as_mut()
+            .filter(|zone| zone.segment.id == id)
+        {
+            zone.cut(length);
+            zone.origin = zone.reserved;
         }
     }
 

@@ -221,6 +221,7 @@ async fn continue_segment(
     let read_from = scan.read_from();
     Ok(Some(RecoveredActive {
         file: scan.file,
+        file_len: scan.file_len,
         segment: Arc::clone(segment),
         age: Duration::from_millis(now.saturating_sub(began)),
         recorded_commit: scan.recorded_commit,

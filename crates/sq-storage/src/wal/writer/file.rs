@@ -1,5 +1,7 @@
 //! Writes and syncs the active segment, and handles failures.
 
+use std::io;
+
 use bytes::{Bytes, BytesMut};
 use sq_sim::{DurableWriteError, FileSystem};
 
@@ -41,7 +43,10 @@ impl<F: FileSystem> WalWriter<F> {
             buffers.push(Bytes::from_static(zeros));
         }
         self.write_under_way = true;
-        let written = if sync {
+        let written = if !self.backlog.space().begin_write(segment.id, padded).await {
+            let cause = io::Error::other("a cancelled truncation of the file may still run");
+            Err(DurableWriteError::Write(cause))
+        } else if sync {
             file.write_and_sync_at(position, buffers).await
         } else {
             file.write_at(position, buffers)

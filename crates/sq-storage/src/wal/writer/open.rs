@@ -12,7 +12,7 @@ use crate::topic::TopicName;
 use crate::wal::config::WalConfig;
 use crate::wal::format::snapshot::RecoveryVisitor;
 use crate::wal::maintenance::{Backlog, MaintenanceJob};
-use crate::wal::recovery::{LogLocation, Recovered, recover};
+use crate::wal::recovery::{LogLocation, Recovered, RecoveredActive, recover};
 use crate::wal::segment::SegmentHeader;
 use crate::wal::state::LogState;
 
@@ -151,8 +151,16 @@ impl<F: FileSystem> WalWriter<F> {
                 segment_cache,
             )),
             snapshot_source: None,
+            reclaimer: None,
             report: recovered.report,
         };
+        let untrimmed = recovered.untrimmed.iter().map(|(segment, _)| segment);
+        for segment in untrimmed.chain(&recovered.retired) {
+            writer
+                .backlog
+                .space()
+                .add_untrimmed(segment.id, segment.extent().bytes);
+        }
         for (segment, length) in recovered.untrimmed {
             writer.backlog.push(MaintenanceJob::Trim {
                 segment,
@@ -169,15 +177,28 @@ impl<F: FileSystem> WalWriter<F> {
             writer.backlog.push(MaintenanceJob::ListSealed(retired));
         }
         if let Some(active) = recovered.active {
-            writer.segment_base_offset = active.segment.name.base_offset;
-            writer.segment_position = active.segment.extent().bytes;
-            writer.segment_age_when_opened = active.age;
-            writer.recorded_commit = active.recorded_commit;
-            writer.point_due = writer.next_point(active.read_from);
-            writer.zero_ahead(&active.segment, writer.segment_position, None);
-            writer.active_segment = Some(active.file);
-            writer.segment = Some(active.segment);
+            writer.resume(active);
         }
+        writer.offer_space();
         writer
+    }
+
+    fn resume(&mut self, active: RecoveredActive) {
+        self.segment_base_offset = active.segment.name.base_offset;
+        self.segment_position = active.segment.extent().bytes;
+        self.segment_age_when_opened = active.age;
+        self.recorded_commit = active.recorded_commit;
+        self.point_due = self.next_point(active.read_from);
+        let idle = Duration::from_millis(self.opened_ms.saturating_sub(self.appended_before_ms));
+        self.backlog.space().resume(
+            active.segment.id,
+            self.segment_position,
+            active.file_len,
+            idle,
+            self.opened_at,
+        );
+        self.zero_ahead(&active.segment, self.segment_position, None);
+        self.active_segment = Some(active.file);
+        self.segment = Some(active.segment);
     }
 }

@@ -14,7 +14,7 @@ use bytes::Bytes;
 use sq_sim::{Clock, FileHandle, FileSystem, create_dir_durably};
 
 use crate::error::{Error, Result};
-use crate::reserve::Reserve;
+use crate::reserve::{Reserve, is_out_of_space};
 use crate::wal::budget::{BudgetPermit, Zeroing};
 use crate::wal::config::{SegmentIds, SyncPolicy};
 use crate::wal::maintenance::removal::{
@@ -31,6 +31,9 @@ const FIRST_PAGE_LEN: usize = 4096;
 
 /// The bytes of a successor that are zero-filled before it is ready.
 const ZEROED_WHEN_READY: u64 = 4 << 20;
+
+/// A fitted successor takes at most the free space divided by this. A broker prepares 16 at once by default.
+const FREE_SPACE_SHARE: u64 = 32;
 
 /// The chunk size for paced zero-filling.
 const PIECE_LEN: u64 = 256 << 10;
@@ -56,6 +59,20 @@ pub struct Preparer<F: FileSystem> {
 impl<F: FileSystem> Preparer<F> {
     /// Plans a successor with the given id, or a random one. An id must never be reused.
     pub fn preparation(&self, id: Option<u64>) -> Preparation<F> {
+        self.plan(id, None)
+    }
+
+    /// Like [`preparation`](Self::preparation), but allocates only what the log's write rate and the free space call for.
+    /// Appends extend the file from there.
+    #[doc(hidden)]
+    pub fn fitted_preparation(&self, id: u64) -> Preparation<F> {
+        self.plan(
+            Some(id),
+            Some(self.backlog.space().expected_bytes(self.clock.now())),
+        )
+    }
+
+    fn plan(&self, id: Option<u64>, expected_bytes: Option<u64>) -> Preparation<F> {
         let is_known = |id| self.state.holds(id) || self.deletes.knows_id(id);
         let id = id.unwrap_or_else(|| self.segment_ids.draw_free(is_known));
         let wanted = if self.backlog.ahead().wants_zeros() {
@@ -63,8 +80,12 @@ impl<F: FileSystem> Preparer<F> {
         } else {
             0
         };
-        let length = whole_pages(self.deletes.pool.segment_bytes.load(Ordering::Relaxed));
-        self.deletes.want_spare(self.clock.now());
+        let segment_bytes = self.deletes.pool.segment_bytes.load(Ordering::Relaxed);
+        let length = whole_pages(segment_bytes.min(expected_bytes.unwrap_or(u64::MAX)).max(1));
+        let wants_spare = length >= segment_bytes / 2;
+        if wants_spare {
+            self.deletes.want_spare(self.clock.now());
+        }
         Preparation {
             id,
             dir: self.dir.clone(),
@@ -72,6 +93,11 @@ impl<F: FileSystem> Preparer<F> {
             header: self.header,
             sync: self.sync,
             length,
+            sizing: match expected_bytes {
+                None => Sizing::Whole,
+                Some(_) if wants_spare => Sizing::Large,
+                Some(_) => Sizing::Small,
+            },
             zeroed: self
                 .zeroing
                 .take(whole_pages(wanted).min(length), PAGE_LEN, false),
@@ -106,6 +132,7 @@ pub struct Preparation<F: FileSystem> {
     sync: SyncPolicy,
     /// The bytes to allocate.
     pub(super) length: u64,
+    sizing: Sizing,
     /// The budget for the bytes to zero-fill.
     pub(super) zeroed: BudgetPermit,
     /// The file system for the preparation.
@@ -121,6 +148,17 @@ pub struct Preparation<F: FileSystem> {
     pub(super) deletes: Arc<DeleteQueue>,
     /// `None` zero-fills in one write.
     pub(super) pace: Option<Arc<dyn Pace>>,
+}
+
+/// How a successor's length was chosen.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Sizing {
+    /// The segment size, whatever the free space.
+    Whole,
+    /// Fitted, and large enough to use a spare file.
+    Large,
+    /// Fitted, and smaller than any spare file.
+    Small,
 }
 
 /// Details of a prepared file that its segment needs.
@@ -174,6 +212,14 @@ impl<F: FileSystem> Preparation<F> {
         if self.is_taken {
             return Err(taken(&path));
         }
+        if self.sizing != Sizing::Whole
+            && let Ok(Some((_, free_bytes))) = self.fs.disk_space(&self.dir).await
+        {
+            self.length = self
+                .length
+                .min(whole_pages(free_bytes / FREE_SPACE_SHARE + 1));
+            self.zeroed.shrink_to(self.length);
+        }
         let mut prepared = Prepared {
             id: self.id,
             file: None,
@@ -188,6 +234,8 @@ impl<F: FileSystem> Preparation<F> {
             Ok((file, recycled)) => {
                 prepared.file = Some(file);
                 prepared.recycled = recycled;
+                let allocated = self.length.max(recycled.unwrap_or(0));
+                self.backlog.space().add_successor(self.id, allocated);
                 if recycled.is_some() {
                     prepared.zeroed.shrink_to(0);
                 }
@@ -248,6 +296,9 @@ impl<F: FileSystem> Preparation<F> {
 
     /// Recycles a spare file, if there is one, and returns its previous length. A failure only loses that spare.
     async fn recycle(&self, path: &Path) -> Option<u64> {
+        if self.sizing == Sizing::Small {
+            return None;
+        }
         let spare = self.deletes.take_spare()?;
         if is_shared(&*self.fs, spare.path()).await {
             return None;
@@ -301,7 +352,14 @@ impl<F: FileSystem> Preparation<F> {
     }
 
     async fn fill(&self, file: &dyn FileHandle, zeroed: u64) -> io::Result<()> {
-        file.allocate(0, self.length).await?;
+        match file.allocate(0, self.length).await {
+            // The reported free space may be outdated, or leave out a quota.
+            Err(error) if is_out_of_space(&error) && self.sizing != Sizing::Whole => {
+                file.set_len(0).await?;
+                return self.write_first_page(file, self.header).await;
+            }
+            allocated => allocated?,
+        }
         let piece = self.pace.as_ref().map_or(zeroed, |_| PIECE_LEN);
         let mut at = 0;
         while at < zeroed {
@@ -357,6 +415,7 @@ impl<F: FileSystem> Prepared<F> {
         };
         let removed = remove_file_unthrottled(&*self.fs, &path).await;
         self.path = None;
+        self.backlog.space().forget(self.id);
         self.backlog.release(self.id);
         if removed.is_err() {
             self.backlog
@@ -385,6 +444,7 @@ impl<F: FileSystem> Prepared<F> {
 impl<F: FileSystem> Drop for Prepared<F> {
     fn drop(&mut self) {
         if let Some(path) = self.path.take() {
+            self.backlog.space().forget(self.id);
             self.backlog.push(MaintenanceJob::Discard(path));
         }
     }

@@ -177,6 +177,7 @@ impl<F: FileSystem> WalWriter<F> {
         }
         self.finish_active();
         self.state.push(Arc::clone(&segment));
+        self.backlog.space().roll(id, |id| self.state.holds(id));
         self.queue_job(MaintenanceJob::ListCreated(Arc::clone(&segment)));
         self.zero_ahead(&segment, bytes, zeroed);
         self.active_segment = Some(file);
@@ -288,6 +289,7 @@ impl<F: FileSystem> WalWriter<F> {
     pub(super) fn finish_active(&mut self) {
         let length = self.segment_position;
         if let (Some(file), Some(segment)) = (self.active_segment.take(), &self.segment) {
+            self.backlog.space().forget(segment.id);
             self.backlog.push(MaintenanceJob::Trim {
                 segment: Arc::clone(segment),
                 length: Some(length),

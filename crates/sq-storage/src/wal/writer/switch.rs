@@ -70,8 +70,14 @@ impl<F: FileSystem> WalWriter<F> {
         let Some(reserve) = self.config.reserve.clone() else {
             return self.open_segment(id).await;
         };
-        reserve.restore().await?;
-        let opened = self.open_segment(id).await;
+        Box::pin(self.restore_reserve()).await?;
+        let reclaimed = self.reclaimed_bytes();
+        let mut opened = self.open_segment(id).await;
+        if matches!(&opened, Err(error) if error.is_out_of_space())
+            && Box::pin(self.reclaim_for_write(reclaimed)).await
+        {
+            opened = self.open_segment(id).await;
+        }
         if matches!(&opened, Err(error) if error.is_out_of_space()) {
             reserve.give_back().await;
         }
