@@ -45,6 +45,11 @@ pub(crate) fn measure<T>(work: impl FnOnce() -> T) -> (T, Asked) {
     )
 }
 
+/// The bytes that this thread has allocated and not freed.
+pub(crate) fn live() -> isize {
+    LIVE.get()
+}
+
 /// Resets the process-wide peak and returns the bytes now allocated.
 pub(crate) fn begin() -> usize {
     let live = PROCESS_LIVE.load(Ordering::SeqCst);

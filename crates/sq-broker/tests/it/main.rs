@@ -31,6 +31,7 @@ mod listings;
 mod membership;
 mod memory;
 mod mirror;
+mod months;
 mod neighbours;
 mod new_versions;
 mod offsets;

@@ -330,4 +330,17 @@ impl InMemoryFileSystem {
             .map(|path: &Arc<Path>| path.to_path_buf())
             .collect()
     }
+
+    /// Drops the trace and the touched paths, and returns the memory that the files' contents take. A long test can then
+    /// tell the simulated disk's memory from the program's.
+    #[doc(hidden)]
+    pub fn forget_history(&self) -> usize {
+        let mut state = self.shared.lock();
+        state.trace = Vec::new();
+        state.touched.clear();
+        let contents = state.files.values().map(|file| &file.content);
+        contents
+            .map(|content| content.cached.capacity() + content.disk.capacity())
+            .sum()
+    }
 }
