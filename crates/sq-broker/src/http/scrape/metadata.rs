@@ -56,7 +56,7 @@ impl<F: FileSystem> Scrape<'_, F> {
             ["version", "cluster_id"],
             [(
                 upgrade,
-                i32::from(broker.meta.feature_level() < FEATURE_LEVEL),
+                u64::from(broker.meta.feature_level() < FEATURE_LEVEL),
             )],
         );
         out.gauge(
