@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import Any
 
 from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaError, KafkaException, Producer, TopicPartition
+
 from suite.checks import TIMEOUT, CheckFailed, wait_until
 from suite.group import SILENT
 

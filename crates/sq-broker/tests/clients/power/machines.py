@@ -4,6 +4,7 @@ import random
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
 from urllib.error import HTTPError
@@ -110,11 +111,13 @@ class Machines(Cluster):
         for disk in self.all_disks:
             disk.hang()
         self.check_alive()
-        # They exit only once their disks respond.
         for process in self.processes.values():
             process.kill()
-        for disk in self.all_disks:
-            disk.power_cycle(self.rng.getrandbits(32), self.rng.choice((0, 0, 30, 70, 95)))
+        seeds = [self.rng.getrandbits(32) for _ in self.all_disks]
+        kept = self.rng.choices((0, 0, 30, 70, 95), k=len(seeds))
+        # In parallel, because a broker closes its files only once all its disks respond.
+        with ThreadPoolExecutor(len(seeds)) as pool:
+            list(pool.map(Disk.power_cycle, self.all_disks, seeds, kept))
         self.kill(*self.processes)
 
     def restart_and_check(self) -> None:
