@@ -600,6 +600,7 @@ mod tests {
 
     #[test]
     fn startup_syncs_only_the_files_needed_to_serve() {
+        let _direct = crate::testing::without_forced_journal();
         // Reserving disk space and starting the metadata log are deferred.
         block_on(async {
             let clock = VirtualClock::new();

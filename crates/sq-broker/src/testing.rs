@@ -1,6 +1,8 @@
 //! Shared unit test fixtures on the simulated disk.
 
+use std::cell::Cell;
 use std::sync::Arc;
+use std::thread::LocalKey;
 use std::time::Duration;
 
 use rand::SeedableRng;
@@ -39,6 +41,41 @@ pub(crate) fn failing_metadata() -> Fault {
 /// The file system type of `sq serve`. A broker on any other type has no journal.
 pub(crate) type TestFs = JournaledFileSystem;
 pub(crate) type TestBroker = Arc<Broker<TestFs>>;
+
+thread_local! {
+static FORCES_JOURNAL: Cell<bool> = const { Cell::new(true) };
+static HAS_UNDO_WINDOW: Cell<bool> = const { Cell::new(true) };
+}
+
+/// Applies to the brokers that the test starts until this is dropped.
+#[must_use]
+pub(crate) struct OptOut(&'static LocalKey<Cell<bool>>);
+
+impl Drop for OptOut {
+    fn drop(&mut self) {
+        self.0.set(true);
+    }
+}
+
+/// Journals only what `sq serve` would. For tests that damage or inspect files, count I/O, or fill the disk.
+pub(crate) fn without_forced_journal() -> OptOut {
+    FORCES_JOURNAL.set(false);
+    OptOut(&FORCES_JOURNAL)
+}
+
+/// For tests of the deletion that follows a release, and of its guards, which a hold would make pass.
+pub(crate) fn without_undo_window() -> OptOut {
+    HAS_UNDO_WINDOW.set(false);
+    OptOut(&HAS_UNDO_WINDOW)
+}
+
+/// Journals every small append, because few tests write to enough partitions to start the journal.
+pub(crate) fn adjust(settings: &mut Settings) {
+    settings.journal.always |= FORCES_JOURNAL.get();
+    if !HAS_UNDO_WINDOW.get() {
+        settings.undo_window_ms = 0;
+    }
+}
 
 /// The environment of a new simulated process on `disk`.
 pub(crate) fn broker_env(
@@ -83,8 +120,7 @@ pub(crate) async fn try_start_on(
     clock: Arc<dyn Clock>,
     mut settings: Settings,
 ) -> Result<TestBroker, StartError> {
-    // Few tests write to enough partitions for the journal to take their appends otherwise.
-    settings.journal.always = std::env::var("SQ_TEST_JOURNAL").is_ok();
+    adjust(&mut settings);
     let env = broker_env(fs, seed, clock);
     let advertised = HostPort::new("localhost", 9092);
     Box::pin(Broker::start_with(settings, advertised, env)).await

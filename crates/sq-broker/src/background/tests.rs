@@ -83,6 +83,8 @@ fn scrub_reports_each_damage_once() {
 
 #[test]
 fn retention_runs_on_two_logs_at_a_time_and_passes_a_stuck_one() {
+    let _direct = crate::testing::without_forced_journal();
+    let _no_undo = crate::testing::without_undo_window();
     // Regression: retention queued all logs on the append threads at once, so produce requests waited for their syncs.
     block_on(async {
         let clock = VirtualClock::new();
@@ -108,6 +110,7 @@ fn retention_runs_on_two_logs_at_a_time_and_passes_a_stuck_one() {
 
 #[test]
 fn one_retention_check_deletes_an_expired_active_segment() {
+    let _no_undo = crate::testing::without_undo_window();
     // Regression: an emptied active segment was not deleted until the next check, five minutes later.
     block_on(async {
         let (fs, clock) = (disk(1).await, VirtualClock::new());
@@ -123,6 +126,8 @@ fn one_retention_check_deletes_an_expired_active_segment() {
 
 #[test]
 fn logs_that_expire_together_do_not_starve_topic_creation() {
+    let _direct = crate::testing::without_forced_journal();
+    let _no_undo = crate::testing::without_undo_window();
     // Regression: every emptied log requested a successor at once and retried on timeout. That
     // overloaded the metadata disk and stalled all topic creations and rolls.
     block_on(async {

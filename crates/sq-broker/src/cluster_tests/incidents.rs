@@ -51,7 +51,7 @@ async fn a_failed_replica_write_counts_against_its_broker() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn hung_disks_count_as_a_stall_and_a_resignation() {
+async fn hung_disks_count_as_a_stall() {
     let cluster = Cluster::without_incidents().await;
     for disk in cluster.disks.values() {
         disk.inject(Fault::delay(Duration::from_hours(1)));
@@ -59,5 +59,18 @@ async fn hung_disks_count_as_a_stall_and_a_resignation() {
     let appended = cluster.partition(2, 0).append(batch(None, 1, 10)).await;
     assert!(appended.is_err());
     assert_eq!(cluster.incidents(2).stalls, 1);
-    assert_eq!(cluster.incidents(2).resignations, 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_append_that_never_commits_counts_as_a_resignation() {
+    let _direct = crate::testing::without_forced_journal();
+    let mut cluster = Cluster::default();
+    cluster.boot(&[1]).await;
+    cluster.create(1, 1, &[]).await;
+    cluster.append(1, 0, batch(None, 1, 10)).await;
+    let hang = Fault::delay(Duration::from_hours(1));
+    cluster.disks[&1].inject(hang.path(PathPattern::Under("/data/@segments".into())));
+    let appended = cluster.partition(1, 0).append(batch(None, 1, 10)).await;
+    assert!(appended.is_err());
+    assert_eq!(cluster.incidents(1).resignations, 1);
 }

@@ -96,7 +96,9 @@ impl Cluster {
             settings.cluster.rack = self.racks.chars().nth(id as usize - 1).map(String::from);
             settings.config.data_dir = DIR.into();
             settings.inline_decoding = true;
-            settings.journal.always = id != 2 && std::env::var("SQ_TEST_JOURNAL").is_ok();
+            crate::testing::adjust(&mut settings);
+            // One member writes directly, so that a cluster covers both paths.
+            settings.journal.always &= id != 2;
             settings.journal.always |= self.journals_all;
             settings.cluster.peer_listen = (!self.is_standalone).then(|| peer(id));
             settings.cluster.bootstrap = id == 1 && !self.is_standalone;

@@ -119,6 +119,7 @@ async fn clients_continue_after_the_lost_offsets() {
 
 #[tokio::test(start_paused = true)]
 async fn keeps_the_readable_records_of_a_damaged_segment() {
+    let _direct = crate::testing::without_forced_journal();
     let mut cluster = Cluster::start().await;
     cluster.create(1, 1, &[("replication.factor", "3")]).await;
     for value in ["first", "damaged", "third", "damaged"] {
@@ -148,6 +149,7 @@ async fn keeps_the_readable_records_of_a_damaged_segment() {
 
 #[tokio::test(start_paused = true)]
 async fn a_state_log_loads_again() {
+    let _direct = crate::testing::without_forced_journal();
     let mut cluster = Cluster::start().await;
     cluster.create(1, 1, &[SINGLE]).await;
     // Returns the group's offsets from before the commit.

@@ -285,6 +285,7 @@ async fn the_bucket_serves_reads_and_lookups_for_damaged_files() {
 
 #[tokio::test(start_paused = true)]
 async fn a_log_opens_without_a_lost_segment_only_if_the_bucket_has_it() {
+    let _direct = crate::testing::without_forced_journal();
     for (lost, is_uploaded) in [(0, true), (10, true), (35, false)] {
         let mut stores = Stores::new(1, true, PLAIN).await;
         stores.put(0..30, false).await;
@@ -421,6 +422,7 @@ async fn an_outdated_object_is_no_copy_if_its_tombstones_may_be_damaged() {
 
 #[tokio::test(start_paused = true)]
 async fn exactly_the_damaged_offsets_are_given_up() {
+    let _direct = crate::testing::without_forced_journal();
     for (brokers, config) in setups() {
         let mut stores = Stores::new(brokers, false, config).await;
         stores.put(0..30, false).await;
@@ -525,6 +527,7 @@ async fn an_unreachable_or_wrong_store_is_no_evidence_of_damage() {
 
 #[tokio::test(start_paused = true)]
 async fn an_interrupted_job_loses_nothing_and_can_be_repeated() {
+    let _direct = crate::testing::without_forced_journal();
     for at in sq_sim::test_sample(20, 0..80) {
         let mut stores = Stores::new(1, false, &[]).await;
         stores.put(0..20, false).await;

@@ -378,6 +378,7 @@ async fn a_returning_topic_gets_an_epoch_above_that_of_its_successor() {
 
 #[tokio::test(start_paused = true)]
 async fn only_running_time_ends_a_hold() {
+    let _direct = crate::testing::without_forced_journal();
     for (brokers, is_whole) in [(1, false), (1, true), (2, false), (2, true)] {
         let mut cluster = Cluster::with_secrets(
             brokers,
@@ -405,6 +406,7 @@ async fn only_running_time_ends_a_hold() {
 
 #[tokio::test(start_paused = true)]
 async fn without_a_window_nothing_is_held() {
+    let _direct = crate::testing::without_forced_journal();
     let setups = [
         (1, "undo.window_ms = 0", &[][..]),
         (2, "", &[("undo.window.ms", "0")]),
@@ -464,6 +466,7 @@ async fn a_purge_waits_for_the_buckets_restore_points() {
 
 #[tokio::test(start_paused = true)]
 async fn a_disk_that_runs_short_gives_up_records_before_a_topic() {
+    let _direct = crate::testing::without_forced_journal();
     for brokers in [1, 2] {
         let cluster = Cluster::with_secrets(brokers, "", &[]).await;
         cluster.delete().await;
@@ -504,6 +507,7 @@ async fn a_disk_that_runs_short_gives_up_records_before_a_topic() {
 
 #[tokio::test(start_paused = true)]
 async fn a_disk_that_is_full_of_preallocated_space_keeps_its_holds() {
+    let _direct = crate::testing::without_forced_journal();
     for free_bytes in [0, 1 << 20] {
         let mut cluster = Cluster::with_secrets(1, "", &[]).await;
         cluster.delete().await;
@@ -530,6 +534,7 @@ async fn a_disk_that_is_full_of_preallocated_space_keeps_its_holds() {
 
 #[tokio::test(start_paused = true)]
 async fn space_ahead_of_appends_goes_before_a_hold() {
+    let _direct = crate::testing::without_forced_journal();
     for brokers in [1, 2] {
         let cluster = Cluster::with_secrets(brokers, "", &[]).await;
         cluster.delete().await;
@@ -632,6 +637,7 @@ async fn a_held_topic_blocks_neither_a_new_one_nor_a_drain() {
 
 #[tokio::test(start_paused = true)]
 async fn a_trim_past_damage_lets_compaction_go_on() {
+    let _direct = crate::testing::without_forced_journal();
     let cluster = Cluster::with_secrets(1, "", &[]).await;
     cluster.disks[&1]
         .flip_bit(format!("{DIR}/t/0/{:020}.wal", 0), 300, 0)

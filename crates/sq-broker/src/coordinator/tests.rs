@@ -319,6 +319,7 @@ fn losing_leadership_fails_held_requests_and_frees_the_shard() {
 
 #[test]
 fn a_damaged_log_loads_only_on_request_and_is_then_repaired() {
+    let _direct = crate::testing::without_forced_journal();
     block_on(async {
         let (fs, clock) = (disk(1).await, VirtualClock::new());
         let start = |seed| try_start_with(&fs, seed, Arc::new(clock.clone()), |_| {});

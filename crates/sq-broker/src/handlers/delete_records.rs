@@ -239,8 +239,14 @@ mod tests {
     async fn offsets(clock: &VirtualClock, broker: &TestBroker) -> (u64, u64) {
         let current = broker.topics.current();
         let partition = current.by_name("t").unwrap().partition(0).unwrap();
-        let reader = in_time(clock, partition.reader()).await.unwrap();
-        (reader.start_offset(), reader.end_offset())
+        let reader = in_time(clock, partition.wait_readable()).await.unwrap();
+        (reader.start_offset(), reader.high_watermark())
+    }
+
+    #[test]
+    fn an_acknowledged_deletion_without_a_window_survives_a_crash_at_any_point() {
+        let _no_undo = crate::testing::without_undo_window();
+        an_acknowledged_deletion_survives_a_crash_at_any_point();
     }
 
     #[test]
@@ -292,6 +298,8 @@ mod tests {
 
     #[test]
     fn a_slow_deletion_times_out_and_still_completes() {
+        let _direct = crate::testing::without_forced_journal();
+        let _no_undo = crate::testing::without_undo_window();
         block_on(async {
             let (fs, clock) = machine(1).await;
             let broker = start(&fs, &clock, 1).await;

@@ -214,6 +214,8 @@ fn a_consumer_detects_truncation_after_a_failed_first_open() {
 
 #[test]
 fn a_recreated_topic_keeps_up_with_a_partition_that_opened_late() {
+    // Both starts have the same seed, so a held topic would keep the id that the new one draws.
+    let _no_undo = crate::testing::without_undo_window();
     block_on(async {
         let (fs, clock, _) = what_a_power_failure_left().await;
         let fault = Fault::new(Effect::Fail(Errno::Io)).on(&[OpKind::ListDir]);

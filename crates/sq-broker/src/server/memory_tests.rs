@@ -133,6 +133,7 @@ fn unread_listings_wait_for_memory() {
 
 #[test]
 fn other_tasks_run_between_costly_listings() {
+    let _direct = crate::testing::without_forced_journal();
     block_on(async {
         let (broker, _clock) = start().await;
         // A response repeats the name.

@@ -82,7 +82,7 @@ async fn start_with(
     change: impl FnOnce(&mut Settings),
 ) -> Result<TestBroker, StartError> {
     let mut settings = Settings::from_toml(SETTINGS).unwrap();
-    settings.journal.always = std::env::var("SQ_TEST_JOURNAL").is_ok();
+    crate::testing::adjust(&mut settings);
     change(&mut settings);
     (settings.config.data_dir, settings.inline_decoding) = (DIR.into(), true);
     let env = broker_env(disk, seed, clock);
@@ -304,6 +304,7 @@ impl Fixture {
 
 #[tokio::test(start_paused = true)]
 async fn reads_lookups_and_deletions_span_both_tiers() {
+    let _no_undo = crate::testing::without_undo_window();
     let mut fixture = Fixture::new(1, &[EVICT]).await;
     fixture.append(60).await;
     pass(5).await;
@@ -336,6 +337,7 @@ async fn reads_lookups_and_deletions_span_both_tiers() {
 
 #[tokio::test(start_paused = true)]
 async fn while_the_bucket_is_down_appends_go_on_and_nothing_is_deleted() {
+    let _no_undo = crate::testing::without_undo_window();
     let mut fixture = Fixture::new(2, &[EVICT, ("retention.bytes", "6000")]).await;
     pass(1).await;
     fixture.bucket.set_faults(DOWN);
@@ -362,6 +364,7 @@ async fn while_the_bucket_is_down_appends_go_on_and_nothing_is_deleted() {
 
 #[tokio::test(start_paused = true)]
 async fn small_objects_are_merged_garbage_is_collected_and_then_writes_stop() {
+    let _no_undo = crate::testing::without_undo_window();
     let mut fixture = Fixture::new(3, &[("segment.bytes", "1000000")]).await;
     let mut neighbour = Fixture::on(fixture.bucket.clone(), 4, &[EVICT]).await;
     neighbour.append(20).await;
@@ -463,6 +466,7 @@ async fn turning_tiering_off_deletes_records_only_on_request() {
 
 #[tokio::test(start_paused = true)]
 async fn a_broker_with_another_bucket_or_none_deletes_nothing_and_says_why() {
+    let _no_undo = crate::testing::without_undo_window();
     let mut fixture = Fixture::new(7, &[EVICT]).await;
     fixture.append(20).await;
     pass(5).await;

@@ -169,6 +169,12 @@ fn an_emptied_log_keeps_its_offsets_across_any_restart() {
 }
 
 #[test]
+fn a_topic_deleted_during_a_roll_without_an_undo_window_is_recreated_empty() {
+    let _no_undo = crate::testing::without_undo_window();
+    a_topic_deleted_during_a_roll_is_recreated_empty();
+}
+
+#[test]
 fn a_topic_deleted_during_a_roll_is_recreated_empty() {
     block_on(async {
         let delay = Duration::from_millis(200);

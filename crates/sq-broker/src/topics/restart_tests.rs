@@ -34,6 +34,7 @@ fn written(fs: &InMemoryFileSystem) -> u64 {
 
 #[test]
 fn startup_restores_producers_and_scans_only_from_the_recovery_point() {
+    let _direct = crate::testing::without_forced_journal();
     // Regression: start-up read every active segment in full, up to 1 GiB each, to rebuild producer state.
     for stop in [None].into_iter().chain(Stop::ALL.map(Some)) {
         block_on(async {

@@ -263,6 +263,7 @@ fn an_append_does_not_wait_after_all_records_expired() {
 
 #[test]
 fn appends_resume_on_a_full_disk_once_records_expire() {
+    let _direct = crate::testing::without_forced_journal();
     // Regression: the successor needed the emptied segment's space, but that segment was kept until
     // there was a successor. If the successor came late, only the next check deleted the segment.
     block_on(async {

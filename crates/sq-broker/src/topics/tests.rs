@@ -106,6 +106,12 @@ async fn delete_and_create_again(broker: &TestBroker) -> Told {
 }
 
 #[test]
+fn a_recreated_topic_exposes_no_old_records_without_an_undo_window() {
+    let _no_undo = crate::testing::without_undo_window();
+    a_recreated_topic_never_exposes_the_deleted_topics_records();
+}
+
+#[test]
 fn a_recreated_topic_never_exposes_the_deleted_topics_records() {
     block_on(async {
         cut_short_anywhere(async |stop, at| {
@@ -227,6 +233,7 @@ fn an_unmovable_directory_does_not_affect_other_topics() {
 
 #[test]
 fn a_failed_removal_of_a_deleted_topics_files_is_retried() {
+    let _no_undo = crate::testing::without_undo_window();
     // Regression: one file that could not be removed left all remaining files on disk until the
     // next start, or forever if the error persisted.
     block_on(async {
@@ -317,6 +324,7 @@ fn a_failed_rename_of_a_deleted_topics_directory_is_retried() {
 
 #[test]
 fn deletion_releases_the_reserve_to_rename_on_a_full_disk() {
+    let _no_undo = crate::testing::without_undo_window();
     block_on(async {
         let (fs, clock) = (disk(1).await, VirtualClock::new());
         let set = |config: &mut Config| config.reserve_bytes = 256 << 10;
@@ -476,6 +484,7 @@ fn startup_releases_the_reserve_to_bump_the_epoch_on_a_full_disk() {
 
 #[test]
 fn a_broker_starts_and_serves_reads_on_a_full_disk() {
+    let _direct = crate::testing::without_forced_journal();
     // Regression: the broker could not start on a full disk, so clients could neither read nor free space.
     block_on(async {
         let fs = disk(1).await;
@@ -633,6 +642,7 @@ fn a_stopped_broker_refuses_topic_changes() {
 
 #[test]
 fn on_a_full_disk_topics_can_be_deleted_and_the_broker_closed() {
+    let _direct = crate::testing::without_forced_journal();
     // Regression: deleting the topic that had filled the disk failed, because deletion needs space too.
     block_on(async {
         const RESERVE: u64 = 256 << 10;

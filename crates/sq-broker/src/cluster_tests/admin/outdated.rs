@@ -118,6 +118,7 @@ enum Lost {
 
 #[tokio::test(start_paused = true)]
 async fn outdated_metadata_is_refused_and_accepting_the_loss_keeps_the_records() {
+    let _direct = crate::testing::without_forced_journal();
     let changes = [Lost::Topic, Lost::Partition, Lost::Compaction];
     for (lost, is_standalone) in changes.into_iter().flat_map(|l| [(l, true), (l, false)]) {
         let mut cluster = Cluster::alone(is_standalone, &COMPACTED).await;
@@ -136,10 +137,12 @@ async fn outdated_metadata_is_refused_and_accepting_the_loss_keeps_the_records()
         cluster.write(partition, 10..16).await;
         cluster.kill(&[1]).await;
         cluster.replace(1, RAFT, &old);
+        let crashed = cluster.files(1, "/data/@segments");
+        // The first attempt replays the journal into these files.
+        cluster.assert_refused(1).await;
         let segments = cluster.files(1, "/data/@segments");
-        for _ in 0..2 {
-            cluster.assert_refused(1).await;
-        }
+        assert!(segments.keys().eq(crashed.keys()));
+        cluster.assert_refused(1).await;
         assert!(cluster.files(1, "/data/@segments") == segments);
 
         cluster.accept_loss(1, RAFT);

@@ -172,6 +172,7 @@ fn one_broker(is_standalone: bool) -> Cluster {
 
 #[tokio::test(start_paused = true)]
 async fn damage_costs_its_batch_and_the_outcomes_that_it_hides() {
+    let _direct = crate::testing::without_forced_journal();
     // Regression: the next commit marker ended an aborted transaction whose own was damaged, and a
     // failover skipped all the markers after a damaged record.
     for (script, damaged, expected, repaired) in [
@@ -206,6 +207,7 @@ async fn damage_costs_its_batch_and_the_outcomes_that_it_hides() {
 
 #[tokio::test(start_paused = true)]
 async fn a_damaged_marker_in_a_sealed_segment_matters_once_the_snapshots_are_lost() {
+    let _direct = crate::testing::without_forced_journal();
     let logged = Logged::begin();
     let (script, config) = ("ddAdCpppppp", [("segment.bytes", "2048")]);
     let mut cluster = one_broker(true).with_log(script, &config).await;
@@ -224,6 +226,7 @@ async fn a_damaged_marker_in_a_sealed_segment_matters_once_the_snapshots_are_los
 
 #[tokio::test(start_paused = true)]
 async fn records_in_doubt_are_dropped_only_on_request_and_then_logged_no_more() {
+    let _direct = crate::testing::without_forced_journal();
     for is_standalone in [true, false] {
         let logged = Logged::begin();
         let errors = || logged.lines_with("producer_id=7 offsets=0..3").len();
@@ -247,6 +250,7 @@ async fn records_in_doubt_are_dropped_only_on_request_and_then_logged_no_more() 
 
 #[tokio::test(start_paused = true)]
 async fn a_marker_in_the_bucket_ends_the_doubt() {
+    let _direct = crate::testing::without_forced_journal();
     for is_standalone in [true, false] {
         let cluster = Cluster {
             settings: "remote.upload_interval_ms = 200",

@@ -619,6 +619,7 @@ mod tests {
 
     #[test]
     fn read_ahead_starts_only_after_the_response_is_sent() {
+        let _direct = crate::testing::without_forced_journal();
         // Regression: the read-ahead competed for the CPU that the client needed to receive the response.
         block_on(async {
             let (records, clock) = (batch(None, 1, 10_000), VirtualClock::new());

@@ -664,6 +664,7 @@ mod tests {
 
     #[test]
     fn a_full_disk_fails_produce_with_a_storage_error_until_space_is_freed() {
+        let _direct = crate::testing::without_forced_journal();
         // The error must be retriable, or clients would drop their records.
         block_on(async {
             let (fs, clock) = (disk(1).await, VirtualClock::new());

@@ -220,6 +220,7 @@ async fn an_object_that_lacks_records_is_replaced_before_the_brokers_delete_them
 
 #[tokio::test(start_paused = true)]
 async fn a_copy_of_a_disk_deletes_nothing_that_the_running_original_needs() {
+    let _no_undo = crate::testing::without_undo_window();
     let original = Fixture::uploaded(6, &[EVICT]).await;
     pass(10).await;
     let copy = original.copy(None).await;
@@ -256,6 +257,7 @@ async fn an_old_copy_of_a_disk_does_not_stop_the_backups_of_the_original() {
 
 #[tokio::test(start_paused = true)]
 async fn a_copied_directory_deletes_nothing_until_it_takes_over() {
+    let _no_undo = crate::testing::without_undo_window();
     let mut original = Fixture::uploaded(7, &[EVICT]).await;
     let identify = |settings: &mut Settings| settings.remote.directory_id = Some(1);
     original.restart_with(Arc::new(SystemClock), identify).await;
@@ -280,6 +282,7 @@ async fn a_copied_directory_deletes_nothing_until_it_takes_over() {
 
 #[tokio::test(start_paused = true)]
 async fn nothing_leaves_the_bucket_while_deletions_are_paused() {
+    let _no_undo = crate::testing::without_undo_window();
     let mut fixture = Fixture::uploaded(15, &[]).await;
     let pause = format!("{DIR}/@deletions-paused");
     fixture.disk.write_file(pause, "").unwrap();
@@ -292,6 +295,7 @@ async fn nothing_leaves_the_bucket_while_deletions_are_paused() {
 
 #[tokio::test(start_paused = true)]
 async fn restore_points_stay_for_the_delete_delay_and_restarts_do_not_extend_it() {
+    let _no_undo = crate::testing::without_undo_window();
     let mut fixture = Fixture::uploaded(8, &[]).await;
     // The wall clock of a paused runtime stands still, and after a restart it is all that there is.
     let clock = Arc::new(SetClock::new());

@@ -140,6 +140,7 @@ async fn a_snapshot_that_has_every_record_takes_over() {
 
 #[tokio::test(start_paused = true)]
 async fn the_shorter_retention_of_a_snapshot_deletes_nothing_from_the_bucket() {
+    let _no_undo = crate::testing::without_undo_window();
     let mut fixture = Fixture::uploaded(5, &[("retention.bytes", "16000")]).await;
     let snapshot = fixture.snapshot().await;
     fixture.alter(&[]).await;
