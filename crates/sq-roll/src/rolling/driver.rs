@@ -322,8 +322,8 @@ impl<F: FileSystem, S: SuccessorSource> std::fmt::Debug for Driver<F, S> {
     }
 }
 
-/// Whether the successor needs its file to be ready. An emptied log may stay idle forever, and a file would take a
-/// segment's worth of space: on a full disk, the space of the emptied segment.
+/// Whether the successor needs its file to be ready. An emptied log may stay idle forever, and on a full disk the
+/// file would need the space of the emptied segment.
 fn needs_file<F: FileSystem>(core: &Core<F>, reader: &LogReader<F>) -> bool {
     // `next_offset` includes writes in flight.
     let end = core.roll.next_offset();
@@ -345,7 +345,7 @@ async fn make_file<F: FileSystem>(
         shared.due(&core)
     };
     let turn = shared.node.clone().turn(shared.key, due).await;
-    let preparation = preparer.preparation(Some(successor.segment.0));
+    let preparation = preparer.fitted_preparation(successor.segment.0);
     let made = preparation.paced_by(shared.clone()).run().await;
     let paused = shared.core.lock().paused;
     if made.is_ok() {

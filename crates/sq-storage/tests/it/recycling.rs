@@ -890,6 +890,11 @@ fn full_disk_deletes_spare_files() {
             machine.fs.set_free_space(Some(0));
             while append(&mut log, &mut oracle, 1).await.is_some() {}
             log.allow_writes();
+            if with_reserve {
+                // The appends used the spare's space before one was refused.
+                assert!(spares(&machine).is_empty());
+                machine.fs.set_free_space(None);
+            }
             assert!(log.removal().is_pending());
             log.removal().run().await.unwrap();
             assert!(spares(&machine).is_empty());

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use sq_sim::{Errno, Fault, Keep, OpKind, OsFileSystem, SystemClock, poll_n_then_drop, test_scale};
+use sq_sim::{Errno, Fault, Keep, OpKind, OsFileSystem, SystemClock, test_scale};
 use sq_storage::journal::{Journal, JournaledFileSystem};
 use sq_storage::wal::Shortage;
 use sq_storage::{MaintenanceMode, Reserve, Rotation, Spares, TopicName, WalConfig, WalWriter};
@@ -227,10 +227,9 @@ fn a_file_with_a_cancelled_truncation_is_not_written_again() {
         machine
             .fs
             .inject(Fault::delay(Duration::from_hours(1)).on(&[OpKind::SetLen]));
-        assert_eq!(
-            poll_n_then_drop(reclaim(&machine, Shortage::Full), 100).await,
-            None
-        );
+        let pass = reclaim(&machine, Shortage::Full);
+        let pass = sq_sim::task::timeout(&machine.clock, Duration::from_secs(1), pass);
+        assert_eq!(as_time_passes(&machine.clock, pass).await, None);
         assert!(oracle.append(&mut log, vec![3; 20_000]).await.is_err());
         oracle.append(&mut log, vec![4; 20_000]).await.unwrap();
         assert_eq!(machine.segments().len(), 3);
@@ -247,13 +246,14 @@ fn a_file_with_a_cancelled_truncation_is_not_written_again() {
 fn a_reopened_log_gives_back_space_but_keeps_a_torn_write_and_a_backup() {
     use std::os::unix::fs::FileExt;
 
+    type Change = fn(&Path);
     const LEN: u64 = 200 << 20;
     let tear = |path: &Path| {
         let file = std::fs::File::options().write(true).open(path).unwrap();
         file.write_all_at(b"torn", 100_000).unwrap();
     };
     let link = |path: &Path| std::fs::hard_link(path, path.with_file_name("backup")).unwrap();
-    let cases: [(fn(&Path), _); 3] = [
+    let cases: [(Change, _); 3] = [
         (|_| {}, 4096..16_384),
         (tear, 100_004..LEN / 2),
         (link, LEN..LEN + 1),

@@ -35,6 +35,9 @@ const ZEROED_WHEN_READY: u64 = 4 << 20;
 /// A fitted successor takes at most the free space divided by this. A broker prepares 16 at once by default.
 const FREE_SPACE_SHARE: u64 = 32;
 
+/// Segments up to this size are always allocated whole.
+const MAX_UNFITTED_BYTES: u64 = 64 << 10;
+
 /// The chunk size for paced zero-filling.
 const PIECE_LEN: u64 = 256 << 10;
 
@@ -81,6 +84,7 @@ impl<F: FileSystem> Preparer<F> {
             0
         };
         let segment_bytes = self.deletes.pool.segment_bytes.load(Ordering::Relaxed);
+        let expected_bytes = expected_bytes.filter(|_| segment_bytes > MAX_UNFITTED_BYTES);
         let length = whole_pages(segment_bytes.min(expected_bytes.unwrap_or(u64::MAX)).max(1));
         let wants_spare = length >= segment_bytes / 2;
         if wants_spare {
