@@ -25,6 +25,9 @@ use super::state_log::{BATCH_BYTES, LogPartition, StateLog};
 /// A snapshot starts when the log has grown by this much, or by the size of the state if larger.
 const SNAPSHOT_AFTER_BYTES: usize = 512 << 10;
 
+/// A quiet log gains a segment with each roll by age and each new leader, and only a snapshot deletes them.
+const SNAPSHOT_AFTER: Duration = Duration::from_hours(7 * 24);
+
 /// Requests wait while this part of the memory limit is queued for the log, within the bounds below.
 const QUEUE_DIVISOR: usize = 64;
 const MIN_QUEUED_BYTES: usize = 1 << 20;
@@ -333,6 +336,7 @@ impl<M: Machine> Shard<M> {
             send();
         }
         let is_due = self.log.has_gaps()
+            || self.log.age() > SNAPSHOT_AFTER
             || self.log.growth_bytes() > SNAPSHOT_AFTER_BYTES.max(self.machine.bytes());
         self.snapshot = match std::mem::replace(&mut self.snapshot, Snapshot::Idle) {
             Snapshot::Idle if is_due => self.write_snapshot(committed, None),

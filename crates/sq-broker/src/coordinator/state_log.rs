@@ -70,6 +70,8 @@ pub(super) struct StateLog {
     sync_offset: u64,
     /// Bytes read or written since the last snapshot.
     growth_bytes: usize,
+    /// The Unix time of the last snapshot, or else of the first record.
+    began_ms: u64,
     /// The load skipped damaged or lost records, and no snapshot has replaced them yet.
     has_gaps: bool,
     /// Resolves to the new committed offset.
@@ -88,6 +90,7 @@ impl StateLog {
     ) -> Result<Self> {
         let (mut offset, mut growth_bytes) = (partition.start_offset()?, 0);
         let mut has_gaps = false;
+        let mut began_ms = clock.wall_ms();
         loop {
             let batches = match partition.read(offset).await {
                 Err(error) if skip_damaged && is_damage(&error) => {
@@ -103,6 +106,7 @@ impl StateLog {
             for stored in batches {
                 // An empty batch stands for the records that a recovery gave up.
                 has_gaps |= stored.is_empty();
+                began_ms = began_ms.min(stored.max_timestamp_ms.try_into().unwrap_or(u64::MAX));
                 let bytes = stored.to_bytes();
                 replay_batch(&bytes, replay)
                     .with_context(|| format!("batch at offset {offset}"))?;
@@ -119,6 +123,7 @@ impl StateLog {
             committed_offset: offset,
             sync_offset: 0,
             growth_bytes,
+            began_ms,
             has_gaps,
             append: None,
             trim: None,
@@ -171,6 +176,11 @@ impl StateLog {
         self.growth_bytes
     }
 
+    /// The time since the last snapshot.
+    pub(super) fn age(&self) -> Duration {
+        Duration::from_millis(self.clock.wall_ms().saturating_sub(self.began_ms))
+    }
+
     pub(super) fn has_gaps(&self) -> bool {
         self.has_gaps
     }
@@ -178,6 +188,7 @@ impl StateLog {
     /// Deletes the records before a committed snapshot that began at `offset`.
     pub(super) fn trim(&mut self, offset: u64) {
         self.growth_bytes = 0;
+        self.began_ms = self.clock.wall_ms();
         self.has_gaps = false;
         let partition = Arc::clone(&self.partition);
         self.trim = Some(Box::pin(
