@@ -94,13 +94,15 @@ def bucket(options: Options, directory: Path) -> None:
 
 
 def oauth(options: Options, directory: Path) -> None:
-    with issuer.serve(issuer.token) as url:
+    # On a busy machine, generating the key would use up a request's timeout.
+    token = issuer.token()
+    with issuer.serve(lambda _: token) as url:
         trusted = f'issuer = "{issuer.ISSUER}", audience = "{issuer.AUDIENCE}", jwks_url = "{named(url)}/keys"'
         config = f"security.oauth = {{ {trusted} }}"
         with closing(Cluster(options.sq, directory, config, standalone=True, listeners=WITH_SASL)) as broker:
             broker.form(1)
             (password := directory / "password").write_text("secret")
-            login = (f"--oauth-token-url={named(url)}/token", "--sasl-username=RS256")
+            login = (f"--oauth-token-url={named(url)}/token", "--sasl-username=checkout")
             address = broker.address(1, "SASL_PLAINTEXT")
             sq(options, "topic", "create", "orders", "-b", address, *login, f"--sasl-password-file={password}")
 
