@@ -100,7 +100,7 @@ async fn a_cancelled_catalog_write_fails_no_other() {
     // The second call writes the third's record along with its own.
     let [_, second, third] = [0, 1, 2].map(|n| {
         let store = store.clone();
-        tokio::spawn(async move { store.catalog.write(Record::created(key(n))).await })
+        tokio::spawn(async move { store.catalog.write(Record::created(key(n), None)).await })
     });
     SystemClock.sleep(DELAY * 3 / 2).await;
     second.abort();
