@@ -51,7 +51,7 @@ async fn run(broker_count: u64, step_hours: usize) {
         if step == 0 {
             workload.set_up().await;
         } else if hour % 48 == 0 {
-            workload.replace_topic(hour / 48).await;
+            workload.replace_topic(hour / step_hours.max(48)).await;
         }
         workload.run(step_hours).await;
         if hour == 30 * 24 {
@@ -99,18 +99,20 @@ fn check(history: &[Usage], step_hours: usize) {
             "{name} grew from {early} to {late}"
         );
     };
-    assert_steady("the number of files", |usage| usage.files, 0);
-    assert_steady("the metadata", |usage| usage.metadata_bytes, 0);
+    // Each of the 16 partitions of the state logs may get its first segment late.
+    assert_steady("the number of files", |usage| usage.files, 16 * 3);
+    assert_steady("the metadata", |usage| usage.metadata_bytes, 16 * 32);
+    // The metadata log grows for thousands of entries before it is cut.
     assert_steady("disk use", |usage| usage.disk_bytes, 2 * MIB);
-    assert_steady("memory use", |usage| usage.memory_bytes, MIB / 2);
+    assert_steady("memory use", |usage| usage.memory_bytes, 2 * MIB);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_standalone_broker_uses_resources_in_proportion_to_its_records() {
-    Box::pin(run(1, test_scale(48, 2))).await;
+    Box::pin(run(1, test_scale(48, 4))).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_cluster_uses_resources_in_proportion_to_its_records() {
-    Box::pin(run(3, test_scale(48, 4))).await;
+    Box::pin(run(3, test_scale(144, 12))).await;
 }

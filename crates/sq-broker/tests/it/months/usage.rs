@@ -16,7 +16,7 @@ pub(super) struct Usage {
     pub(super) journal_bytes: usize,
     pub(super) files: usize,
     pub(super) metadata_bytes: usize,
-    /// The heap, without the tail cache.
+    /// The heap, without the tail cache and the journal.
     pub(super) memory_bytes: usize,
     pub(super) cache_bytes: usize,
 }
@@ -24,7 +24,7 @@ pub(super) struct Usage {
 impl Usage {
     pub(super) fn measure(brokers: &Brokers, day: usize) -> Self {
         let mut total = Self::default();
-        let mut simulated_bytes = 0;
+        let mut excluded_bytes = 0;
         for (disk, broker) in brokers.disks.iter().zip(brokers.running()) {
             for path in disk.files() {
                 let bytes = usize::try_from(disk.allocated_bytes(&path).unwrap()).unwrap();
@@ -35,7 +35,8 @@ impl Usage {
                     total.disk_bytes += bytes;
                 }
             }
-            simulated_bytes += disk.forget_history();
+            excluded_bytes += disk.forget_history();
+            excluded_bytes += usize::try_from(broker.journal_stats().unwrap().used_bytes).unwrap();
             total.cache_bytes += broker.topics.tail_cache().held_bytes();
             total.metadata_bytes += encoded_len(&broker.topics.metadata().state());
         }
@@ -47,7 +48,7 @@ impl Usage {
             journal_bytes: total.journal_bytes / count,
             files: total.files / count,
             metadata_bytes: total.metadata_bytes / count,
-            memory_bytes: heap_bytes.saturating_sub(simulated_bytes + total.cache_bytes) / count,
+            memory_bytes: heap_bytes.saturating_sub(excluded_bytes + total.cache_bytes) / count,
             cache_bytes: total.cache_bytes / count,
         }
     }

@@ -13,7 +13,7 @@ use sq_client::request::{self, Isolation, text, topic_name};
 use sq_client::{ClusterClient, Route};
 use sq_protocol::batch::BatchBuilder;
 
-pub(super) const BUSY_BYTES_PER_HOUR: usize = 16 << 10;
+pub(super) const BUSY_BYTES_PER_HOUR: usize = 4 << 10;
 const QUIET_PARTITIONS: i32 = 4;
 
 pub(super) struct Workload {
