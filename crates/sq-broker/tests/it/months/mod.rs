@@ -66,6 +66,7 @@ async fn run(broker_count: u64, step_hours: usize) {
         if hour % (6 * 24) == 0 {
             println!("{usage:?}\n{brokers}");
         }
+        check_bounds(&usage, step_hours);
         history.push(usage);
         pass(2).await;
         brokers
@@ -73,20 +74,21 @@ async fn run(broker_count: u64, step_hours: usize) {
             .skip(Duration::from_hours(step_hours as u64))
             .await;
     }
-    check(&history, step_hours);
+    check_growth(&history);
 }
 
-fn check(history: &[Usage], step_hours: usize) {
+fn check_bounds(usage: &Usage, step_hours: usize) {
     // A week in the active segment, a week of retention and the undo window. Each may end a step or two late.
     let retained_bytes = (15 * 24 + 5 * step_hours) * BUSY_BYTES_PER_HOUR;
-    for usage in history {
-        assert!(
-            usage.disk_bytes < 2 * retained_bytes + 16 * MIB,
-            "{usage:?}"
-        );
-        assert!(usage.journal_bytes < 64 * MIB, "{usage:?}");
-        assert!(usage.cache_bytes < 2 * retained_bytes, "{usage:?}");
-    }
+    assert!(
+        usage.disk_bytes < 2 * retained_bytes + 16 * MIB,
+        "{usage:?}"
+    );
+    assert!(usage.journal_bytes < 64 * MIB, "{usage:?}");
+    assert!(usage.cache_bytes < 2 * retained_bytes, "{usage:?}");
+}
+
+fn check_growth(history: &[Usage]) {
     let assert_steady = |name: &str, figure: fn(&Usage) -> usize, slack: usize| {
         let peak = |days: Range<usize>| {
             let within = history.iter().filter(|usage| days.contains(&usage.day));
