@@ -13,9 +13,8 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
-from power import load
+from power import ledger, load
 from power.disk import Disk
-from power.ledger import Lost
 from power.machines import Machines
 from suite.checks import TIMEOUT, CheckFailed, wait_until
 from suite.clients import TOOLS
@@ -62,12 +61,15 @@ def broker_control(machines: Machines) -> None:
     with machines.loaded():
         machines.wait_progress()
         machines.cut_power()
-    try:
-        machines.restart_and_check()
-    except Lost as error:
-        print(f"    as expected, {error}")
-    else:
-        raise CheckFailed("a broker that does not sync lost nothing, so the other cases prove nothing")
+    machines.start(1)
+    machines.wait_ready()
+    for stream in (load.WIDE, load.GROUP):
+        try:
+            ledger.check(machines.bootstrap, {stream: machines.acknowledged()[stream]})
+        except ledger.Lost as error:
+            print(f"    as expected, {error}")
+        else:
+            raise CheckFailed(f"a broker that does not sync lost nothing of {stream}, so the checks prove nothing")
 
 
 def wait_checkpoint_start(machines: Machines, broker: int) -> None:
@@ -124,7 +126,8 @@ def power_cuts(rounds: int, machines: Machines) -> None:
     machines.verify_files()
     lost_bytes = machines.total("lost_bytes")
     assert lost_bytes, "no cut met an unflushed write"
-    print(f"    all {machines.acknowledgements()} acknowledgements held; the disks lost {lost_bytes} unflushed bytes")
+    count = sum(map(len, machines.acknowledged().values()))
+    print(f"    all {count} acknowledgements held; the disks lost {lost_bytes} unflushed bytes")
 
 
 def write_errors(machines: Machines) -> None:

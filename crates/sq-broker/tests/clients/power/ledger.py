@@ -100,7 +100,7 @@ def check_offset(consumer: Any, expected: int) -> None:
     wait_until(is_fetched, "the committed offset is fetched")
 
 
-def check(bootstrap: str, path: Path) -> None:
+def check(bootstrap: str, streams: dict[str, Log]) -> None:
     settings = {"bootstrap.servers": bootstrap, "logger": SILENT}
     reading = {
         "group.id": load.GROUP,
@@ -109,7 +109,7 @@ def check(bootstrap: str, path: Path) -> None:
         "fetch.wait.max.ms": 50,
     }
     with closing(Consumer(settings | reading)) as consumer:
-        for stream, expected in acknowledged(path).items():
+        for stream, expected in streams.items():
             match stream:
                 case load.GROUP:
                     check_offset(consumer, max(expected))

@@ -96,11 +96,11 @@ class Machines(Cluster):
     def wait_progress(self, *streams: str) -> None:
         """Waits for new acknowledgements, by default of every kind."""
         streams = streams or (load.WIDE, load.ROLLING, load.COMPACTED, load.TRANSACTIONAL, load.GROUP)
-        before = ledger.acknowledged(self._ledger)
+        before = self.acknowledged()
 
         def has_progressed() -> bool:
             self.check_alive()
-            now = ledger.acknowledged(self._ledger)
+            now = self.acknowledged()
             return all(len(now[each]) > len(before[each]) for each in streams)
 
         wait_until(has_progressed, f"writes to {', '.join(streams)} are acknowledged")
@@ -126,7 +126,7 @@ class Machines(Cluster):
         self.check()
 
     def check(self) -> None:
-        ledger.check(self.bootstrap, self._ledger)
+        ledger.check(self.bootstrap, self.acknowledged())
 
         def is_undamaged(broker: int) -> bool:
             metrics = self.scrape(broker)
@@ -148,5 +148,5 @@ class Machines(Cluster):
     def total(self, count: str) -> int:
         return sum(disk.counts()[count] for disk in self.all_disks)
 
-    def acknowledgements(self) -> int:
-        return sum(map(len, ledger.acknowledged(self._ledger).values()))
+    def acknowledged(self) -> dict[str, ledger.Log]:
+        return ledger.acknowledged(self._ledger)
