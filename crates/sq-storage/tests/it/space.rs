@@ -2,6 +2,7 @@
 
 use std::path::Path;
 use std::sync::Arc;
+use std::task::{Context, Waker};
 use std::time::Duration;
 
 use sq_sim::{Errno, Fault, Keep, OpKind, OsFileSystem, SystemClock, test_scale};
@@ -227,9 +228,12 @@ fn a_file_with_a_cancelled_truncation_is_not_written_again() {
         machine
             .fs
             .inject(Fault::delay(Duration::from_hours(1)).on(&[OpKind::SetLen]));
-        let pass = reclaim(&machine, Shortage::Full);
-        let pass = sq_sim::task::timeout(&machine.clock, Duration::from_secs(1), pass);
-        assert_eq!(as_time_passes(&machine.clock, pass).await, None);
+        let mut pass = Box::pin(reclaim(&machine, Shortage::Full));
+        while machine.fs.allocated_bytes(segment(1)).unwrap() == SEGMENT {
+            let mut context = Context::from_waker(Waker::noop());
+            assert!(pass.as_mut().poll(&mut context).is_pending());
+        }
+        drop(pass);
         assert!(oracle.append(&mut log, vec![3; 20_000]).await.is_err());
         oracle.append(&mut log, vec![4; 20_000]).await.unwrap();
         assert_eq!(machine.segments().len(), 3);
