@@ -45,6 +45,17 @@ remote.upload_interval_ms = 1000
 remote.manifest_interval_ms = 500
 remote.delete_delay_ms = 2000
 """
+# Less work in the background, for a test of many steps. Objects must outlast a restore that runs beside the load.
+CALM_TIERING = """
+reserve_bytes = 0
+retention_check_interval_ms = 2000
+compaction.check_interval_ms = 4000
+group.log_partitions = 1
+transaction.log_partitions = 1
+mirror.quiet_ms = 0
+remote.upload_interval_ms = 4000
+remote.manifest_interval_ms = 2000
+"""
 
 
 class Connection(wire.Connection):
@@ -272,9 +283,9 @@ def back_up(cluster: Brokers, ledger: Ledger, sq: Path, broker: int) -> None:
     expect({each: end for each, end in ends.items() if found[each] < end}, {}, "ends that the backup lacks")
 
 
-def check_tiering(cluster: Brokers, ledger: Ledger, load: Load) -> None:
+def check_tiering(cluster: Brokers, ledger: Ledger, load: Load, rounds: int = ROUNDS_PER_STEP) -> None:
     """New records leave the brokers, and all are read from the bucket."""
-    load.wait_rounds(ROUNDS_PER_STEP)
+    load.wait_rounds(rounds)
     committed, uncommitted = snapshot(ledger)
     wait_only_in_bucket(cluster, uncommitted)
     check_all_readers(cluster, committed, uncommitted)
@@ -385,7 +396,7 @@ def check_release_restores(released: Path, directory: Path, ledger: Ledger, clus
     """The release must restore a backup that the new binary has written."""
     logs = snapshot(ledger)
     back_up(cluster, ledger, cluster.sq, 1)
-    config = f'{TIERING}remote.url = "{directory}/bucket"\n'
+    config = f'{CALM_TIERING}remote.url = "{directory}/bucket"\n'
     with closing(Brokers(released, directory / "restored", config, standalone=True)) as restored:
         restore(restored, directory / "bucket")
         restored.add()
@@ -397,9 +408,7 @@ def go_back(standalone: bool, options: argparse.Namespace, directory: Path) -> N
     released = releases.binary(options.releases, releases.LATEST)
     new = options.sq.resolve()
     ledger = Ledger()
-    # Objects must outlast a restore that runs beside the load.
-    config = TIERING.replace("delete_delay_ms = 2000", "delete_delay_ms = 600000")
-    config += f'remote.url = "{directory}/bucket"\nmirror.quiet_ms = 0\n'
+    config = f'{CALM_TIERING}remote.url = "{directory}/bucket"\n'
 
     def switch(sq: Path, *brokers: int, crash: bool = False) -> None:
         traffic.commit()
@@ -412,9 +421,9 @@ def go_back(standalone: bool, options: argparse.Namespace, directory: Path) -> N
         cluster.start(*brokers)
         if not standalone:
             cluster.wait_healthy()
-        traffic.wait_progress(RECORDS_PER_STEP)
+        traffic.wait_progress()
         traffic.check_commit()
-        load.wait_rounds(3)
+        load.wait_rounds(1)
         features.use(brokers[0], cluster.live[0])
 
     with (
@@ -425,7 +434,10 @@ def go_back(standalone: bool, options: argparse.Namespace, directory: Path) -> N
         cluster.form(1 if standalone else 3)
         for topic, settings in TOPICS.items():
             cluster.create(topic, len(tiered.PARTITIONS), *settings)
-        with closing(Traffic(cluster, subscribe=True)) as traffic, closing(Load(cluster, ledger)) as load:
+        with (
+            closing(Traffic(cluster, subscribe=True)) as traffic,
+            closing(Load(cluster, ledger, round_seconds=1)) as load,
+        ):
             traffic.wait_progress(RECORDS_PER_STEP)
             features.create()
             old = set(cluster.live)
@@ -436,7 +448,7 @@ def go_back(standalone: bool, options: argparse.Namespace, directory: Path) -> N
             if not standalone:
                 # Its directory has known only the new binary.
                 cluster.add()
-            check_tiering(cluster, ledger, load)
+            check_tiering(cluster, ledger, load, rounds=2)
             check_release_restores(released, directory, ledger, cluster)
             cluster.create("held", 1)
             ledger.write(tiered.producer(cluster), [(("held", 0), "key", 100)])
@@ -446,11 +458,11 @@ def go_back(standalone: bool, options: argparse.Namespace, directory: Path) -> N
                 switch(new, 1, crash=True)
             switch(released, *cluster.live, crash=True)
             cluster.run("topic", "undo", "held", "--yes")
-            check_tiering(cluster, ledger, load)
+            check_tiering(cluster, ledger, load, rounds=2)
             switch(new, *cluster.live, crash=True)
             check_open(cluster, set())
             finalize(cluster)
-            check_tiering(cluster, ledger, load)
+            check_tiering(cluster, ledger, load, rounds=2)
             features.promote()
             traffic.finish()
         expect(len(cluster.run("consume", "held", "--print=offset").split()), 1, "the records of the undone topic")

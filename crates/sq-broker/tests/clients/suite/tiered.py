@@ -155,8 +155,9 @@ def producer(brokers: Brokers, settings: dict[str, Any] | None = None) -> Produc
 class Load:
     """Writes to `plain`, `compacted`, `untiered` and `transactional` in rounds. Every third transaction aborts."""
 
-    def __init__(self, brokers: Brokers, ledger: Ledger) -> None:
+    def __init__(self, brokers: Brokers, ledger: Ledger, round_seconds: float = ROUND_SECONDS) -> None:
         self._brokers, self._ledger, self._rounds = brokers, ledger, 0
+        self._round_seconds = round_seconds
         self._stopping = threading.Event()
         self._pool = ThreadPoolExecutor(1)
         self._task = self._pool.submit(self._run)
@@ -176,7 +177,7 @@ class Load:
     def _run(self) -> None:
         plain, transactional = producer(self._brokers), producer(self._brokers, {"transactional.id": "load"})
         transactional.init_transactions(TIMEOUT)
-        while not self._stopping.wait(ROUND_SECONDS):
+        while not self._stopping.wait(self._round_seconds):
             n = self._rounds
             records = [(each, "key", 1000) for each in partitions("plain", "untiered") * 4]
             changes = ((f"hot-{n % 3}", 2000), (f"once-{n}", 50), (f"once-{n - 2}", 0))[: 2 if n % 4 else 3]
