@@ -9,7 +9,7 @@ use sq_partition::data_dir::identity::VERSION;
 
 use super::cluster::with_cluster;
 use super::tiered::with_broker;
-use super::{run, unpack};
+use super::{Clients, run, transactions, unpack};
 use crate::commands;
 
 const RELEASED_VERSION: u16 = 17;
@@ -19,8 +19,10 @@ fn version(data_dir: &Path) -> u16 {
     std::fs::read(data_dir.join("@stamp")).unwrap()[5].into()
 }
 
-fn check_finalizes(dir: &Path, broker: SocketAddr, data_dirs: &[&str]) {
-    let sq = |line| commands::sq(broker, line, "");
+async fn check_finalizes(dir: &Path, brokers: &[SocketAddr], data_dirs: &[&str]) {
+    // A backup would wait for it.
+    transactions::abort_open(&mut Clients::connect(brokers).await).await;
+    let sq = |line| commands::sq(brokers[0], line, "");
     let json = |line| serde_json::from_str::<Value>(&sq(line).unwrap()).unwrap();
     let check_version = |expected: u16| {
         let restored = format!("restored-{expected}");
@@ -47,7 +49,7 @@ fn a_broker_and_its_backups_keep_the_released_version_until_then() {
     let dir = tempfile::tempdir().unwrap();
     let expected = unpack("v17-features", dir.path());
     with_broker(dir.path(), expected.written_at_ms, 0, async |brokers| {
-        check_finalizes(dir.path(), brokers[0], &["data"]);
+        check_finalizes(dir.path(), brokers, &["data"]).await;
     });
 }
 
@@ -56,11 +58,7 @@ fn a_cluster_and_its_backups_keep_the_released_version_until_then() {
     let dir = tempfile::tempdir().unwrap();
     let expected = unpack("v17-features-cluster", dir.path());
     let check = async |brokers: &[SocketAddr]| {
-        check_finalizes(
-            dir.path(),
-            brokers[0],
-            &["broker-1", "broker-2", "broker-3"],
-        );
+        check_finalizes(dir.path(), brokers, &["broker-1", "broker-2", "broker-3"]).await;
     };
     with_cluster(
         dir.path(),
