@@ -252,8 +252,7 @@ impl<F: FileSystem> Broker<F> {
         settings.derive_sizes(sq_config::Resources::default());
         let secrets = Box::pin(security::secrets(&fs, &settings.security, &clock)).await?;
         let (data_dir, wal) = open_storage(&settings, &fs, &appends.fs, &clock, &mut rng).await?;
-        let (journal, is_lost) =
-            start_journal(&settings, &data_dir, &appends, &wal, &clock).await?;
+        let (journal, lost) = start_journal(&settings, &data_dir, &appends, &wal, &clock).await?;
         let (cluster_id, mut peer_tls) = (kafka_text(data_dir.stamp().cluster_id), None);
         let setup = metadata::Setup {
             fs: Arc::clone(&fs),
@@ -270,7 +269,7 @@ impl<F: FileSystem> Broker<F> {
             |c: &_| drop(waiting.send(Waiting::new(c, &settings, secrets.clone(), &clock)));
         let meta = membership.open(&data_dir, setup, topic_wal, report).await?;
         Box::pin(meta.adopt(&data_dir)).await?;
-        meta.set_journal_lost(is_lost);
+        meta.set_journal_lost(lost);
         Box::pin(defaults::load(&mut settings, &meta, &data_dir, &*clock)).await;
         let cluster_id = meta.cluster().map_or(cluster_id, |c| c.cluster_id().into());
         let remote = crate::tiering::complete_settings(&settings, &*fs).await;

@@ -219,7 +219,7 @@ impl Model {
                 let device = &mut *self.responding_device();
                 match device.contents.read(offset, size as usize) {
                     Some(data) if device.faults.errors.fails_read(data) => {
-                        reply.error(self.injected_error())
+                        reply.error(self.injected_error());
                     }
                     Some(data) => reply.data(data),
                     None => reply.error(Errno::EINVAL),

@@ -90,7 +90,7 @@ impl DiskMonitor {
         {
             Ok(runtime) => _ = runtime.block_on(stop.run_until_cancelled(watch)),
             Err(error) => {
-                tracing::error!(%error, "cannot start the runtime that detects hung disks")
+                tracing::error!(%error, "cannot start the runtime that detects hung disks");
             }
         };
         thread::Builder::new()
@@ -140,7 +140,7 @@ impl Disk {
         let dir = self.dir.display();
         match (self.is_hung.swap(is_hung, Relaxed), is_hung) {
             (false, true) => {
-                tracing::error!(%dir, "the {name} disk is not responding, and writes wait for it; check the volume and the kernel's log")
+                tracing::error!(%dir, "the {name} disk is not responding, and writes wait for it; check the volume and the kernel's log");
             }
             (true, false) => tracing::info!(%dir, "the {name} disk is responding again"),
             _ => {}

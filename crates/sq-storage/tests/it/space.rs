@@ -209,7 +209,7 @@ fn appends_that_race_with_truncations_survive_a_power_loss() {
                     log.maintenance().run().await.unwrap();
                 };
                 let both = async { tokio::join!(reclaim(&machine, Shortage::Full), appending) };
-                assert!(as_time_passes(&machine.clock, both).await.0 > 0);
+                assert!(Box::pin(as_time_passes(&machine.clock, both)).await.0 > 0);
             }
             machine.fs.clear_faults();
             machine.fs.power_loss(Keep::Mixed);
