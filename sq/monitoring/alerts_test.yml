@@ -232,20 +232,6 @@ tests:
       - expr: count by (group) (ALERTS{alertstate="firing"})
         eval_time: 25m
         exp_samples: []
-  - name: an open upgrade fires after a week, also if the broker has moved
-    interval: 5m
-    input_series:
-      - {series: 'sq_upgrade_open{instance="a", cluster_id="open", version="0.1.4"}', values: 1x1000}
-      - {series: 'sq_upgrade_open{instance="b", cluster_id="open", version="0.1.4"}', values: _x1010 1x1010}
-      - {series: 'sq_upgrade_open{instance="c", cluster_id="finalized", version="0.1.4"}', values: 1x1000 0x1020}
-    promql_expr_test:
-      - expr: count by (cluster_id) (ALERTS{alertstate="firing"})
-        eval_time: 6d23h
-        exp_samples: []
-      - expr: count by (cluster_id) (ALERTS{alertstate="firing"})
-        eval_time: 7d5m
-        exp_samples:
-          - {labels: '{cluster_id="open"}', value: 1}
   - name: only lag after a commit counts as growing, also on an older broker
     interval: 1m
     input_series:

@@ -76,7 +76,7 @@ def start_worker(sq: Path, bootstrap: str, group: str) -> ShareConsumer:
 
 def test_alerts(_sq: Path, _directory: Path) -> None:
     run("promtool", "check", "config", RULES / "prometheus.yml")
-    run("promtool", "test", "rules", RULES / "alerts_test.yml")
+    run("promtool", "test", "rules", RULES / "alerts_test.yml", RULES / "alerts_week_test.yml")
 
 
 def test_prometheus(sq: Path, directory: Path) -> None:

@@ -104,7 +104,7 @@ SUITES = (
 )
 # The weight and seconds of jobs that are unlike the rest of their suite. The first match applies.
 COSTS = {
-    "upgrade back standalone": (CLUSTER, 60),
+    "upgrade back standalone": (CLUSTER, 100),
     "upgrade back cluster": (ALONE - IDLE, 200),
     "memory (settings|stored state)": (LIGHT, 20),
     "reassignment kafka tool": (HEAVY, 120),
