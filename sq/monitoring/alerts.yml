@@ -125,7 +125,7 @@ groups:
         expr: increase(sq_disk_errors_total[10m]) > 0
         labels: {severity: critical}
         annotations:
-          summary: Writes or syncs failed; the disk is full or failing
+          summary: Reads, writes or syncs failed; the disk is full or failing
           runbook: sq/docs/runbooks.md#sqdiskerrors
       - alert: SqDiskHung
         expr: sq_disk_hung == 1

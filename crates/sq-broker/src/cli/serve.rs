@@ -215,6 +215,11 @@ impl ServeArgs {
         if let (Err(error), Some(dir)) = (&started, &rejoin) {
             cluster_flags::set_aside_if_decommissioned(error, dir).await;
         }
+        if started.is_err() && disk_metrics.has_errors() {
+            tracing::error!(
+                "the disk returned errors during the start, and they may pass; start the broker again. If the error below stays, read \"Disk errors at a start\" in sq/docs/recovery.md"
+            );
+        }
         let broker = started?;
         let _monitoring = monitor.start(&broker.clock).inspect_err(|error| {
             tracing::warn!(%error, "cannot start the thread that detects hung disks");

@@ -48,7 +48,11 @@ impl DiskMetrics {
             "Bytes submitted in writes",
             self.written_bytes.get(),
         );
-        out.counter("disk_errors", "Failed writes and syncs", self.errors.get());
+        out.counter(
+            "disk_errors",
+            "Failed reads, writes and syncs",
+            self.errors.get(),
+        );
         let states = self.monitor.states();
         let rows = states.map(|(disk, is_hung)| ([disk.to_owned()], u64::from(is_hung)));
         out.gauges(
@@ -57,6 +61,10 @@ impl DiskMetrics {
             ["disk"],
             rows,
         );
+    }
+
+    pub(crate) fn has_errors(&self) -> bool {
+        self.errors.get() > 0
     }
 
     async fn time_sync<E>(&self, sync: impl Future<Output = Result<(), E>>) -> Result<(), E> {
@@ -179,7 +187,12 @@ impl MeteredFile {
 #[async_trait]
 impl FileHandle for MeteredFile {
     async fn read_at(&self, offset: u64, len: usize) -> io::Result<Bytes> {
-        self.inner.read_at(offset, len).await
+        self.inner.read_at(offset, len).await.inspect_err(|error| {
+            // A read may reopen its file, and those failures are not the disk's.
+            if error.kind() != io::ErrorKind::NotFound && !sq_sim::is_out_of_handles(error) {
+                self.metrics.errors.inc();
+            }
+        })
     }
 
     fn read_ahead(&self, range: Range<u64>, piece_len: usize) -> Option<Box<dyn ReadAhead>> {
@@ -272,13 +285,17 @@ mod tests {
             fs.inner
                 .inject(Fault::new(Effect::Fail(Errno::Io)).on(&[OpKind::SyncData]));
             file.sync_data().await.unwrap_err();
+            for errno in [Errno::Io, Errno::TooManyOpenFiles] {
+                fs.inner.fail_next(OpKind::ReadAt, errno);
+                file.read_at(0, 1).await.unwrap_err();
+            }
             let mut out = Exposition::new();
             metrics.export(&mut out);
             let text = out.finish();
             for line in [
                 "sync_seconds_count 3",
                 "written_bytes_total 5",
-                "errors_total 1",
+                "errors_total 2",
             ] {
                 assert!(text.contains(&format!("sq_disk_{line}\n")), "{text}");
             }

@@ -254,7 +254,13 @@ impl<F: FileSystem> Store<F> {
                 Ok(reader) => {
                     reader.end_offset() < records || scrub.check(reader, drop).await.findings > 0
                 }
-                Err(error) => records > 0 && matches!(error, ReplicaError::Damaged(_)),
+                Err(_) if records == 0 => false,
+                Err(ReplicaError::Damaged(_)) => true,
+                // Other errors, such as a full disk, say nothing about the replica.
+                Err(_) => {
+                    let dir = self.disk.path(&key.to_string()).join("0");
+                    Box::pin(scrub.finds_bad_sector(&*self.disk.fs, &dir)).await
+                }
             },
         };
         if damaged && replica.set_damaged(&self.disk) {

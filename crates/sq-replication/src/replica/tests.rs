@@ -5,7 +5,7 @@ mod staging;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use sq_meta::{SegmentId, TopicId};
-use sq_sim::{Fault, InMemoryFileSystem, OpKind, SystemClock};
+use sq_sim::{Effect, Errno, Fault, InMemoryFileSystem, OpKind, SystemClock};
 
 use super::*;
 use crate::model::entry::{Entry, StateSnapshot};
@@ -231,6 +231,37 @@ async fn a_shortened_replica_does_not_answer_a_fence_as_intact() {
             }
             fs.process_crash();
         }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_scrub_has_a_replica_repaired_only_for_a_bad_sector() {
+    let source = |from| async move { Ok(entries(from..4)) };
+    // Without its manifest, a replica does not open.
+    for (file, errno, times, is_damaged) in [
+        (".wal", Errno::Io, 3, false),
+        (".wal", Errno::Io, u64::MAX, true),
+        ("manifest", Errno::Io, 3, false),
+        ("manifest", Errno::TooManyOpenFiles, u64::MAX, false),
+        ("manifest", Errno::Io, u64::MAX, true),
+    ] {
+        let fs = InMemoryFileSystem::new(1);
+        reopen(&fs)
+            .await
+            .install(key(0), 0..4, source)
+            .await
+            .unwrap();
+        fs.process_crash();
+        let store = reopen(&fs).await;
+        let fault = Fault::new(Effect::Fail(errno)).on(&[OpKind::ReadAt]);
+        let scrub = sq_storage::Scrub::new(Arc::new(SystemClock), std::num::NonZeroU64::MAX);
+        fs.inject(fault.path_ends_with(file).times(times));
+        store.scrub(&scrub, key(0), 4).await;
+        assert_eq!(
+            store.is_damaged(key(0)),
+            Some(is_damaged),
+            "{file} {errno:?} {times}"
+        );
     }
 }
 

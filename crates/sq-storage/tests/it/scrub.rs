@@ -174,6 +174,36 @@ fn transient_read_bit_flip_is_not_reported() {
 }
 
 #[test]
+fn a_passing_read_error_is_not_reported() {
+    block_on(async {
+        let machine = Machine::new(64);
+        let log = three_segments(&machine).await;
+        for kind in [OpKind::OpenReadOnly, OpKind::ReadAt] {
+            for skip in 0..9 {
+                let error = Fault::new(Effect::Fail(Errno::Io)).on(&[kind]);
+                machine.fs.inject(error.skip(skip).times(3));
+                let (_, found) = check(&machine, &log.reader()).await;
+                assert_eq!(found, vec![], "{kind:?} {skip}");
+                machine.fs.clear_faults();
+            }
+        }
+    });
+}
+
+#[test]
+fn a_dead_disk_delays_only_the_first_finding() {
+    block_on(async {
+        let machine = Machine::new(64);
+        let log = three_segments(&machine).await;
+        let error = Fault::new(Effect::Fail(Errno::Io)).on(&[OpKind::ReadAt]);
+        machine.fs.inject(error.always());
+        let began = machine.clock.now();
+        assert_eq!(check(&machine, &log.reader()).await.1.len(), 3);
+        assert!(machine.clock.now() - began < Duration::from_mins(1));
+    });
+}
+
+#[test]
 fn scrub_respects_its_rate_limit() {
     block_on(async {
         let machine = Machine::new(65).with_segment_bytes(4 << 20);

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use futures_util::future::join_all;
-use sq_sim::{Effect, Errno, Keep, Stop, SyncFailure, test_sample};
+use sq_sim::{Effect, Errno, Keep, PathPattern, Stop, SyncFailure, test_sample};
 use sq_storage::Reserve;
 use sq_storage::journal::{Journal, JournalConfig, JournaledFileSystem, RunningJournal};
 use sq_storage::log::Executor;
@@ -560,6 +560,42 @@ async fn losing_only_the_last_file_of_the_log_shortens_no_replica() {
         assert_eq!(broker.end(1).await, Ok(BASE + 1));
         drop(broker);
         fs.power_loss(Keep::All);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn removing_a_shared_log_file_with_a_bad_sector_shortens_no_replica() {
+    for dir in ["/data/@segments/catalog/0", LOG] {
+        let fs = InMemoryFileSystem::new(1);
+        let broker = Broker::plain(&fs).await;
+        broker.append(0, entries(BASE..BASE + 1)).await.unwrap();
+        broker.drain().await.unwrap();
+        broker.append(1, entries(BASE..BASE + 1)).await.unwrap();
+        drop(broker);
+        fs.power_loss(Keep::All);
+        let file = files_in(&fs, dir).pop().unwrap();
+        let bad_sector = Fault::new(Effect::Fail(Errno::Io)).on(&[OpKind::ReadAt]);
+        fs.inject(bad_sector.path(PathPattern::Exactly(file.clone())).always());
+        let process = Arc::new(fs.for_this_process());
+        let state = MetaState::default();
+        let opening = Store::open(
+            process,
+            Arc::new(SystemClock),
+            WalConfig::new(DIR),
+            &state,
+            None,
+        );
+        let error = Box::pin(opening).await.unwrap_err().to_string();
+        assert!(error.contains(file.to_str().unwrap()), "{error}");
+
+        fs.clear_faults();
+        fs.delete_file(&file).unwrap();
+        let broker = Broker::plain(&fs).await;
+        assert_eq!(broker.end(0).await, Ok(BASE + 1));
+        match broker.end(1).await {
+            Ok(end) => assert_eq!(end, BASE + 1),
+            Err(error) => assert!(dir == LOG && matches!(error, ReplicaError::Damaged(_))),
+        }
     }
 }
 

@@ -1,17 +1,16 @@
 //! Background checksum verification, which finds corruption while another copy still exists.
 
+mod paced;
+
 use std::io;
 use std::num::NonZeroU64;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
 
-use async_trait::async_trait;
-use bytes::Bytes;
-use parking_lot::Mutex;
-use sq_sim::{Clock, DurableWriteError, FileHandle, FileSystem, Instant};
+use sq_sim::{Clock, FileHandle, FileSystem, is_out_of_handles};
 
+use self::paced::{Pace, PacedFile};
 use crate::TopicName;
 use crate::error::{Damage, DamageReason, Evidence};
 use crate::wal::format::companion::Companion;
@@ -21,12 +20,14 @@ use crate::wal::reader::LogReader;
 use crate::wal::segment::{Extent, SEGMENT_HEADER_LEN, SegmentHeader, SegmentHeaderError};
 use crate::wal::state::{Segment, dir};
 
+const READ_BYTES: usize = 1 << 20;
+
 /// A problem found by a scrub. The scrub changes nothing.
 #[derive(Debug)]
 pub enum ScrubFinding {
     /// Corrupt bytes. `offsets` is empty if only a header, sync marker or index is affected.
     Damage(Damage),
-    /// A file that could not be read to its end.
+    /// A file that could not be read to its end, in several attempts over half a minute.
     Unreadable {
         /// The segment file.
         path: PathBuf,
@@ -57,13 +58,8 @@ pub struct Scrub {
 impl Scrub {
     /// Creates a scrub that reads at the given rate in bytes per second.
     pub fn new(clock: Arc<dyn Clock>, bytes_per_second: NonZeroU64) -> Self {
-        let ready_at = Mutex::new(clock.now());
         Self {
-            pace: Arc::new(Pace {
-                clock,
-                bytes_per_second,
-                ready_at,
-            }),
+            pace: Arc::new(Pace::new(clock, bytes_per_second)),
         }
     }
 
@@ -101,6 +97,24 @@ impl Scrub {
         totals
     }
 
+    /// Whether the reads of a file in `dir` keep failing. It is for a log that does not open.
+    #[doc(hidden)]
+    pub async fn finds_bad_sector(&self, fs: &dyn FileSystem, dir: &Path) -> bool {
+        for entry in fs.list_dir(dir).await.unwrap_or_default() {
+            let Ok(file) = fs.open_read_only(&dir.join(entry.name)).await else {
+                continue;
+            };
+            let pace = Arc::clone(&self.pace);
+            let file = PacedFile { file, pace };
+            for offset in (0..entry.len).step_by(READ_BYTES) {
+                if let Err(error) = file.read_at(offset, READ_BYTES).await {
+                    return error.kind() != io::ErrorKind::NotFound && !is_out_of_handles(&error);
+                }
+            }
+        }
+        false
+    }
+
     async fn check_segment<F: FileSystem>(
         &self,
         fs: &F,
@@ -108,7 +122,7 @@ impl Scrub {
         extent: Extent,
     ) -> Vec<ScrubFinding> {
         let path = &segment.path;
-        let file = match segment.open_read_only(fs).await {
+        let file = match self.pace.retry(|| segment.open_read_only(fs)).await {
             Ok(file) => file,
             Err(e) if e.kind() == io::ErrorKind::NotFound => {
                 let offsets = segment.name.base_offset..extent.end_offset;
@@ -243,85 +257,4 @@ fn damage(
 fn unreadable(path: &Path, source: io::Error) -> ScrubFinding {
     let path = path.to_path_buf();
     ScrubFinding::Unreadable { path, source }
-}
-
-/// A shared read rate limiter.
-#[derive(Debug)]
-struct Pace {
-    clock: Arc<dyn Clock>,
-    bytes_per_second: NonZeroU64,
-    /// When the next read may start. Idle time earns no credit.
-    ready_at: Mutex<Instant>,
-}
-
-impl Pace {
-    async fn wait(&self) {
-        let left = self
-            .ready_at
-            .lock()
-            .saturating_duration_since(self.clock.now());
-        if !left.is_zero() {
-            self.clock.sleep(left).await;
-        }
-    }
-
-    fn took(&self, bytes: usize) {
-        let nanos = bytes as u128 * 1_000_000_000 / u128::from(self.bytes_per_second.get());
-        let cost = Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX));
-        let mut ready_at = self.ready_at.lock();
-        *ready_at = (*ready_at).max(self.clock.now()) + cost;
-    }
-}
-
-/// A rate-limited, read-only file.
-#[derive(Debug)]
-struct PacedFile {
-    file: Box<dyn FileHandle>,
-    pace: Arc<Pace>,
-}
-
-fn read_only<T>() -> io::Result<T> {
-    Err(io::ErrorKind::PermissionDenied.into())
-}
-
-#[async_trait]
-impl FileHandle for PacedFile {
-    async fn read_at(&self, offset: u64, len: usize) -> io::Result<Bytes> {
-        self.pace.wait().await;
-        let bytes = self.file.read_at(offset, len).await?;
-        self.pace.took(bytes.len());
-        Ok(bytes)
-    }
-
-    async fn write_at(&self, _: u64, _: &[Bytes]) -> io::Result<()> {
-        read_only()
-    }
-
-    async fn write_and_sync_at(&self, _: u64, _: &[Bytes]) -> Result<(), DurableWriteError> {
-        read_only().map_err(DurableWriteError::Write)
-    }
-
-    async fn sync_data(&self) -> io::Result<()> {
-        read_only()
-    }
-
-    async fn sync_all(&self) -> io::Result<()> {
-        read_only()
-    }
-
-    async fn allocate(&self, _: u64, _: u64) -> io::Result<()> {
-        read_only()
-    }
-
-    async fn zero_range(&self, _: u64, _: u64) -> io::Result<()> {
-        read_only()
-    }
-
-    async fn len(&self) -> io::Result<u64> {
-        self.file.len().await
-    }
-
-    async fn set_len(&self, _: u64) -> io::Result<()> {
-        read_only()
-    }
 }
