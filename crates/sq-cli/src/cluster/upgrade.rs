@@ -6,13 +6,16 @@ use anyhow::{Result, ensure};
 use clap::{Args, Subcommand};
 use serde::Serialize;
 use serde_json::json;
-use sq_meta::internal::release_at;
+use sq_meta::internal::{AUTOMATIC_LEVEL, FEATURE_LEVEL, release_at};
 use sq_protocol::cluster_admin::{AdminCommand, BrokerStatus, ClusterStatus, OpenUpgrade};
 
 use super::{Options, call_admin};
 use crate::cluster_client::{ClusterClient, Route};
 use crate::output::{Cell, Format, Table};
 use crate::{confirm, finish, suggestion};
+
+const VERSION: &str = env!("CARGO_PKG_VERSION");
+const PREVIOUS: &str = "the previous version";
 
 /// Arguments of `sq upgrade`.
 #[derive(Clone, Debug, Args)]
@@ -61,10 +64,14 @@ async fn finalize(options: &Options, has_agreed: bool) -> Result<()> {
         options.print(&value, &format!("{text}; the feature level is {level}"))
     };
     let Some(upgrade) = &status.upgrade else {
+        ensure!(
+            status.feature_level >= FEATURE_LEVEL,
+            "nothing was changed, because no broker that answered runs version {VERSION}; upgrade every broker first"
+        );
         return print(
             status.feature_level,
             false,
-            "no running broker has an upgrade to finalize",
+            "the upgrade is already finalized",
         );
     };
     if !has_agreed {
@@ -90,7 +97,11 @@ async fn newest_status(client: &mut ClusterClient) -> Result<(Route<'static>, Cl
         return Ok((Route::Any, first));
     }
     for (_, route) in client.every_broker().await? {
-        let status: ClusterStatus = call_admin(client, route, &AdminCommand::Status).await?;
+        // The upgraded broker may be the one that has failed.
+        let Ok(status) = call_admin::<ClusterStatus>(client, route, &AdminCommand::Status).await
+        else {
+            continue;
+        };
         if status.upgrade.is_some() {
             return Ok((route, status));
         }
@@ -106,7 +117,7 @@ async fn newest_status(client: &mut ClusterClient) -> Result<(Route<'static>, Cl
 
 fn previous(upgrade: &OpenUpgrade) -> &str {
     let version = upgrade.previous_version.as_deref();
-    version.unwrap_or("the previous version")
+    version.unwrap_or(PREVIOUS)
 }
 
 /// How far a broker has come.
@@ -121,12 +132,13 @@ enum Stage {
 }
 
 impl Stage {
-    fn of(broker: &BrokerStatus, upgrade: Option<&OpenUpgrade>) -> Self {
-        let Some(upgrade) = upgrade else {
-            return broker
-                .version
-                .as_ref()
-                .map_or(Self::Unknown, |_| Self::Finalized);
+    fn of(broker: &BrokerStatus, status: &ClusterStatus) -> Self {
+        let Some(upgrade) = &status.upgrade else {
+            return match broker.version {
+                None => Self::Unknown,
+                Some(_) if status.feature_level < FEATURE_LEVEL => Self::NotUpgraded,
+                Some(_) => Self::Finalized,
+            };
         };
         match broker.directory_level {
             None => Self::Unknown,
@@ -176,11 +188,15 @@ impl<'a> Report<'a> {
         let rows = status.brokers.iter().map(|broker| Row {
             id: broker.id,
             version: broker.version.as_deref(),
-            stage: Stage::of(broker, upgrade),
+            stage: Stage::of(broker, status),
         });
         let brokers: Vec<_> = rows.collect();
         let has = |stage| brokers.iter().any(|row| row.stage == stage);
-        let is_closed = upgrade.is_none() || has(Stage::Finalized) || has(Stage::Blocked);
+        let is_closed = match upgrade {
+            Some(_) => has(Stage::Finalized) || has(Stage::Blocked),
+            // Beside older brokers, one that does not answer may have been upgraded.
+            None => status.feature_level >= FEATURE_LEVEL || !has(Stage::Unknown),
+        };
         Self {
             feature_level: status.feature_level,
             can_go_back: (is_closed || !has(Stage::Unknown)).then_some(!is_closed),
@@ -211,7 +227,8 @@ impl<'a> Report<'a> {
         let level = self.feature_level;
         let Some(upgrade) = self.upgrade else {
             return format!(
-                "{table}No upgrade is open, so going back is not possible. The feature level is {level}."
+                "{table}{} The feature level is {level}.",
+                self.without_upgrade()
             );
         };
         format!(
@@ -222,6 +239,20 @@ impl<'a> Report<'a> {
             upgrade.enables.join("; "),
             suggestion::complete(&self.next_step()),
         )
+    }
+
+    fn without_upgrade(&self) -> String {
+        if self.feature_level >= FEATURE_LEVEL {
+            return "No upgrade is open, so going back is not possible.".to_owned();
+        }
+        match self.at(Stage::Unknown) {
+            None => format!("No broker runs version {VERSION}, so no upgrade is open."),
+            Some(brokers) => format!(
+                "No broker that answered has been upgraded, and there is no answer from {brokers}.\n\
+                 An upgraded broker can go back to {} unless you have begun to finalize.",
+                release_at(self.feature_level.max(AUTOMATIC_LEVEL)).unwrap_or(PREVIOUS)
+            ),
+        }
     }
 
     fn way_back(&self) -> String {
@@ -299,6 +330,26 @@ mod tests {
                 text.contains(part) && text.contains("enables: a."),
                 "{text}"
             );
+        }
+    }
+
+    #[test]
+    fn a_silent_broker_beside_older_ones_may_still_go_back() {
+        let older = AUTOMATIC_LEVEL;
+        for (level, version, expected, part) in [
+            (older, None, None, "can go back to 0.1.3"),
+            (older, Some("0.1.3"), Some(false), "not-upgraded"),
+            (FEATURE_LEVEL, None, Some(false), "No upgrade is open"),
+        ] {
+            let status = serde_json::from_value(json!({
+                "cluster_id": "c", "standalone": false, "reported_by": 1, "feature_level": level,
+                "brokers": [{"id": 2, "state": "active", "leaders": 0, "segments": 0, "version": version}],
+            }));
+            let status = status.unwrap();
+            let report = Report::of(&status);
+            let text = report.text(Format::Plain);
+            assert_eq!(report.can_go_back, expected, "{text}");
+            assert!(text.contains(part), "{text}");
         }
     }
 }
