@@ -30,9 +30,12 @@ pub(super) async fn run<F: FileSystem>(
             () = clock.sleep(interval.saturating_sub(took)) => {}
         }
         let started = clock.now();
-        let Some(current) = topics.upgrade().map(|topics| topics.current()) else {
+        let Some(this) = topics.upgrade() else {
             return;
         };
+        this.make_room_for_holds().await;
+        let current = this.current();
+        drop(this);
         let partitions = current
             .all()
             .flat_map(|t| t.partitions().iter().map(|p| (&**t, p)));

@@ -83,8 +83,13 @@ impl Cluster {
         cluster
     }
 
-    /// Starts brokers together, since each waits for a quorum.
     async fn boot(&mut self, ids: &[u32]) {
+        self.launch(ids).await;
+        pass(5).await;
+    }
+
+    /// Starts brokers together, since each waits for a quorum.
+    async fn launch(&mut self, ids: &[u32]) {
         let mut starting = Vec::new();
         for &id in ids {
             self.starts += 1;
@@ -118,7 +123,6 @@ impl Cluster {
         }
         self.brokers
             .extend(futures_util::future::join_all(starting).await);
-        pass(5).await;
     }
 
     async fn kill(&mut self, ids: &[u32]) {

@@ -2,6 +2,10 @@
 
 use std::sync::atomic::Ordering::Relaxed;
 
+use kafka_protocol::messages::DeleteRecordsRequest;
+use kafka_protocol::messages::delete_records_request::{
+    DeleteRecordsPartition, DeleteRecordsTopic,
+};
 use sq_meta::internal::Cause;
 use sq_partition::{DeleteTo, PartitionReader, ReadError};
 use sq_protocol::batch::BatchBuilder;
@@ -10,6 +14,7 @@ use sq_remote::MemoryBucket;
 use sq_sim::Stop;
 
 use super::*;
+use crate::handlers::delete_records;
 use crate::testing::{block_on, cut_short_anywhere, disk, try_start_on};
 use crate::topics::Alteration;
 
@@ -505,6 +510,52 @@ async fn a_disk_that_runs_short_gives_up_records_before_a_topic() {
     }
 }
 
+/// Allocates a topic's first segment in full, as version 0.1.3 did, and lets it open slowly. Returns its path.
+fn fill_with_preallocation(disk: &InMemoryFileSystem, topic: &str, free_bytes: u64) -> String {
+    let path = format!("{DIR}/{topic}/0/{:020}.wal", 0);
+    let mut content = disk.read_file(&path).unwrap();
+    content.resize(8 << 20, 0);
+    disk.write_file(&path, content).unwrap();
+    disk.set_free_space(Some(free_bytes + (64 << 10)));
+    let slow_open = sq_sim::Fault::delay(Duration::from_secs(2));
+    disk.inject(slow_open.path_ends_with(&path).times(2));
+    path
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_deletion_is_held_on_a_disk_that_is_full_of_preallocated_space() {
+    let _direct = crate::testing::without_forced_journal();
+    for deletion in ["topic", "trim", "expiry"] {
+        let mut cluster = Cluster::with_secrets(1, "", &[]).await;
+        let topic = cluster.brokers[&1]
+            .topics
+            .create(new_topic("u"))
+            .await
+            .unwrap();
+        topic.partitions()[0]
+            .append(record("other", 0))
+            .await
+            .unwrap();
+        cluster.kill(&[1]).await;
+        fill_with_preallocation(&cluster.disks[&1], "u", 0);
+        cluster.launch(&[1]).await;
+        match deletion {
+            "topic" => cluster.delete().await,
+            "trim" => {
+                let partition = DeleteRecordsPartition::default().with_offset(10);
+                let topic = DeleteRecordsTopic::default()
+                    .with_name(WireName(text("t")))
+                    .with_partitions(vec![partition]);
+                let request = DeleteRecordsRequest::default().with_topics(vec![topic]);
+                delete_records::handle(&cluster.brokers[&1], request).await;
+            }
+            _ => cluster.configure("retention.ms", "1").await,
+        }
+        pass(10).await;
+        assert_eq!(cluster.held().await.len(), 1, "{deletion}");
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_disk_that_is_full_of_preallocated_space_keeps_its_holds() {
     let _direct = crate::testing::without_forced_journal();
@@ -514,15 +565,8 @@ async fn a_disk_that_is_full_of_preallocated_space_keeps_its_holds() {
         cluster.create(1, 1, &[]).await;
         cluster.put("later", 0..2).await;
         cluster.kill(&[1]).await;
-        // Version 0.1.3 allocated whole segments.
         let disk = cluster.disks[&1].clone();
-        let path = format!("{DIR}/t/0/{:020}.wal", 0);
-        let mut content = disk.read_file(&path).unwrap();
-        content.resize(8 << 20, 0);
-        disk.write_file(&path, content).unwrap();
-        disk.set_free_space(Some(free_bytes + (64 << 10)));
-        let slow_open = sq_sim::Fault::delay(Duration::from_secs(2));
-        disk.inject(slow_open.path_ends_with(&path).times(2));
+        let path = fill_with_preallocation(&disk, "t", free_bytes);
         cluster.boot(&[1]).await;
         pass(10).await;
         assert!(disk.allocated_bytes(&path).unwrap() < 64 << 10);
@@ -534,6 +578,7 @@ async fn a_disk_that_is_full_of_preallocated_space_keeps_its_holds() {
 
 #[tokio::test(start_paused = true)]
 async fn space_ahead_of_appends_goes_before_a_hold() {
+    // A journaled file this small has too little unused space to give any back.
     let _direct = crate::testing::without_forced_journal();
     for brokers in [1, 2] {
         let cluster = Cluster::with_secrets(brokers, "", &[]).await;

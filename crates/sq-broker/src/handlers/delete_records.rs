@@ -40,7 +40,7 @@ const INTERNAL: [&str; 3] = [
 /// The partition's low watermark (its log start offset).
 type Outcome = Result<u64, ResponseError>;
 
-pub(super) async fn handle<F: FileSystem>(
+pub(crate) async fn handle<F: FileSystem>(
     broker: &Broker<F>,
     request: DeleteRecordsRequest,
 ) -> DeleteRecordsResponse {
@@ -68,6 +68,7 @@ async fn delete_all<F: FileSystem>(
     asked: &BTreeMap<(WireName, i32), i64>,
     timeout: Duration,
 ) -> Vec<Outcome> {
+    broker.topics.make_room_for_holds().await;
     let mut outcomes = vec![Err(ResponseError::RequestTimedOut); asked.len()];
     let mut deleting = JoinSet::new();
     let current = broker.topics.current();

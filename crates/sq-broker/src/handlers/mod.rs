@@ -11,7 +11,7 @@ mod compat;
 mod context;
 mod create_partitions;
 mod create_topics;
-mod delete_records;
+pub(crate) mod delete_records;
 mod delete_topics;
 mod describe_cluster;
 pub(crate) mod describe_configs;

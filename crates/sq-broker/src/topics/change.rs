@@ -338,6 +338,7 @@ impl<F: FileSystem> Topics<F> {
     }
 
     async fn delete_now(self: &Arc<Self>, id: TopicId) -> Result<(), DeleteTopicError> {
+        self.make_room_for_holds().await;
         let mut changing = self
             .begin_change()
             .await

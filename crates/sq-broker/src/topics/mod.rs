@@ -14,6 +14,7 @@ mod mirrored;
 mod placement;
 mod reassign;
 mod reconcile;
+mod space;
 mod tiered;
 
 use std::collections::BTreeMap;
@@ -28,7 +29,6 @@ use sq_partition::metadata::{Metadata, TopicId, TopicRecord};
 use sq_partition::{Partition, PartitionEnv};
 use sq_sim::FileSystem;
 use sq_storage::frame::FRAME_HEADER_LEN;
-use sq_storage::wal::{Reclaimed, Shortage};
 use sq_storage::{MaintenanceMode, Retention, TopicName, WalConfig};
 
 pub(crate) use alter::{AlterError, Alteration};
@@ -446,28 +446,6 @@ impl<F: FileSystem> Topics<F> {
     #[doc(hidden)]
     pub fn metadata(&self) -> &Metadata<F> {
         &self.meta
-    }
-
-    /// Frees preallocated space and spare files, of partitions and replicas alike.
-    pub(crate) async fn reclaim(&self, shortage: Shortage, wanted_bytes: u64) -> Reclaimed {
-        let env = Arc::clone(&self.env);
-        // In a task, because a cancelled truncation ends its segment.
-        let pass = sq_sim::task::spawn(async move {
-            env.wal.reclaim(&*env.clock, shortage, wanted_bytes).await
-        });
-        let reclaimed = pass.await.unwrap_or_default();
-        if reclaimed.bytes > 0 {
-            tracing::debug!(
-                bytes = reclaimed.bytes,
-                ?shortage,
-                "freed unused disk space"
-            );
-        }
-        reclaimed
-    }
-
-    pub(crate) async fn is_disk_full(&self) -> bool {
-        self.env.is_disk_full().await
     }
 
     pub(crate) fn is_clustered(&self) -> bool {

@@ -143,12 +143,9 @@ impl Pressure {
         Ok(())
     }
 
-    /// Whether logs are still opening. Only an open one can give back its unused space.
+    /// Whether holds stay for the unused space of logs that are still opening.
     fn waits_for_logs<F: FileSystem>(&mut self, topics: &Topics<F>, now: Instant) -> bool {
-        let current = topics.current();
-        let mut partitions = current.all().flat_map(|topic| topic.partitions());
-        let is_opening = !topics.is_clustered()
-            && (topics.has_moving() || partitions.any(Partition::is_opening));
+        let is_opening = topics.has_opening_logs() || !topics.is_clustered() && topics.has_moving();
         self.opening_since = is_opening.then(|| self.opening_since.unwrap_or(now));
         self.opening_since
             .is_some_and(|since| now < since + OPENING_WAIT)
