@@ -22,6 +22,8 @@ use crate::partition::{AppendError, Leadership, PartitionId, WriteError};
 /// How many refused batches a partition remembers, and for how long.
 const MAX_REFUSALS: usize = 1024;
 const REFUSAL_TTL_MS: u64 = 30_000;
+/// How long a new leader assumes that a missing batch was refused by the previous one.
+const LEADER_CHANGE_GRACE_MS: u64 = 5_000;
 
 /// Receives the log's callbacks and notifies fetches and leadership watchers.
 #[derive(Debug)]
@@ -37,6 +39,8 @@ pub(in crate::partition) struct ReplicatedState {
     pub(super) id: Option<PartitionId>,
     /// Batches refused with a retriable error, and when. Locked after `state`.
     refused: Mutex<VecDeque<(ProducerStamp, u64)>>,
+    /// When the grace period of the last leader change ends.
+    grace_ends_ms: AtomicU64,
     applied_bytes: AtomicU64,
     /// The part of `applied_bytes` that fetches can read.
     appended_bytes: AtomicU64,
@@ -65,6 +69,7 @@ impl ReplicatedState {
             archive: None,
             id: None,
             refused: Mutex::default(),
+            grace_ends_ms: AtomicU64::new(0),
             applied_bytes: AtomicU64::new(0),
             appended_bytes: AtomicU64::new(0),
             is_closed: AtomicBool::new(false),
@@ -208,15 +213,17 @@ impl StateMachine for ReplicatedState {
                     && now_ms.saturating_sub(*at_ms) < REFUSAL_TTL_MS
             })
         };
+        let is_new_leader = || now_ms < self.grace_ends_ms.load(Ordering::Relaxed);
         match state.admit(&origin, entry.offset) {
             Ok(Placement::Append) => Ok(None),
             Ok(Placement::Committed(offset) | Placement::InFlight(offset)) => Ok(Some(offset)),
-            // This broker caused the gap. On a sequence error librdkafka bumps its epoch and
+            // A broker caused the gap. On a sequence error librdkafka bumps its epoch and
             // resends every unacknowledged batch, which duplicates those already stored.
-            Err(WriteError::Append(AppendError::OutOfOrder { expected, .. }))
-                if origin
-                    .producer
-                    .is_some_and(|producer| was_refused(producer, expected)) =>
+            Err(WriteError::Append(AppendError::OutOfOrder { found, expected }))
+                if (found > expected && is_new_leader())
+                    || origin
+                        .producer
+                        .is_some_and(|producer| was_refused(producer, expected)) =>
             {
                 Err(WriteError::from(AppendError::Opening).into())
             }
@@ -248,6 +255,10 @@ impl StateMachine for ReplicatedState {
         // The replay skips deleted and damaged entries.
         state.skip_to(end);
         state.end_offset = end;
+        if epoch > 0 {
+            let ends_ms = self.expiry_clock.earliest_ms() + LEADER_CHANGE_GRACE_MS;
+            self.grace_ends_ms.store(ends_ms, Ordering::Relaxed);
+        }
     }
 
     fn gap(&self, count: u32) -> Bytes {
@@ -359,6 +370,27 @@ mod tests {
             error(3),
             WriteError::Append(AppendError::OutOfOrder { expected: 2, .. })
         ));
+    }
+
+    #[test]
+    fn a_gap_just_after_a_leader_change_is_retriable() {
+        let clock = VirtualClock::new();
+        let state = state_on(&clock);
+        let answer = |sequence| {
+            let error = state.admit(&entry(sequence, 1)).unwrap_err();
+            *error.downcast::<WriteError>().unwrap()
+        };
+        let out_of_order = |found| AppendError::OutOfOrder { found, expected: 8 }.into();
+        state.elected(0, 0);
+        state.apply(&entry(7, 0));
+        assert_eq!(answer(9), out_of_order(9));
+
+        state.elected(4, 1);
+        assert_eq!(answer(9), AppendError::Opening.into());
+        assert_eq!(answer(2), out_of_order(2));
+        clock.advance(std::time::Duration::from_millis(LEADER_CHANGE_GRACE_MS));
+        assert_eq!(answer(9), out_of_order(9));
+        assert_eq!(state.admit(&entry(8, 1)).unwrap(), None);
     }
 
     #[test]
