@@ -1,6 +1,6 @@
 //! Brokers with default settings, on simulated disks and an in-memory network.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use sq_client::{ClusterClient, Config, Credentials, Dialer};
 use sq_config::{HostPort, Settings};
 use sq_partition::Appends;
 use sq_partition::local::inline_flush::InlineFlushPolicy;
-use sq_sim::{InMemoryFileSystem, Listener, Network, Stop};
+use sq_sim::{FileSystem, InMemoryFileSystem, Listener, Network, Stop};
 use sq_storage::journal::JournaledFileSystem;
 use sq_storage::log::Executor;
 use tokio::sync::watch;
@@ -118,6 +118,19 @@ impl Brokers {
         self.disks[index].process_crash();
         super::pass(2).await;
         self.boot(index).await;
+    }
+
+    /// Commits directory changes, as a real file system does within seconds. Until then, the simulated disk keeps
+    /// every replaced file in memory.
+    pub(super) async fn sync_directories(&self) {
+        for disk in &self.disks {
+            let files = disk.files();
+            let dirs: BTreeSet<_> = files.iter().filter_map(|path| path.parent()).collect();
+            for dir in dirs {
+                // The broker may have removed it meanwhile.
+                let _ = disk.sync_dir(dir).await;
+            }
+        }
     }
 
     pub(super) fn running(&self) -> impl Iterator<Item = &Running> {

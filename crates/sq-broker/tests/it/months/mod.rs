@@ -69,6 +69,7 @@ async fn run(broker_count: u64, step_hours: usize) {
         check_bounds(&usage, step_hours);
         history.push(usage);
         pass(2).await;
+        brokers.sync_directories().await;
         brokers
             .clock
             .skip(Duration::from_hours(step_hours as u64))
