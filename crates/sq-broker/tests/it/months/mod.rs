@@ -104,6 +104,7 @@ fn check_growth(history: &[Usage]) {
     };
     // Each of the 16 partitions of the state logs may get its first segment late.
     assert_steady("the number of files", |usage| usage.files, 16 * 3);
+    assert_steady("the number of handles", |usage| usage.handles, 16);
     assert_steady("the metadata", |usage| usage.metadata_bytes, 16 * 32);
     // The metadata log grows for thousands of entries before it is cut.
     assert_steady("disk use", |usage| usage.disk_bytes, 2 * MIB);

@@ -15,6 +15,8 @@ pub(super) struct Usage {
     pub(super) disk_bytes: usize,
     pub(super) journal_bytes: usize,
     pub(super) files: usize,
+    /// Also those of deleted files, whose space the other figures miss.
+    pub(super) handles: usize,
     pub(super) metadata_bytes: usize,
     /// The heap, without the tail cache and the journal.
     pub(super) memory_bytes: usize,
@@ -35,6 +37,7 @@ impl Usage {
                     total.disk_bytes += bytes;
                 }
             }
+            total.handles += disk.open_files();
             excluded_bytes += disk.forget_history();
             excluded_bytes += usize::try_from(broker.journal_stats().unwrap().used_bytes).unwrap();
             total.cache_bytes += broker.topics.tail_cache().held_bytes();
@@ -47,6 +50,7 @@ impl Usage {
             disk_bytes: total.disk_bytes / count,
             journal_bytes: total.journal_bytes / count,
             files: total.files / count,
+            handles: total.handles / count,
             metadata_bytes: total.metadata_bytes / count,
             memory_bytes: heap_bytes.saturating_sub(excluded_bytes + total.cache_bytes) / count,
             cache_bytes: total.cache_bytes / count,
