@@ -35,6 +35,7 @@ use sq_util::budget::Budget;
 use sq_util::log_throttle::LogThrottle;
 use sq_util::request_memory::RequestMemory;
 
+use crate::append_admission::AppendAdmission;
 use crate::background::{self, BackgroundTasks};
 pub use crate::cluster::ids::BROKER_ID;
 use crate::cluster::ids::kafka_text;
@@ -89,6 +90,7 @@ pub struct Broker<F: FileSystem> {
     pub producer_ids: ProducerIds<F>,
     /// Bytes of requests in flight.
     pub request_memory: RequestMemory,
+    pub(crate) append_admission: AppendAdmission,
     /// Bytes of fetched batches in flight.
     pub fetch_memory: Budget,
     /// Bytes of the partitions that connections keep between fetches.
@@ -321,6 +323,7 @@ impl<F: FileSystem> Broker<F> {
                 advertised,
             },
             producer_ids: ProducerIds::new(meta.clone()).starting_at(clock.wall_ms()),
+            append_admission: AppendAdmission::new(&clock),
             clock,
             topics,
             meta,

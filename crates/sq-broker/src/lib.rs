@@ -11,6 +11,7 @@
 //! - `metrics` records measurements; `http` serves them with health checks and the console.
 //! - [`config`] parses `sq.toml` and topic settings; [`cli`] implements the `sq` commands.
 
+mod append_admission;
 mod background;
 pub mod batch;
 pub mod broker;

@@ -11,6 +11,7 @@ use sq_config::MirrorSettings;
 use sq_meta::MetaState;
 use sq_sim::Clock;
 use sq_sim::task::{self, Boxed};
+use sq_storage::scheduler::IoClass;
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -105,7 +106,7 @@ fn spawn(cx: &Arc<Context>) -> [AbortOnDropHandle<()>; 3] {
         let shared = Arc::clone(cx);
         let running = task::restarting(&cx.env.clock, name, move || {
             let cx = Arc::clone(&shared);
-            async move { drop(run(&cx).await) }
+            async move { drop(IoClass::Mirror.scope(run(&cx)).await) }
         });
         AbortOnDropHandle::new(task::spawn(running))
     };

@@ -10,6 +10,7 @@ use std::time::Duration;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 use sq_meta::{BrokerId, ReplicaSet};
+use sq_storage::scheduler::IoClass;
 
 use crate::context::Context;
 use crate::model::entry::Entry;
@@ -35,6 +36,7 @@ impl Context {
             from,
             end: location.offsets.end,
             query: Some(query),
+            class: IoClass::current_number(),
         });
         let result = self.ask_in_turn(location, &call).await;
         if matches!(result, Err(ReplicaError::Damaged(_)))
@@ -62,6 +64,7 @@ impl Context {
             from,
             end,
             query: Some(Query::Intact(())),
+            class: IoClass::current_number(),
         });
         for broker in self.read_order(location) {
             match self.call(broker, location.key, &call).await {

@@ -172,6 +172,14 @@ pub trait FileHandle: Debug + Send + Sync {
     /// `offset`.
     async fn read_at(&self, offset: u64, len: usize) -> io::Result<Bytes>;
 
+    /// Whether a read of the range is likely to need no disk. Does not block. It also ends the kernel's read-ahead
+    /// for this handle, because a caller that asks decides itself when the disk is read.
+    #[doc(hidden)]
+    fn is_cached(&self, offset: u64, len: usize) -> bool {
+        let _ = (offset, len);
+        true
+    }
+
     /// Reads a range in chunks of `piece_len`, prefetching the next ones. Returns `None` if that would
     /// not help.
     fn read_ahead(&self, range: Range<u64>, piece_len: usize) -> Option<Box<dyn ReadAhead>> {
@@ -184,7 +192,8 @@ pub trait FileHandle: Debug + Send + Sync {
     async fn write_at(&self, offset: u64, data: &[Bytes]) -> io::Result<()>;
 
     /// Like [`write_at`](Self::write_at), but sends the data to the disk now, so that the sync that must follow has
-    /// little left to do. After an error, the range's content is unknown, as after a failed sync.
+    /// little left to do. After an error, the range's content is unknown, as after a failed sync. If it had to sync
+    /// and that failed, the error wraps a [`DurableWriteError::Sync`].
     #[doc(hidden)]
     async fn write_direct_at(&self, offset: u64, data: &[Bytes]) -> io::Result<()> {
         self.write_at(offset, data).await

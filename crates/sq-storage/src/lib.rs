@@ -111,6 +111,8 @@ pub mod journal;
 pub mod log;
 pub mod record;
 mod reserve;
+#[doc(hidden)]
+pub mod scheduler;
 mod topic;
 mod versions;
 pub mod wal;

@@ -1,5 +1,7 @@
 //! Shared memory budgets.
 
+use std::fmt::Debug;
+use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -26,6 +28,8 @@ pub struct MemoryPermit {
     /// All but the headroom.
     permit: Option<OwnedSemaphorePermit>,
     charge: Charge,
+    /// Is only ever dropped.
+    companion: Option<AssertUnwindSafe<Box<dyn Debug + Send + Sync>>>,
 }
 
 impl Budget {
@@ -135,6 +139,7 @@ impl Budget {
         MemoryPermit {
             charge: Charge::new(self.user.as_ref(), permit.num_permits()),
             permit: Some(permit),
+            companion: None,
         }
     }
 
@@ -143,6 +148,7 @@ impl Budget {
         Some(MemoryPermit {
             permit: None,
             charge,
+            companion: None,
         })
     }
 
@@ -185,7 +191,14 @@ impl MemoryPermit {
         Self {
             permit: None,
             charge: Charge::NONE,
+            companion: None,
         }
+    }
+
+    /// Keeps `companion` for as long as this permit.
+    #[doc(hidden)]
+    pub fn attach(&mut self, companion: impl Debug + Send + Sync + 'static) {
+        self.companion = Some(AssertUnwindSafe(Box::new(companion)));
     }
 
     /// The size of the permit.

@@ -1,8 +1,8 @@
-//! Replays, starts and closes the broker's shared journal.
+//! Replays, starts and closes the broker's shared journal, and starts the I/O schedulers below it.
 
 use std::any::Any;
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -12,6 +12,7 @@ use sq_partition::Appends;
 use sq_partition::data_dir::layout::{self, ACCEPT_LOSS_FILE, SEGMENTS_DIR};
 use sq_partition::data_dir::{DataDir, DataDirError};
 use sq_partition::metadata::META_LOG_DIR;
+use sq_replication::internal::{JOURNAL_PROBE_FILE, PROBE_FILE};
 use sq_replication::membership::has_replica_store;
 use sq_sim::{Clock, FileLock, FileSystem, task};
 use sq_storage::WalConfig;
@@ -19,6 +20,7 @@ use sq_storage::journal::{
     JOURNAL_DIR, Journal, JournalConfig, JournalStats, JournaledFileSystem, RunningJournal,
     is_in_use, offers_loss,
 };
+use sq_storage::scheduler::{DiskStats, Schedulers};
 use tokio::sync::oneshot;
 
 use super::{Broker, BrokerEnv};
@@ -36,7 +38,8 @@ pub(super) struct BrokerJournal {
 }
 
 impl<F: FileSystem> BrokerEnv<F> {
-    /// Lets the broker use a shared journal. Without this, each partition syncs its own file.
+    /// Lets the broker use a shared journal, and schedule its I/O so that appends go first. Without
+    /// this, each partition syncs its own file, and I/O reaches the disk in arrival order.
     pub fn with_journal(self) -> BrokerEnv<JournaledFileSystem> {
         let journal = Journal::default();
         BrokerEnv {
@@ -56,6 +59,13 @@ impl<F: FileSystem> Broker<F> {
     /// The shared journal's counters; `None` if it is disabled.
     pub fn journal_stats(&self) -> Option<JournalStats> {
         self.journal.as_ref().map(|journal| journal.running.stats())
+    }
+
+    /// The counters of each disk's scheduler.
+    pub(crate) fn io_stats(&self) -> Vec<DiskStats> {
+        let fs = (&**self.topics.fs() as &dyn Any).downcast_ref::<JournaledFileSystem>();
+        let schedulers = fs.and_then(JournaledFileSystem::schedulers);
+        schedulers.map(Schedulers::stats).unwrap_or_default()
     }
 
     /// The total and the available bytes of the journal's disk, if known.
@@ -105,8 +115,8 @@ pub(super) async fn start_journal<F: FileSystem>(
         config.direct_files = 0;
     }
     // `BrokerEnv` cannot gain a field, so the file system's type says whether there is a journal.
-    let journaled = (&*appends.fs as &dyn Any).downcast_ref::<JournaledFileSystem>();
-    let journaled = journaled.filter(|_| settings.journal.enabled);
+    let wrapper = (&*appends.fs as &dyn Any).downcast_ref::<JournaledFileSystem>();
+    let journaled = wrapper.filter(|_| settings.journal.enabled);
     let failed = |error| DataDirError::Io {
         path: wal.data_dir.clone(),
         error,
@@ -138,6 +148,9 @@ pub(super) async fn start_journal<F: FileSystem>(
             ));
         }
     };
+    if let Some(fs) = wrapper {
+        fs.schedule(schedulers(&wal.data_dir, dir, &config.excluded, clock));
+    }
     let Some(fs) = journaled else {
         return Ok((None, is_lost));
     };
@@ -147,6 +160,20 @@ pub(super) async fn start_journal<F: FileSystem>(
         _lock: lock,
     };
     Ok((Some(journal), is_lost))
+}
+
+/// `metadata_dirs` are relative to the data directory.
+fn schedulers(
+    data_dir: &Path,
+    journal_dir: Option<&Path>,
+    metadata_dirs: &[PathBuf],
+    clock: &Arc<dyn Clock>,
+) -> Schedulers {
+    let mut urgent: Vec<_> = metadata_dirs.iter().map(|dir| data_dir.join(dir)).collect();
+    // A probe that waited would take the broker's own queue for a slow disk.
+    urgent.push(data_dir.join(PROBE_FILE));
+    urgent.extend(journal_dir.map(|dir| dir.join(JOURNAL_PROBE_FILE)));
+    Schedulers::new(data_dir, journal_dir, urgent, clock)
 }
 
 /// Keeps a member's replicas from passing for complete ones.

@@ -33,6 +33,7 @@ use sq_protocol::batch::decoding::Decoding;
 use sq_roll::internal::ExpiryClock;
 use sq_sim::task::{Boxed, Restarts, boxed, isolate};
 use sq_sim::{Clock, FileSystem, Instant};
+use sq_storage::scheduler::IoClass;
 use sq_util::log_throttle::LogThrottle;
 use sq_util::throttle::Throttle;
 use tokio::sync::Notify;
@@ -144,7 +145,7 @@ pub(crate) fn run<F: FileSystem>(
     };
     let [mut checks, mut passes, mut jobs] =
         std::array::from_fn(|_| Restarts::new(clock, "compaction"));
-    boxed(async move {
+    boxed(IoClass::Compaction.scope(async move {
         let checked = Notify::new();
         // Each restarts alone, so that a panic does not cancel the work of the others.
         let check = || boxed(env.check_all(&checked).map(drop));
@@ -158,7 +159,7 @@ pub(crate) fn run<F: FileSystem>(
             () = working => {}
             () = skipping => {}
         }
-    })
+    }))
 }
 
 impl<F: FileSystem> Env<F> {

@@ -13,6 +13,7 @@ use sq_partition::{PartitionReader, ReadError, StoredBatch};
 use sq_protocol::batch::decoding::Decoding;
 use sq_protocol::batch::{Marker, Record, RecordError, records};
 use sq_sim::{FileSystem, task};
+use sq_storage::scheduler::IoClass;
 use tokio::sync::{OnceCell, Semaphore};
 
 use super::decode::{Decoder, Outcome, SharedRegistry, open_registry};
@@ -75,7 +76,7 @@ impl Scanner {
         };
         tokio::select! {
             biased;
-            page = Box::pin(self.scan_all(broker, &search)) => page,
+            page = Box::pin(IoClass::Search.scope(self.scan_all(broker, &search))) => page,
             never = Box::pin(downloads) => never,
         }
     }

@@ -65,6 +65,7 @@ pub(super) async fn collect<F: FileSystem>(
         scrape.clients();
     }
     scrape.journal(journal_disk.flatten());
+    scrape.scheduling();
     scrape.partitions();
     scrape.balancing();
     scrape.shortfall();
@@ -173,6 +174,11 @@ impl<F: FileSystem> Scrape<'_, F> {
             ["work"],
             queued.map(|(work, count)| ([work.to_owned()], count as u64)),
         );
+    }
+
+    fn scheduling(&mut self) {
+        crate::metrics::io::export(&self.broker.io_stats(), &mut self.out);
+        self.broker.append_admission.export(&mut self.out);
     }
 
     fn journal(&mut self, disk_space: Option<(u64, u64)>) {

@@ -195,6 +195,10 @@ impl FileHandle for MeteredFile {
         })
     }
 
+    fn is_cached(&self, offset: u64, len: usize) -> bool {
+        self.inner.is_cached(offset, len)
+    }
+
     fn read_ahead(&self, range: Range<u64>, piece_len: usize) -> Option<Box<dyn ReadAhead>> {
         self.inner.read_ahead(range, piece_len)
     }

@@ -3,6 +3,7 @@
 pub(crate) mod certificates;
 mod disk;
 mod exposition;
+pub(crate) mod io;
 pub(crate) mod mirrors;
 mod requests;
 mod rolls;

@@ -29,6 +29,7 @@ use super::metering::Metering;
 use super::reply::{PendingResponse, Reply, ReplyError, Responder};
 use super::response_queue::{InFlight, RequestPermits, ResponseQueue};
 use super::timeouts::ProgressTimeout;
+use crate::append_admission::Producer;
 use crate::broker::Broker;
 use crate::handlers::authorize::{self, Verdict};
 use crate::handlers::{self, Authorizer, Caller, FetchCursor, ReadAhead, RequestContext, Started};
@@ -168,6 +169,7 @@ pub(super) struct Connection<F: FileSystem> {
     pub(super) node_memory: Box<RequestMemory>,
     responses: ResponseQueue<F>,
     metering: Metering,
+    producer: Producer,
     share_sessions: Arc<Sessions>,
 }
 
@@ -299,6 +301,7 @@ impl<F: FileSystem> Connection<F> {
             memory: Budget::new(broker.config.limits.connection_in_flight_bytes),
             responses: ResponseQueue::new(MAX_IN_FLIGHT),
             metering: Metering::default(),
+            producer: broker.append_admission.producer(),
             share_sessions: Arc::clone(shares),
         }
     }
@@ -412,7 +415,10 @@ impl<F: FileSystem> Connection<F> {
             if arrived.frame.is_ok() && !slot.admit(&self.session.principal) {
                 return Ok(None);
             }
-            let bytes = arrived.memory_for_handler();
+            let mut bytes = arrived.memory_for_handler();
+            if matches!(&arrived.frame, Ok(frame) if frame.head().api == ApiId::Produce) {
+                self.admit_append(length, &mut bytes, &mut stop).await;
+            }
             let Arrived {
                 frame,
                 start,
@@ -454,6 +460,21 @@ impl<F: FileSystem> Connection<F> {
                 listing,
                 memory,
             });
+        }
+    }
+
+    /// Waits until a produce request may start. Its `memory` is released once its batches are stored.
+    async fn admit_append(
+        &self,
+        length: usize,
+        memory: &mut MemoryPermit,
+        stop: &mut watch::Receiver<bool>,
+    ) {
+        let admission = &self.broker.append_admission;
+        tokio::select! {
+            biased;
+            admitted = admission.admit(&self.producer, length) => memory.attach(admitted),
+            _ = stop.wait_for(|stop| *stop) => {}
         }
     }
 

@@ -37,6 +37,7 @@ use sq_protocol::batch::decoding::Decoding;
 use sq_remote::{Keys, Remote};
 use sq_sim::{Clock, FileSystem};
 use sq_storage::Retention;
+use sq_storage::scheduler::IoClass;
 use sq_util::log_throttle::LogThrottle;
 use sq_util::throttle::Throttle;
 use tokio::sync::{Notify, RwLock, RwLockReadGuard, Semaphore};
@@ -194,7 +195,9 @@ impl<F: FileSystem> Tiering<F> {
             decoding: decoding.with_own_limit(1),
         });
         let [uploading, maintaining, watching, scrubbing] = [&tiering; 4].map(Arc::clone);
-        background.spawn("uploads", move || Arc::clone(&uploading).upload_all());
+        background.spawn("uploads", move || {
+            IoClass::Upload.scope(Arc::clone(&uploading).upload_all())
+        });
         background.spawn("manifests", move || Arc::clone(&maintaining).maintain());
         background.spawn("bucket_check", move || Arc::clone(&watching).watch_bucket());
         background.follow(
@@ -258,15 +261,11 @@ impl<F: FileSystem> Tiering<F> {
         for progress in self.partitions.lock().values_mut() {
             progress.is_queued = false;
         }
-        let mut checked_at = self.clock.now();
         while let Some(topics) = self.topics.upgrade().map(|topics| topics.current()) {
-            let (appended, is_urgent) = self.check_all(&topics, &mut queue).await;
-            let now = self.clock.now();
-            let elapsed = now - std::mem::replace(&mut checked_at, now);
+            self.check_all(&topics, &mut queue).await;
             let limit = self.dynamic.get(|s| s.remote.upload_bytes_per_second);
-            let pace = plan::pace((appended, elapsed), is_urgent, limit);
-            self.throttle.set_rate(pace);
-            self.read_back_throttle.set_rate(pace);
+            self.throttle.set_rate(limit);
+            self.read_back_throttle.set_rate(limit);
             drop(topics);
             let mut pause = self.clock.sleep(interval);
             loop {
@@ -282,16 +281,10 @@ impl<F: FileSystem> Tiering<F> {
         }
     }
 
-    /// Queues the partitions that have a job. Returns the bytes appended since the last check, and
-    /// whether an upload is urgent.
-    async fn check_all(
-        &self,
-        topics: &TopicMap<F>,
-        queue: &mut VecDeque<PartitionId>,
-    ) -> (u64, bool) {
-        let (mut appended, mut is_urgent) = (0, false);
+    /// Queues the partitions that have a job.
+    async fn check_all(&self, topics: &TopicMap<F>, queue: &mut VecDeque<PartitionId>) {
         if self.meta.tiering().is_none() {
-            return (appended, is_urgent);
+            return;
         }
         // The first manifest claims the cluster's place in the bucket.
         let (is_ready, mut seen) = (self.meta.state().backups().manifest > 0, Vec::new());
@@ -303,8 +296,6 @@ impl<F: FileSystem> Tiering<F> {
                         progress.is_queued = true;
                         queue.push_back(id);
                     }
-                    appended += progress.take_appended(log);
-                    is_urgent |= progress.is_urgent(log);
                 });
                 tokio::task::coop::consume_budget().await;
             }
@@ -314,7 +305,6 @@ impl<F: FileSystem> Tiering<F> {
         partitions.retain(|id, progress| progress.is_queued || seen.binary_search(id).is_ok());
         let mut suspects = self.remote.suspects.lock();
         suspects.retain(|(id, _), _| partitions.contains_key(id));
-        (appended, is_urgent)
     }
 
     /// `None` unless this broker serves the partition.

@@ -1,4 +1,4 @@
-//! The jobs on a partition's objects, their sizes and pace, and which objects are worth a rewrite.
+//! The jobs on a partition's objects, their sizes, and which objects are worth a rewrite.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -13,22 +13,8 @@ use sq_storage::Retention;
 
 /// The fewest objects that are worth a merge.
 const MERGE_COUNT: usize = 8;
-/// Above this range, pauses are too short for a timer.
-const PACES: Range<u64> = 32 << 20..128 << 20;
 /// An object ends after this long, so that on a slow link a restart or a failover loses little work.
 pub(super) const MAX_UPLOAD_TIME: Duration = Duration::from_mins(5);
-
-/// The rate of a broker's uploads, or 0 for no limit. A burst would delay producers, so they run at
-/// twice the rate of the `appended` bytes unless one `is_urgent`.
-pub(super) fn pace((appended, elapsed): (u64, Duration), is_urgent: bool, limit: u64) -> u64 {
-    let twice = u128::from(appended) * 2000 / elapsed.as_millis().max(1);
-    let pace = u64::try_from(twice).unwrap_or(u64::MAX).max(PACES.start);
-    if is_urgent || pace >= PACES.end || (1..pace).contains(&limit) {
-        limit
-    } else {
-        pace
-    }
-}
 
 /// The size that an object aims for. S3 copies at most 5 GB in one request.
 pub(super) fn object_bytes(config: &TopicConfig) -> u64 {
@@ -176,21 +162,4 @@ fn only_a_long_upload_lowers_the_size_of_merges() {
     assert_eq!(after(u64::MAX, 1000, 1), u64::MAX);
     assert_eq!(after(u64::MAX, 1000, 100), 3000);
     assert_eq!(after(3000, 1000, 1), 300_000);
-}
-
-#[test]
-fn uploads_follow_the_write_rate_within_the_limit_unless_they_are_urgent() {
-    let mib = |written: u64, is_urgent, limit: u64| {
-        pace(
-            (written << 21, Duration::from_secs(2)),
-            is_urgent,
-            limit << 20,
-        ) >> 20
-    };
-    assert_eq!(
-        [0, 20, 63, 64].map(|written| mib(written, false, 0)),
-        [32, 40, 126, 0]
-    );
-    assert_eq!([0, 10, 50].map(|limit| mib(20, false, limit)), [40, 10, 40]);
-    assert_eq!([0, 10, 50].map(|limit| mib(20, true, limit)), [0, 10, 50]);
 }

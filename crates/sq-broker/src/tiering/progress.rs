@@ -21,9 +21,6 @@ pub(super) const FIRST_CHECK_WITHIN: Duration = Duration::from_mins(10);
 const MAX_FLUSHES: usize = 16;
 const FLUSH_TIMEOUT: Duration = Duration::from_mins(1);
 
-/// An upload that has been due for this long lifts the pace.
-const HURRY_AFTER: Duration = Duration::from_mins(1);
-
 /// Consecutive failures of one kind of job.
 #[derive(Debug)]
 struct Failing {
@@ -63,7 +60,6 @@ pub(super) struct Progress {
     goal: Option<(u64, Instant)>,
     /// The appended bytes at the last goal. Unknown to a new leader, which uploads at once.
     appended_bytes: Option<u64>,
-    counted_bytes: Option<u64>,
     flushes: VecDeque<Flush>,
     flush_count: u64,
     /// When the objects are listed next, and for how many backups they were.
@@ -352,22 +348,6 @@ impl Progress {
             lost.truncate(MAX_NAMED);
         }
         (lost, is_repairing)
-    }
-
-    /// The bytes appended since the last call.
-    pub(super) fn take_appended(&mut self, log: &Log) -> u64 {
-        let before = self.counted_bytes.replace(log.appended_bytes);
-        before.map_or(0, |before| log.appended_bytes.saturating_sub(before))
-    }
-
-    /// Whether a backup waits for this partition, or its upload is late.
-    pub(super) fn is_urgent(&self, log: &Log) -> bool {
-        self.flushes
-            .iter()
-            .any(|flush| flush.offset > log.uploaded())
-            || self
-                .goal
-                .is_some_and(|(_, at)| log.now >= at + HURRY_AFTER.min(log.interval))
     }
 
     pub(super) fn is_failing(&self) -> bool {

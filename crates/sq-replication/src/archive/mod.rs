@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use sq_meta::placement::ReplicaCount;
 use sq_meta::{BrokerId, PartitionId, ReplicaSet, SealedSegment, Segment, SegmentId};
+use sq_storage::scheduler::IoClass;
 pub use sweeper::Sweeper;
 
 use crate::context::Context;
@@ -164,6 +165,7 @@ impl ArchiveStore {
                     from,
                     end: sealed.end,
                     query: Some(query),
+                    class: IoClass::current_number(),
                 });
                 Arc::clone(store).call(*me, location.key, read).await
             }

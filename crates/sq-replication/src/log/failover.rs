@@ -26,6 +26,7 @@ use futures_util::stream::FuturesUnordered;
 use sq_meta::failover::Decision;
 use sq_meta::{BrokerId, Command, Ends, NewSegment, Partition, ReplicaSet, SegmentId};
 use sq_roll::{Epoch, Start};
+use sq_storage::scheduler::IoClass;
 
 use super::api::StateMachine;
 use super::shared::Shared;
@@ -54,7 +55,8 @@ pub(super) async fn run(log: &Shared, chain: &Partition) -> Result<Start, Replic
     let mut unreadable = Unreadable::new();
     loop {
         let known = unreadable.len();
-        match attempt(log, chain, &mut unreadable).await {
+        let attempt = attempt(log, chain, &mut unreadable);
+        match IoClass::Recovery.scope(attempt).await {
             Err(_) if unreadable.len() > known => {}
             outcome => return outcome,
         }
@@ -177,6 +179,7 @@ fn expose_short_replicas(log: &Shared, chain: &Partition, decision: &Decision) {
             from: end - 1,
             end,
             query: Some(Query::Entries(1)),
+            class: IoClass::Recovery as u32,
         });
         let replies = log
             .context

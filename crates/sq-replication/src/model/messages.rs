@@ -132,6 +132,9 @@ pub(crate) struct Read {
     pub(crate) end: u64,
     #[prost(oneof = "Query", tags = "4, 5, 6, 7")]
     pub(crate) query: Option<Query>,
+    /// The number of its I/O class. Older brokers ignore it, and send that of a consumer's read.
+    #[prost(uint32, tag = "8")]
+    pub(crate) class: u32,
 }
 
 #[derive(Clone, Copy, PartialEq, prost::Oneof)]

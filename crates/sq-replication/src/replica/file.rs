@@ -8,6 +8,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use sq_sim::{FileSystem, Instant};
 use sq_storage::frame::FRAME_HEADER_LEN;
+use sq_storage::scheduler::IoClass;
 use sq_storage::{Batch, LogReader, ReadError, WalWriter};
 
 use super::disk::{Disk, append_all};
@@ -333,7 +334,9 @@ impl<F: FileSystem> Replica<F> {
                 if disk.is_marked_incomplete(self.key).await? {
                     return Err(missing(self.key));
                 }
-                let wal = Box::pin(disk.open(&self.key.to_string(), |_| {})).await?;
+                // A failover may come to wait for this, whoever began it.
+                let name = self.key.to_string();
+                let wal = Box::pin(IoClass::Recovery.scope(disk.open(&name, |_| {}))).await?;
                 self.reader.get_or_init(|| wal.reader());
                 writer.wal = Some(Box::new(wal));
                 disk.work.sealing.add(self.key.partition());

@@ -10,6 +10,7 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use sq_meta::{PartitionId, SegmentId};
 use sq_sim::FileSystem;
 use sq_storage::Scrub;
+use sq_storage::scheduler::IoClass;
 use sq_storage::wal::segment::SEGMENT_HEADER_LEN;
 
 use super::Store;
@@ -163,7 +164,7 @@ impl<F: FileSystem> Store<F> {
     pub(crate) async fn seal(&self, keys: impl Iterator<Item = SegmentKey>) {
         let seal = |key| async move {
             if let Some(replica) = self.get(key)
-                && let Err(error) = replica.seal().await
+                && let Err(error) = IoClass::Files.scope(replica.seal()).await
             {
                 tracing::warn!(segment = %key, %error, "cannot close replica; the next start will recover it");
             }

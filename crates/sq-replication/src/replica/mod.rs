@@ -51,6 +51,7 @@ use sq_meta::{BrokerId, MetaState, PartitionId};
 use sq_sim::task::{Caught, isolate};
 use sq_sim::{Clock, FileSystem, create_dir_durably};
 use sq_storage::WalConfig;
+use sq_storage::scheduler::IoClass;
 use tokio::sync::Semaphore;
 
 use crate::model::leadership::partitions;
@@ -347,6 +348,9 @@ async fn with_reserve<T, S: Future<Output = Result<T, ReplicaError>>>(
 impl<F: FileSystem> Replicas for Store<F> {
     fn call(self: Arc<Self>, from: BrokerId, key: SegmentKey, call: Call) -> Reply {
         match call {
+            Call::Prepare(prepare) if prepare.background => {
+                Box::pin(IoClass::Files.scope(self.prepare(from, key, prepare)))
+            }
             Call::Prepare(prepare) => Box::pin(self.prepare(from, key, prepare)),
             Call::Append(append) => {
                 let queued = self.enqueue(from, key, append);
@@ -355,8 +359,10 @@ impl<F: FileSystem> Replicas for Store<F> {
                     Ok(Response::default())
                 })
             }
-            Call::Fence(epoch) => Box::pin(self.report_extent(key, epoch)),
-            Call::Read(read) => Box::pin(self.read(key, read)),
+            Call::Fence(epoch) => Box::pin(IoClass::Recovery.scope(self.report_extent(key, epoch))),
+            Call::Read(read) => {
+                Box::pin(IoClass::from_number(read.class).scope(self.read(key, read)))
+            }
             _ => Box::pin(async { Ok(Response::default()) }),
         }
     }
@@ -375,19 +381,25 @@ impl<F: FileSystem> Replicas for Store<F> {
             self.fence(key).raise(key.epoch)?;
             self.get_or_add(key)
         };
+        let is_archive = append.is_archive;
         let records = replica.enqueue(append)?;
         if !has_entries {
             return Ok(None);
         }
         let turn = replica.turn.clone();
-        let write = isolate(async move {
+        let write = async move {
             let permit = || self.disk.first_appends.acquire(leader);
             let written = replica.flush(&self, permit, records, segment_bytes).await;
             release_if_full(&self.disk.config, &written).await;
             written?;
             // A fence that arrived during the sync was answered without these entries.
             replica.fence.raise(key.epoch)
-        });
+        };
+        let write = if is_archive {
+            isolate(IoClass::Compaction.scope(write))
+        } else {
+            isolate(write)
+        };
         Ok(Some(Queued { write, turn }))
     }
 

@@ -7,6 +7,7 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use sq_sim::FileSystem;
 use sq_storage::WalWriter;
+use sq_storage::scheduler::IoClass;
 
 use super::disk::{Disk, append_all};
 use super::staging::{Staged, Staging};
@@ -80,7 +81,7 @@ impl<F: FileSystem> Store<F> {
                 let store = Arc::clone(self);
                 // Never cancelled, because a late call could change the files of the next attempt.
                 running.push(sq_sim::task::spawn(async move {
-                    let unstaged = replica.unstage(&store).await;
+                    let unstaged = IoClass::Files.scope(replica.unstage(&store)).await;
                     release_if_full(&store.disk.config, &unstaged).await;
                     unstaged
                 }));

@@ -1,7 +1,8 @@
 //! The speed of a simulated disk.
 //!
 //! Requests take turns on the device, and their latencies overlap. A buffered write is charged to
-//! the next sync of its file. Reads are free, as if the page cache held everything.
+//! the next sync of its file. Reads are free, as if the page cache held everything, unless they are
+//! made cold.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -21,7 +22,7 @@ pub struct DiskLimits {
     pub latency: Duration,
     /// Operations per second.
     pub iops: u64,
-    /// The bandwidth for writes.
+    /// The bandwidth.
     pub bytes_per_second: u64,
 }
 
@@ -33,11 +34,13 @@ pub(super) enum Access {
     /// With the size of a write in the same call.
     Sync(Ino, u64),
     SyncDir,
+    Read(u64),
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Device {
     limits: DiskLimits,
+    has_cold_reads: bool,
     busy_until: Option<Instant>,
     buffered_bytes: BTreeMap<Ino, u64>,
 }
@@ -50,7 +53,8 @@ impl Device {
                 *self.buffered_bytes.entry(ino).or_default() += bytes;
                 return None;
             }
-            Access::DirectWrite(bytes) => bytes,
+            Access::Read(_) if !self.has_cold_reads => return None,
+            Access::DirectWrite(bytes) | Access::Read(bytes) => bytes,
             Access::Sync(ino, bytes) => bytes + self.buffered_bytes.remove(&ino).unwrap_or(0),
             Access::SyncDir => 0,
         };
@@ -69,6 +73,11 @@ fn time_for(amount: u64, per_second: u64) -> Duration {
 }
 
 impl Shared {
+    pub(super) fn has_cold_reads(&self) -> bool {
+        let device = self.device.lock();
+        device.as_ref().is_some_and(|device| device.has_cold_reads)
+    }
+
     /// Waits for the device. Without limits it does not yield.
     pub(super) async fn charge(&self, access: Access) {
         let Some(clock) = &self.clock else { return };
@@ -81,6 +90,14 @@ impl Shared {
 }
 
 impl InMemoryFileSystem {
+    /// Makes every read miss the page cache, until the limits are set again.
+    #[doc(hidden)]
+    pub fn make_reads_cold(&self) {
+        if let Some(device) = &mut *self.shared.device.lock() {
+            device.has_cold_reads = true;
+        }
+    }
+
     /// Limits the speed of a disk that has a clock, for the requests from now on.
     #[doc(hidden)]
     pub fn set_limits(&self, limits: Option<DiskLimits>) {

@@ -106,11 +106,18 @@ impl FileHandle for MemoryFile {
     async fn read_at(&self, offset: u64, len: usize) -> io::Result<Bytes> {
         let request = self.request(OpKind::ReadAt, offset, len as u64);
         let ino = self.ino;
-        self.shared
+        let bytes = self
+            .shared
             .run(request, self.generation, |state, fault| {
                 state.read(ino, offset, len, fault.as_ref())
             })
-            .await
+            .await?;
+        self.shared.charge(Access::Read(bytes.len() as u64)).await;
+        Ok(bytes)
+    }
+
+    fn is_cached(&self, _: u64, _: usize) -> bool {
+        !self.shared.has_cold_reads()
     }
 
     async fn write_at(&self, offset: u64, data: &[Bytes]) -> io::Result<()> {

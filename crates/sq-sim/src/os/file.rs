@@ -80,6 +80,7 @@ impl OsFile {
         }
         self.write(offset, data)?;
         self.sync_data()
+            .map_err(|error| io::Error::new(error.kind(), DurableWriteError::Sync(error)))
     }
 
     fn write_and_sync(&self, offset: u64, data: &[Bytes]) -> Result<(), DurableWriteError> {
@@ -134,6 +135,11 @@ impl FileHandle for OsHandle {
             return Ok(bytes);
         }
         self.run(move |f| f.read(offset, len)).await
+    }
+
+    fn is_cached(&self, offset: u64, len: usize) -> bool {
+        let fd = self.file.file.fd_if_open();
+        fd.is_some_and(|fd| calls::is_cached(fd, offset, len))
     }
 
     fn read_ahead(&self, range: Range<u64>, piece_len: usize) -> Option<Box<dyn ReadAhead>> {

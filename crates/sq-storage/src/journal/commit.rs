@@ -77,7 +77,11 @@ impl Committer {
         let refused = (state.phase != Phase::Open).then(|| queue.take_appends());
         // At most half of one of the journal's segments.
         let max_bytes = (self.service.config.max_bytes / 16).clamp(1, MAX_COMMIT_BYTES);
-        let group = queue.pop(state.budget.room(), max_bytes);
+        let scheduler = self.service.scheduler.as_deref();
+        let max_large_bytes = scheduler.map_or(u64::MAX, |scheduler| {
+            scheduler.max_commit_bytes(queue.has_small_append())
+        });
+        let group = queue.pop(state.budget.room(), max_bytes, max_large_bytes);
         state.budget.used_bytes += group.cost;
         if state.budget.room() == 0 {
             state.stats.stalled_appends += queue.stall();

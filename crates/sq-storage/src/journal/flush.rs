@@ -11,6 +11,7 @@ use parking_lot::Mutex;
 
 use super::file::{File, Lease};
 use super::service::{MAX_FLUSHES, Phase, Service};
+use crate::scheduler::IoClass;
 
 /// The files that are written before their syncs. It is below the usual number of cached descriptors.
 const GROUP_FILES: usize = 256;
@@ -30,7 +31,7 @@ pub(super) fn early_if_large(service: &Arc<Service>, file: &Arc<File>, lease: &m
     let (owner, file) = (Arc::clone(service), Arc::clone(file));
     service.spawn(sq_sim::task::child(async move {
         let _turn = owner.early_flush.lock().await;
-        if let Err(error) = file.flush_until(end).await {
+        if let Err(error) = IoClass::Checkpoint.scope(file.flush_until(end)).await {
             owner.degrade(&error);
         }
         file.with_lease(|lease| lease.has_early_flush = false);
@@ -87,7 +88,8 @@ impl Flush {
         let mut result = Ok(());
         for group in self.0.chunks(GROUP_FILES) {
             for step in [Step::Write, Step::Sync] {
-                result = result.and(step.run_all(service, group.to_vec()).await);
+                let steps = step.run_all(service, group.to_vec());
+                result = result.and(IoClass::Checkpoint.scope(steps).await);
             }
         }
         result.map(|()| self.0.into_iter().map(|target| target.file).collect())
@@ -118,13 +120,13 @@ impl Step {
         let targets = Arc::new(Mutex::new(targets));
         let start_worker = |_| {
             let (owner, targets) = (Arc::clone(service), Arc::clone(&targets));
-            service.run(async move {
+            service.run(IoClass::Checkpoint.scope(async move {
                 let mut result = Ok(());
                 for target in std::iter::from_fn(|| targets.lock().pop_front()) {
                     result = result.and(self.run(&owner, target).await);
                 }
                 result
-            })
+            }))
         };
         for worker in (0..count).map(start_worker).collect::<Vec<_>>() {
             result = result.and(worker.await);

@@ -12,6 +12,7 @@ use tokio::sync::OwnedSemaphorePermit;
 use super::file::{File, FileTable, Name, NewName};
 use super::handle::Handle;
 use super::service::Service;
+use crate::scheduler::{ScheduledFileSystem, Schedulers};
 
 /// The journal of one data directory. It passes all I/O through until it is
 /// [started](JournaledFileSystem::start).
@@ -22,6 +23,7 @@ pub struct Journal(pub(super) Arc<Shared>);
 pub(super) struct Shared {
     pub(super) files: Mutex<FileTable>,
     pub(super) service: OnceLock<Arc<Service>>,
+    pub(super) schedulers: Arc<OnceLock<Schedulers>>,
     /// Keeps the files of [`inspect`](super::inspect) alive.
     pub(super) inspected: Mutex<Vec<Arc<File>>>,
 }
@@ -30,9 +32,10 @@ impl Journal {
     /// Wraps a file system. All access to the logs must go through wrappers of the same journal, and
     /// spell the data directory alike.
     pub fn wrap(&self, inner: Arc<dyn FileSystem>) -> JournaledFileSystem {
+        let schedulers = Arc::clone(&self.0.schedulers);
         JournaledFileSystem {
             journal: self.clone(),
-            inner,
+            inner: Arc::new(ScheduledFileSystem { inner, schedulers }),
         }
     }
 
@@ -84,6 +87,18 @@ pub struct JournaledFileSystem {
 }
 
 impl JournaledFileSystem {
+    /// Schedules the I/O of the files that any wrapper of this journal opens from now on. Later calls do nothing.
+    #[doc(hidden)]
+    pub fn schedule(&self, schedulers: Schedulers) {
+        let _ = self.journal.0.schedulers.set(schedulers);
+    }
+
+    /// See [`schedule`](Self::schedule).
+    #[doc(hidden)]
+    pub fn schedulers(&self) -> Option<&Schedulers> {
+        self.journal.0.schedulers.get()
+    }
+
     async fn open_tracked(&self, path: &Path, writable: bool) -> io::Result<Box<dyn FileHandle>> {
         loop {
             let file = self.journal.track(path);

@@ -215,6 +215,10 @@ impl FileHandle for Handle {
         Ok(parts.concat().into())
     }
 
+    fn is_cached(&self, offset: u64, len: usize) -> bool {
+        self.inner.is_cached(offset, len)
+    }
+
     fn read_ahead(&self, range: Range<u64>, piece_len: usize) -> Option<Box<dyn ReadAhead>> {
         match self.file.with_lease(|lease| lease.pending.range()) {
             Some(held) if held.start < range.end => None,

@@ -97,8 +97,12 @@ impl JournaledFileSystem {
             executor => executor,
         };
         // The journal's own log must not go through the journal.
-        let plain = Journal::default().wrap(Arc::clone(&self.inner));
-        let running = RunningJournal(Service::start(plain, config, executor));
+        let plain = Self {
+            journal: Journal::default(),
+            inner: Arc::clone(&self.inner),
+        };
+        let scheduler = self.schedulers().map(|all| Arc::clone(all.journal()));
+        let running = RunningJournal(Service::start(plain, config, executor, scheduler));
         let service = &running.0;
         if service.config.direct_files == 0 {
             service.create_store().await?;

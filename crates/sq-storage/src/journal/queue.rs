@@ -1,4 +1,4 @@
-//! The entries that wait for a commit, in arrival order.
+//! The entries that wait for a commit. Small appends go first, so that they wait for no backlog of large ones.
 
 use std::collections::VecDeque;
 use std::io;
@@ -15,6 +15,10 @@ use super::linger::History;
 
 /// Charged per entry, for its bookkeeping in memory and its frame header on disk.
 const ENTRY_OVERHEAD: u64 = 128;
+/// The cost up to which an append is small. It is half of the default batch size of Java's producer.
+const SMALL_BYTES: u64 = 8 << 10;
+/// Small appends pass large ones by this many bytes. Beyond that, both kinds get an equal share.
+const MAX_LEAD_BYTES: u64 = 64 << 10;
 
 /// An append to a file, or its release.
 #[derive(Debug)]
@@ -62,52 +66,97 @@ pub(super) struct Group {
     pub(super) cost: u64,
 }
 
-/// A file has at most one entry here, so releases may overtake appends.
+/// Appends of one kind with their costs, in arrival order.
+#[derive(Debug, Default)]
+struct Lane {
+    appends: VecDeque<(Queued, u64)>,
+    /// How many of the first were counted as stalled.
+    stalled: usize,
+}
+
+impl Lane {
+    /// Moves the first append to `group`, and returns its cost.
+    fn pop_into(&mut self, group: &mut Group) -> u64 {
+        let Some((queued, cost)) = self.appends.pop_front() else {
+            return 0;
+        };
+        self.stalled = self.stalled.saturating_sub(1);
+        group.cost += cost;
+        group.entries.push(queued);
+        cost
+    }
+
+    fn stall(&mut self) -> u64 {
+        let before = std::mem::replace(&mut self.stalled, self.appends.len());
+        (self.stalled - before) as u64
+    }
+}
+
+/// A file has at most one entry here, so any entry may overtake another.
 #[derive(Debug, Default)]
 pub(super) struct Queue {
     releases: VecDeque<Queued>,
-    appends: VecDeque<Queued>,
-    /// How many of the first appends were counted as stalled.
-    stalled: usize,
+    small: Lane,
+    large: Lane,
+    /// How far small appends are ahead of the large ones that they passed.
+    lead_bytes: u64,
 }
 
 impl Queue {
     /// Returns whether the commit task may not know that there is work.
     pub(super) fn push(&mut self, queued: Queued) -> bool {
-        let queue = match queued.request.append {
-            Some(_) => &mut self.appends,
-            None => &mut self.releases,
+        if queued.request.append.is_none() {
+            self.releases.push_back(queued);
+            return self.releases.len() == 1;
+        }
+        let cost = queued.request.cost();
+        let lane = if cost <= SMALL_BYTES {
+            &mut self.small
+        } else {
+            &mut self.large
         };
-        queue.push_back(queued);
-        queue.len() == 1
+        lane.appends.push_back((queued, cost));
+        self.small.appends.len() + self.large.appends.len() == 1
     }
 
-    /// Takes entries until they cost `max_bytes`. Releases come first, and need no `room`.
-    pub(super) fn pop(&mut self, room: u64, max_bytes: u64) -> Group {
-        let (mut group, waiting) = (Group::default(), self.appends.len());
-        for (queue, limit) in [
-            (&mut self.releases, max_bytes),
-            (&mut self.appends, max_bytes.min(room)),
-        ] {
-            while group.cost < limit
-                && let Some(queued) = queue.pop_front()
-            {
-                group.cost += queued.request.cost();
-                group.entries.push(queued);
+    pub(super) fn has_small_append(&self) -> bool {
+        !self.small.appends.is_empty()
+    }
+
+    /// Takes entries until they cost `max_bytes`, and large appends until those cost `max_large_bytes`.
+    /// Releases come first, and need no `room`.
+    pub(super) fn pop(&mut self, room: u64, max_bytes: u64, max_large_bytes: u64) -> Group {
+        let mut group = Group::default();
+        while group.cost < max_bytes
+            && let Some(queued) = self.releases.pop_front()
+        {
+            group.cost += queued.request.cost();
+            group.entries.push(queued);
+        }
+        let mut large_bytes = 0;
+        while group.cost < max_bytes.min(room) {
+            let has_large = !self.large.appends.is_empty() && large_bytes < max_large_bytes;
+            if self.has_small_append() && !(has_large && self.lead_bytes >= MAX_LEAD_BYTES) {
+                self.lead_bytes += self.small.pop_into(&mut group) * u64::from(has_large);
+            } else if has_large {
+                let cost = self.large.pop_into(&mut group);
+                large_bytes += cost;
+                self.lead_bytes = self.lead_bytes.saturating_sub(cost);
+            } else {
+                break;
             }
         }
-        self.stalled = self.stalled.saturating_sub(waiting - self.appends.len());
         group
     }
 
     /// Marks the waiting appends as stalled, and returns how many of them were not yet.
     pub(super) fn stall(&mut self) -> u64 {
-        let before = std::mem::replace(&mut self.stalled, self.appends.len());
-        (self.stalled - before) as u64
+        self.small.stall() + self.large.stall()
     }
 
-    pub(super) fn take_appends(&mut self) -> VecDeque<Queued> {
-        self.stalled = 0;
-        std::mem::take(&mut self.appends)
+    pub(super) fn take_appends(&mut self) -> Vec<Queued> {
+        let lanes = [&mut self.small, &mut self.large].map(std::mem::take);
+        let appends = lanes.into_iter().flat_map(|lane| lane.appends);
+        appends.map(|(queued, _)| queued).collect()
     }
 }

@@ -20,6 +20,7 @@ use super::policy::Spread;
 use super::queue::{Queue, Queued, Request};
 use crate::log::Executor;
 use crate::reserve::Reserve;
+use crate::scheduler::Scheduler;
 
 /// The files that a checkpoint writes at a time, and as many again for releases. Each may block a thread.
 pub(super) const MAX_FLUSHES: usize = 4;
@@ -90,6 +91,8 @@ pub(super) struct Service {
     pub(super) returned: Condvar,
     stopped: watch::Sender<bool>,
     pub(super) executor: Executor,
+    /// That of the journal's disk.
+    pub(super) scheduler: Option<Arc<Scheduler>>,
 }
 
 pub(super) fn closed() -> io::Error {
@@ -101,6 +104,7 @@ impl Service {
         fs: JournaledFileSystem,
         config: JournalConfig,
         executor: Executor,
+        scheduler: Option<Arc<Scheduler>>,
     ) -> Arc<Self> {
         let service = Arc::new(Self {
             fs: Arc::new(fs),
@@ -121,6 +125,7 @@ impl Service {
             queued: Notify::new(),
             stopped: watch::Sender::new(false),
             executor,
+            scheduler,
         });
         let (clock, preparing) = (&service.config.clock, Arc::clone(&service));
         let committer = Committer::new(Arc::clone(&service));

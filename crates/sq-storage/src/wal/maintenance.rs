@@ -32,6 +32,7 @@ use super::prealloc::space::Space;
 use super::prealloc::zero_fill::ZeroFiller;
 use super::state::{Segment, dir};
 use crate::error::{Error, Result};
+use crate::scheduler::IoClass;
 
 /// Above this many queued jobs, the writer runs them itself in any mode.
 pub(super) const MAX_BACKLOG: usize = 128;
@@ -548,6 +549,7 @@ impl<F: FileSystem> Maintenance<F> {
                 }
             }
         };
+        let run = IoClass::Files.scope(run);
         self.backlog.unless_abandoned(run).await.unwrap_or(Ok(()))
     }
 

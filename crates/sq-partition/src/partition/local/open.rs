@@ -8,6 +8,7 @@ use parking_lot::Mutex;
 use sq_roll::{Epoch, LocalSource, Start};
 use sq_sim::FileSystem;
 use sq_storage::log::Executor;
+use sq_storage::scheduler::IoClass;
 use sq_storage::wal::manifest::MANIFEST_NAME;
 use sq_storage::{Damage, RecoveryReport, WalConfig, WalWriter};
 
@@ -161,7 +162,7 @@ pub(super) async fn recover<F: FileSystem>(
         let writer = WalWriter::open_as(fs, config, names, partition, clock, Some(visitor)).await;
         writer.map(|writer| (writer, loader))
     };
-    let opened = where_it_may_block(env, opening).await?;
+    let opened = where_it_may_block(env, IoClass::Recovery.scope(opening)).await?;
     let (mut writer, loader) = opened.map_err(|error| match evidence.loss_in(&error) {
         Some(loss) => NotOpened::from(loss),
         None => NotOpened::from(error),

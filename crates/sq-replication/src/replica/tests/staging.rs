@@ -97,6 +97,7 @@ impl Broker {
             from: offsets.start,
             end: offsets.end,
             query: Some(query),
+            ..Read::default()
         };
         self.call(partition, Call::Read(read))
     }

@@ -10,6 +10,7 @@ use sq_meta::internal::PLACEMENT_LEVEL;
 use sq_meta::{BrokerId, Operation, SealedSegment};
 use sq_sim::FileSystem;
 use sq_sim::task::isolate;
+use sq_storage::scheduler::IoClass;
 use tokio::sync::{Notify, mpsc};
 
 use super::survey::SIZES_TIMEOUT;
@@ -24,8 +25,6 @@ use crate::model::usage::{Copying, Headroom, Reason, Usage, space_for};
 use crate::replicator::sizes;
 
 const COPY_BYTES: u64 = 1 << 20;
-/// Smaller for a move, which is in no hurry: an append may have to wait for one such write.
-const MOVE_BYTES: u64 = 128 << 10;
 /// Small jobs propose at multiples of this, so that they share an entry of the metadata log.
 const COMMIT_TICK_MS: u32 = 25;
 
@@ -37,6 +36,16 @@ pub(super) struct Task {
     /// The segment's size, if it is known and the disk has yet to be checked for that much room.
     pub(super) bytes: Option<u64>,
     pub(super) job: Job,
+}
+
+impl Task {
+    fn io_class(&self) -> IoClass {
+        match self.job.urgency {
+            Urgency::Missing(0 | 1) => IoClass::UrgentRepair,
+            Urgency::Missing(_) | Urgency::Drain => IoClass::Repair,
+            Urgency::Drop | Urgency::Move => IoClass::Balance,
+        }
+    }
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -198,7 +207,8 @@ impl<F: FileSystem> Repair<F> {
         }
         let progress = Notify::new();
         // A panic must not skip the release of the segment.
-        let mut copy = pin!(isolate(self.copy(task, headroom, &progress)));
+        let copy = self.copy(task, headroom, &progress);
+        let mut copy = pin!(isolate(task.io_class().scope(copy)));
         let copied = tokio::select! {
             biased;
             copied = &mut copy => copied,
@@ -248,9 +258,8 @@ impl<F: FileSystem> Repair<F> {
                     "the move gave way to a repair or a pause",
                 ));
             }
-            let step_bytes = if is_move { MOVE_BYTES } else { COPY_BYTES };
             let entries = context
-                .read(location, offset, step_bytes.min(self.rate(reason)))
+                .read(location, offset, COPY_BYTES.min(self.rate(reason)))
                 .await?;
             let bytes: u64 = entries.iter().map(|entry| entry.payload.len() as u64).sum();
             announce(bytes);

@@ -8,6 +8,7 @@ use std::time::Duration;
 use futures_util::{StreamExt, stream};
 use sq_meta::BrokerId;
 use sq_sim::FileSystem;
+use sq_storage::scheduler::IoClass;
 
 use super::{INTERVAL, Repair};
 use crate::model::messages::{Call, Query, Read, ReplicaError};
@@ -101,6 +102,7 @@ impl<F: FileSystem> Repair<F> {
             from: location.offsets.start,
             end: location.offsets.end,
             query: Some(Query::Entries(READ_BYTES)),
+            class: IoClass::Repair as u32,
         };
         while read.from < read.end {
             let reply = Arc::clone(&self.store).call(me, location.key, Call::Read(read));

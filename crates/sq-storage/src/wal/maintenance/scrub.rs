@@ -13,6 +13,7 @@ use sq_sim::{Clock, FileHandle, FileSystem, is_out_of_handles};
 use self::paced::{Pace, PacedFile};
 use crate::TopicName;
 use crate::error::{Damage, DamageReason, Evidence};
+use crate::scheduler::IoClass;
 use crate::wal::format::companion::Companion;
 use crate::wal::format::index::{Index, checksum};
 use crate::wal::format::scan::{Run, Runs, Scope, walk_runs};
@@ -73,7 +74,8 @@ impl Scrub {
         let mut totals = ScrubTotals::default();
         for segment in reader.state().segments().iter() {
             let extent = segment.extent();
-            let checked = self.check_segment(&**reader.fs(), segment, extent).await;
+            let checked = self.check_segment(&**reader.fs(), segment, extent);
+            let checked = IoClass::Scrub.scope(checked).await;
             if !reader.state().holds(segment.id) {
                 totals.skipped += 1;
                 continue;

@@ -15,6 +15,7 @@ use parking_lot::Mutex;
 use sq_sim::{Clock, FileHandle, FileSystem, Instant};
 use tokio::sync::Notify;
 
+use crate::scheduler::IoClass;
 use crate::wal::budget::{BudgetPermit, Zeroing};
 use crate::wal::state::Segment;
 
@@ -446,7 +447,7 @@ impl ZeroFiller {
         let Some(mut piece) = self.claim(now) else {
             return false;
         };
-        let zeroed = piece.write(fs).await;
+        let zeroed = IoClass::ZeroFill.scope(piece.write(fs)).await;
         piece.settle(zeroed);
         true
     }

@@ -15,6 +15,7 @@ use sq_sim::{Clock, FileHandle, FileSystem, create_dir_durably};
 
 use crate::error::{Error, Result};
 use crate::reserve::{Reserve, is_out_of_space};
+use crate::scheduler::IoClass;
 use crate::wal::budget::{BudgetPermit, Zeroing};
 use crate::wal::config::{SegmentIds, SyncPolicy};
 use crate::wal::maintenance::removal::{
@@ -234,7 +235,7 @@ impl<F: FileSystem> Preparation<F> {
             path: Some(path.clone()),
         };
         let made = self.make_beside_reserve(&path, prepared.zeroed.bytes());
-        match made.await {
+        match IoClass::Files.scope(made).await {
             Ok((file, recycled)) => {
                 prepared.file = Some(file);
                 prepared.recycled = recycled;

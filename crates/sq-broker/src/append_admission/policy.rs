@@ -1,0 +1,138 @@
+//! Decides which connection's produce request starts next, as a pure state machine.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+use std::time::Duration;
+
+use sq_sim::Instant;
+use sq_storage::scheduler::{Baseline, Policy, Slot, Window};
+
+/// At most half of a leader's uncommitted bytes, so that small requests never wait for those.
+const WINDOW_BYTES: Range<u64> = 512 << 10..64 << 20;
+const INITIAL_WINDOW_BYTES: u64 = 4 << 20;
+const GROWTH_PERCENT: u64 = 200;
+/// The queueing time that keeps the disks busy.
+const QUEUE_TIME: Duration = Duration::from_millis(20);
+/// A request gives up its room after this many times the target, because its partition may have no leader or quorum.
+const OVERDUE_FACTOR: u32 = 8;
+/// This many connections always run, so that one bulk producer or stuck partition delays no other.
+const MIN_CONNECTIONS: usize = 2;
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Request {
+    pub(super) connection: u64,
+    pub(super) bytes: u64,
+}
+
+#[derive(Debug, Default)]
+struct Connection {
+    running_bytes: u64,
+    /// The id of its next request.
+    waiting: Option<u64>,
+}
+
+#[derive(Debug)]
+pub(super) struct AppendPolicy {
+    window: Window,
+    baseline: Baseline,
+    /// A running request has a slot.
+    requests: BTreeMap<u64, (Request, Option<Slot>)>,
+    /// Those with a request.
+    connections: BTreeMap<u64, Connection>,
+    running_connections: usize,
+    /// The running bytes of each waiting connection, and the id of its request.
+    waiting: BTreeSet<(u64, u64)>,
+}
+
+impl AppendPolicy {
+    pub(super) fn new(now: Instant) -> Self {
+        Self {
+            window: Window::new(INITIAL_WINDOW_BYTES, WINDOW_BYTES, now),
+            baseline: Baseline::default(),
+            requests: BTreeMap::new(),
+            connections: BTreeMap::new(),
+            running_connections: 0,
+            waiting: BTreeSet::new(),
+        }
+    }
+
+    pub(super) fn window_bytes(&self) -> u64 {
+        self.window.limit()
+    }
+
+    pub(super) fn queued(&self) -> usize {
+        self.waiting.len()
+    }
+
+    /// Under load, a request waits for the group commit in progress and then for its own.
+    fn target(&self) -> Duration {
+        2 * self.baseline.get() + QUEUE_TIME
+    }
+
+    /// Changes a connection, and its place among the waiting ones.
+    fn update(&mut self, id: u64, change: impl FnOnce(&mut Connection)) {
+        let mut connection = self.connections.remove(&id).unwrap_or_default();
+        if let Some(request) = connection.waiting {
+            self.waiting.remove(&(connection.running_bytes, request));
+        }
+        self.running_connections -= usize::from(connection.running_bytes > 0);
+        change(&mut connection);
+        self.running_connections += usize::from(connection.running_bytes > 0);
+        if let Some(request) = connection.waiting {
+            self.waiting.insert((connection.running_bytes, request));
+        }
+        if connection.running_bytes > 0 || connection.waiting.is_some() {
+            self.connections.insert(id, connection);
+        }
+    }
+}
+
+impl Policy for AppendPolicy {
+    type Request = Request;
+
+    fn submit(&mut self, id: u64, request: Request, _: Instant) {
+        self.requests.insert(id, (request, None));
+        self.update(request.connection, |own| own.waiting = Some(id));
+    }
+
+    fn grant(&mut self, now: Instant) -> Option<(u64, u64)> {
+        let &(running_bytes, id) = self.waiting.first()?;
+        if !self.window.has_room() {
+            self.window.expire(OVERDUE_FACTOR * self.target(), now);
+        }
+        if !self.window.has_room() {
+            self.window.set_limited();
+            if running_bytes > 0 || self.running_connections >= MIN_CONNECTIONS {
+                return None;
+            }
+        }
+        let (request, slot) = self.requests.get_mut(&id)?;
+        let Request { connection, bytes } = *request;
+        *slot = Some(self.window.begin(bytes, now));
+        self.update(connection, |own| {
+            own.running_bytes += bytes;
+            own.waiting = None;
+        });
+        Some((id, bytes))
+    }
+
+    fn complete(&mut self, id: u64, latency: Duration, now: Instant) {
+        if let Some(&(_, Some(slot))) = self.requests.get(&id) {
+            self.baseline.record(latency, slot.is_unqueued);
+            self.window.record(slot, latency, self.target());
+            self.window.adjust(GROWTH_PERCENT, now);
+        }
+        self.cancel(id);
+    }
+
+    fn cancel(&mut self, id: u64) {
+        match self.requests.remove(&id) {
+            Some((request, Some(slot))) => {
+                self.window.end(slot);
+                self.update(request.connection, |own| own.running_bytes -= request.bytes);
+            }
+            Some((request, None)) => self.update(request.connection, |own| own.waiting = None),
+            None => {}
+        }
+    }
+}

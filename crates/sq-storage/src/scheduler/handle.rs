@@ -1,0 +1,242 @@
+//! A file whose reads and writes run in the chunks that its scheduler grants.
+
+use std::io;
+use std::ops::Range;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use sq_sim::{DurableWriteError, FileHandle, ReadAhead};
+
+use super::class::IoClass;
+use super::disk::{Queued, Route};
+use super::policy::Kind;
+
+const PAGE_BYTES: u64 = 4096;
+/// The least that a sequential read takes from the disk. It replaces the kernel's read-ahead, which passes no scheduler.
+const READ_AHEAD_BYTES: u64 = 128 << 10;
+/// A longer read asks for the file's length first, because it may mean "everything".
+const MAX_UNCHECKED_BYTES: u64 = 2 << 20;
+
+#[derive(Debug)]
+pub(super) struct ScheduledFile {
+    inner: Box<dyn FileHandle>,
+    route: Route,
+    /// Written through the page cache since the last sync.
+    buffered_bytes: AtomicU64,
+    /// The end of the last read, or zero.
+    read_end: AtomicU64,
+}
+
+fn total_bytes(data: &[Bytes]) -> u64 {
+    data.iter().map(|part| part.len() as u64).sum()
+}
+
+fn to_len(bytes: u64) -> usize {
+    usize::try_from(bytes).unwrap_or(usize::MAX)
+}
+
+/// The bytes of `data` that lie in `range`.
+fn slice(data: &[Bytes], range: Range<u64>) -> Vec<Bytes> {
+    let mut start = 0;
+    let overlap = |part: &Bytes| {
+        let from = to_len(range.start.saturating_sub(start));
+        let to = to_len(range.end.saturating_sub(start)).min(part.len());
+        start += part.len() as u64;
+        (from < to).then(|| part.slice(from..to))
+    };
+    data.iter().filter_map(overlap).collect()
+}
+
+/// Runs `work` on each chunk of `range` until it returns `false`. All but the last end with a page, as direct I/O needs.
+async fn in_chunks<W: Future<Output = io::Result<bool>>>(
+    mut queued: Queued<'_>,
+    range: Range<u64>,
+    mut work: impl FnMut(Range<u64>) -> W,
+) -> io::Result<()> {
+    let mut start = range.start;
+    let mut granted_end = range.start;
+    loop {
+        granted_end += queued.next_chunk().await;
+        let is_last = granted_end >= range.end;
+        let end = granted_end - if is_last { 0 } else { granted_end % PAGE_BYTES };
+        if !work(start..end).await? {
+            return Ok(());
+        }
+        queued.complete_chunk();
+        if is_last {
+            return Ok(());
+        }
+        start = end;
+    }
+}
+
+impl ScheduledFile {
+    pub(super) fn new(inner: Box<dyn FileHandle>, route: Route) -> Self {
+        Self {
+            inner,
+            route,
+            buffered_bytes: AtomicU64::new(0),
+            read_end: AtomicU64::new(0),
+        }
+    }
+
+    async fn read_from_disk(&self, offset: u64, mut bytes: u64) -> io::Result<Bytes> {
+        if bytes > MAX_UNCHECKED_BYTES {
+            bytes = bytes.min(self.inner.len().await?.saturating_sub(offset));
+        }
+        let Some(queued) = self.route.submit(Kind::Read, bytes) else {
+            return self.inner.read_at(offset, to_len(bytes)).await;
+        };
+        let parts = parking_lot::Mutex::new(Vec::new());
+        let read = async |chunk: Range<u64>| {
+            let len = to_len(chunk.end - chunk.start);
+            let part = self.inner.read_at(chunk.start, len).await?;
+            let is_whole = part.len() == len;
+            parts.lock().push(part);
+            Ok(is_whole)
+        };
+        in_chunks(queued, offset..offset.saturating_add(bytes), read).await?;
+        Ok(match <[Bytes; 1]>::try_from(parts.into_inner()) {
+            Ok([whole]) => whole,
+            Err(parts) => parts.concat().into(),
+        })
+    }
+
+    async fn write_chunks(
+        &self,
+        queued: Queued<'_>,
+        offset: u64,
+        data: &[Bytes],
+    ) -> io::Result<()> {
+        let write = async |chunk: Range<u64>| {
+            let part = slice(data, chunk.start - offset..chunk.end - offset);
+            self.inner.write_direct_at(chunk.start, &part).await?;
+            Ok(true)
+        };
+        let end = offset.saturating_add(total_bytes(data));
+        in_chunks(queued, offset..end, write).await
+    }
+
+    async fn sync<S: Future>(&self, sync: impl FnOnce() -> S) -> S::Output {
+        let buffered_bytes = self.buffered_bytes.swap(0, Relaxed);
+        self.route.sync(buffered_bytes, sync).await
+    }
+}
+
+#[async_trait]
+#[deny(clippy::missing_trait_methods)]
+impl FileHandle for ScheduledFile {
+    async fn read_at(&self, offset: u64, len: usize) -> io::Result<Bytes> {
+        let bytes = len as u64;
+        let last_end = self.read_end.swap(offset.saturating_add(bytes), Relaxed);
+        if self.inner.is_cached(offset, len) {
+            return self.inner.read_at(offset, len).await;
+        }
+        let is_sequential = last_end > 0 && offset.abs_diff(last_end) < READ_AHEAD_BYTES;
+        // A bad sector further on must not fail this read.
+        if is_sequential
+            && bytes < READ_AHEAD_BYTES
+            && let Ok(more) = Box::pin(self.read_from_disk(offset, READ_AHEAD_BYTES)).await
+        {
+            return Ok(Bytes::copy_from_slice(more.get(..len).unwrap_or(&more)));
+        }
+        Box::pin(self.read_from_disk(offset, bytes)).await
+    }
+
+    fn is_cached(&self, offset: u64, len: usize) -> bool {
+        self.inner.is_cached(offset, len)
+    }
+
+    fn read_ahead(&self, _: Range<u64>, _: usize) -> Option<Box<dyn ReadAhead>> {
+        // Its reads would pass the scheduler.
+        None
+    }
+
+    async fn write_at(&self, offset: u64, data: &[Bytes]) -> io::Result<()> {
+        let bytes = total_bytes(data);
+        self.buffered_bytes.fetch_add(bytes, Relaxed);
+        self.route.count_buffered_write(bytes);
+        self.inner.write_at(offset, data).await
+    }
+
+    async fn write_direct_at(&self, offset: u64, data: &[Bytes]) -> io::Result<()> {
+        match self.route.submit(Kind::Write, total_bytes(data)) {
+            Some(queued) => Box::pin(self.write_chunks(queued, offset, data)).await,
+            None => self.inner.write_direct_at(offset, data).await,
+        }
+    }
+
+    async fn write_and_sync_at(
+        &self,
+        offset: u64,
+        data: &[Bytes],
+    ) -> Result<(), DurableWriteError> {
+        let bytes = total_bytes(data);
+        let Some(queued) = self.route.submit(Kind::Write, bytes) else {
+            if self.route.class(Kind::Write, bytes) == IoClass::Append {
+                self.route.scheduler.protect();
+            }
+            return self.inner.write_and_sync_at(offset, data).await;
+        };
+        let written = Box::pin(self.write_chunks(queued, offset, data)).await;
+        written.map_err(|error| error.downcast().unwrap_or_else(DurableWriteError::Write))?;
+        // Little is left for the disk to do.
+        self.buffered_bytes.store(0, Relaxed);
+        let synced = self.inner.sync_data().await;
+        synced.map_err(DurableWriteError::Sync)
+    }
+
+    async fn zero_range(&self, offset: u64, len: u64) -> io::Result<()> {
+        let Some(queued) = self.route.submit(Kind::Write, len) else {
+            return self.inner.zero_range(offset, len).await;
+        };
+        let zero = async |chunk: Range<u64>| {
+            let len = chunk.end - chunk.start;
+            self.inner.zero_range(chunk.start, len).await?;
+            Ok(true)
+        };
+        in_chunks(queued, offset..offset.saturating_add(len), zero).await
+    }
+
+    async fn sync_data(&self) -> io::Result<()> {
+        self.sync(|| self.inner.sync_data()).await
+    }
+
+    async fn sync_data_in_background(&self) -> io::Result<()> {
+        self.sync(|| self.inner.sync_data_in_background()).await
+    }
+
+    async fn sync_all(&self) -> io::Result<()> {
+        self.sync(|| self.inner.sync_all()).await
+    }
+
+    async fn expect_write_at(&self, offset: u64, before: Bytes) {
+        self.inner.expect_write_at(offset, before).await;
+    }
+
+    fn is_journaled(&self) -> bool {
+        self.inner.is_journaled()
+    }
+
+    async fn allocate(&self, offset: u64, len: u64) -> io::Result<()> {
+        self.inner.allocate(offset, len).await
+    }
+
+    async fn len(&self) -> io::Result<u64> {
+        self.inner.len().await
+    }
+
+    async fn zeros_from(&self) -> Option<u64> {
+        self.inner.zeros_from().await
+    }
+
+    async fn allocated_bytes(&self) -> io::Result<Option<u64>> {
+        self.inner.allocated_bytes().await
+    }
+
+    async fn set_len(&self, len: u64) -> io::Result<()> {
+        self.inner.set_len(len).await
+    }
+}

@@ -1,0 +1,260 @@
+//! Decides which queued I/O goes to one disk next, and how much of it, as a pure state machine.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use sq_sim::Instant;
+
+use super::class::IoClass;
+use super::gate::Policy;
+use super::window::{Baseline, Slot, Window};
+
+/// The smallest chunk, and the largest append that never waits.
+pub(super) const SMALL_BYTES: u64 = 64 << 10;
+/// What an operation costs besides its bytes, because disks also limit operations.
+const OPERATION_BYTES: u64 = 16 << 10;
+/// At least this many syncs fit the window. They mostly wait for the file system's journal, which they share.
+const MIN_SYNCS: u64 = 8;
+const INITIAL_WINDOW_BYTES: u64 = 2 << 20;
+const MAX_WINDOW_BYTES: u64 = 256 << 20;
+/// Beside small appends, a window that has not been tested for [`STALE_AFTER`] starts again from here.
+const RESTART_WINDOW_BYTES: u64 = 512 << 10;
+const STALE_AFTER: Duration = Duration::from_secs(1);
+/// How long a small append keeps the disk's queue at its shortest.
+const PROTECTED_FOR: Duration = Duration::from_secs(2);
+/// The least queueing time that is allowed beside small appends. Less would be lost in the noise of waking threads.
+const MIN_QUEUE_TIME: Duration = Duration::from_millis(1);
+/// Without small appends the queue may be this much longer, which keeps the disk busy through pauses of the CPU.
+/// It is still short enough for the metadata log, and for the probe that finds slow disks.
+const UNPROTECTED_FACTOR: u32 = 5;
+/// An operation gives up its room after this long, or after eight times its target.
+const MIN_OVERDUE: Duration = Duration::from_millis(100);
+/// Within a class, later and smaller operations pass one by at most this many times its size.
+const PASSING_FACTOR: u64 = 16;
+
+/// What an operation does. Reads and writes have separate baselines.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Kind {
+    Read,
+    /// A write that bypasses the page cache.
+    Write,
+    /// It takes an unknown number of round trips, so its latency says nothing about the queue.
+    Sync,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Request {
+    pub(super) class: IoClass,
+    pub(super) kind: Kind,
+    /// For a sync, the buffered bytes that it writes.
+    pub(super) bytes: u64,
+}
+
+#[derive(Debug)]
+struct Operation {
+    /// With the bytes that are not granted yet.
+    request: Request,
+    rank: u64,
+    /// The running chunk and its size.
+    chunk: Option<(Slot, u64)>,
+}
+
+#[derive(Debug, Default)]
+struct ClassQueue {
+    /// Ranks and ids.
+    waiting: BTreeSet<(u64, u64)>,
+    granted_bytes: u64,
+    /// The priced cost of its grants. The class with the lowest goes next.
+    virtual_time: u64,
+}
+
+#[derive(Debug)]
+pub(super) struct DiskPolicy {
+    window: Window,
+    read_baseline: Baseline,
+    write_baseline: Baseline,
+    operations: BTreeMap<u64, Operation>,
+    classes: BTreeMap<IoClass, ClassQueue>,
+    /// That of the last grant. A class that was idle starts here, so it saves up no credit.
+    virtual_time: u64,
+    protected_until: Instant,
+    limited_at: Instant,
+    /// When a chunk was last made small to measure a baseline.
+    probed_at: Option<Instant>,
+}
+
+impl DiskPolicy {
+    pub(super) fn new(now: Instant) -> Self {
+        Self {
+            window: Window::new(INITIAL_WINDOW_BYTES, SMALL_BYTES..MAX_WINDOW_BYTES, now),
+            read_baseline: Baseline::default(),
+            write_baseline: Baseline::default(),
+            operations: BTreeMap::new(),
+            classes: BTreeMap::new(),
+            virtual_time: 0,
+            protected_until: now,
+            limited_at: now,
+            probed_at: None,
+        }
+    }
+
+    /// Notes a small append.
+    pub(super) fn protect(&mut self, now: Instant) {
+        self.protected_until = now + PROTECTED_FOR;
+        if now >= self.limited_at + STALE_AFTER {
+            self.window.lower_to(RESTART_WINDOW_BYTES);
+        }
+    }
+
+    pub(super) fn is_protected(&self, now: Instant) -> bool {
+        now < self.protected_until
+    }
+
+    pub(super) fn window_bytes(&self) -> u64 {
+        self.window.limit()
+    }
+
+    pub(super) fn queued(&self, class: IoClass) -> usize {
+        let queue = self.classes.get(&class);
+        queue.map_or(0, |queue| queue.waiting.len())
+    }
+
+    fn baseline(&mut self, kind: Kind) -> &mut Baseline {
+        match kind {
+            Kind::Read => &mut self.read_baseline,
+            Kind::Write | Kind::Sync => &mut self.write_baseline,
+        }
+    }
+
+    /// The latency that the window aims for.
+    fn target(&self, baseline: Duration, now: Instant) -> Duration {
+        let queue_time = (baseline / 2).max(MIN_QUEUE_TIME);
+        if self.is_protected(now) {
+            baseline + queue_time
+        } else {
+            baseline + queue_time * UNPROTECTED_FACTOR
+        }
+    }
+
+    fn set_limited(&mut self, now: Instant) {
+        self.window.set_limited();
+        self.limited_at = now;
+    }
+
+    fn enqueue(&mut self, id: u64, class: IoClass, rank: u64) {
+        let queue = self.classes.entry(class).or_default();
+        queue.virtual_time = queue.virtual_time.max(self.virtual_time);
+        queue.waiting.insert((rank, id));
+    }
+
+    /// The size of a request's next chunk, and what that costs.
+    fn chunk(&mut self, request: Request, now: Instant) -> (u64, u64) {
+        let limit = self.window.limit();
+        if request.kind == Kind::Sync {
+            let cost = (2 * OPERATION_BYTES).min(limit / MIN_SYNCS);
+            return (request.bytes, request.bytes + cost);
+        }
+        // A power of two divides evenly into a network disk's operations.
+        let mut size = (1 << (limit / 2).ilog2()).max(SMALL_BYTES);
+        if request.bytes > size + size / 2 {
+            self.set_limited(now);
+            // Without a small chunk now and then, the baseline would grow with the window.
+            let is_due = self.probed_at.is_none_or(|at| now >= at + STALE_AFTER / 5);
+            if is_due && self.window.is_empty() {
+                self.probed_at = Some(now);
+                size = SMALL_BYTES;
+            }
+        } else {
+            size = request.bytes;
+        }
+        (size, size + OPERATION_BYTES)
+    }
+
+    fn measure(&mut self, kind: Kind, (slot, bytes): (Slot, u64), latency: Duration, now: Instant) {
+        // Another reader may have brought the pages into the cache while this one waited.
+        let copy_time = Duration::from_micros(30 + bytes / 8_000);
+        if kind == Kind::Read && latency < copy_time {
+            self.window.set_fast();
+        } else {
+            let baseline = self.baseline(kind);
+            baseline.record(latency, slot.is_unqueued && bytes < 2 * SMALL_BYTES);
+            let baseline = baseline.get();
+            let target = self.target(baseline, now);
+            self.window.record(slot, latency, target);
+        }
+        // A network disk allows a short burst, which a faster growth would take for its speed.
+        let growth_percent = if self.is_protected(now) { 112 } else { 150 };
+        self.window.adjust(growth_percent, now);
+    }
+}
+
+impl Policy for DiskPolicy {
+    type Request = Request;
+
+    fn submit(&mut self, id: u64, request: Request, _: Instant) {
+        let granted_bytes = self.classes.entry(request.class).or_default().granted_bytes;
+        let rank = granted_bytes + request.bytes * PASSING_FACTOR;
+        let operation = Operation {
+            request,
+            rank,
+            chunk: None,
+        };
+        self.operations.insert(id, operation);
+        self.enqueue(id, request.class, rank);
+    }
+
+    fn grant(&mut self, now: Instant) -> Option<(u64, u64)> {
+        let waiting = self.classes.iter().filter_map(|(class, queue)| {
+            let first = queue.waiting.first()?;
+            Some((queue.virtual_time, class.price(), *class, *first))
+        });
+        let (_, price, class, (rank, id)) = waiting.min()?;
+        if !self.window.has_room() {
+            let baseline = self.read_baseline.get().max(self.write_baseline.get());
+            let overdue = (8 * self.target(baseline, now)).max(MIN_OVERDUE);
+            self.window.expire(overdue, now);
+        }
+        if !self.window.has_room() {
+            self.set_limited(now);
+            return None;
+        }
+        let (bytes, cost) = self.chunk(self.operations.get(&id)?.request, now);
+        let operation = self.operations.get_mut(&id)?;
+        operation.request.bytes -= bytes;
+        operation.chunk = Some((self.window.begin(cost, now), bytes));
+        let queue = self.classes.get_mut(&class)?;
+        queue.waiting.remove(&(rank, id));
+        queue.granted_bytes += cost;
+        self.virtual_time = queue.virtual_time;
+        queue.virtual_time += cost * price;
+        Some((id, bytes))
+    }
+
+    fn complete(&mut self, id: u64, latency: Duration, now: Instant) {
+        let Some(operation) = self.operations.get_mut(&id) else {
+            return;
+        };
+        let Some((slot, bytes)) = operation.chunk.take() else {
+            return;
+        };
+        let Operation { request, rank, .. } = *operation;
+        self.window.end(slot);
+        if request.kind != Kind::Sync {
+            self.measure(request.kind, (slot, bytes), latency, now);
+        }
+        if request.bytes > 0 {
+            self.enqueue(id, request.class, rank);
+        }
+    }
+
+    fn cancel(&mut self, id: u64) {
+        let Some(operation) = self.operations.remove(&id) else {
+            return;
+        };
+        if let Some((slot, _)) = operation.chunk {
+            self.window.end(slot);
+        } else if let Some(queue) = self.classes.get_mut(&operation.request.class) {
+            queue.waiting.remove(&(operation.rank, id));
+        }
+    }
+}
