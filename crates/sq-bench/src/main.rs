@@ -14,6 +14,8 @@ mod groups;
 mod interrupt;
 #[cfg(target_os = "linux")]
 mod kafka;
+#[cfg(target_os = "linux")]
+mod launcher;
 mod librdkafka;
 mod machine;
 mod metrics;

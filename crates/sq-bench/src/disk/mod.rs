@@ -7,6 +7,7 @@ mod faults;
 mod image;
 pub(crate) mod probe;
 pub(crate) mod server;
+pub(crate) mod set;
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::num::NonZeroU64;

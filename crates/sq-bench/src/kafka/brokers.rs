@@ -8,12 +8,12 @@ use anyhow::{Context as _, Result, bail, ensure};
 use kafka_protocol::messages::DescribeQuorumRequest;
 use kafka_protocol::messages::describe_quorum_request::{PartitionData, TopicData};
 
-use super::disks::Disks;
-use super::launcher::{self, Supervisor};
 use super::monitor::Monitor;
 use super::subject::{Mode, Source};
 use crate::broker::{Broker, create_dir, free_address};
 use crate::cluster::brokers::Cluster;
+use crate::disk::set::Disks;
+use crate::launcher::{self, Supervisor};
 use crate::machine::Pid;
 use crate::wire::{Connection, topic_name};
 use crate::writes::crossing::roll_offsets;

@@ -9,7 +9,6 @@ use rdkafka::ClientConfig;
 use rdkafka::consumer::BaseConsumer;
 use sq_sim::Instant;
 
-use super::disks::Disks;
 use super::loads::{delivered, label};
 use super::monitor::Monitor;
 use super::results::Figure;
@@ -19,6 +18,7 @@ use super::usage::{Usage, WriteBack};
 use crate::batch::batch;
 use crate::cluster::brokers::retry;
 use crate::disk::Counts;
+use crate::disk::set::Disks;
 use crate::interrupt;
 use crate::librdkafka::{CLIENT_TIMEOUT, assign_ends, consumer, retrying_producer};
 use crate::roll::RECORD_BYTES;

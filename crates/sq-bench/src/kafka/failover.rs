@@ -9,10 +9,10 @@ use anyhow::{Context as _, Result, anyhow, ensure};
 use bytes::Bytes;
 use rustix::process::{self, Signal};
 
-use super::disks::Disks;
 use super::loads::label;
 use super::results::Figure;
 use super::session::{Session, Topic};
+use crate::disk::set::Disks;
 use crate::interrupt;
 use crate::time::{now, sleep};
 use crate::wire::{Connection, produce_frame_for};

@@ -5,10 +5,10 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use rustix::process::{self, Signal};
 
-use super::disks::Disks;
 use super::loads::delivered;
 use super::results::Figure;
 use super::session::{Session, Topic, whole_seconds};
+use crate::disk::set::Disks;
 use crate::librdkafka::retrying_producer;
 use crate::machine::Pid;
 use crate::stalls::load::{Load, latency};

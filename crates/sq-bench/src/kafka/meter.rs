@@ -5,10 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Result;
-use rustix::fs::{Mode, OFlags};
 
-use super::disks::Disks;
 use super::results::Figure;
+use crate::disk::set::{Disks, write_back};
 use crate::interrupt;
 use crate::machine::{Memory, Pid};
 use crate::stats::float;
@@ -16,12 +15,6 @@ use crate::time::now;
 
 /// With this many cores busy compiling, a JVM has not warmed up.
 pub(super) const COLD_CORES: f64 = 0.25;
-
-/// Writes back the dirty pages of the file system that holds `dir`.
-pub(super) fn write_back(dir: &Path) -> Result<()> {
-    let dir = rustix::fs::open(dir, OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty())?;
-    Ok(rustix::fs::syncfs(dir)?)
-}
 
 /// The CPU time of all brokers.
 #[derive(Clone, Copy, Default)]

@@ -12,11 +12,9 @@
 mod brokers;
 mod chart;
 mod disk_jobs;
-mod disks;
 mod failover;
 mod faults;
 mod job;
-mod launcher;
 mod loads;
 mod meter;
 mod monitor;
@@ -39,6 +37,7 @@ use anyhow::{Result, anyhow, ensure};
 use clap::{ValueEnum as _, value_parser};
 
 use crate::disk::{self, Disk, Spec};
+use crate::launcher::Launcher;
 use crate::run::Run;
 use crate::stalls::syncs::Syncs;
 use crate::time::now;
@@ -46,7 +45,6 @@ use crate::writes::parse_seconds;
 use crate::writes::producer::resolve;
 use crate::{broker, interrupt, machine};
 use job::Job;
-use launcher::Launcher;
 use results::{Outcome, Results, Turn};
 use session::Session;
 use subject::{Kind, Mode, Subject};

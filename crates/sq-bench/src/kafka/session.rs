@@ -13,10 +13,10 @@ use tempfile::TempDir;
 
 use super::Bench;
 use super::brokers::Brokers;
-use super::disks::Disks;
-use super::meter::{COLD_CORES, Cpu, Meter, write_back};
+use super::meter::{COLD_CORES, Cpu, Meter};
 use super::subject::{Mode, Source, Subject};
 use crate::cluster::brokers::retry;
+use crate::disk::set::{Disks, write_back};
 use crate::interrupt;
 use crate::machine::Pid;
 use crate::stalls::syncs::Syncs;

@@ -19,8 +19,8 @@ const SCRIPT: &str = concat!(
 
 /// The output of `reference.py --fetch`.
 #[derive(Deserialize)]
-pub(super) struct Launcher {
-    pub(super) version: String,
+pub(crate) struct Launcher {
+    pub(crate) version: String,
     /// The command line of a tool, up to its main class.
     tools: Vec<String>,
 }
@@ -33,7 +33,7 @@ struct Ready {
 }
 
 /// The launcher's process. It kills Kafka when its input ends, which also happens if this process is killed.
-pub(super) struct Supervisor(Subprocess);
+pub(crate) struct Supervisor(Subprocess);
 
 impl Drop for Supervisor {
     fn drop(&mut self) {
@@ -44,7 +44,7 @@ impl Drop for Supervisor {
 
 impl Launcher {
     /// Checks the prerequisites, and downloads Kafka unless an earlier run did.
-    pub(super) fn fetch() -> Result<Self> {
+    pub(crate) fn fetch() -> Result<Self> {
         ensure!(
             Path::new(SCRIPT).is_file(),
             "{SCRIPT} is missing; run sq-bench on the machine that has its source tree"
@@ -63,7 +63,7 @@ impl Launcher {
     }
 
     /// Runs one of the main classes behind Kafka's scripts.
-    pub(super) fn tool(&self, class: &str) -> Result<Command> {
+    pub(crate) fn tool(&self, class: &str) -> Result<Command> {
         let (java, options) = self
             .tools
             .split_first()
@@ -87,7 +87,7 @@ fn require(what: &str, program: &str, arguments: &[&str]) -> Result<()> {
 }
 
 /// Starts Kafka in `dir`. Returns its supervisor, its bootstrap servers, and the pid of each node.
-pub(super) fn start(
+pub(crate) fn start(
     dir: &Path,
     nodes: u8,
     heap: &str,

@@ -7,24 +7,24 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, ensure};
+use rustix::fs::{Mode, OFlags};
 
-use super::meter::write_back;
+use super::{Counts, Disk, Limits, Spec};
 use crate::broker::create_dir;
-use crate::disk::{Counts, Disk, Limits, Spec};
 use crate::interrupt;
 use crate::time::sleep;
 
-pub(super) struct Disks {
+pub(crate) struct Disks {
     /// One for each broker, in the order in which they start.
     data: Vec<Disk>,
     /// The same for sq's journals, or empty.
     journals: Vec<Disk>,
-    pub(super) limits: Limits,
+    pub(crate) limits: Limits,
 }
 
 /// Lifts the limits when dropped.
 #[must_use]
-pub(super) struct Limited<'a>(&'a Disks);
+pub(crate) struct Limited<'a>(&'a Disks);
 
 impl Drop for Limited<'_> {
     fn drop(&mut self) {
@@ -33,7 +33,7 @@ impl Drop for Limited<'_> {
 }
 
 impl Disks {
-    pub(super) fn mount(spec: Spec, dir: &Path, brokers: u8, has_journals: bool) -> Result<Self> {
+    pub(crate) fn mount(spec: Spec, dir: &Path, brokers: u8, has_journals: bool) -> Result<Self> {
         let mount = |name: &str, count: u8| -> Result<Vec<Disk>> {
             (0..count)
                 .map(|index| Disk::mount(spec, &dir.join(format!("{name}-{index}"))))
@@ -46,7 +46,7 @@ impl Disks {
         })
     }
 
-    pub(super) fn mount_point(&self, broker: usize) -> Result<&Path> {
+    pub(crate) fn mount_point(&self, broker: usize) -> Result<&Path> {
         Ok(self
             .data
             .get(broker)
@@ -55,7 +55,7 @@ impl Disks {
     }
 
     /// Makes `data_dir` a link to the broker's disk.
-    pub(super) fn place_data(&self, broker: usize, data_dir: &Path) -> Result<()> {
+    pub(crate) fn place_data(&self, broker: usize, data_dir: &Path) -> Result<()> {
         // Kafka refuses a directory that holds `lost+found`.
         let target = self.mount_point(broker)?.join("data");
         create_dir(&target)?;
@@ -63,7 +63,7 @@ impl Disks {
     }
 
     /// Puts the broker's journal on its second disk, if it has one. Returns the settings that it needs for that.
-    pub(super) fn place_journal(
+    pub(crate) fn place_journal(
         &self,
         broker: usize,
         sq: &Path,
@@ -89,7 +89,7 @@ impl Disks {
         Ok(String::new())
     }
 
-    pub(super) fn has_journals(&self) -> bool {
+    pub(crate) fn has_journals(&self) -> bool {
         !self.journals.is_empty()
     }
 
@@ -98,18 +98,18 @@ impl Disks {
     }
 
     /// Writes back the dirty pages at full speed, and then sets the limits.
-    pub(super) fn limited(&self) -> Result<Limited<'_>> {
+    pub(crate) fn limited(&self) -> Result<Limited<'_>> {
         self.write_back()?;
         let limited = Limited(self);
         self.limit(self.limits)?;
         Ok(limited)
     }
 
-    pub(super) fn limit(&self, limits: Limits) -> Result<()> {
+    pub(crate) fn limit(&self, limits: Limits) -> Result<()> {
         self.all().try_for_each(|disk| disk.limit(Some(limits)))
     }
 
-    pub(super) fn lift(&self) {
+    pub(crate) fn lift(&self) {
         for disk in self.all() {
             // A disk that has failed says so again when it is counted.
             let _ = disk.limit(None);
@@ -117,7 +117,7 @@ impl Disks {
     }
 
     /// Writes back the dirty pages of all disks at once.
-    pub(super) fn write_back(&self) -> Result<()> {
+    pub(crate) fn write_back(&self) -> Result<()> {
         thread::scope(|scope| {
             let syncs: Vec<_> = self
                 .all()
@@ -137,13 +137,19 @@ impl Disks {
     }
 
     /// The sum over all disks. It fails if any has failed.
-    pub(super) fn counts(&self) -> Result<Counts> {
+    pub(crate) fn counts(&self) -> Result<Counts> {
         sum(self.all())
     }
 
-    pub(super) fn first_broker_counts(&self) -> Result<Counts> {
+    pub(crate) fn first_broker_counts(&self) -> Result<Counts> {
         sum(self.data.first().into_iter().chain(self.journals.first()))
     }
+}
+
+/// Writes back the dirty pages of the file system that holds `dir`.
+pub(crate) fn write_back(dir: &Path) -> Result<()> {
+    let dir = rustix::fs::open(dir, OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty())?;
+    Ok(rustix::fs::syncfs(dir)?)
 }
 
 fn sum<'a>(mut disks: impl Iterator<Item = &'a Disk>) -> Result<Counts> {
