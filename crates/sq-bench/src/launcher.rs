@@ -18,7 +18,7 @@ const SCRIPT: &str = concat!(
 );
 
 /// The output of `reference.py --fetch`.
-#[derive(Deserialize)]
+#[derive(Clone, Deserialize)]
 pub(crate) struct Launcher {
     pub(crate) version: String,
     /// The command line of a tool, up to its main class.
@@ -64,6 +64,13 @@ impl Launcher {
 
     /// Runs one of the main classes behind Kafka's scripts.
     pub(crate) fn tool(&self, class: &str) -> Result<Command> {
+        let mut command = self.java()?;
+        command.arg(format!("org.apache.kafka.tools.{class}"));
+        Ok(command)
+    }
+
+    /// A JVM with Kafka's clients and tools on its class path.
+    pub(crate) fn java(&self) -> Result<Command> {
         let (java, options) = self
             .tools
             .split_first()
@@ -72,7 +79,6 @@ impl Launcher {
         command
             .args(options)
             .arg("-Dorg.slf4j.simpleLogger.defaultLogLevel=error");
-        command.arg(format!("org.apache.kafka.tools.{class}"));
         Ok(command)
     }
 }
@@ -81,7 +87,7 @@ fn require(what: &str, program: &str, arguments: &[&str]) -> Result<()> {
     let output = Command::new(program).args(arguments).output();
     ensure!(
         output.is_ok_and(|output| output.status.success()),
-        "Kafka and its tools need {what} on PATH as `{program}`; install it, or leave them out with --subjects and --jobs"
+        "Kafka and its tools need {what} on PATH as `{program}`; install it, or leave them out with --subjects, and --jobs or --clients"
     );
     Ok(())
 }

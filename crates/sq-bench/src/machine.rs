@@ -38,6 +38,13 @@ impl Pid {
         Ok(compilers.filter_map(|stat| cpu_time(&stat)).sum())
     }
 
+    /// The program and its arguments; empty once the process has exited.
+    #[cfg(target_os = "linux")]
+    pub(crate) fn command_line(self) -> Result<Vec<String>> {
+        let text = read(&format!("/proc/{}/cmdline", self.0))?;
+        Ok(text.split_terminator('\0').map(str::to_owned).collect())
+    }
+
     /// The process's current and peak memory.
     pub(crate) fn memory(self) -> Result<Memory> {
         let status = read(&format!("/proc/{}/status", self.0))?;
@@ -73,6 +80,41 @@ pub(crate) fn allow_open_files() -> Result<()> {
 pub(crate) fn available_mib() -> Result<f64> {
     let kib = status_kib(&read("/proc/meminfo")?, "MemAvailable:");
     Ok(kib.context("/proc/meminfo has no MemAvailable")? / KIB_PER_MIB)
+}
+
+/// The time of all cores since the machine started.
+#[cfg(target_os = "linux")]
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Ticks {
+    /// It includes the time that a hypervisor gave to others.
+    busy: f64,
+    all: f64,
+}
+
+#[cfg(target_os = "linux")]
+impl Ticks {
+    fn parse(stat: &str) -> Option<Self> {
+        // The later fields count guests, whose time is also in the first two.
+        let fields = stat.split_whitespace().skip(1).take(8);
+        let ticks: Vec<f64> = fields
+            .map(|field| field.parse().ok())
+            .collect::<Option<_>>()?;
+        let all = ticks.iter().sum();
+        let idle: f64 = ticks.get(3..5)?.iter().sum();
+        Some(Self {
+            busy: all - idle,
+            all,
+        })
+    }
+
+    pub(crate) fn busy_share_since(self, earlier: Self) -> f64 {
+        (self.busy - earlier.busy) / (self.all - earlier.all)
+    }
+}
+
+#[cfg(target_os = "linux")]
+pub(crate) fn ticks() -> Result<Ticks> {
+    Ticks::parse(&read("/proc/stat")?).context("/proc/stat has no times")
 }
 
 /// The mean number of runnable tasks over the last minute.
@@ -126,6 +168,14 @@ mod tests {
         let stat = "42 (a) b (c) S 1 42 42 0 -1 4194304 1 2 3 4 150 50 0 0 20 0 9 0 77 1 2";
         assert_eq!(cpu_time(stat), Some(Duration::from_secs(2)));
         assert_eq!(cpu_time("42 (short) S 1"), None);
+    }
+
+    #[cfg(target_os = "linux")]
+    #[test]
+    fn waiting_for_a_disk_is_idle_and_stolen_time_is_busy() {
+        let earlier = super::Ticks::parse("cpu  0 0 0 100 0 0 0 0 0 0").unwrap();
+        let later = super::Ticks::parse("cpu  10 0 10 130 45 0 0 5 7 0\ncpu0 1").unwrap();
+        assert!((later.busy_share_since(earlier) - 0.25).abs() < 1e-9);
     }
 
     #[test]

@@ -8,6 +8,8 @@ mod broker;
 mod cluster;
 #[cfg(target_os = "linux")]
 mod disk;
+#[cfg(target_os = "linux")]
+mod events;
 mod fetch;
 mod floor;
 mod groups;
@@ -60,6 +62,9 @@ enum Command {
     /// Mounts a modelled network disk until Ctrl-C, for the --dir of another command. Needs root.
     #[cfg(target_os = "linux")]
     Disk(disk::Args),
+    /// Client latency during background work and planned events, on modelled disks. Needs root.
+    #[cfg(target_os = "linux")]
+    Events(events::Args),
     /// Produce latency and throughput, memory and start-up time.
     Produce(produce::Args),
     /// Writes to many partitions, the shared journal, closed-loop rolls and the cost of metrics.
@@ -97,6 +102,10 @@ enum Command {
     #[cfg(target_os = "linux")]
     #[command(hide = true)]
     DiskServer(disk::server::Args),
+    /// Subprocess of `events`: the steady clients.
+    #[cfg(target_os = "linux")]
+    #[command(hide = true)]
+    SteadyClients(events::steady::Args),
     /// Subprocess: a tailing consumer.
     #[command(hide = true)]
     Tail(tail::Args),
@@ -110,6 +119,10 @@ fn main() -> Result<()> {
         Command::Disk(args) => disk::run(&args),
         #[cfg(target_os = "linux")]
         Command::DiskServer(args) => disk::server::run(&args),
+        #[cfg(target_os = "linux")]
+        Command::Events(args) => events::run(&args),
+        #[cfg(target_os = "linux")]
+        Command::SteadyClients(args) => events::steady::run(&args),
         Command::Produce(args) => produce::run(&args),
         Command::Writes(args) => writes::run(&args),
         Command::Fetch(args) => fetch::run(&args),

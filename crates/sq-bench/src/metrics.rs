@@ -7,19 +7,23 @@ use anyhow::{Context as _, Result, ensure};
 
 /// The text of one scrape.
 #[derive(Debug)]
-pub(crate) struct Metrics(String);
+pub(crate) struct Metrics(pub(crate) String);
+
+/// The response to a GET. It fails unless the status is 200.
+pub(crate) fn get(address: SocketAddr, path: &str) -> Result<String> {
+    let mut stream = TcpStream::connect(address)?;
+    let request = format!("GET {path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n");
+    stream.write_all(request.as_bytes())?;
+    let mut response = String::new();
+    stream.read_to_string(&mut response)?;
+    let status = response.lines().next().unwrap_or_default();
+    ensure!(status.contains(" 200 "), "GET {path} failed: {status:?}");
+    Ok(response)
+}
 
 impl Metrics {
     pub(crate) fn scrape(address: SocketAddr) -> Result<Self> {
-        let mut stream = TcpStream::connect(address)?;
-        let request =
-            format!("GET /metrics HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n");
-        stream.write_all(request.as_bytes())?;
-        let mut response = String::new();
-        stream.read_to_string(&mut response)?;
-        let status = response.lines().next().unwrap_or_default();
-        ensure!(status.contains(" 200 "), "the scrape failed: {status:?}");
-        Ok(Self(response))
+        get(address, "/metrics").map(Self)
     }
 
     /// The value of a series, or the sum over all labels if `name` has none.

@@ -1,4 +1,4 @@
-//! Write pauses during failures and restarts.
+//! Write pauses after a broker is killed.
 //!
 //! An idempotent producer sends a record every millisecond, round-robin over the measured partitions.
 //! The pause is the longest time from send to acknowledgement, so it includes the client's retries.
@@ -25,7 +25,7 @@ const SEND_INTERVAL: Duration = Duration::from_millis(1);
 /// How long the load runs before and after each fault.
 const SETTLE: Duration = Duration::from_secs(1);
 /// Enough for every broker to lead one.
-const PARTITIONS: i32 = 8;
+pub(super) const PARTITIONS: i32 = 8;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Fault {
@@ -33,7 +33,6 @@ pub(super) enum Fault {
     Controller,
     Wide,
     Follower,
-    Restart,
 }
 
 #[derive(Default)]
@@ -62,12 +61,22 @@ pub(super) fn run(bench: &Bench<'_>, fault: Fault) -> Result<Vec<Row>> {
         Fault::Controller => ("kill -9 of the leader that also leads Raft", 2_000.0),
         Fault::Wide => (wide.as_str(), 5_000.0),
         Fault::Follower => ("kill -9 of a follower", 300.0),
-        Fault::Restart => ("rolling restart", 300.0),
     };
-    let (mut pauses_ms, mut failed) = (Vec::new(), 0);
+    rows(bench, name, target_ms, || round(bench, fault))
+}
+
+/// Runs the rounds. Each returns its pause in milliseconds and its failed deliveries.
+pub(super) fn rows(
+    bench: &Bench<'_>,
+    name: &str,
+    target_ms: f64,
+    round: impl Fn() -> Result<(f64, f64)>,
+) -> Result<Vec<Row>> {
+    let mut pauses_ms = Vec::new();
+    let mut failed = 0.0;
     for _ in 0..bench.args.rounds {
-        let (pause_us, failures) = round(bench, fault)?;
-        pauses_ms.push(float(pause_us) / 1e3);
+        let (pause_ms, failures) = round()?;
+        pauses_ms.push(pause_ms);
         failed += failures;
     }
     let note = format!("median of {pauses_ms:.0?}");
@@ -81,15 +90,14 @@ pub(super) fn run(bench: &Bench<'_>, fault: Fault) -> Result<Vec<Row>> {
         .note(note),
         at_most(
             format!("{name}: failed deliveries"),
-            float(failed),
+            failed,
             Unit::Count,
             0.0,
         ),
     ])
 }
 
-/// Returns the pause in microseconds and the number of failed deliveries.
-fn round(bench: &Bench<'_>, fault: Fault) -> Result<(u64, u64)> {
+fn round(bench: &Bench<'_>, fault: Fault) -> Result<(f64, f64)> {
     let mut cluster = Cluster::start(bench, "")?;
     let count = if fault == Fault::Wide {
         bench.args.partitions
@@ -125,11 +133,14 @@ fn round(bench: &Bench<'_>, fault: Fault) -> Result<(u64, u64)> {
         )
     })?;
     let seen = producer.context();
-    Ok((seen.longest_us.load(Relaxed), seen.failed.load(Relaxed)))
+    Ok((
+        float(seen.longest_us.load(Relaxed)) / 1e3,
+        float(seen.failed.load(Relaxed)),
+    ))
 }
 
-/// Picks the broker to kill (none for a rolling restart) and the partitions to measure.
-fn choose(cluster: &Cluster, fault: Fault) -> Result<(Option<u32>, Vec<i32>)> {
+/// Picks the broker to kill and the partitions to measure.
+fn choose(cluster: &Cluster, fault: Fault) -> Result<(u32, Vec<i32>)> {
     let all = cluster.partitions()?;
     let controller = cluster.status()?.controller;
     ensure!(controller.is_some(), "the cluster has no controller");
@@ -137,11 +148,12 @@ fn choose(cluster: &Cluster, fault: Fault) -> Result<(Option<u32>, Vec<i32>)> {
         .iter()
         .find(|p| p.leader.is_some() && (p.leader == controller) == (fault == Fault::Controller));
     let first = first.context("no partition has a suitable leader")?;
+    let leader = first.leader.context("the partition has no leader")?;
     Ok(match fault {
-        Fault::Leader | Fault::Controller => (first.leader, vec![first.index]),
+        Fault::Leader | Fault::Controller => (leader, vec![first.index]),
         Fault::Wide => {
             let led = all.iter().filter(|p| p.leader == first.leader);
-            (first.leader, led.map(|p| p.index).collect())
+            (leader, led.map(|p| p.index).collect())
         }
         Fault::Follower => {
             let active = first.segments.iter().filter(|s| s.state == "active");
@@ -149,26 +161,17 @@ fn choose(cluster: &Cluster, fault: Fault) -> Result<(Option<u32>, Vec<i32>)> {
                 .flat_map(|s| &s.replicas)
                 .find(|&&id| ![first.leader, controller].contains(&Some(id)));
             (
-                Some(*follower.context("the partition has no follower")?),
+                *follower.context("the partition has no follower")?,
                 vec![first.index],
             )
         }
-        Fault::Restart => (None, all.iter().map(|p| p.index).collect()),
     })
 }
 
-fn inject(cluster: &mut Cluster, victim: Option<u32>) -> Result<()> {
+fn inject(cluster: &mut Cluster, victim: u32) -> Result<()> {
     sleep(SETTLE);
-    if let Some(id) = victim {
-        cluster.kill(id)?;
-        sleep(2 * SETTLE);
-        return Ok(());
-    }
-    let ids: Vec<_> = cluster.brokers().map(|(id, _)| id).collect();
-    for id in ids {
-        cluster.restart(id)?;
-        sleep(SETTLE);
-    }
+    cluster.kill(victim)?;
+    sleep(2 * SETTLE);
     Ok(())
 }
 

@@ -3,6 +3,8 @@
 mod balance;
 pub(crate) mod brokers;
 mod failover;
+#[cfg(target_os = "linux")]
+mod restart;
 mod rolls;
 mod steady;
 
@@ -73,7 +75,8 @@ enum Job {
     KillWide,
     /// Write pause after kill -9 of a follower.
     KillFollower,
-    /// Write pause during a rolling restart.
+    /// Write pause during the event `restart`, on the local disk.
+    #[cfg(target_os = "linux")]
     Restart,
     /// Throughput and false failovers under saturating load.
     Saturate,
@@ -124,7 +127,8 @@ impl Bench<'_> {
             Job::KillController => failover::run(self, Fault::Controller),
             Job::KillWide => failover::run(self, Fault::Wide),
             Job::KillFollower => failover::run(self, Fault::Follower),
-            Job::Restart => failover::run(self, Fault::Restart),
+            #[cfg(target_os = "linux")]
+            Job::Restart => restart::run(self),
             Job::Saturate => steady::saturate(self),
             Job::Latency => steady::latency(self),
             Job::Idle => steady::idle(self),

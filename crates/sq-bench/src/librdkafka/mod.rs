@@ -26,6 +26,8 @@ use crate::stats::{Latencies, Summary};
 use crate::time::now;
 use many::Messages;
 pub(crate) use sender::Sender;
+#[cfg(target_os = "linux")]
+pub(crate) use sender::flush;
 
 /// The response timeout after which a run fails.
 pub(crate) const CLIENT_TIMEOUT: Duration = Duration::from_mins(1);
@@ -79,19 +81,26 @@ pub(crate) struct Transfer {
 /// One of the library's settings.
 #[derive(Clone, Debug)]
 pub(crate) struct Setting {
-    key: String,
-    value: String,
+    pub(crate) key: String,
+    pub(crate) value: String,
+}
+
+impl From<(&str, &str)> for Setting {
+    fn from((key, value): (&str, &str)) -> Self {
+        Self {
+            key: key.to_owned(),
+            value: value.to_owned(),
+        }
+    }
 }
 
 impl FromStr for Setting {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let (key, value) = text.split_once('=').ok_or("expected KEY=VALUE")?;
-        Ok(Self {
-            key: key.to_owned(),
-            value: value.to_owned(),
-        })
+        text.split_once('=')
+            .map(Self::from)
+            .ok_or("expected KEY=VALUE")
     }
 }
 
@@ -104,16 +113,21 @@ pub(crate) fn config(bootstrap: &str) -> ClientConfig {
 
 /// An idempotent producer that retries for 30 s. The default backoffs grow to seconds and would
 /// dominate a pause.
+pub(crate) const RETRYING: [(&str, &str); 7] = [
+    ("enable.idempotence", "true"),
+    ("linger.ms", "0"),
+    ("message.timeout.ms", "30000"),
+    ("retry.backoff.ms", "10"),
+    ("retry.backoff.max.ms", "50"),
+    ("reconnect.backoff.ms", "10"),
+    ("reconnect.backoff.max.ms", "50"),
+];
+
 pub(crate) fn retrying_producer(bootstrap: &str) -> ClientConfig {
     let mut config = config(bootstrap);
-    config
-        .set("enable.idempotence", "true")
-        .set("linger.ms", "0")
-        .set("message.timeout.ms", "30000")
-        .set("retry.backoff.ms", "10")
-        .set("retry.backoff.max.ms", "50")
-        .set("reconnect.backoff.ms", "10")
-        .set("reconnect.backoff.max.ms", "50");
+    for (key, value) in RETRYING {
+        config.set(key, value);
+    }
     config
 }
 

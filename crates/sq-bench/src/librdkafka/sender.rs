@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use rdkafka::bindings as c;
+use rdkafka::client::{Client, ClientContext};
 use rdkafka::error::{KafkaError, RDKafkaErrorCode};
 use rdkafka::producer::{BaseProducer, BaseRecord, Producer as _};
 
@@ -64,23 +65,24 @@ impl Sender {
 
     /// Waits until every record is acknowledged, and commits the transaction if there is one.
     pub(crate) fn commit(&self) -> Result<()> {
-        self.flush(CLIENT_TIMEOUT)?;
+        // A failed record stays in the queue, because its report is never polled.
+        flush(self.producer.client(), CLIENT_TIMEOUT)?;
         if self.is_transactional {
             self.producer.commit_transaction(CLIENT_TIMEOUT)?;
         }
         Ok(())
     }
+}
 
-    #[expect(unsafe_code, reason = "the safe flush waits in steps of 100 ms")]
-    fn flush(&self, timeout: Duration) -> Result<()> {
-        let timeout_ms = i32::try_from(timeout.as_millis())?;
-        // SAFETY: the client is alive for as long as `self` is borrowed.
-        let code = unsafe { c::rd_kafka_flush(self.producer.client().native_ptr(), timeout_ms) };
-        // A failed record stays in the queue, because its report is never polled.
-        ensure!(
-            code == c::rd_kafka_resp_err_t::RD_KAFKA_RESP_ERR_NO_ERROR,
-            "a record failed or was not acknowledged within {timeout:?}"
-        );
-        Ok(())
-    }
+/// Waits until the producer's queue is empty. A record leaves it when its delivery report, if any, has been polled.
+#[expect(unsafe_code, reason = "the safe flush waits in steps of 100 ms")]
+pub(crate) fn flush(producer: &Client<impl ClientContext>, timeout: Duration) -> Result<()> {
+    let timeout_ms = i32::try_from(timeout.as_millis())?;
+    // SAFETY: the client is alive for as long as it is borrowed.
+    let code = unsafe { c::rd_kafka_flush(producer.native_ptr(), timeout_ms) };
+    ensure!(
+        code == c::rd_kafka_resp_err_t::RD_KAFKA_RESP_ERR_NO_ERROR,
+        "a record failed or was not acknowledged within {timeout:?}"
+    );
+    Ok(())
 }

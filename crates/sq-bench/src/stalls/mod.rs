@@ -37,7 +37,7 @@ pub(crate) struct Args {
     /// Records per second, over all partitions.
     #[arg(long, default_value_t = 500, value_parser = value_parser!(u32).range(1..))]
     rate: u32,
-    /// Seconds with a slow broker, or with rolls. The load without them runs a third as long.
+    /// Seconds with a slow broker, or at most with rolls. The load without them runs a third as long.
     #[arg(long, default_value_t = 36, value_parser = value_parser!(u32).range(6..))]
     seconds: u32,
     /// What a slow broker adds to each sync, or to each round trip, in milliseconds.
@@ -46,7 +46,7 @@ pub(crate) struct Args {
     /// Partitions in the burst jobs.
     #[arg(long, default_value_t = 1_000, value_parser = value_parser!(i32).range(1..))]
     partitions: i32,
-    /// Records that fill a segment in the burst jobs.
+    /// Records that each partition gets before it rolls, in the burst jobs.
     #[arg(long, default_value_t = 8, value_parser = value_parser!(u64).range(1..=100_000))]
     segment_records: u64,
     /// What the burst jobs add to each sync, in milliseconds.
@@ -73,7 +73,7 @@ enum Job {
     CutLeader,
     /// The same for a leader that is also the controller.
     CutController,
-    /// Partitions of a standalone broker that all roll together.
+    /// The event `rolls` on a standalone broker, on the local disk.
     Burst,
     /// The same with replication factor 3.
     BurstCluster,
