@@ -75,8 +75,8 @@ pub(super) fn rows(
     let mut pauses_ms = Vec::new();
     let mut failed = 0.0;
     for _ in 0..bench.args.rounds {
-        let (pause_ms, failures) = round()?;
-        pauses_ms.push(pause_ms);
+        let (pause, failures) = round()?;
+        pauses_ms.push(pause);
         failed += failures;
     }
     let note = format!("median of {pauses_ms:.0?}");

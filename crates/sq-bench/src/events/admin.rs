@@ -57,6 +57,15 @@ impl Admin {
         Ok(found.partitions)
     }
 
+    pub(super) fn leader(self, topic: &str, index: i32) -> Result<SocketAddr> {
+        let partitions = self.partitions(topic)?;
+        let partition = partitions.iter().find(|p| p.partition_index == index);
+        let id = partition.context("no such partition")?.leader_id;
+        self.brokers()?
+            .remove(&id)
+            .context("the partition has no leader")
+    }
+
     /// Whether the ISR of every partition is complete.
     pub(super) fn is_in_sync(self) -> Result<bool> {
         let request = MetadataRequest::default().with_topics(None);

@@ -8,6 +8,7 @@ use super::backlog::{Backlog, TOPIC, evict};
 use super::brokers::Brokers;
 use super::clock::{seconds, wait_for};
 use super::course::Course;
+use crate::interrupt;
 use crate::time::{now, sleep};
 
 /// The work has begun once the disks have read this much. The steady clients read nothing from them.
@@ -24,7 +25,9 @@ pub(super) fn upload(brokers: &Brokers<'_>, backlog: Backlog) -> Result<Course> 
     let start = || {
         brokers
             .admin()?
-            .alter(TOPIC, "remote.storage.enable", "true")
+            .alter(TOPIC, "remote.storage.enable", "true")?;
+        // Without a backup, sq would pace the uploads.
+        brokers.command(&["backup"])
     };
     follow(brokers, most_of(backlog.bytes()), start, uploaded)
 }
@@ -71,20 +74,21 @@ fn most_of(bytes: u64) -> u64 {
     bytes / 10 * 9
 }
 
-/// Starts the work. Its window lasts from its first read until `progress` has grown by `goal_bytes`.
-fn follow(
+/// Starts the work, and keeps the result of `start` until the end.
+/// The window lasts from its first read until `progress` has grown by `goal_bytes`.
+fn follow<T>(
     brokers: &Brokers<'_>,
     goal_bytes: u64,
-    start: impl FnOnce() -> Result<()>,
+    start: impl FnOnce() -> Result<T>,
     progress: impl Fn() -> Result<u64>,
 ) -> Result<Course> {
     let before = progress()?;
     evict(brokers)?;
     let counts = brokers.disk_counts()?;
-    start()?;
+    let _running = start()?;
     let deadline = now() + brokers.plan.limit;
     while brokers.disk_counts()?.since(counts).read_bytes < FIRST_READ_BYTES {
-        crate::interrupt::check()?;
+        interrupt::check()?;
         ensure!(now() < deadline, "the work read nothing from the disks");
         sleep(START_POLL_INTERVAL);
     }

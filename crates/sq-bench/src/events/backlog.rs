@@ -38,23 +38,23 @@ pub(super) struct Backlog {
 }
 
 impl Backlog {
-    /// Sized so that the event keeps the disks busy for about half of the period or more.
+    /// Sized so that the event lasts for half of the period or more.
     fn size(plan: &Plan) -> Result<Option<Self>> {
         let brokers = u64::from(plan.brokers);
         let spread = 4 * i32::from(plan.brokers);
-        // In quarters of what one disk transfers in half of the period.
-        let (partitions, replicas, quarters) = match plan.event {
-            Event::Replay | Event::Balance => (PINNED_PARTITIONS.into(), 1, 4),
-            Event::Upload => (spread, 1, 4 * brokers),
+        // In sixteenths of what one disk transfers in the period.
+        let (partitions, replicas, sixteenths) = match plan.event {
+            Event::Replay | Event::Balance => (PINNED_PARTITIONS.into(), 1, 8),
+            Event::Upload => (spread, 1, 8 * brokers),
             Event::Compaction => (spread, plan.replicas(), brokers),
-            Event::Repair => (spread, 2, 6),
-            Event::Join | Event::Drain => (spread, plan.replicas(), 2),
-            Event::Retention => (spread, plan.replicas(), 4),
+            Event::Repair => (spread, 2, 10),
+            Event::Join | Event::Drain => (spread, plan.replicas(), 4),
+            Event::Retention => (spread, plan.replicas(), 8),
             Event::Bulk | Event::Create | Event::Rolls | Event::Move | Event::Restart => {
                 return Ok(None);
             }
         };
-        let bytes = plan.limits()?.bytes_per_second.get() * plan.period.as_secs() * quarters / 8;
+        let bytes = plan.limits()?.bytes_per_second.get() * plan.period.as_secs() * sixteenths / 16;
         Ok(Some(Self {
             partitions,
             replicas,

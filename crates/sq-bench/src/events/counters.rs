@@ -20,7 +20,7 @@ pub(super) struct Counters {
 
 impl Counters {
     pub(super) fn read(metrics: &Metrics, is_cluster: bool) -> Result<Self> {
-        let in_cluster = |name| {
+        let of_member = |name| {
             if is_cluster {
                 metrics.get(name)
             } else {
@@ -30,11 +30,11 @@ impl Counters {
         Ok(Self {
             rolls: metrics.get("sq_rolls_total")?,
             failure_rolls: metrics.get("sq_rolls_total{trigger=\"failure\"}")?,
-            expired_sessions: in_cluster("sq_session_expirations_total")?,
+            expired_sessions: of_member("sq_session_expirations_total")?,
             syncs: metrics.get("sq_disk_sync_seconds_count")?
                 - metrics.get("sq_journal_commits_total")?,
             metadata_entries: metrics.get("sq_raft_committed_entries")?,
-            slow_brokers: in_cluster("sq_broker_slow")?,
+            slow_brokers: of_member("sq_broker_slow")?,
         })
     }
 

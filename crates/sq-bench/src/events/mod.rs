@@ -22,6 +22,7 @@ mod kafka_node;
 mod neighbours;
 mod plan;
 mod planned;
+mod quiet;
 mod report;
 mod samples;
 mod sq_node;
@@ -79,7 +80,7 @@ pub(crate) struct Args {
     /// Its records per second, over all partitions.
     #[arg(long, default_value_t = 100, value_parser = value_parser!(u32).range(1..=100_000))]
     rate: u32,
-    /// Seconds of warm-up for the clients [default: 2, or 15 with Kafka or Java].
+    /// The fewest seconds of warm-up for the clients [default: 3, or 15 with Kafka or Java].
     #[arg(long, value_name = "SECONDS", value_parser = value_parser!(u64).range(..=3_600))]
     warm_up: Option<u64>,
     /// Seconds at rest before each event.
@@ -231,6 +232,7 @@ impl Bench<'_> {
             for (client_name, client) in &self.clients {
                 let has_jvm =
                     matches!(subject, Subject::Kafka) || matches!(client, Client::Java(_));
+                let warm_up = if has_jvm { 15 } else { 3 };
                 let plan = Plan {
                     event,
                     subject: subject.clone(),
@@ -244,11 +246,7 @@ impl Bench<'_> {
                     client_settings: args.client_set.clone(),
                     partitions: args.partitions,
                     rate: args.rate,
-                    warm_up: Duration::from_secs(args.warm_up.unwrap_or(if has_jvm {
-                        15
-                    } else {
-                        2
-                    })),
+                    warm_up: Duration::from_secs(args.warm_up.unwrap_or(warm_up)),
                     rest: Duration::from_secs(args.rest_seconds),
                     period: Duration::from_secs(args.seconds),
                     limit: Duration::from_secs(args.limit_seconds),

@@ -1,6 +1,5 @@
 //! Other clients that use the whole disk for a period.
 
-use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::thread;
 use std::time::Duration;
@@ -10,9 +9,10 @@ use rdkafka::message::{DeliveryResult, Message as _};
 use rdkafka::producer::{BaseRecord, Producer as _, ProducerContext, ThreadedProducer};
 use rdkafka::{ClientConfig, ClientContext};
 
+use super::admin::Admin;
 use super::backlog::{self, Backlog, evict};
 use super::brokers::Brokers;
-use super::clock::seconds;
+use super::clock::{persist, seconds};
 use super::course::Course;
 use crate::batch::value;
 use crate::interrupt;
@@ -33,7 +33,7 @@ const FETCH_BYTES: i32 = 1 << 20;
 
 /// A consumer for each partition reads it from the start. When all are done, they start over with an empty page cache.
 pub(super) fn replay(brokers: &Brokers<'_>, backlog: Backlog) -> Result<Course> {
-    let leader = brokers.admin()?.0;
+    let admin = brokers.admin()?;
     let start = seconds();
     let end = start + brokers.plan.period.as_secs_f64();
     let mut bytes = 0;
@@ -41,7 +41,7 @@ pub(super) fn replay(brokers: &Brokers<'_>, backlog: Backlog) -> Result<Course> 
         evict(brokers)?;
         bytes += thread::scope(|scope| {
             let consumers: Vec<_> = (0..backlog.partitions)
-                .map(|index| scope.spawn(move || read(leader, index, backlog.records(), end)))
+                .map(|index| scope.spawn(move || read(admin, index, backlog.records(), end)))
                 .collect();
             let results = consumers.into_iter().map(thread::ScopedJoinHandle::join);
             results
@@ -52,27 +52,29 @@ pub(super) fn replay(brokers: &Brokers<'_>, backlog: Backlog) -> Result<Course> 
     Ok(Course::new(start..seconds(), true, bytes))
 }
 
-/// Returns the bytes that it fetched.
-fn read(leader: SocketAddr, partition: i32, records: u64, until: f64) -> Result<u64> {
-    let mut connection = Connection::open(leader)?;
+/// Returns the bytes that it fetched. It follows the leader, which may move under the load.
+fn read(admin: Admin, partition: i32, records: u64, until: f64) -> Result<u64> {
     let mut offset = 0;
     let mut bytes = 0;
-    while offset < records && seconds() < until {
-        interrupt::check()?;
-        let from = [(partition, offset)];
-        let isolation = Isolation::ReadUncommitted;
-        for fetched in connection.fetch_partitions(
-            backlog::TOPIC,
-            &from,
-            FETCH_BYTES,
-            FETCH_BYTES,
-            isolation,
-        )? {
-            offset = fetched.next_offset.unwrap_or(offset);
-            bytes += fetched.bytes;
+    persist("replay", || {
+        let mut connection = Connection::open(admin.leader(backlog::TOPIC, partition)?)?;
+        while offset < records && seconds() < until {
+            interrupt::check()?;
+            let from = [(partition, offset)];
+            let isolation = Isolation::ReadUncommitted;
+            for fetched in connection.fetch_partitions(
+                backlog::TOPIC,
+                &from,
+                FETCH_BYTES,
+                FETCH_BYTES,
+                isolation,
+            )? {
+                offset = fetched.next_offset.unwrap_or(offset);
+                bytes += fetched.bytes;
+            }
         }
-    }
-    Ok(bytes)
+        Ok(bytes)
+    })
 }
 
 #[derive(Default)]

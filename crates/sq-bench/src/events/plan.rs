@@ -121,7 +121,7 @@ impl Plan {
             client_settings: Vec::new(),
             partitions: 1,
             rate: 100,
-            warm_up: Duration::from_secs(2),
+            warm_up: Duration::ZERO,
             rest: Duration::from_secs(1),
             period: Duration::from_secs(6),
             limit: Duration::from_secs(30),

@@ -10,13 +10,12 @@ use super::brokers::Brokers;
 use super::clock::{pause, seconds, wait_for};
 use super::course::Course;
 use super::plan::STEADY_TOPIC;
-use crate::stats::float;
+use super::quiet::{SteadyLoad, settle};
 
 /// How long a restarting broker stays down.
 const DOWNTIME: Duration = Duration::from_secs(1);
-const SLICE: Duration = Duration::from_millis(500);
-/// sq puts some work off for a few seconds, so a shorter lull proves nothing.
-const QUIET_SECONDS: f64 = 3.0;
+/// Long enough for every broker to apply a setting, or to show the effect of the last step.
+const MARGIN: Duration = Duration::from_millis(500);
 /// A shorter window would have too few samples.
 const SHORTEST_SECONDS: f64 = 2.0;
 
@@ -41,8 +40,10 @@ impl<'a, 'b> Planned<'a, 'b> {
         };
         let is_done = event(&mut planned)?;
         planned.step("deferred work");
-        let (end, is_quiet) = planned.settle(rest_iops)?;
-        let window = planned.start..end.max(planned.start + SHORTEST_SECONDS);
+        let earliest_end = (seconds() + MARGIN.as_secs_f64()).max(planned.start + SHORTEST_SECONDS);
+        let (busy_until, is_quiet) =
+            settle(planned.brokers, SteadyLoad::Measured { iops: rest_iops })?;
+        let window = planned.start..busy_until.max(earliest_end);
         Ok(Course {
             steps: planned.steps,
             ..Course::new(window, is_done && is_quiet, 0)
@@ -55,22 +56,6 @@ impl<'a, 'b> Planned<'a, 'b> {
 
     fn wait_for(&self, is_met: impl FnMut() -> Result<bool>) -> Result<bool> {
         wait_for(self.brokers.plan.limit, is_met)
-    }
-
-    /// Returns when the disks were last busy, and whether they became quiet within the limit.
-    fn settle(&self, rest_iops: f64) -> Result<(f64, bool)> {
-        let mut busy_until = seconds() + SLICE.as_secs_f64();
-        let is_quiet = self.wait_for(|| {
-            let began = seconds();
-            let before = self.brokers.disk_counts()?;
-            pause(SLICE)?;
-            let operations = self.brokers.disk_counts()?.since(before).operations;
-            if is_busy(float(operations) / (seconds() - began), rest_iops) {
-                busy_until = seconds();
-            }
-            Ok(seconds() >= busy_until + QUIET_SECONDS)
-        })?;
-        Ok((busy_until, is_quiet))
     }
 
     pub(super) fn create(&mut self) -> Result<bool> {
@@ -96,7 +81,7 @@ impl<'a, 'b> Planned<'a, 'b> {
             self.wait_for(|| Ok(rolls()? >= goal))?
         } else {
             // Kafka rolls a segment at its next append, and has no count of that in its protocol.
-            pause(plan.lap() + SLICE).map(|()| true)?
+            pause(plan.lap() + MARGIN).map(|()| true)?
         };
         admin.alter(STEADY_TOPIC, "segment.ms", WEEK_MS)?;
         Ok(is_done)
@@ -191,23 +176,5 @@ impl<'a, 'b> Planned<'a, 'b> {
             return Ok(());
         }
         self.brokers.admin()?.elect_leaders()
-    }
-}
-
-/// The margins cover the variation of the steady load, and a file system's own commits.
-fn is_busy(iops: f64, rest_iops: f64) -> bool {
-    iops > 1.3 * rest_iops + 150.0
-}
-
-#[cfg(test)]
-mod tests {
-    use super::is_busy;
-
-    #[test]
-    fn deferred_work_is_told_from_the_variation_at_rest() {
-        assert!(!is_busy(1_200.0, 1_000.0));
-        assert!(is_busy(2_000.0, 1_000.0));
-        assert!(!is_busy(50.0, 0.0));
-        assert!(is_busy(500.0, 0.0));
     }
 }

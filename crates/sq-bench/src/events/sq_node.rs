@@ -94,7 +94,7 @@ fn settings(plan: &Plan, bucket: &Path) -> Result<Vec<String>> {
         Event::Replay | Event::Upload | Event::Compaction | Event::Repair | Event::Balance
     ) {
         // The old records were written seconds ago, and would otherwise be read from memory.
-        lines.push(format!("limits.tail_cache_bytes = {}", 16 << 20));
+        lines.push(format!("limits.tail_cache_bytes = {}", 2 << 20));
     }
     match plan.event {
         Event::Upload => lines.extend([

@@ -15,9 +15,11 @@ use super::course::Course;
 use super::neighbours::{self, BULK_PARTITIONS, BULK_TOPIC};
 use super::plan::{Event, Plan, STEADY_TOPIC, TRANSACTION_PARTITIONS, TRANSACTION_TOPIC};
 use super::planned::Planned;
+use super::quiet::{SteadyLoad, settle};
 use super::samples::{Kind, Samples};
 use super::usage::{Recording, Usage};
 use crate::stats::float;
+use crate::time::now;
 
 /// Lets the brokers adapt to the disks' limits before anything is measured.
 const LEAD_IN: Duration = Duration::from_millis(500);
@@ -152,7 +154,13 @@ impl<'a> Stage<'a> {
 pub(crate) fn measure(plan: &Plan, dir: &Path) -> Result<Outcome> {
     let mut stage = Stage::prepare(plan, dir, true)?;
     let clients = Clients::start(plan, &stage.brokers.bootstrap())?;
-    pause(plan.warm_up.max(plan.lap()))?;
+    let warm_at = now() + plan.warm_up.max(plan.lap());
+    let steady = SteadyLoad::Estimated {
+        brokers: plan.brokers,
+        rate: plan.rate,
+    };
+    settle(&stage.brokers, steady)?;
+    pause(warm_at.saturating_duration_since(now()))?;
     stage.limit_disks()?;
     let disks = stage.brokers.disks.clone();
     let first = Counted::read(&stage.brokers)?;
