@@ -86,7 +86,7 @@ pub(crate) struct Args {
     /// Seconds at rest before each event.
     #[arg(long, value_name = "SECONDS", default_value_t = 4, value_parser = value_parser!(u64).range(1..=3_600))]
     rest_seconds: u64,
-    /// Seconds of the replay and the bulk producer. The old records of the other events grow with it.
+    /// Seconds of the replay. The amount of data in the other events grows with it.
     #[arg(long, default_value_t = 6, value_parser = value_parser!(u64).range(1..=3_600))]
     seconds: u64,
     /// Seconds after which an event, or a step of one, counts as unfinished.

@@ -1,4 +1,4 @@
-//! Other clients that use the whole disk for a period.
+//! Other clients that use the whole disk.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::thread;
@@ -99,6 +99,9 @@ impl ProducerContext for Deliveries {
     }
 }
 
+/// Writes what a disk transfers in three quarters of the period, and waits for all of it. A fixed time would leave out
+/// the requests that the brokers have partly stored.
+///
 /// The offered rate is bounded, because a broker that does not sync would otherwise be limited only by the CPU.
 pub(super) fn bulk(brokers: &Brokers<'_>) -> Result<Course> {
     let producer: ThreadedProducer<Deliveries> = ClientConfig::new()
@@ -108,13 +111,25 @@ pub(super) fn bulk(brokers: &Brokers<'_>) -> Result<Course> {
         .client()
         .fetch_metadata(Some(BULK_TOPIC), CLIENT_TIMEOUT)?;
     let payload = value(BULK_RECORD_BYTES);
-    let records_per_second = 2.0 * brokers.plan.limits()?.bandwidth() / float(payload.len() as u64);
+    let plan = brokers.plan;
+    let batch_bytes = float(BULK_BATCH_RECORDS * payload.len() as u64);
+    let disk_batches_per_second = plan.limits()?.bandwidth() / batch_bytes;
+    let total_batches = 0.75 * plan.period.as_secs_f64() * disk_batches_per_second;
     let start = seconds();
+    let deadline = start + (plan.period + plan.limit).as_secs_f64();
     let mut batches = 0;
-    while seconds() < start + brokers.plan.period.as_secs_f64() {
+    let is_finished = loop {
         interrupt::check()?;
-        let due = start + float(batches * BULK_BATCH_RECORDS) / records_per_second;
-        if seconds() < due || producer.in_flight_count() >= BULK_QUEUED_RECORDS {
+        let queued = producer.in_flight_count();
+        let has_sent_all = float(batches) >= total_batches;
+        if has_sent_all && queued == 0 {
+            break true;
+        }
+        if seconds() >= deadline {
+            break false;
+        }
+        let due = start + float(batches) / (2.0 * disk_batches_per_second);
+        if has_sent_all || seconds() < due || queued >= BULK_QUEUED_RECORDS {
             sleep(Duration::from_millis(2));
             continue;
         }
@@ -126,13 +141,10 @@ pub(super) fn bulk(brokers: &Brokers<'_>) -> Result<Course> {
                 .map_err(|(error, _)| error)?;
         }
         batches += 1;
-    }
+    };
     let deliveries = producer.context();
     let failures = deliveries.failures.load(Relaxed);
     ensure!(failures == 0, "{failures} bulk records failed");
-    Ok(Course::new(
-        start..seconds(),
-        true,
-        deliveries.bytes.load(Relaxed),
-    ))
+    let bytes = deliveries.bytes.load(Relaxed);
+    Ok(Course::new(start..seconds(), is_finished, bytes))
 }

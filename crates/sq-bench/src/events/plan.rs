@@ -99,7 +99,7 @@ pub(crate) struct Plan {
     pub(crate) rate: u32,
     pub(crate) warm_up: Duration,
     pub(crate) rest: Duration,
-    /// How long the replay and the bulk producer run. The other work is sized from it.
+    /// How long the replay runs. The other work is sized from it.
     pub(crate) period: Duration,
     /// How long an event, or a step of one, may take before it counts as unfinished.
     pub(crate) limit: Duration,

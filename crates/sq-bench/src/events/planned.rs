@@ -14,7 +14,7 @@ use super::quiet::{SteadyLoad, settle};
 
 /// How long a restarting broker stays down.
 const DOWNTIME: Duration = Duration::from_secs(1);
-/// Long enough for every broker to apply a setting, or to show the effect of the last step.
+/// Long enough for the brokers to apply a setting, and for the clients to notice the last step.
 const MARGIN: Duration = Duration::from_millis(500);
 /// A shorter window would have too few samples.
 const SHORTEST_SECONDS: f64 = 2.0;
