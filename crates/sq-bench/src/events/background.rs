@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 
-use super::backlog::{Backlog, TOPIC, evict};
+use super::backlog::{Backlog, TOPIC};
 use super::brokers::Brokers;
 use super::clock::{seconds, wait_for};
 use super::course::Course;
@@ -83,7 +83,6 @@ fn follow<T>(
     progress: impl Fn() -> Result<u64>,
 ) -> Result<Course> {
     let before = progress()?;
-    evict(brokers)?;
     let counts = brokers.disk_counts()?;
     let _running = start()?;
     let deadline = now() + brokers.plan.limit;

@@ -48,8 +48,7 @@ impl Backlog {
             Event::Upload => (spread, 1, 8 * brokers),
             Event::Compaction => (spread, plan.replicas(), brokers),
             Event::Repair => (spread, 2, 10),
-            Event::Join | Event::Drain => (spread, plan.replicas(), 4),
-            Event::Retention => (spread, plan.replicas(), 8),
+            Event::Join | Event::Drain | Event::Retention => (spread, plan.replicas(), 8),
             Event::Bulk | Event::Create | Event::Rolls | Event::Move | Event::Restart => {
                 return Ok(None);
             }

@@ -132,10 +132,19 @@ impl<'a, 'b> Planned<'a, 'b> {
         self.even_out()
     }
 
-    pub(super) fn join(&mut self) -> Result<bool> {
+    pub(super) fn join(&mut self, backlog: Backlog) -> Result<bool> {
         self.step("start broker 4");
         self.brokers.add()?;
-        self.even_out()
+        let is_even = self.even_out()?;
+        self.step("move segments");
+        // Its share is three quarters, but the balancer may stop earlier.
+        let has_share = self.wait_for(|| {
+            let stored = backlog.stored_bytes(self.brokers)?;
+            Ok(stored
+                .last()
+                .is_some_and(|bytes| *bytes >= backlog.bytes() / 3))
+        })?;
+        Ok(is_even && has_share)
     }
 
     pub(super) fn drain(&mut self) -> Result<bool> {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::Result;
 
 use super::background;
-use super::backlog::Backlog;
+use super::backlog::{Backlog, evict};
 use super::brokers::Brokers;
 use super::clients::Clients;
 use super::clock::{Window, length, pause, persist, seconds};
@@ -113,6 +113,7 @@ impl<'a> Stage<'a> {
     fn limit_disks(&self) -> Result<()> {
         if let Some(disks) = &self.brokers.disks {
             disks.write_back()?;
+            evict(&self.brokers)?;
             disks.limit(self.brokers.plan.limits()?)?;
         }
         pause(LEAD_IN)
@@ -133,7 +134,7 @@ impl<'a> Stage<'a> {
             Event::Rolls => Planned::run(brokers, rest_iops, |p| p.roll_all(written_at)),
             Event::Move => Planned::run(brokers, rest_iops, Planned::move_leaders),
             Event::Restart => Planned::run(brokers, rest_iops, Planned::restart),
-            Event::Join => Planned::run(brokers, rest_iops, Planned::join),
+            Event::Join => Planned::run(brokers, rest_iops, |p| p.join(backlog)),
             Event::Drain => Planned::run(brokers, rest_iops, Planned::drain),
             Event::Retention => Planned::run(brokers, rest_iops, |p| p.expire(backlog)),
         }
