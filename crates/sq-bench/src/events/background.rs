@@ -64,7 +64,10 @@ pub(super) fn repair(brokers: &Brokers<'_>, backlog: Backlog) -> Result<Course> 
 
 /// The first broker has all old records. Two thirds would even the disks out, but the balancer may stop earlier.
 pub(super) fn balance(brokers: &Brokers<'_>, backlog: Backlog) -> Result<Course> {
-    let start = || brokers.command(&["topic", "unpin", TOPIC])?.finish();
+    let start = || {
+        brokers.command(&["topic", "unpin", TOPIC])?.finish()?;
+        brokers.command(&["cluster", "balance", "resume"])?.finish()
+    };
     let moved = || Ok(backlog.stored_bytes(brokers)?.iter().skip(1).sum());
     follow(brokers, backlog.bytes() / 2, start, moved)
 }

@@ -3,12 +3,12 @@
 use std::path::Path;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
 use rustix::fs::{Advice, Mode, OFlags, fadvise};
 
 use super::brokers::Brokers;
-use super::clock::pause;
+use super::clock::{pause, wait_for};
 use super::plan::{Event, Plan};
 use crate::batch::value;
 use crate::wire::Connection;
@@ -46,7 +46,7 @@ impl Backlog {
         let (partitions, replicas, sixteenths) = match plan.event {
             Event::Replay | Event::Balance => (PINNED_PARTITIONS.into(), 1, 8),
             Event::Upload => (spread, 1, 8 * brokers),
-            Event::Compaction => (spread, plan.replicas(), brokers),
+            Event::Compaction => (spread, plan.replicas(), 2 * brokers),
             Event::Repair => (spread, 2, 10),
             Event::Join | Event::Drain | Event::Retention => (spread, plan.replicas(), 8),
             Event::Bulk | Event::Create | Event::Rolls | Event::Move | Event::Restart => {
@@ -67,6 +67,12 @@ impl Backlog {
             return Ok(Self::default());
         };
         let admin = brokers.admin()?;
+        if brokers.plan.event == Event::Balance {
+            // The balancer would find only pinned segments, and not look again for ten seconds.
+            brokers
+                .command(&["cluster", "balance", "pause"])?
+                .finish()?;
+        }
         backlog.create(brokers)?;
         let value = Bytes::from(value(RECORD_BYTES));
         for batch in 0..backlog.batches {
@@ -76,11 +82,22 @@ impl Backlog {
             let records = keys.map(|key| (Some(key), value.clone()));
             admin.write(TOPIC, backlog.partitions, records)?;
         }
-        admin.alter(TOPIC, "segment.ms", "1")?;
-        pause(PROPAGATION)?;
-        admin.write_one(TOPIC, backlog.partitions)?;
-        admin.alter(TOPIC, "segment.ms", WEEK_MS)?;
+        backlog.seal(brokers)?;
         Ok(backlog)
+    }
+
+    /// Rolls every partition by age. sq may need one append to prepare a successor, and another to switch to it.
+    fn seal(self, brokers: &Brokers<'_>) -> Result<()> {
+        let admin = brokers.admin()?;
+        admin.alter(TOPIC, "segment.ms", "1")?;
+        let is_sealed = wait_for(brokers.plan.limit, || {
+            pause(PROPAGATION)?;
+            admin.write_one(TOPIC, self.partitions)?;
+            let rolls = brokers.total("sq_rolls_total{trigger=\"age\"}")?;
+            Ok(!brokers.plan.is_sq() || rolls >= self.partitions.into())
+        })?;
+        ensure!(is_sealed, "the segments with the old records did not roll");
+        admin.alter(TOPIC, "segment.ms", WEEK_MS)
     }
 
     fn create(self, brokers: &Brokers<'_>) -> Result<()> {
