@@ -48,7 +48,7 @@ use crate::{broker, interrupt, machine, plot};
 use plan::{Client, Subject};
 pub(crate) use plan::{Event, Plan};
 use trial::Outcome;
-pub(crate) use trial::measure;
+pub(crate) use trial::{measure, measure_with};
 
 /// Arguments of `events`.
 #[derive(Debug, clap::Args)]

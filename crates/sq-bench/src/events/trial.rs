@@ -153,6 +153,15 @@ impl<'a> Stage<'a> {
 
 /// Measures the steady clients at rest, and then during the event.
 pub(crate) fn measure(plan: &Plan, dir: &Path) -> Result<Outcome> {
+    measure_with(plan, dir, || ())
+}
+
+/// Calls `slow_down` when modelled disks would get their limits, and keeps its result until the end.
+pub(crate) fn measure_with<T>(
+    plan: &Plan,
+    dir: &Path,
+    slow_down: impl FnOnce() -> T,
+) -> Result<Outcome> {
     let mut stage = Stage::prepare(plan, dir, true)?;
     let clients = Clients::start(plan, &stage.brokers.bootstrap())?;
     let warm_at = now() + plan.warm_up.max(plan.lap());
@@ -162,6 +171,7 @@ pub(crate) fn measure(plan: &Plan, dir: &Path) -> Result<Outcome> {
     };
     settle(&stage.brokers, steady)?;
     pause(warm_at.saturating_duration_since(now()))?;
+    let _slowed = slow_down();
     stage.limit_disks()?;
     let disks = stage.brokers.disks.clone();
     let first = Counted::read(&stage.brokers)?;

@@ -31,6 +31,6 @@ pub(super) fn run(bench: &Bench<'_>, is_cluster: bool) -> Result<Vec<Row>> {
         limit: Duration::from_secs(args.seconds.into()),
         ..Plan::new(Event::Rolls, bench.sq)
     };
-    let _delay = bench.syncs.delay(None, Duration::from_millis(args.sync_ms));
-    Ok(events::measure(&plan, bench.run.dir())?.rows(&plan))
+    let delay = || bench.syncs.delay(None, Duration::from_millis(args.sync_ms));
+    Ok(events::measure_with(&plan, bench.run.dir(), delay)?.rows(&plan))
 }
