@@ -17,12 +17,15 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicU64, AtomicUsize};
 
 use prometheus_client::metrics::counter::ConstCounter;
-use sq_sim::Clock;
+use sq_sim::{Clock, Instant};
 use sq_storage::scheduler::{Gate, Ticket};
 use sq_util::request_memory::SMALL_BYTES;
 
 use self::policy::{AppendPolicy, Request};
 use crate::metrics::{Exposition, micros};
+
+/// Only some small requests are timed, because that takes the broker's lock.
+const TIMED_ONE_IN: u64 = 8;
 
 /// The broker's window.
 #[derive(Debug)]
@@ -38,6 +41,7 @@ pub(crate) struct Producer {
     id: u64,
     /// Of the requests that did not queue.
     unqueued_bytes: Arc<AtomicUsize>,
+    unqueued_requests: AtomicU64,
 }
 
 /// An admitted request. Dropping it tells that its batches are committed or refused.
@@ -46,7 +50,12 @@ pub(crate) struct Admitted(Place);
 
 #[derive(Debug)]
 enum Place {
-    Unqueued(Arc<AtomicUsize>, usize),
+    Unqueued {
+        connection_bytes: Arc<AtomicUsize>,
+        bytes: usize,
+        /// Its start, if it is timed.
+        timed: Option<(Arc<Gate<AppendPolicy>>, Instant)>,
+    },
     Window(Ticket<AppendPolicy>),
 }
 
@@ -63,6 +72,7 @@ impl AppendAdmission {
         Producer {
             id: self.connections.fetch_add(1, Relaxed),
             unqueued_bytes: Arc::default(),
+            unqueued_requests: AtomicU64::new(0),
         }
     }
 
@@ -71,7 +81,13 @@ impl AppendAdmission {
         let unqueued = &producer.unqueued_bytes;
         if unqueued.load(Relaxed) + bytes <= SMALL_BYTES {
             unqueued.fetch_add(bytes, Relaxed);
-            return Admitted(Place::Unqueued(Arc::clone(unqueued), bytes));
+            let number = producer.unqueued_requests.fetch_add(1, Relaxed);
+            let start = || (Arc::clone(&self.gate), self.gate.with_policy(|_, now| now));
+            return Admitted(Place::Unqueued {
+                connection_bytes: Arc::clone(unqueued),
+                bytes,
+                timed: number.is_multiple_of(TIMED_ONE_IN).then(start),
+            });
         }
         let mut ticket = self.gate.submit(Request {
             connection: producer.id,
@@ -107,7 +123,16 @@ impl AppendAdmission {
 impl Drop for Admitted {
     fn drop(&mut self) {
         match &mut self.0 {
-            Place::Unqueued(unqueued, bytes) => drop(unqueued.fetch_sub(*bytes, Relaxed)),
+            Place::Unqueued {
+                connection_bytes,
+                bytes,
+                timed,
+            } => {
+                connection_bytes.fetch_sub(*bytes, Relaxed);
+                if let Some((gate, began)) = timed {
+                    gate.with_policy(|policy, now| policy.record_small(now - *began, now));
+                }
+            }
             Place::Window(ticket) => ticket.complete(),
         }
     }

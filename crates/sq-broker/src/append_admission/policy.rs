@@ -7,12 +7,15 @@ use std::time::Duration;
 use sq_sim::Instant;
 use sq_storage::scheduler::{Baseline, Policy, Slot, Window};
 
-/// At most half of a leader's uncommitted bytes, so that small requests never wait for those.
-const WINDOW_BYTES: Range<u64> = 512 << 10..64 << 20;
+/// At least two requests of the usual maximum size overlap. At most half of a leader's uncommitted bytes are
+/// taken, so that small requests never wait for those.
+const WINDOW_BYTES: Range<u64> = 1536 << 10..64 << 20;
 const INITIAL_WINDOW_BYTES: u64 = 4 << 20;
 const GROWTH_PERCENT: u64 = 200;
 /// The queueing time that keeps the disks busy.
 const QUEUE_TIME: Duration = Duration::from_millis(20);
+/// How long the latency of small requests stays a measure of the round trip.
+const SMALL_VALID_FOR: Duration = Duration::from_secs(10);
 /// A request gives up its room after this many times the target, because its partition may have no leader or quorum.
 const OVERDUE_FACTOR: u32 = 8;
 /// This many connections always run, so that one bulk producer or stuck partition delays no other.
@@ -34,7 +37,11 @@ struct Connection {
 #[derive(Debug)]
 pub(super) struct AppendPolicy {
     window: Window,
+    /// Of requests that had the window to themselves. In a cluster it includes the queues of other leaders.
     baseline: Baseline,
+    /// Of small requests. They pass those queues, but not that of their own partition.
+    small_baseline: Baseline,
+    small_valid_until: Instant,
     /// A running request has a slot.
     requests: BTreeMap<u64, (Request, Option<Slot>)>,
     /// Those with a request.
@@ -49,6 +56,8 @@ impl AppendPolicy {
         Self {
             window: Window::new(INITIAL_WINDOW_BYTES, WINDOW_BYTES, now),
             baseline: Baseline::default(),
+            small_baseline: Baseline::default(),
+            small_valid_until: now,
             requests: BTreeMap::new(),
             connections: BTreeMap::new(),
             running_connections: 0,
@@ -64,9 +73,19 @@ impl AppendPolicy {
         self.waiting.len()
     }
 
-    /// Under load, a request waits for the group commit in progress and then for its own.
-    fn target(&self) -> Duration {
-        2 * self.baseline.get() + QUEUE_TIME
+    /// Records the latency of a request that did not queue.
+    pub(super) fn record_small(&mut self, latency: Duration, now: Instant) {
+        self.small_baseline.record(latency, true);
+        self.small_valid_until = now + SMALL_VALID_FOR;
+    }
+
+    fn target(&self, now: Instant) -> Duration {
+        let mut round_trip = self.baseline.get();
+        if now < self.small_valid_until {
+            round_trip = round_trip.min(self.small_baseline.get());
+        }
+        // Under load, a request waits for the group commit in progress and then for its own.
+        2 * round_trip + QUEUE_TIME
     }
 
     /// Changes a connection, and its place among the waiting ones.
@@ -98,7 +117,8 @@ impl Policy for AppendPolicy {
     fn grant(&mut self, now: Instant) -> Option<(u64, u64)> {
         let &(running_bytes, id) = self.waiting.first()?;
         if !self.window.has_room() {
-            self.window.expire(OVERDUE_FACTOR * self.target(), now);
+            let slowest = self.target(now).max(self.baseline.get());
+            self.window.expire(OVERDUE_FACTOR * slowest, now);
         }
         if !self.window.has_room() {
             self.window.set_limited();
@@ -119,7 +139,7 @@ impl Policy for AppendPolicy {
     fn complete(&mut self, id: u64, latency: Duration, now: Instant) {
         if let Some(&(_, Some(slot))) = self.requests.get(&id) {
             self.baseline.record(latency, slot.is_unqueued);
-            self.window.record(slot, latency, self.target());
+            self.window.record(slot, latency, self.target(now));
             self.window.adjust(GROWTH_PERCENT, now);
         }
         self.cancel(id);

@@ -2,7 +2,7 @@
 
 use std::any::Any;
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -149,7 +149,7 @@ pub(super) async fn start_journal<F: FileSystem>(
         }
     };
     if let Some(fs) = wrapper {
-        fs.schedule(schedulers(&wal.data_dir, dir, &config.excluded, clock));
+        fs.schedule(schedulers(&wal.data_dir, dir, clock));
     }
     let Some(fs) = journaled else {
         return Ok((None, is_lost));
@@ -162,14 +162,10 @@ pub(super) async fn start_journal<F: FileSystem>(
     Ok((Some(journal), is_lost))
 }
 
-/// `metadata_dirs` are relative to the data directory.
-fn schedulers(
-    data_dir: &Path,
-    journal_dir: Option<&Path>,
-    metadata_dirs: &[PathBuf],
-    clock: &Arc<dyn Clock>,
-) -> Schedulers {
-    let mut urgent: Vec<_> = metadata_dirs.iter().map(|dir| data_dir.join(dir)).collect();
+fn schedulers(data_dir: &Path, journal_dir: Option<&Path>, clock: &Arc<dyn Clock>) -> Schedulers {
+    // The staging log is `catalog/1`, and holds appends.
+    let catalog = data_dir.join(SEGMENTS_DIR).join("catalog/0");
+    let mut urgent = vec![data_dir.join(META_LOG_DIR), catalog];
     // A probe that waited would take the broker's own queue for a slow disk.
     urgent.push(data_dir.join(PROBE_FILE));
     urgent.extend(journal_dir.map(|dir| dir.join(JOURNAL_PROBE_FILE)));

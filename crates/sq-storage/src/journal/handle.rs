@@ -18,8 +18,8 @@ use crate::wal::segment::ZEROS;
 
 /// Writing a larger append twice costs more than a sync of its own.
 const SMALL_BYTES: u64 = 64 << 10;
-/// A larger append is never journaled.
-const MAX_BYTES: u64 = 1 << 20;
+/// A larger append is never journaled: it costs more than a release, and delays the small ones in its commit.
+const MAX_BYTES: u64 = 256 << 10;
 /// A release costs two syncs, so a leased file waits for this many appends that favor it.
 const RELEASE_VOTES: u32 = 8;
 /// The bounds of the space reserved ahead of a journaled append.

@@ -12,6 +12,8 @@ use crate::topic::TopicName;
 use crate::wal::{Batch, MaintenanceMode, Spares, TailCache, WalConfig, WalWriter};
 
 pub(super) const LOG: &str = "log";
+/// A commit that reaches a range of zeros in progress waits for all of it, and so does every log.
+const ZERO_AHEAD_BYTES: u64 = 512 << 10;
 
 #[derive(Debug)]
 pub(super) struct Store {
@@ -41,6 +43,7 @@ impl Store {
             segment_ids: config.segment_ids.clone(),
             maintenance: MaintenanceMode::Handed,
             recovery_point_bytes: 0,
+            zero_ahead_bytes: ZERO_AHEAD_BYTES,
             spares: Spares::new(config.max_bytes + config.max_bytes / 4),
             serve_around_missing: accepts_loss,
             ..WalConfig::new(config.dir())

@@ -10,7 +10,7 @@ tokio::task_local! {
 pub enum IoClass {
     /// A read for a consumer that misses the caches.
     ColdRead = 0,
-    /// The metadata log, the replica catalog, the staging log and the probes. It never waits.
+    /// The metadata log, the replica catalog and the probes. It never waits.
     Metadata = 1,
     /// A small append or journal commit. It never waits.
     Append = 2,

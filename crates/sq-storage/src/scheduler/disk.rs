@@ -220,11 +220,7 @@ impl Scheduler {
             if has_small_append {
                 policy.protect(now);
             }
-            if policy.is_protected(now) {
-                2 * policy.window_bytes()
-            } else {
-                u64::MAX
-            }
+            policy.max_commit_bytes(now)
         })
     }
 

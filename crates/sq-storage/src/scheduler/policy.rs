@@ -20,6 +20,9 @@ const MAX_WINDOW_BYTES: u64 = 256 << 20;
 /// Beside small appends, a window that has not been tested for [`STALE_AFTER`] starts again from here.
 const RESTART_WINDOW_BYTES: u64 = 512 << 10;
 const STALE_AFTER: Duration = Duration::from_secs(1);
+const PROBE_INTERVAL: Duration = Duration::from_millis(200);
+/// Beside small appends, a journal commit holds this many windows. The disk idles during its sync, so fewer cost throughput.
+const COMMIT_WINDOWS: u8 = 2;
 /// How long a small append keeps the disk's queue at its shortest.
 const PROTECTED_FOR: Duration = Duration::from_secs(2);
 /// The least queueing time that is allowed beside small appends. Less would be lost in the noise of waking threads.
@@ -106,7 +109,16 @@ impl DiskPolicy {
         }
     }
 
-    pub(super) fn is_protected(&self, now: Instant) -> bool {
+    /// The bytes of large appends that one journal commit may hold.
+    pub(super) fn max_commit_bytes(&self, now: Instant) -> u64 {
+        if self.is_protected(now) {
+            u64::from(COMMIT_WINDOWS) * self.window.limit()
+        } else {
+            u64::MAX
+        }
+    }
+
+    fn is_protected(&self, now: Instant) -> bool {
         now < self.protected_until
     }
 
@@ -154,32 +166,42 @@ impl DiskPolicy {
             let cost = (2 * OPERATION_BYTES).min(limit / MIN_SYNCS);
             return (request.bytes, request.bytes + cost);
         }
-        // A power of two divides evenly into a network disk's operations.
-        let mut size = (1 << (limit / 2).ilog2()).max(SMALL_BYTES);
-        if request.bytes > size + size / 2 {
-            self.set_limited(now);
-            // Without a small chunk now and then, the baseline would grow with the window.
-            let is_due = self.probed_at.is_none_or(|at| now >= at + STALE_AFTER / 5);
-            if is_due && self.window.is_empty() {
-                self.probed_at = Some(now);
-                size = SMALL_BYTES;
-            }
+        let mut size = if request.class == IoClass::Journal && self.is_protected(now) {
+            // Small appends wait for the whole commit, which is short.
+            self.max_commit_bytes(now)
         } else {
+            // A power of two divides evenly into a network disk's operations.
+            (1 << (limit / 2).ilog2()).max(SMALL_BYTES)
+        };
+        if request.bytes > size + size / 2 || request.bytes > limit {
+            self.set_limited(now);
+        }
+        // Without a small chunk now and then, the baseline would grow with the window.
+        let is_probe_due = self.probed_at.is_none_or(|at| now >= at + PROBE_INTERVAL);
+        if is_probe_due && self.window.is_empty() && request.bytes >= 2 * SMALL_BYTES {
+            self.probed_at = Some(now);
+            size = SMALL_BYTES;
+        }
+        if request.bytes <= size + size / 2 {
             size = request.bytes;
         }
         (size, size + OPERATION_BYTES)
     }
 
     fn measure(&mut self, kind: Kind, (slot, bytes): (Slot, u64), latency: Duration, now: Instant) {
-        // Another reader may have brought the pages into the cache while this one waited.
-        let copy_time = Duration::from_micros(30 + bytes / 8_000);
+        // A part of a cold range may be in the page cache.
+        let copy_time = Duration::from_micros(200 + bytes / 4_000);
         if kind == Kind::Read && latency < copy_time {
             self.window.set_fast();
         } else {
             let baseline = self.baseline(kind);
             baseline.record(latency, slot.is_unqueued && bytes < 2 * SMALL_BYTES);
             let baseline = baseline.get();
-            let target = self.target(baseline, now);
+            // A chunk that is larger than the window takes longer by itself.
+            let windows = bytes
+                .div_ceil(self.window.limit())
+                .clamp(1, COMMIT_WINDOWS.into());
+            let target = self.target(baseline, now) * windows.try_into().unwrap_or(1);
             self.window.record(slot, latency, target);
         }
         // A network disk allows a short burst, which a faster growth would take for its speed.

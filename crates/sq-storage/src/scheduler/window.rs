@@ -12,6 +12,8 @@ const ROUND: Duration = Duration::from_millis(10);
 const MAX_SAMPLES: usize = 256;
 /// A round at most halves the limit, because one pause of the process makes all its samples late.
 const MAX_LATENESS_PERCENT: u64 = 200;
+/// This many fast operations in a row are no accident.
+const MIN_FASTER: u32 = 8;
 
 /// The limit, and the operations that count against it.
 #[derive(Debug)]
@@ -165,22 +167,28 @@ impl Window {
 
 /// The latency without a queue: the median of a few recent samples.
 #[derive(Debug, Default)]
-pub struct Baseline(Option<[Duration; 5]>);
+pub struct Baseline {
+    samples: Option<[Duration; 5]>,
+    /// The consecutive operations that took less than half of it.
+    faster: u32,
+}
 
 impl Baseline {
     /// Zero until there is a sample.
     pub fn get(&self) -> Duration {
-        let mut samples = self.0.unwrap_or_default();
+        let mut samples = self.samples.unwrap_or_default();
         samples.sort_unstable();
         let [_, _, median, _, _] = samples;
         median
     }
 
-    /// Records a latency. One that may include a queue counts only if it shows that the disk has become faster.
+    /// Records a latency. Those that may include a queue count only if they show that the disk has become faster.
     pub fn record(&mut self, latency: Duration, is_unqueued: bool) {
-        if is_unqueued || latency < self.get() / 2 {
-            let [_, a, b, c, d] = self.0.unwrap_or([latency; 5]);
-            self.0 = Some([a, b, c, d, latency]);
+        let is_faster = latency < self.get() / 2;
+        self.faster = if is_faster { self.faster + 1 } else { 0 };
+        if is_unqueued || self.faster > MIN_FASTER {
+            let [_, a, b, c, d] = self.samples.unwrap_or([latency; 5]);
+            self.samples = Some([a, b, c, d, latency]);
         }
     }
 }
