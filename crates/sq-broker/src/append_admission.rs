@@ -133,7 +133,7 @@ impl Drop for Admitted {
                     gate.with_policy(|policy, now| policy.record_small(now - *began, now));
                 }
             }
-            Place::Window(ticket) => ticket.complete(),
+            Place::Window(ticket) => _ = ticket.complete(),
         }
     }
 }

@@ -283,10 +283,7 @@ impl<F: FileSystem> Broker<F> {
         let dynamic = DynamicSettings::new(settings.clone(), meta.broker(), meta.watch());
         let topic_rng = StdRng::from_rng(&mut rng);
         let topics = Topics::start_with(env, meta.clone(), data_dir, dynamic, topic_rng).await;
-        if topics.is_err() {
-            meta.close().await;
-        }
-        let topics = topics?;
+        let topics = close_on_error(topics, &meta).await?;
         let mut background = BackgroundTasks::start(&topics, &clock, &settings);
         let tasks = &mut background;
         defaults::start(&topics, &settings, &clock, tasks);
@@ -439,6 +436,16 @@ impl<F: FileSystem> Broker<F> {
         self.close_journal().await;
         not_durable
     }
+}
+
+async fn close_on_error<F: FileSystem, T, E>(
+    result: Result<T, E>,
+    meta: &Metadata<F>,
+) -> Result<T, E> {
+    if result.is_err() {
+        meta.close().await;
+    }
+    result
 }
 
 pub(crate) fn open_bucket(settings: &Settings) -> Result<Option<Arc<dyn Bucket>>, StartError> {

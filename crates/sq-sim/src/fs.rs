@@ -172,12 +172,17 @@ pub trait FileHandle: Debug + Send + Sync {
     /// `offset`.
     async fn read_at(&self, offset: u64, len: usize) -> io::Result<Bytes>;
 
-    /// Whether a read of the range is likely to need no disk. Does not block. It also ends the kernel's read-ahead
-    /// for this handle, because a caller that asks decides itself when the disk is read.
+    /// Whether a read of the range is likely to need no disk. Does not block.
     #[doc(hidden)]
     fn is_cached(&self, offset: u64, len: usize) -> bool {
         let _ = (offset, len);
         true
+    }
+
+    /// Turns the kernel's read-ahead for this handle on or off. A reopened descriptor has it on.
+    #[doc(hidden)]
+    fn set_kernel_read_ahead(&self, is_on: bool) {
+        let _ = is_on;
     }
 
     /// Reads a range in chunks of `piece_len`, prefetching the next ones. Returns `None` if that would

@@ -17,7 +17,7 @@ DASHBOARD = json.loads(FILE.read_text())
 TARGETS = [target for panel in DASHBOARD["panels"] for target in panel.get("targets", ())]
 # The unit of a graph or a tile, by the end of a metric's name and whether the query takes a rate.
 UNITS = {("bytes", False): "bytes", ("bytes_total", True): "binBps", ("seconds", False): "s"}
-UNITS |= {("seconds_bucket", True): "s", ("seconds_sum", True): "s"}
+UNITS |= {("seconds_bucket", True): "s", ("seconds_sum", True): "s", ("seconds_total", True): "s"}
 
 
 def get(url: str) -> str:

@@ -3,6 +3,7 @@
 mod admin;
 mod copies;
 mod incidents;
+mod io_classes;
 mod memory;
 mod mirror;
 mod network;

@@ -187,7 +187,7 @@ async fn a_state_log_loads_again() {
     assert_eq!(replace(&cluster, 7).await, [6]);
 }
 
-fn keyed(key: &str, value: &str) -> Bytes {
+pub(super) fn keyed(key: &str, value: &str) -> Bytes {
     let mut batch = BatchBuilder::new();
     batch.push(1_000, Some(key.as_bytes()), Some(value.as_bytes()), &[]);
     batch.finish()

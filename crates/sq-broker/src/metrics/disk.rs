@@ -199,6 +199,10 @@ impl FileHandle for MeteredFile {
         self.inner.is_cached(offset, len)
     }
 
+    fn set_kernel_read_ahead(&self, is_on: bool) {
+        self.inner.set_kernel_read_ahead(is_on);
+    }
+
     fn read_ahead(&self, range: Range<u64>, piece_len: usize) -> Option<Box<dyn ReadAhead>> {
         self.inner.read_ahead(range, piece_len)
     }

@@ -25,12 +25,6 @@ pub(crate) fn export(disks: &[DiskStats], out: &mut Exposition) {
         LABELS,
         rows(disks, |class| class.bytes),
     );
-    out.counters(
-        "io_operations",
-        "Reads, writes and syncs that went to the disk",
-        LABELS,
-        rows(disks, |class| class.operations),
-    );
     out.family(
         "io_wait_seconds",
         "Time that operations waited in the scheduler",

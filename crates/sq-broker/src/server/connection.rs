@@ -470,6 +470,7 @@ impl<F: FileSystem> Connection<F> {
         memory: &mut MemoryPermit,
         stop: &mut watch::Receiver<bool>,
     ) {
+        let _paused = self.share_sessions.pause();
         let admission = &self.broker.append_admission;
         tokio::select! {
             biased;

@@ -164,7 +164,6 @@ pub(super) fn read_cached(fd: impl AsFd, offset: u64, wanted: usize) -> Option<B
 
 /// Looks at a range's last and middle byte. Newer kernels start to read what such a call misses, so it asks for no more.
 pub(super) fn is_cached(fd: impl AsFd, offset: u64, wanted: usize) -> bool {
-    platform::end_read_ahead(&fd);
     let Ok(file_len) = len(&fd) else { return false };
     let end = offset.saturating_add(wanted as u64).min(file_len);
     let has = |position| platform::read_cached(&fd, &mut [0], position).is_ok();

@@ -142,6 +142,12 @@ impl FileHandle for OsHandle {
         fd.is_some_and(|fd| calls::is_cached(fd, offset, len))
     }
 
+    fn set_kernel_read_ahead(&self, is_on: bool) {
+        if let Some(fd) = self.file.file.fd_if_open() {
+            platform::set_read_ahead(fd, is_on);
+        }
+    }
+
     fn read_ahead(&self, range: Range<u64>, piece_len: usize) -> Option<Box<dyn ReadAhead>> {
         ahead::start(Arc::clone(&self.file), self.executor, range, piece_len)
     }

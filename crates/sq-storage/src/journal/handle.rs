@@ -219,6 +219,10 @@ impl FileHandle for Handle {
         self.inner.is_cached(offset, len)
     }
 
+    fn set_kernel_read_ahead(&self, is_on: bool) {
+        self.inner.set_kernel_read_ahead(is_on);
+    }
+
     fn read_ahead(&self, range: Range<u64>, piece_len: usize) -> Option<Box<dyn ReadAhead>> {
         match self.file.with_lease(|lease| lease.pending.range()) {
             Some(held) if held.start < range.end => None,

@@ -10,7 +10,7 @@ use sq_sim::Clock;
 
 use super::class::IoClass;
 use super::gate::{Gate, Ticket};
-use super::policy::{DiskPolicy, Kind, Request};
+use super::policy::{DiskPolicy, Kind, ReadMode, Request, SMALL_BYTES};
 use crate::journal::JOURNAL_DIR;
 
 /// The schedulers of the data directory's disk and of the journal's.
@@ -43,9 +43,7 @@ pub struct ClassStats {
     pub class: IoClass,
     /// Bytes written, and bytes read that were not in the page cache.
     pub bytes: u64,
-    /// Reads, writes and syncs.
-    pub operations: u64,
-    /// The time that they were queued.
+    /// The time that its operations were queued.
     pub wait: Duration,
     /// The operations that are queued now.
     pub queued: usize,
@@ -112,7 +110,7 @@ impl Route {
             (IoClass::Metadata, ..) => IoClass::Metadata,
             (_, Some(class), _) => class,
             (_, None, Kind::Read) => IoClass::ColdRead,
-            (class, None, Kind::Write) if bytes > super::policy::SMALL_BYTES => class,
+            (class, None, Kind::Write) if bytes > SMALL_BYTES => class,
             (_, None, Kind::Write | Kind::Sync) => IoClass::Append,
         }
     }
@@ -121,23 +119,17 @@ impl Route {
     pub(super) fn submit(&self, kind: Kind, bytes: u64) -> Option<Queued<'_>> {
         let class = self.class(kind, bytes);
         let counters = self.scheduler.counters(class)?;
-        counters.operations.fetch_add(1, Relaxed);
-        // A sync's bytes were counted when they were buffered.
-        let is_counted = kind != Kind::Sync;
         if matches!(class, IoClass::Metadata | IoClass::Append) {
-            counters.add_bytes(bytes * u64::from(is_counted));
             return None;
         }
-        Some(Queued {
-            ticket: self.scheduler.gate.submit(Request { class, kind, bytes }),
-            counters,
-            is_counted,
-        })
+        let ticket = self.scheduler.gate.submit(Request { class, kind, bytes });
+        Some(Queued { ticket, counters })
     }
 
-    pub(super) fn count_buffered_write(&self, bytes: u64) {
-        if let Some(counters) = self.scheduler.counters(self.class(Kind::Write, bytes)) {
-            counters.add_bytes(bytes);
+    /// Counts the bytes of a read or write.
+    pub(super) fn count(&self, kind: Kind, bytes: u64) {
+        if let Some(counters) = self.scheduler.counters(self.class(kind, bytes)) {
+            counters.bytes.fetch_add(bytes, Relaxed);
         }
     }
 
@@ -159,7 +151,6 @@ impl Route {
 pub(super) struct Queued<'a> {
     ticket: Ticket<DiskPolicy>,
     counters: &'a Counters,
-    is_counted: bool,
 }
 
 impl Queued<'_> {
@@ -168,12 +159,12 @@ impl Queued<'_> {
         let (bytes, wait) = self.ticket.wait().await;
         let micros = wait.as_micros().try_into().unwrap_or(0);
         self.counters.wait_micros.fetch_add(micros, Relaxed);
-        self.counters.add_bytes(bytes * u64::from(self.is_counted));
         bytes
     }
 
-    pub(super) fn complete_chunk(&mut self) {
-        self.ticket.complete();
+    /// Returns how long it took.
+    pub(super) fn complete_chunk(&mut self) -> Duration {
+        self.ticket.complete()
     }
 }
 
@@ -187,14 +178,7 @@ pub(crate) struct Scheduler {
 #[derive(Debug, Default)]
 struct Counters {
     bytes: AtomicU64,
-    operations: AtomicU64,
     wait_micros: AtomicU64,
-}
-
-impl Counters {
-    fn add_bytes(&self, bytes: u64) {
-        self.bytes.fetch_add(bytes, Relaxed);
-    }
 }
 
 impl Scheduler {
@@ -214,11 +198,15 @@ impl Scheduler {
         self.gate.with_policy(DiskPolicy::protect);
     }
 
+    pub(super) fn read_mode(&self) -> ReadMode {
+        self.gate.with_policy(|policy, now| policy.read_mode(now))
+    }
+
     /// The bytes of large appends that one journal commit may hold, because small ones wait for it.
     pub(crate) fn max_commit_bytes(&self, has_small_append: bool) -> u64 {
         self.gate.with_policy(|policy, now| {
             if has_small_append {
-                policy.protect(now);
+                policy.protect_commits(now);
             }
             policy.max_commit_bytes(now)
         })
@@ -230,7 +218,6 @@ impl Scheduler {
             let classes = classes.map(|(class, counters)| ClassStats {
                 class,
                 bytes: counters.bytes.load(Relaxed),
-                operations: counters.operations.load(Relaxed),
                 wait: Duration::from_micros(counters.wait_micros.load(Relaxed)),
                 queued: policy.queued(class),
             });

@@ -134,12 +134,13 @@ impl<P: Policy> Ticket<P> {
         }
     }
 
-    /// Ends the grant, and reports how long it took.
-    pub fn complete(&mut self) {
-        self.since = self.gate.update(|state, now| {
-            state.policy.complete(self.id, now - self.since, now);
-            now
-        });
+    /// Ends the grant. Returns how long it took.
+    pub fn complete(&mut self) -> Duration {
+        self.gate.update(|state, now| {
+            let latency = now - std::mem::replace(&mut self.since, now);
+            state.policy.complete(self.id, latency, now);
+            latency
+        })
     }
 }
 

@@ -4,6 +4,7 @@ use std::io;
 use std::ops::Range;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -11,10 +12,10 @@ use sq_sim::{DurableWriteError, FileHandle, ReadAhead};
 
 use super::class::IoClass;
 use super::disk::{Queued, Route};
-use super::policy::Kind;
+use super::policy::{Kind, ReadMode, is_cache_speed};
 
 const PAGE_BYTES: u64 = 4096;
-/// The least that a sequential read takes from the disk. It replaces the kernel's read-ahead, which passes no scheduler.
+/// The least that a sequential read takes from the disk. It stands in for the kernel's read-ahead, which passes no scheduler.
 const READ_AHEAD_BYTES: u64 = 128 << 10;
 /// A longer read asks for the file's length first, because it may mean "everything".
 const MAX_UNCHECKED_BYTES: u64 = 2 << 20;
@@ -50,23 +51,25 @@ fn slice(data: &[Bytes], range: Range<u64>) -> Vec<Bytes> {
 }
 
 /// Runs `work` on each chunk of `range` until it returns `false`. All but the last end with a page, as direct I/O needs.
+/// Returns the time that the whole chunks took.
 async fn in_chunks<W: Future<Output = io::Result<bool>>>(
     mut queued: Queued<'_>,
     range: Range<u64>,
     mut work: impl FnMut(Range<u64>) -> W,
-) -> io::Result<()> {
+) -> io::Result<Duration> {
+    let mut busy = Duration::ZERO;
     let mut start = range.start;
     let mut granted_end = range.start;
     loop {
-        granted_end += queued.next_chunk().await;
+        granted_end = granted_end.saturating_add(queued.next_chunk().await);
         let is_last = granted_end >= range.end;
         let end = granted_end - if is_last { 0 } else { granted_end % PAGE_BYTES };
         if !work(start..end).await? {
-            return Ok(());
+            return Ok(busy);
         }
-        queued.complete_chunk();
+        busy += queued.complete_chunk();
         if is_last {
-            return Ok(());
+            return Ok(busy);
         }
         start = end;
     }
@@ -82,7 +85,7 @@ impl ScheduledFile {
         }
     }
 
-    async fn read_from_disk(&self, offset: u64, mut bytes: u64) -> io::Result<Bytes> {
+    async fn read_queued(&self, offset: u64, mut bytes: u64, mode: ReadMode) -> io::Result<Bytes> {
         if bytes > MAX_UNCHECKED_BYTES {
             bytes = bytes.min(self.inner.len().await?.saturating_sub(offset));
         }
@@ -97,11 +100,22 @@ impl ScheduledFile {
             parts.lock().push(part);
             Ok(is_whole)
         };
-        in_chunks(queued, offset..offset.saturating_add(bytes), read).await?;
-        Ok(match <[Bytes; 1]>::try_from(parts.into_inner()) {
+        let busy = in_chunks(queued, offset..offset.saturating_add(bytes), read).await?;
+        let parts = parts.into_inner();
+        let bytes = total_bytes(&parts);
+        if mode == ReadMode::Probed || !is_cache_speed(bytes, busy) {
+            self.route.count(Kind::Read, bytes);
+        }
+        Ok(match <[Bytes; 1]>::try_from(parts) {
             Ok([whole]) => whole,
             Err(parts) => parts.concat().into(),
         })
+    }
+
+    /// Counts a write, and queues it if it must wait.
+    fn submit_write(&self, bytes: u64) -> Option<Queued<'_>> {
+        self.route.count(Kind::Write, bytes);
+        self.route.submit(Kind::Write, bytes)
     }
 
     async fn write_chunks(
@@ -116,7 +130,7 @@ impl ScheduledFile {
             Ok(true)
         };
         let end = offset.saturating_add(total_bytes(data));
-        in_chunks(queued, offset..end, write).await
+        in_chunks(queued, offset..end, write).await.map(drop)
     }
 
     async fn sync<S: Future>(&self, sync: impl FnOnce() -> S) -> S::Output {
@@ -131,22 +145,31 @@ impl FileHandle for ScheduledFile {
     async fn read_at(&self, offset: u64, len: usize) -> io::Result<Bytes> {
         let bytes = len as u64;
         let last_end = self.read_end.swap(offset.saturating_add(bytes), Relaxed);
-        if self.inner.is_cached(offset, len) {
+        let mode = self.route.scheduler.read_mode();
+        self.inner
+            .set_kernel_read_ahead(mode == ReadMode::ReadAhead);
+        let is_small = bytes < READ_AHEAD_BYTES && mode != ReadMode::ReadAhead;
+        let mode = if is_small { ReadMode::Probed } else { mode };
+        if mode == ReadMode::Probed && self.inner.is_cached(offset, len) {
             return self.inner.read_at(offset, len).await;
         }
         let is_sequential = last_end > 0 && offset.abs_diff(last_end) < READ_AHEAD_BYTES;
         // A bad sector further on must not fail this read.
-        if is_sequential
-            && bytes < READ_AHEAD_BYTES
-            && let Ok(more) = Box::pin(self.read_from_disk(offset, READ_AHEAD_BYTES)).await
+        if is_small
+            && is_sequential
+            && let Ok(more) = Box::pin(self.read_queued(offset, READ_AHEAD_BYTES, mode)).await
         {
             return Ok(Bytes::copy_from_slice(more.get(..len).unwrap_or(&more)));
         }
-        Box::pin(self.read_from_disk(offset, bytes)).await
+        Box::pin(self.read_queued(offset, bytes, mode)).await
     }
 
     fn is_cached(&self, offset: u64, len: usize) -> bool {
         self.inner.is_cached(offset, len)
+    }
+
+    fn set_kernel_read_ahead(&self, is_on: bool) {
+        self.inner.set_kernel_read_ahead(is_on);
     }
 
     fn read_ahead(&self, _: Range<u64>, _: usize) -> Option<Box<dyn ReadAhead>> {
@@ -157,12 +180,12 @@ impl FileHandle for ScheduledFile {
     async fn write_at(&self, offset: u64, data: &[Bytes]) -> io::Result<()> {
         let bytes = total_bytes(data);
         self.buffered_bytes.fetch_add(bytes, Relaxed);
-        self.route.count_buffered_write(bytes);
+        self.route.count(Kind::Write, bytes);
         self.inner.write_at(offset, data).await
     }
 
     async fn write_direct_at(&self, offset: u64, data: &[Bytes]) -> io::Result<()> {
-        match self.route.submit(Kind::Write, total_bytes(data)) {
+        match self.submit_write(total_bytes(data)) {
             Some(queued) => Box::pin(self.write_chunks(queued, offset, data)).await,
             None => self.inner.write_direct_at(offset, data).await,
         }
@@ -174,7 +197,7 @@ impl FileHandle for ScheduledFile {
         data: &[Bytes],
     ) -> Result<(), DurableWriteError> {
         let bytes = total_bytes(data);
-        let Some(queued) = self.route.submit(Kind::Write, bytes) else {
+        let Some(queued) = self.submit_write(bytes) else {
             if self.route.class(Kind::Write, bytes) == IoClass::Append {
                 self.route.scheduler.protect();
             }
@@ -189,7 +212,7 @@ impl FileHandle for ScheduledFile {
     }
 
     async fn zero_range(&self, offset: u64, len: u64) -> io::Result<()> {
-        let Some(queued) = self.route.submit(Kind::Write, len) else {
+        let Some(queued) = self.submit_write(len) else {
             return self.inner.zero_range(offset, len).await;
         };
         let zero = async |chunk: Range<u64>| {
@@ -197,7 +220,8 @@ impl FileHandle for ScheduledFile {
             self.inner.zero_range(chunk.start, len).await?;
             Ok(true)
         };
-        in_chunks(queued, offset..offset.saturating_add(len), zero).await
+        let range = offset..offset.saturating_add(len);
+        in_chunks(queued, range, zero).await.map(drop)
     }
 
     async fn sync_data(&self) -> io::Result<()> {

@@ -15,6 +15,7 @@ pub(super) const SMALL_BYTES: u64 = 64 << 10;
 const OPERATION_BYTES: u64 = 16 << 10;
 /// At least this many syncs fit the window. They mostly wait for the file system's journal, which they share.
 const MIN_SYNCS: u64 = 8;
+/// A disk that sustains this window counts as fast.
 const INITIAL_WINDOW_BYTES: u64 = 2 << 20;
 const MAX_WINDOW_BYTES: u64 = 256 << 20;
 /// Beside small appends, a window that has not been tested for [`STALE_AFTER`] starts again from here.
@@ -34,6 +35,8 @@ const UNPROTECTED_FACTOR: u32 = 5;
 const MIN_OVERDUE: Duration = Duration::from_millis(100);
 /// Within a class, later and smaller operations pass one by at most this many times its size.
 const PASSING_FACTOR: u64 = 16;
+/// And by no more than this, because a leader gives up a follower whose append only later ones pass.
+const MAX_PASSING_BYTES: u64 = 8 << 20;
 
 /// What an operation does. Reads and writes have separate baselines.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -51,6 +54,22 @@ pub(super) struct Request {
     pub(super) kind: Kind,
     /// For a sync, the buffered bytes that it writes.
     pub(super) bytes: u64,
+}
+
+/// How much care a read needs, since its I/O may be more than it asks for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum ReadMode {
+    /// Ask the page cache first, so that a hit does not wait.
+    Probed,
+    /// Queue it unasked. On a fast disk without small appends, the wait costs less than the question.
+    Unprobed,
+    /// The same with the kernel's read-ahead, without which a lone reader leaves a fast disk half idle.
+    ReadAhead,
+}
+
+/// Whether a read took no longer than a copy from the page cache may.
+pub(super) fn is_cache_speed(bytes: u64, latency: Duration) -> bool {
+    latency < Duration::from_micros(200 + bytes / 4_000)
 }
 
 #[derive(Debug)]
@@ -81,6 +100,7 @@ pub(super) struct DiskPolicy {
     /// That of the last grant. A class that was idle starts here, so it saves up no credit.
     virtual_time: u64,
     protected_until: Instant,
+    short_commits_until: Instant,
     limited_at: Instant,
     /// When a chunk was last made small to measure a baseline.
     probed_at: Option<Instant>,
@@ -96,6 +116,7 @@ impl DiskPolicy {
             classes: BTreeMap::new(),
             virtual_time: 0,
             protected_until: now,
+            short_commits_until: now,
             limited_at: now,
             probed_at: None,
         }
@@ -109,9 +130,15 @@ impl DiskPolicy {
         }
     }
 
+    /// Notes a small append that waits for the journal's next commit.
+    pub(super) fn protect_commits(&mut self, now: Instant) {
+        self.protect(now);
+        self.short_commits_until = self.protected_until;
+    }
+
     /// The bytes of large appends that one journal commit may hold.
     pub(super) fn max_commit_bytes(&self, now: Instant) -> u64 {
-        if self.is_protected(now) {
+        if now < self.short_commits_until {
             u64::from(COMMIT_WINDOWS) * self.window.limit()
         } else {
             u64::MAX
@@ -120,6 +147,16 @@ impl DiskPolicy {
 
     fn is_protected(&self, now: Instant) -> bool {
         now < self.protected_until
+    }
+
+    pub(super) fn read_mode(&self, now: Instant) -> ReadMode {
+        if self.is_protected(now) || self.window.limit() < INITIAL_WINDOW_BYTES {
+            ReadMode::Probed
+        } else if self.operations.is_empty() {
+            ReadMode::ReadAhead
+        } else {
+            ReadMode::Unprobed
+        }
     }
 
     pub(super) fn window_bytes(&self) -> u64 {
@@ -166,7 +203,7 @@ impl DiskPolicy {
             let cost = (2 * OPERATION_BYTES).min(limit / MIN_SYNCS);
             return (request.bytes, request.bytes + cost);
         }
-        let mut size = if request.class == IoClass::Journal && self.is_protected(now) {
+        let mut size = if request.class == IoClass::Journal && now < self.short_commits_until {
             // Small appends wait for the whole commit, which is short.
             self.max_commit_bytes(now)
         } else {
@@ -190,8 +227,7 @@ impl DiskPolicy {
 
     fn measure(&mut self, kind: Kind, (slot, bytes): (Slot, u64), latency: Duration, now: Instant) {
         // A part of a cold range may be in the page cache.
-        let copy_time = Duration::from_micros(200 + bytes / 4_000);
-        if kind == Kind::Read && latency < copy_time {
+        if kind == Kind::Read && is_cache_speed(bytes, latency) {
             self.window.set_fast();
         } else {
             let baseline = self.baseline(kind);
@@ -214,8 +250,12 @@ impl Policy for DiskPolicy {
     type Request = Request;
 
     fn submit(&mut self, id: u64, request: Request, _: Instant) {
+        // A bulk load causes some small commits too, and must not slow itself down for their sake.
+        if request.class == IoClass::Journal {
+            self.protected_until = self.short_commits_until;
+        }
         let granted_bytes = self.classes.entry(request.class).or_default().granted_bytes;
-        let rank = granted_bytes + request.bytes * PASSING_FACTOR;
+        let rank = granted_bytes + (request.bytes * PASSING_FACTOR).min(MAX_PASSING_BYTES);
         let operation = Operation {
             request,
             rank,
