@@ -18,6 +18,7 @@ const QUEUE_TIME: Duration = Duration::from_millis(20);
 const SMALL_VALID_FOR: Duration = Duration::from_secs(10);
 /// A request gives up its room after this many times the target, because its partition may have no leader or quorum.
 const OVERDUE_FACTOR: u32 = 8;
+const MAX_OVERDUE: Duration = Duration::from_secs(2);
 /// This many connections always run, so that one bulk producer or stuck partition delays no other.
 const MIN_CONNECTIONS: usize = 2;
 
@@ -42,6 +43,7 @@ pub(super) struct AppendPolicy {
     /// Of small requests. They pass those queues, but not that of their own partition.
     small_baseline: Baseline,
     small_valid_until: Instant,
+    last_latency: Duration,
     /// A running request has a slot.
     requests: BTreeMap<u64, (Request, Option<Slot>)>,
     /// Those with a request.
@@ -58,6 +60,7 @@ impl AppendPolicy {
             baseline: Baseline::default(),
             small_baseline: Baseline::default(),
             small_valid_until: now,
+            last_latency: Duration::ZERO,
             requests: BTreeMap::new(),
             connections: BTreeMap::new(),
             running_connections: 0,
@@ -86,6 +89,16 @@ impl AppendPolicy {
         }
         // Under load, a request waits for the group commit in progress and then for its own.
         2 * round_trip + QUEUE_TIME
+    }
+
+    /// Forgets a request. If it was running, returns its slot and whether its latency shows the baseline.
+    fn remove(&mut self, id: u64) -> Option<(Slot, bool)> {
+        let (request, slot) = self.requests.remove(&id)?;
+        self.update(request.connection, |own| match slot {
+            Some(_) => own.running_bytes -= request.bytes,
+            None => own.waiting = None,
+        });
+        slot.map(|slot| (slot, self.window.end(slot)))
     }
 
     /// Changes a connection, and its place among the waiting ones.
@@ -118,7 +131,8 @@ impl Policy for AppendPolicy {
         let &(running_bytes, id) = self.waiting.first()?;
         if !self.window.has_room() {
             let slowest = self.target(now).max(self.baseline.get());
-            self.window.expire(OVERDUE_FACTOR * slowest, now);
+            let overdue = (OVERDUE_FACTOR * slowest).max(2 * self.last_latency);
+            self.window.expire(overdue.min(MAX_OVERDUE), now);
         }
         if !self.window.has_room() {
             self.window.set_limited();
@@ -137,22 +151,15 @@ impl Policy for AppendPolicy {
     }
 
     fn complete(&mut self, id: u64, latency: Duration, now: Instant) {
-        if let Some(&(_, Some(slot))) = self.requests.get(&id) {
-            self.baseline.record(latency, slot.is_unqueued);
+        if let Some((slot, is_unqueued)) = self.remove(id) {
+            self.last_latency = latency;
+            self.baseline.record(latency, is_unqueued);
             self.window.record(slot, latency, self.target(now));
             self.window.adjust(GROWTH_PERCENT, now);
         }
-        self.cancel(id);
     }
 
     fn cancel(&mut self, id: u64) {
-        match self.requests.remove(&id) {
-            Some((request, Some(slot))) => {
-                self.window.end(slot);
-                self.update(request.connection, |own| own.running_bytes -= request.bytes);
-            }
-            Some((request, None)) => self.update(request.connection, |own| own.waiting = None),
-            None => {}
-        }
+        self.remove(id);
     }
 }

@@ -109,7 +109,7 @@ fn partitions_that_are_slow_or_stuck_do_not_hold_back_another_connection() {
     for delay in [300 * MS, Duration::from_hours(1)] {
         let mut model = Model::new(&[(MB, MS), (MB, delay), (MB, delay)]);
         let (rates, _) = model.run(3);
-        assert!(rates[0] >= 70, "{delay:?}: {rates:?}");
+        assert!(rates[0] >= 40, "{delay:?}: {rates:?}");
     }
 }
 

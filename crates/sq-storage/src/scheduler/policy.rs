@@ -1,6 +1,7 @@
 //! Decides which queued I/O goes to one disk next, and how much of it, as a pure state machine.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::time::Duration;
 
 use sq_sim::Instant;
@@ -21,7 +22,11 @@ const MAX_WINDOW_BYTES: u64 = 256 << 20;
 /// Beside small appends, a window that has not been tested for [`STALE_AFTER`] starts again from here.
 const RESTART_WINDOW_BYTES: u64 = 512 << 10;
 const STALE_AFTER: Duration = Duration::from_secs(1);
+/// How often a chunk on an idle disk is made small, to measure the baseline.
 const PROBE_INTERVAL: Duration = Duration::from_millis(200);
+/// A disk that is never idle is drained for that after this many baselines, because a full queue hides a falling latency.
+const DRAIN_BASELINES: u32 = 150;
+const DRAIN_INTERVAL: Range<Duration> = Duration::from_millis(500)..Duration::from_secs(3);
 /// Beside small appends, a journal commit holds this many windows. The disk idles during its sync, so fewer cost throughput.
 const COMMIT_WINDOWS: u8 = 2;
 /// How long a small append keeps the disk's queue at its shortest.
@@ -30,9 +35,9 @@ const PROTECTED_FOR: Duration = Duration::from_secs(2);
 const MIN_QUEUE_TIME: Duration = Duration::from_millis(1);
 /// Without small appends the queue may be this much longer, which keeps the disk busy through pauses of the CPU.
 /// It is still short enough for the metadata log, and for the probe that finds slow disks.
-const UNPROTECTED_FACTOR: u32 = 5;
-/// An operation gives up its room after this long, or after eight times its target.
-const MIN_OVERDUE: Duration = Duration::from_millis(100);
+const UNPROTECTED_QUEUE_TIME: Duration = Duration::from_millis(4);
+/// The bounds of the time after which an operation gives up its room.
+const OVERDUE: Range<Duration> = Duration::from_millis(100)..Duration::from_secs(2);
 /// Within a class, later and smaller operations pass one by at most this many times its size.
 const PASSING_FACTOR: u64 = 16;
 /// And by no more than this, because a leader gives up a follower whose append only later ones pass.
@@ -102,8 +107,12 @@ pub(super) struct DiskPolicy {
     protected_until: Instant,
     short_commits_until: Instant,
     limited_at: Instant,
-    /// When a chunk was last made small to measure a baseline.
+    /// When a small chunk last ran alone.
     probed_at: Option<Instant>,
+    /// That chunk is running, and others wait for it.
+    is_probing: bool,
+    /// Of the last chunk.
+    last_latency: Duration,
 }
 
 impl DiskPolicy {
@@ -119,6 +128,8 @@ impl DiskPolicy {
             short_commits_until: now,
             limited_at: now,
             probed_at: None,
+            is_probing: false,
+            last_latency: Duration::ZERO,
         }
     }
 
@@ -181,7 +192,7 @@ impl DiskPolicy {
         if self.is_protected(now) {
             baseline + queue_time
         } else {
-            baseline + queue_time * UNPROTECTED_FACTOR
+            baseline + queue_time + UNPROTECTED_QUEUE_TIME
         }
     }
 
@@ -194,6 +205,27 @@ impl DiskPolicy {
         let queue = self.classes.entry(class).or_default();
         queue.virtual_time = queue.virtual_time.max(self.virtual_time);
         queue.waiting.insert((rank, id));
+    }
+
+    fn may_begin(&mut self, kind: Kind, now: Instant) -> bool {
+        let baseline = self.read_baseline.get().max(self.write_baseline.get());
+        let overdue = (8 * self.target(baseline, now)).max(2 * self.last_latency);
+        let overdue = overdue.clamp(OVERDUE.start, OVERDUE.end);
+        let interval = (DRAIN_BASELINES * baseline).clamp(DRAIN_INTERVAL.start, DRAIN_INTERVAL.end);
+        let is_drain_due = self.probed_at.is_some_and(|at| now >= at + interval);
+        // Operations that begin together reach the disk in any order.
+        self.is_probing &= !self.window.is_empty();
+        if self.is_probing || is_drain_due && kind != Kind::Sync {
+            self.window.expire(overdue, now);
+            return self.window.is_empty();
+        }
+        if !self.window.has_room() {
+            self.window.expire(overdue, now);
+        }
+        if !self.window.has_room() {
+            self.set_limited(now);
+        }
+        self.window.has_room()
     }
 
     /// The size of a request's next chunk, and what that costs.
@@ -215,8 +247,9 @@ impl DiskPolicy {
         }
         // Without a small chunk now and then, the baseline would grow with the window.
         let is_probe_due = self.probed_at.is_none_or(|at| now >= at + PROBE_INTERVAL);
-        if is_probe_due && self.window.is_empty() && request.bytes >= 2 * SMALL_BYTES {
+        if is_probe_due && self.window.is_empty() {
             self.probed_at = Some(now);
+            self.is_probing = self.operations.len() > 1;
             size = SMALL_BYTES;
         }
         if request.bytes <= size + size / 2 {
@@ -226,12 +259,14 @@ impl DiskPolicy {
     }
 
     fn measure(&mut self, kind: Kind, (slot, bytes): (Slot, u64), latency: Duration, now: Instant) {
+        let is_unqueued = self.window.end(slot);
+        self.last_latency = latency;
         // A part of a cold range may be in the page cache.
         if kind == Kind::Read && is_cache_speed(bytes, latency) {
             self.window.set_fast();
         } else {
             let baseline = self.baseline(kind);
-            baseline.record(latency, slot.is_unqueued && bytes < 2 * SMALL_BYTES);
+            baseline.record(latency, is_unqueued && bytes < 2 * SMALL_BYTES);
             let baseline = baseline.get();
             // A chunk that is larger than the window takes longer by itself.
             let windows = bytes
@@ -271,16 +306,11 @@ impl Policy for DiskPolicy {
             Some((queue.virtual_time, class.price(), *class, *first))
         });
         let (_, price, class, (rank, id)) = waiting.min()?;
-        if !self.window.has_room() {
-            let baseline = self.read_baseline.get().max(self.write_baseline.get());
-            let overdue = (8 * self.target(baseline, now)).max(MIN_OVERDUE);
-            self.window.expire(overdue, now);
-        }
-        if !self.window.has_room() {
-            self.set_limited(now);
+        let request = self.operations.get(&id)?.request;
+        if !self.may_begin(request.kind, now) {
             return None;
         }
-        let (bytes, cost) = self.chunk(self.operations.get(&id)?.request, now);
+        let (bytes, cost) = self.chunk(request, now);
         let operation = self.operations.get_mut(&id)?;
         operation.request.bytes -= bytes;
         operation.chunk = Some((self.window.begin(cost, now), bytes));
@@ -300,8 +330,9 @@ impl Policy for DiskPolicy {
             return;
         };
         let Operation { request, rank, .. } = *operation;
-        self.window.end(slot);
-        if request.kind != Kind::Sync {
+        if request.kind == Kind::Sync {
+            self.window.end(slot);
+        } else {
             self.measure(request.kind, (slot, bytes), latency, now);
         }
         if request.bytes > 0 {

@@ -24,6 +24,8 @@ pub struct Window {
     /// The start and cost of each operation, oldest first.
     running: BTreeMap<u64, (Instant, u64)>,
     next_number: u64,
+    /// The operations before this one may have waited behind one that had given up its room.
+    first_unhindered: u64,
     round: Round,
 }
 
@@ -43,8 +45,8 @@ struct Round {
 #[derive(Clone, Copy, Debug)]
 pub struct Slot {
     number: u64,
-    /// The window could hardly have held less, so the operation's latency is a [`Baseline`].
-    pub is_unqueued: bool,
+    /// The window could hardly have held less.
+    is_unqueued: bool,
 }
 
 impl Window {
@@ -56,6 +58,7 @@ impl Window {
             used: 0,
             running: BTreeMap::new(),
             next_number: 0,
+            first_unhindered: 0,
             round: Round {
                 began: now,
                 first_number: 0,
@@ -106,11 +109,14 @@ impl Window {
         slot
     }
 
-    /// Frees an operation's room.
-    pub fn end(&mut self, slot: Slot) {
-        if let Some((_, cost)) = self.running.remove(&slot.number) {
-            self.used -= cost;
+    /// Frees an operation's room. Returns whether its latency shows the [`Baseline`].
+    pub fn end(&mut self, slot: Slot) -> bool {
+        let is_unqueued = slot.is_unqueued && slot.number >= self.first_unhindered;
+        match self.running.remove(&slot.number) {
+            Some((_, cost)) => self.used -= cost,
+            None => self.first_unhindered = self.next_number,
         }
+        is_unqueued
     }
 
     /// Frees the room of the operations that have run for `overdue`, and counts them as late.

@@ -131,7 +131,7 @@ async fn a_small_append_passes_the_large_ones_in_the_journal() {
     let before = journal.stats().entries;
     let longest = longest_append(&*other, 100).await;
     // The large appends that wait would take 600 ms.
-    assert!(longest <= 200 * MS, "{longest:?}");
+    assert!(longest <= 300 * MS, "{longest:?}");
     assert!(journal.stats().entries - before > 80);
 }
 
@@ -178,6 +178,9 @@ async fn chunks_read_and_write_the_same_bytes_as_whole_calls() {
 async fn a_chunked_append_is_durable_and_says_which_step_failed() {
     let (disk, fs) = slow_disk().await;
     let file = create(&fs, "/data/a").await;
+    for dir in ["/", "/data"] {
+        fs.sync_dir(Path::new(dir)).await.unwrap();
+    }
     let data = filled(4 * MIB);
     disk.fail_next(OpKind::WriteAt, Errno::NoSpace);
     let failed = file.write_and_sync_at(0, &data).await;

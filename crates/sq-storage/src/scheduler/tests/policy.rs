@@ -110,12 +110,12 @@ impl Model {
     /// Checks the latency of small appends and the share of the other work, once the window has settled.
     #[track_caller]
     fn assert_protected(&mut self) {
-        self.run(2);
+        self.run(3);
         let outcome = self.run(2);
         let chunk = Duration::from_nanos((64 << 10) * 1_000_000_000 / self.bandwidth);
         let disk = (self.latency, self.bandwidth);
         assert!(
-            outcome.longest <= 2 * (self.latency + chunk) + 2 * MS,
+            outcome.longest <= 3 * (self.latency + chunk) + MS,
             "{disk:?}: {outcome:?}"
         );
         let used: u64 = outcome.percent.values().sum();
@@ -145,7 +145,7 @@ fn without_appends_other_work_gets_the_whole_disk_but_builds_no_long_queue() {
         let outcome = model.run(2);
         assert!(outcome.percent[&IoClass::Upload] >= 97, "{outcome:?}");
         assert!(
-            outcome.longest <= 6 * model.latency + 14 * MS,
+            outcome.longest <= 3 * model.latency + 22 * MS,
             "{latency_ms} ms, {mb_per_second} MB/s: {outcome:?}"
         );
     }
@@ -154,9 +154,18 @@ fn without_appends_other_work_gets_the_whole_disk_but_builds_no_long_queue() {
 #[test]
 fn follows_a_disk_whose_speed_changes() {
     let mut model = Model::new(1, 500, &[REPLAY]);
-    for (latency_ms, mb_per_second) in [(1, 500), (1, 25), (1, 500), (10, 125), (1, 125)] {
+    for (latency_ms, mb_per_second) in [
+        (1, 500),
+        (1, 25),
+        (1, 500),
+        (10, 125),
+        (1, 125),
+        (150, 25),
+        (1, 125),
+    ] {
         model.latency = latency_ms * MS;
         model.bandwidth = mb_per_second * MB;
+        model.run(10);
         model.assert_protected();
     }
 }

@@ -265,6 +265,8 @@ impl Zone {
         let starts_at_once = self.end <= SMALL_SEGMENT_LEN && self.origin == 0;
         (starts_at_once || self.reserved - self.origin >= START_LEN)
             && self.writes.want_zeros(&self.budget)
+            // Each large write would catch up with a short lead, and wait for its zeros.
+            && (!self.has_large_writes() || self.most >= 2 * LARGEST_WRITE_LEN)
     }
 
     /// The filled part of the lead, in bytes.
