@@ -111,6 +111,8 @@ pub(super) struct DiskPolicy {
     probed_at: Option<Instant>,
     /// That chunk is running, and others wait for it.
     is_probing: bool,
+    /// Its latency was far from the baseline.
+    is_baseline_in_doubt: bool,
     /// Of the last chunk.
     last_latency: Duration,
 }
@@ -129,6 +131,7 @@ impl DiskPolicy {
             limited_at: now,
             probed_at: None,
             is_probing: false,
+            is_baseline_in_doubt: false,
             last_latency: Duration::ZERO,
         }
     }
@@ -211,7 +214,11 @@ impl DiskPolicy {
         let baseline = self.read_baseline.get().max(self.write_baseline.get());
         let overdue = (8 * self.target(baseline, now)).max(2 * self.last_latency);
         let overdue = overdue.clamp(OVERDUE.start, OVERDUE.end);
-        let interval = (DRAIN_BASELINES * baseline).clamp(DRAIN_INTERVAL.start, DRAIN_INTERVAL.end);
+        let interval = if self.is_baseline_in_doubt {
+            PROBE_INTERVAL
+        } else {
+            (DRAIN_BASELINES * baseline).clamp(DRAIN_INTERVAL.start, DRAIN_INTERVAL.end)
+        };
         let is_drain_due = self.probed_at.is_some_and(|at| now >= at + interval);
         // Operations that begin together reach the disk in any order.
         self.is_probing &= !self.window.is_empty();
@@ -265,8 +272,13 @@ impl DiskPolicy {
         if kind == Kind::Read && is_cache_speed(bytes, latency) {
             self.window.set_fast();
         } else {
+            let is_probe = is_unqueued && bytes < 2 * SMALL_BYTES;
+            if is_probe {
+                let known = self.baseline(kind).get();
+                self.is_baseline_in_doubt = !(known / 2..known * 2).contains(&latency);
+            }
             let baseline = self.baseline(kind);
-            baseline.record(latency, is_unqueued && bytes < 2 * SMALL_BYTES);
+            baseline.record(latency, is_probe);
             let baseline = baseline.get();
             // A chunk that is larger than the window takes longer by itself.
             let windows = bytes

@@ -19,6 +19,7 @@ const MIN_FASTER: u32 = 8;
 #[derive(Debug)]
 pub struct Window {
     bounds: Range<u64>,
+    initial_limit: u64,
     limit: u64,
     used: u64,
     /// The start and cost of each operation, oldest first.
@@ -39,6 +40,7 @@ struct Round {
     /// An operation ended without reaching the disk.
     has_fast_operation: bool,
     was_limited: bool,
+    peak_used: u64,
 }
 
 /// An operation's place in a [`Window`].
@@ -54,6 +56,7 @@ impl Window {
     pub fn new(limit: u64, bounds: Range<u64>, now: Instant) -> Self {
         Self {
             bounds,
+            initial_limit: limit,
             limit,
             used: 0,
             running: BTreeMap::new(),
@@ -65,6 +68,7 @@ impl Window {
                 lateness: Vec::new(),
                 has_fast_operation: false,
                 was_limited: false,
+                peak_used: 0,
             },
         }
     }
@@ -105,6 +109,7 @@ impl Window {
         };
         self.next_number += 1;
         self.used += cost;
+        self.round.peak_used = self.round.peak_used.max(self.used);
         self.running.insert(slot.number, (now, cost));
         slot
     }
@@ -162,12 +167,17 @@ impl Window {
             100
         };
         let percent = (100 * 100 / lateness.clamp(1, MAX_LATENESS_PERCENT)).min(most);
+        // Halving a limit that is far above the use would change nothing for many rounds.
+        if lateness >= MAX_LATENESS_PERCENT {
+            self.limit = self.limit.min(round.peak_used.max(self.initial_limit));
+        }
         self.limit = (self.limit * percent / 100).clamp(self.bounds.start, self.bounds.end);
         round.lateness.clear();
         round.began = now;
         round.first_number = self.next_number;
         round.has_fast_operation = false;
         round.was_limited = false;
+        round.peak_used = self.used;
     }
 }
 

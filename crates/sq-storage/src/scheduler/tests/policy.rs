@@ -170,6 +170,29 @@ fn follows_a_disk_whose_speed_changes() {
     }
 }
 
+/// Regression: the queue stayed long for seconds, nearly enough for the broker to count as slow.
+#[test]
+fn recovers_within_two_seconds_from_a_window_or_a_first_sample_that_is_far_too_large() {
+    let mut was_fast = Model::new(1, 20_000, &[(IoClass::ColdRead, MIB, 64)]);
+    was_fast.has_appends = false;
+    was_fast.run(1);
+    let idle: Vec<_> = was_fast.streams.keys().skip(4).copied().collect();
+    for id in idle {
+        was_fast.policy.cancel(id);
+        was_fast.streams.remove(&id);
+        was_fast.running.retain(|(_, running), _| *running != id);
+    }
+    was_fast.bandwidth = 25 * MB;
+    let mut was_busy = Model::new(1, 25, &[REPLAY]);
+    was_busy.has_appends = false;
+    was_busy.busy_until += 40 * MS;
+    for mut model in [was_fast, was_busy] {
+        model.run(2);
+        let outcome = model.run(1);
+        assert!(outcome.longest <= 30 * MS, "{outcome:?}");
+    }
+}
+
 #[test]
 fn no_class_starves_beside_bulk_appends_and_a_last_copy_gets_as_much_as_they() {
     for (class, least, most) in [
