@@ -46,7 +46,7 @@ async fn a_copy_is_a_repair_on_both_brokers_and_urgent_if_one_replica_is_left() 
         cluster.append_ten_segments().await;
         cluster.make_reads_cold();
         let id = topics.current().by_name("t").unwrap().record.id;
-        let raised = TopicOverrides::default().or_factor((factor + 1).try_into().unwrap());
+        let raised = TopicOverrides::default().or_factor(factor + 1);
         let raise = Alteration::ReplaceConfigs(raised);
         topics.alter(id, raise, false).await.unwrap();
         pass(10).await;
