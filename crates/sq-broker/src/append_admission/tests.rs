@@ -67,9 +67,13 @@ impl Model {
                 self.submit(index);
             }
             longest = longest.max(self.busy_until - self.now);
-            let ((now, id), began) = self.running.pop_first().unwrap();
-            self.now = now;
-            self.policy.complete(id, now - began, now);
+            // A waiter also looks for overdue requests while nothing completes.
+            let next = self.running.first_entry().unwrap();
+            let (done, id) = *next.key();
+            self.now = done.min(self.now + 50 * MS);
+            if self.now == done {
+                self.policy.complete(id, done - next.remove(), done);
+            }
         }
         let rates = totals.iter().map(|bytes| bytes / MB / seconds);
         (rates.collect(), longest)

@@ -169,7 +169,8 @@ fn schedulers(data_dir: &Path, journal_dir: Option<&Path>, clock: &Arc<dyn Clock
     // A probe that waited would take the broker's own queue for a slow disk.
     urgent.push(data_dir.join(PROBE_FILE));
     urgent.extend(journal_dir.map(|dir| dir.join(JOURNAL_PROBE_FILE)));
-    Schedulers::new(data_dir, journal_dir, urgent, clock)
+    let dir = journal_dir.map_or_else(|| data_dir.join(JOURNAL_DIR), Path::to_owned);
+    Schedulers::new(dir, journal_dir.is_some(), urgent, clock)
 }
 
 /// Keeps a member's replicas from passing for complete ones.

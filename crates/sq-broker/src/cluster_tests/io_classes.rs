@@ -22,10 +22,10 @@ impl Cluster {
         }
     }
 
-    /// Writes ten segments of 10 kB.
+    /// Writes ten segments of 100 kB, which bypass the journal.
     async fn append_ten_segments(&self) {
         for _ in 0..10 {
-            self.append(1, 0, batch(None, 1, 10_000)).await;
+            self.append(1, 0, batch(None, 1, 100_000)).await;
             SystemClock.sleep(Duration::from_millis(50)).await;
         }
         pass(2).await;
@@ -52,7 +52,7 @@ async fn a_copy_is_a_repair_on_both_brokers_and_urgent_if_one_replica_is_left() 
         pass(10).await;
         let total = |class| (1..=3).map(|id| cluster.io_bytes(id, class)).sum::<u64>();
         // Each segment is read once and written once.
-        assert!(total(class) >= 180_000, "{class:?}: {}", total(class));
+        assert!(total(class) >= 1_800_000, "{class:?}: {}", total(class));
         assert_eq!(total(IoClass::ColdRead), 0);
         cluster.consumer().fetch(100, &[(0, 0)]).await;
         assert!(total(IoClass::ColdRead) >= 10_000);
@@ -65,7 +65,9 @@ async fn uploads_and_rolls_have_their_classes() {
         let (cluster, _) = tiering::tiered(brokers).await;
         cluster.make_reads_cold();
         cluster.append_ten_segments().await;
-        assert!(cluster.io_bytes(1, IoClass::Upload) >= 50_000);
+        let uploads = (1..=brokers).map(|id| cluster.io_bytes(id, IoClass::Upload));
+        let bytes: u64 = uploads.sum();
+        assert!(bytes >= 500_000, "{brokers} brokers: {bytes}");
         assert!(cluster.io_bytes(1, IoClass::Files) > 0);
         assert!(cluster.io_bytes(1, IoClass::ColdRead) < 10_000);
     }

@@ -11,7 +11,6 @@ use sq_sim::Clock;
 use super::class::IoClass;
 use super::gate::{Gate, Ticket};
 use super::policy::{DiskPolicy, Kind, ReadMode, Request, SMALL_BYTES};
-use crate::journal::JOURNAL_DIR;
 
 /// The schedulers of the data directory's disk and of the journal's.
 #[derive(Debug)]
@@ -52,16 +51,20 @@ pub struct ClassStats {
 impl Schedulers {
     /// I/O to the files at or under `metadata_paths` never waits.
     pub fn new(
-        data_dir: &Path,
-        journal_dir: Option<&Path>,
+        journal_dir: PathBuf,
+        has_journal_disk: bool,
         metadata_paths: Vec<PathBuf>,
         clock: &Arc<dyn Clock>,
     ) -> Self {
         let data = Scheduler::new(clock);
         Self {
-            journal: journal_dir.map_or_else(|| Arc::clone(&data), |_| Scheduler::new(clock)),
+            journal: if has_journal_disk {
+                Scheduler::new(clock)
+            } else {
+                Arc::clone(&data)
+            },
             data,
-            journal_dir: journal_dir.map_or_else(|| data_dir.join(JOURNAL_DIR), Path::to_owned),
+            journal_dir,
             metadata_paths,
         }
     }

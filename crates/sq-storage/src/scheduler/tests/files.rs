@@ -24,7 +24,8 @@ fn scheduled(inner: impl FileSystem, journal_dir: Option<&Path>) -> JournaledFil
     let fs = Journal::default().wrap(Arc::new(inner));
     let clock: Arc<dyn Clock> = Arc::new(SystemClock);
     let metadata = vec!["/data/@raft".into()];
-    let schedulers = Schedulers::new(Path::new("/data"), journal_dir, metadata, &clock);
+    let dir = journal_dir.unwrap_or(Path::new("/data/@journal"));
+    let schedulers = Schedulers::new(dir.into(), journal_dir.is_some(), metadata, &clock);
     fs.schedule(schedulers);
     fs
 }
