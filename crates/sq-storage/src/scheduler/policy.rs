@@ -269,23 +269,29 @@ impl DiskPolicy {
         let is_unqueued = self.window.end(slot);
         self.last_latency = latency;
         // A part of a cold range may be in the page cache.
-        if kind == Kind::Read && is_cache_speed(bytes, latency) {
-            self.window.set_fast();
-        } else {
+        let is_cached = kind == Kind::Read && is_cache_speed(bytes, latency);
+        let known = self.baseline(kind).get();
+        if !is_cached {
             let is_probe = is_unqueued && bytes < 2 * SMALL_BYTES;
             if is_probe {
-                let known = self.baseline(kind).get();
                 self.is_baseline_in_doubt = !(known / 2..known * 2).contains(&latency);
             }
-            let baseline = self.baseline(kind);
-            baseline.record(latency, is_probe);
-            let baseline = baseline.get();
-            // A chunk that is larger than the window takes longer by itself.
-            let windows = bytes
-                .div_ceil(self.window.limit())
-                .clamp(1, COMMIT_WINDOWS.into());
-            let target = self.target(baseline, now) * windows.try_into().unwrap_or(1);
+            self.baseline(kind).record(latency, is_probe);
+        }
+        let baseline = self.baseline(kind).get();
+        // A chunk that is larger than the window takes longer by itself.
+        let windows = bytes
+            .div_ceil(self.window.limit())
+            .clamp(1, COMMIT_WINDOWS.into());
+        let target = self.target(baseline, now) * windows.try_into().unwrap_or(1);
+        if is_cached || latency < known / 2 {
+            self.window.set_fast();
+        } else {
             self.window.record(slot, latency, target);
+        }
+        // Quick chunks complete first. They must not end a round that late ones are about to decide.
+        if latency < target && self.window.oldest_age(now) > target {
+            return;
         }
         // A network disk allows a short burst, which a faster growth would take for its speed.
         let growth_percent = if self.is_protected(now) { 112 } else { 150 };

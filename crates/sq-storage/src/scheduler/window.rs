@@ -97,6 +97,12 @@ impl Window {
         self.running.is_empty()
     }
 
+    /// How long the oldest operation has run.
+    pub(super) fn oldest_age(&self, now: Instant) -> Duration {
+        let oldest = self.running.first_key_value();
+        oldest.map_or(Duration::ZERO, |(_, (began, _))| now - *began)
+    }
+
     pub(super) fn lower_to(&mut self, limit: u64) {
         self.limit = self.limit.min(limit);
     }

@@ -264,6 +264,24 @@ fn reads_from_the_page_cache_do_not_shrink_the_window() {
     assert_eq!(policy.window_bytes(), before);
 }
 
+/// Regression: each cached chunk ended a round and grew the window, until the broker counted as slow.
+#[test]
+fn reads_from_the_page_cache_do_not_grow_the_window_past_late_ones() {
+    let mut now = VirtualClock::new().now();
+    let mut policy = DiskPolicy::new(now);
+    let before = policy.window_bytes();
+    policy.submit(0, request(IoClass::ColdRead, 64 << 10), now);
+    policy.grant(now).unwrap();
+    for id in 1..9 {
+        now += 11 * MS;
+        policy.submit(id, request(IoClass::ColdRead, 16 * MIB), now);
+        policy.grant(now).unwrap();
+        policy.complete(id, MS / 20, now);
+        policy.cancel(id);
+    }
+    assert_eq!(policy.window_bytes(), before);
+}
+
 #[test]
 fn only_a_lone_reader_of_a_fast_disk_without_small_appends_gets_read_ahead() {
     for (mb_per_second, has_appends, expected) in [
