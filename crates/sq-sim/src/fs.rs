@@ -179,11 +179,10 @@ pub trait FileHandle: Debug + Send + Sync {
         true
     }
 
-    /// Turns the kernel's read-ahead for this handle on or off. A reopened descriptor has it on.
+    /// Turns the kernel's read-ahead for this handle off. Call it before any read, because a
+    /// read-ahead that has begun continues to the end of the file.
     #[doc(hidden)]
-    fn set_kernel_read_ahead(&self, is_on: bool) {
-        let _ = is_on;
-    }
+    fn disable_kernel_read_ahead(&self) {}
 
     /// Reads a range in chunks of `piece_len`, prefetching the next ones. Returns `None` if that would
     /// not help.

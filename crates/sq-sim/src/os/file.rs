@@ -2,8 +2,11 @@
 
 use std::io;
 use std::ops::Range;
+use std::os::fd::AsFd;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -21,6 +24,7 @@ pub(super) struct OsFile {
     direct: Direct,
     /// Whether synced writes bypass the page cache.
     writes_directly: bool,
+    has_read_ahead: AtomicBool,
     path: PathBuf,
 }
 
@@ -30,6 +34,7 @@ impl OsFile {
             file,
             direct: Direct::new(&fs.descriptors.direct),
             writes_directly: fs.writes_directly,
+            has_read_ahead: true.into(),
             path,
         }
     }
@@ -37,12 +42,20 @@ impl OsFile {
     pub(super) fn read(&self, offset: u64, len: usize) -> io::Result<Bytes> {
         self.file
             .fd()
-            .and_then(|fd| calls::read(fd, offset, len))
+            .and_then(|fd| calls::read(self.for_read(fd), offset, len))
             .map_err(self.named("read"))
     }
 
     fn read_cached(&self, offset: u64, len: usize) -> Option<Bytes> {
-        calls::read_cached(self.file.fd_if_open()?, offset, len)
+        calls::read_cached(self.for_read(self.file.fd_if_open()?), offset, len)
+    }
+
+    /// Repeats the advice for each read, because the descriptor may have been reopened.
+    fn for_read<D: AsFd>(&self, fd: D) -> D {
+        if !self.has_read_ahead.load(Relaxed) {
+            platform::disable_read_ahead(&fd);
+        }
+        fd
     }
 
     fn named(&self, operation: &'static str) -> impl FnOnce(io::Error) -> io::Error + '_ {
@@ -139,13 +152,11 @@ impl FileHandle for OsHandle {
 
     fn is_cached(&self, offset: u64, len: usize) -> bool {
         let fd = self.file.file.fd_if_open();
-        fd.is_some_and(|fd| calls::is_cached(fd, offset, len))
+        fd.is_some_and(|fd| calls::is_cached(self.file.for_read(fd), offset, len))
     }
 
-    fn set_kernel_read_ahead(&self, is_on: bool) {
-        if let Some(fd) = self.file.file.fd_if_open() {
-            platform::set_read_ahead(fd, is_on);
-        }
+    fn disable_kernel_read_ahead(&self) {
+        self.file.has_read_ahead.store(false, Relaxed);
     }
 
     fn read_ahead(&self, range: Range<u64>, piece_len: usize) -> Option<Box<dyn ReadAhead>> {

@@ -219,8 +219,8 @@ impl FileHandle for Handle {
         self.inner.is_cached(offset, len)
     }
 
-    fn set_kernel_read_ahead(&self, is_on: bool) {
-        self.inner.set_kernel_read_ahead(is_on);
+    fn disable_kernel_read_ahead(&self) {
+        self.inner.disable_kernel_read_ahead();
     }
 
     fn read_ahead(&self, range: Range<u64>, piece_len: usize) -> Option<Box<dyn ReadAhead>> {

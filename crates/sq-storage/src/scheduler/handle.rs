@@ -77,6 +77,7 @@ async fn in_chunks<W: Future<Output = io::Result<bool>>>(
 
 impl ScheduledFile {
     pub(super) fn new(inner: Box<dyn FileHandle>, route: Route) -> Self {
+        inner.disable_kernel_read_ahead();
         Self {
             inner,
             route,
@@ -145,11 +146,12 @@ impl FileHandle for ScheduledFile {
     async fn read_at(&self, offset: u64, len: usize) -> io::Result<Bytes> {
         let bytes = len as u64;
         let last_end = self.read_end.swap(offset.saturating_add(bytes), Relaxed);
-        let mode = self.route.scheduler.read_mode();
-        self.inner
-            .set_kernel_read_ahead(mode == ReadMode::ReadAhead);
-        let is_small = bytes < READ_AHEAD_BYTES && mode != ReadMode::ReadAhead;
-        let mode = if is_small { ReadMode::Probed } else { mode };
+        let is_small = bytes < READ_AHEAD_BYTES;
+        let mode = if is_small {
+            ReadMode::Probed
+        } else {
+            self.route.scheduler.read_mode()
+        };
         if mode == ReadMode::Probed && self.inner.is_cached(offset, len) {
             return self.inner.read_at(offset, len).await;
         }
@@ -168,8 +170,8 @@ impl FileHandle for ScheduledFile {
         self.inner.is_cached(offset, len)
     }
 
-    fn set_kernel_read_ahead(&self, is_on: bool) {
-        self.inner.set_kernel_read_ahead(is_on);
+    fn disable_kernel_read_ahead(&self) {
+        self.inner.disable_kernel_read_ahead();
     }
 
     fn read_ahead(&self, _: Range<u64>, _: usize) -> Option<Box<dyn ReadAhead>> {

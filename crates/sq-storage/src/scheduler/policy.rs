@@ -61,15 +61,13 @@ pub(super) struct Request {
     pub(super) bytes: u64,
 }
 
-/// How much care a read needs, since its I/O may be more than it asks for.
+/// How a large read finds out whether it needs the disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ReadMode {
     /// Ask the page cache first, so that a hit does not wait.
     Probed,
     /// Queue it unasked. On a fast disk without small appends, the wait costs less than the question.
     Unprobed,
-    /// The same with the kernel's read-ahead, without which a lone reader leaves a fast disk half idle.
-    ReadAhead,
 }
 
 /// Whether a read took no longer than a copy from the page cache may.
@@ -166,8 +164,6 @@ impl DiskPolicy {
     pub(super) fn read_mode(&self, now: Instant) -> ReadMode {
         if self.is_protected(now) || self.window.limit() < INITIAL_WINDOW_BYTES {
             ReadMode::Probed
-        } else if self.operations.is_empty() {
-            ReadMode::ReadAhead
         } else {
             ReadMode::Unprobed
         }

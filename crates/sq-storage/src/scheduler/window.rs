@@ -190,15 +190,15 @@ impl Window {
 /// The latency without a queue: the median of a few recent samples.
 #[derive(Debug, Default)]
 pub struct Baseline {
-    samples: Option<[Duration; 5]>,
+    samples: [Duration; 5],
     /// The consecutive operations that took less than half of it.
     faster: u32,
 }
 
 impl Baseline {
-    /// Zero until there is a sample.
+    /// Zero until there are three samples, because the first may have met a queue.
     pub fn get(&self) -> Duration {
-        let mut samples = self.samples.unwrap_or_default();
+        let mut samples = self.samples;
         samples.sort_unstable();
         let [_, _, median, _, _] = samples;
         median
@@ -209,8 +209,8 @@ impl Baseline {
         let is_faster = latency < self.get() / 2;
         self.faster = if is_faster { self.faster + 1 } else { 0 };
         if is_unqueued || self.faster > MIN_FASTER {
-            let [_, a, b, c, d] = self.samples.unwrap_or([latency; 5]);
-            self.samples = Some([a, b, c, d, latency]);
+            let [_, a, b, c, d] = self.samples;
+            self.samples = [a, b, c, d, latency];
         }
     }
 }

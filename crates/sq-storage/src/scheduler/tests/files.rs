@@ -217,9 +217,6 @@ async fn a_bad_sector_ahead_fails_no_read_before_it() {
     let bad = Fault::new(sq_sim::Effect::Fail(Errno::Io)).bytes(50_000..50_001);
     disk.inject(bad.on(&[OpKind::ReadAt]).always());
     let file = fs.open(Path::new("/data/a")).await.unwrap();
-    // A small append turns the kernel's read-ahead off.
-    let small = create(&fs, "/data/small").await;
-    small.write_and_sync_at(0, &filled(1)).await.unwrap();
     for offset in [0, 1000, 2000] {
         assert_eq!(file.read_at(offset, 1000).await.unwrap().len(), 1000);
     }

@@ -283,18 +283,16 @@ fn reads_from_the_page_cache_do_not_grow_the_window_past_late_ones() {
 }
 
 #[test]
-fn only_a_lone_reader_of_a_fast_disk_without_small_appends_gets_read_ahead() {
+fn reads_skip_the_probe_only_on_a_fast_disk_without_small_appends() {
     for (mb_per_second, has_appends, expected) in [
-        (2_000, false, [ReadMode::Unprobed, ReadMode::ReadAhead]),
-        (2_000, true, [ReadMode::Probed; 2]),
-        (125, false, [ReadMode::Probed; 2]),
+        (2_000, false, ReadMode::Unprobed),
+        (2_000, true, ReadMode::Probed),
+        (125, false, ReadMode::Probed),
     ] {
         let mut model = Model::new(1, mb_per_second, &[REPLAY]);
         model.has_appends = has_appends;
         model.run(1);
-        let busy = model.policy.read_mode(model.now);
-        model.streams.keys().for_each(|id| model.policy.cancel(*id));
-        assert_eq!([busy, model.policy.read_mode(model.now)], expected);
+        assert_eq!(model.policy.read_mode(model.now), expected);
     }
 }
 
