@@ -53,6 +53,14 @@ pub(super) struct AppendPolicy {
     waiting: BTreeSet<(u64, u64)>,
 }
 
+/// Trusts a first sample, because a busy broker may get no second one that ran alone.
+fn record(baseline: &mut Baseline, latency: Duration, is_unqueued: bool) {
+    let times = if baseline.get().is_zero() { 5 } else { 1 };
+    for _ in 0..times {
+        baseline.record(latency, is_unqueued);
+    }
+}
+
 impl AppendPolicy {
     pub(super) fn new(now: Instant) -> Self {
         Self {
@@ -78,7 +86,7 @@ impl AppendPolicy {
 
     /// Records the latency of a request that did not queue.
     pub(super) fn record_small(&mut self, latency: Duration, now: Instant) {
-        self.small_baseline.record(latency, true);
+        record(&mut self.small_baseline, latency, true);
         self.small_valid_until = now + SMALL_VALID_FOR;
     }
 
@@ -153,7 +161,7 @@ impl Policy for AppendPolicy {
     fn complete(&mut self, id: u64, latency: Duration, now: Instant) {
         if let Some((slot, is_unqueued)) = self.remove(id) {
             self.last_latency = latency;
-            self.baseline.record(latency, is_unqueued);
+            record(&mut self.baseline, latency, is_unqueued);
             self.window.record(slot, latency, self.target(now));
             self.window.adjust(GROWTH_PERCENT, now);
         }
