@@ -179,10 +179,18 @@ pub trait FileHandle: Debug + Send + Sync {
         true
     }
 
-    /// Turns the kernel's read-ahead for this handle off. Call it before any read, because a
-    /// read-ahead that has begun continues to the end of the file.
+    /// Turns the kernel's read-ahead for this handle on or off. One that has begun follows its reader
+    /// regardless, until it meets pages that are cached.
     #[doc(hidden)]
-    fn disable_kernel_read_ahead(&self) {}
+    fn set_kernel_read_ahead(&self, is_on: bool) {
+        let _ = is_on;
+    }
+
+    /// Loads a range into the page cache. Errors are left to the read that follows.
+    #[doc(hidden)]
+    async fn prefetch(&self, range: Range<u64>) {
+        let _ = range;
+    }
 
     /// Reads a range in chunks of `piece_len`, prefetching the next ones. Returns `None` if that would
     /// not help.

@@ -170,6 +170,16 @@ pub(super) fn is_cached(fd: impl AsFd, offset: u64, wanted: usize) -> bool {
     end <= offset || has(end - 1) && has(offset.midpoint(end))
 }
 
+/// Loads a range into the page cache, and waits for its last byte.
+pub(super) fn prefetch(fd: impl AsFd, range: std::ops::Range<u64>) -> io::Result<()> {
+    let end = range.end.min(len(&fd)?);
+    if range.start < end {
+        platform::start_prefetch(&fd, range.start..end);
+        rustix::io::pread(&fd, &mut [0], end - 1)?;
+    }
+    Ok(())
+}
+
 fn read_by(
     fd: impl AsFd,
     offset: u64,

@@ -53,7 +53,7 @@ impl OsFile {
     /// Repeats the advice for each read, because the descriptor may have been reopened.
     fn for_read<D: AsFd>(&self, fd: D) -> D {
         if !self.has_read_ahead.load(Relaxed) {
-            platform::disable_read_ahead(&fd);
+            platform::set_read_ahead(&fd, false);
         }
         fd
     }
@@ -155,8 +155,22 @@ impl FileHandle for OsHandle {
         fd.is_some_and(|fd| calls::is_cached(self.file.for_read(fd), offset, len))
     }
 
-    fn disable_kernel_read_ahead(&self) {
-        self.file.has_read_ahead.store(false, Relaxed);
+    fn set_kernel_read_ahead(&self, is_on: bool) {
+        self.file.has_read_ahead.store(is_on, Relaxed);
+        if is_on && let Some(fd) = self.file.file.fd_if_open() {
+            platform::set_read_ahead(fd, true);
+        }
+    }
+
+    async fn prefetch(&self, range: Range<u64>) {
+        let file = Arc::clone(&self.file);
+        let work = move || calls::prefetch(file.for_read(file.file.fd()?), range);
+        // A task of its own may call this, which must not block even if the file's other calls do.
+        if tokio::runtime::Handle::try_current().is_ok() {
+            let _ = on_pool(work).await;
+        } else {
+            let _ = work();
+        }
     }
 
     fn read_ahead(&self, range: Range<u64>, piece_len: usize) -> Option<Box<dyn ReadAhead>> {

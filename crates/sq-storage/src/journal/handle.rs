@@ -219,8 +219,12 @@ impl FileHandle for Handle {
         self.inner.is_cached(offset, len)
     }
 
-    fn disable_kernel_read_ahead(&self) {
-        self.inner.disable_kernel_read_ahead();
+    fn set_kernel_read_ahead(&self, is_on: bool) {
+        self.inner.set_kernel_read_ahead(is_on);
+    }
+
+    async fn prefetch(&self, range: Range<u64>) {
+        self.inner.prefetch(range).await;
     }
 
     fn read_ahead(&self, range: Range<u64>, piece_len: usize) -> Option<Box<dyn ReadAhead>> {

@@ -10,7 +10,7 @@ use sq_sim::Clock;
 
 use super::class::IoClass;
 use super::gate::{Gate, Ticket};
-use super::policy::{DiskPolicy, Kind, ReadMode, Request, SMALL_BYTES};
+use super::policy::{DiskPolicy, Kind, ReadAhead, ReadMode, Request, SMALL_BYTES};
 
 /// The schedulers of the data directory's disk and of the journal's.
 #[derive(Debug)]
@@ -100,7 +100,7 @@ impl Schedulers {
 }
 
 /// Where the I/O of one path is queued.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct Route {
     pub(super) scheduler: Arc<Scheduler>,
     class: IoClass,
@@ -203,6 +203,11 @@ impl Scheduler {
 
     pub(super) fn read_mode(&self) -> ReadMode {
         self.gate.with_policy(|policy, now| policy.read_mode(now))
+    }
+
+    pub(super) fn read_ahead(&self, bytes: u64) -> ReadAhead {
+        self.gate
+            .with_policy(|policy, now| policy.read_ahead(bytes, now))
     }
 
     /// The bytes of large appends that one journal commit may hold, because small ones wait for it.

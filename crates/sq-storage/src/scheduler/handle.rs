@@ -1,7 +1,10 @@
 //! A file whose reads and writes run in the chunks that its scheduler grants.
 
+mod read;
+
 use std::io;
 use std::ops::Range;
+use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -12,22 +15,17 @@ use sq_sim::{DurableWriteError, FileHandle, ReadAhead};
 
 use super::class::IoClass;
 use super::disk::{Queued, Route};
-use super::policy::{Kind, ReadMode, is_cache_speed};
+use super::policy::Kind;
 
 const PAGE_BYTES: u64 = 4096;
-/// The least that a sequential read takes from the disk. It stands in for the kernel's read-ahead, which passes no scheduler.
-const READ_AHEAD_BYTES: u64 = 128 << 10;
-/// A longer read asks for the file's length first, because it may mean "everything".
-const MAX_UNCHECKED_BYTES: u64 = 2 << 20;
 
 #[derive(Debug)]
 pub(super) struct ScheduledFile {
-    inner: Box<dyn FileHandle>,
+    inner: Arc<dyn FileHandle>,
     route: Route,
     /// Written through the page cache since the last sync.
     buffered_bytes: AtomicU64,
-    /// The end of the last read, or zero.
-    read_end: AtomicU64,
+    reads: Arc<read::Positions>,
 }
 
 fn total_bytes(data: &[Bytes]) -> u64 {
@@ -77,40 +75,13 @@ async fn in_chunks<W: Future<Output = io::Result<bool>>>(
 
 impl ScheduledFile {
     pub(super) fn new(inner: Box<dyn FileHandle>, route: Route) -> Self {
-        inner.disable_kernel_read_ahead();
+        inner.set_kernel_read_ahead(false);
         Self {
-            inner,
+            inner: inner.into(),
             route,
             buffered_bytes: AtomicU64::new(0),
-            read_end: AtomicU64::new(0),
+            reads: Arc::default(),
         }
-    }
-
-    async fn read_queued(&self, offset: u64, mut bytes: u64, mode: ReadMode) -> io::Result<Bytes> {
-        if bytes > MAX_UNCHECKED_BYTES {
-            bytes = bytes.min(self.inner.len().await?.saturating_sub(offset));
-        }
-        let Some(queued) = self.route.submit(Kind::Read, bytes) else {
-            return self.inner.read_at(offset, to_len(bytes)).await;
-        };
-        let parts = parking_lot::Mutex::new(Vec::new());
-        let read = async |chunk: Range<u64>| {
-            let len = to_len(chunk.end - chunk.start);
-            let part = self.inner.read_at(chunk.start, len).await?;
-            let is_whole = part.len() == len;
-            parts.lock().push(part);
-            Ok(is_whole)
-        };
-        let busy = in_chunks(queued, offset..offset.saturating_add(bytes), read).await?;
-        let parts = parts.into_inner();
-        let bytes = total_bytes(&parts);
-        if mode == ReadMode::Probed || !is_cache_speed(bytes, busy) {
-            self.route.count(Kind::Read, bytes);
-        }
-        Ok(match <[Bytes; 1]>::try_from(parts) {
-            Ok([whole]) => whole,
-            Err(parts) => parts.concat().into(),
-        })
     }
 
     /// Counts a write, and queues it if it must wait.
@@ -144,35 +115,17 @@ impl ScheduledFile {
 #[deny(clippy::missing_trait_methods)]
 impl FileHandle for ScheduledFile {
     async fn read_at(&self, offset: u64, len: usize) -> io::Result<Bytes> {
-        let bytes = len as u64;
-        let last_end = self.read_end.swap(offset.saturating_add(bytes), Relaxed);
-        let is_small = bytes < READ_AHEAD_BYTES;
-        let mode = if is_small {
-            ReadMode::Probed
-        } else {
-            self.route.scheduler.read_mode()
-        };
-        if mode == ReadMode::Probed && self.inner.is_cached(offset, len) {
-            return self.inner.read_at(offset, len).await;
-        }
-        let is_sequential = last_end > 0 && offset.abs_diff(last_end) < READ_AHEAD_BYTES;
-        // A bad sector further on must not fail this read.
-        if is_small
-            && is_sequential
-            && let Ok(more) = Box::pin(self.read_queued(offset, READ_AHEAD_BYTES, mode)).await
-        {
-            return Ok(Bytes::copy_from_slice(more.get(..len).unwrap_or(&more)));
-        }
-        Box::pin(self.read_queued(offset, bytes, mode)).await
+        self.read(offset, len).await
     }
 
     fn is_cached(&self, offset: u64, len: usize) -> bool {
         self.inner.is_cached(offset, len)
     }
 
-    fn disable_kernel_read_ahead(&self) {
-        self.inner.disable_kernel_read_ahead();
-    }
+    // The scheduler decides what is read ahead.
+    fn set_kernel_read_ahead(&self, _: bool) {}
+
+    async fn prefetch(&self, _: Range<u64>) {}
 
     fn read_ahead(&self, _: Range<u64>, _: usize) -> Option<Box<dyn ReadAhead>> {
         // Its reads would pass the scheduler.

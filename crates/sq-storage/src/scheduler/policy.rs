@@ -29,13 +29,17 @@ const DRAIN_BASELINES: u32 = 150;
 const DRAIN_INTERVAL: Range<Duration> = Duration::from_millis(500)..Duration::from_secs(3);
 /// Beside small appends, a journal commit holds this many windows. The disk idles during its sync, so fewer cost throughput.
 const COMMIT_WINDOWS: u8 = 2;
+/// For this long after the baseline has doubled, drains are as frequent as on a fast disk. A pause of the CPU may have caused it.
+const UNSETTLED_FOR: Duration = Duration::from_secs(5);
+/// The kernel's read-ahead may hold this many windows.
+const KERNEL_WINDOWS: u64 = 4;
 /// How long a small append keeps the disk's queue at its shortest.
 const PROTECTED_FOR: Duration = Duration::from_secs(2);
 /// The least queueing time that is allowed beside small appends. Less would be lost in the noise of waking threads.
 const MIN_QUEUE_TIME: Duration = Duration::from_millis(1);
 /// Without small appends the queue may be this much longer, which keeps the disk busy through pauses of the CPU.
 /// It is still short enough for the metadata log, and for the probe that finds slow disks.
-const UNPROTECTED_QUEUE_TIME: Duration = Duration::from_millis(4);
+pub(super) const UNPROTECTED_QUEUE_TIME: Duration = Duration::from_millis(4);
 /// The bounds of the time after which an operation gives up its room.
 const OVERDUE: Range<Duration> = Duration::from_millis(100)..Duration::from_secs(2);
 /// Within a class, later and smaller operations pass one by at most this many times its size.
@@ -68,6 +72,17 @@ pub(super) enum ReadMode {
     Probed,
     /// Queue it unasked. On a fast disk without small appends, the wait costs less than the question.
     Unprobed,
+}
+
+/// How a sequential reader's next data gets to the page cache.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum ReadAhead {
+    /// Only its own reads fetch it, because the disk is slow or busy.
+    None,
+    /// A prefetch queues like a read.
+    Queued,
+    /// The kernel loads it. That takes the least CPU time, but passes the scheduler.
+    Kernel,
 }
 
 /// Whether a read took no longer than a copy from the page cache may.
@@ -111,6 +126,7 @@ pub(super) struct DiskPolicy {
     is_probing: bool,
     /// Its latency was far from the baseline.
     is_baseline_in_doubt: bool,
+    unsettled_until: Instant,
     /// Of the last chunk.
     last_latency: Duration,
 }
@@ -130,6 +146,7 @@ impl DiskPolicy {
             probed_at: None,
             is_probing: false,
             is_baseline_in_doubt: false,
+            unsettled_until: now,
             last_latency: Duration::ZERO,
         }
     }
@@ -166,6 +183,20 @@ impl DiskPolicy {
             ReadMode::Probed
         } else {
             ReadMode::Unprobed
+        }
+    }
+
+    /// What a reader may use that takes `bytes` at a time.
+    pub(super) fn read_ahead(&self, bytes: u64, now: Instant) -> ReadAhead {
+        let limit = self.window.limit();
+        // The kernel keeps about one read ahead of each reader.
+        let unscheduled = bytes.saturating_mul(self.operations.len() as u64);
+        if self.read_mode(now) == ReadMode::Unprobed && unscheduled <= KERNEL_WINDOWS * limit {
+            ReadAhead::Kernel
+        } else if bytes <= limit / 2 && self.classes.values().all(|q| q.waiting.is_empty()) {
+            ReadAhead::Queued
+        } else {
+            ReadAhead::None
         }
     }
 
@@ -212,6 +243,8 @@ impl DiskPolicy {
         let overdue = overdue.clamp(OVERDUE.start, OVERDUE.end);
         let interval = if self.is_baseline_in_doubt {
             PROBE_INTERVAL
+        } else if now < self.unsettled_until {
+            DRAIN_INTERVAL.start
         } else {
             (DRAIN_BASELINES * baseline).clamp(DRAIN_INTERVAL.start, DRAIN_INTERVAL.end)
         };
@@ -275,6 +308,9 @@ impl DiskPolicy {
             self.baseline(kind).record(latency, is_probe);
         }
         let baseline = self.baseline(kind).get();
+        if baseline > 2 * known {
+            self.unsettled_until = now + UNSETTLED_FOR;
+        }
         // A chunk that is larger than the window takes longer by itself.
         let windows = bytes
             .div_ceil(self.window.limit())

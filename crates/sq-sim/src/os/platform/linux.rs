@@ -1,6 +1,8 @@
 //! The Linux calls.
 
 use std::io::IoSliceMut;
+use std::num::NonZeroU64;
+use std::ops::Range;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::path::Path;
 
@@ -23,8 +25,23 @@ pub(crate) fn read_cached(fd: impl AsFd, buffer: &mut [u8], offset: u64) -> Resu
     }
 }
 
-pub(crate) fn disable_read_ahead(fd: impl AsFd) {
-    let _ = fs::fadvise(fd, 0, None, fs::Advice::Random);
+pub(crate) fn set_read_ahead(fd: impl AsFd, is_on: bool) {
+    let advice = if is_on {
+        fs::Advice::Normal
+    } else {
+        fs::Advice::Random
+    };
+    let _ = fs::fadvise(fd, 0, None, advice);
+}
+
+/// Starts to read a range into the page cache.
+pub(crate) fn start_prefetch(fd: impl AsFd, range: Range<u64>) {
+    // One call reads no more than the device's read-ahead, which is this much by default.
+    const STEP_BYTES: usize = 128 << 10;
+    for offset in range.clone().step_by(STEP_BYTES) {
+        let len = NonZeroU64::new((range.end - offset).min(STEP_BYTES as u64));
+        let _ = fs::fadvise(&fd, offset, len, fs::Advice::WillNeed);
+    }
 }
 
 pub(crate) fn allocate(fd: impl AsFd, offset: u64, len: u64) -> Result<()> {

@@ -25,7 +25,9 @@ pub(crate) fn read_cached(_fd: impl AsFd, _buffer: &mut [u8], _offset: u64) -> R
     Err(Errno::OPNOTSUPP)
 }
 
-pub(crate) fn disable_read_ahead(_fd: impl AsFd) {}
+pub(crate) fn set_read_ahead(_fd: impl AsFd, _is_on: bool) {}
+
+pub(crate) fn start_prefetch(_fd: impl AsFd, _range: std::ops::Range<u64>) {}
 
 /// rustix has a `fallocate` for macOS, but it truncates a file that is longer than the range.
 pub(crate) fn allocate(_fd: impl AsFd, _offset: u64, _len: u64) -> Result<()> {

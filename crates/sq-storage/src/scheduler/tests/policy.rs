@@ -193,6 +193,17 @@ fn recovers_within_two_seconds_from_a_window_or_a_first_sample_that_is_far_too_l
     }
 }
 
+/// Regression: a burst of logins took the CPU as a replay began, and the queue then stayed long for three seconds.
+#[test]
+fn recovers_within_two_seconds_from_a_baseline_that_a_busy_cpu_inflated() {
+    let mut model = Model::new(40, 125, &[(IoClass::ColdRead, MIB, 16)]);
+    model.run(1);
+    model.latency = MS;
+    model.run(2);
+    let outcome = model.run(1);
+    assert!(outcome.longest <= 6 * MS, "{outcome:?}");
+}
+
 #[test]
 fn no_class_starves_beside_bulk_appends_and_a_last_copy_gets_as_much_as_they() {
     for (class, least, most) in [

@@ -1,0 +1,193 @@
+//! A scheduled file's reads and its read-ahead.
+//!
+//! The kernel's read-ahead passes no scheduler. It is on only for one sequential reader, while the policy allows it.
+
+use std::io;
+use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+use bytes::Bytes;
+use sq_sim::{FileHandle, task};
+use tokio::runtime::Handle;
+
+use super::{ScheduledFile, in_chunks, to_len};
+use crate::scheduler::disk::Route;
+use crate::scheduler::policy::{Kind, ReadAhead, ReadMode, UNPROTECTED_QUEUE_TIME, is_cache_speed};
+
+/// The least that a sequential read takes from the disk.
+const READ_AHEAD_BYTES: u64 = 128 << 10;
+/// A longer read asks for the file's length first, because it may mean "everything".
+const MAX_UNCHECKED_BYTES: u64 = 2 << 20;
+/// A prefetch stays this many reads ahead.
+const PREFETCH_READS: u64 = 2;
+/// The kernel's read-ahead is at most twice the device's `read_ahead_kb` ahead, which is rarely above 4 MiB.
+const KERNEL_LEAD_BYTES: u64 = 8 << 20;
+
+/// Each is zero if there was none.
+#[derive(Debug, Default)]
+pub(super) struct Positions {
+    read_end: AtomicU64,
+    /// Only of a prefetch that may need the disk.
+    prefetch_end: AtomicU64,
+    /// The end of the last read, while the kernel's read-ahead is on.
+    kernel_end: AtomicU64,
+}
+
+/// Loads a range into the page cache in its turn. Returns whether that needed the disk.
+async fn load(file: &dyn FileHandle, route: &Route, range: Range<u64>) -> bool {
+    let bytes = range.end - range.start;
+    let Some(queued) = route.submit(Kind::Read, bytes) else {
+        return false;
+    };
+    let load = |chunk| async move {
+        file.prefetch(chunk).await;
+        Ok(true)
+    };
+    let busy = in_chunks(queued, range, load).await;
+    let is_cold = busy.is_ok_and(|busy| !is_cache_speed(0, busy));
+    if is_cold {
+        route.count(Kind::Read, bytes);
+    }
+    is_cold
+}
+
+impl ScheduledFile {
+    pub(super) async fn read(&self, offset: u64, len: usize) -> io::Result<Bytes> {
+        let bytes = len as u64;
+        let range = offset..offset.saturating_add(bytes);
+        let last_end = self.reads.read_end.swap(range.end, Relaxed);
+        // A reader goes back to the start of a frame that its last read cut off.
+        let is_sequential = last_end > 0 && offset.abs_diff(last_end) < bytes.max(READ_AHEAD_BYTES);
+        let kernel_end = self.reads.kernel_end.load(Relaxed);
+        if kernel_end > 0 {
+            let ahead = self.route.scheduler.read_ahead(bytes);
+            if is_sequential && ahead == ReadAhead::Kernel {
+                self.reads.kernel_end.store(range.end, Relaxed);
+                let (data, _) = Box::pin(self.read_queued(offset, bytes)).await?;
+                self.route.count(Kind::Read, data.len() as u64);
+                return Ok(data);
+            }
+            Box::pin(self.stop_kernel_read_ahead(kernel_end)).await;
+        }
+        if bytes >= READ_AHEAD_BYTES {
+            Box::pin(self.read_large(range, is_sequential)).await
+        } else if self.inner.is_cached(offset, len) {
+            self.inner.read_at(offset, len).await
+        } else {
+            Box::pin(self.read_small(offset, len, is_sequential)).await
+        }
+    }
+
+    async fn read_small(&self, offset: u64, len: usize, is_sequential: bool) -> io::Result<Bytes> {
+        let read = async |bytes| {
+            let (data, _) = self.read_queued(offset, bytes).await?;
+            self.route.count(Kind::Read, data.len() as u64);
+            Ok(data)
+        };
+        // A bad sector further on must not fail this read.
+        if is_sequential && let Ok(more) = read(READ_AHEAD_BYTES).await {
+            return Ok(Bytes::copy_from_slice(more.get(..len).unwrap_or(&more)));
+        }
+        read(len as u64).await
+    }
+
+    async fn read_large(&self, range: Range<u64>, is_sequential: bool) -> io::Result<Bytes> {
+        let (offset, bytes) = (range.start, range.end - range.start);
+        let lead = self.reads.prefetch_end.load(Relaxed).saturating_sub(offset);
+        let is_prefetched = is_sequential && lead > 0 && lead / (PREFETCH_READS + 1) <= bytes;
+        let scheduler = &self.route.scheduler;
+        if is_prefetched && scheduler.read_ahead(bytes) == ReadAhead::Queued {
+            self.prefetch_after(&range);
+        }
+        let mode = scheduler.read_mode();
+        if mode == ReadMode::Probed && self.inner.is_cached(offset, to_len(bytes)) {
+            return self.inner.read_at(offset, to_len(bytes)).await;
+        }
+        let (data, busy) = self.read_queued(offset, bytes).await?;
+        let read = data.len() as u64;
+        if mode == ReadMode::Unprobed && is_cache_speed(read, busy) {
+            return Ok(data);
+        }
+        let counted = if is_prefetched { lead } else { 0 };
+        self.route.count(Kind::Read, read.saturating_sub(counted));
+        if is_sequential && !is_prefetched && read == bytes {
+            match scheduler.read_ahead(bytes) {
+                ReadAhead::Queued => self.prefetch_after(&range),
+                // A window that has not been tested lately may be too large for the disk.
+                ReadAhead::Kernel if busy <= UNPROTECTED_QUEUE_TIME => {
+                    self.start_kernel_read_ahead(&range)
+                }
+                ReadAhead::Kernel | ReadAhead::None => {}
+            }
+        }
+        Ok(data)
+    }
+
+    /// Returns the data, and the time that it took apart from the queue.
+    async fn read_queued(&self, offset: u64, mut bytes: u64) -> io::Result<(Bytes, Duration)> {
+        if bytes > MAX_UNCHECKED_BYTES {
+            bytes = bytes.min(self.inner.len().await?.saturating_sub(offset));
+        }
+        let Some(queued) = self.route.submit(Kind::Read, bytes) else {
+            let data = self.inner.read_at(offset, to_len(bytes)).await?;
+            return Ok((data, Duration::MAX));
+        };
+        let parts = parking_lot::Mutex::new(Vec::new());
+        let read = async |chunk: Range<u64>| {
+            let len = to_len(chunk.end - chunk.start);
+            let part = self.inner.read_at(chunk.start, len).await?;
+            let is_whole = part.len() == len;
+            parts.lock().push(part);
+            Ok(is_whole)
+        };
+        let busy = in_chunks(queued, offset..offset.saturating_add(bytes), read).await?;
+        let data = match <[Bytes; 1]>::try_from(parts.into_inner()) {
+            Ok([whole]) => whole,
+            Err(parts) => parts.concat().into(),
+        };
+        Ok((data, busy))
+    }
+
+    /// Has an idle disk load what follows a read, while the reader works on that.
+    fn prefetch_after(&self, read: &Range<u64>) {
+        let bytes = (read.end - read.start).min(MAX_UNCHECKED_BYTES);
+        if Handle::try_current().is_err() {
+            return;
+        }
+        let end = read.end.saturating_add(PREFETCH_READS * bytes);
+        let last_end = self.reads.prefetch_end.swap(end, Relaxed);
+        let is_begun = (read.end..=end).contains(&last_end);
+        let range = if is_begun { last_end } else { read.end }..end;
+        if range.is_empty() {
+            return;
+        }
+        let (file, reads) = (Arc::clone(&self.inner), Arc::clone(&self.reads));
+        let route = self.route.clone();
+        let class = route.class(Kind::Read, bytes);
+        task::spawn(class.scope(async move {
+            if !load(&*file, &route, range).await {
+                reads.prefetch_end.store(0, Relaxed);
+            }
+        }));
+    }
+
+    fn start_kernel_read_ahead(&self, read: &Range<u64>) {
+        // A busy CPU makes a read from the page cache look cold.
+        let len = to_len(read.end - read.start);
+        if !self.inner.is_cached(read.end, len) {
+            self.reads.kernel_end.store(read.end, Relaxed);
+            self.inner.set_kernel_read_ahead(true);
+        }
+    }
+
+    /// Loads what the kernel would read next, because it only stops at pages that are cached.
+    async fn stop_kernel_read_ahead(&self, position: u64) {
+        self.inner.set_kernel_read_ahead(false);
+        let lead = position..position.saturating_add(KERNEL_LEAD_BYTES);
+        load(&*self.inner, &self.route, lead).await;
+        self.reads.kernel_end.store(0, Relaxed);
+    }
+}

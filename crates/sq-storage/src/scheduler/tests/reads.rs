@@ -1,0 +1,211 @@
+//! Read-ahead, against a model of the page cache.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::ops::Range;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use parking_lot::Mutex;
+use sq_sim::{Clock, DurableWriteError, FileHandle, SystemClock};
+
+use crate::scheduler::handle::ScheduledFile;
+use crate::scheduler::{IoClass, Schedulers};
+
+const MS: Duration = Duration::from_millis(1);
+const MIB: u64 = 1 << 20;
+const PAGE: u64 = 4096;
+const LEN: u64 = 64 * MIB;
+
+#[derive(Debug, Default)]
+struct Cache {
+    pages: BTreeSet<u64>,
+    disk_reads: u64,
+    prefetches: u64,
+    unscheduled_bytes: u64,
+    has_kernel_read_ahead: Option<bool>,
+    /// Where the kernel's read-ahead goes on. As in Linux, only a cached page ends it.
+    next_ahead: Option<u64>,
+}
+
+/// A file of zeros that can only be read.
+#[derive(Debug)]
+struct Cached {
+    cache: Arc<Mutex<Cache>>,
+    time_per_mib: Duration,
+}
+
+impl Cached {
+    fn missing(&self, range: Range<u64>) -> Vec<u64> {
+        let cache = self.cache.lock();
+        let pages = range.start / PAGE..range.end.min(LEN).div_ceil(PAGE);
+        pages.filter(|page| !cache.pages.contains(page)).collect()
+    }
+
+    async fn load(&self, range: Range<u64>) {
+        let missing = self.missing(range);
+        if !missing.is_empty() {
+            let pages = u32::try_from(missing.len()).unwrap();
+            SystemClock.sleep(self.time_per_mib * pages / 256).await;
+            let mut cache = self.cache.lock();
+            cache.disk_reads += 1;
+            cache.pages.extend(missing);
+        }
+    }
+}
+
+#[async_trait]
+impl FileHandle for Cached {
+    async fn read_at(&self, offset: u64, len: usize) -> io::Result<Bytes> {
+        let end = offset + len as u64;
+        self.load(offset..end).await;
+        let is_ahead_missing = !self.missing(end..end + PAGE).is_empty();
+        let mut cache = self.cache.lock();
+        let goes_on = cache.has_kernel_read_ahead != Some(false) || cache.next_ahead == Some(end);
+        if goes_on && is_ahead_missing {
+            cache.pages.extend(end / PAGE..(end + MIB) / PAGE);
+            cache.next_ahead = Some(end + MIB);
+            cache.unscheduled_bytes += MIB;
+        }
+        Ok(vec![0; len].into())
+    }
+
+    fn is_cached(&self, offset: u64, len: usize) -> bool {
+        self.missing(offset..offset + len as u64).is_empty()
+    }
+
+    fn set_kernel_read_ahead(&self, is_on: bool) {
+        self.cache.lock().has_kernel_read_ahead = Some(is_on);
+    }
+
+    async fn prefetch(&self, range: Range<u64>) {
+        self.cache.lock().prefetches += 1;
+        self.load(range).await;
+    }
+
+    async fn write_at(&self, _: u64, _: &[Bytes]) -> io::Result<()> {
+        unreachable!()
+    }
+
+    async fn write_and_sync_at(&self, _: u64, _: &[Bytes]) -> Result<(), DurableWriteError> {
+        unreachable!()
+    }
+
+    async fn sync_data(&self) -> io::Result<()> {
+        unreachable!()
+    }
+
+    async fn sync_all(&self) -> io::Result<()> {
+        unreachable!()
+    }
+
+    async fn allocate(&self, _: u64, _: u64) -> io::Result<()> {
+        unreachable!()
+    }
+
+    async fn zero_range(&self, _: u64, _: u64) -> io::Result<()> {
+        unreachable!()
+    }
+
+    async fn len(&self) -> io::Result<u64> {
+        Ok(LEN)
+    }
+
+    async fn set_len(&self, _: u64) -> io::Result<()> {
+        unreachable!()
+    }
+}
+
+struct Reader {
+    file: ScheduledFile,
+    cache: Arc<Mutex<Cache>>,
+    schedulers: Schedulers,
+    has_appends: bool,
+}
+
+impl Reader {
+    fn new(time_per_mib: Duration) -> Self {
+        let clock: Arc<dyn Clock> = Arc::new(SystemClock);
+        let schedulers = Schedulers::new("/journal".into(), false, Vec::new(), &clock);
+        let cache = Arc::default();
+        let inner = Box::new(Cached {
+            cache: Arc::clone(&cache),
+            time_per_mib,
+        });
+        Self {
+            file: ScheduledFile::new(inner, schedulers.route(Path::new("/a"))),
+            cache,
+            schedulers,
+            has_appends: false,
+        }
+    }
+
+    /// Works for 10 ms after each read. Returns how many reads waited for the disk.
+    async fn read(&self, numbers: impl IntoIterator<Item = u64>, bytes: u64) -> usize {
+        let mut waits = 0;
+        for number in numbers {
+            if self.has_appends {
+                self.schedulers.journal().protect();
+            }
+            let began = SystemClock.now();
+            let read = self.file.read_at(number * bytes, bytes.try_into().unwrap());
+            IoClass::Upload.scope(read).await.unwrap();
+            waits += usize::from(SystemClock.now() > began);
+            SystemClock.sleep(10 * MS).await;
+        }
+        waits
+    }
+
+    fn counted_bytes(&self) -> u64 {
+        self.schedulers.stats()[0].classes[IoClass::Upload as usize].bytes
+    }
+
+    fn loaded_bytes(&self) -> u64 {
+        self.cache.lock().pages.len() as u64 * PAGE
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn beside_appends_a_fast_disk_prefetches_for_a_sequential_reader_and_counts_it_once() {
+    let mut reader = Reader::new(MS);
+    reader.has_appends = true;
+    assert_eq!(reader.read(0..32, MIB).await, 2);
+    assert_eq!(reader.loaded_bytes(), 34 * MIB);
+    assert_eq!(reader.counted_bytes(), 34 * MIB);
+    assert_eq!(reader.cache.lock().unscheduled_bytes, 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_kernel_reads_ahead_on_a_fast_disk_until_appends_begin() {
+    let mut reader = Reader::new(MS);
+    assert_eq!(reader.read(0..16, MIB).await, 3);
+    assert_eq!(reader.cache.lock().unscheduled_bytes, 14 * MIB);
+    assert_eq!(reader.counted_bytes(), 16 * MIB);
+    reader.has_appends = true;
+    reader.read(16..48, MIB).await;
+    assert_eq!(reader.cache.lock().unscheduled_bytes, 14 * MIB);
+    assert_eq!(reader.counted_bytes(), reader.loaded_bytes());
+}
+
+#[tokio::test(start_paused = true)]
+async fn nothing_is_read_ahead_for_scattered_reads_or_on_a_slow_disk() {
+    let scattered = Reader::new(MS);
+    scattered.read((0..32).map(|n| n * 7 % 64), MIB).await;
+    let slow = Reader::new(40 * MS);
+    slow.read(0..32, MIB).await;
+    for reader in [scattered, slow] {
+        assert_eq!(reader.cache.lock().prefetches, 0);
+        assert_eq!(reader.loaded_bytes(), 32 * MIB);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn small_sequential_reads_share_a_disk_read() {
+    let reader = Reader::new(MS);
+    reader.read(0..65, PAGE).await;
+    assert_eq!(reader.cache.lock().disk_reads, 3);
+    assert_eq!(reader.counted_bytes(), 65 * PAGE);
+}
