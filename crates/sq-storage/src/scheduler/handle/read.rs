@@ -29,8 +29,9 @@ const KERNEL_LEAD_BYTES: u64 = 8 << 20;
 /// Each is zero if there was none.
 #[derive(Debug, Default)]
 pub(super) struct Positions {
-    read_end: AtomicU64,
-    /// Only of a prefetch that may need the disk.
+    /// The end of the last read.
+    next: AtomicU64,
+    /// The end of the last prefetch, unless that needed no disk.
     prefetch_end: AtomicU64,
     /// The end of the last read, while the kernel's read-ahead is on.
     kernel_end: AtomicU64,
@@ -58,7 +59,7 @@ impl ScheduledFile {
     pub(super) async fn read(&self, offset: u64, len: usize) -> io::Result<Bytes> {
         let bytes = len as u64;
         let range = offset..offset.saturating_add(bytes);
-        let last_end = self.reads.read_end.swap(range.end, Relaxed);
+        let last_end = self.reads.next.swap(range.end, Relaxed);
         // A reader goes back to the start of a frame that its last read cut off.
         let is_sequential = last_end > 0 && offset.abs_diff(last_end) < bytes.max(READ_AHEAD_BYTES);
         let kernel_end = self.reads.kernel_end.load(Relaxed);
@@ -118,7 +119,7 @@ impl ScheduledFile {
                 ReadAhead::Queued => self.prefetch_after(&range),
                 // A window that has not been tested lately may be too large for the disk.
                 ReadAhead::Kernel if busy <= UNPROTECTED_QUEUE_TIME => {
-                    self.start_kernel_read_ahead(&range)
+                    self.start_kernel_read_ahead(&range);
                 }
                 ReadAhead::Kernel | ReadAhead::None => {}
             }
