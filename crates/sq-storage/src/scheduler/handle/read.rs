@@ -14,13 +14,13 @@ use sq_sim::{FileHandle, task};
 use tokio::runtime::Handle;
 
 use super::{ScheduledFile, in_chunks, to_len};
-use crate::scheduler::disk::Route;
+use crate::scheduler::disk::{Queued, Route};
 use crate::scheduler::policy::{Kind, ReadAhead, ReadMode, UNPROTECTED_QUEUE_TIME, is_cache_speed};
 
 /// The least that a sequential read takes from the disk.
 const READ_AHEAD_BYTES: u64 = 128 << 10;
-/// A longer read asks for the file's length first, because it may mean "everything".
-const MAX_UNCHECKED_BYTES: u64 = 2 << 20;
+/// A longer read is not joined from its chunks, which would take its memory twice. It may also mean "everything".
+const MAX_JOINED_BYTES: u64 = 2 << 20;
 /// A prefetch stays this many reads ahead.
 const PREFETCH_READS: u64 = 2;
 /// The kernel's read-ahead is at most twice the device's `read_ahead_kb` ahead, which is rarely above 4 MiB.
@@ -37,18 +37,22 @@ pub(super) struct Positions {
     kernel_end: AtomicU64,
 }
 
+/// Loads a range into the page cache. Returns the time that its chunks took.
+async fn load_chunks(file: &dyn FileHandle, queued: Queued<'_>, range: Range<u64>) -> Duration {
+    let load = |chunk| async move {
+        file.prefetch(chunk).await;
+        Ok(true)
+    };
+    in_chunks(queued, range, load).await.unwrap_or_default()
+}
+
 /// Loads a range into the page cache in its turn. Returns whether that needed the disk.
 async fn load(file: &dyn FileHandle, route: &Route, range: Range<u64>) -> bool {
     let bytes = range.end - range.start;
     let Some(queued) = route.submit(Kind::Read, bytes) else {
         return false;
     };
-    let load = |chunk| async move {
-        file.prefetch(chunk).await;
-        Ok(true)
-    };
-    let busy = in_chunks(queued, range, load).await;
-    let is_cold = busy.is_ok_and(|busy| !is_cache_speed(0, busy));
+    let is_cold = !is_cache_speed(0, load_chunks(file, queued, range).await);
     if is_cold {
         route.count(Kind::Read, bytes);
     }
@@ -129,13 +133,18 @@ impl ScheduledFile {
 
     /// Returns the data, and the time that it took apart from the queue.
     async fn read_queued(&self, offset: u64, mut bytes: u64) -> io::Result<(Bytes, Duration)> {
-        if bytes > MAX_UNCHECKED_BYTES {
+        if bytes > MAX_JOINED_BYTES {
             bytes = bytes.min(self.inner.len().await?.saturating_sub(offset));
         }
         let Some(queued) = self.route.submit(Kind::Read, bytes) else {
             let data = self.inner.read_at(offset, to_len(bytes)).await?;
             return Ok((data, Duration::MAX));
         };
+        let range = offset..offset.saturating_add(bytes);
+        if bytes > MAX_JOINED_BYTES {
+            let busy = load_chunks(&*self.inner, queued, range).await;
+            return Ok((self.inner.read_at(offset, to_len(bytes)).await?, busy));
+        }
         let parts = parking_lot::Mutex::new(Vec::new());
         let read = async |chunk: Range<u64>| {
             let len = to_len(chunk.end - chunk.start);
@@ -144,7 +153,7 @@ impl ScheduledFile {
             parts.lock().push(part);
             Ok(is_whole)
         };
-        let busy = in_chunks(queued, offset..offset.saturating_add(bytes), read).await?;
+        let busy = in_chunks(queued, range, read).await?;
         let data = match <[Bytes; 1]>::try_from(parts.into_inner()) {
             Ok([whole]) => whole,
             Err(parts) => parts.concat().into(),
@@ -154,7 +163,7 @@ impl ScheduledFile {
 
     /// Has an idle disk load what follows a read, while the reader works on that.
     fn prefetch_after(&self, read: &Range<u64>) {
-        let bytes = (read.end - read.start).min(MAX_UNCHECKED_BYTES);
+        let bytes = (read.end - read.start).min(MAX_JOINED_BYTES);
         if Handle::try_current().is_err() {
             return;
         }

@@ -141,11 +141,12 @@ fn without_appends_other_work_gets_the_whole_disk_but_builds_no_long_queue() {
     for (latency_ms, mb_per_second) in DISKS {
         let mut model = Model::new(latency_ms, mb_per_second, &[(IoClass::Upload, MIB, 64)]);
         model.has_appends = false;
-        model.run(2);
-        let outcome = model.run(2);
+        model.run(6);
+        // It includes many drains, after which the window may overshoot.
+        let outcome = model.run(9);
         assert!(outcome.percent[&IoClass::Upload] >= 97, "{outcome:?}");
         assert!(
-            outcome.longest <= 3 * model.latency + 22 * MS,
+            outcome.longest <= 3 * model.latency + 30 * MS,
             "{latency_ms} ms, {mb_per_second} MB/s: {outcome:?}"
         );
     }
@@ -195,11 +196,11 @@ fn recovers_within_two_seconds_from_a_window_or_a_first_sample_that_is_far_too_l
 
 /// Regression: a burst of logins took the CPU as a replay began, and the queue then stayed long for three seconds.
 #[test]
-fn recovers_within_two_seconds_from_a_baseline_that_a_busy_cpu_inflated() {
-    let mut model = Model::new(40, 125, &[(IoClass::ColdRead, MIB, 16)]);
+fn recovers_within_a_second_from_a_baseline_that_a_busy_cpu_inflated() {
+    let mut model = Model::new(20, 125, &[(IoClass::ColdRead, MIB, 16)]);
     model.run(1);
     model.latency = MS;
-    model.run(2);
+    model.run(1);
     let outcome = model.run(1);
     assert!(outcome.longest <= 6 * MS, "{outcome:?}");
 }

@@ -25,6 +25,8 @@ struct Cache {
     pages: BTreeSet<u64>,
     disk_reads: u64,
     prefetches: u64,
+    /// The calls that returned data.
+    copies: u64,
     unscheduled_bytes: u64,
     has_kernel_read_ahead: Option<bool>,
     /// Where the kernel's read-ahead goes on. As in Linux, only a cached page ends it.
@@ -64,6 +66,7 @@ impl FileHandle for Cached {
         self.load(offset..end).await;
         let is_ahead_missing = !self.missing(end..end + PAGE).is_empty();
         let mut cache = self.cache.lock();
+        cache.copies += 1;
         let goes_on = cache.has_kernel_read_ahead != Some(false) || cache.next_ahead == Some(end);
         if goes_on && is_ahead_missing {
             cache.pages.extend(end / PAGE..(end + MIB) / PAGE);
@@ -206,6 +209,17 @@ async fn nothing_is_read_ahead_for_scattered_reads_or_on_a_slow_disk() {
 async fn small_sequential_reads_share_a_disk_read() {
     let reader = Reader::new(MS);
     reader.read(0..65, PAGE).await;
-    assert_eq!(reader.cache.lock().disk_reads, 3);
+    // The first read, two of 128 KiB, and a chunk that was made small to measure the baseline.
+    assert_eq!(reader.cache.lock().disk_reads, 4);
     assert_eq!(reader.counted_bytes(), 65 * PAGE);
+}
+
+/// Regression: a batch of 100 MiB took a broker over its memory limit.
+#[tokio::test(start_paused = true)]
+async fn a_long_read_takes_the_disk_in_chunks_but_its_memory_only_once() {
+    let reader = Reader::new(8 * MS);
+    reader.read([0], 32 * MIB).await;
+    assert!(reader.cache.lock().disk_reads >= 32);
+    assert_eq!(reader.cache.lock().copies, 1);
+    assert_eq!(reader.counted_bytes(), 32 * MIB);
 }
