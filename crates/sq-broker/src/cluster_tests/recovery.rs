@@ -166,6 +166,8 @@ async fn a_state_log_loads_again() {
         queued.await.response().await.unwrap()
     };
     replace(&cluster, 5).await;
+    // Until the commit has left the staging log.
+    pass(3).await;
     let topics = cluster.brokers[&1].topics.current();
     let id = topics.internal("groups").unwrap().record.id.to_string();
     drop(topics);

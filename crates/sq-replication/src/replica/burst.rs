@@ -1,4 +1,4 @@
-//! Detects a burst of new replicas for which appends wait, as after a broker's failure.
+//! Detects a burst of new replicas that were not prepared, as after a broker's failure.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -44,8 +44,8 @@ impl Burst {
         }
     }
 
-    /// Counts a new replica. Returns whether they come faster than `per_second`.
-    pub(super) fn record(&self, per_second: u32) -> bool {
+    /// Counts a new replica. Those that come faster than `per_second` are a burst.
+    pub(super) fn record(&self, per_second: u32) {
         let (now, state) = (self.clock.now(), &mut *self.state.lock());
         if now >= state.window_end {
             let is_adjacent = now < state.window_end + WINDOW;
@@ -53,14 +53,12 @@ impl Burst {
             (state.window_end, state.count) = (now + WINDOW, 0);
         }
         state.count += 1;
-        let is_excess = state.count.max(state.previous) > per_second;
-        if is_excess {
+        if state.count.max(state.previous) > per_second {
             if now >= state.ends {
                 state.began = now;
             }
             state.ends = now + QUIET;
         }
-        is_excess
     }
 
     /// How much longer background work should leave the disk to the burst.
@@ -68,11 +66,5 @@ impl Burst {
         let state = self.state.lock();
         let end = state.ends.min(state.began + LONGEST_YIELD);
         end.saturating_duration_since(self.clock.now())
-    }
-
-    pub(super) async fn wait(&self) {
-        while !self.remaining().is_zero() {
-            self.clock.sleep(self.remaining()).await;
-        }
     }
 }

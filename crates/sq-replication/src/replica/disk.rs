@@ -13,6 +13,7 @@ use sq_storage::{
 };
 
 use super::burst::Burst;
+use super::pace::Pace;
 use super::throttle::Throttle;
 use super::turns::Turns;
 use super::work::Work;
@@ -25,6 +26,8 @@ pub(super) const CATALOG: &str = "catalog";
 const INCOMPLETE: &str = "@incomplete";
 /// Holds a replica's files while they are deleted.
 const DELETING: &str = "@deleting";
+/// The most zeros ahead of a shared log. They keep its syncs from waiting for the file system's journal.
+const SHARED_ZEROS_BYTES: u64 = 512 << 10;
 
 #[derive(Debug)]
 pub(super) struct Disk<F: FileSystem> {
@@ -35,6 +38,7 @@ pub(super) struct Disk<F: FileSystem> {
     /// For background rolls. Size and failure rolls are not throttled.
     pub(super) preparations: Throttle,
     pub(super) burst: Burst,
+    pub(super) pace: Pace,
     pub(super) turns: Turns,
     pub(super) work: Arc<Work>,
 }
@@ -51,6 +55,7 @@ impl<F: FileSystem> Disk<F> {
         };
         Self {
             burst: Burst::new(Arc::clone(&clock)),
+            pace: Pace::new(Arc::clone(&clock)),
             fs,
             clock,
             config,
@@ -89,7 +94,7 @@ impl<F: FileSystem> Disk<F> {
         let config = WalConfig {
             reserve,
             tail_cache: TailCache::off(),
-            zero_ahead_bytes: 0,
+            zero_ahead_bytes: self.config.zero_ahead_bytes.min(SHARED_ZEROS_BYTES),
             serve_around_missing: true,
             ..self.config.clone()
         };

@@ -16,7 +16,7 @@ use super::fence::Fence;
 use super::size::{Size, Totals};
 use super::staging::Staged;
 use super::turns::Turn;
-use super::unstage::write_files;
+use super::unstage::{Draft, batches_from};
 use super::{Store, envelope};
 use crate::model::messages::{Append, Extent, ReplicaError};
 use crate::model::segment::SegmentKey;
@@ -33,6 +33,10 @@ pub(super) struct Replica<F: FileSystem> {
     pub(super) turn: Turn,
     queue: Mutex<Queue>,
     writer: tokio::sync::Mutex<Writer<F>>,
+    /// Held while a staged replica's files are created. Locked after `writer`.
+    unstaging: tokio::sync::Mutex<Unstaging<F>>,
+    /// Its files were written in one piece, so the first reader opens them.
+    is_written_whole: AtomicBool,
     reader: OnceLock<LogReader<F>>,
     /// When this process last began a write.
     pub(super) appended_at: Mutex<Option<Instant>>,
@@ -58,6 +62,14 @@ struct Writer<F: FileSystem> {
     staged_records: u64,
     /// Calls of `mark_if_idle` since the last append, until one has written the marker.
     idle_checks: Option<u8>,
+}
+
+#[derive(Debug)]
+enum Unstaging<F: FileSystem> {
+    NotBegun,
+    Drafted(Draft<F>),
+    /// The replica has its files, or will get none.
+    Over,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -96,6 +108,8 @@ impl<F: FileSystem> Replica<F> {
                 idle_checks: None,
             }
             .into(),
+            unstaging: Unstaging::NotBegun.into(),
+            is_written_whole: AtomicBool::new(false),
             reader: OnceLock::new(),
             appended_at: Mutex::default(),
             damaged: AtomicBool::new(false),
@@ -206,35 +220,94 @@ impl<F: FileSystem> Replica<F> {
             return Ok(false);
         }
         store.catalog.add(self.key).await?;
+        if store.staging.with(self.key, Staged::is_large) == Some(true) {
+            store.large.add(self.key);
+        } else if writer.staged_records == 0 {
+            store.newly_staged.notify_one();
+        }
         writer.staged_records = end - base;
         Ok(true)
     }
 
-    /// Gives a staged replica its files. After an error, it takes no more appends.
+    /// Gives a staged replica its files. Appends wait only for the last steps, and are refused if one of those fails.
     pub(super) async fn unstage(&self, store: &Store<F>) -> Result<(), ReplicaError> {
-        let (disk, writer) = (&store.disk, &mut *self.writer.lock().await);
-        let (state, is_intact) = (
-            writer.state,
-            store.staging.with(self.key, |s| !s.is_damaged),
-        );
-        if state == WriterState::Abandoned || is_intact != Some(true) {
+        let disk = &store.disk;
+        // More at once would fill the disk's queue ahead of the metadata log.
+        let permit = disk.first_appends.acquire_for_unstaging().await;
+        if Box::pin(self.unstage_whole(store)).await? {
             return Ok(());
         }
+        Box::pin(IoClass::Files.scope(self.draft(store))).await?;
+        drop(permit);
+        let writer = &mut *self.writer.lock().await;
+        if !matches!(*self.unstaging.lock().await, Unstaging::Drafted(_)) {
+            return Ok(());
+        }
+        let state = writer.state;
         if state == WriterState::Open {
             writer.state = WriterState::Writing;
         }
         let turn = disk.turns.begin(&self.turn);
-        // More at once would fill the disk's queue ahead of the metadata log.
-        let _permit = disk.first_appends.acquire_for_unstaging().await;
         let creating = Box::pin(self.create(store, writer, 0));
         disk.turns.in_steps(turn, creating).await?;
         disk.turns.complete(turn);
         writer.state = state;
         if state == WriterState::Closed {
-            return Box::pin(self.close_files(writer)).await;
+            return Box::pin(IoClass::Files.scope(self.close_files(writer))).await;
         }
         self.await_marker(disk, writer);
         Ok(())
+    }
+
+    /// The staged entries, unless some may be missing.
+    fn staged_intact(&self, store: &Store<F>) -> Option<Staged> {
+        let intact = |staged: &Staged| (!staged.is_damaged).then(|| staged.clone());
+        store.staging.with(self.key, intact).flatten()
+    }
+
+    async fn draft(&self, store: &Store<F>) -> Result<(), ReplicaError> {
+        let unstaging = &mut *self.unstaging.lock().await;
+        if matches!(unstaging, Unstaging::NotBegun)
+            && let Some(staged) = self.staged_intact(store)
+        {
+            // An append that needs these files waits for them, and each step is its progress.
+            let turn = store.disk.turns.begin(&Turn::default());
+            let writing = Box::pin(Draft::write(&store.disk, self.key, &staged));
+            *unstaging = Unstaging::Drafted(store.disk.turns.in_steps(turn, writing).await?);
+        }
+        Ok(())
+    }
+
+    /// Writes a closed replica in one piece. Returns `false` if it is open, or has a directory already.
+    async fn unstage_whole(&self, store: &Store<F>) -> Result<bool, ReplicaError> {
+        // Before the writer, which an install may wait for.
+        let install = store.begin_install().await;
+        let Ok(writer) = self.writer.try_lock() else {
+            return Ok(false);
+        };
+        if writer.state != WriterState::Closed {
+            return Ok(false);
+        }
+        let unstaging = &mut *self.unstaging.lock().await;
+        let is_due = matches!(unstaging, Unstaging::NotBegun);
+        let Some(staged) = self.staged_intact(store).filter(|_| is_due) else {
+            return Ok(false);
+        };
+        let putting = install.put(self.key, batches_from(&staged, 0));
+        if !IoClass::Files.scope(putting).await? {
+            return Ok(false);
+        }
+        store.catalog.add(self.key).await?;
+        *unstaging = Unstaging::Over;
+        self.is_written_whole.store(true, Ordering::Release);
+        store.staging.release(self.key).await?;
+        self.size.set(store.size_on_disk(self.key).await?);
+        Ok(true)
+    }
+
+    /// Whether its files need a recovery before they can be read.
+    fn opens_lazily(&self) -> bool {
+        self.recovered || self.is_written_whole.load(Ordering::Acquire)
     }
 
     fn await_marker(&self, disk: &Disk<F>, writer: &mut Writer<F>) {
@@ -295,13 +368,19 @@ impl<F: FileSystem> Replica<F> {
         segment_bytes: u64,
     ) -> Result<(), ReplicaError> {
         let (key, is_archive) = (self.key, self.queue.lock().is_archive);
+        let (disk, unstaging) = (&store.disk, &mut *self.unstaging.lock().await);
         let staged = store.staging.with(key, Staged::clone);
         let was_staged = staged.is_some();
-        let wal = match staged {
-            Some(staged) => write_files(&store.disk, key, staged).await?,
-            None => store.disk.create(key, segment_bytes, is_archive).await?,
+        let wal = match (staged, std::mem::replace(unstaging, Unstaging::NotBegun)) {
+            (Some(staged), Unstaging::Drafted(draft)) => draft.complete(disk, key, &staged).await?,
+            (Some(staged), _) => {
+                let draft = Draft::write(disk, key, &staged).await?;
+                draft.complete(disk, key, &staged).await?
+            }
+            (None, _) => disk.create(key, segment_bytes, is_archive).await?,
         };
         store.catalog.add(key).await?;
+        *unstaging = Unstaging::Over;
         let (maintenance, clock) = (wal.maintenance(), wal.clock());
         sq_sim::task::spawn(async move {
             while maintenance.wait().await {
@@ -328,7 +407,7 @@ impl<F: FileSystem> Replica<F> {
 
     /// The reader of a replica that is not [staged](Self::staged); runs recovery on first use.
     pub(super) async fn reader(&self, disk: &Disk<F>) -> Result<&LogReader<F>, ReplicaError> {
-        if self.recovered && self.reader.get().is_none() {
+        if self.opens_lazily() && self.reader.get().is_none() {
             let mut writer = self.writer.lock().await;
             if self.reader.get().is_none() {
                 if disk.is_marked_incomplete(self.key).await? {
@@ -355,7 +434,7 @@ impl<F: FileSystem> Replica<F> {
                 ..extent
             });
         }
-        if !self.recovered {
+        if !self.opens_lazily() {
             let records = self.reader.get().map_or(0, LogReader::end_offset);
             let accepted = self.queue.lock().accepted;
             let base = accepted.base.filter(|_| records > 0);
@@ -438,6 +517,10 @@ impl<F: FileSystem> Replica<F> {
     pub(super) async fn abandon(&self) {
         let mut writer = self.writer.lock().await;
         writer.state = WriterState::Abandoned;
+        let unstaging = std::mem::replace(&mut *self.unstaging.lock().await, Unstaging::Over);
+        if let Unstaging::Drafted(draft) = unstaging {
+            draft.abandon().await;
+        }
         if let Some(wal) = writer.wal.take() {
             wal.abandon().await;
         }

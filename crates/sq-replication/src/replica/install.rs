@@ -9,7 +9,7 @@
 
 use std::io;
 use std::ops::Range;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -17,7 +17,7 @@ use sq_sim::FileSystem;
 use sq_sim::task::boxed;
 use sq_storage::wal::encode_sealed_log;
 use sq_storage::{Batch, TailCache, TopicName};
-use tokio::sync::{Mutex, RwLock, Semaphore};
+use tokio::sync::{Mutex, RwLock, RwLockReadGuard, Semaphore};
 
 use super::disk::append_all;
 use super::file::{Replica, missing};
@@ -32,6 +32,8 @@ const COMPLETE: &str = "@complete";
 const SMALL_BYTES: usize = 1 << 20;
 /// Each takes a thread of the blocking pool, which appends need too.
 const CONCURRENT_WRITES: usize = 32;
+/// Beside appends each counts as this many, because their syncs would fill the disk's queue.
+const PERMITS_BESIDE_APPENDS: u32 = 8;
 
 #[derive(Debug)]
 pub(super) struct Installs {
@@ -51,6 +53,33 @@ impl Installs {
             syncs_begun: AtomicU64::new(0),
             synced: Mutex::default(),
         }
+    }
+}
+
+/// Puts a staged replica's files in place.
+pub(super) struct Install<'a, F: FileSystem> {
+    store: &'a Store<F>,
+    _running: RwLockReadGuard<'a, ()>,
+}
+
+impl<F: FileSystem> Install<'_, F> {
+    /// Durably writes a whole replica. Returns `false` if it has a directory already.
+    pub(super) async fn put(
+        &self,
+        key: SegmentKey,
+        batches: Vec<Batch>,
+    ) -> Result<bool, ReplicaError> {
+        let (disk, name) = (&self.store.disk, key.to_string());
+        if batches.is_empty() || !disk.list(&disk.path(&name)).await?.is_empty() {
+            return Ok(false);
+        }
+        // Not the name of a repair's copy, which may be written at the same time.
+        let root = disk.path(INCOMING).join(format!("{name}@staged"));
+        disk.remove_tree(&root, usize::MAX).await?;
+        self.store.write_small_copy(key, &root, batches).await?;
+        disk.fs.rename(&root, &disk.path(&name)).await?;
+        self.store.sync_renames().await?;
+        Ok(true)
     }
 }
 
@@ -99,6 +128,13 @@ impl<F: FileSystem> Store<F> {
         installed
     }
 
+    pub(super) async fn begin_install(&self) -> Install<'_, F> {
+        Install {
+            store: self,
+            _running: self.installs.running.read().await,
+        }
+    }
+
     fn copy_path(&self, dir: &str, key: SegmentKey) -> PathBuf {
         self.disk.path(dir).join(key.to_string())
     }
@@ -123,7 +159,8 @@ impl<F: FileSystem> Store<F> {
         let bytes: usize = batches.iter().map(Batch::frame_len).sum();
         // Only a writer keeps out of a reserve that has been released.
         if left.is_empty() && bytes <= SMALL_BYTES && !self.disk.is_full() {
-            return self.write_small_copy(key, batches).await;
+            let root = self.copy_path(INCOMING, key);
+            return self.write_small_copy(key, &root, batches).await;
         }
         let name = key.to_string();
         let wal = self.disk.open(&name, |config| {
@@ -146,13 +183,19 @@ impl<F: FileSystem> Store<F> {
     async fn write_small_copy(
         &self,
         key: SegmentKey,
+        root: &Path,
         batches: Vec<Batch>,
     ) -> Result<(), ReplicaError> {
-        let (disk, root) = (&self.disk, self.copy_path(INCOMING, key));
+        let disk = &self.disk;
         let topic = TopicName::new(&key.to_string()).map_err(ReplicaError::unavailable)?;
         let files = encode_sealed_log(&disk.config, &topic, batches, disk.clock.wall_ms())?;
         let (dir, mut written) = (root.join("0"), Vec::new());
-        let _permit = self.installs.writes.acquire().await;
+        let permits = if disk.pace.has_appends() {
+            PERMITS_BESIDE_APPENDS
+        } else {
+            1
+        };
+        let _permit = self.installs.writes.acquire_many(permits).await;
         disk.fs.create_dir_all(&dir).await?;
         for (name, content) in files {
             let file = disk.fs.create_new(&dir.join(name)).await?;
@@ -163,7 +206,7 @@ impl<F: FileSystem> Store<F> {
             file.sync_all().await?;
         }
         disk.fs.sync_dir(&dir).await?;
-        Ok(disk.fs.sync_dir(&root).await?)
+        Ok(disk.fs.sync_dir(root).await?)
     }
 
     async fn adopt_copy(&self, key: SegmentKey) -> io::Result<()> {

@@ -14,7 +14,8 @@ use sq_storage::scheduler::IoClass;
 use sq_storage::wal::segment::SEGMENT_HEADER_LEN;
 
 use super::Store;
-use super::staging::Staged;
+use super::pace::Pressure;
+use super::staging::{Obsolete, Staged};
 use super::unstage::CONCURRENT_IF_URGENT;
 use crate::model::messages::ReplicaError;
 use crate::model::segment::SegmentKey;
@@ -22,6 +23,10 @@ use crate::model::segment::SegmentKey;
 /// Replicas that are measured, or get a sync marker, at once.
 const CONCURRENT_VISITS: usize = 16;
 const CONCURRENT_SEALS: usize = 16;
+/// Replicas up to this size are sealed at a pace.
+const SMALL_BYTES: u64 = 1 << 20;
+/// Paced seals pause after this long, so that staged replicas are sealed before they get their files.
+const SEALING_ROUND: Duration = Duration::from_secs(1);
 /// A stopping broker begins no seal after this long.
 const SEALING_AT_STOP: Duration = Duration::from_secs(4);
 
@@ -174,14 +179,34 @@ impl<F: FileSystem> Store<F> {
             .await;
     }
 
-    /// Like [`seal`](Self::seal), but leaves the disk to any burst of new replicas.
-    pub(crate) async fn seal_after_bursts(&self, mut keys: Vec<SegmentKey>) {
-        keys.reverse();
-        while !keys.is_empty() {
-            self.disk.burst.wait().await;
-            let next = || keys.pop_if(|_| self.disk.burst.remaining().is_zero());
-            self.seal(std::iter::from_fn(next)).await;
-        }
+    /// Like [`seal`](Self::seal), but leaves the disk to appends and to a burst of new replicas. The keys that must
+    /// wait stay in `backlog`.
+    pub(crate) async fn seal_between_bursts(
+        &self,
+        keys: Vec<SegmentKey>,
+        backlog: &mut BTreeSet<SegmentKey>,
+    ) {
+        // These need no I/O, and then get their files in one piece.
+        let is_staged = |key: &SegmentKey| self.staging.with(*key, |_| ()).is_some();
+        let (staged, stored): (Vec<_>, Vec<_>) = keys.into_iter().partition(is_staged);
+        backlog.extend(stored);
+        self.seal(staged.into_iter()).await;
+        let (disk, pressure) = (&self.disk, Pressure::of_waiting(backlog.len()));
+        let ends_at = disk.clock.now() + SEALING_ROUND;
+        let goes_on = || {
+            let is_paced = || pressure < Pressure::FULL && disk.pace.has_appends();
+            disk.burst.remaining().is_zero() && (disk.clock.now() < ends_at || !is_paced())
+        };
+        let next = || goes_on().then(|| backlog.pop_first()).flatten();
+        let seal = |key| {
+            // The disk's bandwidth bounds the number of large ones.
+            let is_large = self.intact_size(key) > Some(SMALL_BYTES);
+            let pressure = if is_large { Pressure::FULL } else { pressure };
+            disk.pace.run(pressure, self.seal([key].into_iter()))
+        };
+        stream::iter(std::iter::from_fn(next))
+            .for_each_concurrent(CONCURRENT_SEALS, seal)
+            .await;
     }
 
     /// Releases all files. A backlog of seals or of staged replicas is left to the next start,
@@ -198,7 +223,8 @@ impl<F: FileSystem> Store<F> {
             .await;
         let concurrency = || usize::from(self.disk.clock.now() < until) * CONCURRENT_IF_URGENT;
         let unstaged = self.unstage(concurrency).await;
-        if let Err(error) = unstaged.and(Box::pin(self.staging.maintain(&self.disk)).await) {
+        let cleaned = Box::pin(self.staging.clean_up(&self.disk, Obsolete::NoneIfEmpty)).await;
+        if let Err(error) = unstaged.and(cleaned) {
             tracing::warn!(%error, "cannot empty the staging log; the next start will");
         }
         open.retain(|key| self.is_open(*key));

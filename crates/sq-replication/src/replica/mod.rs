@@ -5,8 +5,8 @@
 //!
 //! 1. Check the fence, which refuses a leader of an older epoch.
 //! 2. Queue the entries in call order. They must continue the replica without a gap.
-//! 3. Write and sync everything queued, as one group commit. In a burst of new replicas, they share
-//!    the [staging log](staging) and get their files later.
+//! 3. Write and sync everything queued, as one group commit. A replica that was not prepared uses
+//!    the [staging log](staging), and gets its files later.
 //! 4. Check the fence again, then respond.
 //!
 //! `Fence` raises the fence first, then reports the synced offsets and the newest state snapshot.
@@ -25,6 +25,7 @@ mod fence;
 mod file;
 mod install;
 mod maintenance;
+mod pace;
 mod query;
 mod shared_log;
 mod size;
@@ -52,7 +53,7 @@ use sq_sim::task::{Caught, isolate};
 use sq_sim::{Clock, FileSystem, create_dir_durably};
 use sq_storage::WalConfig;
 use sq_storage::scheduler::IoClass;
-use tokio::sync::Semaphore;
+use tokio::sync::{Notify, Semaphore};
 
 use crate::model::leadership::partitions;
 use crate::model::messages::{Append, Call, Extent, Prepare, Read, ReplicaError, Response};
@@ -110,6 +111,8 @@ pub(crate) struct Store<F: FileSystem> {
     catalog: Catalog<F>,
     staging: Staging<F>,
     pub(crate) staging_limits: StagingLimits,
+    newly_staged: Notify,
+    large: unstage::Large,
     replicas: RwLock<BTreeMap<SegmentKey, Arc<Replica<F>>>>,
     fences: Mutex<BTreeMap<PartitionId, Fence>>,
     unverified: Mutex<unverified::Unverified>,
@@ -169,6 +172,8 @@ impl<F: FileSystem> Store<F> {
             catalog,
             staging,
             staging_limits: StagingLimits::default(),
+            newly_staged: Notify::new(),
+            large: unstage::Large::default(),
             disk,
             replicas: RwLock::new(replicas.collect()),
             fences: Mutex::new(fences),
@@ -219,7 +224,10 @@ impl<F: FileSystem> Store<F> {
     /// Counts a new replica for which appends wait. Returns whether it should start without files.
     fn admit_to_staging(&self) -> bool {
         let limits = self.staging_limits;
-        limits.bytes > 0 && self.disk.burst.record(limits.direct_per_second) && !self.disk.is_full()
+        if limits.bytes > 0 {
+            self.disk.burst.record(limits.burst_per_second);
+        }
+        limits.bytes > 0 && !self.disk.is_full()
     }
 
     async fn prepare(
@@ -228,7 +236,8 @@ impl<F: FileSystem> Store<F> {
         key: SegmentKey,
         prepare: Prepare,
     ) -> Result<Response, ReplicaError> {
-        self.fence(key).raise(key.epoch)?;
+        let epoch = key.epoch.saturating_sub(prepare.is_for_next_epoch.into());
+        self.fence(key).raise(epoch)?;
         if let Some(bytes) = prepare.segment_bytes
             && !(prepare.is_urgent && self.admit_to_staging())
         {
@@ -262,9 +271,7 @@ impl<F: FileSystem> Store<F> {
             // The topic may have been deleted meanwhile.
             self.work().deletion.add_tail(key.partition(), u64::MAX);
         }
-        self.fence(key)
-            .raise(key.epoch)
-            .map(|()| Response::default())
+        self.fence(key).raise(epoch).map(|()| Response::default())
     }
 
     async fn report_extent(
@@ -386,6 +393,7 @@ impl<F: FileSystem> Replicas for Store<F> {
         if !has_entries {
             return Ok(None);
         }
+        self.disk.pace.note_append();
         let turn = replica.turn.clone();
         let write = async move {
             let permit = || self.disk.first_appends.acquire(leader);

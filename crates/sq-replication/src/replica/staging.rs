@@ -1,5 +1,5 @@
-//! The staging log holds the entries of replicas that have no files yet, so that a burst of new
-//! replicas shares its syncs. A **replica** uses it in four steps:
+//! The staging log holds the entries of replicas that have no files yet, so that no append waits
+//! for those to be created. A **replica** uses it in four steps:
 //!
 //! 1. Stage. Its appends are synced here and kept in memory, where reads and fences find them.
 //! 2. Register. Before its first append is confirmed, the **catalog** records that it exists.
@@ -21,9 +21,11 @@ use sq_meta::SegmentId;
 use sq_sim::FileSystem;
 use sq_storage::frame::Frame;
 use sq_storage::wal::segment::{SEGMENT_HEADER_LEN, SegmentName};
+use sq_storage::{WalConfig, WalWriter};
 
 use super::disk::{CATALOG, Disk, list};
 use super::envelope::stored_bytes;
+use super::pace::Pressure;
 use super::shared_log::{SharedLog, State, has_lost_end, log_bytes, replay, rewrite};
 use crate::model::entry::Entry;
 use crate::model::messages::{Append, Extent, ReplicaError};
@@ -33,8 +35,12 @@ use crate::model::segment::SegmentKey;
 const PARTITION: u32 = 1;
 /// The memory of an entry, besides its payload.
 const ENTRY_OVERHEAD_BYTES: u64 = 256;
-/// A replica that grows beyond this gets its files at once.
+/// An append that takes a replica beyond this waits for its files. Small appends would wait for it here.
 const MAX_REPLICA_BYTES: u64 = 1 << 20;
+/// From this size on, a replica gets its files even during a burst.
+const LARGE_REPLICA_BYTES: u64 = MAX_REPLICA_BYTES / 4;
+/// A new file of the log begins with this many zeros.
+const FIRST_ZEROS_BYTES: u64 = 256 << 10;
 /// The log is rewritten once it exceeds four times its live contents by this much.
 const COMPACTION_SLACK_BYTES: u64 = 4 << 20;
 
@@ -43,8 +49,18 @@ const COMPACTION_SLACK_BYTES: u64 = 4 << 20;
 pub(crate) struct StagingLimits {
     /// The memory of all staged entries.
     pub(crate) bytes: u64,
-    /// Up to this rate, new replicas get their files at once.
-    pub(crate) direct_per_second: u32,
+    /// Above this rate, new replicas are a burst, and get their files once it is over.
+    pub(crate) burst_per_second: u32,
+}
+
+/// How many obsolete records the log may keep.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Obsolete {
+    /// A rewrite holds up appends, so it waits until most of the log is obsolete.
+    Many,
+    /// The same, but none once no replica is staged.
+    NoneIfEmpty,
+    None,
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -89,6 +105,10 @@ impl Staged {
             damaged,
             ..Extent::default()
         }
+    }
+
+    pub(super) fn is_large(&self) -> bool {
+        self.memory_bytes >= LARGE_REPLICA_BYTES
     }
 
     /// The size that its file will have.
@@ -153,7 +173,7 @@ impl State for Contents {
 pub(super) type Staging<F> = SharedLog<F, Contents>;
 
 impl<F: FileSystem> Staging<F> {
-    /// Loads the log. Its files are created by the first write.
+    /// Loads the log. Its file is created by [`prepare_file`](Self::prepare_file) or the first write.
     pub(super) async fn open(disk: &Disk<F>) -> Result<Self, ReplicaError> {
         let mut writer = disk
             .open_shared(PARTITION, disk.config.reserve.clone())
@@ -209,6 +229,13 @@ impl<F: FileSystem> Staging<F> {
         self.contents.lock().memory_bytes
     }
 
+    /// Full once half of the memory is used.
+    pub(super) fn pressure(&self, limits: StagingLimits) -> Pressure {
+        let contents = self.contents.lock();
+        Pressure::of(contents.memory_bytes, limits.bytes / 2)
+            .max(Pressure::of_waiting(contents.replicas.len()))
+    }
+
     /// `None` unless the replica is staged. Ask before its files: it has those before it leaves.
     pub(super) fn with<T>(&self, key: SegmentKey, read: impl FnOnce(&Staged) -> T) -> Option<T> {
         self.contents.lock().replicas.get(&key).map(read)
@@ -254,23 +281,80 @@ impl<F: FileSystem> Staging<F> {
         self.contents.lock().remove(key);
     }
 
-    /// Rewrites the log if most of it is obsolete, and writes a sync marker.
-    pub(super) async fn maintain(&self, disk: &Disk<F>) -> Result<(), ReplicaError> {
-        self.clean_up(disk, false).await
+    /// The number of records that have been written.
+    pub(super) async fn end(&self) -> u64 {
+        self.writer.lock().await.next_offset()
     }
 
-    /// With `erases`, no obsolete entry stays on the disk.
-    pub(super) async fn clean_up(&self, disk: &Disk<F>, erases: bool) -> Result<(), ReplicaError> {
+    /// Gives the log a file unless it has one, so that the next append need not create it.
+    pub(super) async fn prepare_file(&self, disk: &Disk<F>) -> Result<(), ReplicaError> {
+        if disk.is_full() || self.writer.lock().await.active_segment().is_some() {
+            return Ok(());
+        }
+        self.arm().await?;
+        let writer = &mut *self.writer.lock().await;
+        if writer.active_segment().is_none() && writer.switch() {
+            // The manifest proves that the file existed.
+            writer.maintenance().run().await?;
+        }
+        Ok(())
+    }
+
+    /// Creates the log's next file, without holding up appends.
+    async fn arm(&self) -> Result<(), ReplicaError> {
+        let preparation = {
+            let writer = &mut *self.writer.lock().await;
+            if writer.armed().is_some() {
+                return Ok(());
+            }
+            // The file is allocated for its first appends only.
+            let config = writer.config().clone();
+            writer.reconfigure(&WalConfig {
+                max_segment_bytes: FIRST_ZEROS_BYTES,
+                ..config.clone()
+            });
+            let preparation = writer.preparation(None);
+            writer.reconfigure(&config);
+            preparation
+        };
+        let prepared = preparation.run().await?;
+        // A file that is not needed any more is deleted when it is dropped.
+        let _ = self.writer.lock().await.arm(prepared);
+        Ok(())
+    }
+
+    fn needs_rewrite(&self, disk: &Disk<F>, writer: &WalWriter<F>, obsolete: Obsolete) -> bool {
+        let most_bytes = match (self.memory_bytes(), obsolete) {
+            (0, Obsolete::NoneIfEmpty) | (_, Obsolete::None) => 0,
+            (1.., _) if disk.is_full() => u64::MAX,
+            (live, _) => 4 * live + COMPACTION_SLACK_BYTES,
+        };
+        writer.reader().start_offset() < writer.next_offset() && log_bytes(writer) > most_bytes
+    }
+
+    /// Like [`clean_up`](Self::clean_up), for a log that goes on taking appends.
+    pub(super) async fn maintain(
+        &self,
+        disk: &Disk<F>,
+        obsolete: Obsolete,
+    ) -> Result<(), ReplicaError> {
+        if !disk.is_full() && self.needs_rewrite(disk, &*self.writer.lock().await, obsolete) {
+            // The rewrite frees space, and can do without it.
+            let _ = self.arm().await;
+        }
+        self.clean_up(disk, obsolete).await?;
+        self.prepare_file(disk).await
+    }
+
+    /// Rewrites the log if too much of it is obsolete, and writes a sync marker.
+    pub(super) async fn clean_up(
+        &self,
+        disk: &Disk<F>,
+        obsolete: Obsolete,
+    ) -> Result<(), ReplicaError> {
         let removal = {
             let writer = &mut *self.writer.lock().await;
-            let most_bytes = match self.memory_bytes() {
-                0 => 0,
-                _ if erases => 0,
-                _ if disk.is_full() => u64::MAX,
-                live => 4 * live + COMPACTION_SLACK_BYTES,
-            };
-            let has_records = writer.reader().start_offset() < writer.next_offset();
-            if has_records && log_bytes(writer) > most_bytes {
+            if self.needs_rewrite(disk, writer, obsolete) {
                 let records = self.contents.lock().records();
                 writer.allow_writes();
                 rewrite(writer, records).await?;

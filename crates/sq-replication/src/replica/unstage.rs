@@ -1,16 +1,23 @@
 //! Gives [staged](super::staging) replicas their files.
+//!
+//! An open replica's files are written as a [`Draft`] while its appends go on. A closed one is
+//! written in one piece, which takes a third of the syncs.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use parking_lot::Mutex;
 use sq_sim::FileSystem;
-use sq_storage::WalWriter;
-use sq_storage::scheduler::IoClass;
+use sq_sim::task::timeout;
+use sq_storage::{Batch, WalWriter};
+use tokio::sync::Notify;
 
 use super::disk::{Disk, append_all};
-use super::staging::{Staged, Staging};
+use super::pace::Pressure;
+use super::staging::{Obsolete, Staged, Staging};
 use super::{Store, envelope, release_if_full};
 use crate::model::messages::ReplicaError;
 use crate::model::segment::SegmentKey;
@@ -20,15 +27,29 @@ const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 /// Few enough to leave most of the disk to appends.
 const CONCURRENT: usize = 4;
-/// While over half of the memory is used, and at a stop.
+/// For large replicas, under full pressure, and at a stop.
 pub(super) const CONCURRENT_IF_URGENT: usize = 16;
+
+/// The staged replicas that would soon have to wait for their files.
+#[derive(Debug, Default)]
+pub(super) struct Large {
+    keys: Mutex<BTreeSet<SegmentKey>>,
+    added: Notify,
+}
+
+impl Large {
+    pub(super) fn add(&self, key: SegmentKey) {
+        self.keys.lock().insert(key);
+        self.added.notify_one();
+    }
+}
 
 impl<F: FileSystem> Store<F> {
     /// Unstages replicas once their burst is over, and keeps the staging log short.
     pub(crate) async fn run_unstaging(self: Arc<Self>) {
         let clock = &self.disk.clock;
         let concurrency = || {
-            if self.staging.memory_bytes() > self.staging_limits.bytes / 2 {
+            if self.staging.pressure(self.staging_limits) == Pressure::FULL {
                 CONCURRENT_IF_URGENT
             } else if self.disk.burst.remaining().is_zero() {
                 CONCURRENT
@@ -36,34 +57,56 @@ impl<F: FileSystem> Store<F> {
                 0
             }
         };
+        let pause_after = async |unstaged: Result<(), ReplicaError>| {
+            if let Err(error) = unstaged {
+                tracing::warn!(%error, "cannot create the files of a replica; its records stay in the staging log");
+                clock.sleep(RETRY_DELAY).await;
+            }
+        };
         let unstaging = async {
             loop {
-                clock.sleep(CHECK_INTERVAL).await;
-                if concurrency() > 0
-                    && let Err(error) = self.unstage(concurrency).await
-                {
-                    tracing::warn!(%error, "cannot create the files of a replica; its records stay in the staging log");
-                    clock.sleep(RETRY_DELAY).await;
+                timeout(&**clock, CHECK_INTERVAL, self.newly_staged.notified()).await;
+                if concurrency() > 0 {
+                    pause_after(self.unstage(concurrency).await).await;
                 }
             }
         };
-        let maintaining = async {
+        let unstaging_large = async {
             loop {
-                clock.sleep(MAINTENANCE_INTERVAL).await;
-                let maintained = Box::pin(self.staging.maintain(&self.disk)).await;
-                release_if_full(&self.disk.config, &maintained).await;
-                if let Err(error) = maintained {
-                    tracing::warn!(%error, "cannot clean up the staging log; will retry");
-                    clock.sleep(RETRY_DELAY).await;
-                }
+                self.large.added.notified().await;
+                let keys = std::iter::from_fn(|| self.large.keys.lock().pop_first());
+                pause_after(self.unstage_each(keys, || CONCURRENT_IF_URGENT).await).await;
             }
         };
-        futures_util::future::join(unstaging, maintaining).await;
+        futures_util::future::join3(unstaging, unstaging_large, self.maintain_staging()).await;
+    }
+
+    async fn maintain_staging(&self) {
+        let mut last_end = None;
+        loop {
+            let end = Some(self.staging.end().await);
+            let obsolete = if std::mem::replace(&mut last_end, end) == end {
+                Obsolete::NoneIfEmpty
+            } else {
+                Obsolete::Many
+            };
+            let maintained = if self.staging_limits.bytes > 0 {
+                Box::pin(self.staging.maintain(&self.disk, obsolete)).await
+            } else {
+                Box::pin(self.staging.clean_up(&self.disk, obsolete)).await
+            };
+            release_if_full(&self.disk.config, &maintained).await;
+            if let Err(error) = maintained {
+                tracing::warn!(%error, "cannot clean up the staging log; will retry");
+                self.disk.clock.sleep(RETRY_DELAY).await;
+            }
+            self.disk.clock.sleep(MAINTENANCE_INTERVAL).await;
+        }
     }
 
     /// Removes the entries of deleted replicas from the staging log.
     pub(crate) async fn erase_staged(&self) -> Result<(), ReplicaError> {
-        Box::pin(self.staging.clean_up(&self.disk, true)).await
+        Box::pin(self.staging.clean_up(&self.disk, Obsolete::None)).await
     }
 
     /// Unstages the replicas that are staged now, until `concurrency` is zero or the disk is full.
@@ -71,47 +114,98 @@ impl<F: FileSystem> Store<F> {
         self: &Arc<Self>,
         concurrency: impl Fn() -> usize,
     ) -> Result<(), ReplicaError> {
-        let mut keys = self.staging.keys_by_size().into_iter();
-        let (mut running, mut outcome) = (FuturesUnordered::new(), Ok(()));
+        let keys = self.staging.keys_by_size().into_iter();
+        self.unstage_each(keys, concurrency).await
+    }
+
+    async fn unstage_each(
+        self: &Arc<Self>,
+        mut keys: impl Iterator<Item = SegmentKey>,
+        concurrency: impl Fn() -> usize,
+    ) -> Result<(), ReplicaError> {
+        let (mut running, mut outcome, mut has_run) = (FuturesUnordered::new(), Ok(()), false);
         loop {
             while running.len() < concurrency()
                 && !self.disk.is_full()
                 && let Some(replica) = keys.find_map(|key| self.get(key))
             {
                 let store = Arc::clone(self);
+                let pressure = if concurrency() < CONCURRENT_IF_URGENT {
+                    self.staging.pressure(self.staging_limits)
+                } else {
+                    Pressure::FULL
+                };
                 // Never cancelled, because a late call could change the files of the next attempt.
                 running.push(sq_sim::task::spawn(async move {
-                    let unstaged = IoClass::Files.scope(replica.unstage(&store)).await;
+                    let unstaging = Box::pin(replica.unstage(&store));
+                    let unstaged = store.disk.pace.run(pressure, unstaging).await;
                     release_if_full(&store.disk.config, &unstaged).await;
                     unstaged
                 }));
             }
             let Some(ended) = running.next().await else {
-                return outcome;
+                break;
             };
+            has_run = true;
             outcome = outcome.and(ended.unwrap_or_else(|e| Err(ReplicaError::unavailable(e))));
         }
+        if has_run {
+            // The next install or start repeats it.
+            let _ = Box::pin(self.tidy_installs()).await;
+        }
+        outcome
     }
 }
 
-/// Copies a staged replica to new files. A damaged one stays marked, and is never served from them.
-pub(super) async fn write_files<F: FileSystem>(
-    disk: &Disk<F>,
-    key: SegmentKey,
-    staged: Staged,
-) -> Result<Box<WalWriter<F>>, ReplicaError> {
-    let (append, mut batches) = (staged.append, Vec::new());
-    for entry in append.entries {
-        let high_watermark = append.high_watermark.min(entry.end());
-        batches.push(envelope::encode(entry, high_watermark));
+/// A staged replica's entries from offset `from` on, as its files store them.
+pub(super) fn batches_from(staged: &Staged, from: u64) -> Vec<Batch> {
+    let entries = staged.append.entries.iter();
+    let encoded = entries.filter(|entry| entry.offset >= from).map(|entry| {
+        let high_watermark = staged.append.high_watermark.min(entry.end());
+        envelope::encode(entry.clone(), high_watermark)
+    });
+    encoded.collect()
+}
+
+/// The files of a staged replica while they are marked as incomplete.
+#[derive(Debug)]
+pub(super) struct Draft<F: FileSystem> {
+    wal: Box<WalWriter<F>>,
+    /// The offset after its last entry.
+    end: u64,
+}
+
+impl<F: FileSystem> Draft<F> {
+    /// Creates new files with the entries that are staged so far.
+    pub(super) async fn write(
+        disk: &Disk<F>,
+        key: SegmentKey,
+        staged: &Staged,
+    ) -> Result<Self, ReplicaError> {
+        disk.mark_incomplete(key).await?;
+        let mut wal = disk.create(key, staged.append.segment_bytes, false).await?;
+        append_all(&mut wal, &batches_from(staged, 0)).await?;
+        let end = staged.end();
+        Ok(Self { wal, end })
     }
-    disk.mark_incomplete(key).await?;
-    let mut wal = disk.create(key, append.segment_bytes, false).await?;
-    append_all(&mut wal, &batches).await?;
-    if !staged.is_damaged {
-        disk.mark_complete(key).await?;
+
+    /// Adds the later entries. A damaged replica stays marked, and is never served from its files.
+    pub(super) async fn complete(
+        mut self,
+        disk: &Disk<F>,
+        key: SegmentKey,
+        staged: &Staged,
+    ) -> Result<Box<WalWriter<F>>, ReplicaError> {
+        append_all(&mut self.wal, &batches_from(staged, self.end)).await?;
+        if !staged.is_damaged {
+            disk.mark_complete(key).await?;
+        }
+        Ok(self.wal)
     }
-    Ok(wal)
+
+    pub(super) async fn abandon(self) {
+        self.wal.abandon().await;
+    }
 }
 
 /// Gives the chosen replicas of a store that is not open their files, so that they can be moved.
@@ -128,7 +222,8 @@ pub(super) async fn unstage_offline<F: FileSystem>(
     keys.retain(|key| is_chosen(*key));
     let unstage = |key| async move {
         if let Some(staged) = staging.with(key, Staged::clone) {
-            write_files(disk, key, staged).await?.close().await?;
+            let draft = Draft::write(disk, key, &staged).await?;
+            draft.complete(disk, key, &staged).await?.close().await?;
         }
         staging.release(key).await
     };

@@ -62,6 +62,7 @@ impl<F: FileSystem> Repair<F> {
     }
 
     pub(super) async fn seal_replicas(self: Arc<Self>) {
+        let mut backlog = BTreeSet::new();
         loop {
             self.context.clock.sleep(INTERVAL).await;
             let mut open = Vec::new();
@@ -69,7 +70,7 @@ impl<F: FileSystem> Repair<F> {
                 open.extend(self.unsealed(id, from));
                 tokio::task::consume_budget().await;
             }
-            Box::pin(self.store.seal_after_bursts(open)).await;
+            Box::pin(self.store.seal_between_bursts(open, &mut backlog)).await;
         }
     }
 

@@ -153,7 +153,7 @@ impl<F: FileSystem> Replicator<F> {
         let mut store = Box::pin(opening).await?;
         store.staging_limits = StagingLimits {
             bytes: config.staging_bytes,
-            direct_per_second: config.direct_creations_per_second,
+            burst_per_second: config.direct_creations_per_second,
         };
         if let Some(mark) = config.unverified_mark {
             store.apply_mark(mark, &state);

@@ -1,5 +1,6 @@
 //! Replicas that start in the staging log, under crashes, failed calls, full disks and damage.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 
 use futures_util::future::join_all;
@@ -10,6 +11,7 @@ use sq_storage::log::Executor;
 
 use super::*;
 use crate::model::messages::Query;
+use crate::replica::staging::Obsolete;
 
 const BASE: u64 = 10;
 const DIR: &str = "/data/@segments";
@@ -18,7 +20,7 @@ const SYNCS: [OpKind; 3] = [OpKind::SyncData, OpKind::SyncAll, OpKind::SyncDir];
 /// Room for five entries.
 const SMALL: StagingLimits = StagingLimits {
     bytes: 4000,
-    direct_per_second: 0,
+    burst_per_second: 0,
 };
 const LARGE: StagingLimits = StagingLimits {
     bytes: 64 << 20,
@@ -123,9 +125,15 @@ impl Broker {
         }
     }
 
+    async fn clean_up(&self) -> Result<(), ReplicaError> {
+        let store = &self.store;
+        let cleaning = store.staging.clean_up(&store.disk, Obsolete::NoneIfEmpty);
+        cleaning.await
+    }
+
     async fn drain(&self) -> Result<(), ReplicaError> {
         self.store.unstage(|| 2).await?;
-        self.store.staging.maintain(&self.store.disk).await
+        self.clean_up().await
     }
 
     /// Takes three replicas through every step: one outgrows the memory, one is sealed while it is
@@ -290,12 +298,7 @@ async fn a_replica_with_a_damaged_record_counts_as_damaged_until_it_is_repaired(
         for entry in entries(BASE..BASE + 3) {
             broker.append(0, vec![entry]).await.unwrap();
         }
-        broker
-            .store
-            .staging
-            .maintain(&broker.store.disk)
-            .await
-            .unwrap();
+        broker.clean_up().await.unwrap();
         drop(broker);
         fs.power_loss(Keep::All);
         fs.flip_bit(&files_in(&fs, LOG)[0], 400 + 620 * lost, 0)
@@ -364,7 +367,8 @@ async fn a_crash_at_any_step_of_a_rewrite_loses_no_entry() {
         broker.append(0, entries(BASE..BASE + 2)).await.unwrap();
         add_garbage(&broker).await;
         fs.crash_after(step);
-        let _ = broker.store.staging.maintain(&broker.store.disk).await;
+        let store = &broker.store;
+        let _ = store.staging.maintain(&store.disk, Obsolete::Many).await;
         let is_last = !fs.is_crashed();
         drop(broker);
         stop.strike(&fs);
@@ -414,13 +418,14 @@ async fn queries_get_the_same_answers_from_memory_and_from_files() {
 async fn a_burst_shares_its_syncs_and_defers_files_and_seals() {
     let fs = InMemoryFileSystem::with_clock(1, Arc::new(SystemClock));
     let limits = StagingLimits {
-        direct_per_second: 1,
+        burst_per_second: 1,
         ..LARGE
     };
     let broker = Broker::start(&fs, Mode::NoJournal, limits).await;
     let (store, first) = (&broker.store, |n| broker.append(n, entries(BASE..BASE + 1)));
     tokio::spawn(store.clone().run_unstaging());
     first(0).await.unwrap();
+    SystemClock.sleep(Duration::from_millis(1)).await;
     assert_eq!(store.staging.keys(), []);
     fs.take_trace();
     fs.inject(Fault::delay(Duration::from_millis(1)).on(&SYNCS));
@@ -430,21 +435,85 @@ async fn a_burst_shares_its_syncs_and_defers_files_and_seals() {
             .iter()
             .all(Result::is_ok)
     );
-    let sealing = store.clone();
-    tokio::spawn(async move { sealing.seal_after_bursts(vec![key(0)]).await });
+    let mut backlog = BTreeSet::new();
+    let all = (0..100).map(key).collect();
+    store.seal_between_bursts(all, &mut backlog).await;
     SystemClock.sleep(Duration::from_secs(1)).await;
     assert!(syncs(&fs) < 15 && store.is_open(key(0)));
-    SystemClock.sleep(Duration::from_secs(4)).await;
-    assert!(files_in(&fs, LOG).is_empty() && !store.is_open(key(0)));
-    // With the catalog's.
-    assert_eq!(files_in(&fs, DIR).len(), 101);
+    SystemClock.sleep(Duration::from_secs(5)).await;
+    // A replica that was sealed in the staging log is written in one piece.
+    let syncs = syncs(&fs);
+    assert!(syncs < 8 * 100, "{syncs}");
+    store.seal_between_bursts(Vec::new(), &mut backlog).await;
+    assert!(store.staging.keys().is_empty() && !store.is_open(key(0)));
+    // With the catalog's, and an empty one of the staging log.
+    assert_eq!(files_in(&fs, DIR).len(), 102);
+    assert_eq!(broker.end(99).await, Ok(BASE + 1));
+}
+
+#[tokio::test(start_paused = true)]
+async fn no_append_waits_for_a_file_to_be_created() {
+    // With 0, every replica is part of a burst, and only its size gets it its files.
+    for burst_per_second in [0, 16] {
+        let fs = InMemoryFileSystem::with_clock(1, Arc::new(SystemClock));
+        let limits = StagingLimits {
+            burst_per_second,
+            ..LARGE
+        };
+        let broker = Broker::start(&fs, Mode::NoJournal, limits).await;
+        tokio::spawn(broker.store.clone().run_unstaging());
+        SystemClock.sleep(Duration::from_secs(1)).await;
+        fs.inject(Fault::delay(Duration::from_millis(100)).on(&[OpKind::CreateNew]));
+        for offset in BASE..BASE + 150 {
+            let began = SystemClock.now();
+            let entry = Entry {
+                offset,
+                ..Entry::new(vec![7; 10_000].into(), 1, 0)
+            };
+            broker.append(0, vec![entry]).await.unwrap();
+            assert_eq!(SystemClock.now() - began, Duration::ZERO, "at {offset}");
+            SystemClock.sleep(Duration::from_millis(10)).await;
+        }
+        assert_eq!(broker.store.staging.keys(), []);
+        let stored = broker.query(0, BASE..BASE + 150, Query::Entries(4 << 20));
+        let offsets = stored.await.unwrap().entries.into_iter().map(|e| e.offset);
+        assert!(offsets.eq(BASE..BASE + 150));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_crash_while_appends_pass_the_creation_of_the_files_loses_no_entry() {
+    for (step, stop) in test_sample(7, (0..).zip(Stop::ALL.into_iter().cycle())) {
+        let fs = InMemoryFileSystem::with_clock(step, Arc::new(SystemClock));
+        let broker = Broker::plain(&fs).await;
+        broker.append(0, entries(BASE..BASE + 1)).await.unwrap();
+        fs.inject(Fault::delay(Duration::from_millis(1)));
+        fs.crash_after(step);
+        let appending = async {
+            let mut end = BASE + 1;
+            while end < BASE + 30 && broker.append(0, entries(end..end + 1)).await.is_ok() {
+                end += 1;
+            }
+            end
+        };
+        let (end, _) = tokio::join!(appending, broker.store.unstage(|| 1));
+        let is_last = !fs.is_crashed();
+        drop(broker);
+        stop.strike(&fs);
+        fs.clear_faults();
+        let found = Broker::plain(&fs).await.end(0).await;
+        assert!(found.as_ref().is_ok_and(|found| *found >= end), "at {step}");
+        if is_last {
+            break;
+        }
+    }
 }
 
 #[tokio::test(start_paused = true)]
 async fn an_endless_burst_does_not_starve_background_work() {
     let burst = burst::Burst::new(Arc::new(SystemClock));
     for second in 0..40 {
-        assert!(burst.record(0));
+        burst.record(0);
         assert_eq!(burst.remaining().is_zero(), second >= 30);
         SystemClock.sleep(Duration::from_secs(1)).await;
     }

@@ -19,9 +19,13 @@ async fn fill(segment_bytes: u64) -> (TestCluster, u64) {
             .set_free_space(Some(free_bytes));
     }
     let mut acknowledged = 0;
-    for _ in 0..60 {
+    for attempt in 0..60 {
         if let Ok(offset) = cluster.append(RECORD_BYTES, cluster.true_ms()).await {
             acknowledged = offset + 1;
+        }
+        if attempt == 30 {
+            // The staging log returns its space.
+            pass(25).await;
         }
     }
     assert!((5..30).contains(&acknowledged), "{acknowledged}");
@@ -73,7 +77,8 @@ async fn records_stay_readable_through_restarts() {
 #[tokio::test(start_paused = true)]
 async fn a_failover_keeps_a_tail_that_it_cannot_copy() {
     let mut cluster = TestCluster::start(&[0; 3], &[0, 1, 2], 1 << 20).await;
-    cluster.append(RECORD_BYTES, 0).await.unwrap();
+    // More than the staging log has allocated ahead.
+    cluster.append(7 * RECORD_BYTES, 0).await.unwrap();
     for host in 0..3 {
         cluster.world.disk(host).await.set_free_space(Some(0));
     }
