@@ -120,6 +120,11 @@ impl IoClass {
         CURRENT.try_with(|class| *class).ok()
     }
 
+    /// Whether the running task will read on toward the log's end, as a consumer does.
+    pub(crate) fn is_following() -> bool {
+        matches!(Self::current(), None | Some(Self::ColdRead | Self::Upload))
+    }
+
     /// The number of the class that the running task's reads have.
     pub fn current_number() -> u32 {
         Self::current().unwrap_or(Self::ColdRead) as u32

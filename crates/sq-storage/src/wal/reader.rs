@@ -18,6 +18,7 @@ use super::segment::Extent;
 use super::state::{LogState, Segment, dir};
 use crate::error::{Error, Evidence, ReadError};
 use crate::frame::{FRAME_HEADER_LEN, Frame, FrameHeader};
+use crate::scheduler::IoClass;
 
 /// The extra bytes read to get from the nearest index entry to the first requested frame.
 const READ_AHEAD_LEN: usize = 40 * 1024;
@@ -253,7 +254,9 @@ impl<F: FileSystem> LogReader<F> {
             }
             next = frames.last().map_or(end, StoredFrame::end_offset);
         }
-        self.state.tail().note_read(offset..next);
+        if IoClass::is_following() {
+            self.state.tail().note_read(offset..next);
+        }
         Ok(frames)
     }
 

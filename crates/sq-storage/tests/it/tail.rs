@@ -4,6 +4,7 @@ use std::path::PathBuf;
 
 use bytes::Bytes;
 use sq_sim::{Errno, Fault, Op, OpKind};
+use sq_storage::scheduler::IoClass;
 use sq_storage::{Batch, TailCache};
 
 use crate::support::{Machine, Reader, block_on};
@@ -50,6 +51,26 @@ fn a_caught_up_reader_touches_no_file() {
         assert_eq!(all.len(), 20, "over several segments");
         assert_eq!(machine.fs.take_trace(), []);
     });
+}
+
+#[test]
+fn the_cache_does_not_grow_for_a_reader_that_will_not_return() {
+    for (class, grows) in [
+        (IoClass::ColdRead, true),
+        (IoClass::Mirror, false),
+        (IoClass::Search, false),
+    ] {
+        block_on(async {
+            let cache = TailCache::elastic(20_000, 1 << 20);
+            let mut log = machine(cache.clone()).open().await;
+            log.append_batches(&[batch(0, 1_000)]).await.unwrap();
+            class.scope(log.reader().read(0, 1)).await.unwrap();
+            for n in 1..100 {
+                log.append_batches(&[batch(n, 1_000)]).await.unwrap();
+            }
+            assert_eq!(cache.held_bytes() > 20_000, grows, "{class:?}");
+        });
+    }
 }
 
 #[test]
