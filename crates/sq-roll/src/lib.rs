@@ -89,6 +89,7 @@ mod event;
 mod expiry_clock;
 mod fence;
 mod forecast;
+mod handover;
 mod id;
 mod limits;
 mod node;
@@ -104,6 +105,7 @@ mod source;
 pub mod internal {
     pub use crate::expiry_clock::ExpiryClock;
     pub use crate::forecast::{Forecast, LONGEST_TURN};
+    pub use crate::handover::handover_end;
     pub use crate::node::{PreparationPermit, expiry_clock, maintenance_permit};
 }
 

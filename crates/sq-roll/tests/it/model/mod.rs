@@ -10,6 +10,7 @@
 
 pub(crate) mod chain;
 mod failover;
+mod handover;
 mod invariants;
 mod liveness;
 mod mutants;
@@ -21,17 +22,24 @@ use stateright::{Checker, HasDiscoveries, Model, Property};
 use steps::Step;
 use world::{Broken, World};
 
-/// A disabled metadata guard.
+/// A disabled guard of the metadata or of a handover.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Careless {
     /// An id that was abandoned is prepared again.
     PreparesAgain,
     /// A segment that is sealed is sealed again.
     SealsAgain,
+    /// A leader hands over while a seal is pending.
+    HandsOverUnsealed,
+    /// A leader goes on after it has sent the end of its log.
+    ResumesAfterHandover,
+    /// A handover begins whichever epoch is next.
+    HandsOverInAnyEpoch,
 }
 
 /// The bounds of the search.
 #[derive(Clone, Copy, Debug)]
+#[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
 struct Bounds {
     brokers: u8,
     /// How many replicas a segment has.
@@ -42,6 +50,7 @@ struct Bounds {
     crashes: u8,
     seal_requests: bool,
     ticks: bool,
+    handovers: bool,
     /// Whether to check liveness in every state.
     liveness: bool,
     /// The guard that the state machine lacks.
@@ -61,6 +70,7 @@ const SMALL: Bounds = Bounds {
     crashes: 1,
     seal_requests: false,
     ticks: false,
+    handovers: false,
     liveness: true,
     lacking: None,
     careless: None,
@@ -182,6 +192,7 @@ fn from_environment(mut bounds: Bounds) -> Bounds {
             "crashes" => bounds.crashes = number,
             "seal_requests" => bounds.seal_requests = number > 0,
             "liveness" => bounds.liveness = number > 0,
+            "handovers" => bounds.handovers = number > 0,
             "ticks" => bounds.ticks = number > 0,
             _ => panic!("no such bound: {name}"),
         }

@@ -43,7 +43,7 @@ fn after_undone_switch(bounds: &Bounds) -> Vec<World> {
 }
 
 /// Asserts that the search finds a violation of `property`.
-fn is_caught(bounds: Bounds, property: &'static str) {
+pub(super) fn is_caught(bounds: Bounds, property: &'static str) {
     let wanted = HasDiscoveries::AnyOf([property].into());
     let checker = bounds
         .checker()

@@ -59,6 +59,15 @@ pub(super) enum Step {
     HearFenced(u8),
     /// A leader's broker crashes and restarts from its disk.
     Crash(u8),
+    /// A leader stops, and asks another broker to take over.
+    HandOver(u8),
+    /// That broker's election commits. Unless it `leads`, it has crashed or never learns of that.
+    TakeOver {
+        epoch: u8,
+        replicas: u8,
+        broker: u8,
+        leads: bool,
+    },
     BeginFailover,
     Fence {
         broker: u8,
@@ -75,6 +84,7 @@ impl World {
     pub(super) fn steps(&self, bounds: &Bounds, steps: &mut Vec<Step>) {
         for epoch in 1..=self.meta.epoch {
             self.leader_steps(bounds, epoch, steps);
+            self.handover_steps(bounds, epoch, steps);
         }
         for slot in 0..self.drawn {
             self.segment_steps(bounds, slot, steps);
@@ -212,27 +222,7 @@ impl World {
                     },
                 )
             }
-            Step::ApplyPrepare { slot, replicas } => {
-                let sent = *self.sent(slot);
-                let again = bounds.careless == Some(Careless::PreparesAgain);
-                if self.meta.placed() >= bounds.segments {
-                    return false;
-                }
-                // A leader that did not wait has chosen them already.
-                let guessed = self.meta.at(slot).replicas;
-                let replicas = if guessed == 0 || again {
-                    replicas
-                } else {
-                    guessed
-                };
-                self.meta.prepare(
-                    slot,
-                    sent.predecessor,
-                    replicas,
-                    (sent.writer, sent.attempt),
-                    again,
-                )
-            }
+            Step::ApplyPrepare { slot, replicas } => self.apply_prepare(bounds, slot, replicas),
             Step::ApplyAbandon { slot } => self.meta.abandon(slot, self.sent(slot).writer),
             Step::ApplySeal { slot, index } => {
                 let sent = *self.sent(slot);
@@ -279,6 +269,13 @@ impl World {
                 self.tell(epoch, Event::Fenced { epoch: newer })
             }
             Step::Crash(epoch) => self.crash(bounds, epoch),
+            Step::HandOver(epoch) => self.hand_over(bounds, epoch),
+            Step::TakeOver {
+                epoch,
+                replicas,
+                broker,
+                leads,
+            } => self.take_over(bounds, epoch, (broker, replicas), leads),
             Step::BeginFailover => {
                 self.meta.begin_failover();
                 true
@@ -290,6 +287,28 @@ impl World {
                 broker,
             } => self.elect(bounds, known, replicas, broker),
         }
+    }
+
+    fn apply_prepare(&mut self, bounds: &Bounds, slot: u8, replicas: u8) -> bool {
+        let sent = *self.sent(slot);
+        let again = bounds.careless == Some(Careless::PreparesAgain);
+        if self.meta.placed() >= bounds.segments {
+            return false;
+        }
+        // A leader that did not wait has chosen them already.
+        let guessed = self.meta.at(slot).replicas;
+        let replicas = if guessed == 0 || again {
+            replicas
+        } else {
+            guessed
+        };
+        self.meta.prepare(
+            slot,
+            sent.predecessor,
+            replicas,
+            (sent.writer, sent.attempt),
+            again,
+        )
     }
 
     /// A single broker has one flush in flight, so a successor's frames are never durable before the old segment's, and

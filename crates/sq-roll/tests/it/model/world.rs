@@ -61,6 +61,8 @@ pub(super) struct Leader {
     pub(super) roll: Option<Arc<Roll>>,
     /// Whether it learned of a newer epoch.
     pub(super) deposed: bool,
+    /// The end that it has sent to the next leader. The request arrives late or never.
+    pub(super) handed_over: Option<u8>,
     /// Which epoch's record each offset holds.
     pub(super) payload: [u8; OFFSETS],
 }
@@ -173,6 +175,7 @@ impl World {
             broker,
             roll,
             deposed: false,
+            handed_over: None,
             payload,
         };
         self.leaders[usize::from(epoch)] = Some(leader);
