@@ -4,7 +4,7 @@ use std::io::Write;
 use std::process::ExitCode;
 
 use clap::Subcommand;
-use sq_protocol::rolls::{DescribeRollsRequest, MOST_ROLLS, RollEntry, TRIGGERS};
+use sq_protocol::rolls::{DescribeRollsRequest, HANDOVER, MOST_ROLLS, RollEntry, TRIGGERS};
 
 use super::cluster_client::{Broker, ClusterClient, Route, TopicError, accepted, topic_name};
 use super::finish;
@@ -17,7 +17,7 @@ const PLAIN_HEADER: &str = "partition\tswitched ms\tend\ttrigger\tbytes\tsoft ma
 /// The `sq roll` subcommands.
 #[derive(Clone, Debug, Subcommand)]
 pub enum RollCommand {
-    /// Show a topic's most recent rolls since the broker started
+    /// Show a topic's most recent rolls and handovers since the broker started
     ///
     /// On a terminal, LEAD is how long before the switch the new segment was ready, OVERRUN the bytes
     /// over the cap, WAITED how long appends waited, and GAP the time between the acknowledgements
@@ -26,7 +26,7 @@ pub enum RollCommand {
     /// A pipe and --json get every column. Durations are in µs; "-" means unknown:
     ///
     /// - partition, switch time (Unix ms), first offset of the new segment
-    /// - trigger (size, age, asked, failure); old segment's bytes at the switch and at the soft mark
+    /// - trigger (size, age, asked, failure, handover); old segment's bytes at the switch and the soft mark
     /// - time to the switch from the soft mark, the successor request and the successor being ready
     /// - time from the switch to the seal, bytes over the cap, time that appends waited
     /// - gap across the roll for the producer and for a tail reader; median gap between appends
@@ -200,6 +200,7 @@ fn trigger(roll: &RollEntry) -> Cell {
     let index = usize::try_from(roll.trigger).ok();
     index
         .and_then(|index| TRIGGERS.get(index).copied())
+        .or((roll.trigger == HANDOVER.0).then_some(HANDOVER.1))
         .unwrap_or("?")
         .into()
 }

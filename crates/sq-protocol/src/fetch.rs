@@ -15,6 +15,8 @@ use super::table::ApiId;
 
 /// The first version that may carry zstd batches (KIP-110).
 pub const ZSTD_SINCE: i16 = 10;
+/// The first version that names the leader of a refused partition (KIP-951).
+pub const LEADER_HINTS_SINCE: i16 = 16;
 
 /// A Fetch response that shares its record buffers with the log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -67,6 +69,19 @@ pub struct FetchAnswer {
     pub aborted: BTreeMap<(usize, usize), Vec<AbortedTransaction>>,
     /// The brokers that the client should read from instead (KIP-392), by the same positions.
     pub preferred_replicas: BTreeMap<(usize, usize), i32>,
+    /// The id and epoch of the leaders of refused partitions (KIP-951), by the same positions.
+    pub current_leaders: BTreeMap<(usize, usize), (i32, i32)>,
+    /// The addresses of those leaders.
+    pub node_endpoints: Vec<LeaderEndpoint>,
+}
+
+/// Where a client reaches a leader that a response names.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LeaderEndpoint {
+    pub id: i32,
+    pub host: String,
+    pub port: u16,
+    pub rack: Option<String>,
 }
 
 impl From<FetchResponse> for FetchAnswer {
@@ -107,7 +122,12 @@ impl FetchAnswer {
     /// A bound on the encoded size in any version, without the batches.
     pub(super) fn own_size(&self) -> usize {
         let topic = |t: &FetchedTopic| MOST_FIELDS * (1 + t.partitions.len()) + t.name.len();
-        MOST_FIELDS + self.response.topics.iter().map(topic).sum::<usize>()
+        let endpoint = |e: &LeaderEndpoint| {
+            MOST_FIELDS + e.host.len() + e.rack.as_ref().map_or(0, String::len)
+        };
+        MOST_FIELDS
+            + self.response.topics.iter().map(topic).sum::<usize>()
+            + self.node_endpoints.iter().map(endpoint).sum::<usize>()
     }
 
     /// Appends the body in `version`, 4 to 18.
@@ -123,16 +143,22 @@ impl FetchAnswer {
             layout.put_topic(out, topic, |partition| {
                 let aborted = self.aborted.get(&(at, partition));
                 let preferred = self.preferred_replicas.get(&(at, partition));
-                (aborted.map_or(&[], Vec::as_slice), preferred.copied())
+                let leader = self.current_leaders.get(&(at, partition));
+                let leader = leader.filter(|_| version >= LEADER_HINTS_SINCE);
+                let aborted = aborted.map_or(&[][..], Vec::as_slice);
+                (aborted, preferred.copied(), leader.copied())
             })?;
+        }
+        if version >= LEADER_HINTS_SINCE && !self.node_endpoints.is_empty() {
+            return layout.put_endpoints(out.own(), &self.node_endpoints);
         }
         layout.put_no_tags(out.own());
         Ok(())
     }
 }
 
-/// A partition's aborted transactions and preferred replica.
-type Extras<'a> = (&'a [AbortedTransaction], Option<i32>);
+/// A partition's aborted transactions, preferred replica and current leader.
+type Extras<'a> = (&'a [AbortedTransaction], Option<i32>, Option<(i32, i32)>);
 
 /// How the parts of a Fetch response are laid out in one version.
 #[derive(Clone, Copy)]
@@ -172,7 +198,7 @@ impl Layout {
         self,
         out: &mut Chunks,
         part: FetchedPartition,
-        (aborted, preferred_replica): Extras<'_>,
+        (aborted, preferred_replica, leader): Extras<'_>,
     ) -> Result<(), TooLarge> {
         // One write to `out` instead of five: most partitions of a wide fetch have little else.
         let mut fixed = [0; 30];
@@ -198,10 +224,30 @@ impl Layout {
         }
         self.put_count(own, part.records.iter().map(Bytes::len).sum())?;
         out.put(part.records);
-        match part.diverging_epoch {
-            Some(diverging) if self.flexible => put_diverging_epoch(out.own(), diverging),
-            _ => self.put_no_tags(out.own()),
+        if self.flexible {
+            put_partition_tags(out.own(), part.diverging_epoch, leader);
         }
+        Ok(())
+    }
+
+    /// Writes the response's tagged fields: only the endpoints, tag 0.
+    fn put_endpoints(self, out: &mut BytesMut, all: &[LeaderEndpoint]) -> Result<(), TooLarge> {
+        let mut field = BytesMut::new();
+        self.put_count(&mut field, all.len())?;
+        for endpoint in all {
+            field.put_i32(endpoint.id);
+            self.put_name(&mut field, &endpoint.host)?;
+            field.put_i32(endpoint.port.into());
+            match &endpoint.rack {
+                Some(rack) => self.put_name(&mut field, rack)?,
+                None => field.put_u8(0),
+            }
+            self.put_no_tags(&mut field);
+        }
+        let (fields, tag, length) = (1, 0, field.len());
+        out.put_slice(&[fields, tag]);
+        put_unsigned_varint(out, length.try_into().map_err(|_| TooLarge { length })?);
+        out.put_slice(&field);
         Ok(())
     }
 
@@ -216,7 +262,7 @@ impl Layout {
         Ok(())
     }
 
-    fn put_name(self, out: &mut BytesMut, name: &TopicName) -> Result<(), TooLarge> {
+    fn put_name(self, out: &mut BytesMut, name: &str) -> Result<(), TooLarge> {
         let length = name.len();
         let short = i16::try_from(length).map_err(|_| TooLarge { length })?;
         if self.flexible {
@@ -235,13 +281,28 @@ impl Layout {
     }
 }
 
-/// Writes a partition's tagged fields: only the diverging epoch, tag 0.
-fn put_diverging_epoch(out: &mut BytesMut, (epoch, end_offset): (i32, i64)) {
-    let (fields, tag, length, no_tags_within) = (1, 0, 13, 0);
-    out.put_slice(&[fields, tag, length]);
-    out.put_i32(epoch);
-    out.put_i64(end_offset);
-    out.put_u8(no_tags_within);
+/// Writes a partition's tagged fields: the diverging epoch, tag 0, and the current leader, tag 1.
+fn put_partition_tags(
+    out: &mut BytesMut,
+    diverging: Option<(i32, i64)>,
+    leader: Option<(i32, i32)>,
+) {
+    let no_tags_within = 0;
+    out.put_u8(u8::from(diverging.is_some()) + u8::from(leader.is_some()));
+    if let Some((epoch, end_offset)) = diverging {
+        let (tag, length) = (0, 13);
+        out.put_slice(&[tag, length]);
+        out.put_i32(epoch);
+        out.put_i64(end_offset);
+        out.put_u8(no_tags_within);
+    }
+    if let Some((id, epoch)) = leader {
+        let (tag, length) = (1, 9);
+        out.put_slice(&[tag, length]);
+        out.put_i32(id);
+        out.put_i32(epoch);
+        out.put_u8(no_tags_within);
+    }
 }
 
 fn put_unsigned_varint(out: &mut BytesMut, mut value: u32) {

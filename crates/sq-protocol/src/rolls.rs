@@ -46,6 +46,9 @@ pub struct DescribeRollsResponse {
 /// Trigger names, indexed by [`RollEntry::trigger`].
 pub const TRIGGERS: [&str; 4] = ["size", "age", "asked", "failure"];
 
+/// The [`RollEntry::trigger`] of a handover, which follows those of [`TRIGGERS`], and its name.
+pub const HANDOVER: (i64, &str) = (4, "handover");
+
 /// One roll. Times are in microseconds; −1 means unknown.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RollEntry {
@@ -55,7 +58,7 @@ pub struct RollEntry {
     pub to: i64,
     /// The successor's base offset.
     pub end: i64,
-    /// The cause of the roll, as an index into [`TRIGGERS`].
+    /// The cause of the roll, as an index into [`TRIGGERS`], or 4 for a handover.
     pub trigger: i64,
     /// The switch time, in milliseconds since the Unix epoch.
     pub switch_wall_ms: i64,

@@ -2,12 +2,12 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use sq_meta::internal::{BATCH_LEVEL, PLACEMENT_LEVEL};
+use sq_meta::internal::{BATCH_LEVEL, Feature, PLACEMENT_LEVEL};
 use sq_meta::placement::ReplicaCount;
 use sq_meta::{BrokerId, MemberState, ReplicaSet};
 use sq_roll::Node;
@@ -53,8 +53,15 @@ pub(crate) struct Context {
     pub(crate) uncommitted_bytes: Arc<Semaphore>,
     pub(crate) tail_copies: Semaphore,
     pub(crate) pools: Pools,
+    /// Whether this broker stages new replicas. The others presumably do the same.
+    pub(crate) has_staging: bool,
     /// Each leader that awaits a tick holds a reference.
     pub(crate) ticking: Arc<()>,
+    /// So does each log that forwards appends.
+    pub(crate) forwarding: Arc<()>,
+    pub(crate) forwarded_appends: AtomicU64,
+    /// The partitions that this broker has handed over to a prepared leader.
+    pub(crate) handovers: AtomicU64,
     /// When a read from each broker last failed or was slow.
     pub(crate) failed_reads: Mutex<BTreeMap<BrokerId, Duration>>,
     /// See [`Report::may_lack_replicas`].
@@ -96,10 +103,15 @@ impl Context {
         wal: &WalConfig,
         (store, work): (Arc<Driver>, Arc<Work>),
         repair_delay: Duration,
+        has_staging: bool,
     ) -> Self {
         let context = Self {
             pools: Pools::new(&clock),
+            has_staging,
             ticking: Arc::default(),
+            forwarding: Arc::default(),
+            forwarded_appends: AtomicU64::new(0),
+            handovers: AtomicU64::new(0),
             cluster,
             clock,
             node,
@@ -125,6 +137,10 @@ impl Context {
 
     pub(crate) fn health(&self) -> Arc<Health> {
         Arc::clone(&self.health.borrow())
+    }
+
+    pub(crate) fn has_handovers(&self) -> bool {
+        self.cluster.state().feature_level() >= Feature::Handover.level()
     }
 
     pub(crate) fn disks(&self) -> Arc<Disks> {

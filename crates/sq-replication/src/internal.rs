@@ -1,7 +1,6 @@
 //! Items that other sq crates need. They are not part of the public API and may change.
 
 pub use crate::archive::{ArchiveStore, Sweeper};
-pub use crate::log::followed::CommittedLog;
 pub use crate::log::reader::LiveSegment;
 pub use crate::log::recovery::{Recovery, RecoveryError};
 pub use crate::membership::admission::Exclusion;
@@ -14,6 +13,7 @@ pub use crate::membership::stall::{
 };
 pub use crate::membership::upgrade::{DirectoryLevel, FinalizeError, Release, Unversioned};
 pub use crate::membership::watchdog::Stall;
+pub use crate::model::committed::CommittedLog;
 pub use crate::model::racks::Racks;
 pub use crate::model::reassignment::Obstacle;
 pub use crate::model::slow::{Slowness, Stage};

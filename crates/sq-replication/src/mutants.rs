@@ -45,6 +45,9 @@ pub enum Mutant {
     /// A forced promotion keeps group offsets whose outputs were not copied.
     #[doc(hidden)]
     TrustCopiedOffsets,
+    /// A handover seals the log where it ended when the preparation began.
+    #[doc(hidden)]
+    HandOverEarlyEnd,
 }
 
 thread_local! {

@@ -5,10 +5,13 @@
 //!
 //! Invariant: a queue always moves. Work that hangs gives up its permit, and goes on without one.
 
+use std::future::pending;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use sq_sim::task::timeout;
 use sq_sim::{Clock, Instant};
@@ -16,6 +19,11 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// Enough to fill the group commits of the disks and the metadata log.
 pub(crate) const PERMITS: usize = 256;
+/// Planned changes share the disks and threads with the clients, who must not notice them.
+const DEPARTURE_PERMITS: usize = 8;
+const MOVE_PERMITS: usize = 4;
+/// A stopping broker waits twice as long at most. A failover of what is left would cost clients more than haste.
+const HURRY_AFTER: Duration = Duration::from_secs(20);
 /// Work counts as hung once it has run for this long, and none in its pool has finished meanwhile.
 const LEASE: Duration = Duration::from_secs(2);
 /// Even while others finish, or a single permit might be left to serve the whole queue.
@@ -29,16 +37,39 @@ pub(crate) struct Pools {
     pub(crate) elections: Arc<Pool>,
     /// A partition whose replicas are all down retries for ever.
     pub(crate) repeated_elections: Arc<Pool>,
+    /// Handovers and rolls that take a partition off a broker that is stopping or unfit.
+    pub(crate) departures: Arc<Pool>,
+    /// The same for idle partitions, behind which none in use should wait.
+    pub(crate) idle_departures: Arc<Pool>,
+    /// Those of either kind that have waited too long while a broker stops.
+    late_departures: Arc<Pool>,
+    /// Those that only improve the placement.
+    pub(crate) moves: Arc<Pool>,
 }
 
 impl Pools {
     pub(crate) fn new(clock: &Arc<dyn Clock>) -> Self {
         Self {
-            first_appends: Pool::new(clock),
-            failure_rolls: Pool::new(clock),
-            elections: Pool::new(clock),
-            repeated_elections: Pool::new(clock),
+            first_appends: Pool::new(clock, PERMITS),
+            failure_rolls: Pool::new(clock, PERMITS),
+            elections: Pool::new(clock, PERMITS),
+            repeated_elections: Pool::new(clock, PERMITS),
+            departures: Pool::new(clock, DEPARTURE_PERMITS),
+            idle_departures: Pool::new(clock, DEPARTURE_PERMITS),
+            late_departures: Pool::new(clock, PERMITS),
+            moves: Pool::new(clock, MOVE_PERMITS),
         }
+    }
+
+    /// Requests a permit of `pool` for a change that a stopping broker waits for.
+    pub(crate) fn request_before_exit(&self, pool: &Arc<Pool>, is_urgent: bool) -> Slot {
+        let (pool, late) = (Arc::clone(pool), Arc::clone(&self.late_departures));
+        Slot::awaiting(async move {
+            match timeout(&*late.clock, HURRY_AFTER, pool.acquire(is_urgent)).await {
+                Some(permit) => permit,
+                None => late.acquire(is_urgent).await,
+            }
+        })
     }
 
     /// The numbers of waiting first appends, failure rolls and elections.
@@ -62,10 +93,10 @@ pub(crate) struct Pool {
 }
 
 impl Pool {
-    fn new(clock: &Arc<dyn Clock>) -> Arc<Self> {
+    fn new(clock: &Arc<dyn Clock>, permits: usize) -> Arc<Self> {
         Arc::new(Self {
             clock: Arc::clone(clock),
-            permits: Arc::new(Semaphore::new(PERMITS)),
+            permits: Arc::new(Semaphore::new(permits)),
             finished_at: Mutex::new(clock.now()),
             waiters: Arc::default(),
         })
@@ -125,6 +156,43 @@ impl Permit {
     }
 }
 
+/// A leader's place in a pool.
+#[derive(Default)]
+pub(crate) enum Slot {
+    #[default]
+    None,
+    Queued(BoxFuture<'static, Permit>),
+    Admitted(Permit),
+}
+
+impl Slot {
+    pub(crate) fn request(pool: &Arc<Pool>, is_urgent: bool) -> Self {
+        Self::awaiting(Arc::clone(pool).acquire(is_urgent))
+    }
+
+    fn awaiting(permit: impl Future<Output = Permit> + Send + 'static) -> Self {
+        let mut permit = permit.boxed();
+        match (&mut permit).now_or_never() {
+            Some(permit) => Self::Admitted(permit),
+            None => Self::Queued(permit),
+        }
+    }
+
+    /// Completes when a queued request is admitted. Cancel safe.
+    pub(crate) async fn admitted(&mut self) {
+        let Self::Queued(permit) = self else {
+            return pending().await;
+        };
+        *self = Self::Admitted(permit.await);
+    }
+
+    pub(crate) fn finish(&mut self) {
+        if let Self::Admitted(permit) = std::mem::take(self) {
+            permit.finish();
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use futures_util::future::join_all;
@@ -134,8 +202,7 @@ mod tests {
 
     /// Queues work of these lengths for two permits. Returns the second in which each began.
     async fn starts(seconds: &[u64], urgent: Option<usize>) -> Vec<u64> {
-        let pool = Pool::new(&(Arc::new(SystemClock) as Arc<dyn Clock>));
-        pool.permits.forget_permits(PERMITS - 2);
+        let pool = Pool::new(&(Arc::new(SystemClock) as Arc<dyn Clock>), 2);
         let zero = SystemClock.now();
         join_all(seconds.iter().enumerate().map(async |(n, seconds)| {
             let permit = Arc::clone(&pool).acquire(urgent == Some(n)).await;
@@ -151,6 +218,26 @@ mod tests {
     async fn work_starts_as_fast_as_it_completes() {
         assert_eq!(starts(&[9, 1, 1, 1, 1], None).await, [0, 0, 1, 2, 3]);
         assert_eq!(starts(&[1, 1, 1, 1], Some(3)).await, [0, 0, 1, 0]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_long_queue_hurries_before_a_broker_exits() {
+        let pools = Pools::new(&(Arc::new(SystemClock) as Arc<dyn Clock>));
+        let zero = SystemClock.now();
+        let depart = async |_| {
+            let mut slot = pools.request_before_exit(&pools.departures, false);
+            if matches!(slot, Slot::Queued(_)) {
+                slot.admitted().await;
+            }
+            let began = SystemClock.now() - zero;
+            SystemClock.sleep(Duration::from_millis(900)).await;
+            slot.finish();
+            began
+        };
+        let starts = join_all((0..400).map(depart)).await;
+        let in_turn = starts.iter().filter(|began| **began < HURRY_AFTER).count();
+        assert_eq!(in_turn, 23 * DEPARTURE_PERMITS);
+        assert_eq!(starts.last(), Some(&HURRY_AFTER));
     }
 
     #[tokio::test(start_paused = true)]

@@ -2,6 +2,7 @@
 
 mod admin;
 mod copies;
+mod handovers;
 mod incidents;
 mod io_classes;
 mod memory;

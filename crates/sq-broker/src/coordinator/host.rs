@@ -9,6 +9,7 @@ use bytes::Bytes;
 use sq_config::{GroupConfig, TopicOverrides};
 use sq_coordinator::group::{Catalog, TopicInfo, Viewer};
 use sq_meta::TopicId;
+use sq_partition::follower::Handover;
 use sq_partition::local::inline_flush::InlineFlushPermit;
 use sq_partition::{DeleteTo, Leadership, NewBatch, Partition, StoredBatch};
 use sq_protocol::batch::BatchHeader;
@@ -18,7 +19,7 @@ use sq_sim::FileSystem;
 use tokio::sync::watch;
 use uuid::Uuid;
 
-use super::state_log::{BATCH_BYTES, LogPartition, MAX_BATCH_BYTES};
+use super::state_log::{BATCH_BYTES, LogPartition, MAX_BATCH_BYTES, OfferedLog};
 use crate::topics::{Topic, TopicMap, Topics};
 
 #[async_trait]
@@ -151,6 +152,25 @@ impl<F: FileSystem> LogPartition for Partition<F> {
     async fn delete_before(&self, offset: u64) -> Result<()> {
         self.delete_records(DeleteTo::Offset(offset)).await?;
         Ok(())
+    }
+
+    async fn next_handover(&self) -> Box<dyn OfferedLog> {
+        Box::new(Partition::next_handover(self).await)
+    }
+}
+
+#[async_trait]
+impl<F: FileSystem> OfferedLog for Handover<F> {
+    fn epoch(&self) -> i32 {
+        self.epoch
+    }
+
+    fn start_offset(&self) -> u64 {
+        self.reader.start_offset()
+    }
+
+    async fn read(&self, offset: u64) -> Result<Vec<StoredBatch>> {
+        Ok(self.reader.read(offset, BATCH_BYTES).await?)
     }
 }
 

@@ -12,11 +12,14 @@ use sq_util::log_throttle::LogThrottle;
 use tokio::sync::{mpsc, watch};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::shard::{Env, Job, Machine, Shard};
+use super::shard::{Env, Job, Machine, Preloaded, Shard};
 use super::state_log::{LogPartition, is_damage};
 
 /// How long requests wait for a load before they get `COORDINATOR_LOAD_IN_PROGRESS`.
 const LOAD_WAIT: Duration = Duration::from_secs(2);
+
+/// How long the state that was loaded for a handover is kept, in case that is cancelled.
+const PRELOAD_KEPT: Duration = Duration::from_secs(30);
 
 const RELOAD_BACKOFF: Duration = Duration::from_millis(500);
 
@@ -46,6 +49,7 @@ impl<M: Machine> ShardHandle<M> {
             partition,
             rng,
             status: sender,
+            preloaded: None,
             errors: LogThrottle::default(),
         };
         Self {
@@ -79,6 +83,7 @@ struct Lifecycle<M: Machine> {
     partition: Arc<dyn LogPartition>,
     rng: StdRng,
     status: watch::Sender<Status<M>>,
+    preloaded: Option<Preloaded<M>>,
     errors: LogThrottle,
 }
 
@@ -112,15 +117,20 @@ impl<M: Machine> Lifecycle<M> {
 
     /// Acts on one leadership state. Returns when the shard should be loaded again.
     async fn serve(&mut self, leadership: Leadership) {
+        let preloaded = self.preloaded.take();
         if leadership.leader != Some(self.env.broker_id) {
-            return self.refuse(ResponseError::NotCoordinator).await;
+            drop(preloaded);
+            return self.stand_by().await;
         }
         self.status.send_replace(None);
         let rng = StdRng::from_rng(&mut self.rng);
-        let load = Shard::load(Arc::clone(&self.env), Arc::clone(&self.partition), rng);
+        let preloaded = preloaded.filter(|state| state.epoch == leadership.epoch - 1);
+        let (env, status) = (&self.env, &self.status);
+        let load = Shard::load(Arc::clone(env), Arc::clone(&self.partition), preloaded, rng);
         let slow = async {
-            self.env.clock.sleep(LOAD_WAIT).await;
-            self.refuse(ResponseError::CoordinatorLoadInProgress).await;
+            env.clock.sleep(LOAD_WAIT).await;
+            status.send_replace(Some(Err(ResponseError::CoordinatorLoadInProgress)));
+            std::future::pending::<()>().await;
         };
         let loaded = tokio::select! {
             biased;
@@ -154,9 +164,23 @@ impl<M: Machine> Lifecycle<M> {
         self.env.clock.sleep(RELOAD_BACKOFF).await;
     }
 
-    /// Refuses requests until cancelled.
-    async fn refuse(&self, error: ResponseError) {
-        self.status.send_replace(Some(Err(error)));
-        std::future::pending::<()>().await;
+    /// Refuses requests until cancelled, and loads the state when the leader begins to hand over.
+    async fn stand_by(&mut self) {
+        self.status
+            .send_replace(Some(Err(ResponseError::NotCoordinator)));
+        loop {
+            let (clock, is_kept) = (&self.env.clock, self.preloaded.is_some());
+            let offered = tokio::select! {
+                biased;
+                offered = self.partition.next_handover() => Some(offered),
+                () = async { clock.sleep(PRELOAD_KEPT).await }, if is_kept => None,
+            };
+            self.preloaded = None;
+            if let Some(log) = offered {
+                // After an error, the load that follows the election begins again.
+                let loading = Preloaded::load(log, StdRng::from_rng(&mut self.rng));
+                self.preloaded = loading.await.ok();
+            }
+        }
     }
 }

@@ -20,7 +20,7 @@ use sq_util::log_throttle::LogThrottle;
 use tokio::sync::{mpsc, oneshot};
 
 use super::host::Host;
-use super::state_log::{BATCH_BYTES, LogPartition, StateLog};
+use super::state_log::{BATCH_BYTES, LogPartition, OfferedLog, Replayed, StateLog};
 
 /// A snapshot starts when the log has grown by this much, or by the size of the state if larger.
 const SNAPSHOT_AFTER_BYTES: usize = 512 << 10;
@@ -131,16 +131,48 @@ pub(crate) struct Shard<M: Machine> {
     responses: VecDeque<(u64, Box<dyn FnOnce() + Send>)>,
 }
 
+/// The state of a shard that another broker is about to hand over, without its last records.
+pub(super) struct Preloaded<M> {
+    /// The epoch that the handover ends.
+    pub(super) epoch: i32,
+    machine: M,
+    replayed: Replayed,
+}
+
+impl<M: Machine> Preloaded<M> {
+    pub(super) async fn load(log: Box<dyn OfferedLog>, rng: StdRng) -> Result<Self> {
+        let (mut machine, mut replayed) = (M::new(rng), Replayed::none(log.start_offset()));
+        loop {
+            let batches = log.read(replayed.offset).await?;
+            if batches.is_empty() {
+                let epoch = log.epoch();
+                return Ok(Self {
+                    epoch,
+                    machine,
+                    replayed,
+                });
+            }
+            replayed.add(batches, &mut |value| machine.replay(value))?;
+        }
+    }
+}
+
 impl<M: Machine> Shard<M> {
     pub(super) async fn load(
         env: Arc<Env<M>>,
         partition: Arc<dyn LogPartition>,
+        preloaded: Option<Preloaded<M>>,
         rng: StdRng,
     ) -> Result<Self> {
-        let mut machine = M::new(rng);
+        let start = partition.start_offset()?;
+        // A trim may have deleted the records that removed some of that state.
+        let (mut machine, replayed) = match preloaded.filter(|p| p.replayed.offset >= start) {
+            Some(preloaded) => (preloaded.machine, preloaded.replayed),
+            None => (M::new(rng), Replayed::none(start)),
+        };
         let (clock, skip_damaged) = (Arc::clone(&env.clock), env.log.skip_damaged_records);
         let mut replay = |value: &[u8]| machine.replay(value);
-        let log = StateLog::load(partition, clock, skip_damaged, &mut replay).await?;
+        let log = StateLog::load(partition, clock, skip_damaged, replayed, &mut replay).await?;
         let mut shard = Self {
             loaded_at: env.clock.now(),
             env,

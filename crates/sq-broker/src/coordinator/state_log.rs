@@ -49,6 +49,57 @@ pub(super) trait LogPartition: Send + Sync {
     /// Whether no other broker can have become the leader, as far as the clocks tell.
     fn has_lease(&self) -> bool;
     async fn delete_before(&self, offset: u64) -> Result<()>;
+    /// Waits until the leader begins to hand the partition over to this broker.
+    async fn next_handover(&self) -> Box<dyn OfferedLog> {
+        std::future::pending().await
+    }
+}
+
+/// A log that another broker still leads. Its handover waits a few seconds for this to be dropped.
+#[async_trait]
+pub(super) trait OfferedLog: Send + Sync {
+    /// The epoch that the handover will end.
+    fn epoch(&self) -> i32;
+    fn start_offset(&self) -> u64;
+    /// As [`LogPartition::read`], up to where the handover began.
+    async fn read(&self, offset: u64) -> Result<Vec<StoredBatch>>;
+}
+
+pub(super) type Replay<'a> = &'a mut (dyn FnMut(&[u8]) -> Result<()> + Send);
+
+/// How far a load has come.
+pub(super) struct Replayed {
+    pub(super) offset: u64,
+    growth_bytes: usize,
+    oldest_ms: u64,
+    has_gaps: bool,
+}
+
+impl Replayed {
+    pub(super) fn none(start_offset: u64) -> Self {
+        Self {
+            offset: start_offset,
+            growth_bytes: 0,
+            oldest_ms: u64::MAX,
+            has_gaps: false,
+        }
+    }
+
+    /// Passes the record values of the next batches to `replay`, in order.
+    pub(super) fn add(&mut self, batches: Vec<StoredBatch>, replay: Replay<'_>) -> Result<()> {
+        for stored in batches {
+            // An empty batch stands for the records that a recovery gave up.
+            self.has_gaps |= stored.is_empty();
+            let written_ms = stored.max_timestamp_ms.try_into().unwrap_or(u64::MAX);
+            self.oldest_ms = self.oldest_ms.min(written_ms);
+            let bytes = stored.to_bytes();
+            replay_batch(&bytes, replay)
+                .with_context(|| format!("batch at offset {}", self.offset))?;
+            self.growth_bytes += bytes.len();
+            self.offset = stored.end_offset;
+        }
+        Ok(())
+    }
 }
 
 /// Asks the broker whether a client's write may be synced on the current thread.
@@ -81,37 +132,25 @@ pub(super) struct StateLog {
 }
 
 impl StateLog {
-    /// Passes every stored record value to `replay`, in order.
+    /// Passes every stored record value after those that are `replayed` to `replay`, in order.
     pub(super) async fn load(
         partition: Arc<dyn LogPartition>,
         clock: Arc<dyn Clock>,
         skip_damaged: bool,
-        replay: &mut (dyn FnMut(&[u8]) -> Result<()> + Send),
+        mut replayed: Replayed,
+        replay: Replay<'_>,
     ) -> Result<Self> {
-        let (mut offset, mut growth_bytes) = (partition.start_offset()?, 0);
-        let mut has_gaps = false;
-        let mut began_ms = clock.wall_ms();
+        let now_ms = clock.wall_ms();
         loop {
-            let batches = match partition.read(offset).await {
+            match partition.read(replayed.offset).await {
                 Err(error) if skip_damaged && is_damage(&error) => {
-                    offset = partition.skip_damage(offset).await?;
-                    if !std::mem::replace(&mut has_gaps, true) {
+                    replayed.offset = partition.skip_damage(replayed.offset).await?;
+                    if !std::mem::replace(&mut replayed.has_gaps, true) {
                         tracing::warn!(%error, "skipping damaged records of a state log");
                     }
-                    continue;
                 }
                 Ok(batches) if batches.is_empty() => break,
-                batches => batches?,
-            };
-            for stored in batches {
-                // An empty batch stands for the records that a recovery gave up.
-                has_gaps |= stored.is_empty();
-                began_ms = began_ms.min(stored.max_timestamp_ms.try_into().unwrap_or(u64::MAX));
-                let bytes = stored.to_bytes();
-                replay_batch(&bytes, replay)
-                    .with_context(|| format!("batch at offset {offset}"))?;
-                growth_bytes += bytes.len();
-                offset = stored.end_offset;
+                batches => replayed.add(batches?, replay)?,
             }
         }
         Ok(Self {
@@ -119,12 +158,12 @@ impl StateLog {
             clock,
             queue: VecDeque::new(),
             queued_bytes: 0,
-            next_offset: offset,
-            committed_offset: offset,
+            next_offset: replayed.offset,
+            committed_offset: replayed.offset,
             sync_offset: 0,
-            growth_bytes,
-            began_ms,
-            has_gaps,
+            growth_bytes: replayed.growth_bytes,
+            began_ms: replayed.oldest_ms.min(now_ms),
+            has_gaps: replayed.has_gaps,
             append: None,
             trim: None,
             inline: None,

@@ -1,9 +1,13 @@
 //! The handler for `DescribeRolls`, an sq extension used by `sq roll log`.
 
+use std::sync::Arc;
 use std::time::Duration;
 
+use sq_partition::{Partition, Unavailable};
 use sq_protocol::ResponseError;
-use sq_protocol::rolls::{DescribeRollsRequest, DescribeRollsResponse, MOST_ROLLS, RollEntry};
+use sq_protocol::rolls::{
+    DescribeRollsRequest, DescribeRollsResponse, HANDOVER, MOST_ROLLS, RollEntry,
+};
 use sq_roll::{RollRecord, Trigger};
 use sq_sim::FileSystem;
 
@@ -23,7 +27,7 @@ pub(super) async fn handle<F: FileSystem>(
     let Some(partition) = topic.and_then(|topic| topic.partition(request.partition)) else {
         return refused(ResponseError::UnknownTopicOrPartition);
     };
-    let records = match partition.rolls().await {
+    let records = match roll_log(partition).await {
         Ok(records) => records,
         Err(why) => return refused(unavailable(&why)),
     };
@@ -31,11 +35,35 @@ pub(super) async fn handle<F: FileSystem>(
     let last = records.iter().skip(records.len().saturating_sub(most));
     DescribeRollsResponse {
         error_code: 0,
-        rolls: last.map(|record| entry(record)).collect(),
+        rolls: last.map(entry).collect(),
     }
 }
 
-fn entry(record: &RollRecord) -> RollEntry {
+pub(crate) enum Logged {
+    Roll(Arc<RollRecord>),
+    Handover(Arc<RollRecord>),
+}
+
+impl Logged {
+    pub(crate) fn record(&self) -> &RollRecord {
+        let (Self::Roll(record) | Self::Handover(record)) = self;
+        record
+    }
+}
+
+/// The rolls that this broker has made and the handovers to it, oldest first.
+pub(crate) async fn roll_log<F: FileSystem>(
+    partition: &Partition<F>,
+) -> Result<Vec<Logged>, Unavailable> {
+    let rolls = partition.rolls().await?.into_iter().map(Logged::Roll);
+    let handovers = partition.handovers().into_iter().map(Logged::Handover);
+    let mut log: Vec<_> = rolls.chain(handovers).collect();
+    log.sort_by_key(|logged| logged.record().switch.at);
+    Ok(log)
+}
+
+fn entry(logged: &Logged) -> RollEntry {
+    let record = logged.record();
     let before_the_switch = |at| micros(record.switch.at.saturating_sub(at));
     let known = |time: Option<Duration>| time.map_or(-1, micros);
     let sealed = record
@@ -47,6 +75,7 @@ fn entry(record: &RollRecord) -> RollEntry {
         end: number(record.end),
         // In the order of `TRIGGERS`.
         trigger: match record.trigger {
+            _ if matches!(logged, Logged::Handover(_)) => HANDOVER.0,
             Trigger::Size => 0,
             Trigger::Age => 1,
             Trigger::Seal => 2,

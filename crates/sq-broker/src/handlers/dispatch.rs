@@ -110,7 +110,14 @@ pub(crate) async fn dispatch<'a, F: FileSystem>(
             let caller = caller();
             concurrent!(list_offsets::handle(&broker, caller.turn(), version, r))
         }
-        R::OffsetForLeaderEpoch(r) => in_turn!(offset_for_leader_epoch::handle(&broker, r)),
+        R::OffsetForLeaderEpoch(r) => {
+            let caller = caller();
+            caller.begin_validation(broker.clock.now());
+            concurrent!(async {
+                caller.turn().await;
+                offset_for_leader_epoch::handle(&broker, r).await
+            })
+        }
         R::InitProducerId(r) => concurrent!(init_producer_id::handle(
             &broker,
             context.user(),
@@ -310,7 +317,7 @@ pub(crate) const fn is_served_in_isolation(api: ApiId) -> bool {
 }
 
 /// Queues a produce request's batches. A lone batch of a closed-loop client may be flushed inline.
-pub(super) async fn queue_batches<F: FileSystem>(
+pub(crate) async fn queue_batches<F: FileSystem>(
     broker: &Broker<F>,
     sender: Sender,
     version: i16,

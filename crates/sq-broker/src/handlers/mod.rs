@@ -17,7 +17,7 @@ mod describe_cluster;
 pub(crate) mod describe_configs;
 mod describe_log_dirs;
 mod describe_quorum;
-mod describe_rolls;
+pub(crate) mod describe_rolls;
 mod describe_topic_partitions;
 mod dispatch;
 mod dynamic_configs;
@@ -25,6 +25,7 @@ mod elect_leaders;
 pub(crate) mod fetch;
 mod find_coordinator;
 mod group;
+mod leader_hints;
 mod list_config_resources;
 pub(crate) mod list_offsets;
 mod listing;
@@ -52,6 +53,8 @@ use tokio::sync::watch;
 pub(crate) use authorizer::Authorizer;
 pub use compat::{Answer, Begun, begin, finish, is_a_change};
 pub(crate) use context::RequestContext;
+#[cfg(test)]
+pub(crate) use dispatch::queue_batches;
 pub(crate) use dispatch::{ResponseFuture, Started, dispatch, is_served_in_isolation};
 pub use fetch::{FetchCursor, ReadAhead};
 pub(crate) use listing::{as_listing, releases_request_early};
@@ -85,6 +88,11 @@ pub struct Caller {
 }
 
 impl Caller {
+    /// Notes that the consumer validates a position, which must not wait for its long poll.
+    pub(crate) fn begin_validation(&self, now: sq_sim::Instant) {
+        self.ahead.validation.begin(now);
+    }
+
     /// Waits until all earlier responses are written.
     async fn turn(&self) {
         // An error means that the connection is closed.
@@ -137,6 +145,10 @@ fn check_leader_epoch<F: FileSystem>(
     match believed {
         -1 => Ok(()),
         older if older < current => Err(ResponseError::FencedLeaderEpoch),
+        // Another broker may have told the client of an election that this one is about to see.
+        next if next - 1 == current && partition.is_replicated() && partition.is_opening() => {
+            Ok(())
+        }
         newer if newer > current => Err(ResponseError::UnknownLeaderEpoch),
         _ => Ok(()),
     }

@@ -17,7 +17,6 @@ use sq_meta::{BrokerId, PartitionId};
 pub(super) use sq_replication::internal::Unanswered;
 use sq_replication::internal::{Codec, QUERY_TAG, Service};
 use sq_replication::peer::Lane;
-use sq_roll::RollRecord;
 use sq_sim::{FileSystem, Instant};
 use tokio::sync::Semaphore;
 
@@ -27,6 +26,7 @@ use super::search::Search;
 use super::{clients, transactions};
 use crate::broker::Broker;
 use crate::handlers::describe_configs::{Described, describe_broker};
+use crate::handlers::describe_rolls::{Logged, roll_log};
 use crate::metrics::throughput::Traffic;
 use crate::metrics::{micros, trigger_name};
 
@@ -392,7 +392,7 @@ impl<F: FileSystem> Inspector<F> {
         let topic = Arc::clone(self.broker.topics.current().by_name(topic)?);
         let partition = topic.partition(index.try_into().ok()?)?;
         let reader = partition.try_readable().ok()?;
-        let rolls = partition.rolls().await.ok()?;
+        let rolls = roll_log(partition).await.ok()?;
         let latency = self.broker.metrics.as_ref().map(|metrics| {
             let buckets = metrics.timeline(PartitionId {
                 topic: topic.record.id,
@@ -406,7 +406,7 @@ impl<F: FileSystem> Inspector<F> {
         });
         Some(json!({
             "offsets": [reader.start_offset(), reader.high_watermark()],
-            "rolls": rolls.iter().rev().take(MAX_ROLLS).map(|record| roll(record)).collect::<Value>(),
+            "rolls": rolls.iter().rev().take(MAX_ROLLS).map(roll).collect::<Value>(),
             "latency": latency,
         }))
     }
@@ -427,10 +427,15 @@ pub(super) fn setting_rows(mut all: Vec<Described>) -> Value {
     rows.collect()
 }
 
-fn roll(record: &RollRecord) -> Value {
+fn roll(logged: &Logged) -> Value {
+    let record = logged.record();
+    let trigger = match logged {
+        Logged::Roll(_) => trigger_name(record.trigger),
+        Logged::Handover(_) => sq_protocol::rolls::HANDOVER.1,
+    };
     json!({
         "end": record.end,
-        "trigger": trigger_name(record.trigger),
+        "trigger": trigger,
         "wall_ms": record.switch_wall_ms,
         "soft_mark_us": micros(record.soft_mark.at),
         "ready_us": micros(record.ready.at),

@@ -689,7 +689,11 @@ impl<F: FileSystem> Connection<F> {
             cursor: Arc::clone(&self.cursor),
             ahead: Arc::clone(&self.ahead),
         };
-        let started = handlers::dispatch(Arc::clone(broker), context, request, caller, stop).await;
+        let mut started =
+            handlers::dispatch(Arc::clone(broker), context, request, caller, stop).await;
+        if let handlers::Started::Queued(produced) = &mut started {
+            produced.add_leader_hints(broker, &self.session, head.version);
+        }
         Ok((PendingResponse::new(responder, started, turn)?, listing))
     }
 

@@ -9,16 +9,18 @@ pub const AUTOMATIC_LEVEL: u32 = 13;
 pub enum Feature {
     /// A manifest in the bucket has the feature level as its version.
     LevelInBackups,
+    /// The peer calls of a handover, and those of a broker that waits for partitions to leave it.
+    Handover,
 }
 
 impl Feature {
     /// Every feature, in the order of their levels.
-    pub const ALL: &[Self] = &[Self::LevelInBackups];
+    pub const ALL: &[Self] = &[Self::LevelInBackups, Self::Handover];
 
     /// The level from which it may be used.
     pub const fn level(self) -> u32 {
         match self {
-            Self::LevelInBackups => 14,
+            Self::LevelInBackups | Self::Handover => 14,
         }
     }
 
@@ -26,6 +28,7 @@ impl Feature {
     pub const fn description(self) -> &'static str {
         match self {
             Self::LevelInBackups => "backups that record their feature level",
+            Self::Handover => "leader moves and restarts that are prepared ahead",
         }
     }
 }

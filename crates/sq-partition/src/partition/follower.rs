@@ -7,12 +7,16 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use sq_meta::BrokerId;
+use sq_replication::ReplicatedLog;
 use sq_replication::internal::CommittedLog;
+use sq_roll::RollRecord;
 use sq_sim::FileSystem;
+use tokio::sync::{mpsc, oneshot};
 
 pub use super::followed::Outcomes;
 use super::followed::{Bounds, Followed};
 use super::live::LiveLog;
+use super::replicated::ReplicatedPartition;
 use super::{Partition, PartitionReader};
 
 /// What a leader lets its followers serve.
@@ -25,6 +29,15 @@ pub struct Readable {
     /// The leader's count, by which a waiting fetch tells how much is new.
     #[prost(uint64, tag = "3")]
     appended_bytes: u64,
+}
+
+/// A handover to this broker that is being prepared. It waits a few seconds for this to be dropped.
+pub struct Handover<F: FileSystem> {
+    /// The epoch that it will end.
+    pub epoch: i32,
+    /// Reads what was committed when it began, without regard to transactions.
+    pub reader: PartitionReader<F>,
+    _loading: oneshot::Sender<()>,
 }
 
 /// The leader's part.
@@ -93,19 +106,64 @@ impl<F: FileSystem> Partition<F> {
         self.as_replicated()?.log.other_leader()
     }
 
+    /// Waits until the leader begins to hand the partition over to this broker. One caller at a time.
+    pub async fn next_handover(&self) -> Handover<F> {
+        if let Some(partition) = self.as_replicated() {
+            let (sender, mut offers) = mpsc::channel(1);
+            *partition.state.offers.lock() = Some(sender);
+            while let Some((committed, loading)) = offers.recv().await {
+                let committed = Arc::new(committed);
+                if let Some(log) = partition.log.following(&committed) {
+                    let bounds = Bounds {
+                        start: log.published().log_start,
+                        stable: committed.high_watermark,
+                        clean_from: 0,
+                    };
+                    return Handover {
+                        epoch: committed.epoch.cast_signed(),
+                        reader: self.reader_of(partition, log, bounds),
+                        _loading: loading,
+                    };
+                }
+            }
+        }
+        std::future::pending().await
+    }
+
+    /// Whether the producer of the last append, which was forwarded, can be sent to the new leader.
+    pub fn has_forwarded_alone(&self) -> bool {
+        let partition = self.as_replicated();
+        partition.is_some_and(|partition| partition.log.has_forwarded_alone())
+    }
+
+    /// The latest handovers to this broker, oldest first.
+    pub fn handovers(&self) -> Vec<Arc<RollRecord>> {
+        let partition = self.as_replicated();
+        partition.map_or_else(Vec::new, |partition| partition.log.handovers())
+    }
+
     /// A reader of what the current leader has last allowed.
     pub fn follower_reader(&self) -> Option<PartitionReader<F>> {
         let partition = self.as_replicated().filter(|_| !self.is_closed())?;
         let followed = partition.followed.lock();
         let (log, bounds) = followed.as_ref().map(|f| (Arc::clone(&f.log), f.bounds))?;
         drop(followed);
-        Some(PartitionReader {
-            live: LiveLog::Replicated(partition.log.following(&log)?),
+        Some(self.reader_of(partition, partition.log.following(&log)?, bounds))
+    }
+
+    fn reader_of(
+        &self,
+        partition: &ReplicatedPartition,
+        following: ReplicatedLog,
+        bounds: Bounds,
+    ) -> PartitionReader<F> {
+        PartitionReader {
+            live: LiveLog::Replicated(following),
             state: Arc::clone(&partition.state.state),
             archive: self.shared_archive(),
             followed: Some(bounds),
             sees_held: false,
-        })
+        }
     }
 }
 

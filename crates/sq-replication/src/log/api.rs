@@ -4,9 +4,11 @@ use std::error::Error;
 use std::fmt::Debug;
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use sq_meta::placement::ReplicaCount;
 use sq_roll::RollSettings;
 
+use crate::model::committed::CommittedLog;
 use crate::model::entry::Entry;
 use crate::model::messages::ReplicaError;
 
@@ -67,6 +69,18 @@ pub trait StateMachine: Debug + Send + Sync {
     #[doc(hidden)]
     fn is_urgent(&self) -> bool {
         false
+    }
+
+    /// Whether the next leader can decide on an entry that reached the previous one.
+    #[doc(hidden)]
+    fn may_forward(&self, _entry: &Entry) -> bool {
+        false
+    }
+
+    /// Reports that this broker will probably be the next leader. The handover waits a few seconds for the future.
+    #[doc(hidden)]
+    fn prepare_to_lead(&self, _committed: CommittedLog) -> BoxFuture<'static, ()> {
+        Box::pin(async {})
     }
 
     /// The payload of an entry that stands for `count` lost offsets.

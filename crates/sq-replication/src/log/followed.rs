@@ -14,56 +14,20 @@ use sq_meta::{BrokerId, MetaState, Partition, ReplicaSet, SegmentId};
 use super::ReplicatedLog;
 use super::api::{Role, Status};
 use super::shared::View;
+use crate::model::committed::CommittedLog;
 use crate::model::health::Condition;
 use crate::model::segment::{Location, SegmentKey};
 
 /// How long a read waits to hear of a seal that the leader has applied.
 const SEAL_WAIT: Duration = Duration::from_secs(2);
 
-/// What a leader has committed.
-#[derive(Clone, PartialEq, prost::Message)]
-pub struct CommittedLog {
-    /// The leader epoch.
-    #[prost(uint32, tag = "1")]
-    pub epoch: u32,
-    /// The offset after the last committed record.
-    #[prost(uint64, tag = "2")]
-    pub high_watermark: u64,
-    #[prost(message, repeated, tag = "3")]
-    open: Vec<OpenSegment>,
-}
-
-#[derive(Clone, PartialEq, prost::Message)]
-struct OpenSegment {
-    #[prost(fixed64, tag = "1")]
-    id: u64,
-    #[prost(uint32, tag = "2")]
-    writer_epoch: u32,
-    #[prost(uint64, tag = "3")]
-    base: u64,
-    #[prost(uint64, tag = "4")]
-    end: u64,
-    #[prost(uint32, repeated, tag = "5")]
-    replicas: Vec<u32>,
-}
-
 #[doc(hidden)]
 impl ReplicatedLog {
     /// `None` unless this broker leads.
     pub fn committed(&self) -> Option<CommittedLog> {
-        let View { status, open } = self.shared.view.borrow().clone();
-        let open = open.into_iter().map(|location| OpenSegment {
-            id: location.key.id,
-            writer_epoch: location.key.epoch,
-            base: location.offsets.start,
-            end: location.offsets.end.min(status.high_watermark),
-            replicas: location.replicas.iter().map(|broker| broker.0).collect(),
-        });
-        (status.role == Role::Leader && self.status().role == Role::Leader).then(|| CommittedLog {
-            epoch: status.epoch,
-            high_watermark: status.high_watermark,
-            open: open.collect(),
-        })
+        let view = self.shared.view.borrow().clone();
+        let leads = view.status.role == Role::Leader && self.status().role == Role::Leader;
+        leads.then(|| view.committed())
     }
 
     /// A handle that reads what the leader has described. `None` unless that is of the current epoch.

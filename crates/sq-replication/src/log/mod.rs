@@ -2,7 +2,9 @@
 
 pub(crate) mod api;
 mod failover;
-pub(crate) mod followed;
+mod followed;
+mod forward;
+mod handover;
 mod leader;
 pub(crate) mod reader;
 pub(crate) mod recovery;
@@ -13,6 +15,7 @@ mod task;
 
 use std::any::Any;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use parking_lot::Mutex;
 use sq_meta::{BrokerId, PartitionId};
@@ -22,6 +25,7 @@ use tokio::sync::{Notify, Semaphore, mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 
 use crate::context::Context;
+use crate::model::committed::CommittedLog;
 use crate::model::entry::Entry;
 use api::{AppendError, LogConfig, Role, StateMachine, Status};
 use shared::{Command, Proposal, Shared, View};
@@ -39,7 +43,7 @@ pub struct ReplicatedLog {
     commands: mpsc::UnboundedSender<Command>,
     uncommitted_bytes: Arc<Semaphore>,
     /// Set in a handle that reads for another broker's leadership.
-    followed: Option<Arc<followed::CommittedLog>>,
+    followed: Option<Arc<CommittedLog>>,
 }
 
 /// A queued append. Dropping it does not cancel the append.
@@ -68,7 +72,7 @@ impl ReplicatedLog {
     ) -> Self {
         let history = RollHistory::new(
             context.node.clone(),
-            topic,
+            topic.clone(),
             id.partition,
             config.roll.kept_records,
         );
@@ -81,6 +85,7 @@ impl ReplicatedLog {
         };
         let shared = Arc::new(Shared {
             id,
+            topic,
             context,
             machine,
             config: Mutex::new(config),
@@ -90,6 +95,8 @@ impl ReplicatedLog {
             }),
             wake: Notify::new(),
             history: Mutex::new(history),
+            handovers: Mutex::default(),
+            has_forwarded_alone: false.into(),
             written: Mutex::default(),
             summaries: Mutex::default(),
             recovery: Mutex::default(),
@@ -186,6 +193,35 @@ impl ReplicatedLog {
     /// The latest rolls that this broker made as the leader, oldest first.
     pub fn rolls(&self) -> Vec<Arc<RollRecord>> {
         self.shared.history.lock().records()
+    }
+
+    /// The latest handovers to this broker, oldest first.
+    #[doc(hidden)]
+    pub fn handovers(&self) -> Vec<Arc<RollRecord>> {
+        self.shared.handovers.lock().iter().cloned().collect()
+    }
+
+    /// Whether the last append was forwarded, with no other one near it. Its producer can then be sent to
+    /// the new leader, without a later batch passing an earlier one.
+    #[doc(hidden)]
+    pub fn has_forwarded_alone(&self) -> bool {
+        self.shared.has_forwarded_alone.load(Ordering::Acquire)
+            && self.uncommitted_bytes.available_permits() == UNCOMMITTED_BYTES as usize
+    }
+
+    /// Whether this broker leads, and will roll the partition off `stopping` before that should exit.
+    pub(crate) fn depends_on(&self, stopping: BrokerId) -> bool {
+        let log = &self.shared;
+        let is_on_it = |view: &View| {
+            let mut open = view.open.iter();
+            view.status.role == Role::Leader && open.any(|open| open.replicas.contains(stopping))
+        };
+        let can_leave = || {
+            let (me, count) = (log.context.cluster.id(), self.config().replicas);
+            log.context.health().can_roll_off(me, stopping, count)
+        };
+        let is_on_it = is_on_it(&log.view.borrow());
+        is_on_it && log.is_in_use() && can_leave()
     }
 
     /// The recent rate of appends, if this broker leads.

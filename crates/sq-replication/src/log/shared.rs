@@ -1,27 +1,35 @@
 //! State shared by a log's handles and its task.
 
 use std::any::Any;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use sq_meta::placement::ReplicaCount;
 use sq_meta::{BrokerId, Partition, PartitionId, ReplicaSet, SegmentId};
-use sq_roll::RollHistory;
+use sq_roll::{RollHistory, RollRecord};
+use sq_storage::TopicName;
 use tokio::sync::{Notify, oneshot, watch};
 
 use super::api::{AppendError, LogConfig, LogError, StateMachine, Status};
 use crate::context::Context;
+use crate::model::committed::{CommittedLog, OpenSegment};
 use crate::model::entry::Entry;
+use crate::model::handover::TakeOver;
 use crate::model::messages::Summary;
 use crate::model::meter::Meter;
 use crate::model::placement::Planned;
 use crate::model::segment::Location;
 
+/// A partition is in use for this long after an append.
+const IN_USE_FOR: Duration = Duration::from_mins(1);
+
 #[derive(Debug)]
 pub(super) struct Shared {
     pub(super) id: PartitionId,
+    pub(super) topic: TopicName,
     pub(super) context: Arc<Context>,
     pub(super) machine: Arc<dyn StateMachine>,
     pub(super) config: Mutex<LogConfig>,
@@ -29,6 +37,10 @@ pub(super) struct Shared {
     /// Wakes the task after a change of metadata, health or settings.
     pub(super) wake: Notify,
     pub(super) history: Mutex<RollHistory>,
+    /// The handovers to this broker, oldest first.
+    pub(super) handovers: Mutex<VecDeque<Arc<RollRecord>>>,
+    /// The last append was forwarded, and no other came shortly before it.
+    pub(super) has_forwarded_alone: AtomicBool,
     /// The bytes committed since this broker became the leader.
     pub(super) written: Mutex<Meter>,
     /// By first offset. Committed ranges never change.
@@ -51,6 +63,23 @@ pub(super) struct View {
     pub(super) open: Vec<Location>,
 }
 
+impl View {
+    pub(super) fn committed(&self) -> CommittedLog {
+        let open = self.open.iter().map(|location| OpenSegment {
+            id: location.key.id,
+            writer_epoch: location.key.epoch,
+            base: location.offsets.start,
+            end: location.offsets.end.min(self.status.high_watermark),
+            replicas: location.replicas.iter().map(|broker| broker.0).collect(),
+        });
+        CommittedLog {
+            epoch: self.status.epoch,
+            high_watermark: self.status.high_watermark,
+            open: open.collect(),
+        }
+    }
+}
+
 pub(super) type Acknowledger = oneshot::Sender<Result<u64, AppendError>>;
 
 pub(super) struct Proposal {
@@ -62,6 +91,12 @@ pub(super) struct Proposal {
     pub(super) _memory: Box<dyn Any + Send + Sync>,
 }
 
+impl Proposal {
+    pub(super) fn into_reply(self) -> Acknowledger {
+        self.reply
+    }
+}
+
 pub(super) enum Command {
     Append(Proposal),
     /// Stores a state snapshot on the replicas of all open segments.
@@ -69,6 +104,16 @@ pub(super) enum Command {
     /// Ends this segment if it is the active one.
     Roll(u64),
     Transfer(BrokerId),
+    /// The partition is about to return, and its leader must not wait for this task.
+    StopForwarding,
+    TakeOver(Box<Succession>),
+}
+
+/// A request to lead after `epoch`. The reply says that this broker leads.
+pub(super) struct Succession {
+    pub(super) epoch: u32,
+    pub(super) take_over: TakeOver,
+    pub(super) reply: oneshot::Sender<()>,
 }
 
 impl Shared {
@@ -84,6 +129,11 @@ impl Shared {
             bytes: self.config.lock().roll.limits.cap_bytes,
         };
         self.context.place(segment, count)
+    }
+
+    pub(super) fn is_in_use(&self) -> bool {
+        let now = self.context.node.now();
+        self.written.lock().has_risen(now, IN_USE_FOR)
     }
 
     pub(super) fn status(&self) -> Status {

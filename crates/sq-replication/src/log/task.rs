@@ -5,12 +5,14 @@
 //! - A **candidate** is named in the metadata but not elected yet. It runs the failover in its turn,
 //!   and retries with a backoff. Appends stay queued for a short while, and are then refused.
 //!   If an operator asked for it, the candidate runs a recovery instead.
-//! - The **leader** serves until it is deposed, resigns or hands over.
+//! - The **leader** serves until it is deposed, resigns or hands over. In a [handover], a follower
+//!   becomes the leader without a failover.
 //!
 //! Invariant: a broker leads at most once per epoch, so a segment has one writer.
 
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -20,9 +22,14 @@ use tokio::sync::mpsc::UnboundedReceiver;
 use tokio_util::sync::CancellationToken;
 
 use super::api::{AppendError, Role};
-use super::leader::Leader;
-use super::recovery;
-use super::shared::{Command, Shared};
+use super::forward::{Forwarder, micros};
+use super::leader::{Departure, Drained, Leader};
+use super::shared::{Command, Shared, Succession};
+use super::{handover, recovery};
+use crate::model::handover::Timeline;
+use crate::model::health::Condition;
+use crate::model::messages::Call;
+use crate::model::segment::SegmentKey;
 
 /// How long requests wait for an election before they are refused.
 const ELECTION_WAIT: Duration = Duration::from_secs(2);
@@ -34,6 +41,8 @@ struct Task {
     inbox: UnboundedReceiver<Command>,
     /// Consecutive failed elections.
     failures: u32,
+    /// A command that was taken from the inbox while forwarding.
+    left_over: Option<Command>,
 }
 
 pub(super) async fn run(
@@ -46,6 +55,7 @@ pub(super) async fn run(
         log,
         inbox,
         failures: 0,
+        left_over: None,
     };
     // Not restarted: the state machine may hold half of an entry.
     let clock = Arc::clone(&task.log.context.clock);
@@ -99,7 +109,11 @@ impl Task {
                 }
             } else if log.status().leader != Some(me) {
                 self.failures = 0;
-                self.refusing(log.wake.notified()).await;
+                if let Some(succession) = self.follow().await {
+                    // From here on, the metadata may name this broker for a log that is not empty.
+                    is_new = false;
+                    Box::pin(self.take_over(*succession)).await;
+                }
             } else if std::mem::take(&mut is_new) && chain.elected {
                 // Elected by the partition's creation, so nothing has been written.
                 let active = &chain.active;
@@ -149,23 +163,138 @@ impl Task {
         }
     }
 
-    async fn lead(&mut self, start: Start) {
-        self.failures = 0;
-        let Some(chain) = self
-            .log
-            .chain()
-            .filter(|chain| chain.epoch == start.epoch.0)
-        else {
+    /// Refuses appends until something changes, or the leader hands over.
+    async fn follow(&mut self) -> Option<Box<Succession>> {
+        loop {
+            let command = tokio::select! {
+                biased;
+                Some(command) = async { self.left_over.take() } => command,
+                () = self.log.wake.notified() => return None,
+                Some(command) = self.inbox.recv() => command,
+            };
+            match command {
+                Command::Append(proposal) => self.log.refuse(proposal, AppendError::NotLeader),
+                Command::TakeOver(succession) => return Some(succession),
+                _ => {}
+            }
+        }
+    }
+
+    async fn take_over(&mut self, succession: Succession) {
+        let (log, take_over) = (Arc::clone(&self.log), succession.take_over);
+        // Clients may hear of the election before this broker does.
+        log.publish(|view| view.status.role = Role::Candidate);
+        let electing = Box::pin(handover::elect(&log, succession.epoch, &take_over));
+        let start = self.holding(electing).await;
+        let Some(leader) = start.and_then(|start| self.begin(start)) else {
+            log.machine.restore(&Bytes::new());
             return;
         };
-        let leader = Leader::new(Arc::clone(&self.log), &chain, start);
-        let next = Box::pin(leader.run(&mut self.inbox)).await;
+        if take_over.is_in_use {
+            log.written.lock().add(log.context.node.now(), 0);
+        }
+        let _ = succession.reply.send(());
+        drop(take_over);
+        self.serve(leader).await;
+    }
+
+    async fn lead(&mut self, start: Start) {
+        if let Some(leader) = self.begin(start) {
+            self.serve(leader).await;
+        }
+    }
+
+    fn begin(&mut self, start: Start) -> Option<Box<Leader>> {
+        self.failures = 0;
+        let chain = self.log.chain()?;
+        let is_current = chain.epoch == start.epoch.0;
+        is_current.then(|| Box::new(Leader::new(Arc::clone(&self.log), &chain, start)))
+    }
+
+    async fn serve(&mut self, leader: Box<Leader>) {
+        let epoch = self.log.status().epoch;
+        let departure = Box::pin(leader.run(&mut self.inbox)).await;
         // Requests wait until the metadata names the next leader, so that clients find it at once.
         publish_role(&self.log, Role::Candidate);
         self.log.machine.restore(&Bytes::new());
-        if let Some(next) = next {
-            self.nominate(chain.epoch, next).await;
+        let Some(Departure {
+            mut to,
+            was_offered,
+            drained,
+        }) = departure
+        else {
+            return;
+        };
+        if let Some(drained) = drained
+            && Box::pin(self.hand_over(epoch, to, *drained)).await
+        {
+            return;
         }
+        if was_offered {
+            let context = &self.log.context;
+            tracing::info!(partition = %self.log.id, %to, "handover failed; starting a failover");
+            context
+                .cluster
+                .count_incident(|counts| counts.handover_fallbacks += 1);
+            if context.health().of(to) != Condition::Healthy {
+                to = context.cluster.id();
+            }
+        }
+        self.nominate(epoch, to).await;
+    }
+
+    /// Has `to` take over, and forwards appends to it. Returns `false` unless it is known to lead.
+    async fn hand_over(&mut self, epoch: u32, to: BrokerId, mut drained: Drained) -> bool {
+        let (log, context) = (Arc::clone(&self.log), Arc::clone(&self.log.context));
+        let key = SegmentKey::new(log.id, epoch, sq_meta::SegmentId(drained.timeline.from));
+        let elected = async {
+            let call = Call::TakeOver(drained.take_over);
+            context.call(to, key, &call).await.ok()?;
+            let mut metadata = context.cluster.watch();
+            let is_past = |chain: &Arc<Partition>| chain.epoch > epoch;
+            let applied = metadata.wait_for(|state| state.partition(log.id).is_none_or(is_past));
+            applied.await.ok().map(drop)
+        };
+        let outcome = context.within(ELECTION_WAIT, elected).await;
+        drained.slot.finish();
+        match outcome {
+            Some(Some(())) => {}
+            Some(None) => return false,
+            None => {
+                publish_role(&log, Role::Follower);
+                return false;
+            }
+        }
+        publish_role(&log, Role::Candidate);
+        context.handovers.fetch_add(1, Ordering::Relaxed);
+        let since = |at| micros(context.node.now().saturating_sub(at));
+        let timeline = Timeline {
+            offered_us: since(drained.offered_at),
+            ready_us: since(drained.ready_at),
+            ..drained.timeline
+        };
+        let mut forwarder = Forwarder::new(log.clone(), to, epoch + 1, drained.committed_at);
+        // A call to a leader that has died must not hold up this broker's own candidacy.
+        let is_needed = async {
+            while log
+                .status()
+                .leader
+                .is_some_and(|id| id != context.cluster.id())
+            {
+                log.wake.notified().await;
+                publish_role(&log, Role::Candidate);
+            }
+        };
+        tokio::select! {
+            biased;
+            () = is_needed => {}
+            () = forwarder.run(&mut self.inbox, timeline) => {}
+        }
+        match forwarder.left_over.take() {
+            Some(Command::Append(proposal)) => log.refuse(proposal, AppendError::NotLeader),
+            other => self.left_over = other,
+        }
+        true
     }
 
     async fn nominate(&mut self, expected_epoch: u32, candidate: BrokerId) {

@@ -13,6 +13,8 @@ pub struct Incidents {
     pub failovers: u64,
     /// Leaderships that it gave up because no append committed.
     pub resignations: u64,
+    /// Handovers that it began, and that became failovers.
+    pub handover_fallbacks: u64,
     /// Sessions that ended for lack of a controller.
     pub session_expirations: u64,
     /// How often it stalled.

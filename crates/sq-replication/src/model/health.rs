@@ -142,6 +142,18 @@ impl Health {
         pool
     }
 
+    /// Whether a leader that stays can do without a broker that stops.
+    pub(crate) fn can_roll_off(
+        &self,
+        leader: BrokerId,
+        stopping: BrokerId,
+        count: ReplicaCount,
+    ) -> bool {
+        let mut pool = self.pool(leader, count);
+        pool.remove(&stopping);
+        self.of(leader) != Condition::Stopping && pool.len() >= count.least
+    }
+
     /// Whether full disks keep `leader` from storing records.
     pub(crate) fn is_out_of_space(&self, leader: BrokerId, count: ReplicaCount) -> bool {
         let is_full = |broker| self.of(broker) == Condition::Full;

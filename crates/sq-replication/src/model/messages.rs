@@ -5,13 +5,14 @@ use prost::Message;
 use prost::encoding::message;
 
 use super::entry::{Entry, StateSnapshot};
+use super::handover::{Forward, Offer, Placed, TakeOver};
 use super::segment::SegmentKey;
 
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Request {
     #[prost(message, required, tag = "1")]
     pub(crate) key: SegmentKey,
-    #[prost(oneof = "Call", tags = "2, 3, 4, 5, 6, 7, 12, 13, 14")]
+    #[prost(oneof = "Call", tags = "2, 3, 4, 5, 6, 7, 12, 13, 14, 15, 16, 17, 18")]
     pub(crate) call: Option<Call>,
     // Tags 8 to 11, and 32 and above, belong to the peer services.
 }
@@ -43,6 +44,16 @@ pub(crate) enum Call {
     /// Asks the broker to copy a sealed segment, and to take this broker's place as its replica.
     #[prost(uint32, tag = "14")]
     Replace(u32),
+    /// This and the next three need [`Feature::Handover`](sq_meta::internal::Feature::Handover).
+    #[prost(message, tag = "15")]
+    Offer(Offer),
+    #[prost(message, tag = "16")]
+    TakeOver(TakeOver),
+    #[prost(message, tag = "17")]
+    Forward(Forward),
+    /// Asks how many of the partitions that the broker leads have yet to roll off the caller, which is stopping.
+    #[prost(message, tag = "18")]
+    Dependents(()),
 }
 
 impl Call {
@@ -73,6 +84,10 @@ pub(crate) struct Keys {
 
 /// Stores a state snapshot, and optionally creates the replica's files ahead of the first append.
 #[derive(Clone, PartialEq, Message)]
+#[expect(
+    clippy::struct_excessive_bools,
+    reason = "each was added for newer brokers only"
+)]
 pub(crate) struct Prepare {
     #[prost(message, required, tag = "1")]
     pub(crate) snapshot: StateSnapshot,
@@ -88,6 +103,9 @@ pub(crate) struct Prepare {
     /// Nothing waits for the snapshot, so it may wait to share a sync. Older brokers ignore it.
     #[prost(bool, tag = "5")]
     pub(crate) is_lazy: bool,
+    /// The segment is for a handover. Its epoch has not begun, so the leader of the one before is not fenced.
+    #[prost(bool, tag = "6")]
+    pub(crate) is_for_next_epoch: bool,
 }
 
 /// Appends and syncs entries. Without entries it only advances the high watermark.
@@ -205,6 +223,13 @@ pub(crate) struct Response {
     pub(crate) report: Option<Report>,
     #[prost(message, repeated, tag = "12")]
     pub(crate) amounts: Vec<Amount>,
+    #[prost(message, optional, tag = "13")]
+    pub(crate) placed: Option<Placed>,
+    /// The offset of each forwarded entry, or -1 if it was not acknowledged.
+    #[prost(sint64, repeated, tag = "14")]
+    pub(crate) offsets: Vec<i64>,
+    #[prost(uint64, tag = "15")]
+    pub(crate) dependents: u64,
 }
 
 /// The size of a replica, or the rate of a partition.

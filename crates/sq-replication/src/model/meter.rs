@@ -10,6 +10,7 @@ pub(crate) struct Meter {
     started: Duration,
     updated: Duration,
     bytes: f64,
+    added_at: Option<Duration>,
 }
 
 #[expect(
@@ -24,12 +25,18 @@ impl Meter {
             started: now,
             updated: now,
             bytes: 0.0,
+            added_at: None,
         }
     }
 
     pub(crate) fn add(&mut self, now: Duration, bytes: u64) {
         self.bytes = self.bytes * decay(now.saturating_sub(self.updated)) + bytes as f64;
-        self.updated = now;
+        (self.updated, self.added_at) = (now, Some(now));
+    }
+
+    /// Whether anything was added within `span`.
+    pub(crate) fn has_risen(&self, now: Duration, span: Duration) -> bool {
+        self.added_at.is_some_and(|at| now < at + span)
     }
 
     /// A new meter averages over the time that it has run, so a new leader soon reports the true rate.

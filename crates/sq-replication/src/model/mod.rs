@@ -1,10 +1,12 @@
 //! Data types and pure decisions of replication. Nothing here does I/O.
 
 pub(crate) mod balance;
+pub(crate) mod committed;
 pub(crate) mod delay;
 pub(crate) mod disks;
 pub(crate) mod election;
 pub(crate) mod entry;
+pub(crate) mod handover;
 pub(crate) mod health;
 pub(crate) mod leadership;
 pub(crate) mod lowering;

@@ -12,6 +12,7 @@ mod reports;
 pub(crate) mod services;
 mod sizes;
 mod slow;
+mod stop;
 #[cfg(test)]
 mod tests;
 
@@ -24,7 +25,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
-use sq_meta::{BrokerId, Partition, PartitionId, Segment, TopicId};
+use sq_meta::{BrokerId, PartitionId, Segment, TopicId};
 use sq_roll::Node;
 use sq_sim::{Clock, FileSystem};
 use sq_storage::{TopicName, WalConfig};
@@ -37,8 +38,7 @@ use crate::log::ReplicatedLog;
 use crate::log::api::{LogConfig, StateMachine};
 use crate::membership::Cluster;
 use crate::model::entry::{Entry, StateSnapshot};
-use crate::model::health::Condition;
-use crate::model::leadership::{Rates, partitions, rebalance};
+use crate::model::leadership::{Rates, rebalance};
 use crate::model::messages::{Call, Prepare, ReplicaError};
 use crate::model::segment::SegmentKey;
 use crate::model::slow::Stage;
@@ -50,10 +50,6 @@ use crate::repoll::repolling;
 use registry::Registry;
 use repair::Repair;
 use services::{QUERY_TAG, Services};
-
-/// How long a stopping broker waits for others to take over its partitions.
-const HANDOVER_TIMEOUT: Duration = Duration::from_secs(10);
-const HANDOVER_POLL: Duration = Duration::from_millis(50);
 
 /// Broker-wide replication settings.
 #[derive(Clone, Debug)]
@@ -74,7 +70,7 @@ pub struct ReplicatorConfig {
     /// The memory for the entries of replicas that have no files yet. With 0, all get them at once.
     #[doc(hidden)]
     pub staging_bytes: u64,
-    /// Up to this rate, new replicas get their files at once.
+    /// Above this rate, staged replicas get their files only once the burst is over.
     #[doc(hidden)]
     pub direct_creations_per_second: u32,
     /// The id of the broker's mark, while replicas from before it may lack acknowledged entries.
@@ -167,6 +163,7 @@ impl<F: FileSystem> Replicator<F> {
             &config.wal,
             (Arc::new(driver), Arc::clone(store.work())),
             config.repair_delay,
+            config.staging_bytes > 0,
         ));
         context
             .unverified_replicas
@@ -433,47 +430,16 @@ impl<F: FileSystem> Replicator<F> {
         controller::transfer(&self.context, partition, to, timeout).await
     }
 
-    /// Hands this broker's vote and partitions to others. Keep serving clients until this returns.
-    pub async fn hand_over(&self) {
-        let context = &self.context;
-        context.cluster.announce_stopping();
-        let handed_over = async {
-            context.cluster.hand_over_vote().await;
-            while self.is_handing_over() {
-                context.clock.sleep(HANDOVER_POLL).await;
-            }
-            // Gives other leaders a moment to roll off this broker.
-            context.clock.sleep(HANDOVER_POLL).await;
-        };
-        if context
-            .within(HANDOVER_TIMEOUT, handed_over)
-            .await
-            .is_none()
-        {
-            tracing::warn!(
-                "leadership transfer timed out; the remaining partitions will fail over"
-            );
-        }
+    /// The number of partitions that this broker has handed over without a failover.
+    #[doc(hidden)]
+    pub fn handovers(&self) -> u64 {
+        self.context.handovers.load(Ordering::Relaxed)
     }
 
-    fn is_handing_over(&self) -> bool {
-        let (me, health) = (self.context.cluster.id(), self.context.health());
-        let is_moving = |(id, chain): (_, &Partition)| {
-            let is_leader = chain.leader == me;
-            let is_needed_for_election =
-                !chain.elected && chain.active.segment.replicas.contains(me);
-            (is_leader || is_needed_for_election)
-                && self
-                    .logs
-                    .get(id)
-                    .is_some_and(|log| health.should_hand_over(me, log.config().replicas))
-        };
-        let cluster = &self.context.cluster;
-        // Partitions move only once the controller's view lists this broker as stopping.
-        let awaits_stopping_view =
-            health.of(me) < Condition::Stopping && cluster.controller().is_some();
-        let has_moving_partition = || partitions(&cluster.state()).any(is_moving);
-        health.in_session && (awaits_stopping_view || has_moving_partition())
+    /// Whether any partition has just been handed over, and its appends are forwarded.
+    #[doc(hidden)]
+    pub fn is_forwarding(&self) -> bool {
+        Arc::strong_count(&self.context.forwarding) > 1
     }
 
     /// Stops all logs and closes the replicas. Everything acknowledged is already synced.

@@ -72,6 +72,12 @@ impl Registry {
         rates.collect()
     }
 
+    /// The number of partitions that this broker has yet to roll off a stopping one.
+    fn dependents(&self, stopping: BrokerId) -> u64 {
+        let logs = self.0.lock();
+        logs.values().filter(|log| log.depends_on(stopping)).count() as u64
+    }
+
     /// Wakes a log when its metadata changes, and all logs when a broker's health does.
     pub(super) async fn follow(self: Arc<Self>, context: Arc<Context>) {
         let (mut metadata, mut liveness) = (context.cluster.watch(), context.cluster.liveness());
@@ -131,15 +137,30 @@ impl Service {
         if let Some(reply) = (self.balancing)(key, &call) {
             return Ok(reply);
         }
-        let log = || {
-            self.logs
-                .upgrade()?
-                .get(key.partition())
-                .filter(|log| log.status().epoch == key.epoch)
-        };
+        let any_log = || self.logs.upgrade()?.get(key.partition());
+        let log = || any_log().filter(|log| log.status().epoch == key.epoch);
+        let closed = ReplicaError::Closed(());
         match call {
             Call::Transfer(to) if let Some(log) = log() => log.transfer(BrokerId(to)),
             Call::Roll(()) if let Some(log) = log() => log.roll(key.id),
+            // This broker's metadata may be behind.
+            Call::Offer(offer) => {
+                return Ok(Box::pin(any_log().ok_or(closed)?.accept(key.epoch, offer)));
+            }
+            Call::TakeOver(take_over) => {
+                let log = any_log().ok_or(closed)?;
+                return Ok(Box::pin(log.take_over(key.epoch, take_over)));
+            }
+            Call::Forward(forward) => {
+                return Ok(Box::pin(log().ok_or(closed)?.append_forwarded(forward)));
+            }
+            Call::Dependents(()) => {
+                let response = Response {
+                    dependents: self.logs.upgrade().ok_or(closed)?.dependents(from),
+                    ..Response::default()
+                };
+                return Ok(Box::pin(async { Ok(response) }));
+            }
             _ => {}
         }
         Ok(self.store.call(from, key, call))

@@ -6,6 +6,7 @@ mod clocks;
 mod cluster;
 mod failovers;
 mod full_disks;
+mod handovers;
 mod lost;
 mod one_way;
 mod peer_services;
@@ -27,6 +28,8 @@ use sq_storage::SegmentIds;
 use super::*;
 use crate::log::api::Status;
 use crate::membership::tests::World;
+use crate::model::health::Condition;
+use crate::model::leadership::partitions;
 
 const CREATION_TIME: Duration = Duration::from_secs(3);
 

@@ -16,6 +16,7 @@ use super::background::{BackgroundReads, Ready, size_bytes, top_up};
 use super::rack::Redirects;
 use super::request::ReadPosition;
 use super::session::SessionSlot;
+use super::validation::Validation;
 use crate::large_reads::LargeReads;
 
 /// How long memory is held while the response is sent, and again while waiting for the next fetch.
@@ -32,6 +33,7 @@ pub struct ReadAhead {
     pub(super) background: BackgroundReads,
     pub(super) session: SessionSlot,
     pub(super) redirects: Redirects,
+    pub(in crate::handlers) validation: Validation,
 }
 
 /// Dropping this cancels the read or discards its result.

@@ -13,6 +13,7 @@ mod read;
 mod replicated;
 mod request;
 mod session;
+mod validation;
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, PoisonError};
@@ -26,6 +27,7 @@ use sq_util::budget::MemoryPermit;
 use sq_util::request_memory::SMALL_BYTES;
 
 use super::authorizer::Authorizer;
+use super::leader_hints::Hints;
 use super::{Caller, wire_offset};
 use crate::broker::Broker;
 use crate::quota::Meter;
@@ -83,6 +85,7 @@ pub(crate) async fn handle<F: FileSystem>(
         partitions.make_all_due();
     }
     partitions.resolve(&broker.topics.current(), version, now);
+    let listener = client.session.and_then(|s| s.listener.as_deref());
     let client = (caller, client.meter);
     let mut pass = serve_within_quota(broker, client, &mut fetch, partitions, deadline).await;
     record_locality(broker, caller, &fetch, &pass);
@@ -91,6 +94,7 @@ pub(crate) async fn handle<F: FileSystem>(
     }
     let mut answer = respond(partitions, request.is_full(), pass.outcomes);
     answer.response.session_id = session.id;
+    Hints::new(broker, listener).add_to_fetch(version, &mut answer);
     caller.ahead.session.keep(session, &broker.clock);
     (answer, pass.memory)
 }
@@ -217,6 +221,9 @@ async fn serve<F: FileSystem>(
     let (wakeups, background) = (Arc::clone(&partitions.wakeups), &caller.ahead.background);
     let mut hurry = caller.hurry.clone();
     let mut timer = std::pin::pin!(wait_out(broker, deadline));
+    let mut interruption = std::pin::pin!(caller.ahead.validation.interruption(&*broker.clock));
+    // Without a wait of its own, the fetch is one read that must not end early.
+    let is_poll = !fetch.max_wait.is_zero();
     while !is_enough(fetch, &last) {
         let (mut readable, opening, finished_reads) =
             (last.expected(fetch), last.opening, last.finished_reads);
@@ -234,6 +241,7 @@ async fn serve<F: FileSystem>(
                 () = wakeups.wait() => continue,
                 () = background.changed() => continue,
                 () = &mut timer => {}
+                () = &mut interruption, if is_poll => {}
                 // An error means that the connection is closed.
                 _ = hurry.wait_for(|hurry| *hurry) => {}
             }

@@ -25,6 +25,7 @@ use sq_protocol::ResponseError;
 use sq_protocol::batch::BatchHeader;
 use sq_protocol::frame::READ_CHUNK;
 use sq_protocol::table::ApiId;
+use sq_security::Session;
 use sq_sim::{Clock, FileSystem, Instant};
 use sq_storage::SyncPolicy;
 use sq_util::budget::MemoryPermit;
@@ -32,6 +33,7 @@ use sq_util::quote::quote;
 use tokio::sync::watch;
 use uuid::Uuid;
 
+use super::leader_hints::Hints;
 use super::{text, wire_offset};
 use crate::broker::Broker;
 use crate::cluster::ids::kafka_text;
@@ -66,6 +68,15 @@ pub struct Produced<F: FileSystem> {
     deadline: Option<Instant>,
     /// The metrics, if enabled, and the arrival time on their clock.
     metrics: Option<(Arc<Metrics>, Duration)>,
+    hinting: Option<Hinting<F>>,
+}
+
+/// What a response needs to name other leaders.
+#[derive(Debug)]
+struct Hinting<F: FileSystem> {
+    broker: Arc<Broker<F>>,
+    session: Arc<Session>,
+    version: i16,
 }
 
 /// Results by partition index.
@@ -230,6 +241,7 @@ pub(super) async fn begin<F: FileSystem>(
         clock: Arc::clone(&broker.clock),
         deadline,
         metrics,
+        hinting: None,
     }
 }
 
@@ -375,6 +387,20 @@ impl<F: FileSystem> Produced<F> {
         self.silent
     }
 
+    /// Has the response name the leaders of partitions that have moved.
+    pub(crate) fn add_leader_hints(
+        &mut self,
+        broker: &Arc<Broker<F>>,
+        session: &Arc<Session>,
+        version: i16,
+    ) {
+        self.hinting = broker.topics.is_clustered().then(|| Hinting {
+            broker: Arc::clone(broker),
+            session: Arc::clone(session),
+            version,
+        });
+    }
+
     /// Waits for every batch.
     pub async fn finish(mut self) -> Outcome {
         let mut responses = Vec::with_capacity(self.topics.len());
@@ -395,9 +421,15 @@ impl<F: FileSystem> Produced<F> {
                     .with_partition_responses(answers),
             );
         }
+        let silent_failure = self.silent.then(|| first_failure(&responses)).flatten();
+        let mut response = ProduceResponse::default().with_responses(responses);
+        if let Some(hinting) = &self.hinting {
+            let hints = Hints::new(&hinting.broker, hinting.session.listener.as_deref());
+            hints.add_to_produce(hinting.version, &mut response);
+        }
         Outcome {
-            silent_failure: self.silent.then(|| first_failure(&responses)).flatten(),
-            response: ProduceResponse::default().with_responses(responses),
+            response,
+            silent_failure,
         }
     }
 

@@ -1,6 +1,5 @@
 //! `ShareFetch` and `ShareAcknowledge`: checks their requests, and builds their responses.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use kafka_protocol::messages::{BrokerId, share_acknowledge_response};
@@ -17,6 +16,7 @@ use sq_util::budget::MemoryPermit;
 
 use super::exchange::{self, Outcome, Request};
 use crate::broker::Broker;
+use crate::handlers::leader_hints::Hints;
 use crate::handlers::{RequestContext, text};
 use crate::quota::Meter;
 
@@ -167,14 +167,16 @@ fn respond<F: FileSystem>(
     listener: Option<&str>,
     outcome: Outcome,
 ) -> (ShareFetchResponse, MemoryPermit) {
-    let (mut topics, mut leaders) = (Vec::<ShareFetchableTopicResponse>::new(), BTreeSet::new());
+    let mut topics = Vec::<ShareFetchableTopicResponse>::new();
+    let mut hints = Hints::new(broker, listener);
     for ((topic_id, index), mut data) in outcome.partitions {
         data.partition_index = index;
         if [data.error_code, data.acknowledge_error_code]
             .contains(&ResponseError::NotLeaderOrFollower.code())
         {
-            let leader = other_leader(broker, listener, (topic_id, index));
-            leaders.extend(leader.map(|(id, _)| id));
+            let current = broker.topics.current();
+            let topic = current.by_id(sq_meta::TopicId::from_uuid(topic_id));
+            let leader = topic.and_then(|topic| hints.other_leader(topic.partition(index)?));
             (
                 data.current_leader.leader_id,
                 data.current_leader.leader_epoch,
@@ -189,23 +191,12 @@ fn respond<F: FileSystem>(
             ),
         }
     }
-    let endpoints = leaders.into_iter().filter_map(|id| {
-        let address = broker.advertised_address(id, listener)?;
-        let rack = broker
-            .meta
-            .state()
-            .broker(sq_meta::BrokerId(id.cast_unsigned()))?
-            .rack
-            .as_ref()
-            .map(text);
-        let endpoint = NodeEndpoint::default()
-            .with_node_id(BrokerId(id))
-            .with_rack(rack);
-        Some(
-            endpoint
-                .with_host(text(address.host))
-                .with_port(address.port.into()),
-        )
+    let endpoints = hints.endpoints().map(|endpoint| {
+        NodeEndpoint::default()
+            .with_node_id(BrokerId(endpoint.id))
+            .with_host(text(endpoint.host))
+            .with_port(endpoint.port.into())
+            .with_rack(endpoint.rack.map(text))
     });
     let response = ShareFetchResponse {
         acquisition_lock_timeout_ms: outcome.lock_duration_ms.try_into().unwrap_or(i32::MAX),
@@ -214,22 +205,4 @@ fn respond<F: FileSystem>(
         ..ShareFetchResponse::default()
     };
     (response, outcome.memory)
-}
-
-/// The id and epoch of a partition's leader, if that is another broker that the client can reach.
-fn other_leader<F: FileSystem>(
-    broker: &Broker<F>,
-    listener: Option<&str>,
-    (topic_id, index): (uuid::Uuid, i32),
-) -> Option<(i32, i32)> {
-    let topics = broker.topics.current();
-    let partition = topics
-        .by_id(sq_meta::TopicId::from_uuid(topic_id))?
-        .partition(index)?;
-    let leadership = *partition.watch_leadership().borrow();
-    let leader = leadership
-        .leader
-        .filter(|id| *id != broker.identity.broker_id)?;
-    broker.advertised_address(leader, listener)?;
-    Some((leader, leadership.epoch))
 }

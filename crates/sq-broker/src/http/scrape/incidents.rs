@@ -15,11 +15,16 @@ impl<F: FileSystem> Scrape<'_, F> {
             .cluster()
             .map(Cluster::incidents)
             .unwrap_or_default();
+        let handovers = self.broker.replicator().map_or(0, |r| r.handovers());
         let out = &mut self.out;
         let help = "Failovers of partitions that this broker proposed as the controller";
         out.counter("failovers", help, counts.failovers);
         let help = "Leaderships given up because no append committed";
         out.counter("leader_resignations", help, counts.resignations);
+        let help = "Partitions that this broker handed over to a prepared leader";
+        out.counter("handovers", help, handovers);
+        let help = "Handovers that this broker began, and that became failovers";
+        out.counter("handover_fallbacks", help, counts.handover_fallbacks);
         let help = "Sessions that ended for lack of a controller";
         out.counter("session_expirations", help, counts.session_expirations);
         let help = "Stalls of this member's disk, metadata or threads";

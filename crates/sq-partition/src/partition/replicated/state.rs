@@ -6,12 +6,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use parking_lot::{Mutex, MutexGuard};
-use sq_protocol::batch::{HEADER_LEN, empty_batch};
+use sq_protocol::batch::{BatchHeader, HEADER_LEN, empty_batch};
+use sq_replication::internal::CommittedLog;
 use sq_replication::{Entry, Role, StateMachine, Status};
 use sq_roll::internal::ExpiryClock;
 use sq_sim::Clock;
-use tokio::sync::watch;
+use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::partition::archive::ArchiveView;
 use crate::partition::state::producers::{ProducerLimits, ProducerStamp};
@@ -25,6 +27,9 @@ const REFUSAL_TTL_MS: u64 = 30_000;
 /// How long a new leader assumes that a missing batch was refused by the previous one.
 const LEADER_CHANGE_GRACE_MS: u64 = 5_000;
 
+/// What a leader that hands over has committed. The handover waits until the sender is dropped.
+pub(in crate::partition) type Offered = (CommittedLog, oneshot::Sender<()>);
+
 /// Receives the log's callbacks and notifies fetches and leadership watchers.
 #[derive(Debug)]
 pub(in crate::partition) struct ReplicatedState {
@@ -37,6 +42,8 @@ pub(in crate::partition) struct ReplicatedState {
     pub(crate) state: SharedState,
     pub(super) archive: Option<ArchiveView>,
     pub(super) id: Option<PartitionId>,
+    /// Set by a layer that keeps state of its own, and wants to load it before a handover.
+    pub(in crate::partition) offers: Mutex<Option<mpsc::Sender<Offered>>>,
     /// Batches refused with a retriable error, and when. Locked after `state`.
     refused: Mutex<VecDeque<(ProducerStamp, u64)>>,
     /// When the grace period of the last leader change ends.
@@ -68,6 +75,7 @@ impl ReplicatedState {
             state: Arc::new(Mutex::new(PartitionState::empty(limits))),
             archive: None,
             id: None,
+            offers: Mutex::default(),
             refused: Mutex::default(),
             grace_ends_ms: AtomicU64::new(0),
             applied_bytes: AtomicU64::new(0),
@@ -259,6 +267,24 @@ impl StateMachine for ReplicatedState {
             let ends_ms = self.expiry_clock.earliest_ms() + LEADER_CHANGE_GRACE_MS;
             self.grace_ends_ms.store(ends_ms, Ordering::Relaxed);
         }
+    }
+
+    /// Only the leader knows which transactions it has verified, and the append time of a batch that is retried.
+    fn may_forward(&self, entry: &Entry) -> bool {
+        BatchHeader::parse(&entry.payload).is_some_and(|header| {
+            let flags = header.attributes;
+            !(header.is_loss() || flags.is_transactional() || flags.is_log_append_time())
+        })
+    }
+
+    fn prepare_to_lead(&self, committed: CommittedLog) -> BoxFuture<'static, ()> {
+        let (loading, loaded) = oneshot::channel();
+        if let Some(offers) = &*self.offers.lock() {
+            let _ = offers.try_send((committed, loading));
+        }
+        Box::pin(async {
+            let _ = loaded.await;
+        })
     }
 
     fn gap(&self, count: u32) -> Bytes {

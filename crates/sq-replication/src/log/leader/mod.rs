@@ -2,8 +2,8 @@
 //!
 //! One task owns all of the leader's state and never waits for a single call. Appends are answered
 //! through [`Acks`]. Other calls run concurrently and return as a [`Completion`]. After each event, the
-//! task admits waiting appends and sends new entries. `append.rs` has the append protocol and
-//! `roll.rs` the roll protocol.
+//! task admits waiting appends and sends new entries. `append.rs` has the append protocol,
+//! `roll.rs` the roll protocol, and `planned.rs` the changes that can wait their turn.
 //!
 //! The leader stops when it is fenced, the epoch changes, its session ends, it cannot commit or it
 //! hands over. Appends that it has not acknowledged fail with `NotLeader`, but those already sent
@@ -12,6 +12,7 @@
 mod acks;
 mod admission;
 mod append;
+mod planned;
 mod roll;
 mod snapshots;
 
@@ -23,19 +24,23 @@ use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use sq_meta::{BrokerId, Operation, Partition, ReplicaSet};
+use sq_roll::internal::handover_end;
 use sq_roll::{Event, RetryPolicy, Roll, SegmentId, Slack, Start, Ticket, Trigger};
 use tokio::sync::Notify;
 use tokio::sync::mpsc::UnboundedReceiver;
 
 use self::acks::Acks;
-use self::admission::FirstAppend;
+use self::planned::{Change, Plan};
+pub(super) use self::planned::{Departure, Drained};
 use super::api::{AppendError, LogConfig, Role};
 use super::shared::{Acknowledger, Command, Proposal, Shared};
 use crate::context::{BACKLOG_TIMEOUT, Context};
+use crate::model::handover::Placed;
 use crate::model::health::Condition;
 use crate::model::messages::ReplicaError;
 use crate::model::meter::Meter;
 use crate::model::segment::Location;
+use crate::pools::Slot;
 use crate::progress::RECENT_PROGRESS;
 
 /// The timer period of a partition that has work in flight. An idle one has no such timer.
@@ -78,13 +83,14 @@ impl Stream {
 }
 
 /// The result of a background call.
-#[derive(Clone, Copy)]
 enum Completion {
     /// The metadata request for a successor, made at this time, has returned.
     Placed(Ticket, Trigger, Duration),
     Failed(SegmentId),
     /// The request to end this epoch has returned.
     EpochRequested,
+    /// The next leader has prepared this segment, or has failed to.
+    Offered(Option<Placed>),
     Event(Event),
 }
 
@@ -105,7 +111,8 @@ pub(super) struct Leader {
     /// Appends that have no offset yet, and since when they have waited for a roll.
     waiting: VecDeque<Proposal>,
     blocked_since: Option<Duration>,
-    first_append: FirstAppend,
+    first_append: Slot,
+    plan: Plan,
     /// When the log last waited for a permit or had nothing to commit. Its time limit starts then.
     started_at: Duration,
     uncommitted: VecDeque<Proposal>,
@@ -172,7 +179,8 @@ impl Leader {
             successor_has_files: false,
             waiting: VecDeque::new(),
             blocked_since: None,
-            first_append: FirstAppend::None,
+            first_append: Slot::None,
+            plan: Plan::default(),
             started_at: Duration::ZERO,
             uncommitted: VecDeque::new(),
             committed_at: Duration::ZERO,
@@ -192,8 +200,8 @@ impl Leader {
         }
     }
 
-    /// Leads until deposed. Returns the next leader if this one hands over.
-    pub(super) async fn run(mut self, inbox: &mut UnboundedReceiver<Command>) -> Option<BrokerId> {
+    /// Leads until deposed. Returns the next leader if this one gives up the partition.
+    pub(super) async fn run(mut self, inbox: &mut UnboundedReceiver<Command>) -> Option<Departure> {
         let (log, clock) = (Arc::clone(&self.log), Arc::clone(&self.context.clock));
         let (mut timer, mut timer_at) = (clock.sleep(Duration::ZERO), Some(Duration::ZERO));
         let (mut commands, mut ticking) = (Vec::new(), None);
@@ -205,6 +213,7 @@ impl Leader {
                 () = self.answered.notified() => self.take_answers(),
                 Some(completion) = self.calls.next(), if !self.calls.is_empty() => self.complete(completion),
                 () = self.first_append.admitted() => {}
+                () = self.plan.slot.admitted() => {}
                 () = &mut timer, if timer_at.is_some() => {
                     (timer_at, ticking) = (None, None);
                     self.tick();
@@ -216,6 +225,7 @@ impl Leader {
                 }
             }
             self.admit_waiting();
+            self.advance_plan();
             self.send();
             self.review_admission();
             let now = self.now();
@@ -234,13 +244,14 @@ impl Leader {
             }
         }
         self.announce();
+        let departure = self.departure();
         for proposal in self.uncommitted.into_iter().chain(self.waiting) {
             log.refuse(proposal, AppendError::NotLeader);
         }
         // Cancelling a local write would fail the others in its group commit.
         let (context, calls) = (self.context, self.calls);
         sq_sim::task::spawn(async move { context.within(DRAIN_TIMEOUT, calls.count()).await });
-        self.transfer.map(|(to, _)| to)
+        departure
     }
 
     fn now(&self) -> Duration {
@@ -252,14 +263,18 @@ impl Leader {
     }
 
     fn is_done(&self) -> bool {
+        let is_drained =
+            || !self.is_busy() && (!self.plan.is_ready() || handover_end(&self.roll).is_some());
         self.resigned
             || self
                 .transfer
-                .is_some_and(|(_, deadline)| !self.is_busy() || self.now() >= deadline)
+                .is_some_and(|(_, deadline)| is_drained() || self.now() >= deadline)
     }
 
     fn needs_tick(&self) -> bool {
-        self.is_busy() && !self.is_queued() || self.announced < self.roll.committed()
+        self.is_busy() && !self.is_queued()
+            || self.announced < self.roll.committed()
+            || matches!(self.plan.slot, Slot::Admitted(_))
     }
 
     fn tick_period(&self) -> Duration {
@@ -270,18 +285,23 @@ impl Leader {
     fn execute(&mut self, command: Command) {
         match command {
             Command::Append(proposal) => self.waiting.push_back(proposal),
-            Command::StoreSnapshot(reply) => self.store_snapshot(Some(reply)),
-            Command::Roll(segment) if segment == self.active.id().0 => self.roll_now(),
-            // The controller does not know whose writes fail.
-            Command::Transfer(to) if self.context.health().of(to) == Condition::Healthy => {
-                self.hand_over(to, DRAIN_TIMEOUT);
+            Command::StoreSnapshot(reply) => {
+                if let reply @ Some(_) = self.plan.hold_snapshot(reply) {
+                    self.store_snapshot(reply);
+                }
             }
-            Command::Roll(_) | Command::Transfer(_) => {}
+            Command::Roll(segment) if segment == self.active.id().0 => self.roll_now(),
+            Command::Transfer(to) if self.can_lead(to) => self.plan(Change::Transfer(to), false),
+            Command::Roll(_)
+            | Command::Transfer(_)
+            | Command::StopForwarding
+            | Command::TakeOver(_) => {}
         }
     }
 
-    fn hand_over(&mut self, to: BrokerId, drain: Duration) {
-        let deadline = self.now() + drain;
+    /// Takes no more appends, and ends once those in flight are committed or `limit` has passed.
+    fn drain(&mut self, to: BrokerId, limit: Duration) {
+        let deadline = self.now() + limit;
         self.transfer.get_or_insert((to, deadline));
     }
 
@@ -295,6 +315,7 @@ impl Leader {
                 self.is_ending_epoch = false;
                 self.refresh();
             }
+            Some(Completion::Offered(placed)) => self.offered(placed),
             Some(Completion::Event(event)) => self.on(event),
             None => {}
         }
@@ -371,9 +392,10 @@ impl Leader {
     fn tick(&mut self) {
         self.on(Event::Tick);
         self.evict_slow_followers();
-        if let FirstAppend::Admitted(permit) = &mut self.first_append {
+        if let Slot::Admitted(permit) = &mut self.first_append {
             permit.release_if_hung();
         }
+        self.plan.release_if_hung();
         if self.active.broken && self.rolls.is_queued() {
             self.started_at = self.now();
         }
@@ -428,18 +450,10 @@ impl Leader {
         }
         self.config = config;
         self.update_limits();
-        if health.should_hand_over(me, config.replicas)
-            && let Some(to) =
-                health.next_leader(me, self.active.id().0, &self.active.location.replicas)
-        {
-            self.hand_over(
-                to,
-                if matches!(health.of(me), Condition::Failing | Condition::Full) {
-                    Duration::ZERO
-                } else {
-                    DRAIN_TIMEOUT
-                },
-            );
+        match (self.better_leader(), health.of(me)) {
+            (Some(to), Condition::Failing | Condition::Full) => self.drain(to, Duration::ZERO),
+            (Some(_), _) => self.plan(Change::Leave, true),
+            (None, _) => {}
         }
         self.review_placement();
     }

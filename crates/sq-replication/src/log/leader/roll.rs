@@ -2,8 +2,8 @@
 //! **metadata log** records the chain, and the successor's **replicas** create its files.
 //!
 //! 1. Place. The leader picks the replicas and commits `PrepareSegment`. Appends continue.
-//! 2. Prepare. Each replica stores a state snapshot and creates its files. After a forced roll of
-//!    an idle partition, the first append creates them instead. A roll by size first waits for one
+//! 2. Prepare. Each replica stores a state snapshot and creates its files. A quiet partition's
+//!    first appends are staged instead, unless it rolls by size. A roll by size first waits for one
 //!    of the leader's permits, earliest deadline first. A failure roll waits in a pool of its own.
 //! 3. Switch. The successor becomes the active segment, in memory only. It starts at the log end,
 //!    or at the high watermark if a replica failed. The entries from there on are sent again.
@@ -25,6 +25,7 @@ use sq_roll::{
     Action, Event, Mark, Mode, Node, PrepareFailure, SegmentId, State, Switch, Ticket, Trigger,
 };
 
+use super::planned::Change;
 use super::{Acks, Completion, Leader, Stream};
 use crate::log::shared::Shared;
 use crate::model::health::Condition;
@@ -150,40 +151,49 @@ impl Leader {
         }
     }
 
-    /// Rolls early if the open segments are not on the brokers they should be on.
-    pub(super) fn review_placement(&mut self) {
-        let (me, health, count) = (
-            self.context.cluster.id(),
-            self.context.health(),
-            self.context
-                .replica_count(self.log.id, self.config.replicas),
-        );
-        let assignment = self
-            .context
-            .cluster
-            .state()
-            .assignment(self.log.id)
-            .cloned();
+    pub(super) fn is_misplaced(&self, replicas: &ReplicaSet, busy: bool) -> bool {
+        let (context, id) = (&self.context, self.log.id);
+        let assignment = context.cluster.state().assignment(id).cloned();
         let demand = Demand {
-            leader: me,
-            count,
+            leader: context.cluster.id(),
+            count: context.replica_count(id, self.config.replicas),
             assignment: assignment.as_ref(),
         };
+        context.health().is_misplaced(replicas, demand, busy)
+    }
+
+    /// Rolls early if the open segments are not on the brokers they should be on.
+    pub(super) fn review_placement(&mut self) {
+        let (me, health) = (self.context.cluster.id(), self.context.health());
+        let count = self
+            .context
+            .replica_count(self.log.id, self.config.replicas);
         let busy = self.is_busy();
         self.needs_review = !busy;
         if let Some((ticket, replicas)) = &self.successor
-            && (replicas.len() < count.least || health.is_misplaced(replicas, demand, true))
+            && (replicas.len() < count.least || self.is_misplaced(replicas, true))
         {
             self.fail(ticket.segment);
         }
         let replicas = &self.active.location.replicas;
-        if busy
-            && (replicas.len() < count.least
-                || replicas.iter().any(|b| b != me && !health.is_alive(b)))
-        {
-            self.fail(self.active.id());
-        } else if health.is_misplaced(replicas, demand, busy) {
+        let followers = || replicas.iter().filter(|b| *b != me);
+        if busy && (replicas.len() < count.least || followers().any(|b| !health.is_alive(b))) {
+            return self.fail(self.active.id());
+        }
+        let is_left = |b| health.of(b) == Condition::Stopping && health.can_roll_off(me, b, count);
+        let must_leave = followers().any(is_left) && self.log.is_in_use();
+        if !self.is_misplaced(replicas, busy || must_leave) {
+            return;
+        }
+        let holds_up_appends = |b| {
+            (Condition::Suspect..=Condition::Failing).contains(&health.of(b))
+                || health.is_slow_from(me, b)
+        };
+        if busy && replicas.iter().any(holds_up_appends) {
             self.roll_now();
+        } else if !self.roll.is_ending() {
+            let is_departure = followers().any(|b| health.of(b) != Condition::Healthy);
+            self.plan(Change::Roll, is_departure);
         }
     }
 
@@ -279,16 +289,16 @@ impl Leader {
             self.resigned = true;
             return;
         }
-        // A forced roll of an idle partition creates no files.
+        // Only a roll by size always creates the files.
         let is_planned = matches!(trigger, Trigger::Size | Trigger::Age);
-        let needs_files = is_planned || self.announced < self.roll.next_offset();
+        let needs_files = trigger == Trigger::Size || self.needs_files();
         // Nor does one on full disks, where deletion depends on it.
         let size = (needs_files && !(self.uncommitted.is_empty() && self.is_out_of_space()))
             .then_some(self.config.roll.limits.cap_bytes);
         self.successor_has_files = size.is_some();
         // The trigger does not tell: a review of the placement may request the roll before the failure does.
         let health = self.context.health();
-        let is_gone = |broker| health.of(broker) >= Condition::Failing;
+        let is_gone = |broker| health.of(broker) == Condition::Failing || !health.is_alive(broker);
         let is_urgent = trigger == Trigger::Failure
             || self.active.broken
             || self.active.location.replicas.iter().any(is_gone);
@@ -314,7 +324,7 @@ impl Leader {
             if written.await.is_err() {
                 return Some(Completion::Failed(successor.segment));
             }
-            if is_planned && !is_urgent {
+            if is_planned && !is_urgent && size.is_some() {
                 node.prepared_in(node.now().saturating_sub(requested));
             }
             Some(Completion::Event(Event::Ready { successor }))

@@ -140,6 +140,11 @@ impl TestCluster {
         &self.running[&host].0
     }
 
+    pub(super) fn logs(&self) -> Vec<ReplicatedLog> {
+        let running = self.running.values();
+        running.filter_map(|(_, log)| log.clone()).collect()
+    }
+
     pub(super) fn set_skew_ms(&self, host: usize, skew_ms: i64) {
         self.clocks[host].skew_ms.store(skew_ms, Ordering::Relaxed);
     }

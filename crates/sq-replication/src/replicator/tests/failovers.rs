@@ -152,12 +152,11 @@ async fn losing_the_leader_of_many_partitions_takes_proportional_time_and_entrie
         let wide = Wide::start(partitions).await;
         let cost = wide.lose_leader(is_clean, &slowness).await;
         assert_eq!((cost.most_epochs, cost.replicas), (1, partitions as usize));
+        // Only a few handovers run at once, so they share fewer entries and syncs.
+        let share = partitions * if is_clean { 3 } else { 1 };
+        assert!(cost.raft_entries <= 20 + u64::from(share) / 2, "{cost:?}");
         assert!(
-            cost.raft_entries <= 20 + u64::from(partitions) / 2,
-            "{cost:?}"
-        );
-        assert!(
-            cost.time <= Duration::from_millis(10) * (200 + partitions),
+            cost.time <= Duration::from_millis(10) * (200 + share),
             "{cost:?}"
         );
     }
