@@ -17,6 +17,7 @@ use sq_broker::broker::{Broker, BrokerEnv};
 use sq_broker::config::{HostPort, Settings};
 use sq_broker::partition::Appends;
 use sq_broker::partition::local::inline_flush::InlineFlushPolicy;
+use sq_meta::{BrokerId, PartitionId};
 use sq_remote::Bucket;
 use sq_replication::membership::Cluster;
 use sq_sim::{Clock, InMemoryFileSystem, Instant, Listener, Network, Stream, SystemClock};
@@ -154,6 +155,8 @@ pub(crate) struct Host {
     pub(crate) restore_source: RefCell<Option<String>>,
     pub(crate) restore_error: RefCell<Option<anyhow::Error>>,
     pub(crate) sigterm: Notify,
+    /// The leader move that this host's broker is to ask for next.
+    transfer: watch::Sender<Option<(PartitionId, BrokerId)>>,
     pub(crate) clock: Arc<HostClock>,
     /// The next process starts with these three.
     pub(crate) settings: RefCell<String>,
@@ -190,6 +193,7 @@ impl Host {
             broker: RefCell::default(),
             lost_data: Cell::new(false),
             sigterm: Notify::new(),
+            transfer: watch::Sender::default(),
             clock: Arc::default(),
             settings: RefCell::new(settings),
             bucket: RefCell::new(bucket),
@@ -370,10 +374,27 @@ impl Host {
             biased;
             () = hand_over => {}
             () = accept => {}
+            () = self.run_transfers(&broker) => {}
         }
         stop.send_replace(true);
         broker.close().await;
         Ok(())
+    }
+
+    /// Has the broker ask for a leader move, unless it is down.
+    pub(crate) fn request_transfer(&self, partition: PartitionId, to: BrokerId) {
+        self.transfer.send_replace(Some((partition, to)));
+    }
+
+    async fn run_transfers(&self, broker: &Broker<impl sq_sim::FileSystem>) {
+        let mut requests = self.transfer.subscribe();
+        while requests.changed().await.is_ok() {
+            let request = *requests.borrow_and_update();
+            if let Some(((partition, to), replicator)) = request.zip(broker.replicator()) {
+                let timeout = Duration::from_millis(400);
+                replicator.transfer(partition, to, timeout).await;
+            }
+        }
     }
 }
 

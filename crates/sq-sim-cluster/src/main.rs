@@ -6,6 +6,7 @@ mod bucket;
 mod client;
 mod consumer;
 mod faults;
+mod handovers;
 mod history;
 mod host;
 mod invariants;
@@ -36,7 +37,7 @@ use crate::seed::{Family, Seed};
 
 const FULL_LOG: &str = "info,openraft=off,turmoil=off,sq_sim_cluster=debug";
 /// Planted bugs, with the first seed and the step of the seeds that look for each.
-const BUGS: [(Mutant, Seed, usize); 14] = [
+const BUGS: [(Mutant, Seed, usize); 15] = [
     (Mutant::ReadLocalEnd, Seed::fault(3), 7),
     (Mutant::EarlyDuplicateAck, Seed::fault(3), 7),
     (Mutant::SealAtSwitch, Seed::fault(3), 7),
@@ -51,6 +52,7 @@ const BUGS: [(Mutant, Seed, usize); 14] = [
     (Mutant::IgnoreLostMarker, Seed::mistake(46), 32),
     (Mutant::TrustOldMetadata, Seed::mistake(2), 32),
     (Mutant::TrustCopiedOffsets, Seed(Family::Mirrors, 1), 4),
+    (Mutant::HandOverEarlyEnd, Seed(Family::Handovers, 0), 1),
 ];
 /// The index of the bug that is planted in the journal.
 const JOURNAL_BUG: usize = BUGS.len();
@@ -72,8 +74,8 @@ enum Command {
     },
     /// Run one seed and print its log
     Replay {
-        /// A number, with `m` in front for a mistake, `s` for a slow broker, `r` for a rollout, `c` for a mirror or
-        /// `d` for saturated disks
+        /// A number, with `m` in front for a mistake, `s` for a slow broker, `r` for a rollout, `c` for a mirror,
+        /// `d` for saturated disks or `h` for handovers
         seed: Seed,
         #[arg(long, default_value = FULL_LOG)]
         filter: String,
@@ -116,6 +118,7 @@ fn replay(Seed(family, seed): Seed, bug: Option<Mutant>) -> Result<()> {
         Family::Rollouts => mistakes::rollouts::run,
         Family::Mirrors => mirror::run,
         Family::Saturation => saturation::run,
+        Family::Handovers => handovers::run,
     };
     mutants::plant(bug.into_iter().collect());
     println!("checked {} records", run(seed)?);
@@ -187,6 +190,7 @@ fn self_test() -> Result<()> {
         Family::Rollouts,
         Family::Mirrors,
         Family::Saturation,
+        Family::Handovers,
     ]
     .map(|family| Seed(family, 0));
     for seed in (0..14).map(Seed::fault).chain(mistakes).chain(others) {
@@ -195,7 +199,7 @@ fn self_test() -> Result<()> {
             "seed {seed} is not reproducible"
         );
     }
-    println!("26 seeds reproduce their logs byte for byte");
+    println!("27 seeds reproduce their logs byte for byte");
     for (index, (bug, first, step)) in BUGS.into_iter().enumerate() {
         catch(&bug, index, first, step, "safety:")?;
     }

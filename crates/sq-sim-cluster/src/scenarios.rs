@@ -90,7 +90,11 @@ pub(crate) fn start_applications(world: &mut World) {
     world.spawn_application(applications::delete_records);
 }
 
-fn with_applications(seed: u64, hosts: usize, bucket: Option<SharedBucket>) -> Result<World> {
+pub(crate) fn with_applications(
+    seed: u64,
+    hosts: usize,
+    bucket: Option<SharedBucket>,
+) -> Result<World> {
     let mut world = World::start_on(seed, &Layout::new(seed, hosts), bucket, 1, 3)?;
     world.has_applications = true;
     world.spawn(applications::create);

@@ -20,6 +20,8 @@ pub(crate) enum Family {
     Mirrors,
     /// More writes than the disks can take
     Saturation,
+    /// Leader moves and stops, with crashes at their steps
+    Handovers,
 }
 
 impl Family {
@@ -31,14 +33,16 @@ impl Family {
             Self::Rollouts => "r",
             Self::Mirrors => "c",
             Self::Saturation => "d",
+            Self::Handovers => "h",
         }
     }
 
-    /// Beside the other families, this one runs a seed in every so many rounds. The last four have
-    /// few and long scenarios.
+    /// Beside the other families, this one runs a seed in every so many rounds. Those with few and long
+    /// scenarios run rarely.
     pub(crate) fn period(self) -> u64 {
         match self {
             Self::Faults | Self::Mistakes => 1,
+            Self::Handovers => 4,
             Self::Rollouts | Self::Mirrors => 8,
             Self::Slow => 16,
             Self::Saturation => 32,
