@@ -57,15 +57,16 @@ def parse_arguments() -> argparse.Namespace:
     return parser.parse_args()
 
 
-def select(names: list[str], options: argparse.Namespace) -> dict[str, dict[str, Sequence]]:
-    """The sequences by Kafka version and name."""
-    selected: dict[str, dict[str, Sequence]] = {}
+def select(names: list[str], options: argparse.Namespace) -> dict[tuple[str, int], dict[str, Sequence]]:
+    """The sequences by Kafka version and number of brokers, and by name."""
+    selected: dict[tuple[str, int], dict[str, Sequence]] = {}
     for area in names:
         module = importlib.import_module(f"{areas.__name__}.{area}")
         for sequence in module.sequences(random.Random(f"{area} {options.seed}"), options.rounds):
             name = f"{area}: {sequence.name}"
             if re.search("|".join(options.filters), name):
-                of_version = selected.setdefault(getattr(module, "KAFKA", kafka.VERSION), {})
+                subject = (getattr(module, "KAFKA", kafka.VERSION), getattr(module, "BROKERS", 1))
+                of_version = selected.setdefault(subject, {})
                 if of_version.setdefault(name, sequence) is not sequence:
                     raise ValueError(f"two sequences are named {name}")
     return selected
@@ -109,11 +110,11 @@ def main() -> int:
     patterns = known.load()
     report, versions = Report(), dict[str, tuple[int, int]]()
     directory = scratch_directory("differential")
-    for version, sequences in select(names, options).items():
-        with pair.start(options.sq, version, directory / version) as (reference, sq):
+    for (version, brokers), sequences in select(names, options).items():
+        with pair.start(options.sq, version, brokers, directory / f"{version}-{brokers}") as (reference, sq):
             compare(pair.Pair(reference, sq, patterns, options.verbose), sequences, options, report)
             # An older Kafka has another name for some APIs.
-            if version == kafka.VERSION:
+            if (version, brokers) == (kafka.VERSION, 1):
                 versions = advertised(sq)
                 report.check("newest versions", known.lag_errors(advertised(reference), versions))
     if panic := find_panic(directory):

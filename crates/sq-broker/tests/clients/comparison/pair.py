@@ -112,8 +112,8 @@ class Pair:
 
 
 @contextlib.contextmanager
-def start(sq: Path, version: str, directory: Path) -> Iterator[tuple[Broker, Broker]]:
-    """Yields Kafka and sq."""
+def start(sq: Path, version: str, count: int, directory: Path) -> Iterator[tuple[Broker, Broker]]:
+    """Yields the first of `count` brokers of Kafka and of sq. Clusters are not prepared for logins or groups."""
     protocol = Protocol(kafka.class_path(version))
     directory.mkdir()
     keys = directory / "keys.json"
@@ -122,15 +122,18 @@ def start(sq: Path, version: str, directory: Path) -> Iterator[tuple[Broker, Bro
     settings = KAFKA_SETTINGS | {"sasl.oauthbearer.jwks.endpoint.url": keys.as_uri()}
     java = (*kafka.TEST_JAVA, f"-Dorg.apache.kafka.sasl.oauthbearer.allowed.urls={keys.as_uri()}")
     with (
-        contextlib.closing(Cluster(sq, directory, config, standalone=True, listeners=WITH_SASL)) as ours,
-        kafka.Kafka(directory, settings=settings, version=version, java=java) as theirs,
+        contextlib.closing(Cluster(sq, directory, config, standalone=count == 1, listeners=WITH_SASL)) as ours,
+        kafka.Kafka(directory, count, settings=settings, version=version, java=java) as theirs,
     ):
-        ours.add()
+        for _ in range(count):
+            ours.add()
         brokers = (
             Broker(protocol, theirs.port, theirs.sasl_port, True),
             Broker(protocol, ours.port, ours.listener_port(1, "SASL_PLAINTEXT"), False),
         )
         for broker in brokers:
-            broker.prepare(has_share_groups=version == kafka.VERSION)
+            broker.create_barrier()
+            if count == 1:
+                broker.prepare(has_share_groups=version == kafka.VERSION)
         yield brokers
         ours.check_alive()

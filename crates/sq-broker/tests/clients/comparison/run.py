@@ -107,11 +107,14 @@ class Broker:
             raise CheckFailed(f"{api} to {'Kafka' if self.is_kafka else 'sq'}: {response['Failure']}")
         return response
 
+    def create_barrier(self) -> None:
+        """Creates the topic that `settle` changes."""
+        self.call("CreateTopics", 4, create_topic(str(BARRIER["ResourceName"])).body)
+
     def prepare(self, has_share_groups: bool) -> None:
         """Creates the users, and waits until the coordinators work."""
         for user, password in PASSWORDS.items():
             self.call("AlterUserScramCredentials", 0, {"Upsertions": [scram_credential(user, password)]})
-        self.call("CreateTopics", 4, create_topic(str(BARRIER["ResourceName"])).body)
         name = {"TransactionalId": BARRIER["ResourceName"], "TransactionTimeoutMs": 1000}
         requests: list[tuple[str, int, Message]] = [("FindCoordinator", 1, {"Key": "x", "KeyType": n}) for n in (0, 1)]
         requests += [("OffsetFetch", 2, {"GroupId": "x"}), ("InitProducerId", 0, name)]
