@@ -10,7 +10,7 @@ pub(super) struct Counters {
     pub(super) rolls: f64,
     pub(super) failure_rolls: f64,
     pub(super) expired_sessions: f64,
-    /// Without the journal's commits, which follow the steady load.
+    /// With those of the steady load, which moves between the journal and the staging log.
     pub(super) syncs: f64,
     /// Every broker reports the same log, so this is no sum.
     pub(super) metadata_entries: f64,
@@ -31,8 +31,7 @@ impl Counters {
             rolls: metrics.get("sq_rolls_total")?,
             failure_rolls: metrics.get("sq_rolls_total{trigger=\"failure\"}")?,
             expired_sessions: of_member("sq_session_expirations_total")?,
-            syncs: metrics.get("sq_disk_sync_seconds_count")?
-                - metrics.get("sq_journal_commits_total")?,
+            syncs: metrics.get("sq_disk_sync_seconds_count")?,
             metadata_entries: metrics.get("sq_raft_committed_entries")?,
             slow_brokers: of_member("sq_broker_slow")?,
         })
@@ -66,7 +65,7 @@ mod tests {
     use super::{Counters, Metrics};
 
     const STANDALONE: &str = "sq_rolls_total{trigger=\"age\"} 5\nsq_rolls_total{trigger=\"failure\"} 2\n\
-        sq_disk_sync_seconds_count 100\nsq_journal_commits_total 60\nsq_raft_committed_entries 30\n";
+        sq_disk_sync_seconds_count 40\nsq_raft_committed_entries 30\n";
 
     #[test]
     fn a_missing_series_is_an_error() {
