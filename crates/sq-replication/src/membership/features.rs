@@ -103,6 +103,15 @@ impl Cluster {
         ids.filter(|id| !state.is_removed(*id)).collect()
     }
 
+    /// The level to which a joiner raises its directory.
+    pub(super) fn level_for_joiner(&self) -> u32 {
+        match self.inner.state.borrow().feature_level() {
+            // A new cluster has yet to commit its founder's level, and the joiner must not hold it back.
+            0 => self.inner.directory.level(),
+            level => level,
+        }
+    }
+
     /// Why a broker may not join.
     pub(super) fn join_refusal(&self, join: &Join) -> Option<String> {
         let state = self.inner.state.borrow();

@@ -177,7 +177,7 @@ pub(super) struct Joined {
     pub(super) cluster_id: String,
     #[prost(uint32, tag = "2")]
     pub(super) id: u32,
-    /// The level after the joiner was added. A later rise needs its answer.
+    /// The level after the joiner was added, or the one that a new cluster will have. A later rise needs its answer.
     #[prost(uint32, tag = "3")]
     pub(super) feature_level: u32,
 }

@@ -198,7 +198,7 @@ impl<F: FileSystem> Service<F> {
             Ok(Outcome::MemberAdded(id)) => Ok(Response::Joined(Joined {
                 cluster_id: self.cluster.cluster_id().to_owned(),
                 id: id.0,
-                feature_level: self.cluster.state().feature_level(),
+                feature_level: self.cluster.level_for_joiner(),
             })),
             Ok(other) => Err(format!("unexpected outcome {other:?}").into()),
             Err(ProposeError::Rejected(rejection)) => Ok(Response::Rejected(rejection.to_string())),

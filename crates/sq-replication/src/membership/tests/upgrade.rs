@@ -114,3 +114,22 @@ async fn an_empty_founder_starts_at_the_newest_level() {
     upgrade.start(0).await;
     upgrade.assert_level(FEATURE_LEVEL);
 }
+
+#[tokio::test(start_paused = true)]
+async fn brokers_that_start_together_found_a_cluster_at_the_newest_level() {
+    // The others join at different steps of the founder's start.
+    for sync_ms in [0, 5, 10, 20, 30] {
+        let mut upgrade = Upgrade::default();
+        let slow = sq_sim::Fault::delay(Duration::from_millis(sync_ms));
+        let disk = upgrade.world.disk(0).await;
+        disk.inject(slow.on(&[sq_sim::OpKind::SyncData]));
+        upgrade.directories = (0..3).map(|host| (host, Arc::default())).collect();
+        let Upgrade { world, directories } = &mut upgrade;
+        let change =
+            |host, config: &mut ClusterConfig| config.directory = directories[&host].clone();
+        let started = world.start_all(&[0, 1, 2], change).await;
+        assert!(started.iter().all(Result::is_ok), "{started:?}");
+        sleep(2000).await;
+        upgrade.assert_level(FEATURE_LEVEL);
+    }
+}
