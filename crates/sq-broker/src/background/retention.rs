@@ -116,7 +116,9 @@ impl<F: FileSystem> Check<'_, F> {
             .expire_records(retention, topic.tiering, may_roll)
             .await
         {
-            *self.expired.lock().entry(topic.record.id).or_default() += hold.bytes;
+            let (mut expired, index) = (self.expired.lock(), partition.id().partition);
+            let by_partition = expired.entry(topic.record.id).or_default();
+            *by_partition.entry(index).or_default() += hold.bytes;
         }
     }
 

@@ -291,6 +291,14 @@ async fn a_mistyped_retention_raises_the_alert_and_is_lifted_by_the_undo() {
         cluster.configure("retention.ms", "30").await;
         cluster.expect("t", "secret", 20..20).await;
         assert_eq!(alerts(), 1);
+        // A broker that has handed the partition over cannot tell how much is left.
+        for broker in cluster.brokers.values() {
+            let id = broker.topics.current().by_name("t").unwrap().record.id;
+            let expired = [(id, [(0, 1 << 20)].into())].into();
+            let topics = Arc::downgrade(&broker.topics);
+            crate::undo::judge_expiry(&topics, &SystemClock, expired).await;
+        }
+        assert_eq!(alerts(), 1);
         assert_eq!(cluster.held().await[0].cause, "expired by retention.ms=30");
         let lifted = cluster.undo(request(None)).await.unwrap().lifted;
         assert_eq!(

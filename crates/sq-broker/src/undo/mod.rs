@@ -22,6 +22,7 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use sq_meta::internal::{Cause, HeldTopic, UNDO_LEVEL, UndoChange};
 use sq_meta::{MetaState, Operation, TopicId};
+use sq_partition::Partition;
 use sq_partition::metadata::Metadata;
 use sq_protocol::undo::Held;
 use sq_sim::{Clock, FileSystem, Instant};
@@ -36,8 +37,8 @@ const SUDDEN_FOR: Duration = Duration::from_hours(1);
 /// Well within the size of a commit.
 const CHANGES_PER_COMMIT: usize = 4096;
 
-/// The bytes that one retention check has hidden of each topic.
-pub(crate) type Expired = BTreeMap<TopicId, u64>;
+/// The bytes that one retention check has hidden, by topic and partition.
+pub(crate) type Expired = BTreeMap<TopicId, BTreeMap<u32, u64>>;
 
 /// Ends when the broker does.
 pub(crate) async fn run<F: FileSystem>(topics: Weak<Topics<F>>, clock: Arc<dyn Clock>) {
@@ -190,22 +191,29 @@ pub(crate) async fn judge_expiry<F: FileSystem>(
         .expiries
         .lock()
         .retain(|id, _| current.by_id(*id).is_some());
-    for (topic, bytes) in expired
+    for (topic, by_partition) in expired
         .into_iter()
         .filter_map(|(id, bytes)| Some((current.by_id(id)?, bytes)))
     {
         let (id, name) = (topic.record.id, &topic.record.name);
+        let expired = |p: &Partition<F>| by_partition.get(&p.id().partition).copied().unwrap_or(0);
+        let mut bytes = by_partition.values().sum();
         let last_bytes = std::mem::replace(
             &mut status.expiries.lock().entry(id).or_default().last_bytes,
             bytes,
         );
         let mut left_bytes = 0;
         for partition in topic.partitions() {
-            if plan::is_sudden(bytes, last_bytes, left_bytes)
-                && let Ok(reader) = partition.try_readable()
-            {
-                let pieces = reader.pieces().await.unwrap_or_default();
-                left_bytes += pieces.iter().map(|piece| piece.bytes).sum::<u64>();
+            if !plan::is_sudden(bytes, last_bytes, left_bytes) {
+                break;
+            }
+            match partition.try_readable() {
+                Ok(reader) => {
+                    let pieces = reader.pieces().await.unwrap_or_default();
+                    left_bytes += pieces.iter().map(|piece| piece.bytes).sum::<u64>();
+                }
+                // It has moved to another leader, so what is left of it is unknown.
+                Err(_) => bytes -= expired(partition),
             }
         }
         if plan::is_sudden(bytes, last_bytes, left_bytes) {
