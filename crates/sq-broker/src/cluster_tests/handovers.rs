@@ -11,6 +11,7 @@ use sq_sim::{Fault, OpKind, PathPattern};
 use super::*;
 use crate::handlers::describe_rolls::{Logged, roll_log};
 use crate::handlers::{Sender, queue_batches};
+use crate::http::health::has_offline_partitions;
 use crate::testing::batch;
 
 const NOT_LEADER: i16 = ResponseError::NotLeaderOrFollower.code();
@@ -100,6 +101,26 @@ async fn refusals_name_the_new_leader() {
             .iter()
             .map(|node| (node.id, node.port));
         assert!(addresses.eq(expected.map(|_| (2, 9092))));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn no_broker_reports_offline_partitions_during_a_stop() {
+    let cluster = Cluster::before_a_move().await;
+    let stopping = async {
+        let broker = &cluster.brokers[&1];
+        broker.replicator().unwrap().hand_over().await;
+        broker.cluster().unwrap().shut_down().await;
+        pass(1).await;
+    };
+    let watching = async {
+        while !cluster.brokers.values().any(|b| has_offline_partitions(b)) {
+            SystemClock.sleep(Duration::from_millis(1)).await;
+        }
+    };
+    tokio::select! {
+        () = stopping => {}
+        () = watching => panic!("a partition counts as offline"),
     }
 }
 

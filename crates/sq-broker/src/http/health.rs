@@ -36,6 +36,7 @@ pub(super) struct PartitionHealth<'a> {
 pub(super) struct ClusterView {
     pub(super) state: Arc<MetaState>,
     liveness: Option<Arc<Liveness>>,
+    own_id: BrokerId,
     brokers: usize,
     coverage: Arc<CoverageCache>,
 }
@@ -51,6 +52,7 @@ impl ClusterView {
             liveness: broker
                 .cluster()
                 .map(|cluster| cluster.liveness().borrow().clone()),
+            own_id: broker.meta.broker(),
             coverage: Arc::clone(&broker.coverage),
             state,
         }
@@ -71,6 +73,12 @@ impl ClusterView {
 
     pub(super) fn has_controller(&self) -> bool {
         self.liveness.as_ref().is_none_or(|view| view.in_session)
+    }
+
+    /// A stopping broker ends its session itself, which says nothing about the cluster.
+    fn is_stopping(&self) -> bool {
+        let liveness = self.liveness.as_ref();
+        liveness.is_some_and(|view| view.stopping.contains(&self.own_id))
     }
 
     pub(super) fn factor<F: FileSystem>(&self, topic: &Topic<F>) -> usize {
@@ -113,7 +121,8 @@ impl ClusterView {
         };
         let partition = topic.partition(index.try_into().ok()?)?;
         let is_served = if partition.is_replicated() {
-            chain.elected && self.has_controller() && self.is_alive(chain.leader)
+            let is_current = self.has_controller() || self.is_stopping();
+            chain.elected && is_current && self.is_alive(chain.leader)
         } else {
             !partition.is_unavailable()
         };
@@ -143,4 +152,12 @@ impl ClusterView {
             .filter_map(|index| self.partition(topic, index))
             .collect()
     }
+}
+
+/// Whether the metrics and the console of `broker` count any partition as offline.
+#[cfg(test)]
+pub(crate) fn has_offline_partitions<F: FileSystem>(broker: &Broker<F>) -> bool {
+    let (view, topics) = (ClusterView::of(broker), broker.topics.current());
+    let mut all = topics.in_use().flat_map(|topic| view.partitions(topic));
+    all.any(|partition| partition.health == Health::Offline)
 }

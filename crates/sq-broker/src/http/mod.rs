@@ -9,7 +9,7 @@ mod clients;
 mod decode;
 mod export;
 mod filter;
-mod health;
+pub(crate) mod health;
 mod inspector;
 mod listener;
 mod login;
