@@ -121,8 +121,10 @@ def start(sq: Path, version: str, count: int, directory: Path) -> Iterator[tuple
     config = SQ_SETTINGS.format(issuer=issuer, keys=keys)
     settings = KAFKA_SETTINGS | {"sasl.oauthbearer.jwks.endpoint.url": keys.as_uri()}
     java = (*kafka.TEST_JAVA, f"-Dorg.apache.kafka.sasl.oauthbearer.allowed.urls={keys.as_uri()}")
+    alone = count == 1
+    cluster = Cluster(sq, directory, config, standalone=True, listeners=WITH_SASL) if alone else Cluster(sq, directory)
     with (
-        contextlib.closing(Cluster(sq, directory, config, standalone=count == 1, listeners=WITH_SASL)) as ours,
+        contextlib.closing(cluster) as ours,
         kafka.Kafka(directory, count, settings=settings, version=version, java=java) as theirs,
     ):
         for _ in range(count):
@@ -133,7 +135,7 @@ def start(sq: Path, version: str, count: int, directory: Path) -> Iterator[tuple
         )
         for broker in brokers:
             broker.create_barrier()
-            if count == 1:
+            if alone:
                 broker.prepare(has_share_groups=version == kafka.VERSION)
         yield brokers
         ours.check_alive()
