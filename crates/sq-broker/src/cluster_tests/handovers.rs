@@ -105,6 +105,42 @@ async fn refusals_name_the_new_leader() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_fetch_during_the_election_is_not_refused_without_a_hint() {
+    let cluster = Cluster::before_a_move().await;
+    for disk in cluster.disks.values() {
+        let slow = Fault::delay(Duration::from_millis(50)).on(&[OpKind::SyncData]);
+        disk.inject(slow.path(PathPattern::Under("/data/@raft".into())));
+    }
+    let topics = cluster.brokers[&1].topics.current();
+    let topic = FetchTopic::default()
+        .with_topic_id(topics.by_name("t").unwrap().record.id.uuid())
+        .with_partitions(vec![
+            FetchPartition::default().with_current_leader_epoch(-1),
+        ]);
+    let request = FetchRequest::default()
+        .with_max_wait_ms(1)
+        .with_topics(vec![topic]);
+    let fetching = async {
+        while !cluster.partition(1, 0).is_opening() {
+            SystemClock.sleep(Duration::from_millis(1)).await;
+        }
+        for (version, error_code) in [(15, NOT_LEADER), (16, 0)] {
+            let (consumer, request) = (cluster.connect(1), (version, request.clone()));
+            let client = (&consumer.caller, fetch::Client::default());
+            let memory = MemoryPermit::nothing();
+            let (answer, _) = fetch::handle(&consumer.broker, client, request, memory).await;
+            let fetched = &answer.response.topics[0].partitions[0];
+            // No high watermark, so that no consumer believes that it is at the end.
+            assert_eq!(
+                (fetched.error_code, fetched.high_watermark),
+                (error_code, -1)
+            );
+        }
+    };
+    tokio::join!(cluster.transfer(0, 2), fetching);
+}
+
+#[tokio::test(start_paused = true)]
 async fn no_broker_reports_offline_partitions_during_a_stop() {
     let cluster = Cluster::before_a_move().await;
     let stopping = async {

@@ -96,20 +96,27 @@ impl<'a, F: FileSystem> Hints<'a, F> {
         response.node_endpoints = endpoints.collect();
     }
 
+    /// Also answers a partition whose leader is being elected as if it had no new records.
     pub(super) fn add_to_fetch(mut self, version: i16, answer: &mut FetchAnswer) {
         if version < LEADER_HINTS_SINCE {
             return;
         }
-        for (topic_at, topic) in answer.response.topics.iter().enumerate() {
-            for (at, fetched) in topic.partitions.iter().enumerate() {
+        for (topic_at, topic) in answer.response.topics.iter_mut().enumerate() {
+            let id = TopicId::from_uuid(topic.topic_id);
+            for (at, fetched) in topic.partitions.iter_mut().enumerate() {
                 let is_fenced = fetched.error_code == FencedLeaderEpoch.code();
                 if !is_fenced && fetched.error_code != NotLeaderOrFollower.code() {
                     continue;
                 }
                 let topics = self.broker.topics.current();
-                let topic = topics.readable_by_id(TopicId::from_uuid(topic.topic_id));
+                let topic = topics.readable_by_id(id);
                 let leader = match topic.and_then(|t| t.partition(fetched.partition_index)) {
                     Some(partition) if is_fenced => self.leader(partition),
+                    // A refusal without a hint costs librdkafka 500 ms. A later fetch gets records or a hint.
+                    Some(partition) if partition.is_replicated() && partition.is_opening() => {
+                        fetched.error_code = 0;
+                        None
+                    }
                     Some(partition) => self.other_leader(partition),
                     None => None,
                 };
