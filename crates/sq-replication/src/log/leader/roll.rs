@@ -289,12 +289,15 @@ impl Leader {
             self.resigned = true;
             return;
         }
-        // Only a roll by size always creates the files.
         let is_planned = matches!(trigger, Trigger::Size | Trigger::Age);
-        let needs_files = trigger == Trigger::Size || self.needs_files();
-        // Nor does one on full disks, where deletion depends on it.
-        let size = (needs_files && !(self.uncommitted.is_empty() && self.is_out_of_space()))
-            .then_some(self.config.roll.limits.cap_bytes);
+        let is_out_of_space = self.is_out_of_space();
+        let needs_files = if is_out_of_space {
+            // Deletion depends on an empty roll. One with entries must fail here, or it would repeat without a pause.
+            !self.uncommitted.is_empty()
+        } else {
+            trigger == Trigger::Size || self.needs_files()
+        };
+        let size = needs_files.then_some(self.config.roll.limits.cap_bytes);
         self.successor_has_files = size.is_some();
         // The trigger does not tell: a review of the placement may request the roll before the failure does.
         let health = self.context.health();
@@ -307,7 +310,7 @@ impl Leader {
             background: size.is_some()
                 && !is_urgent
                 && matches!(trigger, Trigger::Age | Trigger::Seal),
-            is_urgent,
+            is_urgent: is_urgent && !is_out_of_space,
             ..self.prepare_call()
         });
         let (replicas, key) = (&segment.replicas, self.key(successor.segment));

@@ -18,17 +18,19 @@ async fn fill(segment_bytes: u64) -> (TestCluster, u64) {
             .await
             .set_free_space(Some(free_bytes));
     }
-    let mut acknowledged = 0;
-    for attempt in 0..60 {
-        if let Ok(offset) = cluster.append(RECORD_BYTES, cluster.true_ms()).await {
-            acknowledged = offset + 1;
-        }
-        if attempt == 30 {
-            // The staging log returns its space.
-            pass(25).await;
+    let (mut acknowledged, mut before) = (0, None);
+    // The staging log returns its space in each pause.
+    while before.replace(acknowledged) != Some(acknowledged) && acknowledged < 30 {
+        pass(25).await;
+        for _ in 0..30 {
+            if let Ok(offset) = cluster.append(RECORD_BYTES, cluster.true_ms()).await {
+                acknowledged = offset + 1;
+            }
         }
     }
     assert!((5..30).contains(&acknowledged), "{acknowledged}");
+    let rolls: usize = cluster.logs().iter().map(|log| log.rolls().len()).sum();
+    assert!(rolls < 30, "{rolls}");
     (cluster, acknowledged)
 }
 
