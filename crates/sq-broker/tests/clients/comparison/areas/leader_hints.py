@@ -27,7 +27,6 @@ def hints() -> Iterator[Step]:
     topic = {"Name": "~a", "NumPartitions": -1, "ReplicationFactor": -1, "Assignments": assignments}
     yield Step("set-up", "CreateTopics", 4, {"Topics": [topic], "timeoutMs": TIMEOUT_MS})
     yield await_leadership(1)
-    yield Step("set-up", "Metadata", 7, {"Topics": [{"Name": "~a"}], "AllowAutoTopicCreation": False}, save="~a")
     for version in (9, 10, 12):
         yield produce("two refusals and a success", version, *(("~a", n, ONE) for n in range(3)))
     for version in (15, 16, 18):
