@@ -90,7 +90,7 @@ pub(crate) struct Args {
     #[arg(long, default_value_t = 6, value_parser = value_parser!(u64).range(1..=3_600))]
     seconds: u64,
     /// Seconds after which an event, or a step of one, counts as unfinished.
-    #[arg(long, value_name = "SECONDS", default_value_t = 30, value_parser = value_parser!(u64).range(1..=3_600))]
+    #[arg(long, value_name = "SECONDS", default_value_t = 120, value_parser = value_parser!(u64).range(1..=3_600))]
     limit_seconds: u64,
     /// Slow the disks by this factor, whatever the CPU does [default: 1, and up to 8 while a trial is short of CPU].
     #[arg(long, value_name = "FACTOR", value_parser = value_parser!(u32).range(1..=100))]
