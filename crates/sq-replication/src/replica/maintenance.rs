@@ -94,6 +94,11 @@ impl<F: FileSystem> Store<F> {
         intact.map(|replica| replica.size.get())
     }
 
+    /// Whether a replica here has taken an append lately.
+    pub(crate) fn has_appends(&self) -> bool {
+        self.disk.pace.has_appends()
+    }
+
     /// The total and the free bytes of the volume, if they are known.
     pub(crate) async fn space(&self) -> Option<(u64, u64)> {
         let space = self.disk.fs.disk_space(&self.disk.config.data_dir);

@@ -88,9 +88,10 @@ impl<F: FileSystem> Repair<F> {
             .await;
         let bytes = answer.ok().and_then(|answer| Some(answer.summary?.bytes));
         let rate = self.rate(Reason::Balance);
+        let yields = self.yields_to_appends(&job);
         let share = self
             .window
-            .admit(bytes, rate, Headroom::Move, self.measure())
+            .admit(bytes, rate, Headroom::Move, yields, self.measure())
             .await;
         let (report, mut outcome) = mpsc::unbounded_channel();
         // The controller gets no sizes of unverified replicas, and takes their space for free.
@@ -117,12 +118,18 @@ impl<F: FileSystem> Repair<F> {
         };
         self.is_repair_waiting.store(true, Ordering::Relaxed);
         let rate = self.rate(Reason::Repair);
+        let yields = self.yields_to_appends(&task.job);
         let share = self
             .window
-            .admit(task.bytes, rate, headroom, self.measure())
+            .admit(task.bytes, rate, headroom, yields, self.measure())
             .await;
         self.is_repair_waiting.store(false, Ordering::Relaxed);
         share
+    }
+
+    /// Whether this broker takes appends, and the job restores no lost replica.
+    pub(super) fn yields_to_appends(&self, job: &Job) -> bool {
+        matches!(job.urgency, Urgency::Drain | Urgency::Move) && self.store.has_appends()
     }
 
     /// Runs a job in the background, unless its segment has changed or is busy. `report` gets the
@@ -141,7 +148,12 @@ impl<F: FileSystem> Repair<F> {
         sq_sim::task::spawn(self.stop.clone().run_until_cancelled_owned(async move {
             let mut share = share;
             let hung = || report(Err(ReplicaError::unavailable("the copy hangs").into()));
+            let began = repair.context.node.now();
             let mut done = repair.copy_if_needed(&task, &mut share, hung).await;
+            let took = repair.context.node.now().saturating_sub(began);
+            if let Some(rest) = share.rest_after(took).filter(|_| done.is_ok()) {
+                repair.context.clock.sleep(rest).await;
+            }
             if done.is_ok() && repair.drops_too_early(&task).await {
                 done = Err(CopyError::KeptInDoubt);
             }

@@ -63,9 +63,10 @@ impl<F: FileSystem> Repair<F> {
 
     /// Gives up after a while, so that the next survey can find more urgent work.
     pub(super) async fn admit_throttled(&self, task: &Task, rate: u64) -> Option<Share> {
+        let yields = self.yields_to_appends(&task.job);
         let share = self
             .window
-            .admit(task.bytes, rate, task.job.copy?, self.measure());
+            .admit(task.bytes, rate, task.job.copy?, yields, self.measure());
         self.context.within(INTERVAL, share).await
     }
 

@@ -3,6 +3,9 @@
 //! Each copy takes a share of the window as large as its segment, which bounds their memory. One
 //! takes the whole window if its size is unknown, or if the disk has little room: heartbeats name
 //! only one copy, and each measures the disk without regard to the others.
+//!
+//! A small copy consists mostly of syncs, which the I/O scheduler cannot time. One that restores no lost
+//! replica is therefore *paced* beside appends: few run at once, and each rests before it frees its share.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,6 +25,12 @@ const HUNG_AFTER: Duration = Duration::from_secs(30);
 const MAX_HUNG: usize = 8;
 /// Shorter pauses are added up, because the timer would lengthen each.
 const MIN_PAUSE: Duration = Duration::from_millis(1);
+const MAX_PACED_BYTES: u64 = 1 << 20;
+const MAX_PACED_COPIES: u32 = 2;
+/// The rest after a paced copy, as a multiple of its duration.
+const REST: u32 = 3;
+/// The duration includes the pauses of a rate limit, which need no further rest.
+const MAX_REST: Duration = Duration::from_millis(60);
 
 #[derive(Debug)]
 pub(super) struct Window {
@@ -35,12 +44,21 @@ pub(super) struct Window {
 
 /// A part of the window, until it is dropped.
 #[derive(Debug, Default)]
-pub(super) struct Share(Option<OwnedSemaphorePermit>);
+pub(super) struct Share {
+    permit: Option<OwnedSemaphorePermit>,
+    is_paced: bool,
+}
 
 impl Share {
     fn bytes(&self) -> u32 {
-        let bytes = self.0.as_ref().map_or(0, OwnedSemaphorePermit::num_permits);
+        let permit = self.permit.as_ref();
+        let bytes = permit.map_or(0, OwnedSemaphorePermit::num_permits);
         u32::try_from(bytes).unwrap_or(WINDOW_BYTES)
+    }
+
+    /// How long to keep the share after a copy that `took` this long.
+    pub(super) fn rest_after(&self, took: Duration) -> Option<Duration> {
+        self.is_paced.then(|| (took * REST).min(MAX_REST))
     }
 
     pub(super) fn is_whole(&self) -> bool {
@@ -79,10 +97,15 @@ impl Window {
         bytes: Option<u64>,
         rate: u64,
         headroom: Headroom,
+        yields_to_appends: bool,
         measure: impl Future<Output = Usage>,
     ) -> Share {
         let (usage, credit) = &mut *self.measured.lock().await;
         let mut share = share_bytes(bytes, rate);
+        let is_paced = yields_to_appends && bytes.is_some_and(|bytes| bytes <= MAX_PACED_BYTES);
+        if is_paced {
+            share = share.max(WINDOW_BYTES / MAX_PACED_COPIES);
+        }
         let is_idle = self.shares.available_permits() == WINDOW_BYTES as usize;
         if share < WINDOW_BYTES && (is_idle || *credit < share) {
             // A copy that has the whole window could use up the room after the measurement.
@@ -93,12 +116,11 @@ impl Window {
             share = WINDOW_BYTES;
         }
         *credit = credit.saturating_sub(share);
-        Share(
-            Arc::clone(&self.shares)
-                .acquire_many_owned(share)
-                .await
-                .ok(),
-        )
+        let permit = Arc::clone(&self.shares).acquire_many_owned(share).await;
+        Share {
+            permit: permit.ok(),
+            is_paced,
+        }
     }
 
     /// Waits until the rate allows `bytes` more.
@@ -136,7 +158,7 @@ mod tests {
         let admitted = |bytes, rate, free_mib: u64| {
             let (window, mut usage) = (Window::new(), Usage::default());
             usage.set_space(1000 << 20, free_mib << 20);
-            let admit = || window.admit(bytes, rate, Headroom::Repair, async { usage });
+            let admit = || window.admit(bytes, rate, Headroom::Repair, false, async { usage });
             let shares: Vec<_> = std::iter::from_fn(|| admit().now_or_never()).collect();
             shares.len()
         };
@@ -146,5 +168,23 @@ mod tests {
         assert_eq!(admitted(None, u64::MAX, 500), 1);
         assert_eq!(admitted(Some(512), 1024, 500), 2);
         assert_eq!(admitted(Some(100), u64::MAX, 170), 1);
+    }
+
+    #[test]
+    fn only_small_copies_are_paced() {
+        let rests_ms = |bytes, took_ms| {
+            let window = Window::new();
+            let mut usage = Usage::default();
+            usage.set_space(1000 << 20, 500 << 20);
+            let admit = || window.admit(bytes, u64::MAX, Headroom::Move, true, async { usage });
+            let shares: Vec<_> = std::iter::from_fn(|| admit().now_or_never()).collect();
+            let took = Duration::from_millis(took_ms);
+            let rest_ms = |share: &Share| share.rest_after(took).map(|rest| rest.as_millis());
+            shares.iter().map(rest_ms).collect::<Vec<_>>()
+        };
+        assert_eq!(rests_ms(Some(100), 10), [Some(30); 2]);
+        assert_eq!(rests_ms(Some(100), 1000), [Some(60); 2]);
+        assert_eq!(rests_ms(Some(2 << 20), 10), [None; 4]);
+        assert_eq!(rests_ms(None, 10), [None]);
     }
 }

@@ -123,6 +123,27 @@ async fn drains_and_moves_list_many_segments_at_once() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_drain_copies_few_segments_at_once_beside_appends() {
+    let mut cluster = filled(4, SEGMENTS, 1000).await;
+    for host in 1..3 {
+        let slow = Fault::delay(Duration::from_millis(100)).path(under("@incoming".into()));
+        let disk = cluster.world.disk(host).await;
+        disk.inject(slow.on(&[OpKind::SyncAll]));
+    }
+    let mut held = held_by(&cluster, &[3]).len();
+    assert!(held > 20, "{held}");
+    drain(&cluster, 3).await;
+    for _ in 0..100 {
+        cluster.append(1, 0).await.unwrap();
+        SystemClock.sleep(Duration::from_millis(100)).await;
+        let before = std::mem::replace(&mut held, held_by(&cluster, &[3]).len());
+        // Two for each of the two targets.
+        assert!(before.saturating_sub(held) <= 4, "{before} to {held}");
+    }
+    assert_eq!(held, 0);
+}
+
+#[tokio::test(start_paused = true)]
 async fn small_replicas_are_deleted_together() {
     let mut cluster = filled(3, SEGMENTS, 1000).await;
     let slow = Fault::delay(Duration::from_millis(200)).on(&[OpKind::RemoveDir]);
