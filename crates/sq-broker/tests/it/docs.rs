@@ -94,6 +94,8 @@ fn every_relative_link_resolves() {
         root.join("crates/sq-broker/tests/fixtures/README.md"),
         root.join("crates/sq-sim-cluster/README.md"),
         root.join("sq/public-api/README.md"),
+        root.join("sq/todos/README.md"),
+        root.join(".github/SECURITY.md"),
     ];
     pages.extend(pages_in(&root.join("sq/docs")));
     pages.extend(pages_in(&root.join("diagrams")));
@@ -107,6 +109,17 @@ fn every_relative_link_resolves() {
         }
     }
     assert!(broken.is_empty(), "broken links: {broken:#?}");
+}
+
+#[test]
+fn the_index_lists_every_specification() {
+    let folder = Path::new(ROOT).join("sq/todos");
+    let index = fs::read_to_string(folder.join("README.md")).unwrap();
+    for page in pages_in(&folder) {
+        let name = page.file_name().unwrap().to_str().unwrap();
+        let is_listed = index.contains(&format!("]({name})"));
+        assert!(is_listed || name == "README.md", "{name}");
+    }
 }
 
 #[test]
