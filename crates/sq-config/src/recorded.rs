@@ -1,5 +1,9 @@
 //! The settings that decide deletions. The metadata records them, so that a broker that lost its
 //! configuration deletes nothing that it would have kept.
+//!
+//! Rules:
+//! - A new broker setting that decides a deletion belongs here, or its default would apply after such a loss.
+//!   Checked by `settings_that_nobody_gave_take_the_recorded_values_that_keep_more`.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -3,6 +3,11 @@
 //! A topic follows the current codec and timestamp type, which affect only new records. A cleanup
 //! policy deletes stored records, so a topic inherits it once, at its creation, and stores it beside
 //! its overrides. A topic's policy therefore depends on the metadata alone.
+//!
+//! Rules:
+//! - Read a topic's cleanup policy with `TopicOverrides::policy`, and parse stored configs with `from_stored`. A
+//!   broker's default could start deleting records.
+//!   Checked by `a_changed_default_starts_nothing_when_an_override_is_removed`.
 
 use toml::Value;
 

@@ -3,6 +3,13 @@
 //! An API caller chooses the path, and the file can send the broker's variables and other files to any address. So it
 //! may do that only if the operator wrote it. A caller can put text into a segment or a log, and perhaps into a file of
 //! their own account.
+//!
+//! Rules:
+//! - Credentials stay in this file. The metadata has only its path, because manifests reach the bucket.
+//!   Checked by `two_commands_move_a_topic_with_its_group_and_no_secret`.
+//! - A message that quotes a value from it passes through `Provided::hide`. The value may come from the broker's
+//!   variables.
+//!   Checked by `errors_name_the_reference_and_not_its_value`.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;

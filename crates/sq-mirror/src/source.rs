@@ -1,4 +1,9 @@
 //! Connections to the source cluster, and its metadata. Every request here only reads.
+//!
+//! Rules:
+//! - The source's responses are untrusted, and their lengths could exhaust the memory. Each needs a schema in
+//!   sq-protocol's `response_schemas.rs`.
+//!   Checked by `any_bytes_are_refused_or_decoded`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;

@@ -1,6 +1,10 @@
 //! Buckets in S3 and in directories, through the `object_store` crate.
 //!
 //! Requests run on threads of their own, because signing and encrypting a part takes milliseconds.
+//!
+//! Rules:
+//! - Never log an S3 response body. It may repeat the session token.
+//!   Checked by `an_s3_error_keeps_only_its_code_and_message`.
 
 mod directory;
 #[cfg(feature = "s3")]

@@ -4,6 +4,10 @@
 //! finish late and time out. So they queue on their leader, where no time limit applies.
 //!
 //! Invariant: a queue always moves. Work that hangs gives up its permit, and goes on without one.
+//!
+//! Rules:
+//! - Time in a queue never counts toward a time limit. Work that every partition may need at once takes a permit here.
+//!   Checked by `queued_first_appends_have_no_time_limit` and `queued_failure_rolls_cause_no_resignation`.
 
 use std::future::pending;
 use std::pin::pin;

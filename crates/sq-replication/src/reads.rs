@@ -3,6 +3,9 @@
 //! 1. Ask this broker's own replica, or else one that has not failed a read lately, if possible in this rack.
 //! 2. Ask the next one as well if that fails, or is remote and slow. The first answer wins.
 //! 3. If all report damage, catch up with the metadata: the segment may have moved.
+//!
+//! Rules:
+//! - A sealed segment can move at any time, so report none as missing before step 3.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -9,6 +9,15 @@
 //! repeats from the cleaned offset.
 //!
 //! Invariant: a tombstone gets its deadline only after every older value of its key is gone.
+//!
+//! Rules:
+//! - Commit archive segments in offset order, so that no tombstone expires before an older value of its key.
+//!   Checked by `a_crash_at_any_step_loses_no_last_value_and_revives_no_deleted_key` and
+//!   the planted bug `EarlyTombstoneDrop`.
+//! - Delete from the live log only what the archive has committed. Until then it has the only copy.
+//!   Checked by `a_crash_at_any_step_loses_no_last_value_and_revives_no_deleted_key`.
+//! - Never skip unreadable input. A restored value would outlive its tombstone.
+//!   Checked by `a_failed_or_unreadable_archive_stops_the_pass_and_is_reported`.
 
 use std::ops::Range;
 use std::sync::Arc;

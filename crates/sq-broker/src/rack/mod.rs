@@ -9,6 +9,11 @@
 //!
 //! Invariant: a follower serves only offsets that the leader of the current epoch has named. In any doubt it
 //! sends the consumer back to the leader, and never answers `OFFSET_OUT_OF_RANGE`.
+//!
+//! Rules:
+//! - A follower never decides by its own replica what is committed, because that may hold entries that a failover
+//!   drops.
+//!   Checked by `a_follower_in_doubt_sends_the_consumer_to_the_leader`.
 
 mod follower;
 mod leader;

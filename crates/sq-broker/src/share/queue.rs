@@ -2,6 +2,16 @@
 //!
 //! Fetches take records in the order of their arrival, from the batches that the queue's task has read.
 //! Each change wakes only the next fetch, or the task.
+//!
+//! Rules:
+//! - Confirm an acknowledgement only once the coordinator has synced it under the token of this leader's load. Another
+//!   leader would deliver the record again.
+//!   Checked by `an_acceptance_survives_a_power_loss_and_a_lost_tail_hides_no_new_record` and
+//!   `only_the_last_load_writes_and_no_delayed_write_undoes_a_later_one`.
+//! - Deliver nothing to a new session before that token is checked, and nothing while the progress cannot be stored. It
+//!   may be outdated.
+//!   Checked by `a_reset_reaches_a_leader_that_has_the_partition_loaded` and
+//!   `nothing_is_confirmed_or_delivered_while_the_progress_cannot_be_stored`.
 
 use std::collections::BTreeMap;
 use std::ops::Range;

@@ -1,4 +1,9 @@
 //! Reads the batches that a share group gets next, and finds the offsets that have nothing to deliver.
+//!
+//! Rules:
+//! - Pass an offset only with evidence that it has no record to deliver, and count it. A failed read is no such
+//!   evidence.
+//!   Checked by `deleted_and_compacted_offsets_are_counted_and_never_delivered`.
 
 use std::ops::Range;
 

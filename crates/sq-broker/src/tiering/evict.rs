@@ -3,6 +3,11 @@
 //! 1. finds the segments that have expired and are uploaded;
 //! 2. checks that the bucket is the cluster's, and reads back the objects that hold their records;
 //! 3. deletes the segments, unless the objects or the topic's settings have changed meanwhile.
+//!
+//! Rules:
+//! - Delete from the brokers only what was just read back, because the bucket may have lost an object. Compaction waits
+//!   for the tier's commit.
+//!   Checked by `local_retention_waits_until_the_bucket_returns_the_records` and the planted bug `EvictUnseen`.
 
 use anyhow::{Result, ensure};
 use sq_sim::FileSystem;

@@ -8,6 +8,12 @@
 //! Invariants:
 //! - Every stored manifest can be restored, and so can the state of any moment within the delete delay.
 //! - Only the bucket's uncontested writer deletes, and only while its newest manifest is intact.
+//!
+//! Rules:
+//! - Delete an object only after the manifests that list it, and only below this cluster's id. Clusters may share a
+//!   bucket.
+//!   Checked by `small_objects_are_merged_garbage_is_collected_and_then_writes_stop` and
+//!   `only_the_keys_of_this_cluster_are_parsed`.
 
 use std::collections::VecDeque;
 use std::time::Duration;

@@ -4,6 +4,14 @@
 //! local retention ([`evict`]), when [`progress`] says so. The **controller** writes [`manifests`] and
 //! deletes the objects that nothing lists ([`garbage`]). All of them first check that the bucket has
 //! no other [`writer`]. [`restore`] builds a data directory or a topic from a manifest.
+//!
+//! Rules:
+//! - No append or fetch waits for this work, and no lock that they need is held across a request. The bucket may be
+//!   slow or down.
+//!   Checked by `a_slow_bucket_delays_no_other_partition` and
+//!   `while_the_bucket_is_down_appends_go_on_and_nothing_is_deleted`.
+//! - Rewrite compacted objects oldest first. Otherwise a restored value outlives its tombstone.
+//!   Checked by `the_bucket_follows_compaction_and_a_restore_at_any_time_gives_the_right_table`.
 
 mod evict;
 mod garbage;

@@ -7,6 +7,10 @@
 //!
 //! Invariant: garbage collection deletes whatever the metadata does not list, so a take-over goes ahead only if the cluster has
 //! those records or has deleted them, or if the operator accepts the loss.
+//!
+//! Rules:
+//! - Give up only objects whose records a leader has compared. Offsets prove nothing, because an old copy reuses them.
+//!   Checked by `newer_records_are_given_up_only_on_request_even_if_their_offsets_were_reused`.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;

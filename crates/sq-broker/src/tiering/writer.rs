@@ -12,6 +12,12 @@
 //! - A copy of the bucket lacks the next claim, so all brokers that write use the same one.
 //! - A copy of the cluster that has stopped marks the bucket as contested. So does, by its mark, a data
 //!   directory that was copied. Nothing is deleted from a contested bucket until an operator takes it over.
+//!
+//! Rules:
+//! - Check the writer before every write to the bucket, and delete there only while it is uncontested. Another copy of
+//!   the cluster may need the objects.
+//!   Checked by `an_old_copy_of_a_broker_leaves_the_bucket_alone_until_it_takes_over` and
+//!   `a_copy_of_a_disk_deletes_nothing_that_the_running_original_needs`.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

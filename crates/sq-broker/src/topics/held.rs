@@ -3,6 +3,12 @@
 //! The metadata renames such a topic, and it keeps running where no client can reach it, so that
 //! transaction markers, repair and uploads still do. A standalone broker stores topics by name, so
 //! it closes the topic, moves its directory and opens it again.
+//!
+//! Rules:
+//! - `TopicMap::by_id` hides held topics, and `stored` does not. Ask `is_held` before dropping a missing topic's state,
+//!   because the topic may return.
+//!   Checked by `a_deleted_topic_returns_beside_a_new_one_of_its_name` and
+//!   `the_reassignment_of_a_held_topic_is_hidden_and_returns_with_it`.
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind::{CrossesDevices, QuotaExceeded, ResourceBusy, StorageFull};

@@ -1,4 +1,9 @@
 //! Ends holds early, so that they never cost this broker a write, a repair or a new topic.
+//!
+//! Rules:
+//! - A new limit that held data counts toward needs a release here, or a deletion would make no room.
+//!   Checked by `a_held_topic_blocks_neither_a_new_one_nor_a_drain` and
+//!   `a_disk_that_runs_short_gives_up_records_before_a_topic`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering::Relaxed;

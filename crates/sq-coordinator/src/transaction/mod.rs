@@ -11,6 +11,16 @@
 //!
 //! Invariant: a marker only repeats a committed decision. A participant ignores one whose number it
 //! has already ended, so a deposed coordinator needs no fence.
+//!
+//! Rules:
+//! - A marker ends only the transaction whose number it carries, because markers are repeated after a failover.
+//!   Checked by `a_repeated_marker_does_not_end_the_next_transaction` and the planted bug `StaleMarkerEnds`.
+//! - A partition or group opens a transaction only after step 1. Otherwise no marker might ever end it.
+//!   Checked by `batches_outside_a_transaction_and_fenced_producers_are_refused` and
+//!   `a_marker_that_overtakes_a_verified_batch_keeps_it_out`.
+//! - Sync everything that a transaction writes, whatever `sync_interval_ms` says. A crash could otherwise keep a part
+//!   of it.
+//!   Checked by `a_transaction_is_whole_or_absent_after_a_crash_at_any_step`.
 
 mod call;
 mod eviction;

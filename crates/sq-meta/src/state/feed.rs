@@ -1,4 +1,8 @@
 //! Lists what the latest revisions changed, so that a reader need not keep or scan a whole state.
+//!
+//! Rules:
+//! - Every change of the metadata must enter the feed, because background tasks visit only what is due.
+//!   Checked by `a_roll_names_only_its_partition` and `a_reader_that_may_have_missed_a_change_is_told`.
 
 use std::collections::{BTreeSet, VecDeque};
 

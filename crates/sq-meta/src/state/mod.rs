@@ -1,6 +1,11 @@
 //! The deterministic metadata state machine.
 //!
 //! Commands are validated first, so a refused one changes nothing.
+//!
+//! Rules:
+//! - Keep no `MetaState` across a change, because the change would have to copy it. The same holds for the broker's
+//!   `TopicMap` and `AccessControl`.
+//!   Checked by `a_postponed_snapshot_holds_no_earlier_state`.
 
 pub(crate) mod access;
 pub(crate) mod archive;

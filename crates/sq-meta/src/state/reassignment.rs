@@ -12,6 +12,10 @@
 //! - A reassignment finishes only when every segment is on exactly the target.
 //! - The factor belongs to the topic, so reassignments that change it begin, finish and are
 //!   cancelled together.
+//!
+//! Rules:
+//! - A new kind of segment must join `segments_to_move`, or a reassignment would finish without it.
+//!   Checked by `a_reassignment_finishes_only_when_every_segment_is_on_the_target` and `an_archive_moves_too`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -9,6 +9,13 @@
 //! Invariants:
 //! - Nothing is deleted before its release is committed, and nothing released returns.
 //! - To repair, compaction and tiering, what is held is live.
+//!
+//! Rules:
+//! - `Hide` carries the stored start, not the visible one. A start above the hidden end releases every earlier hold.
+//!   Checked by `no_window_shrinks_and_nothing_released_returns`.
+//! - Only running time ends a window. A hold's wall clock time decides nothing, because clocks jump and clusters stand
+//!   still.
+//!   Checked by `only_running_time_ends_a_hold`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

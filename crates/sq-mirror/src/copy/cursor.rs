@@ -2,6 +2,15 @@
 //!
 //! A fetch below the local end is a check: its batches are compared with the local ones. A cursor starts with the last
 //! batch, goes back there whenever the source may have changed, and goes back to the start to verify everything.
+//!
+//! Rules:
+//! - Never truncate a copy or skip a batch, since the copy may be the only one. If the source differs or is unreadable,
+//!   the partition fails.
+//!   Checked by `a_source_that_has_changed_fails_the_copy_and_deletes_nothing` and
+//!   `an_unreadable_batch_fails_at_its_offset_after_those_before_it`.
+//! - Compare the last batch again after any break of the connection, and after a change of either leader. The source
+//!   may have been truncated meanwhile.
+//!   Checked by `the_copy_ends_up_with_exactly_the_sources_batches`.
 
 use std::collections::BTreeSet;
 use std::ops::Range;

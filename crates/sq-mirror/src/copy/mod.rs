@@ -6,6 +6,13 @@
 //! 4. Each slot stores its answer, and then the failures and final ends of the fetch are committed together.
 //!
 //! A slot is either idle or owned by one job.
+//!
+//! Rules:
+//! - Only the copy writes to a mirrored topic, at an expected offset, and never past its final end. Any other write
+//!   would shift the offsets.
+//!   Checked by `a_copy_refuses_what_its_mirror_owns_until_it_is_promoted`.
+//! - Store what a fetch passes over before appending it. The log keeps no trace of missed offsets.
+//!   Checked by `missed_records_outlast_a_crash_and_need_consent`.
 
 pub(crate) mod batch;
 pub(crate) mod cursor;

@@ -7,6 +7,10 @@
 //! 2. looks for the producer's next marker, if necessary with fetches ahead of the copy;
 //! 3. stores the batch unchanged if that marker follows without a gap and has the same outcome. Otherwise a committed batch
 //!    leaves its transaction, and an aborted one becomes a gap.
+//!
+//! Rules:
+//! - Treat every topic of another sq this way, whatever its policy is now. It may have been compacted before.
+//!   Checked by `committed_records_of_a_topic_that_is_no_longer_compacted_stay_committed`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;

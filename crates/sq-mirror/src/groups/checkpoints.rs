@@ -2,6 +2,10 @@
 //!
 //! A group commits after it has written its output, to any topic. So a *checkpoint* pairs the groups' offsets with the ends that
 //! all selected partitions had afterwards. It is *reached* once every copy is stable up to its end.
+//!
+//! Rules:
+//! - Read the source's ends after its groups' offsets. Only then do they cover the groups' outputs.
+//!   Checked by `a_forced_promotion_falls_back_to_offsets_whose_outputs_were_copied`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,4 +1,10 @@
 //! Compares a group here with the same group at the source, in the partitions of a promotion.
+//!
+//! Rules:
+//! - Something missing is never agreement. A group or topic that the source does not list may be hidden, so ask for it
+//!   by name.
+//!   Checked by `groups_that_are_hidden_or_deleted_are_named_and_none_resumes_beyond_the_end` and
+//!   `a_hidden_topic_whose_copy_was_deleted_and_an_earlier_start_are_differences`.
 
 use sq_coordinator::group::{CopiedOffsets, LocalGroup, LocalOffset, PromotedLogs};
 use sq_meta::internal::Finding;

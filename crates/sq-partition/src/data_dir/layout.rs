@@ -2,6 +2,10 @@
 //!
 //! Topic and partition directories may be symbolic links or mount points, and may hold files that
 //! are not the broker's.
+//!
+//! Rules:
+//! - sq's own names in the data directory start with `@`, which no topic name can contain.
+//!   Checked by `names_that_could_leave_the_data_directory_are_refused`.
 
 use std::io;
 use std::path::Path;

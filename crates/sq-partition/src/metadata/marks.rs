@@ -1,4 +1,10 @@
 //! Keeps the data directory's [revision marks](crate::data_dir::revision) up with the metadata.
+//!
+//! Rules:
+//! - What is missing from the metadata was deleted only if the metadata is current, which the marks prove at a start.
+//!   So a standalone operation whose loss could cost records must raise them.
+//!   Checked by `outdated_metadata_is_refused_and_accepting_the_loss_keeps_the_records` and
+//!   the planted bug `TrustOldMetadata`.
 
 use std::sync::Arc;
 use std::time::Duration;

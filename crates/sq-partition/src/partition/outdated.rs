@@ -1,4 +1,8 @@
 //! Finds the objects in the bucket that compaction has outdated.
+//!
+//! Rules:
+//! - Never serve an outdated object in place of an archive segment. It may hold values whose tombstones are gone.
+//!   Checked by `an_outdated_object_brings_back_no_deleted_value`.
 
 use std::ops::Range;
 

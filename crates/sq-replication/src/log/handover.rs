@@ -16,6 +16,10 @@
 //!
 //! Invariant: nothing is acknowledged in the old epoch beyond the end that the leader has sent, and all
 //! before it is on every replica. The election is therefore right whenever it commits, and needs no fence.
+//!
+//! Rules:
+//! - A leader that has sent its end never resumes that epoch. The election may commit at any later time.
+//!   Checked by `a_leader_that_resumes_after_a_handover_is_noticed`.
 
 use std::time::Duration;
 

@@ -1,4 +1,8 @@
 //! Reads committed entries from whichever brokers hold them.
+//!
+//! Rules:
+//! - Serve nothing beyond the high watermark or a sealed end. Replicas keep uncommitted entries there.
+//!   Checked by the planted bug `ReadLocalEnd`.
 
 use std::ops::Range;
 

@@ -9,6 +9,11 @@
 //!   becomes the leader without a failover.
 //!
 //! Invariant: a broker leads at most once per epoch, so a segment has one writer.
+//!
+//! Rules:
+//! - A restarted leader goes through a failover and starts a new segment, because the replicas of the old one may
+//!   differ at their ends.
+//!   Checked by `offsets_epochs_and_producer_state_survive_failovers`.
 
 use std::pin::pin;
 use std::sync::Arc;

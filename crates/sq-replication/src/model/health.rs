@@ -1,4 +1,9 @@
 //! The brokers' health, and what it allows each of them to do.
+//!
+//! Rules:
+//! - No rule returns work to a broker that is short of room, or the work would move back and forth. Add each new rule
+//!   of placement or balancing to `tests/rules.rs`, which checks that all of them settle together.
+//!   Checked by `all_rules_reach_a_fixed_point_that_varying_free_space_does_not_upset`.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};

@@ -2,6 +2,11 @@
 //!
 //! Every broker computes the same step, so repair needs no coordinator. The possible steps are
 //! ranked from the metadata and the heartbeats, and the first whose broker has room is taken.
+//!
+//! Rules:
+//! - Never base a step on a broker's own settings. Two brokers could then each wait for the other, or both copy.
+//!   Checked by `beside_older_members_a_copy_waits_for_the_broker_that_they_expect` and
+//!   `a_copy_under_way_is_not_begun_again_elsewhere`.
 
 use sq_meta::{BrokerId, ReplicaSet, Segment};
 

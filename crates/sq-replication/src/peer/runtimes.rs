@@ -1,4 +1,8 @@
 //! Gives the control plane threads of its own, so that heartbeats and Raft never wait behind clients.
+//!
+//! Rules:
+//! - Everything that `Cluster` spawns runs on those threads, so it must do no work for clients.
+//!   Checked by `the_control_plane_runs_while_the_data_plane_is_blocked`.
 
 use std::future::poll_fn;
 use std::io;

@@ -15,6 +15,12 @@
 //! Invariant: the answer to a `Fence` covers every append of an older epoch that the replica
 //! confirms, whether before or after it. A replica that was lost answers with an error, not as empty,
 //! and one that may be short answers as [unverified].
+//!
+//! Rules:
+//! - Never skip step 4. A new leader may have fenced the replica during the sync.
+//!   Checked by `a_fence_refuses_queued_and_later_appends`.
+//! - A missing or damaged replica is not an empty one. Counting it in a failover would shorten the log.
+//!   Checked by `a_shortened_replica_does_not_answer_a_fence_as_intact` and the planted bug `WipedReplicaVotes`.
 
 mod burst;
 mod catalog;

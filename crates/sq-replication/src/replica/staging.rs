@@ -9,6 +9,11 @@
 //!
 //! Invariant: a replica's files hold all of it if they exist without the marker. Otherwise this log
 //! does, or else the replica counts as damaged.
+//!
+//! Rules:
+//! - A replica may have no files yet. Ask this log first, and trust no directory that is marked `@incomplete`.
+//!   Checked by `queries_get_the_same_answers_from_memory_and_from_files` and
+//!   `losing_the_log_or_the_files_at_any_step_shortens_no_replica`.
 
 use std::collections::BTreeMap;
 use std::io;

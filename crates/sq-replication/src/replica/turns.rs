@@ -2,6 +2,11 @@
 //!
 //! The journal and the disk serve writes about in the order in which they begin. So a write is
 //! getting closer while earlier ones complete. Later ones prove nothing: they pass a hung file.
+//!
+//! Rules:
+//! - Only writes that began before an append count as its progress. A long queue is no failure.
+//!   Checked by `one_hung_file_is_evicted_while_other_writes_complete` and
+//!   `a_follower_that_works_off_another_leaders_backlog_is_not_evicted`.
 
 use std::future::poll_fn;
 use std::pin::Pin;

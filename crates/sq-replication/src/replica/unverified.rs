@@ -8,6 +8,11 @@
 //! 5. When none is left, the broker removes the mark.
 //!
 //! Invariant: an unverified replica never decides where a log ends, and counts as no copy.
+//!
+//! Rules:
+//! - Set the mark before anything that may shorten a replica. After a crash nothing else tells that it is short.
+//!   Checked by `short_replicas_wait_for_the_intact_one_across_a_restart` and
+//!   `an_unverified_replica_offers_its_entries_but_never_votes`.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,9 @@
 //! The partitions that the upkeep of replicas must look at, so that it need not scan them all.
+//!
+//! Rules:
+//! - A cause of repair, sealing or deletion that is no change of the metadata must add its partition here, because
+//!   background tasks visit only what is due.
+//!   Checked by `only_changed_partitions_are_due` and `a_late_replica_of_a_dropped_segment_is_deleted`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -10,6 +10,10 @@
 //! journal is deleted.
 //!
 //! Invariant: an entry is freed only after its bytes are durable in their segment file.
+//!
+//! Rules:
+//! - A checkpoint reports its progress as it goes, because nothing else admits appends to a full journal.
+//!   Checked by `a_full_journal_admits_appends_throughout_a_checkpoint`.
 
 use std::io;
 use std::sync::Arc;

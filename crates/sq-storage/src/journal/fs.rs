@@ -1,4 +1,9 @@
 //! The file system wrapper: tracks segment files, and releases them before their names change.
+//!
+//! Rules:
+//! - Reach segment files only through the broker's file system. Their newest bytes may be in the journal, which must
+//!   release a file before anything else changes it.
+//!   Checked by `replay_skips_released_files` and `crash_at_every_step_of_a_journaled_switch`.
 
 use std::io;
 use std::path::{Path, PathBuf};

@@ -1,4 +1,9 @@
 //! The classes of I/O, and the class of the running task.
+//!
+//! Rules:
+//! - Background I/O names its class with [`IoClass::scope`], or it counts as an append or a consumer's read. Spawned
+//!   tasks do not inherit it.
+//!   Checked by `io_counts_for_its_disk_and_class_and_cached_reads_for_none`.
 
 tokio::task_local! {
     static CURRENT: IoClass;

@@ -3,6 +3,17 @@
 //! Sealed segments in the manifest are trusted, and the others are scanned. Each segment ends where the
 //! next begins. A torn tail is left in place and the next append goes to a new file. Recovery therefore
 //! destroys no data, needs no disk space and can be interrupted at any point.
+//!
+//! Rules:
+//! - Readable does not mean durable. After a process crash the page cache holds unsynced bytes, so rewrite and sync
+//!   them before relying on them.
+//!   Checked by `recovery_sync_without_a_rewrite_is_noticed`.
+//! - A bad frame is damage if a later frame or the manifest proves that it was committed. Otherwise it is a torn write,
+//!   which was never acknowledged.
+//!   Checked by `corruption_before_a_later_frame_is_damage_not_a_torn_write` and
+//!   `partially_written_record_is_a_torn_write`.
+//! - Match frames by segment id, because a recycled file still holds valid frames of its previous segment.
+//!   Checked by `a_search_for_frames_of_any_segment_is_noticed`.
 
 mod adoption;
 mod chain;

@@ -127,6 +127,27 @@ fn zero_fill_stays_ahead_of_appends_and_never_overwrites_data() {
     }
 }
 
+#[test]
+fn zero_fill_never_syncs() {
+    block_on(async {
+        let machine = machine(1, MaintenanceMode::Handed);
+        let mut log = machine.open().await;
+        let mut fills = 0;
+        for _ in 0..200 {
+            append(&mut log, 8_000).await;
+            machine.clock.advance(Duration::from_millis(1));
+            machine.fs.take_trace();
+            log.maintenance().run().await.unwrap();
+            let mut ops = machine.fs.take_trace();
+            ops.retain(|op| *op.path == *segment(0));
+            fills += ops.iter().filter(|op| op.kind == OpKind::ZeroRange).count();
+            let is_sync = |op: &Op| matches!(op.kind, OpKind::SyncData | OpKind::SyncAll);
+            assert!(!ops.iter().any(is_sync));
+        }
+        assert!(fills > 1, "{fills}");
+    });
+}
+
 /// The bytes zeroed ahead in the newest segment; the others take no more writes.
 fn total_ahead_of(files: &BTreeMap<Arc<Path>, Asked>, segments: &[sq_storage::SegmentInfo]) -> u64 {
     files[segments.last().unwrap().path.as_path()].ahead()

@@ -1,4 +1,8 @@
 //! One broker's part of `sq topic purge`: erases its copies of released records, and reports what is left.
+//!
+//! Rules:
+//! - A purge reports only what it checked, so a new place that stores records needs a check here.
+//!   Checked by `a_purge_reports_what_it_could_not_erase`.
 
 use std::collections::BTreeSet;
 

@@ -6,6 +6,12 @@
 //! 4. The leader finishes the records. After a failure it keeps them, and repeats from step 2.
 //!
 //! A crash between the last two steps repeats dead letters. None is lost.
+//!
+//! Rules:
+//! - Finish a record only once its dead letter is synced, or a crash would lose both.
+//!   Checked by `a_record_is_not_finished_while_its_dead_letter_is_not_synced`.
+//! - Write with the rights of the user who chose the topic, or a group's setting would bypass the ACLs.
+//!   Checked by `a_group_setting_gives_no_access_to_a_topic`.
 
 mod letters;
 mod topic;

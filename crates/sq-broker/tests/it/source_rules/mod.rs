@@ -1,5 +1,5 @@
 //! The workspace's source rules: nothing imports `compat`, no folder is on a cycle of imports,
-//! crates depend only downward, and none holds more than 30% of the lines.
+//! crates depend only downward, none holds more than 30% of the lines, and the tests that headers name exist.
 
 #![expect(clippy::disallowed_methods, reason = "reads the source tree")]
 
@@ -166,6 +166,13 @@ fn a_large_crate_is_found_however_lines_are_counted() {
         plant("sq-b/src/lib.rs", &format!("mod tests {{\n{lines}}}")).len(),
         3
     );
+}
+
+#[test]
+fn a_rule_that_names_a_missing_test_is_found() {
+    let file = "sq-a/src/rule.rs";
+    let text = "//! Checked by `here` and\n//! `gone`. Not `this`.\nasync fn here() {}";
+    assert_eq!(plant(file, text), [format!("{file} names no test: gone")]);
 }
 
 #[test]

@@ -42,6 +42,7 @@ impl Workspace {
             cycles(&imports, &trails),
             self.upward_dependencies(),
             self.large_crates(),
+            self.missing_tests(),
         ]
         .concat()
     }
@@ -79,6 +80,31 @@ impl Workspace {
                         "{name} depends on {dependency}, which is later in the code map"
                     ));
                 }
+            }
+        }
+        found
+    }
+
+    /// The names after "Checked by" in a module's header are functions or planted bugs.
+    fn missing_tests(&self) -> Vec<String> {
+        let mut known = BTreeSet::new();
+        for (path, text) in &self.files {
+            for line in text.lines().map(str::trim_start) {
+                let line = line.strip_prefix("async ").unwrap_or(line);
+                let function = line.strip_prefix("fn ").and_then(|f| f.split('(').next());
+                let bug = line.strip_suffix(',');
+                known.extend(function.or(bug.filter(|_| path.ends_with("/mutants.rs"))));
+            }
+        }
+        let mut found = Vec::new();
+        for (path, text) in &self.files {
+            let header = text.lines().take_while(|line| line.starts_with("//!"));
+            let header: String = header.collect();
+            for rest in header.split("Checked by").skip(1) {
+                let sentence = rest.split('.').next().unwrap();
+                let names = sentence.split('`').skip(1).step_by(2);
+                let missing = names.filter(|name| !known.contains(name));
+                found.extend(missing.map(|name| format!("{path} names no test: {name}")));
             }
         }
         found

@@ -1,5 +1,13 @@
 //! Deletions that go through the undo window. They only commit a hold, which raises the start
 //! offset that clients see. The broker deletes the records once the hold is released.
+//!
+//! Rules:
+//! - A deletion for a user calls `hide_records` or `expire_records`, so that it can be undone. Files go only after the
+//!   release is committed.
+//!   Checked by `trimmed_records_are_hidden_from_every_read_and_return`.
+//! - Clients read with `try_readable`. Background work that decides what is stored, such as compaction and uploads,
+//!   reads with `try_stored`. Otherwise it would drop records that can return.
+//!   Checked by `trimmed_records_are_hidden_from_every_read_and_return`.
 
 use std::ops::Range;
 

@@ -15,6 +15,11 @@
 //!
 //! Invariant: an entry is acknowledged only after all earlier ones, and only once every replica of
 //! its segment has synced it. A failover can therefore rely on any one intact replica.
+//!
+//! Rules:
+//! - Acknowledge nothing that a replica has yet to sync, a duplicate included, since a failover may choose that
+//!   replica.
+//!   Checked by the planted bug `EarlyDuplicateAck`.
 
 use std::time::Duration;
 

@@ -2,6 +2,10 @@
 //!
 //! A throttle may be forgotten, so it never holds up a repair. A throttled copy does not block the
 //! queue, and goes on at the rate of repair once a repair waits for it or its own segment needs one.
+//!
+//! Rules:
+//! - Only a copy that restores no lost replica may wait here.
+//!   Checked by `a_reassignment_to_a_higher_factor_is_throttled_until_a_replica_is_lost`.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;

@@ -1,4 +1,12 @@
 //! Tells apart the reasons for which a replay fails, because each has another remedy.
+//!
+//! Rules:
+//! - An I/O error is not a loss, because it may pass. Retry it first, and never offer to give up records that are still
+//!   readable.
+//!   Checked by `a_passing_error_at_any_step_of_a_replay_loses_nothing`.
+//! - An accepted loss holds for one attempt. Look again before giving anything up, and store no acceptance that a later
+//!   loss could use.
+//!   Checked by `an_accepted_loss_waits_for_the_retries_and_for_its_announcement`.
 
 use std::io::{self, ErrorKind};
 

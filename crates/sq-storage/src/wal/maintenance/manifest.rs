@@ -1,4 +1,8 @@
 //! The manifest of an open log: appends lines, or replaces the file atomically.
+//!
+//! Rules:
+//! - No append waits for the manifest or fails with it, because recovery can scan the segments instead.
+//!   Checked by `unwritable_manifest_does_not_block_appends`.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};

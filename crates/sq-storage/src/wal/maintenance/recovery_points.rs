@@ -1,4 +1,9 @@
 //! Writes the recovery points of the active segment.
+//!
+//! Rules:
+//! - Recovery trusts a recovery point. So it may cover only synced bytes, and its state snapshot must be durable first.
+//!   Checked by `recovery_point_covering_unsynced_data_is_noticed` and
+//!   `snapshot_is_synced_in_the_background_before_the_recovery_point`.
 
 use std::io;
 use std::sync::atomic::Ordering;

@@ -5,6 +5,10 @@
 //!
 //! Ranges are claimed ahead of the write position, and an append that reaches one waits for it. A
 //! cancelled fill may still complete at any time, so the segment ends before its range.
+//!
+//! Rules:
+//! - Zero-filling never syncs. It could consume an error that belongs to the records in that file.
+//!   Checked by `zero_fill_never_syncs`.
 
 use std::io;
 use std::ops::Range;

@@ -1,4 +1,9 @@
 //! Tracks whether a segment's file is safe to recycle.
+//!
+//! Rules:
+//! - A cancelled I/O call may still run. Give up the file before any operation whose late execution could do harm, and
+//!   taint its flag so that it is not recycled.
+//!   Checked by `cancelled_io_does_not_reach_the_files_next_segment` and `tainted_file_is_not_recycled`.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 

@@ -1,4 +1,9 @@
 //! Writes and syncs the active segment, and handles failures.
+//!
+//! Rules:
+//! - Never write or sync a file again after its sync failed, because the kernel may have marked the lost pages clean.
+//!   The exception is rewriting every unsynced byte from another copy, as recovery and journal checkpoints do.
+//!   Checked by `a_sync_that_is_retried_on_the_same_file_is_noticed`.
 
 use std::io;
 

@@ -1,4 +1,9 @@
 //! Interval syncing: keeps acknowledged frames in memory until they are durable.
+//!
+//! Rules:
+//! - Record no seal while acknowledged, unsynced records are being rewritten to a new segment. The old file may hold
+//!   their only copy.
+//!   Checked by `process_crash_after_maintenance_during_a_rewrite_loses_nothing`.
 
 use std::sync::Arc;
 

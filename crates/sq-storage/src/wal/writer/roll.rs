@@ -1,4 +1,12 @@
 //! Creates, rolls and seals segments.
+//!
+//! Rules:
+//! - Creating, renaming or deleting a file is durable only after a directory sync. Until then a new file can vanish,
+//!   and a deleted one reappear.
+//!   Checked by `directories_that_are_not_synced_are_noticed`.
+//! - A seal by size is decided before the write that would pass the cap, so that the cap holds. A frame larger than a
+//!   segment gets its own.
+//!   Checked by `rotates_by_size` and `a_record_larger_than_a_segment_gets_one_of_its_own`.
 
 use std::path::Path;
 use std::sync::Arc;

@@ -1,4 +1,15 @@
 //! Switches to a prepared successor.
+//!
+//! Rules:
+//! - A segment ends at its real committed end. The successor's base offset is bound at the switch, because appends go
+//!   on until then.
+//!   Checked by `a_base_bound_when_the_successor_is_prepared_is_noticed`.
+//! - With a successor ready, the switch needs no I/O and no append waits for metadata. The seal commit, rename, index
+//!   and manifest update start after the crossing record is written.
+//!   Checked by `the_first_append_after_a_switch_costs_what_any_append_costs`.
+//! - Under sq-roll's `RollingWriter`, a late successor causes a bounded overrun and then backpressure. A bare
+//!   `WalWriter` creates the file on the append path instead, at three syncs rather than one.
+//!   Checked by `a_late_successor_causes_overrun_then_a_wait_then_a_retriable_error`.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

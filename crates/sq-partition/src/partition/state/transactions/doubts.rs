@@ -9,6 +9,12 @@
 //! - A reader finds the marker, in a repaired segment or in the bucket.
 //!
 //! The unread offsets are in doubt too, in case they become readable.
+//!
+//! Rules:
+//! - A replay passes unread offsets with `PartitionState::skip_to`, and no batch in doubt gets an outcome. A guess
+//!   could show aborted records.
+//!   Checked by `a_replay_past_damage_guesses_no_outcome_and_leaves_no_transaction_open` and
+//!   the planted bug `IgnoreLostMarker`.
 
 use std::collections::BTreeMap;
 use std::ops::{Range, RangeInclusive};
