@@ -15,6 +15,9 @@ use sq_sim::{Clock, Instant};
 
 /// The rest after a job, as a multiple of its duration.
 const REST: u32 = 4;
+/// A fast disk would otherwise run enough jobs to delay most appends, which wait for several brokers.
+const SHORT_JOB_REST: u32 = 15;
+const LONGEST_SHORT_JOB_REST: Duration = Duration::from_millis(40);
 /// A job that takes longer holds up no other, and the rest after it is no longer.
 const LONGEST_TURN: Duration = Duration::from_millis(500);
 /// Work is paced for this long after an append is noticed.
@@ -85,7 +88,9 @@ impl Pace {
         }
         let began = clock.now();
         let output = timeout(clock, LONGEST_TURN, &mut job).await;
-        let rest = ((clock.now() - began) * REST).min(LONGEST_TURN);
+        let took = clock.now() - began;
+        let least = (took * SHORT_JOB_REST).min(LONGEST_SHORT_JOB_REST);
+        let rest = (took * REST).clamp(least, LONGEST_TURN);
         *rests_until = clock.now() + rest * (100 - pressure.0) / 100;
         drop(rests_until);
         match output {
@@ -107,6 +112,8 @@ mod tests {
         let cases = [
             (false, 0, 10, [0, 0, 0]),
             (true, 0, 10, [0, 50, 100]),
+            (true, 0, 1, [0, 16, 32]),
+            (true, 0, 5, [0, 45, 90]),
             (true, 50, 10, [0, 30, 60]),
             (true, 100, 10, [0, 0, 0]),
             // Jobs that hang.
