@@ -154,7 +154,9 @@ async fn losing_the_leader_of_many_partitions_takes_proportional_time_and_entrie
         assert_eq!((cost.most_epochs, cost.replicas), (1, partitions as usize));
         // Only a few handovers run at once, so they share fewer entries and syncs.
         let share = partitions * if is_clean { 3 } else { 1 };
-        assert!(cost.raft_entries <= 20 + u64::from(share) / 2, "{cost:?}");
+        // At worst each has two entries of its own: the no-op and the election.
+        let halves = u64::from(partitions) * if is_clean { 4 } else { 1 };
+        assert!(cost.raft_entries <= 20 + halves / 2, "{cost:?}");
         assert!(
             cost.time <= Duration::from_millis(10) * (200 + share),
             "{cost:?}"
