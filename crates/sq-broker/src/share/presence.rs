@@ -3,8 +3,8 @@
 //! A lock measures the member's own time, so queues add the time for which the broker held the member back.
 //!
 //! Rules:
-//! - Only the member's own time and acts end a delivery, because a record has few. A new wait or closure in the broker
-//!   must be noted here.
+//! - Only the member's own time and acts end a delivery, because deliveries are limited. A new wait or closure in the
+//!   broker must be noted here.
 //!   Checked by `only_a_connection_that_the_client_closed_uses_up_a_delivery` and
 //!   `a_throttled_worker_has_its_whole_lock_duration`.
 
