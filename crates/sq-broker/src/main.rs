@@ -208,13 +208,7 @@ fn main() -> ExitCode {
         .thread_keep_alive(THREAD_KEEP_ALIVE)
         .build();
     let code = match runtime {
-        Ok(runtime) => {
-            let code = runtime.block_on(run(cli.command, &log));
-            if code != ExitCode::SUCCESS {
-                runtime.block_on(sq_cli::explain_failure());
-            }
-            code
-        }
+        Ok(runtime) => runtime.block_on(run(cli.command, &log)),
         Err(error) => {
             tracing::error!(%error, "the runtime can't be started");
             ExitCode::FAILURE

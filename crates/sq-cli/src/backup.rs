@@ -7,17 +7,17 @@ use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
 use clap::Args;
-use serde::de::DeserializeOwned;
+use sq_protocol::admin_command::Command;
 use sq_protocol::backup::{
     Backup, BucketStatus, Standing, TakeOver, TakeOverCheck, UploadStatus, Uploads,
 };
-use sq_protocol::cluster_admin::AdminCommand;
+use sq_protocol::cluster_admin::{AdminCommand, admin};
 use sq_sim::{Clock, SystemClock};
 
-use crate::cluster::call_admin;
+use crate::admin::{call_admin, is_too_old};
 use crate::cluster_client::{Broker, ClusterClient, Route};
+use crate::flags;
 use crate::output::{Cell, Format, FormatFlag, Table, note};
-use crate::{finish, flags};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const NOTE_INTERVAL: Duration = Duration::from_secs(5);
@@ -125,9 +125,10 @@ impl Waiting {
 
 impl BackupArgs {
     pub(crate) async fn run(self) -> ExitCode {
+        let context = self.broker.context();
         let mut output = String::new();
         let result = self.execute(&mut output).await;
-        finish(output.as_bytes(), result)
+        context.finish(output.as_bytes(), result).await
     }
 
     async fn execute(&self, output: &mut String) -> Result<()> {
@@ -146,14 +147,18 @@ impl BackupArgs {
             self.write_manifest(&mut client, false).await?
         };
         let waiting = self.wait_for_uploads(&mut client, first.manifest).await?;
-        waiting.lost().for_each(note);
+        waiting
+            .lost()
+            .for_each(|line| self.broker.context().note(line));
         let missing = waiting.describe();
         // Twice, so that one damaged manifest costs nothing.
         self.write_manifest(&mut client, false).await?;
         let backup = self.write_manifest(&mut client, false).await?;
         if compare_buckets(&mut client).await? == Standing::Contested {
             let standing = Standing::Contested;
-            note(format_args!("{}; {}", standing.cause(), standing.remedy()));
+            self.broker
+                .context()
+                .note(format_args!("{}; {}", standing.cause(), standing.remedy()));
         }
         *output = render(&backup, missing.is_none(), self.format.get())?;
         match missing {
@@ -169,14 +174,14 @@ impl BackupArgs {
             able = Some((Route::Any, TakeOver::AcceptDataLoss));
         } else {
             for (id, route) in client.every_broker().await? {
-                match self.call(client, route, &AdminCommand::CheckTakeOver).await {
+                match self.call(client, route, &admin::CheckTakeOver {}).await {
                     Ok(found) => {
                         check.merge(found);
                         able = Some((route, TakeOver::Compared(check.compared)));
                     }
                     // The take-over fails if this broker had anything to compare.
                     Err(error) if error.is::<crate::TopicError>() || is_too_old(&error) => {
-                        note(format_args!(
+                        self.broker.context().note(format_args!(
                             "broker {id} has not compared its records: {error}"
                         ));
                     }
@@ -186,10 +191,7 @@ impl BackupArgs {
             check.require_no_loss()?;
         }
         if let Some((route, grounds)) = able {
-            match self
-                .call(client, route, &AdminCommand::TakeOver(grounds))
-                .await
-            {
+            match self.call(client, route, &admin::TakeOver { grounds }).await {
                 Err(error) if is_too_old(&error) => {}
                 outcome => return outcome,
             }
@@ -204,17 +206,17 @@ impl BackupArgs {
     }
 
     async fn write_manifest(&self, client: &mut ClusterClient, take_over: bool) -> Result<Backup> {
-        let command = AdminCommand::WriteManifest { take_over };
+        let command = admin::WriteManifest { take_over };
         self.call(client, Route::Any, &command).await
     }
 
     /// The command's requests share a slow link with the uploads, so it may take as long as they may.
-    async fn call<T: DeserializeOwned>(
+    async fn call<C: Command<Set = AdminCommand>>(
         &self,
         client: &mut ClusterClient,
         route: Route<'_>,
-        command: &AdminCommand,
-    ) -> Result<T> {
+        command: &C,
+    ) -> Result<C::Response> {
         client.patience = Duration::from_millis(self.wait.unsigned_abs());
         let answer = call_admin(client, route, command).await;
         client.patience = Duration::ZERO;
@@ -229,12 +231,12 @@ impl BackupArgs {
         request: u64,
     ) -> Result<Uploads> {
         if self.verify || self.take_over {
-            let verified = call_admin(client, route, &AdminCommand::Verify { request }).await;
+            let verified = call_admin(client, route, &admin::Verify { request }).await;
             if self.verify || !verified.as_ref().is_err_and(is_too_old) {
                 return verified;
             }
         }
-        call_admin(client, route, &AdminCommand::Upload { request }).await
+        call_admin(client, route, &admin::Upload { request }).await
     }
 
     async fn wait_for_uploads(&self, client: &mut ClusterClient, request: u64) -> Result<Waiting> {
@@ -250,7 +252,9 @@ impl BackupArgs {
                 let mut uploads = match self.ask(client, route, request).await {
                     Ok(uploads) => uploads,
                     Err(error) if error.is::<crate::TopicError>() => {
-                        note(format_args!("broker {id}: {error}"));
+                        self.broker
+                            .context()
+                            .note(format_args!("broker {id}: {error}"));
                         continue;
                     }
                     Err(error) => bail!("broker {id}: {error}"),
@@ -290,7 +294,7 @@ impl BackupArgs {
                     deleted.take_stuck()
                 };
                 if let Some(reason) = left_out.describe() {
-                    note(format_args!(
+                    self.broker.context().note(format_args!(
                         "warning: the backup lacks records of deleted topics: {reason}"
                     ));
                 }
@@ -310,7 +314,7 @@ impl BackupArgs {
                     .describe()
                     .or_else(|| deleted.describe())
                     .into_iter()
-                    .for_each(note);
+                    .for_each(|line| self.broker.context().note(line));
                 noted_at = now;
             }
             SystemClock.sleep(POLL_INTERVAL).await;
@@ -318,15 +322,11 @@ impl BackupArgs {
     }
 }
 
-fn is_too_old(error: &anyhow::Error) -> bool {
-    error.to_string().contains("too old")
-}
-
 /// What the brokers find in their bucket. Fails unless that is the same bucket.
 async fn compare_buckets(client: &mut ClusterClient) -> Result<Standing> {
     let mut found = Vec::new();
     for (id, route) in client.every_broker().await? {
-        match call_admin(client, route, &AdminCommand::CheckBucket).await {
+        match call_admin(client, route, &admin::CheckBucket {}).await {
             Ok(status) => found.push((id, status)),
             // A broker that is down or older is checked when it next uses the bucket.
             Err(error) if error.is::<crate::TopicError>() || is_too_old(&error) => {}

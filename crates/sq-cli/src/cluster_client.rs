@@ -11,7 +11,9 @@ use sq_client::{ClientError, Config, ConfigSource, Dialer, request};
 pub(super) use sq_client::{ClusterClient, Route, accepted, check, first, is_transient};
 
 use super::bootstrap::AddressList;
+use super::context::Context;
 use super::credentials::SecurityFlags;
+use super::diagnosis::Contact;
 use super::profile::{Connection, ProfileFlag};
 use super::registry::{RegistryFlags, URL_FLAG};
 
@@ -36,9 +38,16 @@ pub struct Broker {
     /// Decided once, so that a command that reconnects stays with its cluster.
     #[arg(skip)]
     connection: OnceLock<Box<Connection>>,
+    #[arg(skip)]
+    context: Context,
 }
 
 impl Broker {
+    #[doc(hidden)]
+    pub fn context(&self) -> Context {
+        self.context.clone()
+    }
+
     /// Whether a flag or a variable gives an address or a profile.
     #[doc(hidden)]
     pub fn is_named(&self) -> bool {
@@ -122,8 +131,8 @@ impl ConfigSource for Broker {
         dialer: &Dialer,
         outcome: Result<&sq_config::HostPort, &ClientError>,
     ) {
-        crate::suggestion::set_flags(self.flags());
-        crate::diagnosis::record(dialer, outcome);
+        self.context
+            .record(self.flags(), Contact::of(dialer, outcome));
     }
 
     async fn config(&self) -> Result<Config, ClientError> {

@@ -6,15 +6,12 @@
 //! 2. If it fails, that broker is asked for metadata. An answer with a controller ends the search.
 //! 3. Otherwise it is asked for its status, which sq gives without a quorum, but not without a login.
 
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use kafka_protocol::messages::MetadataRequest;
 use sq_client::{ClientError, Connection, Dialer};
 use sq_config::HostPort;
 use sq_protocol::cluster_admin::{AdminCommand, ClusterAdminRequest, ClusterStatus, Readiness};
-
-use crate::output::note;
 
 /// A broker may wait four seconds for its peers before it gives its status.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
@@ -26,23 +23,31 @@ const NEEDS_LOGIN: &str =
 const NO_STATUS: &str = "the broker cannot reach a controller; ask an administrator to check that a \
     majority of the voters is running";
 
-enum Contact {
+/// The outcome of an attempt to connect.
+pub(crate) enum Contact {
     Connected(HostPort, Box<Dialer>),
     Unanswered,
 }
 
-/// The outcome of the process's last attempt to connect.
-static CONTACT: Mutex<Option<Contact>> = Mutex::new(None);
-
-pub(crate) fn record(dialer: &Dialer, outcome: Result<&HostPort, &ClientError>) {
-    *CONTACT.lock().unwrap_or_else(PoisonError::into_inner) = match outcome {
-        Ok(address) => Some(Contact::Connected(address.clone(), dialer.clone().into())),
-        Err(error) if is_closed(error) || matches!(error, ClientError::Timeout { .. }) => {
-            Some(Contact::Unanswered)
+impl Contact {
+    pub(crate) fn of(dialer: &Dialer, outcome: Result<&HostPort, &ClientError>) -> Option<Self> {
+        match outcome {
+            Ok(address) => Some(Self::Connected(address.clone(), dialer.clone().into())),
+            Err(error) if is_closed(error) || matches!(error, ClientError::Timeout { .. }) => {
+                Some(Self::Unanswered)
+            }
+            // It names its cause, and a refused login must not be repeated.
+            Err(_) => None,
         }
-        // It names its cause, and a refused login must not be repeated.
-        Err(_) => None,
-    };
+    }
+
+    /// The cause of a command's failure, if that lies in the broker's state.
+    pub(crate) async fn cause(self) -> Option<String> {
+        match self {
+            Self::Connected(address, dialer) => Box::pin(find_cause(&address, *dialer)).await,
+            Self::Unanswered => Some(NOT_SERVING.to_owned()),
+        }
+    }
 }
 
 fn is_closed(error: &ClientError) -> bool {
@@ -54,22 +59,6 @@ fn is_closed(error: &ClientError) -> bool {
             ..
         } => matches!(error.kind(), BrokenPipe | ConnectionReset | UnexpectedEof),
         _ => false,
-    }
-}
-
-/// Follows the error of a failed command with its cause, if that lies in the broker's state.
-pub async fn explain_failure() {
-    let contact = CONTACT
-        .lock()
-        .unwrap_or_else(PoisonError::into_inner)
-        .take();
-    let cause = match contact {
-        Some(Contact::Connected(address, dialer)) => Box::pin(find_cause(&address, *dialer)).await,
-        Some(Contact::Unanswered) => Some(NOT_SERVING.to_owned()),
-        None => None,
-    };
-    if let Some(cause) = cause {
-        note(cause);
     }
 }
 

@@ -1,6 +1,12 @@
 //! The `sq` commands that act as Kafka clients, and the output formats of all commands.
 //!
 //! This crate is internal. Only the items that `sq-broker` re-exports are stable.
+//!
+//! Rules:
+//! - Print through `finish`, `note` or `terminal::write`, which escape what clients have chosen for a terminal. Checked by
+//!   `control_bytes_are_escaped_and_json_keeps_its_meaning`.
+//! - Print a message that may suggest a command through the command's `Context`, which adds the connection flags. Checked by
+//!   `each_command_has_its_own_flags`.
 
 #![expect(
     missing_docs,
@@ -9,6 +15,7 @@
 )]
 
 mod acl;
+mod admin;
 mod backup;
 mod bootstrap;
 mod client;
@@ -20,6 +27,7 @@ mod completions;
 mod config;
 mod confirm;
 mod consume;
+mod context;
 mod credentials;
 mod delimiter;
 pub mod demo;
@@ -61,7 +69,7 @@ pub use config::SettingsCommand;
 pub use consume::ConsumeArgs;
 #[cfg(fuzzing)]
 pub use consume::fuzz_format;
-pub use diagnosis::explain_failure;
+pub use context::Context;
 #[cfg(fuzzing)]
 pub use fuzz::fuzz_client_properties;
 pub use group::{GroupCommand, GroupSubcommand, ResetArgs};

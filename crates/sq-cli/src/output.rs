@@ -12,8 +12,9 @@ use unicode_width::UnicodeWidthStr as _;
 const MAX_COLUMN_WIDTH: usize = 100;
 
 /// Tells the user something on standard error, which keeps piped output unchanged.
+///
+/// A message that may suggest a command goes through the command's [`Context`](crate::Context).
 pub fn note(message: impl std::fmt::Display) {
-    let message = crate::suggestion::complete(&message.to_string());
     let _ = crate::terminal::write(io::stderr(), format!("sq: {message}\n").as_bytes());
 }
 

@@ -13,8 +13,8 @@ use serde_json::Value;
 use sq_config::{QuotaKind, Unit};
 
 use crate::cluster_client::{Broker, ClusterClient, Route, check, first, text};
+use crate::key_value;
 use crate::output::{Cell, FormatFlag, Table, note};
-use crate::{finish, key_value};
 
 /// Stands for a default entity in listings, as in Kafka's tool.
 const DEFAULT: &str = "<default>";
@@ -174,12 +174,17 @@ impl Entity {
 }
 
 impl QuotaArgs {
+    fn broker(&self) -> &Broker {
+        let (QuotaCommand::List { broker, .. }
+        | QuotaCommand::Set { broker, .. }
+        | QuotaCommand::Unset { broker, .. }) = &self.command;
+        broker
+    }
+
     /// Runs the command and returns its exit code.
     pub async fn run(self) -> ExitCode {
-        match self.output().await {
-            Ok(output) => finish::<String>(output.as_bytes(), Ok(())),
-            Err(error) => finish(&[], Err(error)),
-        }
+        let context = self.broker().context();
+        context.finish_with(self.output().await).await
     }
 
     async fn output(&self) -> Result<String> {

@@ -4,14 +4,13 @@ use std::num::NonZeroUsize;
 use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
-use sq_protocol::cluster_admin::AdminCommand;
 use sq_protocol::restore::{
-    Loss, PartitionOffsets, Point, PointFilter, PointPage, PointQuery, Progress, RestoreCommand,
-    RestoredTopic, TopicRestore,
+    Loss, PartitionOffsets, Point, PointFilter, PointPage, PointQuery, Progress, RestoredTopic,
+    TopicRestore, restore_command,
 };
 use sq_sim::{Clock, Instant, SystemClock};
 
-use crate::cluster::call_admin;
+use crate::admin::call_admin;
 use crate::cluster_client::{Broker, ClusterClient, Route};
 use crate::output::{Cell, Format, Table, note};
 
@@ -90,14 +89,14 @@ pub async fn restore_topic(
 ) -> Result<String> {
     let client = &mut ClusterClient::connect(broker).await?;
     let route = controller(client).await?;
-    let start = AdminCommand::Restore(RestoreCommand::Start(request));
+    let start = restore_command::Start { request };
     let id = call_admin(client, route, &start).await?;
-    let poll = AdminCommand::Restore(RestoreCommand::Poll { id });
+    let poll = restore_command::Poll { id };
     let mut notes = ProgressNotes::default();
     loop {
         SystemClock.sleep(POLL_INTERVAL).await;
         match call_admin(client, route, &poll).await {
-            Ok(Progress::Done(restored)) => return render(&restored, format),
+            Ok(Progress::Done(restored)) => return render(broker, &restored, format),
             Ok(Progress::Failed(reason)) => bail!(reason),
             Ok(progress) => notes.show(&progress),
             Err(error) if error.is::<crate::TopicError>() => bail!(
@@ -126,7 +125,7 @@ async fn controller(client: &mut ClusterClient) -> Result<Route<'static>> {
     }
 }
 
-fn render(restored: &RestoredTopic, format: Format) -> Result<String> {
+fn render(broker: &Broker, restored: &RestoredTopic, format: Format) -> Result<String> {
     warn(
         &restored.damaged_manifests,
         restored.manifest,
@@ -139,7 +138,7 @@ fn render(restored: &RestoredTopic, format: Format) -> Result<String> {
         restored.manifest,
         time.text(Format::Terminal)
     ));
-    note(format_args!(
+    broker.context().note(format_args!(
         "{name} has retention.ms=-1 and retention.bytes=-1, so its records stay until you change those with `sq topic alter`"
     ));
     if format == Format::Json {
@@ -170,7 +169,7 @@ pub async fn list_on_broker(
 ) -> Result<String> {
     let client = &mut ClusterClient::connect(broker).await?;
     let page = async |query: PointQuery| {
-        let command = AdminCommand::Restore(RestoreCommand::List(query));
+        let command = restore_command::List { query };
         call_admin(client, Route::Any, &command).await
     };
     list(page, filter, limit, format).await

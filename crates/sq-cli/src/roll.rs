@@ -7,7 +7,6 @@ use clap::Subcommand;
 use sq_protocol::rolls::{DescribeRollsRequest, HANDOVER, MOST_ROLLS, RollEntry, TRIGGERS};
 
 use super::cluster_client::{Broker, ClusterClient, Route, TopicError, accepted, topic_name};
-use super::finish;
 use super::output::{Cell, Format, FormatFlag, Table};
 
 const PLAIN_HEADER: &str = "partition\tswitched ms\tend\ttrigger\tbytes\tsoft mark bytes\t\
@@ -49,18 +48,25 @@ pub enum RollCommand {
 }
 
 impl RollCommand {
+    fn broker(&self) -> &Broker {
+        let Self::Log { broker, .. } = self;
+        broker
+    }
+
     /// Runs the command.
     pub async fn run(self) -> ExitCode {
+        let context = self.broker().context();
         let mut out = Vec::new();
         let result = self.execute(&mut out).await;
-        finish(&out, result)
+        context.finish(&out, result).await
     }
 
     /// Runs the command, with output for a terminal, a pipe or `--json`.
     pub async fn run_with(self, format: FormatFlag) -> ExitCode {
+        let context = self.broker().context();
         let mut out = Vec::new();
         let result = self.write(format.get(), &mut out).await;
-        finish(&out, result)
+        context.finish(&out, result).await
     }
 
     /// Runs the command, writing its output to `out`.

@@ -17,9 +17,10 @@ pub(crate) async fn run(
     question: Option<String>,
     mut action: impl AsyncFnMut(&mut ClusterClient, &str) -> Result<String>,
 ) -> ExitCode {
+    let context = broker.context();
     let mut client = match connect(broker, question).await {
         Ok(client) => client,
-        Err(error) => return finish(&[], Err(error)),
+        Err(error) => return context.finish(&[], Err(error)).await,
     };
     let (mut seen, mut code) = (BTreeSet::new(), ExitCode::SUCCESS);
     let mut left = names.iter().filter(|name| seen.insert(*name));
@@ -30,7 +31,7 @@ pub(crate) async fn run(
                 if names.len() > 1
                     && matches!(error.downcast_ref(), Some(TopicError::Client(_))) =>
             {
-                note(format_args!("{name}: {error}"));
+                context.note(format_args!("{name}: {error}"));
                 // Without any broker, each name would wait for the timeout.
                 if client.metadata(Some(&[])).await.is_err() {
                     for name in left.by_ref() {
@@ -39,13 +40,13 @@ pub(crate) async fn run(
                 }
                 ExitCode::FAILURE
             }
-            Err(error) => finish(&[], Err(error)),
+            Err(error) => finish(&[], Err(context.complete(error))),
         };
         if outcome != ExitCode::SUCCESS {
             code = outcome;
         }
     }
-    code
+    context.explain(code).await
 }
 
 async fn connect(broker: &Broker, question: Option<String>) -> Result<ClusterClient> {

@@ -2,8 +2,6 @@
 //!
 //! Many of those messages come from the broker, which does not know the user's flags.
 
-use std::sync::{Mutex, PoisonError};
-
 /// The commands that take connection flags. `consume`, `produce` and `restore` may be meant for
 /// another cluster or for none, so their messages add the flags themselves.
 const CLIENT_COMMANDS: [&str; 17] = [
@@ -26,32 +24,36 @@ const CLIENT_COMMANDS: [&str; 17] = [
     "sq transaction",
 ];
 
-/// The flags of the process's last connection, each after a space.
-static FLAGS: Mutex<String> = Mutex::new(String::new());
-
-pub(crate) fn set_flags(flags: String) {
-    *FLAGS.lock().unwrap_or_else(PoisonError::into_inner) = flags;
-}
-
-/// Adds the connection flags to each command in backticks.
-pub(crate) fn complete(message: &str) -> String {
-    let flags = FLAGS.lock().unwrap_or_else(PoisonError::into_inner);
-    with_flags(message, &flags)
-}
-
-fn with_flags(message: &str, flags: &str) -> String {
+/// Adds the flags to each command in backticks.
+pub(crate) fn with_flags(message: &str, flags: &str) -> String {
     let mut parts = message.split('`').peekable();
     let mut text = parts.next().unwrap_or_default().to_owned();
     while let Some(part) = parts.next() {
-        // Some messages only say that they hold until a command has finished.
-        let is_suggested = parts
-            .peek()
-            .is_some_and(|rest| !rest.starts_with(" has finished"));
-        let (options, operands) = part.split_at(part.find(" -- ").unwrap_or(part.len()));
-        let is_missing = is_suggested && lacks(options, flags);
-        text.extend(["`", options, if is_missing { flags } else { "" }, operands]);
+        let is_suggested = parts.peek().is_some() && !is_preview(part);
+        text.push('`');
+        text += &if is_suggested {
+            add_flags(part, flags)
+        } else {
+            part.to_owned()
+        };
     }
     text
+}
+
+pub(crate) fn add_flags(command: &str, flags: &str) -> String {
+    let (options, operands) = command.split_at(command.find(" -- ").unwrap_or(command.len()));
+    [
+        options,
+        if lacks(options, flags) { flags } else { "" },
+        operands,
+    ]
+    .concat()
+}
+
+/// A promotion without options only names what an application waits for, whose login could not run it.
+fn is_preview(command: &str) -> bool {
+    let name = command.strip_prefix("sq mirror promote ");
+    name.is_some_and(|name| !name.contains(' '))
 }
 
 fn lacks(command: &str, flags: &str) -> bool {
@@ -67,7 +69,7 @@ fn only_suggested_client_commands_get_the_flags_and_only_once() {
         "see `sq cluster status@`, then `sq topic unpin@ -- -t`",
         "a stray ` before `sq mirror list@`",
         "`sq cluster recover-quorum` or `sq config check` or `ulimit -n`",
-        "until `sq mirror promote m` has finished",
+        "until `sq mirror promote m` has finished, or run `sq mirror promote m --force@`",
         "`sq backup --bootstrap other:1`",
         "sq topic list, and an unclosed `sq topic list",
     ] {

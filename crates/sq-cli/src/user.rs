@@ -20,7 +20,6 @@ use sq_security::sasl::scram::{DEFAULT_ITERATIONS, SALT_BYTES, ScramHash};
 use sq_security::sasl::{MAX_PASSWORD_BYTES, password_from_file, secure_random};
 
 use super::cluster_client::{Broker, ClusterClient, Route, check, first, text};
-use super::finish;
 use super::output::{Format, FormatFlag, Table};
 
 /// The arguments of `sq user`.
@@ -71,8 +70,16 @@ enum UserCommand {
 }
 
 impl UserArgs {
+    fn broker(&self) -> &Broker {
+        let (UserCommand::Add { broker, .. }
+        | UserCommand::List { broker, .. }
+        | UserCommand::Delete { broker, .. }) = &self.command;
+        broker
+    }
+
     /// Runs the command and returns its exit code.
     pub async fn run(self) -> ExitCode {
+        let context = self.broker().context();
         let output = match &self.command {
             UserCommand::Add {
                 name,
@@ -99,10 +106,7 @@ impl UserArgs {
                 broker,
             } => delete(broker, name, *if_exists).await,
         };
-        match output {
-            Ok(output) => finish::<String>(output.as_bytes(), Ok(())),
-            Err(error) => finish(&[], Err(error)),
-        }
+        context.finish_with(output).await
     }
 }
 

@@ -5,6 +5,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use kafka_protocol::messages::MetadataRequest;
 use sq_config::HostPort;
 
 use crate::connection::Connection;
@@ -13,6 +14,8 @@ use crate::transport::Dialer;
 
 /// How long an address may be silent before the next one is tried as well.
 const HEAD_START: Duration = Duration::from_millis(500);
+/// How long the other addresses may be silent once a broker without a controller has answered.
+const LAST_CHANCE: Duration = Duration::from_secs(2);
 
 /// Where a cluster is, and how to connect to it.
 #[derive(Clone, Debug)]
@@ -38,27 +41,42 @@ impl ConfigSource for Config {
     }
 }
 
-/// Connects to the first address that answers. The error has the cause for each address.
+/// Connects to the first broker that answers and has a controller, or else to the first that answers.
+/// The error has the cause for each address.
 pub async fn connect_to_any(
     addresses: &[HostPort],
     dialer: &Dialer,
 ) -> Result<(HostPort, Connection), ClientError> {
-    let (mut untried, mut attempts) = (addresses.iter(), FuturesUnordered::new());
+    let mut untried = addresses.iter();
+    let mut attempts = FuturesUnordered::new();
     let mut errors = Vec::new();
+    let mut last_choice = None;
     loop {
         attempts.extend(untried.next().map(|address| async move {
-            let connection = Connection::open(dialer, address).await?;
-            Ok((address.clone(), connection))
+            let mut connection = Connection::open(dialer, address).await?;
+            let is_good = addresses.len() == 1 || has_controller(&mut connection).await;
+            Ok((address, is_good.then_some(connection)))
         }));
+        let is_last_chance = last_choice.is_some() && untried.len() == 0;
+        let wait = if is_last_chance {
+            LAST_CHANCE
+        } else {
+            HEAD_START
+        };
         tokio::select! {
             biased;
             outcome = attempts.next() => match outcome {
-                Some(Ok(connected)) => return Ok(connected),
+                Some(Ok((address, Some(connection)))) => return Ok((address.clone(), connection)),
+                Some(Ok((address, None))) => last_choice = last_choice.or(Some(address)),
                 Some(Err(error)) => errors.push(error),
                 None => break,
             },
-            () = dialer.clock.sleep(HEAD_START) => {}
+            () = dialer.clock.sleep(wait) => if is_last_chance { break },
         }
+    }
+    // It can still report its status, and so tell the user what is wrong.
+    if let Some(address) = last_choice {
+        return Ok((address.clone(), Connection::open(dialer, address).await?));
     }
     Err(match <[ClientError; 1]>::try_from(errors) {
         Ok([only]) => only,
@@ -68,4 +86,11 @@ pub async fn connect_to_any(
             ClientError::unconnected(addresses, message)
         }
     })
+}
+
+/// A broker that waits for a quorum closes the connection instead.
+async fn has_controller(connection: &mut Connection) -> bool {
+    let request = MetadataRequest::default().with_topics(Some(Vec::new()));
+    let metadata = connection.call(&request).await;
+    metadata.is_ok_and(|metadata| metadata.controller_id.0 >= 0)
 }

@@ -65,7 +65,7 @@ pub struct ClusterClient {
 }
 
 impl ClusterClient {
-    /// Connects to the first bootstrap address that answers.
+    /// Connects to a bootstrap address, as [`connect_to_any`] chooses it.
     pub fn connect(source: &dyn ConfigSource) -> BoxFuture<'_, Result<Self, ClientError>> {
         Box::pin(async move {
             let Config {

@@ -2,7 +2,8 @@
 //!
 //! 1. The client opens the transport and asks for the broker's API versions.
 //! 2. If it has a login, it names the SASL mechanism and exchanges messages until both sides are done.
-//! 3. It sends each request in the highest version that both sides know.
+//! 3. It sends each request in the highest version that both sides know. A broker lists sq's own APIs only
+//!    on request, so the client asks for them when it first needs one.
 //! 4. If the broker limits sessions (KIP-368), it repeats step 2 once half of the lifetime has passed.
 
 use std::collections::BTreeMap;
@@ -16,7 +17,7 @@ use kafka_protocol::messages::{ApiVersionsRequest, SaslAuthenticateRequest, Sasl
 use kafka_protocol::protocol::Request;
 use sq_config::HostPort;
 use sq_protocol::schema;
-use sq_protocol::table::FIRST_PRIVATE_KEY;
+use sq_protocol::table::{FIRST_PRIVATE_KEY, PRIVATE_APIS_TAG};
 use sq_security::SaslClient;
 use sq_sim::Instant;
 
@@ -27,6 +28,8 @@ use crate::transport::{Dialer, Transport};
 
 /// Longer session lifetimes count as this, so that adding one to the clock cannot overflow.
 const MAX_LIFETIME: Duration = Duration::from_hours(48);
+/// The first version of `ApiVersions` with tagged fields.
+const TAGS_SINCE: i16 = 3;
 
 /// Drop it after a failed or cancelled call, because the response may still arrive.
 #[derive(Debug)]
@@ -60,15 +63,44 @@ impl Connection {
                 connection.transport.max_response_bytes = codec::MAX_CHECKED_RESPONSE_BYTES;
             }
             let request = ApiVersionsRequest::default();
-            let supported = connection.round_trip(&request, 0).await?;
-            if supported.error_code != 0 {
-                return Err(connection.not_kafka(&explain(supported.error_code)));
-            }
-            let apis = supported.api_keys.iter();
-            let versions = apis.map(|api| (api.api_key, (api.min_version, api.max_version)));
-            connection.versions.extend(versions);
+            connection.learn_versions(&request, 0).await?;
             connection.log_in().await?;
             Ok(connection)
+        })
+    }
+
+    async fn learn_versions(
+        &mut self,
+        request: &ApiVersionsRequest,
+        version: i16,
+    ) -> Result<(), ClientError> {
+        let supported = self.round_trip(request, version).await?;
+        if supported.error_code != 0 {
+            return Err(self.not_kafka(&explain(supported.error_code)));
+        }
+        let apis = supported.api_keys.iter();
+        let versions = apis.map(|api| (api.api_key, (api.min_version, api.max_version)));
+        self.versions.extend(versions);
+        Ok(())
+    }
+
+    /// Renews the session if that is due, and learns the versions of an API that is sq's own.
+    fn prepare(&mut self, api: Api) -> BoxFuture<'_, Result<(), ClientError>> {
+        Box::pin(async move {
+            self.renew_session().await?;
+            if api.key < FIRST_PRIVATE_KEY || self.versions.contains_key(&api.key) {
+                return Ok(());
+            }
+            if api.versions.max > 0 && self.highest::<ApiVersionsRequest>() >= Some(TAGS_SINCE) {
+                let request = ApiVersionsRequest::default()
+                    .with_client_software_name("sq".into())
+                    .with_client_software_version(env!("CARGO_PKG_VERSION").into())
+                    .with_unknown_tagged_field(PRIVATE_APIS_TAG, Bytes::new());
+                self.learn_versions(&request, TAGS_SINCE).await?;
+                // A released broker has version 0, and does not list it.
+                self.versions.entry(api.key).or_insert((0, 0));
+            }
+            Ok(())
         })
     }
 
@@ -88,7 +120,7 @@ impl Connection {
 
     /// Sends a request in the highest version that both sides know.
     pub async fn call<R: Request>(&mut self, request: &R) -> Result<R::Response, ClientError> {
-        self.renew_session().await?;
+        self.prepare(Api::of::<R>()).await?;
         self.call_negotiated(request).await
     }
 
@@ -108,7 +140,7 @@ impl Connection {
         call: &mut dyn Call,
         max_version: i16,
     ) -> Result<i16, ClientError> {
-        self.renew_session().await?;
+        self.prepare(call.api()).await?;
         let version = self.negotiate(call.api())?.min(max_version);
         let id = self.next_correlation_id();
         let frame = call.encode(version, id, self.dialer.client_id);
@@ -195,7 +227,7 @@ impl Connection {
     }
 
     fn negotiate(&self, api: Api) -> Result<i16, ClientError> {
-        let unadvertised = (api.key >= FIRST_PRIVATE_KEY).then_some(api.versions.max);
+        let unadvertised = (api.key >= FIRST_PRIVATE_KEY).then_some(api.versions.min);
         let version = self.highest_of(api).or(unadvertised);
         version.ok_or_else(|| ClientError::NoCommonVersion {
             broker: self.transport.broker.clone(),

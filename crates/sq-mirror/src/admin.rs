@@ -5,12 +5,16 @@ use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result, bail, ensure};
-use serde::Serialize;
+use futures_util::future::BoxFuture;
 use sq_meta::internal::{
     EvidenceChange, Mirror, MirrorChange, MirrorConfig, MirrorPhase, TopicEvidence,
 };
+use sq_protocol::admin_command::Command;
+use sq_protocol::admin_failure::Failure;
 use sq_protocol::cluster_admin::ClusterAdminResponse;
-use sq_protocol::mirror::{Found, MirrorAction, MirrorCommand, MirrorOptions};
+use sq_protocol::mirror::{
+    Found, MirrorAction, MirrorCommand, MirrorOptions, mirror_command as action, mirrors_command,
+};
 use sq_storage::TopicName;
 
 use crate::context::{Context, some_of};
@@ -26,7 +30,12 @@ const MAX_MIRRORS: usize = 100;
 const MAX_NAME_BYTES: usize = 64;
 
 impl Mirrors {
-    pub async fn execute(&self, command: MirrorCommand) -> Result<ClusterAdminResponse> {
+    /// Boxed, so that the commands are compiled in this crate.
+    pub fn execute(&self, command: MirrorCommand) -> BoxFuture<'_, Result<ClusterAdminResponse>> {
+        Box::pin(self.run_command(command))
+    }
+
+    async fn run_command(&self, command: MirrorCommand) -> Result<ClusterAdminResponse> {
         self.env.host.catch_up().await;
         let MirrorCommand::Named(name, action) = command else {
             let mut all = Vec::new();
@@ -35,7 +44,7 @@ impl Mirrors {
                 status.topics.iter_mut().for_each(|t| t.partitions.clear());
                 all.push(status);
             }
-            return Ok(success(all));
+            return Ok(mirrors_command::List::reply(all));
         };
         let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
         ensure!(
@@ -51,32 +60,37 @@ impl Mirrors {
         }
         let logged = format!("{action:?}");
         let response = match action {
-            MirrorAction::Status => return self.status(&name).await.map(success),
+            MirrorAction::Status => return self.status(&name).await.map(action::Status::reply),
             MirrorAction::Finish(id) => {
-                return promotion::finish(self, cx, id, false).await.map(success);
+                return promotion::finish(self, cx, id, false)
+                    .await
+                    .map(action::Finish::reply);
             }
             MirrorAction::Accept(id) => {
-                return promotion::finish(self, cx, id, true).await.map(success);
+                return promotion::finish(self, cx, id, true)
+                    .await
+                    .map(action::Accept::reply);
             }
-            MirrorAction::Create(options) => create(cx, options).await.map(success),
-            MirrorAction::Alter(options) => alter(cx, options).await.map(success),
-            MirrorAction::Pause => cx.propose(MirrorChange::Pause).await.map(success),
-            MirrorAction::Resume => resume(cx).await.map(success),
-            MirrorAction::Delete { delete_topics } => delete(cx, delete_topics).await.map(success),
+            MirrorAction::Create(options) => create(cx, options).await.map(action::Create::reply),
+            MirrorAction::Alter(options) => alter(cx, options).await.map(action::Alter::reply),
+            MirrorAction::Pause => cx
+                .propose(MirrorChange::Pause)
+                .await
+                .map(action::Pause::reply),
+            MirrorAction::Resume => resume(cx).await.map(action::Resume::reply),
+            MirrorAction::Delete { delete_topics } => {
+                delete(cx, delete_topics).await.map(action::Delete::reply)
+            }
             MirrorAction::Promote {
                 topics,
                 verify,
                 force,
-            } => (promotion::start(cx, &topics, verify, force).await).map(success),
-            MirrorAction::Cancel(id) => promotion::cancel(cx, id).await.map(success),
+            } => (promotion::start(cx, &topics, verify, force).await).map(action::Promote::reply),
+            MirrorAction::Cancel(id) => promotion::cancel(cx, id).await.map(action::Cancel::reply),
         }?;
         tracing::info!(mirror = name, command = logged, "changed a mirror");
         Ok(response)
     }
-}
-
-fn success(value: impl Serialize) -> ClusterAdminResponse {
-    ClusterAdminResponse::of(&Ok::<_, ()>(value))
 }
 
 fn with_options(mut config: MirrorConfig, options: MirrorOptions) -> Result<MirrorConfig> {
@@ -199,8 +213,8 @@ async fn create(cx: &Context, options: MirrorOptions) -> Result<Found> {
     let mirror = match cx.mirror() {
         Ok(mirror) if mirror.config == config => Mirror::clone(&mirror),
         Ok(_) => bail!(
-            "the mirror exists with other settings; change them with `sq mirror alter {}`",
-            cx.name
+            Failure::other("the mirror exists with other settings")
+                .suggest("change them with", format!("sq mirror alter {}", cx.name))
         ),
         Err(_) => {
             let count = cx.env.state().mirrors().len();
@@ -305,9 +319,14 @@ async fn delete(cx: &Context, delete_topics: bool) -> Result<()> {
     let copying = some_of(in_phase(MirrorPhase::Copying)?.into_iter().map(|t| t.0));
     ensure!(
         copying.is_empty() || delete_topics,
-        "the mirror has topics that are not promoted: {}; keep them with `sq mirror promote {} --yes`, or pass --delete-topics --yes",
-        copying.join(", "),
-        cx.name
+        Failure::other(format!(
+            "the mirror has topics that are not promoted: {}",
+            copying.join(", ")
+        ))
+        .suggest(
+            "pass --delete-topics --yes, or keep them with",
+            format!("sq mirror promote {} --yes", cx.name)
+        )
     );
     // A paused mirror takes no more topics.
     cx.propose(MirrorChange::Pause).await?;

@@ -4,11 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result};
+use anyhow::Result;
 use parking_lot::Mutex;
 use sq_config::MirrorSettings;
 use sq_meta::internal::{Change, Evidence, EvidenceChange, Finding, Mirror, MirrorChange};
 use sq_meta::{MetaState, Operation, PartitionId};
+use sq_protocol::admin_failure::Failure;
 use sq_protocol::mirror::{GroupsStatus, PartitionStatus};
 use sq_sim::{Clock, Instant};
 use tokio::sync::watch;
@@ -99,7 +100,10 @@ impl Context {
 
     pub(crate) fn mirror(&self) -> Result<Arc<Mirror>> {
         let mirror = self.env.state().mirrors().get(&self.name).cloned();
-        mirror.with_context(|| format!("there is no mirror {:?}; see `sq mirror list`", self.name))
+        mirror.ok_or_else(|| {
+            let failure = Failure::other(format!("there is no mirror {:?}", self.name));
+            failure.suggest("see", "sq mirror list").into()
+        })
     }
 
     pub(crate) fn evidence(&self) -> Arc<Evidence> {

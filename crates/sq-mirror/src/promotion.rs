@@ -2,9 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use sq_meta::internal::{Finding, Mirror, MirrorChange, Promotion, PromotionRequest};
-use sq_protocol::mirror::{DIFFERS, PromotionStep};
+use sq_protocol::admin_failure::{Failure, Kind};
+use sq_protocol::mirror::PromotionStep;
 use sq_util::quote::quote;
 
 use crate::admin::require_topics;
@@ -24,8 +25,8 @@ pub(crate) async fn start(
     ensure!(!(verify && force), "a forced promotion verifies nothing");
     ensure!(
         force || !cx.mirror()?.is_paused,
-        "the mirror is paused; run `sq mirror resume {}` first",
-        cx.name
+        Failure::other("the mirror is paused")
+            .suggest("first run", format!("sq mirror resume {}", cx.name))
     );
     let (mirror, mut topics) = (cx.mirror()?, BTreeSet::new());
     for name in names {
@@ -125,8 +126,9 @@ async fn conclude(
     });
     let differences: Vec<_> = differences.collect::<BTreeSet<_>>().into_iter().collect();
     if !differences.is_empty() && !accepts && !is_forced {
-        let reason = format!("{DIFFERS}:\n  {}", differences.join("\n  "));
-        return Ok(Some(PromotionStep::Failed(reason)));
+        let list = differences.join("\n  ");
+        let message = format!("the copy differs from the source:\n  {list}");
+        bail!(Failure::new(Kind::CopyDiffers, message));
     }
     let accepted = differences.len();
     cx.record_findings(promotion.round, findings).await?;

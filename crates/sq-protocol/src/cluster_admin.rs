@@ -1,9 +1,9 @@
 //! `ClusterAdmin`: sq's own API behind `sq cluster`, `sq topic segments`, `sq topic recover` and
 //! `--join`.
 //!
-//! Both bodies are JSON with a 4-byte length. A response is `{"Ok": …}` or `{"Err": "message"}`.
+//! Both bodies are JSON with a 4-byte length. A response is `{"Ok": …}` or `{"Err": …}`. The error is a
+//! [`Failure`] from version 1 on, and a sentence in version 0.
 
-use std::collections::BTreeSet;
 use std::fmt;
 use std::ops::Range;
 
@@ -12,79 +12,66 @@ use kafka_protocol::protocol::buf::{ByteBuf, ByteBufMut};
 use kafka_protocol::protocol::{
     Decodable, Encodable, HeaderVersion, Message, Request, VersionRange,
 };
-use serde::de::DeserializeOwned;
+use serde::de::{DeserializeOwned, IgnoredAny};
 use serde::{Deserialize, Serialize};
+
+use crate::admin_command::commands;
+use crate::admin_failure::Failure;
+use crate::backup::{Backup, BucketStatus, TakeOverCheck, Uploads};
+use crate::damage::DamageCommand;
+use crate::mirror::MirrorCommand;
+use crate::released;
+use crate::restore::RestoreCommand;
+use crate::undo::UndoCommand;
 
 /// The API key.
 pub const KEY: i16 = 29554;
 
-#[derive(Debug, Serialize, Deserialize)]
-pub enum AdminCommand {
-    /// Returns [`ClusterStatus`].
-    Status,
-    /// Returns the broker's peer address.
-    PeerAddress,
-    Undo(crate::undo::UndoCommand),
-    /// Returns [`Readiness`].
-    Readiness,
-    /// Returns [`StopCheck`].
-    SafeToStop {
-        broker: u32,
-        ignore_permanent: bool,
-    },
-    /// Returns [`TopicSegments`].
-    Segments {
-        topic: String,
-        partition: Option<u32>,
-    },
-    Drain {
-        broker: u32,
-        cancel: bool,
-    },
-    Decommission {
-        broker: u32,
-        force: bool,
-    },
-    PauseBalancing {
-        paused: bool,
-    },
-    /// Returns the feature level.
-    FinalizeUpgrade,
-    /// Without `partitions`, unpins all. Returns [`Unpinned`](crate::pins::Unpinned).
-    Unpin {
-        topic: String,
-        partitions: BTreeSet<u32>,
-    },
-    /// Returns a list of [`OfflinePartition`].
-    OfflinePartitions,
-    /// Returns [`RecoveredPartition`].
-    Recover {
-        topic: String,
-        partition: u32,
-        dry_run: bool,
-    },
-    /// Starts the uploads of what this broker leads. Returns [`Uploads`](crate::backup::Uploads).
-    Upload {
-        request: u64,
-    },
-    /// Like `Upload`, and also reads back every object.
-    Verify {
-        request: u64,
-    },
-    /// Returns [`BucketStatus`](crate::backup::BucketStatus).
-    CheckBucket,
-    /// Returns [`Backup`](crate::backup::Backup).
-    WriteManifest {
-        take_over: bool,
-    },
-    /// Returns [`TakeOverCheck`](crate::backup::TakeOverCheck).
-    CheckTakeOver,
-    /// Returns [`Backup`](crate::backup::Backup).
-    TakeOver(crate::backup::TakeOver),
-    Restore(crate::restore::RestoreCommand),
-    Damage(crate::damage::DamageCommand),
-    Mirror(crate::mirror::MirrorCommand),
+commands! {
+    pub enum AdminCommand, pub mod admin {
+        Status => ClusterStatus, DescribeCluster, Large;
+        PeerAddress => String, DescribeCluster, Small;
+        Readiness => Readiness, DescribeCluster, Small;
+        SafeToStop { broker: u32, ignore_permanent: bool } => StopCheck, DescribeCluster, Small;
+        Segments { topic: String, partition: Option<u32> } => TopicSegments, DescribeTopic(topic), Large;
+        Drain { broker: u32, cancel: bool } => (), AlterCluster, Small;
+        Decommission { broker: u32, force: bool } => (), AlterCluster, Small;
+        PauseBalancing { paused: bool } => (), AlterCluster, Small;
+        /// Returns the feature level.
+        FinalizeUpgrade => u32, AlterCluster, Small;
+        /// Without `partitions`, unpins all.
+        Unpin { topic: String, partitions: std::collections::BTreeSet<u32> }
+            => crate::pins::Unpinned, AlterCluster, Small;
+        OfflinePartitions => Vec<OfflinePartition>, AlterCluster, LargeInParts;
+        Recover { topic: String, partition: u32, dry_run: bool } => RecoveredPartition, AlterCluster, Small;
+        /// Starts the uploads of what this broker leads.
+        Upload { request: u64 } => Uploads, AlterCluster, Large;
+        /// Like `Upload`, and also reads back every object.
+        Verify { request: u64 } => Uploads, AlterCluster, Large;
+        CheckBucket => BucketStatus, AlterCluster, Small;
+        WriteManifest { take_over: bool } => Backup, AlterCluster, Small;
+        CheckTakeOver => TakeOverCheck, AlterCluster, Small;
+        TakeOver(grounds: crate::backup::TakeOver) => Backup, AlterCluster, Small;
+    }
+    nested {
+        Undo(UndoCommand);
+        Restore(RestoreCommand);
+        Damage(DamageCommand);
+        Mirror(MirrorCommand);
+    }
 }
+
+macro_rules! nest {
+    ($($variant:ident($set:ty)),*) => {
+        $(impl From<$set> for AdminCommand {
+            fn from(command: $set) -> Self {
+                Self::$variant(command)
+            }
+        })*
+    };
+}
+
+nest! { Undo(UndoCommand), Restore(RestoreCommand), Damage(DamageCommand), Mirror(MirrorCommand) }
 
 #[derive(Debug, Serialize, Deserialize)]
 pub struct ClusterStatus {
@@ -371,10 +358,40 @@ impl<const HEADER: i16> JsonBody<HEADER> {
     }
 }
 
+/// An error of either version.
+#[derive(Deserialize)]
+#[serde(untagged)]
+enum WireError {
+    Typed(Failure),
+    Sentence(String),
+}
+
 impl ClusterAdminResponse {
     #[doc(hidden)]
+    pub fn failed(failure: &Failure, version: i16) -> Self {
+        match version {
+            0 => released::write(failure),
+            _ => Self::of(&Err::<(), _>(failure)),
+        }
+    }
+
+    #[doc(hidden)]
+    pub fn failure(&self) -> Option<Failure> {
+        match serde_json::from_slice::<Result<IgnoredAny, WireError>>(&self.0).ok()? {
+            Ok(_) => released::read_success(&self.0),
+            Err(WireError::Typed(failure)) => Some(failure),
+            Err(WireError::Sentence(sentence)) => Some(released::read_error(sentence)),
+        }
+    }
+
+    /// The error is a [`Failure`], unless the response is malformed.
+    #[doc(hidden)]
     pub fn result<T: DeserializeOwned>(&self) -> anyhow::Result<T> {
-        serde_json::from_slice::<Result<T, String>>(&self.0)?.map_err(anyhow::Error::msg)
+        if let Some(failure) = self.failure() {
+            return Err(failure.into());
+        }
+        let result: Result<T, IgnoredAny> = serde_json::from_slice(&self.0)?;
+        result.map_err(|_| anyhow::anyhow!("the broker's error is malformed"))
     }
 }
 
@@ -411,4 +428,52 @@ impl<const HEADER: i16> HeaderVersion for JsonBody<HEADER> {
 impl Request for ClusterAdminRequest {
     const KEY: i16 = KEY;
     type Response = ClusterAdminResponse;
+}
+
+/// A body in the newest version that the broker knows. [`JsonBody`] is stable, and stays at version 0.
+#[doc(hidden)]
+#[derive(Clone, Debug, Default)]
+pub struct Newest<const HEADER: i16>(pub JsonBody<HEADER>);
+
+#[doc(hidden)]
+pub type NewestRequest = Newest<1>;
+#[doc(hidden)]
+pub type NewestResponse = Newest<0>;
+
+impl From<&AdminCommand> for NewestRequest {
+    fn from(command: &AdminCommand) -> Self {
+        Self(JsonBody::of(command))
+    }
+}
+
+impl<const HEADER: i16> Encodable for Newest<HEADER> {
+    fn encode<B: ByteBufMut>(&self, buf: &mut B, version: i16) -> anyhow::Result<()> {
+        self.0.encode(buf, version)
+    }
+
+    fn compute_size(&self, version: i16) -> anyhow::Result<usize> {
+        self.0.compute_size(version)
+    }
+}
+
+impl<const HEADER: i16> Decodable for Newest<HEADER> {
+    fn decode<B: ByteBuf>(buf: &mut B, version: i16) -> anyhow::Result<Self> {
+        JsonBody::decode(buf, version).map(Self)
+    }
+}
+
+impl<const HEADER: i16> Message for Newest<HEADER> {
+    const VERSIONS: VersionRange = VersionRange { min: 0, max: 1 };
+    const DEPRECATED_VERSIONS: Option<VersionRange> = None;
+}
+
+impl<const HEADER: i16> HeaderVersion for Newest<HEADER> {
+    fn header_version(_: i16) -> i16 {
+        HEADER
+    }
+}
+
+impl Request for NewestRequest {
+    const KEY: i16 = KEY;
+    type Response = NewestResponse;
 }

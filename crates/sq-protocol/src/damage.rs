@@ -4,19 +4,13 @@ use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
 
-/// The error of any other broker.
-pub const NOT_LEADER: &str = "the broker does not lead the partition";
-
-#[derive(Debug, Serialize, Deserialize)]
-pub enum DamageCommand {
-    /// Starts a job, or asks for its progress. Returns [`DamageReport`].
-    Skip(SkipDamage),
-    /// Like `DeleteRecords`, also for a compacted topic. Returns the new start offset.
-    Trim {
-        topic: String,
-        partition: i32,
-        offset: u64,
-    },
+crate::admin_command::commands! {
+    pub enum DamageCommand, pub mod damage_command {
+        /// Starts a job, or asks for its progress.
+        Skip(request: crate::damage::SkipDamage) => DamageReport, AlterCluster, Small;
+        /// Like `DeleteRecords`, also for a compacted topic. Returns the new start offset.
+        Trim { topic: String, partition: i32, offset: u64 } => u64, AlterCluster, Small;
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

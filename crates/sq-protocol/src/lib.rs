@@ -14,6 +14,10 @@
 )]
 
 #[doc(hidden)]
+pub mod admin_command;
+#[doc(hidden)]
+pub mod admin_failure;
+#[doc(hidden)]
 pub mod backup;
 pub mod batch;
 mod chunks;
@@ -35,6 +39,7 @@ mod newest_requests;
 mod newest_responses;
 #[doc(hidden)]
 pub mod pins;
+mod released;
 pub mod response;
 mod response_schemas;
 #[doc(hidden)]

@@ -4,39 +4,49 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-#[derive(Debug, Serialize, Deserialize)]
-pub enum MirrorCommand {
-    /// Returns a list of [`MirrorStatus`], without their partitions.
-    List,
-    /// A command for the mirror of this name.
-    Named(String, MirrorAction),
+use crate::admin_command::{Command, commands};
+
+commands! {
+    pub enum MirrorCommand, pub mod mirrors_command {
+        /// Leaves out the partitions.
+        List => Vec<MirrorStatus>, AlterCluster, Small;
+    }
+    nested {
+        Named(String, MirrorAction);
+    }
 }
 
-#[derive(Debug, Serialize, Deserialize)]
-pub enum MirrorAction {
-    /// Returns [`Found`].
-    Create(MirrorOptions),
-    /// Returns [`Found`], or nothing if only the rate limit changes.
-    Alter(MirrorOptions),
-    /// Returns [`MirrorStatus`].
-    Status,
-    Pause,
-    Resume,
-    Delete {
-        delete_topics: bool,
-    },
-    /// Starts a promotion, and returns its id. No topics means the whole mirror.
-    Promote {
-        topics: Vec<String>,
-        verify: bool,
-        force: bool,
-    },
-    /// Finishes a promotion if it is ready. Returns [`PromotionStep`].
-    Finish(u64),
-    /// Like `Finish`, despite the differences between the copy and the source.
-    Accept(u64),
-    /// Returns whether the promotion was finished instead.
-    Cancel(u64),
+commands! {
+    pub enum MirrorAction, pub mod mirror_command {
+        Create(options: crate::mirror::MirrorOptions) => Found, AlterCluster, Small;
+        /// Returns nothing if only the rate limit changes.
+        Alter(options: crate::mirror::MirrorOptions) => Option<Found>, AlterCluster, Small;
+        Status => MirrorStatus, AlterCluster, Small;
+        Pause => (), AlterCluster, Small;
+        Resume => (), AlterCluster, Small;
+        Delete { delete_topics: bool } => (), AlterCluster, Small;
+        /// Starts a promotion, and returns its id. No topics means the whole mirror.
+        Promote { topics: Vec<String>, verify: bool, force: bool } => u64, AlterCluster, Small;
+        /// Finishes a promotion if it is ready.
+        Finish(id: u64) => PromotionStep, AlterCluster, Small;
+        /// Like `Finish`, despite the differences between the copy and the source.
+        Accept(id: u64) => PromotionStep, AlterCluster, Small;
+        /// Returns whether the promotion was finished instead.
+        Cancel(id: u64) => bool, AlterCluster, Small;
+    }
+}
+
+/// An action for the mirror of this name.
+#[derive(Clone, Debug)]
+pub struct Named<C>(pub String, pub C);
+
+impl<C: Command<Set = MirrorAction>> Command for Named<C> {
+    type Set = MirrorCommand;
+    type Response = C::Response;
+
+    fn into_variant(self) -> MirrorCommand {
+        MirrorCommand::Named(self.0, self.1.into_variant())
+    }
 }
 
 /// `None` leaves a setting as it is.
@@ -62,9 +72,6 @@ pub struct Found {
     #[serde(default)]
     pub warnings: Vec<String>,
 }
-
-/// The start of a [`PromotionStep::Failed`] that [`MirrorAction::Accept`] overrides.
-pub const DIFFERS: &str = "the copy differs from the source";
 
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PromotionStep {

@@ -65,17 +65,25 @@ pub fn all_api_versions(error_code: i16) -> kafka::ApiVersionsResponse {
     )
 }
 
+/// The entries that [`all_api_versions`] leaves out.
+pub fn private_api_versions() -> impl Iterator<Item = ApiVersion> {
+    let private = ApiId::ALL.iter().filter(|api| !api.is_advertised());
+    private.map(|api| entry(*api, &api.versions()))
+}
+
+fn entry(api: ApiId, versions: &RangeInclusive<i16>) -> ApiVersion {
+    ApiVersion::default()
+        .with_api_key(api.key())
+        .with_min_version(*versions.start())
+        .with_max_version(*versions.end())
+}
+
 pub(super) fn list_versions(
     apis: impl Iterator<Item = (ApiId, RangeInclusive<i16>)>,
     error_code: i16,
 ) -> kafka::ApiVersionsResponse {
     let listed = apis.filter(|(api, _)| api.is_advertised());
-    let keys = listed.map(|(api, versions)| {
-        ApiVersion::default()
-            .with_api_key(api.key())
-            .with_min_version(*versions.start())
-            .with_max_version(*versions.end())
-    });
+    let keys = listed.map(|(api, versions)| entry(api, &versions));
     kafka::ApiVersionsResponse::default()
         .with_error_code(error_code)
         .with_api_keys(keys.collect())

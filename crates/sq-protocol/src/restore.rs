@@ -7,14 +7,13 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-#[derive(Debug, Serialize, Deserialize)]
-pub enum RestoreCommand {
-    /// Returns a [`PointPage`].
-    List(PointQuery),
-    /// Starts a restore, or joins the same one if it is running. Returns its id, a `u64`.
-    Start(TopicRestore),
-    /// Returns [`Progress`].
-    Poll { id: u64 },
+crate::admin_command::commands! {
+    pub enum RestoreCommand, pub mod restore_command {
+        List(query: crate::restore::PointQuery) => PointPage, AlterCluster, LargeInParts;
+        /// Starts a restore, or joins the same one if it is running. Returns its id.
+        Start(request: crate::restore::TopicRestore) => u64, AlterCluster, Small;
+        Poll { id: u64 } => Progress, AlterCluster, Small;
+    }
 }
 
 /// Selects manifests. Each field that is set narrows the selection.

@@ -3,6 +3,13 @@
 //! To add an API, add a row here, a request schema to `schemas.rs`, its name to `throttle.rs`, and an arm to the broker's
 //! `handlers/dispatch.rs` and `handlers/authorize`. `ApiVersions`, the request metrics, the schema
 //! tests and the fuzz target follow the table.
+//!
+//! Rules:
+//! - A new API does not join `Api` or `ExtendedApi`, which are released. It needs sequences in sq-broker's
+//!   `tests/clients/comparison/areas`. Fix each difference from Kafka, or list it in `differences.toml`.
+//! - A version that `kafka-protocol` lacks goes in `newest*.rs`. One that sq does not serve needs an `[[unserved]]` reason
+//!   in `differences.toml`.
+//! - After changing that file or this one, run `python3 .ci/protocol_reference.py --write`, or CI finds the manual outdated.
 
 use std::ops::RangeInclusive;
 
@@ -22,8 +29,11 @@ use super::{
 /// The first flexible version of an API that has none.
 const NEVER: i16 = i16::MAX;
 
-/// Keys from here on are sq's own and are not advertised.
+/// Keys from here on are sq's own. `ApiVersions` lists them only for a request with [`PRIVATE_APIS_TAG`].
 pub const FIRST_PRIVATE_KEY: i16 = i16::from_be_bytes(*b"sq");
+
+/// An empty tagged field. Other servers and released brokers ignore it.
+pub const PRIVATE_APIS_TAG: i32 = FIRST_PRIVATE_KEY as i32;
 
 macro_rules! apis {
     ($($name:ident = $key:literal, $versions:expr, $flexible:expr, $schema:ident, $request:ty => $response:ty;)*) => {
@@ -188,7 +198,7 @@ apis! {
     DeleteShareGroupOffsets = 92, 0..=0, 0, DELETE_SHARE_GROUP_OFFSETS,
         kafka::DeleteShareGroupOffsetsRequest => kafka::DeleteShareGroupOffsetsResponse;
     DescribeRolls = 29553, 0..=0, NEVER, DESCRIBE_ROLLS, rolls::DescribeRollsRequest => rolls::DescribeRollsResponse;
-    ClusterAdmin = 29554, 0..=0, NEVER, CLUSTER_ADMIN,
+    ClusterAdmin = 29554, 0..=1, NEVER, CLUSTER_ADMIN,
         cluster_admin::ClusterAdminRequest => cluster_admin::ClusterAdminResponse;
 }
 

@@ -2,35 +2,31 @@
 
 use serde::{Deserialize, Serialize};
 
-#[derive(Debug, Serialize, Deserialize)]
-pub enum UndoCommand {
-    /// Returns a [`Held`] for each deleted topic and each cause of hidden records, of one name or all.
-    List {
-        topic: Option<String>,
-        /// Whether to wait briefly for the sizes of a topic that was just deleted.
-        waits: bool,
-    },
-    /// Returns the size of the topic's largest partition with held records that this broker leads.
-    Measure { topic: String },
-    /// Returns [`Undone`].
-    Restore(UndoRequest),
-    /// Releases what is held under a name, and returns [`Purged`].
-    Purge {
-        topic: String,
-        id: Option<String>,
-        dry_run: bool,
-    },
-    /// Makes this broker erase its copies of deleted records. Returns a [`Leftover`] for each kind that it still has.
-    Erase {
-        /// Topic ids.
-        topics: Vec<String>,
-        /// Also every topic that the metadata has deleted.
-        all_deleted: bool,
-        /// Once no broker has files left: also empties the logs that all partitions share.
-        is_last: bool,
-        /// Only one broker needs to.
-        checks_bucket: bool,
-    },
+crate::admin_command::commands! {
+    pub enum UndoCommand, pub mod undo_command {
+        /// Lists each deleted topic and each cause of hidden records, of one name or all.
+        List {
+            topic: Option<String>,
+            /// Whether to wait briefly for the sizes of a topic that was just deleted.
+            waits: bool,
+        } => Vec<Held>, Nothing, Small;
+        /// Returns the size of the topic's largest partition with held records that this broker leads.
+        Measure { topic: String } => u64, AlterCluster, Small;
+        Restore(request: crate::undo::UndoRequest) => Undone, AlterCluster, Small;
+        /// Releases what is held under a name.
+        Purge { topic: String, id: Option<String>, dry_run: bool } => Purged, AlterCluster, Small;
+        /// Makes this broker erase its copies of deleted records, and lists each kind that it still has.
+        Erase {
+            /// Topic ids.
+            topics: Vec<String>,
+            /// Also every topic that the metadata has deleted.
+            all_deleted: bool,
+            /// Once no broker has files left: also empties the logs that all partitions share.
+            is_last: bool,
+            /// Only one broker needs to.
+            checks_bucket: bool,
+        } => Vec<Leftover>, AlterCluster, Small;
+    }
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

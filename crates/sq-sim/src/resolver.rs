@@ -90,7 +90,9 @@ impl Resolver {
         }
         let name = name.borrow();
         match &name.failure {
-            Some((_, cause)) if name.addresses.is_empty() => Err(io::Error::other(cause.clone())),
+            Some(failure) if name.addresses.is_empty() => {
+                Err(io::Error::new(failure.kind, failure.cause.clone()))
+            }
             _ => Ok(name.addresses.clone()),
         }
     }
@@ -114,8 +116,18 @@ impl Resolver {
     pub fn failure(&self, address: &str) -> Option<String> {
         let (host, _) = split(address).ok()?;
         let name = self.names.lock().peek(host)?.clone();
-        let (_, cause) = name.borrow().failure.clone()?;
-        Some(cause)
+        let failure = name.borrow().failure.clone()?;
+        Some(failure.cause)
+    }
+
+    /// Whether a lookup has promptly found no such host. A slow failure may be a silent name server.
+    #[doc(hidden)]
+    pub fn is_unknown_host(error: &io::Error) -> bool {
+        // The standard library has no error kind for it.
+        error.kind() != io::ErrorKind::TimedOut
+            && error
+                .to_string()
+                .starts_with("failed to lookup address information")
     }
 
     /// Connects to `host:port` with `open`. The caller applies a timeout.
@@ -231,11 +243,18 @@ impl Lookup {
 struct Name {
     /// From the last lookup that succeeded.
     addresses: Vec<SocketAddr>,
-    /// Since when lookups have failed, and why the last one did.
-    failure: Option<(Instant, String)>,
+    failure: Option<Failure>,
     running_since: Option<Instant>,
     finished_at: Option<Instant>,
     warned_at: Option<Instant>,
+}
+
+/// Since when lookups have failed, and why the last one did.
+#[derive(Clone, Debug)]
+struct Failure {
+    since: Instant,
+    kind: io::ErrorKind,
+    cause: String,
 }
 
 impl Name {
@@ -262,23 +281,29 @@ impl Name {
         let took = now - self.running_since.take().unwrap_or(now);
         let is_slow = took >= SLOW_LOOKUP;
         self.finished_at = Some(now);
-        let failing_since = self.failure.take().map_or(now, |(since, _)| since);
+        let failing_since = self.failure.take().map_or(now, |failure| failure.since);
         let warning = match found {
             Ok(addresses) => {
                 self.addresses = addresses;
                 is_slow.then(|| format!("the lookup took {took:.1?}"))
             }
             Err(error) => {
-                // A broker that may found a cluster takes the bare error to mean that a seed does not exist.
-                let cause = if is_slow {
-                    format!("the lookup failed after {took:.1?}: {error}")
+                let (kind, cause) = if is_slow {
+                    (
+                        io::ErrorKind::TimedOut,
+                        format!("the lookup failed after {took:.1?}: {error}"),
+                    )
                 } else {
-                    error.to_string()
+                    (io::ErrorKind::Other, error.to_string())
                 };
                 if now - failing_since >= MAX_FAILING {
                     self.addresses.clear();
                 }
-                self.failure = Some((failing_since, cause.clone()));
+                self.failure = Some(Failure {
+                    since: failing_since,
+                    kind,
+                    cause: cause.clone(),
+                });
                 // Otherwise the caller gets the error, and reports it.
                 (is_slow || !self.addresses.is_empty()).then_some(cause)
             }

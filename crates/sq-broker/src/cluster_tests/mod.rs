@@ -180,6 +180,7 @@ impl Cluster {
         let response = cluster_admin::handle(
             &self.brokers[&1],
             &sq_security::Principal::anonymous(),
+            1,
             &request,
         )
         .await;

@@ -242,6 +242,7 @@ impl Stores {
         let response = cluster_admin::handle(
             broker,
             &sq_security::Principal::anonymous(),
+            1,
             &ClusterAdminRequest::of(&command),
         )
         .await;

@@ -20,7 +20,8 @@ use parking_lot::Mutex;
 use sq_meta::PartitionId;
 use sq_partition::ReadError;
 use sq_partition::outdated::is_outdated;
-use sq_protocol::damage::{DamageReport, NOT_LEADER, SkipDamage};
+use sq_protocol::admin_failure::{Failure, Kind};
+use sq_protocol::damage::{DamageReport, SkipDamage};
 use sq_sim::task::isolate;
 use sq_sim::{FileSystem, Instant};
 use tokio::sync::Notify;
@@ -57,7 +58,7 @@ struct Job {
     asked_at: Instant,
     is_queued: bool,
     uploader: Option<Arc<dyn Uploader>>,
-    outcome: Result<DamageReport, String>,
+    outcome: Result<DamageReport, Failure>,
 }
 
 impl Jobs {
@@ -74,10 +75,13 @@ impl Jobs {
             job.asked_at = now;
             let outcome = job.outcome.clone();
             // A command retries this error, and must then start a new job.
-            if outcome.as_ref().is_err_and(|reason| reason == NOT_LEADER) {
+            if outcome
+                .as_ref()
+                .is_err_and(|failure| failure.kind == Kind::NotLeader)
+            {
                 all.remove(&id);
             }
-            return outcome.map_err(|reason| anyhow!(reason));
+            return Ok(outcome?);
         }
         all.retain(|_, job| now < job.asked_at + ABANDONED_AFTER);
         ensure!(
@@ -143,7 +147,7 @@ impl<F: FileSystem> Env<F> {
                 }
             };
             jobs.with(id, &request, |job| {
-                job.outcome = outcome.map_err(|error| format!("{error:#}"));
+                job.outcome = outcome.map_err(|error| Failure::with_causes(&error));
             });
         }
     }
@@ -159,8 +163,10 @@ impl<F: FileSystem> Env<F> {
             .upgrade()
             .and_then(|topics| topics.current().by_id(id.topic).cloned());
         let topic = topic.context("the topic was deleted")?;
-        let partition = topic.partition(request.partition).context(NOT_LEADER)?;
-        let archive = partition.archive().context(NOT_LEADER)?;
+        let partition = topic
+            .partition(request.partition)
+            .ok_or_else(Failure::not_leader)?;
+        let archive = partition.archive().ok_or_else(Failure::not_leader)?;
         let _guard = archive.writing.lock().await;
         let pass = Pass {
             env: self,
@@ -192,7 +198,7 @@ impl<F: FileSystem> Env<F> {
         };
         let outcome = job.await;
         let is_leader = partition.try_readable().is_ok() && archive.view.epoch() == pass.epoch;
-        ensure!(is_leader || outcome.is_ok(), NOT_LEADER);
+        ensure!(is_leader || outcome.is_ok(), Failure::not_leader());
         outcome
     }
 }

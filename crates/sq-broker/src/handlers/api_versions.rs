@@ -6,6 +6,7 @@ use kafka_protocol::protocol::StrBytes;
 use sq_config::kafka_names::METADATA_VERSION;
 use sq_meta::internal::{ARCHIVE_LEVEL, DEAD_LETTER_LEVEL, SHARE_GROUP_LEVEL};
 use sq_protocol::newest::{ApiVersionsRequest, Target};
+use sq_protocol::table::PRIVATE_APIS_TAG;
 use sq_protocol::{ResponseError, response};
 
 use crate::broker::Identity;
@@ -24,7 +25,14 @@ pub(crate) fn handle(version: i16, request: &ApiVersionsRequest) -> ApiVersionsR
     if !is_named || request.extra.cluster_id.is_some() != request.extra.node_id.is_some() {
         return response::all_api_versions(ResponseError::InvalidRequest.code());
     }
-    response::all_api_versions(0)
+    let mut versions = response::all_api_versions(0);
+    if request
+        .unknown_tagged_fields
+        .contains_key(&PRIVATE_APIS_TAG)
+    {
+        versions.api_keys.extend(response::private_api_versions());
+    }
+    versions
 }
 
 /// Sends a client back to its bootstrap servers if it expects another broker at this address (KIP-1242).

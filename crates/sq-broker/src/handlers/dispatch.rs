@@ -179,7 +179,7 @@ pub(crate) async fn dispatch<'a, F: FileSystem>(
         R::ListPartitionReassignments(r) => later!(reassignments::list(&broker, &r)),
         R::ClusterAdmin(r) => {
             let by = by.clone();
-            later!(cluster_admin::handle(&broker, &by, &r))
+            later!(cluster_admin::handle(&broker, &by, version, &r))
         }
 
         // Topic administration.

@@ -1,6 +1,6 @@
 //! Says how the memory of a request and of its response is charged.
 
-use sq_protocol::cluster_admin::AdminCommand;
+use sq_protocol::admin_command::Size;
 use sq_protocol::table::{AnyRequest as R, ApiId};
 use sq_util::listing_memory::Listing;
 
@@ -36,16 +36,10 @@ pub(crate) fn as_listing(api: ApiId, request: &R) -> Option<Listing> {
         | R::ShareGroupDescribe(_)
         | R::DescribeShareGroupOffsets(_)
         | R::DescribeLogDirs(_) => Some(Listing::AdminInParts(api as i16)),
-        R::ClusterAdmin(request) => match cluster_admin::parse(request).ok()? {
-            AdminCommand::Status
-            | AdminCommand::Segments { .. }
-            | AdminCommand::Upload { .. }
-            | AdminCommand::Verify { .. } => Some(Listing::Admin),
-            AdminCommand::OfflinePartitions
-            | AdminCommand::Restore(sq_protocol::restore::RestoreCommand::List(_)) => {
-                Some(Listing::AdminInParts(api as i16))
-            }
-            _ => None,
+        R::ClusterAdmin(request) => match cluster_admin::parse(request).ok()?.needs().1 {
+            Size::Small => None,
+            Size::Large => Some(Listing::Admin),
+            Size::LargeInParts => Some(Listing::AdminInParts(api as i16)),
         },
         _ => None,
     }

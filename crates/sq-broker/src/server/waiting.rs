@@ -12,7 +12,8 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use bytes::BytesMut;
-use sq_protocol::cluster_admin::{AdminCommand, ClusterAdminResponse};
+use sq_protocol::admin_command::Command;
+use sq_protocol::cluster_admin::{AdminCommand, admin};
 use sq_protocol::message::RequestFrame;
 use sq_protocol::table::{AnyRequest, ApiId};
 use sq_security::{Principal, Session};
@@ -136,7 +137,7 @@ async fn tell_peer_address(mut stream: TcpStream, address: String) -> Result<()>
             Ok(AdminCommand::PeerAddress)
         )
     {
-        let response = ClusterAdminResponse::of(&Ok::<_, ()>(address));
+        let response = admin::PeerAddress::reply(address);
         let response = head.encode_response(response.into())?;
         sq_protocol::write_frame(&mut stream, &response).await?;
     }
@@ -185,7 +186,8 @@ async fn answer(
             let (_, AnyRequest::ClusterAdmin(request)) = frame.decode()? else {
                 bail!("the broker is waiting for a quorum");
             };
-            let response = cluster_admin::handle_waiting(broker, &session, &request).await;
+            let response =
+                cluster_admin::handle_waiting(broker, &session, head.version, &request).await;
             head.encode_response(response.into())?
         } else {
             login::answer_api_versions(frame).context("the broker is waiting for a quorum")?

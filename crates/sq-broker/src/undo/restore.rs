@@ -8,6 +8,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 use sq_meta::internal::{Contents, UNDO_LEVEL, UndoChange};
 use sq_meta::{MetaState, PartitionId, ProposeError, Rejection, TopicId};
+use sq_protocol::admin_failure::Failure;
 use sq_protocol::undo::{Held, Lifted, UndoRequest, Undone, UndonePartition};
 use sq_sim::task::timeout;
 use sq_sim::{Clock, FileSystem};
@@ -71,7 +72,13 @@ pub(crate) async fn largest_bytes<F: FileSystem>(topics: &Topics<F>, name: &str)
 
 pub(crate) fn parse_id(id: &str) -> Result<TopicId> {
     let parsed = uuid::Uuid::try_parse(id).ok().map(TopicId::from_uuid);
-    parsed.with_context(|| format!("{:?} is no topic id; `sq topic undo` lists them", quote(id)))
+    parsed.ok_or_else(|| see_list(format!("{:?} is no topic id", quote(id))))
+}
+
+fn see_list(message: String) -> anyhow::Error {
+    Failure::other(message)
+        .suggest("see", "sq topic undo")
+        .into()
 }
 
 /// The entry that a request means: the records of the topic that has the name, or else the last
@@ -88,17 +95,18 @@ fn choose<'a>(all: &'a [Held], request: &UndoRequest, is_in_use: bool) -> Result
         .iter()
         .filter(|held| id.as_ref().is_none_or(|id| held.id == *id));
     let Some(found) = matching.find(|held| held.is_deleted || request.name.is_none()) else {
-        match (all.is_empty(), &request.name) {
-            (true, _) => bail!("nothing of {name} is held; `sq topic undo` lists what is"),
-            (false, Some(_)) => {
-                bail!("--as is for a deleted topic, and no such one is held; see `sq topic undo`")
-            }
-            (false, None) => bail!("nothing of {name} with this id is held; see `sq topic undo`"),
-        }
+        return Err(see_list(match (all.is_empty(), &request.name) {
+            (true, _) => format!("nothing of {name} is held"),
+            (false, Some(_)) => "--as is for a deleted topic, and no such one is held".to_owned(),
+            (false, None) => format!("nothing of {name} with this id is held"),
+        }));
     };
     ensure!(
         !found.is_deleted || !is_in_use || request.name.is_some(),
-        "the deleted topic's name is in use again; give it another with `sq topic undo {name} --as NAME`"
+        Failure::other("the deleted topic's name is in use again").suggest(
+            "give it another with",
+            format!("sq topic undo {name} --as NAME")
+        )
     );
     Ok(found)
 }
@@ -239,9 +247,8 @@ async fn restore_records<F: FileSystem>(
 ) -> Result<Undone> {
     let (id, name, meta) = (topic.record.id, &topic.record.name, topics.metadata());
     if let Some(mirror) = &topic.mirror {
-        bail!(
-            "{name} follows its source, which would delete the records again; run `sq mirror promote {mirror}` first"
-        );
+        let message = format!("{name} follows its source, which would delete the records again");
+        bail!(Failure::other(message).suggest("first run", format!("sq mirror promote {mirror}")));
     }
     ensure!(
         request.from_offset.is_none()
@@ -270,7 +277,7 @@ async fn restore_records<F: FileSystem>(
     }
     ensure!(
         !before.is_empty(),
-        "none of these records of {name} are held; see `sq topic undo`"
+        see_list(format!("none of these records of {name} are held"))
     );
     let (configs, lifted) = settings_for(topics, topic, &records);
     if !request.dry_run {

@@ -501,3 +501,39 @@ fn a_change_that_times_out_still_completes() {
         broker.stop().await;
     });
 }
+
+#[test]
+fn a_command_negotiates_typed_failures() {
+    use sq_protocol::cluster_admin::{AdminCommand, ClusterAdminRequest, NewestRequest};
+
+    block_on(async {
+        let broker = TestBroker::start().await;
+        let dialer =
+            sq_client::Dialer::system(sq_client::Credentials::default(), Duration::from_mins(1));
+        let address = broker.address.to_string().parse().unwrap();
+        let mut connection = sq_client::Connection::open(&dialer, &address)
+            .await
+            .unwrap();
+        assert!(!connection.lists::<NewestRequest>());
+        let command = AdminCommand::PeerAddress;
+        let newest = connection
+            .call(&NewestRequest::from(&command))
+            .await
+            .unwrap();
+        assert!(
+            newest
+                .0
+                .json()
+                .starts_with(br#"{"Err":{"kind":"standalone","#)
+        );
+        let released = connection
+            .call(&ClusterAdminRequest::of(&command))
+            .await
+            .unwrap();
+        assert!(
+            released
+                .json()
+                .starts_with(br#"{"Err":"the broker is standalone"#)
+        );
+    });
+}

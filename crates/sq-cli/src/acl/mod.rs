@@ -15,7 +15,6 @@ use sq_security::acl::code::{ALLOW, LITERAL, MATCH, PREFIXED};
 use sq_security::acl::{ResourceType, WILDCARD};
 
 use super::cluster_client::{Broker, ClusterClient, Route, check, text};
-use super::finish;
 use super::output::{Cell, Format, FormatFlag, Table, note};
 use selection::Selection;
 
@@ -85,11 +84,12 @@ impl AclArgs {
                 note(format_args!("warning: {warning}"));
             }
         }
+        let context = options.broker.context();
         if result.is_err() && acls.is_empty() {
-            return finish(&[], result);
+            return context.finish(&[], result).await;
         }
         let table = render(acls.into_iter(), options.format.get());
-        finish(table.as_bytes(), result)
+        context.finish(table.as_bytes(), result).await
     }
 }
 

@@ -3,7 +3,7 @@
 use anyhow::Result;
 use clap::Subcommand;
 use serde_json::json;
-use sq_protocol::cluster_admin::{AdminCommand, BrokerStatus, ClusterStatus};
+use sq_protocol::cluster_admin::{BrokerStatus, ClusterStatus, admin};
 
 use super::{Options, pins};
 use crate::output::{Cell, Format, Table};
@@ -20,14 +20,14 @@ impl BalanceCommand {
     pub(super) async fn run(self) -> Result<()> {
         let paused = matches!(self, Self::Pause(_));
         let (Self::Pause(options) | Self::Resume(options)) = self;
-        let command = AdminCommand::PauseBalancing { paused };
-        options.call::<()>(&command).await?;
+        let command = admin::PauseBalancing { paused };
+        options.call(&command).await?;
         options.print(&json!({ "balancing_paused": paused }), state(Some(paused)))
     }
 }
 
 pub(super) async fn show(options: &Options) -> Result<()> {
-    let status: ClusterStatus = options.call(&AdminCommand::Status).await?;
+    let status = options.call(&admin::Status {}).await?;
     let value = json!({
         "balancing_paused": status.balancing_paused,
         "brokers": disks(&status).json(),

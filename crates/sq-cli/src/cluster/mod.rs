@@ -12,18 +12,16 @@ use std::io;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::{Result, anyhow, ensure};
+use anyhow::{Result, ensure};
 use clap::{Args, Subcommand};
 use serde::Serialize;
-use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
-use sq_protocol::cluster_admin::{
-    AdminCommand, ClusterAdminRequest, ClusterStatus, SegmentStatus, TopicSegments,
-};
+use sq_protocol::admin_command::Command;
+use sq_protocol::cluster_admin::{AdminCommand, SegmentStatus, TopicSegments, admin};
 use sq_sim::{Clock, SystemClock};
 
+use super::admin::call_admin;
 use super::cluster_client::{Broker, ClusterClient, Route};
-use super::finish;
 use super::output::{Cell, Format, FormatFlag, Table};
 use balance::BalanceCommand;
 pub use pins::UnpinArgs;
@@ -36,7 +34,6 @@ pub use upgrade::UpgradeArgs;
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Polls without progress before a drain prints a hint.
 const STALLED_POLLS: u32 = 60;
-const TOO_OLD: &str = "the broker is too old for this command; upgrade it";
 
 /// The `sq cluster` commands.
 #[derive(Clone, Debug, Args)]
@@ -109,9 +106,26 @@ pub struct SegmentsArgs {
 impl ClusterArgs {
     /// Runs the command.
     pub async fn run(self) -> ExitCode {
-        self.execute()
-            .await
-            .unwrap_or_else(|error| finish(&[], Err(error)))
+        let context = self.options().broker.context();
+        match self.execute().await {
+            Ok(code) => context.explain(code).await,
+            Err(error) => context.finish(&[], Err(error)).await,
+        }
+    }
+
+    fn options(&self) -> &Options {
+        match &self.command {
+            ClusterCommand::SafeToStop(args) => &args.options,
+            ClusterCommand::Resize(args) => &args.options,
+            ClusterCommand::Balance {
+                command: Some(BalanceCommand::Pause(options) | BalanceCommand::Resume(options)),
+                ..
+            }
+            | ClusterCommand::Balance { options, .. }
+            | ClusterCommand::Status(options)
+            | ClusterCommand::Drain { options, .. }
+            | ClusterCommand::Decommission { options, .. } => options,
+        }
     }
 
     async fn execute(self) -> Result<ExitCode> {
@@ -119,10 +133,10 @@ impl ClusterArgs {
             ClusterCommand::SafeToStop(args) => return args.run().await,
             ClusterCommand::Resize(args) => args.run().await,
             ClusterCommand::Status(options) => {
-                let status = options.call(&AdminCommand::Status).await?;
+                let status = options.call(&admin::Status {}).await?;
                 options.print(&status, &status_table(&status, options.format.get()))?;
                 for warning in status::warnings(&status) {
-                    let warning = crate::suggestion::complete(&warning);
+                    let warning = options.broker.context().complete(warning);
                     tracing::warn!(target: "sq_broker::cli::cluster", "{warning}");
                 }
                 Ok(())
@@ -137,9 +151,7 @@ impl ClusterArgs {
                 cancel,
                 options,
             } => {
-                options
-                    .call::<()>(&AdminCommand::Drain { broker: id, cancel })
-                    .await?;
+                options.call(&admin::Drain { broker: id, cancel }).await?;
                 if cancel || no_wait {
                     options.print_state(id, if cancel { "active" } else { "draining" })
                 } else {
@@ -149,7 +161,7 @@ impl ClusterArgs {
             }
             ClusterCommand::Decommission { id, force, options } => {
                 options
-                    .call::<()>(&AdminCommand::Decommission { broker: id, force })
+                    .call(&admin::Decommission { broker: id, force })
                     .await?;
                 options.print_state(id, "decommissioned")
             }
@@ -166,36 +178,16 @@ impl SegmentsArgs {
             partition,
             options,
         } = self;
-        let segments = options
-            .call(&AdminCommand::Segments { topic, partition })
-            .await;
-        finish(
-            &[],
-            segments.and_then(|segments| {
-                options.print(&segments, &segments_table(&segments, options.format.get()))
-            }),
-        )
+        let segments = options.call(&admin::Segments { topic, partition }).await;
+        let printed = segments.and_then(|segments| {
+            options.print(&segments, &segments_table(&segments, options.format.get()))
+        });
+        options.broker.context().finish(&[], printed).await
     }
 }
 
-pub(crate) async fn call_admin<T: DeserializeOwned>(
-    client: &mut ClusterClient,
-    route: Route<'_>,
-    command: &AdminCommand,
-) -> Result<T> {
-    let request = ClusterAdminRequest::of(command);
-    let response = client.call(route, 0, &request, |_| 0).await?;
-    response.result().map_err(|error| {
-        if error.to_string().starts_with("unknown variant") {
-            anyhow!(TOO_OLD)
-        } else {
-            error
-        }
-    })
-}
-
 impl Options {
-    async fn call<T: DeserializeOwned>(&self, command: &AdminCommand) -> Result<T> {
+    async fn call<C: Command<Set = AdminCommand>>(&self, command: &C) -> Result<C::Response> {
         let mut client = ClusterClient::connect(&self.broker).await?;
         call_admin(&mut client, Route::Any, command).await
     }
@@ -224,7 +216,7 @@ impl Options {
 async fn wait_until_drained(options: &Options, id: u32) -> Result<&'static str> {
     let (mut shown, mut unchanged, mut lacked_room) = (None, 0, false);
     loop {
-        let status: ClusterStatus = options.call(&AdminCommand::Status).await?;
+        let status = options.call(&admin::Status {}).await?;
         let Some(broker) = status.brokers.iter().find(|broker| broker.id == id) else {
             return Ok("decommissioned");
         };
@@ -255,6 +247,7 @@ async fn wait_until_drained(options: &Options, id: u32) -> Result<&'static str> 
         } else if unchanged == STALLED_POLLS && !lacked_room {
             let advice = crate::diagnosis::missing_controller(&status)
                 .unwrap_or_else(|| stalled_drain_advice(id, broker.alive));
+            let advice = options.broker.context().complete(advice);
             tracing::warn!(target: "sq_broker::cli::cluster", "no progress; {advice}");
         }
         SystemClock.sleep(POLL_INTERVAL).await;
@@ -266,10 +259,10 @@ fn stalled_drain_advice(id: u32, alive: Option<bool>) -> String {
     if alive != Some(false) {
         return check.to_owned();
     }
-    crate::suggestion::complete(&format!(
+    format!(
         "{check}. If broker {id} has the only replica of a segment, start it, or give those records \
          up with `sq cluster decommission {id} --force`"
-    ))
+    )
 }
 
 /// The brokers, then `bucket` if that has the whole segment, or `bucket<N` if it has the offsets below N.

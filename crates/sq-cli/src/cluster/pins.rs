@@ -4,11 +4,10 @@ use std::process::ExitCode;
 
 use anyhow::Result;
 use clap::Args;
-use sq_protocol::cluster_admin::AdminCommand;
-use sq_protocol::pins::{PinnedTopic, Unpinned};
+use sq_protocol::cluster_admin::admin;
+use sq_protocol::pins::PinnedTopic;
 
 use super::Options;
-use crate::finish;
 use crate::output::note;
 
 /// How many partitions a line names, and how many lines of one kind are shown.
@@ -29,15 +28,16 @@ pub struct UnpinArgs {
 impl UnpinArgs {
     /// Runs the command.
     pub async fn run(self) -> ExitCode {
-        finish(&[], self.execute().await)
+        let context = self.options.broker.context();
+        context.finish(&[], self.execute().await).await
     }
 
     async fn execute(self) -> Result<()> {
-        let command = AdminCommand::Unpin {
+        let command = admin::Unpin {
             topic: self.topic,
             partitions: self.partition.into_iter().collect(),
         };
-        let done: Unpinned = self.options.call(&command).await?;
+        let done = self.options.call(&command).await?;
         if done.partitions.is_empty() {
             let text = format!("nothing to unpin in {}", done.topic);
             return self.options.print(&done, &text);

@@ -11,12 +11,13 @@ use anyhow::{Result, bail, ensure};
 use clap::{ArgGroup, Args};
 use futures_util::future::{join, join_all};
 use sq_client::{ClientError, TopicError};
-use sq_protocol::cluster_admin::{AdminCommand, OfflinePartition, Readiness, RecoveredPartition};
+use sq_protocol::admin_failure::Kind;
+use sq_protocol::cluster_admin::{OfflinePartition, RecoveredPartition, admin};
 
-use super::{Options, call_admin};
+use super::Options;
+use crate::admin::call_admin;
 use crate::cluster_client::{ClusterClient, Route};
 use crate::output::{Format, Table, note};
-use crate::{finish, suggestion};
 
 /// A recovery mostly waits for syncs, and a connection runs one at a time.
 const CONNECTIONS: usize = 16;
@@ -44,7 +45,10 @@ pub struct RecoverArgs {
 impl RecoverArgs {
     /// Runs the command.
     pub async fn run(self) -> ExitCode {
-        finish(&[], self.execute().await.map_err(explain_old_broker))
+        let context = self.options.broker.context();
+        context
+            .finish(&[], self.execute().await.map_err(explain_old_broker))
+            .await
     }
 
     async fn execute(self) -> Result<()> {
@@ -53,14 +57,17 @@ impl RecoverArgs {
             return recover_all(&options, !self.yes).await;
         }
         let Some((topic, partition)) = self.topic.zip(self.partition) else {
-            let offline: Vec<_> = options.call(&AdminCommand::OfflinePartitions).await?;
+            let offline = options.call(&admin::OfflinePartitions {}).await?;
             options.print(&offline, &offline_table(&offline, options.format.get()))?;
             if offline.iter().any(|offline| offline.state == "lost") {
-                note("`sq topic recover --all` shows what they have lost");
+                options
+                    .broker
+                    .context()
+                    .note("`sq topic recover --all` shows what they have lost");
             }
             return Ok(());
         };
-        let command = AdminCommand::Recover {
+        let command = admin::Recover {
             topic: topic.clone(),
             partition,
             dry_run: !self.yes,
@@ -71,14 +78,14 @@ impl RecoverArgs {
             }
             result => result?,
         };
-        let text = report(std::slice::from_ref(&recovered));
+        let text = report(&options, std::slice::from_ref(&recovered));
         options.print(&recovered, &text)
     }
 }
 
 /// A standalone broker up to version 0.1.2 advises forming a cluster, which recovers nothing.
 fn explain_old_broker(error: anyhow::Error) -> anyhow::Error {
-    if !format!("{error:#}").contains("--bootstrap-cluster") {
+    if Kind::of(&error) != Kind::Standalone {
         return error;
     }
     anyhow::anyhow!(
@@ -90,9 +97,9 @@ fn explain_old_broker(error: anyhow::Error) -> anyhow::Error {
 /// One failure does not hold up the other partitions. A dry run succeeds only if it has checked
 /// every offline partition, and a recovery only if none is left and it has shown every loss.
 async fn recover_all(options: &Options, dry_run: bool) -> Result<()> {
-    let list = AdminCommand::OfflinePartitions;
+    let list = admin::OfflinePartitions {};
     let mut client = ClusterClient::connect(&options.broker).await?;
-    let offline: Vec<OfflinePartition> = call_admin(&mut client, Route::Any, &list).await?;
+    let offline = call_admin(&mut client, Route::Any, &list).await?;
     let taken = AtomicUsize::new(0);
     let queue = || iter::from_fn(|| offline.get(taken.fetch_add(1, Relaxed)));
     // A broker at its connection limit may refuse these.
@@ -109,7 +116,10 @@ async fn recover_all(options: &Options, dry_run: bool) -> Result<()> {
     for (key @ (topic, partition), result) in results {
         match result {
             Err(error) if !dry_run && is_unanswered(&error) => {
-                note(unknown_outcome(topic, partition, &error));
+                options
+                    .broker
+                    .context()
+                    .note(unknown_outcome(topic, partition, &error));
                 unknown += 1;
             }
             result => drop(outcomes.insert(key, result.map(|done| recovered.push(done)))),
@@ -117,10 +127,10 @@ async fn recover_all(options: &Options, dry_run: bool) -> Result<()> {
     }
     // What was given up is shown even if the broker has stopped answering.
     if !recovered.is_empty() {
-        options.print(&recovered, &report(&recovered))?;
+        options.print(&recovered, &report(options, &recovered))?;
     }
     // A partition may have been refused only because it came back by itself.
-    let left: Vec<OfflinePartition> = call_admin(&mut client, Route::Any, &list).await?;
+    let left = call_admin(&mut client, Route::Any, &list).await?;
     let mut unchecked = 0;
     for offline in &left {
         let (topic, partition) = (offline.topic.as_str(), offline.partition);
@@ -130,7 +140,7 @@ async fn recover_all(options: &Options, dry_run: bool) -> Result<()> {
             )),
             Some(Ok(())) => {}
             Some(Err(error)) => {
-                note(format!("{error:#}"));
+                options.broker.context().note(format!("{error:#}"));
                 unchecked += 1;
             }
             None => unchecked += 1,
@@ -163,7 +173,7 @@ async fn recover_each<'a>(
 ) -> BTreeMap<(&'a str, u32), Result<RecoveredPartition>> {
     let mut results = BTreeMap::new();
     for offline in queue {
-        let command = AdminCommand::Recover {
+        let command = admin::Recover {
             topic: offline.topic.clone(),
             partition: offline.partition,
             dry_run,
@@ -179,7 +189,7 @@ async fn recover_each<'a>(
 }
 
 async fn responds(client: &mut ClusterClient) -> bool {
-    let probe = call_admin::<Readiness>(client, Route::Any, &AdminCommand::Readiness);
+    let probe = call_admin(client, Route::Any, &admin::Readiness {});
     probe.await.is_ok()
 }
 
@@ -229,7 +239,7 @@ fn offline_table(offline: &[OfflinePartition], format: Format) -> String {
 }
 
 /// What each partition loses, and then each next step once.
-fn report(all: &[RecoveredPartition]) -> String {
+fn report(options: &Options, all: &[RecoveredPartition]) -> String {
     let mut lines: Vec<_> = all.iter().flat_map(losses).collect();
     if all.iter().any(|each| each.reason.is_some()) {
         let caveat = "later records may be lost too, and their offsets are assigned again; if consumers stop at \
@@ -239,7 +249,7 @@ fn report(all: &[RecoveredPartition]) -> String {
     let mut steps: Vec<_> = all.iter().map(next_step).collect();
     steps.dedup();
     lines.extend(steps);
-    suggestion::complete(&lines.join("\n"))
+    options.broker.context().complete(lines.join("\n"))
 }
 
 fn losses(recovered: &RecoveredPartition) -> Vec<String> {

@@ -13,15 +13,14 @@ use anyhow::{Result, bail, ensure};
 use clap::Args;
 use serde_json::json;
 use sq_config::HostPort;
-use sq_protocol::cluster_admin::{AdminCommand, BrokerStatus, ClusterStatus};
+use sq_protocol::admin_failure::Kind;
+use sq_protocol::cluster_admin::{BrokerStatus, ClusterStatus, admin};
 use sq_sim::{Clock, SystemClock};
 
 use super::{Options, POLL_INTERVAL};
 use crate::flags::duration_ms;
-use crate::output::note;
 
 /// How a broker's refusal of a drain begins.
-const REFUSED: &str = "cannot drain broker";
 /// How long requests may keep failing. Brokers may be restarting, but no wait corrects a password.
 const MAX_SILENCE: Duration = Duration::from_mins(2);
 
@@ -37,7 +36,7 @@ pub(super) struct ResizeArgs {
     #[arg(long, value_name = "DURATION", value_parser = duration_ms, default_value = "1h")]
     wait: i64,
     #[command(flatten)]
-    options: Options,
+    pub(super) options: Options,
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -158,7 +157,7 @@ impl ResizeArgs {
         let (mut drains, mut shown) = (Vec::new(), String::new());
         let mut answered_at = started;
         loop {
-            let step = match options.call(&AdminCommand::Status).await {
+            let step = match options.call(&admin::Status {}).await {
                 Ok(status) => {
                     answered_at = SystemClock.now();
                     plan.next(&status)?
@@ -171,7 +170,7 @@ impl ResizeArgs {
                 Step::Wait(reason) => Some(reason),
                 change => match self.apply(&change, &mut drains).await {
                     Ok(()) => None,
-                    Err(error) if error.to_string().starts_with(REFUSED) => {
+                    Err(error) if Kind::of(&error) == Kind::TooFewBrokers => {
                         for id in drains {
                             self.apply(&Step::Resume(id), &mut Vec::new()).await?;
                         }
@@ -187,7 +186,10 @@ impl ResizeArgs {
                 reason.as_deref().unwrap_or("the time ran out")
             );
             if let Some(reason) = reason.filter(|reason| *reason != shown) {
-                note(format_args!("waiting: {reason}"));
+                options
+                    .broker
+                    .context()
+                    .note(format_args!("waiting: {reason}"));
                 shown = reason;
             }
             SystemClock.sleep(POLL_INTERVAL).await;
@@ -205,18 +207,21 @@ impl ResizeArgs {
 
     /// Adds a broker to `drains` if this started its drain.
     async fn apply(&self, step: &Step, drains: &mut Vec<u32>) -> Result<()> {
-        let drain = |broker, cancel| AdminCommand::Drain { broker, cancel };
-        let (id, command, state) = match *step {
-            Step::Resume(id) => (id, drain(id, true), "active"),
-            Step::Drain(id) => (id, drain(id, false), "draining"),
+        let options = &self.options;
+        let drain = async |broker, cancel| options.call(&admin::Drain { broker, cancel }).await;
+        let (id, done, state) = match *step {
+            Step::Resume(id) => (id, drain(id, true).await, "active"),
+            Step::Drain(id) => (id, drain(id, false).await, "draining"),
             Step::Decommission(broker) => {
-                let force = false;
-                let command = AdminCommand::Decommission { broker, force };
-                (broker, command, "decommissioned")
+                let command = admin::Decommission {
+                    broker,
+                    force: false,
+                };
+                (broker, options.call(&command).await, "decommissioned")
             }
             Step::Wait(_) | Step::Done => return Ok(()),
         };
-        self.options.call::<()>(&command).await?;
+        done?;
         drains.extend(matches!(step, Step::Drain(_)).then_some(id));
         self.options.print_state(id, state)
     }

@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use anyhow::{Result, bail};
 use clap::Args;
-use sq_protocol::cluster_admin::{AdminCommand, ClusterStatus, StopCheck};
+use sq_protocol::cluster_admin::{StopCheck, admin};
 use sq_sim::{Clock, SystemClock};
 
-use super::{Options, POLL_INTERVAL, TOO_OLD, call_admin};
+use super::{Options, POLL_INTERVAL};
+use crate::admin::{call_admin, is_too_old};
 use crate::cluster_client::{ClusterClient, Route};
 use crate::flags::duration_ms;
-use crate::output::note;
 
 const NOT_YET: u8 = 3;
 const NEVER: u8 = 4;
@@ -27,7 +27,7 @@ pub(super) struct SafeToStopArgs {
     #[arg(long)]
     ignore_permanent: bool,
     #[command(flatten)]
-    options: Options,
+    pub(super) options: Options,
 }
 
 impl SafeToStopArgs {
@@ -35,7 +35,7 @@ impl SafeToStopArgs {
         let started = SystemClock.now();
         let wait = Duration::from_millis(self.wait.unwrap_or(0).unsigned_abs());
         let mut client = ClusterClient::connect(&self.options.broker).await?;
-        let command = AdminCommand::SafeToStop {
+        let command = admin::SafeToStop {
             broker: self.broker(&mut client).await?,
             ignore_permanent: self.ignore_permanent,
         };
@@ -49,7 +49,10 @@ impl SafeToStopArgs {
             }
             if shown.as_ref() != Some(&check) {
                 for risk in check.reasons.iter().filter(|risk| !risk.permanent) {
-                    note(format_args!("waiting: {}", risk.message));
+                    self.options
+                        .broker
+                        .context()
+                        .note(format_args!("waiting: {}", risk.message));
                 }
                 shown = Some(check);
             }
@@ -64,14 +67,13 @@ impl SafeToStopArgs {
         if self.options.broker.has_several_addresses() {
             bail!("with several bootstrap addresses, give the id of the broker to check");
         }
-        let status: ClusterStatus = call_admin(client, Route::Any, &AdminCommand::Status).await?;
+        let status = call_admin(client, Route::Any, &admin::Status {}).await?;
         Ok(status.reported_by)
     }
 }
 
 /// Any broker can answer for any other, so during an upgrade one new broker is enough.
-async fn ask(client: &mut ClusterClient, command: &AdminCommand) -> Result<StopCheck> {
-    let is_too_old = |error: &anyhow::Error| error.to_string() == TOO_OLD;
+async fn ask(client: &mut ClusterClient, command: &admin::SafeToStop) -> Result<StopCheck> {
     let answer = call_admin(client, Route::Any, command).await;
     if !answer.as_ref().is_err_and(is_too_old) {
         return answer;

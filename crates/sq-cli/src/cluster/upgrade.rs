@@ -7,12 +7,13 @@ use clap::{Args, Subcommand};
 use serde::Serialize;
 use serde_json::json;
 use sq_meta::internal::{AUTOMATIC_LEVEL, FEATURE_LEVEL, release_at};
-use sq_protocol::cluster_admin::{AdminCommand, BrokerStatus, ClusterStatus, OpenUpgrade};
+use sq_protocol::cluster_admin::{BrokerStatus, ClusterStatus, OpenUpgrade, admin};
 
-use super::{Options, call_admin};
+use super::Options;
+use crate::admin::call_admin;
 use crate::cluster_client::{ClusterClient, Route};
+use crate::confirm;
 use crate::output::{Cell, Format, Table};
-use crate::{confirm, finish, suggestion};
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 const PREVIOUS: &str = "the previous version";
@@ -41,11 +42,13 @@ enum UpgradeCommand {
 
 impl UpgradeArgs {
     pub(crate) async fn run(self) -> ExitCode {
-        let done = match self.command {
-            None => show(&self.options).await,
-            Some(UpgradeCommand::Finalize { yes, options }) => finalize(&options, yes).await,
+        let (options, done) = match &self.command {
+            None => (&self.options, show(&self.options).await),
+            Some(UpgradeCommand::Finalize { yes, options }) => {
+                (options, finalize(options, *yes).await)
+            }
         };
-        finish(&[], done)
+        options.broker.context().finish(&[], done).await
     }
 }
 
@@ -53,7 +56,13 @@ async fn show(options: &Options) -> Result<()> {
     let mut client = ClusterClient::connect(&options.broker).await?;
     let (_, status) = newest_status(&mut client).await?;
     let report = Report::of(&status);
-    options.print(&report, &report.text(options.format.get()))
+    options.print(
+        &report,
+        &options
+            .broker
+            .context()
+            .complete(report.text(options.format.get())),
+    )
 }
 
 async fn finalize(options: &Options, has_agreed: bool) -> Result<()> {
@@ -83,13 +92,13 @@ async fn finalize(options: &Options, has_agreed: bool) -> Result<()> {
         let action = format!("Give up the way back to {previous}, and finalize the upgrade");
         confirm::ask(&mut client, &action).await?;
     }
-    let level = call_admin(&mut client, route, &AdminCommand::FinalizeUpgrade).await?;
+    let level = call_admin(&mut client, route, &admin::FinalizeUpgrade {}).await?;
     print(level, true, "the upgrade is finalized")
 }
 
 /// The status from a broker that knows of the upgrade, if there is one. An older broker does not.
 async fn newest_status(client: &mut ClusterClient) -> Result<(Route<'static>, ClusterStatus)> {
-    let mut first: ClusterStatus = call_admin(client, Route::Any, &AdminCommand::Status).await?;
+    let mut first = call_admin(client, Route::Any, &admin::Status {}).await?;
     let brokers = || first.brokers.iter();
     let is_informed = brokers().any(|broker| broker.version.is_some())
         && brokers().all(|broker| broker.feature_level <= Some(first.feature_level));
@@ -98,8 +107,7 @@ async fn newest_status(client: &mut ClusterClient) -> Result<(Route<'static>, Cl
     }
     for (_, route) in client.every_broker().await? {
         // The upgraded broker may be the one that has failed.
-        let Ok(status) = call_admin::<ClusterStatus>(client, route, &AdminCommand::Status).await
-        else {
+        let Ok(status) = call_admin(client, route, &admin::Status {}).await else {
             continue;
         };
         if status.upgrade.is_some() {
@@ -237,7 +245,7 @@ impl<'a> Report<'a> {
             self.way_back(),
             upgrade.new_level,
             upgrade.enables.join("; "),
-            suggestion::complete(&self.next_step()),
+            self.next_step(),
         )
     }
 

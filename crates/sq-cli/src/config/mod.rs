@@ -18,8 +18,8 @@ use kafka_protocol::messages::{
 use sq_config::dynamic;
 
 use crate::cluster_client::{Broker, ClusterClient, Route, check, first, text};
+use crate::key_value;
 use crate::output::{Cell, Format, FormatFlag, Table, note};
-use crate::{finish, key_value};
 
 /// Resource types and sources of settings, as the protocol numbers them.
 const BROKER: i8 = 4;
@@ -189,8 +189,16 @@ impl Scope {
 }
 
 impl SettingsCommand {
+    fn broker(&self) -> &Broker {
+        match self {
+            Self::Set { change, .. } | Self::Unset { change, .. } => &change.target.connection,
+            Self::List(target) => &target.connection,
+        }
+    }
+
     /// Runs the command and returns its exit code.
     pub async fn run(self, format: FormatFlag) -> ExitCode {
+        let context = self.broker().context();
         let format = format.get();
         let output = match self {
             Self::Set { settings, change } => match assignments(settings) {
@@ -203,10 +211,7 @@ impl SettingsCommand {
             }
             Self::List(target) => list(&target).await.map(|table| table.render(format)),
         };
-        match output {
-            Ok(output) => finish::<String>(output.as_bytes(), Ok(())),
-            Err(error) => finish(&[], Err(error)),
-        }
+        context.finish_with(output).await
     }
 }
 
@@ -238,7 +243,7 @@ impl Change {
         let _ = dead_letters::warn(client, edits).await;
         scope.alter(client, edits, false).await?;
         for remark in edits.iter().filter_map(remark) {
-            note(remark);
+            self.target.connection.context().note(remark);
         }
         Ok(format.done("altered", &scope.to_string()))
     }
@@ -327,7 +332,7 @@ async fn list(target: &Target) -> Result<Table<4>> {
     for (index, scope) in scopes.iter().enumerate() {
         let settings = match scope.describe(client).await {
             Err(error) if index > 0 => {
-                note(format_args!(
+                target.connection.context().note(format_args!(
                     "warning: the settings of {scope} are missing: {error}"
                 ));
                 continue;

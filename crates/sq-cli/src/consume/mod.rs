@@ -20,7 +20,6 @@ use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
 
 use super::cluster_client::{Broker, Isolation};
-use super::finish;
 use consumer::Consumer;
 #[cfg(fuzzing)]
 pub use format::fuzz_format;
@@ -93,6 +92,7 @@ fn topic(name: &str) -> Result<String, &'static str> {
 impl ConsumeArgs {
     /// Runs the command.
     pub async fn run(self) -> ExitCode {
+        let context = self.broker.context();
         match Box::pin(self.execute()).await {
             // The pipe was closed, as with `| head`.
             Err(error)
@@ -100,7 +100,7 @@ impl ConsumeArgs {
             {
                 ExitCode::SUCCESS
             }
-            result => finish(&[], result),
+            result => context.finish(&[], result).await,
         }
     }
 

@@ -141,7 +141,7 @@ impl<'a> Planner<'_, 'a> {
                 "{subject}, but the records below {earliest} were deleted"
             ));
         } else if !matches!(self.from, Position::Earliest | Position::BeforeEnd(0)) {
-            note(format_args!(
+            self.args.broker.context().note(format_args!(
                 "{subject}, so --from is ignored; move it with `{reset} --to-offset OFFSET`"
             ));
         }

@@ -7,9 +7,14 @@ use sq_coordinator::group::GroupSummary;
 
 use super::{all_groups, survey};
 use crate::cluster_client::ClusterClient;
-use crate::output::{Cell, Format, Table, note};
+use crate::context::Context;
+use crate::output::{Cell, Format, Table};
 
-pub(super) async fn run(client: &mut ClusterClient, format: Format) -> Result<String> {
+pub(super) async fn run(
+    client: &mut ClusterClient,
+    context: &Context,
+    format: Format,
+) -> Result<String> {
     let rows = all_groups(client).await?.into_iter();
     if format == Format::Plain {
         let rows = rows.map(|row| row.map(Cell::from));
@@ -17,7 +22,7 @@ pub(super) async fn run(client: &mut ClusterClient, format: Format) -> Result<St
         return Ok(table.render(format));
     }
     let lags = lags(client).await.unwrap_or_else(|error| {
-        note(format_args!("members and lag are missing: {error}"));
+        context.note(format_args!("members and lag are missing: {error}"));
         BTreeMap::new()
     });
     let rows = rows.map(|[id, kind, state]| {

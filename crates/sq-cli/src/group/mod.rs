@@ -22,7 +22,7 @@ pub use reset::ResetArgs;
 
 use super::cluster_client::{Broker, ClusterClient, Route, check, text};
 use super::output::{Format, FormatFlag};
-use super::{finish, several};
+use super::several;
 
 /// `ListOffsets` timestamps for the start and the end of a partition.
 const EARLIEST: i64 = -2;
@@ -63,22 +63,24 @@ pub enum GroupCommand {
 }
 
 impl GroupCommand {
-    /// Runs the command and returns its exit code.
-    pub async fn run(self, format: FormatFlag) -> ExitCode {
-        match self.output(format.get()).await {
-            Ok(output) => finish::<String>(output.as_bytes(), Ok(())),
-            Err(error) => finish(&[], Err(error)),
-        }
-    }
-
-    async fn output(&self, format: Format) -> Result<String> {
+    fn broker(&self) -> &Broker {
         let (Self::List { broker }
         | Self::Describe { broker, .. }
         | Self::Reset(ResetArgs { broker, .. })
         | Self::Delete { broker, .. }) = self;
-        let client = &mut ClusterClient::connect(broker).await?;
+        broker
+    }
+
+    /// Runs the command and returns its exit code.
+    pub async fn run(self, format: FormatFlag) -> ExitCode {
+        let context = self.broker().context();
+        context.finish_with(self.output(format.get()).await).await
+    }
+
+    async fn output(&self, format: Format) -> Result<String> {
+        let client = &mut ClusterClient::connect(self.broker()).await?;
         let result = match self {
-            Self::List { .. } => list::run(client, format).await,
+            Self::List { .. } => list::run(client, &self.broker().context(), format).await,
             Self::Describe { group, .. } => describe::run(client, group, format).await,
             Self::Reset(args) => args.run(client, format).await,
             Self::Delete { group, .. } => delete(client, group, format).await,

@@ -10,7 +10,7 @@ use kafka_protocol::messages::create_acls_request::AclCreation;
 use kafka_protocol::messages::{CreateAclsRequest, DescribeAclsRequest};
 use sq_client::{Config, Dialer};
 use sq_meta::Acl;
-use sq_protocol::mirror::{MirrorAction, MirrorStatus};
+use sq_protocol::mirror::mirror_command;
 use sq_security::acl::code::{ALLOW, ANY, PREFIXED};
 
 use super::status::printable;
@@ -25,7 +25,7 @@ const ACLS_PER_REQUEST: usize = 1_000;
 #[derive(Debug, Args)]
 pub(super) struct CopyAclsArgs {
     #[command(flatten)]
-    target: Target,
+    pub(super) target: Target,
     /// Client properties of the source, on this machine [default: the mirror's file].
     #[arg(long, value_name = "FILE")]
     source_config: Option<PathBuf>,
@@ -37,7 +37,7 @@ pub(super) struct CopyAclsArgs {
 impl CopyAclsArgs {
     pub(super) async fn run(self, format: Format, output: &mut String) -> Result<()> {
         let session = &mut self.target.connect().await?;
-        let status: MirrorStatus = session.call(MirrorAction::Status).await?;
+        let status = session.call(mirror_command::Status {}).await?;
         let path = (self.source_config).or(status.options.source_config.map(PathBuf::from));
         let found = read(path.unwrap_or_default(), &status.source_cluster_id).await;
         let mut creations = found.context("cannot read the source's ACLs")?;
@@ -52,7 +52,13 @@ impl CopyAclsArgs {
             return Ok(());
         }
         let mut added = Vec::new();
-        let outcome = add(&mut session.client, &creations, &mut added).await;
+        let outcome = add(
+            &mut session.client,
+            &self.target.broker.context(),
+            &creations,
+            &mut added,
+        )
+        .await;
         *output = crate::acl::render(added.into_iter(), format);
         outcome
     }
@@ -105,6 +111,7 @@ async fn read(path: PathBuf, cluster_id: &str) -> Result<Vec<AclCreation>> {
 /// `creations` has the denials first. If one of those is refused, nothing is allowed.
 async fn add(
     client: &mut ClusterClient,
+    context: &crate::Context,
     creations: &[AclCreation],
     added: &mut Vec<Acl>,
 ) -> Result<()> {
@@ -123,7 +130,7 @@ async fn add(
                     Ok(()) => added.push(stored(acl)),
                     Err(error) => {
                         refused += 1;
-                        note(printable(&error.to_string()));
+                        context.note(printable(&error.to_string()));
                     }
                 }
             }

@@ -10,12 +10,13 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use clap::{Args, Subcommand};
-use serde::de::DeserializeOwned;
 use sq_config::Unit;
-use sq_protocol::cluster_admin::AdminCommand;
-use sq_protocol::mirror::{Found, MirrorAction, MirrorCommand, MirrorOptions, MirrorStatus};
+use sq_protocol::admin_command;
+use sq_protocol::mirror::{
+    Found, MirrorAction, MirrorOptions, Named, mirror_command, mirrors_command,
+};
 
-use crate::cluster::call_admin;
+use crate::admin::call_admin;
 use crate::cluster_client::{Broker, ClusterClient, Route};
 use crate::output::{Format, FormatFlag, note};
 
@@ -171,28 +172,51 @@ impl Target {
 
     async fn exists(&self) -> Result<bool> {
         let client = &mut self.connect().await?.client;
-        let command = AdminCommand::Mirror(MirrorCommand::List);
-        let all: Vec<MirrorStatus> = call_admin(client, Route::Any, &command).await?;
+        let command = mirrors_command::List {};
+        let all = call_admin(client, Route::Any, &command).await?;
         Ok(all.iter().any(|mirror| mirror.name == self.name))
     }
 
-    async fn call<T: DeserializeOwned>(&self, action: MirrorAction) -> Result<T> {
+    async fn call<C: admin_command::Command<Set = MirrorAction>>(
+        &self,
+        action: C,
+    ) -> Result<C::Response> {
         self.connect().await?.call(action).await
     }
 }
 
 impl Session {
-    async fn call<T: DeserializeOwned>(&mut self, action: MirrorAction) -> Result<T> {
-        let command = AdminCommand::Mirror(MirrorCommand::Named(self.name.clone(), action));
+    async fn call<C: admin_command::Command<Set = MirrorAction>>(
+        &mut self,
+        action: C,
+    ) -> Result<C::Response> {
+        let command = Named(self.name.clone(), action);
         call_admin(&mut self.client, Route::Any, &command).await
     }
 }
 
 impl MirrorArgs {
+    fn broker(&self) -> &Broker {
+        match &self.command {
+            Command::List(broker) => broker,
+            Command::Create { target, .. }
+            | Command::Alter { target, .. }
+            | Command::Status { target, .. }
+            | Command::Pause(target)
+            | Command::Resume(target)
+            | Command::Delete { target, .. }
+            | Command::Promote(promote::PromoteArgs { target, .. })
+            | Command::CopyAcls(acls::CopyAclsArgs { target, .. }) => &target.broker,
+        }
+    }
+
     pub async fn run(self) -> ExitCode {
+        let context = self.broker().context();
         let mut output = String::new();
         let result = self.command.execute(self.format.get(), &mut output).await;
-        crate::finish(output.as_bytes(), result.map_err(|e| describe(&e)))
+        context
+            .finish(output.as_bytes(), result.map_err(|e| describe(&e)))
+            .await
     }
 }
 
@@ -216,7 +240,10 @@ impl Command {
                 ..
             } => {
                 let options = selection.options(Some(&source_config))?;
-                announce(&target.call(MirrorAction::Create(options)).await?);
+                announce(
+                    &target,
+                    &target.call(mirror_command::Create { options }).await?,
+                );
                 format.done("created", &target.name)
             }
             Self::Alter {
@@ -229,21 +256,21 @@ impl Command {
             }
             Self::List(broker) => {
                 let client = &mut ClusterClient::connect(&broker).await?;
-                let command = AdminCommand::Mirror(MirrorCommand::List);
-                let all: Vec<MirrorStatus> = call_admin(client, Route::Any, &command).await?;
+                let command = mirrors_command::List {};
+                let all = call_admin(client, Route::Any, &command).await?;
                 status::list(&all, format)
             }
             Self::Status { target, partitions } => status::describe(
-                &target.call(MirrorAction::Status).await?,
+                &target.call(mirror_command::Status {}).await?,
                 partitions,
                 format,
             )?,
             Self::Pause(target) => {
-                target.call::<()>(MirrorAction::Pause).await?;
+                target.call(mirror_command::Pause {}).await?;
                 format.done("paused", &target.name)
             }
             Self::Resume(target) => {
-                target.call::<()>(MirrorAction::Resume).await?;
+                target.call(mirror_command::Resume {}).await?;
                 format.done("resumed", &target.name)
             }
             Self::Delete {
@@ -251,12 +278,13 @@ impl Command {
                 delete_topics,
                 ..
             } => {
-                let action = MirrorAction::Delete { delete_topics };
-                target.call::<()>(action).await?;
+                let action = mirror_command::Delete { delete_topics };
+                target.call(action).await?;
                 if delete_topics {
-                    crate::output::note(
-                        "`sq topic undo` lists the deleted topics that can be brought back",
-                    );
+                    target
+                        .broker
+                        .context()
+                        .note("`sq topic undo` lists the deleted topics that can be brought back");
                 }
                 format.done("deleted", &target.name)
             }
@@ -270,10 +298,7 @@ impl Command {
 async fn alter(target: &Target, mut options: MirrorOptions) -> Result<()> {
     let session = &mut target.connect().await?;
     if options.exclude_topics.is_some() || options.exclude_groups.is_some() {
-        let earlier = session
-            .call::<MirrorStatus>(MirrorAction::Status)
-            .await?
-            .options;
+        let earlier = session.call(mirror_command::Status {}).await?.options;
         options.exclude_topics = options
             .exclude_topics
             .map(|new| add(earlier.exclude_topics, &new));
@@ -281,9 +306,9 @@ async fn alter(target: &Target, mut options: MirrorOptions) -> Result<()> {
             .exclude_groups
             .map(|new| add(earlier.exclude_groups, &new));
     }
-    if let Some(found) = session.call(MirrorAction::Alter(options)).await? {
-        announce(&found);
-        let status: MirrorStatus = session.call(MirrorAction::Status).await?;
+    if let Some(found) = session.call(mirror_command::Alter { options }).await? {
+        announce(target, &found);
+        let status = session.call(mirror_command::Status {}).await?;
         note(status::printable(&status::filters(&status.options)));
     }
     Ok(())
@@ -318,7 +343,7 @@ fn describe(error: &anyhow::Error) -> String {
     })
 }
 
-fn announce(found: &Found) {
+fn announce(target: &Target, found: &Found) {
     note(format_args!(
         "cluster {} has {} with {}, and {}, to copy",
         found.source_cluster_id.escape_debug(),
@@ -331,7 +356,10 @@ fn announce(found: &Found) {
     );
     status::note_settings(&found.skipped_settings);
     for line in &found.warnings {
-        note(format_args!("warning: {}", status::printable(line)));
+        target
+            .broker
+            .context()
+            .note(format_args!("warning: {}", status::printable(line)));
     }
 }
 

@@ -6,7 +6,8 @@ use std::time::{Duration, UNIX_EPOCH};
 use anyhow::{Result, bail, ensure};
 use clap::Args;
 use serde_json::json;
-use sq_protocol::mirror::{DIFFERS, MirrorAction, MirrorStatus, PromotionStep, TopicStatus};
+use sq_protocol::admin_failure::Kind;
+use sq_protocol::mirror::{MirrorStatus, PromotionStep, TopicStatus, mirror_command};
 use sq_sim::{Clock, SystemClock};
 
 use super::status::{findings, names, printable, problems, topics_table};
@@ -22,7 +23,7 @@ const LISTED: usize = 20;
 #[expect(clippy::struct_excessive_bools, reason = "independent flags")]
 pub(super) struct PromoteArgs {
     #[command(flatten)]
-    target: Target,
+    pub(super) target: Target,
     /// Promote only this topic. Repeat it, or separate names with commas [default: the whole mirror].
     #[arg(long, alias = "topics", value_name = "NAME", value_delimiter = ',')]
     topic: Vec<String>,
@@ -55,7 +56,7 @@ impl PromoteArgs {
 
     pub(super) async fn run(self, format: Format) -> Result<String> {
         let session = &mut self.target.connect().await?;
-        let status: MirrorStatus = session.call(MirrorAction::Status).await?;
+        let status = session.call(mirror_command::Status {}).await?;
         for name in &self.topic {
             let is_known = status.topics.iter().any(|topic| topic.topic == *name);
             ensure!(is_known, "the mirror has no topic {name:?}");
@@ -75,9 +76,9 @@ impl PromoteArgs {
         } else {
             self.promote(session).await?;
         }
-        let status: MirrorStatus = session.call(MirrorAction::Status).await?;
+        let status = session.call(mirror_command::Status {}).await?;
         for line in findings(&status).filter(|_| !is_done) {
-            note(printable(&line));
+            self.target.broker.context().note(printable(&line));
         }
         let promoted = status.topics.iter().filter(|t| self.selects(&t.topic));
         Ok(render(true, &promoted.collect::<Vec<_>>(), format))
@@ -137,12 +138,12 @@ impl PromoteArgs {
             ));
         }
         for line in lines {
-            note(printable(&line));
+            self.target.broker.context().note(printable(&line));
         }
     }
 
     async fn promote(&self, session: &mut Session) -> Result<()> {
-        let start = MirrorAction::Promote {
+        let start = mirror_command::Promote {
             topics: self.topic.clone(),
             verify: self.verify,
             force: self.force,
@@ -150,19 +151,22 @@ impl PromoteArgs {
         let id = session.call(start).await?;
         let (began, mut noted) = (SystemClock.now(), (Vec::new(), SystemClock.now()));
         let limit = self.max_wait.map(|ms| Duration::from_millis(ms.into()));
-        let mut finish: fn(u64) -> MirrorAction = MirrorAction::Finish;
+        let mut accepts = false;
         let reason = loop {
-            let waiting = match session.call(finish(id)).await {
+            let step = if accepts {
+                session.call(mirror_command::Accept { id }).await
+            } else {
+                session.call(mirror_command::Finish { id }).await
+            };
+            let waiting = match step {
                 Ok(PromotionStep::Done) => return Ok(()),
-                // An older broker reports no differences, and does not know that action.
-                Ok(PromotionStep::Failed(reason))
-                    if reason.starts_with(DIFFERS) && self.accept_differences =>
-                {
-                    finish = MirrorAction::Accept;
-                    continue;
-                }
-                Ok(PromotionStep::Failed(reason)) if reason.starts_with(DIFFERS) => {
-                    let lines: Vec<_> = reason.lines().map(printable).collect();
+                // An older broker reports no differences, and does not know `Accept`.
+                Err(error) if Kind::of(&error) == Kind::CopyDiffers => {
+                    if self.accept_differences {
+                        accepts = true;
+                        continue;
+                    }
+                    let lines: Vec<_> = error.to_string().lines().map(printable).collect();
                     break lines.join("\n")
                         + "\nCorrect these and promote again, or pass --accept-differences";
                 }
@@ -179,13 +183,16 @@ impl PromoteArgs {
                 break format!("timed out while waiting for:{}", list(&waiting));
             }
             if now >= noted.1 + NOTE_INTERVAL && waiting != noted.0 && !waiting.is_empty() {
-                note(format_args!("waiting for:{}", list(&waiting)));
+                self.target
+                    .broker
+                    .context()
+                    .note(format_args!("waiting for:{}", list(&waiting)));
                 noted = (waiting, now);
             }
             SystemClock.sleep(POLL_INTERVAL).await;
         };
         // The last request may have finished it, and lost its answer.
-        match session.call::<bool>(MirrorAction::Cancel(id)).await {
+        match session.call(mirror_command::Cancel { id }).await {
             Ok(true) => Ok(()),
             Ok(false) => bail!("nothing was promoted: {reason}"),
             Err(error) => bail!(

@@ -20,8 +20,8 @@ use sq_sim::{Clock, SystemClock};
 
 use super::cluster_client::{Broker, ClusterClient, CommandError};
 use super::delimiter::{self, Delimiter};
+use super::key_value;
 use super::output::note;
-use super::{finish, key_value};
 use encode::{EncodeFlags, Encoders};
 use input::Input;
 use placement::Placement;
@@ -121,7 +121,8 @@ struct Line {
 impl ProduceArgs {
     /// Runs the command. It succeeds only if every record was acknowledged.
     pub async fn run(self) -> ExitCode {
-        finish(&[], Box::pin(self.execute()).await)
+        let context = self.broker.context();
+        context.finish(&[], Box::pin(self.execute()).await).await
     }
 
     async fn execute(&self) -> Result<(), CommandError> {

@@ -4,17 +4,14 @@ use std::ops::Range;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::{Result, bail, ensure};
+use anyhow::{Result, ensure};
 use clap::{Args, value_parser};
-use kafka_protocol::ResponseError;
-use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::json;
-use sq_protocol::cluster_admin::{AdminCommand, ClusterAdminRequest, ClusterAdminResponse};
-use sq_protocol::damage::{DamageCommand, DamageReport, NOT_LEADER, SkipDamage};
+use sq_protocol::damage::{DamageReport, SkipDamage, damage_command};
 use sq_sim::{Clock, SystemClock};
 
+use crate::admin::call_admin;
 use crate::cluster_client::{Broker, ClusterClient, Route};
-use crate::finish;
 use crate::output::{Format, FormatFlag, Table, note};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -49,9 +46,14 @@ pub struct SkipDamageArgs {
 impl SkipDamageArgs {
     /// Runs the command.
     pub async fn run(self) -> ExitCode {
+        let context = self.broker.context();
         match self.execute().await {
-            Ok(report) => finish(self.report(&report).as_bytes(), self.outcome(&report)),
-            Err(error) => finish(&[], Err(error)),
+            Ok(report) => {
+                context
+                    .finish(self.report(&report).as_bytes(), self.outcome(&report))
+                    .await
+            }
+            Err(error) => context.finish(&[], Err(error)).await,
         }
     }
 
@@ -78,8 +80,10 @@ impl SkipDamageArgs {
         };
         let mut shown_at = SystemClock.now();
         loop {
-            let command = DamageCommand::Skip(request.clone());
-            let report: DamageReport = call_leader(client, topic, partition, command).await?;
+            let command = damage_command::Skip {
+                request: request.clone(),
+            };
+            let report = call_admin(client, Route::Leader(topic, partition), &command).await?;
             let DamageReport { checked, end, .. } = &report;
             if report.is_done {
                 return Ok(report);
@@ -169,26 +173,5 @@ impl SkipDamageArgs {
             format!("nothing was changed; {}", self.doubt_advice())
         };
         format!("{text}{summary}\n")
-    }
-}
-
-/// Sends a command to a partition's leader, and follows a change of leader.
-pub(super) async fn call_leader<T: DeserializeOwned>(
-    client: &mut ClusterClient,
-    topic: &str,
-    partition: i32,
-    command: DamageCommand,
-) -> Result<T> {
-    let request = ClusterAdminRequest::of(&AdminCommand::Damage(command));
-    let code = |response: &ClusterAdminResponse| match response.result::<IgnoredAny>() {
-        Err(error) if error.to_string() == NOT_LEADER => ResponseError::NotLeaderOrFollower.code(),
-        _ => 0,
-    };
-    let response = client.call(Route::Leader(topic, partition), 0, &request, code);
-    match response.await?.result() {
-        Err(error) if error.to_string().starts_with("unknown variant") => {
-            bail!("the partition's leader is too old for this command; upgrade it")
-        }
-        result => result,
     }
 }

@@ -66,12 +66,13 @@ impl DescribeTopicArgs {
     pub async fn run(self, format: FormatFlag) -> ExitCode {
         let (format, mut separator) = (format.get(), "");
         several::run(&self.broker, &self.names, None, async |client, name| {
-            let output = match describe(name, client, format, self.wide).await {
-                Err(error) if self.if_exists && several::is_unknown_topic(&error) => {
-                    return Ok(format.missing("topic", name));
-                }
-                output => format!("{separator}{}", output?),
-            };
+            let output =
+                match describe(name, client, &self.broker.context(), format, self.wide).await {
+                    Err(error) if self.if_exists && several::is_unknown_topic(&error) => {
+                        return Ok(format.missing("topic", name));
+                    }
+                    output => format!("{separator}{}", output?),
+                };
             separator = if format == Format::Json { "" } else { "\n" };
             Ok(output)
         })
@@ -82,6 +83,7 @@ impl DescribeTopicArgs {
 pub(super) async fn describe(
     name: &str,
     client: &mut ClusterClient,
+    context: &crate::Context,
     format: Format,
     is_wide: bool,
 ) -> Result<String, TopicError> {
@@ -105,7 +107,7 @@ pub(super) async fn describe(
         }
         settings => Some(setting_table(&settings?, &mut String::new())),
     };
-    let usage = Usage::gather(client, name, &topic.partitions).await?;
+    let usage = Usage::gather(client, context, name, &topic.partitions).await?;
     let (partitions, groups) = (
         partition_table(&topic.partitions, &usage),
         usage.group_table(),

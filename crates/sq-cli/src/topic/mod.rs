@@ -26,7 +26,7 @@ use super::cluster_client::{
     Broker, ClusterClient, Route, TopicError, accepted, first, text, topic_name,
 };
 use super::output::{Format, FormatFlag, note};
-use super::{confirm, finish, key_value, several};
+use super::{confirm, key_value, several};
 pub use create::CreateTopicArgs;
 pub use damage::SkipDamageArgs;
 pub use describe::DescribeTopicArgs;
@@ -84,18 +84,28 @@ pub enum TopicCommand {
 }
 
 impl TopicCommand {
+    fn broker(&self) -> &Broker {
+        let (Self::Create { broker, .. }
+        | Self::List { broker, .. }
+        | Self::Describe { broker, .. }
+        | Self::Delete { broker, .. }) = self;
+        broker
+    }
+
     /// Runs the command.
     pub async fn run(self) -> ExitCode {
+        let context = self.broker().context();
         let mut out = Vec::new();
         let result = self.execute(&mut out).await;
-        finish(&out, result)
+        context.finish(&out, result).await
     }
 
     /// Runs the command, with output for a terminal, a pipe or `--json`.
     pub async fn run_with(self, format: FormatFlag) -> ExitCode {
+        let context = self.broker().context();
         let mut out = Vec::new();
         let result = self.write(format.get(), &mut out).await;
-        finish(&out, result)
+        context.finish(&out, result).await
     }
 
     /// Runs the command, writing its output to `out`.
@@ -121,7 +131,7 @@ impl TopicCommand {
             Self::List { broker } => describe::list(&broker, format).await?,
             Self::Describe { name, broker } => {
                 let client = &mut ClusterClient::connect(&broker).await?;
-                describe::describe(&name, client, format, false).await?
+                describe::describe(&name, client, &broker.context(), format, false).await?
             }
             Self::Delete { name, broker } => {
                 delete::delete(&name, &mut ClusterClient::connect(&broker).await?).await?;
@@ -168,9 +178,10 @@ pub struct AlterTopicArgs {
 impl AlterTopicArgs {
     /// Runs the command.
     pub async fn run(self) -> ExitCode {
+        let context = self.broker.context();
         let mut out = Vec::new();
         let result = self.execute(&mut out).await;
-        finish(&out, result)
+        context.finish(&out, result).await
     }
 
     async fn execute(&self, out: &mut impl Write) -> anyhow::Result<()> {

@@ -7,14 +7,12 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use clap::Args;
 use serde_json::json;
-use sq_protocol::cluster_admin::AdminCommand;
-use sq_protocol::undo::{Leftover, Purged, UndoCommand};
+use sq_protocol::undo::{Leftover, Purged, undo_command};
 use sq_sim::{Clock, SystemClock};
 
 use super::undo::{be_patient, held_table};
-use crate::cluster::call_admin;
+use crate::admin::call_admin;
 use crate::cluster_client::{Broker, ClusterClient, Route};
-use crate::finish;
 use crate::output::{Format, FormatFlag, note};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -42,17 +40,18 @@ pub struct PurgeArgs {
 impl PurgeArgs {
     /// Runs the command. It fails unless every broker has confirmed that nothing is left.
     pub async fn run(self) -> ExitCode {
+        let context = self.broker.context();
         let mut output = String::new();
         let result = self.execute(&mut output).await;
-        finish(output.as_bytes(), result)
+        context.finish(output.as_bytes(), result).await
     }
 
     async fn execute(&self, output: &mut String) -> Result<()> {
         let client = &mut ClusterClient::connect(&self.broker).await?;
         be_patient(client).await?;
         let (topic, id, dry_run) = (self.topic.clone(), self.id.clone(), !self.yes);
-        let command = AdminCommand::Undo(UndoCommand::Purge { topic, id, dry_run });
-        let purged: Purged = call_admin(client, Route::Any, &command).await?;
+        let command = undo_command::Purge { topic, id, dry_run };
+        let purged = call_admin(client, Route::Any, &command).await?;
         let name = self.topic.escape_debug();
         if purged.held.is_empty() {
             let rest = if self.yes {
@@ -112,14 +111,14 @@ impl PurgeArgs {
         let routes: BTreeMap<_, _> = client.every_broker().await?.into_iter().collect();
         let (mut left, mut checks_bucket) = (Vec::new(), true);
         for broker in &purged.brokers {
-            let command = AdminCommand::Undo(UndoCommand::Erase {
+            let command = undo_command::Erase {
                 topics: purged.topics.clone(),
                 all_deleted: self.id.is_none(),
                 is_last,
                 checks_bucket,
-            });
+            };
             let answer = match routes.get(broker) {
-                Some(route) => call_admin::<Vec<Leftover>>(client, *route, &command).await,
+                Some(route) => call_admin(client, *route, &command).await,
                 None => Err(anyhow::anyhow!(
                     "it is down; start it, or decommission it and wipe its disk"
                 )),
@@ -160,7 +159,9 @@ impl PurgeArgs {
         let mut lines: Vec<_> = left
             .iter()
             .map(|(broker, l)| {
-                crate::suggestion::complete(&format!("broker {broker}: {}\n", l.reason))
+                self.broker
+                    .context()
+                    .complete(format!("broker {broker}: {}\n", l.reason))
             })
             .collect();
         if is_erased {

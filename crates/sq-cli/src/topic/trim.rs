@@ -11,13 +11,12 @@ use kafka_protocol::messages::delete_records_request::{
 };
 use kafka_protocol::messages::{DeleteRecordsRequest, DeleteRecordsResponse};
 use serde_json::json;
-use sq_protocol::damage::DamageCommand;
+use sq_protocol::damage::damage_command;
 use sq_sim::{Clock, SystemClock};
 
-use super::damage::call_leader;
 use super::{EARLIEST, LATEST, undo};
+use crate::admin::call_admin;
 use crate::cluster_client::{Broker, ClusterClient, Route, check, topic_name};
-use crate::finish;
 use crate::output::{Format, FormatFlag, Table, note};
 
 /// Arguments of `sq topic trim`.
@@ -65,10 +64,13 @@ struct Trim {
 impl TrimArgs {
     /// Runs the command. After a failure it still lists the partitions that were trimmed.
     pub async fn run(self) -> ExitCode {
+        let context = self.broker.context();
         let mut done = Vec::new();
         let result = self.execute(&mut done).await;
         let report = (!done.is_empty()).then(|| self.report(&done));
-        finish(report.unwrap_or_default().as_bytes(), result)
+        context
+            .finish(report.unwrap_or_default().as_bytes(), result)
+            .await
     }
 
     async fn execute(&self, done: &mut Vec<Trim>) -> Result<()> {
@@ -197,13 +199,14 @@ impl TrimArgs {
         let response = client.call(route, 2, &request, code).await?;
         let result = result(&response).context("empty DeleteRecords response")?;
         if result.error_code == ResponseError::PolicyViolation.code() {
-            let command = DamageCommand::Trim {
+            let command = damage_command::Trim {
                 topic: topic.clone(),
                 partition,
                 offset: trim.new_start.try_into()?,
             };
-            let trimmed = call_leader(client, topic, partition, command).await;
-            return trimmed.map_err(|error| anyhow!("cannot trim {topic}: {error}"));
+            let trimmed = call_admin(client, Route::Leader(topic, partition), &command).await;
+            let start = trimmed.map_err(|error| anyhow!("cannot trim {topic}: {error}"))?;
+            return Ok(start.try_into()?);
         }
         check(&format!("{topic}/{partition}"), result.error_code, None)?;
         Ok(result.low_watermark)

@@ -6,12 +6,10 @@ use anyhow::Result;
 use clap::Args;
 use serde_json::json;
 use sq_config::UNDO_WINDOW;
-use sq_protocol::cluster_admin::AdminCommand;
-use sq_protocol::undo::{Held, Lifted, UndoCommand, UndoRequest, Undone};
+use sq_protocol::undo::{Held, Lifted, UndoRequest, Undone, undo_command};
 
-use crate::cluster::call_admin;
+use crate::admin::call_admin;
 use crate::cluster_client::{Broker, ClusterClient, Route};
-use crate::finish;
 use crate::output::{Cell, Format, FormatFlag, Table, note};
 
 /// Arguments of `sq topic undo`.
@@ -57,12 +55,7 @@ async fn list(
     waits: bool,
 ) -> Result<Vec<Held>> {
     let topic = topic.map(str::to_owned);
-    call_admin(
-        client,
-        route,
-        &AdminCommand::Undo(UndoCommand::List { topic, waits }),
-    )
-    .await
+    call_admin(client, route, &undo_command::List { topic, waits }).await
 }
 
 /// Whether the topic has an undo window. Other servers close the connection at sq's own requests.
@@ -97,15 +90,12 @@ pub(super) async fn be_patient(client: &mut ClusterClient) -> Result<()> {
 
 /// `None` unless every broker answers.
 async fn largest_bytes(client: &mut ClusterClient, topic: &str) -> Option<u64> {
-    let command = AdminCommand::Undo(UndoCommand::Measure {
+    let command = undo_command::Measure {
         topic: topic.to_owned(),
-    });
+    };
     let mut largest = 0;
     for (_, route) in client.every_broker().await.ok()? {
-        largest = call_admin::<u64>(client, route, &command)
-            .await
-            .ok()?
-            .max(largest);
+        largest = call_admin(client, route, &command).await.ok()?.max(largest);
     }
     Some(largest)
 }
@@ -141,10 +131,8 @@ pub(super) fn held_table(all: &[Held]) -> Table<9> {
 impl UndoArgs {
     /// Runs the command.
     pub async fn run(self) -> ExitCode {
-        match self.execute().await {
-            Ok(output) => finish(output.as_bytes(), anyhow::Ok(())),
-            Err(error) => finish(&[], Err(error)),
-        }
+        let context = self.broker.context();
+        context.finish_with(self.execute().await).await
     }
 
     async fn execute(&self) -> Result<String> {
@@ -169,8 +157,8 @@ impl UndoArgs {
             dry_run: !self.yes,
         };
         be_patient(client).await?;
-        let command = AdminCommand::Undo(UndoCommand::Restore(request));
-        let undone: Undone = call_admin(client, Route::Any, &command).await?;
+        let command = undo_command::Restore { request };
+        let undone = call_admin(client, Route::Any, &command).await?;
         if self.yes {
             // A broker catches up before it answers, so that the next client finds the records.
             let brokers = client.every_broker().await.unwrap_or_default();
@@ -179,7 +167,7 @@ impl UndoArgs {
             }
         }
         if !undone.lost.is_empty() {
-            note(format_args!(
+            self.broker.context().note(format_args!(
                 "warning: partitions {:?} have lost records with their brokers; see `sq topic segments {}` and `sq topic recover`",
                 undone.lost, undone.topic
             ));

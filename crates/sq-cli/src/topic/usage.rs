@@ -11,8 +11,9 @@ use sq_coordinator::group::{GroupSummary, LogRanges};
 
 use super::{EARLIEST, LATEST};
 use crate::cluster_client::{ClusterClient, Route, TopicError, check, topic_name};
+use crate::context::Context;
 use crate::group::survey;
-use crate::output::{Table, note};
+use crate::output::Table;
 
 type ByPartition = BTreeMap<i32, i64>;
 
@@ -32,6 +33,7 @@ impl Usage {
     /// A broker that fails does not hide what the others know.
     pub(super) async fn gather(
         client: &mut ClusterClient,
+        context: &Context,
         topic: &str,
         partitions: &[MetadataResponsePartition],
     ) -> Result<Self, TopicError> {
@@ -49,7 +51,7 @@ impl Usage {
                 usage.add_groups(client, route, topic).await
             };
             if let Err(error) = asked.await {
-                note(format_args!(
+                context.note(format_args!(
                     "broker {id}'s offsets, sizes or groups are missing: {error}"
                 ));
                 is_complete = false;

@@ -2,16 +2,17 @@
 
 use std::collections::BTreeMap;
 
-use anyhow::{Context, Result, anyhow, bail, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use clap::ValueEnum;
 use kafka_protocol::ResponseError;
 use kafka_protocol::messages::describe_transactions_response::TransactionState as Description;
 use kafka_protocol::messages::{
     DescribeTransactionsRequest, DescribeTransactionsResponse, ListTransactionsRequest,
 };
-use sq_protocol::cluster_admin::{AdminCommand, ClusterAdminRequest, ClusterStatus};
+use sq_protocol::cluster_admin::admin;
 use sq_sim::{Clock, SystemClock};
 
+use crate::admin::call_admin;
 use crate::cluster_client::{ClusterClient, Route, check, text};
 
 /// Keeps a `DescribeTransactions` request well within the broker's limits.
@@ -112,11 +113,12 @@ pub(super) async fn list(
 
 /// Fails while a coordinator is down, because [`list`] then lacks its transactions.
 pub(super) async fn check_all_online(client: &mut ClusterClient) -> Result<()> {
-    let request = ClusterAdminRequest::of(&AdminCommand::Status);
-    let response = client.call(Route::Any, 0, &request, |_| 0).await?;
-    let status: ClusterStatus = response
-        .result()
-        .map_err(|error| anyhow!("cannot tell whether a transaction is hanging: {error}"))?;
+    let status = match call_admin(client, Route::Any, &admin::Status {}).await {
+        Err(error) if !error.is::<crate::TopicError>() => {
+            bail!("cannot tell whether a transaction is hanging: {error}")
+        }
+        status => status?,
+    };
     ensure!(
         status.offline_transaction_partitions == Some(0),
         "cannot tell whether a transaction is hanging while a coordinator is offline; \

@@ -19,7 +19,6 @@ use self::abort::AbortArgs;
 use self::describe::DescribeArgs;
 use self::list::ListArgs;
 use super::cluster_client::ClusterClient;
-use super::finish;
 use super::output::{Format, FormatFlag};
 
 /// The `sq transaction` subcommands.
@@ -34,18 +33,20 @@ pub enum TransactionCommand {
 }
 
 impl TransactionCommand {
-    pub(crate) async fn run(self, format: FormatFlag) -> ExitCode {
-        match self.output(format.get()).await {
-            Ok(output) => finish::<String>(output.as_bytes(), Ok(())),
-            Err(error) => finish(&[], Err(error)),
-        }
-    }
-
-    async fn output(&self, format: Format) -> Result<String> {
+    fn broker(&self) -> &crate::Broker {
         let (Self::List(ListArgs { broker, .. })
         | Self::Describe(DescribeArgs { broker, .. })
         | Self::Abort(AbortArgs { broker, .. })) = self;
-        let client = &mut ClusterClient::connect(broker).await?;
+        broker
+    }
+
+    pub(crate) async fn run(self, format: FormatFlag) -> ExitCode {
+        let context = self.broker().context();
+        context.finish_with(self.output(format.get()).await).await
+    }
+
+    async fn output(&self, format: Format) -> Result<String> {
+        let client = &mut ClusterClient::connect(self.broker()).await?;
         match self {
             Self::List(args) => args.run(client, format).await,
             Self::Describe(args) => args.run(client, format).await,

@@ -1,4 +1,7 @@
 //! The keys that sq reads, for properties that are set one at a time.
+//!
+//! Rules:
+//! - A property that sq reads joins these lists, or `-X` refuses it.
 
 use super::{
     CA, CA_PASSWORDS, CERTIFICATE, CLIENT_AUTH, CLIENT_ID, CLIENT_SECRET, EXTENSIONS, HOST_CHECK,

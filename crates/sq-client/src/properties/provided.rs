@@ -88,8 +88,9 @@ impl Properties {
 
     /// Hides the provided values, and names the settings that have them.
     pub(crate) fn hide_in(&self, error: &anyhow::Error) -> anyhow::Error {
-        let message = self.provided().hide(&format!("{error:#}"));
-        if !message.contains(HIDDEN) {
+        let original = format!("{error:#}");
+        let message = self.provided().hide(&original);
+        if message == original {
             return anyhow!(message);
         }
         let keys: Vec<_> = self

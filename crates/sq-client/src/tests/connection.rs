@@ -142,3 +142,18 @@ fn a_blocking_transport_reads_pipelined_responses_into_one_buffer() {
     let oversized = stream(&[0xff; 4]).receive().unwrap_err();
     assert_eq!(oversized.kind(), ErrorKind::InvalidData);
 }
+
+#[tokio::test]
+async fn an_own_api_is_sent_in_the_version_that_the_broker_lists() {
+    use sq_protocol::cluster_admin::{AdminCommand, NewestRequest};
+
+    for (lists_own_apis, version) in [(false, 0), (true, 1)] {
+        let brokers = Brokers::new(|_| Reply::Nothing);
+        brokers.state.lock().lists_own_apis = lists_own_apis;
+        let dialer = brokers.dialer();
+        let mut connection = Connection::open(&dialer, &address(1)).await.unwrap();
+        let request = NewestRequest::from(&AdminCommand::Status);
+        let response = connection.call(&request).await.unwrap();
+        assert_eq!(response.0.result::<i16>().unwrap(), version);
+    }
+}

@@ -7,11 +7,17 @@ use std::{fmt, io};
 use async_trait::async_trait;
 use bytes::{BufMut, Bytes, BytesMut};
 use kafka_protocol::messages::api_versions_response::ApiVersion;
-use kafka_protocol::messages::{ApiKey, ApiVersionsResponse, RequestHeader, ResponseHeader};
-use kafka_protocol::protocol::{Encodable, HeaderVersion, decode_request_header_from_buffer};
+use kafka_protocol::messages::{
+    ApiKey, ApiVersionsRequest, ApiVersionsResponse, RequestHeader, ResponseHeader,
+};
+use kafka_protocol::protocol::{
+    Decodable, Encodable, HeaderVersion, decode_request_header_from_buffer,
+};
 use parking_lot::Mutex;
 use sq_config::HostPort;
+use sq_protocol::cluster_admin::{ClusterAdminResponse, KEY};
 use sq_protocol::read_frame;
+use sq_protocol::table::PRIVATE_APIS_TAG;
 use sq_sim::{Clock, Listener, Network, Stream, SystemClock, VirtualClock};
 use tokio::io::{AsyncWriteExt, duplex};
 
@@ -20,7 +26,8 @@ use crate::{Config, Credentials, Dialer};
 pub(super) const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The versions that every broker advertises.
-const APIS: [(ApiKey, i16); 5] = [
+const APIS: [(ApiKey, i16); 6] = [
+    (ApiKey::ApiVersions, 3),
     (ApiKey::Metadata, 9),
     (ApiKey::ListOffsets, 7),
     (ApiKey::FindCoordinator, 3),
@@ -68,6 +75,8 @@ pub(super) struct State {
     pub(super) down: Vec<i32>,
     /// Brokers whose connections never open.
     pub(super) unreachable: Vec<i32>,
+    /// Whether the brokers list sq's own APIs on request, unlike released ones.
+    pub(super) lists_own_apis: bool,
     /// The broker of each connection that was opened.
     pub(super) connections: Vec<i32>,
     /// The broker, API and version of each request that the script has answered.
@@ -147,6 +156,17 @@ impl Brokers {
     }
 
     fn answer(&self, broker: i32, mut frame: Bytes) -> Reply {
+        if frame.starts_with(&KEY.to_be_bytes()) {
+            // The response says which version has arrived.
+            let header = RequestHeader::decode(&mut frame, 1).unwrap();
+            let response = ClusterAdminResponse::of(&Ok::<_, ()>(header.request_api_version));
+            let request = Received {
+                broker,
+                api: ApiKey::ApiVersions,
+                header,
+            };
+            return request.reply(&response);
+        }
         let header = decode_request_header_from_buffer(&mut frame).unwrap();
         let api = ApiKey::try_from(header.request_api_key).unwrap();
         let request = Received {
@@ -160,7 +180,15 @@ impl Brokers {
                     .with_api_key(api as i16)
                     .with_max_version(max)
             });
-            return request.reply(&ApiVersionsResponse::default().with_api_keys(apis.into()));
+            let mut apis = Vec::from(apis);
+            let body =
+                ApiVersionsRequest::decode(&mut frame, request.header.request_api_version).unwrap();
+            if self.state.lock().lists_own_apis
+                && body.unknown_tagged_fields.contains_key(&PRIVATE_APIS_TAG)
+            {
+                apis.extend(sq_protocol::response::private_api_versions());
+            }
+            return request.reply(&ApiVersionsResponse::default().with_api_keys(apis));
         }
         let version = request.header.request_api_version;
         self.state.lock().requests.push((broker, api, version));

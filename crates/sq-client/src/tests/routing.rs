@@ -32,6 +32,7 @@ fn metadata(leader: i32) -> MetadataResponse {
         .with_name(Some(topic_name("t")))
         .with_partitions(vec![partition]);
     MetadataResponse::default()
+        .with_controller_id(1.into())
         .with_brokers(brokers.collect())
         .with_topics(vec![topic])
 }
@@ -156,4 +157,25 @@ fn bootstrap_passes_over_refusing_and_silent_addresses() {
         "every bootstrap address failed:\n  can't connect to b1:9092: connection refused\n  \
          b3:9092 did not answer within 10s"
     );
+}
+
+#[test]
+fn a_bootstrap_broker_without_a_controller_is_the_last_choice() {
+    // Broker 1 waits for a quorum, and broker 2 is cut off from the controller.
+    let chosen = |bootstrap: &[i32], unreachable: &[i32]| {
+        let brokers = Brokers::new(|request| match request.broker {
+            1 => Reply::SendAndClose(Vec::new()),
+            2 => request.reply(&metadata(2).with_controller_id((-1).into())),
+            _ => request.reply(&metadata(2).with_controller_id(3.into())),
+        });
+        brokers.state.lock().unreachable = unreachable.to_vec();
+        let config = brokers.config(bootstrap);
+        let connecting = crate::connect_to_any(&config.bootstrap, &config.dialer);
+        let (chosen, _) = brokers.run(connecting).unwrap();
+        (chosen, brokers.clock.elapsed().as_secs())
+    };
+    assert_eq!(chosen(&[1, 2, 3], &[]), (address(3), 0));
+    assert_eq!(chosen(&[2, 1], &[]), (address(2), 0));
+    assert_eq!(chosen(&[1, 3], &[3]), (address(1), 2));
+    assert_eq!(chosen(&[1], &[]), (address(1), 0));
 }

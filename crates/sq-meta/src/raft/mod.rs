@@ -23,6 +23,7 @@ mod network;
 mod node;
 mod offline;
 mod record;
+mod released;
 mod rpc;
 mod runtime;
 #[cfg(test)]

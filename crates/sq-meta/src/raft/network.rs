@@ -16,7 +16,8 @@ use openraft::raft::{
 };
 use openraft::{AsyncRuntime, BasicNode, Snapshot};
 
-use super::rpc::{Answer, Piece, Request, Transfer, UNKNOWN_REQUEST};
+use super::released::is_unknown_request;
+use super::rpc::{Answer, Piece, Request, Transfer};
 use super::runtime::{Runtime, now};
 use super::{LogId, Machine, Signals, Types, Vote, broker_id};
 use crate::ids::BrokerId;
@@ -103,7 +104,7 @@ impl Peer {
                 len: bytes.len() as u64,
             };
             match self.send_pieces(transfer, &bytes).await {
-                Err(error) if error.to_string().contains(UNKNOWN_REQUEST) => {
+                Err(error) if is_unknown_request(&error) => {
                     if bytes.len() > MAX_WHOLE_SNAPSHOT_BYTES {
                         tracing::error!(
                             broker = self.id,

@@ -9,6 +9,7 @@ use super::bytes::{
     put_entry, put_log_id, put_snapshot_meta, put_vote, read_entry, read_log_id,
     read_snapshot_meta, read_vote,
 };
+use super::released::UNKNOWN_REQUEST;
 use super::{LogId, SnapshotMeta, Types, Vote};
 use crate::codec::{Damage, Reader, put_bool, put_count, put_option};
 
@@ -27,9 +28,6 @@ const VOTED: u8 = 12;
 const INSTALLED: u8 = 13;
 const PRE_VOTED: u8 = 14;
 const RECEIVED: u8 = 15;
-
-/// How every release with clusters refuses a request that it does not know.
-pub(super) const UNKNOWN_REQUEST: &str = "unknown request type";
 
 const SUCCESS: u8 = 0;
 const PARTIAL_SUCCESS: u8 = 1;

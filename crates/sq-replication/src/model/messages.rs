@@ -337,6 +337,7 @@ pub enum ReplicaError {
     Unavailable(String),
 }
 
+/// Marks an error of this broker's own store. It is added below, so it depends on no other error's wording.
 const DISK_FULL: &str = "the disk is full";
 
 impl ReplicaError {
@@ -358,13 +359,13 @@ impl From<std::io::Error> for ReplicaError {
 
 impl From<sq_storage::Error> for ReplicaError {
     fn from(error: sq_storage::Error) -> Self {
-        match error.action() {
-            sq_storage::Action::Repair => Self::Damaged(error.to_string()),
-            _ if error.is_out_of_space()
-                && !matches!(error, sq_storage::Error::DiskFull { .. }) =>
-            {
-                Self::Unavailable(format!("{DISK_FULL}: {error}"))
-            }
+        match &error {
+            _ if error.action() == sq_storage::Action::Repair => Self::Damaged(error.to_string()),
+            sq_storage::Error::DiskFull { path } => Self::Unavailable(format!(
+                "{DISK_FULL}: free enough space for the reserve file {}",
+                path.display()
+            )),
+            _ if error.is_out_of_space() => Self::Unavailable(format!("{DISK_FULL}: {error}")),
             _ => Self::unavailable(error),
         }
     }

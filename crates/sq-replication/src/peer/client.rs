@@ -9,7 +9,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use sq_meta::BrokerId;
 use sq_sim::task::{isolate, job, timeout};
-use sq_sim::{Network, Stream};
+use sq_sim::{Network, Resolver, Stream};
 use tokio::sync::{Semaphore, mpsc};
 
 use super::frame::{self, Frame, FrameReader, Keepalive};
@@ -23,6 +23,24 @@ use crate::repoll::repolling;
 type Dialed = (Box<dyn Stream>, handshake::Reply);
 /// The calls that were sent and await their responses, by id.
 type Pending = BTreeMap<u64, Ticket>;
+
+/// Tells apart the causes that the public [`PeerError`] joins.
+pub(super) enum DialError {
+    /// Nothing listens at this address.
+    Nobody(String),
+    Unresolved(String),
+    Other(PeerError),
+}
+
+impl From<DialError> for PeerError {
+    fn from(error: DialError) -> Self {
+        match error {
+            DialError::Nobody(address) => Self::Refused(address),
+            DialError::Unresolved(reason) => Self::Unreachable(reason),
+            DialError::Other(error) => error,
+        }
+    }
+}
 
 /// The queue to one peer on one channel.
 pub(super) struct Link {
@@ -172,8 +190,8 @@ impl Endpoint {
         }
         let dialing = self.dial(&*self.local.network, &address, to, channel.is_data());
         let (stream, reply) = dialing.await?;
-        if !reply.refusal.is_empty() {
-            return Err(PeerError::Refused(reply.refusal));
+        if let Some(refusal) = reply.refusal {
+            return Err(PeerError::Refused(refusal.message));
         }
         // Not `Refused`, which would count the process that is connected as dead.
         let process = self.local.connect(to, reply.claim);
@@ -201,12 +219,13 @@ impl Endpoint {
         address: &str,
         to: BrokerId,
         is_data: bool,
-    ) -> Result<Dialed, PeerError> {
+    ) -> Result<Dialed, DialError> {
         let (key, fallbacks) = self.local.keys();
         let dial = |key| self.dial_with(key, network, address, to, is_data);
         let mut outcome = dial(key).await;
         for key in fallbacks {
-            if outcome.as_ref().err() != Some(&handshake::wrong_secret()) {
+            if !matches!(&outcome, Err(DialError::Other(error)) if *error == handshake::wrong_secret())
+            {
                 break;
             }
             outcome = dial(key).await;
@@ -221,20 +240,26 @@ impl Endpoint {
         address: &str,
         to: BrokerId,
         is_data: bool,
-    ) -> Result<Dialed, PeerError> {
+    ) -> Result<Dialed, DialError> {
         let shown = address.escape_debug().to_string();
         let connecting = async {
             let connected = network.connect(address).await;
             let mut stream = connected.map_err(|error| match error.kind() {
-                io::ErrorKind::ConnectionRefused => PeerError::Refused(shown.clone()),
-                io::ErrorKind::Unsupported => PeerError::Handshake(error.to_string()),
-                _ => PeerError::Unreachable(format!("{shown}: {error}")),
+                io::ErrorKind::ConnectionRefused => DialError::Nobody(shown.clone()),
+                io::ErrorKind::Unsupported => {
+                    DialError::Other(PeerError::Handshake(error.to_string()))
+                }
+                _ if Resolver::is_unknown_host(&error) => {
+                    DialError::Unresolved(format!("{shown}: {error}"))
+                }
+                _ => DialError::Other(PeerError::Unreachable(format!("{shown}: {error}"))),
             })?;
-            let reply = handshake::initiate(&self.local, key, &mut stream, to, is_data).await?;
-            Ok((stream, reply))
+            let reply = handshake::initiate(&self.local, key, &mut stream, to, is_data).await;
+            Ok((stream, reply.map_err(DialError::Other)?))
         };
         let connected = timeout(&*self.local.clock, handshake::TIMEOUT, connecting).await;
-        connected.unwrap_or_else(|| Err(PeerError::Unreachable(format!("{shown}: timed out"))))
+        let timed_out = || PeerError::Unreachable(format!("{shown}: timed out"));
+        connected.unwrap_or_else(|| Err(DialError::Other(timed_out())))
     }
 
     /// Uses a connection until it breaks. Returns the error and the unanswered calls.

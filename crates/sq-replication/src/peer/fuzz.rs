@@ -10,7 +10,8 @@ use sq_storage::SegmentIds;
 use tokio::io::{join, sink};
 
 use super::frame::{FrameReader, Keepalive};
-use super::{Claim, Local, Secret, batch, handshake, occupant};
+use super::refusal::Kind;
+use super::{Claim, Local, Secret, batch, handshake, released};
 
 pub(super) fn local(id: u32) -> Local {
     Local {
@@ -50,10 +51,13 @@ pub async fn check_any_bytes(input: &[u8]) {
     );
     // These are read only after authentication.
     let _ = Claim::decode_length_delimited(input);
-    let refusal = String::from_utf8_lossy(input);
-    let _ = occupant::parse_stranger(&refusal);
-    if let Some((_, address)) = occupant::parse_member(&refusal) {
-        assert!(!address.is_empty());
+    for kind in [
+        Kind::decode(input),
+        released::read(&String::from_utf8_lossy(input)),
+    ] {
+        if let Kind::OtherMember(_, address) = kind {
+            assert!(!address.is_empty());
+        }
     }
     if let Ok(requests) = batch::decode(&input.to_vec().into()) {
         assert!(requests.len() <= batch::MAX_REQUESTS && input.ends_with(&requests.concat()));

@@ -14,7 +14,8 @@
 //! client whose key is refused connects again with the next one.
 //!
 //! An older broker drops unknown fields before it checks a proof. So the client's [`Claim`] is
-//! appended to its nonce, and the server answers with its own only if it got one.
+//! appended to its nonce, and the server answers with its own only if it got one. For the same reason, the
+//! kind of a refusal has a proof of its own. Without a kind, the client reads the [`released`] sentence.
 
 use std::io;
 use std::sync::Arc;
@@ -27,7 +28,8 @@ use sha2::Sha256;
 use sq_meta::BrokerId;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
-use super::{Claim, Gate, Local, PeerError, Process, UNASSIGNED};
+use super::refusal::{Kind, Refusal};
+use super::{Claim, Gate, Local, PeerError, Process, UNASSIGNED, released};
 
 /// The limit for connecting and completing the handshake.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(2);
@@ -62,9 +64,52 @@ struct Verdict {
     proof: Vec<u8>,
     #[prost(bytes, tag = "3")]
     claim: Vec<u8>,
+    /// An encoded [`Kind`]. Brokers up to version 0.1.3 send none.
+    #[prost(bytes, tag = "4")]
+    kind: Vec<u8>,
+    #[prost(bytes, tag = "5")]
+    kind_proof: Vec<u8>,
 }
 
 impl Verdict {
+    fn cover_kind(&self, mac: Hmac<Sha256>) -> Hmac<Sha256> {
+        mac.chain_update(&self.proof).chain_update(&self.kind)
+    }
+
+    fn sign(&mut self, key: &[u8], hello: &Hello, challenge: &[u8]) -> Result<(), PeerError> {
+        let proof = self.cover(mac(key, "server", hello, challenge)?);
+        self.proof = proof.finalize().into_bytes().to_vec();
+        if !self.kind.is_empty() {
+            let proof = self.cover_kind(mac(key, "kind", hello, challenge)?);
+            self.kind_proof = proof.finalize().into_bytes().to_vec();
+        }
+        Ok(())
+    }
+
+    /// Checks the proofs, and returns the refusal if there is one.
+    fn open(
+        &self,
+        key: &[u8],
+        hello: &Hello,
+        challenge: &[u8],
+    ) -> Result<Option<Refusal>, PeerError> {
+        let proof = self.cover(mac(key, "server", hello, challenge)?);
+        proof
+            .verify_slice(&self.proof)
+            .map_err(|_| wrong_secret())?;
+        let message = self.refusal.escape_debug().to_string();
+        if self.kind.is_empty() {
+            let kind = released::read(&message);
+            return Ok((!message.is_empty()).then_some(Refusal { kind, message }));
+        }
+        let proof = self.cover_kind(mac(key, "kind", hello, challenge)?);
+        proof
+            .verify_slice(&self.kind_proof)
+            .map_err(|_| wrong_secret())?;
+        let kind = Kind::decode(&self.kind);
+        Ok(Some(Refusal { kind, message }))
+    }
+
     /// Adds the fields that the proof covers.
     fn cover(&self, mac: Hmac<Sha256>) -> Hmac<Sha256> {
         let mac = mac.chain_update(&self.refusal);
@@ -79,8 +124,8 @@ impl Verdict {
 
 /// The server's authenticated answer.
 pub(super) struct Reply {
-    /// Empty if it accepts the connection. Escaped for the log.
-    pub(super) refusal: String,
+    /// `None` if it accepts the connection. Escaped for the log.
+    pub(super) refusal: Option<Refusal>,
     pub(super) claim: Option<Claim>,
 }
 
@@ -106,40 +151,45 @@ pub(super) async fn initiate(
     let proof = mac(key, "client", &hello, &challenge)?;
     write(stream, &proof.finalize().into_bytes().to_vec()).await?;
     let verdict: Verdict = read(stream).await?;
-    verdict
-        .cover(mac(key, "server", &hello, &challenge)?)
-        .verify_slice(&verdict.proof)
-        .map_err(|_| wrong_secret())?;
+    let refusal = verdict.open(key, &hello, &challenge)?;
     let claim = decode_claim(&verdict.claim);
     // A peer that refuses may be in another cluster, and then claims nothing. A process with this
     // broker's own id is no witness.
     if let Some(gate) = &local.gate
-        && claim.map_or(verdict.refusal.is_empty(), |claim| claim.from != local.id.0)
+        && claim.map_or(refusal.is_none(), |claim| claim.from != local.id.0)
     {
         admit(&**gate, to, claim).map_err(PeerError::Refused)?;
     }
-    let refusal = verdict.refusal.escape_debug().to_string();
     Ok(Reply { refusal, claim })
 }
 
-/// Runs a member's server side. Returns the authenticated hello and the process that sent it.
+/// Runs a member's server side. Returns the authenticated hello and the process that sent it,
+/// or `None` if the hello only asked who listens here.
 pub(super) async fn accept(
     local: &Local,
     stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
-) -> Result<(Hello, Arc<Process>), PeerError> {
-    answer(local, stream, |hello, claim| {
-        let connect = || local.connect(BrokerId(hello.from), claim);
+) -> Result<Option<(Hello, Arc<Process>)>, PeerError> {
+    let answering = answer(local, stream, |hello, claim| {
+        let connect = || Ok(local.connect(BrokerId(hello.from), claim)?);
         refusal(local, hello, claim).map_or_else(connect, Err)
-    })
-    .await
+    });
+    match answering.await? {
+        (hello, Ok(process)) => Ok(Some((hello, process))),
+        (hello, Err(refusal)) => match refusal.kind {
+            Kind::OtherMember(..) if hello.to == UNASSIGNED.0 => Ok(None),
+            // A newcomer names no cluster.
+            Kind::OtherCluster(_) if hello.cluster_id.is_empty() => Ok(None),
+            _ => Err(PeerError::Refused(refusal.message)),
+        },
+    }
 }
 
 /// Runs the server side. `decide` gets an authenticated hello, and may return a refusal.
 pub(super) async fn answer<T>(
     local: &Local,
     stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
-    decide: impl FnOnce(&Hello, Option<Claim>) -> Result<T, String>,
-) -> Result<(Hello, T), PeerError> {
+    decide: impl FnOnce(&Hello, Option<Claim>) -> Result<T, Refusal>,
+) -> Result<(Hello, Result<T, Refusal>), PeerError> {
     let hello = read::<Hello>(stream).await;
     let challenge = nonce(local);
     // Sent after a bad hello too, so that the client learns this broker's protocol version.
@@ -160,18 +210,19 @@ pub(super) async fn answer<T>(
     let gate = local.gate.as_ref().filter(|_| answers);
     let decided = decide(&hello, claim);
     let mut verdict = Verdict {
-        refusal: decided.as_ref().err().cloned().unwrap_or_default(),
         claim: encode_claim(gate.map(|gate| gate.claim(BrokerId(hello.from)))),
-        proof: Vec::new(),
+        ..Verdict::default()
     };
-    let proof = verdict.cover(mac(key, "server", &hello, &challenge)?);
-    verdict.proof = proof.finalize().into_bytes().to_vec();
+    if let Err(refusal) = &decided {
+        verdict.refusal.clone_from(&refusal.message);
+        verdict.kind = refusal.kind.encode();
+    }
+    verdict.sign(key, &hello, &challenge)?;
     write(stream, &verdict).await?;
-    Ok((hello, decided.map_err(PeerError::Refused)?))
+    Ok((hello, decided))
 }
 
-/// The words that name a cluster or a broker are part of the protocol: see `occupant`.
-fn refusal(local: &Local, hello: &Hello, claim: Option<Claim>) -> Option<String> {
+fn refusal(local: &Local, hello: &Hello, claim: Option<Claim>) -> Option<Refusal> {
     let Local {
         address,
         cluster_id,
@@ -181,16 +232,18 @@ fn refusal(local: &Local, hello: &Hello, claim: Option<Claim>) -> Option<String>
     if hello.from == UNASSIGNED.0 {
         hello
             .is_data
-            .then(|| "the sender has not joined the cluster".to_owned())
+            .then(|| "the sender has not joined the cluster".to_owned().into())
     } else if hello.cluster_id != *cluster_id {
-        let wanted = hello.cluster_id.escape_debug();
-        Some(format!(
-            "{address} belongs to cluster {cluster_id}, not {wanted}"
+        Some(released::other_cluster(
+            address,
+            cluster_id,
+            &hello.cluster_id,
         ))
     } else if hello.to != id.0 {
-        Some(format!("{address} is broker {id}, not broker {}", hello.to))
+        Some(released::other_member(address, *id, hello.to))
     } else {
-        admit(&**local.gate.as_ref()?, BrokerId(hello.from), claim).err()
+        let admitted = admit(&**local.gate.as_ref()?, BrokerId(hello.from), claim);
+        admitted.err().map(Refusal::from)
     }
 }
 
@@ -284,4 +337,48 @@ async fn read<M: Message + Default>(stream: &mut (impl AsyncRead + Unpin)) -> Re
         )));
     }
     M::decode(body.as_slice()).map_err(|_| other_protocol())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn signed(message: &str, kind: Option<&Kind>) -> Verdict {
+        let mut verdict = Verdict {
+            refusal: message.to_owned(),
+            kind: kind.map(Kind::encode).unwrap_or_default(),
+            ..Verdict::default()
+        };
+        verdict.sign(b"key", &Hello::default(), b"nonce").unwrap();
+        verdict
+    }
+
+    fn kind_of(verdict: &Verdict) -> Result<Option<Kind>, PeerError> {
+        let refusal = verdict.open(b"key", &Hello::default(), b"nonce")?;
+        Ok(refusal.map(|refusal| refusal.kind))
+    }
+
+    const SENTENCE: &str = "a:1 is broker 2, not broker 3";
+
+    #[test]
+    fn a_refusal_keeps_its_kind_in_any_wording() {
+        let member = Kind::OtherMember(BrokerId(2), "a:1".into());
+        for (message, sent, read) in [
+            ("no", Some(&member), Some(&member)),
+            (SENTENCE, Some(&Kind::Other), Some(&Kind::Other)),
+            (SENTENCE, None, Some(&member)),
+            ("", None, None),
+        ] {
+            assert_eq!(kind_of(&signed(message, sent)), Ok(read.cloned()));
+        }
+    }
+
+    #[test]
+    fn a_forged_kind_is_refused() {
+        let mut verdict = signed(SENTENCE, Some(&Kind::Other));
+        // A released broker checks only this proof.
+        assert_eq!(verdict.proof, signed(SENTENCE, None).proof);
+        verdict.kind = Kind::OtherMember(BrokerId(2), "b:1".into()).encode();
+        assert_eq!(kind_of(&verdict), Err(wrong_secret()));
+    }
 }

@@ -11,63 +11,34 @@ use sq_sim::task::timeout;
 use sq_sim::{Listener, Stream};
 
 use super::server::{ACCEPT_BACKOFF, MAX_HANDSHAKES};
-use super::{Local, handshake};
+use super::{Local, handshake, released};
 
-const NOT_IN_A_CLUSTER: &str = " is not in a cluster yet: process ";
-
-/// What a newcomer is going to do.
+/// What a newcomer is going to do. The numbers are part of the protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Intent {
     /// It was not asked to bootstrap.
-    OnlyJoins,
+    OnlyJoins = 1,
     /// It founds a cluster if the answers of its seeds allow that.
-    MayFound,
+    MayFound = 2,
     /// They allow it so far.
-    Founds,
+    Founds = 3,
     /// It has seen a cluster, and joins that.
-    HasSeenCluster,
+    HasSeenCluster = 4,
 }
 
 impl Intent {
-    const ALL: [Self; 4] = [
+    pub(super) const ALL: [Self; 4] = [
         Self::OnlyJoins,
         Self::MayFound,
         Self::Founds,
         Self::HasSeenCluster,
     ];
-
-    /// Part of the protocol.
-    fn words(self) -> &'static str {
-        match self {
-            Self::OnlyJoins => "waits to join one",
-            Self::MayFound => "may found one",
-            Self::Founds => "is about to found one",
-            Self::HasSeenCluster => "has seen one",
-        }
-    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Newcomer {
     pub(crate) incarnation: u64,
     pub(crate) intent: Intent,
-}
-
-impl Newcomer {
-    fn refusal(self, address: &str) -> String {
-        let (incarnation, intent) = (self.incarnation, self.intent.words());
-        format!("{address}{NOT_IN_A_CLUSTER}{incarnation} {intent}")
-    }
-
-    pub(super) fn parse(refusal: &str) -> Option<Self> {
-        let (incarnation, words) = refusal.split_once(NOT_IN_A_CLUSTER)?.1.split_once(' ')?;
-        Some(Self {
-            incarnation: incarnation.parse().ok()?,
-            intent: Intent::ALL
-                .into_iter()
-                .find(|intent| intent.words() == words)?,
-        })
-    }
 }
 
 #[derive(Debug)]
@@ -107,22 +78,8 @@ impl Lobby {
             if !hello.cluster_id.is_empty() {
                 *self.caller.lock() = Some((hello.cluster_id.clone(), hello.address.clone()));
             }
-            Err::<(), _>(self.own.lock().refusal(&local.address))
+            Err::<(), _>(released::newcomer(&local.address, *self.own.lock()))
         });
         timeout(&*local.clock, handshake::TIMEOUT, refusing).await;
-    }
-}
-
-#[test]
-fn a_refusal_round_trips() {
-    for intent in Intent::ALL {
-        let incarnation = u64::MAX;
-        let newcomer = Newcomer {
-            incarnation,
-            intent,
-        };
-        let refusal = newcomer.refusal("[::1]:9093");
-        assert_eq!(Newcomer::parse(&refusal), Some(newcomer));
-        assert_eq!(Newcomer::parse(&format!("{refusal} more")), None);
     }
 }

@@ -13,6 +13,8 @@ mod handshake;
 mod lobby;
 mod occupant;
 mod processes;
+mod refusal;
+mod released;
 mod runtimes;
 mod server;
 #[cfg(test)]

@@ -17,7 +17,7 @@ use super::frame::{self, Frame, FrameReader, Keepalive};
 use super::handshake::{self, Hello};
 use super::{
     Answer, Endpoint, Handler, MAX_QUEUED_BYTES, PeerError, Process, Recipient, Ticket, UNASSIGNED,
-    batch, occupant,
+    batch,
 };
 use crate::repoll::repolling;
 
@@ -60,9 +60,8 @@ impl Endpoint {
                 let hello = timeout(&*this.local.clock, handshake::TIMEOUT, accepting).await;
                 drop(permit);
                 match hello {
-                    Some(Ok((hello, process))) => this.start_serving(stream, hello, process),
-                    None | Some(Err(PeerError::Unreachable(_))) => {}
-                    Some(Err(error)) if occupant::is_inquiry(&error) => {}
+                    Some(Ok(Some((hello, process)))) => this.start_serving(stream, hello, process),
+                    None | Some(Ok(None) | Err(PeerError::Unreachable(_))) => {}
                     // A seed is first asked whether it is a client listener.
                     Some(Err(error)) if error == handshake::other_protocol() => {}
                     Some(Err(error)) => this.warn(&last_warning, Some(remote), &error),

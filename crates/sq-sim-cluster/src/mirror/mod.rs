@@ -17,10 +17,11 @@ use kafka_protocol::ResponseError;
 use rand::RngExt;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
+use sq_protocol::admin_failure::Kind;
 use sq_protocol::batch::BatchBuilder;
 use sq_protocol::cluster_admin::{AdminCommand, ClusterAdminResponse};
 use sq_protocol::mirror::{
-    DIFFERS, MirrorAction, MirrorCommand, MirrorOptions, MirrorStatus, PromotionStep,
+    MirrorAction, MirrorCommand, MirrorOptions, MirrorStatus, PromotionStep,
 };
 use sq_sim::{Clock, Stop};
 
@@ -140,8 +141,9 @@ impl Operator {
         let command = AdminCommand::Mirror(MirrorCommand::Named("old".into(), action));
         tracing::info!("the operator sends {command:?}");
         let response = self.0.admin(&command).await;
-        let refusal = |response: ClusterAdminResponse| {
-            response.result::<serde::de::IgnoredAny>().map(|_| response)
+        let refusal = |response: ClusterAdminResponse| match response.failure() {
+            Some(failure) if failure.kind != Kind::CopyDiffers => Err(failure.into()),
+            _ => Ok(response),
         };
         match response.and_then(refusal) {
             Ok(response) => return Ok(Some(response)),
@@ -251,13 +253,14 @@ async fn promote(hosts: usize, verify: bool) -> Result<()> {
         let id = started.result()?;
         let mut finish: fn(u64) -> MirrorAction = MirrorAction::Finish;
         loop {
-            match operator.repeat(|| finish(id)).await?.result()? {
-                PromotionStep::Done => break 'start,
-                PromotionStep::Failed(reason) if reason.starts_with("the copy has failed") => {
+            match operator.repeat(|| finish(id)).await?.result() {
+                Ok(PromotionStep::Done) => break 'start,
+                Ok(PromotionStep::Failed(reason)) if reason.starts_with("the copy has failed") => {
                     bail!("safety: {reason}")
                 }
                 // A fault may keep the source from serving a group for too long, but nothing else differs.
-                PromotionStep::Failed(reason) if reason.starts_with(DIFFERS) => {
+                Err(error) if Kind::of(&error) == Kind::CopyDiffers => {
+                    let reason = error.to_string();
                     // The applications delete records that a paused or deleted copy has yet to get.
                     let mut differences = reason
                         .lines()
@@ -269,8 +272,9 @@ async fn promote(hosts: usize, verify: bool) -> Result<()> {
                         Some(line) => bail!("safety: {line}"),
                     }
                 }
-                PromotionStep::Failed(_) => break,
-                PromotionStep::Waiting(reasons) => {
+                Err(error) => return Err(error),
+                Ok(PromotionStep::Failed(_)) => break,
+                Ok(PromotionStep::Waiting(reasons)) => {
                     tracing::info!("the promotion waits: {reasons:?}");
                 }
             }

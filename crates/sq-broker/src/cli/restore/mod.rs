@@ -13,9 +13,9 @@ use futures_util::future::LocalBoxFuture;
 use parking_lot::Mutex;
 use rand::SeedableRng;
 use rand::rngs::{StdRng, SysRng};
+use sq_cli::Broker;
 use sq_cli::output::{Format, FormatFlag};
 use sq_cli::restore::{self as client, ProgressNotes};
-use sq_cli::{Broker, finish};
 use sq_config::Loader;
 use sq_protocol::batch::decoding::Decoding;
 use sq_protocol::restore::{PointFilter, PointQuery, Progress, TopicRestore};
@@ -81,10 +81,11 @@ impl RestoreArgs {
     #[cfg_attr(fuzzing, inline)]
     pub fn run(self) -> LocalBoxFuture<'static, ExitCode> {
         Box::pin(async move {
-            match Box::pin(self.execute()).await {
-                Ok(output) => finish(output.as_bytes(), Ok::<_, String>(())),
-                Err(error) => finish(&[], Err(format!("{error:#}"))),
-            }
+            let context = self.broker.context();
+            let output = Box::pin(self.execute()).await;
+            context
+                .finish_with(output.map_err(|error| format!("{error:#}")))
+                .await
         })
     }
 

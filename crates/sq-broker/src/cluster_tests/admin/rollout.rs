@@ -46,6 +46,7 @@ impl Cluster {
         let response = cluster_admin::handle(
             &self.brokers[&id],
             &sq_security::Principal::anonymous(),
+            1,
             &request,
         )
         .await;

@@ -1,7 +1,6 @@
 //! What a promotion finds when the copy and the source disagree.
 
 use sq_config::{ConfigEdit, EditKind};
-use sq_protocol::mirror::DIFFERS;
 
 use super::*;
 use crate::topics::{AlterError, Alteration};
@@ -10,9 +9,12 @@ impl World {
     /// The differences for which a promotion is refused. It goes on, and the id is returned too.
     async fn differences(&self, verify: bool) -> (u64, Vec<String>) {
         let promotion = self.promote(verify, false).await;
-        pass(4).await;
-        match self.finish(promotion).await {
-            PromotionStep::Failed(reason) if reason.starts_with(DIFFERS) => {
+        pass(10).await;
+        match self
+            .admin::<PromotionStep>(MirrorAction::Finish(promotion))
+            .await
+        {
+            Err(reason) if reason.starts_with("the copy differs") => {
                 assert!(!self.is_writable());
                 (
                     promotion,

@@ -129,6 +129,7 @@ impl Cluster {
             let response = cluster_admin::handle(
                 &self.brokers[&1],
                 &sq_security::Principal::anonymous(),
+                1,
                 &request,
             )
             .await;

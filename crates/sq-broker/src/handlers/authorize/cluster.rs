@@ -5,11 +5,13 @@ use kafka_protocol::messages::alter_user_scram_credentials_response::AlterUserSc
 use kafka_protocol::messages::create_acls_response::AclCreationResult;
 use kafka_protocol::messages::delete_acls_response::DeleteAclsFilterResult;
 use kafka_protocol::messages::elect_leaders_response::{PartitionResult, ReplicaElectionResult};
+use sq_protocol::admin_command::Command;
+use sq_protocol::admin_failure::{Failure, Kind};
 use sq_protocol::cluster_admin::{
-    AdminCommand, ClusterAdminRequest, ClusterAdminResponse, ClusterStatus,
+    AdminCommand, ClusterAdminRequest, ClusterAdminResponse, ClusterStatus, admin,
 };
 use sq_protocol::table::AnyResponse;
-use sq_protocol::undo::{Held, UndoCommand};
+use sq_protocol::undo::{Held, UndoCommand, undo_command};
 use sq_security::Operation::{Alter, AlterConfigs, Describe, DescribeConfigs};
 use sq_security::Resource::{Cluster, Topic};
 
@@ -106,53 +108,29 @@ pub(super) fn elect_leaders(
     })
 }
 
-pub(super) fn admin(auth: Authorizer, request: &ClusterAdminRequest) -> Verdict {
-    let check = match cluster_admin::parse(request) {
-        Ok(AdminCommand::Status) if auth.allows(Describe, Cluster) => {
-            return filter!(AnyResponse::ClusterAdmin, |response| {
-                if let Ok(mut status) = response.result::<ClusterStatus>() {
-                    status.hide_topics(|name| auth.allows(Describe, Topic(name)));
-                    *response = ClusterAdminResponse::of(&Ok::<_, ()>(status));
-                }
-            });
-        }
-        Ok(AdminCommand::Undo(UndoCommand::List { .. })) => {
-            return filter!(AnyResponse::ClusterAdmin, |response| {
+pub(super) fn admin(auth: Authorizer, version: i16, request: &ClusterAdminRequest) -> Verdict {
+    let command = cluster_admin::parse(request).ok();
+    if let Some((operation, resource)) = cluster_admin::required(command.as_ref())
+        && let Err(denied) = auth.check(operation, resource)
+    {
+        let failure = Failure::new(Kind::NotAuthorized, denied.to_string());
+        return Verdict::Deny(ClusterAdminResponse::failed(&failure, version).into());
+    }
+    match command {
+        Some(AdminCommand::Status) => filter!(AnyResponse::ClusterAdmin, |response| {
+            if let Ok(mut status) = response.result::<ClusterStatus>() {
+                status.hide_topics(|name| auth.allows(Describe, Topic(name)));
+                *response = admin::Status::reply(status);
+            }
+        }),
+        Some(AdminCommand::Undo(UndoCommand::List { .. })) => {
+            filter!(AnyResponse::ClusterAdmin, |response| {
                 if let Ok(mut all) = response.result::<Vec<Held>>() {
                     all.retain(|held| auth.allows(Describe, Topic(&held.topic)));
-                    *response = ClusterAdminResponse::of(&Ok::<_, ()>(all));
+                    *response = undo_command::List::reply(all);
                 }
-            });
+            })
         }
-        Ok(
-            AdminCommand::Status
-            | AdminCommand::PeerAddress
-            | AdminCommand::Readiness
-            | AdminCommand::SafeToStop { .. },
-        ) => auth.check(Describe, Cluster),
-        Ok(AdminCommand::Segments { topic, .. }) => auth.check(Describe, Topic(&topic)),
-        Ok(
-            AdminCommand::Drain { .. }
-            | AdminCommand::Decommission { .. }
-            | AdminCommand::PauseBalancing { .. }
-            | AdminCommand::FinalizeUpgrade
-            | AdminCommand::Unpin { .. }
-            | AdminCommand::OfflinePartitions
-            | AdminCommand::Upload { .. }
-            | AdminCommand::Verify { .. }
-            | AdminCommand::CheckBucket
-            | AdminCommand::CheckTakeOver
-            | AdminCommand::TakeOver(_)
-            | AdminCommand::WriteManifest { .. }
-            | AdminCommand::Restore(_)
-            | AdminCommand::Damage(_)
-            | AdminCommand::Mirror(_)
-            | AdminCommand::Undo(_)
-            | AdminCommand::Recover { .. },
-        )
-        | Err(_) => auth.check(Alter, Cluster),
-    };
-    require(check, |denied| {
-        ClusterAdminResponse::of(&Err::<(), _>(denied.to_string()))
-    })
+        _ => Verdict::Allow,
+    }
 }

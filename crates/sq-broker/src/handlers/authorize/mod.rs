@@ -174,6 +174,6 @@ pub(crate) async fn check<F: FileSystem>(
         R::AlterUserScramCredentials(r) => cluster::alter_credentials(&auth, &r.0),
         R::AlterPartitionReassignments(r) => cluster::reassign(&auth, r),
         R::ElectLeaders(r) => cluster::elect_leaders(&auth, version, r),
-        R::ClusterAdmin(r) => cluster::admin(auth, r),
+        R::ClusterAdmin(r) => cluster::admin(auth, version, r),
     }
 }

@@ -7,11 +7,12 @@ use anyhow::{Context, Result, bail};
 use async_trait::async_trait;
 use sq_meta::internal::Cause;
 use sq_partition::{DeleteTo, Partition, Unavailable};
+use sq_protocol::admin_command::Command;
+use sq_protocol::admin_failure::Failure;
 use sq_protocol::cluster_admin::ClusterAdminResponse;
-use sq_protocol::damage::{DamageCommand, NOT_LEADER};
+use sq_protocol::damage::{DamageCommand, damage_command};
 use sq_sim::FileSystem;
 
-use super::success;
 use crate::broker::Broker;
 use crate::compaction::damage::Uploader;
 use crate::tiering::Tiering;
@@ -24,7 +25,7 @@ pub(super) async fn execute<F: FileSystem>(
     match command {
         DamageCommand::Skip(request) => {
             let (topic, partition) = find_led(this, &request.topic, request.partition)?;
-            let id = partition.archive().context(NOT_LEADER)?.view.id;
+            let id = partition.archive().ok_or_else(Failure::not_leader)?.view.id;
             this.meta
                 .state()
                 .check_may_lose(id.topic)
@@ -40,7 +41,7 @@ pub(super) async fn execute<F: FileSystem>(
                 .compaction
                 .damage
                 .ask(id, request, uploader, this.clock.now());
-            report.map(success)
+            report.map(damage_command::Skip::reply)
         }
         DamageCommand::Trim {
             topic,
@@ -53,7 +54,7 @@ pub(super) async fn execute<F: FileSystem>(
                 .hide_records(DeleteTo::Offset(offset), Cause::Request)
                 .await?;
             tracing::info!(id = %partition.id(), start, "trimmed a partition");
-            Ok(success(start))
+            Ok(damage_command::Trim::reply(start))
         }
     }
 }
@@ -69,7 +70,7 @@ fn find_led<F: FileSystem>(
     match partition.try_readable() {
         Ok(_) => Ok((Arc::clone(topic), partition.clone())),
         Err(why @ Unavailable::Failed(_)) => bail!(why),
-        Err(_) => bail!(NOT_LEADER),
+        Err(_) => bail!(Failure::not_leader()),
     }
 }
 

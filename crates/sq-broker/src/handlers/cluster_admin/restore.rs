@@ -1,11 +1,12 @@
 //! The commands behind `sq restore --topic` and `sq restore --list`.
 
 use anyhow::Context;
+use sq_protocol::admin_command::Command;
 use sq_protocol::cluster_admin::ClusterAdminResponse;
-use sq_protocol::restore::RestoreCommand;
+use sq_protocol::restore::{RestoreCommand, restore_command};
 use sq_sim::FileSystem;
 
-use super::{NO_BUCKET, success};
+use super::NO_BUCKET;
 use crate::broker::Broker;
 
 pub(super) async fn execute<F: FileSystem>(
@@ -14,10 +15,13 @@ pub(super) async fn execute<F: FileSystem>(
 ) -> anyhow::Result<ClusterAdminResponse> {
     let tiering = broker.tiering.as_ref().context(NO_BUCKET)?;
     match command {
-        RestoreCommand::List(query) => tiering.list_points(&query).await.map(success),
+        RestoreCommand::List(query) => tiering
+            .list_points(&query)
+            .await
+            .map(restore_command::List::reply),
         RestoreCommand::Start(request) => tiering
             .start_restore(request, &broker.identity.cluster_id)
-            .map(success),
-        RestoreCommand::Poll { id } => tiering.poll_restore(id).map(success),
+            .map(restore_command::Start::reply),
+        RestoreCommand::Poll { id } => tiering.poll_restore(id).map(restore_command::Poll::reply),
     }
 }

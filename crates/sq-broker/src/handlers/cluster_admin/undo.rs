@@ -1,12 +1,12 @@
 //! The commands behind `sq topic undo` and `sq topic purge`.
 
+use sq_protocol::admin_command::Command;
 use sq_protocol::cluster_admin::ClusterAdminResponse;
-use sq_protocol::undo::UndoCommand;
+use sq_protocol::undo::{UndoCommand, undo_command};
 use sq_security::Principal;
 use sq_sim::FileSystem;
 use sq_util::quote::quote;
 
-use super::success;
 use crate::broker::Broker;
 use crate::undo::{self, purge, restore};
 
@@ -22,9 +22,14 @@ pub(super) async fn execute<F: FileSystem>(
             if waits {
                 restore::wait_until_measured(topics, clock, topic.as_deref()).await;
             }
-            Ok(success(undo::list(topics, topic.as_deref())))
+            Ok(undo_command::List::reply(undo::list(
+                topics,
+                topic.as_deref(),
+            )))
         }
-        UndoCommand::Measure { topic } => restore::largest_bytes(topics, &topic).await.map(success),
+        UndoCommand::Measure { topic } => restore::largest_bytes(topics, &topic)
+            .await
+            .map(undo_command::Measure::reply),
         UndoCommand::Restore(request) => {
             let outcome = restore::restore(topics, clock, &request).await;
             let topic = quote(&request.topic);
@@ -39,7 +44,7 @@ pub(super) async fn execute<F: FileSystem>(
                     tracing::info!(target: "sq_broker::audit", %by, ?topic, %error, "failed to undo a deletion");
                 }
             }
-            outcome.map(success)
+            outcome.map(undo_command::Restore::reply)
         }
         UndoCommand::Purge { topic, id, dry_run } => {
             restore::wait_until_measured(topics, clock, Some(&topic)).await;
@@ -52,7 +57,7 @@ pub(super) async fn execute<F: FileSystem>(
             }
             purge::release(topics, &topic, id.as_deref(), dry_run)
                 .await
-                .map(success)
+                .map(undo_command::Purge::reply)
         }
         UndoCommand::Erase {
             topics,
@@ -61,6 +66,6 @@ pub(super) async fn execute<F: FileSystem>(
             checks_bucket,
         } => super::erase::erase(broker, &topics, all_deleted, is_last, checks_bucket)
             .await
-            .map(success),
+            .map(undo_command::Erase::reply),
     }
 }

@@ -1,5 +1,6 @@
 //! The workspace's source rules: nothing imports `compat`, no folder is on a cycle of imports,
-//! crates depend only downward, none holds more than 30% of the lines, and the tests that headers name exist.
+//! crates depend only downward, none holds more than 30% of the lines, the tests that headers name exist,
+//! and no code decides on the text of an error.
 
 #![expect(clippy::disallowed_methods, reason = "reads the source tree")]
 
@@ -173,6 +174,24 @@ fn a_rule_that_names_a_missing_test_is_found() {
     let file = "sq-a/src/rule.rs";
     let text = "//! Checked by `here` and\n//! `gone`. Not `this`.\nasync fn here() {}";
     assert_eq!(plant(file, text), [format!("{file} names no test: gone")]);
+}
+
+#[test]
+fn a_decision_on_a_message_is_found() {
+    for text in [
+        "if error.to_string().starts_with(OLD) {}",
+        "if error\n    .to_string()\n    .contains(\"old\") {}",
+        "if !format!(\"{error:#}\").contains(\"old\") {}",
+        "Err(error) if error.to_string() == OLD => {}",
+        "Failed(reason) if reason.starts_with(OLD) => {}",
+    ] {
+        assert_found("sq-a/src/net.rs", text, "decides on a message");
+        assert_eq!(plant("sq-a/src/released.rs", text), [""; 0]);
+        assert_eq!(
+            plant("sq-a/src/net.rs", &format!("#[test]\n{text}")),
+            [""; 0]
+        );
+    }
 }
 
 #[test]

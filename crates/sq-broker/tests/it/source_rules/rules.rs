@@ -8,6 +8,9 @@ const MAX_SHARE_PERCENT: usize = 30;
 /// Crates that are not part of the product, and would flatter the shares of the others.
 const TOOLS: [&str; 2] = ["sq-bench", "sq-sim-cluster"];
 
+/// They read the errors of other software, which reports some causes only as text.
+const FOREIGN_MESSAGES: [&str; 2] = ["sq-sim/src/resolver.rs", "sq-remote/src/store/error.rs"];
+
 /// The text that the rules read.
 #[derive(Clone, Default)]
 pub(super) struct Workspace {
@@ -43,6 +46,7 @@ impl Workspace {
             self.upward_dependencies(),
             self.large_crates(),
             self.missing_tests(),
+            self.decisions_on_messages(),
         ]
         .concat()
     }
@@ -105,6 +109,51 @@ impl Workspace {
                 let names = sentence.split('`').skip(1).step_by(2);
                 let missing = names.filter(|name| !known.contains(name));
                 found.extend(missing.map(|name| format!("{path} names no test: {name}")));
+            }
+        }
+        found
+    }
+
+    /// Only a module named `released` compares the text of an error. This finds the usual forms.
+    fn decisions_on_messages(&self) -> Vec<String> {
+        let messages = [
+            "error.to_string()",
+            "{error}\")",
+            "{error:#}\")",
+            "reason",
+            "refusal",
+        ];
+        let tests = [
+            ".contains(",
+            ".starts_with(",
+            ".ends_with(",
+            ".split_once(",
+            "==\"",
+            "!=\"",
+        ];
+        let mut found = Vec::new();
+        for (path, text) in &self.files {
+            let (name, file) = path.split_once('/').unwrap();
+            let is_exempt = TOOLS.contains(&name)
+                || FOREIGN_MESSAGES.contains(&path.as_str())
+                || file.ends_with("/released.rs");
+            if is_exempt || !file.starts_with("src/") || file.contains("test") {
+                continue;
+            }
+            let lines = text
+                .lines()
+                .take_while(|line| !["mod tests {", "#[test]", "#[tokio::test]"].contains(line));
+            let code: String = lines.flat_map(str::split_whitespace).collect();
+            for message in messages {
+                let mut after = code.split(message).skip(1);
+                let is_text = message.ends_with(')');
+                let decides = |rest: &str| {
+                    tests.iter().any(|test| rest.starts_with(test))
+                        || is_text && rest.starts_with("==")
+                };
+                if after.any(decides) {
+                    found.push(format!("{path} decides on a message: {message}"));
+                }
             }
         }
         found
