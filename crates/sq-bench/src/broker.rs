@@ -36,6 +36,14 @@ impl Args {
         Ok((self.sq()?, self.begin_without_sq(steps)?))
     }
 
+    /// The flags that repeat these arguments.
+    pub(crate) fn words(&self) -> impl Iterator<Item = std::ffi::OsString> {
+        let given = [("--sq", &self.sq), ("--dir", &self.dir)].into_iter();
+        given
+            .filter_map(|(flag, path)| Some([flag.into(), path.as_ref()?.into()]))
+            .flatten()
+    }
+
     pub(crate) fn sq(&self) -> Result<PathBuf> {
         find_sq(self.sq.clone())
     }

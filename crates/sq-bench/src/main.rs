@@ -10,7 +10,6 @@ mod cluster;
 mod disk;
 #[cfg(target_os = "linux")]
 mod events;
-mod fetch;
 mod floor;
 mod groups;
 mod interrupt;
@@ -29,12 +28,10 @@ mod run;
 mod scale;
 #[cfg(target_os = "linux")]
 mod stalls;
-mod stand_in;
 mod state;
 mod stats;
 mod subprocess;
 mod table;
-mod tail;
 mod tiering;
 mod time;
 mod tls;
@@ -65,12 +62,12 @@ enum Command {
     /// Client latency during background work and planned events, on modelled disks. Needs root.
     #[cfg(target_os = "linux")]
     Events(events::Args),
-    /// Produce latency and throughput, memory and start-up time.
+    /// The produce and memory jobs of `kafka` on one sq broker, and its start-up time.
     Produce(produce::Args),
     /// Writes to many partitions, the shared journal, closed-loop rolls and the cost of metrics.
     Writes(writes::Args),
-    /// Fetch throughput.
-    Fetch(fetch::Args),
+    /// The catch-up job of `kafka` on one sq broker.
+    Fetch(produce::FetchArgs),
     /// Client latency during segment rolls.
     Roll(roll::Args),
     /// Consumer groups: first record, commit cost, idle members and state log growth.
@@ -95,9 +92,6 @@ enum Command {
     /// Subprocess of `wal`: writes a log until it is killed.
     #[command(hide = true)]
     Fill(wal::FillArgs),
-    /// Subprocess: a stub broker with no log.
-    #[command(hide = true)]
-    StandIn(stand_in::Args),
     /// Subprocess: serves a modelled disk.
     #[cfg(target_os = "linux")]
     #[command(hide = true)]
@@ -106,9 +100,6 @@ enum Command {
     #[cfg(target_os = "linux")]
     #[command(hide = true)]
     SteadyClients(events::steady::Args),
-    /// Subprocess: a tailing consumer.
-    #[command(hide = true)]
-    Tail(tail::Args),
 }
 
 fn main() -> Result<()> {
@@ -125,7 +116,7 @@ fn main() -> Result<()> {
         Command::SteadyClients(args) => events::steady::run(&args),
         Command::Produce(args) => produce::run(&args),
         Command::Writes(args) => writes::run(&args),
-        Command::Fetch(args) => fetch::run(&args),
+        Command::Fetch(args) => produce::fetch(&args),
         Command::Roll(args) => roll::run(&args),
         Command::Groups(args) => groups::run(&args),
         Command::State(args) => state::run(&args),
@@ -138,7 +129,5 @@ fn main() -> Result<()> {
         Command::Tls(args) => tls::run(&args),
         Command::Validate => validate::run(),
         Command::Fill(args) => wal::fill(&args),
-        Command::StandIn(args) => stand_in::run(&args),
-        Command::Tail(args) => tail::run(&args),
     }
 }

@@ -13,7 +13,6 @@ use kafka_protocol::messages::{
 use kafka_protocol::protocol::Request;
 pub(crate) use sq_client::request::{Isolation, topic_name};
 use sq_client::{BlockingTransport, codec, request};
-pub(crate) use sq_protocol::frame::LENGTH_PREFIX as PREFIX;
 
 const CLIENT_ID: &str = "sq-bench";
 /// A produce request is encoded once and sent many times, so all have one correlation id.

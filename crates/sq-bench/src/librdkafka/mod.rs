@@ -5,24 +5,19 @@ mod sender;
 
 use std::str::FromStr;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::mpsc::{SyncSender, sync_channel};
 use std::thread;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Result, ensure};
+use rdkafka::ClientContext;
 use rdkafka::config::ClientConfig;
 use rdkafka::consumer::{BaseConsumer, Consumer as _};
 use rdkafka::error::{KafkaError, RDKafkaErrorCode};
 use rdkafka::message::{DeliveryResult, Message as _};
-use rdkafka::producer::{
-    BaseProducer, BaseRecord, DefaultProducerContext, Producer as _, ProducerContext,
-    ThreadedProducer,
-};
+use rdkafka::producer::{BaseProducer, BaseRecord, Producer as _, ProducerContext};
 use rdkafka::topic_partition_list::{Offset, TopicPartitionList};
-use rdkafka::{ClientContext, mocking::MockCluster};
 use sq_sim::Instant;
 
-use crate::stats::{Latencies, Summary};
 use crate::time::now;
 use many::Messages;
 pub(crate) use sender::Sender;
@@ -35,9 +30,6 @@ pub(crate) const CLIENT_TIMEOUT: Duration = Duration::from_mins(1);
 /// The sleep when the producer's queue is full. librdkafka's poll would spin, since it rounds down to whole
 /// milliseconds.
 const PAUSE: Duration = Duration::from_micros(500);
-
-/// Records sent before latency is measured.
-const WARM_UP: usize = 200;
 
 /// Counts the records that failed.
 #[derive(Debug, Default)]
@@ -52,21 +44,6 @@ impl ProducerContext for Failures {
         if result.is_err() {
             self.0.fetch_add(1, Ordering::Relaxed);
         }
-    }
-}
-
-/// Forwards each delivery report's time and success.
-#[derive(Debug)]
-struct Reports(SyncSender<(Instant, bool)>);
-
-impl ClientContext for Reports {}
-
-impl ProducerContext for Reports {
-    type DeliveryOpaque = ();
-
-    fn delivery(&self, result: &DeliveryResult<'_>, (): ()) {
-        // An error means that the run has failed and dropped the receiver.
-        let _ = self.0.send((now(), result.is_ok()));
     }
 }
 
@@ -129,46 +106,6 @@ pub(crate) fn retrying_producer(bootstrap: &str) -> ClientConfig {
         config.set(key, value);
     }
     config
-}
-
-/// librdkafka's mock broker. It stores nothing, so it measures the client alone.
-pub(crate) fn mock() -> Result<MockCluster<'static, DefaultProducerContext>> {
-    MockCluster::new(1).context("no mock broker")
-}
-
-/// One record in flight: the latency of each, for `duration`.
-pub(crate) fn one_at_a_time(
-    bootstrap: &str,
-    topic: &str,
-    value: &[u8],
-    duration: Duration,
-) -> Result<Summary> {
-    let (reports, reported) = sync_channel(1);
-    let producer: ThreadedProducer<Reports> = config(bootstrap)
-        .set("acks", "all")
-        .set("linger.ms", "0")
-        .create_with_context(Reports(reports))?;
-    // Measured from the send to the delivery callback, excluding this thread's wake-up.
-    let send = || -> Result<Duration> {
-        let record = BaseRecord::<[u8], [u8]>::to(topic)
-            .partition(0)
-            .payload(value);
-        let begun = now();
-        producer.send(record).map_err(|(error, _)| error)?;
-        let (done, stored) = reported.recv_timeout(CLIENT_TIMEOUT)?;
-        ensure!(stored, "a record failed");
-        Ok(done.duration_since(begun))
-    };
-    // The first few find the broker and open the connection.
-    for _ in 0..WARM_UP {
-        send()?;
-    }
-    let mut latencies = Latencies::new()?;
-    let begun = now();
-    while now().duration_since(begun) < duration {
-        latencies.record(send()?);
-    }
-    Ok(latencies.summary())
 }
 
 /// Sends `records` as fast as the client can, in batches, and waits until all are acknowledged.
