@@ -19,9 +19,10 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[3] / "crates/sq-broker/t
 import sandbox
 
 from suite import issuer, s3
-from suite.checks import TIMEOUT, CheckFailed, wait_until
+from suite.checks import expect_in, wait_until
 from suite.clients import ROOT
 from suite.cluster import WITH_SASL, Cluster
+from suite.command import run_sq
 from suite.jobs import argument_parser, run_jobs
 from suite.schema_registry import MockRegistry
 from suite.traffic import Load
@@ -38,16 +39,7 @@ def named(address: str, name: str = "localhost") -> str:
 
 
 def sq(options: Options, *words: str, stdin: str = "") -> str:
-    command = [options.sq, *words]
-    done = subprocess.run(command, input=stdin, capture_output=True, text=True, timeout=TIMEOUT, check=False)
-    if done.returncode:
-        raise CheckFailed(f"sq {words} failed: {done.stderr}")
-    return done.stdout
-
-
-def expect(text: str, part: str) -> None:
-    if part not in text:
-        raise CheckFailed(f"expected {part!r} in {text[-2000:]!r}")
+    return run_sq(options.sq, *words, lines=stdin).stdout
 
 
 def peers(options: Options, directory: Path) -> None:
@@ -64,7 +56,7 @@ def peers(options: Options, directory: Path) -> None:
             cluster.start(controller, flags=(*seeds, f"--peer-advertise={names[controller]}"))
             cluster.run("cluster", "safe-to-stop", "--wait=1m")
             load.finish()
-        expect(cluster.log(controller), "a name lookup was slow")
+        expect_in(cluster.log(controller), "a name lookup was slow")
 
 
 def mirror(options: Options, directory: Path) -> None:
@@ -90,7 +82,7 @@ def bucket(options: Options, directory: Path) -> None:
             broker.form(1)
             sq(options, "produce", "orders", "-b", broker.address(1), stdin="stored\n")
             broker.run("backup", "--verify")
-            expect(" ".join(server.list_all("")), "manifests/")
+            expect_in(" ".join(server.list_all("")), "manifests/")
 
 
 def oauth(options: Options, directory: Path) -> None:
@@ -112,7 +104,7 @@ def schema_registry(options: Options, directory: Path) -> None:
         broker.form(1)
         number = registry.register("orders-value", '"int"')
         sq(options, "produce", "orders", "-b", broker.address(1), stdin=f"\0\0\0\0{number:c}{2 * 42:c}\n")
-        expect(broker.run("consume", "orders", "--decode", f"--schema-registry={named(registry.url)}"), "42")
+        expect_in(broker.run("consume", "orders", "--decode", f"--schema-registry={named(registry.url)}"), "42")
 
 
 def main() -> int:

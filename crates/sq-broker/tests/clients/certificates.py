@@ -15,9 +15,10 @@ from functools import partial
 from pathlib import Path
 
 from suite import kafka, keystores, maven
-from suite.checks import PANIC, TIMEOUT, wait_until
+from suite.checks import wait_until
 from suite.clients import HERE
 from suite.cluster import Cluster
+from suite.command import run_sq
 from suite.jobs import argument_parser, run_jobs
 from suite.keystores import KEY, LOGIN, NO_HOST_CHECK, OWN, STORE, TRUST, VARIABLES, login, store
 
@@ -82,13 +83,9 @@ class Site(contextlib.ExitStack):
 
     def sq(self, *words: object, error: str = "") -> str:
         """Returns all output. The command must succeed, or fail with a match of `error`."""
-        command, env = [str(self.binary), *map(str, words)], os.environ | VARIABLES
-        result = subprocess.run(
-            command, cwd=self.directory, env=env, capture_output=True, text=True, timeout=TIMEOUT, check=False
-        )
+        result = run_sq(self.binary, *words, fails=bool(error), cwd=self.directory, variables=VARIABLES)
         output = result.stdout + result.stderr
-        assert bool(result.returncode) == bool(error) and re.search(error, output), (words, output)
-        assert PANIC not in output and not SECRETS.search(output), output
+        assert re.search(error, output) and not SECRETS.search(output), (words, output)
         return output
 
     def connect(self, path: Path, error: str = "") -> str:

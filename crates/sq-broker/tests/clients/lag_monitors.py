@@ -16,12 +16,11 @@ from urllib.request import ProxyHandler, build_opener
 from confluent_kafka import Consumer, KafkaError, KafkaException, Producer, TopicPartition
 
 from suite import kafka, maven
-from suite.checks import TIMEOUT, wait_until
+from suite.checks import TIMEOUT, expect, wait_until
 from suite.cluster import Cluster
 from suite.jobs import argument_parser, run_jobs
 from suite.ports import reserve_ports
 from suite.secured import ADMIN, Secured
-from suite.tiered import expect
 
 VIEW, RECORDS = "__consumer_offsets", 1000
 GROUPS = [f"team-{number}" for number in range(6)]

@@ -13,9 +13,8 @@ from typing import Any
 
 from confluent_kafka import Consumer, KafkaError, TopicPartition, admin
 
-from security import expect
 from suite import issuer, kafka, maven
-from suite.checks import TIMEOUT, CheckFailed, wait_until
+from suite.checks import TIMEOUT, CheckFailed, expect, wait_until
 from suite.clients import ENVIRONMENT, GO_CLIENT, TOOLS
 from suite.group import SILENT
 from suite.jobs import argument_parser, run_jobs

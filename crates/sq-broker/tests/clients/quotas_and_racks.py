@@ -14,9 +14,8 @@ from typing import Any
 
 from confluent_kafka import Consumer, Producer, ThrottleEvent, TopicPartition
 
-from security import expect
 from suite import maven
-from suite.checks import TIMEOUT, CheckFailed, wait_until
+from suite.checks import TIMEOUT, CheckFailed, expect, wait_until
 from suite.clients import ENVIRONMENT, TOOLS
 from suite.cluster import Cluster
 from suite.group import SILENT

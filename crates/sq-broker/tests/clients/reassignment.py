@@ -18,13 +18,12 @@ from confluent_kafka.admin import AdminClient, ConfigResource, ConfigSource, New
 from scenarios.kafka_tools import Tools
 from scenarios.stage import Stage
 from suite import releases
-from suite.checks import TIMEOUT, CheckFailed, wait_until
+from suite.checks import TIMEOUT, CheckFailed, expect, wait_until
 from suite.clients import TOOLS
 from suite.cluster import Cluster
 from suite.group import SILENT
 from suite.jobs import Job, argument_parser, run_jobs
 from suite.reassign import ALTER, LIST, Connection
-from suite.tiered import expect
 from suite.traffic import PARTITIONS, TOPIC, Traffic
 
 Plan = dict[int, list[int]]

@@ -16,10 +16,10 @@ from contextlib import closing, contextmanager
 from functools import partial
 from pathlib import Path
 
-from suite.checks import TIMEOUT, CheckFailed, wait_until
+from suite.checks import TIMEOUT, CheckFailed, expect, wait_until
 from suite.clients import ROOT
 from suite.jobs import argument_parser, run_jobs
-from suite.tiered import LATEST, Brokers, Ledger, Logs, check_records, ends, expect, producer
+from suite.tiered import LATEST, Brokers, Ledger, Logs, check_records, ends, producer
 
 CONFIG = """
 reserve_bytes = 0

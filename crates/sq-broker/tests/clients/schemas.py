@@ -18,8 +18,9 @@ from confluent_kafka.schema_registry import SchemaRegistryClient, header_schema_
 from confluent_kafka.serialization import IntegerSerializer, MessageField, SerializationContext
 
 from suite import schema_samples as samples
-from suite.checks import TIMEOUT, CheckFailed
+from suite.checks import TIMEOUT, CheckFailed, expect
 from suite.cluster import Cluster
+from suite.command import run_sq
 from suite.jobs import argument_parser, run_jobs
 from suite.schema_registry import MockRegistry
 from suite.secured import CERTIFICATE_RECIPE
@@ -35,11 +36,6 @@ schema.registry.ssl.key.location=client.key
 CONFIG = "--command-config=client.properties"
 
 
-def expect(found: object, expected: object) -> None:
-    if found != expected:
-        raise CheckFailed(f"expected {expected!r}, found {found!r}")
-
-
 def expect_in(part: str, text: str) -> None:
     if part not in text or "hidden" in text:
         raise CheckFailed(f"expected {part!r} and no password in {text!r}")
@@ -51,14 +47,12 @@ class Scenario:
 
     def sq(self, *words: str, lines: str = "", fails: bool = False) -> str:
         """Returns the output, or the error of a command that `fails`."""
-        command = [str(self.cluster.sq), *words, f"--bootstrap={self.cluster.bootstrap}"]
-        directory = self.cluster.directory
-        env = os.environ | {"XDG_CONFIG_HOME": str(directory)}
-        result = subprocess.run(
-            command, input=lines, cwd=directory, env=env, capture_output=True, text=True, timeout=TIMEOUT, check=False
+        directory, bootstrap = self.cluster.directory, f"--bootstrap={self.cluster.bootstrap}"
+        variables = {"XDG_CONFIG_HOME": str(directory)}
+        result = run_sq(
+            self.cluster.sq, *words, bootstrap, fails=fails, lines=lines, cwd=directory, variables=variables
         )
-        if result.returncode != int(fails):
-            raise CheckFailed(f"{words} exited with {result.returncode}: {result.stderr}")
+        expect(result.returncode, int(fails), "the exit code")
         return result.stderr if fails else result.stdout
 
     def consume(self, topic: str, *flags: str) -> list[str]:

@@ -15,7 +15,7 @@ from typing import Any
 from confluent_kafka import Consumer, KafkaError, KafkaException, Producer, admin
 
 from suite import lines
-from suite.checks import TIMEOUT, CheckFailed, wait_until
+from suite.checks import TIMEOUT, expect, wait_until
 from suite.clients import ENVIRONMENT, HERE, KINDS, PYTHON
 from suite.group import SILENT
 from suite.jobs import argument_parser, run_jobs
@@ -36,11 +36,6 @@ COMMANDS = {name: kind.command for name, kind in KINDS.items() if kind.authentic
 COMMANDS["kafka-python-2.0"] = (str(PYTHON), str(HERE / "clients" / "old_kafkapython_client.py"))
 PRODUCERS_ONLY = ("kafkajs", "kafka-python-2.0")
 MUTUAL = "--tls-ca ca.pem --tls-cert client.pem --tls-key client.key"
-
-
-def expect(actual: object, expected: object) -> None:
-    if actual != expected:
-        raise CheckFailed(f"expected {expected!r:.500}, got {actual!r:.500}")
 
 
 def quick_start(sq: Secured) -> None:

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
-from suite.checks import TIMEOUT, CheckFailed
+from suite.checks import TIMEOUT, CheckFailed, expect_in
 from suite.cluster import Cluster
 from suite.jobs import argument_parser, run_jobs
 from suite.schema_registry import MockRegistry
@@ -66,26 +66,21 @@ class Shell:
         return shown
 
 
-def expect(output: bytes, part: bytes, count: int = 1) -> None:
-    if output.count(part) != count:
-        raise CheckFailed(f"expected {count} of {part!r} in {output!r}")
-
-
 def escapes(shell: Shell) -> None:
     raw, word = b"\x1b[2J\xc2\x9b", r"$'\x1b[2J\xc2\x9b'"
     shell.piped(f"sq produce t --raw -k {word} -H {word}={word}", raw + b"\x9b")
     consume = "sq consume t --print key,headers,value"
-    expect(shell.piped(f"{consume} -g {word}"), raw, 4)
-    expect(shell.shown(f"{consume} --raw"), raw, 4)
-    expect(shell.shown(consume), rb"\x1b[2J\u009b", 4)
-    expect(shell.shown(r"sq consume t -F '\x1b[1m%v'"), b"\x1b[1m" + rb"\x1b[2J\u009b\x9b")
+    expect_in(shell.piped(f"{consume} -g {word}"), raw, 4)
+    expect_in(shell.shown(f"{consume} --raw"), raw, 4)
+    expect_in(shell.shown(consume), rb"\x1b[2J\u009b", 4)
+    expect_in(shell.shown(r"sq consume t -F '\x1b[1m%v'"), b"\x1b[1m" + rb"\x1b[2J\u009b\x9b", 1)
     shell.piped(f"sq quota set --client-id {word} producer_byte_rate=1000000")
     for line in ("consume t", "group list", f"group describe {word}", "topic describe t", "quota list"):
         for flag in ("", "--json"):
             shown = shell.shown(f"sq {line} {flag}")
             if b"[2J" not in shown or b"\x1b" in shown or b"\x9b" in shown:
                 raise CheckFailed(f"`sq {line} {flag}` shows {shown!r}")
-    expect(shell.piped("sq group list --json"), b"\xc2\x9b")
+    expect_in(shell.piped("sq group list --json"), b"\xc2\x9b", 1)
 
 
 def decoding(shell: Shell) -> None:
@@ -98,26 +93,26 @@ def decoding(shell: Shell) -> None:
         flags = f"--schema-registry {registry.url} {login}"
         shell.piped(f"sq profile create p -b {shell.address} {flags}")
         shell.piped("sq produce t --encode --profile p", document * 2)
-        expect(shell.shown("sq consume t"), b"look encoded")
-        expect(shell.piped("sq consume t"), b"sq:", 0)
-        expect(shell.piped(f"sq consume t {flags}"), document, 2)
+        expect_in(shell.shown("sq consume t"), b"look encoded", 1)
+        expect_in(shell.piped("sq consume t"), b"sq:", 0)
+        expect_in(shell.piped(f"sq consume t {flags}"), document, 2)
         for line in (
             "sq consume t --profile p",
             "sq consume t --command-config <(cat file)",
             f"sq consume t -X schema.registry.url={registry.url} -X basic.auth.user.info=ada:secret",
             f"SQ_CLIENT_SCHEMA_REGISTRY={registry.url} sq consume t {login}",
         ):
-            expect(shell.shown(line), document, 2)
-            expect(shell.piped(line), stored, 2)
-            expect(shell.piped(f"{line} --decode"), document, 2)
+            expect_in(shell.shown(line), document, 2)
+            expect_in(shell.piped(line), stored, 2)
+            expect_in(shell.piped(f"{line} --decode"), document, 2)
         shell.piped("sq consume t --json --profile p | sq produce copy --json --profile p")
-        expect(shell.piped("sq consume copy --json"), shell.piped("sq consume t --json"))
+        expect_in(shell.piped("sq consume copy --json"), shell.piped("sq consume t --json"), 1)
         # Another URL gets none of the profile's login.
-        expect(shell.piped(f"sq consume t --profile p --schema-registry {registry.url}/"), stored, 2)
+        expect_in(shell.piped(f"sq consume t --profile p --schema-registry {registry.url}/"), stored, 2)
         registry.down = True
         shown = shell.shown("sq consume t --profile p")
-        expect(shown, rb"\x02a", 2)
-        expect(shown, b"can't decode the value")
+        expect_in(shown, rb"\x02a", 2)
+        expect_in(shown, b"can't decode the value", 1)
 
 
 def with_broker(case: Callable[[Shell], None], sq: Path, directory: Path) -> None:

@@ -5,7 +5,6 @@ import argparse
 import json
 import secrets
 import shutil
-import subprocess
 import sys
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -17,9 +16,10 @@ from typing import Any
 from confluent_kafka import KafkaError, TopicPartition
 from confluent_kafka.admin import AdminClient, ConfigResource
 
-from suite.checks import TIMEOUT, CheckFailed, wait_until
+from suite.checks import TIMEOUT, CheckFailed, expect, expect_in, wait_until
 from suite.clients import ROOT
 from suite.cluster import WITH_SASL
+from suite.command import run_sq
 from suite.jobs import argument_parser, run_jobs
 from suite.s3 import PAGE_KEYS, URL, Credentials, S3Server
 from suite.tiered import (
@@ -37,7 +37,6 @@ from suite.tiered import (
     Reader,
     check_records,
     ends,
-    expect,
     partitions,
     producer,
 )
@@ -89,10 +88,10 @@ class Scenario(ExitStack):
 
     def sq(self, brokers: Brokers, *words: str, error: tuple[str, ...] = ()) -> str:
         """Returns the output. The command must succeed, or fail with all the texts in `error`."""
-        result = subprocess.run([brokers.sq, *words], capture_output=True, text=True, timeout=TIMEOUT, check=False)
+        result = run_sq(brokers.sq, *words, fails=bool(error))
         self.check_no_secret(result.stdout + result.stderr, f"the output of sq {words[0]}")
-        if bool(result.returncode) != bool(error) or not all(text in result.stderr for text in error):
-            raise CheckFailed(f"sq {words}: expected {error or 'success'}, got {result.returncode}: {result.stderr}")
+        for text in error:
+            expect_in(result.stderr, text)
         return result.stdout
 
     def backup(self, brokers: Brokers) -> Any:

@@ -23,9 +23,10 @@ from confluent_kafka import TopicCollection, TopicPartition
 from confluent_kafka.admin import AdminClient, ConfigResource
 
 from suite import wire
-from suite.checks import TIMEOUT, CheckFailed, wait_until
+from suite.checks import TIMEOUT, CheckFailed, expect, wait_until
 from suite.cluster import PLAINTEXT, WITH_SASL
 from suite.jobs import argument_parser, run_jobs
+from suite.metrics import Metrics
 from suite.tiered import (
     EARLIEST,
     LATEST,
@@ -36,7 +37,6 @@ from suite.tiered import (
     Reader,
     check_records,
     ends,
-    expect,
     partitions,
     producer,
 )
@@ -159,8 +159,7 @@ def api(brokers: Brokers, broker: int, path: str) -> Any:
 
 
 def metric(brokers: Brokers, broker: int, series: str) -> float:
-    (value,) = re.findall(rf"(?m)^{re.escape(series)} (\S+)$", brokers.metrics(broker))
-    return float(value)
+    return Metrics(brokers.metrics(broker))[series]
 
 
 def held(brokers: Brokers) -> list[tuple[str, str, int]]:

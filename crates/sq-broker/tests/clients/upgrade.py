@@ -17,10 +17,10 @@ from pathlib import Path
 from confluent_kafka import TopicPartition
 
 from suite import releases, tiered, wire
-from suite.checks import TIMEOUT, CheckFailed, wait_until
+from suite.checks import TIMEOUT, CheckFailed, expect, wait_until
 from suite.cluster import Cluster
 from suite.jobs import argument_parser, run_jobs
-from suite.tiered import Brokers, Ledger, Load, Reader, expect
+from suite.tiered import Brokers, Ledger, Load, Reader
 from suite.traffic import PARTITIONS, TOPIC, Traffic
 from tiering import TOPICS, check_all_readers, check_compacted, snapshot, wait_only_in_bucket
 

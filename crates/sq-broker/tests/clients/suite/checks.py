@@ -3,6 +3,7 @@
 import time
 from collections.abc import Callable
 from pathlib import Path
+from typing import AnyStr
 
 TIMEOUT = 120.0
 PANIC = "panicked at"
@@ -10,6 +11,18 @@ PANIC = "panicked at"
 
 class CheckFailed(Exception):
     """A check failed or timed out."""
+
+
+def expect(found: object, expected: object, what: str = "a value") -> None:
+    if found != expected:
+        raise CheckFailed(f"{what}: found {found!r:.500}, expected {expected!r:.500}")
+
+
+def expect_in(text: AnyStr, part: AnyStr, count: int | None = None) -> None:
+    """`part` must occur `count` times, or by default at least once."""
+    found = text.count(part)
+    if found != count and (count is not None or not found):
+        raise CheckFailed(f"expected {'some' if count is None else count} of {part!r} in {text[-2000:]!r}")
 
 
 def wait_until(condition: Callable[[], object], what: str) -> None:

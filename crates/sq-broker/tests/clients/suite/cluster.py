@@ -11,6 +11,7 @@ from typing import Any
 from urllib.request import ProxyHandler, Request, build_opener
 
 from .checks import TIMEOUT, CheckFailed, wait_until
+from .command import run_sq
 from .ports import PORT_BLOCK, reserve_ports
 
 NO_SLOW_BROKERS = "cluster.slow_broker_ms=0"
@@ -185,11 +186,7 @@ class Cluster:
 
     def run(self, *words: object, broker: int | None = None) -> str:
         """Runs an `sq` command against a broker, by default the live one with the highest id."""
-        command = [str(self.sq), *map(str, words), f"--bootstrap={self.address(broker or max(self.live))}"]
-        result = subprocess.run(command, capture_output=True, text=True, timeout=2 * TIMEOUT, check=False)
-        if result.returncode:
-            raise CheckFailed(f"{' '.join(command)}: {result.stderr}")
-        return result.stdout
+        return run_sq(self.sq, *words, f"--bootstrap={self.address(broker or max(self.live))}").stdout
 
     def partitions(self, topic: str) -> list[dict[str, Any]]:
         return json.loads(self.run("topic", "segments", topic, "--json"))["partitions"]

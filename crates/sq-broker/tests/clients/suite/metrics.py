@@ -4,11 +4,16 @@ from .checks import CheckFailed
 
 
 class Metrics(dict[str, float]):
-    """Each series is there by its full name, and adds to the entry of its metric's bare name."""
+    """Each series is there by its full name, and adds to the entry of its metric's bare name.
+
+    `series` has only the full names.
+    """
 
     def __init__(self, text: str = "") -> None:
         super().__init__()
-        for series, value in (line.rsplit(" ", 1) for line in text.splitlines() if line.startswith("sq_")):
+        samples = [line.rsplit(" ", 1) for line in text.splitlines() if line.startswith("sq_")]
+        self.series = {series: float(value) for series, value in samples}
+        for series, value in samples:
             for name in {series, series.partition("{")[0]}:
                 self[name] = self.get(name, 0) + float(value)
 

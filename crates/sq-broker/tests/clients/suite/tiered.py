@@ -2,7 +2,6 @@
 
 import base64
 import itertools
-import re
 import struct
 import threading
 import time
@@ -16,9 +15,10 @@ from typing import Any, NamedTuple
 from confluent_kafka import Consumer, Producer, TopicPartition
 
 from . import wire
-from .checks import TIMEOUT, CheckFailed, wait_until
+from .checks import TIMEOUT, CheckFailed, expect, wait_until
 from .cluster import Cluster
 from .group import SILENT
+from .metrics import Metrics
 from .routing import follow_leader
 
 LATEST, EARLIEST, EARLIEST_LOCAL, LATEST_TIERED, EARLIEST_PENDING_UPLOAD = -1, -2, -4, -5, -6
@@ -28,11 +28,6 @@ ROUND_SECONDS = 0.1
 # Transaction markers carry the broker's time, so a search by time passes them only if the records are later.
 AHEAD_MS = 30 * 60_000
 Partition = tuple[str, int]
-
-
-def expect(found: object, expected: object, what: str) -> None:
-    if found != expected:
-        raise CheckFailed(f"{what}: found {str(found)[:500]}, expected {str(expected)[:500]}")
 
 
 class Connection(wire.Connection):
@@ -64,8 +59,7 @@ class Brokers(Cluster):
     def metric(self, name: str) -> float:
         """The highest value of any broker. Logs in as the user `admin`."""
         login = {"Authorization": f"Basic {base64.b64encode(f'admin:{PASSWORD}'.encode()).decode()}"}
-        metrics = "".join(self.metrics(broker, login) for broker in self.live)
-        return max(map(float, re.findall(rf"(?m)^sq_remote_{name} (\S+)$", metrics)))
+        return max(Metrics(self.metrics(broker, login))[f"sq_remote_{name}"] for broker in self.live)
 
     def offsets(self, partitions: Iterable[Partition], timestamp: int) -> dict[Partition, int]:
         self.check_alive()

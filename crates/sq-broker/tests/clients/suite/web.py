@@ -19,6 +19,7 @@ from playwright.sync_api import Locator, Page, expect, sync_playwright
 
 from .checks import TIMEOUT, CheckFailed, wait_until
 from .clients import ROOT
+from .metrics import Metrics
 from .ports import reserve_ports
 
 RULES = ROOT / "sq/monitoring"
@@ -54,7 +55,7 @@ class Http:
         return json.loads(self.body(f"/api/search?{urlencode(params)}"))
 
     def metrics(self) -> dict[str, float]:
-        return {name: float(value) for name, value in re.findall(r"(?m)^(sq_.*) (\S+)$", self.body("/metrics"))}
+        return Metrics(self.body("/metrics")).series
 
 
 def run(*command: object) -> str:
