@@ -1,4 +1,8 @@
 //! Broker start-up and the state shared by all connections.
+//!
+//! Rules:
+//! - Each file system type that a binary starts a broker on compiles the whole broker again. Integration tests use
+//!   `JournaledFileSystem`, like `sq serve`.
 
 mod defaults;
 mod journal;
@@ -376,7 +380,7 @@ impl<F: FileSystem> Broker<F> {
     /// `None` if the disk fails.
     #[doc(hidden)]
     pub async fn set_aside_count(&self) -> Option<usize> {
-        let recoveries = self.meta.state().lineage().recoveries();
+        let recoveries = self.meta.applied().lineage().recoveries();
         let counted = self.topics.data_dir().count_set_aside(recoveries);
         Some(counted.await.ok()? + usize::from(self.topics.are_deletions_paused()))
     }
@@ -419,7 +423,7 @@ impl<F: FileSystem> Broker<F> {
             return Some(named.map_or_else(|| self.identity.advertised.clone(), |l| l.advertised));
         }
         let (state, id) = (
-            self.meta.state(),
+            self.meta.applied(),
             sq_meta::BrokerId(broker_id.try_into().ok()?),
         );
         if let Some(member) = state.member(id).filter(|m| !m.listeners.is_empty()) {

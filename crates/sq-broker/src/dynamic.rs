@@ -1,4 +1,8 @@
 //! The settings in force on this broker: those that it started with, under the metadata's overrides.
+//!
+//! Rules:
+//! - Read a `.dynamic()` key with `Broker::setting` or `DynamicSettings::follow`. `Broker::settings` has only the value at
+//!   the start.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

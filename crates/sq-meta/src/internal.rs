@@ -1,6 +1,7 @@
 //! Items that other sq crates need. They are not part of the public API and may change.
 
 pub use crate::batch::{MAX_QUEUED, Pending, next_batch};
+pub use crate::guard::StateGuard;
 pub use crate::raft::{MAX_WHOLE_SNAPSHOT_BYTES, StoredLog, asks_for_vote};
 pub use crate::state::access::AclVersion;
 pub use crate::state::archive::{Archive, ArchiveChange, Archived};
@@ -28,6 +29,7 @@ pub use crate::state::overrides::{
 };
 pub use crate::state::placement::Assignment;
 pub use crate::state::reassignment::{AssignmentChange, Reassignment, ReassignmentPlan};
+pub use crate::state::stores::Store;
 pub use crate::state::tier::{Backups, Tier, TierChange, TierObject};
 pub use crate::state::undo::{HeldTopic, Undo};
 pub use crate::state::undo_change::{Contents, UndoChange};

@@ -102,6 +102,7 @@
 mod batch;
 pub mod codec;
 pub mod failover;
+mod guard;
 mod ids;
 #[doc(hidden)]
 pub mod internal;

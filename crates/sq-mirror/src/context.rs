@@ -35,9 +35,8 @@ pub(crate) struct Env {
 }
 
 impl Env {
-    /// Do not hold it across a wait.
-    pub(crate) fn state(&self) -> Arc<MetaState> {
-        Arc::clone(&self.states.borrow())
+    pub(crate) fn state(&self) -> sq_meta::internal::StateGuard {
+        Arc::clone(&self.states.borrow()).into()
     }
 
     /// Monotonic time.

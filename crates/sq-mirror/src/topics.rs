@@ -169,12 +169,14 @@ pub(crate) async fn survey(cx: &Context, source: &mut Source, mirror: &Mirror) -
         }
     }
     describe_settings(source, &mut survey).await?;
-    let state = cx.env.state();
     let unlisted = survey.wanted.iter();
     let unlisted = unlisted.filter(|(name, _)| !mirror.topics.contains_key(*name));
     let (mut existing, mut refused) = (Vec::new(), Vec::new());
-    for (stored, wanted) in unlisted.filter_map(|(n, wanted)| Some((state.topic_named(n)?, wanted)))
-    {
+    for (name, wanted) in unlisted {
+        let state = cx.env.state();
+        let Some(stored) = state.topic_named(name) else {
+            continue;
+        };
         let name = stored.name.clone();
         match state.mirror_of(stored) {
             // Another broker has just created it.
@@ -188,7 +190,6 @@ pub(crate) async fn survey(cx: &Context, source: &mut Source, mirror: &Mirror) -
             None => existing.push((name, stored.id)),
         }
     }
-    drop(state);
     let ids: Vec<_> = existing.iter().map(|(_, id)| *id).collect();
     let emptiness = peers::are_empty(&cx.env, &ids, false).await;
     for ((name, _), is_empty) in existing.into_iter().zip(emptiness) {
@@ -268,14 +269,13 @@ async fn describe_settings(source: &mut Source, survey: &mut Survey) -> Result<(
 
 /// Takes over the wanted topics that exist, and ends any adoption that was interrupted.
 async fn adopt(cx: &Context, survey: &mut Survey) -> Result<()> {
-    let state = cx.env.state();
     let adoptions = survey.wanted.iter().filter_map(|(name, wanted)| {
+        let state = cx.env.state();
         let stored = state.topic_named(name)?;
         let is_free = state.mirror_of(stored).is_none();
         is_free.then_some(MirrorChange::Adopt(stored.id, wanted.source_id))
     });
     let adoptions = adoptions.collect();
-    drop(state);
     cx.propose_all(adoptions).await?;
     let adopting: Vec<_> = (cx.mirror()?.topics.iter())
         .filter(|(_, topic)| topic.phase == MirrorPhase::Adopting)

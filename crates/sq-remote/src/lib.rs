@@ -33,5 +33,6 @@ pub use keys::{Keys, Mark, ObjectKey};
 pub use manifest::Manifest;
 #[cfg(any(test, feature = "simulation"))]
 pub use memory::{Faults, MemoryBucket};
+pub use read::ReadBack;
 pub use remote::{Counters, ObjectUpload, Remote};
 pub use store::{Patience, open};

@@ -320,15 +320,14 @@ impl Remote {
     }
 
     /// Downloads and checks the index and the blocks that overlap `offsets`, bypassing the cache, and
-    /// awaits `pause` with the size of each. Returns the first of `offsets` that the object records as
-    /// lost before its upload.
+    /// awaits `pause` with the size of each.
     pub async fn verify<P: Future<Output = ()>>(
         &self,
         partition: PartitionId,
         object: &TierObject,
         offsets: &Range<u64>,
         pause: impl Fn(usize) -> P,
-    ) -> Result<Option<u64>, Error> {
+    ) -> Result<ReadBack, Error> {
         let (index, mut lost) = (Piece::index(partition, object), None);
         let tail = self.get_verified(&index).await?;
         let began = self.clock.now();
@@ -348,7 +347,33 @@ impl Remote {
             lost = lost.or(first.map(|first| first.max(offsets.start)));
             pause(length(&block.bytes)).await;
         }
-        Ok(lost)
+        Ok(ReadBack {
+            partition,
+            object: object.clone(),
+            offsets: offsets.clone(),
+            lost,
+        })
+    }
+}
+
+/// Proof that the bucket has just returned some records intact. Only [`Remote::verify`] makes one.
+#[derive(Debug)]
+pub struct ReadBack {
+    partition: PartitionId,
+    object: TierObject,
+    offsets: Range<u64>,
+    /// The first of the offsets that the object records as lost before its upload.
+    pub lost: Option<u64>,
+}
+
+impl ReadBack {
+    pub fn proves(
+        &self,
+        partition: PartitionId,
+        object: &TierObject,
+        offsets: &Range<u64>,
+    ) -> bool {
+        self.partition == partition && self.object == *object && self.offsets == *offsets
     }
 }
 

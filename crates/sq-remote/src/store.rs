@@ -1,12 +1,9 @@
 //! Buckets in S3 and in directories, through the `object_store` crate.
 //!
 //! Requests run on threads of their own, because signing and encrypting a part takes milliseconds.
-//!
-//! Rules:
-//! - Never log an S3 response body. It may repeat the session token.
-//!   Checked by `an_s3_error_keeps_only_its_code_and_message`.
 
 mod directory;
+mod error;
 #[cfg(feature = "s3")]
 pub(crate) mod s3;
 mod transfer;
@@ -31,9 +28,8 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::bucket::{Bucket, Error, Filter, Listing, Upload};
 use directory::Directory;
+use error::StoreError;
 use transfer::{Uploader, download};
-
-const MAX_MESSAGE_CHARS: usize = 400;
 
 /// How often a request is repeated, and how long a store may take to copy an object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -130,10 +126,7 @@ impl Drop for Store {
 }
 
 impl Store {
-    async fn run<
-        T: Send + 'static,
-        R: Future<Output = object_store::Result<T>> + Send + 'static,
-    >(
+    async fn run<T: Send + 'static, R: Future<Output = error::Result<T>> + Send + 'static>(
         &self,
         (action, key): (&str, &str),
         request: impl FnOnce(Arc<dyn ObjectStore>, Path) -> R,
@@ -144,9 +137,9 @@ impl Store {
         )));
         match AbortOnDropHandle::new(task).await {
             Ok(Ok(value)) => Ok(value),
-            Ok(Err(error)) if is_missing(&error) => Err(Error::Missing(key.to_owned())),
+            Ok(Err(error)) if error.is_missing => Err(Error::Missing(key.to_owned())),
             Ok(Err(error)) => Err(failed(&self.url, action, key, &error)),
-            Err(error) => Err(failed(&self.url, action, key, &error)),
+            Err(error) => Err(failed(&self.url, action, key, &error.into())),
         }
     }
 }
@@ -185,17 +178,14 @@ impl Bucket for Store {
         self.run(("read", key), |store, path| async move {
             let read = match range.clone() {
                 range if is_s3 => download(&store, &path, range).await,
-                Some(range) => store.get_range(&path, range).await,
-                None => store.get(&path).await?.bytes().await,
-            };
-            // Stores differ in how they refuse a range beyond a truncated object.
-            let is_refused = |error: &object_store::Error| {
-                ["ange", "416"]
-                    .iter()
-                    .any(|word| explain(error).contains(word))
+                Some(range) => store
+                    .get_range(&path, range)
+                    .await
+                    .map_err(StoreError::from),
+                None => Ok(store.get(&path).await?.bytes().await?),
             };
             if let Some(range) = range
-                && read.as_ref().is_err_and(is_refused)
+                && read.as_ref().is_err_and(|error| error.may_be_bad_range)
                 && store.head(&path).await?.size <= range.start
             {
                 return Ok(Bytes::new());
@@ -228,7 +218,8 @@ impl Bucket for Store {
 
     async fn copy(&self, from: &str, to: &str) -> Result<(), Error> {
         let to = Path::from(to);
-        let copy = |store: Arc<dyn ObjectStore>, from| async move { store.copy(&from, &to).await };
+        let copy =
+            |store: Arc<dyn ObjectStore>, from| async move { Ok(store.copy(&from, &to).await?) };
         self.run(("copy", from), copy).await
     }
 
@@ -239,12 +230,12 @@ impl Bucket for Store {
         };
         self.run(("delete from", ""), |store, _| async move {
             let Some(fallback) = fallback else {
-                return delete_all(store, keys, is_missing).await;
+                return delete_all(store, keys, true).await;
             };
             // Stores without bulk delete differ in how they refuse it. Some answer 404.
-            let outcome = delete_all(store, keys.clone(), |_| false).await;
+            let outcome = delete_all(store, keys.clone(), false).await;
             match outcome.is_err().then(|| Option::clone(&fallback)).flatten() {
-                Some(one_by_one) => delete_all(one_by_one, keys, is_missing).await,
+                Some(one_by_one) => delete_all(one_by_one, keys, true).await,
                 None => outcome,
             }
         })
@@ -252,16 +243,13 @@ impl Bucket for Store {
     }
 }
 
-async fn delete_all(
-    store: Objects,
-    keys: Vec<String>,
-    is_harmless: fn(&object_store::Error) -> bool,
-) -> object_store::Result<()> {
+async fn delete_all(store: Objects, keys: Vec<String>, may_be_missing: bool) -> error::Result<()> {
     let paths = stream::iter(keys).map(|key| Ok(key.into()));
     let mut outcomes = store.delete_stream(paths.boxed());
     while let Some(outcome) = outcomes.next().await {
-        if !outcome.as_ref().is_err_and(is_harmless) {
-            outcome?;
+        match outcome.map_err(StoreError::from) {
+            Err(error) if !(may_be_missing && error.is_missing) => return Err(error),
+            _ => {}
         }
     }
     Ok(())
@@ -273,7 +261,7 @@ struct StoreUpload {
     /// `None` completes the object.
     chunks: mpsc::Sender<Option<Bytes>>,
     /// Outlives a dropped upload, to remove its parts.
-    task: JoinHandle<std::io::Result<()>>,
+    task: JoinHandle<error::Result<()>>,
     _abandon: DropGuard,
 }
 
@@ -301,64 +289,6 @@ impl Upload for StoreUpload {
     }
 }
 
-/// S3 answers 404 for a missing bucket too, which says nothing about the object.
-fn is_missing(error: &object_store::Error) -> bool {
-    matches!(error, object_store::Error::NotFound { .. })
-        && !error.to_string().contains("NoSuchBucket")
-}
-
-fn failed(url: &str, action: &str, key: &str, error: &dyn std::error::Error) -> Error {
-    Error::Failed(format!("cannot {action} {url}/{key}: {}", explain(error)))
-}
-
-/// Keeps only the code and message of an S3 error, whose other fields may repeat the session token.
-fn explain(error: &dyn std::error::Error) -> String {
-    let text = error.to_string();
-    let element = |name: &str| {
-        let (_, rest) = text.split_once(&format!("<{name}>"))?;
-        rest.split('<').next()
-    };
-    let explained = if let Some(code) = element("Code") {
-        let remedy = match code {
-            "InvalidAccessKeyId" => " Check AWS_ACCESS_KEY_ID.",
-            "SignatureDoesNotMatch" => " Check AWS_SECRET_ACCESS_KEY.",
-            "InvalidToken" | "InvalidTokenId" | "ExpiredToken" => " Check AWS_SESSION_TOKEN.",
-            "AccessDenied" => " sq needs to list, get, put and delete objects.",
-            "NoSuchBucket" => " Create it, or check remote.url.",
-            "PermanentRedirect" | "AuthorizationHeaderMalformed" => " Check remote.region.",
-            _ => "",
-        };
-        let message = element("Message").unwrap_or_default().trim_end_matches('.');
-        format!("{code}: {message}.{remedy}")
-    } else {
-        let outer = text.split('<').next().unwrap_or_default();
-        let causes = std::iter::successors(error.source(), |cause| cause.source());
-        match causes.last().map(ToString::to_string) {
-            _ if outer.contains("/latest/api/token") => {
-                "no credentials were found; set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"
-                    .to_owned()
-            }
-            // After the URL, this cause would be cut off.
-            Some(root) if root.starts_with("timed out: ") => root,
-            Some(root) if root.contains("UnknownIssuer") => {
-                format!("{root}; if the server has a private CA, set AWS_CA_BUNDLE to its PEM file")
-            }
-            Some(root) if !text.contains(&root) => format!("{root} ({outer})"),
-            _ => outer.to_owned(),
-        }
-    };
-    let printable = explained
-        .chars()
-        .map(|c| if c.is_control() { ' ' } else { c });
-    printable.take(MAX_MESSAGE_CHARS).collect()
-}
-
-#[test]
-fn an_s3_error_keeps_only_its_code_and_message() {
-    let body = "403 Forbidden: <?xml?><Error><Code>SignatureDoesNotMatch</Code><Message>No\nmatch.</Message>\
-        <CanonicalRequest>x-amz-security-token:hidden</CanonicalRequest></Error>";
-    assert_eq!(
-        explain(&std::io::Error::other(body)),
-        "SignatureDoesNotMatch: No match. Check AWS_SECRET_ACCESS_KEY."
-    );
+fn failed(url: &str, action: &str, key: &str, error: &StoreError) -> Error {
+    Error::Failed(format!("cannot {action} {url}/{key}: {error}"))
 }

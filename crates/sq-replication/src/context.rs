@@ -140,7 +140,7 @@ impl Context {
     }
 
     pub(crate) fn has_handovers(&self) -> bool {
-        self.cluster.state().feature_level() >= Feature::Handover.level()
+        self.cluster.applied().feature_level() >= Feature::Handover.level()
     }
 
     pub(crate) fn disks(&self) -> Arc<Disks> {
@@ -153,7 +153,7 @@ impl Context {
         id: sq_meta::PartitionId,
         count: ReplicaCount,
     ) -> ReplicaCount {
-        let state = self.cluster.state();
+        let state = self.cluster.applied();
         let health = self.health();
         self.lowering
             .lock()
@@ -162,7 +162,7 @@ impl Context {
 
     /// Chooses the replicas of a segment that this broker will write.
     pub(crate) fn place(&self, segment: Planned, count: ReplicaCount) -> Option<ReplicaSet> {
-        let (state, me) = (self.cluster.state(), self.cluster.id());
+        let (state, me) = (self.cluster.applied(), self.cluster.id());
         let count = self.replica_count(segment.partition, count);
         self.health()
             .place(&state, &self.disks(), segment, me, count)
@@ -171,7 +171,7 @@ impl Context {
     /// Combines the controller's view with this broker's own observations.
     pub(crate) fn refresh_health(&self) {
         let mut peers = self.peers.lock();
-        let (state, now) = (self.cluster.state(), self.node.now());
+        let (state, now) = (self.cluster.applied(), self.node.now());
         let liveness = Arc::clone(&self.cluster.liveness().borrow());
         let slow = self.cluster.slow_brokers().into_iter();
         let mut health = Health {

@@ -6,6 +6,7 @@
 //!
 //! Rules:
 //! - A sealed segment can move at any time, so report none as missing before step 3.
+//!   Checked by `a_read_follows_a_segment_that_has_moved`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -87,7 +88,7 @@ impl Context {
             Some(
                 location
                     .key
-                    .find_sealed(&self.cluster.state())?
+                    .find_sealed(&self.cluster.applied())?
                     .segment
                     .replicas
                     .clone(),
@@ -151,7 +152,7 @@ impl Context {
         let (me, health, now) = (self.cluster.id(), self.health(), self.node.now());
         let mut replicas: Vec<_> = location.replicas.iter().collect();
         replicas
-            .retain(|b| health.of(*b) != Condition::Lost || !self.cluster.state().is_removed(*b));
+            .retain(|b| health.of(*b) != Condition::Lost || !self.cluster.applied().is_removed(*b));
         let failed = self.failed_reads.lock();
         replicas.sort_by_key(|&broker| {
             let failed_at = failed.get(&broker).filter(|at| now < **at + AVOID_FOR);

@@ -4,6 +4,10 @@
 //! schema in both directions. Records and schemas are untrusted, and a broker decodes them.
 //!
 //! This crate is internal.
+//!
+//! Rules:
+//! - Records and schemas are untrusted. Recurse through `limits::descend` and print through `Output`, which bound the stack
+//!   and the memory.
 
 #![expect(
     missing_docs,

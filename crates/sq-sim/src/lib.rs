@@ -120,6 +120,9 @@ mod supervisor;
 #[doc(hidden)]
 pub mod task;
 mod test_depth;
+#[cfg(feature = "test-support")]
+#[doc(hidden)]
+pub mod test_network;
 mod virtual_clock;
 
 pub use clock::{Clock, Instant, SystemClock};

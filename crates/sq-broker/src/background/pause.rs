@@ -21,7 +21,7 @@ fn is_reported(state: &MetaState) -> bool {
 impl<F: FileSystem> Topics<F> {
     /// Whether nothing may be deleted because of a topic's settings.
     pub(crate) fn are_deletions_paused(&self) -> bool {
-        self.data_dir().pauses_deletions() || is_reported(&self.metadata().state())
+        self.data_dir().pauses_deletions() || is_reported(&self.metadata().applied())
     }
 }
 

@@ -62,7 +62,7 @@ pub(super) async fn run<F: FileSystem>(
         if let Some(metadata) = topics.upgrade().map(|topics| topics.metadata().clone())
             && let Ok(Some(sweeper)) = metadata.sweeper().await
         {
-            let found = Box::pin(sweeper.scrub(&scrub, || metadata.state())).await;
+            let found = Box::pin(sweeper.scrub(&scrub, || metadata.applied().keep())).await;
             findings.reported.fetch_add(found, Ordering::Relaxed);
         }
         findings.before = std::mem::take(&mut findings.now);

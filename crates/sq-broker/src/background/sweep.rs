@@ -38,7 +38,7 @@ pub(super) async fn run<F: FileSystem>(
         clock.sleep(INTERVAL).await;
         let metadata = topics.upgrade()?.metadata().clone();
         let swept = match metadata.sweeper().await {
-            Ok(Some(sweeper)) => sweeper.sweep(|| metadata.state(), is_full).await,
+            Ok(Some(sweeper)) => sweeper.sweep(|| metadata.applied().keep(), is_full).await,
             other => other.map(drop),
         };
         if let Err(error) = swept {
@@ -49,7 +49,7 @@ pub(super) async fn run<F: FileSystem>(
 
 /// Logs and counts the listed segments that have no files.
 async fn report_missing<F: FileSystem>(metadata: Metadata<F>) -> u64 {
-    let (state, mut count) = (metadata.state(), 0);
+    let (state, mut count) = (metadata.applied().keep(), 0);
     let Ok(sweeper) = metadata.sweeper().await else {
         return 0;
     };

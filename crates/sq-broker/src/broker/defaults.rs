@@ -32,14 +32,14 @@ pub(super) async fn load<F: FileSystem>(
     data_dir: &DataDir<F>,
     clock: &dyn Clock,
 ) {
-    let record = meta.state().defaults().clone();
+    let record = meta.applied().defaults().clone();
     warn_of_inherited(&settings.inherit(&record));
     let mut unconfigured = Settings::default();
     unconfigured.inherit(&record);
     let keeps_more = !unconfigured
         .inherit(&settings.values_to_record())
         .is_empty();
-    let has_topics = meta.state().topics().next().is_some();
+    let has_topics = meta.applied().topics().next().is_some();
     let pauses = data_dir.pauses_deletions();
     if (keeps_more || pauses) && has_topics && meta.feature_level() >= EVIDENCE_LEVEL {
         tokio::select! {
@@ -84,7 +84,7 @@ async fn run<F: FileSystem>(
 async fn report<F: FileSystem>(meta: &Metadata<F>, settings: &Settings, pauses: bool) -> bool {
     let (broker, mut values) = (meta.broker(), settings.values_to_record());
     values.extend(pauses.then(|| (PAUSES_DELETIONS.to_owned(), "1".to_owned())));
-    if meta.state().has_reported(broker, &values) {
+    if meta.applied().has_reported(broker, &values) {
         return true;
     }
     let report = Change::ReportDefaults { broker, values };

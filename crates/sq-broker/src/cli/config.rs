@@ -1,4 +1,7 @@
 //! `sq config`: shows and checks the settings that `sq serve` would use. sq-cli has its other commands.
+//!
+//! Rules:
+//! - `config check --startup` guards the systemd unit, so it fails only on what stops `sq serve`.
 
 use std::process::ExitCode;
 
@@ -56,12 +59,25 @@ impl ConfigArgs {
             }
         };
         let mut out = String::new();
-        let result = sources.examine(check, self.format.get(), &mut out).await;
+        let result = sources
+            .examine_boxed(check, self.format.get(), &mut out)
+            .await;
         finish(out.as_bytes(), result)
     }
 }
 
 impl Sources {
+    /// Compiled in this crate, so that the binary does not compile it alone and last.
+    #[cfg_attr(fuzzing, inline)]
+    fn examine_boxed(
+        self,
+        check: Option<Check>,
+        format: Format,
+        out: &mut String,
+    ) -> futures_util::future::BoxFuture<'_, Result<()>> {
+        Box::pin(self.examine(check, format, out))
+    }
+
     async fn examine(self, check: Option<Check>, format: Format, out: &mut String) -> Result<()> {
         let mut serve = self.serve;
         serve.config = self.file.or(serve.config);

@@ -91,6 +91,16 @@ struct Greeting {
 impl DevArgs {
     /// Runs the brokers until SIGTERM, SIGINT or SIGHUP. Their logs go to `log`.
     pub async fn run(self, log: &Arc<LogLines>) -> ExitCode {
+        self.run_boxed(log).await
+    }
+
+    /// Compiled in this crate, so that the binary does not compile it alone and last.
+    #[cfg_attr(fuzzing, inline)]
+    fn run_boxed(self, log: &Arc<LogLines>) -> futures_util::future::BoxFuture<'_, ExitCode> {
+        Box::pin(self.supervise(log))
+    }
+
+    async fn supervise(self, log: &Arc<LogLines>) -> ExitCode {
         let mut supervisor = Supervisor {
             args: self,
             log: Arc::clone(log),

@@ -75,7 +75,7 @@ impl<'a> Membership<'a> {
             .map_err(|error| failed(error.into()))?;
         if !is_member && !self.settings.cluster.requires_cluster() {
             let meta = metadata::open(data_dir, setup, wal).await?;
-            if meta.state().members().len() > 0 {
+            if meta.applied().members().len() > 0 {
                 meta.close().await;
                 return Err(failed(StartError::StateLost));
             }

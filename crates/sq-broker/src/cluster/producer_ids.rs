@@ -45,7 +45,7 @@ impl<F: FileSystem> ProducerIds<F> {
     pub(crate) fn starting_at(self, now_ms: u64) -> Self {
         let now_ms = i64::try_from(now_ms).unwrap_or(0);
         let (next, by_clock) = (
-            self.meta.state().next_producer_id(),
+            self.meta.applied().next_producer_id(),
             now_ms.saturating_mul(1000),
         );
         // If the clock was set back, a skip that depends on the time still separates two copies.

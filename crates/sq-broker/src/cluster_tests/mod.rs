@@ -7,7 +7,6 @@ mod incidents;
 mod io_classes;
 mod memory;
 mod mirror;
-mod network;
 mod overrides;
 mod panics;
 mod peer_services;
@@ -45,7 +44,7 @@ use tokio::sync::watch;
 use crate::broker::Broker;
 use crate::handlers::{Caller, cluster_admin, fetch, text};
 use crate::testing::{DIR, TestBroker, TestFs, broker_env, new_topic};
-use network::TestNetwork;
+use sq_sim::test_network::TestNetwork;
 
 const SETTINGS: &str = "reserve_bytes = 0
 compaction.check_interval_ms = 100
@@ -115,11 +114,13 @@ impl Cluster {
                 self.starts,
                 self.clock.clone().unwrap_or(Arc::new(SystemClock)),
             );
-            let (address, network) = (HostPort::new("localhost", 9092), self.network.host(id));
+            let (address, network) = (
+                HostPort::new("localhost", 9092),
+                self.network.host(id as usize),
+            );
             let bucket = self.bucket.clone().map(|bucket| Arc::new(bucket) as _);
             starting.push(async move {
-                let started =
-                    Broker::start_with_bucket(settings, address, env, Arc::new(network), bucket);
+                let started = Broker::start_with_bucket(settings, address, env, network, bucket);
                 (id, started.await.unwrap())
             });
         }

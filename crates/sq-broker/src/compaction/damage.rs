@@ -197,7 +197,7 @@ impl<F: FileSystem> Env<F> {
             })
         };
         let outcome = job.await;
-        let is_leader = partition.try_readable().is_ok() && archive.view.epoch() == pass.epoch;
+        let is_leader = partition.try_stored().is_ok() && archive.view.epoch() == pass.epoch;
         ensure!(is_leader || outcome.is_ok(), Failure::not_leader());
         outcome
     }
@@ -224,7 +224,7 @@ impl<F: FileSystem> Pass<'_, F> {
         request: &SkipDamage,
         uploader: Option<&dyn Uploader>,
     ) -> Result<DamageReport> {
-        let reader = self.partition.try_readable()?;
+        let reader = self.partition.try_stored()?.without_held();
         let (start, high_watermark) = (reader.start_offset(), reader.high_watermark());
         check_range(&request.offsets, &(start..high_watermark))?;
         let first = request.offsets.start.max(start);

@@ -28,7 +28,7 @@ use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use sq_config::{CompactionSettings, Settings};
 use sq_meta::PartitionId;
-use sq_partition::{Partition, PartitionReader, ReadError};
+use sq_partition::{Partition, ReadError, StoredReader};
 use sq_protocol::batch::decoding::Decoding;
 use sq_roll::internal::ExpiryClock;
 use sq_sim::task::{Boxed, Restarts, boxed, isolate};
@@ -181,7 +181,7 @@ impl<F: FileSystem> Env<F> {
                         || archive.damaged().is_some()
                         || Self::needs_tidying(partition)
                         || self.has_many_aborts(partition);
-                    if is_concerned && partition.try_readable().is_ok() {
+                    if is_concerned && partition.try_stored().is_ok() {
                         seen.push(archive.view.id);
                         isolate(self.check(topic, partition, archive.view.id)).await;
                     }
@@ -274,8 +274,8 @@ impl<F: FileSystem> Env<F> {
             return false;
         };
         view.current().is_some_and(|current| {
-            let overlaps = |reader: PartitionReader<F>| reader.live_start_offset() < current.end();
-            view.has_pending() || partition.try_readable().is_ok_and(overlaps)
+            let overlaps = |reader: StoredReader<F>| reader.live_start_offset() < current.end();
+            view.has_pending() || partition.try_stored().is_ok_and(overlaps)
         })
     }
 
@@ -332,7 +332,7 @@ impl<F: FileSystem> Env<F> {
                 || error.is::<Postponed>()
                 || matches!(error.downcast_ref(), Some(ReadError::OutOfRange(_)))
                 || error.downcast_ref().is_some_and(ReadError::awaits_repair)
-                || partition.try_readable().is_err()
+                || partition.try_stored().is_err()
                 || archive.view.epoch() != pass.epoch
         };
         let error = outcome

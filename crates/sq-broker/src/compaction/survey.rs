@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::Result;
-use sq_partition::{Partition, PartitionReader, ReadError};
+use sq_partition::{Partition, ReadError, StoredReader};
 use sq_sim::FileSystem;
 
 use super::Env;
@@ -81,7 +81,7 @@ impl<F: FileSystem> Env<F> {
     async fn delay(
         &self,
         topic: &Topic<F>,
-        reader: &PartitionReader<F>,
+        reader: &StoredReader<F>,
         layout: &Layout,
     ) -> Result<Option<Duration>, ReadError> {
         let max_lag_ms = topic.compaction.and_then(|policy| policy.max_lag_ms);
@@ -130,7 +130,7 @@ impl<F: FileSystem> Env<F> {
 
 /// The time since the batch at `offset` was appended.
 async fn age_ms<F: FileSystem>(
-    reader: &PartitionReader<F>,
+    reader: &StoredReader<F>,
     offset: u64,
     now_ms: u64,
 ) -> Result<u64, ReadError> {
@@ -142,7 +142,7 @@ async fn age_ms<F: FileSystem>(
 
 /// The last of `boundaries` before which every record is at least `lag_ms` old.
 async fn old_enough<F: FileSystem>(
-    reader: &PartitionReader<F>,
+    reader: &StoredReader<F>,
     mut boundaries: &[u64],
     lag_ms: u64,
     now_ms: u64,

@@ -143,7 +143,7 @@ impl<F: FileSystem> BrokerParticipants<F> {
             return;
         };
         let is_deleted = |participant: &Participant| {
-            let (id, state) = (TopicId::from_uuid(participant.topic()), metadata.state());
+            let (id, state) = (TopicId::from_uuid(participant.topic()), metadata.applied());
             // Nobody can recover a held partition that has lost an open segment.
             let is_lost = |topic: &Arc<sq_meta::Topic>| {
                 let chain = topic

@@ -63,7 +63,7 @@ fn brokers<F: FileSystem>(
     let Some(cluster) = broker.cluster() else {
         return Vec::from_iter(describe(broker.meta.registration()));
     };
-    let (state, liveness) = (cluster.state(), cluster.liveness().borrow().clone());
+    let (state, liveness) = (cluster.applied(), cluster.liveness().borrow().clone());
     state
         .brokers()
         .filter(|broker| !state.is_removed(broker.id))

@@ -307,7 +307,7 @@ fn describe_row(row: kafka_names::Row, layers: &Layers) -> Described {
 /// As in Kafka, only what is set for all brokers.
 fn describe_cluster<F: FileSystem>(broker: &Broker<F>) -> Vec<Described> {
     let mut all = describe_broker(broker);
-    let state = broker.meta.state();
+    let state = broker.meta.applied();
     // Also what this broker has skipped, since others may have taken it.
     let stored = state.overrides().of(&Scope::Cluster);
     all.retain_mut(|described| {
@@ -322,7 +322,7 @@ fn describe_cluster<F: FileSystem>(broker: &Broker<F>) -> Vec<Described> {
 }
 
 fn describe_group<F: FileSystem>(broker: &Broker<F>, id: &str) -> Vec<Described> {
-    let (state, layers) = (broker.meta.state(), broker.topics.dynamic.layers());
+    let (state, layers) = (broker.meta.applied(), broker.topics.dynamic.layers());
     let own = state.overrides().of(&Scope::Group(id.to_owned()));
     let defaults = kafka_names::group(&layers.configured).into_iter();
     let described = defaults.map(|row| {

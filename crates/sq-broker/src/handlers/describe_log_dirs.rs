@@ -76,14 +76,14 @@ pub(super) async fn handle<F: FileSystem>(
 
 /// A draining broker gets no new replicas, like a cordoned directory in Kafka.
 fn is_cordoned<F: FileSystem>(broker: &Broker<F>) -> bool {
-    let state = broker.meta.state();
+    let state = broker.meta.applied();
     let member = state.member(broker.meta.broker());
     member.is_some_and(|member| member.state == MemberState::Draining)
 }
 
 /// Whether a segment of the partition is assigned to this broker. An empty one has no files.
 fn is_replica<F: FileSystem>(broker: &Broker<F>, id: sq_meta::PartitionId) -> bool {
-    let (state, me) = (broker.meta.state(), broker.meta.broker());
+    let (state, me) = (broker.meta.applied(), broker.meta.broker());
     state.partition(id).is_some_and(|chain| {
         let sealed = state.archived(id).chain(&chain.sealed);
         sealed

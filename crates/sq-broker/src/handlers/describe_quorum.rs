@@ -30,7 +30,7 @@ pub(super) async fn handle<F: FileSystem>(
     let Some(quorum) = broker.meta.quorum().await else {
         return response.with_error_code(ResponseError::NotLeaderOrFollower.code());
     };
-    let state = broker.meta.state();
+    let state = broker.meta.applied();
     // Directory ids and listeners exist from version 2 on.
     let member = |id| state.member(sq_meta::BrokerId(id)).filter(|_| version >= 2);
     let nodes = |is_voter| {

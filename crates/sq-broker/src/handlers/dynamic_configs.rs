@@ -58,7 +58,7 @@ fn scope<F: FileSystem>(broker: &Broker<F>, (kind, name): (i8, &str)) -> Result<
         (GROUP, id) => Ok(Scope::Group(overrides::check_name(id)?)),
         (BROKER, "") => Ok(Scope::Cluster),
         (_, id) => {
-            let state = broker.meta.state();
+            let state = broker.meta.applied();
             let is_known =
                 |id: &BrokerId| *id == broker.meta.broker() || state.broker(*id).is_some();
             let known = id.parse().ok().map(BrokerId).filter(is_known);
@@ -90,7 +90,7 @@ fn plan<F: FileSystem>(
     alteration: &Alteration<'_>,
     caller: IpAddr,
 ) -> Result<OverrideChange, Refusal> {
-    let (state, base) = (broker.meta.state(), base(broker, &scope));
+    let (state, base) = (broker.meta.applied(), base(broker, &scope));
     let (stored, mut change) = (state.overrides().of(&scope), OverrideChange::new(scope));
     for ConfigEdit { name, kind } in &alteration.edits {
         let key = match change.scope {
@@ -175,7 +175,7 @@ fn edit_loggers<F: FileSystem>(
     if alteration.replaces {
         return Err(invalid_request("loggers need IncrementalAlterConfigs"));
     }
-    let state = broker.meta.state();
+    let state = broker.meta.applied();
     let [cluster, own] = [&Scope::Cluster, scope].map(|scope| state.overrides().of(scope));
     let level_with = |own| {
         Layers::new(base(broker, scope), cluster, own)

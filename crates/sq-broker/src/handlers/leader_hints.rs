@@ -38,7 +38,7 @@ impl<'a, F: FileSystem> Hints<'a, F> {
         let (id, broker) = (leadership.leader?, self.broker);
         let endpoint = self.named.entry(id).or_insert_with(|| {
             let address = broker.advertised_address(id, self.listener)?;
-            let state = broker.meta.state();
+            let state = broker.meta.applied();
             let member = state.broker(sq_meta::BrokerId(id.cast_unsigned()));
             Some(LeaderEndpoint {
                 id,

@@ -23,7 +23,7 @@ pub(super) async fn handle<F: FileSystem>(
         types.extend([TOPIC, BROKER, BROKER_LOGGER, GROUP]);
     }
     broker.topics.catch_up().await;
-    let (state, topics) = (broker.meta.state(), broker.topics.current());
+    let (state, topics) = (broker.meta.applied(), broker.topics.current());
     let mut response = ListConfigResourcesResponse::default();
     for kind in types {
         let names: Vec<_> = match kind {

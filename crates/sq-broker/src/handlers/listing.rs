@@ -1,4 +1,8 @@
 //! Says how the memory of a request and of its response is charged.
+//!
+//! Rules:
+//! - A read whose response can be far larger than its request is a row here. The server then charges it, and may cancel or
+//!   repeat it.
 
 use sq_protocol::admin_command::Size;
 use sq_protocol::table::{AnyRequest as R, ApiId};

@@ -170,7 +170,7 @@ fn brokers<F: FileSystem>(
     let Some(cluster) = broker.meta.cluster() else {
         return Vec::from_iter(entry(BrokerId(broker.identity.broker_id)));
     };
-    let (state, liveness) = (cluster.state(), cluster.liveness().borrow().clone());
+    let (state, liveness) = (cluster.applied(), cluster.liveness().borrow().clone());
     state
         .brokers()
         .filter(|b| !state.is_removed(b.id))
@@ -314,7 +314,7 @@ fn describe_replicas(
     id: sq_meta::PartitionId,
     factor: usize,
 ) -> MetadataResponsePartition {
-    let (state, liveness) = (cluster.state(), cluster.liveness().borrow().clone());
+    let (state, liveness) = (cluster.applied(), cluster.liveness().borrow().clone());
     let mut described = MetadataResponsePartition::default().with_leader_id(NO_LEADER);
     let Some(chain) = state.partition(id) else {
         return described;

@@ -38,7 +38,7 @@ pub(super) fn check<F: FileSystem>(
     let feature = "changing quotas and settings at run time";
     let available = broker.meta.require_feature(feature, OVERRIDE_LEVEL);
     available.map_err(|error| invalid_request(error.to_string()))?;
-    let state = broker.meta.state();
+    let state = broker.meta.applied();
     let all = state.overrides();
     let (mut groups, mut entities) = (0, 0);
     for change in changes {
@@ -83,7 +83,7 @@ pub(super) async fn commit<F: FileSystem>(
     }
     let mut records = Vec::new();
     for change in &changes {
-        let before = broker.meta.state().overrides().of(&change.scope).clone();
+        let before = broker.meta.applied().overrides().of(&change.scope).clone();
         let after = change.applied_to(&before);
         let removed = before.keys().filter(|key| !after.contains_key(*key));
         for key in change.set.keys().chain(removed) {

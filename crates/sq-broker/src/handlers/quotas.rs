@@ -171,7 +171,7 @@ pub(super) async fn describe<F: FileSystem>(
     request: &DescribeClientQuotasRequest,
 ) -> DescribeClientQuotasResponse {
     overrides::catch_up(broker).await;
-    let (state, filter) = (broker.meta.state(), &request.components);
+    let (state, filter) = (broker.meta.applied(), &request.components);
     let is_selected = |scope: &Scope| {
         let count = parts(scope).count();
         (count == filter.len() || count > filter.len() && !request.strict)

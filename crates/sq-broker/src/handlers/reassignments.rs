@@ -60,7 +60,7 @@ pub(crate) async fn list<F: FileSystem>(
         let (code, message) = error_fields(Err(refusal));
         return response.with_error_code(code).with_error_message(message);
     }
-    let (state, liveness) = (cluster.state(), cluster.liveness().borrow().clone());
+    let (state, liveness) = (cluster.applied(), cluster.liveness().borrow().clone());
     let describe = |id: PartitionId| {
         let coverage =
             (broker.coverage).get(id, state.partition(id)?, state.archive(id), &liveness);
@@ -213,7 +213,7 @@ impl<F: FileSystem> TopicRequest<'_, F> {
             let started = targets.values().flatten().count();
             let cancelled = targets.len() - started;
             let operation = topic
-                .plan_reassignment(&broker.meta.state(), targets)
+                .plan_reassignment(&broker.meta.applied(), targets)
                 .map_err(|error| (ResponseError::InvalidReplicationFactor, error.to_string()))?;
             match broker.meta.propose(operation).await {
                 Ok(_) => {
@@ -254,7 +254,7 @@ impl<F: FileSystem> TopicRequest<'_, F> {
                 topic: topic.record.id,
                 partition: entry.partition_index.cast_unsigned(),
             };
-            if self.broker.meta.state().reassignment(id).is_some() {
+            if self.broker.meta.applied().reassignment(id).is_some() {
                 return Ok(None);
             }
             let message = "the partition has no reassignment to cancel";

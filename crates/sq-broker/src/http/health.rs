@@ -43,7 +43,7 @@ pub(super) struct ClusterView {
 
 impl ClusterView {
     pub(super) fn of<F: FileSystem>(broker: &Broker<F>) -> Self {
-        let state = broker.meta.state();
+        let state = broker.meta.applied();
         Self {
             brokers: state
                 .brokers()
@@ -54,7 +54,7 @@ impl ClusterView {
                 .map(|cluster| cluster.liveness().borrow().clone()),
             own_id: broker.meta.broker(),
             coverage: Arc::clone(&broker.coverage),
-            state,
+            state: state.keep(),
         }
     }
 

@@ -40,7 +40,7 @@ pub(super) async fn collect<F: FileSystem>(
         (logs, groups)
     };
     let newer_metadata = async {
-        let state = broker.meta.state();
+        let state = broker.meta.applied().keep();
         broker.topics.data_dir().newer_metadata(&state).await
     };
     let ((logs, groups), usage, quorum, transactions, set_aside, newer_metadata, journal_disk) = tokio::join!(
@@ -386,7 +386,7 @@ impl<F: FileSystem> Scrape<'_, F> {
             tiering.map_or_else(
                 || {
                     crate::tiering::Summary::without_bucket(
-                        &self.broker.meta.state(),
+                        &self.broker.meta.applied(),
                         &self.broker.settings,
                     )
                 },

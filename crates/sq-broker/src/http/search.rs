@@ -5,6 +5,10 @@
 //! 2. A leader reads and decodes them within a budget, and answers with one [`Page`] (`scan`).
 //! 3. The pages are merged. The result names the offsets that are left in each partition, which the
 //!    browser sends back for the next page. No broker keeps any state.
+//!
+//! Rules:
+//! - A new field that changes the result of a `Search` joins `is_extended`, because an older leader ignores it.
+//! - Saved links contain the checksum, so that must not change.
 
 use std::collections::BTreeMap;
 use std::ops::Range;

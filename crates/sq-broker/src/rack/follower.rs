@@ -111,7 +111,7 @@ impl<F: FileSystem> Follower<F> {
     /// Returns the partitions whose leaders have not answered yet.
     fn add(&self, partitions: Vec<(PartitionId, &Partition<F>)>) -> Vec<PartitionId> {
         let (cluster, now) = (self.replicator.cluster(), self.clock.now());
-        let (metadata, mut state) = (cluster.state(), self.state.lock());
+        let (metadata, mut state) = (cluster.applied(), self.state.lock());
         let awaited = partitions.into_iter().filter_map(|(id, partition)| {
             let leader = Some(metadata.partition(id)?.leader).filter(|id| *id != cluster.id())?;
             if let Some(wanted) = state.wanted.get_mut(&id).filter(|w| w.leader == leader) {

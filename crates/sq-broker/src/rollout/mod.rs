@@ -115,7 +115,7 @@ impl<F: FileSystem> Rollout<F> {
         self.check_session()?;
         if let Some(cluster) = self.meta.cluster()
             && cluster.foreign_seeds() > 0
-            && cluster.state().members().len() == 1
+            && cluster.applied().members().len() == 1
         {
             return Err(SECOND_CLUSTER.to_owned());
         }
@@ -148,7 +148,7 @@ impl<F: FileSystem> Rollout<F> {
         broker: BrokerId,
         ignore_permanent: bool,
     ) -> anyhow::Result<StopCheck> {
-        let is_known = broker == self.meta.broker() || self.meta.state().member(broker).is_some();
+        let is_known = broker == self.meta.broker() || self.meta.applied().member(broker).is_some();
         anyhow::ensure!(is_known, "the cluster has no broker {broker}");
         let Some(replicator) = self.meta.replicator() else {
             return Ok(stop::standalone(broker, ignore_permanent));

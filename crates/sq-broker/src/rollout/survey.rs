@@ -78,7 +78,7 @@ impl Survey {
         coverage: &CoverageCache,
     ) -> Option<Self> {
         let cluster = replicator.cluster();
-        let (state, liveness) = (cluster.state(), cluster.liveness().borrow().clone());
+        let (state, liveness) = (cluster.applied(), cluster.liveness().borrow().clone());
         if !liveness.in_session {
             return None;
         }

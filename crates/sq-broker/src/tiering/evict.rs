@@ -5,8 +5,8 @@
 //! 3. deletes the segments, unless the objects or the topic's settings have changed meanwhile.
 //!
 //! Rules:
-//! - Delete from the brokers only what was just read back, because the bucket may have lost an object. Compaction waits
-//!   for the tier's commit.
+//! - Delete from the brokers only what was just read back, because the bucket may have lost an object. `evict` takes
+//!   the proofs. Compaction waits for the tier's commit.
 //!   Checked by `local_retention_waits_until_the_bucket_returns_the_records` and the planted bug `EvictUnseen`.
 
 use anyhow::{Result, ensure};
@@ -29,16 +29,19 @@ impl<F: FileSystem> Upload<'_, F> {
         };
         #[cfg(feature = "mutants")]
         if sq_replication::mutants::Mutant::EvictUnseen.is_planted() {
-            partition.evict(self.archive, &eviction).await?;
+            partition.evict(self.archive, &eviction, &[]).await?;
             return Ok(Done::Partly);
         }
         tiering.check_writer().await?;
+        let mut proofs = Vec::new();
         for object in &eviction.objects {
             let _permit = tiering.verifications.acquire().await?;
             let throttle = Some(&tiering.read_back_throttle);
-            tiering
-                .read_back(id, object, &eviction.offsets, throttle)
-                .await?;
+            proofs.push(
+                tiering
+                    .read_back(id, object, &eviction.offsets, throttle)
+                    .await?,
+            );
         }
         let latest = tiering
             .topics()?
@@ -46,7 +49,10 @@ impl<F: FileSystem> Upload<'_, F> {
             .by_id(id.topic)
             .map(|topic| topic.tiering);
         ensure!(latest == Some(self.topic.tiering), Outdated);
-        ensure!(partition.evict(self.archive, &eviction).await?, Outdated);
+        ensure!(
+            partition.evict(self.archive, &eviction, &proofs).await?,
+            Outdated
+        );
         Ok(Done::Partly)
     }
 }

@@ -144,7 +144,7 @@ impl<F: FileSystem> Tiering<F> {
         let keys = &self.remote.keys;
         let listed = self.remote.list(&keys.data(), Box::new(sieve)).await?;
         self.meta.settle().await?;
-        let (found, state) = (listed.keys(), self.meta.state());
+        let (found, state) = (listed.keys(), self.meta.applied());
         let found = found.filter_map(|key| keys.parse_object(key));
         Ok(found.filter(|key| key.is_garbage(&state)).collect())
     }
@@ -153,7 +153,7 @@ impl<F: FileSystem> Tiering<F> {
         let garbage = self.find_garbage().await?;
         if !garbage.is_empty() {
             self.claim_again().await?;
-            let next = self.meta.state().backups().manifest.saturating_add(1);
+            let next = self.meta.applied().backups().manifest.saturating_add(1);
             let (key, list) = (
                 self.remote.keys.garbage_list(next),
                 GarbageList::new(garbage),

@@ -78,7 +78,7 @@ impl<F: FileSystem> Tiering<F> {
     }
 
     async fn update_manifests(&self, term: &mut Term) -> Result<()> {
-        if term.written != Some(self.meta.state().revision()) {
+        if term.written != Some(self.meta.applied().revision()) {
             self.claim_again().await?;
         } else if term.copies >= COPIES {
             return Ok(());
@@ -96,7 +96,7 @@ impl<F: FileSystem> Tiering<F> {
     pub(super) async fn list_manifests(&self) -> Result<Vec<u64>> {
         let stored = self.remote.manifests().await?;
         self.meta.settle().await?;
-        let known = self.meta.state().backups();
+        let known = self.meta.applied().backups();
         if stored.last().is_some_and(|newest| *newest > known.manifest) {
             let superseded = Backups {
                 is_superseded: true,
@@ -111,7 +111,7 @@ impl<F: FileSystem> Tiering<F> {
 
     /// Commits a number above the `stored` ones and the cluster's own.
     pub(super) async fn number_manifest(&self, stored: &[u64]) -> Result<()> {
-        let known = self.meta.state().backups().manifest;
+        let known = self.meta.applied().backups().manifest;
         let backups = Backups {
             manifest: stored
                 .iter()
@@ -133,7 +133,7 @@ impl<F: FileSystem> Tiering<F> {
         } else {
             let stored = self.list_manifests().await?;
             self.recheck_writer().await?;
-            if self.meta.state().backups().manifest == 0 {
+            if self.meta.applied().backups().manifest == 0 {
                 remote.claim().await?;
             }
             self.number_manifest(&stored).await?;
@@ -142,7 +142,7 @@ impl<F: FileSystem> Tiering<F> {
         let manifest = Manifest {
             time_ms: topics.expiry_clock().latest_ms(),
             leader_epoch: topics.leader_epoch().unsigned_abs(),
-            state: self.meta.state(),
+            state: self.meta.applied().keep(),
             // Read after the state, so that it covers all of that.
             feature_level: self.meta.feature_level(),
         };

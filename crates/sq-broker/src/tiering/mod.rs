@@ -171,7 +171,7 @@ impl<F: FileSystem> Tiering<F> {
         background: &mut BackgroundTasks,
     ) -> Option<Arc<Self>> {
         let Some(remote) = topics.metadata().remote() else {
-            if topics.metadata().state().backups().manifest > 0 {
+            if topics.metadata().applied().backups().manifest > 0 {
                 tracing::warn!(
                     "the cluster has used a bucket, but remote.url is not set, so nothing is backed up; if that is \
                      meant, topic.remote.storage.enable=false ends the alert"
@@ -223,7 +223,7 @@ impl<F: FileSystem> Tiering<F> {
 
     /// How long a restore point is kept. A broker that has lost the setting does not shorten it.
     fn delete_delay(&self) -> Duration {
-        let state = self.meta.state();
+        let state = self.meta.applied();
         let recorded = state.defaults().get("remote.delete_delay_ms");
         let recorded_ms = recorded.and_then(|ms| ms.parse().ok()).unwrap_or(0);
         Duration::from_millis(recorded_ms).max(self.remote.settings.delete_delay)
@@ -295,7 +295,7 @@ impl<F: FileSystem> Tiering<F> {
             return;
         }
         // The first manifest claims the cluster's place in the bucket.
-        let (is_ready, mut seen) = (self.meta.state().backups().manifest > 0, Vec::new());
+        let (is_ready, mut seen) = (self.meta.applied().backups().manifest > 0, Vec::new());
         for topic in uploaded(topics) {
             for partition in topic.partitions() {
                 self.with_progress(topic, partition, |id, progress, log| {
@@ -338,7 +338,7 @@ impl<F: FileSystem> Tiering<F> {
                 _ => Retention::default(),
             },
             suspects: self.suspects(view.id, &tier),
-            hidden_end: self.meta.state().hidden_end(view.id),
+            hidden_end: self.meta.applied().hidden_end(view.id),
             object_bytes: plan::object_bytes(&topic.config),
             merge_limit_bytes: self.merge_limit_bytes.load(Relaxed),
             object_ms: topic.config.segment_ms,
@@ -400,7 +400,7 @@ impl<F: FileSystem> Tiering<F> {
         let Some(topics) = self.topics.upgrade().map(|topics| topics.current()) else {
             return uploads;
         };
-        let state = self.meta.state();
+        let state = self.meta.applied();
         for topic in uploaded(&topics) {
             let (name, uploads) = match state.undo().topics.get(&topic.record.id) {
                 Some(held) => (
@@ -439,7 +439,7 @@ impl<F: FileSystem> Tiering<F> {
     }
 
     pub(crate) fn summary(&self) -> Summary {
-        let (state, now) = (self.meta.state(), self.clock.now());
+        let (state, now) = (self.meta.applied(), self.clock.now());
         let mut summary = Summary {
             is_manifest_failing: self.manifests.is_failing()
                 || self.writer.is_failing()

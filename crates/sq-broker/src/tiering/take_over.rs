@@ -20,7 +20,7 @@ use anyhow::{Result, ensure};
 use sq_config::dynamic::RETENTION_KEYS;
 use sq_meta::{MetaState, PartitionId, TopicId};
 use sq_partition::archive::entry;
-use sq_partition::{Partition, PartitionReader, ReadError, StoredBatch};
+use sq_partition::{Partition, ReadError, StoredBatch, StoredReader};
 use sq_protocol::backup::{Standing, TakeOver, TakeOverCheck};
 use sq_remote::{Error, GarbageList, Listing, ObjectKey};
 use sq_sim::FileSystem;
@@ -154,7 +154,10 @@ impl<F: FileSystem> Tiering<F> {
         let (remote, mut survey) = (&self.remote, Survey::default());
         let mut manifests = remote.manifests().await?;
         self.meta.settle().await?;
-        let (standing, own) = (self.standing(Duration::ZERO).await?, self.meta.state());
+        let (standing, own) = (
+            self.standing(Duration::ZERO).await?,
+            self.meta.applied().keep(),
+        );
         let stored = remote.list(&remote.keys.data(), Box::new(|_| true)).await?;
         self.find_missing(&own, &stored, &mut survey).await?;
         if standing.may_write() && manifests.last() <= Some(&own.backups().manifest) {
@@ -292,7 +295,7 @@ impl<F: FileSystem> Tiering<F> {
     /// What a partition would lose with its unlisted `objects`.
     async fn find_loss(
         &self,
-        reader: &PartitionReader<F>,
+        reader: &StoredReader<F>,
         objects: &Objects,
         is_superseded: bool,
     ) -> Result<Option<String>> {
@@ -316,7 +319,7 @@ impl<F: FileSystem> Tiering<F> {
                 Err(error) => return Err(error),
             }
             shared_end = shared_end.max(history.shared_end);
-            if is_superseded && !key.is_garbage(&self.meta.state()) {
+            if is_superseded && !key.is_garbage(&self.meta.applied()) {
                 deleted_end = deleted_end.max(history.deleted_end);
             }
         }
@@ -329,7 +332,7 @@ impl<F: FileSystem> Tiering<F> {
     /// nothing, since an old copy of the cluster assigns offsets again.
     async fn first_difference(
         &self,
-        reader: &PartitionReader<F>,
+        reader: &StoredReader<F>,
         key: ObjectKey,
         bytes: u64,
         history: &mut History,

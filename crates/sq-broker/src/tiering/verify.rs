@@ -96,17 +96,20 @@ impl<F: FileSystem> Tiering<F> {
         object: &TierObject,
         offsets: &Range<u64>,
         throttle: Option<&Throttle>,
-    ) -> Result<(), Error> {
+    ) -> Result<sq_remote::ReadBack, Error> {
         let pace = |bytes| async move {
             if let Some(throttle) = throttle {
                 throttle.pass(bytes).await;
             }
         };
-        let lost = Box::pin(self.remote.verify(id, object, offsets, pace)).await?;
+        let proof = Box::pin(self.remote.verify(id, object, offsets, pace)).await?;
         // An empty entry stands for lost records only among records.
-        let tier = self.meta.state().tier(id).cloned();
-        let Some(offset) = lost.filter(|_| tier.is_some_and(|tier| tier.state.is_none())) else {
-            return Ok(());
+        let tier = self.meta.applied().tier(id).cloned();
+        let Some(offset) = proof
+            .lost
+            .filter(|_| tier.is_some_and(|tier| tier.state.is_none()))
+        else {
+            return Ok(proof);
         };
         let error = Error::Damaged {
             key: self.remote.keys.object(ObjectKey::of(id, object)),
@@ -131,7 +134,7 @@ impl<F: FileSystem> Tiering<F> {
         loop {
             let pause = self.clock.sleep(self.list_interval() * LISTINGS_PER_SCRUB);
             for (id, object) in self.scrub_order() {
-                let is_listed = self.meta.state().tier(id).is_some_and(|tier| {
+                let is_listed = self.meta.applied().tier(id).is_some_and(|tier| {
                     let mut candidates = tier
                         .from(object.base)
                         .first()
@@ -154,7 +157,7 @@ impl<F: FileSystem> Tiering<F> {
 
     /// A random order, so that a broker that restarts often still reaches every object.
     fn scrub_order(&self) -> Vec<(PartitionId, TierObject)> {
-        let (state, salt) = (self.meta.state(), self.meta.new_segment().id.0);
+        let (state, salt) = (self.meta.applied(), self.meta.new_segment().id.0);
         let mut all = Vec::new();
         for id in self.partitions.lock().keys() {
             let tier = state.tier(*id).into_iter();

@@ -106,7 +106,7 @@ impl<F: FileSystem> Tiering<F> {
     /// Even an idle broker must notice another copy of its cluster before that deletes anything.
     pub(super) async fn watch_bucket(self: Arc<Self>) {
         loop {
-            if self.meta.tiering().is_none() || self.meta.state().backups().manifest == 0 {
+            if self.meta.tiering().is_none() || self.meta.applied().backups().manifest == 0 {
                 self.clock.sleep(CHECK_INTERVAL).await;
                 continue;
             }
@@ -125,7 +125,7 @@ impl<F: FileSystem> Tiering<F> {
 
     /// Only `sq backup` can compare the brokers' buckets, and a take-over of one would split the backup.
     fn explain(&self, standing: Standing) -> String {
-        let remedy = if self.meta.state().brokers().count() > 1 && !standing.may_write() {
+        let remedy = if self.meta.applied().brokers().count() > 1 && !standing.may_write() {
             "every broker needs the same remote.url; `sq backup` compares them and names the remedy"
         } else {
             standing.remedy()
@@ -185,7 +185,7 @@ impl<F: FileSystem> Tiering<F> {
                 self.remote.put_mark(Mark::Contested).await?;
             }
             // The first manifest decides which bucket the cluster uses.
-            if !standing.may_write() || self.meta.state().backups().manifest == 0 {
+            if !standing.may_write() || self.meta.applied().backups().manifest == 0 {
                 return Ok(standing);
             }
             if let Some(id) = self.remote.settings.directory_id {
@@ -199,7 +199,7 @@ impl<F: FileSystem> Tiering<F> {
             }
             // An old copy of the cluster must not take the bucket from the one that has gone on.
             self.list_manifests().await?;
-            if !self.meta.state().backups().is_superseded {
+            if !self.meta.applied().backups().is_superseded {
                 self.claim(checks, claims.current.generation).await?;
             }
         }
@@ -209,20 +209,20 @@ impl<F: FileSystem> Tiering<F> {
     /// The marks in the bucket, the cluster's claims at that moment, and what follows from them.
     async fn survey(&self) -> Result<(BTreeSet<Mark>, Claims, Standing)> {
         for _ in 0..TRIES {
-            let before = self.meta.state().claims().current;
-            let has_used_bucket = self.meta.state().backups().manifest > 0;
+            let before = self.meta.applied().claims().current;
+            let has_used_bucket = self.meta.applied().backups().manifest > 0;
             let marks = self.remote.marks().await?;
-            if !judge(&marks, self.meta.state().claims()).may_write() {
+            if !judge(&marks, self.meta.applied().claims()).may_write() {
                 self.meta.settle().await?;
             }
-            let claims = self.meta.state().claims().clone();
+            let claims = self.meta.applied().claims().clone();
             let mut standing = judge(&marks, &claims);
             if !standing.may_write() && claims.current != before {
                 continue;
             }
             if before.generation == 0 && has_used_bucket && !self.remote.is_claimed().await? {
                 standing = Standing::Foreign;
-            } else if standing.may_write() && self.meta.state().backups().is_superseded {
+            } else if standing.may_write() && self.meta.applied().backups().is_superseded {
                 standing = Standing::Superseded;
             }
             return Ok((marks, claims, standing));
@@ -248,7 +248,7 @@ impl<F: FileSystem> Tiering<F> {
         let has_rival = || {
             marks
                 .iter()
-                .any(|mark| is_rival(mark, self.meta.state().claims()))
+                .any(|mark| is_rival(mark, self.meta.applied().claims()))
         };
         if has_rival() {
             self.meta.settle().await?;
@@ -288,7 +288,7 @@ impl<F: FileSystem> Tiering<F> {
                 Mark::Claim(claim) => Some(claim.generation),
                 _ => None,
             });
-            let own = self.meta.state().claims().current.generation;
+            let own = self.meta.applied().claims().current.generation;
             self.claim(&mut checks, generations.fold(own, u64::max))
                 .await?;
             ensure!(

@@ -201,7 +201,13 @@ impl<F: FileSystem> Topics<F> {
                 topic.max_factor,
             )
         };
-        let is_moving = || self.meta.state().reassignments_of(topic.record.id).count() > 0;
+        let is_moving = || {
+            self.meta
+                .applied()
+                .reassignments_of(topic.record.id)
+                .count()
+                > 0
+        };
         if sets_factor && new.replicas().wanted != topic.replicas.wanted && is_moving() {
             return Err(AlterError::Reassigning);
         }

@@ -266,7 +266,7 @@ impl<F: FileSystem> Topics<F> {
         let id = TopicId::from_random(self.rng.lock().random());
         let replicas =
             self.replica_defaults()
-                .count(&self.meta.state(), &configs, &topic.overrides);
+                .count(&self.meta.applied(), &configs, &topic.overrides);
         let new = sq_meta::NewTopic {
             id,
             name: topic.name.clone(),
@@ -293,7 +293,7 @@ impl<F: FileSystem> Topics<F> {
 
     /// Finishes a deletion whose directory could not be moved, and quarantines a stray directory of this name.
     pub(super) async fn free_name(&self, name: &TopicName) -> Result<(), CreateTopicError> {
-        let state = self.meta.state();
+        let state = self.meta.applied().keep();
         let is_same = |other: &TopicName| self.meta.is_same_directory(other, name);
         let former = |id: &TopicId| state.former_name(&id.held_name());
         if self.current().moving.iter().filter_map(former).any(is_same) {
@@ -350,7 +350,7 @@ impl<F: FileSystem> Topics<F> {
         } else if self.is_clustered() {
             let holders = self
                 .meta
-                .state()
+                .applied()
                 .brokers()
                 .map(|broker| broker.id)
                 .collect();
@@ -452,8 +452,11 @@ impl<F: FileSystem> Topics<F> {
                 };
                 // Checked under the lock, since the directory may belong to a new topic by now.
                 let changing = topics.changing.lock().await;
-                let state = topics.meta.state();
-                let is_deleted = state.deleted().any(|(deleted, _)| deleted == id);
+                let is_deleted = topics
+                    .meta
+                    .applied()
+                    .deleted()
+                    .any(|(deleted, _)| deleted == id);
                 if *changing == Changes::Stopped || !is_deleted {
                     return;
                 }

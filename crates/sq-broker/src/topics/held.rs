@@ -102,7 +102,7 @@ impl<F: FileSystem> Topics<F> {
         }
         let moving = async {
             self.data_dir
-                .move_held(&self.meta.state(), record, in_headers.as_ref())
+                .move_held(&self.meta.applied().keep(), record, in_headers.as_ref())
                 .await?;
             // The close may have lost unsynced records, and the name may have had a later topic.
             self.data_dir.raise_leader_epoch().await
@@ -136,7 +136,7 @@ impl<F: FileSystem> Topics<F> {
 
     /// Removes the files of the topics that were deleted while they were closed for a move.
     pub(super) async fn forget_unmoved(self: &Arc<Self>) {
-        let (state, moving) = (self.meta.state(), self.current().moving.clone());
+        let (state, moving) = (self.meta.applied().keep(), self.current().moving.clone());
         for id in moving.into_iter().filter(|id| state.topic(*id).is_none()) {
             self.edit(|map| map.remove(id));
             if let Some((_, deleted)) = state.deleted().find(|(deleted, _)| *deleted == id) {
@@ -153,7 +153,7 @@ impl<F: FileSystem> Topics<F> {
     /// Fails unless a held topic can take this name.
     pub(crate) fn check_free(&self, name: &TopicName) -> anyhow::Result<()> {
         ensure!(
-            self.meta.state().topic_named(name).is_none(),
+            self.meta.applied().topic_named(name).is_none(),
             "topic {name} exists; give --as a name that is not in use"
         );
         Ok(self.check_directory(name)?)

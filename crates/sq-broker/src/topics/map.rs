@@ -32,7 +32,7 @@ impl<F: FileSystem> TopicMap<F> {
     }
 
     /// Like [`by_name`](Self::by_name), but also finds the [offsets view](Topic::is_offsets_view), unless
-    /// a user's topic has its name.
+    /// a user's topic has its name. Never write to the view, or serve it untranslated. A source rule lists the callers.
     pub(crate) fn readable(&self, name: &str) -> Option<&Arc<Topic<F>>> {
         let view = || self.internal(GROUPS_KIND).filter(|_| name == OFFSETS_VIEW);
         self.by_name(name).or_else(view)

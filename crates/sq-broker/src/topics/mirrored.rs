@@ -26,7 +26,7 @@ impl<F: FileSystem> Topics<F> {
         let (topics, origin) = (Arc::clone(self), Origin::Mirror(new.mirror, new.source_id));
         let creating = async move { topics.create_now(topic, own, origin).await };
         match sq_sim::task::spawn(creating).await {
-            Ok(Err(_)) if self.meta.state().topic_named(&new.name).is_some() => Ok(()),
+            Ok(Err(_)) if self.meta.applied().topic_named(&new.name).is_some() => Ok(()),
             Ok(created) => created.map(drop),
             Err(_) => Err(CreateTopicError::Stopping),
         }

@@ -264,7 +264,7 @@ impl<F: FileSystem> Topics<F> {
         rng: StdRng,
     ) -> Result<Arc<Self>, TopicsError> {
         meta.set_local_store(&env.fs, &env.clock, &env.wal);
-        let state = meta.state();
+        let state = meta.applied().keep();
         let (mut moved, mut stuck) = (Vec::new(), Vec::new());
         for (id, deleted) in state.deleted() {
             // If the move fails, the tombstone keeps the name reserved.
@@ -358,7 +358,7 @@ impl<F: FileSystem> Topics<F> {
     async fn quarantine_extra_partitions(&self, id: TopicId) -> std::io::Result<()> {
         let Some(topic) = self
             .meta
-            .state()
+            .applied()
             .topic(id)
             .filter(|topic| self.meta.topic_in_directory_of(&topic.name).is_none())
             .map(|topic| TopicRecord::of(topic))

@@ -19,7 +19,7 @@ use super::factor::active_members;
 impl<F: FileSystem> Topics<F> {
     pub(super) fn eligible_brokers(&self) -> BTreeSet<BrokerId> {
         match self.meta.cluster() {
-            Some(cluster) => active_members(&cluster.state()),
+            Some(cluster) => active_members(&cluster.applied()),
             None => [self.meta.broker()].into(),
         }
     }
@@ -128,7 +128,7 @@ impl<F: FileSystem> Topics<F> {
         let Some(cluster) = self.meta.cluster() else {
             return Ok(partitions);
         };
-        let (state, liveness) = (cluster.state(), cluster.liveness().borrow().clone());
+        let (state, liveness) = (cluster.applied(), cluster.liveness().borrow().clone());
         if !liveness.in_session {
             return Err(MetaError::Unavailable("no controller is reachable".into()));
         }

@@ -85,7 +85,7 @@ impl<F: FileSystem> Topics<F> {
     /// must apply them all, or reset `reconciled`.
     fn diff(&self) -> (Vec<Arc<Topic<F>>>, Vec<Arc<sq_meta::Topic>>) {
         let mut reconciled = self.reconciled.lock();
-        let (state, current) = (self.meta.state(), self.current());
+        let (state, current) = (self.meta.applied(), self.current());
         let since = reconciled.replace(state.revision());
         let ids = match since.and_then(|revision| state.changes_since(revision)) {
             Some(changes) => changes.topics(),
@@ -227,7 +227,7 @@ impl<F: FileSystem> Topics<F> {
         let config = overrides.over(&self.defaults_in_force());
         let mut wal = wal_config(&self.env.wal, &config);
         wal.sync = overrides.sync_policy(wal.sync);
-        let mirror = self.meta.state().mirror_of(stored).map(str::to_owned);
+        let mirror = self.meta.applied().mirror_of(stored).map(str::to_owned);
         if mirror.is_some() {
             // The source may have accepted larger batches earlier.
             let largest = sq_mirror::Mirrors::MAX_BATCH_BYTES + FRAME_HEADER_LEN;
@@ -249,7 +249,7 @@ impl<F: FileSystem> Topics<F> {
         }
         let replicas = self
             .replica_defaults()
-            .of_topic(&self.meta.state(), stored, &overrides);
+            .of_topic(&self.meta.applied(), stored, &overrides);
         for partition in running {
             partition.set_replicas(replicas);
             partition.reconfigure(&wal);
@@ -278,7 +278,7 @@ impl<F: FileSystem> Topics<F> {
         Ok(Arc::new(Topic {
             partitions,
             undo_window_ms,
-            former_name: self.meta.state().former_name(&stored.name).cloned(),
+            former_name: self.meta.applied().former_name(&stored.name).cloned(),
             timestamp_type,
             timestamp_before_max_ms: overrides.timestamp_before_max_ms(),
             compression,

@@ -96,7 +96,7 @@ impl<F: FileSystem> Topics<F> {
         created.map_err(CreateTopicError::from)?;
         drop(changing);
         // The metadata takes no objects once another copy of the cluster has used the bucket.
-        if !tiered.is_listed(&self.meta.state()) {
+        if !tiered.is_listed(&self.meta.applied()) {
             let deleted = self.delete(id).await;
             deleted.context("the metadata refused the topic's objects; delete the empty topic")?;
             bail!("the metadata refused the topic's objects; `sq backup` says why");
@@ -115,7 +115,7 @@ impl<F: FileSystem> Topics<F> {
         let configs = with_max_factor(topic.overrides.to_map(), tiered.max_factor);
         let replicas =
             self.replica_defaults()
-                .count(&self.meta.state(), &configs, &topic.overrides);
+                .count(&self.meta.applied(), &configs, &topic.overrides);
         Ok(sq_meta::NewTopic {
             id: tiered.id,
             name: topic.name.clone(),
@@ -129,7 +129,7 @@ impl<F: FileSystem> Topics<F> {
         tiered: &TieredTopic,
         new: sq_meta::NewTopic,
     ) -> Result<(), MetaError> {
-        let mut epoch = self.meta.state().highest_epoch();
+        let mut epoch = self.meta.applied().highest_epoch();
         // A standalone broker's leader epochs are not those in its metadata.
         if self.is_clustered() {
             epoch = epoch.max(tiered.highest_epoch).saturating_add(EPOCH_MARGIN);
@@ -148,7 +148,7 @@ impl<F: FileSystem> Topics<F> {
 
     /// If this fails, the next use of the name sets the directory aside.
     async fn discard_empty_logs(&self, name: &TopicName, id: TopicId) {
-        let is_unused = !self.is_clustered() && self.meta.state().topic_named(name).is_none();
+        let is_unused = !self.is_clustered() && self.meta.applied().topic_named(name).is_none();
         if is_unused && let Ok(Some(logs)) = self.data_dir.move_deleted(name, id).await {
             self.remove_in_background(logs);
         }

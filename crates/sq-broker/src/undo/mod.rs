@@ -112,7 +112,7 @@ fn held_topics(state: &MetaState) -> Vec<(TopicId, &HeldTopic)> {
 
 /// What is held under one name or under all, sorted by name.
 pub(crate) fn list<F: FileSystem>(topics: &Topics<F>, name: Option<&str>) -> Vec<Held> {
-    let (state, current) = (topics.metadata().state(), topics.current());
+    let (state, current) = (topics.metadata().applied(), topics.current());
     let is_wanted = |own: &TopicName| name.is_none_or(|name| name == own.as_str());
     let mut all = Vec::new();
     for topic in current.iter().filter(|topic| is_wanted(&topic.record.name)) {
@@ -229,7 +229,7 @@ pub(crate) fn sudden_expiries<F: FileSystem>(
     topics: &Topics<F>,
     now: Instant,
 ) -> Vec<(TopicName, u64)> {
-    let (state, current) = (topics.metadata().state(), topics.current());
+    let (state, current) = (topics.metadata().applied(), topics.current());
     let all = topics.undo.expiries.lock();
     let recent = all.iter().filter_map(|(id, expiries)| {
         let (_, bytes) = expiries.sudden.filter(|(at, _)| now < *at + SUDDEN_FOR)?;

@@ -65,7 +65,7 @@ pub(super) async fn run<F: FileSystem>(topics: &Weak<Topics<F>>, clock: &dyn Clo
 
 impl Pressure {
     async fn relieve_partitions<F: FileSystem>(&mut self, topics: &Arc<Topics<F>>) -> Result<()> {
-        let (state, current) = (topics.metadata().state(), topics.current());
+        let (state, current) = (topics.metadata().applied().keep(), topics.current());
         let open = state
             .undo()
             .topics
@@ -281,7 +281,7 @@ async fn segments_below<F: FileSystem>(
 }
 
 async fn victims<F: FileSystem>(topics: &Topics<F>) -> Vec<Victim> {
-    let (undo, current) = (topics.metadata().state().undo().clone(), topics.current());
+    let (undo, current) = (topics.metadata().applied().undo().clone(), topics.current());
     let mut victims = Vec::new();
     for (id, hidden) in undo
         .ranges

@@ -32,7 +32,7 @@ pub(crate) async fn release<F: FileSystem>(
         .collect::<Result<_>>()?;
     let live = topics.current().by_name(name).map(|topic| topic.record.id);
     ids.extend(only.or(live));
-    let state = meta.state();
+    let state = meta.applied().keep();
     if let Some(other) = only.and_then(|id| state.topic(id)) {
         let own = state.former_name(&other.name).unwrap_or(&other.name);
         ensure!(own.as_str() == name, "this id belongs to another topic");

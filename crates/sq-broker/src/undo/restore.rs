@@ -131,7 +131,7 @@ pub(crate) async fn restore<F: FileSystem>(
     } else {
         restore_records(topics, &topic, request).await?
     };
-    let (state, id) = (topics.metadata().state(), topic.record.id);
+    let (state, id) = (topics.metadata().applied(), topic.record.id);
     let is_lost = |partition: &u32| {
         let id = PartitionId {
             topic: id,
@@ -204,7 +204,7 @@ async fn restore_topic<F: FileSystem>(
     let name = TopicName::new(request.name.as_ref().unwrap_or(&request.topic))?;
     topics.check_free(&name)?;
     let id = topic.record.id;
-    let held = topics.metadata().state().undo().topics.get(&id).cloned();
+    let held = topics.metadata().applied().undo().topics.get(&id).cloned();
     let held = held.context("the topic is no longer held")?;
     let all = || (0..topic.record.partitions).map(|index| (index, held.contents.get(&index)));
     let unknown = Contents {
@@ -258,7 +258,7 @@ async fn restore_records<F: FileSystem>(
     );
     let from = request.from_offset.unwrap_or(0);
     let (mut records, mut before) = (Vec::new(), BTreeMap::new());
-    for (id, hidden) in meta.state().undo().ranges_of(id) {
+    for (id, hidden) in meta.applied().undo().ranges_of(id) {
         let holds = hidden.within(&(from..u64::MAX));
         if !holds.is_empty()
             && (request.partitions.is_empty() || request.partitions.contains(&id.partition))
@@ -295,7 +295,7 @@ async fn restore_records<F: FileSystem>(
         };
         topics.reconcile().await;
     }
-    let state = meta.state();
+    let state = meta.applied();
     let partitions = before.iter().map(|(&partition, hidden)| {
         // A release may have come first.
         let id = PartitionId {

@@ -114,7 +114,7 @@ impl Task {
 
     /// The number of partitions with holds, and those led here that need a visit.
     fn due<F: FileSystem>(&mut self, topics: &Topics<F>, now: Instant) -> (u32, Vec<Visit<F>>) {
-        let (state, current) = (topics.metadata().state(), topics.current());
+        let (state, current) = (topics.metadata().applied(), topics.current());
         let (undo, is_paused) = (state.undo(), topics.are_deletions_paused());
         let has_removed = state.members().any(|member| state.is_removed(member.id));
         self.next.retain(|id, _| undo.ranges.contains_key(id));
@@ -235,7 +235,7 @@ impl Task {
             self.counting = None;
             return Ok(());
         }
-        let (from_ms, tick_ms, ended) = survey(&meta.state(), &topics.current());
+        let (from_ms, tick_ms, ended) = survey(&meta.applied(), &topics.current());
         let now = clock.now();
         let (_, since) = *self.counting.insert(
             self.counting
@@ -287,7 +287,7 @@ impl<F: FileSystem> Visit<F> {
             .context("the partition has no metadata")?
             .metadata;
         let read = || {
-            meta.state()
+            meta.applied()
                 .undo()
                 .ranges
                 .get(&id)

@@ -32,6 +32,7 @@ mod recovery;
 mod repair;
 mod retention;
 mod roll;
+pub(crate) mod stores;
 pub(crate) mod tier;
 mod topic;
 pub(crate) mod undo;

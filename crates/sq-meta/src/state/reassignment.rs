@@ -14,7 +14,7 @@
 //!   cancelled together.
 //!
 //! Rules:
-//! - A new kind of segment must join `segments_to_move`, or a reassignment would finish without it.
+//! - A new kind of segment is a [`Store`](super::stores::Store), or a reassignment would finish without it.
 //!   Checked by `a_reassignment_finishes_only_when_every_segment_is_on_the_target` and `an_archive_moves_too`.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -109,11 +109,7 @@ impl MetaState {
         &'a self,
         Reassignment { id, target, .. }: Reassignment<'a>,
     ) -> impl Iterator<Item = &'a Segment> {
-        let chain = self.partition(id);
-        let live = chain.into_iter().flat_map(|chain| chain.chain());
-        live.map(|link| link.segment)
-            .chain(self.archived(id).map(|sealed| &sealed.segment))
-            .chain(chain.and_then(|chain| self.archive(id)?.pending_in(chain)))
+        self.all_segments(id)
             .filter(move |segment| segment.replicas != target.replicas)
     }
 

@@ -308,6 +308,12 @@ impl<F: FileSystem> Metadata<F> {
         Arc::clone(&self.watch().borrow())
     }
 
+    /// Like [`state`](Self::state), for use inside sq.
+    #[doc(hidden)]
+    pub fn applied(&self) -> sq_meta::internal::StateGuard {
+        self.state().into()
+    }
+
     /// A new segment with this broker as its only replica.
     pub fn new_segment(&self) -> NewSegment {
         NewSegment {

@@ -118,11 +118,11 @@ pub async fn open<F: FileSystem>(
         let _ = store.directory.set(data_dir.level());
     }
     // A broker registers before any topic is created, so a log without brokers is empty.
-    if must_be_there && metadata.state().brokers().len() == 0 {
+    if must_be_there && metadata.applied().brokers().len() == 0 {
         metadata.close().await;
         return Err(OpenError::Lost(dir));
     }
-    let stored = metadata.state().revision();
+    let stored = metadata.applied().revision();
     if stored < required {
         metadata.close().await;
         return Err(io(marks.refusal(stored, required)));
@@ -185,7 +185,7 @@ async fn take_over<F: FileSystem>(
             partitions: topic.partitions,
             configs: topic.configs.clone(),
         };
-        if metadata.state().topic(topic.id).is_some() {
+        if metadata.applied().topic(topic.id).is_some() {
             continue;
         }
         let mut partitions = Vec::new();

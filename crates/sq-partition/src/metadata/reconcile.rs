@@ -136,7 +136,7 @@ fn ours<F: FileSystem>(
     metadata: &Metadata<F>,
     id: PartitionId,
 ) -> Result<Arc<Partition>, ChainError> {
-    let state = metadata.state();
+    let state = metadata.applied();
     let partition = state.partition(id).ok_or(ChainError::Unknown(id))?;
     if partition.resumable_by(metadata.broker()) {
         Ok(Arc::clone(partition))

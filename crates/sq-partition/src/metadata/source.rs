@@ -40,9 +40,11 @@ impl<F: FileSystem> MetaSource<F> {
         successor: Ticket,
         predecessor: SegmentId,
     ) -> Result<SegmentId, MetaError> {
-        let state = self.metadata.state();
-        let attempt = state.partition(self.partition).map_or(0, |p| p.attempt);
-        drop(state);
+        let attempt = self
+            .metadata
+            .applied()
+            .partition(self.partition)
+            .map_or(0, |p| p.attempt);
         let command = Command::PrepareSegment {
             partition: self.partition,
             epoch: successor.epoch.0,
@@ -97,7 +99,7 @@ impl<F: FileSystem> MetaSource<F> {
 
     /// Whether the metadata has `segment` starting at offset `at`.
     fn is_bound(&self, segment: sq_roll::SegmentId, at: u64) -> bool {
-        let state = self.metadata.state();
+        let state = self.metadata.applied();
         let partition = state.partition(self.partition);
         let link = partition.and_then(|p| p.find(id(segment)));
         link.is_some_and(|link| match link.state {

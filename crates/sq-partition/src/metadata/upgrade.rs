@@ -22,7 +22,7 @@ impl<F: FileSystem> Metadata<F> {
     pub fn feature_level(&self) -> u32 {
         match &*self.backend {
             Backend::Standalone(_, store) => store.directory().level(),
-            Backend::Clustered(cluster, _) => cluster.state().feature_level(),
+            Backend::Clustered(cluster, _) => cluster.applied().feature_level(),
         }
     }
 

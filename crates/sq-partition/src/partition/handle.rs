@@ -423,7 +423,7 @@ impl<F: FileSystem> Partition<F> {
 
     /// Like [`try_readable`](Self::try_readable), [with what is held](PartitionReader::with_held).
     #[doc(hidden)]
-    pub fn try_stored(&self) -> Result<PartitionReader<F>, Unavailable> {
+    pub fn try_stored(&self) -> Result<super::StoredReader<F>, Unavailable> {
         self.try_readable().map(PartitionReader::with_held)
     }
 

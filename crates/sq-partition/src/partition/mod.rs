@@ -33,7 +33,7 @@ pub use error::WriteError;
 pub use error::{AppendError, DeleteError, ReadError, TransactionError, Unavailable};
 pub use handle::Watch;
 pub use handle::{Closing, Partition, PendingAppend};
-pub use reader::PartitionReader;
+pub use reader::{PartitionReader, StoredReader};
 pub use types::{DeleteTo, Leadership, PartitionId, StoredBatch};
 pub use waiters::WaitGuard;
 pub use waiters::Wakeups;

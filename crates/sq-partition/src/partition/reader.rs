@@ -47,6 +47,29 @@ impl<F: FileSystem> Clone for PartitionReader<F> {
     }
 }
 
+/// A reader that also sees what the undo window holds. Work that decides what is stored requires one.
+#[doc(hidden)]
+#[derive(Debug)]
+pub struct StoredReader<F: FileSystem>(PartitionReader<F>);
+
+impl<F: FileSystem> StoredReader<F> {
+    /// What clients see.
+    pub fn without_held(self) -> PartitionReader<F> {
+        PartitionReader {
+            sees_held: false,
+            ..self.0
+        }
+    }
+}
+
+impl<F: FileSystem> std::ops::Deref for StoredReader<F> {
+    type Target = PartitionReader<F>;
+
+    fn deref(&self) -> &Self::Target {
+        &self.0
+    }
+}
+
 /// Whether a success needs the stores to have stayed in place.
 #[derive(Clone, Copy, PartialEq)]
 enum Access {
@@ -73,12 +96,11 @@ impl<F: FileSystem> PartitionReader<F> {
 
     /// A reader that also sees what the undo window holds. It must serve no client.
     #[doc(hidden)]
-    #[must_use]
-    pub fn with_held(self) -> Self {
-        Self {
+    pub fn with_held(self) -> StoredReader<F> {
+        StoredReader(Self {
             sees_held: true,
             ..self
-        }
+        })
     }
 
     /// The first readable offset. It may lie inside a batch.

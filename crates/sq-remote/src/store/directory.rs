@@ -54,7 +54,7 @@ impl Directory {
         runtime: &Handle,
         key: &str,
         chunks: mpsc::Receiver<Option<Bytes>>,
-    ) -> JoinHandle<io::Result<()>> {
+    ) -> JoinHandle<super::error::Result<()>> {
         if let Some((folder, _)) = key.split_once('/')
             && self.cleaned.lock().insert(folder.to_owned())
         {
@@ -66,8 +66,7 @@ impl Directory {
         let writing = runtime.spawn_blocking(move || write(&path, chunks));
         runtime.spawn(sq_sim::task::child(async {
             let written = writing.await.map_err(sq_sim::task::report_blocking);
-            written
-                .unwrap_or_else(|()| Err(io::Error::other("the write panicked or was cancelled")))
+            Ok(written.map_err(|()| io::Error::other("the write panicked or was cancelled"))??)
         }))
     }
 }

@@ -19,7 +19,7 @@ use parking_lot::Mutex;
 use sq_config::RemoteSettings;
 
 use super::transfer::Uploader;
-use super::{Backend, Connect, Objects, Patience, explain};
+use super::{Backend, Connect, Objects, Patience, StoreError};
 
 const CA_BUNDLE: &str = "AWS_CA_BUNDLE";
 /// How long a request may go without progress.
@@ -46,7 +46,10 @@ pub(super) fn connect(
         }
     }
     let builder = builder(&variables, patience)?.with_bucket_name(bucket);
-    let store = builder.clone().build().map_err(|error| explain(&error))?;
+    let store = builder
+        .clone()
+        .build()
+        .map_err(|error| StoreError::from(error).to_string())?;
     let uploader = uploader(store, prefix.clone());
     let one_by_one: Connect = Box::new(move || {
         let store = builder.with_disable_bulk_delete(true).build().ok()?;

@@ -16,7 +16,7 @@ use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, future, stream};
 use object_store::multipart::{MultipartStore, PartId};
 use object_store::path::Path;
-use object_store::{GetOptions, MultipartId, ObjectStoreExt, PutPayload, Result};
+use object_store::{GetOptions, MultipartId, ObjectStoreExt, PutPayload};
 use parking_lot::Mutex;
 use sq_sim::task::Backoff;
 use sq_sim::{Clock, Instant, SystemClock};
@@ -24,7 +24,8 @@ use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::{Objects, explain};
+use super::Objects;
+use super::error::{Result, StoreError};
 
 /// A larger object is a multipart upload.
 pub(super) const PART_BYTES: usize = 8 << 20;
@@ -53,7 +54,7 @@ pub(super) async fn download(
             future::ok(())
         });
         match received.await {
-            Err(error) if bytes.len() == before => return Err(error),
+            Err(error) if bytes.len() == before => return Err(error.into()),
             Err(_) if bytes.len() < expected => {}
             _ => return Ok(bytes.into()),
         }
@@ -80,7 +81,7 @@ struct Parts {
 
 impl Parts {
     /// Empty after the last part.
-    async fn next(&mut self) -> io::Result<PutPayload> {
+    async fn next(&mut self) -> Result<PutPayload> {
         let (mut part, mut room) = (Vec::new(), PART_BYTES);
         while room > 0 && !self.is_complete {
             if self.rest.is_empty() {
@@ -104,7 +105,7 @@ impl Uploader {
         path: Path,
         chunks: mpsc::Receiver<Option<Bytes>>,
         abandoned: CancellationToken,
-    ) -> io::Result<()> {
+    ) -> Result<()> {
         let mut parts = Parts {
             chunks,
             rest: Bytes::new(),
@@ -127,7 +128,7 @@ impl Uploader {
             () = abandoned.cancelled() => Err(io::ErrorKind::Interrupted.into()),
             outcome = upload.send(first, parts) => outcome,
         };
-        if outcome.is_err() && upload.abort().await.as_ref().is_err_and(is_transient) {
+        if outcome.is_err() && upload.abort().await.is_err_and(|error| error.is_transient) {
             sq_sim::task::spawn(upload.abort_later());
         }
         outcome
@@ -151,17 +152,17 @@ impl Drop for Retry<'_> {
 }
 
 impl Multipart {
-    async fn send(self: &Arc<Self>, first: PutPayload, mut parts: Parts) -> io::Result<()> {
+    async fn send(self: &Arc<Self>, first: PutPayload, mut parts: Parts) -> Result<()> {
         let first = stream::once(future::ok(first));
         let rest = stream::try_unfold(&mut parts, |parts| async move {
             let part = parts.next().await?;
-            io::Result::Ok((part.content_length() > 0).then_some((part, parts)))
+            Result::Ok((part.content_length() > 0).then_some((part, parts)))
         });
         let sends = first.chain(rest).enumerate().boxed().map(|(index, part)| {
             // A task, so that the parts are signed in parallel.
             let task = sq_sim::task::spawn(Arc::clone(self).send_part(index, part?));
             let task = AbortOnDropHandle::new(task);
-            io::Result::Ok(async move { io::Result::Ok((index, task.await??)) })
+            Result::Ok(async move { Result::Ok((index, task.await??)) })
         });
         let sends = sends.try_buffer_unordered(CONCURRENT_PARTS).boxed();
         let sent: BTreeMap<usize, PartId> = sends.try_collect().await?;
@@ -177,7 +178,7 @@ impl Multipart {
         self.persist(index, put).await
     }
 
-    async fn persist<T, R: Future<Output = Result<T>>>(
+    async fn persist<T, E: Into<StoreError>, R: Future<Output = std::result::Result<T, E>>>(
         &self,
         index: usize,
         request: impl Fn() -> R,
@@ -185,15 +186,15 @@ impl Multipart {
         let retry = Retry(&self.uploader, (self.path.to_string(), index));
         let (mut deadline, mut backoff) = (None, Backoff::new(FIRST_BACKOFF, MAX_BACKOFF));
         loop {
-            let error = match request().await {
-                Err(error) if is_transient(&error) => error,
+            let error = match request().await.map_err(Into::into) {
+                Err(error) if error.is_transient => error,
                 outcome => return outcome,
             };
             let now = SystemClock.now();
             if now >= *deadline.get_or_insert(now + (now - self.began).max(MIN_RETRY_TIME)) {
                 return Err(error);
             }
-            let reason = format!("cannot write {}: {}", self.path, explain(&error));
+            let reason = format!("cannot write {}: {error}", self.path);
             let delay = backoff.next_delay();
             if delay == FIRST_BACKOFF {
                 tracing::error!(
@@ -208,7 +209,7 @@ impl Multipart {
 
     async fn abort(&self) -> Result<()> {
         let store = &self.uploader.multipart;
-        store.abort_multipart(&self.path, &self.id).await
+        Ok(store.abort_multipart(&self.path, &self.id).await?)
     }
 
     /// The store keeps the parts, and charges for them, until an abort gets through.
@@ -217,14 +218,9 @@ impl Multipart {
         let mut backoff = Backoff::new(FIRST_BACKOFF, MIN_RETRY_TIME);
         while SystemClock.now() < deadline {
             SystemClock.sleep(backoff.next_delay()).await;
-            if !self.abort().await.as_ref().is_err_and(is_transient) {
+            if !self.abort().await.is_err_and(|error| error.is_transient) {
                 return;
             }
         }
     }
-}
-
-/// A missing upload and a missing permission have variants of their own.
-fn is_transient(error: &object_store::Error) -> bool {
-    matches!(error, object_store::Error::Generic { .. })
 }

@@ -42,7 +42,7 @@ impl ReplicatedLog {
     /// A broker in `rack` that holds the active segment and is fit to serve consumers.
     pub fn replica_in_rack(&self, rack: &str) -> Option<BrokerId> {
         let context = &self.shared.context;
-        let (state, health) = (context.cluster.state(), context.health());
+        let (state, health) = (context.cluster.applied(), context.health());
         let active = &state.partition(self.shared.id)?.active.segment;
         active.replicas.iter().find(|id| {
             let is_fit = matches!(

@@ -108,7 +108,7 @@ impl ReplicatedLog {
 
     /// The replicas of the segment that holds `offset`. `None` for a leader's open segments, which it holds.
     pub(super) fn replicas_at(&self, offset: u64) -> Option<ReplicaSet> {
-        let (id, state) = (self.shared.id, self.shared.context.cluster.state());
+        let (id, state) = (self.shared.id, self.shared.context.cluster.applied());
         let archived = state.archive(id).and_then(|a| a.from(offset).first());
         let sealed = archived
             .map(|archived| &archived.sealed)
@@ -159,8 +159,8 @@ impl ReplicatedLog {
     pub async fn find_max_timestamp(&self, from: u64) -> Result<Option<Entry>, LogError> {
         let (status, mut locations) = self.locate(from, usize::MAX)?;
         // A cached summary may outlive its segment.
-        let state = self.shared.context.cluster.state();
-        locations.retain(|location| location.replicas.iter().any(|id| !state.is_removed(id)));
+        let is_removed = |id| self.shared.context.cluster.applied().is_removed(id);
+        locations.retain(|location| !location.replicas.iter().all(is_removed));
         let mut largest = i64::MIN;
         for location in locations {
             let from = from.max(status.log_start).max(location.offsets.start);

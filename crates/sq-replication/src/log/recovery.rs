@@ -150,7 +150,7 @@ pub(super) async fn fail_over(log: &Shared, chain: &Partition) -> Result<Start, 
     };
     let supported = cluster.require_feature("partition recovery", PLACEMENT_LEVEL);
     supported.map_err(ReplicaError::unavailable)?;
-    let allowed = cluster.state().check_may_lose(log.id.topic);
+    let allowed = cluster.applied().check_may_lose(log.id.topic);
     allowed.map_err(ReplicaError::Unavailable)?;
     let recovered = Box::pin(attempt(log, chain, answers)).await;
     let (start, skipped) = recovered.map_err(ReplicaError::unavailable)?;
@@ -235,14 +235,14 @@ async fn ask(log: &Shared, chain: &Partition, key: SegmentKey, broker: BrokerId)
 
 /// The answers of the open segments' replicas, if they show that a recovery is the only way.
 async fn survey(log: &Shared, chain: &Partition) -> Result<Vec<Answer>, RecoveryError> {
-    let (state, health) = (log.context.cluster.state(), log.context.health());
-    if chain.elected && health.is_alive(chain.leader) {
+    let is_removed = |broker| log.context.cluster.applied().is_removed(broker);
+    if chain.elected && log.context.health().is_alive(chain.leader) {
         return Err(RecoveryError::NotNeeded);
     }
     let mut calls = Vec::new();
     for segment in chain.open_segments() {
         let key = SegmentKey::of(log.id, segment);
-        let members = segment.replicas.iter().filter(|b| !state.is_removed(*b));
+        let members = segment.replicas.iter().filter(|b| !is_removed(*b));
         calls.extend(members.map(|broker| ask(log, chain, key, broker)));
     }
     let answers = join_all(calls).await;
@@ -288,11 +288,11 @@ async fn can_fail_over(
 
 /// Plans with every live broker's state snapshot, since those of the replicas may be lost too.
 async fn plan<'a>(log: &Shared, chain: &'a Partition, mut answers: Vec<Answer>) -> Plan<'a> {
-    let (state, health) = (log.context.cluster.state(), log.context.health());
+    let archive_end = log.context.cluster.applied().archived_end(log.id);
+    let health = log.context.health();
     let no_segment = SegmentKey::new(log.id, chain.epoch, SegmentId(0));
     let brokers = health.brokers.keys();
     answers.extend(join_all(brokers.map(|broker| ask(log, chain, no_segment, *broker))).await);
-    let archive_end = state.archived_end(log.id);
     Plan::new(chain, archive_end, &answers)
 }
 

@@ -118,7 +118,7 @@ pub(super) struct Succession {
 
 impl Shared {
     pub(super) fn chain(&self) -> Option<Arc<Partition>> {
-        self.context.cluster.state().partition(self.id).cloned()
+        self.context.cluster.applied().partition(self.id).cloned()
     }
 
     /// Chooses the replicas of a new segment. `None` if too few brokers qualify.

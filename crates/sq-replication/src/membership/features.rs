@@ -147,7 +147,7 @@ impl Cluster {
         self.supervise("feature_level", move |cluster| async move {
             loop {
                 let is_upgraded = cluster.raise_level().await;
-                if !is_reported && cluster.state().feature_level() >= 1 {
+                if !is_reported && cluster.applied().feature_level() >= 1 {
                     // Never refused: the requirement cannot exceed that of a registered member.
                     let _ = cluster.report_protection(own).await;
                     is_reported = true;

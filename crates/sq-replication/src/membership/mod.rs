@@ -161,6 +161,12 @@ impl Cluster {
         Arc::clone(&self.inner.state.borrow())
     }
 
+    /// Like [`state`](Self::state), for use inside sq.
+    #[doc(hidden)]
+    pub fn applied(&self) -> sq_meta::internal::StateGuard {
+        self.state().into()
+    }
+
     /// Subscribes to metadata changes.
     pub fn watch(&self) -> watch::Receiver<Arc<MetaState>> {
         let mut state = self.inner.state.clone();

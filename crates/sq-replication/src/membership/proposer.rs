@@ -89,7 +89,7 @@ impl<F: FileSystem> Service<F> {
             }
             // There is no outcome if the entry arrived inside a snapshot. Repeating an operation
             // yields it, but repeating an overwrite would undo the changes made since.
-            if self.cluster.state().has_applied(*id) {
+            if self.cluster.applied().has_applied(*id) {
                 open.retain_mut(|(slot, operation)| match operation {
                     Operation::ChangeAccess(_) => {
                         **slot = Some(Ok(Outcome::Done));

@@ -167,7 +167,7 @@ impl<F: FileSystem> Service<F> {
 
     async fn join(&self, join: Join) -> Result<Response, Failure> {
         // Only the founder's own registration may create the member table.
-        if self.cluster.state().members().len() == 0 {
+        if self.cluster.applied().members().len() == 0 {
             return Err("the broker is still starting".into());
         }
         // This broker's metadata may be behind the cluster's.
@@ -190,7 +190,7 @@ impl<F: FileSystem> Service<F> {
                     state: MemberState::Removed,
                     force: false,
                 };
-                if self.cluster.state().broker(broker).is_none() {
+                if self.cluster.applied().broker(broker).is_none() {
                     self.cluster.propose(remove).await?;
                 }
                 Ok(Response::Rejected(refusal))

@@ -312,7 +312,7 @@ impl Cluster {
             cluster.register(&config.broker, directory).await?;
             cluster.supervise("own_registration", Self::watch_own_registration);
             // The directory may be a copy from just before the upgrade was finalized.
-            let level = cluster.state().feature_level();
+            let level = cluster.applied().feature_level();
             config.directory.raise(level).await?;
             let negotiated = cluster.negotiate(config.protection).await;
             negotiated.map_err(StartError::Unprotected)?;

@@ -24,7 +24,7 @@ use super::admission::Exclusion;
 use super::recovery::{QuorumRecoveryError, RecoveryPlan};
 use super::*;
 use crate::peer::Secret;
-use crate::peer::test_network::TestNetwork;
+use sq_sim::test_network::TestNetwork;
 
 const ONE_ID: Command = Command::AllocateProducerIds { count: 1 };
 

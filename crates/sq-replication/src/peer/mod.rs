@@ -18,8 +18,6 @@ mod released;
 mod runtimes;
 mod server;
 #[cfg(test)]
-pub(crate) mod test_network;
-#[cfg(test)]
 mod tests;
 mod ticket;
 

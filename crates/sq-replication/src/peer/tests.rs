@@ -4,8 +4,8 @@ use sq_sim::SystemClock;
 use tokio::io::{join, sink};
 
 use super::fuzz::{check_any_bytes, local};
-use super::test_network::TestNetwork;
 use super::*;
+use sq_sim::test_network::TestNetwork;
 
 const SERVER: BrokerId = BrokerId(0);
 const APPEND: Channel = Channel::Data(Lane::Append);

@@ -60,7 +60,11 @@ pub(super) async fn balance_disks(context: Arc<Context>) {
             // Free space changes all the time, so only a larger change of the room counts.
             let state_of = |disk: &Disk| (disk.stored, disk.room.checked_ilog2());
             let stored: Vec<_> = disks.iter().map(state_of).collect();
-            let inputs = Some((context.cluster.state().revision(), context.health(), stored));
+            let inputs = Some((
+                context.cluster.applied().revision(),
+                context.health(),
+                stored,
+            ));
             if settled == inputs {
                 break;
             }
@@ -90,7 +94,7 @@ pub(super) async fn balance_disks(context: Arc<Context>) {
 
 /// Sleeps for `duration`, or until an operator pauses or resumes balancing.
 async fn wait(context: &Context, duration: Duration) {
-    let was_paused = context.cluster.state().is_balancing_paused();
+    let was_paused = context.cluster.applied().is_balancing_paused();
     let mut metadata = context.cluster.watch();
     let switched = async {
         let switched = metadata.wait_for(|state| state.is_balancing_paused() != was_paused);
@@ -103,7 +107,7 @@ async fn wait(context: &Context, duration: Duration) {
 
 /// Whether this broker may move segments now.
 fn is_allowed(context: &Context) -> bool {
-    let (state, health) = (context.cluster.state(), context.health());
+    let (state, health) = (context.cluster.applied(), context.health());
     let is_returning = |c: &Condition| matches!(c, Condition::Stopping | Condition::Down);
     context.cluster.is_controller()
         && health.in_session
@@ -134,7 +138,7 @@ async fn round(context: &Arc<Context>, mut disks: Vec<Disk>) -> Result<Round, Re
     // The last round's moves were committed by other brokers.
     let caught_up = context.cluster.catch_up().await;
     caught_up.map_err(ReplicaError::unavailable)?;
-    let (state, health) = (context.cluster.state(), context.health());
+    let (state, health) = (context.cluster.applied().keep(), context.health());
     let sizes = disks.iter().map(|disk| async {
         let keys = listed_on(&state, disk.broker);
         let sizes = sizes::ask(context, disk.broker, &keys, SIZES_TIMEOUT)

@@ -28,7 +28,7 @@ pub(super) async fn replace_dead_leaders(context: Arc<Context>) {
         context.within(FAILOVER_INTERVAL, changes.changed()).await;
         let health = context.health();
         let is_dead_leader = |broker: &BrokerId| {
-            !health.is_alive(*broker) && context.cluster.state().load(*broker).leaderships > 0
+            !health.is_alive(*broker) && context.cluster.applied().load(*broker).leaderships > 0
         };
         if !context.cluster.is_controller()
             || !health.in_session
@@ -36,7 +36,7 @@ pub(super) async fn replace_dead_leaders(context: Arc<Context>) {
         {
             continue;
         }
-        let operations = failovers(&context.cluster.state(), &health);
+        let operations = failovers(&context.cluster.applied(), &health);
         if !operations.is_empty() {
             tracing::info!(
                 partitions = operations.len(),
@@ -71,7 +71,9 @@ pub(super) async fn balance_leaders(context: Arc<Context>) {
         let Ok(rates) = rates(&context).await else {
             continue;
         };
-        let idle_at = rates.is_empty().then(|| context.cluster.state().revision());
+        let idle_at = rates
+            .is_empty()
+            .then(|| context.cluster.applied().revision());
         if idle_at.is_some() && idle_at == settled {
             continue;
         }
@@ -82,11 +84,11 @@ pub(super) async fn balance_leaders(context: Arc<Context>) {
         }
         let is_resting = |id| rests_until.get(&id).is_some_and(|until| now < *until);
         // Only now, so that the wait for a sustained rate does not begin again after a pause.
-        let transfers = if context.cluster.state().is_balancing_paused() {
-            return_to_pins(&context.cluster.state(), &context.health())
+        let transfers = if context.cluster.applied().is_balancing_paused() {
+            return_to_pins(&context.cluster.applied(), &context.health())
         } else {
             rebalance(
-                &context.cluster.state(),
+                &context.cluster.applied(),
                 &context.health(),
                 &rates,
                 is_resting,
@@ -112,7 +114,7 @@ pub(super) async fn balance_leaders(context: Arc<Context>) {
 
 /// Asks the leaders how busy their partitions are. Older brokers cannot tell.
 async fn rates(context: &Arc<Context>) -> Result<Rates, ReplicaError> {
-    if context.cluster.state().feature_level() < PLACEMENT_LEVEL {
+    if context.cluster.applied().feature_level() < PLACEMENT_LEVEL {
         return Ok(Rates::new());
     }
     let health = context.health();
@@ -133,7 +135,7 @@ pub(super) async fn transfer(
 ) -> bool {
     let mut metadata = context.cluster.watch();
     let moved = async {
-        let chain = context.cluster.state().partition(id).cloned()?;
+        let chain = context.cluster.applied().partition(id).cloned()?;
         if chain.leader != to {
             context
                 .call(

@@ -40,7 +40,7 @@ const SMALL_BYTES: u64 = 1 << 20;
 impl<F: FileSystem> Repair<F> {
     /// The segments of a partition that the metadata places on this broker.
     pub(super) fn assigned(&self, id: PartitionId) -> BTreeMap<SegmentKey, LinkState> {
-        let (state, me) = (self.context.cluster.state(), self.context.cluster.id());
+        let (state, me) = (self.context.cluster.applied(), self.context.cluster.id());
         let live = state
             .partition(id)
             .into_iter()
@@ -76,13 +76,13 @@ impl<F: FileSystem> Repair<F> {
 
     fn take_due(&self, due: &Due) -> BTreeMap<PartitionId, u64> {
         let (work, cluster) = (&self.context.work, &self.context.cluster);
-        work.add_created(|| cluster.state(), cluster.id());
+        work.add_created(|| cluster.applied().keep(), cluster.id());
         due.take(|| self.store.partitions())
     }
 
     /// The replicas here that are still open although their segments are sealed.
     fn unsealed(&self, id: PartitionId, from: u64) -> BTreeSet<SegmentKey> {
-        let (state, me) = (self.context.cluster.state(), self.context.cluster.id());
+        let (state, me) = (self.context.cluster.applied(), self.context.cluster.id());
         due_segments(&state, id, from)
             .filter(|sealed| sealed.segment.replicas.contains(me))
             .map(|sealed| SegmentKey::of(id, &sealed.segment))
@@ -105,7 +105,7 @@ impl<F: FileSystem> Repair<F> {
             let mut taken = self.take_due(due);
             // A change to a tail leaves no garbage.
             taken.retain(|id, from| {
-                *from == 0 || self.context.cluster.state().partition(*id).is_none()
+                *from == 0 || self.context.cluster.applied().partition(*id).is_none()
             });
             let mut left = taken.into_keys().collect();
             let swept = Box::pin(self.sweep(&mut left, held_rounds > 0)).await;
@@ -119,7 +119,7 @@ impl<F: FileSystem> Repair<F> {
     }
 
     fn may_recover_again(&self, warns: bool) -> bool {
-        let state = self.context.cluster.state();
+        let state = self.context.cluster.applied();
         let is_paused = state.brokers_pausing_deletions().next().is_some();
         let brokers: Vec<_> = state.awaited_survivors().map(|id| id.0).collect();
         if warns && !brokers.is_empty() {
@@ -139,12 +139,12 @@ impl<F: FileSystem> Repair<F> {
         is_held: bool,
     ) -> Result<(), ReplicaError> {
         let cluster = &self.context.cluster;
-        let is_deleted = |id: &PartitionId| cluster.state().partition(*id).is_none();
+        let is_deleted = |id: &PartitionId| cluster.applied().partition(*id).is_none();
         let mut garbage = Vec::new();
         for id in std::mem::take(partitions) {
             let (assigned, mut keys) = (self.assigned(id), self.store.keys_of(id));
             keys.retain(|key| !assigned.contains_key(key) && self.is_garbage(*key));
-            keys.retain(|key| !(is_held && predates_recovery(&cluster.state(), *key)));
+            keys.retain(|key| !(is_held && predates_recovery(&cluster.applied(), *key)));
             if !keys.is_empty() || self.store.has_snapshot(id) && is_deleted(&id) {
                 partitions.insert(id);
             }
@@ -198,7 +198,7 @@ impl<F: FileSystem> Repair<F> {
     }
 
     fn is_garbage(&self, key: SegmentKey) -> bool {
-        let (state, me) = (self.context.cluster.state(), self.context.cluster.id());
+        let (state, me) = (self.context.cluster.applied(), self.context.cluster.id());
         let Some(chain) = state.partition(key.partition()) else {
             return true;
         };

@@ -56,7 +56,7 @@ pub(super) async fn log_lost_segments(context: Arc<Context>) {
     let (mut known, mut repeat_at) = (0, Duration::MAX);
     loop {
         context.clock.sleep(CHECK_INTERVAL).await;
-        let (state, now) = (context.cluster.state(), context.node.now());
+        let (state, now) = (context.cluster.applied(), context.node.now());
         let removed = state.members().filter(|m| state.is_removed(m.id)).count();
         if removed > known || now >= repeat_at {
             (known, repeat_at) = (removed, now + REPEAT_AFTER);

@@ -137,7 +137,7 @@ impl<F: FileSystem> Replicator<F> {
         node: Node,
         config: ReplicatorConfig,
     ) -> Result<Self, ReplicaError> {
-        let state = cluster.state();
+        let state = cluster.applied().keep();
         let returning = (!config.first_start).then(|| cluster.id());
         let opening = Store::open(
             fs,
@@ -233,7 +233,7 @@ impl<F: FileSystem> Replicator<F> {
         let epoch = self
             .context
             .cluster
-            .state()
+            .applied()
             .partition(partition)
             .map_or(0, |chain| chain.epoch);
         let call = Call::Prepare(Prepare {
@@ -343,7 +343,7 @@ impl<F: FileSystem> Replicator<F> {
             )
         });
         // The registry may already have applied the topic's deletion.
-        if self.context.cluster.state().partition(id).is_none() {
+        if self.context.cluster.applied().partition(id).is_none() {
             self.logs.remove(id);
         }
         // Repair takes the replication factor from the log.
@@ -410,7 +410,7 @@ impl<F: FileSystem> Replicator<F> {
     /// The transfers that would even out the brokers' numbers of leaders now.
     pub fn preferred_leaders(&self) -> Vec<(PartitionId, BrokerId)> {
         let (state, mut health) = (
-            self.context.cluster.state(),
+            self.context.cluster.applied(),
             (*self.context.health()).clone(),
         );
         // An operator need not wait for a broker that has recovered.

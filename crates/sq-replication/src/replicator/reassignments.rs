@@ -48,7 +48,7 @@ pub(super) async fn drive(context: Arc<Context>) {
     while metadata.wait_for(has_any).await.is_ok() {
         let mut pending = Vec::new();
         if is_in_charge(context) {
-            pending.extend(context.cluster.state().reassignments().map(|one| one.id));
+            pending.extend(context.cluster.applied().reassignments().map(|one| one.id));
         }
         let topics: BTreeSet<_> = pending.iter().map(|id| id.topic).collect();
         let pause = PAUSE_PER_PARTITION * u32::try_from(pending.len()).unwrap_or(u32::MAX);
@@ -70,7 +70,7 @@ fn is_in_charge(context: &Context) -> bool {
 /// Decides only in its turn, because the reassignment may have been cancelled meanwhile.
 async fn move_leader(context: &Arc<Context>, id: PartitionId) {
     tokio::task::consume_budget().await;
-    let next = next_leader(&context.cluster.state(), &context.health(), id);
+    let next = next_leader(&context.cluster.applied(), &context.health(), id);
     if let Some(to) = next.filter(|_| is_in_charge(context)) {
         transfer(context, id, to, TRANSFER_TIMEOUT).await;
     }
@@ -79,7 +79,7 @@ async fn move_leader(context: &Arc<Context>, id: PartitionId) {
 async fn end_returns(context: &Arc<Context>) {
     let returning: Vec<_> = context
         .cluster
-        .state()
+        .applied()
         .returning()
         .iter()
         .copied()
@@ -105,7 +105,7 @@ async fn move_back(context: &Arc<Context>, id: PartitionId) {
     let deadline = context.node.now() + TRANSFER_TIMEOUT;
     loop {
         move_leader(context, id).await;
-        let is_moving = is_on_its_way_back(&context.cluster.state(), &context.health(), id);
+        let is_moving = is_on_its_way_back(&context.cluster.applied(), &context.health(), id);
         if !is_moving || context.node.now() >= deadline {
             return;
         }
@@ -115,7 +115,11 @@ async fn move_back(context: &Arc<Context>, id: PartitionId) {
 
 /// The next round repeats it if it fails.
 async fn finish(context: &Context, topic: TopicId) {
-    let partitions = context.cluster.state().finished_reassignments(topic).len();
+    let partitions = context
+        .cluster
+        .applied()
+        .finished_reassignments(topic)
+        .len();
     let change = Change::Reassign(topic, Box::new(AssignmentChange::Finish));
     if partitions > 0 && context.cluster.propose(change.into()).await.is_ok() {
         tracing::info!(%topic, partitions, "reassignment finished");

@@ -100,7 +100,7 @@ impl Registry {
     fn wake_changed(&self, context: &Context, since: Option<u64>) -> u64 {
         // Read under the lock, so that the state is at least as new as every registered log.
         let mut logs = self.0.lock();
-        let state = context.cluster.state();
+        let state = context.cluster.applied();
         context.work.follow(&state);
         let changed: Vec<_> = match since.and_then(|since| state.changes_since(since)) {
             Some(changes) => changes.partitions().collect(),

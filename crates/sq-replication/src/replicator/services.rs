@@ -4,6 +4,9 @@
 //!    The message is a replication request with an empty key and one field, whose number is the tag.
 //! 2. The **server** passes that field to the handler of the tag, in the order of arrival.
 //! 3. It sends the handler's response. Without a handler or a response, it sends an empty message.
+//!
+//! Rules:
+//! - A call between brokers above replication is a `Service`, so that it waits for its feature level.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -126,7 +129,7 @@ impl Services {
         request: &Q,
         timeout: Duration,
     ) -> Result<A, Unanswered> {
-        if self.context.cluster.state().feature_level() < service.level {
+        if self.context.cluster.applied().feature_level() < service.level {
             return Err(Unanswered::Unsupported);
         }
         let sent = self.send(

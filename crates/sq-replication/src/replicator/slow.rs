@@ -24,7 +24,7 @@ pub(super) async fn find_slow_brokers(context: Arc<Context>, threshold: Duration
         context.clock.sleep(Duration::from_secs(1)).await;
         if !cluster.is_controller() {
             judge = None;
-        } else if threshold.is_zero() || cluster.state().feature_level() < EVIDENCE_LEVEL {
+        } else if threshold.is_zero() || cluster.applied().feature_level() < EVIDENCE_LEVEL {
             // An older broker would move leaders back to a slow one.
             cluster.publish_verdicts(&BTreeMap::new());
             cluster.publish_link_verdicts(&BTreeMap::new());
@@ -39,7 +39,7 @@ pub(super) async fn find_slow_brokers(context: Arc<Context>, threshold: Duration
             judge_links(cluster, links, &samples);
             let before = judge.verdicts.clone();
             judge.tick(&samples, &context.health().racks);
-            let state = cluster.state();
+            let state = cluster.applied();
             judge.verdicts.retain(|id, _| !state.is_removed(*id));
             cluster.publish_verdicts(&judge.verdicts);
             for (broker, verdict) in &judge.verdicts {
@@ -52,7 +52,7 @@ pub(super) async fn find_slow_brokers(context: Arc<Context>, threshold: Duration
 }
 
 fn judge_links(cluster: &Cluster, judge: &mut LinkJudge, samples: &BTreeMap<BrokerId, Sample>) {
-    let (before, state) = (judge.verdicts.clone(), cluster.state());
+    let (before, state) = (judge.verdicts.clone(), cluster.applied());
     judge.tick(samples);
     judge
         .verdicts
@@ -77,7 +77,7 @@ fn judge_links(cluster: &Cluster, judge: &mut LinkJudge, samples: &BTreeMap<Brok
 }
 
 fn samples(cluster: &Cluster) -> BTreeMap<BrokerId, Sample> {
-    let (state, usage) = (cluster.state(), cluster.usage());
+    let (state, usage) = (cluster.applied(), cluster.usage());
     let liveness = cluster.liveness().borrow().clone();
     let reports = cluster.reported_timings().into_iter();
     let reports = reports.filter(|(id, _)| liveness.alive.contains(id));

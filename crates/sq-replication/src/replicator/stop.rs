@@ -97,7 +97,7 @@ impl<F: FileSystem> Replicator<F> {
                     .get(*id)
                     .is_some_and(|log| health.should_hand_over(me, log.config().replicas))
         };
-        let state = self.context.cluster.state();
+        let state = self.context.cluster.applied();
         partitions(&state).filter(is_moving).count() as u64
     }
 

@@ -1,4 +1,7 @@
 //! TLS for client listeners, peer connections and the CLI.
+//!
+//! Rules:
+//! - A new certificate check fails `config check` and a reload, never a start. An upgrade must not stop a broker that ran.
 
 mod acceptor;
 mod buffered;

@@ -27,7 +27,7 @@ pub(super) async fn execute<F: FileSystem>(
             let (topic, partition) = find_led(this, &request.topic, request.partition)?;
             let id = partition.archive().ok_or_else(Failure::not_leader)?.view.id;
             this.meta
-                .state()
+                .applied()
                 .check_may_lose(id.topic)
                 .map_err(anyhow::Error::msg)?;
             let uploader = this.tiering.clone().map(|tiering| {

@@ -1,12 +1,13 @@
 //! One broker's part of `sq topic purge`: erases its copies of released records, and reports what is left.
 //!
 //! Rules:
-//! - A purge reports only what it checked, so a new place that stores records needs a check here.
+//! - A purge reports only what it checked, so a new place that stores records is a [`Store`], and needs a check here.
 //!   Checked by `a_purge_reports_what_it_could_not_erase`.
 
 use std::collections::BTreeSet;
 
 use anyhow::Result;
+use sq_meta::internal::Store;
 use sq_meta::{MetaState, PartitionId, TopicId};
 use sq_protocol::undo::Leftover;
 use sq_sim::FileSystem;
@@ -61,6 +62,42 @@ pub(crate) async fn erase<F: FileSystem>(
     broker.meta.settle().await?;
     broker.topics.reconcile().await;
     let mut left = Vec::new();
+    for store in Store::ALL {
+        match store {
+            // A partition checks its archive together with its live log.
+            Store::Archive => {}
+            Store::LiveLog => left.extend(erase_topics(broker, &scope).await),
+            Store::Deleted => left.extend(going(
+                "files are still being deleted",
+                deleted_files(broker, &scope).await?,
+            )),
+            // These wait until no broker has files left.
+            Store::StagingLog | Store::Journal | Store::SetAside | Store::Bucket if !is_last => {}
+            Store::StagingLog => {
+                if let Some(replicator) = broker.replicator() {
+                    replicator.erase_staged().await?;
+                }
+            }
+            Store::Journal => broker.erase_journal().await?,
+            Store::SetAside => {
+                let recoveries = broker.meta.applied().lineage().recoveries();
+                if broker.topics.data_dir().count_set_aside(recoveries).await? > 0 {
+                    let reason = "directories in @orphans or @segments/@unlisted may have such records; check and remove them";
+                    left.push(stuck(reason.to_owned()));
+                }
+            }
+            Store::Bucket => {
+                if checks_bucket {
+                    left.extend(check_bucket(broker, &scope).await?.map(stuck));
+                }
+            }
+        }
+    }
+    Ok(left)
+}
+
+async fn erase_topics<F: FileSystem>(broker: &Broker<F>, scope: &Scope) -> Vec<Leftover> {
+    let mut left = Vec::new();
     for id in &scope.topics {
         let current = broker.topics.current();
         if current.is_held(*id) {
@@ -71,48 +108,26 @@ pub(crate) async fn erase<F: FileSystem>(
             left.extend(erase_records(broker, topic).await);
         }
     }
-    left.extend(going(
-        "files are still being deleted",
-        deleted_files(broker, &scope).await?,
-    ));
-    if !is_last {
-        return Ok(left);
-    }
-    if let Some(replicator) = broker.replicator() {
-        replicator.erase_staged().await?;
-    }
-    broker.erase_journal().await?;
-    let recoveries = broker.meta.state().lineage().recoveries();
-    if broker.topics.data_dir().count_set_aside(recoveries).await? > 0 {
-        let reason = "directories in @orphans or @segments/@unlisted may have such records; check and remove them";
-        left.push(stuck(reason.to_owned()));
-    }
-    if checks_bucket {
-        left.extend(check_bucket(broker, &scope).await?.map(stuck));
-    }
-    Ok(left)
+    left
 }
 
 /// The partitions of a topic in use. Their leaders know the offsets of all replicas.
 async fn erase_records<F: FileSystem>(broker: &Broker<F>, topic: &Topic<F>) -> Vec<Leftover> {
     let (name, mut reasons, mut pending) = (&topic.record.name, Vec::new(), 0);
     for (partition, index) in topic.partitions().iter().zip(0..) {
-        let (id, state) = (
-            PartitionId {
-                topic: topic.record.id,
-                partition: index,
-            },
-            broker.meta.state(),
-        );
-        let is_led = state
-            .partition(id)
-            .is_some_and(|chain| chain.leader == broker.meta.broker());
-        let released = state
-            .undo()
-            .ranges
-            .get(&id)
-            .map_or(0, |hidden| hidden.released);
-        drop(state);
+        let id = PartitionId {
+            topic: topic.record.id,
+            partition: index,
+        };
+        let (is_led, released) = {
+            let state = broker.meta.applied();
+            let leader = state.partition(id).map(|chain| chain.leader);
+            let hidden = state.undo().ranges.get(&id);
+            (
+                leader == Some(broker.meta.broker()),
+                hidden.map_or(0, |hidden| hidden.released),
+            )
+        };
         match partition.try_stored() {
             Ok(reader) if released.max(reader.start_offset()) == 0 => {}
             Ok(reader) if released <= reader.start_offset() => {
@@ -148,7 +163,7 @@ async fn erase_records<F: FileSystem>(broker: &Broker<F>, topic: &Topic<F>) -> V
 
 /// A measure of the files that the metadata no longer lists.
 async fn deleted_files<F: FileSystem>(broker: &Broker<F>, scope: &Scope) -> Result<u64> {
-    let (state, dir) = (broker.meta.state(), broker.topics.data_dir());
+    let (state, dir) = (broker.meta.applied().keep(), broker.topics.data_dir());
     let is_chosen = |id: TopicId| scope.has(&state, id);
     let mut amount = match (broker.replicator(), broker.meta.sweeper().await?) {
         (Some(replicator), _) => replicator.weigh_unlisted(&state, is_chosen).await,
@@ -167,7 +182,7 @@ async fn deleted_files<F: FileSystem>(broker: &Broker<F>, scope: &Scope) -> Resu
 
 async fn check_bucket<F: FileSystem>(broker: &Broker<F>, scope: &Scope) -> Result<Option<String>> {
     let Some(remote) = broker.meta.remote() else {
-        let was_used = broker.meta.state().backups().manifest > 0;
+        let was_used = broker.meta.applied().backups().manifest > 0;
         return Ok(was_used.then(|| {
             "the cluster has used a bucket, but this broker has no remote.url".to_owned()
         }));
@@ -177,7 +192,7 @@ async fn check_bucket<F: FileSystem>(broker: &Broker<F>, scope: &Scope) -> Resul
     } else {
         ""
     };
-    let (keys, state, scope) = (remote.keys.clone(), broker.meta.state(), scope.clone());
+    let (keys, state, scope) = (remote.keys.clone(), broker.meta.applied(), scope.clone());
     let is_left = move |key: &str| {
         keys.parse_object(key).is_some_and(|key| {
             let (id, tier) = (key.partition.topic, state.tier(key.partition));

@@ -41,8 +41,8 @@ pub(super) async fn recover<F: FileSystem>(
     partition: u32,
     dry_run: bool,
 ) -> anyhow::Result<RecoveredPartition> {
-    let id = find_topic(&this.meta.state(), &topic)?.id;
-    let may_lose = this.meta.state().check_may_lose(id);
+    let id = find_topic(&this.meta.applied(), &topic)?.id;
+    let may_lose = this.meta.applied().check_may_lose(id);
     let stored = (this.topics.current().in_use())
         .find(|stored| stored.record.id == id)
         .cloned();

@@ -39,7 +39,7 @@ pub(super) async fn set_state<F: FileSystem>(
         })
         .await;
     if let Err(error @ ProposeError::Rejected(Rejection::MemberNotEmpty { .. })) = &outcome
-        && !this.meta.state().undo().topics.is_empty()
+        && !this.meta.applied().undo().topics.is_empty()
     {
         let message =
             format!("{error}. Deleted topics count too, until `sq topic purge` erases them");
@@ -53,7 +53,7 @@ pub(super) async fn set_state<F: FileSystem>(
 /// Refuses to start a drain that would leave too few brokers for a topic's replication factor.
 async fn check_drain<F: FileSystem>(this: &Broker<F>, broker: BrokerId) -> anyhow::Result<()> {
     this.topics.catch_up().await;
-    let (state, topics) = (this.meta.state(), this.topics.current());
+    let (state, topics) = (this.meta.applied(), this.topics.current());
     let is_active = |id| {
         state
             .member(id)

@@ -62,7 +62,7 @@ pub(crate) async fn handle_waiting(
         && !policy.allows(session.subject(), operation, resource)
     {
         this.security.record_denial(session, operation, resource);
-        let kind = if resource == Resource::Cluster {
+        let kind = if matches!(resource, Resource::Cluster) {
             "Cluster"
         } else {
             "Topic"
@@ -73,10 +73,13 @@ pub(crate) async fn handle_waiting(
     match command {
         Some(AdminCommand::PeerAddress) => admin::PeerAddress::reply(cluster.peer_address().into()),
         Some(AdminCommand::Status) => {
-            let (id, state) = (cluster.id(), cluster.state());
-            let mut status =
-                describe_brokers(cluster.cluster_id(), id, Some(cluster), &state, None);
-            drop(state);
+            let mut status = describe_brokers(
+                cluster.cluster_id(),
+                cluster.id(),
+                Some(cluster),
+                &cluster.applied(),
+                None,
+            );
             add_last_voters(&mut status, cluster).await;
             upgrade::describe(&mut status, Box::pin(cluster.releases()).await);
             admin::Status::reply(status)
@@ -140,7 +143,7 @@ async fn execute<F: FileSystem>(
             admin::SafeToStop::reply(Box::pin(check).await?)
         }
         AdminCommand::Segments { topic, partition } => {
-            admin::Segments::reply(segments(&this.meta.state(), topic, partition)?)
+            admin::Segments::reply(segments(&this.meta.applied(), topic, partition)?)
         }
         AdminCommand::PauseBalancing { paused } => {
             cluster()?.require_feature("balancing", PLACEMENT_LEVEL)?;

@@ -72,7 +72,7 @@ pub(super) async fn unpin<F: FileSystem>(
         "topic {name} has no partition {last}"
     );
     let unpinned = {
-        let state = this.meta.state();
+        let state = this.meta.applied();
         let is_chosen = |index: &u32| chosen.is_empty() || chosen.contains(index);
         let pinned = state.assignments_of(id).map(|(index, _)| index);
         let moving = state.reassignments_of(id).map(|one| one.id.partition);

@@ -24,7 +24,7 @@ pub(super) async fn list<F: FileSystem>(this: &Broker<F>) -> anyhow::Result<Vec<
     let liveness = replicator.cluster().liveness().borrow().clone();
     anyhow::ensure!(liveness.in_session, "the broker cannot reach a controller");
     let mut checks = Vec::new();
-    for topic in this.meta.state().topics().filter(|t| !t.name.is_held()) {
+    for topic in this.meta.applied().topics().filter(|t| !t.name.is_held()) {
         for (partition, chain) in (0..).zip(&topic.partitions) {
             if !chain.elected || !liveness.alive.contains(&chain.leader) {
                 let (name, topic) = (topic.name.to_string(), topic.id);
@@ -74,7 +74,7 @@ pub(super) async fn recover<F: FileSystem>(
     // An older leader would not get producers and state logs across the gap.
     (replicator.cluster()).require_feature("partition recovery", PLACEMENT_LEVEL)?;
     this.topics.catch_up().await;
-    let state = this.meta.state();
+    let state = this.meta.applied().keep();
     let id = PartitionId {
         topic: find_topic(&state, &topic)?.id,
         partition,

@@ -17,7 +17,7 @@ use crate::broker::Broker;
 pub(crate) async fn status<F: FileSystem>(this: &Broker<F>) -> ClusterStatus {
     let releases = Box::pin(this.meta.releases()).await;
     let quorum = this.meta.quorum().await;
-    let (state, cluster) = (this.meta.state(), this.cluster());
+    let (state, cluster) = (this.meta.applied().keep(), this.cluster());
     let liveness = cluster.map(|cluster| cluster.liveness().borrow().clone());
     let counts = liveness.as_ref().map_or(Some((0, 0)), |view| {
         this.coverage.count_unavailable(&state, view)

@@ -43,7 +43,7 @@ impl Locality {
         let is_same_rack = broker.settings.cluster.rack.as_ref().map(|own| own == rack);
         let is_enabled = broker.setting(|settings| settings.cluster.rack_local_reads)
             && broker.cluster().is_some_and(|cluster| {
-                let state = cluster.state();
+                let state = cluster.applied();
                 let is_in_rack =
                     |b: &std::sync::Arc<sq_meta::Broker>| b.rack.as_deref() == Some(rack);
                 state.feature_level() >= RACK_READ_LEVEL && state.brokers().any(is_in_rack)

@@ -27,7 +27,7 @@ pub(in crate::handlers) fn check_dead_letters<F: FileSystem>(
         available.map_err(|error| (ResponseError::InvalidConfig, error.to_string()))?;
     }
     change.unset.remove(Keys::SET_BY_KEY);
-    let state = broker.meta.state();
+    let state = broker.meta.applied();
     let after = change.applied_to(state.overrides().of(&change.scope));
     let topic = after.get(Keys::TOPIC_KEY).filter(|name| !name.is_empty());
     let is_chosen = change.set.contains_key(Keys::TOPIC_KEY)

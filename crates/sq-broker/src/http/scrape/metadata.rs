@@ -15,7 +15,7 @@ const WHOLE_SNAPSHOT_LEVEL: u32 = SHARE_GROUP_LEVEL;
 
 /// The stored snapshot would not do, because it may be thousands of changes old.
 pub(super) async fn measure<F: FileSystem>(broker: &Broker<F>) -> Option<usize> {
-    let state = broker.meta.state();
+    let state = broker.meta.applied();
     broker
         .decoding
         .run(move || snapshot::encoded_len(&state))

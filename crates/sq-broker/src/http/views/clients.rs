@@ -56,7 +56,7 @@ impl<F: FileSystem> View<'_, F> {
         {
             return Value::Null;
         }
-        let state = self.inspector.broker.meta.state();
+        let state = self.inspector.broker.meta.applied();
         let all = state.overrides().quotas().iter();
         let all = all
             .filter(|(scope, _)| self.matches(&scope.to_string()))

@@ -43,7 +43,11 @@ const STOPPING: &str = "the broker is stopping";
 
 /// The groups that have a dead-letter topic, and that this broker coordinates.
 pub(super) fn coordinated_groups<F: FileSystem>(env: &Env<F>) -> Vec<String> {
-    let Some(state) = env.topics.upgrade().map(|topics| topics.metadata().state()) else {
+    let Some(state) = env
+        .topics
+        .upgrade()
+        .map(|topics| topics.metadata().applied())
+    else {
         return Vec::new();
     };
     let all = state

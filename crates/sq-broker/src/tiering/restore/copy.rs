@@ -204,7 +204,7 @@ impl Copier<'_> {
             .await
         {
             Err(error @ Error::Failed(_)) => Err(error.into()),
-            verified => Ok(verified == Ok(None)),
+            verified => Ok(verified.is_ok_and(|proof| proof.lost.is_none())),
         }
     }
 

@@ -71,7 +71,7 @@ impl<F: FileSystem> Tiering<F> {
         let name = TopicName::new(&request.name).context("invalid name for the restored topic")?;
         ensure!(request.source.topic.is_some(), "name the topic to restore");
         self.meta.settle().await?;
-        if self.meta.state().topic_named(&name).is_some() {
+        if self.meta.applied().topic_named(&name).is_some() {
             return Err(refusal(MetaError::TopicExists(name).into()));
         }
         self.check_writer().await?;

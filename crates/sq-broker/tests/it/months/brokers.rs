@@ -20,7 +20,7 @@ use tokio::task::JoinSet;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::clock::SkippingClock;
-use super::network::TestNetwork;
+use sq_sim::test_network::TestNetwork;
 
 /// Room for a whole segment. The simulated disk keeps allocated space in memory.
 const DISK_BYTES: u64 = 2 << 30;

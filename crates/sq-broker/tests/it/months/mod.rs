@@ -4,9 +4,6 @@
 
 mod brokers;
 mod clock;
-#[path = "../../../src/cluster_tests/network.rs"]
-#[expect(dead_code, reason = "these tests block no connections")]
-mod network;
 mod usage;
 mod workload;
 

@@ -1,10 +1,11 @@
 //! The workspace's source rules: nothing imports `compat`, no folder is on a cycle of imports,
 //! crates depend only downward, none holds more than 30% of the lines, the tests that headers name exist,
-//! and no code decides on the text of an error.
+//! no code decides on the text of an error, and some calls stay in their modules.
 
 #![expect(clippy::disallowed_methods, reason = "reads the source tree")]
 
 mod imports;
+mod restricted;
 mod rules;
 
 use std::fs;

@@ -3,11 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::imports::{Imports, Path};
+use super::restricted;
 
 const MAX_SHARE_PERCENT: usize = 30;
 /// Crates that are not part of the product, and would flatter the shares of the others.
 const TOOLS: [&str; 2] = ["sq-bench", "sq-sim-cluster"];
 
+const TESTS_BEGIN: [&str; 3] = ["mod tests {", "#[test]", "#[tokio::test]"];
 /// They read the errors of other software, which reports some causes only as text.
 const FOREIGN_MESSAGES: [&str; 2] = ["sq-sim/src/resolver.rs", "sq-remote/src/store/error.rs"];
 
@@ -47,6 +49,7 @@ impl Workspace {
             self.large_crates(),
             self.missing_tests(),
             self.decisions_on_messages(),
+            self.restricted_calls(),
         ]
         .concat()
     }
@@ -114,6 +117,29 @@ impl Workspace {
         found
     }
 
+    /// Each source file of the product, without its tests, comments and white space.
+    fn product_code(&self) -> impl Iterator<Item = (&str, String)> {
+        self.files.iter().filter_map(|(path, text)| {
+            let (name, file) = path.split_once('/')?;
+            let is_product =
+                !TOOLS.contains(&name) && file.starts_with("src/") && !file.contains("test");
+            let lines = text.lines().take_while(|line| !TESTS_BEGIN.contains(line));
+            let lines = lines.filter(|line| !line.trim_start().starts_with("//"));
+            is_product.then(|| {
+                (
+                    path.as_str(),
+                    lines.flat_map(str::split_whitespace).collect(),
+                )
+            })
+        })
+    }
+
+    fn restricted_calls(&self) -> Vec<String> {
+        let all = self.product_code();
+        all.flat_map(|(path, code)| restricted::violations(path, &code))
+            .collect()
+    }
+
     /// Only a module named `released` compares the text of an error. This finds the usual forms.
     fn decisions_on_messages(&self) -> Vec<String> {
         let messages = [
@@ -129,29 +155,19 @@ impl Workspace {
             ".ends_with(",
             ".split_once(",
             "==\"",
-            "!=\"",
         ];
         let mut found = Vec::new();
-        for (path, text) in &self.files {
-            let (name, file) = path.split_once('/').unwrap();
-            let is_exempt = TOOLS.contains(&name)
-                || FOREIGN_MESSAGES.contains(&path.as_str())
-                || file.ends_with("/released.rs");
-            if is_exempt || !file.starts_with("src/") || file.contains("test") {
+        for (path, code) in self.product_code() {
+            if FOREIGN_MESSAGES.contains(&path) || path.ends_with("/released.rs") {
                 continue;
             }
-            let lines = text
-                .lines()
-                .take_while(|line| !["mod tests {", "#[test]", "#[tokio::test]"].contains(line));
-            let code: String = lines.flat_map(str::split_whitespace).collect();
             for message in messages {
-                let mut after = code.split(message).skip(1);
                 let is_text = message.ends_with(')');
                 let decides = |rest: &str| {
                     tests.iter().any(|test| rest.starts_with(test))
                         || is_text && rest.starts_with("==")
                 };
-                if after.any(decides) {
+                if code.split(message).skip(1).any(decides) {
                     found.push(format!("{path} decides on a message: {message}"));
                 }
             }

@@ -41,7 +41,7 @@ impl<F: FileSystem> Partition<F> {
         let (live, view) = (reader.live_segments().await?, reader.view());
         let start = view.start();
         if let Some(archive) = self.archive().filter(|_| self.is_replicated()) {
-            let state = archive.metadata.state();
+            let state = archive.metadata.applied();
             let first = state.partition(archive.view.id).map(|chain| {
                 let sealed = chain.sealed.front();
                 sealed.map_or(chain.active.base..reader.high_watermark(), |s| {

@@ -5,9 +5,9 @@
 //! - A deletion for a user calls `hide_records` or `expire_records`, so that it can be undone. Files go only after the
 //!   release is committed.
 //!   Checked by `trimmed_records_are_hidden_from_every_read_and_return`.
-//! - Clients read with `try_readable`. Background work that decides what is stored, such as compaction and uploads,
-//!   reads with `try_stored`. Otherwise it would drop records that can return.
-//!   Checked by `trimmed_records_are_hidden_from_every_read_and_return`.
+//! - Background work that decides what is stored, such as compaction and uploads, takes a `StoredReader`. Otherwise it
+//!   would drop records that can return.
+//!   Checked by `a_restricted_call_is_found_only_outside_its_modules`.
 
 use std::ops::Range;
 

@@ -177,7 +177,7 @@ impl<F: FileSystem> PartitionArchive<F> {
 
     async fn retain(
         &self,
-        reader: &PartitionReader<F>,
+        reader: &crate::StoredReader<F>,
         retention: Retention,
     ) -> anyhow::Result<()> {
         if reader.view().archive().segments.is_empty() {

@@ -24,6 +24,18 @@ pub struct Eviction {
     pub objects: Vec<TierObject>,
 }
 
+impl Eviction {
+    fn is_proven(&self, id: sq_meta::PartitionId, proofs: &[sq_remote::ReadBack]) -> bool {
+        #[cfg(feature = "mutants")]
+        if sq_replication::mutants::Mutant::EvictUnseen.is_planted() {
+            return true;
+        }
+        let mut pairs = self.objects.iter().zip(proofs);
+        proofs.len() == self.objects.len()
+            && pairs.all(|(object, proof)| proof.proves(id, object, &self.offsets))
+    }
+}
+
 /// The objects that hold `offsets`, if they reach that far and compaction has not outdated them.
 fn holding(view: &PartitionView, offsets: &Range<u64>) -> Option<Vec<TierObject>> {
     let objects = view.tier().from(offsets.start).iter();
@@ -119,13 +131,18 @@ impl<F: FileSystem> Partition<F> {
         Ok(objects.map(|objects| Eviction { offsets, objects }))
     }
 
-    /// Deletes the brokers' copy, after the objects were read back. `false` if the tier now has others.
+    /// Deletes the brokers' copy, given a proof for each object. `false` if the tier now has others.
     #[doc(hidden)]
     pub async fn evict(
         &self,
         archive: &PartitionArchive<F>,
         eviction: &Eviction,
+        proofs: &[sq_remote::ReadBack],
     ) -> anyhow::Result<bool> {
+        anyhow::ensure!(
+            eviction.is_proven(archive.view.id, proofs),
+            "an object was not read back from the bucket"
+        );
         let _guard = archive.deleting.lock().await;
         let (view, offsets) = (self.try_stored()?.view(), &eviction.offsets);
         // A download for compaction may have put earlier offsets back on the brokers.
@@ -216,7 +233,7 @@ impl<F: FileSystem> PartitionArchive<F> {
         let partition = self.view.id;
         let start = self
             .metadata
-            .state()
+            .applied()
             .partition(partition)
             .and_then(|chain| {
                 let is_deleted = chain.sealed.front()?.end <= live_start;

@@ -32,7 +32,11 @@ pub async fn import_standalone<F: FileSystem>(
     let was_imported =
         !data_dir.holds_topics() && has_replica_store(&*env.fs, data_dir.path()).await?;
     if data_dir.needs_import().await? && !was_imported {
-        if let Some((_, error)) = data_dir.move_all_held(&metadata.state()).await?.pop() {
+        if let Some((_, error)) = data_dir
+            .move_all_held(&metadata.applied().keep())
+            .await?
+            .pop()
+        {
             return Err(format!("cannot move a deleted topic's directory: {error}").into());
         }
         let imports = local_partitions(env, metadata);
@@ -48,7 +52,7 @@ pub async fn import_standalone<F: FileSystem>(
                 .map_err(|e| import.describe(&*e))?;
         }
     }
-    Ok(data_dir.finish_import(&metadata.state()).await?)
+    Ok(data_dir.finish_import(&metadata.applied().keep()).await?)
 }
 
 struct Import<'a, F: FileSystem> {
@@ -62,7 +66,7 @@ fn local_partitions<'a, F: FileSystem>(
     env: &'a PartitionEnv<F>,
     metadata: &'a Metadata<F>,
 ) -> Vec<Import<'a, F>> {
-    let (state, alone) = (metadata.state(), ReplicaSet::of(metadata.broker()));
+    let (state, alone) = (metadata.applied(), ReplicaSet::of(metadata.broker()));
     let mut imports = Vec::new();
     for topic in state.topics() {
         for (partition, chain) in (0..).zip(&topic.partitions) {
@@ -158,7 +162,7 @@ impl<F: FileSystem> Import<'_, F> {
 
     async fn copy(&self, replicator: &Replicator<F>) -> Result<()> {
         let Recovered { writer, state, .. } = self.recover().await?;
-        let Some(chain) = self.metadata.state().partition(self.id).cloned() else {
+        let Some(chain) = self.metadata.applied().partition(self.id).cloned() else {
             return Ok(());
         };
         let (log, end) = (writer.reader(), writer.next_offset());

@@ -60,7 +60,7 @@ impl Evidence {
     ) -> io::Result<Self> {
         let known = env.metadata.as_ref().and_then(|metadata| {
             let id = metadata.partition_id(&id.topic, id.partition)?;
-            let state = metadata.state();
+            let state = metadata.applied();
             let archived = state.archived_end(id);
             let sealed = state.partition(id)?.active.base.max(archived);
             Some((id, sealed, latest_start(&state, id)))
@@ -182,7 +182,7 @@ impl Evidence {
         if let Some(metadata) = &env.metadata
             && let Some(known) = metadata.partition_id(&id.topic, id.partition)
         {
-            metadata.state().check_may_lose(known.topic)?;
+            metadata.applied().check_may_lose(known.topic)?;
         }
         let requested = parse_offset(&content.unwrap_or_default()).ok_or_else(|| {
             format!(

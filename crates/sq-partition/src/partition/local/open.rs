@@ -243,7 +243,7 @@ fn report_start<F: FileSystem>(env: &PartitionEnv<F>, id: &PartitionId, writer: 
         return;
     };
     let known = metadata.partition_id(&id.topic, id.partition);
-    let state = metadata.state();
+    let state = metadata.applied();
     let known = known.and_then(|known| state.partition(known));
     let start = writer.reader().start_offset();
     if let Some(before) = known.map(|partition| partition.log_start)

@@ -46,7 +46,7 @@ pub(super) async fn check<F: FileSystem>(
     for name in oldest.iter().chain(&newest.filter(|_| newest != oldest)) {
         let path = directory.join(name.file_name());
         if let Some(segment) = Identity::read(&*env.fs, &path).await {
-            let checked = segment.check(&metadata.state(), id, twin.is_some());
+            let checked = segment.check(&metadata.applied(), id, twin.is_some());
             checked.map_err(|reason| format!("{}: {reason}", path.display()))?;
             is_own = true;
         }

@@ -101,7 +101,7 @@ fn client(more: &[(&str, &str)], mock: Option<&Mock>) -> Arc<Uploader> {
 fn upload(
     uploader: &Arc<Uploader>,
     bytes: usize,
-) -> (JoinHandle<std::io::Result<()>>, impl Drop + use<>) {
+) -> (JoinHandle<Result<(), StoreError>>, impl Drop + use<>) {
     let (chunks, received) = mpsc::channel(2);
     for chunk in [Some(vec![0; bytes].into()), None] {
         chunks.try_send(chunk).unwrap();
@@ -182,7 +182,10 @@ async fn a_server_that_hangs_is_named_as_the_cause() {
     let (upload, _guard) = upload(&uploader, 100_000);
     let read = download(&uploader.objects, &"k".into(), None).await;
     let write = upload.await.unwrap();
-    for reason in [explain(&read.unwrap_err()), explain(&write.unwrap_err())] {
+    for reason in [
+        read.unwrap_err().to_string(),
+        write.unwrap_err().to_string(),
+    ] {
         assert!(reason.starts_with("timed out: the bucket"), "{reason}");
     }
 }

@@ -153,7 +153,7 @@ impl Leader {
 
     pub(super) fn is_misplaced(&self, replicas: &ReplicaSet, busy: bool) -> bool {
         let (context, id) = (&self.context, self.log.id);
-        let assignment = context.cluster.state().assignment(id).cloned();
+        let assignment = context.cluster.applied().assignment(id).cloned();
         let demand = Demand {
             leader: context.cluster.id(),
             count: context.replica_count(id, self.config.replicas),
@@ -256,7 +256,7 @@ impl Leader {
         if matches!(&self.successor, Some((placed, _)) if *placed == ticket) {
             return;
         }
-        let (state, id) = (self.context.cluster.state(), meta_id(ticket.segment));
+        let (state, id) = (self.context.cluster.applied(), meta_id(ticket.segment));
         let placed = Some(Completion::Placed(ticket, trigger, self.now()));
         let replicas = self.log.place(id, self.config.replicas);
         let Some((replicas, chain)) = replicas.zip(state.partition(self.log.id)) else {

@@ -66,7 +66,7 @@ impl<F: FileSystem> Repair<F> {
         from: BrokerId,
     ) -> Result<(), ReplicaError> {
         let (me, health) = (self.context.cluster.id(), self.context.health());
-        let sealed = key.find_sealed(&self.context.cluster.state()).cloned();
+        let sealed = key.find_sealed(&self.context.cluster.applied()).cloned();
         let outdated = || ReplicaError::unavailable("the move no longer applies");
         let sealed = sealed.ok_or_else(outdated)?;
         let step = Step {
@@ -141,7 +141,7 @@ impl<F: FileSystem> Repair<F> {
         report: impl Fn(Result<(), CopyError>) + Send + Sync + 'static,
     ) {
         let (repair, key) = (Arc::clone(self), task.key);
-        let is_current = key.find_sealed(&self.context.cluster.state()) == Some(&task.sealed);
+        let is_current = key.find_sealed(&self.context.cluster.applied()) == Some(&task.sealed);
         if !is_current || !self.busy.lock().insert(key) {
             return;
         }
@@ -182,8 +182,8 @@ impl<F: FileSystem> Repair<F> {
             || kept.iter().any(|broker| !old.contains(broker))
             || old
                 .iter()
-                .all(|b| kept.contains(b) || context.cluster.state().is_removed(b))
-            || context.cluster.state().feature_level() < PLACEMENT_LEVEL
+                .all(|b| kept.contains(b) || context.cluster.applied().is_removed(b))
+            || context.cluster.applied().feature_level() < PLACEMENT_LEVEL
         {
             return false;
         }
@@ -264,7 +264,7 @@ impl<F: FileSystem> Repair<F> {
         };
         announce(0);
         let source = |offset| async move {
-            let is_paused = || context.cluster.state().is_balancing_paused();
+            let is_paused = || context.cluster.applied().is_balancing_paused();
             if is_move && (self.is_repair_waiting.load(Ordering::Relaxed) || is_paused()) {
                 return Err(ReplicaError::unavailable(
                     "the move gave way to a repair or a pause",
@@ -305,7 +305,7 @@ impl<F: FileSystem> Repair<F> {
 
     /// Whether a reassignment, a cancellation or an unpinning has made a move to this broker pointless.
     fn is_overruled(&self, key: SegmentKey, reason: Reason, from: Option<BrokerId>) -> bool {
-        let (state, me) = (self.context.cluster.state(), self.context.cluster.id());
+        let (state, me) = (self.context.cluster.applied(), self.context.cluster.id());
         let pin = state.assignment(key.partition());
         let is_pinned = |broker| pin.is_some_and(|pin| pin.replicas.contains(broker));
         match reason {

@@ -34,7 +34,7 @@ impl<F: FileSystem> Repair<F> {
             work.add(id);
         }
         let due = work.take(|| {
-            let state = context.cluster.state();
+            let state = context.cluster.applied();
             let all = partitions(&state).map(|(id, _)| id);
             all.chain(backlog.partitions()).collect()
         });
@@ -70,7 +70,7 @@ impl<F: FileSystem> Repair<F> {
     /// The partition's leader and active segment, if the replica of that here is damaged, or an open
     /// one is unverified.
     fn damaged_active(&self, id: PartitionId) -> Option<(BrokerId, SegmentKey)> {
-        let state = self.context.cluster.state();
+        let state = self.context.cluster.applied();
         let chain = state.partition(id)?;
         let key = SegmentKey::of(id, &chain.active.segment);
         let is_unverified = |segment| self.store.is_unverified(SegmentKey::of(id, segment));
@@ -80,7 +80,7 @@ impl<F: FileSystem> Repair<F> {
     }
 
     fn unsettled(&self, id: PartitionId, from: u64) -> Segments {
-        let state = self.context.cluster.state();
+        let state = self.context.cluster.applied();
         let all = due_segments(&state, id, from);
         let all = all.map(|sealed| (SegmentKey::of(id, &sealed.segment), sealed));
         // No size makes the difference between a settled and an unsettled segment.
@@ -95,7 +95,7 @@ impl<F: FileSystem> Repair<F> {
     /// checks during a copy keep its headroom.
     async fn ask_sizes(&self, found: &[(PartitionId, Segments)], backlog: &mut Backlog) {
         let (context, now) = (&self.context, self.context.node.now());
-        if context.cluster.state().feature_level() < PLACEMENT_LEVEL {
+        if context.cluster.applied().feature_level() < PLACEMENT_LEVEL {
             return;
         }
         let health = context.health();
@@ -176,7 +176,7 @@ impl<F: FileSystem> Repair<F> {
 
     fn publish(&self, backlog: &Backlog) {
         let (context, shortfall) = (&self.context, backlog.shortfall());
-        let may_offer = context.cluster.state().feature_level() >= EVIDENCE_LEVEL;
+        let may_offer = context.cluster.applied().feature_level() >= EVIDENCE_LEVEL;
         *self.unreplaced.lock() = backlog.offer(context.node.now()).filter(|_| may_offer);
         *context.work.room_waits.lock() = backlog.room_waits();
         let (segments, bytes) = (shortfall.segments, shortfall.bytes);
@@ -210,7 +210,7 @@ impl<F: FileSystem> Repair<F> {
         if self.is_damaged_here(key, sealed) {
             damaged_bytes = Some(self.store.size(key).await);
         }
-        let state = self.context.cluster.state();
+        let state = self.context.cluster.applied();
         self.plan(&state, key, sealed, (bytes, damaged_bytes))
     }
 

@@ -58,7 +58,7 @@ impl<F: FileSystem> Repair<F> {
         let former = self
             .context
             .cluster
-            .state()
+            .applied()
             .former_factor(task.key.partition().topic);
         let (health, replicas) = (self.context.health(), &task.sealed.segment.replicas);
         former.is_some_and(|former| live >= former.max(replicas.len()))

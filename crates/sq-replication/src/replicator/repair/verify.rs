@@ -72,7 +72,7 @@ impl<F: FileSystem> Repair<F> {
         let mut all = Vec::new();
         for id in self.store.unverified_partitions() {
             tokio::task::consume_budget().await;
-            let state = self.context.cluster.state();
+            let state = self.context.cluster.applied();
             let segments: Vec<_> = due_segments(&state, id, 0).collect();
             for (age, sealed) in segments.into_iter().rev().enumerate() {
                 let location = Location::sealed(id, sealed);

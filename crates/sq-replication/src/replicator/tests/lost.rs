@@ -1,8 +1,9 @@
-//! A segment whose only replica is decommissioned.
+//! A segment whose only replica is decommissioned, or moves.
 
-use sq_meta::{BrokerId, MemberState, Operation};
+use sq_meta::{BrokerId, MemberState, Operation, ReplicaSet};
 
-use super::cluster::{TestCluster, pass};
+use super::cluster::{TestCluster, id, pass};
+use crate::model::segment::Location;
 use crate::{LogError, ReplicaError};
 
 /// Offset `n` has the timestamp `10 * n`. Offset 1 is on broker 3 alone, which is then killed.
@@ -57,4 +58,34 @@ async fn retention_passes_a_lost_segment() {
     let cluster = start().await;
     decommission(&cluster).await;
     assert_eq!(cluster.retain(1).await, 3);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_read_follows_a_segment_that_has_moved() {
+    let mut cluster = start().await;
+    cluster.boot(3).await;
+    let sealed = cluster
+        .world
+        .node(2)
+        .state()
+        .partition(id())
+        .unwrap()
+        .sealed
+        .clone();
+    let before = Location::sealed(
+        id(),
+        sealed.iter().find(|s| s.base == 1 && s.end == 2).unwrap(),
+    );
+    assert_eq!(before.replicas, ReplicaSet::of(BrokerId(3)));
+    let drain = Operation::SetMemberState {
+        broker: BrokerId(3),
+        state: MemberState::Draining,
+        force: false,
+    };
+    cluster.world.node(0).propose(drain).await.unwrap();
+    pass(60).await;
+    cluster.kill(3).await;
+    decommission(&cluster).await;
+    let entries = cluster.replicator(2).context.read(&before, 1, 1).await;
+    assert_eq!(entries.unwrap()[0].offset, 1);
 }

@@ -1,4 +1,4 @@
-//! An in-memory [`Network`] whose hosts can be cut off.
+//! An in-memory [`Network`] for sq's own tests. It works while time is paused, and its hosts can be cut off.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -7,22 +7,26 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use parking_lot::Mutex;
-use sq_sim::{Listener, Network, Stream};
 use tokio::io::{DuplexStream, copy_bidirectional, duplex};
 use tokio::sync::{mpsc, watch};
 
+use crate::{Listener, Network, Stream};
+
 type Listeners = BTreeMap<String, (usize, mpsc::UnboundedSender<DuplexStream>)>;
 
+/// Clones share their listeners.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct TestNetwork {
+pub struct TestNetwork {
     host: usize,
     listeners: Arc<Mutex<Listeners>>,
     isolated: watch::Sender<BTreeSet<usize>>,
     held: watch::Sender<BTreeSet<(usize, usize)>>,
+    blocked: Arc<Mutex<BTreeSet<(usize, usize)>>>,
 }
 
 impl TestNetwork {
-    pub(crate) fn host(&self, host: usize) -> Arc<dyn Network> {
+    /// The network as one host sees it.
+    pub fn host(&self, host: usize) -> Arc<dyn Network> {
         Arc::new(Self {
             host,
             ..self.clone()
@@ -30,19 +34,25 @@ impl TestNetwork {
     }
 
     /// Makes a host name lead to the current listener at `address`.
-    pub(crate) fn alias(&self, name: &str, address: &str) {
+    pub fn alias(&self, name: &str, address: &str) {
         let mut listeners = self.listeners.lock();
-        let listener = listeners[address].clone();
-        listeners.insert(name.to_owned(), listener);
+        if let Some(listener) = listeners.get(address).cloned() {
+            listeners.insert(name.to_owned(), listener);
+        }
     }
 
     /// Cuts off exactly these hosts. Their existing connections go silent for good.
-    pub(crate) fn isolate(&self, hosts: &[usize]) {
+    pub fn isolate(&self, hosts: &[usize]) {
         self.isolated.send_replace(hosts.iter().copied().collect());
     }
 
+    /// Like a firewall, drops new connections from the first host of a pair to the second.
+    pub fn block(&self, links: &[(usize, usize)]) {
+        *self.blocked.lock() = links.iter().copied().collect();
+    }
+
     /// Holds the data of exactly the connections that the first host of a pair opens to the second.
-    pub(crate) fn hold(&self, links: &[(usize, usize)]) {
+    pub fn hold(&self, links: &[(usize, usize)]) {
         self.held.send_replace(links.iter().copied().collect());
     }
 }
@@ -54,12 +64,16 @@ impl Network for TestNetwork {
         self.listeners
             .lock()
             .insert(address.to_owned(), (self.host, sender));
-        Ok(Box::new(TestListener(address.parse().unwrap(), incoming)))
+        let address = address.parse().map_err(io::Error::other)?;
+        Ok(Box::new(TestListener(address, incoming)))
     }
 
     async fn connect(&self, address: &str) -> io::Result<Box<dyn Stream>> {
         let refused = io::ErrorKind::ConnectionRefused;
         let (to, listener) = self.listeners.lock().get(address).cloned().ok_or(refused)?;
+        if self.blocked.lock().contains(&(self.host, to)) {
+            std::future::pending::<()>().await;
+        }
         let ((client, mut near), (mut far, server)) = (duplex(1 << 16), duplex(1 << 16));
         listener.send(server).map_err(|_| refused)?;
         let (from, mut isolated) = (self.host, self.isolated.subscribe());
