@@ -77,7 +77,7 @@ run_stage() {
   echo "=== $name: $result"
 }
 
-# Prints each stage's time, every failure and the count of tests. Fails if a stage did.
+# end_stages [COMMAND]: prints each stage's time, the command's output, every failure and the count of tests. Fails if a stage did.
 end_stages() {
   local name file elapsed user system failed=()
   wait
@@ -88,6 +88,7 @@ end_stages() {
     printf '%-20s %10d %8d  %s\n' "$name" "$elapsed" $((user + system)) "$(<"$file.result")"
     [[ $(<"$file.result") == ok* ]] || failed+=("$name")
   done
+  (($# == 0)) || { echo && "$@"; } || true
   for name in "${failed[@]}"; do
     file=$LOGS/${name// /-}.log
     printf '\n=== %s failed; see %s\n' "$name" "$file"
