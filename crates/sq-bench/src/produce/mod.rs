@@ -137,6 +137,8 @@ fn on_one_broker(
         )?;
     }
     words.extend(["--subjects=sq", "--modes=standalone"].map(OsString::from));
+    // The chart of a full comparison must not be overwritten.
+    words.push("--plot=/dev/null".into());
     words.push(format!("--rounds={rounds}").into());
     words.extend(broker.words());
     run_kafka(words)
