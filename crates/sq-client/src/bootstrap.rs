@@ -54,7 +54,7 @@ pub async fn connect_to_any(
     loop {
         attempts.extend(untried.next().map(|address| async move {
             let mut connection = Connection::open(dialer, address).await?;
-            let is_good = addresses.len() == 1 || has_controller(&mut connection).await;
+            let is_good = addresses.len() == 1 || has_controller(&mut connection).await?;
             Ok((address, is_good.then_some(connection)))
         }));
         let is_last_chance = last_choice.is_some() && untried.len() == 0;
@@ -88,9 +88,12 @@ pub async fn connect_to_any(
     })
 }
 
-/// A broker that waits for a quorum closes the connection instead.
-async fn has_controller(connection: &mut Connection) -> bool {
+async fn has_controller(connection: &mut Connection) -> Result<bool, ClientError> {
     let request = MetadataRequest::default().with_topics(Some(Vec::new()));
-    let metadata = connection.call(&request).await;
-    metadata.is_ok_and(|metadata| metadata.controller_id.0 >= 0)
+    match connection.call(&request).await {
+        Ok(metadata) => Ok(metadata.controller_id.0 >= 0),
+        Err(error @ ClientError::Timeout { .. }) => Err(error),
+        // A broker that waits for a quorum closes the connection.
+        Err(_) => Ok(false),
+    }
 }

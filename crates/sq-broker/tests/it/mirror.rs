@@ -92,7 +92,8 @@ fn share_groups_and_their_settings_move_and_filters_add_up() {
     old("config set share.delivery.count.limit=3 --group workers");
     old("config set share.auto.offset.reset=earliest --group later");
     let file = dir.path().join("source.properties");
-    std::fs::write(&file, format!("bootstrap.servers={}", source.address)).unwrap();
+    // With several addresses, a mirror also asks each for its controller.
+    std::fs::write(&file, format!("bootstrap.servers={0},{0}", source.address)).unwrap();
     let filters = "--exclude-topics x --groups workers,later,typo";
     new(&format!(
         "mirror create old --source-config {} {filters}",

@@ -179,3 +179,14 @@ fn a_bootstrap_broker_without_a_controller_is_the_last_choice() {
     assert_eq!(chosen(&[1, 3], &[3]), (address(1), 2));
     assert_eq!(chosen(&[1], &[]), (address(1), 0));
 }
+
+#[test]
+fn bootstrap_brokers_that_hang_cost_one_timeout() {
+    let brokers = Brokers::new(|_| Reply::Nothing);
+    let error = end_offset(&brokers, &[1, 2]).unwrap_err().to_string();
+    assert!(
+        error.ends_with("b2:9092 did not answer within 10s"),
+        "{error}"
+    );
+    assert_eq!(brokers.clock.elapsed().as_secs(), 10);
+}
