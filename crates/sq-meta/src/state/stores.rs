@@ -4,9 +4,23 @@
 
 use super::{MetaState, PartitionId, Segment};
 
-/// In the order in which a purge checks them.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Store {
+/// Declares [`Store`] and its list together, so that none is left out.
+macro_rules! stores {
+    ($($(#[$doc:meta])* $name:ident,)*) => {
+        /// In the order in which a purge checks them.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+        pub enum Store {
+            $($(#[$doc])* $name,)*
+        }
+
+        impl Store {
+            /// Every store.
+            pub const ALL: &[Self] = &[$(Self::$name),*];
+        }
+    };
+}
+
+stores! {
     /// The segments that hold records as they were appended.
     LiveLog,
     /// The segments that compaction has written or is writing.
@@ -23,24 +37,11 @@ pub enum Store {
     Bucket,
 }
 
-impl Store {
-    /// Every store.
-    pub const ALL: [Self; 7] = [
-        Self::LiveLog,
-        Self::Archive,
-        Self::Deleted,
-        Self::StagingLog,
-        Self::Journal,
-        Self::SetAside,
-        Self::Bucket,
-    ];
-}
-
 impl MetaState {
     /// Every segment of a partition that has replicas.
     pub(super) fn all_segments(&self, id: PartitionId) -> impl Iterator<Item = &Segment> {
         let chain = self.partition(id);
-        Store::ALL.into_iter().flat_map(move |store| {
+        Store::ALL.iter().flat_map(move |store| {
             let (live, archived) = match store {
                 Store::LiveLog => (chain, None),
                 Store::Archive => (None, chain),

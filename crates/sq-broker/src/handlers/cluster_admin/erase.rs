@@ -62,7 +62,7 @@ pub(crate) async fn erase<F: FileSystem>(
     broker.meta.settle().await?;
     broker.topics.reconcile().await;
     let mut left = Vec::new();
-    for store in Store::ALL {
+    for &store in Store::ALL {
         match store {
             // A partition checks its archive together with its live log.
             Store::Archive => {}
