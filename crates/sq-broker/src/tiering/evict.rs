@@ -7,7 +7,8 @@
 //! Rules:
 //! - Delete from the brokers only what was just read back, because the bucket may have lost an object. `evict` takes
 //!   the proofs. Compaction waits for the tier's commit.
-//!   Checked by `local_retention_waits_until_the_bucket_returns_the_records` and the planted bug `EvictUnseen`.
+//!   Checked by `local_retention_waits_until_the_bucket_returns_the_records`,
+//!   `an_eviction_needs_the_proof_of_each_object_and_of_its_offsets` and the planted bug `EvictUnseen`.
 
 use anyhow::{Result, ensure};
 use sq_sim::FileSystem;

@@ -98,6 +98,48 @@ async fn local_retention_waits_until_the_bucket_returns_the_records() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn an_eviction_needs_the_proof_of_each_object_and_of_its_offsets() {
+    let fixture = Fixture::uploaded(1, &[]).await;
+    let partition = fixture.partition();
+    let archive = partition.archive().unwrap();
+    let retention = sq_storage::Retention {
+        max_bytes: Some(0),
+        max_age: None,
+    };
+    let planned = partition.plan_eviction(archive, retention, u64::MAX).await;
+    let eviction = planned.unwrap().unwrap();
+    let read_back = async |offsets: &Range<u64>| {
+        let mut proofs = Vec::new();
+        for object in &eviction.objects {
+            let proof = fixture
+                .tiering()
+                .read_back(archive.view.id, object, offsets, None);
+            proofs.push(proof.await.unwrap());
+        }
+        proofs
+    };
+    let mut proofs = read_back(&eviction.offsets).await;
+    let of_other_offsets = read_back(&(1..eviction.offsets.end)).await;
+    proofs.reverse();
+    for wrong in [&[], &proofs[..], &of_other_offsets] {
+        partition
+            .evict(archive, &eviction, wrong)
+            .await
+            .unwrap_err();
+    }
+    proofs.reverse();
+    let too_few = proofs.split_last().unwrap().1;
+    partition
+        .evict(archive, &eviction, too_few)
+        .await
+        .unwrap_err();
+    assert_eq!(fixture.local().await, 0..80);
+
+    assert!(partition.evict(archive, &eviction, &proofs).await.unwrap());
+    assert_eq!(fixture.local().await.start, eviction.offsets.end);
+}
+
+#[tokio::test(start_paused = true)]
 async fn local_retention_first_uploads_a_missing_or_corrupt_object_again() {
     let fixture = Fixture::uploaded(2, &[]).await;
     let keys = fixture.keys("/data/");
