@@ -11,6 +11,7 @@ pub(super) mod scrub;
 use std::collections::{BTreeSet, VecDeque};
 use std::io;
 use std::path::{Path, PathBuf};
+use std::pin::Pin;
 use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
@@ -391,7 +392,15 @@ impl Backlog {
     }
 
     /// Runs queued jobs in order until one fails. The next call retries that job.
-    pub(super) async fn run<F: FileSystem>(&self, fs: &Arc<F>) -> Result<()> {
+    /// Boxed, so that its callers share one copy of the code.
+    pub(super) fn run<'a, F: FileSystem>(
+        &'a self,
+        fs: &'a Arc<F>,
+    ) -> Pin<Box<dyn Future<Output = Result<()>> + Send + 'a>> {
+        Box::pin(self.run_queued(fs))
+    }
+
+    async fn run_queued<F: FileSystem>(&self, fs: &Arc<F>) -> Result<()> {
         let mut manifest = self.manifest.lock().await;
         loop {
             let Some(next) = self.next() else {
