@@ -14,6 +14,7 @@ use sq_config::dynamic::{LONGEST_KEYS, Layers};
 use sq_config::{GroupConfig, Settings};
 use sq_meta::internal::{Scope, Values, amount_kept};
 use sq_meta::{BrokerId, MetaState};
+use sq_sim::CollectMap;
 use tokio::sync::watch;
 
 #[derive(Debug)]
@@ -117,7 +118,7 @@ impl DynamicSettings {
                 keepers.insert(key, broker.0);
                 Some((key.to_owned(), value.clone()))
             });
-            let longest = &longest.collect();
+            let longest = &longest.collect_map();
             let current = [
                 state.defaults(),
                 overrides.of(&cluster),

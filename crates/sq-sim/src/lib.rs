@@ -105,6 +105,7 @@
 //! [trace]: InMemoryFileSystem::trace
 
 mod clock;
+mod collect;
 mod compat;
 mod draws;
 mod durable_dir;
@@ -126,6 +127,8 @@ pub mod test_network;
 mod virtual_clock;
 
 pub use clock::{Clock, Instant, SystemClock};
+#[doc(hidden)]
+pub use collect::CollectMap;
 pub use durable_dir::create_dir_durably;
 pub use error::{PathError, is_out_of_handles, os_error_number};
 pub use fs::{

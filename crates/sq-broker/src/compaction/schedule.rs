@@ -15,6 +15,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use sq_meta::PartitionId;
+use sq_sim::CollectMap;
 
 /// Sizes from 16 GiB on share a lane. Each running pass holds a few MiB of buffers.
 const LARGEST_CLASS: u32 = 6;
@@ -70,7 +71,9 @@ pub(super) fn choose(
             best.insert(lane, (priority, id));
         }
     }
-    best.into_iter().map(|(lane, (_, id))| (lane, id)).collect()
+    best.into_iter()
+        .map(|(lane, (_, id))| (lane, id))
+        .collect_map()
 }
 
 /// The most that a new key map may take while others hold `used_bytes`. It leaves room for a pass that

@@ -1,7 +1,5 @@
 //! The `CreateTopics` handler.
 
-use std::collections::BTreeMap;
-
 use kafka_protocol::messages::create_topics_request::{CreatableReplicaAssignment, CreatableTopic};
 use kafka_protocol::messages::create_topics_response::{
     CreatableTopicConfigs, CreatableTopicResult,
@@ -11,7 +9,7 @@ use sq_config::{REPLICATION_FACTOR, TopicConfigError, TopicOverrides};
 use sq_meta::MAX_REPLICAS;
 use sq_partition::metadata::MetaError;
 use sq_protocol::ResponseError;
-use sq_sim::FileSystem;
+use sq_sim::{CollectMap, FileSystem};
 use sq_storage::TopicName;
 use uuid::Uuid;
 
@@ -97,7 +95,7 @@ async fn create<F: FileSystem>(
         .configs
         .iter()
         .map(|c| (c.name.as_str(), c.value.as_deref()));
-    let overrides = TopicOverrides::from_pairs(pairs.collect::<BTreeMap<_, _>>())
+    let overrides = TopicOverrides::from_pairs(pairs.collect_map())
         .map_err(|e| (ResponseError::InvalidConfig, e.to_string()))?;
     let partitions = partitions(broker, &topic)?;
     let assigned = assigned(broker, &mut topic.assignments)

@@ -17,7 +17,7 @@ use sq_meta::{BrokerId, PartitionId};
 pub(super) use sq_replication::internal::Unanswered;
 use sq_replication::internal::{Codec, QUERY_TAG, Service};
 use sq_replication::peer::Lane;
-use sq_sim::{FileSystem, Instant};
+use sq_sim::{CollectMap, FileSystem, Instant};
 use tokio::sync::Semaphore;
 
 use super::health::ClusterView;
@@ -199,7 +199,7 @@ impl<F: FileSystem> Inspector<F> {
             .collect();
         ids.insert(self.broker.meta.broker());
         let answers = join_all(ids.iter().map(|id| self.try_ask(*id, query))).await;
-        ids.into_iter().zip(answers).collect()
+        ids.into_iter().zip(answers).collect_map()
     }
 
     pub(super) async fn offsets(self: &Arc<Self>, topics: BTreeSet<String>) -> Offsets {
@@ -228,7 +228,7 @@ impl<F: FileSystem> Inspector<F> {
             let ranges = (0..count).map(|index| offsets.get(&name, index)).collect();
             Some((name, ranges))
         });
-        ranges.collect()
+        ranges.collect_map()
     }
 
     pub(super) async fn measure_shares(&self, groups: &mut [GroupSummary]) {
@@ -318,9 +318,9 @@ impl<F: FileSystem> Inspector<F> {
                         (reader.start_offset(), reader.high_watermark()),
                     ))
                 });
-            Some((name, led.collect()))
+            Some((name, led.collect_map()))
         });
-        Offsets(offsets.collect())
+        Offsets(offsets.collect_map())
     }
 
     fn local_backlogs(&self, names: &BTreeSet<String>) -> Backlogs {
@@ -385,7 +385,7 @@ impl<F: FileSystem> Inspector<F> {
                 .unwrap_or_else(|| local.sum());
             (topic.record.name.to_string(), bytes)
         });
-        sizes.collect()
+        sizes.collect_map()
     }
 
     async fn local_timeline(&self, topic: &str, index: u32) -> Option<Value> {

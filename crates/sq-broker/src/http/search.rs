@@ -17,6 +17,7 @@ use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use serde::{Deserialize, Serialize};
 use sq_protocol::batch::Record;
+use sq_sim::CollectMap;
 
 use super::decode::{Decoder, Format, Outcome};
 use super::export::{PART_BYTES, Part};
@@ -276,7 +277,11 @@ impl Search {
         };
         Page {
             rows: Vec::new(),
-            partitions: self.partitions.keys().map(|id| (*id, progress())).collect(),
+            partitions: self
+                .partitions
+                .keys()
+                .map(|id| (*id, progress()))
+                .collect_map(),
         }
     }
 

@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use sq_coordinator::group::{GroupSummary, LogRanges, SHARE};
 use sq_coordinator::share::{self, PartitionStatus, Totals};
 use sq_meta::{BrokerId, PartitionId};
-use sq_sim::FileSystem;
+use sq_sim::{CollectMap, FileSystem};
 
 use super::health::{ClusterView, Health};
 use super::inspector::{Backlog, Backlogs, Inspector, Query, Unanswered, Usage};
@@ -117,7 +117,10 @@ impl<'a, F: FileSystem> View<'a, F> {
             (None, None)
         };
         let usage = self.usage().await;
-        let disks: BTreeMap<_, _> = usage.iter().map(|(id, usage)| (id.0, usage.disk)).collect();
+        let disks = usage
+            .iter()
+            .map(|(id, usage)| (id.0, usage.disk))
+            .collect_map();
         let topics = self.visible_topics();
         let health = self.count_health(&topics);
         let topics = self.topic_rows(topics, &usage).await;
@@ -231,7 +234,7 @@ impl<'a, F: FileSystem> View<'a, F> {
             .cluster
             .brokers()
             .map(|id| (id.0, self.cluster.is_alive(id)))
-            .collect();
+            .collect_map();
         Some(json!({
             "health": partition.health,
             "leader": chain.leader.0,
@@ -331,7 +334,7 @@ impl<'a, F: FileSystem> View<'a, F> {
             .into_values()
             .flatten()
             .map(|group| (group.id.clone(), group))
-            .collect();
+            .collect_map();
         let mut groups: Vec<_> = groups.into_values().collect();
         groups.retain_mut(|group| {
             group.retain_topics(|name| topic.is_none_or(|topic| topic == name));

@@ -7,6 +7,7 @@ use std::time::Duration;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::histogram::Histogram;
 use sq_protocol::table::ApiId;
+use sq_sim::CollectMap;
 
 use super::{Exposition, latency_histogram};
 
@@ -61,7 +62,7 @@ impl Default for RequestMetrics {
             apis: ApiId::ALL
                 .iter()
                 .map(|api| (api.key(), new(format!("{api:?}"))))
-                .collect(),
+                .collect_map(),
             connections: Arc::default(),
         }
     }

@@ -15,7 +15,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use sq_config::Settings;
 use sq_security::Principal;
-use sq_sim::{Clock, Instant};
+use sq_sim::{Clock, CollectMap, Instant};
 use sq_util::log_throttle::LogThrottle;
 
 use super::connections::{Activity, Closure, Connections, IDLE};
@@ -212,7 +212,7 @@ impl Slots {
     /// The addresses and their numbers of connections, the largest first.
     pub(super) fn addresses(&self) -> Vec<(IpAddr, usize)> {
         let table = self.table.lock();
-        let mut counts: BTreeMap<_, _> = table.logins.counts().collect();
+        let mut counts = table.logins.counts().collect_map();
         for (address, count) in table.by_address.largest() {
             *counts.entry(*address).or_default() += count;
         }

@@ -17,7 +17,7 @@ use sq_meta::internal::MIRROR_SERVICE_LEVEL;
 use sq_replication::Replicator;
 use sq_replication::internal::{Codec, Service, Unanswered};
 use sq_replication::peer::Lane;
-use sq_sim::FileSystem;
+use sq_sim::{CollectMap, FileSystem};
 
 /// Covers a handshake with each of two secrets.
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -115,7 +115,7 @@ pub(super) fn serve<F: FileSystem>(replicator: &Arc<Replicator<F>>) {
         let peers = request.peers.into_iter().map(BrokerId).collect();
         Box::pin(async move {
             let failures = cluster.check_connections(&peers).await.into_iter();
-            let failures = failures.map(|(id, cause)| (id.0, cause)).collect();
+            let failures = failures.map(|(id, cause)| (id.0, cause)).collect_map();
             Some(Response { failures })
         })
     });

@@ -6,7 +6,7 @@ use sq_meta::{BrokerId, MemberState, MetaState, PartitionId, ReplicaSet, Segment
 use sq_replication::Replicator;
 use sq_replication::internal::{Reason, Stage};
 use sq_replication::membership::{Cluster, Liveness, Quorum};
-use sq_sim::FileSystem;
+use sq_sim::{CollectMap, FileSystem};
 
 use super::connections::Connections;
 use crate::cluster::coverage::CoverageCache;
@@ -99,7 +99,10 @@ impl Survey {
             without_room: replicator.shortfall().segments,
             partitions: BTreeMap::new(),
         };
-        let counts: BTreeMap<_, _> = topics.all().map(|t| (t.record.id, t.replicas)).collect();
+        let counts = topics
+            .all()
+            .map(|t| (t.record.id, t.replicas))
+            .collect_map();
         for topic in state.topics().filter(|topic| !topic.name.is_held()) {
             for (partition, chain) in (0..).zip(&topic.partitions) {
                 // A topic that was just created has not been opened here yet.
@@ -250,5 +253,5 @@ fn members(
         };
         (member.id, described)
     });
-    described.collect()
+    described.collect_map()
 }

@@ -43,7 +43,7 @@ use sq_partition::metadata::Metadata;
 use sq_protocol::backup::{UploadStatus, Uploads};
 use sq_protocol::batch::decoding::Decoding;
 use sq_remote::{Keys, Remote};
-use sq_sim::{Clock, FileSystem};
+use sq_sim::{Clock, CollectMap, FileSystem};
 use sq_storage::Retention;
 use sq_storage::scheduler::IoClass;
 use sq_util::log_throttle::LogThrottle;
@@ -240,13 +240,13 @@ impl<F: FileSystem> Tiering<F> {
         let mut all = self.remote.suspects.lock();
         let mut own: BTreeMap<_, _> = all
             .extract_if((id, 0)..=(id, u64::MAX), |_, _| true)
-            .collect();
+            .collect_map();
         if own.is_empty() {
             return BTreeMap::new();
         }
         let objects = tier.objects.iter().chain(&tier.state);
         let listed = objects.filter_map(|object| Some((object.id, own.remove(&(id, object.id))?)));
-        let listed: BTreeMap<_, _> = listed.collect();
+        let listed = listed.collect_map();
         all.extend(
             listed
                 .iter()

@@ -11,7 +11,7 @@ use sq_meta::{MetaState, PartitionId, ProposeError, Rejection, TopicId};
 use sq_protocol::admin_failure::Failure;
 use sq_protocol::undo::{Held, Lifted, UndoRequest, Undone, UndonePartition};
 use sq_sim::task::timeout;
-use sq_sim::{Clock, FileSystem};
+use sq_sim::{Clock, CollectMap, FileSystem};
 use sq_storage::TopicName;
 use sq_util::quote::quote;
 
@@ -281,7 +281,10 @@ async fn restore_records<F: FileSystem>(
     );
     let (configs, lifted) = settings_for(topics, topic, &records);
     if !request.dry_run {
-        let starts = before.keys().map(|partition| (*partition, from)).collect();
+        let starts = before
+            .keys()
+            .map(|partition| (*partition, from))
+            .collect_map();
         let change = UndoChange::RestoreRecords {
             topic: id,
             starts,

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use sq_meta::BrokerId;
-use sq_sim::Instant;
+use sq_sim::{CollectMap, Instant};
 
 use super::Cluster;
 
@@ -41,7 +41,7 @@ impl Cluster {
                 checks.push(async move { Some((peer, self.connection_failure(peer).await?)) });
             }
         }
-        join_all(checks).await.into_iter().flatten().collect()
+        join_all(checks).await.into_iter().flatten().collect_map()
     }
 
     /// The number of live brokers to which this one cannot open a new connection.

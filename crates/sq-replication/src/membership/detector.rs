@@ -15,6 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use sq_meta::BrokerId;
+use sq_sim::CollectMap;
 
 use super::one_way::{Link, cut_off};
 use super::{Liveness, TICK};
@@ -87,7 +88,7 @@ impl Detector {
         };
         Self {
             own_id,
-            peers: members.iter().map(|id| (*id, peer(id))).collect(),
+            peers: members.iter().map(|id| (*id, peer(id))).collect_map(),
             finds_cuts: false,
         }
     }

@@ -23,8 +23,8 @@ use std::time::Duration;
 
 use futures_util::future::{join, join_all};
 use sq_meta::BrokerId;
-use sq_sim::Network;
 use sq_sim::task::timeout;
+use sq_sim::{CollectMap, Network};
 
 use super::Cluster;
 use super::admission::{Admission, Exclusion};
@@ -162,7 +162,7 @@ impl Cluster {
         let answers = join_all(book.keys().map(|id| self.greet(*id))).await;
         let answers = book.keys().copied().zip(answers);
         let answers = answers.filter_map(|(id, answer)| Some((id, answer?)));
-        let leads = leads(self.id(), &book, &answers.collect());
+        let leads = leads(self.id(), &book, &answers.collect_map());
         // A broker whose metadata is old may know none of the current members.
         if leads.is_empty() && is_settled() {
             return Found::new();
@@ -185,7 +185,7 @@ impl Cluster {
             return Some(Book::new());
         };
         let entries = by_broker.into_iter();
-        Some(entries.map(|(id, to)| (BrokerId(id), to)).collect())
+        Some(entries.map(|(id, to)| (BrokerId(id), to)).collect_map())
     }
 
     /// Answers a searcher. Catching up with old metadata may have overwritten its address.
@@ -193,7 +193,7 @@ impl Cluster {
         self.inner.endpoint.set_address(from, address);
         let entries = self.other_addresses().into_iter();
         Addresses {
-            by_broker: entries.map(|(id, address)| (id.0, address)).collect(),
+            by_broker: entries.map(|(id, address)| (id.0, address)).collect_map(),
         }
     }
 }

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use sq_meta::MetaState;
-use sq_sim::{EntryKind, FileSystem};
+use sq_sim::{CollectMap, EntryKind, FileSystem};
 use tokio::sync::OnceCell;
 
 const CHUNK_BYTES: u64 = 1 << 20;
@@ -77,7 +77,7 @@ pub async fn newer_logs(
     let copies = entries.filter_map(|entry| Some((revision_of(entry.name.to_str()?)?, entry.name)));
     let newer: BTreeMap<_, _> = copies
         .filter(|(revision, _)| state.lacks_changes_of(*revision))
-        .collect();
+        .collect_map();
     Ok(newer.values().rev().map(|name| parent.join(name)).collect())
 }
 

@@ -10,12 +10,12 @@
 //! Invariant: the controller starts a change of voters only if a majority of the new set is alive
 //! and caught up.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use sq_meta::{BrokerId, MemberState, QuorumChange, QuorumStatus};
-use sq_sim::FileSystem;
 use sq_sim::task::timeout;
+use sq_sim::{CollectMap, FileSystem};
 
 use super::detector::Detector;
 use super::messages::{Request, Response};
@@ -81,7 +81,7 @@ impl Cluster {
         let mut voters = self.best_voters(status, target, has_caught_up)?;
         // If the controller should go, it resigns and its successor removes it.
         voters.insert(self.id());
-        let alive: BTreeMap<_, _> = self.inner.detector.lock().as_ref()?.alive().collect();
+        let alive = self.inner.detector.lock().as_ref()?.alive().collect_map();
         let usable = voters
             .iter()
             .filter(|id| **id == self.id() || (alive.contains_key(id) && has_caught_up(**id)));
@@ -103,7 +103,7 @@ impl Cluster {
         }
         let detector = self.inner.detector.lock();
         let detector = detector.as_ref()?;
-        let alive: BTreeMap<_, _> = detector.alive().collect();
+        let alive = detector.alive().collect_map();
         let is_lost = |id| {
             detector.silence(id) >= VOTER_GRACE || detector.has_left(id) || self.is_replaced(id)
         };

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use sq_meta::BrokerId;
+use sq_sim::CollectMap;
 use sq_sim::task::timeout;
 
 use super::messages::{Request, Response};
@@ -29,7 +30,7 @@ impl Cluster {
                 probes.push(async move { (id, id == self.id() || self.answers(id).await) });
             }
         }
-        join_all(probes).await.into_iter().collect()
+        join_all(probes).await.into_iter().collect_map()
     }
 
     async fn answers(&self, id: BrokerId) -> bool {

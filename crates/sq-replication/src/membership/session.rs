@@ -17,7 +17,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use sq_meta::{BrokerId, Member, MemberState, MetaState};
-use sq_sim::{FileSystem, Instant};
+use sq_sim::{CollectMap, FileSystem, Instant};
 
 use super::controller::{HEARTBEAT_INTERVAL, backoff};
 use super::discovery::SEARCH_AFTER;
@@ -91,7 +91,7 @@ impl<F: FileSystem> Service<F> {
     pub(super) async fn follow_members(self, stored: Option<Arc<MetaState>>) {
         let cluster = &self.cluster;
         let members = stored.iter().flat_map(|state| state.members());
-        let mut known: KnownMembers = members.map(|one| (one.id, Arc::clone(one))).collect();
+        let mut known: KnownMembers = members.map(|one| (one.id, Arc::clone(one))).collect_map();
         let stored_revision = stored.map_or(0, |state| state.revision());
         let (mut state, mut liveness) = (cluster.watch(), cluster.liveness());
         loop {

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sq_meta::BrokerId;
+use sq_sim::CollectMap;
 
 use super::Cluster;
 use super::stall::Writes;
@@ -51,13 +52,15 @@ impl Cluster {
     pub(crate) fn verdicts(&self) -> BTreeMap<BrokerId, Slowness> {
         let reports = self.inner.usage.lock();
         let verdicts = reports.timings.verdicts.iter();
-        verdicts.map(|(id, slow)| (BrokerId(*id), *slow)).collect()
+        verdicts
+            .map(|(id, slow)| (BrokerId(*id), *slow))
+            .collect_map()
     }
 
     /// Sets what the controller's next views say.
     pub(crate) fn publish_verdicts(&self, verdicts: &BTreeMap<BrokerId, Slowness>) {
         let verdicts = verdicts.iter().map(|(id, slow)| (id.0, *slow));
-        self.inner.usage.lock().timings.verdicts = verdicts.collect();
+        self.inner.usage.lock().timings.verdicts = verdicts.collect_map();
     }
 
     /// The slow links between live brokers. `others_us` is the detour through a third broker.
@@ -73,7 +76,7 @@ impl Cluster {
     pub(crate) fn link_verdicts(&self) -> LinkVerdicts {
         let reports = self.inner.usage.lock();
         let entry = |link: &LinkVerdict| ((BrokerId(link.low), BrokerId(link.high)), link.verdict);
-        reports.timings.links.iter().map(entry).collect()
+        reports.timings.links.iter().map(entry).collect_map()
     }
 
     pub(crate) fn publish_link_verdicts(&self, verdicts: &LinkVerdicts) {

@@ -21,6 +21,7 @@ use futures_util::future::join_all;
 use prost::Message;
 use sq_meta::internal::{Change, FEATURE_LEVEL, release_at};
 use sq_meta::{BrokerId, Operation, ProposeError};
+use sq_sim::CollectMap;
 use sq_sim::task::timeout;
 
 use super::features::name_brokers;
@@ -167,7 +168,7 @@ impl Cluster {
         let answers = join_all(asking).await.into_iter().zip(ids);
         answers
             .filter_map(|(answer, id)| Some((*id, answer??)))
-            .collect()
+            .collect_map()
     }
 
     async fn release_of(&self, id: BrokerId) -> Option<Release> {

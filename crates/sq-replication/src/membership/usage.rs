@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 
 use sq_meta::BrokerId;
+use sq_sim::CollectMap;
 
 use super::Cluster;
 use super::timings::Board;
@@ -31,7 +32,7 @@ impl Cluster {
             }
             (id, usage)
         });
-        all.filter(|(id, _)| !state.is_removed(*id)).collect()
+        all.filter(|(id, _)| !state.is_removed(*id)).collect_map()
     }
 
     /// Sets what the next heartbeats report.

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use sq_meta::{BrokerId, MetaState};
+use sq_sim::CollectMap;
 
 /// Each broker's rack, named by its first broker. A broker without a rack is one of its own.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -16,7 +17,7 @@ impl Racks {
             let rack = first.entry(broker.rack.as_deref()?).or_insert(broker.id);
             Some((broker.id, *rack))
         });
-        Self(racks.collect())
+        Self(racks.collect_map())
     }
 
     fn rack(&self, broker: BrokerId) -> BrokerId {

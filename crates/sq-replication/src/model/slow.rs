@@ -19,6 +19,7 @@ use std::time::Duration;
 
 use prost::Message;
 use sq_meta::BrokerId;
+use sq_sim::CollectMap;
 
 use super::delay::{Delay, Timings, delays, lower_median};
 use super::pauses::Pauses;
@@ -215,7 +216,7 @@ impl Judge {
             return;
         }
         let timings = samples.iter().map(|(id, sample)| (*id, &sample.timings));
-        let ranking = delays(&timings.collect(), racks);
+        let ranking = delays(&timings.collect_map(), racks);
         let limit = (ranking.len() / 5).max(1);
         let threshold_us = self.threshold_us;
         let lateness = |delay: &Delay, others_us: u64| {

@@ -17,7 +17,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use sq_meta::{MetaState, PartitionId};
-use sq_sim::FileSystem;
+use sq_sim::{CollectMap, FileSystem};
 
 use super::{Store, with_reserve};
 use crate::model::messages::ReplicaError;
@@ -37,7 +37,7 @@ impl<F: FileSystem> Store<F> {
             let active = &state.partition(key.partition())?.active;
             (active.segment.id.0 == key.id).then_some(active.base)
         };
-        *self.unverified.lock() = keys.into_iter().map(|key| (key, base(key))).collect();
+        *self.unverified.lock() = keys.into_iter().map(|key| (key, base(key))).collect_map();
     }
 
     pub(crate) fn is_unverified(&self, key: SegmentKey) -> bool {

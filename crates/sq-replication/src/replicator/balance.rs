@@ -18,7 +18,7 @@ use std::time::Duration;
 use futures_util::future::{join_all, try_join_all};
 use sq_meta::internal::PLACEMENT_LEVEL;
 use sq_meta::{BrokerId, MetaState};
-use sq_sim::FileSystem;
+use sq_sim::{CollectMap, FileSystem};
 use tokio_util::sync::CancellationToken;
 
 use super::registry::Balancing;
@@ -146,10 +146,10 @@ async fn round(context: &Arc<Context>, mut disks: Vec<Disk>) -> Result<Round, Re
             .into_iter();
         Ok::<_, ReplicaError>((
             disk.broker,
-            sizes.map(|size| (size.key, size.value)).collect(),
+            sizes.map(|size| (size.key, size.value)).collect_map(),
         ))
     });
-    let sizes: Sizes = try_join_all(sizes).await?.into_iter().collect();
+    let sizes: Sizes = try_join_all(sizes).await?.into_iter().collect_map();
     let (keys, segments) = take_stock(&state, &sizes, &mut disks);
     drop((state, sizes));
 

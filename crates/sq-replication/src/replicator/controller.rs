@@ -7,6 +7,7 @@ use std::time::Duration;
 use futures_util::future::{join_all, try_join_all};
 use sq_meta::internal::PLACEMENT_LEVEL;
 use sq_meta::{BrokerId, PartitionId};
+use sq_sim::CollectMap;
 
 use crate::context::Context;
 use crate::model::leadership::{Rates, failovers, rebalance, return_to_pins};
@@ -123,7 +124,7 @@ async fn rates(context: &Arc<Context>) -> Result<Rates, ReplicaError> {
     let rates = answers.into_iter().flat_map(|answer| answer.amounts);
     Ok(rates
         .map(|rate| (rate.key.partition(), rate.value))
-        .collect())
+        .collect_map())
 }
 
 /// Asks the leader to drain and hand over. Returns whether `to` leads within `timeout`.

@@ -19,8 +19,8 @@ use std::sync::Arc;
 
 use futures_util::{StreamExt, stream};
 use sq_meta::{Link, LinkState, PartitionId, SealedSegment};
-use sq_sim::FileSystem;
 use sq_sim::task::isolate;
+use sq_sim::{CollectMap, FileSystem};
 
 use super::repair::{INTERVAL, Repair};
 use crate::model::health::Condition;
@@ -49,7 +49,7 @@ impl<F: FileSystem> Repair<F> {
         links
             .filter(|link| link.segment.replicas.contains(me))
             .map(|link| (SegmentKey::of(id, link.segment), link.state))
-            .collect()
+            .collect_map()
     }
 
     pub(super) async fn mark_idle_replicas(self: Arc<Self>) {

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use sq_meta::BrokerId;
-use sq_sim::FileSystem;
+use sq_sim::{CollectMap, FileSystem};
 
 use super::repair::Repair;
 use crate::context::Context;
@@ -27,7 +27,7 @@ pub(super) async fn poll_peers(context: Arc<Context>) {
         let peers = peers.filter(|peer| *peer != me && health.is_alive(*peer));
         let began = context.node.now();
         let round_trips = join_all(peers.map(|peer| poll(&context, peer))).await;
-        let round_trips = round_trips.into_iter().flatten().collect();
+        let round_trips = round_trips.into_iter().flatten().collect_map();
         context.cluster.report_round_trips(round_trips);
         let left = (began + INTERVAL).saturating_sub(context.node.now());
         context.clock.sleep(left).await;

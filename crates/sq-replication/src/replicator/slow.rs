@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use sq_meta::BrokerId;
 use sq_meta::internal::EVIDENCE_LEVEL;
+use sq_sim::CollectMap;
 
 use crate::context::Context;
 use crate::membership::Cluster;
@@ -90,7 +91,7 @@ fn samples(cluster: &Cluster) -> BTreeMap<BrokerId, Sample> {
         };
         Some((id, sample))
     });
-    samples.collect()
+    samples.collect_map()
 }
 
 fn load(usage: &Usage) -> u64 {

@@ -11,6 +11,7 @@ use sq_protocol::share::{
 use sq_protocol::table::AnyResponse;
 use sq_security::Operation::{Delete, Describe, Read};
 use sq_security::Resource::{Group, Topic};
+use sq_sim::CollectMap;
 
 use super::{Authorizer, Denied, Verdict, remove_denied, require};
 
@@ -97,7 +98,7 @@ pub(super) fn describe_offsets(
         .iter()
         .rev()
         .map(|group| (group.group_id.0.clone(), group.topics.is_none()));
-    let lists_all: std::collections::BTreeMap<_, _> = lists.collect();
+    let lists_all = lists.collect_map();
     filter!(AnyResponse::DescribeShareGroupOffsets, |response| {
         for group in &mut response.groups {
             if lists_all.get(&group.group_id) != Some(&false) {

@@ -15,7 +15,7 @@ use sq_protocol::share::{
     DescribeShareGroupOffsetsRequest, DescribeShareGroupOffsetsResponse, GroupOffsets,
     PartitionOffset, STATUS_TAG, TopicOffsets,
 };
-use sq_sim::FileSystem;
+use sq_sim::{CollectMap, FileSystem};
 
 use crate::broker::Broker;
 use crate::handlers::group::{client, distinct};
@@ -140,7 +140,7 @@ fn topic_offsets<F: FileSystem>(
     let known: BTreeMap<_, _> = shares
         .iter()
         .map(|share| ((&*share.topic, share.partition), share))
-        .collect();
+        .collect_map();
     let wanted: BTreeSet<_> = match &group.topics {
         Some(topics) => {
             let named = topics.iter().flat_map(|t| {
@@ -172,7 +172,7 @@ fn topic_offsets<F: FileSystem>(
             tags: status
                 .into_iter()
                 .map(|json| (STATUS_TAG, json.into()))
-                .collect(),
+                .collect_map(),
             ..PartitionOffset::default()
         };
         match topics.last_mut() {

@@ -26,7 +26,7 @@ use sq_protocol::ResponseError;
 use sq_protocol::batch::Marker;
 use sq_protocol::newest::WriteTxnMarkersRequest;
 use sq_security::Session;
-use sq_sim::FileSystem;
+use sq_sim::{CollectMap, FileSystem};
 use sq_storage::TopicName;
 
 use super::id_pattern;
@@ -231,7 +231,7 @@ fn producers(state: &PartitionState) -> Vec<ProducerState> {
         .producers
         .describe()
         .map(|(id, epoch, last, ms)| (id, new(id, epoch, last, ms)));
-    let mut all: BTreeMap<_, _> = all.collect();
+    let mut all = all.collect_map();
     for (id, known) in state.transactions.producers() {
         let same_epoch = all
             .get(id)

@@ -1,6 +1,5 @@
 //! Transactions, users and ACLs.
 
-use std::collections::BTreeMap;
 use std::fmt::Debug;
 
 use clap::ValueEnum;
@@ -9,7 +8,7 @@ use sq_meta::Acl;
 use sq_security::acl::ResourceType;
 use sq_security::sasl::scram::ScramHash;
 use sq_security::{Operation, Resource, stored_credential};
-use sq_sim::FileSystem;
+use sq_sim::{CollectMap, FileSystem};
 
 use super::View;
 use crate::http::inspector::Query;
@@ -51,7 +50,7 @@ impl<F: FileSystem> View<'_, F> {
             });
             json!({
                 "name": user,
-                "iterations": iterations.collect::<BTreeMap<_, _>>(),
+                "iterations": iterations.collect_map(),
                 "acls": access.acls_of(&format!("User:{user}")).count(),
             })
         });

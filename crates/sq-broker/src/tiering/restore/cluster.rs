@@ -20,7 +20,7 @@ use sq_partition::data_dir::{DataDir, restoring};
 use sq_protocol::batch::decoding::Decoding;
 use sq_protocol::restore::{Loss, PointFilter};
 use sq_remote::{Bucket, Remote};
-use sq_sim::{Clock, FileSystem};
+use sq_sim::{Clock, CollectMap, FileSystem};
 use sq_storage::{SegmentIds, WalConfig};
 
 use super::Report;
@@ -210,7 +210,7 @@ fn summarize(ids: (String, String), chosen: &Chosen, planned: &[Planned]) -> Res
         has_source_defaults: !state.defaults().is_empty(),
         dynamic_retention: (overrides(state).into_iter().flat_map(|change| change.set))
             .filter(|(key, _)| sq_config::dynamic::RETENTION_KEYS.contains(&&**key))
-            .collect(),
+            .collect_map(),
         was_cluster: state.members().next().is_some(),
         ..Restored::default()
     }

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use sq_meta::{BrokerId, PartitionId};
+use sq_sim::CollectMap;
 
 use crate::model::disks::Disks;
 use crate::model::repair::{Job, Urgency, Wait};
@@ -70,7 +71,7 @@ impl Waits {
                 segments: 1,
                 last_replicas: usize::from(matches!(urgency, Urgency::Missing(..=1))),
                 bytes,
-                leaving: leaving.map(|broker| (broker, 1)).collect(),
+                leaving: leaving.map(|broker| (broker, 1)).collect_map(),
             });
         }
     }
@@ -120,7 +121,7 @@ impl Backlog {
         let mut old = self.partitions.remove(&id).unwrap_or_default().segments;
         let notes = keys.map(|key| (key, old.remove(&key).unwrap_or_default()));
         let partition = Partition {
-            segments: notes.collect(),
+            segments: notes.collect_map(),
             waits: Waits::default(),
         };
         if !partition.segments.is_empty() {
