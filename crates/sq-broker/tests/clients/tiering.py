@@ -193,8 +193,10 @@ def consume_in_group(
     with closing(Reader(brokers, GROUP | ({} if committed else {"auto.offset.reset": "earliest"}))) as reader:
         starts = committed or dict.fromkeys(logs, 0)
         if committed:
-            found = reader.consumer.committed([TopicPartition(*each) for each in logs], TIMEOUT)
-            expect({(at.topic, at.partition): at.offset for at in found}, committed, "the group's offsets")
+            # librdkafka's `committed` fails if the coordinator moves, as it does in a cluster that has just grown.
+            rows = json.loads(brokers.run("group", "describe", GROUP["group.id"], "--json"))["partitions"]
+            found = {(row["topic"], row["partition"]): row["committed"] for row in rows}
+            expect({each: found.get(each) for each in logs}, committed, "the group's offsets")
         reader.consumer.subscribe(sorted({topic for topic, _ in logs}))
         reader.check({each: [record for record in log if record.offset >= starts[each]] for each, log in logs.items()})
         offsets = [TopicPartition(*each, end) for each, end in ends(logs).items()]
