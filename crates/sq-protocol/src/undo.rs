@@ -44,6 +44,9 @@ pub struct Held {
     pub bytes: u64,
     /// The least running time until the window of the oldest record ends.
     pub remaining_ms: u64,
+    /// Whether a disk is so full that the hold may end at any moment.
+    #[serde(default)]
+    pub is_at_risk: bool,
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]

@@ -498,7 +498,7 @@ async fn a_disk_that_runs_short_gives_up_records_before_a_topic() {
                 .await
                 .unwrap()
                 .unwrap();
-            disk.set_free_space(Some(used / 3 - missing));
+            disk.set_free_space(Some(used / 7 - missing));
             pass(4).await;
             disk.set_free_space(None);
             pass(6).await;

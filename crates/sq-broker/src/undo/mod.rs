@@ -141,10 +141,21 @@ pub(crate) fn list<F: FileSystem>(topics: &Topics<F>, name: Option<&str>) -> Vec
                 .sum(),
             bytes: held.contents.values().map(|contents| contents.bytes).sum(),
             remaining_ms: plan::remaining_ms(held.at_ms, state.undo().elapsed_ms, window_ms),
+            ..Held::default()
         });
     }
     all.sort_by(|a, b| a.topic.cmp(&b.topic));
     all
+}
+
+/// Like [`list`], and also says whether the holds may end early.
+pub(crate) async fn list_with_risk<F: FileSystem>(
+    topics: &Topics<F>,
+    name: Option<&str>,
+) -> Vec<Held> {
+    let is_at_risk = pressure::is_any_disk_short(topics).await;
+    let all = list(topics, name).into_iter();
+    all.map(|held| Held { is_at_risk, ..held }).collect()
 }
 
 /// A topic's hidden records, by cause.

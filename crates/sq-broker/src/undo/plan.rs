@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use sq_meta::PartitionId;
-use sq_meta::internal::{Cause, Hidden};
+use sq_meta::internal::{Cause, Hidden, Hold};
 use sq_partition::Piece;
 use sq_storage::Retention;
 
@@ -51,9 +51,32 @@ fn slack_bytes(peak_bytes: u64) -> u64 {
     (peak_bytes / 10).max(MIN_SLACK_BYTES)
 }
 
+/// Whether a hold took most of its partition. One that has far more is a sum of routine deletions.
+fn took_most(hold: &Hold) -> bool {
+    hold.live_bytes / 2 < hold.bytes && hold.bytes / 2 < hold.live_bytes
+}
+
 /// Applies the size bound to a partition that stores `pieces`. Returns the offset below which to
 /// release, and the bytes that can be appended before the next check.
-pub(super) fn size_bound(hidden: &Hidden, pieces: &[Piece]) -> (u64, u64) {
+///
+/// A sudden loss is exempt, and so is what follows it. Deletions from `repeated_from` on are not sudden.
+pub(super) fn size_bound(
+    hidden: &Hidden,
+    pieces: &[Piece],
+    repeated_from: Option<u64>,
+) -> (u64, u64) {
+    let (cut, room_bytes) = cut_to_bound(hidden, pieces);
+    let sudden = hidden.offsets().find(|(offsets, hold)| {
+        took_most(hold) && repeated_from.is_none_or(|from| offsets.start < from)
+    });
+    match sudden {
+        // Only a later deletion can change this, and that causes a check.
+        Some((offsets, _)) if offsets.start <= cut => (offsets.start, u64::MAX),
+        _ => (cut, room_bytes),
+    }
+}
+
+fn cut_to_bound(hidden: &Hidden, pieces: &[Piece]) -> (u64, u64) {
     let from = |start| {
         pieces
             .iter()
@@ -98,9 +121,55 @@ pub(super) fn is_sudden(bytes: u64, last_bytes: u64, left_bytes: u64) -> bool {
     bytes > left_bytes && bytes / 4 >= last_bytes
 }
 
-/// The free space that holds must leave on a volume. Repairs and balancing need up to a fifth.
-pub(super) fn wanted_bytes(total_bytes: u64, free_bytes: u64, stored_bytes: u64) -> u64 {
-    total_bytes.min(stored_bytes + free_bytes + OTHER_FILES_BYTES) / 4
+/// The bytes that a volume lacks.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Need {
+    /// For the room that repairs and balancing like to have. Only routine expiry gives them.
+    pub(super) wanted_bytes: u64,
+    /// To stay clear of the disk alert, or for a repair. Every hold gives them.
+    pub(super) urgent_bytes: u64,
+}
+
+impl Need {
+    pub(super) const EVERYTHING: Self = Self {
+        wanted_bytes: u64::MAX,
+        urgent_bytes: u64::MAX,
+    };
+
+    /// Holds leave a quarter and an eighth free, and more while `ahead_bytes` are about to be written.
+    pub(super) fn of(
+        (total_bytes, free_bytes): (u64, u64),
+        stored_bytes: u64,
+        ahead_bytes: u64,
+    ) -> Self {
+        let size = total_bytes.min(stored_bytes + free_bytes + OTHER_FILES_BYTES);
+        let lacking = |share: u64| (share + ahead_bytes.min(share)).saturating_sub(free_bytes);
+        Self {
+            wanted_bytes: lacking(size / 4),
+            urgent_bytes: lacking(size / 8),
+        }
+    }
+
+    pub(super) fn at_least(self, bytes: u64) -> Self {
+        Self {
+            wanted_bytes: self.wanted_bytes.max(bytes),
+            urgent_bytes: self.urgent_bytes.max(bytes),
+        }
+    }
+
+    pub(super) fn less(self, bytes: u64) -> Self {
+        Self {
+            wanted_bytes: self.wanted_bytes.saturating_sub(bytes),
+            urgent_bytes: self.urgent_bytes.saturating_sub(bytes),
+        }
+    }
+
+    fn of_rank(self, rank: Rank) -> u64 {
+        match rank {
+            Rank::RoutineExpiry => self.wanted_bytes,
+            Rank::Records | Rank::Topic => self.urgent_bytes,
+        }
+    }
 }
 
 /// What is given up first for space.
@@ -130,7 +199,7 @@ impl Victim {
             .offsets()
             .take_while(|(offsets, _)| offsets.start < end)
         {
-            if !matches!(hold.cause, Cause::Retention(_)) || hold.bytes > hold.live_bytes / 2 {
+            if !matches!(hold.cause, Cause::Retention(_)) || took_most(hold) {
                 rank = Rank::Records;
             }
             at_ms = hold.at_ms.unwrap_or(u64::MAX);
@@ -145,21 +214,25 @@ impl Victim {
     }
 }
 
-/// The first of the `victims` that together free `needed_bytes`. None if all would make no difference.
-pub(super) fn choose(
-    mut victims: Vec<Victim>,
-    mut needed_bytes: u64,
-    free_bytes: u64,
-) -> Vec<Victim> {
-    victims.retain(|victim| victim.bytes > 0);
+/// The first of the `victims` that together meet the need. None if all would make no difference.
+pub(super) fn choose(mut victims: Vec<Victim>, need: Need, free_bytes: u64) -> Vec<Victim> {
+    victims.retain(|victim| victim.bytes > 0 && need.of_rank(victim.rank) > 0);
     if victims.iter().map(|victim| victim.bytes).sum::<u64>() <= free_bytes / 100 {
         return Vec::new();
     }
     victims.sort_unstable();
+    let mut freed_bytes = 0;
     victims.retain(|victim| {
-        let is_needed = needed_bytes > 0;
-        needed_bytes = needed_bytes.saturating_sub(victim.bytes);
+        let is_needed = freed_bytes < need.of_rank(victim.rank);
+        freed_bytes += if is_needed { victim.bytes } else { 0 };
         is_needed
+    });
+    // A small topic stays if a larger one has to go in any case.
+    victims.retain(|victim| {
+        let is_spared =
+            victim.rank == Rank::Topic && freed_bytes - victim.bytes >= need.urgent_bytes;
+        freed_bytes -= if is_spared { victim.bytes } else { 0 };
+        !is_spared
     });
     victims
 }
@@ -176,6 +249,9 @@ pub(super) struct Returning {
 
 /// The most that a partition has with all that is hidden.
 pub(super) fn bound_bytes(hidden: &Hidden) -> u64 {
+    if hidden.holds.iter().any(took_most) {
+        return u64::MAX;
+    }
     let peak = peak_bytes(hidden);
     peak.saturating_add(slack_bytes(peak))
 }

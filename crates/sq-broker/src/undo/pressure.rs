@@ -19,7 +19,7 @@ use sq_sim::{Clock, FileSystem, Instant};
 use sq_storage::wal::Shortage;
 use sq_util::log_throttle::LogThrottle;
 
-use super::plan::{self, Rank, Victim};
+use super::plan::{self, Need, Rank, Victim};
 use super::{ROUND, held_topics, propose, release_topics, wait_for_holds};
 use crate::topics::{TopicMap, Topics};
 
@@ -75,7 +75,15 @@ impl Pressure {
         if counts == self.checked {
             return Ok(());
         }
-        let held: Vec<_> = held_topics(&state).into_iter().map(|(id, _)| id).collect();
+        // The last in this list go first.
+        let (empty, filled): (Vec<_>, Vec<_>) =
+            held_topics(&state).into_iter().partition(|(id, held)| {
+                let partitions = state.topic(*id).map(|topic| topic.partitions.len());
+                partitions == Some(held.contents.len())
+                    && held.contents.values().all(|contents| contents.offsets == 0)
+                    && state.undo().ranges_of(*id).next().is_none()
+            });
+        let held: Vec<_> = filled.into_iter().chain(empty).map(|(id, _)| id).collect();
         let excess = topics.beyond_limits(&held);
         for held in excess.iter().filter_map(|id| state.undo().topics.get(id)) {
             tracing::warn!(topic = %held.name,
@@ -97,10 +105,10 @@ impl Pressure {
         clock: &dyn Clock,
     ) -> Result<()> {
         let now = clock.now();
-        let Some((needed_bytes, free_bytes)) = self.shortage(topics, now).await else {
+        let Some((need, free_bytes)) = self.shortage(topics, now).await else {
             return Ok(());
         };
-        let mut victims = plan::choose(victims(topics).await, needed_bytes, free_bytes);
+        let mut victims = plan::choose(victims(topics).await, need, free_bytes);
         let pause = if victims.is_empty() {
             SURVEY_INTERVAL
         } else {
@@ -114,11 +122,11 @@ impl Pressure {
             self.waiting = None;
             return Ok(());
         }
-        let Some(needed_bytes) = reclaim(topics, clock, needed_bytes, free_bytes).await else {
+        let Some(need) = reclaim(topics, clock, need, free_bytes).await else {
             self.waiting = None;
             return Ok(());
         };
-        victims = plan::choose(victims, needed_bytes, 0);
+        victims = plan::choose(victims, need, 0);
         if victims.is_empty() {
             return Ok(());
         }
@@ -156,17 +164,17 @@ impl Pressure {
             .is_some_and(|since| now < since + OPENING_WAIT)
     }
 
-    /// The bytes to free now, and those that are free.
+    /// What to free now, and the bytes that are free.
     async fn shortage<F: FileSystem>(
         &mut self,
         topics: &Topics<F>,
         now: Instant,
-    ) -> Option<(u64, u64)> {
+    ) -> Option<(Need, u64)> {
         if topics.is_disk_full().await {
             let is_waiting = self
                 .waiting
                 .is_some_and(|(until, least)| now < until && least == 0);
-            return (!is_waiting).then_some((u64::MAX, 0));
+            return (!is_waiting).then_some((Need::EVERYTHING, 0));
         }
         let (total_bytes, free_bytes) = topics.disk_space().await?;
         let before = self.free_bytes.replace(free_bytes).unwrap_or(free_bytes);
@@ -187,7 +195,6 @@ impl Pressure {
         let (_, stored_bytes) = *self
             .stored
             .insert(stored.unwrap_or_else(|| (now, stored_bytes(topics))));
-        let quarter = plan::wanted_bytes(total_bytes, free_bytes, stored_bytes);
         let ahead = before
             .saturating_sub(free_bytes)
             .saturating_mul(ROUNDS_AHEAD);
@@ -195,38 +202,48 @@ impl Pressure {
             .metadata()
             .replicator()
             .map_or(0, |r| r.shortfall().bytes);
-        let needed_bytes = (quarter + ahead.min(quarter))
-            .saturating_sub(free_bytes)
-            .max(repairs);
-        (needed_bytes > 0).then_some((needed_bytes, free_bytes))
+        let need = Need::of((total_bytes, free_bytes), stored_bytes, ahead).at_least(repairs);
+        (need.wanted_bytes > 0).then_some((need, free_bytes))
     }
 }
 
-/// Frees unused space. Returns how many of `needed_bytes` the holds must still give, or `None` to measure again.
+/// Whether any broker's disk is so full that it gives up deleted topics and trimmed records.
+pub(super) async fn is_any_disk_short<F: FileSystem>(topics: &Topics<F>) -> bool {
+    let is_short = |space, stored_bytes| Need::of(space, stored_bytes, 0).urgent_bytes > 0;
+    let usage = topics.metadata().cluster().map(|cluster| cluster.usage());
+    let mut others = usage.iter().flat_map(|all| all.values());
+    if others.any(|u| is_short((u.total_bytes, u.free_bytes), u.stored_bytes)) {
+        return true;
+    }
+    let own = topics.disk_space().await;
+    own.is_some_and(|space| is_short(space, stored_bytes(topics)))
+}
+
+/// Frees unused space. Returns what of the `need` the holds must still give, or `None` to measure again.
 async fn reclaim<F: FileSystem>(
     topics: &Topics<F>,
     clock: &dyn Clock,
-    needed_bytes: u64,
+    need: Need,
     free_bytes: u64,
-) -> Option<u64> {
-    let was_full = needed_bytes == u64::MAX;
+) -> Option<Need> {
+    let was_full = need == Need::EVERYTHING;
     let shortage = if was_full {
         Shortage::Full
     } else {
         Shortage::Low
     };
-    let pass = timeout(clock, SETTLE, topics.reclaim(shortage, needed_bytes))
+    let pass = timeout(clock, SETTLE, topics.reclaim(shortage, need.wanted_bytes))
         .await
         .unwrap_or_default();
     if was_full {
         let is_progressing = pass.has_more && pass.bytes > 0;
-        return (!is_progressing && topics.is_disk_full().await).then_some(needed_bytes);
+        return (!is_progressing && topics.is_disk_full().await).then_some(need);
     }
     // Another pass may have come first, and some file systems report freed space late.
     let space = topics.disk_space().await;
     let gained_bytes = space.map_or(0, |(_, free)| free.saturating_sub(free_bytes));
     let is_progressing = pass.has_more && gained_bytes > 0;
-    (!is_progressing).then(|| needed_bytes.saturating_sub(gained_bytes.max(pass.bytes)))
+    (!is_progressing).then(|| need.less(gained_bytes.max(pass.bytes)))
 }
 
 async fn discard_spares<F: FileSystem>(current: &TopicMap<F>) {

@@ -28,8 +28,9 @@ const RETRY_DELAY: Duration = Duration::from_secs(5);
 const CONCURRENT_VISITS: usize = 2;
 const CONCURRENT_MEASUREMENTS: usize = 16;
 
-/// What a visit depends on, besides appends: the released offset, the hidden end, the peak and the epoch.
-type Basis = (u64, u64, u64, i32);
+/// What a visit depends on, besides appends: the released offset, the hidden end, the peak, the epoch, and where
+/// deletions repeat.
+type Basis = (u64, u64, u64, i32, Option<u64>);
 
 /// When a partition needs its next visit.
 #[derive(Clone, Copy)]
@@ -83,6 +84,7 @@ fn basis<F: FileSystem>(hidden: &Hidden, partition: &Partition<F>) -> Basis {
         hidden.end(),
         peak,
         partition.leader_epoch(),
+        partition.repeated_from(),
     )
 }
 
@@ -311,7 +313,11 @@ impl<F: FileSystem> Visit<F> {
         } else {
             Ok(Vec::new())
         };
-        let (bound, room_bytes) = plan::size_bound(&hidden, pieces.as_deref().unwrap_or_default());
+        let (bound, room_bytes) = plan::size_bound(
+            &hidden,
+            pieces.as_deref().unwrap_or_default(),
+            partition.repeated_from(),
+        );
         release = release
             .max(if self.is_paused { 0 } else { bound })
             .min(hidden.end());

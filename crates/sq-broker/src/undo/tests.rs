@@ -6,7 +6,7 @@ use sq_meta::{PartitionId, TopicId};
 use sq_partition::Piece;
 use sq_storage::Retention;
 
-use super::plan::{self, Rank, Returning, Victim};
+use super::plan::{self, Need, Rank, Returning, Victim};
 
 const MIB: u64 = 1 << 20;
 const EXPIRY: Cause = Cause::Retention(Retention {
@@ -43,11 +43,14 @@ fn space(pieces: &[Piece]) -> u64 {
 
 proptest! {
     #[test]
-    fn a_sudden_loss_stays_until_new_records_need_its_space(live in 1..5000_u64, each in 1..300_u64, added in 0..6000_u64) {
+    fn a_sudden_loss_stays_and_repeated_trims_keep_their_bound(live in 1..5000_u64, each in 1..300_u64, added in 0..6000_u64) {
         let peak = space(&pieces(0, live, each));
         let hidden = Hidden { released: 0, holds: vec![hold(live, Cause::Request, peak, peak)] };
         let (stored, now) = (pieces(0, live + added, each), space(&pieces(live, live + added, each)));
-        let (cut, _) = plan::size_bound(&hidden, &stored);
+        for repeated_from in [None, Some(live)] {
+            prop_assert_eq!(plan::size_bound(&hidden, &stored, repeated_from).0, 0);
+        }
+        let (cut, _) = plan::size_bound(&hidden, &stored, Some(0));
         let bound = peak.max(now) + (peak.max(now) / 10).max(64 * MIB);
         prop_assert_eq!(cut == 0, space(&stored) <= bound);
         prop_assert!(cut <= live && space(&pieces(cut, live + added, each)) <= bound);
@@ -55,6 +58,18 @@ proptest! {
         let excess = space(&stored).saturating_sub(bound);
         prop_assert!(cut * MIB <= excess + (bound - peak.max(now)) / 16 + each * MIB);
     }
+}
+
+#[test]
+fn the_bound_applies_before_a_sudden_loss_and_to_a_sum_of_trims() {
+    let cut = |holds| {
+        let hidden = Hidden { released: 0, holds };
+        plan::size_bound(&hidden, &pieces(0, 5000, 10), None).0
+    };
+    let routine = hold(100, EXPIRY, 100 * MIB, 1000 * MIB);
+    let sudden = hold(1100, EXPIRY, 1000 * MIB, 1000 * MIB);
+    assert_eq!(cut(vec![routine, sudden]), 100);
+    assert!(cut(vec![hold(3000, Cause::Request, 3000 * MIB, 1000 * MIB)]) > 2500);
 }
 
 #[test]
@@ -101,21 +116,34 @@ fn space_comes_from_routine_expiry_first_and_from_topics_last() {
     ];
     let segments =
         segments.map(|(partition, hidden, end)| Victim::segment(id(partition), hidden, end, 100));
+    let urgent = |bytes| Need::default().at_least(bytes);
     let ends = |needed, free| {
-        let chosen = plan::choose([&[topic][..], &segments].concat(), needed, free);
+        let chosen = plan::choose([&[topic][..], &segments].concat(), urgent(needed), free);
         chosen.iter().map(|victim| victim.end).collect::<Vec<_>>()
     };
     assert_eq!(ends(100, 0), [3]);
     assert_eq!(ends(101, 0), [3, 1]);
     assert_eq!(ends(u64::MAX, 0), [3, 1, 2, 4, 9]);
     assert_eq!(ends(u64::MAX, 50_000), [0; 0]);
-    // Other files do not count against a small broker on a large volume.
-    let wanted =
-        |total_bytes, stored_bytes| plan::wanted_bytes(total_bytes, 10 << 30, stored_bytes) >> 30;
-    assert_eq!(
-        [wanted(1000 << 30, 0), wanted(100 << 30, 90 << 30)],
-        [5, 25]
-    );
+    // At 80%, only routine expiry goes.
+    let need = Need::of((4000, 800), 3200, 0);
+    let chosen = plan::choose([&[topic][..], &segments].concat(), need, 800);
+    assert_eq!(chosen, [segments[2]]);
+    let large = Victim {
+        at_ms: 1,
+        bytes: 1000,
+        ..topic
+    };
+    assert_eq!(plan::choose(vec![topic, large], urgent(500), 0), [large]);
+}
+
+#[test]
+fn other_files_do_not_count_against_a_small_broker_on_a_large_volume() {
+    let need = |total_gib: u64, stored_gib: u64| {
+        let need = Need::of((total_gib << 30, 10 << 30), stored_gib << 30, 0);
+        (need.wanted_bytes >> 30, need.urgent_bytes >> 30)
+    };
+    assert_eq!([need(1000, 0), need(100, 90)], [(0, 0), (15, 2)]);
 }
 
 #[test]

@@ -73,11 +73,15 @@ pub(super) async fn held(client: &mut ClusterClient, topic: &str) -> Vec<Held> {
 
 /// Tells how to undo a deletion that is `held`.
 pub(super) fn suggest(broker: &Broker, held: &Held, flags: &str) {
-    let left = Cell::millis(held.remaining_ms).text(Format::Terminal);
-    note(format_args!(
-        "to undo this within {left}, run `{}`",
-        command(broker, &held.topic, flags)
-    ));
+    let command = command(broker, &held.topic, flags);
+    if held.is_at_risk {
+        note(format_args!(
+            "warning: a disk is almost full, so the records may be erased within seconds; to undo this, run `{command}` now"
+        ));
+    } else {
+        let left = Cell::millis(held.remaining_ms).text(Format::Terminal);
+        note(format_args!("to undo this within {left}, run `{command}`"));
+    }
 }
 
 /// A standalone broker may close and move every partition of a topic before it answers.

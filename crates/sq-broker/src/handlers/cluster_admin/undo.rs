@@ -22,10 +22,8 @@ pub(super) async fn execute<F: FileSystem>(
             if waits {
                 restore::wait_until_measured(topics, clock, topic.as_deref()).await;
             }
-            Ok(undo_command::List::reply(undo::list(
-                topics,
-                topic.as_deref(),
-            )))
+            let all = undo::list_with_risk(topics, topic.as_deref()).await;
+            Ok(undo_command::List::reply(all))
         }
         UndoCommand::Measure { topic } => restore::largest_bytes(topics, &topic)
             .await

@@ -105,6 +105,7 @@ pub struct PartitionArchive<F: FileSystem> {
     pub(super) clock: ExpiryClock,
     /// Orders deletions and the beginning of a job, which fixes the archive's start.
     pub(super) deleting: Mutex<()>,
+    pub(super) streak: parking_lot::Mutex<super::deletion::Streak>,
     /// Held by the job that writes the archive, which has room for one pending segment.
     pub writing: Mutex<()>,
     hints: parking_lot::Mutex<repair::Hints>,
@@ -121,6 +122,7 @@ impl<F: FileSystem> PartitionArchive<F> {
             metadata: env.metadata.clone()?,
             clock: env.expiry_clock().clone(),
             deleting: Mutex::default(),
+            streak: parking_lot::Mutex::default(),
             writing: Mutex::default(),
             hints: parking_lot::Mutex::default(),
             timer: Arc::clone(&env.clock),

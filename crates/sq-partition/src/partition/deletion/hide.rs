@@ -229,10 +229,17 @@ impl<F: FileSystem> Partition<F> {
             outcome => outcome?,
         };
         self.wake_readers();
+        let mut streak = archive.streak.lock();
+        streak.record(offsets.clone(), hold.bytes, hold.time_ms);
         tracing::info!(target: "sq_broker::partition::local::retention",
             id = %self.id(), before = offsets.start, start = end, %cause,
             "log start offset advanced; `sq topic undo` can bring the records back");
         Ok(Some(hold))
+    }
+
+    /// The offset from which this leader has seen only deletions that were alike.
+    pub fn repeated_from(&self) -> Option<u64> {
+        self.archive()?.streak.lock().repeated_from()
     }
 
     /// Rolls the active segment, so that it can be deleted without the later records.

@@ -3,6 +3,7 @@
 mod erase;
 mod hide;
 mod slow_clock;
+mod streak;
 mod tier;
 
 use std::time::Duration;
@@ -18,6 +19,7 @@ use tokio::sync::MutexGuard;
 
 pub use erase::Remains;
 pub use hide::Piece;
+pub(super) use streak::Streak;
 
 use super::archive::PartitionArchive;
 use super::view::{LocalSegment, PartitionView};
