@@ -73,6 +73,8 @@ enum Command {
     RecoverQuorum(RecoverQuorumArgs),
     /// Create, list, describe, alter, trim and delete topics, and undo deletions.
     Topic(WithFormat<TopicSubcommand>),
+    /// Bring back the topics, records and groups that were deleted since a time.
+    Undo(sq_cli::UndoSinceArgs),
     /// Write each line of standard input to a topic.
     Produce(ProduceArgs),
     /// Print the records of a topic.
@@ -248,6 +250,7 @@ async fn run(command: Command, log: &Arc<LogLines>) -> ExitCode {
             TopicSubcommand::Recover(args) => ClientCommand::Recover(args),
             TopicSubcommand::SkipDamage(args) => ClientCommand::SkipDamage(args),
         },
+        Command::Undo(args) => ClientCommand::UndoSince(args),
         Command::Produce(args) => ClientCommand::Produce(args),
         Command::Consume(args) => ClientCommand::Consume(args),
         Command::User(args) => ClientCommand::User(args),

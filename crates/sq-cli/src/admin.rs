@@ -28,6 +28,7 @@ async fn send(
     let kind = |response: &ClusterAdminResponse| response.failure().map(|failure| failure.kind);
     let code = |response: &NewestResponse| match kind(&response.0) {
         Some(Kind::NotLeader) => ResponseError::NotLeaderOrFollower.code(),
+        Some(Kind::NotCoordinator) => ResponseError::NotCoordinator.code(),
         _ => 0,
     };
     let request = NewestRequest::from(command);

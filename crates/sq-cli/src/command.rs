@@ -11,8 +11,8 @@ use crate::topic::{CreateTopicArgs, DeleteTopicArgs, PurgeArgs, SkipDamageArgs, 
 use crate::{
     AclArgs, AlterTopicArgs, BackupArgs, ClusterArgs, ConsumeArgs, DescribeTopicArgs, FormatFlag,
     GroupSubcommand, MirrorArgs, ProduceArgs, QuotaArgs, RecoverArgs, RollCommand, SegmentCommand,
-    SegmentsArgs, SettingsCommand, TopicCommand, TransactionCommand, TrimArgs, UnpinArgs,
-    UpgradeArgs, UserArgs,
+    SegmentsArgs, SettingsCommand, TopicCommand, TransactionCommand, TrimArgs, UndoSinceArgs,
+    UnpinArgs, UpgradeArgs, UserArgs,
 };
 
 pub enum ClientCommand {
@@ -39,6 +39,7 @@ pub enum ClientCommand {
     Transaction(TransactionCommand, FormatFlag),
     Trim(TrimArgs),
     Undo(UndoArgs),
+    UndoSince(UndoSinceArgs),
     Unpin(UnpinArgs),
     Upgrade(UpgradeArgs),
     User(UserArgs),
@@ -77,6 +78,7 @@ impl ClientCommand {
             Self::Transaction(command, format) => Box::pin(command.run(format)),
             Self::Trim(args) => Box::pin(args.run()),
             Self::Undo(args) => Box::pin(args.run()),
+            Self::UndoSince(args) => Box::pin(args.run()),
             Self::Unpin(args) => Box::pin(args.run()),
             Self::Upgrade(args) => Box::pin(args.run()),
             Self::User(args) => Box::pin(args.run()),

@@ -52,6 +52,7 @@ mod terminal;
 mod time;
 mod topic;
 mod transaction;
+mod undo;
 mod user;
 
 use std::fmt::Display;
@@ -85,6 +86,7 @@ pub use topic::{
     TopicCommand, TrimArgs, UndoArgs,
 };
 pub use transaction::TransactionCommand;
+pub use undo::UndoSinceArgs;
 pub use user::UserArgs;
 
 /// Prints a command's output and returns its exit code.

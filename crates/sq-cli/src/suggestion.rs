@@ -4,7 +4,7 @@
 
 /// The commands that take connection flags. `consume`, `produce` and `restore` may be meant for
 /// another cluster or for none, so their messages add the flags themselves.
-const CLIENT_COMMANDS: [&str; 17] = [
+const CLIENT_COMMANDS: [&str; 18] = [
     "sq acl",
     "sq backup",
     "sq cluster balance",
@@ -22,6 +22,7 @@ const CLIENT_COMMANDS: [&str; 17] = [
     "sq roll",
     "sq topic",
     "sq transaction",
+    "sq undo",
 ];
 
 /// Adds the flags to each command in backticks.

@@ -15,6 +15,8 @@ pub enum Kind {
     Standalone,
     /// The command must go to the partition's leader.
     NotLeader,
+    /// The command must go to the group's coordinator, once that has loaded.
+    NotCoordinator,
     /// A drain would leave too few brokers for a replication factor.
     TooFewBrokers,
     /// A promotion has found differences, which the operator may accept.

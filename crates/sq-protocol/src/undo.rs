@@ -13,6 +13,10 @@ crate::admin_command::commands! {
         /// Returns the size of the topic's largest partition with held records that this broker leads.
         Measure { topic: String } => u64, AlterCluster, Small;
         Restore(request: crate::undo::UndoRequest) => Undone, AlterCluster, Small;
+        /// Brings back a group's earlier offsets: from `since_ms` on, or else those of the last deletion or reset.
+        Group { group: String, since_ms: Option<u64>, dry_run: bool } => Vec<UndoneOffset>, AlterCluster, Small;
+        /// Lists this broker's groups whose offsets were deleted from `since_ms` on.
+        DeletedGroups { since_ms: u64 } => Vec<String>, AlterCluster, Small;
         /// Releases what is held under a name.
         Purge { topic: String, id: Option<String>, dry_run: bool } => Purged, AlterCluster, Small;
         /// Makes this broker erase its copies of deleted records, and lists each kind that it still has.
@@ -47,6 +51,9 @@ pub struct Held {
     /// Whether a disk is so full that the hold may end at any moment.
     #[serde(default)]
     pub is_at_risk: bool,
+    /// Whether it is only expiry at the usual pace, or a mirror's.
+    #[serde(default)]
+    pub is_routine: bool,
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -62,6 +69,15 @@ pub struct UndoRequest {
     pub from_offset: Option<u64>,
     /// The largest answer to `Measure`, if every broker gave one.
     pub largest_bytes: Option<u64>,
+    /// Whether a topic that has the name gets another. An older broker ignores it, and refuses.
+    #[serde(default)]
+    pub swaps: bool,
+    /// That other name, if the broker is not to choose it.
+    #[serde(default)]
+    pub newcomer: Option<String>,
+    /// The records that were deleted earlier stay hidden.
+    #[serde(default)]
+    pub since_ms: Option<u64>,
     pub dry_run: bool,
 }
 
@@ -78,6 +94,20 @@ pub struct Undone {
     pub lost: Vec<u32>,
     /// What else is held under the requested name.
     pub others: Vec<Held>,
+    /// After a swap, the name of the topic that had the requested one.
+    #[serde(default)]
+    pub newcomer: Option<String>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UndoneOffset {
+    /// `None` while the topic is deleted.
+    pub topic: Option<String>,
+    pub partition: i32,
+    pub current: Option<i64>,
+    pub earlier: Option<i64>,
+    /// When the earlier offset was replaced.
+    pub time_ms: u64,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -68,6 +68,16 @@ impl Cluster {
         cluster
     }
 
+    async fn alone_on(fs: &InMemoryFileSystem, seed: u64) -> Self {
+        let text = format!("data_dir = '{DIR}'\nreserve_bytes = 0\ntopic.retention.ms = -1");
+        let settings = Settings::from_toml(&text).unwrap();
+        let broker = try_start_on(fs, seed, Arc::new(SystemClock), settings).await;
+        Self {
+            brokers: [(1, broker.unwrap())].into(),
+            ..Self::default()
+        }
+    }
+
     fn led(&self, name: &str) -> Partition<TestFs> {
         let all = self.brokers.values();
         let mut all =
@@ -708,18 +718,7 @@ async fn a_trim_past_damage_lets_compaction_go_on() {
 fn a_crash_at_any_step_of_a_deletion_and_its_undo_keeps_both_topics() {
     block_on(cut_short_anywhere(async |stop: Stop, at| {
         let fs = disk(at).await;
-        let start = async |seed| {
-            let text = format!("data_dir = '{DIR}'\nreserve_bytes = 0\ntopic.retention.ms = -1");
-            let settings = Settings::from_toml(&text).unwrap();
-            let broker = try_start_on(&fs, seed, Arc::new(SystemClock), settings)
-                .await
-                .unwrap();
-            Cluster {
-                brokers: [(1, broker)].into(),
-                ..Cluster::default()
-            }
-        };
-        let cluster = start(1).await;
+        let cluster = Cluster::alone_on(&fs, 1).await;
         let topics = &cluster.brokers[&1].topics;
         let old = topics.create(new_topic("t")).await.unwrap();
         old.partitions()[0].append(record("old", 0)).await.unwrap();
@@ -741,7 +740,7 @@ fn a_crash_at_any_step_of_a_deletion_and_its_undo_keeps_both_topics() {
         drop((cluster, old));
         stop.strike(&fs);
 
-        let cluster = start(2).await;
+        let cluster = Cluster::alone_on(&fs, 2).await;
         let topics = &cluster.brokers[&1].topics;
         if topics.current().is_held(id) {
             topics
@@ -765,6 +764,71 @@ fn a_crash_at_any_step_of_a_deletion_and_its_undo_keeps_both_topics() {
             "{stop:?} at {at}"
         );
         cluster.brokers[&1].close().await;
+        has_crashed
+    }));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_swap_returns_the_name_and_keeps_the_new_topic() {
+    for brokers in [1, 3] {
+        let cluster = Cluster::with_secrets(brokers, "", &[]).await;
+        cluster.delete().await;
+        cluster.create(1, 1, &[]).await;
+        cluster.put("later", 0..5).await;
+        let epoch = cluster.led("t").leader_epoch();
+        cluster.undo(request(None)).await.unwrap_err();
+        let swap = UndoRequest {
+            swaps: true,
+            ..request(None)
+        };
+        let undone = cluster.undo(swap.clone()).await.unwrap();
+        assert_eq!(undone.newcomer.as_deref(), Some("t-new"));
+        cluster.undo(swap).await.unwrap_err();
+        cluster.put("secret", 20..22).await;
+        cluster.expect("t", "secret", 0..22).await;
+        cluster.expect("t-new", "later", 0..5).await;
+        assert!(cluster.led("t").leader_epoch() > epoch && cluster.held().await.is_empty());
+    }
+}
+
+#[test]
+fn a_crash_at_any_step_of_a_swap_keeps_both_topics() {
+    block_on(cut_short_anywhere(async |stop: Stop, at| {
+        let fs = disk(at).await;
+        let cluster = Cluster::alone_on(&fs, 1).await;
+        let (topics, mut ids) = (&cluster.brokers[&1].topics, Vec::new());
+        for text in ["old", "new"] {
+            let topic = topics.create(new_topic("t")).await.unwrap();
+            topic.partitions()[0].append(record(text, 0)).await.unwrap();
+            ids.push(topic.record.id);
+            if text == "old" {
+                cluster.delete().await;
+            }
+        }
+        fs.crash_after(at);
+        let swap = || crate::topics::swap::Swap {
+            returning: ids[0],
+            configs: BTreeMap::new(),
+            newcomer: ids[1],
+            new_name: "t-new".parse().unwrap(),
+        };
+        let _ = topics.swap(swap()).await;
+        let has_crashed = fs.is_crashed();
+        drop(cluster);
+        stop.strike(&fs);
+
+        let cluster = Cluster::alone_on(&fs, 2).await;
+        let broker = &cluster.brokers[&1];
+        if broker.topics.current().is_held(ids[0]) {
+            broker.topics.swap(swap()).await.unwrap();
+        }
+        for topic in broker.topics.current().iter() {
+            topic.partitions()[0].wait_readable().await.unwrap();
+        }
+        cluster.expect("t", "old", 0..1).await;
+        cluster.expect("t-new", "new", 0..1).await;
+        assert_eq!(broker.set_aside_count().await, Some(0), "{stop:?} at {at}");
+        broker.close().await;
         has_crashed
     }));
 }

@@ -25,7 +25,7 @@ use sq_security::{Principal, Security};
 use sq_sim::{Clock, FileSystem};
 use sq_util::accounts::{Accounts, Charge};
 use sq_util::quote::quote;
-use tokio::sync::oneshot;
+use tokio::sync::{Notify, oneshot};
 
 use super::host::{BrokerHost, Host, RestrictedCatalog};
 use super::matcher::Matcher;
@@ -48,6 +48,7 @@ pub(crate) struct GroupMachine {
     topics: Option<Weak<dyn Catalog>>,
     acls: Option<AclVersion>,
     topics_version: u64,
+    has_resumed: bool,
     last_ticket: Ticket,
     joins: BTreeMap<Ticket, oneshot::Sender<JoinGroupResponse>>,
     syncs: BTreeMap<Ticket, oneshot::Sender<SyncGroupResponse>>,
@@ -65,6 +66,7 @@ impl Machine for GroupMachine {
             topics: None,
             acls: None,
             topics_version: 0,
+            has_resumed: false,
             last_ticket: 0,
             joins: BTreeMap::new(),
             syncs: BTreeMap::new(),
@@ -83,6 +85,7 @@ impl Machine for GroupMachine {
             groups.clear_pending_offsets();
         }
         shard.transition(Groups::resume);
+        shard.machine.has_resumed = true;
     }
 
     fn deadline_ms(&self) -> u64 {
@@ -147,6 +150,7 @@ impl Shard<GroupMachine> {
             now_ms: self.now_ms(),
             wall_ms: self.env.expiry_clock.latest_ms(),
             expiry_ms: self.env.expiry_clock.earliest_ms(),
+            undo_window_ms: self.env.host.undo_window_ms(),
             topics: &*topics,
             topics_version: self.machine.topics_version,
             free_bytes: self.free_bytes(),
@@ -155,6 +159,9 @@ impl Shard<GroupMachine> {
             rng: &mut self.machine.rng,
             effects: Effects::default(),
         };
+        if self.machine.has_resumed {
+            self.machine.groups.follow_topics(&mut cx);
+        }
         let output = step(&mut self.machine.groups, &mut cx);
         let effects = cx.effects;
         self.apply(effects);
@@ -414,11 +421,28 @@ impl GroupCoordinator {
 
     /// The groups that this broker coordinates.
     pub(crate) async fn list(&self) -> Result<Vec<ListedGroup>, ResponseError> {
+        self.list_with(Groups::list).await
+    }
+
+    /// Reads from every shard that no other broker leads, and fails if one is not loaded.
+    pub(crate) async fn list_with<T: Send + 'static>(
+        &self,
+        read: impl Fn(&Groups) -> Vec<T> + Copy + Send + 'static,
+    ) -> Result<Vec<T>, ResponseError> {
         let mut listed = Vec::new();
         for shard in self.listed_shards() {
-            listed.extend(Self::list_on(shard, durable(|groups, _| groups.list())).await?);
+            listed.extend(Self::list_on(shard, durable(move |groups, _| read(groups))).await?);
         }
         Ok(listed)
+    }
+
+    /// Makes idle shards follow the topics that leave or return, until the coordinator is dropped.
+    pub(crate) async fn follow_topics(this: Weak<Self>, changed: Arc<Notify>) {
+        loop {
+            changed.notified().await;
+            let Some(this) = this.upgrade() else { return };
+            this.inspect(|_, _| Vec::<()>::new()).await;
+        }
     }
 
     /// Reads from every shard that is loaded here, without waiting for the state log.

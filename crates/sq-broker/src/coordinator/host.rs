@@ -34,6 +34,9 @@ pub(super) trait Host: Send + Sync {
     fn group_config(&self, _group_id: Option<&str>) -> Option<GroupConfig> {
         None
     }
+    fn undo_window_ms(&self) -> u64 {
+        0
+    }
     /// Fails, naming the brokers to upgrade, while an old one could become a coordinator.
     fn require_feature(&self, _feature: &str) -> Result<(), String> {
         Ok(())
@@ -64,6 +67,13 @@ impl<F: FileSystem> Host for BrokerHost<F> {
         Some(match group_id {
             Some(id) => dynamic.of_group(id),
             None => dynamic.get(|settings| settings.group.clone()),
+        })
+    }
+
+    fn undo_window_ms(&self) -> u64 {
+        let topics = self.topics.upgrade();
+        topics.map_or(u64::MAX, |t| {
+            t.dynamic.get(|settings| settings.undo_window_ms)
         })
     }
 
@@ -190,6 +200,11 @@ impl<F: FileSystem> Catalog for TopicMap<F> {
     fn is_held(&self, id: Uuid) -> bool {
         Self::is_held(self, TopicId::from_uuid(id))
     }
+
+    fn returned_after(&self, seen: u64) -> (u64, Vec<Uuid>) {
+        let returned = self.renames.returned_after(seen).map(TopicId::uuid);
+        (self.renames.last(), returned.collect())
+    }
 }
 
 /// The topics, and the ACLs that decide who sees them.
@@ -210,6 +225,10 @@ impl Catalog for RestrictedCatalog {
 
     fn is_held(&self, id: Uuid) -> bool {
         self.0.is_held(id)
+    }
+
+    fn returned_after(&self, seen: u64) -> (u64, Vec<Uuid>) {
+        self.0.returned_after(seen)
     }
 
     fn is_restricted(&self) -> bool {

@@ -27,6 +27,24 @@ pub(crate) async fn resolve<F: FileSystem>(topics: &Topics<F>, request: &mut R) 
     }
 }
 
+/// Whether a write is for a topic that has lost its name since the [rename](crate::topics::TopicMap::renames) `seen`.
+/// A write has no leader epoch, so only a closed connection makes its producer look the name up again.
+pub(crate) fn writes_to_displaced<F: FileSystem>(
+    topics: &Topics<F>,
+    request: &R,
+    seen: u64,
+) -> bool {
+    let R::Produce(request) = request else {
+        return false;
+    };
+    let current = topics.current();
+    let mut ids = request
+        .topic_data
+        .iter()
+        .map(|t| TopicId::from_uuid(t.topic_id));
+    ids.any(|id| current.renames.is_displaced_after(id, seen))
+}
+
 /// Returns whether every id is known.
 fn fill_names<F: FileSystem>(current: &TopicMap<F>, request: &mut R) -> bool {
     let mut is_complete = true;

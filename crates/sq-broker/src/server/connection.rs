@@ -161,6 +161,8 @@ pub(super) struct Connection<F: FileSystem> {
     expiry: Expiry,
     /// Ends the waits of all requests in flight.
     pub(super) respond_now: watch::Sender<bool>,
+    /// The last rename of a topic before it was opened.
+    rename_seen: u64,
     cursor: Arc<Mutex<FetchCursor>>,
     ahead: Arc<ReadAhead>,
     /// Bytes of this connection's requests in flight.
@@ -296,6 +298,7 @@ impl<F: FileSystem> Connection<F> {
             session: Arc::new(session),
             expiry,
             respond_now: watch::Sender::new(false),
+            rename_seen: broker.topics.current().renames.last(),
             cursor: Arc::new(Mutex::new(FetchCursor::default())),
             ahead: Arc::default(),
             memory: Budget::new(broker.config.limits.connection_in_flight_bytes),
@@ -642,6 +645,12 @@ impl<F: FileSystem> Connection<F> {
         }
         if head.api.has_topic_ids(head.version) {
             handlers::topic_ids::resolve(&broker.topics, &mut request).await;
+            if handlers::topic_ids::writes_to_displaced(&broker.topics, &request, self.rename_seen)
+            {
+                return Err(
+                    io::Error::other("another topic has taken the name of its topic").into(),
+                );
+            }
         }
         let verdict = match Authorizer::new(&broker.security, &self.session) {
             Some(auth) => {

@@ -385,7 +385,7 @@ impl<F: FileSystem> Topics<F> {
     /// Closes a topic that the metadata has deleted, and removes its directory.
     pub(super) async fn finish_deletion(self: &Arc<Self>, topic: &Topic<F>) {
         let (record, id) = (&topic.record, topic.record.id);
-        self.edit(|map| map.remove(id));
+        self.forget(id);
         topic.close(true).await;
         // A partition that opened late is one epoch ahead, and a new topic must not start below it.
         let is_ahead =

@@ -33,6 +33,8 @@ pub(crate) struct UndoStatus {
     pub(crate) damage_releases: AtomicU64,
     /// Notified when a directory could not be moved.
     pub(crate) unmoved: tokio::sync::Notify,
+    /// Notified when a topic has been deleted, has returned or has got another name.
+    pub(crate) renamed: Arc<tokio::sync::Notify>,
     pub(crate) expiries: Mutex<BTreeMap<TopicId, Expiries>>,
 }
 
@@ -47,8 +49,10 @@ pub(crate) struct Expiries {
 pub(super) fn log_rename(old: &TopicName, new: &sq_meta::Topic) {
     if new.name.is_held() {
         tracing::info!(name = %old, id = %new.id, "topic deleted; `sq topic undo` can bring it back");
-    } else {
+    } else if old.is_held() {
         tracing::info!(name = %new.name, id = %new.id, "topic brought back");
+    } else {
+        tracing::info!(name = %new.name, id = %new.id, %old, "topic renamed");
     }
 }
 
@@ -138,7 +142,7 @@ impl<F: FileSystem> Topics<F> {
     pub(super) async fn forget_unmoved(self: &Arc<Self>) {
         let (state, moving) = (self.meta.applied().keep(), self.current().moving.clone());
         for id in moving.into_iter().filter(|id| state.topic(*id).is_none()) {
-            self.edit(|map| map.remove(id));
+            self.forget(id);
             if let Some((_, deleted)) = state.deleted().find(|(deleted, _)| *deleted == id) {
                 self.remove_files(&deleted.name, id).await;
             }
@@ -154,9 +158,37 @@ impl<F: FileSystem> Topics<F> {
     pub(crate) fn check_free(&self, name: &TopicName) -> anyhow::Result<()> {
         ensure!(
             self.meta.applied().topic_named(name).is_none(),
-            "topic {name} exists; give --as a name that is not in use"
+            "topic {name} exists; give --as or --swap a name that is not in use"
         );
         Ok(self.check_directory(name)?)
+    }
+
+    /// Stops serving a topic for good.
+    pub(super) fn forget(&self, id: TopicId) {
+        self.edit(|map| {
+            map.remove(id);
+            map.renames.forget(id);
+        });
+        self.undo.renamed.notify_one();
+    }
+
+    /// Fails unless the held `topic` can return, and a directory can get this name.
+    pub(super) async fn prepare_name(
+        &self,
+        topic: TopicId,
+        name: &TopicName,
+    ) -> anyhow::Result<()> {
+        if self.current().is_moving(topic) {
+            bail!("the topic's directory cannot be moved; see the broker's log");
+        }
+        self.check_free(name)?;
+        self.free_name(name).await?;
+        ensure!(
+            self.is_clustered() || !self.data_dir.has_topic_dir(name).await?,
+            "{} exists; remove it, or choose another name",
+            self.data_dir.topic_path(name).display()
+        );
+        Ok(())
     }
 
     /// Shows a held topic again. On return it is served here.
@@ -172,16 +204,7 @@ impl<F: FileSystem> Topics<F> {
                 .begin_change()
                 .await
                 .context("the broker is stopping")?;
-            if this.current().is_moving(topic) {
-                bail!("the topic's directory cannot be moved; see the broker's log");
-            }
-            this.check_free(&name)?;
-            this.free_name(&name).await?;
-            ensure!(
-                this.is_clustered() || !this.data_dir.has_topic_dir(&name).await?,
-                "{} exists; remove it, or give --as another name",
-                this.data_dir.topic_path(&name).display()
-            );
+            this.prepare_name(topic, &name).await?;
             let change = UndoChange::RestoreTopic {
                 topic,
                 name,

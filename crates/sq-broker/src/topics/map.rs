@@ -7,6 +7,7 @@ use sq_partition::metadata::TopicId;
 use sq_sim::FileSystem;
 use sq_storage::TopicName;
 
+use super::renames::Renames;
 use super::{GROUPS_KIND, OFFSETS_VIEW, Topic};
 
 /// A snapshot of the topics.
@@ -18,6 +19,7 @@ pub struct TopicMap<F: FileSystem> {
     pub(super) partitions: u64,
     /// Standalone topics that are closed until their directory has moved to or from its held name.
     pub(super) moving: BTreeSet<TopicId>,
+    pub(crate) renames: Renames,
 }
 
 impl<F: FileSystem> TopicMap<F> {
@@ -119,6 +121,7 @@ impl<F: FileSystem> Clone for TopicMap<F> {
             internal: self.internal.clone(),
             partitions: self.partitions,
             moving: self.moving.clone(),
+            renames: self.renames.clone(),
         }
     }
 }
@@ -131,6 +134,7 @@ impl<F: FileSystem> Default for TopicMap<F> {
             internal: BTreeMap::new(),
             partitions: 0,
             moving: BTreeSet::new(),
+            renames: Renames::default(),
         }
     }
 }

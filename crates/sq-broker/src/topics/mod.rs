@@ -14,7 +14,9 @@ mod mirrored;
 mod placement;
 mod reassign;
 mod reconcile;
+mod renames;
 mod space;
+pub(crate) mod swap;
 mod tiered;
 
 use std::collections::BTreeMap;

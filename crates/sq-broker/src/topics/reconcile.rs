@@ -148,7 +148,7 @@ impl<F: FileSystem> Topics<F> {
         }
         let (deleted, outdated) = self.diff();
         for topic in deleted {
-            self.edit(|map| map.remove(topic.record.id));
+            self.forget(topic.record.id);
             tracing::info!(name = %topic.record.name, id = %topic.record.id, "topic deleted");
             sq_sim::task::spawn(async move { topic.close(true).await });
         }
@@ -191,7 +191,22 @@ impl<F: FileSystem> Topics<F> {
         match self.open(record, &running) {
             Ok(topic) => {
                 let retention = (topic.retention(), topic.tiering);
-                self.edit(|map| map.add(topic));
+                let is_renamed = served.map_or_else(
+                    || self.current().is_moving(record.id),
+                    |old| old.record.name != name,
+                );
+                self.edit(|map| {
+                    map.add(topic);
+                    if is_renamed && !name.is_held() {
+                        match served {
+                            Some(old) if !old.is_held() => map.renames.displace(record.id),
+                            _ => map.renames.bring_back(record.id),
+                        }
+                    }
+                });
+                if is_renamed {
+                    self.undo.renamed.notify_one();
+                }
                 if served.is_some_and(|old| (old.retention(), old.tiering) != retention) {
                     self.retention_changed.notify_one();
                 }

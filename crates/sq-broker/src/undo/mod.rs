@@ -7,6 +7,7 @@
 //!
 //! The decisions are in [`plan`].
 
+pub(crate) mod groups;
 mod plan;
 mod pressure;
 pub(crate) mod purge;
@@ -171,6 +172,7 @@ fn list_records<F: FileSystem>(state: &MetaState, current: &TopicMap<F>, id: Top
                 id: id.to_string(),
                 cause: hold.cause.to_string(),
                 remaining_ms: u64::MAX,
+                is_routine: true,
                 ..Held::default()
             };
             let (held, last) = by_cause
@@ -180,6 +182,7 @@ fn list_records<F: FileSystem>(state: &MetaState, current: &TopicMap<F>, id: Top
             held.time_ms = held.time_ms.max(hold.time_ms);
             held.offsets += offsets.end - offsets.start;
             held.bytes += hold.bytes;
+            held.is_routine &= plan::is_routine(hold);
             let left_ms =
                 plan::remaining_ms(hold.at_ms, state.undo().elapsed_ms, topic.undo_window_ms);
             held.remaining_ms = held.remaining_ms.min(left_ms);

@@ -56,6 +56,24 @@ fn took_most(hold: &Hold) -> bool {
     hold.live_bytes / 2 < hold.bytes && hold.bytes / 2 < hold.live_bytes
 }
 
+/// Whether nobody has asked for a deletion here, and it took little.
+pub(super) fn is_routine(hold: &Hold) -> bool {
+    match hold.cause {
+        Cause::Request => false,
+        Cause::Mirror => true,
+        Cause::Retention(_) => !took_most(hold),
+    }
+}
+
+/// The start of the holds that end with a deletion from `since_ms` on.
+pub(super) fn hidden_since(hidden: &Hidden, since_ms: u64) -> u64 {
+    let earlier = hidden
+        .holds
+        .iter()
+        .take_while(|hold| hold.time_ms < since_ms);
+    earlier.last().map_or(0, |hold| hold.end)
+}
+
 /// Applies the size bound to a partition that stores `pieces`. Returns the offset below which to
 /// release, and the bytes that can be appended before the next check.
 ///

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
-use sq_meta::internal::{Contents, UNDO_LEVEL, UndoChange};
+use sq_meta::internal::{Contents, Hidden, UNDO_LEVEL, UndoChange};
 use sq_meta::{MetaState, PartitionId, ProposeError, Rejection, TopicId};
 use sq_protocol::admin_failure::Failure;
 use sq_protocol::undo::{Held, Lifted, UndoRequest, Undone, UndonePartition};
@@ -16,6 +16,7 @@ use sq_storage::TopicName;
 use sq_util::quote::quote;
 
 use super::plan::{self, Returning};
+use crate::topics::swap::Swap;
 use crate::topics::{Topic, Topics};
 
 /// How long a command waits for the next measurement of a topic that was just deleted.
@@ -94,18 +95,21 @@ fn choose<'a>(all: &'a [Held], request: &UndoRequest, is_in_use: bool) -> Result
     let mut matching = all
         .iter()
         .filter(|held| id.as_ref().is_none_or(|id| held.id == *id));
-    let Some(found) = matching.find(|held| held.is_deleted || request.name.is_none()) else {
-        return Err(see_list(match (all.is_empty(), &request.name) {
+    let flag = (request.name.as_ref().map(|_| "--as")).or(request.swaps.then_some("--swap"));
+    let Some(found) = matching.find(|held| held.is_deleted || flag.is_none()) else {
+        return Err(see_list(match (all.is_empty(), flag) {
             (true, _) => format!("nothing of {name} is held"),
-            (false, Some(_)) => "--as is for a deleted topic, and no such one is held".to_owned(),
+            (false, Some(flag)) => {
+                format!("{flag} is for a deleted topic, and no such one is held")
+            }
             (false, None) => format!("nothing of {name} with this id is held"),
         }));
     };
     ensure!(
-        !found.is_deleted || !is_in_use || request.name.is_some(),
+        !found.is_deleted || !is_in_use || flag.is_some(),
         Failure::other("the deleted topic's name is in use again").suggest(
-            "give it another with",
-            format!("sq topic undo {name} --as NAME")
+            "give it another with --as NAME, or rename the new topic and get the name back with",
+            format!("sq topic undo {name} --id {} --swap --yes", found.id)
         )
     );
     Ok(found)
@@ -202,7 +206,11 @@ async fn restore_topic<F: FileSystem>(
         "a deleted topic returns whole, so --partition and --from-offset do not apply"
     );
     let name = TopicName::new(request.name.as_ref().unwrap_or(&request.topic))?;
-    topics.check_free(&name)?;
+    let newcomer = topics.current().by_name(name.as_str()).cloned();
+    let newcomer = match newcomer.filter(|_| request.swaps) {
+        Some(newcomer) => Some((newcomer.record.id, name_for(topics, &newcomer, request)?)),
+        None => topics.check_free(&name).map(|()| None)?,
+    };
     let id = topic.record.id;
     let held = topics.metadata().applied().undo().topics.get(&id).cloned();
     let held = held.context("the topic is no longer held")?;
@@ -232,12 +240,43 @@ async fn restore_topic<F: FileSystem>(
         was_deleted: true,
         partitions: partitions.collect(),
         lifted,
+        newcomer: newcomer.as_ref().map(|(_, name)| name.to_string()),
         ..Undone::default()
     };
-    if !request.dry_run {
-        topics.restore_held(id, name, configs).await?;
+    match newcomer {
+        _ if request.dry_run => {}
+        None => topics.restore_held(id, name, configs).await?,
+        Some((newcomer, new_name)) => {
+            let swap = Swap {
+                returning: id,
+                configs,
+                newcomer,
+                new_name,
+            };
+            topics.swap(swap).await?;
+        }
     }
     Ok(undone)
+}
+
+/// The name that a swap gives the topic that is in the way.
+fn name_for<F: FileSystem>(
+    topics: &Topics<F>,
+    newcomer: &Topic<F>,
+    request: &UndoRequest,
+) -> Result<TopicName> {
+    // The swap would end the copy.
+    newcomer.check_writable().map_err(anyhow::Error::msg)?;
+    if let Some(name) = &request.newcomer {
+        let name = TopicName::new(name)?;
+        return topics.check_free(&name).map(|()| name);
+    }
+    let old = &newcomer.record.name;
+    let numbered = (2..100).map(|number| format!("{old}-new-{number}"));
+    let names = [format!("{old}-new")].into_iter().chain(numbered);
+    let mut names = names.filter_map(|name| TopicName::new(&name).ok());
+    let free = names.find(|name| topics.check_free(name).is_ok());
+    free.context("cannot choose a name for the new topic; give one with --swap=NAME")
 }
 
 async fn restore_records<F: FileSystem>(
@@ -256,10 +295,15 @@ async fn restore_records<F: FileSystem>(
             || topic.record.partitions == 1,
         "each partition has its own offsets, so --from-offset needs one --partition"
     );
-    let from = request.from_offset.unwrap_or(0);
+    let start_of = |hidden: &Hidden| {
+        let since = request
+            .since_ms
+            .map(|since_ms| plan::hidden_since(hidden, since_ms));
+        request.from_offset.max(since).unwrap_or(0)
+    };
     let (mut records, mut before) = (Vec::new(), BTreeMap::new());
     for (id, hidden) in meta.applied().undo().ranges_of(id) {
-        let holds = hidden.within(&(from..u64::MAX));
+        let holds = hidden.within(&(start_of(hidden)..u64::MAX));
         if !holds.is_empty()
             && (request.partitions.is_empty() || request.partitions.contains(&id.partition))
         {
@@ -282,8 +326,8 @@ async fn restore_records<F: FileSystem>(
     let (configs, lifted) = settings_for(topics, topic, &records);
     if !request.dry_run {
         let starts = before
-            .keys()
-            .map(|partition| (*partition, from))
+            .iter()
+            .map(|(partition, hidden)| (*partition, start_of(hidden)))
             .collect_map();
         let change = UndoChange::RestoreRecords {
             topic: id,
@@ -309,7 +353,7 @@ async fn restore_records<F: FileSystem>(
             .partition(id)
             .map_or(0, |chain| state.start_offset(id, chain.log_start));
         let released = state.undo().ranges.get(&id).map_or(0, |now| now.released);
-        let start = from
+        let start = start_of(hidden)
             .max(released)
             .max(stored)
             .clamp(hidden.released, hidden.end());

@@ -6,6 +6,7 @@ mod list;
 mod reset;
 pub(crate) mod share;
 pub(crate) mod survey;
+pub(crate) mod undo;
 
 use std::collections::BTreeMap;
 use std::process::ExitCode;
@@ -118,6 +119,8 @@ pub enum GroupSubcommand {
     /// Delete a group's offsets for topics that it no longer reads, and print them.
     #[command(alias = "offset-delete")]
     DeleteOffsets(DeleteOffsetsArgs),
+    /// Bring back a group's offsets from before a deletion or a reset.
+    Undo(undo::UndoGroupArgs),
 }
 
 impl GroupSubcommand {
@@ -126,6 +129,7 @@ impl GroupSubcommand {
             Self::List(broker) => GroupCommand::List { broker },
             Self::Describe { group, broker } => GroupCommand::Describe { group, broker },
             Self::Reset(args) => GroupCommand::Reset(args),
+            Self::Undo(args) => return args.run(format.get()).await,
             Self::DeleteOffsets(args) => return args.run(format.get()).await,
             Self::Delete {
                 groups,

@@ -7,7 +7,7 @@ mod describe;
 mod purge;
 mod retention;
 mod trim;
-mod undo;
+pub(crate) mod undo;
 mod usage;
 
 use std::io::Write;

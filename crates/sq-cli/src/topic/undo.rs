@@ -20,6 +20,11 @@ pub struct UndoArgs {
     /// Give a deleted topic this name, for example because its own is in use again.
     #[arg(long = "as", value_name = "NAME", requires = "topic")]
     name: Option<String>,
+    /// If the name is in use again, give it back to the deleted topic. The new topic keeps its records under this
+    /// name [default: TOPIC-new].
+    #[arg(long, value_name = "NAME", requires = "topic", conflicts_with = "name")]
+    #[expect(clippy::option_option, reason = "clap's type for an optional value")]
+    swap: Option<Option<String>>,
     /// Choose among several topics that had the name [default: the one in use, or the last deleted].
     #[arg(long, requires = "topic")]
     id: Option<String>,
@@ -48,7 +53,7 @@ pub(super) fn command(broker: &Broker, topic: &str, flags: &str) -> String {
     }
 }
 
-async fn list(
+pub(crate) async fn list(
     client: &mut ClusterClient,
     route: Route<'_>,
     topic: Option<&str>,
@@ -104,6 +109,24 @@ async fn largest_bytes(client: &mut ClusterClient, topic: &str) -> Option<u64> {
     Some(largest)
 }
 
+pub(crate) async fn restore(
+    client: &mut ClusterClient,
+    mut request: UndoRequest,
+) -> Result<Undone> {
+    let (topic, dry_run) = (request.topic.clone(), request.dry_run);
+    request.largest_bytes = largest_bytes(client, &topic).await;
+    be_patient(client).await?;
+    let undone = call_admin(client, Route::Any, &undo_command::Restore { request }).await?;
+    if !dry_run {
+        // A broker catches up before it answers, so that the next client finds the records.
+        let brokers = client.every_broker().await.unwrap_or_default();
+        for (_, route) in brokers.iter().filter(|_| brokers.len() > 1) {
+            let _ = list(client, *route, Some(&topic), false).await;
+        }
+    }
+    Ok(undone)
+}
+
 pub(super) fn held_table(all: &[Held]) -> Table<9> {
     let rows = all.iter().map(|held| {
         [
@@ -157,19 +180,12 @@ impl UndoArgs {
             name: self.name.clone(),
             partitions: self.partition.clone(),
             from_offset: self.from_offset,
-            largest_bytes: largest_bytes(client, topic).await,
+            swaps: self.swap.is_some(),
+            newcomer: self.swap.clone().flatten(),
             dry_run: !self.yes,
+            ..UndoRequest::default()
         };
-        be_patient(client).await?;
-        let command = undo_command::Restore { request };
-        let undone = call_admin(client, Route::Any, &command).await?;
-        if self.yes {
-            // A broker catches up before it answers, so that the next client finds the records.
-            let brokers = client.every_broker().await.unwrap_or_default();
-            for (_, route) in brokers.iter().filter(|_| brokers.len() > 1) {
-                let _ = list(client, *route, Some(topic), false).await;
-            }
-        }
+        let undone = restore(client, request).await?;
         if !undone.lost.is_empty() {
             self.broker.context().note(format_args!(
                 "warning: partitions {:?} have lost records with their brokers; see `sq topic segments {}` and `sq topic recover`",
@@ -216,6 +232,7 @@ impl UndoArgs {
                 "dry_run": !self.yes,
                 "partitions": table.json(),
                 "lifted": lifted,
+                "new_topic_renamed_to": undone.newcomer,
                 "partitions_with_lost_records": undone.lost,
             });
             return format!("{report}\n");
@@ -224,6 +241,13 @@ impl UndoArgs {
             .iter()
             .map(|lifted| self.describe(topic, lifted))
             .collect();
+        lines.extend(undone.newcomer.iter().map(|name| {
+            let verb = if self.yes { "is now" } else { "would become" };
+            format!(
+                "the topic that was created as {topic} meanwhile {verb} {name}, with its records and its groups' offsets; \
+                 producers and consumer groups carry on, but restart consumers that assign their own partitions"
+            )
+        }));
         lines.push(match (self.yes, was_deleted) {
             (true, true) => format!("brought back topic {topic}, with its settings and its groups' offsets"),
             (true, false) => format!("brought back the records of {topic}; groups that have passed them keep their offsets"),

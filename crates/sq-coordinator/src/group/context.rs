@@ -47,6 +47,10 @@ pub trait Catalog: Send + Sync {
     fn is_held(&self, _id: Uuid) -> bool {
         false
     }
+    /// The number of the last return of a deleted topic, and the topics that have returned after number `seen`.
+    fn returned_after(&self, _seen: u64) -> (u64, Vec<Uuid>) {
+        (0, Vec::new())
+    }
     /// Whether ACLs limit the topics that a regular expression selects.
     fn is_restricted(&self) -> bool {
         false
@@ -130,6 +134,8 @@ pub struct Context<'a> {
     pub wall_ms: u64,
     /// Unix time for offset retention. If clocks disagree, the earliest.
     pub expiry_ms: u64,
+    /// The running time for which a deletion or a reset can be undone.
+    pub undo_window_ms: u64,
     pub topics: &'a dyn Catalog,
     /// Changes whenever `topics` does.
     pub topics_version: u64,

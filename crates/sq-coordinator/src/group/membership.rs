@@ -92,6 +92,15 @@ impl Membership {
         }
     }
 
+    /// None for a share group.
+    pub(super) fn consumer_ids(&self) -> Vec<String> {
+        match self {
+            Self::Classic(group) => group.member_ids(),
+            Self::Consumer(group) => group.member_ids(),
+            Self::Share(_) => Vec::new(),
+        }
+    }
+
     pub(super) fn clear(&mut self, id: &str, wall_ms: u64) {
         *self = match self {
             Self::Classic(old) => {

@@ -15,6 +15,7 @@ mod mirror;
 mod offsets;
 pub mod offsets_view;
 mod record;
+mod renames;
 mod requests;
 mod share;
 mod share_requests;
@@ -24,6 +25,7 @@ pub mod testing;
 #[cfg(test)]
 mod tests;
 mod transactions;
+mod undo;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -83,6 +85,8 @@ pub struct Groups {
     retention_check_ms: u64,
     /// By slot of producer ids. A marker that is not recorded removes its slot's token.
     commit_tokens: BTreeMap<i64, u64>,
+    earlier: undo::EarlierOffsets,
+    followed: renames::Followed,
     bytes: usize,
 }
 
@@ -154,6 +158,9 @@ impl Groups {
         if let Some(transaction) = record.transaction {
             self.apply_transaction(id, transaction);
         }
+        for earlier in record.earlier {
+            self.earlier.replay(id, earlier);
+        }
     }
 
     /// Makes all members join again. A replay with gaps could give a partition two owners.
@@ -166,6 +173,7 @@ impl Groups {
     /// Starts the timers of replayed groups.
     pub fn resume(&mut self, cx: &mut Context<'_>) {
         self.retention_check_ms = cx.now_ms + offsets::check_interval_ms(cx.config);
+        self.begin_following(cx);
         for id in self.by_id.keys().cloned().collect::<Vec<_>>() {
             self.get_or_create(&id).membership.resume(cx);
             self.reindex(&id);
@@ -175,15 +183,21 @@ impl Groups {
     /// The id and whole state of the first group after `after`, for an incremental snapshot.
     pub fn snapshot_next(&self, after: Option<&str>) -> Option<(String, Vec<Record>)> {
         let from = after.map_or(Bound::Unbounded, Bound::Excluded);
-        let (id, group) = self
-            .by_id
-            .range::<str, _>((from, Bound::Unbounded))
-            .next()?;
-        let mut records = vec![group.membership.to_record()];
-        records.extend(group.position_records(id));
-        for (producer_id, transaction) in &group.transactions {
-            records.extend(transaction.to_records(id, *producer_id));
+        let mut later = self.by_id.range::<str, _>((from, Bound::Unbounded));
+        let next = later.next().map(|(id, _)| id);
+        let id = next
+            .into_iter()
+            .chain(self.earlier.first_after(from))
+            .min()?;
+        let mut records = Vec::new();
+        if let Some(group) = self.by_id.get(id) {
+            records.push(group.membership.to_record());
+            records.extend(group.position_records(id));
+            for (producer_id, transaction) in &group.transactions {
+                records.extend(transaction.to_records(id, *producer_id));
+            }
         }
+        records.extend(self.earlier.snapshot(id));
         Some((id.clone(), records))
     }
 
@@ -206,6 +220,7 @@ impl Groups {
                 self.forget_deleted_shares(cx, &id);
                 self.apply_retention(cx, &id);
             }
+            self.earlier.expire(cx);
         }
     }
 

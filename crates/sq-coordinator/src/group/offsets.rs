@@ -27,6 +27,7 @@ use super::embedded::CONSUMER;
 use super::record::{Committed, OffsetRecord, Record};
 use super::requests::check_group_id;
 use super::transactions::Transaction;
+use super::undo::Cause;
 use super::{Group, Groups, Membership, group_bytes};
 
 /// Keeps a record within the log's batch size even if every offset has the largest metadata.
@@ -152,6 +153,9 @@ impl Groups {
         changes: impl IntoIterator<Item = Change>,
     ) {
         for record in to_records(id, changes.into_iter()) {
+            for offset in record.offsets.iter().filter(|o| o.committed.is_some()) {
+                self.followed.add(cx, offset.topic.into());
+            }
             self.replay(record.clone());
             cx.effects.records.push(record);
         }
@@ -163,9 +167,15 @@ impl Groups {
         version: i16,
         request: &OffsetCommitRequest,
     ) -> OffsetCommitResponse {
-        self.commit_with(cx, request, |groups, cx, offsets| {
+        self.commit_with(cx, request, |groups, cx, mut offsets| {
             groups.check_committer(cx, version, request, &offsets)?;
             groups.check_memory(cx, &request.group_id, &offsets)?;
+            if request.generation_id_or_member_epoch < 0 {
+                groups.keep_replaced(cx, &request.group_id, &offsets);
+                for committed in offsets.values_mut() {
+                    committed.is_without_membership = true;
+                }
+            }
             let keys: Vec<_> = offsets.keys().map(|key| (*key, u32::MAX)).collect();
             let changes = offsets.into_iter().map(|(key, offset)| (key, Some(offset)));
             groups.write_offsets(cx, &request.group_id, changes);
@@ -197,6 +207,7 @@ impl Groups {
                     pending_order: 0,
                     is_copied: false,
                     safe_offset: None,
+                    is_without_membership: false,
                 };
                 Some((
                     locate(
@@ -374,6 +385,8 @@ impl Groups {
         });
         let topics = topics.collect();
         let keys: Vec<_> = changes.keys().map(|key| (*key, u32::MAX)).collect();
+        let deleted = changes.keys().map(|key| (*key, Cause::Deletion));
+        self.keep_earlier(cx, &request.group_id, deleted);
         self.write_offsets(cx, &request.group_id, changes);
         self.supersede(cx, &request.group_id, &keys);
         Ok(topics)

@@ -70,6 +70,15 @@ impl Translation {
                 self.push(offset, time_ms, &key, value.as_deref());
             }
         }
+        if let Some(withdrawn) = &record.withdrawn {
+            let first = end.saturating_sub(withdrawn.partitions.len() as u64);
+            for (offset, partition) in (first..).zip(&withdrawn.partitions) {
+                if self.takes(offset) {
+                    let key = offset_key(group, &withdrawn.topic, *partition);
+                    self.push(offset, time_ms, &key, None);
+                }
+            }
+        }
         if record.deleted && self.takes(end - 1) {
             self.push(end - 1, time_ms, &key(GROUP_KEY, group), None);
         }

@@ -35,6 +35,46 @@ pub struct Record {
     pub(super) share: Option<ShareRecord>,
     #[prost(message, optional, tag = "8")]
     pub(super) share_state: Option<ShareStateRecord>,
+    /// An older broker skips this and the next. That costs only an undo, and a lag monitor's tombstones.
+    #[prost(message, repeated, tag = "9")]
+    pub(super) earlier: Vec<EarlierRecord>,
+    #[prost(message, optional, tag = "10")]
+    pub(super) withdrawn: Option<Withdrawn>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct EarlierRecord {
+    #[prost(message, required, tag = "1")]
+    pub(super) topic: TopicId,
+    #[prost(int32, tag = "2")]
+    pub(super) partition: i32,
+    /// `None` deletes it.
+    #[prost(message, optional, tag = "3")]
+    pub(super) earlier: Option<Earlier>,
+}
+
+/// A group's position in one partition before a deletion or a reset.
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct Earlier {
+    /// A [`Cause`](super::undo::Cause).
+    #[prost(uint32, tag = "1")]
+    pub(super) cause: u32,
+    /// When it was replaced.
+    #[prost(uint64, tag = "2")]
+    pub(super) time_ms: u64,
+    #[prost(message, optional, tag = "3")]
+    pub(super) committed: Option<Committed>,
+    #[prost(message, optional, tag = "4")]
+    pub(super) share: Option<ShareState>,
+}
+
+/// Offsets that readers of `__consumer_offsets` must forget, because their topic has lost this name. It changes no state.
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct Withdrawn {
+    #[prost(string, tag = "1")]
+    pub(super) topic: String,
+    #[prost(int32, repeated, tag = "2")]
+    pub(super) partitions: Vec<i32>,
 }
 
 /// The epoch of a share group and the members that changed.
@@ -298,6 +338,8 @@ pub(super) struct Committed {
     /// The newest copied offset whose records and outputs are known to be copied too.
     #[prost(int64, optional, tag = "8")]
     pub(super) safe_offset: Option<i64>,
+    #[prost(bool, tag = "9")]
+    pub(super) is_without_membership: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Message)]

@@ -13,6 +13,7 @@ use super::consumer::{self, ConsumerGroup, HeartbeatError};
 use super::context::{
     CheckedPattern, Client, Context, MAX_ID_BYTES, MatchJob, Matches, Ticket, wire,
 };
+use super::undo::Cause;
 use super::{Groups, Membership};
 
 /// Old brokers would take a classic member of a KIP-848 group for a KIP-848 member.
@@ -264,6 +265,10 @@ impl Groups {
         {
             return Err(ResponseError::NonEmptyGroup);
         }
+        let group = self.by_id.get(id).into_iter();
+        let keys = group.flat_map(|group| group.offsets.keys().chain(group.shares.keys()));
+        let deleted: Vec<_> = keys.map(|key| (*key, Cause::Deletion)).collect();
+        self.keep_earlier(cx, id, deleted);
         self.remove_durably(cx, id);
         Ok(())
     }

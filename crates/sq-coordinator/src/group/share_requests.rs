@@ -16,6 +16,7 @@ use super::context::{Client, Context, ENTRY_BYTES, TopicInfo, TopicPartition};
 use super::record::{Record, ShareState, ShareStateRecord};
 use super::requests::check_group_id;
 use super::share::{self, ShareGroup};
+use super::undo::Cause;
 use super::{Group, Groups, Membership, group_bytes};
 use crate::share::{Answer, Key, PartitionStatus, Progress, Request, Store};
 
@@ -333,7 +334,15 @@ impl Groups {
             };
             (key, state)
         });
-        for (key, state) in states.collect::<Vec<_>>() {
+        let states: Vec<_> = states.collect();
+        // Without a token, no member has read since the last reset.
+        let cause = |key| match shares.get(key).and_then(|old| old.token) {
+            Some(_) => Cause::Reset,
+            None => Cause::Advance,
+        };
+        let changes: Vec<_> = states.iter().map(|(key, _)| (*key, cause(key))).collect();
+        self.keep_earlier(cx, id, changes);
+        for (key, state) in states {
             self.write_share_state(cx, id, key, Some(state));
         }
         Ok(())
@@ -354,6 +363,7 @@ impl Groups {
                 .into_iter()
                 .flat_map(|group| group.shares_of(*topic));
             let keys: Vec<_> = states.map(|(key, _)| *key).collect();
+            self.keep_earlier(cx, id, keys.iter().map(|key| (*key, Cause::Deletion)));
             for key in &keys {
                 self.write_share_state(cx, id, *key, None);
             }

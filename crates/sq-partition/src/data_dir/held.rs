@@ -79,6 +79,19 @@ impl<F: FileSystem> DataDir<F> {
         self.fs.sync_dir(&self.path).await
     }
 
+    /// Durably moves a closed topic that is not held to its held name. [`move_held`](Self::move_held) moves it on.
+    pub async fn vacate(&self, name: &TopicName, id: TopicId) -> io::Result<()> {
+        let held = self.topic_path(&id.held_name());
+        match self.fs.rename(&self.topic_path(name), &held).await {
+            // None of its partitions has opened. Without a directory here, it could take that of the other topic.
+            Err(error) if error.kind() == ErrorKind::NotFound => {
+                self.fs.create_dir_all(&held).await?
+            }
+            moved => moved?,
+        }
+        self.fs.sync_dir(&self.path).await
+    }
+
     pub async fn has_topic_dir(&self, name: &TopicName) -> io::Result<bool> {
         self.is_there(&self.topic_path(name)).await
     }

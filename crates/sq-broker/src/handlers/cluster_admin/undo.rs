@@ -8,7 +8,7 @@ use sq_sim::FileSystem;
 use sq_util::quote::quote;
 
 use crate::broker::Broker;
-use crate::undo::{self, purge, restore};
+use crate::undo::{self, groups, purge, restore};
 
 pub(super) async fn execute<F: FileSystem>(
     broker: &Broker<F>,
@@ -43,6 +43,18 @@ pub(super) async fn execute<F: FileSystem>(
                 }
             }
             outcome.map(undo_command::Restore::reply)
+        }
+        UndoCommand::Group {
+            group,
+            since_ms,
+            dry_run,
+        } => {
+            let undone = groups::restore(&broker.coordinator, group, since_ms, dry_run);
+            undone.await.map(undo_command::Group::reply)
+        }
+        UndoCommand::DeletedGroups { since_ms } => {
+            let deleted = groups::deleted_since(&broker.coordinator, since_ms);
+            deleted.await.map(undo_command::DeletedGroups::reply)
         }
         UndoCommand::Purge { topic, id, dry_run } => {
             restore::wait_until_measured(topics, clock, Some(&topic)).await;

@@ -124,6 +124,10 @@ impl ClassicGroup {
     }
 
     /// Includes those that are about to join.
+    pub(super) fn member_ids(&self) -> Vec<String> {
+        self.members.keys().cloned().collect()
+    }
+
     pub(super) fn member_count(&self) -> usize {
         self.members.len() + self.pending.len()
     }

@@ -113,6 +113,10 @@ impl ConsumerGroup {
         }
     }
 
+    pub(super) fn member_ids(&self) -> Vec<String> {
+        self.members.keys().cloned().collect()
+    }
+
     pub(super) fn member_count(&self) -> usize {
         self.members.len()
     }

@@ -12,6 +12,7 @@ mod patterns;
 mod properties;
 mod share;
 mod transactions;
+mod undo;
 
 use std::collections::BTreeMap;
 
@@ -31,6 +32,7 @@ use super::testing::*;
 use super::{Client, Context, Effects, Groups, MatchJob, Matches, Record, Ticket, TopicInfo};
 use crate::pattern::Pattern;
 
+const UNDO_WINDOW_MS: u64 = 3_600_000;
 const ALL: [TopicPartition; 4] = [(T, 0), (T, 1), (T, 2), (T, 3)];
 
 /// Requests go to the group `g`.
@@ -76,6 +78,7 @@ impl World {
             now_ms: self.now_ms,
             wall_ms: self.now_ms,
             expiry_ms: self.now_ms,
+            undo_window_ms: UNDO_WINDOW_MS,
             topics: &self.topics,
             topics_version: self.topics_version,
             free_bytes: self.config.memory_bytes.saturating_sub(self.groups.bytes()),
