@@ -31,5 +31,5 @@ pub use crate::state::placement::Assignment;
 pub use crate::state::reassignment::{AssignmentChange, Reassignment, ReassignmentPlan};
 pub use crate::state::stores::Store;
 pub use crate::state::tier::{Backups, Tier, TierChange, TierObject};
-pub use crate::state::undo::{HeldTopic, Undo};
-pub use crate::state::undo_change::{Contents, UndoChange};
+pub use crate::state::undo::{Delay, HeldTopic, Undo};
+pub use crate::state::undo_change::{Contents, Note, UndoChange};

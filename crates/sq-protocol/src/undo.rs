@@ -54,6 +54,9 @@ pub struct Held {
     /// Whether it is only expiry at the usual pace, or a mirror's.
     #[serde(default)]
     pub is_routine: bool,
+    /// The principal of the last deletion or trim, if it is known.
+    #[serde(default)]
+    pub by: Option<String>,
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use anyhow::Result;
+use sq_partition::archive::PartitionArchive;
 use sq_partition::{Partition, ReadError, StoredReader};
 use sq_sim::FileSystem;
 
@@ -44,7 +45,11 @@ impl<F: FileSystem> Env<F> {
                 (delay, self.cause(&layout, stable)),
             );
             has_reached_max_lag = delay.is_some() && layout.cleaned < stable_offset;
-            if let Some(policy) = topic.compaction.filter(|_| !self.are_deletions_paused()) {
+            let waits = !has_reached_max_lag && waits_for_window(archive, &reader, &layout).await?;
+            if let Some(policy) = topic
+                .compaction
+                .filter(|_| !waits && !self.are_deletions_paused())
+            {
                 let mut boundaries = layout.boundaries();
                 // Only an append rolls a segment by age, so an idle one is cleaned while it is active.
                 if has_reached_max_lag && boundaries.is_empty() {
@@ -126,6 +131,23 @@ impl<F: FileSystem> Env<F> {
             backlog.overdue = (backlog.delay > grace).then_some(cause);
         });
     }
+}
+
+/// Whether the topic has become compacted within its undo window, and the partition has records from before.
+async fn waits_for_window<F: FileSystem>(
+    archive: &PartitionArchive<F>,
+    reader: &StoredReader<F>,
+    layout: &Layout,
+) -> Result<bool, ReadError> {
+    let id = archive.view.id.topic;
+    let delay = archive.metadata.applied().undo().delays.get(&id).copied();
+    let Some(delay) = delay else { return Ok(false) };
+    // The bucket has older records, which compaction would download.
+    if reader.start_offset() < layout.start {
+        return Ok(true);
+    }
+    let is_dirty = layout.cleaned < reader.high_watermark();
+    Ok(is_dirty && age_ms(reader, layout.cleaned, delay.time_ms).await? > 0)
 }
 
 /// The time since the batch at `offset` was appended.

@@ -7,6 +7,7 @@ use std::io;
 use std::sync::Arc;
 
 use sq_config::{ConfigEdit, REPLICATION_FACTOR, TopicConfigError, TopicOverrides};
+use sq_meta::internal::{Note, UndoChange};
 use sq_meta::{Operation, ProposeError, Rejection};
 use sq_partition::metadata::{FeatureUnavailable, MetaError, TopicId};
 use sq_sim::FileSystem;
@@ -213,10 +214,17 @@ impl<F: FileSystem> Topics<F> {
         }
         self.check_replication(&new, topic.replicas.wanted)?;
         self.check_features(&new)?;
-        let operation = Operation::SetTopicConfigs {
+        let mut operation = Operation::SetTopicConfigs {
             topic: topic.record.id,
             configs: with_max_factor(new.to_map(), max_factor),
         };
+        // Compaction cannot be undone, so it waits in place of a hold.
+        let is_first = topic.compaction.is_none() && new.compaction().is_some();
+        if is_first && topic.undo_window_ms > 0 && self.has_notes() {
+            let delay = Note::DelayCompaction(self.expiry_clock().latest_ms());
+            let delay = UndoChange::Note(topic.record.id, delay);
+            operation = Operation::Batch(vec![operation, delay.into()]);
+        }
         // Standalone, the change lock excludes other writers.
         if !self.is_clustered() || !self.has_guards() {
             return Ok(operation);

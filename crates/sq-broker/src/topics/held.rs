@@ -18,12 +18,15 @@ use std::sync::atomic::AtomicU64;
 use anyhow::{Context, bail, ensure};
 use parking_lot::Mutex;
 use sq_config::{TopicOverrides, UNDO_WINDOW};
-use sq_meta::internal::{UNDO_LEVEL, UndoChange};
+use sq_meta::Operation;
+use sq_meta::internal::{Feature, Note, UNDO_LEVEL, UndoChange};
 use sq_partition::metadata::{MetaError, TopicId, TopicRecord};
 use sq_sim::{FileSystem, Instant};
 use sq_storage::TopicName;
 
 use super::{INTERNAL_KEY, Topic, Topics};
+
+const NOTES_PER_COMMIT: usize = 256;
 
 /// What this broker's metrics show of the undo window.
 #[derive(Debug, Default)]
@@ -83,6 +86,39 @@ impl<F: FileSystem> Topics<F> {
         };
         self.meta.propose(change.into()).await?;
         Ok(())
+    }
+
+    pub(super) fn has_notes(&self) -> bool {
+        self.meta.feature_level() >= Feature::UndoNotes.level()
+    }
+
+    /// Records who has deleted these topics, for `sq topic undo`. The audit log has it in any case.
+    pub(crate) async fn note_deletions(&self, ids: Vec<TopicId>, by: &str) {
+        let held = ids
+            .into_iter()
+            .filter(|id| self.meta.applied().undo().topics.contains_key(id));
+        self.note(held.collect(), Note::DeletedBy(by.to_owned()))
+            .await;
+    }
+
+    /// The same for trims, which some applications repeat all the time.
+    pub(crate) async fn note_trims(&self, mut ids: Vec<TopicId>, by: &str) {
+        ids.retain(|id| {
+            let state = self.meta.applied();
+            let undo = state.undo();
+            undo.ranges_of(*id).next().is_some()
+                && undo.trimmed_by.get(id).is_none_or(|last| last != by)
+        });
+        self.note(ids, Note::TrimmedBy(by.to_owned())).await;
+    }
+
+    async fn note(&self, ids: Vec<TopicId>, note: Note) {
+        for some in ids.chunks(NOTES_PER_COMMIT).filter(|_| self.has_notes()) {
+            let all = some
+                .iter()
+                .map(|id| UndoChange::Note(*id, note.clone()).into());
+            let _ = self.meta.propose(Operation::Batch(all.collect())).await;
+        }
     }
 
     /// Gives a standalone topic the directory of its new name. Returns whether it can be opened there.

@@ -21,7 +21,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use sq_meta::internal::{Cause, HeldTopic, UNDO_LEVEL, UndoChange};
+use sq_meta::internal::{Cause, HeldTopic, Note, UNDO_LEVEL, UndoChange};
 use sq_meta::{MetaState, Operation, TopicId};
 use sq_partition::Partition;
 use sq_partition::metadata::Metadata;
@@ -99,6 +99,21 @@ async fn release_topics<F: FileSystem>(
     Ok(())
 }
 
+/// The changes that let compaction begin in those of the waiting topics that `is_over` selects.
+fn allow_compaction(
+    state: &MetaState,
+    is_over: impl Fn(TopicId, Option<u64>) -> bool,
+) -> Vec<UndoChange> {
+    let over = state
+        .undo()
+        .delays
+        .iter()
+        .filter(|(id, delay)| is_over(**id, delay.at_ms));
+    let changes =
+        over.map(|(id, delay)| UndoChange::Note(*id, Note::AllowCompaction(delay.time_ms)));
+    changes.collect()
+}
+
 /// The held topics, the last deleted first.
 fn held_topics(state: &MetaState) -> Vec<(TopicId, &HeldTopic)> {
     let mut all: Vec<_> = state
@@ -134,6 +149,7 @@ pub(crate) fn list<F: FileSystem>(topics: &Topics<F>, name: Option<&str>) -> Vec
                 count => format!("topic deleted; {count} partitions are not counted yet"),
             },
             time_ms: held.time_ms,
+            by: state.undo().deleted_by.get(&id).cloned(),
             partitions,
             offsets: held
                 .contents
@@ -173,6 +189,12 @@ fn list_records<F: FileSystem>(state: &MetaState, current: &TopicMap<F>, id: Top
                 cause: hold.cause.to_string(),
                 remaining_ms: u64::MAX,
                 is_routine: true,
+                by: state
+                    .undo()
+                    .trimmed_by
+                    .get(&id)
+                    .filter(|_| hold.cause == Cause::Request)
+                    .cloned(),
                 ..Held::default()
             };
             let (held, last) = by_cause

@@ -20,7 +20,7 @@ use sq_storage::wal::Shortage;
 use sq_util::log_throttle::LogThrottle;
 
 use super::plan::{self, Need, Rank, Victim};
-use super::{ROUND, held_topics, propose, release_topics, wait_for_holds};
+use super::{ROUND, allow_compaction, held_topics, propose, release_topics, wait_for_holds};
 use crate::topics::{TopicMap, Topics};
 
 /// Released files take about this long to start going.
@@ -108,6 +108,9 @@ impl Pressure {
         let Some((need, free_bytes)) = self.shortage(topics, now).await else {
             return Ok(());
         };
+        if need.urgent_bytes > 0 {
+            end_delays(topics, free_bytes).await?;
+        }
         let mut victims = plan::choose(victims(topics).await, need, free_bytes);
         let pause = if victims.is_empty() {
             SURVEY_INTERVAL
@@ -205,6 +208,42 @@ impl Pressure {
         let need = Need::of((total_bytes, free_bytes), stored_bytes, ahead).at_least(repairs);
         (need.wanted_bytes > 0).then_some((need, free_bytes))
     }
+}
+
+/// Lets compaction begin in the topics that wait for it, if that could make a difference here.
+async fn end_delays<F: FileSystem>(topics: &Topics<F>, free_bytes: u64) -> Result<()> {
+    let (current, mut large) = (topics.current(), BTreeSet::new());
+    let waiting: Vec<_> = topics
+        .metadata()
+        .applied()
+        .undo()
+        .delays
+        .keys()
+        .copied()
+        .collect();
+    let compacted = waiting.iter().filter_map(|id| current.by_id(*id));
+    for topic in compacted.filter(|topic| topic.compaction.is_some()) {
+        let (topic, partitions, mut bytes) = (topic.record.id, topic.record.partitions, 0);
+        for partition in 0..partitions {
+            let id = PartitionId { topic, partition };
+            let segments = segments_below(topics, &current, id, u64::MAX).await;
+            bytes += segments.iter().map(|(_, bytes)| bytes).sum::<u64>();
+        }
+        large.extend((bytes > free_bytes / 10).then_some(topic));
+    }
+    let changes = allow_compaction(&topics.metadata().applied(), |id, _| large.contains(&id));
+    if !changes.is_empty() {
+        tracing::warn!(
+            free_bytes,
+            topics = changes.len(),
+            "the disk is short of space, so the first compaction of some topics no longer waits"
+        );
+        topics
+            .undo
+            .disk_releases
+            .fetch_add(changes.len() as u64, Relaxed);
+    }
+    propose(topics.metadata(), changes).await
 }
 
 /// Whether any broker's disk is so full that it gives up deleted topics and trimmed records.

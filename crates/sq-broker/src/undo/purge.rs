@@ -14,7 +14,7 @@ use sq_protocol::undo::Purged;
 use sq_sim::FileSystem;
 
 use super::restore::parse_id;
-use super::{propose, release_topics};
+use super::{allow_compaction, propose, release_topics};
 use crate::topics::Topics;
 
 pub(crate) async fn release<F: FileSystem>(
@@ -49,6 +49,7 @@ pub(crate) async fn release<F: FileSystem>(
     let ranges = ids.iter().flat_map(|id| state.undo().ranges_of(*id));
     let changes: Vec<_> = ranges
         .map(|(id, hidden)| UndoChange::Release(id, hidden.end()))
+        .chain(allow_compaction(&state, |id, _| ids.contains(&id)))
         .collect();
     let deleted: Vec<_> = ids
         .into_iter()

@@ -17,7 +17,7 @@ use sq_sim::task::{isolate, timeout};
 use sq_sim::{Clock, FileSystem, Instant};
 use sq_util::log_throttle::LogThrottle;
 
-use super::{ROUND, plan, propose, release_topics, wait_for_holds};
+use super::{ROUND, allow_compaction, plan, propose, release_topics, wait_for_holds};
 use crate::topics::{TopicMap, Topics, UndoStatus};
 
 /// Keeps the rounds below a percent of a core, however many partitions have holds.
@@ -254,8 +254,18 @@ impl Task {
                 .await?;
             self.counting = Some((to_ms, clock.now()));
         }
+        let allowed = ended_delays(&meta.applied(), &topics.current());
+        propose(meta, allowed).await?;
         release_topics(topics, &ended).await
     }
+}
+
+fn ended_delays<F: FileSystem>(state: &MetaState, current: &TopicMap<F>) -> Vec<UndoChange> {
+    let now_ms = state.undo().elapsed_ms;
+    allow_compaction(state, |id, at_ms| {
+        let topic = current.stored(id);
+        topic.is_some_and(|topic| plan::has_ended(at_ms, now_ms, topic.undo_window_ms))
+    })
 }
 
 /// The running time, the shortest tick that a hold needs, and the topics whose window has ended.
@@ -271,7 +281,8 @@ fn survey<F: FileSystem>(
         .filter(|(_, hidden)| !hidden.holds.is_empty());
     let all = hiding
         .map(|(id, _)| id.topic)
-        .chain(undo.topics.keys().copied());
+        .chain(undo.topics.keys().copied())
+        .chain(undo.delays.keys().copied());
     let ended = undo.topics.iter().filter(|(id, held)| {
         window_ms(**id)
             .is_some_and(|window_ms| plan::has_ended(held.at_ms, undo.elapsed_ms, window_ms))

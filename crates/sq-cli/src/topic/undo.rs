@@ -127,7 +127,7 @@ pub(crate) async fn restore(
     Ok(undone)
 }
 
-pub(super) fn held_table(all: &[Held]) -> Table<9> {
+pub(super) fn held_table(all: &[Held]) -> Table<10> {
     let rows = all.iter().map(|held| {
         [
             held.topic.as_str().into(),
@@ -139,6 +139,7 @@ pub(super) fn held_table(all: &[Held]) -> Table<9> {
             Cell::millis(held.remaining_ms),
             held.id.as_str().into(),
             held.cause.as_str().into(),
+            held.by.as_deref().into(),
         ]
     });
     let header = [
@@ -151,6 +152,7 @@ pub(super) fn held_table(all: &[Held]) -> Table<9> {
         "remaining_ms",
         "id",
         "cause",
+        "deleted_by",
     ];
     Table::new(header).with_rows(rows)
 }

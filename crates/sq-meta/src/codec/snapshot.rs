@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   0  magic "SQMS"          4
-//!   4  version = 1 to 13     2
+//!   4  version = 1 to 14     2
 //!   6  zero                  2
 //!   8  revision              8
 //!  16  next producer id      8
@@ -37,6 +37,7 @@
 //!   …  undo (v11)                as in `undo.rs`
 //!   …  evidence (v12)            as in `mirror_evidence.rs`
 //!   …  reassignments (v13)       as in `reassignment.rs`
+//!   …  notes (v14)               as in `undo.rs`
 //!   …  CRC-32 of all before  4   ends the snapshot
 //! ```
 
@@ -79,9 +80,10 @@ const OVERRIDES_VERSION: u16 = 10;
 const UNDO_VERSION: u16 = 11;
 const RECONCILE_VERSION: u16 = 12;
 const REASSIGNMENT_VERSION: u16 = 13;
+const NOTES_VERSION: u16 = 14;
 /// The newest version that [`decode`] reads.
 #[doc(hidden)]
-pub const NEWEST_VERSION: u16 = REASSIGNMENT_VERSION;
+pub const NEWEST_VERSION: u16 = NOTES_VERSION;
 const CRC_LEN: usize = 4;
 
 /// The shortest encoding of a segment.
@@ -178,6 +180,9 @@ fn put_state(out: &mut BytesMut, state: &MetaState, drain: Drain<'_>) {
     if version >= REASSIGNMENT_VERSION {
         reassignment::put_table(out, &state.placement);
     }
+    if version >= NOTES_VERSION {
+        undo::put_notes(out, &state.undo);
+    }
 }
 
 fn version_for(state: &MetaState) -> u16 {
@@ -185,7 +190,9 @@ fn version_for(state: &MetaState) -> u16 {
     let has_defaults = !state.defaults.is_empty() || !state.reported_defaults.is_empty();
     // An older version would restore such an ACL and never match it, even if it denies.
     let has_cidr_hosts = state.access.acls().any(|acl| acl.host.contains('/'));
-    if reassignment::needs_table(&state.placement) || has_cidr_hosts {
+    if state.undo.has_notes() {
+        NOTES_VERSION
+    } else if reassignment::needs_table(&state.placement) || has_cidr_hosts {
         REASSIGNMENT_VERSION
     } else if state.mirrors.values().any(|m| m.evidence.is_some()) {
         RECONCILE_VERSION
@@ -352,6 +359,9 @@ pub fn decode(bytes: &[u8]) -> Result<MetaState, Damage> {
     }
     if version >= REASSIGNMENT_VERSION {
         reassignment::read_table(&mut reader, &mut state.placement)?;
+    }
+    if version >= NOTES_VERSION {
+        undo::read_notes(&mut reader, &mut state.undo)?;
     }
     if version != version_for(&state) {
         return Err(Damage::Content(

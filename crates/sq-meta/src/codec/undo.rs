@@ -14,10 +14,13 @@
 //!     7 restore records   topic 16, count 4, each index 4 and start 8, sorted; then settings
 //!     8 restore topic     topic 16, name 4 + n, settings
 //!     9 tick              from 8, to 8
+//!    10 note (level 15)   topic 16, kind 1: 0 deleted by, 1 trimmed by: principal 4 + n; 2 delay, 3 allow: time 8
 //!   table      running time 8
 //!              count 4, then sorted: partition, released 8, count 4, each hold
 //!              count 4, then sorted: topic 16, name 4 + n, time 8, running time 1 (+ 8), revision 8,
 //!                first epoch 4, count 4, each index 4 and contents, sorted
+//!   notes      twice: count 4, then sorted: topic 16, principal 4 + n
+//!              count 4, then sorted: topic 16, time 8, running time 1 (+ 8)
 //! ```
 
 use std::collections::BTreeMap;
@@ -32,8 +35,8 @@ use super::command::{put_configs, read_configs};
 use super::snapshot::{Drain, insert};
 use super::{Damage, Reader, put_bool, put_count, put_option, put_text, put_topic_id};
 use crate::state::holds::{Cause, Hidden, Hold};
-use crate::state::undo::{HeldTopic, Undo};
-use crate::state::undo_change::{Contents, UndoChange};
+use crate::state::undo::{Delay, HeldTopic, Undo};
+use crate::state::undo_change::{Contents, Note, UndoChange};
 
 const HIDE: u8 = 1;
 const RELEASE: u8 = 2;
@@ -44,6 +47,7 @@ const RELEASE_TOPIC: u8 = 6;
 const RESTORE_RECORDS: u8 = 7;
 const RESTORE_TOPIC: u8 = 8;
 const TICK: u8 = 9;
+const NOTE: u8 = 10;
 
 const MIN_HOLD_LEN: usize = 6 * 8 + 2;
 const CONTENTS_LEN: usize = 3 * 8;
@@ -185,7 +189,35 @@ pub(super) fn put_change(out: &mut BytesMut, change: &UndoChange) {
             out.put_u64(*from_ms);
             out.put_u64(*to_ms);
         }
+        UndoChange::Note(topic, note) => {
+            out.put_u8(NOTE);
+            put_topic_id(out, *topic);
+            put_note(out, note);
+        }
     }
+}
+
+fn put_note(out: &mut BytesMut, note: &Note) {
+    out.put_u8(match note {
+        Note::DeletedBy(_) => 0,
+        Note::TrimmedBy(_) => 1,
+        Note::DelayCompaction(_) => 2,
+        Note::AllowCompaction(_) => 3,
+    });
+    match note {
+        Note::DeletedBy(by) | Note::TrimmedBy(by) => put_text(out, by),
+        Note::DelayCompaction(time_ms) | Note::AllowCompaction(time_ms) => out.put_u64(*time_ms),
+    }
+}
+
+fn read_note(reader: &mut Reader<'_>) -> Result<Note, Damage> {
+    Ok(match reader.u8()? {
+        0 => Note::DeletedBy(reader.text()?.to_owned()),
+        1 => Note::TrimmedBy(reader.text()?.to_owned()),
+        2 => Note::DelayCompaction(reader.u64()?),
+        3 => Note::AllowCompaction(reader.u64()?),
+        _ => return Err(Damage::Content("unknown kind of note")),
+    })
 }
 
 pub(super) fn read_change(reader: &mut Reader<'_>) -> Result<UndoChange, Damage> {
@@ -218,6 +250,7 @@ pub(super) fn read_change(reader: &mut Reader<'_>) -> Result<UndoChange, Damage>
             configs: read_configs(reader)?,
         },
         TICK => UndoChange::Tick(reader.u64()?, reader.u64()?),
+        NOTE => UndoChange::Note(reader.topic_id()?, read_note(reader)?),
         _ => return Err(Damage::Content("unknown kind of undo change")),
     })
 }
@@ -271,4 +304,37 @@ pub(super) fn read_table(reader: &mut Reader<'_>) -> Result<Undo, Damage> {
         insert(&mut undo.topics, id, Arc::new(topic))?;
     }
     Ok(undo)
+}
+
+pub(super) fn put_notes(out: &mut BytesMut, undo: &Undo) {
+    for principals in [&undo.deleted_by, &undo.trimmed_by] {
+        put_count(out, principals.len());
+        for (id, principal) in principals {
+            put_topic_id(out, *id);
+            put_text(out, principal);
+        }
+    }
+    put_count(out, undo.delays.len());
+    for (id, delay) in &undo.delays {
+        put_topic_id(out, *id);
+        out.put_u64(delay.time_ms);
+        put_option(out, delay.at_ms, BytesMut::put_u64);
+    }
+}
+
+pub(super) fn read_notes(reader: &mut Reader<'_>, undo: &mut Undo) -> Result<(), Damage> {
+    for principals in [&mut undo.deleted_by, &mut undo.trimmed_by] {
+        for _ in 0..reader.count(16 + 4)? {
+            insert(principals, reader.topic_id()?, reader.text()?.to_owned())?;
+        }
+    }
+    for _ in 0..reader.count(16 + 8 + 1)? {
+        let id = reader.topic_id()?;
+        let delay = Delay {
+            time_ms: reader.u64()?,
+            at_ms: reader.option(Reader::u64)?,
+        };
+        insert(&mut undo.delays, id, delay)?;
+    }
+    Ok(())
 }

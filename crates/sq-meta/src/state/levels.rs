@@ -11,16 +11,19 @@ pub enum Feature {
     LevelInBackups,
     /// The peer calls of a handover, and those of a broker that waits for partitions to leave it.
     Handover,
+    /// [`UndoChange::Note`](super::undo_change::UndoChange::Note) and snapshot version 14.
+    UndoNotes,
 }
 
 impl Feature {
     /// Every feature, in the order of their levels.
-    pub const ALL: &[Self] = &[Self::LevelInBackups, Self::Handover];
+    pub const ALL: &[Self] = &[Self::LevelInBackups, Self::Handover, Self::UndoNotes];
 
     /// The level from which it may be used.
     pub const fn level(self) -> u32 {
         match self {
             Self::LevelInBackups | Self::Handover => 14,
+            Self::UndoNotes => 15,
         }
     }
 
@@ -29,6 +32,9 @@ impl Feature {
         match self {
             Self::LevelInBackups => "backups that record their feature level",
             Self::Handover => "leader moves and restarts that are prepared ahead",
+            Self::UndoNotes => {
+                "a wait before a topic's first compaction, and the user in `sq topic undo`"
+            }
         }
     }
 }

@@ -233,7 +233,7 @@ impl MetaState {
         self.retire_epochs(&topic);
         self.forget_assignments(id);
         self.forget_mirrored(&topic);
-        self.undo.topics.remove(&id);
+        self.undo.forget_topic(id);
         for (chain, partition) in topic.partitions.iter().zip(0..) {
             self.loads.remove(chain);
             let id = PartitionId {

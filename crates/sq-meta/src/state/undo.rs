@@ -28,7 +28,7 @@ use super::failover::MAX_EPOCH;
 use super::holds::{Hidden, Hold};
 use super::operation::Rejection;
 use super::topic::check_configs;
-use super::undo_change::{Contents, UndoChange};
+use super::undo_change::{Contents, Note, UndoChange};
 use crate::ids::{PartitionId, TopicId};
 
 /// Everything that is held.
@@ -40,6 +40,21 @@ pub struct Undo {
     pub ranges: BTreeMap<PartitionId, Arc<Hidden>>,
     /// The deleted topics. Each is among the topics under its [held name](TopicName::held).
     pub topics: BTreeMap<TopicId, Arc<HeldTopic>>,
+    /// The principal that deleted a held topic.
+    pub deleted_by: BTreeMap<TopicId, String>,
+    /// The principal of a topic's last trim.
+    pub trimmed_by: BTreeMap<TopicId, String>,
+    /// The topics that have become compacted within their window.
+    pub delays: BTreeMap<TopicId, Delay>,
+}
+
+/// The wait of a topic's earlier records for their first compaction.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Delay {
+    /// The wall clock time of the change. A partition without older records does not wait.
+    pub time_ms: u64,
+    /// The running time at the first tick after the change.
+    pub at_ms: Option<u64>,
 }
 
 /// A deleted topic that can return.
@@ -62,7 +77,37 @@ pub struct HeldTopic {
 impl Undo {
     /// Whether nothing is held or waits for its deletion.
     pub fn is_empty(&self) -> bool {
-        self.ranges.is_empty() && self.topics.is_empty()
+        self.ranges.is_empty() && self.topics.is_empty() && self.delays.is_empty()
+    }
+
+    pub(crate) fn has_notes(&self) -> bool {
+        !(self.deleted_by.is_empty() && self.trimmed_by.is_empty() && self.delays.is_empty())
+    }
+
+    pub(super) fn forget_topic(&mut self, id: TopicId) {
+        self.topics.remove(&id);
+        self.deleted_by.remove(&id);
+        self.trimmed_by.remove(&id);
+        self.delays.remove(&id);
+    }
+
+    fn note(&mut self, id: TopicId, note: &Note) {
+        match note {
+            Note::DeletedBy(by) if self.topics.contains_key(&id) => {
+                self.deleted_by.insert(id, by.clone());
+            }
+            Note::DeletedBy(_) => {}
+            Note::TrimmedBy(by) => drop(self.trimmed_by.insert(id, by.clone())),
+            Note::DelayCompaction(time_ms) => {
+                let (time_ms, at_ms) = (*time_ms, None);
+                self.delays.insert(id, Delay { time_ms, at_ms });
+            }
+            Note::AllowCompaction(time_ms) => {
+                if self.delays.get(&id).is_some_and(|d| d.time_ms == *time_ms) {
+                    self.delays.remove(&id);
+                }
+            }
+        }
     }
 
     /// The hidden ranges of a topic.
@@ -79,6 +124,9 @@ impl Undo {
         }
         for topic in self.topics.values_mut().filter(|t| t.at_ms.is_none()) {
             Arc::make_mut(topic).at_ms = Some(now_ms);
+        }
+        for delay in self.delays.values_mut() {
+            delay.at_ms.get_or_insert(now_ms);
         }
     }
 }
@@ -146,6 +194,12 @@ impl MetaState {
                 name,
                 configs,
             } => self.restore_topic(*topic, name, configs)?,
+            UndoChange::Note(id, note) => {
+                if self.topic(*id).is_some() {
+                    self.undo.note(*id, note);
+                    self.revision += 1;
+                }
+            }
             UndoChange::Tick(from_ms, to_ms) => {
                 if *from_ms == self.undo.elapsed_ms && to_ms > from_ms {
                     self.undo.tick(*to_ms);
@@ -238,6 +292,7 @@ impl MetaState {
         check_configs(configs)?;
         self.rename(id, name.clone())?;
         self.undo.topics.remove(&id);
+        self.undo.deleted_by.remove(&id);
         self.set_topic_configs(id, configs)?;
         // Clients ignore an epoch below one that they have seen under this name.
         let first_epoch = self.features.first_epoch;

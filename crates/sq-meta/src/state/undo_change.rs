@@ -18,6 +18,19 @@ pub struct Contents {
     pub oldest_ms: u64,
 }
 
+/// A change to what is known about a topic's deletions.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Note {
+    /// This principal has deleted the topic.
+    DeletedBy(String),
+    /// This principal has made the last trim.
+    TrimmedBy(String),
+    /// The topic became compacted at this wall clock time, and its earlier records wait for the window.
+    DelayCompaction(u64),
+    /// Ends the wait that began at this wall clock time.
+    AllowCompaction(u64),
+}
+
 /// A change to what is held. Each is safe to repeat.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum UndoChange {
@@ -65,4 +78,6 @@ pub enum UndoChange {
     },
     /// Moves the running time from the first value to the second, unless another tick came first.
     Tick(u64, u64),
+    /// Does nothing for a topic that no longer exists.
+    Note(TopicId, Note),
 }
