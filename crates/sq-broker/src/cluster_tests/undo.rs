@@ -445,27 +445,20 @@ async fn without_a_window_nothing_is_held() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_purge_reports_what_it_could_not_erase() {
+async fn a_purge_erases_the_deleted_records_and_no_others() {
     for brokers in [1, 2] {
         let cluster = Cluster::with_secrets(brokers, "", &[]).await;
         cluster.trim(10).await;
-        let left = cluster.purge().await;
-        assert!(
-            left.len() == 1 && cluster.stores("secret-00009"),
-            "{left:?}"
-        );
-        assert!(cluster.undo(request(None)).await.is_err());
-        // The advice works.
-        let end = left[0]
-            .split("--before-offset ")
-            .nth(1)
-            .unwrap()
-            .split(' ')
-            .next()
-            .unwrap();
-        cluster.trim(end.parse().unwrap()).await;
         assert_eq!(cluster.purge().await, [""; 0]);
-        assert!(!cluster.stores("secret-0000") && cluster.stores("secret-00019"));
+        assert!(!cluster.stores("secret-0000") && cluster.undo(request(None)).await.is_err());
+        cluster.expect("t", "secret", 10..20).await;
+        // This cuts the segment that the purge has written, and the next the active one.
+        for start in [11, 19] {
+            cluster.trim(start).await;
+            assert_eq!(cluster.purge().await, [""; 0]);
+            assert!(!cluster.stores(&format!("secret-{:05}", start - 1)));
+            cluster.expect("t", "secret", start..20).await;
+        }
         cluster.trim(20).await;
         assert_eq!(cluster.purge().await, [""; 0]);
         assert!(!cluster.stores("secret"));

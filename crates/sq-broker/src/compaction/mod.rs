@@ -59,6 +59,8 @@ pub(crate) struct CompactionStatus {
     /// The partitions led here that are compacted or have other work on their archive.
     pub(crate) partitions: Mutex<BTreeMap<PartitionId, Backlog>>,
     pub(crate) damage: damage::Jobs,
+    /// Asks for a check before its time.
+    pub(crate) check_now: Notify,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -170,7 +172,11 @@ impl<F: FileSystem> Env<F> {
     /// Ends when the broker does.
     async fn check_all(&self, checked: &Notify) -> Option<()> {
         loop {
-            self.clock.sleep(self.interval()).await;
+            tokio::select! {
+                biased;
+                () = self.status.check_now.notified() => {}
+                () = self.clock.sleep(self.interval()) => {}
+            }
             let (current, mut seen) = (self.topics.upgrade()?.current(), Vec::new());
             for topic in current.iter() {
                 for partition in topic.partitions() {
@@ -179,6 +185,7 @@ impl<F: FileSystem> Env<F> {
                     };
                     let is_concerned = topic.compaction.is_some()
                         || archive.damaged().is_some()
+                        || archive.to_erase.lock().is_some()
                         || Self::needs_tidying(partition)
                         || self.has_many_aborts(partition);
                     if is_concerned && partition.try_stored().is_ok() {
@@ -365,6 +372,9 @@ impl<F: FileSystem> Env<F> {
                 return Ok(Some(demand));
             }
             self.run_pass(pass, &layout, &work).await?;
+            if matches!(work, Work::Erase(_)) {
+                pass.archive.to_erase.lock().take();
+            }
             (layout, next) = self.survey(pass.topic, pass.partition).await?;
             next = match (&work, next) {
                 _ if self.is_any_waiting(lane, pass.archive.view.id) => None,

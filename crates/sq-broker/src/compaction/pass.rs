@@ -83,7 +83,7 @@ impl<F: FileSystem> Pass<'_, F> {
             }
             Work::Expire(offsets) => (self.filter(layout, layout.cleaned, policy), offsets.clone()),
             Work::Download(offsets) => return self.download(layout, offsets).await,
-            Work::Repair(offsets) => (unchanged(), offsets.clone()),
+            Work::Repair(offsets) | Work::Erase(offsets) => (unchanged(), offsets.clone()),
             Work::Offload { end } => {
                 let archived = self
                     .archive

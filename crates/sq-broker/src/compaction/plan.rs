@@ -29,6 +29,8 @@ pub(super) enum Work {
     Expire(Range<u64>),
     /// Archives the offsets below `end` unchanged, so that their aborted ranges can be pruned.
     Offload { end: u64 },
+    /// Rewrites these offsets without the deleted records of their segment, for a purge.
+    Erase(Range<u64>),
     /// Archives these offsets, which only the bucket has and which end where the brokers' copy starts.
     Download(Range<u64>),
     /// Rewrites the damaged archive segment with these offsets.
@@ -110,7 +112,7 @@ impl Layout {
     pub(super) fn input_bytes(&self, work: &Work, tier: &Tier) -> u64 {
         match work {
             Work::Clean { end } => self.bytes_in(&(self.start..*end)),
-            Work::Expire(offsets) => self.bytes_in(offsets),
+            Work::Expire(offsets) | Work::Erase(offsets) => self.bytes_in(offsets),
             // It may have to map the keys of the later objects.
             Work::Repair(offsets) => self.bytes_in(&(offsets.start..offsets.end.max(self.cleaned))),
             Work::Offload { end } => {
@@ -159,6 +161,19 @@ impl Layout {
         });
         let end = last.last()?.offsets.end.min(self.stable_offset);
         Some(Work::Offload { end })
+    }
+
+    /// The part of a purge's request that is still stored as it was, and has no open transaction.
+    pub(super) fn erase(&self, wanted: &Range<u64>, stable_offset: u64) -> Option<Work> {
+        let input = self
+            .inputs
+            .iter()
+            .find(|input| input.offsets.end == wanted.end)?;
+        let is_next =
+            input.is_archived || self.inputs.iter().find(|i| !i.is_archived) == Some(input);
+        let is_same = input.offsets.start == wanted.start || !input.is_archived;
+        (is_next && is_same && wanted.end <= stable_offset)
+            .then(|| Work::Erase(input.offsets.clone()))
     }
 
     /// The inputs that hold `offsets`. A live one is cut at their end, which is a batch's.

@@ -2,13 +2,15 @@
 //!
 //! Rules:
 //! - A purge reports only what it checked, so a new place that stores records is a [`Store`], and needs a check here.
-//!   Checked by `a_purge_reports_what_it_could_not_erase`.
+//!   Checked by `a_purge_erases_the_deleted_records_and_no_others`.
 
 use std::collections::BTreeSet;
+use std::sync::atomic::Ordering::Relaxed;
 
 use anyhow::Result;
 use sq_meta::internal::Store;
 use sq_meta::{MetaState, PartitionId, TopicId};
+use sq_partition::StoredReader;
 use sq_protocol::undo::Leftover;
 use sq_sim::FileSystem;
 
@@ -129,16 +131,26 @@ async fn erase_records<F: FileSystem>(broker: &Broker<F>, topic: &Topic<F>) -> V
             )
         };
         match partition.try_stored() {
-            Ok(reader) if released.max(reader.start_offset()) == 0 => {}
+            Ok(reader)
+                if released
+                    .max(reader.live_start_offset())
+                    .max(reader.start_offset())
+                    == 0 => {}
             Ok(reader) if released <= reader.start_offset() => {
-                match partition.erase().await {
+                match partition
+                    .erase(broker.config.limits.max_decompressed_bytes)
+                    .await
+                {
                     Ok(remains) => {
                         pending += remains.pending;
-                        reasons.extend(remains.shared_end.map(|end| format!(
-                        "a segment of {name}/{index} has both deleted and readable records. It goes when retention reaches \
-                         offset {end}, or after `sq topic trim {name} --partition {index} --before-offset {end} --yes` and another purge. \
-                         That trim deletes the readable ones too"
-                    )));
+                        if let Some(end) = remains.shared_end {
+                            match rewrite(broker, &reader, id, end) {
+                                Ok(progress) => pending += progress,
+                                Err(cause) => reasons.push(format!(
+                                    "cannot rewrite the segment of {name}/{index} that has both deleted and readable records: {cause}"
+                                )),
+                            }
+                        }
                         if remains.set_aside > 0 {
                             reasons.push(format!("recovery has set files of {name}/{index} aside; check and remove them"));
                         }
@@ -155,10 +167,31 @@ async fn erase_records<F: FileSystem>(broker: &Broker<F>, topic: &Topic<F>) -> V
         reasons.push(format!("and {more} more partitions of {name}"));
     }
     let pending = going(
-        "a partition is offline, or has yet to delete or overwrite old files",
+        "a partition is offline, or has yet to delete or rewrite old files; a rewrite waits for open transactions and for brokers that are down",
         pending,
     );
     reasons.into_iter().map(stuck).chain(pending).collect()
+}
+
+/// Starts the rewrite of a segment that ends at `end`. Returns a figure that changes with its progress.
+fn rewrite<F: FileSystem>(
+    broker: &Broker<F>,
+    reader: &StoredReader<F>,
+    id: PartitionId,
+    end: u64,
+) -> Result<u64, String> {
+    let status = &broker.compaction;
+    if let Some(error) = status
+        .partitions
+        .lock()
+        .get(&id)
+        .and_then(|b| b.error.clone())
+    {
+        return Err(error);
+    }
+    status.check_now.notify_one();
+    let stable = reader.stable_offset(reader.start_offset(), reader.high_watermark());
+    Ok(1 + end.saturating_sub(stable) + status.written_bytes.load(Relaxed))
 }
 
 /// A measure of the files that the metadata no longer lists.

@@ -113,6 +113,8 @@ pub struct PartitionArchive<F: FileSystem> {
     pub(super) disk: Disk<F>,
     /// The offset at which compaction or an upload last found damage.
     pub blocked_at: parking_lot::Mutex<Option<u64>>,
+    /// The offsets that a purge wants rewritten, because their segment also has deleted records.
+    pub to_erase: parking_lot::Mutex<Option<std::ops::Range<u64>>>,
 }
 
 impl<F: FileSystem> PartitionArchive<F> {
@@ -128,6 +130,7 @@ impl<F: FileSystem> PartitionArchive<F> {
             timer: Arc::clone(&env.clock),
             disk: Disk::of(env),
             blocked_at: None.into(),
+            to_erase: None.into(),
         }))
     }
 
@@ -170,6 +173,16 @@ impl<F: FileSystem> PartitionArchive<F> {
             .read(self.view.id, sealed, offset, max_bytes)
             .await;
         entries.map_err(failure)?.iter().map(decode).collect()
+    }
+
+    /// The first batch of a segment, even if it is deleted.
+    pub(super) async fn first_batch(
+        &self,
+        segment: &Archived,
+    ) -> Result<Option<StoredBatch>, ReadError> {
+        let (store, sealed) = (self.store().await?, &segment.sealed);
+        let entries = store.read(self.view.id, sealed, sealed.base, 1).await;
+        entries.map_err(failure)?.first().map(decode).transpose()
     }
 
     pub(super) async fn find_in_segment(

@@ -1,13 +1,16 @@
 //! Finds the bytes of deleted records that a partition's files still have, for a purge.
 
+use std::ops::Range;
 use std::path::Path;
 
+use sq_protocol::batch::Unpacked;
 use sq_sim::{DirEntry, FileSystem};
 use sq_storage::wal::segment::{SEGMENT_HEADER_LEN, SegmentHeader, SegmentName, prepared_id};
 
 use crate::data_dir::layout;
 use crate::partition::Partition;
 use crate::partition::local::LocalPartition;
+use crate::partition::view::PartitionView;
 
 /// A recycled file is zeroed up to the end of the page after its last write.
 const PADDING_BYTES: u64 = 4096;
@@ -15,7 +18,7 @@ const PADDING_BYTES: u64 = 4096;
 /// Where a partition still has deleted records.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Remains {
-    /// The end of a segment that has both deleted and readable records.
+    /// The end of a segment that has both deleted and readable records. Compaction's task is asked to rewrite it.
     pub shared_end: Option<u64>,
     /// The bytes of the files that are being deleted or cut, with one more for each.
     pub pending: u64,
@@ -35,11 +38,12 @@ impl<F: FileSystem> Partition<F> {
 
     /// On the leader, speeds up the deletion of what lies below the stored start, and tells what is left.
     #[doc(hidden)]
-    pub async fn erase(&self) -> anyhow::Result<Remains> {
+    pub async fn erase(&self, max_decompressed_bytes: usize) -> anyhow::Result<Remains> {
         self.drop_emptied().await;
         let (reader, mut remains) = (self.try_stored()?, Remains::default());
         let (live, view) = (reader.live_segments().await?, reader.view());
-        let start = view.start();
+        // The live log's copy of archived offsets has the records that compaction has removed.
+        let start = view.local_start().max(view.archive().end());
         if let Some(archive) = self.archive().filter(|_| self.is_replicated()) {
             let state = archive.metadata.applied();
             let first = state.partition(archive.view.id).map(|chain| {
@@ -51,19 +55,50 @@ impl<F: FileSystem> Partition<F> {
             let emptied = first.filter(|first| !first.is_empty() && first.end <= start);
             remains.pending += u64::from(emptied.is_some());
         }
-        let archived = view
-            .archive()
-            .segments
-            .iter()
-            .map(|s| s.sealed.base..s.sealed.end);
-        let all = archived.chain(live.into_iter().map(|segment| segment.offsets));
-        let shared = all.filter(|offsets| offsets.start < start && start < offsets.end);
-        remains.shared_end = shared.map(|offsets| offsets.end).max();
+        let mut shared = self
+            .shared_in_archive(&view, max_decompressed_bytes)
+            .await?;
+        let is_shared = |offsets: &Range<u64>| offsets.start < start && start < offsets.end;
+        if shared.is_none()
+            && let Some(segment) = live.iter().find(|s| is_shared(&s.offsets))
+        {
+            if !segment.is_sealed {
+                self.end_segment().await;
+            }
+            remains.shared_end = Some(segment.offsets.end);
+            shared = segment.is_sealed.then_some(start..segment.offsets.end);
+        }
+        remains.shared_end = remains
+            .shared_end
+            .or(shared.as_ref().map(|offsets| offsets.end));
+        if let Some(archive) = self.archive() {
+            *archive.to_erase.lock() = shared;
+        }
         if let Ok(local) = self.local() {
             local.discard_spares(false).await?;
             find_files(local, start, &mut remains).await?;
         }
         Ok(remains)
+    }
+
+    /// The first archive segment, if it has a deleted record. A rewritten one still spans their offsets.
+    async fn shared_in_archive(
+        &self,
+        view: &PartitionView,
+        max_decompressed_bytes: usize,
+    ) -> anyhow::Result<Option<Range<u64>>> {
+        let (Some(archive), Some(first)) = (self.archive(), view.archive().segments.first()) else {
+            return Ok(None);
+        };
+        let (start, batch) = (view.start(), archive.first_batch(first).await?);
+        let mut is_shared = false;
+        if let Some(batch) = batch.filter(|batch| batch.base_offset < start) {
+            // Later batches may have such records, whatever this one has.
+            is_shared = batch.end_offset <= start;
+            Unpacked::new(batch.to_bytes(), max_decompressed_bytes)?
+                .for_each(|record| is_shared |= record.offset.cast_unsigned() < start)?;
+        }
+        Ok(is_shared.then_some(first.sealed.base..first.sealed.end))
     }
 }
 
