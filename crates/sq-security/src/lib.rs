@@ -9,6 +9,7 @@
 )]
 
 pub mod acl;
+mod audit;
 pub mod http;
 pub mod lanes;
 pub mod oauth;

@@ -1,6 +1,7 @@
 //! A broker's authentication and authorization state.
 
 use std::collections::BTreeSet;
+use std::hash::Hash;
 use std::io;
 use std::net::IpAddr;
 use std::path::Path;
@@ -13,11 +14,11 @@ use sq_config::{Mechanism, Secret, SecuritySettings};
 use sq_meta::{AccessControl, MetaState};
 use sq_sim::{Clock, FileSystem};
 use sq_util::atomic_file;
-use sq_util::log_throttle::LogThrottle;
 use sq_util::quote::quote;
 use tokio::sync::watch;
 
 use super::acl::{Operation, Policy, Resource};
+use super::audit::Limit;
 use super::oauth::{Identity, Issuer, KeyStatus, TokenError};
 use super::sasl::{SaslError, password_from_file};
 use super::session::{Principal, Session};
@@ -42,6 +43,7 @@ pub struct Security {
     clock: Arc<dyn Clock>,
     failed_logins: Events,
     denials: Events,
+    failed_changes: Events,
 }
 
 /// What logins are checked against, besides the stored users.
@@ -54,14 +56,14 @@ pub struct Secrets {
 #[derive(Debug, Default)]
 struct Events {
     count: AtomicU64,
-    log: LogThrottle,
+    log: Limit,
 }
 
 impl Events {
     /// Counts an event. Returns the suppressed count if it should be logged.
-    fn record(&self, clock: &dyn Clock) -> Option<u64> {
+    fn record(&self, event: impl Hash, clock: &dyn Clock) -> Option<u64> {
         self.count.fetch_add(1, Relaxed);
-        self.log.should_log(clock.now())
+        self.log.admit(event, clock.now())
     }
 }
 
@@ -150,6 +152,7 @@ impl Security {
             clock,
             failed_logins: Events::default(),
             denials: Events::default(),
+            failed_changes: Events::default(),
         })
     }
 
@@ -236,33 +239,34 @@ impl Security {
 
     /// Counts, logs and delays a failed login.
     pub async fn login_failed(&self, session: &Session, user: &str, error: SaslError) {
-        if let Some(left_out) = self.failed_logins.record(&*self.clock) {
-            // An unknown name may be a password that was typed into the wrong field.
-            let user = if self.users.exists(&self.access(), user) {
-                user
-            } else {
-                "(unknown)"
-            };
-            tracing::warn!(target: "sq_broker::security::service",
-                peer = %session.peer, ?user, %error, left_out, "authentication failed");
+        // An unknown name may be a password that was typed into the wrong field.
+        let user = if self.users.exists(&self.access(), user) {
+            user
+        } else {
+            "(unknown)"
+        };
+        let event = (session.peer.ip(), user);
+        if let Some(left_out) = self.failed_logins.record(event, &*self.clock) {
+            crate::audit!(warn, session, "denied", "authentication failed", ?user, %error, left_out);
         }
         self.clock.sleep(FAILED_LOGIN_DELAY).await;
     }
 
     pub fn record_denial(&self, session: &Session, operation: Operation, resource: Resource<'_>) {
-        let (
-            Session {
-                principal, peer, ..
-            },
-            (resource, name),
-        ) = (session, resource.type_and_name());
-        if let Some(left_out) = self.denials.record(&*self.clock) {
-            tracing::warn!(target: "sq_broker::security::service",
-                %principal, %peer, ?operation, ?resource, name = ?quote(name), left_out, "access denied");
+        let (resource, name) = resource.type_and_name();
+        let event = (session.subject(), operation as i8, resource as i8, name);
+        if let Some(left_out) = self.denials.record(event, &*self.clock) {
+            crate::audit!(warn, session, "denied", "access denied", ?operation, ?resource, name = ?quote(name), left_out);
         } else {
-            tracing::debug!(target: "sq_broker::security::service",
-                %principal, %peer, ?operation, ?resource, name = ?quote(name), "access denied");
+            tracing::debug!(target: "sq_broker::security::service", principal = %session.principal,
+                peer = %session.peer, ?operation, ?resource, name = ?quote(name), "access denied");
         }
+    }
+
+    /// If a change that has failed gets an audit line, returns how many were left out before it.
+    #[doc(hidden)]
+    pub fn admit_failure(&self, event: impl Hash) -> Option<u64> {
+        self.failed_changes.record(event, &*self.clock)
     }
 
     pub fn failed_logins(&self) -> u64 {

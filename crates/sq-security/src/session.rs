@@ -2,7 +2,7 @@
 
 use std::fmt;
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 /// An identity in Kafka's form, such as `User:checkout`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -43,12 +43,24 @@ pub struct Session {
     pub peer: SocketAddr,
     /// Anonymous or the client certificate's subject, until SASL replaces it.
     pub principal: Principal,
+    /// That of the first request. Clones share it, so it outlasts the login.
+    client_id: Arc<OnceLock<String>>,
 }
 
 impl Session {
     #[doc(hidden)]
     pub fn subject(&self) -> super::acl::Subject<'_> {
         (self.principal.as_str(), self.peer.ip())
+    }
+
+    #[doc(hidden)]
+    pub fn client_id(&self) -> &str {
+        self.client_id.get().map_or("", String::as_str)
+    }
+
+    #[doc(hidden)]
+    pub fn set_client_id(&self, id: &str) {
+        self.client_id.get_or_init(|| sq_util::quote::quote(id));
     }
 
     /// An anonymous session on the default listener.
@@ -58,6 +70,7 @@ impl Session {
             requires_sasl: false,
             peer,
             principal: Principal::anonymous(),
+            client_id: Arc::default(),
         }
     }
 }

@@ -24,7 +24,8 @@ fn filter(level: Option<&LogLevel>) -> Result<EnvFilter, ParseError> {
         None => std::env::var(VARIABLE).unwrap_or_else(|_| "info".to_owned()),
     };
     // openraft logs every failed heartbeat as an error. A later directive overrides this one.
-    EnvFilter::try_new(format!("openraft=off,{asked}"))
+    // Only a directive that names the audit log hides it.
+    EnvFilter::try_new(format!("openraft=off,sq_broker::audit=info,{asked}"))
 }
 
 /// Sends the process's events to `log`.

@@ -82,7 +82,7 @@ pub(crate) async fn dispatch<'a, F: FileSystem>(
             })
         }};
     }
-    let (version, by) = (context.version, &context.session.principal);
+    let (version, by) = (context.version, &*context.session);
     let groups = &*broker.coordinator;
     match request {
         // Records.
@@ -178,7 +178,7 @@ pub(crate) async fn dispatch<'a, F: FileSystem>(
         R::AlterPartitionReassignments(r) => in_order!(reassignments::alter(&broker, &r)),
         R::ListPartitionReassignments(r) => later!(reassignments::list(&broker, &r)),
         R::ClusterAdmin(r) => {
-            let by = by.clone();
+            let by = by.principal.clone();
             later!(cluster_admin::handle(&broker, &by, version, &r))
         }
 

@@ -48,7 +48,7 @@ pub(super) async fn alter<F: FileSystem>(
     if alteration.validate_only {
         return Ok(());
     }
-    overrides::commit(broker, &by.principal, changes).await
+    overrides::commit(broker, by, changes).await
 }
 
 /// Any broker takes a change for any other, so that one that is down can be corrected.

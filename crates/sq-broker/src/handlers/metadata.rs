@@ -87,7 +87,7 @@ pub(super) async fn handle<F: FileSystem>(
                         .name
                         .as_ref()
                         .is_some_and(|name| broker.may_auto_create(session, name));
-                topics.push(one(broker, topic, creates.then_some(quota)).await);
+                topics.push(one(broker, session, topic, creates.then_some(quota)).await);
             }
             topics
         }
@@ -190,6 +190,7 @@ fn all<F: FileSystem>(broker: &Broker<F>) -> Vec<MetadataResponseTopic> {
 
 async fn one<F: FileSystem>(
     broker: &Broker<F>,
+    session: &Session,
     asked: MetadataRequestTopic,
     creates: Option<Mutations<'_>>,
 ) -> MetadataResponseTopic {
@@ -210,7 +211,7 @@ async fn one<F: FileSystem>(
             None => failed(ResponseError::UnknownTopicId, None, id),
         };
     };
-    match find_or_create(broker, &name, creates).await {
+    match find_or_create(broker, session, &name, creates).await {
         Ok(topic) => describe(broker, &topic),
         Err(error) => failed(error, Some(name), Uuid::nil()),
     }
@@ -218,6 +219,7 @@ async fn one<F: FileSystem>(
 
 async fn find_or_create<F: FileSystem>(
     broker: &Broker<F>,
+    session: &Session,
     name: &str,
     creates: Option<Mutations<'_>>,
 ) -> Result<Arc<Topic<F>>, ResponseError> {
@@ -246,7 +248,19 @@ async fn find_or_create<F: FileSystem>(
         overrides: TopicOverrides::default(),
     };
     match broker.topics.create(new).await {
-        Ok(topic) => Ok(topic),
+        Ok(topic) => {
+            let resource = format!("topic {name}");
+            let new = format!("id={} partitions={partitions}", topic.record.id);
+            sq_security::audit!(
+                info,
+                session,
+                "ok",
+                "create a topic automatically",
+                resource,
+                new
+            );
+            Ok(topic)
+        }
         // Created concurrently.
         Err(CreateTopicError::Meta(MetaError::TopicExists(_))) => broker
             .topics

@@ -4,6 +4,7 @@
 pub(crate) mod admin;
 mod alter_configs;
 pub(crate) mod api_versions;
+pub(crate) mod audit;
 pub(crate) mod authorize;
 mod authorizer;
 pub(crate) mod cluster_admin;

@@ -4,7 +4,7 @@ use sq_config::dynamic::MAX_GROUPS_WITH_SETTINGS;
 use sq_meta::internal::{OVERRIDE_LEVEL, OverrideChange, Scope};
 use sq_meta::{Operation, ProposeError};
 use sq_protocol::ResponseError;
-use sq_security::Principal;
+use sq_security::Session;
 use sq_sim::FileSystem;
 
 use super::admin::{Deadline, Refusal, invalid_request};
@@ -75,7 +75,7 @@ pub(super) fn check<F: FileSystem>(
 /// Returns once the changes are in force on this broker.
 pub(super) async fn commit<F: FileSystem>(
     broker: &Broker<F>,
-    by: &Principal,
+    by: &Session,
     changes: Vec<OverrideChange>,
 ) -> Result<(), Refusal> {
     if changes.is_empty() {
@@ -96,17 +96,17 @@ pub(super) async fn commit<F: FileSystem>(
     // A task, so that a client that leaves cannot make a change without a record of it.
     let proposal = sq_sim::task::spawn(async move {
         let (outcome, result) = match meta.propose(batch).await {
-            Ok(_) => ("changed", Ok(())),
+            Ok(_) => ("ok", Ok(())),
             Err(ProposeError::Rejected(error)) => {
                 return Err(invalid_request(format!("{error}; split the request")));
             }
             Err(error) => (
-                "may have changed",
+                "unknown",
                 Err((ResponseError::KafkaStorageError, error.to_string())),
             ),
         };
         for (scope, key, [old, new]) in records {
-            tracing::info!(target: "sq_broker::audit", %by, %scope, key, old, new, "{outcome} a setting or quota");
+            sq_security::audit!(info, &by, outcome, "changed a setting or quota", %scope, key, old, new);
         }
         result
     });

@@ -13,7 +13,7 @@ use kafka_protocol::messages::{
 use kafka_protocol::protocol::StrBytes;
 use sq_config::{QuotaError, QuotaKind};
 use sq_meta::internal::{EntityName, OverrideChange, Scope};
-use sq_security::Principal;
+use sq_security::Session;
 use sq_sim::FileSystem;
 use sq_util::quote::quote;
 
@@ -27,7 +27,7 @@ const IP: &str = "ip";
 
 pub(super) async fn alter<F: FileSystem>(
     broker: &Broker<F>,
-    by: &Principal,
+    by: &Session,
     request: &AlterClientQuotasRequest,
 ) -> AlterClientQuotasResponse {
     overrides::catch_up(broker).await;

@@ -31,6 +31,7 @@ use super::response_queue::{InFlight, RequestPermits, ResponseQueue};
 use super::timeouts::ProgressTimeout;
 use crate::append_admission::Producer;
 use crate::broker::Broker;
+use crate::handlers::audit;
 use crate::handlers::authorize::{self, Verdict};
 use crate::handlers::{self, Authorizer, Caller, FetchCursor, ReadAhead, RequestContext, Started};
 use crate::metrics::{Metrics, RequestStart};
@@ -163,6 +164,7 @@ pub(super) struct Connection<F: FileSystem> {
     pub(super) respond_now: watch::Sender<bool>,
     /// The last rename of a topic before it was opened.
     rename_seen: u64,
+    last_commit: Box<audit::LastCommit>,
     cursor: Arc<Mutex<FetchCursor>>,
     ahead: Arc<ReadAhead>,
     /// Bytes of this connection's requests in flight.
@@ -298,6 +300,7 @@ impl<F: FileSystem> Connection<F> {
             session: Arc::new(session),
             expiry,
             respond_now: watch::Sender::new(false),
+            last_commit: Box::default(),
             rename_seen: broker.topics.current().renames.last(),
             cursor: Arc::new(Mutex::new(FetchCursor::default())),
             ahead: Arc::default(),
@@ -639,6 +642,8 @@ impl<F: FileSystem> Connection<F> {
         let (broker, head) = (&self.broker, frame.head());
         let copy = (!handlers::releases_request_early(head.api)).then(|| frame.clone());
         let (header, mut request) = frame.decode()?;
+        self.session
+            .set_client_id(header.client_id.as_deref().unwrap_or_default());
         let listing = handlers::as_listing(head.api, &request).zip(copy);
         if !handlers::is_served_in_isolation(head.api) && broker.is_isolated() {
             return Err(io::Error::other("this broker has lost contact with its cluster").into());
@@ -691,6 +696,7 @@ impl<F: FileSystem> Connection<F> {
             memory,
             share_sessions: Arc::clone(&self.share_sessions),
         };
+        let audit = audit::begin(broker, &self.session, &self.last_commit, &request).await;
         let mut turn = None;
         let caller = || Caller {
             hurry: self.respond_now.subscribe(),
@@ -700,6 +706,9 @@ impl<F: FileSystem> Connection<F> {
         };
         let mut started =
             handlers::dispatch(Arc::clone(broker), context, request, caller, stop).await;
+        if let Some(audit) = audit {
+            started = Box::pin(audit.follow(started)).await;
+        }
         if let handlers::Started::Queued(produced) = &mut started {
             produced.add_leader_hints(broker, &self.session, head.version);
         }

@@ -53,6 +53,11 @@ pub(super) struct EarlierOffsets {
     bytes: usize,
 }
 
+fn position(committed: Option<&Committed>, share: Option<&ShareState>) -> Option<i64> {
+    let start = || share?.progress.as_ref()?.start().try_into().ok();
+    committed.map(|committed| committed.offset).or_else(start)
+}
+
 fn to_records(id: &str, changes: Vec<(TopicPartition, Option<Earlier>)>) -> Vec<Record> {
     let entry = |((topic, partition), earlier): &(TopicPartition, Option<Earlier>)| EarlierRecord {
         topic: (*topic).into(),
@@ -231,6 +236,21 @@ impl Groups {
         self.keep_earlier(cx, id, changes.collect::<Vec<_>>());
     }
 
+    /// A group's offsets by `TOPIC/PARTITION`, for the audit log.
+    pub fn positions(&self, cx: &Context<'_>, id: &str) -> BTreeMap<String, String> {
+        let Some(group) = self.by_id.get(id) else {
+            return BTreeMap::new();
+        };
+        let mut all = BTreeMap::new();
+        for key in group.offsets.keys().chain(group.shares.keys()) {
+            let offset = position(group.offsets.get(key), group.shares.get(key));
+            if let Some((topic, offset)) = cx.topics.with_id(key.0).zip(offset) {
+                all.insert(format!("{}/{}", topic.name, key.1), offset.to_string());
+            }
+        }
+        all
+    }
+
     /// The groups that were deleted, or lost offsets to a deletion, from `since_ms` on.
     pub fn deleted_since(&self, since_ms: u64) -> Vec<String> {
         let is_recent = |e: &Earlier| e.is_at_least(Cause::Deletion) && e.time_ms >= since_ms;
@@ -259,10 +279,6 @@ impl Groups {
         {
             return Err(ResponseError::InconsistentGroupProtocol);
         }
-        let position = |committed: Option<&Committed>, share: Option<&ShareState>| {
-            let start = || share?.progress.as_ref()?.start().try_into().ok();
-            committed.map(|committed| committed.offset).or_else(start)
-        };
         let undone = chosen.iter().map(|(key, earlier)| UndoneOffset {
             topic: cx.topics.with_id(key.0).map(|topic| topic.name.to_owned()),
             partition: key.1,

@@ -178,7 +178,7 @@ async fn execute<F: FileSystem>(
         }
         AdminCommand::Restore(command) => Box::pin(restore::execute(this, command)).await?,
         AdminCommand::Damage(command) => Box::pin(damage::execute(this, command)).await?,
-        AdminCommand::Undo(command) => Box::pin(undo::execute(this, by, command)).await?,
+        AdminCommand::Undo(command) => Box::pin(undo::execute(this, command)).await?,
         AdminCommand::Mirror(command) => {
             let executed = this.mirrors.execute(command).await;
             executed.map_err(|error| Failure::with_causes(&error))?

@@ -3,16 +3,13 @@
 use sq_protocol::admin_command::Command;
 use sq_protocol::cluster_admin::ClusterAdminResponse;
 use sq_protocol::undo::{UndoCommand, undo_command};
-use sq_security::Principal;
 use sq_sim::FileSystem;
-use sq_util::quote::quote;
 
 use crate::broker::Broker;
 use crate::undo::{self, groups, purge, restore};
 
 pub(super) async fn execute<F: FileSystem>(
     broker: &Broker<F>,
-    by: &Principal,
     command: UndoCommand,
 ) -> anyhow::Result<ClusterAdminResponse> {
     let (topics, clock) = (&broker.topics, &*broker.clock);
@@ -28,22 +25,9 @@ pub(super) async fn execute<F: FileSystem>(
         UndoCommand::Measure { topic } => restore::largest_bytes(topics, &topic)
             .await
             .map(undo_command::Measure::reply),
-        UndoCommand::Restore(request) => {
-            let outcome = restore::restore(topics, clock, &request).await;
-            let topic = quote(&request.topic);
-            match &outcome {
-                _ if request.dry_run => {}
-                Ok(undone) => {
-                    let lifted: Vec<_> = undone.lifted.iter().map(|l| &l.setting).collect();
-                    tracing::info!(target: "sq_broker::audit", %by, ?topic, id = undone.id, name = undone.topic,
-                        was_deleted = undone.was_deleted, ?lifted, "undid a deletion");
-                }
-                Err(error) => {
-                    tracing::info!(target: "sq_broker::audit", %by, ?topic, %error, "failed to undo a deletion");
-                }
-            }
-            outcome.map(undo_command::Restore::reply)
-        }
+        UndoCommand::Restore(request) => restore::restore(topics, clock, &request)
+            .await
+            .map(undo_command::Restore::reply),
         UndoCommand::Group {
             group,
             since_ms,
@@ -62,8 +46,6 @@ pub(super) async fn execute<F: FileSystem>(
                 // What is held must be known for certain.
                 broker.meta.settle().await?;
                 topics.reconcile().await;
-                tracing::info!(target: "sq_broker::audit", %by, topic = ?quote(&topic), id = ?id.as_deref().map(quote),
-                    "purging deleted records");
             }
             purge::release(topics, &topic, id.as_deref(), dry_run)
                 .await

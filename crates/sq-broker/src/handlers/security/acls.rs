@@ -15,7 +15,7 @@ use sq_meta::{AccessChange, AccessControl, Acl};
 use sq_protocol::ResponseError;
 use sq_security::acl::code::{ALLOW, ANY, DENY, LITERAL, MATCH, PREFIXED};
 use sq_security::acl::{CLUSTER_NAME, ResourceType, WILDCARD, host_range};
-use sq_security::{Operation, Principal};
+use sq_security::{Operation, Session};
 use sq_sim::FileSystem;
 
 use super::{catch_up, check_capacity, check_length, commit};
@@ -38,7 +38,7 @@ fn check_enabled<F: FileSystem>(broker: &Broker<F>) -> Result<(), Refusal> {
 
 pub(crate) async fn create<F: FileSystem>(
     broker: &Broker<F>,
-    by: &Principal,
+    by: &Session,
     request: &kafka::CreateAclsRequest,
 ) -> kafka::CreateAclsResponse {
     let parse = |creation| -> Result<Acl, Refusal> {
@@ -79,21 +79,20 @@ pub(crate) async fn create<F: FileSystem>(
 }
 
 /// Logs a change, with the names that the log of denials uses.
-fn audit(by: &Principal, acl: &Acl, change: &str) {
+fn audit(by: &Session, acl: &Acl, change: &str) {
     fn name_of<T: ValueEnum + Copy + std::fmt::Debug>(code: i8, code_of: fn(T) -> i8) -> String {
         let known = T::value_variants().iter().find(|v| code_of(**v) == code);
         known.map_or_else(|| code.to_string(), |value| format!("{value:?}"))
     }
-    tracing::info!(
-        %by,
+    sq_security::audit!(
+        info, by, "ok", change,
         principal = %acl.principal.escape_debug(),
         permission = %if acl.allows { "Allow" } else { "Deny" },
         operation = %name_of(acl.operation, |operation: Operation| operation as i8),
         resource = %name_of(acl.resource_type, |kind: ResourceType| kind as i8),
         name = ?acl.name,
         pattern = %if acl.is_prefix { "Prefixed" } else { "Literal" },
-        host = %acl.host,
-        "{change}"
+        host = %acl.host
     );
 }
 
@@ -193,7 +192,7 @@ pub(crate) async fn describe<F: FileSystem>(
 
 pub(crate) async fn delete<F: FileSystem>(
     broker: &Broker<F>,
-    by: &Principal,
+    by: &Session,
     request: &kafka::DeleteAclsRequest,
 ) -> kafka::DeleteAclsResponse {
     let ready = async {

@@ -15,7 +15,7 @@ use sq_protocol::ResponseError::{
 };
 use sq_security::sasl::scram::{ITERATIONS, ScramHash};
 use sq_security::sasl::secure_random;
-use sq_security::{Principal, stored_credential};
+use sq_security::{Session, stored_credential};
 use sq_sim::FileSystem;
 
 use super::{catch_up, check_capacity, check_length, commit};
@@ -76,7 +76,7 @@ pub(crate) async fn describe<F: FileSystem>(
 
 pub(crate) async fn alter<F: FileSystem>(
     broker: &Broker<F>,
-    by: &Principal,
+    by: &Session,
     request: &kafka::AlterUserScramCredentialsRequest,
 ) -> kafka::AlterUserScramCredentialsResponse {
     let caught_up = catch_up(broker).await;
@@ -116,9 +116,9 @@ pub(crate) async fn alter<F: FileSystem>(
     }
     .await;
     let results = outcomes.into_iter().map(|(user, outcome)| {
-        let outcome = outcome
-            .and(committed.clone())
-            .inspect(|()| tracing::info!(%by, ?user, "changed a user's credentials"));
+        let outcome = outcome.and(committed.clone()).inspect(|()| {
+            sq_security::audit!(info, by, "ok", "changed a user's credentials", ?user)
+        });
         let mut result = AlterUserScramCredentialsResult::default().with_user(text(user));
         (result.error_code, result.error_message) = error_fields(outcome);
         result

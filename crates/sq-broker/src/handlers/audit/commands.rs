@@ -1,0 +1,126 @@
+//! What each of sq's own commands changes. As for the APIs, no match has a default arm.
+
+use sq_protocol::cluster_admin::{AdminCommand as A, ClusterAdminResponse};
+use sq_protocol::damage::{DamageCommand, DamageReport};
+use sq_protocol::mirror::{MirrorAction, MirrorCommand, PromotionStep};
+use sq_protocol::restore::RestoreCommand;
+use sq_protocol::undo::UndoCommand;
+
+use super::Change;
+use super::values::{Aspect, shorten};
+
+pub(super) struct Command {
+    /// Its JSON. Commands name the files that have secrets, and hold none.
+    pub(super) options: String,
+    /// Whether the client will ask again for the same work.
+    pub(super) is_pending: fn(&ClusterAdminResponse) -> bool,
+}
+
+fn is_skipping(response: &ClusterAdminResponse) -> bool {
+    response
+        .result::<DamageReport>()
+        .is_ok_and(|report| !report.is_done)
+}
+
+fn is_promoting(response: &ClusterAdminResponse) -> bool {
+    matches!(response.result(), Ok(PromotionStep::Waiting(_)))
+}
+
+pub(super) fn change(command: &A) -> Option<Change> {
+    let mut is_pending: fn(&ClusterAdminResponse) -> bool = |_| false;
+    let (action, kind, name) = match command {
+        A::Drain {
+            broker,
+            cancel: false,
+        } => ("drain a broker", "broker", broker.to_string()),
+        A::Drain {
+            broker,
+            cancel: true,
+        } => ("cancel a drain", "broker", broker.to_string()),
+        A::Decommission { broker, .. } => ("decommission a broker", "broker", broker.to_string()),
+        A::PauseBalancing { .. } => ("pause or resume balancing", "cluster", String::new()),
+        A::FinalizeUpgrade => ("finalize the upgrade", "cluster", String::new()),
+        A::WriteManifest { take_over: true } | A::TakeOver(_) => {
+            ("take over the bucket", "cluster", String::new())
+        }
+        A::Unpin { topic, .. } => ("unpin partitions", "topic", topic.clone()),
+        A::Recover {
+            topic,
+            dry_run: false,
+            ..
+        } => ("recover a partition", "topic", topic.clone()),
+        A::Restore(RestoreCommand::Start(restore)) => {
+            ("restore a topic", "topic", restore.name.clone())
+        }
+        A::Damage(DamageCommand::Trim { topic, .. }) => ("delete records", "topic", topic.clone()),
+        A::Damage(DamageCommand::Skip(skip)) if !skip.dry_run => {
+            is_pending = is_skipping;
+            ("skip damage", "topic", skip.topic.clone())
+        }
+        A::Undo(UndoCommand::Restore(undo)) if !undo.dry_run => {
+            ("undo a deletion", "topic", undo.topic.clone())
+        }
+        A::Undo(UndoCommand::Purge {
+            topic,
+            dry_run: false,
+            ..
+        }) => ("purge deleted records", "topic", topic.clone()),
+        A::Undo(UndoCommand::Group {
+            group,
+            dry_run: false,
+            ..
+        }) => ("undo a group's change", "group", group.clone()),
+        A::Mirror(MirrorCommand::Named(name, action)) => {
+            let action = match action {
+                MirrorAction::Create(_) => "create a mirror",
+                MirrorAction::Alter(_) => "alter a mirror",
+                MirrorAction::Pause => "pause a mirror",
+                MirrorAction::Resume => "resume a mirror",
+                MirrorAction::Delete { .. } => "delete a mirror",
+                MirrorAction::Promote { .. } => "begin a promotion",
+                MirrorAction::Cancel(_) => "cancel a promotion",
+                MirrorAction::Finish(_) | MirrorAction::Accept(_) => {
+                    is_pending = is_promoting;
+                    "finish a promotion"
+                }
+                MirrorAction::Status => return None,
+            };
+            (action, "mirror", name.clone())
+        }
+        // Reads, dry runs, and work that the brokers also do by themselves.
+        A::Status
+        | A::PeerAddress
+        | A::Readiness
+        | A::SafeToStop { .. }
+        | A::Segments { .. }
+        | A::OfflinePartitions
+        | A::Recover { dry_run: true, .. }
+        | A::Upload { .. }
+        | A::Verify { .. }
+        | A::CheckBucket
+        | A::CheckTakeOver
+        | A::WriteManifest { take_over: false }
+        | A::Restore(RestoreCommand::List(_) | RestoreCommand::Poll { .. })
+        | A::Damage(DamageCommand::Skip(_))
+        | A::Mirror(MirrorCommand::List)
+        | A::Undo(
+            UndoCommand::List { .. }
+            | UndoCommand::Measure { .. }
+            | UndoCommand::Restore(_)
+            | UndoCommand::Purge { dry_run: true, .. }
+            | UndoCommand::Group { dry_run: true, .. }
+            | UndoCommand::DeletedGroups { .. }
+            | UndoCommand::Erase { .. },
+        ) => return None,
+    };
+    let options = shorten(serde_json::to_string(command).unwrap_or_default());
+    Some(Change {
+        action,
+        resources: vec![name],
+        aspect: Aspect::Other(kind),
+        command: Some(Command {
+            options,
+            is_pending,
+        }),
+    })
+}

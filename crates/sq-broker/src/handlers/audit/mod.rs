@@ -1,0 +1,163 @@
+//! Writes administrative changes to the audit log, between the authorizer and the handlers.
+//!
+//! 1. [`requests`] names the resources that a request changes.
+//! 2. Their [`values`] are read before the handler runs, and again after it.
+//! 3. Each resource gets a line with the values that differ, and with its outcome in the [`responses`].
+//!
+//! Rules:
+//! - A line has only values that the broker has stored, because a refused request may hold a secret.
+//!   Checked by `every_change_leaves_one_line_without_secrets`.
+//! - A request whose client leaves may still take effect, so it is logged with the outcome `unknown`.
+
+mod commands;
+mod requests;
+mod responses;
+mod values;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use sq_protocol::table::{AnyRequest, AnyResponse};
+use sq_security::{Session, audit};
+use sq_sim::{FileSystem, Instant};
+use sq_util::quote::quote;
+
+use super::Started;
+use crate::broker::Broker;
+use responses::{Outcome, Outcomes};
+use values::{Aspect, Values};
+
+/// An application without membership commits at least this often.
+const COMMIT_INTERVAL: Duration = Duration::from_mins(5);
+
+/// What a request asks for.
+struct Change {
+    action: &'static str,
+    /// By name. They all have the aspect.
+    resources: Vec<String>,
+    aspect: Aspect,
+    /// The options of an admin command.
+    command: Option<commands::Command>,
+}
+
+/// A connection's last commit without membership: the group, the time and the sum of the offsets.
+#[derive(Debug, Default)]
+pub(crate) struct LastCommit(Mutex<Option<(String, Instant, i128)>>);
+
+impl LastCommit {
+    /// Whether a commit only continues the last one, and so is no reset.
+    fn is_continued_by(&self, group: &str, sum: i128, now: Instant) -> bool {
+        let last = self.0.lock().replace((group.to_owned(), now, sum));
+        last.is_some_and(|(id, at, before)| {
+            id == group && now < at + COMMIT_INTERVAL && before <= sum
+        })
+    }
+}
+
+/// A change in progress.
+pub(crate) struct Audit<F: FileSystem> {
+    broker: Arc<Broker<F>>,
+    session: Arc<Session>,
+    change: Change,
+    /// For each resource that has no line yet.
+    before: Vec<Values>,
+}
+
+/// `None` for a request that changes nothing.
+pub(crate) async fn begin<F: FileSystem>(
+    broker: &Arc<Broker<F>>,
+    session: &Arc<Session>,
+    last_commit: &LastCommit,
+    request: &AnyRequest,
+) -> Option<Box<Audit<F>>> {
+    let mut change = requests::change(broker, last_commit, request)?;
+    let reading = Box::pin(async move {
+        change.resources.sort_unstable();
+        change.resources.dedup();
+        let before = change.aspect.read_all(broker, &change.resources).await;
+        Box::new(Audit {
+            broker: Arc::clone(broker),
+            session: Arc::clone(session),
+            change,
+            before,
+        })
+    });
+    Some(reading.await)
+}
+
+impl<F: FileSystem> Audit<F> {
+    /// Writes the lines before the client gets the response.
+    pub(crate) async fn follow(
+        self: Box<Self>,
+        started: Started<'static, F>,
+    ) -> Started<'static, F> {
+        match started {
+            Started::Ready(response) => Started::Ready(self.finish(response).await),
+            Started::Deferred(response) => {
+                Started::Deferred(Box::pin(async move { self.finish(response.await).await }))
+            }
+            Started::Concurrent(response) => Started::Concurrent(Box::pin(async move {
+                let (response, memory) = response.await;
+                (self.finish(response).await, memory)
+            })),
+            queued @ Started::Queued(_) => queued,
+        }
+    }
+
+    async fn finish(mut self: Box<Self>, response: AnyResponse) -> AnyResponse {
+        let Change {
+            resources,
+            aspect,
+            command,
+            ..
+        } = &self.change;
+        let outcomes = Outcomes::of(&response, command.as_ref());
+        let after = aspect.read_all(&self.broker, resources).await;
+        let before = std::mem::take(&mut self.before);
+        for ((name, old), new) in self.change.resources.iter().zip(before).zip(after) {
+            self.write(
+                name,
+                &outcomes.for_resource(name),
+                values::differences(old, new),
+            );
+        }
+        values::note_user(&self.broker, &response, self.session.principal.as_str()).await;
+        response
+    }
+
+    fn write(&self, name: &str, outcome: &Outcome, (old, new): (String, String)) {
+        let (action, session) = (self.change.action, &*self.session);
+        let resource = format!("{} {}", self.change.aspect.kind(), quote(name));
+        let resource = resource.trim_end();
+        let new = self
+            .change
+            .command
+            .as_ref()
+            .map_or(new, |command| command.options.clone());
+        match outcome {
+            Outcome::Pending => {}
+            // Its handler has written a line for each setting, ACL or user.
+            Outcome::Done if matches!(self.change.aspect, Aspect::InHandler(_)) => {}
+            Outcome::Done => audit!(info, session, "ok", action, resource, old, new),
+            Outcome::Unknown => audit!(info, session, "unknown", action, resource, old, new),
+            Outcome::Failed(error) => {
+                let event = (session.principal.as_str(), action, resource);
+                if let Some(left_out) = self.broker.security.admit_failure(event) {
+                    audit!(
+                        info, session, "failed", action, resource, old, new, error, left_out
+                    );
+                }
+            }
+        }
+    }
+}
+
+impl<F: FileSystem> Drop for Audit<F> {
+    fn drop(&mut self) {
+        for (name, old) in self.change.resources.iter().zip(&self.before) {
+            let values = values::differences(old.clone(), Values::new());
+            self.write(name, &Outcome::Unknown, values);
+        }
+    }
+}

@@ -1,0 +1,146 @@
+//! Reads the old and new values of a change.
+
+use std::collections::BTreeMap;
+
+use sq_meta::{PartitionId, TopicId};
+use sq_protocol::table::AnyResponse;
+use sq_sim::{CollectMap, FileSystem};
+
+use crate::broker::Broker;
+use crate::topics::Topic;
+
+/// Enough for the offsets of some hundred partitions.
+const MAX_BYTES: usize = 8 << 10;
+
+pub(super) type Values = BTreeMap<String, String>;
+
+/// The part of a resource that a request changes.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Aspect {
+    /// Its id, partition count and settings.
+    Topic,
+    Starts,
+    Replicas,
+    Leaders,
+    /// Its offsets.
+    Group,
+    /// A kind of resource without values.
+    Other(&'static str),
+    /// A kind whose handler writes the line of each change that succeeds, because only it knows what a filter matches.
+    InHandler(&'static str),
+}
+
+impl Aspect {
+    pub(super) fn kind(self) -> &'static str {
+        match self {
+            Self::Topic | Self::Starts | Self::Replicas | Self::Leaders => "topic",
+            Self::Group => "group",
+            Self::Other(kind) | Self::InHandler(kind) => kind,
+        }
+    }
+
+    pub(super) async fn read_all<F: FileSystem>(
+        self,
+        broker: &Broker<F>,
+        names: &[String],
+    ) -> Vec<Values> {
+        let mut all = Vec::new();
+        for name in names {
+            all.push(if matches!(self, Self::Group) {
+                let id = name.clone();
+                let queued = broker
+                    .coordinator
+                    .submit(name, move |groups, cx| groups.positions(cx, &id));
+                queued.await.response().await.unwrap_or_default()
+            } else {
+                let topic = broker.topics.current().by_name(name).cloned();
+                topic
+                    .map(|topic| self.of_topic(broker, &topic))
+                    .unwrap_or_default()
+            });
+        }
+        all
+    }
+
+    fn of_topic<F: FileSystem>(self, broker: &Broker<F>, topic: &Topic<F>) -> Values {
+        let (record, state) = (&topic.record, broker.meta.applied());
+        let by_partition = |value: &dyn Fn(PartitionId) -> Option<String>| {
+            let ids = (0..record.partitions).map(|partition| PartitionId {
+                topic: record.id,
+                partition,
+            });
+            ids.filter_map(|id| Some((id.partition.to_string(), value(id)?)))
+                .collect_map()
+        };
+        match self {
+            Self::Topic => {
+                let mut values = record.configs.clone();
+                values.insert("id".to_owned(), record.id.to_string());
+                values.insert("partitions".to_owned(), record.partitions.to_string());
+                values
+            }
+            Self::Starts => by_partition(&|id| {
+                let reader = topic
+                    .partition(id.partition.cast_signed())?
+                    .try_readable()
+                    .ok()?;
+                Some(reader.start_offset().to_string())
+            }),
+            Self::Replicas => by_partition(&|id| {
+                let brokers = state.assignment(id)?.order();
+                Some(format!(
+                    "{:?}",
+                    brokers.iter().map(|id| id.0).collect::<Vec<_>>()
+                ))
+            }),
+            Self::Leaders => by_partition(&|id| Some(state.partition(id)?.leader.to_string())),
+            Self::Group | Self::Other(_) | Self::InHandler(_) => Values::new(),
+        }
+    }
+}
+
+/// Records who has deleted topics or records, for `sq topic undo`.
+pub(super) async fn note_user<F: FileSystem>(broker: &Broker<F>, response: &AnyResponse, by: &str) {
+    if let AnyResponse::DeleteTopics(response) = response {
+        let deleted = response
+            .responses
+            .iter()
+            .filter(|topic| topic.error_code == 0);
+        let ids = deleted.map(|topic| TopicId::from_uuid(topic.topic_id));
+        broker.topics.note_deletions(ids.collect(), by).await;
+    } else if let AnyResponse::DeleteRecords(response) = response {
+        let trimmed = response
+            .topics
+            .iter()
+            .filter(|t| t.partitions.iter().any(|p| p.error_code == 0));
+        let ids = trimmed.filter_map(|t| Some(broker.topics.current().by_name(&t.name)?.record.id));
+        broker.topics.note_trims(ids.collect(), by).await;
+    }
+}
+
+pub(super) fn shorten(mut text: String) -> String {
+    if text.len() > MAX_BYTES {
+        text.truncate(text.floor_char_boundary(MAX_BYTES));
+        text.push_str("...");
+    }
+    text
+}
+
+/// The old and the new values that differ, each as `KEY=VALUE` with spaces between.
+pub(super) fn differences(mut old: Values, mut new: Values) -> (String, String) {
+    old.retain(|key, value| {
+        let is_same = new.get(key) == Some(value);
+        if is_same {
+            new.remove(key);
+        }
+        !is_same
+    });
+    let join = |values: Values| {
+        let pairs: Vec<_> = values
+            .iter()
+            .map(|(key, value)| format!("{key}={value}"))
+            .collect();
+        shorten(pairs.join(" "))
+    };
+    (join(old), join(new))
+}
