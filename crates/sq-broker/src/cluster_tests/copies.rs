@@ -10,9 +10,15 @@ use super::*;
 use crate::handlers::security::{acls, users};
 use crate::topics::Alteration;
 
+fn root() -> sq_security::Session {
+    let mut session = sq_security::Session::anonymous(([127, 0, 0, 1], 0).into());
+    session.principal = Principal::user("root");
+    session
+}
+
 /// Sets a user's password, adds an ACL and alters a topic, all called `name`.
 async fn change(broker: &TestBroker, name: &str, salt: &'static str) {
-    let by = Principal::user("root");
+    let by = root();
     let user = ScramCredentialUpsertion::default()
         .with_name(text(name))
         .with_mechanism(1)
@@ -93,7 +99,7 @@ async fn changes_copy_nothing() {
         .with_operation(1)
         .with_permission_type(1);
     let request = kafka::DeleteAclsRequest::default().with_filters(vec![filter]);
-    let deleted = acls::delete(broker, &Principal::user("root"), &request).await;
+    let deleted = acls::delete(broker, &root(), &request).await;
     assert_eq!(deleted.filter_results[0].matching_acls.len(), 1);
     assert_eq!(broker.security.access().acl_count(), 1);
     assert_eq!(addresses(broker), before);

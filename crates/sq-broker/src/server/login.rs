@@ -103,6 +103,7 @@ pub(super) async fn authenticate(
 ) -> Result<Option<Lease>, LoginError> {
     let login = Login {
         env,
+        session,
         address: session.peer.ip(),
         stream,
         buffer,
@@ -119,6 +120,7 @@ pub(super) async fn authenticate(
 
 struct Login<'a, S> {
     env: LoginEnv<'a>,
+    session: &'a Session,
     address: IpAddr,
     stream: S,
     buffer: &'a mut BytesMut,
@@ -211,9 +213,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Login<'_, S> {
 
     async fn handshake(&mut self, frame: RequestFrame) -> Result<Mechanism, LoginError> {
         let head = frame.head();
-        let (_, AnyRequest::SaslHandshake(request)) = frame.decode()? else {
+        let (header, AnyRequest::SaslHandshake(request)) = frame.decode()? else {
             return Err(LoginError::Unexpected);
         };
+        self.session.set_client_id(header.client_id.as_deref().unwrap_or_default());
         self.is_framed = head.version >= 1;
         let offered = &self.env.settings.sasl_mechanisms;
         let chosen = offered
