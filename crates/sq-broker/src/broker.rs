@@ -297,13 +297,7 @@ impl<F: FileSystem> Broker<F> {
         let (timer, seed) = (Arc::clone(&clock), rng.random());
         let groups = GroupCoordinator::start(&topics, &security, id, group, timer, &decoding, seed);
         let (coordinator, limits) = (Arc::new(groups), &settings.config.limits);
-        let (groups, changed) = (
-            Arc::downgrade(&coordinator),
-            Arc::clone(&topics.undo.renamed),
-        );
-        tasks.spawn("group_topics", move || {
-            GroupCoordinator::follow_topics(groups.clone(), changed.clone())
-        });
+        coordinator.follow_topics(&topics.undo.renamed, tasks);
         let (compaction, rng) = (Arc::default(), StdRng::from_rng(&mut rng));
         let compactor = compaction::run(&topics, &clock, &settings, &decoding, &compaction, rng);
         tasks.add(compactor);

@@ -32,6 +32,7 @@ use super::matcher::Matcher;
 use super::shard::{Env, Job, LogSettings, Machine, Shard};
 use super::state_log::InlineFlush;
 use super::{Coordinator, Queued};
+use crate::background::BackgroundTasks;
 use crate::topics::{GROUPS_KIND, Topics};
 
 pub(crate) type GroupCoordinator = Coordinator<GroupMachine>;
@@ -437,12 +438,22 @@ impl GroupCoordinator {
     }
 
     /// Makes idle shards follow the topics that leave or return, until the coordinator is dropped.
-    pub(crate) async fn follow_topics(this: Weak<Self>, changed: Arc<Notify>) {
-        loop {
-            changed.notified().await;
-            let Some(this) = this.upgrade() else { return };
-            this.inspect(|_, _| Vec::<()>::new()).await;
-        }
+    pub(crate) fn follow_topics(
+        self: &Arc<Self>,
+        changed: &Arc<Notify>,
+        tasks: &mut BackgroundTasks,
+    ) {
+        let (this, changed) = (Arc::downgrade(self), Arc::clone(changed));
+        tasks.spawn("group_topics", move || {
+            let (this, changed) = (this.clone(), Arc::clone(&changed));
+            async move {
+                loop {
+                    changed.notified().await;
+                    let Some(this) = this.upgrade() else { return };
+                    this.inspect(|_, _| Vec::<()>::new()).await;
+                }
+            }
+        });
     }
 
     /// Reads from every shard that is loaded here, without waiting for the state log.

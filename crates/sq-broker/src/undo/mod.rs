@@ -7,7 +7,6 @@
 //!
 //! The decisions are in [`plan`].
 
-pub(crate) mod groups;
 mod plan;
 mod pressure;
 pub(crate) mod purge;

@@ -21,6 +21,7 @@ pub mod outdated;
 mod reader;
 mod replicated;
 pub mod state;
+mod streak;
 mod types;
 pub mod view;
 mod waiters;

@@ -10,6 +10,7 @@ mod restore;
 mod segments;
 mod status;
 mod undo;
+mod undo_groups;
 mod upgrade;
 
 use anyhow::Context;

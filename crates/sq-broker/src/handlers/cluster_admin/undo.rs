@@ -5,8 +5,9 @@ use sq_protocol::cluster_admin::ClusterAdminResponse;
 use sq_protocol::undo::{UndoCommand, undo_command};
 use sq_sim::FileSystem;
 
+use super::undo_groups;
 use crate::broker::Broker;
-use crate::undo::{self, groups, purge, restore};
+use crate::undo::{self, purge, restore};
 
 pub(super) async fn execute<F: FileSystem>(
     broker: &Broker<F>,
@@ -33,11 +34,11 @@ pub(super) async fn execute<F: FileSystem>(
             since_ms,
             dry_run,
         } => {
-            let undone = groups::restore(&broker.coordinator, group, since_ms, dry_run);
+            let undone = undo_groups::restore(&broker.coordinator, group, since_ms, dry_run);
             undone.await.map(undo_command::Group::reply)
         }
         UndoCommand::DeletedGroups { since_ms } => {
-            let deleted = groups::deleted_since(&broker.coordinator, since_ms);
+            let deleted = undo_groups::deleted_since(&broker.coordinator, since_ms);
             deleted.await.map(undo_command::DeletedGroups::reply)
         }
         UndoCommand::Purge { topic, id, dry_run } => {

@@ -3,7 +3,6 @@
 mod erase;
 mod hide;
 mod slow_clock;
-mod streak;
 mod tier;
 
 use std::time::Duration;
@@ -19,7 +18,6 @@ use tokio::sync::MutexGuard;
 
 pub use erase::Remains;
 pub use hide::Piece;
-pub(super) use streak::Streak;
 
 use super::archive::PartitionArchive;
 use super::view::{LocalSegment, PartitionView};

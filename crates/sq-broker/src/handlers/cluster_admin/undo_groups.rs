@@ -7,7 +7,7 @@ use sq_protocol::undo::UndoneOffset;
 
 use crate::coordinator::GroupCoordinator;
 
-pub(crate) async fn restore(
+pub(super) async fn restore(
     coordinator: &GroupCoordinator,
     group: String,
     since_ms: Option<u64>,
@@ -26,7 +26,7 @@ pub(crate) async fn restore(
     }
 }
 
-pub(crate) async fn deleted_since(
+pub(super) async fn deleted_since(
     coordinator: &GroupCoordinator,
     since_ms: u64,
 ) -> Result<Vec<String>> {

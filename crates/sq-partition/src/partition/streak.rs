@@ -9,7 +9,7 @@ const SIZE_FACTOR: u64 = 4;
 
 /// The last deletions that were alike. A new leader starts without any, and so keeps more.
 #[derive(Debug, Default)]
-pub(in crate::partition) struct Streak {
+pub(super) struct Streak {
     offsets: Range<u64>,
     count: u64,
     last_bytes: u64,
