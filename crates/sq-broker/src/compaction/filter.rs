@@ -57,7 +57,8 @@ impl Filter {
         if batch.base_offset.max(self.start) >= self.limit {
             known.deadline_ms.take_if(|_| !self.keeps_deadlines);
             batch.archived = Some(known);
-            return self.without_deleted(batch);
+            return entry::without_deleted(batch.clone(), self.start, self.max_decompressed_bytes)
+                .with_context(|| unreadable(&batch));
         }
         let is_expired = known.deadline_ms.is_some_and(|ms| ms <= self.now_ms);
         #[cfg(feature = "mutants")]
@@ -95,22 +96,6 @@ impl Filter {
         known.deadline_ms =
             (needs_deadline && is_covered).then(|| known.deadline_ms.unwrap_or(self.deadline_ms));
         batch.archived = Some(known);
-        Ok(Some(batch))
-    }
-
-    /// A trim may have cut the first batch.
-    fn without_deleted(&self, mut batch: StoredBatch) -> Result<Option<StoredBatch>> {
-        if batch.base_offset < self.start {
-            let is_kept = |offset: i64| offset.cast_unsigned() >= self.start;
-            let thinned = self
-                .unpack(&batch)
-                .and_then(|all| all.retain(|record| is_kept(record.offset)));
-            let Some(thinned) = thinned.with_context(|| unreadable(&batch))? else {
-                return Ok(None);
-            };
-            batch.max_timestamp_ms = thinned.max_timestamp;
-            entry::replace_bytes(&mut batch, thinned.batch);
-        }
         Ok(Some(batch))
     }
 

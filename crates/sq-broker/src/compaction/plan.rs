@@ -163,17 +163,12 @@ impl Layout {
         Some(Work::Offload { end })
     }
 
-    /// The part of a purge's request that is still stored as it was, and has no open transaction.
-    pub(super) fn erase(&self, wanted: &Range<u64>, stable_offset: u64) -> Option<Work> {
-        let input = self
-            .inputs
-            .iter()
-            .find(|input| input.offsets.end == wanted.end)?;
+    /// The rewrite of the segment that ends at `end`, if it is next in turn and has no open transaction.
+    pub(super) fn erase(&self, end: u64, stable_offset: u64) -> Option<Work> {
+        let input = self.inputs.iter().find(|input| input.offsets.end == end)?;
         let is_next =
             input.is_archived || self.inputs.iter().find(|i| !i.is_archived) == Some(input);
-        let is_same = input.offsets.start == wanted.start || !input.is_archived;
-        (is_next && is_same && wanted.end <= stable_offset)
-            .then(|| Work::Erase(input.offsets.clone()))
+        (is_next && end <= stable_offset).then(|| Work::Erase(input.offsets.clone()))
     }
 
     /// The inputs that hold `offsets`. A live one is cut at their end, which is a batch's.

@@ -35,8 +35,8 @@ impl<F: FileSystem> Env<F> {
         };
         let mut layout = Layout::new(&view, live, stable_offset);
         let mut has_reached_max_lag = false;
-        let to_erase = archive.to_erase.lock().clone();
-        let erase = || layout.erase(to_erase.as_ref()?, stable);
+        let to_erase = *archive.to_erase.lock();
+        let erase = || layout.erase(to_erase?, stable);
         let mut work = archive.damaged().map(Work::Repair).or_else(erase);
         if work.is_none() {
             let delay = self.delay(topic, &reader, &layout).await?;

@@ -356,6 +356,12 @@ impl<F: FileSystem> Tiering<F> {
         ))
     }
 
+    /// Has the partition's first object rewritten, if that has both deleted and readable records.
+    pub(crate) fn purge(&self, id: PartitionId) {
+        self.partitions.lock().entry(id).or_default().is_purging = true;
+        self.wake.notify_one();
+    }
+
     /// Runs a partition's next job. Returns the partition if it needs another turn.
     async fn work_on(&self, id: PartitionId) -> Option<PartitionId> {
         let again = self.run_next_job(id).await.map(|()| id);

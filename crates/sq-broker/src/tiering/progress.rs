@@ -50,10 +50,13 @@ struct Flush {
 
 /// What a leader remembers of a partition between checks.
 #[derive(Debug, Default)]
+#[expect(clippy::struct_excessive_bools, reason = "independent facts")]
 pub(super) struct Progress {
     pub(super) is_queued: bool,
     /// Whether uploads are off, and the partition has records after its objects.
     pub(super) is_falling_behind: bool,
+    /// Whether a purge wants the first object rewritten without its deleted records.
+    pub(super) is_purging: bool,
     /// When the oldest record that is not uploaded was noticed.
     pending_since: Option<Instant>,
     /// The offset that uploads must reach now, and when it was chosen.
@@ -121,7 +124,18 @@ impl Progress {
         if first.is_some() || self.goal.is_some() {
             return first;
         }
-        let rewrite = log.refresh().or_else(|| log.merge(self.merge_from));
+        let cut = log
+            .tier
+            .objects
+            .first()
+            .filter(|first| first.base < log.start);
+        self.is_purging &= cut.is_some();
+        let cut = cut
+            .filter(|_| self.is_purging)
+            .map(|first| first.base..first.end);
+        let rewrite = cut
+            .or_else(|| log.refresh())
+            .or_else(|| log.merge(self.merge_from));
         // A value may leave the bucket only once that has what replaces it.
         let cleaned = log.archive.as_ref().map_or(0, |archive| archive.cleaned);
         let rewrite = rewrite.filter(|_| !log.is_paused && cleaned <= log.uploaded());

@@ -718,7 +718,8 @@ async fn a_restore_passes_a_missing_object_only_on_request_and_compaction_goes_o
         .written
         .retain(|offset, _| !(lost.base..lost.end).contains(offset));
     assert_eq!(fixture.try_read().await.unwrap(), fixture.written);
-    fixture.alter(&COMPACT).await;
+    let no_window = [("undo.window.ms", "0")];
+    fixture.alter(&[&COMPACT[..], &no_window].concat()).await;
     pass(10).await;
     let found = fixture.try_read().await.unwrap();
     assert!(found.len() <= 10 && Fixture::table(&found) == Fixture::table(&fixture.written));

@@ -16,7 +16,7 @@ use sq_meta::{ProposeError, Rejection};
 use sq_partition::archive::output::Output;
 use sq_partition::archive::{PartitionArchive, entry};
 use sq_partition::outdated::{digest, stale};
-use sq_partition::{Partition, ReadError};
+use sq_partition::{Partition, ReadError, StoredBatch};
 use sq_remote::ObjectUpload;
 use sq_replication::Entry;
 use sq_sim::{FileSystem, Instant};
@@ -253,6 +253,7 @@ impl<'a, F: FileSystem> Upload<'a, F> {
                 .last()
                 .map_or(u64::MAX, |last| last.end_offset)
                 .min(offsets.end);
+            self.remove_deleted(&mut batches, offsets.start);
             for batch in batches.iter().filter(|batch| !batch.is_empty()) {
                 output.last = Output::stamp_of(batch);
                 output.push(batch);
@@ -279,6 +280,24 @@ impl<'a, F: FileSystem> Upload<'a, F> {
             newest_ms: output.newest_ms,
             ..self.finish(upload, began).await?
         })
+    }
+
+    /// A trim may have cut the first batch. One whose records cannot be decoded stays, so that uploads go on.
+    fn remove_deleted(&self, batches: &mut Vec<StoredBatch>, start: u64) {
+        let limit = self
+            .tiering
+            .dynamic
+            .started()
+            .config
+            .limits
+            .max_decompressed_bytes;
+        let cut = batches
+            .first()
+            .filter(|first| first.base_offset < start && !first.is_empty());
+        if let Some(Ok(thinned)) = cut.map(|cut| entry::without_deleted(cut.clone(), start, limit))
+        {
+            batches.splice(..1, thinned);
+        }
     }
 
     /// Completes an object, and notes how fast the link was.

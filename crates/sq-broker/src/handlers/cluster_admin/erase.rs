@@ -8,9 +8,9 @@ use std::collections::BTreeSet;
 use std::sync::atomic::Ordering::Relaxed;
 
 use anyhow::Result;
-use sq_meta::internal::Store;
+use sq_meta::internal::{Store, Tier, TierObject};
 use sq_meta::{MetaState, PartitionId, TopicId};
-use sq_partition::StoredReader;
+use sq_partition::outdated::stale;
 use sq_protocol::undo::Leftover;
 use sq_sim::FileSystem;
 
@@ -116,23 +116,37 @@ async fn erase_topics<F: FileSystem>(broker: &Broker<F>, scope: &Scope) -> Vec<L
 /// The partitions of a topic in use. Their leaders know the offsets of all replicas.
 async fn erase_records<F: FileSystem>(broker: &Broker<F>, topic: &Topic<F>) -> Vec<Leftover> {
     let (name, mut reasons, mut pending) = (&topic.record.name, Vec::new(), 0);
+    let mut blocked = None;
     for (partition, index) in topic.partitions().iter().zip(0..) {
         let id = PartitionId {
             topic: topic.record.id,
             partition: index,
         };
-        let (is_led, released) = {
+        let (is_led, released, archived, is_object_cut) = {
             let state = broker.meta.applied();
             let leader = state.partition(id).map(|chain| chain.leader);
             let hidden = state.undo().ranges.get(&id);
             (
                 leader == Some(broker.meta.broker()),
                 hidden.map_or(0, |hidden| hidden.released),
+                state.archive(id).map_or(0, |archive| archive.end()),
+                (state.tier(id))
+                    .is_some_and(|t| t.objects.first().is_some_and(|o| o.base < t.start)),
             )
         };
+        if let Some(tiering) = broker.tiering.as_ref().filter(|_| is_led && is_object_cut) {
+            if topic.tiering.uploads() {
+                tiering.purge(id);
+            } else {
+                reasons.push(format!(
+                    "an object of {name}/{index} has both deleted and readable records; turn the topic's uploads on, so that it is rewritten"
+                ));
+            }
+        }
         match partition.try_stored() {
             Ok(reader)
                 if released
+                    .max(archived)
                     .max(reader.live_start_offset())
                     .max(reader.start_offset())
                     == 0 => {}
@@ -144,7 +158,12 @@ async fn erase_records<F: FileSystem>(broker: &Broker<F>, topic: &Topic<F>) -> V
                     Ok(remains) => {
                         pending += remains.pending;
                         if let Some(end) = remains.shared_end {
-                            match rewrite(broker, &reader, id, end) {
+                            if reader.stable_offset(reader.start_offset(), reader.high_watermark())
+                                < end
+                            {
+                                blocked = Some(index);
+                            }
+                            match rewrite(broker, id) {
                                 Ok(progress) => pending += progress,
                                 Err(cause) => reasons.push(format!(
                                     "cannot rewrite the segment of {name}/{index} that has both deleted and readable records: {cause}"
@@ -166,20 +185,16 @@ async fn erase_records<F: FileSystem>(broker: &Broker<F>, topic: &Topic<F>) -> V
         reasons.truncate(NAMED_PARTITIONS);
         reasons.push(format!("and {more} more partitions of {name}"));
     }
-    let pending = going(
-        "a partition is offline, or has yet to delete or rewrite old files; a rewrite waits for open transactions and for brokers that are down",
-        pending,
+    let reason = blocked.map_or(
+        "a partition is offline, or has yet to delete or rewrite old files; a rewrite waits for brokers that are down".to_owned(),
+        |index| format!("the rewrite of {name}/{index} waits for an open transaction; see `sq transaction list`"),
     );
+    let pending = going(&reason, pending);
     reasons.into_iter().map(stuck).chain(pending).collect()
 }
 
-/// Starts the rewrite of a segment that ends at `end`. Returns a figure that changes with its progress.
-fn rewrite<F: FileSystem>(
-    broker: &Broker<F>,
-    reader: &StoredReader<F>,
-    id: PartitionId,
-    end: u64,
-) -> Result<u64, String> {
+/// Starts the rewrite that a partition has asked for. Returns a figure that changes with its progress.
+fn rewrite<F: FileSystem>(broker: &Broker<F>, id: PartitionId) -> Result<u64, String> {
     let status = &broker.compaction;
     if let Some(error) = status
         .partitions
@@ -190,8 +205,7 @@ fn rewrite<F: FileSystem>(
         return Err(error);
     }
     status.check_now.notify_one();
-    let stable = reader.stable_offset(reader.start_offset(), reader.high_watermark());
-    Ok(1 + end.saturating_sub(stable) + status.written_bytes.load(Relaxed))
+    Ok(1 + status.written_bytes.load(Relaxed))
 }
 
 /// A measure of the files that the metadata no longer lists.
@@ -229,8 +243,17 @@ async fn check_bucket<F: FileSystem>(broker: &Broker<F>, scope: &Scope) -> Resul
     let is_left = move |key: &str| {
         keys.parse_object(key).is_some_and(|key| {
             let (id, tier) = (key.partition.topic, state.tier(key.partition));
+            let is_compacted = |tier: &Tier| {
+                state.archive(key.partition).is_some_and(|archive| {
+                    let is_it = |object: &TierObject| object.id == key.id;
+                    let is_listed = tier.from(key.base).first().is_some_and(is_it);
+                    let outdated = || stale(tier, archive, key.base).first().is_some_and(is_it);
+                    key.base < archive.cleaned && (!is_listed || outdated())
+                })
+            };
             scope.has(&state, id)
-                && (state.topic(id).is_none() || tier.is_some_and(|t| key.base < t.start))
+                && (state.topic(id).is_none()
+                    || tier.is_some_and(|t| key.base < t.start || is_compacted(t)))
         })
     };
     let count = remote
@@ -239,8 +262,8 @@ async fn check_bucket<F: FileSystem>(broker: &Broker<F>, scope: &Scope) -> Resul
         .len();
     Ok((count > 0).then(|| {
         format!(
-            "{count} objects in the bucket have deleted records{whose}. Restore points keep each until \
-             remote.delete_delay_ms has passed since its last record was released"
+            "{count} objects in the bucket have deleted or compacted records{whose}. Restore points keep each for \
+             remote.delete_delay_ms after it is released or rewritten"
         )
     }))
 }

@@ -13,7 +13,7 @@
 use std::ops::Range;
 
 use bytes::{Buf, BufMut, Bytes};
-use sq_protocol::batch::{BatchHeader, empty_batch};
+use sq_protocol::batch::{BatchHeader, RecordError, Unpacked, empty_batch};
 use sq_replication::Entry;
 
 use crate::partition::StoredBatch;
@@ -93,6 +93,23 @@ pub fn gap(offsets: Range<u64>, leader_epoch: i32, append_time_ms: u64) -> Store
 /// Replaces the bytes of `batch` with those of a thinned copy.
 pub fn replace_bytes(batch: &mut StoredBatch, bytes: Bytes) {
     batch.payload = bytes.into();
+}
+
+/// Removes the records below `start` from a batch that a trim has cut. `None` if none is left.
+pub fn without_deleted(
+    mut batch: StoredBatch,
+    start: u64,
+    max_decompressed_bytes: usize,
+) -> Result<Option<StoredBatch>, RecordError> {
+    if batch.base_offset < start {
+        let all = Unpacked::new(batch.to_bytes(), max_decompressed_bytes)?;
+        let Some(thinned) = all.retain(|record| record.offset.cast_unsigned() >= start)? else {
+            return Ok(None);
+        };
+        batch.max_timestamp_ms = thinned.max_timestamp;
+        replace_bytes(&mut batch, thinned.batch);
+    }
+    Ok(Some(batch))
 }
 
 /// Whether compaction or a recovery may have left `batch` without a record at or after `offset`.

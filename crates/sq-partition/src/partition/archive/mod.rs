@@ -105,7 +105,7 @@ pub struct PartitionArchive<F: FileSystem> {
     pub(super) clock: ExpiryClock,
     /// Orders deletions and the beginning of a job, which fixes the archive's start.
     pub(super) deleting: Mutex<()>,
-    pub(super) streak: parking_lot::Mutex<super::deletion::Streak>,
+    pub(super) streak: parking_lot::Mutex<super::streak::Streak>,
     /// Held by the job that writes the archive, which has room for one pending segment.
     pub writing: Mutex<()>,
     hints: parking_lot::Mutex<repair::Hints>,
@@ -113,8 +113,8 @@ pub struct PartitionArchive<F: FileSystem> {
     pub(super) disk: Disk<F>,
     /// The offset at which compaction or an upload last found damage.
     pub blocked_at: parking_lot::Mutex<Option<u64>>,
-    /// The offsets that a purge wants rewritten, because their segment also has deleted records.
-    pub to_erase: parking_lot::Mutex<Option<std::ops::Range<u64>>>,
+    /// The end of the segment that a purge wants rewritten, because it also has deleted records.
+    pub to_erase: parking_lot::Mutex<Option<u64>>,
 }
 
 impl<F: FileSystem> PartitionArchive<F> {

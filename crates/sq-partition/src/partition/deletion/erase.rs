@@ -65,12 +65,10 @@ impl<F: FileSystem> Partition<F> {
             if !segment.is_sealed {
                 self.end_segment().await;
             }
-            remains.shared_end = Some(segment.offsets.end);
-            shared = segment.is_sealed.then_some(start..segment.offsets.end);
+            // An idle log gets no successor, so its last segment never shows as sealed.
+            shared = Some(segment.offsets.end);
         }
-        remains.shared_end = remains
-            .shared_end
-            .or(shared.as_ref().map(|offsets| offsets.end));
+        remains.shared_end = shared;
         if let Some(archive) = self.archive() {
             *archive.to_erase.lock() = shared;
         }
@@ -81,12 +79,12 @@ impl<F: FileSystem> Partition<F> {
         Ok(remains)
     }
 
-    /// The first archive segment, if it has a deleted record. A rewritten one still spans their offsets.
+    /// The end of the first archive segment, if that has a deleted record. A compacted one may only span their offsets.
     async fn shared_in_archive(
         &self,
         view: &PartitionView,
         max_decompressed_bytes: usize,
-    ) -> anyhow::Result<Option<Range<u64>>> {
+    ) -> anyhow::Result<Option<u64>> {
         let (Some(archive), Some(first)) = (self.archive(), view.archive().segments.first()) else {
             return Ok(None);
         };
@@ -98,7 +96,7 @@ impl<F: FileSystem> Partition<F> {
             Unpacked::new(batch.to_bytes(), max_decompressed_bytes)?
                 .for_each(|record| is_shared |= record.offset.cast_unsigned() < start)?;
         }
-        Ok(is_shared.then_some(first.sealed.base..first.sealed.end))
+        Ok(is_shared.then_some(first.sealed.end))
     }
 }
 
