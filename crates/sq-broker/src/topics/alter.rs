@@ -12,6 +12,7 @@ use sq_meta::{Operation, ProposeError, Rejection};
 use sq_partition::metadata::{FeatureUnavailable, MetaError, TopicId};
 use sq_sim::FileSystem;
 
+use super::change::check_parts;
 use super::factor::with_max_factor;
 use super::memory::ADVICE;
 use super::{Assignment, Changes, MAX_PARTITIONS, MAX_PARTITIONS_PER_TOPIC, Topic, Topics};
@@ -121,6 +122,7 @@ impl<F: FileSystem> Topics<F> {
                 self.quarantine_extra_partitions(id).await?;
             }
             let result = self.meta.propose(operation).await;
+            let result = result.and_then(|outcome| check_parts(outcome, 0..1));
             if let Err(ProposeError::Rejected(
                 Rejection::Conflict | Rejection::PartitionCount { .. },
             )) = result

@@ -2,13 +2,14 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use rand::RngExt;
 use sq_config::{TopicConfigError, TopicOverrides};
 use sq_meta::internal::{Change, MirrorChange};
-use sq_meta::{BrokerId, Command, Operation};
+use sq_meta::{BrokerId, Command, Operation, Outcome, ProposeError};
 use sq_partition::Partition;
 use sq_partition::data_dir::DataDir;
 use sq_partition::local::backoff;
@@ -22,6 +23,20 @@ use super::factor::with_max_factor;
 use super::memory::ADVICE;
 use super::placement::Assignment;
 use super::{Changes, INTERNAL_KEY, MAX_PARTITIONS, MAX_PARTITIONS_PER_TOPIC, Topic, Topics};
+
+/// A batch succeeds even if its operations are refused. This fails if one of those at these positions was.
+pub(super) fn check_parts(outcome: Outcome, parts: Range<usize>) -> Result<Outcome, ProposeError> {
+    if let Outcome::Batch(all) = &outcome
+        && let Some(Err(refusal)) = all
+            .iter()
+            .take(parts.end)
+            .skip(parts.start)
+            .find(|one| one.is_err())
+    {
+        return Err(ProposeError::Rejected(refusal.clone()));
+    }
+    Ok(outcome)
+}
 
 /// A topic to be created.
 #[derive(Clone, Debug)]

@@ -199,6 +199,26 @@ impl<F: FileSystem> Topics<F> {
         Ok(self.check_directory(name)?)
     }
 
+    /// Call it before a topic is served. Its producers may have written to another topic of its name.
+    pub(super) fn prepare_return(&self, record: &sq_meta::Topic, topic: &Topic<F>) {
+        if !topic.is_held() && self.current().renames.succeeded.contains(&record.id) {
+            for (partition, chain) in topic.partitions().iter().zip(&record.partitions) {
+                partition.forget_sequences(chain.epoch);
+            }
+        }
+    }
+
+    /// The held topics that had this name.
+    pub(super) fn held_as(&self, name: &TopicName) -> Vec<TopicId> {
+        let state = self.meta.applied();
+        let held = state
+            .undo()
+            .topics
+            .iter()
+            .filter(|(_, held)| held.name == *name);
+        held.map(|(id, _)| *id).collect()
+    }
+
     /// Stops serving a topic for good.
     pub(super) fn forget(&self, id: TopicId) {
         self.edit(|map| {

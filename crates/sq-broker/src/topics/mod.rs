@@ -325,7 +325,11 @@ impl<F: FileSystem> Topics<F> {
                 topic: topic.name.clone(),
                 error,
             })?;
-            topics.edit(|map| map.add(topic));
+            let earlier = topics.held_as(&topic.record.name);
+            topics.edit(|map| {
+                map.add(topic);
+                map.renames.succeeded.extend(earlier);
+            });
         }
         let lives = |id| state.topic(id).is_some();
         for path in topics.data_dir.leftovers(lives).await? {

@@ -195,8 +195,11 @@ impl<F: FileSystem> Topics<F> {
                     || self.current().is_moving(record.id),
                     |old| old.record.name != name,
                 );
+                self.prepare_return(record, &topic);
+                let earlier = served.map_or_else(|| self.held_as(&name), |_| Vec::new());
                 self.edit(|map| {
                     map.add(topic);
+                    map.renames.succeeded.extend(earlier);
                     if is_renamed && !name.is_held() {
                         match served {
                             Some(old) if !old.is_held() => map.renames.displace(record.id),

@@ -1,6 +1,6 @@
 //! The topics that have returned or lost their name while this broker ran, for the clients that must notice.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use sq_partition::metadata::TopicId;
 
@@ -10,6 +10,8 @@ pub(crate) struct Renames {
     last: u64,
     returned: BTreeMap<TopicId, u64>,
     displaced: BTreeMap<TopicId, u64>,
+    /// The held topics whose name another topic has had since.
+    pub(super) succeeded: BTreeSet<TopicId>,
 }
 
 impl Renames {
@@ -29,6 +31,7 @@ impl Renames {
     pub(super) fn bring_back(&mut self, id: TopicId) {
         self.last += 1;
         self.returned.insert(id, self.last);
+        self.succeeded.remove(&id);
     }
 
     /// Another topic takes the name of this one.
@@ -40,5 +43,6 @@ impl Renames {
     pub(super) fn forget(&mut self, id: TopicId) {
         self.returned.remove(&id);
         self.displaced.remove(&id);
+        self.succeeded.remove(&id);
     }
 }

@@ -16,9 +16,11 @@ use anyhow::{Context, Result, ensure};
 use sq_meta::Operation;
 use sq_meta::internal::UndoChange;
 use sq_partition::metadata::TopicId;
+use sq_protocol::admin_failure::Failure;
 use sq_sim::FileSystem;
 use sq_storage::TopicName;
 
+use super::change::check_parts;
 use super::{Topic, Topics};
 
 pub(crate) struct Swap {
@@ -51,11 +53,17 @@ impl<F: FileSystem> Topics<F> {
             self.reconcile_locked(&mut changes).await;
             return Err(error).context("cannot move the directory of the topic that has the name");
         }
-        let swapped = self.meta.propose(operation).await.map_err(Into::into);
+        // A commit that was retried finds the newcomer renamed, and refuses only the hold.
+        let swapped = self.meta.propose(operation).await;
+        let swapped = swapped.and_then(|outcome| check_parts(outcome, 1..3));
+        let swapped = swapped.map_err(Into::into);
         if let Err(error) = self.end_change(&mut changes, swapped).await {
             // Opens the newcomer again.
             self.reconcile_locked(&mut changes).await;
-            return Err(error.into());
+            let failure = Failure::other(format!("cannot swap the topics: {error}"));
+            return Err(failure
+                .suggest("see what is held with", "sq topic undo")
+                .into());
         }
         ensure!(
             !ids.iter().any(|id| self.current().is_moving(*id)),

@@ -10,11 +10,12 @@ use std::sync::Arc;
 use anyhow::{Context, bail};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use sq_meta::internal::{Change, Tier, TierChange};
-use sq_meta::{Command, MetaState, Operation, Outcome, PartitionId, ProposeError};
+use sq_meta::{Command, MetaState, Operation, PartitionId};
 use sq_partition::metadata::{MetaError, TopicId};
 use sq_sim::FileSystem;
 use sq_storage::{TopicName, WalWriter};
 
+use super::change::check_parts;
 use super::factor::with_max_factor;
 use super::{CreateTopicError, NewTopic, Topics};
 
@@ -134,16 +135,9 @@ impl<F: FileSystem> Topics<F> {
         if self.is_clustered() {
             epoch = epoch.max(tiered.highest_epoch).saturating_add(EPOCH_MARGIN);
         }
-        let Outcome::Batch(outcomes) = self.meta.propose(tiered.operation(new, epoch)).await?
-        else {
-            return Ok(());
-        };
+        let outcome = self.meta.propose(tiered.operation(new, epoch)).await?;
         // The other outcomes of a commit that was retried say nothing about the tiers.
-        let refusal = outcomes.into_iter().take(2).find_map(Result::err);
-        refusal.map_or(
-            Ok(()),
-            |refusal| Err(ProposeError::Rejected(refusal).into()),
-        )
+        Ok(check_parts(outcome, 0..2).map(drop)?)
     }
 
     /// If this fails, the next use of the name sets the directory aside.

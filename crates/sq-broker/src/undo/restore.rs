@@ -83,8 +83,8 @@ fn see_list(message: String) -> anyhow::Error {
 }
 
 /// The entry that a request means: the records of the topic that has the name, or else the last
-/// topic that had it.
-fn choose<'a>(all: &'a [Held], request: &UndoRequest, is_in_use: bool) -> Result<&'a Held> {
+/// topic that had it. `may_swap` is `None` if the name is free.
+fn choose<'a>(all: &'a [Held], request: &UndoRequest, may_swap: Option<bool>) -> Result<&'a Held> {
     let name = quote(&request.topic).escape_debug().to_string();
     let id = request
         .id
@@ -105,13 +105,21 @@ fn choose<'a>(all: &'a [Held], request: &UndoRequest, is_in_use: bool) -> Result
             (false, None) => format!("nothing of {name} with this id is held"),
         }));
     };
-    ensure!(
-        !found.is_deleted || !is_in_use || flag.is_some(),
-        Failure::other("the deleted topic's name is in use again").suggest(
-            "give it another with --as NAME, or rename the new topic and get the name back with",
-            format!("sq topic undo {name} --id {} --swap --yes", found.id)
-        )
-    );
+    if let Some(may_swap) = may_swap.filter(|_| found.is_deleted && flag.is_none()) {
+        let (advice, flag) = if may_swap {
+            (
+                "give it another with --as NAME, or rename the new topic and get the name back with",
+                "--swap",
+            )
+        } else {
+            (
+                "a mirror copies to it, so choose another name with",
+                "--as NAME",
+            )
+        };
+        let command = format!("sq topic undo {name} --id {} {flag} --yes", found.id);
+        bail!(Failure::other("the deleted topic's name is in use again").suggest(advice, command));
+    }
     Ok(found)
 }
 
@@ -125,8 +133,8 @@ pub(crate) async fn restore<F: FileSystem>(
     topics.reconcile().await;
     wait_until_measured(topics, clock, Some(&request.topic)).await;
     let mut all = super::list(topics, Some(&request.topic));
-    let is_in_use = topics.current().by_name(&request.topic).is_some();
-    let chosen = choose(&all, request, is_in_use)?.clone();
+    let newcomer = topics.current().by_name(&request.topic).cloned();
+    let chosen = choose(&all, request, newcomer.map(|t| t.mirror.is_none()))?.clone();
     let topic = topics.current().stored(parse_id(&chosen.id)?).cloned();
     let topic = topic.context("the topic's directory cannot be moved; see the broker's log")?;
     all.retain(|held| held.id != chosen.id);

@@ -284,6 +284,36 @@ fn consumer_offsets_shows_commits_and_is_read_only() {
 }
 
 #[test]
+fn consumer_offsets_follows_a_topics_deletion_and_its_return() {
+    const VIEW: &str = "__consumer_offsets";
+    block_on(async {
+        let broker = TestBroker::start().await;
+        let mut monitor = broker.client_with("t").await;
+        let in_partition_0 = |id: &String| crc32c::crc32c(id.as_bytes()).is_multiple_of(8);
+        let id = (0..99).map(|n| format!("g{n}")).find(in_partition_0);
+        let request = commit(7).with_group_id(GroupId(id.unwrap().into()));
+        loaded(&broker).await.call(8, &request).await;
+        let (address, mut keys) = (broker.address, Vec::new());
+        for (line, expected) in [("topic delete t", None), ("topic undo t --yes", Some(7))] {
+            let end = monitor.end(VIEW).await;
+            let run = tokio::task::spawn_blocking(move || crate::commands::sq(address, line, ""));
+            run.await.unwrap().unwrap();
+            crate::support::eventually(line, async || monitor.end(VIEW).await > end).await;
+            let records = monitor.consume(VIEW, end, true, 1 << 20).await.unwrap();
+            let offset_in = |value: &[u8]| i64::from_be_bytes(value[2..10].try_into().unwrap());
+            let found: Vec<_> = records
+                .iter()
+                .map(|r| r.value.as_deref().map(offset_in))
+                .collect();
+            assert_eq!(found, [expected]);
+            keys.push(records[0].key.clone());
+        }
+        assert_eq!(keys[0], keys[1]);
+        broker.stop().await;
+    });
+}
+
+#[test]
 fn the_state_log_is_hidden_and_spares_user_topics() {
     block_on(async {
         let broker = TestBroker::start().await;

@@ -67,7 +67,18 @@ impl Groups {
         if !returned.is_empty() {
             let reading = self.by_id.iter().filter(|(_, group)| {
                 let topics = group.membership.subscribed_topics(cx.topics);
-                topics.is_some_and(|topics| returned.iter().any(|id| topics.contains(id)))
+                // A regular expression may not have been matched against it yet.
+                let has_offsets = |id: &Uuid| {
+                    group
+                        .offsets
+                        .range((*id, 0)..=(*id, i32::MAX))
+                        .next()
+                        .is_some()
+                };
+                let is_subscribed = |id| topics.as_ref().is_some_and(|topics| topics.contains(id));
+                returned
+                    .iter()
+                    .any(|id| is_subscribed(id) || has_offsets(id))
             });
             for id in reading.map(|(id, _)| id.clone()).collect::<Vec<_>>() {
                 self.remove_members(cx, &id);

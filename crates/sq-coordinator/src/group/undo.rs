@@ -58,7 +58,7 @@ fn position(committed: Option<&Committed>, share: Option<&ShareState>) -> Option
     committed.map(|committed| committed.offset).or_else(start)
 }
 
-fn to_records(id: &str, changes: Vec<(TopicPartition, Option<Earlier>)>) -> Vec<Record> {
+fn to_records(id: &str, changes: &[(TopicPartition, Option<Earlier>)]) -> Vec<Record> {
     let entry = |((topic, partition), earlier): &(TopicPartition, Option<Earlier>)| EarlierRecord {
         topic: (*topic).into(),
         partition: *partition,
@@ -104,7 +104,7 @@ impl EarlierOffsets {
         let all = self
             .of(id)
             .map(|(key, earlier)| (key, Some(earlier.clone())));
-        to_records(id, all.collect())
+        to_records(id, &all.collect::<Vec<_>>())
     }
 
     fn of(&self, id: &str) -> impl Iterator<Item = (TopicPartition, &Earlier)> {
@@ -116,9 +116,9 @@ impl EarlierOffsets {
         &mut self,
         cx: &mut Context<'_>,
         id: &str,
-        changes: Vec<(TopicPartition, Option<Earlier>)>,
+        changes: impl IntoIterator<Item = (TopicPartition, Option<Earlier>)>,
     ) {
-        for record in to_records(id, changes) {
+        for record in to_records(id, &Vec::from_iter(changes)) {
             for entry in &record.earlier {
                 self.replay(id, entry.clone());
             }
@@ -138,7 +138,7 @@ impl EarlierOffsets {
             if self.bytes <= bytes {
                 break;
             }
-            let all = self.of(&id).map(|(key, _)| (key, None)).collect();
+            let all: Vec<_> = self.of(&id).map(|(key, _)| (key, None)).collect();
             self.write(cx, &id, all);
         }
     }
@@ -151,7 +151,7 @@ impl EarlierOffsets {
                 let age_ms = cx.now_ms.saturating_sub(*since_ms.get_or_insert(cx.now_ms));
                 (age_ms >= cx.undo_window_ms).then_some((*key, None))
             });
-            ended.push((id.clone(), keys.collect()));
+            ended.push((id.clone(), keys.collect::<Vec<_>>()));
         }
         for (id, changes) in ended {
             self.write(cx, &id, changes);
@@ -209,7 +209,7 @@ impl Groups {
             let exists = earlier.committed.is_some() || earlier.share.is_some();
             (is_wanted && exists).then_some((key, Some(earlier)))
         });
-        let changes = changes.collect();
+        let changes: Vec<_> = changes.collect();
         self.earlier.write(cx, id, changes);
         if self.earlier.bytes > limit_bytes {
             self.earlier.shrink_to(cx, limit_bytes - limit_bytes / 8);
@@ -324,6 +324,6 @@ impl Groups {
         self.write_offsets(cx, id, offsets);
         self.supersede(cx, id, &keys);
         let cleared = keys.into_iter().map(|(key, _)| (key, None));
-        self.earlier.write(cx, id, cleared.collect());
+        self.earlier.write(cx, id, cleared);
     }
 }

@@ -85,7 +85,7 @@ impl<F: FileSystem> DataDir<F> {
         match self.fs.rename(&self.topic_path(name), &held).await {
             // None of its partitions has opened. Without a directory here, it could take that of the other topic.
             Err(error) if error.kind() == ErrorKind::NotFound => {
-                self.fs.create_dir_all(&held).await?
+                self.fs.create_dir_all(&held).await?;
             }
             moved => moved?,
         }

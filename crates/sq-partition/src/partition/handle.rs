@@ -152,6 +152,16 @@ impl<F: FileSystem> Partition<F> {
         )
     }
 
+    /// Lets each idempotent producer go on with any sequence number, because it may have written to another topic of
+    /// this name. In a cluster only the leader of `epoch` does that, since a later one could forget newer batches.
+    #[doc(hidden)]
+    pub fn forget_sequences(&self, epoch: u32) {
+        match &self.0 {
+            Backend::Local(p) => p.forgets_sequences.store(true, Relaxed),
+            Backend::Replicated(p) => *p.state.forgets_in.lock() = Some(epoch.cast_signed()),
+        }
+    }
+
     fn check_current(&self) -> Result<(), Unavailable> {
         (!self.2.is_retired.load(Relaxed))
             .then_some(())

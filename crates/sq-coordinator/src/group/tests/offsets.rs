@@ -112,8 +112,12 @@ fn the_stored_format_is_fixed_and_damage_causes_no_panic() {
     let (w, _) = consuming();
     assert_eq!(
         w.log[0],
-        b"\x01\x0a\x01g\x2a\x11\x0a\x09\x11\x01\0\0\0\0\0\0\0\x1a\x04\x08\x02\x10\x01"
+        b"\x01\x0a\x01g\x2a\x13\x0a\x09\x11\x01\0\0\0\0\0\0\0\x1a\x06\x08\x02\x10\x01\x48\x01"
     );
+    // Up to version 0.1.3, a commit without membership had no mark.
+    let unmarked = b"\x01\x0a\x01g\x2a\x11\x0a\x09\x11\x01\0\0\0\0\0\0\0\x1a\x04\x08\x02\x10\x01";
+    let offsets = Record::from_value(unmarked).unwrap().offsets;
+    assert_eq!(offsets[0].committed.as_ref().unwrap().offset, 1);
     let newest = crate::group::record::NEWEST_VERSION;
     assert!(Record::from_value(&[newest]).is_ok());
     assert!(Record::from_value(&[newest + 1]).is_err());

@@ -31,6 +31,12 @@ impl<F: FileSystem> LocalPartition<F> {
         inline: bool,
     ) -> Result<LocalAppend<F>, AppendError> {
         let open = self.log_for(batch.producer.as_ref()).await?;
+        if self.forgets_sequences.load(Ordering::Relaxed) {
+            let mut state = open.state.lock();
+            if self.forgets_sequences.swap(false, Ordering::Relaxed) {
+                state.forget_sequences();
+            }
+        }
         Ok(if inline {
             open.log.enter_here(batch).await
         } else {

@@ -86,6 +86,7 @@ impl<F: FileSystem> LocalPartition<F> {
             started_at: env.clock.now(),
             opening_since: OnceLock::new(),
             refused: Mutex::default(),
+            forgets_sequences: false.into(),
             offline: Mutex::default(),
             appended_bytes: AtomicU64::new(0),
             deleting: Arc::default(),

@@ -48,6 +48,8 @@ pub(in crate::partition) struct ReplicatedState {
     refused: Mutex<VecDeque<(ProducerStamp, u64)>>,
     /// When the grace period of the last leader change ends.
     grace_ends_ms: AtomicU64,
+    /// The leader epoch in which the next producer makes the state forget all sequences.
+    pub(in crate::partition) forgets_in: Mutex<Option<i32>>,
     applied_bytes: AtomicU64,
     /// The part of `applied_bytes` that fetches can read.
     appended_bytes: AtomicU64,
@@ -78,6 +80,7 @@ impl ReplicatedState {
             offers: Mutex::default(),
             refused: Mutex::default(),
             grace_ends_ms: AtomicU64::new(0),
+            forgets_in: Mutex::default(),
             applied_bytes: AtomicU64::new(0),
             appended_bytes: AtomicU64::new(0),
             is_closed: AtomicBool::new(false),
@@ -214,6 +217,15 @@ impl StateMachine for ReplicatedState {
         let mut state = self.lock();
         let now_ms = self.expiry_clock.earliest_ms();
         state.in_flight.set_time(now_ms);
+        if let Some(epoch) = self.forgets_in.lock().take()
+            && state.epochs.at(state.end_offset) == Some(epoch)
+        {
+            state.forget_sequences();
+            // No later batch may overtake the retry of one that was refused.
+            for (batch, at_ms) in self.refused.lock().iter().rev() {
+                state.producers.record_failure(batch, *at_ms);
+            }
+        }
         let was_refused = |producer: ProducerStamp, sequence| {
             self.refused.lock().iter().any(|(batch, at_ms)| {
                 (batch.producer_id, batch.epoch, batch.first_sequence)

@@ -139,7 +139,7 @@ impl PartitionState {
 
     /// Lets producers continue after lost batches: a sequence error is fatal to many clients. One
     /// with an open transaction still gets it, so that it aborts instead of committing a part.
-    fn forget_sequences(&mut self) {
+    pub(crate) fn forget_sequences(&mut self) {
         let transactions = &self.transactions;
         self.producers.evict_to(0, |id| transactions.has_open(id));
         // They were not evicted for lack of memory.
