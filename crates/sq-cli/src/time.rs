@@ -131,6 +131,11 @@ fn date_time(text: &str) -> Result<i64, String> {
     Err(format!("not a valid date or time; {EXPECTED}"))
 }
 
+/// Like [`parse_time_ms`], and no earlier than 1970.
+pub(crate) fn parse_since(text: &str) -> Result<u64, String> {
+    parse_time_ms(text).map(|ms| ms.max(0).cast_unsigned())
+}
+
 #[cfg(test)]
 mod tests {
     use super::parse_at;

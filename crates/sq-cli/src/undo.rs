@@ -16,7 +16,7 @@ use crate::{group, topic};
 #[derive(Clone, Debug, Args)]
 pub struct UndoSinceArgs {
     /// The time of the first mistake, such as -15m or 2026-01-31T12:00:00Z.
-    #[arg(long, value_name = "TIME", allow_hyphen_values = true, value_parser = parse_since)]
+    #[arg(long, value_name = "TIME", allow_hyphen_values = true, value_parser = crate::time::parse_since)]
     since: u64,
     /// Bring everything back. Without it, only show what would be done.
     #[arg(long)]
@@ -25,10 +25,6 @@ pub struct UndoSinceArgs {
     format: FormatFlag,
     #[command(flatten)]
     broker: Broker,
-}
-
-pub(crate) fn parse_since(text: &str) -> Result<u64, String> {
-    crate::time::parse_time_ms(text).map(|ms| ms.max(0).cast_unsigned())
 }
 
 /// What was deleted, its name, and the outcome.

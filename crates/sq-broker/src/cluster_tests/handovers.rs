@@ -241,6 +241,8 @@ async fn a_validation_does_not_wait_for_a_long_poll() {
 
 #[tokio::test(start_paused = true)]
 async fn the_next_coordinator_loads_its_state_while_the_old_one_serves() {
+    // Earlier offsets would double the log, which a snapshot would then replace.
+    let _no_window = crate::testing::without_undo_window();
     let cluster = Cluster::before_a_move().await;
     cluster.brokers[&1].coordinator.ensure_log().await;
     pass(1).await;

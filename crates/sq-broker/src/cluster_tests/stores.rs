@@ -20,6 +20,8 @@ const COMPACT: Config = &[
     ("min.cleanable.dirty.ratio", "0"),
     ("delete.retention.ms", "0"),
 ];
+/// Without it, a topic that becomes compacted waits for the window.
+const NO_WINDOW: (&str, &str) = ("undo.window.ms", "0");
 const DOWN: Faults = Faults {
     errors: 1.0,
     lost_replies: 0.0,
@@ -115,7 +117,7 @@ impl Stores {
 
     async fn alter(&self, config: &[(&str, &str)]) {
         let topics = &self.cluster.brokers[&self.leader()].topics;
-        let pairs = [&SMALL]
+        let pairs = [&SMALL, &NO_WINDOW]
             .into_iter()
             .chain(config)
             .map(|(k, v)| (*k, Some(*v)));

@@ -400,6 +400,43 @@ async fn a_returning_topic_gets_an_epoch_above_that_of_its_successor() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_producer_goes_on_with_any_sequence_only_if_another_topic_had_the_name() {
+    let numbered = |producer, sequence| crate::testing::batch(Some((producer, 0, sequence)), 1, 10);
+    for (brokers, is_created_again) in [(1, false), (1, true), (2, false), (2, true)] {
+        let mut cluster = Cluster::with_secrets(brokers, "", &[]).await;
+        for producer in [7, 8] {
+            cluster
+                .led("t")
+                .append(numbered(producer, 0))
+                .await
+                .unwrap();
+        }
+        cluster.delete().await;
+        if is_created_again {
+            cluster.create(1, 1, &[]).await;
+            cluster.restart_all().await;
+        }
+        let swap = UndoRequest {
+            swaps: true,
+            ..request(None)
+        };
+        cluster.undo(swap).await.unwrap();
+        let mut offsets = Vec::new();
+        // One producer has started again at 0, and the other has gone on. From then on the usual rules apply.
+        for (producer, sequence) in [(7, 0), (8, 9), (7, 0), (8, 11)] {
+            let appended = cluster.led("t").append(numbered(producer, sequence)).await;
+            offsets.push(appended.ok().map(|appended| appended.base_offset));
+        }
+        let expected = if is_created_again {
+            [Some(22), Some(23), Some(22), None]
+        } else {
+            [Some(20), None, Some(20), None]
+        };
+        assert_eq!(offsets, expected);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn only_running_time_ends_a_hold() {
     let _direct = crate::testing::without_forced_journal();
     for (brokers, is_whole) in [(1, false), (1, true), (2, false), (2, true)] {
@@ -480,6 +517,79 @@ async fn a_purge_waits_for_the_buckets_restore_points() {
     assert_eq!(cluster.purge().await, [""; 0]);
 }
 
+/// One batch with the records `TEXT-OFFSET`, whose keys are all the same.
+fn records(text: &str, offsets: std::ops::Range<u64>) -> Bytes {
+    let mut builder = BatchBuilder::new();
+    for offset in offsets {
+        let value = format!("{text}-{offset:05}");
+        builder.push(0, Some(b"key"), Some(value.as_bytes()), &[]);
+    }
+    builder.finish()
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_purge_rewrites_the_batch_and_the_object_that_a_trim_has_cut() {
+    let settings = "remote.upload_interval_ms = 500\nremote.manifest_interval_ms = 500\nremote.delete_delay_ms = 20000\n\
+                    retention_check_interval_ms = 500";
+    for (brokers, local_bytes) in [(1, "-2"), (2, "0")] {
+        let config = [("local.retention.bytes", local_bytes)];
+        let cluster = Cluster::with_secrets(brokers, settings, &config).await;
+        cluster
+            .led("t")
+            .append(records("cut", 20..24))
+            .await
+            .unwrap();
+        cluster.put("later", 24..34).await;
+        pass(5).await;
+        cluster.trim(22).await;
+        assert!(cluster.purge().await[0].contains("objects in the bucket"));
+        // Each change writes a restore point, and the newest few always stay.
+        for offset in 34..40 {
+            cluster.put("later", offset..offset + 1).await;
+            pass(15).await;
+        }
+        assert_eq!(cluster.purge().await, [""; 0]);
+        let batch = cluster
+            .reader_of("t")
+            .read(22, 1)
+            .await
+            .unwrap()
+            .remove(0)
+            .to_bytes();
+        assert!(has(&batch, "cut-00022") && !has(&batch, "cut-00021"));
+        assert!(!cluster.stores("cut-00021") && !cluster.stores("secret"));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn compaction_waits_for_the_window_or_a_purge_which_also_erases_what_it_removed() {
+    let settings = "undo.window_ms = 60000";
+    for (brokers, purges) in [(1, false), (1, true), (2, false), (2, true)] {
+        let mut cluster = Cluster::with_secrets(brokers, settings, &[]).await;
+        cluster
+            .led("t")
+            .append(records("old", 20..24))
+            .await
+            .unwrap();
+        cluster.put("later", 24..34).await;
+        cluster.configure("cleanup.policy", "compact").await;
+        cluster.restart_all().await;
+        let is_compacted = async || {
+            let batch = cluster.reader_of("t").read(20, 1).await.unwrap().remove(0);
+            !has(&batch.to_bytes(), "old-00020")
+        };
+        pass(20).await;
+        assert!(!is_compacted().await);
+        if purges {
+            cluster.purge().await;
+        }
+        pass(if purges { 5 } else { 50 }).await;
+        assert!(is_compacted().await && cluster.brokers[&1].meta.state().undo().is_empty());
+        assert_eq!(cluster.purge().await, [""; 0]);
+        assert!(!cluster.stores("old-00020") && cluster.stores("old-00023"));
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_disk_that_runs_short_gives_up_records_before_a_topic() {
     let _direct = crate::testing::without_forced_journal();
@@ -513,8 +623,11 @@ async fn a_disk_that_runs_short_gives_up_records_before_a_topic() {
             "{held:?}"
         );
         assert!(!cluster.stores("later-00000") && status.disk_releases.load(Relaxed) > 0);
-        disk.set_free_space(Some(2000));
-        pass(10).await;
+        // What the records give is used up at once.
+        for _ in 0..15 {
+            disk.set_free_space(Some(2000));
+            pass(1).await;
+        }
         disk.set_free_space(None);
         pass(30).await;
         assert!(!cluster.stores("secret"));
@@ -601,9 +714,9 @@ async fn space_ahead_of_appends_goes_before_a_hold() {
         disk.set_free_space(Some(0));
         let space = sq_sim::FileSystem::disk_space(disk, DIR.as_ref()).await;
         let (used, _) = space.unwrap().unwrap();
-        disk.set_free_space(Some(used / 3 - 4000));
+        disk.set_free_space(Some(used / 7 - 4000));
         pass(15).await;
-        assert!(disk.free_space() > Some(used / 3));
+        assert!(disk.free_space() > Some(used / 7));
         assert_eq!(cluster.held().await.len(), 1);
         cluster.put("later", 80..82).await;
         cluster.expect("t", "later", 0..82).await;
@@ -699,6 +812,8 @@ async fn a_trim_past_damage_lets_compaction_go_on() {
         .flip_bit(format!("{DIR}/t/0/{:020}.wal", 0), 300, 0)
         .unwrap();
     cluster.configure("cleanup.policy", "compact").await;
+    // Ends the wait for the window.
+    cluster.purge().await;
     let cleaned = || cluster.reader_of("t").view().archive().cleaned;
     assert_eq!(cleaned(), 0);
     cluster.trim(2).await;

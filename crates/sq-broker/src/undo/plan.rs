@@ -51,9 +51,13 @@ fn slack_bytes(peak_bytes: u64) -> u64 {
     (peak_bytes / 10).max(MIN_SLACK_BYTES)
 }
 
-/// Whether a hold took most of its partition. One that has far more is a sum of routine deletions.
+/// Whether a hold has far more than its partition ever had, and so is a sum of routine deletions.
+fn is_sum(hold: &Hold) -> bool {
+    hold.bytes / 2 >= hold.live_bytes
+}
+
 fn took_most(hold: &Hold) -> bool {
-    hold.live_bytes / 2 < hold.bytes && hold.bytes / 2 < hold.live_bytes
+    hold.live_bytes / 2 < hold.bytes && !is_sum(hold)
 }
 
 /// Whether nobody has asked for a deletion here, and it took little.
@@ -77,15 +81,18 @@ pub(super) fn hidden_since(hidden: &Hidden, since_ms: u64) -> u64 {
 /// Applies the size bound to a partition that stores `pieces`. Returns the offset below which to
 /// release, and the bytes that can be appended before the next check.
 ///
-/// A sudden loss is exempt, and so is what follows it. Deletions from `repeated_from` on are not sudden.
+/// A sudden loss or a single trim is exempt, and so is what follows it. Deletions from `repeated_from` on are not sudden.
 pub(super) fn size_bound(
     hidden: &Hidden,
     pieces: &[Piece],
     repeated_from: Option<u64>,
 ) -> (u64, u64) {
     let (cut, room_bytes) = cut_to_bound(hidden, pieces);
+    let is_trim = |hold: &Hold| hold.cause == Cause::Request;
+    let has_one_trim = hidden.holds.iter().filter(|hold| is_trim(hold)).count() == 1;
     let sudden = hidden.offsets().find(|(offsets, hold)| {
-        took_most(hold) && repeated_from.is_none_or(|from| offsets.start < from)
+        (took_most(hold) || has_one_trim && is_trim(hold) && !is_sum(hold))
+            && repeated_from.is_none_or(|from| offsets.start < from)
     });
     match sudden {
         // Only a later deletion can change this, and that causes a check.
@@ -239,17 +246,17 @@ pub(super) fn choose(mut victims: Vec<Victim>, need: Need, free_bytes: u64) -> V
         return Vec::new();
     }
     victims.sort_unstable();
-    let mut freed_bytes = 0;
+    let mut gained_bytes = 0;
     victims.retain(|victim| {
-        let is_needed = freed_bytes < need.of_rank(victim.rank);
-        freed_bytes += if is_needed { victim.bytes } else { 0 };
+        let is_needed = gained_bytes < need.of_rank(victim.rank);
+        gained_bytes += if is_needed { victim.bytes } else { 0 };
         is_needed
     });
     // A small topic stays if a larger one has to go in any case.
     victims.retain(|victim| {
         let is_spared =
-            victim.rank == Rank::Topic && freed_bytes - victim.bytes >= need.urgent_bytes;
-        freed_bytes -= if is_spared { victim.bytes } else { 0 };
+            victim.rank == Rank::Topic && gained_bytes - victim.bytes >= need.urgent_bytes;
+        gained_bytes -= if is_spared { victim.bytes } else { 0 };
         !is_spared
     });
     victims
@@ -267,7 +274,11 @@ pub(super) struct Returning {
 
 /// The most that a partition has with all that is hidden.
 pub(super) fn bound_bytes(hidden: &Hidden) -> u64 {
-    if hidden.holds.iter().any(took_most) {
+    if hidden
+        .holds
+        .iter()
+        .any(|hold| took_most(hold) || hold.cause == Cause::Request)
+    {
         return u64::MAX;
     }
     let peak = peak_bytes(hidden);

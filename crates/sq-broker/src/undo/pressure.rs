@@ -14,6 +14,7 @@ use anyhow::Result;
 use sq_meta::PartitionId;
 use sq_meta::internal::UndoChange;
 use sq_partition::Partition;
+use sq_replication::membership::Cluster;
 use sq_sim::task::timeout;
 use sq_sim::{Clock, FileSystem, Instant};
 use sq_storage::wal::Shortage;
@@ -249,7 +250,7 @@ async fn end_delays<F: FileSystem>(topics: &Topics<F>, free_bytes: u64) -> Resul
 /// Whether any broker's disk is so full that it gives up deleted topics and trimmed records.
 pub(super) async fn is_any_disk_short<F: FileSystem>(topics: &Topics<F>) -> bool {
     let is_short = |space, stored_bytes| Need::of(space, stored_bytes, 0).urgent_bytes > 0;
-    let usage = topics.metadata().cluster().map(|cluster| cluster.usage());
+    let usage = topics.metadata().cluster().map(Cluster::usage);
     let mut others = usage.iter().flat_map(|all| all.values());
     if others.any(|u| is_short((u.total_bytes, u.free_bytes), u.stored_bytes)) {
         return true;

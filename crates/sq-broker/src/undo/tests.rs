@@ -70,6 +70,9 @@ fn the_bound_applies_before_a_sudden_loss_and_to_a_sum_of_trims() {
     let sudden = hold(1100, EXPIRY, 1000 * MIB, 1000 * MIB);
     assert_eq!(cut(vec![routine, sudden]), 100);
     assert!(cut(vec![hold(3000, Cause::Request, 3000 * MIB, 1000 * MIB)]) > 2500);
+    let small = |end| hold(end, Cause::Request, 600 * MIB, 3000 * MIB);
+    assert_eq!(cut(vec![small(600)]), 0);
+    assert!(cut(vec![small(600), small(1200)]) > 0);
 }
 
 #[test]

@@ -16,6 +16,9 @@ const EAGER: [(&str, &str); 3] = [
     ("retention.ms", "-1"),
 ];
 
+/// With an undo window, the first pass would wait for it.
+const COMPACT_NOW: &str = "cleanup.policy=compact --config undo.window.ms=0";
+
 async fn create(broker: &TestBroker, more: &[(&str, &str)]) -> Client {
     let mut client = broker.client().await;
     assert_eq!(client.create("t", 1, &[&EAGER, more].concat()).await, 0);
@@ -52,7 +55,7 @@ fn last_values_survive_unchanged_in_every_codec_and_a_reader_in_a_gap_moves_on()
         let mut expected = client.consume("t", 0, false, 1 << 20).await.unwrap();
         expected
             .retain(|record| record.offset % 5 == 2 || record.offset == 0 || record.offset >= 49);
-        alter(&broker, "cleanup.policy=compact").await;
+        alter(&broker, COMPACT_NOW).await;
         client.expect_words("t", &words(&expected)).await;
 
         let broker = broker.restart().await;
@@ -164,7 +167,7 @@ fn a_response_never_has_two_empty_batches_in_a_row() {
             client.append("t", keyed(&tombstone, 0).finish()).await;
         }
         client.append("t", sealer(0)).await;
-        alter(&broker, "cleanup.policy=compact").await;
+        alter(&broker, COMPACT_NOW).await;
         client.expect_words("t", "6:seal=").await;
         for (offset, is_committed) in [(0, false), (0, true), (3, false)] {
             let fetched = client.fetch_at("t", offset, is_committed, 1 << 20).await;

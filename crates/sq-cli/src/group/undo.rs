@@ -17,7 +17,7 @@ pub struct UndoGroupArgs {
     /// The group id.
     group: String,
     /// Bring back every offset that was replaced since this time, such as -1h [default: only the last deletion or reset].
-    #[arg(long, value_name = "TIME", allow_hyphen_values = true, value_parser = crate::undo::parse_since)]
+    #[arg(long, value_name = "TIME", allow_hyphen_values = true, value_parser = crate::time::parse_since)]
     since: Option<u64>,
     /// Bring them back. Without it, only show what would be done.
     #[arg(long)]

@@ -221,6 +221,12 @@ impl AlterTopicArgs {
             let has_agreed = self.yes || self.validate_only;
             confirm::shorter_window(&mut client, [old.as_deref(), window.as_deref()], has_agreed)
                 .await?;
+            if retention::becomes_compacted(&settings, &set, &self.delete_config) {
+                note(format_args!(
+                    "warning: compaction keeps only the last record of each key in {}; if that is a mistake, set cleanup.policy back now",
+                    self.name
+                ));
+            }
             if let Some(limits) = retention::new_limits(&settings, &set, &self.delete_config) {
                 note(format_args!(
                     "warning: with this change, retention deletes records of {} in every partition, by {limits}",

@@ -1,4 +1,4 @@
-//! Finds out whether a change of settings makes retention delete more.
+//! Finds out whether a change of settings makes retention or compaction delete more.
 
 use kafka_protocol::messages::describe_configs_response::DescribeConfigsResourceResult as Setting;
 use sq_config::topic_input;
@@ -42,6 +42,17 @@ pub(super) fn new_limits(
         })
         .collect();
     (!lower.is_empty()).then(|| lower.join(" and "))
+}
+
+pub(super) fn becomes_compacted(
+    settings: &[Setting],
+    set: &[(&str, String)],
+    deleted: &[String],
+) -> bool {
+    let compacts = |set, deleted| {
+        value_after(settings, set, deleted, "cleanup.policy").is_some_and(|p| p.contains("compact"))
+    };
+    compacts(set, deleted) && !compacts(&[], &[])
 }
 
 /// The value of a retention setting, unless it is unlimited or the policy ignores it.

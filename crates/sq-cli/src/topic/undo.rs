@@ -85,7 +85,14 @@ pub(super) fn suggest(broker: &Broker, held: &Held, flags: &str) {
         ));
     } else {
         let left = Cell::millis(held.remaining_ms).text(Format::Terminal);
-        note(format_args!("to undo this within {left}, run `{command}`"));
+        let limit = if held.is_deleted {
+            ""
+        } else {
+            "; after repeated trims, new records may push the held ones out earlier"
+        };
+        note(format_args!(
+            "to undo this within {left}, run `{command}`{limit}"
+        ));
     }
 }
 
