@@ -229,6 +229,17 @@ impl<F: FileSystem> Host for BrokerHost<F> {
         Ok(self.topics()?.delete(topic).await?)
     }
 
+    async fn restore_records(&self, id: PartitionId, start: u64) -> Result<()> {
+        let topic = self.topic(id.topic).context("the topic is deleted")?;
+        let change = sq_meta::internal::UndoChange::RestoreRecords {
+            topic: id.topic,
+            starts: [(id.partition, start)].into(),
+            configs: topic.stored_configs(),
+        };
+        let operation = topic.guard().around(change.into());
+        self.propose(operation).await.map(drop)
+    }
+
     async fn shards(&self) -> Result<Shards> {
         let groups = self.groups()?;
         groups.ensure_log().await;

@@ -61,6 +61,10 @@ impl Mirrors {
         let logged = format!("{action:?}");
         let response = match action {
             MirrorAction::Status => return self.status(&name).await.map(action::Status::reply),
+            MirrorAction::Rewinds { topics } => {
+                let rewinds = promotion::rewinds(self, cx, &topics).await;
+                return rewinds.map(action::Rewinds::reply);
+            }
             MirrorAction::Finish(id) => {
                 return promotion::finish(self, cx, id, false)
                     .await

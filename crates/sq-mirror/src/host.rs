@@ -54,6 +54,8 @@ pub trait Host: Send + Sync {
     async fn add_partitions(&self, topic: TopicId, count: u32) -> Result<()>;
     async fn edit_settings(&self, topic: TopicId, edits: Vec<ConfigEdit>) -> Result<()>;
     async fn delete_topic(&self, topic: TopicId) -> Result<()>;
+    /// Shows the held records from `start` on again.
+    async fn restore_records(&self, id: PartitionId, start: u64) -> Result<()>;
 
     /// Creates the group state log if necessary.
     async fn shards(&self) -> Result<Shards>;
@@ -102,6 +104,13 @@ pub struct Position {
     pub(crate) has_archive: bool,
     /// The epoch in which the metadata accepts this leader's reports.
     pub(crate) epoch: u32,
+}
+
+impl Position {
+    /// The first offset of the oldest open transaction.
+    pub(crate) fn open_from(&self) -> Option<u64> {
+        self.has_open_transaction.then_some(self.stable)
+    }
 }
 
 /// A partition that this broker leads.

@@ -1,6 +1,7 @@
 //! The questions that one broker asks the others about mirrors.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::time::Duration;
 
 use serde::de::DeserializeOwned;
@@ -28,6 +29,8 @@ pub enum Query {
     CatchUp,
     /// The start and the stable end of each copy that the broker leads for a mirror. Needs feature level 12.
     Copies(String),
+    /// The broker's groups that a forced promotion would move back, given the topic, index and offsets of each partition.
+    Rewinds(String, Vec<(u128, i32, Range<i64>)>),
 }
 
 impl Query {
@@ -51,6 +54,23 @@ pub(crate) async fn ask_all<T: DeserializeOwned>(
         (broker, answer)
     });
     decoded.chain([(env.host.broker_id(), Some(own))]).collect()
+}
+
+/// The topics that the controller cannot copy.
+pub(crate) async fn skipped_topics(cx: &Context) -> BTreeSet<String> {
+    /// A part of the report.
+    #[derive(Deserialize)]
+    struct Skipped {
+        skipped_topics: BTreeMap<String, String>,
+    }
+    let (query, skipped_topics) = (
+        Query::Report(cx.name.clone()),
+        cx.progress.lock().skipped_topics.clone(),
+    );
+    let answers = ask_all(&cx.env, &query, async { Skipped { skipped_topics } }).await;
+    let all = answers.into_values().flatten();
+    all.flat_map(|each| each.skipped_topics.into_keys())
+        .collect()
 }
 
 /// Has every live broker apply what is committed.

@@ -15,6 +15,9 @@ use crate::source::{LATEST, Source};
 use crate::topics::{self, Survey};
 use crate::{groups, peers, reconcile};
 
+/// The most groups that a preview names.
+const MAX_REWINDS: usize = 200;
+
 /// Returns the promotion's id.
 pub(crate) async fn start(
     cx: &Context,
@@ -53,6 +56,47 @@ pub(crate) async fn start(
     let started = cx.mirror()?.promotion.clone();
     let started = started.filter(|promotion| promotion.request == request);
     Ok(started.context("another promotion has replaced it")?.id)
+}
+
+/// Describes the groups that a forced promotion would move back. No `names` means the whole mirror.
+pub(crate) async fn rewinds(
+    mirrors: &Mirrors,
+    cx: &Context,
+    names: &[String],
+) -> Result<Vec<String>> {
+    let (status, mut logs) = (mirrors.status(&cx.name).await?, Vec::new());
+    for topic in &status.topics {
+        let listed = cx.mirror()?.topics.get(&*topic.topic).cloned();
+        let is_selected = names.is_empty() || names.contains(&topic.topic);
+        if let Some(listed) = listed.filter(|t| is_selected && !t.phase.is_promoted()) {
+            logs.extend(topic.partitions.iter().map(|p| {
+                let start = p.start_offset.map_or(0, u64::cast_signed);
+                let end = p.end_offset.map_or(i64::MAX, u64::cast_signed);
+                (
+                    listed.id.uuid().as_u128(),
+                    p.partition.cast_signed(),
+                    start..end,
+                )
+            }));
+        }
+    }
+    let query = peers::Query::Rewinds(cx.name.clone(), logs.clone());
+    let own = async { groups::rewinds(cx, &logs).await.ok() };
+    let (mut lines, mut rewinds) = (Vec::new(), BTreeSet::new());
+    for (broker, answer) in peers::ask_all(&cx.env, &query, own).await {
+        match answer.flatten() {
+            Some(found) => rewinds.extend(found),
+            None => lines.push(format!(
+                "broker {broker} does not say how far its groups go back"
+            )),
+        }
+    }
+    let mut rewinds = rewinds.into_iter();
+    lines.extend(rewinds.by_ref().take(MAX_REWINDS));
+    if let more @ 1.. = rewinds.count() {
+        lines.push(format!("{more} more groups go back"));
+    }
+    Ok(lines)
 }
 
 /// Makes sure that the mirror has the topics and partitions that the source has now.
@@ -176,7 +220,11 @@ pub(crate) async fn finish(
     });
     let failures = some_of(failures);
     if !promotion.request.force && !failures.is_empty() {
-        let reason = format!("the copy has failed:\n  {}", failures.join("\n  "));
+        let reason = format!(
+            "the copy has failed:\n  {}\nTo promote the other topics, name them with --topic, or first promote \
+             each failed one with --topic and --force",
+            failures.join("\n  ")
+        );
         return Ok(PromotionStep::Failed(reason));
     }
     if !promotion.request.force && mirror.is_paused {

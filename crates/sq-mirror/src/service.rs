@@ -92,6 +92,9 @@ impl Mirrors {
                 encode(&peers::ends(&self.env, &topics, if_refusing))
             }
             Query::Copies(name) => encode(&peers::led_copies(&self.context(&name))),
+            Query::Rewinds(name, logs) => {
+                encode(&groups::rewinds(&self.context(&name), &logs).await.ok())
+            }
             Query::CatchUp => {
                 self.env.host.catch_up().await;
                 encode(&())

@@ -25,6 +25,8 @@ commands! {
         Pause => (), AlterCluster, Small;
         Resume => (), AlterCluster, Small;
         Delete { delete_topics: bool } => (), AlterCluster, Small;
+        /// Describes the groups that a forced promotion of these topics would move back.
+        Rewinds { topics: Vec<String> } => Vec<String>, AlterCluster, Small;
         /// Starts a promotion, and returns its id. No topics means the whole mirror.
         Promote { topics: Vec<String>, verify: bool, force: bool } => u64, AlterCluster, Small;
         /// Finishes a promotion if it is ready.
@@ -147,6 +149,9 @@ pub struct PartitionStatus {
     pub start_offset: Option<u64>,
     /// After a promotion, the end of the copied records.
     pub end_offset: Option<u64>,
+    /// The first offset of the copy's oldest open transaction.
+    #[serde(default)]
+    pub open_from: Option<u64>,
     /// As it was last seen.
     pub source_end_offset: Option<u64>,
     /// Unknown unless the source is being asked.

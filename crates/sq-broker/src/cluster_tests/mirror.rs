@@ -317,7 +317,12 @@ async fn a_deleted_copy_starts_over_and_a_silent_source_only_delays_it() {
     *world.source.lock().log(0) = log(0, &[plain(3)]);
     world.source.lock().is_down = false;
     pass(45).await;
-    assert!(world.failure().await.contains("delete the topic on sq"));
+    assert!(
+        world
+            .failure()
+            .await
+            .contains("delete the topic on this cluster")
+    );
     let topics = &world.cluster.brokers[&1].topics;
     let id = topics.current().by_name("t").unwrap().record.id;
     topics.delete(id).await.unwrap();
@@ -326,6 +331,47 @@ async fn a_deleted_copy_starts_over_and_a_silent_source_only_delays_it() {
         (&*world.status().await.state, world.offsets(0)),
         ("copying", [0, 3, 3])
     );
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_copy_goes_on_when_its_deleted_source_returns() {
+    for (is_standalone, is_created_again) in [(true, false), (true, true), (false, true)] {
+        let mut world = World::start(is_standalone, vec![log(0, &[plain(4)])]).await;
+        world.create().await;
+        let mut old = world.source.lock().topics.remove("t").unwrap();
+        if is_created_again {
+            world.add_topic("t", 2, log(0, &[plain(9)]));
+        }
+        pass(20).await;
+        assert!(
+            world
+                .failure()
+                .await
+                .contains("goes on if the source undoes")
+        );
+        if is_created_again {
+            world.crash().await;
+            pass(6).await;
+        }
+        old.logs[0].push(&plain(1));
+        world.source.lock().topics.insert("t", old);
+        pass(10).await;
+        let state = world.status().await.state;
+        assert_eq!((&*state, world.offsets(0)), ("copying", [0, 5, 5]));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn records_that_return_at_the_source_return_in_the_copy_if_it_had_them() {
+    for is_standalone in [true, false] {
+        let world = World::start(is_standalone, vec![log(3, &[plain(2), plain(2)])]).await;
+        world.create().await;
+        for (theirs, ours) in [(7, 7), (5, 5), (0, 3), (5, 5)] {
+            world.source.lock().log(0).start = theirs;
+            pass(3).await;
+            assert_eq!(world.offsets(0), [ours, 7, 7]);
+        }
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,6 +1,7 @@
 //! `sq mirror promote`. The brokers allow writes only when this command asks them to, so an interrupted
 //! command promotes nothing.
 
+use std::collections::BTreeSet;
 use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::{Result, bail, ensure};
@@ -68,6 +69,9 @@ impl PromoteArgs {
         if is_done {
             note("the topics are promoted already");
         } else if !self.yes {
+            for line in self.effects(session).await {
+                self.target.broker.context().note(printable(&line));
+            }
             note(format_args!(
                 "nothing was changed; pass --yes to promote {}",
                 counted(open.len() as u64, "topic")
@@ -82,6 +86,37 @@ impl PromoteArgs {
         }
         let promoted = status.topics.iter().filter(|t| self.selects(&t.topic));
         Ok(render(true, &promoted.collect::<Vec<_>>(), format))
+    }
+
+    /// What else cannot be undone.
+    async fn effects(&self, session: &mut Session) -> Vec<String> {
+        let mut lines = vec![
+            "a promotion cannot be undone: the topics and their groups stop following the source, and the topics' own \
+             retention begins to apply"
+                .to_owned(),
+        ];
+        if self.topic.is_empty() {
+            lines.push(
+                "the mirror takes no more topics, not even those that it has not copied yet"
+                    .to_owned(),
+            );
+        }
+        if self.force {
+            lines.push(
+                "transactions are aborted and groups go back as soon as the command starts; if it is interrupted, a \
+                 partition with an aborted transaction cannot resume copying"
+                    .to_owned(),
+            );
+            let topics = self.topic.clone();
+            match session.call(mirror_command::Rewinds { topics }).await {
+                Ok(rewinds) => lines.extend(rewinds),
+                Err(error) => lines.push(format!(
+                    "cannot tell how far groups go back: {}",
+                    describe(&error)
+                )),
+            }
+        }
+        lines
     }
 
     fn warn(&self, status: &MirrorStatus, open: &[&TopicStatus]) {
@@ -104,7 +139,11 @@ impl PromoteArgs {
                 (true, Some(end), _) => format!("may lack the records from offset {end} on"),
                 (true, None, _) => "has no leader, and may lack any records".to_owned(),
             };
-            Some(format!("{topic}/{} {detail}", partition.partition))
+            let aborted = partition.open_from.filter(|_| self.force);
+            let aborted = aborted
+                .map(|from| format!("; its open transactions from offset {from} on are aborted"));
+            let aborted = aborted.unwrap_or_default();
+            Some(format!("{topic}/{} {detail}{aborted}", partition.partition))
         });
         lines.extend(details.by_ref().take(LISTED));
         if let more @ 1.. = details.count() {
@@ -122,6 +161,7 @@ impl PromoteArgs {
             let warning = "warning: open transactions are aborted, so a transaction that the source committed may be \
                            here in part, and groups may read records again";
             lines.push(warning.to_owned());
+            lines.extend(stopped_topics(status));
         } else if !status.groups.active_at_source.is_empty() && !open.is_empty() {
             lines.push(format!(
                 "warning: these groups have members at the source, and what they commit after the promotion is not \
@@ -201,6 +241,25 @@ impl PromoteArgs {
             ),
         }
     }
+}
+
+/// The time of the last complete copy, and the offsets that groups go back to, leave these topics out.
+fn stopped_topics(status: &MirrorStatus) -> Option<String> {
+    let failed = status
+        .topics
+        .iter()
+        .filter(|t| t.partitions.iter().any(|p| p.is_failed));
+    let all = failed
+        .map(|topic| &topic.topic)
+        .chain(status.skipped_topics.keys());
+    let all: BTreeSet<_> = all.cloned().collect();
+    (!all.is_empty()).then(|| {
+        format!(
+            "warning: these topics had stopped copying and may lack older records too, so reset the groups of \
+             applications that write to them: {}",
+            names(&all)
+        )
+    })
 }
 
 /// Says since when the source's records may be missing.

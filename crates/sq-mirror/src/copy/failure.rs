@@ -1,7 +1,5 @@
-//! The reasons for which the copy of a partition stops until the operator acts.
+//! The reasons for which the copy of a partition stops until the operator acts, or a deleted topic returns at the source.
 
-const START_OVER: &str = "delete the topic on sq, and the mirror copies it again";
-/// For a source that is an sq too.
 const COPY_AGAIN: &str =
     "delete the topic on this cluster, not at the source, and the mirror copies it again";
 
@@ -9,7 +7,7 @@ const COPY_AGAIN: &str =
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Failure {
     #[error(
-        "the source has other records than the copy at offset {0}, so it was truncated or replaced; {START_OVER}"
+        "the source has other records than the copy at offset {0}, so it was truncated or replaced; {COPY_AGAIN}"
     )]
     Differs(u64),
     #[error(
@@ -35,7 +33,7 @@ pub(crate) enum Failure {
     )]
     MayLackMarker(u64),
     #[error(
-        "the source ends at offset {source_end}, before the copy's end at {end}, so it was truncated; {START_OVER}"
+        "the source ends at offset {source_end}, before the copy's end at {end}, so it was truncated; {COPY_AGAIN}"
     )]
     Shorter { end: u64, source_end: u64 },
     #[error(
@@ -45,14 +43,17 @@ pub(crate) enum Failure {
     Unreadable(u64, &'static str),
     #[error(
         "the copy fell behind by more than delete.retention.ms, so compaction at the source may have removed a \
-         tombstone or a transaction marker from offset {0} on; raise that setting at the source, {START_OVER}"
+         tombstone or a transaction marker from offset {0} on; raise that setting at the source, {COPY_AGAIN}"
     )]
     MayLackTombstone(u64),
-    #[error("the copy ends at offset {0}, and the source's topic was created anew; {START_OVER}")]
+    #[error(
+        "the copy ends at offset {0}, and the source's topic was created anew. The copy goes on if the source undoes that \
+         deletion. To follow the new topic instead, {COPY_AGAIN}"
+    )]
     Recreated(u64),
     #[error(
-        "the copy ends at offset {0}, and the source no longer has the partition; delete the topic on sq, or keep it \
-         with `sq mirror promote {1} --force`"
+        "the copy ends at offset {0}, and the source no longer has the partition. The copy goes on if the source undoes \
+         that deletion. Otherwise delete the topic on this cluster, or keep it with `sq mirror promote {1} --force`"
     )]
     Deleted(u64, String),
     #[error(

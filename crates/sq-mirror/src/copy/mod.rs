@@ -5,7 +5,7 @@
 //! 3. One fetch at a time goes to each broker of the source, for all slots that are routed there.
 //! 4. Each slot stores its answer, and then the failures and final ends of the fetch are committed together.
 //!
-//! A slot is either idle or owned by one job.
+//! A slot is either idle or owned by one job. One that has failed is only probed, in case its topic returns at the source.
 //!
 //! Rules:
 //! - Only the copy writes to a mirrored topic, at an expected offset, and never past its final end. Any other write
@@ -35,6 +35,7 @@ use kafka_protocol::ResponseError;
 use kafka_protocol::messages::metadata_response::MetadataResponseTopic;
 use sq_meta::internal::{CopyReport, Mirror, MirrorChange, MirrorPhase};
 use sq_meta::{Command, PartitionId};
+use sq_storage::TopicName;
 
 use crate::context::{Context, TICK};
 use crate::source::{Link, OtherCluster, Source};
@@ -48,6 +49,7 @@ const MIN_BACKOFF_MS: u64 = 250;
 const MAX_BACKOFF_MS: u64 = 4_000;
 /// A broker of the source may not know of a new topic yet. After this long, the topic is gone.
 const MISSING_LIMIT_MS: u64 = 10_000;
+const PROBE_INTERVAL_MS: u64 = 5_000;
 /// sq's producer ids follow the clock in microseconds. It will not reach those that are further ahead.
 const PRODUCER_ID_HORIZON_MS: u64 = 86_400_000;
 
@@ -71,6 +73,7 @@ struct Copier<'a> {
     links: BTreeMap<Lane, Option<Box<Link>>>,
     route_at_ms: u64,
     backoff_ms: u64,
+    probe_at_ms: u64,
     /// The time at which the rate limit allows the next fetch, and that limit.
     fetch_at_ms: u64,
     bytes_per_second: u64,
@@ -86,6 +89,7 @@ pub(crate) async fn run(cx: &Context) -> Result<()> {
         links: BTreeMap::new(),
         route_at_ms: 0,
         backoff_ms: 0,
+        probe_at_ms: 0,
         fetch_at_ms: 0,
         bytes_per_second: 0,
     };
@@ -138,7 +142,7 @@ impl Copier<'_> {
             self.fetch_at_ms = 0;
         }
         let may_route = self.source.is_some() && now_ms >= self.route_at_ms;
-        let (mut unrouted, mut forced) = (Vec::new(), Vec::new());
+        let (mut unrouted, mut forced, mut probed) = (Vec::new(), Vec::new(), Vec::new());
         let mut fetches = BTreeMap::<_, Vec<_>>::new();
         for mut slot in std::mem::take(&mut self.idle) {
             match (slot.begin(mirror, self.open.len()), slot.route) {
@@ -147,6 +151,7 @@ impl Copier<'_> {
                     self.cx.progress.lock().partitions.remove(&slot.id);
                 }
                 (Order::Force(promotion), _) => forced.push((slot, promotion)),
+                (Order::Probe, _) if now_ms >= self.probe_at_ms => probed.push(slot),
                 (Order::Copy(..), None) if may_route => unrouted.push(slot),
                 (Order::Copy(..), Some(route)) if now_ms >= self.fetch_at_ms => {
                     match self.links.get(&route.lane) {
@@ -158,7 +163,7 @@ impl Copier<'_> {
                         }
                     }
                 }
-                (Order::Copy(..) | Order::Wait, _) => self.idle.push(slot),
+                (Order::Copy(..) | Order::Wait | Order::Probe, _) => self.idle.push(slot),
             }
         }
         for (lane, slots) in fetches {
@@ -166,6 +171,10 @@ impl Copier<'_> {
         }
         if !forced.is_empty() {
             self.jobs.push(Box::pin(force(self.cx, forced)));
+        }
+        if !probed.is_empty() {
+            self.probe_at_ms = now_ms + PROBE_INTERVAL_MS;
+            self.jobs.push(Box::pin(probe(self.cx, probed)));
         }
         if let Some(source) = self.source.take_if(|_| !unrouted.is_empty()) {
             self.jobs.push(Box::pin(route(self.cx, source, unrouted)));
@@ -235,28 +244,56 @@ impl Copier<'_> {
     }
 }
 
+/// The source's metadata for these topics, by name and with the partitions in order.
+async fn look_up(
+    cx: &Context,
+    source: &mut Source,
+    names: BTreeSet<TopicName>,
+) -> Result<BTreeMap<String, MetadataResponseTopic>> {
+    let names: Vec<_> = names.iter().map(TopicName::as_str).collect();
+    let (config, mut by_name) = (cx.mirror()?.config.clone(), BTreeMap::new());
+    for mut topic in source.topics(&cx.env, &config, Some(&names)).await? {
+        topic.partitions.sort_by_key(|p| p.partition_index);
+        let name = topic.name.as_ref().map(|name| name.as_str().to_owned());
+        by_name.extend(name.map(|name| (name, topic)));
+    }
+    Ok(by_name)
+}
+
+fn names_of(slots: &[Slot]) -> BTreeSet<TopicName> {
+    slots.iter().map(|slot| slot.topic.clone()).collect()
+}
+
+/// Resumes the mirror if a topic has returned. It has a connection of its own, so that it delays no other slot.
+async fn probe(cx: &Context, mut slots: Vec<Slot>) -> (Vec<Slot>, Returned) {
+    let topics = look_up(cx, &mut Source::default(), names_of(&slots)).await;
+    let (topics, mut has_returned) = (topics.unwrap_or_default(), false);
+    for slot in &mut slots {
+        let topic = topics.get(slot.topic.as_str());
+        has_returned |= topic.is_some_and(|topic| slot.has_returned(topic));
+    }
+    if has_returned && cx.mirror().is_ok_and(|mirror| !mirror.is_paused) {
+        tracing::info!(
+            mirror = cx.name,
+            "a deleted topic has returned at the source"
+        );
+        // After an error, the next probe finds the same.
+        cx.propose(MirrorChange::Resume).await.ok();
+    }
+    (slots, Returned::Nothing)
+}
+
 /// Looks up where the source serves each slot.
 async fn route(
     cx: &Context,
     mut source: Box<Source>,
     mut slots: Vec<Slot>,
 ) -> (Vec<Slot>, Returned) {
-    let names: BTreeSet<_> = slots.iter().map(|slot| slot.topic.clone()).collect();
-    let names: Vec<_> = names.iter().map(sq_storage::TopicName::as_str).collect();
-    let topics = async {
-        let config = cx.mirror()?.config.clone();
-        source.topics(&cx.env, &config, Some(&names)).await
-    };
-    match topics.await {
-        Ok(mut topics) => {
-            for topic in &mut topics {
-                topic.partitions.sort_by_key(|p| p.partition_index);
-            }
-            let by_name = topics.iter();
-            let by_name = by_name.filter_map(|topic| Some((topic.name.as_ref()?.as_str(), topic)));
-            let (by_name, now_ms): (BTreeMap<_, _>, _) = (by_name.collect(), cx.env.now_ms());
+    match look_up(cx, &mut source, names_of(&slots)).await {
+        Ok(topics) => {
+            let now_ms = cx.env.now_ms();
             for slot in &mut slots {
-                let topic = by_name.get(slot.topic.as_str()).copied();
+                let topic = topics.get(slot.topic.as_str());
                 match locate((&cx.name, slot), topic, source.may_drop_markers, now_ms) {
                     Ok(route) => slot.route = Some(route),
                     Err(error) => slot.fail(cx, &error),

@@ -5,11 +5,15 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result};
+use kafka_protocol::ResponseError;
+use kafka_protocol::messages::metadata_response::MetadataResponseTopic;
 use sq_meta::PartitionId;
 use sq_meta::internal::{
-    CopyFailure, CopyReport, EvidenceChange, Mirror, MirrorChange, MirrorPhase, PartitionEvidence,
+    CopyFailure, CopyReport, EvidenceChange, Hidden, Mirror, MirrorChange, MirrorPhase,
+    PartitionEvidence,
 };
 use sq_partition::NewBatch;
+use sq_protocol::batch::Marker;
 use sq_protocol::mirror::PartitionStatus;
 use sq_storage::TopicName;
 use uuid::Uuid;
@@ -53,6 +57,8 @@ pub(super) enum Order {
     /// It is no longer mirrored, or no longer led here.
     Leave,
     Wait,
+    /// It has failed, perhaps because the source's topic was deleted. Look out for its return.
+    Probe,
     /// With the id of a promotion and whether that verifies, and the final end if one is recorded.
     Copy(Option<(u64, bool)>, Option<u64>),
     /// Stop for this forced promotion.
@@ -73,6 +79,8 @@ pub(super) struct Slot {
     pub(super) source_epoch: i32,
     /// Since when the source's metadata has lacked the partition.
     pub(super) missing_since_ms: Option<u64>,
+    /// Whether the source's topic was seen to be deleted since the copy stopped.
+    was_gone: bool,
     /// When the source last sent records. Partitions that have waited longest are asked for first.
     pub(super) served_ms: u64,
     pub(super) cursor: Cursor,
@@ -113,6 +121,7 @@ impl Slot {
             route: None,
             source_epoch: -1,
             missing_since_ms: None,
+            was_gone: false,
             served_ms: 0,
             cursor: Cursor::new(position.offsets.end, 0, cx.env.now_ms()),
             position,
@@ -185,6 +194,7 @@ impl Slot {
             start_offset: Some(start),
             end_offset: Some(end),
             source_end_offset: cursor.source_end(),
+            open_from: self.position.open_from(),
             missed_records: self.missed_records,
             waiting_for: self.error.as_deref().or(obstacle).map(str::to_owned),
             error: self.error.clone(),
@@ -219,12 +229,16 @@ impl Slot {
             return Order::Leave;
         };
         let end = topic.ends.get(&self.id.partition).copied();
+        let failure = topic.failures.get(&self.id.partition);
         match mirror.promotion_of(&self.topic) {
             Some(promotion) if promotion.request.force => match end {
                 None => Order::Force(promotion.id),
                 Some(_) => Order::Wait,
             },
-            _ if mirror.is_paused || topic.failures.contains_key(&self.id.partition) => Order::Wait,
+            _ if mirror.is_paused || failure.is_some_and(|failure| failure.is_final) => Order::Wait,
+            // Without topic ids, a topic that returns looks like a new one.
+            _ if failure.is_some() && self.source_id.is_nil() => Order::Wait,
+            _ if failure.is_some() => Order::Probe,
             promotion => {
                 let is_suspect = || {
                     let stored = mirror
@@ -261,9 +275,18 @@ impl Slot {
                 }
             }
             Order::Copy(None, _) | Order::Leave => self.verification = None,
-            Order::Wait | Order::Force(_) => self.reroute(),
+            Order::Wait | Order::Probe | Order::Force(_) => self.reroute(),
         }
+        self.was_gone &= !matches!(order, Order::Copy(..));
         order
+    }
+
+    /// Takes the source's answer for a [probe](Order::Probe). Returns whether the deleted topic is back.
+    pub(super) fn has_returned(&mut self, topic: &MetadataResponseTopic) -> bool {
+        let is_found = topic.error_code == 0 && !topic.topic_id.is_nil();
+        self.was_gone |= is_found && topic.topic_id != self.source_id
+            || topic.error_code == ResponseError::UnknownTopicOrPartition.code();
+        self.was_gone && is_found && topic.topic_id == self.source_id
     }
 
     fn check_last_batch(&mut self) {
@@ -285,6 +308,7 @@ impl Slot {
         let reason = describe(error);
         if let Some(failure) = error.downcast_ref::<Failure>() {
             tracing::error!(mirror, topic, partition, reason, "the copy has stopped");
+            self.was_gone = matches!(failure, Failure::Deleted(..) | Failure::Recreated(_));
             self.report = Some(CopyReport::Failed(CopyFailure {
                 reason: reason.clone(),
                 is_final: failure.is_final(),
@@ -340,6 +364,7 @@ impl Slot {
             self.log.delete_before(start).await?;
             self.cursor.skipped_to(start);
         }
+        self.follow_undo(cx, answer.offsets.start).await?;
         self.cursor.done(plan.next, new_end);
         self.position = self.log.position().context("the partition has closed")?;
         self.error = None;
@@ -358,12 +383,36 @@ impl Slot {
         Ok(())
     }
 
+    /// Shows the held records again that have returned at the source, which now starts at `start`.
+    async fn follow_undo(&self, cx: &Context, start: u64) -> Result<()> {
+        let held = |hidden: &Arc<Hidden>| hidden.released..hidden.end();
+        let held = cx.env.state().undo().ranges.get(&self.id).map(held);
+        let Some(held) = held.filter(|held| start < held.end) else {
+            return Ok(());
+        };
+        // The copy has gaps in place of the records that the source had deleted before.
+        let evidence = cx.evidence();
+        let counted = evidence.partition(&self.topic, self.id.partition).counted;
+        let start = start.max(held.start).max(counted);
+        if start < held.end && self.knows_start(cx) {
+            cx.env.host.restore_records(self.id, start).await?;
+        }
+        Ok(())
+    }
+
+    /// Whether every gap at the start of the copy is recorded.
+    fn knows_start(&self, cx: &Context) -> bool {
+        let evidence = cx.evidence();
+        let topic = evidence.topics.get(&self.topic);
+        cx.env.host.reconciles() && topic.is_none_or(|topic| !topic.has_unknown_start)
+    }
+
     /// Records the final end, unless the verification has more to compare or has yet to begin.
     async fn conclude(&mut self, cx: &Context, promotion: u64, is_compacted: bool) -> Result<()> {
         let Some(verification) = &mut self.verification else {
             let order = self.order(&*cx.mirror()?);
             if matches!(order, Order::Copy(Some((_, false)), _)) {
-                self.end(promotion).await?;
+                self.end(promotion, self.position.offsets.end).await?;
             }
             return Ok(());
         };
@@ -380,7 +429,7 @@ impl Slot {
             (stored.is_in_doubt, stored.difference) = (false, difference);
         })
         .await?;
-        self.end(promotion).await
+        self.end(promotion, self.position.offsets.end).await
     }
 
     /// Changes what the metadata knows of the partition.
@@ -475,12 +524,7 @@ impl Slot {
         if let Some(verification) = self.verification.as_mut().filter(|_| plan.is_in_doubt) {
             verification.repeat_from(0);
         }
-        let evidence = cx.evidence();
-        let knows_start = cx.env.host.reconciles()
-            && evidence
-                .topics
-                .get(&self.topic)
-                .is_none_or(|t| !t.has_unknown_start);
+        let knows_start = self.knows_start(cx);
         let (offsets, mut count) = (&plan.missed, 0);
         self.record(cx, |stored| {
             let before = stored.missed;
@@ -503,6 +547,15 @@ impl Slot {
 
     /// Ends the copy where it is, without asking the source.
     pub(super) async fn force(&mut self, cx: &Context, promotion: u64) -> Result<()> {
+        if let Some(from) = self.position.open_from() {
+            let text = format!(
+                "the transactions that were open from offset {from} on are aborted, although the source may have committed them"
+            );
+            self.record(cx, |stored| {
+                stored.difference.get_or_insert(text);
+            })
+            .await?;
+        }
         let now_ms = cx.env.clock.wall_ms();
         let aborted = self.log.abort_transactions(now_ms).await?;
         if aborted > 0 {
@@ -510,12 +563,24 @@ impl Slot {
                 "a forced promotion aborted open transactions");
         }
         self.position = self.log.position().context("the partition has closed")?;
-        self.end(promotion).await
+        // The source has other records at the offsets of these markers. An earlier attempt may have written some.
+        let stored = cx.evidence().partition(&self.topic, self.id.partition);
+        let Range { start, mut end } = self.position.offsets.clone();
+        while (aborted > 0 || stored.difference.is_some()) && start < end {
+            let last = self.log.read(end - 1).await?;
+            let marker = last
+                .first()
+                .and_then(|batch| Marker::parse(&batch.to_bytes()));
+            if marker.is_none_or(|marker| marker.is_commit) {
+                break;
+            }
+            end -= 1;
+        }
+        self.end(promotion, end).await
     }
 
-    async fn end(&mut self, promotion: u64) -> Result<()> {
+    async fn end(&mut self, promotion: u64, offset: u64) -> Result<()> {
         self.log.sync().await?;
-        let offset = self.position.offsets.end;
         self.report = Some(CopyReport::Ended { promotion, offset });
         Ok(())
     }

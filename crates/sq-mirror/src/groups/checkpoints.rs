@@ -35,7 +35,7 @@ impl Checkpoints {
     }
 
     pub(super) fn push(&mut self, new: Checkpoint) {
-        // A partition that was deleted, excluded or promoted will never be copied further.
+        // A partition that was deleted, excluded or promoted, or has failed, may never be copied further.
         for old in &mut self.0 {
             old.ends.retain(|key, _| new.ends.contains_key(key));
         }

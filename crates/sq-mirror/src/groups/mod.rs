@@ -13,13 +13,16 @@ mod read;
 pub(crate) mod settings;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result, bail};
 use sq_coordinator::group::{LocalGroup, PromotedLogs};
 use sq_meta::internal::{EvidenceChange, Finding, MirrorChange, MirrorPhase, Promotion};
 use sq_protocol::mirror::GroupsStatus;
+use sq_sim::CollectMap;
 use sq_util::quote::quote;
+use uuid::Uuid;
 
 use crate::context::{Context, TICK, Task};
 use crate::host::Shards;
@@ -212,6 +215,20 @@ async fn promoted_logs(cx: &Context, promotion: &Promotion) -> Result<PromotedLo
     Ok(PromotedLogs { offsets, is_forced })
 }
 
+/// Describes the groups of this broker that a forced promotion of these partitions would move back.
+pub(crate) async fn rewinds(cx: &Context, logs: &[(u128, i32, Range<i64>)]) -> Result<Vec<String>> {
+    let offsets = logs.iter().cloned();
+    let offsets = offsets.map(|(id, index, offsets)| ((Uuid::from_u128(id), index), offsets));
+    let logs = Arc::new(PromotedLogs {
+        offsets: offsets.collect_map(),
+        is_forced: cx.env.host.reconciles(),
+    });
+    let local = local_groups(cx, &cx.env.host.shards().await?, &logs).await?;
+    let all = findings(cx, &Pass::default(), &local, &logs)?.into_iter();
+    let texts = all.map(|(Finding::Note(text) | Finding::Difference(text))| text);
+    Ok(texts.collect())
+}
+
 async fn local_groups(
     cx: &Context,
     shards: &Shards,
@@ -232,7 +249,8 @@ fn findings(
 ) -> Result<BTreeSet<Finding>> {
     let mirror = cx.mirror()?;
     let topics: BTreeMap<_, _> = mirror
-        .promoting()
+        .topics
+        .iter()
         .map(|(name, t)| (t.id.uuid(), name.as_str()))
         .collect();
     let name = |(topic, index)| format!("{}/{index}", topics.get(&topic).unwrap_or(&""));

@@ -4,10 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result, ensure};
+use kafka_protocol::messages::metadata_response::MetadataResponseTopic;
 use sq_coordinator::group::{CopiedOffsets, GroupOffsets, LocalGroup};
 use sq_meta::internal::{EvidenceChange, Mirror, MirrorPhase, Scope};
 use sq_protocol::mirror::GroupsStatus;
 use sq_util::quote::quote;
+use uuid::Uuid;
 
 use super::checkpoints::Checkpoint;
 use super::compare::Theirs;
@@ -15,6 +17,7 @@ use super::read::{self, Position, Refused};
 use crate::context::{Context, describe};
 use crate::filter::{Filter, Selection};
 use crate::host::Shards;
+use crate::peers;
 use crate::source::{Offsets, Source};
 
 /// The most groups whose ids a mirror stores. For others, their copied offsets show that they were followed.
@@ -245,7 +248,12 @@ fn starts_at_end(cx: &Context, id: &str) -> bool {
         .is_none_or(|reset| reset == "latest")
 }
 
-/// The source's end in each partition that the mirror copies or should copy.
+fn name_of(topic: &MetadataResponseTopic) -> &str {
+    topic.name.as_ref().map_or("", |name| name.as_str())
+}
+
+/// The source's end in each partition that the mirror copies or is about to copy. One that has failed or is skipped is left
+/// out, because it would hold back the checkpoints of all groups.
 async fn selected_ends(cx: &Context, source: &mut Source) -> Result<Offsets> {
     let mirror = Mirror::clone(&*cx.mirror()?);
     let filter = Filter::of_topics(&mirror.config)?;
@@ -256,10 +264,28 @@ async fn selected_ends(cx: &Context, source: &mut Source) -> Result<Offsets> {
         .filter(|(_, topic)| !topic.phase.is_promoted());
     let mut unlisted: BTreeSet<_> = open.map(|(name, _)| name.as_str()).collect();
     topics.retain(|topic| {
-        let name = topic.name.as_ref().map_or("", |name| name.as_str());
+        let name = name_of(topic);
         unlisted.remove(name)
             || !mirror.topics.contains_key(name) && !topic.is_internal && filter.selects(name)
     });
+    let is_listed = |topic: &MetadataResponseTopic| mirror.topics.contains_key(name_of(topic));
+    if !topics.iter().all(is_listed) {
+        let skipped = peers::skipped_topics(cx).await;
+        topics.retain(|topic| is_listed(topic) || !skipped.contains(&quote(name_of(topic))));
+    }
+    let is_other = |ours: Uuid, theirs: Uuid| !ours.is_nil() && !theirs.is_nil() && ours != theirs;
+    for topic in &mut topics {
+        match mirror.topics.get(name_of(topic)) {
+            // Its partitions are not the copy's.
+            Some(listed) if is_other(listed.source_id, topic.topic_id) => topic.partitions.clear(),
+            Some(listed) => (topic.partitions).retain(|p| {
+                !listed
+                    .failures
+                    .contains_key(&p.partition_index.cast_unsigned())
+            }),
+            None => {}
+        }
+    }
     let hidden = source
         .hidden(&cx.env, &mirror.config, &Vec::from_iter(unlisted))
         .await?;

@@ -48,7 +48,7 @@ impl World {
         pass(3).await;
     }
 
-    fn add_topic(&self, name: &'static str, id: u128, log: Log) {
+    pub(super) fn add_topic(&self, name: &'static str, id: u128, log: Log) {
         let (logs, settings) = (vec![log], Vec::new());
         self.source
             .lock()
@@ -178,6 +178,7 @@ async fn groups_that_are_hidden_or_deleted_are_named_and_none_resumes_beyond_the
 #[tokio::test(start_paused = true)]
 async fn a_hidden_topic_whose_copy_was_deleted_and_an_earlier_start_are_differences() {
     let world = World::start(true, vec![log(0, &[plain(2), plain(2)])]).await;
+    world.cluster.set("undo.window_ms", "0").await;
     world.add_topic("u", 2, log(0, &[plain(1)]));
     world.create().await;
     world.source.lock().hidden.push("u");
@@ -259,6 +260,9 @@ async fn a_forced_promotion_falls_back_to_offsets_whose_outputs_were_copied() {
         world.crash().await;
         let complete_at_ms = world.status().await.complete_at_ms.unwrap();
         assert!(complete_at_ms <= complete_by_ms);
+        let rewinds = MirrorAction::Rewinds { topics: Vec::new() };
+        let rewinds: Vec<String> = world.admin(rewinds).await.unwrap();
+        assert_eq!(world.committed("g").await.0, 9);
         let promotion = world.promote(false, true).await;
         assert_eq!(world.finish(promotion).await, PromotionStep::Done);
         assert_eq!(world.committed("g").await.0, 4);
@@ -267,7 +271,71 @@ async fn a_forced_promotion_falls_back_to_offsets_whose_outputs_were_copied() {
             status.promotion_notes,
             ["group \"g\" in t/0: it was ahead of the copy, so it goes back from 9 to 4"]
         );
-        assert_eq!(status.totals.copied_percent, None);
+        assert_eq!(
+            (status.totals.copied_percent, rewinds),
+            (None, status.promotion_notes)
+        );
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_topic_that_has_failed_or_is_skipped_moves_no_group_back() {
+    type Change = fn(&World);
+    let changes: [Change; 3] = [
+        |world| world.add_topic("u", 3, log(0, &[plain(7)])),
+        |world| world.add_topic("u", 2, log(0, &[batch(None, 1, 11), plain(7)])),
+        |world| world.add_topic("not a name", 4, log(0, &[plain(7)])),
+    ];
+    for (case, change) in changes.into_iter().enumerate() {
+        let world = World::start(case < 2, vec![log(0, &[plain(9)])]).await;
+        world.add_topic("u", 2, log(0, &[plain(1)]));
+        world.source.lock().groups.insert("g", 4);
+        world.create().await;
+        world.source.lock().epoch += 1;
+        change(&world);
+        pass(5).await;
+        let status = world.status().await;
+        assert!(
+            status.state == "failed" || !status.skipped_topics.is_empty(),
+            "{status:?}"
+        );
+        world.source.lock().groups.insert("g", 9);
+        pass(5).await;
+        world.source.lock().is_down = true;
+        let promotion = world.promote(false, true).await;
+        assert_eq!(world.finish(promotion).await, PromotionStep::Done);
+        assert_eq!(world.committed("g").await.0, 9, "case {case}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_markers_of_a_forced_promotion_hide_no_record_of_the_source() {
+    for is_standalone in [true, false] {
+        let batches = [plain(3), in_transaction(1), in_transaction(2)];
+        let mut world = World::start(is_standalone, vec![log(0, &batches)]).await;
+        world.source.lock().log(0).open = Some(3);
+        world.create().await;
+        world.source.lock().is_down = true;
+        assert_eq!(
+            world.status().await.topics[0].partitions[0].open_from,
+            Some(3)
+        );
+        // The second attempt finds no open transaction.
+        world.promote(false, true).await;
+        pass(2).await;
+        world.crash().await;
+        let promotion = world.promote(false, true).await;
+        assert_eq!(world.finish(promotion).await, PromotionStep::Done);
+        world.source.lock().log(0).push(&plain(1));
+        world.source.lock().is_down = false;
+        pass(5).await;
+        let status = world.status().await;
+        let end = status.topics[0].partitions[0].end_offset;
+        assert_eq!(
+            (&*status.state, end, world.offsets(0)[2]),
+            ("source-grew", Some(5), 7)
+        );
+        assert!(status.accepted_differences[0].contains("open from offset 3 on"));
     }
 }
 

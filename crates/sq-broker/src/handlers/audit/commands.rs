@@ -83,7 +83,7 @@ pub(super) fn change(command: &A) -> Option<Change> {
                     is_pending = is_promoting;
                     "finish a promotion"
                 }
-                MirrorAction::Status => return None,
+                MirrorAction::Status | MirrorAction::Rewinds { .. } => return None,
             };
             (action, "mirror", name.clone())
         }
