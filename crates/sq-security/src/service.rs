@@ -61,9 +61,14 @@ struct Events {
 
 impl Events {
     /// Counts an event. Returns the suppressed count if it should be logged.
-    fn record(&self, event: impl Hash, clock: &dyn Clock) -> Option<u64> {
+    fn record(
+        &self,
+        event: impl Hash,
+        events: &'static str,
+        clock: &Arc<dyn Clock>,
+    ) -> Option<u64> {
         self.count.fetch_add(1, Relaxed);
-        self.log.admit(event, clock.now())
+        self.log.admit(event, events, clock)
     }
 }
 
@@ -246,7 +251,10 @@ impl Security {
             "(unknown)"
         };
         let event = (session.peer.ip(), user);
-        if let Some(left_out) = self.failed_logins.record(event, &*self.clock) {
+        if let Some(left_out) = self
+            .failed_logins
+            .record(event, "failed logins", &self.clock)
+        {
             crate::audit!(warn, session, "denied", "authentication failed", ?user, %error, left_out);
         }
         self.clock.sleep(FAILED_LOGIN_DELAY).await;
@@ -255,7 +263,7 @@ impl Security {
     pub fn record_denial(&self, session: &Session, operation: Operation, resource: Resource<'_>) {
         let (resource, name) = resource.type_and_name();
         let event = (session.subject(), operation as i8, resource as i8, name);
-        if let Some(left_out) = self.denials.record(event, &*self.clock) {
+        if let Some(left_out) = self.denials.record(event, "denied requests", &self.clock) {
             crate::audit!(warn, session, "denied", "access denied", ?operation, ?resource, name = ?quote(name), left_out);
         } else {
             tracing::debug!(target: "sq_broker::security::service", principal = %session.principal,
@@ -266,7 +274,8 @@ impl Security {
     /// If a change that has failed gets an audit line, returns how many were left out before it.
     #[doc(hidden)]
     pub fn admit_failure(&self, event: impl Hash) -> Option<u64> {
-        self.failed_changes.record(event, &*self.clock)
+        self.failed_changes
+            .record(event, "failed changes", &self.clock)
     }
 
     pub fn failed_logins(&self) -> u64 {

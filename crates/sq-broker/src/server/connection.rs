@@ -164,7 +164,7 @@ pub(super) struct Connection<F: FileSystem> {
     pub(super) respond_now: watch::Sender<bool>,
     /// The last rename of a topic before it was opened.
     rename_seen: u64,
-    last_commit: Box<audit::LastCommit>,
+    commits: Box<audit::Commits>,
     cursor: Arc<Mutex<FetchCursor>>,
     ahead: Arc<ReadAhead>,
     /// Bytes of this connection's requests in flight.
@@ -300,7 +300,7 @@ impl<F: FileSystem> Connection<F> {
             session: Arc::new(session),
             expiry,
             respond_now: watch::Sender::new(false),
-            last_commit: Box::default(),
+            commits: Box::default(),
             rename_seen: broker.topics.current().renames.last(),
             cursor: Arc::new(Mutex::new(FetchCursor::default())),
             ahead: Arc::default(),
@@ -696,7 +696,7 @@ impl<F: FileSystem> Connection<F> {
             memory,
             share_sessions: Arc::clone(&self.share_sessions),
         };
-        let audit = audit::begin(broker, &self.session, &self.last_commit, &request).await;
+        let audit = audit::begin(broker, &self.session, &self.commits, &request).await;
         let mut turn = None;
         let caller = || Caller {
             hurry: self.respond_now.subscribe(),

@@ -216,7 +216,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Login<'_, S> {
         let (header, AnyRequest::SaslHandshake(request)) = frame.decode()? else {
             return Err(LoginError::Unexpected);
         };
-        self.session.set_client_id(header.client_id.as_deref().unwrap_or_default());
+        self.session
+            .set_client_id(header.client_id.as_deref().unwrap_or_default());
         self.is_framed = head.version >= 1;
         let offered = &self.env.settings.sasl_mechanisms;
         let chosen = offered

@@ -10,26 +10,23 @@
 //! - A request whose client leaves may still take effect, so it is logged with the outcome `unknown`.
 
 mod commands;
+mod commits;
 mod requests;
 mod responses;
 mod values;
 
 use std::sync::Arc;
-use std::time::Duration;
 
-use parking_lot::Mutex;
 use sq_protocol::table::{AnyRequest, AnyResponse};
 use sq_security::{Session, audit};
-use sq_sim::{FileSystem, Instant};
+use sq_sim::FileSystem;
 use sq_util::quote::quote;
 
 use super::Started;
 use crate::broker::Broker;
+pub(crate) use commits::Commits;
 use responses::{Outcome, Outcomes};
 use values::{Aspect, Values};
-
-/// An application without membership commits at least this often.
-const COMMIT_INTERVAL: Duration = Duration::from_mins(5);
 
 /// What a request asks for.
 struct Change {
@@ -39,20 +36,6 @@ struct Change {
     aspect: Aspect,
     /// The options of an admin command.
     command: Option<commands::Command>,
-}
-
-/// A connection's last commit without membership: the group, the time and the sum of the offsets.
-#[derive(Debug, Default)]
-pub(crate) struct LastCommit(Mutex<Option<(String, Instant, i128)>>);
-
-impl LastCommit {
-    /// Whether a commit only continues the last one, and so is no reset.
-    fn is_continued_by(&self, group: &str, sum: i128, now: Instant) -> bool {
-        let last = self.0.lock().replace((group.to_owned(), now, sum));
-        last.is_some_and(|(id, at, before)| {
-            id == group && now < at + COMMIT_INTERVAL && before <= sum
-        })
-    }
 }
 
 /// A change in progress.
@@ -68,10 +51,10 @@ pub(crate) struct Audit<F: FileSystem> {
 pub(crate) async fn begin<F: FileSystem>(
     broker: &Arc<Broker<F>>,
     session: &Arc<Session>,
-    last_commit: &LastCommit,
+    commits: &Commits,
     request: &AnyRequest,
 ) -> Option<Box<Audit<F>>> {
-    let mut change = requests::change(broker, last_commit, request)?;
+    let mut change = requests::change(broker, commits, request)?;
     let reading = Box::pin(async move {
         change.resources.sort_unstable();
         change.resources.dedup();

@@ -113,7 +113,7 @@ impl Outcomes {
             R::ClusterAdmin(r) => match r.failure() {
                 Some(failure) => whole = Outcome::Failed(sq_util::quote::quote(&failure.message)),
                 None if command.is_some_and(|command| (command.is_pending)(r)) => {
-                    whole = Outcome::Pending
+                    whole = Outcome::Pending;
                 }
                 None => {}
             },

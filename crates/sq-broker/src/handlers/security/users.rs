@@ -117,7 +117,7 @@ pub(crate) async fn alter<F: FileSystem>(
     .await;
     let results = outcomes.into_iter().map(|(user, outcome)| {
         let outcome = outcome.and(committed.clone()).inspect(|()| {
-            sq_security::audit!(info, by, "ok", "changed a user's credentials", ?user)
+            sq_security::audit!(info, by, "ok", "changed a user's credentials", ?user);
         });
         let mut result = AlterUserScramCredentialsResult::default().with_user(text(user));
         (result.error_code, result.error_message) = error_fields(outcome);

@@ -1,8 +1,7 @@
-//! The files that logins are read from, and the audit log.
+//! The files that logins are read from.
 
 use std::fs;
 
-use rustix::process::Signal;
 use tempfile::TempDir;
 
 use super::Secured;
@@ -33,22 +32,5 @@ fn logins_are_read_in_any_encoding() {
         let line = format!("topic list -b {} {flags} login", broker.process.address);
         let (succeeded, _, error) = run(&broker.dir, &line);
         assert_eq!((succeeded, &*error), (true, ""));
-    }
-}
-
-#[test]
-fn the_audit_log_names_operations_and_resources() {
-    let mut broker = Secured::run(TempDir::new().unwrap(), &[]);
-    broker.allow("--operation read --group g --prefixed");
-    broker.sq("acl remove --principal checkout", "").unwrap();
-    broker.process.signal(Signal::TERM);
-    broker.process.wait();
-    let log = fs::read_to_string(broker.dir.path().join("log")).unwrap();
-    for change in ["added", "removed"] {
-        let expected = format!(
-            "{change} an ACL by=User:admin principal=User:checkout permission=Allow \
-             operation=Read resource=Group name=\"g\" pattern=Prefixed host=*"
-        );
-        assert!(log.contains(&expected), "{log}");
     }
 }

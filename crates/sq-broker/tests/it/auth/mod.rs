@@ -15,6 +15,7 @@ macro_rules! message {
 }
 
 mod acls;
+mod audit;
 mod cluster;
 mod every_api;
 mod files;
