@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use sq_cli::output::{Cell, Format, note};
-use sq_config::{BucketUrl, Loader, Secret, variable_name};
+use sq_config::{BucketUrl, ClientAuth, ListenerConfig, Loader, Secret, variable_name};
 
 use super::buckets::absolute;
 use crate::tiering::restore::Restored;
@@ -79,12 +79,7 @@ impl<'a> NextSteps<'a> {
 
     pub(super) fn describe(&self) -> String {
         let restored = self.restored;
-        let config = &self.loader.settings.config;
-        let address = config
-            .advertise
-            .as_ref()
-            .unwrap_or(&config.listen)
-            .to_string();
+        let (address, login) = self.client_access();
         let mut lines = vec![summary(restored), self.retention()];
         lines.extend(restored.dynamic_retention.iter().map(|(key, value)| {
             format!("The source set {key}={value} with `sq config set`. It still applies, and beats the configuration file.")
@@ -107,14 +102,88 @@ impl<'a> NextSteps<'a> {
         );
         if self.is_cluster() {
             lines.push("Before clients return, join each other broker, with its own addresses and an empty data directory:".into());
-            let join = format!(" --join {}", quote(&address));
+            // A joining broker cannot log in to a client listener.
+            let is_open = login.is_empty() && !self.loader.settings.security.authorization;
+            let seed = if is_open {
+                Some(address.clone())
+            } else {
+                self.peer_address()
+            };
+            let join = format!(" --join {}", quote(seed.as_deref().unwrap_or("PEER")));
             lines.push(format!("  {}", self.serve(&join)));
+            if seed.is_none() {
+                lines.push(
+                    "PEER is the first broker's peer address, which it prints when it starts."
+                        .into(),
+                );
+            }
         } else {
             lines.push("To make it the first broker of a cluster, add --bootstrap-cluster.".into());
         }
         lines.push("Then make the first backup of the new cluster:".into());
-        lines.push(format!("  sq backup --bootstrap {}\n", quote(&address)));
-        lines.join("\n")
+        lines.push(format!(
+            "  sq backup --bootstrap {}{login}",
+            quote(&address)
+        ));
+        if !login.is_empty() {
+            lines.push(
+                "Change its flags if your clients trust another CA or log in differently.".into(),
+            );
+        }
+        lines.join("\n") + "\n"
+    }
+
+    /// The address of a client listener, and the flags with which an administrator connects to it.
+    fn client_access(&self) -> (String, String) {
+        let settings = &self.loader.settings;
+        let (config, security) = (&settings.config, &settings.security);
+        // With ACLs, an anonymous client may lack the permission.
+        let rank = |l: &ListenerConfig| {
+            let has_login = l.protocol.uses_sasl();
+            (
+                has_login != security.authorization,
+                l.client_auth == ClientAuth::Required,
+                l.protocol.uses_tls(),
+            )
+        };
+        let Some(listener) = settings.listeners.iter().min_by_key(rank) else {
+            let address = config.advertise.as_ref().unwrap_or(&config.listen);
+            return (address.to_string(), String::new());
+        };
+        let mut flags = Vec::new();
+        if listener.protocol.uses_tls() {
+            let ca =
+                [&settings.listeners.tls, &settings.cluster.tls].map(|tls| tls.ca_file.as_deref());
+            let ca = ca.into_iter().flatten().next();
+            flags.push(ca.map_or(" --tls".to_owned(), |ca| {
+                format!(" --tls-ca {}", quote_path(ca))
+            }));
+        }
+        if listener.client_auth == ClientAuth::Required {
+            flags.push(" --tls-cert FILE --tls-key FILE".to_owned());
+        }
+        if listener.protocol.uses_sasl() {
+            let file = security.bootstrap_password_file.as_deref();
+            let is_known = file.is_some() || security.bootstrap_password.is_some();
+            let user = if is_known {
+                &security.bootstrap_user
+            } else {
+                "USER"
+            };
+            flags.push(format!(" --sasl-username {}", quote(user)));
+            flags.extend(file.map(|file| format!(" --sasl-password-file {}", quote_path(file))));
+        }
+        (listener.advertised.to_string(), flags.concat())
+    }
+
+    fn peer_address(&self) -> Option<String> {
+        let cluster = &self.loader.settings.cluster;
+        let address = cluster
+            .peer_advertise
+            .as_ref()
+            .or(cluster.peer_listen.as_ref())?;
+        (address.port != 0 && !address.host.is_empty() && !address.is_unspecified())
+            .then(|| address.to_string())
     }
 
     fn retention(&self) -> String {
@@ -236,4 +305,31 @@ fn the_command_has_the_real_settings_quoted_and_no_secret() {
     loader.set("cluster.join", "old:9093").unwrap();
     let command = NextSteps::new(&loader, None, &[], &restored).start_command();
     assert!(command.ends_with(" --set 'cluster.join=[]' --bootstrap-cluster"));
+}
+
+#[test]
+fn a_secured_cluster_is_joined_at_its_peer_address_and_backed_up_with_a_login() {
+    let describe = |more: &str| {
+        let (mut loader, restored) = (Loader::default(), Restored::default());
+        let config = format!(
+            "listeners = ['PLAINTEXT://a:1', 'SASL_SSL://a:2']\ncluster.secret_file = '/s'\n\
+             security.authorization = true\n{more}"
+        );
+        loader.file(&config).unwrap();
+        NextSteps::new(&loader, None, &[], &restored).describe()
+    };
+    let text = describe("");
+    assert!(
+        text.contains("--join PEER\n") && text.contains("a:2 --tls --sasl-username USER\n"),
+        "{text}"
+    );
+    let text = describe(
+        "cluster.peer_listen = 'a:3'\ntls.ca_file = '/ca'\nsecurity.bootstrap_password_file = '/p'",
+    );
+    let backup =
+        "sq backup --bootstrap a:2 --tls-ca /ca --sasl-username admin --sasl-password-file /p\n";
+    assert!(
+        text.contains("--join a:3\n") && text.contains(backup),
+        "{text}"
+    );
 }
