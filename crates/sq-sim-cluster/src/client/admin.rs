@@ -31,6 +31,22 @@ impl Client {
         check_unless(answer.error_code, ResponseError::UnknownTopicOrPartition)
     }
 
+    /// Asks for a topic as a producer does, which creates it. Without one, returns the names of all topics.
+    pub(crate) async fn metadata(&mut self, topic: Option<TopicPartition>) -> Result<Vec<String>> {
+        let asked = |topic: TopicPartition| {
+            vec![
+                kafka::metadata_request::MetadataRequestTopic::default()
+                    .with_name(Some(topic.name())),
+            ]
+        };
+        let request = kafka::MetadataRequest::default()
+            .with_topics(topic.map(asked))
+            .with_allow_auto_topic_creation(true);
+        let topics = self.call(4, request).await?.topics;
+        let names = topics.into_iter().filter_map(|topic| topic.name);
+        Ok(names.map(|name| name.as_str().to_owned()).collect())
+    }
+
     pub(crate) async fn create_partitions(
         &mut self,
         topic: TopicPartition,

@@ -18,6 +18,7 @@ mod operator;
 mod queue;
 pub(crate) mod rollouts;
 mod settings;
+mod traffic;
 mod undo;
 
 use anyhow::{Context, Result};

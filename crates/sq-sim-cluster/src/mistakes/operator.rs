@@ -197,7 +197,9 @@ impl Operator {
             sender.set(Some(job(brokers).await));
             Ok(())
         });
-        self.world.join("a client")?;
+        // Producers may be running beside it.
+        self.world
+            .wait_for("a client", |_| Rc::strong_count(&outcome) == 1)?;
         outcome.take().context("no outcome")?
     }
 

@@ -11,9 +11,10 @@ use crate::client::TopicPartition;
 
 pub(super) const WINDOW: &str = "undo.window_ms";
 
-/// Deletes the wrong topic, trims the wrong topic and mistypes a retention, in any order.
+/// Deletes the wrong topic, trims the wrong topic and mistypes a retention, in any order. Then deletes a topic in use.
 pub(super) fn delete_and_undo(operator: &mut Operator) -> Result<()> {
     operator.settings.remove(WINDOW);
+    operator.settings.insert("auto_create_topics", "true");
     operator.begin()?;
     if operator.is_tiered() && operator.rng.random() {
         operator.evict()?;
@@ -48,7 +49,7 @@ pub(super) fn delete_and_undo(operator: &mut Operator) -> Result<()> {
         operator.read(Excused::NONE).context("after an undo")?;
         operator.write()?;
     }
-    Ok(())
+    super::traffic::delete_and_swap(operator)
 }
 
 /// What may happen before anyone notices.
