@@ -56,6 +56,7 @@ KINDS = (
         "reassignment",
         "holds",
         "holds-cluster",
+        "notes",
     ),
 )
 
@@ -579,36 +580,48 @@ def write_reassignment(binary: Path, directory: Path) -> dict[str, Any]:
     return {"topics": workload.topics, "groups": workload.groups, "peers": peers}
 
 
-def hold_records(sq: Deployment | Cluster) -> None:
-    def run(line: str, records: str = "") -> str:
-        command = [str(sq.sq), *line.split(), f"--bootstrap={sq.bootstrap}"]
-        return subprocess.check_output(command, input=records, text=True)
+def run(sq: Deployment | Cluster, line: str, records: str = "") -> str:
+    command = [str(sq.sq), *line.split(), f"--bootstrap={sq.bootstrap}"]
+    return subprocess.check_output(command, input=records, text=True)
 
+
+def hold_records(sq: Deployment | Cluster) -> None:
     def create(topic: str, records: str, *settings: str) -> None:
-        run(f"topic create {topic} --config=retention.ms=-1 {' '.join(settings)}")
-        run(f"produce {topic}", records)
+        run(sq, f"topic create {topic} --config=retention.ms=-1 {' '.join(settings)}")
+        run(sq, f"produce {topic}", records)
 
     create("trimmed", "a\nb\nc\nd\n")
-    run("topic trim trimmed --before-offset=2 --yes")
+    run(sq, "topic trim trimmed --before-offset=2 --yes")
     create("reused", "e\nf\ng\n", "--config=max.message.bytes=123456")
-    run("consume reused --group=g -n 1")
-    run("topic delete reused")
+    run(sq, "consume reused --group=g -n 1")
+    run(sq, "topic delete reused")
     create("reused", "new\n")
     create("before", "h\ni\n")
-    run("topic delete before")
-    run("topic undo before --as=after --yes")
-    run("produce after", "j\n")
-    held = [(row["topic"], row["held"], row["offsets"]) for row in json.loads(run("topic undo --json"))]
+    run(sq, "topic delete before")
+    run(sq, "topic undo before --as=after --yes")
+    run(sq, "produce after", "j\n")
+    held = [(row["topic"], row["held"], row["offsets"]) for row in json.loads(run(sq, "topic undo --json"))]
     if held != [("reused", "topic", 3), ("trimmed", "records", 2)]:
         raise CheckFailed(f"the broker holds {held}")
 
 
-def write_undo(binary: Path, directory: Path) -> dict[str, Any]:
+def leave_notes(sq: Deployment) -> None:
+    """Leaves a topic that waits for its first compaction, and a deleted group with an offset in it."""
+    run(sq, "topic create waiting --config=retention.ms=-1")
+    run(sq, "produce waiting --key-separator==", "k=1\nk=2\nk=3\n")
+    run(sq, "topic alter waiting --config=cleanup.policy=compact")
+    run(sq, "consume waiting --group=deleted -n 1")
+    run(sq, "group delete deleted")
+
+
+def write_undo(binary: Path, directory: Path, has_notes: bool) -> dict[str, Any]:
     """Leaves held records of `trimmed`, a held and a new topic `reused`, and `before` brought back as `after`."""
     # A test opens the fixture at today's date, when the group's offset must still be there.
     config = f"{CONFIG}group.log_partitions = 1\ngroup.offsets_retention_ms = 3000000000000\n"
     with Deployment(binary, directory, config=config) as sq:
         hold_records(sq)
+        if has_notes:
+            leave_notes(sq)
     return {"topics": {}, "groups": {}}
 
 
@@ -668,8 +681,8 @@ def write_fixture(binary: Path, version: int, kind: str, directory: Path) -> Non
         expected = write_staging(binary, directory)
     elif kind == "reassignment":
         expected = write_reassignment(binary, directory)
-    elif kind == "undo":
-        expected = write_undo(binary, directory)
+    elif kind in ("undo", "notes"):
+        expected = write_undo(binary, directory, kind == "notes")
     elif kind == "tiered":
         expected = write_tiered(binary, directory)
     elif kind in ("backup", "backup-cluster", "features", "features-cluster"):

@@ -10,6 +10,7 @@ mod version_11;
 mod version_13;
 pub(crate) mod version_15;
 pub(crate) mod version_16;
+mod version_19;
 mod version_8;
 mod version_9;
 
