@@ -20,6 +20,7 @@ from scenarios import (
     spark,
     spring,
     transactional_copy,
+    undo_traffic,
     versions,
 )
 from scenarios.stage import Stage
@@ -35,6 +36,7 @@ SCENARIOS: dict[str, Scenario] = {
     "connect": connect_files.run,
     "share workers": share_groups.run_workers,
     "share tools": share_groups.run_tools,
+    "undo traffic": undo_traffic.run,
     "gaps": gaps.run,
     "quixstreams": quixstreams_restore.run,
     **{f"copy {client}": partial(transactional_copy.run, client) for client in transactional_copy.CLIENTS},
@@ -83,6 +85,7 @@ def main() -> int:
     if options.install:
         for program in (kafka_streams.PROGRAM, spring.PROGRAM, flink.PROGRAM, spark.PROGRAM, share_groups.WORKER):
             program.install()
+        undo_traffic.PROGRAM.install()
         kafka.class_path()
         kafka.class_path(kafka.OLD_VERSION)
         kafka.tools_class_path()

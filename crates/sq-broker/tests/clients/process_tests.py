@@ -94,6 +94,7 @@ SUITES = (
     Suite("tiering", "tiering.py", CLUSTER, 60),
     Suite("recovery", "recovery.py", CLUSTER, 40),
     Suite("undo", "undo.py", LIGHT, 15),
+    Suite("standby", "standby.py", CLUSTER, 60),
     Suite("upgrade", "upgrade.py --releases={releases}", ALONE - IDLE, 150),
     Suite("monitoring", "monitoring.py --releases={releases}", LIGHT, 15),
     Suite("overload", "overload.py", ALONE, 140),

@@ -10,7 +10,10 @@ import shutil
 import struct
 import subprocess
 import sys
+import threading
+import time
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, suppress
 from functools import partial
 from pathlib import Path
@@ -392,8 +395,8 @@ def check_access(scenario: Scenario, brokers: Brokers) -> None:
     sq("operator", "topic purge orders --yes")
     expect((topics(brokers), held(brokers)), (["old"], []), "the topics, and what is held")
     audit = [line for each in brokers.live for line in brokers.log(each).splitlines() if "sq_broker::audit" in line]
-    for action, topic in (("undid a deletion", "old"), ("purging deleted records", "orders")):
-        lines = [line for line in audit if all(part in line for part in (action, "User:operator", f'"{topic}"'))]
+    for action, topic in (("undo a deletion", "old"), ("purge deleted records", "orders")):
+        lines = [line for line in audit if all(part in line for part in (action, "User:operator", f'"topic {topic}"'))]
         expect(len(lines), 1, f"the audit lines that say {action!r} with the user and the topic")
 
 
@@ -403,6 +406,38 @@ def commands(scenario: Scenario) -> None:
     scenario.fill(brokers, [("orders", 0)] * 10)
     for check in (check_printed_commands, check_questions, check_new_name, check_access):
         check(scenario, brokers)
+
+
+def since(scenario: Scenario) -> None:
+    brokers, ledger = scenario.start(), scenario.ledger
+    sq, names = partial(scenario.sq, brokers), ("earlier", "deleted", "reused", "trimmed", "both")
+    for name in names:
+        brokers.create(name, 3, "retention.ms=-1")
+        scenario.fill(brokers, partitions(name) * 2)
+    committed = ends(ledger.logs("trimmed"))
+    for protocol in PROTOCOLS:
+        consume_in_group(brokers, protocol, ledger.logs("trimmed"))
+    scenario.fill(brokers, partitions("trimmed"))
+    sq("topic delete earlier")
+    began = time.time_ns() // 1_000_000 + 1
+    sq("group delete classic")
+    for line in ("trim trimmed --all --yes", "trim both --all --yes", "delete deleted reused both", "create reused"):
+        sq(f"topic {line}")
+    state = held(brokers)
+    expect_text(sq(f"undo --since={began}").stdout, "classic", "deleted", "reused-new", "trimmed")
+    expect(held(brokers), state, "what is held after a dry run")
+    sq(f"undo --since={began} --yes")
+    expect(held(brokers), [("earlier", "topic", 6)], "what is held")
+    expect(topics(brokers), ["both", "deleted", "reused", "reused-new", "trimmed"], "the topics")
+    check_records(brokers, ledger.logs(*names[1:]))
+    expect_text(sq(f"undo --since={began} --yes").stderr, "nothing that was deleted")
+
+    sq("group reset consumer --to-latest")
+    expect_text(sq("group undo consumer").stdout, "nothing was changed")
+    sq("group undo consumer --yes")
+    sq("group undo consumer --yes", error="no earlier offsets")
+    for protocol in PROTOCOLS:
+        consume_in_group(brokers, protocol, ledger.logs("trimmed"), committed)
 
 
 def files_with(brokers: Brokers, text: str) -> list[str]:
@@ -446,6 +481,7 @@ def purge(scenario: Scenario) -> None:
         expect_text(brokers.run("topic", "purge", topic, "--yes"), f"no broker has deleted records of {topic}")
         expect(files_with(brokers, MARKER), [], f"the files with records of {topic}")
         scenario.sq(brokers, f"topic undo {topic} --yes", error=f"nothing of {topic} is held")
+    purge_under_writes(scenario, brokers)
     if not brokers.standalone:
         purge_without_a_broker(scenario, brokers)
     members = brokers.live
@@ -453,6 +489,27 @@ def purge(scenario: Scenario) -> None:
     brokers.start(*members)
     check_records(brokers, scenario.ledger.logs("kept"))
     expect(files_with(brokers, MARKER), [], "the files with purged records after a restart")
+
+
+def purge_under_writes(scenario: Scenario, brokers: Brokers) -> None:
+    """The trim cuts a batch in the active segment."""
+    client, partition, is_over = producer(brokers, {"linger.ms": 100}), ("busy", 0), threading.Event()
+    brokers.create("busy", 1)
+    scenario.ledger.write(client, [(partition, MARKER, 100)] * 5 + [(partition, "kept", 100)] * 5)
+
+    def write() -> None:
+        while not is_over.is_set():
+            scenario.ledger.write(client, [(partition, "kept", 100)])
+
+    with ThreadPoolExecutor(1) as pool, ExitStack() as stack:
+        stack.callback(pool.submit(write).result)
+        stack.callback(is_over.set)
+        brokers.run("topic", "trim", "busy", "--before-offset=5", "--yes")
+        brokers.run("topic", "purge", "busy", "--yes")
+        expect(files_with(brokers, MARKER), [], "the files with trimmed records of busy")
+    with closing(Reader(brokers)) as reader:
+        reader.assign({partition: 5})
+        reader.check({partition: scenario.ledger.logs("busy")[partition][5:]})
 
 
 def purge_without_a_broker(scenario: Scenario, brokers: Brokers) -> None:
@@ -565,6 +622,13 @@ def mirror(scenario: Scenario) -> None:
     wait_until(lambda: topics(copy) == ["orders"], "the mirror has created the topic")
     copy.wait_offsets(LATEST, ends(logs), "the records are copied")
 
+    source.run("topic", "delete", "orders")
+    source.create("orders", 1)
+    wait_until(lambda: "created anew" in copy.run("mirror", "status", "old"), "the copy has stopped")
+    source.run("topic", "undo", "orders", "--swap", "--yes")
+    scenario.fill(source, [partition])
+    copy.wait_offsets(LATEST, ends(scenario.ledger.logs("orders")), "the copy goes on")
+
     source.run("topic", "trim", "orders", "--before-offset=12", "--yes")
     copy.wait_offsets(EARLIEST, {partition: 12}, "the copy follows the trim")
     scenario.sq(copy, "topic undo orders --yes", error="sq mirror promote old")
@@ -585,6 +649,7 @@ def main() -> int:
     tests: dict[str, Callable[[Scenario], None]] = {
         "group": group,
         "commands": commands,
+        "since": since,
         "purge": purge,
         "bound trims": partial(bound, False),
         "bound retention": partial(bound, True),
