@@ -275,6 +275,8 @@ def cluster_restore(scenario: Scenario) -> None:
     result = json.loads(scenario.restore(restored))
     expect((result["source_cluster_id"], result["missing_objects"]), (backup["cluster_id"], []), "the restore")
     restored.form(3)
+    # librdkafka's lookups fail if a leader moves.
+    restored.run("cluster", "balance", "pause")
     wait_until(partial(has_three_replicas, restored), "the topics have three replicas again")
     expect(restored.offsets(tiered, LATEST), log_ends, "the end offsets after the restore")
     found = describe(restored)
