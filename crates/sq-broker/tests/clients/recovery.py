@@ -316,10 +316,13 @@ def lost_segments(site: Site) -> None:
 def purge(site: Site) -> None:
     site.fill()
     site.run("topic", "trim", "orders", "--partition=0", "--before-offset=1", "--yes")
+    site.kill(3)
     shown = site.shell("sq topic purge orders --yes", fails=True)
-    for name in ("trim", "purge") * 2:
-        # Without the address, a command would delete from whichever broker is the default.
-        site.shell(find(rf"`(sq topic {name} [^`]* --bootstrap {site.address(1)})`", shown))
+    site.start(3)
+    site.wait_healthy()
+    for _ in range(2):
+        # Without the address, the command would delete from whichever broker is the default.
+        site.shell(find(rf"`(sq topic purge [^`]* --bootstrap [^`]*{site.address(1)}[^`]*)`", shown))
 
 
 def lost_broker(site: Site) -> None:
@@ -415,7 +418,7 @@ def main() -> int:
         "lost responses": (lost_responses, (1, False)),
         "connection limit": (connection_limit, (1, False)),
         "lost segments": (lost_segments, (1, False)),
-        "purge": (purge, (1, False)),
+        "purge": (purge, (3, False)),
         "lost broker": (lost_broker, (3, False)),
         "outdated metadata": (outdated_metadata, (1, False)),
         "snapshots": (snapshots, (3, False)),
