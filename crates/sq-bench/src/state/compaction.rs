@@ -62,8 +62,10 @@ fn request(offsets: Range<u64>, value: &Bytes, timestamp_ms: i64) -> Result<Byte
 impl Backlog {
     fn fill(bench: &Bench<'_>, settings: &str, keys: u64, value_bytes: usize) -> Result<Self> {
         let http = free_address()?;
-        let settings =
-            format!("http.listen = \"{http}\"\ncompaction.check_interval_ms = 10\n{settings}");
+        // A topic that becomes compacted would otherwise wait for the undo window.
+        let settings = format!(
+            "http.listen = \"{http}\"\ncompaction.check_interval_ms = 10\nundo.window_ms = 0\n{settings}"
+        );
         let LocalBroker { broker, dir } = bench.start(&bench.sq, &settings)?;
         let mut connection = Connection::open(broker.address())?;
         let topic_settings = [

@@ -186,8 +186,9 @@ def test_compaction(sq: Path, directory: Path) -> None:
         path.write_bytes(path.read_bytes().replace(value, value.upper()))
         broker.start()
         [http] = consoles(directory / "sq.out")
+        compact_now = ("--config=cleanup.policy=compact", "--config=undo.window.ms=0")
         for topic in ("prices", "damaged"):
-            run(sq, "topic", "alter", topic, "--config=cleanup.policy=compact", "--bootstrap", broker.bootstrap)
+            run(sq, "topic", "alter", topic, *compact_now, "--bootstrap", broker.bootstrap)
         for name in ("passes_total", "failures_total", "read_bytes_total", "written_bytes_total", "backlog_bytes"):
             wait_until(partial(is_positive, http, f"sq_compaction_{name}"), f"{name} is positive")
         assert http.metrics()["sq_compaction_failing_partitions"] == 1

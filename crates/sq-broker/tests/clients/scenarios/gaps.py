@@ -96,7 +96,7 @@ def check_expired_segments(stage: Stage) -> None:
     gap = [log.write("none", "TTTTTTTT") for _ in range(TOMBSTONE_GAP)]
     log.write("none", "KKKKKKKK")
     # Only now, so that all tombstones expire in the last pass. A later one would merge their segments.
-    stage.topic("alter", log.topic, {"cleanup.policy": "compact"})
+    stage.topic("alter", log.topic, {"cleanup.policy": "compact", "undo.window.ms": "0"})
     log.wait_compacted()
     check_clients(stage, log, [0, gap[1]], ["kafka-go"])
 
