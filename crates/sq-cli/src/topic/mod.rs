@@ -222,8 +222,13 @@ impl AlterTopicArgs {
             confirm::shorter_window(&mut client, [old.as_deref(), window.as_deref()], has_agreed)
                 .await?;
             if retention::becomes_compacted(&settings, &set, &self.delete_config) {
+                let advice = if self.validate_only {
+                    ""
+                } else {
+                    "; if that is a mistake, set cleanup.policy back now"
+                };
                 note(format_args!(
-                    "warning: compaction keeps only the last record of each key in {}; if that is a mistake, set cleanup.policy back now",
+                    "warning: compaction keeps only the last record of each key in {}{advice}",
                     self.name
                 ));
             }
