@@ -230,6 +230,20 @@ pub trait FileHandle: Debug + Send + Sync {
         self.sync_data().await
     }
 
+    /// Sends a range's buffered writes to the disk and waits for them, so that the sync that must follow has little
+    /// left to do. It leaves an async runtime's thread free. An error counts as a failed sync.
+    #[doc(hidden)]
+    async fn write_back(&self, range: Range<u64>) -> io::Result<()> {
+        let _ = range;
+        Ok(())
+    }
+
+    /// Tells whether the file's writes are acknowledged from the page cache. They then stay out of a shared journal.
+    #[doc(hidden)]
+    fn set_write_caching(&self, is_on: bool) {
+        let _ = is_on;
+    }
+
     /// Whether synced writes currently go to a shared journal, so that zero-filling ahead of them gains
     /// nothing.
     fn is_journaled(&self) -> bool {

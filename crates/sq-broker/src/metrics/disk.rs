@@ -244,6 +244,14 @@ impl FileHandle for MeteredFile {
         self.track_sync(self.inner.sync_data_in_background()).await
     }
 
+    async fn write_back(&self, range: Range<u64>) -> io::Result<()> {
+        self.track(self.inner.write_back(range)).await
+    }
+
+    fn set_write_caching(&self, is_on: bool) {
+        self.inner.set_write_caching(is_on);
+    }
+
     fn is_journaled(&self) -> bool {
         self.inner.is_journaled()
     }

@@ -13,7 +13,7 @@ use bytes::Bytes;
 
 use super::descriptors::CachedFile;
 use super::direct::Direct;
-use super::{Executor, OsFileSystem, ahead, buffers, calls, on_pool, platform, zero};
+use super::{Executor, OsFileSystem, ahead, buffers, calls, on_pool, platform, together, zero};
 use crate::error::name_path;
 use crate::fs::{DurableWriteError, FileHandle, ReadAhead};
 
@@ -25,6 +25,7 @@ pub(super) struct OsFile {
     /// Whether synced writes bypass the page cache.
     writes_directly: bool,
     has_read_ahead: AtomicBool,
+    caches_writes: AtomicBool,
     path: PathBuf,
 }
 
@@ -35,6 +36,7 @@ impl OsFile {
             direct: Direct::new(&fs.descriptors.direct),
             writes_directly: fs.writes_directly,
             has_read_ahead: true.into(),
+            caches_writes: false.into(),
             path,
         }
     }
@@ -182,7 +184,12 @@ impl FileHandle for OsHandle {
             Executor::Inline => self.file.write(offset, data),
             Executor::BlockingPool => {
                 let (file, data) = (self.file.clone(), data.to_vec());
-                on_pool(move || file.write(offset, &data)).await?
+                let write = move || file.write(offset, &data);
+                if self.file.caches_writes.load(Relaxed) {
+                    together::run(write).await?
+                } else {
+                    on_pool(write).await?
+                }
             }
         }
     }
@@ -237,6 +244,23 @@ impl FileHandle for OsHandle {
         }
         let file = Arc::clone(&self.file);
         on_pool(move || file.sync_data()).await?
+    }
+
+    async fn write_back(&self, range: Range<u64>) -> io::Result<()> {
+        let file = Arc::clone(&self.file);
+        let work = move || {
+            let fd = file.file.fd();
+            fd.and_then(|fd| platform::write_back(fd, range))
+                .map_err(file.named("write back"))
+        };
+        if tokio::runtime::Handle::try_current().is_err() {
+            return work();
+        }
+        on_pool(work).await?
+    }
+
+    fn set_write_caching(&self, is_on: bool) {
+        self.file.caches_writes.store(is_on, Relaxed);
     }
 
     async fn sync_all(&self) -> io::Result<()> {

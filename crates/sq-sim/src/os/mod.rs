@@ -8,6 +8,7 @@ mod direct;
 mod file;
 mod pages;
 mod platform;
+mod together;
 mod zero;
 
 use std::io;

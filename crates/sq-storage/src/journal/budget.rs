@@ -20,6 +20,8 @@ const GRANT_INTERVAL: Duration = Duration::from_millis(10);
 #[derive(Debug, Default)]
 pub(super) struct Budget {
     max_bytes: u64,
+    /// Some log has cached its writes, which take half of the journal's memory. Checkpoints reach that size in steps.
+    pub(super) is_shared: bool,
     /// The number of files that have a lease.
     pub(super) files: u64,
     pub(super) used_bytes: u64,
@@ -49,7 +51,7 @@ impl Budget {
     fn capacity(&self) -> u64 {
         (self.files * BYTES_PER_FILE)
             .max(MIN_CAPACITY_BYTES)
-            .min(self.max_bytes)
+            .min(self.max_bytes >> u8::from(self.is_shared))
     }
 
     /// Always above the size at which a checkpoint is due.
@@ -118,6 +120,24 @@ mod tests {
     use sq_sim::{Clock, VirtualClock};
 
     use super::*;
+
+    #[test]
+    fn a_full_journal_gives_half_to_cached_writes_without_a_pause() {
+        let (mut budget, now) = (Budget::new(512 << 20), VirtualClock::new().now());
+        budget.files = 1_000;
+        budget.used_bytes = budget.room();
+        budget.is_shared = true;
+        let mut peak = 0;
+        for _ in 0..20 {
+            let bytes = budget.used_bytes;
+            budget.begin_checkpoint(bytes, 1, now);
+            assert!(budget.advance(1, now) && budget.room() > 0);
+            budget.used_bytes += budget.room();
+            peak = budget.used_bytes;
+            budget.end_checkpoint(bytes);
+        }
+        assert_eq!(peak >> 20, 256);
+    }
 
     #[test]
     fn every_step_of_every_checkpoint_grants_room_within_the_maximum() {

@@ -36,6 +36,8 @@ pub(super) struct FileState {
     pub(super) changes: u64,
     /// The value of `changes` that the last sync covered.
     pub(super) synced: u64,
+    /// Its log caches writes, so they must not wait for a commit.
+    pub(super) is_bypassed: bool,
     pub(super) history: History,
 }
 

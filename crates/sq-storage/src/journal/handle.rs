@@ -58,6 +58,9 @@ impl Handle {
         let Name::Durable(name) = &state.name else {
             return None;
         };
+        if state.is_bypassed {
+            return None;
+        }
         let is_wanted = len <= SMALL_BYTES && service.is_wanted(sync.then_some(self.file.id));
         let is_journaled = match &mut state.lease {
             Some(lease) => {
@@ -261,6 +264,22 @@ impl FileHandle for Handle {
 
     async fn sync_data_in_background(&self) -> io::Result<()> {
         self.sync(|| self.inner.sync_data_in_background()).await
+    }
+
+    async fn write_back(&self, range: Range<u64>) -> io::Result<()> {
+        // It could consume a checkpoint's error, and the sync that follows releases the file.
+        if self.file.is_leased() {
+            return Ok(());
+        }
+        self.inner.write_back(range).await
+    }
+
+    fn set_write_caching(&self, is_on: bool) {
+        self.file.state.lock().is_bypassed = is_on;
+        self.inner.set_write_caching(is_on);
+        if let Some(service) = self.journal.service().filter(|_| is_on) {
+            service.state.lock().budget.is_shared = true;
+        }
     }
 
     fn is_journaled(&self) -> bool {

@@ -383,10 +383,10 @@ impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> Core<F, I, H> {
             }
         };
         deferred.garbage = flusher.settle();
-        let is_journaled = flusher.is_journaled();
+        let is_cpu_bound = flusher.is_cpu_bound();
         let mut submissions = self.submissions.lock();
         self.is_cpu_bound
-            .store(is_journaled && !submissions.has_job(), Ordering::Relaxed);
+            .store(is_cpu_bound && !submissions.has_job(), Ordering::Relaxed);
         for (slot, answer) in flusher.answers.drain(..) {
             let waker = submissions.slots.answer(slot, answer);
             deferred.wakers.extend(waker);

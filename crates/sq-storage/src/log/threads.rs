@@ -1,7 +1,7 @@
 //! The thread pool for group commits.
 //!
 //! A log that syncs its own file blocks a thread, so each one gets a thread while there are any. A log
-//! that writes through a journal is *CPU-bound*: it needs only the CPU, and more threads than cores would
+//! that writes through a journal or caches its writes is *CPU-bound*: it needs only the CPU, and more threads than cores would
 //! just take turns and contend for locks.
 //!
 //! 1. CPU-bound logs run on at most one thread per core.

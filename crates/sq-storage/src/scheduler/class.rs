@@ -47,11 +47,13 @@ pub enum IoClass {
     Search = 15,
     /// A mirror's reads of its copy.
     Mirror = 16,
+    /// Syncing the records that were acknowledged from the page cache.
+    WriteBack = 17,
 }
 
 impl IoClass {
     /// Every class, in the order of their numbers.
-    pub const ALL: [Self; 17] = [
+    pub const ALL: [Self; 18] = [
         Self::ColdRead,
         Self::Metadata,
         Self::Append,
@@ -69,6 +71,7 @@ impl IoClass {
         Self::Scrub,
         Self::Search,
         Self::Mirror,
+        Self::WriteBack,
     ];
 
     /// The label in metrics.
@@ -91,6 +94,7 @@ impl IoClass {
             Self::Scrub => "scrub",
             Self::Search => "search",
             Self::Mirror => "mirror",
+            Self::WriteBack => "write_back",
         }
     }
 
@@ -102,6 +106,7 @@ impl IoClass {
             | Self::BulkAppend
             | Self::Journal
             | Self::Checkpoint
+            | Self::WriteBack
             | Self::ZeroFill
             | Self::Files
             | Self::Recovery

@@ -195,6 +195,22 @@ impl FileHandle for ScheduledFile {
         self.inner.expect_write_at(offset, before).await;
     }
 
+    async fn write_back(&self, range: Range<u64>) -> io::Result<()> {
+        let bytes = range.end.saturating_sub(range.start);
+        let Some(queued) = self.route.submit(Kind::Write, bytes) else {
+            return self.inner.write_back(range).await;
+        };
+        let write = async |chunk| self.inner.write_back(chunk).await.map(|()| true);
+        Box::pin(in_chunks(queued, range, write)).await?;
+        let left = |buffered: u64| Some(buffered.saturating_sub(bytes));
+        let _ = self.buffered_bytes.fetch_update(Relaxed, Relaxed, left);
+        Ok(())
+    }
+
+    fn set_write_caching(&self, is_on: bool) {
+        self.inner.set_write_caching(is_on);
+    }
+
     fn is_journaled(&self) -> bool {
         self.inner.is_journaled()
     }

@@ -39,11 +39,17 @@ pub use retention::{Expiry, Retention};
 pub use sealed::encode_sealed_log;
 pub use segment::prepared_id;
 
+#[doc(hidden)]
+pub use segment::CACHED_MARK;
 pub use writer::WalWriter;
 pub use writer::batch::{ActiveSegment, Batch, ClosedSegment};
+#[doc(hidden)]
+pub use writer::cached_file::CachedFile;
 pub(crate) use writer::framed::{FrameContent, Framed, Summary};
 pub use writer::prepared::{Pace, Preparation, Prepared, Preparer};
 pub use writer::previous::SegmentSync;
+#[doc(hidden)]
+pub use writer::write_back::{Caching, MAX_UNSYNCED_OFFSETS, WriteBack};
 
 /// Former name of [`StateSnapshot`].
 pub use crate::compat::Sidecar;

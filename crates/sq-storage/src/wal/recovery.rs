@@ -44,7 +44,7 @@ use super::format::snapshot::{AT_START, RecoveryVisitor};
 use super::maintenance::manifest::Manifest;
 use super::manifest::{self, MANIFEST_NAME, ManifestContent, ManifestEntry, read_manifest};
 use super::prealloc::recycle;
-use super::segment::{Extent, SEGMENT_HEADER_LEN, SegmentHeader, SegmentName};
+use super::segment::{CACHED_MARK, Extent, SEGMENT_HEADER_LEN, SegmentHeader, SegmentName};
 use super::state::Segment;
 use crate::error::{Damage, DamageReason, Error, Result};
 use crate::frame::FRAME_HEADER_LEN;
@@ -137,6 +137,8 @@ pub(super) struct Recovered {
     pub(super) untrimmed: Vec<(Arc<Segment>, Option<u64>)>,
     pub(super) manifest: Manifest,
     pub(super) report: RecoveryReport,
+    /// Whether the directory has a [`CACHED_MARK`].
+    pub(super) is_marked: bool,
 }
 
 /// The segment in which appends resume.
@@ -324,6 +326,7 @@ pub(super) async fn recover<F: FileSystem>(
         keep_cuts(shared, place, &mut recovered.manifest).await?;
     }
     recovered.leftover_bases = leftovers;
+    recovered.is_marked = names.iter().any(|(name, _)| name == CACHED_MARK);
     remove_leftovers(shared, place, &names, &found, &mut recovered).await;
     remove_prepared(fs, place, prepared.empty, &mut recovered.report).await;
     Ok(recovered)

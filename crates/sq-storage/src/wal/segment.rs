@@ -25,6 +25,10 @@ pub use crate::versions::{RECYCLED_SEGMENT_VERSION, SEGMENT_HEADER_LEN, SEGMENT_
 /// The magic bytes of a segment file.
 pub const SEGMENT_MAGIC: [u8; 4] = *b"SQWL";
 
+/// Exists in a log's directory while the log may have acknowledged records that are not synced.
+#[doc(hidden)]
+pub const CACHED_MARK: &str = "@cached";
+
 /// How much of a topic's name fits the header, in bytes.
 pub const HEADER_TOPIC_LEN: usize = 20;
 

@@ -292,6 +292,8 @@ pub(super) struct LogState {
     cuts: AtomicU64,
     /// The writer is gone, so this state no longer follows the log.
     is_left: AtomicBool,
+    /// The writer acknowledges appends from the page cache.
+    pub(super) is_caching: AtomicBool,
 }
 
 impl LogState {
@@ -303,6 +305,7 @@ impl LogState {
         segment_cache: SegmentCache,
     ) -> Self {
         Self {
+            is_caching: AtomicBool::new(false),
             tail: Tail::new(tail_cache),
             segment_cache,
             segments: RwLock::new(Arc::new(segments)),

@@ -1,6 +1,8 @@
 //! The writer of a partition's log.
 
 pub(super) mod batch;
+pub(super) mod cached_file;
+mod caching;
 mod file;
 pub(super) mod framed;
 mod interval;
@@ -14,6 +16,7 @@ mod retention;
 mod roll;
 mod switch;
 mod truncate;
+pub(super) mod write_back;
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -82,6 +85,7 @@ pub struct WalWriter<F: FileSystem> {
     has_unsynced_write: bool,
     /// Acknowledged frames that may not be durable yet.
     unsynced: Unsynced,
+    cache: Option<Box<caching::Cache>>,
     previous: Option<Box<Previous>>,
     /// The file of a successor that was dropped because its predecessor failed to sync.
     undone_successor: Option<PathBuf>,
@@ -140,6 +144,11 @@ impl<F: FileSystem> WalWriter<F> {
     /// The offset that the next record will get.
     pub fn next_offset(&self) -> u64 {
         self.next_offset
+    }
+
+    /// Whether appends block no thread on the disk.
+    pub(crate) fn is_cpu_bound(&self) -> bool {
+        self.is_journaled() || self.unsynced.lent_to.is_some()
     }
 
     /// Whether the active segment is written through a journal.
@@ -320,6 +329,7 @@ impl<F: FileSystem> WalWriter<F> {
             return Ok(0);
         };
         self.check(first, self.next_offset)?;
+        self.catch_up();
         self.retire_if_abandoned();
         if self.uncommitted == Uncommitted::End {
             Box::pin(self.commit()).await?;
@@ -337,9 +347,15 @@ impl<F: FileSystem> WalWriter<F> {
         }
         let began = self.clock.now();
         self.zero_a_piece().await;
-        let (mut group, sync) = loop {
+        let (mut group, room, sync) = loop {
             let group = self.group(frames, self.next_offset)?;
-            let sync = self.syncs_now(group.bytes);
+            let (room, sync) = if self.caching_interval().is_some() {
+                let room = Box::pin(self.room_for(&group)).await;
+                let sync = room.is_none();
+                (room, sync)
+            } else {
+                (None, self.syncs_now(group.bytes))
+            };
             if sync && self.previous.is_some() {
                 Box::pin(self.wait_for_previous()).await;
                 self.settle_unsynced(false).await?;
@@ -347,8 +363,9 @@ impl<F: FileSystem> WalWriter<F> {
             }
             let end = self.segment_position + group.bytes;
             if self.backlog.make_way(end).await {
-                break (group, sync);
+                break (group, room, sync);
             }
+            drop(room);
             self.settle_unsynced(true).await?;
             self.finish_active();
             Box::pin(self.roll()).await?;
@@ -363,27 +380,30 @@ impl<F: FileSystem> WalWriter<F> {
         }
         let now = self.clock.now();
         let is_journaled = self.is_journaled();
-        self.backlog.ahead().note_write(now - began, is_journaled);
+        let is_cached = room.is_some();
+        let needs_no_zeros = is_journaled || self.caching_interval().is_some();
+        self.backlog.ahead().note_write(now - began, needs_no_zeros);
         segment.note(&group.headers);
-        if sync {
-            self.unsynced.clear();
-        } else {
-            let written = frames.iter().take(group.count);
-            self.unsynced.add(written, durable, now);
+        let bytes = self.segment_position;
+        let extent = Extent {
+            end_offset: group.end_offset,
+            bytes,
+        };
+        let written = frames.iter().take(group.count);
+        match room {
+            Some(room) => self.unsynced.lend(written, durable..extent, now, room),
+            None if sync => self.unsynced.clear(),
+            None => self.unsynced.add(written, durable, now),
         }
         self.recorded_commit = group.committed_before;
         self.next_offset = group.end_offset;
         self.poisoned_in_a_row = 0;
-        let bytes = self.segment_position;
-        let extent = Extent {
-            end_offset: self.next_offset,
-            bytes,
-        };
         segment.append(extent, now);
         self.backlog.space().record_append(group.bytes, bytes, now);
         let tail = self.state.tail();
         // After a failed sync, unsynced records may be readable only from the cache.
-        if (!is_journaled || !sync || tail.admit_journaled()) && tail.is_on() {
+        let may_skip = is_journaled && sync || is_cached;
+        if (!may_skip || tail.admit_if_read()) && tail.is_on() {
             tail.push(WriteBuffer::new(group.buffers, group.headers, group.bytes));
         }
         self.state.publish(self.next_offset);
@@ -455,6 +475,7 @@ impl<F: FileSystem> WalWriter<F> {
         self.backlog.end_and_settle().await;
         self.deletes.end_and_settle().await;
         finished?;
+        self.remove_own_mark().await?;
         self.commit().await
     }
 

@@ -10,6 +10,7 @@
 mod acceptance;
 mod ahead;
 mod backups;
+mod caching;
 mod conditions;
 mod damage;
 mod disk;

@@ -5,7 +5,7 @@
 //! per write, in the original buffers.
 //!
 //! Caching is about a fifth of the cost of a journaled append, and most replicas in a cluster are never read. So a
-//! log that nobody has read caches only its first journaled appends.
+//! log that nobody has read keeps only the first of its appends that are in the journal or the page cache.
 //!
 //! An *elastic* cache exceeds its base size only for readers that lag. A tail whose oldest append is due for eviction,
 //! but still lies ahead of a recent reader, moves to a second pool, which only the maximum size bounds.
@@ -23,7 +23,7 @@ use super::readers::Readers;
 use super::write_buffer::WriteBuffer;
 use crate::wal::format::stored_frame::StoredFrame;
 
-/// The journaled appends that are cached before the first read. They let a consumer find a new segment in the cache.
+/// The appends that are kept before the first read. They let a consumer find a new segment in the cache.
 const UNREAD_APPENDS: u32 = 16;
 
 /// An in-memory cache of recent appends, shared by all partitions. Clones share it.
@@ -192,7 +192,7 @@ pub(crate) struct Tail {
     cache: TailCache,
     held: Mutex<Held>,
     was_read: AtomicBool,
-    /// The journaled appends that were cached before the first read.
+    /// The appends that were kept before the first read.
     unread_appends: AtomicU32,
 }
 
@@ -289,8 +289,8 @@ impl Tail {
         self.cache.0.max_partition_bytes > 0
     }
 
-    /// Whether to cache a journaled append. If not, the tail is emptied, because it would no longer reach the log end.
-    pub(crate) fn admit_journaled(self: &Arc<Self>) -> bool {
+    /// Whether to keep an append that is in the journal or the page cache. If not, the tail is emptied, because it would no longer reach the log end.
+    pub(crate) fn admit_if_read(self: &Arc<Self>) -> bool {
         let count = |appends| (appends < UNREAD_APPENDS).then_some(appends + 1);
         if self.was_read.load(Relaxed)
             || self

@@ -21,18 +21,17 @@ use crate::wal::state::recovery_points::Reached;
 use crate::wal::state::{Segment, dir};
 
 impl Segment {
-    /// Requests a recovery point at `extent`, which must be durable. Returns whether a job must be queued: if a request
-    /// is already pending, this one replaces it.
-    pub(crate) fn reached(&self, extent: Extent, sidecar: Option<StateSnapshot>) -> bool {
-        let Some(times) = self.in_live_index(Index::times).flatten() else {
-            return false;
-        };
-        let reached = Reached {
+    /// Describes a recovery point at `extent`, the segment's current end.
+    pub(crate) fn reached(
+        &self,
+        extent: Extent,
+        sidecar: Option<StateSnapshot>,
+    ) -> Option<Reached> {
+        Some(Reached {
             extent,
-            times,
+            times: self.in_live_index(Index::times).flatten()?,
             sidecar,
-        };
-        self.points.due.lock().replace(reached).is_none()
+        })
     }
 }
 

@@ -107,6 +107,7 @@ pub(super) async fn settle<F: FileSystem>(
         untrimmed,
         manifest,
         report,
+        is_marked: false,
     })
 }
 

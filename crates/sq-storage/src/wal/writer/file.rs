@@ -99,6 +99,11 @@ impl<F: FileSystem> WalWriter<F> {
     /// # Errors
     /// As for [`append`](Self::append), and with the same consequences for the file.
     pub async fn mark(&mut self) -> Result<()> {
+        self.catch_up();
+        // A marker must not hasten the sync of cached writes.
+        if self.caching_interval().is_some() && !self.is_synced() {
+            return Ok(());
+        }
         self.write_mark(false).await
     }
 

@@ -5,6 +5,10 @@ use bytes::Bytes;
 use super::batch::Batch;
 use crate::frame::{FRAME_HEADER_LEN, FrameKind};
 
+/// Parts up to this size are copied after their header, so that small frames share a buffer. The copy costs less than a
+/// separate buffer in the system call. Callers therefore pass them as slices of buffers of any size.
+pub(super) const COPY_BYTES: usize = 4096;
+
 /// Content that the writer stores as one frame.
 pub(crate) trait Framed {
     /// The payload, in consecutive parts.
@@ -92,6 +96,18 @@ impl FrameContent {
     pub(crate) fn of<B: Framed>(frame: &B) -> Self {
         Self {
             payload: Parts::Several(frame.parts().to_vec()),
+            frame_len: frame.frame_len(),
+            summary: frame.summary(),
+        }
+    }
+
+    /// Like [`of`](Self::of), but copies a small frame, which could otherwise keep a whole request in memory.
+    pub(super) fn unpinned<B: Framed>(frame: &B) -> Self {
+        if frame.parts().iter().any(|part| part.len() > COPY_BYTES) {
+            return Self::of(frame);
+        }
+        Self {
+            payload: Parts::One(frame.parts().concat().into()),
             frame_len: frame.frame_len(),
             summary: frame.summary(),
         }

@@ -5,11 +5,14 @@
 //!   their only copy.
 //!   Checked by `process_crash_after_maintenance_during_a_rewrite_loses_nothing`.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use sq_sim::{FileSystem, Instant};
 
 use super::WalWriter;
+use super::cached_file::CachedFile;
+use super::caching::Room;
 use super::framed::{FrameContent, Framed};
 use crate::error::Result;
 use crate::wal::config::{MAX_UNSYNCED_BYTES, SyncPolicy};
@@ -20,6 +23,8 @@ use crate::wal::state::{LogState, Segment};
 #[derive(Default)]
 pub(super) struct Unsynced {
     frames: Vec<FrameContent>,
+    /// Holds the frames instead, and frees them as it is synced in the background.
+    pub(super) lent_to: Option<Arc<CachedFile>>,
     bytes: u64,
     /// The durable extent of the segment that they were written to.
     pub(super) durable: Option<Extent>,
@@ -29,12 +34,12 @@ pub(super) struct Unsynced {
     stranded: bool,
     /// A failed or cancelled write may have left frames on disk from the next offset on: in the previous file, or in
     /// this one if its truncation is not durable.
-    has_remains: bool,
+    pub(super) has_remains: bool,
 }
 
 impl Unsynced {
     pub(super) fn is_empty(&self) -> bool {
-        self.frames.is_empty()
+        self.frames.is_empty() && self.lent_to.is_none()
     }
 
     /// Whether their file failed and they are not rewritten yet.
@@ -49,6 +54,8 @@ impl Unsynced {
 
     /// Takes over the frames that precede these.
     pub(super) fn prepend(&mut self, mut earlier: Self) {
+        self.take_back();
+        earlier.take_back();
         earlier.frames.append(&mut self.frames);
         earlier.bytes += self.bytes;
         *self = earlier;
@@ -74,6 +81,38 @@ impl Unsynced {
         }
     }
 
+    /// Like [`add`](Self::add), for a write that has extended a cached file over `extents`.
+    pub(super) fn lend<'a, B: Framed + 'a>(
+        &mut self,
+        frames: impl Iterator<Item = &'a B>,
+        extents: Range<Extent>,
+        now: Instant,
+        room: Room,
+    ) {
+        self.durable.get_or_insert(extents.start);
+        self.since.get_or_insert(now);
+        let frames = frames.map(FrameContent::unpinned).collect();
+        room.file
+            .add(frames, extents, (now, room.interval), room.permit);
+        self.lent_to = Some(room.file);
+    }
+
+    /// Forgets the frames that were synced in the background.
+    pub(super) fn catch_up(&mut self) {
+        if let Some(durable) = self.lent_to.as_ref().map(|file| file.durable()) {
+            self.since = durable.unsynced_since;
+            self.durable = self.since.map(|_| durable.extent);
+            self.lent_to.take_if(|_| self.since.is_none());
+        }
+    }
+
+    fn take_back(&mut self) {
+        if let Some((durable, frames)) = self.lent_to.take().map(|file| file.take_frames()) {
+            self.since.take_if(|_| frames.is_empty());
+            (self.durable, self.frames) = (self.since.map(|_| durable), frames);
+        }
+    }
+
     /// Records a failed or cancelled write, and forces a sync of the next one. Otherwise a power loss could restore a
     /// rejected frame in place of an acknowledged one, followed by later acknowledged frames.
     pub(super) fn leave_remains(&mut self) {
@@ -86,6 +125,7 @@ impl Unsynced {
 
     /// Marks the frames for rewriting: their segment takes no more writes and may have lost them.
     pub(super) fn strand(&mut self, segment: &Segment, state: &LogState) {
+        self.take_back();
         if let Some(durable) = self.durable
             && !self.frames.is_empty()
         {
@@ -140,6 +180,7 @@ impl<F: FileSystem> WalWriter<F> {
     /// [`Error::action`](crate::Error::action).
     pub async fn sync(&mut self) -> Result<()> {
         self.retire_if_abandoned();
+        self.catch_up();
         let settled = self.settle_unsynced(true).await;
         if !matches!(&settled, Err(error) if error.is_out_of_space()) {
             return settled;

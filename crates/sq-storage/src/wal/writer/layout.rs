@@ -4,7 +4,7 @@ use bytes::{Bytes, BytesMut};
 use sq_sim::FileSystem;
 
 use super::WalWriter;
-use super::framed::Framed;
+use super::framed::{COPY_BYTES, Framed};
 use crate::error::{Error, Result};
 use crate::frame::{BodyTooLong, FRAME_HEADER_LEN, FrameHeader};
 use crate::wal::cache::write_buffer::{Buffers, Headers};
@@ -12,10 +12,6 @@ use crate::wal::config::Rotation;
 
 /// The most buffers handed to one write; Linux takes 1,024 (`IOV_MAX`).
 const MAX_WRITE_BUFFERS: usize = 1000;
-
-/// Parts up to this size are copied after their header, so that small frames share a buffer. The copy costs less than a
-/// separate buffer in the system call.
-const COPY_BYTES: usize = 4096;
 
 /// The consecutive frames of one write.
 #[derive(Default)]

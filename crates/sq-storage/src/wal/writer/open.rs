@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use sq_sim::{Clock, FileSystem, SystemClock};
 
+use super::caching::Cache;
 use super::truncate::Uncommitted;
 use super::{Opens, Unsynced, WalWriter};
 use crate::error::Result;
@@ -126,6 +127,7 @@ impl<F: FileSystem> WalWriter<F> {
             recorded_commit: 0,
             has_unsynced_write: false,
             unsynced: Unsynced::default(),
+            cache: recovered.is_marked.then(|| Cache::found().into()),
             previous: None,
             undone_successor: None,
             write_under_way: false,

@@ -96,7 +96,8 @@ impl<F: FileSystem> Preparer<F> {
             dir: self.dir.clone(),
             has_dir: !self.state.segments().is_empty(),
             header: self.header,
-            sync: self.sync,
+            is_buffered: self.sync != SyncPolicy::Always
+                || self.state.is_caching.load(Ordering::Relaxed),
             length,
             sizing: match expected_bytes {
                 None => Sizing::Whole,
@@ -134,7 +135,8 @@ pub struct Preparation<F: FileSystem> {
     /// The log has a segment, so its directory was made durable.
     has_dir: bool,
     pub(super) header: SegmentHeader,
-    sync: SyncPolicy,
+    /// Whether appends will use the page cache.
+    is_buffered: bool,
     /// The bytes to allocate.
     pub(super) length: u64,
     sizing: Sizing,
@@ -386,7 +388,7 @@ impl<F: FileSystem> Preparation<F> {
         let mut page = header.encode().to_vec();
         page.resize(FIRST_PAGE_LEN, 0);
         let page = [Bytes::from(page)];
-        if self.sync != SyncPolicy::Always {
+        if self.is_buffered {
             // Unsynced appends use the page cache, which a direct write would leave cold.
             file.write_at(0, &page).await?;
             return file.sync_data().await;

@@ -70,7 +70,7 @@ pub(super) struct Previous {
     segment: Arc<Segment>,
     pub(super) unsynced: Unsynced,
     successor: u64,
-    sync: SegmentSync,
+    pub(super) sync: SegmentSync,
     /// Jobs that assume the switch is final.
     jobs: Vec<MaintenanceJob>,
     /// The length of the writer's list of closed segments before the switch.
@@ -100,7 +100,11 @@ impl<F: FileSystem> WalWriter<F> {
         let (successor, durable) = (self.armed()?, self.unsynced.durable?);
         let (state, failed) = (Arc::clone(&self.state), Arc::clone(&segment));
         // Readers must not report lost pages as damage while the writer is idle.
-        let hide = move || state.end_with(&failed, durable);
+        let lent_to = self.unsynced.lent_to.clone();
+        let hide = move || {
+            let durable = lent_to.map_or(durable, |file| file.durable().extent);
+            state.end_with(&failed, durable);
+        };
         let sync = SegmentSync::new(self.active_segment.take()?, hide);
         let trim = MaintenanceJob::Trim {
             segment: Arc::clone(&segment),

@@ -5,6 +5,7 @@ use sq_sim::FileSystem;
 use super::WalWriter;
 use crate::wal::format::snapshot::{MAX_CONTENT_BYTES, StateSnapshot};
 use crate::wal::maintenance::MaintenanceJob;
+use crate::wal::state::recovery_points::Reached;
 
 /// A close writes a recovery point only if recovery would otherwise scan at least this many bytes, about one read. For
 /// less, the extra files save nothing.
@@ -22,6 +23,15 @@ impl<F: FileSystem> WalWriter<F> {
     /// Queues a recovery point if one is due, all appends are durable, and the snapshot source has caught up. Call it
     /// wherever one of these may have become true.
     pub(super) fn reach_point(&mut self) {
+        let durable = self.durable_offset();
+        let is_durable = |point: &mut Reached| point.extent.end_offset <= durable;
+        if let Some(point) = self
+            .cache
+            .as_mut()
+            .and_then(|c| c.point.take_if(is_durable))
+        {
+            self.request_point(point);
+        }
         if self.segment_position >= self.point_due {
             self.leave_point();
         }
@@ -37,7 +47,11 @@ impl<F: FileSystem> WalWriter<F> {
     }
 
     fn leave_point(&mut self) {
-        let Some(segment) = self.segment.clone().filter(|_| self.is_durable()) else {
+        // A busy log that caches writes is never wholly durable, so its point waits for the write-back.
+        let may_wait = self.unsynced.lent_to.is_some()
+            && self.cache.as_ref().is_some_and(|c| c.point.is_none());
+        let is_durable = self.is_durable();
+        let Some(segment) = self.segment.clone().filter(|_| is_durable || may_wait) else {
             return;
         };
         // The extent excludes a trailing sync marker, which may not be durable.
@@ -46,11 +60,24 @@ impl<F: FileSystem> WalWriter<F> {
         if self.snapshot_source.is_some() && sidecar.is_none() {
             return;
         }
-        if segment.reached(extent, sidecar) {
-            self.backlog.push(MaintenanceJob::WritePoint(segment));
+        match (segment.reached(extent, sidecar), &mut self.cache) {
+            (point, Some(cache)) if !is_durable => cache.point = point,
+            (Some(point), _) => self.request_point(point),
+            (None, _) => {}
         }
         self.has_jobs = true;
         self.point_due = self.next_point(extent.bytes);
+    }
+
+    /// The point must be durable. It replaces one that is still queued.
+    fn request_point(&mut self, point: Reached) {
+        if let Some(segment) = &self.segment
+            && segment.points.due.lock().replace(point).is_none()
+        {
+            self.backlog
+                .push(MaintenanceJob::WritePoint(segment.clone()));
+        }
+        self.has_jobs = true;
     }
 
     /// The application state at `end_offset`, if the source is at that offset.

@@ -56,6 +56,9 @@ impl<F: FileSystem> WalWriter<F> {
     pub(crate) fn retire(&mut self) {
         self.active_segment = None;
         self.backlog.ahead().end();
+        if let Some(cache) = &mut self.cache {
+            cache.end_segment();
+        }
         let Some(segment) = self.segment.take() else {
             return;
         };

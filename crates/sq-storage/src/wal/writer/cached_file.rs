@@ -1,0 +1,366 @@
+//! A segment file that is synced in the background, with the frames that it has yet to make durable.
+//!
+//! Rules:
+//! - Every sync of the file goes through [`CachedFile::guarded`]. The kernel reports a failure to only one of them, and
+//!   any other would then confirm lost writes.
+//!   Checked by `a_failed_write_back_loses_no_record`.
+//! - Keep a successor's frames until its predecessor is durable, because a failure there rewrites both.
+//!   Checked by `a_failed_sync_before_a_switch_rewrites_the_successor_too`.
+
+use std::collections::VecDeque;
+use std::io;
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use parking_lot::Mutex;
+use sq_sim::{DurableWriteError, FileHandle, Instant, task};
+use tokio::sync::{Notify, OwnedSemaphorePermit};
+
+use super::framed::FrameContent;
+use super::previous::SegmentSync;
+use super::write_back::WriteBack;
+use crate::scheduler::IoClass;
+use crate::wal::config::MAX_UNSYNCED_BYTES;
+use crate::wal::segment::Extent;
+
+/// The most unsynced offsets in one segment.
+pub(super) const MAX_OFFSETS: u64 = 1 << 19;
+/// A file is due once it has gathered this part of either limit.
+const DUE_DIVISOR: u64 = 4;
+/// A file with no more unsynced bytes counts as quiet.
+const QUIET_BYTES: u64 = 32 << 10;
+/// The memory that a write takes besides its frames' bytes.
+const WRITE_OVERHEAD_BYTES: u64 = 256;
+/// A sync writes up to this much by itself, without the scheduler's chunks.
+const SMALL_BYTES: u64 = 64 << 10;
+
+/// The active segment of a log that caches its writes.
+#[derive(Debug)]
+pub struct CachedFile {
+    pub(super) id: u64,
+    inner: Box<dyn FileHandle>,
+    write_back: WriteBack,
+    /// Held during a sync, and true until that has succeeded.
+    syncing: tokio::sync::Mutex<bool>,
+    state: Mutex<State>,
+    /// Notified after each sync.
+    synced: Notify,
+}
+
+#[derive(Debug)]
+struct State {
+    writes: VecDeque<Write>,
+    /// The extent before `writes`.
+    durable: Extent,
+    /// The bytes before this position were sent to the disk.
+    written_back: u64,
+    /// The end when a round last took the file.
+    taken: Extent,
+    due: Option<Instant>,
+    interval: Duration,
+    predecessor: Option<SegmentSync>,
+    has_failed: bool,
+}
+
+#[derive(Debug)]
+struct Write {
+    frames: Vec<FrameContent>,
+    end: Extent,
+    at: Instant,
+    _room: OwnedSemaphorePermit,
+}
+
+/// How far a file is durable.
+#[derive(Clone, Copy)]
+pub(super) struct Durable {
+    pub(super) extent: Extent,
+    /// When the first write after it was acknowledged, if there is one.
+    pub(super) unsynced_since: Option<Instant>,
+}
+
+impl State {
+    fn end(&self) -> Extent {
+        self.writes.back().map_or(self.durable, |write| write.end)
+    }
+}
+
+fn failed() -> io::Error {
+    io::Error::other("an earlier sync of the file has failed")
+}
+
+impl CachedFile {
+    pub(super) fn new(
+        inner: Box<dyn FileHandle>,
+        write_back: &WriteBack,
+        durable: Extent,
+        predecessor: Option<SegmentSync>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            id: write_back.next_id(),
+            inner,
+            write_back: write_back.clone(),
+            syncing: false.into(),
+            state: Mutex::new(State {
+                writes: VecDeque::new(),
+                durable,
+                written_back: durable.bytes,
+                taken: durable,
+                due: None,
+                interval: Duration::ZERO,
+                predecessor,
+                has_failed: false,
+            }),
+            synced: Notify::new(),
+        })
+    }
+
+    /// Makes all writes so far durable, while appends go on. Cancelling is safe.
+    ///
+    /// # Errors
+    /// This or an earlier sync has failed, so the file may lack acknowledged records.
+    pub async fn sync(self: Arc<Self>) -> io::Result<()> {
+        let runtime = self.write_back.runtime().clone();
+        let syncing = IoClass::Recovery.scope(async move { self.sync_writes().await });
+        let synced = runtime.spawn(task::child(syncing)).await;
+        synced.map_err(io::Error::other)?
+    }
+
+    /// Whether the file may lack acknowledged records.
+    pub fn has_failed(&self) -> bool {
+        self.state.lock().has_failed
+    }
+
+    pub(super) fn interval(&self) -> Duration {
+        self.state.lock().interval
+    }
+
+    pub(super) fn durable(&self) -> Durable {
+        let state = self.state.lock();
+        Durable {
+            extent: state.durable,
+            unsynced_since: state.writes.front().map(|write| write.at),
+        }
+    }
+
+    /// Waits until a write of this size may stay unsynced. `None` if it never may.
+    pub(super) async fn make_room(&self, bytes: u64, offsets: u64) -> Option<OwnedSemaphorePermit> {
+        if bytes > MAX_UNSYNCED_BYTES / 2 || offsets > MAX_OFFSETS / 2 {
+            return None;
+        }
+        let is_quiet = loop {
+            let synced = self.synced.notified();
+            {
+                let state = self.state.lock();
+                let (end, durable) = (state.end(), state.durable);
+                let bytes = end.bytes - durable.bytes + bytes;
+                if state.has_failed {
+                    return None;
+                }
+                if bytes <= MAX_UNSYNCED_BYTES
+                    && end.end_offset - durable.end_offset + offsets <= MAX_OFFSETS
+                {
+                    break bytes <= QUIET_BYTES;
+                }
+            }
+            synced.await;
+        };
+        let bytes = bytes + WRITE_OVERHEAD_BYTES;
+        self.write_back.take_room(bytes, is_quiet).await
+    }
+
+    /// Takes over the frames of a write that has extended the segment over `extents`.
+    pub(super) fn add(
+        self: &Arc<Self>,
+        frames: Vec<FrameContent>,
+        extents: Range<Extent>,
+        (at, interval): (Instant, Duration),
+        room: OwnedSemaphorePermit,
+    ) {
+        let (mut state, end) = (self.state.lock(), extents.end);
+        if state.writes.is_empty() {
+            (state.durable, state.taken) = (extents.start, extents.start);
+            state.written_back = extents.start.bytes;
+        }
+        state.interval = interval;
+        state.writes.push_back(Write {
+            frames,
+            end,
+            at,
+            _room: room,
+        });
+        let is_large = end.bytes - state.taken.bytes >= MAX_UNSYNCED_BYTES / DUE_DIVISOR
+            || end.end_offset - state.taken.end_offset >= MAX_OFFSETS / DUE_DIVISOR;
+        let due = if is_large { at } else { at + interval };
+        if state.due.is_none_or(|earlier| due < earlier) {
+            let earlier = state.due.replace(due);
+            drop(state);
+            self.write_back.enqueue(self, due, earlier);
+        }
+        self.write_back.hurry_if_short();
+    }
+
+    /// Ends the use of the file, and returns its durable extent with the frames after it.
+    pub(super) fn take_frames(&self) -> (Extent, Vec<FrameContent>) {
+        let mut state = self.state.lock();
+        state.has_failed |= !state.writes.is_empty();
+        let frames = state.writes.drain(..).flat_map(|write| write.frames);
+        let frames = frames.collect();
+        (state.durable, frames)
+    }
+
+    /// Notes that the file has left the queue. Returns the bytes that it has gathered there.
+    pub(super) fn begin_round(&self) -> u64 {
+        let mut state = self.state.lock();
+        let end = state.end();
+        state.due = None;
+        end.bytes
+            - std::mem::replace(&mut state.taken, end)
+                .bytes
+                .min(end.bytes)
+    }
+
+    /// Runs an operation that may report a failed write-back. That makes every later one fail, as does a cancellation.
+    async fn guarded<T>(&self, operation: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+        let mut is_in_doubt = self.syncing.lock().await;
+        let result = if std::mem::replace(&mut *is_in_doubt, true) {
+            Err(failed())
+        } else {
+            operation.await
+        };
+        *is_in_doubt = result.is_err();
+        self.state.lock().has_failed |= result.is_err();
+        self.synced.notify_waiters();
+        result
+    }
+
+    async fn write_back_beyond(&self, least_bytes: u64) -> io::Result<()> {
+        let range = {
+            let state = self.state.lock();
+            state.written_back.max(state.durable.bytes)..state.end().bytes
+        };
+        if range.end > range.start + least_bytes {
+            self.inner.write_back(range.clone()).await?;
+            self.state.lock().written_back = range.end;
+        }
+        Ok(())
+    }
+
+    pub(super) async fn write_back(&self) -> io::Result<()> {
+        self.guarded(self.write_back_beyond(0)).await
+    }
+
+    /// Runs `sync`, and frees the writes that it covers.
+    async fn confirm<S>(&self, sync: impl FnOnce() -> S) -> io::Result<()>
+    where
+        S: Future<Output = io::Result<()>>,
+    {
+        let predecessor = self.state.lock().predecessor.take();
+        if let Some(predecessor) = predecessor
+            && !predecessor.run().await
+        {
+            return Err(failed());
+        }
+        self.write_back_beyond(SMALL_BYTES).await?;
+        let end = self.state.lock().end();
+        sync().await?;
+        let state = &mut *self.state.lock();
+        while let Some(write) = state.writes.pop_front_if(|w| w.end.bytes <= end.bytes) {
+            state.durable = write.end;
+        }
+        Ok(())
+    }
+
+    /// Syncs, unless all writes are durable.
+    pub(super) async fn sync_writes(&self) -> io::Result<()> {
+        let sync = async {
+            if self.has_failed() {
+                return Err(failed());
+            }
+            if self.durable().unsynced_since.is_none() {
+                return Ok(());
+            }
+            self.confirm(|| self.inner.sync_data_in_background()).await
+        };
+        self.guarded(sync).await
+    }
+}
+
+/// The writer's handle of a [`CachedFile`].
+#[derive(Debug)]
+pub(super) struct SharedFile(pub(super) Arc<CachedFile>);
+
+#[async_trait]
+impl FileHandle for SharedFile {
+    async fn read_at(&self, offset: u64, len: usize) -> io::Result<Bytes> {
+        self.0.inner.read_at(offset, len).await
+    }
+
+    async fn write_at(&self, offset: u64, data: &[Bytes]) -> io::Result<()> {
+        if self.0.has_failed() {
+            return Err(failed());
+        }
+        self.0.inner.write_at(offset, data).await
+    }
+
+    async fn write_and_sync_at(
+        &self,
+        offset: u64,
+        data: &[Bytes],
+    ) -> Result<(), DurableWriteError> {
+        let file = &self.0;
+        if file.durable().unsynced_since.is_none() && !file.has_failed() {
+            // Only the writer adds writes, so no sync can run beside this one.
+            return file.inner.write_and_sync_at(offset, data).await;
+        }
+        let written = self.write_at(offset, data).await;
+        written.map_err(DurableWriteError::Write)?;
+        self.sync_data().await.map_err(DurableWriteError::Sync)
+    }
+
+    async fn sync_data(&self) -> io::Result<()> {
+        let file = &self.0;
+        file.guarded(file.confirm(|| file.inner.sync_data())).await
+    }
+
+    async fn sync_data_in_background(&self) -> io::Result<()> {
+        let file = &self.0;
+        let sync = || file.inner.sync_data_in_background();
+        file.guarded(file.confirm(sync)).await
+    }
+
+    async fn sync_all(&self) -> io::Result<()> {
+        let file = &self.0;
+        file.guarded(file.confirm(|| file.inner.sync_all())).await
+    }
+
+    fn is_journaled(&self) -> bool {
+        self.0.inner.is_journaled()
+    }
+
+    fn set_write_caching(&self, is_on: bool) {
+        self.0.inner.set_write_caching(is_on);
+    }
+
+    async fn allocate(&self, offset: u64, len: u64) -> io::Result<()> {
+        self.0.inner.allocate(offset, len).await
+    }
+
+    async fn zero_range(&self, offset: u64, len: u64) -> io::Result<()> {
+        self.0.inner.zero_range(offset, len).await
+    }
+
+    async fn len(&self) -> io::Result<u64> {
+        self.0.inner.len().await
+    }
+
+    async fn allocated_bytes(&self) -> io::Result<Option<u64>> {
+        self.0.inner.allocated_bytes().await
+    }
+
+    async fn set_len(&self, len: u64) -> io::Result<()> {
+        self.0.inner.set_len(len).await
+    }
+}

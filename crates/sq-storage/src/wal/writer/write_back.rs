@@ -1,0 +1,240 @@
+//! Syncs the segment files of the logs that acknowledge appends from the page cache. Internal.
+//!
+//! 1. A **writer** takes room from the disk's budget, writes to its [`CachedFile`], and acknowledges.
+//! 2. The file is due after its log's interval. It is due at once if it has much to write, or if the budget is short.
+//! 3. A **worker** takes the files that are due. It writes all of them back through the disk's scheduler, and then
+//!    syncs them, so that they share one commit of the file system's journal.
+//! 4. A sync frees the room of the writes before it.
+//!
+//! Invariant: a log acknowledges at most [`MAX_UNSYNCED_OFFSETS`] beyond its durable end.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use sq_sim::task::{self, timeout};
+use sq_sim::{Clock, Instant};
+use tokio::runtime::Handle;
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
+
+use super::cached_file::{CachedFile, MAX_OFFSETS};
+use crate::scheduler::IoClass;
+
+/// The most offsets that a log can lose. It has at most two segments with unsynced records.
+pub const MAX_UNSYNCED_OFFSETS: u64 = 2 * MAX_OFFSETS;
+
+/// One writes back while the other syncs.
+const WORKERS: usize = 2;
+/// A round frees its room only at its end, so a larger one would stall appends for longer.
+const ROUND_BYTES: u64 = 8 << 20;
+const ROUND_FILES: usize = 256;
+/// The scheduler decides how many of these reach the disk together.
+const CONCURRENT_FILES: usize = 8;
+/// Logs that change their mode at once. They share commits of the file system's journal.
+const CONCURRENT_SWITCHES: usize = 4;
+/// This part of the budget is kept for quiet logs, so that they never queue behind a bulk load.
+const QUIET_DIVISOR: u32 = 8;
+
+/// How a log caches its writes.
+#[derive(Clone, Debug)]
+pub struct Caching {
+    /// The write-back of the log's disk.
+    pub write_back: WriteBack,
+    /// The time after which a write's sync begins at the latest.
+    pub interval: Duration,
+}
+
+/// The write-back of one disk. Its workers run only while there is something to sync.
+#[derive(Clone, Debug)]
+pub struct WriteBack(Arc<Shared>);
+
+#[derive(Debug)]
+struct Shared {
+    clock: Arc<dyn Clock>,
+    runtime: Handle,
+    max_bytes: u32,
+    room: Arc<Semaphore>,
+    quiet_room: Arc<Semaphore>,
+    switches: Semaphore,
+    queue: Mutex<Queue>,
+    wake: Notify,
+}
+
+#[derive(Debug, Default)]
+struct Queue {
+    /// By due time and id.
+    files: BTreeMap<(Instant, u64), Weak<CachedFile>>,
+    last_id: u64,
+    workers: usize,
+}
+
+enum Next {
+    Round(Vec<Arc<CachedFile>>),
+    Wait(Duration),
+    End,
+}
+
+#[derive(Clone, Copy)]
+enum Step {
+    Write,
+    Sync,
+}
+
+impl WriteBack {
+    /// At most `max_bytes` are unsynced. They take as much memory again, from which a failed sync is repeated.
+    pub fn new(clock: Arc<dyn Clock>, runtime: Handle, max_bytes: u64) -> Self {
+        let max_bytes = u32::try_from(max_bytes).unwrap_or(u32::MAX).max(1 << 16);
+        let quiet_bytes = max_bytes / QUIET_DIVISOR;
+        Self(Arc::new(Shared {
+            clock,
+            runtime,
+            max_bytes,
+            room: Arc::new(Semaphore::new((max_bytes - quiet_bytes) as usize)),
+            quiet_room: Arc::new(Semaphore::new(quiet_bytes as usize)),
+            switches: Semaphore::new(CONCURRENT_SWITCHES),
+            queue: Mutex::default(),
+            wake: Notify::new(),
+        }))
+    }
+
+    /// The part of the budget that is in use.
+    pub fn unsynced_bytes(&self) -> u64 {
+        let free = self.0.room.available_permits() + self.0.quiet_room.available_permits();
+        u64::from(self.0.max_bytes).saturating_sub(free as u64)
+    }
+
+    /// Runs a log's change of mode in its turn. A topic's partitions would otherwise all sync at once.
+    pub async fn in_turn<T>(&self, switch: impl Future<Output = T>) -> T {
+        let _turn = self.0.switches.acquire().await;
+        switch.await
+    }
+
+    pub(super) async fn take_room(
+        &self,
+        bytes: u64,
+        is_quiet: bool,
+    ) -> Option<OwnedSemaphorePermit> {
+        let shared = &self.0;
+        // A waiter must imply a shortage, or nothing would hurry.
+        let most = shared.max_bytes / 4;
+        let bytes = u32::try_from(bytes).map_or(most, |bytes| bytes.min(most));
+        let at_once = |pool: &Arc<Semaphore>| Arc::clone(pool).try_acquire_many_owned(bytes).ok();
+        let quiet = || is_quiet.then(|| at_once(&shared.quiet_room))?;
+        if let room @ Some(_) = at_once(&shared.room).or_else(quiet) {
+            return room;
+        }
+        shared.wake.notify_one();
+        let room = Arc::clone(&shared.room).acquire_many_owned(bytes);
+        Box::pin(room).await.ok()
+    }
+
+    pub(super) fn runtime(&self) -> &Handle {
+        &self.0.runtime
+    }
+
+    /// Starts a round early if the budget is short.
+    pub(super) fn hurry_if_short(&self) {
+        if self.is_short() {
+            self.0.wake.notify_one();
+        }
+    }
+
+    fn is_short(&self) -> bool {
+        self.0.room.available_permits() < self.0.max_bytes as usize / 2
+    }
+
+    pub(super) fn next_id(&self) -> u64 {
+        let mut queue = self.0.queue.lock();
+        queue.last_id += 1;
+        queue.last_id
+    }
+
+    /// Makes a file due at `due`, in place of any earlier entry.
+    pub(super) fn enqueue(&self, file: &Arc<CachedFile>, due: Instant, earlier: Option<Instant>) {
+        let mut queue = self.0.queue.lock();
+        if let Some(earlier) = earlier {
+            queue.files.remove(&(earlier, file.id));
+        }
+        queue.files.insert((due, file.id), Arc::downgrade(file));
+        if queue.files.keys().next() == Some(&(due, file.id)) {
+            self.0.wake.notify_one();
+        }
+        if queue.workers < WORKERS {
+            queue.workers += 1;
+            let this = self.clone();
+            let work = task::restarting(&self.0.clock, "write_back", move || this.clone().work());
+            self.0.runtime.spawn(work);
+        }
+    }
+
+    async fn work(self) {
+        loop {
+            let woken = self.0.wake.notified();
+            match self.next() {
+                Next::Round(files) => {
+                    self.run_all(Step::Write, files.clone()).await;
+                    self.run_all(Step::Sync, files).await;
+                }
+                Next::Wait(time) => drop(timeout(&*self.0.clock, time, woken).await),
+                Next::End => return,
+            }
+        }
+    }
+
+    fn next(&self) -> Next {
+        let (now, is_short) = (self.0.clock.now(), self.is_short());
+        let (mut files, mut bytes) = (Vec::new(), 0);
+        while bytes < ROUND_BYTES && files.len() < ROUND_FILES {
+            let mut queue = self.0.queue.lock();
+            let Some(first) = queue.files.first_entry() else {
+                if files.is_empty() {
+                    queue.workers -= 1;
+                    return Next::End;
+                }
+                break;
+            };
+            let left = first.key().0.saturating_duration_since(now);
+            let Some(file) = first.get().upgrade() else {
+                first.remove();
+                continue;
+            };
+            // Files that are nearly due join a round, so that a light load needs few of them.
+            let is_due = left.is_zero() || !files.is_empty() && left <= file.interval() / 4;
+            if !is_short && !is_due {
+                if files.is_empty() {
+                    return Next::Wait(left);
+                }
+                break;
+            }
+            first.remove();
+            drop(queue);
+            bytes += file.begin_round();
+            files.push(file);
+        }
+        // The other worker may sleep until a later time.
+        self.0.wake.notify_one();
+        Next::Round(files)
+    }
+
+    async fn run_all(&self, step: Step, files: Vec<Arc<CachedFile>>) {
+        let count = files.len().min(CONCURRENT_FILES);
+        let files = Arc::new(Mutex::new(files.into_iter()));
+        let start = |_| {
+            let files = Arc::clone(&files);
+            let run = IoClass::WriteBack.scope(async move {
+                for file in std::iter::from_fn(|| files.lock().next()) {
+                    // The file remembers a failure for its writer.
+                    let _ = match step {
+                        Step::Write => file.write_back().await,
+                        Step::Sync => file.sync_writes().await,
+                    };
+                }
+            });
+            self.0.runtime.spawn(task::child(run))
+        };
+        for running in (0..count).map(start).collect::<Vec<_>>() {
+            let _ = running.await;
+        }
+    }
+}
