@@ -105,8 +105,17 @@ groups:
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: Replicas may be short after the loss of a journal, and their verification makes no progress
+          summary: Replicas may be short after the loss of a journal or of cached writes, and their verification makes no progress
           runbook: sq/docs/runbooks.md#squnverifiedreplicas
+      - alert: SqPossibleLoss
+        # The count usually rises before a restarted broker's first scrape.
+        expr: >-
+          increase(sq_possible_losses_total[1h]) > 0
+          or sq_possible_losses_total > 0 and sq_uptime_seconds < 3600
+        labels: {severity: warning}
+        annotations:
+          summary: A partition went on after a crash, and may have lost its last records
+          runbook: sq/docs/runbooks.md#sqpossibleloss
       - alert: SqDamagedData
         expr: sq_scrub_damage_total > 0 or sq_damaged_replicas > 0 or rate(sq_remote_damaged_reads_total[15m]) > 0
         for: 5m

@@ -151,6 +151,7 @@ tests:
       - {series: 'sq_share_oldest_unfinished_seconds', values: 3600+60x30}
       - {series: 'sq_share_last_exhausted_seconds', values: _x11 0+60x19}
       - {series: 'sq_share_last_exhausted_seconds{group="new"}', values: _x28 0+60x2}
+      - {series: 'sq_possible_losses_total', values: 0x20 1x10}
       - {series: 'sq_share_blocked_dead_letters', values: 1x30}
     promql_expr_test:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
@@ -166,6 +167,7 @@ tests:
           - {labels: '{alertname="SqUnderReplicated"}', value: 1}
           - {labels: '{alertname="SqRackSpread"}', value: 1}
           - {labels: '{alertname="SqUnverifiedReplicas"}', value: 1}
+          - {labels: '{alertname="SqPossibleLoss"}', value: 1}
           - {labels: '{alertname="SqDamagedData"}', value: 1}
           - {labels: '{alertname="SqDiskAlmostFull"}', value: 1}
           - {labels: '{alertname="SqDiskErrors"}', value: 1}
@@ -243,3 +245,11 @@ tests:
         eval_time: 30m
         exp_samples:
           - {labels: '{group="older"}', value: 1}
+  - name: a second crash fires although it affects as many partitions as the first
+    interval: 1m
+    input_series:
+      - {series: 'sq_possible_losses_total', values: 2x90 stale _ 2x90}
+      - {series: 'sq_uptime_seconds', values: 0+60x90 stale _ 0+60x90}
+    promql_expr_test:
+      - {expr: 'count(ALERTS{alertname="SqPossibleLoss"})', eval_time: 80m, exp_samples: []}
+      - {expr: 'count(ALERTS{alertname="SqPossibleLoss"})', eval_time: 100m, exp_samples: [{labels: '{}', value: 1}]}

@@ -99,7 +99,9 @@ pub use topic_defaults::{
     FORMER_DEFAULT_POLICY, INHERITED_POLICY, TOPIC_DEFAULTS_LEVEL, TopicDefaults,
 };
 pub use topic_edit::{ConfigEdit, EditKind, edit_list};
-pub use topic_options::{CLEANUP_POLICY, MIN_INSYNC_REPLICAS, REPLICATION_FACTOR, UNDO_WINDOW};
+pub use topic_options::{
+    CLEANUP_POLICY, MIN_INSYNC_REPLICAS, REPLICATION_FACTOR, UNDO_WINDOW, WRITE_CACHING,
+};
 pub use topic_options::{CompressionType, FixedSetting, TimestampType};
 pub use transaction::TransactionSettings;
 pub use units::Unit;

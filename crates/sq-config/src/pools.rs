@@ -162,10 +162,11 @@ impl Settings {
             .map_or(0, |_| self.concurrent_jobs(MAX_LARGE_UPLOADS));
         [
             ("process", PROCESS_BYTES),
-            (
-                "journal.max_bytes",
-                self.journal.max_bytes * u64::from(self.journal.enabled),
-            ),
+            if self.journal.enabled {
+                ("journal.max_bytes", self.journal.max_bytes)
+            } else {
+                ("cached writes", 2 * self.cached_bytes())
+            },
             (
                 "limits.tail_cache_bytes",
                 self.config.limits.tail_cache_bytes as u64,

@@ -73,6 +73,13 @@ impl Settings {
         is_default && !self.origins.given.contains(name) && self.origins.derived.insert(name)
     }
 
+    /// The limit on the unsynced bytes of topics with `write.caching`. They are held twice, in memory and as dirty
+    /// pages, for which the journal gives up half of its size.
+    #[doc(hidden)]
+    pub fn cached_bytes(&self) -> u64 {
+        self.journal.max_bytes.min(MAX_DEFAULT_JOURNAL_BYTES) / 4
+    }
+
     /// Whether the tail cache uses its full size only for consumers that lag.
     #[doc(hidden)]
     pub fn has_elastic_tail_cache(&self) -> bool {

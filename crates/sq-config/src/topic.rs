@@ -11,8 +11,11 @@ use sq_util::quote::quote;
 use super::advice;
 use super::topic_options::{
     self, CompressionType, MIN_INSYNC_REPLICAS, REPLICATION_FACTOR, TIMESTAMP_DIFFERENCE,
-    TimestampType,
+    TimestampType, WRITE_CACHING,
 };
+
+/// The sync interval of a topic that has `write.caching` and no `flush.ms`.
+const CACHING_INTERVAL_MS: u64 = 1000;
 
 /// A numeric topic setting with a broker-wide default.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -271,6 +274,16 @@ impl TopicOverrides {
             }
             _ => SyncPolicy::Always,
         }
+    }
+
+    /// The time within which a record is synced, if `write.caching` lets it be acknowledged before that.
+    #[doc(hidden)]
+    pub fn caching_interval(&self) -> Option<Duration> {
+        let interval_ms = self.limit("flush.ms").unwrap_or(CACHING_INTERVAL_MS);
+        let is_cached = self.option(WRITE_CACHING) == Some("true")
+            && interval_ms > 0
+            && self.limit("flush.messages").is_none();
+        is_cached.then(|| Duration::from_millis(interval_ms.min(super::MAX_SYNC_INTERVAL_MS)))
     }
 
     /// The replication factor and `min.insync.replicas`.

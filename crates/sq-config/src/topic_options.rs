@@ -8,6 +8,7 @@ use super::topic::TopicConfigError;
 pub const REPLICATION_FACTOR: &str = "replication.factor";
 pub const MIN_INSYNC_REPLICAS: &str = "min.insync.replicas";
 pub const UNDO_WINDOW: &str = "undo.window.ms";
+pub const WRITE_CACHING: &str = "write.caching";
 pub const CLEANUP_POLICY: &str = "cleanup.policy";
 pub(super) const TIMESTAMP_DIFFERENCE: &str = "message.timestamp.difference.max.ms";
 
@@ -149,7 +150,7 @@ const fn option(
 
 /// The topic settings of Kafka 3.9 and 4. One is ignored only if that breaks no guarantee to clients.
 #[rustfmt::skip]
-const OPTIONS: [(FixedSetting, Accepts); 36] = [
+const OPTIONS: [(FixedSetting, Accepts); 37] = [
     option(CLEANUP_POLICY, "delete", List, CleanupPolicy, "With delete, retention deletes old segments. With compact, the last value of each key is kept."),
     option("compression.type", "producer", TEXT, OneOf("producer or uncompressed or gzip or snappy or lz4 or zstd"), "The codec of stored batches."),
     option("message.downconversion.enable", "false", Boolean, EITHER, IGNORED),
@@ -186,6 +187,7 @@ const OPTIONS: [(FixedSetting, Accepts); 36] = [
     option("segment.index.bytes", "10485760", Int, NON_NEGATIVE, IGNORED),
     option("segment.jitter.ms", "0", Long, NON_NEGATIVE, IGNORED),
     option(UNDO_WINDOW, "86400000", Long, NON_NEGATIVE, "How long deleted records can be brought back, in milliseconds of running time; 0 deletes at once."),
+    option(WRITE_CACHING, "false", Boolean, EITHER, "Whether a record is acknowledged before it is synced. If all replicas lose power, the last records may be lost."),
 ];
 
 const _: () = assert!(sq_meta::MAX_REPLICAS == 15);

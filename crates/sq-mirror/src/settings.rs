@@ -19,7 +19,7 @@ pub(crate) struct Described<'a> {
     pub(crate) is_default: bool,
 }
 
-/// Whether a setting is about replication, tiering, undo or Kafka's own files, which are sq's business.
+/// Whether a setting is about replication, durability, tiering, undo or Kafka's own files, which are sq's business.
 fn is_local(name: &str) -> bool {
     let prefixes = ["remote.", "local.retention.", "internal.", "undo."];
     prefixes.iter().any(|prefix| name.starts_with(prefix))
@@ -28,6 +28,7 @@ fn is_local(name: &str) -> bool {
             name,
             "replication.factor"
                 | "min.insync.replicas"
+                | sq_config::WRITE_CACHING
                 | "unclean.leader.election.enable"
                 | "message.format.version"
                 | "message.downconversion.enable"
@@ -124,6 +125,7 @@ mod tests {
             ("cleanup.policy", "compact", false),
             ("compression.type", "producer", true),
             ("min.insync.replicas", "2", false),
+            ("write.caching", "true", false),
             ("remote.storage.enable", "false", true),
             ("max.decompressed.message.bytes", "1", true),
             ("vendor.placement", "x", false),

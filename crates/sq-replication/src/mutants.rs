@@ -48,6 +48,12 @@ pub enum Mutant {
     /// A handover seals the log where it ended when the preparation began.
     #[doc(hidden)]
     HandOverEarlyEnd,
+    /// A replica that has cached writes answers a fence as an intact one, even after a power loss.
+    #[doc(hidden)]
+    TrustCachedReplica,
+    /// A segment is sealed while its last entries are only in page caches.
+    #[doc(hidden)]
+    SealUnsynced,
 }
 
 thread_local! {

@@ -1,6 +1,7 @@
 //! Several brokers in one process, in virtual time.
 
 mod admin;
+mod caching;
 mod copies;
 mod handovers;
 mod incidents;

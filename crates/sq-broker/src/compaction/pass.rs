@@ -62,6 +62,8 @@ pub(super) struct Pass<'a, F: FileSystem> {
 impl<F: FileSystem> Pass<'_, F> {
     pub(super) async fn run(&self, layout: &Layout, work: &Work) -> Result<()> {
         self.check_replicas().await?;
+        // After a power loss the log must still hold the values that replace those which this pass removes.
+        self.partition.sync().await?;
         self.archive.remember_version();
         let unchanged = || Filter {
             limit: 0,

@@ -160,7 +160,7 @@ impl<F: FileSystem> Scrape<'_, F> {
         );
         out.gauge(
             "unverified_replicas",
-            "Local replicas that may be short after the loss of the journal",
+            "Local replicas that may be short after the loss of the journal or of cached writes",
             broker
                 .replicator()
                 .map_or(0, |all| all.unverified_replicas()),

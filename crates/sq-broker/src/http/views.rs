@@ -161,6 +161,7 @@ impl<'a, F: FileSystem> View<'a, F> {
                 "health": self.cluster.partitions(topic).iter().map(|p| p.health).max(),
                 "records": records.sum::<Option<u64>>(),
                 "bytes": sizes.reduce(u64::saturating_add),
+                "write_caching": topic.caches_writes,
                 "compaction": compaction(&backlogs, topic, 0..partitions),
             })
         });
@@ -208,6 +209,7 @@ impl<'a, F: FileSystem> View<'a, F> {
         Some(json!({
             "partitions": rows,
             "replicas": topic.replicas.wanted,
+            "write_caching": topic.caches_writes,
             "health": self.count_health(&[topic]),
             "throughput": throughput,
         }))

@@ -116,6 +116,7 @@ async fn spans<F: FileSystem>(
             bytes: batch.size_bytes(),
         };
         let rest = match header {
+            Some(header) if header.is_unsynced_gap() => Content::Skipped,
             _ if batch.is_empty() => Content::Deleted,
             Some(header) if is_aborted || header.attributes.is_control() => Content::Skipped,
             Some(header) if header.record_count <= header.last_offset_delta => {

@@ -31,6 +31,7 @@ use sq_partition::metadata::{Metadata, TopicId, TopicRecord};
 use sq_partition::{Partition, PartitionEnv};
 use sq_sim::FileSystem;
 use sq_storage::frame::FRAME_HEADER_LEN;
+use sq_storage::wal::WriteBack;
 use sq_storage::{MaintenanceMode, Retention, TopicName, WalConfig};
 
 pub(crate) use alter::{AlterError, Alteration};
@@ -87,6 +88,8 @@ pub struct Topic<F: FileSystem> {
     pub(crate) mirror: Option<String>,
     /// The running time for which its deletions can be undone.
     pub(crate) undo_window_ms: u64,
+    /// Whether its records are acknowledged before they are synced.
+    pub(crate) caches_writes: bool,
     /// The name that it had, if it is held.
     former_name: Option<TopicName>,
     /// The factor up to which the topic follows the cluster, if it does.
@@ -208,6 +211,8 @@ pub struct Topics<F: FileSystem> {
     /// Wakes the retention task.
     pub(crate) retention_changed: Arc<tokio::sync::Notify>,
     pub(crate) undo: Arc<UndoStatus>,
+    /// For standalone logs. In a cluster the replicator has its own.
+    pub(crate) write_back: WriteBack,
     /// Serializes the removal of deleted topics' files.
     removing: Arc<tokio::sync::Mutex<()>>,
 }
@@ -303,7 +308,9 @@ impl<F: FileSystem> Topics<F> {
         for (name, path) in data_dir.quarantine_orphans(is_topic).await? {
             tracing::warn!(%name, path = %path.display(), "quarantined a directory that belongs to no topic");
         }
+        let cached_bytes = dynamic.started().cached_bytes();
         let topics = Arc::new(Self {
+            write_back: WriteBack::new(env.clock.clone(), env.runtime.clone(), cached_bytes),
             env,
             meta,
             data_dir,

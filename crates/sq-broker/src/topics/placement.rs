@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use sq_config::{
     INHERITED_POLICY, REPLICATION_FACTOR, TOPIC_DEFAULTS_LEVEL, TopicConfigError, TopicOverrides,
-    UNDO_WINDOW,
+    UNDO_WINDOW, WRITE_CACHING,
 };
 pub(crate) use sq_meta::internal::Assignment;
 use sq_meta::internal::{ARCHIVE_LEVEL, Change, PLACEMENT_LEVEL, REASSIGNMENT_LEVEL, UNDO_LEVEL};
@@ -79,6 +79,10 @@ impl<F: FileSystem> Topics<F> {
         &self,
         overrides: &TopicOverrides,
     ) -> Result<(), FeatureUnavailable> {
+        if overrides.option(WRITE_CACHING).is_some() {
+            let level = sq_meta::internal::Feature::WriteCaching.level();
+            return self.meta.require_feature(WRITE_CACHING, level);
+        }
         if overrides.option(INHERITED_POLICY).is_some() {
             return self
                 .meta

@@ -13,6 +13,7 @@ use sq_sim::FileSystem;
 use sq_sim::task::{Restarts, boxed};
 use sq_storage::Retention;
 use sq_storage::frame::FRAME_HEADER_LEN;
+use sq_storage::wal::Caching;
 
 use super::factor::{ReplicaDefaults, max_factor};
 use super::{Changes, INTERNAL_KEY, Topic, Topics, held, overrides_of, wal_config};
@@ -289,13 +290,22 @@ impl<F: FileSystem> Topics<F> {
         });
         let partitions: Vec<_> = running.iter().cloned().chain(started).collect();
         let undo_window_ms = self.undo_window_ms(&record, &overrides);
+        // A mirror's copy and a state log are always synced.
+        let may_cache = mirror.is_none() && !record.configs.contains_key(INTERNAL_KEY);
+        let interval = overrides.caching_interval().filter(|_| may_cache);
+        let caching = interval.map(|interval| Caching {
+            write_back: self.write_back.clone(),
+            interval,
+        });
         for partition in &partitions {
+            partition.set_caching(caching.clone());
             partition.set_holds(undo_window_ms > 0);
         }
         let (compression, timestamp_type) = self.batch_format(&record, &overrides);
         Ok(Arc::new(Topic {
             partitions,
             undo_window_ms,
+            caches_writes: caching.is_some(),
             former_name: self.meta.applied().former_name(&stored.name).cloned(),
             timestamp_type,
             timestamp_before_max_ms: overrides.timestamp_before_max_ms(),

@@ -42,7 +42,7 @@ NO_PRODUCER = (-1, -1, -1)
 # The topic does not exist, so the records that the group gives up wait for it.
 DEAD_LETTERS = "errors.deadletterqueue.topic.name=dlq.t errors.deadletterqueue.copy.record.enable=true"
 KINDS = (
-    *("clean", "killed", "cluster", "four-brokers", "state", "tiered", "journal", "staging"),
+    *("clean", "killed", "cluster", "four-brokers", "state", "tiered", "journal", "staging", "cached"),
     *(
         "backup",
         "backup-cluster",
@@ -625,6 +625,21 @@ def write_undo(binary: Path, directory: Path, has_notes: bool) -> dict[str, Any]
     return {"topics": {}, "groups": {}}
 
 
+def write_cached(binary: Path, directory: Path) -> dict[str, Any]:
+    """Leaves a cached topic after two kills, so that it has both a gap and the mark."""
+    with closing(Cluster(binary, directory, CONFIG, standalone=True)) as cluster:
+        cluster.add()
+        cluster.run("topic", "create", "cached", "--config=write.caching=true", "--config=retention.ms=-1")
+        for value in ("before", "after"):
+            command = [str(binary), "produce", "cached", f"--bootstrap={cluster.bootstrap}"]
+            subprocess.run(command, input=f"{value}\n", text=True, check=True)
+            wait_until(lambda: list(directory.rglob("@cached")), "the log caches its writes")
+            cluster.kill(1)
+            if value == "before":
+                cluster.start(1)
+    return {"topics": {}, "groups": {}}
+
+
 def write_holds(binary: Path, standalone: bool, directory: Path) -> dict[str, Any]:
     """Leaves holds, dead letters, and records that are only in `journals/`. A cluster adds a pin and staged replicas."""
     (directory / "secret").write_text("the secret of the fixture")
@@ -683,6 +698,8 @@ def write_fixture(binary: Path, version: int, kind: str, directory: Path) -> Non
         expected = write_reassignment(binary, directory)
     elif kind in ("undo", "notes"):
         expected = write_undo(binary, directory, kind == "notes")
+    elif kind == "cached":
+        expected = write_cached(binary, directory)
     elif kind == "tiered":
         expected = write_tiered(binary, directory)
     elif kind in ("backup", "backup-cluster", "features", "features-cluster"):

@@ -61,7 +61,7 @@ fn topic_configs_report_their_source() {
                 })
                 .collect();
             // Sources: 1 is the topic, 4 the broker's file, 5 the default.
-            assert_eq!(all.len(), 42);
+            assert_eq!(all.len(), 43);
             assert_eq!(all.iter().filter(|config| config.2 != 5).count(), 6);
             for (expected, kind) in [
                 (("cleanup.policy", "delete", 1), 7),

@@ -11,7 +11,7 @@ use kafka_protocol::messages::describe_configs_response::DescribeConfigsResource
 use kafka_protocol::messages::metadata_response::MetadataResponsePartition;
 use serde_json::json;
 use sq_client::explain;
-use sq_config::{FORMER_DEFAULT_POLICY, FixedSetting, TopicKey};
+use sq_config::{FORMER_DEFAULT_POLICY, FixedSetting, TopicKey, TopicOverrides, WRITE_CACHING};
 
 use super::TOPIC;
 use super::usage::Usage;
@@ -90,6 +90,11 @@ pub(super) async fn describe(
     let topic = client.topic(name, false).await?;
     let id = topic.topic_id.to_string();
     let settings = settings(name, client).await;
+    if settings.as_deref().is_ok_and(is_caching_overruled) {
+        note(
+            "warning: write.caching has no effect, because flush.messages or flush.ms=0 syncs every write",
+        );
+    }
     if format == Format::Plain && !is_wide {
         let count = topic.partitions.len();
         let mut plain = format!("topic\t{name}\nid\t{id}\npartitions\t{count}\n");
@@ -126,6 +131,15 @@ pub(super) async fn describe(
     parts.extend(settings.map(|table| table.render(format)));
     parts.extend(usage.has_groups().then(|| groups.render(format)));
     Ok(parts.join("\n"))
+}
+
+fn is_caching_overruled(settings: &[DescribeConfigsResourceResult]) -> bool {
+    let own = settings.iter().filter(|s| s.config_source == SET_FOR_TOPIC);
+    let pairs = own.map(|s| (s.name.as_str(), s.value.as_deref()));
+    let pairs = pairs.filter(|(name, _)| *name == WRITE_CACHING || name.starts_with("flush."));
+    TopicOverrides::from_pairs(pairs).is_ok_and(|topic| {
+        topic.option(WRITE_CACHING) == Some("true") && topic.caching_interval().is_none()
+    })
 }
 
 /// Also appends the lines for a pipe to `plain`.

@@ -13,17 +13,25 @@ pub enum Feature {
     Handover,
     /// [`UndoChange::Note`](super::undo_change::UndoChange::Note) and snapshot version 14.
     UndoNotes,
+    /// The topic setting `write.caching`, its peer calls, its mark in a log's directory, and its kind of gap.
+    WriteCaching,
 }
 
 impl Feature {
     /// Every feature, in the order of their levels.
-    pub const ALL: &[Self] = &[Self::LevelInBackups, Self::Handover, Self::UndoNotes];
+    pub const ALL: &[Self] = &[
+        Self::LevelInBackups,
+        Self::Handover,
+        Self::UndoNotes,
+        Self::WriteCaching,
+    ];
 
     /// The level from which it may be used.
     pub const fn level(self) -> u32 {
         match self {
             Self::LevelInBackups | Self::Handover => 14,
             Self::UndoNotes => 15,
+            Self::WriteCaching => 16,
         }
     }
 
@@ -35,6 +43,7 @@ impl Feature {
             Self::UndoNotes => {
                 "a wait before a topic's first compaction, and the user in `sq topic undo`"
             }
+            Self::WriteCaching => "topics with write.caching=true",
         }
     }
 }

@@ -56,6 +56,11 @@ impl Copied {
         BatchHeader::parse(&self.bytes).is_none_or(|header| header.record_count == 0)
     }
 
+    /// Whether it stands for cached writes that the source may have lost. The copy may have some of those.
+    pub(super) fn is_unsynced_gap(&self) -> bool {
+        BatchHeader::parse(&self.bytes).is_some_and(|header| header.is_unsynced_gap())
+    }
+
     /// The producer id, if these are records of a transaction.
     pub(super) fn transaction(&self) -> Option<i64> {
         let header = BatchHeader::parse(&self.bytes)?;
@@ -97,7 +102,7 @@ pub(crate) fn gap(offsets: Range<u64>, is_compacted: bool) -> Result<Vec<Copied>
     Ok(batches.collect())
 }
 
-/// The batches with records of a response to a fetch at `from`, and the offset up to which it covers the log. Stops
+/// The batches with records and the unsynced gaps of a response to a fetch at `from`, and the offset up to which it covers the log. Stops
 /// before a batch that is cut off or unreadable. The latter is an error if it comes first.
 pub(crate) fn parse(mut records: Bytes, from: u64) -> Result<(Vec<Copied>, u64), Failure> {
     let (mut batches, mut end) = (Vec::new(), from);
@@ -166,7 +171,7 @@ fn convert(header: &BatchHeader, bytes: Bytes) -> Result<Option<(Bytes, i64)>, &
     const NO_RECORDS: &str = "its records cannot be decoded";
     let attributes = header.attributes;
     if header.record_count == 0 {
-        return Ok(None);
+        return Ok(header.is_unsynced_gap().then_some((bytes, -1)));
     }
     if attributes.compression().is_none() {
         return Err("its compression codec is unknown");
@@ -223,6 +228,8 @@ impl Pair {
 /// Compares the source's batches of some offsets with the local ones, which arrive in order.
 pub(crate) struct Comparison {
     source: VecDeque<Copied>,
+    /// The offsets of the source's unsynced gaps.
+    unsynced: Vec<Range<u64>>,
     /// The committed batches that were compared, in order.
     pub(super) pairs: Vec<Pair>,
     /// Whether either side may lack records that the other has.
@@ -231,7 +238,9 @@ pub(crate) struct Comparison {
 
 impl Comparison {
     pub(crate) fn new(source: Vec<Copied>, is_compacted: bool) -> Self {
+        let gaps = source.iter().filter(|batch| batch.is_unsynced_gap());
         Self {
+            unsynced: gaps.map(|gap| gap.offsets.clone()).collect(),
             source: source.into_iter().filter(|b| !b.is_empty()).collect(),
             pairs: Vec::new(),
             is_compacted,
@@ -251,6 +260,9 @@ impl Comparison {
         is_committed: Option<bool>,
     ) -> Result<(), Failure> {
         self.skip_to(offsets.start)?;
+        if self.unsynced.iter().any(|gap| gap.contains(&offsets.start)) {
+            return Ok(());
+        }
         let overlaps = |source: &mut Copied| source.offsets.start < offsets.end;
         let source = self.source.pop_front_if(overlaps);
         let is_same = match &source {

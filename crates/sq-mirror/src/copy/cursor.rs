@@ -190,7 +190,9 @@ impl Cursor {
             let len = lookahead.settle(&mut later, next, local.delete_retention_ms.is_none());
             next = cut(&mut later, len).unwrap_or(next);
         }
-        if known.last().is_some_and(|last| last.offsets.end > end) {
+        later.retain(|batch| !batch.is_unsynced_gap());
+        let overlaps = |last: &Copied| last.offsets.end > end && !last.is_unsynced_gap();
+        if known.last().is_some_and(overlaps) {
             return Err(Failure::Differs(end));
         }
         // The source has served `from`, so its log starts no later, whatever it reports.

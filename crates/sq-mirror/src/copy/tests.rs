@@ -5,7 +5,7 @@ use std::ops::Range;
 use bytes::Bytes;
 use proptest::prelude::*;
 use sq_protocol::batch::{
-    BatchBuilder, BatchHeader, Marker, Unpacked, assign, checksum, empty_batch,
+    BatchBuilder, BatchHeader, Marker, Unpacked, assign, checksum, empty_batch, unsynced_batch,
 };
 
 use super::batch::{Comparison, Copied, parse};
@@ -102,6 +102,23 @@ fn gaps_and_empty_batches_keep_the_offsets_contiguous() {
     assert_eq!(shape(&plan), "c10..12 12..15 c15..20 20..21 c21..31");
     assert_eq!((plan.next, plan.delete_before), (31, None));
     assert_eq!(plan.new[1].bytes, batches[0]);
+}
+
+#[test]
+fn a_copy_keeps_the_cached_writes_that_its_source_has_lost() {
+    let batches = [
+        unsynced_batch(4, 100, 1),
+        batch(104..105, "b"),
+        unsynced_batch(105, 100, 2),
+    ];
+    let plan = Cursor::new(10, 0, 0).plan_once(&answer(0..205, &batches), &local(0..10, None), 0);
+    let plan = plan.unwrap();
+    assert_eq!(shape(&plan), "c10..104 104..105 c105..205");
+    for (offsets, is_kept) in [(8..10, true), (3..4, false)] {
+        let mut comparison = Comparison::new(plan.known.clone(), false);
+        let checked = comparison.check(&offsets, &batch(offsets.clone(), "a"), None);
+        assert_eq!(checked.is_ok(), is_kept);
+    }
 }
 
 fn data(producer_id: i64, offset: u64) -> Bytes {

@@ -12,6 +12,7 @@ mod upgrade;
 
 use std::collections::BTreeMap;
 use std::ops::Range;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use sq_config::RemoteSettings;
@@ -146,6 +147,8 @@ struct Inner {
     remote: OnceLock<Arc<Remote>>,
     /// Whether topics are stored by name on a disk that ignores letter case.
     ignores_case: bool,
+    /// The standalone logs that were opened with a gap for cached writes.
+    possible_losses: AtomicU64,
 }
 
 impl<F: FileSystem> Clone for Metadata<F> {
@@ -178,6 +181,7 @@ impl<F: FileSystem> Metadata<F> {
                 registered: OnceCell::new(),
                 bucket: OnceLock::new(),
                 remote: OnceLock::new(),
+                possible_losses: AtomicU64::new(0),
             }),
         }
     }
@@ -196,9 +200,20 @@ impl<F: FileSystem> Metadata<F> {
                 registered: OnceCell::from(()),
                 bucket: OnceLock::new(),
                 remote: OnceLock::new(),
+                possible_losses: AtomicU64::new(0),
             }),
             backend: Arc::new(Backend::Clustered(cluster, OnceCell::new())),
         }
+    }
+
+    /// The standalone logs that have gone on since the start, although they may have lost cached writes.
+    #[doc(hidden)]
+    pub fn possible_losses(&self) -> u64 {
+        self.inner.possible_losses.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn count_possible_loss(&self) {
+        self.inner.possible_losses.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Whether topics of these names would have one directory.

@@ -8,6 +8,7 @@ use sq_protocol::batch::{BatchHeader, Marker};
 use sq_replication::Replicator;
 use sq_roll::RollRecord;
 use sq_sim::FileSystem;
+use sq_storage::wal::Caching;
 use sq_storage::{LogReader, Retention, TopicName, WalConfig};
 use tokio::sync::{Notify, watch};
 
@@ -121,6 +122,15 @@ impl<F: FileSystem> Partition<F> {
                 });
             }
             Backend::Replicated(p) => p.reconfigure(config),
+        }
+    }
+
+    /// Turns write caching on or off. Appends are synced from now on if it is off, and until the log is ready if it is on.
+    #[doc(hidden)]
+    pub fn set_caching(&self, caching: Option<Caching>) {
+        match &self.0 {
+            Backend::Local(p) => p.set_caching(caching),
+            Backend::Replicated(p) => p.set_sync_interval(caching.map(|c| c.interval)),
         }
     }
 
@@ -297,9 +307,19 @@ impl<F: FileSystem> Partition<F> {
         self.submit(batch).await?.committed().await
     }
 
-    /// Makes the committed records durable. Replicas sync before they acknowledge.
+    /// Makes the committed records durable.
     #[doc(hidden)]
     pub async fn sync(&self) -> Result<(), WriteError> {
+        match &self.0 {
+            Backend::Local(p) => Ok(p.sync().await?),
+            Backend::Replicated(p) => p.sync().await,
+        }
+    }
+
+    /// Like [`sync`](Self::sync), but does nothing in a cluster. Replicas never cache a transaction's batches, and
+    /// ignore the broker's sync interval.
+    #[doc(hidden)]
+    pub async fn sync_if_local(&self) -> Result<(), WriteError> {
         match &self.0 {
             Backend::Local(p) => Ok(p.sync().await?),
             Backend::Replicated(_) => Ok(()),
@@ -315,7 +335,7 @@ impl<F: FileSystem> Partition<F> {
             .await?
             .committed()
             .await?;
-        self.sync().await
+        self.sync_if_local().await
     }
 
     #[doc(hidden)]

@@ -4,6 +4,9 @@ use bytes::{BufMut, Bytes, BytesMut};
 
 use super::codec::Compression;
 
+/// The base and maximum timestamps that tell an [unsynced gap](BatchHeader::is_unsynced_gap).
+pub(super) const UNSYNCED_TIMESTAMPS: (i64, i64) = (-2, 0);
+
 /// The header size in bytes.
 pub const HEADER_LEN: usize = 61;
 
@@ -138,6 +141,12 @@ impl BatchHeader {
     #[doc(hidden)]
     pub fn is_loss(&self) -> bool {
         self.record_count == 0 && self.max_timestamp == -1
+    }
+
+    /// Whether the batch stands for cached writes that may be lost. No transaction had a part in those.
+    #[doc(hidden)]
+    pub fn is_unsynced_gap(&self) -> bool {
+        self.record_count == 0 && (self.base_timestamp, self.max_timestamp) == UNSYNCED_TIMESTAMPS
     }
 
     /// Whether the batch has a producer id.

@@ -35,7 +35,7 @@ pub use marker::{MARKER_LEN, Marker};
 pub use record::{
     RawRecord, Record, RecordError, RecordSummary, records, validate_records, verify,
 };
-pub use thin::{Thinned, Unpacked, compacted_batch, empty_batch};
+pub use thin::{Thinned, Unpacked, compacted_batch, empty_batch, unsynced_batch};
 pub use validate::{
     BatchError, check_timestamp, too_old, validate_in_transaction, validate_produced,
 };

@@ -96,6 +96,14 @@ pub fn compacted_batch(count: i32) -> Bytes {
     builder.finish()
 }
 
+/// Like [`empty_batch`], for [cached writes that may be lost](BatchHeader::is_unsynced_gap).
+pub fn unsynced_batch(base_offset: i64, count: i32, leader_epoch: i32) -> Bytes {
+    let mut builder = empty(base_offset, count, leader_epoch);
+    let header = builder.header_mut();
+    (header.base_timestamp, header.max_timestamp) = super::header::UNSYNCED_TIMESTAMPS;
+    builder.finish()
+}
+
 fn empty(base_offset: i64, count: i32, leader_epoch: i32) -> BatchBuilder {
     let mut builder = BatchBuilder::new();
     let header = builder.header_mut();

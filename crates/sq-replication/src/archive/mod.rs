@@ -88,6 +88,7 @@ impl ArchiveStore {
             entries,
             is_archive: true,
             is_only_copy: segment.replicas.len() == 1,
+            sync_interval_ms: None,
         };
         match &self.0 {
             Backend::Local(me, store) => Arc::clone(store)

@@ -2,6 +2,7 @@
 
 use std::error::Error;
 use std::fmt::Debug;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -20,12 +21,26 @@ pub struct LogConfig {
     pub replicas: ReplicaCount,
     /// Segment size and age, and the soft mark.
     pub roll: RollSettings,
+    /// If set, an entry is committed once every replica has written it, and is synced within this time.
+    #[doc(hidden)]
+    pub sync_interval: Option<Duration>,
 }
 
 impl LogConfig {
     /// Settings with these replica counts and roll rules.
     pub fn new(replicas: ReplicaCount, roll: RollSettings) -> Self {
-        Self { replicas, roll }
+        Self {
+            replicas,
+            roll,
+            sync_interval: None,
+        }
+    }
+
+    /// The sync interval of a segment with this many replicas. One that is down to one of several syncs every write.
+    pub(super) fn sync_interval_ms(&self, replicas: usize) -> Option<u32> {
+        let interval = self.sync_interval?;
+        (replicas > 1 || self.replicas.wanted == 1)
+            .then(|| interval.as_millis().try_into().unwrap_or(u32::MAX))
     }
 }
 
@@ -87,6 +102,18 @@ pub trait StateMachine: Debug + Send + Sync {
     #[doc(hidden)]
     fn gap(&self, _count: u32) -> Bytes {
         Bytes::new()
+    }
+
+    /// The same for offsets that can have held only entries that [may be cached](Self::may_cache).
+    #[doc(hidden)]
+    fn unsynced_gap(&self, count: u32) -> Bytes {
+        self.gap(count)
+    }
+
+    /// Whether a log that has a sync interval may commit the entry before it is synced.
+    #[doc(hidden)]
+    fn may_cache(&self, _entry: &Entry) -> bool {
+        true
     }
 }
 

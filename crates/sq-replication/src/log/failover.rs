@@ -110,6 +110,7 @@ async fn attempt(
         entries: tail,
         is_archive: false,
         is_only_copy: segment.replicas.len() == 1,
+        sync_interval_ms: None,
     };
     let prepared = context.write_all(&segment.replicas, key, &prepare);
     if base < next {

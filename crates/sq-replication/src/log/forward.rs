@@ -96,7 +96,10 @@ impl Forwarder {
                 true
             }
             // Only a leader acts on these.
-            Command::StoreSnapshot(_) | Command::Roll(_) | Command::Transfer(_) => true,
+            Command::StoreSnapshot(_)
+            | Command::Sync(_)
+            | Command::Roll(_)
+            | Command::Transfer(_) => true,
             Command::Append(_) | Command::StopForwarding | Command::TakeOver(_) => {
                 self.left_over = Some(command);
                 false

@@ -59,6 +59,7 @@ impl ReplicatedLog {
             segment_bytes: needs_files.then(|| self.config().roll.limits.cap_bytes),
             background: needs_files,
             is_for_next_epoch: true,
+            sync_interval_ms: self.config().sync_interval_ms(segment.replicas.len()),
             ..Prepare::default()
         });
         let key = SegmentKey::new(log.id, epoch.saturating_add(1), segment.id);

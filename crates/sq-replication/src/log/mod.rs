@@ -27,7 +27,7 @@ use tokio_util::sync::CancellationToken;
 use crate::context::Context;
 use crate::model::committed::CommittedLog;
 use crate::model::entry::Entry;
-use api::{AppendError, LogConfig, Role, StateMachine, Status};
+use api::{AppendError, LogConfig, LogError, Role, StateMachine, Status};
 use shared::{Command, Proposal, Shared, View};
 
 /// Uncommitted bytes of one partition. This bounds the tail that a failover copies.
@@ -51,7 +51,7 @@ pub struct ReplicatedLog {
 pub struct PendingAppend(oneshot::Receiver<Result<u64, AppendError>>);
 
 impl PendingAppend {
-    /// Returns the entry's offset once every replica has synced it and all entries before it.
+    /// Returns the entry's offset once every replica has stored it and all entries before it.
     ///
     /// # Errors
     /// [`AppendError`] says whether the entry can still commit.
@@ -97,6 +97,7 @@ impl ReplicatedLog {
             history: Mutex::new(history),
             handovers: Mutex::default(),
             has_forwarded_alone: false.into(),
+            has_cached: config.sync_interval.is_some().into(),
             written: Mutex::default(),
             summaries: Mutex::default(),
             recovery: Mutex::default(),
@@ -144,6 +145,20 @@ impl ReplicatedLog {
         PendingAppend(outcome)
     }
 
+    /// Makes the committed entries durable, if the log has cached any.
+    ///
+    /// # Errors
+    /// This broker has ceased to lead, or no replica could sync.
+    #[doc(hidden)]
+    pub async fn sync(&self) -> Result<(), LogError> {
+        if !self.shared.has_cached.load(Ordering::Acquire) {
+            return Ok(());
+        }
+        let (reply, outcome) = oneshot::channel();
+        self.send(Command::Sync(reply));
+        outcome.await.map_err(|_| LogError::NotLeader)?
+    }
+
     /// The current role and offsets. A leader that may have been replaced reports as a follower.
     pub fn status(&self) -> Status {
         let mut status = self.shared.status();
@@ -185,6 +200,8 @@ impl ReplicatedLog {
 
     /// Applies new settings. A new replication factor rolls the log and starts repair.
     pub fn reconfigure(&self, config: LogConfig) {
+        let caches = config.sync_interval.is_some();
+        self.shared.has_cached.fetch_or(caches, Ordering::AcqRel);
         *self.shared.config.lock() = config;
         self.shared.context.work.repair.add(self.shared.id);
         self.wake();

@@ -16,9 +16,8 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 
 use futures_util::future::join_all;
-use sq_meta::failover::Decision;
 use sq_meta::internal::PLACEMENT_LEVEL;
-use sq_meta::{BrokerId, Ends, Operation, Partition, SegmentId};
+use sq_meta::{BrokerId, Operation, Partition, SegmentId};
 use sq_roll::Start;
 use tokio::sync::oneshot;
 
@@ -140,8 +139,9 @@ pub(super) async fn run(log: &Shared, chain: &Partition, request: Request) -> Op
 /// Runs the failover that `chain` nominates this broker for, or else a recovery whose loss is accepted.
 pub(super) async fn fail_over(log: &Shared, chain: &Partition) -> Result<Start, ReplicaError> {
     let cluster = &log.context.cluster;
+    let is_cached = log.config.lock().sync_interval.is_some();
     let error = match failover::run(log, chain).await {
-        Err(error) if !log.context.unverified_by_broker().is_empty() => error,
+        Err(error) if is_cached || !log.context.unverified_by_broker().is_empty() => error,
         outcome => return outcome,
     };
     let answers = match Box::pin(survey(log, chain)).await {
@@ -154,7 +154,12 @@ pub(super) async fn fail_over(log: &Shared, chain: &Partition) -> Result<Start, 
     allowed.map_err(ReplicaError::Unavailable)?;
     let recovered = Box::pin(attempt(log, chain, answers)).await;
     let (start, skipped) = recovered.map_err(ReplicaError::unavailable)?;
-    tracing::error!(partition = %log.id, ?skipped, "every replica may have lost acknowledged records with its journal; the log goes on after the longest, and skips these offsets");
+    let topic = cluster
+        .applied()
+        .topic(log.id.topic)
+        .map(|t| t.name.to_string());
+    tracing::error!(topic, partition = %log.id, ?skipped, "every replica may have lost acknowledged records, with its journal or its cached writes; the log goes on after the longest, and skips these offsets");
+    cluster.count_incident(|counts| counts.possible_losses += 1);
     Ok(start)
 }
 
@@ -165,17 +170,7 @@ async fn attempt(
 ) -> Result<(Start, Vec<Range<u64>>), RecoveryError> {
     let plan = plan(log, chain, answers).await;
     let (base, next) = (plan.start, plan.next);
-    let decision = Decision {
-        ends: Ends {
-            active_end: base,
-            successor: None,
-        },
-        tail: base..base,
-        successor_from: None,
-        active_holders: Vec::new(),
-        successor_holders: Vec::new(),
-        damaged: Vec::new(),
-    };
+    let decision = plan.decision();
     failover::replay(log, &*log.machine, chain, &decision, &plan.snapshot).await?;
 
     let segment = failover::place(log)?;
@@ -193,6 +188,7 @@ async fn attempt(
             entries,
             is_archive: false,
             is_only_copy: segment.replicas.len() == 1,
+            sync_interval_ms: None,
         };
         log.context.append_all(&segment.replicas, key, append)
     };
@@ -313,7 +309,7 @@ async fn salvage<W: Future<Output = Result<(), ReplicaError>>>(
             };
             if first.offset > next {
                 // Leader epochs must not fall along the log.
-                write(gap(log, next..first.offset, first.leader_epoch)).await?;
+                write(gap(log, plan, next..first.offset, first.leader_epoch)).await?;
                 lost.push(next..first.offset);
             }
             next = newest.end();
@@ -321,19 +317,24 @@ async fn salvage<W: Future<Output = Result<(), ReplicaError>>>(
         }
     }
     // The new epoch tells a consumer that checks for truncation where the old records end.
-    write(gap(log, next..plan.next, epoch)).await?;
+    write(gap(log, plan, next..plan.next, epoch)).await?;
     lost.push(next..plan.next);
     Ok(lost)
 }
 
-fn gap(log: &Shared, offsets: Range<u64>, leader_epoch: u32) -> Vec<Entry> {
+fn gap(log: &Shared, plan: &Plan<'_>, offsets: Range<u64>, leader_epoch: u32) -> Vec<Entry> {
     let entry = |offset| {
         let count = u32::try_from(offsets.end - offset).map_or(MAX_GAP, |n| n.min(MAX_GAP));
+        let payload = if plan.is_unsynced(&offsets) {
+            log.machine.unsynced_gap(count)
+        } else {
+            log.machine.gap(count)
+        };
         Entry {
             offset,
             leader_epoch,
             append_time_ms: log.context.clock.wall_ms(),
-            ..Entry::new(log.machine.gap(count), count, -1)
+            ..Entry::new(payload, count, -1)
         }
     };
     let starts = offsets.clone().step_by(MAX_GAP as usize);

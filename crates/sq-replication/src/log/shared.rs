@@ -41,6 +41,8 @@ pub(super) struct Shared {
     pub(super) handovers: Mutex<VecDeque<Arc<RollRecord>>>,
     /// The last append was forwarded, and no other came shortly before it.
     pub(super) has_forwarded_alone: AtomicBool,
+    /// The log has had a sync interval since this process started.
+    pub(super) has_cached: AtomicBool,
     /// The bytes committed since this broker became the leader.
     pub(super) written: Mutex<Meter>,
     /// By first offset. Committed ranges never change.
@@ -101,6 +103,8 @@ pub(super) enum Command {
     Append(Proposal),
     /// Stores a state snapshot on the replicas of all open segments.
     StoreSnapshot(oneshot::Sender<Result<(), LogError>>),
+    /// Makes the committed entries durable on the replicas.
+    Sync(oneshot::Sender<Result<(), LogError>>),
     /// Ends this segment if it is the active one.
     Roll(u64),
     Transfer(BrokerId),

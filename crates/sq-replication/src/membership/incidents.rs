@@ -15,6 +15,8 @@ pub struct Incidents {
     pub resignations: u64,
     /// Handovers that it began, and that became failovers.
     pub handover_fallbacks: u64,
+    /// Partitions that it brought back although every replica may have lost acknowledged records.
+    pub possible_losses: u64,
     /// Sessions that ended for lack of a controller.
     pub session_expirations: u64,
     /// How often it stalled.

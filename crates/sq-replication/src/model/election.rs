@@ -46,6 +46,7 @@ impl Ballot {
             if segment != active.segment.id.0
                 || active.segment.replicas.len() > 1
                 || extent.base.is_some()
+                || extent.is_unverified
             {
                 return;
             }

@@ -12,7 +12,10 @@ use super::segment::SegmentKey;
 pub(crate) struct Request {
     #[prost(message, required, tag = "1")]
     pub(crate) key: SegmentKey,
-    #[prost(oneof = "Call", tags = "2, 3, 4, 5, 6, 7, 12, 13, 14, 15, 16, 17, 18")]
+    #[prost(
+        oneof = "Call",
+        tags = "2, 3, 4, 5, 6, 7, 12, 13, 14, 15, 16, 17, 18, 19"
+    )]
     pub(crate) call: Option<Call>,
     // Tags 8 to 11, and 32 and above, belong to the peer services.
 }
@@ -54,6 +57,10 @@ pub(crate) enum Call {
     /// Asks how many of the partitions that the broker leads have yet to roll off the caller, which is stopping.
     #[prost(message, tag = "18")]
     Dependents(()),
+    /// Makes the entries durable that the replica has acknowledged from the page cache.
+    /// It needs [`Feature::WriteCaching`](sq_meta::internal::Feature::WriteCaching).
+    #[prost(message, tag = "19")]
+    Sync(()),
 }
 
 impl Call {
@@ -61,7 +68,7 @@ impl Call {
     pub(crate) fn is_for_store(&self) -> bool {
         matches!(
             self,
-            Self::Prepare(_) | Self::Append(_) | Self::Fence(_) | Self::Read(_)
+            Self::Prepare(_) | Self::Append(_) | Self::Fence(_) | Self::Read(_) | Self::Sync(())
         )
     }
 
@@ -106,6 +113,9 @@ pub(crate) struct Prepare {
     /// The segment is for a handover. Its epoch has not begun, so the leader of the one before is not fenced.
     #[prost(bool, tag = "6")]
     pub(crate) is_for_next_epoch: bool,
+    /// Set if the segment will have [cached appends](Append::sync_interval_ms).
+    #[prost(uint32, optional, tag = "7")]
+    pub(crate) sync_interval_ms: Option<u32>,
 }
 
 /// Appends and syncs entries. Without entries it only advances the high watermark.
@@ -126,6 +136,9 @@ pub(crate) struct Append {
     /// The segment has no other replica. It is never staged, since nothing could repair it.
     #[prost(bool, tag = "6")]
     pub(crate) is_only_copy: bool,
+    /// If set, the replica may answer once it has written the entries, and syncs them within this time.
+    #[prost(uint32, optional, tag = "7")]
+    pub(crate) sync_interval_ms: Option<u32>,
 }
 
 impl Append {
@@ -260,6 +273,10 @@ pub(crate) struct Report {
 
 /// The offsets that a replica holds.
 #[derive(Clone, Copy, PartialEq, Message)]
+#[expect(
+    clippy::struct_excessive_bools,
+    reason = "each was added for newer brokers only"
+)]
 pub(crate) struct Extent {
     /// `None` if the replica has no entry.
     #[prost(uint64, optional, tag = "1")]
@@ -275,9 +292,12 @@ pub(crate) struct Extent {
     /// The running process wrote the replica, so it has lost no acknowledged entry.
     #[prost(bool, tag = "5")]
     pub(crate) is_exact: bool,
-    /// Its broker has accepted a loss, so it may have had entries after `end`. Implies `damaged`.
+    /// Its broker or its topic has accepted a loss, so it may have had entries after `end`. Implies `damaged`.
     #[prost(bool, tag = "6")]
     pub(crate) is_unverified: bool,
+    /// It is unverified only because it cached writes, which bounds what it may lack.
+    #[prost(bool, tag = "7")]
+    pub(crate) lacks_only_unsynced: bool,
 }
 
 impl Extent {
@@ -292,6 +312,15 @@ impl Extent {
             damaged: true,
             is_exact: false,
             is_unverified: true,
+            lacks_only_unsynced: false,
+        }
+    }
+
+    /// The same for a replica that may have lost the entries that it had yet to sync.
+    pub(crate) fn into_unsynced(self) -> Self {
+        Self {
+            lacks_only_unsynced: !self.damaged,
+            ..self.into_unverified(None)
         }
     }
 

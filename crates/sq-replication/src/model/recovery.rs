@@ -3,7 +3,9 @@
 use std::collections::BTreeSet;
 use std::ops::Range;
 
-use sq_meta::{BrokerId, Partition, Segment};
+use sq_meta::failover::Decision;
+use sq_meta::{BrokerId, Ends, Kept, Partition, Segment};
+use sq_storage::wal::MAX_UNSYNCED_OFFSETS;
 
 use super::entry::StateSnapshot;
 use super::messages::{Extent, ReplicaError, Response};
@@ -27,7 +29,7 @@ pub(crate) fn silent_brokers(answers: &[Answer]) -> BTreeSet<BrokerId> {
     answers.iter().filter(is_silent).map(|a| a.broker).collect()
 }
 
-/// Whether each open segment without an intact replica has only unverified ones. Their brokers have
+/// Whether each open segment without an intact replica has only unverified ones. Their brokers or their topic have
 /// accepted the loss, so a recovery needs no further consent.
 pub(crate) fn is_loss_accepted(chain: &Partition, answers: &[Answer]) -> bool {
     let mut is_any_lost = false;
@@ -47,7 +49,7 @@ pub(crate) fn is_loss_accepted(chain: &Partition, answers: &[Answer]) -> bool {
 
 #[derive(Debug)]
 pub(crate) struct Plan<'a> {
-    /// The active segment is sealed here, and the new one starts.
+    /// The open segments are sealed here, and the new one starts.
     pub(crate) start: u64,
     /// The newest state snapshot that describes no lost record.
     pub(crate) snapshot: StateSnapshot,
@@ -55,6 +57,8 @@ pub(crate) struct Plan<'a> {
     pub(crate) remains: Vec<(&'a Segment, Range<u64>)>,
     /// The offset of the next append.
     pub(crate) next: u64,
+    /// Each open segment has a replica that lacks nothing but entries that it had yet to sync.
+    is_bounded: bool,
 }
 
 impl<'a> Plan<'a> {
@@ -81,13 +85,26 @@ impl<'a> Plan<'a> {
         let committed = active
             .iter()
             .map(|e| e.high_watermark.min(e.end_offset(first.start)));
-        let start = committed.fold(first.start, u64::max).min(first.end);
+        let mut start = committed.fold(first.start, u64::max).min(first.end);
+        let snapshots = || responses().flat_map(|response| &response.snapshot);
+        let is_bounded = chain.open_segments().all(|segment| {
+            let is_sound = |e: &Extent| !e.damaged || e.lacks_only_unsynced;
+            extents(segment).iter().any(is_sound)
+        });
+        if is_bounded {
+            // A snapshot is stored after the sync of its entries, which may not tell that they were committed.
+            let next = second.iter().find(|(_, next)| next.start == first.end);
+            let end = next.map_or(first.end, |(_, next)| next.end);
+            let offsets = snapshots().map(|snapshot| snapshot.offset);
+            start = offsets
+                .filter(|offset| *offset <= end)
+                .fold(start, u64::max);
+        }
         let remains: Vec<_> = [(&chain.active.segment, first)]
             .into_iter()
             .chain(second)
             .collect();
 
-        let snapshots = || responses().flat_map(|response| &response.snapshot);
         let known = snapshots()
             .map(|snapshot| snapshot.offset)
             .chain(responses().filter_map(|r| Some(r.extent?.high_watermark)))
@@ -100,7 +117,38 @@ impl<'a> Plan<'a> {
             start,
             snapshot: snapshot.cloned().unwrap_or_default(),
             remains,
-            next: known.saturating_add(SKIPPED_OFFSETS),
+            next: known.saturating_add(if is_bounded {
+                MAX_UNSYNCED_OFFSETS
+            } else {
+                SKIPPED_OFFSETS
+            }),
+            is_bounded,
         }
+    }
+
+    /// The plan as a failover that keeps no tail.
+    pub(crate) fn decision(&self) -> Decision {
+        let (end, successor) = (self.start, self.remains.get(1));
+        let base = successor.map(|(_, offsets)| offsets.start);
+        let base = base.filter(|base| *base < end);
+        Decision {
+            ends: Ends {
+                active_end: base.unwrap_or(end),
+                successor: base.map(|base| Kept { base, end }),
+            },
+            tail: end..end,
+            successor_from: base,
+            active_holders: Vec::new(),
+            successor_holders: Vec::new(),
+            damaged: Vec::new(),
+        }
+    }
+
+    /// Whether a gap can stand only for entries that were not synced, and not for damage.
+    pub(crate) fn is_unsynced(&self, gap: &Range<u64>) -> bool {
+        let held = || self.remains.iter().map(|(_, offsets)| offsets);
+        self.is_bounded
+            && held().any(|held| held.end == gap.start)
+            && (gap.end == self.next || held().any(|held| held.start == gap.end))
     }
 }

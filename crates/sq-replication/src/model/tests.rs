@@ -1,4 +1,5 @@
 mod balance;
+mod caching;
 mod leaders;
 mod placement;
 mod room;

@@ -7,10 +7,12 @@ use std::sync::Arc;
 use sq_sim::{Clock, DirEntry, EntryKind, FileSystem};
 use sq_storage::wal::manifest::MANIFEST_NAME;
 use sq_storage::wal::segment::{SEGMENT_HEADER_LEN, SegmentName};
+use sq_storage::wal::{CACHED_MARK, WriteBack};
 use sq_storage::{
     Batch, MaintenanceMode, Reserve, Rotation, Spares, SyncPolicy, TailCache, TopicName, WalConfig,
     WalWriter,
 };
+use tokio::runtime::Handle;
 
 use super::burst::Burst;
 use super::pace::Pace;
@@ -28,6 +30,8 @@ const INCOMPLETE: &str = "@incomplete";
 const DELETING: &str = "@deleting";
 /// The most zeros ahead of a shared log. They keep its syncs from waiting for the file system's journal.
 const SHARED_ZEROS_BYTES: u64 = 512 << 10;
+/// The default limit on the unsynced bytes of all replicas.
+pub(crate) const CACHED_BYTES: u64 = 64 << 20;
 
 #[derive(Debug)]
 pub(super) struct Disk<F: FileSystem> {
@@ -41,12 +45,13 @@ pub(super) struct Disk<F: FileSystem> {
     pub(super) pace: Pace,
     pub(super) turns: Turns,
     pub(super) work: Arc<Work>,
+    pub(super) write_back: WriteBack,
 }
 
 impl<F: FileSystem> Disk<F> {
     pub(super) fn new(fs: Arc<F>, clock: Arc<dyn Clock>, config: WalConfig) -> Self {
         let config = WalConfig {
-            // A failover trusts any one replica, so none may acknowledge before it syncs.
+            // A failover trusts any one replica, unless that says that it has cached writes.
             sync: SyncPolicy::Always,
             rotation: Rotation::External,
             maintenance: MaintenanceMode::Inline,
@@ -54,6 +59,7 @@ impl<F: FileSystem> Disk<F> {
             ..config
         };
         Self {
+            write_back: WriteBack::new(Arc::clone(&clock), Handle::current(), CACHED_BYTES),
             burst: Burst::new(Arc::clone(&clock)),
             pace: Pace::new(Arc::clone(&clock)),
             fs,
@@ -169,6 +175,21 @@ impl<F: FileSystem> Disk<F> {
     pub(super) async fn is_marked_incomplete(&self, key: SegmentKey) -> io::Result<bool> {
         let entries = self.list(&self.path(&key.to_string())).await?;
         Ok(entries.iter().any(|entry| entry.name == INCOMPLETE))
+    }
+
+    /// Whether a replica that is not open for appends may lack entries that it had yet to sync.
+    pub(super) async fn is_marked_cached(&self, key: SegmentKey) -> io::Result<bool> {
+        let entries = self.list(&self.path(&key.to_string()).join("0")).await?;
+        Ok(entries.iter().any(|entry| entry.name == CACHED_MARK))
+    }
+
+    /// A mark that a crash brings back only causes another verification.
+    pub(super) async fn remove_cached_mark(&self, key: SegmentKey) -> io::Result<()> {
+        let path = self.path(&key.to_string()).join("0").join(CACHED_MARK);
+        match self.fs.remove_file(&path).await {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+            removed => removed,
+        }
     }
 
     /// Whether a replica has a segment file and no marker, even after a power loss.

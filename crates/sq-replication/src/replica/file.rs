@@ -9,6 +9,7 @@ use parking_lot::Mutex;
 use sq_sim::{FileSystem, Instant};
 use sq_storage::frame::FRAME_HEADER_LEN;
 use sq_storage::scheduler::IoClass;
+use sq_storage::wal::{CachedFile, Caching};
 use sq_storage::{Batch, LogReader, ReadError, WalWriter};
 
 use super::disk::{Disk, append_all};
@@ -38,6 +39,8 @@ pub(super) struct Replica<F: FileSystem> {
     /// Its files were written in one piece, so the first reader opens them.
     is_written_whole: AtomicBool,
     reader: OnceLock<LogReader<F>>,
+    /// Set from the start of write caching until everything is durable and the file is closed.
+    cached: Mutex<Option<Arc<CachedFile>>>,
     /// When this process last began a write.
     pub(super) appended_at: Mutex<Option<Instant>>,
     /// Set by a failed read or scrub.
@@ -52,6 +55,10 @@ struct Queue {
     batches: Vec<Batch>,
     is_archive: bool,
     may_stage: bool,
+    /// Set once the leader has allowed write caching.
+    sync_interval_ms: Option<u32>,
+    /// Whether any of `batches` must not be cached.
+    needs_sync: bool,
 }
 
 #[derive(Debug)]
@@ -111,6 +118,7 @@ impl<F: FileSystem> Replica<F> {
             unstaging: Unstaging::NotBegun.into(),
             is_written_whole: AtomicBool::new(false),
             reader: OnceLock::new(),
+            cached: Mutex::default(),
             appended_at: Mutex::default(),
             damaged: AtomicBool::new(false),
             size: Size::new(totals),
@@ -124,6 +132,8 @@ impl<F: FileSystem> Replica<F> {
             batches,
             is_archive,
             may_stage,
+            sync_interval_ms,
+            needs_sync,
         } = &mut *self.queue.lock();
         *is_archive = append.is_archive;
         *may_stage = !append.is_archive && !append.is_only_copy;
@@ -135,11 +145,19 @@ impl<F: FileSystem> Replica<F> {
             }
             accepted.end = entry.end();
             batches.push(envelope::encode(entry, append.high_watermark));
+            *sync_interval_ms = append.sync_interval_ms.or(*sync_interval_ms);
+            *needs_sync |= append.sync_interval_ms.is_none();
         }
         Ok(accepted.end.saturating_sub(append.base))
     }
 
-    /// Makes the first `records` records durable. Awaits `permit` only if it must create the files.
+    /// Has the next [`flush`](Self::flush) get ready for cached appends.
+    pub(super) fn expect_caching(&self, sync_interval_ms: Option<u32>) {
+        let queue = &mut *self.queue.lock();
+        queue.sync_interval_ms = queue.sync_interval_ms.or(sync_interval_ms);
+    }
+
+    /// Writes the first `records` records, and syncs them unless they may be cached. Awaits `permit` only if it must create the files.
     pub(super) async fn flush<P: Future<Output: Send>>(
         &self,
         store: &Store<F>,
@@ -154,7 +172,12 @@ impl<F: FileSystem> Replica<F> {
         if !self.recovered && synced.or(staged) >= Some(records) {
             return Ok(());
         }
-        let batches = std::mem::take(&mut self.queue.lock().batches);
+        let (batches, needs_sync, sync_interval_ms) = {
+            let queue = &mut *self.queue.lock();
+            let needs_sync = std::mem::take(&mut queue.needs_sync);
+            let batches = std::mem::take(&mut queue.batches);
+            (batches, needs_sync, queue.sync_interval_ms)
+        };
         if writer.state != WriterState::Open {
             return Err(ReplicaError::Closed(()));
         }
@@ -171,6 +194,11 @@ impl<F: FileSystem> Replica<F> {
         }
         *self.appended_at.lock() = Some(disk.clock.now());
         if let Some(wal) = &mut writer.wal {
+            let interval = sync_interval_ms.map(|ms| Duration::from_millis(ms.into()));
+            if let Some(interval) = interval.filter(|_| interval != wal.caching_interval()) {
+                Box::pin(self.start_caching(disk, wal, interval)).await?;
+            }
+            wal.suspend_caching(needs_sync);
             append_all(wal, &batches).await?;
             if !batches.is_empty() {
                 self.await_marker(disk, writer);
@@ -182,6 +210,45 @@ impl<F: FileSystem> Replica<F> {
         self.size.appended(bytes as u64);
         writer.state = WriterState::Open;
         Ok(())
+    }
+
+    async fn start_caching(
+        &self,
+        disk: &Disk<F>,
+        wal: &mut WalWriter<F>,
+        interval: Duration,
+    ) -> Result<(), ReplicaError> {
+        let caching = Caching {
+            write_back: disk.write_back.clone(),
+            interval,
+        };
+        wal.start_caching(caching).await?;
+        let file = wal.cached_file().ok_or(ReplicaError::Closed(()))?;
+        *self.cached.lock() = Some(Arc::clone(file));
+        Ok(())
+    }
+
+    pub(super) fn is_cached(&self) -> bool {
+        self.cached.lock().is_some()
+    }
+
+    /// Makes the entries durable that this process has acknowledged. Appends go on meanwhile.
+    pub(super) async fn sync(&self, disk: &Disk<F>) -> Result<(), ReplicaError> {
+        let Some(file) = self.cached.lock().clone() else {
+            return Ok(());
+        };
+        let synced = file.sync().await;
+        self.check_cached(disk);
+        Ok(synced?)
+    }
+
+    /// Has repair replace a replica whose write-back has failed. Returns whether it has.
+    pub(super) fn check_cached(&self, disk: &Disk<F>) -> bool {
+        let has_failed = self.cached.lock().as_ref().is_some_and(|f| f.has_failed());
+        if has_failed && self.set_damaged(disk) {
+            tracing::error!(segment = %self.key, "cannot sync cached writes; the replica will be repaired from a peer, if it has one");
+        }
+        has_failed
     }
 
     /// Makes the batches durable in the staging log, or returns `false` if they need the replica's files.
@@ -325,6 +392,16 @@ impl<F: FileSystem> Replica<F> {
         writer.idle_checks = Some(writer.idle_checks.unwrap_or(0) + 1);
         if writer.idle_checks < Some(IDLE_CHECKS_BEFORE_MARKER) {
             return Ok(());
+        }
+        if let Some(wal) = writer.wal.as_mut().filter(|_| self.is_cached()) {
+            wal.catch_up();
+            if self.check_cached(disk) {
+                // Frees the room of its frames.
+                let _ = wal.sync().await;
+            } else if wal.unsynced_since().is_some() {
+                writer.idle_checks = Some(0);
+                return Ok(());
+            }
         }
         writer.idle_checks = None;
         disk.work.appended.lock().remove(&self.key);
@@ -508,6 +585,7 @@ impl<F: FileSystem> Replica<F> {
         if let Some(mut wal) = writer.wal.take() {
             wal.close_active_segment().await?;
             wal.close().await?;
+            *self.cached.lock() = None;
             self.size.set(self.bytes().unwrap_or(0));
         }
         Ok(())
@@ -524,6 +602,18 @@ impl<F: FileSystem> Replica<F> {
         if let Some(wal) = writer.wal.take() {
             wal.abandon().await;
         }
+    }
+
+    /// Ends appends, syncs the cached ones, and records that the replica lacks none.
+    pub(super) async fn stop_caching(&self) -> Result<(), ReplicaError> {
+        let writer = &mut *self.writer.lock().await;
+        if writer.state != WriterState::Abandoned {
+            writer.state = WriterState::Closed;
+        }
+        if let Some(wal) = &mut writer.wal {
+            wal.stop_caching().await?;
+        }
+        Ok(())
     }
 }
 

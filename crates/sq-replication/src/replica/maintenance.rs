@@ -8,9 +8,10 @@ use std::time::Duration;
 
 use futures_util::{StreamExt, TryStreamExt, stream};
 use sq_meta::{PartitionId, SegmentId};
-use sq_sim::FileSystem;
+use sq_sim::{DirEntry, FileSystem};
 use sq_storage::Scrub;
 use sq_storage::scheduler::IoClass;
+use sq_storage::wal::CACHED_MARK;
 use sq_storage::wal::segment::SEGMENT_HEADER_LEN;
 
 use super::Store;
@@ -29,6 +30,11 @@ const SMALL_BYTES: u64 = 1 << 20;
 const SEALING_ROUND: Duration = Duration::from_secs(1);
 /// A stopping broker begins no seal after this long.
 const SEALING_AT_STOP: Duration = Duration::from_secs(4);
+
+fn segment_bytes(files: &[DirEntry]) -> u64 {
+    let is_segment = |file: &&DirEntry| file.name.as_encoded_bytes().ends_with(b".wal");
+    files.iter().filter(is_segment).map(|file| file.len).sum()
+}
 
 impl<F: FileSystem> Store<F> {
     /// Every replica that exists here or is recorded in the catalog.
@@ -66,10 +72,7 @@ impl<F: FileSystem> Store<F> {
                 let staged = replica.staged(self, |s| (s.file_bytes(), s.is_damaged));
                 let (bytes, is_damaged) = match staged {
                     Some(staged) => staged,
-                    None => (
-                        self.size_on_disk(key).await?,
-                        self.disk.is_marked_incomplete(key).await?,
-                    ),
+                    None => self.inspect_files(key).await?,
                 };
                 replica.size.set(bytes);
                 if is_damaged || bytes < SEGMENT_HEADER_LEN as u64 {
@@ -81,6 +84,16 @@ impl<F: FileSystem> Store<F> {
         let keys = stream::iter(self.keys()).map(Ok);
         keys.try_for_each_concurrent(CONCURRENT_VISITS, measure)
             .await
+    }
+
+    /// Notes a mark of write caching. Returns the replica's size, and whether it is incomplete.
+    async fn inspect_files(&self, key: SegmentKey) -> io::Result<(u64, bool)> {
+        let files = self.files(key).await?;
+        if files.iter().any(|file| file.name == CACHED_MARK) {
+            self.note_cached(key);
+        }
+        let is_incomplete = self.disk.is_marked_incomplete(key).await?;
+        Ok((segment_bytes(&files), is_incomplete))
     }
 
     /// Whether the replica is known to be damaged; `None` if there is no replica.
@@ -140,10 +153,12 @@ impl<F: FileSystem> Store<F> {
     }
 
     pub(super) async fn size_on_disk(&self, key: SegmentKey) -> io::Result<u64> {
+        Ok(segment_bytes(&self.files(key).await?))
+    }
+
+    async fn files(&self, key: SegmentKey) -> io::Result<Vec<DirEntry>> {
         let dir = self.disk.path(&key.to_string()).join("0");
-        let entries = self.disk.list(&dir).await?.into_iter();
-        let files = entries.filter(|entry| entry.name.as_encoded_bytes().ends_with(b".wal"));
-        Ok(files.map(|entry| entry.len).sum())
+        self.disk.list(&dir).await
     }
 
     /// Writes a sync marker to each replica whose appends have paused. Call it once a second.
@@ -177,6 +192,7 @@ impl<F: FileSystem> Store<F> {
                 && let Err(error) = IoClass::Files.scope(replica.seal()).await
             {
                 tracing::warn!(segment = %key, %error, "cannot close replica; the next start will recover it");
+                replica.check_cached(&self.disk);
             }
         };
         stream::iter(keys)
@@ -217,6 +233,7 @@ impl<F: FileSystem> Store<F> {
     /// Releases all files. A backlog of seals or of staged replicas is left to the next start,
     /// since its records are synced.
     pub(crate) async fn close(self: &Arc<Self>) {
+        self.stop_caching().await;
         let until = self.disk.clock.now() + SEALING_AT_STOP;
         let mut open = self.keys();
         open.retain(|key| self.is_open(*key));
@@ -243,6 +260,20 @@ impl<F: FileSystem> Store<F> {
         for replica in open.into_iter().filter_map(|key| self.get(key)) {
             replica.abandon().await;
         }
+    }
+
+    /// It has no time limit, because a replica that keeps its mark reports a possible loss.
+    async fn stop_caching(&self) {
+        let stop = |key| async move {
+            if let Some(replica) = self.get(key).filter(|replica| replica.is_cached())
+                && let Err(error) = replica.stop_caching().await
+            {
+                tracing::error!(segment = %key, %error, "cannot sync cached writes; the replica will be unverified after the next start");
+            }
+        };
+        stream::iter(self.keys())
+            .for_each_concurrent(CONCURRENT_SEALS, stop)
+            .await;
     }
 
     /// Deletes a replica. `backlog` is the number of replicas waiting for deletion.

@@ -6,10 +6,11 @@
 //! 1. Check the fence, which refuses a leader of an older epoch.
 //! 2. Queue the entries in call order. They must continue the replica without a gap.
 //! 3. Write and sync everything queued, as one group commit. A replica that was not prepared uses
-//!    the [staging log](staging), and gets its files later.
+//!    the [staging log](staging), and gets its files later. If the leader allows it, the sync is left
+//!    to the write-back, or to a `Sync` call.
 //! 4. Check the fence again, then respond.
 //!
-//! `Fence` raises the fence first, then reports the synced offsets and the newest state snapshot.
+//! `Fence` raises the fence first, then syncs and reports the offsets and the newest state snapshot.
 //! A replica takes no more appends after a failed write or a restart.
 //!
 //! Invariant: the answer to a `Fence` covers every append of an older epoch that the replica
@@ -59,17 +60,20 @@ use sq_sim::task::{Caught, isolate};
 use sq_sim::{Clock, FileSystem, create_dir_durably};
 use sq_storage::WalConfig;
 use sq_storage::scheduler::IoClass;
+use sq_storage::wal::WriteBack;
 use tokio::sync::{Notify, Semaphore};
 
 use crate::model::leadership::partitions;
 use crate::model::messages::{Append, Call, Extent, Prepare, Read, ReplicaError, Response};
 use crate::model::segment::SegmentKey;
 use catalog::{Catalog, Record};
+pub(crate) use disk::CACHED_BYTES;
 use disk::Disk;
 use fence::Fence;
 use file::{Replica, missing};
 use staging::{Staging, StagingLimits};
 use turns::{Turn, Turns};
+use unverified::Doubt;
 
 /// Replicas recovered at once during failovers.
 const CONCURRENT_RECOVERIES: usize = 16;
@@ -253,6 +257,7 @@ impl<F: FileSystem> Store<F> {
                     .then(|| self.disk.preparations.acquire(leader)),
             );
             let replica = self.get_or_add(key);
+            replica.expect_caching(prepare.sync_interval_ms);
             let created = replica.flush(&self, || permit, 0, bytes).await;
             release_if_full(&self.disk.config, &created).await;
             created?;
@@ -289,14 +294,22 @@ impl<F: FileSystem> Store<F> {
         let _permit = self.recoveries.acquire().await;
         // Read first, because a first append may complete meanwhile.
         let was_created = self.was_created(key);
-        let unverified = self.unverified.lock().get(&key).copied();
-        let extent = match self.get(key) {
+        let doubt = self.unverified.lock().get(&key).copied();
+        let replica = self.get(key);
+        let mut extent = match &replica {
             Some(replica) => with_reserve(&self.disk.config, || replica.extent(&self)).await?,
             None => Extent::default(),
         };
         // A lost replica that answered as empty would shorten the log.
         if extent.base.is_none() && was_created && self.size_on_disk(key).await? == 0 {
             return Err(missing(key));
+        }
+        if let Some(Doubt::LostJournal { active_base }) = doubt {
+            extent = extent.into_unverified(active_base);
+        } else if let Some(replica) = replica
+            && self.may_lack_unsynced(key, &replica).await?
+        {
+            extent = extent.into_unsynced();
         }
         let snapshot = self
             .catalog
@@ -306,10 +319,41 @@ impl<F: FileSystem> Store<F> {
             .get(&key.partition())
             .map(|(_, snapshot)| snapshot.clone());
         Ok(Response {
-            extent: Some(unverified.map_or(extent, |base| extent.into_unverified(base))),
+            extent: Some(extent),
             snapshot,
             ..Response::default()
         })
+    }
+
+    /// The election may seal a segment at any offset that a replica has reported, so this syncs those.
+    async fn may_lack_unsynced(
+        &self,
+        key: SegmentKey,
+        replica: &Replica<F>,
+    ) -> Result<bool, ReplicaError> {
+        #[cfg(feature = "mutants")]
+        if crate::mutants::Mutant::TrustCachedReplica.is_planted() {
+            return Ok(false);
+        }
+        if replica.recovered {
+            return Ok(self.disk.is_marked_cached(key).await?);
+        }
+        Ok(replica.sync(&self.disk).await.is_err())
+    }
+
+    /// A replica from before a restart cannot vouch for its entries.
+    async fn sync(self: Arc<Self>, key: SegmentKey) -> Result<Response, ReplicaError> {
+        let replica = self.get(key).filter(|replica| !replica.recovered);
+        let replica = replica.ok_or(ReplicaError::Closed(()))?;
+        replica.sync(&self.disk).await.map(|()| Response::default())
+    }
+
+    pub(crate) fn set_write_back(&mut self, write_back: WriteBack) {
+        self.disk.write_back = write_back;
+    }
+
+    pub(crate) fn unsynced_bytes(&self) -> u64 {
+        self.disk.write_back.unsynced_bytes()
     }
 
     async fn read(self: Arc<Self>, key: SegmentKey, read: Read) -> Result<Response, ReplicaError> {
@@ -376,6 +420,7 @@ impl<F: FileSystem> Replicas for Store<F> {
             Call::Read(read) => {
                 Box::pin(IoClass::from_number(read.class).scope(self.read(key, read)))
             }
+            Call::Sync(()) => Box::pin(self.sync(key)),
             _ => Box::pin(async { Ok(Response::default()) }),
         }
     }

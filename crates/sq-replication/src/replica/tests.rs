@@ -17,6 +17,7 @@ fn first_append() -> Call {
     Call::Append(Append {
         is_archive: false,
         is_only_copy: false,
+        sync_interval_ms: None,
         base: 0,
         high_watermark: 0,
         segment_bytes: 1 << 16,
@@ -203,6 +204,7 @@ async fn a_shortened_replica_does_not_answer_a_fence_as_intact() {
                 entries: entries(offset..offset + 1),
                 is_archive: false,
                 is_only_copy: false,
+                sync_interval_ms: None,
             };
             store
                 .clone()

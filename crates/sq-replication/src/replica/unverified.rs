@@ -1,4 +1,5 @@
-//! Replicas that may lack acknowledged entries, because their broker gave up its journal.
+//! Replicas that may lack acknowledged entries, because their broker gave up its journal or did not stop cleanly
+//! while they cached writes. One of the second kind has a mark in its own directory, and begins at step 3.
 //!
 //! 1. Before the loss, the **broker** durably sets a *mark* with a random id.
 //! 2. While that exists, the **store** counts each replica that it finds at a start as *unverified*,
@@ -23,8 +24,15 @@ use super::{Store, with_reserve};
 use crate::model::messages::ReplicaError;
 use crate::model::segment::SegmentKey;
 
-/// Each with its segment's base, if that was active at the start.
-pub(super) type Unverified = BTreeMap<SegmentKey, Option<u64>>;
+pub(super) type Unverified = BTreeMap<SegmentKey, Doubt>;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Doubt {
+    /// With the segment's base, if that was active at the start.
+    LostJournal { active_base: Option<u64> },
+    /// Only its tail can be missing.
+    Cached,
+}
 
 impl<F: FileSystem> Store<F> {
     /// Applies the broker's mark. Call it before the store serves anything.
@@ -37,7 +45,24 @@ impl<F: FileSystem> Store<F> {
             let active = &state.partition(key.partition())?.active;
             (active.segment.id.0 == key.id).then_some(active.base)
         };
-        *self.unverified.lock() = keys.into_iter().map(|key| (key, base(key))).collect_map();
+        let doubt = |key| {
+            let active_base = base(key);
+            (key, Doubt::LostJournal { active_base })
+        };
+        *self.unverified.lock() = keys.into_iter().map(doubt).collect_map();
+    }
+
+    /// Counts a replica that was found with the mark of write caching, unless it has been deleted since.
+    pub(super) fn note_cached(&self, key: SegmentKey) {
+        let mut unverified = self.unverified.lock();
+        if self.get(key).is_some() {
+            unverified.entry(key).or_insert(Doubt::Cached);
+        }
+    }
+
+    /// Whether reading a replica's last entry verifies it.
+    pub(crate) fn may_lack_only_tail(&self, key: SegmentKey) -> bool {
+        self.unverified.lock().get(&key) == Some(&Doubt::Cached)
     }
 
     pub(crate) fn is_unverified(&self, key: SegmentKey) -> bool {
@@ -58,7 +83,10 @@ impl<F: FileSystem> Store<F> {
 
     /// Durably records that a replica has all of its sealed segment.
     pub(crate) async fn set_verified(&self, key: SegmentKey) -> Result<(), ReplicaError> {
-        with_reserve(&self.disk.config, || self.catalog.add_verified(key)).await?;
+        if !self.may_lack_only_tail(key) {
+            with_reserve(&self.disk.config, || self.catalog.add_verified(key)).await?;
+        }
+        self.disk.remove_cached_mark(key).await?;
         self.unmark(key);
         Ok(())
     }

@@ -28,6 +28,7 @@ use bytes::Bytes;
 use sq_meta::{BrokerId, PartitionId, Segment, TopicId};
 use sq_roll::Node;
 use sq_sim::{Clock, FileSystem};
+use sq_storage::wal::WriteBack;
 use sq_storage::{TopicName, WalConfig};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -55,7 +56,7 @@ use services::{QUERY_TAG, Services};
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct ReplicatorConfig {
-    /// Storage settings; `data_dir` is the directory for replicas. Replicas always sync.
+    /// Storage settings; `data_dir` is the directory for replicas. Its sync policy does not apply.
     pub wal: WalConfig,
     /// Whether this broker has never held a replica. Otherwise a missing directory is data loss.
     pub first_start: bool,
@@ -73,6 +74,9 @@ pub struct ReplicatorConfig {
     /// Above this rate, staged replicas get their files only once the burst is over.
     #[doc(hidden)]
     pub direct_creations_per_second: u32,
+    /// The limit on the unsynced bytes of the replicas that cache writes.
+    #[doc(hidden)]
+    pub cached_bytes: u64,
     /// The id of the broker's mark, while replicas from before it may lack acknowledged entries.
     #[doc(hidden)]
     pub unverified_mark: Option<u64>,
@@ -92,6 +96,7 @@ impl ReplicatorConfig {
             slow_threshold: Duration::from_millis(20),
             staging_bytes: 64 << 20,
             direct_creations_per_second: 16,
+            cached_bytes: crate::replica::CACHED_BYTES,
             unverified_mark: None,
             scrub: None,
         }
@@ -151,6 +156,8 @@ impl<F: FileSystem> Replicator<F> {
             bytes: config.staging_bytes,
             burst_per_second: config.direct_creations_per_second,
         };
+        let runtime = tokio::runtime::Handle::current();
+        store.set_write_back(WriteBack::new(clock.clone(), runtime, config.cached_bytes));
         if let Some(mark) = config.unverified_mark {
             store.apply_mark(mark, &state);
         }
@@ -291,9 +298,7 @@ impl<F: FileSystem> Replicator<F> {
         self.spawn("replica_unstaging", &self.store, Store::run_unstaging);
         self.spawn("replica_markers", &repair, Repair::mark_idle_replicas);
         self.spawn("replica_scrub", &repair, Repair::scrub);
-        if self.unverified_replicas() > 0 {
-            self.spawn("replica_verification", &repair, Repair::verify_replicas);
-        }
+        self.spawn("replica_verification", &repair, Repair::verify_replicas);
     }
 
     /// Replaces the rates of the configuration. A new one for the scrub starts its pass again.
@@ -392,6 +397,12 @@ impl<F: FileSystem> Replicator<F> {
         self.store.totals.damaged.load(Ordering::Relaxed)
     }
 
+    /// The bytes that local replicas have acknowledged and not synced yet.
+    #[doc(hidden)]
+    pub fn unsynced_bytes(&self) -> u64 {
+        self.store.unsynced_bytes()
+    }
+
     /// The numbers of first appends, failure rolls and elections that wait for their turn.
     #[doc(hidden)]
     pub fn queued_partitions(&self) -> [usize; 3] {
@@ -442,7 +453,7 @@ impl<F: FileSystem> Replicator<F> {
         Arc::strong_count(&self.context.forwarding) > 1
     }
 
-    /// Stops all logs and closes the replicas. Everything acknowledged is already synced.
+    /// Stops all logs and closes the replicas, with everything acknowledged synced.
     pub async fn close(&self) {
         self.stop.cancel();
         self.store.close().await;

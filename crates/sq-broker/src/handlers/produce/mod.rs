@@ -88,7 +88,7 @@ struct Queued<F: FileSystem> {
     size: BatchSize,
     /// The partition, if its topic uses log append time.
     stamped_by: Option<Partition<F>>,
-    /// The partition, if a transaction or the topic's flush settings rule out the broker's sync
+    /// The partition, if a transaction or the topic's flush settings rule out write caching or the broker's sync
     /// interval. An open log keeps the policy that it was opened with.
     synced_by: Option<Partition<F>>,
 }
@@ -98,7 +98,7 @@ impl<F: FileSystem> Queued<F> {
     async fn committed(self) -> Result<(Committed, i64), Rejection> {
         let committed = self.pending.committed().await?;
         if let Some(partition) = &self.synced_by {
-            Box::pin(partition.sync()).await?;
+            Box::pin(partition.sync_if_local()).await?;
         }
         let time = match (&self.stamped_by, committed.append_time_ms) {
             (None, _) => None,
@@ -350,8 +350,12 @@ async fn queue<F: FileSystem>(
     };
     let stamped_by = log_append_time.then(|| partition.clone());
     let policy = broker.config.sync;
-    let is_stricter = policy != SyncPolicy::Always
-        && (header.attributes.is_transactional() || topic.overrides.sync_policy(policy) != policy);
+    let has_stricter_settings = || {
+        topic.overrides.sync_policy(policy) != policy
+            && topic.overrides.caching_interval().is_none()
+    };
+    let is_stricter = header.attributes.is_transactional() && !partition.is_replicated()
+        || policy != SyncPolicy::Always && has_stricter_settings();
     Ok(Queued {
         pending,
         size,

@@ -48,7 +48,8 @@ const flagged = (value, tone, format = count) => html('span', { class: value > 0
 
 const compactionBadge = ({ compaction }) => compaction?.error != null && [' ', badge('Compaction failing', 'bad')]
 const overdueBadge = ({ compaction }) => compaction?.overdue_seconds != null && [' ', badge('Compaction overdue', 'warn')]
-const stateBadges = (row) => [healthBadge(row), compactionBadge(row) || overdueBadge(row)]
+const cachingBadge = (row) => row.write_caching && [' ', badge('Write caching', 'warn')]
+const stateBadges = (row) => [healthBadge(row), compactionBadge(row) || overdueBadge(row), cachingBadge(row)]
 const backlog = ({ compaction }) => bytes(compaction?.backlog_bytes)
 const isCompacted = (row) => row.compaction != null
 
@@ -178,7 +179,7 @@ export function topic({ data, paging }, { name }, width) {
   const hint = 'Open a partition to see its segment chain and rolls. Unhealthy partitions come first.'
   return [
     topicHeader(name, 'topic'),
-    tiles({ ...healthTiles(data.health), 'Replication factor': data.replicas }),
+    tiles({ ...healthTiles(data.health), 'Replication factor': data.replicas, ...(data.write_caching && { 'Write caching': 'On' }) }),
     throughputCard(data.throughput, 2, width),
     card({ name: 'Partitions', hint, controls: filterBox('Partition number') }, table(data.partitions, {
       'Partition': (row) => link(`Partition ${row.partition}`, 'partition', { name, partition: row.partition }),

@@ -16,7 +16,15 @@ impl<F: FileSystem> Scrape<'_, F> {
             .map(Cluster::incidents)
             .unwrap_or_default();
         let handovers = self.broker.replicator().map_or(0, |r| r.handovers());
+        let skipped = self.broker.topics.metadata().possible_losses();
+        let standalone = self.broker.topics.write_back.unsynced_bytes();
+        let replicator = self.broker.replicator();
+        let unsynced = replicator.map_or(standalone, |r| r.unsynced_bytes());
         let out = &mut self.out;
+        let help = "Partitions that went on although they may have lost acknowledged records";
+        out.counter("possible_losses", help, counts.possible_losses + skipped);
+        let help = "Bytes of cached writes that are acknowledged and not synced yet";
+        out.gauge("unsynced_bytes", help, unsynced);
         let help = "Failovers of partitions that this broker proposed as the controller";
         out.counter("failovers", help, counts.failovers);
         let help = "Leaderships given up because no append committed";

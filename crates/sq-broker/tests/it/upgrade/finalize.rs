@@ -37,10 +37,13 @@ async fn check_finalizes(dir: &Path, brokers: &[SocketAddr], data_dirs: &[&str])
     assert!(sq("upgrade finalize").unwrap_err().contains("--yes"));
     let report = json("upgrade --json");
     assert_eq!(report["upgrade"]["previous_version"], "0.1.3");
+    let create_cached = || sq("topic create clicks --config write.caching=true");
+    assert!(create_cached().unwrap_err().contains("write.caching"));
     check_version(RELEASED_VERSION);
     assert_eq!(json("upgrade finalize --yes --json")["changed"], true);
     assert_eq!(json("upgrade finalize --yes --json")["changed"], false);
     assert_eq!(json("upgrade --json")["can_go_back"], false);
+    create_cached().unwrap();
     check_version(VERSION);
 }
 

@@ -12,6 +12,7 @@ use sq_util::log_throttle::LogThrottle;
 use tokio::sync::watch;
 
 use super::backoff::WriteBackoff;
+use super::caching::CacheMode;
 use super::flush::FlushTimers;
 use super::maintenance::MaintenanceTasks;
 use super::writer::PartitionHead;
@@ -100,6 +101,7 @@ pub(crate) struct Appender<F: FileSystem> {
     group: GroupCommit,
     config: watch::Receiver<WalConfig>,
     rolls: RollHandle<F>,
+    cache_mode: Arc<CacheMode>,
 }
 
 #[derive(Default)]
@@ -127,6 +129,7 @@ impl<F: FileSystem> Appender<F> {
         Self {
             config,
             rolls: head.rolls(),
+            cache_mode: Arc::clone(&partition.cache_mode),
             reader: writer.reader(),
             backoff: WriteBackoff::default(),
             timers: FlushTimers::default(),
@@ -209,6 +212,7 @@ impl<F: FileSystem> AppendHook<F> for Appender<F> {
             writer.reconfigure(&config);
             self.rolls.set_limits(roll_limits(&config));
         }
+        writer.suspend_caching(!self.cache_mode.is_on());
         self.group.now_ms = self.env.clock.wall_ms();
         let steady_ms = self.env.expiry_clock().steady_ms();
         let expiry_ms = steady_ms.min(self.group.now_ms);
@@ -308,6 +312,7 @@ impl<F: FileSystem> AppendHook<F> for Appender<F> {
                     .fetch_add(stored, Ordering::Release);
                 partition.waiters.wake();
                 self.timers.schedule(&partition, writer);
+                partition.follow_cache_mode(writer);
             }
         }
         self.tasks.schedule_maintenance(writer);

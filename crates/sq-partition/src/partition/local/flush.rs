@@ -46,7 +46,11 @@ impl FlushTimers {
             env.runtime
                 .spawn(restarting(&env.clock, "log_flush", start));
         }
-        if let SyncPolicy::Every(interval) = env.wal.sync
+        let interval = match env.wal.sync {
+            SyncPolicy::Every(interval) => Some(interval),
+            SyncPolicy::Always => None,
+        };
+        if let Some(interval) = writer.caching_interval().or(interval)
             && writer.unsynced_since().is_some()
             && !std::mem::replace(&mut self.sync, true)
         {
@@ -59,9 +63,9 @@ impl FlushTimers {
 }
 
 impl<F: FileSystem> LocalPartition<F> {
-    /// Syncs the committed records of a log that was opened with a sync interval.
+    /// Syncs the committed records of a log that was opened with a sync interval, or that caches writes.
     pub(crate) async fn sync(&self) -> Result<(), AppendError> {
-        if self.config.borrow().sync == SyncPolicy::Always {
+        if self.config.borrow().sync == SyncPolicy::Always && !self.cache_mode.has_been_on() {
             return Ok(());
         }
         let open = self.log_now()?;
@@ -123,6 +127,9 @@ impl<F: FileSystem> Timer<F> {
             let next = open.log.with_writer(move |head, appender| {
                 Box::pin(async move {
                     let head = head.as_mut()?;
+                    if head.writer().caching_interval().is_some() {
+                        return watch_write_back(head, appender).await.then_some(period);
+                    }
                     // A roll or an append may have synced the records that started this timer.
                     let now = head.writer().clock().now();
                     match head.writer().unsynced_since().map(|since| since + period) {
@@ -134,6 +141,25 @@ impl<F: FileSystem> Timer<F> {
             pause = next.await.ok()??;
         }
     }
+}
+
+/// Rewrites the records of a write-back that has failed, or notes that all are synced. Returns whether to look again.
+async fn watch_write_back<F: FileSystem>(
+    head: &mut PartitionHead<F>,
+    appender: &mut Appender<F>,
+) -> bool {
+    let writer = head.writer_mut();
+    writer.catch_up();
+    let is_running = writer.cached_file().is_some_and(|file| !file.has_failed());
+    if is_running && writer.unsynced_since().is_some() && !writer.has_unsynced_predecessor() {
+        return true;
+    }
+    let retries = sync(head, appender).await;
+    if !retries {
+        // The marker's own timer has run before the sync. A failure is as harmless as there.
+        let _ = head.writer_mut().mark().await;
+    }
+    retries
 }
 
 /// Syncs acknowledged records. Returns whether to retry.

@@ -99,8 +99,8 @@ impl<F: FileSystem> Import<'_, F> {
         )
     }
 
-    async fn recover(&self) -> Result<Recovered<F>> {
-        recover(self.env, &self.name, self.env.wal.clone(), None)
+    async fn recover(&self, leader_epoch: i32) -> Result<Recovered<F>> {
+        recover(self.env, &self.name, self.env.wal.clone(), leader_epoch, None)
             .await
             .map_err(|error| match error.advice {
                 // No command reaches a broker that cannot start.
@@ -120,7 +120,7 @@ impl<F: FileSystem> Import<'_, F> {
             writer,
             state: recovered,
             ..
-        } = self.recover().await?;
+        } = self.recover(directory_epoch).await?;
         let (metadata, partition, log) = (self.metadata, self.id, writer.reader());
         writer.abandon().await;
         let mut held: Vec<_> = log.segments().iter().map(LocalSegment::from).collect();
@@ -161,7 +161,7 @@ impl<F: FileSystem> Import<'_, F> {
     }
 
     async fn copy(&self, replicator: &Replicator<F>) -> Result<()> {
-        let Recovered { writer, state, .. } = self.recover().await?;
+        let Recovered { writer, state, .. } = self.recover(0).await?;
         let Some(chain) = self.metadata.applied().partition(self.id).cloned() else {
             return Ok(());
         };

@@ -89,6 +89,7 @@ impl<F: FileSystem> LocalPartition<F> {
             forgets_sequences: false.into(),
             offline: Mutex::default(),
             appended_bytes: AtomicU64::new(0),
+            cache_mode: Arc::default(),
             deleting: Arc::default(),
         });
         let opener = Opener {

@@ -5,6 +5,7 @@
 
 mod append;
 pub mod backoff;
+mod caching;
 mod end_offset_recorder;
 mod flush;
 pub mod import;
@@ -64,6 +65,7 @@ pub(super) struct LocalPartition<F: FileSystem> {
     /// Set once an attempt to open has failed.
     offline: Mutex<Option<Box<offline::Offline>>>,
     appended_bytes: AtomicU64,
+    cache_mode: Arc<caching::CacheMode>,
     /// Keeps at most one deletion or retention job in the queue while the disk is slow.
     deleting: Arc<tokio::sync::Mutex<()>>,
 }

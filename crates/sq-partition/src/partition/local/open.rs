@@ -14,8 +14,8 @@ use sq_storage::{Damage, RecoveryReport, WalConfig, WalWriter};
 
 use super::loss::{Accepted, Evidence, REMEDY};
 use super::offline::{Loss, OpenOutcome};
-use super::owner;
 use super::writer::PartitionHead;
+use super::{caching, owner};
 use crate::data_dir::layout;
 use crate::metadata::{MetaSource, reconcile};
 use crate::migrate::producer_snapshots;
@@ -92,15 +92,18 @@ pub(crate) async fn open<F: FileSystem>(
         mut writer,
         mut state,
         evidence,
-    } = recover(env, id, config, accepted).await?;
+        gap_epoch,
+    } = recover(env, id, config, leader_epoch, accepted).await?;
     let given = leader_epoch;
-    let leader_epoch = state.epochs.above_all(given);
+    let leader_epoch = gap_epoch.unwrap_or_else(|| state.epochs.above_all(given));
     if leader_epoch != given {
         tracing::warn!(target: "sq_broker::partition::local::open",
             %id, given, leader_epoch,
             "the log has a higher leader epoch than the broker; the @epoch file was lost or the log was copied from another broker");
     }
-    state.epochs.begin(leader_epoch, writer.next_offset());
+    if gap_epoch.is_none() {
+        state.epochs.begin(leader_epoch, writer.next_offset());
+    }
     let state = Arc::new(Mutex::new(state));
     writer.set_snapshot_source(snapshot_source(&state));
 
@@ -119,12 +122,15 @@ pub(super) struct Recovered<F: FileSystem> {
     pub(super) writer: WalWriter<F>,
     pub(super) state: PartitionState,
     evidence: Evidence,
+    /// The epoch that has begun with a gap for cached writes.
+    gap_epoch: Option<i32>,
 }
 
 pub(super) async fn recover<F: FileSystem>(
     env: &PartitionEnv<F>,
     id: &PartitionId,
     config: WalConfig,
+    leader_epoch: i32,
     accepted: Option<Accepted<'_>>,
 ) -> Result<Recovered<F>, NotOpened> {
     let (fs, clock) = (Arc::clone(&env.appends.fs), Arc::clone(&env.clock));
@@ -181,6 +187,21 @@ pub(super) async fn recover<F: FileSystem>(
         // A crash undid a deletion, but the outcomes of its transactions are gone.
         writer.advance_start(state.transactions.pruned_to()).await?;
     }
+    // The new epoch tells a consumer that checks for truncation where the old records end.
+    let gap_epoch = writer
+        .may_be_short()
+        .then(|| state.epochs.above_all(leader_epoch));
+    if let Some(epoch) = gap_epoch {
+        let id = id.clone();
+        let skipping = async move {
+            let skipped = caching::skip_unsynced(&id, &mut writer, &mut state, epoch).await;
+            skipped.map(|()| (writer, state))
+        };
+        (writer, state) = where_it_may_block(env, Box::pin(skipping)).await??;
+        if let Some(metadata) = &env.metadata {
+            metadata.count_possible_loss();
+        }
+    }
     let live_start = writer.reader().start_offset();
     state.report_doubts(id, live_start);
     let archive = ArchiveView::named(env, id);
@@ -195,6 +216,7 @@ pub(super) async fn recover<F: FileSystem>(
         writer,
         state,
         evidence,
+        gap_epoch,
     })
 }
 

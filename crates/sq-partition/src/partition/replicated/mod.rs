@@ -6,6 +6,7 @@
 mod state;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use sq_meta::placement::ReplicaCount;
 use sq_replication::{Entry, LogConfig, LogError, ReplicatedLog, Replicator, Role, Status};
@@ -72,6 +73,20 @@ impl ReplicatedPartition {
         if std::mem::replace(&mut config.replicas, replicas) != replicas {
             self.log.reconfigure(config);
         }
+    }
+
+    pub(super) fn set_sync_interval(&self, interval: Option<Duration>) {
+        let mut config = self.log.config();
+        if std::mem::replace(&mut config.sync_interval, interval) != interval {
+            self.log.reconfigure(config);
+        }
+    }
+
+    pub(super) async fn sync(&self) -> Result<(), WriteError> {
+        self.log.sync().await.map_err(|error| match error {
+            LogError::NotLeader => WriteError::NotLeader,
+            error => AppendError::Storage(error.to_string().into()).into(),
+        })
     }
 
     /// The status, if this broker serves the partition. A candidate's offsets may be too low.

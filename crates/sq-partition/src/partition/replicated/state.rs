@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use parking_lot::{Mutex, MutexGuard};
-use sq_protocol::batch::{BatchHeader, HEADER_LEN, empty_batch};
+use sq_protocol::batch::{BatchHeader, HEADER_LEN, empty_batch, unsynced_batch};
 use sq_replication::internal::CommittedLog;
 use sq_replication::{Entry, Role, StateMachine, Status};
 use sq_roll::internal::ExpiryClock;
@@ -275,6 +275,12 @@ impl StateMachine for ReplicatedState {
         // The replay skips deleted and damaged entries.
         state.skip_to(end);
         state.end_offset = end;
+        // After a gap, no later batch may overtake the retry of one that was refused during the election.
+        for (batch, _) in &*self.refused.lock() {
+            state
+                .producers
+                .note_failure(batch.producer_id, batch.first_sequence);
+        }
         if epoch > 0 {
             let ends_ms = self.expiry_clock.earliest_ms() + LEADER_CHANGE_GRACE_MS;
             self.grace_ends_ms.store(ends_ms, Ordering::Relaxed);
@@ -301,6 +307,15 @@ impl StateMachine for ReplicatedState {
 
     fn gap(&self, count: u32) -> Bytes {
         empty_batch(0, count.cast_signed(), -1)
+    }
+
+    fn unsynced_gap(&self, count: u32) -> Bytes {
+        unsynced_batch(0, count.cast_signed(), -1)
+    }
+
+    /// A power loss could otherwise keep a part of a transaction.
+    fn may_cache(&self, entry: &Entry) -> bool {
+        BatchHeader::parse(&entry.payload).is_some_and(|h| !h.attributes.is_transactional())
     }
 
     fn changed(&self, status: &Status) {

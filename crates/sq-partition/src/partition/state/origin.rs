@@ -21,6 +21,8 @@ pub(crate) enum Role {
     Marker(Marker),
     /// It stands for lost batches, which may have had any part.
     Loss,
+    /// It stands for cached writes that may be lost. Transactions are never cached.
+    Unsynced,
 }
 
 impl Origin {
@@ -33,6 +35,8 @@ impl Origin {
         let producer = ProducerStamp::of(header);
         let (producer, role) = if header.is_loss() {
             (None, Role::Loss)
+        } else if header.is_unsynced_gap() {
+            (None, Role::Unsynced)
         } else if !header.attributes.is_transactional() {
             (producer, Role::Plain)
         } else if let Some(marker) = Marker::parse(batch) {
@@ -45,7 +49,7 @@ impl Origin {
 
     pub(super) fn transactional_producer(&self) -> Option<i64> {
         match self.role {
-            Role::Plain | Role::Loss => None,
+            Role::Plain | Role::Loss | Role::Unsynced => None,
             Role::Data => Some(self.producer?.producer_id),
             Role::Marker(marker) => Some(marker.producer_id),
         }

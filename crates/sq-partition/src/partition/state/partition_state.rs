@@ -185,6 +185,9 @@ impl PartitionState {
         if matches!(batch.origin.role, Role::Loss) {
             self.forget_sequences();
             self.skip_to(end);
+        } else if matches!(batch.origin.role, Role::Unsynced) {
+            let transactions = &self.transactions;
+            self.producers.allow_gaps(|id| !transactions.has_open(id));
         }
         self.skip_to(start);
         self.epochs.see(batch.leader_epoch, start);

@@ -14,7 +14,7 @@
 //! such a report.
 //!
 //! Invariant: an entry is acknowledged only after all earlier ones, and only once every replica of
-//! its segment has synced it. A failover can therefore rely on any one intact replica.
+//! its segment has synced or [cached](super::caching) it. A failover can therefore rely on any one intact replica.
 //!
 //! Rules:
 //! - Acknowledge nothing that a replica has yet to sync, a duplicate included, since a failover may choose that
@@ -23,6 +23,7 @@
 
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use futures_util::future::join_all;
 use sq_meta::BrokerId;
 use sq_roll::{Event, SegmentId};
@@ -188,6 +189,7 @@ impl Leader {
 
     fn send_entries(&mut self, entries: Vec<Entry>) {
         let end = entries.last().map_or(self.sent, Entry::end);
+        self.choose_mode_if_empty();
         let append = self.append_of(entries);
         self.sent = end;
         let (location, acks) = (&self.active.location, &self.active.acks);
@@ -210,6 +212,7 @@ impl Leader {
     fn append_of(&mut self, entries: Vec<Entry>) -> Append {
         self.announced = self.roll.committed();
         Append {
+            sync_interval_ms: self.cache(&entries),
             base: self.active.location.offsets.start,
             high_watermark: self.announced,
             segment_bytes: self.config.roll.limits.cap_bytes,
@@ -366,9 +369,13 @@ impl Leader {
         };
         self.snapshots
             .stored(Due::Lazy, prepare.snapshot.state.len());
-        let (context, location) = (self.context.clone(), &self.active.location);
-        let replies = context.broadcast(&location.replicas, location.key, &Call::Prepare(prepare));
-        let replies = join_all(replies.into_iter().map(|(_, reply)| reply));
+        let (context, location) = (self.context.clone(), self.active.location.clone());
+        let replies = self.when_synced(move || {
+            let call = Call::Prepare(prepare);
+            let replies = context.broadcast(&location.replicas, location.key, &call);
+            join_all(replies.into_iter().map(|(_, reply)| reply)).map(Ok)
+        });
+        let context = self.context.clone();
         self.calls.push(Box::pin(async move {
             context.within(LAZY_INTERVAL, replies).await;
             None
@@ -385,15 +392,23 @@ impl Leader {
             .successor
             .iter()
             .map(|(ticket, replicas)| (ticket.segment, replicas));
-        let writes = successor
-            .chain([(self.active.id(), &self.active.location.replicas)])
-            .map(|(segment, replicas)| {
-                let write = self.context.write_all(replicas, self.key(segment), &call);
+        let (context, active) = (self.context.clone(), self.active.id());
+        let targets: Vec<_> = successor
+            .chain([(active, &self.active.location.replicas)])
+            .map(|(segment, replicas)| (segment, self.key(segment), replicas.clone()))
+            .collect();
+        let writes = self.when_synced(move || {
+            let writes = targets.into_iter().map(|(segment, key, replicas)| {
+                let write = context.write_all(&replicas, key, &call);
                 async move { write.await.map_err(|error| (segment, error)) }
             });
-        let writes = join_all(writes);
+            join_all(writes.collect::<Vec<_>>()).map(Ok)
+        });
         self.calls.push(Box::pin(async move {
-            let (segment, error) = writes.await.into_iter().find_map(Result::err).unzip();
+            let (segment, error) = match writes.await {
+                Ok(writes) => writes.into_iter().find_map(Result::err).unzip(),
+                Err(unsynced) => (Some(active), Some(unsynced)),
+            };
             if let Some(reply) = reply {
                 let _ = reply.send(error.map_or(Ok(()), |error| Err(error.into())));
             }

@@ -3,7 +3,7 @@
 //! One task owns all of the leader's state and never waits for a single call. Appends are answered
 //! through [`Acks`]. Other calls run concurrently and return as a [`Completion`]. After each event, the
 //! task admits waiting appends and sends new entries. `append.rs` has the append protocol,
-//! `roll.rs` the roll protocol, and `planned.rs` the changes that can wait their turn.
+//! `roll.rs` the roll protocol, `caching.rs` write caching, and `planned.rs` the changes that can wait their turn.
 //!
 //! The leader stops when it is fenced, the epoch changes, its session ends, it cannot commit or it
 //! hands over. Appends that it has not acknowledged fail with `NotLeader`, but those already sent
@@ -12,6 +12,7 @@
 mod acks;
 mod admission;
 mod append;
+mod caching;
 mod planned;
 mod roll;
 mod snapshots;
@@ -60,15 +61,18 @@ struct Stream {
     broken: bool,
     /// Whether its files were created before its first append.
     prepared: bool,
+    /// Set if its replicas may acknowledge entries before they sync them.
+    cache: Option<caching::Cache>,
 }
 
 impl Stream {
-    fn new(location: Location, acks: Acks, prepared: bool) -> Self {
+    fn new(location: Location, acks: Acks, prepared: bool, cache: Option<caching::Cache>) -> Self {
         Self {
             location,
             acks: Arc::new(acks),
             broken: false,
             prepared,
+            cache,
         }
     }
 
@@ -164,6 +168,8 @@ impl Leader {
         );
         let answered = Arc::default();
         let acks = Acks::new(&context, &answered, &location.replicas, start.next);
+        let interval = config.sync_interval_ms(location.replicas.len());
+        let cache = interval.map(|_| caching::Cache::default());
         Self {
             roll,
             slack: Slack::new(
@@ -173,7 +179,7 @@ impl Leader {
                 start.active,
             ),
             rolls: roll::Requests::new(&context.node),
-            active: Stream::new(location, acks, false),
+            active: Stream::new(location, acks, false, cache),
             old: None,
             successor: None,
             successor_has_files: false,
@@ -263,8 +269,8 @@ impl Leader {
     }
 
     fn is_done(&self) -> bool {
-        let is_drained =
-            || !self.is_busy() && (!self.plan.is_ready() || handover_end(&self.roll).is_some());
+        let has_end = || handover_end(&self.roll).is_some() && !self.has_unsynced();
+        let is_drained = || !self.is_busy() && (!self.plan.is_ready() || has_end());
         self.resigned
             || self
                 .transfer
@@ -290,6 +296,7 @@ impl Leader {
                     self.store_snapshot(reply);
                 }
             }
+            Command::Sync(reply) => self.sync_for(reply),
             Command::Roll(segment) if segment == self.active.id().0 => self.roll_now(),
             Command::Transfer(to) if self.can_lead(to) => self.plan(Change::Transfer(to), false),
             Command::Roll(_)
@@ -447,6 +454,9 @@ impl Leader {
                 config.roll.seed,
                 self.active.id(),
             );
+        }
+        if config.sync_interval < self.config.sync_interval {
+            self.hasten_sync();
         }
         self.config = config;
         self.update_limits();

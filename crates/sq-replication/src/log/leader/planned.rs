@@ -36,6 +36,8 @@ pub(super) struct Plan {
     /// Whether the slot is one of the departures.
     is_departure: bool,
     handover: Option<Handover>,
+    /// The drained leader has asked for its last sync. If that fails, the drain times out.
+    is_syncing: bool,
 }
 
 struct Handover {
@@ -121,13 +123,18 @@ impl Leader {
         let can_stage = self.context.has_staging && self.config.replicas.wanted > 1;
         let is_in_use = || self.is_busy() || self.log.is_in_use();
         let rate = self.log.written.lock().bytes_per_second(self.now());
-        rate >= BUSY_BYTES_PER_SECOND || !can_stage && is_in_use()
+        // A staged append waits for a sync.
+        let is_cached = self.config.sync_interval.is_some();
+        rate >= BUSY_BYTES_PER_SECOND || (!can_stage || is_cached) && is_in_use()
     }
 
     /// Takes the next step of the planned change, if there is one.
     pub(super) fn advance_plan(&mut self) {
-        if self.transfer.is_some() || self.resigned {
+        if self.resigned {
             return;
+        }
+        if self.transfer.is_some() {
+            return self.sync_once_drained();
         }
         if self.plan.handover.is_some() {
             return self.advance_handover();
@@ -154,6 +161,14 @@ impl Leader {
         }
     }
 
+    /// The election seals the segment without a fence, so nothing else would sync its end.
+    fn sync_once_drained(&mut self) {
+        let is_due = self.plan.is_ready() && !self.is_busy() && self.has_unsynced();
+        if is_due && !std::mem::replace(&mut self.plan.is_syncing, true) {
+            self.hasten_sync();
+        }
+    }
+
     fn request_slot(&self) -> Slot {
         let (pools, health) = (&self.context.pools, self.context.health());
         let pool = match (self.plan.is_departure, self.log.is_in_use()) {
@@ -174,7 +189,9 @@ impl Leader {
     fn begin(&mut self, change: Change) -> bool {
         let is_misplaced = |busy| self.is_misplaced(&self.active.location.replicas, busy);
         let to = match change {
-            Change::Roll if is_misplaced(true) || is_misplaced(false) => {
+            Change::Roll
+                if is_misplaced(true) || is_misplaced(false) || self.is_in_wrong_mode() =>
+            {
                 self.roll_now();
                 return true;
             }
@@ -217,7 +234,8 @@ impl Leader {
             offered_end: offer.snapshot.offset,
         });
         let key = self.active.location.key;
-        let answer = self.context.call(to, key, &Call::Offer(offer));
+        let context = self.context.clone();
+        let answer = self.when_synced(move || context.call(to, key, &Call::Offer(offer)));
         self.calls.push(Box::pin(async {
             let placed = answer.await.ok().and_then(|answer| answer.placed);
             Some(Completion::Offered(placed))
@@ -272,7 +290,7 @@ impl Leader {
     }
 
     fn drained(&mut self, handover: Handover) -> Option<Drained> {
-        let end = handover_end(&self.roll).filter(|_| !self.is_busy())?;
+        let end = handover_end(&self.roll).filter(|_| !self.is_busy() && !self.has_unsynced())?;
         let Stage::Ready(segment, ready_at) = handover.stage else {
             return None;
         };

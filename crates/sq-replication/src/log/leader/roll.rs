@@ -182,7 +182,14 @@ impl Leader {
         }
         let is_left = |b| health.of(b) == Condition::Stopping && health.can_roll_off(me, b, count);
         let must_leave = followers().any(is_left) && self.log.is_in_use();
+        let is_empty = self.sent == self.active.location.offsets.start;
+        // An idle partition turns caching on with its next append.
+        let changes_mode =
+            !is_empty && self.is_in_wrong_mode() && (busy || self.active.cache.is_some());
         if !self.is_misplaced(replicas, busy || must_leave) {
+            if changes_mode && !self.roll.is_ending() {
+                self.plan(Change::Roll, false);
+            }
             return;
         }
         let holds_up_appends = |b| {
@@ -242,7 +249,12 @@ impl Leader {
             return;
         };
         let (log, epoch) = (Arc::clone(&self.log), self.roll.epoch().0);
+        let is_seal = matches!(step, Step::Seal(_));
+        let synced = is_seal.then(|| self.sync_before_seal()).flatten();
         self.calls.push(Box::pin(async move {
+            if let Some(synced) = synced {
+                synced.await.ok()?;
+            }
             if let Err(error) = log.context.cluster.propose(command.into()).await {
                 tracing::debug!(partition = %log.id, %error, "metadata update for a roll failed");
             }
@@ -311,15 +323,19 @@ impl Leader {
                 && !is_urgent
                 && matches!(trigger, Trigger::Age | Trigger::Seal),
             is_urgent: is_urgent && !is_out_of_space,
+            sync_interval_ms: self.config.sync_interval_ms(segment.replicas.len()),
             ..self.prepare_call()
         });
         let (replicas, key) = (&segment.replicas, self.key(successor.segment));
         let written = if size.is_some() && trigger == Trigger::Size && !is_urgent {
-            self.write_in_turn(replicas.clone(), key, call)
+            let written = self.write_in_turn(replicas.clone(), key, call);
+            self.when_synced(|| written)
         } else if size.is_some() && is_urgent {
-            self.write_in_pool(replicas.clone(), key, call)
+            let written = self.write_in_pool(replicas.clone(), key, call);
+            self.when_synced(|| written)
         } else {
-            Box::pin(self.context.write_all(replicas, key, &call))
+            let (context, replicas) = (Arc::clone(&self.context), replicas.clone());
+            self.when_synced(move || context.write_all(&replicas, key, &call))
         };
         self.successor = Some((successor, segment.replicas));
         let node = self.context.node.clone();
@@ -404,6 +420,7 @@ impl Leader {
         self.sent = switch.end;
         self.active.location.offsets.end = switch.end;
         let acks = Acks::new(&self.context, &self.answered, &replicas, switch.end);
+        let cache = self.new_cache(replicas.len());
         let location = Location {
             key: self.key(switch.to),
             offsets: switch.end..u64::MAX,
@@ -411,7 +428,7 @@ impl Leader {
         };
         self.old = Some(std::mem::replace(
             &mut self.active,
-            Stream::new(location, acks, self.successor_has_files),
+            Stream::new(location, acks, self.successor_has_files, cache),
         ));
         self.slack.switched(switch.to);
         self.update_limits();

@@ -89,6 +89,7 @@ impl Broker {
             entries,
             is_archive: false,
             is_only_copy: false,
+            sync_interval_ms: None,
         };
         self.call(partition, Call::Append(append))
     }

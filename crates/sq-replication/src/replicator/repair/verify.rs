@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
@@ -25,7 +26,7 @@ const PASS_TIME: Duration = Duration::from_secs(10);
 const MAX_FAILURES: u32 = 10;
 
 impl<F: FileSystem> Replicator<F> {
-    /// The number of local replicas that may lack acknowledged entries. It never rises.
+    /// The number of local replicas that may lack acknowledged entries. It rises only during the start-up search.
     #[doc(hidden)]
     pub fn unverified_replicas(&self) -> usize {
         self.store.unverified_count()
@@ -42,7 +43,7 @@ impl<F: FileSystem> Repair<F> {
     pub(in crate::replicator) async fn verify_replicas(self: Arc<Self>) {
         let mut failures = BTreeMap::<SegmentKey, u32>::new();
         let repair = &*self;
-        while self.store.unverified_count() > 0 {
+        while !self.is_measured.load(Relaxed) || self.store.unverified_count() > 0 {
             let sealed = self.sealed_unverified().await;
             let until = self.context.node.now() + PASS_TIME;
             let mut sealed = sealed.into_iter();
@@ -94,7 +95,8 @@ impl<F: FileSystem> Repair<F> {
         all.into_iter().map(|(_, location)| location).collect()
     }
 
-    /// Reads every entry, because an interrupted checkpoint or a partial replay can leave holes.
+    /// After the loss of a journal it reads every entry, because an interrupted checkpoint or a partial replay can
+    /// leave holes.
     async fn verify(&self, location: &Location) -> Result<(), ReplicaError> {
         let me = self.context.cluster.id();
         let mut read = Read {
@@ -104,6 +106,9 @@ impl<F: FileSystem> Repair<F> {
             query: Some(Query::Entries(READ_BYTES)),
             class: IoClass::Repair as u32,
         };
+        if self.store.may_lack_only_tail(location.key) {
+            read.from = read.from.max(read.end.saturating_sub(1));
+        }
         while read.from < read.end {
             let reply = Arc::clone(&self.store).call(me, location.key, Call::Read(read));
             let entries = reply.await?.entries;

@@ -84,6 +84,7 @@ async fn the_successor_outlives_the_active_segment() {
         entries: vec![entry],
         is_archive: false,
         is_only_copy: false,
+        sync_interval_ms: None,
     });
     let (context, key) = (
         &cluster.replicator(3).context,

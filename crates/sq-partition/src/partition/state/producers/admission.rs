@@ -95,7 +95,12 @@ impl Admission {
             };
         }
         let known = table.get(batch.producer_id, self.now_ms);
-        let verdict = known.map_or(Verdict::Append, |producer| decide(producer, batch));
+        let verdict = match known.map_or(Verdict::Append, |producer| decide(producer, batch)) {
+            Verdict::OutOfOrder { expected } if table.may_skip_to(batch, expected) => {
+                Verdict::Append
+            }
+            verdict => verdict,
+        };
         if verdict == Verdict::Append {
             let mut producer = known.cloned().unwrap_or_else(|| Producer::new(batch.epoch));
             producer.push(batch.epoch, entry);

@@ -13,6 +13,11 @@ pub(super) fn next(sequence: i32) -> i32 {
     advance(sequence, 1)
 }
 
+/// Whether `earlier` is `later` or comes before it. Sequences wrap, so that means within half of their range.
+pub(super) fn precedes(earlier: i32, later: i32) -> bool {
+    later.wrapping_sub(earlier) & i32::MAX <= i32::MAX / 2
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -10,7 +10,8 @@
 //!        producer id       8
 //!        last append, ms   8
 //!        epoch             2
-//!        batches           2   then for each, oldest first:
+//!        may skip          1   1 if cached batches may be lost, from feature level 16; otherwise 0
+//!        batches           1   then for each, oldest first:
 //!          first sequence  4
 //!          last sequence   4
 //!          base offset     8
@@ -72,7 +73,8 @@ impl ProducerTable {
             file.put_i64(id);
             file.put_u64(producer.last_append_ms);
             file.put_i16(producer.epoch);
-            file.put_u16(u16::try_from(producer.batches.len()).unwrap_or(u16::MAX));
+            file.put_u8(self.may_skip.contains_key(&id).into());
+            file.put_u8(u8::try_from(producer.batches.len()).unwrap_or(u8::MAX));
             for batch in &producer.batches {
                 file.put_i32(batch.first_sequence);
                 file.put_i32(batch.last_sequence);
@@ -116,8 +118,9 @@ impl ProducerTable {
         let offset = rest.get_u64();
         let mut table = Self::new(limits);
         for _ in 0..rest.get_u32() {
-            let (id, producer) = decode_producer(&mut rest)?;
+            let (id, producer, may_skip) = decode_producer(&mut rest)?;
             table.put(id, producer);
+            table.may_skip.extend(may_skip.then_some((id, None)));
         }
         let epochs = if version == WITHOUT_EPOCHS {
             LeaderEpochs::before_any()
@@ -148,7 +151,7 @@ fn decode_epochs(rest: &mut &[u8]) -> Result<LeaderEpochs, SnapshotDamage> {
     LeaderEpochs::from_starts(starts).ok_or(SnapshotDamage::Content)
 }
 
-fn decode_producer(rest: &mut &[u8]) -> Result<(i64, Producer), SnapshotDamage> {
+fn decode_producer(rest: &mut &[u8]) -> Result<(i64, Producer, bool), SnapshotDamage> {
     if rest.len() < PRODUCER_LEN {
         return Err(SnapshotDamage::Content);
     }
@@ -156,8 +159,8 @@ fn decode_producer(rest: &mut &[u8]) -> Result<(i64, Producer), SnapshotDamage> 
     let last_append_ms = rest.get_u64();
     let mut producer = Producer::new(rest.get_i16());
     producer.last_append_ms = last_append_ms;
-    let batches = usize::from(rest.get_u16());
-    if batches > BATCHES_PER_PRODUCER || rest.len() < batches * BATCH_LEN {
+    let (may_skip, batches) = (rest.get_u8(), usize::from(rest.get_u8()));
+    if may_skip > 1 || batches > BATCHES_PER_PRODUCER || rest.len() < batches * BATCH_LEN {
         return Err(SnapshotDamage::Content);
     }
     for _ in 0..batches {
@@ -167,5 +170,5 @@ fn decode_producer(rest: &mut &[u8]) -> Result<(i64, Producer), SnapshotDamage> 
             base_offset: rest.get_u64(),
         });
     }
-    Ok((id, producer))
+    Ok((id, producer, may_skip == 1))
 }

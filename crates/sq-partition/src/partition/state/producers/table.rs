@@ -63,6 +63,8 @@ pub struct ProducerTable {
     producers: HashMap<i64, Producer>,
     /// Producer ids, least recently active first.
     order: BTreeMap<u64, i64>,
+    /// The producers whose last batches may be lost, each with its first batch that has failed since.
+    pub(super) may_skip: HashMap<i64, Option<i32>>,
     next_tick: u64,
     evicted: u64,
     loaded_bytes: usize,
@@ -75,6 +77,7 @@ impl ProducerTable {
             limits,
             producers: HashMap::new(),
             order: BTreeMap::new(),
+            may_skip: HashMap::new(),
             next_tick: 0,
             evicted: 0,
             loaded_bytes: usize::MAX,
@@ -109,6 +112,7 @@ impl ProducerTable {
     /// Records a failed batch. For two minutes an otherwise unknown producer must retry it before
     /// sending a later one, since its pipeline would leave a gap.
     pub fn record_failure(&mut self, batch: &ProducerStamp, now_ms: u64) {
+        self.note_failure(batch.producer_id, batch.first_sequence);
         let known = self.get(batch.producer_id, now_ms);
         if known
             .is_some_and(|known| batch.epoch < known.epoch || !known.awaits(batch.first_sequence))
@@ -124,10 +128,45 @@ impl ProducerTable {
     /// Copies the failures in `other` for producers unknown to this table.
     pub fn take_over_failures(&mut self, other: &Self) {
         for (id, producer) in other.iter() {
+            if let Some(awaited) = producer.awaited {
+                self.note_failure(id, awaited);
+            }
             if producer.awaited.is_some() && !self.producers.contains_key(&id) {
                 self.put(id, producer.clone());
             }
         }
+    }
+
+    /// Lets the next batch of each `chosen` producer leave a gap, because the batches in it may be lost. A sequence
+    /// error is fatal to many clients. Retries of the batches that are stored still count as duplicates.
+    pub(crate) fn allow_gaps(&mut self, chosen: impl Fn(i64) -> bool) {
+        let known = self.producers.iter().filter(|(_, p)| p.awaited.is_none());
+        for id in known.map(|(id, _)| *id).filter(|id| chosen(*id)) {
+            self.may_skip.entry(id).or_default();
+        }
+    }
+
+    /// No later batch may use the gap to overtake the retry of this one.
+    pub(crate) fn note_failure(&mut self, producer_id: i64, first_sequence: i32) {
+        let expected = self
+            .producers
+            .get(&producer_id)
+            .and_then(Producer::expected);
+        if let Some(failed) = self.may_skip.get_mut(&producer_id)
+            && expected.is_some_and(|expected| sequence::precedes(expected, first_sequence))
+            && failed.is_none_or(|failed| sequence::precedes(first_sequence, failed))
+        {
+            *failed = Some(first_sequence);
+        }
+    }
+
+    /// Whether a batch may follow a gap that begins at `expected`.
+    pub(super) fn may_skip_to(&self, batch: &ProducerStamp, expected: i32) -> bool {
+        let first = batch.first_sequence;
+        self.may_skip.get(&batch.producer_id).is_some_and(|failed| {
+            sequence::precedes(expected, first)
+                && failed.is_none_or(|failed| sequence::precedes(first, failed))
+        })
     }
 
     /// Removes expired producers, in time proportional to their number.
@@ -158,6 +197,7 @@ impl ProducerTable {
             .take(excess)
         {
             self.producers.remove(&oldest);
+            self.may_skip.remove(&oldest);
             self.evicted += 1;
         }
     }
@@ -241,6 +281,9 @@ impl ProducerTable {
     fn take(&mut self, producer_id: i64) -> Option<Producer> {
         let producer = self.producers.remove(&producer_id)?;
         self.order.remove(&producer.tick);
+        if !self.may_skip.is_empty() {
+            self.may_skip.remove(&producer_id);
+        }
         Some(producer)
     }
 
@@ -286,9 +329,8 @@ impl Producer {
     /// Whether `sequence` is the awaited retry or an earlier batch, which may have failed on another
     /// broker.
     pub(super) fn awaits(&self, sequence: i32) -> bool {
-        // Sequences wrap at 2^31, so "earlier" means within half of that range.
         self.awaited
-            .is_some_and(|awaited| awaited.wrapping_sub(sequence) & i32::MAX <= i32::MAX / 2)
+            .is_some_and(|awaited| sequence::precedes(sequence, awaited))
     }
 
     /// The batch with exactly these sequences, if it is remembered.

@@ -26,6 +26,22 @@ fn admit(table: &ProducerTable, batch: ProducerStamp, next_offset: u64, now_ms: 
 }
 
 #[test]
+fn a_snapshot_keeps_which_producers_may_skip_lost_batches() {
+    let mut table = table();
+    for id in [8, 9] {
+        table.record(&stamp(id, 0, 0, 5), 0, 1);
+    }
+    table.allow_gaps(|id| id == 9);
+    let snapshot = table.encode_snapshot(&LeaderEpochs::default(), 5);
+    let (table, ..) = ProducerTable::decode_snapshot(&snapshot, ProducerLimits::default()).unwrap();
+    let verdicts = [8, 9].map(|id| admit(&table, stamp(id, 0, 10, 1), 5, 2));
+    assert_eq!(
+        verdicts,
+        [Verdict::OutOfOrder { expected: 5 }, Verdict::Append]
+    );
+}
+
+#[test]
 fn a_retry_of_a_stored_batch_is_answered_with_its_offset() {
     // Regression: the retry of a stored batch got OUT_OF_ORDER, so the client bumped its epoch and
     // the records were stored twice.

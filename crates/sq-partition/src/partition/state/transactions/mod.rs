@@ -274,7 +274,8 @@ impl Transactions {
         }
     }
 
-    pub(crate) fn has_doubts(&self) -> bool {
+    #[doc(hidden)]
+    pub fn has_doubts(&self) -> bool {
         !self.doubts.is_empty()
     }
 

@@ -1,0 +1,149 @@
+//! Write caching in a standalone log.
+//!
+//! 1. The **topic** sets the mode. If that is off, the next group commit is synced.
+//! 2. After an append, a **task** changes the writer's mode in its turn. So a log that is never written has no mark.
+//! 3. While records are unsynced, a **timer** looks for a failed write-back, whose records it then rewrites.
+//! 4. A log that opens with the mark gets a gap, so that no offset is used twice.
+
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::{Acquire, Release};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use sq_protocol::batch::unsynced_batch;
+use sq_sim::FileSystem;
+use sq_sim::task::once;
+use sq_storage::log::LogWriter as _;
+use sq_storage::wal::{Caching, MAX_UNSYNCED_OFFSETS};
+use sq_storage::{Batch, WalWriter};
+
+use super::LocalPartition;
+use crate::partition::PartitionId;
+use crate::partition::state::{CommittedBatch, Origin, PartitionState};
+
+/// The pause after a change of mode has failed.
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
+
+#[derive(Debug, Default)]
+pub(super) struct CacheMode {
+    /// The last setting that was on, which also names the queue for turning it off.
+    caching: Mutex<Option<Caching>>,
+    is_on: AtomicBool,
+    is_switching: AtomicBool,
+}
+
+impl CacheMode {
+    pub(super) fn is_on(&self) -> bool {
+        self.is_on.load(Acquire)
+    }
+
+    /// Whether any append since the start of the process can have been cached.
+    pub(super) fn has_been_on(&self) -> bool {
+        self.caching.lock().is_some()
+    }
+
+    fn wanted(&self) -> Option<Caching> {
+        self.is_on().then(|| self.caching.lock().clone())?
+    }
+
+    fn wanted_interval(&self) -> Option<Duration> {
+        self.is_on()
+            .then(|| Some(self.caching.lock().as_ref()?.interval))?
+    }
+}
+
+impl<F: FileSystem> LocalPartition<F> {
+    pub(in crate::partition) fn set_caching(self: &Arc<Self>, caching: Option<Caching>) {
+        let (mode, is_on) = (&self.cache_mode, caching.is_some());
+        let interval = caching.as_ref().map(|caching| caching.interval);
+        // The records that are cached would otherwise keep their later time.
+        let is_stricter = interval < mode.wanted_interval();
+        if is_on {
+            *mode.caching.lock() = caching;
+        }
+        mode.is_on.store(is_on, Release);
+        if is_stricter && (!is_on || self.appended_bytes.load(Acquire) > 0) {
+            self.switch_mode();
+        }
+    }
+
+    /// Call it after an append.
+    pub(super) fn follow_cache_mode(self: &Arc<Self>, writer: &WalWriter<F>) {
+        if writer.caching_interval() != self.cache_mode.wanted_interval() {
+            self.switch_mode();
+        }
+    }
+
+    fn switch_mode(self: &Arc<Self>) {
+        let Some(Caching { write_back, .. }) = self.cache_mode.caching.lock().clone() else {
+            return;
+        };
+        if self.cache_mode.is_switching.swap(true, Acquire) {
+            return;
+        }
+        let (partition, clock) = (Arc::downgrade(self), Arc::clone(&self.env.clock));
+        let switching = async move {
+            while write_back.in_turn(switch(partition.clone())).await == Some(false) {
+                clock.sleep(RETRY_PAUSE).await;
+            }
+        };
+        let task = once(&*self.env.clock, "write_caching", switching);
+        self.env.runtime.spawn(task);
+    }
+}
+
+/// Returns whether the writer now has the mode that is wanted. `None` if the log is not open.
+async fn switch<F: FileSystem>(partition: Weak<LocalPartition<F>>) -> Option<bool> {
+    let partition = partition.upgrade()?;
+    let mode = Arc::clone(&partition.cache_mode);
+    // A change from here on starts another task.
+    mode.is_switching.store(false, Release);
+    let open = partition.log_now().ok()?;
+    let switched = open.log.with_writer(move |head, appender| {
+        Box::pin(async move {
+            let head = head.as_mut()?;
+            let switched = match (head.sync().await, mode.wanted()) {
+                (Ok(()), Some(caching)) => head.writer_mut().start_caching(caching).await,
+                (Ok(()), None) => head.writer_mut().stop_caching().await,
+                (failed, _) => failed,
+            };
+            let Err(error) = switched else {
+                return Some(true);
+            };
+            appender.write_failed(&error, "cannot change write caching; appends are synced");
+            // Unless another task has begun, this one tries again.
+            Some(mode.is_switching.swap(true, Acquire))
+        })
+    });
+    switched.await.ok()?
+}
+
+/// Appends the gap of a log that [may be short](WalWriter::may_be_short).
+pub(super) async fn skip_unsynced<F: FileSystem>(
+    id: &PartitionId,
+    writer: &mut WalWriter<F>,
+    state: &mut PartitionState,
+    leader_epoch: i32,
+) -> sq_storage::Result<()> {
+    let count = i32::try_from(MAX_UNSYNCED_OFFSETS).unwrap_or(i32::MAX);
+    let offsets = writer.next_offset()..writer.next_offset() + MAX_UNSYNCED_OFFSETS;
+    let payload = unsynced_batch(offsets.start.cast_signed(), count, leader_epoch);
+    let origin = Origin::of(&payload);
+    let gap = Batch {
+        payload: vec![payload],
+        record_count: count.unsigned_abs(),
+        max_timestamp_ms: -1,
+        leader_epoch: leader_epoch.unsigned_abs(),
+    };
+    writer.skip_unsynced(gap).await?;
+    tracing::error!(%id, skipped = ?offsets,
+        "the broker did not stop cleanly, so a power loss may have taken cached writes; the log skips these offsets");
+    state.apply(&CommittedBatch {
+        offsets,
+        leader_epoch,
+        origin,
+        active_ms: 0,
+    });
+    Ok(())
+}
