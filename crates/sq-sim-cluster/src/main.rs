@@ -37,7 +37,7 @@ use crate::seed::{Family, Seed};
 
 const FULL_LOG: &str = "info,openraft=off,turmoil=off,sq_sim_cluster=debug";
 /// Planted bugs, with the first seed and the step of the seeds that look for each.
-const BUGS: [(Mutant, Seed, usize); 15] = [
+const BUGS: [(Mutant, Seed, usize); 17] = [
     (Mutant::ReadLocalEnd, Seed::fault(3), 7),
     (Mutant::EarlyDuplicateAck, Seed::fault(3), 7),
     (Mutant::SealAtSwitch, Seed::fault(3), 7),
@@ -53,6 +53,8 @@ const BUGS: [(Mutant, Seed, usize); 15] = [
     (Mutant::TrustOldMetadata, Seed::mistake(2), 32),
     (Mutant::TrustCopiedOffsets, Seed(Family::Mirrors, 1), 4),
     (Mutant::HandOverEarlyEnd, Seed(Family::Handovers, 0), 1),
+    (Mutant::TrustCachedReplica, Seed(Family::Caching, 0), 1),
+    (Mutant::SealUnsynced, Seed(Family::Caching, 0), 1),
 ];
 /// The index of the bug that is planted in the journal.
 const JOURNAL_BUG: usize = BUGS.len();
@@ -75,7 +77,7 @@ enum Command {
     /// Run one seed and print its log
     Replay {
         /// A number, with `m` in front for a mistake, `s` for a slow broker, `r` for a rollout, `c` for a mirror,
-        /// `d` for saturated disks or `h` for handovers
+        /// `d` for saturated disks, `h` for handovers or `w` for write caching
         seed: Seed,
         #[arg(long, default_value = FULL_LOG)]
         filter: String,
@@ -119,6 +121,7 @@ fn replay(Seed(family, seed): Seed, bug: Option<Mutant>) -> Result<()> {
         Family::Mirrors => mirror::run,
         Family::Saturation => saturation::run,
         Family::Handovers => handovers::run,
+        Family::Caching => mistakes::power::run,
     };
     mutants::plant(bug.into_iter().collect());
     println!("checked {} records", run(seed)?);
@@ -191,6 +194,7 @@ fn self_test() -> Result<()> {
         Family::Mirrors,
         Family::Saturation,
         Family::Handovers,
+        Family::Caching,
     ]
     .map(|family| Seed(family, 0));
     for seed in (0..14).map(Seed::fault).chain(mistakes).chain(others) {
@@ -199,7 +203,7 @@ fn self_test() -> Result<()> {
             "seed {seed} is not reproducible"
         );
     }
-    println!("27 seeds reproduce their logs byte for byte");
+    println!("28 seeds reproduce their logs byte for byte");
     for (index, (bug, first, step)) in BUGS.into_iter().enumerate() {
         catch(&bug, index, first, step, "safety:")?;
     }

@@ -22,6 +22,8 @@ pub(crate) enum Family {
     Saturation,
     /// Leader moves and stops, with crashes at their steps
     Handovers,
+    /// Crashes and power cuts of a topic with write caching
+    Caching,
 }
 
 impl Family {
@@ -34,6 +36,7 @@ impl Family {
             Self::Mirrors => "c",
             Self::Saturation => "d",
             Self::Handovers => "h",
+            Self::Caching => "w",
         }
     }
 
@@ -42,7 +45,7 @@ impl Family {
     pub(crate) fn period(self) -> u64 {
         match self {
             Self::Faults | Self::Mistakes => 1,
-            Self::Handovers => 4,
+            Self::Handovers | Self::Caching => 4,
             Self::Rollouts | Self::Mirrors => 8,
             Self::Slow => 16,
             Self::Saturation => 32,

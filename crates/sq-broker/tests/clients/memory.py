@@ -18,6 +18,7 @@ from suite.checks import TIMEOUT, CheckFailed
 from suite.cluster import Cluster
 from suite.crowd import MIB, Link, batch, by_leader, write
 from suite.jobs import argument_parser, run_jobs
+from suite.metrics import Metrics
 from suite.racks import metric
 from suite.secured import CERTIFICATE_RECIPE
 
@@ -89,6 +90,18 @@ async def mixed(cluster: Cluster, mib: int, partitions: int) -> None:
     )
     for link in idle:
         link.close()
+
+
+async def cached(cluster: Cluster, mib: int) -> int:
+    """Floods a topic with write caching during the mixed load. Returns the MiB of dirty pages at their peak."""
+    cluster.run("topic", "create", "logs", "--partitions=200", "--config=write.caching=true", "--config=flush.ms=1h")
+    others, peak = asyncio.create_task(mixed(cluster, mib, partitions=1000)), 0.0
+    while not others.done():
+        await asyncio.gather(*(write(cluster, "logs", range(200), batch(size)) for size in (100, 5_000, 40_000)))
+        peak = max(peak, *(Metrics(cluster.metrics(each))["sq_unsynced_bytes"] for each in cluster.processes))
+    await others
+    check(peak > MIB, "writes are cached")
+    return -(-int(peak) // MIB)
 
 
 async def large_batches(cluster: Cluster, _mib: int) -> None:
@@ -187,7 +200,7 @@ def main() -> int:
     _, most_files = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (most_files, most_files))
 
-    def run(test: Callable[[Cluster, int], Awaitable[None]], nodes: int, mib: int, directory: Path) -> None:
+    def run(test: Callable[[Cluster, int], Awaitable[int | None]], nodes: int, mib: int, directory: Path) -> None:
         config, listeners = f'limits.memory_bytes = "{mib}MiB"\nhttp.listen = "127.0.0.1:0"', ["PLAINTEXT"]
         if test is reconnect:
             subprocess.run(["bash", "-ec", CERTIFICATE_RECIPE], cwd=directory, capture_output=True, check=True)
@@ -195,8 +208,8 @@ def main() -> int:
         cluster = Cluster(options.sq, directory, config, standalone=nodes == 1, steady=True, listeners=tuple(listeners))
         with contextlib.closing(cluster):
             cluster.form(nodes)
-            asyncio.run(asyncio.wait_for(test(cluster, mib), 4 * TIMEOUT))
-            peak = resident_mib(cluster)
+            dirty_mib = asyncio.run(asyncio.wait_for(test(cluster, mib), 4 * TIMEOUT))
+            peak = resident_mib(cluster) + (dirty_mib or 0)
             print(f"    peak: {peak} of {mib} MiB")
             check(peak < mib, f"the peak of {peak} MiB is below the limit")
 
@@ -210,6 +223,7 @@ def main() -> int:
     }
     for mode, nodes in (("standalone", 1), ("cluster", 3)):
         tests[f"large batches {mode}"] = partial(run, large_batches, nodes, 512)
+        tests[f"cached {mode}"] = partial(run, cached, nodes, 512)
         for mib, partitions in ((512, 2500), (1024, 5000), (4096, 8000)):
             tests[f"mixed {mode} {mib}"] = partial(run, partial(mixed, partitions=partitions), nodes, mib)
     return run_jobs(tests, options)

@@ -265,6 +265,24 @@ def test_console(sq: Path, directory: Path) -> None:
         expect(page.get_by_role("status")).to_contain_text("Cannot refresh")
 
 
+def test_write_caching(sq: Path, directory: Path) -> None:
+    with Deployment(sq, directory, flags=(HTTP,)) as broker, browser(consoles(directory / "sq.out")[0].url) as page:
+        bootstrap = f"--bootstrap={broker.bootstrap}"
+        run(sq, "topic", "create", "orders", bootstrap)
+        run(sq, "topic", "create", "clicks", "--config=write.caching=true", bootstrap)
+        assert "write.caching" in run(sq, "topic", "describe", "clicks", bootstrap)
+        follow(page, "Topics")
+        expect(page.get_by_role("row", name="clicks")).to_contain_text("Write caching")
+        expect(page.get_by_role("row", name="orders")).not_to_contain_text("Write caching")
+        follow(page, "clicks")
+        expect(tile(page, "Write caching")).to_have_text("On")
+        for flush_ms, is_overruled in ((5000, False), (0, True)):
+            run(sq, "topic", "alter", "clicks", f"--config=flush.ms={flush_ms}", bootstrap)
+            described = subprocess.run([sq, "topic", "describe", "clicks", bootstrap], capture_output=True, check=True)
+            assert (b"write.caching has no effect" in described.stderr) == is_overruled
+        broker.stop()
+
+
 def test_clients(sq: Path, directory: Path) -> None:
     with three_racks(sq, directory) as cluster, browser(consoles(directory / "broker-1.out")[0].url) as page:
         cluster.run("quota", "set", f"--client-id={MARKUP}", "producer_byte_rate=1KiB")

@@ -130,6 +130,37 @@ def power_cuts(rounds: int, machines: Machines) -> None:
     print(f"    all {count} acknowledgements held; the disks lost {lost_bytes} unflushed bytes")
 
 
+def cached_logs(machines: Machines) -> set[str]:
+    def marked(directory: Path) -> set[str]:
+        # Unlike `Path.rglob`, it ignores a directory that is deleted meanwhile.
+        return {os.path.relpath(path, directory) for path, _, names in os.walk(directory) if "@cached" in names}
+
+    return set.intersection(*(marked(machines.data_dir(broker)) for broker in machines.live))
+
+
+def cached_writes(machines: Machines) -> None:
+    """Only a cut of all machines may lose anything: the last plain records of the cached topics."""
+    for topic in load.CACHED:
+        machines.run("topic", "alter", topic, "--config=write.caching=true")
+    for spared in (machines.rng.choice(machines.live), None, None):
+        with machines.loaded():
+            wait_until(lambda: len(cached_logs(machines)) >= load.PARTITIONS, "all replicas of some logs cache writes")
+            machines.wait_progress()
+            if machines.live == [spared]:
+                machines.kill(*machines.processes)
+            else:
+                machines.cut_power(spared=spared)
+        machines.start(*machines.disks)
+        machines.wait_ready()
+        if spared is None:
+            for topic, lost in ledger.unsynced(machines.bootstrap, machines.acknowledged()).items():
+                machines.forgiven[topic] |= lost
+        machines.check()
+        assert sum(machines.scrape(each)["sq_possible_losses_total"] for each in machines.live) > 0
+    machines.verify_files()
+    print(f"    {sum(map(len, machines.forgiven.values()))} unsynced records were lost")
+
+
 def write_errors(machines: Machines) -> None:
     """The kernel marks a page clean after its write failed, so only a cut shows whether it was written again."""
     with machines.loaded():
@@ -203,6 +234,8 @@ def main() -> int:
         "standalone xfs": Case(cuts, 1, "xfs", has_journal_disk=True),
         "cluster xfs": Case(cuts, 3, "xfs"),
         "cluster ext4": Case(cuts, 3, "ext4", has_journal_disk=True),
+        "cached standalone": Case(cached_writes, 1, "xfs"),
+        "cached cluster": Case(cached_writes, 3, "ext4"),
         "errors standalone": Case(write_errors, 1, "ext4", has_journal_disk=True),
         "errors cluster": Case(write_errors, 3, "xfs"),
         "hang standalone": Case(hung_disks, 1, "ext4", has_journal_disk=True),

@@ -15,6 +15,7 @@ mod commands;
 mod disk;
 mod ledger;
 mod operator;
+pub(crate) mod power;
 mod queue;
 pub(crate) mod rollouts;
 mod settings;

@@ -46,7 +46,7 @@ def create_topics(brokers: Brokers, source: Cluster, partitions: int, retention_
 
     kept, small, local = f"retention.ms={retention_seconds}s", "segment.bytes=32KiB", "remote.storage.enable=false"
     compacted = "cleanup.policy=compact", "max.compaction.lag.ms=10s", "delete.retention.ms=10s"
-    create(brokers, TIERED, PARTITIONS, kept, small, "local.retention.ms=1s")
+    create(brokers, TIERED, PARTITIONS, kept, small, "local.retention.ms=1s", "write.caching=true")
     create(brokers, TRANSACTIONAL, PARTITIONS, f"retention.bytes={2 * retention_seconds}KiB", small)
     create(brokers, COMPACTED, PARTITIONS, *compacted, small)
     create(brokers, JOBS, PARTITIONS, kept, small)

@@ -14,6 +14,9 @@ from . import load
 
 # The offset of each record by its number, in the order of the log.
 Log = dict[int, int]
+READING = {"group.id": load.GROUP, "enable.auto.commit": False, "enable.partition.eof": True, "fetch.wait.max.ms": 50}
+# The load writes at most this many numbers in three seconds.
+MAX_UNSYNCED_NUMBERS = 600
 
 
 class Lost(CheckFailed):
@@ -68,6 +71,22 @@ def require(topic: str, expected: Log, logs: list[Log]) -> None:
         )
 
 
+def forgive_unsynced(consumer: Any, topic: str, expected: Log) -> set[int]:
+    """Returns the lost records of a cached topic. Each must be among the last, and its offset must be unused."""
+    logs = read(consumer, topic, load.PARTITIONS)
+    lost = {number for number in expected if number not in logs[number % load.PARTITIONS]}
+    used, newest = [set(log.values()) for log in logs], max(expected)
+    for number in lost:
+        if number < newest - MAX_UNSYNCED_NUMBERS or expected[number] in used[number % load.PARTITIONS]:
+            raise Lost(f"record {number} of {topic} is lost, and it was old or its offset was used again")
+    return lost
+
+
+def unsynced(bootstrap: str, streams: dict[str, Log]) -> dict[str, set[int]]:
+    with closing(Consumer({"bootstrap.servers": bootstrap, "logger": SILENT} | READING)) as consumer:
+        return {topic: forgive_unsynced(consumer, topic, streams[topic]) for topic in (load.WIDE, load.ROLLING)}
+
+
 def check_compacted(consumer: Any, expected: Log) -> None:
     (log,) = read(consumer, load.COMPACTED, 1)
     newest = {number % load.COMPACTED_KEYS: number for number in log}
@@ -102,13 +121,7 @@ def check_offset(consumer: Any, expected: int) -> None:
 
 def check(bootstrap: str, streams: dict[str, Log]) -> None:
     settings = {"bootstrap.servers": bootstrap, "logger": SILENT}
-    reading = {
-        "group.id": load.GROUP,
-        "enable.auto.commit": False,
-        "enable.partition.eof": True,
-        "fetch.wait.max.ms": 50,
-    }
-    with closing(Consumer(settings | reading)) as consumer:
+    with closing(Consumer(settings | READING)) as consumer:
         for stream, expected in streams.items():
             match stream:
                 case load.GROUP:

@@ -20,6 +20,8 @@ from confluent_kafka import Consumer, KafkaException, Producer, TopicPartition
 WIDE, ROLLING, COMPACTED, TRANSACTIONAL = "wide", "rolling", "compacted", "transactional"
 PARTITIONS, TRANSACTION_PARTITIONS = 12, 3
 COMPACTED_KEYS = 50
+# These cache their writes in the cases that ask for it.
+CACHED = WIDE, ROLLING, TRANSACTIONAL
 GROUP = "power"
 # In every value, so that I/O errors can be limited to records.
 MARKER = "<acknowledged?>"

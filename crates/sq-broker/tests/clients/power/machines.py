@@ -3,6 +3,7 @@
 import random
 import subprocess
 import sys
+from collections import defaultdict
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
@@ -40,6 +41,7 @@ class Machines(Cluster):
         self.all_disks = [disk for own in disks.values() for disk in own]
         self.rng = random.Random(seed)
         self.rounds = 0
+        self.forgiven: dict[str, set[int]] = defaultdict(set)
         self._ledger = directory / "acknowledged.txt"
         self._ledger.touch()
 
@@ -105,19 +107,20 @@ class Machines(Cluster):
 
         wait_until(has_progressed, f"writes to {', '.join(streams)} are acknowledged")
 
-    def cut_power(self, first: Disk | None = None, most_flushes: int = 10) -> None:
-        """Cuts all machines at once, in place of one of the next flushes of a disk."""
-        (first or self.rng.choice(self.all_disks)).hang(self.rng.randint(1, most_flushes))
-        for disk in self.all_disks:
+    def cut_power(self, first: Disk | None = None, most_flushes: int = 10, spared: int | None = None) -> None:
+        """Cuts the machines at once, in place of one of the next flushes of a disk. A spared one is only killed."""
+        disks = [disk for broker, own in self.disks.items() if broker != spared for disk in own]
+        (first or self.rng.choice(disks)).hang(self.rng.randint(1, most_flushes))
+        for disk in disks:
             disk.hang()
         self.check_alive()
         for process in self.processes.values():
             process.kill()
-        seeds = [self.rng.getrandbits(32) for _ in self.all_disks]
+        seeds = [self.rng.getrandbits(32) for _ in disks]
         kept = self.rng.choices((0, 0, 30, 70, 95), k=len(seeds))
         # In parallel, because a broker closes its files only once all its disks respond.
         with ThreadPoolExecutor(len(seeds)) as pool:
-            list(pool.map(Disk.power_cycle, self.all_disks, seeds, kept))
+            list(pool.map(Disk.power_cycle, disks, seeds, kept))
         self.kill(*self.processes)
 
     def restart_and_check(self) -> None:
@@ -149,4 +152,7 @@ class Machines(Cluster):
         return sum(disk.counts()[count] for disk in self.all_disks)
 
     def acknowledged(self) -> dict[str, ledger.Log]:
-        return ledger.acknowledged(self._ledger)
+        streams = ledger.acknowledged(self._ledger)
+        for stream, numbers in self.forgiven.items():
+            streams[stream] = {number: at for number, at in streams[stream].items() if number not in numbers}
+        return streams
