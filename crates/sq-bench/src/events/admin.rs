@@ -76,8 +76,18 @@ impl Admin {
 
     /// Creates a topic, and writes a record to each partition.
     pub(super) fn create(self, topic: &str, partitions: i32, replicas: i16) -> Result<()> {
+        self.create_with(topic, partitions, replicas, &[])
+    }
+
+    pub(super) fn create_with(
+        self,
+        topic: &str,
+        partitions: i32,
+        replicas: i16,
+        settings: &[(&str, String)],
+    ) -> Result<()> {
         self.connect()?
-            .create_replicated_topic(topic, partitions, replicas, &[])?;
+            .create_replicated_topic(topic, partitions, replicas, settings)?;
         self.write_one(topic, partitions)
     }
 

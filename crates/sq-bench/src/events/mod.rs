@@ -110,6 +110,9 @@ pub(crate) struct Args {
     /// A setting for the steady clients, such as linger.ms=0.
     #[arg(long, value_name = "KEY=VALUE")]
     client_set: Vec<Setting>,
+    /// Set write.caching=true on sq's bulk topic. The steady clients' topics stay synced.
+    #[arg(long)]
+    cache_bulk: bool,
     /// Where to draw EVENT-MODE.svg.
     #[arg(long, value_name = "DIR", default_value = ".")]
     plots: PathBuf,
@@ -241,6 +244,7 @@ impl Bench<'_> {
                     peer_delay_ms: args.peer_delay_ms,
                     disk: self.disk,
                     has_journal_disk: args.journal_disk,
+                    caches_bulk: args.cache_bulk,
                     slowdown,
                     client: client.clone(),
                     client_settings: args.client_set.clone(),

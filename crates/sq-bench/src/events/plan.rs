@@ -91,6 +91,7 @@ pub(crate) struct Plan {
     /// `None` leaves the data in the scratch directory, which suits only events without old records.
     pub(crate) disk: Option<Spec>,
     pub(crate) has_journal_disk: bool,
+    pub(crate) caches_bulk: bool,
     pub(crate) slowdown: NonZeroU32,
     pub(crate) client: Client,
     pub(crate) client_settings: Vec<Setting>,
@@ -116,6 +117,7 @@ impl Plan {
             peer_delay_ms: 0,
             disk: None,
             has_journal_disk: false,
+            caches_bulk: false,
             slowdown: NonZeroU32::MIN,
             client: Client::Librdkafka,
             client_settings: Vec::new(),

@@ -101,7 +101,14 @@ impl<'a> Stage<'a> {
         }
         let written_at = seconds();
         if plan.event == Event::Bulk {
-            admin.create(BULK_TOPIC, BULK_PARTITIONS, plan.replicas())?;
+            let is_cached = plan.caches_bulk && plan.is_sq();
+            let settings = is_cached.then(|| ("write.caching", "true".to_owned()));
+            admin.create_with(
+                BULK_TOPIC,
+                BULK_PARTITIONS,
+                plan.replicas(),
+                settings.as_slice(),
+            )?;
         }
         Ok(Self {
             backlog: Backlog::write(&brokers)?,

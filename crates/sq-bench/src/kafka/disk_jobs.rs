@@ -126,6 +126,7 @@ pub(super) fn saturate(session: &mut Session<'_>, topic: Topic, job: &str) -> Re
     let traffic = Traffic::new(session.topics.open(topic)?)?;
     let monitors = &session.brokers.monitors;
     let gauge = Gauge::new(&disks, monitors);
+    let is_cached = session.topics.is_cached();
     let before = gauge.read(0)?;
     // Under the limits, because sq adapts to its disk.
     let warm_up = {
@@ -135,7 +136,7 @@ pub(super) fn saturate(session: &mut Session<'_>, topic: Topic, job: &str) -> Re
     let warm_up = gauge.since(&before, warm_up.produced_bytes.into_inner())?;
     let journal = gauge
         .monitor
-        .filter(|_| warm_up.journal_growth_bytes != 0.0);
+        .filter(|_| !is_cached && warm_up.journal_growth_bytes != 0.0);
     let ((usage, progress), _) = session.meter.measure(|| {
         if let Some(journal) = journal {
             return traffic.during(|progress| whole_checkpoints(gauge, journal, progress, period));
@@ -333,7 +334,7 @@ pub(super) fn lagging(session: &mut Session<'_>) -> Result<Vec<Figure>> {
     let watch = |progress: &Progress| {
         progress.wait_until(now() + CONSUMER_DELAY)?;
         // Until its first checkpoint, the journal has every record in memory.
-        if let Some(journal) = journal
+        if let Some(journal) = journal.filter(|_| !session.topics.is_cached())
             && journal.journal_bytes()? > 0.0
             && journal.checkpoints()? == 0
         {

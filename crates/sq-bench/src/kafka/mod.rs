@@ -87,7 +87,7 @@ pub(crate) struct Args {
     /// Partitions in the disk-failover job.
     #[arg(long, value_name = "COUNT", default_value_t = 1_000, value_parser = value_parser!(u32).range(1..=100_000))]
     failover_partitions: u32,
-    /// A line of configuration for the subject sq, such as journal.enabled=false.
+    /// A line of configuration for both sq subjects, such as journal.enabled=false.
     #[arg(long, value_name = "KEY=VALUE")]
     set: Vec<String>,
     /// A broker setting for both Kafka subjects, such as num.replica.fetchers=2.
@@ -172,7 +172,7 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     let (kinds, modes) = (args.kinds(), chosen(&args.modes, Mode::value_variants()));
     let (jobs, disk) = (args.jobs()?, args.disks.spec()?);
     let needs_java =
-        kinds.iter().any(|kind| *kind != Kind::Sq) || jobs.iter().any(|job| job.needs_java());
+        kinds.iter().any(|kind| kind.is_kafka()) || jobs.iter().any(|job| job.needs_java());
     let launcher = needs_java.then(Launcher::fetch).transpose()?;
     let subjects = Subject::all(args, &kinds)?;
     let turns = subject::turns(args.rounds(), &modes, subjects.len());
@@ -332,7 +332,7 @@ impl Bench<'_> {
 
     /// What a reader needs to repeat the run.
     fn footer(&self, took: Duration) -> Result<String> {
-        let has_kafka = self.args.kinds().iter().any(|kind| *kind != Kind::Sq);
+        let has_kafka = self.args.kinds().iter().any(|kind| kind.is_kafka());
         let launcher = self.launcher.as_ref().filter(|_| has_kafka);
         let kafka = launcher.map(|launcher| format!(", Kafka {}", launcher.version));
         let arguments: Vec<_> = std::env::args_os().skip(1).collect();

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::job::Job;
 use super::meter::COLD_CORES;
-use super::subject::{KAFKA, KAFKA_SYNCED, Mode};
+use super::subject::{KAFKA, KAFKA_SYNCED, Mode, SQ, SQ_CACHED};
 use crate::stats::median;
 
 /// One subject's place in the schedule.
@@ -210,7 +210,7 @@ impl Results {
         let others = self.subjects.iter().map(String::as_str).enumerate().skip(1);
         let has_default = others.clone().any(|(_, name)| name == KAFKA);
         others
-            .filter(|(_, name)| !has_default || *name != KAFKA_SYNCED)
+            .filter(|(_, name)| !has_default || ![KAFKA_SYNCED, SQ, SQ_CACHED].contains(name))
             .collect()
     }
 

@@ -1,14 +1,16 @@
 //! One start of a subject's brokers, and the topics that its jobs share.
 
 use std::collections::btree_map::{BTreeMap, Entry};
+use std::fs::DirEntry;
 use std::io::Write as _;
 use std::net::SocketAddr;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 use sq_sim::{Clock as _, SystemClock};
+use sq_storage::wal::CACHED_MARK;
 use tempfile::TempDir;
 
 use super::Bench;
@@ -20,7 +22,7 @@ use crate::disk::set::{Disks, write_back};
 use crate::interrupt;
 use crate::machine::Pid;
 use crate::stalls::syncs::Syncs;
-use crate::time::sleep;
+use crate::time::{now, sleep};
 use crate::wire::Connection;
 use crate::writes::producer::{Load, Producer, delete_topic};
 
@@ -28,6 +30,7 @@ use crate::writes::producer::{Load, Producer, delete_topic};
 const SQ_WARM_UP: Duration = Duration::from_millis(500);
 /// The time after a start until the idle memory is read.
 const IDLE: Duration = Duration::from_millis(500);
+const CACHING_TIMEOUT: Duration = Duration::from_mins(5);
 /// The warm-up after a start, in multiples of the warm-up of a job.
 const FEWEST_SLICES: usize = 3;
 const MOST_SLICES: usize = 15;
@@ -59,6 +62,8 @@ pub(super) struct Topics {
     address: SocketAddr,
     replicas: i16,
     is_external: bool,
+    /// The brokers' directory, if the topics have `write.caching`.
+    cached_in: Option<PathBuf>,
     created: BTreeMap<(&'static str, u32), Producer>,
 }
 
@@ -75,17 +80,49 @@ impl Topics {
                 let topic = format!("{}-{name}-{}", self.prefix, load.partitions);
                 let load = Load {
                     replicas: self.replicas,
+                    is_cached: self.cached_in.is_some(),
                     ..load
                 };
-                Ok(entry.insert(Producer::start_as(topic, self.address, load)?))
+                let marks = self.cached_in.as_deref().map(|dir| (dir, count_marks(dir)));
+                let producer = entry.insert(Producer::start_as(topic, self.address, load)?);
+                if let Some((dir, before)) = marks {
+                    wait_until_cached(producer, dir, before)?;
+                }
+                Ok(producer)
             }
         }
+    }
+
+    pub(super) fn is_cached(&self) -> bool {
+        self.cached_in.is_some()
     }
 
     /// Creates the topic if necessary, and returns its full name.
     pub(super) fn name(&mut self, topic: Topic) -> Result<String> {
         Ok(self.open(topic)?.topic.clone())
     }
+}
+
+/// The logs below `dir` that cache their writes.
+fn count_marks(dir: &Path) -> u32 {
+    let entries = dir.read_dir().into_iter().flatten().flatten();
+    let count =
+        |entry: DirEntry| u32::from(entry.file_name() == CACHED_MARK) + count_marks(&entry.path());
+    entries.map(count).sum()
+}
+
+/// The first writes to a partition are synced. An idle broker soonest gives new replicas their files.
+fn wait_until_cached(producer: &mut Producer, dir: &Path, marks_before: u32) -> Result<()> {
+    let load = producer.load;
+    let goal = marks_before + load.partitions * u32::from(load.replicas.unsigned_abs());
+    let deadline = now() + CACHING_TIMEOUT;
+    while count_marks(dir) < goal {
+        ensure!(now() < deadline, "timed out waiting for write caching");
+        interrupt::check()?;
+        sleep(IDLE + load.partitions * Duration::from_millis(4));
+        retry(|| producer.connect().and_then(|()| producer.send()))?;
+    }
+    Ok(())
 }
 
 impl Drop for Topics {
@@ -146,6 +183,7 @@ impl<'a> Session<'a> {
                 address: brokers.address()?,
                 replicas: mode.brokers().into(),
                 is_external: brokers.pids.is_empty(),
+                cached_in: subject.is_cached().then(|| dir.path().to_owned()),
                 created: BTreeMap::new(),
             },
             meter: Meter::new(

@@ -11,6 +11,8 @@ use super::job::Job;
 use super::results::Turn;
 use crate::wire::Connection;
 
+pub(super) const SQ: &str = "sq";
+pub(super) const SQ_CACHED: &str = "sq, cached";
 pub(super) const KAFKA: &str = "Kafka, default";
 pub(super) const KAFKA_SYNCED: &str = "Kafka, synced";
 
@@ -18,10 +20,18 @@ pub(super) const KAFKA_SYNCED: &str = "Kafka, synced";
 pub(super) enum Kind {
     /// sq with its defaults, which sync before every acknowledgement.
     Sq,
+    /// sq with write.caching=true on its topics.
+    SqCached,
     /// Kafka with its defaults, which leave records in the page cache.
     Kafka,
     /// Kafka with log.flush.interval.messages=1.
     KafkaSynced,
+}
+
+impl Kind {
+    pub(super) fn is_kafka(self) -> bool {
+        matches!(self, Self::Kafka | Self::KafkaSynced)
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
@@ -80,7 +90,10 @@ impl Subject {
         let mut add = |name: String, source| subjects.push(Self { name, source });
         for kind in kinds {
             match kind {
-                Kind::Sq => add("sq".to_owned(), sq(args.broker.sq()?, args.set.join("\n"))?),
+                Kind::Sq | Kind::SqCached => {
+                    let name = if *kind == Kind::Sq { SQ } else { SQ_CACHED };
+                    add(name.to_owned(), sq(args.broker.sq()?, args.set.join("\n"))?);
+                }
                 Kind::Kafka => add(KAFKA.to_owned(), kafka(None)),
                 Kind::KafkaSynced => add(
                     KAFKA_SYNCED.to_owned(),
@@ -107,6 +120,11 @@ impl Subject {
         matches!(self.source, Source::Sq { .. })
     }
 
+    /// Whether its topics have `write.caching`.
+    pub(super) fn is_cached(&self) -> bool {
+        self.name == SQ_CACHED
+    }
+
     /// Why it cannot run a job.
     pub(super) fn obstacle(&self, job: Job, mode: Mode) -> Option<&'static str> {
         match self.source {
@@ -117,6 +135,9 @@ impl Subject {
                 Some("sq-bench did not start these brokers")
             }
             Source::Kafka { .. } if job == Job::DiskRestart => Some("Kafka has no journal"),
+            _ if self.is_cached() && job == Job::DiskRestart => {
+                Some("cached writes bypass the journal")
+            }
             _ => None,
         }
     }

@@ -25,6 +25,7 @@ pub(crate) struct Load {
     pub(crate) replicas: i16,
     pub(crate) batch_records: u32,
     pub(crate) segment_bytes: u64,
+    pub(crate) is_cached: bool,
 }
 
 impl Load {
@@ -34,6 +35,7 @@ impl Load {
         replicas: 1,
         batch_records: 1,
         segment_bytes: 1 << 30,
+        is_cached: false,
     };
 
     /// [`REQUEST_RECORDS`] spread evenly, and at least one per partition.
@@ -70,12 +72,13 @@ impl Producer {
 
     /// Like [`Self::start`], with the name of the topic. It fails if that topic exists.
     pub(crate) fn start_as(topic: String, address: SocketAddr, load: Load) -> Result<Self> {
-        let settings = [
+        let mut settings = vec![
             // Jobs read back from offset 0, and a topic that is left behind should not keep its records forever.
             ("retention.ms", RETENTION.as_millis().to_string()),
             ("min.insync.replicas", (load.replicas / 2 + 1).to_string()),
             ("segment.bytes", load.segment_bytes.to_string()),
         ];
+        settings.extend(load.is_cached.then(|| ("write.caching", "true".to_owned())));
         let mut admin = Connection::open(address)?;
         admin.create_replicated_topic(
             &topic,
