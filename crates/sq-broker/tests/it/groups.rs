@@ -273,9 +273,10 @@ fn consumer_offsets_shows_commits_and_is_read_only() {
         }
         for max_bytes in [1, 1 << 20] {
             let records = monitor.consume(VIEW, 0, true, max_bytes).await.unwrap();
-            let newest = records.last().unwrap();
-            assert_eq!(offset_in(newest.value.as_ref().unwrap()), last);
-            assert_eq!(newest.offset + 1, monitor.end(VIEW).await);
+            // If no commit has followed the snapshot, the last record is a tombstone for its end.
+            let newest = records.iter().rev().find_map(|r| r.value.as_ref());
+            assert_eq!(offset_in(newest.unwrap()), last);
+            assert_eq!(records.last().unwrap().offset + 1, monitor.end(VIEW).await);
         }
         let beyond = monitor.fetch_at(VIEW, i64::MAX, false, 1).await;
         assert_eq!(beyond.error_code, code(ResponseError::OffsetOutOfRange));
