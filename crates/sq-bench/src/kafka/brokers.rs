@@ -71,7 +71,9 @@ impl Brokers {
             anyhow::Ok(format!("http.listen = \"{http}\"\n{journal}\n{settings}"))
         };
         let (processes, bootstrap, pids) = match source {
-            Source::Sq { binary, settings } if mode == Mode::Standalone => {
+            Source::Sq {
+                binary, settings, ..
+            } if mode == Mode::Standalone => {
                 let settings = prepare(binary, dir, settings)?;
                 let broker = Broker::start_with(binary, dir, &settings)?;
                 let (bootstrap, pids) = (broker.address().to_string(), [(0, broker.pid())].into());
@@ -83,7 +85,9 @@ impl Brokers {
                 };
                 (Processes::Sq(sq), bootstrap, pids)
             }
-            Source::Sq { binary, settings } => {
+            Source::Sq {
+                binary, settings, ..
+            } => {
                 let cluster = Cluster::start_prepared(binary, dir, mode.brokers().into(), |dir| {
                     prepare(binary, dir, settings)
                 })?;

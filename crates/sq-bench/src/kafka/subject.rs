@@ -58,15 +58,24 @@ pub(super) struct Subject {
 }
 
 pub(super) enum Source {
-    Sq { binary: PathBuf, settings: String },
-    Kafka { settings: Vec<String> },
-    External { address: SocketAddr, brokers: usize },
+    Sq {
+        binary: PathBuf,
+        settings: String,
+        is_cached: bool,
+    },
+    Kafka {
+        settings: Vec<String>,
+    },
+    External {
+        address: SocketAddr,
+        brokers: usize,
+    },
 }
 
 impl Subject {
     /// The subjects in the order of the columns. It fails if a binary is missing or a broker does not answer.
     pub(super) fn all(args: &Args, kinds: &[Kind]) -> Result<Vec<Self>> {
-        let sq = |binary: PathBuf, settings| {
+        let sq = |binary: PathBuf, settings, is_cached| {
             ensure!(
                 binary.is_file(),
                 "{} is not a file; give the path of an sq binary",
@@ -74,7 +83,11 @@ impl Subject {
             );
             // Without a directory, the name would be looked up in PATH.
             let binary = std::path::absolute(binary)?;
-            Ok(Source::Sq { binary, settings })
+            Ok(Source::Sq {
+                binary,
+                settings,
+                is_cached,
+            })
         };
         let kafka = |extra: Option<&str>| {
             let settings = args
@@ -91,8 +104,9 @@ impl Subject {
         for kind in kinds {
             match kind {
                 Kind::Sq | Kind::SqCached => {
-                    let name = if *kind == Kind::Sq { SQ } else { SQ_CACHED };
-                    add(name.to_owned(), sq(args.broker.sq()?, args.set.join("\n"))?);
+                    let is_cached = *kind == Kind::SqCached;
+                    let source = sq(args.broker.sq()?, args.set.join("\n"), is_cached)?;
+                    add(if is_cached { SQ_CACHED } else { SQ }.to_owned(), source);
                 }
                 Kind::Kafka => add(KAFKA.to_owned(), kafka(None)),
                 Kind::KafkaSynced => add(
@@ -103,7 +117,10 @@ impl Subject {
         }
         if let Some(path) = &args.beside {
             let name = path.file_name().unwrap_or_default().display();
-            add(format!("Beside ({name})"), sq(path.clone(), String::new())?);
+            add(
+                format!("Beside ({name})"),
+                sq(path.clone(), String::new(), false)?,
+            );
         }
         for &address in &args.bootstrap {
             let metadata = Connection::open(address).and_then(|mut broker| broker.metadata(&[]));
@@ -122,7 +139,13 @@ impl Subject {
 
     /// Whether its topics have `write.caching`.
     pub(super) fn is_cached(&self) -> bool {
-        self.name == SQ_CACHED
+        matches!(
+            self.source,
+            Source::Sq {
+                is_cached: true,
+                ..
+            }
+        )
     }
 
     /// Why it cannot run a job.
