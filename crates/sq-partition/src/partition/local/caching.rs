@@ -13,7 +13,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use sq_protocol::batch::unsynced_batch;
 use sq_sim::FileSystem;
-use sq_sim::task::once;
+use sq_sim::task::{Backoff, once};
 use sq_storage::log::LogWriter as _;
 use sq_storage::wal::{Caching, MAX_UNSYNCED_OFFSETS};
 use sq_storage::{Batch, WalWriter};
@@ -22,8 +22,8 @@ use super::LocalPartition;
 use crate::partition::PartitionId;
 use crate::partition::state::{CommittedBatch, Origin, PartitionState};
 
-/// The pause after a change of mode has failed.
-const RETRY_PAUSE: Duration = Duration::from_secs(1);
+/// The pauses after a change of mode has failed.
+const RETRIES: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
 
 #[derive(Debug, Default)]
 pub(super) struct CacheMode {
@@ -84,8 +84,9 @@ impl<F: FileSystem> LocalPartition<F> {
         }
         let (partition, clock) = (Arc::downgrade(self), Arc::clone(&self.env.clock));
         let switching = async move {
+            let mut retries = RETRIES;
             while write_back.in_turn(switch(partition.clone())).await == Some(false) {
-                clock.sleep(RETRY_PAUSE).await;
+                clock.sleep(retries.next_delay()).await;
             }
         };
         let task = once(&*self.env.clock, "write_caching", switching);

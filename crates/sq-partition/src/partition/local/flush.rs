@@ -16,6 +16,9 @@ use super::append::Appender;
 use super::writer::PartitionHead;
 use crate::partition::{AppendError, PartitionId};
 
+/// How often a log with cached records looks for a failed write-back.
+const WATCH_PERIOD: Duration = Duration::from_secs(1);
+
 /// Which timer tasks are running.
 #[derive(Debug, Default)]
 pub(super) struct FlushTimers {
@@ -50,7 +53,8 @@ impl FlushTimers {
             SyncPolicy::Every(interval) => Some(interval),
             SyncPolicy::Always => None,
         };
-        if let Some(interval) = writer.caching_interval().or(interval)
+        let watch_period = writer.caching_interval().map(|i| i.min(WATCH_PERIOD));
+        if let Some(interval) = watch_period.or(interval)
             && writer.unsynced_since().is_some()
             && !std::mem::replace(&mut self.sync, true)
         {
