@@ -15,7 +15,7 @@ use super::topic_options::{
 };
 
 /// The sync interval of a topic that has `write.caching` and no `flush.ms`.
-const CACHING_INTERVAL_MS: u64 = 1000;
+const CACHING_INTERVAL_MS: u64 = 10_000;
 
 /// A numeric topic setting with a broker-wide default.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

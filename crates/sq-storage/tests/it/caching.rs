@@ -85,6 +85,42 @@ fn a_record_is_synced_after_the_interval_and_not_before() {
 }
 
 #[test]
+fn many_logs_are_synced_at_a_steady_pace_and_within_their_interval() {
+    // The logs that are unsynced after 1, 2 and 3 s.
+    for (count, interval_s, expected) in [
+        (100, 10, [0, 0, 0]),
+        (600, 10, [349, 149, 0]),
+        (600, 2, [349, 0, 0]),
+        (600, 1, [0, 0, 0]),
+        (10, 30, [10, 10, 0]),
+    ] {
+        block_on(async {
+            let first = Machine::new(8);
+            let clock = Arc::new(first.clock.clone());
+            let caching = Caching {
+                write_back: WriteBack::new(clock, Handle::current(), 64 << 20),
+                interval: Duration::from_secs(interval_s),
+            };
+            let mut logs = Vec::new();
+            for _ in 0..count {
+                let mut machine = Machine::new(8);
+                machine.clock = first.clock.clone();
+                let mut log = machine.open().await;
+                log.start_caching(caching.clone()).await.unwrap();
+                append(&mut log, 0..2).await;
+                logs.push(log);
+            }
+            for expected in expected {
+                pass(&first, Duration::from_secs(1)).await;
+                logs.iter_mut().for_each(Writer::catch_up);
+                let unsynced = logs.iter().filter(|log| log.durable_offset() < 2);
+                assert_eq!(unsynced.count(), expected, "{count} logs, {interval_s} s");
+            }
+        });
+    }
+}
+
+#[test]
 fn unsynced_bytes_and_offsets_are_bounded_while_time_stands_still() {
     for (bytes, records) in [(100_000, 1), (10, 100_000), (10, 1 << 30)] {
         block_on(async {

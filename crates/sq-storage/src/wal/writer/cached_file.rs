@@ -60,7 +60,6 @@ struct State {
     /// The end when a round last took the file.
     taken: Extent,
     due: Option<Instant>,
-    interval: Duration,
     predecessor: Option<SegmentSync>,
     has_failed: bool,
 }
@@ -109,7 +108,6 @@ impl CachedFile {
                 written_back: durable.bytes,
                 taken: durable,
                 due: None,
-                interval: Duration::ZERO,
                 predecessor,
                 has_failed: false,
             }),
@@ -131,10 +129,6 @@ impl CachedFile {
     /// Whether the file may lack acknowledged records.
     pub fn has_failed(&self) -> bool {
         self.state.lock().has_failed
-    }
-
-    pub(super) fn interval(&self) -> Duration {
-        self.state.lock().interval
     }
 
     pub(super) fn durable(&self) -> Durable {
@@ -184,7 +178,6 @@ impl CachedFile {
             (state.durable, state.taken) = (extents.start, extents.start);
             state.written_back = extents.start.bytes;
         }
-        state.interval = interval;
         state.writes.push_back(Write {
             frames,
             end,
@@ -193,7 +186,11 @@ impl CachedFile {
         });
         let is_large = end.bytes - state.taken.bytes >= MAX_UNSYNCED_BYTES / DUE_DIVISOR
             || end.end_offset - state.taken.end_offset >= MAX_OFFSETS / DUE_DIVISOR;
-        let due = if is_large { at } else { at + interval };
+        let due = match state.due {
+            _ if is_large => at,
+            Some(_) => at + interval,
+            None => at + self.write_back.delay(interval),
+        };
         if state.due.is_none_or(|earlier| due < earlier) {
             let earlier = state.due.replace(due);
             drop(state);

@@ -1,7 +1,8 @@
 //! Syncs the segment files of the logs that acknowledge appends from the page cache. Internal.
 //!
 //! 1. A **writer** takes room from the disk's budget, writes to its [`CachedFile`], and acknowledges.
-//! 2. The file is due after its log's interval. It is due at once if it has much to write, or if the budget is short.
+//! 2. The file is due within its log's interval, and earlier the fewer files are waiting. It is due at once if it has
+//!    much to write, or if the budget is short.
 //! 3. A **worker** takes the files that are due. It writes all of them back through the disk's scheduler, and then
 //!    syncs them, so that they share one commit of the file system's journal.
 //! 4. A sync frees the room of the writes before it.
@@ -24,6 +25,13 @@ use crate::scheduler::IoClass;
 /// The most offsets that a log can lose. It has at most two segments with unsynced records.
 pub const MAX_UNSYNCED_OFFSETS: u64 = 2 * MAX_OFFSETS;
 
+/// A sync costs about as much for one record as for a hundred, so the files' intervals are used to keep to this pace.
+const TIME_PER_FILE: Duration = Duration::from_millis(5);
+/// With few files waiting, a sync begins after this part of the interval, but not before [`SHORTEST_DELAY`].
+const EARLY_DIVISOR: u32 = 10;
+const SHORTEST_DELAY: Duration = Duration::from_secs(1);
+/// Such files join a round, so that a light load needs few rounds.
+const NEARLY_DUE: Duration = Duration::from_millis(250);
 /// One writes back while the other syncs.
 const WORKERS: usize = 2;
 /// A round frees its room only at its end, so a larger one would stall appends for longer.
@@ -150,6 +158,13 @@ impl WriteBack {
         queue.last_id
     }
 
+    /// How long a file may wait for its sync from now on.
+    pub(super) fn delay(&self, interval: Duration) -> Duration {
+        let waiting = u32::try_from(self.0.queue.lock().files.len()).unwrap_or(u32::MAX);
+        let early = SHORTEST_DELAY.max(interval / EARLY_DIVISOR);
+        (TIME_PER_FILE * waiting).max(early).min(interval)
+    }
+
     /// Makes a file due at `due`, in place of any earlier entry.
     pub(super) fn enqueue(&self, file: &Arc<CachedFile>, due: Instant, earlier: Option<Instant>) {
         let mut queue = self.0.queue.lock();
@@ -199,8 +214,7 @@ impl WriteBack {
                 first.remove();
                 continue;
             };
-            // Files that are nearly due join a round, so that a light load needs few of them.
-            let is_due = left.is_zero() || !files.is_empty() && left <= file.interval() / 4;
+            let is_due = left.is_zero() || !files.is_empty() && left <= NEARLY_DUE;
             if !is_short && !is_due {
                 if files.is_empty() {
                     return Next::Wait(left);
