@@ -193,6 +193,13 @@ impl ListenerSettings {
 
     fn validate_advertised(&self) -> Result<(), ConfigError> {
         const KEY: &str = "advertised_listeners";
+        if self.is_empty() && !self.advertise.is_empty() {
+            return invalid(
+                KEY,
+                "names from listeners",
+                "no listeners; set listeners (SQ_LISTENERS) too, or use advertise (SQ_ADVERTISE) instead",
+            );
+        }
         for entry in &self.advertise {
             if !self.listen.iter().any(|other| other.name == entry.name) {
                 return invalid(KEY, "names from listeners", "another name");
@@ -390,6 +397,22 @@ mod tests {
     }
 
     #[test]
+    fn advertised_listeners_alone_are_refused_with_a_remedy() {
+        let advertised = "advertised_listeners='PLAINTEXT://a:1'";
+        let error = load(advertised).unwrap_err().to_string();
+        for (advice, corrected) in [
+            (
+                "set listeners (SQ_LISTENERS) too",
+                format!("{advertised};listeners='PLAINTEXT://0.0.0.0:1'"),
+            ),
+            ("use advertise (SQ_ADVERTISE)", "advertise='a:1'".to_owned()),
+        ] {
+            assert!(error.contains(advice), "{error}");
+            load(&corrected).unwrap();
+        }
+    }
+
+    #[test]
     fn mistakes_are_explained() {
         for (text, expected) in [
             ("listeners='a:1'", "NAME://HOST:PORT"),
@@ -398,7 +421,10 @@ mod tests {
             ("listeners='SSL://a:1';listen='a:2'", "both"),
             ("listeners='SSL://0.0.0.0:1'", "advertised_listeners"),
             ("listeners='SSL://a:1'", "tls.cert_file"),
-            ("advertised_listeners='SSL://a:1'", "names from listeners"),
+            (
+                "listeners='PLAINTEXT://a:1';advertised_listeners='SSL://a:1'",
+                "names from listeners, found another name",
+            ),
             ("listener_protocols='SSL'", "NAME:PROTOCOL"),
             ("tls.client_auth='required'", "an SSL listener"),
             ("tls.client_auth='TYPO:required'", "TYPO"),
