@@ -68,7 +68,13 @@ impl OsFile {
         self.direct.forget();
         self.file
             .fd_for_write()
-            .and_then(|fd| calls::write(fd, offset, data))
+            .and_then(|fd| {
+                if self.caches_writes.load(Relaxed) {
+                    calls::write_in_pieces(fd, offset, data)
+                } else {
+                    calls::write(fd, offset, data)
+                }
+            })
             .map_err(self.named("write"))
     }
 

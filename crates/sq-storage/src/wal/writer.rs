@@ -375,6 +375,7 @@ impl<F: FileSystem> WalWriter<F> {
         };
         let durable = segment.extent();
         if let Err(error) = self.write(&mut group.buffers, group.bytes, sync).await {
+            drop(room);
             self.rescue_unsynced().await;
             return Err(error);
         }

@@ -6,6 +6,8 @@
 //!   Checked by `a_failed_write_back_loses_no_record`.
 //! - Keep a successor's frames until its predecessor is durable, because a failure there rewrites both.
 //!   Checked by `a_failed_sync_before_a_switch_rewrites_the_successor_too`.
+//! - Leave a sync little to write. It sends all dirty pages to the disk at once, ahead of other logs' appends.
+//!   Checked by `a_sync_has_little_to_write_whenever_appends_arrive`.
 
 use std::collections::VecDeque;
 use std::io;
@@ -17,7 +19,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use sq_sim::{DurableWriteError, FileHandle, Instant, task};
-use tokio::sync::{Notify, OwnedSemaphorePermit};
+use tokio::sync::{Notify, OwnedMutexGuard, OwnedSemaphorePermit};
 
 use super::framed::FrameContent;
 use super::previous::SegmentSync;
@@ -36,6 +38,8 @@ const QUIET_BYTES: u64 = 32 << 10;
 const WRITE_OVERHEAD_BYTES: u64 = 256;
 /// A sync writes up to this much by itself, without the scheduler's chunks.
 const SMALL_BYTES: u64 = 64 << 10;
+/// Appends go on beside a sync until it could have this much to write.
+const BESIDE_SYNC_BYTES: u64 = 2 * SMALL_BYTES;
 
 /// The active segment of a log that caches its writes.
 #[derive(Debug)]
@@ -45,6 +49,8 @@ pub struct CachedFile {
     write_back: WriteBack,
     /// Held during a sync, and true until that has succeeded.
     syncing: tokio::sync::Mutex<bool>,
+    /// Keeps large writes and the sync itself apart. A sync locks it after `syncing`.
+    turn: Arc<tokio::sync::Mutex<()>>,
     state: Mutex<State>,
     /// Notified after each sync.
     synced: Notify,
@@ -72,6 +78,12 @@ struct Write {
     _room: OwnedSemaphorePermit,
 }
 
+/// Lets one write stay unsynced. It must be dropped before its holder syncs the file.
+pub(super) struct Permit {
+    room: OwnedSemaphorePermit,
+    _turn: Option<OwnedMutexGuard<()>>,
+}
+
 /// How far a file is durable.
 #[derive(Clone, Copy)]
 pub(super) struct Durable {
@@ -83,6 +95,11 @@ pub(super) struct Durable {
 impl State {
     fn end(&self) -> Extent {
         self.writes.back().map_or(self.durable, |write| write.end)
+    }
+
+    /// The bytes that were not sent to the disk yet.
+    fn dirty(&self) -> Range<u64> {
+        self.written_back.max(self.durable.bytes)..self.end().bytes
     }
 }
 
@@ -102,6 +119,7 @@ impl CachedFile {
             inner,
             write_back: write_back.clone(),
             syncing: false.into(),
+            turn: Arc::default(),
             state: Mutex::new(State {
                 writes: VecDeque::new(),
                 durable,
@@ -140,7 +158,7 @@ impl CachedFile {
     }
 
     /// Waits until a write of this size may stay unsynced. `None` if it never may.
-    pub(super) async fn make_room(&self, bytes: u64, offsets: u64) -> Option<OwnedSemaphorePermit> {
+    pub(super) async fn make_room(&self, bytes: u64, offsets: u64) -> Option<Permit> {
         if bytes > MAX_UNSYNCED_BYTES / 2 || offsets > MAX_OFFSETS / 2 {
             return None;
         }
@@ -161,8 +179,19 @@ impl CachedFile {
             }
             synced.await;
         };
-        let bytes = bytes + WRITE_OVERHEAD_BYTES;
-        self.write_back.take_room(bytes, is_quiet).await
+        let room_bytes = bytes + WRITE_OVERHEAD_BYTES;
+        let room = self.write_back.take_room(room_bytes, is_quiet).await?;
+        let turn = if self.dirty_bytes() + bytes > BESIDE_SYNC_BYTES {
+            Some(Arc::clone(&self.turn).lock_owned().await)
+        } else {
+            None
+        };
+        Some(Permit { room, _turn: turn })
+    }
+
+    fn dirty_bytes(&self) -> u64 {
+        let dirty = self.state.lock().dirty();
+        dirty.end.saturating_sub(dirty.start)
     }
 
     /// Takes over the frames of a write that has extended the segment over `extents`.
@@ -171,7 +200,7 @@ impl CachedFile {
         frames: Vec<FrameContent>,
         extents: Range<Extent>,
         (at, interval): (Instant, Duration),
-        room: OwnedSemaphorePermit,
+        permit: Permit,
     ) {
         let (mut state, end) = (self.state.lock(), extents.end);
         if state.writes.is_empty() {
@@ -182,7 +211,7 @@ impl CachedFile {
             frames,
             end,
             at,
-            _room: room,
+            _room: permit.room,
         });
         let is_large = end.bytes - state.taken.bytes >= MAX_UNSYNCED_BYTES / DUE_DIVISOR
             || end.end_offset - state.taken.end_offset >= MAX_OFFSETS / DUE_DIVISOR;
@@ -233,12 +262,9 @@ impl CachedFile {
         result
     }
 
-    async fn write_back_beyond(&self, least_bytes: u64) -> io::Result<()> {
-        let range = {
-            let state = self.state.lock();
-            state.written_back.max(state.durable.bytes)..state.end().bytes
-        };
-        if range.end > range.start + least_bytes {
+    async fn write_back_dirty(&self) -> io::Result<()> {
+        let range = self.state.lock().dirty();
+        if !range.is_empty() {
             self.inner.write_back(range.clone()).await?;
             self.state.lock().written_back = range.end;
         }
@@ -246,7 +272,7 @@ impl CachedFile {
     }
 
     pub(super) async fn write_back(&self) -> io::Result<()> {
-        self.guarded(self.write_back_beyond(0)).await
+        self.guarded(self.write_back_dirty()).await
     }
 
     /// Runs `sync`, and frees the writes that it covers.
@@ -260,7 +286,15 @@ impl CachedFile {
         {
             return Err(failed());
         }
-        self.write_back_beyond(SMALL_BYTES).await?;
+        // The limit on unsynced bytes ends the loop.
+        let _turn = loop {
+            let turn = self.turn.lock().await;
+            if self.dirty_bytes() <= SMALL_BYTES {
+                break turn;
+            }
+            drop(turn);
+            self.write_back_dirty().await?;
+        };
         let end = self.state.lock().end();
         sync().await?;
         let state = &mut *self.state.lock();
@@ -361,3 +395,6 @@ impl FileHandle for SharedFile {
         self.0.inner.set_len(len).await
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -11,11 +11,10 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use sq_sim::{FileSystem, create_dir_durably};
-use tokio::sync::OwnedSemaphorePermit;
 
 use super::WalWriter;
 use super::batch::Batch;
-use super::cached_file::{CachedFile, SharedFile};
+use super::cached_file::{CachedFile, Permit, SharedFile};
 use super::layout::Group;
 use super::write_back::Caching;
 use crate::error::{Error, Result};
@@ -49,7 +48,7 @@ enum Mark {
 pub(super) struct Room {
     pub(super) file: Arc<CachedFile>,
     pub(super) interval: Duration,
-    pub(super) permit: OwnedSemaphorePermit,
+    pub(super) permit: Permit,
 }
 
 impl Cache {

@@ -1,0 +1,110 @@
+use std::future::poll_fn;
+use std::pin::{Pin, pin};
+use std::task::Poll;
+
+use sq_sim::{Clock, VirtualClock};
+use tokio::runtime::Handle;
+use tokio::sync::{mpsc, oneshot};
+
+use super::*;
+
+/// Reports each write-back, or `None` for a sync, and completes it when the test drops the sender.
+#[derive(Debug)]
+struct SlowFile(mpsc::UnboundedSender<(Option<Range<u64>>, oneshot::Sender<()>)>);
+
+impl SlowFile {
+    async fn run(&self, range: Option<Range<u64>>) -> io::Result<()> {
+        let (end, ended) = oneshot::channel();
+        self.0.send((range, end)).unwrap();
+        let _ = ended.await;
+        Ok(())
+    }
+}
+
+fn unused<T>() -> io::Result<T> {
+    Err(io::ErrorKind::Unsupported.into())
+}
+
+#[async_trait]
+impl FileHandle for SlowFile {
+    async fn write_back(&self, range: Range<u64>) -> io::Result<()> {
+        self.run(Some(range)).await
+    }
+    async fn sync_data(&self) -> io::Result<()> {
+        self.run(None).await
+    }
+    async fn read_at(&self, _: u64, _: usize) -> io::Result<Bytes> {
+        unused()
+    }
+    async fn write_at(&self, _: u64, _: &[Bytes]) -> io::Result<()> {
+        unused()
+    }
+    async fn write_and_sync_at(&self, _: u64, _: &[Bytes]) -> Result<(), DurableWriteError> {
+        unused().map_err(DurableWriteError::Write)
+    }
+    async fn sync_all(&self) -> io::Result<()> {
+        unused()
+    }
+    async fn allocate(&self, _: u64, _: u64) -> io::Result<()> {
+        unused()
+    }
+    async fn zero_range(&self, _: u64, _: u64) -> io::Result<()> {
+        unused()
+    }
+    async fn len(&self) -> io::Result<u64> {
+        unused()
+    }
+    async fn set_len(&self, _: u64) -> io::Result<()> {
+        unused()
+    }
+}
+
+async fn waits(mut future: Pin<&mut impl Future>) -> bool {
+    poll_fn(|context| Poll::Ready(future.as_mut().poll(context).is_pending())).await
+}
+
+#[tokio::test]
+async fn a_sync_has_little_to_write_whenever_appends_arrive() {
+    let clock = Arc::new(VirtualClock::new());
+    let write_back = WriteBack::new(clock.clone(), Handle::current(), 64 << 20);
+    let (calls, mut called) = mpsc::unbounded_channel();
+    let extent = |bytes| Extent {
+        end_offset: bytes / 1000,
+        bytes,
+    };
+    let file = CachedFile::new(Box::new(SlowFile(calls)), &write_back, extent(0), None);
+    let add = |bytes: Range<u64>, permit| {
+        let extents = extent(bytes.start)..extent(bytes.end);
+        file.add(
+            Vec::new(),
+            extents,
+            (clock.now(), Duration::from_secs(1)),
+            permit,
+        );
+    };
+    let room = async |bytes| file.make_room(bytes, 1).await.unwrap();
+    add(0..1000, room(1000).await);
+
+    // A large write is under way when the sync begins.
+    let permit = room(499_000).await;
+    let sync = tokio::spawn(Arc::clone(&file).sync());
+    for _ in 0..10 {
+        tokio::task::yield_now().await;
+    }
+    add(1000..500_000, permit);
+    for (written, arriving) in [(0..500_000, 300_000), (500_000..800_000, 10_000)] {
+        let (range, _end) = called.recv().await.unwrap();
+        assert_eq!(range, Some(written.clone()));
+        add(written.end..written.end + arriving, room(arriving).await);
+    }
+
+    let (range, end) = called.recv().await.unwrap();
+    assert_eq!(range, None);
+    add(810_000..820_000, room(10_000).await);
+    let mut large = pin!(room(500_000));
+    assert!(waits(large.as_mut()).await);
+    drop(end);
+    sync.await.unwrap().unwrap();
+    assert!(!waits(large).await);
+    assert_eq!(file.durable().extent.bytes, 810_000);
+}
