@@ -7,7 +7,7 @@
 //! - Keep a successor's frames until its predecessor is durable, because a failure there rewrites both.
 //!   Checked by `a_failed_sync_before_a_switch_rewrites_the_successor_too`.
 //! - Leave a sync little to write. It sends all dirty pages to the disk at once, ahead of other logs' appends.
-//!   Checked by `a_sync_has_little_to_write_whenever_appends_arrive`.
+//!   Checked by `a_sync_has_little_to_write_whenever_appends_arrive` and `a_large_synced_write_is_not_left_to_a_sync`.
 
 use std::collections::VecDeque;
 use std::io;
@@ -342,7 +342,12 @@ impl FileHandle for SharedFile {
         data: &[Bytes],
     ) -> Result<(), DurableWriteError> {
         let file = &self.0;
-        if file.durable().unsynced_since.is_none() && !file.has_failed() {
+        let is_synced = || file.durable().unsynced_since.is_none();
+        if !is_synced() && data.iter().map(Bytes::len).sum::<usize>() as u64 > SMALL_BYTES {
+            // Only a write with a sync of its own goes to the disk in the scheduler's chunks.
+            self.sync_data().await.map_err(DurableWriteError::Sync)?;
+        }
+        if is_synced() && !file.has_failed() {
             // Only the writer adds writes, so no sync can run beside this one.
             return file.inner.write_and_sync_at(offset, data).await;
         }

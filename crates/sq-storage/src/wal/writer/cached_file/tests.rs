@@ -8,7 +8,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::*;
 
-/// Reports each write-back, or `None` for a sync, and completes it when the test drops the sender.
+/// Reports each write-back, or `None` for a sync, and completes it when the test drops the sender. It refuses buffered writes.
 #[derive(Debug)]
 struct SlowFile(mpsc::UnboundedSender<(Option<Range<u64>>, oneshot::Sender<()>)>);
 
@@ -40,7 +40,7 @@ impl FileHandle for SlowFile {
         unused()
     }
     async fn write_and_sync_at(&self, _: u64, _: &[Bytes]) -> Result<(), DurableWriteError> {
-        unused().map_err(DurableWriteError::Write)
+        Ok(())
     }
     async fn sync_all(&self) -> io::Result<()> {
         unused()
@@ -107,4 +107,29 @@ async fn a_sync_has_little_to_write_whenever_appends_arrive() {
     sync.await.unwrap().unwrap();
     assert!(!waits(large).await);
     assert_eq!(file.durable().extent.bytes, 810_000);
+}
+
+#[tokio::test]
+async fn a_large_synced_write_is_not_left_to_a_sync() {
+    let clock = Arc::new(VirtualClock::new());
+    let write_back = WriteBack::new(clock.clone(), Handle::current(), 64 << 20);
+    let (calls, mut called) = mpsc::unbounded_channel();
+    let [start, end] = [(0, 0), (1, 1000)].map(|(end_offset, bytes)| Extent { end_offset, bytes });
+    let file = CachedFile::new(Box::new(SlowFile(calls)), &write_back, start, None);
+    let permit = file.make_room(1000, 1).await.unwrap();
+    file.add(
+        Vec::new(),
+        start..end,
+        (clock.now(), Duration::from_secs(1)),
+        permit,
+    );
+    let (shared, data) = (
+        SharedFile(Arc::clone(&file)),
+        [Bytes::from(vec![0; 100_000])],
+    );
+    let mut write = pin!(shared.write_and_sync_at(1000, &data));
+    assert!(waits(write.as_mut()).await);
+    assert_eq!(called.try_recv().unwrap().0, None);
+    write.await.unwrap();
+    assert!(file.durable().unsynced_since.is_none());
 }
