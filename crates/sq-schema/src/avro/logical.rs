@@ -130,12 +130,19 @@ impl Binary {
                 bytes.ok_or_else(|| json.unexpected("bytes in base64"))
             }
             Self::Unknown => {
+                if let Json::Object(members) = json
+                    && members.len() == 1
+                    && let Some(marked) = json.get("base64")
+                {
+                    return Self::Plain.parse(marked, size);
+                }
                 // Digits are valid base64 too.
                 ensure!(
                     !text.is_some_and(
                         |text| text.parse::<f64>().is_ok() || Uuid::try_parse(text).is_ok()
                     ),
-                    "sq takes this logical type only as bytes in base64, and the value looks like a number or a UUID"
+                    "sq takes this logical type only as bytes in base64, and the value looks like a number or a UUID; \
+                     if it is base64, write it as {{\"base64\": value}}"
                 );
                 Self::Plain.parse(json, size)
             }

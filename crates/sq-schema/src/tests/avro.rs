@@ -192,6 +192,20 @@ fn a_framed_decimal_has_no_length() {
 }
 
 #[test]
+fn base64_that_looks_like_a_number_can_be_marked() {
+    let other = logical("bytes", "other");
+    let marked = br#"{"base64":"1250"}"#;
+    let bare = codec(Avro, &other);
+    assert_fails(bare.encode(br#""1250""#, None), r#"{"base64": value}"#);
+    assert_eq!(bare.encode(marked, None), Ok(vec![6, 0xd7, 0x6e, 0x74]));
+    let optional = codec(Avro, &format!(r#"["null",{other}]"#));
+    assert_eq!(
+        optional.encode(marked, None),
+        Ok(vec![2, 6, 0xd7, 0x6e, 0x74])
+    );
+}
+
+#[test]
 fn doubtful_values_are_refused() {
     let of = |name: &str, more: &str| {
         format!(
