@@ -90,11 +90,7 @@ class AzureServer(BucketServer):
         variables += [f"AZURE_AUTHORITY_HOST={self._issuer}/", f"AZURE_CLIENT_ID={CLIENT}", f"AZURE_TENANT_ID={TENANT}"]
         variables += [f"IDENTITY_ENDPOINT={self._issuer}{MANAGED_IDENTITY_PATH}"]
         name, value, _ = credentials
-        if name.endswith("_FILE"):
-            path = self._directory / f"token-{secrets.token_hex(4)}"
-            path.write_text(value)
-            value = str(path)
-        return variables + ([f"{name}={value}"] if name else [])
+        return variables + self._credential_variable(name, value)
 
     def put(self, key: str) -> None:
         self._call("PUT", f"/{PREFIX}/{key}", {})

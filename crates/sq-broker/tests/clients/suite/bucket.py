@@ -125,6 +125,14 @@ class BucketServer(ABC):
             objects |= page
         return objects
 
+    def _credential_variable(self, name: str, value: str) -> list[str]:
+        """Sets nothing without a name. If the variable takes a path, the value goes into a new file."""
+        if name.endswith(("_FILE", "_CREDENTIALS")):
+            path = self._directory / f"credential-{secrets.token_hex(4)}"
+            path.write_text(value)
+            value = str(path)
+        return [f"{name}={value}"] if name else []
+
     def _launch(self, command: list[str], variables: dict[str, str], is_ready: Callable[[], bool]) -> None:
         log_path = self._directory / "bucket-server.txt"
         with log_path.open("ab") as log:

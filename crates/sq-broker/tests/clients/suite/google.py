@@ -63,11 +63,7 @@ class GoogleServer(S3Server):
         value = json.dumps(
             {"type": "service_account", "client_email": EMAIL, "private_key_id": "1", "private_key": pem}
         )
-        if name.endswith("_CREDENTIALS"):
-            path = self._directory / f"key-{secrets.token_hex(4)}.json"
-            path.write_text(value)
-            value = str(path)
-        return variables + ([f"{name}={value}"] if name else [])
+        return variables + self._credential_variable(name, value)
 
     def _issue(self, request: Request) -> Response:
         if urlsplit(request.target).path != TOKEN_PATH or request.headers["metadata-flavor"] != "Google":
