@@ -106,6 +106,14 @@ impl Codec {
         })
     }
 
+    /// The schema id that a record names, if this codec would write another one.
+    pub fn foreign_id(&self, bytes: &[u8], id_header: Option<&[u8]>) -> Option<u32> {
+        match (Frame::parse(bytes, id_header)?.id, self.id?) {
+            (SchemaId::Number(id), own) if id != own => Some(id),
+            _ => None,
+        }
+    }
+
     /// The message to encode a record as, given the one that it was decoded as. `None` is the default.
     pub fn message_for(&self, origin: &str) -> Result<Option<String>> {
         match (self.schema.counterpart(origin), &self.chosen) {

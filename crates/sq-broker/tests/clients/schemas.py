@@ -183,7 +183,7 @@ def identities(scenario: Scenario, registry: MockRegistry) -> None:
         scenario.sq("produce", topic, *flags, lines=text)
         expect(scenario.stored(topic)[2:], [[key, refund]] * 2)
         error = scenario.sq("produce", topic, *flags, "--value-message=Charged", lines=text, fails=True)
-        expect_in("its message is Refunded, but Charged is selected", error)
+        expect_in("its message is Refunded, but Charged is selected; to keep its type, leave out", error)
 
 
 def doubts(scenario: Scenario, registry: MockRegistry) -> None:
@@ -206,6 +206,21 @@ def doubts(scenario: Scenario, registry: MockRegistry) -> None:
     expect_in("field id", scenario.sq(*flags, "--json", lines=json.dumps({"value": bad}), fails=True))
     expect_in("field id", scenario.sq(*flags, f"--key={bad}", lines=good, fails=True))
     expect(scenario.stored("documents"), [[framed(number, good.encode())] * 2])
+
+
+def undecoded(scenario: Scenario, registry: MockRegistry) -> None:
+    scenario.create("notes", "copy")
+    note = framed(registry.register("notes-value", NOTE), b"\x04hi")
+    registry.register("copy-value", NOTE.replace("Note", "Copy"))
+    scenario.store("notes", b"k", note)
+    registry.down = True
+    (line,) = scenario.consume("notes", CONFIG, "--decode", "--json")
+    registry.down = False
+    produce = ("produce", "copy", CONFIG, "--json")
+    expect_in("would keep its schema id 1", scenario.sq(*produce, "--encode", lines=line, fails=True))
+    scenario.sq(*produce, "--value-subject=notes-value", lines=line)
+    scenario.sq(*produce, lines=line)
+    expect(scenario.stored("copy"), [[b"k", note]] * 2)
 
 
 def memory(scenario: Scenario, _: MockRegistry) -> None:
@@ -250,7 +265,7 @@ def run(test: Callable[[Scenario, MockRegistry], None], sq: Path, directory: Pat
 def main() -> int:
     options = argument_parser(__doc__, jobs=1).parse_args()
     os.environ["no_proxy"] = "127.0.0.1"
-    tests = (serializers, headers, files, failures, identities, doubts, memory)
+    tests = (serializers, headers, files, failures, identities, doubts, undecoded, memory)
     return run_jobs({test.__name__: partial(run, test, options.sq) for test in tests}, options)
 
 

@@ -1,6 +1,6 @@
 //! Encodes JSON documents with a schema, and numbers as integers.
 
-use anyhow::{Context, Result, anyhow, ensure};
+use anyhow::{Context, Result, anyhow, bail, ensure};
 use clap::Args;
 use serde::de::IgnoredAny;
 use serde_json::Value;
@@ -47,6 +47,8 @@ pub(super) struct Encoder {
     format: DataFormat,
     /// Whether the schema takes more than strings, and so might take a document in a string unchecked.
     is_lax: bool,
+    /// Whether a flag has selected the message.
+    has_message: bool,
 }
 
 pub(super) struct Encoders {
@@ -139,6 +141,7 @@ impl Wanted<'_> {
             id_header,
             format,
             is_lax,
+            has_message: message.is_some(),
         }))
     }
 }
@@ -205,10 +208,28 @@ impl Encoder {
             Ok(message) => Ok(message),
             // A conversion to another format need not keep the names.
             Err(_) if format.is_some_and(|format| format != codec.format().name()) => Ok(None),
+            Err(error) if self.has_message => Err(anyhow!(
+                "can't encode the {name}: {error}; to keep its type, leave out --{name}-message, and to change it, remove {name}_message from the line"
+            )),
             Err(error) => Err(anyhow!(
                 "can't encode the {name}: {error}; to write it as another type, pass --{name}-message or remove {name}_message from the line"
             )),
         }
+    }
+
+    /// Refuses bytes that could not be decoded if they name another schema id, which the target's readers may resolve to
+    /// a different schema.
+    pub(super) fn check_undecoded(&self, bytes: &[u8], id_header: Option<&[u8]>) -> Result<()> {
+        if let DataFormat::Schema(codec) = &self.format
+            && let Some(id) = codec.foreign_id(bytes, id_header)
+        {
+            let name = self.name;
+            bail!(
+                "the {name} was not decoded, and would keep its schema id {id}; fix the cause that {name}_error names, \
+                 or produce the line without a schema to keep its bytes"
+            );
+        }
+        Ok(())
     }
 
     /// Whether `json` is what these stored bytes show with this schema.

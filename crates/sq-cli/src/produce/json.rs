@@ -57,6 +57,8 @@ struct Part<'a> {
     message: Option<String>,
     /// Set if it was decoded with a warning.
     stored: Option<Value>,
+    /// Whether `sq consume` could not decode it. It then keeps its bytes.
+    has_error: bool,
     is_copy: bool,
 }
 
@@ -83,12 +85,6 @@ pub(super) fn parse(line: &[u8], encoders: &Encoders) -> Result<Record> {
         record.timestamp_ms.is_none_or(|ms| ms >= -1),
         "timestamp_ms is negative"
     );
-    // What `sq consume` could not decode keeps its bytes.
-    let key_encoder = encoders.key.as_ref().filter(|_| record.key_error.is_none());
-    let value_encoder = encoders
-        .value
-        .as_ref()
-        .filter(|_| record.value_error.is_none());
     let mut headers = Vec::new();
     for Header { key, value } in record.headers.into_iter().flatten() {
         let key = bytes("a header's key", key)?.ok_or_else(|| anyhow!("a header's key is null"))?;
@@ -104,6 +100,7 @@ pub(super) fn parse(line: &[u8], encoders: &Encoders) -> Result<Record> {
         format: record.key_format,
         message: record.key_message,
         stored: record.key_bytes,
+        has_error: record.key_error.is_some(),
         is_copy,
     };
     let value = Part {
@@ -112,14 +109,15 @@ pub(super) fn parse(line: &[u8], encoders: &Encoders) -> Result<Record> {
         format: record.value_format,
         message: record.value_message,
         stored: record.value_bytes,
+        has_error: record.value_error.is_some(),
         is_copy,
     };
     Ok(Record {
         is_copy,
         partition: record.partition.map(i32::try_from).transpose()?,
         timestamp_ms: record.timestamp_ms,
-        key: key.encode(key_encoder, &mut headers)?,
-        value: value.encode(value_encoder, &mut headers)?,
+        key: key.encode(encoders.key.as_ref(), &mut headers)?,
+        value: value.encode(encoders.value.as_ref(), &mut headers)?,
         headers,
     })
 }
@@ -142,6 +140,11 @@ impl Part<'_> {
         };
         let id_header = headers.iter().rfind(|(key, _)| key == encoder.id_header);
         let id_header = id_header.and_then(|(_, value)| value.as_deref());
+        if self.has_error {
+            let stored = as_bytes()?;
+            encoder.check_undecoded(stored.as_deref().unwrap_or_default(), id_header)?;
+            return Ok(stored);
+        }
         if let Some(stored) = self.stored {
             let stored = bytes(&format!("{name}_bytes"), stored)?;
             ensure!(
