@@ -899,6 +899,36 @@ async fn a_swap_returns_the_name_and_keeps_the_new_topic() {
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_renamed_topic_gets_no_leader_hints_until_clients_know_its_name() {
+    for (brokers, swaps) in [(1, true), (1, false), (3, true)] {
+        let cluster = Cluster::with_secrets(brokers, "", &[]).await;
+        cluster.delete().await;
+        cluster.create(1, 1, &[]).await;
+        let undo = UndoRequest {
+            swaps,
+            ..request((!swaps).then_some("t-new"))
+        };
+        cluster.undo(undo).await.unwrap();
+        // Clients knew this topic as `t`.
+        let topics = cluster.brokers[&1].topics.current();
+        let partition = FetchPartition::default().with_current_leader_epoch(0);
+        let topic = FetchTopic::default()
+            .with_topic_id(topics.by_name("t-new").unwrap().record.id.uuid())
+            .with_partitions(vec![partition]);
+        let request = FetchRequest::default().with_topics(vec![topic]);
+        let consumer = cluster.connect(1);
+        for has_hint in [false, true] {
+            pass(300 * u64::from(has_hint)).await;
+            let client = (&consumer.caller, fetch::Client::default());
+            let (request, memory) = ((16, request.clone()), MemoryPermit::nothing());
+            let (answer, _) = fetch::handle(&consumer.broker, client, request, memory).await;
+            assert_ne!(answer.response.topics[0].partitions[0].error_code, 0);
+            assert_eq!(answer.current_leaders.contains_key(&(0, 0)), has_hint);
+        }
+    }
+}
+
 #[test]
 fn a_crash_at_any_step_of_a_swap_keeps_both_topics() {
     block_on(cut_short_anywhere(async |stop: Stop, at| {

@@ -1,4 +1,9 @@
 //! Names a partition's current leader in a response, so that the client need not ask for metadata (KIP-951).
+//!
+//! Rules:
+//! - Give no hint for a topic that was just renamed. Java files it under the name that it knew, and then ignores the lower
+//!   leader epochs of the topic that has this name now.
+//!   Checked by `a_renamed_topic_gets_no_leader_hints_until_clients_know_its_name`.
 
 use std::collections::BTreeMap;
 
@@ -33,7 +38,10 @@ impl<'a, F: FileSystem> Hints<'a, F> {
     }
 
     /// The id and epoch of the leader, if there is one that the client can reach.
-    fn leader(&mut self, partition: &Partition<F>) -> Option<(i32, i32)> {
+    fn leader(&mut self, topic: TopicId, partition: &Partition<F>) -> Option<(i32, i32)> {
+        if self.broker.topics.was_just_renamed(topic) {
+            return None;
+        }
         let leadership = *partition.watch_leadership().borrow();
         let (id, broker) = (leadership.leader?, self.broker);
         let endpoint = self.named.entry(id).or_insert_with(|| {
@@ -51,10 +59,14 @@ impl<'a, F: FileSystem> Hints<'a, F> {
     }
 
     /// The same, unless that is this broker, which would refuse again.
-    pub(super) fn other_leader(&mut self, partition: &Partition<F>) -> Option<(i32, i32)> {
+    pub(super) fn other_leader(
+        &mut self,
+        topic: TopicId,
+        partition: &Partition<F>,
+    ) -> Option<(i32, i32)> {
         let leader = partition.watch_leadership().borrow().leader;
         leader.filter(|id| *id != self.broker.identity.broker_id)?;
-        self.leader(partition)
+        self.leader(topic, partition)
     }
 
     pub(super) fn endpoints(self) -> impl Iterator<Item = LeaderEndpoint> {
@@ -75,10 +87,10 @@ impl<'a, F: FileSystem> Hints<'a, F> {
                     continue;
                 }
                 let topics = self.broker.topics.current();
-                let topic = topics.by_name(&topic.name);
-                if let Some(partition) = topic.and_then(|topic| topic.partition(answer.index))
+                if let Some(topic) = topics.by_name(&topic.name)
+                    && let Some(partition) = topic.partition(answer.index)
                     && (is_refused || partition.has_forwarded_alone())
-                    && let Some((id, epoch)) = self.other_leader(partition)
+                    && let Some((id, epoch)) = self.other_leader(topic.record.id, partition)
                 {
                     answer.current_leader = LeaderIdAndEpoch::default()
                         .with_leader_id(BrokerId(id))
@@ -111,13 +123,13 @@ impl<'a, F: FileSystem> Hints<'a, F> {
                 let topics = self.broker.topics.current();
                 let topic = topics.readable_by_id(id);
                 let leader = match topic.and_then(|t| t.partition(fetched.partition_index)) {
-                    Some(partition) if is_fenced => self.leader(partition),
+                    Some(partition) if is_fenced => self.leader(id, partition),
                     // A refusal without a hint costs librdkafka 500 ms. A later fetch gets records or a hint.
                     Some(partition) if partition.is_replicated() && partition.is_opening() => {
                         fetched.error_code = 0;
                         None
                     }
-                    Some(partition) => self.other_leader(partition),
+                    Some(partition) => self.other_leader(id, partition),
                     None => None,
                 };
                 let hint = leader.map(|leader| ((topic_at, at), leader));

@@ -208,6 +208,11 @@ impl<F: FileSystem> Topics<F> {
         }
     }
 
+    /// Whether clients may still know the topic by a name that another topic has now.
+    pub(crate) fn was_just_renamed(&self, id: TopicId) -> bool {
+        self.current().renames.is_recent(id, self.env.clock.now())
+    }
+
     /// The held topics that had this name.
     pub(super) fn held_as(&self, name: &TopicName) -> Vec<TopicId> {
         let state = self.meta.applied();

@@ -202,9 +202,10 @@ impl<F: FileSystem> Topics<F> {
                     map.add(topic);
                     map.renames.succeeded.extend(earlier);
                     if is_renamed && !name.is_held() {
+                        let now = self.env.clock.now();
                         match served {
-                            Some(old) if !old.is_held() => map.renames.displace(record.id),
-                            _ => map.renames.bring_back(record.id),
+                            Some(old) if !old.is_held() => map.renames.displace(record.id, now),
+                            _ => map.renames.bring_back(record.id, now),
                         }
                     }
                 });

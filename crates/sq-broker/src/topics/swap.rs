@@ -101,7 +101,7 @@ impl<F: FileSystem> Topics<F> {
         self.edit(|map| {
             map.remove(id);
             map.moving.insert(id);
-            map.renames.displace(id);
+            map.renames.displace(id, self.env.clock.now());
         });
         // Whatever the outcome, the next reconciliation must open it.
         *self.reconciled.lock() = None;

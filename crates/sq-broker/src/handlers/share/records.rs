@@ -176,7 +176,8 @@ fn respond<F: FileSystem>(
         {
             let current = broker.topics.current();
             let topic = current.by_id(sq_meta::TopicId::from_uuid(topic_id));
-            let leader = topic.and_then(|topic| hints.other_leader(topic.partition(index)?));
+            let leader = topic
+                .and_then(|topic| hints.other_leader(topic.record.id, topic.partition(index)?));
             (
                 data.current_leader.leader_id,
                 data.current_leader.leader_epoch,
