@@ -126,6 +126,9 @@ pub struct OpenUpgrade {
     pub new_level: u32,
     /// What finalizing enables.
     pub enables: Vec<String>,
+    /// Whether the bucket is in a service that the previous release cannot use.
+    #[serde(default)]
+    pub has_unsupported_bucket: bool,
 }
 
 /// What `/readyz` reports until the broker is told to stop.

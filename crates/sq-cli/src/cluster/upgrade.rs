@@ -201,7 +201,9 @@ impl<'a> Report<'a> {
         let brokers: Vec<_> = rows.collect();
         let has = |stage| brokers.iter().any(|row| row.stage == stage);
         let is_closed = match upgrade {
-            Some(_) => has(Stage::Finalized) || has(Stage::Blocked),
+            Some(open) => {
+                open.has_unsupported_bucket || has(Stage::Finalized) || has(Stage::Blocked)
+            }
             // Beside older brokers, one that does not answer may have been upgraded.
             None => status.feature_level >= FEATURE_LEVEL || !has(Stage::Unknown),
         };
@@ -266,6 +268,8 @@ impl<'a> Report<'a> {
     fn way_back(&self) -> String {
         if let Some(brokers) = self.at(Stage::Finalized) {
             format!("not possible for {brokers}, where the data directory has the new version")
+        } else if self.upgrade.is_some_and(|open| open.has_unsupported_bucket) {
+            "not possible until you move to a bucket in S3 or a directory, because that version cannot use Azure or Google Cloud".to_owned()
         } else if let Some(brokers) = self.at(Stage::Blocked) {
             format!("not possible for {brokers} until a repair there has finished; see the log")
         } else if let Some(brokers) = self.at(Stage::Unknown) {
@@ -339,6 +343,18 @@ mod tests {
                 "{text}"
             );
         }
+    }
+
+    #[test]
+    fn a_bucket_that_the_previous_version_cannot_use_closes_the_way_back() {
+        let status = serde_json::from_value(json!({
+            "cluster_id": "c", "standalone": true, "reported_by": 1, "feature_level": 13, "brokers": [],
+            "upgrade": {"previous_level": 13, "new_level": 14, "enables": [], "has_unsupported_bucket": true},
+        }));
+        let status = status.unwrap();
+        let report = Report::of(&status);
+        assert_eq!(report.can_go_back, Some(false));
+        assert!(report.text(Format::Plain).contains("until you move"));
     }
 
     #[test]

@@ -82,7 +82,7 @@ pub(crate) async fn handle_waiting(
                 None,
             );
             add_last_voters(&mut status, cluster).await;
-            upgrade::describe(&mut status, Box::pin(cluster.releases()).await);
+            upgrade::describe(&mut status, Box::pin(cluster.releases()).await, this.cloud);
             admin::Status::reply(status)
         }
         Some(AdminCommand::SafeToStop { broker, .. }) => {
