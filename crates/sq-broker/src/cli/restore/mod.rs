@@ -39,7 +39,7 @@ pub struct RestoreArgs {
     /// The cluster to restore, if the bucket has several.
     #[arg(long, value_name = "ID", allow_hyphen_values = true)]
     cluster: Option<String>,
-    /// The S3 server of the bucket to read [default: remote.endpoint].
+    /// The server of the bucket to read [default: remote.endpoint].
     #[arg(long, value_name = "URL", requires = "url")]
     source_endpoint: Option<String>,
     /// Restore this manifest instead of the newest.
