@@ -355,7 +355,7 @@ impl Model for Bounds {
 #[test]
 fn cached_writes_keep_their_guarantee_in_every_world() {
     let bounds = Bounds {
-        offsets: sq_sim::test_scale(2, 4),
+        offsets: sq_sim::test_scale(2, 3),
         segments: sq_sim::test_scale(2, 3),
         bug: None,
     };

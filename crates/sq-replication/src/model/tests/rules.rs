@@ -191,8 +191,12 @@ impl Model {
                 }
                 self.lead(*id, to);
             } else if health.is_misplaced(replicas, demand, is_busy) {
+                // The pool of a full leader includes the other full brokers.
+                let may_stay =
+                    |b| pool.contains(&b) && (b == from || health.of(b) != Condition::Full);
+                let has_choice = replicas.iter().all(may_stay);
                 let new = self.roll(n, from).replicas;
-                if new.len() == replicas.len() && replicas.iter().all(|b| pool.contains(&b)) {
+                if new.len() == replicas.len() && has_choice {
                     self.actions.push(format!("{id}: rolls to {new:?}"));
                 }
             }

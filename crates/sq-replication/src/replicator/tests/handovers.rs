@@ -81,20 +81,26 @@ async fn a_handover_is_prepared_while_appends_go_on() {
     assert!(logged[0].prepared_in() > 2 * SYNC, "{logged:?}");
 }
 
-#[tokio::test(start_paused = true)]
-async fn a_crash_at_any_step_of_a_handover_loses_no_acknowledged_entry() {
+/// Has a runtime of its own, because the brokers of earlier cases would keep running in a shared one.
+#[tokio::main(flavor = "current_thread", start_paused = true)]
+async fn crash_during_handover(victim: usize, step: u32) {
+    let mut test = start_slow().await;
+    let producer = tokio::spawn(produce(test.logs(), Duration::from_secs(1)));
+    SystemClock.sleep(Duration::from_millis(50)).await;
+    test.leader().await.1.transfer(BrokerId(2));
+    SystemClock.sleep(SYNC / 2 * step).await;
+    test.kill(victim).await;
+    let (acknowledged, _) = producer.await.unwrap();
+    pass(5).await;
+    assert_kept(&test, &acknowledged).await;
+}
+
+#[test]
+fn a_crash_at_any_step_of_a_handover_loses_no_acknowledged_entry() {
     // The controller, the leader and the target, in steps of half a sync.
     let cases = (0..3).flat_map(|victim| (0..50).map(move |step| (victim, step)));
     for (victim, step) in sq_sim::test_sample(37, cases) {
-        let mut test = start_slow().await;
-        let producer = tokio::spawn(produce(test.logs(), Duration::from_secs(1)));
-        SystemClock.sleep(Duration::from_millis(50)).await;
-        test.leader().await.1.transfer(BrokerId(2));
-        SystemClock.sleep(SYNC / 2 * step).await;
-        test.kill(victim).await;
-        let (acknowledged, _) = producer.await.unwrap();
-        pass(5).await;
-        assert_kept(&test, &acknowledged).await;
+        crash_during_handover(victim, step);
     }
 }
 
