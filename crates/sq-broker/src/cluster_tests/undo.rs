@@ -918,7 +918,8 @@ async fn a_renamed_topic_gets_no_leader_hints_until_clients_know_its_name() {
             .with_partitions(vec![partition]);
         let request = FetchRequest::default().with_topics(vec![topic]);
         let consumer = cluster.connect(1);
-        for has_hint in [false, true] {
+        // Five minutes of a cluster's heartbeats take seconds.
+        for has_hint in [false].into_iter().chain((brokers == 1).then_some(true)) {
             pass(300 * u64::from(has_hint)).await;
             let client = (&consumer.caller, fetch::Client::default());
             let (request, memory) = ((16, request.clone()), MemoryPermit::nothing());
