@@ -2,6 +2,7 @@
 
 Needs buildah, debootstrap, kcat and the tools of compose.py. No image is pulled: a minimal Debian stands in for both
 base images, and its `cargo` copies the binary of --sq. Every other step of the Containerfile runs unchanged.
+With --archive, it tests an image of .ci/release instead, and needs only buildah and kcat.
 """
 
 import argparse
@@ -114,11 +115,34 @@ def check_run(buildah: list[str], directory: Path, container: str, root: Path) -
     assert (volume / "@stamp").stat().st_uid == IMAGE.user[0]
 
 
+def check_archive(archive: Path, emulator: Path | None) -> None:
+    with tempfile.TemporaryDirectory(prefix="sq-image-") as name:
+        buildah = ["buildah", "--storage-driver=vfs", f"--root={name}/storage", f"--runroot={name}/run"]
+        run(*buildah, "tag", run(*buildah, "pull", "--quiet", f"docker-archive:{archive}").strip(), "sq")
+        check_settings(buildah)
+        container = run(*buildah, "from", "--pull-never", "--dns=127.0.0.1", "sq").strip()
+        root = Path(run(*buildah, "mount", container).strip())
+        assert (root / "var/lib/sq").stat().st_uid == IMAGE.user[0]
+        if emulator:
+            # An emulated program cannot start another, which rules out the image's scripts.
+            shutil.copy(emulator, root / "emulator")
+            inside = ["chroot", "--userspec=10001:10001", str(root), "/emulator"]
+            assert run(*inside, "/usr/local/bin/sq", "-V").startswith("sq ")
+            assert run(*inside, "/bin/sh", "-c", "echo hello") == "hello\n"
+        else:
+            check_run(buildah, Path(name), container, root)
+    print(f"{archive.name}: {'sq and the shell start' if emulator else 'served a client'}")
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--sq", type=Path, default=REPOSITORY / "target/dist/sq", help="the binary to put in the image")
     parser.add_argument("--debian", type=Path, default=REPOSITORY / "target/image/debian", help="cache of the stand-in")
+    parser.add_argument("--archive", type=Path, help="an image that .ci/release has built")
+    parser.add_argument("--emulator", type=Path, help="a static qemu for an archive of another architecture")
     options = parser.parse_args()
+    if options.archive:
+        return check_archive(options.archive, options.emulator)
     tools = ("buildah", "debootstrap", "kcat", "cargo", "docker-compose", "prometheus")
     if missing := [tool for tool in tools if not shutil.which(tool)]:
         parser.error(f"not on PATH: {', '.join(missing)}")
