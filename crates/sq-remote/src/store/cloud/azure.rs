@@ -1,11 +1,12 @@
 //! Configures the client of Azure Blob Storage from the settings and the `AZURE_*` variables.
 
-use object_store::azure::{AzureConfigKey as Key, MicrosoftAzureBuilder};
+use object_store::azure::{AzureAccessKey, AzureConfigKey as Key, MicrosoftAzureBuilder};
 use sq_config::{Cloud, RemoteSettings};
 
 use super::{Client, Names, Variables, is_plain_http};
 
 const ACCOUNT: &str = "AZURE_STORAGE_ACCOUNT_NAME";
+const ACCOUNT_KEY: &str = "AZURE_STORAGE_ACCOUNT_KEY";
 const TENANT: &str = "AZURE_STORAGE_TENANT_ID";
 const TOKEN: &str = "AZURE_STORAGE_TOKEN";
 const TOKEN_FILE: &str = "AZURE_FEDERATED_TOKEN_FILE";
@@ -25,7 +26,7 @@ const NAMES: Names = Names {
     endpoint: "AZURE_STORAGE_ENDPOINT",
     token: TOKEN,
     credentials: &[
-        "AZURE_STORAGE_ACCOUNT_KEY",
+        ACCOUNT_KEY,
         "AZURE_STORAGE_SAS_KEY",
         CLIENT_SECRET,
         TOKEN,
@@ -76,6 +77,12 @@ fn check(variables: &Variables) -> Result<(), String> {
         ));
     }
     NAMES.check_token(variables)?;
+    let key = variables.get(ACCOUNT_KEY);
+    if key.is_some_and(|key| AzureAccessKey::try_new(key).is_err()) {
+        return Err(format!(
+            "{ACCOUNT_KEY} must be an access key of the storage account, in Base64"
+        ));
+    }
     let tenant = variables.get(TENANT);
     if tenant
         .is_some_and(|id| id.contains(|c: char| !c.is_ascii_alphanumeric() && !"-.".contains(c)))
@@ -83,7 +90,7 @@ fn check(variables: &Variables) -> Result<(), String> {
         return Err("AZURE_TENANT_ID must be the id or the domain of a tenant".to_owned());
     }
     let has_application = has("AZURE_STORAGE_CLIENT_ID") && has(TENANT);
-    let has_key = has("AZURE_STORAGE_ACCOUNT_KEY") || has("AZURE_STORAGE_SAS_KEY") || has(TOKEN);
+    let has_key = has(ACCOUNT_KEY) || has("AZURE_STORAGE_SAS_KEY") || has(TOKEN);
     if (has(TOKEN_FILE) || has(CLIENT_SECRET)) && !has_application && !has_key {
         return Err(format!(
             "{TOKEN_FILE} and AZURE_CLIENT_SECRET need AZURE_CLIENT_ID and AZURE_TENANT_ID"

@@ -210,7 +210,7 @@ fn unusable_credentials_are_named_and_not_repeated() {
             "AZURE_CLIENT_ID",
         ),
         (Cloud::Azure, "AZURE_TENANT_ID=<hidden>", "AZURE_TENANT_ID"),
-        (Cloud::Azure, "AZURE_STORAGE_KEY=hidden!", "Access Key"),
+        (Cloud::Azure, "AZURE_STORAGE_KEY=hidden!", "ACCOUNT_KEY"),
         (
             Cloud::Google,
             "GOOGLE_BEARER_TOKEN=hidden\nhidden",
