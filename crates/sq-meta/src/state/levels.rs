@@ -41,7 +41,7 @@ impl Feature {
             Self::LevelInBackups => "backups that record their feature level",
             Self::Handover => "leader moves and restarts that are prepared ahead",
             Self::UndoNotes => {
-                "a wait before a topic's first compaction, and the user in `sq topic undo`"
+                "a wait before a topic's first compaction, and the user's name in the undo list"
             }
             Self::WriteCaching => "topics with write.caching=true",
         }
