@@ -28,7 +28,7 @@ from suite.metrics import Metrics
 from suite.scheduler import CAPACITY, Command, startable
 from suite.secured import Secured
 
-# Tools and measurements, and the image's test, which needs root and buildah.
+# Tools and measurements, and the tests that .ci/release runs.
 NOT_QUEUED = {
     "process_tests",
     "install",
@@ -36,6 +36,7 @@ NOT_QUEUED = {
     "reference",
     "mirror_speed",
     "quotas_and_racks_speed",
+    "binary",
     "image",
 }
 PANIC_LINES = "thread 'tokio-runtime-worker' (7) panicked at src/task.rs:1:1:\nplanted"
