@@ -21,8 +21,8 @@ import sandbox
 from engine import REPOSITORY, TIMEOUT, run, wait_for
 
 FIXTURES = REPOSITORY / "crates/sq-broker/tests/fixtures"
-# Some fixtures have ACLs, and all of them age.
-SETTINGS = ["security.super_users=User:ANONYMOUS", "topic.retention.ms=-1"]
+# Some fixtures have ACLs and a cluster secret, and all of them age.
+SETTINGS = ["security.allow_weaker_than_cluster=true", "topic.retention.ms=-1"]
 
 
 def kcat(address: str, *arguments: str, stdin: str = "") -> str:
@@ -36,7 +36,9 @@ def serve(sq: Sequence[str], brokers: dict[Path, list[str]]) -> Iterator[str]:
     processes: dict[Path, subprocess.Popen[bytes]] = {}
 
     def address(log: Path) -> str | None:
-        assert processes[log].poll() is None, log.read_text()
+        # A broker that has exited may keep the others from a quorum.
+        for path, process in processes.items():
+            assert process.poll() is None, path.read_text()
         found = re.search(r"(?m)^sq listens on (\S+)", log.read_text())
         return found[1] if found else None
 
@@ -87,6 +89,9 @@ def test_fixture(archive: Path, sq: Sequence[str], directory: Path) -> None:
     for data, settings in brokers.items():
         paths = [("remote.url", "bucket"), ("journal.dir", "journal"), ("journal.dir", f"journals/{data.name}")]
         settings += [f"{key}={directory / path}" for key, path in paths if (directory / path).exists()]
+    # A journal names the directory that it was written for.
+    for owner in directory.glob("journal*/**/owner"):
+        owner.unlink()
     with serve(sq, brokers) as address:
         topics = {topic["topic"] for topic in json.loads(kcat(address, "-L", "-J"))["topics"]}
         topics = {topic for topic in topics if not topic.startswith("__")}
