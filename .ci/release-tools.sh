@@ -45,7 +45,7 @@ install_release_linters() {
 # A Debian system without Rust, and a kernel that boots it without an initrd. Sequoia's sq is downloaded but not installed.
 install_release_machine() {
   mkdir -p "$1"
-  mmdebstrap --quiet --variant=apt --include=systemd-sysv,kcat,needrestart,libbz2-1.0,libssl3 bookworm "$1/root"
+  mmdebstrap --quiet --variant=apt --include=systemd-sysv,kcat,needrestart,openssl,libbz2-1.0,libssl3 bookworm "$1/root"
   debian_unpack "$1" amd64 "$(apt-cache depends linux-image-cloud-amd64 | awk '$1 == "Depends:" { print $2; exit }')"
   (cd "$1/root" && retry apt-get download -qq -o APT::Sandbox::User=root sq && mv sq_*.deb sequoia.deb)
 }

@@ -9,15 +9,25 @@ export DEBIAN_FRONTEND=noninteractive SYSTEMD_PAGER=''
 passed=0
 trap 'echo "FAILED in $test: $BASH_COMMAND"; journalctl --no-pager -n 30 -u sq; echo "$passed passed, 1 failed"' EXIT
 
-# recipe HEADING: runs the first code block of a section of the manual.
-recipe() {
-  local script
-  script=$(awk -v heading="$1" '
+# block PAGE HEADING NUMBER: prints a code block of a section of the manual.
+block() {
+  awk -v heading="$2" -v number="$3" '
     /^```/ { inside = !inside; count += inside; next }
     !inside && sub(/^#+ /, "") { section = $0; count = 0 }
-    inside && section == heading && count == 1' /test/deployment.md)
-  [[ -n $script ]]
+    inside && section == heading && count == number { print; found = 1 }
+    END { exit !found }' "/test/$1.md"
+}
+
+recipe() {
+  local script
+  script=$(block deployment "$1" 1)
   bash -eo pipefail -c "$script"
+}
+
+# systemctl returns before the broker listens.
+wait_until_serving() {
+  # shellcheck disable=SC2016
+  timeout 300 sh -c 'until "$0" topic list >/dev/null 2>&1; do sleep 1; done' "${1:-sq-broker}"
 }
 
 pid() {
@@ -79,6 +89,7 @@ test_change_of_version() {
     echo "$package" | kcat -P -b 127.0.0.1:9092 -t demo
     systemctl restart sq
     runs /usr/bin/sq-broker
+    wait_until_serving
   done
   has_records hello older.deb sq-broker_*.deb
 }
@@ -94,6 +105,13 @@ test_remove_and_purge() {
   [[ $(sq --help) == *OpenPGP* ]]
 }
 
+test_lost_settings() {
+  mv /etc/sq /etc/sq.saved
+  [[ $(dpkg --install sq-broker_*.deb) == *"sq.toml is missing"* && ! -e /etc/sq ]]
+  dpkg --purge sq-broker
+  mv /etc/sq.saved /etc/sq
+}
+
 test_reinstall_beside_sequoia() {
   [[ $(dpkg --install sq-broker_*.deb) == *"is not running"* && $(pid) == 0 ]]
   both_commands_work
@@ -102,6 +120,30 @@ test_reinstall_beside_sequoia() {
   has_records hello older.deb sq-broker_*.deb
 }
 
+# The manual's secured cluster, with one broker.
+test_secured() (
+  local script
+  systemctl stop sq
+  rm -r /var/lib/sq
+  cd "$(mktemp -d)"
+  script=$(block security "Quick start" 1 && block security Clusters 1)
+  bash -eo pipefail -c "$script"
+  install -m 400 -o sq -t /etc/sq ca.pem admin.password cluster.secret broker-1.{pem,key}
+  block security Clusters 2 | sed -E 's/, "broker-[23][^"]*"//g' >/etc/sq/sq.toml
+  echo '127.0.0.1 broker-1.example.net' >>/etc/hosts
+  recipe Settings
+  eval "$(block security Clusters 4 | grep ^export)"
+  wait_until_serving
+  openssl rand -hex 16 >app.password
+  sq-broker user add app --password-file app.password
+  sq-broker topic create orders
+  local as_app=(--sasl-username app --sasl-password-file app.password)
+  [[ $(echo denied | sq-broker produce orders "${as_app[@]}" 2>&1) == *[Aa]uthoriz* ]]
+  sq-broker acl add --allow-principal User:app --producer --topic orders
+  echo allowed | sq-broker produce orders "${as_app[@]}"
+  [[ $(sq-broker consume orders) == allowed ]]
+)
+
 test_installed_by_hand() {
   local before
   dpkg --purge sq-broker
@@ -109,6 +151,7 @@ test_installed_by_hand() {
   rm -r /etc/sq /var/lib/sq /etc/systemd/system/sq.service.d
   recipe Archive
   (cd sq-*-linux-amd64/ && recipe systemd)
+  wait_until_serving /usr/local/bin/sq
   echo by-hand | /usr/local/bin/sq produce demo
   before=$(pid)
   [[ $(dpkg --install sq-broker_*.deb) == *"does not run this package's binary"* ]]
@@ -122,7 +165,8 @@ test_installed_by_hand() {
   has_records by-hand
 }
 
-for test in test_{install,sequoia_second,completion,change_of_version,remove_and_purge,reinstall_beside_sequoia,installed_by_hand}; do
+for test in test_{install,sequoia_second,completion,change_of_version,remove_and_purge,lost_settings} \
+  test_{reinstall_beside_sequoia,secured,installed_by_hand}; do
   $test
   echo "ok: $test"
   passed=$((passed + 1))
