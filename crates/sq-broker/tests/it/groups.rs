@@ -372,7 +372,9 @@ fn a_pattern_follows_new_topics_across_a_restart() {
                 let response = client.call(1, &member).await;
                 assert_eq!(response.error_code, 0);
                 member.member_epoch = response.member_epoch;
-                if let Some(assignment) = response.assignment {
+                // The member reports no partitions, so its last assignment is repeated.
+                let assignment = response.assignment.unwrap();
+                if assignment.topic_partitions.len() >= count {
                     break assignment;
                 }
             };

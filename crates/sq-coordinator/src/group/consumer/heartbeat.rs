@@ -345,6 +345,7 @@ impl ConsumerGroup {
         let (changed, has_advanced) = self.hand_over(id, |member, taken| {
             let before = (member.epoch, member.revoking.len());
             let changed = member.reconcile(cx.now_ms, epoch, owned, taken);
+            member.confirm(owned, changed);
             (changed, before != (member.epoch, member.revoking.len()))
         })?;
         if changed || has_advanced {
@@ -361,7 +362,8 @@ impl ConsumerGroup {
         {
             interval_ms = interval_ms.min(WAITING_INTERVAL_MS);
         }
-        let assignment = (changed || is_full).then(|| {
+        // librdkafka repeats a heartbeat that timed out unchanged, so any response may have been lost.
+        let assignment = (changed || is_full || !member.has_confirmed).then(|| {
             let topics = by_topic(member.assigned.keys()).into_iter();
             let topics = topics.map(|(id, indexes)| {
                 TopicPartitions::default()

@@ -49,6 +49,8 @@ pub(super) struct Member {
     pub(super) assigned: Held,
     /// Partitions that the member was told to give up and still owns.
     pub(super) revoking: Held,
+    /// Whether the member has reported that it owns `assigned`. It is not stored.
+    pub(super) has_confirmed: bool,
     pub(super) session_deadline_ms: u64,
     /// Applies while `revoking` is not empty.
     pub(super) revoke_deadline_ms: u64,
@@ -157,6 +159,16 @@ impl Member {
             .get(partition)
             .or(self.revoking.get(partition));
         (*since.unwrap_or(&self.epoch)..=self.epoch).contains(&epoch)
+    }
+
+    /// Notes what a heartbeat reported, after the step of reconciliation that it caused.
+    pub(super) fn confirm(&mut self, owned: Option<&[TopicPartition]>, has_changed: bool) {
+        self.has_confirmed = match owned {
+            Some(owned) => BTreeSet::from_iter(owned)
+                .into_iter()
+                .eq(self.assigned.keys()),
+            None => self.has_confirmed && !has_changed,
+        };
     }
 
     fn has_revoked(&self, owned: Option<&[TopicPartition]>) -> bool {

@@ -36,6 +36,27 @@ fn the_assignment_is_sent_when_it_changes_or_the_request_is_full() {
 }
 
 #[test]
+fn an_assignment_is_repeated_until_the_member_reports_it() {
+    let sent = |w: &mut World, request: Beat| assigned(&w.beat(&request).unwrap());
+    for reloads in [false, true] {
+        let mut w = revoking();
+        let mut check = |id, epoch, partitions: &[TopicPartition]| {
+            assert_eq!(sent(&mut w, beat(id, epoch)).unwrap(), partitions);
+            if reloads {
+                w.reload();
+            }
+            assert_eq!(sent(&mut w, beat(id, epoch)).unwrap(), partitions);
+            assert_eq!(sent(&mut w, owning(beat(id, epoch), partitions)), None);
+            assert_eq!(sent(&mut w, beat(id, 2)), None);
+        };
+        check("a", 1, &ALL[..2]);
+        check("b", 2, &ALL[2..]);
+        let outdated = owning(beat("b", 2), &ALL[3..]);
+        assert_eq!(sent(&mut w, outdated).unwrap(), ALL[2..]);
+    }
+}
+
+#[test]
 fn commits_accept_every_epoch_since_the_partition_was_assigned() {
     let mut w = revoking();
     w.beat(&owning(beat("a", 1), &ALL[..2])).unwrap();

@@ -81,7 +81,8 @@ fn a_pattern_matches_whole_names_and_follows_new_topics() {
     let joined = w.beat(&matching("a", r"t|v\d")).unwrap();
     assert_eq!(assigned(&joined).unwrap(), ALL);
     w.finish_match_jobs();
-    assert_eq!(w.beat(&beat("a", 1)).unwrap().heartbeat_interval_ms, 5_000);
+    let settled = w.beat(&owning(beat("a", 1), &ALL)).unwrap();
+    assert_eq!(settled.heartbeat_interval_ms, 5_000);
 
     let v1 = w.create_topic("v1", 1);
     w.create_topic("v12", 1);
@@ -110,7 +111,7 @@ fn a_reloaded_pattern_keeps_its_partitions_and_offsets_until_it_is_matched() {
     let v = w.create_topic("v", 1);
     w.reload();
     w.pass(2_000);
-    let unchanged = w.beat(&beat("a", 1)).unwrap();
+    let unchanged = w.beat(&owning(beat("a", 1), &ALL)).unwrap();
     assert_eq!((unchanged.member_epoch, unchanged.assignment), (1, None));
     assert_eq!(w.offsets(), [7]);
 

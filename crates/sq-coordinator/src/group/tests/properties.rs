@@ -97,15 +97,28 @@ struct Consumer {
     /// A full request with the current epoch.
     request: Beat,
     owned: Vec<TopicPartition>,
+    /// Like librdkafka, it leaves out unchanged fields even after a lost response.
+    sends_changes: bool,
+    reported: Vec<TopicPartition>,
 }
 
 impl Consumer {
     fn step(&mut self, w: &mut World, loses_response: bool) {
-        match w.beat(&owning(self.request.clone(), &self.owned)) {
+        let mut request = owning(self.request.clone(), &self.owned);
+        if self.sends_changes && request.member_epoch > 0 {
+            request.rebalance_timeout_ms = -1;
+            request
+                .topic_partitions
+                .take_if(|_| self.owned == self.reported);
+        }
+        match w.beat(&request) {
             _ if loses_response => {}
             Ok(response) => {
-                (self.request.member_epoch, self.owned) =
-                    (response.member_epoch, assigned(&response).unwrap());
+                self.request.member_epoch = response.member_epoch;
+                self.reported.clone_from(&self.owned);
+                if let Some(assigned) = assigned(&response) {
+                    self.owned = assigned;
+                }
             }
             Err(_) => self.reset(),
         }
@@ -141,6 +154,8 @@ fn no_partition_has_two_owners_and_consumer_groups_settle() {
         let mut consumers = ["a", "b", "c", "d"].map(|id| Consumer {
             request: subscribe(id, &["t", "u"]).with_server_assignor(Some(wire(assignor))),
             owned: Vec::new(),
+            sends_changes: seed % 4 >= 2,
+            reported: Vec::new(),
         });
         let names = |topics: &[&str]| subscribe("", topics).subscribed_topic_names;
         for _ in 0..100 {
@@ -218,6 +233,8 @@ impl Instance {
         Self::Consumer(Box::new(Consumer {
             request,
             owned: Vec::new(),
+            sends_changes: false,
+            reported: Vec::new(),
         }))
     }
 
