@@ -408,6 +408,9 @@ def mistakes(options: Options, directory: Path) -> None:
         load.wait_progress()
         release.check_members(5)
         kube.scale(4)
+        # The hook refuses until the stopped broker's segments are repaired, which takes longer than it waits here.
+        for broker in range(1, 5):
+            release.run("cluster", "safe-to-stop", broker, "--ignore-permanent", "--wait=90s")
         release.helm("upgrade", replicas=4)
         release.check_members(4)
 
