@@ -205,6 +205,11 @@ impl<'a, R: AsyncRead + Unpin> FrameReader<'a, R> {
         }
         let mut payload = Vec::with_capacity(len.min(INITIAL_PAYLOAD_BYTES)).limit(len);
         while payload.has_remaining_mut() {
+            let arrived = payload.get_ref().len();
+            if arrived >= INITIAL_PAYLOAD_BYTES {
+                // Doubling would leave as much again in freed buffers, which the allocator keeps for seconds.
+                payload.get_mut().reserve_exact(len - arrived);
+            }
             if self.stream.read_buf(&mut payload).await? == 0 {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }
@@ -231,5 +236,15 @@ async fn a_busy_connection_gathers_what_runnable_tasks_queue_without_a_timer() {
         }
         assert_eq!(gathering.await.unwrap(), (0..expected).collect::<Vec<_>>());
         assert_eq!(sq_sim::SystemClock.now(), started);
+    }
+}
+
+#[tokio::test]
+async fn a_large_payload_gets_a_buffer_of_its_own_size() {
+    let keepalive = Keepalive::default();
+    let mut reader = FrameReader::new(tokio::io::repeat(7), &keepalive);
+    for len in [INITIAL_PAYLOAD_BYTES, INITIAL_PAYLOAD_BYTES + 1, 9 << 20] {
+        let payload = Vec::from(reader.read_payload(len).await.unwrap());
+        assert_eq!((payload.len(), payload.capacity()), (len, len));
     }
 }

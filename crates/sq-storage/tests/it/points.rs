@@ -77,6 +77,39 @@ async fn is_whole(log: &mut Writer, oracle: &mut Oracle) {
 }
 
 #[test]
+fn a_recovery_point_verifies_large_frames_without_loading_them() {
+    // No memory pool covers these reads, and every replica makes them.
+    const LEN: u64 = 5 << 20;
+    block_on(async {
+        for damaged in [None, Some(LEN / 2), Some(LEN + LEN / 2)] {
+            let mut machine = machine(1).with_segment_bytes(1 << 30);
+            machine.config.max_frame_bytes = 6 << 20;
+            machine.config.maintenance = MaintenanceMode::Handed;
+            let (mut log, mut oracle) = (machine.open().await, Oracle::default());
+            for n in 0..2 {
+                let value = vec![7; usize::try_from(LEN).unwrap()];
+                oracle.append_at(&mut log, value, n).await.unwrap();
+            }
+            if let Some(position) = damaged {
+                machine.fs.flip_bit(segment(0), position, 0).unwrap();
+            }
+            machine.fs.take_trace();
+            log.maintenance().run().await.unwrap();
+            let trace = machine.fs.take_trace();
+            let reads = trace.iter().filter(|op| op.kind == OpKind::ReadAt);
+            assert!(reads.map(|op| op.len).max().unwrap() < 2 << 20);
+            assert_eq!(has_point(&machine, 0), damaged.is_none());
+            if damaged.is_none() {
+                drop(log);
+                machine.fs.process_crash();
+                let log = machine.open().await;
+                assert_eq!(resumed(log.recovery_report()).unwrap().offset, 2);
+            }
+        }
+    });
+}
+
+#[test]
 fn recovery_scans_only_data_after_the_recovery_point() {
     // Without a recovery point, recovery reads the whole active segment, up to a GiB.
     block_on(async {

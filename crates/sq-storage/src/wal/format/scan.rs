@@ -204,6 +204,23 @@ pub(crate) async fn frame_at(window: &mut Window<'_>, position: u64) -> io::Resu
     Ok(Frame::decode(&whole).into())
 }
 
+/// The header and length of the frame at `position`, if it is valid. Never buffers more than [`TRUSTED_LEN`].
+pub(crate) async fn header_at(
+    window: &mut Window<'_>,
+    position: u64,
+) -> io::Result<Option<(FrameHeader, usize)>> {
+    let head = window.at(position, FRAME_HEADER_LEN).await?;
+    let Ok((header, len)) = FrameHeader::decode(&head) else {
+        return Ok(None);
+    };
+    let is_valid = if len > TRUSTED_LEN {
+        sum(&mut window.again(), position, len).await?.is_ok()
+    } else {
+        matches!(frame_at(window, position).await?, Found::Frame(_))
+    };
+    Ok(is_valid.then_some((header, len)))
+}
+
 /// Verifies, in chunks, the checksum of a frame that claims `len` bytes.
 async fn sum(
     window: &mut Window<'_>,
@@ -580,9 +597,9 @@ pub(crate) async fn stands_at(
     (offset, position): (u64, u64),
 ) -> io::Result<bool> {
     let mut window = Window::new(file, limit).with_piece_len(STRADDLE_LEN);
-    let found = frame_at(&mut window, position).await?;
+    let found = header_at(&mut window, position).await?;
     let id = Some(id);
-    Ok(Expected { id, offset }.fit(&found).is_ok())
+    Ok(found.is_some_and(|(header, _)| Expected { id, offset }.check(&header).is_ok()))
 }
 
 /// Infers the id of a segment whose first frame is unreadable. Uses the valid frame at that frame's claimed end, or
@@ -595,8 +612,8 @@ async fn told_id(window: &mut Window<'_>, position: u64, offset: u64) -> io::Res
     let Some((len, id)) = length_and_id(&head) else {
         return Ok(None);
     };
-    match frame_at(window, position.saturating_add(len as u64)).await? {
-        Found::Frame(next) if next.header.base_offset >= offset => Ok(Some(next.header.segment_id)),
+    match header_at(window, position.saturating_add(len as u64)).await? {
+        Some((next, _)) if next.base_offset >= offset => Ok(Some(next.segment_id)),
         _ => Ok(Some(id)),
     }
 }
@@ -659,8 +676,8 @@ async fn look(
         }
         for at in candidates(&piece, expected) {
             let at = position + at as u64;
-            if let Found::Frame(frame) = frame_at(&mut window.again(), at).await? {
-                return Ok((Some((at, frame.header)), true));
+            if let Some((header, _)) = header_at(&mut window.again(), at).await? {
+                return Ok((Some((at, header)), true));
             }
         }
         // Overlap the chunks, so that a header that spans two is complete in the second.

@@ -14,7 +14,7 @@ use crate::frame::{FRAME_HEADER_LEN, stored_crc};
 use crate::wal::format::companion::Companion;
 use crate::wal::format::index::{Index, Subject};
 use crate::wal::format::recovery_point::{LastFrame, RecoveryPointFile};
-use crate::wal::format::scan::{Expected, Found, Walk, Window, frame_at};
+use crate::wal::format::scan::{Expected, Window, header_at};
 use crate::wal::format::snapshot::{self, StateSnapshot};
 use crate::wal::segment::{Extent, SEGMENT_HEADER_LEN};
 use crate::wal::state::recovery_points::Reached;
@@ -75,39 +75,40 @@ impl RecoveryPointFile {
             return Ok(None);
         };
         let window = || Window::new(file, bytes).with_piece_len(FRAME_HEADER_LEN);
-        let Found::Frame(first) = frame_at(&mut window(), start.1).await? else {
+        let Some((first, _)) = header_at(&mut window(), start.1).await? else {
             return Ok(None);
         };
-        let from = index.before_offset(end_offset).unwrap_or(start);
-        let mut walk = Walk::from(Window::new(file, bytes), from.1, Some(segment.id), from.0);
-        let mut last = None;
-        while walk.position < bytes {
-            let Ok(found) = walk.next().await? else {
+        let fits = |header, offset| {
+            let id = Some(segment.id);
+            Expected { id, offset }.check(&header).is_ok()
+        };
+        let (mut offset, mut next) = index.before_offset(end_offset).unwrap_or(start);
+        let (mut frames, mut last) = (Window::new(file, bytes), None);
+        while next < bytes {
+            let found = header_at(&mut frames, next).await?;
+            let Some((header, len)) = found.filter(|(header, _)| fits(*header, offset)) else {
                 return Ok(None);
             };
-            last = Some(found);
+            last = Some((next, offset));
+            (offset, next) = (header.end_offset(), next + len as u64);
         }
-        let Some((position, frame)) = last.filter(|_| walk.expected.offset == end_offset) else {
+        let Some((position, base_offset)) = last.filter(|_| offset == end_offset) else {
             return Ok(None);
         };
         let Some(crc) = stored_crc(&window().at(position, FRAME_HEADER_LEN).await?) else {
             return Ok(None);
         };
-        let is_first = Expected {
-            id: Some(segment.id),
-            offset: start.0,
-        };
-        Ok(is_first.check(&first.header).is_ok().then_some(Self {
+        Ok(fits(first, start.0).then_some(Self {
             subject: Subject {
                 extent: reached.extent,
                 ..segment.subject()
             },
             last: LastFrame {
                 position,
-                base_offset: frame.header.base_offset,
+                base_offset,
                 crc,
             },
-            first_append_ms: first.header.append_time_ms,
+            first_append_ms: first.append_time_ms,
             index,
         }))
     }
