@@ -110,9 +110,12 @@ pub(crate) struct Args {
     /// A setting for the steady clients, such as linger.ms=0.
     #[arg(long, value_name = "KEY=VALUE")]
     client_set: Vec<Setting>,
-    /// Set write.caching=true on sq's bulk topic. The steady clients' topics stay synced.
+    /// Set write.caching=true on sq's bulk topic.
     #[arg(long)]
     cache_bulk: bool,
+    /// Set write.caching=true on the topic of sq's steady producer.
+    #[arg(long)]
+    cache_steady: bool,
     /// Where to draw EVENT-MODE.svg.
     #[arg(long, value_name = "DIR", default_value = ".")]
     plots: PathBuf,
@@ -245,6 +248,7 @@ impl Bench<'_> {
                     disk: self.disk,
                     has_journal_disk: args.journal_disk,
                     caches_bulk: args.cache_bulk,
+                    caches_steady: args.cache_steady,
                     slowdown,
                     client: client.clone(),
                     client_settings: args.client_set.clone(),

@@ -95,20 +95,18 @@ impl<'a> Stage<'a> {
     fn prepare(plan: &'a Plan, dir: &Path, has_clients: bool) -> Result<Self> {
         let brokers = Brokers::start(plan, dir)?;
         let admin = brokers.admin()?;
+        let create = |topic, partitions, is_cached: bool| {
+            let settings =
+                (is_cached && plan.is_sq()).then(|| ("write.caching", "true".to_owned()));
+            admin.create_with(topic, partitions, plan.replicas(), settings.as_slice())
+        };
         if has_clients {
             admin.create(TRANSACTION_TOPIC, TRANSACTION_PARTITIONS, plan.replicas())?;
-            admin.create(STEADY_TOPIC, plan.partitions, plan.replicas())?;
+            create(STEADY_TOPIC, plan.partitions, plan.caches_steady)?;
         }
         let written_at = seconds();
         if plan.event == Event::Bulk {
-            let is_cached = plan.caches_bulk && plan.is_sq();
-            let settings = is_cached.then(|| ("write.caching", "true".to_owned()));
-            admin.create_with(
-                BULK_TOPIC,
-                BULK_PARTITIONS,
-                plan.replicas(),
-                settings.as_slice(),
-            )?;
+            create(BULK_TOPIC, BULK_PARTITIONS, plan.caches_bulk)?;
         }
         Ok(Self {
             backlog: Backlog::write(&brokers)?,
