@@ -102,7 +102,11 @@ fn settings(plan: &Plan, bucket: &Path) -> Result<Vec<String>> {
             format!("remote.url = {}", serde_json::to_string(bucket)?),
             "topic.remote.storage.enable = false".to_owned(),
         ]),
-        Event::Compaction => lines.push("compaction.check_interval_ms = 200".to_owned()),
+        Event::Compaction => lines.extend([
+            "compaction.check_interval_ms = 200".to_owned(),
+            // A topic that becomes compacted would otherwise wait for the undo window.
+            "undo.window_ms = 0".to_owned(),
+        ]),
         Event::Retention => lines.extend([
             "retention_check_interval_ms = 500".to_owned(),
             "undo.window_ms = 0".to_owned(),
