@@ -213,7 +213,9 @@ pub(crate) async fn header_at(
     let Ok((header, len)) = FrameHeader::decode(&head) else {
         return Ok(None);
     };
-    let is_valid = if len > TRUSTED_LEN {
+    let is_valid = if len as u64 > window.limit.saturating_sub(position) {
+        false
+    } else if len > TRUSTED_LEN {
         sum(&mut window.again(), position, len).await?.is_ok()
     } else {
         matches!(frame_at(window, position).await?, Found::Frame(_))
