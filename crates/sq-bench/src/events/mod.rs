@@ -56,6 +56,7 @@ pub(crate) use trial::{measure, measure_with};
     mut_args(|arg| arg.requires(Resettable::Reset)),
     mut_arg("disk", |arg| arg.default_value("ext4"))
 )]
+#[expect(clippy::struct_excessive_bools, reason = "independent flags")]
 pub(crate) struct Args {
     #[command(flatten)]
     broker: broker::Args,
