@@ -1,6 +1,7 @@
 //! Three months with every default setting. Disk space, files, metadata and memory must follow what is retained.
 //!
 //! Each step runs the [workload] and a few seconds of background work, and then the [clock] skips to the next step.
+//! Heartbeats do not run during a skip, so the test misses a small leak per heartbeat. The load fills no segment.
 
 mod brokers;
 mod clock;
