@@ -33,6 +33,8 @@ const PERIODS: u32 = 6;
 /// After these, the journal has all its files and recycles them.
 const WARM_UP_CHECKPOINTS: usize = 2;
 const CHECKPOINT_TIMEOUT: Duration = Duration::from_mins(10);
+/// The most that a cluster's staging log holds of one replica. Beyond it, the replica has its files.
+const STAGED_BYTES: u64 = 1 << 20;
 const CONSUMER_DELAY: Duration = Duration::from_secs(3);
 /// The load of the lagging consumer, as a share of the bandwidth. Writing twice allows 0.5.
 const LAGGING_SHARE: f64 = 0.4;
@@ -127,6 +129,10 @@ pub(super) fn saturate(session: &mut Session<'_>, topic: Topic, job: &str) -> Re
     let monitors = &session.brokers.monitors;
     let gauge = Gauge::new(&disks, monitors);
     let is_cached = session.topics.is_cached();
+    let mut first_figures = Vec::new();
+    if monitors.len() > 1 && topic.1.partitions > 1 {
+        first_figures.extend(new_partitions(&disks, &traffic, topic.1.partitions, job)?);
+    }
     let before = gauge.read(0)?;
     // Under the limits, because sq adapts to its disk.
     let warm_up = {
@@ -165,6 +171,7 @@ pub(super) fn saturate(session: &mut Session<'_>, topic: Topic, job: &str) -> Re
         Figure::context(format!("{job}: share consumed meanwhile"), consumed),
     ];
     figures.extend(usage.per_byte(job));
+    figures.extend(first_figures);
     if session.brokers.pids.len() > 1 {
         figures.push(Figure::context(
             format!("{job}: refused batches"),
@@ -182,6 +189,34 @@ pub(super) fn saturate(session: &mut Session<'_>, topic: Topic, job: &str) -> Re
         ));
     }
     Ok(figures)
+}
+
+/// Produces until no replica is staged. Staged records bypass the journal, and would hide that the load uses it.
+fn new_partitions(
+    disks: &Disks,
+    traffic: &Traffic,
+    partitions: u32,
+    job: &str,
+) -> Result<[Figure; 2]> {
+    let _limited = disks.limited()?;
+    let (bytes, began) = (u64::from(partitions) * STAGED_BYTES, now());
+    let ((), progress) = traffic.during(|progress| {
+        progress.wait_for(|| {
+            ensure!(
+                now() < began + CHECKPOINT_TIMEOUT,
+                "timed out filling the new partitions"
+            );
+            Ok(progress.produced_bytes.load(Relaxed) >= bytes)
+        })
+    })?;
+    let rate = float(progress.produced_bytes.into_inner()) / (now() - began).as_secs_f64();
+    Ok([
+        Figure::rate(format!("{job}: first MiB of each, MB/s"), rate / 1e6),
+        Figure::cost(
+            format!("{job}: first MiB of each, longest request, s"),
+            progress.longest_request.into_inner().as_secs_f64(),
+        ),
+    ])
 }
 
 /// Runs for `period`, or until it has produced that period's bytes. Kafka would otherwise fill the page cache.
