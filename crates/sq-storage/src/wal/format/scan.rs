@@ -190,14 +190,7 @@ pub(crate) async fn frame_at(window: &mut Window<'_>, position: u64) -> io::Resu
         Err(FrameError::Truncated { needed, .. }) => needed,
         decoded => return Ok(decoded.into()),
     };
-    let left = usize::try_from(window.limit.saturating_sub(position)).unwrap_or(usize::MAX);
-    if needed > left {
-        let available = left;
-        return Ok(Found::Bad(FrameError::Truncated { needed, available }));
-    }
-    if needed > TRUSTED_LEN
-        && let Err(error) = sum(&mut window.again(), position, needed).await?
-    {
+    if let Err(error) = check_length(window, position, needed).await? {
         return Ok(Found::Bad(error));
     }
     let whole = window.at(position, needed).await?;
@@ -213,14 +206,29 @@ pub(crate) async fn header_at(
     let Ok((header, len)) = FrameHeader::decode(&head) else {
         return Ok(None);
     };
-    let is_valid = if len as u64 > window.limit.saturating_sub(position) {
-        false
-    } else if len > TRUSTED_LEN {
-        sum(&mut window.again(), position, len).await?.is_ok()
+    let is_valid = if len > TRUSTED_LEN {
+        check_length(window, position, len).await?.is_ok()
     } else {
         matches!(frame_at(window, position).await?, Found::Frame(_))
     };
     Ok(is_valid.then_some((header, len)))
+}
+
+/// Checks that a frame which claims `len` bytes fits in the file. Above [`TRUSTED_LEN`], also verifies its checksum.
+async fn check_length(
+    window: &mut Window<'_>,
+    position: u64,
+    len: usize,
+) -> io::Result<Result<(), FrameError>> {
+    let available = usize::try_from(window.limit.saturating_sub(position)).unwrap_or(usize::MAX);
+    if len > available {
+        let needed = len;
+        Ok(Err(FrameError::Truncated { needed, available }))
+    } else if len > TRUSTED_LEN {
+        sum(&mut window.again(), position, len).await
+    } else {
+        Ok(Ok(()))
+    }
 }
 
 /// Verifies, in chunks, the checksum of a frame that claims `len` bytes.
