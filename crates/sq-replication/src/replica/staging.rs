@@ -246,7 +246,7 @@ impl<F: FileSystem> Staging<F> {
         self.contents.lock().replicas.get(&key).map(read)
     }
 
-    /// Makes the entries durable, or returns `false` if there is no room for them.
+    /// Makes the entries durable, or returns `false` if they are too large or there is no room for them.
     pub(super) async fn append(
         &self,
         key: SegmentKey,
@@ -254,6 +254,10 @@ impl<F: FileSystem> Staging<F> {
         limit_bytes: u64,
     ) -> Result<bool, ReplicaError> {
         let bytes: u64 = append.entries.iter().map(memory_bytes).sum();
+        // Its replica would get its files at once, and the small appends of others would wait behind it.
+        if bytes >= LARGE_REPLICA_BYTES {
+            return Ok(false);
+        }
         {
             let mut contents = self.contents.lock();
             let own = contents.replicas.get(&key).map_or(0, |s| s.memory_bytes);

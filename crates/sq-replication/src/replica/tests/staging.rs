@@ -483,6 +483,31 @@ async fn no_append_waits_for_a_file_to_be_created() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_large_append_goes_to_the_files_of_its_replica() {
+    let fs = InMemoryFileSystem::new(1);
+    let broker = Broker::plain(&fs).await;
+    // Partition 0 stays small, 1 begins with the large append, and 2 is staged before it.
+    for partition in [0, 2] {
+        let appended = broker.append(partition, entries(BASE..BASE + 1));
+        appended.await.unwrap();
+    }
+    let records = broker.store.staging.end().await;
+    for (partition, offset) in [(1, BASE), (2, BASE + 1)] {
+        let entry = Entry {
+            offset,
+            ..Entry::new(vec![7; 256 << 10].into(), 1, 0)
+        };
+        broker.append(partition, vec![entry]).await.unwrap();
+        let stored = broker.query(partition, BASE..offset + 1, Query::Entries(1 << 20));
+        let offsets = stored.await.unwrap().entries.into_iter().map(|e| e.offset);
+        assert!(offsets.eq(BASE..=offset));
+    }
+    assert_eq!(broker.store.staging.keys(), [key(0)]);
+    // Only the release of partition 2.
+    assert_eq!(broker.store.staging.end().await, records + 1);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_crash_while_appends_pass_the_creation_of_the_files_loses_no_entry() {
     for (step, stop) in test_sample(7, (0..).zip(Stop::ALL.into_iter().cycle())) {
         let fs = InMemoryFileSystem::with_clock(step, Arc::new(SystemClock));
