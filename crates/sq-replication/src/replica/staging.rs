@@ -235,10 +235,14 @@ impl<F: FileSystem> Staging<F> {
     }
 
     /// Full once half of the memory is used.
+    pub(super) fn memory_pressure(&self, limits: StagingLimits) -> Pressure {
+        Pressure::of(self.memory_bytes(), limits.bytes / 2)
+    }
+
+    /// Also counts the replicas that wait.
     pub(super) fn pressure(&self, limits: StagingLimits) -> Pressure {
-        let contents = self.contents.lock();
-        Pressure::of(contents.memory_bytes, limits.bytes / 2)
-            .max(Pressure::of_waiting(contents.replicas.len()))
+        let waiting = Pressure::of_waiting(self.contents.lock().replicas.len());
+        self.memory_pressure(limits).max(waiting)
     }
 
     /// `None` unless the replica is staged. Ask before its files: it has those before it leaves.

@@ -30,6 +30,17 @@ const CONCURRENT: usize = 4;
 /// For large replicas, under full pressure, and at a stop.
 pub(super) const CONCURRENT_IF_URGENT: usize = 16;
 
+/// How many replicas get their files at a time. Only a lack of memory interrupts a burst, whose appends need the disk.
+fn concurrency(memory: Pressure, backlog: Pressure, is_burst: bool) -> usize {
+    if is_burst && memory < Pressure::FULL {
+        0
+    } else if backlog == Pressure::FULL {
+        CONCURRENT_IF_URGENT
+    } else {
+        CONCURRENT
+    }
+}
+
 /// The staged replicas that would soon have to wait for their files.
 #[derive(Debug, Default)]
 pub(super) struct Large {
@@ -49,13 +60,11 @@ impl<F: FileSystem> Store<F> {
     pub(crate) async fn run_unstaging(self: Arc<Self>) {
         let clock = &self.disk.clock;
         let concurrency = || {
-            if self.staging.pressure(self.staging_limits) == Pressure::FULL {
-                CONCURRENT_IF_URGENT
-            } else if self.disk.burst.remaining().is_zero() {
-                CONCURRENT
-            } else {
-                0
-            }
+            concurrency(
+                self.staging.memory_pressure(self.staging_limits),
+                self.staging.pressure(self.staging_limits),
+                !self.disk.burst.remaining().is_zero(),
+            )
         };
         let pause_after = async |unstaged: Result<(), ReplicaError>| {
             if let Err(error) = unstaged {
@@ -238,4 +247,23 @@ pub(super) async fn unstage_offline<F: FileSystem>(
         }
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_lack_of_memory_creates_files_during_a_burst() {
+        let (low, full) = (Pressure::of(99, 100), Pressure::FULL);
+        let cases = [
+            (low, low, [CONCURRENT, 0]),
+            (low, full, [CONCURRENT_IF_URGENT, 0]),
+            (full, full, [CONCURRENT_IF_URGENT; 2]),
+        ];
+        for (memory, backlog, expected) in cases {
+            let found = [false, true].map(|is_burst| concurrency(memory, backlog, is_burst));
+            assert_eq!(found, expected);
+        }
+    }
 }
