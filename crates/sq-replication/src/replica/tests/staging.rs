@@ -345,10 +345,11 @@ async fn a_replica_with_a_damaged_record_counts_as_damaged_until_it_is_repaired(
 async fn add_garbage(broker: &Broker) {
     let large = Entry {
         offset: BASE,
-        ..Entry::new(vec![7; 850_000].into(), 1, 0)
+        ..Entry::new(vec![7; 250_000].into(), 1, 0)
     };
-    for partition in 10..15 {
+    for partition in 10..27 {
         broker.append(partition, vec![large.clone()]).await.unwrap();
+        assert!(broker.store.staging.keys().contains(&key(partition)));
         broker.store.remove(key(partition), 1).await.unwrap();
     }
 }
