@@ -30,7 +30,7 @@ const CONCURRENT: usize = 4;
 /// For large replicas, under full pressure, and at a stop.
 pub(super) const CONCURRENT_IF_URGENT: usize = 16;
 
-/// How many replicas get their files at a time. Only a lack of memory interrupts a burst, whose appends need the disk.
+/// How many small replicas get their files at a time. They leave the disk to a burst's appends unless memory is short.
 fn concurrency(memory: Pressure, backlog: Pressure, is_burst: bool) -> usize {
     if is_burst && memory < Pressure::FULL {
         0
@@ -59,7 +59,7 @@ impl<F: FileSystem> Store<F> {
     /// Unstages replicas once their burst is over, and keeps the staging log short.
     pub(crate) async fn run_unstaging(self: Arc<Self>) {
         let clock = &self.disk.clock;
-        let concurrency = || {
+        let allowed = || {
             concurrency(
                 self.staging.memory_pressure(self.staging_limits),
                 self.staging.pressure(self.staging_limits),
@@ -75,8 +75,8 @@ impl<F: FileSystem> Store<F> {
         let unstaging = async {
             loop {
                 timeout(&**clock, CHECK_INTERVAL, self.newly_staged.notified()).await;
-                if concurrency() > 0 {
-                    pause_after(self.unstage(concurrency).await).await;
+                if allowed() > 0 {
+                    pause_after(self.unstage(allowed).await).await;
                 }
             }
         };
@@ -254,7 +254,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_lack_of_memory_creates_files_during_a_burst() {
+    fn small_replicas_wait_for_a_burst_unless_memory_is_short() {
         let (low, full) = (Pressure::of(99, 100), Pressure::FULL);
         let cases = [
             (low, low, [CONCURRENT, 0]),
