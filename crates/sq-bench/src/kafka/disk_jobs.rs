@@ -157,7 +157,7 @@ pub(super) fn saturate(session: &mut Session<'_>, topic: Topic, job: &str) -> Re
 
     let rate = usage.bytes_per_second(disks.limits);
     let consumed =
-        float(progress.consumed_bytes.into_inner()) / float(progress.produced_bytes.into_inner());
+        float(progress.consumed_bytes.load(Relaxed)) / float(progress.produced_bytes.load(Relaxed));
     let mut figures = vec![
         Figure::rate(format!("{job}: MB/s"), rate / 1e6),
         Figure::context(
@@ -166,26 +166,28 @@ pub(super) fn saturate(session: &mut Session<'_>, topic: Topic, job: &str) -> Re
         ),
         Figure::cost(
             format!("{job}: longest request, s"),
-            progress.longest_request.into_inner().as_secs_f64(),
+            progress.longest_request.lock().as_secs_f64(),
         ),
         Figure::context(format!("{job}: share consumed meanwhile"), consumed),
     ];
     figures.extend(usage.per_byte(job));
     figures.extend(first_figures);
+    figures.extend(cluster_failures(session, &progress, job)?);
+    Ok(figures)
+}
+
+/// What went wrong in a cluster under the load. Only sq counts its rolls.
+fn cluster_failures(session: &Session<'_>, progress: &Progress, job: &str) -> Result<Vec<Figure>> {
+    let (monitors, mut figures) = (&session.brokers.monitors, Vec::new());
     if session.brokers.pids.len() > 1 {
-        figures.push(Figure::context(
-            format!("{job}: refused batches"),
-            float(progress.refused_batches.into_inner()),
-        ));
+        let refused = float(progress.refused_batches.load(Relaxed));
+        figures.push(Figure::context(format!("{job}: refused batches"), refused));
     }
     if monitors.len() > 1 {
-        let rolls = monitors
-            .iter()
-            .map(Monitor::failure_rolls)
-            .sum::<Result<f64>>()?;
+        let rolls = monitors.iter().map(Monitor::failure_rolls);
         figures.push(Figure::context(
             format!("{job}: rolls for a failure"),
-            rolls,
+            rolls.sum::<Result<f64>>()?,
         ));
     }
     Ok(figures)
