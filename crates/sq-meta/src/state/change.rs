@@ -34,7 +34,7 @@ use crate::ids::{BrokerId, PartitionId, TopicId};
 /// | 13 | [`Change::Reassign`], [`Change::AssignedInOrder`] and snapshot version 13 |
 ///
 /// [`Feature`](super::levels::Feature) lists what the later levels add.
-pub const FEATURE_LEVEL: u32 = 16;
+pub const FEATURE_LEVEL: u32 = 17;
 
 /// The level that reassignments need.
 pub const REASSIGNMENT_LEVEL: u32 = 13;

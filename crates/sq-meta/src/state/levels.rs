@@ -15,6 +15,8 @@ pub enum Feature {
     UndoNotes,
     /// The topic setting `write.caching`, its peer calls, its mark in a log's directory, and its kind of gap.
     WriteCaching,
+    /// What a swap of topics means for groups and producers, in the metadata and the state logs.
+    StoredSwaps,
 }
 
 impl Feature {
@@ -24,6 +26,7 @@ impl Feature {
         Self::Handover,
         Self::UndoNotes,
         Self::WriteCaching,
+        Self::StoredSwaps,
     ];
 
     /// The level from which it may be used.
@@ -32,6 +35,7 @@ impl Feature {
             Self::LevelInBackups | Self::Handover => 14,
             Self::UndoNotes => 15,
             Self::WriteCaching => 16,
+            Self::StoredSwaps => 17,
         }
     }
 
@@ -44,6 +48,7 @@ impl Feature {
                 "a wait before a topic's first compaction, and the user's name in the undo list"
             }
             Self::WriteCaching => "topics with write.caching=true",
+            Self::StoredSwaps => "swaps of topics that survive a failover",
         }
     }
 }
@@ -55,6 +60,7 @@ pub fn release_at(level: u32) -> Option<&'static str> {
         4 => Some("0.1.1"),
         8 => Some("0.1.2"),
         13 => Some("0.1.3"),
+        16 => Some("0.1.4"),
         _ => None,
     }
 }
