@@ -17,6 +17,7 @@ pub use crate::state::feed::Changes;
 pub use crate::state::holds::{Cause, Hidden, Hold};
 pub use crate::state::levels::{AUTOMATIC_LEVEL, Feature, release_at};
 pub use crate::state::lineage::{Lineage, Recovery};
+pub use crate::state::losses::Loss;
 pub use crate::state::mirror::{
     CopyFailure, CopyReport, Mirror, MirrorChange, MirrorConfig, MirrorPhase, MirroredTopic,
     Promotion, PromotionRequest,

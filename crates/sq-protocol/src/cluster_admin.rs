@@ -103,12 +103,28 @@ pub struct ClusterStatus {
     pub moves: Vec<SegmentMove>,
     #[serde(default)]
     pub pinned: Vec<crate::pins::PinnedTopic>,
+    /// The newest of the losses of the last seven days.
+    #[serde(default)]
+    pub possible_losses: Vec<PossibleLoss>,
+    /// How many there are in all.
+    #[serde(default)]
+    pub possible_loss_count: usize,
+}
+
+/// Offsets that a partition has skipped, because their records may be lost.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct PossibleLoss {
+    pub topic: String,
+    pub partition: u32,
+    pub offsets: Range<u64>,
+    pub time_ms: u64,
 }
 
 impl ClusterStatus {
     /// Removes the names of the topics that a user may not describe.
     pub fn hide_topics(&mut self, is_visible: impl Fn(&str) -> bool) {
         self.pinned.retain(|pinned| is_visible(&pinned.topic));
+        self.possible_losses.retain(|loss| is_visible(&loss.topic));
         for copy in &mut self.moves {
             if !copy.topic.as_deref().is_some_and(&is_visible) {
                 (copy.topic, copy.partition) = (None, None);

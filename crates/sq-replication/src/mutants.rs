@@ -54,6 +54,9 @@ pub enum Mutant {
     /// A segment is sealed while its last entries are only in page caches.
     #[doc(hidden)]
     SealUnsynced,
+    /// A replica whose write-back has failed confirms syncs, and rewrites nothing.
+    #[doc(hidden)]
+    TrustFailedFile,
 }
 
 thread_local! {

@@ -1,5 +1,7 @@
 //! Write caching, standalone and in a cluster.
 
+mod disk_errors;
+
 use std::ops::Range;
 
 use sq_partition::state::transactions::Verified;
@@ -16,14 +18,18 @@ const POWER: Stop = Stop::Power(Keep::None);
 impl Cluster {
     /// Topic `t` caches its writes, and its 10 records are synced.
     async fn caching(brokers: u32) -> Self {
+        Self::caching_on(brokers, brokers, brokers == 1).await
+    }
+
+    async fn caching_on(brokers: u32, factor: u32, is_standalone: bool) -> Self {
         let mut cluster = Self {
-            is_standalone: brokers == 1,
+            is_standalone,
             ..Self::default()
         };
         for id in 1..=brokers {
             cluster.boot(&[id]).await;
         }
-        let factor = brokers.to_string();
+        let factor = factor.to_string();
         let config = [("write.caching", "true"), ("replication.factor", &factor)];
         cluster.create(1, 1, &config).await;
         cluster.write_at(0..5).await;

@@ -1,6 +1,7 @@
 //! `sq cluster`, and the `sq topic` commands that use sq's own admin API.
 
 mod balance;
+mod losses;
 mod pins;
 mod recover;
 mod resize;

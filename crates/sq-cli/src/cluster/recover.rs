@@ -65,7 +65,7 @@ impl RecoverArgs {
                     .context()
                     .note("`sq topic recover --all` shows what they have lost");
             }
-            return Ok(());
+            return show_earlier_losses(&options).await;
         };
         let command = admin::Recover {
             topic: topic.clone(),
@@ -81,6 +81,16 @@ impl RecoverArgs {
         let text = report(&options, std::slice::from_ref(&recovered));
         options.print(&recovered, &text)
     }
+}
+
+/// The partitions that went on without some records are online, so no other output names them.
+async fn show_earlier_losses(options: &Options) -> Result<()> {
+    let status = options.call(&admin::Status {}).await?;
+    let more = "`sq topic recover TOPIC --partition N` names those of one partition";
+    for line in super::losses::warnings(&status, usize::MAX, more) {
+        options.broker.context().note(line);
+    }
+    Ok(())
 }
 
 /// A standalone broker up to version 0.1.2 advises forming a cluster, which recovers nothing.
@@ -148,6 +158,7 @@ async fn recover_all(options: &Options, dry_run: bool) -> Result<()> {
     }
     if recovered.is_empty() && unchecked + unknown == 0 {
         options.print(&recovered, "no partition has records to give up")?;
+        show_earlier_losses(options).await?;
     }
     let (problem, count) = if dry_run {
         ("could not be checked", unchecked)

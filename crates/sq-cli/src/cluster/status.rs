@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use sq_protocol::cluster_admin::{BrokerStatus, ClusterStatus};
 
-use super::{balance, pins};
+use super::{balance, losses, pins};
 use crate::output::{Cell, Format, Table};
 
 pub(super) fn status_table(status: &ClusterStatus, format: Format) -> String {
@@ -146,6 +146,7 @@ pub(super) fn warnings(status: &ClusterStatus) -> Vec<String> {
              broker or disk space, or shorten retention"
         ));
     }
+    warnings.extend(losses::warnings(status, 3, "`sq topic recover` lists them"));
     warnings.extend(pins::warnings(&status.pinned));
     warnings
 }
@@ -294,6 +295,20 @@ mod tests {
         ] {
             assert!(shown.contains(part), "{shown}");
         }
+    }
+
+    #[test]
+    fn losses_are_named_newest_first() {
+        let mut status = new_answer();
+        let losses = ["a", "hidden", "b", "c", "d"].map(|topic| {
+            json!({"topic": topic, "partition": 2, "offsets": {"start": 5, "end": 9}, "time_ms": 0})
+        });
+        status.possible_losses = serde_json::from_value(json!(losses)).unwrap();
+        status.possible_loss_count = losses.len();
+        status.hide_topics(|name| name != "hidden");
+        let shown = warnings(&status);
+        assert!(shown[1].starts_with("b/2 skipped offsets 5..9 at 1970-01-01T"));
+        assert!(shown[3].starts_with("other ranges that may be lost: 2; "));
     }
 
     #[test]

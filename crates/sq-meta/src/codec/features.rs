@@ -21,6 +21,7 @@
 //!    17 undo (level 11)       a change as in `undo.rs`
 //!    18 reassign (level 13)   topic 16, then a change as in `reassignment.rs`
 //!    19 assigned in order     count 4, each assignment as in `reassignment.rs`, then the operation (level 13)
+//!    20 record loss           topic 16, partition 4, then a loss as in `losses.rs` (level 17)
 //!   table      level 4, first epoch 4, required protection 1, count 4, each broker 4 and protection 1, sorted
 //! ```
 
@@ -31,8 +32,8 @@ use bytes::{BufMut, BytesMut};
 use super::command::{put_configs, read_configs};
 use super::snapshot::{insert, put_broker_ids, read_broker_ids};
 use super::{
-    Damage, Reader, archive, claims, mirror, operation, overrides, put_bool, put_count, put_text,
-    put_topic_id, reassignment, tier, undo,
+    Damage, Reader, archive, claims, losses, mirror, operation, overrides, put_bool, put_count,
+    put_text, put_topic_id, reassignment, tier, undo,
 };
 use crate::ids::BrokerId;
 use crate::state::Features;
@@ -57,6 +58,7 @@ const MARK_PROGRESS: u8 = 16;
 const UNDO: u8 = 17;
 const REASSIGN: u8 = 18;
 const ASSIGNED_IN_ORDER: u8 = 19;
+const RECORD_LOSS: u8 = 20;
 
 #[expect(clippy::too_many_lines, reason = "one arm for each change")]
 pub(super) fn put_change(out: &mut BytesMut, change: &Change) {
@@ -149,6 +151,11 @@ pub(super) fn put_change(out: &mut BytesMut, change: &Change) {
             out.put_u32(broker.0);
             put_configs(out, values);
         }
+        Change::RecordLoss(partition, loss) => {
+            out.put_u8(RECORD_LOSS);
+            archive::put_partition_id(out, *partition);
+            losses::put_loss(out, loss);
+        }
         Change::PauseBalancing(paused) => {
             out.put_u8(PAUSE_BALANCING);
             put_bool(out, *paused);
@@ -222,6 +229,10 @@ pub(super) fn read_change(reader: &mut Reader<'_>, depth: usize) -> Result<Chang
             broker: BrokerId(reader.u32()?),
             values: read_configs(reader)?,
         },
+        RECORD_LOSS => Change::RecordLoss(
+            archive::read_partition_id(reader)?,
+            losses::read_loss(reader)?,
+        ),
         PAUSE_BALANCING => Change::PauseBalancing(reader.bool()?),
         MIRROR => Change::Mirror(
             reader.text()?.to_owned(),

@@ -9,6 +9,7 @@ pub mod command;
 mod features;
 mod lineage;
 mod lists;
+mod losses;
 mod mirror;
 mod mirror_evidence;
 pub mod operation;

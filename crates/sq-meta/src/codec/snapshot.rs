@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   0  magic "SQMS"          4
-//!   4  version = 1 to 14     2
+//!   4  version = 1 to 15     2
 //!   6  zero                  2
 //!   8  revision              8
 //!  16  next producer id      8
@@ -38,6 +38,7 @@
 //!   …  evidence (v12)            as in `mirror_evidence.rs`
 //!   …  reassignments (v13)       as in `reassignment.rs`
 //!   …  notes (v14)               as in `undo.rs`
+//!   …  losses (v15)              as in `losses.rs`
 //!   …  CRC-32 of all before  4   ends the snapshot
 //! ```
 
@@ -49,9 +50,9 @@ use bytes::{BufMut, Bytes, BytesMut};
 use super::command::{put_broker, put_configs, read_broker, read_configs};
 use super::operation::{put_member_state, put_proposal_id, read_member_state, read_proposal_id};
 use super::{
-    Damage, Reader, access, archive, claims, features, lineage, mirror, mirror_evidence, overrides,
-    placement, put_bool, put_count, put_option, put_replicas, put_text, put_topic_id, reassignment,
-    tier, undo,
+    Damage, Reader, access, archive, claims, features, lineage, losses, mirror, mirror_evidence,
+    overrides, placement, put_bool, put_count, put_option, put_replicas, put_text, put_topic_id,
+    reassignment, tier, undo,
 };
 use crate::ids::{BrokerId, SegmentId};
 use crate::state::change::PLACEMENT_LEVEL;
@@ -81,9 +82,10 @@ const UNDO_VERSION: u16 = 11;
 const RECONCILE_VERSION: u16 = 12;
 const REASSIGNMENT_VERSION: u16 = 13;
 const NOTES_VERSION: u16 = 14;
+const LOSSES_VERSION: u16 = 15;
 /// The newest version that [`decode`] reads.
 #[doc(hidden)]
-pub const NEWEST_VERSION: u16 = NOTES_VERSION;
+pub const NEWEST_VERSION: u16 = LOSSES_VERSION;
 const CRC_LEN: usize = 4;
 
 /// The shortest encoding of a segment.
@@ -183,6 +185,9 @@ fn put_state(out: &mut BytesMut, state: &MetaState, drain: Drain<'_>) {
     if version >= NOTES_VERSION {
         undo::put_notes(out, &state.undo);
     }
+    if version >= LOSSES_VERSION {
+        losses::put_table(out, &state.losses, drain);
+    }
 }
 
 fn version_for(state: &MetaState) -> u16 {
@@ -190,7 +195,9 @@ fn version_for(state: &MetaState) -> u16 {
     let has_defaults = !state.defaults.is_empty() || !state.reported_defaults.is_empty();
     // An older version would restore such an ACL and never match it, even if it denies.
     let has_cidr_hosts = state.access.acls().any(|acl| acl.host.contains('/'));
-    if state.undo.has_notes() {
+    if !state.losses.is_empty() {
+        LOSSES_VERSION
+    } else if state.undo.has_notes() {
         NOTES_VERSION
     } else if reassignment::needs_table(&state.placement) || has_cidr_hosts {
         REASSIGNMENT_VERSION
@@ -362,6 +369,9 @@ pub fn decode(bytes: &[u8]) -> Result<MetaState, Damage> {
     }
     if version >= NOTES_VERSION {
         undo::read_notes(&mut reader, &mut state.undo)?;
+    }
+    if version >= LOSSES_VERSION {
+        state.losses = Arc::new(losses::read_table(&mut reader)?);
     }
     if version != version_for(&state) {
         return Err(Damage::Content(

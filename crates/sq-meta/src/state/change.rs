@@ -131,6 +131,8 @@ pub enum Change {
         /// The values that it started with.
         values: BTreeMap<String, String>,
     },
+    /// Records offsets that a partition skips. Needs [`Feature::RecordedLosses`](super::levels::Feature::RecordedLosses).
+    RecordLoss(PartitionId, super::losses::Loss),
     /// Pauses or resumes balancing. Needs [`PLACEMENT_LEVEL`].
     PauseBalancing(bool),
     /// Adds a progress mark to the [`Lineage`](super::lineage::Lineage). Needs [`LINEAGE_LEVEL`].

@@ -15,6 +15,8 @@ pub enum Feature {
     UndoNotes,
     /// The topic setting `write.caching`, its peer calls, its mark in a log's directory, and its kind of gap.
     WriteCaching,
+    /// [`Change::RecordLoss`](super::change::Change::RecordLoss) and snapshot version 15.
+    RecordedLosses,
     /// What a swap of topics means for groups and producers, in the metadata and the state logs.
     StoredSwaps,
 }
@@ -26,6 +28,7 @@ impl Feature {
         Self::Handover,
         Self::UndoNotes,
         Self::WriteCaching,
+        Self::RecordedLosses,
         Self::StoredSwaps,
     ];
 
@@ -35,7 +38,7 @@ impl Feature {
             Self::LevelInBackups | Self::Handover => 14,
             Self::UndoNotes => 15,
             Self::WriteCaching => 16,
-            Self::StoredSwaps => 17,
+            Self::RecordedLosses | Self::StoredSwaps => 17,
         }
     }
 
@@ -48,6 +51,9 @@ impl Feature {
                 "a wait before a topic's first compaction, and the user's name in the undo list"
             }
             Self::WriteCaching => "topics with write.caching=true",
+            Self::RecordedLosses => {
+                "a list of the offsets that may be lost, in the cluster's status"
+            }
             Self::StoredSwaps => "swaps of topics that survive a failover",
         }
     }

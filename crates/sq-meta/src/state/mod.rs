@@ -20,6 +20,7 @@ pub(crate) mod holds;
 pub(crate) mod levels;
 pub(crate) mod lineage;
 mod load;
+pub(crate) mod losses;
 mod member;
 pub(crate) mod mirror;
 pub(crate) mod mirror_evidence;
@@ -81,6 +82,7 @@ pub struct MetaState {
     pub(crate) reported_defaults: BTreeMap<BrokerId, BTreeMap<String, String>>,
     pub(crate) placement: placement::Placement,
     pub(crate) lineage: lineage::Lineage,
+    pub(crate) losses: Arc<losses::Losses>,
     pub(crate) mirrors: BTreeMap<String, Arc<mirror::Mirror>>,
     pub(crate) overrides: overrides::Overrides,
     pub(crate) undo: undo::Undo,

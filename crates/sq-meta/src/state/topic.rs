@@ -242,6 +242,7 @@ impl MetaState {
             };
             self.archives.remove(&id);
             self.tiers.remove(&id);
+            self.forget_losses(id);
             self.undo.ranges.remove(&id);
         }
         // Any broker may still have files of a segment that has left the chain.

@@ -65,6 +65,7 @@ impl MetaState {
         self.archives
             .keys()
             .chain(self.tiers.keys())
+            .chain(self.losses.keys())
             .try_for_each(|id| {
                 self.check_archive(*id).map_err(|broken| Violation {
                     partition: Some(*id),
@@ -76,7 +77,7 @@ impl MetaState {
     fn check_archive(&self, id: PartitionId) -> Result<(), &'static str> {
         let mut replicas = self.archived(id).flat_map(|s| s.segment.replicas.iter());
         rules! {
-            self.partition(id).is_some(), "an archive or tier belongs to a partition";
+            self.partition(id).is_some(), "an archive, tier or loss belongs to a partition";
             replicas.all(|b| self.brokers.contains_key(&b)), "every replica is a known broker";
         }
         self.tier(id).map_or(Ok(()), |tier| tier.check())?;

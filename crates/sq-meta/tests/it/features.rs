@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use sq_meta::codec::{operation, snapshot};
-use sq_meta::internal::{Change, Guard, Protection};
+use sq_meta::internal::{Change, Guard, Loss, Protection};
 use sq_meta::{
     BrokerId, Command, MAX_BATCH_DEPTH, MemberState, NewPartition, Operation, Outcome, Rejection,
 };
@@ -267,4 +267,23 @@ fn a_recovery_skips_every_counter_and_nominates_a_survivor() {
     )
     .unwrap();
     assert!(cluster.meta.recovered(source, &lost, 5).is_err());
+}
+
+#[test]
+fn losses_are_bounded_and_go_with_their_topic() {
+    let mut cluster = members();
+    let id = cluster.partition;
+    let record = |offsets, time_ms| Change::RecordLoss(id, Loss { offsets, time_ms }).into();
+    for start in 0..20 {
+        run(&mut cluster, &record(start * 10..start * 10 + 3, 1)).unwrap();
+        // A second attempt at the same recovery.
+        run(&mut cluster, &record(start * 10..start * 10 + 5, 2)).unwrap();
+    }
+    let kept = cluster.meta.losses().map(|(_, loss)| loss.offsets.clone());
+    assert!(kept.eq((4..20).map(|start| start * 10..start * 10 + 5)));
+    let stored = snapshot::encode(&cluster.meta);
+    assert_eq!(snapshot::decode(&stored).unwrap(), cluster.meta);
+    recreate(&mut cluster, 2);
+    run(&mut cluster, &record(0..1, 3)).unwrap_err();
+    assert_eq!(cluster.meta.losses().count(), 0);
 }

@@ -26,6 +26,7 @@ pub(super) fn needs_mark(operation: &Operation) -> bool {
             command,
             Command::CreateTopic(_) | Command::DeleteTopic { .. }
         ),
+        Operation::Internal(sq_meta::internal::Change::RecordLoss(..)) => false,
         _ => true,
     }
 }

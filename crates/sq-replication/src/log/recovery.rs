@@ -16,7 +16,7 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 
 use futures_util::future::join_all;
-use sq_meta::internal::PLACEMENT_LEVEL;
+use sq_meta::internal::{Change, Feature, Loss, PLACEMENT_LEVEL};
 use sq_meta::{BrokerId, Operation, Partition, SegmentId};
 use sq_roll::Start;
 use tokio::sync::oneshot;
@@ -51,7 +51,7 @@ pub enum RecoveryError {
     NotNeeded,
     /// These brokers did not answer.
     #[error(
-        "a replica may still return on broker {}; restart each, or give it up with \
+        "a replica may still return on broker {}; start each or repair its disk, or give it up with \
          `sq cluster decommission ID --force`",
         .0.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
     )]
@@ -205,6 +205,7 @@ async fn attempt(
     log.context
         .write_all(&segment.replicas, key, &prepare)
         .await?;
+    record_losses(log, &lost).await?;
     let start = failover::elect(log, chain, decision.ends, segment).await?;
     let start = Start {
         bytes,
@@ -212,6 +213,19 @@ async fn attempt(
         ..start
     };
     Ok((start, lost))
+}
+
+/// Runs before the election, so that no crash leaves a gap that the commands do not name.
+async fn record_losses(log: &Shared, lost: &[Range<u64>]) -> Result<(), ReplicaError> {
+    let (cluster, time_ms) = (&log.context.cluster, log.context.clock.wall_ms());
+    if cluster.applied().feature_level() >= Feature::RecordedLosses.level() {
+        for offsets in lost.iter().cloned() {
+            let record = Change::RecordLoss(log.id, Loss { offsets, time_ms });
+            let recorded = cluster.propose(record.into()).await;
+            recorded.map_err(ReplicaError::unavailable)?;
+        }
+    }
+    Ok(())
 }
 
 /// Fences a broker in the partition's current epoch, which stops no current leader.

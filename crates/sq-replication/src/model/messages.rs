@@ -408,6 +408,7 @@ impl From<sq_storage::ReadError> for ReplicaError {
             {
                 Self::unavailable(error)
             }
+            sq_storage::ReadError::Unwritten { .. } => Self::unavailable(error),
             _ => Self::Damaged(error.to_string()),
         }
     }

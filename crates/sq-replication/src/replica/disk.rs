@@ -133,7 +133,11 @@ impl<F: FileSystem> Disk<F> {
         config.max_segment_bytes = segment_bytes;
         config.maintenance = MaintenanceMode::Handed;
         let mut wal = Box::new(self.open_wal(config, &key.to_string(), 0).await?);
-        wal.disable_auto_roll();
+        wal.roll_only_to_rewrite();
+        #[cfg(feature = "mutants")]
+        if crate::mutants::Mutant::TrustFailedFile.is_planted() {
+            wal.disable_auto_roll();
+        }
         // The file's own id stays secret, so that no record can imitate one of its frames.
         wal.begin(self.config.segment_ids.draw()).await?;
         // The manifest proves that the file existed.
@@ -214,13 +218,14 @@ impl<F: FileSystem> Disk<F> {
             .is_some_and(Reserve::is_given_back)
     }
 
-    /// Fails if a segment file has lost even its header, which was durable before the manifest was written.
+    /// Fails if the segment file has lost even its header, which was durable before the manifest was written.
     /// Recovery would take it for an unfinished file and make it an empty replica.
     async fn check_not_emptied(&self, dir: &Path) -> Result<(), ReplicaError> {
         let entries = self.list(dir).await?;
-        let emptied = entries.iter().find(|entry| {
-            SegmentName::parse(&entry.name).is_some() && entry.len < SEGMENT_HEADER_LEN as u64
-        });
+        let is_segment = |entry: &&DirEntry| SegmentName::parse(&entry.name).is_some();
+        // A failed rewrite may have left an unfinished file beside it.
+        let longest = entries.iter().filter(is_segment).max_by_key(|e| e.len);
+        let emptied = longest.filter(|entry| entry.len < SEGMENT_HEADER_LEN as u64);
         match emptied.filter(|_| entries.iter().any(|entry| entry.name == MANIFEST_NAME)) {
             Some(entry) => Err(ReplicaError::Damaged(format!(
                 "{} is truncated",

@@ -1,5 +1,7 @@
 //! This broker's copy of one segment: ordered appends with group commit, and lazy recovery.
 
+mod caching;
+
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -9,9 +11,9 @@ use parking_lot::Mutex;
 use sq_sim::{FileSystem, Instant};
 use sq_storage::frame::FRAME_HEADER_LEN;
 use sq_storage::scheduler::IoClass;
-use sq_storage::wal::{CachedFile, Caching};
 use sq_storage::{Batch, LogReader, ReadError, WalWriter};
 
+use self::caching::{Cached, Rewrites};
 use super::disk::{Disk, append_all};
 use super::fence::Fence;
 use super::size::{Size, Totals};
@@ -39,8 +41,8 @@ pub(super) struct Replica<F: FileSystem> {
     /// Its files were written in one piece, so the first reader opens them.
     is_written_whole: AtomicBool,
     reader: OnceLock<LogReader<F>>,
-    /// Set from the start of write caching until everything is durable and the file is closed.
-    cached: Mutex<Option<Arc<CachedFile>>>,
+    /// Set from the start of write caching until appends have ended and everything is durable.
+    cached: Mutex<Option<Cached>>,
     /// When this process last began a write.
     pub(super) appended_at: Mutex<Option<Instant>>,
     /// Set by a failed read or scrub.
@@ -69,6 +71,16 @@ struct Writer<F: FileSystem> {
     staged_records: u64,
     /// Calls of `mark_if_idle` since the last append, until one has written the marker.
     idle_checks: Option<u8>,
+    /// Set while its cached entries cannot be written.
+    rewrites: Option<Box<Rewrites>>,
+}
+
+impl<F: FileSystem> Writer<F> {
+    fn end_appends(&mut self) {
+        if self.state != WriterState::Abandoned {
+            self.state = WriterState::Closed;
+        }
+    }
 }
 
 #[derive(Debug)]
@@ -113,6 +125,7 @@ impl<F: FileSystem> Replica<F> {
                 },
                 staged_records: 0,
                 idle_checks: None,
+                rewrites: None,
             }
             .into(),
             unstaging: Unstaging::NotBegun.into(),
@@ -212,45 +225,6 @@ impl<F: FileSystem> Replica<F> {
         Ok(())
     }
 
-    async fn start_caching(
-        &self,
-        disk: &Disk<F>,
-        wal: &mut WalWriter<F>,
-        interval: Duration,
-    ) -> Result<(), ReplicaError> {
-        let caching = Caching {
-            write_back: disk.write_back.clone(),
-            interval,
-        };
-        wal.start_caching(caching).await?;
-        let file = wal.cached_file().ok_or(ReplicaError::Closed(()))?;
-        *self.cached.lock() = Some(Arc::clone(file));
-        Ok(())
-    }
-
-    pub(super) fn is_cached(&self) -> bool {
-        self.cached.lock().is_some()
-    }
-
-    /// Makes the entries durable that this process has acknowledged. Appends go on meanwhile.
-    pub(super) async fn sync(&self, disk: &Disk<F>) -> Result<(), ReplicaError> {
-        let Some(file) = self.cached.lock().clone() else {
-            return Ok(());
-        };
-        let synced = file.sync().await;
-        self.check_cached(disk);
-        Ok(synced?)
-    }
-
-    /// Has repair replace a replica whose write-back has failed. Returns whether it has.
-    pub(super) fn check_cached(&self, disk: &Disk<F>) -> bool {
-        let has_failed = self.cached.lock().as_ref().is_some_and(|f| f.has_failed());
-        if has_failed && self.set_damaged(disk) {
-            tracing::error!(segment = %self.key, "cannot sync cached writes; the replica will be repaired from a peer, if it has one");
-        }
-        has_failed
-    }
-
     /// Makes the batches durable in the staging log, or returns `false` if they need the replica's files.
     async fn stage(
         &self,
@@ -320,7 +294,7 @@ impl<F: FileSystem> Replica<F> {
         disk.turns.complete(turn);
         writer.state = state;
         if state == WriterState::Closed {
-            return Box::pin(IoClass::Files.scope(self.close_files(writer))).await;
+            return Box::pin(IoClass::Files.scope(self.close_files(disk, writer))).await;
         }
         self.await_marker(disk, writer);
         Ok(())
@@ -389,16 +363,21 @@ impl<F: FileSystem> Replica<F> {
         let Ok(mut writer) = self.writer.try_lock() else {
             return Ok(());
         };
+        // The rewrite logs its error, and the next check repeats it.
+        if self.has_failed()
+            && Box::pin(self.stop_caching(disk, &mut writer))
+                .await
+                .is_err()
+        {
+            return Ok(());
+        }
         writer.idle_checks = Some(writer.idle_checks.unwrap_or(0) + 1);
         if writer.idle_checks < Some(IDLE_CHECKS_BEFORE_MARKER) {
             return Ok(());
         }
         if let Some(wal) = writer.wal.as_mut().filter(|_| self.is_cached()) {
             wal.catch_up();
-            if self.check_cached(disk) {
-                // Frees the room of its frames.
-                let _ = wal.sync().await;
-            } else if wal.unsynced_since().is_some() {
+            if wal.unsynced_since().is_some() {
                 writer.idle_checks = Some(0);
                 return Ok(());
             }
@@ -418,8 +397,9 @@ impl<F: FileSystem> Replica<F> {
         Ok(())
     }
 
+    /// Whether it counts as no copy. That includes the time in which it has entries only in memory.
     pub(super) fn is_damaged(&self) -> bool {
-        self.damaged.load(Ordering::Relaxed)
+        self.damaged.load(Ordering::Relaxed) || self.is_only_in_memory()
     }
 
     /// Has repair replace the replica. Returns whether the damage is news.
@@ -572,20 +552,23 @@ impl<F: FileSystem> Replica<F> {
     }
 
     /// Ends appends, writes the index and releases the file.
-    pub(super) async fn seal(&self) -> Result<(), ReplicaError> {
+    pub(super) async fn seal(&self, disk: &Disk<F>) -> Result<(), ReplicaError> {
         // Held throughout, so that a deletion does not run while files are being written.
         let mut writer = self.writer.lock().await;
-        if writer.state != WriterState::Abandoned {
-            writer.state = WriterState::Closed;
-        }
-        self.close_files(&mut writer).await
+        writer.end_appends();
+        self.close_files(disk, &mut writer).await
     }
 
-    async fn close_files(&self, writer: &mut Writer<F>) -> Result<(), ReplicaError> {
+    async fn close_files(
+        &self,
+        disk: &Disk<F>,
+        writer: &mut Writer<F>,
+    ) -> Result<(), ReplicaError> {
+        // A failure below drops the writer, and with it the entries in its memory.
+        self.sync_before_close(disk, writer).await?;
         if let Some(mut wal) = writer.wal.take() {
             wal.close_active_segment().await?;
             wal.close().await?;
-            *self.cached.lock() = None;
             self.size.set(self.bytes().unwrap_or(0));
         }
         Ok(())
@@ -595,6 +578,7 @@ impl<F: FileSystem> Replica<F> {
     pub(super) async fn abandon(&self) {
         let mut writer = self.writer.lock().await;
         writer.state = WriterState::Abandoned;
+        self.set_only_in_memory(false);
         let unstaging = std::mem::replace(&mut *self.unstaging.lock().await, Unstaging::Over);
         if let Unstaging::Drafted(draft) = unstaging {
             draft.abandon().await;
@@ -602,18 +586,6 @@ impl<F: FileSystem> Replica<F> {
         if let Some(wal) = writer.wal.take() {
             wal.abandon().await;
         }
-    }
-
-    /// Ends appends, syncs the cached ones, and records that the replica lacks none.
-    pub(super) async fn stop_caching(&self) -> Result<(), ReplicaError> {
-        let writer = &mut *self.writer.lock().await;
-        if writer.state != WriterState::Abandoned {
-            writer.state = WriterState::Closed;
-        }
-        if let Some(wal) = &mut writer.wal {
-            wal.stop_caching().await?;
-        }
-        Ok(())
     }
 }
 

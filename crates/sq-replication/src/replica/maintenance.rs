@@ -11,8 +11,8 @@ use sq_meta::{PartitionId, SegmentId};
 use sq_sim::{DirEntry, FileSystem};
 use sq_storage::Scrub;
 use sq_storage::scheduler::IoClass;
-use sq_storage::wal::CACHED_MARK;
 use sq_storage::wal::segment::SEGMENT_HEADER_LEN;
+use sq_storage::wal::{CACHED_MARK, PAUSES_AT_STOP};
 
 use super::Store;
 use super::pace::Pressure;
@@ -189,10 +189,11 @@ impl<F: FileSystem> Store<F> {
     pub(crate) async fn seal(&self, keys: impl Iterator<Item = SegmentKey>) {
         let seal = |key| async move {
             if let Some(replica) = self.get(key)
-                && let Err(error) = IoClass::Files.scope(replica.seal()).await
+                && let Err(error) = IoClass::Files.scope(replica.seal(&self.disk)).await
+                // A cached one has logged its error, and is sealed after its rewrite.
+                && !replica.is_cached()
             {
                 tracing::warn!(segment = %key, %error, "cannot close replica; the next start will recover it");
-                replica.check_cached(&self.disk);
             }
         };
         stream::iter(keys)
@@ -262,18 +263,26 @@ impl<F: FileSystem> Store<F> {
         }
     }
 
-    /// It has no time limit, because a replica that keeps its mark reports a possible loss.
+    /// A sync has no time limit, because a replica that keeps its mark reports a possible loss.
     async fn stop_caching(&self) {
-        let stop = |key| async move {
-            if let Some(replica) = self.get(key).filter(|replica| replica.is_cached())
-                && let Err(error) = replica.stop_caching().await
-            {
-                tracing::error!(segment = %key, %error, "cannot sync cached writes; the replica will be unverified after the next start");
+        let mut pauses = PAUSES_AT_STOP.into_iter();
+        loop {
+            let stop = |key| async move {
+                let error = self.get(key)?.end_caching(&self.disk).await.err()?;
+                Some((key, error))
+            };
+            let stops = stream::iter(self.keys()).map(stop);
+            let stops = stops.buffer_unordered(CONCURRENT_SEALS);
+            let failed: Vec<_> = stops.filter_map(std::future::ready).collect().await;
+            if let Some(pause) = pauses.next().filter(|_| !failed.is_empty()) {
+                self.disk.clock.sleep(pause).await;
+                continue;
             }
-        };
-        stream::iter(self.keys())
-            .for_each_concurrent(CONCURRENT_SEALS, stop)
-            .await;
+            for (segment, error) in failed {
+                tracing::error!(%segment, %error, "cannot sync cached writes; the replica will be unverified after the next start");
+            }
+            return;
+        }
     }
 
     /// Deletes a replica. `backlog` is the number of replicas waiting for deletion.
@@ -310,6 +319,7 @@ impl<F: FileSystem> Store<F> {
     /// Verifies a replica that must hold at least `records` records, and marks it if damaged.
     pub(crate) async fn scrub(&self, scrub: &Scrub, key: SegmentKey, records: u64) {
         let Some(replica) = self.get(key) else { return };
+        let cached = replica.cached_file();
         let is_short = |s: &Staged| s.is_damaged || s.end() - s.append.base < records;
         let damaged = match replica.staged(self, is_short) {
             Some(is_short) => is_short,
@@ -326,6 +336,12 @@ impl<F: FileSystem> Store<F> {
                 }
             },
         };
+        // The dropped pages of a failed write-back are no damage. The next scrub checks their rewrite.
+        if let Some(file) = cached.filter(|_| damaged)
+            && file.sync().await.is_err()
+        {
+            return;
+        }
         if damaged && replica.set_damaged(&self.disk) {
             tracing::error!(segment = %key, "scrub found damage; the replica will be repaired from a peer, if it has one");
         }

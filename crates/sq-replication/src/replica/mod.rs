@@ -15,7 +15,7 @@
 //!
 //! Invariant: the answer to a `Fence` covers every append of an older epoch that the replica
 //! confirms, whether before or after it. A replica that was lost answers with an error, not as empty,
-//! and one that may be short answers as [unverified].
+//! and one that may be short answers as [unverified]. One that cannot sync its cached entries answers with that error.
 //!
 //! Rules:
 //! - Never skip step 4. A new leader may have fenced the replica during the sync.
@@ -339,7 +339,7 @@ impl<F: FileSystem> Store<F> {
         if replica.recovered {
             return Ok(self.disk.is_marked_cached(key).await?);
         }
-        Ok(replica.sync(&self.disk).await.is_err())
+        replica.sync(&self.disk).await.map(|()| false)
     }
 
     /// A replica from before a restart cannot vouch for its entries.
@@ -359,14 +359,20 @@ impl<F: FileSystem> Store<F> {
 
     async fn read(self: Arc<Self>, key: SegmentKey, read: Read) -> Result<Response, ReplicaError> {
         let replica = self.get(key).ok_or_else(|| missing(key))?;
-        let response = async {
+        let was_cached = replica.is_cached();
+        let query = || async {
             if let Some(response) = replica.staged(&self, |s| query::run_staged(s, read)) {
                 return response;
             }
             let reader = with_reserve(&self.disk.config, || replica.reader(&self.disk)).await?;
             query::run(reader, read).await
+        };
+        let mut response = query().await;
+        if was_cached && response.is_err() {
+            // Only a sync tells damage from the dropped pages of a failed write-back.
+            Box::pin(replica.sync(&self.disk)).await?;
+            response = Box::pin(query()).await;
         }
-        .await;
         if let Err(error @ ReplicaError::Damaged(_)) = &response
             && replica.set_damaged(&self.disk)
         {

@@ -1,7 +1,8 @@
-//! Crashes and power cuts while producers write to a topic with `write.caching=true`.
+//! Crashes, power cuts and failed write-backs while producers write to a topic with `write.caching=true`.
 //!
 //! 1. Two **producers** note each acknowledged record with its offset and time.
-//! 2. Brokers stop, crash or lose power, one or several at once. The **operator** may change the setting.
+//! 2. Brokers stop, crash or lose power, one or several at once. Before that, their disks may fail for a while, and the
+//!    **operator** may change the setting.
 //! 3. A **reader** must pass the whole log. A record may be missing only if all its replicas lost power just after it
 //!    was acknowledged, and its offset must then be unused. The other topics must be whole.
 
@@ -16,7 +17,7 @@ use bytes::Bytes;
 use rand::RngExt;
 use rand::seq::IndexedRandom;
 use sq_protocol::batch::BatchBuilder;
-use sq_sim::{Clock, Keep, Stop};
+use sq_sim::{Clock, Effect, Errno, Fault, Keep, OpKind, Stop, SyncFailure};
 
 use super::brokers::{BACKOFF, Brokers};
 use super::commands::Command;
@@ -37,6 +38,7 @@ const SHAPES: [Shape; 4] = [
 const EVENTS: usize = 5;
 /// The sync interval, with time for the sync.
 const UNSYNCED_FOR: Duration = Duration::from_millis(1200);
+const REWRITTEN_AFTER: Duration = Duration::from_secs(5);
 /// An acknowledgement may be on its way when the power fails.
 const IN_FLIGHT_FOR: Duration = Duration::from_millis(50);
 
@@ -63,6 +65,10 @@ pub(crate) fn run(seed: u64) -> Result<usize> {
     let (mut is_caching, mut at_risk) = (true, Vec::new());
     for _ in 0..EVENTS {
         wait_for_progress(&mut operator, &traffic)?;
+        if operator.rng.random_ratio(1, 3) {
+            fail_disks(&mut operator)?;
+            wait_for_progress(&mut operator, &traffic)?;
+        }
         if operator.rng.random_ratio(1, 5) {
             is_caching = !is_caching;
             set_caching(&mut operator, is_caching)?;
@@ -92,6 +98,46 @@ pub(crate) fn run(seed: u64) -> Result<usize> {
 
 fn set_caching(operator: &mut Operator, is_on: bool) -> Result<()> {
     operator.run(Command::Alter(CLICKS, "write.caching", is_on.to_string()))
+}
+
+/// Has some disks fail one sync or all, for up to four seconds. As on Linux, the pages are then clean and may be dropped.
+fn fail_disks(operator: &mut Operator) -> Result<()> {
+    let hosts = match operator.rng.random_range(0..3) {
+        0 => operator.some_hosts(),
+        _ => operator.hosts.clone(),
+    };
+    let (hosts, rng) = (operator.machines(hosts), &mut operator.rng);
+    let failure = *SyncFailure::ALL.choose(rng).context("no failure")?;
+    let times = *[1, 3, u64::MAX].choose(rng).context("no count")?;
+    let fails_writes = rng.random_ratio(1, 3);
+    tracing::info!(
+        ?failure,
+        times,
+        fails_writes,
+        "failing {} disks",
+        hosts.len()
+    );
+    for host in &hosts {
+        let disk = host.disk.borrow();
+        disk.inject(Fault::new(Effect::FailSync(failure)).times(times));
+        if fails_writes {
+            let refusal = Fault::new(Effect::Fail(Errno::Io)).on(&[OpKind::WriteAt]);
+            disk.inject(refusal.times(times));
+        }
+    }
+    for _ in 0..2 {
+        let pause = operator.world.millis(2000);
+        operator.world.run_for(pause)?;
+        for host in &hosts {
+            host.disk.borrow().evict_clean_pages();
+        }
+    }
+    tracing::info!("healing the disks");
+    for host in &hosts {
+        host.disk.borrow().clear_faults();
+    }
+    // A replica tries its rewrite again within this time, and until then has records only in memory.
+    operator.world.run_for(REWRITTEN_AFTER)
 }
 
 /// Stops some brokers and starts them again. Returns whether all replicas of an open segment lost power.

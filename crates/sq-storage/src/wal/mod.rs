@@ -49,7 +49,7 @@ pub(crate) use writer::framed::{FrameContent, Framed, Summary};
 pub use writer::prepared::{Pace, Preparation, Prepared, Preparer};
 pub use writer::previous::SegmentSync;
 #[doc(hidden)]
-pub use writer::write_back::{Caching, MAX_UNSYNCED_OFFSETS, WriteBack};
+pub use writer::write_back::{Caching, MAX_UNSYNCED_OFFSETS, PAUSES_AT_STOP, WriteBack};
 
 /// Former name of [`StateSnapshot`].
 pub use crate::compat::Sidecar;

@@ -545,4 +545,6 @@ enum Opens {
     Itself,
     /// The writer's owner.
     Caller,
+    /// The writer's owner, unless the segment is for the records of a failed sync.
+    CallerOrRewrite,
 }

@@ -51,7 +51,12 @@ pub(super) async fn recover<F: FileSystem>(
         .with_context(|| format!("topic {topic} has no partition {partition}"))?;
     let loss = match log.retry_open(!dry_run && may_lose.is_ok()).await {
         OpenOutcome::Online => {
-            bail!("{topic}/{partition} is online, so there is nothing to recover")
+            let id = sq_meta::PartitionId {
+                topic: id,
+                partition,
+            };
+            let losses = super::losses::mention(&this.meta.applied(), id);
+            bail!("{topic}/{partition} is online, so there is nothing to recover{losses}")
         }
         OpenOutcome::Opening => bail!("{topic}/{partition} is still opening; try again"),
         OpenOutcome::Failed(reason) => bail!("cannot recover {topic}/{partition}: {reason}"),

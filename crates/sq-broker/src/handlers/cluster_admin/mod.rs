@@ -3,6 +3,7 @@
 mod damage;
 pub(crate) mod erase;
 mod local_recovery;
+mod losses;
 mod members;
 mod pins;
 mod recovery;

@@ -82,8 +82,12 @@ pub(super) async fn recover<F: FileSystem>(
     let (chain, log) = (state.partition(id).zip(replicator.find_log(id)))
         .with_context(|| format!("topic {topic} has no partition {partition}"))?;
     state.check_may_lose(id.topic).map_err(anyhow::Error::msg)?;
-    let recovery = (log.recover(dry_run).await)
-        .map_err(|error| anyhow::anyhow!("cannot recover {topic}/{partition}: {error}"))?;
+    let recovery = log.recover(dry_run).await.map_err(|error| {
+        let is_online = error == RecoveryError::NotNeeded;
+        let losses = is_online.then(|| super::losses::mention(&state, id));
+        let losses = losses.unwrap_or_default();
+        anyhow::anyhow!("cannot recover {topic}/{partition}: {error}{losses}")
+    })?;
 
     let live = chain.sealed.iter().filter(|s| s.end > chain.log_start);
     let lost_sealed = (state.archived(id).chain(live))

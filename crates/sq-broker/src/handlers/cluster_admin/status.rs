@@ -35,6 +35,7 @@ pub(crate) async fn status<F: FileSystem>(this: &Broker<F>) -> ClusterStatus {
         }),
         ..describe_brokers(cluster_id, own_id, cluster, &state, quorum.as_ref())
     };
+    super::losses::describe(&mut status, &state, this.clock.wall_ms());
     let cloud = this.setting(|settings| settings.remote.cloud());
     super::upgrade::describe(&mut status, releases, cloud);
     if let (Some(cluster), None) = (cluster, &quorum) {
@@ -218,6 +219,8 @@ pub(super) fn describe_brokers(
             .then(|| state.is_balancing_paused()),
         moves: Vec::new(),
         pinned: Vec::new(),
+        possible_losses: Vec::new(),
+        possible_loss_count: 0,
         brokers: ids
             .into_iter()
             .filter(|id| !state.is_removed(*id))

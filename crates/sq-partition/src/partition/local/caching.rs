@@ -11,16 +11,17 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use sq_meta::internal::{Change, Feature, Loss};
 use sq_protocol::batch::unsynced_batch;
 use sq_sim::FileSystem;
 use sq_sim::task::{Backoff, once};
 use sq_storage::log::LogWriter as _;
-use sq_storage::wal::{Caching, MAX_UNSYNCED_OFFSETS};
+use sq_storage::wal::{Caching, MAX_UNSYNCED_OFFSETS, PAUSES_AT_STOP};
 use sq_storage::{Batch, WalWriter};
 
-use super::LocalPartition;
-use crate::partition::PartitionId;
+use super::{LocalPartition, OpenLog};
 use crate::partition::state::{CommittedBatch, Origin, PartitionState};
+use crate::partition::{PartitionEnv, PartitionId};
 
 /// The pauses after a change of mode has failed.
 const RETRIES: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
@@ -72,6 +73,23 @@ impl<F: FileSystem> LocalPartition<F> {
     pub(super) fn follow_cache_mode(self: &Arc<Self>, writer: &WalWriter<F>) {
         if writer.caching_interval() != self.cache_mode.wanted_interval() {
             self.switch_mode();
+        }
+    }
+
+    /// Gives a failing disk some time to take the cached records of a log that is about to close.
+    pub(super) async fn wait_for_disk(&self, open: &OpenLog<F>) {
+        for pause in PAUSES_AT_STOP {
+            let synced = open.log.with_writer(|head, _| {
+                Box::pin(async move {
+                    let head = head.as_mut()?;
+                    head.writer_mut().allow_writes();
+                    head.sync().await.err()
+                })
+            });
+            if !matches!(synced.await, Ok(Some(_))) {
+                return;
+            }
+            self.env.clock.sleep(pause).await;
         }
     }
 
@@ -147,4 +165,21 @@ pub(super) async fn skip_unsynced<F: FileSystem>(
         active_ms: 0,
     });
     Ok(())
+}
+
+/// Records the gap that ends at `end`. A failure must not keep the log closed, and the gap has been logged.
+pub(super) async fn record_loss<F: FileSystem>(env: &PartitionEnv<F>, id: &PartitionId, end: u64) {
+    let loss = Loss {
+        offsets: end - MAX_UNSYNCED_OFFSETS..end,
+        time_ms: env.clock.wall_ms(),
+    };
+    if let Some(metadata) = &env.metadata
+        && metadata.feature_level() >= Feature::RecordedLosses.level()
+        && let Some(known) = metadata.partition_id(&id.topic, id.partition)
+        && let Err(error) = metadata
+            .propose(Change::RecordLoss(known, loss).into())
+            .await
+    {
+        tracing::warn!(%id, %error, "cannot record the skipped offsets");
+    }
 }

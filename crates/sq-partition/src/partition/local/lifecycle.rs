@@ -235,6 +235,9 @@ impl<F: FileSystem> LocalPartition<F> {
 
     /// Closes the log after everything that is queued.
     async fn close(self: Arc<Self>, open: Arc<OpenLog<F>>, discard: bool) {
+        if !discard && self.cache_mode.has_been_on() {
+            self.wait_for_disk(&open).await;
+        }
         let closed = open.log.with_writer(move |head, appender| {
             let head = head.take();
             Box::pin(async move {

@@ -107,6 +107,9 @@ pub(crate) async fn open<F: FileSystem>(
     let state = Arc::new(Mutex::new(state));
     writer.set_snapshot_source(snapshot_source(&state));
 
+    if gap_epoch.is_some() {
+        Box::pin(caching::record_loss(env, id, writer.next_offset())).await;
+    }
     let recorder = evidence.into_recorder(env, &writer).await;
     let mut head = head(env, id, writer).await?;
     head.recorder = recorder;

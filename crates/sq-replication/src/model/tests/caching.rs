@@ -1,4 +1,4 @@
-//! Model checking of write caching, with rolls, handovers, crashes, power cuts and a final election.
+//! Model checking of write caching, with rolls, handovers, failed write-backs, crashes, power cuts and a final election.
 //!
 //! The election's decisions are the real ones. The leader and the disks are modelled, and sq-roll's model checks the
 //! rolls themselves. Broker 0 leads, and each segment has one more replica.
@@ -7,8 +7,8 @@ use sq_meta::{ActiveSegment, BrokerId, Partition, ReplicaSet, Segment, SegmentId
 use stateright::{Checker, Model, Property};
 
 use crate::model::election::Ballot;
-use crate::model::messages::{Extent, Response};
-use crate::model::recovery::{Answer, Plan, is_loss_accepted};
+use crate::model::messages::{Extent, ReplicaError, Response};
+use crate::model::recovery::{Answer, Plan, is_loss_accepted, silent_brokers};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Bug {
@@ -16,6 +16,8 @@ enum Bug {
     HandsOverUnsynced,
     FenceDoesNotSync,
     TrustsMarkedReplica,
+    RepeatsFailedSync,
+    FailedReplicaAnswers,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -33,6 +35,40 @@ struct Replica {
     high_watermark: u64,
     has_restarted: bool,
     has_lost_power: bool,
+    /// The pages after `synced` are clean, so no sync writes them. A reboot stands for their eviction.
+    has_failed: bool,
+}
+
+impl Replica {
+    /// Whether it confirms a sync of this much.
+    fn confirms(&self, end: u64, bug: Option<Bug>) -> bool {
+        let is_misled = self.has_failed && bug == Some(Bug::RepeatsFailedSync);
+        !self.has_restarted && end == if is_misled { self.written } else { self.synced }
+    }
+
+    /// Its answer to a fence, in a segment with this base. After a restart, recovery writes all that it can read again.
+    fn answer(&mut self, base: Option<u64>, bug: Option<Bug>) -> Result<Extent, ReplicaError> {
+        if self.has_failed && bug != Some(Bug::FailedReplicaAnswers) {
+            return Err(ReplicaError::unavailable("the disk fails"));
+        }
+        if self.has_restarted || !self.has_failed && bug != Some(Bug::FenceDoesNotSync) {
+            self.synced = self.written;
+        }
+        let base = base.filter(|_| self.written > 0);
+        let extent = Extent {
+            base,
+            end: base.map_or(0, |base| base + self.written),
+            high_watermark: self.high_watermark,
+            is_exact: !self.has_restarted,
+            ..Extent::default()
+        };
+        let is_marked = self.has_restarted && bug != Some(Bug::TrustsMarkedReplica);
+        Ok(if is_marked || self.has_failed {
+            extent.into_unsynced()
+        } else {
+            extent
+        })
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -61,6 +97,8 @@ enum Step {
     Append,
     Write(usize, usize),
     WriteBack(usize, usize),
+    FailWriteBack(usize, usize),
+    Rewrite(usize, usize),
     Prepare(u32),
     Switch,
     Seal,
@@ -76,7 +114,7 @@ enum Step {
 const DURABLE: &str = "a sealed segment is synced on some replica";
 const KEPT: &str = "a record is kept unless all its replicas lost power before a sync";
 const ONCE: &str = "no acknowledged offset is used again";
-const RETURNS: &str = "the partition returns once all replicas answer";
+const RETURNS: &str = "the partition returns once all replicas answer, and no disk fails";
 
 impl Open {
     fn new(follower: u32, base: Option<u64>) -> Self {
@@ -130,9 +168,9 @@ impl World {
     }
 
     /// Seals the first open segment once it is committed, and a running replica has synced it.
-    fn seal(&mut self, waits_for_sync: bool) -> Option<()> {
+    fn seal(&mut self, waits_for_sync: bool, bug: Option<Bug>) -> Option<()> {
         let open = self.open.remove(0);
-        let is_synced = |r: &Replica| !r.has_restarted && r.synced == open.sent;
+        let is_synced = |r: &Replica| r.confirms(open.sent, bug);
         let is_ready = !waits_for_sync || open.replicas.iter().any(is_synced);
         let end = open
             .end()
@@ -148,21 +186,7 @@ impl World {
                 if answering & 1 << broker == 0 {
                     continue;
                 }
-                if replica.has_restarted || bug != Some(Bug::FenceDoesNotSync) {
-                    replica.synced = replica.written;
-                }
-                let base = open.base.filter(|_| replica.written > 0);
-                let mut extent = Extent {
-                    base,
-                    end: base.map_or(0, |base| base + replica.written),
-                    high_watermark: replica.high_watermark,
-                    is_exact: !replica.has_restarted,
-                    ..Extent::default()
-                };
-                if replica.has_restarted && bug != Some(Bug::TrustsMarkedReplica) {
-                    extent = extent.into_unsynced();
-                }
-                let reply = Ok(Response {
+                let reply = replica.answer(open.base, bug).map(|extent| Response {
                     extent: Some(extent),
                     ..Response::default()
                 });
@@ -214,13 +238,14 @@ impl World {
         let (chain, protected) = (self.chain(), self.protected());
         let (answers, mut ballot) = (self.fence(answering, bug), Ballot::default());
         for answer in &answers {
-            let response = answer.reply.clone().unwrap();
-            ballot.record(&chain, answer.segment, answer.broker, response);
+            if let Ok(response) = answer.reply.clone() {
+                ballot.record(&chain, answer.segment, answer.broker, response);
+            }
         }
         let (ends, kept, next) = if let Ok(decision) = ballot.decide(&chain) {
             let kept = std::iter::once(0..decision.tail.end).collect();
             (decision.ends, kept, decision.tail.end)
-        } else if answering == 0b111 {
+        } else if answering == 0b111 && silent_brokers(&answers).is_empty() {
             self.check(is_loss_accepted(&chain, &answers), RETURNS);
             self.has_gap = true;
             let plan = Plan::new(&chain, 0, &answers);
@@ -246,7 +271,7 @@ impl World {
         for open in &mut self.open {
             let all = open.brokers().into_iter().zip(&mut open.replicas);
             for (_, replica) in all.filter(|(id, _)| *id == broker) {
-                replica.has_restarted = true;
+                (replica.has_restarted, replica.has_failed) = (true, false);
                 if loses_power {
                     (replica.written, replica.has_lost_power) = (replica.synced, true);
                     let end = open.base.unwrap_or(0) + replica.synced;
@@ -278,7 +303,13 @@ impl Model for Bounds {
             return;
         }
         for (index, side) in (0..world.open.len()).flat_map(|index| [(index, 0), (index, 1)]) {
-            steps.extend([Step::Write(index, side), Step::WriteBack(index, side)]);
+            let kinds = [
+                Step::Write,
+                Step::WriteBack,
+                Step::FailWriteBack,
+                Step::Rewrite,
+            ];
+            steps.extend(kinds.map(|kind| kind(index, side)));
         }
         for (broker, loses_power) in (0..3).flat_map(|id| [(id, false), (id, true)]) {
             steps.push(Step::Crash {
@@ -317,16 +348,26 @@ impl Model for Bounds {
             }
             Step::WriteBack(index, side) => {
                 let replica = &mut world.open[index].replicas[side];
+                (!replica.has_failed).then_some(())?;
                 replica.synced = replica.written.min(replica.synced + 1);
+            }
+            Step::FailWriteBack(index, side) => {
+                let replica = &mut world.open[index].replicas[side];
+                replica.has_failed = !replica.has_restarted && replica.synced < replica.written;
+            }
+            Step::Rewrite(index, side) => {
+                let replica = &mut world.open[index].replicas[side];
+                std::mem::take(&mut replica.has_failed).then_some(())?;
+                replica.synced = replica.written;
             }
             Step::Prepare(follower) => {
                 world.open.push(Open::new(follower, None));
                 world.segments += 1;
             }
             Step::Switch => world.open[1].base = world.open[0].end(),
-            Step::Seal => world.seal(self.bug != Some(Bug::SealsUnsynced))?,
+            Step::Seal => world.seal(self.bug != Some(Bug::SealsUnsynced), self.bug)?,
             Step::HandOver(follower) => {
-                world.seal(self.bug != Some(Bug::HandsOverUnsynced))?;
+                world.seal(self.bug != Some(Bug::HandsOverUnsynced), self.bug)?;
                 world.open.push(Open::new(follower, before.open[0].end()));
                 world.segments += 1;
             }
@@ -369,6 +410,8 @@ fn each_missing_sync_and_a_trusted_mark_are_noticed() {
         (Bug::HandsOverUnsynced, 2, DURABLE),
         (Bug::FenceDoesNotSync, 1, DURABLE),
         (Bug::TrustsMarkedReplica, 1, ONCE),
+        (Bug::RepeatsFailedSync, 2, DURABLE),
+        (Bug::FailedReplicaAnswers, 1, DURABLE),
     ] {
         let bounds = Bounds {
             offsets: 3 - segments as u64,

@@ -325,6 +325,10 @@ impl CachedFile {
         let end = self.state.lock().end();
         sync().await?;
         let state = &mut *self.state.lock();
+        // The writer has taken the frames meanwhile, and has cut them off this file.
+        if state.has_failed {
+            return Err(failed());
+        }
         while let Some(write) = state.writes.pop_front_if(|w| w.end.bytes <= end.bytes) {
             state.durable = write.end;
         }
@@ -334,10 +338,12 @@ impl CachedFile {
     /// Syncs, unless all writes are durable.
     pub(super) async fn sync_writes(&self) -> io::Result<()> {
         let sync = async {
+            // Read first, because a file whose frames were taken looks synced too.
+            let is_synced = self.durable().unsynced_since.is_none();
             if self.has_failed() {
                 return Err(failed());
             }
-            if self.durable().unsynced_since.is_none() {
+            if is_synced {
                 return Ok(());
             }
             self.confirm(|| self.inner.sync_data_in_background()).await

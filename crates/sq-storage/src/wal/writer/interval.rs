@@ -10,10 +10,10 @@ use std::sync::Arc;
 
 use sq_sim::{FileSystem, Instant};
 
-use super::WalWriter;
 use super::cached_file::CachedFile;
 use super::caching::Room;
 use super::framed::{FrameContent, Framed};
+use super::{Opens, WalWriter};
 use crate::error::Result;
 use crate::wal::config::{MAX_UNSYNCED_BYTES, SyncPolicy};
 use crate::wal::segment::Extent;
@@ -222,7 +222,7 @@ impl<F: FileSystem> WalWriter<F> {
             let base_offset = self.durable_offset();
             if self.active_segment.is_none() {
                 self.check_writable()?;
-                if self.armed.is_none() {
+                if self.armed.is_none() && self.opens != Opens::CallerOrRewrite {
                     self.may_open()?;
                 }
                 self.remove_undone_successor().await?;

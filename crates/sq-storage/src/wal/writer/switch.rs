@@ -65,6 +65,14 @@ impl<F: FileSystem> WalWriter<F> {
         self.opens = Opens::Caller;
     }
 
+    /// Like [`disable_auto_roll`](Self::disable_auto_roll), but the writer still creates the segment to which it rewrites
+    /// the records of a failed sync.
+    #[doc(hidden)]
+    pub fn roll_only_to_rewrite(&mut self) {
+        self.disable_auto_roll();
+        self.opens = Opens::CallerOrRewrite;
+    }
+
     /// Creates a segment with this id and makes it active. The caller waits for the file, so use it only
     /// when the log has no active segment.
     ///

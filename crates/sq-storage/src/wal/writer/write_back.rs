@@ -59,6 +59,9 @@ const LARGE_BYTES: u64 = 512 << 10;
 /// other logs' appends.
 const LARGE_ROOM_BYTES: u32 = 16 << 20;
 
+/// The pauses of a stopping broker before it tries again to sync cached writes. Its exit would lose their copy in memory.
+pub const PAUSES_AT_STOP: [Duration; 8] = [Duration::from_secs(1); 8];
+
 /// How a log caches its writes.
 #[derive(Clone, Debug)]
 pub struct Caching {
