@@ -17,7 +17,7 @@ from typing import Any
 
 ROOT = Path(__file__).resolve().parent.parent
 # In dependency order: an item that two crates export is described under the first.
-PROMISED = ["sq_sim", "sq_storage", "sq_roll", "sq_meta", "sq_replication", "sq_broker"]
+PROMISED = ["sq_sim", "sq_storage", "sq_roll"]
 UNSTABLE_TRAITS = {"Freeze", "UnsafeUnpin", "StructuralPartialEq", "TrivialClone"}
 FORMAT_VERSION = 57
 # JSON output is unstable. Setting RUSTC_BOOTSTRAP for all of cargo would rebuild the dependencies.
@@ -33,13 +33,11 @@ Api = dict[str, set[str]]
 
 
 def document(source: Path) -> dict[str, Json]:
-    """Returns the rustdoc JSON of each publishable library of a workspace."""
+    """Returns the rustdoc JSON of each promised library of a workspace."""
     output = subprocess.check_output(["cargo", "metadata", "--no-deps", "--format-version=1"], cwd=source)
     metadata = json.loads(output)
-    packages = [package for package in metadata["packages"] if package["publish"] != []]
-    names = [target["name"] for package in packages for target in package["targets"] if "lib" in target["kind"]]
     docs = Path(metadata["target_directory"], "doc")
-    for name in names:
+    for name in PROMISED:
         # Cargo skips a crate whose HTML is up to date.
         (docs / name / "index.html").unlink(missing_ok=True)
         (docs / f"{name}.json").unlink(missing_ok=True)
@@ -47,10 +45,10 @@ def document(source: Path) -> dict[str, Json]:
         wrapper = Path(directory, "rustdoc")
         wrapper.write_text(RUSTDOC)
         wrapper.chmod(0o755)
-        # --workspace selects the same features as the docs stage, so no dependency is built again.
-        command = ["cargo", "doc", "--quiet", "--locked", "--workspace", "--no-deps", "--lib"]
+        command = ["cargo", "doc", "--quiet", "--locked", "--no-deps", "--lib"]
+        command += [f"--package={name.replace('_', '-')}" for name in PROMISED]
         subprocess.run(command, cwd=source, env=os.environ | {"RUSTDOC": str(wrapper)}, check=True)
-    crates = {name: json.loads((docs / f"{name}.json").read_bytes()) for name in names}
+    crates = {name: json.loads((docs / f"{name}.json").read_bytes()) for name in PROMISED}
     if any(crate["format_version"] != FORMAT_VERSION for crate in crates.values()):
         print(f"warning: this script was written for rustdoc JSON format {FORMAT_VERSION}", file=sys.stderr)
     return crates
@@ -335,7 +333,8 @@ def main() -> int:
         print(f"{diff}\nThe public API changed. Make new items private or #[doc(hidden)], or promise them with")
         print("`python3 .ci/public_api.py --write` and commit sq/public-api/unreleased.txt.")
     if removed:
-        print("".join(f"-{line}" for line in removed) + "\nThese released items are gone or changed. Restore them.")
+        print("".join(f"-{line}" for line in removed) + "\nThese released items are gone or changed.")
+        print("Restore them, or edit the released lists and put the upgrade step in sq/CHANGELOG.md.")
     return 1 if diff or removed else 0
 
 

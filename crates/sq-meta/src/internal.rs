@@ -15,7 +15,7 @@ pub use crate::state::claims::{Claim, Claims};
 pub use crate::state::defaults::{PAUSES_DELETIONS, amount_kept};
 pub use crate::state::feed::Changes;
 pub use crate::state::holds::{Cause, Hidden, Hold};
-pub use crate::state::levels::{AUTOMATIC_LEVEL, Feature, release_at};
+pub use crate::state::levels::{AUTOMATIC_LEVEL, Feature, RELEASED_LEVEL, release_at};
 pub use crate::state::lineage::{Lineage, Recovery};
 pub use crate::state::losses::Loss;
 pub use crate::state::mirror::{

@@ -142,7 +142,7 @@ pub struct OpenUpgrade {
     pub new_level: u32,
     /// What finalizing enables.
     pub enables: Vec<String>,
-    /// Whether the bucket is in a service that the previous release cannot use.
+    /// Whether the bucket is in a service that the previous release cannot use. Only version 0.1.4 sets it.
     #[serde(default)]
     pub has_unsupported_bucket: bool,
 }
@@ -242,7 +242,7 @@ pub struct BrokerStatus {
     pub version: Option<String>,
     /// The feature level that a release needs to open its data directory.
     pub directory_level: Option<u32>,
-    /// Whether older releases refuse that directory for now, whatever its level.
+    /// Whether the previous release may refuse that directory, whatever its level.
     pub refuses_older_releases: Option<bool>,
     /// This and the rest are as it last reported them. An older broker reports none.
     pub disk_total_bytes: Option<u64>,

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use sq_config::{Cloud, Secret, SecuritySettings, Settings};
+use sq_config::{Secret, SecuritySettings, Settings};
 use sq_meta::MetaState;
 use sq_partition::metadata::OpenError;
 use sq_replication::membership::Cluster;
@@ -44,8 +44,6 @@ pub(crate) struct Waiting {
     pub(crate) cluster: Cluster,
     pub(crate) security: Arc<Security>,
     pub(crate) settings: SecuritySettings,
-    /// The service that has the bucket.
-    pub(crate) cloud: Option<Cloud>,
     pub(crate) clock: Arc<dyn Clock>,
 }
 
@@ -57,7 +55,6 @@ impl Waiting {
         clock: &Arc<dyn Clock>,
     ) -> Self {
         Self {
-            cloud: settings.remote.cloud(),
             security: start(
                 settings,
                 secrets,

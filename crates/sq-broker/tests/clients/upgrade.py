@@ -152,10 +152,10 @@ def wait_level(cluster: Cluster, level: int) -> None:
     wait_until(has_risen, f"the feature level is {level}")
 
 
-def finalize(cluster: Cluster) -> None:
-    wait_level(cluster, AUTOMATIC_LEVEL)
+def finalize(cluster: Cluster, released_level: int) -> None:
+    wait_level(cluster, level := max(released_level, AUTOMATIC_LEVEL))
     finalized = json.loads(cluster.run("upgrade", "finalize", "--yes", "--json"))
-    expect(finalized["feature_level"] > AUTOMATIC_LEVEL, True, f"whether the level rose in {finalized}")
+    expect(finalized["feature_level"] > level, True, f"whether the level rose in {finalized}")
     wait_level(cluster, finalized["feature_level"])
     with Connection(cluster.port) as connection:
         if error := connection.create_with_new_setting():
@@ -226,7 +226,7 @@ def upgrade_untiered(commit: str, controller_first: bool, options: argparse.Name
                 if old:
                     check_refuses_new_setting(cluster, broker, old)
                     expect(feature_level(cluster, broker), level, f"the feature level with old brokers {old}")
-            finalize(cluster)
+            finalize(cluster, level)
             check_old_join(cluster, released)
             traffic.wait_progress(RECORDS_PER_STEP)
             traffic.finish()
@@ -337,7 +337,7 @@ def upgrade_tiered(commit: str, controller_first: bool, options: argparse.Namesp
                     back_up(cluster, ledger, options.sq, min(old))
                     back_up(cluster, ledger, released, broker)
                     expect(feature_level(cluster, broker), level, f"the feature level with old brokers {old}")
-            finalize(cluster)
+            finalize(cluster, level)
             check_old_join(cluster, released)
             if has_features:
                 features.use(*cluster.live[:2])
@@ -461,7 +461,7 @@ def go_back(standalone: bool, options: argparse.Namespace, directory: Path) -> N
             check_tiering(cluster, ledger, load, rounds=2)
             switch(new, *cluster.live, crash=True)
             check_open(cluster, set())
-            finalize(cluster)
+            finalize(cluster, releases.LEVELS[releases.LATEST])
             check_tiering(cluster, ledger, load, rounds=2)
             features.promote()
             traffic.finish()

@@ -93,6 +93,7 @@ fn every_relative_link_resolves() {
         root.join("crates/sq-broker/tests/clients/README.md"),
         root.join("crates/sq-broker/tests/fixtures/README.md"),
         root.join("crates/sq-sim-cluster/README.md"),
+        root.join("sq/CHANGELOG.md"),
         root.join("sq/public-api/README.md"),
         root.join("sq/todos/README.md"),
         root.join(".github/SECURITY.md"),

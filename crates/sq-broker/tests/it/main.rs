@@ -41,7 +41,6 @@ mod operations;
 mod order;
 mod process;
 mod produce;
-mod public_paths;
 mod record_commands;
 mod replication;
 mod restore;

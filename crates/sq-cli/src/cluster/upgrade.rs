@@ -6,7 +6,7 @@ use anyhow::{Result, ensure};
 use clap::{Args, Subcommand};
 use serde::Serialize;
 use serde_json::json;
-use sq_meta::internal::{AUTOMATIC_LEVEL, FEATURE_LEVEL, release_at};
+use sq_meta::internal::{FEATURE_LEVEL, RELEASED_LEVEL, release_at};
 use sq_protocol::cluster_admin::{BrokerStatus, ClusterStatus, OpenUpgrade, admin};
 
 use super::Options;
@@ -99,10 +99,7 @@ async fn finalize(options: &Options, has_agreed: bool) -> Result<()> {
 /// The status from a broker that knows of the upgrade, if there is one. An older broker does not.
 async fn newest_status(client: &mut ClusterClient) -> Result<(Route<'static>, ClusterStatus)> {
     let mut first = call_admin(client, Route::Any, &admin::Status {}).await?;
-    let brokers = || first.brokers.iter();
-    let is_informed = brokers().any(|broker| broker.version.is_some())
-        && brokers().all(|broker| broker.feature_level <= Some(first.feature_level));
-    if first.upgrade.is_some() || is_informed {
+    if is_informed(&first) {
         return Ok((Route::Any, first));
     }
     for (_, route) in client.every_broker().await? {
@@ -110,7 +107,7 @@ async fn newest_status(client: &mut ClusterClient) -> Result<(Route<'static>, Cl
         let Ok(status) = call_admin(client, route, &admin::Status {}).await else {
             continue;
         };
-        if status.upgrade.is_some() {
+        if status.upgrade.is_some() && is_informed(&status) {
             return Ok((route, status));
         }
         let is_reporter = |broker: &BrokerStatus| broker.id == status.reported_by;
@@ -121,6 +118,14 @@ async fn newest_status(client: &mut ClusterClient) -> Result<(Route<'static>, Cl
         }
     }
     Ok((Route::Any, first))
+}
+
+/// Whether the broker that reports knows the highest feature level that a member supports.
+fn is_informed(status: &ClusterStatus) -> bool {
+    let known = (status.upgrade.as_ref()).map_or(status.feature_level, |open| open.new_level);
+    let brokers = || status.brokers.iter();
+    brokers().any(|broker| broker.version.is_some())
+        && brokers().all(|broker| broker.feature_level <= Some(known))
 }
 
 fn previous(upgrade: &OpenUpgrade) -> &str {
@@ -260,7 +265,7 @@ impl<'a> Report<'a> {
             Some(brokers) => format!(
                 "No broker that answered has been upgraded, and there is no answer from {brokers}.\n\
                  An upgraded broker can go back to {} unless you have begun to finalize.",
-                release_at(self.feature_level.max(AUTOMATIC_LEVEL)).unwrap_or(PREVIOUS)
+                release_at(RELEASED_LEVEL).unwrap_or(PREVIOUS)
             ),
         }
     }
@@ -271,7 +276,9 @@ impl<'a> Report<'a> {
         } else if self.upgrade.is_some_and(|open| open.has_unsupported_bucket) {
             "not possible until you move to a bucket in S3 or a directory, because that version cannot use Azure or Google Cloud".to_owned()
         } else if let Some(brokers) = self.at(Stage::Blocked) {
-            format!("not possible for {brokers} until a repair there has finished; see the log")
+            format!(
+                "not possible for {brokers} until its directory version is written; see the log"
+            )
         } else if let Some(brokers) = self.at(Stage::Unknown) {
             format!("possible for the brokers that answered, and unknown for {brokers}")
         } else {
@@ -358,11 +365,23 @@ mod tests {
     }
 
     #[test]
+    fn only_a_broker_of_the_newest_version_is_informed() {
+        for (new_level, expected) in [(16, false), (17, true)] {
+            let status = serde_json::from_value(json!({
+                "cluster_id": "c", "standalone": false, "reported_by": 1, "feature_level": 13,
+                "upgrade": {"previous_level": 13, "new_level": new_level, "enables": []},
+                "brokers": [{"id": 2, "state": "active", "leaders": 0, "segments": 0, "version": "0.1.5", "feature_level": 17}],
+            }));
+            assert_eq!(is_informed(&status.unwrap()), expected);
+        }
+    }
+
+    #[test]
     fn a_silent_broker_beside_older_ones_may_still_go_back() {
-        let older = AUTOMATIC_LEVEL;
+        let older = RELEASED_LEVEL;
         for (level, version, expected, part) in [
-            (older, None, None, "can go back to 0.1.3"),
-            (older, Some("0.1.3"), Some(false), "not-upgraded"),
+            (older, None, None, "can go back to 0.1.4"),
+            (older, Some("0.1.4"), Some(false), "not-upgraded"),
             (FEATURE_LEVEL, None, Some(false), "No upgrade is open"),
         ] {
             let status = serde_json::from_value(json!({

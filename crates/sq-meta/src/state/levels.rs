@@ -3,6 +3,9 @@
 /// The highest level that an upgrade reaches without being finalized.
 pub const AUTOMATIC_LEVEL: u32 = 13;
 
+/// The highest level of the last release, which can take a broker back until an upgrade is finalized.
+pub const RELEASED_LEVEL: u32 = 16;
+
 /// A format, metadata operation or peer call above [`AUTOMATIC_LEVEL`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]

@@ -10,7 +10,7 @@
 //! ```
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use sq_meta::internal::{AUTOMATIC_LEVEL, FEATURE_LEVEL};
+use sq_meta::internal::{AUTOMATIC_LEVEL, FEATURE_LEVEL, RELEASED_LEVEL};
 use uuid::Uuid;
 
 /// The length of a stamp in bytes.
@@ -76,7 +76,7 @@ impl DirectoryIdentity {
         let mut file = BytesMut::with_capacity(STAMP_LEN);
         file.put_slice(MAGIC);
         if version.refuses_older_releases {
-            file.put_u16(VERSION);
+            file.put_u16(version_at(version.level.max(RELEASED_LEVEL)));
             file.put_u16(version_at(version.level));
         } else {
             file.put_u16(version_at(version.level));

@@ -87,8 +87,7 @@ impl<F: FileSystem> DirectoryLevel for Stamp<F> {
     }
 
     fn refuses_older_releases(&self) -> bool {
-        let is_settled = self.is_in_doubt.try_lock().is_ok_and(|doubt| !*doubt);
-        !is_settled || self.version.lock().refuses_older_releases
+        !self.is_in_doubt.try_lock().is_ok_and(|doubt| !*doubt)
     }
 
     async fn raise(&self, level: u32) -> io::Result<()> {
@@ -109,7 +108,7 @@ impl<F: FileSystem> DataDir<F> {
         self.stamp.clone()
     }
 
-    /// Makes older releases refuse the directory, because it holds a fact that they would ignore.
+    /// Makes the releases before the last one refuse the directory, because it holds a fact that they would ignore.
     /// It lasts across restarts, and does not finalize an upgrade.
     pub async fn refuse_older_releases(&self) -> io::Result<()> {
         let refuse = |version: &mut Version| version.refuses_older_releases = true;
@@ -150,9 +149,11 @@ mod tests {
         let fs = InMemoryFileSystem::new(1);
         let dir = open(&fs, AUTOMATIC_LEVEL).await;
         dir.refuse_older_releases().await.unwrap();
-        assert_eq!(durable_version(&fs, dir), VERSION);
+        assert_eq!(durable_version(&fs, dir), 20);
         let dir = open(&fs, FEATURE_LEVEL).await;
-        assert!(dir.level().refuses_older_releases());
+        assert_eq!(durable_version(&fs, dir), 20);
+        let dir = open(&fs, FEATURE_LEVEL).await;
+        assert!(!dir.level().refuses_older_releases());
         assert_eq!(dir.level().level(), AUTOMATIC_LEVEL);
         dir.allow_older_releases().await.unwrap();
         assert_eq!(durable_version(&fs, dir), 17);

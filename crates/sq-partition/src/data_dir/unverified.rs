@@ -1,5 +1,5 @@
 //! The mark that a member's replicas may lack acknowledged records: an empty file whose name has a
-//! random id. Older releases would ignore it, so they refuse the directory while it exists.
+//! random id. Releases before 0.1.4 would ignore it, so they refuse the directory while it exists.
 
 use std::io;
 

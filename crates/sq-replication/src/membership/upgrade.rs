@@ -37,7 +37,7 @@ pub trait DirectoryLevel: Debug + Send + Sync {
     /// The highest feature level whose formats it may hold.
     fn level(&self) -> u32;
 
-    /// Whether older releases refuse it for now, whatever its level.
+    /// Whether the last release may refuse it, because a change of its version has not finished.
     fn refuses_older_releases(&self) -> bool;
 
     /// Durably raises the level. A lower one changes nothing.

@@ -47,7 +47,8 @@ impl Cluster {
     async fn is_marked(&self, id: u32) -> bool {
         let dir = self.brokers[&id].topics.data_dir();
         let is_marked = dir.unverified_mark().await.unwrap().is_some();
-        assert_eq!(dir.level().refuses_older_releases(), is_marked);
+        let own_version = self.disks[&id].read_file("/data/@stamp").unwrap()[7];
+        assert_eq!(own_version != 0, is_marked);
         is_marked
     }
 

@@ -83,7 +83,7 @@ pub(crate) async fn handle_waiting(
                 None,
             );
             add_last_voters(&mut status, cluster).await;
-            upgrade::describe(&mut status, Box::pin(cluster.releases()).await, this.cloud);
+            upgrade::describe(&mut status, Box::pin(cluster.releases()).await);
             admin::Status::reply(status)
         }
         Some(AdminCommand::SafeToStop { broker, .. }) => {

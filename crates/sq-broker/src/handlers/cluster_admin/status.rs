@@ -36,8 +36,7 @@ pub(crate) async fn status<F: FileSystem>(this: &Broker<F>) -> ClusterStatus {
         ..describe_brokers(cluster_id, own_id, cluster, &state, quorum.as_ref())
     };
     super::losses::describe(&mut status, &state, this.clock.wall_ms());
-    let cloud = this.setting(|settings| settings.remote.cloud());
-    super::upgrade::describe(&mut status, releases, cloud);
+    super::upgrade::describe(&mut status, releases);
     if let (Some(cluster), None) = (cluster, &quorum) {
         drop(state);
         add_last_voters(&mut status, cluster).await;

@@ -2,9 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use sq_config::Cloud;
 use sq_meta::BrokerId;
-use sq_meta::internal::{AUTOMATIC_LEVEL, FEATURE_LEVEL, Feature, release_at};
+use sq_meta::internal::{AUTOMATIC_LEVEL, FEATURE_LEVEL, Feature, RELEASED_LEVEL, release_at};
 use sq_protocol::cluster_admin::{ClusterStatus, OpenUpgrade};
 use sq_replication::internal::Release;
 use sq_security::Principal;
@@ -13,11 +12,7 @@ use sq_sim::FileSystem;
 use crate::broker::Broker;
 
 /// Adds the releases of the brokers that answered, and the upgrade if one is open.
-pub(super) fn describe(
-    status: &mut ClusterStatus,
-    mut releases: BTreeMap<BrokerId, Release>,
-    cloud: Option<Cloud>,
-) {
+pub(super) fn describe(status: &mut ClusterStatus, mut releases: BTreeMap<BrokerId, Release>) {
     let level = status.feature_level.max(AUTOMATIC_LEVEL);
     for broker in &mut status.brokers {
         if let Some(release) = releases.remove(&BrokerId(broker.id)) {
@@ -29,11 +24,11 @@ pub(super) fn describe(
     }
     let enables = Feature::ALL.iter().filter(|new| new.level() > level);
     status.upgrade = (level < FEATURE_LEVEL).then(|| OpenUpgrade {
-        previous_version: release_at(level).map(str::to_owned),
-        previous_level: level,
+        previous_version: release_at(RELEASED_LEVEL).map(str::to_owned),
+        previous_level: RELEASED_LEVEL,
         new_level: FEATURE_LEVEL,
         enables: enables.map(|new| new.description().to_owned()).collect(),
-        has_unsupported_bucket: cloud.is_some_and(|cloud| cloud != Cloud::S3),
+        has_unsupported_bucket: false,
     });
 }
 
@@ -50,28 +45,4 @@ pub(super) async fn finalize<F: FileSystem>(
         Err(error) => tracing::warn!(?user, %error, "cannot finalize the upgrade"),
     }
     Ok(finalized.map(|()| level)?)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_previous_release_has_only_s3_and_directories() {
-        for (cloud, expected) in [
-            (None, false),
-            (Some(Cloud::S3), false),
-            (Some(Cloud::Azure), true),
-            (Some(Cloud::Google), true),
-        ] {
-            let status = serde_json::json!({
-                "cluster_id": "c", "standalone": true, "reported_by": 1, "brokers": [],
-            });
-            let mut status = serde_json::from_value(status).unwrap();
-            describe(&mut status, BTreeMap::new(), cloud);
-            let upgrade = status.upgrade.unwrap();
-            assert_eq!(upgrade.previous_version.as_deref(), Some("0.1.3"));
-            assert_eq!(upgrade.has_unsupported_bucket, expected, "{cloud:?}");
-        }
-    }
 }

@@ -5,8 +5,8 @@ from pathlib import Path
 from .checks import CheckFailed
 
 # The feature level of each commit, newest first.
-LEVELS = {"0cba74f": 13, "60cb836": 8, "7521971": 4, "d767419": 0}
-VERSIONS = {"0cba74f": "0.1.3", "60cb836": "0.1.2", "7521971": "0.1.1", "d767419": "0.1.0"}
+LEVELS = {"f87e95e9": 16, "0cba74f": 13, "60cb836": 8, "7521971": 4, "d767419": 0}
+VERSIONS = {"f87e95e9": "0.1.4", "0cba74f": "0.1.3", "60cb836": "0.1.2", "7521971": "0.1.1", "d767419": "0.1.0"}
 LATEST, *_, OLDEST = LEVELS
 HELP = "directory with a binary sq-COMMIT for each release"
 

@@ -36,7 +36,7 @@ async fn check_finalizes(dir: &Path, brokers: &[SocketAddr], data_dirs: &[&str])
     };
     assert!(sq("upgrade finalize").unwrap_err().contains("--yes"));
     let report = json("upgrade --json");
-    assert_eq!(report["upgrade"]["previous_version"], "0.1.3");
+    assert_eq!(report["upgrade"]["previous_version"], "0.1.4");
     let create_cached = || sq("topic create clicks --config write.caching=true");
     assert!(create_cached().unwrap_err().contains("write.caching"));
     check_version(RELEASED_VERSION);
