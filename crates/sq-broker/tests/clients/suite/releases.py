@@ -6,7 +6,8 @@ from .checks import CheckFailed
 
 # The feature level of each commit, newest first.
 LEVELS = {"f87e95e9": 16, "0cba74f": 13, "60cb836": 8, "7521971": 4, "d767419": 0}
-VERSIONS = {"f87e95e9": "0.1.4", "0cba74f": "0.1.3", "60cb836": "0.1.2", "7521971": "0.1.1", "d767419": "0.1.0"}
+# From 0.1.4 on, a broker reports its own version, which `build_release` in .ci/install.sh changes to 0.0.N.
+VERSIONS = {"f87e95e9": "0.0.4", "0cba74f": "0.1.3", "60cb836": "0.1.2", "7521971": "0.1.1", "d767419": "0.1.0"}
 LATEST, *_, OLDEST = LEVELS
 HELP = "directory with a binary sq-COMMIT for each release"
 

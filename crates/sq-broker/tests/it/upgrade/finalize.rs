@@ -1,4 +1,4 @@
-//! An upgrade from release 0.1.3 stays open until it is finalized.
+//! An upgrade from a release stays open until it is finalized.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -12,14 +12,12 @@ use super::tiered::with_broker;
 use super::{Clients, run, transactions, unpack};
 use crate::commands;
 
-const RELEASED_VERSION: u16 = 17;
-
 #[expect(clippy::disallowed_methods, reason = "reads what a release would")]
 fn version(data_dir: &Path) -> u16 {
     std::fs::read(data_dir.join("@stamp")).unwrap()[5].into()
 }
 
-async fn check_finalizes(dir: &Path, brokers: &[SocketAddr], data_dirs: &[&str]) {
+async fn check_finalizes(dir: &Path, brokers: &[SocketAddr], data_dirs: &[&str], released: u16) {
     // A backup would wait for it.
     transactions::abort_open(&mut Clients::connect(brokers).await).await;
     let sq = |line| commands::sq(brokers[0], line, "");
@@ -38,8 +36,10 @@ async fn check_finalizes(dir: &Path, brokers: &[SocketAddr], data_dirs: &[&str])
     let report = json("upgrade --json");
     assert_eq!(report["upgrade"]["previous_version"], "0.1.4");
     let create_cached = || sq("topic create clicks --config write.caching=true");
-    assert!(create_cached().unwrap_err().contains("write.caching"));
-    check_version(RELEASED_VERSION);
+    if released < 20 {
+        assert!(create_cached().unwrap_err().contains("write.caching"));
+    }
+    check_version(released);
     assert_eq!(json("upgrade finalize --yes --json")["changed"], true);
     assert_eq!(json("upgrade finalize --yes --json")["changed"], false);
     assert_eq!(json("upgrade --json")["can_go_back"], false);
@@ -49,25 +49,30 @@ async fn check_finalizes(dir: &Path, brokers: &[SocketAddr], data_dirs: &[&str])
 
 #[test]
 fn a_broker_and_its_backups_keep_the_released_version_until_then() {
-    let dir = tempfile::tempdir().unwrap();
-    let expected = unpack("v17-features", dir.path());
-    with_broker(dir.path(), expected.written_at_ms, 0, async |brokers| {
-        check_finalizes(dir.path(), brokers, &["data"]).await;
-    });
+    for released in [17, 20] {
+        let dir = tempfile::tempdir().unwrap();
+        let expected = unpack(&format!("v{released}-features"), dir.path());
+        with_broker(dir.path(), expected.written_at_ms, 0, async |brokers| {
+            check_finalizes(dir.path(), brokers, &["data"], released).await;
+        });
+    }
 }
 
 #[test]
 fn a_cluster_and_its_backups_keep_the_released_version_until_then() {
-    let dir = tempfile::tempdir().unwrap();
-    let expected = unpack("v17-features-cluster", dir.path());
-    let check = async |brokers: &[SocketAddr]| {
-        check_finalizes(dir.path(), brokers, &["broker-1", "broker-2", "broker-3"]).await;
-    };
-    with_cluster(
-        dir.path(),
-        &expected.peers,
-        expected.written_at_ms,
-        0,
-        check,
-    );
+    for released in [17, 20] {
+        let dir = tempfile::tempdir().unwrap();
+        let expected = unpack(&format!("v{released}-features-cluster"), dir.path());
+        let check = async |brokers: &[SocketAddr]| {
+            let data_dirs = ["broker-1", "broker-2", "broker-3"];
+            check_finalizes(dir.path(), brokers, &data_dirs, released).await;
+        };
+        with_cluster(
+            dir.path(),
+            &expected.peers,
+            expected.written_at_ms,
+            0,
+            check,
+        );
+    }
 }

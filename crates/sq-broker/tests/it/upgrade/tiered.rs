@@ -249,3 +249,23 @@ fn opens_a_cluster_of_version_18_with_all_its_state() {
 fn restores_the_bucket_of_version_18() {
     check_restores("v18-features-cluster");
 }
+
+#[test]
+fn opens_a_broker_of_release_0_1_4_with_all_its_state() {
+    check_opens("v20-features");
+}
+
+#[test]
+fn opens_a_cluster_of_release_0_1_4_with_all_its_state() {
+    check_opens("v20-features-cluster");
+}
+
+#[test]
+fn restores_the_bucket_of_a_broker_of_release_0_1_4() {
+    check_restores("v20-features");
+}
+
+#[test]
+fn restores_the_bucket_of_a_cluster_of_release_0_1_4() {
+    check_restores("v20-features-cluster");
+}
