@@ -16,6 +16,8 @@
 //!   `only_the_keys_of_this_cluster_are_parsed`.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use anyhow::Result;
@@ -23,15 +25,17 @@ use sq_protocol::backup::Standing;
 use sq_remote::{Error, GarbageList, ObjectKey};
 use sq_sim::{FileSystem, Instant};
 
-use super::Tiering;
-use super::manifests::{COPIES, Term};
+use super::manifests::{COPIES, RETRY_INTERVAL};
+use super::{CHECK_INTERVAL, Tiering};
 
 const ROUNDS_PER_DELAY: u32 = 4;
 const MAX_ROUND_INTERVAL: Duration = Duration::from_hours(1);
 
 /// What the controller remembers between rounds.
 #[derive(Default)]
-pub(super) struct Collector {
+struct Collector {
+    /// The revision at which garbage was last looked for.
+    searched: Option<u64>,
     next_round: Option<Instant>,
     /// Since when the bucket has been this cluster's alone.
     own_since: Option<Instant>,
@@ -53,32 +57,61 @@ impl Collector {
 }
 
 impl<F: FileSystem> Tiering<F> {
+    /// A task of its own, because a round may take hours.
+    pub(super) async fn collect_garbage(self: Arc<Self>) {
+        let mut collector = Collector::default();
+        loop {
+            if !self.maintains_bucket() || self.meta.applied().backups().manifest == 0 {
+                collector = Collector::default();
+                self.is_collection_failing.store(false, Relaxed);
+                self.clock.sleep(CHECK_INTERVAL).await;
+                continue;
+            }
+            let outcome = Box::pin(self.collect(&mut collector)).await;
+            let mut pause = self.remote.settings.manifest_interval;
+            let was_failing = self.is_collection_failing.swap(outcome.is_err(), Relaxed);
+            if let Err(error) = outcome {
+                pause = pause.min(RETRY_INTERVAL);
+                if self.errors.should_log(self.clock.now()).is_some() || !was_failing {
+                    tracing::error!(
+                        error = format!("{error:#}"),
+                        "cannot delete garbage from the bucket; will retry"
+                    );
+                }
+            }
+            self.clock.sleep(pause).await;
+        }
+    }
+
     /// Runs a round if one is due.
-    pub(super) async fn collect(&self, collector: &mut Collector, term: &mut Term) -> Result<()> {
+    async fn collect(&self, collector: &mut Collector) -> Result<()> {
         let now = self.clock.now();
         if collector.next_round.is_none_or(|due| due <= now)
             && let Ok(_guard) = self.deleting.try_write()
         {
-            self.run_round(collector, term).await?;
+            self.run_round(collector).await?;
             let interval = self.delete_delay() / ROUNDS_PER_DELAY;
             collector.next_round = Some(now + interval.min(MAX_ROUND_INTERVAL));
         }
         Ok(())
     }
 
-    async fn run_round(&self, collector: &mut Collector, term: &mut Term) -> Result<()> {
+    async fn run_round(&self, collector: &mut Collector) -> Result<()> {
+        let (copies, revision) = (&self.manifests.copies, self.meta.applied().revision());
         let stored = self.list_manifests().await?;
         let standing = self.recheck_writer().await?;
         let (now, newest) = (self.clock.now(), stored.last().copied().unwrap_or(0));
         if !self.is_intact(newest).await? {
-            tracing::warn!(
-                number = newest,
-                "the newest manifest is missing or damaged; writing another"
-            );
-            term.copies = 0;
+            // Without a copy, the first one may be on its way.
+            if copies.swap(0, Relaxed) > 0 {
+                tracing::warn!(
+                    number = newest,
+                    "the newest manifest is missing or damaged; writing another"
+                );
+            }
             return Ok(());
         }
-        term.copies = term.copies.min(stored.len());
+        copies.fetch_min(stored.len(), Relaxed);
         let expired = collector.observe(newest, now, self.delete_delay());
         // Metadata that has lost changes would take the objects of the lost topics for garbage.
         if standing != Standing::Own || self.topics()?.are_deletions_paused() {
@@ -100,17 +133,17 @@ impl<F: FileSystem> Tiering<F> {
                 let lists = lists.iter().map(|n| remote.keys.garbage_list(*n));
                 remote.delete(lists.collect()).await?;
             }
-            None if term.may_have_garbage => {}
+            None if collector.searched != Some(revision) => {}
             Some(number) => {
                 // It waits for later manifests, which an idle cluster would not write.
                 let later = stored.iter().filter(|stored| *stored >= number);
-                term.copies = term.copies.min(later.count());
+                copies.fetch_min(later.count(), Relaxed);
                 return Ok(());
             }
             None => return Ok(()),
         }
         self.list_garbage().await?;
-        term.may_have_garbage = false;
+        collector.searched = Some(revision);
         Ok(())
     }
 

@@ -5,7 +5,7 @@
 //! that another copy of the cluster has moved on, and then this one writes and deletes nothing.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -16,17 +16,18 @@ use sq_remote::Manifest;
 use sq_replication::membership::Cluster;
 use sq_sim::FileSystem;
 
-use super::garbage::Collector;
 use super::{CHECK_INTERVAL, Tiering, restore};
 
 /// How often a state that stays is written, and how many manifests are kept whatever their age.
 pub(super) const COPIES: usize = 3;
-const RETRY_INTERVAL: Duration = Duration::from_secs(10);
+pub(super) const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Default)]
 pub(super) struct ManifestState {
     writing: tokio::sync::Mutex<()>,
     is_failing: AtomicBool,
+    /// How many of the last manifests have the same content. The collector lowers it to ask for more.
+    pub(super) copies: AtomicUsize,
 }
 
 impl ManifestState {
@@ -37,31 +38,27 @@ impl ManifestState {
 
 /// What the controller has done since it became one.
 #[derive(Default)]
-pub(super) struct Term {
+struct Term {
     /// The revision of the last manifest.
     written: Option<u64>,
-    /// How many of the last manifests have its content.
-    pub(super) copies: usize,
-    /// Whether the metadata has changed since garbage was last looked for.
-    pub(super) may_have_garbage: bool,
 }
 
 impl<F: FileSystem> Tiering<F> {
+    /// Whether this broker writes the manifests and collects the garbage.
+    pub(super) fn maintains_bucket(&self) -> bool {
+        self.meta.cluster().is_none_or(Cluster::is_controller) && self.meta.tiering().is_some()
+    }
+
     pub(super) async fn maintain(self: Arc<Self>) {
-        let (mut term, mut collector) = (Term::default(), Collector::default());
+        let mut term = Term::default();
         loop {
-            let is_controller = self.meta.cluster().is_none_or(Cluster::is_controller);
-            if !is_controller || self.meta.tiering().is_none() {
-                (term, collector) = Default::default();
+            if !self.maintains_bucket() {
+                term = Term::default();
                 self.manifests.is_failing.store(false, Relaxed);
                 self.clock.sleep(CHECK_INTERVAL).await;
                 continue;
             }
-            let round = async {
-                self.update_manifests(&mut term).await?;
-                self.collect(&mut collector, &mut term).await
-            };
-            let outcome = Box::pin(round).await;
+            let outcome = Box::pin(self.update_manifests(&mut term)).await;
             let mut pause = self.remote.settings.manifest_interval;
             let was_failing = self.manifests.is_failing.swap(outcome.is_err(), Relaxed);
             if let Err(error) = outcome {
@@ -78,17 +75,18 @@ impl<F: FileSystem> Tiering<F> {
     }
 
     async fn update_manifests(&self, term: &mut Term) -> Result<()> {
+        let copies = &self.manifests.copies;
         if term.written != Some(self.meta.applied().revision()) {
             self.claim_again().await?;
-        } else if term.copies >= COPIES {
+        } else if copies.load(Relaxed) >= COPIES {
             return Ok(());
         }
         let revision = self.write_manifest(None).await?.revision();
         // Numbering the manifest is one revision.
         if term.written.replace(revision) != revision.checked_sub(1) {
-            (term.copies, term.may_have_garbage) = (0, true);
+            copies.store(0, Relaxed);
         }
-        term.copies += 1;
+        copies.fetch_add(1, Relaxed);
         Ok(())
     }
 

@@ -27,7 +27,7 @@ mod verify;
 mod writer;
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -87,6 +87,7 @@ pub(crate) struct Tiering<F: FileSystem> {
     writer: Writer,
     errors: LogThrottle,
     manifests: ManifestState,
+    is_collection_failing: AtomicBool,
     /// Held exclusively during a round of deletions.
     deleting: RwLock<()>,
     pub(crate) restores: restore::Restores,
@@ -198,15 +199,20 @@ impl<F: FileSystem> Tiering<F> {
             writer: Writer::default(),
             errors: LogThrottle::default(),
             manifests: ManifestState::default(),
+            is_collection_failing: AtomicBool::new(false),
             deleting: RwLock::default(),
             restores: restore::Restores::default(),
             decoding: decoding.with_own_limit(1),
         });
-        let [uploading, maintaining, watching, scrubbing] = [&tiering; 4].map(Arc::clone);
+        let [uploading, maintaining, collecting, watching, scrubbing] =
+            [&tiering; 5].map(Arc::clone);
         background.spawn("uploads", move || {
             IoClass::Upload.scope(Arc::clone(&uploading).upload_all())
         });
         background.spawn("manifests", move || Arc::clone(&maintaining).maintain());
+        background.spawn("bucket_garbage", move || {
+            Arc::clone(&collecting).collect_garbage()
+        });
         background.spawn("bucket_check", move || Arc::clone(&watching).watch_bucket());
         background.follow(
             "bucket_scrub",
@@ -448,6 +454,7 @@ impl<F: FileSystem> Tiering<F> {
         let (state, now) = (self.meta.applied(), self.clock.now());
         let mut summary = Summary {
             is_manifest_failing: self.manifests.is_failing()
+                || self.is_collection_failing.load(Relaxed)
                 || self.writer.is_failing()
                 || self.remote.retry_reason(Keys::manifests).is_some(),
             is_contested: self.writer.is_contested(),
