@@ -2,7 +2,7 @@
 
 mod operations;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
 use std::ops::Range;
 
@@ -18,6 +18,14 @@ pub enum Error {
     /// The request may still have taken effect.
     #[error("{0}")]
     Failed(String),
+    /// A deletion has left `count` of its objects.
+    #[error("{reason}")]
+    Kept {
+        count: usize,
+        /// Whether a retention policy or a hold keeps each of them.
+        is_protected: bool,
+        reason: String,
+    },
 }
 
 impl Error {
@@ -49,12 +57,24 @@ pub trait Bucket: Debug + Send + Sync {
     /// The objects at any depth below `folder`.
     async fn list(&self, folder: &str, filter: Filter) -> Result<Listing, Error>;
 
+    /// Like [`list`](Self::list), with the deleted objects that the store can bring back. A store that cannot list those may
+    /// tell by the `recent` object that it keeps none.
+    async fn list_versions(
+        &self,
+        folder: &str,
+        recent: &str,
+        filter: Filter,
+    ) -> Result<BTreeSet<String>, Error> {
+        let _ = recent;
+        Ok(self.list(folder, filter).await?.into_keys().collect())
+    }
+
     /// The names of the folders at the top.
     async fn folders(&self) -> Result<Vec<String>, Error>;
 
     async fn copy(&self, from: &str, to: &str) -> Result<(), Error>;
 
-    /// Ignores keys that do not exist.
+    /// Tries every key, also after a refusal. Ignores those that do not exist.
     async fn delete(&self, keys: Vec<String>) -> Result<(), Error>;
 }
 

@@ -6,6 +6,8 @@
 //!   6  objects                  8 each, sorted: the object id XOR both halves of the topic id
 //!   …  CRC-32               4   of all before
 //! ```
+//!
+//! An object of no bytes is no list. It makes those before it void.
 
 use std::collections::BTreeSet;
 
@@ -19,6 +21,14 @@ const HEADER: &[u8; 6] = b"SQGL\0\x01";
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct GarbageList(BTreeSet<u64>);
 
+/// The numbers of the stored lists, in order.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct GarbageLists {
+    /// Those from before a take-over. The last is the empty object that says so.
+    pub void: Vec<u64>,
+    pub valid: Vec<u64>,
+}
+
 /// A restored topic may repeat the object ids of its source.
 fn fingerprint(key: ObjectKey) -> u64 {
     let (high, low) = key.partition.topic.uuid().as_u64_pair();
@@ -28,6 +38,10 @@ fn fingerprint(key: ObjectKey) -> u64 {
 impl GarbageList {
     pub fn new(objects: impl IntoIterator<Item = ObjectKey>) -> Self {
         Self(objects.into_iter().map(fingerprint).collect())
+    }
+
+    pub fn extend(&mut self, objects: impl IntoIterator<Item = ObjectKey>) {
+        self.0.extend(objects.into_iter().map(fingerprint));
     }
 
     pub fn contains(&self, key: ObjectKey) -> bool {

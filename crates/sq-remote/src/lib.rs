@@ -28,11 +28,11 @@ mod tests;
 pub use bucket::{Bucket, Error, Filter, Listing, Upload};
 #[cfg(any(test, fuzzing))]
 pub use fuzz::check_any_bytes;
-pub use garbage::GarbageList;
+pub use garbage::{GarbageList, GarbageLists};
 pub use keys::{Keys, Mark, ObjectKey};
 pub use manifest::Manifest;
 #[cfg(any(test, feature = "simulation"))]
-pub use memory::{Faults, MemoryBucket};
+pub use memory::{Faults, MemoryBucket, Policy};
 pub use read::ReadBack;
 pub use remote::{Counters, ObjectUpload, Remote};
 pub use store::{Patience, open};

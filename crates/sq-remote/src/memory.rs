@@ -1,6 +1,6 @@
 //! A bucket in memory that fails on demand, for tests and the simulation.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
-use sq_sim::Clock;
+use sq_sim::{Clock, Instant};
 
 use crate::bucket::{Bucket, Error, Filter, Listing, Upload};
 
@@ -27,6 +27,19 @@ pub struct Faults {
     pub max_delay: Duration,
 }
 
+/// How the bucket treats deletions.
+#[derive(Clone, Debug, Default)]
+pub struct Policy {
+    /// How long a new object can be neither deleted nor replaced.
+    pub retention: Duration,
+    /// The keys under a hold.
+    pub held: BTreeSet<String>,
+    /// What the deletion of each object takes.
+    pub delete_time: Duration,
+    /// How long a deleted object can be brought back.
+    pub soft_delete: Duration,
+}
+
 /// Clones share the objects.
 #[derive(Clone, Debug)]
 pub struct MemoryBucket {
@@ -37,6 +50,10 @@ pub struct MemoryBucket {
 #[derive(Debug)]
 struct State {
     objects: BTreeMap<String, Bytes>,
+    policy: Policy,
+    protected_until: BTreeMap<String, Instant>,
+    soft_deleted_until: BTreeMap<String, Instant>,
+    refusals: usize,
     faults: Faults,
     rng: StdRng,
     requests: u64,
@@ -46,6 +63,10 @@ impl MemoryBucket {
     pub fn new(seed: u64, clock: Arc<dyn Clock>) -> Self {
         let state = State {
             objects: BTreeMap::new(),
+            policy: Policy::default(),
+            protected_until: BTreeMap::new(),
+            soft_deleted_until: BTreeMap::new(),
+            refusals: 0,
             faults: Faults::default(),
             rng: StdRng::seed_from_u64(seed),
             requests: 0,
@@ -56,6 +77,15 @@ impl MemoryBucket {
 
     pub fn set_faults(&self, faults: Faults) {
         self.state.lock().faults = faults;
+    }
+
+    pub fn set_policy(&self, policy: Policy) {
+        self.state.lock().policy = policy;
+    }
+
+    /// How often an object's deletion was refused.
+    pub fn refusals(&self) -> usize {
+        self.state.lock().refusals
     }
 
     pub fn requests(&self) -> u64 {
@@ -99,7 +129,47 @@ impl MemoryBucket {
     }
 }
 
+const PROTECTED: &str = "the bucket protects the object";
+
 impl State {
+    fn is_protected(&self, key: &str, now: Instant) -> bool {
+        let is_retained = self.protected_until.get(key).is_some_and(|end| now < *end);
+        self.objects.contains_key(key) && (is_retained || self.policy.held.contains(key))
+    }
+
+    fn put(&mut self, key: &str, content: Bytes, now: Instant) -> Result<(), Error> {
+        if self.is_protected(key, now) {
+            return Err(Error::Failed(PROTECTED.to_owned()));
+        }
+        if !self.policy.retention.is_zero() {
+            self.protected_until
+                .insert(key.to_owned(), now + self.policy.retention);
+        }
+        self.objects.insert(key.to_owned(), content);
+        Ok(())
+    }
+
+    fn delete(&mut self, keys: Vec<String>, now: Instant) -> Result<(), Error> {
+        let mut count = 0;
+        for key in keys {
+            if self.is_protected(&key, now) {
+                count += 1;
+            } else if self.objects.remove(&key).is_some() && !self.policy.soft_delete.is_zero() {
+                self.soft_deleted_until
+                    .insert(key, now + self.policy.soft_delete);
+            }
+        }
+        self.refusals += count;
+        if count == 0 {
+            return Ok(());
+        }
+        Err(Error::Kept {
+            count,
+            is_protected: true,
+            reason: PROTECTED.to_owned(),
+        })
+    }
+
     fn object(&self, key: &str) -> Result<Bytes, Error> {
         let found = self.objects.get(key).cloned();
         found.ok_or_else(|| Error::Missing(key.to_owned()))
@@ -144,6 +214,30 @@ impl Bucket for MemoryBucket {
         Ok(keys)
     }
 
+    async fn list_versions(
+        &self,
+        folder: &str,
+        _: &str,
+        filter: Filter,
+    ) -> Result<BTreeSet<String>, Error> {
+        let (prefix, now) = (format!("{folder}/"), self.clock.now());
+        let all = |state: &mut State| {
+            let deleted = state
+                .soft_deleted_until
+                .iter()
+                .filter(|(_, end)| now < **end);
+            Ok(state
+                .objects
+                .keys()
+                .chain(deleted.map(|(key, _)| key))
+                .cloned()
+                .collect())
+        };
+        let mut keys: BTreeSet<String> = self.request(all).await?;
+        keys.retain(|key| key.starts_with(&prefix) && filter(key));
+        Ok(keys)
+    }
+
     async fn folders(&self) -> Result<Vec<String>, Error> {
         self.request(|state| {
             let tops = state.objects.keys().filter_map(|key| key.split_once('/'));
@@ -155,21 +249,19 @@ impl Bucket for MemoryBucket {
     }
 
     async fn copy(&self, from: &str, to: &str) -> Result<(), Error> {
-        self.request(|state| {
-            state.objects.insert(to.to_owned(), state.object(from)?);
-            Ok(())
-        })
-        .await
+        self.request(|state| state.put(to, state.object(from)?, self.clock.now()))
+            .await
     }
 
     async fn delete(&self, keys: Vec<String>) -> Result<(), Error> {
-        self.request(|state| {
-            for key in keys {
-                state.objects.remove(&key);
-            }
-            Ok(())
-        })
-        .await
+        let time = self.state.lock().policy.delete_time;
+        if !time.is_zero() {
+            self.clock
+                .sleep(time * u32::try_from(keys.len()).unwrap_or(u32::MAX))
+                .await;
+        }
+        self.request(|state| state.delete(keys, self.clock.now()))
+            .await
     }
 }
 
@@ -184,10 +276,7 @@ impl Upload for MemoryUpload {
 
     async fn finish(self: Box<Self>) -> Result<(), Error> {
         let Self(bucket, key, content) = *self;
-        let store = |state: &mut State| {
-            state.objects.insert(key, content.into());
-            Ok(())
-        };
+        let store = |state: &mut State| state.put(&key, content.into(), bucket.clock.now());
         bucket.request(store).await
     }
 }

@@ -12,11 +12,12 @@ use sq_meta::PartitionId;
 use sq_meta::codec::Damage;
 use sq_meta::internal::TierObject;
 use sq_replication::Entry;
-use sq_sim::Clock;
+use sq_sim::{Clock, CollectMap};
 use tokio::sync::Semaphore;
 
 use crate::bucket::{Bucket, Error, Filter, Listing, Upload};
 use crate::cache::Cache;
+use crate::garbage::{GarbageList, GarbageLists};
 use crate::keys::{Keys, Mark, ObjectKey, number_in};
 use crate::manifest::Manifest;
 use crate::object::{BLOCK_BYTES, Encoder, TAIL_BYTES, decode_index, decode_tail, index_bytes};
@@ -38,7 +39,15 @@ pub struct Counters {
 impl Counters {
     fn count<T>(&self, counter: &AtomicU64, outcome: Result<T, Error>) -> Result<T, Error> {
         counter.fetch_add(1, Relaxed);
-        self.failures.fetch_add(outcome.is_err().into(), Relaxed);
+        let has_failed = !matches!(
+            outcome,
+            Ok(_)
+                | Err(Error::Kept {
+                    is_protected: true,
+                    ..
+                })
+        );
+        self.failures.fetch_add(has_failed.into(), Relaxed);
         outcome
     }
 }
@@ -128,6 +137,17 @@ impl Remote {
         self.counters.count(&self.counters.lists, listed)
     }
 
+    /// The keys of the objects of records that the bucket has or can bring back.
+    pub async fn list_versions(&self, filter: Filter) -> Result<BTreeSet<String>, Error> {
+        let (keys, newest) = (&self.keys, self.manifests().await?.pop());
+        let (folder, recent) = (
+            keys.data(),
+            newest.map_or_else(|| keys.owner(), |number| keys.manifest(number)),
+        );
+        let listed = self.bucket.list_versions(&folder, &recent, filter).await;
+        self.counters.count(&self.counters.lists, listed)
+    }
+
     pub async fn delete(&self, keys: Vec<String>) -> Result<(), Error> {
         if keys.is_empty() {
             return Ok(());
@@ -136,9 +156,17 @@ impl Remote {
         self.counters.count(&self.counters.deletes, deleted)
     }
 
+    /// Writes an object that counts only by its name, and that may exist. A retention policy refuses to replace it.
+    async fn ensure(&self, key: &str, bytes: Bytes) -> Result<(), Error> {
+        match self.put(key, bytes).await {
+            Err(error) if self.get(key, None).await.is_err() => Err(error),
+            _ => Ok(()),
+        }
+    }
+
     /// Marks the bucket as the one that this cluster uses.
     pub async fn claim(&self) -> Result<(), Error> {
-        self.put(&self.keys.owner(), "sq\n".into()).await
+        self.ensure(&self.keys.owner(), "sq\n".into()).await
     }
 
     /// Whether the bucket has that mark. One that was emptied or unmounted has not.
@@ -156,23 +184,54 @@ impl Remote {
     }
 
     pub async fn put_mark(&self, mark: Mark) -> Result<(), Error> {
-        self.put(&self.keys.mark(mark), Bytes::new()).await
+        self.ensure(&self.keys.mark(mark), Bytes::new()).await
     }
 
     /// The numbers of the stored manifests, in order.
     pub async fn manifests(&self) -> Result<Vec<u64>, Error> {
-        self.numbers(&self.keys.manifests()).await
+        Ok(self
+            .numbered(&self.keys.manifests())
+            .await?
+            .into_keys()
+            .collect())
     }
 
-    /// The numbers of the stored garbage lists, in order.
-    pub async fn garbage_lists(&self) -> Result<Vec<u64>, Error> {
-        self.numbers(&self.keys.garbage_lists()).await
+    pub async fn garbage_lists(&self) -> Result<GarbageLists, Error> {
+        let sizes = self.numbered(&self.keys.garbage_lists()).await?;
+        let last_void = sizes
+            .iter()
+            .rfind(|(_, bytes)| **bytes == 0)
+            .map(|(number, _)| *number);
+        let (void, valid) = sizes
+            .into_keys()
+            .partition(|number| Some(*number) <= last_void);
+        Ok(GarbageLists { void, valid })
     }
 
-    async fn numbers(&self, folder: &str) -> Result<Vec<u64>, Error> {
-        let listed = self.list(folder, Box::new(|_| true)).await?;
-        let keys = listed.keys();
-        Ok(keys.filter_map(|key| number_in(folder, key)).collect())
+    /// A damaged list is empty.
+    pub async fn garbage_list(&self, number: u64) -> Result<GarbageList, Error> {
+        let bytes = self.get(&self.keys.garbage_list(number), None).await?;
+        Ok(GarbageList::decode(&bytes).unwrap_or_default())
+    }
+
+    /// Makes the stored lists void. That needs no deletion, which the bucket may refuse.
+    pub async fn void_garbage_lists(&self) -> Result<(), Error> {
+        let Some(last) = self.garbage_lists().await?.valid.pop() else {
+            return Ok(());
+        };
+        self.put(
+            &self.keys.garbage_list(last.saturating_add(1)),
+            Bytes::new(),
+        )
+        .await
+    }
+
+    /// The sizes of the objects in `folder`, by their numbers.
+    async fn numbered(&self, folder: &str) -> Result<BTreeMap<u64, u64>, Error> {
+        let listed = self.list(folder, Box::new(|_| true)).await?.into_iter();
+        Ok(listed
+            .filter_map(|(key, bytes)| Some((number_in(folder, &key)?, bytes)))
+            .collect_map())
     }
 
     /// Downloads and decodes a manifest. One of a later format is [`Error::Failed`], not damaged.

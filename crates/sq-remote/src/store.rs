@@ -8,6 +8,7 @@ mod directory;
 mod error;
 mod transfer;
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::{Arc, LazyLock};
 use std::{fmt, io};
@@ -90,7 +91,14 @@ type OneByOne = Arc<LazyLock<Option<Objects>, Connect>>;
 enum Backend {
     Directory(Directory),
     #[cfg_attr(not(feature = "s3"), expect(dead_code, reason = "only a cloud has it"))]
-    Cloud(Arc<Uploader>, Option<OneByOne>),
+    Cloud(Service),
+}
+
+struct Service {
+    uploader: Arc<Uploader>,
+    one_by_one: Option<OneByOne>,
+    #[cfg(feature = "s3")]
+    versions: Arc<cloud::Versions>,
 }
 
 struct Store {
@@ -135,7 +143,7 @@ impl Store {
     fn cloud(&self) -> Option<Cloud> {
         match &self.backend {
             Backend::Directory(_) => None,
-            Backend::Cloud(uploader, _) => Some(uploader.cloud),
+            Backend::Cloud(Service { uploader, .. }) => Some(uploader.cloud),
         }
     }
 
@@ -168,7 +176,7 @@ impl Bucket for Store {
         let abandoned = CancellationToken::new();
         let task = match &self.backend {
             Backend::Directory(directory) => directory.upload(&self.handle, key, received),
-            Backend::Cloud(uploader, _) => {
+            Backend::Cloud(Service { uploader, .. }) => {
                 let cloud = uploader.cloud;
                 let upload = Arc::clone(uploader).upload(key.into(), received, abandoned.clone());
                 let upload = upload.map_err(move |error| error.of(cloud));
@@ -185,7 +193,7 @@ impl Bucket for Store {
     }
 
     fn retries(&self) -> Vec<(String, String)> {
-        let Backend::Cloud(uploader, _) = &self.backend else {
+        let Backend::Cloud(Service { uploader, .. }) = &self.backend else {
             return Vec::new();
         };
         let all = uploader.retries.lock().clone().into_iter();
@@ -227,6 +235,38 @@ impl Bucket for Store {
         .await
     }
 
+    #[cfg(feature = "s3")]
+    async fn list_versions(
+        &self,
+        folder: &str,
+        recent: &str,
+        filter: Filter,
+    ) -> Result<BTreeSet<String>, Error> {
+        let Backend::Cloud(service) = &self.backend else {
+            return Ok(self.list(folder, filter).await?.into_keys().collect());
+        };
+        let (versions, recent) = (Arc::clone(&service.versions), Path::from(recent));
+        let is_s3 = self.cloud() == Some(Cloud::S3);
+        self.run(
+            ("list the old versions in", folder),
+            |store, path| async move {
+                let listed = versions.list(&path, filter).await;
+                // That needs a permission of its own. A bucket that has ever had versioning names a version for each object.
+                if listed.is_err()
+                    && is_s3
+                    && store
+                        .head(&recent)
+                        .await
+                        .is_ok_and(|object| object.version.is_none())
+                {
+                    return Ok(BTreeSet::new());
+                }
+                listed
+            },
+        )
+        .await
+    }
+
     async fn folders(&self) -> Result<Vec<String>, Error> {
         self.run(("list", ""), |store, _| async move {
             let folders = store.list_with_delimiter(None).await?.common_prefixes;
@@ -251,41 +291,62 @@ impl Bucket for Store {
     async fn delete(&self, keys: Vec<String>) -> Result<(), Error> {
         let fallback = match &self.backend {
             Backend::Directory(_) => None,
-            Backend::Cloud(_, fallback) => fallback.clone(),
+            Backend::Cloud(service) => service.one_by_one.clone(),
         };
         // Azure's 404 is a part of its answer to a batch, which no proxy makes up.
         let is_gone: IsGone = match self.cloud() {
             Some(Cloud::Google) => StoreError::has_missing_code,
             _ => |error| error.is_missing,
         };
-        self.run(("delete from", ""), |store, _| async move {
+        let deleting = |store, _| async move {
+            let mut left = keys.into_iter().map(Path::from).collect();
             let Some(fallback) = fallback else {
-                return delete_all(store, keys, is_gone).await;
+                return Ok(delete_all(store, &mut left, is_gone).await);
             };
             // Stores without bulk delete differ in how they refuse it. Some answer 404.
-            let outcome = delete_all(store, keys.clone(), |_| false).await;
-            match outcome.is_err().then(|| Option::clone(&fallback)).flatten() {
-                Some(one_by_one) => delete_all(one_by_one, keys, is_gone).await,
-                None => outcome,
-            }
+            let kept = delete_all(store, &mut left, |_| false).await;
+            Ok(match kept.as_ref().and_then(|_| Option::clone(&fallback)) {
+                Some(one_by_one) => delete_all(one_by_one, &mut left, is_gone).await,
+                None => kept,
+            })
+        };
+        let Some((count, error)) = self.run(("delete from", ""), deleting).await? else {
+            return Ok(());
+        };
+        let error = match self.cloud() {
+            Some(cloud) => error.of(cloud),
+            None => error,
+        };
+        Err(Error::Kept {
+            count,
+            is_protected: error.is_protected(),
+            reason: failed(&self.url, "delete from", "", &error).to_string(),
         })
-        .await
     }
 }
 
 /// Whether a deletion failed only because the object does not exist.
 type IsGone = fn(&StoreError) -> bool;
 
-async fn delete_all(store: Objects, keys: Vec<String>, is_gone: IsGone) -> error::Result<()> {
-    let paths = stream::iter(keys).map(|key| Ok(key.into()));
-    let mut outcomes = store.delete_stream(paths.boxed());
+/// Removes from `left` what it deletes. Returns how many objects remain, with the gravest reason.
+async fn delete_all(
+    store: Objects,
+    left: &mut BTreeSet<Path>,
+    is_gone: IsGone,
+) -> Option<(usize, StoreError)> {
+    let mut outcomes = store.delete_stream(stream::iter(left.clone()).map(Ok).boxed());
+    let (mut gone, mut gravest) = (0, None);
     while let Some(outcome) = outcomes.next().await {
         match outcome.map_err(StoreError::from) {
-            Err(error) if !is_gone(&error) => return Err(error),
-            _ => {}
+            Ok(path) => drop(left.remove(&path)),
+            Err(error) if is_gone(&error) => gone += 1,
+            Err(error) if gravest.as_ref().is_none_or(StoreError::is_protected) => {
+                gravest = Some(error);
+            }
+            Err(_) => {}
         }
     }
-    Ok(())
+    Some((left.len().saturating_sub(gone), gravest?))
 }
 
 struct StoreUpload {

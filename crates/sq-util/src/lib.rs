@@ -10,6 +10,8 @@ mod compat;
 pub mod listing_memory;
 pub mod log_throttle;
 pub mod quote;
+#[doc(hidden)]
+pub mod read_retry;
 pub mod request_memory;
 #[cfg(any(test, feature = "test-support"))]
 pub mod testing;

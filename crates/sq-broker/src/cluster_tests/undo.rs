@@ -517,6 +517,27 @@ async fn a_purge_waits_for_the_buckets_restore_points() {
     assert_eq!(cluster.purge().await, [""; 0]);
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_purge_waits_for_the_copies_that_the_bucket_keeps() {
+    let settings = "remote.upload_interval_ms = 500\nremote.manifest_interval_ms = 500\nremote.delete_delay_ms = 20000";
+    let cluster = Cluster::with_secrets(1, settings, &[]).await;
+    cluster
+        .bucket
+        .as_ref()
+        .unwrap()
+        .set_policy(sq_remote::Policy {
+            soft_delete: Duration::from_secs(100),
+            ..Default::default()
+        });
+    pass(3).await;
+    cluster.delete().await;
+    cluster.purge().await;
+    pass(60).await;
+    assert!(cluster.purge().await[0].contains("can still bring back"));
+    pass(100).await;
+    assert_eq!(cluster.purge().await, [""; 0]);
+}
+
 /// One batch with the records `TEXT-OFFSET`, whose keys are all the same.
 fn records(text: &str, offsets: std::ops::Range<u64>) -> Bytes {
     let mut builder = BatchBuilder::new();

@@ -88,7 +88,7 @@ pub(crate) struct Tiering<F: FileSystem> {
     errors: LogThrottle,
     manifests: ManifestState,
     is_collection_failing: AtomicBool,
-    /// Held exclusively during a round of deletions.
+    /// Held exclusively while manifests are deleted and garbage is looked for.
     deleting: RwLock<()>,
     pub(crate) restores: restore::Restores,
     /// Encodes and decodes manifests.
@@ -261,7 +261,7 @@ impl<F: FileSystem> Tiering<F> {
         listed
     }
 
-    /// Keeps this broker from deleting in the bucket. Only the controller deletes there.
+    /// Keeps this broker from deleting manifests and from finding more garbage. Only the controller deletes there.
     pub(crate) async fn hold_deletions(&self) -> RwLockReadGuard<'_, ()> {
         self.deleting.read().await
     }

@@ -22,7 +22,7 @@ use sq_meta::{MetaState, PartitionId, TopicId};
 use sq_partition::archive::entry;
 use sq_partition::{Partition, ReadError, StoredBatch, StoredReader};
 use sq_protocol::backup::{Standing, TakeOver, TakeOverCheck};
-use sq_remote::{Error, GarbageList, Listing, ObjectKey};
+use sq_remote::{Error, Listing, ObjectKey};
 use sq_sim::FileSystem;
 
 use super::Tiering;
@@ -134,12 +134,9 @@ impl<F: FileSystem> Tiering<F> {
             tracing::warn!("taking over the bucket with --accept-data-loss");
         }
         // Another copy of the cluster may have listed garbage, by manifests of its own.
-        let (remote, keys) = (&self.remote, &self.remote.keys);
-        let lists = remote.garbage_lists().await?.into_iter();
-        remote
-            .delete(lists.map(|n| keys.garbage_list(n)).collect())
+        self.remote.void_garbage_lists().await?;
+        self.number_manifest(&self.remote.manifests().await?)
             .await?;
-        self.number_manifest(&remote.manifests().await?).await?;
         self.take_bucket().await
     }
 
@@ -277,10 +274,8 @@ impl<F: FileSystem> Tiering<F> {
         mut manifest: Option<Arc<MetaState>>,
         mut older: Vec<u64>,
     ) -> Result<Vec<ObjectKey>> {
-        let remote = &self.remote;
-        for number in remote.garbage_lists().await? {
-            let list = remote.get(&remote.keys.garbage_list(number), None).await?;
-            let list = GarbageList::decode(&list).unwrap_or_default();
+        for number in self.remote.garbage_lists().await?.valid {
+            let list = self.remote.garbage_list(number).await?;
             objects.retain(|key| !list.contains(*key));
         }
         while let Some(state) = manifest.take() {

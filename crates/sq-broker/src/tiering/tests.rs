@@ -1,6 +1,7 @@
 //! Tiering, backup and restore of a standalone broker, on a simulated disk and bucket.
 
 mod mistakes;
+mod policies;
 mod slow_bucket;
 mod take_over;
 

@@ -257,9 +257,11 @@ impl<F: FileSystem> Tiering<F> {
             return Ok(());
         }
         checks.has_claimed = true;
-        // Old claims do no harm, and the next claim removes them if this fails.
+        // Old claims do no harm. The collector removes the others, of which a retention policy keeps many.
         let is_old = |mark: &Mark| matches!(mark, Mark::Claim(old) if old.generation < generation);
-        let _ = self.remove_marks(marks.into_iter().filter(is_old)).await;
+        let _ = self
+            .remove_marks(marks.into_iter().rev().filter(is_old).take(2))
+            .await;
         Ok(())
     }
 
@@ -296,7 +298,19 @@ impl<F: FileSystem> Tiering<F> {
                 "another broker claimed the bucket at the same time; try again"
             );
         }
-        self.remove_marks(marks.into_iter()).await
+        // The collector removes the old claims.
+        let current = self.meta.applied().claims().current.generation;
+        let others = marks
+            .into_iter()
+            .filter(|mark| !matches!(mark, Mark::Claim(claim) if claim.generation < current));
+        if let Err(error) = self.remove_marks(others).await {
+            ensure!(
+                !is_contested(&self.remote.marks().await?),
+                "backups go on, but nothing is deleted from the bucket until it lets the marks of the other copy go; run \
+                 `sq backup --take-over` again then: {error}"
+            );
+        }
+        Ok(())
     }
 }
 

@@ -18,7 +18,7 @@ from suite.google import GoogleServer
 from suite.jobs import argument_parser, run_jobs
 from suite.s3 import S3Server
 from suite.tiered import check_records, producer
-from tiering import Scenario, cluster_restore, has_logged, shared_bucket, topic_restore
+from tiering import Scenario, cluster_restore, has_logged, purge, shared_bucket, topic_restore
 
 
 def check_refused(scenario: Scenario, credentials: Credentials, *error: str, url: str = "") -> None:
@@ -113,6 +113,7 @@ def main() -> int:
         "cluster restore": cluster_restore,
         "topic restore": topic_restore,
         "shared bucket": shared_bucket,
+        "purge": purge,
         "credentials": credentials,
         "between services": partial(between_services, options),
     }

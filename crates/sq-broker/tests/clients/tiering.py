@@ -447,6 +447,34 @@ def wrong_settings(scenario: Scenario) -> None:
     scenario.check_settings_hide_secrets(brokers)
 
 
+def purge(scenario: Scenario) -> None:
+    server = scenario.server
+    brokers = scenario.brokers("broker", server.root, standalone=True)
+    brokers.add()
+
+    def delete(topic: str) -> None:
+        brokers.create(topic, 1)
+        scenario.ledger.write(producer(brokers), [((topic, 0), "key", 100)])
+        scenario.backup(brokers)
+        brokers.run("topic", "delete", topic)
+
+    def refusal(topic: str) -> str:
+        try:
+            brokers.run("topic", "purge", topic, "--yes")
+        except CheckFailed as error:
+            return str(error)
+        return ""
+
+    delete("first")
+    wait_until(lambda: not refusal("first"), "the first purge succeeds")
+    if isinstance(server, S3Server):
+        server.keep_deleted()
+        delete("second")
+        wait_until(lambda: "can still bring back 1 " in refusal("second"), "the purge finds the deleted object")
+        server.forget_deleted()
+        expect(refusal("second"), "", "the error of the last purge")
+
+
 def has_logged(brokers: Brokers, texts: tuple[str, ...]) -> bool:
     brokers.check_alive()
     return any(all(text in line for text in ("ERROR", *texts)) for line in brokers.log(1).splitlines())
@@ -473,6 +501,7 @@ def main() -> int:
         "read-only source": read_only_source,
         "shared bucket": shared_bucket,
         "wrong settings": wrong_settings,
+        "purge": purge,
     }
     return run_jobs({name: partial(run, test, options) for name, test in tests.items()}, options)
 

@@ -18,8 +18,17 @@ impl dyn Bucket {
         upload.write(Bytes::from_static(b"sq\n")).await?;
         upload.finish().await?;
         let read = self.get(&key, None).await;
-        let deleted = self.delete(vec![key.clone()]).await;
-        deleted.map_err(|error| Error::Failed(format!("{error} ({key} is left behind)")))?;
+        match self.delete(vec![key.clone()]).await {
+            Ok(()) => {}
+            Err(
+                error @ Error::Kept {
+                    is_protected: true, ..
+                },
+            ) => {
+                tracing::warn!("the bucket protects new objects, so {key} is left behind: {error}");
+            }
+            Err(error) => return Err(Error::Failed(format!("{error} ({key} is left behind)"))),
+        }
         read.map(drop)
     }
 

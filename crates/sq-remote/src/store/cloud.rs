@@ -9,11 +9,13 @@ mod google;
 mod http;
 mod link;
 mod s3;
+mod secrets;
 pub(crate) mod send_queues;
 #[cfg(test)]
 mod service_tests;
 #[cfg(test)]
 mod tests;
+mod versions;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -28,6 +30,7 @@ use sq_config::{Cloud, RemoteSettings};
 
 use super::transfer::Uploader;
 use super::{Backend, Objects, Patience, StoreError};
+pub(super) use versions::Versions;
 
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 const LONG_COPY_TIMEOUT: Duration = Duration::from_mins(10);
@@ -63,22 +66,15 @@ pub(super) fn connect(
         }
     }
     let client = Client::new(cloud, &variables, patience)?;
-    let (uploader, one_by_one) = match cloud {
-        Cloud::S3 => s3::connect(&variables, client, bucket, prefix)?,
-        Cloud::Azure => {
-            let store = azure::builder(&variables, client)?.with_container_name(bucket);
-            (
-                uploader(cloud, store.build().map_err(describe)?, prefix),
-                None,
-            )
-        }
-        Cloud::Google => {
-            let store = google::build(&variables, client, bucket)?;
-            (uploader(cloud, store, prefix), None)
-        }
+    let service = match cloud {
+        Cloud::S3 => s3::connect(&variables, &client, bucket, prefix)?,
+        Cloud::Azure => azure::connect(&variables, &client, bucket, prefix)?,
+        Cloud::Google => google::connect(&variables, &client, bucket, prefix)?,
     };
-    let objects = Arc::clone(&uploader.objects);
-    Ok((objects, Backend::Cloud(uploader, one_by_one)))
+    Ok((
+        Arc::clone(&service.uploader.objects),
+        Backend::Cloud(service),
+    ))
 }
 
 fn describe(error: impl Into<StoreError>) -> String {
@@ -169,6 +165,7 @@ impl Names {
 }
 
 /// How requests are sent, whatever the service.
+#[derive(Clone)]
 struct Client {
     options: ClientOptions,
     retry: RetryConfig,
@@ -224,7 +221,7 @@ impl Client {
     reason = "the simulation has no such client"
 )]
 fn read_file(path: &str) -> Result<Vec<u8>, String> {
-    std::fs::read(path).map_err(|error| error.to_string())
+    sq_util::read_retry::blocking(|| std::fs::read(path)).map_err(|error| error.to_string())
 }
 
 /// The certificates, for each of the two HTTP clients.

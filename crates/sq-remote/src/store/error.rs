@@ -3,8 +3,9 @@
 //! `object_store` reports the code of a service's error only as text, so this module alone reads that text.
 //!
 //! Rules:
-//! - A response body may repeat a token or a signature. Convert an error to [`StoreError`] with `?`, which drops the body.
-//!   Checked by `an_s3_error_keeps_only_its_code_and_message`, `an_error_has_the_remedy_of_its_service_and_no_secret`.
+//! - A response body may repeat a token or a signature. The HTTP client removes those of the request. Convert an error
+//!   to [`StoreError`] with `?`, which keeps only the fields that give the reason.
+//!   Checked by `an_s3_error_keeps_only_its_code_and_message`, `a_refusal_has_the_reason_of_its_service_and_no_secret`.
 //! - In Azure and Google Cloud, only the service's code says that an object is missing. A proxy answers 404 too.
 //!   Checked by `only_the_code_of_the_service_makes_an_object_missing`.
 
@@ -12,7 +13,20 @@ use std::{fmt, io};
 
 use sq_config::Cloud;
 
-const MAX_MESSAGE_CHARS: usize = 400;
+/// A reason may come last, after the names of the identity and the object.
+const MAX_MESSAGE_CHARS: usize = 1500;
+/// The fields that explain a refusal: first the sentences, then those that need their name.
+const SENTENCES: [&str; 4] = ["Message", "Details", "AuthenticationErrorDetail", "Reason"];
+const VALUES: [&str; 6] = [
+    "Endpoint",
+    "Region",
+    "ServerTime",
+    "ArgumentName",
+    "HeaderName",
+    "QueryParameterName",
+];
+/// Azure goes on with the id of the request, or with the text that it has signed.
+const SENTENCE_ENDS: [&str; 3] = ["\nRequestId:", "Server used following", "String to sign"];
 /// From rustls. It takes the place of a service's code.
 const UNKNOWN_ISSUER: &str = "UnknownIssuer";
 
@@ -59,6 +73,16 @@ impl StoreError {
 
     pub(super) fn has_missing_code(&self) -> bool {
         matches!(self.code.as_str(), "BlobNotFound" | "NoSuchKey")
+    }
+
+    /// Whether a retention policy or a hold refuses the request. Azure's answer to a batch has only the status.
+    pub(super) fn is_protected(&self) -> bool {
+        let code = self.code.as_str();
+        matches!(
+            code,
+            "RetentionPolicyNotMet" | "ObjectUnderActiveHold" | "409"
+        ) || code.starts_with("BlobImmutable")
+            || code.starts_with("ObjectLocked")
     }
 
     fn remedy(&self) -> &'static str {
@@ -138,26 +162,50 @@ impl From<tokio::task::JoinError> for StoreError {
     }
 }
 
+fn unescape(xml: &str) -> String {
+    let entities = [
+        ("&apos;", "'"),
+        ("&#39;", "'"),
+        ("&quot;", "\""),
+        ("&#34;", "\""),
+        ("&lt;", "<"),
+        ("&gt;", ">"),
+        ("&amp;", "&"),
+    ];
+    entities
+        .iter()
+        .fold(xml.to_owned(), |text, (entity, plain)| {
+            text.replace(entity, plain)
+        })
+}
+
 fn before<'a>(text: &'a str, end: &str) -> &'a str {
     text.split(end).next().unwrap_or_default()
 }
 
-/// The code and the message of a service's error, whose other fields may repeat a secret.
+/// The code and the reason of a service's error, whose other fields may repeat a secret.
 fn explain(error: &dyn std::error::Error) -> (String, String) {
     let text = error.to_string();
     let between = |start: &str, end: &str| Some(before(text.split_once(start)?.1, end));
     if let Some(code) = between("<Code>", "<") {
-        // Azure adds the id and the time of the request.
-        let message = before(
-            between("<Message>", "<").unwrap_or_default(),
-            "\nRequestId:",
-        );
-        return (
-            code.to_owned(),
-            format!("{code}: {}.", message.trim_end_matches('.')),
-        );
+        let field = |name| between(&format!("<{name}>"), "<");
+        let sentences = SENTENCES.into_iter().filter_map(field);
+        let sentences =
+            sentences.map(|sentence| SENTENCE_ENDS.into_iter().fold(sentence, before).to_owned());
+        let values = VALUES
+            .into_iter()
+            .filter_map(|name| Some(format!("{name}: {}", field(name)?)));
+        let parts: Vec<_> = sentences
+            .chain(values)
+            .map(|part| unescape(part.trim().trim_end_matches('.')))
+            .collect();
+        return (code.to_owned(), format!("{code}: {}.", parts.join(". ")));
     }
     let outer = before(&text, "<");
+    // One object of a batch.
+    if let Some(code) = between(" (code: ", ")") {
+        return (code.to_owned(), format!("{outer}."));
+    }
     let causes = std::iter::successors(error.source(), |cause| cause.source());
     let root = causes.last().map(ToString::to_string).unwrap_or_default();
     let no_identity = |name: &str| {

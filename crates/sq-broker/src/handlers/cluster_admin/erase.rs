@@ -5,6 +5,7 @@
 //!   Checked by `a_purge_erases_the_deleted_records_and_no_others`.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
 use anyhow::Result;
@@ -239,8 +240,12 @@ async fn check_bucket<F: FileSystem>(broker: &Broker<F>, scope: &Scope) -> Resul
     } else {
         ""
     };
-    let (keys, state, scope) = (remote.keys.clone(), broker.meta.applied(), scope.clone());
-    let is_left = move |key: &str| {
+    let (keys, state, scope) = (
+        remote.keys.clone(),
+        broker.meta.applied().keep(),
+        scope.clone(),
+    );
+    let is_left = Arc::new(move |key: &str| {
         keys.parse_object(key).is_some_and(|key| {
             let (id, tier) = (key.partition.topic, state.tier(key.partition));
             let is_compacted = |tier: &Tier| {
@@ -255,15 +260,28 @@ async fn check_bucket<F: FileSystem>(broker: &Broker<F>, scope: &Scope) -> Resul
                 && (state.topic(id).is_none()
                     || tier.is_some_and(|t| key.base < t.start || is_compacted(t)))
         })
+    });
+    let filter = || {
+        let is_left = Arc::clone(&is_left);
+        Box::new(move |key: &str| is_left(key))
     };
-    let count = remote
-        .list(&remote.keys.data(), Box::new(is_left))
-        .await?
-        .len();
-    Ok((count > 0).then(|| {
-        format!(
+    let count = remote.list(&remote.keys.data(), filter()).await?.len();
+    if count > 0 {
+        return Ok(Some(format!(
             "{count} objects in the bucket have deleted or compacted records{whose}. Restore points keep each for \
-             remote.delete_delay_ms after it is released or rewritten"
-        )
-    }))
+             remote.delete_delay_ms after it is released or rewritten, and a retention policy or a hold may keep it longer"
+        )));
+    }
+    Ok(
+        match remote.list_versions(filter()).await.map(|keys| keys.len()) {
+            Ok(0) => None,
+            Ok(count) => Some(format!(
+                "the bucket can still bring back {count} deleted objects with such records{whose}. Wait until its soft delete \
+             ends, or remove their old versions"
+            )),
+            Err(error) => Some(format!(
+                "sq has deleted the objects, but soft delete or versioning may keep them in the bucket: {error}"
+            )),
+        },
+    )
 }

@@ -80,7 +80,7 @@ impl<'a> Blocks<'a> {
         let reason = match error {
             Error::Missing(_) => "is missing".to_owned(),
             Error::Damaged { reason, .. } => format!("is damaged: {reason}"),
-            Error::Failed(_) => return Err(error),
+            Error::Failed(_) | Error::Kept { .. } => return Err(error),
         };
         match self.lost.last_mut() {
             Some((last, _)) if last.end == offsets.start => last.end = offsets.end,

@@ -71,7 +71,7 @@ impl Fixture {
         }
     }
 
-    async fn delete_topic(&self) {
+    pub(super) async fn delete_topic(&self) {
         let id = self.topic().record.id;
         self.broker.topics.delete(id).await.unwrap();
     }

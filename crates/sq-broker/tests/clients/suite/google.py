@@ -45,6 +45,14 @@ class GoogleServer(S3Server):
         self._private_key, self._token = new_key(), secrets.token_hex(40)
         self.root = service_account("GOOGLE_APPLICATION_CREDENTIALS", self._private_key)
         self.endpoint, self._metadata = f"http://{self._serve(self._forward)}", self._serve(self._issue)
+        # `None` without a soft delete policy.
+        self._soft_deleted: list[str] | None = None
+
+    def keep_deleted(self) -> None:
+        self._soft_deleted = []
+
+    def forget_deleted(self) -> None:
+        self._soft_deleted = []
 
     def temporary_credentials(self, *actions: str) -> Credentials:
         """A workload identity, as in GKE."""
@@ -80,6 +88,14 @@ class GoogleServer(S3Server):
         found = json.loads(claims)
         return bool(found["iss"] == EMAIL and found["exp"] > time.time())
 
+    def _list_json(self, query: dict[str, str]) -> Response:
+        """The listing of the JSON API, which alone shows soft-deleted objects."""
+        names = self._soft_deleted if "softDeleted" in query else [f"{PREFIX}/{key}" for key in self.list_all("")]
+        if names is None:
+            return Response(HTTPStatus.BAD_REQUEST, b"{}")
+        items = [{"name": name} for name in names if name.startswith(query["prefix"])]
+        return Response(HTTPStatus.OK, json.dumps({"kind": "storage#objects", "items": items}).encode())
+
     def _forward(self, request: Request) -> Response:
         token = request.headers.get("authorization", "").removeprefix("Bearer ")
         if token != self._token and not self._is_signed(token):
@@ -88,6 +104,10 @@ class GoogleServer(S3Server):
         headers = {new: request.headers[old] for old, new in names.items() if old in request.headers}
         url = urlsplit(request.target)
         query = dict(parse_qsl(url.query, keep_blank_values=True))
+        if url.path == f"/storage/v1/b/{BUCKET}/o":
+            return self._list_json(query)
+        if request.method == "DELETE" and not query and self._soft_deleted is not None:
+            self._soft_deleted.append(unquote(url.path).removeprefix(f"/{BUCKET}/"))
         response = self._send(request.method, quote(unquote(url.path)), query, request.body, **headers)
         # The body is no longer in chunks.
         return response._replace(headers=tuple(each for each in response.headers if each[0] != "Transfer-Encoding"))

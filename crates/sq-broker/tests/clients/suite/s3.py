@@ -66,6 +66,18 @@ class S3Server(BucketServer):
             for each in objects
         }
 
+    def keep_deleted(self) -> None:
+        """Turns versioning on."""
+        body = b"<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>"
+        self._call("PUT", f"/{BUCKET}", {"versioning": ""}, body)
+
+    def forget_deleted(self) -> None:
+        """Removes the old versions, and leaves their delete markers."""
+        for each in ElementTree.fromstring(self._call("GET", f"/{BUCKET}", {"versions": ""})).iterfind("{*}Version"):
+            if each.findtext("{*}IsLatest") == "false":
+                version = {"versionId": each.findtext("{*}VersionId", "")}
+                self._send("DELETE", f"/{BUCKET}/{each.findtext('{*}Key')}", version)
+
     def has_parts(self, key: str) -> bool:
         # The ETag of a multipart upload ends with its number of parts.
         return self.list_page(key)[key].endswith(("-2", "-3"))

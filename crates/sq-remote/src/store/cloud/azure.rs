@@ -1,9 +1,14 @@
 //! Configures the client of Azure Blob Storage from the settings and the `AZURE_*` variables.
 
+use std::sync::Arc;
+
 use object_store::azure::{AzureAccessKey, AzureConfigKey as Key, MicrosoftAzureBuilder};
+use object_store::path::Path;
 use sq_config::{Cloud, RemoteSettings};
 
-use super::{Client, Names, Variables, is_plain_http};
+use super::versions::{Login, Versions};
+use super::{Client, Names, Variables, describe, is_plain_http, uploader};
+use crate::store::Service;
 
 const ACCOUNT: &str = "AZURE_STORAGE_ACCOUNT_NAME";
 const ACCOUNT_KEY: &str = "AZURE_STORAGE_ACCOUNT_KEY";
@@ -48,10 +53,28 @@ pub(super) fn variables(environment: &Variables, settings: &RemoteSettings) -> V
     all
 }
 
-pub(super) fn builder(
+pub(super) fn connect(
     variables: &Variables,
-    client: Client,
-) -> Result<MicrosoftAzureBuilder, String> {
+    client: &Client,
+    container: &str,
+    prefix: Path,
+) -> Result<Service, String> {
+    let builder = builder(variables, client.clone())?.with_container_name(container);
+    let store = builder.build().map_err(describe)?;
+    let account = variables.get(ACCOUNT).cloned().unwrap_or_default();
+    let url = match variables.get(NAMES.endpoint) {
+        Some(endpoint) => format!("{endpoint}/{container}"),
+        None => format!("https://{account}.blob.core.windows.net/{container}"),
+    };
+    let login = Login::Azure(Arc::clone(store.credentials()), account);
+    Ok(Service {
+        versions: Arc::new(Versions::new(login, url, prefix.clone(), client, variables)),
+        uploader: uploader(Cloud::Azure, store, prefix),
+        one_by_one: None,
+    })
+}
+
+fn builder(variables: &Variables, client: Client) -> Result<MicrosoftAzureBuilder, String> {
     check(variables)?;
     let mut builder = MicrosoftAzureBuilder::new().with_client_options(client.options);
     for (name, value) in variables {

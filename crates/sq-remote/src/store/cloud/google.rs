@@ -5,11 +5,16 @@
 //!   belongs, and the parser quotes what it did not expect.
 //!   Checked by `unusable_credentials_are_named_and_not_repeated`.
 
+use std::sync::Arc;
+
 use object_store::ClientConfigKey;
 use object_store::gcp::{GoogleCloudStorage, GoogleCloudStorageBuilder, GoogleConfigKey as Key};
+use object_store::path::Path;
 use sq_config::Cloud;
 
-use super::{Client, Names, Variables, describe, is_plain_http, read_file};
+use super::versions::{Login, Versions};
+use super::{Client, Names, Variables, describe, is_plain_http, read_file, uploader};
+use crate::store::Service;
 
 const KEY: &str = "GOOGLE_SERVICE_ACCOUNT_KEY";
 const TOKEN: &str = "GOOGLE_BEARER_TOKEN";
@@ -24,7 +29,27 @@ pub(super) const NAMES: Names = Names {
     credentials: &[FILES[0], FILES[1], KEY, TOKEN],
 };
 
-pub(super) fn build(
+pub(super) fn connect(
+    variables: &Variables,
+    client: &Client,
+    bucket: &str,
+    prefix: Path,
+) -> Result<Service, String> {
+    let store = build(variables, client.clone(), bucket)?;
+    let endpoint = variables
+        .get(NAMES.endpoint)
+        .map_or("https://storage.googleapis.com", String::as_str);
+    // Only the JSON API lists soft-deleted objects.
+    let url = format!("{endpoint}/storage/v1/b/{bucket}/o");
+    let login = Login::Google(Arc::clone(store.credentials()));
+    Ok(Service {
+        versions: Arc::new(Versions::new(login, url, prefix.clone(), client, variables)),
+        uploader: uploader(Cloud::Google, store, prefix),
+        one_by_one: None,
+    })
+}
+
+fn build(
     variables: &Variables,
     client: Client,
     bucket: &str,

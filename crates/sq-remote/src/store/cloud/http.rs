@@ -24,12 +24,13 @@ use reqwest::{Certificate, NoProxy, Proxy};
 
 use super::dns::Dns;
 use super::link::{Link, Progress, Stalled};
+use super::secrets::Secrets;
 use super::send_queues;
 
 /// The unit in which a body is sent. A smaller one takes no time to speak of.
 const CHUNK_BYTES: usize = 32 << 10;
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct Connector {
     /// How long a request may go without progress.
     pub(super) timeout: Duration,
@@ -95,7 +96,12 @@ impl Connector {
 }
 
 fn is_set(options: &ClientOptions, key: Key) -> bool {
-    let value = options.get_config_value(&key).unwrap_or_default();
+    options
+        .get_config_value(&key)
+        .is_some_and(|value| is_true(&value))
+}
+
+pub(super) fn is_true(value: &str) -> bool {
     matches!(
         &*value.to_ascii_lowercase(),
         "1" | "true" | "on" | "yes" | "y"
@@ -116,6 +122,7 @@ struct Service {
 impl HttpService for Service {
     async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
         let (progress, timeout) = (self.link.begin(), self.link.timeout);
+        let secrets = Secrets::of(&request);
         let copy_sources = ["x-amz-copy-source", "x-goog-copy-source"];
         let is_copy = copy_sources
             .into_iter()
@@ -130,14 +137,20 @@ impl HttpService for Service {
             let response = self.client.execute(request);
             progress.watch(timeout, response).await??
         };
-        Ok(response.map(|body| {
+        let response = response.map(|body| {
             let state = (body.bytes_stream(), progress);
             let chunks = stream::try_unfold(state, move |(mut body, progress)| async move {
                 let chunk = progress.watch(timeout, body.try_next()).await??;
                 Ok::<_, HttpError>(chunk.map(|chunk| (chunk, (body, progress))))
             });
             HttpResponseBody::new(Chunks(Mutex::new(chunks.fuse().boxed())))
-        }))
+        });
+        if response.status().is_success() {
+            return Ok(response);
+        }
+        let (head, body) = response.into_parts();
+        let text = secrets.remove_from(&body.bytes().await?);
+        Ok(HttpResponse::from_parts(head, text.into()))
     }
 }
 

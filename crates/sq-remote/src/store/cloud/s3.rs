@@ -7,24 +7,43 @@ use object_store::path::Path;
 use object_store::prefix::PrefixStore;
 use sq_config::{Cloud, RemoteSettings};
 
+use super::versions::{Login, Versions};
 use super::{Client, Variables, describe, is_plain_http, uploader};
-use crate::store::transfer::Uploader;
-use crate::store::{Connect, Objects, OneByOne};
+use crate::store::{Connect, Objects, Service};
 
 pub(super) fn connect(
     variables: &Variables,
-    client: Client,
+    client: &Client,
     bucket: &str,
     prefix: Path,
-) -> Result<(Arc<Uploader>, Option<OneByOne>), String> {
-    let builder = builder(variables, client)?.with_bucket_name(bucket);
+) -> Result<Service, String> {
+    let builder = builder(variables, client.clone())?.with_bucket_name(bucket);
     let store = builder.clone().build().map_err(describe)?;
+    let value = |key| builder.get_config_value(&key);
+    let region = value(Key::Region).unwrap_or_else(|| "us-east-1".to_owned());
+    let is_in_host =
+        value(Key::VirtualHostedStyleRequest).is_some_and(|value| super::http::is_true(&value));
+    let url = match (
+        value(Key::S3Endpoint).or_else(|| value(Key::Endpoint)),
+        is_in_host,
+    ) {
+        (Some(endpoint), true) => endpoint,
+        (Some(endpoint), false) => format!("{}/{bucket}", endpoint.trim_end_matches('/')),
+        (None, true) => format!("https://{bucket}.s3.{region}.amazonaws.com"),
+        (None, false) => format!("https://s3.{region}.amazonaws.com/{bucket}"),
+    };
+    let login = Login::S3(Arc::clone(store.credentials()), region);
+    let versions = Arc::new(Versions::new(login, url, prefix.clone(), client, variables));
     let uploader = uploader(Cloud::S3, store, prefix.clone());
     let one_by_one: Connect = Box::new(move || {
         let store = builder.with_disable_bulk_delete(true).build().ok()?;
         Some(Arc::new(PrefixStore::new(store, prefix)) as Objects)
     });
-    Ok((uploader, Some(Arc::new(LazyLock::new(one_by_one)))))
+    Ok(Service {
+        uploader,
+        one_by_one: Some(Arc::new(LazyLock::new(one_by_one))),
+        versions,
+    })
 }
 
 /// The `AWS_*` variables. The settings override them, and variables with the settings' prefix

@@ -13,6 +13,8 @@ use crate::store::Store;
 use crate::store::transfer::PART_BYTES;
 
 const ACCOUNT: &str = "AZURE_STORAGE_ACCOUNT_NAME=account";
+/// The server names a version for this key.
+const VERSIONED: &str = "versioned";
 
 fn parse(text: &str) -> Variables {
     let pairs = text.split(' ').filter_map(|pair| pair.split_once('='));
@@ -46,8 +48,13 @@ async fn serve(cloud: Cloud, reply: impl Fn(&str) -> (u16, String) + Send + 'sta
             } else {
                 body.as_str()
             };
+            let version = if line.contains(VERSIONED) {
+                "x-amz-version-id: 1\r\n"
+            } else {
+                ""
+            };
             let response = format!(
-                "HTTP/1.1 {status} X\r\nETag: 1\r\nConnection: close\r\nContent-Length: {}\r\n\r\n{sent}",
+                "HTTP/1.1 {status} X\r\n{version}Last-Modified: Thu, 01 Jan 2026 00:00:00 GMT\r\nETag: 1\r\nConnection: close\r\nContent-Length: {}\r\n\r\n{sent}",
                 body.len()
             );
             stream.write_all(response.as_bytes()).await.unwrap();
@@ -74,7 +81,7 @@ async fn read_request(stream: &mut BufReader<TcpStream>) -> String {
 
 fn error_body(code: &str) -> String {
     format!(
-        "<Error><Code>{code}</Code><Message>No.\nRequestId:1</Message><Details>hidden</Details></Error>"
+        "<Error><Code>{code}</Code><Message>No.\nRequestId:1</Message><StringToSign>hidden</StringToSign></Error>"
     )
 }
 
@@ -147,6 +154,156 @@ async fn an_error_has_the_remedy_of_its_service_and_no_secret() {
             assert!(message.contains(expected), "{message}");
             assert!(!message.contains("hidden"), "{message}");
         }
+    }
+}
+
+#[tokio::test]
+async fn a_refusal_has_the_reason_of_its_service_and_no_secret() {
+    let policy = format!(
+        "User: {} is not authorized, with an explicit deny",
+        "a".repeat(500)
+    );
+    for (cloud, fields, expected) in [
+        (
+            Cloud::Google,
+            "<Message>Access denied.</Message><Details>The scope of &apos;hidden&apos; is too narrow</Details>".to_owned(),
+            ": Access denied. The scope of '[redacted]' is too narrow.",
+        ),
+        (
+            Cloud::Azure,
+            "<Message>No.\nRequestId:1</Message><AuthenticationErrorDetail>Signature hidden has expired. \
+             String to sign used was x</AuthenticationErrorDetail>".to_owned(),
+            ": No. Signature [redacted] has expired. sq needs",
+        ),
+        (
+            Cloud::S3,
+            format!("<Message>{policy}</Message><Region>eu-west-1</Region><Token-0>hidden</Token-0>"),
+            "with an explicit deny. Region: eu-west-1.",
+        ),
+    ] {
+        let body = format!("<Error><Code>AccessDenied</Code>{fields}</Error>");
+        let bucket = serve(cloud, move |_| (403, body.clone())).await;
+        let deleted = bucket.delete(vec!["a".to_owned()]).await.unwrap_err();
+        for message in [failure(bucket.upload("a").finish().await), deleted.to_string()] {
+            assert!(message.contains(expected) && !message.contains("hidden"), "{message}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_deletion_goes_on_after_a_refusal() {
+    for (cloud, code, is_expected) in [
+        (Cloud::Google, "RetentionPolicyNotMet", true),
+        (Cloud::Google, "ObjectUnderActiveHold", true),
+        (Cloud::Google, "AccessDenied", false),
+        (Cloud::S3, "AccessDenied", false),
+    ] {
+        let deletions = Arc::new(Mutex::new(0));
+        let counted = Arc::clone(&deletions);
+        let reply = move |line: &str| {
+            if line.starts_with("POST") || line.contains("/b/0") {
+                return (403, error_body(code));
+            }
+            *counted.lock() += 1;
+            (204, String::new())
+        };
+        let keys = (0..50).map(|key| format!("{key:02}")).collect();
+        let deleted = serve(cloud, reply).await.delete(keys).await;
+        assert!(
+            matches!(deleted, Err(Error::Kept { count: 10, is_protected, .. }) if is_protected == is_expected),
+            "{deleted:?}"
+        );
+        assert_eq!(*deletions.lock(), 40);
+    }
+}
+
+#[tokio::test]
+async fn old_versions_and_soft_deleted_objects_are_listed() {
+    let s3 = |line: &str| {
+        let page = if line.contains("key-marker=d%2Fa&version-id-marker=7") {
+            "<IsTruncated>false</IsTruncated><Version><Key>d/b</Key></Version>"
+        } else {
+            "<IsTruncated>true</IsTruncated><NextKeyMarker>d/a</NextKeyMarker><NextVersionIdMarker>7</NextVersionIdMarker>\
+             <Version><Key>d/other</Key></Version><DeleteMarker><Key>d/c</Key></DeleteMarker><Version><Key>d/a</Key></Version>"
+        };
+        (
+            200,
+            format!("<ListVersionsResult>{page}</ListVersionsResult>"),
+        )
+    };
+    let azure = |line: &str| {
+        let (blobs, next) = match (line.contains("versions"), line.contains("marker=m")) {
+            (false, _) => ("<Blob><Name>d/a</Name><Deleted>true</Deleted></Blob>", ""),
+            (true, false) => ("", "m"),
+            (true, true) => ("<Blob><Name>d/b</Name></Blob>", ""),
+        };
+        (
+            200,
+            format!("<R><Blobs>{blobs}</Blobs><NextMarker>{next}</NextMarker></R>"),
+        )
+    };
+    let google = |line: &str| {
+        let rest = match (
+            line.contains("softDeleted=true"),
+            line.contains("pageToken=t"),
+        ) {
+            (false, _) => r#""items":[{"name":"d/a"}]"#,
+            (true, false) => r#""nextPageToken":"t""#,
+            (true, true) => r#""items":[{"name":"d/b"}]"#,
+        };
+        (200, format!(r#"{{"kind":"storage#objects",{rest}}}"#))
+    };
+    for bucket in [
+        serve(Cloud::S3, s3).await,
+        serve(Cloud::Azure, azure).await,
+        serve(Cloud::Google, google).await,
+    ] {
+        let listed = bucket
+            .list_versions("d", "a", Box::new(|key| key != "d/other"))
+            .await;
+        assert_eq!(
+            Vec::from_iter(listed.unwrap()),
+            ["d/a", "d/b"],
+            "{bucket:?}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn a_listing_of_versions_that_fails_is_not_empty() {
+    let list = async |bucket: Store| bucket.list_versions("d", "a", Box::new(|_| true)).await;
+    for cloud in [Cloud::S3, Cloud::Azure, Cloud::Google] {
+        for status in [400, 403] {
+            failure(list(serve(cloud, move |_| (status, error_body("No"))).await).await);
+        }
+    }
+    for cloud in [Cloud::Azure, Cloud::Google] {
+        failure(list(serve(cloud, |_| (200, "{}".to_owned())).await).await);
+    }
+    let without_soft_delete = |line: &str| {
+        let status = if line.contains("softDeleted") {
+            400
+        } else {
+            200
+        };
+        (status, r#"{"kind":"storage#objects"}"#.to_owned())
+    };
+    assert_eq!(
+        list(serve(Cloud::Google, without_soft_delete).await).await,
+        Ok([].into())
+    );
+    for key in ["a", VERSIONED] {
+        let denied = |line: &str| {
+            (
+                if line.starts_with("HEAD") { 200 } else { 403 },
+                String::new(),
+            )
+        };
+        let listed = serve(Cloud::S3, denied)
+            .await
+            .list_versions("d", key, Box::new(|_| true))
+            .await;
+        assert_eq!(listed.is_ok(), key != VERSIONED, "{listed:?}");
     }
 }
 
