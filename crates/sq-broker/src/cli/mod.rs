@@ -9,6 +9,7 @@ mod http_flags;
 mod log_filter;
 mod log_lines;
 mod open_files;
+mod owner;
 mod recover_quorum;
 mod resources;
 mod restore;

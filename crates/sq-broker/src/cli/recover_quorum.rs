@@ -16,7 +16,9 @@ use sq_partition::data_dir::offline::OfflineDir;
 use sq_partition::metadata::META_LOG_DIR;
 use sq_replication::internal::{RecoveryPlan, unlisted_replicas};
 use sq_sim::OsFileSystem;
-use sq_storage::journal::Journal;
+use sq_storage::journal::{Journal, JournaledFileSystem};
+
+use super::owner::Target;
 
 /// Arguments of `sq cluster recover-quorum`.
 #[derive(Clone, Debug, Args)]
@@ -54,9 +56,21 @@ impl RecoverQuorumArgs {
 
     async fn execute(&self, output: &mut String) -> Result<()> {
         let fs = Arc::new(Journal::default().wrap(Arc::new(OsFileSystem::inline())));
+        let dir = OfflineDir::lock(Arc::clone(&fs), &self.data_dir).await?;
+        let outcome = self.recover(fs, &dir, output).await;
+        // Even a preview may have created the lock file.
+        Target::survey(&self.data_dir).give_back();
+        outcome
+    }
+
+    async fn recover(
+        &self,
+        fs: Arc<JournaledFileSystem>,
+        dir: &OfflineDir<JournaledFileSystem>,
+        output: &mut String,
+    ) -> Result<()> {
         let path = &self.data_dir;
         let failed = |error: &dyn std::error::Error| anyhow!("{}: {error}", path.display());
-        let dir = OfflineDir::lock(Arc::clone(&fs), path).await?;
         let store = StoreConfig::new(path.join(META_LOG_DIR));
         let lost = self.lost.iter().flatten().copied().map(BrokerId).collect();
         let chosen = self.metadata.as_ref().map(|name| path.join(name));

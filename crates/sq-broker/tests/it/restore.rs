@@ -73,6 +73,46 @@ fn a_topic_and_then_the_broker_are_restored_by_the_printed_commands() {
 }
 
 #[test]
+fn a_restored_directory_belongs_to_its_owner_whoever_restores() {
+    use std::os::unix::fs::{MetadataExt, chown};
+
+    let dir = TempDir::new().unwrap();
+    let (dir, mut command) = (dir.path(), serve(&dir.path().join("old")));
+    command
+        .current_dir(dir)
+        .args(["--set", "remote.url=bucket", "--set", "reserve_bytes=0"]);
+    let old = Process::run(&mut command);
+    sq(old.address, "produce t", "a\n").unwrap();
+    sq(old.address, "backup", "").unwrap();
+    drop(old);
+    let own = rustix::process::geteuid().as_raw();
+    let service = if own == 0 { 65534 } else { own };
+    fs::create_dir(dir.join("new")).unwrap();
+    chown(dir.join("new"), Some(service), None).unwrap();
+    let printed = run(
+        dir,
+        "sq restore bucket --data-dir new --set remote.url=other",
+    )
+    .unwrap();
+    assert_eq!(printed.contains("as user 65534"), own == 0, "{printed}");
+    let mut paths = vec![dir.join("new"), dir.join("other")];
+    while let Some(path) = paths.pop() {
+        assert_eq!(
+            path.metadata().unwrap().uid(),
+            service,
+            "{}",
+            path.display()
+        );
+        paths.extend(
+            path.read_dir()
+                .into_iter()
+                .flatten()
+                .map(|entry| entry.unwrap().path()),
+        );
+    }
+}
+
+#[test]
 fn flags_of_different_restores_are_not_mixed() {
     let dir = TempDir::new().unwrap();
     for (flags, reason) in [

@@ -3,7 +3,7 @@
 mod buckets;
 mod next_steps;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
 
@@ -16,12 +16,13 @@ use rand::rngs::{StdRng, SysRng};
 use sq_cli::Broker;
 use sq_cli::output::{Format, FormatFlag};
 use sq_cli::restore::{self as client, ProgressNotes};
-use sq_config::Loader;
+use sq_config::{BucketUrl, Loader};
 use sq_protocol::batch::decoding::Decoding;
 use sq_protocol::restore::{PointFilter, PointQuery, Progress, TopicRestore};
 use sq_sim::{Clock, OsFileSystem, SystemClock};
 use sq_storage::journal::Journal;
 
+use super::owner::Target;
 use super::serve::load_settings;
 use crate::tiering::restore::{Points, Restore, Source, choose_cluster};
 use buckets::Buckets;
@@ -181,7 +182,8 @@ impl RestoreArgs {
             &loader.settings.config.data_dir,
             StdRng::try_from_rng(&mut SysRng)?,
         );
-        let restored = Box::pin(restore.run_from(source, path, rng, &report)).await?;
+        let give_back = give_back(path, loader.settings.remote.url.as_ref());
+        let restored = Box::pin(restore.run_from(source, path, rng, &report, &give_back)).await?;
         client::warn(
             &restored.damaged_manifests,
             restored.manifest,
@@ -203,5 +205,20 @@ impl RestoreArgs {
         let fields = json.as_object_mut().context("the result is no object")?;
         fields.insert("next_command".into(), next.start_command().into());
         Ok(format!("{json}\n"))
+    }
+}
+
+/// Notes who owns the directories. The result gives that user what root has since written for a new cluster.
+fn give_back(data_dir: &Path, url: Option<&BucketUrl>) -> impl Fn(&str) + Sync + use<> {
+    let data = Target::survey(data_dir);
+    let bucket = match url {
+        Some(BucketUrl::Directory(path)) => Some(Target::survey(path)),
+        _ => None,
+    };
+    move |cluster_id| {
+        if let Some(bucket) = &bucket {
+            bucket.give_back_folder(cluster_id, &data);
+        }
+        data.give_back();
     }
 }

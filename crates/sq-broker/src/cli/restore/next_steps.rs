@@ -6,6 +6,7 @@ use sq_cli::output::{Cell, Format, note};
 use sq_config::{ClientAuth, Cloud, ListenerConfig, Loader, Secret, variable_name};
 
 use super::buckets::absolute;
+use crate::cli::owner::Target;
 use crate::tiering::restore::Restored;
 
 /// The keys that the commands give by their resolved values.
@@ -93,7 +94,14 @@ impl<'a> NextSteps<'a> {
             Some(cloud) => format!(", with the same {}* variables", cloud.variables()),
             None => String::new(),
         };
-        lines.push(format!("Start the broker{variables}:"));
+        // Root would leave files that the owner cannot write.
+        let owner = Target::survey(&self.loader.settings.config.data_dir).other_user();
+        let user = owner
+            .map(|user| format!(" as user {user}, who owns the directory, or through its service"));
+        lines.push(format!(
+            "Start the broker{}{variables}:",
+            user.unwrap_or_default()
+        ));
         lines.push(format!("  {}", self.start_command()));
         lines.extend(
             self.secrets

@@ -100,15 +100,17 @@ impl<F: FileSystem> Restore<F> {
             bucket: Arc::clone(&self.bucket),
             before_ms: None,
         };
-        Box::pin(self.run_from(source, path, rng, report)).await
+        Box::pin(self.run_from(source, path, rng, report, &|_| {})).await
     }
 
+    /// `finishing` gets the new cluster's id once all is written, while a repeat would still resume the restore.
     pub(crate) async fn run_from(
         &self,
         Source { bucket, before_ms }: Source,
         path: &Path,
         mut rng: StdRng,
         report: Report<'_>,
+        finishing: &(dyn Fn(&str) + Sync),
     ) -> Result<Restored> {
         let (source_cluster_id, remote) =
             choose_cluster(&bucket, self.cluster_id.as_deref(), &self.clock).await?;
@@ -167,6 +169,7 @@ impl<F: FileSystem> Restore<F> {
             .collect();
         restored.missing_objects = keys.into_iter().collect();
         Box::pin(writer.write_logs()).await?;
+        finishing(&restored.cluster_id);
         restoring::finish(&*self.fs, path).await?;
         Ok(restored)
     }

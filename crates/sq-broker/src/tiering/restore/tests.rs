@@ -278,9 +278,15 @@ async fn the_source_is_only_read_if_the_new_cluster_has_another_bucket() {
         before_ms: None,
     };
     let restore = restore_to(&disk, new.clone());
-    Box::pin(restore.run_from(source, DIR.as_ref(), StdRng::seed_from_u64(99), &|_, _| {}))
-        .await
-        .unwrap();
+    Box::pin(restore.run_from(
+        source,
+        DIR.as_ref(),
+        StdRng::seed_from_u64(99),
+        &|_, _| {},
+        &|_| {},
+    ))
+    .await
+    .unwrap();
     assert_eq!(served(&disk, &new, KEEP_ALL).await, all_but(&[]));
     assert!(old.with_objects(|all| *all == before));
 }
