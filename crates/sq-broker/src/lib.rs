@@ -36,6 +36,7 @@ pub mod partition;
 pub mod protocol;
 mod quota;
 mod rack;
+mod retrying_fs;
 mod rollout;
 pub mod security;
 pub mod server;

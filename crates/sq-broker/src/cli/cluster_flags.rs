@@ -15,6 +15,8 @@ use sq_storage::WalConfig;
 use sq_storage::journal::{JournalConfig, replay};
 use tokio::sync::watch;
 
+use crate::retrying_fs::retrying;
+
 #[derive(Clone, Debug, Args)]
 #[command(next_help_heading = "Cluster")]
 pub(super) struct ClusterFlags {
@@ -91,7 +93,7 @@ fn exit_with_parent() {
 /// Whether start-up may wait for other brokers, so that a signal must be able to interrupt it.
 pub(super) async fn waits_for_peers(settings: &Settings) -> bool {
     settings.cluster.requires_cluster()
-        || is_member(&OsFileSystem::inline(), &settings.config.data_dir)
+        || is_member(&retrying(OsFileSystem::inline()), &settings.config.data_dir)
             .await
             .unwrap_or(false)
 }

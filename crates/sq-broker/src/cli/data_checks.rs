@@ -12,12 +12,13 @@ use sq_sim::{Clock, FileSystem, OsFileSystem, task};
 use sq_storage::journal::JOURNAL_DIR;
 
 use crate::broker::StartError;
+use crate::retrying_fs::retrying;
 
 const MARKER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Refuses a directory that has another one inside. Serving the old records would reuse offsets.
 pub(super) async fn before_start(dir: &Path) -> Result<(), StartError> {
-    let fs = OsFileSystem::inline();
+    let fs = retrying(OsFileSystem::inline());
     if let Some(inner) = copies::nested(&fs, dir).await.first() {
         let problem = if copies::is_data_dir(&fs, dir).await {
             NESTED

@@ -13,6 +13,7 @@ use tokio::sync::watch;
 use super::ServeError;
 use crate::cluster::sockets::explain_bind;
 use crate::http::HttpServer;
+use crate::retrying_fs::retrying;
 
 /// Precedes the URL on standard output, where `sq dev` reads it.
 pub(super) const GREETING: &str = "console and metrics at ";
@@ -43,7 +44,7 @@ impl HttpFlags {
                 socket => socket?,
             };
             let tls = if settings.http.tls {
-                let fs = Arc::new(OsFileSystem::blocking_pool());
+                let fs = Arc::new(retrying(OsFileSystem::blocking_pool()));
                 let usage = Usage::http(&settings.listeners);
                 Some(Acceptor::start(&settings.listeners.tls, usage, fs, clock.clone()).await?)
             } else {

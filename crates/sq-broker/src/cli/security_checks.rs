@@ -17,6 +17,7 @@ use tokio::net::lookup_host;
 
 use super::cluster_flags::waits_for_peers;
 use crate::cluster::membership::{peer_host, read_secrets};
+use crate::retrying_fs::retrying;
 
 /// Refuses an unsafe cluster member, and warns about settings that protect less than they seem to.
 pub(super) async fn before_start(settings: &Settings) -> Result<(), ConfigError> {
@@ -94,13 +95,13 @@ pub(super) async fn dry_run(settings: &Settings, check: Check) -> Result<()> {
     check_certificates(settings, check).await?;
     check.unless_starting(check_peer_settings(settings).await)?;
     if let Some(path) = &settings.security.bootstrap_password_file {
-        let password = read_password(&OsFileSystem::inline(), path).await;
+        let password = read_password(&retrying(OsFileSystem::inline()), path).await;
         password.map_err(|error| file_error(path, &error))?;
     }
     check_bucket(settings, check).await?;
     let oauth = &settings.security.oauth;
     if check == Check::Full && oauth.issuer.is_some() {
-        let fs = Arc::new(OsFileSystem::inline());
+        let fs = Arc::new(retrying(OsFileSystem::inline()));
         let keys = check_keys(oauth, fs, Arc::new(SystemClock)).await;
         keys.map_err(|error| anyhow!("the OAuth issuer's keys: {error}"))?;
     }
@@ -117,7 +118,7 @@ fn file_error(path: &Path, error: &io::Error) -> anyhow::Error {
 }
 
 async fn check_peer_settings(settings: &Settings) -> Result<()> {
-    let (fs, cluster) = (OsFileSystem::inline(), &settings.cluster);
+    let (fs, cluster) = (retrying(OsFileSystem::inline()), &settings.cluster);
     if cluster.tls.is_set() {
         let first = settings.listeners.iter().next();
         let client = first.map_or_else(|| settings.config.advertised(0), |l| l.advertised);
@@ -140,7 +141,7 @@ async fn check_certificates(settings: &Settings, check: Check) -> Result<()> {
     let secured = listeners.iter().filter(|l| l.protocol.uses_tls());
     let mut usages: Vec<_> = secured.map(|l| Usage::listener(&l, listeners)).collect();
     usages.extend(settings.http.tls.then(|| Usage::http(listeners)));
-    let (fs, now_ms) = (OsFileSystem::inline(), SystemClock.wall_ms());
+    let (fs, now_ms) = (retrying(OsFileSystem::inline()), SystemClock.wall_ms());
     match check_files(&fs, &listeners.tls, &usages, now_ms).await {
         Ok(flaws) => check.unless_starting(refuse_flaws(flaws)),
         // A broker reads only the files that it uses.

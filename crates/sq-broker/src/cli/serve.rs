@@ -16,6 +16,7 @@ use sq_partition::data_dir::DataDirError;
 use sq_partition::local::inline_flush::InlineFlushPolicy;
 use sq_sim::{Clock, DescriptorCache, OsFileSystem, SystemClock, task};
 use sq_storage::log::{AppendThreads, Executor};
+use sq_util::read_retry;
 use tokio::runtime::Handle;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::{oneshot, watch};
@@ -30,7 +31,10 @@ use crate::disk_monitor::DiskMonitor;
 use crate::dynamic::DynamicSettings;
 use crate::http::Inspector;
 use crate::metrics::{DiskMetrics, MeteredFileSystem};
+use crate::retrying_fs::ReadRetries;
 use crate::server::Server;
+
+const DISK_ERRORS: &str = "the disk returned errors during the start, and they may pass; start the broker again. If the error below stays, read \"Disk errors at a start\" in sq/docs/recovery.md";
 
 /// The largest settings file that is read, in bytes.
 const MAX_CONFIG_BYTES: usize = 1 << 20;
@@ -163,7 +167,8 @@ impl ServeArgs {
         // Installed before anything is opened, so that a signal during a long recovery also stops the broker cleanly.
         let mut stop =
             stop_signal(Arc::clone(log), may_take_hangups()).map_err(ServeError::Signals)?;
-        let fs = Arc::new(OsFileSystem::blocking_pool());
+        let retries = ReadRetries::new(Arc::new(SystemClock));
+        let fs = Arc::new(retries.wrap(OsFileSystem::blocking_pool()));
         // The listeners start first, and their tasks count as the broker's.
         let clock = task::supervised(Arc::new(SystemClock));
         let (mut server, advertised) = Server::bind_all(&mut settings, fs, Arc::clone(&clock))
@@ -180,7 +185,7 @@ impl ServeArgs {
             } else {
                 disk
             };
-            Arc::new(MeteredFileSystem::new(disk, Arc::clone(&disk_metrics)))
+            Arc::new(retries.wrap(MeteredFileSystem::new(disk, Arc::clone(&disk_metrics))))
         };
         let http = self.http.start(&settings, &clock, stop.clone()).await?;
         let rng = StdRng::try_from_rng(&mut SysRng)
@@ -212,13 +217,12 @@ impl ServeArgs {
             Some(never) = Box::pin(answering) => match never {},
             _ = stop.wait_for(|stop| *stop), if may_wait => return Ok(()),
         };
+        retries.end();
         if let (Err(error), Some(dir)) = (&started, &rejoin) {
             cluster_flags::set_aside_if_decommissioned(error, dir).await;
         }
         if started.is_err() && disk_metrics.has_errors() {
-            tracing::error!(
-                "the disk returned errors during the start, and they may pass; start the broker again. If the error below stays, read \"Disk errors at a start\" in sq/docs/recovery.md"
-            );
+            tracing::error!("{DISK_ERRORS}");
         }
         let broker = started?;
         let _monitoring = monitor.start(&broker.clock).inspect_err(|error| {
@@ -388,12 +392,10 @@ fn read_text(path: &Path) -> io::Result<String> {
         ));
     }
     let mut bytes = Vec::new();
-    let file = std::fs::File::open(path)?;
-    if file
-        .take(MAX_CONFIG_BYTES as u64 + 1)
-        .read_to_end(&mut bytes)?
-        > MAX_CONFIG_BYTES
-    {
+    let mut file =
+        read_retry::blocking(|| std::fs::File::open(path))?.take(MAX_CONFIG_BYTES as u64 + 1);
+    read_retry::blocking(|| file.read_to_end(&mut bytes))?;
+    if bytes.len() > MAX_CONFIG_BYTES {
         let message = format!("larger than {MAX_CONFIG_BYTES} bytes");
         return Err(io::Error::new(io::ErrorKind::InvalidData, message));
     }

@@ -18,6 +18,7 @@ use sq_sim::{Clock, Instant, OsFileSystem, task};
 use tokio::sync::Semaphore;
 
 use super::offload::offload;
+use crate::retrying_fs::retrying;
 
 /// No search waits for the registry beyond this time from its start.
 const LOOKUP_TIME: Duration = Duration::from_secs(4);
@@ -68,13 +69,13 @@ pub(crate) async fn open_registry(
         key: settings.key_file.clone().map(Source::file),
         ..sq_schema::Settings::default()
     };
-    let registry = Registry::new(settings, &OsFileSystem::inline(), clock).await;
+    let registry = Registry::new(settings, &retrying(OsFileSystem::inline()), clock).await;
     registry.map_err(|error| error.to_string())
 }
 
 async fn read_secret(path: Option<PathBuf>) -> Result<Option<Secret>, String> {
     let Some(path) = path else { return Ok(None) };
-    match read_password(&OsFileSystem::inline(), &path).await {
+    match read_password(&retrying(OsFileSystem::inline()), &path).await {
         Ok(secret) => Ok(Some(secret)),
         Err(error) => Err(format!("{}: {error}", path.display())),
     }
