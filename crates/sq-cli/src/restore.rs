@@ -141,6 +141,9 @@ fn render(broker: &Broker, restored: &RestoredTopic, format: Format) -> Result<S
     broker.context().note(format_args!(
         "{name} has retention.ms=-1 and retention.bytes=-1, so its records stay until you change those with `sq topic alter`"
     ));
+    if let Some(denials) = &restored.denials {
+        note(crate::topic::undo::describe_denials(denials, true));
+    }
     if format == Format::Json {
         return Ok(format!("{}\n", serde_json::to_string(restored)?));
     }

@@ -3,14 +3,14 @@
 use std::collections::BTreeSet;
 use std::process::ExitCode;
 
-use anyhow::{Result, ensure};
+use anyhow::{Result, anyhow, ensure};
 use clap::Args;
-use sq_protocol::undo::{Held, UndoRequest, undo_command};
+use sq_protocol::undo::{Held, UndoRequest, Undone, undo_command};
 
 use crate::admin::call_admin;
 use crate::cluster_client::{Broker, ClusterClient, Route};
 use crate::output::{FormatFlag, Table, note};
-use crate::{group, topic};
+use crate::topic;
 
 /// Arguments of `sq undo`.
 #[derive(Clone, Debug, Args)]
@@ -70,25 +70,24 @@ impl UndoSinceArgs {
         // First, because a broker that is too old for it would also ignore the time of the other requests.
         let groups = self.deleted_groups(client).await?;
         for held in first_deleted(self.recent(client).await?) {
-            rows.push((
-                "topic",
-                held.topic.clone(),
-                self.restore(client, &held).await,
-            ));
+            self.restore(client, &held, rows).await;
         }
         // Records that were deleted before their topic are listed only now.
         let mut seen = BTreeSet::new();
         for held in self.recent(client).await? {
             if !held.is_deleted && !held.is_routine && seen.insert(held.id.clone()) {
-                rows.push((
-                    "records",
-                    held.topic.clone(),
-                    self.restore(client, &held).await,
-                ));
+                self.restore(client, &held, rows).await;
             }
         }
         for id in groups {
-            let undone = group::undo::undo(client, &id, Some(self.since), !self.yes).await;
+            let command = undo_command::Group {
+                group: id.clone(),
+                change: None,
+                since_ms: Some(self.since),
+                only_deletions: true,
+                dry_run: !self.yes,
+            };
+            let undone = call_admin(client, Route::Coordinator(&id), &command).await;
             rows.push((
                 "group",
                 id,
@@ -115,7 +114,7 @@ impl UndoSinceArgs {
         Ok(all)
     }
 
-    async fn restore(&self, client: &mut ClusterClient, held: &Held) -> Result<String> {
+    async fn restore(&self, client: &mut ClusterClient, held: &Held, rows: &mut Vec<Row>) {
         let request = UndoRequest {
             topic: held.topic.clone(),
             id: Some(held.id.clone()),
@@ -124,17 +123,39 @@ impl UndoSinceArgs {
             dry_run: !self.yes,
             ..UndoRequest::default()
         };
-        let undone = topic::undo::restore(client, request).await?;
+        let (name, kind) = (
+            &held.topic,
+            if held.is_deleted { "topic" } else { "records" },
+        );
+        let undone = match topic::undo::restore(client, request).await {
+            Ok(undone) => undone,
+            Err(error) => return rows.push((kind, name.clone(), Err(error))),
+        };
+        if !undone.partitions.is_empty() {
+            rows.push((kind, name.clone(), Ok(self.summary(&undone))));
+        }
+        for (partition, offsets) in undone.in_doubt {
+            let (first, last) = (offsets.start, offsets.end - 1);
+            let flags = format!(" --partition {partition} --from-offset {first}");
+            let command = topic::undo::command(&self.broker, name, &flags);
+            let error = anyhow!(
+                "offsets {first} to {last} of partition {partition} stay deleted, because some of them may have been \
+                 deleted before that time; `{command}` brings them all back"
+            );
+            rows.push((kind, name.clone(), Err(error)));
+        }
+    }
+
+    fn summary(&self, undone: &Undone) -> String {
         let offsets: u64 = undone.partitions.iter().filter_map(|p| p.offsets).sum();
         let mut parts = vec![format!("{offsets} offsets")];
-        parts.extend(
-            undone
-                .newcomer
-                .map(|name| format!("the topic that had the name is {name}")),
-        );
+        let newcomer = undone.newcomer.iter();
+        parts.extend(newcomer.map(|name| format!("the topic that had the name is {name}")));
+        let denials = undone.denials.iter();
+        parts.extend(denials.map(|denials| topic::undo::describe_denials(denials, self.yes)));
         let lifted = undone.lifted.iter();
         parts.extend(lifted.map(|l| format!("{} is -1 instead of {}", l.setting, l.old_value)));
-        Ok(parts.join("; "))
+        parts.join("; ")
     }
 }
 

@@ -17,7 +17,7 @@ use sq_config::HostPort;
 use sq_sim::Instant;
 
 use crate::bootstrap::{Config, ConfigSource, connect_to_any};
-use crate::codec::{Call, TypedCall};
+use crate::codec::{Api, Call, TypedCall};
 use crate::connection::Connection;
 use crate::error::{
     ClientError, TopicError, accepted, default_address, first, is_transient, refused,
@@ -112,6 +112,14 @@ impl ClusterClient {
     /// The highest version of a request that a connected broker supports.
     pub fn highest<R: Request>(&self) -> Option<i16> {
         self.connections.values().next()?.highest::<R>()
+    }
+
+    /// Whether a connected broker is known not to list an API of sq's own, as other servers and old releases do not.
+    pub async fn lacks_own<R: Request>(&mut self) -> bool {
+        let Some(connection) = self.connections.values_mut().next() else {
+            return false;
+        };
+        connection.prepare(Api::of::<R>()).await.is_ok() && connection.highest::<R>() <= Some(0)
     }
 
     /// Sends a request in at most `version`. Until the timeout, it is rerouted and resent while

@@ -85,7 +85,7 @@ impl Connection {
     }
 
     /// Renews the session if that is due, and learns the versions of an API that is sq's own.
-    fn prepare(&mut self, api: Api) -> BoxFuture<'_, Result<(), ClientError>> {
+    pub(crate) fn prepare(&mut self, api: Api) -> BoxFuture<'_, Result<(), ClientError>> {
         Box::pin(async move {
             self.renew_session().await?;
             if api.key < FIRST_PRIVATE_KEY || self.versions.contains_key(&api.key) {

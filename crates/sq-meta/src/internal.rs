@@ -13,6 +13,7 @@ pub use crate::state::change::{
 };
 pub use crate::state::claims::{Claim, Claims};
 pub use crate::state::defaults::{PAUSES_DELETIONS, amount_kept};
+pub use crate::state::deletion_times::DeletionTimes;
 pub use crate::state::feed::Changes;
 pub use crate::state::holds::{Cause, Hidden, Hold};
 pub use crate::state::levels::{AUTOMATIC_LEVEL, Feature, RELEASED_LEVEL, release_at};

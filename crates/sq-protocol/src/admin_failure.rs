@@ -21,6 +21,8 @@ pub enum Kind {
     TooFewBrokers,
     /// A promotion has found differences, which the operator may accept.
     CopyDiffers,
+    /// The operator must choose which of a group's changes to undo.
+    NeedsChoice,
     /// Also any kind of a newer broker.
     #[serde(other)]
     Other,

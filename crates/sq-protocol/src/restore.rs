@@ -96,6 +96,8 @@ pub struct RestoredTopic {
     pub damaged_manifests: Vec<u64>,
     pub partitions: Vec<PartitionOffsets>,
     pub lost: Vec<Loss>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub denials: Option<crate::undo::CopiedDenials>,
 }
 
 /// Offsets that a damaged or missing object held.

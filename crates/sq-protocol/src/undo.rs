@@ -13,8 +13,21 @@ crate::admin_command::commands! {
         /// Returns the size of the topic's largest partition with held records that this broker leads.
         Measure { topic: String } => u64, AlterCluster, Small;
         Restore(request: crate::undo::UndoRequest) => Undone, AlterCluster, Small;
-        /// Brings back a group's earlier offsets: from `since_ms` on, or else those of the last deletion or reset.
-        Group { group: String, since_ms: Option<u64>, dry_run: bool } => Vec<UndoneOffset>, AlterCluster, Small;
+        /// Brings back a group's offsets from before `change`, from before `since_ms`, or else from before the last deletion or reset.
+        Group {
+            group: String,
+            #[serde(default)]
+            change: Option<u64>,
+            since_ms: Option<u64>,
+            /// Whether the resets from `since_ms` on stay.
+            #[serde(default)]
+            only_deletions: bool,
+            dry_run: bool,
+        } => Vec<UndoneOffset>, AlterCluster, Small;
+        /// Lists the changes to a group's offsets that can be taken back, oldest first.
+        GroupChanges { group: String } => Vec<GroupChange>, AlterCluster, Large;
+        /// Tells whether a deletion in a topic, or else of a group's offsets, could be undone.
+        Protection { topic: Option<String> } => Protection, topic.as_deref().map_or(Nothing, DescribeTopic), Small;
         /// Lists this broker's groups whose offsets were deleted from `since_ms` on.
         DeletedGroups { since_ms: u64 } => Vec<String>, AlterCluster, Small;
         /// Releases what is held under a name.
@@ -100,6 +113,19 @@ pub struct Undone {
     /// After a swap, the name of the topic that had the requested one.
     #[serde(default)]
     pub newcomer: Option<String>,
+    #[serde(default)]
+    pub denials: Vec<CopiedDenials>,
+    /// By partition, the offsets that stay hidden because some of them may have been deleted before `since_ms`.
+    #[serde(default)]
+    pub in_doubt: Vec<(u32, std::ops::Range<u64>)>,
+}
+
+/// The ACLs that deny access to a topic, and that its records keep under another name.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CopiedDenials {
+    pub from: String,
+    pub to: String,
+    pub count: usize,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -111,6 +137,66 @@ pub struct UndoneOffset {
     pub earlier: Option<i64>,
     /// When the earlier offset was replaced.
     pub time_ms: u64,
+}
+
+/// The tagged field of `OffsetCommit` in which sq's commands say why they commit. Other servers ignore it.
+pub const PURPOSE_TAG: i32 = 29_553;
+/// Its values.
+pub const PURPOSE_RESET: &[u8] = &[1];
+pub const PURPOSE_READ: &[u8] = &[2];
+
+/// What has replaced a group's offsets, from the least to the most likely mistake. A member's commit is none of these.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Cause {
+    /// `sq consume` has begun to commit.
+    Read,
+    /// A commit has gone on from its connection's last one.
+    Step,
+    /// Any other commit, to no lower offsets.
+    Advance,
+    /// Any other commit, to a lower offset.
+    Rewind,
+    /// A commit has replaced a member's.
+    Takeover,
+    /// A tool that is known as one has set them.
+    Reset,
+    Deletion,
+    Undo,
+}
+
+impl Cause {
+    /// Whether it is a reset, a deletion or an undo. A takeover nearly always is a reset.
+    pub fn is_certain(self) -> bool {
+        self >= Self::Takeover
+    }
+}
+
+/// One request that has replaced offsets of a group.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GroupChange {
+    pub id: u64,
+    pub cause: Cause,
+    pub time_ms: u64,
+    pub offsets: Vec<ChangedOffset>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ChangedOffset {
+    /// `None` while the topic is deleted.
+    pub topic: Option<String>,
+    pub partition: i32,
+    pub old: Option<i64>,
+    pub new: Option<i64>,
+}
+
+/// What an undo could do about a deletion that is made now.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Protection {
+    /// Why the deletion would be final, at once or within seconds.
+    pub lacking: Option<String>,
+    /// Whether the topic's first compaction waits for the undo window, or would if it became compacted.
+    pub delays_compaction: bool,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

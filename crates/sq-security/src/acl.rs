@@ -11,6 +11,8 @@ use sq_meta::{AccessControl, Acl};
 pub const CLUSTER_NAME: &str = "kafka-cluster";
 /// Matches every resource name or host.
 pub const WILDCARD: &str = "*";
+/// Limit on the ACLs of a cluster, and on its credentials.
+pub const MAX_ENTRIES: usize = 200_000;
 const ANY_PRINCIPAL: &str = "User:*";
 
 /// Kafka's codes for pattern and permission types. `ANY` and `MATCH` occur only in filters.
@@ -239,7 +241,7 @@ fn applies(acl: &Acl, host: IpAddr, operation: Operation, resource_type: Resourc
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use clap::ValueEnum;
     use sq_meta::AccessChange;
 
@@ -248,7 +250,7 @@ mod tests {
     const HOST: IpAddr = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);
 
     /// Parses topic ACLs such as `allow u read name..`, with an optional host. `..` marks a prefix.
-    fn policy(acls: &str) -> Policy {
+    pub(crate) fn policy(acls: &str) -> Policy {
         let mut access = AccessControl::default();
         for acl in acls.split_terminator("; ") {
             let words: Vec<_> = acl.split(' ').chain([WILDCARD]).collect();

@@ -13,6 +13,7 @@ mod audit;
 pub mod http;
 pub mod lanes;
 pub mod oauth;
+pub mod rename;
 pub mod sasl;
 mod service;
 mod session;

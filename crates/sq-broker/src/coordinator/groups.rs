@@ -13,8 +13,8 @@ use kafka_protocol::messages::{
 use rand::rngs::StdRng;
 use sq_config::GroupConfig;
 use sq_coordinator::group::{
-    Catalog, CheckedPattern, Client, Context, Effects, Groups, MAX_ID_BYTES, MatchJob, Matches,
-    Record, Ticket,
+    Catalog, CheckedPattern, Client, Committer, Context, Effects, Groups, MAX_ID_BYTES, MatchJob,
+    Matches, Record, Ticket,
 };
 use sq_coordinator::pattern::PatternError;
 use sq_coordinator::share;
@@ -234,10 +234,13 @@ impl Shard<GroupMachine> {
         &mut self,
         version: i16,
         request: &OffsetCommitRequest,
+        committer: Committer,
         inline: Box<dyn InlineFlush>,
         reply: oneshot::Sender<OffsetCommitResponse>,
     ) {
-        if let Some(response) = self.transition(|groups, cx| groups.commit(cx, version, request)) {
+        let response =
+            self.transition(|groups, cx| groups.commit_by(cx, version, request, committer));
+        if let Some(response) = response {
             self.log.offer_inline(inline);
             self.respond(reply, response);
         }

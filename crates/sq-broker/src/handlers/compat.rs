@@ -65,6 +65,7 @@ pub async fn finish<F: FileSystem>(
         client_id: request.client_id.unwrap_or_default(),
         session: Arc::new(Session::anonymous(([0, 0, 0, 0], 0).into())),
         is_closed_loop: false,
+        continues_commits: false,
         meter: None,
         respond_now: caller.hurry.clone(),
         memory,

@@ -21,6 +21,8 @@ pub(crate) struct RequestContext {
     pub(crate) session: Arc<Session>,
     /// Whether the client waits for each response before its next request.
     pub(crate) is_closed_loop: bool,
+    /// Whether it is a commit without membership that goes on from the connection's last one.
+    pub(crate) continues_commits: bool,
     /// `None` for a request that did not come through a connection.
     pub(crate) meter: Option<Arc<Meter>>,
     /// Turns true when the client disconnects or the broker stops.

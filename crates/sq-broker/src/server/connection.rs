@@ -685,7 +685,9 @@ impl<F: FileSystem> Connection<F> {
         if let Some(cause) = Cause::of_request(&broker.topics, head.version, &request) {
             self.report_old_client(client_id.as_bytes(), head, cause);
         }
+        let continues_commits = self.commits.observe(&request, &*broker.clock);
         let context = RequestContext {
+            continues_commits,
             version: head.version,
             client_id,
             session: Arc::clone(&self.session),
@@ -696,7 +698,7 @@ impl<F: FileSystem> Connection<F> {
             memory,
             share_sessions: Arc::clone(&self.share_sessions),
         };
-        let audit = audit::begin(broker, &self.session, &self.commits, &request).await;
+        let audit = audit::begin(broker, &self.session, continues_commits, &request).await;
         let mut turn = None;
         let caller = || Caller {
             hurry: self.respond_now.subscribe(),

@@ -69,7 +69,7 @@ impl<F: FileSystem> Topics<F> {
     }
 
     /// A directory that another topic uses too cannot move.
-    pub(super) async fn may_hold(&self, topic: &Topic<F>) -> bool {
+    pub(crate) async fn may_hold(&self, topic: &Topic<F>) -> bool {
         topic.undo_window_ms > 0
             && self
                 .meta
@@ -88,7 +88,7 @@ impl<F: FileSystem> Topics<F> {
         Ok(())
     }
 
-    pub(super) fn has_notes(&self) -> bool {
+    pub(crate) fn has_notes(&self) -> bool {
         self.meta.feature_level() >= Feature::UndoNotes.level()
     }
 

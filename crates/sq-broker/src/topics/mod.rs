@@ -6,6 +6,7 @@
 mod alter;
 mod change;
 mod defaults;
+mod denials;
 mod factor;
 mod held;
 mod map;

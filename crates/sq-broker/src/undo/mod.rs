@@ -9,6 +9,7 @@
 
 mod plan;
 mod pressure;
+pub(crate) mod protection;
 pub(crate) mod purge;
 pub(crate) mod restore;
 mod task;

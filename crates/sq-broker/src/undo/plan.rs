@@ -69,15 +69,6 @@ pub(super) fn is_routine(hold: &Hold) -> bool {
     }
 }
 
-/// The start of the holds that end with a deletion from `since_ms` on.
-pub(super) fn hidden_since(hidden: &Hidden, since_ms: u64) -> u64 {
-    let earlier = hidden
-        .holds
-        .iter()
-        .take_while(|hold| hold.time_ms < since_ms);
-    earlier.last().map_or(0, |hold| hold.end)
-}
-
 /// Applies the size bound to a partition that stores `pieces`. Returns the offset below which to
 /// release, and the bytes that can be appended before the next check.
 ///

@@ -243,7 +243,13 @@ async fn restore_topic<F: FileSystem>(
         offsets: contents.map(|contents| contents.offsets),
         bytes: contents.map(|contents| contents.bytes),
     });
+    let displaced = newcomer.as_ref().map(|(_, new_name)| (&name, new_name));
+    let mut denials = Vec::new();
+    for (from, to) in [(&held.name, &name)].into_iter().chain(displaced) {
+        denials.extend(topics.carry_denials(from, to, request.dry_run).await?);
+    }
     let undone = Undone {
+        denials,
         topic: name.to_string(),
         was_deleted: true,
         partitions: partitions.collect(),
@@ -283,8 +289,13 @@ fn name_for<F: FileSystem>(
     let numbered = (2..100).map(|number| format!("{old}-new-{number}"));
     let names = [format!("{old}-new")].into_iter().chain(numbered);
     let mut names = names.filter_map(|name| TopicName::new(&name).ok());
-    let free = names.find(|name| topics.check_free(name).is_ok());
-    free.context("cannot choose a name for the new topic; give one with --swap=NAME")
+    let free = names.find(|name| topics.check_free(name).is_ok() && !topics.allows_more(old, name));
+    free.ok_or_else(|| {
+        let id = request.id.as_ref().map_or_else(String::new, |id| format!(" --id {id}"));
+        let command = format!("sq topic undo {old}{id} --swap NAME --yes");
+        let message = "cannot choose a name for the new topic that is valid, free, and open to no more users than its own";
+        Failure::other(message).suggest("give one with", command).into()
+    })
 }
 
 async fn restore_records<F: FileSystem>(
@@ -306,11 +317,13 @@ async fn restore_records<F: FileSystem>(
     let start_of = |hidden: &Hidden| {
         let since = request
             .since_ms
-            .map(|since_ms| plan::hidden_since(hidden, since_ms));
+            .map(|since_ms| hidden.deleted_around(since_ms).end);
         request.from_offset.max(since).unwrap_or(0)
     };
-    let (mut records, mut before) = (Vec::new(), BTreeMap::new());
+    let (mut records, mut before, mut in_doubt) = (Vec::new(), BTreeMap::new(), Vec::new());
     for (id, hidden) in meta.applied().undo().ranges_of(id) {
+        let around = request.since_ms.map(|ms| hidden.deleted_around(ms));
+        in_doubt.extend(around.filter(|o| !o.is_empty()).map(|o| (id.partition, o)));
         let holds = hidden.within(&(start_of(hidden)..u64::MAX));
         if !holds.is_empty()
             && (request.partitions.is_empty() || request.partitions.contains(&id.partition))
@@ -328,11 +341,11 @@ async fn restore_records<F: FileSystem>(
         }
     }
     ensure!(
-        !before.is_empty(),
+        !before.is_empty() || request.since_ms.is_some(),
         see_list(format!("none of these records of {name} are held"))
     );
     let (configs, lifted) = settings_for(topics, topic, &records);
-    if !request.dry_run {
+    if !request.dry_run && !before.is_empty() {
         let starts = before
             .iter()
             .map(|(partition, hidden)| (*partition, start_of(hidden)))
@@ -382,6 +395,7 @@ async fn restore_records<F: FileSystem>(
         topic: name.to_string(),
         partitions: partitions.collect(),
         lifted,
+        in_doubt,
         ..Undone::default()
     })
 }

@@ -45,7 +45,7 @@ proptest! {
     #[test]
     fn a_sudden_loss_stays_and_repeated_trims_keep_their_bound(live in 1..5000_u64, each in 1..300_u64, added in 0..6000_u64) {
         let peak = space(&pieces(0, live, each));
-        let hidden = Hidden { released: 0, holds: vec![hold(live, Cause::Request, peak, peak)] };
+        let hidden = Hidden { released: 0, holds: vec![hold(live, Cause::Request, peak, peak)], ..Hidden::default() };
         let (stored, now) = (pieces(0, live + added, each), space(&pieces(live, live + added, each)));
         for repeated_from in [None, Some(live)] {
             prop_assert_eq!(plan::size_bound(&hidden, &stored, repeated_from).0, 0);
@@ -63,7 +63,11 @@ proptest! {
 #[test]
 fn the_bound_applies_before_a_sudden_loss_and_to_a_sum_of_trims() {
     let cut = |holds| {
-        let hidden = Hidden { released: 0, holds };
+        let hidden = Hidden {
+            released: 0,
+            holds,
+            ..Hidden::default()
+        };
         plan::size_bound(&hidden, &pieces(0, 5000, 10), None).0
     };
     let routine = hold(100, EXPIRY, 100 * MIB, 1000 * MIB);
@@ -80,6 +84,7 @@ fn a_hold_lasts_its_whole_window_from_the_next_tick() {
     let mut hidden = Hidden {
         released: 5,
         holds: vec![hold(10, EXPIRY, 1, 1), hold(20, EXPIRY, 1, 1)],
+        ..Hidden::default()
     };
     hidden.holds[1].at_ms = None;
     let ended = [109, 110, u64::MAX].map(|now_ms| plan::ended_before(&hidden, now_ms, 100));
@@ -99,10 +104,12 @@ fn space_comes_from_routine_expiry_first_and_from_topics_last() {
     let trimmed = Hidden {
         released: 0,
         holds: vec![hold(1, Cause::Request, 1, 9), hold(2, EXPIRY, 1, 9)],
+        ..Hidden::default()
     };
     let steady = Hidden {
         released: 0,
         holds: vec![hold(3, EXPIRY, 1, 9), hold(4, EXPIRY, 8, 9)],
+        ..Hidden::default()
     };
     let topic = Victim {
         rank: Rank::Topic,

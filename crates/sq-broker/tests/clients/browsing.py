@@ -156,7 +156,7 @@ def test_records_of_transactions(sq: Path, directory: Path) -> None:
         client.commit_transaction(TIMEOUT)
         send(producer(broker.bootstrap), "prices", *({"key": "same", "value": str(n)} for n in range(3000)))
         compact = ("--config=cleanup.policy=compact", "--config=max.compaction.lag.ms=1")
-        run(sq, "topic", "alter", "prices", *compact, bootstrap)
+        run(sq, "topic", "alter", "prices", *compact, "--yes", bootstrap)
         wait_until(lambda: values(http.search(name="prices")) == ["2999", "open", "kept"], "the topic is compacted")
         assert values(http.search(name="prices", offset=0)) == ["kept", "open", "2999"]
         assert values(http.search(name="prices", offset=1000)) == ["2999"]

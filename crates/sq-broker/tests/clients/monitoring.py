@@ -268,7 +268,7 @@ def test_compaction(sq: Path, directory: Path) -> None:
         path.write_bytes(path.read_bytes().replace(value, value.upper()))
         broker.start()
         [http] = consoles(directory / "sq.out")
-        compact_now = ("--config=cleanup.policy=compact", "--config=undo.window.ms=0")
+        compact_now = ("--config=cleanup.policy=compact", "--config=undo.window.ms=0", "--yes")
         for topic in ("prices", "damaged"):
             run(sq, "topic", "alter", topic, *compact_now, "--bootstrap", broker.bootstrap)
         for name in ("passes_total", "failures_total", "read_bytes_total", "written_bytes_total", "backlog_bytes"):

@@ -412,7 +412,7 @@ def shared_bucket(scenario: Scenario) -> None:
     # A restored copy is a third cluster, which keeps its records when the source deletes them.
     scenario.restore(restored, error=("--cluster", *ids))
     scenario.restore(restored, f"--cluster={ids[0]}")
-    first.run("topic", "delete", "large")
+    first.run("topic", "delete", "large", "--yes")
     wait_until(lambda: not server.list_all(f"{ids[0]}/data/"), "the deleted topic's objects are collected")
     restored.add()
     check_records(restored, ledgers[0].logs("large"))

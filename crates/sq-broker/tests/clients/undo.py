@@ -349,7 +349,7 @@ def check_questions(scenario: Scenario, brokers: Brokers) -> None:
 
     for line, changed in (("topic alter asked --config=retention.ms=1h", "3600000"), ("topic delete asked", None)):
         for flag in ("", " --yes"):
-            brokers.create("asked", 1, "retention.ms=-1", "undo.window.ms=0")
+            brokers.create("asked", 1, "retention.ms=-1")
             if flag:
                 expect(QUESTION in ask(line + flag, "n"), False, f"whether {line}{flag} asks")
             else:
@@ -358,8 +358,13 @@ def check_questions(scenario: Scenario, brokers: Brokers) -> None:
                 expect_text(ask(line, "y"), QUESTION)
             expect(state(), changed, f"the retention after {line}{flag}")
             if changed:
-                said = scenario.sq(brokers, "topic delete asked").stderr
-                expect(said, "", "what a deletion without a window prints")
+                scenario.sq(brokers, "topic delete asked")
+            scenario.sq(brokers, "topic purge asked --yes")
+    brokers.create("asked", 1, "retention.ms=-1", "undo.window.ms=0")
+    for line in ("topic alter asked --config=retention.ms=1h", "topic delete asked", "config set undo.window_ms=0"):
+        ask(line, "y", error="repeat with --yes")
+        expect(state(), "-1", f"the retention after {line} was refused")
+    expect(scenario.sq(brokers, "topic delete asked --yes").stderr, "", "what a deletion without a window prints")
     expect(held(brokers), [], "what is held without a window")
 
 

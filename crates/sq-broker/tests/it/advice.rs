@@ -126,10 +126,10 @@ fn a_command_that_the_broker_suggests_has_the_address_and_the_login() {
 }
 
 #[test]
-fn every_change_that_shortens_the_undo_window_warns() {
+fn every_change_that_shortens_the_undo_window_needs_yes() {
     let dir = TempDir::new().unwrap();
     let broker = Process::run(&mut shell(&dir, "sq serve --listen 127.0.0.1:0"));
-    for (change, warns) in [
+    for (change, shortens) in [
         ("set undo.window_ms=3d", false),
         ("unset undo.window_ms", true),
         ("unset undo.window_ms", false),
@@ -139,8 +139,13 @@ fn every_change_that_shortens_the_undo_window_warns() {
         ("set undo.window_ms=1m", true),
         ("unset undo.window_ms", false),
     ] {
-        let said = run(&dir, &format!("sq config {change} -b {}", broker.address)).unwrap();
-        assert_eq!(said.contains("window falls"), warns, "{change}: {said}");
+        let line = format!("sq config {change} -b {}", broker.address);
+        let refusal = run(&dir, &line).err();
+        assert_eq!(refusal.is_some(), shortens, "{change}: {refusal:?}");
+        if let Some(refusal) = refusal {
+            assert!(refusal.contains("window falls"), "{change}: {refusal}");
+            run(&dir, &format!("{line} --yes")).unwrap();
+        }
     }
 }
 

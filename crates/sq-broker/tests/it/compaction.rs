@@ -26,7 +26,10 @@ async fn create(broker: &TestBroker, more: &[(&str, &str)]) -> Client {
 }
 
 async fn alter(broker: &TestBroker, setting: &'static str) {
-    let (address, line) = (broker.address, format!("topic alter t --config {setting}"));
+    let (address, line) = (
+        broker.address,
+        format!("topic alter t --yes --config {setting}"),
+    );
     let altered = tokio::task::spawn_blocking(move || commands::sq(address, &line, ""));
     altered.await.unwrap().unwrap();
 }
@@ -228,7 +231,7 @@ fn deletion_and_retention_trim_compacted_records() {
                 .any(is_archived)
         };
         assert!(has_files(), "the undo window holds the records");
-        alter(&broker, "undo.window.ms=0 --yes").await;
+        alter(&broker, "undo.window.ms=0").await;
         eventually("the files are deleted", async || !has_files()).await;
     });
 }

@@ -53,6 +53,7 @@ mod state_files;
 mod support;
 mod topics;
 mod transactions;
+mod undo_commands;
 mod upgrade;
 mod validation;
 mod wire;

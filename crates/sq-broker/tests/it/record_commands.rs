@@ -480,7 +480,7 @@ fn crossed_compaction_lags_get_a_warning() {
         let compact = "--config cleanup.policy=compact";
         sq.warns(&format!("topic create a {lags} {compact}"), "", crossed);
         sq.warns(&format!("topic create b {lags}"), "", "");
-        sq.warns(&format!("topic alter b {compact}"), "", crossed);
+        sq.warns(&format!("topic alter b {compact} --yes"), "", crossed);
         sq.warns("topic alter b --config min.compaction.lag.ms=1s", "", "");
         sq.warns(
             "topic alter a --delete-config max.compaction.lag.ms",

@@ -346,14 +346,14 @@ fn a_new_broker_takes_new_segments_and_deletion_frees_every_disk() {
 
         let mut written = cluster.segments();
         written.retain(|segment| segment["state"] == "sealed");
-        cluster.sq("topic alter t --config retention.ms=1");
+        cluster.sq("topic alter t --config retention.ms=1 --yes");
         eventually("retention", async || {
             (1..=4).all(|id| written.iter().all(|s| cluster.file(id, s).is_none()))
         })
         .await;
         assert_eq!(cluster.offset(-2).await.0, i64::from(end));
         cluster.write(end..end + 2).await;
-        cluster.sq("topic delete t");
+        cluster.sq("topic delete t --yes");
         eventually("deletion", async || {
             (1..=4).all(|id| cluster.replicas(id).is_empty())
         })

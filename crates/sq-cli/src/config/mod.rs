@@ -62,7 +62,7 @@ pub enum SettingsCommand {
 
 #[derive(Clone, Debug, Args)]
 pub struct Change {
-    /// Shorten a retention without asking.
+    /// Go ahead if this shortens a retention or the undo window.
     #[arg(short, long)]
     yes: bool,
     #[command(flatten)]
@@ -81,7 +81,7 @@ pub struct Target {
     connection: Broker,
 }
 
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq)]
 enum Scope {
     Cluster,
     Broker(i32),
@@ -235,8 +235,8 @@ impl Change {
         let scope = self.target.scope();
         scope.alter(client, edits, true).await?;
         if !self.yes {
-            retention::confirm(client, &scope, edits).await?;
-            retention::confirm_window(client, &scope, edits).await?;
+            retention::check_limits(client, &scope, edits).await?;
+            retention::check_window(client, &scope, edits).await?;
         }
         // A user may be allowed to alter settings but not to describe them.
         let _ = warn_of_no_effect(client, &scope, edits).await;

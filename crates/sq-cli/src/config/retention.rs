@@ -1,9 +1,9 @@
-//! Shows what a shorter default retention would delete, and asks before it is set.
+//! Stops before a default retention or the undo window gets shorter, and shows what that would delete.
 
 use std::collections::BTreeMap;
-use std::io::{self, IsTerminal};
+use std::fmt::Display;
 
-use anyhow::{Result, anyhow, ensure};
+use anyhow::{Result, anyhow};
 use kafka_protocol::messages::describe_configs_request::DescribeConfigsResource;
 use kafka_protocol::messages::describe_configs_response::DescribeConfigsResourceResult as Setting;
 use kafka_protocol::messages::metadata_response::MetadataResponsePartition as Partition;
@@ -13,12 +13,14 @@ use sq_sim::{Clock, SystemClock};
 
 use super::{BROKER, Edit, Scope, scopes_of};
 use crate::cluster_client::{ClusterClient, Route, check, text};
+use crate::confirm::{needs_yes, shorter_window};
 use crate::group::survey;
 use crate::output::{Cell, Format, Table, note};
 use crate::topic::{EARLIEST, LATEST, SET_FOR_TOPIC, TOPIC};
 
 /// The topic settings whose defaults are watched.
 const LIMITS: [&str; 2] = ["retention.ms", "retention.bytes"];
+const WINDOW: &str = "undo.window_ms";
 const UNLIMITED: &str = "-1";
 const TOPICS_PER_REQUEST: usize = 200;
 
@@ -27,15 +29,16 @@ type Limits = [Option<u64>; 2];
 type PartitionId = (String, i32);
 type ByPartition = BTreeMap<PartitionId, i64>;
 
-/// Returns an error unless the change shortens no retention, or the user agrees.
-pub(super) async fn confirm(
+fn unchecked(error: impl Display) -> anyhow::Error {
+    needs_yes(format!("cannot tell what this would delete: {error}"))
+}
+
+/// Fails if the change shortens a retention.
+pub(super) async fn check_limits(
     client: &mut ClusterClient,
     scope: &Scope,
     edits: &[Edit],
 ) -> Result<()> {
-    let unchecked = |error| {
-        anyhow!("cannot tell what this would delete: {error}; to go ahead, repeat with --yes")
-    };
     let limits = lowered(client, scope, edits).await.map_err(unchecked)?;
     if limits == [None; 2] {
         return Ok(());
@@ -48,45 +51,48 @@ pub(super) async fn confirm(
     if !matches!(scope, Scope::Cluster) {
         note("in a cluster, that happens only once no other broker keeps more");
     }
-    ensure!(
-        io::stdin().is_terminal(),
-        "nothing was changed; repeat with --yes"
-    );
-    crate::confirm::ask(client, "Shorten the default retention").await
+    Err(anyhow!("nothing was changed; repeat with --yes"))
 }
 
-/// Warns of a shorter undo window, and asks on a terminal.
-pub(super) async fn confirm_window(
+/// Fails if the change shortens the undo window.
+pub(super) async fn check_window(
     client: &mut ClusterClient,
     scope: &Scope,
     edits: &[Edit],
 ) -> Result<()> {
-    const KEY: &str = "undo.window_ms";
-    let is_it = |name: &str| dynamic::find(name) == Some(KEY);
-    let Some((_, value)) = edits.iter().find(|(name, _)| is_it(name)) else {
+    let Some((_, value)) = edits.iter().find(|(name, _)| is_window(name)) else {
         return Ok(());
     };
-    let number = |text| Settings::default().set_dynamic(KEY, text);
+    let number = |text| Settings::default().set_dynamic(WINDOW, text);
     let value = value.as_deref().map(number).transpose()?;
-    // The longest window of any broker applies on all of them.
-    let mut longest: [Option<u64>; 2] = [None; 2];
-    for (id, _) in client.every_broker().await? {
-        // A user may be allowed to alter settings but not to describe them.
-        let settings = Scope::Broker(id).describe(client).await.unwrap_or_default();
-        let Some(setting) = settings.iter().find(|setting| is_it(&setting.name)) else {
-            continue;
-        };
+    // The longest window of any broker applies on all of them, even while that one is down.
+    let mut longest_ms = [0; 2];
+    for broker in scopes_of(client, vec![BROKER]).await.map_err(unchecked)? {
+        let setting = window_of(client, &broker).await.map_err(unchecked)?;
         let before = setting.value.as_deref();
         let after = match scope {
-            Scope::Broker(changed) if *changed != id => before,
-            _ => value_after(setting, scope.source(), value.as_deref()),
+            Scope::Broker(_) if *scope != broker => before,
+            _ => value_after(&setting, scope.source(), value.as_deref()),
         };
-        for (longest, text) in longest.iter_mut().zip([before, after]) {
-            *longest = (*longest).max(text.and_then(|text| text.parse().ok()));
+        for (longest_ms, text) in longest_ms.iter_mut().zip([before, after]) {
+            *longest_ms = text
+                .and_then(|ms| ms.parse().ok())
+                .unwrap_or(0)
+                .max(*longest_ms);
         }
     }
-    let [old, new] = longest.map(|ms| ms.map(|ms| ms.to_string()));
-    crate::confirm::shorter_window(client, [old.as_deref(), new.as_deref()], false).await
+    let [old_ms, new_ms] = longest_ms;
+    shorter_window(old_ms, new_ms).map_or(Ok(()), |reason| Err(needs_yes(reason)))
+}
+
+fn is_window(name: &str) -> bool {
+    dynamic::find(name) == Some(WINDOW)
+}
+
+async fn window_of(client: &mut ClusterClient, broker: &Scope) -> Result<Setting> {
+    let mut settings = broker.describe(client).await?.into_iter();
+    let found = settings.find(|setting| is_window(&setting.name));
+    found.ok_or_else(|| anyhow!("{broker} does not report {WINDOW}"))
 }
 
 /// The lowest new limits of the brokers whose limits fall. Any broker may come to lead a partition.

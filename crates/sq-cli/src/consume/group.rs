@@ -18,6 +18,7 @@ use kafka_protocol::messages::{
     DescribeGroupsResponse, OffsetCommitRequest, OffsetCommitResponse, OffsetFetchRequest,
     OffsetFetchResponse,
 };
+use sq_protocol::undo::{PURPOSE_READ, PURPOSE_TAG};
 
 use super::Partition;
 use crate::cluster_client::{ClusterClient, Route, check, text, topic_name};
@@ -126,7 +127,8 @@ impl<'a> Group<'a> {
         }
         let request = OffsetCommitRequest::default()
             .with_group_id(text(self.id).into())
-            .with_topics(topics);
+            .with_topics(topics)
+            .with_unknown_tagged_field(PURPOSE_TAG, PURPOSE_READ.into());
         let code = |r: &OffsetCommitResponse| {
             let all = r.topics.iter().flat_map(|topic| &topic.partitions);
             first_error(all.map(|p| p.error_code))

@@ -23,7 +23,7 @@ pub use reset::ResetArgs;
 
 use super::cluster_client::{Broker, ClusterClient, Route, check, text};
 use super::output::{Format, FormatFlag};
-use super::several;
+use super::{confirm, several};
 
 /// `ListOffsets` timestamps for the start and the end of a partition.
 const EARLIEST: i64 = -2;
@@ -113,6 +113,9 @@ pub enum GroupSubcommand {
         /// Succeed if a group does not exist.
         #[arg(long)]
         if_exists: bool,
+        /// Go ahead if the deletion cannot be undone.
+        #[arg(long)]
+        yes: bool,
         #[command(flatten)]
         broker: Broker,
     },
@@ -134,19 +137,19 @@ impl GroupSubcommand {
             Self::Delete {
                 groups,
                 if_exists,
+                yes,
                 broker,
             } => {
-                return several::run(&broker, &groups, None, async |client, group| match delete(
-                    client,
-                    group,
-                    format.get(),
-                )
-                .await
-                {
-                    Err(error) if if_exists && error.is::<UnknownGroup>() => {
-                        Ok(format.get().missing("group", group))
+                return several::run(&broker, &groups, None, async |client, group| {
+                    if !yes {
+                        confirm::check_undoable(client, None, format!("group {group:?}")).await?;
                     }
-                    result => with_suggestion(client, result).await,
+                    match delete(client, group, format.get()).await {
+                        Err(error) if if_exists && error.is::<UnknownGroup>() => {
+                            Ok(format.get().missing("group", group))
+                        }
+                        result => with_suggestion(client, result).await,
+                    }
                 })
                 .await;
             }

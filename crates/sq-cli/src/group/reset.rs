@@ -8,6 +8,7 @@ use kafka_protocol::messages::offset_commit_request::{
     OffsetCommitRequestPartition, OffsetCommitRequestTopic,
 };
 use kafka_protocol::messages::{OffsetCommitRequest, OffsetCommitResponse};
+use sq_protocol::undo::{PURPOSE_RESET, PURPOSE_TAG};
 
 use super::{
     ByPartition, EARLIEST, LATEST, check_group, committed_offsets, share, suggest_if_unknown,
@@ -174,7 +175,8 @@ async fn commit(client: &mut ClusterClient, group: &str, offsets: &ByPartition<i
     });
     let request = OffsetCommitRequest::default()
         .with_group_id(text(group).into())
-        .with_topics(topics.collect());
+        .with_topics(topics.collect())
+        .with_unknown_tagged_field(PURPOSE_TAG, PURPOSE_RESET.into());
     let response = client
         .call(Route::Coordinator(group), 8, &request, first_error)
         .await?;

@@ -2,13 +2,14 @@
 
 use std::process::ExitCode;
 
-use anyhow::{Result, ensure};
+use anyhow::{Result, bail, ensure};
 use clap::Args;
 use serde_json::json;
-use sq_protocol::undo::{UndoneOffset, undo_command};
+use sq_protocol::admin_failure::{Failure, Kind};
+use sq_protocol::undo::{Cause, GroupChange, undo_command};
 
 use crate::admin::call_admin;
-use crate::cluster_client::{Broker, ClusterClient, Route};
+use crate::cluster_client::{Broker, ClusterClient, Route, quoted};
 use crate::output::{Cell, Format, Table};
 
 /// Arguments of `sq group undo`.
@@ -16,40 +17,102 @@ use crate::output::{Cell, Format, Table};
 pub struct UndoGroupArgs {
     /// The group id.
     group: String,
-    /// Bring back every offset that was replaced since this time, such as -1h [default: only the last deletion or reset].
+    /// Take back every deletion and reset since this time, such as -1h [default: only the last one].
     #[arg(long, value_name = "TIME", allow_hyphen_values = true, value_parser = crate::time::parse_since)]
     since: Option<u64>,
-    /// Bring them back. Without it, only show what would be done.
+    /// Take back the change that has this id in the list.
+    #[arg(long, value_name = "ID", conflicts_with = "since")]
+    change: Option<u64>,
+    /// List the changes that can be taken back, oldest first.
+    #[arg(long, conflicts_with_all = ["since", "change", "yes"])]
+    list: bool,
+    /// Bring the offsets back. Without it, only show what would be done.
     #[arg(long)]
     yes: bool,
     #[command(flatten)]
     broker: Broker,
 }
 
-pub(crate) async fn undo(
-    client: &mut ClusterClient,
-    group: &str,
-    since_ms: Option<u64>,
-    dry_run: bool,
-) -> Result<Vec<UndoneOffset>> {
-    let command = undo_command::Group {
-        group: group.to_owned(),
-        since_ms,
-        dry_run,
-    };
-    call_admin(client, Route::Coordinator(group), &command).await
+fn changes_table(changes: &[GroupChange]) -> Table<7> {
+    let rows = changes.iter().flat_map(|change| {
+        let kind = match change.cause {
+            Cause::Read | Cause::Step => "commit",
+            Cause::Advance | Cause::Rewind | Cause::Takeover => "commit-or-reset",
+            Cause::Reset => "reset",
+            Cause::Deletion => "deletion",
+            Cause::Undo => "undo",
+        };
+        change.offsets.iter().map(move |offset| {
+            [
+                change.id.into(),
+                kind.into(),
+                Cell::time_ms(change.time_ms),
+                offset.topic.as_deref().unwrap_or("(deleted)").into(),
+                offset.partition.into(),
+                offset.old.into(),
+                offset.new.into(),
+            ]
+        })
+    });
+    Table::new([
+        "change",
+        "kind",
+        "time_ms",
+        "topic",
+        "partition",
+        "old",
+        "new",
+    ])
+    .with_rows(rows)
 }
 
 impl UndoGroupArgs {
     pub(super) async fn run(self, format: Format) -> ExitCode {
-        let context = self.broker.context();
-        context.finish_with(self.execute(format).await).await
+        let (context, mut output) = (self.broker.context(), String::new());
+        let result = self.execute(format, &mut output).await;
+        context.finish(output.as_bytes(), result).await
     }
 
-    async fn execute(&self, format: Format) -> Result<String> {
+    async fn execute(&self, format: Format, output: &mut String) -> Result<()> {
         let client = &mut ClusterClient::connect(&self.broker).await?;
+        let (group, route) = (self.group.clone(), Route::Coordinator(&self.group));
+        // First, because a broker that is too old for it would guess.
+        let changes = call_admin(client, route, &undo_command::GroupChanges { group }).await?;
+        let list = changes_table(&changes).render(format);
+        if self.list {
+            *output = list;
+            return Ok(());
+        }
+        match self.undo(client, format).await {
+            Ok(report) => *output = report,
+            Err(error) if Kind::of(&error) == Kind::NeedsChoice && !changes.is_empty() => {
+                *output = list;
+                let command = match quoted(&self.group) {
+                    group if group.starts_with('-') => {
+                        format!("sq group undo --change ID --yes -- {group}")
+                    }
+                    group => format!("sq group undo {group} --change ID --yes"),
+                };
+                bail!(
+                    Failure::of(&error)
+                        .suggest("to take back one of the listed changes, run", command)
+                );
+            }
+            Err(error) => return Err(error),
+        }
+        Ok(())
+    }
+
+    async fn undo(&self, client: &mut ClusterClient, format: Format) -> Result<String> {
         let group = &self.group;
-        let offsets = undo(client, group, self.since, !self.yes).await?;
+        let command = undo_command::Group {
+            group: group.clone(),
+            change: self.change,
+            since_ms: self.since,
+            only_deletions: false,
+            dry_run: !self.yes,
+        };
+        let offsets = call_admin(client, Route::Coordinator(group), &command).await?;
         ensure!(
             !offsets.is_empty(),
             "no earlier offsets of group {group:?} are kept"

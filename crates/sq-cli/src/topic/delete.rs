@@ -22,7 +22,7 @@ pub struct DeleteTopicArgs {
     /// Succeed if a topic does not exist.
     #[arg(long)]
     if_exists: bool,
-    /// Do not ask on a terminal.
+    /// Do not ask on a terminal, and go ahead if the deletion cannot be undone.
     #[arg(long)]
     yes: bool,
     #[command(flatten)]
@@ -41,6 +41,10 @@ impl DeleteTopicArgs {
             format!("Delete {noun} {}", self.names.join(", ").escape_debug())
         });
         several::run(&self.broker, &self.names, question, async |client, name| {
+            if !self.yes {
+                let what = format!("topic {}", name.escape_debug());
+                confirm::check_undoable(client, Some(name), what).await?;
+            }
             let has_window = undo::has_window(client, name).await;
             let id = match delete(name, client).await {
                 Err(error) if self.if_exists && several::is_unknown_topic(&error) => {

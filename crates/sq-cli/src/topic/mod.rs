@@ -16,6 +16,7 @@ use std::process::ExitCode;
 use clap::{ArgGroup, Args, Subcommand};
 use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::create_partitions_request::CreatePartitionsTopic;
+use kafka_protocol::messages::describe_configs_response::DescribeConfigsResourceResult as Setting;
 use kafka_protocol::messages::incremental_alter_configs_request::{
     AlterConfigsResource, AlterableConfig,
 };
@@ -166,7 +167,7 @@ pub struct AlterTopicArgs {
     /// Check the changes without applying them.
     #[arg(long)]
     validate_only: bool,
-    /// Do not ask on a terminal before a shorter retention or undo window is set.
+    /// Do not ask on a terminal, and go ahead if this makes a deletion final, as a shorter undo window does.
     #[arg(long)]
     yes: bool,
     #[command(flatten)]
@@ -197,56 +198,17 @@ impl AlterTopicArgs {
             }
             validated => validated?,
         }
-        let mut is_undoable = false;
-        // A user may be allowed to alter settings but not to describe them.
-        if let Ok(settings) = describe::settings(&self.name, &mut client).await {
-            for key in &self.delete_config {
-                let name = topic_input::name(key);
-                let mut own = settings
-                    .iter()
-                    .filter(|s| s.config_source == describe::SET_FOR_TOPIC);
-                if !own.any(|setting| &*setting.name == name) {
-                    note(format_args!(
-                        "warning: --delete-config {name} has no effect, because {} does not set it",
-                        self.name
-                    ));
-                }
+        let is_undoable = match describe::settings(&self.name, &mut client).await {
+            Ok(settings) => self.review(&mut client, &settings).await?,
+            // A user may be allowed to alter settings but not to describe them.
+            Err(_) if self.has_agreed() || self.config.len() + self.delete_config.len() == 0 => {
+                false
             }
-            let set = canonical(&self.name, &self.config)?;
-            warn_of_crossed_lags(|name| {
-                retention::value_after(&settings, &set, &self.delete_config, name)
-            });
-            let old = retention::value_after(&settings, &[], &[], UNDO_WINDOW);
-            let window = retention::value_after(&settings, &set, &self.delete_config, UNDO_WINDOW);
-            let has_agreed = self.yes || self.validate_only;
-            confirm::shorter_window(&mut client, [old.as_deref(), window.as_deref()], has_agreed)
-                .await?;
-            if retention::becomes_compacted(&settings, &set, &self.delete_config) {
-                let advice = if self.validate_only {
-                    ""
-                } else {
-                    "; if that is a mistake, set cleanup.policy back now"
-                };
-                note(format_args!(
-                    "warning: compaction keeps only the last record of each key in {}{advice}",
-                    self.name
-                ));
+            Err(error) => {
+                let reason = format!("cannot tell what this would delete: {error}");
+                return Err(confirm::needs_yes(reason));
             }
-            if let Some(limits) = retention::new_limits(&settings, &set, &self.delete_config) {
-                note(format_args!(
-                    "warning: with this change, retention deletes records of {} in every partition, by {limits}",
-                    self.name
-                ));
-                if !has_agreed && confirm::is_interactive() {
-                    confirm::ask(
-                        &mut client,
-                        &format!("Shorten the retention of {}", self.name),
-                    )
-                    .await?;
-                }
-                is_undoable = window.is_some_and(|ms| ms != "0");
-            }
-        }
+        };
         let verb = if self.validate_only {
             "validated"
         } else {
@@ -260,6 +222,57 @@ impl AlterTopicArgs {
             "altered"
         };
         Ok(write!(out, "{}", self.format.get().done(verb, &self.name))?)
+    }
+
+    fn has_agreed(&self) -> bool {
+        self.yes || self.validate_only
+    }
+
+    /// Warns, asks or fails before the change. Returns whether it expires records that an undo brings back.
+    async fn review(
+        &self,
+        client: &mut ClusterClient,
+        settings: &[Setting],
+    ) -> anyhow::Result<bool> {
+        let (name, deleted) = (&self.name, &self.delete_config);
+        for key in deleted.iter().map(|key| topic_input::name(key)) {
+            let mut own = settings.iter().filter(|s| s.config_source == SET_FOR_TOPIC);
+            if !own.any(|setting| &*setting.name == key) {
+                note(format_args!(
+                    "warning: --delete-config {key} has no effect, because {name} does not set it"
+                ));
+            }
+        }
+        let set = canonical(name, &self.config)?;
+        warn_of_crossed_lags(|key| retention::value_after(settings, &set, deleted, key));
+        let protection = confirm::protection(client, Some(name)).await;
+        let erasure = retention::final_deletion(settings, &set, deleted, &protection);
+        match &erasure {
+            Some(reason) if self.has_agreed() => note(format_args!("warning: {reason}")),
+            Some(reason) => return Err(confirm::needs_yes(reason)),
+            None => {}
+        }
+        if retention::becomes_compacted(settings, &set, deleted) {
+            let advice = if self.validate_only {
+                ""
+            } else {
+                "; if that is a mistake, set cleanup.policy back now"
+            };
+            note(format_args!(
+                "warning: compaction keeps only the last record of each key in {name}{advice}"
+            ));
+        }
+        let Some(limits) = retention::new_limits(settings, &set, deleted) else {
+            return Ok(false);
+        };
+        note(format_args!(
+            "warning: with this change, retention deletes records of {name} in every partition, by {limits}"
+        ));
+        if !self.has_agreed() && confirm::is_interactive() {
+            confirm::ask(client, &format!("Shorten the retention of {name}")).await?;
+        }
+        let window = retention::value_after(settings, &set, deleted, UNDO_WINDOW);
+        Ok(window.is_some_and(|ms| ms != "0"))
     }
 
     async fn send(

@@ -6,7 +6,7 @@ use anyhow::Result;
 use clap::Args;
 use serde_json::json;
 use sq_config::UNDO_WINDOW;
-use sq_protocol::undo::{Held, Lifted, UndoRequest, Undone, undo_command};
+use sq_protocol::undo::{CopiedDenials, Held, Lifted, UndoRequest, Undone, undo_command};
 
 use crate::admin::call_admin;
 use crate::cluster_client::{Broker, ClusterClient, Route};
@@ -44,7 +44,7 @@ pub struct UndoArgs {
 }
 
 /// The command that undoes a deletion of `topic`. Each of the `flags` follows a space.
-pub(super) fn command(broker: &Broker, topic: &str, flags: &str) -> String {
+pub(crate) fn command(broker: &Broker, topic: &str, flags: &str) -> String {
     let flags = format!("{flags} --yes{}", broker.flags());
     if topic.starts_with('-') {
         format!("sq topic undo{flags} -- {topic}")
@@ -132,6 +132,14 @@ pub(crate) async fn restore(
         }
     }
     Ok(undone)
+}
+
+pub(crate) fn describe_denials(
+    CopiedDenials { from, to, count }: &CopiedDenials,
+    is_done: bool,
+) -> String {
+    let verb = if is_done { "were" } else { "would be" };
+    format!("the ACLs that deny access to {from} {verb} copied to {to} ({count} in all)")
 }
 
 pub(super) fn held_table(all: &[Held]) -> Table<10> {
@@ -242,6 +250,7 @@ impl UndoArgs {
                 "partitions": table.json(),
                 "lifted": lifted,
                 "new_topic_renamed_to": undone.newcomer,
+                "copied_denials": undone.denials,
                 "partitions_with_lost_records": undone.lost,
             });
             return format!("{report}\n");
@@ -257,6 +266,12 @@ impl UndoArgs {
                  producers and consumer groups carry on, but restart consumers that assign their own partitions"
             )
         }));
+        lines.extend(
+            undone
+                .denials
+                .iter()
+                .map(|denials| describe_denials(denials, self.yes)),
+        );
         lines.push(match (self.yes, was_deleted) {
             (true, true) => format!("brought back topic {topic}, with its settings and its groups' offsets"),
             (true, false) => format!("brought back the records of {topic}; groups that have passed them keep their offsets"),

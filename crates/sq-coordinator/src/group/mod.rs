@@ -43,6 +43,7 @@ pub use record::{Record, Viewer};
 pub use share::SHARE;
 pub use summary::GroupSummary;
 pub use transactions::TransactionalCommit;
+pub use undo::{Choice, Committer, UndoError};
 
 use sq_util::accounts::Charge;
 
@@ -85,7 +86,7 @@ pub struct Groups {
     retention_check_ms: u64,
     /// By slot of producer ids. A marker that is not recorded removes its slot's token.
     commit_tokens: BTreeMap<i64, u64>,
-    earlier: undo::EarlierOffsets,
+    earlier: undo::History,
     followed: renames::Followed,
     bytes: usize,
 }

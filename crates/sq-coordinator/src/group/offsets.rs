@@ -18,6 +18,7 @@ use kafka_protocol::messages::offset_fetch_response::{
 };
 use kafka_protocol::messages::{OffsetCommitRequest, OffsetCommitResponse, OffsetDeleteRequest};
 use sq_config::GroupConfig;
+use sq_protocol::undo::Cause;
 use uuid::Uuid;
 
 use super::context::{
@@ -27,7 +28,7 @@ use super::embedded::CONSUMER;
 use super::record::{Committed, OffsetRecord, Record};
 use super::requests::check_group_id;
 use super::transactions::Transaction;
-use super::undo::Cause;
+use super::undo::Committer;
 use super::{Group, Groups, Membership, group_bytes};
 
 /// Keeps a record within the log's batch size even if every offset has the largest metadata.
@@ -161,17 +162,29 @@ impl Groups {
         }
     }
 
+    /// [`commit_by`](Self::commit_by) a client of which nothing is known.
     pub fn commit(
         &mut self,
         cx: &mut Context<'_>,
         version: i16,
         request: &OffsetCommitRequest,
     ) -> OffsetCommitResponse {
+        let is_continuing = false;
+        self.commit_by(cx, version, request, Committer::Unknown { is_continuing })
+    }
+
+    pub fn commit_by(
+        &mut self,
+        cx: &mut Context<'_>,
+        version: i16,
+        request: &OffsetCommitRequest,
+        committer: Committer,
+    ) -> OffsetCommitResponse {
         self.commit_with(cx, request, |groups, cx, mut offsets| {
             groups.check_committer(cx, version, request, &offsets)?;
             groups.check_memory(cx, &request.group_id, &offsets)?;
             if request.generation_id_or_member_epoch < 0 {
-                groups.keep_replaced(cx, &request.group_id, &offsets);
+                groups.keep_replaced(cx, &request.group_id, &offsets, committer);
                 for committed in offsets.values_mut() {
                     committed.is_without_membership = true;
                 }
@@ -385,8 +398,8 @@ impl Groups {
         });
         let topics = topics.collect();
         let keys: Vec<_> = changes.keys().map(|key| (*key, u32::MAX)).collect();
-        let deleted = changes.keys().map(|key| (*key, Cause::Deletion));
-        self.keep_earlier(cx, &request.group_id, deleted);
+        let deleted = changes.keys().map(|key| (*key, None));
+        self.keep_earlier(cx, &request.group_id, Cause::Deletion, deleted);
         self.write_offsets(cx, &request.group_id, changes);
         self.supersede(cx, &request.group_id, &keys);
         Ok(topics)

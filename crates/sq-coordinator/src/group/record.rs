@@ -51,14 +51,17 @@ pub(super) struct EarlierRecord {
     /// `None` deletes it.
     #[prost(message, optional, tag = "3")]
     pub(super) earlier: Option<Earlier>,
+    /// The id of its change. Version 0.1.4 skips it, and writes none.
+    #[prost(uint64, tag = "4")]
+    pub(super) change: u64,
 }
 
-/// A group's position in one partition before a deletion or a reset.
+/// A group's position in one partition before a change. It may have had none.
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct Earlier {
-    /// A [`Cause`](super::undo::Cause).
+    /// The nearest `cause` that version 0.1.4 knows.
     #[prost(uint32, tag = "1")]
-    pub(super) cause: u32,
+    pub(super) old_cause: u32,
     /// When it was replaced.
     #[prost(uint64, tag = "2")]
     pub(super) time_ms: u64,
@@ -66,6 +69,14 @@ pub(super) struct Earlier {
     pub(super) committed: Option<Committed>,
     #[prost(message, optional, tag = "4")]
     pub(super) share: Option<ShareState>,
+    #[prost(uint32, optional, tag = "5")]
+    pub(super) cause: Option<u32>,
+    /// What the change has set.
+    #[prost(sint64, optional, tag = "6")]
+    pub(super) new_offset: Option<i64>,
+    /// For an undo, the first of the changes that it took back.
+    #[prost(uint64, tag = "7")]
+    pub(super) back_to: u64,
 }
 
 /// Offsets that readers of `__consumer_offsets` must forget, because their topic has lost this name. It changes no state.

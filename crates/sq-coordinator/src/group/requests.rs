@@ -6,6 +6,7 @@ use kafka_protocol::messages::{
     ConsumerGroupHeartbeatRequest, ConsumerGroupHeartbeatResponse, HeartbeatRequest,
     JoinGroupRequest, SyncGroupRequest, consumer_group_describe_response, describe_groups_response,
 };
+use sq_protocol::undo::Cause;
 use sq_util::quote::quote;
 
 use super::classic::{ClassicGroup, join_error, sync_error};
@@ -13,7 +14,6 @@ use super::consumer::{self, ConsumerGroup, HeartbeatError};
 use super::context::{
     CheckedPattern, Client, Context, MAX_ID_BYTES, MatchJob, Matches, Ticket, wire,
 };
-use super::undo::Cause;
 use super::{Groups, Membership};
 
 /// Old brokers would take a classic member of a KIP-848 group for a KIP-848 member.
@@ -267,8 +267,8 @@ impl Groups {
         }
         let group = self.by_id.get(id).into_iter();
         let keys = group.flat_map(|group| group.offsets.keys().chain(group.shares.keys()));
-        let deleted: Vec<_> = keys.map(|key| (*key, Cause::Deletion)).collect();
-        self.keep_earlier(cx, id, deleted);
+        let deleted: Vec<_> = keys.map(|key| (*key, None)).collect();
+        self.keep_earlier(cx, id, Cause::Deletion, deleted);
         self.remove_durably(cx, id);
         Ok(())
     }

@@ -9,6 +9,7 @@ use kafka_protocol::messages::{
 };
 use rand::RngExt;
 use sq_config::OffsetReset;
+use sq_protocol::undo::Cause;
 use uuid::Uuid;
 
 use super::consumer::HeartbeatError;
@@ -16,7 +17,6 @@ use super::context::{Client, Context, ENTRY_BYTES, TopicInfo, TopicPartition};
 use super::record::{Record, ShareState, ShareStateRecord};
 use super::requests::check_group_id;
 use super::share::{self, ShareGroup};
-use super::undo::Cause;
 use super::{Group, Groups, Membership, group_bytes};
 use crate::share::{Answer, Key, PartitionStatus, Progress, Request, Store};
 
@@ -319,6 +319,9 @@ impl Groups {
         if added * ENTRY_BYTES + if exists { 0 } else { group_bytes(id) } > cx.free_bytes {
             return Err(ResponseError::GroupMaxSizeReached);
         }
+        let starts = offsets.iter();
+        let starts = starts.map(|(key, offset)| (*key, offset.map(u64::cast_signed)));
+        let starts: Vec<_> = starts.collect();
         let states = offsets.into_iter().map(|(key, offset)| {
             let old = shares.get(&key);
             let partitions = cx.topics.with_id(key.0).map_or(0, |topic| topic.partitions);
@@ -335,13 +338,7 @@ impl Groups {
             (key, state)
         });
         let states: Vec<_> = states.collect();
-        // Without a token, no member has read since the last reset.
-        let cause = |key| match shares.get(key).and_then(|old| old.token) {
-            Some(_) => Cause::Reset,
-            None => Cause::Advance,
-        };
-        let changes: Vec<_> = states.iter().map(|(key, _)| (*key, cause(key))).collect();
-        self.keep_earlier(cx, id, changes);
+        self.keep_earlier(cx, id, Cause::Reset, starts);
         for (key, state) in states {
             self.write_share_state(cx, id, key, Some(state));
         }
@@ -355,7 +352,10 @@ impl Groups {
         id: &str,
         topics: &[Uuid],
     ) -> Result<Vec<bool>, ResponseError> {
-        self.idle_share_group(cx, id)?;
+        let group = self.idle_share_group(cx, id)?;
+        let states = topics.iter().flat_map(|topic| group.shares_of(*topic));
+        let all: Vec<_> = states.map(|(key, _)| (*key, None)).collect();
+        self.keep_earlier(cx, id, Cause::Deletion, all);
         let deleted = topics.iter().map(|topic| {
             let states = self
                 .by_id
@@ -363,7 +363,6 @@ impl Groups {
                 .into_iter()
                 .flat_map(|group| group.shares_of(*topic));
             let keys: Vec<_> = states.map(|(key, _)| *key).collect();
-            self.keep_earlier(cx, id, keys.iter().map(|key| (*key, Cause::Deletion)));
             for key in &keys {
                 self.write_share_state(cx, id, *key, None);
             }

@@ -39,6 +39,7 @@
 //!   …  reassignments (v13)       as in `reassignment.rs`
 //!   …  notes (v14)               as in `undo.rs`
 //!   …  losses (v15)              as in `losses.rs`
+//!   …  deletion times (v16)      as in `undo.rs`
 //!   …  CRC-32 of all before  4   ends the snapshot
 //! ```
 
@@ -83,9 +84,10 @@ const RECONCILE_VERSION: u16 = 12;
 const REASSIGNMENT_VERSION: u16 = 13;
 const NOTES_VERSION: u16 = 14;
 const LOSSES_VERSION: u16 = 15;
+const TIMES_VERSION: u16 = 16;
 /// The newest version that [`decode`] reads.
 #[doc(hidden)]
-pub const NEWEST_VERSION: u16 = LOSSES_VERSION;
+pub const NEWEST_VERSION: u16 = TIMES_VERSION;
 const CRC_LEN: usize = 4;
 
 /// The shortest encoding of a segment.
@@ -188,6 +190,9 @@ fn put_state(out: &mut BytesMut, state: &MetaState, drain: Drain<'_>) {
     if version >= LOSSES_VERSION {
         losses::put_table(out, &state.losses, drain);
     }
+    if version >= TIMES_VERSION {
+        undo::put_times(out, &state.undo, drain);
+    }
 }
 
 fn version_for(state: &MetaState) -> u16 {
@@ -195,7 +200,9 @@ fn version_for(state: &MetaState) -> u16 {
     let has_defaults = !state.defaults.is_empty() || !state.reported_defaults.is_empty();
     // An older version would restore such an ACL and never match it, even if it denies.
     let has_cidr_hosts = state.access.acls().any(|acl| acl.host.contains('/'));
-    if !state.losses.is_empty() {
+    if state.undo.has_times() {
+        TIMES_VERSION
+    } else if !state.losses.is_empty() {
         LOSSES_VERSION
     } else if state.undo.has_notes() {
         NOTES_VERSION
@@ -372,6 +379,9 @@ pub fn decode(bytes: &[u8]) -> Result<MetaState, Damage> {
     }
     if version >= LOSSES_VERSION {
         state.losses = Arc::new(losses::read_table(&mut reader)?);
+    }
+    if version >= TIMES_VERSION {
+        undo::read_times(&mut reader, &mut state.undo)?;
     }
     if version != version_for(&state) {
         return Err(Damage::Content(

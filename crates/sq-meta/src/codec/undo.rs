@@ -15,12 +15,14 @@
 //!     8 restore topic     topic 16, name 4 + n, settings
 //!     9 tick              from 8, to 8
 //!    10 note (level 15)   topic 16, kind 1: 0 deleted by, 1 trimmed by: principal 4 + n; 2 delay, 3 allow: time 8
+//!    11 timed hide (17)   as hide
 //!   table      running time 8
 //!              count 4, then sorted: partition, released 8, count 4, each hold
 //!              count 4, then sorted: topic 16, name 4 + n, time 8, running time 1 (+ 8), revision 8,
 //!                first epoch 4, count 4, each index 4 and contents, sorted
 //!   notes      twice: count 4, then sorted: topic 16, principal 4 + n
 //!              count 4, then sorted: topic 16, time 8, running time 1 (+ 8)
+//!   times      for each partition in the table: count 4, each start 8, end 8, first time 8, last time 8
 //! ```
 
 use std::collections::BTreeMap;
@@ -34,6 +36,7 @@ use super::archive::{put_partition_id, read_partition_id};
 use super::command::{put_configs, read_configs};
 use super::snapshot::{Drain, insert};
 use super::{Damage, Reader, put_bool, put_count, put_option, put_text, put_topic_id};
+use crate::state::deletion_times::Deletion;
 use crate::state::holds::{Cause, Hidden, Hold};
 use crate::state::undo::{Delay, HeldTopic, Undo};
 use crate::state::undo_change::{Contents, Note, UndoChange};
@@ -48,8 +51,10 @@ const RESTORE_RECORDS: u8 = 7;
 const RESTORE_TOPIC: u8 = 8;
 const TICK: u8 = 9;
 const NOTE: u8 = 10;
+const HIDE_TIMED: u8 = 11;
 
 const MIN_HOLD_LEN: usize = 6 * 8 + 2;
+const DELETION_LEN: usize = 4 * 8;
 const CONTENTS_LEN: usize = 3 * 8;
 
 fn put_hold(out: &mut BytesMut, hold: &Hold) {
@@ -128,8 +133,9 @@ fn read_by_index<'a, T>(
 
 pub(super) fn put_change(out: &mut BytesMut, change: &UndoChange) {
     match change {
-        UndoChange::Hide(id, start, hold) => {
-            out.put_u8(HIDE);
+        UndoChange::Hide(id, start, hold) | UndoChange::HideTimed(id, start, hold) => {
+            let is_timed = matches!(change, UndoChange::HideTimed(..));
+            out.put_u8(if is_timed { HIDE_TIMED } else { HIDE });
             put_partition_id(out, *id);
             out.put_u64(*start);
             put_hold(out, hold);
@@ -227,6 +233,11 @@ pub(super) fn read_change(reader: &mut Reader<'_>) -> Result<UndoChange, Damage>
             reader.u64()?,
             read_hold(reader)?,
         ),
+        HIDE_TIMED => UndoChange::HideTimed(
+            read_partition_id(reader)?,
+            reader.u64()?,
+            read_hold(reader)?,
+        ),
         RELEASE => UndoChange::Release(read_partition_id(reader)?, reader.u64()?),
         FORGET => UndoChange::Forget(read_partition_id(reader)?, reader.u64()?),
         HOLD_TOPIC => UndoChange::HoldTopic {
@@ -289,7 +300,12 @@ pub(super) fn read_table(reader: &mut Reader<'_>) -> Result<Undo, Damage> {
         let (id, released) = (read_partition_id(reader)?, reader.u64()?);
         let holds = (0..reader.count(MIN_HOLD_LEN)?).map(|_| read_hold(reader));
         let holds = holds.collect::<Result<_, _>>()?;
-        insert(&mut undo.ranges, id, Arc::new(Hidden { released, holds }))?;
+        let hidden = Hidden {
+            released,
+            holds,
+            ..Hidden::default()
+        };
+        insert(&mut undo.ranges, id, Arc::new(hidden))?;
     }
     for _ in 0..reader.count(16 + 4 + 8 + 1 + 8 + 4 + 4)? {
         let id = reader.topic_id()?;
@@ -335,6 +351,36 @@ pub(super) fn read_notes(reader: &mut Reader<'_>, undo: &mut Undo) -> Result<(),
             at_ms: reader.option(Reader::u64)?,
         };
         insert(&mut undo.delays, id, delay)?;
+    }
+    Ok(())
+}
+
+pub(super) fn put_times(out: &mut BytesMut, undo: &Undo, drain: Drain<'_>) {
+    for hidden in undo.ranges.values() {
+        put_count(out, hidden.times.all().len());
+        for one in hidden.times.all() {
+            for number in [
+                one.offsets.start,
+                one.offsets.end,
+                one.first_ms,
+                one.last_ms,
+            ] {
+                out.put_u64(number);
+            }
+        }
+        drain(out);
+    }
+}
+
+pub(super) fn read_times(reader: &mut Reader<'_>, undo: &mut Undo) -> Result<(), Damage> {
+    for hidden in undo.ranges.values_mut() {
+        for _ in 0..reader.count(DELETION_LEN)? {
+            Arc::make_mut(hidden).times.0.push(Deletion {
+                offsets: reader.u64()?..reader.u64()?,
+                first_ms: reader.u64()?,
+                last_ms: reader.u64()?,
+            });
+        }
     }
     Ok(())
 }

@@ -5,6 +5,8 @@ use std::ops::Range;
 
 use sq_storage::Retention;
 
+use super::deletion_times::DeletionTimes;
+
 /// More are merged, so that frequent trims do not grow the metadata.
 const MAX_HOLDS: usize = 8;
 
@@ -47,6 +49,8 @@ pub struct Hidden {
     pub released: u64,
     /// Those that can, oldest first.
     pub holds: Vec<Hold>,
+    /// When they were deleted.
+    pub times: DeletionTimes,
 }
 
 impl fmt::Display for Cause {
@@ -118,13 +122,43 @@ impl Hidden {
         parts.collect()
     }
 
+    /// The offsets that may have been deleted before `time_ms` or after it. Those below were deleted before, and those above since.
+    pub fn deleted_around(&self, time_ms: u64) -> Range<u64> {
+        let (mut before, mut since) = (self.released, self.end());
+        // A hold has only the time of its last deletion.
+        for hold in &self.holds {
+            if hold.time_ms < time_ms {
+                (before, since) = (hold.end, self.end());
+            } else {
+                since = since.min(hold.end);
+            }
+        }
+        for deletion in self.times.all() {
+            if deletion.last_ms < time_ms {
+                before = before.max(deletion.offsets.end);
+            }
+            since = if deletion.first_ms < time_ms {
+                since.max(deletion.offsets.end)
+            } else {
+                since.min(deletion.offsets.start)
+            };
+        }
+        before..since.max(before)
+    }
+
     /// `start` is above [`end`](Self::end) if the records before it were deleted outright.
-    pub(super) fn add(&mut self, start: u64, hold: Hold, now_ms: u64) {
+    pub(super) fn add(&mut self, start: u64, hold: Hold, now_ms: u64, is_timed: bool) {
         if hold.end <= self.end() {
             return;
         }
         if start > self.end() {
-            (self.released, self.holds) = (start, Vec::new());
+            *self = Self {
+                released: start,
+                ..Self::default()
+            };
+        }
+        if is_timed {
+            self.times.add(self.end()..hold.end, hold.time_ms);
         }
         let hold = Hold {
             at_ms: None,
@@ -149,10 +183,12 @@ impl Hidden {
     pub(super) fn release(&mut self, offset: u64) {
         let released = offset.clamp(self.released, self.end());
         (self.holds, self.released) = (self.within(&(released..u64::MAX)), released);
+        self.times.keep(&(released..self.end()));
     }
 
     pub(super) fn restore(&mut self, start: u64) {
         self.holds = self.within(&(0..start));
+        self.times.keep(&(self.released..self.end()));
     }
 
     pub(super) fn has_undated(&self) -> bool {
@@ -166,6 +202,8 @@ impl Hidden {
     }
 
     pub(super) fn is_valid(&self) -> bool {
-        self.offsets().all(|(offsets, _)| !offsets.is_empty()) && i64::try_from(self.end()).is_ok()
+        self.offsets().all(|(offsets, _)| !offsets.is_empty())
+            && self.times.is_valid(&(self.released..self.end()))
+            && i64::try_from(self.end()).is_ok()
     }
 }

@@ -22,6 +22,8 @@ pub enum Feature {
     RecordedLosses,
     /// What a swap of topics means for groups and producers, in the metadata and the state logs.
     StoredSwaps,
+    /// [`UndoChange::HideTimed`](super::undo_change::UndoChange::HideTimed), and its table in snapshots.
+    DeletionTimes,
 }
 
 impl Feature {
@@ -33,6 +35,7 @@ impl Feature {
         Self::WriteCaching,
         Self::RecordedLosses,
         Self::StoredSwaps,
+        Self::DeletionTimes,
     ];
 
     /// The level from which it may be used.
@@ -41,7 +44,7 @@ impl Feature {
             Self::LevelInBackups | Self::Handover => 14,
             Self::UndoNotes => 15,
             Self::WriteCaching => 16,
-            Self::RecordedLosses | Self::StoredSwaps => 17,
+            Self::RecordedLosses | Self::StoredSwaps | Self::DeletionTimes => 17,
         }
     }
 
@@ -58,6 +61,7 @@ impl Feature {
                 "a list of the offsets that may be lost, in the cluster's status"
             }
             Self::StoredSwaps => "swaps of topics that survive a failover",
+            Self::DeletionTimes => "an undo of the records that were deleted since a time",
         }
     }
 }

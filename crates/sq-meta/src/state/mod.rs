@@ -13,6 +13,7 @@ pub(crate) mod change;
 pub(crate) mod claims;
 pub(crate) mod command;
 pub(crate) mod defaults;
+pub(crate) mod deletion_times;
 mod failover;
 mod features;
 pub(crate) mod feed;

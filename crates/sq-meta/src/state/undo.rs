@@ -84,6 +84,10 @@ impl Undo {
         !(self.deleted_by.is_empty() && self.trimmed_by.is_empty() && self.delays.is_empty())
     }
 
+    pub(crate) fn has_times(&self) -> bool {
+        self.ranges.values().any(|h| !h.times.all().is_empty())
+    }
+
     pub(super) fn forget_topic(&mut self, id: TopicId) {
         self.topics.remove(&id);
         self.deleted_by.remove(&id);
@@ -153,7 +157,8 @@ impl MetaState {
 
     pub(super) fn change_undo(&mut self, change: &UndoChange) -> Result<(), Rejection> {
         match change {
-            UndoChange::Hide(id, start, hold) => self.hide(*id, *start, *hold)?,
+            UndoChange::Hide(id, start, hold) => self.hide(*id, *start, *hold, false)?,
+            UndoChange::HideTimed(id, start, hold) => self.hide(*id, *start, *hold, true)?,
             UndoChange::Release(id, offset) => self.edit_hidden(*id, |h| h.release(*offset)),
             UndoChange::Forget(id, offset) => {
                 let is_over = |h: &Arc<Hidden>| h.holds.is_empty() && h.released <= *offset;
@@ -210,7 +215,13 @@ impl MetaState {
         Ok(())
     }
 
-    fn hide(&mut self, id: PartitionId, start: u64, hold: Hold) -> Result<(), Refusal> {
+    fn hide(
+        &mut self,
+        id: PartitionId,
+        start: u64,
+        hold: Hold,
+        is_timed: bool,
+    ) -> Result<(), Refusal> {
         self.known(id)?;
         if start >= hold.end || hold.end > i64::MAX.unsigned_abs() {
             let (base, end) = (start, hold.end);
@@ -218,7 +229,7 @@ impl MetaState {
         }
         let now_ms = self.undo.elapsed_ms;
         self.undo.ranges.entry(id).or_default();
-        self.edit_hidden(id, |hidden| hidden.add(start, hold, now_ms));
+        self.edit_hidden(id, |hidden| hidden.add(start, hold, now_ms, is_timed));
         Ok(())
     }
 

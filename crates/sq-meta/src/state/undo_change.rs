@@ -36,6 +36,8 @@ pub enum Note {
 pub enum UndoChange {
     /// Hides the records from this offset, the first that is stored, to the hold's end.
     Hide(PartitionId, u64, Hold),
+    /// The same for a single deletion, whose time is kept.
+    HideTimed(PartitionId, u64, Hold),
     /// Gives up the hidden records below this offset.
     Release(PartitionId, u64),
     /// Records that the offsets below this one are deleted.

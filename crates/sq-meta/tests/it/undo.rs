@@ -56,7 +56,8 @@ proptest! {
                 0..=5 => {
                     hidden_at.extend((end..end + amount).map(|offset| (offset, now_ms)));
                     let cause = [Cause::Request, Cause::Mirror, Cause::Retention(limits)][usize::from(kind) % 3];
-                    UndoChange::Hide(id, 0, hold(end + amount, cause))
+                    let hide = if amount % 3 == 0 { UndoChange::Hide } else { UndoChange::HideTimed };
+                    hide(id, 0, hold(end + amount, cause))
                 }
                 6..=9 => UndoChange::Tick(now_ms, now_ms + amount),
                 10 => {
@@ -80,6 +81,24 @@ proptest! {
                 let latest_ms = hidden_at.range(offsets).map(|(_, at_ms)| *at_ms).max();
                 prop_assert!(hold.at_ms.is_none() || hold.at_ms > latest_ms);
             }
+        }
+    }
+
+    #[test]
+    fn nothing_from_before_the_time_returns(pauses_ms in prop::collection::vec(1..5000_u64, 1..60), untimed in 0..3_usize) {
+        let Cluster { mut meta, partition: id } = Cluster::new();
+        // Each deletion takes one offset.
+        let mut times_ms = Vec::new();
+        for (pause_ms, end) in pauses_ms.into_iter().zip(1..) {
+            let time_ms = times_ms.last().unwrap_or(&0) + pause_ms;
+            let hide = if times_ms.len() < untimed { UndoChange::Hide } else { UndoChange::HideTimed };
+            execute(&mut meta, hide(id, 0, Hold { time_ms, ..hold(end, Cause::Request) })).unwrap();
+            times_ms.push(time_ms);
+        }
+        for (since_ms, first) in times_ms.iter().zip(0..) {
+            let around = meta.undo().ranges[&id].deleted_around(*since_ms);
+            prop_assert!(around.start <= first && first <= around.end, "{around:?} lacks {first}");
+            prop_assert!(around.is_empty() || untimed > 0 || times_ms.len() > 32);
         }
     }
 }

@@ -109,6 +109,8 @@ pub(super) fn change(command: &A) -> Option<Change> {
             | UndoCommand::Restore(_)
             | UndoCommand::Purge { dry_run: true, .. }
             | UndoCommand::Group { dry_run: true, .. }
+            | UndoCommand::GroupChanges { .. }
+            | UndoCommand::Protection { .. }
             | UndoCommand::DeletedGroups { .. }
             | UndoCommand::Erase { .. },
         ) => return None,

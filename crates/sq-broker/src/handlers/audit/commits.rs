@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use kafka_protocol::messages::OffsetCommitRequest;
 use parking_lot::Mutex;
-use sq_sim::Instant;
+use sq_protocol::table::AnyRequest;
+use sq_sim::{Clock, Instant};
 
 /// Such a consumer commits at least this often.
 const INTERVAL: Duration = Duration::from_mins(5);
@@ -24,8 +25,14 @@ fn hash(key: impl Hash) -> u64 {
 }
 
 impl Commits {
+    /// Call it for each request. Whether that is a commit without membership that continues the earlier ones.
+    pub(crate) fn observe(&self, request: &AnyRequest, clock: &dyn Clock) -> bool {
+        matches!(request, AnyRequest::OffsetCommit(commit)
+            if commit.generation_id_or_member_epoch < 0 && self.are_continued_by(commit, clock.now()))
+    }
+
     /// Whether a commit only moves on in partitions that the connection has committed recently.
-    pub(super) fn are_continued_by(&self, request: &OffsetCommitRequest, now: Instant) -> bool {
+    fn are_continued_by(&self, request: &OffsetCommitRequest, now: Instant) -> bool {
         let (last, group) = (&mut *self.0.lock(), request.group_id.as_str());
         if last.len() >= 2 * MAX_PARTITIONS {
             last.clear();
@@ -51,7 +58,7 @@ fn only_a_first_commit_or_a_lower_offset_looks_like_a_reset() {
     use kafka_protocol::messages::offset_commit_request::{
         OffsetCommitRequestPartition, OffsetCommitRequestTopic,
     };
-    use sq_sim::{Clock, VirtualClock};
+    use sq_sim::VirtualClock;
 
     let (clock, commits) = (VirtualClock::new(), Commits::default());
     let continues = |group: &'static str, index, offset| {

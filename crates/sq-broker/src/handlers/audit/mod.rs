@@ -51,10 +51,10 @@ pub(crate) struct Audit<F: FileSystem> {
 pub(crate) async fn begin<F: FileSystem>(
     broker: &Arc<Broker<F>>,
     session: &Arc<Session>,
-    commits: &Commits,
+    continues_commits: bool,
     request: &AnyRequest,
 ) -> Option<Box<Audit<F>>> {
-    let mut change = requests::change(broker, commits, request)?;
+    let mut change = requests::change(broker, continues_commits, request)?;
     let reading = Box::pin(async move {
         change.resources.sort_unstable();
         change.resources.dedup();

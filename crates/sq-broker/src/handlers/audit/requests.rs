@@ -5,7 +5,7 @@ use sq_protocol::table::AnyRequest as R;
 use sq_sim::FileSystem;
 
 use super::values::Aspect;
-use super::{Change, Commits, commands};
+use super::{Change, commands};
 use crate::broker::Broker;
 use crate::handlers::admin::TOPIC;
 use crate::handlers::cluster_admin;
@@ -43,7 +43,7 @@ fn configs<'a>(resources: impl Iterator<Item = (i8, &'a str)>) -> Change {
 #[expect(clippy::too_many_lines, reason = "one arm for each API")]
 pub(super) fn change<F: FileSystem>(
     broker: &Broker<F>,
-    commits: &Commits,
+    continues_commits: bool,
     request: &R,
 ) -> Option<Change> {
     // The names of a request's list.
@@ -91,7 +91,7 @@ pub(super) fn change<F: FileSystem>(
         }
 
         R::OffsetCommit(r) => {
-            if r.generation_id_or_member_epoch >= 0 || commits.are_continued_by(r, broker.clock.now()) {
+            if r.generation_id_or_member_epoch >= 0 || continues_commits {
                 return None;
             }
             of("set a group's offsets", Aspect::Group, [r.group_id.as_str()])

@@ -7,7 +7,7 @@ use sq_sim::FileSystem;
 
 use super::undo_groups;
 use crate::broker::Broker;
-use crate::undo::{self, purge, restore};
+use crate::undo::{self, protection, purge, restore};
 
 pub(super) async fn execute<F: FileSystem>(
     broker: &Broker<F>,
@@ -31,11 +31,21 @@ pub(super) async fn execute<F: FileSystem>(
             .map(undo_command::Restore::reply),
         UndoCommand::Group {
             group,
+            change,
             since_ms,
+            only_deletions,
             dry_run,
         } => {
-            let undone = undo_groups::restore(&broker.coordinator, group, since_ms, dry_run);
+            let choice = undo_groups::choice(change, since_ms, only_deletions);
+            let undone = undo_groups::restore(&broker.coordinator, group, choice, dry_run);
             undone.await.map(undo_command::Group::reply)
+        }
+        UndoCommand::GroupChanges { group } => undo_groups::changes(&broker.coordinator, group)
+            .await
+            .map(undo_command::GroupChanges::reply),
+        UndoCommand::Protection { topic } => {
+            let protection = protection::of(topics, topic.as_deref()).await;
+            Ok(undo_command::Protection::reply(protection))
         }
         UndoCommand::DeletedGroups { since_ms } => {
             let deleted = undo_groups::deleted_since(&broker.coordinator, since_ms);

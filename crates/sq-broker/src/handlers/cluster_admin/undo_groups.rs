@@ -1,29 +1,49 @@
 //! `sq group undo`. The group's coordinator keeps the earlier offsets.
 
-use anyhow::{Result, bail};
+use anyhow::Result;
 use kafka_protocol::ResponseError;
+use sq_coordinator::group::{Choice, UndoError};
 use sq_protocol::admin_failure::{Failure, Kind};
-use sq_protocol::undo::UndoneOffset;
+use sq_protocol::undo::{GroupChange, UndoneOffset};
 
 use crate::coordinator::GroupCoordinator;
+
+pub(super) fn choice(change: Option<u64>, since_ms: Option<u64>, only_deletions: bool) -> Choice {
+    match (change, since_ms) {
+        (Some(id), _) => Choice::Change(id),
+        (_, Some(ms)) if only_deletions => Choice::DeletedSince(ms),
+        (_, Some(ms)) => Choice::Since(ms),
+        (None, None) => Choice::Last,
+    }
+}
 
 pub(super) async fn restore(
     coordinator: &GroupCoordinator,
     group: String,
-    since_ms: Option<u64>,
+    choice: Choice,
     dry_run: bool,
 ) -> Result<Vec<UndoneOffset>> {
     let id = group.clone();
     let queued = coordinator.submit(&group, move |groups, cx| {
-        groups.undo(cx, &id, since_ms, dry_run)
+        groups.undo(cx, &id, choice, dry_run)
     });
-    match queued.await.response().await {
-        Ok(Ok(undone)) => Ok(undone),
-        Ok(Err(_)) => {
-            bail!("a group of another type has the id now; stop its members and delete it first")
-        }
-        Err(error) => Err(unavailable(error)),
-    }
+    let undone = queued.await.response().await.map_err(unavailable)?;
+    undone.map_err(|error| {
+        let kind = match error {
+            UndoError::OtherType => Kind::Other,
+            _ => Kind::NeedsChoice,
+        };
+        Failure::new(kind, error.to_string()).into()
+    })
+}
+
+pub(super) async fn changes(
+    coordinator: &GroupCoordinator,
+    group: String,
+) -> Result<Vec<GroupChange>> {
+    let id = group.clone();
+    let queued = coordinator.submit(&group, move |groups, cx| groups.changes(cx, &id));
+    queued.await.response().await.map_err(unavailable)
 }
 
 pub(super) async fn deleted_since(

@@ -14,8 +14,9 @@ use kafka_protocol::messages::{
     OffsetCommitRequest, OffsetCommitResponse, OffsetDeleteRequest, OffsetDeleteResponse,
     OffsetFetchRequest, OffsetFetchResponse,
 };
-use sq_coordinator::group::commit_response;
+use sq_coordinator::group::{self, commit_response};
 use sq_partition::local::inline_flush::{InlineFlushHandle, InlineFlushPermit};
+use sq_protocol::undo::{PURPOSE_READ, PURPOSE_RESET, PURPOSE_TAG};
 use sq_sim::{Clock, FileSystem};
 
 use crate::broker::Broker;
@@ -27,6 +28,9 @@ pub(crate) const TOP_LEVEL_ERROR_VERSION: i16 = 2;
 
 /// The first `OffsetFetch` version with a list of groups (KIP-709).
 pub(crate) const BATCHED_FETCH_VERSION: i16 = 8;
+
+/// How the default client id of Java's admin client begins, which Kafka's tools use.
+const ADMIN_CLIENT: &str = "adminclient-";
 
 struct Committer {
     flush: InlineFlushHandle,
@@ -41,11 +45,26 @@ impl InlineFlush for Committer {
     }
 }
 
+fn sender(context: &RequestContext, request: &OffsetCommitRequest) -> group::Committer {
+    let is_continuing = context.continues_commits;
+    match request
+        .unknown_tagged_fields
+        .get(&PURPOSE_TAG)
+        .map(|value| &**value)
+    {
+        Some(PURPOSE_RESET) => group::Committer::Tool,
+        Some(PURPOSE_READ) => group::Committer::Reader { is_continuing },
+        _ if context.client_id.starts_with(ADMIN_CLIENT) => group::Committer::Tool,
+        _ => group::Committer::Unknown { is_continuing },
+    }
+}
+
 pub(crate) async fn offset_commit<F: FileSystem>(
     broker: &Broker<F>,
     context: RequestContext,
     request: OffsetCommitRequest,
 ) -> impl Future<Output = OffsetCommitResponse> + use<F> {
+    let sender = sender(&context, &request);
     let request = Arc::new(request);
     let shared = Arc::clone(&request);
     let (version, user) = (context.version, context.user().clone());
@@ -58,7 +77,7 @@ pub(crate) async fn offset_commit<F: FileSystem>(
         broker
             .coordinator
             .submit_job_as(Some(&user), &request.group_id, move |shard, reply| {
-                shard.commit(version, &shared, committer, reply);
+                shard.commit(version, &shared, sender, committer, reply);
             });
     let queued = queued.await;
     async move {

@@ -6,6 +6,7 @@ pub(crate) mod users;
 use kafka_protocol::messages::{SaslAuthenticateResponse, SaslHandshakeResponse};
 use sq_meta::{AccessChange, Operation, ProposeError};
 use sq_protocol::ResponseError;
+use sq_security::acl::MAX_ENTRIES;
 use sq_sim::FileSystem;
 
 use super::admin::{Deadline, Refusal, invalid_request};
@@ -13,9 +14,6 @@ use crate::broker::Broker;
 
 /// Limit on user names, principals, resource names and salts.
 const MAX_FIELD_BYTES: usize = 4_096;
-
-/// Limit on the ACLs of a cluster, and on its credentials.
-const MAX_ENTRIES: usize = 200_000;
 
 pub(super) fn unexpected_handshake() -> SaslHandshakeResponse {
     SaslHandshakeResponse::default().with_error_code(ResponseError::IllegalSaslState.code())

@@ -2,7 +2,7 @@
 //!
 //! 1. stops its deletions in the bucket, and chooses a manifest;
 //! 2. copies the topic's objects under a new topic id;
-//! 3. checks by a listing that the copies exist, and that it still is the controller;
+//! 3. checks by a listing that the copies exist, copies the ACLs that deny, and checks that it still is the controller;
 //! 4. creates the topic with all its tiers in one commit.
 //!
 //! Before that commit no topic has the new id, so whatever an interruption leaves is garbage.
@@ -101,6 +101,9 @@ impl<F: FileSystem> Tiering<F> {
         accept(&lost, request.allows_missing)?;
         self.check_writer().await?;
         check_copies(folder, &planned).await?;
+        let topics = self.live_topics()?;
+        let denials = topics.carry_denials(&planned.source.name, &topic.name, false);
+        let denials = denials.await?;
         self.check_controller()?;
         Ok(Prepared {
             result: RestoredTopic {
@@ -111,6 +114,7 @@ impl<F: FileSystem> Tiering<F> {
                 damaged_manifests: chosen.damaged,
                 partitions: planned.describe(&request.name),
                 lost,
+                denials,
             },
             topic: TieredTopic {
                 id: planned.id,

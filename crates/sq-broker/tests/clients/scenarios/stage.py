@@ -143,6 +143,7 @@ class Stage:
 
     def topic(self, action: str, name: str, settings: dict[str, str], *flags: str) -> None:
         """Runs `sq topic create` or `sq topic alter`. In a cluster, the default replication factor is 3."""
+        flags += ("--yes",) if action == "alter" else ()
         self.command("topic", action, name, *flags, *(f"--config={key}={value}" for key, value in settings.items()))
 
     def leaders(self, topic: str) -> dict[int, int]:

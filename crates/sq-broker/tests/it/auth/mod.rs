@@ -24,6 +24,7 @@ mod mirror;
 mod oauth;
 mod profiles;
 mod record_commands;
+mod renames;
 mod sessions;
 mod startup;
 

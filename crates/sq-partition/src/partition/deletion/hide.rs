@@ -12,7 +12,7 @@
 use std::ops::Range;
 
 use sq_config::Tiering;
-use sq_meta::internal::{Cause, Contents, Guard, Hold, UndoChange};
+use sq_meta::internal::{Cause, Contents, Feature, Guard, Hold, UndoChange};
 use sq_meta::{Operation, ProposeError, Rejection};
 use sq_sim::FileSystem;
 use sq_storage::Retention;
@@ -220,7 +220,12 @@ impl<F: FileSystem> Partition<F> {
         // After a power loss the log must still reach its start.
         self.sync().await?;
         let stored = reader.with_held().start_offset();
-        let mut operation = Operation::from(UndoChange::Hide(archive.view.id, stored, hold));
+        let change = if archive.metadata.feature_level() >= Feature::DeletionTimes.level() {
+            UndoChange::HideTimed
+        } else {
+            UndoChange::Hide
+        };
+        let mut operation = Operation::from(change(archive.view.id, stored, hold));
         if let Some(guard) = guard {
             operation = guard.around(operation);
         }
