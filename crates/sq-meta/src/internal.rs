@@ -31,6 +31,7 @@ pub use crate::state::overrides::{
 };
 pub use crate::state::placement::Assignment;
 pub use crate::state::reassignment::{AssignmentChange, Reassignment, ReassignmentPlan};
+pub use crate::state::returns::Returns;
 pub use crate::state::stores::Store;
 pub use crate::state::tier::{Backups, Tier, TierChange, TierObject};
 pub use crate::state::undo::{Delay, HeldTopic, Undo};

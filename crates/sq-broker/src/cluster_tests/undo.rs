@@ -1,5 +1,7 @@
 //! The undo window, standalone and in a cluster.
 
+mod returns;
+
 use std::sync::atomic::Ordering::Relaxed;
 
 use kafka_protocol::messages::DeleteRecordsRequest;
@@ -397,43 +399,6 @@ async fn a_returning_topic_gets_an_epoch_above_that_of_its_successor() {
         .unwrap();
     assert!(cluster.led("t").leader_epoch() > seen);
     cluster.expect("t", "secret", 0..20).await;
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_producer_goes_on_with_any_sequence_only_if_another_topic_had_the_name() {
-    let numbered = |producer, sequence| crate::testing::batch(Some((producer, 0, sequence)), 1, 10);
-    for (brokers, is_created_again) in [(1, false), (1, true), (2, false), (2, true)] {
-        let mut cluster = Cluster::with_secrets(brokers, "", &[]).await;
-        for producer in [7, 8] {
-            cluster
-                .led("t")
-                .append(numbered(producer, 0))
-                .await
-                .unwrap();
-        }
-        cluster.delete().await;
-        if is_created_again {
-            cluster.create(1, 1, &[]).await;
-            cluster.restart_all().await;
-        }
-        let swap = UndoRequest {
-            swaps: true,
-            ..request(None)
-        };
-        cluster.undo(swap).await.unwrap();
-        let mut offsets = Vec::new();
-        // One producer has started again at 0, and the other has gone on. From then on the usual rules apply.
-        for (producer, sequence) in [(7, 0), (8, 9), (7, 0), (8, 11)] {
-            let appended = cluster.led("t").append(numbered(producer, sequence)).await;
-            offsets.push(appended.ok().map(|appended| appended.base_offset));
-        }
-        let expected = if is_created_again {
-            [Some(22), Some(23), Some(22), None]
-        } else {
-            [Some(20), None, Some(20), None]
-        };
-        assert_eq!(offsets, expected);
-    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -201,9 +201,14 @@ impl<F: FileSystem> Catalog for TopicMap<F> {
         Self::is_held(self, TopicId::from_uuid(id))
     }
 
-    fn returned_after(&self, seen: u64) -> (u64, Vec<Uuid>) {
-        let returned = self.renames.returned_after(seen).map(TopicId::uuid);
-        (self.renames.last(), returned.collect())
+    fn returned(&self) -> Vec<(Uuid, u64)> {
+        let all = self.returned.iter();
+        all.map(|(id, number)| (id.uuid(), *number)).collect()
+    }
+
+    fn was_absent_in(&self, id: Uuid, leader_epoch: i32) -> bool {
+        let topic = self.by_id(TopicId::from_uuid(id));
+        topic.is_some_and(|topic| topic.was_absent_in(leader_epoch))
     }
 }
 
@@ -227,8 +232,12 @@ impl Catalog for RestrictedCatalog {
         self.0.is_held(id)
     }
 
-    fn returned_after(&self, seen: u64) -> (u64, Vec<Uuid>) {
-        self.0.returned_after(seen)
+    fn returned(&self) -> Vec<(Uuid, u64)> {
+        self.0.returned()
+    }
+
+    fn was_absent_in(&self, id: Uuid, leader_epoch: i32) -> bool {
+        self.0.was_absent_in(id, leader_epoch)
     }
 
     fn is_restricted(&self) -> bool {

@@ -327,6 +327,30 @@ mod tests {
     }
 
     #[test]
+    fn a_topic_that_is_created_again_keeps_its_partition_count() {
+        block_on(async {
+            let broker = try_start_with(&disk(1).await, 1, Arc::new(SystemClock), |_| {}).await;
+            let broker = broker.unwrap();
+            for partitions in [9, 6] {
+                let new = NewTopic {
+                    partitions,
+                    ..crate::testing::new_topic("t")
+                };
+                let topic = broker.topics.create(new).await.unwrap();
+                broker.topics.delete(topic.record.id).await.unwrap();
+            }
+            let topics = ["t", "u"]
+                .map(|name| MetadataRequestTopic::default().with_name(Some(WireName(text(name)))));
+            let request = MetadataRequest::default().with_topics(Some(topics.into()));
+            let session = sq_security::Session::anonymous(([127, 0, 0, 1], 1).into());
+            let response =
+                metadata::handle(&broker, &session, 12, request, Mutations::default()).await;
+            let counts = response.topics.iter().map(|topic| topic.partitions.len());
+            assert_eq!(counts.collect::<Vec<_>>(), [6, 1]);
+        });
+    }
+
+    #[test]
     fn a_metadata_request_resolves_an_in_doubt_deletion() {
         // Regression: the topic was reported without a leader until another topic was created or deleted.
         block_on(async {

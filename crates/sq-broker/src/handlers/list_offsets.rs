@@ -243,7 +243,8 @@ async fn answer_all<F: FileSystem>(
                 let offset = wire_offset(query.topic.client_offset(offset));
                 return Ok((Found { offset, ..found }, NO_EPOCH));
             }
-            Ok((found, epoch_of(query.partition, found)))
+            let epoch = epoch_of(query.partition, found);
+            Ok((found, query.topic.client_epoch(epoch)))
         };
         searches.start(at, bytes, Box::pin(answered)).await;
     }

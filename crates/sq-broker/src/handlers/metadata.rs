@@ -238,7 +238,7 @@ async fn find_or_create<F: FileSystem>(
     }
     let name = TopicName::new(name).map_err(|_| ResponseError::InvalidTopicException)?;
     let quota = creates.ok_or(ResponseError::UnknownTopicOrPartition)?;
-    let partitions = broker.setting(|settings| settings.config.default_partitions);
+    let (partitions, is_inherited) = broker.topics.automatic_partitions(&name);
     // Every client retries after this error.
     let charged = quota.charge(partitions as usize);
     charged.map_err(|_| ResponseError::LeaderNotAvailable)?;
@@ -249,6 +249,9 @@ async fn find_or_create<F: FileSystem>(
     };
     match broker.topics.create(new).await {
         Ok(topic) => {
+            if is_inherited {
+                crate::topics::log_inherited(&topic);
+            }
             let resource = format!("topic {name}");
             let new = format!("id={} partitions={partitions}", topic.record.id);
             sq_security::audit!(

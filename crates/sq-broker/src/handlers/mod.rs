@@ -31,7 +31,7 @@ mod list_config_resources;
 pub(crate) mod list_offsets;
 mod listing;
 pub(crate) mod metadata;
-mod offset_for_leader_epoch;
+pub(crate) mod offset_for_leader_epoch;
 mod operations;
 mod overrides;
 mod produce;

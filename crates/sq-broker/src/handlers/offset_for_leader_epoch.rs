@@ -18,7 +18,7 @@ use crate::broker::Broker;
 /// The undefined epoch and offset.
 const UNDEFINED: (i32, i64) = (-1, -1);
 
-pub(super) async fn handle<F: FileSystem>(
+pub(crate) async fn handle<F: FileSystem>(
     broker: &Broker<F>,
     request: OffsetForLeaderEpochRequest,
 ) -> OffsetForLeaderEpochResponse {
@@ -34,6 +34,10 @@ pub(super) async fn handle<F: FileSystem>(
         let mut ends = Vec::with_capacity(partitions.len());
         for asked in partitions {
             let end = match topic.and_then(|topic| topic.partition(asked.partition)) {
+                // The consumer retries without reading, until its group takes the position away.
+                Some(_) if topic.is_some_and(|topic| topic.was_absent_in(asked.leader_epoch)) => {
+                    Err(ResponseError::OffsetNotAvailable)
+                }
                 Some(partition) => end(partition, &asked).await,
                 None => Err(ResponseError::UnknownTopicOrPartition),
             };

@@ -27,7 +27,7 @@ pub(crate) async fn resolve<F: FileSystem>(topics: &Topics<F>, request: &mut R) 
     }
 }
 
-/// Whether a write is for a topic that has lost its name since the [rename](crate::topics::TopicMap::renames) `seen`.
+/// Whether a write is for a topic that has lost its name since the [return](TopicMap::last_return) `seen`.
 /// A write has no leader epoch, so only a closed connection makes its producer look the name up again.
 pub(crate) fn writes_to_displaced<F: FileSystem>(
     topics: &Topics<F>,
@@ -42,7 +42,8 @@ pub(crate) fn writes_to_displaced<F: FileSystem>(
         .topic_data
         .iter()
         .map(|t| TopicId::from_uuid(t.topic_id));
-    ids.any(|id| current.renames.is_displaced_after(id, seen))
+    current.last_return > seen
+        && ids.any(|id| current.by_id(id).is_some_and(|t| t.is_renamed_after(seen)))
 }
 
 /// Returns whether every id is known.

@@ -162,8 +162,8 @@ pub(super) struct Connection<F: FileSystem> {
     expiry: Expiry,
     /// Ends the waits of all requests in flight.
     pub(super) respond_now: watch::Sender<bool>,
-    /// The last rename of a topic before it was opened.
-    rename_seen: u64,
+    /// The last return of a topic before it was opened.
+    return_seen: u64,
     commits: Box<audit::Commits>,
     cursor: Arc<Mutex<FetchCursor>>,
     ahead: Arc<ReadAhead>,
@@ -301,7 +301,7 @@ impl<F: FileSystem> Connection<F> {
             expiry,
             respond_now: watch::Sender::new(false),
             commits: Box::default(),
-            rename_seen: broker.topics.current().renames.last(),
+            return_seen: broker.topics.current().last_return,
             cursor: Arc::new(Mutex::new(FetchCursor::default())),
             ahead: Arc::default(),
             memory: Budget::new(broker.config.limits.connection_in_flight_bytes),
@@ -650,7 +650,7 @@ impl<F: FileSystem> Connection<F> {
         }
         if head.api.has_topic_ids(head.version) {
             handlers::topic_ids::resolve(&broker.topics, &mut request).await;
-            if handlers::topic_ids::writes_to_displaced(&broker.topics, &request, self.rename_seen)
+            if handlers::topic_ids::writes_to_displaced(&broker.topics, &request, self.return_seen)
             {
                 return Err(
                     io::Error::other("another topic has taken the name of its topic").into(),

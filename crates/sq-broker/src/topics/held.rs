@@ -24,6 +24,7 @@ use sq_partition::metadata::{MetaError, TopicId, TopicRecord};
 use sq_sim::{FileSystem, Instant};
 use sq_storage::TopicName;
 
+use super::change::check_parts;
 use super::{INTERNAL_KEY, Topic, Topics};
 
 const NOTES_PER_COMMIT: usize = 256;
@@ -84,7 +85,10 @@ impl<F: FileSystem> Topics<F> {
             name: topic.record.name.clone(),
             time_ms: self.expiry_clock().latest_ms(),
         };
-        self.meta.propose(change.into()).await?;
+        let mark = self.mark_absence(topic.record.id);
+        let mark = mark.filter(|_| !self.is_clustered());
+        let batch = Operation::Batch([change.into()].into_iter().chain(mark).collect());
+        check_parts(self.meta.propose(batch).await?, 0..1)?;
         Ok(())
     }
 
@@ -199,37 +203,9 @@ impl<F: FileSystem> Topics<F> {
         Ok(self.check_directory(name)?)
     }
 
-    /// Call it before a topic is served. Its producers may have written to another topic of its name.
-    pub(super) fn prepare_return(&self, record: &sq_meta::Topic, topic: &Topic<F>) {
-        if !topic.is_held() && self.current().renames.succeeded.contains(&record.id) {
-            for (partition, chain) in topic.partitions().iter().zip(&record.partitions) {
-                partition.forget_sequences(chain.epoch);
-            }
-        }
-    }
-
-    /// Whether clients may still know the topic by a name that another topic has now.
-    pub(crate) fn was_just_renamed(&self, id: TopicId) -> bool {
-        self.current().renames.is_recent(id, self.env.clock.now())
-    }
-
-    /// The held topics that had this name.
-    pub(super) fn held_as(&self, name: &TopicName) -> Vec<TopicId> {
-        let state = self.meta.applied();
-        let held = state
-            .undo()
-            .topics
-            .iter()
-            .filter(|(_, held)| held.name == *name);
-        held.map(|(id, _)| *id).collect()
-    }
-
     /// Stops serving a topic for good.
     pub(super) fn forget(&self, id: TopicId) {
-        self.edit(|map| {
-            map.remove(id);
-            map.renames.forget(id);
-        });
+        self.edit(|map| map.remove(id));
         self.undo.renamed.notify_one();
     }
 
@@ -271,7 +247,11 @@ impl<F: FileSystem> Topics<F> {
                 name,
                 configs,
             };
-            let restored = this.meta.propose(change.into()).await;
+            let mut parts = this.before_return(topic).await;
+            parts.push(change.into());
+            let all = 0..parts.len();
+            let restored = this.meta.propose(Operation::Batch(parts)).await;
+            let restored = restored.and_then(|outcome| check_parts(outcome, all));
             this.end_change(&mut changes, restored.map_err(Into::into))
                 .await?;
             ensure!(

@@ -7,7 +7,6 @@ use sq_partition::metadata::TopicId;
 use sq_sim::FileSystem;
 use sq_storage::TopicName;
 
-use super::renames::Renames;
 use super::{GROUPS_KIND, OFFSETS_VIEW, Topic};
 
 /// A snapshot of the topics.
@@ -19,7 +18,10 @@ pub struct TopicMap<F: FileSystem> {
     pub(super) partitions: u64,
     /// Standalone topics that are closed until their directory has moved to or from its held name.
     pub(super) moving: BTreeSet<TopicId>,
-    pub(crate) renames: Renames,
+    /// The visible topics that have returned from a deletion, each with its [`last_return`](Topic::last_return).
+    pub(crate) returned: BTreeMap<TopicId, u64>,
+    /// The highest of those numbers so far.
+    pub(crate) last_return: u64,
 }
 
 impl<F: FileSystem> TopicMap<F> {
@@ -94,6 +96,10 @@ impl<F: FileSystem> TopicMap<F> {
             None if topic.is_held() => {}
             None => self.partitions += topic.partitions.len() as u64,
         }
+        if topic.is_visible() && topic.last_return() > 0 {
+            self.returned.insert(topic.record.id, topic.last_return());
+            self.last_return = self.last_return.max(topic.last_return());
+        }
         self.by_id.insert(topic.record.id, Arc::clone(&topic));
         self.by_name.insert(topic.record.name.clone(), topic);
     }
@@ -101,6 +107,7 @@ impl<F: FileSystem> TopicMap<F> {
     pub(super) fn remove(&mut self, id: TopicId) {
         self.partitions -= self.by_id(id).map_or(0, |t| t.partitions.len() as u64);
         self.moving.remove(&id);
+        self.returned.remove(&id);
         // Another topic may have taken the name already.
         if let Some(old) = self.by_id.remove(&id)
             && self
@@ -121,7 +128,8 @@ impl<F: FileSystem> Clone for TopicMap<F> {
             internal: self.internal.clone(),
             partitions: self.partitions,
             moving: self.moving.clone(),
-            renames: self.renames.clone(),
+            returned: self.returned.clone(),
+            last_return: self.last_return,
         }
     }
 }
@@ -134,7 +142,8 @@ impl<F: FileSystem> Default for TopicMap<F> {
             internal: BTreeMap::new(),
             partitions: 0,
             moving: BTreeSet::new(),
-            renames: Renames::default(),
+            returned: BTreeMap::new(),
+            last_return: 0,
         }
     }
 }

@@ -15,7 +15,7 @@ mod mirrored;
 mod placement;
 mod reassign;
 mod reconcile;
-mod renames;
+mod returns;
 mod space;
 pub(crate) mod swap;
 mod tiered;
@@ -43,6 +43,7 @@ pub(crate) use held::UndoStatus;
 pub use map::TopicMap;
 pub(crate) use placement::Assignment;
 pub(crate) use reassign::Targets;
+pub(crate) use returns::log_inherited;
 pub(crate) use tiered::{MAX_TIERED_OBJECTS, TieredTopic};
 pub(crate) use traffic::TopicTraffic;
 
@@ -94,6 +95,7 @@ pub struct Topic<F: FileSystem> {
     /// Whether its records are acknowledged before they are synced.
     pub(crate) caches_writes: bool,
     pub(crate) traffic: Arc<TopicTraffic>,
+    returns: Option<Arc<sq_meta::internal::Returns>>,
     /// The name that it had, if it is held.
     former_name: Option<TopicName>,
     /// The factor up to which the topic follows the cluster, if it does.
@@ -336,11 +338,7 @@ impl<F: FileSystem> Topics<F> {
                 topic: topic.name.clone(),
                 error,
             })?;
-            let earlier = topics.held_as(&topic.record.name);
-            topics.edit(|map| {
-                map.add(topic);
-                map.renames.succeeded.extend(earlier);
-            });
+            topics.edit(|map| map.add(topic));
         }
         let lives = |id| state.topic(id).is_some();
         for path in topics.data_dir.leftovers(lives).await? {

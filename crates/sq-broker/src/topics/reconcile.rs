@@ -194,21 +194,9 @@ impl<F: FileSystem> Topics<F> {
                 let retention = (topic.retention(), topic.tiering);
                 let is_renamed = served.map_or_else(
                     || self.current().is_moving(record.id),
-                    |old| old.record.name != name,
+                    |old| old.record.name != name || old.last_return() != topic.last_return(),
                 );
-                self.prepare_return(record, &topic);
-                let earlier = served.map_or_else(|| self.held_as(&name), |_| Vec::new());
-                self.edit(|map| {
-                    map.add(topic);
-                    map.renames.succeeded.extend(earlier);
-                    if is_renamed && !name.is_held() {
-                        let now = self.env.clock.now();
-                        match served {
-                            Some(old) if !old.is_held() => map.renames.displace(record.id, now),
-                            _ => map.renames.bring_back(record.id, now),
-                        }
-                    }
-                });
+                self.edit(|map| map.add(topic));
                 if is_renamed {
                     self.undo.renamed.notify_one();
                 }
@@ -298,7 +286,11 @@ impl<F: FileSystem> Topics<F> {
             write_back: self.write_back.clone(),
             interval,
         });
+        let returns = self.returns_of(record.id);
         for partition in &partitions {
+            if let Some(epoch) = returns.as_ref().and_then(|returns| returns.epoch()) {
+                partition.set_returned_in(epoch);
+            }
             partition.set_caching(caching.clone());
             partition.set_holds(undo_window_ms > 0);
         }
@@ -311,6 +303,7 @@ impl<F: FileSystem> Topics<F> {
             traffic: served.map_or_else(Arc::default, |old| Arc::clone(&old.traffic)),
             partitions,
             undo_window_ms,
+            returns,
             caches_writes: caching.is_some(),
             former_name: self.meta.applied().former_name(&stored.name).cloned(),
             timestamp_type,
@@ -341,6 +334,7 @@ impl<F: FileSystem> Topic<F> {
             && self.max_factor == max_factor(&wanted.configs)
             && self.replicas == defaults.of_topic(state, wanted, &self.overrides)
             && self.mirror.as_deref() == state.mirror_of(wanted)
+            && self.returns.as_ref() == state.returns(wanted.id)
             && !self.is_closed()
     }
 }

@@ -1,7 +1,7 @@
 //! Gives a held topic its name back while another topic, the newcomer, has it.
 //!
 //! 1. A **standalone broker** closes the newcomer, and moves its directory to its held name.
-//! 2. One commit renames both topics, and gives them a leader epoch above all that clients have seen.
+//! 2. One commit renames both topics, and records a [return](super::returns) for each.
 //! 3. Each broker serves them under their new names. Standalone, it first moves both directories.
 //!
 //! Rules:
@@ -46,7 +46,9 @@ impl<F: FileSystem> Topics<F> {
             newcomer.context("the topic that has the name was just deleted; try again")?;
         self.prepare_name(swap.returning, &swap.new_name).await?;
         let ids = [swap.returning, swap.newcomer];
-        let operation = self.swap_operation(swap, &newcomer);
+        let parts = self.swap_parts(swap, &newcomer).await;
+        let restores = 1..parts.len();
+        let operation = newcomer.guard().around(Operation::Batch(parts));
         if !self.is_clustered()
             && let Err(error) = self.vacate_directory(&newcomer).await
         {
@@ -55,7 +57,7 @@ impl<F: FileSystem> Topics<F> {
         }
         // A commit that was retried finds the newcomer renamed, and refuses only the hold.
         let swapped = self.meta.propose(operation).await;
-        let swapped = swapped.and_then(|outcome| check_parts(outcome, 1..3));
+        let swapped = swapped.and_then(|outcome| check_parts(outcome, restores));
         let swapped = swapped.map_err(Into::into);
         if let Err(error) = self.end_change(&mut changes, swapped).await {
             // Opens the newcomer again.
@@ -72,15 +74,14 @@ impl<F: FileSystem> Topics<F> {
         Ok(())
     }
 
-    /// Only changes of the undo window, so that every broker that holds topics can apply it.
-    fn swap_operation(&self, swap: Swap, newcomer: &Topic<F>) -> Operation {
+    async fn swap_parts(&self, swap: Swap, newcomer: &Topic<F>) -> Vec<Operation> {
         let name = &newcomer.record.name;
-        let changes = [
-            UndoChange::HoldTopic {
-                topic: swap.newcomer,
-                name: name.clone(),
-                time_ms: self.expiry_clock().latest_ms(),
-            },
+        let hold = UndoChange::HoldTopic {
+            topic: swap.newcomer,
+            name: name.clone(),
+            time_ms: self.expiry_clock().latest_ms(),
+        };
+        let restores = [
             UndoChange::RestoreTopic {
                 topic: swap.newcomer,
                 name: swap.new_name,
@@ -92,8 +93,11 @@ impl<F: FileSystem> Topics<F> {
                 configs: swap.configs,
             },
         ];
-        let batch = Operation::Batch(changes.map(Operation::from).into());
-        newcomer.guard().around(batch)
+        let mut parts = vec![hold.into()];
+        parts.extend(self.mark_absence(swap.newcomer));
+        parts.extend(self.before_return(swap.returning).await);
+        parts.extend(restores.map(Operation::from));
+        parts
     }
 
     async fn vacate_directory(&self, topic: &Topic<F>) -> std::io::Result<()> {
@@ -101,7 +105,6 @@ impl<F: FileSystem> Topics<F> {
         self.edit(|map| {
             map.remove(id);
             map.moving.insert(id);
-            map.renames.displace(id, self.env.clock.now());
         });
         // Whatever the outcome, the next reconciliation must open it.
         *self.reconciled.lock() = None;

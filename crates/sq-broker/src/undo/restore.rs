@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
-use sq_meta::internal::{Contents, Hidden, UNDO_LEVEL, UndoChange};
+use sq_meta::internal::{Contents, Feature, Hidden, UNDO_LEVEL, UndoChange};
 use sq_meta::{MetaState, PartitionId, ProposeError, Rejection, TopicId};
 use sq_protocol::admin_failure::Failure;
 use sq_protocol::undo::{Held, Lifted, UndoRequest, Undone, UndonePartition};
@@ -222,6 +222,9 @@ async fn restore_topic<F: FileSystem>(
     let id = topic.record.id;
     let held = topics.metadata().applied().undo().topics.get(&id).cloned();
     let held = held.context("the topic is no longer held")?;
+    if newcomer.is_some() || held.name == name && !topics.successors(id).is_empty() {
+        require_stored_swaps(topics, &held.name, id)?;
+    }
     let all = || (0..topic.record.partitions).map(|index| (index, held.contents.get(&index)));
     let unknown = Contents {
         offsets: 1,
@@ -271,6 +274,25 @@ async fn restore_topic<F: FileSystem>(
         }
     }
     Ok(undone)
+}
+
+/// Below its level, clients would keep the positions and sequence numbers of the other topic.
+fn require_stored_swaps<F: FileSystem>(
+    topics: &Topics<F>,
+    name: &TopicName,
+    id: TopicId,
+) -> Result<()> {
+    let what = "taking a name back from another topic";
+    let allowed = topics
+        .metadata()
+        .require_feature(what, Feature::StoredSwaps.level());
+    allowed.map_err(|error| {
+        let command = format!("sq topic undo {name} --id {id} --as NAME --yes");
+        let failure = Failure::other(error.to_string());
+        failure
+            .suggest("or give the deleted topic another name with", command)
+            .into()
+    })
 }
 
 /// The name that a swap gives the topic that is in the way.

@@ -42,7 +42,7 @@ NO_PRODUCER = (-1, -1, -1)
 # The topic does not exist, so the records that the group gives up wait for it.
 DEAD_LETTERS = "errors.deadletterqueue.topic.name=dlq.t errors.deadletterqueue.copy.record.enable=true"
 KINDS = (
-    *("clean", "killed", "cluster", "four-brokers", "state", "tiered", "journal", "staging", "cached"),
+    *("clean", "killed", "cluster", "four-brokers", "state", "tiered", "journal", "staging", "cached", "swap"),
     *(
         "backup",
         "backup-cluster",
@@ -625,6 +625,20 @@ def write_undo(binary: Path, directory: Path, has_notes: bool) -> dict[str, Any]
     return {"topics": {}, "groups": {}}
 
 
+def write_swap(binary: Path, directory: Path) -> dict[str, Any]:
+    """Leaves `orders` swapped back, and a group that has read the first record of both topics."""
+    config = f"{CONFIG}group.log_partitions = 1\ngroup.offsets_retention_ms = 3000000000000\n"
+    with Deployment(binary, directory, config=config) as sq:
+        for records, last in (("a\nb\nc\n", "delete orders --yes"), ("x\ny\nz\n", "undo orders --swap --yes")):
+            run(sq, "topic create orders --config=retention.ms=-1")
+            run(sq, "produce orders", records)
+            run(sq, "consume orders --group=g -n 1")
+            run(sq, f"topic {last}")
+        # The answer waits until the state log has the returns.
+        run(sq, "group describe g")
+    return {"topics": {}, "groups": {}}
+
+
 def write_cached(binary: Path, directory: Path) -> dict[str, Any]:
     """Leaves a cached topic after two kills, so that it has both a gap and the mark."""
     with closing(Cluster(binary, directory, CONFIG, standalone=True)) as cluster:
@@ -698,6 +712,8 @@ def write_fixture(binary: Path, version: int, kind: str, directory: Path) -> Non
         expected = write_reassignment(binary, directory)
     elif kind in ("undo", "notes"):
         expected = write_undo(binary, directory, kind == "notes")
+    elif kind == "swap":
+        expected = write_swap(binary, directory)
     elif kind == "cached":
         expected = write_cached(binary, directory)
     elif kind == "tiered":

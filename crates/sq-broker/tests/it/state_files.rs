@@ -12,6 +12,7 @@ pub(crate) mod version_15;
 pub(crate) mod version_16;
 mod version_19;
 mod version_20;
+mod version_21;
 mod version_8;
 mod version_9;
 

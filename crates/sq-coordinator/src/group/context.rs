@@ -47,9 +47,13 @@ pub trait Catalog: Send + Sync {
     fn is_held(&self, _id: Uuid) -> bool {
         false
     }
-    /// The number of the last return of a deleted topic, and the topics that have returned after number `seen`.
-    fn returned_after(&self, _seen: u64) -> (u64, Vec<Uuid>) {
-        (0, Vec::new())
+    /// The topics that were deleted and have returned, each with the number of its last return.
+    fn returned(&self) -> Vec<(Uuid, u64)> {
+        Vec::new()
+    }
+    /// Whether a position with this leader epoch is from another topic of that name.
+    fn was_absent_in(&self, _id: Uuid, _leader_epoch: i32) -> bool {
+        false
     }
     /// Whether ACLs limit the topics that a regular expression selects.
     fn is_restricted(&self) -> bool {

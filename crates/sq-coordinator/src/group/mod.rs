@@ -17,6 +17,7 @@ pub mod offsets_view;
 mod record;
 mod renames;
 mod requests;
+mod returns;
 mod share;
 mod share_requests;
 mod summary;
@@ -88,6 +89,7 @@ pub struct Groups {
     commit_tokens: BTreeMap<i64, u64>,
     earlier: undo::History,
     followed: renames::Followed,
+    returns: returns::Handled,
     bytes: usize,
 }
 
@@ -131,6 +133,9 @@ impl Groups {
         let id = &record.group_id;
         if record.deleted {
             self.remove(id);
+        }
+        if let Some(returned) = record.returned {
+            self.returns.replay(returned);
         }
         if let Some(classic) = record.classic {
             self.get_or_create(id).membership =
@@ -186,9 +191,11 @@ impl Groups {
         let from = after.map_or(Bound::Unbounded, Bound::Excluded);
         let mut later = self.by_id.range::<str, _>((from, Bound::Unbounded));
         let next = later.next().map(|(id, _)| id);
-        let id = next
-            .into_iter()
-            .chain(self.earlier.first_after(from))
+        let ids = next.into_iter().chain(self.earlier.first_after(from));
+        let has_returns = after.is_none() && !self.returns.is_empty();
+        let id = ids
+            .map(String::as_str)
+            .chain(has_returns.then_some(returns::NO_GROUP))
             .min()?;
         let mut records = Vec::new();
         if let Some(group) = self.by_id.get(id) {
@@ -199,7 +206,10 @@ impl Groups {
             }
         }
         records.extend(self.earlier.snapshot(id));
-        Some((id.clone(), records))
+        if has_returns {
+            records.extend(self.returns.snapshot());
+        }
+        Some((id.to_owned(), records))
     }
 
     /// When [`Self::expire`] must be called next.

@@ -234,7 +234,8 @@ impl Groups {
                 ))
             }));
         }
-        let allowed = store(self, cx, offsets);
+        let checked = self.check_positions(cx, request, &offsets);
+        let allowed = checked.and_then(|()| store(self, cx, offsets));
         commit_response(request, |topic, partition| {
             locate(
                 cx.topics,
@@ -318,7 +319,14 @@ impl Groups {
                 request.member_epoch,
             )?;
         }
-        let topic = |name: &str, id, partitions| {
+        let topic = |name: &str, id, mut partitions: Vec<OffsetFetchResponsePartitions>| {
+            // The leader would not validate it. An absence that began before feature level 17 may cover too much.
+            let found = find(cx.topics, name, id);
+            for epoch in partitions.iter_mut().map(|p| &mut p.committed_leader_epoch) {
+                if found.is_some_and(|topic| cx.topics.was_absent_in(topic.id, *epoch)) {
+                    *epoch = -1;
+                }
+            }
             OffsetFetchResponseTopics::default()
                 .with_name(wire(name).into())
                 .with_topic_id(id)

@@ -40,6 +40,18 @@ pub struct Record {
     pub(super) earlier: Vec<EarlierRecord>,
     #[prost(message, optional, tag = "10")]
     pub(super) withdrawn: Option<Withdrawn>,
+    /// It belongs to no group. From feature level 17.
+    #[prost(message, optional, tag = "11")]
+    pub(super) returned: Option<ReturnRecord>,
+}
+
+/// The members that read a topic before this return of it have been removed.
+#[derive(Clone, Copy, PartialEq, Message)]
+pub(super) struct ReturnRecord {
+    #[prost(message, required, tag = "1")]
+    pub(super) topic: TopicId,
+    #[prost(uint64, tag = "2")]
+    pub(super) number: u64,
 }
 
 #[derive(Clone, PartialEq, Message)]

@@ -1,9 +1,7 @@
 //! Follows topics that are deleted, return or get another name.
 //!
-//! - Readers of `__consumer_offsets` know topics by name. They get tombstones for the old name, and the offsets again for
-//!   the new one.
-//! - Members know their positions by name too, and may have them from a topic that had the name meanwhile. They are removed
-//!   when a topic returns, and so start again from the group's offsets.
+//! Readers of `__consumer_offsets` know topics by name. They get tombstones for the old name, and the offsets again for
+//! the new one.
 
 use std::collections::BTreeMap;
 
@@ -17,8 +15,6 @@ use super::record::{Record, Withdrawn};
 #[derive(Debug, Default)]
 pub(super) struct Followed {
     topics_version: u64,
-    /// The last of the catalog's returns that was handled.
-    returns: u64,
     /// The topics with offsets here. `None` for one that is deleted.
     names: BTreeMap<Uuid, Option<String>>,
 }
@@ -35,7 +31,6 @@ impl Followed {
 
 impl Groups {
     pub(super) fn begin_following(&mut self, cx: &Context<'_>) {
-        self.followed.returns = cx.topics.returned_after(u64::MAX).0;
         for (topic, _) in self.by_id.values().flat_map(|group| group.offsets.keys()) {
             self.followed.add(cx, *topic);
         }
@@ -55,8 +50,6 @@ impl Groups {
             }
             now.is_some() || cx.topics.is_held(*id)
         });
-        let returned;
-        (followed.returns, returned) = cx.topics.returned_after(followed.returns);
         // All tombstones first, because another topic may have taken the name.
         for (topic, name) in &renamed {
             self.withdraw(cx, *topic, name.as_deref());
@@ -64,26 +57,7 @@ impl Groups {
         for (topic, _) in renamed {
             self.repeat_offsets(cx, topic);
         }
-        if !returned.is_empty() {
-            let reading = self.by_id.iter().filter(|(_, group)| {
-                let topics = group.membership.subscribed_topics(cx.topics);
-                // A regular expression may not have been matched against it yet.
-                let has_offsets = |id: &Uuid| {
-                    group
-                        .offsets
-                        .range((*id, 0)..=(*id, i32::MAX))
-                        .next()
-                        .is_some()
-                };
-                let is_subscribed = |id| topics.as_ref().is_some_and(|topics| topics.contains(id));
-                returned
-                    .iter()
-                    .any(|id| is_subscribed(id) || has_offsets(id))
-            });
-            for id in reading.map(|(id, _)| id.clone()).collect::<Vec<_>>() {
-                self.remove_members(cx, &id);
-            }
-        }
+        self.follow_returns(cx);
     }
 
     fn withdraw(&self, cx: &mut Context<'_>, topic: Uuid, name: Option<&str>) {

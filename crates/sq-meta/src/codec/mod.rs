@@ -16,6 +16,7 @@ pub mod operation;
 mod overrides;
 mod placement;
 mod reassignment;
+mod returns;
 pub mod snapshot;
 mod tier;
 mod undo;

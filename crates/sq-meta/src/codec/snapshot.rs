@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   0  magic "SQMS"          4
-//!   4  version = 1 to 15     2
+//!   4  version = 1 to 17     2
 //!   6  zero                  2
 //!   8  revision              8
 //!  16  next producer id      8
@@ -40,6 +40,7 @@
 //!   …  notes (v14)               as in `undo.rs`
 //!   …  losses (v15)              as in `losses.rs`
 //!   …  deletion times (v16)      as in `undo.rs`
+//!   …  returns (v17)             as in `returns.rs`
 //!   …  CRC-32 of all before  4   ends the snapshot
 //! ```
 
@@ -53,7 +54,7 @@ use super::operation::{put_member_state, put_proposal_id, read_member_state, rea
 use super::{
     Damage, Reader, access, archive, claims, features, lineage, losses, mirror, mirror_evidence,
     overrides, placement, put_bool, put_count, put_option, put_replicas, put_text, put_topic_id,
-    reassignment, tier, undo,
+    reassignment, returns, tier, undo,
 };
 use crate::ids::{BrokerId, SegmentId};
 use crate::state::change::PLACEMENT_LEVEL;
@@ -85,9 +86,10 @@ const REASSIGNMENT_VERSION: u16 = 13;
 const NOTES_VERSION: u16 = 14;
 const LOSSES_VERSION: u16 = 15;
 const TIMES_VERSION: u16 = 16;
+const RETURNS_VERSION: u16 = 17;
 /// The newest version that [`decode`] reads.
 #[doc(hidden)]
-pub const NEWEST_VERSION: u16 = TIMES_VERSION;
+pub const NEWEST_VERSION: u16 = RETURNS_VERSION;
 const CRC_LEN: usize = 4;
 
 /// The shortest encoding of a segment.
@@ -193,6 +195,9 @@ fn put_state(out: &mut BytesMut, state: &MetaState, drain: Drain<'_>) {
     if version >= TIMES_VERSION {
         undo::put_times(out, &state.undo, drain);
     }
+    if version >= RETURNS_VERSION {
+        returns::put_table(out, state, drain);
+    }
 }
 
 fn version_for(state: &MetaState) -> u16 {
@@ -200,7 +205,9 @@ fn version_for(state: &MetaState) -> u16 {
     let has_defaults = !state.defaults.is_empty() || !state.reported_defaults.is_empty();
     // An older version would restore such an ACL and never match it, even if it denies.
     let has_cidr_hosts = state.access.acls().any(|acl| acl.host.contains('/'));
-    if state.undo.has_times() {
+    if !state.returns.is_empty() {
+        RETURNS_VERSION
+    } else if state.undo.has_times() {
         TIMES_VERSION
     } else if !state.losses.is_empty() {
         LOSSES_VERSION
@@ -382,6 +389,9 @@ pub fn decode(bytes: &[u8]) -> Result<MetaState, Damage> {
     }
     if version >= TIMES_VERSION {
         undo::read_times(&mut reader, &mut state.undo)?;
+    }
+    if version >= RETURNS_VERSION {
+        returns::read_table(&mut reader, &mut state)?;
     }
     if version != version_for(&state) {
         return Err(Damage::Content(

@@ -16,6 +16,7 @@
 //!     9 tick              from 8, to 8
 //!    10 note (level 15)   topic 16, kind 1: 0 deleted by, 1 trimmed by: principal 4 + n; 2 delay, 3 allow: time 8
 //!    11 timed hide (17)   as hide
+//!    12 absence (17)      topic 16, leader epoch 1 (+ 4)
 //!   table      running time 8
 //!              count 4, then sorted: partition, released 8, count 4, each hold
 //!              count 4, then sorted: topic 16, name 4 + n, time 8, running time 1 (+ 8), revision 8,
@@ -52,6 +53,7 @@ const RESTORE_TOPIC: u8 = 8;
 const TICK: u8 = 9;
 const NOTE: u8 = 10;
 const HIDE_TIMED: u8 = 11;
+const MARK_ABSENCE: u8 = 12;
 
 const MIN_HOLD_LEN: usize = 6 * 8 + 2;
 const DELETION_LEN: usize = 4 * 8;
@@ -195,6 +197,11 @@ pub(super) fn put_change(out: &mut BytesMut, change: &UndoChange) {
             out.put_u64(*from_ms);
             out.put_u64(*to_ms);
         }
+        UndoChange::MarkAbsence(topic, epoch) => {
+            out.put_u8(MARK_ABSENCE);
+            put_topic_id(out, *topic);
+            put_option(out, *epoch, BufMut::put_u32);
+        }
         UndoChange::Note(topic, note) => {
             out.put_u8(NOTE);
             put_topic_id(out, *topic);
@@ -261,6 +268,7 @@ pub(super) fn read_change(reader: &mut Reader<'_>) -> Result<UndoChange, Damage>
             configs: read_configs(reader)?,
         },
         TICK => UndoChange::Tick(reader.u64()?, reader.u64()?),
+        MARK_ABSENCE => UndoChange::MarkAbsence(reader.topic_id()?, reader.option(Reader::u32)?),
         NOTE => UndoChange::Note(reader.topic_id()?, read_note(reader)?),
         _ => return Err(Damage::Content("unknown kind of undo change")),
     })

@@ -20,7 +20,8 @@ pub enum Feature {
     WriteCaching,
     /// [`Change::RecordLoss`](super::change::Change::RecordLoss) and snapshot version 15.
     RecordedLosses,
-    /// What a swap of topics means for groups and producers, in the metadata and the state logs.
+    /// [`UndoChange::MarkAbsence`](super::undo_change::UndoChange::MarkAbsence), snapshot version 17, and the returns of topics
+    /// in the group state log.
     StoredSwaps,
     /// [`UndoChange::HideTimed`](super::undo_change::UndoChange::HideTimed), and its table in snapshots.
     DeletionTimes,
@@ -60,7 +61,7 @@ impl Feature {
             Self::RecordedLosses => {
                 "a list of the offsets that may be lost, in the cluster's status"
             }
-            Self::StoredSwaps => "swaps of topics that survive a failover",
+            Self::StoredSwaps => "swaps of a deleted topic with a new one of its name",
             Self::DeletionTimes => "an undo of the records that were deleted since a time",
         }
     }

@@ -33,6 +33,7 @@ pub(crate) mod reassignment;
 mod recovery;
 mod repair;
 mod retention;
+pub(crate) mod returns;
 mod roll;
 pub(crate) mod stores;
 pub(crate) mod tier;
@@ -86,6 +87,7 @@ pub struct MetaState {
     pub(crate) losses: Arc<losses::Losses>,
     pub(crate) mirrors: BTreeMap<String, Arc<mirror::Mirror>>,
     pub(crate) overrides: overrides::Overrides,
+    pub(crate) returns: BTreeMap<TopicId, Arc<returns::Returns>>,
     pub(crate) undo: undo::Undo,
     /// The topics by name, derived from `topics`.
     names: BTreeMap<TopicName, TopicId>,

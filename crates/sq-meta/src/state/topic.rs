@@ -234,6 +234,7 @@ impl MetaState {
         self.forget_assignments(id);
         self.forget_mirrored(&topic);
         self.undo.forget_topic(id);
+        self.returns.remove(&id);
         for (chain, partition) in topic.partitions.iter().zip(0..) {
             self.loads.remove(chain);
             let id = PartitionId {

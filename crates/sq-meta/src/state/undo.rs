@@ -199,6 +199,7 @@ impl MetaState {
                 name,
                 configs,
             } => self.restore_topic(*topic, name, configs)?,
+            UndoChange::MarkAbsence(id, epoch) => self.mark_absence(*id, *epoch),
             UndoChange::Note(id, note) => {
                 if self.topic(*id).is_some() {
                     self.undo.note(*id, note);
@@ -305,9 +306,11 @@ impl MetaState {
         self.undo.topics.remove(&id);
         self.undo.deleted_by.remove(&id);
         self.set_topic_configs(id, configs)?;
+        let is_marked = self.end_absence(&topic, &held, name);
         // Clients ignore an epoch below one that they have seen under this name.
         let first_epoch = self.features.first_epoch;
-        if !self.members.is_empty() && (held.name != *name || held.first_epoch != first_epoch) {
+        let needs_epoch = is_marked || held.name != *name || held.first_epoch != first_epoch;
+        if !self.members.is_empty() && needs_epoch {
             for (chain, partition) in topic.partitions.iter().zip(0..) {
                 if chain.epoch < first_epoch.min(MAX_EPOCH) {
                     let id = PartitionId {

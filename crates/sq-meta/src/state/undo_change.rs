@@ -78,6 +78,9 @@ pub enum UndoChange {
         /// Its new config overrides.
         configs: BTreeMap<String, String>,
     },
+    /// Makes the restore of a held topic record its [return](super::returns::Returns). A standalone broker gives a leader
+    /// epoch: the first one begins the absence, and the highest ends it.
+    MarkAbsence(TopicId, Option<u32>),
     /// Moves the running time from the first value to the second, unless another tick came first.
     Tick(u64, u64),
     /// Does nothing for a topic that no longer exists.

@@ -179,3 +179,42 @@ fn a_held_topic_frees_its_name_and_returns_under_any_free_one() {
     assert!(meta.topic(topic).is_none() && meta.undo().is_empty());
     assert!(execute(meta, restore("old")).is_err());
 }
+
+#[test]
+fn a_return_records_the_epochs_that_the_topic_missed() {
+    let Cluster {
+        mut meta,
+        partition,
+    } = Cluster::new();
+    let (topic, meta) = (partition.topic, &mut meta);
+    let hold = UndoChange::HoldTopic {
+        topic,
+        name: name("orders"),
+        time_ms: 5,
+    };
+    let mut last = 0;
+    for (first, text) in (10..).step_by(10).zip(["orders", "old"].repeat(5)) {
+        execute(meta, hold.clone()).unwrap();
+        let restore = UndoChange::RestoreTopic {
+            topic,
+            name: name(text),
+            configs: BTreeMap::new(),
+        };
+        // The second commit is a retry.
+        for _ in 0..2 {
+            for epoch in [first, first - 5, first + 4] {
+                execute(meta, UndoChange::MarkAbsence(topic, Some(epoch))).unwrap();
+            }
+            execute(meta, restore.clone()).unwrap();
+        }
+        let returns = meta.returns(topic).unwrap();
+        assert_eq!(returns.absences.last(), Some(&(first..first + 4)));
+        assert_eq!(returns.renamed_ms, (text == "old").then_some(5));
+        assert!(std::mem::replace(&mut last, returns.revision) < last);
+    }
+    assert_eq!(meta.returns(topic).unwrap().absences.len(), 8);
+    execute(meta, hold).unwrap();
+    let is_moved = true;
+    execute(meta, UndoChange::ReleaseTopic { topic, is_moved }).unwrap();
+    assert_eq!(meta.returns(topic), None);
+}

@@ -162,14 +162,22 @@ impl<F: FileSystem> Partition<F> {
         )
     }
 
-    /// Lets each idempotent producer go on with any sequence number, because it may have written to another topic of
-    /// this name. In a cluster only the leader of `epoch` does that, since a later one could forget newer batches.
+    /// Sets the leader epoch with which the topic last returned from a deletion. A producer that has not written since then
+    /// may go on with any sequence number.
     #[doc(hidden)]
-    pub fn forget_sequences(&self, epoch: u32) {
+    pub fn set_returned_in(&self, epoch: u32) {
         match &self.0 {
-            Backend::Local(p) => p.forgets_sequences.store(true, Relaxed),
-            Backend::Replicated(p) => *p.state.forgets_in.lock() = Some(epoch.cast_signed()),
+            Backend::Local(p) => p.returned_in.store(epoch.cast_signed(), Relaxed),
+            Backend::Replicated(p) => p.state.set_returned_in(epoch.cast_signed()),
         }
+    }
+
+    fn returned_in(&self) -> Option<i32> {
+        let epoch = match &self.0 {
+            Backend::Local(p) => p.returned_in.load(Relaxed),
+            Backend::Replicated(p) => p.state.returned_in.load(Relaxed),
+        };
+        (epoch > 0).then_some(epoch)
     }
 
     fn check_current(&self) -> Result<(), Unavailable> {
@@ -282,6 +290,9 @@ impl<F: FileSystem> Partition<F> {
     /// Queues a batch. Batches are stored in the order in which these calls return.
     #[doc(hidden)]
     pub async fn submit(&self, batch: NewBatch) -> Result<PendingAppend<F>, WriteError> {
+        if let Some(epoch) = self.returned_in() {
+            self.compare_with_original(&batch, epoch).await;
+        }
         Ok(PendingAppend(match &self.0 {
             Backend::Local(p) => Backend::Local(p.submit(batch, false).await?),
             Backend::Replicated(_) if self.is_closed() => return Err(AppendError::Closed.into()),
@@ -292,7 +303,12 @@ impl<F: FileSystem> Partition<F> {
     #[doc(hidden)]
     pub async fn submit_inline(&self, batch: NewBatch) -> Result<PendingAppend<F>, WriteError> {
         match &self.0 {
-            Backend::Local(p) => Ok(PendingAppend(Backend::Local(p.submit(batch, true).await?))),
+            Backend::Local(p) => {
+                if let Some(epoch) = self.returned_in() {
+                    self.compare_with_original(&batch, epoch).await;
+                }
+                Ok(PendingAppend(Backend::Local(p.submit(batch, true).await?)))
+            }
             Backend::Replicated(_) => self.submit(batch).await,
         }
     }

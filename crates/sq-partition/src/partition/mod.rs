@@ -20,6 +20,7 @@ pub mod local;
 pub mod outdated;
 mod reader;
 mod replicated;
+mod returned;
 pub mod state;
 mod streak;
 mod types;

@@ -2,6 +2,7 @@
 //! metadata, so it uses `sq-client`'s transport without its routing.
 
 mod admin;
+mod groups;
 mod share;
 mod transactions;
 
@@ -20,6 +21,7 @@ use sq_protocol::backup::{Backup, Uploads};
 use sq_protocol::cluster_admin::AdminCommand;
 use sq_sim::Clock;
 
+pub(crate) use self::groups::{Member, Position};
 pub(crate) use self::transactions::{Session, Version};
 use crate::host::{self, CLIENT_PORT, Turmoil};
 

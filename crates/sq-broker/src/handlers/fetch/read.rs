@@ -262,8 +262,7 @@ impl Pass {
             let (reads, clock) = (Arc::clone(&broker.large_reads), Arc::clone(&broker.clock));
             ahead.plan(place, reader, &self.budget, reads, clock);
         }
-        let mut records = Vec::with_capacity(batches.len());
-        records.extend(batches.iter().flat_map(StoredBatch::parts).cloned());
+        let records = wanted.for_client(&batches);
         // The read may include records appended after `end` was sampled.
         nothing.offsets.end = wire_offset(end.max(next));
         Ok(Read {

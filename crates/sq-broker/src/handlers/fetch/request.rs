@@ -259,6 +259,17 @@ impl<F: FileSystem> FetchTarget<F> {
         self.source.as_ref().ok()?.partition(self.asked.partition)
     }
 
+    /// The buffers of the batches that were read.
+    pub(super) fn for_client(&self, batches: &[sq_partition::StoredBatch]) -> Vec<bytes::Bytes> {
+        let mut parts = Vec::with_capacity(batches.len());
+        if let Ok(topic) = &self.source {
+            for batch in batches {
+                topic.add_for_client(batch, &mut parts);
+            }
+        }
+        parts
+    }
+
     /// The topic's counters, if it was resolved.
     pub(super) fn traffic(&self) -> Option<&TopicTraffic> {
         self.source.as_ref().ok().map(|topic| &*topic.traffic)

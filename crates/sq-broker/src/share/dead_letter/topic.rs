@@ -105,19 +105,20 @@ pub(super) async fn find<F: FileSystem>(
                 (ENABLE, Some("true")),
                 ("message.timestamp.type", Some("CreateTime")),
             ];
+            let (partitions, is_inherited) = topics.automatic_partitions(&name);
             let new = NewTopic {
                 name: name.clone(),
-                partitions: topics
-                    .dynamic
-                    .get(|settings| settings.config.default_partitions),
+                partitions,
                 overrides: TopicOverrides::from_pairs(settings)
                     .map_err(|error| error.to_string())?,
             };
             // Compaction would drop dead letters, and refuse those without a key.
-            topics
-                .create_without_default_policy(new)
-                .await
-                .map_err(|error| format!("cannot create topic {name}: {error}"))?
+            let topic = topics.create_without_default_policy(new).await;
+            let topic = topic.map_err(|error| format!("cannot create topic {name}: {error}"))?;
+            if is_inherited {
+                crate::topics::log_inherited(&topic);
+            }
+            topic
         }
         None => {
             return Err(format!(

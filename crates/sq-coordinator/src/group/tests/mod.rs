@@ -10,6 +10,7 @@ mod mirror;
 mod offsets;
 mod patterns;
 mod properties;
+mod returns;
 mod share;
 mod transactions;
 mod undo;
@@ -41,6 +42,7 @@ struct World {
     config: GroupConfig,
     topics: Vec<TopicInfo<'static>>,
     topics_version: u64,
+    last_return: u64,
     now_ms: u64,
     finishing_bytes: usize,
     rng: StdRng,
@@ -59,6 +61,7 @@ impl World {
             config: GroupConfig::default(),
             topics: topics(),
             topics_version: 0,
+            last_return: 0,
             now_ms: 0,
             finishing_bytes: 0,
             rng: StdRng::seed_from_u64(1),
@@ -79,7 +82,7 @@ impl World {
             wall_ms: self.now_ms,
             expiry_ms: self.now_ms,
             undo_window_ms: UNDO_WINDOW_MS,
-            topics: &self.topics,
+            topics: &returns::WithReturn(&self.topics, self.last_return),
             topics_version: self.topics_version,
             free_bytes: self.config.memory_bytes.saturating_sub(self.groups.bytes()),
             finishing_bytes: self.finishing_bytes,

@@ -32,11 +32,8 @@ impl<F: FileSystem> LocalPartition<F> {
         inline: bool,
     ) -> Result<LocalAppend<F>, AppendError> {
         let open = self.log_for(batch.producer.as_ref()).await?;
-        if self.forgets_sequences.load(Ordering::Relaxed) {
-            let mut state = open.state.lock();
-            if self.forgets_sequences.swap(false, Ordering::Relaxed) {
-                state.forget_sequences();
-            }
+        if let epoch @ 1.. = self.returned_in.load(Ordering::Relaxed) {
+            open.state.lock().returned_in = epoch;
         }
         Ok(if inline {
             open.log.enter_here(batch).await

@@ -86,7 +86,7 @@ impl<F: FileSystem> LocalPartition<F> {
             started_at: env.clock.now(),
             opening_since: OnceLock::new(),
             refused: Mutex::default(),
-            forgets_sequences: false.into(),
+            returned_in: 0.into(),
             offline: Mutex::default(),
             appended_bytes: AtomicU64::new(0),
             cache_mode: Arc::default(),

@@ -20,7 +20,7 @@ mod retention;
 mod uploaded;
 mod writer;
 
-use std::sync::atomic::{AtomicBool, AtomicI32, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicI32, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
@@ -61,7 +61,7 @@ pub(super) struct LocalPartition<F: FileSystem> {
     /// Producers whose batches were rejected before the log was open.
     refused: Mutex<Option<Box<ProducerTable>>>,
     /// Whether the next append first makes the state forget all sequences.
-    pub(in crate::partition) forgets_sequences: AtomicBool,
+    pub(in crate::partition) returned_in: AtomicI32,
     /// Set once an attempt to open has failed.
     offline: Mutex<Option<Box<offline::Offline>>>,
     appended_bytes: AtomicU64,

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::error::Error;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI32, AtomicU64, Ordering};
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -48,8 +48,7 @@ pub(in crate::partition) struct ReplicatedState {
     refused: Mutex<VecDeque<(ProducerStamp, u64)>>,
     /// When the grace period of the last leader change ends.
     grace_ends_ms: AtomicU64,
-    /// The leader epoch in which the next producer makes the state forget all sequences.
-    pub(in crate::partition) forgets_in: Mutex<Option<i32>>,
+    pub(in crate::partition) returned_in: AtomicI32,
     applied_bytes: AtomicU64,
     /// The part of `applied_bytes` that fetches can read.
     appended_bytes: AtomicU64,
@@ -80,7 +79,7 @@ impl ReplicatedState {
             offers: Mutex::default(),
             refused: Mutex::default(),
             grace_ends_ms: AtomicU64::new(0),
-            forgets_in: Mutex::default(),
+            returned_in: AtomicI32::new(0),
             applied_bytes: AtomicU64::new(0),
             appended_bytes: AtomicU64::new(0),
             is_closed: AtomicBool::new(false),
@@ -123,6 +122,14 @@ impl ReplicatedState {
         let mut refused = self.refused.lock();
         refused.truncate(MAX_REFUSALS - 1);
         refused.push_front((*producer, now_ms));
+    }
+
+    pub(in crate::partition) fn set_returned_in(&self, epoch: i32) {
+        let mut state = self.lock();
+        if self.returned_in.swap(epoch, Ordering::Relaxed) != epoch {
+            state.producers.forget_attempts();
+            self.refused.lock().clear();
+        }
     }
 
     /// The first offset that clients may read.
@@ -217,15 +224,7 @@ impl StateMachine for ReplicatedState {
         let mut state = self.lock();
         let now_ms = self.expiry_clock.earliest_ms();
         state.in_flight.set_time(now_ms);
-        if let Some(epoch) = self.forgets_in.lock().take()
-            && state.epochs.at(state.end_offset) == Some(epoch)
-        {
-            state.forget_sequences();
-            // No later batch may overtake the retry of one that was refused.
-            for (batch, at_ms) in self.refused.lock().iter().rev() {
-                state.producers.record_failure(batch, *at_ms);
-            }
-        }
+        state.returned_in = self.returned_in.load(Ordering::Relaxed);
         let was_refused = |producer: ProducerStamp, sequence| {
             self.refused.lock().iter().any(|(batch, at_ms)| {
                 (batch.producer_id, batch.epoch, batch.first_sequence)
@@ -276,10 +275,10 @@ impl StateMachine for ReplicatedState {
         state.skip_to(end);
         state.end_offset = end;
         // After a gap, no later batch may overtake the retry of one that was refused during the election.
-        for (batch, _) in &*self.refused.lock() {
+        for (batch, at_ms) in &*self.refused.lock() {
             state
                 .producers
-                .note_failure(batch.producer_id, batch.first_sequence);
+                .note_failure(batch.producer_id, batch.first_sequence, *at_ms);
         }
         if epoch > 0 {
             let ends_ms = self.expiry_clock.earliest_ms() + LEADER_CHANGE_GRACE_MS;

@@ -30,6 +30,8 @@ pub struct PartitionState {
     pub(crate) epochs: LeaderEpochs,
     pub(crate) in_flight: Admission,
     pub end_offset: u64,
+    /// The leader epoch with which the topic last returned from a deletion, or 0. The writer sets it from the metadata.
+    pub(crate) returned_in: i32,
 }
 
 /// What the state needs to know of a committed batch.
@@ -53,6 +55,7 @@ impl PartitionState {
             epochs,
             in_flight: Admission::default(),
             end_offset,
+            returned_in: 0,
         }
     }
 
@@ -122,7 +125,16 @@ impl PartitionState {
         let Some(stamp) = producer else {
             return Ok(Placement::Append);
         };
-        match self.in_flight.admit(&self.producers, stamp, next_offset) {
+        // An open transaction must abort, instead of committing a part.
+        let verdict = if self.returned_in == 0 || self.transactions.has_open(stamp.producer_id) {
+            self.in_flight.admit(&self.producers, stamp, next_offset)
+        } else {
+            let returned_at = self.returned_at(self.returned_in);
+            let (in_flight, table) = (&mut self.in_flight, &mut self.producers);
+            let verdict = in_flight.admit_after_return(table, stamp, returned_at, next_offset);
+            verdict.ok_or(AppendError::Opening)?
+        };
+        match verdict {
             Verdict::Append => Ok(Placement::Append),
             Verdict::Duplicate { base_offset } => Ok(Placement::Committed(base_offset)),
             Verdict::DuplicateInGroup { base_offset } => Ok(Placement::InFlight(base_offset)),
@@ -137,9 +149,15 @@ impl PartitionState {
         }
     }
 
+    /// The offset below which batches are from before the return with this leader epoch.
+    pub(crate) fn returned_at(&self, epoch: i32) -> u64 {
+        let first = self.epochs.iter().find(|start| start.epoch >= epoch);
+        first.map_or(u64::MAX, |start| start.offset)
+    }
+
     /// Lets producers continue after lost batches: a sequence error is fatal to many clients. One
     /// with an open transaction still gets it, so that it aborts instead of committing a part.
-    pub(crate) fn forget_sequences(&mut self) {
+    fn forget_sequences(&mut self) {
         let transactions = &self.transactions;
         self.producers.evict_to(0, |id| transactions.has_open(id));
         // They were not evicted for lack of memory.

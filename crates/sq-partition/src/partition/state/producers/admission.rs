@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 
 use super::table::{BatchEntry, Producer};
-use super::{ProducerStamp, ProducerTable};
+use super::{AfterReturn, ProducerStamp, ProducerTable};
 
 /// The result of a sequence check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -77,15 +77,10 @@ impl Admission {
         batch: &ProducerStamp,
         next_offset: u64,
     ) -> Verdict {
-        let entry = BatchEntry {
-            first_sequence: batch.first_sequence,
-            last_sequence: batch.last_sequence(),
-            base_offset: next_offset,
-        };
         if let Some(staged) = self.staged.get_mut(&batch.producer_id) {
             return match decide(&staged.producer, batch) {
                 Verdict::Append => {
-                    staged.producer.push(batch.epoch, entry);
+                    staged.producer.push(batch.epoch, entry(batch, next_offset));
                     Verdict::Append
                 }
                 Verdict::Duplicate { base_offset } if base_offset >= staged.group_starts_at => {
@@ -102,15 +97,52 @@ impl Admission {
             verdict => verdict,
         };
         if verdict == Verdict::Append {
-            let mut producer = known.cloned().unwrap_or_else(|| Producer::new(batch.epoch));
-            producer.push(batch.epoch, entry);
-            let staged = Staged {
-                producer,
-                group_starts_at: next_offset,
-            };
-            self.staged.insert(batch.producer_id, staged);
+            self.stage(known, batch, next_offset);
         }
         verdict
+    }
+
+    /// Like [`admit`](Self::admit), in a log that returned at offset `returned_at`. `None` if the batch has to wait.
+    pub(crate) fn admit_after_return(
+        &mut self,
+        table: &mut ProducerTable,
+        batch: &ProducerStamp,
+        returned_at: u64,
+        next_offset: u64,
+    ) -> Option<Verdict> {
+        if self.staged.contains_key(&batch.producer_id) {
+            return Some(self.admit(table, batch, next_offset));
+        }
+        match table.after_return(batch, returned_at, self.now_ms) {
+            AfterReturn::Check => Some(self.admit(table, batch, next_offset)),
+            AfterReturn::Wait => None,
+            AfterReturn::Append => {
+                self.stage(
+                    table.get(batch.producer_id, self.now_ms),
+                    batch,
+                    next_offset,
+                );
+                Some(Verdict::Append)
+            }
+        }
+    }
+
+    fn stage(&mut self, known: Option<&Producer>, batch: &ProducerStamp, next_offset: u64) {
+        let mut producer = known.cloned().unwrap_or_else(|| Producer::new(batch.epoch));
+        producer.push(batch.epoch, entry(batch, next_offset));
+        let staged = Staged {
+            producer,
+            group_starts_at: next_offset,
+        };
+        self.staged.insert(batch.producer_id, staged);
+    }
+}
+
+fn entry(batch: &ProducerStamp, base_offset: u64) -> BatchEntry {
+    BatchEntry {
+        first_sequence: batch.first_sequence,
+        last_sequence: batch.last_sequence(),
+        base_offset,
     }
 }
 

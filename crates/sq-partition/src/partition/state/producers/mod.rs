@@ -4,11 +4,13 @@
 //! batches in flight. Neither has a clock or does I/O.
 
 mod admission;
+mod returned;
 mod sequence;
 mod snapshot;
 mod table;
 
 pub use admission::{Admission, Verdict};
+pub(crate) use returned::AfterReturn;
 pub use snapshot::SnapshotDamage;
 pub use table::{BatchEntry, ProducerLimits, ProducerTable};
 

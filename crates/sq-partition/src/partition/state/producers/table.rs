@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::time::Duration;
 
+use super::returned::SinceLast;
 use super::{ProducerStamp, sequence};
 
 /// How many batches of a producer are remembered: as many as an idempotent client may have in
@@ -54,13 +55,14 @@ pub(super) struct Producer {
     pub(super) last_append_ms: u64,
     /// The producer's key in the order of appends.
     pub(super) tick: u64,
+    pub(super) since_last: SinceLast,
 }
 
 /// The producers of one partition.
 #[derive(Clone, Debug)]
 pub struct ProducerTable {
     limits: ProducerLimits,
-    producers: HashMap<i64, Producer>,
+    pub(super) producers: HashMap<i64, Producer>,
     /// Producer ids, least recently active first.
     order: BTreeMap<u64, i64>,
     /// The producers whose last batches may be lost, each with its first batch that has failed since.
@@ -112,7 +114,7 @@ impl ProducerTable {
     /// Records a failed batch. For two minutes an otherwise unknown producer must retry it before
     /// sending a later one, since its pipeline would leave a gap.
     pub fn record_failure(&mut self, batch: &ProducerStamp, now_ms: u64) {
-        self.note_failure(batch.producer_id, batch.first_sequence);
+        self.note_failure(batch.producer_id, batch.first_sequence, now_ms);
         let known = self.get(batch.producer_id, now_ms);
         if known
             .is_some_and(|known| batch.epoch < known.epoch || !known.awaits(batch.first_sequence))
@@ -129,7 +131,7 @@ impl ProducerTable {
     pub fn take_over_failures(&mut self, other: &Self) {
         for (id, producer) in other.iter() {
             if let Some(awaited) = producer.awaited {
-                self.note_failure(id, awaited);
+                self.note_failure(id, awaited, producer.last_append_ms);
             }
             if producer.awaited.is_some() && !self.producers.contains_key(&id) {
                 self.put(id, producer.clone());
@@ -147,11 +149,12 @@ impl ProducerTable {
     }
 
     /// No later batch may use the gap to overtake the retry of this one.
-    pub(crate) fn note_failure(&mut self, producer_id: i64, first_sequence: i32) {
-        let expected = self
-            .producers
-            .get(&producer_id)
-            .and_then(Producer::expected);
+    pub(crate) fn note_failure(&mut self, producer_id: i64, first_sequence: i32, now_ms: u64) {
+        let Some(producer) = self.producers.get_mut(&producer_id) else {
+            return;
+        };
+        producer.since_last.note_failure(first_sequence, now_ms);
+        let expected = producer.expected();
         if let Some(failed) = self.may_skip.get_mut(&producer_id)
             && expected.is_some_and(|expected| sequence::precedes(expected, first_sequence))
             && failed.is_none_or(|failed| sequence::precedes(first_sequence, failed))
@@ -287,7 +290,7 @@ impl ProducerTable {
         Some(producer)
     }
 
-    fn forget(&mut self, producer_id: i64) {
+    pub(super) fn forget(&mut self, producer_id: i64) {
         self.take(producer_id);
     }
 
@@ -310,16 +313,21 @@ impl Producer {
             awaited: None,
             last_append_ms: 0,
             tick: 0,
+            since_last: SinceLast::default(),
         }
     }
 
-    /// Adds a batch without checks. A new epoch clears the history.
+    /// Adds a batch without checks. A new epoch clears the history, and so does a producer that has started again.
     pub(super) fn push(&mut self, epoch: i16, entry: BatchEntry) {
-        if epoch != self.epoch {
+        let last = self.batches.back();
+        let goes_back =
+            last.is_some_and(|b| sequence::precedes(entry.first_sequence, b.last_sequence));
+        if epoch != self.epoch || goes_back {
             self.epoch = epoch;
             self.batches.clear();
         }
         self.awaited = None;
+        self.since_last = SinceLast::default();
         if self.batches.len() == BATCHES_PER_PRODUCER {
             self.batches.pop_front();
         }
