@@ -217,6 +217,14 @@ groups:
         annotations:
           summary: Records are not reaching the bucket, so they are not backed up and the disks fill; see the broker's log
           runbook: sq/docs/runbooks.md#squploadsbehind
+      # A transaction may hold the restore point back for transaction.max_timeout_ms.
+      - alert: SqRestorePointOld
+        expr: sq_remote_restore_point_age_seconds > 30 * 60
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: A restore would lack the last half hour or more; `sq backup` names the partition that holds it back
+          runbook: sq/docs/runbooks.md#sqrestorepointold
       - alert: SqBucketFailing
         expr: sq_remote_failing_partitions + sq_remote_manifest_failing > 0
         for: 5m

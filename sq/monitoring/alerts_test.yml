@@ -28,6 +28,7 @@ tests:
       - {series: 'sq_roll_stall_seconds_sum', values: 0+0.01x30}
       - {series: 'sq_compaction_failing_partitions', values: 0x25 1x4}
       - {series: 'sq_remote_upload_lag_seconds', values: 300x30}
+      - {series: 'sq_remote_restore_point_age_seconds', values: 1260x30}
       - {series: 'sq_remote_failing_partitions', values: 0x27 1x2}
       - {series: 'sq_remote_manifest_failing', values: 0x30}
       - {series: 'sq_remote_damaged_objects', values: 0x27 1x2}
@@ -104,6 +105,7 @@ tests:
       - {series: 'sq_roll_stall_seconds_sum', values: 0+1x30}
       - {series: 'sq_compaction_failing_partitions', values: 1x30}
       - {series: 'sq_remote_upload_lag_seconds', values: 0+60x30}
+      - {series: 'sq_remote_restore_point_age_seconds', values: 360+60x30}
       - {series: 'sq_remote_failing_partitions', values: 0x30}
       - {series: 'sq_remote_manifest_failing', values: 1x30}
       - {series: 'sq_remote_damaged_objects', values: 1x30}
@@ -177,6 +179,7 @@ tests:
           - {labels: '{alertname="SqRollsStallAppends"}', value: 1}
           - {labels: '{alertname="SqCompactionFailing"}', value: 1}
           - {labels: '{alertname="SqUploadsBehind"}', value: 1}
+          - {labels: '{alertname="SqRestorePointOld"}', value: 1}
           - {labels: '{alertname="SqBucketFailing"}', value: 1}
           - {labels: '{alertname="SqBackupDamaged"}', value: 1}
           - {labels: '{alertname="SqBackupPaused"}', value: 1}

@@ -268,12 +268,11 @@ impl<F: FileSystem> Broker<F> {
             reserve: wal.reserve.clone(),
             commit_delay: settings.config.meta.commit_delay,
         };
-        let membership =
-            Membership::new(&settings, &network, &cluster_id, enrolling, &mut peer_tls);
+        let joining = Membership::new(&settings, &network, &cluster_id, enrolling, &mut peer_tls);
         let topic_wal = |topic: &_| topic_wal(&wal, &settings.config, topic);
         let report =
             |c: &_| drop(waiting.send(Waiting::new(c, &settings, secrets.clone(), &clock)));
-        let meta = membership.open(&data_dir, setup, topic_wal, report).await?;
+        let meta = joining.open(&data_dir, setup, topic_wal, report).await?;
         Box::pin(meta.adopt(&data_dir)).await?;
         meta.set_journal_lost(lost);
         Box::pin(defaults::load(&mut settings, &meta, &data_dir, &*clock)).await;
@@ -301,7 +300,8 @@ impl<F: FileSystem> Broker<F> {
         let (compaction, rng) = (Arc::default(), StdRng::from_rng(&mut rng));
         let compactor = compaction::run(&topics, &clock, &settings, &decoding, &compaction, rng);
         tasks.add(compactor);
-        let tiering = Tiering::start(&topics, &coordinator, &clock, &decoding, tasks);
+        let txns = TransactionCoordinator::start(&topics, &coordinator, transaction);
+        let tiering = Tiering::start(&topics, &coordinator, &txns, &clock, &decoding, tasks);
         let mirrors = mirror::start(&topics, &coordinator, network, &clock, &cluster_id, tasks);
         let (fetch_memory, coverage) = (Budget::new(limits.fetch_memory_bytes), Arc::default());
         security.add_acceptors(peer_tls);
@@ -310,7 +310,7 @@ impl<F: FileSystem> Broker<F> {
             mirrors,
             quotas: overrides::start(&topics, &clock, tasks),
             racks: RackReads::start(&topics, &clock, tasks),
-            transactions: TransactionCoordinator::start(&topics, &coordinator, transaction),
+            transactions: txns,
             compaction,
             tiering,
             coordinator,

@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Result, bail, ensure};
 use sq_protocol::restore::{
     Loss, PartitionOffsets, Point, PointFilter, PointPage, PointQuery, Progress, RestoredTopic,
-    TopicRestore, restore_command,
+    TopicRestore, Transactions, restore_command,
 };
 use sq_sim::{Clock, Instant, SystemClock};
 
@@ -70,7 +70,18 @@ impl ProgressNotes {
 }
 
 /// Says on standard error what a finished restore of `manifest` had to leave out.
-pub fn warn(damaged_manifests: &[u64], manifest: u64, lost: &[Loss]) {
+pub fn warn(damaged_manifests: &[u64], manifest: u64, lost: &[Loss], transactions: Transactions) {
+    match transactions {
+        Transactions::MayBePartial => note(format_args!(
+            "warning: manifest {manifest} does not guarantee whole transactions, because it was written before the upgrade from \
+             version 0.1.4 or earlier was complete; a committed transaction may be there in part, and a group may be ahead of its output"
+        )),
+        Transactions::CommittedBeforeMs(time_ms) => note(format_args!(
+            "manifest {manifest} has the transactions that were committed before {}; later ones are left out whole",
+            Cell::time_ms(time_ms).text(Format::Terminal)
+        )),
+        Transactions::Unused => {}
+    }
     for damaged in damaged_manifests {
         note(format_args!(
             "warning: manifest {damaged} is damaged, so the older manifest {manifest} was restored; it may lack the newest records"
@@ -130,6 +141,7 @@ fn render(broker: &Broker, restored: &RestoredTopic, format: Format) -> Result<S
         &restored.damaged_manifests,
         restored.manifest,
         &restored.lost,
+        restored.transactions,
     );
     let (name, time) = (&restored.topic, Cell::time_ms(restored.manifest_time_ms));
     note(format_args!(

@@ -12,6 +12,7 @@ pub use crate::state::change::{
     SHARE_GROUP_LEVEL, TIER_LEVEL, UNDO_LEVEL,
 };
 pub use crate::state::claims::{Claim, Claims};
+pub use crate::state::cuts::{Cut, CutChange, Cuts, NextCut};
 pub use crate::state::defaults::{PAUSES_DELETIONS, amount_kept};
 pub use crate::state::deletion_times::DeletionTimes;
 pub use crate::state::feed::Changes;

@@ -92,12 +92,27 @@ pub struct RestoredTopic {
     pub source_topic: String,
     pub manifest: u64,
     pub manifest_time_ms: u64,
+    #[serde(default)]
+    pub transactions: Transactions,
     /// Newer manifests that were passed over.
     pub damaged_manifests: Vec<u64>,
     pub partitions: Vec<PartitionOffsets>,
     pub lost: Vec<Loss>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub denials: Option<crate::undo::CopiedDenials>,
+}
+
+/// The transactions that a restore brings back.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Transactions {
+    /// Whatever each partition had uploaded. The manifest was written before the upgrade was finalized, or just after.
+    #[default]
+    MayBePartial,
+    /// The cluster has never had a transactional producer.
+    Unused,
+    /// Each whole or not at all, and all that were committed before this Unix time.
+    CommittedBeforeMs(u64),
 }
 
 /// Offsets that a damaged or missing object held.

@@ -232,6 +232,8 @@ async fn scan_twice(workload: Rc<Workload>, table: TopicPartition) -> Result<()>
 
 /// Does what `sq backup` does.
 async fn back_up(workload: Rc<Workload>) -> Result<()> {
+    let mut client = workload.client();
+    let request = retry!(client.write_manifest()).manifest;
     let (mut wanted, mut uploaded) = (0, BTreeSet::new());
     let mut clients: Vec<_> = (0..workload.hosts)
         .map(|host| Client::new(workload.hosts, host))
@@ -239,7 +241,7 @@ async fn back_up(workload: Rc<Workload>) -> Result<()> {
     while wanted == 0 || uploaded.len() < wanted {
         for client in &mut clients {
             // A host may be gone for good.
-            let Ok(uploads) = client.upload().await else {
+            let Ok(uploads) = client.upload(request).await else {
                 continue;
             };
             let counts = uploads.topics.iter().map(|(_, count)| *count as usize);
@@ -250,7 +252,6 @@ async fn back_up(workload: Rc<Workload>) -> Result<()> {
         }
         Turmoil.sleep(Duration::from_millis(100)).await;
     }
-    let mut client = workload.client();
     let backup = retry!(client.write_manifest());
     tracing::info!("backed up: {backup:?}");
     Ok(())

@@ -16,6 +16,7 @@ mod producers;
 mod racks;
 mod reassignments;
 mod recovery;
+mod restored_transactions;
 mod share;
 mod slow_reads;
 mod stores;

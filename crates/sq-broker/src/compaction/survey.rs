@@ -11,9 +11,21 @@ use super::Env;
 use super::overdue::{Cause, grace};
 use super::plan::{self, Layout, Work};
 use super::schedule::Demand;
-use crate::topics::Topic;
+use crate::topics::{TRANSACTIONS_KIND, Topic};
 
 impl<F: FileSystem> Env<F> {
+    /// The offset from which a restore may leave out a partition's transactions.
+    fn cut_end(&self, id: sq_meta::PartitionId) -> u64 {
+        let Some(topics) = self.topics.upgrade() else {
+            return 0;
+        };
+        let state = topics.metadata().applied();
+        let cut = state.cuts().complete.as_ref().or(state.cuts().begun());
+        let has_transactions = topics.current().internal(TRANSACTIONS_KIND).is_some();
+        cut.filter(|_| has_transactions)
+            .map_or(u64::MAX, |cut| cut.end(id))
+    }
+
     pub(super) async fn survey(
         &self,
         topic: &Topic<F>,
@@ -26,10 +38,13 @@ impl<F: FileSystem> Env<F> {
         let (live, view) = (reader.live_segments().await?, reader.view());
         let (start, tier) = (view.local_start(), view.tier());
         let stable = reader.stable_offset(start, reader.high_watermark());
-        // A value may go only once the bucket has what replaces it.
+        // A value may go only once a restore has what replaces it.
         let is_paused = matches!(topic.tiering, sq_config::Tiering::Off { .. });
         let stable_offset = if topic.tiering.uploads() || !tier.objects.is_empty() && !is_paused {
-            stable.min(tier.end()).max(start)
+            stable
+                .min(tier.end())
+                .min(self.cut_end(archive.view.id))
+                .max(start)
         } else {
             stable
         };

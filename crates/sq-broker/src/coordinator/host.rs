@@ -37,6 +37,10 @@ pub(super) trait Host: Send + Sync {
     fn undo_window_ms(&self) -> u64 {
         0
     }
+    /// The number of the backup's last cut that has begun, or 0.
+    fn last_cut(&self) -> u64 {
+        0
+    }
     /// Fails, naming the brokers to upgrade, while an old one could become a coordinator.
     fn require_feature(&self, _feature: &str) -> Result<(), String> {
         Ok(())
@@ -75,6 +79,12 @@ impl<F: FileSystem> Host for BrokerHost<F> {
         topics.map_or(u64::MAX, |t| {
             t.dynamic.get(|settings| settings.undo_window_ms)
         })
+    }
+
+    fn last_cut(&self) -> u64 {
+        // A broker that is stopping stores no decision.
+        let topics = self.topics.upgrade();
+        topics.map_or(0, |topics| topics.metadata().applied().cuts().last_number())
     }
 
     fn catalog(&self) -> Option<Arc<dyn Catalog>> {

@@ -13,7 +13,6 @@ use sq_coordinator::transaction::{Answer, Call, Markers, Participant};
 use sq_meta::internal::ARCHIVE_LEVEL;
 use sq_meta::{BrokerId, TopicId};
 use sq_partition::Partition;
-use sq_protocol::batch::Marker;
 use sq_replication::internal::{Codec, Service};
 use sq_replication::peer::Lane;
 use sq_sim::task::{Backoff, timeout};
@@ -91,19 +90,20 @@ impl<F: FileSystem> BrokerParticipants<F> {
         *count <= EXTRA_MARKERS_PER_SECOND
     }
 
-    async fn write_one(&self, participant: &Participant, marker: Marker) -> Option<()> {
+    async fn write_one(&self, participant: &Participant, markers: &Markers) -> Option<()> {
+        let (marker, cut) = (markers.marker(), markers.after_cut);
         let Some(group_id) = &participant.group_id else {
             let partition = self.partition(participant);
             let partition = partition
                 .filter(|p| p.has_room_for(marker.producer_id) || self.admit_extra_marker())?;
             // Retention goes by this time, and this broker's clock may be behind.
             let now_ms = self.topics.upgrade()?.expiry_clock().latest_ms();
-            return partition.write_marker(marker, now_ms).await.ok();
+            return partition.write_marker_after(marker, cut, now_ms).await.ok();
         };
         let id = group_id.clone();
         let queued = self.groups.submit_job(group_id, move |shard, reply| {
             if shard
-                .transition(|groups, cx| groups.end_transaction(cx, &id, marker))
+                .transition(|groups, cx| groups.end_transaction(cx, &id, marker, cut))
                 .is_some()
             {
                 // A repeat writes nothing, and its original may not be synced.
@@ -182,7 +182,7 @@ impl<F: FileSystem> Participants for BrokerParticipants<F> {
                 .then(admit)
                 .map(|(index, permit)| async move {
                     let (_permit, participant) = (permit, markers.participants.get(index)?);
-                    self.write_one(participant, markers.marker()).await?;
+                    self.write_one(participant, markers).await?;
                     Some(index)
                 });
         let mut writes = writes.buffer_unordered(MAX_MARKER_WRITES).boxed();

@@ -27,7 +27,7 @@ use super::participants::{
 };
 use super::shard::{Env, Job, LogSettings, Machine, Shard};
 use super::{Coordinator, GroupCoordinator};
-use crate::topics::Topics;
+use crate::topics::{TRANSACTIONS_KIND, Topics};
 
 /// How long a new transaction waits for the markers of the last one. That spares the producer the
 /// backoff after `CONCURRENT_TRANSACTIONS`.
@@ -109,6 +109,7 @@ impl Shard<TransactionMachine> {
             wall_ms: self.env.expiry_clock.latest_ms(),
             expiry_ms: self.env.expiry_clock.earliest_ms(),
             free_bytes: self.free_bytes(),
+            last_cut: self.env.host.last_cut(),
             effects: Effects::default(),
         };
         let output = step(&mut self.machine.transactions, &mut cx);
@@ -188,7 +189,7 @@ impl TransactionCoordinator {
             host: Arc::new(BrokerHost {
                 topics: Arc::downgrade(topics),
                 security: None,
-                kind: "transactions",
+                kind: TRANSACTIONS_KIND,
                 level: ARCHIVE_LEVEL,
             }),
             shared: Shared {
@@ -282,6 +283,24 @@ impl TransactionCoordinator {
             }
             _ => self.verify_here(request).await,
         }
+    }
+
+    /// Whether this broker coordinates a partition of the state log, and its commits before the backup's `cut` have all their markers.
+    pub(crate) async fn has_completed_before(&self, partition: u32, cut: u64) -> bool {
+        let (reply, response) = oneshot::channel();
+        let job = move |shard: &mut Shard<TransactionMachine>| {
+            if shard.machine.transactions.has_completed_before(cut) {
+                // A newer coordinator may have decided more.
+                shard.confirm();
+                shard.respond(reply, ());
+            }
+        };
+        let Some(shard) = self.shards().get(partition as usize) else {
+            return false;
+        };
+        Self::list_on(shard, (Box::new(job), response))
+            .await
+            .is_ok()
     }
 
     /// Reads an id's state, without a write to the log.

@@ -384,18 +384,12 @@ impl<F: FileSystem> Scrape<'_, F> {
 
     fn tiering(&mut self) {
         let (tiering, out) = (self.broker.tiering.as_ref(), &mut self.out);
-        let (summary, zero) = (
-            tiering.map_or_else(
-                || {
-                    crate::tiering::Summary::without_bucket(
-                        &self.broker.meta.applied(),
-                        &self.broker.settings,
-                    )
-                },
-                |tiering| tiering.summary(),
-            ),
-            sq_remote::Counters::default(),
+        let (meta, settings) = (&self.broker.meta, &self.broker.settings);
+        let summary = tiering.map_or_else(
+            || crate::tiering::Summary::without_bucket(&meta.applied(), settings),
+            |tiering| tiering.summary(),
         );
+        let zero = sq_remote::Counters::default();
         let counters = tiering.map_or(&zero, |tiering| &tiering.remote.counters);
         let cached_bytes = tiering.map_or(0, |tiering| tiering.remote.cached_bytes());
         for (name, help, value) in [
@@ -403,6 +397,11 @@ impl<F: FileSystem> Scrape<'_, F> {
                 "remote_upload_lag_seconds",
                 "Age of the oldest record of a tiered partition led here that is not uploaded",
                 summary.lag.as_secs(),
+            ),
+            (
+                "remote_restore_point_age_seconds",
+                "How far behind the newest restore point may be; the highest among the brokers counts",
+                summary.restore_point_age.as_secs(),
             ),
             (
                 "remote_failing_partitions",

@@ -16,6 +16,7 @@ use sq_remote::Manifest;
 use sq_replication::membership::Cluster;
 use sq_sim::FileSystem;
 
+use super::cuts::transaction_log;
 use super::{CHECK_INTERVAL, Tiering, restore};
 
 /// How often a state that stays is written, and how many manifests are kept whatever their age.
@@ -26,8 +27,18 @@ pub(super) const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 pub(super) struct ManifestState {
     writing: tokio::sync::Mutex<()>,
     is_failing: AtomicBool,
+    coverage: parking_lot::Mutex<Coverage>,
     /// How many of the last manifests have the same content. The collector lowers it to ask for more.
     pub(super) copies: AtomicUsize,
+}
+
+/// What the manifests of this broker hold.
+#[derive(Clone, Copy, Debug, Default)]
+struct Coverage {
+    /// Everything that was committed before this Unix time, unless uploads were late.
+    before_ms: Option<u64>,
+    /// The revision of the last one, if a restore of it leaves out nothing that is uploaded.
+    whole_revision: Option<u64>,
 }
 
 impl ManifestState {
@@ -55,6 +66,7 @@ impl<F: FileSystem> Tiering<F> {
             if !self.maintains_bucket() {
                 term = Term::default();
                 self.manifests.is_failing.store(false, Relaxed);
+                *self.manifests.coverage.lock() = Coverage::default();
                 self.clock.sleep(CHECK_INTERVAL).await;
                 continue;
             }
@@ -79,6 +91,8 @@ impl<F: FileSystem> Tiering<F> {
         if term.written != Some(self.meta.applied().revision()) {
             self.claim_again().await?;
         } else if copies.load(Relaxed) >= COPIES {
+            let now_ms = self.topics()?.expiry_clock().latest_ms();
+            self.note_coverage(&self.meta.applied(), now_ms);
             return Ok(());
         }
         let revision = self.write_manifest(None).await?.revision();
@@ -145,13 +159,43 @@ impl<F: FileSystem> Tiering<F> {
             feature_level: self.meta.feature_level(),
         };
         drop(topics);
-        let state = Arc::clone(&manifest.state);
+        let (state, time_ms) = (Arc::clone(&manifest.state), manifest.time_ms);
         let bytes = self.decoding.run(move || manifest.encode()).await;
         let key = remote.keys.manifest(state.backups().manifest);
         remote
             .put(&key, bytes.context("encoding the manifest panicked")?)
             .await?;
+        self.note_coverage(&state, time_ms);
         Ok(state)
+    }
+
+    /// Notes that the newest manifest has `state`, which was current at `time_ms`.
+    fn note_coverage(&self, state: &MetaState, time_ms: u64) {
+        let cut = state.cuts().complete.as_ref();
+        let cut =
+            cut.filter(|cut| transaction_log(state).is_some() && state.has_uploads_after(cut));
+        let interval_ms = self.remote.settings.upload_interval.as_millis();
+        let uploaded_ms = time_ms.saturating_sub(interval_ms.try_into().unwrap_or(u64::MAX));
+        let mut coverage = self.manifests.coverage.lock();
+        *coverage = Coverage {
+            before_ms: coverage
+                .before_ms
+                .max(Some(cut.map_or(uploaded_ms, |cut| cut.time_ms))),
+            whole_revision: cut.is_none().then_some(state.revision()),
+        };
+    }
+
+    /// On the controller, the age of the oldest upload's records that a restore may lack.
+    pub(super) fn manifest_age(&self) -> Duration {
+        let coverage = *self.manifests.coverage.lock();
+        let is_behind = self.maintains_bucket()
+            && coverage.whole_revision != Some(self.meta.applied().revision());
+        match (coverage.before_ms, self.topics()) {
+            (Some(before_ms), Ok(topics)) if is_behind => {
+                Duration::from_millis(topics.expiry_clock().latest_ms().saturating_sub(before_ms))
+            }
+            _ => Duration::ZERO,
+        }
     }
 
     /// Whether a manifest is in the bucket and can be decoded.

@@ -3,7 +3,8 @@
 //! Each **leader** uploads its partitions ([`upload`]), checks their objects ([`verify`]) and applies
 //! local retention ([`evict`]), when [`progress`] says so. The **controller** writes [`manifests`] and
 //! deletes the objects that nothing lists ([`garbage`]). All of them first check that the bucket has
-//! no other [`writer`]. [`restore`] builds a data directory or a topic from a manifest.
+//! no other [`writer`]. [`restore`] builds a data directory or a topic from a manifest, with the transactions before its
+//! [cut](cuts).
 //!
 //! Rules:
 //! - No append or fetch waits for this work, and no lock that they need is held across a request. The bucket may be
@@ -13,6 +14,7 @@
 //! - Rewrite compacted objects oldest first. Otherwise a restored value outlives its tombstone.
 //!   Checked by `the_bucket_follows_compaction_and_a_restore_at_any_time_gives_the_right_table`.
 
+mod cuts;
 mod evict;
 mod garbage;
 mod manifests;
@@ -37,7 +39,7 @@ use futures_util::stream::FuturesUnordered;
 use parking_lot::Mutex;
 use sq_config::{RemoteSettings, Settings};
 use sq_meta::internal::Tier;
-use sq_meta::{MetaState, Operation, Outcome, PartitionId};
+use sq_meta::{MetaState, Operation, Outcome, PartitionId, TopicId};
 use sq_partition::Partition;
 use sq_partition::metadata::Metadata;
 use sq_protocol::backup::{UploadStatus, Uploads};
@@ -51,7 +53,7 @@ use sq_util::throttle::Throttle;
 use tokio::sync::{Notify, RwLock, RwLockReadGuard, Semaphore};
 
 use crate::background::BackgroundTasks;
-use crate::coordinator::GroupCoordinator;
+use crate::coordinator::{GroupCoordinator, TransactionCoordinator};
 use crate::dynamic::DynamicSettings;
 use crate::topics::{GROUPS_KIND, Topic, TopicMap, Topics};
 use manifests::ManifestState;
@@ -74,6 +76,7 @@ pub(crate) struct Tiering<F: FileSystem> {
     meta: Metadata<F>,
     dynamic: Arc<DynamicSettings>,
     groups: Weak<GroupCoordinator>,
+    transactions: Weak<TransactionCoordinator>,
     clock: Arc<dyn Clock>,
     /// The partitions that this broker leads and uploads.
     partitions: Mutex<BTreeMap<PartitionId, Progress>>,
@@ -87,6 +90,7 @@ pub(crate) struct Tiering<F: FileSystem> {
     writer: Writer,
     errors: LogThrottle,
     manifests: ManifestState,
+    cuts: cuts::CutState,
     is_collection_failing: AtomicBool,
     /// Held exclusively while manifests are deleted and garbage is looked for.
     deleting: RwLock<()>,
@@ -100,6 +104,8 @@ pub(crate) struct Tiering<F: FileSystem> {
 pub(crate) struct Summary {
     /// The age of the oldest record that only the brokers have.
     pub(crate) lag: Duration,
+    /// How far behind the newest restore point may be, as far as this broker knows.
+    pub(crate) restore_point_age: Duration,
     pub(crate) failing_partitions: usize,
     pub(crate) stored_bytes: u64,
     pub(crate) is_manifest_failing: bool,
@@ -151,6 +157,14 @@ fn is_offsets<F: FileSystem>(topic: &Topic<F>) -> bool {
     topic.internal_kind() == Some(GROUPS_KIND)
 }
 
+/// A topic of the clients, even if it is held, or the group state log.
+fn stored<F: FileSystem>(topics: &TopicMap<F>, id: TopicId) -> Option<&Arc<Topic<F>>> {
+    let offsets = topics.internal(GROUPS_KIND);
+    offsets
+        .filter(|log| log.record.id == id)
+        .or(topics.stored(id))
+}
+
 /// The topics whose records or offsets are uploaded, or were.
 fn uploaded<F: FileSystem>(topics: &TopicMap<F>) -> impl Iterator<Item = &Arc<Topic<F>>> {
     let has_objects = |partition: &Partition<F>| {
@@ -167,6 +181,7 @@ impl<F: FileSystem> Tiering<F> {
     pub(crate) fn start(
         topics: &Arc<Topics<F>>,
         groups: &Arc<GroupCoordinator>,
+        transactions: &Arc<TransactionCoordinator>,
         clock: &Arc<dyn Clock>,
         decoding: &Decoding,
         background: &mut BackgroundTasks,
@@ -187,6 +202,7 @@ impl<F: FileSystem> Tiering<F> {
             meta: topics.metadata().clone(),
             dynamic: Arc::clone(&topics.dynamic),
             groups: Arc::downgrade(groups),
+            transactions: Arc::downgrade(transactions),
             clock: Arc::clone(clock),
             partitions: Mutex::default(),
             wake: Notify::new(),
@@ -199,6 +215,7 @@ impl<F: FileSystem> Tiering<F> {
             writer: Writer::default(),
             errors: LogThrottle::default(),
             manifests: ManifestState::default(),
+            cuts: cuts::CutState::default(),
             is_collection_failing: AtomicBool::new(false),
             deleting: RwLock::default(),
             restores: restore::Restores::default(),
@@ -213,6 +230,14 @@ impl<F: FileSystem> Tiering<F> {
         background.spawn("bucket_garbage", move || {
             Arc::clone(&collecting).collect_garbage()
         });
+        let cutting = Arc::clone(&tiering);
+        background.spawn("backup_cuts", move || Arc::clone(&cutting).make_cuts());
+        if let Some(replicator) = topics.metadata().replicator() {
+            let services = replicator.services();
+            services.serve(&cuts::SERVICE, &tiering, |this, _, question| {
+                Box::pin(async move { this.answer(question).await })
+            });
+        }
         background.spawn("bucket_check", move || Arc::clone(&watching).watch_bucket());
         background.follow(
             "bucket_scrub",
@@ -379,10 +404,7 @@ impl<F: FileSystem> Tiering<F> {
 
     async fn run_next_job(&self, id: PartitionId) -> Option<()> {
         let topics = self.topics.upgrade()?.current();
-        let offsets = topics
-            .internal(GROUPS_KIND)
-            .filter(|topic| topic.record.id == id.topic);
-        let topic = Arc::clone(offsets.or(topics.stored(id.topic))?);
+        let topic = Arc::clone(stored(&topics, id.topic)?);
         drop(topics);
         let partition = topic.partition(id.partition.cast_signed())?;
         let job: Job =
@@ -441,6 +463,7 @@ impl<F: FileSystem> Tiering<F> {
             }
             uploads.topics.push((name, topic.record.partitions));
         }
+        self.flush_transactions(&topics, request, &mut uploads);
         self.wake.notify_one();
         uploads
     }
@@ -469,6 +492,7 @@ impl<F: FileSystem> Tiering<F> {
                 usize::from(progress.is_failing() || self.retry_reason(*id).is_some());
             summary.paused_partitions += usize::from(progress.is_falling_behind);
         }
+        summary.restore_point_age = summary.lag.max(self.manifest_age());
         summary
     }
 }

@@ -65,6 +65,8 @@ pub(super) struct Progress {
     appended_bytes: Option<u64>,
     flushes: VecDeque<Flush>,
     flush_count: u64,
+    /// The last cut that asked, and the offset that the uploads must reach for it.
+    cut: (u64, u64),
     /// When the objects are listed next, and for how many backups they were.
     listed: Option<(Instant, u64)>,
     /// When local retention last had nothing left to do, and its limits then.
@@ -230,6 +232,7 @@ impl Progress {
             !log.is_offsets && log.appended_bytes.saturating_sub(before) >= log.object_bytes
         });
         let is_due = log.now >= *self.pending_since.get_or_insert(log.now) + log.interval
+            || self.cut.1 > uploaded
             || self.flushes.iter().any(|flush| flush.offset > uploaded);
         if self.goal.is_none() && (is_full || is_due) && log.stable_offset > uploaded {
             self.goal = Some((log.stable_offset, log.now));
@@ -289,6 +292,14 @@ impl Progress {
         *failing = outcome
             .err()
             .map(|last| Failing::after(before, last, log.now));
+    }
+
+    /// Makes everything acknowledged due, once for each `cut`. Returns whether that is uploaded.
+    pub(super) fn reach_cut(&mut self, log: &Log, cut: u64) -> bool {
+        if self.cut.0 != cut {
+            self.cut = (cut, log.high_watermark);
+        }
+        log.is_paused || log.uploaded() >= self.cut.1.min(log.high_watermark)
     }
 
     /// Makes everything acknowledged due, and has the objects checked, once for each `request`.

@@ -66,6 +66,9 @@ pub(crate) const INTERNAL_KEY: &str = "sq.internal";
 /// The kind of the group state log.
 pub(crate) const GROUPS_KIND: &str = "groups";
 
+/// The kind of the transaction state log.
+pub(crate) const TRANSACTIONS_KIND: &str = "transactions";
+
 /// The name under which clients read the group state log in Kafka's format.
 pub(crate) const OFFSETS_VIEW: &str = "__consumer_offsets";
 

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use anyhow::{Context, bail};
 use futures_util::{StreamExt, TryStreamExt, stream};
-use sq_meta::internal::{Change, Tier, TierChange};
+use sq_meta::internal::{Change, CutChange, Feature, Tier, TierChange};
 use sq_meta::{Command, MetaState, Operation, PartitionId};
 use sq_partition::metadata::{MetaError, TopicId};
 use sq_sim::FileSystem;
@@ -45,7 +45,7 @@ impl TieredTopic {
     }
 
     /// The commit. Its tier changes must name the epoch of the new partitions, so it sets that first.
-    fn operation(&self, mut new: sq_meta::NewTopic, epoch: u32) -> Operation {
+    fn operation(&self, mut new: sq_meta::NewTopic, epoch: u32, level: u32) -> Operation {
         for (partition, tier) in new.partitions.iter_mut().zip(&self.tiers) {
             (partition.log_start, partition.active_base) = (tier.end(), tier.end());
         }
@@ -63,6 +63,9 @@ impl TieredTopic {
                     change,
                 })
             }));
+        }
+        if level >= Feature::TransactionCuts.level() {
+            all.push(Change::Cut(CutChange::Include(self.id)).into());
         }
         Operation::Batch(all)
     }
@@ -135,7 +138,8 @@ impl<F: FileSystem> Topics<F> {
         if self.is_clustered() {
             epoch = epoch.max(tiered.highest_epoch).saturating_add(EPOCH_MARGIN);
         }
-        let outcome = self.meta.propose(tiered.operation(new, epoch)).await?;
+        let operation = tiered.operation(new, epoch, self.meta.feature_level());
+        let outcome = self.meta.propose(operation).await?;
         // The other outcomes of a commit that was retried say nothing about the tiers.
         Ok(check_parts(outcome, 0..2).map(drop)?)
     }
@@ -194,7 +198,7 @@ fn the_largest_topic_fits_one_commit() {
         configs: tiered.topic.overrides.to_map(),
         partitions: vec![NewPartition::empty(BrokerId(1), segment); count],
     };
-    let bytes = sq_meta::codec::operation::encode(&tiered.operation(new, 0)).len();
+    let bytes = sq_meta::codec::operation::encode(&tiered.operation(new, 0, u32::MAX)).len();
     // The rest is for the topic's settings and for other operations in the same entry.
     assert!(
         bytes + (512 << 10) <= sq_meta::MAX_OPERATION_BYTES,

@@ -42,7 +42,8 @@ NO_PRODUCER = (-1, -1, -1)
 # The topic does not exist, so the records that the group gives up wait for it.
 DEAD_LETTERS = "errors.deadletterqueue.topic.name=dlq.t errors.deadletterqueue.copy.record.enable=true"
 KINDS = (
-    *("clean", "killed", "cluster", "four-brokers", "state", "tiered", "journal", "staging", "cached", "swap"),
+    *("clean", "killed", "cluster", "four-brokers", "state", "tiered", "journal", "staging", "cached"),
+    *("swap", "cuts"),
     *(
         "backup",
         "backup-cluster",
@@ -654,6 +655,34 @@ def write_cached(binary: Path, directory: Path) -> dict[str, Any]:
     return {"topics": {}, "groups": {}}
 
 
+def write_cuts(binary: Path, directory: Path) -> dict[str, Any]:
+    """Leaves two transfers. The bucket has the first, and the debit of the second."""
+    config = f'{CONFIG}remote.url = "{directory}/bucket"\nremote.manifest_interval_ms = 500\ntopic.retention.ms = -1\n'
+    config += "group.log_partitions = 1\ntransaction.log_partitions = 1\nspare_segment_bytes = 0\n"
+    with Deployment(binary, directory, config=config) as sq:
+        run(sq, "topic create debits --config=segment.bytes=1MiB")
+        run(sq, "topic create credits")
+        producer = Producer({"bootstrap.servers": sq.bootstrap, "transactional.id": "transfers"})
+        producer.init_transactions(30)
+        with closing(Consumer({"bootstrap.servers": sq.bootstrap, "group.id": "transfers"})) as consumer:
+            group = consumer.consumer_group_metadata()
+        for number in (1, 2):
+            producer.begin_transaction()
+            producer.produce("debits", f"-{number}")
+            producer.produce("credits", f"+{number}")
+            producer.send_offsets_to_transaction([TopicPartition("credits", 0, 2 * number)], group, 30)
+            producer.commit_transaction(30)
+            if number == 1:
+                run(sq, "backup")
+        run(sq, "produce debits", ("x" * 1000 + "\n") * 1200)
+
+        def has_debit() -> bool:
+            return int(run(sq, "restore --list --topic debits --limit 1").splitlines()[-1].split("\t")[5]) > 2
+
+        wait_until(has_debit, "a manifest lists the second debit")
+    return {"topics": {}, "groups": {}}
+
+
 def write_holds(binary: Path, standalone: bool, directory: Path) -> dict[str, Any]:
     """Leaves holds, dead letters, and records that are only in `journals/`. A cluster adds a pin and staged replicas."""
     (directory / "secret").write_text("the secret of the fixture")
@@ -716,6 +745,8 @@ def write_fixture(binary: Path, version: int, kind: str, directory: Path) -> Non
         expected = write_swap(binary, directory)
     elif kind == "cached":
         expected = write_cached(binary, directory)
+    elif kind == "cuts":
+        expected = write_cuts(binary, directory)
     elif kind == "tiered":
         expected = write_tiered(binary, directory)
     elif kind in ("backup", "backup-cluster", "features", "features-cluster"):

@@ -15,7 +15,7 @@ use tokio::net::TcpListener;
 use crate::support::child::{wait_for, wait_for_exit, wait_for_output};
 use crate::support::{TestBroker, block_on, name};
 
-fn spawn(broker: SocketAddr, line: &str) -> Child {
+pub(crate) fn spawn(broker: SocketAddr, line: &str) -> Child {
     Command::new(env!("CARGO_BIN_EXE_sq"))
         .args(line.split(' '))
         .arg(format!("--bootstrap={broker}"))

@@ -5,6 +5,7 @@
     reason = "damages the files of real brokers"
 )]
 
+mod cuts;
 mod version_10;
 mod version_11;
 mod version_13;

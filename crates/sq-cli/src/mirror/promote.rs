@@ -19,6 +19,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const NOTE_INTERVAL: Duration = Duration::from_secs(3);
 /// The most partitions that a warning lists.
 const LISTED: usize = 20;
+/// Kafka's protocol does not say which partitions a transaction has written to, so a mirror cannot tell that one is missing.
+const PARTIAL_TRANSACTIONS: &str = "warning: a transaction that the source committed may be here in part, even if none is open, \
+    because each partition is copied at its own pace; its offsets may be missing too, so groups may read records again";
 
 #[derive(Debug, Args)]
 #[expect(clippy::struct_excessive_bools, reason = "independent flags")]
@@ -37,8 +40,8 @@ pub(super) struct PromoteArgs {
     /// Promote although the copy or its groups differ from the source. The differences are printed.
     #[arg(long)]
     accept_differences: bool,
-    /// Do not ask the source, because it is gone. What was not copied is missing, open transactions are aborted, and groups
-    /// go back to offsets whose outputs were copied.
+    /// Do not ask the source, because it is gone. What was not copied is missing, even parts of committed transactions.
+    /// Open transactions are aborted, and groups go back to offsets whose outputs were copied.
     #[arg(long, conflicts_with_all = ["verify", "max_wait"])]
     force: bool,
     /// Give up after this long, such as 5m, and go on copying [default: no limit].
@@ -158,9 +161,7 @@ impl PromoteArgs {
         }
         if self.force && !open.is_empty() {
             lines.push(lost_span(status.complete_at_ms, SystemClock.wall_ms()));
-            let warning = "warning: open transactions are aborted, so a transaction that the source committed may be \
-                           here in part, and groups may read records again";
-            lines.push(warning.to_owned());
+            lines.insert(0, PARTIAL_TRANSACTIONS.to_owned());
             lines.extend(stopped_topics(status));
         } else if !status.groups.active_at_source.is_empty() && !open.is_empty() {
             lines.push(format!(

@@ -125,7 +125,9 @@ fn fetched(index: i32, committed: Option<&Committed>) -> OffsetFetchResponsePart
 
 impl Committed {
     pub(super) fn bytes(&self) -> usize {
-        2 * ITEM_BYTES + self.metadata.len()
+        let at_cuts = self.at_cuts.iter();
+        let at_cuts = at_cuts.map(|at| size_of_val(at) + at.metadata.len());
+        2 * ITEM_BYTES + self.metadata.len() + at_cuts.sum::<usize>()
     }
 }
 
@@ -153,7 +155,25 @@ impl Groups {
         id: &str,
         changes: impl IntoIterator<Item = Change>,
     ) {
-        for record in to_records(id, changes.into_iter()) {
+        self.write_offsets_after(cx, id, changes, None);
+    }
+
+    /// With `cut`, the changes are those of a transaction that was decided after that cut of the backup began.
+    pub(super) fn write_offsets_after(
+        &mut self,
+        cx: &mut Context<'_>,
+        id: &str,
+        changes: impl IntoIterator<Item = Change>,
+        cut: Option<u64>,
+    ) {
+        for mut record in to_records(id, changes.into_iter()) {
+            let group = self.by_id.get(id);
+            for offset in &mut record.offsets {
+                let key = (offset.topic.into(), offset.partition);
+                if let Some(new) = &mut offset.committed {
+                    new.replace(group.and_then(|group| group.offsets.get(&key)), cut);
+                }
+            }
             for offset in record.offsets.iter().filter(|o| o.committed.is_some()) {
                 self.followed.add(cx, offset.topic.into());
             }
@@ -221,6 +241,7 @@ impl Groups {
                     is_copied: false,
                     safe_offset: None,
                     is_without_membership: false,
+                    at_cuts: Vec::new(),
                 };
                 Some((
                     locate(

@@ -363,6 +363,23 @@ pub(super) struct Committed {
     pub(super) safe_offset: Option<i64>,
     #[prost(bool, tag = "9")]
     pub(super) is_without_membership: bool,
+    /// What a restore takes instead, in the order of the cuts.
+    #[prost(message, repeated, tag = "15")]
+    pub(super) at_cuts: Vec<AtCut>,
+}
+
+/// A committed offset without the transactions that were decided after a cut of the backup began.
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct AtCut {
+    #[prost(uint64, tag = "1")]
+    pub(super) cut: u64,
+    /// `None` if the group had none.
+    #[prost(sint64, optional, tag = "2")]
+    pub(super) offset: Option<i64>,
+    #[prost(sint32, tag = "3")]
+    pub(super) leader_epoch: i32,
+    #[prost(string, tag = "4")]
+    pub(super) metadata: String,
 }
 
 #[derive(Clone, Copy, PartialEq, Message)]

@@ -283,8 +283,8 @@ impl Groups {
         })
     }
 
-    /// Applies a transaction's marker, unless it is a repeat.
-    pub fn end_transaction(&mut self, cx: &mut Context<'_>, id: &str, marker: Marker) {
+    /// Applies a transaction's marker, unless it is a repeat. It was decided after the backup's `cut` began.
+    pub fn end_transaction(&mut self, cx: &mut Context<'_>, id: &str, marker: Marker, cut: u64) {
         let producer_id = marker.producer_id;
         let Some(number) = marker.number.filter(|n| !self.is_past(id, producer_id, *n)) else {
             return;
@@ -303,7 +303,8 @@ impl Groups {
                 .iter()
                 .map(|(key, o)| (*key, o.pending_order))
                 .collect();
-            self.write_offsets(cx, id, offsets.into_iter().map(|(key, o)| (key, Some(o))));
+            let changes = offsets.into_iter().map(|(key, o)| (key, Some(o)));
+            self.write_offsets_after(cx, id, changes, Some(cut));
             self.supersede(cx, id, &keys);
         }
         let progress = Progress {

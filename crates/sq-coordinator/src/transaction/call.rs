@@ -42,6 +42,8 @@ pub struct Markers {
     pub number: u32,
     #[prost(message, repeated, tag = "4")]
     pub participants: Vec<Participant>,
+    #[prost(uint64, tag = "5")]
+    pub after_cut: u64,
 }
 
 #[derive(Clone, PartialEq, Message)]

@@ -55,6 +55,8 @@ pub struct Context<'a> {
     pub expiry_ms: u64,
     /// The part of the broker's transaction memory that the id's user may still take.
     pub free_bytes: usize,
+    /// The number of the backup's last cut that has begun, or 0.
+    pub last_cut: u64,
     pub effects: Effects,
 }
 
@@ -120,6 +122,12 @@ impl Transactions {
     /// The transactions that are not complete.
     pub fn open(&self) -> impl Iterator<Item = &Record> {
         self.open.iter().filter_map(|id| self.get(id))
+    }
+
+    /// Whether every commit that was decided before the backup's `cut` began has all its markers.
+    pub fn has_completed_before(&self, cut: u64) -> bool {
+        let mut commits = self.open().filter(|r| r.phase() == Phase::PrepareCommit);
+        commits.all(|record| record.after_cut >= cut)
     }
 
     /// Applies a record from the log. Call [`Self::resume`] after the last one.
@@ -196,6 +204,7 @@ impl Transactions {
         } else {
             Phase::PrepareAbort
         });
+        record.after_cut = if is_commit { cx.last_cut } else { 0 };
         send_markers(cx, &record);
         self.store(cx, record);
     }
@@ -259,6 +268,7 @@ fn send_markers(cx: &mut Context<'_>, record: &Record) {
         is_commit: record.phase().is_commit(),
         number: record.number,
         participants: record.participants.clone(),
+        after_cut: record.after_cut,
     };
     cx.effects.markers.push((record.id.clone(), markers));
 }

@@ -42,6 +42,9 @@ pub struct Record {
     /// Later records may be lost, so `number` cannot be trusted and the producer id is replaced.
     #[prost(bool, tag = "12")]
     pub(super) is_retired: bool,
+    /// For a commit, the backup's last cut that had begun when it was decided.
+    #[prost(uint64, tag = "13")]
+    pub(super) after_cut: u64,
 }
 
 /// The state of an id's last transaction, under Kafka's names.

@@ -27,6 +27,7 @@ impl Fixture {
             wall_ms: self.now_ms,
             expiry_ms: self.now_ms,
             free_bytes: self.config.memory_bytes.saturating_sub(self.state.bytes()),
+            last_cut: self.now_ms,
             effects: Effects::default(),
         };
         let output = step(&mut self.state, &mut cx);

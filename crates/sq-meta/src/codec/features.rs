@@ -22,6 +22,7 @@
 //!    18 reassign (level 13)   topic 16, then a change as in `reassignment.rs`
 //!    19 assigned in order     count 4, each assignment as in `reassignment.rs`, then the operation (level 13)
 //!    20 record loss           topic 16, partition 4, then a loss as in `losses.rs` (level 17)
+//!    21 cut (level 17)        a change as in `cuts.rs`
 //!   table      level 4, first epoch 4, required protection 1, count 4, each broker 4 and protection 1, sorted
 //! ```
 
@@ -32,8 +33,8 @@ use bytes::{BufMut, BytesMut};
 use super::command::{put_configs, read_configs};
 use super::snapshot::{insert, put_broker_ids, read_broker_ids};
 use super::{
-    Damage, Reader, archive, claims, losses, mirror, operation, overrides, put_bool, put_count,
-    put_text, put_topic_id, reassignment, tier, undo,
+    Damage, Reader, archive, claims, cuts, losses, mirror, operation, overrides, put_bool,
+    put_count, put_text, put_topic_id, reassignment, tier, undo,
 };
 use crate::ids::BrokerId;
 use crate::state::Features;
@@ -59,6 +60,7 @@ const UNDO: u8 = 17;
 const REASSIGN: u8 = 18;
 const ASSIGNED_IN_ORDER: u8 = 19;
 const RECORD_LOSS: u8 = 20;
+const CUT: u8 = 21;
 
 #[expect(clippy::too_many_lines, reason = "one arm for each change")]
 pub(super) fn put_change(out: &mut BytesMut, change: &Change) {
@@ -156,6 +158,10 @@ pub(super) fn put_change(out: &mut BytesMut, change: &Change) {
             archive::put_partition_id(out, *partition);
             losses::put_loss(out, loss);
         }
+        Change::Cut(change) => {
+            out.put_u8(CUT);
+            cuts::put_change(out, *change);
+        }
         Change::PauseBalancing(paused) => {
             out.put_u8(PAUSE_BALANCING);
             put_bool(out, *paused);
@@ -233,6 +239,7 @@ pub(super) fn read_change(reader: &mut Reader<'_>, depth: usize) -> Result<Chang
             archive::read_partition_id(reader)?,
             losses::read_loss(reader)?,
         ),
+        CUT => Change::Cut(cuts::read_change(reader)?),
         PAUSE_BALANCING => Change::PauseBalancing(reader.bool()?),
         MIRROR => Change::Mirror(
             reader.text()?.to_owned(),

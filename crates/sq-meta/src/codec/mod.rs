@@ -6,6 +6,7 @@ mod access;
 mod archive;
 mod claims;
 pub mod command;
+mod cuts;
 mod features;
 mod lineage;
 mod lists;

@@ -41,6 +41,7 @@
 //!   …  losses (v15)              as in `losses.rs`
 //!   …  deletion times (v16)      as in `undo.rs`
 //!   …  returns (v17)             as in `returns.rs`
+//!   …  cuts (v18)                as in `cuts.rs`
 //!   …  CRC-32 of all before  4   ends the snapshot
 //! ```
 
@@ -52,13 +53,14 @@ use bytes::{BufMut, Bytes, BytesMut};
 use super::command::{put_broker, put_configs, read_broker, read_configs};
 use super::operation::{put_member_state, put_proposal_id, read_member_state, read_proposal_id};
 use super::{
-    Damage, Reader, access, archive, claims, features, lineage, losses, mirror, mirror_evidence,
-    overrides, placement, put_bool, put_count, put_option, put_replicas, put_text, put_topic_id,
-    reassignment, returns, tier, undo,
+    Damage, Reader, access, archive, claims, cuts, features, lineage, losses, mirror,
+    mirror_evidence, overrides, placement, put_bool, put_count, put_option, put_replicas, put_text,
+    put_topic_id, reassignment, returns, tier, undo,
 };
 use crate::ids::{BrokerId, SegmentId};
 use crate::state::change::PLACEMENT_LEVEL;
 use crate::state::claims::Claims;
+use crate::state::cuts::Cuts;
 use crate::state::lineage::Lineage;
 use crate::state::overrides::Overrides;
 use crate::state::placement::Placement;
@@ -87,9 +89,10 @@ const NOTES_VERSION: u16 = 14;
 const LOSSES_VERSION: u16 = 15;
 const TIMES_VERSION: u16 = 16;
 const RETURNS_VERSION: u16 = 17;
+const CUTS_VERSION: u16 = 18;
 /// The newest version that [`decode`] reads.
 #[doc(hidden)]
-pub const NEWEST_VERSION: u16 = RETURNS_VERSION;
+pub const NEWEST_VERSION: u16 = CUTS_VERSION;
 const CRC_LEN: usize = 4;
 
 /// The shortest encoding of a segment.
@@ -198,6 +201,9 @@ fn put_state(out: &mut BytesMut, state: &MetaState, drain: Drain<'_>) {
     if version >= RETURNS_VERSION {
         returns::put_table(out, state, drain);
     }
+    if version >= CUTS_VERSION {
+        cuts::put_table(out, &state.cuts, drain);
+    }
 }
 
 fn version_for(state: &MetaState) -> u16 {
@@ -205,7 +211,9 @@ fn version_for(state: &MetaState) -> u16 {
     let has_defaults = !state.defaults.is_empty() || !state.reported_defaults.is_empty();
     // An older version would restore such an ACL and never match it, even if it denies.
     let has_cidr_hosts = state.access.acls().any(|acl| acl.host.contains('/'));
-    if !state.returns.is_empty() {
+    if state.cuts != Cuts::default() {
+        CUTS_VERSION
+    } else if !state.returns.is_empty() {
         RETURNS_VERSION
     } else if state.undo.has_times() {
         TIMES_VERSION
@@ -392,6 +400,9 @@ pub fn decode(bytes: &[u8]) -> Result<MetaState, Damage> {
     }
     if version >= RETURNS_VERSION {
         returns::read_table(&mut reader, &mut state)?;
+    }
+    if version >= CUTS_VERSION {
+        state.cuts = cuts::read_table(&mut reader)?;
     }
     if version != version_for(&state) {
         return Err(Damage::Content(

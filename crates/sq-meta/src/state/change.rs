@@ -133,6 +133,8 @@ pub enum Change {
     },
     /// Records offsets that a partition skips. Needs [`Feature::RecordedLosses`](super::levels::Feature::RecordedLosses).
     RecordLoss(PartitionId, super::losses::Loss),
+    /// Changes the cuts of the backup. Needs [`Feature::TransactionCuts`](super::levels::Feature::TransactionCuts).
+    Cut(super::cuts::CutChange),
     /// Pauses or resumes balancing. Needs [`PLACEMENT_LEVEL`].
     PauseBalancing(bool),
     /// Adds a progress mark to the [`Lineage`](super::lineage::Lineage). Needs [`LINEAGE_LEVEL`].

@@ -81,6 +81,7 @@ impl MetaState {
             Change::Reassign(topic, change) => self.change_assignments(*topic, change)?,
             Change::MarkProgress { broker, stored } => self.mark_progress(*broker, *stored),
             Change::RecordLoss(partition, loss) => self.record_loss(*partition, loss)?,
+            Change::Cut(change) => self.change_cuts(*change),
             Change::PauseBalancing(paused) => self.pause_balancing(*paused),
             Change::Mirror(name, change) => self.change_mirror(name, change)?,
             Change::Undo(change) => self.change_undo(change)?,

@@ -20,6 +20,8 @@ pub enum Feature {
     WriteCaching,
     /// [`Change::RecordLoss`](super::change::Change::RecordLoss) and snapshot version 15.
     RecordedLosses,
+    /// [`Change::Cut`](super::change::Change::Cut), snapshot version 18, their peer call, and the cut's number in commits.
+    TransactionCuts,
     /// [`UndoChange::MarkAbsence`](super::undo_change::UndoChange::MarkAbsence), snapshot version 17, and the returns of topics
     /// in the group state log.
     StoredSwaps,
@@ -35,6 +37,7 @@ impl Feature {
         Self::UndoNotes,
         Self::WriteCaching,
         Self::RecordedLosses,
+        Self::TransactionCuts,
         Self::StoredSwaps,
         Self::DeletionTimes,
     ];
@@ -45,7 +48,10 @@ impl Feature {
             Self::LevelInBackups | Self::Handover => 14,
             Self::UndoNotes => 15,
             Self::WriteCaching => 16,
-            Self::RecordedLosses | Self::StoredSwaps | Self::DeletionTimes => 17,
+            Self::RecordedLosses
+            | Self::TransactionCuts
+            | Self::StoredSwaps
+            | Self::DeletionTimes => 17,
         }
     }
 
@@ -61,6 +67,7 @@ impl Feature {
             Self::RecordedLosses => {
                 "a list of the offsets that may be lost, in the cluster's status"
             }
+            Self::TransactionCuts => "backups that hold each transaction whole or not at all",
             Self::StoredSwaps => "swaps of a deleted topic with a new one of its name",
             Self::DeletionTimes => "an undo of the records that were deleted since a time",
         }

@@ -12,6 +12,7 @@ pub(crate) mod archive;
 pub(crate) mod change;
 pub(crate) mod claims;
 pub(crate) mod command;
+pub(crate) mod cuts;
 pub(crate) mod defaults;
 pub(crate) mod deletion_times;
 mod failover;
@@ -80,6 +81,7 @@ pub struct MetaState {
     pub(crate) tiers: BTreeMap<PartitionId, Arc<tier::Tier>>,
     pub(crate) backups: tier::Backups,
     pub(crate) claims: claims::Claims,
+    pub(crate) cuts: cuts::Cuts,
     pub(crate) defaults: BTreeMap<String, String>,
     pub(crate) reported_defaults: BTreeMap<BrokerId, BTreeMap<String, String>>,
     pub(crate) placement: placement::Placement,

@@ -287,3 +287,49 @@ fn losses_are_bounded_and_go_with_their_topic() {
     run(&mut cluster, &record(0..1, 3)).unwrap_err();
     assert_eq!(cluster.meta.losses().count(), 0);
 }
+
+#[test]
+fn cuts_follow_their_steps_and_remember_what_was_uploaded() {
+    use sq_meta::internal::CutChange::{Announce, Begin, Complete, Include};
+    use sq_meta::internal::TierChange;
+
+    let mut cluster = members();
+    let id = cluster.partition;
+    let epoch = cluster.meta.partition(id).unwrap().epoch;
+    let begin = |number| Begin { number, time_ms: 7 };
+    // Each change, then the last cut that has begun, and the complete one with its end.
+    let steps = [
+        (begin(5), 0, None),
+        (Announce(5), 0, None),
+        (Complete(5), 0, None),
+        (begin(5), 5, None),
+        (Announce(6), 5, None),
+        (Complete(5), 5, Some((5, 4))),
+        (Announce(5), 5, Some((5, 4))),
+        (begin(5), 5, Some((5, 4))),
+        (Announce(9), 5, Some((5, 4))),
+        (begin(9), 9, Some((5, 4))),
+        (Complete(5), 9, Some((5, 4))),
+        (Include(id.topic), 9, Some((5, 12))),
+        (Complete(9), 9, Some((9, 12))),
+    ];
+    for (end, (change, last, complete)) in (1..).zip(steps) {
+        let (partition, trim) = (id, TierChange::Trim(end));
+        run(
+            &mut cluster,
+            &Change::Tier {
+                partition,
+                epoch,
+                change: trim,
+            }
+            .into(),
+        )
+        .unwrap();
+        run(&mut cluster, &Change::Cut(change).into()).unwrap();
+        let cuts = cluster.meta.cuts();
+        let found = cuts.complete.as_ref().map(|cut| (cut.number, cut.end(id)));
+        assert_eq!((cuts.last_number(), found), (last, complete), "step {end}");
+        let stored = snapshot::encode(&cluster.meta);
+        assert_eq!(snapshot::decode(&stored).unwrap(), cluster.meta);
+    }
+}

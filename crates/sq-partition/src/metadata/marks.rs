@@ -9,6 +9,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use sq_meta::internal::Change;
 use sq_meta::{Command, Operation};
 use sq_sim::{Clock, FileSystem};
 
@@ -26,7 +27,7 @@ pub(super) fn needs_mark(operation: &Operation) -> bool {
             command,
             Command::CreateTopic(_) | Command::DeleteTopic { .. }
         ),
-        Operation::Internal(sq_meta::internal::Change::RecordLoss(..)) => false,
+        Operation::Internal(Change::RecordLoss(..) | Change::Cut(_)) => false,
         _ => true,
     }
 }

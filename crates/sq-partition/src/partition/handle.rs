@@ -345,7 +345,18 @@ impl<F: FileSystem> Partition<F> {
     /// Appends a transaction marker, and returns once it or its original is durable.
     #[doc(hidden)]
     pub async fn write_marker(&self, marker: Marker, now_ms: u64) -> Result<(), WriteError> {
-        let batch = marker.encode(now_ms.cast_signed());
+        self.write_marker_after(marker, 0, now_ms).await
+    }
+
+    /// Like [`write_marker`](Self::write_marker), for a commit after the backup's `cut` began.
+    #[doc(hidden)]
+    pub async fn write_marker_after(
+        &self,
+        marker: Marker,
+        cut: u64,
+        now_ms: u64,
+    ) -> Result<(), WriteError> {
+        let batch = marker.encode_after(cut, now_ms.cast_signed());
         let header = BatchHeader::parse(&batch).ok_or(WriteError::InvalidBatch)?;
         self.submit(NewBatch::new(batch, &header))
             .await?

@@ -3,6 +3,7 @@
 //! ```text
 //!   key     version 2, type 2                0 aborts and 1 commits
 //!   value   version 2, coordinator epoch 4   sq stores the transaction number here
+//!           cut 8                            in a commit, once the cluster's backup has a cut
 //! ```
 
 use bytes::{Buf, Bytes};
@@ -10,7 +11,7 @@ use bytes::{Buf, Bytes};
 use super::builder::BatchBuilder;
 use super::header::{BatchHeader, CONTROL, HEADER_LEN, TRANSACTIONAL};
 
-/// The size of an encoded marker.
+/// The size of an encoded marker without a cut. [`Marker::parse`] needs no more of any.
 pub const MARKER_LEN: usize = HEADER_LEN + 17;
 
 /// The end of a transaction.
@@ -33,13 +34,28 @@ impl Marker {
     }
 
     pub fn encode(&self, timestamp_ms: i64) -> Bytes {
+        self.encode_after(0, timestamp_ms)
+    }
+
+    /// Encodes the marker of a transaction that was decided after the backup's `cut` began, or with 0 before any.
+    pub fn encode_after(&self, cut: u64, timestamp_ms: i64) -> Bytes {
         let mut builder = BatchBuilder::new();
         builder.set_producer(self.producer_id, self.producer_epoch, -1);
         builder.header_mut().attributes.0 = TRANSACTIONAL | CONTROL;
         let [a, b, c, d] = self.number.unwrap_or(u32::MAX).to_be_bytes();
-        let (key, value) = ([0, 0, 0, self.is_commit.into()], [0, 0, a, b, c, d]);
+        let (key, mut value) = ([0, 0, 0, self.is_commit.into()], vec![0, 0, a, b, c, d]);
+        if cut > 0 {
+            value.extend(cut.to_be_bytes());
+        }
         builder.push(timestamp_ms, Some(&key), Some(&value), &[]);
         builder.finish()
+    }
+
+    /// The cut in a whole batch that [`encode_after`](Self::encode_after) wrote.
+    pub fn after_cut(batch: &[u8]) -> u64 {
+        // The record ends with the number of its headers.
+        let cut = batch.get(MARKER_LEN - 1..).and_then(<[u8]>::first_chunk);
+        cut.map_or(0, |cut| u64::from_be_bytes(*cut))
     }
 
     /// Parses a batch that [`encode`](Self::encode) wrote.
@@ -78,6 +94,13 @@ fn markers_round_trip_and_numbers_wrap() {
         super::verify(&batch, 0).unwrap();
         assert_eq!(Marker::parse(&batch), Some(marker));
         assert_eq!(Marker::parse(&batch[..MARKER_LEN - 1]), None);
+        let later = marker.encode_after(u64::MAX - 1, 1 << 40);
+        super::verify(&later, 0).unwrap();
+        assert_eq!(Marker::parse(&later[..MARKER_LEN]), Some(marker));
+        assert_eq!(
+            [&batch, &later].map(|b| Marker::after_cut(b)),
+            [0, u64::MAX - 1]
+        );
     }
     assert!(Marker::is_later(0, Marker::MAX_NUMBER) && Marker::is_later(5, 4));
     assert!(!Marker::is_later(Marker::MAX_NUMBER, 0) && !Marker::is_later(4, 4));

@@ -361,8 +361,8 @@ impl Client {
         )
     }
 
-    pub(crate) async fn upload(&mut self) -> Result<Uploads> {
-        self.admin(&AdminCommand::Upload { request: 0 })
+    pub(crate) async fn upload(&mut self, request: u64) -> Result<Uploads> {
+        self.admin(&AdminCommand::Upload { request })
             .await?
             .result()
     }

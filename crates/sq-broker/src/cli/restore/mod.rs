@@ -188,6 +188,7 @@ impl RestoreArgs {
             &restored.damaged_manifests,
             restored.manifest,
             &restored.lost,
+            restored.transactions,
         );
         if restored.was_contested {
             sq_cli::output::note(

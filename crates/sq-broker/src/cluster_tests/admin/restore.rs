@@ -99,7 +99,10 @@ impl Cluster {
         }
     }
 
-    async fn restore(&self, request: TopicRestore) -> Result<RestoredTopic, String> {
+    pub(in crate::cluster_tests) async fn restore(
+        &self,
+        request: TopicRestore,
+    ) -> Result<RestoredTopic, String> {
         self.await_restore(self.start_restore(request).await?).await
     }
 

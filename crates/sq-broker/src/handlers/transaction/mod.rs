@@ -5,7 +5,11 @@ mod id_pattern;
 pub(super) mod init_producer_id;
 pub(super) mod offsets;
 #[cfg(test)]
+pub(crate) mod testing;
+#[cfg(test)]
 mod tests;
+
+use std::time::Duration;
 
 use kafka_protocol::messages::add_partitions_to_txn_request::AddPartitionsToTxnTopic;
 use kafka_protocol::messages::add_partitions_to_txn_response::{
@@ -19,12 +23,16 @@ use sq_coordinator::group::{MAX_ID_BYTES, error_code};
 use sq_coordinator::transaction::{
     Context, End, Participant, Producer, Refusal, Transactions, Verify,
 };
+use sq_meta::internal::NextCut;
 use sq_protocol::ResponseError;
 use sq_security::Principal;
 use sq_sim::FileSystem;
+use sq_sim::task::timeout;
 
 use crate::broker::Broker;
 use init_producer_id::allocate;
+
+const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The first version of these requests that knows `PRODUCER_FENCED` (KIP-588).
 const FENCED_SINCE: i16 = 2;
@@ -203,6 +211,16 @@ fn group(id: &str) -> Result<Participant, ResponseError> {
         .ok_or(ResponseError::InvalidGroupId)
 }
 
+/// A transaction may have read the records of one that another broker committed after a cut of the backup began. A restore must then
+/// leave out both. Without a controller the commit goes on, and each of them is still whole or absent.
+async fn catch_up_with_cut<F: FileSystem>(broker: &Broker<F>) {
+    let meta = &broker.meta;
+    let is_announced = matches!(meta.applied().cuts().next, Some(NextCut::Announced(_)));
+    if is_announced && meta.cluster().is_some() {
+        timeout(&*broker.clock, CATCH_UP_TIMEOUT, Box::pin(meta.settle())).await;
+    }
+}
+
 pub(super) async fn end<F: FileSystem>(
     broker: &Broker<F>,
     user: &Principal,
@@ -214,6 +232,9 @@ pub(super) async fn end<F: FileSystem>(
         is_commit: request.committed,
         bumps_epoch: version >= BUMPS_EPOCH_SINCE,
     };
+    if end.is_commit {
+        catch_up_with_cut(broker).await;
+    }
     let id = &request.transactional_id;
     let response = EndTxnResponse::default();
     match with_producer_id(broker, user, id, move |all, cx, id, unused| {

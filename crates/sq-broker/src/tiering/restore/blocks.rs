@@ -47,6 +47,11 @@ impl<'a> Blocks<'a> {
         Ok(blocks)
     }
 
+    /// Passes the blocks that end at or before `offset`.
+    pub(super) fn skip_to(&mut self, offset: u64) {
+        self.unread.retain(|block| block.end > offset);
+    }
+
     /// The entries of the next intact block.
     pub(super) async fn next(&mut self) -> Result<Option<Vec<Entry>>, Error> {
         let (bucket, key, object) = (self.bucket, self.key, self.object);

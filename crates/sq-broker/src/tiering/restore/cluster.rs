@@ -18,7 +18,7 @@ use rand::rngs::StdRng;
 
 use sq_partition::data_dir::{DataDir, restoring};
 use sq_protocol::batch::decoding::Decoding;
-use sq_protocol::restore::{Loss, PointFilter};
+use sq_protocol::restore::{Loss, PointFilter, Transactions};
 use sq_remote::{Bucket, Remote};
 use sq_sim::{Clock, CollectMap, FileSystem};
 use sq_storage::{SegmentIds, WalConfig};
@@ -61,6 +61,7 @@ pub struct Restored {
     pub cluster_id: String,
     pub manifest: u64,
     pub manifest_time_ms: u64,
+    pub transactions: Transactions,
     pub topics: usize,
     pub objects: usize,
     pub bytes: u64,
@@ -136,6 +137,7 @@ impl<F: FileSystem> Restore<F> {
         let mut restored = summarize((source_cluster_id, kafka_text(id)), &chosen, &planned);
         restored.was_contested = is_contested(&source.remote.marks().await?);
         let copier = Copier {
+            state: &manifest.state,
             source: &source,
             target: &self.claim(&restored.cluster_id).await?,
             allows_missing: self.allows_missing,
@@ -155,7 +157,7 @@ impl<F: FileSystem> Restore<F> {
             old: &manifest.state,
             topics: &planned,
         };
-        Box::pin(writer.write_metadata(&data_dir)).await?;
+        Box::pin(writer.write_metadata(&data_dir, &source)).await?;
         let offsets = Box::pin(writer.write_offsets(&source))
             .await
             .map_err(resumable)?;
@@ -198,6 +200,7 @@ fn summarize(ids: (String, String), chosen: &Chosen, planned: &[Planned]) -> Res
         cluster_id: ids.1,
         manifest: chosen.number,
         manifest_time_ms: chosen.manifest.time_ms,
+        transactions: super::transactions::describe(&chosen.manifest),
         topics: planned
             .iter()
             .filter(|topic| !is_internal(&topic.source) && !topic.source.name.is_held())

@@ -6,29 +6,36 @@
 //! 2. a copy by the store, if there is only one bucket;
 //! 3. a download and an upload.
 //!
-//! If the original is damaged, a new object gets its intact blocks and a gap for the others. Nothing
-//! is deleted here: the restored cluster collects the unused copies as garbage.
+//! If the original is damaged, or has transactions that are left out, a new object gets the rest of it and gaps.
+//! Nothing is deleted here: the restored cluster collects the unused copies as garbage.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-use anyhow::{Result, bail, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use futures_util::{StreamExt, stream};
 use sq_config::RemoteSettings;
-use sq_meta::internal::TierObject;
-use sq_meta::{PartitionId, TopicId};
+use sq_meta::internal::{Tier, TierObject};
+use sq_meta::{MetaState, PartitionId, TopicId};
+use sq_partition::archive::entry;
 use sq_partition::archive::output::Output;
 use sq_protocol::restore::Loss;
 use sq_remote::{Bucket, Error, Listing, ObjectKey, Remote};
+use sq_replication::Entry;
 use sq_sim::Clock;
 use tokio::sync::Semaphore;
 
 use super::blocks::{Blocks, Lost};
 use super::plan::Planned;
+use super::transactions::LeftOut;
 use super::{READS, Report};
+use crate::tiering::cuts::transaction_log;
 
 /// Small objects that are copied at a time.
 const CONCURRENCY: usize = 32;
+/// Each holds a block in memory.
+const CONCURRENT_SCANS: usize = 16;
 /// A large object counts as this many small ones, since its copy holds a few blocks in memory.
 const MAX_WEIGHT: u32 = 8;
 
@@ -61,6 +68,8 @@ impl Folder {
 }
 
 pub(super) struct Copier<'a> {
+    /// The manifest's metadata.
+    pub(super) state: &'a MetaState,
     pub(super) source: &'a Folder,
     pub(super) target: &'a Folder,
     pub(super) allows_missing: bool,
@@ -80,6 +89,8 @@ struct Item {
     /// Whether the store may copy it, which keeps a wrong size.
     has_right_size: bool,
     is_copied: bool,
+    /// Set if it may have records of these transactions.
+    left_out: Option<Arc<LeftOut>>,
 }
 
 impl Copier<'_> {
@@ -133,10 +144,12 @@ impl Copier<'_> {
             _ => (None, None),
         };
         let (originals, copies) = (self.source.list(from).await?, self.target.list(to).await?);
-        let mut items = Vec::new();
+        let (mut items, mut all_left_out) = (Vec::new(), self.left_out(topics).await?);
         for (index, planned) in topics.iter().enumerate() {
             for (to, tier) in planned.partitions() {
                 let topic = planned.source.id;
+                let left_out = all_left_out.remove(&PartitionId { topic, ..to });
+                let kept_end = left_out.as_ref().and_then(|left_out| left_out.start());
                 for (position, original) in tier.objects.iter().enumerate() {
                     let from = self.source.key(PartitionId { topic, ..to }, original);
                     // The new tier commits its objects in order.
@@ -149,6 +162,9 @@ impl Copier<'_> {
                         has_right_size: originals.get(&from) == Some(&copy.bytes),
                         is_copied: copies.get(&self.target.key(to, &copy)) == Some(&copy.bytes),
                         start: tier.start,
+                        left_out: left_out
+                            .clone()
+                            .filter(|_| kept_end.is_some_and(|end| end < copy.end)),
                         from,
                         to,
                         copy,
@@ -159,8 +175,52 @@ impl Copier<'_> {
         Ok(items)
     }
 
+    /// The transactions to leave out, by the source's partition. It reads the objects after the cut.
+    async fn left_out(&self, topics: &[Planned]) -> Result<BTreeMap<PartitionId, Arc<LeftOut>>> {
+        let mut scans = Vec::new();
+        if transaction_log(self.state).is_some() {
+            for planned in topics {
+                for (mut id, tier) in planned.partitions() {
+                    id.topic = planned.source.id;
+                    scans.extend(LeftOut::new(self.state, id).map(|new| self.scan(id, tier, new)));
+                }
+            }
+        }
+        let mut scans = stream::iter(scans)
+            .buffer_unordered(CONCURRENT_SCANS)
+            .boxed();
+        let mut all = BTreeMap::new();
+        while let Some((id, left_out)) = scans.next().await.transpose()? {
+            all.insert(id, Arc::new(left_out));
+        }
+        Ok(all)
+    }
+
+    /// The copy of each object reports its damage.
+    async fn scan(
+        &self,
+        id: PartitionId,
+        tier: &Tier,
+        mut left_out: LeftOut,
+    ) -> Result<(PartitionId, LeftOut)> {
+        for object in tier.from(left_out.from) {
+            let key = self.source.key(id, object);
+            let mut blocks = Blocks::open(&*self.source.bucket, &key, object).await?;
+            blocks.skip_to(left_out.from);
+            while let Some(entries) = blocks.next_records().await? {
+                for batch in entries.iter().filter_map(entry::decode) {
+                    left_out.observe(&batch);
+                }
+            }
+        }
+        Ok((id, left_out))
+    }
+
     /// `store_limit` is the smallest size that the store has failed to copy.
     async fn copy_one(&self, item: &Item, store_limit: &AtomicU64) -> Result<(TierObject, Lost)> {
+        if item.left_out.is_some() {
+            return self.rewrite(item).await;
+        }
         let Item { from, copy, .. } = item;
         let (source, target) = (&self.source.bucket, &self.target.bucket);
         let (key, intact) = (self.target.key(item.to, copy), (copy.clone(), Lost::new()));
@@ -190,7 +250,7 @@ impl Copier<'_> {
             if !lost.is_empty() && !self.allows_missing {
                 return Ok((copy.clone(), lost));
             }
-            return self.salvage(item).await;
+            return self.rewrite(item).await;
         }
         bail!("{key} does not read back as it was written, although its original is intact")
     }
@@ -208,8 +268,8 @@ impl Copier<'_> {
         }
     }
 
-    /// Writes the intact blocks to a new object. Its gaps let consumers and compaction pass the others.
-    async fn salvage(&self, item: &Item) -> Result<(TierObject, Lost)> {
+    /// Writes what is intact and not left out to a new object. Its gaps let consumers and compaction pass the rest.
+    async fn rewrite(&self, item: &Item) -> Result<(TierObject, Lost)> {
         let old = &item.copy;
         let empty = TierObject::empty(old.id.wrapping_add(self.salt), old.sequence, old.base);
         let mut upload = self.target.remote.upload(item.to, empty);
@@ -220,8 +280,12 @@ impl Copier<'_> {
             let mut gap = Output::new(end);
             gap.skip_to(entries.first().map_or(old.end, |first| first.offset));
             upload.write(&gap.unwritten).await?;
+            end = entries.last().map_or(old.end, Entry::end);
+            let entries = match &item.left_out {
+                Some(left_out) => without(&entries, left_out)?,
+                None => entries,
+            };
             upload.write(&entries).await?;
-            end = entries.last().map_or(old.end, sq_replication::Entry::end);
         }
         let new = TierObject {
             oldest_ms: old.oldest_ms,
@@ -235,6 +299,22 @@ impl Copier<'_> {
         );
         Ok((new, retained(blocks.lost, item.start)))
     }
+}
+
+/// The entries of a block, with gaps for the batches that are left out.
+fn without(entries: &[Entry], left_out: &LeftOut) -> Result<Vec<Entry>> {
+    let mut output = Output::new(entries.first().map_or(0, |first| first.offset));
+    for stored in entries {
+        let batch = entry::decode(stored);
+        let batch =
+            batch.with_context(|| format!("cannot read the batch at offset {}", stored.offset))?;
+        output.last = Output::stamp_of(&batch);
+        if !left_out.contains(&batch) {
+            output.push(&batch);
+        }
+    }
+    output.skip_to(entries.last().map_or(0, Entry::end));
+    Ok(output.unwritten)
 }
 
 /// Leaves out the offsets below `start`, which were deleted anyway.

@@ -22,7 +22,7 @@ use sq_storage::{Batch, TopicName, WalConfig, WalWriter};
 
 use super::blocks::Blocks;
 use super::copy::Folder;
-use super::plan::{Planned, is_internal, offsets};
+use super::plan::{Planned, is_internal, is_trim_after_cut, offsets};
 use crate::cluster::ids::BROKER_ID;
 use crate::tiering::propose_all;
 
@@ -103,7 +103,46 @@ pub(super) struct GroupOffsets {
 }
 
 impl<F: FileSystem> Writer<'_, F> {
-    pub(super) async fn write_metadata(&self, dir: &DataDir<F>) -> Result<()> {
+    /// Kafka Streams trims what it has processed. A group that goes back to the cut needs those records again.
+    /// Returns the lowest offset of the transactional groups in each partition, if there was such a trim.
+    async fn needed_offsets(&self, source: &Folder) -> Result<BTreeMap<PartitionId, u64>> {
+        let (old, mut needed) = (self.old, BTreeMap::new());
+        let mut holds = old.undo().ranges.values().flat_map(|hidden| &hidden.holds);
+        let has_trim = holds.any(|hold| is_trim_after_cut(old, hold));
+        let cut = old.cuts().complete.as_ref();
+        let Some(cut) = cut.filter(|cut| has_trim && old.has_uploads_after(cut)) else {
+            return Ok(needed);
+        };
+        for (id, tier) in self
+            .topics
+            .iter()
+            .flat_map(Planned::partitions)
+            .collect::<Vec<_>>()
+        {
+            let Some(object) = &tier.state else {
+                continue;
+            };
+            let key = source.key(id, object);
+            let mut blocks = Blocks::open(&*source.bucket, &key, object).await?;
+            while let Some(entries) = blocks.next().await? {
+                for entry in entries {
+                    let record = Record::from_value(&entry.payload)?;
+                    for (topic, partition, offset) in record.transactional_offsets(cut.number) {
+                        let (topic, partition) =
+                            (TopicId::from_uuid(topic), partition.cast_unsigned());
+                        let lowest = needed
+                            .entry(PartitionId { topic, partition })
+                            .or_insert(offset);
+                        *lowest = offset.min(*lowest);
+                    }
+                }
+            }
+        }
+        Ok(needed)
+    }
+
+    pub(super) async fn write_metadata(&self, dir: &DataDir<F>, source: &Folder) -> Result<()> {
+        let needed = self.needed_offsets(source).await?;
         let setup = metadata::Setup {
             fs: Arc::clone(self.fs),
             clock: Arc::clone(self.clock),
@@ -121,7 +160,7 @@ impl<F: FileSystem> Writer<'_, F> {
         let meta = metadata::open(dir, setup, |_| self.wal.clone()).await?;
         let written = async {
             meta.register().await?;
-            for chunk in commits(&self.operations(&meta)) {
+            for chunk in commits(&self.operations(&meta, &needed)) {
                 propose_all(&meta, chunk).await?;
             }
             Ok(())
@@ -131,7 +170,11 @@ impl<F: FileSystem> Writer<'_, F> {
         written
     }
 
-    fn operations(&self, meta: &Metadata<F>) -> Vec<Operation> {
+    fn operations(
+        &self,
+        meta: &Metadata<F>,
+        needed: &BTreeMap<PartitionId, u64>,
+    ) -> Vec<Operation> {
         // Brokers number producers from their start time in microseconds.
         let by_clock = self.clock.wall_ms().cast_signed().saturating_mul(1000);
         let below = match self.old.next_producer_id() {
@@ -175,7 +218,12 @@ impl<F: FileSystem> Writer<'_, F> {
                     })
                 }));
             }
-            operations.extend(topic.holds(self.old).into_iter().map(Operation::from));
+            operations.extend(
+                topic
+                    .holds(self.old, needed)
+                    .into_iter()
+                    .map(Operation::from),
+            );
         }
         operations
     }
@@ -259,12 +307,13 @@ impl<F: FileSystem> Writer<'_, F> {
                 .ok()
         };
         let (mut builder, now_ms) = (BatchBuilder::new(), self.clock.wall_ms());
+        let cut = self.old.cuts().complete.as_ref().map(|cut| cut.number);
         let (mut record_count, mut bytes) = (0, 0);
         while bytes < BATCH_BYTES
             && let Some(entry) = entries.next()
         {
             let mut record = Record::from_value(&entry.payload)?;
-            let (count, lowered) = record.restore(now_ms, end_of);
+            let (count, lowered) = record.restore(now_ms, cut, end_of);
             (all.count, all.lowered) = (all.count + count, all.lowered + lowered);
             builder.push(now_ms.cast_signed(), None, Some(&record.to_value()), &[]);
             (record_count, bytes) = (record_count + 1, bytes + entry.payload.len());

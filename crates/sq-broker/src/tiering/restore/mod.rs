@@ -2,7 +2,7 @@
 //! into a running cluster ([`topic`], run by [`jobs`]).
 //!
 //! Both choose a manifest ([`points`]), work out the tiers to create ([`plan`]), and copy and check
-//! their objects ([`copy`]). [`blocks`] reads what is intact of a damaged object.
+//! their objects ([`copy`]), without the newest [`transactions`]. [`blocks`] reads what is intact of a damaged object.
 
 mod blocks;
 mod cluster;
@@ -14,6 +14,7 @@ mod points;
 #[cfg(test)]
 mod tests;
 mod topic;
+mod transactions;
 
 pub use cluster::{Restore, Restored};
 pub(crate) use cluster::{Source, choose_cluster};

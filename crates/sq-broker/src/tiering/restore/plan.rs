@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use sq_config::REPLICATION_FACTOR;
-use sq_meta::internal::{Tier, UndoChange};
+use sq_meta::internal::{Cause, Hold, Tier, UndoChange};
 use sq_meta::{MetaState, Partition, PartitionId, Topic, TopicId};
 use sq_partition::metadata::MAX_FACTOR_KEY;
 use sq_protocol::restore::PartitionOffsets;
@@ -76,15 +76,26 @@ impl Planned {
     }
 
     /// What keeps the held records, or the held topic, hidden after the restore of a cluster. Their
-    /// windows start again.
-    pub(super) fn holds(&self, state: &MetaState) -> Vec<UndoChange> {
+    /// windows start again. A trim after the cut spares the records from `needed` on.
+    pub(super) fn holds(
+        &self,
+        state: &MetaState,
+        needed: &BTreeMap<PartitionId, u64>,
+    ) -> Vec<UndoChange> {
         let mut changes = Vec::new();
         for (id, tier) in self.partitions() {
             let Some(hidden) = state.undo().ranges.get(&id) else {
                 continue;
             };
             let released = hidden.released.clamp(tier.start, tier.end());
-            let holds = hidden.within(&(released..tier.end())).into_iter();
+            let earlier = hidden
+                .holds
+                .iter()
+                .rfind(|hold| !is_trim_after_cut(state, hold));
+            let end = needed.get(&id).map_or(u64::MAX, |needed| {
+                earlier.map_or(0, |hold| hold.end).max(*needed)
+            });
+            let holds = hidden.within(&(released..tier.end().min(end))).into_iter();
             changes.extend(holds.map(|hold| UndoChange::Hide(id, released, hold)));
         }
         changes.extend(
@@ -141,6 +152,11 @@ impl Planned {
         }
         configs
     }
+}
+
+pub(super) fn is_trim_after_cut(state: &MetaState, hold: &Hold) -> bool {
+    let cut = state.cuts().complete.as_ref();
+    hold.cause == Cause::Request && cut.is_some_and(|cut| hold.time_ms >= cut.time_ms)
 }
 
 pub(super) fn is_internal(topic: &Topic) -> bool {

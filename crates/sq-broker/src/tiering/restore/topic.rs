@@ -89,6 +89,7 @@ impl<F: FileSystem> Tiering<F> {
         let random = || self.meta.new_segment().id.0;
         planned.id = TopicId::from_random(u128::from(random()) << 64 | u128::from(random()));
         let copier = Copier {
+            state: &manifest.state,
             source: folder,
             target: folder,
             allows_missing: request.allows_missing,
@@ -111,6 +112,7 @@ impl<F: FileSystem> Tiering<F> {
                 source_topic: planned.source.name.to_string(),
                 manifest: number,
                 manifest_time_ms: manifest.time_ms,
+                transactions: super::transactions::describe(&manifest),
                 damaged_manifests: chosen.damaged,
                 partitions: planned.describe(&request.name),
                 lost,

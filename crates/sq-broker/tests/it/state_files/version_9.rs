@@ -3,6 +3,7 @@
 use super::version_8::unpack;
 use crate::commands;
 use crate::process::{Process, serve};
+use crate::support::child::wait_for_output;
 use crate::support::{Client, block_on};
 
 #[test]
@@ -21,6 +22,15 @@ fn opens_with_its_mirror_which_can_still_be_promoted() {
     let refused = sq(&process, "produce t").unwrap_err();
     assert!(refused.contains("read-only copy"), "{refused}");
     sq(&process, "produce done").unwrap();
+    let preview = wait_for_output(commands::spawn(
+        process.address,
+        "mirror promote old --force",
+    ));
+    let notes = String::from_utf8(preview.stderr).unwrap();
+    assert!(
+        notes.lines().next().unwrap().contains("here in part"),
+        "{notes}"
+    );
     sq(&process, "mirror promote old --force --yes").unwrap();
     drop(process);
 

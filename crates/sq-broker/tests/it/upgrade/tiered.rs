@@ -17,6 +17,7 @@ use super::{
     check_time_lookups, check_user_and_acl, features, run, settings, start_broker, unpack, verify,
 };
 use crate::commands;
+use crate::support::child::RunToExit;
 use crate::support::{Batch, LIST_OFFSETS, block_on, name};
 
 const EARLIEST_LOCAL: i64 = -4;
@@ -119,9 +120,17 @@ fn check_restores(fixture: &str) {
 fn check_restore(dir: &Path, mut expected: Expected, starts: usize) {
     let last_transaction = if starts == 0 { BACKED_UP } else { OPEN };
     run(Command::new("rm").args(["-rf", "data"]).current_dir(dir));
-    run(Command::new(env!("CARGO_BIN_EXE_sq"))
+    let output = Command::new(env!("CARGO_BIN_EXE_sq"))
         .args(["restore", "bucket", "--data-dir", "data"])
-        .current_dir(dir));
+        .current_dir(dir)
+        .run_to_exit();
+    let notes = String::from_utf8(output.stderr).unwrap();
+    assert!(output.status.success(), "{notes}");
+    // No test has finalized the upgrade.
+    assert!(
+        notes.contains("does not guarantee whole transactions"),
+        "{notes}"
+    );
     // A backup holds the offsets of a group, but not its members.
     for group in expected.groups.values_mut() {
         (group.protocol, group.state) = ("classic".into(), "Empty".into());

@@ -182,7 +182,7 @@ fn a_restore_lowers_the_progress_to_the_restored_log() {
     let (_, values) = w.groups.offsets_page(None).unwrap();
     let mut record = Record::from_value(&values[0]).unwrap();
     assert_eq!(
-        (values.len(), record.restore(0, |_, _| Some(15))),
+        (values.len(), record.restore(0, None, |_, _| Some(15))),
         (1, (1, 1))
     );
     w.log = vec![record.to_value()];

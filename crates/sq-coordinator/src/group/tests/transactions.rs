@@ -23,7 +23,7 @@ impl World {
             is_commit,
             number: Some(number),
         };
-        self.run(|groups, cx| groups.end_transaction(cx, "g", marker));
+        self.run(|groups, cx| groups.end_transaction(cx, "g", marker, 0));
     }
 
     /// The stable offsets after a reload from a snapshot; -88 for an unstable one.

@@ -60,7 +60,7 @@ pub(super) struct LocalPartition<F: FileSystem> {
     opening_since: OnceLock<Instant>,
     /// Producers whose batches were rejected before the log was open.
     refused: Mutex<Option<Box<ProducerTable>>>,
-    /// Whether the next append first makes the state forget all sequences.
+    /// The leader epoch in which the topic last got its name back.
     pub(in crate::partition) returned_in: AtomicI32,
     /// Set once an attempt to open has failed.
     offline: Mutex<Option<Box<offline::Offline>>>,
