@@ -45,7 +45,7 @@ def document(source: Path) -> dict[str, Json]:
         wrapper = Path(directory, "rustdoc")
         wrapper.write_text(RUSTDOC)
         wrapper.chmod(0o755)
-        command = ["cargo", "doc", "--quiet", "--locked", "--no-deps", "--lib"]
+        command = ["cargo", "doc", "--quiet", "--locked", "--no-deps", "--lib", "--features=net,mutants"]
         command += [f"--package={name.replace('_', '-')}" for name in PROMISED]
         subprocess.run(command, cwd=source, env=os.environ | {"RUSTDOC": str(wrapper)}, check=True)
     crates = {name: json.loads((docs / f"{name}.json").read_bytes()) for name in PROMISED}

@@ -163,7 +163,7 @@ impl World {
         let application = &mut self.applications[self.rng.random_range(0..IDS.len())];
         let (cluster, producer, step) = (&self.cluster, &application.producer, application.step);
         let number = i64::try_from(application.commits_ms.len()).unwrap() + 1;
-        if step < PARTITIONS {
+        if (0..PARTITIONS).contains(&step) {
             anywhere(cluster, async |b| producer.write(b, step, number).await).await;
         } else if step == PARTITIONS {
             anywhere(cluster, async |b| producer.send_offset(b, number).await).await;

@@ -677,7 +677,7 @@ def write_cuts(binary: Path, directory: Path) -> dict[str, Any]:
         run(sq, "produce debits", ("x" * 1000 + "\n") * 1200)
 
         def has_debit() -> bool:
-            return int(run(sq, "restore --list --topic debits --limit 1").splitlines()[-1].split("\t")[5]) > 2
+            return int(run(sq, "restore --list --topic debits --limit 1").splitlines()[-1].split()[5]) > 2
 
         wait_until(has_debit, "a manifest lists the second debit")
     return {"topics": {}, "groups": {}}

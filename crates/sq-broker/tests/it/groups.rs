@@ -300,7 +300,9 @@ fn consumer_offsets_follows_a_topics_deletion_and_its_return() {
             let run = tokio::task::spawn_blocking(move || crate::commands::sq(address, line, ""));
             run.await.unwrap().unwrap();
             crate::support::eventually(line, async || monitor.end(VIEW).await > end).await;
-            let records = monitor.consume(VIEW, end, true, 1 << 20).await.unwrap();
+            let mut records = monitor.consume(VIEW, end, true, 1 << 20).await.unwrap();
+            // The record that marks the end has no group.
+            records.retain(|r| r.key.as_ref().is_some_and(|key| key[2..4] != [0, 0]));
             let offset_in = |value: &[u8]| i64::from_be_bytes(value[2..10].try_into().unwrap());
             let found: Vec<_> = records
                 .iter()

@@ -129,9 +129,15 @@ impl MetaState {
                     Some(NextCut::Begun(cut)) => Some(cut),
                     _ => None,
                 };
-                for cut in cuts.complete.iter_mut().chain(begun) {
-                    let own = ends.clone().filter(|(id, _)| id.topic == topic);
-                    Arc::make_mut(cut).ends.extend(own);
+                let own = ends.filter(|(id, _)| id.topic == topic);
+                let all = cuts.complete.iter_mut().chain(begun);
+                let lacking = all.filter(|cut| own.clone().any(|(id, end)| cut.end(id) < end));
+                let lacking: Vec<_> = lacking.collect();
+                if lacking.is_empty() {
+                    return;
+                }
+                for cut in lacking {
+                    Arc::make_mut(cut).ends.extend(own.clone());
                 }
             }
             _ => return,

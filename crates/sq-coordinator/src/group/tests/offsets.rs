@@ -112,6 +112,10 @@ fn the_stored_format_is_fixed_and_damage_causes_no_panic() {
     let (w, _) = consuming();
     assert_eq!(
         w.log[0],
+        b"\x01\x0a\x01g\x4a\x13\x0a\x09\x11\x01\0\0\0\0\0\0\0\x1a\x04\x28\x04\x30\x02\x20\x01"
+    );
+    assert_eq!(
+        w.log[1],
         b"\x01\x0a\x01g\x2a\x13\x0a\x09\x11\x01\0\0\0\0\0\0\0\x1a\x06\x08\x02\x10\x01\x48\x01"
     );
     // Up to version 0.1.3, a commit without membership had no mark.

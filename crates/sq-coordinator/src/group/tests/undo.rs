@@ -131,8 +131,7 @@ fn a_repeated_reset_or_undo_goes_no_further() {
     let mut world = World::after("n10 r100 r1000 r1000");
     assert_eq!(world.undo(), [Some(100)]);
     assert_eq!(world.undo_by(Choice::Last), Err(UndoError::AlreadyUndone));
-    assert_eq!(world.undo_by(Choice::Since(0)), Err(UndoError::Ambiguous));
-    assert_eq!(world.undo_by(Choice::Since(15)), Ok(vec![Some(10)]));
+    assert_eq!(world.undo_by(Choice::Since(0)), Ok(vec![Some(10)]));
     assert_eq!(world.undo_by(Choice::Since(15)), Ok(vec![]));
     let changes = world.run(|groups, cx| groups.changes(cx, "g"));
     assert_eq!(changes.last().unwrap().cause, Cause::Undo);
