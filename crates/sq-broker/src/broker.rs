@@ -273,6 +273,7 @@ impl<F: FileSystem> Broker<F> {
         let report =
             |c: &_| drop(waiting.send(Waiting::new(c, &settings, secrets.clone(), &clock)));
         let meta = joining.open(&data_dir, setup, topic_wal, report).await?;
+        close_on_error(security::check_protection(&settings, &meta), &meta).await?;
         Box::pin(meta.adopt(&data_dir)).await?;
         meta.set_journal_lost(lost);
         Box::pin(defaults::load(&mut settings, &meta, &data_dir, &*clock)).await;

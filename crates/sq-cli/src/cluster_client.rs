@@ -9,6 +9,7 @@ pub use sq_client::TopicError;
 pub(super) use sq_client::request::{text, topic_name};
 use sq_client::{ClientError, Config, ConfigSource, Dialer, request};
 pub(super) use sq_client::{ClusterClient, Route, accepted, check, first, is_transient};
+pub(super) use sq_util::quote::shell_word as quoted;
 
 use super::bootstrap::AddressList;
 use super::context::Context;
@@ -112,15 +113,6 @@ impl Broker {
             resolved.map_err(|error| ClientError::unconnected(&[], error.to_string()))?;
         Ok(self.connection.get_or_init(|| Box::new(resolved)))
     }
-}
-
-/// The word as a shell must get it.
-pub(super) fn quoted(word: &str) -> String {
-    let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_.,:/=@+".contains(c);
-    if !word.is_empty() && word.chars().all(is_plain) {
-        return word.to_owned();
-    }
-    format!("'{}'", word.replace('\'', r"'\''"))
 }
 
 #[doc(hidden)]

@@ -288,7 +288,8 @@ impl SecurityFlags {
 }
 
 pub(super) fn read_password(path: &Path) -> Result<String> {
-    let text = text::decode(&read(path)?).with_context(|| path.display().to_string())?;
+    let text = text::decode(&read(path)?, text::Comments::None)
+        .with_context(|| path.display().to_string())?;
     Ok(text.trim_end_matches(['\r', '\n']).to_owned())
 }
 

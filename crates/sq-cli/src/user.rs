@@ -135,7 +135,8 @@ fn new_password(file: Option<&Path>) -> Result<String> {
         file.is_some() || !content.is_empty(),
         "the password is empty; pass it on standard input, or with --password-file"
     );
-    Ok(password_from_file(&content)?)
+    let name = file.map_or("standard input".into(), Path::to_string_lossy);
+    password_from_file(&content).map_err(|error| anyhow::anyhow!("{name}: {error}"))
 }
 
 async fn add(

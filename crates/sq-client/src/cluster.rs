@@ -60,6 +60,7 @@ pub struct ClusterClient {
     connections: BTreeMap<String, Connection>,
     brokers: BTreeMap<i32, HostPort>,
     leaders: BTreeMap<(String, i32), i32>,
+    partition_counts: BTreeMap<String, i32>,
     /// Results of [`Self::look_up_time`] that are not used yet, by topic, partition and time.
     pub(crate) looked_up: BTreeMap<(String, i32, i64), i64>,
 }
@@ -85,6 +86,7 @@ impl ClusterClient {
                 patience: Duration::ZERO,
                 brokers: BTreeMap::new(),
                 leaders: BTreeMap::new(),
+                partition_counts: BTreeMap::new(),
                 looked_up: BTreeMap::new(),
             })
         })
@@ -215,6 +217,11 @@ impl ClusterClient {
         self.leaders.get(&(topic.to_owned(), partition)).copied()
     }
 
+    /// A topic's number of partitions according to the latest metadata.
+    pub fn cached_partition_count(&self, topic: &str) -> Option<i32> {
+        self.partition_counts.get(topic).copied()
+    }
+
     pub(crate) async fn resolve(
         &mut self,
         route: Route<'_>,
@@ -277,6 +284,9 @@ impl ClusterClient {
         }
         for topic in &metadata.topics {
             let name = topic.name.as_ref().map_or("", |name| name.as_str());
+            if let Ok(count @ 1..) = topic.partitions.len().try_into() {
+                self.partition_counts.insert(name.to_owned(), count);
+            }
             let leaders = topic.partitions.iter();
             self.leaders
                 .extend(leaders.map(|p| ((name.to_owned(), p.partition_index), p.leader_id.0)));

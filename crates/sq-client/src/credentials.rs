@@ -280,7 +280,7 @@ async fn certificate_paths_are_not_read_literally() {
         "ssl.ca.location=ca\nssl.certificate.location=~al/a.pem",
         "ssl.ca.location=ca\nssl.certificate.location=cert\nssl.key.location=~al/a.pem",
     ] {
-        let (file, overrides) = (Properties::parse(text), Overrides::default());
+        let (file, overrides) = (Properties::parse(text).unwrap(), Overrides::default());
         let loaded = Credentials::load(&file, &overrides, &fs, 0, |_, _| Ok(String::new()), drop);
         let message = format!("{:#}", loaded.await.unwrap_err());
         assert!(

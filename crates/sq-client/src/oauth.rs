@@ -214,7 +214,7 @@ mod tests {
 
     /// The method, the form and the SASL message, or the error.
     fn sent(overrides: &OAuthOverrides, text: &str) -> String {
-        let file = Properties::parse(&text.replace('~', "sasl.oauthbearer."));
+        let file = Properties::parse(&text.replace('~', "sasl.oauthbearer.")).unwrap();
         assert_eq!(file.unused(false, Some(Mechanism::OAuthBearer)), []);
         let describe = || {
             let TokenRequest { fields, method, .. } = overrides.request(&file)?;

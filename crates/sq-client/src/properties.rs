@@ -13,7 +13,8 @@ use regex_lite::Regex;
 use sq_config::Secret;
 use sq_security::Mechanism;
 use sq_security::tls::{Passwords, Source};
-use sq_util::text::{self, DecodeError};
+use sq_util::properties::{self, Entry};
+use sq_util::text::{self, Comments, DecodeError};
 use sq_util::user_path;
 
 pub use provided::Provided;
@@ -108,21 +109,8 @@ pub struct Properties {
     /// The passwords with backslashes as librdkafka reads them. Java has the same keys.
     verbatim: BTreeMap<String, String>,
     directory: PathBuf,
-    is_binary: bool,
     /// A reference that could not be resolved. It fails only commands that use the schema registry.
     registry_error: Option<String>,
-}
-
-/// Also reads Latin-1, which is Java's encoding for properties.
-fn decode_text(bytes: &[u8]) -> Result<String, DecodeError> {
-    match text::decode(bytes) {
-        Err(DecodeError::NotUtf8) => Ok(text::strip_bom(bytes)?
-            .iter()
-            .copied()
-            .map(char::from)
-            .collect()),
-        decoded => decoded,
-    }
 }
 
 fn is_location(key: &str) -> bool {
@@ -131,49 +119,29 @@ fn is_location(key: &str) -> bool {
 
 impl Properties {
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
-        Ok(Self::parse(&decode_text(bytes)?))
+        Self::parse(&text::decode(bytes, Comments::Properties)?)
     }
 
-    pub fn parse(text: &str) -> Self {
+    pub fn parse(text: &str) -> Result<Self, DecodeError> {
         Self::parse_with(text, VERBATIM)
     }
 
-    fn parse_with(text: &str, verbatim_keys: Keys) -> Self {
-        let mut file = Self {
-            is_binary: text.contains('\0'),
-            ..Self::default()
-        };
-        // Joined files have byte order marks between their lines.
-        let mut lines = text
-            .lines()
-            .flat_map(|line| line.split('\r'))
-            .map(|line| line.trim_start_matches('\u{feff}').trim());
-        while let Some(mut part) = lines.find(|line| !line.starts_with(['#', '!'])) {
-            let mut line = part.to_owned();
-            while (part.len() - part.trim_end_matches('\\').len()) % 2 == 1 {
-                part = lines.next().unwrap_or_default();
-                line.pop();
-                line.push_str(part);
+    fn parse_with(text: &str, verbatim_keys: Keys) -> Result<Self, DecodeError> {
+        let mut file = Self::default();
+        for Entry {
+            key,
+            value,
+            verbatim,
+        } in properties::parse(text)?
+        {
+            if KEY_PASSWORDS.contains(&&*key) && verbatim != value {
+                file.verbatim.insert(key.clone(), verbatim.clone());
             }
-            if let Some((key, rest)) = line.find(['=', ':', ' ', '\t']).map(|at| line.split_at(at))
-            {
-                let (key, rest) = (unescape(key), rest.trim_start());
-                let value = rest.strip_prefix(['=', ':']).unwrap_or(rest).trim();
-                if KEY_PASSWORDS.contains(&&*key) && value.contains('\\') {
-                    file.verbatim.insert(key.clone(), value.to_owned());
-                }
-                let value = if verbatim_keys.contains(&&*key) {
-                    value.to_owned()
-                } else {
-                    unescape(value).trim().to_owned()
-                };
-                file.values.insert(key, value);
-            } else if line == HOST_CHECK {
-                // In Java, a key alone has the empty value.
-                file.values.insert(line, String::new());
-            }
+            let is_verbatim = verbatim_keys.contains(&&*key);
+            file.values
+                .insert(key, if is_verbatim { verbatim } else { value });
         }
-        file
+        Ok(file)
     }
 
     /// Records where the file is, for the relative paths in it.
@@ -193,10 +161,6 @@ impl Properties {
         } else {
             self.directory.join(path)
         }
-    }
-
-    pub fn is_binary(&self) -> bool {
-        self.is_binary
     }
 
     /// False for a log, whose lines start with a time or a brace.
@@ -312,7 +276,8 @@ impl Properties {
             if let (Some(name), Some(value)) = (found.get(1), found.iter().flatten().last()) {
                 // JAAS has its own level of escapes.
                 let option = options.entry(name.as_str().to_owned());
-                option.or_insert_with(|| unescape(value.as_str()));
+                let value = value.as_str();
+                option.or_insert_with(|| properties::unescape(value).unwrap_or(value.to_owned()));
             }
         }
         options
@@ -411,31 +376,6 @@ pub fn split_addresses(list: &str) -> impl Iterator<Item = &str> {
         .filter(|entry| !entry.is_empty())
 }
 
-/// Resolves Java's escapes. They name UTF-16 code units, so one character may take two.
-fn unescape(text: &str) -> String {
-    let (mut chars, mut units) = (text.chars(), Vec::new());
-    while let Some(next) = chars.next() {
-        let resolved = match (next == '\\').then(|| chars.next()).flatten() {
-            Some('u')
-                if let Some((hex, rest)) = chars.as_str().split_at_checked(4)
-                    && let Ok(unit) = u16::from_str_radix(hex, 16) =>
-            {
-                units.push(unit);
-                chars = rest.chars();
-                continue;
-            }
-            Some('t') => '\t',
-            Some('n') => '\n',
-            Some('r') => '\r',
-            Some('f') => '\x0c',
-            Some(escaped) => escaped,
-            None => next,
-        };
-        units.extend_from_slice(resolved.encode_utf16(&mut [0; 2]));
-    }
-    String::from_utf16_lossy(&units)
-}
-
 /// Part of the `config` fuzz target.
 #[cfg(fuzzing)]
 pub fn fuzz(text: &str) {
@@ -468,23 +408,25 @@ mod tests {
             r#"sasl.jaas.config=M required /* username="old" **/ username /* it's */ = al password="p=#é;"; // a=b"#,
             r#"sasl.jaas.config=M required // password="old"\n a="/*" username=al b="*/ //" password="p=#é;";"#,
         ] {
-            let file = Properties::parse(text);
+            let file = Properties::parse(text).unwrap();
             assert_eq!(file.sasl("username").unwrap(), "al");
             assert_eq!(file.sasl("password").unwrap(), "p=#é;");
         }
     }
 
     #[test]
-    fn reads_java_escapes_and_latin_1() {
+    fn a_comment_in_another_encoding_changes_no_password() {
         let file = Properties::decode(
-            b"bootstrap.servers=a\\:1,b\\:2\rssl.truststore.location=my\\ ca\\u00e9.pem\n\
-              sasl.username=dom\\user\nsasl.jaas.config=M required password=\"\xe9\\uD83D\\uDE00\";",
+            b"# caf\xe9\nbootstrap.servers=a\\:1,b\\:2\rssl.truststore.location=my\\ ca\\u00e9.pem\n\
+              sasl.username=dom\\user\nsasl.jaas.config=M required password=\"\xc3\xa9\\uD83D\\uDE00\";",
         )
         .unwrap();
         assert_eq!(file.get(SERVERS), Some("a:1,b:2"));
         assert_eq!(file.get(CA), Some("my caé.pem"));
         assert_eq!(file.sasl("username").unwrap(), r"dom\user");
         assert_eq!(file.sasl("password").unwrap(), "é😀");
+        let latin = Properties::decode(b"# a\nsasl.password=caf\xe9");
+        assert_eq!(latin.err().map(|error| error.line), Some(2));
     }
 
     #[test]
@@ -494,7 +436,12 @@ mod tests {
             "ssl.truststore.certificates=-----BEGIN X Y----- \\\n ab+/= \\\n -----END X Y-----",
             "ssl.truststore.certificates=-----BEGIN X Y-----\\\nab\\\n+/=\\\n-----END X Y-----",
         ] {
-            let text = Properties::parse(text).source(CA).unwrap().inline.unwrap();
+            let text = Properties::parse(text)
+                .unwrap()
+                .source(CA)
+                .unwrap()
+                .inline
+                .unwrap();
             assert_eq!(text, "-----BEGIN X Y-----\nab+/=\n-----END X Y-----\n");
         }
     }
@@ -528,7 +475,7 @@ mod tests {
             ("SECURITY_PROTOCOL=SSL", false, "does not support"),
             ("sasl.jaas.config=M tokenauth=true;", true, "reads only"),
         ] {
-            let file = Properties::parse(line);
+            let file = Properties::parse(line).unwrap();
             match &file.unused(
                 is_secured,
                 is_secured.then_some(sq_config::Mechanism::Plain),
@@ -553,7 +500,7 @@ mod tests {
         fn any_password_round_trips_after_any_text(noise in "[ -~é\n\\\\]*", password in "\\PC*") {
             let escaped = password.replace('\\', r"\\\\").replace('"', r#"\\""#);
             let text = format!("{noise}\n\nsasl.jaas.config=M required password=\"{escaped}\";");
-            prop_assert_eq!(Properties::parse(&text).sasl("password"), Some(password));
+            prop_assert_eq!(Properties::parse(&text).unwrap().sasl("password"), Some(password));
         }
     }
 }

@@ -15,6 +15,11 @@ static HOST_NAME: LazyLock<String> = LazyLock::new(|| {
         .to_owned()
 });
 
+/// This machine's name. Empty where it is unknown.
+pub fn host_name() -> &'static str {
+    &HOST_NAME
+}
+
 /// A host name or address, and a port. An IPv6 address is written in brackets.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct HostPort {

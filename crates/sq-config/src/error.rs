@@ -23,6 +23,20 @@ pub enum ConfigError {
         /// The key that was probably meant, if any. Its unit may differ.
         nearest: Option<&'static str>,
     },
+    /// An `SQ_` variable that resembles a setting.
+    #[error("there is no such setting; {hint}")]
+    UnknownVariable {
+        /// What to use instead.
+        hint: String,
+    },
+    /// A setting that has no effect, so that the broker would protect less than it seems to.
+    #[error("{key} has no effect; {remedy}, or remove it")]
+    Unused {
+        /// The key, or its table.
+        key: &'static str,
+        /// What would give it an effect.
+        remedy: &'static str,
+    },
     /// A value of another type.
     #[error("{key}: expected {wanted}, found {found}")]
     WrongType {

@@ -1,12 +1,14 @@
 //! The `[http]` settings.
 
 use super::key::{Key, key};
-use super::value::{address, boolean, whole};
+use super::value::{address, boolean, list, string, whole};
 use super::{ConfigError, HostPort, TlsFiles};
 
 pub(super) const KEYS: &[Key] = &[
     key!("http.listen" => http.listen = Some(address())),
     key!("http.tls" => http.tls = boolean()),
+    key!("http.hosts" => http.hosts = list(string)),
+    key!("http.allow_plaintext_logins" => http.allow_plaintext_logins = boolean()),
     key!("http.max_series" => http.max_series = whole(0, 1_000_000)),
     key!("http.browse_records" => http.browse_records = Some(boolean())),
 ];
@@ -19,6 +21,10 @@ pub struct HttpSettings {
     pub listen: Option<HostPort>,
     /// Whether to serve HTTPS with the certificate of the client listeners.
     pub tls: bool,
+    /// Further names under which a console without a login answers.
+    pub hosts: Vec<String>,
+    /// Whether the console takes passwords from other machines without HTTPS.
+    pub allow_plaintext_logins: bool,
     /// The most series of each metric that is labelled by topic or group.
     pub max_series: usize,
     /// Whether the console shows records. By default it does with a login or on loopback.
@@ -44,6 +50,8 @@ impl Default for HttpSettings {
         Self {
             listen: None,
             tls: false,
+            hosts: Vec::new(),
+            allow_plaintext_logins: false,
             max_series: 1000,
             browse_records: None,
         }

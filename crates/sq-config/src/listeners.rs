@@ -1,13 +1,14 @@
 //! Named listeners, configured as in Kafka.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 
 use toml::Value;
 
 use super::key::{Key, key};
-use super::value::{Choice, Show, address, boolean, choice, list, path, text};
-use super::{ClientAuth, Config, ConfigError, ConfigType, HostPort, Settings, TlsFiles};
+use super::value::{Choice, Show, address, boolean, choice, list, name_of, path, text};
+use super::{
+    ClientAuth, Config, ConfigError, ConfigType, HostPort, SecurityProtocol, Settings, TlsFiles,
+};
 
 /// The name of the listener that `listen` configures.
 pub const DEFAULT_LISTENER: &str = "PLAINTEXT";
@@ -71,44 +72,6 @@ pub struct ListenerConfig {
     pub advertised: HostPort,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum SecurityProtocol {
-    Plaintext,
-    Ssl,
-    SaslPlaintext,
-    SaslSsl,
-}
-
-impl SecurityProtocol {
-    pub fn parse(key: &'static str, name: &str) -> Result<Self, ConfigError> {
-        choice(key, &name.into())
-    }
-
-    pub fn uses_tls(self) -> bool {
-        matches!(self, Self::Ssl | Self::SaslSsl)
-    }
-
-    pub fn uses_sasl(self) -> bool {
-        matches!(self, Self::SaslPlaintext | Self::SaslSsl)
-    }
-}
-
-impl Choice for SecurityProtocol {
-    const NAMES: &[(&str, Self)] = &[
-        ("PLAINTEXT", Self::Plaintext),
-        ("SSL", Self::Ssl),
-        ("SASL_PLAINTEXT", Self::SaslPlaintext),
-        ("SASL_SSL", Self::SaslSsl),
-    ];
-    const EXPECTED: &str = "PLAINTEXT, SSL, SASL_PLAINTEXT nor SASL_SSL";
-}
-
-impl fmt::Display for SecurityProtocol {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(name_of(*self))
-    }
-}
-
 impl Settings {
     /// Whether any listener uses SASL or client certificates.
     pub fn authenticates_clients(&self) -> bool {
@@ -121,6 +84,15 @@ impl ListenerSettings {
     #[doc(hidden)]
     pub fn is_empty(&self) -> bool {
         self.listen.is_empty()
+    }
+
+    /// Whether a secure protocol is mapped, although the only listener is the plaintext one at `listen`.
+    pub(super) fn has_only_protocols(&self) -> bool {
+        self.is_empty()
+            && self
+                .protocols
+                .iter()
+                .any(|p| p.value != SecurityProtocol::Plaintext)
     }
 
     /// The named listeners. Skips any without a protocol, which validation rejects.
@@ -352,11 +324,6 @@ impl<T: Choice> Show for NamedChoice<T> {
 
 fn find<T: Copy>(entries: &[NamedChoice<T>], name: &str) -> Option<T> {
     Some(entries.iter().find(|entry| entry.name == name)?.value)
-}
-
-fn name_of<T: Choice>(value: T) -> &'static str {
-    let entry = T::NAMES.iter().find(|entry| entry.1 == value);
-    entry.map_or("", |entry| entry.0)
 }
 
 #[cfg(test)]

@@ -27,15 +27,18 @@ impl Loader {
         Ok(())
     }
 
-    /// Applies an environment variable, unless it is empty or names no key. Other software sets
-    /// `SQ_*` too: Kubernetes sets `SQ_PORT` for a service named sq.
+    /// Applies an environment variable, unless it is empty. One that names no key is refused if it was probably meant to.
     pub fn variable(&mut self, name: &str, value: OsString) -> Result<(), ConfigError> {
         let find = || keys::all().find(|key| variable_name(key.name) == name);
         let Some(key) = name.starts_with("SQ_").then(find).flatten() else {
-            if let Some(hint) = hint_for_ignored(name).filter(|_| !value.is_empty()) {
+            if value.is_empty() {
+                return Ok(());
+            }
+            if let Some(hint) = hint_for_kafka(name) {
                 tracing::warn!(target: "sq_broker::config::loader", "ignoring {name:?}; {hint}");
             }
-            return Ok(());
+            return hint_for_unknown(name)
+                .map_or(Ok(()), |hint| Err(ConfigError::UnknownVariable { hint }));
         };
         let text = value.into_string().map_err(|_| ConfigError::WrongType {
             key: key.name,
@@ -102,16 +105,29 @@ impl Loader {
     }
 }
 
+/// Kafka's container images take their settings in this form.
+fn hint_for_kafka(name: &str) -> Option<String> {
+    let rest = name.strip_prefix("KAFKA_")?;
+    let equivalent = kafka_settings::find(&normalize(rest.strip_prefix("CFG_").unwrap_or(rest)))?;
+    let is_lost = !matches!(equivalent, kafka_settings::Equivalent::Note(_));
+    is_lost.then(|| advice::explain(equivalent, variable_name).text)
+}
+
+/// Kubernetes sets these for each Service, such as `SQ_HTTP_PORT_9080_TCP` for one named sq-http.
+fn is_of_service(name: &str) -> bool {
+    let mut after_port = name.split("_PORT_").skip(1);
+    name.ends_with("_PORT")
+        || name.ends_with("_SERVICE_HOST")
+        || name.contains("_SERVICE_PORT_")
+        || after_port.any(|rest| rest.starts_with(|c: char| c.is_ascii_digit()))
+}
+
 /// What to say about a variable that names no key. `None` if it is probably not meant as a setting.
-fn hint_for_ignored(name: &str) -> Option<String> {
-    // Kafka's container images take their settings in this form.
-    if let Some(rest) = name.strip_prefix("KAFKA_") {
-        let setting = normalize(rest.strip_prefix("CFG_").unwrap_or(rest));
-        let equivalent = kafka_settings::find(&setting)?;
-        let is_lost = !matches!(equivalent, kafka_settings::Equivalent::Note(_));
-        return is_lost.then(|| advice::explain(equivalent, variable_name).text);
+fn hint_for_unknown(name: &str) -> Option<String> {
+    let rest = name.strip_prefix("SQ_").filter(|_| !is_of_service(name))?;
+    if matches!(rest, "CONFIG" | "CONFIG_FILE") {
+        return Some("pass the file with --config".to_owned());
     }
-    let rest = name.strip_prefix("SQ_").filter(|rest| *rest != "PORT")?;
     if let Some(advice) = advice::for_variable(rest) {
         return Some(advice.text);
     }
@@ -124,25 +140,30 @@ fn hint_for_ignored(name: &str) -> Option<String> {
     let mut variables = keys::all().map(|key| variable_name(key.name));
     variables
         .any(resembles)
-        .then(|| "it names no setting; `sq config show` lists the variables".to_owned())
+        .then(|| "`sq config show` lists the variables".to_owned())
 }
 
 #[test]
-fn only_variables_that_were_meant_as_settings_get_a_hint() {
+fn only_variables_that_were_meant_as_settings_are_refused() {
+    let apply = |name| Loader::default().variable(name, "1".into());
     for (name, part) in [
         ("SQ_DATADIR", "did you mean SQ_DATA_DIR?"),
         ("SQ_TOPIC_RETENTION_MB", "SQ_TOPIC_RETENTION_BYTES"),
-        ("SQ_CLUSTER_MAX_INSYNC_REPLICAS", "names no setting"),
-        ("SQ_DATA_DIRECTORY", "names no setting"),
-        ("KAFKA_LOG_RETENTION_HOURS", "use SQ_TOPIC_RETENTION_MS, "),
-        ("KAFKA_CFG_NUM_PARTITIONS", "use SQ_DEFAULT_PARTITIONS"),
+        ("SQ_LOG_RETENTION_MS", "use SQ_TOPIC_RETENTION_MS"),
+        ("SQ_AUTHORIZATION", "SQ_SECURITY_AUTHORIZATION"),
+        ("SQ_CLUSTER_MAX_INSYNC_REPLICAS", "lists the variables"),
+        ("SQ_DATA_DIRECTORY", "lists the variables"),
+        ("SQ_CONFIG", "--config"),
     ] {
-        let hint = hint_for_ignored(name).unwrap_or_default();
-        assert!(hint.contains(part), "{name}: {hint}");
+        let error = apply(name).unwrap_err().to_string();
+        assert!(error.contains(part), "{name}: {error}");
     }
-    let others = "PATH KAFKA_PORT KAFKA_BOOTSTRAP_SERVERS SQ_PORT SQ_PORT_9092_TCP SQ_HTTP_PORT \
-        SQ_LOG SQ_LOG_FORMAT SQ_BOOTSTRAP SQ_SOURCE_AWS_REGION";
+    let others = "PATH KAFKA_PORT KAFKA_NUM_PARTITIONS SQ_PORT SQ_PORT_9092_TCP SQ_HTTP_PORT SQ_LISTEN_PORT_1_TCP_ADDR \
+        SQ_CONTROLLER_SERVICE_HOST SQ_ZOOKEEPER_SERVICE_PORT_CLIENT SQ_LOG SQ_LOG_FORMAT SQ_BOOTSTRAP SQ_PROFILE \
+        SQ_CLIENT_TLS_CA SQ_CLIENT_SCHEMA_REGISTRY SQ_SOURCE_AWS_REGION";
     for name in others.split(' ') {
-        assert_eq!(hint_for_ignored(name), None, "{name}");
+        assert_eq!(apply(name), Ok(()), "{name}");
     }
+    let hint = hint_for_kafka("KAFKA_CFG_NUM_PARTITIONS");
+    assert_eq!(hint.as_deref(), Some("use SQ_DEFAULT_PARTITIONS"));
 }

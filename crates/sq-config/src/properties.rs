@@ -1,16 +1,19 @@
-//! Recognizes a Kafka `server.properties` and names the matching sq keys.
+//! Recognizes a Kafka `server.properties`, and translates it into sq's keys.
 
-use std::cmp::Reverse;
+#[cfg(test)]
+mod tests;
+
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
+use sq_util::properties::{self, Entry};
 use sq_util::quote::quote;
 
 use super::kafka_settings::{self, Equivalent};
-use super::{ConfigError, advice, keys};
+use super::{ConfigError, advice, kafka_access, keys};
 
 /// Prefixes of other names that identify a Kafka file.
-const MARKERS: [&str; 7] = [
+const MARKERS: [&str; 8] = [
     "broker.id",
     "node.id",
     "process.roles",
@@ -18,27 +21,42 @@ const MARKERS: [&str; 7] = [
     "zookeeper.",
     "num.",
     "default.replication.",
+    "listener.name.",
 ];
+
+/// The settings that have a value, by name.
+pub(super) type File<'a> = BTreeMap<&'a str, &'a str>;
+
+#[derive(Default)]
+pub(super) struct Translation {
+    /// sq's key, its value, and where that is from.
+    settings: Vec<(&'static str, String, String)>,
+    /// What the operator must know, by Kafka's name.
+    notes: BTreeMap<String, String>,
+}
 
 /// The error for `text`, if it is a Kafka file.
 pub(super) fn recognize(text: &str) -> Option<ConfigError> {
-    let lines = text.lines().map(str::trim);
-    if lines.clone().any(|line| line.starts_with('[')) {
+    let entries = properties::parse(text).ok()?;
+    let is_kafka = |Entry { key, value, .. }: &Entry| {
+        !value.starts_with(['"', '\'', '[', '{'])
+            && (kafka_settings::rank(key).is_some()
+                || MARKERS.iter().any(|marker| key.starts_with(marker)))
+    };
+    if entries.iter().any(|entry| entry.key.starts_with('[')) || !entries.iter().any(is_kafka) {
         return None;
     }
-    let pairs: Vec<_> = lines
-        .filter(|line| !line.starts_with(['#', '!']))
-        .filter_map(|line| line.split_once(['=', ':']))
-        .map(|(name, value)| (name.trim(), value.trim()))
-        .collect();
-    let is_kafka = |(name, value): &(&str, &str)| {
-        !value.starts_with(['"', '\'', '[', '{'])
-            && (kafka_settings::rank(name).is_some()
-                || MARKERS.iter().any(|marker| name.starts_with(marker)))
+    let mut file: File<'_> = entries.iter().map(|e| (&*e.key, &*e.value)).collect();
+    file.retain(|_, value| !value.is_empty());
+    let text = match translate(&file) {
+        Ok(translation) => format!(
+            "sq reads TOML and has its own keys:{}\n`sq config show` lists every key.",
+            translation.render(&file)
+        ),
+        Err(reason) => format!("It cannot be translated, because {reason}"),
     };
-    pairs.iter().any(is_kafka).then(|| ConfigError::Syntax {
-        reason: translate(&pairs),
-    })
+    let reason = format!("this looks like a Kafka server.properties file. {text}");
+    Some(ConfigError::Syntax { reason })
 }
 
 fn equivalent(name: &str) -> Option<Equivalent> {
@@ -47,43 +65,40 @@ fn equivalent(name: &str) -> Option<Equivalent> {
     same.or_else(|| kafka_settings::find(name))
 }
 
+pub(super) fn shown(name: &str) -> String {
+    quote(name).escape_debug().to_string()
+}
+
 /// Only the values of keys are repeated, because another may be a password.
-fn translate(pairs: &[(&str, &str)]) -> String {
-    // Kafka takes the last of repeated names, and prefers milliseconds to hours.
-    let mut winners = BTreeMap::new();
-    for (line, (name, _)) in pairs.iter().enumerate() {
-        if let Some(key) = equivalent(name).and_then(Equivalent::key) {
-            let rank = (kafka_settings::rank(name), Reverse(line), *name);
-            let best = winners.entry(key).or_insert(rank);
-            *best = rank.min(*best);
-        }
-    }
-    let (mut lines, mut notes, mut others) = (String::new(), String::new(), Vec::new());
-    for (line, &(name, value)) in pairs.iter().enumerate() {
-        let shown = quote(name).escape_debug().to_string();
+fn translate(file: &File<'_>) -> Result<Translation, String> {
+    let mut translation = kafka_access::translate(file)?;
+    // Kafka prefers milliseconds to hours.
+    let mut names: Vec<_> = file.iter().collect();
+    names.sort_by_key(|(name, _)| kafka_settings::rank(name));
+    for (name, value) in names {
         let Some(equivalent) = equivalent(name) else {
-            others.push(shown);
             continue;
         };
-        let _ = match equivalent.key().and_then(|key| winners.get_key_value(key)) {
-            Some((key, (_, Reverse(best), _))) if *best == line => {
-                let (value, note) = convert(equivalent, value);
-                write!(lines, "\n  {key} = {value:?}  # {shown}{note}")
-            }
-            Some((_, (.., winner))) => write!(notes, "\n  # {shown}: overridden by {winner}"),
-            None => {
-                let advice = advice::explain(equivalent, str::to_owned);
-                write!(notes, "\n  # {shown}: {}", advice.text)
-            }
+        let Some(key) = equivalent.key().filter(|key| !kafka_access::owns(key)) else {
+            continue;
         };
+        let mut earlier = translation.settings.iter();
+        if let Some((.., winner)) = earlier.find(|(other, ..)| *other == key) {
+            translation.note(name, format!("overridden by {winner}"));
+        } else if key == "cluster.rack" && value.contains("${") {
+            translation.note(name, "it comes from a config provider; set cluster.rack");
+        } else {
+            let (value, remark) = convert(equivalent, value);
+            translation.set(key, value, format!("{}{remark}", shown(name)));
+        }
     }
-    if !others.is_empty() {
-        let _ = write!(notes, "\nNot translated: {}", others.join(", "));
+    let mut settings = translation.settings.iter();
+    match settings.find(|(_, value, _)| value.contains("${") || value.contains('\u{fffd}')) {
+        Some((.., source)) => Err(format!(
+            "{source} refers to a config provider, or is not UTF-8; write the value itself, in UTF-8"
+        )),
+        None => Ok(translation),
     }
-    format!(
-        "this looks like a Kafka server.properties file. sq reads TOML and has its own keys:\
-         {lines}{notes}\n`sq config show` lists every key."
-    )
 }
 
 /// The value for sq, and a remark on it.
@@ -91,25 +106,46 @@ fn convert(equivalent: Equivalent, value: &str) -> (String, &'static str) {
     match (equivalent, value.split_once(',')) {
         (Equivalent::Key("data_dir"), Some((first, _))) => (first.to_owned(), ", first entry"),
         (Equivalent::Scaled(_, unit), _) if value != "-1" => (format!("{value} {unit}"), ""),
-        _ => {
-            // sq has no controller listener; it would become another client listener.
-            let entries = value
-                .split(',')
-                .filter(|entry| !entry.trim().starts_with("CONTROLLER:"));
-            (entries.collect::<Vec<_>>().join(","), "")
-        }
+        _ => (value.to_owned(), ""),
     }
 }
 
-#[test]
-fn the_translation_follows_kafkas_precedence_and_keeps_syncs() {
-    let file = "log.retention.hours=168\nlog.retention.minutes=1\nlog.retention.minutes=2\n\
-        log.roll.hours=3\nlog.flush.interval.ms=1000\nlog.cleanup.policy=compact\nmin.insync.replicas=2";
-    let message = recognize(file).unwrap().to_string();
-    let toml: Vec<_> = message.lines().filter(|l| l.starts_with("  ")).collect();
-    let expected = "topic.retention.ms = 120000\ntopic.segment.ms = '3h'\ncluster.min_insync_replicas = 2\n\
-        topic.cleanup.policy = 'compact'";
-    let parse = |text: &str| super::Settings::from_toml(text).unwrap();
-    assert_eq!(parse(&toml.join("\n")), parse(expected));
-    assert!(message.contains("syncs every write"), "{message}");
+impl Translation {
+    pub(super) fn set(
+        &mut self,
+        key: &'static str,
+        value: impl Into<String>,
+        source: impl Into<String>,
+    ) {
+        self.settings.push((key, value.into(), source.into()));
+    }
+
+    pub(super) fn note(&mut self, name: &str, text: impl Into<String>) {
+        self.notes.insert(name.to_owned(), text.into());
+    }
+
+    fn render(mut self, file: &File<'_>) -> String {
+        let (mut text, mut others) = (String::new(), Vec::new());
+        for (key, value, source) in self.settings.drain(..) {
+            // One line, whatever the value has.
+            let value = toml::Value::from(value.replace(char::is_control, " "));
+            let _ = write!(text, "\n  {key} = {value}  # {source}");
+        }
+        for name in file.keys().filter(|name| !kafka_access::reads(name)) {
+            match equivalent(name) {
+                None => others.push(shown(name)),
+                Some(equivalent) if equivalent.key().is_none() => {
+                    self.note(name, advice::explain(equivalent, str::to_owned).text);
+                }
+                Some(_) => {}
+            }
+        }
+        for (name, note) in &self.notes {
+            let _ = write!(text, "\n  # {}: {note}", shown(name));
+        }
+        if !others.is_empty() {
+            let _ = write!(text, "\nNot translated: {}", others.join(", "));
+        }
+        text
+    }
 }

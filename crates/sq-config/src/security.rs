@@ -33,7 +33,7 @@ const MAX_SESSION_LIFETIME_MS: i64 = 10 * 365 * 24 * 60 * 60 * 1000;
 pub struct SecuritySettings {
     /// Whether a request is denied unless an ACL allows it.
     pub authorization: bool,
-    /// Whether a member may start with less security than all members have had.
+    /// Whether a broker may start with less security than it, or all members of its cluster, have had.
     pub allow_weaker_than_cluster: bool,
     /// Principals that ACLs do not apply to, such as `User:admin`.
     pub super_users: Vec<String>,

@@ -132,10 +132,62 @@ impl Settings {
         self.journal.validate(&self.config.data_dir)?;
         self.http.validate(&self.listeners.tls)?;
         self.schema_registry.validate()?;
+        self.refuse_unused()?;
         if self.cluster.requires_cluster() {
             self.validate_member()?;
         }
         self.config_as_given().validate()
+    }
+
+    /// Such a setting shows that the broker was meant to protect more than it would.
+    fn refuse_unused(&self) -> Result<(), ConfigError> {
+        const LOGINS: &str = "add a SASL_SSL listener";
+        let (listeners, security) = (&self.listeners, &self.security);
+        let has_https = self.http.listen.is_some() && self.http.tls;
+        let uses_tls = has_https || listeners.iter().any(|l| l.protocol.uses_tls());
+        let is_open = self.protection().protection == Protection::None
+            && !listeners.iter().any(|l| l.protocol.uses_sasl());
+        let unused = [
+            (
+                listeners.tls.is_set() && !uses_tls,
+                "[tls]",
+                "add an SSL or SASL_SSL listener",
+            ),
+            (
+                listeners.has_only_protocols(),
+                "listener_protocols",
+                "set listeners",
+            ),
+            (
+                is_open && security.bootstrap_password.is_some(),
+                "security.bootstrap_password",
+                LOGINS,
+            ),
+            (
+                is_open && security.bootstrap_password_file.is_some(),
+                "security.bootstrap_password_file",
+                LOGINS,
+            ),
+            (
+                is_open && security.oauth.issuer.is_some(),
+                "[security.oauth]",
+                LOGINS,
+            ),
+            (
+                is_open && security.sasl_mechanisms != Mechanism::ALL,
+                "security.sasl_mechanisms",
+                LOGINS,
+            ),
+            (
+                !security.authorization && !security.super_users.is_empty(),
+                "security.super_users",
+                "set security.authorization = true",
+            ),
+        ];
+        match unused.into_iter().find(|(is_unused, ..)| *is_unused) {
+            Some((_, key, remedy)) => Err(ConfigError::Unused { key, remedy }),
+            None => Ok(()),
+        }
     }
 
     /// Whether authentication or authorization is on.

@@ -359,7 +359,7 @@ impl TopicOverrides {
             config.set(key, value);
         }
         if let Some(difference) = self.limit(TIMESTAMP_DIFFERENCE)
-            && config.get(TopicKey::TimestampAfterMaxMs) == i64::MAX
+            && (self.values.get(&TopicKey::TimestampAfterMaxMs)).is_none_or(|ms| *ms == i64::MAX)
         {
             config.timestamp_after_max_ms = difference;
         }
@@ -392,7 +392,7 @@ impl Default for TopicConfig {
         const DAY_MS: u64 = 24 * 60 * 60 * 1000;
         Self {
             max_message_bytes: 1024 * 1024 + 12,
-            timestamp_after_max_ms: i64::MAX.unsigned_abs(),
+            timestamp_after_max_ms: DAY_MS / 24,
             retention_bytes: None,
             retention_ms: Some(7 * DAY_MS),
             segment_bytes: 1024 * 1024 * 1024,
@@ -577,14 +577,13 @@ mod tests {
 
     #[test]
     fn defaults_are_those_of_kafka() {
-        // Except for `message.timestamp.after.max.ms`: one hour in Kafka 4, unlimited before.
         let defaults = TopicConfig::default();
         let values = TopicKey::ALL.map(|key| (key.name(), defaults.get(key)));
         assert_eq!(
             values,
             [
                 ("max.message.bytes", 1_048_588),
-                ("message.timestamp.after.max.ms", i64::MAX),
+                ("message.timestamp.after.max.ms", 3_600_000),
                 ("retention.bytes", -1),
                 ("retention.ms", 604_800_000),
                 ("segment.bytes", 1_073_741_824),

@@ -162,7 +162,7 @@ const OPTIONS: [(FixedSetting, Accepts); 37] = [
     option(REPLICATION_FACTOR, "1", Int, Integer(1, 15, "an integer from 1 to 15"), "Replicas of each segment."),
     option("flush.messages", MAX, Long, NON_NEGATIVE, "Maximum number of records between syncs."),
     option("flush.ms", MAX, Long, NON_NEGATIVE, "Maximum time until a record is synced, in milliseconds."),
-    option(TIMESTAMP_DIFFERENCE, MAX, Long, NON_NEGATIVE, "Replaces message.timestamp.before.max.ms and message.timestamp.after.max.ms where they are unlimited."),
+    option(TIMESTAMP_DIFFERENCE, MAX, Long, NON_NEGATIVE, "Replaces message.timestamp.before.max.ms and message.timestamp.after.max.ms where the topic sets no such limit."),
     option("compression.gzip.level", "-1", Int, Integer(-1, 9, "an integer from -1 to 9"), IGNORED),
     option("compression.lz4.level", "9", Int, Integer(1, 17, "an integer from 1 to 17"), IGNORED),
     option("compression.zstd.level", "3", Int, Integer(-131_072, 22, "an integer from -131072 to 22"), IGNORED),

@@ -160,6 +160,11 @@ pub(super) fn delay(key: &'static str, value: &Value, max_ms: i64) -> Parsed<Dur
     whole(key, value, 0, max_ms).map(Duration::from_millis)
 }
 
+pub(super) fn name_of<T: Choice>(value: T) -> &'static str {
+    let entry = T::NAMES.iter().find(|entry| entry.1 == value);
+    entry.map_or("", |entry| entry.0)
+}
+
 pub(super) fn choice<T: Choice>(key: &'static str, value: &Value) -> Parsed<T> {
     let fold = |name: &str| name.replace(['-', '_'], "").to_ascii_lowercase();
     let text = text(key, value)?;

@@ -13,7 +13,7 @@ pub use crate::state::change::{
 };
 pub use crate::state::claims::{Claim, Claims};
 pub use crate::state::cuts::{Cut, CutChange, Cuts, NextCut};
-pub use crate::state::defaults::{PAUSES_DELETIONS, amount_kept};
+pub use crate::state::defaults::{BOOTSTRAP_USER, PAUSES_DELETIONS, PROTECTION, amount_kept};
 pub use crate::state::deletion_times::DeletionTimes;
 pub use crate::state::feed::Changes;
 pub use crate::state::holds::{Cause, Hidden, Hold};

@@ -34,12 +34,11 @@ pub async fn read_config<F: FileSystem>(
 ) -> Result<Config> {
     // Resolved before the read, so that a link cannot show one file to the read and another to the check.
     let real = path.canonicalize().unwrap_or_else(|_| path.to_owned());
-    let mut file = Properties::decode(&properties::read_file(fs, &real).await?)?.at(path);
+    let file = Properties::decode(&properties::read_file(fs, &real).await?).ok();
     // One error for both, so that it says nothing about the records in a segment.
-    ensure!(
-        !file.is_binary() && file.get(properties::SERVERS).is_some(),
-        "bootstrap.servers is not set, or this is not a text file"
-    );
+    let file = file.filter(|file| file.get(properties::SERVERS).is_some());
+    let file = file.context("bootstrap.servers is not set, or this is not a text file in UTF-8")?;
+    let mut file = file.at(path);
     if file.has_references() || file.has_token_file() {
         check_author(&file, path, &real, settings)
             .context("it refers to the broker's files or variables")?;

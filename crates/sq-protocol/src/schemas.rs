@@ -463,6 +463,11 @@ pub(super) static ELECT_LEADERS: Struct = plain(&[
     i32("timeout_ms"),
 ]);
 
+pub(super) static ALTER_REPLICA_LOG_DIRS: Struct = plain(&[structs!(
+    "dirs",
+    [text("path"), structs!("topics", [text("name"), PARTITIONS])]
+)]);
+
 pub(super) static DESCRIBE_LOG_DIRS: Struct = plain(&[OPTIONAL_TOPICS]);
 
 pub(super) static DESCRIBE_TOPIC_PARTITIONS: Struct = plain(&[

@@ -148,6 +148,8 @@ apis! {
     DeleteAcls = 31, 0..=3, 2, DELETE_ACLS, kafka::DeleteAclsRequest => kafka::DeleteAclsResponse;
     DescribeConfigs = 32, 0..=4, 4, DESCRIBE_CONFIGS, kafka::DescribeConfigsRequest => kafka::DescribeConfigsResponse;
     AlterConfigs = 33, 0..=2, 2, ALTER_CONFIGS, kafka::AlterConfigsRequest => kafka::AlterConfigsResponse;
+    AlterReplicaLogDirs = 34, 1..=2, 2, ALTER_REPLICA_LOG_DIRS,
+        kafka::AlterReplicaLogDirsRequest => kafka::AlterReplicaLogDirsResponse;
     DescribeLogDirs = 35, 0..=5, 2, DESCRIBE_LOG_DIRS, kafka::DescribeLogDirsRequest => newest::DescribeLogDirsResponse;
     SaslAuthenticate = 36, 0..=2, 2, SASL_AUTHENTICATE,
         Sensitive<kafka::SaslAuthenticateRequest> => kafka::SaslAuthenticateResponse;

@@ -31,6 +31,7 @@ impl AnyResponse {
             ConsumerGroupDescribe ListConfigResources DescribeTopicPartitions ShareGroupHeartbeat
             ShareGroupDescribe ShareFetch ShareAcknowledge DescribeShareGroupOffsets
             AlterShareGroupOffsets DeleteShareGroupOffsets AlterPartitionReassignments
+            AlterReplicaLogDirs
         }
     }
 }

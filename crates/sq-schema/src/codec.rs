@@ -2,9 +2,8 @@
 
 use std::fmt;
 
-use crate::avro;
 use crate::error::{Result, ensure};
-use crate::json::{self, Json};
+use crate::json::Json;
 use crate::json_schema::Validator;
 use crate::schema::{Decoded, Schema};
 use crate::sources::{Format, Sources};
@@ -98,6 +97,11 @@ impl Codec {
         }
     }
 
+    /// Whether `decoded`, the result for `bytes`, encodes to them again.
+    pub fn encodes_back(&self, decoded: &Decoded, bytes: &[u8]) -> bool {
+        self.schema.encodes_back(decoded, bytes)
+    }
+
     /// Whether `bytes` decode to `json`, and have no other schema id than this codec would write.
     pub fn shows(&self, bytes: &[u8], id_header: Option<&[u8]>, json: &str) -> bool {
         self.decode(bytes, id_header).is_ok_and(|decoded| {
@@ -136,11 +140,7 @@ impl Codec {
             validator.check(&value.to_value()?)?;
         }
         let message = message.or(self.chosen.as_deref());
-        let body = match &self.schema {
-            Schema::Avro(schema) => avro::encode(schema, value, message, is_framed)?,
-            Schema::Protobuf(schema) => schema.encode(value, message, is_framed)?,
-            Schema::Json { .. } => json::decode(json)?.finish()?.into_bytes(),
-        };
+        let body = self.schema.encode((json, value), message, is_framed)?;
         Ok(match self.id {
             Some(id) => [[0].as_slice(), &id.to_be_bytes(), &body].concat(),
             None => body,

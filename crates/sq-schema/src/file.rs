@@ -66,7 +66,7 @@ async fn read(fs: &impl FileSystem, path: &Path) -> Result<Option<String>> {
         .await
         .map_err(Error::new)?;
     bytes
-        .map(|bytes| text::decode(&bytes).map_err(Error::new))
+        .map(|bytes| text::decode(&bytes, text::Comments::Slashes).map_err(Error::new))
         .transpose()
 }
 

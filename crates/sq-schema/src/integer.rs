@@ -32,7 +32,7 @@ impl Integer {
     pub fn encode(self, text: &[u8]) -> Result<Vec<u8>> {
         let unused = 8 - self as usize;
         let (min, max) = (i64::MIN >> (8 * unused), i64::MAX >> (8 * unused));
-        let value = String::from_utf8_lossy(text).trim().parse::<i64>().ok();
+        let value = crate::wire::utf8(text)?.trim().parse::<i64>().ok();
         let value = value.filter(|value| (min..=max).contains(value));
         let value = value.ok_or_else(|| error!("expected an integer from {min} to {max}"))?;
         Ok(value.to_be_bytes().into_iter().skip(unused).collect())

@@ -246,8 +246,7 @@ fn blank_comments(mut rest: &str) -> Result<String> {
 /// Prints the JSON at the start of a record.
 pub(crate) fn decode(bytes: &[u8]) -> Result<Output> {
     let mut out = Output::default();
-    let text = out.lossy(bytes);
-    let text = text.trim_start_matches('\u{feff}');
+    let text = crate::wire::utf8(bytes)?.trim_start_matches('\u{feff}');
     let mut values = serde_json::Deserializer::from_str(text).into_iter::<IgnoredAny>();
     let parts = match values.next() {
         Some(Ok(_)) => text.split_at_checked(values.byte_offset()),

@@ -1,6 +1,5 @@
 //! Writes JSON text of bounded size, and keeps the first doubt about it.
 
-use std::borrow::Cow;
 use std::io::{self, Write};
 
 use base64::display::Base64Display;
@@ -9,6 +8,7 @@ use serde::Serialize;
 
 use crate::error::{Error, Result, error};
 use crate::limits::MAX_DECODED_BYTES;
+use crate::wire;
 
 #[derive(Default)]
 pub(crate) struct Output {
@@ -41,18 +41,8 @@ impl Output {
         }
     }
 
-    /// Replaces what is not UTF-8, as Java does.
-    pub(crate) fn lossy<'a>(&mut self, bytes: &'a [u8]) -> Cow<'a, str> {
-        let text = String::from_utf8_lossy(bytes);
-        if matches!(text, Cow::Owned(_)) {
-            self.warn(|| error!("bytes that are not UTF-8 are shown as U+FFFD"));
-        }
-        text
-    }
-
     pub(crate) fn string(&mut self, bytes: &[u8]) -> Result<()> {
-        let text = self.lossy(bytes);
-        self.value(text)
+        self.value(wire::utf8(bytes)?)
     }
 
     pub(crate) fn mark(&self) -> Mark {

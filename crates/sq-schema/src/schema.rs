@@ -124,6 +124,34 @@ impl Schema {
         }
     }
 
+    /// The record without its schema id.
+    pub(crate) fn encode(
+        &self,
+        (text, value): (&[u8], Json),
+        message: Option<&str>,
+        is_framed: bool,
+    ) -> Result<Vec<u8>> {
+        match self {
+            Self::Avro(schema) => avro::encode(schema, value, message, is_framed),
+            Self::Protobuf(schema) => schema.encode(value, message, is_framed),
+            Self::Json { .. } => Ok(json::decode(text)?.finish()?.into_bytes()),
+        }
+    }
+
+    /// Whether the JSON of `bytes` encodes to them again. Spaces, the order of fields and much else can differ.
+    pub(crate) fn encodes_back(&self, decoded: &Decoded, bytes: &[u8]) -> bool {
+        let body = Json::parse_record(&decoded.json).and_then(|value| {
+            let message = decoded.message.as_deref();
+            self.encode(
+                (decoded.json.as_bytes(), value),
+                message,
+                decoded.id.is_some(),
+            )
+        });
+        let prefix = body.ok().and_then(|body| bytes.strip_suffix(&*body));
+        matches!(prefix, Some([] | [0, _, _, _, _]))
+    }
+
     pub(crate) fn decode(&self, frame: Option<Frame<'_>>, payload: &[u8]) -> Result<Decoded> {
         let (mut out, message) = match self {
             Self::Avro(schema) => (

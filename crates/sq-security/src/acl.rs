@@ -72,6 +72,16 @@ pub enum ResourceType {
 }
 
 impl ResourceType {
+    /// The kind of its resources in the audit log.
+    pub fn audit_name(self) -> &'static str {
+        match self {
+            Self::Topic => "topic",
+            Self::Group => "group",
+            Self::Cluster => "cluster",
+            Self::TransactionalId => "transactional-id",
+        }
+    }
+
     /// The operations that apply to this kind of resource.
     pub fn operations(self) -> &'static [Operation] {
         use Operation::{

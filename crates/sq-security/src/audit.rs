@@ -1,7 +1,9 @@
-//! The audit log: one line for each administrative change, denied request and failed login.
+//! The audit log: one line for each administrative change, denied request and login.
 //!
 //! Rules:
 //! - Write a line only with [`audit!`](crate::audit!), which adds who asked and from where.
+//! - Pass a client's text as a string, never with `%`, so that the log quotes it as one field.
+//!   Checked by `aborts_removals_and_logins_are_logged`.
 //! - Anyone can cause a denial or a failure, so those lines pass a [`Limit`].
 //!   Checked by `a_flood_hides_no_other_event_and_is_counted`.
 
@@ -21,9 +23,17 @@ const LINES_PER_PERIOD: usize = 100;
 macro_rules! audit {
     ($level:ident, $session:expr, $outcome:expr, $message:expr, $($fields:tt)+) => {{
         let session: &$crate::Session = $session;
-        tracing::$level!(target: "sq_broker::audit", by = %session.principal, $($fields)+,
+        tracing::$level!(target: "sq_broker::audit", by = session.principal.as_str(), $($fields)+,
             peer = %session.peer, client_id = session.client_id(), outcome = $outcome, "{}", $message);
     }};
+}
+
+/// The field `resource`: a kind, and a name unless there is only one of that kind.
+pub fn audit_resource(kind: &str, name: &str) -> String {
+    match kind {
+        "cluster" => kind.to_owned(),
+        _ => format!("{kind} {}", sq_util::quote::quote(name)),
+    }
 }
 
 /// Allows each distinct event once in a period, up to a number.

@@ -22,6 +22,7 @@ mod users;
 mod verifiers;
 
 pub use acl::{Operation, Resource};
+pub use audit::audit_resource;
 pub use sasl::{Mechanism, SaslClient, SaslError};
 pub use service::{Secrets, Security, read_password};
 pub use session::{Principal, Session};

@@ -11,15 +11,15 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use sq_config::{Mechanism, Secret, SecuritySettings};
-use sq_meta::{AccessControl, MetaState};
+use sq_meta::{AccessControl, Credential, MetaState};
 use sq_sim::{Clock, FileSystem};
 use sq_util::atomic_file;
-use sq_util::quote::quote;
 use tokio::sync::watch;
 
 use super::acl::{Operation, Policy, Resource};
-use super::audit::Limit;
+use super::audit::{Limit, audit_resource};
 use super::oauth::{Identity, Issuer, KeyStatus, TokenError};
+use super::sasl::scram::ScramHash;
 use super::sasl::{SaslError, password_from_file};
 use super::session::{Principal, Session};
 use super::tls::{Acceptor, Expiry};
@@ -41,6 +41,7 @@ pub struct Security {
     /// The principals that no token may name.
     reserved: BTreeSet<String>,
     clock: Arc<dyn Clock>,
+    logins: Limit,
     failed_logins: Events,
     denials: Events,
     failed_changes: Events,
@@ -75,9 +76,7 @@ impl Events {
 pub async fn read_password<F: FileSystem>(fs: &F, path: &Path) -> io::Result<Secret> {
     let content = atomic_file::read_whole(fs, path, 8 << 10).await?;
     let content = content.ok_or_else(|| io::Error::other("the password file does not exist"))?;
-    Ok(Secret::new(
-        password_from_file(&content).map_err(io::Error::other)?,
-    ))
+    Ok(Secret::new(password_from_file(&content)?))
 }
 
 fn watch_access(
@@ -155,6 +154,7 @@ impl Security {
             issuer,
             reserved,
             clock,
+            logins: Limit::default(),
             failed_logins: Events::default(),
             denials: Events::default(),
             failed_changes: Events::default(),
@@ -242,6 +242,30 @@ impl Security {
         }
     }
 
+    /// Logs that the session's principal has logged in by `method`.
+    pub fn record_login(&self, session: &Session, method: &str) {
+        let event = (session.subject(), method);
+        if let Some(left_out) = self.logins.admit(event, "logins", &self.clock) {
+            crate::audit!(info, session, "ok", "logged in", method, left_out);
+        }
+    }
+
+    /// Whether `credential` has the bootstrap password.
+    pub async fn has_bootstrap_password(
+        &self,
+        claimant: (IpAddr, &str),
+        hash: ScramHash,
+        credential: &Credential,
+    ) -> bool {
+        self.users
+            .has_bootstrap_password(claimant, hash, credential)
+            .await
+    }
+
+    pub fn is_bootstrap_user(&self, user: &str) -> bool {
+        self.users.bootstrap_named(user).is_some()
+    }
+
     /// Counts, logs and delays a failed login.
     pub async fn login_failed(&self, session: &Session, user: &str, error: SaslError) {
         // An unknown name may be a password that was typed into the wrong field.
@@ -255,19 +279,36 @@ impl Security {
             .failed_logins
             .record(event, "failed logins", &self.clock)
         {
-            crate::audit!(warn, session, "denied", "authentication failed", ?user, %error, left_out);
+            crate::audit!(
+                warn,
+                session,
+                "denied",
+                "authentication failed",
+                user,
+                error = error.to_string(),
+                left_out
+            );
         }
         self.clock.sleep(FAILED_LOGIN_DELAY).await;
     }
 
     pub fn record_denial(&self, session: &Session, operation: Operation, resource: Resource<'_>) {
-        let (resource, name) = resource.type_and_name();
-        let event = (session.subject(), operation as i8, resource as i8, name);
+        let (kind, name) = resource.type_and_name();
+        let event = (session.subject(), operation as i8, kind as i8, name);
+        let resource = || audit_resource(kind.audit_name(), name);
         if let Some(left_out) = self.denials.record(event, "denied requests", &self.clock) {
-            crate::audit!(warn, session, "denied", "access denied", ?operation, ?resource, name = ?quote(name), left_out);
+            crate::audit!(
+                warn,
+                session,
+                "denied",
+                "access denied",
+                resource = resource(),
+                ?operation,
+                left_out
+            );
         } else {
-            tracing::debug!(target: "sq_broker::security::service", principal = %session.principal,
-                peer = %session.peer, ?operation, ?resource, name = ?quote(name), "access denied");
+            tracing::debug!(target: "sq_broker::security::service", by = session.principal.as_str(),
+                peer = %session.peer, resource = resource(), ?operation, "access denied");
         }
     }
 

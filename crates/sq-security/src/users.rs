@@ -63,7 +63,20 @@ impl Users {
         self.bootstrap_named(user).is_some() || strongest_hash(access, user).is_some()
     }
 
-    fn bootstrap_named(&self, user: &str) -> Option<&BootstrapUser> {
+    pub(super) async fn has_bootstrap_password(
+        &self,
+        claimant @ (_, user): Claimant<'_>,
+        hash: ScramHash,
+        credential: &Credential,
+    ) -> bool {
+        let Some(bootstrap) = self.bootstrap_named(user) else {
+            return false;
+        };
+        let derived = self.derive(claimant, hash, bootstrap.password.expose(), credential);
+        derived.await.as_ref() == Some(credential)
+    }
+
+    pub(super) fn bootstrap_named(&self, user: &str) -> Option<&BootstrapUser> {
         self.bootstrap
             .as_ref()
             .filter(|bootstrap| bootstrap.name == user)

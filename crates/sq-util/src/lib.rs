@@ -9,6 +9,8 @@ pub mod budget;
 mod compat;
 pub mod listing_memory;
 pub mod log_throttle;
+#[doc(hidden)]
+pub mod properties;
 pub mod quote;
 #[doc(hidden)]
 pub mod read_retry;

@@ -1,4 +1,4 @@
-//! Truncates client text for error and log messages.
+//! Puts a client's text into messages and commands.
 
 /// Long enough for any valid topic name.
 const MAX_BYTES: usize = 250;
@@ -10,6 +10,12 @@ pub fn quote(text: &str) -> String {
         Some(beginning) if end < text.len() => format!("{beginning}..."),
         _ => text.to_owned(),
     }
+}
+
+/// The word as a shell must get it.
+pub fn shell_word(word: &str) -> String {
+    let quoted = shlex::Quoter::new().allow_nul(true).quote(word);
+    quoted.unwrap_or_default().into_owned()
 }
 
 #[cfg(test)]

@@ -6,13 +6,15 @@
 //! 2. Reports the values that it starts with, and whether it pauses deletions, as soon as the
 //!    feature level allows.
 //! 3. Follows the longest retention of any member, whatever it was given itself (`dynamic.rs`).
+//!
+//! The report also has the broker's protection and its bootstrap user.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures_util::FutureExt;
 use sq_config::Settings;
-use sq_meta::internal::{Change, EVIDENCE_LEVEL, PAUSES_DELETIONS};
+use sq_meta::internal::{BOOTSTRAP_USER, Change, EVIDENCE_LEVEL, PAUSES_DELETIONS, PROTECTION};
 use sq_partition::data_dir::DataDir;
 use sq_partition::metadata::Metadata;
 use sq_sim::{Clock, FileSystem};
@@ -41,7 +43,11 @@ pub(super) async fn load<F: FileSystem>(
         .is_empty();
     let has_topics = meta.applied().topics().next().is_some();
     let pauses = data_dir.pauses_deletions();
-    if (keeps_more || pauses) && has_topics && meta.feature_level() >= EVIDENCE_LEVEL {
+    let is_stronger = meta.applied().has_one_broker()
+        && settings.protection().protection > meta.applied().past_protection();
+    if ((keeps_more || pauses) && has_topics || is_stronger)
+        && meta.feature_level() >= EVIDENCE_LEVEL
+    {
         tokio::select! {
             biased;
             _ = report(meta, settings, pauses) => {}
@@ -84,6 +90,11 @@ async fn run<F: FileSystem>(
 async fn report<F: FileSystem>(meta: &Metadata<F>, settings: &Settings, pauses: bool) -> bool {
     let (broker, mut values) = (meta.broker(), settings.values_to_record());
     values.extend(pauses.then(|| (PAUSES_DELETIONS.to_owned(), "1".to_owned())));
+    let (security, protection) = (&settings.security, settings.protection().protection as u8);
+    values.insert(PROTECTION.to_owned(), protection.to_string());
+    if security.bootstrap_password.is_some() || security.bootstrap_password_file.is_some() {
+        values.insert(BOOTSTRAP_USER.to_owned(), security.bootstrap_user.clone());
+    }
     if meta.applied().has_reported(broker, &values) {
         return true;
     }

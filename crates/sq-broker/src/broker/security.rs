@@ -1,15 +1,19 @@
 //! Password and permission checks outside the Kafka protocol's own layers.
 
+use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
 use sq_config::{Secret, SecuritySettings, Settings};
 use sq_meta::MetaState;
-use sq_partition::metadata::OpenError;
+use sq_meta::internal::{PROTECTION, Protection};
+use sq_partition::metadata::{Metadata, OpenError};
 use sq_replication::membership::Cluster;
 use sq_security::oauth::Issuer;
 use sq_security::sasl::server::INVALID_CREDENTIALS;
-use sq_security::{Grant, Operation, Resource, Secrets, Security, Session, read_password};
+use sq_security::{
+    Grant, Operation, Principal, Resource, Secrets, Security, Session, read_password,
+};
 use sq_sim::{Clock, FileSystem};
 use tokio::sync::watch;
 
@@ -37,6 +41,29 @@ async fn bootstrap_password<F: FileSystem>(
         .await
         .map(Some)
         .map_err(|error| OpenError::Io { path, error })
+}
+
+/// Refuses to serve data with less protection than it has had. Among several brokers, the cluster's own rule applies.
+pub(super) fn check_protection<F: FileSystem>(
+    settings: &Settings,
+    meta: &Metadata<F>,
+) -> Result<(), OpenError> {
+    let state = meta.applied();
+    let (own, past) = (settings.protection(), state.past_protection());
+    // Stored users alone do not show whether every listener needed a login.
+    let is_unchanged = past == Protection::Authentication
+        && !state.defaults().contains_key(PROTECTION)
+        && settings.authenticates_clients();
+    if own.protection >= past || own.force || is_unchanged || !state.has_one_broker() {
+        return Ok(());
+    }
+    let error = io::Error::other(format!(
+        "this data has had {past}, but the broker now has {}; start it with its security settings, as with --config FILE, \
+         or open the data by starting once with --set security.allow_weaker_than_cluster=true",
+        own.protection
+    ));
+    let path = settings.config.data_dir.clone();
+    Err(OpenError::Io { path, error })
 }
 
 /// A cluster member that has not registered yet.
@@ -94,9 +121,13 @@ impl<F: FileSystem> Broker<F> {
         peer: SocketAddr,
     ) -> Option<Grant> {
         let grant = self.security.verify(peer.ip(), user, password).await;
-        if grant.is_none() {
+        let mut session = Session::anonymous(peer);
+        if grant.is_some() {
+            session.principal = Principal::user(user);
+            self.security.record_login(&session, "HTTP");
+        } else {
             self.security
-                .login_failed(&Session::anonymous(peer), user, INVALID_CREDENTIALS)
+                .login_failed(&session, user, INVALID_CREDENTIALS)
                 .await;
         }
         grant

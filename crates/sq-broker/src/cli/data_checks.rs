@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use sq_config::Settings;
 use sq_partition::data_dir::DataDirError;
 use sq_partition::data_dir::copies::{self, NESTED, OVERWRITTEN};
 use sq_partition::data_dir::layout::{ACCEPT_LOSS_FILE, META_LOG_DIR};
@@ -17,8 +18,8 @@ use crate::retrying_fs::retrying;
 const MARKER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Refuses a directory that has another one inside. Serving the old records would reuse offsets.
-pub(super) async fn before_start(dir: &Path) -> Result<(), StartError> {
-    let fs = retrying(OsFileSystem::inline());
+pub(super) async fn before_start(settings: &Settings) -> Result<(), StartError> {
+    let (fs, dir) = (retrying(OsFileSystem::inline()), &settings.config.data_dir);
     if let Some(inner) = copies::nested(&fs, dir).await.first() {
         let problem = if copies::is_data_dir(&fs, dir).await {
             NESTED
@@ -35,6 +36,7 @@ pub(super) async fn before_start(dir: &Path) -> Result<(), StartError> {
     for path in copies::overwritten(&fs, dir).await {
         tracing::warn!("{} {OVERWRITTEN}", path.display());
     }
+    super::private::restrict(settings);
     Ok(())
 }
 

@@ -10,6 +10,7 @@ mod log_filter;
 mod log_lines;
 mod open_files;
 mod owner;
+mod private;
 mod recover_quorum;
 mod resources;
 mod restore;

@@ -71,7 +71,7 @@ impl Target {
 }
 
 /// A data directory is often a mount point or a home directory, whose other files are not the broker's.
-fn is_brokers(dir: &OwnedFd, name: &CStr, kind: FileType) -> bool {
+pub(super) fn is_brokers(dir: &OwnedFd, name: &CStr, kind: FileType) -> bool {
     let has_partition =
         || rustix::fs::statat(dir, [name.to_bytes(), b"/0"].concat(), AtFlags::empty()).is_ok();
     name.to_bytes().contains(&b'@') || kind == FileType::Directory && has_partition()

@@ -19,13 +19,13 @@ use super::cluster_flags::waits_for_peers;
 use crate::cluster::membership::{peer_host, read_secrets};
 use crate::retrying_fs::retrying;
 
-/// Refuses an unsafe cluster member, and warns about settings that protect less than they seem to.
+/// Refuses an unsafe cluster member, and looks for settings that protect less than they seem to.
 pub(super) async fn before_start(settings: &Settings) -> Result<(), ConfigError> {
     // A restarted member needs no cluster flags, so only its directory identifies it.
     if waits_for_peers(settings).await {
         settings.validate_member()?;
     }
-    warn_of_unused_s3_settings(&settings.remote);
+    check_s3_settings(&settings.remote)?;
     if settings.schema_registry != sq_config::SchemaRegistrySettings::default()
         && let Err(error) =
             crate::http::open_registry(&settings.schema_registry, Arc::new(SystemClock)).await
@@ -33,24 +33,6 @@ pub(super) async fn before_start(settings: &Settings) -> Result<(), ConfigError>
         tracing::warn!(
             "the console cannot decode records with the schema_registry settings: {error}"
         );
-    }
-    let (listeners, security) = (&settings.listeners, &settings.security);
-    let has_http = settings.http.listen.is_some();
-    let uses_tls = listeners.iter().any(|l| l.protocol.uses_tls()) || has_http && settings.http.tls;
-    if listeners.tls.is_set() && !uses_tls {
-        tracing::warn!(
-            "the tls settings are unused and clients are not encrypted; add an SSL or SASL_SSL listener"
-        );
-    }
-    let has_password =
-        security.bootstrap_password.is_some() || security.bootstrap_password_file.is_some();
-    let has_login =
-        listeners.iter().any(|l| l.protocol.uses_sasl()) || has_http && settings.is_secured();
-    if has_password && !has_login {
-        tracing::warn!("the bootstrap password is unused; add a SASL_SSL listener");
-    }
-    if security.oauth.issuer.is_some() && !listeners.iter().any(|l| l.protocol.uses_sasl()) {
-        tracing::warn!("the security.oauth settings are unused; add a SASL_SSL listener");
     }
     if !settings.cluster.tls.is_set() && is_peer_listener_exposed(settings).await {
         tracing::warn!("traffic between brokers is not encrypted; set cluster.tls");
@@ -177,18 +159,23 @@ async fn check_bucket(settings: &Settings, check: Check) -> Result<()> {
     Ok(())
 }
 
-/// Warns of settings for S3 that have no effect. Other programs read the variables too, so they
+/// Looks for settings for S3 that have no effect. Other programs read the variables too, so they
 /// count only beside a relative path.
-fn warn_of_unused_s3_settings(remote: &RemoteSettings) {
+fn check_s3_settings(remote: &RemoteSettings) -> Result<(), ConfigError> {
     let has_settings = remote.endpoint.is_some() || remote.region.is_some();
     let has_variable = ["AWS_ENDPOINT_URL", "AWS_ENDPOINT_URL_S3"]
         .iter()
         .any(|name| std::env::var_os(name).is_some());
     match &remote.url {
         None if has_settings => {
-            tracing::warn!(
-                "nothing is backed up, because remote.url is not set; set it to s3://BUCKET/PREFIX"
-            );
+            return Err(ConfigError::Unused {
+                key: if remote.endpoint.is_some() {
+                    "remote.endpoint"
+                } else {
+                    "remote.region"
+                },
+                remedy: "set remote.url to s3://BUCKET/PREFIX, without which nothing is backed up",
+            });
         }
         Some(BucketUrl::Directory(path)) if has_settings || has_variable && path.is_relative() => {
             tracing::warn!(
@@ -198,6 +185,7 @@ fn warn_of_unused_s3_settings(remote: &RemoteSettings) {
         }
         _ => {}
     }
+    Ok(())
 }
 
 async fn is_peer_listener_exposed(settings: &Settings) -> bool {

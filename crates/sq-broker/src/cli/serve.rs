@@ -17,6 +17,7 @@ use sq_partition::local::inline_flush::InlineFlushPolicy;
 use sq_sim::{Clock, DescriptorCache, OsFileSystem, SystemClock, task};
 use sq_storage::log::{AppendThreads, Executor};
 use sq_util::read_retry;
+use sq_util::text::{self, Comments};
 use tokio::runtime::Handle;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::{oneshot, watch};
@@ -161,7 +162,7 @@ impl ServeArgs {
         self.validate(&settings)?;
         log_filter::set_level(settings.log_level.as_ref());
         security_checks::before_start(&settings).await?;
-        data_checks::before_start(&settings.config.data_dir).await?;
+        data_checks::before_start(&settings).await?;
         let budget = divide_descriptors(&mut settings);
         log_sizes(&settings);
         // Installed before anything is opened, so that a signal during a long recovery also stops the broker cleanly.
@@ -399,7 +400,8 @@ fn read_text(path: &Path) -> io::Result<String> {
         let message = format!("larger than {MAX_CONFIG_BYTES} bytes");
         return Err(io::Error::new(io::ErrorKind::InvalidData, message));
     }
-    sq_util::text::decode(&bytes).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
+    text::decode(&bytes, Comments::Toml)
+        .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
 }
 
 /// Lists the process's signal dispositions on Linux.

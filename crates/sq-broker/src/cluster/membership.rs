@@ -253,7 +253,7 @@ async fn read_secret<F: FileSystem>(fs: &F, path: &Path) -> io::Result<Secret> {
         content.ok_or_else(|| io::Error::other("the cluster secret file does not exist"))?;
     // Older brokers use the bytes as saved, and a secret may be binary.
     let saved = content.trim_ascii();
-    let text = sq_util::text::decode(&content).unwrap_or_default();
+    let text = sq_util::text::decode(&content, sq_util::text::Comments::None).unwrap_or_default();
     match text.trim_ascii() {
         key if key.len() >= MIN_SECRET_BYTES => Ok(Secret::new(key).with_fallback(saved)),
         _ if saved.len() >= MIN_SECRET_BYTES => Ok(Secret::new(saved)),

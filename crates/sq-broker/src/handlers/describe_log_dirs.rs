@@ -1,6 +1,7 @@
 //! `DescribeLogDirs`: partition sizes and free disk space (KIP-113, KIP-827, KIP-1066).
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
 
 use kafka_protocol::messages::describe_log_dirs_response::{
     DescribeLogDirsPartition, DescribeLogDirsResult, DescribeLogDirsTopic,
@@ -24,9 +25,7 @@ pub(super) async fn handle<F: FileSystem>(
             .or_default()
             .extend(&topic.partitions);
     }
-    let path = &broker.config.data_dir;
-    let path = std::path::absolute(path).unwrap_or_else(|_| path.clone());
-    let mut dir = DescribeLogDirsResult::default().with_log_dir(text(path.display()));
+    let mut dir = DescribeLogDirsResult::default().with_log_dir(text(log_dir(broker).display()));
     if let Some((total, usable)) = broker.topics.disk_space().await {
         (dir.total_bytes, dir.usable_bytes) = (total.cast_signed(), usable.cast_signed());
     }
@@ -72,6 +71,11 @@ pub(super) async fn handle<F: FileSystem>(
         body: DescribeLogDirsResponse::default().with_results(vec![dir]),
         extra: is_cordoned(broker),
     }
+}
+
+pub(super) fn log_dir<F: FileSystem>(broker: &Broker<F>) -> PathBuf {
+    let path = &broker.config.data_dir;
+    std::path::absolute(path).unwrap_or_else(|_| path.clone())
 }
 
 /// A draining broker gets no new replicas, like a cordoned directory in Kafka.

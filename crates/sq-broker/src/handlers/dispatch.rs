@@ -203,6 +203,7 @@ pub(crate) async fn dispatch<'a, F: FileSystem>(
         R::ListConfigResources(r) => later!(list_config_resources::handle(&broker, version, &r)),
         R::DescribeRolls(r) => in_turn!(describe_rolls::handle(&broker, &r)),
         R::ElectLeaders(r) => later!(elect_leaders::handle(&broker, &context, r)),
+        R::AlterReplicaLogDirs(r) => later!(super::alter_replica_log_dirs::handle(&broker, r)),
         R::DescribeLogDirs(r) => later!(describe_log_dirs::handle(&broker, r)),
         R::DescribeTopicPartitions(r) => later!(describe_topic_partitions::handle(
             &broker,
@@ -289,6 +290,7 @@ pub(crate) const fn is_served_in_isolation(api: ApiId) -> bool {
         | A::CreateAcls
         | A::DeleteAcls
         | A::AlterConfigs
+        | A::AlterReplicaLogDirs
         | A::DescribeLogDirs
         | A::SaslAuthenticate
         | A::CreatePartitions

@@ -443,13 +443,20 @@ pub(crate) async fn offset_at_time<F: FileSystem>(
     Ok(found.offset.try_into().ok())
 }
 
-/// The first record at or after a time.
+/// The first record at or after a time, or the damage that may hold it.
 async fn first_since<F: FileSystem>(
     broker: &Broker<F>,
     reader: &PartitionReader<F>,
     timestamp: i64,
 ) -> Result<Found, ReadError> {
-    let Some(batch) = reader.find_by_timestamp(timestamp).await? else {
+    let batch = reader.find_by_timestamp(timestamp).await?;
+    if let Some(offset) = reader.damage_before(batch.as_ref()).await {
+        return Ok(Found {
+            timestamp,
+            ..Found::at(offset)
+        });
+    }
+    let Some(batch) = batch else {
         return Ok(Found::NOTHING);
     };
     if let Some(found) = look_into(broker, reader, &batch, timestamp).await {
@@ -473,7 +480,7 @@ async fn first_since<F: FileSystem>(
     }
 }
 
-/// The first undeleted record of a batch at or after `timestamp`; `None` if there is none or the
+/// The first undeleted record of a batch at or after `timestamp`, or the batch's start if its
 /// records are unreadable.
 async fn look_into<F: FileSystem>(
     broker: &Broker<F>,
@@ -499,14 +506,10 @@ async fn decoded<F: FileSystem>(
     match broker.decoding.run(look).await? {
         Ok(hit) => hit.map(|(offset, timestamp)| Found { offset, timestamp }),
         // The start of the batch may be early, but it skips no matching record.
-        Err(LookupError::TooLarge { .. }) => Some(Found {
+        Err(_) => Some(Found {
             offset: start.max(wire_offset(batch.base_offset)),
             timestamp: batch.max_timestamp_ms,
         }),
-        Err(error) => {
-            tracing::warn!(offset = batch.base_offset, %error, "timestamp lookup skipped a malformed batch; run sq segment verify");
-            None
-        }
     }
 }
 

@@ -3,6 +3,7 @@
 
 pub(crate) mod admin;
 mod alter_configs;
+mod alter_replica_log_dirs;
 pub(crate) mod api_versions;
 pub(crate) mod audit;
 pub(crate) mod authorize;

@@ -5,6 +5,7 @@ use sq_meta::internal::{OVERRIDE_LEVEL, OverrideChange, Scope};
 use sq_meta::{Operation, ProposeError};
 use sq_protocol::ResponseError;
 use sq_security::Session;
+use sq_security::audit_resource;
 use sq_sim::FileSystem;
 
 use super::admin::{Deadline, Refusal, invalid_request};
@@ -106,7 +107,23 @@ pub(super) async fn commit<F: FileSystem>(
             ),
         };
         for (scope, key, [old, new]) in records {
-            sq_security::audit!(info, &by, outcome, "changed a setting or quota", %scope, key, old, new);
+            let resource = match &scope {
+                Scope::Group(id) => audit_resource("group", id),
+                Scope::Client(..) | Scope::Address(_) => {
+                    audit_resource("quota", &scope.to_string())
+                }
+                _ => scope.to_string(),
+            };
+            sq_security::audit!(
+                info,
+                &by,
+                outcome,
+                "changed a setting or quota",
+                resource,
+                key,
+                old,
+                new
+            );
         }
         result
     });

@@ -36,8 +36,9 @@ impl Write for Part {
 }
 
 impl Part {
+    /// `partition` has its index and the topic's count.
     pub(super) fn of(
-        partition: u32,
+        partition: (u32, u32),
         record: &Record,
         decoded: &[Outcome; 2],
         skip_bytes: usize,
@@ -53,7 +54,7 @@ impl Part {
 
     fn record(
         &mut self,
-        partition: u32,
+        (partition, count): (u32, u32),
         record: &Record,
         [key, value]: &[Outcome; 2],
     ) -> io::Result<()> {
@@ -62,6 +63,9 @@ impl Part {
             self,
             r#"{{"partition":{partition},"offset":{offset},"timestamp_ms":{timestamp}"#
         )?;
+        if record.key.is_some() {
+            write!(self, r#","partition_count":{count}"#)?;
+        }
         self.field("key", record.key.as_deref(), key)?;
         self.field("value", record.value.as_deref(), value)?;
         self.write_all(br#","headers":["#)?;
@@ -125,12 +129,12 @@ fn the_parts_of_a_line_join_to_the_whole_record() {
     record.value = Some(text.clone().into());
     record.headers = vec![("a".into(), None), ("a".into(), Some("".into()))];
     let decoded = [Some(Err("\"why\"".to_owned())), None];
-    let parts = [0, PART_BYTES, usize::MAX].map(|skip| Part::of(3, &record, &decoded, skip));
+    let parts = [0, PART_BYTES, usize::MAX].map(|skip| Part::of((3, 4), &record, &decoded, skip));
     let line = parts.each_ref().map(|part| &part.kept[..]).concat();
     assert_eq!(parts[0].kept.len(), PART_BYTES);
     assert_eq!(parts.map(|part| part.line_bytes), [line.len(); 3]);
     let expected = json!({
-        "partition": 3, "offset": 0, "timestamp_ms": i64::MAX,
+        "partition": 3, "partition_count": 4, "offset": 0, "timestamp_ms": i64::MAX,
         "key": { "base64": "/w==" }, "key_error": "\"why\"", "value": text,
         "headers": [{ "key": "a", "value": null }, { "key": "a", "value": "" }],
     });

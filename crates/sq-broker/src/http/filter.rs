@@ -14,10 +14,9 @@ pub(super) struct Filter(pub(super) Vec<Vec<u8>>);
 impl Filter {
     /// `0x…` may be text or hex, so it matches both.
     pub(super) fn new(text: &str) -> Self {
-        let digit = |digit: &u8| u8::try_from(char::from(*digit).to_digit(16)?).ok();
-        let byte = |pair: &[u8]| Some(digit(pair.first()?)? * 16 + digit(pair.get(1)?)?);
-        let bytes = |hex: &str| hex.as_bytes().chunks(2).map(byte).collect();
-        let hex: Option<Vec<u8>> = text.strip_prefix("0x").and_then(bytes);
+        let hex = text
+            .strip_prefix("0x")
+            .and_then(|hex| hex::decode(hex).ok());
         let parts = hex.into_iter().chain([text.as_bytes().to_vec()]);
         Self(parts.filter(|part| !part.is_empty()).collect())
     }

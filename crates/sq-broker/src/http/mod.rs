@@ -9,6 +9,7 @@ mod clients;
 mod decode;
 mod export;
 mod filter;
+mod guard;
 pub(crate) mod health;
 mod inspector;
 mod listener;
@@ -102,7 +103,7 @@ impl<F: FileSystem> HttpServer<F> {
                     tracing::warn!(%address, "http.browse_records shows all records without a login");
                 }
             } else if !settings.http.tls {
-                tracing::warn!(%address, "console passwords are sent unencrypted; set http.tls");
+                tracing::warn!(%address, "the passwords of scrapers are sent unencrypted; set http.tls");
             }
         }
         inspector

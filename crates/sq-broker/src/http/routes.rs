@@ -1,12 +1,11 @@
 //! Maps paths to responses.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
 
 use axum::extract::{Path, Query, State};
 use axum::http::StatusCode;
 use axum::http::header::{self, HeaderMap, HeaderValue};
-use axum::http::uri::Authority;
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::{Extension, Json, Router, middleware};
@@ -17,6 +16,7 @@ use sq_meta::BrokerId;
 use sq_sim::FileSystem;
 use tokio::sync::{Semaphore, watch};
 
+use super::guard::{self, Audience};
 use super::inspector::Inspector;
 use super::login::Logins;
 use super::search::Page;
@@ -110,30 +110,22 @@ impl<F: FileSystem> App<F> {
         inspector.broker.rollout.readiness()
     }
 
-    /// Where loopback is the only protection, a web page must not get in by DNS rebinding.
-    fn inspector_for(&self, headers: &HeaderMap) -> Result<&Arc<Inspector<F>>, Failure> {
+    fn inspector_for(
+        &self,
+        audience: Audience,
+        peer: SocketAddr,
+        headers: &HeaderMap,
+    ) -> Result<&Arc<Inspector<F>>, Failure> {
         let inspector = self.inspector()?;
-        let settings = &inspector.broker.settings;
-        if self.is_loopback
-            && !settings.is_secured()
-            && let (Some(host), Some(listen)) = (headers.get(header::HOST), &settings.http.listen)
-            && !is_own_host(host, &listen.host)
-        {
-            return Err((
-                StatusCode::FORBIDDEN,
-                "the Host header must be localhost, an IP address or the host of http.listen\n",
-            ));
+        match guard::refusal(&inspector.broker.settings, audience, peer.ip(), headers) {
+            Some(reason) => Err((StatusCode::FORBIDDEN, reason)),
+            None => Ok(inspector),
         }
-        Ok(inspector)
     }
 }
 
 /// Why this port shows no records, if it does not.
-fn browsing_refusal(
-    settings: &Settings,
-    is_loopback: bool,
-    has_own_host: bool,
-) -> Option<&'static str> {
+fn browsing_refusal(settings: &Settings, is_loopback: bool) -> Option<&'static str> {
     match settings.http.browse_records {
         Some(false) => Some(
             "Browsing is off, because http.browse_records is false. Set it to true and restart the broker.\n",
@@ -143,21 +135,8 @@ fn browsing_refusal(
             "Browsing is off, because this port needs no login and is not on loopback. \
              Turn on authentication, or set http.browse_records = true to show all records to anyone who can reach the port.\n",
         ),
-        // Through DNS rebinding, any web page could read them from outside the network.
-        _ if !has_own_host => Some(
-            "Without a login, records are shown only at localhost, an IP address, the advertised host or the host of http.listen.\n",
-        ),
         _ => None,
     }
-}
-
-fn is_own_host(header: &HeaderValue, configured: &str) -> bool {
-    Authority::try_from(header.as_bytes()).is_ok_and(|authority| {
-        let host = authority.host().trim_matches(['[', ']']);
-        host.parse::<IpAddr>().is_ok()
-            || host.eq_ignore_ascii_case("localhost")
-            || host.eq_ignore_ascii_case(configured)
-    })
 }
 
 pub(super) fn router<F: FileSystem>(app: Arc<App<F>>) -> Router {
@@ -211,9 +190,13 @@ struct StopParams {
 
 async fn safe_to_stop<F: FileSystem>(
     State(app): State<Arc<App<F>>>,
+    Extension(peer): Extension<SocketAddr>,
     Query(params): Query<StopParams>,
+    headers: HeaderMap,
 ) -> Result<(StatusCode, String), Failure> {
-    let this = &app.inspector()?.broker;
+    let this = &app
+        .inspector_for(Audience::Scrapers, peer, &headers)?
+        .broker;
     let broker = params.broker.map_or(this.meta.broker(), BrokerId);
     let _turn = app.stop_checks.acquire().await;
     Ok(
@@ -234,7 +217,7 @@ async fn metrics<F: FileSystem>(
     Extension(peer): Extension<SocketAddr>,
     headers: HeaderMap,
 ) -> Result<Response, Failure> {
-    let inspector = app.inspector_for(&headers)?;
+    let inspector = app.inspector_for(Audience::Scrapers, peer, &headers)?;
     let Some(viewer) = app.logins.viewer(&inspector.broker, &headers, peer).await else {
         // Only here: on the console's paths a challenge would open the browser's own dialog.
         let challenge = [(
@@ -266,7 +249,11 @@ async fn log_in<F: FileSystem>(
 ) -> Result<Json<Value>, Failure> {
     let token = app
         .logins
-        .log_in(&app.inspector_for(&headers)?.broker, &headers, peer)
+        .log_in(
+            &app.inspector_for(Audience::Console, peer, &headers)?.broker,
+            &headers,
+            peer,
+        )
         .await;
     Ok(Json(json!({ "token": token.ok_or(UNAUTHORIZED)? })))
 }
@@ -282,7 +269,7 @@ async fn view<F: FileSystem>(
     Query(params): Query<Params>,
     headers: HeaderMap,
 ) -> Result<Json<Value>, Failure> {
-    let inspector = app.inspector_for(&headers)?;
+    let inspector = app.inspector_for(Audience::Console, peer, &headers)?;
     let viewer = app
         .logins
         .viewer(&inspector.broker, &headers, peer)
@@ -298,16 +285,11 @@ async fn search<F: FileSystem>(
     Query(request): Query<browse::Request>,
     headers: HeaderMap,
 ) -> Result<Json<Page>, Failure> {
-    let inspector = app.inspector_for(&headers)?;
+    let inspector = app.inspector_for(Audience::Console, peer, &headers)?;
     let (broker, settings) = (&inspector.broker, &inspector.broker.settings);
     let viewer = app.logins.viewer(broker, &headers, peer).await;
     let viewer = viewer.ok_or(UNAUTHORIZED)?;
-    let has_own_host = headers.get(header::HOST).is_none_or(|host| {
-        let listen = settings.http.listen.iter();
-        let mut own = listen.chain([&broker.identity.advertised]);
-        own.any(|address| is_own_host(host, &address.host))
-    });
-    if let Some(reason) = browsing_refusal(settings, app.is_loopback, has_own_host) {
+    if let Some(reason) = browsing_refusal(settings, app.is_loopback) {
         return Err((StatusCode::FORBIDDEN, reason));
     }
     browse::search(inspector, &viewer, &request).await.map(Json)
@@ -315,19 +297,18 @@ async fn search<F: FileSystem>(
 
 #[test]
 fn browsing_needs_a_login_loopback_or_the_setting() {
-    // Loopback, another address, and another address under a foreign host name.
-    let ports = [(true, true), (false, true), (false, false)];
+    // On loopback, and on another address.
     for (is_secured, setting, expected) in [
-        (false, None, [true, false, false]),
-        (false, Some(true), [true, true, false]),
-        (false, Some(false), [false; 3]),
-        (true, None, [true; 3]),
-        (true, Some(false), [false; 3]),
+        (false, None, [true, false]),
+        (false, Some(true), [true; 2]),
+        (false, Some(false), [false; 2]),
+        (true, None, [true; 2]),
+        (true, Some(false), [false; 2]),
     ] {
         let mut settings = Settings::default();
         settings.security.authorization = is_secured;
         settings.http.browse_records = setting;
-        let refusals = ports.map(|(loopback, own)| browsing_refusal(&settings, loopback, own));
+        let refusals = [true, false].map(|loopback| browsing_refusal(&settings, loopback));
         assert_eq!(refusals.map(|refusal| refusal.is_none()), expected);
     }
 }

@@ -110,6 +110,8 @@ impl Scanner {
         let mut decoder = Decoder::new(self.registry(broker).await, &search.topic, &broker.clock);
         let started = clock.now();
         let (mut page, mut bytes_left) = (Page::default(), self.budget_bytes);
+        let partition_count =
+            (broker.topics.current().by_name(&search.topic)).map_or(0, |t| t.record.partitions);
         for (done, (&partition, bounds)) in search.partitions.iter().enumerate() {
             // Equal shares, so that one long partition does not starve the others.
             let (shares, elapsed) = (search.partitions.len() - done, clock.now() - started);
@@ -119,6 +121,7 @@ impl Scanner {
                 search: Arc::clone(search),
                 decoder,
                 partition,
+                partition_count,
                 max_batch_bytes: MAX_BATCH_BYTES.min(broker.config.limits.max_decompressed_bytes),
                 budget_bytes: bytes_left / shares,
                 until: worked + time,
@@ -243,6 +246,7 @@ struct Cursor {
     search: Arc<Search>,
     decoder: Decoder,
     partition: u32,
+    partition_count: u32,
     max_batch_bytes: usize,
     budget_bytes: usize,
     /// The working time of the search at which this partition's share ends.
@@ -464,7 +468,14 @@ impl Cursor {
         }
         let offset = record.offset.cast_unsigned();
         self.pass(offset..offset + 1);
-        is_match.then(|| self.search.row(self.partition, record, state, outcomes))
+        is_match.then(|| {
+            self.search.row(
+                (self.partition, self.partition_count),
+                record,
+                state,
+                outcomes,
+            )
+        })
     }
 
     /// Passes the unreadable end of a batch, and returns the row that reports it.
@@ -477,9 +488,12 @@ impl Cursor {
             timestamp_ms: batch.max_timestamp_ms,
             error: Some(format!("Cannot show offsets {first} to {last}: {error}.")),
             line: None,
-            ..self
-                .search
-                .row(self.partition, &Record::default(), state, [None, None])
+            ..self.search.row(
+                (self.partition, self.partition_count),
+                &Record::default(),
+                state,
+                [None, None],
+            )
         }
     }
 }

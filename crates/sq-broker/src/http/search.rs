@@ -232,7 +232,7 @@ impl Search {
 
     pub(super) fn row(
         &self,
-        partition: u32,
+        (partition, partition_count): (u32, u32),
         record: &Record,
         state: State,
         decoded: [Outcome; 2],
@@ -243,7 +243,7 @@ impl Search {
             (PREVIEW_BYTES, 0)
         };
         let line = self.export_skip_bytes.map(|skip_bytes| {
-            let part = Part::of(partition, record, &decoded, skip_bytes);
+            let part = Part::of((partition, partition_count), record, &decoded, skip_bytes);
             Field {
                 size: part.line_bytes,
                 ..Field::new(&part.kept, PART_BYTES)

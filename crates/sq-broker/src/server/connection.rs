@@ -264,7 +264,9 @@ where
             return Ok(());
         };
         session.principal = Principal::user(&grant.user);
-        tracing::debug!(peer = %session.peer, principal = %session.principal, "authenticated");
+        broker
+            .security
+            .record_login(&session, grant.mechanism.name());
         open.get_or_insert_with(track);
         let connection = Connection::new(broker, session.clone(), expiry, &shares);
         let (close, closing) = watch::channel(false);

@@ -128,6 +128,9 @@ impl Endpoint {
                 return Ok(());
             }
         };
+        if !session.requires_sasl && session.principal != Principal::anonymous() {
+            broker.security.record_login(&session, "certificate");
+        }
         let outcome = {
             let (mut reader, mut writer) = tokio::io::split(&mut stream);
             serve_halves(broker, (session, slot), &mut reader, &mut writer, stop).await

@@ -174,7 +174,11 @@ async fn answer(
             slot: &Slot::unlimited(broker.clock.now()),
         };
         let lease = login::authenticate(env, &session, None, &mut stream, &mut buffer).await?;
-        session.principal = Principal::user(&lease.context("not authenticated")?.grant.user);
+        let grant = lease.context("not authenticated")?.grant;
+        session.principal = Principal::user(&grant.user);
+        broker
+            .security
+            .record_login(&session, grant.mechanism.name());
     }
     loop {
         let frame =

@@ -187,7 +187,11 @@ pub(super) async fn first_offset<F: FileSystem>(
         OffsetReset::Earliest => return Ok(start),
         OffsetReset::ByDuration { ms, .. } => env.clock.wall_ms().saturating_sub(*ms).cast_signed(),
     };
-    let Some(batch) = reader.find_by_timestamp(since_ms).await? else {
+    let batch = reader.find_by_timestamp(since_ms).await?;
+    if let Some(offset) = reader.damage_before(batch.as_ref()).await {
+        return Ok(offset.clamp(start, end));
+    }
+    let Some(batch) = batch else {
         return Ok(end);
     };
     let (bytes, max_bytes) = (batch.to_bytes(), env.max_decompressed_bytes);

@@ -188,16 +188,17 @@ def identities(scenario: Scenario, registry: MockRegistry) -> None:
 
 def doubts(scenario: Scenario, registry: MockRegistry) -> None:
     scenario.create("notes", "documents")
-    latin = framed(registry.register("notes-value", NOTE), b"\x08caf\xe9")
-    scenario.store("notes", b"k", latin)
+    padded = framed(registry.register("notes-value", NOTE), b"\x06caf\0")
+    scenario.store("notes", b"k", padded)
     (line,) = scenario.decoded("notes")
-    expect(line["value"], {"text": "caf\ufffd"})
-    expect_in("field text: bytes that are not UTF-8", line["value_warning"])
+    expect(line["value"], {"text": "caf"})
+    expect_in("1 bytes at the end", line["value_warning"])
+    expect_in("pass --json", scenario.sq("consume", "notes", CONFIG, "--decode", fails=True))
     produce = ("produce", "notes", CONFIG, "--json", "--encode")
     scenario.sq(*produce, lines=json.dumps(line))
     expect_in("remove value_bytes", scenario.sq(*produce, lines=json.dumps(line | {"value": {"text": ""}}), fails=True))
     expect_in("already encoded", scenario.sq(*produce, lines=scenario.consume("notes", "--json")[0], fails=True))
-    expect(scenario.stored("notes"), [[b"k", latin]] * 2)
+    expect(scenario.stored("notes"), [[b"k", padded]] * 2)
 
     number = registry.register("documents-value", '{"properties": {"id": {"type": "integer"}}}', "JSON")
     flags = ("produce", "documents", CONFIG, "--encode", "--key-subject=documents-value")

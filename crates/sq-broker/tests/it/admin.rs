@@ -537,3 +537,31 @@ fn a_command_negotiates_typed_failures() {
         );
     });
 }
+
+#[test]
+fn a_replica_stays_in_its_log_directory() {
+    use kafka::alter_replica_log_dirs_request::{AlterReplicaLogDir, AlterReplicaLogDirTopic};
+
+    block_on(async {
+        let broker = TestBroker::start().await;
+        let mut client = broker.client_with("t").await;
+        let described = client
+            .call(4, &kafka::DescribeLogDirsRequest::default())
+            .await;
+        let topic = AlterReplicaLogDirTopic::default().with_name(name("t"));
+        let dir =
+            AlterReplicaLogDir::default().with_topics(vec![topic.with_partitions(vec![0, 1])]);
+        let paths = [described.results[0].log_dir.clone(), "/other".into()];
+        let dirs = paths.map(|path| dir.clone().with_path(path));
+        let request = kafka::AlterReplicaLogDirsRequest::default().with_dirs(dirs.into());
+        for version in [1, 2] {
+            let results = client.call(version, &request).await.results;
+            let codes = results
+                .iter()
+                .flat_map(|r| &r.partitions)
+                .map(|p| p.error_code);
+            assert_eq!(codes.collect::<Vec<_>>(), [0, 9, 57, 57]);
+        }
+        broker.stop().await;
+    });
+}

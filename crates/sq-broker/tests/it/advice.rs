@@ -62,7 +62,7 @@ fn the_systemd_unit_refuses_only_what_stops_a_broker() {
     let no_secret = "cluster.peer_listen = '0.0.0.0:0'";
     for (config, starts) in [
         (&*outage, true),
-        (unused, true),
+        (unused, false),
         (no_secret, true),
         (&*used, false),
         ("lisen = 1", false),

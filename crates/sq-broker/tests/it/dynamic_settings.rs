@@ -81,7 +81,7 @@ fn a_broker_beats_the_cluster_which_beats_the_file_also_after_a_crash() {
             .sq("config set consumer.session.timeout.ms=50s --group g")
             .unwrap();
         broker
-            .logs("changed a setting or quota by=User:ANONYMOUS scope=broker 1")
+            .logs(r#"changed a setting or quota by="User:ANONYMOUS" resource="broker 1""#)
             .await;
 
         let broker = broker.kill_and_restart();

@@ -21,7 +21,7 @@ pub(crate) async fn call(client: &mut Client, api: ApiKey, version: i16, body: &
 }
 
 #[test]
-fn only_fetch_and_share_groups_are_advertised_without_version_0() {
+fn only_what_kafka_has_removed_is_advertised_without_version_0() {
     block_on(async {
         let broker = TestBroker::start().await;
         let request = ApiVersionsRequest::default();
@@ -31,7 +31,8 @@ fn only_fetch_and_share_groups_are_advertised_without_version_0() {
         // Version 0 of these was a preview, which Kafka has removed.
         let shares = [76, 77, 78, 79].map(|key| (key, 1));
         assert_eq!(oldest[0], (ApiKey::Fetch as i16, 4));
-        assert_eq!(oldest[1..], shares);
+        assert_eq!(oldest[1], (ApiKey::AlterReplicaLogDirs as i16, 1));
+        assert_eq!(oldest[2..], shares);
         broker.stop().await;
     });
 }

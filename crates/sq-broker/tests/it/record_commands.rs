@@ -118,7 +118,7 @@ fn text_is_read_as_it_was_saved() {
         (r"-K\t", b"\xef\xbb\xbfk\tv\tw\n", b"k\tv\tw|", ""),
         (r"-K\", b"k\\v\n", b"k\tv|", ""),
         ("-K:", b"\xef\xbb\xbf", b"", ""),
-        ("-K:", b"a\nb\r\n", b"\ta|\tb\r|", "line 2 ends in CRLF"),
+        ("-K:", b"a\nb\r\n", b"\ta|\tb|", "no line contains"),
         (
             r"-D\r\n",
             b"a\nb\r\n\r\nc",
@@ -142,10 +142,23 @@ fn text_is_read_as_it_was_saved() {
             let consume = format!(r"consume {topic} --print key,value -D\x7c");
             assert_eq!(sq.run(&consume, b"", 0).0, expected, "{flags}");
         }
-        for input in [&b"\xff\xfea\0\n\0"[..], b"a\0b\0\n\0", b"\0a\0b\0\n"] {
-            sq.fails("produce wide", input, "UTF-16");
+    });
+}
+
+#[test]
+fn what_is_not_text_needs_raw() {
+    with_broker(async |sq, _| {
+        for input in [&b"caf\xe9\n"[..], b"a\0b\0\n\0", b"\xff\xfe\0\xd8"] {
+            sq.fails(
+                "produce t",
+                input,
+                "line 1: it has a NUL, or is not valid UTF-8",
+            );
         }
-        assert_eq!(sq.text("consume wide"), "");
+        sq.fails("produce t", b"a\rb\r", "carriage returns but no line feed");
+        sq.fails("produce t", b"a\n\xe9\nb\n", "--resume 2:");
+        sq.run("produce t --raw", b"\xe9\0\r\n", 0);
+        assert_eq!(sq.run("consume t", b"", 0).0, b"a\n\xe9\0\r\n");
     });
 }
 
@@ -156,10 +169,10 @@ fn json_lines_round_trip() {
         {"key": "h", "value": "1"}, {"key": "h", "value": null}, {"key": "b", "value": binary},
     ]);
     let records = [
-        json!({"partition": 0, "offset": 0, "timestamp_ms": 2000, "key": "k", "value": null, "headers": []}),
+        json!({"partition": 0, "partition_count": 2, "offset": 0, "timestamp_ms": 2000, "key": "k", "value": null, "headers": []}),
         json!({"partition": 0, "offset": 1, "timestamp_ms": -1, "key": null, "value": "", "headers": headers}),
-        json!({"partition": 1, "offset": 0, "timestamp_ms": 7, "key": binary, "value": binary, "headers": []}),
-        json!({"partition": 1, "offset": 1, "timestamp_ms": 3, "key": "", "value": "é\r\n", "headers": []}),
+        json!({"partition": 1, "partition_count": 2, "offset": 0, "timestamp_ms": 7, "key": binary, "value": binary, "headers": []}),
+        json!({"partition": 1, "partition_count": 2, "offset": 1, "timestamp_ms": 3, "key": "", "value": "é\r\n", "headers": []}),
     ];
     with_broker(async |sq, _| {
         let mut lines = records.each_ref().map(Value::to_string).join("\r\n\r\n");
@@ -373,7 +386,10 @@ fn skip_damage_drops_records_in_doubt_only_with_a_flag() {
         let ends = ["in_doubt", "damaged"].map(|list| column(&report[list], "end"));
         assert_eq!(ends, [json!([2]), json!([3])]);
         sq.fails("topic skip-damage t -p 0 --yes", b"", "--drop-in-doubt");
-        assert_eq!(sq.text("consume t -p 0 --from 0 --count 2"), "a\nb\n");
+        assert_eq!(
+            sq.text("consume t -p 0 --from 0 --count 2 --isolation read-uncommitted"),
+            "a\nb\n"
+        );
         sq.text("topic skip-damage t -p 0 --yes --drop-in-doubt");
         assert_eq!(sq.text("consume t --isolation read-committed"), "c\n");
         broker.stop().await;

@@ -259,10 +259,11 @@ fn a_timestamp_in_microseconds_expires_by_its_append_time() {
                 ("micros", now * 1_000),
             ];
             for (topic, time) in times {
-                assert_eq!(
-                    client.create(topic, 1, &[("retention.ms", "600000")]).await,
-                    0
-                );
+                let settings = [
+                    ("retention.ms", "600000"),
+                    ("message.timestamp.after.max.ms", "9223372036854775807"),
+                ];
+                assert_eq!(client.create(topic, 1, &settings).await, 0);
                 client.append(topic, Batch::of(0).at(&[time]).bytes()).await;
             }
             if restart {

@@ -182,9 +182,7 @@ fn kafka_properties_are_translated() {
         "# Kafka\nnode.id=1\nlog.dirs=/a,/b\nlog.retention.hours = 2\nssl.key.password=hunter2";
     let error = refusal(file, &[]);
     assert!(
-        error.contains("# node.id: not needed")
-            && error.contains("# ssl.key.password: ")
-            && !error.contains("hunter2"),
+        error.contains("# node.id: not needed") && !error.contains("hunter2"),
         "{error}"
     );
     let toml: Vec<_> = error
@@ -256,7 +254,6 @@ fn unrelated_variables_are_ignored() {
         "SQ_CLUSTER_PORT",
         "SQ_HTTP_PORT",
         "SQ_",
-        "SQ_DATADIR",
     ];
     let output = config(
         &["check"],
@@ -264,11 +261,7 @@ fn unrelated_variables_are_ignored() {
         &names.map(|name| (name, "tcp://127.0.0.1:1")),
     );
     assert!(output.status.success(), "{output:?}");
-    let log = String::from_utf8(output.stderr).unwrap();
-    assert!(
-        log.lines().count() == 1 && log.contains("did you mean SQ_DATA_DIR?"),
-        "{log}"
-    );
+    assert_eq!(output.stderr, b"");
 }
 
 #[test]

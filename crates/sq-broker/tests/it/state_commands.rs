@@ -213,8 +213,15 @@ fn consume_hides_markers_and_obeys_the_isolation_level() {
         two.send(client, "t", "k=open").await;
         broker.produce("k=plain\n");
         for (flags, expected) in [
-            ("", "aborted first aborted second open plain "),
-            (" --from -4", "aborted second open plain "),
+            ("", "first second "),
+            (
+                " --isolation read-uncommitted",
+                "aborted first aborted second open plain ",
+            ),
+            (
+                " --isolation read-uncommitted --from -4",
+                "aborted second open plain ",
+            ),
             (" --isolation read-committed", "first second "),
             (" --isolation read_committed --from 2", "second "),
             (" --isolation read-committed --from -1", "second "),

@@ -173,6 +173,8 @@ impl TestBroker {
         // The file system type of `sq serve` saves compiling a second broker. Tests read segment files.
         let mut settings = Settings::from(config.clone());
         settings.journal.enabled = false;
+        // A fixture has a user and an ACL.
+        settings.security.allow_weaker_than_cluster = true;
         settings.compaction.check_interval_ms = 10;
         settings.transaction.max_aborted_ranges = 20;
         let broker = Broker::start_with(settings, advertised, surroundings.with_journal())

@@ -183,6 +183,7 @@ impl<'a> Consumer<'a> {
         out: &mut impl Write,
     ) -> Result<()> {
         let (partition, stop_time_ms) = (data.partition_index, self.stop_time_ms());
+        let partition_count = self.client.cached_partition_count(topic);
         let Some(unread) = self.unread.get_mut(&(topic, partition)) else {
             return Ok(());
         };
@@ -209,6 +210,7 @@ impl<'a> Consumer<'a> {
                 let consumed = Consumed {
                     topic,
                     partition,
+                    partition_count,
                     number: self.printed,
                     record,
                 };

@@ -3,7 +3,7 @@
 use anyhow::{Result, ensure};
 use clap::Args;
 use sq_protocol::batch::Record;
-use sq_schema::{Error, Registry, SchemaId};
+use sq_schema::{Decoded, Error, Registry, SchemaId};
 
 use crate::cluster_client::Broker;
 use crate::output::note;
@@ -27,6 +27,8 @@ pub(super) struct Document {
     pub(super) id: Option<SchemaId>,
     pub(super) message: Option<String>,
     pub(super) warning: Option<Error>,
+    /// Whether a copy needs the stored bytes, because the JSON would encode to others.
+    pub(super) needs_bytes: bool,
 }
 
 /// `None` for a null, and for bytes in no known format.
@@ -46,6 +48,8 @@ struct PartDecoder {
     id_header: &'static str,
     format: Option<DataFormat>,
     is_printed: bool,
+    /// Whether the output can carry the stored bytes.
+    keeps_bytes: bool,
 }
 
 impl Decoder {
@@ -55,12 +59,13 @@ impl Decoder {
         broker: &Broker,
         is_terminal: bool,
         printed: [bool; 2],
+        keeps_bytes: bool,
     ) -> Result<Self> {
         let ([key, value], [has_key, has_value]) = (flags.local.parts(), printed);
         let mut decoder = Self {
             registry: None,
-            key: PartDecoder::open(&key, has_key).await?,
-            value: PartDecoder::open(&value, has_value).await?,
+            key: PartDecoder::open(&key, has_key, keeps_bytes).await?,
+            value: PartDecoder::open(&value, has_value, keeps_bytes).await?,
             may_hint: is_terminal,
             has_reported_outage: false,
         };
@@ -146,12 +151,13 @@ impl Decoder {
 }
 
 impl PartDecoder {
-    async fn open(part: &Part<'_>, is_printed: bool) -> Result<Self> {
+    async fn open(part: &Part<'_>, is_printed: bool, keeps_bytes: bool) -> Result<Self> {
         Ok(Self {
             name: part.name,
             id_header: part.id_header,
             format: part.load().await?,
             is_printed,
+            keeps_bytes,
         })
     }
 
@@ -176,6 +182,7 @@ impl PartDecoder {
         registry: Option<&Registry>,
     ) -> Outcome {
         let bytes = bytes.filter(|_| self.is_printed)?;
+        let subject = || format!("{topic}-{}", self.name);
         let decoded = match &self.format {
             Some(DataFormat::Integer(integer)) => {
                 return Some(integer.codec().decode(bytes).map(|number| Document {
@@ -184,15 +191,18 @@ impl PartDecoder {
                     id: None,
                     message: None,
                     warning: None,
+                    needs_bytes: false,
                 }));
             }
             Some(DataFormat::Schema(codec)) => codec.decode(bytes, self.header(record)),
-            None => {
-                let (registry, subject) = (registry?, format!("{topic}-{}", self.name));
-                Box::pin(registry.decode(bytes, self.header(record), &subject)).await?
-            }
+            None => Box::pin(registry?.decode(bytes, self.header(record), &subject())).await?,
+        };
+        let encodes_back = |decoded: &Decoded| match &self.format {
+            Some(DataFormat::Schema(codec)) => codec.encodes_back(decoded, bytes),
+            _ => registry.is_some_and(|registry| registry.encodes_back(decoded, bytes, &subject())),
         };
         Some(decoded.map(|decoded| Document {
+            needs_bytes: decoded.warning.is_some() || self.keeps_bytes && !encodes_back(&decoded),
             json: decoded.json,
             format: decoded.format.name(),
             id: decoded.id,

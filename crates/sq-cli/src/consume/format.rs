@@ -18,6 +18,7 @@ const HEADER_TOKENS: &str = "%k %s %v %K %S %V %R %% %{ %}";
 pub(super) struct Consumed<'a> {
     pub(super) topic: &'a str,
     pub(super) partition: i32,
+    pub(super) partition_count: Option<i32>,
     /// Its position in the output, from 1.
     pub(super) number: u64,
     pub(super) record: &'a Record,
@@ -255,6 +256,7 @@ fn print_sample(text: &str) -> Result<Vec<u8>, String> {
     let consumed = Consumed {
         topic: "t",
         partition: 2,
+        partition_count: None,
         number: 1,
         record: &record,
     };

@@ -63,7 +63,7 @@ pub struct ConsumeArgs {
     #[arg(
         long,
         value_name = "LEVEL",
-        default_value = "read-uncommitted",
+        default_value = "read-committed",
         ignore_case = true
     )]
     isolation: Isolation,

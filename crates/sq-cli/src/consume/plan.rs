@@ -107,6 +107,11 @@ impl<'a> Planner<'_, 'a> {
                 offset
             }
         };
+        if !self.is_following && start < latest && end < latest.min(stop) {
+            note(format_args!(
+                "warning: {topic}/{index} is read up to offset {end}, where an open transaction begins"
+            ));
+        }
         self.findings.is_cut_short |= stop < end;
         Ok(start..if self.is_following {
             stop

@@ -121,7 +121,15 @@ impl Printer {
             Layout::Text(template) => template.printed_parts(),
             Layout::Json { .. } => [true; 2],
         };
-        let decoder = Decoder::open(&args.schemas, &args.broker, is_terminal, printed).await?;
+        let keeps_bytes = matches!(layout, Layout::Json { .. }) && !is_terminal;
+        let decoder = Decoder::open(
+            &args.schemas,
+            &args.broker,
+            is_terminal,
+            printed,
+            keeps_bytes,
+        )
+        .await?;
         Ok(Self {
             layout,
             decoder,
@@ -133,13 +141,20 @@ impl Printer {
         &mut self,
         consumed: Consumed<'_>,
         out: &mut impl Write,
-    ) -> io::Result<()> {
+    ) -> anyhow::Result<()> {
         let outcomes = self.decoder.decode(consumed.topic, consumed.record).await;
         for message in self.notes(consumed, &outcomes) {
             // Keeps the note beside its record.
             out.flush()?;
             note(message);
         }
+        let mut documents = outcomes.iter().flatten().flatten();
+        anyhow::ensure!(
+            self.escapes
+                || matches!(self.layout, Layout::Json { .. })
+                || documents.all(|d| d.warning.is_none()),
+            "a copy of that record would differ from it; pass --json, which also prints the stored bytes"
+        );
         let [key, value] = outcomes
             .each_ref()
             .map(|outcome| Some(outcome.as_ref()?.as_ref().ok()?.json.as_bytes()));
@@ -148,13 +163,14 @@ impl Printer {
             value,
             escapes: self.escapes,
         };
-        match &self.layout {
+        let written = match &self.layout {
             Layout::Text(template) => template.write(consumed, view, out),
             Layout::Json { has_topic } => {
                 let line = with_documents(&record_json(consumed, *has_topic), &outcomes) + "\n";
                 view.write(line.as_bytes(), out)
             }
-        }
+        };
+        Ok(written?)
     }
 
     fn notes(&mut self, consumed: Consumed<'_>, outcomes: &[Outcome; 2]) -> Vec<String> {
@@ -212,6 +228,8 @@ fn with_documents(record: &Value, outcomes: &[Outcome; 2]) -> String {
                 }
                 if let Some(warning) = &document.warning {
                     set("_warning", json!(warning.to_string()).to_string());
+                }
+                if document.needs_bytes {
                     set("_bytes", json!(record.get(name)).to_string());
                 }
                 if let Some(id) = document.id.map(|id| id.to_string()) {
@@ -249,5 +267,8 @@ fn record_json(consumed: Consumed<'_>, has_topic: bool) -> Value {
         ("value", json!(record.value.as_deref().map(text))),
     ];
     let topic = has_topic.then(|| ("topic", json!(consumed.topic)));
-    topic.into_iter().chain(fields).collect()
+    // A copy needs it to tell where producers would put the key.
+    let count = record.key.as_ref().and(consumed.partition_count);
+    let count = count.map(|count| ("partition_count", json!(count)));
+    topic.into_iter().chain(fields).chain(count).collect()
 }

@@ -56,7 +56,14 @@ async fn print_all(
             .fetch(left.unwrap_or(i32::MAX).min(MAX_RECORDS), true, WAIT_MS)
             .await?;
         for locked in &all {
-            let last = print(&mut format, locked, (&mut printed, args.count), out).await?;
+            let partition_count = consumer.client.cached_partition_count(&locked.topic);
+            let last = print(
+                &mut format,
+                (locked, partition_count),
+                (&mut printed, args.count),
+                out,
+            )
+            .await?;
             out.flush()?;
             for offsets in locked
                 .offsets
@@ -115,7 +122,7 @@ async fn survey(consumer: &mut ShareConsumer, group: &str) -> Result<(Option<u64
 /// Prints the locked records, up to `count` in all. Returns the offset up to which they are done.
 async fn print(
     format: &mut Printer,
-    locked: &Locked,
+    (locked, partition_count): (&Locked, Option<i32>),
     (printed, count): (&mut u64, Option<u64>),
     out: &mut impl Write,
 ) -> Result<i64> {
@@ -145,6 +152,7 @@ async fn print(
                     Consumed {
                         topic,
                         partition,
+                        partition_count,
                         number,
                         record,
                     },

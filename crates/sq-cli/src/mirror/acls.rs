@@ -1,5 +1,6 @@
 //! `sq mirror copy-acls`. The command reads from the source itself, so the brokers need no right to its ACLs.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -7,7 +8,8 @@ use anyhow::{Context, Result, ensure};
 use clap::Args;
 use kafka_protocol::ResponseError;
 use kafka_protocol::messages::create_acls_request::AclCreation;
-use kafka_protocol::messages::{CreateAclsRequest, DescribeAclsRequest};
+use kafka_protocol::messages::delete_acls_request::DeleteAclsFilter;
+use kafka_protocol::messages::{CreateAclsRequest, DeleteAclsRequest, DescribeAclsRequest};
 use sq_client::{Config, Dialer};
 use sq_meta::Acl;
 use sq_protocol::mirror::mirror_command;
@@ -29,6 +31,12 @@ pub(super) struct CopyAclsArgs {
     /// Client properties of the source, on this machine [default: the mirror's file].
     #[arg(long, value_name = "FILE")]
     source_config: Option<PathBuf>,
+    /// Also remove the ACLs that allow something here, and that the source lacks.
+    #[arg(long)]
+    remove_others: bool,
+    /// Succeed although such ACLs stay.
+    #[arg(long, conflicts_with = "remove_others")]
+    keep_others: bool,
     /// Add the ACLs. Without it, only list them.
     #[arg(long)]
     yes: bool,
@@ -43,25 +51,70 @@ impl CopyAclsArgs {
         let mut creations = found.context("cannot read the source's ACLs")?;
         // An interrupted copy must not allow what the source denies.
         creations.sort_by_key(|acl| acl.permission_type == ALLOW);
+        let mut others = describe(&mut session.client)
+            .await
+            .context("cannot read this cluster's ACLs")?;
+        let at_source: BTreeSet<_> = creations.iter().map(stored).collect();
+        others.retain(|acl| acl.permission_type == ALLOW && !at_source.contains(&stored(acl)));
+        let listed = crate::acl::render(others.iter().map(stored), Format::Terminal);
+        let listed = format!("this cluster allows what the source does not:\n{listed}");
         if !self.yes {
             *output = crate::acl::render(creations.iter().map(stored), format);
+            if !others.is_empty() {
+                note(listed.trim_end());
+            }
             let count = counted(creations.len() as u64, "ACL");
             note(format_args!(
                 "nothing was changed; pass --yes to add {count}"
             ));
             return Ok(());
         }
-        let mut added = Vec::new();
+        let (client, mut added) = (&mut session.client, Vec::new());
         let outcome = add(
-            &mut session.client,
+            client,
             &self.target.broker.context(),
             &creations,
             &mut added,
         )
         .await;
         *output = crate::acl::render(added.into_iter(), format);
-        outcome
+        outcome?;
+        if others.is_empty() || self.keep_others {
+            return Ok(());
+        }
+        // sq cannot tell a right that was revoked at the source from one that was granted here.
+        ensure!(
+            self.remove_others,
+            "{listed}pass --remove-others if the source has revoked these, or --keep-others if they are this cluster's own"
+        );
+        remove(client, &others).await?;
+        note(format_args!(
+            "removed {}",
+            counted(others.len() as u64, "ACL")
+        ));
+        Ok(())
     }
+}
+
+async fn remove(client: &mut ClusterClient, acls: &[AclCreation]) -> Result<()> {
+    for chunk in acls.chunks(ACLS_PER_REQUEST) {
+        let filters = chunk.iter().map(|acl| {
+            DeleteAclsFilter::default()
+                .with_resource_type_filter(acl.resource_type)
+                .with_resource_name_filter(Some(acl.resource_name.clone()))
+                .with_pattern_type_filter(acl.resource_pattern_type)
+                .with_principal_filter(Some(acl.principal.clone()))
+                .with_host_filter(Some(acl.host.clone()))
+                .with_operation(acl.operation)
+                .with_permission_type(acl.permission_type)
+        });
+        let request = DeleteAclsRequest::default().with_filters(filters.collect());
+        let response = client.call(Route::Controller, 3, &request, |_| 0).await?;
+        for result in response.filter_results {
+            check("ACLs", result.error_code, result.error_message.as_deref())?;
+        }
+    }
+    Ok(())
 }
 
 async fn read(path: PathBuf, cluster_id: &str) -> Result<Vec<AclCreation>> {
@@ -75,6 +128,11 @@ async fn read(path: PathBuf, cluster_id: &str) -> Result<Vec<AclCreation>> {
         found.as_deref() == Some(cluster_id),
         "the file leads to another cluster than the mirror's source"
     );
+    describe(&mut source).await
+}
+
+/// All ACLs of a cluster.
+async fn describe(client: &mut ClusterClient) -> Result<Vec<AclCreation>> {
     let request = DescribeAclsRequest::default()
         .with_resource_type_filter(ANY)
         .with_resource_name_filter(None)
@@ -83,7 +141,7 @@ async fn read(path: PathBuf, cluster_id: &str) -> Result<Vec<AclCreation>> {
         .with_host_filter(None)
         .with_operation(ANY)
         .with_permission_type(ANY);
-    let response = source
+    let response = client
         .call(Route::Any, 3, &request, |r| r.error_code)
         .await?;
     match ResponseError::try_from_code(response.error_code) {

@@ -232,6 +232,12 @@ impl Encoder {
         Ok(())
     }
 
+    /// Whether two encodings have the same content and schema id.
+    pub(super) fn is_same_record(&self, a: &[u8], b: &[u8]) -> bool {
+        matches!(&self.format, DataFormat::Schema(codec)
+            if codec.decode(a, None).is_ok_and(|a| codec.decode(b, None).is_ok_and(|b| a == b)))
+    }
+
     /// Whether `json` is what these stored bytes show with this schema.
     pub(super) fn shows(&self, bytes: &[u8], id_header: Option<&[u8]>, json: &str) -> bool {
         matches!(&self.format, DataFormat::Schema(codec) if codec.shows(bytes, id_header, json))

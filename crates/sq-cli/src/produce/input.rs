@@ -1,17 +1,18 @@
 //! Splits standard input into lines.
 
-use std::io::{BufRead, BufReader, Read};
+use std::io::{self, BufRead, BufReader, Read};
 
 use anyhow::{Result, anyhow, ensure};
-use sq_util::text::strip_bom;
+use sq_util::text;
 
 use super::BATCH_BYTES;
 
 const MAX_LINE_BYTES: usize = 96 << 20;
 const BOM: &[u8] = "\u{feff}".as_bytes();
+pub(super) const NOT_TEXT: &str = "it has a NUL, or is not valid UTF-8; save the input as UTF-8, or pass --raw to write the bytes as they are";
 
-pub(super) struct Input<'a, R> {
-    reader: BufReader<R>,
+pub(super) struct Input<'a> {
+    reader: BufReader<Box<dyn Read + Send + 'a>>,
     /// If empty, the whole input is one line.
     delimiter: &'a [u8],
     is_raw: bool,
@@ -21,10 +22,16 @@ pub(super) struct Input<'a, R> {
     pub(super) has_delimiter: bool,
 }
 
-impl<'a, R: Read> Input<'a, R> {
-    pub(super) fn new(reader: R, delimiter: &'a [u8], is_raw: bool) -> Self {
+impl<'a> Input<'a> {
+    pub(super) fn new(source: impl Read + Send + 'a, delimiter: &'a [u8], is_raw: bool) -> Self {
+        let source: Box<dyn Read + Send> = if is_raw {
+            Box::new(source)
+        } else {
+            let source = BufReader::with_capacity(BATCH_BYTES, source);
+            Box::new(text::Reader::new(source))
+        };
         Self {
-            reader: BufReader::with_capacity(BATCH_BYTES, reader),
+            reader: BufReader::with_capacity(BATCH_BYTES, source),
             delimiter,
             is_raw,
             number: 0,
@@ -41,21 +48,16 @@ impl<'a, R: Read> Input<'a, R> {
     /// The next line, without its delimiter.
     pub(super) fn read_line(&mut self) -> Result<Option<Vec<u8>>> {
         self.number += 1;
-        let failed = |error| anyhow!("can't read standard input: {error}");
-        if self.number == 1 && !self.is_raw {
-            check_encoding(self.reader.fill_buf().map_err(failed)?)?;
-        }
         let mut line = Vec::new();
         let limit = MAX_LINE_BYTES + self.delimiter.len().max(1);
         let mut reader = self.reader.by_ref().take(limit as u64);
         loop {
-            let read = match self.delimiter.last() {
-                Some(last) => reader.read_until(*last, &mut line),
-                None => reader.read_to_end(&mut line),
-            };
-            let read = read.map_err(failed)?;
-            let is_at_end = read == 0 || line.last() != self.delimiter.last();
-            if is_at_end || line.ends_with(self.delimiter) {
+            // `read_to_end` would offer the decoder too little room for a character.
+            let last = self.delimiter.last();
+            let read = reader.read_until(last.copied().unwrap_or(0), &mut line);
+            let is_at_end = read.map_err(|error| read_error(&error))? == 0
+                || last.is_some() && line.last() != last;
+            if is_at_end || last.is_some() && line.ends_with(self.delimiter) {
                 break;
             }
         }
@@ -66,47 +68,65 @@ impl<'a, R: Read> Input<'a, R> {
         );
         let is_terminated = content_bytes < line.len();
         self.has_delimiter |= is_terminated;
-        line.truncate(content_bytes);
-        // On any line, because files may have been joined.
-        if !self.is_raw && line.starts_with(BOM) {
-            line.drain(..BOM.len());
+        if !self.is_raw {
+            line = self.as_unix_text(line)?;
+        }
+        if is_terminated {
+            line.truncate(line.len() - self.delimiter.len());
         }
         Ok((is_terminated || !line.is_empty()).then_some(line))
     }
+
+    /// Takes a line with its delimiter.
+    fn as_unix_text(&self, mut line: Vec<u8>) -> Result<Vec<u8>> {
+        // On any line, because files may have been joined.
+        if line.starts_with(BOM) {
+            line.drain(..BOM.len());
+        }
+        if self.delimiter.contains(&b'\r') || memchr::memchr(b'\r', &line).is_none() {
+            return Ok(line);
+        }
+        ensure!(
+            self.has_delimiter || self.delimiter != b"\n" || !line.trim_ascii().contains(&b'\r'),
+            "the input has carriage returns but no line feed; pass -D '\\r' to split it there, or --raw to write it as one record"
+        );
+        Ok(String::from_utf8(line)?.replace("\r\n", "\n").into_bytes())
+    }
 }
 
-/// Refuses UTF-16 and UTF-32, given the start of the input.
-fn check_encoding(start: &[u8]) -> Result<()> {
-    const REMEDY: &str = "or pass --raw to write the bytes as they are";
-    let text = strip_bom(start).map_err(|error| anyhow!("{error}, {REMEDY}"))?;
-    // Without a byte order mark, ASCII in UTF-16 shows as a zero in every other byte.
-    let (units, _) = text.as_chunks();
-    let is_wide = |decode: fn([u8; 2]) -> u16| {
-        let units = || units.iter().take(256).copied().map(decode);
-        let ascii = units().filter(|unit| matches!(unit, 0x09 | 0x0a | 0x0d | 0x20..0x7f));
-        // A few binary numbers can look the same.
-        let is_enough = units().count() >= 8 || units().any(|unit| unit == 0x0a);
-        is_enough && 4 * ascii.count() >= 3 * units().count()
-    };
-    ensure!(
-        !is_wide(u16::from_le_bytes) && !is_wide(u16::from_be_bytes),
-        "the text looks like UTF-16; save it as UTF-8, {REMEDY}"
-    );
-    Ok(())
+fn read_error(error: &io::Error) -> anyhow::Error {
+    match error.kind() {
+        io::ErrorKind::InvalidData => anyhow!(NOT_TEXT),
+        _ => anyhow!("can't read standard input: {error}"),
+    }
+}
+
+#[cfg(test)]
+fn lines(bytes: &[u8], delimiter: &str, is_raw: bool) -> Result<Vec<Vec<u8>>> {
+    let mut input = Input::new(bytes, delimiter.as_bytes(), is_raw);
+    std::iter::from_fn(|| input.read_line().transpose()).collect()
 }
 
 #[test]
-fn utf16_is_told_from_binary_numbers_and_every_bom_is_dropped() {
-    for text in ["Zoë Smith\nabc\n", "a\nb\n", "no line end"] {
-        for order in [u16::to_le_bytes, u16::to_be_bytes] {
-            let bytes: Vec<u8> = text.encode_utf16().flat_map(order).collect();
-            let error = Input::new(&*bytes, b"\n", false).read_line().unwrap_err();
-            assert!(error.to_string().contains("UTF-16"), "{text}");
+fn text_gives_the_same_lines_however_it_was_saved() {
+    for (delimiter, expected) in [
+        ("\n", &["Zoë;a", "", "b\rc"][..]),
+        (";", &["Zoë", "a\n\nb\rc\n"]),
+        ("", &["Zoë;a\n\nb\rc\n"]),
+    ] {
+        let windows = "\u{feff}Zoë;a\r\n\r\nb\rc\r\n";
+        let utf16 = |order: fn(u16) -> [u8; 2]| windows.encode_utf16().flat_map(order).collect();
+        let (little, big) = (utf16(u16::to_le_bytes), utf16(u16::to_be_bytes));
+        let expected: Vec<_> = expected.iter().map(|line| line.as_bytes()).collect();
+        for bytes in [Vec::from("Zoë;a\n\nb\rc\n"), windows.into(), little, big] {
+            assert_eq!(lines(&bytes, delimiter, false).unwrap(), expected);
+            let raw = lines(&bytes, "", true).unwrap();
+            assert_eq!(raw, [bytes]);
         }
     }
-    let mut input = Input::new("\x000\x009\n\u{feff}b\n".as_bytes(), b"\n", false);
-    let lines: Vec<_> = std::iter::from_fn(|| input.read_line().unwrap()).collect();
-    assert_eq!(lines, [&b"\x000\x009"[..], b"b"]);
+    assert_eq!(lines(b"a\nb\r\n", "\r\n", false).unwrap(), [b"a\nb"]);
+    assert_eq!(lines(b"a\r\n", "\n", true).unwrap(), [b"a\r"]);
+    lines(b"a\rb\r", "\n", false).unwrap_err();
 }
 
 #[test]

@@ -20,22 +20,21 @@ struct JsonRecord {
     headers: Option<Vec<Header>>,
     timestamp_ms: Option<i64>,
     partition: Option<u32>,
+    partition_count: Option<u32>,
     #[serde(rename = "topic")]
     _topic: Option<IgnoredAny>,
     offset: Option<IgnoredAny>,
     key_format: Option<Value>,
     key_message: Option<String>,
     key_bytes: Option<Value>,
-    #[serde(rename = "key_warning")]
-    _key_warning: Option<IgnoredAny>,
+    key_warning: Option<IgnoredAny>,
     key_error: Option<IgnoredAny>,
     #[serde(rename = "key_schema_id")]
     _key_schema_id: Option<IgnoredAny>,
     value_format: Option<Value>,
     value_message: Option<String>,
     value_bytes: Option<Value>,
-    #[serde(rename = "value_warning")]
-    _value_warning: Option<IgnoredAny>,
+    value_warning: Option<IgnoredAny>,
     value_error: Option<IgnoredAny>,
     #[serde(rename = "value_schema_id")]
     _value_schema_id: Option<IgnoredAny>,
@@ -55,8 +54,9 @@ struct Part<'a> {
     /// Set if it was decoded.
     format: Option<Value>,
     message: Option<String>,
-    /// Set if it was decoded with a warning.
+    /// Set if its JSON would encode to other bytes.
     stored: Option<Value>,
+    has_warning: bool,
     /// Whether `sq consume` could not decode it. It then keeps its bytes.
     has_error: bool,
     is_copy: bool,
@@ -100,6 +100,7 @@ pub(super) fn parse(line: &[u8], encoders: &Encoders) -> Result<Record> {
         format: record.key_format,
         message: record.key_message,
         stored: record.key_bytes,
+        has_warning: record.key_warning.is_some(),
         has_error: record.key_error.is_some(),
         is_copy,
     };
@@ -109,12 +110,14 @@ pub(super) fn parse(line: &[u8], encoders: &Encoders) -> Result<Record> {
         format: record.value_format,
         message: record.value_message,
         stored: record.value_bytes,
+        has_warning: record.value_warning.is_some(),
         has_error: record.value_error.is_some(),
         is_copy,
     };
     Ok(Record {
         is_copy,
         partition: record.partition.map(i32::try_from).transpose()?,
+        partition_count: record.partition_count,
         timestamp_ms: record.timestamp_ms,
         key: key.encode(encoders.key.as_ref(), &mut headers)?,
         value: value.encode(encoders.value.as_ref(), &mut headers)?,
@@ -145,8 +148,11 @@ impl Part<'_> {
             encoder.check_undecoded(stored.as_deref().unwrap_or_default(), id_header)?;
             return Ok(stored);
         }
-        if let Some(stored) = self.stored {
-            let stored = bytes(&format!("{name}_bytes"), stored)?;
+        let stored = self
+            .stored
+            .map(|stored| bytes(&format!("{name}_bytes"), stored));
+        let stored = stored.transpose()?.flatten();
+        if self.has_warning && stored.is_some() {
             ensure!(
                 stored
                     .as_ref()
@@ -178,9 +184,9 @@ impl Part<'_> {
             .format
             .as_ref()
             .map(|format| format.as_str().unwrap_or_default());
-        encoder
-            .encode_field(json, format, self.message.as_deref())
-            .map(Some)
+        let new = encoder.encode_field(json, format, self.message.as_deref())?;
+        let same = stored.filter(|stored| encoder.is_same_record(stored, &new));
+        Ok(Some(same.unwrap_or(new)))
     }
 }
 

@@ -1,6 +1,7 @@
 //! `sq produce`: writes each line of standard input as a record.
 
 mod encode;
+mod expiry;
 mod input;
 mod json;
 mod placement;
@@ -8,10 +9,10 @@ mod producer;
 mod resume;
 mod unused;
 
-use std::io::{self, Read};
+use std::io;
 use std::process::ExitCode;
 
-use anyhow::anyhow;
+use anyhow::{anyhow, ensure};
 use bytes::Bytes;
 use clap::builder::{NonEmptyStringValueParser, TypedValueParser as _};
 use clap::{Args, ValueEnum};
@@ -20,10 +21,11 @@ use sq_sim::{Clock, SystemClock};
 
 use super::cluster_client::{Broker, ClusterClient, CommandError};
 use super::delimiter::{self, Delimiter};
-use super::key_value;
 use super::output::note;
+use super::{key_value, topic};
 use encode::{EncodeFlags, Encoders};
-use input::Input;
+use expiry::Expiry;
+use input::{Input, NOT_TEXT};
 use placement::Placement;
 use producer::Producer;
 use resume::{Position, Probes};
@@ -33,6 +35,7 @@ const BATCH_BYTES: usize = 256 << 10;
 
 /// Arguments of `sq produce`.
 #[derive(Clone, Debug, Args)]
+#[expect(clippy::struct_excessive_bools, reason = "they are flags")]
 pub struct ProduceArgs {
     /// Topic name.
     topic: String,
@@ -47,7 +50,7 @@ pub struct ProduceArgs {
     /// What ends a line, such as \r\n or \0. If empty, the whole input is one record.
     #[arg(short = 'D', long, value_name = "SEP", default_value = r"\n", value_parser = delimiter::parse)]
     delimiter: Delimiter,
-    /// Treat the input as bytes: keep a byte order mark, and check neither encoding nor line ends.
+    /// Treat the input as bytes: keep a byte order mark and carriage returns, and take what is not UTF-8.
     #[arg(long)]
     raw: bool,
     /// Read each line as a record in the JSON of `sq consume --json`.
@@ -56,6 +59,9 @@ pub struct ProduceArgs {
     /// Ignore the partitions in the JSON, and place the records by key.
     #[arg(long, requires = "json", conflicts_with = "partition")]
     repartition: bool,
+    /// Also write records that are older than the topic's retention.
+    #[arg(long, requires = "json")]
+    allow_expired: bool,
     /// Skip the lines that a failed run has written. Its error gives the value.
     #[arg(long, value_name = "LINE:CHECKSUM", overrides_with = "resume")]
     resume: Option<Position>,
@@ -107,6 +113,8 @@ struct Record {
     /// Whether it has an offset, as the lines of `sq consume --json` do.
     is_copy: bool,
     partition: Option<i32>,
+    /// That of the topic that it was read from.
+    partition_count: Option<u32>,
     timestamp_ms: Option<i64>,
     key: Option<Vec<u8>>,
     value: Option<Vec<u8>>,
@@ -130,7 +138,16 @@ impl ProduceArgs {
         let encoders = Encoders::load(self).await?;
         let count = i32::try_from(client.topic(&self.topic, true).await?.partitions.len())?;
         let compression = self.compression.into();
-        unused::warn_of_recompression(&mut client, &self.topic, compression).await;
+        let checks_expiry = self.json && !self.allow_expired;
+        let mut settings = Vec::new();
+        if checks_expiry || compression != Compression::None {
+            // A producer need not be allowed to describe them.
+            settings = topic::settings(&self.topic, &mut client)
+                .await
+                .unwrap_or_default();
+        }
+        unused::warn_of_recompression(&settings, &self.topic, compression);
+        let expiry = checks_expiry.then(|| Expiry::new(&self.topic, &settings));
         let mut producer = Producer::start(client, &self.topic, compression).await?;
         let placement = Placement::new(self, count, producer.id)?;
         placement.check_file()?;
@@ -138,7 +155,13 @@ impl ProduceArgs {
         let mut next = self.resume.unwrap_or(Position::START);
         next.seek(&mut input)?;
         let written = self
-            .write(input, &mut next, &encoders, placement, &mut producer)
+            .write(
+                input,
+                &mut next,
+                &encoders,
+                (placement, expiry),
+                &mut producer,
+            )
             .await;
         written.map_err(|error| anyhow!("{error}\nsq: {}", producer.progress(next)))
     }
@@ -146,10 +169,10 @@ impl ProduceArgs {
     /// Keeps `next` at the first line that the producer has not got.
     async fn write(
         &self,
-        mut input: Input<'_, impl Read>,
+        mut input: Input<'_>,
         next: &mut Position,
         encoders: &Encoders,
-        mut placement: Placement<'_>,
+        (mut placement, expiry): (Placement<'_>, Option<Expiry<'_>>),
         producer: &mut Producer<'_>,
     ) -> Result<(), CommandError> {
         let (mut has_warned, mut seen, mut probes) = (false, Seen::default(), Probes::default());
@@ -179,10 +202,12 @@ impl ProduceArgs {
                 self.line_end_warning(&line)
                     .filter(|_| encoders.value.is_none()),
             );
-            seen.line(&line);
-            let placed = self
-                .record(line, encoders)
-                .and_then(|record| Ok((placement.choose(&record, position.line)?, record)));
+            let placed = self.record(line, encoders).and_then(|record| {
+                if let Some(expiry) = &expiry {
+                    expiry.check(record.timestamp_ms, start_ms)?;
+                }
+                Ok((placement.choose(&record, position.line)?, record))
+            });
             let (partition, record) = match placed {
                 Ok(placed) => placed,
                 Err(error) => break Err(error),
@@ -217,10 +242,6 @@ impl ProduceArgs {
     fn line_end_warning(&self, line: &[u8]) -> Option<&'static str> {
         match &*self.delimiter {
             _ if self.raw || self.json => None,
-            b"\n" if line.ends_with(b"\r") => Some(
-                "ends in CRLF, and its record keeps the carriage return; \
-                 for further input, pass -D '\\r\\n' to drop it, or --raw to keep it without this warning",
-            ),
             b"\r\n" if line.contains(&b'\n') => Some(
                 "has a line feed without a carriage return, which does not end its record; \
                  pass --raw to keep it without this warning",
@@ -231,6 +252,7 @@ impl ProduceArgs {
 
     fn record(&self, mut line: Vec<u8>, encoders: &Encoders) -> Result<Record, CommandError> {
         let mut record = if self.json {
+            ensure!(!line.contains(&0), NOT_TEXT);
             json::parse(&line, encoders)?
         } else {
             let mut key = self.key.clone().map(String::into_bytes);
@@ -239,6 +261,11 @@ impl ProduceArgs {
             {
                 key = Some(line.drain(..at + separator.len()).take(at).collect());
             }
+            let has_nul = |part: &Vec<u8>| memchr::memchr(0, part).is_some();
+            ensure!(
+                self.raw || !key.iter().chain([&line]).any(has_nul),
+                NOT_TEXT
+            );
             if let Some(encoder) = &encoders.key {
                 key = key.map(|key| encoder.encode_word(&key)).transpose()?;
             }

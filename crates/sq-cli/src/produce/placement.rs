@@ -58,6 +58,7 @@ impl<'a> Placement<'a> {
                 highest = (partition, input.number);
             }
         }
+        drop(input);
         file.seek(SeekFrom::Start(start))?;
         let (partition, line) = highest;
         ensure!(
@@ -78,13 +79,23 @@ impl<'a> Placement<'a> {
             .or(own)
             .or_else(by_key)
             .unwrap_or(self.unkeyed);
+        let is_kept = own.is_some() && self.args.partition.is_none();
+        if is_kept && record.key.is_some() && count > 1 {
+            let source = record.partition_count.unwrap_or(count.cast_unsigned());
+            ensure!(
+                source == count.cast_unsigned(),
+                "the source has {source} partitions and {topic} has {count}, so producers would put the key elsewhere; \
+                 pass --repartition to place the records by key, or copy into a topic with {source} partitions"
+            );
+            ensure!(partition < count, self.missing(partition, "COUNT"));
+        }
         if partition >= count && !self.has_merged {
             // A pipe from `sq consume` cannot be checked ahead, and may not repeat its lines for a resume.
             ensure!(record.is_copy && line > 1, self.missing(partition, "COUNT"));
             self.has_merged = true;
             note(format_args!(
                 "warning: line {line}: {topic} has no partition {partition}, so the copy goes on with each partition \
-                 number modulo {count}. Records keep their order, but a key may not be where producers would put it. \
+                 number modulo {count}. Records keep their order. \
                  To keep the partitions, copy into a new topic with as many as the source"
             ));
         }

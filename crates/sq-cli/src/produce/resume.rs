@@ -1,7 +1,6 @@
 //! What a failed run has written, and how the next one goes on without writing it again.
 
 use std::fmt;
-use std::io::Read;
 use std::str::FromStr;
 
 use anyhow::{Result, ensure};
@@ -34,7 +33,7 @@ impl Position {
     }
 
     /// Reads the lines before this position, and checks that they are the same.
-    pub(super) fn seek(self, input: &mut Input<'_, impl Read>) -> Result<()> {
+    pub(super) fn seek(self, input: &mut Input<'_>) -> Result<()> {
         let mut reached = Self::START;
         while reached.line < self.line
             && let Some(line) = input.read_line()?

@@ -1,11 +1,10 @@
 //! Warnings about the flags of `sq produce` that turned out to have no effect.
 
+use kafka_protocol::messages::describe_configs_response::DescribeConfigsResourceResult as Setting;
 use sq_protocol::batch::Compression;
 
 use super::{ProduceArgs, Record};
-use crate::cluster_client::ClusterClient;
 use crate::output::note;
-use crate::topic;
 
 /// What the input contained.
 #[derive(Default)]
@@ -13,20 +12,12 @@ pub(super) struct Seen {
     lines: u64,
     keys: u64,
     partitions: u64,
-    /// Whether the first line has a carriage return before its end.
-    has_inner_return: bool,
 }
 
 impl Seen {
-    pub(super) fn line(&mut self, line: &[u8]) {
-        if self.lines == 0 {
-            self.has_inner_return = line.trim_ascii_end().contains(&b'\r');
-        }
-        self.lines += 1;
-    }
-
     /// Takes a record as the input gave it, before `--partition` applies.
     pub(super) fn record(&mut self, record: &Record) {
+        self.lines += 1;
         self.keys += u64::from(record.key.is_some());
         self.partitions += u64::from(record.partition.is_some());
     }
@@ -46,10 +37,6 @@ impl Seen {
         }
         match &*args.delimiter {
             _ if has_delimiter => {}
-            b"\n" if self.has_inner_return && !args.raw && !args.json => note(
-                "warning: the input has carriage returns but no line feed, so it became one record; \
-                 for further input, pass -D '\\r' to split it, or --raw to keep it without this warning",
-            ),
             b"" | b"\n" => {}
             other => note(format_args!(
                 "warning: the input does not contain the delimiter '{}', so it became one record",
@@ -66,16 +53,10 @@ fn shown(bytes: &[u8]) -> String {
     )
 }
 
-pub(super) async fn warn_of_recompression(
-    client: &mut ClusterClient,
-    name: &str,
-    compression: Compression,
-) {
+pub(super) fn warn_of_recompression(settings: &[Setting], name: &str, compression: Compression) {
     if compression == Compression::None {
         return;
     }
-    // A producer need not be allowed to describe settings.
-    let settings = topic::settings(name, client).await.unwrap_or_default();
     let setting = settings.iter().find(|s| &*s.name == "compression.type");
     if let Some(stored) = setting.and_then(|setting| setting.value.as_deref())
         && stored != "producer"

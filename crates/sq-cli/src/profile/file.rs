@@ -112,7 +112,7 @@ impl Profiles {
             bytes.len() <= MAX_FILE_BYTES,
             "the file is larger than {MAX_FILE_BYTES} bytes"
         );
-        let all = Self::parse(&text::decode(&bytes)?)?;
+        let all = Self::parse(&text::decode(&bytes, text::Comments::Toml)?)?;
         if mode & 0o077 != 0 && all.profiles.values().any(|p| p.sasl_password.is_some()) {
             note(format_args!(
                 "warning: {} holds a password and is open to other users; run chmod 600 on it",

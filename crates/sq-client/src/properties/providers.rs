@@ -5,7 +5,8 @@ use std::path::{Component, Path};
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use regex_lite::Regex;
 use sq_sim::FileSystem;
-use sq_util::{atomic_file, text, user_path};
+use sq_util::text::{self, Comments};
+use sq_util::{atomic_file, user_path};
 
 use super::{MAX_FILE_BYTES, Properties, SERVERS};
 
@@ -162,7 +163,8 @@ impl Properties {
                 let bytes = self
                     .read(Path::new(path), parameter("allowed.paths"), fs)
                     .await?;
-                let mut file = Self::parse_with(&super::decode_text(&bytes)?, &[]);
+                let text = text::decode(&bytes, Comments::Properties)?;
+                let mut file = Self::parse_with(&text, &[])?;
                 file.values
                     .remove(key)
                     .context("the file lacks that key; add a line KEY=VALUE to it")
@@ -171,7 +173,7 @@ impl Properties {
                 let bytes = self
                     .read(&Path::new(path).join(key), parameter("allowed.paths"), fs)
                     .await?;
-                Ok(text::decode(&bytes)?
+                Ok(text::decode(&bytes, Comments::None)?
                     .trim_end_matches(['\r', '\n'])
                     .to_owned())
             }

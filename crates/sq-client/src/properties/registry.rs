@@ -108,7 +108,8 @@ mod tests {
             ("schema.registry.basic.auth.user.info=a:b", Some("a:b")),
             ("basic.auth.credentials.source=SASL_INHERIT", Some("u:p")),
         ] {
-            let file = Properties::parse(&format!("sasl.username=u\nsasl.password=p\n{line}"));
+            let file =
+                Properties::parse(&format!("sasl.username=u\nsasl.password=p\n{line}")).unwrap();
             let login = file.schema_registry().unwrap().user_info;
             assert_eq!(login.as_ref().map(Secret::expose), expected);
         }
@@ -120,7 +121,8 @@ mod tests {
             "ssl.keystore.location=/broker.p12
             schema.registry.ssl.truststore.location=/ca.jks
             schema.registry.ssl.truststore.password=secret",
-        );
+        )
+        .unwrap();
         assert_eq!(file.unused(true, None), []);
         let Settings { ca, cert, .. } = file.schema_registry().unwrap();
         assert!(cert.is_none());

@@ -7,7 +7,9 @@ use crate::{Credentials, Overrides, Properties, properties};
 
 /// As if the file were beside `secrets.properties`.
 async fn resolve(text: &str) -> Result<Properties> {
-    let mut file = Properties::parse(text).at(Path::new("src/tests/client"));
+    let mut file = Properties::parse(text)
+        .unwrap()
+        .at(Path::new("src/tests/client"));
     file.resolve(&OsFileSystem::inline(), |name| {
         (name == "SET").then(|| "Hunter\"2".into())
     })
@@ -96,8 +98,9 @@ async fn errors_name_the_reference_and_not_its_value() {
 #[test]
 fn a_relative_path_falls_back_to_the_files_directory() {
     let path = |name| {
-        let file =
-            Properties::parse(&format!("ssl.ca.location={name}")).at(Path::new("../../client"));
+        let file = Properties::parse(&format!("ssl.ca.location={name}"))
+            .unwrap()
+            .at(Path::new("../../client"));
         file.source(properties::CA).unwrap().path
     };
     assert_eq!(

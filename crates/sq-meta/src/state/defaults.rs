@@ -8,12 +8,18 @@ use std::collections::BTreeMap;
 
 use super::MetaState;
 use crate::ids::BrokerId;
+use crate::state::change::Protection;
 use crate::state::operation::Rejection;
 
 type Values = BTreeMap<String, String>;
 
 /// A key in the report of a broker that pauses retention and compaction. It is no part of the record.
 pub const PAUSES_DELETIONS: &str = "deletions.paused";
+
+/// The key of a broker's [`Protection`], as a number.
+pub const PROTECTION: &str = "security.protection";
+/// The key of the user that a broker's own settings define.
+pub const BOOTSTRAP_USER: &str = "security.bootstrap_user";
 
 /// How much a value keeps. A negative one is unlimited.
 pub fn amount_kept(value: &str) -> u64 {
@@ -47,6 +53,35 @@ impl MetaState {
             .filter(|(_, values)| values.contains_key(PAUSES_DELETIONS))
             .map(|(broker, _)| *broker)
             .filter(|broker| !self.is_removed(*broker))
+    }
+
+    /// The protection that the data has had. Releases up to 0.1.4 did not record it, but stored ACLs and users show it.
+    #[doc(hidden)]
+    pub fn past_protection(&self) -> Protection {
+        let recorded = self.defaults.get(PROTECTION);
+        let own = match recorded.and_then(|code| Protection::from_code(code.parse().ok()?)) {
+            Some(protection) => protection,
+            None if self.access.acl_count() > 0 => Protection::Authorization,
+            None if !self.access.credentials().is_empty() => Protection::Authentication,
+            None => Protection::None,
+        };
+        own.max(self.required_protection())
+    }
+
+    /// Whether no other broker shares the metadata.
+    #[doc(hidden)]
+    pub fn has_one_broker(&self) -> bool {
+        self.broker_ids().len() <= 1
+    }
+
+    /// The current brokers whose last report has this bootstrap user.
+    #[doc(hidden)]
+    pub fn brokers_with_bootstrap_user(&self, user: &str) -> impl Iterator<Item = BrokerId> {
+        let has_it = move |id: &BrokerId| {
+            self.reported(*id, BOOTSTRAP_USER)
+                .is_some_and(|name| name == user)
+        };
+        self.broker_ids().into_iter().filter(has_it)
     }
 
     pub(super) fn record_defaults(&mut self, values: &Values) {

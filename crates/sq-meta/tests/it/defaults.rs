@@ -102,3 +102,27 @@ fn the_report_of_a_removed_member_stops_counting() {
     assert_eq!(refused, Err(Rejection::MemberRemoved(broker)));
     assert_eq!(report(&mut state, 1, "5"), "5");
 }
+
+#[test]
+fn earlier_releases_show_their_protection_by_what_they_store() {
+    use sq_meta::internal::{PROTECTION, Protection};
+    use sq_meta::{AccessChange, Acl, Operation};
+
+    let mut state = MetaState::default();
+    assert_eq!(state.past_protection(), Protection::None);
+    let acl = Acl {
+        principal: "User:a".into(),
+        resource_type: 2,
+        name: "t".into(),
+        is_prefix: false,
+        host: "*".into(),
+        operation: 3,
+        allows: true,
+    };
+    let added = Operation::ChangeAccess(vec![AccessChange::AddAcl(acl)]);
+    state.execute(&added).unwrap();
+    assert_eq!(state.past_protection(), Protection::Authorization);
+    let open = [(PROTECTION.to_owned(), "0".to_owned())].into();
+    state.execute(&Change::RecordDefaults(open).into()).unwrap();
+    assert_eq!(state.past_protection(), Protection::None);
+}

@@ -27,6 +27,7 @@ use object_store::prefix::PrefixStore;
 use object_store::{Certificate, ClientOptions, ObjectStore, RetryConfig};
 use parking_lot::Mutex;
 use sq_config::{Cloud, RemoteSettings};
+use sq_util::text::{self, Comments};
 
 use super::transfer::Uploader;
 use super::{Backend, Objects, Patience, StoreError};
@@ -220,16 +221,20 @@ impl Client {
     clippy::disallowed_methods,
     reason = "the simulation has no such client"
 )]
-fn read_file(path: &str) -> Result<Vec<u8>, String> {
-    sq_util::read_retry::blocking(|| std::fs::read(path)).map_err(|error| error.to_string())
+fn read_file(path: &str, comments: Comments) -> Result<String, String> {
+    let bytes = sq_util::read_retry::blocking(|| std::fs::read(path));
+    let bytes = bytes.map_err(|error| error.to_string())?;
+    text::decode(&bytes, comments).map_err(|error| error.to_string())
 }
 
 /// The certificates, for each of the two HTTP clients.
 fn read_certificates(path: &str) -> Result<(Vec<Certificate>, Vec<reqwest::Certificate>), String> {
-    let pem = read_file(path)?;
+    let pem = read_file(path, Comments::Pem)?
+        .replace('\u{feff}', "")
+        .into_bytes();
     let certificates = Certificate::from_pem_bundle(&pem).ok();
     certificates
         .filter(|found| !found.is_empty())
         .zip(reqwest::Certificate::from_pem_bundle(&pem).ok())
-        .ok_or_else(|| "the file holds no PEM certificate".to_owned())
+        .ok_or_else(|| "the file holds no PEM certificate in UTF-8".to_owned())
 }

@@ -13,7 +13,7 @@
 use std::collections::BTreeSet;
 use std::fs::{self, File, OpenOptions, Permissions, TryLockError};
 use std::io::{self, ErrorKind, Write};
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -24,8 +24,6 @@ use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
-/// The folder whose files hold password hashes.
-const MANIFESTS: &str = "manifests";
 /// The folder that has one for each topic, which has one for each partition.
 const DATA: &str = "data";
 /// How often a writer creates its folder. Each broker's cleaner may remove it once.
@@ -59,7 +57,7 @@ impl Directory {
             && self.cleaned.lock().insert(folder.to_owned())
         {
             let (root, folder) = (self.root.clone(), self.root.join(folder));
-            runtime.spawn_blocking(move || protect_manifests(&root));
+            runtime.spawn_blocking(move || protect_clusters(&root));
             runtime.spawn(sq_sim::task::child(keep_clean(folder, self.max_idle)));
         }
         let path = self.root.join(key);
@@ -73,14 +71,7 @@ impl Directory {
 
 fn write(path: &Path, mut chunks: mpsc::Receiver<Option<Bytes>>) -> io::Result<()> {
     let folder = path.parent().ok_or(ErrorKind::InvalidInput)?;
-    let (mut file, staged) = in_folder(folder, || {
-        if folder.ends_with(MANIFESTS) {
-            make_private(folder);
-            stage(path, 0o600)
-        } else {
-            stage(path, 0o666)
-        }
-    })?;
+    let (mut file, staged) = in_folder(folder, || stage(path))?;
     let mut publish = || loop {
         match chunks.blocking_recv().ok_or(ErrorKind::Interrupted)? {
             Some(chunk) => file.write_all(&chunk)?,
@@ -102,9 +93,9 @@ fn in_folder<T>(folder: &Path, mut create: impl FnMut() -> io::Result<T>) -> io:
     }
 }
 
-fn stage(path: &Path, mode: u32) -> io::Result<(File, PathBuf)> {
+fn stage(path: &Path) -> io::Result<(File, PathBuf)> {
     let mut options = OpenOptions::new();
-    options.write(true).create_new(true).mode(mode);
+    options.write(true).create_new(true).mode(0o600);
     let mut number = u64::from(std::process::id());
     loop {
         let mut staged = path.as_os_str().to_owned();
@@ -126,7 +117,7 @@ fn create_folder(folder: &Path) -> io::Result<()> {
         return Ok(());
     };
     create_folder(parent)?;
-    match fs::create_dir(folder) {
+    match fs::DirBuilder::new().mode(0o700).create(folder) {
         Err(error) if error.kind() != ErrorKind::AlreadyExists => Err(error),
         _ => File::open(parent)?.sync_all(),
     }
@@ -141,11 +132,11 @@ fn make_private(folder: &Path) {
     }
 }
 
-/// Older releases left the manifests readable, also those of a cluster that was since restored.
-fn protect_manifests(root: &Path) {
+/// Older releases left their folders readable, also that of a cluster that was since restored.
+fn protect_clusters(root: &Path) {
     for cluster in fs::read_dir(root).into_iter().flatten().flatten() {
         if cluster.path().join("owner").is_file() {
-            make_private(&cluster.path().join(MANIFESTS));
+            make_private(&cluster.path());
         }
     }
 }
@@ -233,7 +224,7 @@ mod tests {
         for name in ["00-1-ab", "notes.txt#1", "00-1-ab#x"] {
             put(&folder.join(name));
         }
-        let (_writer, _) = stage(&folder.join("00-2-cd"), 0o600).unwrap();
+        let (_writer, _) = stage(&folder.join("00-2-cd")).unwrap();
         let kept = names(&folder);
         fs::write(folder.join("00-2-ef#1"), "left by a crash").unwrap();
 
@@ -265,7 +256,7 @@ mod tests {
             if cleanups.next().is_some() {
                 clean(root.path().into(), Duration::ZERO);
             }
-            stage(&folder.join("00-1-ab"), 0o600)
+            stage(&folder.join("00-1-ab"))
         });
         assert_eq!(names(&folder), [staged.unwrap().1].into());
     }
@@ -280,23 +271,18 @@ mod tests {
     }
 
     #[test]
-    fn new_and_existing_manifests_are_private() {
+    fn new_and_existing_folders_are_private() {
         let root = tempfile::tempdir().unwrap();
         let path = |key: &str| root.path().join(key);
-        for folder in ["old/manifests", "foreign/manifests"] {
+        for folder in ["old", "foreign"] {
             fs::create_dir_all(path(folder)).unwrap();
             fs::set_permissions(path(folder), Permissions::from_mode(0o755)).unwrap();
         }
         put(&path("old/owner"));
-        protect_manifests(root.path());
-        put(&path("new/manifests/1"));
-        let modes = [
-            "old/manifests",
-            "new/manifests",
-            "new/manifests/1",
-            "foreign/manifests",
-        ]
-        .map(|key| fs::metadata(path(key)).unwrap().mode() & 0o777);
+        protect_clusters(root.path());
+        put(&path("new/data/1"));
+        let modes = ["old", "new", "new/data/1", "foreign"];
+        let modes = modes.map(|key| fs::metadata(path(key)).unwrap().mode() & 0o777);
         assert_eq!(modes, [0o700, 0o700, 0o600, 0o755]);
     }
 }

@@ -139,8 +139,7 @@ impl<'a> Decoder<'a> {
             for _ in 0..count {
                 if is_map {
                     let key = self.bytes()?;
-                    let key = self.out.lossy(key);
-                    self.out.key(&key)?;
+                    self.out.key(crate::wire::utf8(key)?)?;
                 } else {
                     self.out.item()?;
                 }

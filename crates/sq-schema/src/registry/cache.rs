@@ -30,13 +30,12 @@ pub(super) type Lookup = Result<Arc<Schema>>;
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub(super) struct Key {
     pub(super) id: SchemaId,
-    /// `None` for a GUID, which is the same in all contexts.
-    pub(super) subject: Option<String>,
+    pub(super) subject: String,
 }
 
 impl Key {
     pub(super) fn new(id: SchemaId, subject: &str) -> Self {
-        let subject = matches!(id, SchemaId::Number(_)).then(|| subject.to_owned());
+        let subject = subject.to_owned();
         Self { id, subject }
     }
 }

@@ -9,6 +9,7 @@ mod cache;
 mod http;
 mod references;
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::Arc;
 
@@ -21,7 +22,7 @@ use crate::codec::Codec;
 use crate::error::{Error, Result, ensure, error};
 use crate::json::Json;
 use crate::schema::{Decoded, Schema};
-use crate::sources::Format;
+use crate::sources::{Format, check_references};
 use crate::wire::{Frame, SchemaId};
 use cache::{Cache, Key, Lookup};
 use http::{Failure, Servers};
@@ -43,6 +44,12 @@ struct Response {
 #[derive(Deserialize)]
 struct Version {
     subject: String,
+}
+
+/// An entry in the list of the ids that a GUID has.
+#[derive(Deserialize)]
+struct ContextId {
+    context: String,
 }
 
 #[derive(Deserialize)]
@@ -126,6 +133,14 @@ impl Registry {
         Some(decoded.map_err(|why| why.context(format!("schema {}", frame.id))))
     }
 
+    /// Whether `decoded`, the last result for `bytes`, encodes to them again.
+    pub fn encodes_back(&self, decoded: &Decoded, bytes: &[u8], subject: &str) -> bool {
+        let schema = decoded
+            .id
+            .and_then(|id| self.cached(&Key::new(id, subject))?.ok());
+        schema.is_some_and(|schema| schema.encodes_back(decoded, bytes))
+    }
+
     /// The schema to write with. Without a version it is the latest.
     pub async fn subject(
         &self,
@@ -196,13 +211,10 @@ impl Registry {
     }
 
     async fn by_id(&self, key: &Key) -> Result<Response, Failure> {
-        let id = key.id.to_string();
-        let Some(subject) = key.subject.as_deref() else {
-            return self
-                .get(&["schemas", "guids", &id], &[])
-                .await?
-                .qualified(None);
-        };
+        let (id, subject) = (key.id.to_string(), key.subject.as_str());
+        if matches!(key.id, SchemaId::Guid(_)) {
+            return self.by_guid(&id, subject).await;
+        }
         let (path, query) = (["schemas", "ids", &id], [("subject", subject)]);
         let root = match self.get(&path, &query).await {
             // Confluent disregards a subject that lacks the id, but other registries may not.
@@ -226,6 +238,40 @@ impl Registry {
             Err(_) => Vec::new(),
         };
         root.qualified(versions.first().map(|version| version.subject.as_str()))
+    }
+
+    /// A GUID is the same in all contexts, but the references of its schema are not.
+    async fn by_guid(&self, guid: &str, subject: &str) -> Result<Response, Failure> {
+        let root = self.get(&["schemas", "guids", guid], &[]).await?;
+        if root.subject.is_some() || root.references.as_ref().is_none_or(Vec::is_empty) {
+            return root.qualified(None);
+        }
+        let body = self
+            .servers
+            .get(&["schemas", "guids", guid, "ids"], &[])
+            .await?;
+        let ids: Vec<ContextId> = serde_json::from_slice(&body).unwrap_or_default();
+        let in_context = |id: &ContextId| match id.context.trim_matches([':', '.']) {
+            "" => subject.to_owned(),
+            context => format!(":.{context}:{subject}"),
+        };
+        let mut subjects: BTreeSet<_> = ids.iter().map(in_context).collect();
+        if subjects.len() > 1 {
+            check_references(subjects.len())?;
+            for subject in subjects.clone() {
+                match self.version(&subject, "latest", &[]).await {
+                    Err(Failure::Refused(why)) if !why.is_unavailable() => {
+                        subjects.remove(&subject)
+                    }
+                    found => found.map(|_| true)?,
+                };
+            }
+        }
+        let own = subjects.pop_first().filter(|_| subjects.is_empty());
+        let own = own.ok_or_else(|| {
+            error!("the registry does not say in which context its references are")
+        })?;
+        root.qualified(Some(&own))
     }
 
     async fn version(

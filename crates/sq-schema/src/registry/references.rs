@@ -1,6 +1,6 @@
 //! Fetches the references of a schema, each in the context of the schema that lists it.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use serde::Deserialize;
@@ -80,25 +80,16 @@ impl Recent {
 }
 
 impl Registry {
-    /// Of two references with one name, that closer to the root counts.
+    /// Of two references with one name, the first in a depth-first walk counts, as in Confluent's serializers.
     pub(super) async fn sources(&self, root: Response) -> Result<Sources, Failure> {
         let deadline = self.clock.now() + TIMEOUT;
         let mut sources = Sources::new(root.format()?, root.schema)?;
-        let (mut listed, mut pending, mut seen) = (
-            root.references.unwrap_or_default(),
-            VecDeque::new(),
-            BTreeSet::new(),
-        );
-        loop {
-            for reference in listed {
-                if seen.insert(reference.name.clone()) {
-                    check_references(seen.len())?;
-                    pending.push_back(reference);
-                }
+        let mut pending = root.references.unwrap_or_default();
+        pending.reverse();
+        while let Some(reference) = pending.pop() {
+            if sources.references.contains_key(&reference.name) {
+                continue;
             }
-            let Some(reference) = pending.pop_front() else {
-                return Ok(sources);
-            };
             if self.clock.now() > deadline {
                 let why =
                     format!("the schema registry took over {TIMEOUT:?} for a schema's references");
@@ -106,8 +97,9 @@ impl Registry {
             }
             let (text, references) = self.referenced(&reference).await?;
             sources.add(reference.name, text)?;
-            listed = references;
+            pending.extend(references.into_iter().rev());
         }
+        Ok(sources)
     }
 
     /// The text of a reference, and its own references.

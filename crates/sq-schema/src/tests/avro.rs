@@ -246,15 +246,21 @@ fn doubtful_values_are_refused() {
 }
 
 #[test]
+fn a_string_that_is_not_utf8_is_not_decoded() {
+    let error = codec(Avro, AVRO).decode(&[2, 8, 2, 233], None).unwrap_err();
+    assert!(
+        error
+            .to_string()
+            .contains("field any: the text is not UTF-8"),
+        "{error}"
+    );
+}
+
+#[test]
 fn doubtful_records_have_a_warning() {
     let all = codec(Avro, AVRO);
     for (bytes, any, expected) in [
         (&[2, 0, 0, 0][..], "null", "2 bytes at the end"),
-        (
-            &[2, 8, 2, 233],
-            "{\"string\":\"\u{fffd}\"}",
-            "field any: bytes that are not UTF-8",
-        ),
         (&[2, 2, 9], r#"{"boolean":9}"#, "9 is not a boolean"),
         (&[2, 20, 4], r#"{"t.Side":2}"#, "the enum has no index 2"),
     ] {

@@ -27,12 +27,7 @@ fn damaged_records_are_refused() {
 fn doubtful_records_have_a_warning() {
     let any = codec(Json, "{}");
     assert_doubted(&any, &framed(b"[1]\0\0"), "[1]", "2 bytes at the end");
-    assert_doubted(
-        &any,
-        &framed(b"\"caf\xe9\""),
-        "\"caf\u{fffd}\"",
-        "not UTF-8",
-    );
+    any.decode(&framed(b"\"caf\xe9\""), None).unwrap_err();
 }
 
 #[test]

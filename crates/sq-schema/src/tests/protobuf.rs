@@ -162,8 +162,8 @@ fn doubtful_records_have_a_warning() {
         ),
         (
             wrap(2, &[26, 1, 233]),
-            "{\"next\":{\"text\":\"\u{fffd}\"}}",
-            "field next.text: bytes that",
+            r##"{"next":{"#3":["6Q=="]}}"##,
+            "field next.text: the text is not UTF-8",
         ),
         (
             wrap(10, &milliseconds),

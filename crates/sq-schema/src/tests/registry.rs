@@ -129,6 +129,60 @@ async fn references_are_fetched_once() {
     );
 }
 
+fn symbol(name: &str) -> Response {
+    let schema = json!({"type": "enum", "name": "C", "symbols": [name]});
+    found(&schema.to_string(), &[])
+}
+
+#[tokio::test]
+async fn the_first_reference_of_a_name_counts_depth_first() {
+    let server = Server::start(|path| match path.split('?').next().unwrap() {
+        "/subjects/B/versions/1" => found(r#"{"type": "fixed", "name": "B", "size": 1}"#, &["C"]),
+        "/subjects/C/versions/1" => symbol("DEEP"),
+        "/subjects/C/versions/2" => symbol("NEAR"),
+        _ => {
+            let (status, mut body) = found(r#""C""#, &["B", "C"]);
+            body["references"][1]["version"] = 2.into();
+            (status, body)
+        }
+    })
+    .await;
+    assert_eq!(read(&server.client().await, 1).await.unwrap(), r#""DEEP""#);
+}
+
+#[tokio::test]
+async fn a_guid_has_the_context_that_the_registry_lists() {
+    for (contexts, subject, expected) in [
+        (&[".eu"][..], "other-value", Some(r#""EUR""#)),
+        (&["."], "eu-value", Some(r#""USD""#)),
+        (&[".", ".eu"], "eu-value", Some(r#""EUR""#)),
+        (&[".", ".eu"], "other-value", None),
+    ] {
+        let server = Server::start(move |path| match path.split('?').next().unwrap() {
+            "/subjects/c/versions/1" => symbol("USD"),
+            "/subjects/:.eu:c/versions/1" | "/subjects/:.eu:eu-value/versions/latest" => {
+                symbol("EUR")
+            }
+            _ if path.ends_with("/ids") => {
+                let ids = contexts
+                    .iter()
+                    .map(|name| json!({"context": name, "id": 1}));
+                ("200 OK".into(), ids.collect())
+            }
+            _ if path.starts_with("/schemas/guids/") => {
+                let (status, mut body) = found(r#""C""#, &["c"]);
+                body["subject"].take();
+                (status, body)
+            }
+            _ => ("404 Not Found".into(), Value::Null),
+        });
+        let registry = server.await.client().await;
+        let decoded = registry.decode(&[0], Some(&[1; 17]), subject).await;
+        let json = decoded.unwrap().ok().map(|decoded| decoded.json);
+        assert_eq!(json.as_deref(), expected, "{contexts:?} {subject}");
+    }
+}
+
 #[tokio::test]
 async fn ids_and_references_keep_their_context() {
     let server = Server::start(|path| {

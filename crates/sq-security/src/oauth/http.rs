@@ -74,7 +74,7 @@ pub async fn read_token_file(fs: &impl FileSystem, path: &Path) -> io::Result<St
     let content = atomic_file::read_whole(fs, path, MAX_MESSAGE_BYTES).await;
     let content = content.map_err(|error| failed(&error))?;
     let content = content.ok_or_else(|| failed(&"no such file"))?;
-    let content = text::decode(&content).unwrap_or_default();
+    let content = text::decode(&content, text::Comments::None).map_err(|error| failed(&error))?;
     let token = content.trim();
     if token.is_empty() || !token.bytes().all(|byte| byte.is_ascii_graphic()) {
         return Err(failed(&"expected a token on one line"));

@@ -5,6 +5,7 @@ use std::io;
 use p521::ecdsa::signature::Verifier;
 use ring::signature::{self, RsaPublicKeyComponents, UnparsedPublicKey, VerificationAlgorithm};
 use serde_json::Value;
+use sq_util::text;
 
 use super::jwt::{Algorithm, Jwt, decode, key_id};
 use crate::sasl::SaslError;
@@ -133,7 +134,7 @@ pub(super) struct KeySet {
 impl KeySet {
     /// Skips the keys that sq cannot use.
     pub(super) fn parse(document: &[u8]) -> io::Result<Self> {
-        let document = sq_util::text::decode(document).unwrap_or_default();
+        let document = text::decode(document, text::Comments::None).map_err(io::Error::other)?;
         let document: Value = serde_json::from_str(&document).unwrap_or_default();
         let Some(listed) = document.get("keys").and_then(Value::as_array) else {
             return Err(io::Error::other(match document.get("jwks_uri") {

@@ -9,7 +9,10 @@ pub mod server;
 #[cfg(test)]
 mod tests;
 
+use std::io;
+
 use ring::rand::{SecureRandom, SystemRandom};
+use sq_util::text::{self, Comments};
 
 pub use client::SaslClient;
 pub use sq_config::{Mechanism, SaslError};
@@ -26,12 +29,11 @@ pub fn secure_random<const N: usize>() -> Result<[u8; N], SaslError> {
 }
 
 /// The password in a file, without the byte order mark and line ending that editors add.
-pub fn password_from_file(content: &[u8]) -> Result<String, SaslError> {
-    let text = sq_util::text::decode(content)
-        .map_err(|_| SaslError::new("the password is not UTF-8 or UTF-16; save it as UTF-8"))?;
+pub fn password_from_file(content: &[u8]) -> io::Result<String> {
+    let text = text::decode(content, Comments::None).map_err(io::Error::other)?;
     let password = text.trim_end_matches(['\r', '\n']);
-    if !(1..=MAX_PASSWORD_BYTES).contains(&password.len()) || password.contains(['\0', '\n']) {
-        return Err(SaslError::new(
+    if !(1..=MAX_PASSWORD_BYTES).contains(&password.len()) || password.contains('\n') {
+        return Err(io::Error::other(
             "the password must be one line of 1 to 4096 bytes",
         ));
     }

@@ -173,7 +173,8 @@ async fn password<F: FileSystem>(fs: &F, path: Option<&Path>) -> io::Result<Opti
     let Some(file) = File::read(fs, path.map(|path| Source::file(path.into()))).await? else {
         return Ok(None);
     };
-    let text = sq_util::text::decode(&file.bytes).map_err(|error| file.error(error))?;
+    let text = sq_util::text::decode(&file.bytes, sq_util::text::Comments::None)
+        .map_err(|error| file.error(error))?;
     Ok(Some(Secret::new(text.trim_end_matches(['\r', '\n']))))
 }
 
@@ -218,11 +219,16 @@ impl File {
             // Such directories often have dangling links, and keys that only their owner can read.
             if has_certificate_name(&path)
                 && let Ok(Some(file)) = Self::read(fs, Some(Source::file(path))).await
-                && let Some(text) = pem::text(&file.bytes)
-                && text.contains("-----BEGIN CERTIFICATE-----")
             {
-                file.decode_certificates()?;
-                joined.push_str(&text);
+                if let Err(error @ store::Error::Text(_)) = Store::decode(&file.bytes, &[]) {
+                    return Err(file.error(error));
+                }
+                if let Ok(Some(text)) = pem::text(&file.bytes)
+                    && text.contains("-----BEGIN CERTIFICATE-----")
+                {
+                    file.decode_certificates()?;
+                    joined.push_str(&text);
+                }
             }
             if joined.len() > MAX_FILE_BYTES {
                 break;

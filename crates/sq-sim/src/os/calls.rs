@@ -20,7 +20,7 @@ const MAX_BUFFERS: usize = 1024;
 const PIECE_BYTES: u64 = 64 << 10;
 
 pub(super) fn open(path: &Path, flags: OFlags) -> io::Result<OwnedFd> {
-    let mode = Mode::from_raw_mode(0o644);
+    let mode = Mode::RUSR | Mode::WUSR;
     let fd = retry_on_intr(|| fs::open(path, flags | OFlags::CLOEXEC, mode))?;
     // A directory can be opened for reading, and would then fail at its first use.
     if !flags.contains(OFlags::DIRECTORY) && kind_of(&fs::fstat(&fd)?) == EntryKind::Directory {
@@ -49,12 +49,12 @@ pub(super) fn create_dir_all(path: &Path) -> io::Result<()> {
     if path.as_os_str().is_empty() {
         return Ok(());
     }
-    match retry_on_intr(|| fs::mkdir(path, Mode::from_raw_mode(0o755))) {
+    match retry_on_intr(|| fs::mkdir(path, Mode::RWXU)) {
         Ok(()) => Ok(()),
         Err(Errno::NOENT) => {
             let parent = path.parent().ok_or(io::ErrorKind::NotFound)?;
             create_dir_all(parent)?;
-            match retry_on_intr(|| fs::mkdir(path, Mode::from_raw_mode(0o755))) {
+            match retry_on_intr(|| fs::mkdir(path, Mode::RWXU)) {
                 // Created concurrently.
                 Err(Errno::EXIST) => Ok(()),
                 made => Ok(made?),

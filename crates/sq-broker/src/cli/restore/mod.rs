@@ -197,7 +197,9 @@ impl RestoreArgs {
             );
         }
 
-        let next = NextSteps::new(&loader, self.config.as_deref(), &self.set, &restored);
+        let mut set = self.set.clone();
+        next_steps::keep_security(&mut loader, &mut set, restored.protection)?;
+        let next = NextSteps::new(&loader, self.config.as_deref(), &set, &restored);
         if self.format.get() != Format::Json {
             return Ok(next.describe());
         }

@@ -3,7 +3,11 @@
 use std::path::Path;
 
 use sq_cli::output::{Cell, Format, note};
-use sq_config::{ClientAuth, Cloud, ListenerConfig, Loader, Secret, variable_name};
+use sq_config::{
+    ClientAuth, Cloud, Config, ConfigError, ListenerConfig, Loader, Secret, variable_name,
+};
+use sq_meta::internal::Protection;
+use sq_util::quote::shell_word as quote;
 
 use super::buckets::absolute;
 use crate::cli::owner::Target;
@@ -11,6 +15,52 @@ use crate::tiering::restore::Restored;
 
 /// The keys that the commands give by their resolved values.
 const RESOLVED: [&str; 4] = ["data_dir", "remote.url", "remote.endpoint", "remote.region"];
+
+/// Parts of the names of the keys that keep clients out.
+const SECURITY: [&str; 4] = ["security.", "tls", "listener", "secret_file"];
+
+/// Adds to the arguments in `set` the security that variables give, and what else the source's protection needs.
+pub(super) fn keep_security(
+    loader: &mut Loader,
+    set: &mut Vec<(String, String)>,
+    past: Protection,
+) -> Result<(), ConfigError> {
+    for (key, value, source) in loader.describe() {
+        if let Some(value) = value.filter(|_| source == "environment")
+            && SECURITY.iter().any(|part| key.contains(part))
+        {
+            set.push((
+                key.to_owned(),
+                value
+                    .as_str()
+                    .map_or_else(|| value.to_string(), str::to_owned),
+            ));
+        }
+    }
+    let (settings, own) = (&loader.settings, loader.settings.protection());
+    if own.protection >= past || own.force {
+        return Ok(());
+    }
+    note(format_args!(
+        "the source had {past}, and these settings do not; the command keeps clients out with the restored users and ACLs. \
+         For the source's listeners and super users, start with its configuration file instead"
+    ));
+    let (config, mut added) = (&settings.config, Vec::new());
+    if settings.listeners.is_empty()
+        && config.listen == Config::default().listen
+        && config.advertise.is_none()
+    {
+        added.push(("listeners", format!("SASL_PLAINTEXT://{}", config.listen)));
+    }
+    if past == Protection::Authorization || added.is_empty() {
+        added.push(("security.authorization", "true".to_owned()));
+    }
+    for (key, value) in added {
+        loader.set(key, &value)?;
+        set.push((key.to_owned(), value));
+    }
+    Ok(())
+}
 
 pub(super) struct NextSteps<'a> {
     loader: &'a Loader,
@@ -45,7 +95,8 @@ impl<'a> NextSteps<'a> {
         let config = config.map(|path| format!("--config {}", quote_path(path)));
         let settings = settings
             .iter()
-            .map(|setting| format!("--set {}", quote(setting)));
+            .filter_map(|setting| setting.split_once('='));
+        let settings = settings.map(|(key, value)| format!("--set {key}={}", quote(value)));
         Self {
             loader,
             restored,
@@ -75,7 +126,9 @@ impl<'a> NextSteps<'a> {
     }
 
     fn is_cluster(&self) -> bool {
-        self.restored.was_cluster || self.loader.settings.cluster.requires_cluster()
+        let settings = &self.loader.settings;
+        self.restored.was_cluster && settings.validate_member().is_ok()
+            || settings.cluster.requires_cluster()
     }
 
     pub(super) fn describe(&self) -> String {
@@ -126,7 +179,15 @@ impl<'a> NextSteps<'a> {
                 );
             }
         } else {
-            lines.push("To make it the first broker of a cluster, add --bootstrap-cluster.".into());
+            let lacks_secret = self.loader.settings.validate_member().is_err();
+            let secret = if lacks_secret {
+                " and --secret-file FILE"
+            } else {
+                ""
+            };
+            lines.push(format!(
+                "To make it the first broker of a cluster, add --bootstrap-cluster{secret}."
+            ));
         }
         lines.push("Then make the first backup of the new cluster:".into());
         lines.push(format!(
@@ -271,15 +332,6 @@ fn quote_path(path: &Path) -> String {
     quote(&absolute.as_deref().unwrap_or(path).to_string_lossy())
 }
 
-/// Quotes a word for a POSIX shell, if it needs that.
-fn quote(word: &str) -> String {
-    let is_plain = |c: char| c.is_ascii_alphanumeric() || "_-+=/.,:@".contains(c);
-    if word.chars().all(is_plain) {
-        return word.to_owned();
-    }
-    format!("'{}'", word.replace('\'', r"'\''"))
-}
-
 #[test]
 fn the_command_has_the_real_settings_quoted_and_no_secret() {
     let set = [
@@ -303,8 +355,8 @@ fn the_command_has_the_real_settings_quoted_and_no_secret() {
     let next = NextSteps::new(&loader, Some("/etc/$sq.toml".as_ref()), &set, &restored);
     assert_eq!(
         next.start_command(),
-        "sq serve --data-dir '/var/my data' --config '/etc/$sq.toml' --set 'remote.url=s3://b/it'\\''s' \
-         --set 'remote.endpoint=http://[::1]:9000' --set 'topic.retention.ms=30 days' --bootstrap-cluster"
+        "sq serve --data-dir '/var/my data' --config '/etc/$sq.toml' --set remote.url=\"s3://b/it's\" \
+         --set remote.endpoint='http://[::1]:9000' --set topic.retention.ms='30 days' --bootstrap-cluster"
     );
     let text = next.describe();
     assert!(

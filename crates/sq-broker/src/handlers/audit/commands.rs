@@ -43,6 +43,7 @@ pub(super) fn change(command: &A) -> Option<Change> {
         A::WriteManifest { take_over: true } | A::TakeOver(_) => {
             ("take over the bucket", "cluster", String::new())
         }
+        A::WriteManifest { take_over: false } => ("make a backup", "cluster", String::new()),
         A::Unpin { topic, .. } => ("unpin partitions", "topic", topic.clone()),
         A::Recover {
             topic,
@@ -99,7 +100,6 @@ pub(super) fn change(command: &A) -> Option<Change> {
         | A::Verify { .. }
         | A::CheckBucket
         | A::CheckTakeOver
-        | A::WriteManifest { take_over: false }
         | A::Restore(RestoreCommand::List(_) | RestoreCommand::Poll { .. })
         | A::Damage(DamageCommand::Skip(_))
         | A::Mirror(MirrorCommand::List)

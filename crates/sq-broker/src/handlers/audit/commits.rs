@@ -1,4 +1,5 @@
 //! Tells a reset of offsets from the commits of a consumer that assigns its own partitions. Both lack membership.
+//! Also tells the removal of a member from its own leave.
 
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -15,6 +16,7 @@ const INTERVAL: Duration = Duration::from_mins(5);
 const MAX_PARTITIONS: usize = 256;
 
 /// The time and the offset of a connection's last commits, by the hash of a group or of one of its partitions.
+/// The ids of its members have entries too.
 #[derive(Debug, Default)]
 pub(crate) struct Commits(Mutex<BTreeMap<u64, (Instant, i64)>>);
 
@@ -25,10 +27,31 @@ fn hash(key: impl Hash) -> u64 {
 }
 
 impl Commits {
-    /// Call it for each request. Whether that is a commit without membership that continues the earlier ones.
+    /// Call it for each request. Whether that is a commit without membership that continues the earlier ones, or the
+    /// leave of members that have used this connection.
     pub(crate) fn observe(&self, request: &AnyRequest, clock: &dyn Clock) -> bool {
-        matches!(request, AnyRequest::OffsetCommit(commit)
-            if commit.generation_id_or_member_epoch < 0 && self.are_continued_by(commit, clock.now()))
+        let member = match request {
+            AnyRequest::OffsetCommit(r) => {
+                return r.generation_id_or_member_epoch < 0
+                    && self.are_continued_by(r, clock.now());
+            }
+            AnyRequest::LeaveGroup(r) => {
+                let listed = r.members.iter().map(|member| &member.member_id);
+                let mut ids = listed.chain(r.members.is_empty().then_some(&r.member_id));
+                return ids
+                    .all(|id| !id.is_empty() && self.0.lock().contains_key(&hash(id.as_str())));
+            }
+            AnyRequest::JoinGroup(r) => &r.member_id,
+            AnyRequest::SyncGroup(r) => &r.member_id,
+            AnyRequest::Heartbeat(r) => &r.member_id,
+            _ => return false,
+        };
+        let last = &mut *self.0.lock();
+        if last.len() >= 2 * MAX_PARTITIONS {
+            last.clear();
+        }
+        last.insert(hash(member.as_str()), (clock.now(), 0));
+        false
     }
 
     /// Whether a commit only moves on in partitions that the connection has committed recently.

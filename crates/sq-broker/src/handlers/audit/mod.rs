@@ -18,9 +18,8 @@ mod values;
 use std::sync::Arc;
 
 use sq_protocol::table::{AnyRequest, AnyResponse};
-use sq_security::{Session, audit};
+use sq_security::{Session, audit, audit_resource};
 use sq_sim::FileSystem;
-use sq_util::quote::quote;
 
 use super::Started;
 use crate::broker::Broker;
@@ -54,19 +53,24 @@ pub(crate) async fn begin<F: FileSystem>(
     continues_commits: bool,
     request: &AnyRequest,
 ) -> Option<Box<Audit<F>>> {
-    let mut change = requests::change(broker, continues_commits, request)?;
+    let mut change = requests::change(broker, session, continues_commits, request)?;
     let reading = Box::pin(async move {
         change.resources.sort_unstable();
         change.resources.dedup();
         let before = change.aspect.read_all(broker, &change.resources).await;
-        Box::new(Audit {
-            broker: Arc::clone(broker),
-            session: Arc::clone(session),
-            change,
-            before,
+        // Every transactional producer starts that way, and changes nothing of note unless it aborts.
+        let is_idle =
+            matches!(change.aspect, Aspect::OpenTransaction) && before.iter().all(Values::is_empty);
+        (!is_idle).then(|| {
+            Box::new(Audit {
+                broker: Arc::clone(broker),
+                session: Arc::clone(session),
+                change,
+                before,
+            })
         })
     });
-    Some(reading.await)
+    reading.await
 }
 
 impl<F: FileSystem> Audit<F> {
@@ -111,8 +115,7 @@ impl<F: FileSystem> Audit<F> {
 
     fn write(&self, name: &str, outcome: &Outcome, (old, new): (String, String)) {
         let (action, session) = (self.change.action, &*self.session);
-        let resource = format!("{} {}", self.change.aspect.kind(), quote(name));
-        let resource = resource.trim_end();
+        let resource = &*audit_resource(self.change.aspect.kind(), name);
         let new = self
             .change
             .command
@@ -121,7 +124,7 @@ impl<F: FileSystem> Audit<F> {
         match outcome {
             Outcome::Pending => {}
             // Its handler has written a line for each setting, ACL or user.
-            Outcome::Done if matches!(self.change.aspect, Aspect::InHandler(_)) => {}
+            Outcome::Done if matches!(self.change.aspect, Aspect::InHandler) => {}
             Outcome::Done => audit!(info, session, "ok", action, resource, old, new),
             Outcome::Unknown => audit!(info, session, "unknown", action, resource, old, new),
             Outcome::Failed(error) => {

@@ -2,6 +2,7 @@
 
 use sq_meta::TopicId;
 use sq_protocol::table::AnyRequest as R;
+use sq_security::Session;
 use sq_sim::FileSystem;
 
 use super::values::Aspect;
@@ -9,6 +10,7 @@ use super::{Change, commands};
 use crate::broker::Broker;
 use crate::handlers::admin::TOPIC;
 use crate::handlers::cluster_admin;
+use crate::handlers::group::offsets::ADMIN_CLIENT;
 
 fn of<'a>(
     action: &'static str,
@@ -24,8 +26,8 @@ fn of<'a>(
     }
 }
 
-fn in_handler(action: &'static str, kind: &'static str) -> Change {
-    of(action, Aspect::InHandler(kind), [""])
+fn in_handler(action: &'static str) -> Change {
+    of(action, Aspect::InHandler, [""])
 }
 
 /// A request may mix topics with brokers and groups, whose handler writes their lines.
@@ -35,7 +37,7 @@ fn configs<'a>(resources: impl Iterator<Item = (i8, &'a str)>) -> Change {
         .map(|(_, name)| name)
         .collect();
     if topics.is_empty() {
-        return in_handler("change settings", "settings");
+        return in_handler("change settings");
     }
     of("alter a topic", Aspect::Topic, topics)
 }
@@ -43,9 +45,11 @@ fn configs<'a>(resources: impl Iterator<Item = (i8, &'a str)>) -> Change {
 #[expect(clippy::too_many_lines, reason = "one arm for each API")]
 pub(super) fn change<F: FileSystem>(
     broker: &Broker<F>,
+    session: &Session,
     continues_commits: bool,
     request: &R,
 ) -> Option<Change> {
+    let is_tool = || session.client_id().starts_with(ADMIN_CLIENT);
     // The names of a request's list.
     macro_rules! names {
         ($list:expr, $name:ident) => {
@@ -91,7 +95,7 @@ pub(super) fn change<F: FileSystem>(
         }
 
         R::OffsetCommit(r) => {
-            if r.generation_id_or_member_epoch >= 0 || continues_commits {
+            if r.generation_id_or_member_epoch >= 0 || continues_commits && !is_tool() {
                 return None;
             }
             of("set a group's offsets", Aspect::Group, [r.group_id.as_str()])
@@ -100,15 +104,21 @@ pub(super) fn change<F: FileSystem>(
         R::OffsetDelete(r) => of("delete a group's offsets", Aspect::Group, [r.group_id.as_str()]),
         R::DeleteShareGroupOffsets(r) => of("delete a group's offsets", Aspect::Group, [r.group_id.as_str()]),
         R::DeleteGroups(r) => of("delete a group", Aspect::Group, r.groups_names.iter().map(|id| id.as_str())),
-        // Only a tool removes members by their instance ids alone.
-        R::LeaveGroup(r) if r.members.iter().any(|member| member.member_id.is_empty()) => {
-            of("remove members", Aspect::Other("group"), [r.group_id.as_str()])
+        R::LeaveGroup(r) if !continues_commits => of("remove members", Aspect::Other("group"), [r.group_id.as_str()]),
+        // A producer that raises its own epoch names itself.
+        R::InitProducerId(r) if r.producer_id.0 < 0 => {
+            let id = r.transactional_id.as_ref()?.as_str();
+            if is_tool() {
+                of("fence a producer", Aspect::Other("transactional-id"), [id])
+            } else {
+                of("abort a transaction", Aspect::OpenTransaction, [id])
+            }
         }
 
-        R::CreateAcls(_) => in_handler("add ACLs", "ACLs"),
-        R::DeleteAcls(_) => in_handler("remove ACLs", "ACLs"),
-        R::AlterUserScramCredentials(_) => in_handler("change credentials", "users"),
-        R::AlterClientQuotas(_) => in_handler("change quotas", "quotas"),
+        R::CreateAcls(_) => in_handler("add ACLs"),
+        R::DeleteAcls(_) => in_handler("remove ACLs"),
+        R::AlterUserScramCredentials(_) => in_handler("change credentials"),
+        R::AlterClientQuotas(_) => in_handler("change quotas"),
         R::ClusterAdmin(r) => commands::change(&cluster_admin::parse(r).ok()?)?,
 
         // The handler logs a topic that it creates. Many clients may ask for it at once.
@@ -130,6 +140,8 @@ pub(super) fn change<F: FileSystem>(
         | R::ShareAcknowledge(_)
         | R::SaslHandshake(_)
         | R::SaslAuthenticate(_)
+        // It moves nothing.
+        | R::AlterReplicaLogDirs(_)
         // Reads.
         | R::Fetch(_)
         | R::ListOffsets(_)

@@ -106,6 +106,10 @@ impl Outcomes {
                 add("", r.error_code);
                 each!(r.members);
             }
+            // That error says that the abort has begun.
+            R::InitProducerId(r)
+                if r.error_code == ResponseError::ConcurrentTransactions.code() => {}
+            R::InitProducerId(r) => add("", r.error_code),
             R::CreateAcls(r) => each!(r.results),
             R::DeleteAcls(r) => each!(r.filter_results),
             R::AlterUserScramCredentials(r) => each!(r.results),

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use sq_coordinator::transaction::Phase;
 use sq_meta::{PartitionId, TopicId};
 use sq_protocol::table::AnyResponse;
 use sq_sim::{CollectMap, FileSystem};
@@ -24,10 +25,12 @@ pub(super) enum Aspect {
     Leaders,
     /// Its offsets.
     Group,
+    /// The producer of its transaction in progress.
+    OpenTransaction,
     /// A kind of resource without values.
     Other(&'static str),
-    /// A kind whose handler writes the line of each change that succeeds, because only it knows what a filter matches.
-    InHandler(&'static str),
+    /// The handler writes the line of each change that succeeds, because only it knows what a filter matches.
+    InHandler,
 }
 
 impl Aspect {
@@ -35,7 +38,9 @@ impl Aspect {
         match self {
             Self::Topic | Self::Starts | Self::Replicas | Self::Leaders => "topic",
             Self::Group => "group",
-            Self::Other(kind) | Self::InHandler(kind) => kind,
+            Self::OpenTransaction => "transactional-id",
+            Self::InHandler => "cluster",
+            Self::Other(kind) => kind,
         }
     }
 
@@ -52,6 +57,13 @@ impl Aspect {
                     .coordinator
                     .submit(name, move |groups, cx| groups.positions(cx, &id));
                 queued.await.response().await.unwrap_or_default()
+            } else if matches!(self, Self::OpenTransaction) {
+                let record = broker.transactions.describe(name).await.ok().flatten();
+                let open = record
+                    .filter(|record| record.phase() == Phase::Ongoing)
+                    .into_iter();
+                open.map(|record| ("producer_id".to_owned(), record.producer.id.to_string()))
+                    .collect_map()
             } else {
                 let topic = broker.topics.current().by_name(name).cloned();
                 topic
@@ -94,7 +106,7 @@ impl Aspect {
                 ))
             }),
             Self::Leaders => by_partition(&|id| Some(state.partition(id)?.leader.to_string())),
-            Self::Group | Self::Other(_) | Self::InHandler(_) => Values::new(),
+            Self::Group | Self::OpenTransaction | Self::Other(_) | Self::InHandler => Values::new(),
         }
     }
 }

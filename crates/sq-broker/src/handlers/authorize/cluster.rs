@@ -86,6 +86,15 @@ pub(super) fn reassign(
     })
 }
 
+pub(super) fn alter_log_dirs(
+    auth: &Authorizer,
+    request: &kafka::AlterReplicaLogDirsRequest,
+) -> Verdict {
+    require(auth.check(Alter, Cluster), |denied| {
+        crate::handlers::alter_replica_log_dirs::respond(request, |_, _, _| denied.code())
+    })
+}
+
 pub(super) fn elect_leaders(
     auth: &Authorizer,
     version: i16,

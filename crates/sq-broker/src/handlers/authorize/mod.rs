@@ -173,6 +173,7 @@ pub(crate) async fn check<F: FileSystem>(
         R::DeleteAcls(r) => cluster::delete_acls(&auth, r),
         R::AlterUserScramCredentials(r) => cluster::alter_credentials(&auth, &r.0),
         R::AlterPartitionReassignments(r) => cluster::reassign(&auth, r),
+        R::AlterReplicaLogDirs(r) => cluster::alter_log_dirs(&auth, r),
         R::ElectLeaders(r) => cluster::elect_leaders(&auth, version, r),
         R::ClusterAdmin(r) => cluster::admin(auth, version, r),
     }

@@ -30,7 +30,7 @@ pub(crate) const TOP_LEVEL_ERROR_VERSION: i16 = 2;
 pub(crate) const BATCHED_FETCH_VERSION: i16 = 8;
 
 /// How the default client id of Java's admin client begins, which Kafka's tools use.
-const ADMIN_CLIENT: &str = "adminclient-";
+pub(crate) const ADMIN_CLIENT: &str = "adminclient-";
 
 struct Committer {
     flush: InlineFlushHandle,

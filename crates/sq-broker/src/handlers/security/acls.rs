@@ -84,15 +84,16 @@ fn audit(by: &Session, acl: &Acl, change: &str) {
         let known = T::value_variants().iter().find(|v| code_of(**v) == code);
         known.map_or_else(|| code.to_string(), |value| format!("{value:?}"))
     }
+    let mut kinds = ResourceType::value_variants().iter();
+    let kind = kinds.find(|kind| **kind as i8 == acl.resource_type);
     sq_security::audit!(
         info, by, "ok", change,
-        principal = %acl.principal.escape_debug(),
+        resource = sq_security::audit_resource(kind.map_or("unknown", |kind| kind.audit_name()), &acl.name),
+        pattern = %if acl.is_prefix { "Prefixed" } else { "Literal" },
+        principal = acl.principal,
         permission = %if acl.allows { "Allow" } else { "Deny" },
         operation = %name_of(acl.operation, |operation: Operation| operation as i8),
-        resource = %name_of(acl.resource_type, |kind: ResourceType| kind as i8),
-        name = ?acl.name,
-        pattern = %if acl.is_prefix { "Prefixed" } else { "Literal" },
-        host = %acl.host
+        host = acl.host
     );
 }
 

@@ -10,12 +10,12 @@ use kafka_protocol::messages::describe_user_scram_credentials_response::{
 };
 use sq_meta::{AccessChange, AccessControl, Credential, DecoyKey};
 use sq_protocol::ResponseError::{
-    DuplicateResource, ResourceNotFound, UnacceptableCredential, UnknownServerError,
-    UnsupportedSaslMechanism,
+    DuplicateResource, PolicyViolation, ResourceNotFound, UnacceptableCredential,
+    UnknownServerError, UnsupportedSaslMechanism,
 };
 use sq_security::sasl::scram::{ITERATIONS, ScramHash};
 use sq_security::sasl::secure_random;
-use sq_security::{Session, stored_credential};
+use sq_security::{Session, audit_resource, stored_credential};
 use sq_sim::FileSystem;
 
 use super::{catch_up, check_capacity, check_length, commit};
@@ -97,9 +97,14 @@ pub(crate) async fn alter<F: FileSystem>(
     let (mut changes, mut outcomes) = (Vec::new(), Vec::new());
     for (user, edits) in edits {
         tokio::task::consume_budget().await;
-        let planned = caught_up
+        let mut planned = caught_up
             .clone()
             .and_then(|()| plan(&access, changes.len(), user, edits));
+        if let Ok(changes) = &planned
+            && let Err(refusal) = check_bootstrap_user(broker, by, user, changes).await
+        {
+            planned = Err(refusal);
+        }
         outcomes.push((user, planned.map(|planned| changes.extend(planned))));
     }
     let has_decoy_key = access.decoy_key().is_some();
@@ -117,13 +122,66 @@ pub(crate) async fn alter<F: FileSystem>(
     .await;
     let results = outcomes.into_iter().map(|(user, outcome)| {
         let outcome = outcome.and(committed.clone()).inspect(|()| {
-            sq_security::audit!(info, by, "ok", "changed a user's credentials", ?user);
+            sq_security::audit!(
+                info,
+                by,
+                "ok",
+                "changed a user's credentials",
+                resource = audit_resource("user", user)
+            );
         });
         let mut result = AlterUserScramCredentialsResult::default().with_user(text(user));
         (result.error_code, result.error_message) = error_fields(outcome);
         result
     });
     kafka::AlterUserScramCredentialsResponse::default().with_results(results.collect())
+}
+
+/// A bootstrap password would go on working, so its user may only store that same password.
+async fn check_bootstrap_user<F: FileSystem>(
+    broker: &Broker<F>,
+    by: &Session,
+    user: &str,
+    changes: &[AccessChange],
+) -> Result<(), Refusal> {
+    let (security, me) = (&broker.security, broker.meta.broker());
+    let other = broker
+        .meta
+        .applied()
+        .brokers_with_bootstrap_user(user)
+        .find(|id| *id != me);
+    let Some(id) = security.is_bootstrap_user(user).then_some(me).or(other) else {
+        return Ok(());
+    };
+    let mut is_same = false;
+    for change in changes {
+        if let AccessChange::SetCredential {
+            mechanism,
+            credential: Some(new),
+            ..
+        } = change
+            && let Some(hash) = hash_of(*mechanism)
+        {
+            is_same = security
+                .has_bootstrap_password((by.peer.ip(), user), hash, new)
+                .await;
+            if !is_same {
+                break;
+            }
+        }
+    }
+    let message = format!(
+        "broker {} has this user's password in security.bootstrap_password_file or security.bootstrap_password, \
+         where it would go on working; change or remove it there, and restart the broker",
+        id.0
+    );
+    is_same.then_some(()).ok_or((PolicyViolation, message))
+}
+
+fn hash_of(mechanism: i8) -> Option<ScramHash> {
+    ScramHash::ALL
+        .into_iter()
+        .find(|hash| *hash as i8 == mechanism)
 }
 
 /// Validates one user's edits. `pending` counts the changes planned for other users.
@@ -140,14 +198,19 @@ fn plan(
             "the user name is reserved or has control characters".into(),
         ));
     }
-    let mut changes = Vec::new();
+    let set = |mechanism, credential| AccessChange::SetCredential {
+        user: user.to_owned(),
+        mechanism,
+        credential,
+    };
+    let (mut changes, mut ends_password) = (Vec::new(), false);
+    let mut others = Vec::from(ScramHash::ALL);
     for ((mechanism, new), unique) in distinct(edits, |edit| edit.0) {
         unique.map_err(|(_, message)| (DuplicateResource, message))?;
-        let hash = ScramHash::ALL
-            .into_iter()
-            .find(|hash| *hash as i8 == mechanism);
-        let hash = hash.ok_or((UnsupportedSaslMechanism, "unknown SCRAM mechanism".into()))?;
-        if stored_credential(access, user, hash).is_none() {
+        let hash = hash_of(mechanism)
+            .ok_or((UnsupportedSaslMechanism, "unknown SCRAM mechanism".into()))?;
+        let old = stored_credential(access, user, hash);
+        if old.is_none() {
             new.ok_or((ResourceNotFound, "the credential does not exist".into()))?;
             check_capacity(
                 "credentials",
@@ -158,12 +221,13 @@ fn plan(
             .map(|new| credential(hash, new))
             .transpose()
             .map_err(|message| (UnacceptableCredential, message))?;
-        changes.push(AccessChange::SetCredential {
-            user: user.to_owned(),
-            mechanism,
-            credential,
-        });
+        ends_password |= old.is_some() && old != credential.as_ref();
+        others.retain(|other| *other != hash);
+        changes.push(set(mechanism, credential));
     }
+    // The other mechanism would go on taking the old password.
+    others.retain(|hash| ends_password && stored_credential(access, user, *hash).is_some());
+    changes.extend(others.into_iter().map(|hash| set(hash as i8, None)));
     Ok(changes)
 }
 

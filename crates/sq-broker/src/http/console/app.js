@@ -79,6 +79,7 @@ async function load(view, params, signal) {
   pause.hidden = !login.hidden
   if (response.ok) return show(view, params, await response.json())
   if (response.status === 401) return askForLogin()
+  if (response.status === 403) return clear(title('Refused'), empty(await response.text()))
   if (response.status >= 500) throw new Error((await response.text()).trim().slice(0, 200))
   clear(title('Not found'), empty('It does not exist, or you may not describe it. ', link('Go to the overview', '')))
 }

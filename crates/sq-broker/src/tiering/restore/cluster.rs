@@ -80,6 +80,9 @@ pub struct Restored {
     /// The retention that was set at run time, which beats the new broker's configuration.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub dynamic_retention: BTreeMap<String, String>,
+    /// What the new broker needs in order to start.
+    #[serde(skip)]
+    pub protection: sq_meta::internal::Protection,
     /// Whether the source was a cluster and not a standalone broker.
     pub was_cluster: bool,
     /// Whether more than one copy of the source may have written manifests.
@@ -213,6 +216,7 @@ fn summarize(ids: (String, String), chosen: &Chosen, planned: &[Planned]) -> Res
             .sum(),
         damaged_manifests: chosen.damaged.clone(),
         defaults: defaults(state),
+        protection: state.past_protection(),
         has_source_defaults: !state.defaults().is_empty(),
         dynamic_retention: (overrides(state).into_iter().flat_map(|change| change.set))
             .filter(|(key, _)| sq_config::dynamic::RETENTION_KEYS.contains(&&**key))

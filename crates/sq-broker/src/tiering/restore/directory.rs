@@ -8,7 +8,9 @@ use anyhow::{Result, ensure};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use sq_config::dynamic::RETENTION_KEYS;
 use sq_coordinator::group::Record;
-use sq_meta::internal::{Backups, Change, OverrideChange, Scope, TierChange, amount_kept};
+use sq_meta::internal::{
+    Backups, Change, OverrideChange, PROTECTION, Scope, TierChange, amount_kept,
+};
 use sq_meta::{
     BrokerId, Command, MetaState, NewPartition, NewTopic, Operation, PartitionId, TopicId,
 };
@@ -36,12 +38,24 @@ const SKIPPED_PRODUCER_IDS: i64 = 1 << 46;
 /// The recorded defaults of the new broker. Where the source's are unknown, they keep every record.
 pub(super) fn defaults(old: &MetaState) -> BTreeMap<String, String> {
     if !old.defaults().is_empty() {
-        return old.defaults().clone();
+        let mut all = old.defaults().clone();
+        all.retain(|key, _| !key.starts_with("security."));
+        return all;
     }
     let unlimited = |key: &str| (key.to_owned(), "-1".to_owned());
     ["topic.retention.ms", "topic.retention.bytes"]
         .map(unlimited)
         .into()
+}
+
+/// Adds the protection, so that the new broker does not start with less.
+fn record(old: &MetaState) -> BTreeMap<String, String> {
+    let mut record = defaults(old);
+    record.insert(
+        PROTECTION.to_owned(),
+        (old.past_protection() as u8).to_string(),
+    );
+    record
 }
 
 /// The dynamic settings and the quotas of the new broker.
@@ -189,7 +203,7 @@ impl<F: FileSystem> Writer<'_, F> {
         let mut operations: Vec<Operation> = vec![
             Command::SkipProducerIds { below }.into(),
             Change::Backups(backups).into(),
-            Change::RecordDefaults(defaults(self.old)).into(),
+            Change::RecordDefaults(record(self.old)).into(),
         ];
         operations.extend(overrides(self.old).into_iter().map(Operation::from));
         let access = self.old.access().to_changes().into_iter();

@@ -2,11 +2,13 @@
 
 use std::fs;
 
+use kafka_protocol::messages::GroupId;
 use rustix::process::Signal;
 use sq_broker::security::Mechanism;
 use tempfile::TempDir;
 
 use super::{ADMIN_PASSWORD, PASSWORD, Secured};
+use crate::support::stateful::Producer;
 
 impl Secured {
     /// Stops the broker, so that its log is complete.
@@ -93,11 +95,12 @@ fn every_change_leaves_one_line_without_secrets() {
         broker.sq("topic undo", "").unwrap();
     }
     broker.sq("topic purge auto", "").unwrap();
-    let lines = broker.audit_lines();
+    let mut lines = broker.audit_lines();
+    lines.retain(|line| !line.contains("logged in"));
     assert_eq!(lines.len(), changes.len(), "{lines:#?}");
     for (line, (_, _, parts)) in lines.iter().zip(changes) {
         let common = [
-            "by=User:admin",
+            "by=\"User:admin\"",
             "peer=127.0.0.1:",
             "client_id=\"sq",
             "outcome=\"ok\"",
@@ -127,9 +130,9 @@ async fn refusals_are_logged_with_their_user_and_text_stays_text() {
     assert!(broker.sq("topic undo", "").unwrap().contains("User:admin"));
     let lines = broker.audit_lines();
     for parts in [
-        ["access denied by=User:checkout", "outcome=\"denied\""],
+        ["access denied by=\"User:checkout\"", "outcome=\"denied\""],
         [
-            "create a topic by=User:admin resource=\"topic u\"",
+            "create a topic by=\"User:admin\" resource=\"topic u\"",
             "outcome=\"failed\"",
         ],
         ["authentication failed", "user=\"checkout\""],
@@ -153,9 +156,62 @@ fn the_audit_log_names_operations_and_resources() {
     let log = broker.audit_lines().join("\n");
     for change in ["added", "removed"] {
         let expected = format!(
-            "{change} an ACL by=User:admin principal=User:checkout permission=Allow \
-             operation=Read resource=Group name=\"g\" pattern=Prefixed host=*"
+            "{change} an ACL by=\"User:admin\" resource=\"group g\" pattern=Prefixed \
+             principal=\"User:checkout\" permission=Allow operation=Read host=\"*\""
         );
         assert!(log.contains(&expected), "{log}");
+    }
+}
+
+#[tokio::test]
+async fn aborts_removals_and_logins_are_logged() {
+    let (broker, name) = (Secured::start().await, "a peer=b");
+    let mut admin = broker.admin().await;
+    let mut producer = Producer::init(&mut admin, "billing", 1, 600_000).await;
+    producer.send(&mut admin, "t", "k=v").await;
+    broker.sq("transaction abort billing", "").unwrap();
+    let leave = |group: &'static str| {
+        let all = vec![message!(leave_group_request::MemberIdentity {
+            member_id: group.into()
+        })];
+        message!(LeaveGroupRequest {
+            group_id: GroupId(group.into()),
+            members: all
+        })
+    };
+    let heartbeat = message!(HeartbeatRequest {
+        group_id: GroupId("own".into()),
+        member_id: "own".into()
+    });
+    admin.call(4, &heartbeat).await;
+    for group in ["own", "other"] {
+        admin.call(4, &leave(group)).await;
+    }
+    assert_eq!(
+        super::passwords::set(&mut admin, name, 2, Some("s")).await,
+        0
+    );
+    for _ in 0..3 {
+        broker.log_in(Mechanism::Plain, name, "s").await.unwrap();
+    }
+    let log = broker.audit_lines().join("\n");
+    for (part, counts) in [
+        (
+            r#"abort a transaction by="User:admin" resource="transactional-id billing""#,
+            1..=1,
+        ),
+        (
+            r#"remove members by="User:admin" resource="group other""#,
+            1..=1,
+        ),
+        ("group own", 0..=0),
+        (r#"resource="user a peer=b""#, 1..=1),
+        // The period of the rate limit may end in between.
+        (r#"logged in by="User:a peer=b" method="PLAIN""#, 1..=2),
+    ] {
+        assert!(
+            counts.contains(&log.matches(part).count()),
+            "{part} in {log}"
+        );
     }
 }

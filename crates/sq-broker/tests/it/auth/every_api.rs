@@ -569,6 +569,16 @@ impl Walk {
             .await;
         self.check(describe, |_| kafka::DescribeLogDirsRequest::default())
             .await;
+        self.check(alter, |_| {
+            let topic = message!(alter_replica_log_dirs_request::AlterReplicaLogDirTopic {
+                partitions: vec![0]
+            });
+            let dir = message!(alter_replica_log_dirs_request::AlterReplicaLogDir {
+                topics: vec![topic]
+            });
+            message!(AlterReplicaLogDirsRequest { dirs: vec![dir] })
+        })
+        .await;
         self.check(describe, |_| kafka::DescribeQuorumRequest::default())
             .await;
         self.check(describe, |_| {

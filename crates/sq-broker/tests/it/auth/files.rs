@@ -8,7 +8,7 @@ use super::Secured;
 use crate::input::{run, utf16};
 
 #[test]
-fn logins_are_read_in_any_encoding() {
+fn logins_are_read_in_utf_8_and_marked_utf_16() {
     let broker = Secured::run(TempDir::new().unwrap(), &[]);
     let path = broker.dir.path().join("login");
     fs::write(&path, utf16("pä:ss\r\n")).unwrap();
@@ -24,7 +24,7 @@ fn logins_are_read_in_any_encoding() {
         (properties, utf16("sasl.username=al\r\nsasl.password=pä:ss")),
         (
             properties,
-            b"sasl.jaas.config=M required username\\=al password\\=\"p\xe4\\:ss\";".to_vec(),
+            b"sasl.jaas.config=M required username\\=al password\\=\"p\\u00e4\\:ss\";".to_vec(),
         ),
     ] {
         fs::write(&path, content).unwrap();

@@ -87,6 +87,17 @@ fn two_commands_move_a_topic_with_its_group_and_no_secret() {
             .sq(&format!("mirror copy-acls old --yes {admin}"), "")
             .unwrap();
         assert_eq!(target.sq("acl list", ""), source.sq("acl list", ""));
+        source.allow("--topic revoked --operation read");
+        target
+            .sq(&format!("mirror copy-acls old --yes {admin}"), "")
+            .unwrap();
+        source.sq("acl remove --topic revoked", "").unwrap();
+        let again = |flags| target.sq(&format!("mirror copy-acls old --yes {admin}{flags}"), "");
+        refused(again(""), "--remove-others");
+        again(" --keep-others").unwrap();
+        assert_ne!(target.sq("acl list", ""), source.sq("acl list", ""));
+        again(" --remove-others").unwrap();
+        assert_eq!(target.sq("acl list", ""), source.sq("acl list", ""));
 
         for _ in 0..2 {
             let promoted = target.sq("mirror promote old --yes --verify", "");

@@ -22,11 +22,13 @@ mod files;
 mod login;
 mod mirror;
 mod oauth;
+mod passwords;
 mod profiles;
 mod record_commands;
 mod renames;
 mod sessions;
 mod startup;
+mod stays_closed;
 
 use std::fs;
 use std::process::{Command, Stdio};

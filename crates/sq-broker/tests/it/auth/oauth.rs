@@ -106,7 +106,7 @@ async fn log_in(broker: &Secured, token: &str) -> Result<Client, String> {
 /// Every JWT of these tests starts with it.
 fn assert_no_token_in_log(broker: &Secured) {
     let log = fs::read_to_string(broker.dir.path().join("log")).unwrap();
-    assert!(log.contains("authenticated") && !log.contains("eyJ"));
+    assert!(log.contains("logged in") && !log.contains("eyJ"));
 }
 
 #[test]

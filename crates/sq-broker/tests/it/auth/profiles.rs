@@ -287,7 +287,7 @@ fn properties_on_the_command_line_are_checked_and_never_echoed() {
     user.run(
         &format!("topic delete x {login} {jaas}"),
         0,
-        &format!("{login} -X sasl.jaas.config=..."),
+        "-X 'sasl.username=admin' -X 'sasl.jaas.config=...'",
     );
     user.save(&prod);
     user.run(

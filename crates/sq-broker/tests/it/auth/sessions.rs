@@ -77,7 +77,7 @@ fn a_changed_password_is_confirmed_to_its_own_user() {
 }
 
 #[test]
-fn a_changed_password_spares_the_mechanism_that_still_accepts_the_old_one() {
+fn a_deleted_credential_ends_the_sessions_of_every_mechanism() {
     block_on(async {
         let broker = Secured::start().await;
         let mut clients = Vec::new();
@@ -102,9 +102,9 @@ fn a_changed_password_spares_the_mechanism_that_still_accepts_the_old_one() {
             broker.admin().await.call(0, &request).await.results[0].error_code,
             0
         );
-        assert_eq!(clients[0].receive_frame().await, None);
-        assert_eq!(clients[1].receive_frame().await, None);
-        assert!(is_served(&mut clients[2]).await);
+        for client in &mut clients {
+            assert_eq!(client.receive_frame().await, None);
+        }
     });
 }
 

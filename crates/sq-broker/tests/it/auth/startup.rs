@@ -41,7 +41,7 @@ fn unsafe_settings_are_refused_or_reported() {
             "none: the cluster secret",
         ),
         (
-            "config check --set security.bootstrap_password_file=none",
+            "config check acl.toml --set security.bootstrap_password_file=none",
             1,
             "none: the password file",
         ),
@@ -63,13 +63,28 @@ fn unsafe_settings_are_refused_or_reported() {
         ),
         (
             "config check --set security.bootstrap_password=x",
-            0,
-            "password is unused",
+            1,
+            "security.bootstrap_password has no effect",
         ),
         (
             "config check --set tls.cert_file=none",
             1,
-            "tls settings are unused",
+            "[tls] has no effect",
+        ),
+        (
+            "config check --set security.super_users=a",
+            1,
+            "security.authorization",
+        ),
+        (
+            "config check --set listener_protocols=OUT:SSL",
+            1,
+            "set listeners",
+        ),
+        (
+            "config check --set remote.region=a",
+            1,
+            "nothing is backed up",
         ),
         ("config check --peer-listen localhost:0", 0, ""),
         (
@@ -94,7 +109,7 @@ fn unsafe_settings_are_refused_or_reported() {
 }
 
 /// The files under `path` that hold `text` and that the owner's group or other users can read.
-fn exposed(path: &Path, text: &[u8]) -> Vec<PathBuf> {
+pub(super) fn exposed(path: &Path, text: &[u8]) -> Vec<PathBuf> {
     let mode = fs::metadata(path).unwrap().permissions().mode();
     if path.is_dir() {
         let entries = fs::read_dir(path).unwrap().filter(|_| mode & 0o011 != 0);
@@ -155,7 +170,10 @@ fn credentials_are_private_without_security_settings() {
 fn ignored_acls_are_reported() {
     let broker = Secured::run(tempfile::tempdir().unwrap(), &[]);
     broker.allow("--producer --topic t");
-    let mut broker = broker.kill_and_restart(&["--set=security.authorization=false"]);
+    let mut broker = broker.kill_and_restart(&[
+        "--set=security.authorization=false",
+        "--set=security.allow_weaker_than_cluster=true",
+    ]);
     broker.process.signal(rustix::process::Signal::TERM);
     broker.process.wait();
     let log = fs::read_to_string(broker.dir.path().join("log")).unwrap();

@@ -1,11 +1,15 @@
 //! A copy has each record once, also after the advice of a failure was followed.
 
+use std::collections::BTreeSet;
 use std::io::{Seek, Write};
 
 use serde_json::json;
+use sq_sim::{Clock, SystemClock};
 
 use super::{Sq, with_broker};
 use crate::support::child::wait_for_output;
+use crate::support::stateful::Producer;
+use crate::support::{TestBroker, block_on, eventually};
 
 fn numbers(sq: Sq, topic: &str) -> Vec<u32> {
     let printed = sq.text(&format!("consume {topic}"));
@@ -47,9 +51,100 @@ fn a_topic_with_fewer_partitions_gets_each_record_once() {
         assert_eq!(from_file("produce exact --json"), "");
         assert_eq!(sq.text("consume exact --json"), dump);
 
-        sq.text("topic create piped -p 2");
-        sq.warns("produce piped --json", &dump, "modulo 2");
+        sq.warns("produce piped --json", &dump, "modulo 1");
         assert_eq!(numbers(sq, "piped"), (0..60).collect::<Vec<_>>());
+    });
+}
+
+#[test]
+fn a_key_stays_where_producers_would_put_it() {
+    with_broker(async |sq, _| {
+        let lines: Vec<_> = (0..30).map(|n| format!("k{n}:{n}")).collect();
+        sq.text("topic create t -p 3");
+        sq.write("produce t -K:", &lines.join("\n"));
+        let dump = sq.text("consume t --json");
+        for count in [2, 6] {
+            let places = |topic: &str| sq.text(&format!("consume {topic}{count} -p 1 --print key"));
+            sq.text(&format!(
+                "topic create copy{count} direct{count} -p {count}"
+            ));
+            let copy = format!("produce copy{count} --json");
+            sq.fails(&copy, dump.as_bytes(), "nothing was written");
+            sq.write(&format!("{copy} --repartition"), &dump);
+            sq.write(&format!("produce direct{count} -K:"), &lines.join("\n"));
+            let [copied, direct] = ["copy", "direct"].map(places);
+            let sorted = |keys: &str| keys.lines().map(str::to_owned).collect::<BTreeSet<_>>();
+            assert_eq!(sorted(&copied), sorted(&direct));
+        }
+    });
+}
+
+#[test]
+fn a_copy_has_only_committed_records() {
+    with_broker(async |sq, broker| {
+        sq.write("produce t", "1\n");
+        let client = &mut broker.client().await;
+        let mut producer = Producer::init(client, "p", 1, 600_000).await;
+        producer.send(client, "t", "k=2").await;
+        assert_eq!(
+            sq.warns("consume t", "", "up to offset 1, where an open"),
+            "1\n"
+        );
+        assert_eq!(producer.end(client, false).await, 0);
+        sq.write("produce t", "3\n");
+        eventually("the abort is stored", async || numbers(sq, "t") == [1, 3]).await;
+    });
+}
+
+#[test]
+fn a_copy_that_would_expire_is_refused() {
+    with_broker(async |sq, _| {
+        let old = json!({"value": "1", "timestamp_ms": 1_600_000_000_000_i64}).to_string();
+        let (_, error) = sq.run("produce t --json", old.as_bytes(), 1);
+        assert_eq!(numbers(sq, "t"), [0; 0]);
+        sq.text(
+            error
+                .split('`')
+                .nth(1)
+                .unwrap()
+                .strip_prefix("sq ")
+                .unwrap(),
+        );
+        sq.write("produce t --json", &old);
+        assert_eq!(numbers(sq, "t"), [1]);
+        sq.write("produce other --json --allow-expired", &old);
+    });
+}
+
+#[test]
+fn a_time_does_not_pass_over_damage() {
+    block_on(async {
+        let broker = TestBroker::start().await;
+        let (sq, start_ms) = (Sq(broker.address), SystemClock.wall_ms() - 60_000);
+        for (number, value) in (0..).zip(["a", "hit-1", "hit-2", "b", "hit-3"]) {
+            let line = json!({"value": value, "timestamp_ms": start_ms + number});
+            sq.write("produce t --json", &line.to_string());
+        }
+        let file = broker.data_dir().join("t/0/00000000000000000000.wal");
+        let dir = broker.stop().await;
+        let mut bytes = std::fs::read(&file).unwrap();
+        while let Some(at) = bytes.windows(4).position(|w| w == b"hit-") {
+            bytes[at] ^= 1;
+        }
+        std::fs::write(&file, bytes).unwrap();
+
+        let broker = TestBroker::again(dir).await;
+        let sq = Sq(broker.address);
+        let from = |number| format!("consume t --from @{}", start_ms + number);
+        assert_eq!(sq.fails(&from(2), b"", "offsets 1 to 2 are damaged"), "");
+        assert_eq!(sq.text(&format!("{} --skip-damaged", from(2))), "b\n");
+        assert_eq!(sq.fails(&from(4), b"", "offsets 4 to 4 are damaged"), "");
+        sq.text(&format!(
+            "group reset g --topic t --to-timestamp {}",
+            start_ms + 1
+        ));
+        assert_eq!(sq.committed("g"), json!([1]));
+        broker.stop().await;
     });
 }
 

@@ -50,3 +50,28 @@ fn records_are_encoded_decoded_and_copied() {
         }
     });
 }
+
+#[test]
+fn a_decoded_copy_keeps_every_byte() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("n.avsc");
+    std::fs::write(&file, r#"{"type": "array", "items": "int"}"#).unwrap();
+    let flags = format!("--value-schema {}", file.display());
+    with_broker(async |sq, _| {
+        // The usual form of [1, 2], the same in two blocks, and one with a spare byte.
+        let stored = b"\x04\x02\x04\0\n\x02\x02\x02\x04\0\n\x04\x02\x04\0\x01\n";
+        sq.run("produce t --raw", stored, 0);
+        let printed = sq.fails(&format!("consume t {flags}"), b"", "pass --json");
+        assert_eq!(printed, "[1,2]\n[1,2]\n");
+        let lines = sq.text(&format!("consume t {flags} --json"));
+        assert_eq!(lines.matches("value_bytes").count(), 2);
+        let produce = format!("produce copy --json {flags}");
+        sq.write(&produce, &lines);
+        assert_eq!(sq.run("consume copy", b"", 0).0, stored);
+        sq.write(
+            &produce,
+            &lines.lines().nth(1).unwrap().replace("[1,2]", "[3]"),
+        );
+        assert_eq!(sq.text("consume copy --from 3 -F %v{hex}"), "020600");
+    });
+}

@@ -11,7 +11,6 @@ fn flags_that_do_not_fit_the_input_are_reported() {
             ("-K,", "", ""),
             ("-D;", "a\nb\n", "does not contain the delimiter ';'"),
             ("-D;", "a;b", ""),
-            ("-p0", "a\rb\r", "carriage returns but no line feed"),
             ("-p0", "a", ""),
             ("--json --repartition", r#"{"value": ""}"#, "no effect"),
         ] {

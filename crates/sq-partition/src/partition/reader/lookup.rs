@@ -2,6 +2,10 @@
 //!
 //! A search of the brokers' files passes over damaged and lost batches without an error. So where
 //! an object may have an earlier match, the lookup checks whether the brokers' copy is intact.
+//!
+//! Rules:
+//! - An offset for a time lies before the damage that `damage_before` finds, or a read, reset or trim would pass over it.
+//!   Checked by `a_time_does_not_pass_over_damage`.
 
 use std::ops::Range;
 
@@ -41,6 +45,30 @@ impl<F: FileSystem> PartitionReader<F> {
             Ok(found)
         };
         self.with_view(Access::Search, attempt).await
+    }
+
+    /// Where the damaged offsets begin that lie just before a search's result, or at the log's end if it had none.
+    pub async fn damage_before(&self, found: Option<&StoredBatch>) -> Option<u64> {
+        // A search of the bucket reports its damage.
+        let start = self.start_offset().max(self.local_start_offset());
+        let end = found.map_or(self.high_watermark(), |batch| batch.base_offset);
+        let (mut first, mut lowest, mut step) = (end, start, 1);
+        while lowest < first {
+            let probe = first.saturating_sub(step).max(lowest.midpoint(first));
+            let read = Box::pin(self.read_segment(probe, 1)).await;
+            if !read.is_err_and(|error| error.is_damage()) {
+                lowest = probe + 1;
+                continue;
+            }
+            // The step may have passed an intact batch, and reached older damage.
+            match Box::pin(self.first_since(&self.view(), probe, i64::MIN)).await {
+                Ok(Some(intact)) if intact.base_offset < first => {
+                    lowest = intact.end_offset.max(probe + 1);
+                }
+                _ => (first, step) = (probe, step * 2),
+            }
+        }
+        (first < end).then_some(first)
     }
 
     /// Finds the first batch with the largest max timestamp, among those that end after `from`.

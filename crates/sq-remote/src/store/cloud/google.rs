@@ -11,6 +11,7 @@ use object_store::ClientConfigKey;
 use object_store::gcp::{GoogleCloudStorage, GoogleCloudStorageBuilder, GoogleConfigKey as Key};
 use object_store::path::Path;
 use sq_config::Cloud;
+use sq_util::text::Comments;
 
 use super::versions::{Login, Versions};
 use super::{Client, Names, Variables, describe, is_plain_http, read_file, uploader};
@@ -55,11 +56,23 @@ fn build(
     bucket: &str,
 ) -> Result<GoogleCloudStorage, String> {
     NAMES.check_token(variables)?;
-    for name in FILES {
-        if let Some(Err(error)) = variables.get(name).map(|path| read_file(path)) {
-            return Err(format!(
-                "cannot read the file that {name} names: {error}; the text of a key belongs in {KEY}"
-            ));
+    let mut variables = variables.clone();
+    // `object_store` would read only UTF-8 without a byte order mark.
+    for name in FILES.into_iter().rev() {
+        let Some(path) = variables.get(name) else {
+            continue;
+        };
+        let text = read_file(path, Comments::None).map_err(|error| {
+            format!("cannot read the file that {name} names: {error}; the text of a key belongs in {KEY}")
+        })?;
+        let kind = serde_json::from_str::<serde_json::Value>(&text).unwrap_or_default();
+        // A user's own login can only be passed as a file, and gcloud writes that.
+        if kind
+            .get("type")
+            .is_none_or(|kind| kind != "authorized_user")
+        {
+            variables.remove(name);
+            variables.entry(KEY.to_owned()).or_insert(text);
         }
     }
     let configure = |builder: GoogleCloudStorageBuilder, credentials: bool| {

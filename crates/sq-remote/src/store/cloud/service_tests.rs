@@ -349,6 +349,30 @@ async fn an_upload_whose_parts_are_gone_is_not_completed_again() {
 }
 
 #[test]
+#[expect(clippy::disallowed_methods, reason = "the client reads real files")]
+fn files_are_read_as_windows_saves_them() {
+    let key =
+        r#"{"private_key": "", "private_key_id": "", "client_email": "", "disable_oauth": true}"#;
+    let pem = "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n";
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let path = file.path().to_str().unwrap();
+    let saved = |text: &str| {
+        let marked = format!("\u{feff}{}", text.replace('\n', "\r\n"));
+        let wide = marked.encode_utf16().flat_map(u16::to_le_bytes).collect();
+        [marked.into_bytes(), wide]
+    };
+    for bytes in saved(key) {
+        std::fs::write(path, bytes).unwrap();
+        let variables = format!("GOOGLE_APPLICATION_CREDENTIALS={path}");
+        open(Cloud::Google, "http://127.0.0.1:1", &variables).unwrap();
+    }
+    for bytes in saved(pem) {
+        std::fs::write(path, bytes).unwrap();
+        assert_eq!(read_certificates(path).unwrap().1.len(), 1);
+    }
+}
+
+#[test]
 fn unusable_credentials_are_named_and_not_repeated() {
     for (cloud, variables, named) in [
         (

@@ -30,6 +30,8 @@ pub(crate) enum Error {
          -out key.pem`, or a key store with `openssl pkcs12 -legacy -in FILE -out store.pem`"
     )]
     Algorithm(String),
+    #[error("is not PEM, DER, PKCS#12 or JKS: {0}")]
+    Text(text::DecodeError),
     #[error("{0}")]
     Other(&'static str),
 }
@@ -60,7 +62,7 @@ pub(super) enum Key {
 
 impl Store {
     pub(super) fn decode(bytes: &[u8], passwords: &[Secret]) -> Result<Self> {
-        if let Some(text) = pem::text(bytes) {
+        if let Some(text) = pem::text(bytes)? {
             return pem::decode(&text);
         }
         Err(Error::Other(match bytes {
@@ -72,8 +74,8 @@ impl Store {
             [b'M', b'I', b'I', ..]
             | [b'/', b'u', b'3', b'+', ..]
             | [b'L', b'S', b'0', b't', ..] => "is Base64; decode it with `base64 -d FILE`",
-            _ if matches!(text::decode(bytes), Err(text::DecodeError::Wide(_))) => {
-                "is UTF-32 or invalid UTF-16; save it as UTF-8"
+            _ if let Err(error) = text::decode(bytes, text::Comments::None) => {
+                return Err(Error::Text(error));
             }
             _ => "is not PEM, DER, PKCS#12 or JKS; export it in one of these formats",
         }))

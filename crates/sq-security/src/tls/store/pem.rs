@@ -2,6 +2,7 @@
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use sq_util::text::{self, Comments};
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
@@ -10,13 +11,13 @@ use super::{Chain, Error, Key, Result, Store};
 const BEGIN: &str = "-----BEGIN ";
 
 /// The text without byte order marks and indentation, and with joined files separated. `None` if it is not PEM.
-pub(crate) fn text(bytes: &[u8]) -> Option<String> {
-    let text = sq_util::text::decode(bytes)
-        .unwrap_or_else(|_| String::from_utf8_lossy(bytes).into_owned())
+pub(crate) fn text(bytes: &[u8]) -> Result<Option<String>> {
+    let text = text::decode(bytes, Comments::Pem).map_err(Error::Text)?;
+    let text = text
         .replace('\u{feff}', "")
         .replace("----------", "-----\n-----");
     let lines = text.lines().flat_map(|line| [line.trim(), "\n"]);
-    text.contains(BEGIN).then(|| lines.collect())
+    Ok(text.contains(BEGIN).then(|| lines.collect()))
 }
 
 /// Takes the first key that is not encrypted, or else the first that is.

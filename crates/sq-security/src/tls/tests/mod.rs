@@ -160,12 +160,13 @@ fn reads_inline_pem_and_ca_directories() {
         let empty = Material::read_sources(&*f.fs, None, None, directory()).await;
         assert_fails(empty.map(drop), "has no readable PEM certificate");
         let other = Identity::ca("other", None);
-        let utf16 = other.cert.encode_utf16().flat_map(u16::to_le_bytes);
+        let marked = format!("\u{feff}{}", other.cert);
+        let utf16: Vec<_> = marked.encode_utf16().flat_map(u16::to_le_bytes).collect();
         for (name, bytes) in [
             ("/data/0a1b2c3d.0", Vec::from(&*f.ca.cert)),
             ("/data/key.pem", Vec::from(&*f.ca.key)),
             ("/data/old.pem.bak", Identity::ca("old", None).cert.into()),
-            ("/data/other.crt", utf16.collect()),
+            ("/data/other.crt", utf16.clone()),
         ] {
             atomic_file::replace(&*f.fs, Path::new(name), bytes.into())
                 .await
@@ -182,6 +183,12 @@ fn reads_inline_pem_and_ca_directories() {
             pem.trusted().unwrap().1.certificates,
             [&f.ca, &other].map(|ca| CertificateDer::from_pem_slice(ca.cert.as_bytes()).unwrap())
         );
+        let unmarked = utf16[2..].to_vec().into();
+        atomic_file::replace(&*f.fs, Path::new("/data/other.crt"), unmarked)
+            .await
+            .unwrap();
+        let refused = Material::read_sources(&*f.fs, None, None, directory()).await;
+        assert_fails(refused.map(drop), "line 1 has a NUL");
     });
 }
 
