@@ -25,7 +25,7 @@ import kubernetes_validate
 import sandbox
 import yaml
 from engine import run
-from kubelet import BUSYBOX, COPY_SECONDS, ZONES, HookFailed, Manifest, Namespace, of_kind
+from kubelet import BUSYBOX, COPY_SECONDS, NODE_IP, ZONES, HookFailed, Manifest, Namespace, of_kind
 from manual import code_blocks
 
 from suite import releases, s3
@@ -88,7 +88,9 @@ BAD_VALUES: list[tuple[Manifest, str]] = [
     ({"external": {"type": "LoadBalancer", "host": "a"}}, "needs the type NodePort"),
     ({"external": {"type": "NodePort", "host": "a:9092"}}, "external/host"),
     ({"external": {"type": "NodePort", "sourceRanges": ["192.0.2.0/24"]}}, "need the type LoadBalancer"),
-    ({"external": {"type": "NodePort"}, "tls": {"secretName": "tls"}}, "that the certificate names"),
+    ({"external": {"type": "NodePort"}, "tls": {"secretName": "tls"}}, "the certificate must name"),
+    ({"external": {"type": "NodePort", "host": "a"}}, "needs logins and TLS"),
+    (OPEN | {"external": {"type": "LoadBalancer", "domain": "a"}, "tls": {"secretName": "t"}}, "needs logins and TLS"),
     ({"journal": {"size": "5Gi"}, "config": {"journal": {"dir": "/x"}}}, "is set by the chart"),
     ({"extraVolumes": [{"name": "data"}]}, "already in use"),
     ({"extraVolumeMounts": [{"name": "a", "mountPath": "/a"}]}, "not in extraVolumes"),
@@ -165,6 +167,7 @@ def render(options: Options, _: Path) -> None:
     flags = ["--set=cluster.voters=5", '--set=security.super_users=["User:$$(A)"]']
     flags += ["--set=topic.retention.bytes=10000000000"]
     check(pod_template(manifests)["spec"]["containers"][0]["command"][-3:], flags, "the flags of `config`")
+    check(list(pod_template(template(options, {}))["spec"]["affinity"]["podAntiAffinity"]), [REQUIRED], "the spread")
     idle = template(options, {"maintenance": True})
     kubernetes_validate.validate(of_kind(idle, "StatefulSet")[0], KUBERNETES_VERSIONS[-1], strict=True)
     (container,) = pod_template(idle)["spec"]["containers"]
@@ -276,6 +279,9 @@ def restarts(options: Options, directory: Path) -> None:
         release.check_members(3)
         first = release.status()
         check(sorted(broker["rack"] for broker in first["brokers"]), list(ZONES), "the racks")
+        with closing(http.client.HTTPConnection(kube.pods[0].box.address, 9080, timeout=TIMEOUT)) as console:
+            console.request("POST", "/api/session")
+            check(console.getresponse().status, 403, "a console login over the network without TLS")
         anonymous = kube.pods[0].box.run(["sq", "topic", "list", f"--bootstrap={release.bootstrap}"], {})
         check("SASL" in anonymous.stderr and anonymous.returncode, 1, f"a client without a login ({anonymous})")
         load = release.load(release.login("admin", "SASL_PLAINTEXT"))
@@ -336,7 +342,7 @@ def scaling(options: Options, directory: Path) -> None:
 def issue_certificate(release: Release, directory: Path) -> Path:
     """Creates the Secret with the names that values.yaml asks for. Returns the CA's file."""
     names = f"DNS:{release.host},DNS:*.sq-brokers.{release.kube.name}.svc.cluster.local"
-    names += ",DNS:*.kafka.example.com,IP:127.0.3.1"
+    names += f",DNS:*.kafka.example.com,IP:127.0.3.1,IP:{NODE_IP}"
     request = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes"
     script = f"""{request} -subj /CN=ca -keyout ca.key -out ca.crt -addext keyUsage=keyCertSign
         {request} -subj /CN=sq -keyout tls.key -out tls.crt -CA ca.crt -CAkey ca.key -addext 'subjectAltName={names}' \
@@ -543,6 +549,11 @@ def check_outside_client(release: Release, *flags: str) -> None:
     check(len({partition["leader"] for partition in partitions}), len(release.kube.pods), "the number of leaders")
 
 
+def admin_flags(release: Release, ca: Path) -> list[str]:
+    (password := ca.with_name("password")).write_text(release.kube.secrets["sq"]["admin-password"])
+    return ["--sasl-username=admin", f"--sasl-password-file={password}", f"--tls-ca={ca}"]
+
+
 def load_balancers(options: Options, directory: Path) -> None:
     values = yaml.safe_load(code_blocks("kubernetes.md", "Connect from outside")[0])
     values["external"]["brokers"] = [{}, {"host": "127.0.3.1", "loadBalancerIP": "127.0.3.1"}]
@@ -551,20 +562,22 @@ def load_balancers(options: Options, directory: Path) -> None:
         del release.kube.secrets["tls"]["ca.crt"]
         release.helm("install")
         release.helm("upgrade")
-        (password := directory / "password").write_text(release.kube.secrets["sq"]["admin-password"])
-        login = ("--sasl-username=admin", f"--sasl-password-file={password}", f"--tls-ca={ca}")
-        check_outside_client(release, "--bootstrap=sq.kafka.example.com:9094", *login)
+        check_outside_client(release, "--bootstrap=sq.kafka.example.com:9094", *admin_flags(release, ca))
         check(release.kube.delete_pod(2, graceful=True), 0, "the status of preStop")
 
 
 def node_ports(options: Options, directory: Path) -> None:
     (other := directory / "source").mkdir()
-    with Release(options, directory, OPEN) as release, Release(options, other, OPEN) as source:
+    with (
+        Release(options, directory, {"tls": {"secretName": "tls"}}) as release,
+        Release(options, other, OPEN) as source,
+    ):
+        ca = issue_certificate(release, directory)
         release.kube.secrets["old-kafka"] = {"kafka.properties": f"bootstrap.servers={source.bootstrap}"}
         release.helm("install")
-        release.helm("upgrade", external={"type": "NodePort"}, **MIRROR_FILE)
+        release.helm("upgrade", external={"type": "NodePort", "host": NODE_IP}, **MIRROR_FILE)
         release.helm("upgrade", replicas=4)
-        check_outside_client(release, f"--bootstrap={release.kube.pods[0].node_ip}:30094")
+        check_outside_client(release, f"--bootstrap={NODE_IP}:30094", *admin_flags(release, ca))
 
         source.helm("install", replicas=1)
         source.run("produce", "orders", stdin="copied\n")

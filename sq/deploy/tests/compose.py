@@ -73,7 +73,7 @@ def test_docker_run(network: Network, image: Image) -> None:
     start = partial(Service, network, "sq", image, mounts=[Mount(data, "/var/lib/sq")], ports={9092: 9092})
     clients = Clients(network, image, "127.0.0.1:9092", "")
     for command, expected in ((None, "1\n"), (["serve", "--set", "default_partitions=2"], "1\n1\n")):
-        broker = start(command=command)
+        broker = start(command=command, env={"SQ_ADVERTISE": "127.0.0.1:9092"})
         broker.wait_healthy()
         clients.on_host("produce", "orders", stdin="1")
         assert clients.on_host("consume", "orders") == expected
@@ -101,6 +101,7 @@ def test_own_settings(network: Network, image: Image) -> None:
     cases = [
         (["serve", "--config", "/etc/sq/sq.toml"], {}, "sq:9092"),
         (["serve"], {"SQ_ADVERTISE": "sq:9092", "SQ_HTTP_LISTEN": ":8080"}, "sq:9092"),
+        (["serve"], {}, "sq:9092"),
         (["serve", "--listen", ":9000"], {}, "sq:9000"),
         (["serve"], {"SQ_LISTENERS": "PLAINTEXT://:9001"}, "sq:9001"),
     ]
@@ -114,6 +115,28 @@ def test_own_settings(network: Network, image: Image) -> None:
     broker = Service(network, "invalid", image, env={"SQ_LISTEN": "a:b"}, mounts=mounts)
     assert broker.process.wait() == 1
     assert "SQ_LISTEN" in broker.log.read_text()
+
+
+def test_mounted_file(network: Network, image: Image) -> None:
+    """The file beats the image's variables, but does not hide the data of an earlier start."""
+    volumes = {name: network.directory / name for name in ("anonymous", "mounted", "tmp")}
+    for volume in volumes.values():
+        volume.mkdir()
+    (file := network.directory / "sq.toml").write_text('data_dir = "/data"\nhttp.listen = "127.0.0.1:8080"\n')
+    mounts = [
+        Mount(volume, path) for volume, path in zip(volumes.values(), ("/var/lib/sq", "/data", "/tmp"), strict=True)
+    ]
+    start = partial(Service, network, "sq", image, mounts=[*mounts, Mount(file, "/etc/sq/sq.toml", read_only=True)])
+    command = ["serve", "--config=/etc/sq/sq.toml"]
+    for words, used in ((command, ["mounted"]), (["serve"], ["anonymous", "mounted"])):
+        broker = start(command=words)
+        broker.wait_healthy()
+        assert "tells clients sq:9092" in broker.log.read_text()
+        stop(broker)
+        assert [name for name, volume in volumes.items() if (volume / "@stamp").exists()] == used
+    broker = start(command=command)
+    assert broker.process.wait() == 1
+    assert "has a broker's data" in broker.log.read_text()
 
 
 def test_mapped_port(network: Network, image: Image) -> None:
@@ -248,7 +271,8 @@ def main() -> int:
     sandbox.enter()
     target = REPOSITORY / "target"
     os.environ["PATH"] = f"{target}/containers/bin:{target}/monitoring/usr/bin:{os.environ['PATH']}"
-    tests = [test_docker_run, test_unready, test_own_settings, test_mapped_port, test_one_broker, test_cluster]
+    tests = [test_docker_run, test_unready, test_own_settings, test_mounted_file, test_mapped_port]
+    tests += [test_one_broker, test_cluster]
     if shutil.which("systemd-analyze"):
         tests.append(test_systemd_unit)
     return run_jobs({test.__name__: partial(run_test, test, options) for test in tests}, options)

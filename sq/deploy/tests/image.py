@@ -91,7 +91,8 @@ def check_run(buildah: list[str], directory: Path, container: str, root: Path) -
     threading.Thread(target=serve_dns, args=(dns,), daemon=True).start()
     # Like an engine, give the new volume the owner and mode that its directory has in the image.
     run("cp", "-a", root / "var/lib/sq", volume := directory / "volume")
-    inside = [*buildah, "run", "--isolation=chroot", f"--volume={volume}:/var/lib/sq", container]
+    flags = [f"--volume={volume}:/var/lib/sq", "--env=SQ_ADVERTISE=127.0.0.1:9092"]
+    inside = [*buildah, "run", "--isolation=chroot", *flags, container]
     kcat = partial(run, "kcat", "-b", "127.0.0.1:9092", "-t", "orders")
 
     def is_healthy() -> bool:

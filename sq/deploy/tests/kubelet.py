@@ -28,6 +28,8 @@ from suite.clients import ROOT
 
 Manifest = dict[str, Any]
 ZONES = ("zone-a", "zone-b", "zone-c")
+# Every node port is open there.
+NODE_IP = "127.0.1.1"
 POD_NAME = "statefulset.kubernetes.io/pod-name"
 BUSYBOX = ROOT / "target/containers/bin/busybox"
 POLL_SECONDS = 0.25
@@ -48,13 +50,11 @@ def expand(text: str, variables: dict[str, str]) -> str:
 
 
 class Pod:
-    def __init__(
-        self, namespace: "Namespace", name: str, template: Manifest, zone: str = "", node_ip: str = ""
-    ) -> None:
+    def __init__(self, namespace: "Namespace", name: str, template: Manifest, zone: str = "") -> None:
         self.name, self.template, self._namespace = name, template, namespace
         self.labels = template["metadata"]["labels"] | ({"topology.kubernetes.io/zone": zone} if zone else {})
         self.labels[POD_NAME] = name
-        self._spec, self.node_ip = template["spec"], node_ip
+        self._spec = template["spec"]
         self._main, self.log = self._spec["containers"][0], namespace.directory / f"{name}.log"
         mounts = [self._mount(mount) for mount in self._main.get("volumeMounts") or []]
         user = (self._spec["securityContext"]["runAsUser"], self._spec["securityContext"]["runAsGroup"])
@@ -95,8 +95,6 @@ class Pod:
                 case {"configMapKeyRef": {"name": name, "key": key}}:
                     maps = of_kind(self._namespace.manifests, "ConfigMap")
                     (value,) = (each["data"][key] for each in maps if each["metadata"]["name"] == name)
-                case {"fieldRef": {"fieldPath": "status.hostIP"}}:
-                    value = self.node_ip
                 case {"fieldRef": {"fieldPath": "metadata.name"}}:
                     value = self.name
                 case {"fieldRef": {"fieldPath": path}} if label := re.fullmatch(r"metadata\.labels\['(.+)'\]", path):
@@ -227,7 +225,7 @@ class Namespace:
             spec, port = service["spec"], service["spec"]["ports"][0]
             pod = next(pod for _, pod in sorted(self.pods.items()) if spec["selector"].items() <= pod.labels.items())
             if spec.get("type") == "NodePort":
-                pod.box.publish(port["nodePort"], pod.port(port["targetPort"]), pod.node_ip)
+                pod.box.publish(port["nodePort"], pod.port(port["targetPort"]), NODE_IP)
             elif spec.get("type") == "LoadBalancer":
                 address = spec.get("loadBalancerIP", f"127.0.2.{number}")
                 pod.box.publish(port["port"], pod.port(port["targetPort"]), address)
@@ -240,7 +238,7 @@ class Namespace:
 
     def create_pod(self, ordinal: int) -> None:
         name, zone = f"{self._set['metadata']['name']}-{ordinal}", self.zones[ordinal % len(self.zones)]
-        self.pods[ordinal] = Pod(self, name, self._set["spec"]["template"], zone, f"127.0.1.{ordinal + 1}")
+        self.pods[ordinal] = Pod(self, name, self._set["spec"]["template"], zone)
         self.publish_names()
         self.pods[ordinal].start()
 

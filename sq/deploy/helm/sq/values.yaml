@@ -58,8 +58,8 @@ tls:
   # other object. Unless that chain has the issuer, a renewal then fails new connections until every pod has received it.
   caKey: ca.crt
 
-# Access from outside Kubernetes, through one Service for each broker and one to bootstrap from. It has the same login
-# and TLS as access from inside.
+# Access from outside Kubernetes, through one Service for each broker and one to bootstrap from. It needs
+# auth.enabled and tls.secretName.
 external:
   # LoadBalancer, NodePort, or "" for none.
   type: ""
@@ -81,7 +81,7 @@ external:
 
   # For NodePort. Clients bootstrap from this port, and pod N has this port + 1 + N.
   firstNodePort: 30094
-  # A host that leads to the nodes, for all brokers. Without a host or domain, each advertises its node's primary address.
+  # A host that leads to the nodes, for all brokers. Without it, set `domain`, or a host for every broker.
   host: ""
 
 # Tiered storage and continuous backup.
@@ -130,9 +130,9 @@ rack:
   label: topology.kubernetes.io/zone
 
 # Whether brokers must run on different nodes and evenly across zones: required, preferred or none.
-# `preferred` lets the chart run on one node. Use `required` in production.
+# With `nodes: preferred` the chart runs on one node, whose failure then takes every replica.
 spread:
-  nodes: preferred
+  nodes: required
   zones: preferred
 
 # How long a pod that is told to stop waits until the cluster can do without it. After that it stops regardless.

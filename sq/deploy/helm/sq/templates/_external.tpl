@@ -13,8 +13,8 @@
 ordinal=${POD_NAME##*-}
 {{- if $external.domain }}
 host=$POD_NAME.{{ $external.domain }}
-{{- else if eq $external.type "NodePort" }}
-host={{ $external.host | default "$NODE_IP" }}
+{{- else if $external.host }}
+host={{ $external.host }}
 {{- end }}
 {{- range $ordinal, $broker := $external.brokers }}
 {{- with $broker.host }}
@@ -52,10 +52,9 @@ exec "$@" "--set=advertised_listeners={{ include "sq.protocol" . }}://$POD_NAME.
 {{- fail "each broker has its own load balancer, so the hosts in external.brokers must differ" -}}
 {{- end -}}
 {{- if and (lt (len $hosts) (int .Values.replicas)) (not $external.domain) (not $external.host) -}}
-{{- if $isBalanced -}}
-{{- fail "load balancers need external.domain, or a host for every broker in external.brokers" -}}
-{{- else if .Values.tls.secretName -}}
-{{- fail "with TLS, node ports need hosts that the certificate names; set external.host or external.domain" -}}
+{{- fail "the certificate must name the brokers, so set external.domain, external.host for node ports, or a host for every broker in external.brokers" -}}
 {{- end -}}
+{{- if not (and .Values.auth.enabled .Values.tls.secretName) -}}
+{{- fail "a listener outside the cluster needs logins and TLS; set auth.enabled and tls.secretName" -}}
 {{- end -}}
 {{- end -}}

@@ -136,9 +136,9 @@ spec:
             {{- end }}
             - name: SQ_CLUSTER_INITIAL_BROKERS
               valueFrom: {configMapKeyRef: {name: {{ $name }}-brokers, key: peers}}
-            {{- if eq $external "NodePort" }}
-            - name: NODE_IP
-              valueFrom: {fieldRef: {fieldPath: status.hostIP}}
+            {{- if not .Values.auth.enabled }}
+            # The names of the Service, under which the console answers.
+            - {name: SQ_HTTP_HOSTS, value: "{{ $name }},{{ $name }}.{{ .Release.Namespace }},{{ $name }}.{{ .Release.Namespace }}.svc,{{ include "sq.serviceHost" . }}"}
             {{- end }}
             - name: POD_NAME
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
