@@ -18,7 +18,7 @@ def cargo(*arguments: str) -> str:
 
 def dependencies(target: str) -> list[dict[str, Any]]:
     """`cargo metadata` alone would add the dependencies of tests and of the other workspace members."""
-    selection = ["--package=sq-broker", "--features=jemalloc", f"--target={target}", "--edges=normal"]
+    selection = ["--package=sq-broker", f"--target={target}", "--edges=normal"]
     used = {tuple(line.split()[:2]) for line in cargo("tree", *selection, "--prefix=none").splitlines()}
     packages = json.loads(cargo("metadata", "--format-version=1", "--all-features"))["packages"]
     return [each for each in packages if each["source"] and (each["name"], f"v{each['version']}") in used]

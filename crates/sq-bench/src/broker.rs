@@ -195,7 +195,6 @@ fn find_sq(named: Option<PathBuf>) -> Result<PathBuf> {
     let profile = if is_dist { "dist" } else { "release" };
     let built = Command::new(cargo)
         .args(["build", "--quiet", "--profile", profile, "-p", "sq-broker"])
-        .args(["--features", "jemalloc"])
         .arg("--manifest-path")
         .arg(manifest)
         .status()

@@ -60,9 +60,6 @@ use crate::share::Shares;
 use crate::tiering::Tiering;
 use crate::topics::{self, Topics, TopicsError};
 
-/// Former name of [`BrokerEnv`].
-pub use crate::compat::Surroundings;
-
 /// Partitions that are opened at a time.
 const OPENING_AT_A_TIME: usize = 16;
 
@@ -217,7 +214,6 @@ impl<F: FileSystem> Broker<F> {
     }
 
     /// Like [`start_on`](Self::start_on), with a bucket in place of the configured one.
-    #[doc(hidden)]
     pub async fn start_with_bucket(
         settings: Settings,
         advertised: HostPort,
@@ -380,7 +376,6 @@ impl<F: FileSystem> Broker<F> {
     /// The number of replicas and directories that the metadata did not list, and that wait in
     /// `@segments/@unlisted*` and `@orphans` for an operator, plus one while deletions are paused.
     /// `None` if the disk fails.
-    #[doc(hidden)]
     pub async fn set_aside_count(&self) -> Option<usize> {
         let recoveries = self.meta.applied().lineage().recoveries();
         let counted = self.topics.data_dir().count_set_aside(recoveries);

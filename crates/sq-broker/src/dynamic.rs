@@ -12,8 +12,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use parking_lot::Mutex;
 use sq_config::dynamic::{LONGEST_KEYS, Layers};
 use sq_config::{GroupConfig, Settings};
-use sq_meta::internal::{Scope, Values, amount_kept};
-use sq_meta::{BrokerId, MetaState};
+use sq_meta::{BrokerId, MetaState, Scope, Values, amount_kept};
 use sq_sim::CollectMap;
 use tokio::sync::watch;
 
@@ -183,7 +182,7 @@ fn longest<'a>(state: &'a MetaState, own: BrokerId, key: &str) -> Option<(Broker
 
 pub(crate) fn warn_of_inherited(inherited: &[(&str, String)]) {
     for (key, value) in inherited {
-        tracing::warn!(target: "sq_broker::broker::defaults",
+        tracing::warn!(
             "{key} is not set on this broker, so the recorded value {value} stays in force, because it keeps more than the built-in one; set {key} to confirm or change it"
         );
     }

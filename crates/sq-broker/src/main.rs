@@ -10,12 +10,11 @@ use std::time::Duration;
 use clap::builder::{PathBufValueParser, TypedValueParser as _};
 use clap::{Args, CommandFactory, FromArgMatches, Parser, Subcommand};
 use sq_broker::cli::{
-    AclArgs, AlterTopicArgs, ClusterArgs, CompletionsArgs, ConfigArgs, ConsumeArgs, DevArgs,
-    FormatFlag, LogFormat, LogLines, ProduceArgs, RecoverQuorumArgs, RestoreArgs, RollCommand,
-    SegmentCommand, SegmentsArgs, ServeArgs, TopicCommand, UserArgs,
+    ConfigArgs, DevArgs, LogFormat, LogLines, RecoverQuorumArgs, RestoreArgs, ServeArgs,
 };
 use sq_cli::{
-    BackupArgs, ClientCommand, DescribeTopicArgs, RecoverArgs, TransactionCommand, TrimArgs,
+    AclArgs, BackupArgs, ClientCommand, ClusterArgs, CompletionsArgs, ConsumeArgs, FormatFlag,
+    ProduceArgs, RollCommand, SegmentCommand, TopicCommand, TransactionCommand, UserArgs,
 };
 use sq_util::user_path;
 
@@ -72,7 +71,7 @@ enum Command {
     #[command(skip)]
     RecoverQuorum(RecoverQuorumArgs),
     /// Create, list, describe, alter, trim and delete topics, and undo deletions.
-    Topic(WithFormat<TopicSubcommand>),
+    Topic(WithFormat<TopicCommand>),
     /// Bring back the topics, records and groups that were deleted since a time.
     Undo(sq_cli::UndoSinceArgs),
     /// Write each line of standard input to a topic.
@@ -82,7 +81,7 @@ enum Command {
     /// Inspect segment rolls.
     Roll(WithFormat<RollCommand>),
     /// List, describe, reset and delete consumer groups.
-    Group(WithFormat<sq_cli::GroupSubcommand>),
+    Group(WithFormat<sq_cli::GroupCommand>),
     /// List, describe and abort transactions.
     Transaction(WithFormat<TransactionCommand>),
     /// Add, list and delete SASL users.
@@ -105,41 +104,13 @@ enum Command {
     Completions(CompletionsArgs),
 }
 
-// Adds `--json`, for which the public subcommand enums have no field.
+// Adds `--json` to every subcommand.
 #[derive(Debug, Args)]
 struct WithFormat<C: Subcommand> {
     #[command(subcommand)]
     command: C,
     #[command(flatten)]
     format: FormatFlag,
-}
-
-#[derive(Debug, Subcommand)]
-enum TopicSubcommand {
-    /// Create topics.
-    Create(sq_cli::CreateTopicArgs),
-    /// List the topics.
-    List(sq_cli::Broker),
-    /// Show each topic's partitions with their offsets and sizes, its settings and its groups.
-    Describe(DescribeTopicArgs),
-    /// Delete topics and their records.
-    Delete(sq_cli::DeleteTopicArgs),
-    /// Add partitions or change settings.
-    Alter(AlterTopicArgs),
-    /// Delete the records before an offset or a time.
-    Trim(TrimArgs),
-    /// List the deleted topics and records that can be brought back, or bring them back.
-    Undo(sq_cli::UndoArgs),
-    /// Erase a topic's deleted records now, so that they can no longer be brought back.
-    Purge(sq_cli::PurgeArgs),
-    /// Show each partition's segments with their offsets and replicas.
-    Segments(SegmentsArgs),
-    /// Hand partitions that a replica list pinned to brokers back to the balancer.
-    Unpin(sq_cli::UnpinArgs),
-    /// List offline partitions, or bring back those that lost files or all replicas of an open segment.
-    Recover(RecoverArgs),
-    /// Find the offsets of a partition that no store can serve, and give them up.
-    SkipDamage(sq_cli::SkipDamageArgs),
 }
 
 const RECOVER_QUORUM: &str = "recover-quorum";
@@ -193,7 +164,7 @@ fn parse_arguments() -> Cli {
 
 fn main() -> ExitCode {
     let cli = parse_arguments();
-    let log = match LogLines::start_with(io::stderr(), cli.log_format) {
+    let log = match LogLines::start(io::stderr(), cli.log_format) {
         Ok(log) => log,
         Err(error) => {
             let _ = writeln!(io::stderr(), "sq: can't start a thread: {error}");
@@ -234,22 +205,7 @@ async fn run(command: Command, log: &Arc<LogLines>) -> ExitCode {
         Command::Backup(args) => ClientCommand::Backup(args),
         Command::Cluster(args) => ClientCommand::Cluster(args),
         Command::Upgrade(args) => ClientCommand::Upgrade(args),
-        Command::Topic(args) => match args.command {
-            TopicSubcommand::Create(create) => ClientCommand::CreateTopic(create, args.format),
-            TopicSubcommand::List(broker) => {
-                ClientCommand::Topic(TopicCommand::List { broker }, args.format)
-            }
-            TopicSubcommand::Describe(topics) => ClientCommand::DescribeTopic(topics, args.format),
-            TopicSubcommand::Delete(delete) => ClientCommand::DeleteTopic(delete, args.format),
-            TopicSubcommand::Undo(args) => ClientCommand::Undo(args),
-            TopicSubcommand::Purge(args) => ClientCommand::Purge(args),
-            TopicSubcommand::Unpin(args) => ClientCommand::Unpin(args),
-            TopicSubcommand::Trim(args) => ClientCommand::Trim(args),
-            TopicSubcommand::Alter(args) => ClientCommand::AlterTopic(args),
-            TopicSubcommand::Segments(args) => ClientCommand::Segments(args),
-            TopicSubcommand::Recover(args) => ClientCommand::Recover(args),
-            TopicSubcommand::SkipDamage(args) => ClientCommand::SkipDamage(args),
-        },
+        Command::Topic(args) => ClientCommand::Topic(args.command, args.format),
         Command::Undo(args) => ClientCommand::UndoSince(args),
         Command::Produce(args) => ClientCommand::Produce(args),
         Command::Consume(args) => ClientCommand::Consume(args),

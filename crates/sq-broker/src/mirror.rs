@@ -10,13 +10,15 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use sq_config::ConfigEdit;
 use sq_coordinator::group::{CopiedOffsets, GroupOffsets, LocalGroup, PromotedLogs};
-use sq_meta::internal::{MIRROR_LEVEL, MIRROR_SERVICE_LEVEL, RECONCILE_LEVEL};
-use sq_meta::{BrokerId, Operation, Outcome, PartitionId, TopicId};
+use sq_meta::{
+    BrokerId, MIRROR_LEVEL, MIRROR_SERVICE_LEVEL, Operation, Outcome, PartitionId, RECONCILE_LEVEL,
+    TopicId,
+};
 use sq_mirror::{Host, Log, Mirrors, NewTopic, Query, Shards};
 use sq_protocol::ResponseError;
-use sq_replication::internal::{Codec, QUERY_TAG, Service};
 use sq_replication::membership::Cluster;
 use sq_replication::peer::Lane;
+use sq_replication::{Codec, QUERY_TAG, Service};
 use sq_sim::{Clock, FileSystem, Network};
 
 use crate::background::BackgroundTasks;
@@ -231,7 +233,7 @@ impl<F: FileSystem> Host for BrokerHost<F> {
 
     async fn restore_records(&self, id: PartitionId, start: u64) -> Result<()> {
         let topic = self.topic(id.topic).context("the topic is deleted")?;
-        let change = sq_meta::internal::UndoChange::RestoreRecords {
+        let change = sq_meta::UndoChange::RestoreRecords {
             topic: id.topic,
             starts: [(id.partition, start)].into(),
             configs: topic.stored_configs(),

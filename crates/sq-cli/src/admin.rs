@@ -4,9 +4,7 @@ use anyhow::{Result, bail};
 use kafka_protocol::ResponseError;
 use sq_protocol::admin_command::Command;
 use sq_protocol::admin_failure::{Failure, Kind};
-use sq_protocol::cluster_admin::{
-    AdminCommand, ClusterAdminResponse, NewestRequest, NewestResponse,
-};
+use sq_protocol::cluster_admin::{AdminCommand, ClusterAdminRequest, ClusterAdminResponse};
 
 use crate::cluster_client::{ClusterClient, Route};
 
@@ -26,13 +24,13 @@ async fn send(
     command: &AdminCommand,
 ) -> Result<ClusterAdminResponse> {
     let kind = |response: &ClusterAdminResponse| response.failure().map(|failure| failure.kind);
-    let code = |response: &NewestResponse| match kind(&response.0) {
+    let code = |response: &ClusterAdminResponse| match kind(response) {
         Some(Kind::NotLeader) => ResponseError::NotLeaderOrFollower.code(),
         Some(Kind::NotCoordinator) => ResponseError::NotCoordinator.code(),
         _ => 0,
     };
-    let request = NewestRequest::from(command);
-    let response = client.call(route, i16::MAX, &request, code).await?.0;
+    let request = ClusterAdminRequest::of(command);
+    let response = client.call(route, i16::MAX, &request, code).await?;
     if kind(&response) == Some(Kind::UnknownCommand) {
         let who = match route {
             Route::Leader(..) => "the partition's leader",

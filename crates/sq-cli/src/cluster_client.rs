@@ -44,13 +44,11 @@ pub struct Broker {
 }
 
 impl Broker {
-    #[doc(hidden)]
     pub fn context(&self) -> Context {
         self.context.clone()
     }
 
     /// Whether a flag or a variable gives an address or a profile.
-    #[doc(hidden)]
     pub fn is_named(&self) -> bool {
         !self.bootstrap.is_empty()
             || self.profile.is_named()
@@ -109,13 +107,11 @@ impl Broker {
             return Ok(connection);
         }
         let resolved = self.profile.resolve(self.given(), !self.ignores_profiles);
-        let resolved =
-            resolved.map_err(|error| ClientError::unconnected(&[], error.to_string()))?;
+        let resolved = resolved.map_err(|error| ClientError::Unconnected(error.to_string()))?;
         Ok(self.connection.get_or_init(|| Box::new(resolved)))
     }
 }
 
-#[doc(hidden)]
 #[async_trait]
 impl ConfigSource for Broker {
     fn report_connection(
@@ -131,8 +127,8 @@ impl ConfigSource for Broker {
         let connection = self.connection()?;
         let mut bootstrap = connection.addresses.clone();
         let credentials = connection.security.load(&mut bootstrap).await;
-        let credentials = credentials
-            .map_err(|error| ClientError::unconnected(&bootstrap, format!("{error:#}")))?;
+        let credentials =
+            credentials.map_err(|error| ClientError::Unconnected(format!("{error:#}")))?;
         let mut dialer = Dialer::system(credentials, Duration::from_millis(self.timeout_ms.into()));
         if let Some(id) = self.security.properties.client_id() {
             dialer.client_id = id.leak();

@@ -10,7 +10,7 @@ use std::io::{self, IsTerminal, Write};
 use anyhow::{Result, anyhow, ensure};
 use kafka_protocol::messages::DescribeConfigsRequest;
 use kafka_protocol::messages::describe_configs_request::DescribeConfigsResource;
-use sq_protocol::cluster_admin::NewestRequest;
+use sq_protocol::cluster_admin::ClusterAdminRequest;
 use sq_protocol::undo::{Protection, undo_command};
 
 use crate::admin::call_admin;
@@ -63,7 +63,7 @@ pub(crate) async fn protection(client: &mut ClusterClient, topic: Option<&str>) 
         topic: topic.map(str::to_owned),
     };
     // Other servers close the connection at sq's own requests.
-    let lacking = if client.lacks_own::<NewestRequest>().await {
+    let lacking = if client.lacks_own::<ClusterAdminRequest>().await {
         "the server reports no undo window".to_owned()
     } else {
         match call_admin(client, Route::Any, &command).await {

@@ -65,7 +65,7 @@ async fn load(mut client: ClusterClient, partition: i32, pause_ms: u64) {
             commit_end(&mut client, partition).await
         };
         if let Err(error) = round.await {
-            tracing::warn!(target: "sq_broker::cli::demo", partition, %error, "the demo load failed; retrying");
+            tracing::warn!(partition, %error, "the demo load failed; retrying");
             SystemClock.sleep(RETRY_BACKOFF).await;
         }
     }

@@ -1,28 +1,18 @@
 //! The `sq` commands that act as Kafka clients, and the output formats of all commands.
 //!
-//! This crate is internal. Only the items that `sq-broker` re-exports are stable.
-//!
 //! Rules:
 //! - Print through `finish`, `note` or `terminal::write`, which escape what clients have chosen for a terminal. Checked by
 //!   `control_bytes_are_escaped_and_json_keeps_its_meaning`.
 //! - Print a message that may suggest a command through the command's `Context`, which adds the connection flags. Checked by
 //!   `each_command_has_its_own_flags`.
 
-#![expect(
-    missing_docs,
-    clippy::missing_errors_doc,
-    reason = "most items are public only for other sq crates"
-)]
-
 mod acl;
 mod admin;
 mod backup;
 mod bootstrap;
-mod client;
 mod cluster;
 mod cluster_client;
 mod command;
-mod compat;
 mod completions;
 mod config;
 mod confirm;
@@ -61,8 +51,7 @@ use std::process::ExitCode;
 
 pub use acl::AclArgs;
 pub use backup::BackupArgs;
-pub use client::{Client, ClientError};
-pub use cluster::{ClusterArgs, RecoverArgs, SegmentsArgs, UnpinArgs, UpgradeArgs};
+pub use cluster::{ClusterArgs, UpgradeArgs};
 pub use cluster_client::{Broker, TopicError};
 pub use command::ClientCommand;
 pub use completions::CompletionsArgs;
@@ -73,7 +62,7 @@ pub use consume::fuzz_format;
 pub use context::Context;
 #[cfg(fuzzing)]
 pub use fuzz::fuzz_client_properties;
-pub use group::{GroupCommand, GroupSubcommand, ResetArgs};
+pub use group::GroupCommand;
 pub use mirror::MirrorArgs;
 pub use output::FormatFlag;
 pub use produce::ProduceArgs;
@@ -81,10 +70,7 @@ pub use profile::ProfileArgs;
 pub use quota::QuotaArgs;
 pub use roll::RollCommand;
 pub use segment::{SegmentCommand, SegmentError};
-pub use topic::{
-    AlterTopicArgs, CreateTopicArgs, DeleteTopicArgs, DescribeTopicArgs, PurgeArgs, SkipDamageArgs,
-    TopicCommand, TrimArgs, UndoArgs,
-};
+pub use topic::TopicCommand;
 pub use transaction::TransactionCommand;
 pub use undo::UndoSinceArgs;
 pub use user::UserArgs;

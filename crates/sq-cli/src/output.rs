@@ -67,7 +67,6 @@ pub struct FormatFlag {
 }
 
 impl FormatFlag {
-    #[doc(hidden)]
     pub fn get(self) -> Format {
         if self.json {
             Format::Json

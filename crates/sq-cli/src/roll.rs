@@ -53,28 +53,12 @@ impl RollCommand {
         broker
     }
 
-    /// Runs the command.
-    pub async fn run(self) -> ExitCode {
-        let context = self.broker().context();
-        let mut out = Vec::new();
-        let result = self.execute(&mut out).await;
-        context.finish(&out, result).await
-    }
-
     /// Runs the command, with output for a terminal, a pipe or `--json`.
-    pub async fn run_with(self, format: FormatFlag) -> ExitCode {
+    pub async fn run(self, format: FormatFlag) -> ExitCode {
         let context = self.broker().context();
         let mut out = Vec::new();
         let result = self.write(format.get(), &mut out).await;
         context.finish(&out, result).await
-    }
-
-    /// Runs the command, writing its output to `out`.
-    ///
-    /// # Errors
-    /// [`TopicError`].
-    pub async fn execute(self, out: &mut impl Write) -> Result<(), TopicError> {
-        self.write(Format::Plain, out).await
     }
 
     async fn write(self, format: Format, out: &mut impl Write) -> Result<(), TopicError> {

@@ -83,7 +83,7 @@ pub async fn connect_to_any(
         Err(errors) => {
             let causes: Vec<_> = errors.iter().map(ToString::to_string).collect();
             let message = format!("every bootstrap address failed:\n  {}", causes.join("\n  "));
-            ClientError::unconnected(addresses, message)
+            ClientError::Unconnected(message)
         }
     })
 }

@@ -12,8 +12,11 @@ use crate::explain::explain_with;
 /// A request that got no valid response.
 #[derive(Debug, thiserror::Error)]
 pub enum ClientError {
+    /// No connection, for a cause that is not about one address.
+    #[error("{0}")]
+    Unconnected(String),
     /// No connection.
-    #[error("{}", connect_message(broker, source))]
+    #[error("can't connect to {broker}: {source}")]
     Connect {
         /// The broker's address.
         broker: HostPort,
@@ -69,31 +72,8 @@ fn requirement(api_key: i16) -> &'static str {
     }
 }
 
-/// A cause that is not about one address. [`ClientError`] is stable, so it has no variant for it.
-#[derive(Debug, thiserror::Error)]
-#[error("{0}")]
-struct Unconnected(String);
-
-impl ClientError {
-    /// No connection to any of `addresses`. Displays as `message` alone.
-    #[doc(hidden)]
-    pub fn unconnected(addresses: &[HostPort], message: String) -> Self {
-        Self::Connect {
-            broker: addresses.first().cloned().unwrap_or_else(default_address),
-            source: io::Error::other(Unconnected(message)),
-        }
-    }
-}
-
 pub(crate) fn default_address() -> HostPort {
     HostPort::new("127.0.0.1", 9092)
-}
-
-fn connect_message(broker: &HostPort, source: &io::Error) -> String {
-    match source.get_ref() {
-        Some(cause) if cause.is::<Unconnected>() => cause.to_string(),
-        _ => format!("can't connect to {broker}: {source}"),
-    }
 }
 
 /// A failed client command.

@@ -9,14 +9,6 @@
 //! 5. A [`share::ShareConsumer`] is a member of a share group.
 //!
 //! Only encoding and decoding are compiled for each request type. The rest is behind boxed futures.
-//!
-//! This crate is internal. Only the items that `sq-broker` re-exports are stable.
-
-#![expect(
-    missing_docs,
-    clippy::missing_errors_doc,
-    reason = "most items are public only for other sq crates"
-)]
 
 mod blocking;
 mod bootstrap;

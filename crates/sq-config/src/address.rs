@@ -48,7 +48,6 @@ impl HostPort {
     }
 
     /// The host to bind or connect to.
-    #[doc(hidden)]
     pub fn socket_host(&self) -> &str {
         if self.host.is_empty() {
             "0.0.0.0"

@@ -50,11 +50,9 @@ pub struct ClusterSettings {
     /// seeds would each create their own cluster.
     pub bootstrap: bool,
     /// Whether the seeds came from `--join`. With `bootstrap`, every broker may have that command line.
-    #[doc(hidden)]
     pub has_join_flag: bool,
     /// Client or peer addresses of existing brokers (`cluster.join`).
     pub join: Vec<HostPort>,
-    #[doc(hidden)]
     pub initial_brokers: Vec<HostPort>,
     /// The peer listener; `None` picks a free loopback port (`cluster.peer_listen`).
     pub peer_listen: Option<HostPort>,
@@ -62,7 +60,6 @@ pub struct ClusterSettings {
     pub peer_advertise: Option<HostPort>,
     /// The file that holds the shared secret (`cluster.secret_file`).
     pub secret_file: Option<PathBuf>,
-    #[doc(hidden)]
     pub previous_secret_file: Option<PathBuf>,
     /// Certificates for mutual TLS between brokers (`cluster.tls.*`).
     pub tls: super::TlsFiles,
@@ -74,15 +71,10 @@ pub struct ClusterSettings {
     pub repair_delay: Duration,
     /// The rate at which a broker copies replicas (`cluster.repair_bytes_per_second`).
     pub repair_bytes_per_second: u64,
-    #[doc(hidden)]
     pub balance_bytes_per_second: u64,
-    #[doc(hidden)]
     pub rack_local_reads: bool,
-    #[doc(hidden)]
     pub slow_broker: Duration,
-    #[doc(hidden)]
     pub default_replication_factor: usize,
-    #[doc(hidden)]
     pub min_insync_replicas: Option<usize>,
     /// An artificial one-way delay for tests and benchmarks (`cluster.peer_delay_ms`).
     pub peer_delay: Duration,
@@ -116,7 +108,6 @@ impl Default for ClusterSettings {
 
 impl ClusterSettings {
     /// Whether the settings rule out running standalone.
-    #[doc(hidden)]
     pub fn requires_cluster(&self) -> bool {
         self.bootstrap
             || !self.join.is_empty()
@@ -159,7 +150,6 @@ impl ClusterSettings {
         Ok(())
     }
 
-    #[doc(hidden)]
     pub fn refuse_test_settings(&self) -> Result<(), ConfigError> {
         self.peer_delay
             .is_zero()

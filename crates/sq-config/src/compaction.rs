@@ -50,14 +50,12 @@ pub struct CompactionPolicy {
 
 impl TopicOverrides {
     /// Whether `cleanup.policy` lists `policy`.
-    #[doc(hidden)]
     pub fn has_policy(&self, policy: &str) -> bool {
         let mut policies = self.policy().split(',');
         policies.any(|listed| listed == policy)
     }
 
     /// `None` unless the topic is compacted.
-    #[doc(hidden)]
     pub fn compaction(&self) -> Option<CompactionPolicy> {
         let number = |name| self.or_default(name).parse().unwrap_or(0);
         self.has_policy("compact").then(|| CompactionPolicy {

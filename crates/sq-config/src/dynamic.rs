@@ -3,7 +3,7 @@
 //! A broker's override beats the cluster's, which beats the value that the broker started with.
 //! Overrides are stored under sq's names, as plain numbers.
 
-use sq_meta::internal::{Values, amount_kept};
+use sq_meta::{Values, amount_kept};
 use sq_util::quote::quote;
 
 use super::kafka_settings::{self, Equivalent};
@@ -158,13 +158,11 @@ pub fn check_heartbeats(
 
 impl Settings {
     /// A key's value as an override stores it; `None` if it is unset.
-    #[doc(hidden)]
     pub fn text(&self, key: &str) -> Option<String> {
         keys::find(key)?.text(self)
     }
 
     /// Sets a dynamic key, and returns the text to store. A failure changes nothing.
-    #[doc(hidden)]
     pub fn set_dynamic(&mut self, key: &str, text: &str) -> Result<String, DynamicError> {
         let key = keys::find(broker_key(key)?).ok_or_else(|| keys::unknown(key))?;
         let mut changed = self.clone();
@@ -178,7 +176,6 @@ impl Settings {
     }
 
     /// Like [`set_dynamic`](Self::set_dynamic), for a setting of one group.
-    #[doc(hidden)]
     pub fn set_for_group(&mut self, name: &str, text: &str) -> Result<String, DynamicError> {
         let key = find_of_group(name)?;
         (key.set)(self, key.name, &unquote(text).into())?;
@@ -188,7 +185,6 @@ impl Settings {
 
 impl GroupConfig {
     /// The settings of a group that has these overrides.
-    #[doc(hidden)]
     #[must_use]
     pub fn overridden(&self, values: &Values) -> Self {
         let [consumer_keys, _] = GROUP_TIMEOUT_KEYS;

@@ -62,13 +62,11 @@ pub struct GroupConfig {
     /// Limit on the estimated memory of all groups, members and offsets on this broker.
     pub memory_bytes: usize,
     /// How far stored data may raise a derived `memory_bytes`. Not a key.
-    #[doc(hidden)]
     pub memory_ceiling_bytes: usize,
     /// Partitions of the state log. Has no effect once the log exists.
     pub log_partitions: u32,
     /// Whether to load a damaged state log without the lost records, which may hold offsets.
     pub skip_damaged_records: bool,
-    #[doc(hidden)]
     pub share: ShareConfig,
 }
 

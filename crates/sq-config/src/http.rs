@@ -28,7 +28,6 @@ pub struct HttpSettings {
     /// The most series of each metric that is labelled by topic or group.
     pub max_series: usize,
     /// Whether the console shows records. By default it does with a login or on loopback.
-    #[doc(hidden)]
     pub browse_records: Option<bool>,
 }
 

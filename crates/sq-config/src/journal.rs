@@ -30,7 +30,6 @@ pub struct JournalSettings {
     /// Journals small appends even to a single partition, for simulation. Not an `sq.toml` key.
     pub always: bool,
     /// A directory for the journal alone, usually on another disk.
-    #[doc(hidden)]
     pub dir: Option<PathBuf>,
 }
 

@@ -1,14 +1,6 @@
 //! Broker and topic settings, documented in `sq/docs/configuration.md`.
 //!
 //! TOML tables are flattened to dotted keys, such as `limits.max_frame_bytes`.
-//!
-//! This crate is internal. Only the items that `sq-broker` re-exports are stable.
-
-#![expect(
-    missing_docs,
-    clippy::missing_errors_doc,
-    reason = "most items are public only for other sq crates"
-)]
 
 mod address;
 mod advice;

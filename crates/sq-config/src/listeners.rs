@@ -58,7 +58,6 @@ pub struct ListenerSettings {
     /// The certificates of all TLS listeners (`tls.*`).
     pub tls: TlsFiles,
     /// Whether the certificate need not name the advertised hosts.
-    #[doc(hidden)]
     pub allow_other_hosts: bool,
 }
 
@@ -81,7 +80,6 @@ impl Settings {
 }
 
 impl ListenerSettings {
-    #[doc(hidden)]
     pub fn is_empty(&self) -> bool {
         self.listen.is_empty()
     }
@@ -96,13 +94,11 @@ impl ListenerSettings {
     }
 
     /// The named listeners. Skips any without a protocol, which validation rejects.
-    #[doc(hidden)]
     pub fn iter(&self) -> impl Iterator<Item = ListenerConfig> {
         self.listen.iter().filter_map(|entry| self.resolve(entry))
     }
 
     /// The advertised address of each listener, by name.
-    #[doc(hidden)]
     pub fn advertised(&self) -> BTreeMap<String, String> {
         self.iter()
             .map(|l| (l.name, l.advertised.to_string()))
@@ -110,7 +106,6 @@ impl ListenerSettings {
     }
 
     /// Records the port that the system chose.
-    #[doc(hidden)]
     pub fn set_port(&mut self, name: &str, port: u16) {
         for entry in self.listen.iter_mut().filter(|entry| entry.name == name) {
             entry.address.port = port;

@@ -35,7 +35,7 @@ impl Loader {
                 return Ok(());
             }
             if let Some(hint) = hint_for_kafka(name) {
-                tracing::warn!(target: "sq_broker::config::loader", "ignoring {name:?}; {hint}");
+                tracing::warn!("ignoring {name:?}; {hint}");
             }
             return hint_for_unknown(name)
                 .map_or(Ok(()), |hint| Err(ConfigError::UnknownVariable { hint }));
@@ -98,9 +98,11 @@ impl Loader {
             _ => return,
         };
         if user_path::is_in_literal_folder(folder) {
-            tracing::warn!(target: "sq_broker::config::loader",
+            tracing::warn!(
                 "{key} is {:?}, a folder of that name in the working directory and not the home directory; \
-                 write its full path, or stop the broker and move it", folder.to_string_lossy());
+                 write its full path, or stop the broker and move it",
+                folder.to_string_lossy()
+            );
         }
     }
 }

@@ -122,7 +122,6 @@ impl Settings {
     }
 
     /// How far stored producers may raise `producer_state_bytes`.
-    #[doc(hidden)]
     pub fn producer_ceiling_bytes(&self) -> usize {
         self.ceiling(PRODUCERS)
     }
@@ -146,7 +145,6 @@ impl Settings {
     }
 
     /// How many jobs with large buffers may run at once, from one to `most`.
-    #[doc(hidden)]
     pub fn concurrent_jobs(&self, most: usize) -> usize {
         let jobs = self
             .memory_bytes
@@ -211,13 +209,11 @@ impl Settings {
     }
 
     /// The division of the memory, for the log.
-    #[doc(hidden)]
     pub fn memory_division(&self) -> String {
         list(&self.parts())
     }
 
     /// A warning if the pools together exceed the memory limit.
-    #[doc(hidden)]
     pub fn memory_warning(&self) -> Option<String> {
         let memory = self
             .memory_bytes

@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use sq_meta::internal::amount_kept;
+use sq_meta::amount_kept;
 
 use super::key::Key;
 use super::{Settings, keys};
@@ -61,14 +61,12 @@ pub fn spell_recorded<'a>(key: &str, recorded: &'a str) -> &'a str {
 
 impl Settings {
     /// The values to record, by key, as plain numbers.
-    #[doc(hidden)]
     pub fn values_to_record(&self) -> BTreeMap<String, String> {
         let values = recorded_keys().map(|key| (key.name.to_owned(), self.text_of(key)));
         values.collect()
     }
 
     /// Takes each recorded value that keeps more than a setting that nobody gave. Returns those.
-    #[doc(hidden)]
     pub fn inherit(&mut self, record: &BTreeMap<String, String>) -> Vec<(&'static str, String)> {
         let mut taken = Vec::new();
         for key in recorded_keys() {

@@ -290,7 +290,6 @@ impl RemoteSettings {
 
 impl TopicOverrides {
     /// `remote` is `None` without a usable bucket.
-    #[doc(hidden)]
     pub fn tiering(&self, remote: Option<&RemoteSettings>) -> Tiering {
         let flag = |name| self.option(name).map(|value| value == "true");
         let is_enabled = flag(ENABLE).or(remote.map(|remote| remote.is_default));

@@ -33,7 +33,6 @@ impl FromStr for Mechanism {
 pub struct SaslError(&'static str);
 
 impl SaslError {
-    #[doc(hidden)]
     pub const fn new(message: &'static str) -> Self {
         Self(message)
     }

@@ -47,7 +47,6 @@ pub struct SecuritySettings {
     pub bootstrap_password: Option<Secret>,
     /// A file with the bootstrap user's password, read at start-up.
     pub bootstrap_password_file: Option<PathBuf>,
-    #[doc(hidden)]
     pub oauth: super::OAuthSettings,
 }
 

@@ -1,6 +1,6 @@
 //! The complete set of `sq.toml` settings.
 
-use sq_meta::internal::{OwnProtection, Protection};
+use sq_meta::{OwnProtection, Protection};
 
 use super::{ClientAuth, Config, ConfigError, GroupConfig, ListenerConfig, Loader, Mechanism};
 
@@ -31,40 +31,25 @@ pub struct Settings {
     /// Memory for idempotent producer state across all partitions (`limits.producer_state_bytes`).
     pub producer_state_bytes: usize,
     /// The memory from which default sizes are derived (`limits.memory_bytes`).
-    #[doc(hidden)]
     pub memory_bytes: Option<u64>,
     /// `None` leaves only the fixed limit on partitions.
-    #[doc(hidden)]
     pub partition_memory_bytes: Option<usize>,
     /// Consumers beyond it send full fetches.
-    #[doc(hidden)]
     pub fetch_session_bytes: usize,
     /// Share sessions and their queues, without the records that were read for them.
-    #[doc(hidden)]
     pub share_session_bytes: usize,
     /// The running time for which deleted records can be brought back.
-    #[doc(hidden)]
     pub undo_window_ms: u64,
-    #[doc(hidden)]
     pub topic_defaults: super::TopicDefaults,
-    #[doc(hidden)]
     pub throttles: super::Throttles,
-    #[doc(hidden)]
     pub compaction: super::CompactionSettings,
-    #[doc(hidden)]
     pub transaction: super::TransactionSettings,
-    #[doc(hidden)]
     pub remote: super::RemoteSettings,
-    #[doc(hidden)]
     pub mirror: super::MirrorSettings,
-    #[doc(hidden)]
     pub schema_registry: super::SchemaRegistrySettings,
-    #[doc(hidden)]
     pub connections: super::ConnectionSettings,
     /// `None` leaves the log to `SQ_LOG`.
-    #[doc(hidden)]
     pub log_level: Option<super::LogLevel>,
-    #[doc(hidden)]
     pub origins: super::recorded::Origins,
 }
 
@@ -191,13 +176,11 @@ impl Settings {
     }
 
     /// Whether authentication or authorization is on.
-    #[doc(hidden)]
     pub fn is_secured(&self) -> bool {
         self.authenticates_clients() || self.security.authorization
     }
 
     /// The SASL mechanisms that listeners offer. An issuer adds OAUTHBEARER, unless the list was given.
-    #[doc(hidden)]
     pub fn offered_mechanisms(&self) -> Vec<Mechanism> {
         let mut offered = self.security.sasl_mechanisms.clone();
         if self.security.oauth.issuer.is_some()
@@ -210,7 +193,6 @@ impl Settings {
     }
 
     /// How the broker keeps anonymous clients out.
-    #[doc(hidden)]
     pub fn protection(&self) -> OwnProtection {
         let authenticates =
             |l: ListenerConfig| l.protocol.uses_sasl() || l.client_auth == ClientAuth::Required;
@@ -228,7 +210,6 @@ impl Settings {
     }
 
     /// Without a secret, any local process could join and serve the data to anonymous clients.
-    #[doc(hidden)]
     pub fn validate_member(&self) -> Result<(), ConfigError> {
         if self.is_secured() && self.cluster.secret_file.is_none() {
             return Err(ConfigError::WrongType {

@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use sq_meta::internal::Values;
+use sq_meta::Values;
 use sq_storage::TopicName;
 use toml::Value;
 

@@ -27,7 +27,6 @@ fn whole_mib(bytes: u64) -> u64 {
 
 impl Settings {
     /// Derives the sizes that were not set. A second call changes none of them.
-    #[doc(hidden)]
     pub fn derive_sizes(&mut self, resources: Resources) {
         if let Some(bytes) = resources.memory_bytes
             && self.derives("limits.memory_bytes")
@@ -75,18 +74,15 @@ impl Settings {
 
     /// The limit on the unsynced bytes of topics with `write.caching`. They are held twice, in memory and as dirty
     /// pages, for which the journal gives up half of its size.
-    #[doc(hidden)]
     pub fn cached_bytes(&self) -> u64 {
         self.journal.max_bytes.min(MAX_DEFAULT_JOURNAL_BYTES) / 4
     }
 
     /// Whether the tail cache uses its full size only for consumers that lag.
-    #[doc(hidden)]
     pub fn has_elastic_tail_cache(&self) -> bool {
         self.origins.derived.contains(TAIL_CACHE)
     }
 
-    #[doc(hidden)]
     pub fn new_tail_cache(&self) -> TailCache {
         let bytes = self.config.limits.tail_cache_bytes;
         if self.has_elastic_tail_cache() {

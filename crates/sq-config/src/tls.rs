@@ -14,16 +14,12 @@ pub struct TlsFiles {
     pub key_file: Option<PathBuf>,
     /// The CAs that sign the other side's certificates.
     pub ca_file: Option<PathBuf>,
-    #[doc(hidden)]
     pub cert_password_file: Option<PathBuf>,
-    #[doc(hidden)]
     pub key_password_file: Option<PathBuf>,
-    #[doc(hidden)]
     pub ca_password_file: Option<PathBuf>,
 }
 
 impl TlsFiles {
-    #[doc(hidden)]
     pub fn is_set(&self) -> bool {
         *self != Self::default()
     }

@@ -254,14 +254,12 @@ impl TopicOverrides {
     }
 
     /// A numeric option, unless it is unset or unlimited (`i64::MAX`).
-    #[doc(hidden)]
     pub fn limit(&self, name: &str) -> Option<u64> {
         let limit = self.option(name)?.parse::<i64>().ok()?;
         (limit < i64::MAX).then_some(limit.unsigned_abs())
     }
 
     /// `broker`, or a sync per write if `broker` does not satisfy `flush.ms` and `flush.messages`.
-    #[doc(hidden)]
     pub fn sync_policy(&self, broker: SyncPolicy) -> SyncPolicy {
         let max_delay = self
             .limit("flush.ms")
@@ -277,7 +275,6 @@ impl TopicOverrides {
     }
 
     /// The time within which a record is synced, if `write.caching` lets it be acknowledged before that.
-    #[doc(hidden)]
     pub fn caching_interval(&self) -> Option<Duration> {
         let interval_ms = self.limit("flush.ms").unwrap_or(CACHING_INTERVAL_MS);
         let is_cached = self.option(WRITE_CACHING) == Some("true")
@@ -287,7 +284,6 @@ impl TopicOverrides {
     }
 
     /// The replication factor and `min.insync.replicas`.
-    #[doc(hidden)]
     pub fn replicas(&self) -> ReplicaCount {
         let number = |name| self.option(name)?.parse::<usize>().ok();
         let wanted = number(REPLICATION_FACTOR).unwrap_or(1);
@@ -299,7 +295,6 @@ impl TopicOverrides {
     }
 
     /// The first override that version 0.1.0 would refuse or misread, as `name=value`.
-    #[doc(hidden)]
     pub fn beyond_level_0(&self) -> Option<String> {
         let values = self
             .iter()
@@ -314,14 +309,12 @@ impl TopicOverrides {
     }
 
     /// How far a timestamp may precede the broker's clock, in ms; `None` is unlimited.
-    #[doc(hidden)]
     pub fn timestamp_before_max_ms(&self) -> Option<u64> {
         self.limit("message.timestamp.before.max.ms")
             .or_else(|| self.limit(TIMESTAMP_DIFFERENCE))
     }
 
     /// Sets the replication factor unless one is set.
-    #[doc(hidden)]
     #[must_use]
     pub fn or_factor(mut self, factor: usize) -> Self {
         if factor > 1 {

@@ -88,7 +88,6 @@ impl TopicDefaults {
 
 impl TopicOverrides {
     /// Parses what [`to_map`](Self::to_map) returned.
-    #[doc(hidden)]
     pub fn from_stored<'a>(
         stored: impl IntoIterator<Item = (&'a String, &'a String)>,
     ) -> Result<Self, TopicConfigError> {
@@ -106,20 +105,17 @@ impl TopicOverrides {
     }
 
     /// The `cleanup.policy` in force.
-    #[doc(hidden)]
     pub fn policy(&self) -> &str {
         self.option(CLEANUP_POLICY)
             .unwrap_or(self.inherited_policy())
     }
 
     /// The policy that applies while the topic sets none.
-    #[doc(hidden)]
     pub fn inherited_policy(&self) -> &str {
         self.option(INHERITED_POLICY).unwrap_or(BUILT_IN_POLICY)
     }
 
     /// Replaces the inherited policy.
-    #[doc(hidden)]
     #[must_use]
     pub fn inheriting(mut self, policy: &str) -> Self {
         self.options.remove(INHERITED_POLICY);
@@ -130,7 +126,6 @@ impl TopicOverrides {
     }
 
     /// The same policy as the topic's own, which brokers below [`TOPIC_DEFAULTS_LEVEL`] can read.
-    #[doc(hidden)]
     #[must_use]
     pub fn with_explicit_policy(mut self) -> Self {
         if let Some(inherited) = self.options.remove(INHERITED_POLICY) {
@@ -141,7 +136,6 @@ impl TopicOverrides {
 
     /// The policy once the topic's own is removed: the current `default` if that starts neither
     /// compaction nor retention, and otherwise the inherited one.
-    #[doc(hidden)]
     pub fn fallback_policy<'a>(&'a self, default: &'a str) -> &'a str {
         let starts_nothing = items(default).all(|policy| self.has_policy(policy));
         if self.option(CLEANUP_POLICY).is_some() && starts_nothing {

@@ -34,7 +34,6 @@ pub fn edit_list(old: &str, operand: &str, kind: &EditKind) -> String {
 
 impl TopicOverrides {
     /// Applies all edits and validates the result.
-    #[doc(hidden)]
     pub fn edited(&self, edits: &[ConfigEdit]) -> Result<Self, TopicConfigError> {
         let mut values = self.to_map();
         for edit in edits {

@@ -90,13 +90,11 @@ impl FixedSetting {
     };
 
     /// Every accepted setting, including those without effect.
-    #[doc(hidden)]
     pub fn accepted() -> impl Iterator<Item = Self> {
         OPTIONS.iter().map(|(setting, _)| *setting)
     }
 
     /// The type's number in `DescribeConfigs`. [`ConfigType`] lacks Kafka's DOUBLE.
-    #[doc(hidden)]
     pub fn type_code(self) -> i8 {
         match find(self.name) {
             Some((_, Ratio)) => 6,

@@ -104,8 +104,6 @@ pub mod codec;
 pub mod failover;
 mod guard;
 mod ids;
-#[doc(hidden)]
-pub mod internal;
 mod log;
 pub mod placement;
 mod quorum;
@@ -118,6 +116,8 @@ mod state;
 pub use raft::check_any_bytes;
 
 pub use batch::MAX_OPERATION_BYTES;
+pub use batch::{MAX_QUEUED, Pending, next_batch};
+pub use guard::StateGuard;
 pub use ids::{
     BrokerId, InvalidReplicaSet, MAX_BROKER_ID, MAX_REPLICAS, PartitionId, ReplicaSet, SegmentId,
     TopicId,
@@ -125,10 +125,43 @@ pub use ids::{
 pub use log::{MetaLog, MetaLogConfig, MetaLogPeers, ProposeError, StartError, SubmitError};
 pub use quorum::{QuorumChange, QuorumStatus};
 pub use raft::{JournalError, OpenError, StoreConfig, Transport, VoteFileError};
+pub use raft::{MAX_WHOLE_SNAPSHOT_BYTES, StoredLog, asks_for_vote};
+pub use state::access::AclVersion;
+pub use state::archive::{Archive, ArchiveChange, Archived};
+pub use state::change::{
+    ARCHIVE_LEVEL, BATCH_LEVEL, Change, DEAD_LETTER_LEVEL, EVIDENCE_LEVEL, FEATURE_LEVEL, Guard,
+    LINEAGE_LEVEL, MIRROR_LEVEL, MIRROR_SERVICE_LEVEL, OVERRIDE_LEVEL, OwnProtection,
+    PLACEMENT_LEVEL, Protection, RACK_READ_LEVEL, REASSIGNMENT_LEVEL, RECONCILE_LEVEL,
+    SHARE_GROUP_LEVEL, TIER_LEVEL, UNDO_LEVEL,
+};
+pub use state::claims::{Claim, Claims};
 pub use state::command::{
     Applied, Command, Ends, Kept, NewPartition, NewSegment, NewTopic, Refusal, SealedBefore,
 };
+pub use state::cuts::{Cut, CutChange, Cuts, NextCut};
+pub use state::defaults::{BOOTSTRAP_USER, PAUSES_DELETIONS, PROTECTION, amount_kept};
+pub use state::deletion_times::DeletionTimes;
+pub use state::feed::Changes;
+pub use state::holds::{Cause, Hidden, Hold};
+pub use state::levels::{AUTOMATIC_LEVEL, Feature, RELEASED_LEVEL, release_at};
+pub use state::lineage::{Lineage, Recovery};
+pub use state::losses::Loss;
+pub use state::mirror::{
+    CopyFailure, CopyReport, Mirror, MirrorChange, MirrorConfig, MirrorPhase, MirroredTopic,
+    Promotion, PromotionRequest,
+};
+pub use state::mirror_evidence::{
+    Evidence, EvidenceChange, Finding, PartitionEvidence, TopicEvidence,
+};
 pub use state::operation::{MAX_BATCH_DEPTH, Operation, Outcome, ProposalId, Rejection};
+pub use state::overrides::{EntityName, OverrideChange, Overrides, Scope, TableVersion, Values};
+pub use state::placement::Assignment;
+pub use state::reassignment::{AssignmentChange, Reassignment, ReassignmentPlan};
+pub use state::returns::Returns;
+pub use state::stores::Store;
+pub use state::tier::{Backups, Tier, TierChange, TierObject};
+pub use state::undo::{Delay, HeldTopic, Undo};
+pub use state::undo_change::{Contents, Note, UndoChange};
 pub use state::{
     AccessChange, AccessControl, Acl, ActiveSegment, Broker, Credential, DecoyKey, Deleted, Link,
     LinkState, Load, MAX_LISTENERS, MAX_PARTITIONS_PER_TOPIC, Member, MemberState, MetaState,

@@ -6,9 +6,7 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use futures_util::future::BoxFuture;
-use sq_meta::internal::{
-    EvidenceChange, Mirror, MirrorChange, MirrorConfig, MirrorPhase, TopicEvidence,
-};
+use sq_meta::{EvidenceChange, Mirror, MirrorChange, MirrorConfig, MirrorPhase, TopicEvidence};
 use sq_protocol::admin_command::Command;
 use sq_protocol::admin_failure::Failure;
 use sq_protocol::cluster_admin::ClusterAdminResponse;

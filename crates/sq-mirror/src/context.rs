@@ -7,8 +7,10 @@ use std::time::Duration;
 use anyhow::Result;
 use parking_lot::Mutex;
 use sq_config::MirrorSettings;
-use sq_meta::internal::{Change, Evidence, EvidenceChange, Finding, Mirror, MirrorChange};
-use sq_meta::{MetaState, Operation, PartitionId};
+use sq_meta::{
+    Change, Evidence, EvidenceChange, Finding, MetaState, Mirror, MirrorChange, Operation,
+    PartitionId,
+};
 use sq_protocol::admin_failure::Failure;
 use sq_protocol::mirror::{GroupsStatus, PartitionStatus};
 use sq_sim::{Clock, Instant};
@@ -35,7 +37,7 @@ pub(crate) struct Env {
 }
 
 impl Env {
-    pub(crate) fn state(&self) -> sq_meta::internal::StateGuard {
+    pub(crate) fn state(&self) -> sq_meta::StateGuard {
         Arc::clone(&self.states.borrow()).into()
     }
 

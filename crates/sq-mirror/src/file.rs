@@ -49,7 +49,7 @@ pub async fn read_config<F: FileSystem>(
             "no password; set sasl.password, sasl.oauthbearer.client.secret or sasl.jaas.config",
         )
     };
-    let warn = |warning: String| tracing::debug!(target: "sq_mirror::source", path = %path.display(), "{warning}");
+    let warn = |warning: String| tracing::debug!(path = %path.display(), "{warning}");
     let (overrides, now_ms) = (Overrides::default(), clock.wall_ms());
     let credentials = Credentials::load(&file, &overrides, fs, now_ms, password, warn).await;
     let credentials = credentials.map_err(|error| without_flags(&format!("{error:#}")))?;

@@ -2,7 +2,7 @@
 
 use anyhow::{Context as _, Result};
 use regex_lite::Regex;
-use sq_meta::internal::MirrorConfig;
+use sq_meta::MirrorConfig;
 use sq_util::quote::quote;
 
 /// The topics of Kafka's own state. Not every source marks them as internal.

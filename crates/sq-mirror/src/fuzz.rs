@@ -27,7 +27,9 @@ pub fn run(input: &[u8]) {
         7 => response::<kafka::ListGroupsRequest>(bytes, version),
         8 => response::<kafka::OffsetFetchRequest>(bytes, version),
         9 => response::<kafka::ListConfigResourcesRequest>(bytes, version),
-        10 => response::<sq_protocol::share::DescribeShareGroupOffsetsRequest>(bytes, version),
+        10 => {
+            response::<kafka_protocol::messages::DescribeShareGroupOffsetsRequest>(bytes, version)
+        }
         _ => records(bytes.to_vec(), (*variant).into()),
     }
 }

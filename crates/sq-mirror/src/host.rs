@@ -188,7 +188,7 @@ impl<F: FileSystem> Log for Partition<F> {
     }
 
     async fn delete_before(&self, offset: u64) -> Result<()> {
-        self.hide_records(DeleteTo::Offset(offset), sq_meta::internal::Cause::Mirror)
+        self.hide_records(DeleteTo::Offset(offset), sq_meta::Cause::Mirror)
             .await?;
         Ok(())
     }

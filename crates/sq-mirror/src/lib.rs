@@ -9,14 +9,6 @@
 //!
 //! Invariants: an offset holds the source's batch or a gap. Only the copy writes to a mirrored topic, and never past its
 //! final end. Records are deleted only below the start offset that the source reports.
-//!
-//! This crate is internal, and can change in any release.
-
-#![expect(
-    missing_docs,
-    clippy::missing_errors_doc,
-    reason = "most items are public only for other sq crates"
-)]
 
 mod admin;
 mod certificates;

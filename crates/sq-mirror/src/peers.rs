@@ -6,8 +6,7 @@ use std::time::Duration;
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use sq_meta::internal::{MirrorConfig, MirrorPhase};
-use sq_meta::{PartitionId, TopicId};
+use sq_meta::{MirrorConfig, MirrorPhase, PartitionId, TopicId};
 use uuid::Uuid;
 
 use crate::context::{Context, Env, describe};

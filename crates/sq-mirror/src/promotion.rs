@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use anyhow::{Context as _, Result, bail, ensure};
-use sq_meta::internal::{Finding, Mirror, MirrorChange, Promotion, PromotionRequest};
+use sq_meta::{Finding, Mirror, MirrorChange, Promotion, PromotionRequest};
 use sq_protocol::admin_failure::{Failure, Kind};
 use sq_protocol::mirror::PromotionStep;
 use sq_util::quote::quote;

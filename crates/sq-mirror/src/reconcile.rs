@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use anyhow::{Context as _, Result};
 use kafka_protocol::messages::metadata_response::MetadataResponseTopic;
-use sq_meta::internal::{Evidence, Finding, Mirror};
+use sq_meta::{Evidence, Finding, Mirror};
 use sq_storage::TopicName;
 
 use crate::context::{Context, some_of};

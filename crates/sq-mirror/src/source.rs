@@ -21,7 +21,7 @@ use kafka_protocol::protocol::Request;
 use sq_client::request::{list_offsets_in, topic_name};
 use sq_client::{ClientError, Config, Connection, Dialer};
 use sq_config::HostPort;
-use sq_meta::internal::MirrorConfig;
+use sq_meta::MirrorConfig;
 use sq_util::quote::quote;
 
 use crate::context::{Env, describe};

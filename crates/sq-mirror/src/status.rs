@@ -4,8 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::Result;
 use serde::{Deserialize, Serialize};
-use sq_meta::MetaState;
-use sq_meta::internal::{Evidence, Finding, Mirror, MirrorPhase, MirroredTopic};
+use sq_meta::{Evidence, Finding, MetaState, Mirror, MirrorPhase, MirroredTopic};
 use sq_protocol::mirror::{
     GroupsStatus, MirrorOptions, MirrorStatus, PartitionStatus, TopicStatus, Totals,
 };

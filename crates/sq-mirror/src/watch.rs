@@ -10,8 +10,7 @@ use kafka_protocol::messages::fetch_response::PartitionData;
 use kafka_protocol::messages::metadata_response::{
     MetadataResponsePartition, MetadataResponseTopic,
 };
-use sq_meta::TopicId;
-use sq_meta::internal::{Mirror, MirrorChange, MirrorPhase, MirroredTopic};
+use sq_meta::{Mirror, MirrorChange, MirrorPhase, MirroredTopic, TopicId};
 use sq_protocol::batch::Marker;
 
 use crate::context::Context;

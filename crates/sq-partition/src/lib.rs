@@ -3,16 +3,7 @@
 //! - [`Partition`] and [`PartitionReader`] append and read, standalone or in a cluster.
 //! - [`metadata`] holds the topics and their segment chains.
 //! - [`data_dir`] locks and identifies the data directory.
-//!
-//! This crate is internal. Only the items that `sq-broker` re-exports are stable, without their hidden members.
 
-#![expect(
-    missing_docs,
-    clippy::missing_errors_doc,
-    reason = "most items are public only for other sq crates"
-)]
-
-mod compat;
 pub mod data_dir;
 pub mod metadata;
 mod migrate;
@@ -20,5 +11,4 @@ mod partition;
 #[cfg(any(test, feature = "test-support"))]
 pub mod testing;
 
-pub use compat::Appended;
 pub use partition::*;

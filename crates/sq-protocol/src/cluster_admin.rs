@@ -20,7 +20,6 @@ use crate::admin_failure::Failure;
 use crate::backup::{Backup, BucketStatus, TakeOverCheck, Uploads};
 use crate::damage::DamageCommand;
 use crate::mirror::MirrorCommand;
-use crate::released;
 use crate::restore::RestoreCommand;
 use crate::undo::UndoCommand;
 
@@ -365,19 +364,17 @@ pub type ClusterAdminRequest = JsonBody<1>;
 pub type ClusterAdminResponse = JsonBody<0>;
 
 impl<const HEADER: i16> JsonBody<HEADER> {
-    #[doc(hidden)]
     pub fn json(&self) -> &[u8] {
         &self.0
     }
 
-    #[doc(hidden)]
     pub fn of(value: &impl Serialize) -> Self {
         // Serializing plain structs cannot fail.
         Self(serde_json::to_vec(value).unwrap_or_default().into())
     }
 }
 
-/// An error of either version.
+/// Brokers up to 0.1.4 answer version 0 with a sentence.
 #[derive(Deserialize)]
 #[serde(untagged)]
 enum WireError {
@@ -386,25 +383,19 @@ enum WireError {
 }
 
 impl ClusterAdminResponse {
-    #[doc(hidden)]
-    pub fn failed(failure: &Failure, version: i16) -> Self {
-        match version {
-            0 => released::write(failure),
-            _ => Self::of(&Err::<(), _>(failure)),
-        }
+    pub fn failed(failure: &Failure) -> Self {
+        Self::of(&Err::<(), _>(failure))
     }
 
-    #[doc(hidden)]
     pub fn failure(&self) -> Option<Failure> {
         match serde_json::from_slice::<Result<IgnoredAny, WireError>>(&self.0).ok()? {
-            Ok(_) => released::read_success(&self.0),
+            Ok(_) => None,
             Err(WireError::Typed(failure)) => Some(failure),
-            Err(WireError::Sentence(sentence)) => Some(released::read_error(sentence)),
+            Err(WireError::Sentence(sentence)) => Some(Failure::other(sentence)),
         }
     }
 
     /// The error is a [`Failure`], unless the response is malformed.
-    #[doc(hidden)]
     pub fn result<T: DeserializeOwned>(&self) -> anyhow::Result<T> {
         if let Some(failure) = self.failure() {
             return Err(failure.into());
@@ -434,7 +425,7 @@ impl<const HEADER: i16> Decodable for JsonBody<HEADER> {
 }
 
 impl<const HEADER: i16> Message for JsonBody<HEADER> {
-    const VERSIONS: VersionRange = VersionRange { min: 0, max: 0 };
+    const VERSIONS: VersionRange = VersionRange { min: 0, max: 1 };
     const DEPRECATED_VERSIONS: Option<VersionRange> = None;
 }
 
@@ -449,50 +440,22 @@ impl Request for ClusterAdminRequest {
     type Response = ClusterAdminResponse;
 }
 
-/// A body in the newest version that the broker knows. [`JsonBody`] is stable, and stays at version 0.
-#[doc(hidden)]
-#[derive(Clone, Debug, Default)]
-pub struct Newest<const HEADER: i16>(pub JsonBody<HEADER>);
+#[test]
+fn an_error_keeps_its_kind_in_any_wording() {
+    use crate::admin_failure::Kind;
 
-#[doc(hidden)]
-pub type NewestRequest = Newest<1>;
-#[doc(hidden)]
-pub type NewestResponse = Newest<0>;
-
-impl From<&AdminCommand> for NewestRequest {
-    fn from(command: &AdminCommand) -> Self {
-        Self(JsonBody::of(command))
+    for failure in [
+        Failure::other("the broker does not lead the partition"),
+        Failure::new(Kind::CopyDiffers, "no").suggest("see", "sq mirror status m"),
+        Failure::new(Kind::NotLeader, ""),
+    ] {
+        let error = ClusterAdminResponse::failed(&failure).result::<()>();
+        assert_eq!(Failure::of(&error.unwrap_err()), failure);
     }
-}
-
-impl<const HEADER: i16> Encodable for Newest<HEADER> {
-    fn encode<B: ByteBufMut>(&self, buf: &mut B, version: i16) -> anyhow::Result<()> {
-        self.0.encode(buf, version)
+    for json in [
+        r#"{"Err":{"kind":"new","message":"no","more":1}}"#,
+        r#"{"Err":"no"}"#,
+    ] {
+        assert_eq!(JsonBody(json.into()).failure(), Some(Failure::other("no")));
     }
-
-    fn compute_size(&self, version: i16) -> anyhow::Result<usize> {
-        self.0.compute_size(version)
-    }
-}
-
-impl<const HEADER: i16> Decodable for Newest<HEADER> {
-    fn decode<B: ByteBuf>(buf: &mut B, version: i16) -> anyhow::Result<Self> {
-        JsonBody::decode(buf, version).map(Self)
-    }
-}
-
-impl<const HEADER: i16> Message for Newest<HEADER> {
-    const VERSIONS: VersionRange = VersionRange { min: 0, max: 1 };
-    const DEPRECATED_VERSIONS: Option<VersionRange> = None;
-}
-
-impl<const HEADER: i16> HeaderVersion for Newest<HEADER> {
-    fn header_version(_: i16) -> i16 {
-        HEADER
-    }
-}
-
-impl Request for NewestRequest {
-    const KEY: i16 = KEY;
-    type Response = NewestResponse;
 }

@@ -3,8 +3,6 @@
 //! `kafka-protocol` wants a partition's records as one buffer and copies it into the response. Here
 //! they stay a list of buffers, as they came from the log, and become chunks of the response.
 
-use std::collections::BTreeMap;
-
 use bytes::{BufMut, Bytes, BytesMut};
 use kafka_protocol::messages::TopicName;
 use uuid::Uuid;
@@ -29,6 +27,8 @@ pub struct FetchResponse {
     pub session_id: i32,
     /// The topics.
     pub topics: Vec<FetchedTopic>,
+    /// The addresses of the leaders that the partitions name.
+    pub node_endpoints: Vec<LeaderEndpoint>,
 }
 
 /// A topic of a [`FetchResponse`].
@@ -57,22 +57,13 @@ pub struct FetchedPartition {
     pub log_start_offset: i64,
     /// The epoch and end offset at which the client's log diverges; sent from version 12 on.
     pub diverging_epoch: Option<(i32, i64)>,
+    pub aborted: Vec<AbortedTransaction>,
+    /// The broker that the client should read from instead (KIP-392).
+    pub preferred_replica: Option<i32>,
+    /// The id and epoch of the leader of a refused partition (KIP-951).
+    pub current_leader: Option<(i32, i32)>,
     /// Stored batches: their concatenation is the partition's records.
     pub records: Vec<Bytes>,
-}
-
-/// Extends [`FetchResponse`], which is public and exhaustive.
-#[derive(Debug, Default)]
-pub struct FetchAnswer {
-    pub response: FetchResponse,
-    /// By the positions of topic and partition in `response`.
-    pub aborted: BTreeMap<(usize, usize), Vec<AbortedTransaction>>,
-    /// The brokers that the client should read from instead (KIP-392), by the same positions.
-    pub preferred_replicas: BTreeMap<(usize, usize), i32>,
-    /// The id and epoch of the leaders of refused partitions (KIP-951), by the same positions.
-    pub current_leaders: BTreeMap<(usize, usize), (i32, i32)>,
-    /// The addresses of those leaders.
-    pub node_endpoints: Vec<LeaderEndpoint>,
 }
 
 /// Where a client reaches a leader that a response names.
@@ -82,30 +73,6 @@ pub struct LeaderEndpoint {
     pub host: String,
     pub port: u16,
     pub rack: Option<String>,
-}
-
-impl From<FetchResponse> for FetchAnswer {
-    fn from(response: FetchResponse) -> Self {
-        Self {
-            response,
-            ..Self::default()
-        }
-    }
-}
-
-impl From<FetchAnswer> for FetchResponse {
-    /// Drops the records that a client could not filter without the list. It then fails to read
-    /// them, rather than take them for committed.
-    fn from(mut answer: FetchAnswer) -> Self {
-        for (topic, partition) in answer.aborted.into_keys() {
-            let topic = answer.response.topics.get_mut(topic);
-            if let Some(partition) = topic.and_then(|topic| topic.partitions.get_mut(partition)) {
-                partition.records.clear();
-                partition.error_code = super::ResponseError::UnsupportedVersion.code();
-            }
-        }
-        answer.response
-    }
 }
 
 /// An aborted transaction with records in a response.
@@ -118,7 +85,7 @@ pub struct AbortedTransaction {
 /// An upper bound on the fixed fields of a response, topic or partition, in bytes.
 const MOST_FIELDS: usize = 64;
 
-impl FetchAnswer {
+impl FetchResponse {
     /// A bound on the encoded size in any version, without the batches.
     pub(super) fn own_size(&self) -> usize {
         let topic = |t: &FetchedTopic| MOST_FIELDS * (1 + t.partitions.len()) + t.name.len();
@@ -126,28 +93,21 @@ impl FetchAnswer {
             MOST_FIELDS + e.host.len() + e.rack.as_ref().map_or(0, String::len)
         };
         MOST_FIELDS
-            + self.response.topics.iter().map(topic).sum::<usize>()
+            + self.topics.iter().map(topic).sum::<usize>()
             + self.node_endpoints.iter().map(endpoint).sum::<usize>()
     }
 
     /// Appends the body in `version`, 4 to 18.
     pub(super) fn encode(self, out: &mut Chunks, version: i16) -> Result<(), TooLarge> {
-        let (layout, response) = (Layout::of(version), self.response);
-        out.own().put_i32(response.throttle_time_ms);
+        let layout = Layout::of(version);
+        out.own().put_i32(self.throttle_time_ms);
         if version >= 7 {
-            out.own().put_i16(response.error_code);
-            out.own().put_i32(response.session_id);
+            out.own().put_i16(self.error_code);
+            out.own().put_i32(self.session_id);
         }
-        layout.put_count(out.own(), response.topics.len())?;
-        for (at, topic) in response.topics.into_iter().enumerate() {
-            layout.put_topic(out, topic, |partition| {
-                let aborted = self.aborted.get(&(at, partition));
-                let preferred = self.preferred_replicas.get(&(at, partition));
-                let leader = self.current_leaders.get(&(at, partition));
-                let leader = leader.filter(|_| version >= LEADER_HINTS_SINCE);
-                let aborted = aborted.map_or(&[][..], Vec::as_slice);
-                (aborted, preferred.copied(), leader.copied())
-            })?;
+        layout.put_count(out.own(), self.topics.len())?;
+        for topic in self.topics {
+            layout.put_topic(out, topic)?;
         }
         if version >= LEADER_HINTS_SINCE && !self.node_endpoints.is_empty() {
             return layout.put_endpoints(out.own(), &self.node_endpoints);
@@ -156,9 +116,6 @@ impl FetchAnswer {
         Ok(())
     }
 }
-
-/// A partition's aborted transactions, preferred replica and current leader.
-type Extras<'a> = (&'a [AbortedTransaction], Option<i32>, Option<(i32, i32)>);
 
 /// How the parts of a Fetch response are laid out in one version.
 #[derive(Clone, Copy)]
@@ -175,31 +132,21 @@ impl Layout {
         }
     }
 
-    fn put_topic<'a>(
-        self,
-        out: &mut Chunks,
-        topic: FetchedTopic,
-        extras: impl Fn(usize) -> Extras<'a>,
-    ) -> Result<(), TooLarge> {
+    fn put_topic(self, out: &mut Chunks, topic: FetchedTopic) -> Result<(), TooLarge> {
         if self.version >= 13 {
             out.own().put_slice(topic.topic_id.as_bytes());
         } else {
             self.put_name(out.own(), &topic.name)?;
         }
         self.put_count(out.own(), topic.partitions.len())?;
-        for (at, partition) in topic.partitions.into_iter().enumerate() {
-            self.put_partition(out, partition, extras(at))?;
+        for partition in topic.partitions {
+            self.put_partition(out, partition)?;
         }
         self.put_no_tags(out.own());
         Ok(())
     }
 
-    fn put_partition(
-        self,
-        out: &mut Chunks,
-        part: FetchedPartition,
-        (aborted, preferred_replica, leader): Extras<'_>,
-    ) -> Result<(), TooLarge> {
+    fn put_partition(self, out: &mut Chunks, part: FetchedPartition) -> Result<(), TooLarge> {
         // One write to `out` instead of five: most partitions of a wide fetch have little else.
         let mut fixed = [0; 30];
         let mut rest = fixed.as_mut_slice();
@@ -213,18 +160,21 @@ impl Layout {
         if self.version < 5 {
             own.truncate(own.len() - size_of::<i64>());
         }
-        self.put_count(own, aborted.len())?;
-        for transaction in aborted {
+        self.put_count(own, part.aborted.len())?;
+        for transaction in &part.aborted {
             own.put_i64(transaction.producer_id);
             own.put_u64(transaction.first_offset);
             self.put_no_tags(own);
         }
         if self.version >= 11 {
-            own.put_i32(preferred_replica.unwrap_or(-1));
+            own.put_i32(part.preferred_replica.unwrap_or(-1));
         }
         self.put_count(own, part.records.iter().map(Bytes::len).sum())?;
         out.put(part.records);
         if self.flexible {
+            let leader = part
+                .current_leader
+                .filter(|_| self.version >= LEADER_HINTS_SINCE);
             put_partition_tags(out.own(), part.diverging_epoch, leader);
         }
         Ok(())

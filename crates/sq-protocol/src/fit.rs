@@ -6,6 +6,7 @@ use kafka_protocol::protocol::StrBytes;
 
 use super::ResponseError;
 use super::table::{AnyResponse, ApiId};
+use super::txn_commit::TxnOffsetCommitResponse;
 
 /// The value of an authorized-operations field that was not requested.
 const NO_OPERATIONS: i32 = i32::MIN;
@@ -22,7 +23,7 @@ impl AnyResponse {
                 Self::Produce(body)
             }
             Self::Fetch(mut body) => {
-                let topics = body.response.topics.iter_mut();
+                let topics = body.topics.iter_mut();
                 for partition in topics.flat_map(|topic| &mut topic.partitions) {
                     partition.error_code = known(partition.error_code, version >= 6);
                 }
@@ -32,7 +33,7 @@ impl AnyResponse {
                 Self::OffsetCommit(commit_by_id(body))
             }
             Self::TxnOffsetCommit(commit) if ApiId::TxnOffsetCommit.has_topic_ids(version) => {
-                Self::TxnOffsetCommit(commit_by_id(commit.body).into())
+                Self::TxnOffsetCommit(TxnOffsetCommitResponse(commit_by_id(commit.0)))
             }
             Self::OffsetFetch(body) if ApiId::OffsetFetch.has_topic_ids(version) => {
                 Self::OffsetFetch(offsets_by_id(body))
@@ -50,9 +51,21 @@ impl AnyResponse {
             Self::DescribeGroups(body) if version < 6 => {
                 Self::DescribeGroups(groups(body, version))
             }
+            Self::DeleteGroups(body) => Self::DeleteGroups(deleted_groups(body)),
             other => other,
         }
     }
+}
+
+/// Every other code has one cause, for which clients have their own text.
+fn deleted_groups(mut body: kafka::DeleteGroupsResponse) -> kafka::DeleteGroupsResponse {
+    const IN_USE: &str =
+        "The group is not empty: it has members, or offsets in an open transaction.";
+    for result in &mut body.results {
+        let is_in_use = result.error_code == ResponseError::NonEmptyGroup.code();
+        result.error_message = is_in_use.then(|| IN_USE.into());
+    }
+    body
 }
 
 /// The broker has named every topic whose id it knows.

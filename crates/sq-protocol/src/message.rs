@@ -75,7 +75,7 @@ impl RequestError {
 #[error("cannot encode the response to {head}: {cause:#}")]
 pub struct UnencodableResponse {
     head: RequestHead,
-    pub(super) cause: anyhow::Error,
+    cause: anyhow::Error,
 }
 
 /// The fixed-size start of a request.

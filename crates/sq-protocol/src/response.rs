@@ -23,11 +23,6 @@ impl Encoded {
         &self.chunks
     }
 
-    /// The buffers in order, none of them empty.
-    pub fn into_chunks(self) -> Vec<Bytes> {
-        self.chunks
-    }
-
     /// Total bytes, including the length prefix. Never 0.
     #[expect(clippy::len_without_is_empty, reason = "a response is never empty")]
     pub fn len(&self) -> usize {
@@ -59,10 +54,11 @@ pub(super) fn finish(mut out: Chunks) -> Result<Encoded, TooLarge> {
 
 /// The broker's `ApiVersions` response.
 pub fn all_api_versions(error_code: i16) -> kafka::ApiVersionsResponse {
-    list_versions(
-        ApiId::ALL.iter().map(|&api| (api, api.advertised())),
-        error_code,
-    )
+    let listed = ApiId::ALL.iter().filter(|api| api.is_advertised());
+    let keys = listed.map(|api| entry(*api, &api.advertised()));
+    kafka::ApiVersionsResponse::default()
+        .with_error_code(error_code)
+        .with_api_keys(keys.collect())
 }
 
 /// The entries that [`all_api_versions`] leaves out.
@@ -76,15 +72,4 @@ fn entry(api: ApiId, versions: &RangeInclusive<i16>) -> ApiVersion {
         .with_api_key(api.key())
         .with_min_version(*versions.start())
         .with_max_version(*versions.end())
-}
-
-pub(super) fn list_versions(
-    apis: impl Iterator<Item = (ApiId, RangeInclusive<i16>)>,
-    error_code: i16,
-) -> kafka::ApiVersionsResponse {
-    let listed = apis.filter(|(api, _)| api.is_advertised());
-    let keys = listed.map(|(api, versions)| entry(api, &versions));
-    kafka::ApiVersionsResponse::default()
-        .with_error_code(error_code)
-        .with_api_keys(keys.collect())
 }

@@ -168,13 +168,11 @@ pub(super) fn check_frame(frame: &[u8], api: ApiId, version: i16) -> Result<usiz
 }
 
 /// The highest version of an API whose responses [`check_response`] knows.
-#[doc(hidden)]
 pub fn highest_checked_version(api_key: i16) -> Option<i16> {
     Some(response_schemas::of(ApiId::from_key(api_key)?)?.1)
 }
 
 /// Checks a response without its length prefix.
-#[doc(hidden)]
 pub fn check_response(frame: &[u8], api_key: i16, version: i16) -> anyhow::Result<()> {
     let known = ApiId::from_key(api_key).and_then(|api| Some((api, response_schemas::of(api)?)));
     let Some((api, (schema, _))) = known.filter(|(_, (_, highest))| version <= *highest) else {

@@ -5,10 +5,8 @@
 //! tests and the fuzz target follow the table.
 //!
 //! Rules:
-//! - A new API does not join `Api` or `ExtendedApi`, which are released. It needs sequences in sq-broker's
-//!   `tests/clients/comparison/areas`. Fix each difference from Kafka, or list it in `differences.toml`.
-//! - A version that `kafka-protocol` lacks goes in `newest*.rs`. One that sq does not serve needs an `[[unserved]]` reason
-//!   in `differences.toml`.
+//! - A new API needs sequences in sq-broker's `tests/clients/comparison/areas`. Fix each difference from Kafka, or list it in
+//!   `differences.toml`. A version that sq does not serve needs an `[[unserved]]` reason there.
 //! - After changing that file or this one, run `python3 .ci/protocol_reference.py --write`, or CI finds the manual outdated.
 
 use std::ops::RangeInclusive;
@@ -18,13 +16,10 @@ use kafka_protocol::messages as kafka;
 use kafka_protocol::protocol::{Decodable, Encodable, Message};
 
 use super::chunks::Chunks;
-use super::fetch::FetchAnswer;
+use super::fetch::FetchResponse;
 use super::schema::Struct;
 use super::sensitive::Sensitive;
-use super::{
-    cluster_admin, legacy_requests, legacy_responses, newest, newest_requests, newest_responses,
-    rolls, schemas, share,
-};
+use super::{cluster_admin, legacy_requests, legacy_responses, rolls, schemas, txn_commit};
 
 /// The first flexible version of an API that has none.
 const NEVER: i16 = i16::MAX;
@@ -88,9 +83,6 @@ macro_rules! apis {
                 if let Some(decoded) = legacy_requests::decode(self, body, version) {
                     return decoded;
                 }
-                if let Some(decoded) = newest_requests::decode(self, body, version) {
-                    return decoded;
-                }
                 match self {
                     $(Self::$name => {
                         Decodable::decode(body, self.codec_version::<$request>(version)).map(AnyRequest::$name)
@@ -105,9 +97,6 @@ macro_rules! apis {
                 if let Some(encoded) = legacy_responses::encode(&self, out.own(), version) {
                     return encoded;
                 }
-                if let Some(encoded) = newest_responses::encode(&self, out.own(), version) {
-                    return encoded;
-                }
                 match self { $(Self::$name(body) => body.append_to(out, ApiId::$name, version),)* }
             }
         }
@@ -117,7 +106,7 @@ macro_rules! apis {
 // Name = key, versions, first flexible version, schema, request => response.
 apis! {
     Produce = 0, 3..=13, 9, PRODUCE, kafka::ProduceRequest => kafka::ProduceResponse;
-    Fetch = 1, 4..=18, 12, FETCH, kafka::FetchRequest => FetchAnswer;
+    Fetch = 1, 4..=18, 12, FETCH, kafka::FetchRequest => FetchResponse;
     ListOffsets = 2, 0..=11, 6, LIST_OFFSETS, kafka::ListOffsetsRequest => kafka::ListOffsetsResponse;
     Metadata = 3, 0..=13, 9, METADATA, kafka::MetadataRequest => kafka::MetadataResponse;
     OffsetCommit = 8, 0..=10, 8, OFFSET_COMMIT, kafka::OffsetCommitRequest => kafka::OffsetCommitResponse;
@@ -130,7 +119,7 @@ apis! {
     DescribeGroups = 15, 0..=6, 5, DESCRIBE_GROUPS, kafka::DescribeGroupsRequest => kafka::DescribeGroupsResponse;
     ListGroups = 16, 0..=5, 3, LIST_GROUPS, kafka::ListGroupsRequest => kafka::ListGroupsResponse;
     SaslHandshake = 17, 0..=1, NEVER, SASL_HANDSHAKE, kafka::SaslHandshakeRequest => kafka::SaslHandshakeResponse;
-    ApiVersions = 18, 0..=5, 3, API_VERSIONS, newest::ApiVersionsRequest => kafka::ApiVersionsResponse;
+    ApiVersions = 18, 0..=5, 3, API_VERSIONS, kafka::ApiVersionsRequest => kafka::ApiVersionsResponse;
     CreateTopics = 19, 0..=7, 5, CREATE_TOPICS, kafka::CreateTopicsRequest => kafka::CreateTopicsResponse;
     DeleteTopics = 20, 0..=6, 4, DELETE_TOPICS, kafka::DeleteTopicsRequest => kafka::DeleteTopicsResponse;
     DeleteRecords = 21, 0..=2, 2, DELETE_RECORDS, kafka::DeleteRecordsRequest => kafka::DeleteRecordsResponse;
@@ -141,8 +130,8 @@ apis! {
         kafka::AddPartitionsToTxnRequest => kafka::AddPartitionsToTxnResponse;
     AddOffsetsToTxn = 25, 0..=4, 3, ADD_OFFSETS_TO_TXN, kafka::AddOffsetsToTxnRequest => kafka::AddOffsetsToTxnResponse;
     EndTxn = 26, 0..=5, 3, END_TXN, kafka::EndTxnRequest => kafka::EndTxnResponse;
-    WriteTxnMarkers = 27, 0..=2, 1, WRITE_TXN_MARKERS, newest::WriteTxnMarkersRequest => kafka::WriteTxnMarkersResponse;
-    TxnOffsetCommit = 28, 0..=6, 3, TXN_OFFSET_COMMIT, newest::TxnOffsetCommitRequest => newest::TxnOffsetCommitResponse;
+    WriteTxnMarkers = 27, 0..=2, 1, WRITE_TXN_MARKERS, kafka::WriteTxnMarkersRequest => kafka::WriteTxnMarkersResponse;
+    TxnOffsetCommit = 28, 0..=6, 3, TXN_OFFSET_COMMIT, txn_commit::TxnOffsetCommitRequest => txn_commit::TxnOffsetCommitResponse;
     DescribeAcls = 29, 0..=3, 2, DESCRIBE_ACLS, kafka::DescribeAclsRequest => kafka::DescribeAclsResponse;
     CreateAcls = 30, 0..=3, 2, CREATE_ACLS, kafka::CreateAclsRequest => kafka::CreateAclsResponse;
     DeleteAcls = 31, 0..=3, 2, DELETE_ACLS, kafka::DeleteAclsRequest => kafka::DeleteAclsResponse;
@@ -150,7 +139,7 @@ apis! {
     AlterConfigs = 33, 0..=2, 2, ALTER_CONFIGS, kafka::AlterConfigsRequest => kafka::AlterConfigsResponse;
     AlterReplicaLogDirs = 34, 1..=2, 2, ALTER_REPLICA_LOG_DIRS,
         kafka::AlterReplicaLogDirsRequest => kafka::AlterReplicaLogDirsResponse;
-    DescribeLogDirs = 35, 0..=5, 2, DESCRIBE_LOG_DIRS, kafka::DescribeLogDirsRequest => newest::DescribeLogDirsResponse;
+    DescribeLogDirs = 35, 0..=5, 2, DESCRIBE_LOG_DIRS, kafka::DescribeLogDirsRequest => kafka::DescribeLogDirsResponse;
     SaslAuthenticate = 36, 0..=2, 2, SASL_AUTHENTICATE,
         Sensitive<kafka::SaslAuthenticateRequest> => kafka::SaslAuthenticateResponse;
     CreatePartitions = 37, 0..=3, 2, CREATE_PARTITIONS,
@@ -191,10 +180,10 @@ apis! {
         kafka::ShareGroupHeartbeatRequest => kafka::ShareGroupHeartbeatResponse;
     ShareGroupDescribe = 77, 1..=1, 0, SHARE_GROUP_DESCRIBE,
         kafka::ShareGroupDescribeRequest => kafka::ShareGroupDescribeResponse;
-    ShareFetch = 78, 1..=2, 0, SHARE_FETCH, share::ShareFetchRequest => share::ShareFetchResponse;
-    ShareAcknowledge = 79, 1..=2, 0, SHARE_ACKNOWLEDGE, share::ShareAcknowledgeRequest => share::ShareAcknowledgeResponse;
+    ShareFetch = 78, 1..=2, 0, SHARE_FETCH, kafka::ShareFetchRequest => kafka::ShareFetchResponse;
+    ShareAcknowledge = 79, 1..=2, 0, SHARE_ACKNOWLEDGE, kafka::ShareAcknowledgeRequest => kafka::ShareAcknowledgeResponse;
     DescribeShareGroupOffsets = 90, 0..=1, 0, DESCRIBE_SHARE_GROUP_OFFSETS,
-        share::DescribeShareGroupOffsetsRequest => share::DescribeShareGroupOffsetsResponse;
+        kafka::DescribeShareGroupOffsetsRequest => kafka::DescribeShareGroupOffsetsResponse;
     AlterShareGroupOffsets = 91, 0..=0, 0, ALTER_SHARE_GROUP_OFFSETS,
         kafka::AlterShareGroupOffsetsRequest => kafka::AlterShareGroupOffsetsResponse;
     DeleteShareGroupOffsets = 92, 0..=0, 0, DELETE_SHARE_GROUP_OFFSETS,
@@ -222,20 +211,30 @@ impl ApiId {
         }
     }
 
-    pub(super) const fn is_flexible(self, version: i16) -> bool {
+    /// Whether this version identifies topics only by id, where earlier ones have names.
+    pub const fn has_topic_ids(self, version: i16) -> bool {
+        match self {
+            Self::Produce | Self::Fetch => version >= 13,
+            Self::OffsetCommit | Self::OffsetFetch => version >= 10,
+            Self::TxnOffsetCommit => version >= 6,
+            _ => false,
+        }
+    }
+
+    pub const fn is_flexible(self, version: i16) -> bool {
         version >= self.flexible_from()
     }
 
     /// Never for `ApiVersions`, which a client must read before it knows the version (KIP-511).
-    pub(super) const fn has_flexible_response_header(self, version: i16) -> bool {
+    pub const fn has_flexible_response_header(self, version: i16) -> bool {
         !matches!(self, Self::ApiVersions) && self.is_flexible(version)
     }
 
-    /// `kafka-protocol` lacks the versions that Kafka 4 removed, and some of the newest. Those without
-    /// a codec in this crate have the layout of the nearest version that it knows.
+    /// `kafka-protocol` lacks the versions that Kafka 4 removed. Those without
+    /// a codec in this crate have the layout of the oldest version that it knows.
     fn codec_version<M: Message>(self, version: i16) -> i16 {
         if self.versions().contains(&version) {
-            version.clamp(M::VERSIONS.min, M::VERSIONS.max)
+            version.max(M::VERSIONS.min)
         } else {
             version
         }
@@ -255,7 +254,7 @@ impl<M: Encodable + Message> ResponseMessage for M {
 }
 
 /// Has its own encoder, which does not copy the batches.
-impl ResponseMessage for FetchAnswer {
+impl ResponseMessage for FetchResponse {
     fn append_to(self, out: &mut Chunks, _: ApiId, version: i16) -> anyhow::Result<()> {
         out.own().reserve(self.own_size());
         Ok(self.encode(out, version)?)
@@ -268,10 +267,7 @@ fn keys_and_versions_match_the_kafka_protocol() {
     for &api in ApiId::ALL.iter().filter(|api| api.is_advertised()) {
         let key = kafka::ApiKey::try_from(api.key()).unwrap();
         assert_eq!(format!("{key:?}"), format!("{api:?}"));
-        // `share` and `newest` have one more version of these.
-        let is_ahead = matches!(api.key(), 2 | 8 | 9 | 18 | 27 | 28 | 35 | 42 | 78 | 79 | 90);
-        let newest = key.valid_versions().max + i16::from(is_ahead);
-        assert!(*api.versions().end() <= newest, "{api:?}");
+        assert!(*api.versions().end() <= key.valid_versions().max, "{api:?}");
         let known = key.valid_versions().min;
         for version in api.versions().filter(|version| *version >= known) {
             assert_eq!(

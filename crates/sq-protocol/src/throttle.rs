@@ -9,7 +9,7 @@ impl AnyResponse {
             ($($api:ident)+) => {
                 match self {
                     $(Self::$api(body) => body.throttle_time_ms = time_ms,)+
-                    Self::Fetch(body) => body.response.throttle_time_ms = time_ms,
+                    Self::TxnOffsetCommit(body) => body.0.throttle_time_ms = time_ms,
                     Self::SaslHandshake(_)
                     | Self::SaslAuthenticate(_)
                     | Self::WriteTxnMarkers(_)
@@ -23,7 +23,7 @@ impl AnyResponse {
             Produce ListOffsets Metadata OffsetCommit OffsetFetch FindCoordinator JoinGroup
             Heartbeat LeaveGroup SyncGroup DescribeGroups ListGroups ApiVersions CreateTopics
             DeleteTopics DeleteRecords InitProducerId OffsetForLeaderEpoch AddPartitionsToTxn
-            AddOffsetsToTxn EndTxn TxnOffsetCommit DescribeAcls CreateAcls DeleteAcls
+            AddOffsetsToTxn EndTxn Fetch DescribeAcls CreateAcls DeleteAcls
             DescribeConfigs AlterConfigs DescribeLogDirs CreatePartitions DeleteGroups ElectLeaders
             IncrementalAlterConfigs ListPartitionReassignments OffsetDelete DescribeClientQuotas
             AlterClientQuotas DescribeUserScramCredentials AlterUserScramCredentials DescribeCluster

@@ -1,7 +1,7 @@
 //! The fuzz target of this crate's parsers.
 
 use bytes::{BufMut, Bytes};
-use sq_meta::internal::TierObject;
+use sq_meta::TierObject;
 
 use crate::object::{Encoder, decode_index, put_footer};
 use crate::{GarbageList, Keys, Manifest};

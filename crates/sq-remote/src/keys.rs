@@ -10,8 +10,7 @@
 //!   {cluster}/data/{topic id}/{partition}/{base offset}-{sequence}-{object id}
 //! ```
 
-use sq_meta::internal::{Claim, TierObject};
-use sq_meta::{MetaState, PartitionId, TopicId};
+use sq_meta::{Claim, MetaState, PartitionId, TierObject, TopicId};
 
 /// The keys of one cluster.
 #[derive(Clone, Debug)]

@@ -1,12 +1,4 @@
 //! Object storage: access to a bucket, the names and formats of what sq keeps there, and cached reads.
-//!
-//! This crate is internal.
-
-#![expect(
-    missing_docs,
-    clippy::missing_errors_doc,
-    reason = "the items are public only for other sq crates"
-)]
 
 mod bucket;
 mod cache;

@@ -13,9 +13,8 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use bytes::{Buf, BufMut, Bytes};
-use sq_meta::MetaState;
 use sq_meta::codec::{Damage, snapshot};
-use sq_meta::internal::{AUTOMATIC_LEVEL, FEATURE_LEVEL, Feature};
+use sq_meta::{AUTOMATIC_LEVEL, FEATURE_LEVEL, Feature, MetaState};
 
 const MAGIC: &[u8; 4] = b"SQBM";
 const FIRST_VERSION: u16 = 1;

@@ -21,7 +21,7 @@
 use std::ops::Range;
 
 use bytes::{Buf, BufMut, Bytes};
-use sq_meta::internal::TierObject;
+use sq_meta::TierObject;
 use sq_replication::Entry;
 
 /// A block takes no further entry once it has this size. It is the unit of downloads.

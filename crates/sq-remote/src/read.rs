@@ -10,8 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::FutureExt;
-use sq_meta::PartitionId;
-use sq_meta::internal::TierObject;
+use sq_meta::{PartitionId, TierObject};
 use sq_replication::Entry;
 use sq_sim::Instant;
 

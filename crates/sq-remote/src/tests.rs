@@ -7,8 +7,7 @@ use futures_util::future::join_all;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use sq_config::{BucketUrl, RemoteSettings};
-use sq_meta::internal::TierObject;
-use sq_meta::{PartitionId, TopicId};
+use sq_meta::{PartitionId, TierObject, TopicId};
 use sq_replication::Entry;
 use sq_sim::{Clock, SystemClock};
 

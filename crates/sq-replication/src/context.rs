@@ -7,9 +7,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use sq_meta::internal::{BATCH_LEVEL, Feature, PLACEMENT_LEVEL};
 use sq_meta::placement::ReplicaCount;
-use sq_meta::{BrokerId, MemberState, ReplicaSet};
+use sq_meta::{BATCH_LEVEL, BrokerId, Feature, MemberState, PLACEMENT_LEVEL, ReplicaSet};
 use sq_roll::Node;
 use sq_roll::internal::expiry_clock;
 use sq_sim::Clock;

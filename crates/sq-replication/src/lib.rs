@@ -7,8 +7,6 @@
 mod archive;
 mod backlog;
 mod context;
-#[doc(hidden)]
-pub mod internal;
 mod log;
 pub mod membership;
 mod model;
@@ -22,9 +20,32 @@ mod replica;
 mod replicator;
 mod repoll;
 
+pub use archive::{ArchiveStore, Sweeper};
 pub use log::api::{AppendError, LogConfig, LogError, Role, StateMachine, Status};
+pub use log::reader::LiveSegment;
+pub use log::recovery::{Recovery, RecoveryError};
 pub use log::{PendingAppend, ReplicatedLog};
+pub use membership::admission::Exclusion;
+pub use membership::features::FeatureUnavailable;
+pub use membership::incidents::Incidents;
+pub use membership::old_log::newer_logs;
+pub use membership::recovery::{QuorumRecoveryError, RecoveryPlan};
+pub use membership::stall::{
+    JOURNAL_PROBE_FILE, PROBE_BYTES, PROBE_FILE, PendingWrite, Writes, write_probe_of,
+};
+pub use membership::upgrade::{DirectoryLevel, FinalizeError, Release, Unversioned};
+pub use membership::watchdog::Stall;
+pub use model::committed::CommittedLog;
 pub use model::entry::Entry;
 pub use model::messages::ReplicaError;
+pub use model::racks::Racks;
+pub use model::reassignment::Obstacle;
+pub use model::slow::{Slowness, Stage};
+pub use model::usage::Shortfall;
+pub use model::usage::{Copying, Reason, Usage};
 pub use replica::envelope::{ENVELOPE_LEN, decode_envelope};
+pub use replica::staging::staged_offsets;
+pub use replica::unlisted::{Pending, count_set_aside, set_aside_unassigned, unlisted_replicas};
+pub use replicator::BackgroundRates;
+pub use replicator::services::{Codec, QUERY_TAG, Service, Services, Unanswered};
 pub use replicator::{Replicator, ReplicatorConfig};

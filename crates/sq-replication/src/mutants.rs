@@ -19,43 +19,30 @@ pub enum Mutant {
     /// An isolated leader never resigns. This must be harmless: safety rests on the fences.
     EndlessSession,
     /// `read_committed` consumers also get the batch at the last stable offset.
-    #[doc(hidden)]
     InclusiveStableOffset,
     /// A new leader restores its state without the aborted transactions.
-    #[doc(hidden)]
     ForgetAbortedRanges,
     /// A repeated marker ends the producer's next transaction.
-    #[doc(hidden)]
     StaleMarkerEnds,
     /// Compaction drops a tombstone before the value that it deletes.
-    #[doc(hidden)]
     EarlyTombstoneDrop,
     /// Local retention deletes records that the bucket does not have yet.
-    #[doc(hidden)]
     DeleteBeforeUpload,
     /// Local retention takes the metadata's word that the bucket has the records.
-    #[doc(hidden)]
     EvictUnseen,
     /// A replay passes unreadable offsets as if they held no marker.
-    #[doc(hidden)]
     IgnoreLostMarker,
     /// A broker starts on metadata that is older than its files.
-    #[doc(hidden)]
     TrustOldMetadata,
     /// A forced promotion keeps group offsets whose outputs were not copied.
-    #[doc(hidden)]
     TrustCopiedOffsets,
     /// A handover seals the log where it ended when the preparation began.
-    #[doc(hidden)]
     HandOverEarlyEnd,
     /// A replica that has cached writes answers a fence as an intact one, even after a power loss.
-    #[doc(hidden)]
     TrustCachedReplica,
     /// A segment is sealed while its last entries are only in page caches.
-    #[doc(hidden)]
     SealUnsynced,
     /// A replica whose write-back has failed confirms syncs, and rewrites nothing.
-    #[doc(hidden)]
     TrustFailedFile,
 }
 
@@ -69,7 +56,6 @@ pub fn plant(mutants: Vec<Mutant>) {
 }
 
 impl Mutant {
-    #[doc(hidden)]
     pub fn is_planted(self) -> bool {
         PLANTED.with_borrow(|planted| planted.contains(&self))
     }

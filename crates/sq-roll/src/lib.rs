@@ -76,6 +76,8 @@
 //! 5. If a replica of the old segment fails earlier, it abandons the successor, reopens the old segment
 //!    and requests another. Nothing past the old end is acknowledged until the abandonment commits.
 
+#![warn(missing_docs, clippy::missing_errors_doc, clippy::missing_panics_doc)]
+
 #[cfg(feature = "mutants")]
 pub mod mutants;
 #[cfg(not(feature = "mutants"))]
@@ -83,7 +85,6 @@ pub mod mutants;
 mod mutants;
 
 mod action;
-mod compat;
 mod embedded;
 mod event;
 mod expiry_clock;
@@ -122,6 +123,3 @@ pub use rolling::{Driver, Mode, RollHandle, RollHistory, RollSettings, RollingWr
 pub use schedule::Preparations;
 pub use slack::{InvalidSoftMark, Latencies, Slack, SlackSettings, SoftMark};
 pub use source::{LocalSource, Request, Seal, SourceError, SuccessorSource};
-
-/// Former name of [`RetryPolicy`].
-pub use compat::Patience;

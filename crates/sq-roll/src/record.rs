@@ -64,9 +64,7 @@ impl RollRecord {
     /// Logs the record.
     pub(crate) fn trace(&self) {
         let micros = |gap: Option<Duration>| gap.map(|gap| gap.as_micros());
-        tracing::info!(
-            target: "sq_roll::rolling::record",
-            topic = self.topic.as_str(),
+        tracing::info!(topic = self.topic.as_str(),
             partition = self.partition,
             from = %self.from,
             to = %self.to,

@@ -3,19 +3,11 @@
 //! A [`Registry`] decodes any record that names its schema. A [`Codec`] converts the records of one
 //! schema in both directions. Records and schemas are untrusted, and a broker decodes them.
 //!
-//! This crate is internal.
-//!
 //! Rules:
 //! - Records and schemas are untrusted. Recurse through `limits::descend` and print through `Output`, which bound the stack
 //!   and the memory.
 //! - A decoder that guesses, replaces or leaves out anything calls `Output::warn`, because only then does a copy keep the
 //!   stored bytes (`doubtful_records_have_a_warning`).
-
-#![expect(
-    missing_docs,
-    clippy::missing_errors_doc,
-    reason = "most items are public only for other sq crates"
-)]
 
 mod avro;
 mod codec;

@@ -144,7 +144,7 @@ pub struct Policy {
 }
 
 impl Policy {
-    pub fn version(&self) -> sq_meta::internal::AclVersion {
+    pub fn version(&self) -> sq_meta::AclVersion {
         self.access.acl_version()
     }
 

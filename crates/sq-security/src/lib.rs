@@ -1,12 +1,4 @@
 //! Encryption, authentication and authorization.
-//!
-//! This crate is internal. Only the items that `sq-broker` re-exports are stable.
-
-#![expect(
-    missing_docs,
-    clippy::missing_errors_doc,
-    reason = "most items are public only for other sq crates"
-)]
 
 pub mod acl;
 mod audit;

@@ -135,13 +135,11 @@ impl Security {
         reserved.extend(names.map(|name| Principal::user(name).as_str().to_owned()));
         if settings.authorization && super_users.is_empty() {
             tracing::warn!(
-                target: "sq_broker::security::service",
                 "authorization is on without a super user; set security.super_users or security.bootstrap_password_file"
             );
         }
         if !settings.authorization && state.borrow().access().acls().next().is_some() {
             tracing::warn!(
-                target: "sq_broker::security::service",
                 "the stored ACLs are NOT enforced: every client of this broker has full access; set security.authorization = true"
             );
         }
@@ -307,13 +305,12 @@ impl Security {
                 left_out
             );
         } else {
-            tracing::debug!(target: "sq_broker::security::service", by = session.principal.as_str(),
+            tracing::debug!(by = session.principal.as_str(),
                 peer = %session.peer, resource = resource(), ?operation, "access denied");
         }
     }
 
     /// If a change that has failed gets an audit line, returns how many were left out before it.
-    #[doc(hidden)]
     pub fn admit_failure(&self, event: impl Hash) -> Option<u64> {
         self.failed_changes
             .record(event, "failed changes", &self.clock)

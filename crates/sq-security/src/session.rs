@@ -48,17 +48,14 @@ pub struct Session {
 }
 
 impl Session {
-    #[doc(hidden)]
     pub fn subject(&self) -> super::acl::Subject<'_> {
         (self.principal.as_str(), self.peer.ip())
     }
 
-    #[doc(hidden)]
     pub fn client_id(&self) -> &str {
         self.client_id.get().map_or("", String::as_str)
     }
 
-    #[doc(hidden)]
     pub fn set_client_id(&self, id: &str) {
         self.client_id.get_or_init(|| sq_util::quote::quote(id));
     }

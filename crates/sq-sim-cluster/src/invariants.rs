@@ -6,7 +6,7 @@ use std::rc::Rc;
 use anyhow::{Context, Result, ensure};
 use bytes::{Buf, Bytes};
 use sq_meta::{Link, LinkState, MetaState, PartitionId, SealedSegment, SegmentId};
-use sq_replication::internal::staged_offsets;
+use sq_replication::staged_offsets;
 use sq_roll::{RollRecord, Trigger};
 use sq_storage::frame::Frame;
 use sq_storage::journal::format::decode;

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context, Result, ensure};
 use sq_meta::{BrokerId, MetaState, Segment};
-use sq_replication::internal::Usage;
+use sq_replication::Usage;
 
 use crate::host::{Host, SEGMENTS};
 use crate::invariants::archived;

@@ -9,8 +9,8 @@ use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use rand::RngExt;
 use rand::rngs::StdRng;
-use sq_broker::batch::{BatchBuilder, BatchHeader, records};
 use sq_meta::MetaState;
+use sq_protocol::batch::{BatchBuilder, BatchHeader, records};
 use sq_sim::Clock;
 
 use crate::client::{Client, TOPIC, TopicPartition, events, retry};

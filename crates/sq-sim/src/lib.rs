@@ -104,9 +104,10 @@
 //! [`for_this_process`]: InMemoryFileSystem::for_this_process
 //! [trace]: InMemoryFileSystem::trace
 
+#![warn(missing_docs, clippy::missing_errors_doc, clippy::missing_panics_doc)]
+
 mod clock;
 mod collect;
-mod compat;
 mod draws;
 mod durable_dir;
 mod error;

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::panic::{RefUnwindSafe, UnwindSafe};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -32,6 +33,10 @@ use crate::clock::{Clock, Instant};
 pub struct VirtualClock {
     state: Arc<Mutex<State>>,
 }
+
+// Its `parking_lot` locks lack these traits.
+impl UnwindSafe for VirtualClock {}
+impl RefUnwindSafe for VirtualClock {}
 
 struct State {
     /// The monotonic clock's origin. Only differences from it are meaningful.

@@ -104,7 +104,8 @@
 //! manifest lists the segment. Manifests are version 2, and version 1 is upgraded. A newer manifest is
 //! rejected unless all its lines are readable.
 
-mod compat;
+#![warn(missing_docs, clippy::missing_errors_doc, clippy::missing_panics_doc)]
+
 mod error;
 pub mod frame;
 pub mod journal;
@@ -128,6 +129,3 @@ pub use wal::{
     SegmentInfo, Spares, StateSnapshot, StoredFrame, SyncPolicy, TailCache, WalConfig, WalWriter,
     Zeroing,
 };
-
-/// Former name of [`StateSnapshot`].
-pub use wal::Sidecar;

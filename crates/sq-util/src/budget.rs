@@ -55,7 +55,6 @@ impl Budget {
     }
 
     /// The same budget for one user, who may also take headroom while others fill it.
-    #[doc(hidden)]
     #[must_use]
     pub fn of(&self, user: &str) -> Self {
         Self {
@@ -99,7 +98,6 @@ impl Budget {
     }
 
     /// Makes `held` cover `bytes`, or the whole budget if that is less. Fails rather than waits.
-    #[doc(hidden)]
     pub fn try_resize(&self, held: &mut MemoryPermit, bytes: usize) -> bool {
         held.shrink_to(bytes);
         match bytes.min(self.total_bytes()).saturating_sub(held.bytes()) {
@@ -125,7 +123,6 @@ impl Budget {
     }
 
     /// The bytes in use, with those of the headroom.
-    #[doc(hidden)]
     pub fn used_bytes(&self) -> usize {
         self.total_bytes() - self.free.available_permits() + self.accounts.used_headroom_bytes()
     }
@@ -196,7 +193,6 @@ impl MemoryPermit {
     }
 
     /// Keeps `companion` for as long as this permit.
-    #[doc(hidden)]
     pub fn attach(&mut self, companion: impl Debug + Send + Sync + 'static) {
         self.companion = Some(AssertUnwindSafe(Box::new(companion)));
     }

@@ -64,7 +64,6 @@ impl RequestMemory {
     }
 
     /// The same memory for one user.
-    #[doc(hidden)]
     #[must_use]
     pub fn of(&self, user: &str) -> Self {
         Self {
@@ -78,14 +77,12 @@ impl RequestMemory {
         }
     }
 
-    #[doc(hidden)]
     pub const fn listings(&self) -> &ListingMemory {
         &self.listings
     }
 
     /// Waits until a request's first part may be read, which no pool counts yet. The holder must not
     /// wait for its client.
-    #[doc(hidden)]
     pub async fn turn(&self, length: usize) -> MemoryPermit {
         let turns = if length <= SMALL_BYTES {
             &self.small_turns
@@ -140,7 +137,6 @@ impl RequestMemory {
 
     /// Like [`take_for_elements`](Self::take_for_elements), so that idle consumers hold up no other request.
     /// The holder may still take the bytes of a small request.
-    #[doc(hidden)]
     pub async fn take_for_fetch_elements(&self, bytes: usize) -> MemoryPermit {
         match bytes {
             0 => MemoryPermit::nothing(),

@@ -4,9 +4,7 @@
 
 use bytes::Bytes;
 use libfuzzer_sys::fuzz_target;
-use sq_broker::batch::{
-    self, BatchBuilder, BatchHeader, Compression, assign, lookup_timestamp, validate_produced,
-};
+use sq_protocol::batch::{self, BatchBuilder, BatchHeader, Compression, assign, lookup_timestamp, validate_produced};
 
 const MAX: usize = 1 << 20;
 

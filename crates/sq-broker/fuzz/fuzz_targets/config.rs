@@ -2,10 +2,10 @@
 
 #![no_main]
 
-use sq_broker::config::Settings;
+use sq_config::Settings;
 
 libfuzzer_sys::fuzz_target!(|text: &str| {
-    sq_broker::cli::fuzz_client_properties(text);
+    sq_cli::fuzz_client_properties(text);
     let _ = Settings::from_toml(text).map(|settings| settings.validate());
     for key in ["scrub.bytes_per_second", "idle_mark_ms", "cluster.join"] {
         let _ = Settings::from_toml(&format!("{key} = '{text}'"));

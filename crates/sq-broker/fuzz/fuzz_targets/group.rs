@@ -2,4 +2,4 @@
 
 #![no_main]
 
-libfuzzer_sys::fuzz_target!(|bytes: &[u8]| sq_broker::fuzz_group_parsers(bytes));
+libfuzzer_sys::fuzz_target!(|bytes: &[u8]| sq_coordinator::fuzz::fuzz_group_parsers(bytes));

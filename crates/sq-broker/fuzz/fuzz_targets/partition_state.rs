@@ -2,4 +2,4 @@
 
 #![no_main]
 
-libfuzzer_sys::fuzz_target!(|bytes: &[u8]| sq_broker::fuzz_partition_state(bytes));
+libfuzzer_sys::fuzz_target!(|bytes: &[u8]| sq_partition::fuzz::fuzz_partition_state(bytes));

@@ -2,4 +2,4 @@
 
 #![no_main]
 
-libfuzzer_sys::fuzz_target!(|text: &str| sq_broker::fuzz_subscription_pattern(text));
+libfuzzer_sys::fuzz_target!(|text: &str| sq_coordinator::fuzz::fuzz_subscription_pattern(text));

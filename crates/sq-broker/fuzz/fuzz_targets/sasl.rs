@@ -3,6 +3,6 @@
 #![no_main]
 
 libfuzzer_sys::fuzz_target!(|bytes: &[u8]| {
-    sq_broker::fuzz_sasl_parsers(bytes);
-    sq_broker::fuzz_token_parsers(bytes);
+    sq_security::sasl::fuzz::fuzz_sasl_parsers(bytes);
+    sq_security::oauth::fuzz::fuzz_token_parsers(bytes);
 });

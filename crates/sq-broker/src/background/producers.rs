@@ -165,9 +165,9 @@ mod tests {
         for id in ids {
             let bytes = batch(Some((id, 0, 0)), 1, 1);
             let header = BatchHeader::parse(&bytes).unwrap();
-            last = partition.enqueue(NewBatch::new(bytes, &header)).await.ok();
+            last = partition.submit(NewBatch::new(bytes, &header)).await.ok();
         }
-        last.unwrap().outcome().await.unwrap().base_offset
+        last.unwrap().committed().await.unwrap().base_offset
     }
 
     #[test]

@@ -16,8 +16,8 @@ use crate::topics::{Alteration, NewTopic, Topic};
 async fn append(partition: &Partition<TestFs>) {
     let bytes = batch(None, 1, 100);
     let header = BatchHeader::parse(&bytes).unwrap();
-    let pending = partition.enqueue(NewBatch::new(bytes, &header)).await;
-    pending.unwrap().outcome().await.unwrap();
+    let pending = partition.submit(NewBatch::new(bytes, &header)).await;
+    pending.unwrap().committed().await.unwrap();
 }
 
 /// A broker that keeps records for a second, and a topic with a record in each partition.

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use sq_config::Settings;
-use sq_meta::internal::{BOOTSTRAP_USER, Change, EVIDENCE_LEVEL, PAUSES_DELETIONS, PROTECTION};
+use sq_meta::{BOOTSTRAP_USER, Change, EVIDENCE_LEVEL, PAUSES_DELETIONS, PROTECTION};
 use sq_partition::data_dir::DataDir;
 use sq_partition::metadata::Metadata;
 use sq_sim::{Clock, FileSystem};

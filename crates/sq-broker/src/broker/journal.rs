@@ -12,8 +12,8 @@ use sq_partition::Appends;
 use sq_partition::data_dir::layout::{self, ACCEPT_LOSS_FILE, SEGMENTS_DIR};
 use sq_partition::data_dir::{DataDir, DataDirError};
 use sq_partition::metadata::META_LOG_DIR;
-use sq_replication::internal::{JOURNAL_PROBE_FILE, PROBE_FILE};
 use sq_replication::membership::has_replica_store;
+use sq_replication::{JOURNAL_PROBE_FILE, PROBE_FILE};
 use sq_sim::{Clock, FileLock, FileSystem, task};
 use sq_storage::WalConfig;
 use sq_storage::journal::{

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use sq_config::Settings;
-use sq_replication::internal::BackgroundRates;
+use sq_replication::BackgroundRates;
 use sq_sim::{Clock, FileSystem};
 
 use crate::background::BackgroundTasks;

@@ -4,7 +4,7 @@ use std::io;
 use std::sync::Arc;
 
 use sq_config::Settings;
-use sq_meta::internal::Change;
+use sq_meta::Change;
 use sq_partition::PartitionEnv;
 use sq_partition::data_dir::DataDir;
 use sq_partition::data_dir::layout::SEGMENTS_DIR;

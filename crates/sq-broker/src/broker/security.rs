@@ -5,8 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use sq_config::{Secret, SecuritySettings, Settings};
-use sq_meta::MetaState;
-use sq_meta::internal::{PROTECTION, Protection};
+use sq_meta::{MetaState, PROTECTION, Protection};
 use sq_partition::metadata::{Metadata, OpenError};
 use sq_replication::membership::Cluster;
 use sq_security::oauth::Issuer;

@@ -13,8 +13,8 @@ use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
 use futures_util::future::BoxFuture;
 use rustix::process::{Pid, Signal, kill_process};
-use sq_cli::Client;
 use sq_cli::demo::{self, Demo};
+use sq_client::{Connection, Credentials, Dialer};
 use sq_config::HostPort;
 use sq_protocol::cluster_admin::{AdminCommand, ClusterAdminRequest, ClusterStatus};
 use sq_sim::{Clock, SystemClock};
@@ -409,11 +409,12 @@ fn lines(output: Option<impl Into<OwnedFd>>) -> Result<Lines<BufReader<pipe::Rec
 
 /// Waits until a broker sees all the others and the voters are promoted. Returns its id.
 async fn wait_for_cluster(address: &HostPort, nodes: usize) -> Result<u32> {
-    let mut client = Client::connect(address, STATUS_TIMEOUT).await?;
+    let dialer = Dialer::system(Credentials::default(), STATUS_TIMEOUT);
+    let mut client = Connection::open(&dialer, address).await?;
     let deadline = SystemClock.now() + 2 * STATUS_TIMEOUT;
     while SystemClock.now() < deadline {
         let status: ClusterStatus = client
-            .call_own(&ClusterAdminRequest::of(&AdminCommand::Status))
+            .call(&ClusterAdminRequest::of(&AdminCommand::Status))
             .await?
             .result()?;
         let alive = || {

@@ -6,8 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::{Result, bail, ensure};
-use sq_meta::internal::StoredLog;
-use sq_meta::{BrokerId, StoreConfig};
+use sq_meta::{BrokerId, StoreConfig, StoredLog};
 use sq_partition::data_dir::DataDirError;
 use sq_partition::data_dir::offline::OfflineDir;
 use sq_partition::metadata::META_LOG_DIR;

@@ -32,7 +32,6 @@ fn filter(level: Option<&LogLevel>) -> Result<EnvFilter, ParseError> {
 ///
 /// # Errors
 /// `SQ_LOG` is invalid.
-#[doc(hidden)]
 pub fn start_logging(log: &Arc<LogLines>) -> Result<(), String> {
     let filter = filter(None).map_err(|error| format!("{VARIABLE}: {error}"))?;
     let logger = tracing_subscriber::fmt().with_writer(Arc::clone(log));

@@ -1,7 +1,7 @@
 //! Non-blocking log output: a full pipe on standard error must not stall the broker.
 
 use std::io::{self, Write};
-use std::panic::{self, AssertUnwindSafe, RefUnwindSafe, UnwindSafe};
+use std::panic::{self, AssertUnwindSafe};
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -44,9 +44,6 @@ impl LogFormat {
 #[derive(Debug, Default)]
 pub struct LogLines(Mutex<Option<Queue>>, LogFormat);
 
-impl UnwindSafe for LogLines {}
-impl RefUnwindSafe for LogLines {}
-
 #[derive(Debug)]
 struct Queue {
     writer: NonBlocking,
@@ -55,22 +52,11 @@ struct Queue {
 }
 
 impl LogLines {
-    /// Starts the thread that writes to `out`.
+    /// Starts the thread that writes to `out`. `format` is for [`push`](Self::push).
     ///
     /// # Errors
     /// The thread cannot be started.
-    pub fn start(out: impl Write + Send + 'static) -> io::Result<Arc<Self>> {
-        Self::start_with(out, LogFormat::Text)
-    }
-
-    /// Like [`start`](Self::start), with the format for [`push`](Self::push).
-    ///
-    /// # Errors
-    /// The thread cannot be started.
-    pub fn start_with(
-        out: impl Write + Send + 'static,
-        format: LogFormat,
-    ) -> io::Result<Arc<Self>> {
+    pub fn start(out: impl Write + Send + 'static, format: LogFormat) -> io::Result<Arc<Self>> {
         let (flushed, on_flush) = mpsc::sync_channel(1);
         let builder = NonBlockingBuilder::default()
             .buffered_lines_limit(MAX_LINES)
@@ -180,7 +166,7 @@ mod tests {
     #[test]
     fn a_blocked_output_drops_lines_and_reports_it() {
         let (reader, writer) = io::pipe().unwrap();
-        let log = LogLines::start(writer).unwrap();
+        let log = LogLines::start(writer, LogFormat::Text).unwrap();
         for n in 0..3 * MAX_LINES {
             log.push(format!("{n:099}\n").as_bytes());
         }

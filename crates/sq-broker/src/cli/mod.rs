@@ -17,32 +17,20 @@ mod restore;
 mod security_checks;
 mod serve;
 
-#[cfg(fuzzing)]
-pub use sq_cli::fuzz_client_properties;
-pub use sq_cli::{
-    AclArgs, AlterTopicArgs, Broker, Client, ClientError, ClusterArgs, CompletionsArgs,
-    ConsumeArgs, FormatFlag, GroupCommand, ProduceArgs, ResetArgs, RollCommand, SegmentCommand,
-    SegmentError, SegmentsArgs, TopicCommand, TopicError, UserArgs,
-};
-
 pub use config::ConfigArgs;
 pub use dev::DevArgs;
-#[doc(hidden)]
 pub use log_filter::start_logging;
 pub use log_lines::{LogFormat, LogLines};
-#[doc(hidden)]
 pub use recover_quorum::RecoverQuorumArgs;
-#[doc(hidden)]
 pub use restore::RestoreArgs;
 pub use serve::{ServeArgs, ServeError};
 
 /// The text of `sq --version`, after the program's name.
-#[doc(hidden)]
 pub fn long_version() -> String {
     format!(
         "{}\ndata directory version {}\nfeature level {}",
         env!("CARGO_PKG_VERSION"),
         sq_partition::data_dir::identity::VERSION,
-        sq_meta::internal::FEATURE_LEVEL,
+        sq_meta::FEATURE_LEVEL,
     )
 }

@@ -14,7 +14,7 @@ use sq_meta::{BrokerId, PartitionId, StoreConfig};
 use sq_partition::data_dir::layout::{DELETIONS_PAUSED_FILE, SEGMENTS_DIR};
 use sq_partition::data_dir::offline::OfflineDir;
 use sq_partition::metadata::META_LOG_DIR;
-use sq_replication::internal::{RecoveryPlan, unlisted_replicas};
+use sq_replication::{RecoveryPlan, unlisted_replicas};
 use sq_sim::OsFileSystem;
 use sq_storage::journal::{Journal, JournaledFileSystem};
 

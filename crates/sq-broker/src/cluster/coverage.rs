@@ -4,9 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
-use sq_meta::internal::Archive;
-use sq_meta::{BrokerId, MetaState, Partition, PartitionId, ReplicaSet};
-use sq_replication::internal::Racks;
+use sq_meta::{Archive, BrokerId, MetaState, Partition, PartitionId, ReplicaSet};
+use sq_replication::Racks;
 use sq_replication::membership::Liveness;
 
 /// A partition's sealed and archive segments that hold readable records.
@@ -160,8 +159,7 @@ impl CoverageCache {
 
 #[cfg(test)]
 mod tests {
-    use sq_meta::internal::Archived;
-    use sq_meta::{ActiveSegment, SealedSegment, Segment, SegmentId, TopicId};
+    use sq_meta::{ActiveSegment, Archived, SealedSegment, Segment, SegmentId, TopicId};
 
     use super::*;
 

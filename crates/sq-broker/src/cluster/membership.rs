@@ -5,8 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use sq_config::{ClusterSettings, Settings};
-use sq_meta::internal::{AUTOMATIC_LEVEL, FEATURE_LEVEL};
-use sq_meta::{MetaLog, MetaLogConfig};
+use sq_meta::{AUTOMATIC_LEVEL, FEATURE_LEVEL, MetaLog, MetaLogConfig};
 use sq_partition::data_dir::DataDir;
 use sq_partition::metadata::{
     self, META_FILE, META_LOG_DIR, Metadata, OpenError, Setup, TopicRecord,

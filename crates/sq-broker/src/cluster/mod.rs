@@ -3,7 +3,6 @@
 pub(crate) mod coverage;
 pub(crate) mod ids;
 pub(crate) mod membership;
-pub mod metadata;
 pub mod producer_ids;
 pub(crate) mod replica_lists;
 mod seeds;

@@ -95,7 +95,7 @@ async fn refusals_name_the_new_leader() {
         let memory = MemoryPermit::nothing();
         let (answer, _) = fetch::handle(&consumer.broker, client, request, memory).await;
         let expected = (version >= 16).then_some((2, old_epoch + 1));
-        assert_eq!(answer.current_leaders.get(&(0, 0)).copied(), expected);
+        assert_eq!(answer.topics[0].partitions[0].current_leader, expected);
         let addresses = answer
             .node_endpoints
             .iter()
@@ -129,7 +129,7 @@ async fn a_fetch_during_the_election_is_not_refused_without_a_hint() {
             let client = (&consumer.caller, fetch::Client::default());
             let memory = MemoryPermit::nothing();
             let (answer, _) = fetch::handle(&consumer.broker, client, request, memory).await;
-            let fetched = &answer.response.topics[0].partitions[0];
+            let fetched = &answer.topics[0].partitions[0];
             // No high watermark, so that no consumer believes that it is at the end.
             assert_eq!(
                 (fetched.error_code, fetched.high_watermark),

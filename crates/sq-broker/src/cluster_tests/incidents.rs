@@ -1,6 +1,6 @@
 //! The counters of reactions to failures.
 
-use sq_replication::internal::Incidents;
+use sq_replication::Incidents;
 use sq_sim::{Effect, Errno, Fault, PathPattern};
 
 use super::*;

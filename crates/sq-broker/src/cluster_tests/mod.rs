@@ -183,7 +183,6 @@ impl Cluster {
         let response = cluster_admin::handle(
             &self.brokers[&1],
             &sq_security::Principal::anonymous(),
-            1,
             &request,
         )
         .await;
@@ -238,7 +237,7 @@ impl Consumer {
         let nothing = MemoryPermit::nothing();
         let client = (&self.caller, fetch::Client::default());
         let (answer, memory) = fetch::handle(&self.broker, client, (12, request), nothing).await;
-        let partitions = &answer.response.topics[0].partitions;
+        let partitions = &answer.topics[0].partitions;
         let records = partitions.iter().flat_map(|partition| &partition.records);
         assert_eq!(memory.bytes(), records.map(Bytes::len).sum::<usize>());
         partitions.iter().map(end_offsets).collect()

@@ -1,6 +1,6 @@
 //! Settings that change while a cluster runs.
 
-use sq_meta::internal::{OverrideChange, Scope};
+use sq_meta::{OverrideChange, Scope};
 use sq_protocol::batch::BatchBuilder;
 
 use super::*;

@@ -1,9 +1,8 @@
 //! Placement, repair and balancing on whole brokers.
 
 use sq_config::{ConfigEdit, EditKind};
-use sq_meta::internal::{Assignment, Change};
-use sq_meta::{MemberState, Operation, ReplicaSet};
-use sq_replication::internal::{Racks, Reason};
+use sq_meta::{Assignment, Change, MemberState, Operation, ReplicaSet};
+use sq_replication::{Racks, Reason};
 use sq_sim::{Fault, OpKind};
 
 use super::*;

@@ -6,7 +6,7 @@ use sq_client::request::Isolation;
 use sq_partition::state::transactions::Verified;
 use sq_protocol::ResponseError;
 use sq_protocol::batch::{BatchBuilder, Marker};
-use sq_protocol::fetch::FetchAnswer;
+use sq_protocol::fetch::FetchResponse;
 
 use super::*;
 use crate::testing::batch;
@@ -59,8 +59,8 @@ impl Cluster {
                 .unwrap_or(&leader)
                 .fetch_in("b", offset, 0)
                 .await;
-            let partition = &answer.response.topics[0].partitions[0];
-            if let Some(id) = answer.preferred_replicas.values().next() {
+            let partition = &answer.topics[0].partitions[0];
+            if let Some(id) = partition.preferred_replica {
                 let id = Some(id.cast_unsigned()).filter(|id| *id != self.leader());
                 replica = id.map(|id| self.connect(id));
             } else if partition.error_code == NOT_LEADER {
@@ -83,7 +83,7 @@ impl Cluster {
 }
 
 impl Consumer {
-    async fn fetch_in(&self, rack: &str, offset: i64, isolation_level: i8) -> FetchAnswer {
+    async fn fetch_in(&self, rack: &str, offset: i64, isolation_level: i8) -> FetchResponse {
         let request =
             sq_client::request::fetch("t", [(0, offset)], 2_000, Isolation::ReadUncommitted)
                 .with_rack_id(text(rack))
@@ -102,17 +102,13 @@ impl Consumer {
     /// The error code, the preferred replica and the number of batches.
     async fn outcome(&self, rack: &str, offset: i64) -> (i16, Option<i32>, usize) {
         let answer = self.fetch_in(rack, offset, 0).await;
-        let partition = &answer.response.topics[0].partitions[0];
+        let partition = &answer.topics[0].partitions[0];
         let batches = if partition.error_code == 0 {
             end_offsets(partition).len()
         } else {
             0
         };
-        (
-            partition.error_code,
-            answer.preferred_replicas.values().next().copied(),
-            batches,
-        )
+        (partition.error_code, partition.preferred_replica, batches)
     }
 }
 
@@ -188,13 +184,12 @@ async fn a_follower_hides_open_transactions_and_names_aborted_ones() {
     let (partition, follower) = (cluster.partition(1, 0), cluster.connect(2));
     let read = async |offset| {
         let answer = follower.fetch_in("b", offset, 1).await;
-        let aborted = answer
+        let aborted = answer.topics[0].partitions[0]
             .aborted
-            .values()
-            .flatten()
+            .iter()
             .map(|each| each.first_offset.cast_signed());
         (
-            end_offsets(&answer.response.topics[0].partitions[0]),
+            end_offsets(&answer.topics[0].partitions[0]),
             aborted.collect::<Vec<_>>(),
         )
     };

@@ -6,7 +6,7 @@ use kafka_protocol::messages::alter_partition_reassignments_request::{
 use kafka_protocol::messages::{
     self as kafka, AlterPartitionReassignmentsRequest, ListPartitionReassignmentsRequest,
 };
-use sq_meta::internal::{Assignment, Change};
+use sq_meta::{Assignment, Change};
 use sq_protocol::ResponseError as E;
 use sq_protocol::batch::BatchBuilder;
 use sq_protocol::cluster_admin::ClusterStatus;

@@ -399,7 +399,7 @@ async fn a_group_that_goes_back_finds_the_records_that_were_trimmed_since() {
     let to = sq_partition::DeleteTo::Offset(consumed.cast_unsigned());
     let partition = world.cluster.partition(1, 0);
     partition
-        .hide_records(to, sq_meta::internal::Cause::Request)
+        .hide_records(to, sq_meta::Cause::Request)
         .await
         .unwrap();
     let write = AdminCommand::WriteManifest { take_over: false };

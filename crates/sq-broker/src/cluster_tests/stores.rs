@@ -244,7 +244,6 @@ impl Stores {
         let response = cluster_admin::handle(
             broker,
             &sq_security::Principal::anonymous(),
-            1,
             &ClusterAdminRequest::of(&command),
         )
         .await;

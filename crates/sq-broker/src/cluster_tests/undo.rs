@@ -8,7 +8,7 @@ use kafka_protocol::messages::DeleteRecordsRequest;
 use kafka_protocol::messages::delete_records_request::{
     DeleteRecordsPartition, DeleteRecordsTopic,
 };
-use sq_meta::internal::Cause;
+use sq_meta::Cause;
 use sq_partition::{DeleteTo, PartitionReader, ReadError};
 use sq_protocol::batch::BatchBuilder;
 use sq_protocol::undo::{Held, Leftover, Purged, UndoCommand, UndoRequest, Undone};
@@ -910,8 +910,11 @@ async fn a_renamed_topic_gets_no_leader_hints_until_clients_know_its_name() {
             let client = (&consumer.caller, fetch::Client::default());
             let (request, memory) = ((16, request.clone()), MemoryPermit::nothing());
             let (answer, _) = fetch::handle(&consumer.broker, client, request, memory).await;
-            assert_ne!(answer.response.topics[0].partitions[0].error_code, 0);
-            assert_eq!(answer.current_leaders.contains_key(&(0, 0)), has_hint);
+            assert_ne!(answer.topics[0].partitions[0].error_code, 0);
+            assert_eq!(
+                answer.topics[0].partitions[0].current_leader.is_some(),
+                has_hint
+            );
         }
     }
 }

@@ -301,7 +301,7 @@ impl<F: FileSystem> Env<F> {
 
     /// The time by which tombstones and markers expire. It is 0 while compaction is ahead of paused
     /// uploads, because the objects hold values whose tombstones they have yet to get.
-    fn tombstone_time_ms(&self, tier: Option<&sq_meta::internal::Tier>, cleaned: u64) -> u64 {
+    fn tombstone_time_ms(&self, tier: Option<&sq_meta::Tier>, cleaned: u64) -> u64 {
         if tier.is_some_and(|tier| !tier.objects.is_empty() && tier.end() < cleaned) {
             return 0;
         }
@@ -420,7 +420,7 @@ impl<F: FileSystem> Env<F> {
 fn with_remedy<F: FileSystem>(error: &anyhow::Error, partition: &Partition<F>) -> String {
     let condition = match error.downcast_ref() {
         Some(ReadError::Damaged(_)) => "restore what is damaged, or",
-        Some(ReadError::Storage(_)) => {
+        Some(ReadError::Storage(_) | ReadError::AwaitsRepair) => {
             "if one file stays unreadable, move it away while its broker is stopped, and"
         }
         _ => return format!("{error:#}"),

@@ -3,9 +3,9 @@
 use std::ops::Range;
 
 use sq_config::CompactionPolicy;
-use sq_meta::internal::Tier;
+use sq_meta::Tier;
 use sq_partition::view::PartitionView;
-use sq_replication::internal::LiveSegment;
+use sq_replication::LiveSegment;
 
 /// The largest size that an output aims for, and the most that is read for one.
 pub(super) const MAX_JOB_BYTES: u64 = 1 << 30;

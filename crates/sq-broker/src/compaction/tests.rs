@@ -159,7 +159,7 @@ impl Fixture {
             .unwrap()
     }
 
-    fn archive(&self) -> Arc<sq_meta::internal::Archive> {
+    fn archive(&self) -> Arc<sq_meta::Archive> {
         self.partition()
             .archive()
             .unwrap()

@@ -18,7 +18,7 @@ use sq_coordinator::group::{
 };
 use sq_coordinator::pattern::PatternError;
 use sq_coordinator::share;
-use sq_meta::internal::AclVersion;
+use sq_meta::AclVersion;
 use sq_protocol::batch::decoding::Decoding;
 use sq_roll::internal::ExpiryClock;
 use sq_security::{Principal, Security};
@@ -198,7 +198,7 @@ impl Shard<GroupMachine> {
         let matches = result.unwrap_or_else(|error| {
             if error != PatternError::Stopped {
                 let (group, pattern) = (quote(&job.group_id), quote(&job.pattern));
-                tracing::warn!(target: "sq_broker::coordinator::shard", ?group, ?pattern, %error, "a stored regular expression is invalid; it keeps its topics and selects no new ones");
+                tracing::warn!(?group, ?pattern, %error, "a stored regular expression is invalid; it keeps its topics and selects no new ones");
             }
             Matches::none_from(u64::MAX)
         });

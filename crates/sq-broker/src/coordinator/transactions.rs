@@ -12,7 +12,7 @@ use sq_config::TransactionSettings;
 use sq_coordinator::transaction::{
     Answer, Call, Context, Effects, Record, Refusal, Transactions, Verify,
 };
-use sq_meta::internal::ARCHIVE_LEVEL;
+use sq_meta::ARCHIVE_LEVEL;
 use sq_security::Principal;
 use sq_sim::FileSystem;
 use sq_sim::task::{self, timeout};

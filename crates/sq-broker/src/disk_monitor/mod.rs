@@ -16,16 +16,13 @@ use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::{io, thread};
 
+use detector::{CHECK_INTERVAL, Detector, Observation};
 use futures_util::future::join_all;
 use sq_config::Settings;
-use sq_replication::internal::{
-    JOURNAL_PROBE_FILE, PROBE_BYTES, PROBE_FILE, Writes, write_probe_of,
-};
+use sq_replication::{JOURNAL_PROBE_FILE, PROBE_BYTES, PROBE_FILE, Writes, write_probe_of};
 use sq_sim::{Clock, FileSystem, OsFileSystem, task};
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::AbortOnDropHandle;
-
-use detector::{CHECK_INTERVAL, Detector, Observation};
 
 #[derive(Debug)]
 pub(crate) struct DiskMonitor {

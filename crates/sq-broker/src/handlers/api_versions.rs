@@ -1,11 +1,10 @@
 //! `ApiVersions`: version negotiation (KIP-35, KIP-511).
 
-use kafka_protocol::messages::ApiVersionsResponse;
 use kafka_protocol::messages::api_versions_response::{FinalizedFeatureKey, SupportedFeatureKey};
+use kafka_protocol::messages::{ApiVersionsRequest, ApiVersionsResponse};
 use kafka_protocol::protocol::StrBytes;
 use sq_config::kafka_names::METADATA_VERSION;
-use sq_meta::internal::{ARCHIVE_LEVEL, DEAD_LETTER_LEVEL, SHARE_GROUP_LEVEL};
-use sq_protocol::newest::{ApiVersionsRequest, Target};
+use sq_meta::{ARCHIVE_LEVEL, DEAD_LETTER_LEVEL, SHARE_GROUP_LEVEL};
 use sq_protocol::table::PRIVATE_APIS_TAG;
 use sq_protocol::{ResponseError, response};
 
@@ -22,7 +21,7 @@ pub(crate) fn handle(version: i16, request: &ApiVersionsRequest) -> ApiVersionsR
         &request.client_software_version,
     ];
     let is_named = version < SOFTWARE_NAME_SINCE || named.iter().all(|text| is_software_name(text));
-    if !is_named || request.extra.cluster_id.is_some() != request.extra.node_id.is_some() {
+    if !is_named || request.cluster_id.is_some() != (request.node_id != -1) {
         return response::all_api_versions(ResponseError::InvalidRequest.code());
     }
     let mut versions = response::all_api_versions(0);
@@ -39,10 +38,13 @@ pub(crate) fn handle(version: i16, request: &ApiVersionsRequest) -> ApiVersionsR
 /// As in Kafka, a SASL listener checks this only after the login.
 pub(super) fn check_target(
     response: ApiVersionsResponse,
-    target: &Target,
+    request: &ApiVersionsRequest,
     own: &Identity,
 ) -> ApiVersionsResponse {
-    let expected = target.cluster_id.as_deref().zip(target.node_id);
+    let expected = request
+        .cluster_id
+        .as_deref()
+        .map(|id| (id, request.node_id));
     let is_other = expected.is_some_and(|ids| ids != (own.cluster_id.as_str(), own.broker_id));
     if is_other && response.error_code == 0 {
         return response.with_error_code(ResponseError::RebootstrapRequired.code());

@@ -11,7 +11,7 @@ use kafka_protocol::messages::delete_records_response::{
 use kafka_protocol::messages::{
     DeleteRecordsRequest, DeleteRecordsResponse, TopicName as WireName,
 };
-use sq_meta::internal::Cause;
+use sq_meta::Cause;
 use sq_partition::{DeleteError, DeleteTo};
 use sq_protocol::ResponseError;
 use sq_sim::FileSystem;
@@ -212,8 +212,8 @@ mod tests {
         let bytes = batch(None, 1, 400);
         let header = BatchHeader::parse(&bytes)?;
         let appended = async {
-            let pending = partition.enqueue(NewBatch::new(bytes, &header)).await;
-            pending.ok()?.outcome().await.ok()
+            let pending = partition.submit(NewBatch::new(bytes, &header)).await;
+            pending.ok()?.committed().await.ok()
         };
         in_time(clock, appended).await.map(|done| done.base_offset)
     }

@@ -13,7 +13,7 @@ use sq_config::{
     MIN_INSYNC_REPLICAS, REPLICATION_FACTOR, Settings, TopicConfig, TopicKey, TopicOverrides,
     kafka_names,
 };
-use sq_meta::internal::Scope;
+use sq_meta::Scope;
 use sq_protocol::ResponseError;
 use sq_sim::FileSystem;
 use sq_storage::TopicName;
@@ -203,9 +203,7 @@ pub(crate) fn describe_topic<F: FileSystem>(
         let (default, set) = match option.name {
             // Tools copy a topic's own settings to Kafka, which refuses this one.
             REPLICATION_FACTOR => (factor.to_string(), None),
-            sq_config::UNDO_WINDOW
-                if topics.metadata().feature_level() < sq_meta::internal::UNDO_LEVEL =>
-            {
+            sq_config::UNDO_WINDOW if topics.metadata().feature_level() < sq_meta::UNDO_LEVEL => {
                 ("0".to_owned(), set)
             }
             sq_config::UNDO_WINDOW => (layers.effective.undo_window_ms.to_string(), set),

@@ -8,7 +8,6 @@ use kafka_protocol::messages::describe_log_dirs_response::{
 };
 use kafka_protocol::messages::{DescribeLogDirsRequest, DescribeLogDirsResponse};
 use sq_meta::MemberState;
-use sq_protocol::newest;
 use sq_sim::FileSystem;
 
 use super::text;
@@ -17,7 +16,7 @@ use crate::broker::Broker;
 pub(super) async fn handle<F: FileSystem>(
     broker: &Broker<F>,
     request: DescribeLogDirsRequest,
-) -> newest::DescribeLogDirsResponse {
+) -> DescribeLogDirsResponse {
     let mut wanted = BTreeMap::<&str, BTreeSet<i32>>::new();
     for topic in request.topics.iter().flatten() {
         wanted
@@ -67,10 +66,7 @@ pub(super) async fn handle<F: FileSystem>(
             dir.topics.push(described);
         }
     }
-    newest::DescribeLogDirsResponse {
-        body: DescribeLogDirsResponse::default().with_results(vec![dir]),
-        extra: is_cordoned(broker),
-    }
+    DescribeLogDirsResponse::default().with_results(vec![dir.with_is_cordoned(is_cordoned(broker))])
 }
 
 pub(super) fn log_dir<F: FileSystem>(broker: &Broker<F>) -> PathBuf {

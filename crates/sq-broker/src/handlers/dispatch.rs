@@ -147,7 +147,7 @@ pub(crate) async fn dispatch<'a, F: FileSystem>(
                 api_versions::handle(version, &r),
                 broker.meta.feature_level(),
             );
-            let response = api_versions::check_target(response, &r.extra, &broker.identity);
+            let response = api_versions::check_target(response, &r, &broker.identity);
             ready(api_versions::with_features(response, version, level))
         }
         R::Metadata(r) => in_turn!({
@@ -179,7 +179,7 @@ pub(crate) async fn dispatch<'a, F: FileSystem>(
         R::ListPartitionReassignments(r) => later!(reassignments::list(&broker, &r)),
         R::ClusterAdmin(r) => {
             let by = by.principal.clone();
-            later!(cluster_admin::handle(&broker, &by, version, &r))
+            later!(cluster_admin::handle(&broker, &by, &r))
         }
 
         // Topic administration.

@@ -4,8 +4,7 @@ use std::net::IpAddr;
 
 use sq_config::dynamic::{self, DynamicError, Layers};
 use sq_config::{ConfigEdit, EditKind, Settings, edit_list};
-use sq_meta::BrokerId;
-use sq_meta::internal::{OverrideChange, Scope};
+use sq_meta::{BrokerId, OverrideChange, Scope};
 use sq_protocol::ResponseError;
 use sq_security::Session;
 use sq_sim::FileSystem;

@@ -15,20 +15,19 @@ use kafka_protocol::messages::{
 use sq_config::Config;
 use sq_partition::DeleteTo;
 use sq_protocol::batch::BatchHeader;
+use sq_protocol::table::{AnyRequest, AnyResponse};
 use sq_protocol::{FetchedPartition, ResponseError};
 use sq_sim::{Effect, Errno, Fault, InMemoryFileSystem, Keep, OpKind, PathPattern, VirtualClock};
-use sq_util::budget::MemoryPermit;
 use tokio::sync::watch;
 
-use super::{Caller, finish, text};
-use crate::protocol::{Api, Request, RequestBody, ResponseBody};
+use super::{Caller, text};
 use crate::testing::{TestBroker, batch, block_on, broker, disk, in_time, new_topic, pass};
 
 fn name() -> WireName {
     WireName(text("t"))
 }
 
-async fn ask(broker: &TestBroker, api: Api, version: i16, body: RequestBody) -> ResponseBody {
+async fn ask(broker: &TestBroker, version: i16, body: AnyRequest) -> AnyResponse {
     let hurry = watch::Sender::new(false);
     let caller = Caller {
         hurry: hurry.subscribe(),
@@ -36,16 +35,7 @@ async fn ask(broker: &TestBroker, api: Api, version: i16, body: RequestBody) -> 
         cursor: std::sync::Arc::default(),
         ahead: std::sync::Arc::default(),
     };
-    let request = Request {
-        api,
-        version,
-        correlation_id: 0,
-        client_id: None,
-        body,
-    };
-    finish(broker, &caller, request, MemoryPermit::nothing())
-        .await
-        .body
+    super::testing::ask(broker, &caller, version, body).await
 }
 
 /// Produces one batch and returns its base offset.
@@ -57,8 +47,8 @@ async fn produce(broker: &TestBroker, records: i32) -> i64 {
     let request = ProduceRequest::default()
         .with_acks(-1)
         .with_topic_data(vec![topic]);
-    match ask(broker, Api::Produce, 9, RequestBody::Produce(request)).await {
-        ResponseBody::Produce(response) => response.responses[0].partition_responses[0].base_offset,
+    match ask(broker, 9, AnyRequest::Produce(request)).await {
+        AnyResponse::Produce(response) => response.responses[0].partition_responses[0].base_offset,
         other => panic!("{other:?}"),
     }
 }
@@ -72,8 +62,8 @@ async fn leader_epoch(broker: &TestBroker) -> i32 {
 async fn leadership(broker: &TestBroker) -> (i32, i32) {
     let topic = MetadataRequestTopic::default().with_name(Some(name()));
     let request = MetadataRequest::default().with_topics(Some(vec![topic]));
-    match ask(broker, Api::Metadata, 12, RequestBody::Metadata(request)).await {
-        ResponseBody::Metadata(response) => {
+    match ask(broker, 12, AnyRequest::Metadata(request)).await {
+        AnyResponse::Metadata(response) => {
             let partition = &response.topics[0].partitions[0];
             (partition.leader_id.0, partition.leader_epoch)
         }
@@ -117,8 +107,8 @@ async fn fetch_behind(
         .with_max_bytes(1 << 20)
         .with_session_epoch(-1)
         .with_topics(vec![topic]);
-    match ask(broker, Api::Fetch, 12, RequestBody::Fetch(request)).await {
-        ResponseBody::Fetch(mut response) => response.topics.remove(0).partitions.remove(0),
+    match ask(broker, 12, AnyRequest::Fetch(request)).await {
+        AnyResponse::Fetch(mut response) => response.topics.remove(0).partitions.remove(0),
         other => panic!("{other:?}"),
     }
 }
@@ -132,9 +122,9 @@ async fn end_of(broker: &TestBroker, epoch: i32, believed: i32) -> (i16, i32, i6
         .with_topic(name())
         .with_partitions(vec![partition]);
     let request = OffsetForLeaderEpochRequest::default().with_topics(vec![topic]);
-    let body = RequestBody::OffsetForLeaderEpoch(request);
-    match ask(broker, Api::OffsetForLeaderEpoch, 4, body).await {
-        ResponseBody::OffsetForLeaderEpoch(response) => {
+    let body = AnyRequest::OffsetForLeaderEpoch(request);
+    match ask(broker, 4, body).await {
+        AnyResponse::OffsetForLeaderEpoch(response) => {
             let end = &response.topics[0].partitions[0];
             (end.error_code, end.leader_epoch, end.end_offset)
         }

@@ -12,7 +12,7 @@ use kafka_protocol::messages::{BrokerId, ProduceResponse};
 use sq_meta::TopicId;
 use sq_partition::Partition;
 use sq_protocol::ResponseError::{FencedLeaderEpoch, NotLeaderOrFollower};
-use sq_protocol::fetch::{FetchAnswer, LEADER_HINTS_SINCE, LeaderEndpoint};
+use sq_protocol::fetch::{FetchResponse, LEADER_HINTS_SINCE, LeaderEndpoint};
 use sq_sim::FileSystem;
 
 use super::text;
@@ -109,31 +109,30 @@ impl<'a, F: FileSystem> Hints<'a, F> {
     }
 
     /// Also answers a partition whose leader is being elected as if it had no new records.
-    pub(super) fn add_to_fetch(mut self, version: i16, answer: &mut FetchAnswer) {
+    pub(super) fn add_to_fetch(mut self, version: i16, answer: &mut FetchResponse) {
         if version < LEADER_HINTS_SINCE {
             return;
         }
-        for (topic_at, topic) in answer.response.topics.iter_mut().enumerate() {
+        for topic in &mut answer.topics {
             let id = TopicId::from_uuid(topic.topic_id);
-            for (at, fetched) in topic.partitions.iter_mut().enumerate() {
+            for fetched in &mut topic.partitions {
                 let is_fenced = fetched.error_code == FencedLeaderEpoch.code();
                 if !is_fenced && fetched.error_code != NotLeaderOrFollower.code() {
                     continue;
                 }
                 let topics = self.broker.topics.current();
                 let topic = topics.readable_by_id(id);
-                let leader = match topic.and_then(|t| t.partition(fetched.partition_index)) {
-                    Some(partition) if is_fenced => self.leader(id, partition),
-                    // A refusal without a hint costs librdkafka 500 ms. A later fetch gets records or a hint.
-                    Some(partition) if partition.is_replicated() && partition.is_opening() => {
-                        fetched.error_code = 0;
-                        None
-                    }
-                    Some(partition) => self.other_leader(id, partition),
-                    None => None,
-                };
-                let hint = leader.map(|leader| ((topic_at, at), leader));
-                answer.current_leaders.extend(hint);
+                fetched.current_leader =
+                    match topic.and_then(|t| t.partition(fetched.partition_index)) {
+                        Some(partition) if is_fenced => self.leader(id, partition),
+                        // A refusal without a hint costs librdkafka 500 ms. A later fetch gets records or a hint.
+                        Some(partition) if partition.is_replicated() && partition.is_opening() => {
+                            fetched.error_code = 0;
+                            None
+                        }
+                        Some(partition) => self.other_leader(id, partition),
+                        None => None,
+                    };
             }
         }
         answer.node_endpoints = self.endpoints().collect();

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use kafka_protocol::messages::list_config_resources_response::ConfigResource;
 use kafka_protocol::messages::{ListConfigResourcesRequest, ListConfigResourcesResponse};
 use sq_config::dynamic::RETENTION_KEYS;
-use sq_meta::internal::Scope;
+use sq_meta::Scope;
 use sq_protocol::ResponseError;
 use sq_sim::FileSystem;
 

@@ -554,8 +554,8 @@ mod tests {
             let partition = topic.partition(0).unwrap();
             let records = batch(None, 1, 100);
             let header = BatchHeader::parse(&records).unwrap();
-            let queued = partition.enqueue(NewBatch::new(records, &header)).await;
-            in_time(&clock, queued.unwrap().outcome()).await.unwrap();
+            let queued = partition.submit(NewBatch::new(records, &header)).await;
+            in_time(&clock, queued.unwrap().committed()).await.unwrap();
 
             let reader = partition.try_readable().unwrap();
             let deleted = broker.topics.delete(topic.record.id);

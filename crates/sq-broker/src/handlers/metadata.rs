@@ -11,7 +11,7 @@ use kafka_protocol::messages::{
     BrokerId, MetadataRequest, MetadataResponse, TopicName as WireName,
 };
 use sq_config::TopicOverrides;
-use sq_meta::internal::Assignment;
+use sq_meta::Assignment;
 use sq_partition::Partition;
 use sq_partition::metadata::{MetaError, TopicId};
 use sq_protocol::ResponseError;

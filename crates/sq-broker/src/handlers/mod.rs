@@ -9,7 +9,6 @@ pub(crate) mod audit;
 pub(crate) mod authorize;
 mod authorizer;
 pub(crate) mod cluster_admin;
-mod compat;
 mod context;
 mod create_partitions;
 mod create_topics;
@@ -53,7 +52,6 @@ use sq_sim::FileSystem;
 use tokio::sync::watch;
 
 pub(crate) use authorizer::Authorizer;
-pub use compat::{Answer, Begun, begin, finish, is_a_change};
 pub(crate) use context::RequestContext;
 #[cfg(test)]
 pub(crate) use dispatch::queue_batches;
@@ -160,3 +158,5 @@ fn check_leader_epoch<F: FileSystem>(
 mod epoch_tests;
 #[cfg(test)]
 mod opening_tests;
+#[cfg(test)]
+mod testing;

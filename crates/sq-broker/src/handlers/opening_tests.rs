@@ -14,14 +14,14 @@ use kafka_protocol::messages::{
     FetchRequest, ListOffsetsRequest, MetadataRequest, ProduceRequest, TopicName as WireName,
 };
 use sq_protocol::ResponseError;
+use sq_protocol::table::{AnyRequest, AnyResponse};
 use sq_sim::{
     Effect, Errno, Fault, FileSystem, InMemoryFileSystem, OpKind, PathPattern, VirtualClock,
 };
 use sq_util::budget::MemoryPermit;
 use tokio::sync::watch;
 
-use super::{Begun, Caller, FetchCursor, Sender, begin, finish, text};
-use crate::protocol::{Api, Request, RequestBody, ResponseBody};
+use super::{Caller, FetchCursor, text};
 use crate::testing::{self, DIR, TestBroker, batch, block_on, in_time, new_topic, pass};
 use crate::topics::NewTopic;
 
@@ -66,37 +66,9 @@ impl Machine {
     }
 
     /// Returns the response and the elapsed time.
-    async fn ask(&self, api: Api, version: i16, body: RequestBody) -> (ResponseBody, Duration) {
-        let request = Request {
-            api,
-            version,
-            correlation_id: 0,
-            client_id: None,
-            body,
-        };
-        let caller = self.caller();
-        let before = self.clock.elapsed();
-        let mut stop = self.stop.subscribe();
-        let sender = Sender {
-            peer: ([127, 0, 0, 1], 1).into(),
-            waits: false,
-        };
-        let answer = async {
-            match begin(
-                &self.broker,
-                sender,
-                request,
-                MemoryPermit::nothing(),
-                &mut stop,
-            )
-            .await
-            {
-                Begun::Produce(produced) => ResponseBody::Produce(produced.finish().await.response),
-                Begun::Later(request, memory) => {
-                    finish(&self.broker, &caller, *request, memory).await.body
-                }
-            }
-        };
+    async fn ask(&self, version: i16, body: AnyRequest) -> (AnyResponse, Duration) {
+        let (caller, before) = (self.caller(), self.clock.elapsed());
+        let answer = super::testing::ask(&self.broker, &caller, version, body);
         let answer = in_time(&self.clock, answer).await;
         (answer, self.clock.elapsed().saturating_sub(before))
     }
@@ -112,10 +84,8 @@ impl Machine {
         let request = ProduceRequest::default()
             .with_acks(-1)
             .with_topic_data(vec![topic("slow"), topic("quick")]);
-        let (answer, took) = self
-            .ask(Api::Produce, 9, RequestBody::Produce(request))
-            .await;
-        let ResponseBody::Produce(response) = answer else {
+        let (answer, took) = self.ask(9, AnyRequest::Produce(request)).await;
+        let AnyResponse::Produce(response) = answer else {
             panic!("{answer:?}");
         };
         let code = |n: usize| response.responses[n].partition_responses[0].error_code;
@@ -142,8 +112,8 @@ impl Machine {
             .with_max_bytes(1 << 20)
             .with_session_epoch(-1)
             .with_topics(names.iter().map(topic).collect());
-        let (answer, took) = self.ask(Api::Fetch, 12, RequestBody::Fetch(request)).await;
-        let ResponseBody::Fetch(response) = answer else {
+        let (answer, took) = self.ask(12, AnyRequest::Fetch(request)).await;
+        let AnyResponse::Fetch(response) = answer else {
             panic!("{answer:?}");
         };
         let partitions = response.topics.iter().map(|topic| &topic.partitions[0]);
@@ -169,7 +139,7 @@ impl Machine {
             memory,
         )
         .await;
-        response.response.topics[0].partitions[0].error_code
+        response.topics[0].partitions[0].error_code
     }
 
     fn caller(&self) -> Caller {
@@ -192,9 +162,9 @@ impl Machine {
                 .with_partitions(vec![partition])
         };
         let topics = ["slow", "quick"].iter().map(topic).collect();
-        let body = RequestBody::ListOffsets(ListOffsetsRequest::default().with_topics(topics));
-        let (answer, took) = self.ask(Api::ListOffsets, 9, body).await;
-        let ResponseBody::ListOffsets(response) = answer else {
+        let body = AnyRequest::ListOffsets(ListOffsetsRequest::default().with_topics(topics));
+        let (answer, took) = self.ask(9, body).await;
+        let AnyResponse::ListOffsets(response) = answer else {
             panic!("{answer:?}");
         };
         let partitions = response.topics.iter().map(|topic| &topic.partitions[0]);
@@ -221,9 +191,8 @@ impl Machine {
             MetadataRequestTopic::default().with_name(Some(name))
         });
         let request = MetadataRequest::default().with_topics(Some(topics.into()));
-        let body = RequestBody::Metadata(request);
-        let ResponseBody::Metadata(response) = self.ask(Api::Metadata, version, body).await.0
-        else {
+        let body = AnyRequest::Metadata(request);
+        let AnyResponse::Metadata(response) = self.ask(version, body).await.0 else {
             panic!("no metadata");
         };
         let partitions = response.topics.iter().map(|t| t.partitions[0].clone());

@@ -1,8 +1,7 @@
 //! Commits changes to dynamic settings and quotas, and writes them to the audit log.
 
 use sq_config::dynamic::MAX_GROUPS_WITH_SETTINGS;
-use sq_meta::internal::{OVERRIDE_LEVEL, OverrideChange, Scope};
-use sq_meta::{Operation, ProposeError};
+use sq_meta::{OVERRIDE_LEVEL, Operation, OverrideChange, ProposeError, Scope};
 use sq_protocol::ResponseError;
 use sq_security::Session;
 use sq_security::audit_resource;

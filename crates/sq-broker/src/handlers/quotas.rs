@@ -12,7 +12,7 @@ use kafka_protocol::messages::{
 };
 use kafka_protocol::protocol::StrBytes;
 use sq_config::{QuotaError, QuotaKind};
-use sq_meta::internal::{EntityName, OverrideChange, Scope};
+use sq_meta::{EntityName, OverrideChange, Scope};
 use sq_security::Session;
 use sq_sim::FileSystem;
 use sq_util::quote::quote;

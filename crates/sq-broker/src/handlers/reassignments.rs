@@ -21,8 +21,7 @@ use kafka_protocol::messages::{
     ListPartitionReassignmentsRequest, ListPartitionReassignmentsResponse,
 };
 use kafka_protocol::protocol::StrBytes;
-use sq_meta::internal::REASSIGNMENT_LEVEL;
-use sq_meta::{PartitionId, ProposeError, Rejection};
+use sq_meta::{PartitionId, ProposeError, REASSIGNMENT_LEVEL, Rejection};
 use sq_protocol::ResponseError;
 use sq_sim::FileSystem;
 

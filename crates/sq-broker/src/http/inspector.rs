@@ -14,9 +14,9 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use sq_coordinator::group::{GroupSummary, LogRanges};
 use sq_meta::{BrokerId, PartitionId};
-pub(super) use sq_replication::internal::Unanswered;
-use sq_replication::internal::{Codec, QUERY_TAG, Service};
+pub(super) use sq_replication::Unanswered;
 use sq_replication::peer::Lane;
+use sq_replication::{Codec, QUERY_TAG, Service};
 use sq_sim::{CollectMap, FileSystem, Instant};
 use tokio::sync::Semaphore;
 

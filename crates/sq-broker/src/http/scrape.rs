@@ -15,7 +15,7 @@ use std::time::Duration;
 use prometheus_client::metrics::gauge::ConstGauge;
 use sq_coordinator::group::{GroupSummary, LogRanges};
 use sq_meta::MemberState;
-use sq_replication::internal::Racks;
+use sq_replication::Racks;
 use sq_replication::membership::{Cluster, Quorum};
 use sq_sim::FileSystem;
 

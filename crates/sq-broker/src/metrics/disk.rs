@@ -9,7 +9,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::histogram::Histogram;
-use sq_replication::internal::Writes;
+use sq_replication::Writes;
 use sq_sim::{
     Clock, DirEntry, DurableWriteError, FileHandle, FileLock, FileSystem, PathInfo, ReadAhead,
 };

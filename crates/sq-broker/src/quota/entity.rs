@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use sq_config::QuotaKind;
-use sq_meta::internal::{EntityName, Overrides, Scope};
+use sq_meta::{EntityName, Overrides, Scope};
 use sq_util::quote::quote;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

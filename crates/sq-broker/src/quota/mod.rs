@@ -28,8 +28,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use sq_config::{QuotaKind, Settings};
-use sq_meta::MetaState;
-use sq_meta::internal::{Overrides, TableVersion};
+use sq_meta::{MetaState, Overrides, TableVersion};
 use sq_security::Principal;
 use sq_sim::Clock;
 use sq_util::quote::quote;

@@ -200,7 +200,7 @@ impl Slots {
         let (count, log) = closures.entry(closure).or_default();
         *count += 1;
         if let Some(left_out) = log.should_log(self.clock.now()) {
-            tracing::warn!(target: "sq_broker::server::listener", %peer, left_out, "{closure}");
+            tracing::warn!(%peer, left_out, "{closure}");
         }
     }
 

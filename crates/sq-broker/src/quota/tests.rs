@@ -1,7 +1,7 @@
 use std::net::Ipv4Addr;
 
-use sq_meta::internal::EntityName::{Default, Named};
-use sq_meta::internal::{OverrideChange, Scope};
+use sq_meta::EntityName::{Default, Named};
+use sq_meta::{OverrideChange, Scope};
 use sq_protocol::message::RequestHead;
 use sq_protocol::table::ApiId;
 use sq_sim::SystemClock;

@@ -3,11 +3,10 @@
 use std::time::Duration;
 
 use prost::Message;
-use sq_meta::internal::RACK_READ_LEVEL;
-use sq_meta::{PartitionId, TopicId};
+use sq_meta::{PartitionId, RACK_READ_LEVEL, TopicId};
 use sq_partition::follower::{Outcomes, Readable};
-use sq_replication::internal::{Codec, Service};
 use sq_replication::peer::Lane;
+use sq_replication::{Codec, Service};
 use uuid::Uuid;
 
 pub(super) static SERVICE: Service<Call, Answer> = Service {

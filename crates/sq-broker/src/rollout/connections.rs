@@ -12,11 +12,9 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use prost::Message;
-use sq_meta::BrokerId;
-use sq_meta::internal::MIRROR_SERVICE_LEVEL;
-use sq_replication::Replicator;
-use sq_replication::internal::{Codec, Service, Unanswered};
+use sq_meta::{BrokerId, MIRROR_SERVICE_LEVEL};
 use sq_replication::peer::Lane;
+use sq_replication::{Codec, Replicator, Service, Unanswered};
 use sq_sim::{CollectMap, FileSystem};
 
 /// Covers a handshake with each of two secrets.

@@ -20,23 +20,21 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use connections::Connections;
 use futures_util::future::{join, join_all};
+use gate::{Gate, Verdict};
 use parking_lot::Mutex;
-use sq_meta::BrokerId;
-use sq_meta::internal::MIRROR_SERVICE_LEVEL;
+use sq_meta::{BrokerId, MIRROR_SERVICE_LEVEL};
 use sq_partition::Partition;
 use sq_partition::metadata::Metadata;
 use sq_protocol::cluster_admin::StopCheck;
-use sq_replication::Replicator;
-use sq_replication::internal::{Codec, Service, Unanswered};
 use sq_replication::peer::Lane;
+use sq_replication::{Codec, Replicator, Service, Unanswered};
 use sq_sim::{Clock, FileSystem};
 
 use crate::background::BackgroundTasks;
 use crate::cluster::coverage::CoverageCache;
 use crate::topics::Topics;
-use connections::Connections;
-use gate::{Gate, Verdict};
 pub(crate) use stop::unknown;
 use survey::{Answers, Presence, Survey};
 

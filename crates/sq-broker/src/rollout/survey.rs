@@ -3,9 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use sq_meta::{BrokerId, MemberState, MetaState, PartitionId, ReplicaSet, Segment};
-use sq_replication::Replicator;
-use sq_replication::internal::{Reason, Stage};
 use sq_replication::membership::{Cluster, Liveness, Quorum};
+use sq_replication::{Reason, Replicator, Stage};
 use sq_sim::{CollectMap, FileSystem};
 
 use super::connections::Connections;

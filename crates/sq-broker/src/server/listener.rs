@@ -265,8 +265,8 @@ mod tests {
                     let bytes = batch(None, 1, 20);
                     let header = validate_produced(&bytes, 1 << 20, 9).unwrap();
                     let partition = topic.partition(0).unwrap();
-                    let queued = partition.enqueue(NewBatch::new(bytes, &header)).await;
-                    queued.unwrap().outcome().await.unwrap();
+                    let queued = partition.submit(NewBatch::new(bytes, &header)).await;
+                    queued.unwrap().committed().await.unwrap();
                 }
             }
             let failing = Fault::new(Effect::Fail(Errno::Io)).on(&[OpKind::SyncData]);

@@ -190,8 +190,7 @@ async fn answer(
             let (_, AnyRequest::ClusterAdmin(request)) = frame.decode()? else {
                 bail!("the broker is waiting for a quorum");
             };
-            let response =
-                cluster_admin::handle_waiting(broker, &session, head.version, &request).await;
+            let response = cluster_admin::handle_waiting(broker, &session, &request).await;
             head.encode_response(response.into())?
         } else {
             login::answer_api_versions(frame).context("the broker is waiting for a quorum")?

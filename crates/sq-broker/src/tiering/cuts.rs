@@ -23,11 +23,10 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use futures_util::future::join_all;
 use sq_coordinator::transaction::{Answer, Participant};
-use sq_meta::internal::{Change, CutChange, Feature, NextCut};
-use sq_meta::{BrokerId, MetaState, PartitionId, TopicId};
+use sq_meta::{BrokerId, Change, CutChange, Feature, MetaState, NextCut, PartitionId, TopicId};
 use sq_protocol::backup::{UploadStatus, Uploads};
-use sq_replication::internal::{Codec, Service};
 use sq_replication::peer::Lane;
+use sq_replication::{Codec, Service};
 use sq_sim::FileSystem;
 use sq_sim::task::{Backoff, timeout};
 

@@ -9,8 +9,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use sq_meta::internal::{Backups, Change, TIER_LEVEL};
-use sq_meta::{MetaState, PartitionId};
+use sq_meta::{Backups, Change, MetaState, PartitionId, TIER_LEVEL};
 use sq_protocol::backup::{BackedUpPartition, BackedUpTopic, Backup, TakeOver};
 use sq_remote::Manifest;
 use sq_replication::membership::Cluster;

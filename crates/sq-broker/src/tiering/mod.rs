@@ -36,10 +36,12 @@ use std::time::Duration;
 use anyhow::Context;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use manifests::ManifestState;
 use parking_lot::Mutex;
+use plan::{Job, Log};
+use progress::Progress;
 use sq_config::{RemoteSettings, Settings};
-use sq_meta::internal::Tier;
-use sq_meta::{MetaState, Operation, Outcome, PartitionId, TopicId};
+use sq_meta::{MetaState, Operation, Outcome, PartitionId, Tier, TopicId};
 use sq_partition::Partition;
 use sq_partition::metadata::Metadata;
 use sq_protocol::backup::{UploadStatus, Uploads};
@@ -51,15 +53,12 @@ use sq_storage::scheduler::IoClass;
 use sq_util::log_throttle::LogThrottle;
 use sq_util::throttle::Throttle;
 use tokio::sync::{Notify, RwLock, RwLockReadGuard, Semaphore};
+use writer::Writer;
 
 use crate::background::BackgroundTasks;
 use crate::coordinator::{GroupCoordinator, TransactionCoordinator};
 use crate::dynamic::DynamicSettings;
 use crate::topics::{GROUPS_KIND, Topic, TopicMap, Topics};
-use manifests::ManifestState;
-use plan::{Job, Log};
-use progress::Progress;
-use writer::Writer;
 
 const MAX_UPLOADS: usize = 16;
 /// Objects that are read back at once. Each holds a block in memory.

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sq_config::TopicConfig;
-use sq_meta::internal::{Archive, Tier, TierObject};
+use sq_meta::{Archive, Tier, TierObject};
 use sq_partition::outdated::stale;
 use sq_sim::Instant;
 use sq_storage::Retention;

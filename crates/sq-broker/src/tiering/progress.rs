@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use sq_meta::internal::TierObject;
+use sq_meta::TierObject;
 use sq_sim::Instant;
 use sq_storage::Retention;
 

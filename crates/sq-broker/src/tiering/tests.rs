@@ -11,7 +11,7 @@ use bytes::Bytes;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use sq_config::{HostPort, Settings, TopicOverrides};
-use sq_meta::internal::Tier;
+use sq_meta::Tier;
 use sq_partition::{DeleteTo, PartitionReader, ReadError};
 use sq_protocol::batch::{self, BatchBuilder};
 use sq_remote::{Faults, MemoryBucket};

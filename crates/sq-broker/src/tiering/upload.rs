@@ -11,8 +11,7 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use anyhow::{Context, Result};
 use bytes::Bytes;
-use sq_meta::internal::{TierChange, TierObject};
-use sq_meta::{ProposeError, Rejection};
+use sq_meta::{ProposeError, Rejection, TierChange, TierObject};
 use sq_partition::archive::output::Output;
 use sq_partition::archive::{PartitionArchive, entry};
 use sq_partition::outdated::{digest, stale};

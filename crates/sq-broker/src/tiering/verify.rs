@@ -9,8 +9,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use anyhow::{Context, Result};
-use sq_meta::PartitionId;
-use sq_meta::internal::TierObject;
+use sq_meta::{PartitionId, TierObject};
 use sq_partition::ReadError;
 use sq_remote::{Error, ObjectKey};
 use sq_sim::FileSystem;

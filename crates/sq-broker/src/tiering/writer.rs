@@ -25,8 +25,7 @@ use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
 use parking_lot::Mutex;
-use sq_meta::internal::{Change, Claim, Claims, EVIDENCE_LEVEL};
-use sq_meta::{ProposeError, Rejection};
+use sq_meta::{Change, Claim, Claims, EVIDENCE_LEVEL, ProposeError, Rejection};
 use sq_protocol::backup::{BucketStatus, Standing};
 use sq_remote::Mark;
 use sq_sim::{FileSystem, Instant};

@@ -7,8 +7,7 @@ use std::io;
 use std::sync::Arc;
 
 use sq_config::{ConfigEdit, REPLICATION_FACTOR, TopicConfigError, TopicOverrides};
-use sq_meta::internal::{Note, UndoChange};
-use sq_meta::{Operation, ProposeError, Rejection};
+use sq_meta::{Note, Operation, ProposeError, Rejection, UndoChange};
 use sq_partition::metadata::{FeatureUnavailable, MetaError, TopicId};
 use sq_sim::FileSystem;
 

@@ -8,8 +8,7 @@ use std::sync::Arc;
 
 use rand::RngExt;
 use sq_config::{TopicConfigError, TopicOverrides};
-use sq_meta::internal::{Change, MirrorChange};
-use sq_meta::{BrokerId, Command, Operation, Outcome, ProposeError};
+use sq_meta::{BrokerId, Change, Command, MirrorChange, Operation, Outcome, ProposeError};
 use sq_partition::Partition;
 use sq_partition::data_dir::DataDir;
 use sq_partition::local::backoff;

@@ -27,7 +27,7 @@ use std::time::Duration;
 
 use parking_lot::{Mutex, RwLock};
 use rand::rngs::StdRng;
-use sq_meta::internal::Guard;
+use sq_meta::Guard;
 use sq_partition::data_dir::DataDir;
 use sq_partition::metadata::{Metadata, TopicId, TopicRecord};
 use sq_partition::{Partition, PartitionEnv};
@@ -98,7 +98,7 @@ pub struct Topic<F: FileSystem> {
     /// Whether its records are acknowledged before they are synced.
     pub(crate) caches_writes: bool,
     pub(crate) traffic: Arc<TopicTraffic>,
-    returns: Option<Arc<sq_meta::internal::Returns>>,
+    returns: Option<Arc<sq_meta::Returns>>,
     /// The name that it had, if it is held.
     former_name: Option<TopicName>,
     /// The factor up to which the topic follows the cluster, if it does.
@@ -448,7 +448,6 @@ impl<F: FileSystem> Topics<F> {
         not_durable
     }
 
-    #[doc(hidden)]
     pub fn tail_cache(&self) -> &sq_storage::TailCache {
         &self.env.wal.tail_cache
     }
@@ -461,7 +460,6 @@ impl<F: FileSystem> Topics<F> {
         &self.data_dir
     }
 
-    #[doc(hidden)]
     pub fn metadata(&self) -> &Metadata<F> {
         &self.meta
     }

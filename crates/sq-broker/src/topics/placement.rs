@@ -6,10 +6,12 @@ use sq_config::{
     INHERITED_POLICY, REPLICATION_FACTOR, TOPIC_DEFAULTS_LEVEL, TopicConfigError, TopicOverrides,
     UNDO_WINDOW, WRITE_CACHING,
 };
-pub(crate) use sq_meta::internal::Assignment;
-use sq_meta::internal::{ARCHIVE_LEVEL, Change, PLACEMENT_LEVEL, REASSIGNMENT_LEVEL, UNDO_LEVEL};
+pub(crate) use sq_meta::Assignment;
 use sq_meta::placement::{Placer, ReplicaCount};
-use sq_meta::{BrokerId, NewPartition, Operation};
+use sq_meta::{
+    ARCHIVE_LEVEL, BrokerId, Change, NewPartition, Operation, PLACEMENT_LEVEL, REASSIGNMENT_LEVEL,
+    UNDO_LEVEL,
+};
 use sq_partition::metadata::{FeatureUnavailable, MetaError};
 use sq_sim::FileSystem;
 
@@ -80,7 +82,7 @@ impl<F: FileSystem> Topics<F> {
         overrides: &TopicOverrides,
     ) -> Result<(), FeatureUnavailable> {
         if overrides.option(WRITE_CACHING).is_some() {
-            let level = sq_meta::internal::Feature::WriteCaching.level();
+            let level = sq_meta::Feature::WriteCaching.level();
             return self.meta.require_feature(WRITE_CACHING, level);
         }
         if overrides.option(INHERITED_POLICY).is_some() {

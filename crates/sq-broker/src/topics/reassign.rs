@@ -3,8 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use sq_config::{MIN_INSYNC_REPLICAS, REPLICATION_FACTOR};
-use sq_meta::internal::{AssignmentChange, Change, ReassignmentPlan};
-use sq_meta::{MetaState, Operation};
+use sq_meta::{AssignmentChange, Change, MetaState, Operation, ReassignmentPlan};
 use sq_sim::FileSystem;
 
 use super::factor::active_members;

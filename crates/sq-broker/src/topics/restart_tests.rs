@@ -22,8 +22,8 @@ async fn send(topic: &Topic<TestFs>, producer: i64, sequence: i32) -> Result<u64
     let bytes = batch(Some((producer, 0, sequence)), 1, 100);
     let header = BatchHeader::parse(&bytes).unwrap();
     let partition = topic.partition(0).unwrap();
-    let pending = partition.enqueue(NewBatch::new(bytes, &header)).await?;
-    Ok(pending.outcome().await?.base_offset)
+    let pending = partition.submit(NewBatch::new(bytes, &header)).await?;
+    Ok(pending.committed().await?.base_offset)
 }
 
 /// The segment's size up to the end of its last record.

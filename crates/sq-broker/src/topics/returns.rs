@@ -11,8 +11,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use sq_meta::Operation;
-use sq_meta::internal::{Feature, Returns, UndoChange};
+use sq_meta::{Feature, Operation, Returns, UndoChange};
 use sq_partition::StoredBatch;
 use sq_partition::metadata::TopicId;
 use sq_protocol::batch::assign;

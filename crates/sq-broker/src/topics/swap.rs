@@ -13,8 +13,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use anyhow::{Context, Result, ensure};
-use sq_meta::Operation;
-use sq_meta::internal::UndoChange;
+use sq_meta::{Operation, UndoChange};
 use sq_partition::metadata::TopicId;
 use sq_protocol::admin_failure::Failure;
 use sq_sim::FileSystem;

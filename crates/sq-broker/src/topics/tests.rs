@@ -46,8 +46,8 @@ pub(super) async fn append_to(
 ) -> Result<u64, AppendError> {
     let bytes = batch(None, 1, mark);
     let header = BatchHeader::parse(&bytes).unwrap();
-    let pending = partition.enqueue(NewBatch::new(bytes, &header)).await?;
-    Ok(pending.outcome().await?.base_offset)
+    let pending = partition.submit(NewBatch::new(bytes, &header)).await?;
+    Ok(pending.committed().await?.base_offset)
 }
 
 /// Appends while advancing the clock, so that timeouts fire.

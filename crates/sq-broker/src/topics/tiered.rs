@@ -9,8 +9,9 @@ use std::sync::Arc;
 
 use anyhow::{Context, bail};
 use futures_util::{StreamExt, TryStreamExt, stream};
-use sq_meta::internal::{Change, CutChange, Feature, Tier, TierChange};
-use sq_meta::{Command, MetaState, Operation, PartitionId};
+use sq_meta::{
+    Change, Command, CutChange, Feature, MetaState, Operation, PartitionId, Tier, TierChange,
+};
 use sq_partition::metadata::{MetaError, TopicId};
 use sq_sim::FileSystem;
 use sq_storage::{TopicName, WalWriter};
@@ -173,8 +174,7 @@ impl<F: FileSystem> Topics<F> {
 
 #[test]
 fn the_largest_topic_fits_one_commit() {
-    use sq_meta::internal::TierObject;
-    use sq_meta::{BrokerId, NewPartition, NewSegment, ReplicaSet, SegmentId};
+    use sq_meta::{BrokerId, NewPartition, NewSegment, ReplicaSet, SegmentId, TierObject};
 
     let count = super::MAX_PARTITIONS_PER_TOPIC as usize;
     let tier = Tier {

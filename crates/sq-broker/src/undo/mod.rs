@@ -21,8 +21,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use sq_meta::internal::{Cause, HeldTopic, Note, UNDO_LEVEL, UndoChange};
-use sq_meta::{MetaState, Operation, TopicId};
+use sq_meta::{Cause, HeldTopic, MetaState, Note, Operation, TopicId, UNDO_LEVEL, UndoChange};
 use sq_partition::Partition;
 use sq_partition::metadata::Metadata;
 use sq_protocol::undo::Held;

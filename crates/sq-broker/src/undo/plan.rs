@@ -2,8 +2,7 @@
 
 use std::time::Duration;
 
-use sq_meta::PartitionId;
-use sq_meta::internal::{Cause, Hidden, Hold};
+use sq_meta::{Cause, Hidden, Hold, PartitionId};
 use sq_partition::Piece;
 use sq_storage::Retention;
 

@@ -11,8 +11,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use anyhow::Result;
-use sq_meta::PartitionId;
-use sq_meta::internal::UndoChange;
+use sq_meta::{PartitionId, UndoChange};
 use sq_partition::Partition;
 use sq_replication::membership::Cluster;
 use sq_sim::task::timeout;

@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use anyhow::{Result, ensure};
-use sq_meta::internal::UndoChange;
+use sq_meta::UndoChange;
 use sq_protocol::undo::Purged;
 use sq_sim::FileSystem;
 

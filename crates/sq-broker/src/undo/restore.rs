@@ -6,8 +6,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
-use sq_meta::internal::{Contents, Feature, Hidden, UNDO_LEVEL, UndoChange};
-use sq_meta::{MetaState, PartitionId, ProposeError, Rejection, TopicId};
+use sq_meta::{
+    Contents, Feature, Hidden, MetaState, PartitionId, ProposeError, Rejection, TopicId,
+    UNDO_LEVEL, UndoChange,
+};
 use sq_protocol::admin_failure::Failure;
 use sq_protocol::undo::{Held, Lifted, UndoRequest, Undone, UndonePartition};
 use sq_sim::task::timeout;

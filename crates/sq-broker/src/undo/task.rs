@@ -9,8 +9,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use futures_util::{StreamExt, stream};
-use sq_meta::internal::{Hidden, UndoChange};
-use sq_meta::{MetaState, PartitionId, TopicId};
+use sq_meta::{Hidden, MetaState, PartitionId, TopicId, UndoChange};
 use sq_partition::{DeleteTo, Partition, ReadError};
 use sq_replication::membership::Cluster;
 use sq_sim::task::{isolate, timeout};

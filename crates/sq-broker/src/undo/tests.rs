@@ -1,8 +1,7 @@
 use std::time::Duration;
 
 use proptest::prelude::*;
-use sq_meta::internal::{Cause, Hidden, Hold};
-use sq_meta::{PartitionId, TopicId};
+use sq_meta::{Cause, Hidden, Hold, PartitionId, TopicId};
 use sq_partition::Piece;
 use sq_storage::Retention;
 

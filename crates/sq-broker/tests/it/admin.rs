@@ -15,7 +15,7 @@ use kafka_protocol::messages::describe_topic_partitions_request::{Cursor, TopicR
 use kafka_protocol::messages::{
     alter_configs_request as replace, incremental_alter_configs_request as incremental,
 };
-use sq_broker::protocol::{DescribeRollsRequest, ResponseError as E};
+use sq_protocol::{DescribeRollsRequest, ResponseError as E};
 
 use crate::support::{
     Batch, Client, PRODUCE, TestBroker, block_on, eventually, metadata, name, new_topic, produce,
@@ -503,8 +503,8 @@ fn a_change_that_times_out_still_completes() {
 }
 
 #[test]
-fn a_command_negotiates_typed_failures() {
-    use sq_protocol::cluster_admin::{AdminCommand, ClusterAdminRequest, NewestRequest};
+fn a_command_has_typed_failures_in_every_version() {
+    use sq_protocol::cluster_admin::{AdminCommand, ClusterAdminRequest};
 
     block_on(async {
         let broker = TestBroker::start().await;
@@ -514,53 +514,16 @@ fn a_command_negotiates_typed_failures() {
         let mut connection = sq_client::Connection::open(&dialer, &address)
             .await
             .unwrap();
-        assert!(!connection.lists::<NewestRequest>());
-        let command = AdminCommand::PeerAddress;
-        let newest = connection
-            .call(&NewestRequest::from(&command))
-            .await
-            .unwrap();
-        assert!(
-            newest
-                .0
-                .json()
-                .starts_with(br#"{"Err":{"kind":"standalone","#)
-        );
-        let released = connection
-            .call(&ClusterAdminRequest::of(&command))
-            .await
-            .unwrap();
-        assert!(
-            released
-                .json()
-                .starts_with(br#"{"Err":"the broker is standalone"#)
-        );
-    });
-}
-
-#[test]
-fn a_replica_stays_in_its_log_directory() {
-    use kafka::alter_replica_log_dirs_request::{AlterReplicaLogDir, AlterReplicaLogDirTopic};
-
-    block_on(async {
-        let broker = TestBroker::start().await;
-        let mut client = broker.client_with("t").await;
-        let described = client
-            .call(4, &kafka::DescribeLogDirsRequest::default())
-            .await;
-        let topic = AlterReplicaLogDirTopic::default().with_name(name("t"));
-        let dir =
-            AlterReplicaLogDir::default().with_topics(vec![topic.with_partitions(vec![0, 1])]);
-        let paths = [described.results[0].log_dir.clone(), "/other".into()];
-        let dirs = paths.map(|path| dir.clone().with_path(path));
-        let request = kafka::AlterReplicaLogDirsRequest::default().with_dirs(dirs.into());
-        for version in [1, 2] {
-            let results = client.call(version, &request).await.results;
-            let codes = results
-                .iter()
-                .flat_map(|r| &r.partitions)
-                .map(|p| p.error_code);
-            assert_eq!(codes.collect::<Vec<_>>(), [0, 9, 57, 57]);
+        assert!(!connection.lists::<ClusterAdminRequest>());
+        let request = ClusterAdminRequest::of(&AdminCommand::PeerAddress);
+        // A broker of 0.1.4 joins with version 0.
+        for version in [0, 1] {
+            let response = connection.call_in(&request, version).await.unwrap();
+            assert!(
+                response
+                    .json()
+                    .starts_with(br#"{"Err":{"kind":"standalone","#)
+            );
         }
         broker.stop().await;
     });

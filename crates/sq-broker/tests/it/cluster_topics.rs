@@ -8,7 +8,7 @@ use kafka_protocol::messages::alter_user_scram_credentials_request::ScramCredent
 use kafka_protocol::messages::{
     AlterUserScramCredentialsRequest, DescribeLogDirsRequest, ElectLeadersRequest,
 };
-use sq_broker::protocol::ResponseError;
+use sq_protocol::ResponseError;
 use sq_sim::{Clock, SystemClock};
 
 use crate::admin::{SET, edit, grow, overrides, reassignment};

@@ -9,11 +9,13 @@ use kafka_protocol::messages::MetadataResponse;
 use kafka_protocol::messages::metadata_response::{
     MetadataResponseBroker, MetadataResponsePartition, MetadataResponseTopic,
 };
-use sq_broker::protocol::{Api, ResponseBody, decode, encode, read_frame, response, write_frame};
+use sq_protocol::table::{AnyResponse, ApiId};
+use sq_protocol::{read_frame, response, write_frame};
 use tokio::net::TcpListener;
 
 use crate::support::child::{wait_for, wait_for_exit, wait_for_output};
 use crate::support::{TestBroker, block_on, name};
+use crate::wire::decode;
 
 pub(crate) fn spawn(broker: SocketAddr, line: &str) -> Child {
     Command::new(env!("CARGO_BIN_EXE_sq"))
@@ -129,23 +131,23 @@ async fn redirect(listener: TcpListener, leader: SocketAddr) {
     let (mut stream, _) = listener.accept().await.unwrap();
     let (mut buffer, mut leaders) = (BytesMut::new(), [-1, -1].into_iter());
     while let Ok(Some(frame)) = read_frame(&mut stream, &mut buffer, 10_000).await {
-        let request = decode(frame).unwrap();
-        let body = if request.api == Api::ApiVersions {
-            ResponseBody::ApiVersions(response::api_versions(0))
+        let (request, _) = decode(frame).unwrap();
+        let body = if request.api == ApiId::ApiVersions {
+            AnyResponse::ApiVersions(response::all_api_versions(0))
         } else {
-            assert_eq!(request.api, Api::Metadata);
+            assert_eq!(request.api, ApiId::Metadata);
             let partition = MetadataResponsePartition::default()
                 .with_leader_id(leaders.next().unwrap_or(1).into());
             let topic = MetadataResponseTopic::default()
                 .with_name(Some(name("t")))
                 .with_partitions(vec![partition]);
-            ResponseBody::Metadata(
+            AnyResponse::Metadata(
                 MetadataResponse::default()
                     .with_brokers(brokers.to_vec())
                     .with_topics(vec![topic]),
             )
         };
-        let encoded = encode(request.version, request.correlation_id, body).unwrap();
+        let encoded = request.encode_response(body).unwrap();
         write_frame(&mut stream, &encoded).await.unwrap();
     }
 }

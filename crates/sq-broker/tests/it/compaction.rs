@@ -1,8 +1,8 @@
 //! Compacted topics on one broker, over the wire.
 
 use bytes::Bytes;
-use sq_broker::batch::{BatchHeader, Compression, recompress, split};
-use sq_broker::protocol::ResponseError as E;
+use sq_protocol::ResponseError as E;
+use sq_protocol::batch::{BatchHeader, Compression, recompress, split};
 use sq_sim::{Clock, SystemClock};
 
 use crate::commands;

@@ -4,9 +4,11 @@ use kafka_protocol::messages::DescribeConfigsRequest;
 use kafka_protocol::messages::describe_configs_request::DescribeConfigsResource;
 use kafka_protocol::messages::describe_configs_response::DescribeConfigsResult;
 use kafka_protocol::protocol::StrBytes;
-use sq_broker::protocol::{Api, ResponseError};
+use sq_protocol::ResponseError;
+use sq_protocol::table::ApiId;
 
 use crate::support::{Client, TestBroker, block_on, code};
+use crate::wire::encodable;
 
 const TOPIC: i8 = 2;
 const BROKER: i8 = 4;
@@ -46,7 +48,7 @@ fn topic_configs_report_their_source() {
             ("message.downconversion.enable", "true"),
         ];
         assert_eq!(client.create("t", 1, &configs).await, 0);
-        for version in Api::DescribeConfigs.served() {
+        for version in encodable(ApiId::DescribeConfigs) {
             let result = describe(&mut client, version, TOPIC, "t", None).await;
             assert_eq!(result.error_code, 0);
             let all: Vec<_> = result

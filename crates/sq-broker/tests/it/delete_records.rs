@@ -4,7 +4,8 @@ use kafka_protocol::messages::delete_records_request::{
     DeleteRecordsPartition, DeleteRecordsTopic,
 };
 use kafka_protocol::messages::{DeleteRecordsRequest, DeleteTopicsRequest};
-use sq_broker::protocol::{Api, ResponseError};
+use sq_protocol::ResponseError;
+use sq_protocol::table::ApiId;
 
 use crate::support::{Batch, Client, LIST_OFFSETS, TestBroker, block_on, code, name};
 
@@ -86,7 +87,7 @@ async fn begins_at(client: &mut Client, topic: &str, start: i64) {
 #[test]
 fn every_version_advances_the_log_start_offset() {
     block_on(async {
-        for version in Api::DeleteRecords.served() {
+        for version in ApiId::DeleteRecords.versions() {
             let broker = TestBroker::start().await;
             let mut client = broker.client_with("t").await;
             for _ in 0..4 {

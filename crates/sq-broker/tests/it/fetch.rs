@@ -5,14 +5,16 @@ use std::sync::Arc;
 use bytes::Bytes;
 use kafka_protocol::messages::fetch_request::FetchTopic;
 use kafka_protocol::messages::{DeleteTopicsRequest, FetchRequest, ProduceRequest};
-use sq_broker::batch::{Compression, recompress};
-use sq_broker::protocol::{Api, ResponseError};
+use sq_protocol::ResponseError;
+use sq_protocol::batch::{Compression, recompress};
+use sq_protocol::table::ApiId;
 use sq_sim::VirtualClock;
 
 use crate::support::{
     Batch, Client, FETCH, PRODUCE, TestBroker, batches, block_on, code, expect_done, fetch,
     fetch_partition, name, produce, values,
 };
+use crate::wire::encodable;
 
 #[test]
 fn every_version_gives_the_same_records() {
@@ -22,7 +24,7 @@ fn every_version_gives_the_same_records() {
         client.append("t", Batch::of(3).bytes()).await;
         client.append("t", Batch::of(2).bytes()).await;
         let id = client.describe("t").await.topic_id;
-        for version in Api::Fetch.served() {
+        for version in encodable(ApiId::Fetch) {
             let mut request = fetch("t", 0, 1);
             if version >= 13 {
                 request.topics[0].topic = name("");

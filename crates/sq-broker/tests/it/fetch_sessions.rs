@@ -10,7 +10,7 @@ use kafka_protocol::messages::{
 };
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
-use sq_broker::protocol::ResponseError;
+use sq_protocol::ResponseError;
 use sq_sim::VirtualClock;
 
 use crate::support::{

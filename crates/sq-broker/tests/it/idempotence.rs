@@ -7,7 +7,7 @@ use kafka_protocol::messages::{
     FindCoordinatorRequest, InitProducerIdRequest, ProducerId, TransactionalId,
 };
 use kafka_protocol::protocol::StrBytes;
-use sq_broker::protocol::ResponseError;
+use sq_protocol::ResponseError;
 use sq_sim::VirtualClock;
 
 use crate::support::{Batch, Client, TestBroker, block_on, code};

@@ -11,10 +11,11 @@ use kafka_protocol::messages::{
     DescribeConfigsRequest, FetchRequest, FindCoordinatorRequest, MetadataRequest, ProduceRequest,
 };
 use kafka_protocol::protocol::StrBytes;
-use sq_broker::protocol::{Checked, ResponseError};
-use sq_broker::util::budget::MemoryPermit;
-use sq_broker::util::request_memory::SMALL_BYTES;
+use sq_protocol::ResponseError;
+use sq_protocol::message::RequestFrame;
 use sq_sim::{Clock, SystemClock, VirtualClock};
+use sq_util::budget::MemoryPermit;
+use sq_util::request_memory::SMALL_BYTES;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use crate::support::{
@@ -480,7 +481,9 @@ fn request_weight_grows_with_the_element_count() {
     // Regression: forty 0.5 MB requests of one-letter names expanded to a gigabyte.
     let keys = vec![StrBytes::from_static_str("a"); MANY as usize];
     let request = FindCoordinatorRequest::default().with_coordinator_keys(keys);
-    let weight = |frame: &[u8]| Checked::new(Bytes::copy_from_slice(frame)).weight();
+    let weight = |frame: &[u8]| {
+        RequestFrame::new(Bytes::copy_from_slice(frame)).map_or(0, |frame| frame.weight())
+    };
     let frame = encode(4, 1, &request);
     assert!(weight(&frame[4..]) > MANY as usize * 200);
     let batch = Batch::of(1).sized(1_000_000).bytes();

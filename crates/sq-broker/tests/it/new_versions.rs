@@ -1,9 +1,6 @@
-//! The newest request versions. `kafka-protocol` cannot encode most, and the comparison with Kafka has more cases.
+//! The newest request versions. The comparison with Kafka has more cases.
 
-use kafka_protocol::messages::{ApiKey, ApiVersionsRequest};
-use sq_broker::protocol::Api;
-use sq_broker::protocol::extended::ExtendedApi;
-use sq_broker::protocol::response::all_api_versions;
+use kafka_protocol::messages::ApiKey;
 
 use crate::old_versions::call;
 use crate::support::{Batch, Client, TestBroker, block_on, name, produce};
@@ -71,35 +68,6 @@ fn the_id_of_a_deleted_topic_does_not_reach_its_successor() {
         assert_eq!(client.end("t").await, 0);
         let new = client.describe("t").await.topic_id;
         assert_eq!(use_id(&mut client, new).await, ([0; 3], 7));
-        broker.stop().await;
-    });
-}
-
-#[test]
-fn released_programs_advertise_only_what_they_can_decode() {
-    let listed = all_api_versions(0).api_keys;
-    let core = Api::ALL.iter().map(|api| (api.key(), api.served()));
-    let extended = ExtendedApi::ALL
-        .iter()
-        .map(|api| (api.key(), api.versions()));
-    for (key, versions) in core.chain(extended) {
-        let found = listed.iter().find(|api| api.api_key == key);
-        assert!(
-            found.is_none_or(|api| api.max_version == *versions.end()),
-            "{key}"
-        );
-    }
-    block_on(async {
-        let broker = TestBroker::start().await;
-        let served = broker
-            .client()
-            .await
-            .call(0, &ApiVersionsRequest::default())
-            .await;
-        assert_eq!(
-            (listed[0].max_version, served.api_keys[0].max_version),
-            (12, 13)
-        );
         broker.stop().await;
     });
 }

@@ -5,9 +5,11 @@ use kafka_protocol::messages::offset_for_leader_epoch_request::{
     OffsetForLeaderPartition, OffsetForLeaderTopic,
 };
 use kafka_protocol::messages::{BrokerId, ListOffsetsRequest, OffsetForLeaderEpochRequest};
-use sq_broker::protocol::{Api, ResponseError};
+use sq_protocol::ResponseError;
+use sq_protocol::table::ApiId;
 
 use crate::support::{Batch, LIST_OFFSETS, TestBroker, block_on, code, fetch, forged, name};
+use crate::wire::encodable;
 
 #[test]
 fn a_timestamp_lookup_returns_the_records_offset_and_timestamp() {
@@ -16,7 +18,7 @@ fn a_timestamp_lookup_returns_the_records_offset_and_timestamp() {
         let broker = TestBroker::start().await;
         let mut client = broker.client_with("t").await;
         let current = client.describe("t").await.partitions[0].leader_epoch;
-        for version in Api::ListOffsets.served() {
+        for version in encodable(ApiId::ListOffsets) {
             let none = client.list_offsets(version, "t", 3).await;
             assert_eq!(
                 (none.error_code, none.offset, none.timestamp),
@@ -27,7 +29,7 @@ fn a_timestamp_lookup_returns_the_records_offset_and_timestamp() {
         client
             .append("t", Batch::of(0).at(&[2, 4, 6, 8]).bytes())
             .await;
-        for version in Api::ListOffsets.served() {
+        for version in encodable(ApiId::ListOffsets) {
             for (time, offset, found) in [
                 (0, 0, 2),
                 (2, 0, 2),
@@ -97,7 +99,7 @@ fn special_timestamps_require_their_minimum_version() {
         let broker = TestBroker::start().await;
         let mut client = broker.client_with("t").await;
         client.append("t", Batch::of(0).at(&[5, 7]).bytes()).await;
-        for version in Api::ListOffsets.served() {
+        for version in encodable(ApiId::ListOffsets) {
             for (time, since, expected) in [
                 (-1, 1, (2, -1)),
                 (-2, 1, (0, -1)),
@@ -215,7 +217,7 @@ fn epoch_end_offsets_survive_restarts_in_every_version() {
         let unknown = code(ResponseError::UnknownLeaderEpoch);
         let fenced = code(ResponseError::FencedLeaderEpoch);
         let missing = code(ResponseError::UnknownTopicOrPartition);
-        for version in Api::OffsetForLeaderEpoch.served() {
+        for version in encodable(ApiId::OffsetForLeaderEpoch) {
             for (partition, believed, asked, answer) in [
                 (0, now, epochs[0], (0, epochs[0], 10)),
                 (0, -1, epochs[1], (0, epochs[1], 20)),

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kafka_protocol::messages::ProduceRequest;
-use sq_broker::config::Config;
-use sq_broker::protocol::ResponseError;
+use sq_config::Config;
+use sq_protocol::ResponseError;
 use sq_sim::{Clock, OsFileSystem, SystemClock};
 use sq_storage::log::{AppendThreads, Executor, Log, LogConfig};
 use sq_storage::{TopicName, WalConfig, WalWriter};

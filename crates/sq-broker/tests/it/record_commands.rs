@@ -16,19 +16,12 @@ use std::process::{Command, Stdio};
 use kafka_protocol::messages::join_group_request::JoinGroupRequestProtocol;
 use kafka_protocol::messages::{ConsumerGroupHeartbeatRequest, GroupId, JoinGroupRequest};
 use serde_json::{Value, json};
-use sq_broker::cli::{ConsumeArgs, ProduceArgs, TopicCommand};
 use sq_sim::{Clock, SystemClock};
 
 use crate::process::{Process, serve};
 use crate::support::child::{wait_for, wait_for_output};
 use crate::support::stateful::Producer;
 use crate::support::{Client, METADATA, TestBroker, block_on, eventually, metadata, name};
-
-/// Programs built on a release may spawn these commands as tasks.
-const _: fn(ConsumeArgs, ProduceArgs, TopicCommand) = |consume, produce, topic| {
-    fn is_send(_: impl Send) {}
-    is_send((consume.run(), produce.run(), topic.run()));
-};
 
 #[derive(Clone, Copy)]
 struct Sq(SocketAddr);

@@ -19,7 +19,7 @@ use kafka_protocol::messages::offset_for_leader_epoch_request::{
 use kafka_protocol::messages::{ElectLeadersRequest, FetchRequest, OffsetForLeaderEpochRequest};
 use rustix::process::Signal;
 use serde_json::{Value, json};
-use sq_broker::protocol::ResponseError;
+use sq_protocol::ResponseError;
 use sq_sim::{Clock, SystemClock};
 use tempfile::TempDir;
 

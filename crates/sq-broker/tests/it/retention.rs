@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kafka_protocol::messages::DeleteTopicsRequest;
-use sq_broker::config::Config;
-use sq_broker::protocol::ResponseError;
+use sq_config::Config;
+use sq_protocol::ResponseError;
 use sq_sim::{Clock, DirEntry, FileSystem, OsFileSystem, SystemClock, VirtualClock};
 
 use crate::support::{Batch, Client, TestBroker, block_on, code, name};

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::{Command, Output, Stdio};
 
 use serde_json::{Value, json};
-use sq_broker::config::Settings;
+use sq_config::Settings;
 use tempfile::{NamedTempFile, TempDir};
 
 use crate::commands::sq;

@@ -8,8 +8,8 @@ use std::process::Command;
 use kafka_protocol::messages::DescribeLogDirsRequest;
 use rustix::process::Signal;
 use serde_json::{Value, json};
-use sq_broker::batch::BatchHeader;
-use sq_broker::protocol::ResponseError;
+use sq_protocol::ResponseError;
+use sq_protocol::batch::BatchHeader;
 use tempfile::TempDir;
 
 use crate::commands;

@@ -29,12 +29,12 @@ use kafka_protocol::records::{
 };
 use rand::SeedableRng;
 use rand::rngs::StdRng;
-use sq_broker::broker::{Broker, Surroundings};
-use sq_broker::config::{Config, Settings};
-use sq_broker::in_place::InPlace;
-use sq_broker::partition::Appends;
-use sq_broker::protocol::{ResponseError, read_frame};
+use sq_broker::broker::{Broker, BrokerEnv};
 use sq_broker::server::Server;
+use sq_config::{Config, Settings};
+use sq_partition::Appends;
+use sq_partition::local::inline_flush::InlineFlushPolicy;
+use sq_protocol::{ResponseError, read_frame};
 use sq_sim::{Clock, OsFileSystem, SystemClock, VirtualClock};
 use sq_storage::journal::JournaledFileSystem;
 use sq_storage::log::{AppendThreads, Executor};
@@ -158,14 +158,14 @@ impl TestBroker {
         let server = Server::bind(&config.listen.to_string()).await.unwrap();
         let address = server.address();
         let append_threads = AppendThreads::start(2).unwrap();
-        let surroundings = Surroundings {
+        let surroundings = BrokerEnv {
             fs: Arc::new(OsFileSystem::blocking_pool()),
             // The same setup as in `sq serve`.
             appends: Appends {
                 fs: Arc::new(OsFileSystem::inline()),
                 executor: Executor::Threads(append_threads.clone()),
             },
-            in_place: InPlace::start(&Handle::current()).unwrap(),
+            in_place: InlineFlushPolicy::start(&Handle::current()).unwrap(),
             clock: Arc::clone(&clock),
             rng: StdRng::seed_from_u64(address.port().into()),
         };

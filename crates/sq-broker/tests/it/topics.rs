@@ -6,13 +6,15 @@ use kafka_protocol::messages::metadata_request::MetadataRequestTopic;
 use kafka_protocol::messages::{
     BrokerId, CreateTopicsRequest, DeleteTopicsRequest, DescribeClusterRequest, MetadataRequest,
 };
-use sq_broker::config::HostPort;
-use sq_broker::protocol::{Api, ResponseError};
+use sq_config::HostPort;
+use sq_protocol::ResponseError;
+use sq_protocol::table::ApiId;
 use uuid::Uuid;
 
 use crate::support::{
     Batch, CREATE_TOPICS, Client, METADATA, TestBroker, block_on, code, metadata, name, new_topic,
 };
+use crate::wire::encodable;
 
 const HOSTILE: [&str; 9] = [
     "../../../x",
@@ -114,7 +116,7 @@ fn metadata_follows_the_semantics_of_each_version() {
             assert_eq!(client.create(topic, 2, &[]).await, 0);
         }
         let id = client.describe("a").await.topic_id;
-        for version in Api::Metadata.served() {
+        for version in ApiId::Metadata.versions() {
             let names = |response: kafka_protocol::messages::MetadataResponse| -> Vec<String> {
                 let topics = response.topics.iter();
                 topics
@@ -170,7 +172,7 @@ fn metadata_and_describe_cluster_return_the_advertised_address() {
         .await;
         let address = (std::net::Ipv4Addr::LOCALHOST, broker.address.port()).into();
         let mut client = Client::connect(address).await;
-        for version in Api::Metadata.served() {
+        for version in ApiId::Metadata.versions() {
             let response = client.call(version, &metadata(Some(&[]))).await;
             let [only] = &response.brokers[..] else {
                 panic!("one broker")
@@ -178,7 +180,7 @@ fn metadata_and_describe_cluster_return_the_advertised_address() {
             assert_eq!((only.host.as_str(), only.port), ("broker.test", 19_092));
             assert!(version < 1 || response.controller_id == only.node_id);
         }
-        for version in Api::DescribeCluster.served() {
+        for version in ApiId::DescribeCluster.versions() {
             let request = DescribeClusterRequest::default().with_endpoint_type(1);
             let response = client.call(version, &request).await;
             let [only] = &response.brokers[..] else {
@@ -208,7 +210,7 @@ fn authorized_operations_are_returned_on_request() {
         // What Kafka answers without an authorizer.
         let (with_topic, with_cluster, not_told) = (3576, 8096, i32::MIN);
         for asks in [true, false] {
-            for version in 8..=*Api::Metadata.served().end() {
+            for version in 8..=*ApiId::Metadata.versions().end() {
                 let has_cluster = version <= 10;
                 let request = metadata(Some(&["t"]))
                     .with_include_topic_authorized_operations(asks)
@@ -388,7 +390,7 @@ fn long_input_is_truncated_in_error_messages() {
         let mut client = broker.client().await;
         let long = "\u{1f980}".repeat(8_190);
         let everywhere = vec![1; 20_000];
-        for version in Api::CreateTopics.served() {
+        for version in encodable(ApiId::CreateTopics) {
             for (topic, end) in [
                 (new_topic("t", 1, &[(&long, "1")]), ""),
                 (
@@ -429,7 +431,7 @@ fn manual_assignment_and_validate_only_are_supported() {
             3,
             "it was only checked"
         );
-        for version in Api::CreateTopics.served() {
+        for version in encodable(ApiId::CreateTopics) {
             let text = format!("v{version}");
             let mut request = request.clone();
             request.topics[0].name = name(&text);
@@ -457,7 +459,7 @@ fn a_deleted_topic_is_gone_and_can_be_recreated_empty() {
     block_on(async {
         let mut broker = TestBroker::start().await;
         let mut client = broker.client_with("t").await;
-        for version in Api::DeleteTopics.served() {
+        for version in encodable(ApiId::DeleteTopics) {
             let old = client.describe("t").await.topic_id;
             client.append("t", Batch::of(5).bytes()).await;
             let request = if version < 6 {

@@ -2,7 +2,7 @@
 
 use kafka_protocol::messages::list_offsets_request::{ListOffsetsPartition, ListOffsetsTopic};
 use kafka_protocol::messages::{ApiVersionsRequest, ListOffsetsRequest};
-use sq_broker::protocol::ResponseError as E;
+use sq_protocol::ResponseError as E;
 
 use crate::support::stateful::{Producer, keyed, words};
 use crate::support::{Client, FETCH, TestBroker, block_on, eventually, fetch, name};

@@ -27,12 +27,12 @@ use kafka_protocol::protocol::Request;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use serde::Deserialize;
-use sq_broker::broker::{Broker, Surroundings};
-use sq_broker::config::Settings;
-use sq_broker::in_place::InPlace;
-use sq_broker::partition::Appends;
-use sq_broker::protocol::ResponseError;
+use sq_broker::broker::{Broker, BrokerEnv};
 use sq_broker::server::Server;
+use sq_config::Settings;
+use sq_partition::Appends;
+use sq_partition::local::inline_flush::InlineFlushPolicy;
+use sq_protocol::ResponseError;
 use sq_sim::{Clock, Instant, Network, OsFileSystem, SystemClock};
 use sq_storage::log::{AppendThreads, Executor};
 use tokio::sync::watch;
@@ -243,13 +243,13 @@ async fn start_broker(
     settings.config.reserve_bytes = 0;
     settings.security.authorization = true;
     settings.security.super_users = vec!["User:ANONYMOUS".into()];
-    let env = Surroundings {
+    let env = BrokerEnv {
         fs: Arc::new(OsFileSystem::blocking_pool()),
         appends: Appends {
             fs: Arc::new(OsFileSystem::inline()),
             executor: Executor::Threads(AppendThreads::start(2).unwrap()),
         },
-        in_place: InPlace::never(),
+        in_place: InlineFlushPolicy::never(),
         clock: Arc::new(FixtureClock(now_ms)),
         rng: StdRng::seed_from_u64(seed),
     };

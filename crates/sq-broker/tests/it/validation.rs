@@ -4,8 +4,8 @@ use bytes::Bytes;
 use kafka_protocol::records::RecordBatchDecoder;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
-use sq_broker::batch::{self, BatchBuilder, BatchHeader, Compression, recompress};
-use sq_broker::protocol::ResponseError;
+use sq_protocol::ResponseError;
+use sq_protocol::batch::{self, BatchBuilder, BatchHeader, Compression, recompress};
 use sq_sim::{Clock, SystemClock};
 
 use crate::support::{

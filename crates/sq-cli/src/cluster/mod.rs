@@ -25,8 +25,8 @@ use super::admin::call_admin;
 use super::cluster_client::{Broker, ClusterClient, Route};
 use super::output::{Cell, Format, FormatFlag, Table};
 use balance::BalanceCommand;
-pub use pins::UnpinArgs;
-pub use recover::RecoverArgs;
+pub(crate) use pins::UnpinArgs;
+pub(crate) use recover::RecoverArgs;
 use resize::ResizeArgs;
 use safe_to_stop::SafeToStopArgs;
 use status::status_table;
@@ -138,7 +138,7 @@ impl ClusterArgs {
                 options.print(&status, &status_table(&status, options.format.get()))?;
                 for warning in status::warnings(&status) {
                     let warning = options.broker.context().complete(warning);
-                    tracing::warn!(target: "sq_broker::cli::cluster", "{warning}");
+                    tracing::warn!("{warning}");
                 }
                 Ok(())
             }
@@ -232,7 +232,6 @@ async fn wait_until_drained(options: &Options, id: u32) -> Result<&'static str> 
         let without_room = broker.segments_waiting_for_room.unwrap_or(0);
         if without_room > 0 && !lacked_room {
             tracing::warn!(
-                target: "sq_broker::cli::cluster",
                 "no other disk has room for {without_room} segments of broker {id}. Add a broker or \
                  disk space, or delete records, and the drain continues; --cancel ends it"
             );
@@ -249,7 +248,7 @@ async fn wait_until_drained(options: &Options, id: u32) -> Result<&'static str> 
             let advice = crate::diagnosis::missing_controller(&status)
                 .unwrap_or_else(|| stalled_drain_advice(id, broker.alive));
             let advice = options.broker.context().complete(advice);
-            tracing::warn!(target: "sq_broker::cli::cluster", "no progress; {advice}");
+            tracing::warn!("no progress; {advice}");
         }
         SystemClock.sleep(POLL_INTERVAL).await;
     }

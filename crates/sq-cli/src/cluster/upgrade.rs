@@ -6,7 +6,7 @@ use anyhow::{Result, ensure};
 use clap::{Args, Subcommand};
 use serde::Serialize;
 use serde_json::json;
-use sq_meta::internal::{FEATURE_LEVEL, RELEASED_LEVEL, release_at};
+use sq_meta::{FEATURE_LEVEL, RELEASED_LEVEL, release_at};
 use sq_protocol::cluster_admin::{BrokerStatus, ClusterStatus, OpenUpgrade, admin};
 
 use super::Options;

@@ -87,8 +87,9 @@ async fn partition_table(
                 // An offline or deleted partition should not hide the others.
                 match await_range(client, topic, position.partition).await {
                     Ok(range) => position.range = range,
-                    Err(error) => tracing::warn!(target: "sq_broker::cli::group::describe",
-                        error = error.to_string(), "cannot get the end offset"),
+                    Err(error) => {
+                        tracing::warn!(error = error.to_string(), "cannot get the end offset")
+                    }
                 }
             }
             known.extend(position.lag());

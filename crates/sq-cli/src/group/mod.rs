@@ -19,7 +19,7 @@ use kafka_protocol::messages::{
 };
 
 use delete_offsets::DeleteOffsetsArgs;
-pub use reset::ResetArgs;
+use reset::ResetArgs;
 
 use super::cluster_client::{Broker, ClusterClient, Route, check, text};
 use super::output::{Format, FormatFlag};
@@ -34,65 +34,7 @@ type ByPartition<T> = BTreeMap<(String, i32), T>;
 
 /// The `sq group` subcommands.
 #[derive(Clone, Debug, Subcommand)]
-#[non_exhaustive]
 pub enum GroupCommand {
-    /// List groups with their type and state and, on a terminal or as JSON, members and lag.
-    List {
-        /// Connection options.
-        #[command(flatten)]
-        broker: Broker,
-    },
-    /// Show a group's members, and each partition's committed offset, lag and owner. For a share group,
-    /// show its backlog and the records that ran out of deliveries.
-    Describe {
-        /// The group id.
-        group: String,
-        /// Connection options.
-        #[command(flatten)]
-        broker: Broker,
-    },
-    /// Set the committed offsets, or a share group's start offsets, while the group has no members.
-    Reset(ResetArgs),
-    /// Delete a group that has no members, and its offsets.
-    Delete {
-        /// The group id.
-        group: String,
-        /// Connection options.
-        #[command(flatten)]
-        broker: Broker,
-    },
-}
-
-impl GroupCommand {
-    fn broker(&self) -> &Broker {
-        let (Self::List { broker }
-        | Self::Describe { broker, .. }
-        | Self::Reset(ResetArgs { broker, .. })
-        | Self::Delete { broker, .. }) = self;
-        broker
-    }
-
-    /// Runs the command and returns its exit code.
-    pub async fn run(self, format: FormatFlag) -> ExitCode {
-        let context = self.broker().context();
-        context.finish_with(self.output(format.get()).await).await
-    }
-
-    async fn output(&self, format: Format) -> Result<String> {
-        let client = &mut ClusterClient::connect(self.broker()).await?;
-        let result = match self {
-            Self::List { .. } => list::run(client, &self.broker().context(), format).await,
-            Self::Describe { group, .. } => describe::run(client, group, format).await,
-            Self::Reset(args) => args.run(client, format).await,
-            Self::Delete { group, .. } => delete(client, group, format).await,
-        };
-        with_suggestion(client, result).await
-    }
-}
-
-/// What the binary parses. The variants of [`GroupCommand`] are stable, and can gain no flags.
-#[derive(Clone, Debug, Subcommand)]
-pub enum GroupSubcommand {
     /// List groups with their type and state and, on a terminal or as JSON, members and lag.
     List(Broker),
     /// Show a group's members, and each partition's committed offset, lag and owner. For a share group,
@@ -126,21 +68,37 @@ pub enum GroupSubcommand {
     Undo(undo::UndoGroupArgs),
 }
 
-impl GroupSubcommand {
+impl GroupCommand {
     pub async fn run(self, format: FormatFlag) -> ExitCode {
-        let stable = match self {
-            Self::List(broker) => GroupCommand::List { broker },
-            Self::Describe { group, broker } => GroupCommand::Describe { group, broker },
-            Self::Reset(args) => GroupCommand::Reset(args),
-            Self::Undo(args) => return args.run(format.get()).await,
-            Self::DeleteOffsets(args) => return args.run(format.get()).await,
+        match self {
+            Self::List(broker) => {
+                let context = broker.context();
+                connected(&broker, async |client| {
+                    list::run(client, &context, format.get()).await
+                })
+                .await
+            }
+            Self::Describe { group, broker } => {
+                connected(&broker, async |client| {
+                    describe::run(client, &group, format.get()).await
+                })
+                .await
+            }
+            Self::Reset(args) => {
+                connected(&args.broker, async |client| {
+                    args.run(client, format.get()).await
+                })
+                .await
+            }
+            Self::Undo(args) => args.run(format.get()).await,
+            Self::DeleteOffsets(args) => args.run(format.get()).await,
             Self::Delete {
                 groups,
                 if_exists,
                 yes,
                 broker,
             } => {
-                return several::run(&broker, &groups, None, async |client, group| {
+                several::run(&broker, &groups, None, async |client, group| {
                     if !yes {
                         confirm::check_undoable(client, None, format!("group {group:?}")).await?;
                     }
@@ -151,11 +109,22 @@ impl GroupSubcommand {
                         result => with_suggestion(client, result).await,
                     }
                 })
-                .await;
+                .await
             }
-        };
-        stable.run(format).await
+        }
     }
+}
+
+async fn connected(
+    broker: &Broker,
+    run: impl AsyncFnOnce(&mut ClusterClient) -> Result<String>,
+) -> ExitCode {
+    let output = async {
+        let client = &mut ClusterClient::connect(broker).await?;
+        let result = run(client).await;
+        with_suggestion(client, result).await
+    };
+    broker.context().finish_with(output.await).await
 }
 
 async fn with_suggestion(client: &mut ClusterClient, result: Result<String>) -> Result<String> {

@@ -8,18 +8,19 @@ use kafka_protocol::messages::alter_share_group_offsets_request::{
     AlterShareGroupOffsetsRequestPartition, AlterShareGroupOffsetsRequestTopic,
 };
 use kafka_protocol::messages::describe_share_group_offsets_request::DescribeShareGroupOffsetsRequestGroup;
+use kafka_protocol::messages::describe_share_group_offsets_response::{
+    DescribeShareGroupOffsetsResponseGroup, DescribeShareGroupOffsetsResponsePartition,
+};
 use kafka_protocol::messages::share_group_describe_response::DescribedGroup;
 use kafka_protocol::messages::{
-    AlterShareGroupOffsetsRequest, AlterShareGroupOffsetsResponse, GroupId,
+    AlterShareGroupOffsetsRequest, AlterShareGroupOffsetsResponse,
+    DescribeShareGroupOffsetsRequest, DescribeShareGroupOffsetsResponse, GroupId,
     ShareGroupDescribeRequest, ShareGroupDescribeResponse,
 };
 use serde_json::json;
 use sq_coordinator::group::{GroupSummary, SHARE};
 use sq_coordinator::share::{Backlog, PartitionStatus, Progress, Totals, exhausted};
-use sq_protocol::share::{
-    DescribeShareGroupOffsetsRequest, DescribeShareGroupOffsetsResponse, GroupOffsets,
-    PartitionOffset, STATUS_TAG,
-};
+use sq_protocol::share::STATUS_TAG;
 
 use super::{ByPartition, check_group};
 use crate::cluster_client::{ClusterClient, Route, check, text, topic_name};
@@ -53,16 +54,15 @@ async fn offsets(
     client: &mut ClusterClient,
     route: Route<'_>,
     ids: Vec<GroupId>,
-) -> Result<Vec<GroupOffsets>> {
+) -> Result<Vec<DescribeShareGroupOffsetsResponseGroup>> {
     let group = |id| {
         DescribeShareGroupOffsetsRequestGroup::default()
             .with_group_id(id)
             .with_topics(None)
     };
-    let request = DescribeShareGroupOffsetsRequest {
-        groups: ids.into_iter().map(group).collect(),
-        tags: [(STATUS_TAG, bytes::Bytes::new())].into(),
-    };
+    let request = DescribeShareGroupOffsetsRequest::default()
+        .with_groups(ids.into_iter().map(group).collect())
+        .with_unknown_tagged_fields([(STATUS_TAG, bytes::Bytes::new())].into());
     let code = |r: &DescribeShareGroupOffsetsResponse| {
         r.groups
             .iter()
@@ -78,8 +78,11 @@ async fn offsets(
 }
 
 /// Another kind of broker sends only the start offset and the lag.
-fn status(topic: &str, partition: &PartitionOffset) -> Option<PartitionStatus> {
-    if let Some(json) = partition.tags.get(&STATUS_TAG) {
+fn status(
+    topic: &str,
+    partition: &DescribeShareGroupOffsetsResponsePartition,
+) -> Option<PartitionStatus> {
+    if let Some(json) = partition.unknown_tagged_fields.get(&STATUS_TAG) {
         return serde_json::from_slice(json).ok();
     }
     let (start, mut progress) = (partition.start_offset.try_into().ok()?, Progress::default());
@@ -96,7 +99,7 @@ fn status(topic: &str, partition: &PartitionOffset) -> Option<PartitionStatus> {
     })
 }
 
-fn statuses_of(group: &GroupOffsets) -> Vec<PartitionStatus> {
+fn statuses_of(group: &DescribeShareGroupOffsetsResponseGroup) -> Vec<PartitionStatus> {
     let topics = group.topics.iter();
     let all = topics.flat_map(|t| {
         t.partitions

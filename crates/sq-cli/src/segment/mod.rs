@@ -78,14 +78,9 @@ pub enum SegmentError {
 }
 
 impl SegmentCommand {
-    /// Runs the command, printing to standard output and standard error.
-    pub async fn run<F: FileSystem>(self, fs: Arc<F>) -> ExitCode {
-        self.print(fs, Format::Plain, &ProgressBar::hidden()).await
-    }
-
     /// Runs the command, with output for a terminal, a pipe or `--json`. Shows progress if
     /// standard error is a terminal.
-    pub async fn run_with<F: FileSystem>(self, fs: Arc<F>, format: FormatFlag) -> ExitCode {
+    pub async fn run<F: FileSystem>(self, fs: Arc<F>, format: FormatFlag) -> ExitCode {
         let progress = ProgressBar::no_length();
         if let Ok(style) = ProgressStyle::with_template(PROGRESS) {
             progress.set_style(style);

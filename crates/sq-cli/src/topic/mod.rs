@@ -14,6 +14,7 @@ use std::io::Write;
 use std::process::ExitCode;
 
 use clap::{ArgGroup, Args, Subcommand};
+use futures_util::future::LocalBoxFuture;
 use kafka_protocol::error::ResponseError;
 use kafka_protocol::messages::create_partitions_request::CreatePartitionsTopic;
 use kafka_protocol::messages::describe_configs_response::DescribeConfigsResourceResult as Setting;
@@ -23,18 +24,19 @@ use kafka_protocol::messages::incremental_alter_configs_request::{
 use kafka_protocol::messages::{CreatePartitionsRequest, IncrementalAlterConfigsRequest};
 use sq_config::{REPLICATION_FACTOR, UNDO_WINDOW, topic_input};
 
+use super::cluster::{RecoverArgs, SegmentsArgs, UnpinArgs};
 use super::cluster_client::{
     Broker, ClusterClient, Route, TopicError, accepted, first, text, topic_name,
 };
-use super::output::{Format, FormatFlag, note};
+use super::output::{FormatFlag, note};
 use super::{confirm, key_value, several};
-pub use create::CreateTopicArgs;
-pub use damage::SkipDamageArgs;
-pub use describe::DescribeTopicArgs;
+use create::CreateTopicArgs;
+use damage::SkipDamageArgs;
+use describe::DescribeTopicArgs;
 pub(crate) use describe::SET_FOR_TOPIC;
 pub(crate) use describe::settings;
-pub use trim::TrimArgs;
-pub use {delete::DeleteTopicArgs, purge::PurgeArgs, undo::UndoArgs};
+use trim::TrimArgs;
+use {delete::DeleteTopicArgs, purge::PurgeArgs, undo::UndoArgs};
 
 /// `ListOffsets` timestamps for the start and the end of a partition.
 pub(crate) const EARLIEST: i64 = -2;
@@ -43,103 +45,54 @@ pub(crate) const LATEST: i64 = -1;
 /// The `ConfigResource` type of a topic.
 pub(crate) const TOPIC: i8 = 2;
 
-/// The basic `sq topic` subcommands, each for one topic. [`AlterTopicArgs`] changes one.
-#[derive(Clone, Debug, Subcommand)]
+/// The `sq topic` subcommands.
+#[derive(Debug, Subcommand)]
 pub enum TopicCommand {
-    /// Create a topic.
-    Create {
-        /// Topic name: letters, digits, dots, hyphens and underscores.
-        name: String,
-        /// Partition count [default: the broker's].
-        #[arg(long, value_parser = clap::value_parser!(i32).range(1..))]
-        partitions: Option<i32>,
-        /// Set a topic setting, such as retention.ms=7d (repeatable).
-        #[arg(long, value_name = "KEY=VALUE", value_parser = key_value)]
-        config: Vec<(String, String)>,
-        /// Connection options.
-        #[command(flatten)]
-        broker: Broker,
-    },
+    /// Create topics.
+    Create(CreateTopicArgs),
     /// List the topics.
-    List {
-        /// Connection options.
-        #[command(flatten)]
-        broker: Broker,
-    },
-    /// Show a topic's partitions with their offsets and sizes, its settings and its groups.
-    Describe {
-        /// The topic.
-        name: String,
-        /// Connection options.
-        #[command(flatten)]
-        broker: Broker,
-    },
-    /// Delete a topic and its records.
-    Delete {
-        /// The topic.
-        name: String,
-        /// Connection options.
-        #[command(flatten)]
-        broker: Broker,
-    },
+    List(Broker),
+    /// Show each topic's partitions with their offsets and sizes, its settings and its groups.
+    Describe(DescribeTopicArgs),
+    /// Delete topics and their records.
+    Delete(DeleteTopicArgs),
+    /// Add partitions or change settings.
+    Alter(AlterTopicArgs),
+    /// Delete the records before an offset or a time.
+    Trim(TrimArgs),
+    /// List the deleted topics and records that can be brought back, or bring them back.
+    Undo(UndoArgs),
+    /// Erase a topic's deleted records now, so that they can no longer be brought back.
+    Purge(PurgeArgs),
+    /// Show each partition's segments with their offsets and replicas.
+    Segments(SegmentsArgs),
+    /// Hand partitions that a replica list pinned to brokers back to the balancer.
+    Unpin(UnpinArgs),
+    /// List offline partitions, or bring back those that lost files or all replicas of an open segment.
+    Recover(RecoverArgs),
+    /// Find the offsets of a partition that no store can serve, and give them up.
+    SkipDamage(SkipDamageArgs),
 }
 
 impl TopicCommand {
-    fn broker(&self) -> &Broker {
-        let (Self::Create { broker, .. }
-        | Self::List { broker, .. }
-        | Self::Describe { broker, .. }
-        | Self::Delete { broker, .. }) = self;
-        broker
-    }
-
-    /// Runs the command.
-    pub async fn run(self) -> ExitCode {
-        let context = self.broker().context();
-        let mut out = Vec::new();
-        let result = self.execute(&mut out).await;
-        context.finish(&out, result).await
-    }
-
-    /// Runs the command, with output for a terminal, a pipe or `--json`.
-    pub async fn run_with(self, format: FormatFlag) -> ExitCode {
-        let context = self.broker().context();
-        let mut out = Vec::new();
-        let result = self.write(format.get(), &mut out).await;
-        context.finish(&out, result).await
-    }
-
-    /// Runs the command, writing its output to `out`.
-    ///
-    /// # Errors
-    /// [`TopicError`].
-    pub async fn execute(self, out: &mut impl Write) -> Result<(), TopicError> {
-        self.write(Format::Plain, out).await
-    }
-
-    async fn write(self, format: Format, out: &mut impl Write) -> Result<(), TopicError> {
-        let output = match self {
-            Self::Create {
-                name,
-                partitions,
-                config,
-                broker,
-            } => {
-                let client = &mut ClusterClient::connect(&broker).await?;
-                create::create(&name, partitions, &config, client).await?;
-                format.done("created", &name)
-            }
-            Self::List { broker } => describe::list(&broker, format).await?,
-            Self::Describe { name, broker } => {
-                let client = &mut ClusterClient::connect(&broker).await?;
-                describe::describe(&name, client, &broker.context(), format, false).await?
-            }
-            Self::Delete { name, broker } => {
-                delete::delete(&name, &mut ClusterClient::connect(&broker).await?).await?;
-                format.done("deleted", &name)
-            }
-        };
-        Ok(out.write_all(output.as_bytes())?)
+    pub(crate) fn run(self, format: FormatFlag) -> LocalBoxFuture<'static, ExitCode> {
+        match self {
+            Self::Create(args) => Box::pin(args.run(format)),
+            Self::List(broker) => Box::pin(async move {
+                let listed = describe::list(&broker, format.get()).await;
+                broker.context().finish_with(listed).await
+            }),
+            Self::Describe(args) => Box::pin(args.run(format)),
+            Self::Delete(args) => Box::pin(args.run(format)),
+            Self::Alter(args) => Box::pin(args.run()),
+            Self::Trim(args) => Box::pin(args.run()),
+            Self::Undo(args) => Box::pin(args.run()),
+            Self::Purge(args) => Box::pin(args.run()),
+            Self::Segments(args) => Box::pin(args.run()),
+            Self::Unpin(args) => Box::pin(args.run()),
+            Self::Recover(args) => Box::pin(args.run()),
+            Self::SkipDamage(args) => Box::pin(args.run()),
+        }
     }
 }
 

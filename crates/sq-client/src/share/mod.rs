@@ -12,9 +12,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kafka_protocol::ResponseError;
-use kafka_protocol::messages::ShareGroupHeartbeatRequest;
+use kafka_protocol::messages::{ShareFetchResponse, ShareGroupHeartbeatRequest};
 use sq_config::HostPort;
-use sq_protocol::share::{ACCEPT, RECORD_LIMIT, ShareFetchResponse};
+use sq_protocol::share::{ACCEPT, RECORD_LIMIT};
 use sq_sim::Instant;
 use uuid::Uuid;
 

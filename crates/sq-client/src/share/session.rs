@@ -3,11 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
-use kafka_protocol::protocol::StrBytes;
-use sq_protocol::share::{
-    AcknowledgementBatch, CLOSE_SESSION, FetchPartition, FetchTopic, ForgottenTopic, OPEN_SESSION,
-    RENEW, ShareAcknowledgeRequest, ShareFetchRequest,
+use kafka_protocol::messages::share_fetch_request::{
+    AcknowledgementBatch, FetchPartition, FetchTopic, ForgottenTopic,
 };
+use kafka_protocol::messages::{
+    ShareAcknowledgeRequest, ShareFetchRequest, share_acknowledge_request as acknowledge,
+};
+use kafka_protocol::protocol::StrBytes;
+use sq_protocol::share::{CLOSE_SESSION, OPEN_SESSION, RENEW};
 use uuid::Uuid;
 
 use crate::request::text;
@@ -99,35 +102,53 @@ impl ShareSession {
         });
         let forgotten_topics_data = forgotten.collect();
         self.partitions.clone_from(wanted);
-        ShareFetchRequest {
-            group_id: Some(self.group_id.clone()),
-            member_id: Some(self.member_id.clone()),
-            share_session_epoch: self.next_epoch(),
-            max_wait_ms,
-            min_bytes: 1,
-            max_bytes: 16 << 20,
-            max_records,
-            batch_size: max_records,
-            topics: self.take_topics(),
-            forgotten_topics_data,
-            ..ShareFetchRequest::default()
-        }
+        ShareFetchRequest::default()
+            .with_group_id(Some(self.group_id.clone().into()))
+            .with_member_id(Some(self.member_id.clone()))
+            .with_share_session_epoch(self.next_epoch())
+            .with_max_wait_ms(max_wait_ms)
+            .with_min_bytes(1)
+            .with_max_bytes(16 << 20)
+            .with_max_records(max_records)
+            .with_batch_size(max_records)
+            .with_topics(self.take_topics())
+            .with_forgotten_topics_data(forgotten_topics_data)
     }
 
     /// A request with only the unsent acknowledgements, which may also close the session.
     pub fn commit(&mut self, closes: bool) -> ShareAcknowledgeRequest {
         let mut batches = self.unsent.values().flatten();
-        ShareAcknowledgeRequest {
-            group_id: Some(self.group_id.clone()),
-            member_id: Some(self.member_id.clone()),
-            is_renew_ack: batches.any(|batch| batch.acknowledge_types.contains(&RENEW)),
-            share_session_epoch: if closes {
+        ShareAcknowledgeRequest::default()
+            .with_group_id(Some(self.group_id.clone().into()))
+            .with_member_id(Some(self.member_id.clone()))
+            .with_is_renew_ack(batches.any(|batch| batch.acknowledge_types.contains(&RENEW)))
+            .with_share_session_epoch(if closes {
                 CLOSE_SESSION
             } else {
                 self.next_epoch()
-            },
-            topics: self.take_topics(),
-            ..ShareAcknowledgeRequest::default()
-        }
+            })
+            .with_topics(
+                self.take_topics()
+                    .into_iter()
+                    .map(as_acknowledged)
+                    .collect(),
+            )
     }
+}
+
+fn as_acknowledged(topic: FetchTopic) -> acknowledge::AcknowledgeTopic {
+    let partitions = topic.partitions.into_iter().map(|partition| {
+        let batches = partition.acknowledgement_batches.into_iter().map(|batch| {
+            acknowledge::AcknowledgementBatch::default()
+                .with_first_offset(batch.first_offset)
+                .with_last_offset(batch.last_offset)
+                .with_acknowledge_types(batch.acknowledge_types)
+        });
+        acknowledge::AcknowledgePartition::default()
+            .with_partition_index(partition.partition_index)
+            .with_acknowledgement_batches(batches.collect())
+    });
+    acknowledge::AcknowledgeTopic::default()
+        .with_topic_id(topic.topic_id)
+        .with_partitions(partitions.collect())
 }

@@ -145,15 +145,15 @@ fn a_blocking_transport_reads_pipelined_responses_into_one_buffer() {
 
 #[tokio::test]
 async fn an_own_api_is_sent_in_the_version_that_the_broker_lists() {
-    use sq_protocol::cluster_admin::{AdminCommand, NewestRequest};
+    use sq_protocol::cluster_admin::{AdminCommand, ClusterAdminRequest};
 
     for (lists_own_apis, version) in [(false, 0), (true, 1)] {
         let brokers = Brokers::new(|_| Reply::Nothing);
         brokers.state.lock().lists_own_apis = lists_own_apis;
         let dialer = brokers.dialer();
         let mut connection = Connection::open(&dialer, &address(1)).await.unwrap();
-        let request = NewestRequest::from(&AdminCommand::Status);
+        let request = ClusterAdminRequest::of(&AdminCommand::Status);
         let response = connection.call(&request).await.unwrap();
-        assert_eq!(response.0.result::<i16>().unwrap(), version);
+        assert_eq!(response.result::<i16>().unwrap(), version);
     }
 }

@@ -89,7 +89,6 @@ impl Record {
 
     /// Prepares a record of a backup for a restore at `now_ms`: no offset is from a transaction after `cut` or lies
     /// beyond the end of its partition, and retention starts anew. Returns how many offsets it has, and how many it lowered.
-    #[doc(hidden)]
     pub fn restore(
         &mut self,
         now_ms: u64,

@@ -72,14 +72,10 @@ pub trait Catalog: Send + Sync {
 /// The sender of a request.
 #[derive(Clone, Debug, Default)]
 pub struct Client {
-    #[doc(hidden)]
     pub id: String,
-    #[doc(hidden)]
     pub host: String,
-    #[doc(hidden)]
     pub principal: String,
     /// The API version of the request.
-    #[doc(hidden)]
     pub version: i16,
 }
 

@@ -420,7 +420,6 @@ impl Record {
         }
     }
 
-    #[doc(hidden)]
     pub fn to_value(&self) -> Vec<u8> {
         let version = if self.share.is_some() || self.share_state.is_some() {
             SHARE_VERSION
@@ -437,13 +436,11 @@ impl Record {
     }
 
     /// Whether the record must be synced even if the broker syncs by interval.
-    #[doc(hidden)]
     pub fn needs_sync(&self) -> bool {
         self.is_transactional() || self.share_state.is_some()
     }
 
     /// Decodes a record value. An empty value changes nothing.
-    #[doc(hidden)]
     pub fn from_value(value: &[u8]) -> Result<Self, RecordError> {
         match value {
             [] => Ok(Self::default()),

@@ -81,8 +81,7 @@ impl Groups {
             Some(Membership::Consumer(group)) if !group.is_empty() => {
                 (cx.require_feature)(MIGRATION).map_err(|error| {
                     // The response has no field for a message.
-                    tracing::warn!(target: "sq_broker::coordinator::group::requests",
-                        group = ?quote(id), error, "refused a classic member");
+                    tracing::warn!(group = ?quote(id), error, "refused a classic member");
                     ResponseError::InconsistentGroupProtocol
                 })?;
                 let response = group.classic_join(cx, client, request)?;

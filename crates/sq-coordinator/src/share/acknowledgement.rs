@@ -2,7 +2,8 @@
 
 use std::ops::Range;
 
-use sq_protocol::share::{ACCEPT, AcknowledgementBatch, GAP, REJECT, RELEASE, RENEW};
+use kafka_protocol::messages::share_fetch_request::AcknowledgementBatch;
+use sq_protocol::share::{ACCEPT, GAP, REJECT, RELEASE, RENEW};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {

@@ -2,11 +2,11 @@
 
 use std::ops::Range;
 
+use kafka_protocol::messages::share_fetch_request::AcknowledgementBatch;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
 use sq_config::ShareConfig;
-use sq_protocol::share::AcknowledgementBatch;
 
 use super::*;
 

@@ -91,7 +91,6 @@ const TIMES_VERSION: u16 = 16;
 const RETURNS_VERSION: u16 = 17;
 const CUTS_VERSION: u16 = 18;
 /// The newest version that [`decode`] reads.
-#[doc(hidden)]
 pub const NEWEST_VERSION: u16 = CUTS_VERSION;
 const CRC_LEN: usize = 4;
 
@@ -109,7 +108,6 @@ pub fn encode(state: &MetaState) -> Bytes {
 }
 
 /// The length of what [`encode`] returns, without the memory for it. Visits the whole state.
-#[doc(hidden)]
 pub fn encoded_len(state: &MetaState) -> usize {
     let (mut out, mut drained) = (BytesMut::new(), 0);
     put_state(&mut out, state, &mut |out| {

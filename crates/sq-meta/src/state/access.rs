@@ -118,13 +118,11 @@ impl AccessControl {
     }
 
     /// The number of ACLs.
-    #[doc(hidden)]
     pub fn acl_count(&self) -> usize {
         self.acl_count
     }
 
     /// Identifies the current ACLs.
-    #[doc(hidden)]
     pub fn acl_version(&self) -> AclVersion {
         AclVersion(Arc::downgrade(&self.acls))
     }
@@ -211,7 +209,6 @@ impl AccessControl {
     }
 
     /// The changes that rebuild this state, in canonical order.
-    #[doc(hidden)]
     pub fn to_changes(&self) -> Vec<AccessChange> {
         let credentials = self
             .credentials

@@ -134,26 +134,22 @@ impl Archive {
 
 impl MetaState {
     /// A partition's archive, if a job was ever begun on it.
-    #[doc(hidden)]
     pub fn archive(&self, id: PartitionId) -> Option<&Arc<Archive>> {
         self.archives.get(&id)
     }
 
     /// The archive segments of a partition, first to last.
-    #[doc(hidden)]
     pub fn archived(&self, id: PartitionId) -> impl Iterator<Item = &SealedSegment> {
         let archive = self.archive(id).into_iter();
         archive.flat_map(|archive| archive.segments.iter().map(|archived| &archived.sealed))
     }
 
     /// The start offset of a partition whose live log starts at `live_start`.
-    #[doc(hidden)]
     pub fn start_offset(&self, id: PartitionId, live_start: u64) -> u64 {
         self.start_offsets(id, live_start).0
     }
 
     /// The start offset, and the first offset that the brokers have.
-    #[doc(hidden)]
     pub fn start_offsets(&self, id: PartitionId, live_start: u64) -> (u64, u64) {
         let archive = self.archive(id);
         let local = archive.map_or(live_start, |archive| archive.partition_start(live_start));

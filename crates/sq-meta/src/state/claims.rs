@@ -31,7 +31,6 @@ pub struct Claims {
 
 impl MetaState {
     /// The cluster's claims on its bucket.
-    #[doc(hidden)]
     pub fn claims(&self) -> &Claims {
         &self.claims
     }

@@ -195,7 +195,6 @@ pub enum Command {
 
 impl Command {
     /// Changes nothing, since no producer id is below zero.
-    #[doc(hidden)]
     pub const NO_OP: Self = Self::SkipProducerIds { below: 0 };
 }
 

@@ -92,13 +92,11 @@ fn uploaded_end(tier: &Tier) -> u64 {
 
 impl MetaState {
     /// The cuts of the backup.
-    #[doc(hidden)]
     pub fn cuts(&self) -> &Cuts {
         &self.cuts
     }
 
     /// Whether anything was uploaded since `cut` began.
-    #[doc(hidden)]
     pub fn has_uploads_after(&self, cut: &Cut) -> bool {
         let mut tiers = self.tiers.iter();
         tiers.any(|(id, tier)| uploaded_end(tier) > cut.end(*id))

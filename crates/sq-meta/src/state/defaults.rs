@@ -28,25 +28,21 @@ pub fn amount_kept(value: &str) -> u64 {
 
 impl MetaState {
     /// The recorded values of the settings that decide deletions, by key.
-    #[doc(hidden)]
     pub fn defaults(&self) -> &BTreeMap<String, String> {
         &self.defaults
     }
 
     /// The value of a setting with which a broker last started.
-    #[doc(hidden)]
     pub fn reported(&self, broker: BrokerId, key: &str) -> Option<&String> {
         self.reported_defaults.get(&broker)?.get(key)
     }
 
     /// Whether a broker's report of these values would change nothing.
-    #[doc(hidden)]
     pub fn has_reported(&self, broker: BrokerId, values: &Values) -> bool {
         self.reported_defaults.get(&broker) == Some(values) && self.merged(values) == self.defaults
     }
 
     /// The current brokers whose last report pauses retention and compaction.
-    #[doc(hidden)]
     pub fn brokers_pausing_deletions(&self) -> impl Iterator<Item = BrokerId> {
         let reports = self.reported_defaults.iter();
         reports
@@ -56,7 +52,6 @@ impl MetaState {
     }
 
     /// The protection that the data has had. Releases up to 0.1.4 did not record it, but stored ACLs and users show it.
-    #[doc(hidden)]
     pub fn past_protection(&self) -> Protection {
         let recorded = self.defaults.get(PROTECTION);
         let own = match recorded.and_then(|code| Protection::from_code(code.parse().ok()?)) {
@@ -69,13 +64,11 @@ impl MetaState {
     }
 
     /// Whether no other broker shares the metadata.
-    #[doc(hidden)]
     pub fn has_one_broker(&self) -> bool {
         self.broker_ids().len() <= 1
     }
 
     /// The current brokers whose last report has this bootstrap user.
-    #[doc(hidden)]
     pub fn brokers_with_bootstrap_user(&self, user: &str) -> impl Iterator<Item = BrokerId> {
         let has_it = move |id: &BrokerId| {
             self.reported(*id, BOOTSTRAP_USER)

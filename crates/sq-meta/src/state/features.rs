@@ -23,19 +23,16 @@ pub(crate) struct Features {
 
 impl MetaState {
     /// The feature level that all members support. Always 0 for a standalone broker.
-    #[doc(hidden)]
     pub fn feature_level(&self) -> u32 {
         self.features.level
     }
 
     /// The protection without which a member may not start.
-    #[doc(hidden)]
     pub fn required_protection(&self) -> Protection {
         self.features.required_protection
     }
 
     /// The protection that a member last reported.
-    #[doc(hidden)]
     pub fn protection(&self, broker: BrokerId) -> Protection {
         let reported = self.features.protections.get(&broker);
         reported.copied().unwrap_or_default()

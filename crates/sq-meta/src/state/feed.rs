@@ -89,7 +89,6 @@ impl Changes {
 impl MetaState {
     /// What has changed after `revision`. `None` if anything may have: the revision is too old, or
     /// a broker, a member or the feature level has changed.
-    #[doc(hidden)]
     pub fn changes_since(&self, revision: u64) -> Option<Changes> {
         let newest_first = self.feed.changes.iter().rev();
         let newer = newest_first.take_while(|(made, _)| *made > revision);

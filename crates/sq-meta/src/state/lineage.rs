@@ -53,13 +53,11 @@ impl Lineage {
 
 impl MetaState {
     /// The progress marks and the last quorum recovery.
-    #[doc(hidden)]
     pub fn lineage(&self) -> &Lineage {
         &self.lineage
     }
 
     /// Whether a log that ends at `revision` has changes that a recovery of this state gave up.
-    #[doc(hidden)]
     pub fn lacks_changes_of(&self, revision: u64) -> bool {
         self.recovered_revisions().any(|(_, source)| {
             (1..SKIPPED_REVISIONS / 2).contains(&revision.saturating_sub(source))
@@ -68,7 +66,6 @@ impl MetaState {
 
     /// The survivors of the last recovery that have neither started since nor been decommissioned.
     /// One that never registered holds nothing.
-    #[doc(hidden)]
     pub fn awaited_survivors(&self) -> impl Iterator<Item = BrokerId> {
         let survivors = self.lineage.recovery.iter().flat_map(|r| &r.survivors);
         survivors.copied().filter(|id| {

@@ -25,7 +25,6 @@ pub struct Loss {
 
 impl MetaState {
     /// The recorded losses.
-    #[doc(hidden)]
     pub fn losses(&self) -> impl Iterator<Item = (PartitionId, &Loss)> {
         let all = self.losses.iter();
         all.flat_map(|(id, losses)| losses.iter().map(|loss| (*id, loss)))

@@ -227,13 +227,11 @@ fn require(holds: bool) -> Result<(), Rejection> {
 
 impl MetaState {
     /// The mirrors, by name.
-    #[doc(hidden)]
     pub fn mirrors(&self) -> &BTreeMap<String, Arc<Mirror>> {
         &self.mirrors
     }
 
     /// The name of the mirror that keeps producers from writing to a topic.
-    #[doc(hidden)]
     pub fn mirror_of(&self, topic: &Topic) -> Option<&str> {
         let (name, _) = self.mirrors.iter().find(|(_, mirror)| {
             let listed = mirror.topics.get(&topic.name);
@@ -243,7 +241,6 @@ impl MetaState {
     }
 
     /// Refuses to give up records of a topic that its mirror can copy again, since the copy would go on after them.
-    #[doc(hidden)]
     pub fn check_may_lose(&self, id: TopicId) -> Result<(), String> {
         let Some((topic, name)) = self
             .topic(id)

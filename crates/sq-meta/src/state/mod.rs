@@ -278,7 +278,6 @@ impl MetaState {
     }
 
     /// The last proposal of a broker that was applied.
-    #[doc(hidden)]
     pub fn last_proposal(&self, broker: BrokerId) -> Option<ProposalId> {
         self.last_proposals.get(&broker).copied()
     }

@@ -113,7 +113,6 @@ pub enum Operation {
         /// The advertised `host:port` of each listener, by name.
         listeners: BTreeMap<String, String>,
     },
-    #[doc(hidden)]
     Internal(Change),
 }
 
@@ -199,7 +198,6 @@ pub enum Rejection {
     /// The operation is too large or too deeply nested for one log entry.
     #[error("the operation is too large or too deeply nested for the metadata log")]
     TooLarge,
-    #[doc(hidden)]
     #[error("the metadata was changed concurrently")]
     Conflict,
 }

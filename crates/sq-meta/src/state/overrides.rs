@@ -161,7 +161,6 @@ impl Overrides {
 
 impl MetaState {
     /// The dynamic settings and the quotas.
-    #[doc(hidden)]
     pub fn overrides(&self) -> &Overrides {
         &self.overrides
     }

@@ -121,7 +121,6 @@ impl Partition {
     }
 
     /// The sealed segments that begin at or after `offset`.
-    #[doc(hidden)]
     pub fn sealed_from(&self, offset: u64) -> impl Iterator<Item = &SealedSegment> {
         self.sealed
             .range(self.sealed.partition_point(|s| s.base < offset)..)

@@ -69,7 +69,6 @@ pub(super) fn all_of(topic: TopicId) -> RangeInclusive<PartitionId> {
 
 impl MetaState {
     /// A partition's manual assignment, if it has one and any of those brokers is left.
-    #[doc(hidden)]
     pub fn assignment(&self, id: PartitionId) -> Option<&Assignment> {
         let assignment = self.placement.assignments.get(&id)?;
         let is_left = assignment
@@ -80,14 +79,12 @@ impl MetaState {
     }
 
     /// The stored assignments of a topic, by partition.
-    #[doc(hidden)]
     pub fn assignments_of(&self, topic: TopicId) -> impl Iterator<Item = (u32, &Assignment)> {
         let all = self.placement.assignments.range(all_of(topic));
         all.map(|(id, assignment)| (id.partition, assignment))
     }
 
     /// Whether an operator has paused balancing.
-    #[doc(hidden)]
     pub fn is_balancing_paused(&self) -> bool {
         self.placement.is_balancing_paused
     }

@@ -71,7 +71,6 @@ pub enum AssignmentChange {
     Returned(BTreeSet<u32>),
 }
 
-#[doc(hidden)]
 impl MetaState {
     /// A partition's reassignment, if one is in progress.
     pub fn reassignment(&self, id: PartitionId) -> Option<Reassignment<'_>> {

@@ -24,7 +24,6 @@ impl MetaState {
     ///
     /// # Errors
     /// `source` is lost or no current member, a lost broker is unknown, or the epochs are used up.
-    #[doc(hidden)]
     pub fn recovered(
         &self,
         source: BrokerId,
@@ -39,7 +38,6 @@ impl MetaState {
     ///
     /// # Errors
     /// As for `recovered`.
-    #[doc(hidden)]
     pub fn recovered_after(
         &self,
         latest: &Self,

@@ -46,7 +46,6 @@ impl Returns {
 
 impl MetaState {
     /// The returns of a topic, from feature level 17 on.
-    #[doc(hidden)]
     pub fn returns(&self, id: TopicId) -> Option<&Arc<Returns>> {
         self.returns.get(&id)
     }

@@ -162,19 +162,16 @@ impl Tier {
 
 impl MetaState {
     /// A partition's tier, if an upload was ever begun for it.
-    #[doc(hidden)]
     pub fn tier(&self, id: PartitionId) -> Option<&Arc<Tier>> {
         self.tiers.get(&id)
     }
 
     /// The cluster's use of its bucket.
-    #[doc(hidden)]
     pub fn backups(&self) -> Backups {
         self.backups
     }
 
     /// The offset up to which the archive, the bucket or a hold proves that a partition had records.
-    #[doc(hidden)]
     pub fn archived_end(&self, id: PartitionId) -> u64 {
         let archived = self.archive(id).map_or(0, |archive| archive.end());
         let archived = archived.max(self.hidden_end(id));
@@ -182,7 +179,6 @@ impl MetaState {
     }
 
     /// The highest leader epoch that a partition has, or that a deleted one had.
-    #[doc(hidden)]
     pub fn highest_epoch(&self) -> u32 {
         let chains = self.topics.values().flat_map(|topic| &topic.partitions);
         chains

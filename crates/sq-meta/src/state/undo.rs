@@ -137,19 +137,16 @@ impl Undo {
 
 impl MetaState {
     /// What the undo window holds.
-    #[doc(hidden)]
     pub fn undo(&self) -> &Undo {
         &self.undo
     }
 
     /// The offset below which clients may read nothing, whatever is stored.
-    #[doc(hidden)]
     pub fn hidden_end(&self, id: PartitionId) -> u64 {
         self.undo.ranges.get(&id).map_or(0, |hidden| hidden.end())
     }
 
     /// The name that a topic had, if it is held.
-    #[doc(hidden)]
     pub fn former_name(&self, name: &TopicName) -> Option<&TopicName> {
         let topic = self.topic_named(name).filter(|_| name.is_held())?;
         Some(&self.undo.topics.get(&topic.id)?.name)
@@ -357,7 +354,6 @@ impl MetaState {
 
 impl TopicId {
     /// The topic's name while it is held.
-    #[doc(hidden)]
     pub fn held_name(self) -> TopicName {
         TopicName::held(self.uuid().as_u128())
     }

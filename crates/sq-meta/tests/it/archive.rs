@@ -3,8 +3,7 @@
 use std::ops::Range;
 
 use sq_meta::codec::{operation, snapshot};
-use sq_meta::internal::{ArchiveChange, Archived, Change};
-use sq_meta::{Command, Operation, Rejection, SealedSegment};
+use sq_meta::{ArchiveChange, Archived, Change, Command, Operation, Rejection, SealedSegment};
 
 use crate::operations::run;
 use crate::support::{Cluster, segment};

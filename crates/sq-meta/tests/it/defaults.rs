@@ -3,8 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use sq_meta::codec::{operation, snapshot};
-use sq_meta::internal::{Change, PAUSES_DELETIONS};
-use sq_meta::{BrokerId, MetaState, Operation, Rejection};
+use sq_meta::{BrokerId, Change, MetaState, Operation, PAUSES_DELETIONS, Rejection};
 use uuid::Uuid;
 
 use crate::support::broker;
@@ -105,8 +104,7 @@ fn the_report_of_a_removed_member_stops_counting() {
 
 #[test]
 fn earlier_releases_show_their_protection_by_what_they_store() {
-    use sq_meta::internal::{PROTECTION, Protection};
-    use sq_meta::{AccessChange, Acl, Operation};
+    use sq_meta::{AccessChange, Acl, Operation, PROTECTION, Protection};
 
     let mut state = MetaState::default();
     assert_eq!(state.past_protection(), Protection::None);

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 
 use sq_meta::codec::{operation, snapshot};
-use sq_meta::internal::{Change, Guard, Loss, Protection};
 use sq_meta::{
-    BrokerId, Command, MAX_BATCH_DEPTH, MemberState, NewPartition, Operation, Outcome, Rejection,
+    BrokerId, Change, Command, Guard, Loss, MAX_BATCH_DEPTH, MemberState, NewPartition, Operation,
+    Outcome, Protection, Rejection,
 };
 use uuid::Uuid;
 
@@ -290,8 +290,8 @@ fn losses_are_bounded_and_go_with_their_topic() {
 
 #[test]
 fn cuts_follow_their_steps_and_remember_what_was_uploaded() {
-    use sq_meta::internal::CutChange::{Announce, Begin, Complete, Include};
-    use sq_meta::internal::TierChange;
+    use sq_meta::CutChange::{Announce, Begin, Complete, Include};
+    use sq_meta::TierChange;
 
     let mut cluster = members();
     let id = cluster.partition;

@@ -3,11 +3,11 @@
 use std::sync::Arc;
 
 use sq_meta::codec::{operation, snapshot};
-use sq_meta::internal::{
-    Change, CopyFailure, CopyReport, EvidenceChange, Finding, Mirror, MirrorChange, MirrorConfig,
-    MirrorPhase, PartitionEvidence, PromotionRequest,
+use sq_meta::{
+    BrokerId, Change, Command, CopyFailure, CopyReport, EvidenceChange, Finding, Mirror,
+    MirrorChange, MirrorConfig, MirrorPhase, NewPartition, Operation, PartitionEvidence,
+    PartitionId, PromotionRequest,
 };
-use sq_meta::{BrokerId, Command, NewPartition, Operation, PartitionId};
 use uuid::Uuid;
 
 use crate::support::{Cluster, check_feed, new_topic, segment, topic_id};

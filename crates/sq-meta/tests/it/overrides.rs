@@ -1,8 +1,7 @@
 //! Dynamic settings and quotas in the metadata.
 
 use sq_meta::codec::{operation, snapshot};
-use sq_meta::internal::{EntityName, OverrideChange, Scope};
-use sq_meta::{BrokerId, Operation};
+use sq_meta::{BrokerId, EntityName, Operation, OverrideChange, Scope};
 
 use crate::support::{Cluster, check_feed};
 

@@ -3,8 +3,10 @@
 use std::collections::BTreeMap;
 
 use sq_meta::codec::{operation, snapshot};
-use sq_meta::internal::{ArchiveChange, Assignment, AssignmentChange, Change, ReassignmentPlan};
-use sq_meta::{BrokerId, Command, NewPartition, Operation, PartitionId, Rejection, SegmentId};
+use sq_meta::{
+    ArchiveChange, Assignment, AssignmentChange, BrokerId, Change, Command, NewPartition,
+    Operation, PartitionId, ReassignmentPlan, Rejection, SegmentId,
+};
 
 use crate::operations::run;
 use crate::support::{Cluster, replicas, segment};

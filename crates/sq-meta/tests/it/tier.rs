@@ -5,8 +5,7 @@ use std::collections::BTreeSet;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use sq_meta::codec::{operation, snapshot};
-use sq_meta::internal::{Backups, Change, Tier, TierChange, TierObject};
-use sq_meta::{Command, Operation, Rejection};
+use sq_meta::{Backups, Change, Command, Operation, Rejection, Tier, TierChange, TierObject};
 
 use crate::operations::run;
 use crate::support::Cluster;

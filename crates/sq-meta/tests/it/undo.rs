@@ -5,8 +5,10 @@ use std::time::Duration;
 
 use proptest::prelude::*;
 use sq_meta::codec::{operation, snapshot};
-use sq_meta::internal::{Cause, Contents, Hold, UndoChange};
-use sq_meta::{BrokerId, Command, MetaState, NewPartition, Operation, Refusal, Rejection};
+use sq_meta::{
+    BrokerId, Cause, Command, Contents, Hold, MetaState, NewPartition, Operation, Refusal,
+    Rejection, UndoChange,
+};
 use sq_storage::{Retention, TopicName};
 
 use crate::support::{Cluster, check_feed, new_topic, segment, topic_id};

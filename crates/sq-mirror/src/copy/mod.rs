@@ -28,19 +28,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use anyhow::Result;
+use failure::Failure;
 use futures_util::StreamExt;
 use futures_util::future::{BoxFuture, join_all};
 use futures_util::stream::FuturesUnordered;
 use kafka_protocol::ResponseError;
 use kafka_protocol::messages::metadata_response::MetadataResponseTopic;
-use sq_meta::internal::{CopyReport, Mirror, MirrorChange, MirrorPhase};
-use sq_meta::{Command, PartitionId};
+use slot::{Lane, Order, Route, Slot};
+use sq_meta::{Command, CopyReport, Mirror, MirrorChange, MirrorPhase, PartitionId};
 use sq_storage::TopicName;
 
 use crate::context::{Context, TICK};
 use crate::source::{Link, OtherCluster, Source};
-use failure::Failure;
-use slot::{Lane, Order, Route, Slot};
 
 const MIN_FETCH_BYTES: i32 = 4 << 10;
 const FETCH_TIMEOUT: Duration = Duration::from_mins(1);

@@ -7,10 +7,9 @@ use std::sync::Arc;
 use anyhow::{Context as _, Result};
 use kafka_protocol::ResponseError;
 use kafka_protocol::messages::metadata_response::MetadataResponseTopic;
-use sq_meta::PartitionId;
-use sq_meta::internal::{
+use sq_meta::{
     CopyFailure, CopyReport, EvidenceChange, Hidden, Mirror, MirrorChange, MirrorPhase,
-    PartitionEvidence,
+    PartitionEvidence, PartitionId,
 };
 use sq_partition::NewBatch;
 use sq_protocol::batch::Marker;

@@ -7,7 +7,7 @@
 //!   `a_hidden_topic_whose_copy_was_deleted_and_an_earlier_start_are_differences`.
 
 use sq_coordinator::group::{CopiedOffsets, LocalGroup, LocalOffset, PromotedLogs};
-use sq_meta::internal::Finding;
+use sq_meta::Finding;
 use sq_util::quote::quote;
 use uuid::Uuid;
 

@@ -17,8 +17,10 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result, bail};
+use checkpoints::Checkpoints;
+use pass::Pass;
 use sq_coordinator::group::{LocalGroup, PromotedLogs};
-use sq_meta::internal::{EvidenceChange, Finding, MirrorChange, MirrorPhase, Promotion};
+use sq_meta::{EvidenceChange, Finding, MirrorChange, MirrorPhase, Promotion};
 use sq_protocol::mirror::GroupsStatus;
 use sq_sim::CollectMap;
 use sq_util::quote::quote;
@@ -28,8 +30,6 @@ use crate::context::{Context, TICK, Task};
 use crate::host::Shards;
 use crate::peers;
 use crate::source::Source;
-use checkpoints::Checkpoints;
-use pass::Pass;
 pub(crate) use read::check;
 
 /// How often a promotion's pass is tried, and checkpoints are looked at.

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use anyhow::{Context as _, Result, ensure};
 use kafka_protocol::messages::metadata_response::MetadataResponseTopic;
 use sq_coordinator::group::{CopiedOffsets, GroupOffsets, LocalGroup};
-use sq_meta::internal::{EvidenceChange, Mirror, MirrorPhase, Scope};
+use sq_meta::{EvidenceChange, Mirror, MirrorPhase, Scope};
 use sq_protocol::mirror::GroupsStatus;
 use sq_util::quote::quote;
 use uuid::Uuid;

@@ -5,12 +5,13 @@ use std::collections::BTreeMap;
 use anyhow::{Result, anyhow, ensure};
 use kafka_protocol::ResponseError;
 use kafka_protocol::messages::describe_share_group_offsets_request::DescribeShareGroupOffsetsRequestGroup;
-use kafka_protocol::messages::{ListGroupsRequest, OffsetFetchRequest};
+use kafka_protocol::messages::{
+    DescribeShareGroupOffsetsRequest, ListGroupsRequest, OffsetFetchRequest,
+};
 use sq_client::request::text;
 use sq_client::{TopicError, is_transient};
 use sq_coordinator::group::SHARE;
-use sq_meta::internal::MirrorConfig;
-use sq_protocol::share::DescribeShareGroupOffsetsRequest;
+use sq_meta::MirrorConfig;
 use sq_util::quote::quote;
 
 use crate::context::{Env, TICK};
@@ -179,10 +180,7 @@ async fn start_offsets(link: &mut Link, id: &str) -> Result<Vec<Position>> {
     let group = DescribeShareGroupOffsetsRequestGroup::default()
         .with_group_id(text(id).into())
         .with_topics(None);
-    let request = DescribeShareGroupOffsetsRequest {
-        groups: vec![group],
-        ..DescribeShareGroupOffsetsRequest::default()
-    };
+    let request = DescribeShareGroupOffsetsRequest::default().with_groups(vec![group]);
     let group = sq_client::first(id, link.call(&request).await?.groups)?;
     check_group(id, group.error_code)?;
     let mut all = Vec::new();

@@ -12,8 +12,7 @@ use kafka_protocol::messages::{
 use sq_client::request::text;
 use sq_config::Settings;
 use sq_config::dynamic::{self, MAX_GROUPS_WITH_SETTINGS};
-use sq_meta::Operation;
-use sq_meta::internal::{EvidenceChange, Finding, MirrorChange, OverrideChange, Scope, Values};
+use sq_meta::{EvidenceChange, Finding, MirrorChange, Operation, OverrideChange, Scope, Values};
 use sq_util::quote::quote;
 
 use super::read::{self, Listed};

@@ -81,8 +81,7 @@ impl<F: FileSystem> DataDir<F> {
             };
             let path = self.path.join(&entry.name);
             if lives(id) {
-                tracing::error!(target: "sq_broker::data_dir::cleanup",
-                    %id, path = %path.display(),
+                tracing::error!(%id, path = %path.display(),
                     "keeping a deleted topic's directory because the metadata still lists the topic; check whether the metadata is out of date");
             } else {
                 leftovers.push(path);
@@ -92,7 +91,6 @@ impl<F: FileSystem> DataDir<F> {
     }
 
     /// The directories of the `chosen` deleted topics that are still being removed.
-    #[doc(hidden)]
     pub async fn deleted_dirs(&self, chosen: impl Fn(TopicId) -> bool) -> io::Result<Vec<PathBuf>> {
         let names = self
             .fs
@@ -131,8 +129,7 @@ impl<F: FileSystem> DataDir<F> {
                     moved.insert(name, target);
                 }
                 Err(error) => {
-                    tracing::error!(target: "sq_broker::data_dir::cleanup",
-                        %name, %error, "failed to move an unknown directory to @orphans");
+                    tracing::error!(%name, %error, "failed to move an unknown directory to @orphans");
                 }
             }
         }

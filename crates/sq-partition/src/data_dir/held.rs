@@ -21,7 +21,6 @@ use super::{DataDir, layout};
 
 const CONCURRENT_FILES: usize = 32;
 
-#[doc(hidden)]
 impl<F: FileSystem> DataDir<F> {
     /// Finishes the moves that `state` calls for, before any partition opens. Returns those that failed.
     pub async fn move_all_held(&self, state: &MetaState) -> io::Result<Vec<(TopicId, io::Error)>> {

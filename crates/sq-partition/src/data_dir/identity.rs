@@ -10,7 +10,7 @@
 //! ```
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use sq_meta::internal::{AUTOMATIC_LEVEL, FEATURE_LEVEL, RELEASED_LEVEL};
+use sq_meta::{AUTOMATIC_LEVEL, FEATURE_LEVEL, RELEASED_LEVEL};
 use uuid::Uuid;
 
 /// The length of a stamp in bytes.

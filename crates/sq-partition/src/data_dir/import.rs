@@ -16,7 +16,6 @@ const FINISHED: &str = "@imported";
 
 impl<F: FileSystem> DataDir<F> {
     /// Whether the standalone logs, if any, are still the authoritative copy.
-    #[doc(hidden)]
     pub async fn needs_import(&self) -> io::Result<bool> {
         Ok(!self.is_new && !self.has_file(COMMITTED).await? && !self.has_file(FINISHED).await?)
     }
@@ -36,8 +35,7 @@ impl<F: FileSystem> DataDir<F> {
             // Only the partitions that the metadata lists were imported.
             let count = u32::try_from(topic.partitions.len()).unwrap_or(u32::MAX);
             for path in self.quarantine_partitions(&topic.name, count).await? {
-                tracing::warn!(target: "sq_broker::data_dir::import",
-                    name = %topic.name, path = %path.display(),
+                tracing::warn!(name = %topic.name, path = %path.display(),
                     "quarantined a directory that belongs to no partition");
             }
             remove_tree(&*self.fs, &self.topic_path(&topic.name), None).await?;

@@ -45,7 +45,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI32, Ordering};
 
-use sq_meta::internal::FEATURE_LEVEL;
+use sq_meta::FEATURE_LEVEL;
 use sq_sim::{DirEntry, EntryKind, FileLock, FileSystem, create_dir_durably};
 use sq_storage::journal::JOURNAL_DIR;
 use uuid::Uuid;
@@ -57,7 +57,6 @@ use sq_util::atomic_file::{self, TEMPORARY_SUFFIX};
 use stamp::Stamp;
 
 const LOCK_FILE: &str = "@lock";
-#[doc(hidden)]
 pub const STAMP_FILE: &str = "@stamp";
 const RESERVE_FILE: &str = "@reserve";
 
@@ -137,7 +136,6 @@ impl<F: FileSystem> DataDir<F> {
 
     /// Like [`open`](Self::open), with the feature level of an empty directory, and the wall clock
     /// time that keeps a restored directory from reusing leader epochs.
-    #[doc(hidden)]
     pub async fn open_at(
         fs: Arc<F>,
         path: &Path,
@@ -257,7 +255,6 @@ impl<F: FileSystem> DataDir<F> {
 
     /// Makes the next start use leader epochs far above `highest`, and above those of any broker
     /// that has run until now.
-    #[doc(hidden)]
     pub async fn skip_leader_epochs(&self, highest: u32, now_ms: u64) -> io::Result<()> {
         epoch::skip(
             &*self.fs,
@@ -271,7 +268,6 @@ impl<F: FileSystem> DataDir<F> {
     }
 
     /// Whether names that differ only in letter case are one file, as on a Mac.
-    #[doc(hidden)]
     pub async fn ignores_case(&self) -> io::Result<bool> {
         let probe = self.path.join(STAMP_FILE.to_ascii_uppercase());
         match self.fs.open_read_only(&probe).await {

@@ -110,8 +110,7 @@ async fn remove_dir<F: FileSystem>(fs: &F, path: &Path) -> io::Result<()> {
                 ErrorKind::ResourceBusy | ErrorKind::DirectoryNotEmpty
             ) =>
         {
-            tracing::warn!(target: "sq_broker::data_dir::remove",
-                %error, "keeping a deleted topic's directory: it is a mount point or holds other files");
+            tracing::warn!(%error, "keeping a deleted topic's directory: it is a mount point or holds other files");
             fs.sync_dir(path).await
         }
         removed => removed,

@@ -34,7 +34,6 @@ pub struct RevisionMarks<F> {
 }
 
 impl<F: FileSystem> DataDir<F> {
-    #[doc(hidden)]
     pub fn revision_marks(&self) -> RevisionMarks<F> {
         RevisionMarks {
             fs: Arc::clone(&self.fs),
@@ -94,8 +93,7 @@ impl<F: FileSystem> RevisionMarks<F> {
         if let Err(error) = &raised
             && !*is_failing
         {
-            tracing::warn!(target: "sq_broker::data_dir::revision",
-                %error, "cannot update {DIR}; the next change of the metadata retries");
+            tracing::warn!(%error, "cannot update {DIR}; the next change of the metadata retries");
         }
         *is_failing = raised.is_err();
     }

@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use parking_lot::Mutex;
-use sq_meta::internal::FEATURE_LEVEL;
-use sq_replication::internal::DirectoryLevel;
+use sq_meta::FEATURE_LEVEL;
+use sq_replication::DirectoryLevel;
 use sq_sim::FileSystem;
 use sq_util::atomic_file;
 
@@ -101,7 +101,6 @@ impl<F: FileSystem> DirectoryLevel for Stamp<F> {
     }
 }
 
-#[doc(hidden)]
 impl<F: FileSystem> DataDir<F> {
     /// The directory's feature level.
     pub fn level(&self) -> Arc<dyn DirectoryLevel> {
@@ -124,7 +123,7 @@ impl<F: FileSystem> DataDir<F> {
 
 #[cfg(test)]
 mod tests {
-    use sq_meta::internal::AUTOMATIC_LEVEL;
+    use sq_meta::AUTOMATIC_LEVEL;
     use sq_sim::{InMemoryFileSystem, Keep};
     use uuid::Uuid;
 

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::sync::atomic::Ordering;
 
 use sq_meta::{BrokerId, MetaState};
-use sq_replication::internal::{Pending, count_set_aside, newer_logs, set_aside_unassigned};
+use sq_replication::{Pending, count_set_aside, newer_logs, set_aside_unassigned};
 use sq_sim::FileSystem;
 
 use super::cleanup::ORPHANS;
@@ -30,8 +30,7 @@ impl<F: FileSystem> DataDir<F> {
             set_aside(Pending::Move).await?;
             self.quarantine_reused_names(state).await?;
             marks.finish_accepting_loss(state.revision()).await?;
-            tracing::warn!(target: "sq_broker::data_dir::unlisted",
-                revision = state.revision(), "metadata loss accepted");
+            tracing::warn!(revision = state.revision(), "metadata loss accepted");
         } else if state.members().len() <= 1 && marks.has_unmarked_replicas().await? {
             // With other members, unlisted replicas are the normal result of being down, and peers
             // detect outdated metadata.
@@ -40,16 +39,13 @@ impl<F: FileSystem> DataDir<F> {
         }
         if self.pauses_deletions() {
             tracing::warn!(
-                target: "sq_broker::data_dir::unlisted",
                 "retention and compaction are paused, because a loss of metadata may have undone changes of topic settings. Check the settings of all topics, then delete {} and restart this broker",
                 self.path.join(DELETIONS_PAUSED_FILE).display()
             );
         }
         for path in self.newer_metadata(state).await? {
             self.pauses_deletions.store(true, Ordering::Release);
-            tracing::error!(
-                target: "sq_broker::data_dir::unlisted",
-                path = %path.display(),
+            tracing::error!(path = %path.display(),
                 "the quorum was recovered from older metadata than this broker had, so acknowledged records may be missing. The newer metadata is kept, and retention and compaction are paused. To get the records back, stop all brokers and repeat `sq cluster recover-quorum` on this one, with the same --lost, and with --metadata and the name of this directory. To accept the loss, delete this directory and restart this broker"
             );
         }
@@ -57,14 +53,12 @@ impl<F: FileSystem> DataDir<F> {
     }
 
     /// The copies of the metadata log that have changes which a quorum recovery gave up.
-    #[doc(hidden)]
     pub async fn newer_metadata(&self, state: &MetaState) -> io::Result<Vec<PathBuf>> {
         newer_logs(&*self.fs, &self.path.join(META_LOG_DIR), state).await
     }
 
     /// Whether this broker started with the file that pauses retention and compaction, or with
     /// [newer metadata](Self::newer_metadata).
-    #[doc(hidden)]
     pub fn pauses_deletions(&self) -> bool {
         self.pauses_deletions.load(Ordering::Acquire)
     }
@@ -85,8 +79,7 @@ impl<F: FileSystem> DataDir<F> {
         }
         for name in names {
             if let Some(path) = self.quarantine_stray(&name).await? {
-                tracing::error!(target: "sq_broker::data_dir::unlisted",
-                    %name, path = %path.display(),
+                tracing::error!(%name, path = %path.display(),
                     "quarantined a directory that may belong to a later topic of the same name");
             }
         }
@@ -94,7 +87,6 @@ impl<F: FileSystem> DataDir<F> {
     }
 
     /// The number of replicas and directories that were set aside and wait for an operator.
-    #[doc(hidden)]
     pub async fn count_set_aside(&self, recoveries: u32) -> io::Result<usize> {
         let orphans = layout::list(&*self.fs, &self.path.join(ORPHANS)).await?;
         let segments = self.path.join(SEGMENTS_DIR);

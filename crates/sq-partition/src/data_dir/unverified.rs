@@ -13,7 +13,6 @@ fn name(id: u64) -> String {
     format!("{PREFIX}{id:016x}")
 }
 
-#[doc(hidden)]
 impl<F: FileSystem> DataDir<F> {
     /// Durably sets the mark. A new id also covers the replicas that were verified under an earlier one.
     pub async fn set_unverified_mark(&self, id: u64) -> io::Result<()> {

@@ -3,8 +3,7 @@
 use std::sync::{Arc, OnceLock};
 
 use futures_util::future::BoxFuture;
-use sq_replication::ReplicaError;
-use sq_replication::internal::{ArchiveStore, DirectoryLevel, Sweeper};
+use sq_replication::{ArchiveStore, DirectoryLevel, ReplicaError, Sweeper};
 use sq_sim::{Clock, FileSystem};
 use sq_storage::WalConfig;
 use tokio::sync::OnceCell;
@@ -47,7 +46,6 @@ impl<F: FileSystem> LocalStore<F> {
 
 impl<F: FileSystem> Metadata<F> {
     /// Says where a standalone broker keeps its archives. `wal` is the base log configuration.
-    #[doc(hidden)]
     pub fn set_local_store(&self, fs: &Arc<F>, clock: &Arc<dyn Clock>, wal: &WalConfig) {
         if let Backend::Standalone(_, store) = &*self.backend {
             let wal = WalConfig {
@@ -60,7 +58,6 @@ impl<F: FileSystem> Metadata<F> {
         }
     }
 
-    #[doc(hidden)]
     pub async fn archive_store(&self) -> Result<ArchiveStore, ReplicaError> {
         if let Some(replicator) = self.replicator() {
             return Ok(replicator.archive_store());
@@ -71,7 +68,6 @@ impl<F: FileSystem> Metadata<F> {
     }
 
     /// The store of a standalone broker, if it has ever archived.
-    #[doc(hidden)]
     pub async fn sweeper(&self) -> Result<Option<&Sweeper<F>>, ReplicaError> {
         self.open_sweeper(false).await
     }

@@ -7,7 +7,6 @@ use super::{Backend, Metadata};
 
 impl<F: FileSystem> Metadata<F> {
     /// If `is_lost`, each existing partition may give up the end of its log at its first attempt to open.
-    #[doc(hidden)]
     pub fn set_journal_lost(&self, is_lost: bool) {
         let (Backend::Standalone(_, store), true) = (&*self.backend, is_lost) else {
             return;

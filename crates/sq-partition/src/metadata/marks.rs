@@ -9,8 +9,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use sq_meta::internal::Change;
-use sq_meta::{Command, Operation};
+use sq_meta::{Change, Command, Operation};
 use sq_sim::{Clock, FileSystem};
 
 use super::{Backend, Metadata, OpenError};
@@ -35,7 +34,6 @@ pub(super) fn needs_mark(operation: &Operation) -> bool {
 impl<F: FileSystem> Metadata<F> {
     /// Sets aside the files that this metadata may not know, and lets a standalone broker raise the
     /// marks. Closes the metadata on failure.
-    #[doc(hidden)]
     pub async fn adopt(&self, data_dir: &DataDir<F>) -> Result<(), OpenError> {
         let adopted = data_dir
             .set_aside_unknown(&self.state(), self.broker())
@@ -51,7 +49,6 @@ impl<F: FileSystem> Metadata<F> {
     }
 
     /// The task that raises a member's marks, since most changes come from other brokers.
-    #[doc(hidden)]
     pub fn marking_task(
         &self,
         data_dir: &DataDir<F>,

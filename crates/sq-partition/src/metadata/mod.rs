@@ -21,8 +21,8 @@ use sq_meta::{
     Operation, Outcome, PartitionId, ProposeError, Refusal, ReplicaSet, SegmentId,
 };
 use sq_remote::{Bucket, Remote};
+pub use sq_replication::FeatureUnavailable;
 use sq_replication::Replicator;
-pub use sq_replication::internal::FeatureUnavailable;
 use sq_replication::membership::{Cluster, Quorum};
 use sq_sim::{Clock, FileSystem};
 use sq_storage::{SegmentIds, TopicName};
@@ -66,7 +66,6 @@ impl TopicRecord {
         }
     }
 
-    #[doc(hidden)]
     pub fn configs_of(topic: &sq_meta::Topic) -> impl Iterator<Item = (&String, &String)> {
         topic
             .configs
@@ -187,7 +186,6 @@ impl<F: FileSystem> Metadata<F> {
     }
 
     /// Uses a started cluster, which has already registered the broker.
-    #[doc(hidden)]
     pub fn clustered(cluster: Cluster, broker: Broker, segment_ids: SegmentIds) -> Self {
         Self {
             inner: Arc::new(Inner {
@@ -207,7 +205,6 @@ impl<F: FileSystem> Metadata<F> {
     }
 
     /// The standalone logs that have gone on since the start, although they may have lost cached writes.
-    #[doc(hidden)]
     pub fn possible_losses(&self) -> u64 {
         self.inner.possible_losses.load(Ordering::Relaxed)
     }
@@ -217,13 +214,11 @@ impl<F: FileSystem> Metadata<F> {
     }
 
     /// Whether topics of these names would have one directory.
-    #[doc(hidden)]
     pub fn is_same_directory(&self, a: &TopicName, b: &TopicName) -> bool {
         a == b || self.inner.ignores_case && a.as_str().eq_ignore_ascii_case(b.as_str())
     }
 
     /// A topic of another name that has the directory of `name`, because the disk ignores letter case.
-    #[doc(hidden)]
     pub fn topic_in_directory_of(&self, name: &TopicName) -> Option<TopicName> {
         let state = self.inner.ignores_case.then(|| self.state())?;
         let mut others = state.topics().map(|topic| &topic.name);
@@ -248,7 +243,6 @@ impl<F: FileSystem> Metadata<F> {
         }
     }
 
-    #[doc(hidden)]
     pub fn set_replicator(&self, replicator: Replicator<F>) {
         if let Backend::Clustered(_, slot) = &*self.backend {
             let _ = slot.set(Arc::new(replicator));
@@ -256,25 +250,21 @@ impl<F: FileSystem> Metadata<F> {
     }
 
     /// The bucket, if the broker has one. Set before the topics start.
-    #[doc(hidden)]
     pub fn remote(&self) -> Option<&Arc<Remote>> {
         self.inner.remote.get()
     }
 
     /// The store behind [`remote`](Self::remote), for copies.
-    #[doc(hidden)]
     pub fn bucket(&self) -> Option<&Arc<dyn Bucket>> {
         self.inner.bucket.get()
     }
 
     /// The bucket's settings, once every member supports it.
-    #[doc(hidden)]
     pub fn tiering(&self) -> Option<&RemoteSettings> {
         let settings = &self.remote()?.settings;
-        (self.feature_level() >= sq_meta::internal::TIER_LEVEL).then_some(settings)
+        (self.feature_level() >= sq_meta::TIER_LEVEL).then_some(settings)
     }
 
-    #[doc(hidden)]
     pub fn set_bucket(
         &self,
         bucket: Option<Arc<dyn Bucket>>,
@@ -292,7 +282,6 @@ impl<F: FileSystem> Metadata<F> {
     }
 
     /// The Raft group as its leader sees it; `None` if there is no leader.
-    #[doc(hidden)]
     pub async fn quorum(&self) -> Option<Quorum> {
         match &*self.backend {
             Backend::Standalone(log, _) => {
@@ -302,7 +291,6 @@ impl<F: FileSystem> Metadata<F> {
         }
     }
 
-    #[doc(hidden)]
     pub fn registration(&self) -> &Broker {
         &self.inner.broker
     }
@@ -324,8 +312,7 @@ impl<F: FileSystem> Metadata<F> {
     }
 
     /// Like [`state`](Self::state), for use inside sq.
-    #[doc(hidden)]
-    pub fn applied(&self) -> sq_meta::internal::StateGuard {
+    pub fn applied(&self) -> sq_meta::StateGuard {
         self.state().into()
     }
 

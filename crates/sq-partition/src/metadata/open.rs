@@ -137,8 +137,7 @@ pub async fn open<F: FileSystem>(
     let registering = metadata.clone();
     sq_sim::task::spawn(async move {
         if let Err(error) = registering.register().await {
-            tracing::warn!(target: "sq_broker::cluster::metadata::open",
-                %error, "failed to register this broker in the metadata");
+            tracing::warn!(%error, "failed to register this broker in the metadata");
         }
     });
     Ok(metadata)
@@ -171,8 +170,7 @@ async fn take_over<F: FileSystem>(
     for (id, name) in &before.deleting {
         if let Err(error) = data_dir.move_deleted(name, *id).await {
             // The directory is now an orphan, so no new topic adopts its data.
-            tracing::error!(target: "sq_broker::cluster::metadata::open",
-                %id, %name, %error, "failed to rename a deleted topic's directory");
+            tracing::error!(%id, %name, %error, "failed to rename a deleted topic's directory");
         }
     }
     let below = before.next_producer_id;
@@ -199,8 +197,7 @@ async fn take_over<F: FileSystem>(
         .await
         .map_err(io)?;
     let (topics, next_producer_id) = (before.topics.len(), before.next_producer_id);
-    tracing::info!(target: "sq_broker::cluster::metadata::open",
-        topics, next_producer_id, "migrated the legacy metadata");
+    tracing::info!(topics, next_producer_id, "migrated the legacy metadata");
     Ok(())
 }
 
@@ -221,8 +218,7 @@ async fn partition_on_disk<F: FileSystem>(
             chain
         }
         Err(error) => {
-            tracing::warn!(target: "sq_broker::cluster::metadata::open",
-                topic = %topic.name, number, %error,
+            tracing::warn!(topic = %topic.name, number, %error,
                 "cannot open the log; its segments will be registered later");
             NewPartition::empty(metadata.broker(), metadata.new_segment())
         }

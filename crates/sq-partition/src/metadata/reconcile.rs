@@ -163,8 +163,7 @@ pub async fn reconcile<F: FileSystem>(
         };
         // Dropped, so that the step need not copy the state.
         drop(partition);
-        tracing::debug!(target: "sq_broker::cluster::metadata::reconcile",
-            %id, ?step, "updating the metadata to match the log");
+        tracing::debug!(%id, ?step, "updating the metadata to match the log");
         metadata.submit(step).await?;
     }
 }
@@ -244,8 +243,7 @@ pub async fn resume<F: FileSystem>(
     match brought {
         Ok(_) => Ok(start),
         Err(ChainError::Meta(error)) => {
-            tracing::warn!(target: "sq_broker::cluster::metadata::reconcile",
-                %id, %error, "failed to update the metadata; retrying at the next roll");
+            tracing::warn!(%id, %error, "failed to update the metadata; retrying at the next roll");
             Ok(start)
         }
         Err(error) => Err(error),

@@ -84,7 +84,7 @@ async fn writer(fs: &Fs, seed: u64) -> Result<WalWriter<Fs>, String> {
     let clock = Arc::new(VirtualClock::new());
     let writer = WalWriter::with_clock(fs, wal, topic().name, 0, clock).await;
     let mut writer = writer.map_err(|e| e.to_string())?;
-    writer.take_no_step_alone();
+    writer.disable_auto_roll();
     Ok(writer)
 }
 

@@ -158,8 +158,7 @@ impl<F: FileSystem> SuccessorSource for MetaSource<F> {
         let (start, mode) = (self.log.start_offset(), ReconcileMode::Running);
         let recorded = reconcile::reconcile(&self.metadata, self.partition, &[], start, mode).await;
         if let Err(error) = recorded {
-            tracing::debug!(target: "sq_broker::cluster::metadata::source",
-                partition = %self.partition, %error, "cannot record the log start offset");
+            tracing::debug!(partition = %self.partition, %error, "cannot record the log start offset");
         }
         Ok(())
     }

@@ -2,9 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use sq_meta::BrokerId;
-use sq_meta::internal::FEATURE_LEVEL;
-use sq_replication::internal::{DirectoryLevel, FinalizeError, Release, Unversioned};
+use sq_meta::{BrokerId, FEATURE_LEVEL};
+use sq_replication::{DirectoryLevel, FinalizeError, Release, Unversioned};
 use sq_sim::FileSystem;
 
 use super::archive::LocalStore;
@@ -16,7 +15,6 @@ impl<F: FileSystem> LocalStore<F> {
     }
 }
 
-#[doc(hidden)]
 impl<F: FileSystem> Metadata<F> {
     /// The level whose formats and features may be used.
     pub fn feature_level(&self) -> u32 {

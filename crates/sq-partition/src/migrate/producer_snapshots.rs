@@ -27,8 +27,7 @@ impl<T> LegacySnapshots<T> {
         for path in &self.files {
             if let Err(error) = atomic_file::remove_if_there(fs, path).await {
                 let path = path.display();
-                tracing::debug!(target: "sq_broker::migrate::producer_snapshots",
-                    %path, %error, "an old producer snapshot could not be removed");
+                tracing::debug!(%path, %error, "an old producer snapshot could not be removed");
             }
         }
     }
@@ -77,8 +76,7 @@ pub(crate) async fn load<F: FileSystem, T, E: Display>(
             Ok(Err(error)) => error.to_string(),
             Err(error) => error.to_string(),
         };
-        tracing::warn!(target: "sq_broker::migrate::producer_snapshots",
-            path = %path.display(), error, "skipping an invalid producer snapshot");
+        tracing::warn!(path = %path.display(), error, "skipping an invalid producer snapshot");
     }
     Ok(legacy)
 }

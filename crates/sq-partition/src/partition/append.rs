@@ -22,7 +22,6 @@ pub struct NewBatch {
     log_append_time: bool,
     role: Role,
     /// The log refuses the batch unless it ends here. That rules out duplicates, so no producer state is checked.
-    #[doc(hidden)]
     pub expected_offset: Option<u64>,
     /// The number of records.
     pub record_count: u32,
@@ -34,7 +33,7 @@ pub struct NewBatch {
     pub memory: Option<Arc<MemoryPermit>>,
 }
 
-/// An acknowledged batch. Extends `Appended`, which is public and exhaustive.
+/// An acknowledged batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Committed {
     pub base_offset: u64,
@@ -50,7 +49,6 @@ impl NewBatch {
     }
 
     /// With `log_append_time`, the writer stamps the batch, so that times follow offset order.
-    #[doc(hidden)]
     pub fn with_timestamp_type(bytes: Bytes, header: &BatchHeader, log_append_time: bool) -> Self {
         let log_append_time = log_append_time && bytes.len() >= HEADER_LEN;
         let rest = if log_append_time {
@@ -74,7 +72,6 @@ impl NewBatch {
     }
 
     /// Wraps a checked batch of another cluster, which must get exactly `offsets`. It may lack records.
-    #[doc(hidden)]
     pub fn copied(bytes: Bytes, offsets: &Range<u64>, max_timestamp_ms: i64) -> Option<Self> {
         let header = BatchHeader::parse(&bytes)?;
         Some(Self {

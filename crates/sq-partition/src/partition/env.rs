@@ -45,13 +45,11 @@ pub struct PartitionEnv<F: FileSystem> {
 }
 
 impl<F: FileSystem> PartitionEnv<F> {
-    #[doc(hidden)]
     pub fn expiry_clock(&self) -> &ExpiryClock {
         expiry_clock(&self.node)
     }
 
     /// Whether a deletion must free its space at once.
-    #[doc(hidden)]
     pub async fn is_disk_full(&self) -> bool {
         Disk::of(self).is_full().await
     }

@@ -87,8 +87,8 @@ async fn run(seed: u64) -> u64 {
         back += validate(&partition, &readings, &context).await;
         for _ in 0..rng.random_range(0..12) {
             let batch = new_batch(None, rng.random_range(1..4));
-            let queued = partition.enqueue(batch).await.unwrap();
-            in_time(&machine.clock, queued.outcome()).await.unwrap();
+            let queued = partition.submit(batch).await.unwrap();
+            in_time(&machine.clock, queued.committed()).await.unwrap();
             if rng.random_range(0..4) == 0 {
                 pass(&machine.clock, INTERVAL).await;
             }
@@ -130,8 +130,8 @@ fn a_log_opens_in_a_higher_epoch_than_its_records() {
             let partition = machine.start_in(given);
             partition.reader().await.unwrap();
             assert_eq!(partition.leader_epoch(), expected);
-            let queued = partition.enqueue(new_batch(None, 1)).await.unwrap();
-            in_time(&machine.clock, queued.outcome()).await.unwrap();
+            let queued = partition.submit(new_batch(None, 1)).await.unwrap();
+            in_time(&machine.clock, queued.committed()).await.unwrap();
             assert_eq!(Reading::of(&partition).await.epochs.last(), Some(&expected));
             Stop::ALL[0].strike(&machine.fs);
         }

@@ -18,7 +18,7 @@ pub enum Unavailable {
     Closed,
 }
 
-/// Why a batch was not stored.
+/// Why a batch was not acknowledged.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AppendError {
     /// The batch is neither the producer's next nor a retry of a recent one.
@@ -52,23 +52,6 @@ pub enum AppendError {
     /// The partition is closed.
     #[error("the partition is closed")]
     Closed,
-}
-
-impl From<Unavailable> for AppendError {
-    fn from(why: Unavailable) -> Self {
-        match why {
-            Unavailable::Opening => Self::Opening,
-            Unavailable::Failed(reason) => Self::Unavailable(reason),
-            Unavailable::Closed => Self::Closed,
-        }
-    }
-}
-
-/// Why a batch was not acknowledged. Extends [`AppendError`], which is public and exhaustive.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum WriteError {
-    #[error(transparent)]
-    Append(#[from] AppendError),
     #[error("not a record batch with at least one record")]
     InvalidBatch,
     #[error("the batch was not committed within the request timeout; it may still be stored")]
@@ -81,24 +64,29 @@ pub enum WriteError {
     Transaction(#[from] TransactionError),
 }
 
-impl WriteError {
+impl From<Unavailable> for AppendError {
+    fn from(why: Unavailable) -> Self {
+        match why {
+            Unavailable::Opening => Self::Opening,
+            Unavailable::Failed(reason) => Self::Unavailable(reason),
+            Unavailable::Closed => Self::Closed,
+        }
+    }
+}
+
+impl AppendError {
     /// The error code for a produce response.
     pub fn code(&self) -> ResponseError {
-        use AppendError as E;
         match self {
             Self::Transaction(error) => error.code(),
             Self::InvalidBatch => ResponseError::InvalidRecord,
             Self::TimedOut => ResponseError::RequestTimedOut,
-            Self::Append(E::OutOfOrder { .. }) => ResponseError::OutOfOrderSequenceNumber,
-            Self::Append(E::StaleEpoch { .. }) => ResponseError::InvalidProducerEpoch,
+            Self::OutOfOrder { .. } => ResponseError::OutOfOrderSequenceNumber,
+            Self::StaleEpoch { .. } => ResponseError::InvalidProducerEpoch,
             // Clients retry this code without refreshing metadata, which may be what is slow.
-            Self::Append(E::NoSegment(_)) | Self::NotEnoughReplicas { .. } => {
-                ResponseError::NotEnoughReplicas
-            }
-            Self::Append(E::Storage(_) | E::Unavailable(_)) => ResponseError::KafkaStorageError,
-            Self::Append(E::Closed | E::Opening) | Self::NotLeader => {
-                ResponseError::NotLeaderOrFollower
-            }
+            Self::NoSegment(_) | Self::NotEnoughReplicas { .. } => ResponseError::NotEnoughReplicas,
+            Self::Storage(_) | Self::Unavailable(_) => ResponseError::KafkaStorageError,
+            Self::Closed | Self::Opening | Self::NotLeader => ResponseError::NotLeaderOrFollower,
         }
     }
 
@@ -142,7 +130,6 @@ impl TransactionError {
 
 /// Why a read failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
 pub enum ReadError {
     /// The offset is below the log start offset or above the high watermark.
     #[error("offset {0} is out of range")]
@@ -153,26 +140,21 @@ pub enum ReadError {
     /// Stored records are corrupt or missing.
     #[error("{0}")]
     Damaged(Arc<str>),
+    /// To everybody but the compactor, one more retriable failure.
+    #[error(
+        "an archive segment is damaged, and has yet to be rebuilt from its older copy in the bucket"
+    )]
+    AwaitsRepair,
     /// Any other storage failure.
     #[error("{0}")]
     Storage(Arc<str>),
 }
 
-const AWAITS_REPAIR: &str =
-    "an archive segment is damaged, and has yet to be rebuilt from its older copy in the bucket";
-
 impl ReadError {
-    /// Not a variant, because to everybody but the compactor it is one more retriable failure.
-    pub(super) fn awaiting_repair() -> Self {
-        Self::Storage(AWAITS_REPAIR.into())
-    }
-
-    #[doc(hidden)]
     pub fn awaits_repair(&self) -> bool {
-        matches!(self, Self::Storage(reason) if **reason == *AWAITS_REPAIR)
+        matches!(self, Self::AwaitsRepair)
     }
 
-    #[doc(hidden)]
     pub fn is_damage(&self) -> bool {
         matches!(self, Self::Damaged(_))
     }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use sq_replication::internal::CommittedLog;
+use sq_replication::CommittedLog;
 
 use super::state::transactions::AbortedRange;
 

@@ -7,8 +7,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use sq_meta::BrokerId;
-use sq_replication::ReplicatedLog;
-use sq_replication::internal::CommittedLog;
+use sq_replication::{CommittedLog, ReplicatedLog};
 use sq_roll::RollRecord;
 use sq_sim::FileSystem;
 use tokio::sync::{mpsc, oneshot};
@@ -41,7 +40,6 @@ pub struct Handover<F: FileSystem> {
 }
 
 /// The leader's part.
-#[doc(hidden)]
 impl<F: FileSystem> Partition<F> {
     /// `None` unless this broker leads.
     pub fn readable_by_followers(&self) -> Option<Readable> {
@@ -79,7 +77,6 @@ impl<F: FileSystem> Partition<F> {
 }
 
 /// The follower's part.
-#[doc(hidden)]
 impl<F: FileSystem> Partition<F> {
     /// Takes the leader's word, or with `None` forgets it, and wakes waiting fetches.
     pub fn follow(&self, readable: Option<Readable>) {
@@ -167,7 +164,6 @@ impl<F: FileSystem> Partition<F> {
     }
 }
 
-#[doc(hidden)]
 impl<F: FileSystem> PartitionReader<F> {
     pub fn is_follower(&self) -> bool {
         self.followed.is_some()

@@ -23,7 +23,7 @@ use super::state::producers::ProducerStamp;
 use super::waiters::{Waiter, Waiters, Wakeups};
 use super::{
     AppendError, Committed, DeleteError, DeleteTo, Leadership, NewBatch, PartitionEnv, PartitionId,
-    PartitionReader, Unavailable, WaitGuard, WriteError,
+    PartitionReader, Unavailable, WaitGuard,
 };
 
 /// A handle to a partition. Cheap to clone.
@@ -126,7 +126,6 @@ impl<F: FileSystem> Partition<F> {
     }
 
     /// Turns write caching on or off. Appends are synced from now on if it is off, and until the log is ready if it is on.
-    #[doc(hidden)]
     pub fn set_caching(&self, caching: Option<Caching>) {
         match &self.0 {
             Backend::Local(p) => p.set_caching(caching),
@@ -143,7 +142,6 @@ impl<F: FileSystem> Partition<F> {
     }
 
     /// Returns a new handle to a replicated log. Requests that have the old one find it closed.
-    #[doc(hidden)]
     #[must_use]
     pub fn renamed(&self, topic: TopicName) -> Self {
         self.2.is_retired.store(true, Relaxed);
@@ -164,7 +162,6 @@ impl<F: FileSystem> Partition<F> {
 
     /// Sets the leader epoch with which the topic last returned from a deletion. A producer that has not written since then
     /// may go on with any sequence number.
-    #[doc(hidden)]
     pub fn set_returned_in(&self, epoch: u32) {
         match &self.0 {
             Backend::Local(p) => p.returned_in.store(epoch.cast_signed(), Relaxed),
@@ -187,7 +184,6 @@ impl<F: FileSystem> Partition<F> {
     }
 
     /// Chooses whether deletions go through the undo window.
-    #[doc(hidden)]
     pub fn set_holds(&self, holds: bool) {
         self.2.holds.store(holds, Relaxed);
     }
@@ -210,7 +206,6 @@ impl<F: FileSystem> Partition<F> {
     }
 
     /// How the last attempt to open a standalone log ended.
-    #[doc(hidden)]
     pub async fn last_open(&self) -> OpenOutcome {
         match &self.0 {
             Backend::Local(p) => p.last_open().await,
@@ -219,7 +214,6 @@ impl<F: FileSystem> Partition<F> {
     }
 
     /// Tries now to open a standalone log that has failed to.
-    #[doc(hidden)]
     pub async fn retry_open(&self, accepts_loss: bool) -> OpenOutcome {
         match &self.0 {
             Backend::Local(p) => p.retry_open(accepts_loss).await,
@@ -288,8 +282,7 @@ impl<F: FileSystem> Partition<F> {
 /// Appends.
 impl<F: FileSystem> Partition<F> {
     /// Queues a batch. Batches are stored in the order in which these calls return.
-    #[doc(hidden)]
-    pub async fn submit(&self, batch: NewBatch) -> Result<PendingAppend<F>, WriteError> {
+    pub async fn submit(&self, batch: NewBatch) -> Result<PendingAppend<F>, AppendError> {
         if let Some(epoch) = self.returned_in() {
             self.compare_with_original(&batch, epoch).await;
         }
@@ -300,8 +293,7 @@ impl<F: FileSystem> Partition<F> {
         }))
     }
 
-    #[doc(hidden)]
-    pub async fn submit_inline(&self, batch: NewBatch) -> Result<PendingAppend<F>, WriteError> {
+    pub async fn submit_inline(&self, batch: NewBatch) -> Result<PendingAppend<F>, AppendError> {
         match &self.0 {
             Backend::Local(p) => {
                 if let Some(epoch) = self.returned_in() {
@@ -315,17 +307,15 @@ impl<F: FileSystem> Partition<F> {
 
     /// Appends a batch and waits until it is committed.
     #[cfg(any(test, feature = "test-support"))]
-    #[doc(hidden)]
-    pub async fn append(&self, batch: bytes::Bytes) -> Result<Committed, WriteError> {
+    pub async fn append(&self, batch: bytes::Bytes) -> Result<Committed, AppendError> {
         let header =
             sq_protocol::batch::BatchHeader::parse(&batch).filter(|header| header.record_count > 0);
-        let batch = NewBatch::new(batch, &header.ok_or(WriteError::InvalidBatch)?);
+        let batch = NewBatch::new(batch, &header.ok_or(AppendError::InvalidBatch)?);
         self.submit(batch).await?.committed().await
     }
 
     /// Makes the committed records durable.
-    #[doc(hidden)]
-    pub async fn sync(&self) -> Result<(), WriteError> {
+    pub async fn sync(&self) -> Result<(), AppendError> {
         match &self.0 {
             Backend::Local(p) => Ok(p.sync().await?),
             Backend::Replicated(p) => p.sync().await,
@@ -334,8 +324,7 @@ impl<F: FileSystem> Partition<F> {
 
     /// Like [`sync`](Self::sync), but does nothing in a cluster. Replicas never cache a transaction's batches, and
     /// ignore the broker's sync interval.
-    #[doc(hidden)]
-    pub async fn sync_if_local(&self) -> Result<(), WriteError> {
+    pub async fn sync_if_local(&self) -> Result<(), AppendError> {
         match &self.0 {
             Backend::Local(p) => Ok(p.sync().await?),
             Backend::Replicated(_) => Ok(()),
@@ -343,21 +332,19 @@ impl<F: FileSystem> Partition<F> {
     }
 
     /// Appends a transaction marker, and returns once it or its original is durable.
-    #[doc(hidden)]
-    pub async fn write_marker(&self, marker: Marker, now_ms: u64) -> Result<(), WriteError> {
+    pub async fn write_marker(&self, marker: Marker, now_ms: u64) -> Result<(), AppendError> {
         self.write_marker_after(marker, 0, now_ms).await
     }
 
     /// Like [`write_marker`](Self::write_marker), for a commit after the backup's `cut` began.
-    #[doc(hidden)]
     pub async fn write_marker_after(
         &self,
         marker: Marker,
         cut: u64,
         now_ms: u64,
-    ) -> Result<(), WriteError> {
+    ) -> Result<(), AppendError> {
         let batch = marker.encode_after(cut, now_ms.cast_signed());
-        let header = BatchHeader::parse(&batch).ok_or(WriteError::InvalidBatch)?;
+        let header = BatchHeader::parse(&batch).ok_or(AppendError::InvalidBatch)?;
         self.submit(NewBatch::new(batch, &header))
             .await?
             .committed()
@@ -365,14 +352,12 @@ impl<F: FileSystem> Partition<F> {
         self.sync_if_local().await
     }
 
-    #[doc(hidden)]
     pub fn set_crowded(&self, is_crowded: bool) {
         self.2.is_crowded.store(is_crowded, Relaxed);
     }
 
     /// Whether a transactional producer's batches may be written. A crowded partition
     /// makes new producers wait, because it cannot safely forget the others early.
-    #[doc(hidden)]
     pub fn has_room_for(&self, producer_id: i64) -> bool {
         !self.2.is_crowded.load(Relaxed)
             || self.with_state(|state, _| state.transactions.producers().contains_key(&producer_id))
@@ -381,7 +366,6 @@ impl<F: FileSystem> Partition<F> {
 
     /// Runs `action` on the state and the live log's start offset, if the log is open. The state
     /// is complete only on the leader.
-    #[doc(hidden)]
     pub fn with_state<T>(&self, action: impl FnOnce(&mut PartitionState, u64) -> T) -> Option<T> {
         match &self.0 {
             Backend::Local(p) => {
@@ -401,7 +385,6 @@ impl<F: FileSystem> Partition<F> {
     ///
     /// # Errors
     /// The log is not open, or no replica answers.
-    #[doc(hidden)]
     pub async fn describe_state<T>(
         &self,
         read: impl FnOnce(&PartitionState) -> T,
@@ -415,7 +398,6 @@ impl<F: FileSystem> Partition<F> {
 
     /// Runs `action` on the committed producer state, if the log is open.
     #[cfg(any(test, feature = "test-support"))]
-    #[doc(hidden)]
     pub fn with_producers<T>(
         &self,
         action: impl FnOnce(&mut super::state::producers::ProducerTable) -> T,
@@ -479,7 +461,6 @@ impl<F: FileSystem> Partition<F> {
     }
 
     /// Like [`try_readable`](Self::try_readable), [with what is held](PartitionReader::with_held).
-    #[doc(hidden)]
     pub fn try_stored(&self) -> Result<super::StoredReader<F>, Unavailable> {
         self.try_readable().map(PartitionReader::with_held)
     }
@@ -506,7 +487,6 @@ impl<F: FileSystem> Partition<F> {
     }
 
     /// `None` for a log without metadata.
-    #[doc(hidden)]
     pub fn archive(&self) -> Option<&PartitionArchive<F>> {
         self.1.as_deref()
     }
@@ -548,7 +528,6 @@ impl<F: FileSystem> Partition<F> {
     }
 
     /// Reports `number` for every commit and lifecycle change, until the watch is dropped.
-    #[doc(hidden)]
     pub fn watch(&self, to: &Arc<Wakeups>, number: usize) -> Watch<F> {
         Watch {
             key: self.waiters().add(Waiter::Numbered(Arc::clone(to), number)),
@@ -557,7 +536,6 @@ impl<F: FileSystem> Partition<F> {
     }
 
     /// Lets waiting fetches see a new start offset.
-    #[doc(hidden)]
     pub fn wake_readers(&self) {
         self.waiters().wake();
     }
@@ -588,7 +566,6 @@ impl<F: FileSystem> Partition<F> {
 
 /// Deletion and retention in the live log alone.
 impl<F: FileSystem> Partition<F> {
-    #[doc(hidden)]
     pub async fn delete_live(&self, to: DeleteTo, cause: &'static str) -> Result<u64, DeleteError> {
         match &self.0 {
             Backend::Local(p) => p.delete_records(to, cause).await,
@@ -637,14 +614,6 @@ impl<F: FileSystem> Partition<F> {
         Ok(self.local()?.log().await?.reader.clone())
     }
 
-    /// The storage reader. Waits at most two seconds for recovery.
-    ///
-    /// # Errors
-    /// The log is not open.
-    pub async fn reader_soon(&self) -> Result<LogReader<F>, Unavailable> {
-        Ok(self.local()?.log_soon().await?.reader.clone())
-    }
-
     /// The storage reader, without waiting.
     ///
     /// # Errors
@@ -689,8 +658,7 @@ pub struct PendingAppend<F: FileSystem>(Backend<LocalAppend<F>, ReplicatedAppend
 
 impl<F: FileSystem> PendingAppend<F> {
     /// Waits until the batch is committed.
-    #[doc(hidden)]
-    pub async fn committed(self) -> Result<Committed, WriteError> {
+    pub async fn committed(self) -> Result<Committed, AppendError> {
         match self.0 {
             Backend::Local(pending) => pending.await,
             Backend::Replicated(pending) => pending.committed().await,

@@ -1,7 +1,6 @@
 //! Reads of a partition's live log, local or replicated.
 
-use sq_replication::ReplicatedLog;
-use sq_replication::internal::LiveSegment;
+use sq_replication::{LiveSegment, ReplicatedLog};
 use sq_sim::FileSystem;
 use sq_storage::frame::FrameKind;
 use sq_storage::{LogReader, StoredFrame};

@@ -50,7 +50,7 @@ impl Producer {
                 return;
             };
             let batch = new_batch(Some((self.id, 0, *first)), *records);
-            let Ok(pending) = partition.enqueue(batch).await else {
+            let Ok(pending) = partition.submit(batch).await else {
                 return;
             };
             self.in_flight.push_back(pending);
@@ -65,7 +65,7 @@ impl Producer {
     async fn receive(&mut self, machine: &Machine) {
         let mut failed = false;
         for pending in std::mem::take(&mut self.in_flight) {
-            match in_time(&machine.clock, pending.outcome()).await {
+            match in_time(&machine.clock, pending.committed()).await {
                 Ok(appended) if !failed => {
                     let (first, _) = self.to_do.pop_front().unwrap();
                     self.acknowledged.insert(first, appended.base_offset);

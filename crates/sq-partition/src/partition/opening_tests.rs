@@ -23,7 +23,7 @@ fn a_pipeline_does_not_skip_a_batch_refused_before_the_log_opened() {
             let partition = machine.start();
             let append = async |first| {
                 let batch = new_batch(Some((9, 0, first)), 5);
-                let appended = async { partition.enqueue(batch).await?.outcome().await };
+                let appended = async { partition.submit(batch).await?.committed().await };
                 let appended = in_time(&machine.clock, appended).await;
                 appended.map(|done| done.base_offset)
             };
@@ -54,7 +54,7 @@ fn a_missing_segment_logs_a_hint_and_accept_data_loss_recovers() {
         let partition = machine.start();
         let append = async |partition: &TestPartition, n| {
             let batch = new_batch(Some((9, 0, n)), 1);
-            let appended = async { partition.enqueue(batch).await?.outcome().await };
+            let appended = async { partition.submit(batch).await?.committed().await };
             let appended = in_time(&machine.clock, appended).await;
             appended.map(|done| done.base_offset)
         };

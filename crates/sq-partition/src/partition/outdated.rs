@@ -6,7 +6,7 @@
 
 use std::ops::Range;
 
-use sq_meta::internal::{Archive, Tier, TierObject};
+use sq_meta::{Archive, Tier, TierObject};
 
 /// Identifies the archive segments that hold `offsets`. It changes when compaction rewrites one.
 pub fn digest(archive: &Archive, offsets: Range<u64>) -> u64 {

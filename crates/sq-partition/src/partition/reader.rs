@@ -13,7 +13,7 @@ mod lookup;
 use std::ops::Range;
 use std::sync::Arc;
 
-use sq_replication::internal::LiveSegment;
+use sq_replication::LiveSegment;
 use sq_sim::FileSystem;
 
 use super::archive::{PartitionArchive, entry};
@@ -48,7 +48,6 @@ impl<F: FileSystem> Clone for PartitionReader<F> {
 }
 
 /// A reader that also sees what the undo window holds. Work that decides what is stored requires one.
-#[doc(hidden)]
 #[derive(Debug)]
 pub struct StoredReader<F: FileSystem>(PartitionReader<F>);
 
@@ -79,7 +78,6 @@ enum Access {
 }
 
 impl<F: FileSystem> PartitionReader<F> {
-    #[doc(hidden)]
     pub fn view(&self) -> PartitionView {
         let (live_start, is_replicated) = (
             self.live.start_offset(),
@@ -95,7 +93,6 @@ impl<F: FileSystem> PartitionReader<F> {
     }
 
     /// A reader that also sees what the undo window holds. It must serve no client.
-    #[doc(hidden)]
     pub fn with_held(self) -> StoredReader<F> {
         StoredReader(Self {
             sees_held: true,
@@ -110,12 +107,10 @@ impl<F: FileSystem> PartitionReader<F> {
     }
 
     /// The first offset that a read finds on the brokers.
-    #[doc(hidden)]
     pub fn local_start_offset(&self) -> u64 {
         self.view().local_start()
     }
 
-    #[doc(hidden)]
     pub fn live_start_offset(&self) -> u64 {
         self.live.start_offset()
     }
@@ -126,7 +121,6 @@ impl<F: FileSystem> PartitionReader<F> {
     }
 
     /// The offset below which every transaction has ended, within the readable offsets `start..end`.
-    #[doc(hidden)]
     pub fn stable_offset(&self, start: u64, end: u64) -> u64 {
         let own = || self.state.lock().stable_offset();
         let stable = self.followed.map_or_else(own, |bounds| bounds.stable);
@@ -144,25 +138,21 @@ impl<F: FileSystem> PartitionReader<F> {
         archived.fold(self.live.size_bytes(view.hidden_end()), u64::saturating_add)
     }
 
-    #[doc(hidden)]
     pub async fn live_segments(&self) -> Result<Vec<LiveSegment>, ReadError> {
         self.live.segments().await
     }
 
     /// Whether a read at `offset` needs another broker.
-    #[doc(hidden)]
     pub fn is_remote(&self, offset: u64) -> bool {
         matches!(&self.live, LiveLog::Replicated(log) if log.is_remote(offset))
     }
 
     /// Whether a read may need the bucket.
-    #[doc(hidden)]
     pub fn has_objects(&self) -> bool {
         self.view().has_objects()
     }
 
     /// Whether a read at `offset` has to wait for the bucket.
-    #[doc(hidden)]
     pub fn needs_download(&self, offset: u64) -> bool {
         let view = self.view();
         matches!(view.store(offset), Some((Store::Tier, _)))
@@ -172,7 +162,6 @@ impl<F: FileSystem> PartitionReader<F> {
     }
 
     /// The offset after the last record in the bucket, if that has any.
-    #[doc(hidden)]
     pub fn tiered_end(&self) -> Option<u64> {
         self.view().tier().objects.last().map(|last| last.end)
     }
@@ -204,7 +193,6 @@ impl<F: FileSystem> PartitionReader<F> {
     }
 
     /// Reads from one segment or object.
-    #[doc(hidden)]
     pub async fn read_segment(
         &self,
         offset: u64,
@@ -310,7 +298,7 @@ impl<F: FileSystem> PartitionReader<F> {
         }
         match view.copy(offset, stores.uploaded_version().as_deref()) {
             Some(copy) if copy.is_exact => Ok(copy.offsets),
-            _ if is_damage => Err(ReadError::awaiting_repair()),
+            _ if is_damage => Err(ReadError::AwaitsRepair),
             _ => Err(error()),
         }
     }

@@ -140,16 +140,16 @@ async fn queue(
     records: i32,
 ) -> PendingAppend<InMemoryFileSystem> {
     partition
-        .enqueue(new_batch(Some((9, 0, first)), records))
+        .submit(new_batch(Some((9, 0, first)), records))
         .await
         .unwrap()
 }
 
 async fn append(partition: &TestPartition, first: i32, records: i32) -> Result<u64, AppendError> {
     let pending = partition
-        .enqueue(new_batch(Some((9, 0, first)), records))
+        .submit(new_batch(Some((9, 0, first)), records))
         .await?;
-    pending.outcome().await.map(|done| done.base_offset)
+    pending.committed().await.map(|done| done.base_offset)
 }
 
 /// Like `append`, advancing the clock.
@@ -182,7 +182,7 @@ fn queued_batches_share_one_sync_and_read_back_unchanged() {
             pending.push(queue(&partition, n, 1).await);
         }
         for (n, pending) in (1..).zip(pending) {
-            assert_eq!(pending.outcome().await.unwrap().base_offset, n);
+            assert_eq!(pending.committed().await.unwrap().base_offset, n);
         }
         assert_eq!(machine.log_syncs() - syncs, 1);
 
@@ -213,9 +213,9 @@ fn a_duplicate_of_an_in_flight_batch_gets_the_same_offset() {
         let original = queue(&partition, 0, 5).await;
         let copy = queue(&partition, 0, 5).await;
         let next = queue(&partition, 5, 1).await;
-        assert_eq!(original.outcome().await.unwrap().base_offset, 0);
-        assert_eq!(copy.outcome().await.unwrap().base_offset, 0);
-        assert_eq!(next.outcome().await.unwrap().base_offset, 5);
+        assert_eq!(original.committed().await.unwrap().base_offset, 0);
+        assert_eq!(copy.committed().await.unwrap().base_offset, 0);
+        assert_eq!(next.committed().await.unwrap().base_offset, 5);
         assert_eq!(
             append(&partition, 0, 5).await,
             Ok(0),
@@ -245,7 +245,7 @@ fn a_failed_append_fails_its_duplicate_and_a_retry_succeeds() {
             machine.refuse_successors();
             let original = queue(&partition, 5, 5).await;
             let copy = queue(&partition, 5, 5).await;
-            let both = async { [original.outcome().await, copy.outcome().await] };
+            let both = async { [original.committed().await, copy.committed().await] };
             for outcome in in_time(&machine.clock, both).await {
                 assert!(matches!(outcome, Err(AppendError::Storage(_))), "{model:?}");
             }
@@ -743,11 +743,11 @@ fn close_stores_queued_appends_and_refuses_later_ones() {
         let partition = machine.start();
         let before = queue(&partition, 0, 1).await;
         let closing = partition.begin_close(false);
-        let after = partition.enqueue(new_batch(Some((9, 0, 1)), 1)).await;
+        let after = partition.submit(new_batch(Some((9, 0, 1)), 1)).await;
         closing.closed().await;
-        assert_eq!(before.outcome().await.unwrap().base_offset, 0);
+        assert_eq!(before.committed().await.unwrap().base_offset, 0);
         if let Ok(after) = after {
-            assert_eq!(after.outcome().await, Err(AppendError::Closed));
+            assert_eq!(after.committed().await, Err(AppendError::Closed));
         }
         assert_eq!(partition.reader().await.unwrap_err(), Unavailable::Closed);
         let partition = machine.start();
@@ -797,19 +797,19 @@ fn the_append_queue_enforces_its_byte_limit() {
             ..Machine::new(1)
         };
         let partition = machine.start();
-        let first = partition.enqueue(new_batch(None, 1)).await.unwrap();
-        let _second = partition.enqueue(new_batch(None, 1)).await.unwrap();
-        let third = partition.enqueue(new_batch(None, 1));
+        let first = partition.submit(new_batch(None, 1)).await.unwrap();
+        let _second = partition.submit(new_batch(None, 1)).await.unwrap();
+        let third = partition.submit(new_batch(None, 1));
         assert!(
             sq_sim::poll_n_then_drop(third, 1).await.is_none(),
             "it waits for room"
         );
-        first.outcome().await.unwrap();
+        first.committed().await.unwrap();
         partition
-            .enqueue(new_batch(None, 1))
+            .submit(new_batch(None, 1))
             .await
             .unwrap()
-            .outcome()
+            .committed()
             .await
             .unwrap();
         // A batch larger than the whole queue limit is accepted on its own.
@@ -817,10 +817,10 @@ fn the_append_queue_enforces_its_byte_limit() {
         let header = BatchHeader::parse(&bytes).unwrap();
         let large = NewBatch::new(bytes, &header);
         partition
-            .enqueue(large)
+            .submit(large)
             .await
             .unwrap()
-            .outcome()
+            .committed()
             .await
             .unwrap();
     });
@@ -1029,8 +1029,8 @@ fn a_retry_is_deduplicated_after_retention_and_a_restart() {
             }
             // Another producer keeps writing, so size retention leaves only its segments.
             for n in 0..if all { 0 } else { 20 } {
-                let other = partition.enqueue(new_batch(Some((8, 0, n)), 1)).await;
-                other.unwrap().outcome().await.unwrap();
+                let other = partition.submit(new_batch(Some((8, 0, n)), 1)).await;
+                other.unwrap().committed().await.unwrap();
             }
             let retention = if all {
                 Retention {

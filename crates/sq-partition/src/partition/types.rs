@@ -45,10 +45,8 @@ pub struct StoredBatch {
     /// The largest record timestamp; -1 for none.
     pub max_timestamp_ms: i64,
     pub(super) payload: Payload,
-    #[doc(hidden)]
     pub append_time_ms: u64,
     /// Set for a batch from the archive.
-    #[doc(hidden)]
     pub archived: Option<Annotations>,
 }
 
@@ -63,13 +61,11 @@ impl StoredBatch {
         self.payload.to_bytes()
     }
 
-    #[doc(hidden)]
     pub fn header(&self) -> Option<BatchHeader> {
         BatchHeader::parse(&self.payload.head(HEADER_LEN))
     }
 
     /// Whether it only covers offsets whose records are compacted or lost.
-    #[doc(hidden)]
     pub fn is_empty(&self) -> bool {
         self.size_bytes() == HEADER_LEN
     }

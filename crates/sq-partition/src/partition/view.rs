@@ -17,9 +17,8 @@ mod tests;
 use std::ops::Range;
 use std::sync::{Arc, LazyLock};
 
-use sq_meta::internal::{Archive, Archived, Tier};
-use sq_meta::{MetaState, PartitionId};
-use sq_replication::internal::LiveSegment;
+use sq_meta::{Archive, Archived, MetaState, PartitionId, Tier};
+use sq_replication::LiveSegment;
 
 use super::StoredBatch;
 use super::outdated::is_outdated;

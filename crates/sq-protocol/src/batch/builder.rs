@@ -53,7 +53,6 @@ impl BatchBuilder {
     }
 
     /// Marks the batch as part of a transaction.
-    #[doc(hidden)]
     pub fn set_transactional(&mut self) {
         self.header.attributes.0 |= TRANSACTIONAL;
     }

@@ -11,7 +11,6 @@ use super::header::BatchHeader;
 use super::record::{RecordError, RecordSummary, validate_records, validate_within};
 
 /// Concurrent jobs. This bounds the memory used for decompression.
-#[doc(hidden)]
 pub const MAX_JOBS: usize = 4;
 
 /// Up to these sizes validation costs about as much as handing the batch to another thread.
@@ -37,7 +36,6 @@ impl Decoding {
     }
 
     /// An executor of the same kind that runs up to `jobs` jobs, independently of this one.
-    #[doc(hidden)]
     #[must_use]
     pub fn with_own_limit(&self, jobs: usize) -> Self {
         Self(self.0.as_ref().map(|_| Arc::new(Semaphore::new(jobs))))

@@ -138,13 +138,11 @@ impl BatchHeader {
     }
 
     /// Whether the batch stands for lost records. The gaps that a mirror copies have a timestamp.
-    #[doc(hidden)]
     pub fn is_loss(&self) -> bool {
         self.record_count == 0 && self.max_timestamp == -1
     }
 
     /// Whether the batch stands for cached writes that may be lost. No transaction had a part in those.
-    #[doc(hidden)]
     pub fn is_unsynced_gap(&self) -> bool {
         self.record_count == 0 && (self.base_timestamp, self.max_timestamp) == UNSYNCED_TIMESTAMPS
     }

@@ -4,9 +4,6 @@ use bytes::Bytes;
 use kafka_protocol::messages as kafka;
 use kafka_protocol::protocol::{Decodable, Message};
 
-use crate::compat::api::Api;
-use crate::compat::extended::{ExtendedApi, Header};
-use crate::compat::request::{DecodeError, decode};
 use crate::message::{RequestFrame, RequestHead};
 use crate::table::{AnyResponse, ApiId};
 
@@ -111,17 +108,4 @@ fn old_responses_leave_out_the_newer_fields() {
     let configs = "00000000 00000001 0000 ffff 02 't 00000002 \
                    'default 'v 00 +05 -01 00 +00000000 'secret ffff 01 +04 -00 01 +00000000";
     assert_response::<kafka::DescribeConfigsResponse>(A::DescribeConfigs, 0, configs);
-}
-
-/// Released programs encode every version in these ranges with `kafka-protocol`.
-#[test]
-fn the_released_views_keep_their_versions() {
-    assert_eq!(Api::CreateTopics.served(), 2..=7);
-    let request = frame(ApiId::DeleteTopics, 0, &[0; 8]);
-    let error = decode(request).unwrap_err();
-    assert!(matches!(error, DecodeError::UnsupportedVersion { .. }));
-
-    assert_eq!(ExtendedApi::CreateAcls.versions(), 1..=3);
-    let request = frame(ApiId::CreateAcls, 0, &[0; 4]);
-    assert!(Header::peek(&request).unwrap().check(request).is_err());
 }

@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use bytes::Bytes;
-use sq_meta::internal::TierObject;
+use sq_meta::TierObject;
 use sq_replication::Entry;
 
 use super::{Bucket, Error};

@@ -28,7 +28,6 @@ enum Backend {
     Clustered(Arc<Context>),
 }
 
-#[expect(clippy::missing_errors_doc, reason = "each fails if the replicas do")]
 impl ArchiveStore {
     pub(crate) fn clustered(context: Arc<Context>) -> Self {
         Self(Backend::Clustered(context))

@@ -21,7 +21,6 @@ pub struct Sweeper<F: FileSystem> {
     doubtful: parking_lot::Mutex<BTreeSet<PartitionId>>,
 }
 
-#[expect(clippy::missing_errors_doc, reason = "each fails if the disk does")]
 impl<F: FileSystem> Sweeper<F> {
     /// Opens the store in `config.data_dir`.
     pub async fn open(

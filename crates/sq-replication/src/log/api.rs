@@ -22,7 +22,6 @@ pub struct LogConfig {
     /// Segment size and age, and the soft mark.
     pub roll: RollSettings,
     /// If set, an entry is committed once every replica has written it, and is synced within this time.
-    #[doc(hidden)]
     pub sync_interval: Option<Duration>,
 }
 
@@ -66,7 +65,6 @@ pub trait StateMachine: Debug + Send + Sync {
     fn admit(&self, entry: &Entry) -> Result<Option<u64>, Box<dyn Error + Send + Sync>>;
 
     /// Replaces [`admit`](Self::admit) for an entry that is at the offset that its writer expected.
-    #[doc(hidden)]
     fn admit_expected(&self, entry: &Entry) -> Result<Option<u64>, Box<dyn Error + Send + Sync>> {
         self.admit(entry)
     }
@@ -81,37 +79,31 @@ pub trait StateMachine: Debug + Send + Sync {
     fn changed(&self, status: &Status);
 
     /// Whether other logs depend on this one, so that it passes their queues.
-    #[doc(hidden)]
     fn is_urgent(&self) -> bool {
         false
     }
 
     /// Whether the next leader can decide on an entry that reached the previous one.
-    #[doc(hidden)]
     fn may_forward(&self, _entry: &Entry) -> bool {
         false
     }
 
     /// Reports that this broker will probably be the next leader. The handover waits a few seconds for the future.
-    #[doc(hidden)]
     fn prepare_to_lead(&self, _committed: CommittedLog) -> BoxFuture<'static, ()> {
         Box::pin(async {})
     }
 
     /// The payload of an entry that stands for `count` lost offsets.
-    #[doc(hidden)]
     fn gap(&self, _count: u32) -> Bytes {
         Bytes::new()
     }
 
     /// The same for offsets that can have held only entries that [may be cached](Self::may_cache).
-    #[doc(hidden)]
     fn unsynced_gap(&self, count: u32) -> Bytes {
         self.gap(count)
     }
 
     /// Whether a log that has a sync interval may commit the entry before it is synced.
-    #[doc(hidden)]
     fn may_cache(&self, _entry: &Entry) -> bool {
         true
     }

@@ -21,7 +21,6 @@ use crate::model::segment::{Location, SegmentKey};
 /// How long a read waits to hear of a seal that the leader has applied.
 const SEAL_WAIT: Duration = Duration::from_secs(2);
 
-#[doc(hidden)]
 impl ReplicatedLog {
     /// `None` unless this broker leads.
     pub fn committed(&self) -> Option<CommittedLog> {

@@ -149,7 +149,6 @@ impl ReplicatedLog {
     ///
     /// # Errors
     /// This broker has ceased to lead, or no replica could sync.
-    #[doc(hidden)]
     pub async fn sync(&self) -> Result<(), LogError> {
         if !self.shared.has_cached.load(Ordering::Acquire) {
             return Ok(());
@@ -176,7 +175,6 @@ impl ReplicatedLog {
     }
 
     /// Like [`status`](Self::status), but cheaper: the role may be out of date.
-    #[doc(hidden)]
     pub fn published(&self) -> Status {
         match &self.followed {
             Some(committed) => self.followed_status(committed),
@@ -213,14 +211,12 @@ impl ReplicatedLog {
     }
 
     /// The latest handovers to this broker, oldest first.
-    #[doc(hidden)]
     pub fn handovers(&self) -> Vec<Arc<RollRecord>> {
         self.shared.handovers.lock().iter().cloned().collect()
     }
 
     /// Whether the last append was forwarded, with no other one near it. Its producer can then be sent to
     /// the new leader, without a later batch passing an earlier one.
-    #[doc(hidden)]
     pub fn has_forwarded_alone(&self) -> bool {
         self.shared.has_forwarded_alone.load(Ordering::Acquire)
             && self.uncommitted_bytes.available_permits() == UNCOMMITTED_BYTES as usize

@@ -31,7 +31,6 @@ impl ReplicatedLog {
     ///
     /// # Errors
     /// [`LogError`].
-    #[doc(hidden)]
     pub async fn live_segments(&self) -> Result<Vec<LiveSegment>, LogError> {
         let sealed_end = self.shared.chain().map_or(0, |chain| chain.active.base);
         let mut segments = Vec::new();
@@ -90,7 +89,6 @@ impl ReplicatedLog {
     ///
     /// # Errors
     /// [`LogError`], also if a replica does not answer.
-    #[doc(hidden)]
     pub async fn damage_end(&self, offset: u64) -> Result<u64, LogError> {
         let location = self.locate(offset, 1)?.1.pop();
         let location = location.filter(|location| location.offsets.contains(&offset));
@@ -99,7 +97,6 @@ impl ReplicatedLog {
     }
 
     /// Whether a read at `offset`, in the live log or the archive, needs another broker.
-    #[doc(hidden)]
     pub fn is_remote(&self, offset: u64) -> bool {
         let me = self.shared.context.cluster.id();
         self.replicas_at(offset)

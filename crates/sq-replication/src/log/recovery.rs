@@ -16,8 +16,7 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 
 use futures_util::future::join_all;
-use sq_meta::internal::{Change, Feature, Loss, PLACEMENT_LEVEL};
-use sq_meta::{BrokerId, Operation, Partition, SegmentId};
+use sq_meta::{BrokerId, Change, Feature, Loss, Operation, PLACEMENT_LEVEL, Partition, SegmentId};
 use sq_roll::Start;
 use tokio::sync::oneshot;
 
@@ -73,7 +72,6 @@ impl ReplicatedLog {
     ///
     /// # Errors
     /// [`RecoveryError`].
-    #[doc(hidden)]
     pub async fn check_lost(&self) -> Result<(), RecoveryError> {
         let chain = self.shared.chain().ok_or_else(superseded)?;
         survey(&self.shared, &chain).await.map(drop)
@@ -84,7 +82,6 @@ impl ReplicatedLog {
     ///
     /// # Errors
     /// [`RecoveryError`].
-    #[doc(hidden)]
     pub async fn recover(&self, is_dry_run: bool) -> Result<Recovery, RecoveryError> {
         let (log, cluster) = (&self.shared, &self.shared.context.cluster);
         cluster

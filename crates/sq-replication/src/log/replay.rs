@@ -25,7 +25,6 @@ impl ReplicatedLog {
     ///
     /// # Errors
     /// An open segment has no intact replica that answers.
-    #[doc(hidden)]
     pub async fn replay_into(&self, machine: &dyn StateMachine) -> Result<(), ReplicaError> {
         let log = &self.shared;
         if attempt(log, machine).await.is_ok() {

@@ -60,7 +60,6 @@ impl ReplicatedLog {
     }
 
     /// Asks for a roll of the active segment.
-    #[doc(hidden)]
     pub fn end_segment(&self) {
         if let Some(chain) = self.shared.chain() {
             self.roll(chain.active.segment.id.0);
@@ -93,7 +92,6 @@ impl ReplicatedLog {
     }
 
     /// The end of the segments that [`retain`](Self::retain) would delete if the log began at `start`.
-    #[doc(hidden)]
     pub async fn expired_from(&self, retention: Retention, start: u64) -> Result<u64, LogError> {
         let (_, locations) = self.locate(start, usize::MAX)?;
         let sealed_end = self.shared.chain().map_or(0, |chain| chain.active.base);
@@ -149,14 +147,12 @@ impl ReplicatedLog {
     }
 
     /// The age by which retention would judge the segment that holds `offset`, if that is known.
-    #[doc(hidden)]
     pub async fn age_at(&self, offset: u64) -> Option<Duration> {
         Some(self.age(self.summary_at(offset).await?))
     }
 
     /// The stored time of the last append to the segment that holds `offset`, and how long ago a
     /// replica saw it.
-    #[doc(hidden)]
     pub async fn last_append(&self, offset: u64) -> Option<(u64, Duration)> {
         let cached = self.summary_at(offset).await?;
         let since = self

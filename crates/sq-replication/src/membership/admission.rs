@@ -29,8 +29,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use sq_meta::internal::{Change, LINEAGE_LEVEL, Lineage};
-use sq_meta::{BrokerId, MetaState, ProposeError};
+use sq_meta::{BrokerId, Change, LINEAGE_LEVEL, Lineage, MetaState, ProposeError};
 use sq_sim::FileSystem;
 use sq_sim::task::timeout;
 use tokio::sync::watch;
@@ -262,14 +261,12 @@ impl Gate for Admission {
 
 impl Cluster {
     /// Why this broker has left the cluster, unless it was decommissioned.
-    #[doc(hidden)]
     pub fn exclusion(&self) -> Option<Exclusion> {
         self.inner.admission.exclusion()
     }
 
     /// How many of this broker's seeds belong to another cluster. They are asked only while a
     /// member is down, or while this broker is the only one.
-    #[doc(hidden)]
     pub fn foreign_seeds(&self) -> usize {
         self.inner.admission.foreign_seeds.load(Ordering::Relaxed)
     }

@@ -30,7 +30,6 @@ pub(super) struct Checks {
 
 impl Cluster {
     /// Opens a new connection to each of these brokers, and returns the causes of the failures.
-    #[doc(hidden)]
     pub async fn check_connections(
         &self,
         peers: &BTreeSet<BrokerId>,
@@ -45,7 +44,6 @@ impl Cluster {
     }
 
     /// The number of live brokers to which this one cannot open a new connection.
-    #[doc(hidden)]
     pub fn unreachable_peers(&self) -> usize {
         let liveness = self.inner.liveness.borrow().clone();
         let checks = self.inner.connectivity.lock();

@@ -6,8 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use sq_meta::BrokerId;
-use sq_meta::internal::EVIDENCE_LEVEL;
+use sq_meta::{BrokerId, EVIDENCE_LEVEL};
 use sq_sim::FileSystem;
 use sq_sim::task::timeout;
 use sq_sim::task::{Restarts, boxed, restarting};

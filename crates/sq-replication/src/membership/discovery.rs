@@ -111,7 +111,7 @@ impl Seeds {
                     );
                 }
                 Err(error @ PeerError::Handshake(_)) => {
-                    tracing::warn!(target: "sq_replication::membership::session", ?address, %error, "cannot connect to a peer");
+                    tracing::warn!(?address, %error, "cannot connect to a peer");
                 }
                 _ => continue,
             }

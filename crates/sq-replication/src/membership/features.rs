@@ -11,8 +11,9 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use sq_meta::internal::{AUTOMATIC_LEVEL, Change, OwnProtection, Protection};
-use sq_meta::{BrokerId, ProposeError, Rejection};
+use sq_meta::{
+    AUTOMATIC_LEVEL, BrokerId, Change, OwnProtection, ProposeError, Protection, Rejection,
+};
 use sq_sim::task::timeout;
 
 use super::messages::{Join, Request, Response};
@@ -69,7 +70,6 @@ fn protection_refusal(own: OwnProtection, required: Protection) -> Option<String
 
 impl Cluster {
     /// The feature level that a member's directory is known to have reached.
-    #[doc(hidden)]
     pub fn supported_level(&self, id: BrokerId) -> Option<u32> {
         let level = self.inner.state.borrow().feature_level();
         let own = self.inner.directory.level();
@@ -83,7 +83,6 @@ impl Cluster {
     ///
     /// # Errors
     /// Names `feature`, and the members that are older or have not answered.
-    #[doc(hidden)]
     pub fn require_feature(&self, feature: &str, level: u32) -> Result<(), FeatureUnavailable> {
         if self.inner.state.borrow().feature_level() >= level {
             return Ok(());

@@ -50,7 +50,6 @@ pub async fn is_member<F: FileSystem>(fs: &F, data_dir: &Path) -> io::Result<boo
 ///
 /// # Errors
 /// The membership file is unreadable or corrupt.
-#[doc(hidden)]
 pub async fn member_id<F: FileSystem>(fs: &F, data_dir: &Path) -> io::Result<Option<BrokerId>> {
     let identity = Identity::read(fs, data_dir).await?;
     Ok(identity.and_then(|identity| identity.id).map(BrokerId))

@@ -29,7 +29,6 @@ pub struct Incidents {
 
 impl Cluster {
     /// This broker's reactions to failures.
-    #[doc(hidden)]
     pub fn incidents(&self) -> Incidents {
         self.inner.incidents.lock().clone()
     }

@@ -55,7 +55,6 @@ use sq_sim::{Clock, Instant};
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
-#[doc(hidden)]
 pub use identity::member_id;
 pub use identity::{MEMBER_FILE, has_replica_store, is_member, record_replica_store};
 pub use messages::{Quorum, QuorumNode};
@@ -70,7 +69,6 @@ use messages::{Request, Response, View};
 pub const SESSION_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Shorter than the silence after which the controller replaces a leader.
-#[doc(hidden)]
 pub const READ_LEASE: Duration = Duration::from_secs(2);
 /// How long [`Cluster::propose`] retries.
 pub const PROPOSE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -87,7 +85,6 @@ pub struct Liveness {
     /// Live brokers that have announced a shutdown.
     pub stopping: BTreeSet<BrokerId>,
     /// Brokers that report that they cannot write or apply metadata, or are cut off in one direction.
-    #[doc(hidden)]
     pub stalled: BTreeSet<BrokerId>,
     /// False after [`SESSION_TIMEOUT`] without a controller. The sets are stale then.
     pub in_session: bool,
@@ -162,8 +159,7 @@ impl Cluster {
     }
 
     /// Like [`state`](Self::state), for use inside sq.
-    #[doc(hidden)]
-    pub fn applied(&self) -> sq_meta::internal::StateGuard {
+    pub fn applied(&self) -> sq_meta::StateGuard {
         self.state().into()
     }
 
@@ -200,7 +196,6 @@ impl Cluster {
     }
 
     /// Whether a newer member has joined at this one's address. One that moved there does not count.
-    #[doc(hidden)]
     pub fn is_replaced(&self, id: BrokerId) -> bool {
         let (state, moved) = (self.state(), self.inner.moved.lock());
         let address = state.member(id).map(|member| &member.peer_address);

@@ -18,7 +18,6 @@ impl Cluster {
     ///
     /// # Errors
     /// The thread cannot be started.
-    #[doc(hidden)]
     pub fn watch_for_freezes(&self) -> io::Result<()> {
         let cluster = self.clone();
         let watch = move || {

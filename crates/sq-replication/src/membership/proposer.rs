@@ -16,10 +16,9 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+pub(super) use sq_meta::MAX_QUEUED;
 use sq_meta::codec::operation::encode;
-pub(super) use sq_meta::internal::MAX_QUEUED;
-use sq_meta::internal::{Change, next_batch};
-use sq_meta::{Operation, Outcome, ProposalId, Rejection};
+use sq_meta::{Change, Operation, Outcome, ProposalId, Rejection, next_batch};
 use sq_sim::FileSystem;
 use sq_sim::task::timeout;
 use tokio::sync::mpsc;
@@ -34,7 +33,7 @@ const RETRY_BACKOFF: Duration = Duration::from_millis(20);
 
 type Decision = Result<Outcome, Rejection>;
 
-pub(super) type Pending = sq_meta::internal::Pending<Decision>;
+pub(super) type Pending = sq_meta::Pending<Decision>;
 
 impl<F: FileSystem> Service<F> {
     pub(super) async fn run_proposer(self, session: u64, mut queue: mpsc::Receiver<Pending>) {

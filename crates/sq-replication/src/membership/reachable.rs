@@ -16,7 +16,6 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Cluster {
     /// The voters in this broker's own log, and whether each answers it now. Empty if it knows none.
-    #[doc(hidden)]
     pub async fn probe_voters(&self) -> BTreeMap<BrokerId, bool> {
         let own = self.ask(self.id(), Request::OwnQuorum(()));
         let own = timeout(self.clock(), SESSION_TIMEOUT, own).await;

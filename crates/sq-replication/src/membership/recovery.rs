@@ -21,8 +21,9 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use sq_meta::internal::StoredLog;
-use sq_meta::{BrokerId, MetaState, OpenError, PartitionId, Rejection, Segment, StoreConfig};
+use sq_meta::{
+    BrokerId, MetaState, OpenError, PartitionId, Rejection, Segment, StoreConfig, StoredLog,
+};
 use sq_sim::FileSystem;
 
 use super::identity::Identity;

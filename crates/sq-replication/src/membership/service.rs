@@ -7,9 +7,9 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use bytes::Bytes;
 use prost::Message;
-use sq_meta::internal::asks_for_vote;
 use sq_meta::{
     BrokerId, MemberState, MetaLog, Operation, Outcome, ProposalId, ProposeError, Transport,
+    asks_for_vote,
 };
 use sq_sim::FileSystem;
 use uuid::Uuid;

@@ -85,7 +85,6 @@ impl Drop for PendingWrite {
 
 impl Cluster {
     /// Why this broker cannot serve, if it has stalled.
-    #[doc(hidden)]
     pub fn stall(&self) -> Option<Stall> {
         let found = self.inner.stall.lock().found;
         self.is_cut_off().then_some(Stall::Network).or(found)

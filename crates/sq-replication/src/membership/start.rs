@@ -25,10 +25,9 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use sq_meta::internal::OwnProtection;
 use sq_meta::{
-    Broker, BrokerId, MetaLog, MetaLogConfig, MetaLogPeers, MetaState, Operation, ProposeError,
-    Rejection,
+    Broker, BrokerId, MetaLog, MetaLogConfig, MetaLogPeers, MetaState, Operation, OwnProtection,
+    ProposeError, Rejection,
 };
 use sq_sim::task::{self, timeout};
 use sq_sim::{FileSystem, Listener, Network};
@@ -94,32 +93,23 @@ pub struct ClusterConfig {
     pub voters: usize,
     /// Delays every frame this broker sends. For tests and benchmarks.
     pub link_delay: Duration,
-    #[doc(hidden)]
     pub protection: OwnProtection,
     /// Addresses at which to look for the other members, in any mode. A broker that is to
     /// bootstrap joins them if they have a cluster, and otherwise leaves that to the first of them.
-    #[doc(hidden)]
     pub seeds: Vec<String>,
     /// Addresses that must all answer that they have no cluster before an empty broker founds one.
-    #[doc(hidden)]
     pub initial_brokers: Vec<String>,
     /// Whether a broker that is not among its seeds may bootstrap while they refuse connections.
-    #[doc(hidden)]
     pub is_only_founder: bool,
     /// Receives the peer address when the broker begins to look for a cluster.
-    #[doc(hidden)]
     pub enrolling: watch::Sender<Option<String>>,
     /// A revision that the stored metadata is known to have reached.
-    #[doc(hidden)]
     pub required_revision: u64,
     /// The feature level of the data directory, above which the cluster does not rise.
-    #[doc(hidden)]
     pub directory: Arc<dyn DirectoryLevel>,
     /// The journal's directory, if it is apart from the data. Its disk is probed too.
-    #[doc(hidden)]
     pub journal_dir: Option<PathBuf>,
     /// Whether the control plane starts a runtime of its own.
-    #[doc(hidden)]
     pub has_own_threads: bool,
 }
 
@@ -202,16 +192,12 @@ pub enum StartError {
     /// The cluster rejected the registration.
     #[error(transparent)]
     Rejected(#[from] Rejection),
-    #[doc(hidden)]
     #[error("{0}")]
     Unprotected(String),
-    #[doc(hidden)]
     #[error(transparent)]
     Excluded(#[from] Exclusion),
-    #[doc(hidden)]
     #[error("the metadata log has lost changes; it is at revision {0}")]
     Outdated(u64),
-    #[doc(hidden)]
     #[error(
         "broker {0} is already running: {1}. This data directory is a copy of that broker's, and \
          nothing was deleted. To add a broker, join with an empty directory. To move this one, stop \
@@ -239,7 +225,6 @@ impl Cluster {
     ///
     /// # Errors
     /// [`StartError`].
-    #[doc(hidden)]
     pub async fn start_reporting<F: FileSystem>(
         fs: Arc<F>,
         config: ClusterConfig,

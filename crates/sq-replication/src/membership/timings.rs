@@ -36,7 +36,6 @@ pub(crate) fn micros(duration: Duration) -> u64 {
 
 impl Cluster {
     /// The live brokers that are slow or returning.
-    #[doc(hidden)]
     pub fn slow_brokers(&self) -> BTreeMap<BrokerId, Slowness> {
         let (mut verdicts, liveness) = (self.verdicts(), self.inner.liveness.borrow().clone());
         verdicts.retain(|id, slow| slow.stage() != Stage::Normal && liveness.alive.contains(id));
@@ -44,7 +43,6 @@ impl Cluster {
     }
 
     /// How long a synced write to this broker's disk takes.
-    #[doc(hidden)]
     pub fn disk_probe_time(&self) -> Duration {
         Duration::from_micros(self.inner.usage.lock().timings.own.disk_us)
     }
@@ -64,7 +62,6 @@ impl Cluster {
     }
 
     /// The slow links between live brokers. `others_us` is the detour through a third broker.
-    #[doc(hidden)]
     pub fn slow_links(&self) -> BTreeMap<(BrokerId, BrokerId), Slowness> {
         let (mut links, liveness) = (self.link_verdicts(), self.inner.liveness.borrow().clone());
         links.retain(|(a, b), link| {

@@ -19,8 +19,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use futures_util::future::join_all;
 use prost::Message;
-use sq_meta::internal::{Change, FEATURE_LEVEL, release_at};
-use sq_meta::{BrokerId, Operation, ProposeError};
+use sq_meta::{BrokerId, Change, FEATURE_LEVEL, Operation, ProposeError, release_at};
 use sq_sim::CollectMap;
 use sq_sim::task::timeout;
 
@@ -129,7 +128,6 @@ pub enum FinalizeError {
     Commit(ProposeError),
 }
 
-#[doc(hidden)]
 impl Cluster {
     /// The releases of this broker, and of the live members that answer promptly.
     pub async fn releases(&self) -> BTreeMap<BrokerId, Release> {

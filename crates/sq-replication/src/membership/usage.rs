@@ -21,7 +21,6 @@ pub(super) struct Reports {
 impl Cluster {
     /// What each member last reported. A broker of version 0.1.0 reports nothing, and as the
     /// controller passes nothing on. One that is down writes and copies nothing.
-    #[doc(hidden)]
     pub fn usage(&self) -> BTreeMap<BrokerId, Usage> {
         let (state, liveness) = (self.state(), self.inner.liveness.borrow().clone());
         let reports = self.inner.usage.lock();

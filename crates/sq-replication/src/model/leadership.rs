@@ -3,9 +3,8 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use sq_meta::internal::Assignment;
 use sq_meta::placement::Placer;
-use sq_meta::{BrokerId, MetaState, Operation, Partition, PartitionId};
+use sq_meta::{Assignment, BrokerId, MetaState, Operation, Partition, PartitionId};
 
 use super::health::{Condition, Health};
 

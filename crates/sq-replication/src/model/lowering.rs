@@ -4,9 +4,8 @@
 //! target is running and has every segment of the partition. Until then, the plan can be cancelled
 //! without a loss, whichever broker has failed.
 
-use sq_meta::internal::Reassignment;
 use sq_meta::placement::ReplicaCount;
-use sq_meta::{BrokerId, MetaState, PartitionId};
+use sq_meta::{BrokerId, MetaState, PartitionId, Reassignment};
 
 use super::health::Health;
 use super::placement::Demand;

@@ -47,7 +47,7 @@ pub(crate) enum Call {
     /// Asks the broker to copy a sealed segment, and to take this broker's place as its replica.
     #[prost(uint32, tag = "14")]
     Replace(u32),
-    /// This and the next three need [`Feature::Handover`](sq_meta::internal::Feature::Handover).
+    /// This and the next three need [`Feature::Handover`](sq_meta::Feature::Handover).
     #[prost(message, tag = "15")]
     Offer(Offer),
     #[prost(message, tag = "16")]
@@ -58,7 +58,7 @@ pub(crate) enum Call {
     #[prost(message, tag = "18")]
     Dependents(()),
     /// Makes the entries durable that the replica has acknowledged from the page cache.
-    /// It needs [`Feature::WriteCaching`](sq_meta::internal::Feature::WriteCaching).
+    /// It needs [`Feature::WriteCaching`](sq_meta::Feature::WriteCaching).
     #[prost(message, tag = "19")]
     Sync(()),
 }

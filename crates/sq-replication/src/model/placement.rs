@@ -7,9 +7,8 @@
 
 use std::cmp::Reverse;
 
-use sq_meta::internal::Assignment;
 use sq_meta::placement::ReplicaCount;
-use sq_meta::{BrokerId, MetaState, PartitionId, ReplicaSet, SegmentId};
+use sq_meta::{Assignment, BrokerId, MetaState, PartitionId, ReplicaSet, SegmentId};
 
 use super::disks::Disks;
 use super::health::{Health, rank};

@@ -2,8 +2,7 @@
 
 use std::fmt;
 
-use sq_meta::internal::Reassignment;
-use sq_meta::{BrokerId, MetaState, PartitionId};
+use sq_meta::{BrokerId, MetaState, PartitionId, Reassignment};
 
 use super::health::{Condition, Health};
 use super::leadership::assigned_leader;

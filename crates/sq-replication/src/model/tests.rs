@@ -148,7 +148,7 @@ fn assign(state: &mut MetaState, brokers: &[u32]) {
         configs: BTreeMap::new(),
         partitions: vec![NewPartition::empty(BrokerId(brokers[0]), segment)],
     });
-    let assigned = sq_meta::internal::Change::Assigned(Box::new(create.into()));
+    let assigned = sq_meta::Change::Assigned(Box::new(create.into()));
     state.execute(&assigned.into()).unwrap();
 }
 

@@ -138,7 +138,6 @@ impl Secret {
     }
 
     /// Adds the key that an older broker reads from the same file. Either key is accepted.
-    #[doc(hidden)]
     #[must_use]
     pub fn with_fallback(mut self, key: &[u8]) -> Self {
         if key != self.key && self.fallbacks.iter().all(|known| known != key) {
@@ -148,7 +147,6 @@ impl Secret {
     }
 
     /// Adds the secret that other brokers may still have. Either secret is accepted.
-    #[doc(hidden)]
     #[must_use]
     pub fn with_previous(self, previous: &Self) -> Self {
         let keys = std::iter::once(&previous.key).chain(&previous.fallbacks);

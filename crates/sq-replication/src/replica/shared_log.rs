@@ -101,7 +101,7 @@ pub(super) async fn replay<F: FileSystem, R: Message + Default>(
     while offset < reader.end_offset() {
         match reader.read(offset, 1 << 20).await {
             Err(ReadError::Damaged(error)) => {
-                tracing::warn!(target: "sq_replication::replica::catalog", %error, "skipping damaged records of the replica catalog");
+                tracing::warn!(%error, "skipping damaged records of the replica catalog");
                 offset = reader.skip_damage(offset).await?.max(offset + 1);
                 visit(None);
             }

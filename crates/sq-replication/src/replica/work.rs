@@ -17,7 +17,7 @@ use crate::model::usage::Shortfall;
 /// The partitions that are due for one task. At first, all are.
 ///
 /// Each is due from an offset: 0 for all of it, and otherwise for a
-/// [tail](sq_meta::internal::Changes::tails), so that a roll causes no scan of a long chain.
+/// [tail](sq_meta::Changes::tails), so that a roll causes no scan of a long chain.
 #[derive(Debug, Default)]
 pub(crate) struct Due(Mutex<Option<BTreeMap<PartitionId, u64>>>);
 

@@ -16,8 +16,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::future::{join_all, try_join_all};
-use sq_meta::internal::PLACEMENT_LEVEL;
-use sq_meta::{BrokerId, MetaState};
+use sq_meta::{BrokerId, MetaState, PLACEMENT_LEVEL};
 use sq_sim::{CollectMap, FileSystem};
 use tokio_util::sync::CancellationToken;
 

@@ -5,8 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::{join_all, try_join_all};
-use sq_meta::internal::PLACEMENT_LEVEL;
-use sq_meta::{BrokerId, PartitionId};
+use sq_meta::{BrokerId, PLACEMENT_LEVEL, PartitionId};
 use sq_sim::CollectMap;
 
 use crate::context::Context;

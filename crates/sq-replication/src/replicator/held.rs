@@ -9,7 +9,6 @@ use super::Replicator;
 use crate::model::messages::ReplicaError;
 use crate::model::segment::SegmentKey;
 
-#[doc(hidden)]
 impl<F: FileSystem> Replicator<F> {
     /// The end offset and the size of each replica here of a sealed segment that ends by `offset`.
     pub async fn sizes_below(&self, id: PartitionId, offset: u64) -> Vec<(u64, u64)> {

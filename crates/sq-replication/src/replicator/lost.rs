@@ -20,13 +20,11 @@ const MAX_LINES: usize = 100;
 impl<F: FileSystem> Replicator<F> {
     /// Like [`damaged_replicas`](Self::damaged_replicas), once the start-up search for missing
     /// files has ended.
-    #[doc(hidden)]
     pub fn checked_damage(&self) -> Option<usize> {
         self.store.totals.checked_damage()
     }
 
     /// Asks a broker whether it has all its replicas, as far as it knows. `None` without an answer.
-    #[doc(hidden)]
     pub async fn is_intact(&self, broker: BrokerId) -> Option<bool> {
         if broker == self.cluster().id() {
             return Some(self.unverified_replicas() == 0 && self.checked_damage() == Some(0));
@@ -40,13 +38,11 @@ impl<F: FileSystem> Replicator<F> {
     }
 
     /// On a new member, ends the repair delay of those that are down, as its peers did when it joined.
-    #[doc(hidden)]
     pub fn succeed_down_members(&self) {
         self.context.succeed_down_members();
     }
 
     /// The settings that it was opened with.
-    #[doc(hidden)]
     pub fn config(&self) -> &ReplicatorConfig {
         &self.config
     }

@@ -64,21 +64,15 @@ pub struct ReplicatorConfig {
     pub repair_delay: Duration,
     /// The rate at which this broker copies replicas from its peers.
     pub repair_bytes_per_second: u64,
-    #[doc(hidden)]
     pub balance_bytes_per_second: u64,
-    #[doc(hidden)]
     pub slow_threshold: Duration,
     /// The memory for the entries of replicas that have no files yet. With 0, all get them at once.
-    #[doc(hidden)]
     pub staging_bytes: u64,
     /// Above this rate, staged replicas get their files only once the burst is over.
-    #[doc(hidden)]
     pub direct_creations_per_second: u32,
     /// The limit on the unsynced bytes of the replicas that cache writes.
-    #[doc(hidden)]
     pub cached_bytes: u64,
     /// The id of the broker's mark, while replicas from before it may lack acknowledged entries.
-    #[doc(hidden)]
     pub unverified_mark: Option<u64>,
     /// The scrub rate and the pause between passes; `None` disables the scrub.
     pub scrub: Option<(NonZeroU64, Duration)>,
@@ -302,7 +296,6 @@ impl<F: FileSystem> Replicator<F> {
     }
 
     /// Replaces the rates of the configuration. A new one for the scrub starts its pass again.
-    #[doc(hidden)]
     pub fn set_rates(&self, rates: BackgroundRates) {
         self.rates.send_replace(rates);
     }
@@ -357,7 +350,6 @@ impl<F: FileSystem> Replicator<F> {
     }
 
     /// The log of a partition, if it has been started.
-    #[doc(hidden)]
     pub fn find_log(&self, id: PartitionId) -> Option<ReplicatedLog> {
         self.logs.get(id)
     }
@@ -381,13 +373,11 @@ impl<F: FileSystem> Replicator<F> {
     }
 
     /// Serves and calls the peer services of the layers above replication.
-    #[doc(hidden)]
     pub fn services(&self) -> &Services {
         &self.services
     }
 
     /// Reads and writes archive segments on the cluster's brokers.
-    #[doc(hidden)]
     pub fn archive_store(&self) -> ArchiveStore {
         ArchiveStore::clustered(Arc::clone(&self.context))
     }
@@ -398,13 +388,11 @@ impl<F: FileSystem> Replicator<F> {
     }
 
     /// The bytes that local replicas have acknowledged and not synced yet.
-    #[doc(hidden)]
     pub fn unsynced_bytes(&self) -> u64 {
         self.store.unsynced_bytes()
     }
 
     /// The numbers of first appends, failure rolls and elections that wait for their turn.
-    #[doc(hidden)]
     pub fn queued_partitions(&self) -> [usize; 3] {
         self.context.pools.queued()
     }
@@ -431,7 +419,6 @@ impl<F: FileSystem> Replicator<F> {
     }
 
     /// The brokers that new replicas should avoid, because their disks are nearly full.
-    #[doc(hidden)]
     pub fn nearly_full(&self) -> BTreeSet<BrokerId> {
         self.context.health().nearly_full.clone()
     }
@@ -442,13 +429,11 @@ impl<F: FileSystem> Replicator<F> {
     }
 
     /// The number of partitions that this broker has handed over without a failover.
-    #[doc(hidden)]
     pub fn handovers(&self) -> u64 {
         self.context.handovers.load(Ordering::Relaxed)
     }
 
     /// Whether any partition has just been handed over, and its appends are forwarded.
-    #[doc(hidden)]
     pub fn is_forwarding(&self) -> bool {
         Arc::strong_count(&self.context.forwarding) > 1
     }

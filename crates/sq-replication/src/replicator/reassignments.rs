@@ -13,8 +13,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use futures_util::{StreamExt, stream};
-use sq_meta::internal::{AssignmentChange, Change, Reassignment};
-use sq_meta::{MetaState, PartitionId, TopicId};
+use sq_meta::{AssignmentChange, Change, MetaState, PartitionId, Reassignment, TopicId};
 use sq_sim::FileSystem;
 
 use super::Replicator;
@@ -29,7 +28,6 @@ const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl<F: FileSystem> Replicator<F> {
     /// What keeps a reassignment from finishing, as this broker sees it.
-    #[doc(hidden)]
     pub fn obstacle(&self, state: &MetaState, reassignment: Reassignment<'_>) -> Option<Obstacle> {
         let (id, health) = (reassignment.id, self.context.health());
         // Without a controller, this broker cannot tell which others are alive.

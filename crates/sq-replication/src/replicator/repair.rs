@@ -76,7 +76,6 @@ const FIRST_SCRUB_WITHIN: Duration = Duration::from_mins(10);
 
 impl<F: FileSystem> Replicator<F> {
     /// The cluster's segments that wait for room, as this broker last derived them.
-    #[doc(hidden)]
     pub fn shortfall(&self) -> Shortfall {
         self.context.work.shortfall.lock().clone()
     }

@@ -4,8 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use sq_meta::BrokerId;
-use sq_meta::internal::EVIDENCE_LEVEL;
+use sq_meta::{BrokerId, EVIDENCE_LEVEL};
 use sq_sim::CollectMap;
 
 use crate::context::Context;

@@ -47,7 +47,6 @@ impl<F: FileSystem> Replicator<F> {
             }
             if now() >= (progressed_at + WITHOUT_PROGRESS).min(began + LONGEST_WAIT) {
                 return tracing::warn!(
-                    target: "sq_replication::replicator",
                     partitions = left,
                     "leadership transfer timed out; the remaining partitions will fail over"
                 );

@@ -108,7 +108,7 @@ impl<F: FileSystem> RollingWriter<F> {
         let driver = Driver::new(
             Arc::clone(&shared),
             source,
-            writer.preparer_through(fs),
+            writer.preparer().on(fs),
             writer.reader(),
         );
         let writer = Self {

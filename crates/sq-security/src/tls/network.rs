@@ -45,8 +45,7 @@ impl TlsNetwork {
         if !is_disconnect(error)
             && let Some(left_out) = self.failures.should_log(self.clock.now())
         {
-            tracing::warn!(target: "sq_broker::security::tls::network",
-                peer, %error, left_out, "TLS handshake with a peer failed");
+            tracing::warn!(peer, %error, left_out, "TLS handshake with a peer failed");
         }
     }
 }

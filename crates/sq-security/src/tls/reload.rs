@@ -100,14 +100,15 @@ impl Reloader {
             error: None,
         });
         let file = found.cert_name();
-        tracing::info!(target: "sq_broker::security::tls::reload", file, "reloaded TLS certificates");
+        tracing::info!(file, "reloaded TLS certificates");
         Ok(())
     }
 
     fn report(&self, outcome: io::Result<()>) {
         let error = outcome.err().map(|error| error.to_string());
         if error.is_some() && error != self.sender.borrow().error {
-            tracing::warn!(target: "sq_broker::security::tls::reload", error,
+            tracing::warn!(
+                error,
                 "TLS reload failed; keeping the previous certificates"
             );
         }

@@ -2,12 +2,13 @@
 
 use anyhow::{Context, Result};
 use kafka_protocol::messages as kafka;
+use kafka_protocol::messages::DescribeShareGroupOffsetsRequest;
 use kafka_protocol::protocol::StrBytes;
 use sq_client::request;
 use sq_client::share::ShareSession;
 use sq_coordinator::share::PartitionStatus;
 use sq_protocol::batch::{Record, records, split};
-use sq_protocol::share::{DescribeShareGroupOffsetsRequest, STATUS_TAG};
+use sq_protocol::share::STATUS_TAG;
 use uuid::Uuid;
 
 use super::{Client, TopicPartition, check};
@@ -107,10 +108,11 @@ impl Client {
         partition: TopicPartition,
     ) -> Result<PartitionStatus> {
         let asked = kafka::describe_share_group_offsets_request::DescribeShareGroupOffsetsRequestGroup::default();
-        let request = DescribeShareGroupOffsetsRequest {
-            groups: vec![asked.with_group_id(group(partition)).with_topics(None)],
-            tags: [(STATUS_TAG, bytes::Bytes::new())].into(),
-        };
+        let request = DescribeShareGroupOffsetsRequest::default()
+            .with_groups(vec![
+                asked.with_group_id(group(partition)).with_topics(None),
+            ])
+            .with_unknown_tagged_fields([(STATUS_TAG, bytes::Bytes::new())].into());
         let found = self
             .call(1, request)
             .await?
@@ -121,7 +123,7 @@ impl Client {
         let mut all = found.topics.iter().flat_map(|topic| &topic.partitions);
         let own = all.find(|own| own.partition_index == partition.index);
         let json = own
-            .and_then(|own| own.tags.get(&STATUS_TAG))
+            .and_then(|own| own.unknown_tagged_fields.get(&STATUS_TAG))
             .context("no progress")?;
         Ok(serde_json::from_slice(json)?)
     }

@@ -14,7 +14,7 @@ use rand::RngExt;
 use rand::seq::SliceRandom;
 use sq_meta::{BrokerId, StoreConfig};
 use sq_protocol::cluster_admin::{AdminCommand, Readiness, StopCheck};
-use sq_replication::internal::RecoveryPlan;
+use sq_replication::RecoveryPlan;
 use sq_sim::Stop;
 use sq_storage::SegmentIds;
 

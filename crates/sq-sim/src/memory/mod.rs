@@ -16,11 +16,11 @@ mod stop;
 mod trace;
 mod transfer;
 
-use std::fmt;
-use std::io;
+use std::panic::{RefUnwindSafe, UnwindSafe};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
+use std::{fmt, io};
 
 use async_trait::async_trait;
 use parking_lot::{Mutex, MutexGuard};
@@ -50,6 +50,10 @@ pub struct InMemoryFileSystem {
     /// The process generation that this view is bound to, if any.
     process: Option<u64>,
 }
+
+// Its `parking_lot` locks lack these traits.
+impl UnwindSafe for InMemoryFileSystem {}
+impl RefUnwindSafe for InMemoryFileSystem {}
 
 struct Shared {
     state: Mutex<State>,

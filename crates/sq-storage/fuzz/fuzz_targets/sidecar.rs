@@ -6,7 +6,7 @@
 use std::sync::LazyLock;
 
 use libfuzzer_sys::fuzz_target;
-use sq_storage::{RecoveryVisitor, Sidecar, StoredFrame};
+use sq_storage::{RecoveryVisitor, StateSnapshot, StoredFrame};
 use sq_storage_fuzz::{DIR, Image, block_on, open};
 
 const LENGTHS: [usize; 3] = [10, 0, 300];
@@ -76,7 +76,7 @@ struct Layer {
 }
 
 impl RecoveryVisitor for Layer {
-    fn begin(&mut self, sidecar: Option<&Sidecar>) -> Option<u64> {
+    fn begin(&mut self, sidecar: Option<&StateSnapshot>) -> Option<u64> {
         self.began = sidecar.map(|sidecar| sidecar.content.to_vec());
         self.frames.clear();
         Some(sidecar.map_or(0, |sidecar| sidecar.end_offset))

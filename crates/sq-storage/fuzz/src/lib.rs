@@ -6,7 +6,7 @@ use std::sync::Arc;
 use sq_sim::{InMemoryFileSystem, VirtualClock};
 use sq_storage::wal::manifest::ManifestContent;
 use sq_storage::{
-    RecoveryVisitor, SegmentIds, Sidecar, StoredFrame, TopicName, WalConfig, WalWriter,
+    RecoveryVisitor, SegmentIds, StateSnapshot, StoredFrame, TopicName, WalConfig, WalWriter,
 };
 
 pub const DIR: &str = "/data/t/0";
@@ -28,7 +28,7 @@ impl Image {
         block_on(async {
             let disk = InMemoryFileSystem::new(0);
             let mut log = open(&disk, &mut Nobody).await;
-            log.set_sidecar_source(|_| Some("known".into()));
+            log.set_snapshot_source(|_| Some("known".into()));
             for (n, len) in (0..).zip(lengths) {
                 log.append(None, &value(n, *len), &[], n).await.unwrap();
             }
@@ -144,7 +144,7 @@ pub async fn open(disk: &InMemoryFileSystem, visitor: &mut dyn RecoveryVisitor) 
 pub struct Nobody;
 
 impl RecoveryVisitor for Nobody {
-    fn begin(&mut self, _: Option<&Sidecar>) -> Option<u64> {
+    fn begin(&mut self, _: Option<&StateSnapshot>) -> Option<u64> {
         Some(u64::MAX)
     }
 

@@ -92,7 +92,7 @@ async fn checkpoint(service: &Arc<Service>) -> io::Result<()> {
         ),
         None => return Ok(()),
     };
-    tracing::debug!(target: "sq_storage::journal", bytes, "checkpoint started");
+    tracing::debug!(bytes, "checkpoint started");
     let (flush, now) = (Flush::plan(service), service.config.clock.now());
     let work = flush.work();
     service
@@ -127,7 +127,7 @@ async fn checkpoint(service: &Arc<Service>) -> io::Result<()> {
         state.stats.checkpoints += 1;
     }
     service.queued.notify_one();
-    tracing::debug!(target: "sq_storage::journal", files = files.len(), "checkpoint finished");
+    tracing::debug!(files = files.len(), "checkpoint finished");
     // The next checkpoint waits for this, which bounds the space on disk.
     removal.hurry();
     removal.run().await.map_err(to_io)

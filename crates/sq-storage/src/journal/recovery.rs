@@ -97,7 +97,7 @@ impl JournalConfig {
             if let Some(before_loss) = before_loss.take() {
                 before_loss.await.map_err(failure::with_remedy)?;
             }
-            tracing::warn!(target: "sq_storage::journal", loss = ?needed, "{ACCEPT_LOSS} exists; replaying what is left of the journal");
+            tracing::warn!(loss = ?needed, "{ACCEPT_LOSS} exists; replaying what is left of the journal");
             allowed = needed;
         }
     }
@@ -130,7 +130,11 @@ impl JournalConfig {
             retries += 1;
             // A refusal's advice does not apply while the error may still pass.
             let error = (error.kind() != io::ErrorKind::InvalidData).then(|| error.to_string());
-            tracing::warn!(target: "sq_storage::journal", error, ?pause, "a disk error interrupted the journal's recovery; will retry");
+            tracing::warn!(
+                error,
+                ?pause,
+                "a disk error interrupted the journal's recovery; will retry"
+            );
             if !pause.is_zero() {
                 self.clock.sleep(pause).await;
             }
@@ -153,7 +157,7 @@ impl JournalConfig {
         self.own_dir = last.as_ref().map(|last| last.path.clone());
         replay_once(fs, self, executor, allowed).await?;
         if let Some(old) = last.take_if(|last| wanted != Some(&last.path)) {
-            tracing::info!(target: "sq_storage::journal", dir = ?old.path, "leaving the previous journal.dir");
+            tracing::info!(dir = ?old.path, "leaving the previous journal.dir");
             directory::leave(&**fs, &self.data_dir, old).await?;
         }
         self.own_dir = wanted.map(Path::to_owned);
@@ -209,7 +213,7 @@ async fn replay_log(applier: Applier, journal: SectorReader) -> io::Result<()> {
     let config = &applier.config;
     let began = config.clock.now();
     let mut progress = Progress::new(config);
-    tracing::info!(target: "sq_storage::journal", dir = ?config.dir(), "replaying the journal");
+    tracing::info!(dir = ?config.dir(), "replaying the journal");
     let on_progress = |done, total| progress.report("read", done, total);
     let contents =
         Contents::scan(Arc::new(journal), config, applier.accepts_loss, on_progress).await?;
@@ -218,7 +222,7 @@ async fn replay_log(applier: Applier, journal: SectorReader) -> io::Result<()> {
     Arc::clone(&applier).apply(contents, progress).await?;
     store::remove(&*applier.fs, config).await?;
     let elapsed_ms = u64::try_from((config.clock.now() - began).as_millis()).unwrap_or(u64::MAX);
-    tracing::info!(target: "sq_storage::journal", bytes, files, elapsed_ms, "replayed the journal");
+    tracing::info!(bytes, files, elapsed_ms, "replayed the journal");
     Ok(())
 }
 

@@ -23,7 +23,7 @@ use sq_sim::{Clock, FileSystem};
 use tokio::sync::{Semaphore, watch};
 
 use super::append::Append;
-use super::executor::{Executor, Runnable, run_catching_panic, wake_sole_caller};
+use super::executor::{Executor, Runnable, run_catching_panic};
 use super::flusher::{Flusher, Job, QueueOf};
 use super::hook::AppendHook;
 use super::queue::{Phase, Queued, SubmissionQueue, Work};
@@ -468,14 +468,7 @@ impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> Runnable for Core<F, I, H
             };
             woken || more
         };
-        match deferred.wakers.pop() {
-            Some(only) if deferred.wakers.is_empty() && !again => wake_sole_caller(only),
-            last => deferred
-                .wakers
-                .into_iter()
-                .chain(last)
-                .for_each(Waker::wake),
-        }
+        deferred.wakers.into_iter().for_each(Waker::wake);
         std::mem::forget(poison);
         again
     }

@@ -1,9 +1,7 @@
 //! Executors that run group commits.
 
-use std::cell::Cell;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
-use std::task::Waker;
 
 use tokio::runtime::Handle;
 
@@ -22,21 +20,6 @@ pub enum Executor {
     Threads(AppendThreads),
     /// One tokio task per busy log, for simulations and non-blocking file systems.
     Runtime(Handle),
-}
-
-// These serve only the released `AppendThreads::has_time`, which sq itself does not call.
-thread_local! {
-    /// Whether no other log was queued when this thread started its current group commit.
-    pub(super) static IS_ALONE: Cell<bool> = const { Cell::new(false) };
-    /// The value of [`AppendThreads::has_time`].
-    pub(crate) static HAS_TIME: Cell<bool> = const { Cell::new(false) };
-}
-
-/// Wakes the only caller of a group commit that left its log idle.
-pub(super) fn wake_sole_caller(waker: Waker) {
-    HAS_TIME.set(IS_ALONE.get());
-    waker.wake();
-    HAS_TIME.set(false);
 }
 
 /// Runs one group commit. Returns whether work remains.

@@ -89,13 +89,9 @@ pub use batch::batched;
 pub(crate) use batch::in_batch;
 pub use error::AppendError;
 pub use executor::Executor;
-pub(crate) use executor::HAS_TIME;
 pub use hook::{AppendHook, Direct, DirectEntry, Outcome, Stage};
 pub use threads::AppendThreads;
 pub use writer::LogWriter;
-
-// Former names.
-pub use crate::compat::{Head, Intake, Summed};
 
 use self::core::{Core, Size};
 use crate::error::{Error, Result};

@@ -11,18 +11,18 @@
 //!    those that are running stop counting against the limit.
 
 use std::collections::VecDeque;
-use std::fmt;
-use std::io;
 use std::num::NonZero;
+use std::panic::{RefUnwindSafe, UnwindSafe};
 use std::sync::Arc;
 use std::thread::{self, Thread};
 use std::time::Duration;
+use std::{fmt, io};
 
 use parking_lot::{Condvar, Mutex};
 use smallvec::SmallVec;
 use tokio::runtime::Handle;
 
-use super::executor::{IS_ALONE, Runnable, run_catching_panic};
+use super::executor::{Runnable, run_catching_panic};
 
 /// How long CPU-bound logs wait behind blocked ones before another thread starts.
 const STALL: Duration = Duration::from_millis(1);
@@ -37,6 +37,10 @@ pub(super) type Task = Arc<dyn Runnable>;
 pub struct AppendThreads {
     owner: Arc<Owner>,
 }
+
+// Its `parking_lot` locks lack these traits.
+impl UnwindSafe for AppendThreads {}
+impl RefUnwindSafe for AppendThreads {}
 
 /// Shared by all users of the pool. Dropping it stops the threads.
 struct Owner {
@@ -234,7 +238,6 @@ impl Pool {
         loop {
             queue.standby.take_if(|standby| *standby == me.id());
             if let Some(taken) = queue.take() {
-                IS_ALONE.set(queue.blocking.is_empty() && queue.cpu_bound.is_empty());
                 let leaves_blocking = taken.counted_in.is_some() && !queue.blocking.is_empty();
                 let substitute =
                     (owes_blocking && leaves_blocking).then(|| queue.wake_for_blocking());

@@ -6,6 +6,7 @@ pub(super) mod tail;
 pub(super) mod write_buffer;
 
 use std::fmt;
+use std::panic::{RefUnwindSafe, UnwindSafe};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
@@ -19,6 +20,10 @@ use super::format::index::Index;
 /// An LRU cache of open segment files and sealed segments' indexes. Clones share it.
 #[derive(Clone)]
 pub struct SegmentCache(Arc<Shared>);
+
+// Its `parking_lot` locks lack these traits.
+impl UnwindSafe for SegmentCache {}
+impl RefUnwindSafe for SegmentCache {}
 
 struct Shared {
     files: Mutex<Lru<Arc<OpenFile>>>,

@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::hash::{BuildHasher, Hasher, RandomState};
+use std::panic::{RefUnwindSafe, UnwindSafe};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -140,6 +141,10 @@ impl Default for WalConfig {
 /// Generates random segment ids, so that a client cannot forge a frame inside a record value.
 #[derive(Clone)]
 pub struct SegmentIds(Arc<Mutex<StdRng>>);
+
+// Its `parking_lot` locks lack these traits.
+impl UnwindSafe for SegmentIds {}
+impl RefUnwindSafe for SegmentIds {}
 
 impl SegmentIds {
     /// Ids seeded from the system's entropy.

@@ -50,6 +50,3 @@ pub use writer::prepared::{Pace, Preparation, Prepared, Preparer};
 pub use writer::previous::SegmentSync;
 #[doc(hidden)]
 pub use writer::write_back::{Caching, MAX_UNSYNCED_OFFSETS, PAUSES_AT_STOP, WriteBack};
-
-/// Former name of [`StateSnapshot`].
-pub use crate::compat::Sidecar;

@@ -4,6 +4,7 @@ mod seek;
 
 use std::io;
 use std::ops::Range;
+use std::panic::{RefUnwindSafe, UnwindSafe};
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -56,6 +57,10 @@ pub struct LogReader<F: FileSystem> {
     pub(crate) fs: Arc<F>,
     state: Arc<LogState>,
 }
+
+// Its `parking_lot` locks lack these traits.
+impl<F: FileSystem + RefUnwindSafe> UnwindSafe for LogReader<F> {}
+impl<F: FileSystem + RefUnwindSafe> RefUnwindSafe for LogReader<F> {}
 
 /// The source of a segment's maximum timestamp.
 #[derive(Clone, Copy, PartialEq, Eq)]

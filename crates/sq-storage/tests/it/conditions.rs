@@ -400,7 +400,7 @@ fn old_segments_can_be_purged_while_unsynced_records_await_space() {
         log.append(None, &value(0), &[], 0).await.unwrap();
         log.close_active_segment().await.unwrap();
         log.append(None, &value(1), &[], 0).await.unwrap();
-        log.take_no_step_alone();
+        log.disable_auto_roll();
         let fault = Fault::new(Effect::FailSync(SyncFailure::Lost)).on(&[OpKind::SyncData]);
         machine.fs.inject(fault.path_ends_with(".wal"));
         log.sync().await.unwrap_err();

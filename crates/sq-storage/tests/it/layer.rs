@@ -3,7 +3,7 @@
 use std::sync::{Arc, Mutex};
 
 use bytes::{Buf, BufMut, Bytes};
-use sq_storage::{RecoveryVisitor, Sidecar, StoredFrame};
+use sq_storage::{RecoveryVisitor, StateSnapshot, StoredFrame};
 
 use crate::oracle::Oracle;
 use crate::support::{Reader, Writer};
@@ -18,7 +18,7 @@ pub(crate) struct Layer {
     /// The end offset of the last record applied.
     pub(crate) end: u64,
     /// The snapshot it was restored from, and the number of frames in that.
-    pub(crate) began: Option<(Sidecar, usize)>,
+    pub(crate) began: Option<(StateSnapshot, usize)>,
     /// How many snapshots to reject.
     pub(crate) refuses: usize,
 }
@@ -37,7 +37,7 @@ fn decode(mut content: Bytes) -> Vec<Known> {
 }
 
 impl RecoveryVisitor for Layer {
-    fn begin(&mut self, sidecar: Option<&Sidecar>) -> Option<u64> {
+    fn begin(&mut self, sidecar: Option<&StateSnapshot>) -> Option<u64> {
         if sidecar.is_some() && self.refuses > 0 {
             self.refuses -= 1;
             // A rejected restore may leave partial state.
@@ -131,6 +131,6 @@ pub(crate) type SharedLayer = Arc<Mutex<Layer>>;
 pub(crate) fn attach(layer: Layer, log: &mut Writer) -> SharedLayer {
     let shared = Arc::new(Mutex::new(layer));
     let source = Arc::clone(&shared);
-    log.set_sidecar_source(move |end| source.lock().unwrap().sidecar(end));
+    log.set_snapshot_source(move |end| source.lock().unwrap().sidecar(end));
     shared
 }

@@ -16,8 +16,8 @@ use sq_sim::{
     VirtualClock, poll_n_then_drop,
 };
 use sq_storage::log::{
-    Append, AppendError, AppendThreads, Direct, DirectEntry, Executor, Head, Intake, Log,
-    LogConfig, Outcome, Pending, Stage,
+    Append, AppendError, AppendHook, AppendThreads, Direct, DirectEntry, Executor, Log, LogConfig,
+    LogWriter, Outcome, Pending, Stage,
 };
 use sq_storage::{
     Action, Batch, Error, LogReader, Record, Reserve, TopicName, WalConfig, WalWriter,
@@ -477,7 +477,7 @@ enum Answer {
 
 const PANIC: u64 = u64::MAX;
 
-impl Intake<Disk> for Numbering {
+impl AppendHook<Disk> for Numbering {
     type Entry = u64;
     type Staged = (u64, u64);
     type Answer = Answer;
@@ -528,7 +528,7 @@ fn append_hook_sees_the_assigned_offset() {
     block_on(async {
         let machine = Machine::new(11);
         let writer = machine.open().await;
-        let log = Log::with_intake(writer, Numbering::default(), LogConfig::default());
+        let log = Log::with_hook(writer, Numbering::default(), LogConfig::default());
         let mut pending = Vec::new();
         for entry in [5, 6, 5, 7] {
             pending.push(log.enter(entry).await);
@@ -567,7 +567,7 @@ fn panic_in_a_group_commit_fails_the_log_without_hanging_callers() {
                 ..LogConfig::default()
             };
             let writer = block_on(machine.open());
-            let log = Log::with_intake(writer, Numbering::default(), config);
+            let log = Log::with_hook(writer, Numbering::default(), config);
             let failed = AtomicU32::new(0);
             std::thread::scope(|scope| {
                 for n in 0..8 {
@@ -615,7 +615,7 @@ struct Gated {
     gate: Option<tokio::sync::oneshot::Receiver<()>>,
 }
 
-impl Head<OsFileSystem> for Gated {
+impl LogWriter<OsFileSystem> for Gated {
     fn writer(&self) -> &WalWriter<OsFileSystem> {
         &self.writer
     }
@@ -628,7 +628,7 @@ impl Head<OsFileSystem> for Gated {
         if let Some(gate) = self.gate.take() {
             gate.await.unwrap();
         }
-        Head::append(&mut self.writer, frames).await
+        LogWriter::append(&mut self.writer, frames).await
     }
 
     async fn sync(&mut self) -> sq_storage::Result<()> {
@@ -659,42 +659,6 @@ fn gated(
         gate: Some(gate),
     };
     (Log::new(head, config), open)
-}
-
-#[test]
-fn append_thread_has_time_only_for_a_lone_completion() {
-    struct Probe(mpsc::Sender<bool>);
-    impl Wake for Probe {
-        fn wake(self: Arc<Self>) {
-            self.0.send(AppendThreads::has_time()).unwrap();
-        }
-    }
-    for (appends, expected) in [(1, vec![true]), (3, vec![false; 3])] {
-        let config = LogConfig {
-            executor: Executor::Threads(AppendThreads::start(1).unwrap()),
-            ..LogConfig::default()
-        };
-        let dir = tempfile::tempdir().unwrap();
-        let [log, other] =
-            ["a", "b"].map(|name| Log::new(writer_in(&dir.path().join(name)), config.clone()));
-        // Blocks the only thread, so that all appends fall into one group commit.
-        let (resume, paused) = mpsc::channel();
-        let _job = other.with_writer(move |_, _| Box::pin(async move { paused.recv() }));
-        let (sender, observed) = mpsc::channel();
-        let waker = Waker::from(Arc::new(Probe(sender)));
-        let mut pending = Vec::new();
-        for n in 0..appends {
-            let mut append = Box::pin(block_on(log.submit(record(n))).unwrap());
-            let polled = append.as_mut().poll(&mut Context::from_waker(&waker));
-            assert!(polled.is_pending());
-            pending.push(append);
-        }
-        resume.send(()).unwrap();
-        let observed: Vec<_> = observed.iter().take(expected.len()).collect();
-        assert_eq!(observed, expected);
-        block_on(log.close()).unwrap();
-    }
-    assert!(!AppendThreads::has_time());
 }
 
 /// One thread serves a second log while an append to the first waits.
@@ -752,7 +716,7 @@ fn inline_append_is_written_by_the_calling_thread() {
         assert_eq!(first.await.unwrap(), 0);
         // A panic there stops the log, not the caller.
         let machine = Machine::new(14);
-        let log = Log::with_intake(machine.open().await, Numbering::default(), config);
+        let log = Log::with_hook(machine.open().await, Numbering::default(), config);
         assert!(matches!(log.enter_here(1).await.await, Answer::Stored(0)));
         assert!(matches!(log.enter_here(PANIC).await.await, Answer::Failed));
         assert!(matches!(log.enter_here(2).await.await, Answer::Failed));

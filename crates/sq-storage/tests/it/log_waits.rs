@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use sq_sim::{Effect, Errno, Fault, Keep, OpKind, OsFileSystem, VirtualClock, poll_n_then_drop};
 use sq_storage::log::{
-    Append, AppendError, Executor, Intake, Log, LogConfig, Outcome, Pending, Stage,
+    Append, AppendError, AppendHook, Executor, Log, LogConfig, Outcome, Pending, Stage,
 };
 use sq_storage::{Batch, SyncPolicy, TopicName, WalConfig, WalWriter};
 use tokio::task::JoinHandle;
@@ -100,7 +100,7 @@ struct Calls;
 
 type Call = Box<dyn FnOnce() + Send>;
 
-impl Intake<Disk> for Calls {
+impl AppendHook<Disk> for Calls {
     type Entry = Call;
     type Staged = ();
     type Answer = ();
@@ -124,7 +124,7 @@ impl Intake<Disk> for Calls {
 #[test]
 fn any_waiter_can_lead_the_next_group_commit() {
     let machine = Machine::new(2);
-    let log = Log::with_intake(block_on(machine.open()), Calls, LogConfig::default());
+    let log = Log::with_hook(block_on(machine.open()), Calls, LogConfig::default());
     let told = [(); 3].map(|()| Arc::new(Told::default()));
     let waiting = Arc::new(Mutex::new(Vec::new()));
     let during_a_turn = {

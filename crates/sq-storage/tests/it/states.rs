@@ -184,7 +184,7 @@ fn oversized_snapshot_is_not_written() {
     block_on(async {
         let machine = machine(6);
         let mut log = machine.open().await;
-        log.set_sidecar_source(|_| Some(vec![0; (256 << 20) + 1].into()));
+        log.set_snapshot_source(|_| Some(vec![0; (256 << 20) + 1].into()));
         for n in 0..40 {
             log.append(None, &[1; 200], &[], n).await.unwrap();
         }

@@ -6,7 +6,7 @@ use sq_cli::output::{Cell, Format, note};
 use sq_config::{
     ClientAuth, Cloud, Config, ConfigError, ListenerConfig, Loader, Secret, variable_name,
 };
-use sq_meta::internal::Protection;
+use sq_meta::Protection;
 use sq_util::quote::shell_word as quote;
 
 use super::buckets::absolute;

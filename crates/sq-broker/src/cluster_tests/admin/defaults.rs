@@ -3,7 +3,7 @@
 use kafka_protocol::messages::DescribeConfigsRequest;
 use kafka_protocol::messages::describe_configs_request::DescribeConfigsResource;
 use sq_config::{CompressionType, TimestampType};
-use sq_meta::internal::{OverrideChange, Scope};
+use sq_meta::{OverrideChange, Scope};
 use sq_sim::VirtualClock;
 
 use super::super::*;

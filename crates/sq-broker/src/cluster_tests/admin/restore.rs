@@ -78,7 +78,6 @@ impl Cluster {
         let response = cluster_admin::handle(
             &self.brokers[&self.controller_id()],
             &sq_security::Principal::anonymous(),
-            1,
             &request,
         )
         .await;

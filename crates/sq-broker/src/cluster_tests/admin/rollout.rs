@@ -46,7 +46,6 @@ impl Cluster {
         let response = cluster_admin::handle(
             &self.brokers[&id],
             &sq_security::Principal::anonymous(),
-            1,
             &request,
         )
         .await;

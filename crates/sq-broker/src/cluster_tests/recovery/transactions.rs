@@ -110,7 +110,7 @@ impl Cluster {
             (&consumer.caller, fetch::Client::default()),
         );
         let (answer, _) = fetch::handle(broker, caller, (12, request), nothing).await;
-        let fetched = &answer.response.topics[0].partitions[0];
+        let fetched = &answer.topics[0].partitions[0];
         assert_eq!(fetched.error_code == 0, !fetched.records.is_empty());
         fetched.error_code == ResponseError::CorruptMessage.code()
     }
@@ -129,7 +129,6 @@ impl Cluster {
             let response = cluster_admin::handle(
                 &self.brokers[&1],
                 &sq_security::Principal::anonymous(),
-                1,
                 &request,
             )
             .await;

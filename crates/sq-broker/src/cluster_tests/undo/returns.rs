@@ -72,7 +72,7 @@ impl Cluster {
             MemoryPermit::nothing(),
         );
         let (answer, _) = fetch::handle(&consumer.broker, client, request, memory).await;
-        let records = answer.response.topics[0].partitions[0].records.concat();
+        let records = answer.topics[0].partitions[0].records.concat();
         BatchHeader::parse(&records).unwrap().leader_epoch
     }
 }

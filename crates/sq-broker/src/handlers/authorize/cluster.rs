@@ -117,13 +117,13 @@ pub(super) fn elect_leaders(
     })
 }
 
-pub(super) fn admin(auth: Authorizer, version: i16, request: &ClusterAdminRequest) -> Verdict {
+pub(super) fn admin(auth: Authorizer, request: &ClusterAdminRequest) -> Verdict {
     let command = cluster_admin::parse(request).ok();
     if let Some((operation, resource)) = cluster_admin::required(command.as_ref())
         && let Err(denied) = auth.check(operation, resource)
     {
         let failure = Failure::new(Kind::NotAuthorized, denied.to_string());
-        return Verdict::Deny(ClusterAdminResponse::failed(&failure, version).into());
+        return Verdict::Deny(ClusterAdminResponse::failed(&failure).into());
     }
     match command {
         Some(AdminCommand::Status) => filter!(AnyResponse::ClusterAdmin, |response| {

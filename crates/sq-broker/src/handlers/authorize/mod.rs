@@ -175,6 +175,6 @@ pub(crate) async fn check<F: FileSystem>(
         R::AlterPartitionReassignments(r) => cluster::reassign(&auth, r),
         R::AlterReplicaLogDirs(r) => cluster::alter_log_dirs(&auth, r),
         R::ElectLeaders(r) => cluster::elect_leaders(&auth, version, r),
-        R::ClusterAdmin(r) => cluster::admin(auth, version, r),
+        R::ClusterAdmin(r) => cluster::admin(auth, r),
     }
 }

@@ -109,8 +109,8 @@ pub(super) fn fetch<F: FileSystem>(
     if request.session_epoch == 0 {
         request.session_epoch = fetch::NO_SESSION;
     }
-    filter!(AnyResponse::Fetch, |r| if r.response.error_code == 0 {
-        r.response.topics.extend(errors);
+    filter!(AnyResponse::Fetch, |r| if r.error_code == 0 {
+        r.topics.extend(errors);
     })
 }
 

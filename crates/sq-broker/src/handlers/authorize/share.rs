@@ -1,12 +1,10 @@
 //! Rules for share groups. The handlers of fetches and acknowledgements check their sessions' topics.
 
+use kafka_protocol::messages::describe_share_group_offsets_response::DescribeShareGroupOffsetsResponseGroup;
 use kafka_protocol::messages::{
-    self as kafka, alter_share_group_offsets_response as altered,
-    delete_share_group_offsets_response as deleted,
-};
-use sq_protocol::share::{
-    DescribeShareGroupOffsetsRequest, GroupOffsets, ShareAcknowledgeRequest,
+    self as kafka, DescribeShareGroupOffsetsRequest, ShareAcknowledgeRequest,
     ShareAcknowledgeResponse, ShareFetchRequest, ShareFetchResponse,
+    alter_share_group_offsets_response as altered, delete_share_group_offsets_response as deleted,
 };
 use sq_protocol::table::AnyResponse;
 use sq_security::Operation::{Delete, Describe, Read};
@@ -16,22 +14,20 @@ use sq_sim::CollectMap;
 use super::{Authorizer, Denied, Verdict, remove_denied, require};
 
 pub(super) fn fetch(auth: &Authorizer, request: &ShareFetchRequest) -> Verdict {
-    let id = request.group_id.as_deref().unwrap_or_default();
-    require(auth.check(Read, Group(id)), |denied| ShareFetchResponse {
-        error_code: denied.code(),
-        error_message: denied.message(),
-        ..ShareFetchResponse::default()
+    let id = request.group_id.as_ref().map_or("", |id| id.as_str());
+    require(auth.check(Read, Group(id)), |denied| {
+        ShareFetchResponse::default()
+            .with_error_code(denied.code())
+            .with_error_message(denied.message())
     })
 }
 
 pub(super) fn acknowledge(auth: &Authorizer, request: &ShareAcknowledgeRequest) -> Verdict {
-    let id = request.group_id.as_deref().unwrap_or_default();
+    let id = request.group_id.as_ref().map_or("", |id| id.as_str());
     require(auth.check(Read, Group(id)), |denied| {
-        ShareAcknowledgeResponse {
-            error_code: denied.code(),
-            error_message: denied.message(),
-            ..ShareAcknowledgeResponse::default()
-        }
+        ShareAcknowledgeResponse::default()
+            .with_error_code(denied.code())
+            .with_error_message(denied.message())
     })
 }
 
@@ -85,11 +81,11 @@ pub(super) fn describe_offsets(
     let errors = remove_denied(
         &mut request.groups,
         |group| auth.check(Describe, Group(&group.group_id)),
-        |group, denied| GroupOffsets {
-            group_id: group.group_id.0.clone(),
-            error_code: denied.code(),
-            error_message: denied.message(),
-            ..GroupOffsets::default()
+        |group, denied| {
+            DescribeShareGroupOffsetsResponseGroup::default()
+                .with_group_id(group.group_id.clone())
+                .with_error_code(denied.code())
+                .with_error_message(denied.message())
         },
     );
     // The handler answers a repeated id for its first entry.
@@ -97,7 +93,7 @@ pub(super) fn describe_offsets(
         .groups
         .iter()
         .rev()
-        .map(|group| (group.group_id.0.clone(), group.topics.is_none()));
+        .map(|group| (group.group_id.clone(), group.topics.is_none()));
     let lists_all = lists.collect_map();
     filter!(AnyResponse::DescribeShareGroupOffsets, |response| {
         for group in &mut response.groups {
@@ -117,7 +113,7 @@ pub(super) fn describe_offsets(
                         ) = (-1, 0, -1);
                         (partition.error_code, partition.error_message) =
                             (denied.code(), denied.message());
-                        partition.tags.clear();
+                        partition.unknown_tagged_fields.clear();
                     }
                 }
             }

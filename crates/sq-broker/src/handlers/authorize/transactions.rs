@@ -4,8 +4,8 @@ use kafka_protocol::messages as kafka;
 use kafka_protocol::messages::describe_producers_response::{PartitionResponse, TopicResponse};
 use kafka_protocol::messages::describe_transactions_response::TransactionState;
 use sq_protocol::ResponseError;
-use sq_protocol::newest::TxnOffsetCommitRequest;
 use sq_protocol::table::{AnyResponse, ApiId};
+use sq_protocol::txn_commit::{TxnOffsetCommitRequest, TxnOffsetCommitResponse};
 use sq_security::Operation::{Alter, Describe, Read, Write};
 use sq_security::Resource::{Cluster, Group, Topic, TransactionalId};
 use sq_sim::FileSystem;
@@ -68,9 +68,9 @@ pub(super) fn commit_offsets(
     );
     if request.commit.topics.is_empty() {
         let response = kafka::OffsetCommitResponse::default().with_topics(errors);
-        return Verdict::Deny(AnyResponse::TxnOffsetCommit(response.into()));
+        return Verdict::Deny(TxnOffsetCommitResponse(response).into());
     }
-    filter!(AnyResponse::TxnOffsetCommit, |r| r.topics.extend(errors))
+    filter!(AnyResponse::TxnOffsetCommit, |r| r.0.topics.extend(errors))
 }
 
 pub(super) fn abort(auth: &Authorizer, request: &kafka::WriteTxnMarkersRequest) -> Verdict {

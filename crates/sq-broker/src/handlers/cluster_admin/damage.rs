@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use anyhow::{Context, Result, bail};
 use async_trait::async_trait;
-use sq_meta::internal::Cause;
+use sq_meta::Cause;
 use sq_partition::{DeleteTo, Partition, Unavailable};
 use sq_protocol::admin_command::Command;
 use sq_protocol::admin_failure::Failure;

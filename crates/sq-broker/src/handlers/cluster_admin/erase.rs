@@ -9,8 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
 use anyhow::Result;
-use sq_meta::internal::{Store, Tier, TierObject};
-use sq_meta::{MetaState, PartitionId, TopicId};
+use sq_meta::{MetaState, PartitionId, Store, Tier, TierObject, TopicId};
 use sq_partition::outdated::stale;
 use sq_protocol::undo::Leftover;
 use sq_sim::FileSystem;

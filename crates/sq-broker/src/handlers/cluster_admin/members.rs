@@ -46,7 +46,7 @@ pub(super) async fn set_state<F: FileSystem>(
         bail!(Failure::other(message).suggest("list them with", "sq topic undo"));
     }
     outcome?;
-    tracing::info!(target: "sq_broker::handlers::cluster_admin", %broker, ?state, force, "changed a broker's state");
+    tracing::info!(%broker, ?state, force, "changed a broker's state");
     Ok(())
 }
 

@@ -15,8 +15,8 @@ mod undo_groups;
 mod upgrade;
 
 use anyhow::Context;
-use sq_meta::internal::{Change, PLACEMENT_LEVEL};
-use sq_meta::{BrokerId, MemberState};
+use segments::segments;
+use sq_meta::{BrokerId, Change, MemberState, PLACEMENT_LEVEL};
 use sq_protocol::admin_command::{Command, Permission};
 use sq_protocol::admin_failure::{Failure, Kind};
 use sq_protocol::cluster_admin::{
@@ -27,7 +27,6 @@ use sq_sim::FileSystem;
 
 use crate::broker::{Broker, Waiting};
 use crate::rollout;
-use segments::segments;
 pub(crate) use segments::{count_segments, describe_chain};
 pub(crate) use status::status;
 use status::{add_last_voters, describe_brokers};
@@ -41,11 +40,10 @@ const MAX_COMMAND_BYTES: usize = 64 << 10;
 pub(crate) async fn handle<F: FileSystem>(
     broker: &Broker<F>,
     by: &Principal,
-    version: i16,
     request: &ClusterAdminRequest,
 ) -> ClusterAdminResponse {
     let response = async { execute(broker, by, parse(request)?).await };
-    let failed = |error| ClusterAdminResponse::failed(&Failure::of(&error), version);
+    let failed = |error| ClusterAdminResponse::failed(&Failure::of(&error));
     response.await.unwrap_or_else(failed)
 }
 
@@ -53,11 +51,10 @@ pub(crate) async fn handle<F: FileSystem>(
 pub(crate) async fn handle_waiting(
     this: &Waiting,
     session: &Session,
-    version: i16,
     request: &ClusterAdminRequest,
 ) -> ClusterAdminResponse {
     let cluster = &this.cluster;
-    let refuse = |failure| ClusterAdminResponse::failed(&failure, version);
+    let refuse = |failure| ClusterAdminResponse::failed(&failure);
     let command = parse(request).ok();
     if let Some((operation, resource)) = required(command.as_ref())
         && let Some(policy) = this.security.policy()

@@ -3,10 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Result, anyhow, ensure};
-use sq_meta::internal::{AssignmentChange, Change, REASSIGNMENT_LEVEL};
-use sq_meta::{MemberState, MetaState};
+use sq_meta::{AssignmentChange, Change, MemberState, MetaState, REASSIGNMENT_LEVEL};
 use sq_protocol::pins::{PinnedTopic, ReassignmentStatus, Unpinned};
-use sq_replication::internal::Racks;
+use sq_replication::Racks;
 use sq_sim::FileSystem;
 
 use crate::broker::Broker;

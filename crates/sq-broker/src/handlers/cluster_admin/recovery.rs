@@ -2,11 +2,9 @@
 
 use anyhow::Context;
 use futures_util::StreamExt;
-use sq_meta::internal::PLACEMENT_LEVEL;
-use sq_meta::{PartitionId, TopicId};
+use sq_meta::{PLACEMENT_LEVEL, PartitionId, TopicId};
 use sq_protocol::cluster_admin::{OfflinePartition, RecoveredPartition};
-use sq_replication::Replicator;
-use sq_replication::internal::RecoveryError;
+use sq_replication::{RecoveryError, Replicator};
 use sq_sim::FileSystem;
 
 use super::local_recovery;

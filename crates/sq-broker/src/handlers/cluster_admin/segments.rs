@@ -3,8 +3,7 @@
 use std::ops::Range;
 
 use anyhow::{Context, ensure};
-use sq_meta::internal::TierObject;
-use sq_meta::{LinkState, MetaState, Partition, PartitionId, Topic};
+use sq_meta::{LinkState, MetaState, Partition, PartitionId, TierObject, Topic};
 use sq_protocol::cluster_admin::{PartitionSegments, SegmentStatus, TopicSegments};
 use sq_storage::TopicName;
 

@@ -3,13 +3,12 @@
 use std::collections::BTreeSet;
 
 use sq_config::HostPort;
-use sq_meta::internal::PLACEMENT_LEVEL;
-use sq_meta::{BrokerId, MemberState, MetaState};
+use sq_meta::{BrokerId, MemberState, MetaState, PLACEMENT_LEVEL};
 use sq_protocol::cluster_admin::{
     BrokerStatus, ClusterStatus, PauseStatus, SegmentMove, SlowLink, SlowStatus,
 };
-use sq_replication::internal::{Slowness, Stage};
 use sq_replication::membership::{Cluster, Liveness, Quorum};
+use sq_replication::{Slowness, Stage};
 use sq_sim::FileSystem;
 
 use crate::broker::Broker;

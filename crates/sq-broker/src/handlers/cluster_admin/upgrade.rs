@@ -2,10 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use sq_meta::BrokerId;
-use sq_meta::internal::{AUTOMATIC_LEVEL, FEATURE_LEVEL, Feature, RELEASED_LEVEL, release_at};
+use sq_meta::{AUTOMATIC_LEVEL, BrokerId, FEATURE_LEVEL, Feature, RELEASED_LEVEL, release_at};
 use sq_protocol::cluster_admin::{ClusterStatus, OpenUpgrade};
-use sq_replication::internal::Release;
+use sq_replication::Release;
 use sq_security::Principal;
 use sq_sim::FileSystem;
 

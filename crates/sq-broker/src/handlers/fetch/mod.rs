@@ -20,7 +20,10 @@ use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use kafka_protocol::messages::FetchRequest;
-use sq_protocol::fetch::FetchAnswer;
+use partitions::Partitions;
+use read::{Offsets, Outcome, Pass};
+use request::{Fetch, Request, TopicKey};
+use session::Session;
 use sq_protocol::{FetchResponse, FetchedPartition, FetchedTopic, ResponseError};
 use sq_sim::{FileSystem, Instant};
 use sq_util::budget::MemoryPermit;
@@ -31,10 +34,6 @@ use super::leader_hints::Hints;
 use super::{Caller, wire_offset};
 use crate::broker::Broker;
 use crate::quota::Meter;
-use partitions::Partitions;
-use read::{Offsets, Outcome, Pass};
-use request::{Fetch, Request, TopicKey};
-use session::Session;
 
 pub use ahead::ReadAhead;
 pub(super) use read::fair_share;
@@ -55,7 +54,7 @@ pub(crate) async fn handle<F: FileSystem>(
     (caller, client): (&Caller, Client<'_>),
     (version, request): (i16, FetchRequest),
     mut memory: MemoryPermit,
-) -> (FetchAnswer, MemoryPermit) {
+) -> (FetchResponse, MemoryPermit) {
     let mut fetch = Fetch::new(broker, &request, client);
     let request = Request::new(version, request);
     // The fetch may wait a long time and keeps only copies of the topic names. Names of valid
@@ -96,7 +95,7 @@ pub(crate) async fn handle<F: FileSystem>(
         pass.memory.merge(caller.ahead.background.remove(&sent));
     }
     let mut answer = respond(partitions, request.is_full(), pass.outcomes);
-    answer.response.session_id = session.id;
+    answer.session_id = session.id;
     Hints::new(broker, listener).add_to_fetch(version, &mut answer);
     caller.ahead.session.keep(session, &broker.clock);
     (answer, pass.memory)
@@ -321,9 +320,9 @@ fn respond<F: FileSystem>(
     partitions: &mut Partitions<F>,
     is_full: bool,
     outcomes: Vec<(usize, Outcome)>,
-) -> FetchAnswer {
-    let (mut answer, mut last_topic) = (FetchAnswer::default(), None);
-    let topics = &mut answer.response.topics;
+) -> FetchResponse {
+    let (mut answer, mut last_topic) = (FetchResponse::default(), None);
+    let topics = &mut answer.topics;
     partitions.report(is_full, outcomes, |key, partition_index, outcome| {
         let address = Arc::as_ptr(key);
         if last_topic.replace(address) != Some(address) {
@@ -337,17 +336,9 @@ fn respond<F: FileSystem>(
             Ok(read) => (0, read),
             Err(error) => (error.code(), Offsets::UNKNOWN.into()),
         };
-        let at = topics.len() - 1;
         let Some(topic) = topics.last_mut() else {
             return;
         };
-        let at = (at, topic.partitions.len());
-        if let Some(redirect) = read.redirect {
-            answer.preferred_replicas.insert(at, redirect.broker);
-        }
-        if !read.aborted.is_empty() {
-            answer.aborted.insert(at, read.aborted);
-        }
         let diverging = read.diverging;
         topic.partitions.push(FetchedPartition {
             partition_index,
@@ -356,6 +347,9 @@ fn respond<F: FileSystem>(
             last_stable_offset: read.offsets.stable,
             log_start_offset: read.offsets.start,
             diverging_epoch: diverging.map(|end| (end.epoch, wire_offset(end.offset))),
+            aborted: read.aborted,
+            preferred_replica: read.redirect.map(|redirect| redirect.broker),
+            current_leader: None,
             records: read.records,
         });
     });

@@ -5,8 +5,7 @@ use std::time::Duration;
 
 use kafka_protocol::messages::FetchRequest;
 use parking_lot::Mutex;
-use sq_meta::PartitionId;
-use sq_meta::internal::RACK_READ_LEVEL;
+use sq_meta::{PartitionId, RACK_READ_LEVEL};
 use sq_sim::{FileSystem, Instant};
 
 use super::request::FetchTarget;

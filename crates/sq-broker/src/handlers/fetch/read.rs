@@ -562,8 +562,8 @@ mod tests {
         let topic = broker.topics.create(new_topic("t")).await.unwrap();
         let header = BatchHeader::parse(records).unwrap();
         let new = NewBatch::new(records.clone(), &header);
-        let queued = topic.partition(0).unwrap().enqueue(new).await.unwrap();
-        in_time(clock, queued.outcome()).await.unwrap();
+        let queued = topic.partition(0).unwrap().submit(new).await.unwrap();
+        in_time(clock, queued.committed()).await.unwrap();
 
         let wanted = FetchPartition::default()
             .with_current_leader_epoch(-1)

@@ -20,7 +20,7 @@ use kafka_protocol::messages::{ProduceRequest, ProduceResponse, TopicName as Wir
 use sq_config::TimestampType;
 use sq_partition::local::inline_flush::InlineFlushPermit;
 use sq_partition::state::producers::ProducerStamp;
-use sq_partition::{AppendError, Committed, NewBatch, Partition, PendingAppend, WriteError};
+use sq_partition::{AppendError, Committed, NewBatch, Partition, PendingAppend};
 use sq_protocol::ResponseError;
 use sq_protocol::batch::BatchHeader;
 use sq_protocol::frame::READ_CHUNK;
@@ -139,8 +139,8 @@ impl Rejection {
     }
 }
 
-impl From<WriteError> for Rejection {
-    fn from(error: WriteError) -> Self {
+impl From<AppendError> for Rejection {
+    fn from(error: AppendError) -> Self {
         Self::new(error.code(), error)
     }
 }
@@ -230,7 +230,7 @@ pub(super) async fn begin<F: FileSystem>(
                     biased;
                     queued = queue => queued,
                     // An error means that the stop sender was dropped.
-                    _ = stop.wait_for(|stop| *stop) => Err(WriteError::from(AppendError::Closed).into()),
+                    _ = stop.wait_for(|stop| *stop) => Err(AppendError::from(AppendError::Closed).into()),
                 }
             };
             partitions.push((index, queued));
@@ -345,7 +345,7 @@ async fn queue<F: FileSystem>(
                 if let Some(producer) = producer {
                     partition.refuse(producer).await;
                 }
-                return Err(WriteError::TimedOut.into());
+                return Err(AppendError::TimedOut.into());
             }
         }
     } else if inline {
@@ -454,7 +454,7 @@ impl<F: FileSystem> Produced<F> {
                 biased;
                 // A cooperative yield must not be mistaken for a pending commit.
                 committed = tokio::task::unconstrained(queued.committed()) => committed,
-                () = expired(&*self.clock, self.deadline) => Err(WriteError::TimedOut.into()),
+                () = expired(&*self.clock, self.deadline) => Err(AppendError::TimedOut.into()),
             },
             Err(rejection) => Err(rejection),
         };

@@ -3,18 +3,20 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use kafka_protocol::messages::describe_share_group_offsets_request::DescribeShareGroupOffsetsRequestGroup;
+use kafka_protocol::messages::describe_share_group_offsets_response::{
+    DescribeShareGroupOffsetsResponseGroup, DescribeShareGroupOffsetsResponsePartition,
+    DescribeShareGroupOffsetsResponseTopic,
+};
 use kafka_protocol::messages::{
-    self as kafka, alter_share_group_offsets_response as altered,
-    delete_share_group_offsets_response as deleted, share_group_describe_response,
+    self as kafka, DescribeShareGroupOffsetsRequest, DescribeShareGroupOffsetsResponse,
+    alter_share_group_offsets_response as altered, delete_share_group_offsets_response as deleted,
+    share_group_describe_response,
 };
 use sq_coordinator::group::{HeartbeatError, error_code};
 use sq_coordinator::share::PartitionStatus;
-use sq_meta::internal::SHARE_GROUP_LEVEL;
+use sq_meta::SHARE_GROUP_LEVEL;
 use sq_protocol::ResponseError;
-use sq_protocol::share::{
-    DescribeShareGroupOffsetsRequest, DescribeShareGroupOffsetsResponse, GroupOffsets,
-    PartitionOffset, STATUS_TAG, TopicOffsets,
-};
+use sq_protocol::share::STATUS_TAG;
 use sq_sim::{CollectMap, FileSystem};
 
 use crate::broker::Broker;
@@ -111,24 +113,17 @@ pub(in crate::handlers) async fn describe_offsets<F: FileSystem>(
         );
     }
     broker.shares.measure(all).await;
-    let has_status = request.tags.contains_key(&STATUS_TAG);
-    let groups = request
-        .groups
-        .iter()
-        .zip(found)
-        .map(|(group, shares)| GroupOffsets {
-            group_id: group.group_id.0.clone(),
-            error_code: shares.as_ref().err().map_or(0, ResponseError::code),
-            topics: shares.map_or_else(
+    let has_status = request.unknown_tagged_fields.contains_key(&STATUS_TAG);
+    let groups = request.groups.iter().zip(found).map(|(group, shares)| {
+        DescribeShareGroupOffsetsResponseGroup::default()
+            .with_group_id(group.group_id.clone())
+            .with_error_code(shares.as_ref().err().map_or(0, ResponseError::code))
+            .with_topics(shares.map_or_else(
                 |_| Vec::new(),
                 |shares| topic_offsets(broker, group, &shares, has_status),
-            ),
-            ..GroupOffsets::default()
-        });
-    DescribeShareGroupOffsetsResponse {
-        groups: groups.collect(),
-        ..DescribeShareGroupOffsetsResponse::default()
-    }
+            ))
+    });
+    DescribeShareGroupOffsetsResponse::default().with_groups(groups.collect())
 }
 
 fn topic_offsets<F: FileSystem>(
@@ -136,7 +131,7 @@ fn topic_offsets<F: FileSystem>(
     group: &DescribeShareGroupOffsetsRequestGroup,
     shares: &[PartitionStatus],
     has_status: bool,
-) -> Vec<TopicOffsets> {
+) -> Vec<DescribeShareGroupOffsetsResponseTopic> {
     let known: BTreeMap<_, _> = shares
         .iter()
         .map(|share| ((&*share.topic, share.partition), share))
@@ -152,39 +147,50 @@ fn topic_offsets<F: FileSystem>(
         }
         None => known.keys().copied().collect(),
     };
-    let (current, mut topics) = (broker.topics.current(), Vec::<TopicOffsets>::new());
+    let (current, mut topics) = (
+        broker.topics.current(),
+        Vec::<DescribeShareGroupOffsetsResponseTopic>::new(),
+    );
     for key @ (name, partition_index) in wanted {
         let (share, topic) = (known.get(&key), current.by_name(name));
         let status = share
             .filter(|_| has_status)
             .and_then(|share| serde_json::to_vec(share).ok());
-        let partition = PartitionOffset {
-            partition_index,
-            start_offset: share
-                .filter(|share| !share.is_new)
-                .map_or(-1, |share| wire_offset(share.progress.start())),
-            leader_epoch: share
-                .and_then(|share| share.progress.leader_epoch)
-                .unwrap_or(0),
-            lag: share
-                .and_then(|share| share.backlog)
-                .map_or(-1, |backlog| wire_offset(backlog.records)),
-            tags: status
-                .into_iter()
-                .map(|json| (STATUS_TAG, json.into()))
-                .collect_map(),
-            ..PartitionOffset::default()
-        };
+        let partition = DescribeShareGroupOffsetsResponsePartition::default()
+            .with_partition_index(partition_index)
+            .with_start_offset(
+                share
+                    .filter(|share| !share.is_new)
+                    .map_or(-1, |share| wire_offset(share.progress.start())),
+            )
+            .with_leader_epoch(
+                share
+                    .and_then(|share| share.progress.leader_epoch)
+                    .unwrap_or(0),
+            )
+            .with_lag(
+                share
+                    .and_then(|share| share.backlog)
+                    .map_or(-1, |backlog| wire_offset(backlog.records)),
+            )
+            .with_unknown_tagged_fields(
+                status
+                    .into_iter()
+                    .map(|json| (STATUS_TAG, json.into()))
+                    .collect_map(),
+            );
         match topics.last_mut() {
             Some(last) if last.topic_name.as_str() == name => last.partitions.push(partition),
-            _ => topics.push(TopicOffsets {
-                topic_name: text(name),
-                topic_id: topic
-                    .map(|topic| topic.record.id.uuid())
-                    .unwrap_or_default(),
-                partitions: vec![partition],
-                ..TopicOffsets::default()
-            }),
+            _ => topics.push(
+                DescribeShareGroupOffsetsResponseTopic::default()
+                    .with_topic_name(text(name).into())
+                    .with_topic_id(
+                        topic
+                            .map(|topic| topic.record.id.uuid())
+                            .unwrap_or_default(),
+                    )
+                    .with_partitions(vec![partition]),
+            ),
         }
     }
     topics

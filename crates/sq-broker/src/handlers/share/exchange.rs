@@ -8,14 +8,14 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use kafka_protocol::messages::share_fetch_request::{FetchPartition, FetchTopic, ForgottenTopic};
+use kafka_protocol::messages::share_fetch_response::PartitionData;
 use sq_config::ShareConfig;
 use sq_coordinator::share::{Acknowledgement, Demand};
 use sq_meta::TopicId;
 use sq_partition::{Partition, PartitionReader};
 use sq_protocol::ResponseError;
-use sq_protocol::share::{
-    CLOSE_SESSION, FetchPartition, FetchTopic, ForgottenTopic, OPEN_SESSION, PartitionData,
-};
+use sq_protocol::share::{CLOSE_SESSION, OPEN_SESSION};
 use sq_security::{Operation, Principal, Resource};
 use sq_sim::FileSystem;
 use sq_sim::task::timeout;

@@ -8,11 +8,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use kafka_protocol::messages::share_fetch_response::AcquiredRecords;
 use sq_coordinator::share::{Demand, Key};
 use sq_meta::TopicId;
 use sq_partition::Partition;
 use sq_protocol::ResponseError;
-use sq_protocol::share::AcquiredRecords;
 use sq_sim::task::timeout;
 use sq_sim::{FileSystem, Instant};
 use tokio::sync::Notify;

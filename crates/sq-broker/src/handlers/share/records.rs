@@ -2,15 +2,22 @@
 
 use std::time::Duration;
 
-use kafka_protocol::messages::{BrokerId, share_acknowledge_response};
+use kafka_protocol::messages::share_acknowledge_request::AcknowledgeTopic;
+use kafka_protocol::messages::share_acknowledge_response::{self, ShareAcknowledgeTopicResponse};
+use kafka_protocol::messages::share_fetch_request::{
+    AcknowledgementBatch, FetchPartition, FetchTopic,
+};
+use kafka_protocol::messages::share_fetch_response::{
+    NodeEndpoint, PartitionData, ShareFetchableTopicResponse,
+};
+use kafka_protocol::messages::{
+    BrokerId, ShareAcknowledgeRequest, ShareAcknowledgeResponse, ShareFetchRequest,
+    ShareFetchResponse,
+};
 use sq_coordinator::group::MAX_ID_BYTES;
 use sq_coordinator::share::Demand;
 use sq_protocol::ResponseError;
-use sq_protocol::share::{
-    NodeEndpoint, OPEN_SESSION, PartitionData, RECORD_LIMIT, ShareAcknowledgeRequest,
-    ShareAcknowledgeResponse, ShareAcknowledgeTopicResponse, ShareFetchRequest, ShareFetchResponse,
-    ShareFetchableTopicResponse,
-};
+use sq_protocol::share::{OPEN_SESSION, RECORD_LIMIT};
 use sq_sim::FileSystem;
 use sq_util::budget::MemoryPermit;
 
@@ -84,7 +91,10 @@ fn fetch_request<F: FileSystem>(
     };
     let wait = Duration::from_millis(wait_ms as u64).min(MAX_WAIT);
     Ok(Request {
-        member: member(request.group_id.as_deref(), request.member_id.as_deref())?,
+        member: member(
+            request.group_id.as_ref().map(|id| id.as_str()),
+            request.member_id.as_deref(),
+        )?,
         epoch: request.share_session_epoch,
         may_renew: request.is_renew_ack,
         topics: request.topics,
@@ -98,20 +108,23 @@ pub(in crate::handlers) async fn acknowledge<F: FileSystem>(
     context: &mut RequestContext,
     request: ShareAcknowledgeRequest,
 ) -> ShareAcknowledgeResponse {
-    let request =
-        member(request.group_id.as_deref(), request.member_id.as_deref()).and_then(|member| {
-            if request.share_session_epoch == OPEN_SESSION {
-                return Err((ResponseError::InvalidShareSessionEpoch, None));
-            }
-            Ok(Request {
-                member,
-                epoch: request.share_session_epoch,
-                may_renew: request.is_renew_ack,
-                topics: request.topics,
-                forgotten: None,
-                fetch: None,
-            })
-        });
+    let request = member(
+        request.group_id.as_ref().map(|id| id.as_str()),
+        request.member_id.as_deref(),
+    )
+    .and_then(|member| {
+        if request.share_session_epoch == OPEN_SESSION {
+            return Err((ResponseError::InvalidShareSessionEpoch, None));
+        }
+        Ok(Request {
+            member,
+            epoch: request.share_session_epoch,
+            may_renew: request.is_renew_ack,
+            topics: request.topics.into_iter().map(as_fetched).collect(),
+            forgotten: None,
+            fetch: None,
+        })
+    });
     let (response, _) = serve(broker, context, request).await;
     let partition = |data: PartitionData| {
         let leader = share_acknowledge_response::LeaderIdAndEpoch::default()
@@ -128,14 +141,37 @@ pub(in crate::handlers) async fn acknowledge<F: FileSystem>(
             .with_topic_id(topic.topic_id)
             .with_partitions(topic.partitions.into_iter().map(partition).collect())
     });
-    ShareAcknowledgeResponse {
-        error_code: response.error_code,
-        error_message: response.error_message,
-        acquisition_lock_timeout_ms: response.acquisition_lock_timeout_ms,
-        responses: topics.collect(),
-        node_endpoints: response.node_endpoints,
-        ..ShareAcknowledgeResponse::default()
-    }
+    let endpoints = response.node_endpoints.into_iter().map(|endpoint| {
+        share_acknowledge_response::NodeEndpoint::default()
+            .with_node_id(endpoint.node_id)
+            .with_host(endpoint.host)
+            .with_port(endpoint.port)
+            .with_rack(endpoint.rack)
+    });
+    ShareAcknowledgeResponse::default()
+        .with_error_code(response.error_code)
+        .with_error_message(response.error_message)
+        .with_acquisition_lock_timeout_ms(response.acquisition_lock_timeout_ms)
+        .with_responses(topics.collect())
+        .with_node_endpoints(endpoints.collect())
+}
+
+/// The two requests have the same acknowledgements, in types of their own.
+fn as_fetched(topic: AcknowledgeTopic) -> FetchTopic {
+    let partitions = topic.partitions.into_iter().map(|partition| {
+        let batches = partition.acknowledgement_batches.into_iter().map(|batch| {
+            AcknowledgementBatch::default()
+                .with_first_offset(batch.first_offset)
+                .with_last_offset(batch.last_offset)
+                .with_acknowledge_types(batch.acknowledge_types)
+        });
+        FetchPartition::default()
+            .with_partition_index(partition.partition_index)
+            .with_acknowledgement_batches(batches.collect())
+    });
+    FetchTopic::default()
+        .with_topic_id(topic.topic_id)
+        .with_partitions(partitions.collect())
 }
 
 async fn serve<F: FileSystem>(
@@ -152,11 +188,9 @@ async fn serve<F: FileSystem>(
     match outcome {
         Ok(outcome) => respond(broker, context.listener(), outcome),
         Err((error, message)) => {
-            let response = ShareFetchResponse {
-                error_code: error.code(),
-                error_message: message.map(text),
-                ..ShareFetchResponse::default()
-            };
+            let response = ShareFetchResponse::default()
+                .with_error_code(error.code())
+                .with_error_message(message.map(text));
             (response, MemoryPermit::nothing())
         }
     }
@@ -199,11 +233,9 @@ fn respond<F: FileSystem>(
             .with_port(endpoint.port.into())
             .with_rack(endpoint.rack.map(text))
     });
-    let response = ShareFetchResponse {
-        acquisition_lock_timeout_ms: outcome.lock_duration_ms.try_into().unwrap_or(i32::MAX),
-        responses: topics,
-        node_endpoints: endpoints.collect(),
-        ..ShareFetchResponse::default()
-    };
+    let response = ShareFetchResponse::default()
+        .with_acquisition_lock_timeout_ms(outcome.lock_duration_ms.try_into().unwrap_or(i32::MAX))
+        .with_responses(topics)
+        .with_node_endpoints(endpoints.collect());
     (response, outcome.memory)
 }

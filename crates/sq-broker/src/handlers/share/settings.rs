@@ -1,7 +1,7 @@
 //! Checks a change to the settings of dead-letter topics, and records who made it.
 
 use sq_config::DeadLetterConfig as Keys;
-use sq_meta::internal::{DEAD_LETTER_LEVEL, OverrideChange};
+use sq_meta::{DEAD_LETTER_LEVEL, OverrideChange};
 use sq_protocol::ResponseError;
 use sq_security::{Operation, Resource, Session};
 use sq_sim::FileSystem;

@@ -15,7 +15,7 @@ use kafka_protocol::messages::write_txn_markers_response::{
 use kafka_protocol::messages::{
     DescribeProducersRequest, DescribeProducersResponse, DescribeTransactionsRequest,
     DescribeTransactionsResponse, ListTransactionsRequest, ListTransactionsResponse,
-    WriteTxnMarkersResponse,
+    WriteTxnMarkersRequest, WriteTxnMarkersResponse,
 };
 use sq_coordinator::group::error_code;
 use sq_coordinator::transaction::{Phase, Record};
@@ -24,7 +24,6 @@ use sq_partition::Partition;
 use sq_partition::state::PartitionState;
 use sq_protocol::ResponseError;
 use sq_protocol::batch::Marker;
-use sq_protocol::newest::WriteTxnMarkersRequest;
 use sq_security::Session;
 use sq_sim::{CollectMap, FileSystem};
 use sq_storage::TopicName;
@@ -279,9 +278,9 @@ pub(crate) async fn abort<F: FileSystem>(
     request: WriteTxnMarkersRequest,
 ) -> WriteTxnMarkersResponse {
     let (current, mut response) = (broker.topics.current(), WriteTxnMarkersResponse::default());
-    for (at, asked) in request.markers.iter().enumerate() {
+    for asked in &request.markers {
         // With transaction version 2 a marker raises the epoch, so one with the same epoch is late (KIP-1228).
-        let raises_epoch = request.extra.get(at).is_some_and(|version| *version >= 2);
+        let raises_epoch = asked.transaction_version >= 2;
         let marker = Marker {
             producer_id: asked.producer_id.0,
             producer_epoch: asked.producer_epoch,

@@ -73,8 +73,7 @@ pub(super) async fn allocate<F: FileSystem>(broker: &Broker<F>) -> Result<i64, R
         }
     };
     next.map_err(|error| {
-        tracing::error!(target: "sq_broker::handlers::init_producer_id",
-            %error, "failed to allocate a producer id");
+        tracing::error!(%error, "failed to allocate a producer id");
         // As in Kafka. Clients retry this error without a coordinator lookup.
         ResponseError::CoordinatorLoadInProgress
     })

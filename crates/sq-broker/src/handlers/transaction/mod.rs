@@ -11,6 +11,7 @@ mod tests;
 
 use std::time::Duration;
 
+use init_producer_id::allocate;
 use kafka_protocol::messages::add_partitions_to_txn_request::AddPartitionsToTxnTopic;
 use kafka_protocol::messages::add_partitions_to_txn_response::{
     AddPartitionsToTxnPartitionResult, AddPartitionsToTxnTopicResult,
@@ -23,14 +24,13 @@ use sq_coordinator::group::{MAX_ID_BYTES, error_code};
 use sq_coordinator::transaction::{
     Context, End, Participant, Producer, Refusal, Transactions, Verify,
 };
-use sq_meta::internal::NextCut;
+use sq_meta::NextCut;
 use sq_protocol::ResponseError;
 use sq_security::Principal;
 use sq_sim::FileSystem;
 use sq_sim::task::timeout;
 
 use crate::broker::Broker;
-use init_producer_id::allocate;
 
 const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(500);
 

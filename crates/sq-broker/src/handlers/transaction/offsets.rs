@@ -4,7 +4,7 @@ use kafka_protocol::messages::OffsetCommitResponse;
 use sq_coordinator::group::{TransactionalCommit, commit_response};
 use sq_coordinator::transaction::{Producer, Verify};
 use sq_protocol::ResponseError;
-use sq_protocol::newest::{TxnOffsetCommitRequest, TxnOffsetCommitResponse};
+use sq_protocol::txn_commit::{TxnOffsetCommitRequest, TxnOffsetCommitResponse};
 use sq_security::Principal;
 use sq_sim::FileSystem;
 
@@ -26,7 +26,7 @@ pub(crate) async fn commit<F: FileSystem>(
 ) -> TxnOffsetCommitResponse {
     let failed = |error| commit_response(&request.commit, |_, _| Err(error));
     let stored = store(broker, user, version, &request).await;
-    stored.unwrap_or_else(failed).into()
+    TxnOffsetCommitResponse(stored.unwrap_or_else(failed))
 }
 
 async fn store<F: FileSystem>(

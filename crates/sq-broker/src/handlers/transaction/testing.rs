@@ -70,7 +70,7 @@ impl TestProducer {
             .with_group_id(text(self.id).into())
             .with_topics(vec![topic]);
         let response = offsets::commit(broker, &Principal::anonymous(), 5, request.into()).await;
-        (response.topics[0].partitions[0].error_code == 0).then_some(())
+        (response.0.topics[0].partitions[0].error_code == 0).then_some(())
     }
 
     /// Returns the producer of the next transaction.

@@ -79,6 +79,7 @@ async fn transact(broker: &TestBroker, producer: Producer) -> Option<Producer> {
         .with_topics(vec![topic]);
     (offsets::commit(broker, &Principal::anonymous(), 5, request.into())
         .await
+        .0
         .topics[0]
         .partitions[0]
         .error_code

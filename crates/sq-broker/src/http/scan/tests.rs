@@ -42,8 +42,8 @@ async fn broker_with(batches: Vec<Bytes>, max_batch_bytes: usize) -> TestBroker 
         let header = BatchHeader::parse(&bytes).unwrap();
         for partition in topic.partitions() {
             let batch = NewBatch::new(bytes.clone(), &header);
-            let queued = partition.enqueue(batch).await.unwrap();
-            in_time(&clock, queued.outcome()).await.unwrap();
+            let queued = partition.submit(batch).await.unwrap();
+            in_time(&clock, queued.committed()).await.unwrap();
         }
     }
     broker

@@ -1,7 +1,7 @@
 //! The size of the metadata, how far it may grow, and its feature level.
 
 use sq_meta::codec::snapshot;
-use sq_meta::internal::{FEATURE_LEVEL, MAX_WHOLE_SNAPSHOT_BYTES, SHARE_GROUP_LEVEL};
+use sq_meta::{FEATURE_LEVEL, MAX_WHOLE_SNAPSHOT_BYTES, SHARE_GROUP_LEVEL};
 use sq_sim::FileSystem;
 
 use super::Scrape;

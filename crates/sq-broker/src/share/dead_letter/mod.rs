@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use sq_config::DeadLetterConfig;
 use sq_coordinator::share::GivenUp;
-use sq_meta::internal::Scope;
+use sq_meta::Scope;
 use sq_partition::{Partition, StoredBatch};
 use sq_security::{Operation, Resource};
 use sq_sim::FileSystem;

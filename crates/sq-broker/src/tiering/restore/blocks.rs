@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::ops::Range;
 
-use sq_meta::internal::TierObject;
+use sq_meta::TierObject;
 use sq_remote::{Bucket, Error};
 use sq_replication::Entry;
 

@@ -32,7 +32,6 @@ use crate::cluster::ids::{BROKER_ID, kafka_text};
 use crate::tiering::writer::is_contested;
 
 /// A restore. It is public only for the simulation.
-#[doc(hidden)]
 #[derive(Debug)]
 pub struct Restore<F> {
     pub fs: Arc<F>,
@@ -54,7 +53,6 @@ pub(crate) struct Source {
 }
 
 /// What a restore has done.
-#[doc(hidden)]
 #[derive(Debug, Default, serde::Serialize)]
 pub struct Restored {
     pub source_cluster_id: String,
@@ -82,7 +80,7 @@ pub struct Restored {
     pub dynamic_retention: BTreeMap<String, String>,
     /// What the new broker needs in order to start.
     #[serde(skip)]
-    pub protection: sq_meta::internal::Protection,
+    pub protection: sq_meta::Protection,
     /// Whether the source was a cluster and not a standalone broker.
     pub was_cluster: bool,
     /// Whether more than one copy of the source may have written manifests.

@@ -8,11 +8,9 @@ use anyhow::{Result, ensure};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use sq_config::dynamic::RETENTION_KEYS;
 use sq_coordinator::group::Record;
-use sq_meta::internal::{
-    Backups, Change, OverrideChange, PROTECTION, Scope, TierChange, amount_kept,
-};
 use sq_meta::{
-    BrokerId, Command, MetaState, NewPartition, NewTopic, Operation, PartitionId, TopicId,
+    Backups, BrokerId, Change, Command, MetaState, NewPartition, NewTopic, Operation,
+    OverrideChange, PROTECTION, PartitionId, Scope, TierChange, TopicId, amount_kept,
 };
 use sq_partition::data_dir::DataDir;
 use sq_partition::metadata::{self, Metadata};

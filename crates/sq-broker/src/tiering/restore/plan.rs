@@ -5,8 +5,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use sq_config::REPLICATION_FACTOR;
-use sq_meta::internal::{Cause, Hold, Tier, UndoChange};
-use sq_meta::{MetaState, Partition, PartitionId, Topic, TopicId};
+use sq_meta::{Cause, Hold, MetaState, Partition, PartitionId, Tier, Topic, TopicId, UndoChange};
 use sq_partition::metadata::MAX_FACTOR_KEY;
 use sq_protocol::restore::PartitionOffsets;
 

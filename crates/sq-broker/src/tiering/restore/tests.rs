@@ -10,7 +10,7 @@ use bytes::Bytes;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use sq_config::{HostPort, Settings};
-use sq_meta::internal::Change;
+use sq_meta::Change;
 use sq_protocol::batch::decoding::Decoding;
 use sq_protocol::restore::{Loss, PointFilter, PointQuery};
 use sq_remote::{Bucket, Error, Faults, Filter, Listing, Manifest, MemoryBucket, Upload};
@@ -361,7 +361,7 @@ async fn defaults_travel_with_the_backup_and_unknown_ones_keep_every_record() {
 
 #[test]
 fn a_cluster_passes_on_its_quotas_its_settings_and_the_longest_retention_of_a_broker() {
-    use sq_meta::internal::{EntityName, OverrideChange, Scope};
+    use sq_meta::{EntityName, OverrideChange, Scope};
     let change = |scope, set: &[(&str, &str)]| OverrideChange {
         set: set
             .iter()

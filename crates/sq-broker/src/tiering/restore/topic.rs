@@ -11,8 +11,7 @@ use std::sync::Arc;
 
 use anyhow::{Context, Result, bail, ensure};
 use sq_config::TopicOverrides;
-use sq_meta::TopicId;
-use sq_meta::internal::TIER_LEVEL;
+use sq_meta::{TIER_LEVEL, TopicId};
 use sq_partition::metadata::{MAX_FACTOR_KEY, MetaError};
 use sq_protocol::restore::{Progress, RestoredTopic, TopicRestore};
 use sq_replication::membership::Cluster;

@@ -3,8 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use sq_meta::internal::Feature;
-use sq_meta::{MetaState, PartitionId};
+use sq_meta::{Feature, MetaState, PartitionId};
 use sq_partition::StoredBatch;
 use sq_protocol::batch::Marker;
 use sq_protocol::restore::Transactions;

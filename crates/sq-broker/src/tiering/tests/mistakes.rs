@@ -239,7 +239,7 @@ async fn an_object_that_lacks_records_is_replaced_before_the_brokers_delete_them
     let fixture = Fixture::uploaded(14, &[]).await;
     let (partition, tier) = (fixture.partition(), fixture.tier());
     let (archive, end) = (partition.archive().unwrap(), tier.objects[0].end);
-    let empty = sq_meta::internal::TierObject::empty(1, tier.sequence, 0);
+    let empty = sq_meta::TierObject::empty(1, tier.sequence, 0);
     let mut upload = fixture.tiering().remote.upload(archive.view.id, empty);
     let lost = sq_replication::Entry::new(Bytes::new(), end.try_into().unwrap(), -1);
     upload.write(&[lost]).await.unwrap();

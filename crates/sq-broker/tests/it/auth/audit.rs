@@ -4,7 +4,7 @@ use std::fs;
 
 use kafka_protocol::messages::GroupId;
 use rustix::process::Signal;
-use sq_broker::security::Mechanism;
+use sq_security::Mechanism;
 use tempfile::TempDir;
 
 use super::{ADMIN_PASSWORD, PASSWORD, Secured};

@@ -7,11 +7,10 @@ use std::ops::RangeInclusive;
 use bytes::Bytes;
 use kafka_protocol::messages::{self as kafka, ApiKey};
 use kafka_protocol::protocol::{Decodable, Request};
-use sq_broker::protocol::DescribeRollsRequest;
-use sq_broker::protocol::cluster_admin::ClusterAdminRequest;
-use sq_broker::security::Mechanism;
-use sq_protocol::share;
+use sq_protocol::cluster_admin::ClusterAdminRequest;
 use sq_protocol::table::ApiId;
+use sq_protocol::{DescribeRollsRequest, share};
+use sq_security::Mechanism;
 
 use super::{Secured, group};
 use crate::support::{Batch, Client, block_on, fetch, metadata, name, new_topic, produce};
@@ -364,27 +363,31 @@ impl Walk {
 
     async fn share_groups(&mut self) {
         const QUEUE: Resource = (3, "q", 30);
-        let (queue, topic_id) = (
+        let (queue, id) = (
             || kafka::GroupId("q".into()),
             self.admin.describe("t").await.topic_id,
         );
         let batch =
-            share::AcknowledgementBatch::default().with_acknowledge_types(vec![share::ACCEPT]);
-        let topics = |acknowledgements: Vec<_>| {
-            let partition =
-                share::FetchPartition::default().with_acknowledgement_batches(acknowledgements);
-            vec![
-                share::FetchTopic::default()
-                    .with_topic_id(topic_id)
-                    .with_partitions(vec![partition]),
+            kafka_protocol::messages::share_acknowledge_request::AcknowledgementBatch::default()
+                .with_acknowledge_types(vec![share::ACCEPT]);
+        let acknowledged = message!(share_acknowledge_request::AcknowledgeTopic {
+            topic_id: id,
+            partitions: vec![message!(share_acknowledge_request::AcknowledgePartition {
+                acknowledgement_batches: vec![batch]
+            })]
+        });
+        let fetched = message!(share_fetch_request::FetchTopic {
+            topic_id: id,
+            partitions: vec![
+                kafka_protocol::messages::share_fetch_request::FetchPartition::default()
             ]
-        };
-        let fetch = |member: String| share::ShareFetchRequest {
-            group_id: Some(queue().0),
-            member_id: Some(member.into()),
-            max_records: 1,
-            topics: topics(Vec::new()),
-            ..share::ShareFetchRequest::default()
+        });
+        let fetch = |member: String| {
+            kafka_protocol::messages::ShareFetchRequest::default()
+                .with_group_id(Some(queue()))
+                .with_member_id(Some(member.into()))
+                .with_max_records(1)
+                .with_topics(vec![fetched.clone()])
         };
         let read = &[(READ, QUEUE), (READ, TOPIC)];
         self.check(read, |_| fetch("m".into())).await;
@@ -393,12 +396,12 @@ impl Walk {
         let mut next = fetch("m".into());
         (next.share_session_epoch, next.topics) = (1, Vec::new());
         self.expect(&[(2, next)], Some(TOPIC.2)).await;
-        let acknowledge = |epoch| share::ShareAcknowledgeRequest {
-            group_id: Some(queue().0),
-            member_id: Some("m".into()),
-            share_session_epoch: epoch,
-            topics: topics(vec![batch.clone()]),
-            ..share::ShareAcknowledgeRequest::default()
+        let acknowledge = |epoch| {
+            kafka_protocol::messages::ShareAcknowledgeRequest::default()
+                .with_group_id(Some(queue()))
+                .with_member_id(Some("m".into()))
+                .with_share_session_epoch(epoch)
+                .with_topics(vec![acknowledged.clone()])
         };
         self.expect(&[(2, acknowledge(2))], Some(TOPIC.2)).await;
         self.check(&read[..1], |_| acknowledge(99)).await;
@@ -421,15 +424,14 @@ impl Walk {
                     partitions: vec![0]
                 }
             );
-            share::DescribeShareGroupOffsetsRequest {
-                groups: vec![message!(
+            kafka_protocol::messages::DescribeShareGroupOffsetsRequest::default().with_groups(vec![
+                message!(
                     describe_share_group_offsets_request::DescribeShareGroupOffsetsRequestGroup {
                         group_id: queue(),
                         topics: Some(vec![topic])
                     }
-                )],
-                ..share::DescribeShareGroupOffsetsRequest::default()
-            }
+                ),
+            ])
         })
         .await;
         self.share_members(QUEUE).await;

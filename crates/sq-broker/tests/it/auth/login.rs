@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 use rustix::process::Signal;
-use sq_broker::security::Mechanism::{self, Plain, ScramSha256};
-use sq_broker::security::SaslClient;
+use sq_security::Mechanism::{self, Plain, ScramSha256};
+use sq_security::SaslClient;
 use tempfile::TempDir;
 use tokio::io::AsyncWriteExt;
 

@@ -35,7 +35,7 @@ use std::process::{Command, Stdio};
 
 use bytes::Bytes;
 use kafka_protocol::messages::{GroupId, SaslAuthenticateResponse};
-use sq_broker::security::{Mechanism, SaslClient};
+use sq_security::{Mechanism, SaslClient};
 use tempfile::TempDir;
 
 use crate::commands;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use kafka_protocol::messages::{FetchRequest, SaslHandshakeRequest};
-use sq_broker::security::Mechanism::{self, Plain, ScramSha256, ScramSha512};
+use sq_security::Mechanism::{self, Plain, ScramSha256, ScramSha512};
 use sq_sim::{Clock, SystemClock};
 
 use super::{ADMIN_PASSWORD, PASSWORD, Secured, authenticate};

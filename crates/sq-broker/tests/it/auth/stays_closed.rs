@@ -117,7 +117,7 @@ fn translated_files_start_a_closed_broker() {
             toml.extend([&line, "\n"]);
         }
         fs::write(dir.path().join("sq.toml"), &toml).unwrap();
-        let settings = sq_broker::config::Settings::from_toml(&toml).unwrap();
+        let settings = sq_config::Settings::from_toml(&toml).unwrap();
         assert_eq!(settings.listeners.iter().count(), listeners, "{toml}");
         assert_ne!(settings.protection().protection as u8, 0, "{toml}");
         let mut command = Command::new(env!("CARGO_BIN_EXE_sq"));

@@ -12,8 +12,6 @@ pub(super) struct Import<'a> {
     pub(super) file: &'a str,
     pub(super) module: Path<'a>,
     pub(super) path: Path<'a>,
-    /// Whether it is a `pub use`.
-    pub(super) is_export: bool,
 }
 
 /// The modules and imports of a workspace, without its tests.
@@ -62,7 +60,7 @@ impl<'a> Imports<'a> {
         self.modules.insert(module.clone());
         let (mut children, mut depth, mut inline_depths) = (Vec::new(), 0, Vec::new());
         while let Some(&token) = rest.first() {
-            let (mut length, mut paths, mut is_export) = (1, Vec::new(), false);
+            let (mut length, mut paths) = (1, Vec::new());
             match token {
                 "#" if rest.starts_with(&["#", "[", "cfg", "(", "test", ")"]) => {
                     length = item_length(rest);
@@ -81,7 +79,7 @@ impl<'a> Imports<'a> {
                     }
                 }
                 "pub" | "use" if (token == "use" && rest[1] != "<") || rest[1] == "use" => {
-                    is_export = token == "pub";
+                    let is_export = token == "pub";
                     length = rest.iter().position(|token| *token == ";").unwrap();
                     paths = self.add_use(&module, &rest[1 + usize::from(is_export)..=length]);
                 }
@@ -101,7 +99,6 @@ impl<'a> Imports<'a> {
                         file,
                         module: module.clone(),
                         path,
-                        is_export,
                     });
                 }
             }

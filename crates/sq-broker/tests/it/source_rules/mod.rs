@@ -1,4 +1,4 @@
-//! The workspace's source rules: nothing imports `compat`, no folder is on a cycle of imports,
+//! The workspace's source rules: no folder is on a cycle of imports,
 //! crates depend only downward, none holds more than 30% of the lines, the tests that headers name exist,
 //! no code decides on the text of an error, and some calls stay in their modules.
 
@@ -52,11 +52,7 @@ fn plant(file: &str, text: &str) -> Vec<String> {
     let files = [
         (
             "sq-a/src/lib.rs",
-            "mod compat; pub mod disk; mod net; mod top; pub use compat::Old; pub use top::Top;",
-        ),
-        (
-            "sq-a/src/compat.rs",
-            "pub use crate::disk::Disk as Old; pub struct Frozen;",
+            "pub mod disk; mod net; mod top; pub use disk::Disk as Old; pub use top::Top;",
         ),
         (
             "sq-a/src/disk/mod.rs",
@@ -102,24 +98,6 @@ fn assert_found(file: &str, text: &str, expected: &str) {
         found.first().is_some_and(|first| first.contains(expected)),
         "{text}: {found:?}"
     );
-}
-
-#[test]
-fn an_import_of_compat_is_found() {
-    for (file, text) in [
-        ("sq-a/src/top.rs", "use crate::compat::Frozen;"),
-        ("sq-a/src/top.rs", "use super::{compat::*, net};"),
-        ("sq-a/src/top.rs", "fn f(_: crate::Old) {}"),
-        ("sq-a/src/top.rs", "pub(crate) use crate::Old as New;"),
-        ("sq-a/src/lib.rs", "fn f(_: compat::Frozen) {}"),
-        ("sq-b/src/lib.rs", "use sq_a::Old;"),
-        (
-            "sq-b/src/main.rs",
-            "use sq_a as a; fn f() { a::Old::new(); }",
-        ),
-    ] {
-        assert_found(file, text, "from compat");
-    }
 }
 
 #[test]
@@ -206,7 +184,6 @@ fn tests_comments_and_re_exports_break_no_rule() {
             "sq-a/src/disk/file.rs",
             "#[cfg(test)] mod tests { use crate::{Old, Top}; }",
         ),
-        ("sq-a/src/compat.rs", "use crate::{Old, Top};"),
         (
             "sq-b/src/lib.rs",
             "pub use sq_a::Old; use sq_a::disk::Disk;",

@@ -1,4 +1,4 @@
-//! Calls that only some modules may make. Each is public for released programs, or has no type that could limit it.
+//! Calls that only some modules may make. No type can limit them.
 
 /// Where a call may appear, by the start of its path below `crates/`.
 enum Allowed {

@@ -43,7 +43,6 @@ impl Workspace {
             .map(|import| imports.resolve(&import.module, &import.path))
             .collect();
         [
-            compat_imports(&imports, &trails),
             cycles(&imports, &trails),
             self.upward_dependencies(),
             self.large_crates(),
@@ -223,34 +222,13 @@ impl Workspace {
     }
 }
 
-fn is_compat(module: &Path<'_>) -> bool {
-    module.contains(&"compat")
-}
-
-/// Only `compat` modules use one another. A `pub use` may give their items a public path, but using
-/// that path is an import too.
-fn compat_imports(imports: &Imports<'_>, trails: &[Vec<Path<'_>>]) -> Vec<String> {
-    let all = imports.all.iter().zip(trails);
-    all.filter(|(import, trail)| {
-        !import.is_export && !is_compat(&import.module) && trail.iter().any(is_compat)
-    })
-    .map(|(import, _)| {
-        format!(
-            "{} imports {} from compat",
-            import.file,
-            import.path.join("::")
-        )
-    })
-    .collect()
-}
-
 /// Among the children of each module, no folder may be on a cycle of imports. The files of one
 /// folder may use one another, and the module that declares them.
 fn cycles(imports: &Imports<'_>, trails: &[Vec<Path<'_>>]) -> Vec<String> {
     // For each module, the siblings that it imports, with an example.
     let mut edges: BTreeMap<&[&str], BTreeMap<&[&str], usize>> = BTreeMap::new();
     for (number, (import, trail)) in imports.all.iter().zip(trails).enumerate() {
-        let Some(target) = trail.last().filter(|target| !is_compat(target)) else {
+        let Some(target) = trail.last() else {
             continue;
         };
         let fork = import.module.iter().zip(target).position(|(a, b)| a != b);

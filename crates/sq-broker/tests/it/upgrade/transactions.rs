@@ -4,7 +4,7 @@
 //! of group `g`.
 
 use kafka_protocol::messages::InitProducerIdRequest;
-use sq_broker::protocol::ResponseError;
+use sq_protocol::ResponseError;
 
 use super::Clients;
 use crate::support::stateful::{CONCURRENT, words};

@@ -8,8 +8,8 @@ use kafka_protocol::records::{
     Compression as Codec, Record, RecordBatchDecoder, RecordBatchEncoder, RecordEncodeOptions,
     TimestampType,
 };
-use sq_broker::batch::{BatchError, BatchHeader, Compression, assign, validate_produced};
-use sq_broker::protocol::ResponseError;
+use sq_protocol::ResponseError;
+use sq_protocol::batch::{BatchError, BatchHeader, Compression, assign, validate_produced};
 
 pub(crate) const CODECS: [(Codec, Compression); 5] = [
     (Codec::None, Compression::None),

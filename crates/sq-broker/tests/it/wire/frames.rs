@@ -7,14 +7,15 @@ use std::task::{Context, Poll};
 use bytes::{Bytes, BytesMut};
 use kafka_protocol::messages::TopicName;
 use proptest::prelude::{ProptestConfig, any, proptest};
-use sq_broker::protocol::frame::{read_body, read_length};
-use sq_broker::protocol::{
-    FetchResponse, FetchedPartition, FetchedTopic, FrameError, ResponseBody, encode, read_frame,
-    write_frame,
+use sq_protocol::frame::{read_body, read_length};
+use sq_protocol::table::ApiId;
+use sq_protocol::{
+    FetchResponse, FetchedPartition, FetchedTopic, FrameError, read_frame, write_frame,
 };
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use crate::alloc::measure;
+use crate::wire::encode;
 
 /// A stream that reads or writes at most `step` bytes at a time.
 struct Trickle {
@@ -146,7 +147,7 @@ proptest! {
             ..FetchedTopic::default()
         };
         let response = FetchResponse { topics: vec![topic], ..FetchResponse::default() };
-        let encoded = encode(11, 77, ResponseBody::Fetch(response)).unwrap();
+        let encoded = encode(ApiId::Fetch, 11, response);
         let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
         let mut stream = Trickle::of(Vec::new(), step);
         runtime.block_on(write_frame(&mut stream, &encoded)).unwrap();
@@ -156,7 +157,7 @@ proptest! {
 
 #[test]
 fn a_zero_length_write_is_an_error() {
-    let encoded = encode(11, 77, ResponseBody::Fetch(FetchResponse::default())).unwrap();
+    let encoded = encode(ApiId::Fetch, 11, FetchResponse::default());
     let runtime = tokio::runtime::Builder::new_current_thread()
         .build()
         .unwrap();

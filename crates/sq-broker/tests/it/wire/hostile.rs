@@ -1,14 +1,14 @@
 //! Requests that lie about lengths and counts.
 
 use bytes::Bytes;
-use kafka_protocol::messages::MetadataRequest;
-use kafka_protocol::protocol::Decodable;
 use proptest::prelude::{ProptestConfig, any, proptest};
-use sq_broker::protocol::schema::MAX_ITEMS;
-use sq_broker::protocol::{Api, DecodeError, decode};
+use sq_protocol::message::RequestError;
+use sq_protocol::schema::MAX_ITEMS;
+use sq_protocol::table::ApiId;
 
 use super::make::{every_version, raw, request};
 use crate::alloc::{Asked, measure};
+use crate::wire::decode;
 
 /// The allowed allocation per frame byte: the worst ratio of decoded to encoded size, doubled for vector growth.
 const GROWTH: usize = 300;
@@ -27,7 +27,7 @@ fn assert_modest(frame: &Bytes, asked: Asked) {
 fn decode_modestly(frame: &Bytes) -> bool {
     let (result, asked) = measure(|| decode(frame.clone()));
     assert_modest(frame, asked);
-    if let Err(DecodeError::Content { reason, .. }) = &result {
+    if let Err(RequestError::Content { reason, .. }) = &result {
         let about = ["utf-8", "Tag "].iter().any(|word| reason.contains(word));
         assert!(
             about,
@@ -37,19 +37,11 @@ fn decode_modestly(frame: &Bytes) -> bool {
     result.is_ok()
 }
 
-/// A few bytes can declare `i32::MAX` elements. Passing them straight to `kafka-protocol` would abort the process.
+/// A few bytes can declare `i32::MAX` elements.
 #[test]
 fn a_tiny_frame_with_a_huge_count_allocates_little() {
     let lie = raw(3, 0, false, &i32::MAX.to_be_bytes());
     assert!(!decode_modestly(&lie));
-    // A survivable example: four bytes declare 2,000,000 elements, which take 160 MB.
-    let (result, asked) =
-        measure(|| MetadataRequest::decode(&mut Bytes::from_static(&[0x00, 0x1e, 0x84, 0x80]), 0));
-    assert!(result.is_err());
-    assert!(
-        asked.largest > 100_000_000,
-        "the decoder has learned to count: {asked:?}"
-    );
 }
 
 #[test]
@@ -60,7 +52,7 @@ fn every_prefix_of_every_request_is_refused() {
             for end in 0..frame.len() {
                 assert!(
                     !decode_modestly(&frame.slice(..end)),
-                    "{api} {version}, {end} bytes"
+                    "{api:?} {version}, {end} bytes"
                 );
             }
         }
@@ -121,7 +113,7 @@ proptest! {
         bytes in proptest::collection::vec(any::<u8>(), 0..200),
     ) {
         for (api, version) in every_version() {
-            decode_modestly(&raw(api.key(), version, api.flexible_request_header(version), &bytes));
+            decode_modestly(&raw(api.key(), version, api.is_flexible(version), &bytes));
         }
     }
 }
@@ -140,7 +132,7 @@ fn the_element_count_of_a_valid_request_is_limited() {
         body.push(announced.to_le_bytes()[0]);
         body.extend([1, 1, 0].repeat(count)); // an empty name, no partitions, no tags
         body.push(0);
-        raw(Api::Produce.key(), 11, true, &body)
+        raw(ApiId::Produce.key(), 11, true, &body)
     };
     assert!(decode(topics(MAX_ITEMS)).is_ok());
     let (result, asked) = measure(|| decode(topics(MAX_ITEMS + 1)));

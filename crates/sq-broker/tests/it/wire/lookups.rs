@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use kafka_protocol::records::Compression as Codec;
 use proptest::prelude::{ProptestConfig, Strategy, any, prop_assert, prop_assert_eq, proptest};
-use sq_broker::batch::{
+use sq_protocol::batch::{
     Compression, LookupError, assign, greatest_timestamp, lookup_greatest, lookup_timestamp,
     validate_produced,
 };

@@ -1,5 +1,7 @@
 //! Requests and responses of every API and version, made from a seed.
 
+use std::collections::BTreeMap;
+
 use bytes::{BufMut, Bytes, BytesMut};
 use kafka_protocol::messages as kafka;
 use kafka_protocol::messages::create_topics_request::{
@@ -22,15 +24,31 @@ use kafka_protocol::messages::produce_request::{PartitionProduceData, TopicProdu
 use kafka_protocol::protocol::{Encodable, StrBytes};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
-use sq_broker::protocol::{Api, DescribeRollsRequest, RequestBody};
-use std::collections::BTreeMap;
+use sq_protocol::DescribeRollsRequest;
+use sq_protocol::table::{AnyRequest, ApiId};
 use uuid::Uuid;
 
-/// Every API in every version that is served.
-pub(crate) fn every_version() -> impl Iterator<Item = (Api, i16)> {
-    Api::ALL
-        .into_iter()
-        .flat_map(|api| api.served().map(move |version| (api, version)))
+/// The APIs that [`Make`] knows, in every version. The schema tests of sq-protocol have all APIs.
+pub(crate) fn every_version() -> impl Iterator<Item = (ApiId, i16)> {
+    use ApiId as A;
+    let apis = [
+        A::Produce,
+        A::Fetch,
+        A::ListOffsets,
+        A::Metadata,
+        A::FindCoordinator,
+        A::ApiVersions,
+        A::CreateTopics,
+        A::DeleteTopics,
+        A::DeleteRecords,
+        A::InitProducerId,
+        A::OffsetForLeaderEpoch,
+        A::DescribeConfigs,
+        A::DescribeCluster,
+        A::DescribeRolls,
+    ];
+    apis.into_iter()
+        .flat_map(|api| super::encodable(api).map(move |version| (api, version)))
 }
 
 /// Makes messages in one version.
@@ -41,8 +59,8 @@ pub(crate) struct Make {
 }
 
 impl Make {
-    pub(crate) fn new(seed: u64, api: Api, version: i16) -> Self {
-        let flexible = api.flexible_request_header(version);
+    pub(crate) fn new(seed: u64, api: ApiId, version: i16) -> Self {
+        let flexible = api.is_flexible(version);
         Self {
             random: StdRng::seed_from_u64(seed),
             version,
@@ -102,26 +120,27 @@ impl Make {
             .collect()
     }
 
-    pub(crate) fn request(&mut self, api: Api) -> RequestBody {
+    pub(crate) fn request(&mut self, api: ApiId) -> AnyRequest {
         match api {
-            Api::Produce => RequestBody::Produce(self.produce()),
-            Api::Fetch => RequestBody::Fetch(self.fetch()),
-            Api::ListOffsets => RequestBody::ListOffsets(self.list_offsets()),
-            Api::Metadata => RequestBody::Metadata(self.metadata()),
-            Api::FindCoordinator => RequestBody::FindCoordinator(self.find_coordinator()),
-            Api::ApiVersions => RequestBody::ApiVersions(self.api_versions()),
-            Api::CreateTopics => RequestBody::CreateTopics(self.create_topics()),
-            Api::DeleteTopics => RequestBody::DeleteTopics(self.delete_topics()),
-            Api::DeleteRecords => RequestBody::DeleteRecords(self.delete_records()),
-            Api::InitProducerId => RequestBody::InitProducerId(self.init_producer_id()),
-            Api::OffsetForLeaderEpoch => RequestBody::OffsetForLeaderEpoch(self.epoch_ends()),
-            Api::DescribeConfigs => RequestBody::DescribeConfigs(self.describe_configs()),
-            Api::DescribeCluster => RequestBody::DescribeCluster(self.describe_cluster()),
-            Api::DescribeRolls => RequestBody::DescribeRolls(DescribeRollsRequest {
+            ApiId::Produce => AnyRequest::Produce(self.produce()),
+            ApiId::Fetch => AnyRequest::Fetch(self.fetch()),
+            ApiId::ListOffsets => AnyRequest::ListOffsets(self.list_offsets()),
+            ApiId::Metadata => AnyRequest::Metadata(self.metadata()),
+            ApiId::FindCoordinator => AnyRequest::FindCoordinator(self.find_coordinator()),
+            ApiId::ApiVersions => AnyRequest::ApiVersions(self.api_versions()),
+            ApiId::CreateTopics => AnyRequest::CreateTopics(self.create_topics()),
+            ApiId::DeleteTopics => AnyRequest::DeleteTopics(self.delete_topics()),
+            ApiId::DeleteRecords => AnyRequest::DeleteRecords(self.delete_records()),
+            ApiId::InitProducerId => AnyRequest::InitProducerId(self.init_producer_id()),
+            ApiId::OffsetForLeaderEpoch => AnyRequest::OffsetForLeaderEpoch(self.epoch_ends()),
+            ApiId::DescribeConfigs => AnyRequest::DescribeConfigs(self.describe_configs()),
+            ApiId::DescribeCluster => AnyRequest::DescribeCluster(self.describe_cluster()),
+            ApiId::DescribeRolls => AnyRequest::DescribeRolls(DescribeRollsRequest {
                 topic: self.text().into(),
                 partition: self.number(),
                 most: self.number(),
             }),
+            other => unreachable!("{other:?}"),
         }
     }
 
@@ -387,7 +406,7 @@ impl Make {
 }
 
 /// A request made from a seed, and its frame.
-pub(crate) fn request(seed: u64, api: Api, version: i16) -> (RequestBody, Bytes) {
+pub(crate) fn request(seed: u64, api: ApiId, version: i16) -> (AnyRequest, Bytes) {
     let mut make = Make::new(seed, api, version);
     let client_id = make.maybe(Make::text);
     let tags = make.tags();
@@ -398,18 +417,14 @@ pub(crate) fn request(seed: u64, api: Api, version: i16) -> (RequestBody, Bytes)
 
 /// A request's frame, by `kafka-protocol`'s encoders.
 fn frame(
-    api: Api,
+    api: ApiId,
     version: i16,
     client_id: Option<StrBytes>,
     tags: BTreeMap<i32, Bytes>,
-    body: &RequestBody,
+    body: &AnyRequest,
 ) -> Bytes {
     let mut out = BytesMut::new();
-    let header_version = if api.flexible_request_header(version) {
-        2
-    } else {
-        1
-    };
+    let header_version = if api.is_flexible(version) { 2 } else { 1 };
     kafka::RequestHeader::default()
         .with_request_api_key(api.key())
         .with_request_api_version(version)
@@ -422,22 +437,23 @@ fn frame(
     out.freeze()
 }
 
-fn encode_body(body: &RequestBody, out: &mut BytesMut, version: i16) {
+fn encode_body(body: &AnyRequest, out: &mut BytesMut, version: i16) {
     match body {
-        RequestBody::Produce(body) => body.encode(out, version),
-        RequestBody::Fetch(body) => body.encode(out, version),
-        RequestBody::ListOffsets(body) => body.encode(out, version),
-        RequestBody::Metadata(body) => body.encode(out, version),
-        RequestBody::FindCoordinator(body) => body.encode(out, version),
-        RequestBody::ApiVersions(body) => body.encode(out, version),
-        RequestBody::CreateTopics(body) => body.encode(out, version),
-        RequestBody::DeleteTopics(body) => body.encode(out, version),
-        RequestBody::DeleteRecords(body) => body.encode(out, version),
-        RequestBody::InitProducerId(body) => body.encode(out, version),
-        RequestBody::OffsetForLeaderEpoch(body) => body.encode(out, version),
-        RequestBody::DescribeConfigs(body) => body.encode(out, version),
-        RequestBody::DescribeCluster(body) => body.encode(out, version),
-        RequestBody::DescribeRolls(body) => body.encode(out, version),
+        AnyRequest::Produce(body) => body.encode(out, version),
+        AnyRequest::Fetch(body) => body.encode(out, version),
+        AnyRequest::ListOffsets(body) => body.encode(out, version),
+        AnyRequest::Metadata(body) => body.encode(out, version),
+        AnyRequest::FindCoordinator(body) => body.encode(out, version),
+        AnyRequest::ApiVersions(body) => body.encode(out, version),
+        AnyRequest::CreateTopics(body) => body.encode(out, version),
+        AnyRequest::DeleteTopics(body) => body.encode(out, version),
+        AnyRequest::DeleteRecords(body) => body.encode(out, version),
+        AnyRequest::InitProducerId(body) => body.encode(out, version),
+        AnyRequest::OffsetForLeaderEpoch(body) => body.encode(out, version),
+        AnyRequest::DescribeConfigs(body) => body.encode(out, version),
+        AnyRequest::DescribeCluster(body) => body.encode(out, version),
+        AnyRequest::DescribeRolls(body) => body.encode(out, version),
+        other => unreachable!("{other:?}"),
     }
     .unwrap();
 }

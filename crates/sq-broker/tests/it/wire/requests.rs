@@ -4,9 +4,11 @@ use bytes::Bytes;
 use kafka_protocol::messages as kafka;
 use kafka_protocol::protocol::Decodable;
 use proptest::prelude::{ProptestConfig, any, proptest};
-use sq_broker::protocol::{Api, DecodeError, RequestBody, decode};
+use sq_protocol::message::RequestError;
+use sq_protocol::table::{AnyRequest, ApiId};
 
 use super::make::{every_version, raw, request};
+use crate::wire::decode;
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(sq_sim::test_scale(16, 256)))]
@@ -15,9 +17,9 @@ proptest! {
     fn every_version_of_every_request_round_trips(seed in any::<u64>()) {
         for (api, version) in every_version() {
             let (body, frame) = request(seed, api, version);
-            let decoded = decode(frame).unwrap_or_else(|e| panic!("{api} {version}: {e}"));
-            assert_eq!((decoded.api, decoded.version, decoded.correlation_id), (api, version, 77));
-            assert_eq!(decoded.body, body, "{api} {version}");
+            let (head, decoded) = decode(frame).unwrap_or_else(|e| panic!("{api:?} {version}: {e}"));
+            assert_eq!((head.api, head.version, head.correlation_id), (api, version, 77));
+            assert_eq!(format!("{decoded:?}"), format!("{body:?}"), "{api:?} {version}");
         }
     }
 
@@ -28,7 +30,8 @@ proptest! {
         for (api, version) in every_version() {
             let (body, frame) = request(seed, api, version);
             let frame = [&frame[..], &extra].concat();
-            assert_eq!(decode(frame.into()).unwrap().body, body, "{api} {version}");
+            let (_, decoded) = decode(frame.into()).unwrap();
+            assert_eq!(format!("{decoded:?}"), format!("{body:?}"), "{api:?} {version}");
         }
     }
 }
@@ -37,9 +40,9 @@ proptest! {
 fn produce_records_are_decoded_without_copying() {
     let mut found = 0;
     for seed in 0..20 {
-        let (_, frame) = request(seed, Api::Produce, 11);
+        let (_, frame) = request(seed, ApiId::Produce, 11);
         let within = frame.as_ptr_range();
-        let RequestBody::Produce(body) = decode(frame).unwrap().body else {
+        let AnyRequest::Produce(body) = decode(frame).unwrap().1 else {
             unreachable!()
         };
         for part in body
@@ -57,27 +60,17 @@ fn produce_records_are_decoded_without_copying() {
 }
 
 #[test]
-fn only_acks_0_wants_no_response() {
-    for (acks, wants) in [(0_i16, false), (1, true), (-1, true)] {
-        let body = [&(-1_i16).to_be_bytes()[..], &acks.to_be_bytes(), &[0; 8]].concat();
-        let request = decode(raw(0, 3, false, &body)).unwrap();
-        assert_eq!(request.wants_response(), wants);
-    }
-    assert!(decode(raw(18, 0, false, &[])).unwrap().wants_response());
-}
-
-#[test]
 fn an_unsupported_api_or_version_fails_without_a_response() {
     for (key, version) in [
         (-1, 0),
-        (8, 2),
+        (8, 11),
         (9999, 0),
         (1, 3),
-        (1, 18),
+        (1, 19),
         (3, -1),
         (3, 99),
         (0, -1),
-        (0, 13),
+        (0, 14),
     ] {
         let error = decode(raw(key, version, false, &[0; 40])).unwrap_err();
         let text = error.to_string();
@@ -85,11 +78,11 @@ fn an_unsupported_api_or_version_fails_without_a_response() {
             text.contains("77") && text.contains("not supported"),
             "{text}"
         );
-        assert!(error.into_answer().is_none(), "{key} {version}");
+        assert!(error.answer().is_none(), "{key} {version}");
     }
     for length in 0..8 {
         let error = decode(Bytes::from(vec![0; length])).unwrap_err();
-        assert!(matches!(error, DecodeError::NoHeader { length: l } if l == length));
+        assert!(matches!(error, RequestError::NoHeader { length: l } if l == length));
     }
 }
 
@@ -97,10 +90,10 @@ fn an_unsupported_api_or_version_fails_without_a_response() {
 /// sent, and the connection must stay usable.
 #[test]
 fn api_versions_of_an_unknown_version_is_answered_in_version_0() {
-    for version in [5, 127, i16::MAX, -1] {
+    for version in [6, 127, i16::MAX, -1] {
         for rest in [&b""[..], b"\x00\xff\xff\xff\xff\x0f", &[7; 100]] {
             let error = decode(raw(18, version, false, rest)).unwrap_err();
-            let answer = error.into_answer().unwrap();
+            let answer = error.answer().unwrap();
             let mut bytes = Bytes::from(answer.chunks().concat());
             assert_eq!(
                 bytes.split_to(4)[..],
@@ -111,7 +104,7 @@ fn api_versions_of_an_unknown_version_is_answered_in_version_0() {
             assert!(bytes.is_empty());
             assert_eq!(body.error_code, 35);
             let own = body.api_keys.iter().find(|key| key.api_key == 18).unwrap();
-            assert_eq!((own.min_version, own.max_version), (0, 4));
+            assert_eq!((own.min_version, own.max_version), (0, 5));
         }
     }
 }
@@ -138,7 +131,7 @@ fn old_produce_requests_are_refused_in_their_own_layout() {
         }
         let answer = decode(raw(0, version, false, &body))
             .unwrap_err()
-            .into_answer()
+            .answer()
             .unwrap();
 
         let mut wanted = Vec::new();
@@ -169,7 +162,7 @@ fn old_produce_requests_are_refused_in_their_own_layout() {
         assert!(
             decode(raw(0, version, false, &body))
                 .unwrap_err()
-                .into_answer()
+                .answer()
                 .is_none()
         );
         body[1] = 1;
@@ -177,7 +170,7 @@ fn old_produce_requests_are_refused_in_their_own_layout() {
         assert!(
             decode(raw(0, version, false, &body))
                 .unwrap_err()
-                .into_answer()
+                .answer()
                 .is_none()
         );
     }

@@ -2,7 +2,6 @@
 
 use bytes::{Buf, Bytes};
 use kafka_protocol::messages as kafka;
-use kafka_protocol::messages::api_versions_response::ApiVersion;
 use kafka_protocol::messages::create_topics_response::{
     CreatableTopicConfigs, CreatableTopicResult,
 };
@@ -30,38 +29,42 @@ use kafka_protocol::messages::offset_for_leader_epoch_response::{
 use kafka_protocol::messages::produce_response::{PartitionProduceResponse, TopicProduceResponse};
 use kafka_protocol::protocol::{Decodable, Encodable};
 use proptest::prelude::{ProptestConfig, any, proptest};
-use sq_broker::protocol::rolls::RollEntry;
-use sq_broker::protocol::{
-    Api, DescribeRollsResponse, Encoded, FetchResponse, FetchedPartition, FetchedTopic,
-    ResponseBody, encode, response,
+use sq_protocol::rolls::RollEntry;
+use sq_protocol::table::{AnyResponse, ApiId};
+use sq_protocol::{
+    DescribeRollsResponse, Encoded, FetchResponse, FetchedPartition, FetchedTopic, response,
 };
 use uuid::Uuid;
 
+use super::encode;
 use super::make::{Make, every_version};
 
 impl Make {
     /// A response with every field set that a handler may set, whatever the version.
-    fn response(&mut self, api: Api) -> ResponseBody {
+    fn response(&mut self, api: ApiId) -> AnyResponse {
         match api {
-            Api::Produce => ResponseBody::Produce(self.produced()),
-            Api::Fetch => ResponseBody::Fetch(self.fetched()),
-            Api::ListOffsets => ResponseBody::ListOffsets(self.offsets()),
-            Api::Metadata => ResponseBody::Metadata(self.topics_and_brokers()),
-            Api::FindCoordinator => ResponseBody::FindCoordinator(self.coordinators()),
-            Api::ApiVersions => ResponseBody::ApiVersions(response::api_versions(self.number())),
-            Api::CreateTopics => ResponseBody::CreateTopics(self.created()),
-            Api::DeleteTopics => ResponseBody::DeleteTopics(self.deleted()),
-            Api::DeleteRecords => ResponseBody::DeleteRecords(self.watermarks()),
-            Api::InitProducerId => ResponseBody::InitProducerId(
+            ApiId::Produce => AnyResponse::Produce(self.produced()),
+            ApiId::Fetch => AnyResponse::Fetch(self.fetched()),
+            ApiId::ListOffsets => AnyResponse::ListOffsets(self.offsets()),
+            ApiId::Metadata => AnyResponse::Metadata(self.topics_and_brokers()),
+            ApiId::FindCoordinator => AnyResponse::FindCoordinator(self.coordinators()),
+            ApiId::ApiVersions => {
+                AnyResponse::ApiVersions(response::all_api_versions(self.number()))
+            }
+            ApiId::CreateTopics => AnyResponse::CreateTopics(self.created()),
+            ApiId::DeleteTopics => AnyResponse::DeleteTopics(self.deleted()),
+            ApiId::DeleteRecords => AnyResponse::DeleteRecords(self.watermarks()),
+            ApiId::InitProducerId => AnyResponse::InitProducerId(
                 kafka::InitProducerIdResponse::default()
                     .with_error_code(self.number())
                     .with_producer_id(self.number::<i64>().into())
                     .with_producer_epoch(self.number()),
             ),
-            Api::OffsetForLeaderEpoch => ResponseBody::OffsetForLeaderEpoch(self.ended_epochs()),
-            Api::DescribeConfigs => ResponseBody::DescribeConfigs(self.settings()),
-            Api::DescribeCluster => ResponseBody::DescribeCluster(self.cluster()),
-            Api::DescribeRolls => ResponseBody::DescribeRolls(self.rolls()),
+            ApiId::OffsetForLeaderEpoch => AnyResponse::OffsetForLeaderEpoch(self.ended_epochs()),
+            ApiId::DescribeConfigs => AnyResponse::DescribeConfigs(self.settings()),
+            ApiId::DescribeCluster => AnyResponse::DescribeCluster(self.cluster()),
+            ApiId::DescribeRolls => AnyResponse::DescribeRolls(self.rolls()),
+            other => unreachable!("{other:?}"),
         }
     }
 
@@ -100,8 +103,10 @@ impl Make {
                     log_start_offset: m.number(),
                     diverging_epoch: m.maybe(|m| (m.number(), m.number())),
                     records: m.list(Self::bytes),
+                    ..FetchedPartition::default()
                 }),
             }),
+            node_endpoints: Vec::new(),
         }
     }
 
@@ -294,13 +299,13 @@ fn text(text: String) -> kafka::TopicName {
 }
 
 /// Checks a response's length and header, and returns its body.
-fn body_of(api: Api, version: i16, encoded: &Encoded) -> Bytes {
+fn body_of(api: ApiId, version: i16, encoded: &Encoded) -> Bytes {
     assert!(encoded.chunks().iter().all(|chunk| !chunk.is_empty()));
     let mut bytes = Bytes::from(encoded.chunks().concat());
     assert_eq!(bytes.len(), encoded.len());
     assert_eq!(bytes.get_u32() as usize, bytes.len());
     assert_eq!(bytes.get_i32(), 77);
-    if api.flexible_response_header(version) {
+    if api.has_flexible_response_header(version) {
         assert_eq!(bytes.get_u8(), 0, "no tagged fields in the header");
     }
     bytes
@@ -322,38 +327,39 @@ proptest! {
     fn every_version_of_every_response_round_trips(seed in any::<u64>()) {
         for (api, version) in every_version() {
             let body = Make::new(seed, api, version).response(api);
-            let encoded = encode(version, 77, body).unwrap_or_else(|e| panic!("{e}"));
+            let encoded = encode(api, version, body);
             let body = body_of(api, version, &encoded);
             let reencoded = match api {
-                Api::Produce => again::<kafka::ProduceResponse>(body.clone(), version),
-                Api::Fetch => again::<kafka::FetchResponse>(body.clone(), version),
-                Api::ListOffsets => again::<kafka::ListOffsetsResponse>(body.clone(), version),
-                Api::Metadata => again::<kafka::MetadataResponse>(body.clone(), version),
-                Api::FindCoordinator => again::<kafka::FindCoordinatorResponse>(body.clone(), version),
-                Api::ApiVersions => again::<kafka::ApiVersionsResponse>(body.clone(), version),
-                Api::CreateTopics => again::<kafka::CreateTopicsResponse>(body.clone(), version),
-                Api::DeleteTopics => again::<kafka::DeleteTopicsResponse>(body.clone(), version),
-                Api::DeleteRecords => again::<kafka::DeleteRecordsResponse>(body.clone(), version),
-                Api::InitProducerId => again::<kafka::InitProducerIdResponse>(body.clone(), version),
-                Api::OffsetForLeaderEpoch => {
+                ApiId::Produce => again::<kafka::ProduceResponse>(body.clone(), version),
+                ApiId::Fetch => again::<kafka::FetchResponse>(body.clone(), version),
+                ApiId::ListOffsets => again::<kafka::ListOffsetsResponse>(body.clone(), version),
+                ApiId::Metadata => again::<kafka::MetadataResponse>(body.clone(), version),
+                ApiId::FindCoordinator => again::<kafka::FindCoordinatorResponse>(body.clone(), version),
+                ApiId::ApiVersions => again::<kafka::ApiVersionsResponse>(body.clone(), version),
+                ApiId::CreateTopics => again::<kafka::CreateTopicsResponse>(body.clone(), version),
+                ApiId::DeleteTopics => again::<kafka::DeleteTopicsResponse>(body.clone(), version),
+                ApiId::DeleteRecords => again::<kafka::DeleteRecordsResponse>(body.clone(), version),
+                ApiId::InitProducerId => again::<kafka::InitProducerIdResponse>(body.clone(), version),
+                ApiId::OffsetForLeaderEpoch => {
                     again::<kafka::OffsetForLeaderEpochResponse>(body.clone(), version)
                 }
-                Api::DescribeConfigs => again::<kafka::DescribeConfigsResponse>(body.clone(), version),
-                Api::DescribeCluster => again::<kafka::DescribeClusterResponse>(body.clone(), version),
-                Api::DescribeRolls => again::<DescribeRollsResponse>(body.clone(), version),
+                ApiId::DescribeConfigs => again::<kafka::DescribeConfigsResponse>(body.clone(), version),
+                ApiId::DescribeCluster => again::<kafka::DescribeClusterResponse>(body.clone(), version),
+                ApiId::DescribeRolls => again::<DescribeRollsResponse>(body.clone(), version),
+                other => unreachable!("{other:?}"),
             };
-            assert_eq!(reencoded, body, "{api} {version}");
+            assert_eq!(reencoded, body, "{api:?} {version}");
         }
     }
 
     #[test]
     fn a_fetch_response_matches_the_kafka_protocol_crates_encoding(seed in any::<u64>()) {
-        for version in Api::Fetch.served() {
-            let own = Make::new(seed, Api::Fetch, version).fetched();
+        for version in ApiId::Fetch.versions() {
+            let own = Make::new(seed, ApiId::Fetch, version).fetched();
             let mut theirs = Vec::new();
             as_theirs(&own, version).encode(&mut theirs, version).unwrap();
-            let encoded = encode(version, 77, ResponseBody::Fetch(own)).unwrap();
-            assert_eq!(body_of(Api::Fetch, version, &encoded), theirs, "version {version}");
+            let encoded = encode(ApiId::Fetch, version, own);
+            assert_eq!(body_of(ApiId::Fetch, version, &encoded), theirs, "version {version}");
         }
     }
 }
@@ -401,12 +407,12 @@ fn as_known(error_code: i16, knows_storage_errors: bool) -> i16 {
 #[test]
 fn storage_errors_are_downgraded_for_old_produce_versions() {
     // Regression: old clients treated the unknown storage error as fatal and dropped the record after one failed write.
-    for version in Api::Produce.served() {
+    for version in ApiId::Produce.versions() {
         let partition = PartitionProduceResponse::default().with_error_code(56);
         let topic = TopicProduceResponse::default().with_partition_responses(vec![partition]);
         let body = kafka::ProduceResponse::default().with_responses(vec![topic]);
-        let encoded = encode(version, 77, ResponseBody::Produce(body)).unwrap();
-        let mut body = body_of(Api::Produce, version, &encoded);
+        let encoded = encode(ApiId::Produce, version, body);
+        let mut body = body_of(ApiId::Produce, version, &encoded);
         let decoded = kafka::ProduceResponse::decode(&mut body, version).unwrap();
         let error_code = decoded.responses[0].partition_responses[0].error_code;
         assert_eq!(error_code, as_known(56, version >= 4), "{version}");
@@ -421,7 +427,7 @@ fn fetched_batches_are_not_copied() {
         records: records.to_vec(),
         ..FetchedPartition::default()
     };
-    for version in Api::Fetch.served() {
+    for version in ApiId::Fetch.versions() {
         let response = FetchResponse {
             topics: vec![FetchedTopic {
                 name: text("orders".to_owned()),
@@ -434,7 +440,7 @@ fn fetched_batches_are_not_copied() {
             }],
             ..FetchResponse::default()
         };
-        let encoded = encode(version, 77, ResponseBody::Fetch(response)).unwrap();
+        let encoded = encode(ApiId::Fetch, version, response);
         let at: Vec<_> = encoded
             .chunks()
             .iter()
@@ -455,25 +461,13 @@ fn fetched_batches_are_not_copied() {
 /// A client cannot parse a flexible header before it knows the broker's versions, so only the body has tagged fields.
 #[test]
 fn an_api_versions_response_has_the_oldest_header_in_every_version() {
-    for version in Api::ApiVersions.served() {
-        let body = ResponseBody::ApiVersions(response::api_versions(0));
-        let encoded = encode(version, 77, body).unwrap();
+    for version in ApiId::ApiVersions.versions() {
+        let encoded = encode(ApiId::ApiVersions, version, response::all_api_versions(0));
         let bytes = encoded.chunks().concat();
         let mut body = Bytes::from(bytes).slice(8..);
         let read = kafka::ApiVersionsResponse::decode(&mut body, version).unwrap();
         assert!(body.is_empty());
-        let advertised = Api::ALL
-            .into_iter()
-            .filter(|api| *api != Api::DescribeRolls);
-        let wanted: Vec<_> = advertised
-            .map(|api| {
-                ApiVersion::default()
-                    .with_api_key(api.key())
-                    .with_min_version(*api.advertised().start())
-                    .with_max_version(*api.advertised().end())
-            })
-            .collect();
-        assert_eq!(read.api_keys, wanted);
+        assert_eq!(read.api_keys, response::all_api_versions(0).api_keys);
         assert_eq!(read.error_code, 0);
     }
 }
@@ -487,10 +481,9 @@ fn a_single_coordinator_is_encoded_in_every_version() {
         .with_error_code(15)
         .with_error_message(Some("no groups yet".into()));
     let response = kafka::FindCoordinatorResponse::default().with_coordinators(vec![coordinator]);
-    for version in Api::FindCoordinator.served() {
-        let body = ResponseBody::FindCoordinator(response.clone());
-        let encoded = encode(version, 77, body).unwrap();
-        let mut body = body_of(Api::FindCoordinator, version, &encoded);
+    for version in ApiId::FindCoordinator.versions() {
+        let encoded = encode(ApiId::FindCoordinator, version, response.clone());
+        let mut body = body_of(ApiId::FindCoordinator, version, &encoded);
         let read = kafka::FindCoordinatorResponse::decode(&mut body, version).unwrap();
         if version >= 4 {
             assert_eq!(read.coordinators, response.coordinators);

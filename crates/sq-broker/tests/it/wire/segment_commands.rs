@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use kafka_protocol::records::Compression as Codec;
-use sq_broker::batch::assign;
-use sq_broker::cli::{SegmentCommand, SegmentError};
+use sq_cli::{SegmentCommand, SegmentError};
+use sq_protocol::batch::assign;
 use sq_sim::{FileSystem, InMemoryFileSystem};
 use sq_storage::wal::segment::SEGMENT_HEADER_LEN;
 use sq_storage::{Batch, MaintenanceMode, TopicName, WalConfig, WalWriter};
@@ -122,7 +122,7 @@ fn verify_accepts_an_intact_log() {
 fn verify_counts_records_in_a_successor_not_yet_renamed() {
     block_on(async {
         let (fs, mut writer) = begun(7, MaintenanceMode::Handed).await;
-        writer.take_no_step_alone();
+        writer.disable_auto_roll();
         let prepared = writer.preparation(Some(0x5a)).run().await.unwrap();
         let spare = writer.preparation(Some(0x5b)).run().await.unwrap();
         writer.arm(prepared).unwrap();

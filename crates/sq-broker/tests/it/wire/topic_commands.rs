@@ -3,7 +3,6 @@
 use std::sync::{Arc, Mutex};
 
 use bytes::BytesMut;
-use clap::Parser;
 use kafka_protocol::messages as kafka;
 use kafka_protocol::messages::TopicName;
 use kafka_protocol::messages::create_topics_response::CreatableTopicResult;
@@ -14,41 +13,32 @@ use kafka_protocol::messages::describe_configs_response::{
 use kafka_protocol::messages::metadata_response::{
     MetadataResponsePartition, MetadataResponseTopic,
 };
-use sq_broker::cli::{TopicCommand, TopicError};
-use sq_broker::protocol::{
-    Request, RequestBody, ResponseBody, decode, encode, read_frame, response, write_frame,
-};
+use sq_protocol::table::{AnyRequest, AnyResponse};
+use sq_protocol::{read_frame, response, write_frame};
 use tokio::net::{TcpListener, TcpStream};
 
-#[derive(Debug, Parser)]
-struct Sq {
-    #[command(subcommand)]
-    command: TopicCommand,
-}
+use crate::commands::sq;
+use crate::support::block_on;
+use crate::wire::decode;
 
 /// Serves one connection until it closes or `say` returns no response.
 async fn answer(
     mut stream: TcpStream,
-    seen: &Mutex<Vec<RequestBody>>,
-    say: &(dyn Fn(&RequestBody) -> Option<ResponseBody> + Send + Sync),
+    seen: &Mutex<Vec<AnyRequest>>,
+    say: &(dyn Fn(&AnyRequest) -> Option<AnyResponse> + Send + Sync),
 ) {
     let mut buf = BytesMut::new();
     while let Ok(Some(frame)) = read_frame(&mut stream, &mut buf, 10_000).await {
-        let Request {
-            version,
-            correlation_id,
-            body,
-            ..
-        } = decode(frame).unwrap();
+        let (head, body) = decode(frame).unwrap();
         let response = match &body {
-            RequestBody::ApiVersions(_) => {
-                Some(ResponseBody::ApiVersions(response::api_versions(0)))
+            AnyRequest::ApiVersions(_) => {
+                Some(AnyResponse::ApiVersions(response::all_api_versions(0)))
             }
             other => say(other),
         };
         seen.lock().unwrap().push(body);
         let Some(response) = response else { return };
-        let encoded = encode(version, correlation_id, response).unwrap();
+        let encoded = head.encode_response(response).unwrap();
         write_frame(&mut stream, &encoded).await.unwrap();
     }
 }
@@ -56,15 +46,11 @@ async fn answer(
 /// Runs a command against a mock broker. Returns its output and the requests that it sent.
 fn run(
     arguments: &[&str],
-    say: impl Fn(&RequestBody) -> Option<ResponseBody> + Send + Sync + 'static,
-) -> (Result<String, TopicError>, Vec<RequestBody>) {
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .unwrap();
-    runtime.block_on(async {
+    say: impl Fn(&AnyRequest) -> Option<AnyResponse> + Send + Sync + 'static,
+) -> (Result<String, String>, Vec<AnyRequest>) {
+    block_on(async {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let bootstrap = listener.local_addr().unwrap().to_string();
+        let bootstrap = listener.local_addr().unwrap();
         let seen = Arc::new(Mutex::new(Vec::new()));
         let log = Arc::clone(&seen);
         let broker = tokio::spawn(async move {
@@ -72,12 +58,10 @@ fn run(
                 answer(stream, &log, &say).await;
             }
         });
-        let line = [&["sq"], arguments, &["--bootstrap", &bootstrap]].concat();
-        let mut out = Vec::new();
-        let result = Sq::parse_from(line).command.execute(&mut out).await;
+        let line = format!("topic {}", arguments.join(" "));
+        let result = tokio::task::spawn_blocking(move || sq(bootstrap, &line, "")).await;
         broker.abort();
-        let asked = seen.lock().unwrap().clone();
-        (result.map(|()| String::from_utf8(out).unwrap()), asked)
+        (result.unwrap(), std::mem::take(&mut *seen.lock().unwrap()))
     })
 }
 
@@ -85,13 +69,13 @@ fn name(name: &'static str) -> TopicName {
     TopicName(name.into())
 }
 
-fn created(error_code: i16, message: Option<&'static str>) -> ResponseBody {
+fn created(error_code: i16, message: Option<&'static str>) -> AnyResponse {
     let result = CreatableTopicResult::default()
         .with_name(name("orders"))
         .with_error_code(error_code)
         .with_error_message(message.map(Into::into));
     let response = kafka::CreateTopicsResponse::default().with_topics(vec![result]);
-    ResponseBody::CreateTopics(response)
+    AnyResponse::CreateTopics(response)
 }
 
 #[test]
@@ -108,7 +92,7 @@ fn create_sends_the_given_partitions_and_configs() {
     ];
     let (result, asked) = run(&arguments, |_| Some(created(0, None)));
     assert_eq!(result.unwrap(), "created orders\n");
-    let RequestBody::CreateTopics(request) = &asked[1] else {
+    let AnyRequest::CreateTopics(request) = &asked[1] else {
         panic!("{asked:?}")
     };
     let topic = &request.topics[0];
@@ -121,7 +105,7 @@ fn create_sends_the_given_partitions_and_configs() {
     assert_eq!(configs, [("segment.bytes", "4096"), ("retention.ms", "-1")]);
 
     let (_, asked) = run(&["create", "orders"], |_| Some(created(0, None)));
-    let RequestBody::CreateTopics(request) = &asked[1] else {
+    let AnyRequest::CreateTopics(request) = &asked[1] else {
         panic!("{asked:?}")
     };
     assert_eq!(request.topics[0].num_partitions, -1, "the broker's default");
@@ -133,30 +117,27 @@ fn broker_errors_are_shown_with_their_message() {
         Some(created(36, Some("there is one")))
     });
     assert_eq!(
-        result.unwrap_err().to_string(),
-        "orders: the topic already exists: there is one"
+        result.unwrap_err(),
+        "sq: orders: the topic already exists: there is one\n"
     );
     let (result, _) = run(&["create", "orders"], |_| Some(created(40, None)));
-    assert_eq!(
-        result.unwrap_err().to_string(),
-        "orders: a setting is invalid"
-    );
+    assert_eq!(result.unwrap_err(), "sq: orders: a setting is invalid\n");
     let (result, _) = run(&["create", "other"], |_| Some(created(0, None)));
-    assert!(matches!(
-        result.unwrap_err(),
-        TopicError::NotAnswered { .. }
-    ));
+    assert!(result.unwrap_err().contains("other"));
 }
 
 #[test]
 fn delete_names_the_topic() {
-    let (result, asked) = run(&["delete", "orders"], |_| {
+    let (result, asked) = run(&["delete", "orders", "--yes"], |request| {
+        if let AnyRequest::DescribeConfigs(_) = request {
+            return Some(kafka::DescribeConfigsResponse::default().into());
+        }
         let result = DeletableTopicResult::default().with_name(Some(name("orders")));
         let response = kafka::DeleteTopicsResponse::default().with_responses(vec![result]);
-        Some(ResponseBody::DeleteTopics(response))
+        Some(AnyResponse::DeleteTopics(response))
     });
     assert_eq!(result.unwrap(), "deleted orders\n");
-    let RequestBody::DeleteTopics(request) = &asked[1] else {
+    let Some(AnyRequest::DeleteTopics(request)) = asked.last() else {
         panic!("{asked:?}")
     };
     assert_eq!(request.topics[0].name, Some(name("orders")));
@@ -178,12 +159,12 @@ fn topic(topic_name: &'static str, partitions: i32) -> MetadataResponseTopic {
 fn list_is_sorted() {
     let (result, asked) = run(&["list"], |_| {
         let topics = vec![topic("b", 2), topic("a", 1)];
-        Some(ResponseBody::Metadata(
+        Some(AnyResponse::Metadata(
             kafka::MetadataResponse::default().with_topics(topics),
         ))
     });
     assert_eq!(result.unwrap(), "a\t1 partitions\nb\t2 partitions\n");
-    let RequestBody::Metadata(request) = &asked[1] else {
+    let AnyRequest::Metadata(request) = &asked[1] else {
         panic!("{asked:?}")
     };
     assert_eq!(request.topics, None);
@@ -192,11 +173,11 @@ fn list_is_sorted() {
 /// Describing an unknown topic must not create it.
 #[test]
 fn describe_shows_partitions_and_settings_and_creates_nothing() {
-    let say = |request: &RequestBody| {
-        Some(if let RequestBody::Metadata(request) = request {
+    let say = |request: &AnyRequest| {
+        Some(if let AnyRequest::Metadata(request) = request {
             assert!(!request.allow_auto_topic_creation);
             let topics = vec![topic("orders", 2)];
-            ResponseBody::Metadata(kafka::MetadataResponse::default().with_topics(topics))
+            AnyResponse::Metadata(kafka::MetadataResponse::default().with_topics(topics))
         } else {
             let setting = |name: &'static str, value: &'static str, source| {
                 DescribeConfigsResourceResult::default()
@@ -210,7 +191,7 @@ fn describe_shows_partitions_and_settings_and_creates_nothing() {
             ];
             let result = DescribeConfigsResult::default().with_configs(configs);
             let response = kafka::DescribeConfigsResponse::default().with_results(vec![result]);
-            ResponseBody::DescribeConfigs(response)
+            AnyResponse::DescribeConfigs(response)
         })
     };
     let (result, _) = run(&["describe", "orders"], say);
@@ -229,54 +210,25 @@ fn describe_shows_partitions_and_settings_and_creates_nothing() {
 #[test]
 fn closed_and_refused_connections_are_reported() {
     let (result, _) = run(&["list"], |_| None);
-    let message = result.unwrap_err().to_string();
+    let message = result.unwrap_err();
     assert!(
         message.contains("closed the connection without an answer"),
         "{message}"
     );
 
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .unwrap();
-    let error = runtime.block_on(async {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let bootstrap = listener.local_addr().unwrap().to_string();
-        drop(listener);
-        let command = Sq::parse_from(["sq", "list", "--bootstrap", &bootstrap]).command;
-        command.execute(&mut Vec::new()).await.unwrap_err()
-    });
-    assert!(
-        error.to_string().starts_with("can't connect to 127.0.0.1:"),
-        "{error}"
-    );
+    let closed = std::net::TcpListener::bind("127.0.0.1:0")
+        .unwrap()
+        .local_addr();
+    let error = sq(closed.unwrap(), "topic list", "").unwrap_err();
+    assert!(error.contains("can't connect to 127.0.0.1:"), "{error}");
 }
 
 #[test]
 fn an_unresponsive_broker_times_out() {
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .start_paused(true)
-        .build()
-        .unwrap();
-    let error = runtime.block_on(async {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let bootstrap = listener.local_addr().unwrap().to_string();
-        let line = [
-            "sq",
-            "list",
-            "--bootstrap",
-            &bootstrap,
-            "--timeout-ms",
-            "7000",
-        ];
-        let command = Sq::parse_from(line).command;
-        command.execute(&mut Vec::new()).await.unwrap_err()
-    });
-    assert!(
-        error.to_string().ends_with("did not answer within 7s"),
-        "{error}"
-    );
+    let hung = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let line = "topic list --timeout-ms 70";
+    let error = sq(hung.local_addr().unwrap(), line, "").unwrap_err();
+    assert!(error.contains("did not answer within 70ms"), "{error}");
 }
 
 #[test]
@@ -286,12 +238,10 @@ fn invalid_arguments_fail_to_parse() {
         &["create", "orders", "--config", "segment.bytes"],
         &["create", "orders", "--config", "=1"],
         &["create"],
-        &["list", "--bootstrap", "9092"],
         &["drop", "orders"],
     ] {
-        assert!(
-            Sq::try_parse_from([&["sq"], arguments].concat()).is_err(),
-            "{arguments:?}"
-        );
+        let (result, asked) = run(arguments, |_| None);
+        assert!(result.unwrap_err().starts_with("error: "), "{arguments:?}");
+        assert!(asked.is_empty());
     }
 }

@@ -199,8 +199,7 @@ impl ClassicGroup {
     /// Starts the join phase unless it is running, and ends it if nobody is missing.
     pub(super) fn rebalance(&mut self, cx: &mut Context<'_>, reason: &str) {
         if !matches!(self.state, State::Preparing { .. }) {
-            tracing::info!(target: "sq_broker::coordinator::group::classic::join",
-                group = ?quote(&self.id), generation = self.generation, reason, "rebalancing group");
+            tracing::info!(group = ?quote(&self.id), generation = self.generation, reason, "rebalancing group");
             self.members.update_all(|member| {
                 member.sync_deadline_ms = None;
                 member.fail_sync(cx, ResponseError::RebalanceInProgress);

@@ -282,8 +282,7 @@ impl ClassicGroup {
         let members = self.members.iter().filter(|(_, m)| timed_out(m));
         let ids: Vec<_> = members.map(|(id, _)| id.clone()).collect();
         for id in &ids {
-            tracing::info!(target: "sq_broker::coordinator::group::classic",
-                group = ?quote(&self.id), member = ?quote(id), "group member timed out");
+            tracing::info!(group = ?quote(&self.id), member = ?quote(id), "group member timed out");
             self.remove(cx, id);
         }
         !ids.is_empty()

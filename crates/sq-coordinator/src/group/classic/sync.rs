@@ -92,8 +92,7 @@ impl ClassicGroup {
         (self.state, self.has_stale_assignments) = (State::Stable, false);
         cx.effects.records.push(self.to_record());
         let (generation, members) = (self.generation, self.members.len());
-        tracing::info!(target: "sq_broker::coordinator::group::classic::sync",
-            group = ?quote(&self.id), generation, members, "group is stable");
+        tracing::info!(group = ?quote(&self.id), generation, members, "group is stable");
         Ok(())
     }
 }

@@ -74,8 +74,7 @@ impl ConsumerGroup {
             let response = self.answer_classic_join(cx, &id, &owned);
             cx.effects.joins.push((ticket, response));
         }
-        tracing::info!(target: "sq_broker::coordinator::group::consumer::convert",
-            group = ?quote(&self.id), "upgraded group to the consumer protocol");
+        tracing::info!(group = ?quote(&self.id), "upgraded group to the consumer protocol");
     }
 
     /// The downgraded form of the group, if it has classic members and no others.
@@ -95,8 +94,7 @@ impl ConsumerGroup {
                 epoch: Some(member.epoch),
             })
         });
-        tracing::info!(target: "sq_broker::coordinator::group::consumer::convert",
-            group = ?quote(&self.id), "downgrading group to the classic protocol");
+        tracing::info!(group = ?quote(&self.id), "downgrading group to the classic protocol");
         let record = ClassicRecord {
             generation: self.epoch,
             protocol_type: CONSUMER.to_owned(),

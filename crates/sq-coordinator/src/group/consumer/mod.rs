@@ -232,8 +232,7 @@ impl ConsumerGroup {
             .filter(|(_, m)| m.deadline_ms().is_some_and(|at| at <= cx.now_ms));
         let ids: Vec<_> = late.map(|(id, _)| id.clone()).collect();
         for id in &ids {
-            tracing::info!(target: "sq_broker::coordinator::group::consumer",
-                group = ?quote(&self.id), member = ?quote(id), "group member timed out");
+            tracing::info!(group = ?quote(&self.id), member = ?quote(id), "group member timed out");
         }
         if !ids.is_empty() {
             self.remove(cx, ids);

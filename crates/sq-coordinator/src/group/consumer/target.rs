@@ -245,13 +245,12 @@ impl ConsumerGroup {
                 cx.effects.records.push(self.record_of(std::iter::empty()));
             }
             let (epoch, members) = (self.epoch, self.members.len());
-            tracing::info!(target: "sq_broker::coordinator::group::consumer::target",
-                group = ?quote(&self.id), epoch, members, "computed group assignment");
+            tracing::info!(group = ?quote(&self.id), epoch, members, "computed group assignment");
         }
     }
 
     fn warn_of_memory(&self) {
-        tracing::warn!(target: "sq_broker::coordinator::group::consumer::target", group = ?quote(&self.id),
+        tracing::warn!(group = ?quote(&self.id),
             "new partitions stay unassigned, because group.memory_bytes or the size limit of a group is reached"
         );
     }

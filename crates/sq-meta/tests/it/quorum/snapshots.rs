@@ -1,7 +1,7 @@
 //! Snapshots that take several pieces.
 
 use sq_meta::codec::snapshot;
-use sq_meta::internal::{OverrideChange, Scope};
+use sq_meta::{OverrideChange, Scope};
 
 use super::*;
 

@@ -16,10 +16,8 @@ pub(super) mod tier;
 
 use std::sync::Arc;
 
-use sq_meta::internal::{Archive, ArchiveChange, Archived, Change, Tier};
-use sq_meta::{MetaState, ProposeError};
-use sq_replication::internal::ArchiveStore;
-use sq_replication::{Entry, ReplicaError};
+use sq_meta::{Archive, ArchiveChange, Archived, Change, MetaState, ProposeError, Tier};
+use sq_replication::{ArchiveStore, Entry, ReplicaError};
 use sq_roll::internal::ExpiryClock;
 use sq_sim::{Clock, FileSystem};
 use tokio::sync::{Mutex, watch};

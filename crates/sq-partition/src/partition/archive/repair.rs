@@ -4,8 +4,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use sq_meta::SegmentId;
-use sq_meta::internal::{Archive, Archived};
+use sq_meta::{Archive, Archived, SegmentId};
 use sq_sim::FileSystem;
 
 use super::PartitionArchive;

@@ -8,8 +8,7 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use sq_meta::ProposeError;
-use sq_meta::internal::{Change, Tier, TierChange, TierObject};
+use sq_meta::{Change, ProposeError, Tier, TierChange, TierObject};
 use sq_remote::Remote;
 use sq_replication::Entry;
 use sq_sim::FileSystem;

@@ -28,7 +28,6 @@ pub struct Remains {
 
 impl<F: FileSystem> Partition<F> {
     /// Deletes the files that a standalone log keeps for recycling, and keeps none until its next roll.
-    #[doc(hidden)]
     pub async fn discard_spares(&self) {
         if let Ok(local) = self.local() {
             // A log that is not open has none.
@@ -37,7 +36,6 @@ impl<F: FileSystem> Partition<F> {
     }
 
     /// On the leader, speeds up the deletion of what lies below the stored start, and tells what is left.
-    #[doc(hidden)]
     pub async fn erase(&self, max_decompressed_bytes: usize) -> anyhow::Result<Remains> {
         self.drop_emptied().await;
         let (reader, mut remains) = (self.try_stored()?, Remains::default());

@@ -12,8 +12,9 @@
 use std::ops::Range;
 
 use sq_config::Tiering;
-use sq_meta::internal::{Cause, Contents, Feature, Guard, Hold, UndoChange};
-use sq_meta::{Operation, ProposeError, Rejection};
+use sq_meta::{
+    Cause, Contents, Feature, Guard, Hold, Operation, ProposeError, Rejection, UndoChange,
+};
 use sq_sim::FileSystem;
 use sq_storage::Retention;
 
@@ -51,7 +52,6 @@ impl Piece {
     }
 }
 
-#[doc(hidden)]
 impl<F: FileSystem> PartitionReader<F> {
     /// Every readable offset once, in order: the objects that only the bucket has, and then the segments.
     pub async fn pieces(&self) -> Result<Vec<Piece>, ReadError> {
@@ -91,7 +91,6 @@ impl<F: FileSystem> PartitionReader<F> {
     }
 }
 
-#[doc(hidden)]
 impl<F: FileSystem> Partition<F> {
     /// `None` if the partition has no undo window, or its disk is full.
     async fn holding(&self) -> Option<&PartitionArchive<F>> {
@@ -150,8 +149,7 @@ impl<F: FileSystem> Partition<F> {
             Err(error) => (None, Some(error)),
         };
         if let Some(error) = error.filter(|_| self.try_readable().is_ok()) {
-            tracing::warn!(target: "sq_broker::partition::archive::deletion",
-                id = %self.id(), %error, "retention failed; the next check retries");
+            tracing::warn!(id = %self.id(), %error, "retention failed; the next check retries");
         }
         hold
     }
@@ -236,8 +234,7 @@ impl<F: FileSystem> Partition<F> {
         self.wake_readers();
         let mut streak = archive.streak.lock();
         streak.record(offsets.clone(), hold.bytes, hold.time_ms);
-        tracing::info!(target: "sq_broker::partition::local::retention",
-            id = %self.id(), before = offsets.start, start = end, %cause,
+        tracing::info!(id = %self.id(), before = offsets.start, start = end, %cause,
             "log start offset advanced; `sq topic undo` can bring the records back");
         Ok(Some(hold))
     }

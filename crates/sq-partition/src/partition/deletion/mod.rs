@@ -8,9 +8,8 @@ mod tier;
 use std::time::Duration;
 
 use sq_config::Tiering;
-use sq_meta::internal::{ArchiveChange, TierChange};
-use sq_meta::{NewSegment, ProposeError};
-use sq_replication::internal::LiveSegment;
+use sq_meta::{ArchiveChange, NewSegment, ProposeError, TierChange};
+use sq_replication::LiveSegment;
 use sq_sim::FileSystem;
 use sq_storage::Retention;
 use sq_storage::wal::retention::{Candidate, MAX_TIMESTAMP_AHEAD_MS};
@@ -88,7 +87,6 @@ impl<F: FileSystem> Partition<F> {
             .await;
     }
 
-    #[doc(hidden)]
     pub async fn retain_with(&self, mut retention: Retention, tiering: Tiering, may_roll: bool) {
         let Some(archive) = self.archive() else {
             return self.retain_live(retention, may_roll).await;
@@ -101,8 +99,7 @@ impl<F: FileSystem> Partition<F> {
                 .is_some_and(|tier| !tier.objects.is_empty())
         {
             if let Err(error) = Box::pin(self.retain_tier(archive, retention, tiering)).await {
-                tracing::warn!(target: "sq_broker::partition::archive::deletion",
-                    id = %self.id(), %error, "retention failed; the next check retries");
+                tracing::warn!(id = %self.id(), %error, "retention failed; the next check retries");
             }
             retention = Retention::default();
         }
@@ -111,8 +108,7 @@ impl<F: FileSystem> Partition<F> {
                 && retention != Retention::default()
                 && let Err(error) = Box::pin(archive.retain(&reader, retention)).await
             {
-                tracing::warn!(target: "sq_broker::partition::archive::deletion",
-                    id = %self.id(), %error, "retention failed; the next check retries");
+                tracing::warn!(id = %self.id(), %error, "retention failed; the next check retries");
             }
             // In this order, because a commit turns the pending segment into a listed one.
             if archive.view.has_pending()
@@ -137,7 +133,6 @@ impl<F: FileSystem> Partition<F> {
     }
 
     /// Names the pending segment of the archive, or abandons it.
-    #[doc(hidden)]
     pub async fn begin_archive(
         &self,
         archive: &PartitionArchive<F>,

@@ -47,7 +47,6 @@ pub(super) fn choose(stamped_ms: u64, corrected_ms: u64, now_ms: u64) -> u64 {
 
 impl<F: FileSystem> Partition<F> {
     /// Annotates `batches`, which come from one segment of a topic with this `segment.ms`.
-    #[doc(hidden)]
     pub async fn correct_times(
         &self,
         batches: &mut [StoredBatch],

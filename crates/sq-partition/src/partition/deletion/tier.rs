@@ -5,8 +5,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use sq_config::Tiering;
-use sq_meta::Command;
-use sq_meta::internal::{Tier, TierChange, TierObject};
+use sq_meta::{Command, Tier, TierChange, TierObject};
 use sq_sim::{Clock, FileSystem};
 use sq_storage::Retention;
 use sq_storage::wal::retention::{Candidate, Moments};
@@ -55,7 +54,6 @@ fn uploaded(view: &PartitionView) -> u64 {
 
 impl<F: FileSystem> Partition<F> {
     /// Lists an uploaded object.
-    #[doc(hidden)]
     pub async fn commit_object(
         &self,
         archive: &PartitionArchive<F>,
@@ -91,7 +89,6 @@ impl<F: FileSystem> Partition<F> {
     }
 
     /// The next segments that local `retention` would delete: about `max_bytes`, but at least one.
-    #[doc(hidden)]
     pub async fn plan_eviction(
         &self,
         archive: &PartitionArchive<F>,
@@ -132,7 +129,6 @@ impl<F: FileSystem> Partition<F> {
     }
 
     /// Deletes the brokers' copy, given a proof for each object. `false` if the tier now has others.
-    #[doc(hidden)]
     pub async fn evict(
         &self,
         archive: &PartitionArchive<F>,
@@ -173,7 +169,6 @@ impl<F: FileSystem> Partition<F> {
 
     /// The time from which the live log's retention counts the age of the segment that holds `offset`.
     /// Unlike the stored times, it is right even if the clock was wrong at the append.
-    #[doc(hidden)]
     pub async fn newest_live_ms(&self, offset: u64, clock: &dyn Clock) -> Option<u64> {
         let (reader, steady) = (self.try_stored().ok()?, &self.archive()?.clock);
         let age = match &reader.live {

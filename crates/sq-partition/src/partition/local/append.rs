@@ -21,9 +21,7 @@ use crate::partition::archive::ArchiveView;
 use crate::partition::env::roll_limits;
 use crate::partition::state::producers::{ProducerLimits, ProducerStamp, ProducerTable};
 use crate::partition::state::{CommittedBatch, Origin, Placement, SharedState};
-use crate::partition::{
-    AppendError, Committed, NewBatch, PartitionEnv, PartitionId, Unavailable, WriteError,
-};
+use crate::partition::{AppendError, Committed, NewBatch, PartitionEnv, PartitionId, Unavailable};
 
 impl<F: FileSystem> LocalPartition<F> {
     pub(crate) async fn submit(
@@ -159,11 +157,9 @@ impl<F: FileSystem> Appender<F> {
         };
         if matches!(error, Error::Stopped { .. }) && self.is_deleted() {
             // Expected: producers keep writing until they learn of the deletion.
-            tracing::debug!(target: "sq_broker::partition::local::append",
-                id = %self.id, %error, "write to a deleted topic rejected");
+            tracing::debug!(id = %self.id, %error, "write to a deleted topic rejected");
         } else if let Some(suppressed) = throttle.should_log(now) {
-            tracing::error!(target: "sq_broker::partition::local::append",
-                id = %self.id, %error, ?action, suppressed, "{message}");
+            tracing::error!(id = %self.id, %error, ?action, suppressed, "{message}");
         }
         if action == Action::Reopen {
             self.backoff.read_only(now);
@@ -197,7 +193,7 @@ impl<F: FileSystem> Appender<F> {
 impl<F: FileSystem> AppendHook<F> for Appender<F> {
     type Entry = NewBatch;
     type Staged = Staged;
-    type Answer = Result<Committed, WriteError>;
+    type Answer = Result<Committed, AppendError>;
 
     fn bytes(batch: &NewBatch) -> usize {
         batch.bytes.len()
@@ -235,7 +231,7 @@ impl<F: FileSystem> AppendHook<F> for Appender<F> {
             None => self.state.lock().admit(&origin, offset),
             Some(expected) if expected == offset => Ok(Placement::Append),
             // As in a replicated log.
-            Some(_) => Err(WriteError::NotLeader),
+            Some(_) => Err(AppendError::NotLeader),
         };
         match placement {
             Ok(Placement::Append) => {

@@ -11,7 +11,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use sq_meta::internal::{Change, Feature, Loss};
+use sq_meta::{Change, Feature, Loss};
 use sq_protocol::batch::unsynced_batch;
 use sq_sim::FileSystem;
 use sq_sim::task::{Backoff, once};

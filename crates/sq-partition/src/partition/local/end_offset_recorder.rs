@@ -131,7 +131,7 @@ impl<F: FileSystem> EndOffsetRecorder<F> {
 
 pub(super) async fn write<F: FileSystem>(record: EndOffsetRecord, fs: &F, path: &Path) {
     if let Err(error) = record.write(fs, path).await {
-        tracing::warn!(target: "sq_broker::partition::local::checkpoint", %error,
+        tracing::warn!(%error,
             "failed to write the end offset record; records are not affected");
     }
 }

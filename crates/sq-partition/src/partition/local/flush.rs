@@ -114,8 +114,7 @@ impl<F: FileSystem> Timer<F> {
                 appender.timers.marker = false;
                 if let Err(error) = head.as_mut()?.writer_mut().mark().await {
                     // Harmless: the next append or recovery records the same.
-                    tracing::warn!(target: "sq_broker::partition::local::flush",
-                        id = %appender.id, %error, "cannot write a sync marker");
+                    tracing::warn!(id = %appender.id, %error, "cannot write a sync marker");
                 }
                 Some(())
             })
@@ -186,16 +185,13 @@ pub(super) async fn close<F: FileSystem>(id: &PartitionId, mut head: PartitionHe
     let (from, end) = (head.writer().durable_offset(), head.writer().next_offset());
     if let Err(error) = synced {
         // Logged before the retry, during which the process may be killed.
-        tracing::error!(target: "sq_broker::partition::local::flush",
-            %id, from, end, %error,
+        tracing::error!(%id, from, end, %error,
             "the log could not be synced: acknowledged records are not durable from this offset on");
     }
     match head.close().await {
-        Ok(()) if from < end => tracing::info!(target: "sq_broker::partition::local::flush",
-            %id, end, "the log was synced on retry"),
+        Ok(()) if from < end => tracing::info!(%id, end, "the log was synced on retry"),
         Err(error) if from == end => {
-            tracing::warn!(target: "sq_broker::partition::local::flush",
-                %id, %error, "the log was not closed cleanly; nothing is lost");
+            tracing::warn!(%id, %error, "the log was not closed cleanly; nothing is lost");
         }
         closed => return closed.is_ok(),
     }

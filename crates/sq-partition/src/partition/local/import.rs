@@ -183,8 +183,7 @@ impl<F: FileSystem> Import<'_, F> {
             replicator
                 .import_state(self.id, end, state.snapshot(end))
                 .await?;
-            tracing::info!(target: "sq_broker::partition::local::import",
-                id = %self.name, end_offset = end, "imported a standalone partition");
+            tracing::info!(id = %self.name, end_offset = end, "imported a standalone partition");
         }
         writer.abandon().await;
         Ok(())
@@ -200,8 +199,7 @@ async fn entries<F: FileSystem>(
     let offset = from.max(log.start_offset());
     let (next, frames) = match log.read(offset, READ_BYTES).await {
         Err(ReadError::Damaged(error)) => {
-            tracing::error!(target: "sq_broker::partition::local::import",
-                %error, "skipping damaged records during the import");
+            tracing::error!(%error, "skipping damaged records during the import");
             (log.skip_damage(offset).await?, Vec::new())
         }
         Err(error) => return Err(error.into()),

@@ -80,7 +80,6 @@ impl InlineFlushPolicy {
         self.0.try_acquire(client, now, waits)
     }
 
-    #[doc(hidden)]
     pub fn handle(&self) -> InlineFlushHandle {
         self.0.clone()
     }

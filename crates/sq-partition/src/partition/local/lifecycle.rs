@@ -302,11 +302,9 @@ impl<F: FileSystem> Opener<F> {
             let pause = pauses.next_delay();
             // A topic that was deleted meanwhile has no storage error, and is about to be closed.
             if !is_deleted(&env, &partition.id) {
-                tracing::error!(target: "sq_broker::partition::local::lifecycle",
-                    id = %partition.id, reason, ?pause, "partition could not be opened");
+                tracing::error!(id = %partition.id, reason, ?pause, "partition could not be opened");
                 if let Some(advice) = advice.filter(|_| !was_advised) {
-                    tracing::error!(target: "sq_broker::partition::local::lifecycle",
-                        id = %partition.id, "{advice}");
+                    tracing::error!(id = %partition.id, "{advice}");
                     was_advised = true;
                 }
                 partition.transition(|state| {

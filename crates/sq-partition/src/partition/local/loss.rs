@@ -218,8 +218,7 @@ impl Evidence {
         atomic_file::remove_if_there(&*env.fs, &path).await?;
         env.fs.sync_dir(dir).await?;
         let reason = accepted.map(|accepted| accepted.loss.reason.as_str());
-        tracing::warn!(target: "sq_broker::partition::local::loss",
-            %id, next_offset, reason, "data loss accepted; the partition resumes after the lost offsets");
+        tracing::warn!(%id, next_offset, reason, "data loss accepted; the partition resumes after the lost offsets");
         Ok(())
     }
 

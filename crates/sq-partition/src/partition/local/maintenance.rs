@@ -166,8 +166,7 @@ impl<W: Work> MaintenanceTask<W> {
                 let pause = match done {
                     Ok(()) => work.due_in().unwrap_or_default(),
                     Err(error) => {
-                        tracing::warn!(target: "sq_broker::partition::local::maintenance",
-                            %id, %error, "{} failed; retrying", W::NAME);
+                        tracing::warn!(%id, %error, "{} failed; retrying", W::NAME);
                         RETRY_AFTER
                     }
                 };

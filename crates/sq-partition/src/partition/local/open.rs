@@ -97,8 +97,7 @@ pub(crate) async fn open<F: FileSystem>(
     let given = leader_epoch;
     let leader_epoch = gap_epoch.unwrap_or_else(|| state.epochs.above_all(given));
     if leader_epoch != given {
-        tracing::warn!(target: "sq_broker::partition::local::open",
-            %id, given, leader_epoch,
+        tracing::warn!(%id, given, leader_epoch,
             "the log has a higher leader epoch than the broker; the @epoch file was lost or the log was copied from another broker");
     }
     if gap_epoch.is_none() {
@@ -274,8 +273,7 @@ fn report_start<F: FileSystem>(env: &PartitionEnv<F>, id: &PartitionId, writer: 
     if let Some(before) = known.map(|partition| partition.log_start)
         && before < start
     {
-        tracing::error!(target: "sq_broker::partition::local::open",
-            %id, before, start,
+        tracing::error!(%id, before, start,
             "the manifest is missing and the log starts after its known start offset: acknowledged records may be lost; restore the earlier segments from a backup");
     }
 }
@@ -296,14 +294,12 @@ fn report(id: &PartitionId, report: &RecoveryReport) {
         } else {
             format!("give them up with `sq topic skip-damage {topic} --partition {partition}`")
         };
-        tracing::error!(target: "sq_broker::partition::local::open",
-            %id, %path, position, ?offsets, %reason, %evidence,
+        tracing::error!(%id, %path, position, ?offsets, %reason, %evidence,
             "acknowledged records are damaged; restore the segment, or {remedy}");
     }
     if let Some(tail) = &report.unacknowledged_tail {
         let path = tail.path.display();
-        tracing::warn!(target: "sq_broker::partition::local::open",
-            %id, %path, position = tail.position, offset = tail.offset,
+        tracing::warn!(%id, %path, position = tail.position, offset = tail.offset,
             "ignoring a torn write at the end of the log");
     }
 }

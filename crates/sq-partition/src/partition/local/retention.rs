@@ -49,8 +49,7 @@ impl<F: FileSystem> LocalPartition<F> {
                 let before = appender.reader.start_offset();
                 appender.resume_writes(head.writer_mut());
                 if let Err(error) = head.apply_retention(&retention, may_roll).await {
-                    tracing::warn!(target: "sq_broker::partition::local::retention",
-                        id = %appender.id, %error, "retention failed; the next check retries");
+                    tracing::warn!(id = %appender.id, %error, "retention failed; the next check retries");
                 }
                 clean_up(head, appender, before, "retention");
             })
@@ -125,8 +124,7 @@ async fn delete<F: FileSystem>(
     let deleted = head.writer_mut().advance_start(offset).await;
     clean_up(head, appender, before, cause);
     if let Err(error) = deleted {
-        tracing::error!(target: "sq_broker::partition::local::retention",
-            id = %appender.id, offset, %error, "records could not be deleted");
+        tracing::error!(id = %appender.id, offset, %error, "records could not be deleted");
         return Err(DeleteError::Storage(error.to_string().into()));
     }
     Ok(appender.reader.start_offset())
@@ -141,8 +139,7 @@ fn clean_up<F: FileSystem>(
 ) {
     let start = appender.reader.start_offset();
     if start != before {
-        tracing::info!(target: "sq_broker::partition::local::retention",
-            id = %appender.id, before, start, cause, "log start offset advanced");
+        tracing::info!(id = %appender.id, before, start, cause, "log start offset advanced");
     }
     appender.tasks.schedule_maintenance(head.writer_mut());
     appender.tasks.schedule_removal();
@@ -163,8 +160,8 @@ mod tests {
     /// Appends up to `batches` one-record batches and returns how many succeeded.
     async fn append(machine: &Machine, partition: &TestPartition, batches: u64) -> u64 {
         for n in 0..batches {
-            let pending = partition.enqueue(new_batch(None, 1)).await.unwrap();
-            if in_time(&machine.clock, pending.outcome()).await.is_err() {
+            let pending = partition.submit(new_batch(None, 1)).await.unwrap();
+            if in_time(&machine.clock, pending.committed()).await.is_err() {
                 return n;
             }
         }

@@ -40,8 +40,7 @@ pub(super) async fn covers_missing_segments<F: FileSystem>(
         |entry: &&ManifestEntry| entry.seal.is_some_and(|seal| seal.end_offset <= uploaded);
     let is_covered = manifest.is_intact() && !missing.is_empty() && missing.iter().all(is_uploaded);
     if is_covered {
-        tracing::error!(target: "sq_broker::partition::local::uploaded",
-            %id, count = missing.len(), dir = %dir.display(),
+        tracing::error!(%id, count = missing.len(), dir = %dir.display(),
             "segment files are missing; their records are read from the bucket");
     }
     is_covered

@@ -151,7 +151,6 @@ impl<F: FileSystem> PartitionReader<F> {
     ///
     /// # Errors
     /// The first batch is in doubt, which [`resolve_doubt`](Self::resolve_doubt) may change.
-    #[doc(hidden)]
     pub fn cut_for_committed(
         &self,
         from: u64,
@@ -162,7 +161,6 @@ impl<F: FileSystem> PartitionReader<F> {
     }
 
     /// For a follower, the offsets of `batches` whose outcomes only the leader knows.
-    #[doc(hidden)]
     pub fn unknown_outcomes(&self, from: u64, batches: &[StoredBatch]) -> Option<Range<u64>> {
         let mut live = batches.iter().filter(|batch| batch.archived.is_none());
         let first = live.find(|batch| data_producer(batch).is_some())?;
@@ -171,14 +169,12 @@ impl<F: FileSystem> PartitionReader<F> {
     }
 
     /// Like [`cut_for_committed`](Self::cut_for_committed), for a follower.
-    #[doc(hidden)]
     pub fn cut_by(outcomes: Outcomes, batches: &mut Vec<StoredBatch>) -> Vec<AbortedTransaction> {
         Aborted::new(outcomes.aborted).cut(batches)
     }
 
     /// The list for `batches`, if a `read_committed` consumer may get them all.
     #[cfg(any(test, feature = "test-support"))]
-    #[doc(hidden)]
     pub fn aborted_in(
         &self,
         from: u64,
@@ -191,7 +187,6 @@ impl<F: FileSystem> PartitionReader<F> {
 
     /// Reads batches from `offset` up to `end`, which is stable, with their archive annotations.
     /// There are none if compaction has removed them all. A batch in doubt reads as damaged.
-    #[doc(hidden)]
     pub async fn read_annotated(
         &self,
         offset: u64,
@@ -218,7 +213,6 @@ impl<F: FileSystem> PartitionReader<F> {
     }
 
     /// The next offset to try after a read at `offset` found damage, or a batch in doubt.
-    #[doc(hidden)]
     pub async fn skip_damage(&self, offset: u64) -> Result<u64, ReadError> {
         match self.doubt_end(offset).await {
             Ok(Some(end)) => Ok(end),
@@ -227,7 +221,6 @@ impl<F: FileSystem> PartitionReader<F> {
     }
 
     /// The end of the batch at `offset`, if that is intact but in doubt.
-    #[doc(hidden)]
     pub async fn doubt_end(&self, offset: u64) -> Result<Option<u64>, ReadError> {
         if !self.state.lock().transactions.has_doubts() {
             return Ok(None);
@@ -240,7 +233,6 @@ impl<F: FileSystem> PartitionReader<F> {
 
     /// Looks for the marker of the batch in doubt at `offset`. The search goes on if the caller
     /// stops waiting, and a partition runs one at a time.
-    #[doc(hidden)]
     pub async fn resolve_doubt(&self, doubt: Doubt, offset: u64) -> Result<(), ReadError> {
         let lock = Arc::clone(self.state.lock().transactions.search_lock());
         let (guard, reader) = (lock.lock_owned().await, self.clone());

@@ -20,7 +20,6 @@ impl<F: FileSystem> PartitionReader<F> {
     }
 
     /// Reads the start of `offsets` from the bucket, even if compaction has outdated the object.
-    #[doc(hidden)]
     pub async fn read_uploaded(
         &self,
         offsets: &Range<u64>,
@@ -40,7 +39,6 @@ impl<F: FileSystem> PartitionReader<F> {
     ///
     /// # Errors
     /// A replica or the bucket did not answer.
-    #[doc(hidden)]
     pub async fn damage_end(&self, offset: u64) -> Result<u64, ReadError> {
         let attempt = |view: PartitionView| async move {
             let (store, offsets) = view.store(offset).ok_or(ReadError::OutOfRange(offset))?;
@@ -64,7 +62,6 @@ impl<F: FileSystem> PartitionReader<F> {
     }
 
     /// Like [`damage_end`](Self::damage_end), for the bucket alone.
-    #[doc(hidden)]
     pub async fn uploaded_damage_end(&self, offset: u64) -> Result<u64, ReadError> {
         match self.view().tier().from(offset).first() {
             Some(object) => self.stores()?.object_damage_end(object, offset).await,

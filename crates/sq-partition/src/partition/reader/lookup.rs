@@ -9,7 +9,7 @@
 
 use std::ops::Range;
 
-use sq_meta::internal::TierObject;
+use sq_meta::TierObject;
 use sq_sim::FileSystem;
 
 use super::{Access, PartitionReader};

@@ -19,8 +19,7 @@ use super::env::{roll_limits, roll_settings};
 use super::state::SharedState;
 use super::state::leader_epochs::EpochEnd;
 use super::{
-    AppendError, Committed, DeleteError, DeleteTo, NewBatch, PartitionEnv, PartitionId,
-    Unavailable, WriteError,
+    AppendError, Committed, DeleteError, DeleteTo, NewBatch, PartitionEnv, PartitionId, Unavailable,
 };
 use state::ReplicatedState;
 
@@ -82,9 +81,9 @@ impl ReplicatedPartition {
         }
     }
 
-    pub(super) async fn sync(&self) -> Result<(), WriteError> {
+    pub(super) async fn sync(&self) -> Result<(), AppendError> {
         self.log.sync().await.map_err(|error| match error {
-            LogError::NotLeader => WriteError::NotLeader,
+            LogError::NotLeader => AppendError::NotLeader,
             error => AppendError::Storage(error.to_string().into()).into(),
         })
     }
@@ -129,7 +128,7 @@ impl ReplicatedPartition {
     pub(super) async fn submit(
         self: &Arc<Self>,
         batch: NewBatch,
-    ) -> Result<ReplicatedAppend, WriteError> {
+    ) -> Result<ReplicatedAppend, AppendError> {
         if self.state.is_closed() {
             return Err(AppendError::Closed.into());
         }
@@ -163,8 +162,7 @@ impl ReplicatedPartition {
         match self.log.retain(retention).await {
             Ok(()) | Err(LogError::NotLeader) => {}
             Err(error) => {
-                tracing::warn!(target: "sq_broker::partition::replicated",
-                    id = %self.id, %error, "retention failed; the next check retries");
+                tracing::warn!(id = %self.id, %error, "retention failed; the next check retries");
             }
         }
     }
@@ -178,7 +176,7 @@ pub(super) struct ReplicatedAppend {
 }
 
 impl ReplicatedAppend {
-    pub(super) async fn committed(self) -> Result<Committed, WriteError> {
+    pub(super) async fn committed(self) -> Result<Committed, AppendError> {
         Ok(Committed {
             base_offset: self.pending.committed().await.map_err(write_error)?,
             log_start_offset: self
@@ -190,21 +188,21 @@ impl ReplicatedAppend {
     }
 }
 
-fn write_error(error: sq_replication::AppendError) -> WriteError {
+fn write_error(error: sq_replication::AppendError) -> AppendError {
     use sq_replication::AppendError as E;
     match error {
-        E::NotLeader => WriteError::NotLeader,
+        E::NotLeader => AppendError::NotLeader,
         E::NotEnoughReplicas {
             required,
             available,
-        } => WriteError::NotEnoughReplicas {
+        } => AppendError::NotEnoughReplicas {
             required,
             available,
         },
         E::NoSegment => AppendError::NoSegment(error.to_string().into()).into(),
         E::Rejected(why) => why
-            .downcast::<WriteError>()
-            .map_or(WriteError::InvalidBatch, |why| *why),
+            .downcast::<AppendError>()
+            .map_or(AppendError::InvalidBatch, |why| *why),
         error => AppendError::Storage(error.to_string().into()).into(),
     }
 }

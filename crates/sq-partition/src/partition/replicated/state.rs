@@ -9,8 +9,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use parking_lot::{Mutex, MutexGuard};
 use sq_protocol::batch::{BatchHeader, HEADER_LEN, empty_batch, unsynced_batch};
-use sq_replication::internal::CommittedLog;
-use sq_replication::{Entry, Role, StateMachine, Status};
+use sq_replication::{CommittedLog, Entry, Role, StateMachine, Status};
 use sq_roll::internal::ExpiryClock;
 use sq_sim::Clock;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -19,7 +18,7 @@ use crate::partition::archive::ArchiveView;
 use crate::partition::state::producers::{ProducerLimits, ProducerStamp};
 use crate::partition::state::{CommittedBatch, Origin, PartitionState, Placement, SharedState};
 use crate::partition::waiters::Waiters;
-use crate::partition::{AppendError, Leadership, PartitionId, WriteError};
+use crate::partition::{AppendError, Leadership, PartitionId};
 
 /// How many refused batches a partition remembers, and for how long.
 const MAX_REFUSALS: usize = 1024;
@@ -238,13 +237,13 @@ impl StateMachine for ReplicatedState {
             Ok(Placement::Committed(offset) | Placement::InFlight(offset)) => Ok(Some(offset)),
             // A broker caused the gap. On a sequence error librdkafka bumps its epoch and
             // resends every unacknowledged batch, which duplicates those already stored.
-            Err(WriteError::Append(AppendError::OutOfOrder { found, expected }))
+            Err(AppendError::OutOfOrder { found, expected })
                 if (found > expected && is_new_leader())
                     || origin
                         .producer
                         .is_some_and(|producer| was_refused(producer, expected)) =>
             {
-                Err(WriteError::from(AppendError::Opening).into())
+                Err(AppendError::from(AppendError::Opening).into())
             }
             Err(error) => {
                 if let Some(producer) = origin.producer.filter(|_| error.awaits_retry()) {
@@ -411,7 +410,7 @@ mod tests {
             *state
                 .admit(&entry(sequence, 9))
                 .unwrap_err()
-                .downcast::<WriteError>()
+                .downcast::<AppendError>()
                 .unwrap()
         };
         state.apply(&entry(0, 0));
@@ -420,7 +419,7 @@ mod tests {
         state.apply(&entry(1, 1));
         assert!(matches!(
             error(3),
-            WriteError::Append(AppendError::OutOfOrder { expected: 2, .. })
+            AppendError::OutOfOrder { expected: 2, .. }
         ));
     }
 
@@ -430,7 +429,7 @@ mod tests {
         let state = state_on(&clock);
         let answer = |sequence| {
             let error = state.admit(&entry(sequence, 1)).unwrap_err();
-            *error.downcast::<WriteError>().unwrap()
+            *error.downcast::<AppendError>().unwrap()
         };
         let out_of_order = |found| AppendError::OutOfOrder { found, expected: 8 }.into();
         state.elected(0, 0);

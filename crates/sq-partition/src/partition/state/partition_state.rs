@@ -17,7 +17,7 @@ use super::producers::{
 };
 use super::transactions::{AbortedRange, Transactions};
 use crate::partition::PartitionId;
-use crate::partition::error::{AppendError, WriteError};
+use crate::partition::error::AppendError;
 
 /// The most transactions in doubt that the log names when a partition opens.
 const MAX_REPORTED_DOUBTS: usize = 100;
@@ -106,7 +106,7 @@ impl PartitionState {
         &mut self,
         origin: &Origin,
         next_offset: u64,
-    ) -> Result<Placement, WriteError> {
+    ) -> Result<Placement, AppendError> {
         let placement = match self.transactions.check(origin)? {
             Placement::Append => self.check_sequence(origin.producer.as_ref(), next_offset)?,
             duplicate => duplicate,
@@ -189,8 +189,7 @@ impl PartitionState {
         let live = self.transactions.interrupted();
         let live = live.filter(|(_, offsets)| offsets.end > live_start);
         for (producer_id, offsets) in live.take(MAX_REPORTED_DOUBTS) {
-            tracing::error!(target: "sq_broker::partition::state::partition_state",
-                %id, producer_id, ?offsets,
+            tracing::error!(%id, producer_id, ?offsets,
                 "a transaction is in doubt, because its marker may be among unreadable records; \
                  read_committed consumers get CORRUPT_MESSAGE at its batches until the marker is found; \
                  restore the segment, or see what to give up with `sq topic skip-damage {} --partition {}`",

@@ -4,8 +4,7 @@ use std::collections::VecDeque;
 
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
-use sq_meta::internal::TierObject;
-use sq_meta::{BrokerId, ReplicaSet, SealedSegment, Segment, SegmentId};
+use sq_meta::{BrokerId, ReplicaSet, SealedSegment, Segment, SegmentId, TierObject};
 
 use super::*;
 use crate::partition::outdated::digest;

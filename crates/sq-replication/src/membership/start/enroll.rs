@@ -14,8 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use sq_meta::internal::FEATURE_LEVEL;
-use sq_meta::{BrokerId, MetaLog};
+use sq_meta::{BrokerId, FEATURE_LEVEL, MetaLog};
 use sq_sim::{FileSystem, Listener};
 
 use super::founder::{self, Answer, Decision};

@@ -1,6 +1,6 @@
 //! The feature level and the recorded protection.
 
-use sq_meta::internal::{FEATURE_LEVEL, OwnProtection, Protection};
+use sq_meta::{FEATURE_LEVEL, OwnProtection, Protection};
 
 use super::*;
 

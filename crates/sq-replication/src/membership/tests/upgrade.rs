@@ -4,7 +4,7 @@ use std::io;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU32};
 
-use sq_meta::internal::{AUTOMATIC_LEVEL, FEATURE_LEVEL};
+use sq_meta::{AUTOMATIC_LEVEL, FEATURE_LEVEL};
 
 use super::*;
 use crate::membership::upgrade::{DirectoryLevel, FinalizeError};

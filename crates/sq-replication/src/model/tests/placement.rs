@@ -1,8 +1,7 @@
 //! New segments, and the repair of sealed ones.
 
 use proptest::prelude::*;
-use sq_meta::Segment;
-use sq_meta::internal::Assignment;
+use sq_meta::{Assignment, Segment};
 use sq_storage::SegmentIds;
 
 use super::*;

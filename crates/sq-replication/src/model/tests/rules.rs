@@ -3,8 +3,7 @@
 use std::time::Duration;
 
 use proptest::prelude::*;
-use sq_meta::Ends;
-use sq_meta::internal::{Assignment, AssignmentChange, Change, ReassignmentPlan};
+use sq_meta::{Assignment, AssignmentChange, Change, Ends, ReassignmentPlan};
 use sq_storage::SegmentIds;
 
 use super::room::{PERCENT, sealed};

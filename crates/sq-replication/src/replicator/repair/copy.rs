@@ -6,8 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures_util::future::join;
-use sq_meta::internal::PLACEMENT_LEVEL;
-use sq_meta::{BrokerId, Operation, SealedSegment};
+use sq_meta::{BrokerId, Operation, PLACEMENT_LEVEL, SealedSegment};
 use sq_sim::FileSystem;
 use sq_sim::task::isolate;
 use sq_storage::scheduler::IoClass;

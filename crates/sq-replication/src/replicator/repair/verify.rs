@@ -27,13 +27,11 @@ const MAX_FAILURES: u32 = 10;
 
 impl<F: FileSystem> Replicator<F> {
     /// The number of local replicas that may lack acknowledged entries. It rises only during the start-up search.
-    #[doc(hidden)]
     pub fn unverified_replicas(&self) -> usize {
         self.store.unverified_count()
     }
 
     /// That number for each broker that has last reported any.
-    #[doc(hidden)]
     pub fn unverified_by_broker(&self) -> BTreeMap<BrokerId, usize> {
         self.context.unverified_by_broker()
     }

@@ -1,6 +1,6 @@
 //! The leader of many busy partitions goes away, and the disks of the others are slow.
 
-use sq_meta::internal::Change;
+use sq_meta::Change;
 
 use super::cluster::pass;
 use super::*;

@@ -5,9 +5,8 @@ use std::path::Path;
 use sq_meta::Command;
 
 use super::cluster::{TestCluster, id, pass};
-use crate::Entry;
-use crate::internal::{Exclusion, newer_logs, unlisted_replicas};
 use crate::membership::StartError;
+use crate::{Entry, Exclusion, newer_logs, unlisted_replicas};
 
 #[tokio::test(start_paused = true)]
 async fn appends_alone_make_a_copy_old() {

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use sq_roll::{Limits, Mode, RollRecord, RollSettings, State};
 use sq_sim::{Clock, Fault, Op, OpKind};
-use sq_storage::log::Head;
+use sq_storage::log::LogWriter;
 use sq_storage::{Action, Error};
 
 use super::world::{SEGMENT_BYTES, SYNC, World, block_on, record, value, values};

@@ -10,7 +10,7 @@ use sq_sim::{
     Clock, Effect, Errno, Fault, FileSystem, Keep, OpKind, SyncFailure, create_dir_durably,
     poll_n_then_drop,
 };
-use sq_storage::log::Head;
+use sq_storage::log::LogWriter;
 use sq_storage::{Action, Error, Reserve, SyncPolicy};
 
 use super::world::{Disk, Open, SYNC, World, block_on, record, value, values};

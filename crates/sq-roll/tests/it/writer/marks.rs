@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use sq_roll::{SourceError, State};
 use sq_sim::{Effect, Errno, Fault, OpKind};
-use sq_storage::log::{Append, Head};
+use sq_storage::log::{Append, LogWriter};
 
 use super::world::{Open, SEGMENT_BYTES, World, block_on};
 use crate::support::ms;

@@ -7,7 +7,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use sq_roll::{Limits, Node};
 use sq_sim::{Clock, Fault, Instant, OpKind, VirtualClock};
-use sq_storage::log::{Append, Head};
+use sq_storage::log::{Append, LogWriter};
 
 use super::world::{Open, SYNC, Source, World, block_on};
 use crate::support::ms;

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use sq_roll::{Limits, Mode, Node, RollRecord, State};
 use sq_sim::{Clock, Effect, Errno, Fault, Op, OpKind, PathPattern};
-use sq_storage::log::{Append, Head};
+use sq_storage::log::{Append, LogWriter};
 
 use super::world::{Open, World, block_on};
 use crate::support::ms;

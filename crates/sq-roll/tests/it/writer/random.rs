@@ -10,7 +10,7 @@ use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
 use sq_roll::{Mode, SourceError};
 use sq_sim::{Effect, Errno, Fault, OpKind, Stop, SyncFailure, poll_n_then_drop};
-use sq_storage::log::{Append, Head};
+use sq_storage::log::{Append, LogWriter};
 use sq_storage::{Retention, SyncPolicy};
 
 use super::world::{Open, World, values};

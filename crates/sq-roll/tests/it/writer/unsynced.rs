@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use sq_roll::{Epoch, SegmentId, State};
 use sq_sim::{Clock, Effect, Errno, Fault, Keep, OpKind, PathPattern, SyncFailure};
-use sq_storage::log::{Append, Head};
+use sq_storage::log::{Append, LogWriter};
 use sq_storage::{Action, Error, SyncPolicy};
 
 use super::world::{Open, World, block_on, value, values};

@@ -12,7 +12,7 @@ use sq_roll::{
     SlackSettings, SourceError, Start, State, SuccessorSource, Ticket,
 };
 use sq_sim::{Clock, Fault, InMemoryFileSystem, Instant, OpKind, VirtualClock};
-use sq_storage::log::{Append, Head};
+use sq_storage::log::{Append, LogWriter};
 use sq_storage::{
     MaintenanceMode, Record, Result, SegmentIds, TailCache, TopicName, WalConfig, WalWriter,
 };

@@ -144,7 +144,10 @@ impl Applier {
 
     fn report(&self, problem: &str, is_accepted: bool) -> io::Result<()> {
         if is_accepted {
-            tracing::error!(target: "sq_storage::journal::recovery", problem, "skipping part of the journal; acknowledged records are lost from this disk");
+            tracing::error!(
+                problem,
+                "skipping part of the journal; acknowledged records are lost from this disk"
+            );
             return Ok(());
         }
         let message = format!(
@@ -173,7 +176,7 @@ async fn sync_or_rewrite(
         }
         match result {
             Err(error) if rewrites < REWRITES && may_pass(&error) => {
-                tracing::warn!(target: "sq_storage::journal", %error, "a write of the journal's replay failed; will retry");
+                tracing::warn!(%error, "a write of the journal's replay failed; will retry");
             }
             result => return result,
         }

@@ -43,7 +43,7 @@ impl Progress {
         if now - self.logged_at >= PROGRESS_INTERVAL {
             self.logged_at = now;
             let percent = (done.saturating_mul(100) / total.max(1)).min(100);
-            tracing::info!(target: "sq_storage::journal", step, percent, "replaying the journal");
+            tracing::info!(step, percent, "replaying the journal");
         }
     }
 }

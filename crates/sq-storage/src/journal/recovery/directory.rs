@@ -171,7 +171,7 @@ pub(super) async fn find(
         return Err(refusal(dir, &mismatch, &advice, loss));
     }
     if has_records {
-        tracing::error!(target: "sq_storage::journal", ?dir, %mismatch, "giving up the journal; acknowledged records may be lost from this disk");
+        tracing::error!(?dir, %mismatch, "giving up the journal; acknowledged records may be lost from this disk");
     }
     forget(fs, data_dir).await?;
     Ok(None)

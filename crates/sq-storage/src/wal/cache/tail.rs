@@ -13,7 +13,9 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
 use std::ops::Range;
-use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::Relaxed};
+use std::panic::{RefUnwindSafe, UnwindSafe};
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU32};
 use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
@@ -32,6 +34,10 @@ const UNREAD_APPENDS: u32 = 16;
 /// callers that append slices must bound that memory.
 #[derive(Clone)]
 pub struct TailCache(Arc<Shared>);
+
+// Its `parking_lot` locks lack these traits.
+impl UnwindSafe for TailCache {}
+impl RefUnwindSafe for TailCache {}
 
 struct Shared {
     /// The limit of the tails without a lagging reader.

@@ -57,7 +57,7 @@ pub(crate) async fn write<F: FileSystem>(fs: &F, segment: &Segment) {
             .await
     };
     if let Err::<(), io::Error>(error) = written.await {
-        tracing::debug!(target: "sq_storage::wal::maintenance::checkpoints", segment = %segment.path.display(), %error,
+        tracing::debug!(segment = %segment.path.display(), %error,
             "failed to write the recovery point");
     }
 }

@@ -61,6 +61,13 @@ pub struct Preparer<F: FileSystem> {
 }
 
 impl<F: FileSystem> Preparer<F> {
+    /// Makes this handle work through `fs`, in place of the writer's background file system.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn on(self, fs: Arc<F>) -> Self {
+        Self { fs, ..self }
+    }
+
     /// Plans a successor with the given id, or a random one. An id must never be reused.
     pub fn preparation(&self, id: Option<u64>) -> Preparation<F> {
         self.plan(id, None)

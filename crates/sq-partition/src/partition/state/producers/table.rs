@@ -188,7 +188,6 @@ impl ProducerTable {
     }
 
     /// Evicts the least recently active producers until at most `max`, or only pinned ones, remain.
-    #[doc(hidden)]
     pub fn evict_to(&mut self, max: usize, is_pinned: impl Fn(i64) -> bool) {
         let excess = self.len().saturating_sub(max);
         if excess == 0 {
@@ -206,20 +205,17 @@ impl ProducerTable {
     }
 
     /// Returns and resets the number of producers evicted before they expired.
-    #[doc(hidden)]
     pub fn take_evicted(&mut self) -> u64 {
         std::mem::take(&mut self.evicted)
     }
 
     /// The least `used_bytes` of all calls, which estimates what is left of the state that was loaded.
-    #[doc(hidden)]
     pub fn loaded_bytes(&mut self, used_bytes: usize) -> usize {
         self.loaded_bytes = self.loaded_bytes.min(used_bytes);
         self.loaded_bytes
     }
 
     /// Releases the memory of removed producers.
-    #[doc(hidden)]
     pub fn shrink(&mut self) {
         self.producers.shrink_to(self.len() + self.len() / 4);
     }
@@ -239,13 +235,11 @@ impl ProducerTable {
         Some((producer.batches.back()?.base_offset, missing))
     }
 
-    #[doc(hidden)]
     pub fn contains(&self, producer_id: i64) -> bool {
         self.producers.contains_key(&producer_id)
     }
 
     /// Each producer's id, epoch, last sequence number and time of last append.
-    #[doc(hidden)]
     pub fn describe(&self) -> impl Iterator<Item = (i64, i16, i32, u64)> {
         self.iter().filter_map(|(id, producer)| {
             let last = producer.batches.back()?;

@@ -20,7 +20,7 @@ use std::sync::Arc;
 use sq_protocol::batch::Marker;
 
 use super::origin::{Origin, Placement, Role};
-use crate::partition::error::{AppendError, TransactionError, WriteError};
+use crate::partition::error::{AppendError, TransactionError};
 pub use doubts::Doubt;
 use doubts::{Doubts, Interrupted};
 
@@ -118,7 +118,7 @@ impl Transactions {
     }
 
     /// Checks a batch against the committed state and the batches in flight.
-    pub(super) fn check(&self, origin: &Origin) -> Result<Placement, WriteError> {
+    pub(super) fn check(&self, origin: &Origin) -> Result<Placement, AppendError> {
         if let Role::Marker(marker) = origin.role {
             return self.check_marker(marker);
         }
@@ -148,7 +148,7 @@ impl Transactions {
             || producer.ended.is_none() && self.producers.len() >= MAX_ENTRIES
     }
 
-    fn check_marker(&self, marker: Marker) -> Result<Placement, WriteError> {
+    fn check_marker(&self, marker: Marker) -> Result<Placement, AppendError> {
         let known = self.latest(marker.producer_id);
         let Some(number) = marker.number else {
             known.open.ok_or(TransactionError::NotOpen)?;
@@ -274,7 +274,6 @@ impl Transactions {
         }
     }
 
-    #[doc(hidden)]
     pub fn has_doubts(&self) -> bool {
         !self.doubts.is_empty()
     }

@@ -5,8 +5,8 @@ use super::*;
 use crate::partition::state::producers::{ProducerLimits, ProducerStamp};
 use crate::partition::state::{CommittedBatch, PartitionState};
 
-const UNVERIFIED: Result<Placement, WriteError> =
-    Err(WriteError::Transaction(TransactionError::Unverified));
+const UNVERIFIED: Result<Placement, AppendError> =
+    Err(AppendError::Transaction(TransactionError::Unverified));
 
 /// A log whose batches stay in flight until `commit`.
 struct Log {
@@ -33,14 +33,19 @@ impl Log {
         self.state.transactions.note_verified(producer_id, verified);
     }
 
-    fn admit(&mut self, origin: Origin) -> Result<Placement, WriteError> {
+    fn admit(&mut self, origin: Origin) -> Result<Placement, AppendError> {
         let placement = self.state.admit(&origin, self.batches.len() as u64)?;
         self.batches
             .extend((placement == Placement::Append).then_some(origin));
         Ok(placement)
     }
 
-    fn write(&mut self, producer_id: i64, epoch: i16, role: Role) -> Result<Placement, WriteError> {
+    fn write(
+        &mut self,
+        producer_id: i64,
+        epoch: i16,
+        role: Role,
+    ) -> Result<Placement, AppendError> {
         let first_sequence = *self.sequences.entry((producer_id, epoch)).or_default();
         let stamp = ProducerStamp {
             producer_id,
@@ -63,7 +68,7 @@ impl Log {
         producer_epoch: i16,
         is_commit: bool,
         number: Option<u32>,
-    ) -> Result<Placement, WriteError> {
+    ) -> Result<Placement, AppendError> {
         let marker = Marker {
             producer_id,
             producer_epoch,

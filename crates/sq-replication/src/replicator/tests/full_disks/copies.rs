@@ -6,8 +6,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use sq_meta::internal::Change;
-use sq_meta::{BrokerId, MemberState, Operation, SealedSegment};
+use sq_meta::{BrokerId, Change, MemberState, Operation, SealedSegment};
 use sq_sim::{Clock, FileSystem, SystemClock};
 
 use crate::model::messages::{Call, ReplicaError};

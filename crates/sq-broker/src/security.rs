@@ -1,3 +1,0 @@
-//! Authentication of clients.
-
-pub use sq_security::{Mechanism, Principal, SaslClient, SaslError, Session};
