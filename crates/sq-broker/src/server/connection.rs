@@ -13,7 +13,7 @@ use std::time::Duration;
 use bytes::BytesMut;
 use sq_protocol::frame::{self, FrameError, Unsent};
 use sq_protocol::message::{RequestError, RequestFrame, RequestHead};
-use sq_protocol::table::ApiId;
+use sq_protocol::table::{AnyRequest, ApiId};
 use sq_security::{Principal, Session};
 use sq_sim::FileSystem;
 use sq_util::budget::{Budget, MemoryPermit};
@@ -29,6 +29,7 @@ use super::metering::Metering;
 use super::reply::{PendingResponse, Reply, ReplyError, Responder};
 use super::response_queue::{InFlight, RequestPermits, ResponseQueue};
 use super::timeouts::ProgressTimeout;
+use super::write_targets::WriteTargets;
 use crate::append_admission::Producer;
 use crate::broker::Broker;
 use crate::handlers::audit;
@@ -164,6 +165,7 @@ pub(super) struct Connection<F: FileSystem> {
     pub(super) respond_now: watch::Sender<bool>,
     /// The last return of a topic before it was opened.
     return_seen: u64,
+    write_targets: parking_lot::Mutex<WriteTargets>,
     commits: Box<audit::Commits>,
     cursor: Arc<Mutex<FetchCursor>>,
     ahead: Arc<ReadAhead>,
@@ -304,6 +306,7 @@ impl<F: FileSystem> Connection<F> {
             respond_now: watch::Sender::new(false),
             commits: Box::default(),
             return_seen: broker.topics.current().last_return,
+            write_targets: parking_lot::Mutex::default(),
             cursor: Arc::new(Mutex::new(FetchCursor::default())),
             ahead: Arc::default(),
             memory: Budget::new(broker.config.limits.connection_in_flight_bytes),
@@ -682,6 +685,14 @@ impl<F: FileSystem> Connection<F> {
                     None,
                 ));
             }
+        }
+        if let AnyRequest::Produce(write) = &request
+            && self
+                .write_targets
+                .lock()
+                .have_moved(&broker.topics.current(), write)
+        {
+            return Err(io::Error::other("a topic that it writes to was created meanwhile").into());
         }
         let client_id = header.client_id.unwrap_or_default();
         if let Some(cause) = Cause::of_request(&broker.topics, head.version, &request) {

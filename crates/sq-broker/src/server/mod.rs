@@ -17,6 +17,7 @@ mod reply;
 mod response_queue;
 mod timeouts;
 mod waiting;
+mod write_targets;
 
 pub use connection::serve_connection;
 #[cfg(test)]

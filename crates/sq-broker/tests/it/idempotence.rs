@@ -4,13 +4,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kafka_protocol::messages::{
-    FindCoordinatorRequest, InitProducerIdRequest, ProducerId, TransactionalId,
+    DeleteTopicsRequest, FindCoordinatorRequest, InitProducerIdRequest, ProducerId, TransactionalId,
 };
 use kafka_protocol::protocol::StrBytes;
 use sq_protocol::ResponseError;
 use sq_sim::VirtualClock;
 
-use crate::support::{Batch, Client, TestBroker, block_on, code};
+use crate::support::{Batch, Client, PRODUCE, TestBroker, block_on, code, name, produce};
 
 fn a_new_one() -> InitProducerIdRequest {
     InitProducerIdRequest::default()
@@ -147,6 +147,28 @@ fn a_first_batch_that_is_too_large_is_not_skipped() {
         assert_eq!(response.error_code, code(ResponseError::MessageTooLarge));
         let next = Batch::of(1).by(id, 0, 1).bytes();
         assert_eq!(client.append("t", next).await, 21);
+        broker.stop().await;
+    });
+}
+
+#[test]
+fn no_batch_overtakes_one_that_missed_its_topic() {
+    block_on(async {
+        let broker = TestBroker::start().await;
+        let mut admin = broker.client().await;
+        let id = init(&mut admin).await;
+        let batch = |sequence| Batch::of(1).by(id, 0, sequence).bytes();
+        // The first batch finds no topic, and then one that is about to be deleted.
+        for exists in [false, true] {
+            let mut client = broker.client().await;
+            assert_eq!(client.produce("t", batch(1)).await.error_code == 0, exists);
+            let delete = DeleteTopicsRequest::default().with_topic_names(vec![name("t")]);
+            admin.call(1, &delete.with_timeout_ms(10_000)).await;
+            assert_eq!(admin.create("t", 1, &[]).await, 0);
+            client.send(PRODUCE, &produce("t", 0, -1, batch(2))).await;
+            assert_eq!(client.receive_frame().await, None);
+            assert_eq!(broker.client().await.append("t", batch(1)).await, 0);
+        }
         broker.stop().await;
     });
 }
