@@ -44,6 +44,8 @@ pub(super) struct Decoded {
     pub(super) schema_id: Option<String>,
     pub(super) message: Option<String>,
     pub(super) warning: Option<String>,
+    /// Whether a copy needs the stored bytes, because the JSON would encode to others.
+    pub(super) needs_bytes: bool,
 }
 
 /// A decoded key or value, or the reason why it is not. `None` if there was nothing to decode.
@@ -113,6 +115,7 @@ pub(super) struct Decoder {
     /// The registry, or why the search cannot use it.
     registry: Result<Arc<SharedRegistry>, String>,
     topic: String,
+    is_export: bool,
     clock: Arc<dyn Clock>,
     started: Instant,
     lookups: usize,
@@ -124,12 +127,13 @@ pub(super) struct Decoder {
 impl Decoder {
     pub(super) fn new(
         registry: Result<Arc<SharedRegistry>, String>,
-        topic: &str,
+        (topic, is_export): (&str, bool),
         clock: &Arc<dyn Clock>,
     ) -> Self {
         Self {
             registry,
             topic: topic.to_owned(),
+            is_export,
             clock: Arc::clone(clock),
             started: clock.now(),
             lookups: 0,
@@ -187,9 +191,17 @@ impl Decoder {
             Ok(registry) => registry,
             Err(reason) => return Some(Err(reason)),
         };
-        let shared = Arc::clone(&registry);
-        let mut decoding =
-            Box::pin(async move { shared.client.decode(&bytes, id.as_deref(), &subject).await });
+        let (shared, is_export) = (Arc::clone(&registry), self.is_export);
+        let mut decoding = Box::pin(async move {
+            let decoded = shared
+                .client
+                .decode(&bytes, id.as_deref(), &subject)
+                .await?;
+            Some(decoded.map(|decoded| {
+                let differs = is_export && !shared.client.encodes_back(&decoded, &bytes, &subject);
+                (decoded, differs)
+            }))
+        });
         let mut answer = decoding.as_mut().now_or_never();
         if answer.is_none() {
             let since = self.clock.now();
@@ -205,7 +217,8 @@ impl Decoder {
             return Some(Err(reason));
         };
         Some(match answer? {
-            Ok(decoded) => Ok(Decoded {
+            Ok((decoded, differs)) => Ok(Decoded {
+                needs_bytes: differs || decoded.warning.is_some(),
                 format: decoded.format.to_string(),
                 schema_id: decoded.id.map(|id| id.to_string()),
                 json: decoded.json,
@@ -236,5 +249,6 @@ fn integer(bytes: &[u8]) -> Result<Decoded, String> {
         schema_id: None,
         message: None,
         warning: None,
+        needs_bytes: false,
     })
 }

@@ -94,11 +94,10 @@ impl Part {
                     write!(self, r#","{name}_message":{}"#, json!(message))?;
                 }
                 if let Some(warning) = &decoded.warning {
-                    write!(
-                        self,
-                        r#","{name}_warning":{},"{name}_bytes":"#,
-                        json!(warning)
-                    )?;
+                    write!(self, r#","{name}_warning":{}"#, json!(warning))?;
+                }
+                if decoded.needs_bytes {
+                    write!(self, r#","{name}_bytes":"#)?;
                     self.stored(bytes)?;
                 }
                 decoded.schema_id.iter().try_for_each(|id| {

@@ -107,7 +107,8 @@ impl Scanner {
 
     async fn scan_all<F: FileSystem>(&self, broker: &Broker<F>, search: &Arc<Search>) -> Page {
         let (clock, id) = (&*broker.clock, broker.identity.broker_id);
-        let mut decoder = Decoder::new(self.registry(broker).await, &search.topic, &broker.clock);
+        let target = (&*search.topic, search.export_skip_bytes.is_some());
+        let mut decoder = Decoder::new(self.registry(broker).await, target, &broker.clock);
         let started = clock.now();
         let (mut page, mut bytes_left) = (Page::default(), self.budget_bytes);
         let partition_count =

@@ -266,6 +266,8 @@ where
             return Ok(());
         };
         session.principal = Principal::user(&grant.user);
+        // The audit log leaves repeated logins out.
+        tracing::debug!(peer = %session.peer, principal = %session.principal, "authenticated");
         broker
             .security
             .record_login(&session, grant.mechanism.name());

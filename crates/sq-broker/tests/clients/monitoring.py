@@ -603,9 +603,9 @@ def test_guards(sq: Path, directory: Path) -> None:
         http = consoles(directory / "sq.out")[0]
         for host, status in {"LocalHost:1": 200, "[::1]:1": 200, "127.0.0.1": 200, "localhost.example": 403}.items():
             http.headers = {"Host": host}
-            assert [http.get(path)[0] for path in ("/metrics", "/api/topics", "/healthz")] == [status, status, 200]
+            assert [http.get(path)[0] for path in ("/metrics", "/api/topics", "/healthz")] == [200, status, 200]
             code, reason = http.get("/api/search?name=any")
-            assert code == 403 and ("http.browse_records is false" if status == 200 else "Host header") in reason
+            assert code == 403 and ("http.browse_records is false" if status == 200 else "http.hosts") in reason
         address = ("127.0.0.1", int(http.url.rsplit(":", 1)[1]))
         idle = [stack.enter_context(socket.create_connection(address, TIMEOUT)) for _ in range(64)]
         assert http.body("/healthz") == "ok\n" and idle[0].recv(1) == b""

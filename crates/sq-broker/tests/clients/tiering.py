@@ -458,21 +458,22 @@ def purge(scenario: Scenario) -> None:
         scenario.backup(brokers)
         brokers.run("topic", "delete", topic)
 
-    def refusal(topic: str) -> str:
+    def purge_says(topic: str, text: str | None) -> bool:
+        """Whether it fails with `text`, or succeeds for `None`."""
+        words = ("topic", "purge", topic, "--yes", f"--bootstrap={brokers.bootstrap}")
         try:
-            brokers.run("topic", "purge", topic, "--yes")
-        except CheckFailed as error:
-            return str(error)
-        return ""
+            return (text or "") in run_sq(brokers.sq, *words, fails=text is not None).stdout
+        except CheckFailed:
+            return False
 
     delete("first")
-    wait_until(lambda: not refusal("first"), "the first purge succeeds")
+    wait_until(lambda: purge_says("first", None), "the first purge succeeds")
     if isinstance(server, S3Server):
         server.keep_deleted()
         delete("second")
-        wait_until(lambda: "can still bring back 1 " in refusal("second"), "the purge finds the deleted object")
+        wait_until(lambda: purge_says("second", "can still bring back 1 "), "the purge finds the deleted object")
         server.forget_deleted()
-        expect(refusal("second"), "", "the error of the last purge")
+        expect(purge_says("second", None), True, "whether the last purge succeeds")
 
 
 def has_logged(brokers: Brokers, texts: tuple[str, ...]) -> bool:

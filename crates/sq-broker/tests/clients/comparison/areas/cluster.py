@@ -138,6 +138,8 @@ def partitions() -> Iterator[Step]:
         yield from (log_dirs(case, version, asked) for version in (1, 3, 4, 5))
         yield from (elect(case, *each, asked) for each in ((0, PREFERRED), (1, UNCLEAN), (2, PREFERRED)))
         yield reassignments(case, asked)
+    elsewhere = [{"Path": "/unknown", "Topics": selection(SELECTIONS["some"], "Name")}]
+    yield from (Step("unknown directory", "AlterReplicaLogDirs", version, {"Dirs": elsewhere}) for version in (1, 2))
     yield elect("unknown election type", 2, 2, SELECTIONS["some"])
     data = [{"Name": "~a", "PartitionData": [{"Index": 1, "Records": batch(numbered(3))}]}]
     yield Step("set-up", "Produce", 9, {"Acks": -1, "TimeoutMs": TIMEOUT_MS, "TopicData": data})
