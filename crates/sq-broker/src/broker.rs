@@ -1,8 +1,4 @@
 //! Broker start-up and the state shared by all connections.
-//!
-//! Rules:
-//! - Each file system type that a binary starts a broker on compiles the whole broker again. Integration tests use
-//!   `JournaledFileSystem`, like `sq serve`.
 
 mod defaults;
 mod journal;
@@ -14,6 +10,7 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use futures_util::future::BoxFuture;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use sq_partition::data_dir::{DataDir, DataDirError, restoring};
@@ -25,6 +22,8 @@ use sq_remote::{Bucket, Patience};
 use sq_replication::membership::{Cluster, SESSION_TIMEOUT};
 use sq_roll::Node;
 use sq_sim::{Clock, FileSystem, Network};
+use sq_storage::journal::{Journal, JournaledFileSystem};
+use sq_storage::log::Executor;
 use sq_storage::{Reserve, SegmentIds, Spares, WalConfig};
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, oneshot, watch};
@@ -32,7 +31,7 @@ use tokio::sync::{Semaphore, oneshot, watch};
 use self::journal::{BrokerJournal, start_journal};
 use self::replication::start_replication;
 pub(crate) use self::security::Waiting;
-use sq_config::{Config, DEFAULT_LISTENER, HostPort, Settings};
+use sq_config::{DEFAULT_LISTENER, HostPort, Settings};
 use sq_protocol::batch::decoding::{Decoding, MAX_JOBS};
 use sq_security::Security;
 use sq_util::budget::Budget;
@@ -76,9 +75,7 @@ pub struct Identity {
 
 /// A broker without its listener.
 #[derive(Debug)]
-pub struct Broker<F: FileSystem> {
-    /// Shorthand for `settings.config`.
-    pub config: Config,
+pub struct Broker {
     /// All settings, as they were at the start.
     pub settings: Settings,
     /// The broker's identity, as reported to clients.
@@ -86,9 +83,9 @@ pub struct Broker<F: FileSystem> {
     /// The clock.
     pub clock: Arc<dyn Clock>,
     /// The topics.
-    pub topics: Arc<Topics<F>>,
+    pub topics: Arc<Topics>,
     /// The producer id allocator.
-    pub producer_ids: ProducerIds<F>,
+    pub producer_ids: ProducerIds,
     /// Bytes of requests in flight.
     pub request_memory: RequestMemory,
     pub(crate) append_admission: AppendAdmission,
@@ -102,32 +99,30 @@ pub struct Broker<F: FileSystem> {
     pub(crate) future_timestamps: LogThrottle,
     pub(crate) old_clients: OldClients,
     /// Decides which batches are flushed on the network thread.
-    pub in_place: InlineFlushPolicy,
-    /// Unused; kept for compatibility.
-    pub groups: LogThrottle,
+    pub inline_flush: InlineFlushPolicy,
     /// Throttles warnings about malformed requests.
-    pub nonsense: LogThrottle,
+    pub malformed_warnings: LogThrottle,
     /// Throttles warnings about other closed connections.
-    pub cut_off: LogThrottle,
+    pub closure_warnings: LogThrottle,
     pub(crate) listing_turns: crate::turns::ListingTurns,
     pub(crate) hidden_offsets_warning: std::sync::Once,
-    pub(crate) meta: Metadata<F>,
+    pub(crate) meta: Metadata,
     /// `None` without `http.listen`.
     pub(crate) metrics: Option<Arc<Metrics>>,
     pub(crate) security: Arc<Security>,
     background: BackgroundTasks,
     pub(crate) coverage: Arc<crate::cluster::coverage::CoverageCache>,
-    pub(crate) rollout: Arc<Rollout<F>>,
+    pub(crate) rollout: Arc<Rollout>,
     journal: Option<BrokerJournal>,
     pub(crate) coordinator: Arc<GroupCoordinator>,
     pub(crate) transactions: Arc<TransactionCoordinator>,
     pub(crate) compaction: Arc<CompactionStatus>,
     /// `None` without a bucket.
-    pub(crate) tiering: Option<Arc<Tiering<F>>>,
+    pub(crate) tiering: Option<Arc<Tiering>>,
     pub(crate) mirrors: Arc<sq_mirror::Mirrors>,
     pub(crate) quotas: Arc<Quotas>,
-    pub(crate) racks: Arc<RackReads<F>>,
-    pub(crate) shares: Arc<Shares<F>>,
+    pub(crate) racks: Arc<RackReads>,
+    pub(crate) shares: Arc<Shares>,
     #[cfg(test)]
     _panics: sq_sim::task::PanicCheck,
 }
@@ -155,98 +150,89 @@ pub enum StartError {
     Topics(#[from] TopicsError),
 }
 
-/// The broker's file system, clock and randomness.
-#[derive(Debug)]
-pub struct BrokerEnv<F: FileSystem> {
-    /// The file system.
-    pub fs: Arc<F>,
-    /// The executor and file system for appends.
-    pub appends: Appends<F>,
-    /// Decides which batches are flushed on the network thread.
-    pub in_place: InlineFlushPolicy,
-    /// The clock.
+/// All that a broker takes from the world around it.
+pub struct BrokerEnv {
+    /// The broker puts its journal and its I/O schedulers on top of both file systems.
+    pub fs: Arc<dyn FileSystem>,
+    /// The same disk, for the threads of `executor`, which it may block.
+    pub append_fs: Arc<dyn FileSystem>,
+    pub executor: Executor,
+    pub inline_flush: InlineFlushPolicy,
     pub clock: Arc<dyn Clock>,
     /// Generates cluster, topic and segment ids.
     pub rng: StdRng,
+    /// Connects the brokers of a cluster.
+    pub network: Arc<dyn Network>,
+    /// Takes the place of `remote.url`.
+    pub bucket: Option<Arc<dyn Bucket>>,
+    pub reports: StartReports,
 }
 
-impl<F: FileSystem> Broker<F> {
+/// What a listener needs to answer while the start waits for other brokers.
+#[derive(Default)]
+pub struct StartReports {
+    /// The peer address, before the broker looks for a cluster.
+    pub(crate) enrolling: watch::Sender<Option<String>>,
+    /// The member, before it waits for a quorum.
+    pub(crate) waiting: Option<oneshot::Sender<Waiting>>,
+}
+
+impl BrokerEnv {
+    /// For a file system that never blocks. Appends run on the current runtime.
+    pub fn new(fs: Arc<dyn FileSystem>, clock: Arc<dyn Clock>, rng: StdRng) -> Self {
+        Self {
+            append_fs: Arc::clone(&fs),
+            fs,
+            executor: Executor::Runtime(Handle::current()),
+            inline_flush: InlineFlushPolicy::never(),
+            clock,
+            rng,
+            network: Arc::new(PeerNetwork),
+            bucket: None,
+            reports: StartReports::default(),
+        }
+    }
+}
+
+impl Broker {
     /// Opens the data directory and starts the partitions. Clients connect to `advertised`.
     ///
-    /// A retention that `config` leaves at its default gives way to a longer one that the directory
-    /// has recorded. To return to the default, name the key in [`Settings::from_toml`] and use
-    /// [`start_with`](Self::start_with).
-    ///
-    /// # Errors
-    /// [`StartError`].
-    pub async fn start(
-        config: Config,
-        advertised: HostPort,
-        surroundings: BrokerEnv<F>,
-    ) -> Result<Arc<Self>, StartError> {
-        Self::start_with(config.into(), advertised, surroundings).await
-    }
-
-    /// Like [`start`](Self::start), with the complete [`Settings`].
-    ///
-    /// # Errors
-    /// [`StartError`].
-    pub async fn start_with(
+    /// Boxed, so that the whole start is compiled once, in this crate.
+    pub fn start(
         settings: Settings,
         advertised: HostPort,
-        surroundings: BrokerEnv<F>,
-    ) -> Result<Arc<Self>, StartError> {
-        Self::start_on(settings, advertised, surroundings, Arc::new(PeerNetwork)).await
+        env: BrokerEnv,
+    ) -> BoxFuture<'static, Result<Arc<Self>, StartError>> {
+        Box::pin(Self::open(settings, advertised, env))
     }
 
-    /// Like [`start_with`](Self::start_with), with the network that connects a cluster's brokers.
-    ///
-    /// # Errors
-    /// [`StartError`].
-    pub async fn start_on(
-        settings: Settings,
-        advertised: HostPort,
-        surroundings: BrokerEnv<F>,
-        network: Arc<dyn Network>,
-    ) -> Result<Arc<Self>, StartError> {
-        let bucket = open_bucket(&settings)?;
-        Self::start_with_bucket(settings, advertised, surroundings, network, bucket).await
-    }
-
-    /// Like [`start_on`](Self::start_on), with a bucket in place of the configured one.
-    pub async fn start_with_bucket(
-        settings: Settings,
-        advertised: HostPort,
-        surroundings: BrokerEnv<F>,
-        network: Arc<dyn Network>,
-        bucket: Option<Arc<dyn Bucket>>,
-    ) -> Result<Arc<Self>, StartError> {
-        let (unheard, _) = oneshot::channel();
-        Box::pin(Self::start_reporting(
-            settings,
-            advertised,
-            surroundings,
-            (network, bucket),
-            (watch::Sender::default(), unheard),
-        ))
-        .await
-    }
-
-    /// Like [`start_on`](Self::start_on). A broker reports its peer address before it looks for a
-    /// cluster, and a member reports itself before it waits for a quorum.
-    pub(crate) async fn start_reporting(
+    async fn open(
         mut settings: Settings,
         advertised: HostPort,
-        BrokerEnv {
-            fs,
-            appends,
-            in_place,
+        env: BrokerEnv,
+    ) -> Result<Arc<Self>, StartError> {
+        let BrokerEnv {
             clock,
             mut rng,
-        }: BrokerEnv<F>,
-        (network, bucket): (Arc<dyn Network>, Option<Arc<dyn Bucket>>),
-        (enrolling, waiting): (watch::Sender<Option<String>>, oneshot::Sender<Waiting>),
-    ) -> Result<Arc<Self>, StartError> {
+            network,
+            reports,
+            ..
+        } = env;
+        let bucket = env
+            .bucket
+            .map_or_else(|| open_bucket(&settings), |given| Ok(Some(given)))?;
+        let journal = Journal::default();
+        let (fs, append_fs) = (
+            Arc::new(journal.wrap(env.fs)),
+            Arc::new(journal.wrap(env.append_fs)),
+        );
+        let (appends, inline_flush) = (
+            Appends {
+                fs: append_fs,
+                executor: env.executor,
+            },
+            env.inline_flush,
+        );
         #[cfg(test)]
         let panics = sq_sim::task::PanicCheck::begin();
         let clock = sq_sim::task::supervised(clock);
@@ -262,12 +248,20 @@ impl<F: FileSystem> Broker<F> {
             broker: registration(&settings, &advertised, rng.random()),
             segment_ids: wal.segment_ids.clone(),
             reserve: wal.reserve.clone(),
-            commit_delay: settings.config.meta.commit_delay,
+            commit_delay: settings.meta.commit_delay,
         };
-        let joining = Membership::new(&settings, &network, &cluster_id, enrolling, &mut peer_tls);
-        let topic_wal = |topic: &_| topic_wal(&wal, &settings.config, topic);
-        let report =
-            |c: &_| drop(waiting.send(Waiting::new(c, &settings, secrets.clone(), &clock)));
+        let joining = Membership::new(
+            &settings,
+            &network,
+            &cluster_id,
+            reports.enrolling,
+            &mut peer_tls,
+        );
+        let topic_wal = |topic: &_| topic_wal(&wal, &settings, topic);
+        let report = |cluster: &_| {
+            let waiting = Waiting::new(cluster, &settings, secrets.clone(), &clock);
+            drop(reports.waiting.map(|to| to.send(waiting)));
+        };
         let meta = joining.open(&data_dir, setup, topic_wal, report).await?;
         close_on_error(security::check_protection(&settings, &meta), &meta).await?;
         Box::pin(meta.adopt(&data_dir)).await?;
@@ -292,7 +286,7 @@ impl<F: FileSystem> Broker<F> {
         let (id, group) = (meta.broker().0.cast_signed(), settings.group.clone());
         let (timer, seed) = (Arc::clone(&clock), rng.random());
         let groups = GroupCoordinator::start(&topics, &security, id, group, timer, &decoding, seed);
-        let (coordinator, limits) = (Arc::new(groups), &settings.config.limits);
+        let (coordinator, limits) = (Arc::new(groups), &settings.limits);
         coordinator.follow_topics(&topics.undo.renamed, tasks);
         let (compaction, rng) = (Arc::default(), StdRng::from_rng(&mut rng));
         let compactor = compaction::run(&topics, &clock, &settings, &decoding, &compaction, rng);
@@ -334,15 +328,13 @@ impl<F: FileSystem> Broker<F> {
             decoding,
             future_timestamps: LogThrottle::default(),
             old_clients: OldClients::default(),
-            in_place,
-            groups: LogThrottle::default(),
-            nonsense: LogThrottle::default(),
-            cut_off: LogThrottle::default(),
+            inline_flush,
+            malformed_warnings: LogThrottle::default(),
+            closure_warnings: LogThrottle::default(),
             listing_turns: crate::turns::ListingTurns::default(),
             hidden_offsets_warning: std::sync::Once::new(),
             #[cfg(test)]
             _panics: panics,
-            config: settings.config.clone(),
             settings,
         }))
     }
@@ -358,7 +350,7 @@ impl<F: FileSystem> Broker<F> {
     }
 
     /// The replication service; `None` if the broker is standalone.
-    pub fn replicator(&self) -> Option<&Arc<sq_replication::Replicator<F>>> {
+    pub fn replicator(&self) -> Option<&Arc<sq_replication::Replicator>> {
         self.meta.replicator()
     }
 
@@ -439,10 +431,7 @@ impl<F: FileSystem> Broker<F> {
     }
 }
 
-async fn close_on_error<F: FileSystem, T, E>(
-    result: Result<T, E>,
-    meta: &Metadata<F>,
-) -> Result<T, E> {
+async fn close_on_error<T, E>(result: Result<T, E>, meta: &Metadata) -> Result<T, E> {
     if result.is_err() {
         meta.close().await;
     }
@@ -457,14 +446,14 @@ pub(crate) fn open_bucket(settings: &Settings) -> Result<Option<Arc<dyn Bucket>>
 }
 
 /// Opens the data directory and builds the WAL settings that all partitions share.
-async fn open_storage<F: FileSystem>(
+async fn open_storage(
     settings: &Settings,
-    fs: &Arc<F>,
-    append_fs: &Arc<F>,
+    fs: &Arc<JournaledFileSystem>,
+    append_fs: &Arc<JournaledFileSystem>,
     clock: &Arc<dyn Clock>,
     rng: &mut StdRng,
-) -> Result<(DataDir<F>, WalConfig), StartError> {
-    let config = &settings.config;
+) -> Result<(DataDir, WalConfig), StartError> {
+    let config = &settings;
     if let Err(error) = restoring::refuse(&**fs, &config.data_dir).await {
         let path = config.data_dir.clone();
         return Err(DataDirError::Io { path, error }.into());
@@ -491,14 +480,14 @@ async fn open_storage<F: FileSystem>(
     Ok((data_dir, wal))
 }
 
-fn partition_env<F: FileSystem>(
+fn partition_env(
     settings: &Settings,
-    (fs, appends): (Arc<F>, Appends<F>),
+    (fs, appends): (Arc<JournaledFileSystem>, Appends),
     clock: &Arc<dyn Clock>,
     wal: WalConfig,
-    meta: &Metadata<F>,
-) -> Arc<PartitionEnv<F>> {
-    let config = &settings.config;
+    meta: &Metadata,
+) -> Arc<PartitionEnv> {
+    let config = &settings;
     Arc::new(PartitionEnv {
         fs,
         appends,
@@ -523,15 +512,15 @@ fn decoding(settings: &Settings) -> Decoding {
     }
 }
 
-fn topic_wal(wal: &WalConfig, config: &Config, topic: &metadata::TopicRecord) -> WalConfig {
+fn topic_wal(wal: &WalConfig, config: &Settings, topic: &metadata::TopicRecord) -> WalConfig {
     let overrides = topics::overrides_of(topic).unwrap_or_default();
     topics::wal_config(wal, &overrides.over(&config.topic))
 }
 
 /// Reserves space for deletion and shutdown on a full disk.
-async fn reserve<F: FileSystem>(
-    data_dir: &DataDir<F>,
-    fs: &Arc<F>,
+async fn reserve(
+    data_dir: &DataDir,
+    fs: &Arc<JournaledFileSystem>,
     clock: &Arc<dyn Clock>,
     bytes: u64,
 ) -> Result<Option<Reserve>, StartError> {
@@ -547,7 +536,7 @@ async fn reserve<F: FileSystem>(
 }
 
 /// Measures the metadata commit latency, so that the first rolls can use it.
-fn time_a_commit<F: FileSystem>(meta: &Metadata<F>, env: &PartitionEnv<F>) {
+fn time_a_commit(meta: &Metadata, env: &PartitionEnv) {
     let (meta, clock, node) = (meta.clone(), Arc::clone(&env.clock), env.node.clone());
     sq_sim::task::spawn(async move {
         // The first commit also waits for the log to start, so it is not timed.
@@ -572,7 +561,7 @@ fn registration(settings: &Settings, advertised: &HostPort, incarnation: u64) ->
 }
 
 fn partition_limits(settings: &Settings) -> PartitionLimits {
-    let config = &settings.config;
+    let config = &settings;
     PartitionLimits {
         mark_after: config.idle_mark,
         producers: ProducerLimits {

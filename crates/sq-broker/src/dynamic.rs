@@ -133,9 +133,9 @@ impl DynamicSettings {
         let (mut configured, mut followed) = (self.started.clone(), self.started.clone());
         let mut taken = followed.inherit(record);
         // The other recorded settings are read only at a start.
-        configured.config.topic = followed.config.topic;
+        configured.topic = followed.topic;
         configured.topic_defaults = followed.topic_defaults;
-        if configured.config.topic != before.configured.config.topic
+        if configured.topic != before.configured.topic
             || configured.topic_defaults != before.configured.topic_defaults
         {
             taken.retain(|(key, _)| key.starts_with("topic."));

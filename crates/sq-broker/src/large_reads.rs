@@ -27,9 +27,9 @@ impl LargeReads {
     }
 
     /// The caller must charge or drop the batches before it waits again.
-    pub(crate) async fn read<F: FileSystem>(
+    pub(crate) async fn read(
         &self,
-        reader: &PartitionReader<F>,
+        reader: &PartitionReader,
         offset: u64,
         room: usize,
         max_batch_bytes: usize,

@@ -26,8 +26,8 @@ use crate::coordinator::{GroupCoordinator, shard_index};
 use crate::topics::{AlterError, Alteration, Topic, Topics};
 
 /// Weak, so that a mirror's tasks do not keep the data directory locked.
-struct BrokerHost<F: FileSystem> {
-    topics: Weak<Topics<F>>,
+struct BrokerHost {
+    topics: Weak<Topics>,
     groups: Weak<GroupCoordinator>,
     network: Arc<dyn Network>,
     clock: Arc<dyn Clock>,
@@ -63,8 +63,8 @@ fn encode(query: &Query) -> Bytes {
     serde_json::to_vec(query).unwrap_or_default().into()
 }
 
-pub(crate) fn start<F: FileSystem>(
-    topics: &Arc<Topics<F>>,
+pub(crate) fn start(
+    topics: &Arc<Topics>,
     groups: &Arc<GroupCoordinator>,
     network: Arc<dyn Network>,
     clock: &Arc<dyn Clock>,
@@ -96,12 +96,12 @@ pub(crate) fn start<F: FileSystem>(
 
 const STOPPING: &str = "the broker is stopping";
 
-impl<F: FileSystem> BrokerHost<F> {
-    fn topics(&self) -> Result<Arc<Topics<F>>> {
+impl BrokerHost {
+    fn topics(&self) -> Result<Arc<Topics>> {
         self.topics.upgrade().context(STOPPING)
     }
 
-    fn topic(&self, id: TopicId) -> Option<Arc<Topic<F>>> {
+    fn topic(&self, id: TopicId) -> Option<Arc<Topic>> {
         self.topics.upgrade()?.current().by_id(id).cloned()
     }
 
@@ -119,7 +119,7 @@ fn group_error(error: ResponseError) -> anyhow::Error {
 }
 
 #[async_trait]
-impl<F: FileSystem> Host for BrokerHost<F> {
+impl Host for BrokerHost {
     fn cluster_id(&self) -> &str {
         &self.cluster_id
     }

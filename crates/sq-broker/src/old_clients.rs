@@ -38,11 +38,7 @@ impl Cause {
     }
 
     /// For a served version whose handler will refuse the records.
-    pub(crate) fn of_request<F: FileSystem>(
-        topics: &Topics<F>,
-        version: i16,
-        request: &AnyRequest,
-    ) -> Option<Self> {
+    pub(crate) fn of_request(topics: &Topics, version: i16, request: &AnyRequest) -> Option<Self> {
         match request {
             // A producer writes all its batches in one format.
             AnyRequest::Produce(request) => {

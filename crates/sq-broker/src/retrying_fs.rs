@@ -35,9 +35,9 @@ impl ReadRetries {
         Arc::new(Self { clock, has_ended })
     }
 
-    pub(crate) fn wrap(self: &Arc<Self>, inner: impl FileSystem) -> RetryingFileSystem {
+    pub(crate) fn wrap(self: &Arc<Self>, inner: Box<dyn FileSystem>) -> RetryingFileSystem {
         RetryingFileSystem {
-            inner: Box::new(inner),
+            inner,
             retries: Arc::clone(self),
         }
     }
@@ -68,7 +68,7 @@ impl ReadRetries {
 
 /// For the files that a start reads beside the broker's own file system, such as certificates.
 pub(crate) fn retrying(fs: OsFileSystem) -> RetryingFileSystem {
-    ReadRetries::new(Arc::new(SystemClock)).wrap(fs)
+    ReadRetries::new(Arc::new(SystemClock)).wrap(Box::new(fs))
 }
 
 #[derive(Debug)]
@@ -312,21 +312,13 @@ mod tests {
         settings.cluster.bootstrap = is_member;
         settings.cluster.peer_listen = is_member.then(|| HostPort::new("127.0.0.1", 9101));
         let retries = ReadRetries::new(Arc::new(SystemClock));
-        let fs = Arc::new(retries.wrap(disk.for_this_process()));
-        let executor = Executor::Runtime(tokio::runtime::Handle::current());
+        let fs = Arc::new(retries.wrap(Box::new(disk.for_this_process())));
+        let rng = rand::rngs::StdRng::seed_from_u64(seed);
         let env = BrokerEnv {
-            fs: Arc::clone(&fs),
-            appends: Appends { fs, executor },
-            in_place: InlineFlushPolicy::never(),
-            clock: Arc::new(SystemClock),
-            rng: rand::rngs::StdRng::seed_from_u64(seed),
+            network: TestNetwork::default().host(1),
+            ..BrokerEnv::new(fs, Arc::new(SystemClock), rng)
         };
-        let (address, network) = (
-            HostPort::new("localhost", 9092),
-            TestNetwork::default().host(1),
-        );
-        let started =
-            Broker::start_with_bucket(settings, address, env.with_journal(), network, None).await;
+        let started = Broker::start(settings, HostPort::new("localhost", 9092), env).await;
         retries.end();
         started
     }
@@ -385,7 +377,7 @@ mod tests {
             let (disk, retries) = (disk(1).await, ReadRetries::new(Arc::new(SystemClock)));
             let fail = |times| disk.inject(Fault::new(Effect::Fail(Errno::Io)).times(times));
             disk.write_file("/data/a", "abc").unwrap();
-            let fs = retries.wrap(disk.for_this_process());
+            let fs = retries.wrap(Box::new(disk.for_this_process()));
             let file = fs.open("/data/a".as_ref()).await.unwrap();
             fail(6);
             assert_eq!(file.read_at(0, 3).await.unwrap(), "abc");

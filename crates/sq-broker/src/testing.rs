@@ -16,7 +16,7 @@ use sq_storage::journal::JournaledFileSystem;
 use sq_storage::log::Executor;
 pub(crate) use sq_util::testing::{DIR, Logged, block_on, disk, in_time, pass};
 
-use sq_config::{Config, HostPort, RollConfig, Settings, TopicOverrides};
+use sq_config::{HostPort, RollConfig, Settings, TopicOverrides};
 
 use crate::broker::{Broker, BrokerEnv, StartError};
 use crate::topics::NewTopic;
@@ -38,9 +38,7 @@ pub(crate) fn failing_metadata() -> Fault {
         .always()
 }
 
-/// The file system type of `sq serve`. A broker on any other type has no journal.
-pub(crate) type TestFs = JournaledFileSystem;
-pub(crate) type TestBroker = Arc<Broker<TestFs>>;
+pub(crate) type TestBroker = Arc<Broker>;
 
 thread_local! {
 static FORCES_JOURNAL: Cell<bool> = const { Cell::new(true) };
@@ -78,21 +76,9 @@ pub(crate) fn adjust(settings: &mut Settings) {
 }
 
 /// The environment of a new simulated process on `disk`.
-pub(crate) fn broker_env(
-    disk: &InMemoryFileSystem,
-    seed: u64,
-    clock: Arc<dyn Clock>,
-) -> BrokerEnv<TestFs> {
-    let fs = Arc::new(disk.for_this_process());
-    let executor = Executor::Runtime(tokio::runtime::Handle::current());
-    let env = BrokerEnv {
-        fs: Arc::clone(&fs),
-        appends: Appends { fs, executor },
-        in_place: InlineFlushPolicy::never(),
-        clock,
-        rng: StdRng::seed_from_u64(seed),
-    };
-    env.with_journal()
+pub(crate) fn broker_env(disk: &InMemoryFileSystem, seed: u64, clock: Arc<dyn Clock>) -> BrokerEnv {
+    let rng = StdRng::seed_from_u64(seed);
+    BrokerEnv::new(Arc::new(disk.for_this_process()), clock, rng)
 }
 
 /// Starts a broker on `fs` as a new simulated process.
@@ -100,13 +86,13 @@ pub(crate) async fn try_start_with(
     fs: &InMemoryFileSystem,
     seed: u64,
     clock: Arc<dyn Clock>,
-    set: impl FnOnce(&mut Config),
+    set: impl FnOnce(&mut Settings),
 ) -> Result<TestBroker, StartError> {
-    let mut config = Config {
+    let mut config = Settings {
         data_dir: DIR.into(),
         // Large allocations are slow on the simulated disk.
         reserve_bytes: 64 << 10,
-        ..Config::default()
+        ..Settings::default()
     };
     // Fail fast when a faulty disk cannot provide a successor.
     config.roll.longest_wait = Duration::from_millis(1);
@@ -123,16 +109,16 @@ pub(crate) async fn try_start_on(
     adjust(&mut settings);
     let env = broker_env(fs, seed, clock);
     let advertised = HostPort::new("localhost", 9092);
-    Box::pin(Broker::start_with(settings, advertised, env)).await
+    Broker::start(settings, advertised, env).await
 }
 
 /// Starts a broker on a simulated disk and clock, without a reserve or time-based retention.
 pub(crate) async fn broker(
     fs: &InMemoryFileSystem,
     clock: &VirtualClock,
-    set: impl FnOnce(&mut Config),
+    set: impl FnOnce(&mut Settings),
 ) -> TestBroker {
-    let set = |config: &mut Config| {
+    let set = |config: &mut Settings| {
         config.reserve_bytes = 0;
         config.roll = RollConfig::default();
         // The test batches have timestamps from 1970.

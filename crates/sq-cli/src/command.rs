@@ -5,7 +5,6 @@ use std::sync::Arc;
 
 use futures_util::future::LocalBoxFuture;
 use sq_sim::OsFileSystem;
-use sq_storage::journal::Journal;
 
 use crate::{
     AclArgs, BackupArgs, ClusterArgs, ConsumeArgs, FormatFlag, GroupCommand, MirrorArgs,
@@ -48,9 +47,7 @@ impl ClientCommand {
             Self::Quota(args) => Box::pin(args.run()),
             Self::Roll(command, format) => Box::pin(command.run(format)),
             Self::Segment(command, format) => {
-                // The type that a journal's view has, so that the command is compiled once.
-                let fs = Journal::default().wrap(Arc::new(OsFileSystem::inline()));
-                Box::pin(command.run(Arc::new(fs), format))
+                Box::pin(command.run(Arc::new(OsFileSystem::inline()), format))
             }
             Self::Settings(command, format) => Box::pin(command.run(format)),
             Self::Topic(command, format) => command.run(format),

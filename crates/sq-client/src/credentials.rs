@@ -62,7 +62,7 @@ impl Credentials {
     pub async fn load(
         file: &Properties,
         overrides: &Overrides,
-        fs: &impl FileSystem,
+        fs: &dyn FileSystem,
         now_ms: u64,
         password: impl FnOnce(&str, Option<String>) -> Result<String>,
         warn: impl FnMut(String),
@@ -74,7 +74,7 @@ impl Credentials {
     async fn load_quoting(
         file: &Properties,
         overrides: &Overrides,
-        fs: &impl FileSystem,
+        fs: &dyn FileSystem,
         now_ms: u64,
         password: impl FnOnce(&str, Option<String>) -> Result<String>,
         mut warn: impl FnMut(String),
@@ -171,7 +171,7 @@ impl Overrides {
         &self,
         file: &Properties,
         protocol: Option<SecurityProtocol>,
-        fs: &impl FileSystem,
+        fs: &dyn FileSystem,
         now_ms: u64,
     ) -> Result<Option<Connector>> {
         let allows_tls = protocol.is_none_or(SecurityProtocol::uses_tls);

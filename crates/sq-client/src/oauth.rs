@@ -109,7 +109,7 @@ impl OAuthOverrides {
     pub(crate) async fn bearer(
         &self,
         file: &Properties,
-        fs: &impl FileSystem,
+        fs: &dyn FileSystem,
         now_ms: u64,
     ) -> Result<Bearer> {
         let extensions = self.extensions(file)?;

@@ -19,55 +19,55 @@ pub(super) const MIN_MEMORY_BYTES: u64 = 64 << 20;
 const PARTITIONS: i64 = (sq_meta::MAX_PARTITIONS_PER_TOPIC as u64).cast_signed();
 
 pub(super) const KEYS: &[Key] = &[
-    key!("listen" => config.listen = address()),
-    key!("advertise" => config.advertise = Some(address())),
-    key!("data_dir" => config.data_dir = path())
+    key!("listen" => listen = address()),
+    key!("advertise" => advertise = Some(address())),
+    key!("data_dir" => data_dir = path())
         .kafka("log.dirs")
         .described(ConfigType::List, "The data directory."),
-    key!("auto_create_topics" => config.auto_create_topics = boolean())
+    key!("auto_create_topics" => auto_create_topics = boolean())
         .dynamic()
         .kafka("auto.create.topics.enable")
         .described(ConfigType::Boolean, "Whether topics are created on first use."),
-    key!("default_partitions" => config.default_partitions = whole(1, PARTITIONS))
+    key!("default_partitions" => default_partitions = whole(1, PARTITIONS))
         .dynamic()
         .kafka("num.partitions")
         .described(ConfigType::Int, "Default partition count."),
-    key!("producer_id_expiry_ms" => config.producer_id_expiry = millis())
+    key!("producer_id_expiry_ms" => producer_id_expiry = millis())
         .kafka("producer.id.expiration.ms")
         .described(ConfigType::Int, "How long an idle producer's state is kept."),
     key!("undo.window_ms" => undo_window_ms = whole(0, i64::MAX))
         .dynamic()
         .described(ConfigType::Long, "Default of undo.window.ms."),
-    key!("idle_mark_ms" => config.idle_mark = millis()),
+    key!("idle_mark_ms" => idle_mark = millis()),
     Key::new(
         "sync_interval_ms",
         |s, key, v| {
-            s.config
+            s
                 .sync_every_ms(whole(key, v, 0, MAX_SYNC_INTERVAL_MS.cast_signed())?);
             Ok(())
         },
         |s| {
-            let SyncPolicy::Every(interval) = s.config.sync else {
+            let SyncPolicy::Every(interval) = s.sync else {
                 return Some(0.into());
             };
             interval.show()
         },
     ),
-    key!("direct_writes" => config.direct_writes = boolean()),
-    key!("reserve_bytes" => config.reserve_bytes = whole(0, MAX_BYTES)),
-    key!("spare_segment_bytes" => config.spare_segment_bytes = whole(0, MAX_BYTES)),
-    key!("recovery_point_bytes" => config.recovery_point_bytes = whole(0, MAX_BYTES)),
-    key!("retention_check_interval_ms" => config.retention_check_interval = millis())
+    key!("direct_writes" => direct_writes = boolean()),
+    key!("reserve_bytes" => reserve_bytes = whole(0, MAX_BYTES)),
+    key!("spare_segment_bytes" => spare_segment_bytes = whole(0, MAX_BYTES)),
+    key!("recovery_point_bytes" => recovery_point_bytes = whole(0, MAX_BYTES)),
+    key!("retention_check_interval_ms" => retention_check_interval = millis())
         .kafka("log.retention.check.interval.ms")
         .described(ConfigType::Long, "Interval between retention checks."),
     Key::new(
         "scrub.bytes_per_second",
         |s, key, v| {
-            s.config.scrub.bytes_per_second = NonZeroU64::new(whole(key, v, 0, MAX_BYTES)?);
+            s.scrub.bytes_per_second = NonZeroU64::new(whole(key, v, 0, MAX_BYTES)?);
             Ok(())
         },
         |s| {
-            s.config
+            s
                 .scrub
                 .bytes_per_second
                 .map_or(0, NonZeroU64::get)
@@ -76,49 +76,49 @@ pub(super) const KEYS: &[Key] = &[
     )
     .dynamic()
     .described(ConfigType::Long, "The rate at which segments are checked; 0 for never."),
-    key!("scrub.pause_ms" => config.scrub.pause = millis()),
-    key!("roll.mode" => config.roll.mode = choice()),
-    key!("roll.soft_mark" => config.roll.soft_mark = soft_mark()),
-    key!("roll.preparations" => config.roll.preparations = whole(1, 100_000)),
-    key!("roll.longest_wait_ms" => config.roll.longest_wait = millis()),
-    key!("roll.kept_records" => config.roll.kept_records = whole(1, 100_000)),
-    key!("meta.commit_delay_ms" => config.meta.commit_delay = delay(60_000)),
-    key!("limits.max_frame_bytes" => config.limits.max_frame_bytes = whole(1024, FRAME))
+    key!("scrub.pause_ms" => scrub.pause = millis()),
+    key!("roll.mode" => roll.mode = choice()),
+    key!("roll.soft_mark" => roll.soft_mark = soft_mark()),
+    key!("roll.preparations" => roll.preparations = whole(1, 100_000)),
+    key!("roll.longest_wait_ms" => roll.longest_wait = millis()),
+    key!("roll.kept_records" => roll.kept_records = whole(1, 100_000)),
+    key!("meta.commit_delay_ms" => meta.commit_delay = delay(60_000)),
+    key!("limits.max_frame_bytes" => limits.max_frame_bytes = whole(1024, FRAME))
         .kafka("socket.request.max.bytes")
         .described(ConfigType::Int, "Largest request."),
     Key::new(
         "limits.max_connections",
         |s, key, v| {
-            s.config.limits.max_connections = whole(key, v, 1, 1_000_000)?;
+            s.limits.max_connections = whole(key, v, 1, 1_000_000)?;
             s.derive_max_connections = false;
             Ok(())
         },
         |s| {
             (!s.derive_max_connections)
-                .then_some(s.config.limits.max_connections)
+                .then_some(s.limits.max_connections)
                 .show()
         },
     )
     .dynamic()
     .kafka("max.connections")
     .described(ConfigType::Int, "Maximum number of client connections.")
-    .described_value(|s| s.config.limits.max_connections.to_string()),
-    key!("limits.connection_in_flight_bytes" => config.limits.connection_in_flight_bytes = whole(1024, MAX_BYTES)),
-    key!("limits.node_in_flight_bytes" => config.limits.node_in_flight_bytes = whole(1024, MAX_BYTES))
+    .described_value(|s| s.limits.max_connections.to_string()),
+    key!("limits.connection_in_flight_bytes" => limits.connection_in_flight_bytes = whole(1024, MAX_BYTES)),
+    key!("limits.node_in_flight_bytes" => limits.node_in_flight_bytes = whole(1024, MAX_BYTES))
         .kafka("queued.max.request.bytes")
         .described(ConfigType::Long, "Request bytes in flight."),
-    key!("limits.max_fetch_bytes" => config.limits.max_fetch_bytes = whole(1024, FRAME / 2))
+    key!("limits.max_fetch_bytes" => limits.max_fetch_bytes = whole(1024, FRAME / 2))
         .kafka("fetch.max.bytes")
         .described(ConfigType::Int, "Largest fetch response."),
-    key!("limits.fetch_memory_bytes" => config.limits.fetch_memory_bytes = whole(1024, MAX_BYTES)),
-    key!("limits.tail_cache_bytes" => config.limits.tail_cache_bytes = whole(0, MAX_BYTES))
+    key!("limits.fetch_memory_bytes" => limits.fetch_memory_bytes = whole(1024, MAX_BYTES)),
+    key!("limits.tail_cache_bytes" => limits.tail_cache_bytes = whole(0, MAX_BYTES))
         .described(ConfigType::Long, "Maximum size of the cache of the newest batches."),
     key!("limits.memory_bytes" => memory_bytes = Some(whole(MIN_MEMORY_BYTES.cast_signed(), MAX_BYTES)))
         .described(ConfigType::Long, "The memory from which default sizes are derived."),
     key!("limits.partition_memory_bytes" => partition_memory_bytes = Some(whole(1024, MAX_BYTES))),
     key!("limits.fetch_session_bytes" => fetch_session_bytes = whole(1024, MAX_BYTES)),
     key!("limits.share_session_bytes" => share_session_bytes = whole(1024, MAX_BYTES)),
-    key!("limits.max_decompressed_bytes" => config.limits.max_decompressed_bytes = whole(1024, MAX_BYTES)),
+    key!("limits.max_decompressed_bytes" => limits.max_decompressed_bytes = whole(1024, MAX_BYTES)),
     key!("limits.producer_state_bytes" => producer_state_bytes = whole(1024, MAX_BYTES)),
 ];
 
@@ -127,10 +127,10 @@ macro_rules! topic_key {
         Key::new(
             $name,
             |s, key, v| {
-                s.config.topic.set($key, $key.check(integer(key, v)?)?);
+                s.topic.set($key, $key.check(integer(key, v)?)?);
                 Ok(())
             },
-            |s| s.config.topic.get($key).show(),
+            |s| s.topic.get($key).show(),
         )
     };
 }

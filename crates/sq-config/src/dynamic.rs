@@ -167,7 +167,7 @@ impl Settings {
         let key = keys::find(broker_key(key)?).ok_or_else(|| keys::unknown(key))?;
         let mut changed = self.clone();
         (key.set)(&mut changed, key.name, &unquote(text).into())?;
-        let connections = changed.config.limits.max_connections;
+        let connections = changed.limits.max_connections;
         if let Some(ceiling) = changed.connections.ceiling.filter(|n| *n < connections) {
             return Err(DynamicError::TooManyConnections(ceiling));
         }
@@ -383,10 +383,7 @@ mod tests {
         ]);
         let layers = Layers::new(configured.clone(), &cluster, &broker);
         let mut expected = configured;
-        (
-            expected.config.default_partitions,
-            expected.config.topic.segment_ms,
-        ) = (4, 5);
+        (expected.default_partitions, expected.topic.segment_ms) = (4, 5);
         assert_eq!(layers.effective, expected);
         assert_eq!((layers.broker.len(), layers.skipped.len()), (1, 3));
     }

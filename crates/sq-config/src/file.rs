@@ -79,7 +79,7 @@ fn syntax_error(text: &str, error: &toml::de::Error) -> ConfigError {
 #[cfg(test)]
 mod tests {
     use super::{ConfigError, EXAMPLE, keys};
-    use crate::{Config, Settings, SoftMark, TopicKey, core_keys};
+    use crate::{Settings, SoftMark, TopicKey, core_keys};
     use proptest::prelude::{prop_assert, proptest};
     use sq_storage::SyncPolicy;
     use std::time::Duration;
@@ -87,8 +87,8 @@ mod tests {
     #[test]
     fn the_example_lists_every_key_with_its_default() {
         assert_eq!(Settings::from_toml(EXAMPLE), Ok(Settings::default()));
-        assert_eq!(Config::from_toml(""), Ok(Config::default()));
-        assert_eq!(Config::default().validate(), Ok(()));
+        assert_eq!(Settings::from_toml(""), Ok(Settings::default()));
+        assert_eq!(Settings::default().validate(), Ok(()));
         for key in keys::all().map(|key| key.name) {
             let name = key.rsplit('.').next().unwrap();
             assert!(
@@ -110,7 +110,7 @@ mod tests {
             "[topic.segment]\nbytes = 4096",
         ] {
             assert_eq!(
-                Config::from_toml(text).unwrap().topic.segment_bytes,
+                Settings::from_toml(text).unwrap().topic.segment_bytes,
                 4096,
                 "{text}"
             );
@@ -125,20 +125,20 @@ mod tests {
             ("\"0.75\"", SoftMark::Fraction(0.75)),
             ("1", SoftMark::Fraction(1.0)),
         ] {
-            let config = Config::from_toml(&format!("[roll]\nsoft_mark = {text}")).unwrap();
+            let config = Settings::from_toml(&format!("[roll]\nsoft_mark = {text}")).unwrap();
             assert_eq!(config.roll.soft_mark, mark);
         }
     }
 
     #[test]
     fn syncs_come_before_acknowledgements_unless_an_interval_is_given() {
-        let of = |text| Config::from_toml(text).unwrap().sync;
+        let of = |text| Settings::from_toml(text).unwrap().sync;
         assert_eq!(of(""), SyncPolicy::Always);
         assert_eq!(of("sync_interval_ms = 0"), SyncPolicy::Always);
         let every = SyncPolicy::Every(Duration::from_millis(50));
         assert_eq!(of("sync_interval_ms = 50"), every);
         for wrong in ["-1", "3600001", "\"always\""] {
-            Config::from_toml(&format!("sync_interval_ms = {wrong}")).unwrap_err();
+            Settings::from_toml(&format!("sync_interval_ms = {wrong}")).unwrap_err();
         }
     }
 
@@ -148,7 +148,7 @@ mod tests {
             path in "(topic|limits|segment|x)?[.]?(listen|segment.bytes|max_frame_bytes|[a-z._]{0,9})",
             value in "-?[0-9]{1,20}|[0-9.e]{1,6}|true|\"[^\"\\\\]{0,12}\"|\\{ bytes = 5000 \\}|\\[1\\]",
         ) {
-            if let Ok(config) = Config::from_toml(&format!("{path} = {value}")) {
+            if let Ok(config) = Settings::from_toml(&format!("{path} = {value}")) {
                 prop_assert!((1024..=i32::MAX as usize).contains(&config.limits.max_frame_bytes));
                 prop_assert!(config.topic.segment_bytes >= 1024);
             }
@@ -234,12 +234,12 @@ mod tests {
             ),
         ] {
             assert_eq!(
-                Config::from_toml(text).unwrap_err().to_string(),
+                Settings::from_toml(text).unwrap_err().to_string(),
                 message,
                 "{text}"
             );
         }
-        let error = Config::from_toml("listen = ").unwrap_err();
+        let error = Settings::from_toml("listen = ").unwrap_err();
         assert!(
             matches!(&error, ConfigError::Syntax { reason } if reason.contains("line 1")),
             "{error}"

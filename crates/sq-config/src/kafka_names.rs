@@ -42,7 +42,7 @@ const DERIVED: &[Derived] = &[
     ("delete.topic.enable", Boolean, "Whether topics can be deleted.", |_| "true".into()),
     ("inter.broker.protocol.version", TEXT, "The Kafka release that sq stands in for.", |_| RELEASE.into()),
     ("log.flush.interval.ms", Long, "Maximum time from acknowledgement to sync.", flush_interval_ms),
-    ("log.retention.hours", Int, "log.retention.ms in whole hours.", |s| s.config.topic.retention_ms.map_or("-1".into(), |ms| (ms / 3_600_000).to_string())),
+    ("log.retention.hours", Int, "log.retention.ms in whole hours.", |s| s.topic.retention_ms.map_or("-1".into(), |ms| (ms / 3_600_000).to_string())),
     ("offsets.retention.minutes", Int, "How long unused offsets are kept.", |s| (s.group.offsets_retention_ms / 60_000).to_string()),
     ("remote.log.storage.system.enable", Boolean, "Whether the broker has a bucket.", |s| s.remote.url.is_some().to_string()),
     ("unclean.leader.election.enable", Boolean, "Whether a lagging replica may become leader.", |_| "false".into()),
@@ -124,7 +124,7 @@ fn row(key: &Key, settings: &Settings, built_in: &Settings) -> Option<Row> {
 }
 
 fn flush_interval_ms(settings: &Settings) -> String {
-    let SyncPolicy::Every(interval) = settings.config.sync else {
+    let SyncPolicy::Every(interval) = settings.sync else {
         return "0".into();
     };
     interval.as_millis().to_string()

@@ -106,47 +106,6 @@ pub use value::Secret;
 /// The maximum `sync_interval_ms`: one hour.
 pub const MAX_SYNC_INTERVAL_MS: u64 = 60 * 60 * 1000;
 
-/// The core broker settings. [`Settings`] holds these and the rest.
-#[derive(Clone, Debug, PartialEq)]
-pub struct Config {
-    /// Where to listen (`listen`). Port 0 lets the system choose.
-    pub listen: HostPort,
-    /// The address returned to clients (`advertise`); by default the listen address.
-    pub advertise: Option<HostPort>,
-    /// The data directory (`data_dir`).
-    pub data_dir: PathBuf,
-    /// Whether topics are created on first use (`auto_create_topics`).
-    pub auto_create_topics: bool,
-    /// The default partition count (`default_partitions`).
-    pub default_partitions: u32,
-    /// How long an idle producer's state is kept (`producer_id_expiry_ms`).
-    pub producer_id_expiry: Duration,
-    /// Idle time after which a partition writes a sync marker (`idle_mark_ms`).
-    pub idle_mark: Duration,
-    /// The sync policy (`sync_interval_ms`).
-    pub sync: SyncPolicy,
-    /// Whether appends use direct I/O (`direct_writes`).
-    pub direct_writes: bool,
-    /// Disk space reserved for deletion and shutdown on a full disk (`reserve_bytes`).
-    pub reserve_bytes: u64,
-    /// Bytes of deleted segments kept for recycling, per broker (`spare_segment_bytes`).
-    pub spare_segment_bytes: u64,
-    /// Bytes between a partition's recovery points; 0 disables them (`recovery_point_bytes`).
-    pub recovery_point_bytes: u64,
-    /// The interval between retention checks (`retention_check_interval_ms`).
-    pub retention_check_interval: Duration,
-    /// Background checksum verification (`scrub.*`).
-    pub scrub: ScrubConfig,
-    /// Segment roll settings (`roll.*`).
-    pub roll: RollConfig,
-    /// The metadata log (`meta.*`).
-    pub meta: MetaConfig,
-    /// Topic defaults (`topic.*`).
-    pub topic: TopicConfig,
-    /// Memory and connection limits (`limits.*`).
-    pub limits: Limits,
-}
-
 /// Segment roll settings (`roll.*`).
 #[derive(Clone, Debug, PartialEq)]
 pub struct RollConfig {
@@ -220,31 +179,6 @@ pub struct Limits {
     pub max_decompressed_bytes: usize,
 }
 
-impl Default for Config {
-    fn default() -> Self {
-        Self {
-            listen: HostPort::new("127.0.0.1", 9092),
-            advertise: None,
-            data_dir: PathBuf::from("./sq-data"),
-            auto_create_topics: true,
-            default_partitions: 1,
-            producer_id_expiry: Duration::from_hours(24),
-            idle_mark: Duration::from_millis(100),
-            sync: SyncPolicy::Always,
-            direct_writes: true,
-            reserve_bytes: 16 << 20,
-            spare_segment_bytes: 2 << 30,
-            recovery_point_bytes: 64 << 20,
-            retention_check_interval: Duration::from_mins(5),
-            scrub: ScrubConfig::default(),
-            roll: RollConfig::default(),
-            meta: MetaConfig::default(),
-            topic: TopicConfig::default(),
-            limits: Limits::default(),
-        }
-    }
-}
-
 const MIB: usize = 1024 * 1024;
 
 impl Default for Limits {
@@ -262,15 +196,7 @@ impl Default for Limits {
     }
 }
 
-impl Config {
-    /// Like [`Settings::from_toml`], keeping only the core settings.
-    ///
-    /// # Errors
-    /// [`ConfigError`], naming the key.
-    pub fn from_toml(text: &str) -> Result<Self, ConfigError> {
-        Settings::from_toml(text).map(|settings| settings.config)
-    }
-
+impl Settings {
     /// Sets the sync interval. 0 syncs before every acknowledgement.
     pub fn sync_every_ms(&mut self, interval_ms: u64) {
         self.sync = match interval_ms {
@@ -283,7 +209,7 @@ impl Config {
     ///
     /// # Errors
     /// The advertised address is unreachable, or a limit exceeds the one that encloses it.
-    pub fn validate(&self) -> Result<(), ConfigError> {
+    fn validate_addresses_and_limits(&self) -> Result<(), ConfigError> {
         match &self.advertise {
             Some(advertise) if advertise.is_unspecified() || advertise.port == 0 => {
                 return Err(ConfigError::UnreachableAdvertise {
@@ -355,14 +281,14 @@ impl Config {
 
 #[cfg(test)]
 mod tests {
-    use super::{Config, ConfigError};
+    use super::{ConfigError, Settings};
 
     #[test]
     fn unreachable_addresses_are_not_advertised() {
         // Regression: a broker advertised 0.0.0.0, so clients connected to themselves and timed out
         // without explanation.
         for listen in ["0.0.0.0:9092", "[::]:9092"] {
-            let mut config = Config::from_toml(&format!("listen = \"{listen}\"")).unwrap();
+            let mut config = Settings::from_toml(&format!("listen = \"{listen}\"")).unwrap();
             let error = config.validate().unwrap_err();
             assert!(matches!(error, ConfigError::AdvertiseNeeded { .. }));
             assert!(error.to_string().contains("set advertise"), "{error}");
@@ -382,7 +308,7 @@ mod tests {
 
     #[test]
     fn the_bound_port_is_advertised_by_default() {
-        let config = Config::from_toml("listen = \"localhost:0\"").unwrap();
+        let config = Settings::from_toml("listen = \"localhost:0\"").unwrap();
         assert_eq!(config.validate(), Ok(()));
         assert_eq!(config.advertised(43_210).to_string(), "localhost:43210");
     }
@@ -406,7 +332,7 @@ mod tests {
                  limits.fetch_memory_bytes (1048576)",
             ),
         ] {
-            let config = Config::from_toml(text).unwrap();
+            let config = Settings::from_toml(text).unwrap();
             assert_eq!(config.validate().unwrap_err().to_string(), message);
         }
     }

@@ -6,9 +6,7 @@ use toml::Value;
 
 use super::key::{Key, key};
 use super::value::{Choice, Show, address, boolean, choice, list, name_of, path, text};
-use super::{
-    ClientAuth, Config, ConfigError, ConfigType, HostPort, SecurityProtocol, Settings, TlsFiles,
-};
+use super::{ClientAuth, ConfigError, ConfigType, HostPort, SecurityProtocol, Settings, TlsFiles};
 
 /// The name of the listener that `listen` configures.
 pub const DEFAULT_LISTENER: &str = "PLAINTEXT";
@@ -130,9 +128,9 @@ impl ListenerSettings {
         })
     }
 
-    pub(super) fn validate(&self, config: &Config) -> Result<(), ConfigError> {
+    pub(super) fn validate(&self, config: &Settings) -> Result<(), ConfigError> {
         if !self.is_empty()
-            && (config.listen != Config::default().listen || config.advertise.is_some())
+            && (config.listen != Settings::default().listen || config.advertise.is_some())
         {
             return invalid(
                 "listeners",

@@ -93,7 +93,7 @@ impl Loader {
         self.sources.insert(key, source);
         self.settings.origins.given.insert(key);
         let folder = match (key, &self.settings.remote.url) {
-            ("data_dir", _) => &self.settings.config.data_dir,
+            ("data_dir", _) => &self.settings.data_dir,
             ("remote.url", Some(BucketUrl::Directory(path))) => path,
             _ => return,
         };

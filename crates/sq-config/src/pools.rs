@@ -1,6 +1,6 @@
 //! Divides the broker's memory among its pools.
 
-use super::{Config, Limits, Settings, keys};
+use super::{Limits, Settings, keys};
 
 const MIB: u64 = 1 << 20;
 /// The program, its threads and its I/O buffers.
@@ -127,7 +127,7 @@ impl Settings {
     }
 
     /// The settings to validate. A request or batch that exceeds a derived pool has the pool to itself.
-    pub(super) fn config_as_given(&self) -> Config {
+    pub(super) fn config_as_given(&self) -> Settings {
         let mut requests = self.ceiling(REQUESTS);
         if self.origins.derived.contains(CONNECTION_REQUESTS) {
             requests = requests.max(self.ceiling(CONNECTION_REQUESTS));
@@ -136,11 +136,11 @@ impl Settings {
             node_in_flight_bytes: requests,
             connection_in_flight_bytes: self.ceiling(CONNECTION_REQUESTS),
             fetch_memory_bytes: self.ceiling(FETCHES),
-            ..self.config.limits
+            ..self.limits
         };
-        Config {
+        Settings {
             limits,
-            ..self.config.clone()
+            ..self.clone()
         }
     }
 
@@ -167,7 +167,7 @@ impl Settings {
             },
             (
                 "limits.tail_cache_bytes",
-                self.config.limits.tail_cache_bytes as u64,
+                self.limits.tail_cache_bytes as u64,
             ),
             ("uploads", uploads as u64 * UPLOAD_BYTES),
         ]
@@ -175,7 +175,7 @@ impl Settings {
 
     /// Each use of memory that has a limit, by its key if it has one.
     fn parts(&self) -> Vec<(&'static str, u64)> {
-        let limits = &self.config.limits;
+        let limits = &self.limits;
         let requests = limits.node_in_flight_bytes as u64;
         let connections = if self.derive_max_connections {
             self.connections.by_memory.unwrap_or(0)
@@ -282,7 +282,7 @@ mod tests {
                     (settings.validate(), settings.memory_warning()),
                     (Ok(()), None)
                 );
-                assert_eq!(settings.config.limits.max_frame_bytes, 100 << 20);
+                assert_eq!(settings.limits.max_frame_bytes, 100 << 20);
             }
         }
     }
@@ -297,7 +297,7 @@ mod tests {
             (settings.connections.by_memory, settings.memory_warning()),
             (None, None)
         );
-        assert!(settings.config.limits.fetch_memory_bytes < 64 << 20);
+        assert!(settings.limits.fetch_memory_bytes < 64 << 20);
         let set = derived("limits.memory_bytes = '1GiB'", 512, true);
         assert_eq!(set, derived("", 1_024, false));
     }

@@ -101,7 +101,7 @@ impl Settings {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Config, EXAMPLE, Loader};
+    use crate::{EXAMPLE, Loader, Settings};
 
     const LONG: &str = "topic.retention.ms = -1
         topic.retention.bytes = 1000
@@ -121,9 +121,9 @@ mod tests {
         assert_eq!(record().len(), RECORDED.len());
         assert_eq!(record()["remote.delete_delay_ms"], "2592000000");
         let mut expected = Settings::from_toml(LONG).unwrap();
-        expected.config.topic.retention_bytes = None;
+        expected.topic.retention_bytes = None;
         let example = Settings::from_toml(EXAMPLE).unwrap();
-        for mut settings in [Config::default().into(), example] {
+        for mut settings in [Settings::default().into(), example] {
             assert_eq!(settings.inherit(&record()).len(), 7);
             assert_eq!(settings, expected);
             assert_eq!(settings.inherit(&record()), []);
@@ -139,7 +139,7 @@ mod tests {
         variable.unwrap();
         for Loader { mut settings, .. } in loaders {
             settings.inherit(&record());
-            assert_eq!(settings.config.topic, Config::default().topic);
+            assert_eq!(settings.topic, Settings::default().topic);
         }
     }
 
@@ -149,10 +149,10 @@ mod tests {
         let mut inherited = Settings::default();
         inherited.inherit(&month);
         let mut assigned = inherited.clone();
-        assigned.config.topic.retention_ms = Some(5);
+        assigned.topic.retention_ms = Some(5);
         for (mut settings, expected) in [(inherited, None), (assigned, Some(5))] {
             settings.inherit(&record());
-            assert_eq!(settings.config.topic.retention_ms, expected);
+            assert_eq!(settings.topic.retention_ms, expected);
         }
     }
 }

@@ -1,15 +1,55 @@
 //! The complete set of `sq.toml` settings.
 
+use std::path::PathBuf;
+use std::time::Duration;
+
 use sq_meta::{OwnProtection, Protection};
+use sq_storage::SyncPolicy;
 
-use super::{ClientAuth, Config, ConfigError, GroupConfig, ListenerConfig, Loader, Mechanism};
+use super::{
+    ClientAuth, ConfigError, GroupConfig, HostPort, Limits, ListenerConfig, Loader, Mechanism,
+    MetaConfig, RollConfig, ScrubConfig, TopicConfig,
+};
 
-/// All broker settings. New keys are added here, because [`Config`] cannot gain fields.
+/// All broker settings.
 #[derive(Clone, Debug, PartialEq)]
-#[non_exhaustive]
 pub struct Settings {
-    /// Listener, storage, topic and memory settings.
-    pub config: Config,
+    /// Where to listen (`listen`). Port 0 lets the system choose.
+    pub listen: HostPort,
+    /// The address returned to clients (`advertise`); by default the listen address.
+    pub advertise: Option<HostPort>,
+    /// The data directory (`data_dir`).
+    pub data_dir: PathBuf,
+    /// Whether topics are created on first use (`auto_create_topics`).
+    pub auto_create_topics: bool,
+    /// The default partition count (`default_partitions`).
+    pub default_partitions: u32,
+    /// How long an idle producer's state is kept (`producer_id_expiry_ms`).
+    pub producer_id_expiry: Duration,
+    /// Idle time after which a partition writes a sync marker (`idle_mark_ms`).
+    pub idle_mark: Duration,
+    /// The sync policy (`sync_interval_ms`).
+    pub sync: SyncPolicy,
+    /// Whether appends use direct I/O (`direct_writes`).
+    pub direct_writes: bool,
+    /// Disk space reserved for deletion and shutdown on a full disk (`reserve_bytes`).
+    pub reserve_bytes: u64,
+    /// Bytes of deleted segments kept for recycling, per broker (`spare_segment_bytes`).
+    pub spare_segment_bytes: u64,
+    /// Bytes between a partition's recovery points; 0 disables them (`recovery_point_bytes`).
+    pub recovery_point_bytes: u64,
+    /// The interval between retention checks (`retention_check_interval_ms`).
+    pub retention_check_interval: Duration,
+    /// Background checksum verification (`scrub.*`).
+    pub scrub: ScrubConfig,
+    /// Segment roll settings (`roll.*`).
+    pub roll: RollConfig,
+    /// The metadata log (`meta.*`).
+    pub meta: MetaConfig,
+    /// Topic defaults (`topic.*`).
+    pub topic: TopicConfig,
+    /// Memory and connection limits (`limits.*`).
+    pub limits: Limits,
     /// Named listeners and their certificates.
     pub listeners: super::ListenerSettings,
     /// Group coordinator settings.
@@ -56,7 +96,24 @@ pub struct Settings {
 impl Default for Settings {
     fn default() -> Self {
         Self {
-            config: Config::default(),
+            listen: HostPort::new("127.0.0.1", 9092),
+            advertise: None,
+            data_dir: PathBuf::from("./sq-data"),
+            auto_create_topics: true,
+            default_partitions: 1,
+            producer_id_expiry: Duration::from_hours(24),
+            idle_mark: Duration::from_millis(100),
+            sync: SyncPolicy::Always,
+            direct_writes: true,
+            reserve_bytes: 16 << 20,
+            spare_segment_bytes: 2 << 30,
+            recovery_point_bytes: 64 << 20,
+            retention_check_interval: Duration::from_mins(5),
+            scrub: ScrubConfig::default(),
+            roll: RollConfig::default(),
+            meta: MetaConfig::default(),
+            topic: TopicConfig::default(),
+            limits: Limits::default(),
             listeners: super::ListenerSettings::default(),
             group: GroupConfig::default(),
             http: super::HttpSettings::default(),
@@ -85,15 +142,6 @@ impl Default for Settings {
     }
 }
 
-impl From<Config> for Settings {
-    fn from(config: Config) -> Self {
-        Self {
-            config,
-            ..Self::default()
-        }
-    }
-}
-
 impl Settings {
     /// Parses an `sq.toml`. Call [`validate`](Self::validate) after applying any overrides.
     ///
@@ -110,18 +158,18 @@ impl Settings {
     /// # Errors
     /// [`ConfigError`], naming the keys.
     pub fn validate(&self) -> Result<(), ConfigError> {
-        self.listeners.validate(&self.config)?;
+        self.listeners.validate(self)?;
         self.cluster.validate()?;
         self.security.validate()?;
-        self.remote.validate(&self.config.data_dir)?;
-        self.journal.validate(&self.config.data_dir)?;
+        self.remote.validate(&self.data_dir)?;
+        self.journal.validate(&self.data_dir)?;
         self.http.validate(&self.listeners.tls)?;
         self.schema_registry.validate()?;
         self.refuse_unused()?;
         if self.cluster.requires_cluster() {
             self.validate_member()?;
         }
-        self.config_as_given().validate()
+        self.config_as_given().validate_addresses_and_limits()
     }
 
     /// Such a setting shows that the broker was meant to protect more than it would.

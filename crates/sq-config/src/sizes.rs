@@ -38,7 +38,7 @@ impl Settings {
             return;
         };
         if self.derives(TAIL_CACHE) {
-            self.config.limits.tail_cache_bytes =
+            self.limits.tail_cache_bytes =
                 usize::try_from(whole_mib(memory / 16)).unwrap_or(usize::MAX);
         }
         if self.derives("journal.max_bytes") {
@@ -84,7 +84,7 @@ impl Settings {
     }
 
     pub fn new_tail_cache(&self) -> TailCache {
-        let bytes = self.config.limits.tail_cache_bytes;
+        let bytes = self.limits.tail_cache_bytes;
         if self.has_elastic_tail_cache() {
             TailCache::elastic(Limits::default().tail_cache_bytes, bytes)
         } else {

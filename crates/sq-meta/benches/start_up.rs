@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use sq_meta::{BrokerId, Command, MetaLog, MetaLogConfig};
 use sq_sim::{Clock, OsFileSystem, SystemClock};
+use sq_storage::journal::unjournaled;
 
 const STARTS: usize = 20;
 const COMMITS: usize = 2000;
@@ -62,8 +63,12 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
 async fn start(
     fs: &Arc<OsFileSystem>,
     dir: std::path::PathBuf,
-) -> Result<MetaLog<OsFileSystem>, sq_meta::StartError> {
-    MetaLog::start(Arc::clone(fs), MetaLogConfig::new(BrokerId(0), dir)).await
+) -> Result<MetaLog, sq_meta::StartError> {
+    MetaLog::start(
+        unjournaled(fs.clone()),
+        MetaLogConfig::new(BrokerId(0), dir),
+    )
+    .await
 }
 
 fn row(what: &str, name: &str, mut took: Vec<Duration>) {

@@ -47,17 +47,18 @@
 //! use std::sync::Arc;
 //! use sq_meta::{Applied, BrokerId, Command, MetaLog, MetaLogConfig};
 //! use sq_sim::OsFileSystem;
+//! use sq_storage::journal::unjournaled;
 //!
 //! # tokio::runtime::Builder::new_current_thread().build()?.block_on(async {
 //! # let dir = tempfile::tempdir()?;
 //! # let dir = dir.path().join("@raft");
 //! let config = MetaLogConfig::new(BrokerId(0), &dir);
-//! let log = MetaLog::start(Arc::new(OsFileSystem::inline()), config.clone()).await?;
+//! let log = MetaLog::start(unjournaled(Arc::new(OsFileSystem::inline())), config.clone()).await?;
 //! let given = log.submit(Command::AllocateProducerIds { count: 1000 }).await?;
 //! assert_eq!(given, Applied::ProducerIds(0..1000));
 //! log.shut_down().await;
 //!
-//! let log = MetaLog::start(Arc::new(OsFileSystem::inline()), config).await?;
+//! let log = MetaLog::start(unjournaled(Arc::new(OsFileSystem::inline())), config).await?;
 //! assert_eq!(log.state().next_producer_id(), 1000);
 //! # log.shut_down().await;
 //! # Ok::<(), Box<dyn std::error::Error>>(())

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use sq_sim::FileSystem;
+use sq_storage::journal::JournaledFileSystem;
 use tokio::sync::{Mutex, oneshot, watch};
 
 use crate::batch::MAX_OPERATION_BYTES;
@@ -132,31 +133,31 @@ impl From<SubmitError> for ProposeError {
 }
 
 /// The log. Cheap to clone: clones share it.
-pub struct MetaLog<F: FileSystem> {
-    inner: Arc<Inner<F>>,
+pub struct MetaLog {
+    inner: Arc<Inner>,
 }
 
-struct Inner<F: FileSystem> {
-    fs: Arc<F>,
+struct Inner {
+    fs: Arc<JournaledFileSystem>,
     config: MetaLogConfig,
     machine: Machine,
     signals: Arc<Signals>,
-    node: Mutex<Slot<F>>,
+    node: Mutex<Slot>,
 }
 
 /// The node's lifecycle state.
-enum Slot<F: FileSystem> {
+enum Slot {
     /// Opened, but Raft has not started.
-    Read(LogStore<F>),
-    Runs(Arc<Node<F>>),
+    Read(LogStore),
+    Runs(Arc<Node>),
     /// Stopped and failed to restart.
     Failed,
     ShutDown,
 }
 
-impl<F: FileSystem> Slot<F> {
+impl Slot {
     /// The running node or a permanent error; `None` if it must be started.
-    fn running(&self) -> Option<Result<Arc<Node<F>>, SubmitError>> {
+    fn running(&self) -> Option<Result<Arc<Node>, SubmitError>> {
         match self {
             Self::Runs(node) if !node.has_stopped() => Some(Ok(Arc::clone(node))),
             Self::ShutDown => Some(Err(SubmitError::ShutDown)),
@@ -165,7 +166,7 @@ impl<F: FileSystem> Slot<F> {
     }
 }
 
-impl<F: FileSystem> Clone for MetaLog<F> {
+impl Clone for MetaLog {
     fn clone(&self) -> Self {
         Self {
             inner: Arc::clone(&self.inner),
@@ -173,7 +174,7 @@ impl<F: FileSystem> Clone for MetaLog<F> {
     }
 }
 
-impl<F: FileSystem> fmt::Debug for MetaLog<F> {
+impl fmt::Debug for MetaLog {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("MetaLog")
             .field("config", &self.inner.config)
@@ -181,7 +182,7 @@ impl<F: FileSystem> fmt::Debug for MetaLog<F> {
     }
 }
 
-impl<F: FileSystem> MetaLog<F> {
+impl MetaLog {
     /// Opens or creates the log on the current tokio runtime.
     ///
     /// A standalone log is leader and fully applied on return. A replicated one catches up later.
@@ -191,7 +192,10 @@ impl<F: FileSystem> MetaLog<F> {
     ///
     /// # Errors
     /// [`StartError`]: nothing was changed on disk.
-    pub async fn start(fs: Arc<F>, config: MetaLogConfig) -> Result<Self, StartError> {
+    pub async fn start(
+        fs: Arc<JournaledFileSystem>,
+        config: MetaLogConfig,
+    ) -> Result<Self, StartError> {
         let log = Self::read(fs, config).await?;
         match log.inner.running().await {
             Ok(_) => Ok(log),
@@ -206,7 +210,10 @@ impl<F: FileSystem> MetaLog<F> {
     ///
     /// # Errors
     /// [`StartError::Open`]: nothing was changed on disk.
-    pub async fn open(fs: Arc<F>, config: MetaLogConfig) -> Result<Self, StartError> {
+    pub async fn open(
+        fs: Arc<JournaledFileSystem>,
+        config: MetaLogConfig,
+    ) -> Result<Self, StartError> {
         let log = Self::read(fs, config).await?;
         let inner = Arc::clone(&log.inner);
         sq_sim::task::spawn(async move {
@@ -217,7 +224,7 @@ impl<F: FileSystem> MetaLog<F> {
         Ok(log)
     }
 
-    async fn read(fs: Arc<F>, config: MetaLogConfig) -> Result<Self, StartError> {
+    async fn read(fs: Arc<JournaledFileSystem>, config: MetaLogConfig) -> Result<Self, StartError> {
         // The log holds credentials. This may fail for lack of space or a parent; `start` repeats it.
         let _ = fs.restrict_dir(&config.store.dir).await;
         let machine = Machine::default();
@@ -349,7 +356,7 @@ impl<F: FileSystem> MetaLog<F> {
     /// # Errors
     /// [`StartError::Open`].
     pub async fn inspect(
-        fs: Arc<F>,
+        fs: Arc<JournaledFileSystem>,
         store: &StoreConfig,
     ) -> Result<Option<Arc<MetaState>>, StartError> {
         let machine = Machine::default();
@@ -410,9 +417,9 @@ impl<F: FileSystem> MetaLog<F> {
     }
 }
 
-impl<F: FileSystem> Inner<F> {
+impl Inner {
     /// Returns the node, restarting it if it has stopped.
-    async fn running(self: &Arc<Self>) -> Result<Arc<Node<F>>, SubmitError> {
+    async fn running(self: &Arc<Self>) -> Result<Arc<Node>, SubmitError> {
         if let Some(running) = self.node.lock().await.running() {
             return running;
         }
@@ -424,7 +431,7 @@ impl<F: FileSystem> Inner<F> {
         started.unwrap_or_else(|e| Err(StartError::Failed(e.to_string()).into()))
     }
 
-    async fn start(&self) -> Result<Arc<Node<F>>, SubmitError> {
+    async fn start(&self) -> Result<Arc<Node>, SubmitError> {
         let mut slot = self.node.lock().await;
         if let Some(running) = slot.running() {
             return running;

@@ -25,8 +25,8 @@ use crate::source::{TIMEOUT, without_flags};
 const WRITABLE_BY_ALL: u32 = 0o002;
 
 /// No error or warning quotes a password, or a value from a config provider.
-pub async fn read_config<F: FileSystem>(
-    fs: &F,
+pub async fn read_config(
+    fs: &dyn FileSystem,
     path: &Path,
     settings: &Settings,
     network: Arc<dyn Network>,
@@ -72,7 +72,7 @@ fn check_author(file: &Properties, path: &Path, real: &Path, settings: &Settings
         _ => None,
     };
     let mut stores = [
-        Some(&settings.config.data_dir),
+        Some(&settings.data_dir),
         settings.journal.dir.as_ref(),
         bucket,
     ]

@@ -133,7 +133,7 @@ pub trait Log: Send + Sync {
 }
 
 #[async_trait]
-impl<F: FileSystem> Log for Partition<F> {
+impl Log for Partition {
     fn position(&self) -> Option<Position> {
         let (view, reader) = (&self.archive()?.view, self.try_readable().ok()?);
         let open = self.with_state(|state, _| state.transactions.oldest_open_ms())?;

@@ -16,7 +16,7 @@ use crate::{json_schema, protobuf};
 impl Codec {
     /// `message` selects a message. Imports are looked for in the file's directory and its parents.
     pub async fn from_file(
-        fs: &impl FileSystem,
+        fs: &dyn FileSystem,
         path: &Path,
         message: Option<&str>,
     ) -> Result<Self> {
@@ -27,7 +27,7 @@ impl Codec {
     }
 }
 
-async fn load(fs: &impl FileSystem, path: &Path) -> Result<Sources> {
+async fn load(fs: &dyn FileSystem, path: &Path) -> Result<Sources> {
     let root = read(fs, path)
         .await?
         .ok_or_else(|| error!("no such file"))?;
@@ -61,7 +61,7 @@ async fn load(fs: &impl FileSystem, path: &Path) -> Result<Sources> {
     Ok(sources)
 }
 
-async fn read(fs: &impl FileSystem, path: &Path) -> Result<Option<String>> {
+async fn read(fs: &dyn FileSystem, path: &Path) -> Result<Option<String>> {
     let bytes = atomic_file::read_whole(fs, path, MAX_SCHEMA_BYTES)
         .await
         .map_err(Error::new)?;

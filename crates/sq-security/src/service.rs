@@ -73,7 +73,7 @@ impl Events {
     }
 }
 
-pub async fn read_password<F: FileSystem>(fs: &F, path: &Path) -> io::Result<Secret> {
+pub async fn read_password(fs: &dyn FileSystem, path: &Path) -> io::Result<Secret> {
     let content = atomic_file::read_whole(fs, path, 8 << 10).await?;
     let content = content.ok_or_else(|| io::Error::other("the password file does not exist"))?;
     Ok(Secret::new(password_from_file(&content)?))

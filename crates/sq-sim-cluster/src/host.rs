@@ -21,7 +21,7 @@ use sq_partition::local::inline_flush::InlineFlushPolicy;
 use sq_remote::Bucket;
 use sq_replication::membership::Cluster;
 use sq_sim::{Clock, InMemoryFileSystem, Instant, Listener, Network, Stream, SystemClock};
-use sq_storage::journal::{Journal, JournaledFileSystem};
+use sq_storage::journal::{Journal, JournaledFileSystem, unjournaled};
 use sq_storage::log::Executor;
 use tokio::sync::{Notify, watch};
 
@@ -146,7 +146,7 @@ impl Layout {
 pub(crate) struct Host {
     pub(crate) name: String,
     pub(crate) disk: RefCell<InMemoryFileSystem>,
-    pub(crate) broker: RefCell<Weak<Broker<JournaledFileSystem>>>,
+    pub(crate) broker: RefCell<Weak<Broker>>,
     /// Whether the simulation has destroyed durable data here.
     pub(crate) lost_data: Cell<bool>,
     /// Whether the next process runs a restore instead of a broker.
@@ -242,7 +242,7 @@ impl Host {
         }
     }
 
-    pub(crate) fn broker(&self) -> Option<Arc<Broker<JournaledFileSystem>>> {
+    pub(crate) fn broker(&self) -> Option<Arc<Broker>> {
         self.broker.borrow().upgrade()
     }
 
@@ -267,7 +267,7 @@ impl Host {
     async fn restore(&self, bucket: Arc<dyn Bucket>) -> anyhow::Result<()> {
         let fs = Arc::new(self.disk.borrow().for_this_process());
         let restore = Restore {
-            fs: Arc::new(Journal::default().wrap(fs)),
+            fs: unjournaled(fs),
             clock: self.clock.clone(),
             bucket,
             cluster_id: self.restore_source.borrow().clone(),
@@ -332,20 +332,13 @@ impl Host {
             );
             fs.write_file(SOURCE_CONFIG, text)?;
         }
+        let rng = StdRng::seed_from_u64(self.rng.borrow_mut().random());
         let env = BrokerEnv {
-            fs: Arc::clone(&fs),
-            appends: Appends {
-                fs,
-                executor: Executor::Runtime(tokio::runtime::Handle::current()),
-            },
-            in_place: InlineFlushPolicy::never(),
-            clock: self.clock.clone(),
-            rng: StdRng::seed_from_u64(self.rng.borrow_mut().random()),
+            network: Arc::new(Turmoil),
+            bucket: self.bucket.borrow().clone(),
+            ..BrokerEnv::new(fs, self.clock.clone(), rng)
         };
-        let advertised = HostPort::new(&self.name, CLIENT_PORT);
-        let (env, bucket) = (env.with_journal(), self.bucket.borrow().clone());
-        let broker =
-            Broker::start_with_bucket(settings, advertised, env, Arc::new(Turmoil), bucket).await?;
+        let broker = Broker::start(settings, HostPort::new(&self.name, CLIENT_PORT), env).await?;
         self.broker.replace(Arc::downgrade(&broker));
         let listener = turmoil::net::TcpListener::bind(("0.0.0.0", CLIENT_PORT)).await?;
         let (stop, stopped) = watch::channel(false);
@@ -386,7 +379,7 @@ impl Host {
         self.transfer.send_replace(Some((partition, to)));
     }
 
-    async fn run_transfers(&self, broker: &Broker<impl sq_sim::FileSystem>) {
+    async fn run_transfers(&self, broker: &Broker) {
         let mut requests = self.transfer.subscribe();
         while requests.changed().await.is_ok() {
             let request = *requests.borrow_and_update();

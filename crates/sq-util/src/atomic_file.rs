@@ -15,8 +15,8 @@ pub const TEMPORARY_SUFFIX: &str = "@tmp";
 /// # Errors
 /// An I/O error; `FileTooLarge` for one that is longer than `limit` bytes, of which
 /// nothing is read.
-pub async fn read_whole<F: FileSystem>(
-    fs: &F,
+pub async fn read_whole(
+    fs: &dyn FileSystem,
     path: &Path,
     limit: usize,
 ) -> io::Result<Option<Bytes>> {
@@ -42,8 +42,8 @@ pub async fn read_whole<F: FileSystem>(
 ///
 /// # Errors
 /// As for those two.
-pub async fn read_durably<F: FileSystem>(
-    fs: &F,
+pub async fn read_durably(
+    fs: &dyn FileSystem,
     path: &Path,
     limit: usize,
 ) -> io::Result<Option<Bytes>> {
@@ -59,7 +59,7 @@ pub async fn read_durably<F: FileSystem>(
 ///
 /// # Errors
 /// An I/O error.
-pub async fn make_durable<F: FileSystem>(fs: &F, path: &Path, content: &Bytes) -> io::Result<()> {
+pub async fn make_durable(fs: &dyn FileSystem, path: &Path, content: &Bytes) -> io::Result<()> {
     if !content.is_empty() {
         let file = fs.open(path).await?;
         file.write_and_sync_at(0, std::slice::from_ref(content))
@@ -92,11 +92,7 @@ impl From<ReplaceError> for io::Error {
 /// # Errors
 /// [`ReplaceError::Unchanged`] if the new content could not be written and synced,
 /// [`ReplaceError::Unknown`] if the rename or the directory's sync failed.
-pub async fn replace<F: FileSystem>(
-    fs: &F,
-    path: &Path,
-    content: Bytes,
-) -> Result<(), ReplaceError> {
+pub async fn replace(fs: &dyn FileSystem, path: &Path, content: Bytes) -> Result<(), ReplaceError> {
     let temporary = write_temporary(fs, path, content)
         .await
         .map_err(ReplaceError::Unchanged)?;
@@ -107,11 +103,7 @@ pub async fn replace<F: FileSystem>(
     fs.sync_dir(directory).await.map_err(ReplaceError::Unknown)
 }
 
-async fn write_temporary<F: FileSystem>(
-    fs: &F,
-    path: &Path,
-    content: Bytes,
-) -> io::Result<PathBuf> {
+async fn write_temporary(fs: &dyn FileSystem, path: &Path, content: Bytes) -> io::Result<PathBuf> {
     let temporary = temporary_name(path)?;
     // Never reuse a file left by a crash or a failed sync: its pages may be marked clean.
     remove_if_there(fs, &temporary).await?;
@@ -124,7 +116,7 @@ async fn write_temporary<F: FileSystem>(
 ///
 /// # Errors
 /// An I/O error.
-pub async fn remove_if_there<F: FileSystem>(fs: &F, path: &Path) -> io::Result<()> {
+pub async fn remove_if_there(fs: &dyn FileSystem, path: &Path) -> io::Result<()> {
     match fs.remove_file(path).await {
         Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(()),
         other => other,

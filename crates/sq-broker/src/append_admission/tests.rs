@@ -149,7 +149,7 @@ fn a_cancelled_request_leaves_nothing_behind() {
 async fn a_small_producer_waits_for_little_of_a_bulk_producer_on_its_own_partition() {
     const REQUESTS: i64 = 60;
     let disk = InMemoryFileSystem::with_clock(1, Arc::new(SystemClock));
-    let set = |config: &mut sq_config::Config| config.topic.retention_ms = None;
+    let set = |config: &mut sq_config::Settings| config.topic.retention_ms = None;
     let broker = try_start_with(&disk, 1, Arc::new(SystemClock), set).await;
     let broker = broker.unwrap();
     broker.topics.create(new_topic("t")).await.unwrap();

@@ -34,11 +34,7 @@ pub(crate) struct BackgroundTasks {
 }
 
 impl BackgroundTasks {
-    pub(crate) fn start<F: FileSystem>(
-        topics: &Arc<Topics<F>>,
-        clock: &Arc<dyn Clock>,
-        settings: &Settings,
-    ) -> Self {
+    pub(crate) fn start(topics: &Arc<Topics>, clock: &Arc<dyn Clock>, settings: &Settings) -> Self {
         let mut tasks = Self {
             tasks: JoinSet::new(),
             clock: Arc::clone(clock),
@@ -81,7 +77,7 @@ impl BackgroundTasks {
         }
 
         let ((all, timer), changed) = (handles(), Arc::clone(&topics.retention_changed));
-        let (interval, mut has_run) = (settings.config.retention_check_interval, false);
+        let (interval, mut has_run) = (settings.retention_check_interval, false);
         tasks.spawn("retention", move || {
             // Repeats the check that a panic interrupted.
             if std::mem::replace(&mut has_run, true) {
@@ -105,7 +101,7 @@ impl BackgroundTasks {
         tasks.follow(
             "scrub",
             &topics.dynamic,
-            |settings| settings.config.scrub.clone(),
+            |settings| settings.scrub.clone(),
             move |config| scrub::run(all.clone(), timer.clone(), config, Arc::clone(&found)),
         );
         if settings.has_elastic_tail_cache() {

@@ -18,7 +18,7 @@ fn is_reported(state: &MetaState) -> bool {
     state.brokers_pausing_deletions().next().is_some()
 }
 
-impl<F: FileSystem> Topics<F> {
+impl Topics {
     /// Whether nothing may be deleted because of a topic's settings.
     pub(crate) fn are_deletions_paused(&self) -> bool {
         self.data_dir().pauses_deletions() || is_reported(&self.metadata().applied())
@@ -26,8 +26,8 @@ impl<F: FileSystem> Topics<F> {
 }
 
 /// Runs `task` whenever deletions are not paused. Ends when the broker or the task does.
-pub(super) async fn unless_paused<F: FileSystem, T: Future<Output = ()>>(
-    topics: Weak<Topics<F>>,
+pub(super) async fn unless_paused<T: Future<Output = ()>>(
+    topics: Weak<Topics>,
     task: impl Fn() -> T,
 ) -> Option<()> {
     // The report may be late, or impossible at this feature level.

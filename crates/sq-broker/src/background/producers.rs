@@ -33,7 +33,7 @@ pub(crate) fn max_per_partition(limit_bytes: usize) -> usize {
 }
 
 /// The estimated memory of all producers on all partitions.
-pub(crate) fn used_bytes<F: FileSystem>(topics: &TopicMap<F>) -> usize {
+pub(crate) fn used_bytes(topics: &TopicMap) -> usize {
     let partitions = topics.all().flat_map(|topic| topic.partitions());
     let sizes = partitions.filter_map(|partition| {
         partition.with_state(|state, _| {
@@ -44,8 +44,8 @@ pub(crate) fn used_bytes<F: FileSystem>(topics: &TopicMap<F>) -> usize {
     sizes.sum()
 }
 
-pub(super) async fn run<F: FileSystem>(
-    topics: Weak<Topics<F>>,
+pub(super) async fn run(
+    topics: Weak<Topics>,
     clock: Arc<dyn Clock>,
     limit_bytes: usize,
     ceiling_bytes: usize,
@@ -62,7 +62,7 @@ pub(super) async fn run<F: FileSystem>(
             return;
         };
         let mut loaded_bytes = 0;
-        let mut expire = |partition: &Partition<F>| {
+        let mut expire = |partition: &Partition| {
             // Until then a replay may add more.
             let is_loaded = ceiling_bytes > limit_bytes && partition.try_readable().is_ok();
             partition.with_state(|state, live_start| {
@@ -156,11 +156,11 @@ mod tests {
     use sq_sim::VirtualClock;
 
     use super::*;
-    use crate::testing::{self, Logged, TestFs, batch, block_on, disk, new_topic, pass};
+    use crate::testing::{self, Logged, batch, block_on, disk, new_topic, pass};
     use crate::topics::NewTopic;
 
     /// Sends the first batch of each producer and returns the last offset.
-    async fn send(partition: &Partition<TestFs>, ids: std::ops::Range<i64>) -> u64 {
+    async fn send(partition: &Partition, ids: std::ops::Range<i64>) -> u64 {
         let mut last = None;
         for id in ids {
             let bytes = batch(Some((id, 0, 0)), 1, 1);

@@ -13,10 +13,7 @@ const INTERVAL: Duration = Duration::from_secs(3);
 const LOW_BYTES: u64 = 16 << 30;
 
 /// Ends when the broker does.
-pub(super) async fn run<F: FileSystem>(
-    topics: Weak<Topics<F>>,
-    clock: Arc<dyn Clock>,
-) -> Option<()> {
+pub(super) async fn run(topics: Weak<Topics>, clock: Arc<dyn Clock>) -> Option<()> {
     loop {
         clock.sleep(INTERVAL).await;
         let topics = topics.upgrade()?;

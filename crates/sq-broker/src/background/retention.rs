@@ -16,8 +16,8 @@ use crate::undo::Expired;
 /// How long one step is waited for, so that a hung log does not block the others.
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 
-pub(super) async fn run<F: FileSystem>(
-    topics: Weak<Topics<F>>,
+pub(super) async fn run(
+    topics: Weak<Topics>,
     clock: Arc<dyn Clock>,
     interval: Duration,
     changed: Arc<Notify>,
@@ -61,16 +61,16 @@ pub(super) async fn run<F: FileSystem>(
 }
 
 /// The work queue of one retention check.
-struct Check<'a, F: FileSystem> {
-    topics: &'a Weak<Topics<F>>,
+struct Check<'a> {
+    topics: &'a Weak<Topics>,
     clock: &'a dyn Clock,
-    partitions: Vec<(&'a Topic<F>, &'a Partition<F>)>,
+    partitions: Vec<(&'a Topic, &'a Partition)>,
     next: AtomicUsize,
     expired: Mutex<Expired>,
 }
 
-impl<F: FileSystem> Check<'_, F> {
-    fn take(&self) -> Option<(&Topic<F>, &Partition<F>)> {
+impl Check<'_> {
+    fn take(&self) -> Option<(&Topic, &Partition)> {
         let index = self.next.fetch_add(1, Ordering::Relaxed);
         self.partitions.get(index).copied()
     }
@@ -99,7 +99,7 @@ impl<F: FileSystem> Check<'_, F> {
     }
 
     /// Looks the settings up again, since they may have changed during the check.
-    async fn retain(&self, topic: &Topic<F>, partition: &Partition<F>, may_roll: bool) {
+    async fn retain(&self, topic: &Topic, partition: &Partition, may_roll: bool) {
         let Some(topics) = self.topics.upgrade() else {
             return;
         };

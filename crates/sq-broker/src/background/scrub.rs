@@ -17,8 +17,8 @@ use crate::topics::Topics;
 /// The first scrub starts early, so that a broker that restarts daily is still scrubbed.
 const FIRST_SCRUB_WITHIN: Duration = Duration::from_mins(10);
 
-pub(super) async fn run<F: FileSystem>(
-    topics: Weak<Topics<F>>,
+pub(super) async fn run(
+    topics: Weak<Topics>,
     clock: Arc<dyn Clock>,
     config: ScrubConfig,
     reported: Arc<AtomicU64>,

@@ -15,8 +15,8 @@ const INTERVAL: Duration = Duration::from_millis(250);
 /// A write of an abandoned job may create its files after the last change.
 const FULL_INTERVAL: Duration = Duration::from_mins(1);
 
-pub(super) async fn run<F: FileSystem>(
-    topics: Weak<Topics<F>>,
+pub(super) async fn run(
+    topics: Weak<Topics>,
     clock: Arc<dyn Clock>,
     damage_found: Arc<AtomicU64>,
 ) -> Option<()> {
@@ -48,7 +48,7 @@ pub(super) async fn run<F: FileSystem>(
 }
 
 /// Logs and counts the listed segments that have no files.
-async fn report_missing<F: FileSystem>(metadata: Metadata<F>) -> u64 {
+async fn report_missing(metadata: Metadata) -> u64 {
     let (state, mut count) = (metadata.applied().keep(), 0);
     let Ok(sweeper) = metadata.sweeper().await else {
         return 0;

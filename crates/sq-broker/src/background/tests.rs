@@ -8,12 +8,10 @@ use sq_partition::{NewBatch, Partition};
 use sq_protocol::batch::BatchHeader;
 use sq_sim::{Fault, FileSystem, InMemoryFileSystem, OpKind, PathPattern, VirtualClock};
 
-use crate::testing::{
-    self, DIR, TestBroker, TestFs, batch, block_on, disk, in_time, new_topic, pass,
-};
+use crate::testing::{self, DIR, TestBroker, batch, block_on, disk, in_time, new_topic, pass};
 use crate::topics::{Alteration, NewTopic, Topic};
 
-async fn append(partition: &Partition<TestFs>) {
+async fn append(partition: &Partition) {
     let bytes = batch(None, 1, 100);
     let header = BatchHeader::parse(&bytes).unwrap();
     let pending = partition.submit(NewBatch::new(bytes, &header)).await;
@@ -25,7 +23,7 @@ async fn expiring(
     fs: &InMemoryFileSystem,
     clock: &VirtualClock,
     partitions: u32,
-) -> (TestBroker, Arc<Topic<TestFs>>) {
+) -> (TestBroker, Arc<Topic>) {
     fs.create_dir_all(Path::new(DIR)).await.unwrap();
     let expires = Some(1_000);
     let broker = testing::broker(fs, clock, |c| c.topic.retention_ms = expires).await;
@@ -145,7 +143,7 @@ fn logs_that_expire_together_do_not_starve_topic_creation() {
         };
         seconds(5).await;
         // Retention of one log does not wait for the rolls of others.
-        let is_emptied = |p: &Partition<_>| p.reader_now().unwrap().start_offset() == 1;
+        let is_emptied = |p: &Partition| p.reader_now().unwrap().start_offset() == 1;
         assert!(topic.partitions().iter().all(is_emptied));
         seconds(15).await;
         tokio::select! {

@@ -10,10 +10,7 @@ use crate::topics::Topics;
 const INTERVAL: Duration = Duration::from_millis(250);
 const LOG_INTERVAL: Duration = Duration::from_mins(1);
 
-pub(super) async fn run<F: FileSystem>(
-    topics: Weak<Topics<F>>,
-    clock: Arc<dyn Clock>,
-) -> Option<()> {
+pub(super) async fn run(topics: Weak<Topics>, clock: Arc<dyn Clock>) -> Option<()> {
     let mut log_at = clock.now();
     loop {
         let topics = topics.upgrade()?;

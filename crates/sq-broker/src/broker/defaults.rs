@@ -28,10 +28,10 @@ const START_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Applies the record to `settings`. Waits for the report only if stored records depend on it.
-pub(super) async fn load<F: FileSystem>(
+pub(super) async fn load(
     settings: &mut Settings,
-    meta: &Metadata<F>,
-    data_dir: &DataDir<F>,
+    meta: &Metadata,
+    data_dir: &DataDir,
     clock: &dyn Clock,
 ) {
     let record = meta.applied().defaults().clone();
@@ -56,8 +56,8 @@ pub(super) async fn load<F: FileSystem>(
     }
 }
 
-pub(super) fn start<F: FileSystem>(
-    topics: &Arc<Topics<F>>,
+pub(super) fn start(
+    topics: &Arc<Topics>,
     settings: &Settings,
     clock: &Arc<dyn Clock>,
     background: &mut BackgroundTasks,
@@ -69,11 +69,7 @@ pub(super) fn start<F: FileSystem>(
 }
 
 /// Reports `settings`. Ends early if the broker does.
-async fn run<F: FileSystem>(
-    topics: Weak<Topics<F>>,
-    settings: Settings,
-    clock: Arc<dyn Clock>,
-) -> Option<()> {
+async fn run(topics: Weak<Topics>, settings: Settings, clock: Arc<dyn Clock>) -> Option<()> {
     let meta = || Some(topics.upgrade()?.metadata().clone());
     let mut states = meta()?.watch();
     while meta()?.feature_level() < EVIDENCE_LEVEL {
@@ -87,7 +83,7 @@ async fn run<F: FileSystem>(
 }
 
 /// Returns whether the metadata has the values.
-async fn report<F: FileSystem>(meta: &Metadata<F>, settings: &Settings, pauses: bool) -> bool {
+async fn report(meta: &Metadata, settings: &Settings, pauses: bool) -> bool {
     let (broker, mut values) = (meta.broker(), settings.values_to_record());
     values.extend(pauses.then(|| (PAUSES_DELETIONS.to_owned(), "1".to_owned())));
     let (security, protection) = (&settings.security, settings.protection().protection as u8);

@@ -37,25 +37,7 @@ pub(super) struct BrokerJournal {
     _lock: Option<Box<dyn FileLock>>,
 }
 
-impl<F: FileSystem> BrokerEnv<F> {
-    /// Lets the broker use a shared journal, and schedule its I/O so that appends go first. Without
-    /// this, each partition syncs its own file, and I/O reaches the disk in arrival order.
-    pub fn with_journal(self) -> BrokerEnv<JournaledFileSystem> {
-        let journal = Journal::default();
-        BrokerEnv {
-            fs: Arc::new(journal.wrap(self.fs)),
-            appends: Appends {
-                fs: Arc::new(journal.wrap(self.appends.fs)),
-                executor: self.appends.executor,
-            },
-            in_place: self.in_place,
-            clock: self.clock,
-            rng: self.rng,
-        }
-    }
-}
-
-impl<F: FileSystem> Broker<F> {
+impl Broker {
     /// The shared journal's counters; `None` if it is disabled.
     pub fn journal_stats(&self) -> Option<JournalStats> {
         self.journal.as_ref().map(|journal| journal.running.stats())
@@ -63,15 +45,14 @@ impl<F: FileSystem> Broker<F> {
 
     /// The counters of each disk's scheduler.
     pub(crate) fn io_stats(&self) -> Vec<DiskStats> {
-        let fs = (&**self.topics.fs() as &dyn Any).downcast_ref::<JournaledFileSystem>();
-        let schedulers = fs.and_then(JournaledFileSystem::schedulers);
+        let schedulers = self.topics.fs().schedulers();
         schedulers.map(Schedulers::stats).unwrap_or_default()
     }
 
     /// The total and the available bytes of the journal's disk, if known.
     pub(crate) async fn journal_disk_space(&self) -> Option<(u64, u64)> {
         let dir = self.settings.journal.dir.clone();
-        let dir = dir.unwrap_or_else(|| self.config.data_dir.join(JOURNAL_DIR));
+        let dir = dir.unwrap_or_else(|| self.settings.data_dir.join(JOURNAL_DIR));
         match self.topics.fs().disk_space(&dir).await {
             // `@journal` is created when it is first needed.
             Err(_) if self.settings.journal.dir.is_none() => self.topics.disk_space().await,
@@ -98,10 +79,10 @@ impl<F: FileSystem> Broker<F> {
 
 /// Replays what a crash left, and starts the journal if the broker has one. Runs before any log opens.
 /// Also returns whether the operator has given up the journal's records.
-pub(super) async fn start_journal<F: FileSystem>(
+pub(super) async fn start_journal(
     settings: &Settings,
-    data_dir: &DataDir<F>,
-    appends: &Appends<F>,
+    data_dir: &DataDir,
+    appends: &Appends,
     wal: &WalConfig,
     clock: &Arc<dyn Clock>,
 ) -> Result<(Option<BrokerJournal>, bool), DataDirError> {
@@ -114,9 +95,7 @@ pub(super) async fn start_journal<F: FileSystem>(
     if settings.journal.always {
         config.direct_files = 0;
     }
-    // `BrokerEnv` cannot gain a field, so the file system's type says whether there is a journal.
-    let wrapper = (&*appends.fs as &dyn Any).downcast_ref::<JournaledFileSystem>();
-    let journaled = wrapper.filter(|_| settings.journal.enabled);
+    let journaled = settings.journal.enabled.then_some(&*appends.fs);
     let failed = |error| DataDirError::Io {
         path: wal.data_dir.clone(),
         error,
@@ -148,9 +127,7 @@ pub(super) async fn start_journal<F: FileSystem>(
             ));
         }
     };
-    if let Some(fs) = wrapper {
-        fs.schedule(schedulers(&wal.data_dir, dir, clock));
-    }
+    appends.fs.schedule(schedulers(&wal.data_dir, dir, clock));
     let Some(fs) = journaled else {
         return Ok((None, is_lost));
     };
@@ -174,11 +151,7 @@ fn schedulers(data_dir: &Path, journal_dir: Option<&Path>, clock: &Arc<dyn Clock
 }
 
 /// Keeps a member's replicas from passing for complete ones.
-async fn mark_replicas<F: FileSystem>(
-    fs: &F,
-    data_dir: &DataDir<F>,
-    wal: &WalConfig,
-) -> io::Result<()> {
+async fn mark_replicas(fs: &dyn FileSystem, data_dir: &DataDir, wal: &WalConfig) -> io::Result<()> {
     if has_replica_store(fs, data_dir.path()).await? {
         data_dir.set_unverified_mark(wal.segment_ids.draw()).await?;
     }
@@ -186,7 +159,7 @@ async fn mark_replicas<F: FileSystem>(
 }
 
 /// Whether `@segments` looks like a disk that is not mounted.
-async fn lacks_replica_store<F: FileSystem>(fs: &F, data_dir: &Path) -> io::Result<bool> {
+async fn lacks_replica_store(fs: &dyn FileSystem, data_dir: &Path) -> io::Result<bool> {
     let dir = data_dir.join(SEGMENTS_DIR);
     // The catalog comes first, because the directory may hold a million replicas.
     Ok(layout::list(fs, &dir.join("catalog")).await?.is_empty()
@@ -215,7 +188,7 @@ fn watch_for_hang(steps: Arc<AtomicU64>, clock: &Arc<dyn Clock>) -> oneshot::Sen
 }
 
 /// Completes a refusal that offers to give up the journal, and makes a place for the operator's file.
-async fn explain<F: FileSystem>(fs: &F, data_dir: &Path, error: io::Error) -> io::Error {
+async fn explain(fs: &dyn FileSystem, data_dir: &Path, error: io::Error) -> io::Error {
     if !offers_loss(&error) {
         return error;
     }

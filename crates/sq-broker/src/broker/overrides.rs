@@ -10,8 +10,8 @@ use crate::background::BackgroundTasks;
 use crate::quota::Quotas;
 use crate::topics::Topics;
 
-pub(super) fn start<F: FileSystem>(
-    topics: &Arc<Topics<F>>,
+pub(super) fn start(
+    topics: &Arc<Topics>,
     clock: &Arc<dyn Clock>,
     background: &mut BackgroundTasks,
 ) -> Arc<Quotas> {
@@ -33,7 +33,7 @@ pub(super) fn start<F: FileSystem>(
         let remote = &settings.remote;
         let local = (remote.local_retention_ms, remote.local_retention_bytes);
         (
-            settings.config.topic.clone(),
+            settings.topic.clone(),
             settings.topic_defaults.clone(),
             settings.cluster.min_insync_replicas,
             local,
@@ -52,7 +52,7 @@ pub(super) fn start<F: FileSystem>(
 
     if let Some(replicator) = meta.replicator().cloned() {
         let rates = |settings: &Settings| {
-            let (cluster, scrub) = (&settings.cluster, &settings.config.scrub);
+            let (cluster, scrub) = (&settings.cluster, &settings.scrub);
             BackgroundRates {
                 repair: cluster.repair_bytes_per_second,
                 balance: cluster.balance_bytes_per_second,

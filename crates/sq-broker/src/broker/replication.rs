@@ -17,10 +17,10 @@ use sq_sim::FileSystem;
 use sq_storage::WalConfig;
 
 /// Opens a member's replicas and starts serving its peers. Closes the metadata on failure.
-pub(super) async fn start_replication<F: FileSystem>(
-    meta: &Metadata<F>,
-    env: &PartitionEnv<F>,
-    data_dir: &DataDir<F>,
+pub(super) async fn start_replication(
+    meta: &Metadata,
+    env: &PartitionEnv,
+    data_dir: &DataDir,
     settings: &Settings,
 ) -> Result<(), OpenError> {
     let Some(cluster) = meta.cluster() else {
@@ -42,19 +42,19 @@ pub(super) async fn start_replication<F: FileSystem>(
     }
 }
 
-async fn open_replicator<F: FileSystem>(
+async fn open_replicator(
     cluster: Cluster,
-    env: &PartitionEnv<F>,
-    data_dir: &DataDir<F>,
+    env: &PartitionEnv,
+    data_dir: &DataDir,
     settings: &Settings,
-) -> io::Result<Replicator<F>> {
+) -> io::Result<Replicator> {
     if data_dir.needs_import().await? && cluster.require_feature("an import", 1).is_ok() {
         // Clients may still know the standalone epoch of a topic that has been deleted.
         let raise = Change::RaiseFirstEpoch(data_dir.leader_epoch().unsigned_abs());
         let raised = cluster.propose(raise.into()).await;
         raised.map_err(io::Error::other)?;
     }
-    let (fs, dir, scrub) = (&env.fs, data_dir.path(), &settings.config.scrub);
+    let (fs, dir, scrub) = (&env.fs, data_dir.path(), &settings.scrub);
     let wal = WalConfig {
         data_dir: dir.join(SEGMENTS_DIR),
         // Replicas of all topics share this limit, and a refused write counts as a disk failure.

@@ -14,23 +14,24 @@ use sq_security::{
     Grant, Operation, Principal, Resource, Secrets, Security, Session, read_password,
 };
 use sq_sim::{Clock, FileSystem};
+use sq_storage::journal::JournaledFileSystem;
 use tokio::sync::watch;
 
 use super::Broker;
 
-pub(super) async fn secrets<F: FileSystem>(
-    fs: &Arc<F>,
+pub(super) async fn secrets(
+    fs: &Arc<JournaledFileSystem>,
     settings: &SecuritySettings,
     clock: &Arc<dyn Clock>,
 ) -> Result<Secrets, OpenError> {
     Ok(Secrets {
         bootstrap_password: bootstrap_password(&**fs, settings).await?,
-        issuer: Issuer::start(&settings.oauth, fs, clock).await,
+        issuer: Issuer::start(&settings.oauth, &(Arc::clone(fs) as _), clock).await,
     })
 }
 
-async fn bootstrap_password<F: FileSystem>(
-    fs: &F,
+async fn bootstrap_password(
+    fs: &dyn FileSystem,
     settings: &SecuritySettings,
 ) -> Result<Option<Secret>, OpenError> {
     let Some(path) = settings.bootstrap_password_file.clone() else {
@@ -43,10 +44,7 @@ async fn bootstrap_password<F: FileSystem>(
 }
 
 /// Refuses to serve data with less protection than it has had. Among several brokers, the cluster's own rule applies.
-pub(super) fn check_protection<F: FileSystem>(
-    settings: &Settings,
-    meta: &Metadata<F>,
-) -> Result<(), OpenError> {
+pub(super) fn check_protection(settings: &Settings, meta: &Metadata) -> Result<(), OpenError> {
     let state = meta.applied();
     let (own, past) = (settings.protection(), state.past_protection());
     // Stored users alone do not show whether every listener needed a login.
@@ -61,7 +59,7 @@ pub(super) fn check_protection<F: FileSystem>(
          or open the data by starting once with --set security.allow_weaker_than_cluster=true",
         own.protection
     ));
-    let path = settings.config.data_dir.clone();
+    let path = settings.data_dir.clone();
     Err(OpenError::Io { path, error })
 }
 
@@ -111,7 +109,7 @@ pub(super) fn start(
     )
 }
 
-impl<F: FileSystem> Broker<F> {
+impl Broker {
     /// Returns a grant if the password is right.
     pub(crate) async fn verify_password(
         &self,

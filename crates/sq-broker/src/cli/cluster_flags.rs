@@ -93,7 +93,7 @@ fn exit_with_parent() {
 /// Whether start-up may wait for other brokers, so that a signal must be able to interrupt it.
 pub(super) async fn waits_for_peers(settings: &Settings) -> bool {
     settings.cluster.requires_cluster()
-        || is_member(&retrying(OsFileSystem::inline()), &settings.config.data_dir)
+        || is_member(&retrying(OsFileSystem::inline()), &settings.data_dir)
             .await
             .unwrap_or(false)
 }
@@ -152,7 +152,7 @@ pub(super) fn greet(cluster: &Cluster) {
 /// Stops the listener after a signal or a decommission, once other brokers lead its partitions.
 pub(super) fn stop_after_handover(
     mut signal: watch::Receiver<bool>,
-    replicator: Arc<Replicator<impl FileSystem>>,
+    replicator: Arc<Replicator>,
 ) -> watch::Receiver<bool> {
     let (stop, stopped) = watch::channel(false);
     sq_sim::task::spawn(async move {

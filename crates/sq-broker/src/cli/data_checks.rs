@@ -19,7 +19,7 @@ const MARKER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Refuses a directory that has another one inside. Serving the old records would reuse offsets.
 pub(super) async fn before_start(settings: &Settings) -> Result<(), StartError> {
-    let (fs, dir) = (retrying(OsFileSystem::inline()), &settings.config.data_dir);
+    let (fs, dir) = (retrying(OsFileSystem::inline()), &settings.data_dir);
     if let Some(inner) = copies::nested(&fs, dir).await.first() {
         let problem = if copies::is_data_dir(&fs, dir).await {
             NESTED

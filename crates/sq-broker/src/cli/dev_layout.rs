@@ -12,7 +12,7 @@ use sq_partition::data_dir::offline::OfflineDir;
 use sq_partition::metadata::META_LOG_DIR;
 use sq_replication::membership::member_id;
 use sq_sim::OsFileSystem;
-use sq_storage::journal::Journal;
+use sq_storage::journal::{Journal, unjournaled};
 use tokio::net::TcpListener;
 
 /// The highest number of a directory. Decommissioned brokers keep theirs.
@@ -56,7 +56,7 @@ pub(super) async fn choose_nodes(parent: &Path, count: u16) -> Result<BTreeMap<u
 
 /// `None` for a damaged directory, which its broker then reports.
 async fn read_log(path: &Path) -> Result<Option<StoredLog>> {
-    let fs = Arc::new(Journal::default().wrap(Arc::new(OsFileSystem::inline())));
+    let fs = unjournaled(Arc::new(OsFileSystem::inline()));
     let _lock = match OfflineDir::lock(Arc::clone(&fs), path).await {
         Ok(lock) => lock,
         Err(error @ DataDirError::Locked(_)) => {

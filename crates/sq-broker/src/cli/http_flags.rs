@@ -29,12 +29,12 @@ pub(super) struct HttpFlags {
 }
 
 impl HttpFlags {
-    pub(super) async fn start<F: FileSystem>(
+    pub(super) async fn start(
         &self,
         settings: &Settings,
         clock: &Arc<dyn Clock>,
         stopping: watch::Receiver<bool>,
-    ) -> Result<Option<HttpServer<F>>, ServeError> {
+    ) -> Result<Option<HttpServer>, ServeError> {
         let Some(address) = &settings.http.listen else {
             return Ok(None);
         };

@@ -12,7 +12,7 @@ use super::owner::is_brokers;
 
 pub(super) fn restrict(settings: &Settings) {
     let journal = settings.journal.dir.iter().map(|dir| (dir, false));
-    for (dir, is_data_dir) in journal.chain([(&settings.config.data_dir, true)]) {
+    for (dir, is_data_dir) in journal.chain([(&settings.data_dir, true)]) {
         match restrict_entries(dir, is_data_dir) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
                 tracing::warn!(?dir, %error, "cannot close this directory to other users; give its files to the broker's user");

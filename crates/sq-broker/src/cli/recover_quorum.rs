@@ -16,7 +16,7 @@ use sq_partition::data_dir::offline::OfflineDir;
 use sq_partition::metadata::META_LOG_DIR;
 use sq_replication::{RecoveryPlan, unlisted_replicas};
 use sq_sim::OsFileSystem;
-use sq_storage::journal::{Journal, JournaledFileSystem};
+use sq_storage::journal::{Journal, JournaledFileSystem, unjournaled};
 
 use super::owner::Target;
 
@@ -55,7 +55,7 @@ impl RecoverQuorumArgs {
     }
 
     async fn execute(&self, output: &mut String) -> Result<()> {
-        let fs = Arc::new(Journal::default().wrap(Arc::new(OsFileSystem::inline())));
+        let fs = unjournaled(Arc::new(OsFileSystem::inline()));
         let dir = OfflineDir::lock(Arc::clone(&fs), &self.data_dir).await?;
         let outcome = self.recover(fs, &dir, output).await;
         // Even a preview may have created the lock file.
@@ -66,7 +66,7 @@ impl RecoverQuorumArgs {
     async fn recover(
         &self,
         fs: Arc<JournaledFileSystem>,
-        dir: &OfflineDir<JournaledFileSystem>,
+        dir: &OfflineDir,
         output: &mut String,
     ) -> Result<()> {
         let path = &self.data_dir;

@@ -15,7 +15,7 @@ type Read<'a> = &'a dyn Fn(&Path) -> Option<String>;
 
 pub(super) fn detect(settings: &Settings) -> Resources {
     let dir = settings.journal.dir.clone();
-    let dir = dir.unwrap_or_else(|| settings.config.data_dir.join(JOURNAL_DIR));
+    let dir = dir.unwrap_or_else(|| settings.data_dir.join(JOURNAL_DIR));
     let brokers = std::env::var(BROKERS_VARIABLE)
         .ok()
         .and_then(|count| count.parse().ok());

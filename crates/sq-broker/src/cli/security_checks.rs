@@ -103,7 +103,7 @@ async fn check_peer_settings(settings: &Settings) -> Result<()> {
     let (fs, cluster) = (retrying(OsFileSystem::inline()), &settings.cluster);
     if cluster.tls.is_set() {
         let first = settings.listeners.iter().next();
-        let client = first.map_or_else(|| settings.config.advertised(0), |l| l.advertised);
+        let client = first.map_or_else(|| settings.advertised(0), |l| l.advertised);
         let usage = Usage::peer(peer_host(cluster, client.socket_host()).await);
         refuse_flaws(check_files(&fs, &cluster.tls, &[usage], SystemClock.wall_ms()).await?)?;
     }

@@ -26,7 +26,7 @@ use super::cluster_flags::{self, ClusterFlags};
 use super::http_flags::{self, HttpFlags};
 use super::open_files::{self, DescriptorBudget};
 use super::{LogLines, data_checks, log_filter, resources, security_checks};
-use crate::broker::{Broker, BrokerEnv, StartError, open_bucket};
+use crate::broker::{Broker, BrokerEnv, StartError, StartReports};
 use crate::cluster::sockets::{PeerNetwork, explain_bind};
 use crate::disk_monitor::DiskMonitor;
 use crate::dynamic::DynamicSettings;
@@ -169,13 +169,13 @@ impl ServeArgs {
         let mut stop =
             stop_signal(Arc::clone(log), may_take_hangups()).map_err(ServeError::Signals)?;
         let retries = ReadRetries::new(Arc::new(SystemClock));
-        let fs = Arc::new(retries.wrap(OsFileSystem::blocking_pool()));
+        let fs = Arc::new(retries.wrap(Box::new(OsFileSystem::blocking_pool())));
         // The listeners start first, and their tasks count as the broker's.
         let clock = task::supervised(Arc::new(SystemClock));
         let (mut server, advertised) = Server::bind_all(&mut settings, fs, Arc::clone(&clock))
             .await
             .map_err(|(address, error)| listen_error(&settings, address, error))?;
-        let config = &settings.config;
+        let config = &settings;
         let descriptors = &*Box::leak(Box::new(DescriptorCache::new(budget.files)));
         let monitor = DiskMonitor::new(&settings);
         let disk_metrics = DiskMetrics::new(Arc::new(SystemClock), Arc::clone(&monitor));
@@ -186,35 +186,36 @@ impl ServeArgs {
             } else {
                 disk
             };
-            Arc::new(retries.wrap(MeteredFileSystem::new(disk, Arc::clone(&disk_metrics))))
+            Arc::new(retries.wrap(Box::new(MeteredFileSystem::new(
+                Box::new(disk),
+                Arc::clone(&disk_metrics),
+            ))))
         };
         let http = self.http.start(&settings, &clock, stop.clone()).await?;
         let rng = StdRng::try_from_rng(&mut SysRng)
             .map_err(|error| ServeError::Entropy(error.to_string()))?;
         let threads = AppendThreads::start(APPEND_THREADS).map_err(ServeError::Threads)?;
+        let ((report, waiting), peer_address) = (oneshot::channel(), watch::Sender::default());
+        let enrolling = (!settings.security.authorization).then(|| peer_address.subscribe());
         let env = BrokerEnv {
-            // Successors are prepared with the same direct I/O setting as appends.
-            fs: disk(OsFileSystem::blocking_pool()),
-            appends: Appends {
-                fs: disk(OsFileSystem::inline()),
-                executor: Executor::Threads(threads),
+            append_fs: disk(OsFileSystem::inline()),
+            executor: Executor::Threads(threads),
+            inline_flush: InlineFlushPolicy::start(&Handle::current())
+                .map_err(ServeError::Threads)?,
+            reports: StartReports {
+                enrolling: peer_address,
+                waiting: Some(report),
             },
-            in_place: InlineFlushPolicy::start(&Handle::current()).map_err(ServeError::Threads)?,
-            clock,
-            rng,
-        }
-        .with_journal();
+            // Successors are prepared with the same direct I/O setting as appends.
+            ..BrokerEnv::new(disk(OsFileSystem::blocking_pool()), clock, rng)
+        };
         let may_wait = cluster_flags::waits_for_peers(&settings).await;
         let rejoin = self.cluster.rejoin.then(|| config.data_dir.clone());
-        let (report, waiting) = oneshot::channel();
-        let remotes = (Arc::new(PeerNetwork) as _, open_bucket(&settings)?);
-        let reports = (watch::Sender::default(), report);
-        let enrolling = (!settings.security.authorization).then(|| reports.0.subscribe());
-        let starting = Broker::start_reporting(settings, advertised.clone(), env, remotes, reports);
+        let starting = Broker::start(settings, advertised.clone(), env);
         let answering = server.serve_starting(enrolling, waiting);
         let started = tokio::select! {
             biased;
-            started = Box::pin(starting) => started,
+            started = starting => started,
             Some(never) = Box::pin(answering) => match never {},
             _ = stop.wait_for(|stop| *stop), if may_wait => return Ok(()),
         };
@@ -229,7 +230,7 @@ impl ServeArgs {
         let _monitoring = monitor.start(&broker.clock).inspect_err(|error| {
             tracing::warn!(%error, "cannot start the thread that detects hung disks");
         });
-        data_checks::remove_late_markers(&broker.config.data_dir, &broker.clock);
+        data_checks::remove_late_markers(&broker.settings.data_dir, &broker.clock);
         follow_settings(&broker.topics.dynamic, &broker.clock, descriptors, &budget);
         greet(&server, &advertised, &broker.settings);
         if let Some(replicator) = broker.replicator() {
@@ -244,7 +245,7 @@ impl ServeArgs {
             http.attach(Arc::clone(&inspector), disk_metrics);
             http_flags::greet(http.url());
         }
-        let (cluster, path) = (broker.cluster().cloned(), broker.config.data_dir.clone());
+        let (cluster, path) = (broker.cluster().cloned(), broker.settings.data_dir.clone());
         match server.run(broker, stop).await {
             0 if let Some(exclusion) = cluster.and_then(|cluster| cluster.exclusion()) => {
                 let error = io::Error::other(exclusion);
@@ -261,13 +262,13 @@ impl ServeArgs {
     /// Reads the file, then the environment, then the flags.
     pub(super) fn load(self) -> Result<Loader, ServeError> {
         let mut loader = load_settings(self.config, &self.set)?;
-        loader.flag("listen", self.listen, |s, v| s.config.listen = v);
+        loader.flag("listen", self.listen, |s, v| s.listen = v);
         loader.flag("advertise", self.advertise, |s, v| {
-            s.config.advertise = Some(v);
+            s.advertise = Some(v);
         });
-        loader.flag("data_dir", self.data_dir, |s, v| s.config.data_dir = v);
+        loader.flag("data_dir", self.data_dir, |s, v| s.data_dir = v);
         loader.flag("sync_interval_ms", self.sync_interval_ms, |s, v| {
-            s.config.sync_every_ms(v);
+            s.sync_every_ms(v);
         });
         loader.flag("http.listen", self.http.http, |s, v| {
             s.http.listen = Some(v);
@@ -287,7 +288,7 @@ impl ServeArgs {
     pub(super) fn validate(&self, settings: &Settings) -> Result<(), ConfigError> {
         settings.validate()?;
         if !self.unsafe_test_settings {
-            settings.config.refuse_test_settings()?;
+            settings.refuse_test_settings()?;
             settings.cluster.refuse_test_settings()?;
         }
         Ok(())
@@ -308,7 +309,7 @@ fn log_sizes(settings: &Settings) {
     let journal = &settings.journal;
     tracing::info!(
         memory_bytes = settings.memory_bytes,
-        tail_cache_bytes = settings.config.limits.tail_cache_bytes,
+        tail_cache_bytes = settings.limits.tail_cache_bytes,
         journal_bytes = if journal.enabled {
             journal.max_bytes
         } else {
@@ -322,7 +323,7 @@ fn log_sizes(settings: &Settings) {
 }
 
 fn divide_descriptors(settings: &mut Settings) -> DescriptorBudget {
-    let max_connections = &mut settings.config.limits.max_connections;
+    let max_connections = &mut settings.limits.max_connections;
     let configured = (!settings.derive_max_connections).then_some(*max_connections);
     let limit = open_files::raise_limit();
     let by_files = DescriptorBudget::new(limit, None).connections;
@@ -346,7 +347,7 @@ fn follow_settings(
     budget: &DescriptorBudget,
 ) {
     let usable = budget.connections + budget.files;
-    let read = |s: &Settings| (s.log_level.clone(), s.config.limits.max_connections);
+    let read = |s: &Settings| (s.log_level.clone(), s.limits.max_connections);
     let dynamic = Arc::clone(dynamic);
     task::spawn(task::restarting(clock, "dynamic_settings", move || {
         dynamic.follow(read, move |(level, connections)| {
@@ -467,7 +468,7 @@ fn greet(server: &Server, advertised: &HostPort, settings: &Settings) {
             "sq listens on {} and tells clients {advertised}",
             server.address()
         ),
-        format!("data is in {}", settings.config.data_dir.display()),
+        format!("data is in {}", settings.data_dir.display()),
     ];
     lines.extend(
         settings

@@ -15,6 +15,7 @@ use sq_replication::peer::Secret;
 use sq_security::tls::{Acceptor, TlsNetwork};
 use sq_sim::{FileSystem, Network};
 use sq_storage::WalConfig;
+use sq_storage::journal::JournaledFileSystem;
 use sq_util::atomic_file;
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::watch;
@@ -57,13 +58,13 @@ impl<'a> Membership<'a> {
     }
 
     /// Like [`metadata::open`]. A member returns only once its metadata is current.
-    pub(crate) async fn open<F: FileSystem>(
+    pub(crate) async fn open(
         self,
-        data_dir: &DataDir<F>,
-        setup: Setup<F>,
+        data_dir: &DataDir,
+        setup: Setup,
         wal: impl Fn(&TopicRecord) -> WalConfig,
         on_waiting: impl FnOnce(&Cluster),
-    ) -> Result<Metadata<F>, OpenError> {
+    ) -> Result<Metadata, OpenError> {
         let (fs, dir) = (Arc::clone(&setup.fs), data_dir.path());
         let failed = |error: StartError| OpenError::Io {
             path: dir.to_owned(),
@@ -113,11 +114,7 @@ impl<'a> Membership<'a> {
         Ok(Metadata::clustered(cluster, broker, segment_ids))
     }
 
-    async fn config<F: FileSystem>(
-        self,
-        dir: &Path,
-        setup: &Setup<F>,
-    ) -> Result<ClusterConfig, OpenError> {
+    async fn config(self, dir: &Path, setup: &Setup) -> Result<ClusterConfig, OpenError> {
         let Self {
             settings,
             mut network,
@@ -193,9 +190,9 @@ pub(crate) fn first_level(settings: &ClusterSettings) -> u32 {
 }
 
 /// Whether the directory has no topics and no metadata, and shows no sign of having had any.
-async fn is_empty<F: FileSystem>(
-    data_dir: &DataDir<F>,
-    fs: &Arc<F>,
+async fn is_empty(
+    data_dir: &DataDir,
+    fs: &Arc<JournaledFileSystem>,
     config: &ClusterConfig,
 ) -> bool {
     let legacy = data_dir.path().join(META_FILE);
@@ -229,8 +226,8 @@ pub(crate) async fn peer_host(settings: &ClusterSettings, client_host: &str) -> 
 }
 
 /// The cluster secret, together with the previous one. An error names its file.
-pub(crate) async fn read_secrets<F: FileSystem>(
-    fs: &F,
+pub(crate) async fn read_secrets(
+    fs: &dyn FileSystem,
     settings: &ClusterSettings,
 ) -> Result<Option<Secret>, (PathBuf, io::Error)> {
     let Some(path) = &settings.secret_file else {
@@ -246,7 +243,7 @@ pub(crate) async fn read_secrets<F: FileSystem>(
     Ok(Some(secret))
 }
 
-async fn read_secret<F: FileSystem>(fs: &F, path: &Path) -> io::Result<Secret> {
+async fn read_secret(fs: &dyn FileSystem, path: &Path) -> io::Result<Secret> {
     let content = atomic_file::read_whole(fs, path, MAX_SECRET_BYTES).await?;
     let content =
         content.ok_or_else(|| io::Error::other("the cluster secret file does not exist"))?;

@@ -13,8 +13,8 @@ const BLOCK: u32 = 1_000;
 
 /// An allocator of unique producer ids.
 #[derive(Debug)]
-pub struct ProducerIds<F: FileSystem> {
-    meta: Metadata<F>,
+pub struct ProducerIds {
+    meta: Metadata,
     block: Mutex<Block>,
     /// No id below this is assigned.
     floor: i64,
@@ -28,9 +28,9 @@ struct Block {
     reservation: Option<AbortOnDropHandle<Result<Range<i64>, MetaError>>>,
 }
 
-impl<F: FileSystem> ProducerIds<F> {
+impl ProducerIds {
     /// Creates an allocator backed by `meta`.
-    pub fn new(meta: Metadata<F>) -> Self {
+    pub fn new(meta: Metadata) -> Self {
         Self {
             meta,
             block: Mutex::default(),
@@ -75,10 +75,7 @@ impl<F: FileSystem> ProducerIds<F> {
     }
 }
 
-async fn reserve<F: FileSystem>(
-    meta: Metadata<F>,
-    floor: Option<i64>,
-) -> Result<Range<i64>, MetaError> {
+async fn reserve(meta: Metadata, floor: Option<i64>) -> Result<Range<i64>, MetaError> {
     if let Some(below) = floor {
         meta.submit(Command::SkipProducerIds { below }).await?;
     }

@@ -40,7 +40,7 @@ impl Cluster {
         cluster
     }
 
-    fn led_partition(&self) -> Partition<TestFs> {
+    fn led_partition(&self) -> Partition {
         let mut all = self.brokers.keys().map(|id| self.partition(*id, 0));
         all.find(|p| p.try_readable().is_ok()).unwrap()
     }

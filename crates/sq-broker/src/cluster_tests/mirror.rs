@@ -86,7 +86,7 @@ impl World {
         self.cluster.brokers.keys().copied().find(leads).unwrap()
     }
 
-    fn partition(&self, index: i32) -> Partition<TestFs> {
+    fn partition(&self, index: i32) -> Partition {
         self.cluster.partition(self.leader(index), index)
     }
 

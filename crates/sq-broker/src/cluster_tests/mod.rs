@@ -39,14 +39,14 @@ use sq_partition::Partition;
 use sq_protocol::FetchedPartition;
 use sq_protocol::batch::BatchHeader;
 use sq_protocol::cluster_admin::{AdminCommand, ClusterAdminRequest};
+use sq_sim::test_network::TestNetwork;
 use sq_sim::{Clock, InMemoryFileSystem, SystemClock};
 use sq_util::budget::MemoryPermit;
 use tokio::sync::watch;
 
-use crate::broker::Broker;
+use crate::broker::{Broker, BrokerEnv};
 use crate::handlers::{Caller, cluster_admin, fetch, text};
-use crate::testing::{DIR, TestBroker, TestFs, broker_env, new_topic};
-use sq_sim::test_network::TestNetwork;
+use crate::testing::{DIR, TestBroker, broker_env, new_topic};
 
 const SETTINGS: &str = "reserve_bytes = 0
 compaction.check_interval_ms = 100
@@ -102,7 +102,7 @@ impl Cluster {
             let mut settings =
                 Settings::from_toml(&format!("{SETTINGS}\n{}", self.settings)).unwrap();
             settings.cluster.rack = self.racks.chars().nth(id as usize - 1).map(String::from);
-            settings.config.data_dir = DIR.into();
+            settings.data_dir = DIR.into();
             settings.inline_decoding = true;
             crate::testing::adjust(&mut settings);
             // One member writes directly, so that a cluster covers both paths.
@@ -122,7 +122,15 @@ impl Cluster {
             );
             let bucket = self.bucket.clone().map(|bucket| Arc::new(bucket) as _);
             starting.push(async move {
-                let started = Broker::start_with_bucket(settings, address, env, network, bucket);
+                let started = Broker::start(
+                    settings,
+                    address,
+                    BrokerEnv {
+                        network,
+                        bucket,
+                        ..env
+                    },
+                );
                 (id, started.await.unwrap())
             });
         }
@@ -162,7 +170,7 @@ impl Cluster {
         pass(1).await;
     }
 
-    fn partition(&self, broker: u32, partition: i32) -> Partition<TestFs> {
+    fn partition(&self, broker: u32, partition: i32) -> Partition {
         let topics = self.brokers[&broker].topics.current();
         topics
             .by_name("t")

@@ -7,6 +7,7 @@ use sq_protocol::backup::Backup;
 use sq_protocol::batch::{self, BatchBuilder};
 use sq_protocol::restore::{PointFilter, TopicRestore, Transactions};
 use sq_remote::{Faults, MemoryBucket};
+use sq_storage::journal::unjournaled;
 
 use super::stores::PausedClock;
 use super::*;
@@ -222,7 +223,7 @@ impl World {
         bucket.with_objects(|all| *all = objects);
         let disk = InMemoryFileSystem::with_clock(0, Arc::clone(&self.clock));
         let restore = Restore {
-            fs: Arc::new(disk.for_this_process()),
+            fs: unjournaled(Arc::new(disk.for_this_process())),
             clock: Arc::clone(&self.clock),
             bucket: Arc::new(bucket.clone()),
             cluster_id: None,

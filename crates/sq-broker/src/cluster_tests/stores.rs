@@ -108,7 +108,7 @@ impl Stores {
         self.cluster.brokers.keys().copied().find(leads).unwrap()
     }
 
-    fn reader(&self) -> PartitionReader<TestFs> {
+    fn reader(&self) -> PartitionReader {
         self.cluster
             .partition(self.leader(), 0)
             .try_readable()

@@ -80,7 +80,7 @@ impl Cluster {
         }
     }
 
-    fn led(&self, name: &str) -> Partition<TestFs> {
+    fn led(&self, name: &str) -> Partition {
         let all = self.brokers.values();
         let mut all =
             all.filter_map(|broker| broker.topics.current().by_name(name)?.partition(0).cloned());
@@ -101,7 +101,7 @@ impl Cluster {
         }
     }
 
-    fn reader_of(&self, name: &str) -> PartitionReader<TestFs> {
+    fn reader_of(&self, name: &str) -> PartitionReader {
         self.led(name).try_readable().unwrap()
     }
 

@@ -121,7 +121,7 @@ impl Job {
     }
 }
 
-impl<F: FileSystem> Env<F> {
+impl Env {
     pub(super) async fn run_damage_jobs(&self) {
         let jobs = &self.status.damage;
         loop {
@@ -217,7 +217,7 @@ fn check_range(asked: &Range<u64>, log: &Range<u64>) -> Result<()> {
     Ok(())
 }
 
-impl<F: FileSystem> Pass<'_, F> {
+impl Pass<'_> {
     async fn find_damage(
         &self,
         repair: &Repair,

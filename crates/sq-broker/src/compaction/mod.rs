@@ -95,8 +95,8 @@ impl Backlog {
     }
 }
 
-struct Env<F: FileSystem> {
-    topics: Weak<Topics<F>>,
+struct Env {
+    topics: Weak<Topics>,
     clock: Arc<dyn Clock>,
     expiry_clock: ExpiryClock,
     decoding: Decoding,
@@ -122,8 +122,8 @@ struct Reconfigured;
 #[error("a broker is down")]
 struct Postponed;
 
-pub(crate) fn run<F: FileSystem>(
-    topics: &Arc<Topics<F>>,
+pub(crate) fn run(
+    topics: &Arc<Topics>,
     clock: &Arc<dyn Clock>,
     settings: &Settings,
     decoding: &Decoding,
@@ -136,7 +136,7 @@ pub(crate) fn run<F: FileSystem>(
         expiry_clock: topics.expiry_clock().clone(),
         decoding: decoding.with_own_limit(1),
         settings: settings.compaction.clone(),
-        max_decompressed_bytes: settings.config.limits.max_decompressed_bytes,
+        max_decompressed_bytes: settings.limits.max_decompressed_bytes,
         max_aborted_ranges: settings.transaction.max_aborted_ranges,
         status: Arc::clone(status),
         rng: Mutex::new(rng),
@@ -164,7 +164,7 @@ pub(crate) fn run<F: FileSystem>(
     }))
 }
 
-impl<F: FileSystem> Env<F> {
+impl Env {
     fn interval(&self) -> Duration {
         Duration::from_millis(self.settings.check_interval_ms)
     }
@@ -203,7 +203,7 @@ impl<F: FileSystem> Env<F> {
         }
     }
 
-    async fn check(&self, topic: &Topic<F>, partition: &Partition<F>, id: PartitionId) {
+    async fn check(&self, topic: &Topic, partition: &Partition, id: PartitionId) {
         let demand = match self.survey(topic, partition).await {
             Ok((_, next)) => next.map(|(_, demand)| demand),
             // The worker meets the error again, and reports it.
@@ -270,23 +270,23 @@ impl<F: FileSystem> Env<F> {
         waiting.any(|(demand, _)| demand.lane() == lane)
     }
 
-    fn has_many_aborts(&self, partition: &Partition<F>) -> bool {
+    fn has_many_aborts(&self, partition: &Partition) -> bool {
         let count = partition.with_state(|state, _| state.transactions.aborted_count());
         count > Some(self.max_aborted_ranges)
     }
 
     /// Whether an interrupted job has left a pending segment, or archived records in the live log.
-    fn needs_tidying(partition: &Partition<F>) -> bool {
+    fn needs_tidying(partition: &Partition) -> bool {
         let Some(view) = partition.archive().map(|archive| &archive.view) else {
             return false;
         };
         view.current().is_some_and(|current| {
-            let overlaps = |reader: StoredReader<F>| reader.live_start_offset() < current.end();
+            let overlaps = |reader: StoredReader| reader.live_start_offset() < current.end();
             view.has_pending() || partition.try_stored().is_ok_and(overlaps)
         })
     }
 
-    fn check_unchanged(&self, topic: &Topic<F>) -> Result<(), Reconfigured> {
+    fn check_unchanged(&self, topic: &Topic) -> Result<(), Reconfigured> {
         let current = self.topics.upgrade().map(|topics| topics.current());
         let latest = current
             .as_ref()
@@ -309,12 +309,7 @@ impl<F: FileSystem> Env<F> {
     }
 
     /// Returns the work that is left for another lane.
-    async fn work_on(
-        &self,
-        topic: &Topic<F>,
-        partition: &Partition<F>,
-        lane: Lane,
-    ) -> Option<Demand> {
+    async fn work_on(&self, topic: &Topic, partition: &Partition, lane: Lane) -> Option<Demand> {
         let archive = partition.archive()?;
         // An operator's job may take long. The next check finds what is still due.
         let _guard = archive.writing.try_lock().ok()?;
@@ -364,7 +359,7 @@ impl<F: FileSystem> Env<F> {
     }
 
     /// Does the work that is due now. What becomes due meanwhile waits for the partition's next turn.
-    async fn run_passes(&self, pass: &Pass<'_, F>, lane: Lane) -> Result<Option<Demand>> {
+    async fn run_passes(&self, pass: &Pass<'_>, lane: Lane) -> Result<Option<Demand>> {
         pass.delete_archived().await?;
         let (mut layout, mut next) = self.survey(pass.topic, pass.partition).await?;
         while let Some((work, demand)) = next {
@@ -392,7 +387,7 @@ impl<F: FileSystem> Env<F> {
         Ok(None)
     }
 
-    async fn run_pass(&self, pass: &Pass<'_, F>, layout: &Layout, work: &Work) -> Result<()> {
+    async fn run_pass(&self, pass: &Pass<'_>, layout: &Layout, work: &Work) -> Result<()> {
         let keys = match work {
             Work::Clean { end } => end.saturating_sub(layout.cleaned),
             Work::Repair(offsets) => layout.cleaned.saturating_sub(offsets.start),
@@ -417,7 +412,7 @@ impl<F: FileSystem> Env<F> {
 }
 
 /// Describes a failure, and the way out if its input is unreadable.
-fn with_remedy<F: FileSystem>(error: &anyhow::Error, partition: &Partition<F>) -> String {
+fn with_remedy(error: &anyhow::Error, partition: &Partition) -> String {
     let condition = match error.downcast_ref() {
         Some(ReadError::Damaged(_)) => "restore what is damaged, or",
         Some(ReadError::Storage(_) | ReadError::AwaitsRepair) => {

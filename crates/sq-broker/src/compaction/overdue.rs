@@ -42,9 +42,9 @@ pub(super) fn grace(max_lag_ms: u64, check_interval: Duration) -> Duration {
         .max(MIN_GRACE)
 }
 
-impl<F: FileSystem> Env<F> {
+impl Env {
     /// Warns of one partition at a time, so that each overdue one is named in turn.
-    pub(super) fn warn_if_overdue(&self, id: sq_meta::PartitionId, partition: &Partition<F>) {
+    pub(super) fn warn_if_overdue(&self, id: sq_meta::PartitionId, partition: &Partition) {
         let now = self.clock.now();
         let warning = self.update(id, |backlog| {
             let is_new = backlog.warned_at.is_none_or(|at| now >= at + WARN_INTERVAL);

@@ -45,11 +45,11 @@ pub(super) const CHUNK_BYTES: usize = 1 << 20;
 /// The passes take turns at the rate limit this often, however large their chunks are.
 const SLICES_PER_SECOND: u64 = 20;
 
-pub(super) struct Pass<'a, F: FileSystem> {
-    pub(super) env: &'a Env<F>,
-    pub(super) topic: &'a Topic<F>,
-    pub(super) partition: &'a Partition<F>,
-    pub(super) archive: &'a PartitionArchive<F>,
+pub(super) struct Pass<'a> {
+    pub(super) env: &'a Env,
+    pub(super) topic: &'a Topic,
+    pub(super) partition: &'a Partition,
+    pub(super) archive: &'a PartitionArchive,
     /// The metadata rejects this pass's changes in any other epoch.
     pub(super) epoch: u32,
     /// Set if the input may be damaged.
@@ -58,7 +58,7 @@ pub(super) struct Pass<'a, F: FileSystem> {
     pub(super) memory_bytes: usize,
 }
 
-impl<F: FileSystem> Pass<'_, F> {
+impl Pass<'_> {
     pub(super) async fn run(&self, layout: &Layout, work: &Work) -> Result<()> {
         self.check_replicas().await?;
         // After a power loss the log must still hold the values that replace those which this pass removes.
@@ -319,7 +319,7 @@ impl<F: FileSystem> Pass<'_, F> {
     }
 }
 
-impl<F: FileSystem> Env<F> {
+impl Env {
     async fn keep_to_rate(&self, mut bytes: usize) {
         while bytes > 0 {
             let rate = self.dynamic.get(|s| s.compaction.bytes_per_second);

@@ -36,7 +36,7 @@ pub(super) fn is_damage(error: &anyhow::Error) -> bool {
     error.downcast_ref().is_some_and(ReadError::is_damage)
 }
 
-impl<F: FileSystem> Pass<'_, F> {
+impl Pass<'_> {
     pub(super) async fn read_input(&self, offsets: Range<u64>) -> Result<Vec<StoredBatch>> {
         let Some(repair) = self.repair else {
             return self.read(offsets).await;

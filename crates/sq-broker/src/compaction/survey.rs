@@ -13,7 +13,7 @@ use super::plan::{self, Layout, Work};
 use super::schedule::Demand;
 use crate::topics::{TRANSACTIONS_KIND, Topic};
 
-impl<F: FileSystem> Env<F> {
+impl Env {
     /// The offset from which a restore may leave out a partition's transactions.
     fn cut_end(&self, id: sq_meta::PartitionId) -> u64 {
         let Some(topics) = self.topics.upgrade() else {
@@ -28,8 +28,8 @@ impl<F: FileSystem> Env<F> {
 
     pub(super) async fn survey(
         &self,
-        topic: &Topic<F>,
-        partition: &Partition<F>,
+        topic: &Topic,
+        partition: &Partition,
     ) -> Result<(Layout, Option<(Work, Demand)>)> {
         let (reader, archive) = (
             partition.try_stored()?,
@@ -102,8 +102,8 @@ impl<F: FileSystem> Env<F> {
     /// How long ago the oldest uncompacted record reached `max.compaction.lag.ms`, if it has.
     async fn delay(
         &self,
-        topic: &Topic<F>,
-        reader: &StoredReader<F>,
+        topic: &Topic,
+        reader: &StoredReader,
         layout: &Layout,
     ) -> Result<Option<Duration>, ReadError> {
         let max_lag_ms = topic.compaction.and_then(|policy| policy.max_lag_ms);
@@ -134,7 +134,7 @@ impl<F: FileSystem> Env<F> {
     fn publish(
         &self,
         id: sq_meta::PartitionId,
-        topic: &Topic<F>,
+        topic: &Topic,
         layout: &Layout,
         (delay, cause): (Option<Duration>, Cause),
     ) {
@@ -151,9 +151,9 @@ impl<F: FileSystem> Env<F> {
 }
 
 /// Whether the topic has become compacted within its undo window, and the partition has records from before.
-async fn waits_for_window<F: FileSystem>(
-    archive: &PartitionArchive<F>,
-    reader: &StoredReader<F>,
+async fn waits_for_window(
+    archive: &PartitionArchive,
+    reader: &StoredReader,
     layout: &Layout,
 ) -> Result<bool, ReadError> {
     let id = archive.view.id.topic;
@@ -168,11 +168,7 @@ async fn waits_for_window<F: FileSystem>(
 }
 
 /// The time since the batch at `offset` was appended.
-async fn age_ms<F: FileSystem>(
-    reader: &StoredReader<F>,
-    offset: u64,
-    now_ms: u64,
-) -> Result<u64, ReadError> {
+async fn age_ms(reader: &StoredReader, offset: u64, now_ms: u64) -> Result<u64, ReadError> {
     let batches = reader.read_segment(offset, 1).await?;
     Ok(batches
         .first()
@@ -180,8 +176,8 @@ async fn age_ms<F: FileSystem>(
 }
 
 /// The last of `boundaries` before which every record is at least `lag_ms` old.
-async fn old_enough<F: FileSystem>(
-    reader: &StoredReader<F>,
+async fn old_enough(
+    reader: &StoredReader,
     mut boundaries: &[u64],
     lag_ms: u64,
     now_ms: u64,

@@ -11,8 +11,7 @@ use sq_sim::{Effect, Errno, Fault, InMemoryFileSystem, PathPattern, VirtualClock
 
 use super::*;
 use crate::testing::{
-    DIR, TestBroker, TestFs, block_on, cut_short_anywhere, disk, in_time, new_topic, pass,
-    try_start_on,
+    DIR, TestBroker, block_on, cut_short_anywhere, disk, in_time, new_topic, pass, try_start_on,
 };
 use crate::topics::NewTopic;
 
@@ -33,7 +32,7 @@ async fn start(fs: &InMemoryFileSystem, clock: &VirtualClock, seed: u64) -> Test
     let text = "reserve_bytes = 0\nsync_interval_ms = 600000\n\
         [compaction]\ncheck_interval_ms = 1000\nmemory_bytes = 1024\nbytes_per_second = 0";
     let mut settings = Settings::from_toml(text).unwrap();
-    (settings.config.data_dir, settings.inline_decoding) = (DIR.into(), true);
+    (settings.data_dir, settings.inline_decoding) = (DIR.into(), true);
     try_start_on(fs, seed, Arc::new(clock.clone()), settings)
         .await
         .unwrap()
@@ -69,7 +68,7 @@ impl Fixture {
         }
     }
 
-    fn partition(&self) -> Partition<TestFs> {
+    fn partition(&self) -> Partition {
         self.broker
             .topics
             .current()

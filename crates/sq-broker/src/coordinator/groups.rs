@@ -264,8 +264,8 @@ impl Shard<GroupMachine> {
 }
 
 impl GroupCoordinator {
-    pub(crate) fn start<F: FileSystem>(
-        topics: &Arc<Topics<F>>,
+    pub(crate) fn start(
+        topics: &Arc<Topics>,
         security: &Arc<Security>,
         broker_id: i32,
         config: GroupConfig,

@@ -50,9 +50,9 @@ pub(super) trait Host: Send + Sync {
     async fn create_log(&self, partitions: u32) -> Result<()>;
 }
 
-pub(super) struct BrokerHost<F: FileSystem> {
+pub(super) struct BrokerHost {
     /// Weak, so that shard tasks do not keep the data directory locked.
-    pub(super) topics: Weak<Topics<F>>,
+    pub(super) topics: Weak<Topics>,
     pub(super) security: Option<Arc<Security>>,
     /// The kind of internal topic that holds the state log.
     pub(super) kind: &'static str,
@@ -61,7 +61,7 @@ pub(super) struct BrokerHost<F: FileSystem> {
 }
 
 #[async_trait]
-impl<F: FileSystem> Host for BrokerHost<F> {
+impl Host for BrokerHost {
     fn policy(&self) -> Option<Policy> {
         self.security.as_ref()?.policy()
     }
@@ -126,7 +126,7 @@ impl<F: FileSystem> Host for BrokerHost<F> {
 }
 
 #[async_trait]
-impl<F: FileSystem> LogPartition for Partition<F> {
+impl LogPartition for Partition {
     fn leadership(&self) -> watch::Receiver<Leadership> {
         self.watch_leadership()
     }
@@ -180,7 +180,7 @@ impl<F: FileSystem> LogPartition for Partition<F> {
 }
 
 #[async_trait]
-impl<F: FileSystem> OfferedLog for Handover<F> {
+impl OfferedLog for Handover {
     fn epoch(&self) -> i32 {
         self.epoch
     }
@@ -194,7 +194,7 @@ impl<F: FileSystem> OfferedLog for Handover<F> {
     }
 }
 
-impl<F: FileSystem> Catalog for TopicMap<F> {
+impl Catalog for TopicMap {
     fn named(&self, name: &str) -> Option<TopicInfo<'_>> {
         self.readable(name).map(info)
     }
@@ -269,7 +269,7 @@ impl Catalog for RestrictedCatalog {
     }
 }
 
-fn info<F: FileSystem>(topic: &Arc<Topic<F>>) -> TopicInfo<'_> {
+fn info(topic: &Arc<Topic>) -> TopicInfo<'_> {
     TopicInfo {
         id: topic.record.id.uuid(),
         name: topic.client_name(),

@@ -51,8 +51,8 @@ pub(super) trait Participants: Send + Sync {
     async fn deliver(&self, markers: Markers);
 }
 
-pub(super) struct BrokerParticipants<F: FileSystem> {
-    pub(super) topics: Weak<Topics<F>>,
+pub(super) struct BrokerParticipants {
+    pub(super) topics: Weak<Topics>,
     pub(super) groups: Arc<GroupCoordinator>,
     pub(super) clock: Arc<dyn Clock>,
     pub(super) writes: Semaphore,
@@ -60,8 +60,8 @@ pub(super) struct BrokerParticipants<F: FileSystem> {
     pub(super) extra_markers: Mutex<(Instant, u32)>,
 }
 
-impl<F: FileSystem> BrokerParticipants<F> {
-    fn partition(&self, participant: &Participant) -> Option<Partition<F>> {
+impl BrokerParticipants {
+    fn partition(&self, participant: &Participant) -> Option<Partition> {
         let current = self.topics.upgrade()?.current();
         let topic = current.stored(TopicId::from_uuid(participant.topic()))?;
         topic.partition(participant.partition).cloned()
@@ -161,7 +161,7 @@ impl<F: FileSystem> BrokerParticipants<F> {
 }
 
 #[async_trait]
-impl<F: FileSystem> Participants for BrokerParticipants<F> {
+impl Participants for BrokerParticipants {
     async fn call(&self, to: i32, call: Call) -> Option<Answer> {
         let replicator = Arc::clone(self.topics.upgrade()?.metadata().replicator()?);
         // The peer has its own limit, and then still tells which participants are done.

@@ -164,8 +164,8 @@ impl Shard<TransactionMachine> {
 }
 
 impl TransactionCoordinator {
-    pub(crate) fn start<F: FileSystem>(
-        topics: &Arc<Topics<F>>,
+    pub(crate) fn start(
+        topics: &Arc<Topics>,
         groups: &Arc<GroupCoordinator>,
         config: TransactionSettings,
     ) -> Arc<Self> {

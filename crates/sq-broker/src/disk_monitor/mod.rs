@@ -40,7 +40,7 @@ struct Disk {
 
 impl DiskMonitor {
     pub(crate) fn new(settings: &Settings) -> Arc<Self> {
-        let mut disks = vec![Disk::new("data", &settings.config.data_dir, PROBE_FILE)];
+        let mut disks = vec![Disk::new("data", &settings.data_dir, PROBE_FILE)];
         if let Some(dir) = &settings.journal.dir
             && settings.journal.enabled
         {

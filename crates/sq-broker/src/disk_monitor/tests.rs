@@ -23,7 +23,7 @@ impl Machine {
             fs.create_dir_all(dir.as_ref()).await.unwrap();
         }
         let mut settings = Settings::from_toml("").unwrap();
-        settings.config.data_dir = "/data".into();
+        settings.data_dir = "/data".into();
         settings.journal.dir = Some("/journal".into());
         let monitor = DiskMonitor::new(&settings);
         let probed = Arc::new(fs.for_this_process());
@@ -34,7 +34,10 @@ impl Machine {
 
     /// Starts a writer that pauses for a second after each write.
     async fn keep_writing(&self, path: &str) {
-        let fs = MeteredFileSystem::new(self.fs.for_this_process(), Arc::clone(&self.metrics));
+        let fs = MeteredFileSystem::new(
+            Box::new(self.fs.for_this_process()),
+            Arc::clone(&self.metrics),
+        );
         let file = fs.create_new(path.as_ref()).await.unwrap();
         task::spawn(async move {
             loop {

@@ -54,10 +54,7 @@ pub(super) fn invalid_request(message: impl Into<String>) -> Refusal {
     (ResponseError::InvalidRequest, message.into())
 }
 
-pub(super) fn find_topic<F: FileSystem>(
-    broker: &Broker<F>,
-    name: &str,
-) -> Result<Arc<Topic<F>>, Refusal> {
+pub(super) fn find_topic(broker: &Broker, name: &str) -> Result<Arc<Topic>, Refusal> {
     let topic = broker.topics.current().by_name(name).cloned();
     topic.ok_or_else(|| unknown_topic(name))
 }
@@ -92,7 +89,7 @@ pub(super) struct Deadline<'a> {
 }
 
 impl<'a> Deadline<'a> {
-    pub(super) fn new<F: FileSystem>(broker: &'a Broker<F>, timeout_ms: i32) -> Self {
+    pub(super) fn new(broker: &'a Broker, timeout_ms: i32) -> Self {
         let clock = &*broker.clock;
         let timeout = Duration::from_millis(timeout_ms.unsigned_abs().into());
         Self {

@@ -21,8 +21,8 @@ use crate::topics::{AlterError, Alteration};
 
 const SET: i8 = 0;
 
-pub(super) async fn replace<F: FileSystem>(
-    broker: &Broker<F>,
+pub(super) async fn replace(
+    broker: &Broker,
     by: &Session,
     request: AlterConfigsRequest,
 ) -> AlterConfigsResponse {
@@ -72,8 +72,8 @@ pub(super) async fn replace<F: FileSystem>(
     AlterConfigsResponse::default().with_responses(responses)
 }
 
-pub(super) async fn incremental<F: FileSystem>(
-    broker: &Broker<F>,
+pub(super) async fn incremental(
+    broker: &Broker,
     by: &Session,
     request: IncrementalAlterConfigsRequest,
 ) -> IncrementalAlterConfigsResponse {

@@ -12,8 +12,8 @@ use sq_sim::FileSystem;
 use super::describe_log_dirs::log_dir;
 use crate::broker::Broker;
 
-pub(super) async fn handle<F: FileSystem>(
-    broker: &Broker<F>,
+pub(super) async fn handle(
+    broker: &Broker,
     request: AlterReplicaLogDirsRequest,
 ) -> AlterReplicaLogDirsResponse {
     broker.topics.catch_up().await;

@@ -11,8 +11,8 @@ use super::context::Mutations;
 use crate::broker::Broker;
 use crate::topics::{Alteration, MAX_PARTITIONS_PER_TOPIC};
 
-pub(super) async fn handle<F: FileSystem>(
-    broker: &Broker<F>,
+pub(super) async fn handle(
+    broker: &Broker,
     request: CreatePartitionsRequest,
     quota: Mutations<'_>,
 ) -> CreatePartitionsResponse {
@@ -33,8 +33,8 @@ pub(super) async fn handle<F: FileSystem>(
     CreatePartitionsResponse::default().with_results(results)
 }
 
-async fn grow<F: FileSystem>(
-    broker: &Broker<F>,
+async fn grow(
+    broker: &Broker,
     wanted: &CreatePartitionsTopic,
     validate_only: bool,
     quota: Mutations<'_>,

@@ -26,8 +26,8 @@ const DEFAULT: i32 = -1;
 /// Topics whose settings one response lists. Each list takes about 6 kB.
 const MAX_DESCRIBED: usize = 10_000;
 
-pub(super) async fn handle<F: FileSystem>(
-    broker: &Broker<F>,
+pub(super) async fn handle(
+    broker: &Broker,
     request: CreateTopicsRequest,
     quota: Mutations<'_>,
 ) -> CreateTopicsResponse {
@@ -78,8 +78,8 @@ fn result(name: WireName, outcome: Result<Created, Refusal>) -> CreatableTopicRe
     }
 }
 
-async fn create<F: FileSystem>(
-    broker: &Broker<F>,
+async fn create(
+    broker: &Broker,
     mut topic: CreatableTopic,
     validate_only: bool,
     quota: Mutations<'_>,
@@ -145,14 +145,14 @@ async fn create<F: FileSystem>(
 }
 
 /// Whether an open topic has this name. A closed one may have been deleted; creating it resolves the doubt.
-fn exists<F: FileSystem>(broker: &Broker<F>, name: &TopicName) -> bool {
+fn exists(broker: &Broker, name: &TopicName) -> bool {
     let current = broker.topics.current();
     let topic = current.by_name(name.as_str());
     topic.is_some_and(|topic| !topic.is_closed())
 }
 
 /// The partition count, from `num_partitions` or the manual assignment.
-fn partitions<F: FileSystem>(broker: &Broker<F>, topic: &CreatableTopic) -> Result<u32, Refusal> {
+fn partitions(broker: &Broker, topic: &CreatableTopic) -> Result<u32, Refusal> {
     if !topic.assignments.is_empty() {
         if topic.num_partitions != DEFAULT || i32::from(topic.replication_factor) != DEFAULT {
             let message = "with an assignment, partitions and replication factor must be -1";
@@ -166,7 +166,7 @@ fn partitions<F: FileSystem>(broker: &Broker<F>, topic: &CreatableTopic) -> Resu
         return Err((ResponseError::InvalidReplicationFactor, message));
     }
     match topic.num_partitions {
-        DEFAULT => Ok(broker.setting(|settings| settings.config.default_partitions)),
+        DEFAULT => Ok(broker.setting(|settings| settings.default_partitions)),
         number => u32::try_from(number)
             .ok()
             .filter(|n| *n > 0)
@@ -180,8 +180,8 @@ fn partitions<F: FileSystem>(broker: &Broker<F>, topic: &CreatableTopic) -> Resu
 }
 
 /// Validates a manual assignment and orders it by partition.
-fn assigned<F: FileSystem>(
-    broker: &Broker<F>,
+fn assigned(
+    broker: &Broker,
     assignments: &mut [CreatableReplicaAssignment],
 ) -> Result<Vec<Assignment>, String> {
     assignments.sort_by_key(|assignment| assignment.partition_index);
@@ -200,8 +200,8 @@ fn assigned<F: FileSystem>(
 }
 
 /// Adds the replication factor from the assignment, the request field or the default.
-fn with_factor<F: FileSystem>(
-    broker: &Broker<F>,
+fn with_factor(
+    broker: &Broker,
     topic: &CreatableTopic,
     overrides: TopicOverrides,
 ) -> Result<TopicOverrides, Refusal> {

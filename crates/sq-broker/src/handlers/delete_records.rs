@@ -40,8 +40,8 @@ const INTERNAL: [&str; 3] = [
 /// The partition's low watermark (its log start offset).
 type Outcome = Result<u64, ResponseError>;
 
-pub(crate) async fn handle<F: FileSystem>(
-    broker: &Broker<F>,
+pub(crate) async fn handle(
+    broker: &Broker,
     request: DeleteRecordsRequest,
 ) -> DeleteRecordsResponse {
     let timeout = u64::try_from(request.timeout_ms)
@@ -63,8 +63,8 @@ pub(crate) async fn handle<F: FileSystem>(
 }
 
 /// Deletes from all partitions concurrently. A deletion that times out may still complete.
-async fn delete_all<F: FileSystem>(
-    broker: &Broker<F>,
+async fn delete_all(
+    broker: &Broker,
     asked: &BTreeMap<(WireName, i32), i64>,
     timeout: Duration,
 ) -> Vec<Outcome> {
@@ -101,12 +101,12 @@ async fn delete_all<F: FileSystem>(
 }
 
 /// Resolves the partition's topic and the deletion target.
-fn find<F: FileSystem>(
-    topics: &TopicMap<F>,
+fn find(
+    topics: &TopicMap,
     name: &WireName,
     index: i32,
     offset: i64,
-) -> Result<(Arc<Topic<F>>, DeleteTo), ResponseError> {
+) -> Result<(Arc<Topic>, DeleteTo), ResponseError> {
     let topic = topics
         .by_name(name)
         .filter(|topic| topic.partition(index).is_some())
@@ -128,7 +128,7 @@ fn find<F: FileSystem>(
     Ok((Arc::clone(topic), to))
 }
 
-async fn delete<F: FileSystem>(topic: &Topic<F>, index: i32, to: DeleteTo) -> Outcome {
+async fn delete(topic: &Topic, index: i32, to: DeleteTo) -> Outcome {
     let partition = topic.partition(index);
     let partition = partition.ok_or(ResponseError::UnknownTopicOrPartition)?;
     let deleted = partition.hide_records(to, Cause::Request).await;
@@ -172,7 +172,7 @@ mod tests {
     use super::super::text;
     use super::*;
     use crate::testing::{
-        DIR, TestBroker, TestFs, batch, block_on, cut_short_anywhere, in_time, pass, try_start_with,
+        DIR, TestBroker, batch, block_on, cut_short_anywhere, in_time, pass, try_start_with,
     };
     use crate::topics::NewTopic;
 
@@ -197,7 +197,7 @@ mod tests {
         in_time(clock, Box::pin(started)).await.unwrap()
     }
 
-    async fn create(broker: &TestBroker) -> Arc<Topic<TestFs>> {
+    async fn create(broker: &TestBroker) -> Arc<Topic> {
         let topic = NewTopic {
             name: sq_storage::TopicName::new("t").unwrap(),
             partitions: 1,

@@ -17,8 +17,8 @@ use crate::topics::{DeleteTopicError, TopicMap};
 /// The first version that can name topics by id, in a different list field.
 const BY_ID: i16 = 6;
 
-pub(super) async fn handle<F: FileSystem>(
-    broker: &Broker<F>,
+pub(super) async fn handle(
+    broker: &Broker,
     version: i16,
     request: DeleteTopicsRequest,
     quota: Mutations<'_>,
@@ -64,8 +64,8 @@ pub(super) async fn handle<F: FileSystem>(
 type Named = (Option<WireName>, Uuid);
 
 /// Resolves the requested topic, or returns an error with it.
-fn find<F: FileSystem>(
-    topics: &TopicMap<F>,
+fn find(
+    topics: &TopicMap,
     asked: &DeleteTopicState,
 ) -> (Named, Option<(ResponseError, &'static str)>) {
     let found = match (&asked.name, asked.topic_id) {

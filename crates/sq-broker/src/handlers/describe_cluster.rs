@@ -11,8 +11,8 @@ use crate::broker::Broker;
 const BROKERS: i8 = 1;
 const CONTROLLERS: i8 = 2;
 
-pub(super) fn handle<F: FileSystem>(
-    broker: &Broker<F>,
+pub(super) fn handle(
+    broker: &Broker,
     listener: Option<&str>,
     request: &DescribeClusterRequest,
 ) -> DescribeClusterResponse {
@@ -45,8 +45,8 @@ pub(super) fn handle<F: FileSystem>(
 }
 
 /// Dead brokers are reported as fenced (KIP-1073).
-fn brokers<F: FileSystem>(
-    broker: &Broker<F>,
+fn brokers(
+    broker: &Broker,
     listener: Option<&str>,
     include_fenced: bool,
 ) -> Vec<DescribeClusterBroker> {

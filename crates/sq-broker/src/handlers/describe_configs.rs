@@ -71,8 +71,8 @@ pub(crate) struct Described {
     synonyms: Vec<(&'static str, String, Source)>,
 }
 
-pub(crate) async fn handle<F: FileSystem>(
-    broker: &Broker<F>,
+pub(crate) async fn handle(
+    broker: &Broker,
     request: DescribeConfigsRequest,
 ) -> DescribeConfigsResponse {
     if request
@@ -140,8 +140,8 @@ fn is_asked(resource: &DescribeConfigsResource, name: &str) -> bool {
         .is_none_or(|keys| keys.iter().any(|key| key.as_str() == name))
 }
 
-fn describe<F: FileSystem>(
-    broker: &Broker<F>,
+fn describe(
+    broker: &Broker,
     resource: &DescribeConfigsResource,
 ) -> Result<Vec<Described>, Refusal> {
     let name = resource.resource_name.as_str();
@@ -175,8 +175,8 @@ fn describe<F: FileSystem>(
 }
 
 /// The settings of a topic, by name.
-pub(crate) fn describe_topic<F: FileSystem>(
-    topics: &Topics<F>,
+pub(crate) fn describe_topic(
+    topics: &Topics,
     overrides: &TopicOverrides,
     factor: usize,
 ) -> Vec<Described> {
@@ -186,7 +186,7 @@ pub(crate) fn describe_topic<F: FileSystem>(
         let set = overrides.get(key).map(|value| value.to_string());
         let mut default = broker_key(key, layers);
         // Another broker's longer retention applies to the topic.
-        let in_force = layers.effective.config.topic.get(key).to_string();
+        let in_force = layers.effective.topic.get(key).to_string();
         if in_force != default.value {
             default.set(Some(in_force), Source::Broker);
         }
@@ -235,7 +235,7 @@ pub(crate) fn describe_topic<F: FileSystem>(
 fn broker_key(key: TopicKey, layers: &Layers) -> Described {
     let name = kafka_names::topic_default(key);
     let built_in = TopicConfig::default().get(key).to_string();
-    let value = layers.configured.config.topic.get(key).to_string();
+    let value = layers.configured.topic.get(key).to_string();
     setting(
         name,
         key.config_type(),
@@ -303,7 +303,7 @@ fn describe_row(row: kafka_names::Row, layers: &Layers) -> Described {
 }
 
 /// As in Kafka, only what is set for all brokers.
-fn describe_cluster<F: FileSystem>(broker: &Broker<F>) -> Vec<Described> {
+fn describe_cluster(broker: &Broker) -> Vec<Described> {
     let mut all = describe_broker(broker);
     let state = broker.meta.applied();
     // Also what this broker has skipped, since others may have taken it.
@@ -319,7 +319,7 @@ fn describe_cluster<F: FileSystem>(broker: &Broker<F>) -> Vec<Described> {
     all
 }
 
-fn describe_group<F: FileSystem>(broker: &Broker<F>, id: &str) -> Vec<Described> {
+fn describe_group(broker: &Broker, id: &str) -> Vec<Described> {
     let (state, layers) = (broker.meta.applied(), broker.topics.dynamic.layers());
     let own = state.overrides().of(&Scope::Group(id.to_owned()));
     let defaults = kafka_names::group(&layers.configured).into_iter();
@@ -332,7 +332,7 @@ fn describe_group<F: FileSystem>(broker: &Broker<F>, id: &str) -> Vec<Described>
 }
 
 /// Kafka's tool changes only the loggers that are listed.
-fn describe_loggers<F: FileSystem>(broker: &Broker<F>) -> Vec<Described> {
+fn describe_loggers(broker: &Broker) -> Vec<Described> {
     let level = broker.setting(|s| s.log_level.clone()).unwrap_or_default();
     let described = LOGGERS.into_iter().map(|name| {
         let value = level.of(name).to_ascii_uppercase();
@@ -351,7 +351,7 @@ fn describe_loggers<F: FileSystem>(broker: &Broker<F>) -> Vec<Described> {
     described.collect()
 }
 
-pub(crate) fn describe_broker<F: FileSystem>(broker: &Broker<F>) -> Vec<Described> {
+pub(crate) fn describe_broker(broker: &Broker) -> Vec<Described> {
     let layers = &broker.topics.dynamic.layers();
     let mut all = Vec::from(TopicKey::ALL.map(|key| broker_key(key, layers)));
     let rows = kafka_names::broker(&layers.configured).into_iter();
@@ -390,8 +390,8 @@ pub(crate) fn describe_broker<F: FileSystem>(broker: &Broker<F>) -> Vec<Describe
     all
 }
 
-fn describe_listeners<F: FileSystem>(broker: &Broker<F>) -> [Described; 2] {
-    let (mut listen, advertised) = (broker.config.listen.clone(), &broker.identity.advertised);
+fn describe_listeners(broker: &Broker) -> [Described; 2] {
+    let (mut listen, advertised) = (broker.settings.listen.clone(), &broker.identity.advertised);
     if listen.port == 0 {
         listen.port = advertised.port;
     }
@@ -400,7 +400,7 @@ fn describe_listeners<F: FileSystem>(broker: &Broker<F>) -> [Described; 2] {
         if entries.is_empty() {
             entries.push(format!("PLAINTEXT://{single}"));
         }
-        let default = format!("PLAINTEXT://{}", Settings::default().config.listen);
+        let default = format!("PLAINTEXT://{}", Settings::default().listen);
         setting(
             name,
             ConfigType::List,

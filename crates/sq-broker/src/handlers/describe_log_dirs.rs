@@ -13,8 +13,8 @@ use sq_sim::FileSystem;
 use super::text;
 use crate::broker::Broker;
 
-pub(super) async fn handle<F: FileSystem>(
-    broker: &Broker<F>,
+pub(super) async fn handle(
+    broker: &Broker,
     request: DescribeLogDirsRequest,
 ) -> DescribeLogDirsResponse {
     let mut wanted = BTreeMap::<&str, BTreeSet<i32>>::new();
@@ -69,20 +69,20 @@ pub(super) async fn handle<F: FileSystem>(
     DescribeLogDirsResponse::default().with_results(vec![dir.with_is_cordoned(is_cordoned(broker))])
 }
 
-pub(super) fn log_dir<F: FileSystem>(broker: &Broker<F>) -> PathBuf {
-    let path = &broker.config.data_dir;
+pub(super) fn log_dir(broker: &Broker) -> PathBuf {
+    let path = &broker.settings.data_dir;
     std::path::absolute(path).unwrap_or_else(|_| path.clone())
 }
 
 /// A draining broker gets no new replicas, like a cordoned directory in Kafka.
-fn is_cordoned<F: FileSystem>(broker: &Broker<F>) -> bool {
+fn is_cordoned(broker: &Broker) -> bool {
     let state = broker.meta.applied();
     let member = state.member(broker.meta.broker());
     member.is_some_and(|member| member.state == MemberState::Draining)
 }
 
 /// Whether a segment of the partition is assigned to this broker. An empty one has no files.
-fn is_replica<F: FileSystem>(broker: &Broker<F>, id: sq_meta::PartitionId) -> bool {
+fn is_replica(broker: &Broker, id: sq_meta::PartitionId) -> bool {
     let (state, me) = (broker.meta.applied(), broker.meta.broker());
     state.partition(id).is_some_and(|chain| {
         let sealed = state.archived(id).chain(&chain.sealed);

@@ -16,8 +16,8 @@ use crate::broker::Broker;
 
 const METADATA_TOPIC: &str = "__cluster_metadata";
 
-pub(super) async fn handle<F: FileSystem>(
-    broker: &Broker<F>,
+pub(super) async fn handle(
+    broker: &Broker,
     version: i16,
     request: &DescribeQuorumRequest,
 ) -> DescribeQuorumResponse {

@@ -14,8 +14,8 @@ use sq_sim::FileSystem;
 use super::unavailable;
 use crate::broker::Broker;
 
-pub(super) async fn handle<F: FileSystem>(
-    broker: &Broker<F>,
+pub(super) async fn handle(
+    broker: &Broker,
     request: &DescribeRollsRequest,
 ) -> DescribeRollsResponse {
     let refused = |error: ResponseError| DescribeRollsResponse {
@@ -52,9 +52,7 @@ impl Logged {
 }
 
 /// The rolls that this broker has made and the handovers to it, oldest first.
-pub(crate) async fn roll_log<F: FileSystem>(
-    partition: &Partition<F>,
-) -> Result<Vec<Logged>, Unavailable> {
+pub(crate) async fn roll_log(partition: &Partition) -> Result<Vec<Logged>, Unavailable> {
     let rolls = partition.rolls().await?.into_iter().map(Logged::Roll);
     let handovers = partition.handovers().into_iter().map(Logged::Handover);
     let mut log: Vec<_> = rolls.chain(handovers).collect();

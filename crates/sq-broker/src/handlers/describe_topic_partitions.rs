@@ -20,8 +20,8 @@ use crate::topics::OFFSETS_VIEW;
 /// Partitions per response: Kafka's `max.request.partition.size.limit`.
 const MAX_PAGE: i32 = 2_000;
 
-pub(super) async fn handle<F: FileSystem>(
-    broker: &Broker<F>,
+pub(super) async fn handle(
+    broker: &Broker,
     session: &Session,
     request: &DescribeTopicPartitionsRequest,
 ) -> DescribeTopicPartitionsResponse {

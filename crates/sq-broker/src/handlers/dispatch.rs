@@ -24,10 +24,10 @@ use crate::broker::Broker;
 pub(crate) type ResponseFuture<'a, T = AnyResponse> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
 /// What is left to do for a request before the connection can answer it.
-pub(crate) enum Started<'a, F: FileSystem> {
+pub(crate) enum Started<'a> {
     Ready(AnyResponse),
     /// A produce request whose batches are queued.
-    Queued(Produced<F>),
+    Queued(Produced),
     /// To be awaited once all earlier responses are written.
     Deferred(ResponseFuture<'a>),
     /// To be run as a task at once. It also returns the fetch memory that the response holds.
@@ -40,13 +40,13 @@ pub(crate) enum Started<'a, F: FileSystem> {
 ///
 /// `caller` is called at most once, and only for a [`Started::Concurrent`] request.
 #[expect(clippy::too_many_lines, reason = "one arm for each API")]
-pub(crate) async fn dispatch<'a, F: FileSystem>(
-    broker: impl Deref<Target = Broker<F>> + Send + Sync + 'a,
+pub(crate) async fn dispatch<'a>(
+    broker: impl Deref<Target = Broker> + Send + Sync + 'a,
     context: RequestContext,
     request: R,
     caller: impl FnOnce() -> Caller,
     stop: &mut watch::Receiver<bool>,
-) -> Started<'a, F> {
+) -> Started<'a> {
     // Boxed, so that a connection does not hold the state of the largest handler. Without the erased
     // type, a program that spawns `serve_connection` would exceed the compiler's recursion limit.
     macro_rules! in_order {
@@ -319,27 +319,27 @@ pub(crate) const fn is_served_in_isolation(api: ApiId) -> bool {
 }
 
 /// Queues a produce request's batches. A lone batch of a closed-loop client may be flushed inline.
-pub(crate) async fn queue_batches<F: FileSystem>(
-    broker: &Broker<F>,
+pub(crate) async fn queue_batches(
+    broker: &Broker,
     sender: Sender,
     version: i16,
     request: ProduceRequest,
     memory: MemoryPermit,
     stop: &mut watch::Receiver<bool>,
-) -> Produced<F> {
+) -> Produced {
     let may_flush = sender.waits && produce::is_one_batch(&request);
     let now = broker.clock.now();
-    let permit = broker.in_place.try_acquire(sender.peer, now, may_flush);
+    let permit = broker.inline_flush.try_acquire(sender.peer, now, may_flush);
     let queued = produce::begin(broker, version, request, memory, permit, stop);
     sq_storage::log::batched(std::pin::pin!(queued)).await
 }
 
-fn ready<'a, F: FileSystem>(response: impl Into<AnyResponse>) -> Started<'a, F> {
+fn ready<'a>(response: impl Into<AnyResponse>) -> Started<'a> {
     Started::Ready(response.into())
 }
 
-fn deferred<'a, F: FileSystem, T: Into<AnyResponse>>(
+fn deferred<'a, T: Into<AnyResponse>>(
     response: impl Future<Output = T> + Send + 'a,
-) -> Started<'a, F> {
+) -> Started<'a> {
     Started::Deferred(Box::pin(async move { response.await.into() }))
 }

@@ -30,8 +30,8 @@ pub(super) fn is_dynamic(resource_type: i8) -> bool {
     matches!(resource_type, BROKER | BROKER_LOGGER | GROUP)
 }
 
-pub(super) async fn alter<F: FileSystem>(
-    broker: &Broker<F>,
+pub(super) async fn alter(
+    broker: &Broker,
     by: &Session,
     mut alteration: Alteration<'_>,
 ) -> Result<(), Refusal> {
@@ -51,7 +51,7 @@ pub(super) async fn alter<F: FileSystem>(
 }
 
 /// Any broker takes a change for any other, so that one that is down can be corrected.
-fn scope<F: FileSystem>(broker: &Broker<F>, (kind, name): (i8, &str)) -> Result<Scope, Refusal> {
+fn scope(broker: &Broker, (kind, name): (i8, &str)) -> Result<Scope, Refusal> {
     match (kind, name) {
         (GROUP, "") => Err(invalid_request("a group id is required")),
         (GROUP, id) => Ok(Scope::Group(overrides::check_name(id)?)),
@@ -75,7 +75,7 @@ fn refusal(error: DynamicError) -> Refusal {
 }
 
 /// The settings that a change to `scope` is checked against. Another broker's file is unknown here.
-fn base<F: FileSystem>(broker: &Broker<F>, scope: &Scope) -> Settings {
+fn base(broker: &Broker, scope: &Scope) -> Settings {
     let mut settings = broker.topics.dynamic.layers().configured.clone();
     if matches!(scope, Scope::Broker(id) if *id != broker.meta.broker()) {
         settings.connections.ceiling = None;
@@ -83,8 +83,8 @@ fn base<F: FileSystem>(broker: &Broker<F>, scope: &Scope) -> Settings {
     settings
 }
 
-fn plan<F: FileSystem>(
-    broker: &Broker<F>,
+fn plan(
+    broker: &Broker,
     scope: Scope,
     alteration: &Alteration<'_>,
     caller: IpAddr,
@@ -166,8 +166,8 @@ fn plan<F: FileSystem>(
 }
 
 /// Turns changes to single loggers into one of the broker's `log_level`.
-fn edit_loggers<F: FileSystem>(
-    broker: &Broker<F>,
+fn edit_loggers(
+    broker: &Broker,
     scope: &Scope,
     alteration: &Alteration<'_>,
 ) -> Result<ConfigEdit, Refusal> {

@@ -15,8 +15,8 @@ use crate::broker::Broker;
 const PREFERRED: i8 = 0;
 const UNCLEAN: i8 = 1;
 
-pub(super) async fn handle<F: FileSystem>(
-    broker: &Broker<F>,
+pub(super) async fn handle(
+    broker: &Broker,
     context: &RequestContext,
     request: ElectLeadersRequest,
 ) -> ElectLeadersResponse {

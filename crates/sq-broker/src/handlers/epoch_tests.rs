@@ -12,7 +12,7 @@ use kafka_protocol::messages::{
     FetchRequest, MetadataRequest, OffsetForLeaderEpochRequest, ProduceRequest,
     TopicName as WireName,
 };
-use sq_config::Config;
+use sq_config::Settings;
 use sq_partition::DeleteTo;
 use sq_protocol::batch::BatchHeader;
 use sq_protocol::table::{AnyRequest, AnyResponse};
@@ -132,7 +132,7 @@ async fn end_of(broker: &TestBroker, epoch: i32, believed: i32) -> (i16, i32, i6
     }
 }
 
-fn set(config: &mut Config) {
+fn set(config: &mut Settings) {
     config.sync_every_ms(1_000);
 }
 

@@ -18,8 +18,8 @@ const GROUP: i8 = 0;
 pub(super) const TRANSACTION: i8 = 1;
 const SHARE: i8 = 2;
 
-pub(super) async fn handle<F: FileSystem>(
-    broker: &Broker<F>,
+pub(super) async fn handle(
+    broker: &Broker,
     listener: Option<&str>,
     version: i16,
     request: FindCoordinatorRequest,
@@ -43,12 +43,7 @@ pub(super) async fn handle<F: FileSystem>(
     FindCoordinatorResponse::default().with_coordinators(coordinators.collect())
 }
 
-fn locate<F: FileSystem>(
-    broker: &Broker<F>,
-    listener: Option<&str>,
-    key_type: i8,
-    key: &str,
-) -> Option<Coordinator> {
+fn locate(broker: &Broker, listener: Option<&str>, key_type: i8, key: &str) -> Option<Coordinator> {
     let leader = match key_type {
         GROUP => broker.coordinator.leader(key)?,
         TRANSACTION => broker.transactions.leader(key)?,
@@ -66,7 +61,7 @@ fn locate<F: FileSystem>(
 }
 
 /// The errors for unsupported features are not retriable, so that their clients fail at once.
-fn not_found<F: FileSystem>(broker: &Broker<F>, key_type: i8) -> Coordinator {
+fn not_found(broker: &Broker, key_type: i8) -> Coordinator {
     let too_old = broker
         .meta
         .require_feature("a transaction", ARCHIVE_LEVEL)

@@ -22,14 +22,14 @@ use crate::broker::Broker;
 const PRODUCE_SINCE: i16 = 10;
 
 /// The leaders that one response names.
-pub(super) struct Hints<'a, F: FileSystem> {
-    broker: &'a Broker<F>,
+pub(super) struct Hints<'a> {
+    broker: &'a Broker,
     listener: Option<&'a str>,
     named: BTreeMap<i32, Option<LeaderEndpoint>>,
 }
 
-impl<'a, F: FileSystem> Hints<'a, F> {
-    pub(super) fn new(broker: &'a Broker<F>, listener: Option<&'a str>) -> Self {
+impl<'a> Hints<'a> {
+    pub(super) fn new(broker: &'a Broker, listener: Option<&'a str>) -> Self {
         Self {
             broker,
             listener,
@@ -38,7 +38,7 @@ impl<'a, F: FileSystem> Hints<'a, F> {
     }
 
     /// The id and epoch of the leader, if there is one that the client can reach.
-    fn leader(&mut self, topic: TopicId, partition: &Partition<F>) -> Option<(i32, i32)> {
+    fn leader(&mut self, topic: TopicId, partition: &Partition) -> Option<(i32, i32)> {
         if self.broker.topics.was_just_renamed(topic) {
             return None;
         }
@@ -62,7 +62,7 @@ impl<'a, F: FileSystem> Hints<'a, F> {
     pub(super) fn other_leader(
         &mut self,
         topic: TopicId,
-        partition: &Partition<F>,
+        partition: &Partition,
     ) -> Option<(i32, i32)> {
         let leader = partition.watch_leadership().borrow().leader;
         leader.filter(|id| *id != self.broker.identity.broker_id)?;

@@ -77,7 +77,7 @@ struct Basis {
 }
 
 impl Basis {
-    fn of<F: FileSystem>(query: &Query<'_, F>, reader: &PartitionReader<F>) -> Self {
+    fn of(query: &Query<'_>, reader: &PartitionReader) -> Self {
         Self {
             topic: query.topic.record.id,
             leader_epoch: query.partition.leader_epoch(),
@@ -95,15 +95,15 @@ impl Basis {
 }
 
 /// The question about one partition.
-struct Query<'a, F: FileSystem> {
-    topic: &'a Topic<F>,
-    partition: &'a Partition<F>,
+struct Query<'a> {
+    topic: &'a Topic,
+    partition: &'a Partition,
     asked: &'a ListOffsetsPartition,
     /// The result of a search before the request's turn.
     early: Option<(Basis, Found)>,
 }
 
-impl<F: FileSystem> Query<'_, F> {
+impl Query<'_> {
     /// The most that its search holds; 0 if it needs none.
     fn memory_bytes(&self) -> usize {
         match self.asked.timestamp {
@@ -114,8 +114,8 @@ impl<F: FileSystem> Query<'_, F> {
 }
 
 /// `turn` completes once the connection's earlier responses are written.
-pub(crate) async fn handle<F: FileSystem>(
-    broker: &Broker<F>,
+pub(crate) async fn handle(
+    broker: &Broker,
     turn: impl Future<Output = ()>,
     version: i16,
     request: ListOffsetsRequest,
@@ -147,10 +147,10 @@ pub(crate) async fn handle<F: FileSystem>(
 }
 
 /// The queries of a request, in its order.
-fn queries<'a, F: FileSystem>(
-    current: &'a TopicMap<F>,
+fn queries<'a>(
+    current: &'a TopicMap,
     topics: &'a [ListOffsetsTopic],
-) -> Vec<Result<Query<'a, F>, ResponseError>> {
+) -> Vec<Result<Query<'a>, ResponseError>> {
     let (twice, mut all) = (named_twice(topics), Vec::new());
     for ListOffsetsTopic {
         name, partitions, ..
@@ -179,8 +179,8 @@ fn queries<'a, F: FileSystem>(
 }
 
 /// Adds the result of each search to `early` as it arrives, under its position in the request.
-async fn search_early<F: FileSystem>(
-    broker: &Broker<F>,
+async fn search_early(
+    broker: &Broker,
     version: i16,
     topics: &[ListOffsetsTopic],
     early: &mut BTreeMap<usize, (Basis, Found)>,
@@ -207,8 +207,8 @@ async fn search_early<F: FileSystem>(
 }
 
 /// The result of each query with its leader epoch, in the request's order.
-async fn answer_all<F: FileSystem>(
-    broker: &Broker<F>,
+async fn answer_all(
+    broker: &Broker,
     version: i16,
     request: &ListOffsetsRequest,
     mut early: BTreeMap<usize, (Basis, Found)>,
@@ -266,7 +266,7 @@ fn named_twice(topics: &[ListOffsetsTopic]) -> HashSet<(WireName, i32)> {
 }
 
 /// The leader epoch of the found offset; −1 for none.
-fn epoch_of<F: FileSystem>(partition: &Partition<F>, found: Found) -> i32 {
+fn epoch_of(partition: &Partition, found: Found) -> i32 {
     let offset = u64::try_from(found.offset).ok();
     let epoch = offset.and_then(|offset| partition.epoch_at(offset));
     epoch.unwrap_or(NO_EPOCH)
@@ -290,11 +290,11 @@ fn response(
 }
 
 /// Runs a query within the request's deadline.
-async fn answer_by<F: FileSystem>(
+async fn answer_by(
     deadline: Instant,
-    broker: &Broker<F>,
+    broker: &Broker,
     mode: (i16, bool),
-    query: &Query<'_, F>,
+    query: &Query<'_>,
 ) -> Result<Found, ResponseError> {
     let left = deadline.saturating_duration_since(broker.clock.now());
     // Only searches take time, so a slow one does not fail the other kinds of query.
@@ -308,10 +308,10 @@ async fn answer_by<F: FileSystem>(
     }
 }
 
-async fn answer<F: FileSystem>(
-    broker: &Broker<F>,
+async fn answer(
+    broker: &Broker,
     (version, is_committed): (i16, bool),
-    query: &Query<'_, F>,
+    query: &Query<'_>,
 ) -> Result<Found, ResponseError> {
     let (partition, asked) = (query.partition, query.asked);
     check_leader_epoch(partition, asked.current_leader_epoch)?;
@@ -354,10 +354,10 @@ async fn answer<F: FileSystem>(
 }
 
 /// Runs a timestamp or max timestamp search.
-async fn by_time<F: FileSystem>(
-    broker: &Broker<F>,
-    partition: &Partition<F>,
-    reader: &PartitionReader<F>,
+async fn by_time(
+    broker: &Broker,
+    partition: &Partition,
+    reader: &PartitionReader,
     timestamp: i64,
 ) -> Result<Found, ResponseError> {
     let found = match timestamp {
@@ -395,10 +395,7 @@ fn is_known(timestamp: i64, version: i16) -> bool {
 }
 
 /// The first record with the greatest timestamp of all.
-async fn greatest<F: FileSystem>(
-    broker: &Broker<F>,
-    reader: &PartitionReader<F>,
-) -> Result<Found, ReadError> {
+async fn greatest(broker: &Broker, reader: &PartitionReader) -> Result<Found, ReadError> {
     let Some(batch) = reader.find_max_timestamp(0).await? else {
         return Ok(Found::NOTHING);
     };
@@ -418,11 +415,7 @@ async fn greatest<F: FileSystem>(
 }
 
 /// The first record with the greatest timestamp of a batch.
-async fn greatest_in<F: FileSystem>(
-    broker: &Broker<F>,
-    reader: &PartitionReader<F>,
-    batch: &StoredBatch,
-) -> Found {
+async fn greatest_in(broker: &Broker, reader: &PartitionReader, batch: &StoredBatch) -> Found {
     let timestamp = batch.max_timestamp_ms;
     // If no record has the header's max timestamp, report it with the batch's last offset.
     let last = Found {
@@ -434,9 +427,9 @@ async fn greatest_in<F: FileSystem>(
 }
 
 /// The offset of the first record at or after a time.
-pub(crate) async fn offset_at_time<F: FileSystem>(
-    broker: &Broker<F>,
-    reader: &PartitionReader<F>,
+pub(crate) async fn offset_at_time(
+    broker: &Broker,
+    reader: &PartitionReader,
     timestamp: i64,
 ) -> Result<Option<u64>, ReadError> {
     let found = Box::pin(first_since(broker, reader, timestamp)).await?;
@@ -444,9 +437,9 @@ pub(crate) async fn offset_at_time<F: FileSystem>(
 }
 
 /// The first record at or after a time, or the damage that may hold it.
-async fn first_since<F: FileSystem>(
-    broker: &Broker<F>,
-    reader: &PartitionReader<F>,
+async fn first_since(
+    broker: &Broker,
+    reader: &PartitionReader,
     timestamp: i64,
 ) -> Result<Found, ReadError> {
     let batch = reader.find_by_timestamp(timestamp).await?;
@@ -482,9 +475,9 @@ async fn first_since<F: FileSystem>(
 
 /// The first undeleted record of a batch at or after `timestamp`, or the batch's start if its
 /// records are unreadable.
-async fn look_into<F: FileSystem>(
-    broker: &Broker<F>,
-    reader: &PartitionReader<F>,
+async fn look_into(
+    broker: &Broker,
+    reader: &PartitionReader,
     batch: &StoredBatch,
     timestamp: i64,
 ) -> Option<Found> {
@@ -493,13 +486,13 @@ async fn look_into<F: FileSystem>(
 }
 
 /// Runs `look` off the network thread, on the records at or after the log start offset.
-async fn decoded<F: FileSystem>(
-    broker: &Broker<F>,
-    reader: &PartitionReader<F>,
+async fn decoded(
+    broker: &Broker,
+    reader: &PartitionReader,
     batch: &StoredBatch,
     look: impl FnOnce(&Bytes, i64, usize) -> Result<Option<(i64, i64)>, LookupError> + Send + 'static,
 ) -> Option<Found> {
-    let most = broker.config.limits.max_decompressed_bytes;
+    let most = broker.settings.limits.max_decompressed_bytes;
     let start = wire_offset(reader.start_offset());
     let stored = batch.clone();
     let look = move || look(&stored.to_bytes(), start, most);
@@ -515,7 +508,7 @@ async fn decoded<F: FileSystem>(
 
 #[cfg(test)]
 mod tests {
-    use sq_config::Config;
+    use sq_config::Settings;
     use sq_partition::NewBatch;
     use sq_protocol::batch::BatchHeader;
     use sq_sim::VirtualClock;
@@ -548,7 +541,7 @@ mod tests {
         block_on(async {
             let (fs, clock) = (disk(1).await, VirtualClock::new());
             // Force reads from files.
-            let set = |config: &mut Config| config.limits.tail_cache_bytes = 0;
+            let set = |config: &mut Settings| config.limits.tail_cache_bytes = 0;
             let broker = testing::broker(&fs, &clock, set).await;
             let topic = broker.topics.create(new_topic("t")).await.unwrap();
             let partition = topic.partition(0).unwrap();

@@ -41,14 +41,14 @@ const AUTO_CREATE_FLAG_SINCE: i16 = 4;
 /// with any.
 const PARTITION_ERRORS: i16 = 7;
 
-pub(super) async fn handle<F: FileSystem>(
-    broker: &Broker<F>,
+pub(super) async fn handle(
+    broker: &Broker,
     session: &Session,
     version: i16,
     request: MetadataRequest,
     quota: Mutations<'_>,
 ) -> MetadataResponse {
-    let creates = broker.setting(|settings| settings.config.auto_create_topics)
+    let creates = broker.setting(|settings| settings.auto_create_topics)
         && (version < AUTO_CREATE_FLAG_SINCE || request.allow_auto_topic_creation);
     if broker.topics.is_clustered()
         && (!creates || broker.settings.security.authorization)
@@ -128,7 +128,7 @@ pub(super) async fn handle<F: FileSystem>(
 }
 
 /// Creates the group state log for a monitor that starts before the first group.
-pub(super) async fn prepare_offsets_view<F: FileSystem>(broker: &Broker<F>, session: &Session) {
+pub(super) async fn prepare_offsets_view(broker: &Broker, session: &Session) {
     let is_hidden = broker.topics.current().by_name(OFFSETS_VIEW).is_some();
     if is_hidden {
         broker.hidden_offsets_warning.call_once(|| {
@@ -142,7 +142,7 @@ pub(super) async fn prepare_offsets_view<F: FileSystem>(broker: &Broker<F>, sess
     }
 }
 
-fn is_unknown<F: FileSystem>(broker: &Broker<F>, topic: &MetadataRequestTopic) -> bool {
+fn is_unknown(broker: &Broker, topic: &MetadataRequestTopic) -> bool {
     let topics = broker.topics.current();
     let by_name = topic.name.as_ref().and_then(|name| topics.readable(name));
     by_name
@@ -155,10 +155,7 @@ pub(super) fn wire_id(id: sq_meta::BrokerId) -> BrokerId {
 }
 
 /// The live brokers. A broker without a controller lists all, so that clients can try the others.
-fn brokers<F: FileSystem>(
-    broker: &Broker<F>,
-    listener: Option<&str>,
-) -> Vec<MetadataResponseBroker> {
+fn brokers(broker: &Broker, listener: Option<&str>) -> Vec<MetadataResponseBroker> {
     let entry = |id: BrokerId| {
         broker.advertised_address(id.0, listener).map(|address| {
             MetadataResponseBroker::default()
@@ -179,7 +176,7 @@ fn brokers<F: FileSystem>(
         .collect()
 }
 
-fn all<F: FileSystem>(broker: &Broker<F>) -> Vec<MetadataResponseTopic> {
+fn all(broker: &Broker) -> Vec<MetadataResponseTopic> {
     broker
         .topics
         .current()
@@ -188,8 +185,8 @@ fn all<F: FileSystem>(broker: &Broker<F>) -> Vec<MetadataResponseTopic> {
         .collect()
 }
 
-async fn one<F: FileSystem>(
-    broker: &Broker<F>,
+async fn one(
+    broker: &Broker,
     session: &Session,
     asked: MetadataRequestTopic,
     creates: Option<Mutations<'_>>,
@@ -217,12 +214,12 @@ async fn one<F: FileSystem>(
     }
 }
 
-async fn find_or_create<F: FileSystem>(
-    broker: &Broker<F>,
+async fn find_or_create(
+    broker: &Broker,
     session: &Session,
     name: &str,
     creates: Option<Mutations<'_>>,
-) -> Result<Arc<Topic<F>>, ResponseError> {
+) -> Result<Arc<Topic>, ResponseError> {
     let served = || broker.topics.current().readable(name).map(Arc::clone);
     let mut topic = served();
     if topic.as_ref().is_some_and(|topic| topic.is_closed()) {
@@ -284,10 +281,7 @@ async fn find_or_create<F: FileSystem>(
     }
 }
 
-pub(crate) fn describe<F: FileSystem>(
-    broker: &Broker<F>,
-    topic: &Topic<F>,
-) -> MetadataResponseTopic {
+pub(crate) fn describe(broker: &Broker, topic: &Topic) -> MetadataResponseTopic {
     let partition = |partition| describe_partition(broker, topic, partition);
     MetadataResponseTopic::default()
         .with_name(Some(WireName(text(topic.client_name()))))
@@ -296,10 +290,10 @@ pub(crate) fn describe<F: FileSystem>(
         .with_partitions(topic.partitions().iter().map(partition).collect())
 }
 
-pub(super) fn describe_partition<F: FileSystem>(
-    broker: &Broker<F>,
-    topic: &Topic<F>,
-    partition: &Partition<F>,
+pub(super) fn describe_partition(
+    broker: &Broker,
+    topic: &Topic,
+    partition: &Partition,
 ) -> MetadataResponsePartition {
     let index = partition.id().partition;
     let mut described = if let Some(cluster) = broker.meta.cluster() {

@@ -137,10 +137,7 @@ fn unavailable(why: &Unavailable) -> ResponseError {
 
 /// Checks the client's current leader epoch; −1 skips the check (KIP-320). A mismatch makes the
 /// client refresh its metadata and check for truncation.
-fn check_leader_epoch<F: FileSystem>(
-    partition: &Partition<F>,
-    believed: i32,
-) -> Result<(), ResponseError> {
+fn check_leader_epoch(partition: &Partition, believed: i32) -> Result<(), ResponseError> {
     let current = partition.leader_epoch();
     match believed {
         -1 => Ok(()),

@@ -18,8 +18,8 @@ use crate::broker::Broker;
 /// The undefined epoch and offset.
 const UNDEFINED: (i32, i64) = (-1, -1);
 
-pub(crate) async fn handle<F: FileSystem>(
-    broker: &Broker<F>,
+pub(crate) async fn handle(
+    broker: &Broker,
     request: OffsetForLeaderEpochRequest,
 ) -> OffsetForLeaderEpochResponse {
     let current = broker.topics.current();
@@ -57,8 +57,8 @@ pub(crate) async fn handle<F: FileSystem>(
     OffsetForLeaderEpochResponse::default().with_topics(topics)
 }
 
-async fn end<F: FileSystem>(
-    partition: &Partition<F>,
+async fn end(
+    partition: &Partition,
     asked: &OffsetForLeaderPartition,
 ) -> Result<Option<EpochEnd>, ResponseError> {
     check_leader_epoch(partition, asked.current_leader_epoch)?;

@@ -25,16 +25,13 @@ pub(super) fn check_name(name: &str) -> Result<String, Refusal> {
 }
 
 /// Takes in what other brokers have committed.
-pub(super) async fn catch_up<F: FileSystem>(broker: &Broker<F>) {
+pub(super) async fn catch_up(broker: &Broker) {
     broker.topics.catch_up().await;
     broker.topics.dynamic.refresh();
 }
 
 /// Checks that the cluster can store the changes.
-pub(super) fn check<F: FileSystem>(
-    broker: &Broker<F>,
-    changes: &[OverrideChange],
-) -> Result<(), Refusal> {
+pub(super) fn check(broker: &Broker, changes: &[OverrideChange]) -> Result<(), Refusal> {
     let feature = "changing quotas and settings at run time";
     let available = broker.meta.require_feature(feature, OVERRIDE_LEVEL);
     available.map_err(|error| invalid_request(error.to_string()))?;
@@ -73,8 +70,8 @@ pub(super) fn check<F: FileSystem>(
 }
 
 /// Returns once the changes are in force on this broker.
-pub(super) async fn commit<F: FileSystem>(
-    broker: &Broker<F>,
+pub(super) async fn commit(
+    broker: &Broker,
     by: &Session,
     changes: Vec<OverrideChange>,
 ) -> Result<(), Refusal> {

@@ -25,8 +25,8 @@ const USER: &str = "user";
 const CLIENT_ID: &str = "client-id";
 const IP: &str = "ip";
 
-pub(super) async fn alter<F: FileSystem>(
-    broker: &Broker<F>,
+pub(super) async fn alter(
+    broker: &Broker,
     by: &Session,
     request: &AlterClientQuotasRequest,
 ) -> AlterClientQuotasResponse {
@@ -166,8 +166,8 @@ fn is_match(component: &ComponentData, (kind, name): (&str, Option<&str>)) -> bo
 }
 
 /// A filter that Kafka would refuse matches nothing.
-pub(super) async fn describe<F: FileSystem>(
-    broker: &Broker<F>,
+pub(super) async fn describe(
+    broker: &Broker,
     request: &DescribeClientQuotasRequest,
 ) -> DescribeClientQuotasResponse {
     overrides::catch_up(broker).await;

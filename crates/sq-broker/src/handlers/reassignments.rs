@@ -42,8 +42,8 @@ const MAX_MESSAGES: usize = 1000;
 /// An error code and its message.
 type Fields = (i16, Option<StrBytes>);
 
-pub(crate) async fn list<F: FileSystem>(
-    broker: &Broker<F>,
+pub(crate) async fn list(
+    broker: &Broker,
     request: &ListPartitionReassignmentsRequest,
 ) -> ListPartitionReassignmentsResponse {
     let response = ListPartitionReassignmentsResponse::default().with_error_message(None);
@@ -95,8 +95,8 @@ pub(crate) async fn list<F: FileSystem>(
     response.with_topics(topics.collect())
 }
 
-pub(crate) async fn alter<F: FileSystem>(
-    broker: &Broker<F>,
+pub(crate) async fn alter(
+    broker: &Broker,
     request: &AlterPartitionReassignmentsRequest,
 ) -> AlterPartitionReassignmentsResponse {
     let deadline = Deadline::new(broker, request.timeout_ms);
@@ -185,8 +185,8 @@ fn log_first_refusal(response: &AlterPartitionReassignmentsResponse) {
 }
 
 /// The entries of a request that name one topic.
-struct TopicRequest<'a, F: FileSystem> {
-    broker: &'a Broker<F>,
+struct TopicRequest<'a> {
+    broker: &'a Broker,
     name: &'a str,
     may_change_factor: bool,
     entries: Vec<&'a ReassignablePartition>,
@@ -194,7 +194,7 @@ struct TopicRequest<'a, F: FileSystem> {
     results: Vec<Fields>,
 }
 
-impl<F: FileSystem> TopicRequest<'_, F> {
+impl TopicRequest<'_> {
     /// The outcome for all valid entries.
     async fn commit(&mut self) -> Result<(), Refusal> {
         let broker = self.broker;
@@ -228,7 +228,7 @@ impl<F: FileSystem> TopicRequest<'_, F> {
     }
 
     /// As in Kafka, the last valid entry of a partition counts.
-    fn validate(&mut self, topic: &Topic<F>) -> Targets {
+    fn validate(&mut self, topic: &Topic) -> Targets {
         let mut targets = Targets::new();
         let results = self.entries.iter().map(|entry| {
             error_fields(self.check(topic, entry).map(|target| {
@@ -241,7 +241,7 @@ impl<F: FileSystem> TopicRequest<'_, F> {
 
     fn check(
         &self,
-        topic: &Topic<F>,
+        topic: &Topic,
         entry: &ReassignablePartition,
     ) -> Result<Option<Assignment>, Refusal> {
         if topic.partition(entry.partition_index).is_none() {
@@ -272,7 +272,7 @@ impl<F: FileSystem> TopicRequest<'_, F> {
     }
 
     /// Whether `Metadata` already lists these targets.
-    fn is_noop(&self, topic: &Topic<F>, targets: &Targets) -> bool {
+    fn is_noop(&self, topic: &Topic, targets: &Targets) -> bool {
         targets.iter().all(|(index, target)| {
             let both = topic.partition(index.cast_signed()).zip(target.as_ref());
             both.is_some_and(|(partition, target)| {

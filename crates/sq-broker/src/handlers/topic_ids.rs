@@ -18,7 +18,7 @@ use super::text;
 use crate::topics::{TopicMap, Topics};
 
 /// Step 1, for a request in a version with topic ids.
-pub(crate) async fn resolve<F: FileSystem>(topics: &Topics<F>, request: &mut R) {
+pub(crate) async fn resolve(topics: &Topics, request: &mut R) {
     let is_complete = fill_names(&topics.current(), request);
     // A coordinator may learn of a new topic after its consumers, and some give up on the error. Producers retry.
     if !is_complete && !matches!(request, R::Produce(_)) {
@@ -29,11 +29,7 @@ pub(crate) async fn resolve<F: FileSystem>(topics: &Topics<F>, request: &mut R) 
 
 /// Whether a write is for a topic that has lost its name since the [return](TopicMap::last_return) `seen`.
 /// A write has no leader epoch, so only a closed connection makes its producer look the name up again.
-pub(crate) fn writes_to_displaced<F: FileSystem>(
-    topics: &Topics<F>,
-    request: &R,
-    seen: u64,
-) -> bool {
+pub(crate) fn writes_to_displaced(topics: &Topics, request: &R, seen: u64) -> bool {
     let R::Produce(request) = request else {
         return false;
     };
@@ -47,7 +43,7 @@ pub(crate) fn writes_to_displaced<F: FileSystem>(
 }
 
 /// Returns whether every id is known.
-fn fill_names<F: FileSystem>(current: &TopicMap<F>, request: &mut R) -> bool {
+fn fill_names(current: &TopicMap, request: &mut R) -> bool {
     let mut is_complete = true;
     let mut name = |id| {
         let name = name_of(current, id);
@@ -77,7 +73,7 @@ fn fill_names<F: FileSystem>(current: &TopicMap<F>, request: &mut R) -> bool {
     is_complete
 }
 
-fn name_of<F: FileSystem>(current: &TopicMap<F>, id: Uuid) -> Option<&str> {
+fn name_of(current: &TopicMap, id: Uuid) -> Option<&str> {
     Some(
         current
             .readable_by_id(TopicId::from_uuid(id))?

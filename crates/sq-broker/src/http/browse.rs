@@ -84,9 +84,9 @@ impl Request {
     }
 }
 
-pub(super) async fn search<F: FileSystem>(
-    inspector: &Arc<Inspector<F>>,
-    viewer: &Viewer<'_, F>,
+pub(super) async fn search(
+    inspector: &Arc<Inspector>,
+    viewer: &Viewer<'_>,
     request: &Request,
 ) -> Result<Page, Failure> {
     let search = request.search()?;
@@ -105,9 +105,9 @@ pub(super) async fn search<F: FileSystem>(
 /// The partitions to search, by their leader and whether it serves them.
 type Plan = BTreeMap<(BrokerId, bool), BTreeMap<u32, Bounds>>;
 
-fn by_leader<F: FileSystem>(
-    inspector: &Inspector<F>,
-    viewer: &Viewer<'_, F>,
+fn by_leader(
+    inspector: &Inspector,
+    viewer: &Viewer<'_>,
     request: &Request,
 ) -> Result<Plan, Failure> {
     let (topics, name) = (inspector.broker.topics.current(), &request.name);
@@ -143,8 +143,8 @@ fn by_leader<F: FileSystem>(
     Ok(plan)
 }
 
-async fn ask<F: FileSystem>(
-    inspector: &Arc<Inspector<F>>,
+async fn ask(
+    inspector: &Arc<Inspector>,
     leader: BrokerId,
     is_online: bool,
     search: Search,

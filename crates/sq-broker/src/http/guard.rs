@@ -44,7 +44,7 @@ pub(super) fn refusal(
 
 fn is_own(settings: &Settings, host: &str) -> bool {
     let host = host.trim_matches(['[', ']']).trim_end_matches('.');
-    let mut addresses = vec![settings.config.advertised(0)];
+    let mut addresses = vec![settings.advertised(0)];
     addresses.extend(
         settings
             .listeners

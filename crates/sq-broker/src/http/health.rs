@@ -42,7 +42,7 @@ pub(super) struct ClusterView {
 }
 
 impl ClusterView {
-    pub(super) fn of<F: FileSystem>(broker: &Broker<F>) -> Self {
+    pub(super) fn of(broker: &Broker) -> Self {
         let state = broker.meta.applied();
         Self {
             brokers: state
@@ -81,7 +81,7 @@ impl ClusterView {
         liveness.is_some_and(|view| view.stopping.contains(&self.own_id))
     }
 
-    pub(super) fn factor<F: FileSystem>(&self, topic: &Topic<F>) -> usize {
+    pub(super) fn factor(&self, topic: &Topic) -> usize {
         // The group state log asks for three replicas even in a smaller cluster.
         topic.replicas.wanted.min(self.brokers)
     }
@@ -102,11 +102,7 @@ impl ClusterView {
             .count()
     }
 
-    pub(super) fn partition<F: FileSystem>(
-        &self,
-        topic: &Topic<F>,
-        index: u32,
-    ) -> Option<PartitionHealth<'_>> {
+    pub(super) fn partition(&self, topic: &Topic, index: u32) -> Option<PartitionHealth<'_>> {
         let id = sq_meta::PartitionId {
             topic: topic.record.id,
             partition: index,
@@ -147,7 +143,7 @@ impl ClusterView {
         })
     }
 
-    pub(super) fn partitions<F: FileSystem>(&self, topic: &Topic<F>) -> Vec<PartitionHealth<'_>> {
+    pub(super) fn partitions(&self, topic: &Topic) -> Vec<PartitionHealth<'_>> {
         (0..topic.record.partitions)
             .filter_map(|index| self.partition(topic, index))
             .collect()
@@ -156,7 +152,7 @@ impl ClusterView {
 
 /// Whether the metrics and the console of `broker` count any partition as offline.
 #[cfg(test)]
-pub(crate) fn has_offline_partitions<F: FileSystem>(broker: &Broker<F>) -> bool {
+pub(crate) fn has_offline_partitions(broker: &Broker) -> bool {
     let (view, topics) = (ClusterView::of(broker), broker.topics.current());
     let mut all = topics.in_use().flat_map(|topic| view.partitions(topic));
     all.any(|partition| partition.health == Health::Offline)

@@ -131,8 +131,8 @@ pub(super) struct Usage {
     pub(super) topic_bytes: BTreeMap<String, u64>,
 }
 
-pub(crate) struct Inspector<F: FileSystem> {
-    pub(super) broker: Arc<Broker<F>>,
+pub(crate) struct Inspector {
+    pub(super) broker: Arc<Broker>,
     /// The last result and when it expires.
     usage: Arc<tokio::sync::Mutex<(Usage, Instant)>>,
     coordinator_queries: Semaphore,
@@ -140,9 +140,9 @@ pub(crate) struct Inspector<F: FileSystem> {
     scanner: Scanner,
 }
 
-impl<F: FileSystem> Inspector<F> {
+impl Inspector {
     /// Answers the queries of other brokers until it is dropped.
-    pub(crate) fn start(broker: &Arc<Broker<F>>) -> Arc<Self> {
+    pub(crate) fn start(broker: &Arc<Broker>) -> Arc<Self> {
         let inspector = Arc::new(Self {
             broker: Arc::clone(broker),
             usage: Arc::new((Usage::default(), broker.clock.now()).into()),

@@ -20,13 +20,13 @@ const MAX_LOGINS_PER_USER: usize = 32;
 const LOGIN_LIFETIME: Duration = Duration::from_hours(12);
 
 /// The sender of an HTTP request.
-pub(super) struct Viewer<'a, F: FileSystem> {
-    broker: &'a Broker<F>,
+pub(super) struct Viewer<'a> {
+    broker: &'a Broker,
     session: Session,
     pub(super) user: Option<String>,
 }
 
-impl<F: FileSystem> Viewer<'_, F> {
+impl Viewer<'_> {
     pub(super) fn sees_cluster(&self) -> bool {
         self.sees(Resource::Cluster)
     }
@@ -83,12 +83,12 @@ impl Login {
 
 impl Logins {
     /// Authenticates a request by its bearer token or its password.
-    pub(super) async fn viewer<'a, F: FileSystem>(
+    pub(super) async fn viewer<'a>(
         &self,
-        broker: &'a Broker<F>,
+        broker: &'a Broker,
         headers: &HeaderMap,
         peer: SocketAddr,
-    ) -> Option<Viewer<'a, F>> {
+    ) -> Option<Viewer<'a>> {
         let user = if !broker.settings.is_secured() {
             None
         } else if let Some(token) = credentials(headers, "Bearer") {
@@ -109,7 +109,7 @@ impl Logins {
         })
     }
 
-    fn user_of<F: FileSystem>(&self, broker: &Broker<F>, token: &str) -> Option<String> {
+    fn user_of(&self, broker: &Broker, token: &str) -> Option<String> {
         let logins = self.0.lock();
         let login = logins.iter().find(|login| login.has_token(token))?;
         let is_valid =
@@ -118,9 +118,9 @@ impl Logins {
     }
 
     /// Exchanges a password for a bearer token, so that the page need not keep the password.
-    pub(super) async fn log_in<F: FileSystem>(
+    pub(super) async fn log_in(
         &self,
-        broker: &Broker<F>,
+        broker: &Broker,
         headers: &HeaderMap,
         peer: SocketAddr,
     ) -> Option<String> {

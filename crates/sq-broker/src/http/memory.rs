@@ -8,7 +8,7 @@ use crate::background::producers;
 use crate::broker::Broker;
 use crate::metrics::Exposition;
 
-pub(super) fn export<F: FileSystem>(broker: &Broker<F>, out: &mut Exposition) {
+pub(super) fn export(broker: &Broker, out: &mut Exposition) {
     let (settings, listings) = (&broker.settings, broker.request_memory.listings());
     let usage = |budget: &Budget| (budget.used_bytes(), budget.total_bytes());
     let producer_bytes = producers::used_bytes(&broker.topics.current());

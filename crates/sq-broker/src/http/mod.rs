@@ -49,15 +49,15 @@ const NOT_FOUND: Failure = (
 );
 
 /// Serves until it is dropped. It starts before the broker, to answer health checks meanwhile.
-pub(crate) struct HttpServer<F: FileSystem> {
-    app: Arc<App<F>>,
+pub(crate) struct HttpServer {
+    app: Arc<App>,
     url: String,
     address: SocketAddr,
     acceptor: Option<Acceptor>,
     _task: AbortOnDropHandle<()>,
 }
 
-impl<F: FileSystem> HttpServer<F> {
+impl HttpServer {
     pub(crate) fn start(
         socket: TcpListener,
         tls: Option<Acceptor>,
@@ -94,7 +94,7 @@ impl<F: FileSystem> HttpServer<F> {
     }
 
     /// Supplies the started broker, and the metrics of its disks.
-    pub(crate) fn attach(&self, inspector: Arc<Inspector<F>>, disks: Arc<DiskMetrics>) {
+    pub(crate) fn attach(&self, inspector: Arc<Inspector>, disks: Arc<DiskMetrics>) {
         let (settings, address) = (&inspector.broker.settings, self.address);
         if !self.app.is_loopback {
             if !settings.is_secured() {

@@ -79,9 +79,9 @@ const UNAUTHORIZED: Failure = (
     "a valid user name and password are required\n",
 );
 
-pub(super) struct App<F: FileSystem> {
+pub(super) struct App {
     pub(super) is_loopback: bool,
-    pub(super) inspector: OnceLock<Arc<Inspector<F>>>,
+    pub(super) inspector: OnceLock<Arc<Inspector>>,
     pub(super) disks: OnceLock<Arc<DiskMetrics>>,
     pub(super) stopping: watch::Receiver<bool>,
     pub(super) stop_checks: Semaphore,
@@ -89,8 +89,8 @@ pub(super) struct App<F: FileSystem> {
     pub(super) scrapes: Semaphore,
 }
 
-impl<F: FileSystem> App<F> {
-    fn inspector(&self) -> Result<&Arc<Inspector<F>>, Failure> {
+impl App {
+    fn inspector(&self) -> Result<&Arc<Inspector>, Failure> {
         self.inspector
             .get()
             .ok_or((StatusCode::SERVICE_UNAVAILABLE, "the broker is starting\n"))
@@ -115,7 +115,7 @@ impl<F: FileSystem> App<F> {
         audience: Audience,
         peer: SocketAddr,
         headers: &HeaderMap,
-    ) -> Result<&Arc<Inspector<F>>, Failure> {
+    ) -> Result<&Arc<Inspector>, Failure> {
         let inspector = self.inspector()?;
         match guard::refusal(&inspector.broker.settings, audience, peer.ip(), headers) {
             Some(reason) => Err((StatusCode::FORBIDDEN, reason)),
@@ -139,15 +139,15 @@ fn browsing_refusal(settings: &Settings, is_loopback: bool) -> Option<&'static s
     }
 }
 
-pub(super) fn router<F: FileSystem>(app: Arc<App<F>>) -> Router {
+pub(super) fn router(app: Arc<App>) -> Router {
     let mut router = Router::new()
         .route("/healthz", get("ok\n"))
-        .route("/readyz", get(ready::<F>))
-        .route("/safe-to-stop", get(safe_to_stop::<F>))
-        .route("/metrics", get(metrics::<F>))
-        .route("/api/session", post(log_in::<F>).delete(log_out::<F>))
-        .route("/api/search", get(search::<F>))
-        .route("/api/{view}", get(view::<F>))
+        .route("/readyz", get(ready))
+        .route("/safe-to-stop", get(safe_to_stop))
+        .route("/metrics", get(metrics))
+        .route("/api/session", post(log_in).delete(log_out))
+        .route("/api/search", get(search))
+        .route("/api/{view}", get(view))
         .fallback((
             StatusCode::NOT_FOUND,
             "not found; try /, /metrics, /healthz, /readyz or /safe-to-stop\n",
@@ -173,7 +173,7 @@ async fn add_headers(mut response: Response) -> Response {
     response
 }
 
-async fn ready<F: FileSystem>(State(app): State<Arc<App<F>>>) -> (StatusCode, String) {
+async fn ready(State(app): State<Arc<App>>) -> (StatusCode, String) {
     match app.readiness() {
         Ok(()) => (StatusCode::OK, "ready\n".to_owned()),
         Err(reason) => (StatusCode::SERVICE_UNAVAILABLE, reason + "\n"),
@@ -188,8 +188,8 @@ struct StopParams {
     ignore_permanent: bool,
 }
 
-async fn safe_to_stop<F: FileSystem>(
-    State(app): State<Arc<App<F>>>,
+async fn safe_to_stop(
+    State(app): State<Arc<App>>,
     Extension(peer): Extension<SocketAddr>,
     Query(params): Query<StopParams>,
     headers: HeaderMap,
@@ -212,8 +212,8 @@ async fn safe_to_stop<F: FileSystem>(
     )
 }
 
-async fn metrics<F: FileSystem>(
-    State(app): State<Arc<App<F>>>,
+async fn metrics(
+    State(app): State<Arc<App>>,
     Extension(peer): Extension<SocketAddr>,
     headers: HeaderMap,
 ) -> Result<Response, Failure> {
@@ -242,8 +242,8 @@ async fn metrics<F: FileSystem>(
     Ok(([(header::CONTENT_TYPE, PROMETHEUS_TEXT)], out.finish()).into_response())
 }
 
-async fn log_in<F: FileSystem>(
-    State(app): State<Arc<App<F>>>,
+async fn log_in(
+    State(app): State<Arc<App>>,
     Extension(peer): Extension<SocketAddr>,
     headers: HeaderMap,
 ) -> Result<Json<Value>, Failure> {
@@ -258,12 +258,12 @@ async fn log_in<F: FileSystem>(
     Ok(Json(json!({ "token": token.ok_or(UNAUTHORIZED)? })))
 }
 
-async fn log_out<F: FileSystem>(State(app): State<Arc<App<F>>>, headers: HeaderMap) {
+async fn log_out(State(app): State<Arc<App>>, headers: HeaderMap) {
     app.logins.log_out(&headers);
 }
 
-async fn view<F: FileSystem>(
-    State(app): State<Arc<App<F>>>,
+async fn view(
+    State(app): State<Arc<App>>,
     Extension(peer): Extension<SocketAddr>,
     Path(name): Path<String>,
     Query(params): Query<Params>,
@@ -279,8 +279,8 @@ async fn view<F: FileSystem>(
     body.map(Json).ok_or(NOT_FOUND)
 }
 
-async fn search<F: FileSystem>(
-    State(app): State<Arc<App<F>>>,
+async fn search(
+    State(app): State<Arc<App>>,
     Extension(peer): Extension<SocketAddr>,
     Query(request): Query<browse::Request>,
     headers: HeaderMap,

@@ -64,7 +64,7 @@ impl Scanner {
         }
     }
 
-    pub(super) async fn search<F: FileSystem>(&self, broker: &Broker<F>, search: Search) -> Page {
+    pub(super) async fn search(&self, broker: &Broker, search: Search) -> Page {
         let (clock, id) = (&*broker.clock, broker.identity.broker_id);
         let Some(_permit) = task::timeout(clock, QUEUE_TIME, self.permits.acquire()).await else {
             return search.failed(&format!("Broker {id} is busy with other searches."));
@@ -82,10 +82,7 @@ impl Scanner {
     }
 
     /// Opened by a search, so that nothing about the registry can keep the broker from starting.
-    async fn registry<F: FileSystem>(
-        &self,
-        broker: &Broker<F>,
-    ) -> Result<Arc<SharedRegistry>, String> {
+    async fn registry(&self, broker: &Broker) -> Result<Arc<SharedRegistry>, String> {
         let open = || async {
             let settings = broker.settings.schema_registry.clone();
             let clock = Arc::clone(&broker.clock);
@@ -105,7 +102,7 @@ impl Scanner {
             .map_err(|why| format!("on broker {id}, {why}"))
     }
 
-    async fn scan_all<F: FileSystem>(&self, broker: &Broker<F>, search: &Arc<Search>) -> Page {
+    async fn scan_all(&self, broker: &Broker, search: &Arc<Search>) -> Page {
         let (clock, id) = (&*broker.clock, broker.identity.broker_id);
         let target = (&*search.topic, search.export_skip_bytes.is_some());
         let mut decoder = Decoder::new(self.registry(broker).await, target, &broker.clock);
@@ -123,7 +120,7 @@ impl Scanner {
                 decoder,
                 partition,
                 partition_count,
-                max_batch_bytes: MAX_BATCH_BYTES.min(broker.config.limits.max_decompressed_bytes),
+                max_batch_bytes: MAX_BATCH_BYTES.min(broker.settings.limits.max_decompressed_bytes),
                 budget_bytes: bytes_left / shares,
                 until: worked + time,
                 spent_bytes: 0,
@@ -156,9 +153,9 @@ impl Scanner {
         page
     }
 
-    async fn scan<F: FileSystem>(
+    async fn scan(
         &self,
-        broker: &Broker<F>,
+        broker: &Broker,
         bounds: &Bounds,
         cursor: &mut Cursor,
         progress: &mut Progress,
@@ -204,13 +201,13 @@ impl Scanner {
 }
 
 /// Fills the cache, so that the scan does not wait for the bucket once for each partition.
-async fn download_first_blocks<F: FileSystem>(broker: &Broker<F>, search: &Search) {
+async fn download_first_blocks(broker: &Broker, search: &Search) {
     let cold = search.partitions.iter().filter_map(|(&partition, bounds)| {
         let reader = reader(broker, &search.topic, partition).ok()?;
         reader.has_objects().then(|| (reader, bounds.clone()))
     });
     let cold: Vec<_> = cold.collect();
-    let download = |(reader, bounds): (PartitionReader<F>, Bounds)| async move {
+    let download = |(reader, bounds): (PartitionReader, Bounds)| async move {
         let offset = match bounds {
             // The scan reports any error.
             Bounds::Since(time_ms) => return drop(reader.find_by_timestamp(time_ms).await),
@@ -228,11 +225,7 @@ async fn download_first_blocks<F: FileSystem>(broker: &Broker<F>, search: &Searc
         .await;
 }
 
-fn reader<F: FileSystem>(
-    broker: &Broker<F>,
-    topic: &str,
-    index: u32,
-) -> Result<PartitionReader<F>, String> {
+fn reader(broker: &Broker, topic: &str, index: u32) -> Result<PartitionReader, String> {
     let (topics, id) = (broker.topics.current(), broker.identity.broker_id);
     let topic = topics.by_name(topic);
     let partition = topic.and_then(|topic| topic.partition(index.try_into().ok()?));
@@ -295,9 +288,9 @@ impl Cursor {
     }
 
     /// Reads at least one batch.
-    async fn read<F: FileSystem>(
+    async fn read(
         &mut self,
-        reader: &PartitionReader<F>,
+        reader: &PartitionReader,
         offset: u64,
     ) -> Result<Vec<StoredBatch>, (u64, ReadError)> {
         let read = if offset < self.stable_offset {
@@ -315,9 +308,9 @@ impl Cursor {
 
     /// Returns an offset and the batches from there to the end of `rest`. A log reads only forward, so
     /// the window of offsets shrinks until it fits in about one read, and grows across gaps.
-    async fn read_last<F: FileSystem>(
+    async fn read_last(
         &mut self,
-        reader: &PartitionReader<F>,
+        reader: &PartitionReader,
     ) -> Result<(u64, Vec<StoredBatch>), (u64, ReadError)> {
         let end = self.rest.end;
         loop {

@@ -25,10 +25,7 @@ use super::login::Viewer;
 use crate::broker::Broker;
 use crate::metrics::Exposition;
 
-pub(super) async fn collect<F: FileSystem>(
-    inspector: &Arc<Inspector<F>>,
-    viewer: &Viewer<'_, F>,
-) -> Exposition {
+pub(super) async fn collect(inspector: &Arc<Inspector>, viewer: &Viewer<'_>) -> Exposition {
     let broker = &*inspector.broker;
     let groups = async {
         let mut groups = inspector
@@ -113,14 +110,14 @@ pub(super) async fn collect<F: FileSystem>(
     scrape.out
 }
 
-struct Scrape<'a, F: FileSystem> {
-    broker: &'a Broker<F>,
+struct Scrape<'a> {
+    broker: &'a Broker,
     cluster: ClusterView,
     out: Exposition,
     omitted: usize,
 }
 
-impl<F: FileSystem> Scrape<'_, F> {
+impl Scrape<'_> {
     fn broker(&mut self) {
         let (broker, out) = (self.broker, &mut self.out);
         let identity = [
@@ -631,7 +628,7 @@ impl<F: FileSystem> Scrape<'_, F> {
         );
     }
 
-    fn storage(&mut self, mut usage: Usage, viewer: &Viewer<'_, F>) {
+    fn storage(&mut self, mut usage: Usage, viewer: &Viewer<'_>) {
         if let Some((total, free)) = usage.disk {
             self.out
                 .gauge("disk_size_bytes", "Size of the data file system", total);

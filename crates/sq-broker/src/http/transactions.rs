@@ -38,12 +38,7 @@ pub(super) struct Transaction {
 }
 
 impl Transaction {
-    fn new<F: FileSystem>(
-        record: &Record,
-        current: &TopicMap<F>,
-        now_ms: u64,
-        coordinator: i32,
-    ) -> Self {
+    fn new(record: &Record, current: &TopicMap, now_ms: u64, coordinator: i32) -> Self {
         let (phase, mut topics) = (record.phase(), BTreeMap::<String, usize>::new());
         for participant in &record.participants {
             if let Some(topic) = current.by_id(TopicId::from_uuid(participant.topic())) {
@@ -70,7 +65,7 @@ impl Transaction {
 }
 
 /// The ids that contain `filter` in lower case, open ones first. `None` while a shard is loading.
-pub(super) async fn list<F: FileSystem>(broker: &Broker<F>, filter: String) -> Option<Listing> {
+pub(super) async fn list(broker: &Broker, filter: String) -> Option<Listing> {
     let (now_ms, current) = (broker.clock.wall_ms(), broker.topics.current());
     let coordinator = broker.identity.broker_id;
     // Open transactions may come last, so they have room of their own.

@@ -39,12 +39,12 @@ pub(super) struct Params {
     skip: usize,
 }
 
-pub(super) struct View<'a, F: FileSystem> {
-    inspector: &'a Arc<Inspector<F>>,
-    viewer: Viewer<'a, F>,
+pub(super) struct View<'a> {
+    inspector: &'a Arc<Inspector>,
+    viewer: Viewer<'a>,
     params: Params,
     cluster: ClusterView,
-    topics: Arc<TopicMap<F>>,
+    topics: Arc<TopicMap>,
     /// Live brokers that did not answer.
     silent: BTreeSet<u32>,
     /// Live brokers that did not know a query.
@@ -52,10 +52,10 @@ pub(super) struct View<'a, F: FileSystem> {
     paging: Value,
 }
 
-impl<'a, F: FileSystem> View<'a, F> {
+impl<'a> View<'a> {
     pub(super) fn new(
-        inspector: &'a Arc<Inspector<F>>,
-        viewer: Viewer<'a, F>,
+        inspector: &'a Arc<Inspector>,
+        viewer: Viewer<'a>,
         mut params: Params,
     ) -> Self {
         params.filter = params.filter.trim().to_lowercase();
@@ -134,7 +134,7 @@ impl<'a, F: FileSystem> View<'a, F> {
 
     async fn topic_rows(
         &mut self,
-        topics: Vec<Arc<Topic<F>>>,
+        topics: Vec<Arc<Topic>>,
         usage: &BTreeMap<BrokerId, Usage>,
     ) -> Value {
         let topics = self.page(topics);
@@ -361,8 +361,8 @@ impl<'a, F: FileSystem> View<'a, F> {
     }
 
     /// Only topics that can have a backlog are asked for, so an older broker never gets the query.
-    async fn backlogs(&mut self, topics: &[Arc<Topic<F>>]) -> Backlogs {
-        let has_archive = |topic: &Topic<F>| {
+    async fn backlogs(&mut self, topics: &[Arc<Topic>]) -> Backlogs {
+        let has_archive = |topic: &Topic| {
             let mut ids = (0..topic.record.partitions).map(|partition| PartitionId {
                 topic: topic.record.id,
                 partition,
@@ -405,7 +405,7 @@ impl<'a, F: FileSystem> View<'a, F> {
         answers
     }
 
-    fn named_topic(&self) -> Option<Arc<Topic<F>>> {
+    fn named_topic(&self) -> Option<Arc<Topic>> {
         let name = &self.params.name;
         self.topics
             .by_name(name)
@@ -413,7 +413,7 @@ impl<'a, F: FileSystem> View<'a, F> {
             .cloned()
     }
 
-    fn visible_topics(&self) -> Vec<Arc<Topic<F>>> {
+    fn visible_topics(&self) -> Vec<Arc<Topic>> {
         let is_visible = |name: &str| self.matches(name) && self.viewer.sees_topic(name);
         self.topics
             .iter()
@@ -422,7 +422,7 @@ impl<'a, F: FileSystem> View<'a, F> {
             .collect()
     }
 
-    fn count_health(&self, topics: &[Arc<Topic<F>>]) -> BTreeMap<Health, usize> {
+    fn count_health(&self, topics: &[Arc<Topic>]) -> BTreeMap<Health, usize> {
         let mut counts = BTreeMap::new();
         for partition in topics
             .iter()
@@ -453,11 +453,7 @@ impl<'a, F: FileSystem> View<'a, F> {
 
 /// The total backlog of some partitions, their longest delay and first failure. `None` if the topic
 /// is not compacted and none has failed.
-fn compaction<F: FileSystem>(
-    backlogs: &Backlogs,
-    topic: &Topic<F>,
-    partitions: Range<u32>,
-) -> Option<Backlog> {
+fn compaction(backlogs: &Backlogs, topic: &Topic, partitions: Range<u32>) -> Option<Backlog> {
     let known = backlogs.get(topic.record.name.as_str());
     let all = partitions.map(|index| known?.get(&index));
     let total = Backlog {

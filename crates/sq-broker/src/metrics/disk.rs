@@ -11,7 +11,8 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::histogram::Histogram;
 use sq_replication::Writes;
 use sq_sim::{
-    Clock, DirEntry, DurableWriteError, FileHandle, FileLock, FileSystem, PathInfo, ReadAhead,
+    Clock, DirEntry, DurableWriteError, FileHandle, FileLock, FileSystem, OsFileSystem, PathInfo,
+    ReadAhead,
 };
 
 use super::{Exposition, latency_histogram};
@@ -86,13 +87,13 @@ impl DiskMetrics {
 }
 
 #[derive(Debug)]
-pub(crate) struct MeteredFileSystem<F> {
-    inner: F,
+pub(crate) struct MeteredFileSystem {
+    inner: Box<dyn FileSystem>,
     metrics: Arc<DiskMetrics>,
 }
 
-impl<F> MeteredFileSystem<F> {
-    pub(crate) fn new(inner: F, metrics: Arc<DiskMetrics>) -> Self {
+impl MeteredFileSystem {
+    pub(crate) fn new(inner: Box<dyn FileSystem>, metrics: Arc<DiskMetrics>) -> Self {
         Self { inner, metrics }
     }
 
@@ -107,7 +108,7 @@ impl<F> MeteredFileSystem<F> {
 
 #[deny(clippy::missing_trait_methods)]
 #[async_trait]
-impl<F: FileSystem> FileSystem for MeteredFileSystem<F> {
+impl FileSystem for MeteredFileSystem {
     async fn create_new(&self, path: &Path) -> io::Result<Box<dyn FileHandle>> {
         Ok(self.wrap(path, self.inner.create_new(path).await?))
     }
@@ -295,18 +296,18 @@ mod tests {
     #[test]
     fn counts_syncs_bytes_and_errors() {
         block_on(async {
-            let monitor = DiskMonitor::new(&sq_config::Config::default().into());
+            let monitor = DiskMonitor::new(&sq_config::Settings::default().into());
             let metrics = DiskMetrics::new(Arc::new(VirtualClock::new()), monitor);
-            let fs = MeteredFileSystem::new(disk(1).await, metrics.clone());
+            let inner = disk(1).await;
+            let fs = MeteredFileSystem::new(Box::new(inner.clone()), metrics.clone());
             let file = fs.create_new(Path::new("/data/a")).await.unwrap();
             file.write_at(0, &["ab".into(), "c".into()]).await.unwrap();
             file.write_and_sync_at(3, &["de".into()]).await.unwrap();
             fs.sync_dir(Path::new("/data")).await.unwrap();
-            fs.inner
-                .inject(Fault::new(Effect::Fail(Errno::Io)).on(&[OpKind::SyncData]));
+            inner.inject(Fault::new(Effect::Fail(Errno::Io)).on(&[OpKind::SyncData]));
             file.sync_data().await.unwrap_err();
             for errno in [Errno::Io, Errno::TooManyOpenFiles] {
-                fs.inner.fail_next(OpKind::ReadAt, errno);
+                inner.fail_next(OpKind::ReadAt, errno);
                 file.read_at(0, 1).await.unwrap_err();
             }
             let mut out = Exposition::new();

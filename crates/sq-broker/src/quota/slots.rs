@@ -58,7 +58,7 @@ impl Table {
         settings: &Settings,
         now: Instant,
     ) -> Result<Option<(u64, Closure)>, Closure> {
-        self.limit = settings.config.limits.max_connections;
+        self.limit = settings.limits.max_connections;
         let unused = |number: &u64| {
             let place = self.places.get(number);
             place.filter(|place| matches!(place.state, State::Login(Stage::Unused)))

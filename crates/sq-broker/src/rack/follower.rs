@@ -29,39 +29,39 @@ const RETRY_PAUSE: Duration = Duration::from_millis(250);
 /// A partition is dropped after one to two of these without a read. No fetch waits as long.
 const EXPIRY_INTERVAL: Duration = Duration::from_mins(6);
 
-pub(crate) struct Follower<F: FileSystem> {
-    replicator: Arc<Replicator<F>>,
+pub(crate) struct Follower {
+    replicator: Arc<Replicator>,
     clock: Arc<dyn Clock>,
-    state: Mutex<State<F>>,
+    state: Mutex<State>,
     /// Signals the first answer of a subscription, or its failure.
     answered: watch::Sender<()>,
     new_links: mpsc::UnboundedSender<(BrokerId, Arc<Notify>)>,
 }
 
-struct State<F: FileSystem> {
-    wanted: BTreeMap<PartitionId, Wanted<F>>,
+struct State {
+    wanted: BTreeMap<PartitionId, Wanted>,
     /// Makes the link to a leader renew its subscription.
     links: BTreeMap<BrokerId, Arc<Notify>>,
 }
 
-struct Wanted<F: FileSystem> {
-    partition: Partition<F>,
+struct Wanted {
+    partition: Partition,
     leader: BrokerId,
     read_at: Instant,
     /// Until when fetches wait for the leader's first answer.
     awaited_until: Option<Instant>,
 }
 
-impl<F: FileSystem> fmt::Debug for Follower<F> {
+impl fmt::Debug for Follower {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Follower").finish_non_exhaustive()
     }
 }
 
-impl<F: FileSystem> Follower<F> {
+impl Follower {
     /// Also returns the task that talks to the leaders.
     pub(super) fn new(
-        replicator: &Arc<Replicator<F>>,
+        replicator: &Arc<Replicator>,
         clock: &Arc<dyn Clock>,
     ) -> (Arc<Self>, Boxed<'static>) {
         let (new_links, mut requested) = mpsc::unbounded_channel();
@@ -90,7 +90,7 @@ impl<F: FileSystem> Follower<F> {
     }
 
     /// Follows those of `partitions` that other brokers lead, and waits for the new ones' leaders.
-    pub(crate) async fn want(&self, partitions: Vec<(PartitionId, &Partition<F>)>) {
+    pub(crate) async fn want(&self, partitions: Vec<(PartitionId, &Partition)>) {
         let mut answered = self.answered.subscribe();
         let mut awaited = self.add(partitions);
         while !awaited.is_empty() {
@@ -109,7 +109,7 @@ impl<F: FileSystem> Follower<F> {
     }
 
     /// Returns the partitions whose leaders have not answered yet.
-    fn add(&self, partitions: Vec<(PartitionId, &Partition<F>)>) -> Vec<PartitionId> {
+    fn add(&self, partitions: Vec<(PartitionId, &Partition)>) -> Vec<PartitionId> {
         let (cluster, now) = (self.replicator.cluster(), self.clock.now());
         let (metadata, mut state) = (cluster.applied(), self.state.lock());
         let awaited = partitions.into_iter().filter_map(|(id, partition)| {
@@ -131,7 +131,7 @@ impl<F: FileSystem> Follower<F> {
         awaited.collect()
     }
 
-    fn renew(&self, state: &mut State<F>, leader: BrokerId) {
+    fn renew(&self, state: &mut State, leader: BrokerId) {
         let link = state.links.entry(leader).or_insert_with(|| {
             let renew = Arc::new(Notify::new());
             // An error means that the broker is stopping.

@@ -19,36 +19,36 @@ use crate::topics::Topics;
 /// A subscription that is not polled ends after one to two of these.
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(10);
 
-pub(super) struct Leader<F: FileSystem> {
-    topics: Weak<Topics<F>>,
+pub(super) struct Leader {
+    topics: Weak<Topics>,
     clock: Arc<dyn Clock>,
-    subscribers: Mutex<BTreeMap<BrokerId, Subscriber<F>>>,
+    subscribers: Mutex<BTreeMap<BrokerId, Subscriber>>,
 }
 
-struct Subscriber<F: FileSystem> {
+struct Subscriber {
     number: u64,
     has_polled: bool,
-    subscription: Arc<tokio::sync::Mutex<Subscription<F>>>,
+    subscription: Arc<tokio::sync::Mutex<Subscription>>,
 }
 
-struct Subscription<F: FileSystem> {
-    entries: Vec<Entry<F>>,
+struct Subscription {
+    entries: Vec<Entry>,
     wakeups: Arc<Wakeups>,
     /// When all entries were last visited. A lapsed lease, a new log start or a new topic wakes nobody.
     visited_at: Option<Instant>,
 }
 
-struct Entry<F: FileSystem> {
+struct Entry {
     id: PartitionId,
-    watched: Option<(Partition<F>, Watch<F>)>,
+    watched: Option<(Partition, Watch)>,
     sent: Option<Readable>,
 }
 
-impl<F: FileSystem> Leader<F> {
+impl Leader {
     /// Answers other brokers for as long as the result runs.
     pub(super) fn serve(
-        topics: &Arc<Topics<F>>,
-        replicator: &Replicator<F>,
+        topics: &Arc<Topics>,
+        replicator: &Replicator,
         clock: &Arc<dyn Clock>,
     ) -> Boxed<'static> {
         let leader = Arc::new(Self {
@@ -74,7 +74,7 @@ impl<F: FileSystem> Leader<F> {
         }
     }
 
-    fn partition(&self, id: PartitionId) -> Option<Partition<F>> {
+    fn partition(&self, id: PartitionId) -> Option<Partition> {
         let topics = self.topics.upgrade()?.current();
         topics
             .by_id(id.topic)?
@@ -116,7 +116,7 @@ impl<F: FileSystem> Leader<F> {
     }
 
     /// Waits for changes. The first poll returns at once, with the partitions that this broker leads.
-    async fn poll(&self, subscription: &mut Subscription<F>) -> Vec<Update> {
+    async fn poll(&self, subscription: &mut Subscription) -> Vec<Update> {
         loop {
             let (now, wakeups) = (self.clock.now(), Arc::clone(&subscription.wakeups));
             let due = subscription.visited_at.map_or(now, |at| at + POLL_TIME);
@@ -136,12 +136,7 @@ impl<F: FileSystem> Leader<F> {
         }
     }
 
-    fn update(
-        &self,
-        entry: &mut Entry<F>,
-        position: usize,
-        wakeups: &Arc<Wakeups>,
-    ) -> Option<Update> {
+    fn update(&self, entry: &mut Entry, position: usize, wakeups: &Arc<Wakeups>) -> Option<Update> {
         if entry.watched.is_none() {
             let partition = self.partition(entry.id)?;
             entry.watched = Some((partition.clone(), partition.watch(wakeups, position)));
@@ -157,7 +152,7 @@ impl<F: FileSystem> Leader<F> {
     }
 }
 
-impl<F: FileSystem> Subscriber<F> {
+impl Subscriber {
     fn new(call: &Call) -> Self {
         let entries = call.partitions.iter().map(|id| Entry {
             id: (*id).into(),

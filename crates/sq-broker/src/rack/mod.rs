@@ -30,17 +30,17 @@ pub(crate) use follower::Follower;
 use leader::Leader;
 
 #[derive(Debug)]
-pub(crate) struct RackReads<F: FileSystem> {
+pub(crate) struct RackReads {
     /// `None` on a standalone broker.
-    pub(crate) follower: Option<Arc<Follower<F>>>,
+    pub(crate) follower: Option<Arc<Follower>>,
     /// Record bytes for consumers that named their rack: those that stayed in it, and those that did not.
     pub(crate) same_rack_bytes: AtomicU64,
     pub(crate) cross_rack_bytes: AtomicU64,
 }
 
-impl<F: FileSystem> RackReads<F> {
+impl RackReads {
     pub(crate) fn start(
-        topics: &Arc<Topics<F>>,
+        topics: &Arc<Topics>,
         clock: &Arc<dyn Clock>,
         background: &mut BackgroundTasks,
     ) -> Arc<Self> {

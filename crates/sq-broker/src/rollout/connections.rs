@@ -52,8 +52,8 @@ pub(super) struct Connections {
 
 impl Connections {
     /// Checks the pairs of live brokers that `is_wanted` selects.
-    pub(super) async fn check<F: FileSystem>(
-        replicator: &Replicator<F>,
+    pub(super) async fn check(
+        replicator: &Replicator,
         is_wanted: impl Fn(BrokerId, BrokerId) -> bool,
     ) -> Self {
         let liveness = replicator.cluster().liveness().borrow().clone();
@@ -106,7 +106,7 @@ impl Connections {
     }
 }
 
-pub(super) fn serve<F: FileSystem>(replicator: &Arc<Replicator<F>>) {
+pub(super) fn serve(replicator: &Arc<Replicator>) {
     let services = replicator.services();
     services.serve(&SERVICE, replicator, |replicator, _, request| {
         let cluster = replicator.cluster().clone();

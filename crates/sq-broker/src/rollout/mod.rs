@@ -62,9 +62,9 @@ static STOP_SERVICE: Service<bool, StopCheck> = Service {
 };
 
 #[derive(Debug)]
-pub(crate) struct Rollout<F: FileSystem> {
-    topics: Weak<Topics<F>>,
-    meta: Metadata<F>,
+pub(crate) struct Rollout {
+    topics: Weak<Topics>,
+    meta: Metadata,
     clock: Arc<dyn Clock>,
     coverage: Arc<CoverageCache>,
     /// What a member's gate waits for.
@@ -73,10 +73,10 @@ pub(crate) struct Rollout<F: FileSystem> {
     is_recovered: AtomicBool,
 }
 
-impl<F: FileSystem> Rollout<F> {
+impl Rollout {
     pub(crate) fn start(
-        topics: &Arc<Topics<F>>,
-        meta: &Metadata<F>,
+        topics: &Arc<Topics>,
+        meta: &Metadata,
         coverage: &Arc<CoverageCache>,
         clock: &Arc<dyn Clock>,
         background: &mut BackgroundTasks,
@@ -189,7 +189,7 @@ impl<F: FileSystem> Rollout<F> {
 
     /// Adds the live brokers that answer now, and whether their replicas are intact. The controller
     /// takes seconds to miss a silent one.
-    async fn ping(&self, replicator: &Replicator<F>, mut answered: Answers) -> Answers {
+    async fn ping(&self, replicator: &Replicator, mut answered: Answers) -> Answers {
         let liveness = replicator.cluster().liveness().borrow().clone();
         let mut unheard = liveness.alive.clone();
         unheard.retain(|id| !answered.contains_key(id));
@@ -204,7 +204,7 @@ impl<F: FileSystem> Rollout<F> {
         answered
     }
 
-    async fn await_gate(self: Arc<Self>, replicator: Arc<Replicator<F>>) {
+    async fn await_gate(self: Arc<Self>, replicator: Arc<Replicator>) {
         let (config, started) = (replicator.config(), self.clock.now());
         let mut gate = Gate::new(config.first_start, config.repair_delay);
         let (mut answered, mut log_at) = (Answers::new(), started + LOG_INTERVAL);

@@ -71,9 +71,9 @@ pub(super) struct Survey {
 
 impl Survey {
     /// Visits every partition, but only the segments of those that changed. `None` out of session.
-    pub(super) fn take<F: FileSystem>(
-        replicator: &Replicator<F>,
-        topics: &TopicMap<F>,
+    pub(super) fn take(
+        replicator: &Replicator,
+        topics: &TopicMap,
         coverage: &CoverageCache,
     ) -> Option<Self> {
         let cluster = replicator.cluster();

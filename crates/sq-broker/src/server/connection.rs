@@ -157,8 +157,8 @@ impl Arrived {
 }
 
 /// State shared by a connection's reader and writer.
-pub(super) struct Connection<F: FileSystem> {
-    pub(super) broker: Arc<Broker<F>>,
+pub(super) struct Connection {
+    pub(super) broker: Arc<Broker>,
     session: Arc<Session>,
     expiry: Expiry,
     /// Ends the waits of all requests in flight.
@@ -173,7 +173,7 @@ pub(super) struct Connection<F: FileSystem> {
     memory: Budget,
     /// The broker's request memory, as this connection's user may take it.
     pub(super) node_memory: Box<RequestMemory>,
-    responses: ResponseQueue<F>,
+    responses: ResponseQueue,
     metering: Metering,
     producer: Producer,
     share_sessions: Arc<Sessions>,
@@ -183,8 +183,8 @@ pub(super) struct Connection<F: FileSystem> {
 ///
 /// # Errors
 /// The stream failed or stalled, or carried an invalid request.
-pub async fn serve_connection<F: FileSystem>(
-    broker: &Arc<Broker<F>>,
+pub async fn serve_connection(
+    broker: &Arc<Broker>,
     peer: SocketAddr,
     reader: impl AsyncRead + Unpin,
     writer: impl AsyncWrite + Unpin,
@@ -198,8 +198,8 @@ pub async fn serve_connection<F: FileSystem>(
 
 /// Like [`serve_connection`], for a client that is authenticated.
 #[cfg(test)]
-pub(crate) async fn serve_user<F: FileSystem>(
-    broker: Arc<Broker<F>>,
+pub(crate) async fn serve_user(
+    broker: Arc<Broker>,
     user: Principal,
     stream: tokio::io::DuplexStream,
     stop: watch::Sender<bool>,
@@ -221,15 +221,14 @@ pub(crate) async fn serve_user<F: FileSystem>(
 }
 
 /// Serves a connection until the client closes it, an error occurs or the broker stops.
-pub(super) async fn serve<F, R, W>(
-    broker: &Arc<Broker<F>>,
+pub(super) async fn serve<R, W>(
+    broker: &Arc<Broker>,
     (mut session, slot): (Session, &Slot),
     mut reader: R,
     mut writer: W,
     mut stop: watch::Receiver<bool>,
 ) -> Result<(), ConnectionError>
 where
-    F: FileSystem,
     R: AsyncRead + Unpin,
     W: AsyncWrite + Unpin,
 {
@@ -293,13 +292,8 @@ where
 /// The handshake with which the client asked to authenticate again, or `None` if the connection is over.
 type Ended = Result<Option<RequestFrame>, ConnectionError>;
 
-impl<F: FileSystem> Connection<F> {
-    fn new(
-        broker: &Arc<Broker<F>>,
-        session: Session,
-        expiry: Expiry,
-        shares: &Arc<Sessions>,
-    ) -> Self {
+impl Connection {
+    fn new(broker: &Arc<Broker>, session: Session, expiry: Expiry, shares: &Arc<Sessions>) -> Self {
         Self {
             broker: Arc::clone(broker),
             node_memory: Box::new(broker.request_memory.of(session.principal.as_str())),
@@ -311,7 +305,7 @@ impl<F: FileSystem> Connection<F> {
             write_targets: parking_lot::Mutex::default(),
             cursor: Arc::new(Mutex::new(FetchCursor::default())),
             ahead: Arc::default(),
-            memory: Budget::new(broker.config.limits.connection_in_flight_bytes),
+            memory: Budget::new(broker.settings.limits.connection_in_flight_bytes),
             responses: ResponseQueue::new(MAX_IN_FLIGHT),
             metering: Metering::default(),
             producer: broker.append_admission.producer(),
@@ -498,7 +492,7 @@ impl<F: FileSystem> Connection<F> {
         reader: &mut R,
         buffer: &mut BytesMut,
     ) -> Result<Option<usize>, ConnectionError> {
-        let most = self.broker.config.limits.max_frame_bytes;
+        let most = self.broker.settings.limits.max_frame_bytes;
         loop {
             tokio::select! {
                 biased;
@@ -628,7 +622,7 @@ impl<F: FileSystem> Connection<F> {
     }
 
     /// Answers an invalid request if its client can parse an answer.
-    fn refuse(&self, error: RequestError) -> Result<PendingResponse<F>, RequestError> {
+    fn refuse(&self, error: RequestError) -> Result<PendingResponse, RequestError> {
         let Some(answer) = error.answer() else {
             return Err(error);
         };
@@ -645,7 +639,7 @@ impl<F: FileSystem> Connection<F> {
         memory: MemoryPermit,
         is_closed_loop: bool,
         stop: &mut watch::Receiver<bool>,
-    ) -> Result<(PendingResponse<F>, Option<Repeatable>), ConnectionError> {
+    ) -> Result<(PendingResponse, Option<Repeatable>), ConnectionError> {
         let (broker, head) = (&self.broker, frame.head());
         let copy = (!handlers::releases_request_early(head.api)).then(|| frame.clone());
         let (header, mut request) = frame.decode()?;

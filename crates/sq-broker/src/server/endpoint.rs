@@ -61,9 +61,9 @@ impl Endpoint {
         session
     }
 
-    pub(super) async fn serve<F: FileSystem>(
+    pub(super) async fn serve(
         &self,
-        broker: &Arc<Broker<F>>,
+        broker: &Arc<Broker>,
         stream: TcpStream,
         (peer, slot): (SocketAddr, &Slot),
         stop: watch::Receiver<bool>,
@@ -91,9 +91,9 @@ impl Endpoint {
         log_outcome(broker, peer, outcome);
     }
 
-    async fn serve_tls<F: FileSystem>(
+    async fn serve_tls(
         &self,
-        broker: &Arc<Broker<F>>,
+        broker: &Arc<Broker>,
         acceptor: &Acceptor,
         stream: TcpStream,
         (mut session, slot): (Session, &Slot),
@@ -145,8 +145,8 @@ impl Endpoint {
 }
 
 /// Plaintext and TLS connections share one compiled copy of the connection loop.
-fn serve_halves<'a, F: FileSystem>(
-    broker: &'a Arc<Broker<F>>,
+fn serve_halves<'a>(
+    broker: &'a Arc<Broker>,
     client: (Session, &'a Slot),
     reader: &'a mut (dyn AsyncRead + Send + Unpin),
     writer: &'a mut (dyn AsyncWrite + Send + Unpin),
@@ -167,11 +167,7 @@ pub(super) async fn handshake(
     Ok(stream)
 }
 
-fn log_outcome<F: FileSystem>(
-    broker: &Broker<F>,
-    peer: SocketAddr,
-    outcome: Result<(), ConnectionError>,
-) {
+fn log_outcome(broker: &Broker, peer: SocketAddr, outcome: Result<(), ConnectionError>) {
     match outcome {
         Ok(()) => tracing::debug!(%peer, "connection closed"),
         Err(error) if error.is_disconnect() => {
@@ -184,9 +180,9 @@ fn log_outcome<F: FileSystem>(
         Err(error) => {
             // Port scans must not hide the errors of real clients.
             let throttle = if error.is_malformed() {
-                &broker.nonsense
+                &broker.malformed_warnings
             } else {
-                &broker.cut_off
+                &broker.closure_warnings
             };
             if let Some(left_out) = throttle.should_log(broker.clock.now()) {
                 tracing::warn!(%peer, %error, left_out, "connection closed");

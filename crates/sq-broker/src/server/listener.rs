@@ -9,6 +9,7 @@ use std::time::Duration;
 use sq_config::{ClientAuth, HostPort, ListenerConfig, Settings};
 use sq_security::tls::{Acceptor, Usage};
 use sq_sim::{Clock, FileSystem};
+use sq_storage::journal::JournaledFileSystem;
 use sq_util::log_throttle::LogThrottle;
 use tokio::net::{TcpListener, TcpSocket, TcpStream, lookup_host};
 use tokio::sync::watch;
@@ -46,13 +47,13 @@ impl Server {
     }
 
     /// Loads the certificates, binds every listener, and replaces port 0 in `settings.listeners`.
-    /// Also returns the first listener's advertised address, for [`Broker::start_with`].
+    /// Also returns the first listener's advertised address, for [`Broker::start`].
     ///
     /// # Errors
     /// The address of the listener that failed, and the cause.
-    pub async fn bind_all<F: FileSystem>(
+    pub async fn bind_all(
         settings: &mut Settings,
-        fs: Arc<F>,
+        fs: Arc<dyn FileSystem>,
         clock: Arc<dyn Clock>,
     ) -> Result<(Self, HostPort), (HostPort, io::Error)> {
         let mut listeners = Vec::new();
@@ -79,11 +80,11 @@ impl Server {
         if let Some((address, first)) = first_address.zip(settings.listeners.iter().next()) {
             return Ok((Self { listeners, address }, first.advertised));
         }
-        let listen = &settings.config.listen;
+        let listen = &settings.listen;
         let server = Self::bind(&listen.to_string()).await;
         let server = server.map_err(|error| (listen.clone(), error))?;
         warn_if_exposed(server.address, None);
-        let advertised = settings.config.advertised(server.address.port());
+        let advertised = settings.advertised(server.address.port());
         Ok((server, advertised))
     }
 
@@ -94,11 +95,7 @@ impl Server {
 
     /// Serves until `stop` turns true, then drains connections and closes the broker. Returns the
     /// number of partitions with acknowledged records that could not be synced.
-    pub async fn run<F: FileSystem>(
-        mut self,
-        broker: Arc<Broker<F>>,
-        mut stop: watch::Receiver<bool>,
-    ) -> usize {
+    pub async fn run(mut self, broker: Arc<Broker>, mut stop: watch::Receiver<bool>) -> usize {
         broker
             .security
             .add_acceptors(self.listeners.iter().filter_map(|(_, e)| e.tls.clone()));

@@ -24,10 +24,10 @@ const GRACE: Duration = Duration::from_secs(5);
 /// A listing, and the request from which it can be built again.
 pub(super) type Repeatable = (Listing, RequestFrame);
 
-impl<F: FileSystem> Connection<F> {
+impl Connection {
     pub(super) async fn list(
         &self,
-        pending: PendingResponse<F>,
+        pending: PendingResponse,
         request: Repeatable,
     ) -> Result<Option<Reply>, ConnectionError> {
         let abandoned = async {
@@ -44,7 +44,7 @@ impl<F: FileSystem> Connection<F> {
 
     async fn build(
         &self,
-        mut pending: PendingResponse<F>,
+        mut pending: PendingResponse,
         (listing, frame): Repeatable,
     ) -> Result<Option<Reply>, ConnectionError> {
         let memory = self.node_memory.listings();

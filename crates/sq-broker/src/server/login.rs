@@ -82,7 +82,7 @@ pub(super) struct LoginEnv<'a> {
 }
 
 impl<'a> LoginEnv<'a> {
-    pub(super) fn of<F: FileSystem>(broker: &'a Broker<F>, slot: &'a Slot) -> Self {
+    pub(super) fn of(broker: &'a Broker, slot: &'a Slot) -> Self {
         Self {
             security: &broker.security,
             settings: &broker.settings.security,

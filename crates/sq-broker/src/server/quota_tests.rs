@@ -28,7 +28,7 @@ impl Client {
 }
 
 async fn start(key: &'static str, value: f64) -> TestBroker {
-    let set = |config: &mut sq_config::Config| config.topic.retention_ms = None;
+    let set = |config: &mut sq_config::Settings| config.topic.retention_ms = None;
     let broker = try_start_with(&disk(1).await, 1, Arc::new(SystemClock), set).await;
     let broker = broker.unwrap();
     broker.topics.create(new_topic("t")).await.unwrap();

@@ -108,11 +108,11 @@ async fn build(
 }
 
 /// A response that may not be ready yet.
-pub(super) struct PendingResponse<F: FileSystem>(Kind<F>);
+pub(super) struct PendingResponse(Kind);
 
-enum Kind<F: FileSystem> {
+enum Kind {
     Ready(Encoded),
-    Queued(Responder, Produced<F>),
+    Queued(Responder, Produced),
     Deferred(Responder, ResponseFuture<'static>),
     Task {
         task: AbortOnDropHandle<Result<Reply, ReplyError>>,
@@ -120,7 +120,7 @@ enum Kind<F: FileSystem> {
     },
 }
 
-impl<F: FileSystem> PendingResponse<F> {
+impl PendingResponse {
     pub(super) fn ready(encoded: Encoded) -> Self {
         Self(Kind::Ready(encoded))
     }
@@ -128,7 +128,7 @@ impl<F: FileSystem> PendingResponse<F> {
     /// `turn` tells a concurrent handler once all earlier responses are written.
     pub(super) fn new(
         responder: Responder,
-        started: Started<'static, F>,
+        started: Started<'static>,
         turn: Option<watch::Sender<bool>>,
     ) -> Result<Self, ReplyError> {
         Ok(Self(match started {

@@ -13,8 +13,8 @@ use super::reply::PendingResponse;
 use crate::metrics::RequestStart;
 
 /// A pending response and the memory that its request holds.
-pub(super) struct InFlight<F: FileSystem> {
-    pub(super) pending: PendingResponse<F>,
+pub(super) struct InFlight {
+    pub(super) pending: PendingResponse,
     /// Set if metrics are enabled.
     pub(super) start: Option<RequestStart>,
     pub(super) listing: Option<Repeatable>,
@@ -47,20 +47,20 @@ impl RequestPermits {
 ///
 /// Both run in one task, so the queue uses no wakers: the task polls both again while [`changes`](Self::changes)
 /// increases. A channel would wake the running task, which makes the scheduler wake another thread.
-pub(super) struct ResponseQueue<F: FileSystem> {
+pub(super) struct ResponseQueue {
     capacity: usize,
-    state: Mutex<State<F>>,
+    state: Mutex<State>,
 }
 
-struct State<F: FileSystem> {
-    queue: VecDeque<InFlight<F>>,
+struct State {
+    queue: VecDeque<InFlight>,
     is_over: bool,
     changes: u64,
     /// Whether the last popped request is still unanswered.
     is_answering: bool,
 }
 
-impl<F: FileSystem> ResponseQueue<F> {
+impl ResponseQueue {
     pub(super) fn new(capacity: usize) -> Self {
         Self {
             capacity,
@@ -90,7 +90,7 @@ impl<F: FileSystem> ResponseQueue<F> {
         .await;
     }
 
-    pub(super) fn push(&self, pending: InFlight<F>) {
+    pub(super) fn push(&self, pending: InFlight) {
         let mut state = self.state.lock();
         state.queue.push_back(pending);
         state.changes += 1;
@@ -104,7 +104,7 @@ impl<F: FileSystem> ResponseQueue<F> {
     }
 
     /// Waits for the next entry. Returns `None` once the queue is closed and empty.
-    pub(super) async fn pop(&self) -> Option<InFlight<F>> {
+    pub(super) async fn pop(&self) -> Option<InFlight> {
         std::future::poll_fn(|_| {
             let mut state = self.state.lock();
             let first = state.queue.pop_front();

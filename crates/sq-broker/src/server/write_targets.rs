@@ -27,11 +27,7 @@ pub(super) struct WriteTargets(BTreeMap<u64, Option<TopicId>>);
 
 impl WriteTargets {
     /// Records where `request` goes. Returns whether an earlier one went elsewhere, or nowhere.
-    pub(super) fn have_moved<F: FileSystem>(
-        &mut self,
-        current: &TopicMap<F>,
-        request: &ProduceRequest,
-    ) -> bool {
+    pub(super) fn have_moved(&mut self, current: &TopicMap, request: &ProduceRequest) -> bool {
         if self.0.len() >= MAX_TARGETS {
             self.0.clear();
         }

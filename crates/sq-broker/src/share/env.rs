@@ -31,9 +31,9 @@ pub(super) static SERVICE: Service<Call, Answer> = Service {
 /// The time limit of one attempt to reach the coordinator.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
-pub(super) struct Env<F: FileSystem> {
+pub(super) struct Env {
     /// Weak, so that the tasks do not keep the data directory locked.
-    pub(super) topics: Weak<Topics<F>>,
+    pub(super) topics: Weak<Topics>,
     pub(super) groups: Arc<GroupCoordinator>,
     pub(super) clock: Arc<dyn Clock>,
     pub(super) decoding: Decoding,
@@ -42,7 +42,7 @@ pub(super) struct Env<F: FileSystem> {
     pub(super) warnings: Arc<LogThrottle>,
 }
 
-impl<F: FileSystem> Clone for Env<F> {
+impl Clone for Env {
     fn clone(&self) -> Self {
         Self {
             topics: Weak::clone(&self.topics),
@@ -56,12 +56,12 @@ impl<F: FileSystem> Clone for Env<F> {
     }
 }
 
-impl<F: FileSystem> Env<F> {
+impl Env {
     pub(super) fn broker_id(&self) -> Option<i32> {
         Some(self.topics.upgrade()?.metadata().broker().0.cast_signed())
     }
 
-    pub(super) fn topic(&self, id: uuid::Uuid) -> Option<Arc<Topic<F>>> {
+    pub(super) fn topic(&self, id: uuid::Uuid) -> Option<Arc<Topic>> {
         let topics = self.topics.upgrade()?.current();
         topics.by_id(TopicId::from_uuid(id)).cloned()
     }

@@ -56,8 +56,8 @@ const RESUME_INTERVAL: Duration = Duration::from_secs(5);
 /// The account of the memory of queues that were started for their dead letters.
 const BROKER_USER: &str = "";
 
-pub(crate) struct Shares<F: FileSystem> {
-    env: Env<F>,
+pub(crate) struct Shares {
+    env: Env,
     pub(crate) memory: Budget,
     pub(crate) sessions: SessionCache,
     queues: Arc<Registry>,
@@ -66,9 +66,9 @@ pub(crate) struct Shares<F: FileSystem> {
 
 type Registry = Mutex<BTreeMap<Key, (Arc<Queue>, AbortOnDropHandle<()>)>>;
 
-impl<F: FileSystem> Shares<F> {
+impl Shares {
     pub(crate) fn start(
-        topics: &Arc<Topics<F>>,
+        topics: &Arc<Topics>,
         groups: &Arc<GroupCoordinator>,
         clock: &Arc<dyn Clock>,
         decoding: &Decoding,
@@ -80,12 +80,7 @@ impl<F: FileSystem> Shares<F> {
                 groups: Arc::clone(groups),
                 clock: Arc::clone(clock),
                 decoding: decoding.clone(),
-                max_decompressed_bytes: topics
-                    .dynamic
-                    .started()
-                    .config
-                    .limits
-                    .max_decompressed_bytes,
+                max_decompressed_bytes: topics.dynamic.started().limits.max_decompressed_bytes,
                 memory: ReadMemory::new(fetch_memory),
                 warnings: Arc::<LogThrottle>::default(),
             },
@@ -121,7 +116,7 @@ impl<F: FileSystem> Shares<F> {
         &self,
         (user, presence): (&str, &Arc<Presence>),
         key: Key,
-        partition: &Partition<F>,
+        partition: &Partition,
         config: &ShareConfig,
     ) -> Result<Attachment, ResponseError> {
         self.with_queue(user, key, partition, config, |queue| queue.attach(presence))
@@ -132,7 +127,7 @@ impl<F: FileSystem> Shares<F> {
         &self,
         user: &str,
         key: Key,
-        partition: &Partition<F>,
+        partition: &Partition,
         config: &ShareConfig,
         enter: impl Fn(&Arc<Queue>) -> Option<T>,
     ) -> Result<T, ResponseError> {
@@ -299,7 +294,7 @@ impl<F: FileSystem> Shares<F> {
     }
 }
 
-impl<F: FileSystem> fmt::Debug for Shares<F> {
+impl fmt::Debug for Shares {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Shares").finish_non_exhaustive()
     }

@@ -21,8 +21,8 @@ pub(super) const CALL_TIME: Duration = Duration::from_millis(1_500);
 const CONCURRENT_READS: usize = 4;
 
 /// The probes for each leader, and the partitions that they are about.
-pub(super) fn by_leader<'a, F: FileSystem>(
-    env: &Env<F>,
+pub(super) fn by_leader<'a>(
+    env: &Env,
     groups: Vec<(&str, &'a mut [PartitionStatus])>,
 ) -> BTreeMap<i32, (Vec<Probe>, Vec<&'a mut PartitionStatus>)> {
     let mut by_leader = BTreeMap::<_, (Vec<_>, Vec<_>)>::new();
@@ -50,7 +50,7 @@ pub(super) fn by_leader<'a, F: FileSystem>(
 }
 
 /// Answers for the partitions that this broker leads, without their locks.
-pub(super) async fn answer<F: FileSystem>(env: &Env<F>, probes: &[Probe]) -> Vec<Reading> {
+pub(super) async fn answer(env: &Env, probes: &[Probe]) -> Vec<Reading> {
     let (mut led, mut reads) = (led(env, probes), Vec::new());
     for partition in &mut led {
         reads.push(complete(env, partition).boxed());
@@ -64,15 +64,15 @@ pub(super) async fn answer<F: FileSystem>(env: &Env<F>, probes: &[Probe]) -> Vec
     known.map(|led| led.reading).collect()
 }
 
-struct Led<'a, F: FileSystem> {
+struct Led<'a> {
     reading: Reading,
-    reader: PartitionReader<F>,
+    reader: PartitionReader,
     group_id: &'a str,
     /// That of the first unfinished record. `None` until a new group's start is found.
     offset: Option<u64>,
 }
 
-fn led<'a, F: FileSystem>(env: &Env<F>, probes: &'a [Probe]) -> Vec<Led<'a, F>> {
+fn led<'a>(env: &Env, probes: &'a [Probe]) -> Vec<Led<'a>> {
     let Some(topics) = env.topics.upgrade().map(|topics| topics.current()) else {
         return Vec::new();
     };
@@ -108,7 +108,7 @@ fn led<'a, F: FileSystem>(env: &Env<F>, probes: &'a [Probe]) -> Vec<Led<'a, F>> 
 }
 
 /// Adds what needs a read.
-async fn complete<F: FileSystem>(env: &Env<F>, led: &mut Led<'_, F>) {
+async fn complete(env: &Env, led: &mut Led<'_>) {
     if led.offset.is_none()
         && let Some(config) = env.config(led.group_id)
         && let Ok(start) = first_offset(env, &led.reader, &config).await
@@ -121,7 +121,7 @@ async fn complete<F: FileSystem>(env: &Env<F>, led: &mut Led<'_, F>) {
 }
 
 /// The batch's first timestamp stands for that of the record, which would need decompression.
-async fn timestamp_ms<F: FileSystem>(reader: &PartitionReader<F>, offset: u64) -> Option<u64> {
+async fn timestamp_ms(reader: &PartitionReader, offset: u64) -> Option<u64> {
     let batches = reader.read(offset, 1).await.unwrap_or_default();
     let header = batches
         .iter()

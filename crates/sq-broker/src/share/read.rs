@@ -36,10 +36,7 @@ impl Cache {
 }
 
 /// The offsets that a group may read.
-pub(super) fn readable<F: FileSystem>(
-    reader: &PartitionReader<F>,
-    isolation: IsolationLevel,
-) -> Range<u64> {
+pub(super) fn readable(reader: &PartitionReader, isolation: IsolationLevel) -> Range<u64> {
     let (start, end) = (reader.start_offset(), reader.high_watermark());
     match isolation {
         IsolationLevel::ReadUncommitted => start..end,
@@ -48,10 +45,10 @@ pub(super) fn readable<F: FileSystem>(
 }
 
 /// Reads from the start of `offsets`, which are [`readable`]. `None` if memory is short and no consumer waits.
-pub(super) async fn read<F: FileSystem>(
-    env: &Env<F>,
+pub(super) async fn read(
+    env: &Env,
     queue: &Queue,
-    reader: &PartitionReader<F>,
+    reader: &PartitionReader,
     offsets: Range<u64>,
     isolation: IsolationLevel,
 ) -> Result<Option<Cache>, ReadError> {
@@ -96,8 +93,8 @@ pub(super) async fn read<F: FileSystem>(
 }
 
 /// What the batches hold from the start of `offsets` on.
-async fn spans<F: FileSystem>(
-    env: &Env<F>,
+async fn spans(
+    env: &Env,
     batches: &[StoredBatch],
     offsets: &Range<u64>,
     is_committed: bool,
@@ -155,10 +152,7 @@ impl Spans {
 }
 
 /// The offsets that compaction has left in a batch.
-async fn record_offsets<F: FileSystem>(
-    env: &Env<F>,
-    batch: &StoredBatch,
-) -> Result<Vec<u64>, ReadError> {
+async fn record_offsets(env: &Env, batch: &StoredBatch) -> Result<Vec<u64>, ReadError> {
     let (bytes, max_bytes) = (batch.to_bytes(), env.max_decompressed_bytes);
     let listing = env.decoding.run(move || {
         let mut offsets = Vec::new();
@@ -176,9 +170,9 @@ async fn record_offsets<F: FileSystem>(
 }
 
 /// Where a group starts in a partition that it has not read.
-pub(super) async fn first_offset<F: FileSystem>(
-    env: &Env<F>,
-    reader: &PartitionReader<F>,
+pub(super) async fn first_offset(
+    env: &Env,
+    reader: &PartitionReader,
     config: &ShareConfig,
 ) -> Result<u64, ReadError> {
     let Range { start, end } = readable(reader, config.isolation_level);

@@ -36,23 +36,23 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 const MIN_BACKOFF: Duration = Duration::from_millis(10);
 const MAX_BACKOFF: Duration = Duration::from_millis(500);
 
-struct Task<F: FileSystem> {
-    env: Env<F>,
+struct Task {
+    env: Env,
     queue: Arc<Queue>,
-    partition: Partition<F>,
+    partition: Partition,
 }
 
 /// Also after an abort, the sessions must look for another queue.
-impl<F: FileSystem> Drop for Task<F> {
+impl Drop for Task {
     fn drop(&mut self) {
         self.queue.close(false);
     }
 }
 
-pub(super) fn run<F: FileSystem>(
-    env: Env<F>,
+pub(super) fn run(
+    env: Env,
     queue: Arc<Queue>,
-    partition: Partition<F>,
+    partition: Partition,
     stored: watch::Sender<u64>,
 ) -> impl Future<Output = ()> {
     let task = Task {
@@ -80,7 +80,7 @@ pub(super) fn run<F: FileSystem>(
     }
 }
 
-impl<F: FileSystem> Task<F> {
+impl Task {
     fn leads(&self) -> bool {
         !self.partition.is_closed() && self.partition.leader_epoch() == self.queue.leader_epoch
     }

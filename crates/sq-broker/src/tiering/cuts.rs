@@ -79,7 +79,7 @@ fn partitions(topic: &sq_meta::Topic) -> impl Iterator<Item = PartitionId> + use
         .map(move |partition| PartitionId { topic, partition })
 }
 
-impl<F: FileSystem> Tiering<F> {
+impl Tiering {
     fn makes_cuts(&self) -> bool {
         self.maintains_bucket() && self.meta.feature_level() >= Feature::TransactionCuts.level()
     }
@@ -266,7 +266,7 @@ impl<F: FileSystem> Tiering<F> {
     }
 
     /// Whether a partition's uploads have reached its end at the first such call. `None` if they cannot go on here.
-    fn is_uploaded_for(&self, topics: &TopicMap<F>, id: PartitionId, cut: u64) -> Option<bool> {
+    fn is_uploaded_for(&self, topics: &TopicMap, id: PartitionId, cut: u64) -> Option<bool> {
         let topic = super::stored(topics, id.topic)?;
         let partition = topic.partition(id.partition.cast_signed())?;
         // A deposed leader may lack the last markers.
@@ -283,7 +283,7 @@ impl<F: FileSystem> Tiering<F> {
     /// Has a backup wait for a cut that begins after its first manifest, as if for one more partition.
     pub(super) fn flush_transactions(
         &self,
-        topics: &TopicMap<F>,
+        topics: &TopicMap,
         request: u64,
         uploads: &mut Uploads,
     ) {

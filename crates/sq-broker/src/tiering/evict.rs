@@ -17,7 +17,7 @@ use sq_storage::Retention;
 use super::plan::{Done, object_bytes};
 use super::upload::{Outdated, Upload};
 
-impl<F: FileSystem> Upload<'_, F> {
+impl Upload<'_> {
     pub(super) async fn evict(&self, retention: Retention) -> Result<Done> {
         let (tiering, partition, id) = (self.tiering, self.partition, self.archive.view.id);
         // More than one upload's worth, so that this keeps up while the two take turns.

@@ -67,7 +67,7 @@ impl Collector {
     }
 }
 
-impl<F: FileSystem> Tiering<F> {
+impl Tiering {
     /// A task of its own, because a round may take hours.
     pub(super) async fn collect_garbage(self: Arc<Self>) {
         let mut collector = Collector::default();

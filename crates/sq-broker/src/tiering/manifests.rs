@@ -53,7 +53,7 @@ struct Term {
     written: Option<u64>,
 }
 
-impl<F: FileSystem> Tiering<F> {
+impl Tiering {
     /// Whether this broker writes the manifests and collects the garbage.
     pub(super) fn maintains_bucket(&self) -> bool {
         self.meta.cluster().is_none_or(Cluster::is_controller) && self.meta.tiering().is_some()

@@ -69,10 +69,10 @@ const MAX_LIST_INTERVAL: Duration = Duration::from_hours(6);
 
 /// A broker's work on its bucket.
 #[derive(Debug)]
-pub(crate) struct Tiering<F: FileSystem> {
+pub(crate) struct Tiering {
     pub(crate) remote: Arc<Remote>,
-    topics: Weak<Topics<F>>,
-    meta: Metadata<F>,
+    topics: Weak<Topics>,
+    meta: Metadata,
     dynamic: Arc<DynamicSettings>,
     groups: Weak<GroupCoordinator>,
     transactions: Weak<TransactionCoordinator>,
@@ -125,25 +125,19 @@ impl Summary {
 }
 
 /// The bucket's settings, with the fields that no `remote.*` key sets.
-pub(crate) async fn complete_settings<F: FileSystem>(
-    settings: &Settings,
-    fs: &F,
-) -> RemoteSettings {
+pub(crate) async fn complete_settings(settings: &Settings, fs: &dyn FileSystem) -> RemoteSettings {
     // The dot follows a symbolic link.
-    let found = fs.path_info(&settings.config.data_dir.join(".")).await;
+    let found = fs.path_info(&settings.data_dir.join(".")).await;
     let id = found.ok().and_then(|info| info.id);
     let folded = id.and_then(|id| u64::try_from(((id >> 64) ^ id) & u128::from(u64::MAX)).ok());
     let mut remote = settings.remote.clone();
     remote.directory_id = remote.directory_id.or(folded);
-    remote.retention_check_interval = settings.config.retention_check_interval;
+    remote.retention_check_interval = settings.retention_check_interval;
     remote
 }
 
 /// Commits operations together. Fails if one is rejected.
-async fn propose_all<F: FileSystem>(
-    meta: &Metadata<F>,
-    operations: &[Operation],
-) -> anyhow::Result<()> {
+async fn propose_all(meta: &Metadata, operations: &[Operation]) -> anyhow::Result<()> {
     if let Outcome::Batch(outcomes) = meta.propose(Operation::Batch(operations.to_vec())).await? {
         outcomes
             .into_iter()
@@ -152,12 +146,12 @@ async fn propose_all<F: FileSystem>(
     Ok(())
 }
 
-fn is_offsets<F: FileSystem>(topic: &Topic<F>) -> bool {
+fn is_offsets(topic: &Topic) -> bool {
     topic.internal_kind() == Some(GROUPS_KIND)
 }
 
 /// A topic of the clients, even if it is held, or the group state log.
-fn stored<F: FileSystem>(topics: &TopicMap<F>, id: TopicId) -> Option<&Arc<Topic<F>>> {
+fn stored(topics: &TopicMap, id: TopicId) -> Option<&Arc<Topic>> {
     let offsets = topics.internal(GROUPS_KIND);
     offsets
         .filter(|log| log.record.id == id)
@@ -165,8 +159,8 @@ fn stored<F: FileSystem>(topics: &TopicMap<F>, id: TopicId) -> Option<&Arc<Topic
 }
 
 /// The topics whose records or offsets are uploaded, or were.
-fn uploaded<F: FileSystem>(topics: &TopicMap<F>) -> impl Iterator<Item = &Arc<Topic<F>>> {
-    let has_objects = |partition: &Partition<F>| {
+fn uploaded(topics: &TopicMap) -> impl Iterator<Item = &Arc<Topic>> {
+    let has_objects = |partition: &Partition| {
         let tier = partition.archive().and_then(|archive| archive.view.tier());
         tier.is_some_and(|tier| !tier.objects.is_empty())
     };
@@ -175,10 +169,10 @@ fn uploaded<F: FileSystem>(topics: &TopicMap<F>) -> impl Iterator<Item = &Arc<To
     })
 }
 
-impl<F: FileSystem> Tiering<F> {
+impl Tiering {
     /// `None` without a bucket.
     pub(crate) fn start(
-        topics: &Arc<Topics<F>>,
+        topics: &Arc<Topics>,
         groups: &Arc<GroupCoordinator>,
         transactions: &Arc<TransactionCoordinator>,
         clock: &Arc<dyn Clock>,
@@ -247,7 +241,7 @@ impl<F: FileSystem> Tiering<F> {
         Some(tiering)
     }
 
-    fn topics(&self) -> anyhow::Result<Arc<Topics<F>>> {
+    fn topics(&self) -> anyhow::Result<Arc<Topics>> {
         self.topics.upgrade().context("the broker is stopping")
     }
 
@@ -320,7 +314,7 @@ impl<F: FileSystem> Tiering<F> {
     }
 
     /// Queues the partitions that have a job.
-    async fn check_all(&self, topics: &TopicMap<F>, queue: &mut VecDeque<PartitionId>) {
+    async fn check_all(&self, topics: &TopicMap, queue: &mut VecDeque<PartitionId>) {
         if self.meta.tiering().is_none() {
             return;
         }
@@ -348,8 +342,8 @@ impl<F: FileSystem> Tiering<F> {
     /// `None` unless this broker serves the partition.
     fn with_progress<T>(
         &self,
-        topic: &Topic<F>,
-        partition: &Partition<F>,
+        topic: &Topic,
+        partition: &Partition,
         action: impl FnOnce(PartitionId, &mut Progress, &Log) -> T,
     ) -> Option<T> {
         let (reader, view) = (partition.try_stored().ok()?, &partition.archive()?.view);

@@ -89,7 +89,7 @@ fn is_same(a: &StoredBatch, b: &StoredBatch) -> bool {
     place(a) == place(b) && (a.to_bytes() == b.to_bytes() || is_thinned(a) || is_thinned(b))
 }
 
-impl<F: FileSystem> Tiering<F> {
+impl Tiering {
     /// Step 1, which changes nothing.
     pub(crate) async fn check_take_over(&self) -> Result<TakeOverCheck> {
         let Survey {
@@ -140,7 +140,7 @@ impl<F: FileSystem> Tiering<F> {
         self.take_bucket().await
     }
 
-    fn partition_of(&self, id: PartitionId) -> Result<Option<Partition<F>>> {
+    fn partition_of(&self, id: PartitionId) -> Result<Option<Partition>> {
         let (topics, index) = (self.topics()?.current(), id.partition.cast_signed());
         Ok(topics
             .stored(id.topic)
@@ -290,7 +290,7 @@ impl<F: FileSystem> Tiering<F> {
     /// What a partition would lose with its unlisted `objects`.
     async fn find_loss(
         &self,
-        reader: &StoredReader<F>,
+        reader: &StoredReader,
         objects: &Objects,
         is_superseded: bool,
     ) -> Result<Option<String>> {
@@ -327,7 +327,7 @@ impl<F: FileSystem> Tiering<F> {
     /// nothing, since an old copy of the cluster assigns offsets again.
     async fn first_difference(
         &self,
-        reader: &StoredReader<F>,
+        reader: &StoredReader,
         key: ObjectKey,
         bytes: u64,
         history: &mut History,

@@ -16,11 +16,12 @@ use sq_partition::{DeleteTo, PartitionReader, ReadError};
 use sq_protocol::batch::{self, BatchBuilder};
 use sq_remote::{Faults, MemoryBucket};
 use sq_sim::{InMemoryFileSystem, Stop, SystemClock, TcpNetwork};
+use sq_storage::journal::unjournaled;
 
 use super::restore::{Restore, Restored};
 use super::*;
-use crate::broker::{Broker, StartError};
-use crate::testing::{DIR, TestBroker, TestFs, broker_env, new_topic};
+use crate::broker::{Broker, BrokerEnv, StartError};
+use crate::testing::{DIR, TestBroker, broker_env, new_topic};
 use crate::topics::{Alteration, NewTopic};
 
 const SETTINGS: &str = "reserve_bytes = 0
@@ -85,15 +86,13 @@ async fn start_with(
     let mut settings = Settings::from_toml(SETTINGS).unwrap();
     crate::testing::adjust(&mut settings);
     change(&mut settings);
-    (settings.config.data_dir, settings.inline_decoding) = (DIR.into(), true);
+    (settings.data_dir, settings.inline_decoding) = (DIR.into(), true);
     let env = broker_env(disk, seed, clock);
     let bucket = bucket.map(|bucket| Arc::new(bucket.clone()) as _);
-    Broker::start_with_bucket(
+    Broker::start(
         settings,
         HostPort::new("localhost", 9092),
-        env,
-        Arc::new(TcpNetwork),
-        bucket,
+        BrokerEnv { bucket, ..env },
     )
     .await
 }
@@ -113,7 +112,7 @@ async fn restore_with(
     allows_missing: bool,
 ) -> anyhow::Result<Restored> {
     let restore = Restore {
-        fs: Arc::new(disk.for_this_process()),
+        fs: unjournaled(Arc::new(disk.for_this_process())),
         clock: Arc::new(SystemClock),
         bucket: Arc::new(bucket.clone()),
         cluster_id: None,
@@ -153,15 +152,15 @@ impl Fixture {
         }
     }
 
-    fn topic(&self) -> Arc<Topic<TestFs>> {
+    fn topic(&self) -> Arc<Topic> {
         Arc::clone(self.broker.topics.current().by_name("t").unwrap())
     }
 
-    fn partition(&self) -> Partition<TestFs> {
+    fn partition(&self) -> Partition {
         self.topic().partitions()[0].clone()
     }
 
-    async fn reader(&self) -> PartitionReader<TestFs> {
+    async fn reader(&self) -> PartitionReader {
         self.partition().wait_readable().await.unwrap()
     }
 
@@ -174,7 +173,7 @@ impl Fixture {
             .unwrap_or_default()
     }
 
-    fn tiering(&self) -> &Tiering<TestFs> {
+    fn tiering(&self) -> &Tiering {
         self.broker.tiering.as_ref().unwrap()
     }
 

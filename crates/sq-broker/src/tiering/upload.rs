@@ -34,11 +34,11 @@ const LARGE_BYTES: u64 = 1 << 20;
 pub(super) struct Outdated;
 
 /// The leader's work on one partition.
-pub(super) struct Upload<'a, F: FileSystem> {
-    pub(super) tiering: &'a Tiering<F>,
-    pub(super) topic: &'a Topic<F>,
-    pub(super) partition: &'a Partition<F>,
-    pub(super) archive: &'a PartitionArchive<F>,
+pub(super) struct Upload<'a> {
+    pub(super) tiering: &'a Tiering,
+    pub(super) topic: &'a Topic,
+    pub(super) partition: &'a Partition,
+    pub(super) archive: &'a PartitionArchive,
     /// The metadata rejects the commit in any other epoch.
     epoch: u32,
 }
@@ -53,13 +53,13 @@ enum OnDamage<'a> {
     GiveUp(&'a [Range<u64>]),
 }
 
-impl<F: FileSystem> Tiering<F> {
+impl Tiering {
     /// Rewrites the objects that overlap `damaged`, with gaps for those offsets. Every offset in
     /// these ranges must read as damaged; damage elsewhere in the objects is an error.
     pub(crate) async fn give_up_damage(
         &self,
-        topic: &Topic<F>,
-        partition: &Partition<F>,
+        topic: &Topic,
+        partition: &Partition,
         damaged: &[Range<u64>],
     ) -> Result<()> {
         let Some(tier) = partition.archive().and_then(|archive| archive.view.tier()) else {
@@ -82,8 +82,8 @@ impl<F: FileSystem> Tiering<F> {
     /// `None` if the job was overtaken by a deletion, compaction or another leader.
     pub(super) async fn run(
         &self,
-        topic: &Topic<F>,
-        partition: &Partition<F>,
+        topic: &Topic,
+        partition: &Partition,
         job: &Job,
     ) -> Option<Result<Done, Failure>> {
         let archive = partition.archive()?;
@@ -117,7 +117,7 @@ impl<F: FileSystem> Tiering<F> {
     }
 }
 
-impl<'a, F: FileSystem> Upload<'a, F> {
+impl<'a> Upload<'a> {
     async fn run(&self, job: &Job) -> Result<Done> {
         if let Job::Evict(retention) = job {
             return Box::pin(self.evict(*retention)).await;
@@ -283,13 +283,7 @@ impl<'a, F: FileSystem> Upload<'a, F> {
 
     /// A trim may have cut the first batch. One whose records cannot be decoded stays, so that uploads go on.
     fn remove_deleted(&self, batches: &mut Vec<StoredBatch>, start: u64) {
-        let limit = self
-            .tiering
-            .dynamic
-            .started()
-            .config
-            .limits
-            .max_decompressed_bytes;
+        let limit = self.tiering.dynamic.started().limits.max_decompressed_bytes;
         let cut = batches
             .first()
             .filter(|first| first.base_offset < start && !first.is_empty());

@@ -24,7 +24,7 @@ const ALL: Range<u64> = 0..u64::MAX;
 /// A background pass starts at most once in this many listings.
 const LISTINGS_PER_SCRUB: u32 = 4;
 
-impl<F: FileSystem> Upload<'_, F> {
+impl Upload<'_> {
     pub(super) async fn list_objects(&self) -> Result<()> {
         let (remote, id) = (&self.tiering.remote, self.archive.view.id);
         let tier = self.archive.view.tier().unwrap_or_default();
@@ -87,7 +87,7 @@ impl<F: FileSystem> Upload<'_, F> {
     }
 }
 
-impl<F: FileSystem> Tiering<F> {
+impl Tiering {
     /// Fails unless the object has the records at `offsets`, and notes it as a suspect if it has not.
     pub(super) async fn read_back(
         &self,

@@ -92,7 +92,7 @@ fn judge(marks: &BTreeSet<Mark>, own: &Claims) -> Standing {
     }
 }
 
-impl<F: FileSystem> Tiering<F> {
+impl Tiering {
     fn poll_interval(&self) -> Duration {
         (self.delete_delay() / GRACE_POLLS).clamp(CHECK_INTERVAL, MAX_POLL_INTERVAL)
     }

@@ -59,10 +59,7 @@ pub(crate) enum AlterError {
 }
 
 /// A copy has its source's partitions and settings.
-fn check_mirror<F: FileSystem>(
-    topic: &Topic<F>,
-    alteration: &Alteration,
-) -> Result<(), AlterError> {
+fn check_mirror(topic: &Topic, alteration: &Alteration) -> Result<(), AlterError> {
     let Some(mirror) = topic.mirror.clone() else {
         return Ok(());
     };
@@ -79,7 +76,7 @@ fn check_mirror<F: FileSystem>(
     checked.map_err(|reason| AlterError::Mirrored { mirror, reason })
 }
 
-impl<F: FileSystem> Topics<F> {
+impl Topics {
     /// Alters a topic. On return the change is durable and in effect.
     pub(crate) async fn alter(
         self: &Arc<Self>,
@@ -141,7 +138,7 @@ impl<F: FileSystem> Topics<F> {
         self.meta.require_feature("guarded changes", 1).is_ok()
     }
 
-    fn plan(&self, topic: &Topic<F>, alteration: &Alteration) -> Result<Operation, AlterError> {
+    fn plan(&self, topic: &Topic, alteration: &Alteration) -> Result<Operation, AlterError> {
         match alteration {
             Alteration::PartitionCount(count, assigned) => {
                 self.add_partitions(topic, *count, assigned)
@@ -160,7 +157,7 @@ impl<F: FileSystem> Topics<F> {
 
     fn add_partitions(
         &self,
-        topic: &Topic<F>,
+        topic: &Topic,
         requested: i32,
         assigned: &[Assignment],
     ) -> Result<Operation, AlterError> {
@@ -189,7 +186,7 @@ impl<F: FileSystem> Topics<F> {
 
     fn set_configs(
         &self,
-        topic: &Topic<F>,
+        topic: &Topic,
         new: TopicOverrides,
         sets_factor: bool,
     ) -> Result<Operation, AlterError> {

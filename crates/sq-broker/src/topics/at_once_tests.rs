@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use sq_config::Config;
+use sq_config::Settings;
 use sq_meta::SegmentId;
 use sq_partition::DeleteTo;
 use sq_sim::{
@@ -14,7 +14,7 @@ use sq_storage::Retention;
 
 use super::tests::{append_on, new_topic};
 use super::{NewTopic, Topic};
-use crate::testing::{DIR, TestBroker, TestFs, block_on, disk, in_time, try_start_with};
+use crate::testing::{DIR, TestBroker, block_on, disk, in_time, try_start_with};
 
 type Fs = InMemoryFileSystem;
 
@@ -35,7 +35,7 @@ async fn start(fs: &Fs, clock: &VirtualClock, seed: u64, commit_delay: Duration)
 
 /// Like `start`, without advancing the clock.
 async fn start_now(fs: &Fs, clock: &VirtualClock, seed: u64, commit_delay: Duration) -> TestBroker {
-    let set = |config: &mut Config| {
+    let set = |config: &mut Settings| {
         config.topic.segment_bytes = 4_096;
         config.topic.retention_ms = None;
         config.roll.longest_wait = Duration::from_secs(5);
@@ -45,26 +45,26 @@ async fn start_now(fs: &Fs, clock: &VirtualClock, seed: u64, commit_delay: Durat
     started.unwrap()
 }
 
-async fn create(clock: &VirtualClock, broker: &TestBroker) -> Arc<Topic<TestFs>> {
+async fn create(clock: &VirtualClock, broker: &TestBroker) -> Arc<Topic> {
     let created = broker.topics.create(new_topic("t"));
     in_time(clock, created).await.unwrap()
 }
 
-async fn fill(clock: &VirtualClock, topic: &Topic<TestFs>, offsets: std::ops::Range<u64>) {
+async fn fill(clock: &VirtualClock, topic: &Topic, offsets: std::ops::Range<u64>) {
     for offset in offsets {
         assert_eq!(append_on(clock, topic, RECORD).await, Ok(offset));
     }
 }
 
 /// The first partition's start and end offsets.
-async fn offsets(clock: &VirtualClock, topic: &Topic<TestFs>) -> (u64, u64) {
+async fn offsets(clock: &VirtualClock, topic: &Topic) -> (u64, u64) {
     let reader = topic.partition(0).unwrap().reader();
     let reader = in_time(clock, reader).await.unwrap();
     (reader.start_offset(), reader.end_offset())
 }
 
 /// Asserts that the metadata is valid and matches the first partition's log.
-async fn is_in_line(topic: &Topic<TestFs>, broker: &TestBroker) {
+async fn is_in_line(topic: &Topic, broker: &TestBroker) {
     let metadata = &broker.topics.meta;
     let state = metadata.state();
     state.validate().unwrap();
@@ -211,7 +211,7 @@ fn a_topic_deleted_during_a_roll_is_recreated_empty() {
 }
 
 /// Like `is_in_line`, after waiting for a roll's background commits.
-async fn is_in_line_soon(clock: &VirtualClock, topic: &Topic<TestFs>, broker: &TestBroker) {
+async fn is_in_line_soon(clock: &VirtualClock, topic: &Topic, broker: &TestBroker) {
     crate::testing::pass(clock, Duration::from_secs(3)).await;
     is_in_line(topic, broker).await;
 }

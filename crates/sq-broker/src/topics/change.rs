@@ -101,9 +101,9 @@ impl CreateTopicError {
 struct NameCollision(TopicName);
 
 /// Like [`DataDir::move_deleted`], but keeps a directory that another topic uses too.
-pub(super) async fn move_deleted<F: FileSystem>(
-    data_dir: &DataDir<F>,
-    meta: &Metadata<F>,
+pub(super) async fn move_deleted(
+    data_dir: &DataDir,
+    meta: &Metadata,
     name: &TopicName,
     id: TopicId,
 ) -> io::Result<Option<PathBuf>> {
@@ -125,7 +125,7 @@ pub enum DeleteTopicError {
     Stopping,
 }
 
-impl<F: FileSystem> Topics<F> {
+impl Topics {
     /// Validates a topic without creating it.
     ///
     /// # Errors
@@ -176,10 +176,7 @@ impl<F: FileSystem> Topics<F> {
     ///
     /// # Errors
     /// [`CreateTopicError`]; the topic was not created.
-    pub async fn create(
-        self: &Arc<Self>,
-        topic: NewTopic,
-    ) -> Result<Arc<Topic<F>>, CreateTopicError> {
+    pub async fn create(self: &Arc<Self>, topic: NewTopic) -> Result<Arc<Topic>, CreateTopicError> {
         let overrides = self.with_default_policy(topic.overrides);
         self.create_without_default_policy(NewTopic { overrides, ..topic })
             .await
@@ -188,7 +185,7 @@ impl<F: FileSystem> Topics<F> {
     pub(crate) async fn create_without_default_policy(
         self: &Arc<Self>,
         topic: NewTopic,
-    ) -> Result<Arc<Topic<F>>, CreateTopicError> {
+    ) -> Result<Arc<Topic>, CreateTopicError> {
         let max_factor = self.factor_to_reach(&topic.overrides);
         let overrides = self.with_default_factor(topic.overrides);
         self.create_assigned(NewTopic { overrides, ..topic }, Vec::new(), max_factor)
@@ -202,7 +199,7 @@ impl<F: FileSystem> Topics<F> {
         topic: NewTopic,
         assigned: Vec<Assignment>,
         max_factor: Option<usize>,
-    ) -> Result<Arc<Topic<F>>, CreateTopicError> {
+    ) -> Result<Arc<Topic>, CreateTopicError> {
         let (topics, own) = (
             Arc::clone(self),
             with_max_factor(BTreeMap::new(), max_factor),
@@ -222,7 +219,7 @@ impl<F: FileSystem> Topics<F> {
         kind: &str,
         partitions: u32,
         overrides: TopicOverrides,
-    ) -> Result<Arc<Topic<F>>, CreateTopicError> {
+    ) -> Result<Arc<Topic>, CreateTopicError> {
         let mut name = format!("__sq_{kind}");
         while self.current().by_name(&name).is_some()
             || TopicName::new(&name).is_ok_and(|name| self.check_directory(&name).is_err())
@@ -258,7 +255,7 @@ impl<F: FileSystem> Topics<F> {
         topic: NewTopic,
         mut configs: BTreeMap<String, String>,
         origin: Origin,
-    ) -> Result<Arc<Topic<F>>, CreateTopicError> {
+    ) -> Result<Arc<Topic>, CreateTopicError> {
         let assigned = match &origin {
             Origin::Client(assigned) => &**assigned,
             Origin::Mirror(..) => &[],
@@ -397,13 +394,13 @@ impl<F: FileSystem> Topics<F> {
     }
 
     /// Closes a topic that the metadata has deleted, and removes its directory.
-    pub(super) async fn finish_deletion(self: &Arc<Self>, topic: &Topic<F>) {
+    pub(super) async fn finish_deletion(self: &Arc<Self>, topic: &Topic) {
         let (record, id) = (&topic.record, topic.record.id);
         self.forget(id);
         topic.close(true).await;
         // A partition that opened late is one epoch ahead, and a new topic must not start below it.
         let is_ahead =
-            |partition: &Partition<F>| partition.leader_epoch() > self.data_dir.leader_epoch();
+            |partition: &Partition| partition.leader_epoch() > self.data_dir.leader_epoch();
         if !self.is_clustered()
             && topic.partitions().iter().any(is_ahead)
             && let Err(error) = self.data_dir.raise_leader_epoch().await

@@ -8,7 +8,7 @@ use sq_sim::FileSystem;
 
 use super::{INTERNAL_KEY, ReplicaDefaults, Topic, Topics};
 
-impl<F: FileSystem> Topics<F> {
+impl Topics {
     pub(crate) fn replica_defaults(&self) -> ReplicaDefaults {
         self.dynamic
             .get(|settings| ReplicaDefaults::of(&settings.cluster))
@@ -35,7 +35,7 @@ impl<F: FileSystem> Topics<F> {
     /// The overrides that replace those of `topic`, with the policy that it inherits from then on.
     pub(super) fn with_inherited_policy(
         &self,
-        topic: &Topic<F>,
+        topic: &Topic,
         new: TopicOverrides,
     ) -> TopicOverrides {
         let sets_policy = |all: &TopicOverrides| all.option(CLEANUP_POLICY).is_some();

@@ -17,7 +17,7 @@ use super::Topics;
 /// Well within the size of a commit, even with the longest principals.
 const ACLS_PER_COMMIT: usize = 64;
 
-impl<F: FileSystem> Topics<F> {
+impl Topics {
     /// Makes `to` deny all that `from` does. `None` if it does so already.
     pub(crate) async fn carry_denials(
         &self,

@@ -59,7 +59,7 @@ pub(super) fn log_rename(old: &TopicName, new: &sq_meta::Topic) {
     }
 }
 
-impl<F: FileSystem> Topics<F> {
+impl Topics {
     pub(super) fn undo_window_ms(&self, record: &TopicRecord, overrides: &TopicOverrides) -> u64 {
         if record.configs.contains_key(INTERNAL_KEY) || self.meta.feature_level() < UNDO_LEVEL {
             return 0;
@@ -69,7 +69,7 @@ impl<F: FileSystem> Topics<F> {
     }
 
     /// A directory that another topic uses too cannot move.
-    pub(crate) async fn may_hold(&self, topic: &Topic<F>) -> bool {
+    pub(crate) async fn may_hold(&self, topic: &Topic) -> bool {
         topic.undo_window_ms > 0
             && self
                 .meta
@@ -78,7 +78,7 @@ impl<F: FileSystem> Topics<F> {
             && !self.is_disk_full().await
     }
 
-    pub(super) async fn hold(&self, topic: &Topic<F>) -> Result<(), MetaError> {
+    pub(super) async fn hold(&self, topic: &Topic) -> Result<(), MetaError> {
         let change = UndoChange::HoldTopic {
             topic: topic.record.id,
             name: topic.record.name.clone(),
@@ -128,7 +128,7 @@ impl<F: FileSystem> Topics<F> {
     pub(super) async fn move_files(
         self: &Arc<Self>,
         record: &sq_meta::Topic,
-        served: Option<Arc<Topic<F>>>,
+        served: Option<Arc<Topic>>,
     ) -> bool {
         let (id, in_headers) = (
             record.id,

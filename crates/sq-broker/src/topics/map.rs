@@ -11,9 +11,9 @@ use super::{GROUPS_KIND, OFFSETS_VIEW, Topic};
 
 /// A snapshot of the topics.
 #[derive(Debug)]
-pub struct TopicMap<F: FileSystem> {
-    pub(super) by_name: BTreeMap<TopicName, Arc<Topic<F>>>,
-    pub(super) by_id: BTreeMap<TopicId, Arc<Topic<F>>>,
+pub struct TopicMap {
+    pub(super) by_name: BTreeMap<TopicName, Arc<Topic>>,
+    pub(super) by_id: BTreeMap<TopicId, Arc<Topic>>,
     internal: BTreeMap<String, TopicId>,
     pub(super) partitions: u64,
     /// Standalone topics that are closed until their directory has moved to or from its held name.
@@ -24,31 +24,31 @@ pub struct TopicMap<F: FileSystem> {
     pub(crate) last_return: u64,
 }
 
-impl<F: FileSystem> TopicMap<F> {
+impl TopicMap {
     /// Looks up a topic by an unvalidated name.
-    pub fn by_name(&self, name: &str) -> Option<&Arc<Topic<F>>> {
+    pub fn by_name(&self, name: &str) -> Option<&Arc<Topic>> {
         self.by_name.get(name).filter(|topic| topic.is_visible())
     }
 
     /// The topic with this id.
-    pub fn by_id(&self, id: TopicId) -> Option<&Arc<Topic<F>>> {
+    pub fn by_id(&self, id: TopicId) -> Option<&Arc<Topic>> {
         self.by_id.get(&id).filter(|topic| topic.is_visible())
     }
 
     /// Like [`by_name`](Self::by_name), but also finds the [offsets view](Topic::is_offsets_view), unless
     /// a user's topic has its name. Never write to the view, or serve it untranslated. A source rule lists the callers.
-    pub(crate) fn readable(&self, name: &str) -> Option<&Arc<Topic<F>>> {
+    pub(crate) fn readable(&self, name: &str) -> Option<&Arc<Topic>> {
         let view = || self.internal(GROUPS_KIND).filter(|_| name == OFFSETS_VIEW);
         self.by_name(name).or_else(view)
     }
 
-    pub(crate) fn readable_by_id(&self, id: TopicId) -> Option<&Arc<Topic<F>>> {
+    pub(crate) fn readable_by_id(&self, id: TopicId) -> Option<&Arc<Topic>> {
         let view = || self.readable(OFFSETS_VIEW).filter(|t| t.record.id == id);
         self.by_id(id).or_else(view)
     }
 
     /// Like [`by_id`](Self::by_id), but also finds a held topic, which no client may reach.
-    pub(crate) fn stored(&self, id: TopicId) -> Option<&Arc<Topic<F>>> {
+    pub(crate) fn stored(&self, id: TopicId) -> Option<&Arc<Topic>> {
         self.by_id
             .get(&id)
             .filter(|topic| topic.internal_kind().is_none())
@@ -64,22 +64,22 @@ impl<F: FileSystem> TopicMap<F> {
     }
 
     /// The topics that are not held, including internal ones.
-    pub(crate) fn in_use(&self) -> impl Iterator<Item = &Arc<Topic<F>>> {
+    pub(crate) fn in_use(&self) -> impl Iterator<Item = &Arc<Topic>> {
         self.all().filter(|topic| !topic.is_held())
     }
 
     /// All topics, sorted by name.
-    pub fn iter(&self) -> impl Iterator<Item = &Arc<Topic<F>>> {
+    pub fn iter(&self) -> impl Iterator<Item = &Arc<Topic>> {
         self.all().filter(|topic| topic.is_visible())
     }
 
     /// All topics including internal and held ones, which the other lookups hide from clients.
-    pub(crate) fn all(&self) -> impl Iterator<Item = &Arc<Topic<F>>> {
+    pub(crate) fn all(&self) -> impl Iterator<Item = &Arc<Topic>> {
         self.by_name.values()
     }
 
     /// The internal topic of this kind.
-    pub(crate) fn internal(&self, kind: &str) -> Option<&Arc<Topic<F>>> {
+    pub(crate) fn internal(&self, kind: &str) -> Option<&Arc<Topic>> {
         self.by_id.get(self.internal.get(kind)?)
     }
 
@@ -89,7 +89,7 @@ impl<F: FileSystem> TopicMap<F> {
     }
 
     /// Adds or replaces a topic.
-    pub(super) fn add(&mut self, topic: Arc<Topic<F>>) {
+    pub(super) fn add(&mut self, topic: Arc<Topic>) {
         self.remove(topic.record.id);
         match topic.internal_kind() {
             Some(kind) => drop(self.internal.insert(kind.to_owned(), topic.record.id)),
@@ -120,7 +120,7 @@ impl<F: FileSystem> TopicMap<F> {
     }
 }
 
-impl<F: FileSystem> Clone for TopicMap<F> {
+impl Clone for TopicMap {
     fn clone(&self) -> Self {
         Self {
             by_name: self.by_name.clone(),
@@ -134,7 +134,7 @@ impl<F: FileSystem> Clone for TopicMap<F> {
     }
 }
 
-impl<F: FileSystem> Default for TopicMap<F> {
+impl Default for TopicMap {
     fn default() -> Self {
         Self {
             by_name: BTreeMap::new(),

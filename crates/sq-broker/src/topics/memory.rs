@@ -19,7 +19,7 @@ fn bytes_each(factor: usize, brokers: usize) -> u64 {
     PARTITION_BYTES + REPLICA_BYTES * factor as u64 / sharing as u64
 }
 
-impl<F: FileSystem> Topics<F> {
+impl Topics {
     /// Without internal and held topics.
     pub(crate) fn partition_bytes(&self) -> u64 {
         let (topics, brokers) = (self.current(), self.eligible_brokers().len());
@@ -38,7 +38,7 @@ impl<F: FileSystem> Topics<F> {
             topics.partitions(),
             limit.map_or(0, |_| self.partition_bytes()),
         );
-        let mut fits = |topic: &Topic<F>| {
+        let mut fits = |topic: &Topic| {
             let added = u64::from(topic.record.partitions);
             let with = (
                 count + added,

@@ -11,7 +11,7 @@ use super::change::Origin;
 use super::factor::with_max_factor;
 use super::{CreateTopicError, NewTopic, Topics};
 
-impl<F: FileSystem> Topics<F> {
+impl Topics {
     /// Creates a topic that refuses producers from the start. Does nothing if the name is taken.
     pub(crate) async fn create_mirrored(
         self: &Arc<Self>,

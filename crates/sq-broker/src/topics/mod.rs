@@ -33,6 +33,7 @@ use sq_partition::metadata::{Metadata, TopicId, TopicRecord};
 use sq_partition::{Partition, PartitionEnv};
 use sq_sim::FileSystem;
 use sq_storage::frame::FRAME_HEADER_LEN;
+use sq_storage::journal::JournaledFileSystem;
 use sq_storage::wal::WriteBack;
 use sq_storage::{MaintenanceMode, Retention, TopicName, WalConfig};
 
@@ -74,7 +75,7 @@ pub(crate) const OFFSETS_VIEW: &str = "__consumer_offsets";
 
 /// A topic that is served.
 #[derive(Debug)]
-pub struct Topic<F: FileSystem> {
+pub struct Topic {
     /// The topic's metadata.
     pub record: Arc<TopicRecord>,
     /// The settings set explicitly on the topic.
@@ -103,17 +104,17 @@ pub struct Topic<F: FileSystem> {
     former_name: Option<TopicName>,
     /// The factor up to which the topic follows the cluster, if it does.
     max_factor: Option<usize>,
-    partitions: Vec<Partition<F>>,
+    partitions: Vec<Partition>,
 }
 
-impl<F: FileSystem> Topic<F> {
+impl Topic {
     /// A partition by its number on the wire.
-    pub fn partition(&self, index: i32) -> Option<&Partition<F>> {
+    pub fn partition(&self, index: i32) -> Option<&Partition> {
         self.partitions.get(usize::try_from(index).ok()?)
     }
 
     /// All partitions in order.
-    pub fn partitions(&self) -> &[Partition<F>] {
+    pub fn partitions(&self) -> &[Partition] {
         &self.partitions
     }
 
@@ -202,15 +203,15 @@ impl<F: FileSystem> Topic<F> {
 
 /// Owns the topic map and applies changes to it.
 #[derive(Debug)]
-pub struct Topics<F: FileSystem> {
-    env: Arc<PartitionEnv<F>>,
-    meta: Metadata<F>,
-    data_dir: DataDir<F>,
+pub struct Topics {
+    env: Arc<PartitionEnv>,
+    meta: Metadata,
+    data_dir: DataDir,
     pub(crate) dynamic: Arc<DynamicSettings>,
     /// The settings whose topic defaults all topics are known to have.
     applied: Mutex<Arc<Layers>>,
     rng: Mutex<StdRng>,
-    current: RwLock<Arc<TopicMap<F>>>,
+    current: RwLock<Arc<TopicMap>>,
     /// Serializes changes.
     changing: tokio::sync::Mutex<Changes>,
     /// The revision of the metadata that the map is known to serve.
@@ -251,21 +252,21 @@ pub enum TopicsError {
     },
 }
 
-impl<F: FileSystem> Topics<F> {
+impl Topics {
     /// Cleans up the data directory and starts all partitions. They open independently, in the
     /// background.
     ///
     /// # Errors
     /// [`TopicsError`]; nothing was deleted.
     pub async fn start(
-        env: Arc<PartitionEnv<F>>,
-        meta: Metadata<F>,
-        data_dir: DataDir<F>,
+        env: Arc<PartitionEnv>,
+        meta: Metadata,
+        data_dir: DataDir,
         defaults: TopicConfig,
         rng: StdRng,
     ) -> Result<Arc<Self>, TopicsError> {
         let mut settings = Settings::default();
-        settings.config.topic = defaults;
+        settings.topic = defaults;
         // Only a whole broker runs the task that ends holds.
         settings.undo_window_ms = 0;
         let dynamic = DynamicSettings::new(settings, meta.broker(), meta.watch());
@@ -273,9 +274,9 @@ impl<F: FileSystem> Topics<F> {
     }
 
     pub(crate) async fn start_with(
-        env: Arc<PartitionEnv<F>>,
-        meta: Metadata<F>,
-        data_dir: DataDir<F>,
+        env: Arc<PartitionEnv>,
+        meta: Metadata,
+        data_dir: DataDir,
         dynamic: Arc<DynamicSettings>,
         rng: StdRng,
     ) -> Result<Arc<Self>, TopicsError> {
@@ -409,17 +410,17 @@ impl<F: FileSystem> Topics<F> {
     }
 
     /// A snapshot of the topic map.
-    pub fn current(&self) -> Arc<TopicMap<F>> {
+    pub fn current(&self) -> Arc<TopicMap> {
         Arc::clone(&self.current.read())
     }
 
     /// The topic defaults that the broker started with.
     pub fn defaults(&self) -> &TopicConfig {
-        &self.dynamic.started().config.topic
+        &self.dynamic.started().topic
     }
 
     pub(crate) fn defaults_in_force(&self) -> TopicConfig {
-        self.dynamic.get(|settings| settings.config.topic.clone())
+        self.dynamic.get(|settings| settings.topic.clone())
     }
 
     /// Applies the defaults in force to all topics.
@@ -452,15 +453,15 @@ impl<F: FileSystem> Topics<F> {
         &self.env.wal.tail_cache
     }
 
-    pub(crate) fn fs(&self) -> &Arc<F> {
+    pub(crate) fn fs(&self) -> &Arc<JournaledFileSystem> {
         &self.env.fs
     }
 
-    pub(crate) fn data_dir(&self) -> &DataDir<F> {
+    pub(crate) fn data_dir(&self) -> &DataDir {
         &self.data_dir
     }
 
-    pub fn metadata(&self) -> &Metadata<F> {
+    pub fn metadata(&self) -> &Metadata {
         &self.meta
     }
 
@@ -469,7 +470,7 @@ impl<F: FileSystem> Topics<F> {
     }
 
     /// Changes the map in place, unless someone holds a snapshot of it. Calls must not overlap.
-    fn edit(&self, change: impl FnOnce(&mut TopicMap<F>)) {
+    fn edit(&self, change: impl FnOnce(&mut TopicMap)) {
         let mut current = self.current.write();
         if Arc::strong_count(&current) == 1 {
             // Not `get_mut`: the coordinators' weak references must see a new allocation.

@@ -18,7 +18,7 @@ use sq_sim::FileSystem;
 use super::Topics;
 use super::factor::active_members;
 
-impl<F: FileSystem> Topics<F> {
+impl Topics {
     pub(super) fn eligible_brokers(&self) -> BTreeSet<BrokerId> {
         match self.meta.cluster() {
             Some(cluster) => active_members(&cluster.applied()),

@@ -37,7 +37,7 @@ pub(crate) enum FactorError {
     TooFewBrokers(usize),
 }
 
-impl<F: FileSystem> Topic<F> {
+impl Topic {
     /// The operation is a conflict if the topic or its reassignments have changed since.
     pub(crate) fn plan_reassignment(
         &self,

@@ -20,7 +20,7 @@ use super::{Changes, INTERNAL_KEY, Topic, Topics, held, overrides_of, wal_config
 
 const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(500);
 
-impl<F: FileSystem> Topics<F> {
+impl Topics {
     /// Applies the current metadata: opens new topics and partitions, applies changed settings and
     /// removes deleted topics. Call it after a change that did not go through `Topics`.
     pub async fn reconcile(self: &Arc<Self>) {
@@ -84,7 +84,7 @@ impl<F: FileSystem> Topics<F> {
 
     /// The topics that the metadata has deleted, and those that it has added or changed. The caller
     /// must apply them all, or reset `reconciled`.
-    fn diff(&self) -> (Vec<Arc<Topic<F>>>, Vec<Arc<sq_meta::Topic>>) {
+    fn diff(&self) -> (Vec<Arc<Topic>>, Vec<Arc<sq_meta::Topic>>) {
         let mut reconciled = self.reconciled.lock();
         let (state, current) = (self.meta.applied(), self.current());
         let since = reconciled.replace(state.revision());
@@ -113,7 +113,7 @@ impl<F: FileSystem> Topics<F> {
         (deleted, outdated)
     }
 
-    fn served(&self, record: &sq_meta::Topic) -> Option<Arc<Topic<F>>> {
+    fn served(&self, record: &sq_meta::Topic) -> Option<Arc<Topic>> {
         self.current().by_id.get(&record.id).cloned()
     }
 
@@ -179,7 +179,7 @@ impl<F: FileSystem> Topics<F> {
         names.any(|name| current.by_name(name).is_none())
     }
 
-    fn publish(&self, record: &sq_meta::Topic, served: Option<&Arc<Topic<F>>>) {
+    fn publish(&self, record: &sq_meta::Topic, served: Option<&Arc<Topic>>) {
         let name = record.name.clone();
         let mut running = served.map_or_else(Vec::new, |topic| topic.partitions.clone());
         if let Some(old) = served
@@ -228,8 +228,8 @@ impl<F: FileSystem> Topics<F> {
     pub(super) fn open(
         &self,
         stored: &sq_meta::Topic,
-        running: &[Partition<F>],
-    ) -> Result<Arc<Topic<F>>, TopicConfigError> {
+        running: &[Partition],
+    ) -> Result<Arc<Topic>, TopicConfigError> {
         let record = TopicRecord::of(stored);
         let overrides = overrides_of(&record)?;
         let config = overrides.over(&self.defaults_in_force());
@@ -321,7 +321,7 @@ impl<F: FileSystem> Topics<F> {
     }
 }
 
-impl<F: FileSystem> Topic<F> {
+impl Topic {
     fn serves(
         &self,
         state: &MetaState,

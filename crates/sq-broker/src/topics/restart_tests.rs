@@ -3,14 +3,14 @@
 use std::path::Path;
 use std::time::Duration;
 
-use sq_config::Config;
+use sq_config::Settings;
 use sq_partition::{AppendError, NewBatch};
 use sq_protocol::batch::BatchHeader;
 use sq_sim::{InMemoryFileSystem, OpKind, VirtualClock};
 
 use super::Topic;
 use super::tests::new_topic;
-use crate::testing::{Stop, TestFs, batch, block_on, broker, disk, pass};
+use crate::testing::{Stop, batch, block_on, broker, disk, pass};
 
 const SEGMENT: &str = "/data/t/0/00000000000000000000.wal";
 
@@ -18,7 +18,7 @@ const SEGMENT: &str = "/data/t/0/00000000000000000000.wal";
 const INTERVAL: u64 = 5_000;
 
 /// Appends a producer's batch of one record.
-async fn send(topic: &Topic<TestFs>, producer: i64, sequence: i32) -> Result<u64, AppendError> {
+async fn send(topic: &Topic, producer: i64, sequence: i32) -> Result<u64, AppendError> {
     let bytes = batch(Some((producer, 0, sequence)), 1, 100);
     let header = BatchHeader::parse(&bytes).unwrap();
     let partition = topic.partition(0).unwrap();
@@ -39,7 +39,7 @@ fn startup_restores_producers_and_scans_only_from_the_recovery_point() {
     for stop in [None].into_iter().chain(Stop::ALL.map(Some)) {
         block_on(async {
             let (fs, clock) = (disk(1).await, VirtualClock::new());
-            let set = |config: &mut Config| {
+            let set = |config: &mut Settings| {
                 config.recovery_point_bytes = INTERVAL;
                 config.topic.segment_bytes = 1 << 20;
             };

@@ -25,13 +25,13 @@ const METADATA_MAX_AGE_MS: u64 = 300_000;
 
 const NO_EPOCH: i32 = -1;
 
-pub(crate) fn log_inherited<F: FileSystem>(topic: &Topic<F>) {
+pub(crate) fn log_inherited(topic: &Topic) {
     let (name, partitions) = (&topic.record.name, topic.record.partitions);
     tracing::warn!(%name, partitions,
         "a deleted topic was created again automatically, with its partition count; `sq topic undo {name} --swap` can bring it back");
 }
 
-impl<F: FileSystem> Topic<F> {
+impl Topic {
     /// Whether a position with this leader epoch is from another topic of its name.
     pub(crate) fn was_absent_in(&self, epoch: i32) -> bool {
         let returns = self.returns.as_ref();
@@ -71,7 +71,7 @@ impl<F: FileSystem> Topic<F> {
     }
 }
 
-impl<F: FileSystem> Topics<F> {
+impl Topics {
     /// Whether clients may still know the topic by a name that another topic has now.
     pub(crate) fn was_just_renamed(&self, id: TopicId) -> bool {
         let renamed_ms = self.current().by_id(id).and_then(|t| t.renamed_ms());
@@ -100,15 +100,12 @@ impl<F: FileSystem> Topics<F> {
             let count = self.meta.applied().topic(id)?.partitions.len();
             u32::try_from(count).ok()
         });
-        let default = || {
-            self.dynamic
-                .get(|settings| settings.config.default_partitions)
-        };
+        let default = || self.dynamic.get(|settings| settings.default_partitions);
         (held.unwrap_or_else(default), held.is_some())
     }
 
     /// The stored topics that have had a held topic's name since its deletion.
-    pub(crate) fn successors(&self, id: TopicId) -> Vec<Arc<Topic<F>>> {
+    pub(crate) fn successors(&self, id: TopicId) -> Vec<Arc<Topic>> {
         let name = self.meta.applied().former_name(&id.held_name()).cloned();
         let (Some(name), current) = (name, self.current()) else {
             return Vec::new();

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use sq_config::{Config, RollMode};
+use sq_config::{RollMode, Settings};
 use sq_sim::{
     Clock, Fault, FileSystem, InMemoryFileSystem, Keep, OpKind, PathPattern, SystemClock,
     VirtualClock,
@@ -15,7 +15,7 @@ use sq_storage::{Retention, SyncPolicy};
 
 use super::tests::{append, append_on, append_to, new_topic};
 use super::{NewTopic, Topic};
-use crate::testing::{TestBroker, TestFs, block_on, broker, disk, in_time, pass, try_start_with};
+use crate::testing::{TestBroker, block_on, broker, disk, in_time, pass, try_start_with};
 
 type Fs = InMemoryFileSystem;
 
@@ -27,9 +27,9 @@ const SYNC_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Runs a paced producer across rolls, after a restart if `restarts`. Returns the number of appends
 /// that had to wait and the number of rolls.
-async fn paced_appends(restarts: bool, set: impl Fn(&mut Config)) -> (usize, usize) {
+async fn paced_appends(restarts: bool, set: impl Fn(&mut Settings)) -> (usize, usize) {
     let (fs, clock) = (disk(1).await, VirtualClock::new());
-    let set = |config: &mut Config| {
+    let set = |config: &mut Settings| {
         config.topic.segment_bytes = 16 << 10;
         config.meta.commit_delay = Duration::from_millis(50);
         config.roll.longest_wait = Duration::from_secs(5);
@@ -89,7 +89,7 @@ fn appends_do_not_wait_for_metadata_if_the_successor_is_ready() {
         // At most the first append waits, for the log to open.
         assert!(waited <= 1, "{waited} of 300 waited, {rolls} rolls");
 
-        let reactive = |config: &mut Config| config.roll.mode = RollMode::Reactive;
+        let reactive = |config: &mut Settings| config.roll.mode = RollMode::Reactive;
         let (waited, rolls) = paced_appends(false, reactive).await;
         assert!(waited > 10, "{waited} of 300 waited, {rolls} rolls");
     });
@@ -100,7 +100,7 @@ fn the_first_roll_allows_for_slow_metadata_commits() {
     // Regression: the first successor was requested at the default soft mark, too late for slow
     // commits. After a restart there may be no topic creation to measure them by.
     block_on(async {
-        let slow = |config: &mut Config| config.meta.commit_delay = Duration::from_millis(150);
+        let slow = |config: &mut Settings| config.meta.commit_delay = Duration::from_millis(150);
         for restarts in [false, true] {
             let (waited, rolls) = paced_appends(restarts, slow).await;
             assert!(rolls > 10, "{rolls}");
@@ -114,7 +114,7 @@ fn partitions_that_fill_together_do_not_roll_together() {
     // Regression: the first segments of all partitions had the same jitter, because a value was mixed with itself.
     block_on(async {
         let (fs, clock) = (disk(1).await, VirtualClock::new());
-        let small = |config: &mut Config| config.topic.segment_bytes = 16 << 10;
+        let small = |config: &mut Settings| config.topic.segment_bytes = 16 << 10;
         let broker = broker(&fs, &clock, small).await;
         let topic = NewTopic {
             partitions: 8,
@@ -153,7 +153,7 @@ struct Burst {
 async fn burst(partitions: u32, rounds: usize, faults: Vec<Fault>) -> Burst {
     let fs = Fs::with_clock(1, Arc::new(SystemClock));
     fs.create_dir_all("/data".as_ref()).await.unwrap();
-    let set = |config: &mut Config| {
+    let set = |config: &mut Settings| {
         config.topic.segment_bytes = 16 << 10;
         config.topic.retention_ms = None;
         config.roll.longest_wait = Duration::from_mins(5);
@@ -226,7 +226,7 @@ fn an_append_does_not_wait_after_all_records_expired() {
     // successor. On a quiet topic, every record waited for a commit and a new file.
     block_on(async {
         let (fs, clock) = (disk(1).await, VirtualClock::new());
-        let slow = |config: &mut Config| {
+        let slow = |config: &mut Settings| {
             config.meta.commit_delay = Duration::from_millis(50);
             config.topic.segment_bytes = 1 << 20;
         };
@@ -269,7 +269,7 @@ fn appends_resume_on_a_full_disk_once_records_expire() {
     block_on(async {
         for checks in [1, 2] {
             let (fs, clock) = (disk(1).await, VirtualClock::new());
-            let small = |config: &mut Config| config.topic.segment_bytes = 64 << 10;
+            let small = |config: &mut Settings| config.topic.segment_bytes = 64 << 10;
             let broker = broker(&fs, &clock, small).await;
             let topic = in_time(&clock, broker.topics.create(new_topic("t"))).await;
             let topic = topic.unwrap();
@@ -318,7 +318,7 @@ async fn settle() {
 }
 
 async fn start_with_small_segments(fs: &Fs, clock: &VirtualClock, seed: u64) -> TestBroker {
-    let set = |config: &mut Config| {
+    let set = |config: &mut Settings| {
         config.sync = SyncPolicy::Every(SYNC_INTERVAL);
         config.topic.segment_bytes = 16 << 10;
         config.roll.longest_wait = Duration::from_secs(5);
@@ -327,13 +327,13 @@ async fn start_with_small_segments(fs: &Fs, clock: &VirtualClock, seed: u64) -> 
     broker.unwrap()
 }
 
-async fn segments(topic: &Topic<TestFs>) -> usize {
+async fn segments(topic: &Topic) -> usize {
     let reader = topic.partition(0).unwrap().reader().await.unwrap();
     reader.segments().len()
 }
 
 /// A deterministic broker whose log holds `records` records.
-async fn filled(records: u64) -> (Fs, VirtualClock, TestBroker, Arc<Topic<TestFs>>) {
+async fn filled(records: u64) -> (Fs, VirtualClock, TestBroker, Arc<Topic>) {
     let (fs, clock) = (disk(1).await, VirtualClock::new());
     let broker = start_with_small_segments(&fs, &clock, 1).await;
     let topic = broker.topics.create(new_topic("t")).await.unwrap();

@@ -14,7 +14,7 @@ use super::Topics;
 const ROOM_WAIT: Duration = Duration::from_secs(5);
 const ROOM_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-impl<F: FileSystem> Topics<F> {
+impl Topics {
     /// Frees preallocated space and spare files, of partitions and replicas alike.
     pub(crate) async fn reclaim(&self, shortage: Shortage, wanted_bytes: u64) -> Reclaimed {
         let env = Arc::clone(&self.env);

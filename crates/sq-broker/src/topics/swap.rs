@@ -29,7 +29,7 @@ pub(crate) struct Swap {
     pub(crate) new_name: TopicName,
 }
 
-impl<F: FileSystem> Topics<F> {
+impl Topics {
     /// On return both topics are served here.
     pub(crate) async fn swap(self: &Arc<Self>, swap: Swap) -> Result<()> {
         let this = Arc::clone(self);
@@ -73,7 +73,7 @@ impl<F: FileSystem> Topics<F> {
         Ok(())
     }
 
-    async fn swap_parts(&self, swap: Swap, newcomer: &Topic<F>) -> Vec<Operation> {
+    async fn swap_parts(&self, swap: Swap, newcomer: &Topic) -> Vec<Operation> {
         let name = &newcomer.record.name;
         let hold = UndoChange::HoldTopic {
             topic: swap.newcomer,
@@ -99,7 +99,7 @@ impl<F: FileSystem> Topics<F> {
         parts
     }
 
-    async fn vacate_directory(&self, topic: &Topic<F>) -> std::io::Result<()> {
+    async fn vacate_directory(&self, topic: &Topic) -> std::io::Result<()> {
         let id = topic.record.id;
         self.edit(|map| {
             map.remove(id);

@@ -2,7 +2,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use sq_config::{Config, TopicOverrides};
+use sq_config::{Settings, TopicOverrides};
 use sq_partition::metadata::MetaError;
 use sq_partition::{AppendError, NewBatch, Partition};
 use sq_protocol::batch::BatchHeader;
@@ -14,8 +14,8 @@ use sq_storage::TopicName;
 use super::{CreateTopicError, DeleteTopicError, NewTopic, Topic};
 use crate::broker::StartError;
 use crate::testing::{
-    TestBroker, TestFs, batch, block_on, broker, cut_short_anywhere, disk, failing_metadata,
-    in_time, pass, try_start_with,
+    TestBroker, batch, block_on, broker, cut_short_anywhere, disk, failing_metadata, in_time, pass,
+    try_start_with,
 };
 
 async fn try_start(fs: &InMemoryFileSystem, seed: u64) -> Result<TestBroker, StartError> {
@@ -36,14 +36,11 @@ pub(super) fn new_topic(name: &str) -> NewTopic {
 }
 
 /// Appends a batch that is identified by its size, `mark`.
-pub(super) async fn append(topic: &Topic<TestFs>, mark: usize) -> Result<u64, AppendError> {
+pub(super) async fn append(topic: &Topic, mark: usize) -> Result<u64, AppendError> {
     append_to(topic.partition(0).unwrap(), mark).await
 }
 
-pub(super) async fn append_to(
-    partition: &Partition<TestFs>,
-    mark: usize,
-) -> Result<u64, AppendError> {
+pub(super) async fn append_to(partition: &Partition, mark: usize) -> Result<u64, AppendError> {
     let bytes = batch(None, 1, mark);
     let header = BatchHeader::parse(&bytes).unwrap();
     let pending = partition.submit(NewBatch::new(bytes, &header)).await?;
@@ -53,7 +50,7 @@ pub(super) async fn append_to(
 /// Appends while advancing the clock, so that timeouts fire.
 pub(super) async fn append_on(
     clock: &VirtualClock,
-    topic: &Topic<TestFs>,
+    topic: &Topic,
     mark: usize,
 ) -> Result<u64, AppendError> {
     let time = async {
@@ -72,7 +69,7 @@ pub(super) async fn append_on(
 }
 
 /// The marks of a topic's batches.
-pub(super) async fn marks(topic: &Topic<TestFs>) -> Vec<usize> {
+pub(super) async fn marks(topic: &Topic) -> Vec<usize> {
     let reader = topic.partition(0).unwrap().reader().await.unwrap();
     let frames = reader.read(0, 1 << 20).await.unwrap();
     frames
@@ -238,7 +235,7 @@ fn a_failed_removal_of_a_deleted_topics_files_is_retried() {
     // next start, or forever if the error persisted.
     block_on(async {
         let (fs, clock) = (disk(1).await, VirtualClock::new());
-        let set = |config: &mut Config| config.topic.segment_bytes = 64 << 10;
+        let set = |config: &mut Settings| config.topic.segment_bytes = 64 << 10;
         let broker = broker(&fs, &clock, set).await;
         let left = |place: &str| {
             let files = fs.files();
@@ -327,7 +324,7 @@ fn deletion_releases_the_reserve_to_rename_on_a_full_disk() {
     let _no_undo = crate::testing::without_undo_window();
     block_on(async {
         let (fs, clock) = (disk(1).await, VirtualClock::new());
-        let set = |config: &mut Config| config.reserve_bytes = 256 << 10;
+        let set = |config: &mut Settings| config.reserve_bytes = 256 << 10;
         let broker = broker(&fs, &clock, set).await;
         let topic = broker.topics.create(new_topic("t")).await.unwrap();
         append_to(&topic.partitions()[0], 1).await.unwrap();
@@ -367,7 +364,7 @@ fn a_topic_whose_deletion_is_in_doubt_refuses_appends() {
             Some(again) => {
                 assert_eq!(append(again, 2).await, Ok(1), "it was not deleted");
                 // The close may have lost unsynced records, so the epoch must grow.
-                let epoch = |topic: &Topic<_>| topic.partition(0).unwrap().leader_epoch();
+                let epoch = |topic: &Topic| topic.partition(0).unwrap().leader_epoch();
                 assert!(epoch(again) > epoch(&topic));
             }
             None => drop(broker.topics.create(new_topic("t")).await.unwrap()),
@@ -489,7 +486,7 @@ fn a_broker_starts_and_serves_reads_on_a_full_disk() {
     block_on(async {
         let fs = disk(1).await;
         // A reserve would be reallocated a second after space is freed.
-        let without_reserve = |config: &mut Config| config.reserve_bytes = 0;
+        let without_reserve = |config: &mut Settings| config.reserve_bytes = 0;
         let clock: Arc<dyn Clock> = Arc::new(SystemClock);
         let broker = try_start_with(&fs, 1, Arc::clone(&clock), without_reserve)
             .await
@@ -648,7 +645,7 @@ fn on_a_full_disk_topics_can_be_deleted_and_the_broker_closed() {
         const RESERVE: u64 = 256 << 10;
         let (fs, clock) = (disk(1).await, VirtualClock::new());
         let begin = |fs: InMemoryFileSystem, clock: VirtualClock| async move {
-            let set = |config: &mut Config| {
+            let set = |config: &mut Settings| {
                 config.reserve_bytes = RESERVE;
                 config.topic.segment_bytes = 64 << 10;
                 config.limits.tail_cache_bytes = 0;

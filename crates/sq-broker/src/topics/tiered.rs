@@ -78,7 +78,7 @@ impl TieredTopic {
     }
 }
 
-impl<F: FileSystem> Topics<F> {
+impl Topics {
     /// The caller must not cancel this. A refusal is a [`CreateTopicError`].
     pub(crate) async fn create_tiered(self: &Arc<Self>, tiered: TieredTopic) -> anyhow::Result<()> {
         let mut changing = self

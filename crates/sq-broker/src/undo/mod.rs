@@ -41,7 +41,7 @@ const CHANGES_PER_COMMIT: usize = 4096;
 pub(crate) type Expired = BTreeMap<TopicId, BTreeMap<u32, u64>>;
 
 /// Ends when the broker does.
-pub(crate) async fn run<F: FileSystem>(topics: Weak<Topics<F>>, clock: Arc<dyn Clock>) {
+pub(crate) async fn run(topics: Weak<Topics>, clock: Arc<dyn Clock>) {
     // Apart, so that a slow partition does not keep a disk from being freed.
     let releasing = Box::pin(task::run(&topics, &*clock)).map(drop);
     let relieving = Box::pin(pressure::run(&topics, &*clock)).map(drop);
@@ -49,7 +49,7 @@ pub(crate) async fn run<F: FileSystem>(topics: Weak<Topics<F>>, clock: Arc<dyn C
 }
 
 /// Returns whether it had to wait for something to be held. `None` once the broker is gone.
-async fn wait_for_holds<F: FileSystem>(topics: &Weak<Topics<F>>) -> Option<bool> {
+async fn wait_for_holds(topics: &Weak<Topics>) -> Option<bool> {
     let status = Arc::clone(&topics.upgrade()?.undo);
     let unmoved = status.unmoved.notified();
     let (mut changes, is_clustered, is_moving) = topics
@@ -68,10 +68,7 @@ async fn wait_for_holds<F: FileSystem>(topics: &Weak<Topics<F>>) -> Option<bool>
     }
 }
 
-async fn propose<F: FileSystem>(
-    meta: &Metadata<F>,
-    changes: Vec<UndoChange>,
-) -> anyhow::Result<()> {
+async fn propose(meta: &Metadata, changes: Vec<UndoChange>) -> anyhow::Result<()> {
     for chunk in changes.chunks(CHANGES_PER_COMMIT) {
         let all = chunk.iter().cloned().map(Operation::from);
         meta.propose(Operation::Batch(all.collect())).await?;
@@ -80,10 +77,7 @@ async fn propose<F: FileSystem>(
 }
 
 /// Deletes those of the topics that are still held.
-async fn release_topics<F: FileSystem>(
-    topics: &Arc<Topics<F>>,
-    ids: &[TopicId],
-) -> anyhow::Result<()> {
+async fn release_topics(topics: &Arc<Topics>, ids: &[TopicId]) -> anyhow::Result<()> {
     let current = topics.current();
     let moved = ids.iter().filter(|id| !current.is_moving(**id));
     let release = |id: &TopicId| UndoChange::ReleaseTopic {
@@ -126,7 +120,7 @@ fn held_topics(state: &MetaState) -> Vec<(TopicId, &HeldTopic)> {
 }
 
 /// What is held under one name or under all, sorted by name.
-pub(crate) fn list<F: FileSystem>(topics: &Topics<F>, name: Option<&str>) -> Vec<Held> {
+pub(crate) fn list(topics: &Topics, name: Option<&str>) -> Vec<Held> {
     let (state, current) = (topics.metadata().applied(), topics.current());
     let is_wanted = |own: &TopicName| name.is_none_or(|name| name == own.as_str());
     let mut all = Vec::new();
@@ -165,17 +159,14 @@ pub(crate) fn list<F: FileSystem>(topics: &Topics<F>, name: Option<&str>) -> Vec
 }
 
 /// Like [`list`], and also says whether the holds may end early.
-pub(crate) async fn list_with_risk<F: FileSystem>(
-    topics: &Topics<F>,
-    name: Option<&str>,
-) -> Vec<Held> {
+pub(crate) async fn list_with_risk(topics: &Topics, name: Option<&str>) -> Vec<Held> {
     let is_at_risk = pressure::is_any_disk_short(topics).await;
     let all = list(topics, name).into_iter();
     all.map(|held| Held { is_at_risk, ..held }).collect()
 }
 
 /// A topic's hidden records, by cause.
-fn list_records<F: FileSystem>(state: &MetaState, current: &TopicMap<F>, id: TopicId) -> Vec<Held> {
+fn list_records(state: &MetaState, current: &TopicMap, id: TopicId) -> Vec<Held> {
     let Some(topic) = current.by_id(id) else {
         return Vec::new();
     };
@@ -213,11 +204,7 @@ fn list_records<F: FileSystem>(state: &MetaState, current: &TopicMap<F>, id: Top
 }
 
 /// Reports the topics of which a retention check took most, and far more than the last time.
-pub(crate) async fn judge_expiry<F: FileSystem>(
-    topics: &Weak<Topics<F>>,
-    clock: &dyn Clock,
-    expired: Expired,
-) {
+pub(crate) async fn judge_expiry(topics: &Weak<Topics>, clock: &dyn Clock, expired: Expired) {
     let Some((current, status)) = topics.upgrade().map(|t| (t.current(), Arc::clone(&t.undo)))
     else {
         return;
@@ -231,7 +218,7 @@ pub(crate) async fn judge_expiry<F: FileSystem>(
         .filter_map(|(id, bytes)| Some((current.by_id(id)?, bytes)))
     {
         let (id, name) = (topic.record.id, &topic.record.name);
-        let expired = |p: &Partition<F>| by_partition.get(&p.id().partition).copied().unwrap_or(0);
+        let expired = |p: &Partition| by_partition.get(&p.id().partition).copied().unwrap_or(0);
         let mut bytes = by_partition.values().sum();
         let last_bytes = std::mem::replace(
             &mut status.expiries.lock().entry(id).or_default().last_bytes,
@@ -260,10 +247,7 @@ pub(crate) async fn judge_expiry<F: FileSystem>(
 }
 
 /// The recent sudden expiries that have been neither undone nor released, with their bytes.
-pub(crate) fn sudden_expiries<F: FileSystem>(
-    topics: &Topics<F>,
-    now: Instant,
-) -> Vec<(TopicName, u64)> {
+pub(crate) fn sudden_expiries(topics: &Topics, now: Instant) -> Vec<(TopicName, u64)> {
     let (state, current) = (topics.metadata().applied(), topics.current());
     let all = topics.undo.expiries.lock();
     let recent = all.iter().filter_map(|(id, expiries)| {

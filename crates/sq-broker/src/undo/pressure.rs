@@ -45,7 +45,7 @@ struct Pressure {
     checked: Option<(u64, usize)>,
 }
 
-pub(super) async fn run<F: FileSystem>(topics: &Weak<Topics<F>>, clock: &dyn Clock) -> Option<()> {
+pub(super) async fn run(topics: &Weak<Topics>, clock: &dyn Clock) -> Option<()> {
     let (mut pressure, errors) = (Pressure::default(), LogThrottle::default());
     loop {
         if wait_for_holds(topics).await? {
@@ -64,7 +64,7 @@ pub(super) async fn run<F: FileSystem>(topics: &Weak<Topics<F>>, clock: &dyn Clo
 }
 
 impl Pressure {
-    async fn relieve_partitions<F: FileSystem>(&mut self, topics: &Arc<Topics<F>>) -> Result<()> {
+    async fn relieve_partitions(&mut self, topics: &Arc<Topics>) -> Result<()> {
         let (state, current) = (topics.metadata().applied().keep(), topics.current());
         let open = state
             .undo()
@@ -99,11 +99,7 @@ impl Pressure {
         Ok(())
     }
 
-    async fn relieve_disk<F: FileSystem>(
-        &mut self,
-        topics: &Arc<Topics<F>>,
-        clock: &dyn Clock,
-    ) -> Result<()> {
+    async fn relieve_disk(&mut self, topics: &Arc<Topics>, clock: &dyn Clock) -> Result<()> {
         let now = clock.now();
         let Some((need, free_bytes)) = self.shortage(topics, now).await else {
             return Ok(());
@@ -160,7 +156,7 @@ impl Pressure {
     }
 
     /// Whether holds stay for the unused space of logs that are still opening.
-    fn waits_for_logs<F: FileSystem>(&mut self, topics: &Topics<F>, now: Instant) -> bool {
+    fn waits_for_logs(&mut self, topics: &Topics, now: Instant) -> bool {
         let is_opening = topics.has_opening_logs() || !topics.is_clustered() && topics.has_moving();
         self.opening_since = is_opening.then(|| self.opening_since.unwrap_or(now));
         self.opening_since
@@ -168,11 +164,7 @@ impl Pressure {
     }
 
     /// What to free now, and the bytes that are free.
-    async fn shortage<F: FileSystem>(
-        &mut self,
-        topics: &Topics<F>,
-        now: Instant,
-    ) -> Option<(Need, u64)> {
+    async fn shortage(&mut self, topics: &Topics, now: Instant) -> Option<(Need, u64)> {
         if topics.is_disk_full().await {
             let is_waiting = self
                 .waiting
@@ -211,7 +203,7 @@ impl Pressure {
 }
 
 /// Lets compaction begin in the topics that wait for it, if that could make a difference here.
-async fn end_delays<F: FileSystem>(topics: &Topics<F>, free_bytes: u64) -> Result<()> {
+async fn end_delays(topics: &Topics, free_bytes: u64) -> Result<()> {
     let (current, mut large) = (topics.current(), BTreeSet::new());
     let waiting: Vec<_> = topics
         .metadata()
@@ -247,7 +239,7 @@ async fn end_delays<F: FileSystem>(topics: &Topics<F>, free_bytes: u64) -> Resul
 }
 
 /// Whether any broker's disk is so full that it gives up deleted topics and trimmed records.
-pub(super) async fn is_any_disk_short<F: FileSystem>(topics: &Topics<F>) -> bool {
+pub(super) async fn is_any_disk_short(topics: &Topics) -> bool {
     let is_short = |space, stored_bytes| Need::of(space, stored_bytes, 0).urgent_bytes > 0;
     let usage = topics.metadata().cluster().map(Cluster::usage);
     let mut others = usage.iter().flat_map(|all| all.values());
@@ -259,12 +251,7 @@ pub(super) async fn is_any_disk_short<F: FileSystem>(topics: &Topics<F>) -> bool
 }
 
 /// Frees unused space. Returns what of the `need` the holds must still give, or `None` to measure again.
-async fn reclaim<F: FileSystem>(
-    topics: &Topics<F>,
-    clock: &dyn Clock,
-    need: Need,
-    free_bytes: u64,
-) -> Option<Need> {
+async fn reclaim(topics: &Topics, clock: &dyn Clock, need: Need, free_bytes: u64) -> Option<Need> {
     let was_full = need == Need::EVERYTHING;
     let shortage = if was_full {
         Shortage::Full
@@ -285,7 +272,7 @@ async fn reclaim<F: FileSystem>(
     (!is_progressing).then(|| need.less(gained_bytes.max(pass.bytes)))
 }
 
-async fn discard_spares<F: FileSystem>(current: &TopicMap<F>) {
+async fn discard_spares(current: &TopicMap) {
     let partitions = current.all().flat_map(|topic| topic.partitions());
     futures_util::future::join_all(
         partitions
@@ -295,7 +282,7 @@ async fn discard_spares<F: FileSystem>(current: &TopicMap<F>) {
     .await;
 }
 
-fn stored_bytes<F: FileSystem>(topics: &Topics<F>) -> u64 {
+fn stored_bytes(topics: &Topics) -> u64 {
     if let Some(cluster) = topics.metadata().cluster() {
         return cluster
             .usage()
@@ -310,9 +297,9 @@ fn stored_bytes<F: FileSystem>(topics: &Topics<F>) -> u64 {
 }
 
 /// The end offset and the size of each segment here that ends by `offset`.
-async fn segments_below<F: FileSystem>(
-    topics: &Topics<F>,
-    current: &TopicMap<F>,
+async fn segments_below(
+    topics: &Topics,
+    current: &TopicMap,
     id: PartitionId,
     offset: u64,
 ) -> Vec<(u64, u64)> {
@@ -336,7 +323,7 @@ async fn segments_below<F: FileSystem>(
     all.filter(|(end, _)| *end <= offset).collect()
 }
 
-async fn victims<F: FileSystem>(topics: &Topics<F>) -> Vec<Victim> {
+async fn victims(topics: &Topics) -> Vec<Victim> {
     let (undo, current) = (topics.metadata().applied().undo().clone(), topics.current());
     let mut victims = Vec::new();
     for (id, hidden) in undo

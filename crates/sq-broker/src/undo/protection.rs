@@ -7,7 +7,7 @@ use super::pressure;
 use crate::topics::{Topic, Topics};
 
 /// For the topic with this name, or else for a group's offsets. A topic that does not exist has nothing to lose.
-pub(crate) async fn of<F: FileSystem>(topics: &Topics<F>, name: Option<&str>) -> Protection {
+pub(crate) async fn of(topics: &Topics, name: Option<&str>) -> Protection {
     topics.catch_up().await;
     let Some(name) = name else {
         let window_ms = topics.dynamic.get(|settings| settings.undo_window_ms);
@@ -31,7 +31,7 @@ pub(crate) async fn of<F: FileSystem>(topics: &Topics<F>, name: Option<&str>) ->
     }
 }
 
-async fn lacking<F: FileSystem>(topics: &Topics<F>, topic: &Topic<F>) -> Option<&'static str> {
+async fn lacking(topics: &Topics, topic: &Topic) -> Option<&'static str> {
     if topic.undo_window_ms == 0 {
         Some("it has no undo window")
     } else if topics.is_disk_full().await || pressure::is_any_disk_short(topics).await {

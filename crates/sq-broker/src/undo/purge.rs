@@ -17,8 +17,8 @@ use super::restore::parse_id;
 use super::{allow_compaction, propose, release_topics};
 use crate::topics::Topics;
 
-pub(crate) async fn release<F: FileSystem>(
-    topics: &Arc<Topics<F>>,
+pub(crate) async fn release(
+    topics: &Arc<Topics>,
     name: &str,
     id: Option<&str>,
     dry_run: bool,

@@ -25,11 +25,7 @@ use crate::topics::{Topic, Topics};
 const MEASURE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Waits until the contents of the held topics with this name, or of all, are known, unless that stalls.
-pub(crate) async fn wait_until_measured<F: FileSystem>(
-    topics: &Topics<F>,
-    clock: &dyn Clock,
-    name: Option<&str>,
-) {
+pub(crate) async fn wait_until_measured(topics: &Topics, clock: &dyn Clock, name: Option<&str>) {
     topics.catch_up().await;
     let count_missing = |state: &Arc<MetaState>| -> usize {
         let all = state.undo().topics.iter();
@@ -60,7 +56,7 @@ pub(crate) async fn wait_until_measured<F: FileSystem>(
 }
 
 /// The size of the topic's largest partition with held records, among those that this broker leads.
-pub(crate) async fn largest_bytes<F: FileSystem>(topics: &Topics<F>, name: &str) -> Result<u64> {
+pub(crate) async fn largest_bytes(topics: &Topics, name: &str) -> Result<u64> {
     let (topic, mut largest) = (topics.current().by_name(name).cloned(), 0);
     for partition in topic.iter().flat_map(|topic| topic.partitions()) {
         if let Ok(reader) = partition.try_readable()
@@ -125,8 +121,8 @@ fn choose<'a>(all: &'a [Held], request: &UndoRequest, may_swap: Option<bool>) ->
     Ok(found)
 }
 
-pub(crate) async fn restore<F: FileSystem>(
-    topics: &Arc<Topics<F>>,
+pub(crate) async fn restore(
+    topics: &Arc<Topics>,
     clock: &dyn Clock,
     request: &UndoRequest,
 ) -> Result<Undone> {
@@ -178,9 +174,9 @@ pub(crate) async fn restore<F: FileSystem>(
 }
 
 /// The settings under which `records` stay, and the changes that those are.
-fn settings_for<F: FileSystem>(
-    topics: &Topics<F>,
-    topic: &Topic<F>,
+fn settings_for(
+    topics: &Topics,
+    topic: &Topic,
     records: &[Returning],
 ) -> (BTreeMap<String, String>, Vec<Lifted>) {
     let now_ms = topics.expiry_clock().latest_ms();
@@ -206,9 +202,9 @@ fn settings_for<F: FileSystem>(
     (configs, lifted)
 }
 
-async fn restore_topic<F: FileSystem>(
-    topics: &Arc<Topics<F>>,
-    topic: &Topic<F>,
+async fn restore_topic(
+    topics: &Arc<Topics>,
+    topic: &Topic,
     request: &UndoRequest,
 ) -> Result<Undone> {
     ensure!(
@@ -279,11 +275,7 @@ async fn restore_topic<F: FileSystem>(
 }
 
 /// Below its level, clients would keep the positions and sequence numbers of the other topic.
-fn require_stored_swaps<F: FileSystem>(
-    topics: &Topics<F>,
-    name: &TopicName,
-    id: TopicId,
-) -> Result<()> {
+fn require_stored_swaps(topics: &Topics, name: &TopicName, id: TopicId) -> Result<()> {
     let what = "taking a name back from another topic";
     let allowed = topics
         .metadata()
@@ -298,11 +290,7 @@ fn require_stored_swaps<F: FileSystem>(
 }
 
 /// The name that a swap gives the topic that is in the way.
-fn name_for<F: FileSystem>(
-    topics: &Topics<F>,
-    newcomer: &Topic<F>,
-    request: &UndoRequest,
-) -> Result<TopicName> {
+fn name_for(topics: &Topics, newcomer: &Topic, request: &UndoRequest) -> Result<TopicName> {
     // The swap would end the copy.
     newcomer.check_writable().map_err(anyhow::Error::msg)?;
     if let Some(name) = &request.newcomer {
@@ -322,9 +310,9 @@ fn name_for<F: FileSystem>(
     })
 }
 
-async fn restore_records<F: FileSystem>(
-    topics: &Arc<Topics<F>>,
-    topic: &Topic<F>,
+async fn restore_records(
+    topics: &Arc<Topics>,
+    topic: &Topic,
     request: &UndoRequest,
 ) -> Result<Undone> {
     let (id, name, meta) = (topic.record.id, &topic.record.name, topics.metadata());

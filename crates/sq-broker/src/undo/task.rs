@@ -39,9 +39,9 @@ enum Next {
     RetryAt(Instant),
 }
 
-struct Visit<F: FileSystem> {
+struct Visit {
     id: PartitionId,
-    partition: Partition<F>,
+    partition: Partition,
     /// Where the holds end whose window has.
     ended: u64,
     /// Where the segments end that no broker has.
@@ -58,7 +58,7 @@ struct Task {
     errors: LogThrottle,
 }
 
-pub(super) async fn run<F: FileSystem>(topics: &Weak<Topics<F>>, clock: &dyn Clock) -> Option<()> {
+pub(super) async fn run(topics: &Weak<Topics>, clock: &dyn Clock) -> Option<()> {
     let mut task = Task::default();
     loop {
         if wait_for_holds(topics).await? {
@@ -76,7 +76,7 @@ pub(super) async fn run<F: FileSystem>(topics: &Weak<Topics<F>>, clock: &dyn Clo
     }
 }
 
-fn basis<F: FileSystem>(hidden: &Hidden, partition: &Partition<F>) -> Basis {
+fn basis(hidden: &Hidden, partition: &Partition) -> Basis {
     let peak = plan::peak_bytes(hidden);
     (
         hidden.released,
@@ -114,7 +114,7 @@ impl Task {
     }
 
     /// The number of partitions with holds, and those led here that need a visit.
-    fn due<F: FileSystem>(&mut self, topics: &Topics<F>, now: Instant) -> (u32, Vec<Visit<F>>) {
+    fn due(&mut self, topics: &Topics, now: Instant) -> (u32, Vec<Visit>) {
         let (state, current) = (topics.metadata().applied(), topics.current());
         let (undo, is_paused) = (state.undo(), topics.are_deletions_paused());
         let has_removed = state.members().any(|member| state.is_removed(member.id));
@@ -159,13 +159,8 @@ impl Task {
         (undo.ranges.len().try_into().unwrap_or(u32::MAX), visits)
     }
 
-    async fn visit_all<F: FileSystem>(
-        &mut self,
-        visits: Vec<Visit<F>>,
-        status: &UndoStatus,
-        clock: &dyn Clock,
-    ) {
-        let visit = |visit: Visit<F>| async move {
+    async fn visit_all(&mut self, visits: Vec<Visit>, status: &UndoStatus, clock: &dyn Clock) {
+        let visit = |visit: Visit| async move {
             let outcome = timeout(clock, STEP_TIMEOUT, isolate(visit.run(status))).await;
             (
                 outcome
@@ -190,7 +185,7 @@ impl Task {
     }
 
     /// Records the contents of the held topics' partitions that this broker leads.
-    async fn measure_topics<F: FileSystem>(&self, current: &TopicMap<F>, clock: &dyn Clock) {
+    async fn measure_topics(&self, current: &TopicMap, clock: &dyn Clock) {
         let (mut readers, mut meta) = (Vec::new(), None);
         for partition in current
             .all()
@@ -206,7 +201,7 @@ impl Task {
                 meta = Some(&archive.metadata);
             }
         }
-        let measure = |(id, reader): (PartitionId, sq_partition::PartitionReader<F>)| async move {
+        let measure = |(id, reader): (PartitionId, sq_partition::PartitionReader)| async move {
             let contents = timeout(clock, STEP_TIMEOUT, isolate(reader.contents())).await;
             Some(UndoChange::Measure(id, contents??.ok()?))
         };
@@ -222,11 +217,7 @@ impl Task {
     }
 
     /// The controller's part.
-    async fn count_time<F: FileSystem>(
-        &mut self,
-        topics: &Arc<Topics<F>>,
-        clock: &dyn Clock,
-    ) -> Result<()> {
+    async fn count_time(&mut self, topics: &Arc<Topics>, clock: &dyn Clock) -> Result<()> {
         if topics.has_moving() && self.retry_moves_at.is_none_or(|at| at <= clock.now()) {
             self.retry_moves_at = Some(clock.now() + RETRY_DELAY);
             topics.settle().await;
@@ -259,7 +250,7 @@ impl Task {
     }
 }
 
-fn ended_delays<F: FileSystem>(state: &MetaState, current: &TopicMap<F>) -> Vec<UndoChange> {
+fn ended_delays(state: &MetaState, current: &TopicMap) -> Vec<UndoChange> {
     let now_ms = state.undo().elapsed_ms;
     allow_compaction(state, |id, at_ms| {
         let topic = current.stored(id);
@@ -268,10 +259,7 @@ fn ended_delays<F: FileSystem>(state: &MetaState, current: &TopicMap<F>) -> Vec<
 }
 
 /// The running time, the shortest tick that a hold needs, and the topics whose window has ended.
-fn survey<F: FileSystem>(
-    state: &MetaState,
-    current: &TopicMap<F>,
-) -> (u64, Option<u64>, Vec<TopicId>) {
+fn survey(state: &MetaState, current: &TopicMap) -> (u64, Option<u64>, Vec<TopicId>) {
     let undo = state.undo();
     let window_ms = |id: TopicId| Some(current.stored(id)?.undo_window_ms);
     let hiding = undo
@@ -290,7 +278,7 @@ fn survey<F: FileSystem>(
     (undo.elapsed_ms, tick_ms, ended.map(|(id, _)| *id).collect())
 }
 
-impl<F: FileSystem> Visit<F> {
+impl Visit {
     /// The leader's part.
     async fn run(&self, status: &UndoStatus) -> Result<Next> {
         let (id, partition) = (self.id, &self.partition);

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kafka_protocol::messages::ProduceRequest;
-use sq_config::Config;
+use sq_config::Settings;
 use sq_protocol::ResponseError;
 use sq_sim::{Clock, OsFileSystem, SystemClock};
 use sq_storage::log::{AppendThreads, Executor, Log, LogConfig};
@@ -288,7 +288,7 @@ async fn occupy(threads: &AppendThreads, dir: &Path) -> mpsc::Sender<()> {
 fn a_lone_batch_is_flushed_inline_without_the_append_threads() {
     block_on(async {
         // Disable sync markers, so that only batches are written.
-        let quiet = |config: &mut Config| config.idle_mark = Duration::from_hours(1);
+        let quiet = |config: &mut Settings| config.idle_mark = Duration::from_hours(1);
         let broker = TestBroker::with(quiet).await;
         let mut client = broker.client_with("t").await;
         for _ in 0..10 {

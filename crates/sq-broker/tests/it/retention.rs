@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kafka_protocol::messages::DeleteTopicsRequest;
-use sq_config::Config;
+use sq_config::Settings;
 use sq_protocol::ResponseError;
 use sq_sim::{Clock, DirEntry, FileSystem, OsFileSystem, SystemClock, VirtualClock};
 
@@ -156,7 +156,7 @@ fn deleted_segment_files_are_recycled_unless_disabled() {
     for (bytes, is_kept) in [(1 << 20, true), (0, false)] {
         block_on(async {
             let clock = VirtualClock::new();
-            let set = |config: &mut Config| config.spare_segment_bytes = bytes;
+            let set = |config: &mut Settings| config.spare_segment_bytes = bytes;
             let broker = TestBroker::on(Arc::new(clock.clone()), set).await;
             let mut client = broker.client().await;
             let configs = [

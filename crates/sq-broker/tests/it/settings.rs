@@ -127,7 +127,7 @@ fn syntax_errors_give_the_line_number_but_not_the_value() {
 #[cfg(target_os = "linux")]
 fn a_listener_without_a_host_advertises_the_host_name() {
     let name = Command::new("uname").arg("-n").run_to_exit().stdout;
-    let config = Settings::from_toml("listen = ':9092'").unwrap().config;
+    let config = Settings::from_toml("listen = ':9092'").unwrap();
     assert_eq!(config.validate(), Ok(()));
     assert_eq!(config.listen.to_string(), "0.0.0.0:9092");
     assert_eq!(config.advertised(1).host.as_bytes(), name.trim_ascii());
@@ -189,7 +189,7 @@ fn kafka_properties_are_translated() {
         .lines()
         .filter(|line| line.starts_with("  "))
         .collect();
-    let translated = Settings::from_toml(&toml.join("\n")).unwrap().config;
+    let translated = Settings::from_toml(&toml.join("\n")).unwrap();
     assert_eq!(translated.topic.retention_ms, Some(7_200_000));
     assert_eq!(translated.data_dir.to_str(), Some("/a"));
     // The last is also valid TOML.

@@ -31,7 +31,7 @@ use rand::SeedableRng;
 use rand::rngs::StdRng;
 use sq_broker::broker::{Broker, BrokerEnv};
 use sq_broker::server::Server;
-use sq_config::{Config, Settings};
+use sq_config::Settings;
 use sq_partition::Appends;
 use sq_partition::local::inline_flush::InlineFlushPolicy;
 use sq_protocol::{ResponseError, read_frame};
@@ -119,8 +119,8 @@ pub(crate) struct TestBroker {
     pub(crate) dir: Arc<TempDir>,
     /// Two threads for the appends that are not flushed inline.
     pub(crate) append_threads: AppendThreads,
-    broker: Weak<Broker<JournaledFileSystem>>,
-    config: Config,
+    broker: Weak<Broker>,
+    config: Settings,
     clock: Arc<dyn Clock>,
     stop: watch::Sender<bool>,
     task: JoinHandle<usize>,
@@ -131,14 +131,14 @@ impl TestBroker {
         Self::with(|_| {}).await
     }
 
-    pub(crate) async fn with(set: impl FnOnce(&mut Config)) -> Self {
+    pub(crate) async fn with(set: impl FnOnce(&mut Settings)) -> Self {
         Self::on(Arc::new(SystemClock), set).await
     }
 
     /// Starts a broker with the given clock.
-    pub(crate) async fn on(clock: Arc<dyn Clock>, set: impl FnOnce(&mut Config)) -> Self {
+    pub(crate) async fn on(clock: Arc<dyn Clock>, set: impl FnOnce(&mut Settings)) -> Self {
         let dir = Arc::new(TempDir::new().unwrap());
-        let mut config = Config::default();
+        let mut config = Settings::default();
         config.listen.port = 0;
         config.data_dir = dir.path().join("data");
         set(&mut config);
@@ -148,38 +148,37 @@ impl TestBroker {
 
     /// Starts a broker on an existing directory.
     pub(crate) async fn again(dir: Arc<TempDir>) -> Self {
-        let mut config = Config::default();
+        let mut config = Settings::default();
         config.listen.port = 0;
         config.data_dir = dir.path().join("data");
         Self::run(dir, config, Arc::new(SystemClock)).await
     }
 
-    async fn run(dir: Arc<TempDir>, config: Config, clock: Arc<dyn Clock>) -> Self {
+    async fn run(dir: Arc<TempDir>, config: Settings, clock: Arc<dyn Clock>) -> Self {
         let server = Server::bind(&config.listen.to_string()).await.unwrap();
         let address = server.address();
         let append_threads = AppendThreads::start(2).unwrap();
-        let surroundings = BrokerEnv {
-            fs: Arc::new(OsFileSystem::blocking_pool()),
-            // The same setup as in `sq serve`.
-            appends: Appends {
-                fs: Arc::new(OsFileSystem::inline()),
-                executor: Executor::Threads(append_threads.clone()),
-            },
-            in_place: InlineFlushPolicy::start(&Handle::current()).unwrap(),
-            clock: Arc::clone(&clock),
-            rng: StdRng::seed_from_u64(address.port().into()),
+        let rng = StdRng::seed_from_u64(address.port().into());
+        // The same setup as in `sq serve`.
+        let env = BrokerEnv {
+            append_fs: Arc::new(OsFileSystem::inline()),
+            executor: Executor::Threads(append_threads.clone()),
+            inline_flush: InlineFlushPolicy::start(&Handle::current()).unwrap(),
+            ..BrokerEnv::new(
+                Arc::new(OsFileSystem::blocking_pool()),
+                Arc::clone(&clock),
+                rng,
+            )
         };
         let advertised = config.advertised(address.port());
-        // The file system type of `sq serve` saves compiling a second broker. Tests read segment files.
-        let mut settings = Settings::from(config.clone());
+        // Tests read segment files.
+        let mut settings = config.clone();
         settings.journal.enabled = false;
         // A fixture has a user and an ACL.
         settings.security.allow_weaker_than_cluster = true;
         settings.compaction.check_interval_ms = 10;
         settings.transaction.max_aborted_ranges = 20;
-        let broker = Broker::start_with(settings, advertised, surroundings.with_journal())
-            .await
-            .unwrap();
+        let broker = Broker::start(settings, advertised, env).await.unwrap();
         let (stop, stopped) = watch::channel(false);
         let task = tokio::spawn(server.run(Arc::clone(&broker), stopped));
         Self {
@@ -198,7 +197,7 @@ impl TestBroker {
         &self.config.data_dir
     }
 
-    pub(crate) fn inner(&self) -> Arc<Broker<JournaledFileSystem>> {
+    pub(crate) fn inner(&self) -> Arc<Broker> {
         self.broker.upgrade().unwrap()
     }
 

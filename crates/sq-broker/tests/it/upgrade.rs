@@ -227,7 +227,7 @@ fn settings(dir: &Path, data_dir: &str) -> Settings {
     let bucket = dir.join("bucket");
     let url = format!("remote.url = '{}'", bucket.display());
     let mut settings = Settings::from_toml(if bucket.exists() { &url } else { "" }).unwrap();
-    settings.config.data_dir = dir.join(data_dir);
+    settings.data_dir = dir.join(data_dir);
     settings.journal.dir = Some(dir.join("journals").join(data_dir)).filter(|dir| dir.exists());
     settings
 }
@@ -240,24 +240,23 @@ async fn start_broker(
     seed: u64,
     stopped: watch::Receiver<bool>,
 ) -> (SocketAddr, JoinHandle<usize>) {
-    settings.config.reserve_bytes = 0;
+    settings.reserve_bytes = 0;
     settings.security.authorization = true;
     settings.security.super_users = vec!["User:ANONYMOUS".into()];
+    let (fs, rng) = (
+        Arc::new(OsFileSystem::blocking_pool()),
+        StdRng::seed_from_u64(seed),
+    );
     let env = BrokerEnv {
-        fs: Arc::new(OsFileSystem::blocking_pool()),
-        appends: Appends {
-            fs: Arc::new(OsFileSystem::inline()),
-            executor: Executor::Threads(AppendThreads::start(2).unwrap()),
-        },
-        in_place: InlineFlushPolicy::never(),
-        clock: Arc::new(FixtureClock(now_ms)),
-        rng: StdRng::seed_from_u64(seed),
+        append_fs: Arc::new(OsFileSystem::inline()),
+        executor: Executor::Threads(AppendThreads::start(2).unwrap()),
+        network,
+        ..BrokerEnv::new(fs, Arc::new(FixtureClock(now_ms)), rng)
     };
     let server = Server::bind("127.0.0.1:0").await.unwrap();
     let address = server.address();
     let advertised = address.to_string().parse().unwrap();
-    let broker = Broker::start_on(settings, advertised, env.with_journal(), network);
-    let broker = Box::pin(broker).await.unwrap();
+    let broker = Broker::start(settings, advertised, env).await.unwrap();
     (address, tokio::spawn(server.run(broker, stopped)))
 }
 

@@ -9,8 +9,8 @@ use sq_sim::{DirEntry, FileSystem};
 
 use super::report::Report;
 
-pub(super) async fn check<F: FileSystem, W: Write>(
-    fs: &F,
+pub(super) async fn check<W: Write>(
+    fs: &dyn FileSystem,
     dir: &Path,
     report: &mut Report<'_, W>,
 ) -> io::Result<()> {

@@ -28,8 +28,8 @@ const COLUMNS: [(&str, &str, usize); 9] = [
     ("committed before", "COMMITTED", 9),
 ];
 
-pub(super) async fn dump<F: FileSystem>(
-    fs: &F,
+pub(super) async fn dump(
+    fs: &dyn FileSystem,
     path: &Path,
     format: Format,
     out: &mut impl Write,

@@ -80,7 +80,7 @@ pub enum SegmentError {
 impl SegmentCommand {
     /// Runs the command, with output for a terminal, a pipe or `--json`. Shows progress if
     /// standard error is a terminal.
-    pub async fn run<F: FileSystem>(self, fs: Arc<F>, format: FormatFlag) -> ExitCode {
+    pub async fn run(self, fs: Arc<dyn FileSystem>, format: FormatFlag) -> ExitCode {
         let progress = ProgressBar::no_length();
         if let Ok(style) = ProgressStyle::with_template(PROGRESS) {
             progress.set_style(style);
@@ -88,9 +88,9 @@ impl SegmentCommand {
         self.print(fs, format.get(), &progress).await
     }
 
-    async fn print<F: FileSystem>(
+    async fn print(
         self,
-        fs: Arc<F>,
+        fs: Arc<dyn FileSystem>,
         format: Format,
         progress: &ProgressBar,
     ) -> ExitCode {
@@ -116,9 +116,9 @@ impl SegmentCommand {
     ///
     /// # Errors
     /// [`SegmentError::Damage`] after all problems are reported, or the error that stopped the command.
-    pub async fn execute<F: FileSystem>(
+    pub async fn execute(
         self,
-        fs: &F,
+        fs: &dyn FileSystem,
         out: &mut impl Write,
     ) -> Result<(), SegmentError> {
         self.write(fs, None, Format::Plain, &ProgressBar::hidden(), out)
@@ -126,9 +126,9 @@ impl SegmentCommand {
     }
 
     /// Reads the journal through `journal_fs`, if given.
-    async fn write<F: FileSystem>(
+    async fn write(
         mut self,
-        fs: &F,
+        fs: &dyn FileSystem,
         journal_fs: Option<Arc<dyn FileSystem>>,
         format: Format,
         progress: &ProgressBar,

@@ -106,8 +106,8 @@ struct Gap {
     reason: String,
 }
 
-pub(super) async fn verify<F: FileSystem>(
-    fs: &F,
+pub(super) async fn verify(
+    fs: &dyn FileSystem,
     journal_fs: Option<Arc<dyn FileSystem>>,
     dir: &Path,
     format: Format,
@@ -173,7 +173,7 @@ pub(super) async fn verify<F: FileSystem>(
     }
 }
 
-async fn segment_bytes<F: FileSystem>(fs: &F, dirs: impl Iterator<Item = &PathBuf>) -> u64 {
+async fn segment_bytes(fs: &dyn FileSystem, dirs: impl Iterator<Item = &PathBuf>) -> u64 {
     let mut bytes = 0;
     for dir in dirs {
         for entry in fs.list_dir(dir).await.unwrap_or_default() {
@@ -186,8 +186,8 @@ async fn segment_bytes<F: FileSystem>(fs: &F, dirs: impl Iterator<Item = &PathBu
 }
 
 /// Finds the partition directories under `root`, each with its recorded end offset or 0.
-async fn partitions_below<F: FileSystem>(
-    fs: &F,
+async fn partitions_below(
+    fs: &dyn FileSystem,
     root: &Path,
 ) -> Result<BTreeMap<PathBuf, u64>, SegmentError> {
     fs.list_dir(root).await.map_err(io_error(root))?;
@@ -239,8 +239,8 @@ async fn find_journal(fs: Option<Arc<dyn FileSystem>>, dir: &Path) -> Option<Use
     UsedJournal::find(fs?, &mut dir.to_owned()).await
 }
 
-async fn scan<F: FileSystem>(
-    fs: &F,
+async fn scan(
+    fs: &dyn FileSystem,
     view: Option<&JournaledFileSystem>,
     dir: &Path,
     recorded_end: u64,
@@ -281,8 +281,8 @@ fn report_partition(
 }
 
 /// Reads and verifies all segments of a partition.
-async fn look<F: FileSystem>(
-    fs: &F,
+async fn look(
+    fs: &dyn FileSystem,
     dir: &Path,
     recorded_end: u64,
     progress: &ProgressBar,
@@ -340,8 +340,8 @@ async fn look<F: FileSystem>(
 }
 
 /// Reads a segment. Returns `None` if it has been removed from the log.
-async fn read_segment<F: FileSystem>(
-    fs: &F,
+async fn read_segment(
+    fs: &dyn FileSystem,
     dir: &Path,
     name: SegmentName,
     manifest: &ManifestContent,
@@ -431,9 +431,9 @@ impl Segment {
     }
 
     /// Reads the whole file, using the segment `id` if known. Returns `None` if the file is gone.
-    async fn read<F: FileSystem>(
+    async fn read(
         mut self,
-        fs: &F,
+        fs: &dyn FileSystem,
         dir: &Path,
         id: Option<u64>,
         progress: &ProgressBar,

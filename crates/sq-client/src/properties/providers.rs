@@ -30,7 +30,7 @@ impl Properties {
     }
 
     /// Replaces the references. As in Java, a provided value is not searched for more.
-    pub async fn resolve(&mut self, fs: &impl FileSystem, variables: Variables) -> Result<()> {
+    pub async fn resolve(&mut self, fs: &dyn FileSystem, variables: Variables) -> Result<()> {
         let referring: Vec<_> = self
             .referring()
             .map(|(key, value)| (key.clone(), value.clone()))
@@ -57,7 +57,7 @@ impl Properties {
         key: &str,
         written: &str,
         count: &mut usize,
-        fs: &impl FileSystem,
+        fs: &dyn FileSystem,
         variables: Variables,
     ) -> Result<String> {
         let (mut value, mut rest) = (String::new(), written);
@@ -138,7 +138,7 @@ impl Properties {
         &self,
         provider: &str,
         argument: &str,
-        fs: &impl FileSystem,
+        fs: &dyn FileSystem,
         variables: Variables,
     ) -> Result<String> {
         let parameter =
@@ -187,7 +187,7 @@ impl Properties {
         &self,
         path: &Path,
         allowed: Option<&str>,
-        fs: &impl FileSystem,
+        fs: &dyn FileSystem,
     ) -> Result<bytes::Bytes> {
         let is_within = |list: &str| {
             list.split(',')
@@ -204,7 +204,7 @@ impl Properties {
 }
 
 /// Reads a properties file, or one that it refers to. The error has neither the path nor the size.
-pub async fn read_file(fs: &impl FileSystem, path: &Path) -> Result<bytes::Bytes> {
+pub async fn read_file(fs: &dyn FileSystem, path: &Path) -> Result<bytes::Bytes> {
     let content = atomic_file::read_whole(fs, path, MAX_FILE_BYTES).await;
     content
         .map_err(|error| anyhow!("{}", error.kind()))?

@@ -13,14 +13,14 @@ use super::network::Network;
 use super::runtime::{Runtime, now};
 use super::{Journal, Membership, Types};
 
-pub(super) struct Driver<F: FileSystem> {
+pub(super) struct Driver {
     pub(super) id: u64,
     pub(super) raft: Raft<Types>,
-    pub(super) journal: Journal<F>,
+    pub(super) journal: Journal,
     pub(super) network: Network,
 }
 
-impl<F: FileSystem> Driver<F> {
+impl Driver {
     /// Runs until the node stops.
     pub(super) async fn run(self) {
         let signals = &self.network.signals;

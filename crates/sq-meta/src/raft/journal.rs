@@ -7,6 +7,7 @@ use std::time::Duration;
 use ::bytes::Bytes;
 use parking_lot::{RwLock, RwLockReadGuard};
 use sq_sim::FileSystem;
+use sq_storage::journal::JournaledFileSystem;
 use sq_storage::{Action, Batch, LogReader, ReadError, Reserve, TopicName, WalConfig, WalWriter};
 use tokio::sync::Mutex;
 
@@ -64,15 +65,15 @@ pub enum JournalError {
 
 /// The journal. Cheap to clone: clones share it.
 #[derive(Debug)]
-pub(crate) struct Journal<F: FileSystem> {
-    inner: Arc<Inner<F>>,
+pub(crate) struct Journal {
+    inner: Arc<Inner>,
 }
 
 #[derive(Debug)]
-struct Inner<F: FileSystem> {
+struct Inner {
     dir: PathBuf,
     /// Held from writing a record until it is applied to the view. `None` once the journal is closed.
-    writer: Mutex<Option<WalWriter<F>>>,
+    writer: Mutex<Option<WalWriter<JournaledFileSystem>>>,
     /// Serializes snapshot writes: interleaved chunks would lose one snapshot.
     keeping: Mutex<()>,
     view: RwLock<View>,
@@ -80,7 +81,7 @@ struct Inner<F: FileSystem> {
     reserve: Option<Reserve>,
 }
 
-impl<F: FileSystem> Clone for Journal<F> {
+impl Clone for Journal {
     fn clone(&self) -> Self {
         Self {
             inner: Arc::clone(&self.inner),
@@ -88,12 +89,15 @@ impl<F: FileSystem> Clone for Journal<F> {
     }
 }
 
-impl<F: FileSystem> Journal<F> {
+impl Journal {
     /// Opens a node's journal and replays it.
     ///
     /// # Errors
     /// [`JournalError`]: nothing was changed.
-    pub(crate) async fn open(fs: Arc<F>, config: &StoreConfig) -> Result<Self, JournalError> {
+    pub(crate) async fn open(
+        fs: Arc<JournaledFileSystem>,
+        config: &StoreConfig,
+    ) -> Result<Self, JournalError> {
         let wal = WalConfig {
             max_segment_bytes: config.segment_bytes,
             max_segment_age: Duration::MAX,
@@ -306,7 +310,7 @@ impl<F: FileSystem> Journal<F> {
     /// Writes and syncs records, then applies them to the view.
     async fn write_with(
         &self,
-        writer: &mut WalWriter<F>,
+        writer: &mut WalWriter<JournaledFileSystem>,
         bodies: Vec<Body>,
     ) -> Result<(), JournalError> {
         let committed = self.committed();
@@ -336,8 +340,8 @@ impl<F: FileSystem> Journal<F> {
     }
 }
 
-async fn append<F: FileSystem>(
-    writer: &mut WalWriter<F>,
+async fn append(
+    writer: &mut WalWriter<JournaledFileSystem>,
     batches: &[Batch],
     reserve: Option<&Reserve>,
 ) -> Result<usize, sq_storage::Error> {
@@ -365,8 +369,8 @@ fn batch(record: &Record) -> Batch {
     }
 }
 
-async fn read_all<F: FileSystem>(
-    reader: &LogReader<F>,
+async fn read_all(
+    reader: &LogReader<JournaledFileSystem>,
     config: &StoreConfig,
 ) -> Result<View, JournalError> {
     let mut view = View::default();

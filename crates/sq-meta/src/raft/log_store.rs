@@ -16,12 +16,12 @@ const REQUEST_BYTES: usize = 32 << 10;
 
 /// The log of a node. Cheap to clone: clones share it.
 #[derive(Debug)]
-pub(crate) struct LogStore<F: FileSystem> {
-    journal: Journal<F>,
-    vote: Arc<Mutex<VoteFile<F>>>,
+pub(crate) struct LogStore {
+    journal: Journal,
+    vote: Arc<Mutex<VoteFile>>,
 }
 
-impl<F: FileSystem> Clone for LogStore<F> {
+impl Clone for LogStore {
     fn clone(&self) -> Self {
         Self {
             journal: self.journal.clone(),
@@ -30,8 +30,8 @@ impl<F: FileSystem> Clone for LogStore<F> {
     }
 }
 
-impl<F: FileSystem> LogStore<F> {
-    pub(super) fn new(journal: Journal<F>, vote: VoteFile<F>) -> Self {
+impl LogStore {
+    pub(super) fn new(journal: Journal, vote: VoteFile) -> Self {
         Self {
             journal,
             vote: Arc::new(Mutex::new(vote)),
@@ -65,12 +65,12 @@ impl<F: FileSystem> LogStore<F> {
     }
 
     /// The journal.
-    pub(crate) fn journal(&self) -> &Journal<F> {
+    pub(crate) fn journal(&self) -> &Journal {
         &self.journal
     }
 }
 
-impl<F: FileSystem> RaftLogReader<Types> for LogStore<F> {
+impl RaftLogReader<Types> for LogStore {
     async fn limited_get_log_entries(
         &mut self,
         start: u64,
@@ -107,7 +107,7 @@ impl<F: FileSystem> RaftLogReader<Types> for LogStore<F> {
     }
 }
 
-impl<F: FileSystem> RaftLogStorage<Types> for LogStore<F> {
+impl RaftLogStorage<Types> for LogStore {
     type LogReader = Self;
 
     async fn get_log_state(&mut self) -> Result<LogState<Types>, StorageError> {

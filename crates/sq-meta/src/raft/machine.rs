@@ -109,7 +109,7 @@ impl Machine {
     }
 
     /// Installs the journal's snapshot if it is ahead of the applied state.
-    pub(super) fn restore<F: FileSystem>(&self, journal: &Journal<F>) -> Result<(), JournalError> {
+    pub(super) fn restore(&self, journal: &Journal) -> Result<(), JournalError> {
         let Some(stored) = journal.snapshot() else {
             return Ok(());
         };
@@ -122,7 +122,7 @@ impl Machine {
     }
 
     /// Applies every entry in the log. With one voter, a durable entry is committed, or will be before any other.
-    pub(crate) fn apply_all<F: FileSystem>(&self, journal: &Journal<F>) {
+    pub(crate) fn apply_all(&self, journal: &Journal) {
         let applied = self.position().applied;
         self.apply(journal.entries(applied.map_or(0, |id| id.index.saturating_add(1)), None));
     }
@@ -195,7 +195,7 @@ impl Machine {
     }
 
     /// Creates openraft's handle to the state machine.
-    pub(crate) fn on<F: FileSystem>(&self, journal: &Journal<F>) -> Store<F> {
+    pub(crate) fn on(&self, journal: &Journal) -> Store {
         Store {
             machine: self.clone(),
             journal: journal.clone(),
@@ -205,12 +205,12 @@ impl Machine {
 
 /// The state machine and the journal that stores its snapshots.
 #[derive(Debug)]
-pub(crate) struct Store<F: FileSystem> {
+pub(crate) struct Store {
     machine: Machine,
-    journal: Journal<F>,
+    journal: Journal,
 }
 
-impl<F: FileSystem> RaftSnapshotBuilder<Types> for Store<F> {
+impl RaftSnapshotBuilder<Types> for Store {
     async fn build_snapshot(&mut self) -> Result<Snapshot<Types>, StorageError> {
         self.machine.await_transfers().await;
         // Captured after the wait, because every change copies from a state that is held.
@@ -232,7 +232,7 @@ impl<F: FileSystem> RaftSnapshotBuilder<Types> for Store<F> {
     }
 }
 
-impl<F: FileSystem> RaftStateMachine<Types> for Store<F> {
+impl RaftStateMachine<Types> for Store {
     type SnapshotBuilder = Self;
 
     async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), StorageError> {

@@ -37,6 +37,7 @@ use std::sync::Arc;
 
 use openraft::StorageIOError;
 use sq_sim::{Clock, FileSystem, SystemClock};
+use sq_storage::journal::JournaledFileSystem;
 use sq_storage::{Reserve, SegmentIds};
 
 pub use journal::JournalError;
@@ -134,11 +135,11 @@ pub enum OpenError {
 ///
 /// # Errors
 /// [`OpenError`].
-pub(crate) async fn read<F: FileSystem>(
-    fs: Arc<F>,
+pub(crate) async fn read(
+    fs: Arc<JournaledFileSystem>,
     config: &StoreConfig,
     machine: &Machine,
-) -> Result<LogStore<F>, OpenError> {
+) -> Result<LogStore, OpenError> {
     let vote = VoteFile::read(Arc::clone(&fs), &config.dir).await?;
     let journal = Journal::open(fs, config).await?;
     let voted = vote.vote().map_or(0, |v| v.leader_id.term);

@@ -91,9 +91,9 @@ pub(crate) enum ReceiveError {
     Stopped(String),
 }
 
-pub(crate) struct Node<F: FileSystem> {
+pub(crate) struct Node {
     raft: Raft<Types>,
-    journal: Journal<F>,
+    journal: Journal,
     machine: Machine,
     snapshots: Receiver,
     config: NodeConfig,
@@ -103,7 +103,7 @@ pub(crate) struct Node<F: FileSystem> {
     queue: Option<mpsc::Sender<Queued>>,
 }
 
-impl<F: FileSystem> Drop for Node<F> {
+impl Drop for Node {
     fn drop(&mut self) {
         if let Some(driver) = &self.driver {
             driver.abort();
@@ -111,14 +111,14 @@ impl<F: FileSystem> Drop for Node<F> {
     }
 }
 
-impl<F: FileSystem> Node<F> {
+impl Node {
     /// Starts a node on a store that was [read](super::read). On return, a sole voter is leader and has applied all
     /// committed entries; a cluster node learns its leader later.
     ///
     /// # Errors
     /// The node failed to start and no longer writes to its files.
     pub(crate) async fn start(
-        store: LogStore<F>,
+        store: LogStore,
         config: &NodeConfig,
         machine: &Machine,
     ) -> Result<Self, NodeError> {
@@ -131,7 +131,7 @@ impl<F: FileSystem> Node<F> {
     }
 
     async fn start_on(
-        store: LogStore<F>,
+        store: LogStore,
         config: &NodeConfig,
         machine: &Machine,
     ) -> Result<Self, NodeError> {

@@ -14,6 +14,7 @@ use std::sync::Arc;
 use openraft::storage::RaftLogStorage;
 use openraft::{CommittedLeaderId, LeaderId};
 use sq_sim::FileSystem;
+use sq_storage::journal::JournaledFileSystem;
 
 use super::{
     LogId, Machine, Membership, OpenError, SnapshotMeta, StoreConfig, StoredMembership, Vote,
@@ -44,8 +45,8 @@ impl StoredLog {
     ///
     /// # Errors
     /// [`OpenError`].
-    pub async fn read<F: FileSystem>(
-        fs: Arc<F>,
+    pub async fn read(
+        fs: Arc<JournaledFileSystem>,
         config: &StoreConfig,
     ) -> Result<Option<Self>, OpenError> {
         let machine = Machine::default();
@@ -65,9 +66,9 @@ impl StoredLog {
     ///
     /// # Errors
     /// The disk's error. Either log may be stored then; read it again before a retry.
-    pub async fn replace<F: FileSystem>(
+    pub async fn replace(
         &self,
-        fs: Arc<F>,
+        fs: Arc<JournaledFileSystem>,
         config: &StoreConfig,
         broker: BrokerId,
         state: &MetaState,

@@ -23,6 +23,7 @@ use std::sync::Arc;
 use ::bytes::{Buf, BufMut, Bytes, BytesMut};
 use openraft::LeaderId;
 use sq_sim::{FileHandle, FileSystem, create_dir_durably};
+use sq_storage::journal::JournaledFileSystem;
 
 use super::Vote;
 
@@ -67,8 +68,8 @@ pub enum VoteFileError {
 
 /// The open vote file.
 #[derive(Debug)]
-pub(crate) struct VoteFile<F: FileSystem> {
-    fs: Arc<F>,
+pub(crate) struct VoteFile {
+    fs: Arc<JournaledFileSystem>,
     path: PathBuf,
     slot: Slot,
     failed: bool,
@@ -77,12 +78,15 @@ pub(crate) struct VoteFile<F: FileSystem> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Slot(Option<Vote>);
 
-impl<F: FileSystem> VoteFile<F> {
+impl VoteFile {
     /// Reads the file in a node's directory, changing nothing. A missing file means no vote.
     ///
     /// # Errors
     /// [`VoteFileError`].
-    pub(crate) async fn read(fs: Arc<F>, dir: &Path) -> Result<Self, VoteFileError> {
+    pub(crate) async fn read(
+        fs: Arc<JournaledFileSystem>,
+        dir: &Path,
+    ) -> Result<Self, VoteFileError> {
         let path = dir.join(VOTE_FILE);
         let content = read(&*fs, &path).await;
         let slot = match content.map_err(|e| io(&path, e))? {
@@ -168,7 +172,7 @@ async fn write(file: &dyn FileHandle, at: u64, slot: Bytes) -> std::io::Result<(
     Ok(())
 }
 
-async fn read<F: FileSystem>(fs: &F, path: &Path) -> std::io::Result<Option<Bytes>> {
+async fn read(fs: &dyn FileSystem, path: &Path) -> std::io::Result<Option<Bytes>> {
     let file = match fs.open_read_only(path).await {
         Err(e) if e.kind() == std::io::ErrorKind::NotFound => return Ok(None),
         other => other?,

@@ -12,12 +12,13 @@ use sq_sim::{
     Clock, Effect, Errno, Fault, FileSystem, InMemoryFileSystem, Keep, OpKind, SystemClock,
     VirtualClock,
 };
+use sq_storage::journal::unjournaled;
 use sq_storage::{Reserve, SegmentIds};
 use tokio::task::JoinSet;
 
 use crate::support::{block_on, broker, new_topic, segment, topic_id};
 
-type Log = MetaLog<InMemoryFileSystem>;
+type Log = MetaLog;
 
 fn config(seed: u64) -> MetaLogConfig {
     MetaLogConfig {
@@ -33,7 +34,7 @@ fn config(seed: u64) -> MetaLogConfig {
 }
 
 async fn try_start(fs: &InMemoryFileSystem, seed: u64) -> Result<Log, StartError> {
-    MetaLog::start(Arc::new(fs.for_this_process()), config(seed)).await
+    MetaLog::start(unjournaled(Arc::new(fs.for_this_process())), config(seed)).await
 }
 
 async fn start(fs: &InMemoryFileSystem, seed: u64) -> Log {
@@ -247,7 +248,7 @@ fn a_single_voter_is_readable_on_a_full_disk_and_resumes_later() {
         drop(log);
         fs.power_loss(Keep::None);
         fs.set_free_space(Some(0));
-        let log = MetaLog::open(Arc::new(fs.clone()), config(2))
+        let log = MetaLog::open(unjournaled(Arc::new(fs.clone())), config(2))
             .await
             .unwrap();
         assert_eq!(*log.state(), *state, "all that was committed");
@@ -288,7 +289,9 @@ fn the_reserve_keeps_the_log_writable_on_a_full_disk() {
             config.store.reserve = Some(reserve.clone());
             // So that a command, not a snapshot, runs out of space.
             config.snapshot_every = 1000;
-            let log = MetaLog::start(reserve_fs, config).await.unwrap();
+            let log = MetaLog::start(unjournaled(reserve_fs), config)
+                .await
+                .unwrap();
             assert_eq!(reserve.is_given_back(), was_full_at_start);
             fs.set_free_space(Some(fs.free_space().unwrap_or(0)));
             for _ in 0..100 {
@@ -307,7 +310,7 @@ fn shutdown_before_the_background_start_releases_the_files() {
         let fs = InMemoryFileSystem::new(1);
         let log = begin(&fs).await;
         log.shut_down().await;
-        let read = MetaLog::open(Arc::new(fs.clone()), config(2))
+        let read = MetaLog::open(unjournaled(Arc::new(fs.clone())), config(2))
             .await
             .unwrap();
         // Before the background start has run.
@@ -338,7 +341,7 @@ fn commit_delay_adds_to_each_submissions_latency() {
         let mut config = config(1);
         config.store.clock = Arc::new(SystemClock);
         config.commit_delay = Duration::from_millis(500);
-        let log = MetaLog::start(fs, config).await.unwrap();
+        let log = MetaLog::start(unjournaled(fs), config).await.unwrap();
         let began = SystemClock.now();
         // Concurrent commands wait concurrently.
         let (a, b) = tokio::join!(
@@ -435,7 +438,9 @@ fn a_commit_is_one_synced_write_and_its_marker() {
 async fn submit_at_once(peers: Option<MetaLogPeers>, count: u32) -> u64 {
     let fs = InMemoryFileSystem::with_clock(1, Arc::new(SystemClock));
     let config = MetaLogConfig { peers, ..config(1) };
-    let log = MetaLog::start(Arc::new(fs.clone()), config).await.unwrap();
+    let log = MetaLog::start(unjournaled(Arc::new(fs.clone())), config)
+        .await
+        .unwrap();
     SystemClock.sleep(Duration::from_secs(5)).await;
     let before = log.quorum().await.unwrap().applied;
     fs.inject(Fault::delay(Duration::from_secs(1)).on(&[OpKind::SyncData]));

@@ -15,10 +15,11 @@ use sq_meta::{
 };
 use sq_sim::{Clock, Effect, Fault, InMemoryFileSystem, Keep, OpKind, SystemClock};
 use sq_storage::SegmentIds;
+use sq_storage::journal::unjournaled;
 
 use crate::support::block_on;
 
-type Log = MetaLog<InMemoryFileSystem>;
+type Log = MetaLog;
 
 const HEARTBEAT: Duration = Duration::from_millis(100);
 
@@ -129,7 +130,7 @@ impl Cluster {
             ..MetaLogConfig::new(BrokerId(id), "/data/@raft")
         };
         let fs = Arc::new(self.disk(id).for_this_process());
-        let log = MetaLog::start(fs, config).await.unwrap();
+        let log = MetaLog::start(unjournaled(fs), config).await.unwrap();
         self.network
             .running
             .lock()
@@ -351,7 +352,7 @@ fn a_single_voter_log_refuses_initial_voters_and_stays_intact() {
     block_on(async {
         let fs = Arc::new(InMemoryFileSystem::new(1));
         let alone = MetaLogConfig::new(BrokerId(0), "/data/@raft");
-        let log = MetaLog::start(Arc::clone(&fs), alone.clone())
+        let log = MetaLog::start(unjournaled(fs.clone()), alone.clone())
             .await
             .unwrap();
         log.submit(ONE_ID).await.unwrap();
@@ -367,7 +368,7 @@ fn a_single_voter_log_refuses_initial_voters_and_stays_intact() {
             heartbeat: HEARTBEAT,
         });
         let error = MetaLog::start(
-            Arc::clone(&fs),
+            unjournaled(fs.clone()),
             MetaLogConfig {
                 peers,
                 ..alone.clone()
@@ -380,7 +381,7 @@ fn a_single_voter_log_refuses_initial_voters_and_stays_intact() {
             "{error}"
         );
         assert_eq!(
-            MetaLog::start(fs, alone)
+            MetaLog::start(unjournaled(fs), alone)
                 .await
                 .unwrap()
                 .state()
@@ -472,9 +473,12 @@ fn a_replicated_log_does_not_open_standalone() {
         cluster.settle(cluster.allocate().await.end).await;
         cluster.crash(0, Keep::All);
         let fs = Arc::new(cluster.disk(0).for_this_process());
-        let error = MetaLog::open(fs, MetaLogConfig::new(BrokerId(0), "/data/@raft"))
-            .await
-            .unwrap_err();
+        let error = MetaLog::open(
+            unjournaled(fs),
+            MetaLogConfig::new(BrokerId(0), "/data/@raft"),
+        )
+        .await
+        .unwrap_err();
         assert!(
             error.to_string().contains("belongs to a cluster"),
             "{error}"

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use sq_meta::TopicId;
 use sq_sim::{Clock, EntryKind, FileSystem, create_dir_durably};
+use sq_storage::journal::JournaledFileSystem;
 use sq_storage::{Reserve, TopicName};
 use uuid::Uuid;
 
@@ -16,7 +17,7 @@ use super::{DataDir, end_offset_record, layout};
 const DELETED_PREFIX: &str = "@deleted-";
 pub(super) const ORPHANS: &str = "@orphans";
 
-impl<F: FileSystem> DataDir<F> {
+impl DataDir {
     /// The directory of a topic.
     pub fn topic_path(&self, name: &TopicName) -> PathBuf {
         self.path.join(name.as_str())
@@ -59,7 +60,7 @@ impl<F: FileSystem> DataDir<F> {
     }
 
     /// Returns a handle that removes the directories renamed by [`move_deleted`](Self::move_deleted).
-    pub fn remover(&self) -> Remover<F> {
+    pub fn remover(&self) -> Remover {
         Remover {
             fs: Arc::clone(&self.fs),
             data_dir: self.path.clone(),
@@ -231,13 +232,13 @@ fn parent(path: &Path) -> &Path {
 
 /// Removes the files of deleted topics.
 #[derive(Debug)]
-pub struct Remover<F: FileSystem> {
-    fs: Arc<F>,
+pub struct Remover {
+    fs: Arc<JournaledFileSystem>,
     data_dir: PathBuf,
     reserve: Option<Reserve>,
 }
 
-impl<F: FileSystem> Remover<F> {
+impl Remover {
     /// Deletes faster while `reserve` is released, that is, while the disk is full.
     #[must_use]
     pub fn beside(self, reserve: Option<Reserve>) -> Self {

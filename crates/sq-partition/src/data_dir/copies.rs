@@ -20,12 +20,12 @@ pub const OVERWRITTEN: &str = "is left from another copy of the data directory: 
     other, so files of different ages may be mixed. Copy again into an empty directory. To keep this one \
     as it is, delete this file";
 
-pub async fn is_data_dir<F: FileSystem>(fs: &F, dir: &Path) -> bool {
+pub async fn is_data_dir(fs: &dyn FileSystem, dir: &Path) -> bool {
     fs.open_read_only(&dir.join(STAMP_FILE)).await.is_ok()
 }
 
 /// The data directories directly in `dir`. Opening or verifying `dir` reports any I/O error.
-pub async fn nested<F: FileSystem>(fs: &F, dir: &Path) -> Vec<PathBuf> {
+pub async fn nested(fs: &dyn FileSystem, dir: &Path) -> Vec<PathBuf> {
     let mut found = Vec::new();
     for entry in layout::list(fs, dir).await.unwrap_or_default() {
         let path = dir.join(&entry.name);
@@ -37,7 +37,7 @@ pub async fn nested<F: FileSystem>(fs: &F, dir: &Path) -> Vec<PathBuf> {
 }
 
 /// The [`nested`] directories that an earlier start took for unknown topics.
-pub async fn quarantined<F: FileSystem>(fs: &F, dir: &Path) -> Vec<PathBuf> {
+pub async fn quarantined(fs: &dyn FileSystem, dir: &Path) -> Vec<PathBuf> {
     let (orphans, mut found) = (dir.join(ORPHANS), Vec::new());
     for entry in layout::list(fs, &orphans).await.unwrap_or_default() {
         found.extend(nested(fs, &orphans.join(entry.name)).await);
@@ -46,7 +46,7 @@ pub async fn quarantined<F: FileSystem>(fs: &F, dir: &Path) -> Vec<PathBuf> {
 }
 
 /// All epoch files but the latest. A broker only ever renames its one file.
-pub async fn overwritten<F: FileSystem>(fs: &F, dir: &Path) -> Vec<PathBuf> {
+pub async fn overwritten(fs: &dyn FileSystem, dir: &Path) -> Vec<PathBuf> {
     let mut found = Vec::new();
     for entry in layout::list(fs, dir).await.unwrap_or_default() {
         let epoch = entry.name.to_str().and_then(epoch::decode);

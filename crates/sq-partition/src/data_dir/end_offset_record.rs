@@ -37,7 +37,7 @@ pub(crate) fn path(data_dir: &Path, id: PartitionId) -> PathBuf {
 }
 
 /// Returns the directory and end offset of every partition that has a record.
-pub async fn read_all<F: FileSystem>(fs: &F, data_dir: &Path) -> io::Result<Vec<(PathBuf, u64)>> {
+pub async fn read_all(fs: &dyn FileSystem, data_dir: &Path) -> io::Result<Vec<(PathBuf, u64)>> {
     let (root, mut all) = (data_dir.join(DIR), Vec::new());
     for topic in layout::list(fs, &root).await? {
         let dir = root.join(topic.name);
@@ -57,8 +57,8 @@ pub async fn read_all<F: FileSystem>(fs: &F, data_dir: &Path) -> io::Result<Vec<
 }
 
 /// Returns the name of every topic that has a record.
-pub(super) async fn topic_names<F: FileSystem>(
-    fs: &F,
+pub(super) async fn topic_names(
+    fs: &dyn FileSystem,
     data_dir: &Path,
 ) -> io::Result<BTreeSet<TopicName>> {
     let all = read_all(fs, data_dir).await?;
@@ -67,7 +67,7 @@ pub(super) async fn topic_names<F: FileSystem>(
 }
 
 impl EndOffsetRecord {
-    pub(crate) async fn read<F: FileSystem>(fs: &F, path: &Path) -> io::Result<Option<Self>> {
+    pub(crate) async fn read(fs: &dyn FileSystem, path: &Path) -> io::Result<Option<Self>> {
         match fs.open_read_only(path).await {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             file => Ok(Self::decode(&file?.read_at(0, MAX_LEN).await?)),
@@ -75,7 +75,7 @@ impl EndOffsetRecord {
     }
 
     /// Replaces the file instead of overwriting it, since a backup may share it.
-    pub(crate) async fn write<F: FileSystem>(&self, fs: &F, path: &Path) -> io::Result<()> {
+    pub(crate) async fn write(&self, fs: &dyn FileSystem, path: &Path) -> io::Result<()> {
         let temporary = path.with_extension("tmp");
         let file = if let Ok(file) = fs.create_new(&temporary).await {
             file

@@ -44,8 +44,8 @@ pub(super) fn decode(name: &str) -> Option<i32> {
 
 /// Reserves two epochs above all earlier ones and returns the first. They must not be exposed until
 /// the directory is synced.
-pub(super) async fn raise<F: FileSystem>(
-    fs: &F,
+pub(super) async fn raise(
+    fs: &dyn FileSystem,
     dir: &Path,
     entries: &[DirEntry],
     now_ms: Option<u64>,
@@ -77,8 +77,8 @@ pub(super) async fn raise<F: FileSystem>(
 }
 
 /// Replaces the `stored` epoch by one far above both `highest` and the clock.
-pub(super) async fn skip<F: FileSystem>(
-    fs: &F,
+pub(super) async fn skip(
+    fs: &dyn FileSystem,
     dir: &Path,
     stored: i32,
     highest: u32,
@@ -103,7 +103,7 @@ fn clock_floor(now_ms: u64, is_copy: bool) -> i32 {
 }
 
 /// Whether the directory may have been copied since the epoch file was written.
-async fn is_copy<F: FileSystem>(fs: &F, dir: &Path, file: &Path) -> bool {
+async fn is_copy(fs: &dyn FileSystem, dir: &Path, file: &Path) -> bool {
     let Some(actual) = fingerprint(fs, dir, file).await else {
         return fs.path_info(file).await.is_err();
     };
@@ -111,7 +111,7 @@ async fn is_copy<F: FileSystem>(fs: &F, dir: &Path, file: &Path) -> bool {
     stored.ok().flatten() != Some(actual)
 }
 
-async fn fingerprint<F: FileSystem>(fs: &F, dir: &Path, file: &Path) -> Option<Bytes> {
+async fn fingerprint(fs: &dyn FileSystem, dir: &Path, file: &Path) -> Option<Bytes> {
     let ids = [
         fs.path_info(dir).await.ok()?.id?,
         fs.path_info(file).await.ok()?.id?,

@@ -21,7 +21,7 @@ use super::{DataDir, layout};
 
 const CONCURRENT_FILES: usize = 32;
 
-impl<F: FileSystem> DataDir<F> {
+impl DataDir {
     /// Finishes the moves that `state` calls for, before any partition opens. Returns those that failed.
     pub async fn move_all_held(&self, state: &MetaState) -> io::Result<Vec<(TopicId, io::Error)>> {
         let entries = self.fs.list_dir(&self.path).await?.into_iter();

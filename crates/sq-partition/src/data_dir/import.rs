@@ -14,7 +14,7 @@ use super::{DataDir, end_offset_record};
 const COMMITTED: &str = "@import-cleanup";
 const FINISHED: &str = "@imported";
 
-impl<F: FileSystem> DataDir<F> {
+impl DataDir {
     /// Whether the standalone logs, if any, are still the authoritative copy.
     pub async fn needs_import(&self) -> io::Result<bool> {
         Ok(!self.is_new && !self.has_file(COMMITTED).await? && !self.has_file(FINISHED).await?)

@@ -30,7 +30,7 @@ pub const ACCEPT_LOSS_FILE: &str = "accept-data-loss";
 pub const DELETIONS_PAUSED_FILE: &str = "@deletions-paused";
 
 /// Durably creates an empty file in `dir`, unless it exists.
-pub(super) async fn create_marker<F: FileSystem>(fs: &F, dir: &Path, name: &str) -> io::Result<()> {
+pub(super) async fn create_marker(fs: &dyn FileSystem, dir: &Path, name: &str) -> io::Result<()> {
     match fs.create_new(&dir.join(name)).await {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
         created => drop(created?),
@@ -49,8 +49,8 @@ pub fn is_topic(entry: &DirEntry) -> bool {
 
 /// Lists a data directory without the hidden directories that have no partition, such as `.config`
 /// and `.ssh`. The data directory is often the home of the broker's user.
-pub(super) async fn list_without_home<F: FileSystem>(
-    fs: &F,
+pub(super) async fn list_without_home(
+    fs: &dyn FileSystem,
     dir: &Path,
 ) -> io::Result<Vec<DirEntry>> {
     let mut entries = Vec::new();
@@ -100,7 +100,7 @@ pub(crate) fn is_log_file(entry: &DirEntry) -> bool {
 
 /// Whether a topic or partition directory holds nothing but empty partition directories, as when
 /// an operator has prepared it on another disk.
-pub(super) async fn is_unused<F: FileSystem>(fs: &F, dir: &Path) -> io::Result<bool> {
+pub(super) async fn is_unused(fs: &dyn FileSystem, dir: &Path) -> io::Result<bool> {
     for entry in fs.list_dir(dir).await? {
         let is_unused = if partition_number(&entry).is_some() {
             let files = fs.list_dir(&dir.join(&entry.name)).await?;
@@ -116,7 +116,7 @@ pub(super) async fn is_unused<F: FileSystem>(fs: &F, dir: &Path) -> io::Result<b
 }
 
 /// Lists a directory. A path that is missing or is not a directory has no entries.
-pub async fn list<F: FileSystem>(fs: &F, dir: &Path) -> io::Result<Vec<DirEntry>> {
+pub async fn list(fs: &dyn FileSystem, dir: &Path) -> io::Result<Vec<DirEntry>> {
     match fs.list_dir(dir).await {
         Err(e)
             if matches!(

@@ -47,7 +47,7 @@ use std::sync::atomic::{AtomicBool, AtomicI32, Ordering};
 
 use sq_meta::FEATURE_LEVEL;
 use sq_sim::{DirEntry, EntryKind, FileLock, FileSystem, create_dir_durably};
-use sq_storage::journal::JOURNAL_DIR;
+use sq_storage::journal::{JOURNAL_DIR, JournaledFileSystem};
 use uuid::Uuid;
 
 pub use identity::{DirectoryIdentity, StampDamage};
@@ -107,10 +107,10 @@ pub enum DataDirError {
 
 /// A data directory in use. Its lock is held until this is dropped.
 #[derive(Debug)]
-pub struct DataDir<F: FileSystem> {
-    fs: Arc<F>,
+pub struct DataDir {
+    fs: Arc<JournaledFileSystem>,
     path: PathBuf,
-    stamp: Arc<Stamp<F>>,
+    stamp: Arc<Stamp>,
     leader_epoch: AtomicI32,
     holds_topics: bool,
     is_new: bool,
@@ -119,14 +119,14 @@ pub struct DataDir<F: FileSystem> {
     _journal_lock: Option<Box<dyn FileLock>>,
 }
 
-impl<F: FileSystem> DataDir<F> {
+impl DataDir {
     /// Locks a directory, then checks and upgrades its stamp. An empty directory is initialized with
     /// `new_cluster_id`.
     ///
     /// # Errors
     /// The directory is locked, damaged or another broker's, or has data but no stamp.
     pub async fn open(
-        fs: Arc<F>,
+        fs: Arc<JournaledFileSystem>,
         path: &Path,
         broker_id: i32,
         new_cluster_id: Uuid,
@@ -137,7 +137,7 @@ impl<F: FileSystem> DataDir<F> {
     /// Like [`open`](Self::open), with the feature level of an empty directory, and the wall clock
     /// time that keeps a restored directory from reusing leader epochs.
     pub async fn open_at(
-        fs: Arc<F>,
+        fs: Arc<JournaledFileSystem>,
         path: &Path,
         broker_id: i32,
         (new_cluster_id, new_level): (Uuid, u32),
@@ -288,8 +288,8 @@ impl<F: FileSystem> DataDir<F> {
 }
 
 /// Runs a start-up step, releasing the reserve and retrying if the disk is full.
-async fn with_reserve<F: FileSystem, T, S: Future<Output = io::Result<T>>>(
-    fs: &F,
+async fn with_reserve<T, S: Future<Output = io::Result<T>>>(
+    fs: &dyn FileSystem,
     dir: &Path,
     step: impl Fn() -> S,
 ) -> io::Result<T> {
@@ -311,8 +311,8 @@ fn is_full(error: &io::Error) -> bool {
 }
 
 /// Locks a linked `@journal`, which a copy of the directory would share, replay and delete.
-async fn lock_linked_journal<F: FileSystem>(
-    fs: &F,
+async fn lock_linked_journal(
+    fs: &dyn FileSystem,
     path: &Path,
     entries: &[DirEntry],
 ) -> Result<Option<Box<dyn FileLock>>, DataDirError> {

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use sq_sim::FileSystem;
+use sq_storage::journal::JournaledFileSystem;
 use sq_util::atomic_file;
 
 use super::identity::STAMP_LEN;
@@ -14,14 +15,14 @@ use super::stamp::Stamp;
 use super::{DataDir, DataDirError, DirectoryIdentity, LOCK_FILE, STAMP_FILE};
 
 /// A locked data directory. Unlike an opened [`DataDir`], it is not created or upgraded.
-pub struct OfflineDir<F: FileSystem> {
+pub struct OfflineDir {
     /// Has no leader epoch, and must not open logs.
-    dir: DataDir<F>,
+    dir: DataDir,
     found: Bytes,
 }
 
-impl<F: FileSystem> OfflineDir<F> {
-    pub async fn lock(fs: Arc<F>, path: &Path) -> Result<Self, DataDirError> {
+impl OfflineDir {
+    pub async fn lock(fs: Arc<JournaledFileSystem>, path: &Path) -> Result<Self, DataDirError> {
         let io = |error: io::Error| match error.kind() {
             io::ErrorKind::WouldBlock => DataDirError::Locked(path.to_owned()),
             _ => DataDirError::Io {

@@ -30,8 +30,8 @@ struct Directory {
 }
 
 /// Removes as much as possible and returns the first error.
-pub(super) async fn remove_tree<F: FileSystem>(
-    fs: &F,
+pub(super) async fn remove_tree(
+    fs: &dyn FileSystem,
     root: &Path,
     throttle: Option<Throttle<'_>>,
 ) -> io::Result<()> {
@@ -55,8 +55,8 @@ pub(super) async fn remove_tree<F: FileSystem>(
 }
 
 /// Removes a directory's files and adds its subdirectories to `pending`.
-async fn remove_files<F: FileSystem>(
-    fs: &F,
+async fn remove_files(
+    fs: &dyn FileSystem,
     dir: &Directory,
     throttle: Option<Throttle<'_>>,
     pending: &mut Vec<Directory>,
@@ -96,7 +96,7 @@ async fn remove_files<F: FileSystem>(
     outcome
 }
 
-async fn remove_dir<F: FileSystem>(fs: &F, path: &Path) -> io::Result<()> {
+async fn remove_dir(fs: &dyn FileSystem, path: &Path) -> io::Result<()> {
     if is_symlink(fs, path).await {
         // The link may be dangling.
         let _ = fs.sync_dir(path).await;
@@ -117,6 +117,6 @@ async fn remove_dir<F: FileSystem>(fs: &F, path: &Path) -> io::Result<()> {
     }
 }
 
-async fn is_symlink<F: FileSystem>(fs: &F, path: &Path) -> bool {
+async fn is_symlink(fs: &dyn FileSystem, path: &Path) -> bool {
     fs.path_info(path).await.is_ok_and(|info| info.is_symlink)
 }

@@ -13,7 +13,7 @@ use super::{LOCK_FILE, STAMP_FILE, counts_as_data, layout};
 pub(super) const FILE: &str = "@restoring";
 
 /// Marks an empty directory, or empties a marked one. Returns the cluster id of the mark.
-pub async fn begin<F: FileSystem>(fs: &F, dir: &Path, new_id: Uuid) -> io::Result<Uuid> {
+pub async fn begin(fs: &dyn FileSystem, dir: &Path, new_id: Uuid) -> io::Result<Uuid> {
     create_dir_durably(fs, dir).await?;
     let _lock = fs
         .lock(&dir.join(LOCK_FILE))
@@ -45,14 +45,14 @@ pub async fn begin<F: FileSystem>(fs: &F, dir: &Path, new_id: Uuid) -> io::Resul
     Uuid::from_slice(&mark).map_err(io::Error::other)
 }
 
-pub async fn finish<F: FileSystem>(fs: &F, dir: &Path) -> io::Result<()> {
+pub async fn finish(fs: &dyn FileSystem, dir: &Path) -> io::Result<()> {
     fs.sync_dir(dir).await?;
     fs.remove_file(&dir.join(FILE)).await?;
     fs.sync_dir(dir).await
 }
 
 /// Fails if a restore into `dir` has not finished.
-pub async fn refuse<F: FileSystem>(fs: &F, dir: &Path) -> io::Result<()> {
+pub async fn refuse(fs: &dyn FileSystem, dir: &Path) -> io::Result<()> {
     match fs.open_read_only(&dir.join(FILE)).await {
         Ok(_) => Err(io::Error::other(
             "a restore into this directory has not finished; run `sq restore` again",

@@ -17,6 +17,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use sq_sim::{FileSystem, create_dir_durably};
+use sq_storage::journal::JournaledFileSystem;
 use tokio::sync::Mutex;
 
 use super::DataDir;
@@ -26,15 +27,15 @@ const DIR: &str = "@revision";
 
 /// The marks of one data directory.
 #[derive(Debug)]
-pub struct RevisionMarks<F> {
-    fs: Arc<F>,
+pub struct RevisionMarks {
+    fs: Arc<JournaledFileSystem>,
     data_dir: PathBuf,
     /// Serializes updates. True while they fail, so that a failure is logged once.
     is_failing: Mutex<bool>,
 }
 
-impl<F: FileSystem> DataDir<F> {
-    pub fn revision_marks(&self) -> RevisionMarks<F> {
+impl DataDir {
+    pub fn revision_marks(&self) -> RevisionMarks {
         RevisionMarks {
             fs: Arc::clone(&self.fs),
             data_dir: self.path.clone(),
@@ -43,7 +44,7 @@ impl<F: FileSystem> DataDir<F> {
     }
 }
 
-impl<F: FileSystem> RevisionMarks<F> {
+impl RevisionMarks {
     /// The lowest revision with which the broker may start.
     pub async fn required(&self) -> io::Result<u64> {
         #[cfg(feature = "mutants")]

@@ -9,14 +9,15 @@ use parking_lot::Mutex;
 use sq_meta::FEATURE_LEVEL;
 use sq_replication::DirectoryLevel;
 use sq_sim::FileSystem;
+use sq_storage::journal::JournaledFileSystem;
 use sq_util::atomic_file;
 
 use super::identity::Version;
 use super::{DataDir, DirectoryIdentity, STAMP_FILE, is_full, with_reserve};
 
 #[derive(Debug)]
-pub(super) struct Stamp<F> {
-    fs: Arc<F>,
+pub(super) struct Stamp {
+    fs: Arc<JournaledFileSystem>,
     dir: PathBuf,
     pub(super) identity: DirectoryIdentity,
     version: Mutex<Version>,
@@ -24,9 +25,9 @@ pub(super) struct Stamp<F> {
     is_in_doubt: tokio::sync::Mutex<bool>,
 }
 
-impl<F: FileSystem> Stamp<F> {
+impl Stamp {
     pub(super) fn new(
-        fs: &Arc<F>,
+        fs: &Arc<JournaledFileSystem>,
         dir: &Path,
         identity: DirectoryIdentity,
         version: Version,
@@ -81,7 +82,7 @@ impl<F: FileSystem> Stamp<F> {
 }
 
 #[async_trait]
-impl<F: FileSystem> DirectoryLevel for Stamp<F> {
+impl DirectoryLevel for Stamp {
     fn level(&self) -> u32 {
         self.version.lock().level
     }
@@ -101,7 +102,7 @@ impl<F: FileSystem> DirectoryLevel for Stamp<F> {
     }
 }
 
-impl<F: FileSystem> DataDir<F> {
+impl DataDir {
     /// The directory's feature level.
     pub fn level(&self) -> Arc<dyn DirectoryLevel> {
         self.stamp.clone()
@@ -125,19 +126,26 @@ impl<F: FileSystem> DataDir<F> {
 mod tests {
     use sq_meta::AUTOMATIC_LEVEL;
     use sq_sim::{InMemoryFileSystem, Keep};
+    use sq_storage::journal::unjournaled;
     use uuid::Uuid;
 
     use super::super::identity::VERSION;
     use super::*;
 
-    async fn open(fs: &InMemoryFileSystem, level: u32) -> DataDir<InMemoryFileSystem> {
+    async fn open(fs: &InMemoryFileSystem, level: u32) -> DataDir {
         let fs = Arc::new(fs.for_this_process());
-        let opened = DataDir::open_at(fs, Path::new("/data"), 1, (Uuid::nil(), level), 0);
+        let opened = DataDir::open_at(
+            unjournaled(fs),
+            Path::new("/data"),
+            1,
+            (Uuid::nil(), level),
+            0,
+        );
         opened.await.unwrap()
     }
 
     /// The version that an older release finds after a power loss.
-    fn durable_version(fs: &InMemoryFileSystem, dir: DataDir<InMemoryFileSystem>) -> u16 {
+    fn durable_version(fs: &InMemoryFileSystem, dir: DataDir) -> u16 {
         drop(dir);
         fs.power_loss(Keep::None);
         fs.read_file("/data/@stamp").unwrap()[5].into()

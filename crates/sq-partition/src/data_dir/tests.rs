@@ -3,13 +3,14 @@ use std::sync::Arc;
 
 use sq_sim::{FileSystem, InMemoryFileSystem, Keep, OpKind, VirtualClock};
 use sq_storage::TopicName;
+use sq_storage::journal::unjournaled;
 use uuid::Uuid;
 
 use super::{DataDir, DataDirError};
 use crate::metadata::TopicId;
 use crate::testing::{DIR, block_on, cut_short_anywhere, disk};
 
-async fn open(fs: &InMemoryFileSystem) -> Result<DataDir<InMemoryFileSystem>, DataDirError> {
+async fn open(fs: &InMemoryFileSystem) -> Result<DataDir, DataDirError> {
     open_as(fs, 1, 7).await
 }
 
@@ -17,9 +18,15 @@ async fn open_as(
     fs: &InMemoryFileSystem,
     broker: i32,
     cluster: u128,
-) -> Result<DataDir<InMemoryFileSystem>, DataDirError> {
+) -> Result<DataDir, DataDirError> {
     let cluster = Uuid::from_u128(cluster);
-    DataDir::open(Arc::new(fs.clone()), Path::new(DIR), broker, cluster).await
+    DataDir::open(
+        unjournaled(Arc::new(fs.clone())),
+        Path::new(DIR),
+        broker,
+        cluster,
+    )
+    .await
 }
 
 fn name(name: &str) -> TopicName {
@@ -371,10 +378,15 @@ fn a_rolled_back_snapshot_reuses_no_leader_epoch() {
         for now_ms in [1_800_000_000_000, 1_800_000_060_000] {
             let fs = disk(1).await;
             drop(open(&fs).await.unwrap());
-            let opened =
-                DataDir::open_at(Arc::new(fs), Path::new(DIR), 1, (Uuid::nil(), 0), now_ms)
-                    .await
-                    .unwrap();
+            let opened = DataDir::open_at(
+                unjournaled(Arc::new(fs)),
+                Path::new(DIR),
+                1,
+                (Uuid::nil(), 0),
+                now_ms,
+            )
+            .await
+            .unwrap();
             assert!(opened.leader_epoch() > last + 1);
             last = opened.leader_epoch();
         }

@@ -12,7 +12,7 @@ use super::cleanup::ORPHANS;
 use super::layout::{self, DELETIONS_PAUSED_FILE, META_LOG_DIR, SEGMENTS_DIR};
 use super::{DataDir, end_offset_record};
 
-impl<F: FileSystem> DataDir<F> {
+impl DataDir {
     /// Acts unless the [revision marks](super::revision) prove that `state` knew every file. Call
     /// it before anything opens the partitions or the replicas. Safe to repeat.
     pub(crate) async fn set_aside_unknown(

@@ -13,7 +13,7 @@ fn name(id: u64) -> String {
     format!("{PREFIX}{id:016x}")
 }
 
-impl<F: FileSystem> DataDir<F> {
+impl DataDir {
     /// Durably sets the mark. A new id also covers the replicas that were verified under an earlier one.
     pub async fn set_unverified_mark(&self, id: u64) -> io::Result<()> {
         self.refuse_older_releases().await?;

@@ -6,6 +6,7 @@ use futures_util::future::BoxFuture;
 use sq_replication::{ArchiveStore, DirectoryLevel, ReplicaError, Sweeper};
 use sq_sim::{Clock, FileSystem};
 use sq_storage::WalConfig;
+use sq_storage::journal::JournaledFileSystem;
 use tokio::sync::OnceCell;
 
 use super::{Backend, Metadata};
@@ -15,16 +16,16 @@ use crate::data_dir::revision::RevisionMarks;
 /// A standalone broker's revision marks and replica store. The store is opened, and its directory
 /// created, on first use.
 #[derive(Debug)]
-pub(super) struct LocalStore<F: FileSystem> {
-    setup: OnceLock<(Arc<F>, Arc<dyn Clock>, WalConfig)>,
-    sweeper: OnceCell<Sweeper<F>>,
+pub(super) struct LocalStore {
+    setup: OnceLock<(Arc<JournaledFileSystem>, Arc<dyn Clock>, WalConfig)>,
+    sweeper: OnceCell<Sweeper>,
     pub(super) directory: OnceLock<Arc<dyn DirectoryLevel>>,
-    pub(super) marks: OnceLock<RevisionMarks<F>>,
+    pub(super) marks: OnceLock<RevisionMarks>,
     /// The partitions that have not tried to open since this start gave up the journal.
     pub(super) lost_journal: parking_lot::Mutex<std::collections::BTreeSet<sq_meta::PartitionId>>,
 }
 
-impl<F: FileSystem> Default for LocalStore<F> {
+impl Default for LocalStore {
     fn default() -> Self {
         Self {
             setup: OnceLock::new(),
@@ -36,7 +37,7 @@ impl<F: FileSystem> Default for LocalStore<F> {
     }
 }
 
-impl<F: FileSystem> LocalStore<F> {
+impl LocalStore {
     pub(super) async fn close(&self) {
         if let Some(sweeper) = self.sweeper.get() {
             sweeper.close().await;
@@ -44,9 +45,14 @@ impl<F: FileSystem> LocalStore<F> {
     }
 }
 
-impl<F: FileSystem> Metadata<F> {
+impl Metadata {
     /// Says where a standalone broker keeps its archives. `wal` is the base log configuration.
-    pub fn set_local_store(&self, fs: &Arc<F>, clock: &Arc<dyn Clock>, wal: &WalConfig) {
+    pub fn set_local_store(
+        &self,
+        fs: &Arc<JournaledFileSystem>,
+        clock: &Arc<dyn Clock>,
+        wal: &WalConfig,
+    ) {
         if let Backend::Standalone(_, store) = &*self.backend {
             let wal = WalConfig {
                 data_dir: wal.data_dir.join(layout::SEGMENTS_DIR),
@@ -68,11 +74,11 @@ impl<F: FileSystem> Metadata<F> {
     }
 
     /// The store of a standalone broker, if it has ever archived.
-    pub async fn sweeper(&self) -> Result<Option<&Sweeper<F>>, ReplicaError> {
+    pub async fn sweeper(&self) -> Result<Option<&Sweeper>, ReplicaError> {
         self.open_sweeper(false).await
     }
 
-    async fn open_sweeper(&self, creates: bool) -> Result<Option<&Sweeper<F>>, ReplicaError> {
+    async fn open_sweeper(&self, creates: bool) -> Result<Option<&Sweeper>, ReplicaError> {
         let Backend::Standalone(_, store) = &*self.backend else {
             return Ok(None);
         };

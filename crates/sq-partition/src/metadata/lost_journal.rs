@@ -5,7 +5,7 @@ use sq_storage::TopicName;
 
 use super::{Backend, Metadata};
 
-impl<F: FileSystem> Metadata<F> {
+impl Metadata {
     /// If `is_lost`, each existing partition may give up the end of its log at its first attempt to open.
     pub fn set_journal_lost(&self, is_lost: bool) {
         let (Backend::Standalone(_, store), true) = (&*self.backend, is_lost) else {

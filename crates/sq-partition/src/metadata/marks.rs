@@ -31,10 +31,10 @@ pub(super) fn needs_mark(operation: &Operation) -> bool {
     }
 }
 
-impl<F: FileSystem> Metadata<F> {
+impl Metadata {
     /// Sets aside the files that this metadata may not know, and lets a standalone broker raise the
     /// marks. Closes the metadata on failure.
-    pub async fn adopt(&self, data_dir: &DataDir<F>) -> Result<(), OpenError> {
+    pub async fn adopt(&self, data_dir: &DataDir) -> Result<(), OpenError> {
         let adopted = data_dir
             .set_aside_unknown(&self.state(), self.broker())
             .await;
@@ -51,9 +51,9 @@ impl<F: FileSystem> Metadata<F> {
     /// The task that raises a member's marks, since most changes come from other brokers.
     pub fn marking_task(
         &self,
-        data_dir: &DataDir<F>,
+        data_dir: &DataDir,
         clock: &Arc<dyn Clock>,
-    ) -> Option<impl Future<Output = ()> + Send + use<F>> {
+    ) -> Option<impl Future<Output = ()> + Send + use<>> {
         let mut states = self.cluster()?.watch();
         let (marks, clock) = (data_dir.revision_marks(), Arc::clone(clock));
         states.mark_changed();

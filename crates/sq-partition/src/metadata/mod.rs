@@ -125,15 +125,15 @@ impl From<ProposeError> for MetaError {
 
 /// A broker's metadata handle. Successful changes are durable. Cheap to clone.
 #[derive(Debug)]
-pub struct Metadata<F: FileSystem> {
-    backend: Arc<Backend<F>>,
+pub struct Metadata {
+    backend: Arc<Backend>,
     inner: Arc<Inner>,
 }
 
 #[derive(Debug)]
-enum Backend<F: FileSystem> {
-    Standalone(MetaLog<F>, Box<archive::LocalStore<F>>),
-    Clustered(Cluster, OnceCell<Arc<Replicator<F>>>),
+enum Backend {
+    Standalone(MetaLog, Box<archive::LocalStore>),
+    Clustered(Cluster, OnceCell<Arc<Replicator>>),
 }
 
 #[derive(Debug)]
@@ -150,7 +150,7 @@ struct Inner {
     possible_losses: AtomicU64,
 }
 
-impl<F: FileSystem> Clone for Metadata<F> {
+impl Clone for Metadata {
     fn clone(&self) -> Self {
         Self {
             backend: Arc::clone(&self.backend),
@@ -159,14 +159,14 @@ impl<F: FileSystem> Clone for Metadata<F> {
     }
 }
 
-impl<F: FileSystem> Metadata<F> {
+impl Metadata {
     /// Wraps a standalone log.
-    pub fn new(log: MetaLog<F>, broker: Broker, segment_ids: SegmentIds) -> Self {
+    pub fn new(log: MetaLog, broker: Broker, segment_ids: SegmentIds) -> Self {
         Self::standalone(log, broker, segment_ids, false)
     }
 
     fn standalone(
-        log: MetaLog<F>,
+        log: MetaLog,
         broker: Broker,
         segment_ids: SegmentIds,
         ignores_case: bool,
@@ -236,14 +236,14 @@ impl<F: FileSystem> Metadata<F> {
     }
 
     /// The replication service; `None` for a standalone broker. Set before the topics start.
-    pub fn replicator(&self) -> Option<&Arc<Replicator<F>>> {
+    pub fn replicator(&self) -> Option<&Arc<Replicator>> {
         match &*self.backend {
             Backend::Standalone(..) => None,
             Backend::Clustered(_, replicator) => replicator.get(),
         }
     }
 
-    pub fn set_replicator(&self, replicator: Replicator<F>) {
+    pub fn set_replicator(&self, replicator: Replicator) {
         if let Backend::Clustered(_, slot) = &*self.backend {
             let _ = slot.set(Arc::new(replicator));
         }

@@ -11,6 +11,7 @@ use sq_meta::{
     StoreConfig,
 };
 use sq_sim::{Clock, FileSystem};
+use sq_storage::journal::JournaledFileSystem;
 use sq_storage::{Reserve, SegmentIds, SegmentInfo, WalConfig, WalWriter};
 
 use super::{Backend, MetaError, Metadata, TopicRecord};
@@ -56,9 +57,9 @@ pub enum OpenError {
 
 /// The dependencies of the metadata log.
 #[derive(Debug)]
-pub struct Setup<F: FileSystem> {
+pub struct Setup {
     /// The file system.
-    pub fs: Arc<F>,
+    pub fs: Arc<JournaledFileSystem>,
     /// The clock.
     pub clock: Arc<dyn Clock>,
     /// This broker's registration.
@@ -77,11 +78,11 @@ pub struct Setup<F: FileSystem> {
 ///
 /// # Errors
 /// [`OpenError`].
-pub async fn open<F: FileSystem>(
-    data_dir: &DataDir<F>,
-    setup: Setup<F>,
+pub async fn open(
+    data_dir: &DataDir,
+    setup: Setup,
     wal: impl Fn(&TopicRecord) -> WalConfig,
-) -> Result<Metadata<F>, OpenError> {
+) -> Result<Metadata, OpenError> {
     let fs = setup.fs;
     let dir = data_dir.path().join(META_LOG_DIR);
     let path = data_dir.path().join(metadata_v1::META_FILE);
@@ -143,7 +144,7 @@ pub async fn open<F: FileSystem>(
     Ok(metadata)
 }
 
-async fn is_missing<F: FileSystem>(fs: &F, dir: &Path) -> Result<bool, OpenError> {
+async fn is_missing(fs: &dyn FileSystem, dir: &Path) -> Result<bool, OpenError> {
     match fs.list_dir(dir).await {
         Ok(entries) => Ok(entries.is_empty()),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(true),
@@ -156,10 +157,10 @@ async fn is_missing<F: FileSystem>(fs: &F, dir: &Path) -> Result<bool, OpenError
 
 /// Imports the legacy metadata into the log, then removes its file. Every step is idempotent, and
 /// nothing is served until the last completes.
-async fn take_over<F: FileSystem>(
-    metadata: &Metadata<F>,
-    fs: &Arc<F>,
-    data_dir: &DataDir<F>,
+async fn take_over(
+    metadata: &Metadata,
+    fs: &Arc<JournaledFileSystem>,
+    data_dir: &DataDir,
     before: &MetaImage,
     wal: impl Fn(&TopicRecord) -> WalConfig,
 ) -> Result<(), OpenError> {
@@ -202,9 +203,9 @@ async fn take_over<F: FileSystem>(
 }
 
 /// Reads a partition's chain from its directory. If the log fails to open, its segments are registered when it does.
-async fn partition_on_disk<F: FileSystem>(
-    metadata: &Metadata<F>,
-    fs: &Arc<F>,
+async fn partition_on_disk(
+    metadata: &Metadata,
+    fs: &Arc<JournaledFileSystem>,
     wal: WalConfig,
     topic: &TopicRecord,
     number: u32,
@@ -226,11 +227,7 @@ async fn partition_on_disk<F: FileSystem>(
 }
 
 /// Builds the metadata of a log with these segments and start offset.
-fn chain<F: FileSystem>(
-    metadata: &Metadata<F>,
-    segments: &[SegmentInfo],
-    log_start: u64,
-) -> NewPartition {
+fn chain(metadata: &Metadata, segments: &[SegmentInfo], log_start: u64) -> NewPartition {
     let here = |segment: &SegmentInfo| NewSegment {
         id: sq_meta::SegmentId(segment.id),
         replicas: sq_meta::ReplicaSet::of(metadata.broker()),

@@ -9,6 +9,7 @@ use std::time::Duration;
 use sq_meta::{Command, LinkState, NewSegment, Partition, PartitionId, ReplicaSet, SegmentId};
 use sq_roll::{Epoch, Start};
 use sq_sim::FileSystem;
+use sq_storage::journal::JournaledFileSystem;
 use sq_storage::{LogReader, SegmentInfo, WalWriter};
 
 use super::{MetaError, Metadata};
@@ -132,10 +133,7 @@ pub fn next_step(
 ///
 /// # Errors
 /// [`ChainError::Unknown`] and [`ChainError::NotOurs`].
-fn ours<F: FileSystem>(
-    metadata: &Metadata<F>,
-    id: PartitionId,
-) -> Result<Arc<Partition>, ChainError> {
+fn ours(metadata: &Metadata, id: PartitionId) -> Result<Arc<Partition>, ChainError> {
     let state = metadata.applied();
     let partition = state.partition(id).ok_or(ChainError::Unknown(id))?;
     if partition.resumable_by(metadata.broker()) {
@@ -149,8 +147,8 @@ fn ours<F: FileSystem>(
 ///
 /// # Errors
 /// [`ChainError`].
-pub async fn reconcile<F: FileSystem>(
-    metadata: &Metadata<F>,
+pub async fn reconcile(
+    metadata: &Metadata,
     id: PartitionId,
     held: &[LocalSegment],
     log_start: u64,
@@ -172,10 +170,10 @@ pub async fn reconcile<F: FileSystem>(
 ///
 /// # Errors
 /// [`ChainError`].
-pub async fn follow<F: FileSystem>(
-    metadata: &Metadata<F>,
+pub async fn follow(
+    metadata: &Metadata,
     id: PartitionId,
-    log: &LogReader<F>,
+    log: &LogReader<JournaledFileSystem>,
 ) -> Result<Arc<Partition>, ChainError> {
     let held: Vec<_> = log.segments().iter().map(LocalSegment::from).collect();
     reconcile(
@@ -194,10 +192,10 @@ pub async fn follow<F: FileSystem>(
 ///
 /// # Errors
 /// Any [`ChainError`] except [`ChainError::Meta`].
-pub async fn resume<F: FileSystem>(
-    metadata: &Metadata<F>,
+pub async fn resume(
+    metadata: &Metadata,
     id: PartitionId,
-    writer: &WalWriter<F>,
+    writer: &WalWriter<JournaledFileSystem>,
 ) -> Result<Start, ChainError> {
     let before = ours(metadata, id)?;
     let (end, sealed) = (writer.next_offset(), before.active.base);
@@ -253,7 +251,7 @@ pub async fn resume<F: FileSystem>(
 /// Whether appends can resume in the log's active segment. They cannot if the metadata has sealed
 /// it: a seal commits once the crossing record is acknowledged, possibly before it is synced, so a
 /// power loss can keep the seal and lose the record.
-fn goes_on<F: FileSystem>(writer: &WalWriter<F>, partition: &Partition) -> bool {
+fn goes_on(writer: &WalWriter<JournaledFileSystem>, partition: &Partition) -> bool {
     writer.active_segment().is_some_and(|open| {
         let open = LocalSegment {
             id: SegmentId(open.id),

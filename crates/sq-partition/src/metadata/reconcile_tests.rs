@@ -10,6 +10,7 @@ use sq_meta::{
 };
 use sq_roll::{Request, Seal, SourceError, Start, SuccessorSource, Ticket, Trigger};
 use sq_sim::{Effect, Errno, Fault, InMemoryFileSystem, Keep, OpKind, PathPattern, VirtualClock};
+use sq_storage::journal::{JournaledFileSystem, unjournaled};
 use sq_storage::{SegmentIds, TopicName, WalConfig, WalWriter};
 
 use super::reconcile::{self, ChainError};
@@ -48,13 +49,13 @@ pub(super) fn broker(seed: u64) -> Broker {
 
 /// A broker's metadata and one open partition.
 struct Node {
-    metadata: Metadata<Fs>,
-    writer: WalWriter<Fs>,
-    source: MetaSource<Fs>,
+    metadata: Metadata,
+    writer: WalWriter<JournaledFileSystem>,
+    source: MetaSource,
     start: Start,
 }
 
-async fn metadata(fs: &Fs, seed: u64) -> Result<Metadata<Fs>, String> {
+async fn metadata(fs: &Fs, seed: u64) -> Result<Metadata, String> {
     let config = MetaLogConfig {
         store: StoreConfig {
             segment_ids: SegmentIds::seeded(seed + 1000),
@@ -63,7 +64,7 @@ async fn metadata(fs: &Fs, seed: u64) -> Result<Metadata<Fs>, String> {
         },
         ..MetaLogConfig::new(BrokerId(1), "/data/@raft")
     };
-    let log = MetaLog::open(Arc::new(fs.for_this_process()), config).await;
+    let log = MetaLog::open(unjournaled(Arc::new(fs.for_this_process())), config).await;
     let log = log.map_err(|e| e.to_string())?;
     let metadata = Metadata::new(log, broker(seed), SegmentIds::seeded(seed));
     if metadata.state().topic(topic().id).is_none() {
@@ -73,14 +74,14 @@ async fn metadata(fs: &Fs, seed: u64) -> Result<Metadata<Fs>, String> {
     Ok(metadata)
 }
 
-async fn writer(fs: &Fs, seed: u64) -> Result<WalWriter<Fs>, String> {
+async fn writer(fs: &Fs, seed: u64) -> Result<WalWriter<JournaledFileSystem>, String> {
     let wal = WalConfig {
         max_segment_bytes: 4096,
         zero_ahead_bytes: 0,
         segment_ids: SegmentIds::seeded(seed + 2000),
         ..WalConfig::new(DIR)
     };
-    let fs = Arc::new(fs.for_this_process());
+    let fs = unjournaled(Arc::new(fs.for_this_process()));
     let clock = Arc::new(VirtualClock::new());
     let writer = WalWriter::with_clock(fs, wal, topic().name, 0, clock).await;
     let mut writer = writer.map_err(|e| e.to_string())?;

@@ -7,6 +7,7 @@ use sq_meta::{
 use sq_roll::{Epoch, Request, Seal, SourceError, SuccessorSource, Ticket};
 use sq_sim::FileSystem;
 use sq_storage::LogReader;
+use sq_storage::journal::JournaledFileSystem;
 
 use super::reconcile::{self, ChainError, ReconcileMode};
 use super::{MetaError, Metadata};
@@ -18,15 +19,19 @@ const TRIES: u32 = 3;
 ///
 /// Calls return after the commit and are idempotent. Stale calls are refused.
 #[derive(Debug)]
-pub struct MetaSource<F: FileSystem> {
-    metadata: Metadata<F>,
+pub struct MetaSource {
+    metadata: Metadata,
     partition: PartitionId,
-    log: LogReader<F>,
+    log: LogReader<JournaledFileSystem>,
 }
 
-impl<F: FileSystem> MetaSource<F> {
+impl MetaSource {
     /// Creates the client for a partition and its log.
-    pub fn new(metadata: Metadata<F>, partition: PartitionId, log: LogReader<F>) -> Self {
+    pub fn new(
+        metadata: Metadata,
+        partition: PartitionId,
+        log: LogReader<JournaledFileSystem>,
+    ) -> Self {
         Self {
             metadata,
             partition,
@@ -121,7 +126,7 @@ impl<F: FileSystem> MetaSource<F> {
 }
 
 #[async_trait]
-impl<F: FileSystem> SuccessorSource for MetaSource<F> {
+impl SuccessorSource for MetaSource {
     async fn prepare(&self, request: Request) -> Result<(), SourceError> {
         let (successor, predecessor) = (request.successor, id(request.predecessor));
         match self.prepare_alone(successor, predecessor).await {

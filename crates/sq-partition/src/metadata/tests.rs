@@ -8,6 +8,7 @@ use sq_meta::{Broker, BrokerId};
 use sq_sim::{
     Effect, Errno, Fault, FileSystem, InMemoryFileSystem, Keep, OpKind, PathPattern, VirtualClock,
 };
+use sq_storage::journal::unjournaled;
 use sq_storage::{SegmentIds, TopicName, WalConfig, WalWriter};
 use uuid::Uuid;
 
@@ -16,7 +17,7 @@ use crate::data_dir::DataDir;
 use crate::migrate::metadata_v1::{self, LegacyTopic, MetaImage};
 use crate::testing::{DIR, block_on, cut_short_anywhere, disk};
 
-type Meta = Metadata<InMemoryFileSystem>;
+type Meta = Metadata;
 
 fn name(name: &str) -> TopicName {
     TopicName::new(name).unwrap()
@@ -127,17 +128,14 @@ fn wal(_: &TopicRecord) -> WalConfig {
 }
 
 /// The metadata, and what holds the directory's lock.
-async fn try_open(
-    fs: &InMemoryFileSystem,
-    seed: u64,
-) -> Result<(Meta, DataDir<InMemoryFileSystem>), String> {
+async fn try_open(fs: &InMemoryFileSystem, seed: u64) -> Result<(Meta, DataDir), String> {
     let fs = Arc::new(fs.for_this_process());
     let cluster = Uuid::from_u128(7);
-    let data_dir = DataDir::open(Arc::clone(&fs), Path::new(DIR), 1, cluster)
+    let data_dir = DataDir::open(unjournaled(fs.clone()), Path::new(DIR), 1, cluster)
         .await
         .map_err(|e| e.to_string())?;
     let setup = Setup {
-        fs,
+        fs: unjournaled(fs),
         clock: Arc::new(VirtualClock::new()),
         broker: Broker {
             id: BrokerId(1),
@@ -154,7 +152,7 @@ async fn try_open(
     Ok((meta.map_err(|e| e.to_string())?, data_dir))
 }
 
-async fn open(fs: &InMemoryFileSystem, seed: u64) -> (Meta, DataDir<InMemoryFileSystem>) {
+async fn open(fs: &InMemoryFileSystem, seed: u64) -> (Meta, DataDir) {
     try_open(fs, seed).await.unwrap()
 }
 
@@ -168,7 +166,7 @@ async fn earlier_version(seed: u64) -> InMemoryFileSystem {
     let fs = disk(seed).await;
     let shared = Arc::new(fs.clone());
     let cluster = Uuid::from_u128(7);
-    let opened = DataDir::open(Arc::clone(&shared), Path::new(DIR), 1, cluster).await;
+    let opened = DataDir::open(unjournaled(shared.clone()), Path::new(DIR), 1, cluster).await;
     drop(opened.unwrap());
     fs.write_file(meta_file(), metadata_v1::encode(&image()))
         .unwrap();

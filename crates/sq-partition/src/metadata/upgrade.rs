@@ -9,13 +9,13 @@ use sq_sim::FileSystem;
 use super::archive::LocalStore;
 use super::{Backend, FeatureUnavailable, Metadata};
 
-impl<F: FileSystem> LocalStore<F> {
+impl LocalStore {
     fn directory(&self) -> &dyn DirectoryLevel {
         self.directory.get().map_or(&Unversioned, |level| &**level)
     }
 }
 
-impl<F: FileSystem> Metadata<F> {
+impl Metadata {
     /// The level whose formats and features may be used.
     pub fn feature_level(&self) -> u32 {
         match &*self.backend {

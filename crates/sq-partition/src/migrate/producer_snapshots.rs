@@ -23,7 +23,7 @@ pub(crate) struct LegacySnapshots<T> {
 
 impl<T> LegacySnapshots<T> {
     /// Removes the files. Any that remain are removed later.
-    pub(crate) async fn remove<F: FileSystem>(&self, fs: &F) {
+    pub(crate) async fn remove(&self, fs: &dyn FileSystem) {
         for path in &self.files {
             if let Err(error) = atomic_file::remove_if_there(fs, path).await {
                 let path = path.display();
@@ -34,8 +34,8 @@ impl<T> LegacySnapshots<T> {
 }
 
 /// Finds the legacy snapshots. `decode` returns the state in a file and its end offset.
-pub(crate) async fn load<F: FileSystem, T, E: Display>(
-    fs: &F,
+pub(crate) async fn load<T, E: Display>(
+    fs: &dyn FileSystem,
     directory: &Path,
     decode: impl Fn(&[u8]) -> Result<(T, u64), E>,
 ) -> io::Result<LegacySnapshots<T>> {

@@ -8,6 +8,7 @@ use sq_config::RollConfig;
 use sq_roll::internal::{ExpiryClock, expiry_clock};
 use sq_roll::{Limits, Node, RollSettings, SlackSettings};
 use sq_sim::{Clock, FileSystem};
+use sq_storage::journal::JournaledFileSystem;
 use sq_storage::log::Executor;
 use sq_storage::{Reserve, WalConfig};
 use sq_util::log_throttle::LogThrottle;
@@ -19,11 +20,11 @@ use crate::metadata::Metadata;
 
 /// Resources shared by all partitions.
 #[derive(Debug)]
-pub struct PartitionEnv<F: FileSystem> {
+pub struct PartitionEnv {
     /// The file system for reads and background work.
-    pub fs: Arc<F>,
+    pub fs: Arc<JournaledFileSystem>,
     /// The file system and executor for appends.
-    pub appends: Appends<F>,
+    pub appends: Appends,
     /// The clock.
     pub clock: Arc<dyn Clock>,
     /// Per-partition limits.
@@ -31,7 +32,7 @@ pub struct PartitionEnv<F: FileSystem> {
     /// The base log configuration, with node-wide caches and budgets.
     pub wal: WalConfig,
     /// The metadata log that tracks segments; `None` for standalone logs.
-    pub metadata: Option<Metadata<F>>,
+    pub metadata: Option<Metadata>,
     /// Segment roll settings.
     pub roll: RollConfig,
     /// Node-wide roll scheduling.
@@ -44,7 +45,7 @@ pub struct PartitionEnv<F: FileSystem> {
     pub runtime: Handle,
 }
 
-impl<F: FileSystem> PartitionEnv<F> {
+impl PartitionEnv {
     pub fn expiry_clock(&self) -> &ExpiryClock {
         expiry_clock(&self.node)
     }
@@ -57,17 +58,17 @@ impl<F: FileSystem> PartitionEnv<F> {
 
 /// The volume of the data directory.
 #[derive(Debug)]
-pub(super) struct Disk<F> {
-    fs: Arc<F>,
+pub(super) struct Disk {
+    fs: Arc<JournaledFileSystem>,
     dir: PathBuf,
     reserve: Option<Reserve>,
 }
 
-impl<F: FileSystem> Disk<F> {
+impl Disk {
     /// With less free space than this, or than a twentieth of a small volume, metadata commits may fail.
     const MIN_FREE_BYTES: u64 = 16 << 20;
 
-    pub(super) fn of(env: &PartitionEnv<F>) -> Self {
+    pub(super) fn of(env: &PartitionEnv) -> Self {
         Self {
             fs: Arc::clone(&env.fs),
             dir: env.wal.data_dir.clone(),
@@ -93,9 +94,9 @@ impl<F: FileSystem> Disk<F> {
 /// Dedicated threads with a blocking file system cost one thread hop each way. Sending the write
 /// and the sync to a pool would add two more.
 #[derive(Debug)]
-pub struct Appends<F: FileSystem> {
+pub struct Appends {
     /// The same files as [`PartitionEnv::fs`]. Blocks if and only if the executor has threads.
-    pub fs: Arc<F>,
+    pub fs: Arc<JournaledFileSystem>,
     /// Runs group commits.
     pub executor: Executor,
 }

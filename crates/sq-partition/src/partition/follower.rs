@@ -31,16 +31,16 @@ pub struct Readable {
 }
 
 /// A handover to this broker that is being prepared. It waits a few seconds for this to be dropped.
-pub struct Handover<F: FileSystem> {
+pub struct Handover {
     /// The epoch that it will end.
     pub epoch: i32,
     /// Reads what was committed when it began, without regard to transactions.
-    pub reader: PartitionReader<F>,
+    pub reader: PartitionReader,
     _loading: oneshot::Sender<()>,
 }
 
 /// The leader's part.
-impl<F: FileSystem> Partition<F> {
+impl Partition {
     /// `None` unless this broker leads.
     pub fn readable_by_followers(&self) -> Option<Readable> {
         let (partition, reader) = (self.as_replicated()?, self.try_readable().ok()?);
@@ -77,7 +77,7 @@ impl<F: FileSystem> Partition<F> {
 }
 
 /// The follower's part.
-impl<F: FileSystem> Partition<F> {
+impl Partition {
     /// Takes the leader's word, or with `None` forgets it, and wakes waiting fetches.
     pub fn follow(&self, readable: Option<Readable>) {
         let Some(partition) = self.as_replicated() else {
@@ -104,7 +104,7 @@ impl<F: FileSystem> Partition<F> {
     }
 
     /// Waits until the leader begins to hand the partition over to this broker. One caller at a time.
-    pub async fn next_handover(&self) -> Handover<F> {
+    pub async fn next_handover(&self) -> Handover {
         if let Some(partition) = self.as_replicated() {
             let (sender, mut offers) = mpsc::channel(1);
             *partition.state.offers.lock() = Some(sender);
@@ -140,7 +140,7 @@ impl<F: FileSystem> Partition<F> {
     }
 
     /// A reader of what the current leader has last allowed.
-    pub fn follower_reader(&self) -> Option<PartitionReader<F>> {
+    pub fn follower_reader(&self) -> Option<PartitionReader> {
         let partition = self.as_replicated().filter(|_| !self.is_closed())?;
         let followed = partition.followed.lock();
         let (log, bounds) = followed.as_ref().map(|f| (Arc::clone(&f.log), f.bounds))?;
@@ -153,7 +153,7 @@ impl<F: FileSystem> Partition<F> {
         partition: &ReplicatedPartition,
         following: ReplicatedLog,
         bounds: Bounds,
-    ) -> PartitionReader<F> {
+    ) -> PartitionReader {
         PartitionReader {
             live: LiveLog::Replicated(following),
             state: Arc::clone(&partition.state.state),
@@ -164,7 +164,7 @@ impl<F: FileSystem> Partition<F> {
     }
 }
 
-impl<F: FileSystem> PartitionReader<F> {
+impl PartitionReader {
     pub fn is_follower(&self) -> bool {
         self.followed.is_some()
     }

@@ -8,6 +8,7 @@ use sq_protocol::batch::{BatchHeader, Marker};
 use sq_replication::Replicator;
 use sq_roll::RollRecord;
 use sq_sim::FileSystem;
+use sq_storage::journal::JournaledFileSystem;
 use sq_storage::wal::Caching;
 use sq_storage::{LogReader, Retention, TopicName, WalConfig};
 use tokio::sync::{Notify, watch};
@@ -31,9 +32,9 @@ use super::{
 /// Use [`begin_close`](Self::begin_close) for a clean shutdown. Dropping the last handle still
 /// writes queued batches, but leaves the log as a crash would, without a final sync.
 #[derive(Debug)]
-pub struct Partition<F: FileSystem>(
-    Backend<Arc<LocalPartition<F>>, Arc<ReplicatedPartition>>,
-    Option<Arc<PartitionArchive<F>>>,
+pub struct Partition(
+    Backend<Arc<LocalPartition>, Arc<ReplicatedPartition>>,
+    Option<Arc<PartitionArchive>>,
     Arc<Flags>,
 );
 
@@ -56,18 +57,18 @@ enum Backend<L, R> {
     Replicated(R),
 }
 
-impl<F: FileSystem> Clone for Partition<F> {
+impl Clone for Partition {
     fn clone(&self) -> Self {
         Self(self.0.clone(), self.1.clone(), Arc::clone(&self.2))
     }
 }
 
 /// Lifecycle and leadership.
-impl<F: FileSystem> Partition<F> {
+impl Partition {
     /// Opens the log in the background. Writes use `leader_epoch`, or the next epoch if the first
     /// attempt to open fails. Both must exceed every earlier epoch.
     pub fn start(
-        env: Arc<PartitionEnv<F>>,
+        env: Arc<PartitionEnv>,
         id: PartitionId,
         config: WalConfig,
         leader_epoch: i32,
@@ -79,8 +80,8 @@ impl<F: FileSystem> Partition<F> {
 
     /// Starts this broker's side of a replicated partition. Call it once per partition and replicator.
     pub fn replicated(
-        env: impl AsRef<PartitionEnv<F>>,
-        replicator: &Replicator<F>,
+        env: impl AsRef<PartitionEnv>,
+        replicator: &Replicator,
         id: PartitionId,
         meta_id: sq_meta::PartitionId,
         config: &WalConfig,
@@ -241,7 +242,7 @@ impl<F: FileSystem> Partition<F> {
 
     /// Rejects new appends and closes the log after the queued ones. `discard` skips the final
     /// sync, for a log that will be deleted.
-    pub fn begin_close(&self, discard: bool) -> Closing<F> {
+    pub fn begin_close(&self, discard: bool) -> Closing {
         match &self.0 {
             Backend::Local(p) => Closing(Some(p.begin_close(discard))),
             Backend::Replicated(p) => {
@@ -280,9 +281,9 @@ impl<F: FileSystem> Partition<F> {
 }
 
 /// Appends.
-impl<F: FileSystem> Partition<F> {
+impl Partition {
     /// Queues a batch. Batches are stored in the order in which these calls return.
-    pub async fn submit(&self, batch: NewBatch) -> Result<PendingAppend<F>, AppendError> {
+    pub async fn submit(&self, batch: NewBatch) -> Result<PendingAppend, AppendError> {
         if let Some(epoch) = self.returned_in() {
             self.compare_with_original(&batch, epoch).await;
         }
@@ -293,7 +294,7 @@ impl<F: FileSystem> Partition<F> {
         }))
     }
 
-    pub async fn submit_inline(&self, batch: NewBatch) -> Result<PendingAppend<F>, AppendError> {
+    pub async fn submit_inline(&self, batch: NewBatch) -> Result<PendingAppend, AppendError> {
         match &self.0 {
             Backend::Local(p) => {
                 if let Some(epoch) = self.returned_in() {
@@ -416,12 +417,12 @@ impl<F: FileSystem> Partition<F> {
 }
 
 /// Reads.
-impl<F: FileSystem> Partition<F> {
+impl Partition {
     /// Returns a reader once the log has finished opening.
     ///
     /// # Errors
     /// The log is not open.
-    pub async fn wait_readable(&self) -> Result<PartitionReader<F>, Unavailable> {
+    pub async fn wait_readable(&self) -> Result<PartitionReader, Unavailable> {
         match &self.0 {
             Backend::Local(p) => Ok(self.local_reader(&*p.log().await?)),
             Backend::Replicated(_) => self.readable().await,
@@ -433,7 +434,7 @@ impl<F: FileSystem> Partition<F> {
     ///
     /// # Errors
     /// The log is not open.
-    pub async fn readable(&self) -> Result<PartitionReader<F>, Unavailable> {
+    pub async fn readable(&self) -> Result<PartitionReader, Unavailable> {
         match &self.0 {
             Backend::Local(p) => Ok(self.local_reader(&*p.log_after_queue().await?)),
             Backend::Replicated(p) => {
@@ -447,7 +448,7 @@ impl<F: FileSystem> Partition<F> {
     ///
     /// # Errors
     /// The log is not open.
-    pub fn try_readable(&self) -> Result<PartitionReader<F>, Unavailable> {
+    pub fn try_readable(&self) -> Result<PartitionReader, Unavailable> {
         match &self.0 {
             Backend::Local(p) => Ok(self.local_reader(&*p.log_now()?)),
             Backend::Replicated(p) => self.availability().map(|()| PartitionReader {
@@ -461,11 +462,11 @@ impl<F: FileSystem> Partition<F> {
     }
 
     /// Like [`try_readable`](Self::try_readable), [with what is held](PartitionReader::with_held).
-    pub fn try_stored(&self) -> Result<super::StoredReader<F>, Unavailable> {
+    pub fn try_stored(&self) -> Result<super::StoredReader, Unavailable> {
         self.try_readable().map(PartitionReader::with_held)
     }
 
-    fn local_reader(&self, open: &OpenLog<F>) -> PartitionReader<F> {
+    fn local_reader(&self, open: &OpenLog) -> PartitionReader {
         PartitionReader {
             live: LiveLog::Local(open.reader.clone()),
             state: Arc::clone(&open.state),
@@ -482,12 +483,12 @@ impl<F: FileSystem> Partition<F> {
         }
     }
 
-    pub(super) fn shared_archive(&self) -> Option<Arc<PartitionArchive<F>>> {
+    pub(super) fn shared_archive(&self) -> Option<Arc<PartitionArchive>> {
         self.1.clone()
     }
 
     /// `None` for a log without metadata.
-    pub fn archive(&self) -> Option<&PartitionArchive<F>> {
+    pub fn archive(&self) -> Option<&PartitionArchive> {
         self.1.as_deref()
     }
 
@@ -528,7 +529,7 @@ impl<F: FileSystem> Partition<F> {
     }
 
     /// Reports `number` for every commit and lifecycle change, until the watch is dropped.
-    pub fn watch(&self, to: &Arc<Wakeups>, number: usize) -> Watch<F> {
+    pub fn watch(&self, to: &Arc<Wakeups>, number: usize) -> Watch {
         Watch {
             key: self.waiters().add(Waiter::Numbered(Arc::clone(to), number)),
             partition: self.clone(),
@@ -565,7 +566,7 @@ impl<F: FileSystem> Partition<F> {
 }
 
 /// Deletion and retention in the live log alone.
-impl<F: FileSystem> Partition<F> {
+impl Partition {
     pub async fn delete_live(&self, to: DeleteTo, cause: &'static str) -> Result<u64, DeleteError> {
         match &self.0 {
             Backend::Local(p) => p.delete_records(to, cause).await,
@@ -596,8 +597,8 @@ impl<F: FileSystem> Partition<F> {
 }
 
 /// Storage details of the live log. A replicated partition has no storage reader.
-impl<F: FileSystem> Partition<F> {
-    pub(super) fn local(&self) -> Result<&LocalPartition<F>, Unavailable> {
+impl Partition {
+    pub(super) fn local(&self) -> Result<&LocalPartition, Unavailable> {
         match &self.0 {
             Backend::Local(p) => Ok(p),
             Backend::Replicated(_) => {
@@ -610,7 +611,7 @@ impl<F: FileSystem> Partition<F> {
     ///
     /// # Errors
     /// The log is not open.
-    pub async fn reader(&self) -> Result<LogReader<F>, Unavailable> {
+    pub async fn reader(&self) -> Result<LogReader<JournaledFileSystem>, Unavailable> {
         Ok(self.local()?.log().await?.reader.clone())
     }
 
@@ -618,7 +619,7 @@ impl<F: FileSystem> Partition<F> {
     ///
     /// # Errors
     /// The log is not open.
-    pub fn reader_now(&self) -> Result<LogReader<F>, Unavailable> {
+    pub fn reader_now(&self) -> Result<LogReader<JournaledFileSystem>, Unavailable> {
         Ok(self.local()?.log_now()?.reader.clone())
     }
 
@@ -635,18 +636,18 @@ impl<F: FileSystem> Partition<F> {
 }
 
 /// A registration for a partition's wake-ups.
-pub struct Watch<F: FileSystem> {
-    partition: Partition<F>,
+pub struct Watch {
+    partition: Partition,
     key: u64,
 }
 
-impl<F: FileSystem> Watch<F> {
-    pub fn is_of(&self, partition: &Partition<F>) -> bool {
+impl Watch {
+    pub fn is_of(&self, partition: &Partition) -> bool {
         std::ptr::eq(self.partition.waiters(), partition.waiters())
     }
 }
 
-impl<F: FileSystem> Drop for Watch<F> {
+impl Drop for Watch {
     fn drop(&mut self) {
         self.partition.waiters().remove(self.key);
     }
@@ -654,9 +655,9 @@ impl<F: FileSystem> Drop for Watch<F> {
 
 /// A queued append. Dropping it does not cancel the append.
 #[derive(Debug)]
-pub struct PendingAppend<F: FileSystem>(Backend<LocalAppend<F>, ReplicatedAppend>);
+pub struct PendingAppend(Backend<LocalAppend, ReplicatedAppend>);
 
-impl<F: FileSystem> PendingAppend<F> {
+impl PendingAppend {
     /// Waits until the batch is committed.
     pub async fn committed(self) -> Result<Committed, AppendError> {
         match self.0 {
@@ -668,9 +669,9 @@ impl<F: FileSystem> PendingAppend<F> {
 
 /// A partition that is being closed.
 #[derive(Debug)]
-pub struct Closing<F: FileSystem>(Option<watch::Receiver<LifecycleState<F>>>);
+pub struct Closing(Option<watch::Receiver<LifecycleState>>);
 
-impl<F: FileSystem> Closing<F> {
+impl Closing {
     /// Waits until the log is closed. Returns false if acknowledged records could not be synced.
     pub async fn closed(self) -> bool {
         // Replicas sync before they acknowledge.

@@ -3,18 +3,19 @@
 use sq_replication::{LiveSegment, ReplicatedLog};
 use sq_sim::FileSystem;
 use sq_storage::frame::FrameKind;
+use sq_storage::journal::JournaledFileSystem;
 use sq_storage::{LogReader, StoredFrame};
 
 use super::entries::{batches, read_error};
 use super::{ReadError, StoredBatch};
 
 #[derive(Debug)]
-pub(super) enum LiveLog<F: FileSystem> {
-    Local(LogReader<F>),
+pub(super) enum LiveLog {
+    Local(LogReader<JournaledFileSystem>),
     Replicated(ReplicatedLog),
 }
 
-impl<F: FileSystem> Clone for LiveLog<F> {
+impl Clone for LiveLog {
     fn clone(&self) -> Self {
         match self {
             Self::Local(log) => Self::Local(log.clone()),
@@ -24,7 +25,7 @@ impl<F: FileSystem> Clone for LiveLog<F> {
 }
 
 /// The methods are those of [`PartitionReader`](super::PartitionReader).
-impl<F: FileSystem> LiveLog<F> {
+impl LiveLog {
     pub(super) async fn segments(&self) -> Result<Vec<LiveSegment>, ReadError> {
         match self {
             Self::Local(log) => {

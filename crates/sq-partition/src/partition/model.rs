@@ -22,7 +22,7 @@ struct Producer {
     id: i64,
     /// The first sequence and record count of each unacknowledged batch.
     to_do: VecDeque<(i32, i32)>,
-    in_flight: VecDeque<PendingAppend<InMemoryFileSystem>>,
+    in_flight: VecDeque<PendingAppend>,
     /// First sequence to offset.
     acknowledged: BTreeMap<i32, u64>,
 }

@@ -26,16 +26,16 @@ use super::{ReadError, StoredBatch};
 ///
 /// Take a new reader for each request: once leadership is lost, reads fail and offsets stop moving.
 #[derive(Debug)]
-pub struct PartitionReader<F: FileSystem> {
-    pub(super) live: LiveLog<F>,
+pub struct PartitionReader {
+    pub(super) live: LiveLog,
     pub(super) state: SharedState,
-    pub(super) archive: Option<Arc<PartitionArchive<F>>>,
+    pub(super) archive: Option<Arc<PartitionArchive>>,
     /// Set on a broker that does not lead. It stands in for `state`, which only the leader keeps.
     pub(super) followed: Option<super::followed::Bounds>,
     pub(super) sees_held: bool,
 }
 
-impl<F: FileSystem> Clone for PartitionReader<F> {
+impl Clone for PartitionReader {
     fn clone(&self) -> Self {
         Self {
             live: self.live.clone(),
@@ -49,11 +49,11 @@ impl<F: FileSystem> Clone for PartitionReader<F> {
 
 /// A reader that also sees what the undo window holds. Work that decides what is stored requires one.
 #[derive(Debug)]
-pub struct StoredReader<F: FileSystem>(PartitionReader<F>);
+pub struct StoredReader(PartitionReader);
 
-impl<F: FileSystem> StoredReader<F> {
+impl StoredReader {
     /// What clients see.
-    pub fn without_held(self) -> PartitionReader<F> {
+    pub fn without_held(self) -> PartitionReader {
         PartitionReader {
             sees_held: false,
             ..self.0
@@ -61,8 +61,8 @@ impl<F: FileSystem> StoredReader<F> {
     }
 }
 
-impl<F: FileSystem> std::ops::Deref for StoredReader<F> {
-    type Target = PartitionReader<F>;
+impl std::ops::Deref for StoredReader {
+    type Target = PartitionReader;
 
     fn deref(&self) -> &Self::Target {
         &self.0
@@ -77,7 +77,7 @@ enum Access {
     Search,
 }
 
-impl<F: FileSystem> PartitionReader<F> {
+impl PartitionReader {
     pub fn view(&self) -> PartitionView {
         let (live_start, is_replicated) = (
             self.live.start_offset(),
@@ -93,7 +93,7 @@ impl<F: FileSystem> PartitionReader<F> {
     }
 
     /// A reader that also sees what the undo window holds. It must serve no client.
-    pub fn with_held(self) -> StoredReader<F> {
+    pub fn with_held(self) -> StoredReader {
         StoredReader(Self {
             sees_held: true,
             ..self
@@ -304,7 +304,7 @@ impl<F: FileSystem> PartitionReader<F> {
     }
 
     /// Reaches the archive and the tier. A view lists neither for a log without metadata.
-    fn stores(&self) -> Result<&PartitionArchive<F>, ReadError> {
+    fn stores(&self) -> Result<&PartitionArchive, ReadError> {
         self.archive.as_deref().ok_or(ReadError::NotLeader)
     }
 }

@@ -5,7 +5,7 @@ use sq_sim::FileSystem;
 
 use super::{NewBatch, Partition, ReadError, StoredBatch};
 
-impl<F: FileSystem> Partition<F> {
+impl Partition {
     /// Makes the comparison that the admission of `batch` needs, if any. Without it, the producer has to retry.
     pub(super) async fn compare_with_original(
         &self,

@@ -10,6 +10,7 @@ use sq_sim::{
     Clock, Effect, Errno, Fault, FileSystem, InMemoryFileSystem, Keep, OpKind, SyncFailure,
     VirtualClock,
 };
+use sq_storage::journal::unjournaled;
 use sq_storage::log::Executor;
 use sq_storage::wal::manifest::ManifestContent;
 use sq_storage::{MaintenanceMode, Retention, SegmentIds, SyncPolicy, TopicName, WalConfig};
@@ -38,7 +39,7 @@ pub(super) struct Machine {
     pub(super) max_poisoned_in_a_row: u32,
 }
 
-pub(super) type TestPartition = Partition<InMemoryFileSystem>;
+pub(super) type TestPartition = Partition;
 
 impl Machine {
     pub(super) fn new(seed: u64) -> Self {
@@ -63,9 +64,9 @@ impl Machine {
     pub(super) fn start_in(&self, leader_epoch: i32) -> TestPartition {
         let fs = Arc::new(self.fs.for_this_process());
         let env = PartitionEnv {
-            fs: Arc::clone(&fs),
+            fs: unjournaled(fs.clone()),
             appends: Appends {
-                fs,
+                fs: unjournaled(fs),
                 executor: Executor::Runtime(Handle::current()),
             },
             runtime: Handle::current(),
@@ -134,11 +135,7 @@ pub(super) fn new_batch(producer: Option<(i64, i16, i32)>, records: i32) -> NewB
     NewBatch::new(bytes, &header)
 }
 
-async fn queue(
-    partition: &TestPartition,
-    first: i32,
-    records: i32,
-) -> PendingAppend<InMemoryFileSystem> {
+async fn queue(partition: &TestPartition, first: i32, records: i32) -> PendingAppend {
     partition
         .submit(new_batch(Some((9, 0, first)), records))
         .await

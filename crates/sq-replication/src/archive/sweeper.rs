@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use sq_meta::{BrokerId, MetaState, PartitionId, Segment, SegmentId, TopicId};
 use sq_sim::{Clock, FileSystem};
+use sq_storage::journal::JournaledFileSystem;
 use sq_storage::{Scrub, WalConfig};
 
 use super::{ArchiveStore, Backend};
@@ -14,17 +15,17 @@ use crate::replica::Store;
 
 /// Closes, deletes and scrubs the archive segments of a standalone broker.
 #[derive(Debug)]
-pub struct Sweeper<F: FileSystem> {
+pub struct Sweeper {
     broker: BrokerId,
-    store: Arc<Store<F>>,
+    store: Arc<Store>,
     /// Partitions whose unlisted segments are kept, so that each is logged once.
     doubtful: parking_lot::Mutex<BTreeSet<PartitionId>>,
 }
 
-impl<F: FileSystem> Sweeper<F> {
+impl Sweeper {
     /// Opens the store in `config.data_dir`.
     pub async fn open(
-        fs: Arc<F>,
+        fs: Arc<JournaledFileSystem>,
         clock: Arc<dyn Clock>,
         config: WalConfig,
         broker: BrokerId,

@@ -26,7 +26,7 @@ pub(super) fn backoff(failures: u32) -> Duration {
     Duration::from_millis(1 << failures.min(10)).min(TICK)
 }
 
-impl<F: FileSystem> Service<F> {
+impl Service {
     pub(super) async fn run_controller(self, voters: usize) {
         let cluster = &self.cluster;
         let mut restarts = Restarts::new(&cluster.inner.endpoint.local.clock, "controller");

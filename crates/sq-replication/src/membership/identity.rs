@@ -42,7 +42,7 @@ pub(super) struct Identity {
 ///
 /// # Errors
 /// The membership file is unreadable or corrupt.
-pub async fn is_member<F: FileSystem>(fs: &F, data_dir: &Path) -> io::Result<bool> {
+pub async fn is_member(fs: &dyn FileSystem, data_dir: &Path) -> io::Result<bool> {
     Ok(member_id(fs, data_dir).await?.is_some())
 }
 
@@ -50,7 +50,7 @@ pub async fn is_member<F: FileSystem>(fs: &F, data_dir: &Path) -> io::Result<boo
 ///
 /// # Errors
 /// The membership file is unreadable or corrupt.
-pub async fn member_id<F: FileSystem>(fs: &F, data_dir: &Path) -> io::Result<Option<BrokerId>> {
+pub async fn member_id(fs: &dyn FileSystem, data_dir: &Path) -> io::Result<Option<BrokerId>> {
     let identity = Identity::read(fs, data_dir).await?;
     Ok(identity.and_then(|identity| identity.id).map(BrokerId))
 }
@@ -59,7 +59,7 @@ pub async fn member_id<F: FileSystem>(fs: &F, data_dir: &Path) -> io::Result<Opt
 ///
 /// # Errors
 /// The membership file is unreadable or corrupt.
-pub async fn has_replica_store<F: FileSystem>(fs: &F, data_dir: &Path) -> io::Result<bool> {
+pub async fn has_replica_store(fs: &dyn FileSystem, data_dir: &Path) -> io::Result<bool> {
     Ok(Identity::read(fs, data_dir)
         .await?
         .is_some_and(|identity| identity.has_replica_store))
@@ -69,7 +69,7 @@ pub async fn has_replica_store<F: FileSystem>(fs: &F, data_dir: &Path) -> io::Re
 ///
 /// # Errors
 /// The membership file cannot be read or written.
-pub async fn record_replica_store<F: FileSystem>(fs: &F, data_dir: &Path) -> io::Result<()> {
+pub async fn record_replica_store(fs: &dyn FileSystem, data_dir: &Path) -> io::Result<()> {
     let mut identity = Identity::read(fs, data_dir)
         .await?
         .ok_or(io::ErrorKind::NotFound)?;

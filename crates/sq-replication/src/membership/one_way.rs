@@ -119,7 +119,7 @@ impl Cluster {
     }
 }
 
-impl<F: FileSystem> Service<F> {
+impl Service {
     /// Acts on what a controller's view says about cuts.
     pub(super) fn follow_cuts(&self, controller: BrokerId, view: &View) {
         let me = self.cluster.id();

@@ -35,7 +35,7 @@ type Decision = Result<Outcome, Rejection>;
 
 pub(super) type Pending = sq_meta::Pending<Decision>;
 
-impl<F: FileSystem> Service<F> {
+impl Service {
     pub(super) async fn run_proposer(self, session: u64, mut queue: mpsc::Receiver<Pending>) {
         let mut id = ProposalId {
             broker: self.cluster.id(),

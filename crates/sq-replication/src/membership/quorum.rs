@@ -29,7 +29,7 @@ const VOTER_GRACE: Duration = Duration::from_secs(30);
 const MAX_PROMOTION_LAG: u64 = 64;
 const HANDOVER_POLL: Duration = Duration::from_millis(20);
 
-impl<F: FileSystem> Service<F> {
+impl Service {
     pub(super) async fn manage_quorum(&self, voters: usize) {
         loop {
             if let Ok(status) = self.log.quorum().await

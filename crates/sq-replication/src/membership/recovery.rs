@@ -25,6 +25,7 @@ use sq_meta::{
     BrokerId, MetaState, OpenError, PartitionId, Rejection, Segment, StoreConfig, StoredLog,
 };
 use sq_sim::FileSystem;
+use sq_storage::journal::JournaledFileSystem;
 
 use super::identity::Identity;
 use super::old_log::{OldLog, newer_logs};
@@ -79,8 +80,8 @@ impl RecoveryPlan {
     ///
     /// # Errors
     /// [`QuorumRecoveryError`].
-    pub async fn read<F: FileSystem>(
-        fs: Arc<F>,
+    pub async fn read(
+        fs: Arc<JournaledFileSystem>,
         data_dir: &Path,
         store: &StoreConfig,
         lost: &BTreeSet<BrokerId>,
@@ -92,8 +93,8 @@ impl RecoveryPlan {
     ///
     /// # Errors
     /// [`QuorumRecoveryError`].
-    pub async fn read_from<F: FileSystem>(
-        fs: Arc<F>,
+    pub async fn read_from(
+        fs: Arc<JournaledFileSystem>,
         data_dir: &Path,
         store: &StoreConfig,
         lost: &BTreeSet<BrokerId>,
@@ -137,9 +138,9 @@ impl RecoveryPlan {
     ///
     /// # Errors
     /// [`QuorumRecoveryError::Write`].
-    pub async fn apply<F: FileSystem>(
+    pub async fn apply(
         &self,
-        fs: Arc<F>,
+        fs: Arc<JournaledFileSystem>,
         store: &StoreConfig,
     ) -> Result<(), QuorumRecoveryError> {
         let old = OldLog::new(fs.clone(), &store.dir, self.current().state.revision());
@@ -188,8 +189,8 @@ impl RecoveryPlan {
     }
 }
 
-async fn read_copy<F: FileSystem>(
-    fs: &Arc<F>,
+async fn read_copy(
+    fs: &Arc<JournaledFileSystem>,
     store: &StoreConfig,
     dir: PathBuf,
     current: &MetaState,
@@ -210,8 +211,8 @@ async fn read_copy<F: FileSystem>(
 
 /// The newer log that was set aside by the recovery which `lost` repeats. A list that names a
 /// current member is a new loss, and an empty one may be. Neither undoes what the cluster has done since.
-async fn find_copy<F: FileSystem>(
-    fs: &Arc<F>,
+async fn find_copy(
+    fs: &Arc<JournaledFileSystem>,
     store: &StoreConfig,
     current: &MetaState,
     source: BrokerId,

@@ -39,12 +39,12 @@ impl Transport for RaftTransport {
 }
 
 /// The cluster handle together with the metadata log, for the tasks that need both.
-pub(super) struct Service<F: FileSystem> {
+pub(super) struct Service {
     pub(super) cluster: Cluster,
-    pub(super) log: MetaLog<F>,
+    pub(super) log: MetaLog,
 }
 
-impl<F: FileSystem> Clone for Service<F> {
+impl Clone for Service {
     fn clone(&self) -> Self {
         Self {
             cluster: self.cluster.clone(),
@@ -53,7 +53,7 @@ impl<F: FileSystem> Clone for Service<F> {
     }
 }
 
-impl<F: FileSystem> Handler for Service<F> {
+impl Handler for Service {
     fn handle(
         &self,
         from: BrokerId,
@@ -82,7 +82,7 @@ impl<F: FileSystem> Handler for Service<F> {
     }
 }
 
-impl<F: FileSystem> Service<F> {
+impl Service {
     async fn respond(&self, from: BrokerId, request: Option<Request>) -> Result<Response, Failure> {
         let directory = &*self.cluster.inner.directory;
         Ok(match request.ok_or("malformed request")? {

@@ -27,7 +27,7 @@ use super::{Cluster, Liveness, PeerError, SESSION_TIMEOUT, TICK};
 
 type KnownMembers = BTreeMap<BrokerId, Arc<Member>>;
 
-impl<F: FileSystem> Service<F> {
+impl Service {
     pub(super) async fn run_heartbeats(self) {
         let cluster = &self.cluster;
         loop {

@@ -31,6 +31,7 @@ use sq_meta::{
 };
 use sq_sim::task::{self, timeout};
 use sq_sim::{FileSystem, Listener, Network};
+use sq_storage::journal::JournaledFileSystem;
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
@@ -213,8 +214,8 @@ impl Cluster {
     ///
     /// # Errors
     /// [`StartError`].
-    pub async fn start<F: FileSystem>(
-        fs: Arc<F>,
+    pub async fn start(
+        fs: Arc<JournaledFileSystem>,
         config: ClusterConfig,
     ) -> Result<Self, StartError> {
         Self::start_reporting(fs, config, |_| {}).await
@@ -225,8 +226,8 @@ impl Cluster {
     ///
     /// # Errors
     /// [`StartError`].
-    pub async fn start_reporting<F: FileSystem>(
-        fs: Arc<F>,
+    pub async fn start_reporting(
+        fs: Arc<JournaledFileSystem>,
         config: ClusterConfig,
         on_waiting: impl FnOnce(&Self),
     ) -> Result<Self, StartError> {
@@ -236,9 +237,9 @@ impl Cluster {
         runtimes.in_control(starting).await
     }
 
-    async fn start_on<F: FileSystem>(
+    async fn start_on(
         runtimes: &Runtimes,
-        fs: Arc<F>,
+        fs: Arc<JournaledFileSystem>,
         config: ClusterConfig,
         on_waiting: impl FnOnce(&Self),
     ) -> Result<Self, StartError> {
@@ -325,10 +326,10 @@ impl Cluster {
         registered.map(|()| cluster)
     }
 
-    fn spawn<F: FileSystem>(
+    fn spawn(
         endpoint: Arc<Endpoint>,
         admission: Arc<Admission>,
-        log: MetaLog<F>,
+        log: MetaLog,
         mut stored: Option<Arc<MetaState>>,
         config: &ClusterConfig,
     ) -> Self {
@@ -462,16 +463,16 @@ impl Cluster {
 }
 
 /// Closes the metadata log when the endpoint stops.
-struct Closer<F: FileSystem>(Service<F>);
+struct Closer(Service);
 
-impl<F: FileSystem> Closer<F> {
+impl Closer {
     async fn close_on_stop(&self) {
         self.0.cluster.inner.endpoint.stop.cancelled().await;
         self.0.log.shut_down().await;
     }
 }
 
-impl<F: FileSystem> Drop for Closer<F> {
+impl Drop for Closer {
     // Also runs when the runtime is dropped. Handlers hold the endpoint and would leak it.
     fn drop(&mut self) {
         let inner = &self.0.cluster.inner;
@@ -545,12 +546,12 @@ fn host_and_port(host: &str, port: u16) -> String {
     }
 }
 
-async fn open_log<F: FileSystem>(
-    fs: &Arc<F>,
+async fn open_log(
+    fs: &Arc<JournaledFileSystem>,
     config: &ClusterConfig,
     endpoint: &Arc<Endpoint>,
     identity: &Identity,
-) -> Result<MetaLog<F>, StartError> {
+) -> Result<MetaLog, StartError> {
     let id = endpoint.local.id;
     let peers = MetaLogPeers {
         voters: identity.is_founder.then_some(id).into_iter().collect(),

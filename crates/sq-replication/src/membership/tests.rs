@@ -17,14 +17,15 @@ use futures_util::future::join_all;
 use sq_meta::{
     Applied, Broker, Command, MemberState, MetaLog, MetaLogConfig, Rejection, StoreConfig,
 };
+use sq_sim::test_network::TestNetwork;
 use sq_sim::{InMemoryFileSystem, Keep, SystemClock};
 use sq_storage::SegmentIds;
+use sq_storage::journal::unjournaled;
 
 use super::admission::Exclusion;
 use super::recovery::{QuorumRecoveryError, RecoveryPlan};
 use super::*;
 use crate::peer::Secret;
-use sq_sim::test_network::TestNetwork;
 
 const ONE_ID: Command = Command::AllocateProducerIds { count: 1 };
 
@@ -111,7 +112,7 @@ impl World {
         let node = timeout(
             &SystemClock,
             Duration::from_mins(2),
-            Box::pin(Cluster::start(fs, config)),
+            Box::pin(Cluster::start(unjournaled(fs), config)),
         )
         .await
         .unwrap()?;
@@ -142,7 +143,7 @@ impl World {
         for host in hosts {
             let (fs, mut config) = self.prepare(*host).await;
             change(*host, &mut config);
-            starting.push(Cluster::start(fs, config));
+            starting.push(Cluster::start(unjournaled(fs), config));
         }
         let started = timeout(&SystemClock, PROPOSE_TIMEOUT, join_all(starting)).await;
         let started = started.unwrap().into_iter().zip(hosts);
@@ -183,8 +184,9 @@ impl World {
         let mut store = StoreConfig::new("/data/@raft");
         store.segment_ids = SegmentIds::seeded(self.starts);
         let lost = messages::broker_ids(lost);
-        let plan = RecoveryPlan::read(Arc::clone(&fs), Path::new("/data"), &store, &lost).await?;
-        plan.apply(fs, &store).await.map(|()| plan)
+        let plan =
+            RecoveryPlan::read(unjournaled(fs.clone()), Path::new("/data"), &store, &lost).await?;
+        plan.apply(unjournaled(fs), &store).await.map(|()| plan)
     }
 
     pub(crate) fn node(&self, host: usize) -> &Cluster {
@@ -211,7 +213,7 @@ impl World {
 async fn a_standalone_log_grows_to_five_voters_and_a_learner() {
     let mut world = World::default();
     let (fs, config) = world.prepare(0).await;
-    let log = MetaLog::start(fs, config.log).await.unwrap();
+    let log = MetaLog::start(unjournaled(fs), config.log).await.unwrap();
     for _ in 0..400 {
         log.submit(ONE_ID).await.unwrap();
     }
@@ -371,7 +373,7 @@ async fn acknowledged_entries_survive_power_loss_and_log_compaction() {
     // Broker 1 is the only member of the next quorum that has the entries.
     world.network.isolate(&[]);
     let configs = [world.prepare(2).await, world.prepare(1).await];
-    let starting = join_all(configs.map(|(fs, config)| Cluster::start(fs, config)));
+    let starting = join_all(configs.map(|(fs, config)| Cluster::start(unjournaled(fs), config)));
     let nodes = timeout(&SystemClock, PROPOSE_TIMEOUT, starting)
         .await
         .unwrap();

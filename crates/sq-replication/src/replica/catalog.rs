@@ -97,13 +97,13 @@ impl Contents {
     }
 }
 
-pub(super) type Catalog<F> = SharedLog<F, Contents>;
+pub(super) type Catalog = SharedLog<Contents>;
 
-impl<F: FileSystem> Catalog<F> {
+impl Catalog {
     /// Loads the catalog. If it is missing or damaged, `assumed` replicas count as created.
     /// Skips the state snapshots that were stored with a segment that `is_stale`.
     pub(super) async fn open(
-        disk: &Disk<F>,
+        disk: &Disk,
         assumed: Vec<SegmentKey>,
         is_stale: impl Fn(SegmentKey) -> bool,
     ) -> Result<Self, ReplicaError> {

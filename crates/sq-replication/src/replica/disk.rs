@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use sq_sim::{Clock, DirEntry, EntryKind, FileSystem};
+use sq_storage::journal::JournaledFileSystem;
 use sq_storage::wal::manifest::MANIFEST_NAME;
 use sq_storage::wal::segment::{SEGMENT_HEADER_LEN, SegmentName};
 use sq_storage::wal::{CACHED_MARK, WriteBack};
@@ -34,8 +35,8 @@ const SHARED_ZEROS_BYTES: u64 = 512 << 10;
 pub(crate) const CACHED_BYTES: u64 = 64 << 20;
 
 #[derive(Debug)]
-pub(super) struct Disk<F: FileSystem> {
-    pub(super) fs: Arc<F>,
+pub(super) struct Disk {
+    pub(super) fs: Arc<JournaledFileSystem>,
     pub(super) clock: Arc<dyn Clock>,
     pub(super) config: WalConfig,
     pub(super) first_appends: Throttle,
@@ -48,8 +49,12 @@ pub(super) struct Disk<F: FileSystem> {
     pub(super) write_back: WriteBack,
 }
 
-impl<F: FileSystem> Disk<F> {
-    pub(super) fn new(fs: Arc<F>, clock: Arc<dyn Clock>, config: WalConfig) -> Self {
+impl Disk {
+    pub(super) fn new(
+        fs: Arc<JournaledFileSystem>,
+        clock: Arc<dyn Clock>,
+        config: WalConfig,
+    ) -> Self {
         let config = WalConfig {
             // A failover trusts any one replica, unless that says that it has cached writes.
             sync: SyncPolicy::Always,
@@ -81,7 +86,7 @@ impl<F: FileSystem> Disk<F> {
         &self,
         name: &str,
         adjust: impl FnOnce(&mut WalConfig),
-    ) -> Result<WalWriter<F>, ReplicaError> {
+    ) -> Result<WalWriter<JournaledFileSystem>, ReplicaError> {
         let mut config = self.config.clone();
         adjust(&mut config);
         if !config.serve_around_missing {
@@ -96,7 +101,7 @@ impl<F: FileSystem> Disk<F> {
         &self,
         partition: u32,
         reserve: Option<Reserve>,
-    ) -> Result<WalWriter<F>, ReplicaError> {
+    ) -> Result<WalWriter<JournaledFileSystem>, ReplicaError> {
         let config = WalConfig {
             reserve,
             tail_cache: TailCache::off(),
@@ -112,7 +117,7 @@ impl<F: FileSystem> Disk<F> {
         config: WalConfig,
         name: &str,
         partition: u32,
-    ) -> Result<WalWriter<F>, ReplicaError> {
+    ) -> Result<WalWriter<JournaledFileSystem>, ReplicaError> {
         let name = TopicName::new(name).map_err(ReplicaError::unavailable)?;
         let (fs, clock) = (Arc::clone(&self.fs), Arc::clone(&self.clock));
         Ok(WalWriter::with_clock(fs, config, name, partition, clock).await?)
@@ -124,7 +129,7 @@ impl<F: FileSystem> Disk<F> {
         key: SegmentKey,
         segment_bytes: u64,
         is_archive: bool,
-    ) -> Result<Box<WalWriter<F>>, ReplicaError> {
+    ) -> Result<Box<WalWriter<JournaledFileSystem>>, ReplicaError> {
         let mut config = self.config.clone();
         if is_archive {
             config.tail_cache = TailCache::off();
@@ -275,8 +280,8 @@ pub(super) async fn list(fs: &dyn FileSystem, dir: &Path) -> io::Result<Vec<DirE
     }
 }
 
-pub(super) async fn append_all<F: FileSystem>(
-    writer: &mut WalWriter<F>,
+pub(super) async fn append_all(
+    writer: &mut WalWriter<JournaledFileSystem>,
     mut batches: &[Batch],
 ) -> Result<(), ReplicaError> {
     while !batches.is_empty() {

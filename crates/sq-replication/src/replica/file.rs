@@ -10,6 +10,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use sq_sim::{FileSystem, Instant};
 use sq_storage::frame::FRAME_HEADER_LEN;
+use sq_storage::journal::JournaledFileSystem;
 use sq_storage::scheduler::IoClass;
 use sq_storage::{Batch, LogReader, ReadError, WalWriter};
 
@@ -28,19 +29,19 @@ use crate::model::segment::SegmentKey;
 const IDLE_CHECKS_BEFORE_MARKER: u8 = 2;
 
 #[derive(Debug)]
-pub(super) struct Replica<F: FileSystem> {
+pub(super) struct Replica {
     key: SegmentKey,
     /// Found on disk rather than written by this process. Such a replica takes no appends.
     pub(super) recovered: bool,
     pub(super) fence: Fence,
     pub(super) turn: Turn,
     queue: Mutex<Queue>,
-    writer: tokio::sync::Mutex<Writer<F>>,
+    writer: tokio::sync::Mutex<Writer>,
     /// Held while a staged replica's files are created. Locked after `writer`.
-    unstaging: tokio::sync::Mutex<Unstaging<F>>,
+    unstaging: tokio::sync::Mutex<Unstaging>,
     /// Its files were written in one piece, so the first reader opens them.
     is_written_whole: AtomicBool,
-    reader: OnceLock<LogReader<F>>,
+    reader: OnceLock<LogReader<JournaledFileSystem>>,
     /// Set from the start of write caching until appends have ended and everything is durable.
     cached: Mutex<Option<Cached>>,
     /// When this process last began a write.
@@ -64,8 +65,8 @@ struct Queue {
 }
 
 #[derive(Debug)]
-struct Writer<F: FileSystem> {
-    wal: Option<Box<WalWriter<F>>>,
+struct Writer {
+    wal: Option<Box<WalWriter<JournaledFileSystem>>>,
     state: WriterState,
     /// The records that this process has confirmed from the staging log.
     staged_records: u64,
@@ -75,7 +76,7 @@ struct Writer<F: FileSystem> {
     rewrites: Option<Box<Rewrites>>,
 }
 
-impl<F: FileSystem> Writer<F> {
+impl Writer {
     fn end_appends(&mut self) {
         if self.state != WriterState::Abandoned {
             self.state = WriterState::Closed;
@@ -84,9 +85,9 @@ impl<F: FileSystem> Writer<F> {
 }
 
 #[derive(Debug)]
-enum Unstaging<F: FileSystem> {
+enum Unstaging {
     NotBegun,
-    Drafted(Draft<F>),
+    Drafted(Draft),
     /// The replica has its files, or will get none.
     Over,
 }
@@ -103,7 +104,7 @@ enum WriterState {
     Abandoned,
 }
 
-impl<F: FileSystem> Replica<F> {
+impl Replica {
     pub(super) fn new(
         key: SegmentKey,
         recovered: bool,
@@ -173,7 +174,7 @@ impl<F: FileSystem> Replica<F> {
     /// Writes the first `records` records, and syncs them unless they may be cached. Awaits `permit` only if it must create the files.
     pub(super) async fn flush<P: Future<Output: Send>>(
         &self,
-        store: &Store<F>,
+        store: &Store,
         permit: impl FnOnce() -> P,
         records: u64,
         segment_bytes: u64,
@@ -228,8 +229,8 @@ impl<F: FileSystem> Replica<F> {
     /// Makes the batches durable in the staging log, or returns `false` if they need the replica's files.
     async fn stage(
         &self,
-        store: &Store<F>,
-        writer: &mut Writer<F>,
+        store: &Store,
+        writer: &mut Writer,
         batches: &[Batch],
         segment_bytes: u64,
     ) -> Result<bool, ReplicaError> {
@@ -271,7 +272,7 @@ impl<F: FileSystem> Replica<F> {
     }
 
     /// Gives a staged replica its files. Appends wait only for the last steps, and are refused if one of those fails.
-    pub(super) async fn unstage(&self, store: &Store<F>) -> Result<(), ReplicaError> {
+    pub(super) async fn unstage(&self, store: &Store) -> Result<(), ReplicaError> {
         let disk = &store.disk;
         // More at once would fill the disk's queue ahead of the metadata log.
         let permit = disk.first_appends.acquire_for_unstaging().await;
@@ -301,12 +302,12 @@ impl<F: FileSystem> Replica<F> {
     }
 
     /// The staged entries, unless some may be missing.
-    fn staged_intact(&self, store: &Store<F>) -> Option<Staged> {
+    fn staged_intact(&self, store: &Store) -> Option<Staged> {
         let intact = |staged: &Staged| (!staged.is_damaged).then(|| staged.clone());
         store.staging.with(self.key, intact).flatten()
     }
 
-    async fn draft(&self, store: &Store<F>) -> Result<(), ReplicaError> {
+    async fn draft(&self, store: &Store) -> Result<(), ReplicaError> {
         let unstaging = &mut *self.unstaging.lock().await;
         if matches!(unstaging, Unstaging::NotBegun)
             && let Some(staged) = self.staged_intact(store)
@@ -320,7 +321,7 @@ impl<F: FileSystem> Replica<F> {
     }
 
     /// Writes a closed replica in one piece. Returns `false` if it is open, or has a directory already.
-    async fn unstage_whole(&self, store: &Store<F>) -> Result<bool, ReplicaError> {
+    async fn unstage_whole(&self, store: &Store) -> Result<bool, ReplicaError> {
         // Before the writer, which an install may wait for.
         let install = store.begin_install().await;
         let Ok(writer) = self.writer.try_lock() else {
@@ -351,7 +352,7 @@ impl<F: FileSystem> Replica<F> {
         self.recovered || self.is_written_whole.load(Ordering::Acquire)
     }
 
-    fn await_marker(&self, disk: &Disk<F>, writer: &mut Writer<F>) {
+    fn await_marker(&self, disk: &Disk, writer: &mut Writer) {
         if writer.idle_checks.replace(0).is_none() {
             disk.work.appended.lock().insert(self.key);
         }
@@ -359,7 +360,7 @@ impl<F: FileSystem> Replica<F> {
 
     /// Writes a sync marker once appends have paused, so that later damage to the last entry is
     /// not mistaken for a torn write.
-    pub(super) async fn mark_if_idle(&self, disk: &Disk<F>) -> Result<(), ReplicaError> {
+    pub(super) async fn mark_if_idle(&self, disk: &Disk) -> Result<(), ReplicaError> {
         let Ok(mut writer) = self.writer.try_lock() else {
             return Ok(());
         };
@@ -403,7 +404,7 @@ impl<F: FileSystem> Replica<F> {
     }
 
     /// Has repair replace the replica. Returns whether the damage is news.
-    pub(super) fn set_damaged(&self, disk: &Disk<F>) -> bool {
+    pub(super) fn set_damaged(&self, disk: &Disk) -> bool {
         let is_new = !self.damaged.swap(true, Ordering::Relaxed);
         if is_new {
             self.size.totals.damaged.fetch_add(1, Ordering::Relaxed);
@@ -420,8 +421,8 @@ impl<F: FileSystem> Replica<F> {
     /// Creates the files. A staged replica brings its entries and its own segment size.
     async fn create(
         &self,
-        store: &Store<F>,
-        writer: &mut Writer<F>,
+        store: &Store,
+        writer: &mut Writer,
         segment_bytes: u64,
     ) -> Result<(), ReplicaError> {
         let (key, is_archive) = (self.key, self.queue.lock().is_archive);
@@ -455,7 +456,7 @@ impl<F: FileSystem> Replica<F> {
     }
 
     /// `None` unless the replica is only in the staging log.
-    pub(super) fn staged<T>(&self, store: &Store<F>, read: impl FnOnce(&Staged) -> T) -> Option<T> {
+    pub(super) fn staged<T>(&self, store: &Store, read: impl FnOnce(&Staged) -> T) -> Option<T> {
         if self.reader.get().is_some() {
             return None;
         }
@@ -463,7 +464,10 @@ impl<F: FileSystem> Replica<F> {
     }
 
     /// The reader of a replica that is not [staged](Self::staged); runs recovery on first use.
-    pub(super) async fn reader(&self, disk: &Disk<F>) -> Result<&LogReader<F>, ReplicaError> {
+    pub(super) async fn reader(
+        &self,
+        disk: &Disk,
+    ) -> Result<&LogReader<JournaledFileSystem>, ReplicaError> {
         if self.opens_lazily() && self.reader.get().is_none() {
             let mut writer = self.writer.lock().await;
             if self.reader.get().is_none() {
@@ -482,7 +486,7 @@ impl<F: FileSystem> Replica<F> {
     }
 
     /// The synced offsets.
-    pub(super) async fn extent(&self, store: &Store<F>) -> Result<Extent, ReplicaError> {
+    pub(super) async fn extent(&self, store: &Store) -> Result<Extent, ReplicaError> {
         let (disk, announced) = (&store.disk, self.queue.lock().accepted.high_watermark);
         if let Some(extent) = self.staged(store, Staged::extent) {
             return Ok(Extent {
@@ -542,7 +546,7 @@ impl<F: FileSystem> Replica<F> {
 
     /// Whether it takes appends, holds its file or is in use.
     pub(super) fn is_open(&self) -> bool {
-        let is_closed = |w: &Writer<F>| {
+        let is_closed = |w: &Writer| {
             matches!(w.state, WriterState::Closed | WriterState::Abandoned) && w.wal.is_none()
         };
         !self
@@ -552,18 +556,14 @@ impl<F: FileSystem> Replica<F> {
     }
 
     /// Ends appends, writes the index and releases the file.
-    pub(super) async fn seal(&self, disk: &Disk<F>) -> Result<(), ReplicaError> {
+    pub(super) async fn seal(&self, disk: &Disk) -> Result<(), ReplicaError> {
         // Held throughout, so that a deletion does not run while files are being written.
         let mut writer = self.writer.lock().await;
         writer.end_appends();
         self.close_files(disk, &mut writer).await
     }
 
-    async fn close_files(
-        &self,
-        disk: &Disk<F>,
-        writer: &mut Writer<F>,
-    ) -> Result<(), ReplicaError> {
+    async fn close_files(&self, disk: &Disk, writer: &mut Writer) -> Result<(), ReplicaError> {
         // A failure below drops the writer, and with it the entries in its memory.
         self.sync_before_close(disk, writer).await?;
         if let Some(mut wal) = writer.wal.take() {

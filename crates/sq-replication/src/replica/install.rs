@@ -57,12 +57,12 @@ impl Installs {
 }
 
 /// Puts a staged replica's files in place.
-pub(super) struct Install<'a, F: FileSystem> {
-    store: &'a Store<F>,
+pub(super) struct Install<'a> {
+    store: &'a Store,
     _running: RwLockReadGuard<'a, ()>,
 }
 
-impl<F: FileSystem> Install<'_, F> {
+impl Install<'_> {
     /// Durably writes a whole replica. Returns `false` if it has a directory already.
     pub(super) async fn put(
         &self,
@@ -102,7 +102,7 @@ fn take_batches(
     Ok(batches)
 }
 
-impl<F: FileSystem> Store<F> {
+impl Store {
     /// Writes a complete replica from committed entries and puts it in place of any old one.
     /// `source` returns the entries that start at an offset. Calls for one key must not overlap.
     pub(crate) async fn install<S>(
@@ -128,7 +128,7 @@ impl<F: FileSystem> Store<F> {
         installed
     }
 
-    pub(super) async fn begin_install(&self) -> Install<'_, F> {
+    pub(super) async fn begin_install(&self) -> Install<'_> {
         Install {
             store: self,
             _running: self.installs.running.read().await,
@@ -295,14 +295,15 @@ mod tests {
     use futures_util::future::join_all;
     use sq_meta::{MetaState, PartitionId, SegmentId, TopicId};
     use sq_sim::{InMemoryFileSystem, Stop, SystemClock};
+    use sq_storage::journal::unjournaled;
     use sq_storage::{Scrub, WalConfig};
 
     use super::*;
 
-    async fn open(fs: &InMemoryFileSystem) -> Store<InMemoryFileSystem> {
+    async fn open(fs: &InMemoryFileSystem) -> Store {
         let (fs, config) = (Arc::new(fs.for_this_process()), WalConfig::new("/data"));
         let store = Store::open(
-            fs,
+            unjournaled(fs),
             Arc::new(SystemClock),
             config,
             &MetaState::default(),
@@ -320,7 +321,7 @@ mod tests {
     }
 
     /// Odd partitions arrive in two reads, and so go through a writer.
-    async fn install(store: &Store<InMemoryFileSystem>, partition: u32, end: u64) -> bool {
+    async fn install(store: &Store, partition: u32, end: u64) -> bool {
         let entry = |offset: u64| {
             let mut entry = Entry::new(vec![7; 50].into(), 1, offset.cast_signed());
             entry.offset = offset;
@@ -331,7 +332,7 @@ mod tests {
         store.install(key(partition), 0..end, source).await.is_ok()
     }
 
-    async fn records(store: &Store<InMemoryFileSystem>, partition: u32) -> usize {
+    async fn records(store: &Store, partition: u32) -> usize {
         let Some(replica) = store.get(key(partition)) else {
             return 0;
         };

@@ -36,7 +36,7 @@ fn segment_bytes(files: &[DirEntry]) -> u64 {
     files.iter().filter(is_segment).map(|file| file.len).sum()
 }
 
-impl<F: FileSystem> Store<F> {
+impl Store {
     /// Every replica that exists here or is recorded in the catalog.
     pub(crate) fn keys(&self) -> Vec<SegmentKey> {
         self.replicas.read().keys().copied().collect()

@@ -52,6 +52,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use catalog::{Catalog, Record};
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, OptionFuture};
 use parking_lot::{Mutex, RwLock};
@@ -59,6 +60,7 @@ use sq_meta::{BrokerId, MetaState, PartitionId};
 use sq_sim::task::{Caught, isolate};
 use sq_sim::{Clock, FileSystem, create_dir_durably};
 use sq_storage::WalConfig;
+use sq_storage::journal::JournaledFileSystem;
 use sq_storage::scheduler::IoClass;
 use sq_storage::wal::WriteBack;
 use tokio::sync::{Notify, Semaphore};
@@ -66,7 +68,6 @@ use tokio::sync::{Notify, Semaphore};
 use crate::model::leadership::partitions;
 use crate::model::messages::{Append, Call, Extent, Prepare, Read, ReplicaError, Response};
 use crate::model::segment::SegmentKey;
-use catalog::{Catalog, Record};
 pub(crate) use disk::CACHED_BYTES;
 use disk::Disk;
 use fence::Fence;
@@ -117,14 +118,14 @@ impl Future for Queued {
 }
 
 #[derive(Debug)]
-pub(crate) struct Store<F: FileSystem> {
-    disk: Disk<F>,
-    catalog: Catalog<F>,
-    staging: Staging<F>,
+pub(crate) struct Store {
+    disk: Disk,
+    catalog: Catalog,
+    staging: Staging,
     pub(crate) staging_limits: StagingLimits,
     newly_staged: Notify,
     large: unstage::Large,
-    replicas: RwLock<BTreeMap<SegmentKey, Arc<Replica<F>>>>,
+    replicas: RwLock<BTreeMap<SegmentKey, Arc<Replica>>>,
     fences: Mutex<BTreeMap<PartitionId, Fence>>,
     unverified: Mutex<unverified::Unverified>,
     recoveries: Semaphore,
@@ -132,13 +133,13 @@ pub(crate) struct Store<F: FileSystem> {
     pub(crate) totals: Arc<size::Totals>,
 }
 
-impl<F: FileSystem> Store<F> {
+impl Store {
     /// Opens the store. `state` must include everything committed before this process started:
     /// every fence follows a committed epoch change, so the metadata log is their durable copy.
     ///
     /// `returning` names this broker unless it has never held a replica.
     pub(crate) async fn open(
-        fs: Arc<F>,
+        fs: Arc<JournaledFileSystem>,
         clock: Arc<dyn Clock>,
         config: WalConfig,
         state: &MetaState,
@@ -208,7 +209,7 @@ impl<F: FileSystem> Store<F> {
             .clone()
     }
 
-    fn get(&self, key: SegmentKey) -> Option<Arc<Replica<F>>> {
+    fn get(&self, key: SegmentKey) -> Option<Arc<Replica>> {
         self.replicas.read().get(&key).cloned()
     }
 
@@ -224,7 +225,7 @@ impl<F: FileSystem> Store<F> {
         self.catalog.contents.lock().created.contains(&key)
     }
 
-    fn get_or_add(&self, key: SegmentKey) -> Arc<Replica<F>> {
+    fn get_or_add(&self, key: SegmentKey) -> Arc<Replica> {
         let new = || {
             self.work().created.lock().push(key);
             Arc::new(Replica::new(key, false, self.fence(key), &self.totals))
@@ -330,7 +331,7 @@ impl<F: FileSystem> Store<F> {
     async fn may_lack_unsynced(
         &self,
         key: SegmentKey,
-        replica: &Replica<F>,
+        replica: &Replica,
     ) -> Result<bool, ReplicaError> {
         #[cfg(feature = "mutants")]
         if crate::mutants::Mutant::TrustCachedReplica.is_planted() {
@@ -409,7 +410,7 @@ async fn with_reserve<T, S: Future<Output = Result<T, ReplicaError>>>(
     result
 }
 
-impl<F: FileSystem> Replicas for Store<F> {
+impl Replicas for Store {
     fn call(self: Arc<Self>, from: BrokerId, key: SegmentKey, call: Call) -> Reply {
         match call {
             Call::Prepare(prepare) if prepare.background => {

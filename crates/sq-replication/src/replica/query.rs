@@ -2,6 +2,7 @@
 
 use sq_sim::FileSystem;
 use sq_storage::LogReader;
+use sq_storage::journal::JournaledFileSystem;
 
 use super::envelope::{ENVELOPE_LEN, decode_envelope};
 use super::staging::Staged;
@@ -90,8 +91,8 @@ pub(super) fn run_staged(staged: &Staged, read: Read) -> Result<Response, Replic
     Ok(response)
 }
 
-pub(super) async fn run<F: FileSystem>(
-    reader: &LogReader<F>,
+pub(super) async fn run(
+    reader: &LogReader<JournaledFileSystem>,
     read: Read,
 ) -> Result<Response, ReplicaError> {
     let query = check(read, read.base.saturating_add(reader.end_offset()))?;
@@ -109,8 +110,8 @@ pub(super) async fn run<F: FileSystem>(
     Ok(response)
 }
 
-async fn entries<F: FileSystem>(
-    reader: &LogReader<F>,
+async fn entries(
+    reader: &LogReader<JournaledFileSystem>,
     read: Read,
     bytes: u64,
 ) -> Result<Vec<Entry>, ReplicaError> {
@@ -132,8 +133,8 @@ async fn entries<F: FileSystem>(
         .collect()
 }
 
-async fn first_intact<F: FileSystem>(
-    reader: &LogReader<F>,
+async fn first_intact(
+    reader: &LogReader<JournaledFileSystem>,
     mut read: Read,
 ) -> Result<Option<Entry>, ReplicaError> {
     loop {
@@ -155,8 +156,8 @@ async fn first_intact<F: FileSystem>(
     }
 }
 
-async fn find<F: FileSystem>(
-    reader: &LogReader<F>,
+async fn find(
+    reader: &LogReader<JournaledFileSystem>,
     mut read: Read,
     timestamp_ms: i64,
 ) -> Result<Option<Entry>, ReplicaError> {
@@ -178,8 +179,8 @@ async fn find<F: FileSystem>(
     Ok(None)
 }
 
-async fn summarize<F: FileSystem>(
-    reader: &LogReader<F>,
+async fn summarize(
+    reader: &LogReader<JournaledFileSystem>,
     read: Read,
 ) -> Result<Summary, ReplicaError> {
     let last = entries(

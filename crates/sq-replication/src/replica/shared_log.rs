@@ -5,6 +5,7 @@ use std::collections::VecDeque;
 use parking_lot::Mutex;
 use prost::Message;
 use sq_sim::FileSystem;
+use sq_storage::journal::JournaledFileSystem;
 use sq_storage::{Batch, DamageReason, ReadError, WalWriter};
 use tokio::sync::oneshot;
 
@@ -24,15 +25,15 @@ pub(super) trait State {
 type Waiter = oneshot::Sender<Result<(), ReplicaError>>;
 
 #[derive(Debug)]
-pub(super) struct SharedLog<F: FileSystem, S: State> {
+pub(super) struct SharedLog<S: State> {
     /// Records are applied once they are durable, while the writer is held.
     pub(super) contents: Mutex<S>,
     queue: Mutex<VecDeque<(S::Record, Waiter)>>,
-    pub(super) writer: tokio::sync::Mutex<WalWriter<F>>,
+    pub(super) writer: tokio::sync::Mutex<WalWriter<JournaledFileSystem>>,
 }
 
-impl<F: FileSystem, S: State> SharedLog<F, S> {
-    pub(super) fn new(writer: WalWriter<F>, contents: S) -> Self {
+impl<S: State> SharedLog<S> {
+    pub(super) fn new(writer: WalWriter<JournaledFileSystem>, contents: S) -> Self {
         Self {
             contents: Mutex::new(contents),
             queue: Mutex::default(),
@@ -62,7 +63,7 @@ impl<F: FileSystem, S: State> SharedLog<F, S> {
         outcome
     }
 
-    async fn write_group(&self, writer: &mut WalWriter<F>) {
+    async fn write_group(&self, writer: &mut WalWriter<JournaledFileSystem>) {
         let (mut group, mut bytes) = (Vec::new(), 0);
         while bytes < GROUP_BYTES
             && let Some((record, waiter)) = self.queue.lock().pop_front()
@@ -92,8 +93,8 @@ fn to_batch(record: &impl Message) -> Batch {
 }
 
 /// Passes each record to `visit`, and `None` in place of damaged ones.
-pub(super) async fn replay<F: FileSystem, R: Message + Default>(
-    writer: &WalWriter<F>,
+pub(super) async fn replay<R: Message + Default>(
+    writer: &WalWriter<JournaledFileSystem>,
     mut visit: impl FnMut(Option<R>),
 ) -> Result<(), ReplicaError> {
     let reader = writer.reader();
@@ -122,14 +123,14 @@ pub(super) async fn replay<F: FileSystem, R: Message + Default>(
 }
 
 /// Whether the log's last file is missing, and nothing tells how many records that had.
-pub(super) fn has_lost_end<F: FileSystem>(writer: &WalWriter<F>) -> bool {
+pub(super) fn has_lost_end(writer: &WalWriter<JournaledFileSystem>) -> bool {
     let mut damage = writer.recovery_report().damage.iter();
     damage.any(|d| d.reason == DamageReason::Missing && d.offsets.start == writer.next_offset())
 }
 
 /// Appends `records`, and then drops all earlier ones.
-pub(super) async fn rewrite<F: FileSystem>(
-    writer: &mut WalWriter<F>,
+pub(super) async fn rewrite(
+    writer: &mut WalWriter<JournaledFileSystem>,
     records: Vec<impl Message>,
 ) -> Result<(), ReplicaError> {
     writer.close_active_segment().await?;
@@ -146,6 +147,6 @@ pub(super) async fn rewrite<F: FileSystem>(
     Ok(writer.purge_to(start).await?)
 }
 
-pub(super) fn log_bytes<F: FileSystem>(writer: &WalWriter<F>) -> u64 {
+pub(super) fn log_bytes(writer: &WalWriter<JournaledFileSystem>) -> u64 {
     writer.reader().segments().iter().map(|s| s.bytes).sum()
 }

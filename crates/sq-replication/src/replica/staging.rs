@@ -25,6 +25,7 @@ use prost::Message;
 use sq_meta::SegmentId;
 use sq_sim::FileSystem;
 use sq_storage::frame::Frame;
+use sq_storage::journal::JournaledFileSystem;
 use sq_storage::wal::segment::{SEGMENT_HEADER_LEN, SegmentName};
 use sq_storage::{WalConfig, WalWriter};
 
@@ -175,11 +176,11 @@ impl State for Contents {
     }
 }
 
-pub(super) type Staging<F> = SharedLog<F, Contents>;
+pub(super) type Staging = SharedLog<Contents>;
 
-impl<F: FileSystem> Staging<F> {
+impl Staging {
     /// Loads the log. Its file is created by [`prepare_file`](Self::prepare_file) or the first write.
-    pub(super) async fn open(disk: &Disk<F>) -> Result<Self, ReplicaError> {
+    pub(super) async fn open(disk: &Disk) -> Result<Self, ReplicaError> {
         let mut writer = disk
             .open_shared(PARTITION, disk.config.reserve.clone())
             .await?;
@@ -300,7 +301,7 @@ impl<F: FileSystem> Staging<F> {
     }
 
     /// Gives the log a file unless it has one, so that the next append need not create it.
-    pub(super) async fn prepare_file(&self, disk: &Disk<F>) -> Result<(), ReplicaError> {
+    pub(super) async fn prepare_file(&self, disk: &Disk) -> Result<(), ReplicaError> {
         if disk.is_full() || self.writer.lock().await.active_segment().is_some() {
             return Ok(());
         }
@@ -336,7 +337,12 @@ impl<F: FileSystem> Staging<F> {
         Ok(())
     }
 
-    fn needs_rewrite(&self, disk: &Disk<F>, writer: &WalWriter<F>, obsolete: Obsolete) -> bool {
+    fn needs_rewrite(
+        &self,
+        disk: &Disk,
+        writer: &WalWriter<JournaledFileSystem>,
+        obsolete: Obsolete,
+    ) -> bool {
         let most_bytes = match (self.memory_bytes(), obsolete) {
             (0, Obsolete::NoneIfEmpty) | (_, Obsolete::None) => 0,
             (1.., _) if disk.is_full() => u64::MAX,
@@ -348,7 +354,7 @@ impl<F: FileSystem> Staging<F> {
     /// Like [`clean_up`](Self::clean_up), for a log that goes on taking appends.
     pub(super) async fn maintain(
         &self,
-        disk: &Disk<F>,
+        disk: &Disk,
         obsolete: Obsolete,
     ) -> Result<(), ReplicaError> {
         if !disk.is_full() && self.needs_rewrite(disk, &*self.writer.lock().await, obsolete) {
@@ -362,7 +368,7 @@ impl<F: FileSystem> Staging<F> {
     /// Rewrites the log if too much of it is obsolete, and writes a sync marker.
     pub(super) async fn clean_up(
         &self,
-        disk: &Disk<F>,
+        disk: &Disk,
         obsolete: Obsolete,
     ) -> Result<(), ReplicaError> {
         let removal = {

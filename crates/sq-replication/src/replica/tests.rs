@@ -6,6 +6,7 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use sq_meta::{SegmentId, TopicId};
 use sq_sim::{Effect, Errno, Fault, InMemoryFileSystem, OpKind, SystemClock};
+use sq_storage::journal::unjournaled;
 
 use super::*;
 use crate::model::entry::{Entry, StateSnapshot};
@@ -34,11 +35,11 @@ fn preparation() -> Call {
     })
 }
 
-async fn open(slow: OpKind) -> Arc<Store<InMemoryFileSystem>> {
+async fn open(slow: OpKind) -> Arc<Store> {
     let clock = Arc::new(SystemClock);
     let fs = Arc::new(InMemoryFileSystem::with_clock(1, clock.clone()));
     let (config, state) = (WalConfig::new("/data"), MetaState::default());
-    let store = Store::open(fs.clone(), clock, config, &state, None).await;
+    let store = Store::open(unjournaled(fs.clone()), clock, config, &state, None).await;
     fs.inject(Fault::delay(DELAY).on(&[slow]));
     Arc::new(store.unwrap())
 }
@@ -135,13 +136,13 @@ async fn a_cancelled_catalog_write_fails_no_other() {
     assert!(reopened.contents.lock().created.contains(&key(2)));
 }
 
-async fn reopen(fs: &InMemoryFileSystem) -> Arc<Store<InMemoryFileSystem>> {
+async fn reopen(fs: &InMemoryFileSystem) -> Arc<Store> {
     let config = WalConfig {
         recovery_point_bytes: 1000,
         ..WalConfig::new("/data")
     };
     let (fs, state) = (Arc::new(fs.for_this_process()), MetaState::default());
-    let store = Store::open(fs, Arc::new(SystemClock), config, &state, None)
+    let store = Store::open(unjournaled(fs), Arc::new(SystemClock), config, &state, None)
         .await
         .unwrap();
     store.find_missing().await.unwrap();

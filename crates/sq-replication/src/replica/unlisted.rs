@@ -9,6 +9,7 @@ use std::sync::Arc;
 use sq_meta::{BrokerId, MetaState, PartitionId, Segment, SegmentId};
 use sq_sim::{FileSystem, SystemClock, create_dir_durably};
 use sq_storage::WalConfig;
+use sq_storage::journal::JournaledFileSystem;
 
 use super::disk::{Disk, list};
 use super::staging::staged_keys;
@@ -76,8 +77,8 @@ fn is_placed(state: &MetaState, key: SegmentKey, broker: BrokerId) -> bool {
 
 /// At the first start after recovery `n`, moves the unlisted replicas to `@unlisted-{n}`, and takes
 /// back those that an earlier recovery set aside and this one lists.
-pub(super) async fn set_aside<F: FileSystem>(
-    disk: &Disk<F>,
+pub(super) async fn set_aside(
+    disk: &Disk,
     state: &MetaState,
     broker: Option<BrokerId>,
 ) -> Result<(), ReplicaError> {
@@ -178,8 +179,8 @@ async fn log_bytes(fs: &dyn FileSystem, replica: &Path) -> io::Result<u64> {
 ///
 /// # Errors
 /// Any I/O error. The call is safe to repeat.
-pub async fn set_aside_unassigned<F: FileSystem>(
-    fs: &Arc<F>,
+pub async fn set_aside_unassigned(
+    fs: &Arc<JournaledFileSystem>,
     dir: &Path,
     state: &MetaState,
     broker: BrokerId,

@@ -12,6 +12,7 @@ use futures_util::stream::FuturesUnordered;
 use parking_lot::Mutex;
 use sq_sim::FileSystem;
 use sq_sim::task::timeout;
+use sq_storage::journal::JournaledFileSystem;
 use sq_storage::{Batch, WalWriter};
 use tokio::sync::Notify;
 
@@ -55,7 +56,7 @@ impl Large {
     }
 }
 
-impl<F: FileSystem> Store<F> {
+impl Store {
     /// Unstages replicas once their burst is over, and keeps the staging log short.
     pub(crate) async fn run_unstaging(self: Arc<Self>) {
         let clock = &self.disk.clock;
@@ -178,16 +179,16 @@ pub(super) fn batches_from(staged: &Staged, from: u64) -> Vec<Batch> {
 
 /// The files of a staged replica while they are marked as incomplete.
 #[derive(Debug)]
-pub(super) struct Draft<F: FileSystem> {
-    wal: Box<WalWriter<F>>,
+pub(super) struct Draft {
+    wal: Box<WalWriter<JournaledFileSystem>>,
     /// The offset after its last entry.
     end: u64,
 }
 
-impl<F: FileSystem> Draft<F> {
+impl Draft {
     /// Creates new files with the entries that are staged so far.
     pub(super) async fn write(
-        disk: &Disk<F>,
+        disk: &Disk,
         key: SegmentKey,
         staged: &Staged,
     ) -> Result<Self, ReplicaError> {
@@ -201,10 +202,10 @@ impl<F: FileSystem> Draft<F> {
     /// Adds the later entries. A damaged replica stays marked, and is never served from its files.
     pub(super) async fn complete(
         mut self,
-        disk: &Disk<F>,
+        disk: &Disk,
         key: SegmentKey,
         staged: &Staged,
-    ) -> Result<Box<WalWriter<F>>, ReplicaError> {
+    ) -> Result<Box<WalWriter<JournaledFileSystem>>, ReplicaError> {
         append_all(&mut self.wal, &batches_from(staged, self.end)).await?;
         if !staged.is_damaged {
             disk.mark_complete(key).await?;
@@ -218,8 +219,8 @@ impl<F: FileSystem> Draft<F> {
 }
 
 /// Gives the chosen replicas of a store that is not open their files, so that they can be moved.
-pub(super) async fn unstage_offline<F: FileSystem>(
-    disk: &Disk<F>,
+pub(super) async fn unstage_offline(
+    disk: &Disk,
     is_chosen: impl Fn(SegmentKey) -> bool,
 ) -> Result<(), ReplicaError> {
     let mut config = disk.config.clone();

@@ -34,7 +34,7 @@ pub(super) enum Doubt {
     Cached,
 }
 
-impl<F: FileSystem> Store<F> {
+impl Store {
     /// Applies the broker's mark. Call it before the store serves anything.
     pub(crate) fn apply_mark(&self, mark: u64, state: &MetaState) {
         let mut keys = self.keys();

@@ -258,7 +258,7 @@ fn take_stock(
 }
 
 /// This broker's side of the balancer's calls.
-pub(super) fn serve<F: FileSystem>(repair: &Arc<Repair<F>>, stop: CancellationToken) -> Balancing {
+pub(super) fn serve(repair: &Arc<Repair>, stop: CancellationToken) -> Balancing {
     let repair = Arc::downgrade(repair);
     let answer = |amounts| Response {
         amounts,

@@ -37,7 +37,7 @@ const CONCURRENT_REMOVALS: usize = 16;
 /// Larger replicas are deleted one at a time, because freeing their space delays syncs.
 const SMALL_BYTES: u64 = 1 << 20;
 
-impl<F: FileSystem> Repair<F> {
+impl Repair {
     /// The segments of a partition that the metadata places on this broker.
     pub(super) fn assigned(&self, id: PartitionId) -> BTreeMap<SegmentKey, LinkState> {
         let (state, me) = (self.context.cluster.applied(), self.context.cluster.id());

@@ -9,7 +9,7 @@ use super::Replicator;
 use crate::model::messages::ReplicaError;
 use crate::model::segment::SegmentKey;
 
-impl<F: FileSystem> Replicator<F> {
+impl Replicator {
     /// The end offset and the size of each replica here of a sealed segment that ends by `offset`.
     pub async fn sizes_below(&self, id: PartitionId, offset: u64) -> Vec<(u64, u64)> {
         let (state, me) = (self.cluster().state(), self.cluster().id());

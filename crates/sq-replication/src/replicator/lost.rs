@@ -17,7 +17,7 @@ const REPEAT_AFTER: Duration = Duration::from_hours(1);
 /// The most partitions that one round names.
 const MAX_LINES: usize = 100;
 
-impl<F: FileSystem> Replicator<F> {
+impl Replicator {
     /// Like [`damaged_replicas`](Self::damaged_replicas), once the start-up search for missing
     /// files has ended.
     pub fn checked_damage(&self) -> Option<usize> {

@@ -25,9 +25,13 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
+use registry::Registry;
+use repair::Repair;
+use services::{QUERY_TAG, Services};
 use sq_meta::{BrokerId, PartitionId, Segment, TopicId};
 use sq_roll::Node;
 use sq_sim::{Clock, FileSystem};
+use sq_storage::journal::JournaledFileSystem;
 use sq_storage::wal::WriteBack;
 use sq_storage::{TopicName, WalConfig};
 use tokio::sync::watch;
@@ -48,9 +52,6 @@ use crate::replica::Store;
 use crate::replica::driver::Driver;
 use crate::replica::staging::StagingLimits;
 use crate::repoll::repolling;
-use registry::Registry;
-use repair::Repair;
-use services::{QUERY_TAG, Services};
 
 /// Broker-wide replication settings.
 #[derive(Clone, Debug)]
@@ -112,9 +113,9 @@ pub struct BackgroundRates {
 
 /// Replicates partitions over a [`Cluster`]. Dropping it stops its tasks.
 #[derive(Debug)]
-pub struct Replicator<F: FileSystem> {
+pub struct Replicator {
     context: Arc<Context>,
-    store: Arc<Store<F>>,
+    store: Arc<Store>,
     logs: Arc<Registry>,
     services: Services,
     rates: watch::Sender<BackgroundRates>,
@@ -124,13 +125,13 @@ pub struct Replicator<F: FileSystem> {
     stop: CancellationToken,
 }
 
-impl<F: FileSystem> Replicator<F> {
+impl Replicator {
     /// Opens the replica store. Nothing is served before [`start`](Self::start).
     ///
     /// # Errors
     /// The replica directory or its catalog cannot be read.
     pub async fn open(
-        fs: Arc<F>,
+        fs: Arc<JournaledFileSystem>,
         clock: Arc<dyn Clock>,
         cluster: Cluster,
         node: Node,
@@ -445,7 +446,7 @@ impl<F: FileSystem> Replicator<F> {
     }
 }
 
-impl<F: FileSystem> Drop for Replicator<F> {
+impl Drop for Replicator {
     fn drop(&mut self) {
         self.stop.cancel();
     }

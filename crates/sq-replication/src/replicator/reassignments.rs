@@ -26,7 +26,7 @@ const INTERVAL: Duration = Duration::from_millis(250);
 const PAUSE_PER_PARTITION: Duration = Duration::from_micros(100);
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
 
-impl<F: FileSystem> Replicator<F> {
+impl Replicator {
     /// What keeps a reassignment from finishing, as this broker sees it.
     pub fn obstacle(&self, state: &MetaState, reassignment: Reassignment<'_>) -> Option<Obstacle> {
         let (id, health) = (reassignment.id, self.context.health());

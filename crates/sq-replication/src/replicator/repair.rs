@@ -74,7 +74,7 @@ const COPYING_PER_PASS: Duration = Duration::from_secs(10);
 /// The longest wait for the first scrub, so that a broker restarted daily still runs one.
 const FIRST_SCRUB_WITHIN: Duration = Duration::from_mins(10);
 
-impl<F: FileSystem> Replicator<F> {
+impl Replicator {
     /// The cluster's segments that wait for room, as this broker last derived them.
     pub fn shortfall(&self) -> Shortfall {
         self.context.work.shortfall.lock().clone()
@@ -82,9 +82,9 @@ impl<F: FileSystem> Replicator<F> {
 }
 
 #[derive(Debug)]
-pub(super) struct Repair<F: FileSystem> {
+pub(super) struct Repair {
     pub(super) context: Arc<Context>,
-    pub(super) store: Arc<Store<F>>,
+    pub(super) store: Arc<Store>,
     pub(super) logs: Arc<Registry>,
     /// Replicas being copied or deleted. A new copy is unlisted until its update commits.
     pub(super) busy: parking_lot::Mutex<BTreeSet<SegmentKey>>,
@@ -115,10 +115,10 @@ struct Ended {
     active_at: Duration,
 }
 
-impl<F: FileSystem> Repair<F> {
+impl Repair {
     pub(super) fn new(
         context: Arc<Context>,
-        store: Arc<Store<F>>,
+        store: Arc<Store>,
         logs: Arc<Registry>,
         rates: watch::Receiver<BackgroundRates>,
         stop: CancellationToken,

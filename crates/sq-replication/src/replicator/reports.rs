@@ -52,7 +52,7 @@ pub(super) async fn restore_reserve(context: Arc<Context>) {
 }
 
 /// Measures what the heartbeats report.
-pub(super) async fn measure_usage<F: FileSystem>(context: Arc<Context>, repair: Arc<Repair<F>>) {
+pub(super) async fn measure_usage(context: Arc<Context>, repair: Arc<Repair>) {
     let store = &repair.store;
     let (mut usage, mut meter) = (Usage::default(), Meter::new(context.node.now()));
     let mut room = RoomWait::default();

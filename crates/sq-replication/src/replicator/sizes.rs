@@ -53,10 +53,7 @@ async fn in_pages<R: Future<Output = Result<Vec<Amount>, ReplicaError>>>(
     Ok(sizes)
 }
 
-pub(super) fn answer<F: FileSystem>(
-    store: &Store<F>,
-    Keys { keys }: Keys,
-) -> Result<Vec<Amount>, ReplicaError> {
+pub(super) fn answer(store: &Store, Keys { keys }: Keys) -> Result<Vec<Amount>, ReplicaError> {
     let keys = if keys.is_empty() { store.keys() } else { keys };
     if keys.len() > MAX_SIZES {
         return Err(ReplicaError::unavailable(

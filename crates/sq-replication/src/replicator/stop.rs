@@ -30,7 +30,7 @@ const POLL_PER_PARTITION: Duration = Duration::from_micros(100);
 const QUIET: Duration = Duration::from_millis(150);
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 
-impl<F: FileSystem> Replicator<F> {
+impl Replicator {
     /// Hands this broker's vote and partitions to others. Keep serving clients until this returns,
     /// which takes 45 seconds at most.
     pub async fn hand_over(&self) {

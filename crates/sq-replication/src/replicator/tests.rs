@@ -24,6 +24,7 @@ use sq_meta::{Command, NewPartition, NewSegment, NewTopic, ReplicaSet, SegmentId
 use sq_roll::{Limits, RollSettings};
 use sq_sim::{Fault, InMemoryFileSystem, OpKind, SystemClock};
 use sq_storage::SegmentIds;
+use sq_storage::journal::unjournaled;
 
 use super::*;
 use crate::log::api::Status;
@@ -54,7 +55,7 @@ impl StateMachine for Stateless {
 
 struct TestBroker {
     fs: Arc<InMemoryFileSystem>,
-    replicator: Replicator<InMemoryFileSystem>,
+    replicator: Replicator,
     logs: Vec<ReplicatedLog>,
 }
 
@@ -83,10 +84,15 @@ async fn start(partitions: u32, least: usize) -> Vec<TestBroker> {
         config.wal.segment_ids = SegmentIds::seeded(host as u64);
         config.staging_bytes = 0;
         let node = Node::new(clock.clone(), 1);
-        let replicator =
-            Replicator::open(fs.clone(), clock, world.node(host).clone(), node, config)
-                .await
-                .unwrap();
+        let replicator = Replicator::open(
+            unjournaled(fs.clone()),
+            clock,
+            world.node(host).clone(),
+            node,
+            config,
+        )
+        .await
+        .unwrap();
         replicator.start();
         fs.inject(slow_creation(CREATION_TIME));
         brokers.push(TestBroker {

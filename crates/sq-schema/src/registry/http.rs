@@ -97,7 +97,7 @@ pub(super) struct Servers {
 impl Servers {
     pub(super) async fn new(
         settings: Settings,
-        fs: &impl FileSystem,
+        fs: &dyn FileSystem,
         clock: Arc<dyn Clock>,
     ) -> Result<Self> {
         let urls = parse_urls(&settings.url)?;
@@ -204,7 +204,7 @@ impl Servers {
     }
 }
 
-async fn connector(settings: Settings, fs: &impl FileSystem, now_ms: u64) -> io::Result<Connector> {
+async fn connector(settings: Settings, fs: &dyn FileSystem, now_ms: u64) -> io::Result<Connector> {
     let ca = settings.ca.or_else(|| system_ca_bundle().map(Source::file));
     let material = Material::read_sources(fs, settings.cert, settings.key, ca).await?;
     if settings.skips_host_check {

@@ -104,7 +104,7 @@ impl Registry {
     /// Checks the settings and reads the TLS files. It sends no request.
     pub async fn new(
         settings: Settings,
-        fs: &impl FileSystem,
+        fs: &dyn FileSystem,
         clock: Arc<dyn Clock>,
     ) -> Result<Self> {
         Ok(Self {

@@ -29,7 +29,7 @@ impl Endpoint {
     pub(super) async fn new(
         url: &str,
         ca: Option<Source>,
-        fs: &impl FileSystem,
+        fs: &dyn FileSystem,
         now_ms: u64,
     ) -> io::Result<Self> {
         let url = Url::parse(url).map_err(|error| io::Error::other(format!("bad URL: {error}")))?;
@@ -68,7 +68,7 @@ pub(super) async fn send(request: RequestBuilder) -> io::Result<(StatusCode, Vec
 }
 
 /// Reads a bearer token that another program keeps current, as Kubernetes does.
-pub async fn read_token_file(fs: &impl FileSystem, path: &Path) -> io::Result<String> {
+pub async fn read_token_file(fs: &dyn FileSystem, path: &Path) -> io::Result<String> {
     let failed =
         |why: &dyn std::fmt::Display| io::Error::other(format!("{}: {why}", path.display()));
     let content = atomic_file::read_whole(fs, path, MAX_MESSAGE_BYTES).await;

@@ -43,16 +43,16 @@ pub(super) trait KeySource: Send + Sync {
     }
 }
 
-struct Configured<F> {
+struct Configured {
     settings: OAuthSettings,
-    fs: Arc<F>,
+    fs: Arc<dyn FileSystem>,
     clock: Arc<dyn Clock>,
     /// Of the CAs at the last request.
     expiries: parking_lot::Mutex<Vec<Expiry>>,
 }
 
 #[async_trait]
-impl<F: FileSystem> KeySource for Configured<F> {
+impl KeySource for Configured {
     async fn read(&self) -> io::Result<KeySet> {
         if let Some(path) = &self.settings.jwks_file {
             let content = atomic_file::read_whole(&*self.fs, path, MAX_RESPONSE_BYTES).await?;
@@ -78,7 +78,7 @@ impl<F: FileSystem> KeySource for Configured<F> {
 
 async fn endpoint(
     settings: &OAuthSettings,
-    fs: &impl FileSystem,
+    fs: &dyn FileSystem,
     now_ms: u64,
 ) -> io::Result<Endpoint> {
     let url = settings.jwks_url.as_deref().unwrap_or_default();
@@ -86,9 +86,9 @@ async fn endpoint(
 }
 
 /// Reads the keys once, and returns their number.
-pub async fn check_keys<F: FileSystem>(
+pub async fn check_keys(
     settings: &OAuthSettings,
-    fs: Arc<F>,
+    fs: Arc<dyn FileSystem>,
     clock: Arc<dyn Clock>,
 ) -> io::Result<usize> {
     let settings = settings.clone();
@@ -154,9 +154,9 @@ impl fmt::Debug for Issuer {
 
 impl Issuer {
     /// `None` without an issuer. Does not wait for the keys.
-    pub async fn start<F: FileSystem>(
+    pub async fn start(
         settings: &OAuthSettings,
-        fs: &Arc<F>,
+        fs: &Arc<dyn FileSystem>,
         clock: &Arc<dyn Clock>,
     ) -> Option<Arc<Self>> {
         settings.issuer.as_ref()?;

@@ -88,7 +88,7 @@ impl TokenSource {
     pub async fn new(
         (url, request): (&str, TokenRequest),
         ca: Option<Source>,
-        fs: &impl FileSystem,
+        fs: &dyn FileSystem,
         now_ms: u64,
     ) -> io::Result<Self> {
         Ok(Self {

@@ -29,10 +29,10 @@ pub struct Acceptor {
 }
 
 impl Acceptor {
-    pub async fn start<F: FileSystem>(
+    pub async fn start(
         files: &TlsFiles,
         usage: Usage,
-        fs: Arc<F>,
+        fs: Arc<dyn FileSystem>,
         clock: Arc<dyn Clock>,
     ) -> io::Result<Self> {
         let port = usage.port.clone();

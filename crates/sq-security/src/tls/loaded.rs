@@ -171,8 +171,8 @@ fn expiry_warning(identity: &Identity, now_ms: u64) -> Option<String> {
 }
 
 /// For `sq config check`. Fails where a start would, and returns why peers or clients would reject the certificate.
-pub async fn check_files<F: FileSystem>(
-    fs: &F,
+pub async fn check_files(
+    fs: &dyn FileSystem,
     files: &TlsFiles,
     usages: &[Usage],
     now_ms: u64,

@@ -70,8 +70,8 @@ pub struct Material {
 
 impl Material {
     /// `section` is the prefix of the settings.
-    pub(super) async fn read<F: FileSystem>(
-        fs: &F,
+    pub(super) async fn read(
+        fs: &dyn FileSystem,
         files: &TlsFiles,
         section: &str,
     ) -> io::Result<Self> {
@@ -106,8 +106,8 @@ impl Material {
         .await
     }
 
-    pub async fn read_sources<F: FileSystem>(
-        fs: &F,
+    pub async fn read_sources(
+        fs: &dyn FileSystem,
         cert: Option<Source>,
         key: Option<Source>,
         ca: Option<Source>,
@@ -169,7 +169,7 @@ impl Material {
     }
 }
 
-async fn password<F: FileSystem>(fs: &F, path: Option<&Path>) -> io::Result<Option<Secret>> {
+async fn password(fs: &dyn FileSystem, path: Option<&Path>) -> io::Result<Option<Secret>> {
     let Some(file) = File::read(fs, path.map(|path| Source::file(path.into()))).await? else {
         return Ok(None);
     };
@@ -186,7 +186,7 @@ struct File {
 }
 
 impl File {
-    async fn read<F: FileSystem>(fs: &F, source: Option<Source>) -> io::Result<Option<Self>> {
+    async fn read(fs: &dyn FileSystem, source: Option<Source>) -> io::Result<Option<Self>> {
         let Some(Source {
             path,
             inline,
@@ -212,7 +212,7 @@ impl File {
     }
 
     /// Joins the certificate files of a directory, such as `/etc/ssl/certs`.
-    async fn read_directory<F: FileSystem>(fs: &F, path: PathBuf) -> io::Result<Self> {
+    async fn read_directory(fs: &dyn FileSystem, path: PathBuf) -> io::Result<Self> {
         let mut joined = String::new();
         for entry in fs.list_dir(&path).await? {
             let path = path.join(entry.name);

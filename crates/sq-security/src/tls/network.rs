@@ -26,11 +26,11 @@ pub struct TlsNetwork {
 
 impl TlsNetwork {
     /// Peers connect to this broker at `host`.
-    pub async fn start<F: FileSystem>(
+    pub async fn start(
         inner: Arc<dyn Network>,
         files: &TlsFiles,
         host: Option<String>,
-        fs: Arc<F>,
+        fs: Arc<dyn FileSystem>,
         clock: Arc<dyn Clock>,
     ) -> io::Result<Self> {
         Ok(Self {

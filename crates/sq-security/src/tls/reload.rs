@@ -25,10 +25,10 @@ pub(super) struct Current {
 }
 
 /// Loads the files, and reloads them until the last receiver is dropped.
-pub(super) async fn watch_files<F: FileSystem>(
+pub(super) async fn watch_files(
     files: TlsFiles,
     usage: Usage,
-    fs: Arc<F>,
+    fs: Arc<dyn FileSystem>,
     clock: Arc<dyn Clock>,
 ) -> io::Result<watch::Receiver<Current>> {
     let in_use = Material::read(&*fs, &files, usage.section()).await?;

@@ -17,6 +17,7 @@ use sq_protocol::cluster_admin::{AdminCommand, Readiness, StopCheck};
 use sq_replication::RecoveryPlan;
 use sq_sim::Stop;
 use sq_storage::SegmentIds;
+use sq_storage::journal::unjournaled;
 
 use super::brokers::Brokers;
 use super::disk::DATA;
@@ -280,8 +281,9 @@ impl Operator {
             let mut store = StoreConfig::new(Path::new(DATA).join("@raft"));
             store.clock = host.clock.clone();
             store.segment_ids = segment_ids;
-            let plan = RecoveryPlan::read(Arc::clone(&fs), DATA.as_ref(), &store, &lost).await?;
-            Ok(plan.apply(fs, &store).await?)
+            let plan =
+                RecoveryPlan::read(unjournaled(fs.clone()), DATA.as_ref(), &store, &lost).await?;
+            Ok(plan.apply(unjournaled(fs), &store).await?)
         });
         recovered.context("liveness: the quorum recovery failed")
     }

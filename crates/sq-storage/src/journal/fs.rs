@@ -84,6 +84,12 @@ impl Journal {
     }
 }
 
+/// Passes all I/O through, for code that takes the broker's file system type and has no journal.
+#[doc(hidden)]
+pub fn unjournaled(inner: Arc<dyn FileSystem>) -> Arc<JournaledFileSystem> {
+    Arc::new(Journal::default().wrap(inner))
+}
+
 /// A file system whose small appends to segment files may go through a [`Journal`].
 #[derive(Clone, Debug)]
 pub struct JournaledFileSystem {

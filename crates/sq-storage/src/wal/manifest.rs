@@ -56,7 +56,10 @@ pub(super) const TEMPORARY_SUFFIX: &str = ".manifest-tmp";
 ///
 /// # Errors
 /// Any I/O error other than a missing manifest.
-pub async fn read_manifest<F: FileSystem>(fs: &F, dir: &Path) -> io::Result<ManifestContent> {
+pub async fn read_manifest<F: FileSystem + ?Sized>(
+    fs: &F,
+    dir: &Path,
+) -> io::Result<ManifestContent> {
     let file = match fs.open_read_only(&dir.join(MANIFEST_NAME)).await {
         Ok(file) => file,
         Err(e) if e.kind() == io::ErrorKind::NotFound => {

@@ -8,8 +8,10 @@ use std::process::ExitCode;
 use std::sync::Arc;
 
 use anyhow::{Context, Result, ensure};
+use buckets::Buckets;
 use clap::{ArgGroup, Args};
 use futures_util::future::LocalBoxFuture;
+use next_steps::NextSteps;
 use parking_lot::Mutex;
 use rand::SeedableRng;
 use rand::rngs::{StdRng, SysRng};
@@ -20,13 +22,11 @@ use sq_config::{BucketUrl, Loader};
 use sq_protocol::batch::decoding::Decoding;
 use sq_protocol::restore::{PointFilter, PointQuery, Progress, TopicRestore};
 use sq_sim::{Clock, OsFileSystem, SystemClock};
-use sq_storage::journal::Journal;
+use sq_storage::journal::{Journal, unjournaled};
 
 use super::owner::Target;
 use super::serve::load_settings;
 use crate::tiering::restore::{Points, Restore, Source, choose_cluster};
-use buckets::Buckets;
-use next_steps::NextSteps;
 
 /// Arguments of `sq restore`.
 #[derive(Clone, Debug, Args)]
@@ -123,7 +123,7 @@ impl RestoreArgs {
     fn load(&self) -> Result<Loader> {
         let mut loader = load_settings(self.config.clone(), &self.set)?;
         loader.flag("data_dir", self.data_dir.clone(), |s, v| {
-            s.config.data_dir = v;
+            s.data_dir = v;
         });
         Ok(loader)
     }
@@ -165,7 +165,7 @@ impl RestoreArgs {
         loader.settings.validate()?;
         let (source, target) = buckets.open()?;
         let restore = Restore {
-            fs: Arc::new(Journal::default().wrap(Arc::new(OsFileSystem::blocking_pool()))),
+            fs: unjournaled(Arc::new(OsFileSystem::blocking_pool())),
             clock: Arc::new(SystemClock),
             bucket: target,
             cluster_id: self.cluster.clone(),
@@ -179,7 +179,7 @@ impl RestoreArgs {
         let notes = Mutex::new(ProgressNotes::default());
         let report = |done, total| notes.lock().show(&Progress::Copying { done, total });
         let (path, rng) = (
-            &loader.settings.config.data_dir,
+            &loader.settings.data_dir,
             StdRng::try_from_rng(&mut SysRng)?,
         );
         let give_back = give_back(path, loader.settings.remote.url.as_ref());

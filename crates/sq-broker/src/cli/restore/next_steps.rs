@@ -4,7 +4,7 @@ use std::path::Path;
 
 use sq_cli::output::{Cell, Format, note};
 use sq_config::{
-    ClientAuth, Cloud, Config, ConfigError, ListenerConfig, Loader, Secret, variable_name,
+    ClientAuth, Cloud, ConfigError, ListenerConfig, Loader, Secret, Settings, variable_name,
 };
 use sq_meta::Protection;
 use sq_util::quote::shell_word as quote;
@@ -45,9 +45,9 @@ pub(super) fn keep_security(
         "the source had {past}, and these settings do not; the command keeps clients out with the restored users and ACLs. \
          For the source's listeners and super users, start with its configuration file instead"
     ));
-    let (config, mut added) = (&settings.config, Vec::new());
+    let (config, mut added) = (&settings, Vec::new());
     if settings.listeners.is_empty()
-        && config.listen == Config::default().listen
+        && config.listen == Settings::default().listen
         && config.advertise.is_none()
     {
         added.push(("listeners", format!("SASL_PLAINTEXT://{}", config.listen)));
@@ -118,7 +118,7 @@ impl<'a> NextSteps<'a> {
     }
 
     fn serve(&self, more: &str) -> String {
-        let data_dir = quote_path(&self.loader.settings.config.data_dir);
+        let data_dir = quote_path(&self.loader.settings.data_dir);
         format!(
             "sq serve --data-dir {data_dir} {}{more}",
             self.shared.join(" ")
@@ -148,7 +148,7 @@ impl<'a> NextSteps<'a> {
             None => String::new(),
         };
         // Root would leave files that the owner cannot write.
-        let owner = Target::survey(&self.loader.settings.config.data_dir).other_user();
+        let owner = Target::survey(&self.loader.settings.data_dir).other_user();
         let user = owner
             .map(|user| format!(" as user {user}, who owns the directory, or through its service"));
         lines.push(format!(
@@ -205,7 +205,7 @@ impl<'a> NextSteps<'a> {
     /// The address of a client listener, and the flags with which an administrator connects to it.
     fn client_access(&self) -> (String, String) {
         let settings = &self.loader.settings;
-        let (config, security) = (&settings.config, &settings.security);
+        let (config, security) = (&settings, &settings.security);
         // With ACLs, an anonymous client may lack the permission.
         let rank = |l: &ListenerConfig| {
             let has_login = l.protocol.uses_sasl();

@@ -157,7 +157,7 @@ async fn a_longer_retention_is_recorded_before_an_embedded_broker_serves() {
     drop(longer.unwrap());
     let broker = try_start_with(&fs, 3, clock, |_| {}).await.unwrap();
     assert_eq!(broker.topics.defaults().retention_ms, None);
-    assert_eq!(broker.config.topic.retention_ms, None);
+    assert_eq!(broker.settings.topic.retention_ms, None);
 }
 
 #[tokio::test(start_paused = true)]

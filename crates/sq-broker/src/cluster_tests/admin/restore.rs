@@ -105,7 +105,7 @@ impl Cluster {
         self.await_restore(self.start_restore(request).await?).await
     }
 
-    fn leading(&self, topic: &str) -> Option<Partition<TestFs>> {
+    fn leading(&self, topic: &str) -> Option<Partition> {
         self.brokers.values().find_map(|broker| {
             let partition = broker.topics.current().by_name(topic)?.partitions()[0].clone();
             partition.try_readable().is_ok().then_some(partition)

@@ -1,7 +1,7 @@
 //! Starts that may fail, and whose retention settings differ.
 
 use super::super::*;
-use crate::broker::StartError;
+use crate::broker::{BrokerEnv, StartError};
 
 impl Cluster {
     /// Like [`boot`](Self::boot) for one broker, with these lines in place of the usual settings.
@@ -11,7 +11,7 @@ impl Cluster {
         let disk = self.disks.entry(id).or_insert_with(new);
         let text = format!("reserve_bytes = 0\nretention_check_interval_ms = 500\n{settings}");
         let mut settings = Settings::from_toml(&text).unwrap();
-        (settings.config.data_dir, settings.inline_decoding) = (DIR.into(), true);
+        (settings.data_dir, settings.inline_decoding) = (DIR.into(), true);
         if !self.is_standalone {
             let peer = |id| HostPort::new("127.0.0.1", u16::try_from(9100 + id).unwrap());
             settings.cluster.peer_listen = Some(peer(id));
@@ -20,7 +20,15 @@ impl Cluster {
         }
         let env = broker_env(disk, self.starts, Arc::new(SystemClock));
         let (address, network) = (HostPort::new("localhost", 9092), self.network.clone());
-        let broker = Broker::start_on(settings, address, env, Arc::new(network)).await?;
+        let broker = Broker::start(
+            settings,
+            address,
+            BrokerEnv {
+                network: Arc::new(network),
+                ..env
+            },
+        )
+        .await?;
         self.brokers.insert(id, broker);
         pass(5).await;
         Ok(())

@@ -18,7 +18,7 @@ impl Busy {
             "reserve_bytes = 0\n[compaction]\ncheck_interval_ms = 1000\nbytes_per_second = {RATE}"
         );
         let mut settings = Settings::from_toml(&text).unwrap();
-        (settings.config.data_dir, settings.inline_decoding) = (DIR.into(), true);
+        (settings.data_dir, settings.inline_decoding) = (DIR.into(), true);
         let broker = try_start_on(&fs, 0, Arc::new(clock.clone()), settings).await;
         let broker = broker.unwrap();
         Self { clock, broker }

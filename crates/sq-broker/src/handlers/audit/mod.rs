@@ -38,8 +38,8 @@ struct Change {
 }
 
 /// A change in progress.
-pub(crate) struct Audit<F: FileSystem> {
-    broker: Arc<Broker<F>>,
+pub(crate) struct Audit {
+    broker: Arc<Broker>,
     session: Arc<Session>,
     change: Change,
     /// For each resource that has no line yet.
@@ -47,12 +47,12 @@ pub(crate) struct Audit<F: FileSystem> {
 }
 
 /// `None` for a request that changes nothing.
-pub(crate) async fn begin<F: FileSystem>(
-    broker: &Arc<Broker<F>>,
+pub(crate) async fn begin(
+    broker: &Arc<Broker>,
     session: &Arc<Session>,
     continues_commits: bool,
     request: &AnyRequest,
-) -> Option<Box<Audit<F>>> {
+) -> Option<Box<Audit>> {
     let mut change = requests::change(broker, session, continues_commits, request)?;
     let reading = Box::pin(async move {
         change.resources.sort_unstable();
@@ -73,12 +73,9 @@ pub(crate) async fn begin<F: FileSystem>(
     reading.await
 }
 
-impl<F: FileSystem> Audit<F> {
+impl Audit {
     /// Writes the lines before the client gets the response.
-    pub(crate) async fn follow(
-        self: Box<Self>,
-        started: Started<'static, F>,
-    ) -> Started<'static, F> {
+    pub(crate) async fn follow(self: Box<Self>, started: Started<'static>) -> Started<'static> {
         match started {
             Started::Ready(response) => Started::Ready(self.finish(response).await),
             Started::Deferred(response) => {
@@ -139,7 +136,7 @@ impl<F: FileSystem> Audit<F> {
     }
 }
 
-impl<F: FileSystem> Drop for Audit<F> {
+impl Drop for Audit {
     fn drop(&mut self) {
         for (name, old) in self.change.resources.iter().zip(&self.before) {
             let values = values::differences(old.clone(), Values::new());

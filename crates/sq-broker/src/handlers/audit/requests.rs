@@ -43,8 +43,8 @@ fn configs<'a>(resources: impl Iterator<Item = (i8, &'a str)>) -> Change {
 }
 
 #[expect(clippy::too_many_lines, reason = "one arm for each API")]
-pub(super) fn change<F: FileSystem>(
-    broker: &Broker<F>,
+pub(super) fn change(
+    broker: &Broker,
     session: &Session,
     continues_commits: bool,
     request: &R,

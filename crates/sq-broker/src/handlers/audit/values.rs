@@ -44,11 +44,7 @@ impl Aspect {
         }
     }
 
-    pub(super) async fn read_all<F: FileSystem>(
-        self,
-        broker: &Broker<F>,
-        names: &[String],
-    ) -> Vec<Values> {
+    pub(super) async fn read_all(self, broker: &Broker, names: &[String]) -> Vec<Values> {
         let mut all = Vec::new();
         for name in names {
             all.push(if matches!(self, Self::Group) {
@@ -74,7 +70,7 @@ impl Aspect {
         all
     }
 
-    fn of_topic<F: FileSystem>(self, broker: &Broker<F>, topic: &Topic<F>) -> Values {
+    fn of_topic(self, broker: &Broker, topic: &Topic) -> Values {
         let (record, state) = (&topic.record, broker.meta.applied());
         let by_partition = |value: &dyn Fn(PartitionId) -> Option<String>| {
             let ids = (0..record.partitions).map(|partition| PartitionId {
@@ -112,7 +108,7 @@ impl Aspect {
 }
 
 /// Records who has deleted topics or records, for `sq topic undo`.
-pub(super) async fn note_user<F: FileSystem>(broker: &Broker<F>, response: &AnyResponse, by: &str) {
+pub(super) async fn note_user(broker: &Broker, response: &AnyResponse, by: &str) {
     if let AnyResponse::DeleteTopics(response) = response {
         let deleted = response
             .responses

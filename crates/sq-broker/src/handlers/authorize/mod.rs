@@ -84,8 +84,8 @@ fn topic_rule(
 }
 
 /// Applies the rule of the request's API.
-pub(crate) async fn check<F: FileSystem>(
-    broker: &Broker<F>,
+pub(crate) async fn check(
+    broker: &Broker,
     auth: Authorizer,
     version: i16,
     request: &mut AnyRequest,
@@ -118,7 +118,7 @@ pub(crate) async fn check<F: FileSystem>(
         R::DescribeTransactions(r) => transactions::describe(auth, r),
         R::ListTransactions(_) => transactions::list(auth),
         R::Metadata(r) => {
-            let creates = broker.setting(|settings| settings.config.auto_create_topics);
+            let creates = broker.setting(|settings| settings.auto_create_topics);
             topics::metadata(auth, creates, version, r)
         }
         R::CreateTopics(r) => topics::create(auth, r),

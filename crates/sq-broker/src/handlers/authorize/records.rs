@@ -60,9 +60,9 @@ pub(super) fn produce(
     filter!(AnyResponse::Produce, |r| r.responses.extend(errors))
 }
 
-pub(super) fn fetch<F: FileSystem>(
+pub(super) fn fetch(
     auth: &Authorizer,
-    topics: &TopicMap<F>,
+    topics: &TopicMap,
     version: i16,
     request: &mut kafka::FetchRequest,
 ) -> Verdict {

@@ -126,9 +126,9 @@ pub(super) fn create(auth: Authorizer, request: &mut kafka::CreateTopicsRequest)
     })
 }
 
-pub(super) fn delete<F: FileSystem>(
+pub(super) fn delete(
     auth: &Authorizer,
-    topics: &TopicMap<F>,
+    topics: &TopicMap,
     request: &mut kafka::DeleteTopicsRequest,
 ) -> Verdict {
     let error = |code| {

@@ -15,9 +15,9 @@ use crate::handlers::transaction::{admin, partitions_response};
 use crate::topics::TopicMap;
 
 /// One denied topic fails the whole request.
-pub(super) fn add_partitions<F: FileSystem>(
+pub(super) fn add_partitions(
     auth: &Authorizer,
-    existing: &TopicMap<F>,
+    existing: &TopicMap,
     request: &kafka::AddPartitionsToTxnRequest,
 ) -> Verdict {
     let topics = &request.v3_and_below_topics;

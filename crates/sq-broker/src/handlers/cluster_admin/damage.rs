@@ -18,10 +18,7 @@ use crate::compaction::damage::Uploader;
 use crate::tiering::Tiering;
 use crate::topics::Topic;
 
-pub(super) async fn execute<F: FileSystem>(
-    this: &Broker<F>,
-    command: DamageCommand,
-) -> Result<ClusterAdminResponse> {
+pub(super) async fn execute(this: &Broker, command: DamageCommand) -> Result<ClusterAdminResponse> {
     match command {
         DamageCommand::Skip(request) => {
             let (topic, partition) = find_led(this, &request.topic, request.partition)?;
@@ -59,11 +56,7 @@ pub(super) async fn execute<F: FileSystem>(
     }
 }
 
-fn find_led<F: FileSystem>(
-    this: &Broker<F>,
-    name: &str,
-    index: i32,
-) -> Result<(Arc<Topic<F>>, Partition<F>)> {
+fn find_led(this: &Broker, name: &str, index: i32) -> Result<(Arc<Topic>, Partition)> {
     let topics = this.topics.current();
     let topic = topics.by_name(name).context("no such topic")?;
     let partition = topic.partition(index).context("no such partition")?;
@@ -75,14 +68,14 @@ fn find_led<F: FileSystem>(
 }
 
 #[derive(Debug)]
-struct Objects<F: FileSystem> {
-    tiering: Arc<Tiering<F>>,
-    topic: Arc<Topic<F>>,
-    partition: Partition<F>,
+struct Objects {
+    tiering: Arc<Tiering>,
+    topic: Arc<Topic>,
+    partition: Partition,
 }
 
 #[async_trait]
-impl<F: FileSystem> Uploader for Objects<F> {
+impl Uploader for Objects {
     async fn check_bucket(&self) -> Result<()> {
         self.tiering.check_writer().await
     }

@@ -49,8 +49,8 @@ fn going(reason: &str, amount: u64) -> Option<Leftover> {
     })
 }
 
-pub(crate) async fn erase<F: FileSystem>(
-    broker: &Broker<F>,
+pub(crate) async fn erase(
+    broker: &Broker,
     ids: &[String],
     has_all_deleted: bool,
     is_last: bool,
@@ -98,7 +98,7 @@ pub(crate) async fn erase<F: FileSystem>(
     Ok(left)
 }
 
-async fn erase_topics<F: FileSystem>(broker: &Broker<F>, scope: &Scope) -> Vec<Leftover> {
+async fn erase_topics(broker: &Broker, scope: &Scope) -> Vec<Leftover> {
     let mut left = Vec::new();
     for id in &scope.topics {
         let current = broker.topics.current();
@@ -114,7 +114,7 @@ async fn erase_topics<F: FileSystem>(broker: &Broker<F>, scope: &Scope) -> Vec<L
 }
 
 /// The partitions of a topic in use. Their leaders know the offsets of all replicas.
-async fn erase_records<F: FileSystem>(broker: &Broker<F>, topic: &Topic<F>) -> Vec<Leftover> {
+async fn erase_records(broker: &Broker, topic: &Topic) -> Vec<Leftover> {
     let (name, mut reasons, mut pending) = (&topic.record.name, Vec::new(), 0);
     let mut blocked = None;
     for (partition, index) in topic.partitions().iter().zip(0..) {
@@ -152,7 +152,7 @@ async fn erase_records<F: FileSystem>(broker: &Broker<F>, topic: &Topic<F>) -> V
                     == 0 => {}
             Ok(reader) if released <= reader.start_offset() => {
                 match partition
-                    .erase(broker.config.limits.max_decompressed_bytes)
+                    .erase(broker.settings.limits.max_decompressed_bytes)
                     .await
                 {
                     Ok(remains) => {
@@ -194,7 +194,7 @@ async fn erase_records<F: FileSystem>(broker: &Broker<F>, topic: &Topic<F>) -> V
 }
 
 /// Starts the rewrite that a partition has asked for. Returns a figure that changes with its progress.
-fn rewrite<F: FileSystem>(broker: &Broker<F>, id: PartitionId) -> Result<u64, String> {
+fn rewrite(broker: &Broker, id: PartitionId) -> Result<u64, String> {
     let status = &broker.compaction;
     if let Some(error) = status
         .partitions
@@ -209,7 +209,7 @@ fn rewrite<F: FileSystem>(broker: &Broker<F>, id: PartitionId) -> Result<u64, St
 }
 
 /// A measure of the files that the metadata no longer lists.
-async fn deleted_files<F: FileSystem>(broker: &Broker<F>, scope: &Scope) -> Result<u64> {
+async fn deleted_files(broker: &Broker, scope: &Scope) -> Result<u64> {
     let (state, dir) = (broker.meta.applied().keep(), broker.topics.data_dir());
     let is_chosen = |id: TopicId| scope.has(&state, id);
     let mut amount = match (broker.replicator(), broker.meta.sweeper().await?) {
@@ -227,7 +227,7 @@ async fn deleted_files<F: FileSystem>(broker: &Broker<F>, scope: &Scope) -> Resu
     Ok(amount)
 }
 
-async fn check_bucket<F: FileSystem>(broker: &Broker<F>, scope: &Scope) -> Result<Option<String>> {
+async fn check_bucket(broker: &Broker, scope: &Scope) -> Result<Option<String>> {
     let Some(remote) = broker.meta.remote() else {
         let was_used = broker.meta.applied().backups().manifest > 0;
         return Ok(was_used.then(|| {

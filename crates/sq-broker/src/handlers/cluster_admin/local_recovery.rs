@@ -10,7 +10,7 @@ use super::segments::find_topic;
 use crate::broker::Broker;
 
 /// The partitions whose logs are not open, those of internal topics included.
-pub(super) async fn list<F: FileSystem>(this: &Broker<F>) -> Vec<OfflinePartition> {
+pub(super) async fn list(this: &Broker) -> Vec<OfflinePartition> {
     let topics: Vec<_> = this.topics.current().in_use().cloned().collect();
     let mut offline = Vec::new();
     for topic in topics {
@@ -35,8 +35,8 @@ pub(super) async fn list<F: FileSystem>(this: &Broker<F>) -> Vec<OfflinePartitio
 }
 
 /// Tries to open the log first, so that nothing is given up if its files have returned.
-pub(super) async fn recover<F: FileSystem>(
-    this: &Broker<F>,
+pub(super) async fn recover(
+    this: &Broker,
     topic: String,
     partition: u32,
     dry_run: bool,

@@ -10,11 +10,7 @@ use crate::broker::Broker;
 /// How many topics the refusal of a drain names.
 const NAMED_TOPICS: usize = 3;
 
-pub(super) async fn drain<F: FileSystem>(
-    this: &Broker<F>,
-    broker: BrokerId,
-    cancel: bool,
-) -> anyhow::Result<()> {
+pub(super) async fn drain(this: &Broker, broker: BrokerId, cancel: bool) -> anyhow::Result<()> {
     let state = if cancel {
         MemberState::Active
     } else {
@@ -24,8 +20,8 @@ pub(super) async fn drain<F: FileSystem>(
     set_state(this, broker, state, false).await
 }
 
-pub(super) async fn set_state<F: FileSystem>(
-    this: &Broker<F>,
+pub(super) async fn set_state(
+    this: &Broker,
     broker: BrokerId,
     state: MemberState,
     force: bool,
@@ -51,7 +47,7 @@ pub(super) async fn set_state<F: FileSystem>(
 }
 
 /// Refuses to start a drain that would leave too few brokers for a topic's replication factor.
-async fn check_drain<F: FileSystem>(this: &Broker<F>, broker: BrokerId) -> anyhow::Result<()> {
+async fn check_drain(this: &Broker, broker: BrokerId) -> anyhow::Result<()> {
     this.topics.catch_up().await;
     let (state, topics) = (this.meta.applied(), this.topics.current());
     let is_active = |id| {

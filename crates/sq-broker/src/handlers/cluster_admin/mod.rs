@@ -37,8 +37,8 @@ const NO_QUORUM: &str = "the broker is waiting for a majority of the voters";
 /// A promotion may name a few thousand topics.
 const MAX_COMMAND_BYTES: usize = 64 << 10;
 
-pub(crate) async fn handle<F: FileSystem>(
-    broker: &Broker<F>,
+pub(crate) async fn handle(
+    broker: &Broker,
     by: &Principal,
     request: &ClusterAdminRequest,
 ) -> ClusterAdminResponse {
@@ -116,8 +116,8 @@ fn standalone() -> Failure {
     )
 }
 
-async fn execute<F: FileSystem>(
-    this: &Broker<F>,
+async fn execute(
+    this: &Broker,
     by: &Principal,
     command: AdminCommand,
 ) -> anyhow::Result<ClusterAdminResponse> {

@@ -11,7 +11,7 @@ use sq_sim::FileSystem;
 use crate::broker::Broker;
 use crate::handlers::admin::find_topic;
 
-pub(super) fn describe<F: FileSystem>(this: &Broker<F>, state: &MetaState) -> Vec<PinnedTopic> {
+pub(super) fn describe(this: &Broker, state: &MetaState) -> Vec<PinnedTopic> {
     let (racks, topics) = (Racks::of(state), this.topics.current());
     let is_active = |id| {
         state
@@ -54,11 +54,7 @@ pub(super) fn describe<F: FileSystem>(this: &Broker<F>, state: &MetaState) -> Ve
 }
 
 /// Unpins the `chosen` partitions, or all if there are none.
-pub(super) async fn unpin<F: FileSystem>(
-    this: &Broker<F>,
-    name: String,
-    chosen: BTreeSet<u32>,
-) -> Result<Unpinned> {
+pub(super) async fn unpin(this: &Broker, name: String, chosen: BTreeSet<u32>) -> Result<Unpinned> {
     if this.topics.is_clustered() {
         // Outdated metadata must not report that nothing is pinned.
         this.meta.settle().await?;

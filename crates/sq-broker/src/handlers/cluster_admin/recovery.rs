@@ -14,7 +14,7 @@ use crate::broker::Broker;
 const CONCURRENT_CHECKS: usize = 32;
 
 /// The partitions without a live leader, those of internal topics included.
-pub(super) async fn list<F: FileSystem>(this: &Broker<F>) -> anyhow::Result<Vec<OfflinePartition>> {
+pub(super) async fn list(this: &Broker) -> anyhow::Result<Vec<OfflinePartition>> {
     let Some(replicator) = this.replicator() else {
         return Ok(local_recovery::list(this).await);
     };
@@ -36,11 +36,7 @@ pub(super) async fn list<F: FileSystem>(this: &Broker<F>) -> anyhow::Result<Vec<
     Ok(offline)
 }
 
-async fn check<F: FileSystem>(
-    replicator: &Replicator<F>,
-    topic: String,
-    id: PartitionId,
-) -> OfflinePartition {
+async fn check(replicator: &Replicator, topic: String, id: PartitionId) -> OfflinePartition {
     let outcome = match replicator.find_log(id) {
         Some(log) => Some(Box::pin(log.check_lost()).await),
         None => None,
@@ -60,8 +56,8 @@ async fn check<F: FileSystem>(
     }
 }
 
-pub(super) async fn recover<F: FileSystem>(
-    this: &Broker<F>,
+pub(super) async fn recover(
+    this: &Broker,
     topic: String,
     partition: u32,
     dry_run: bool,
@@ -104,7 +100,7 @@ pub(super) async fn recover<F: FileSystem>(
 }
 
 /// The coordinator whose state log the topic is.
-pub(super) fn state_log<F: FileSystem>(this: &Broker<F>, topic: TopicId) -> Option<String> {
+pub(super) fn state_log(this: &Broker, topic: TopicId) -> Option<String> {
     let topics = this.topics.current();
     [("groups", "group"), ("transactions", "transaction")]
         .into_iter()

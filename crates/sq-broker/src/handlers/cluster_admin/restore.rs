@@ -9,8 +9,8 @@ use sq_sim::FileSystem;
 use super::NO_BUCKET;
 use crate::broker::Broker;
 
-pub(super) async fn execute<F: FileSystem>(
-    broker: &Broker<F>,
+pub(super) async fn execute(
+    broker: &Broker,
     command: RestoreCommand,
 ) -> anyhow::Result<ClusterAdminResponse> {
     let tiering = broker.tiering.as_ref().context(NO_BUCKET)?;

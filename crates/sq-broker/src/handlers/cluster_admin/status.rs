@@ -13,7 +13,7 @@ use sq_sim::FileSystem;
 
 use crate::broker::Broker;
 
-pub(crate) async fn status<F: FileSystem>(this: &Broker<F>) -> ClusterStatus {
+pub(crate) async fn status(this: &Broker) -> ClusterStatus {
     let releases = Box::pin(this.meta.releases()).await;
     let quorum = this.meta.quorum().await;
     let (state, cluster) = (this.meta.applied().keep(), this.cluster());
@@ -80,8 +80,8 @@ fn moves(cluster: &Cluster, state: &MetaState) -> Vec<SegmentMove> {
     moves.collect()
 }
 
-fn count_offline_transaction_partitions<F: FileSystem>(
-    this: &Broker<F>,
+fn count_offline_transaction_partitions(
+    this: &Broker,
     state: &MetaState,
     liveness: &Liveness,
 ) -> Option<usize> {

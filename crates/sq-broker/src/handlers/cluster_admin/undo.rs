@@ -9,8 +9,8 @@ use super::undo_groups;
 use crate::broker::Broker;
 use crate::undo::{self, protection, purge, restore};
 
-pub(super) async fn execute<F: FileSystem>(
-    broker: &Broker<F>,
+pub(super) async fn execute(
+    broker: &Broker,
     command: UndoCommand,
 ) -> anyhow::Result<ClusterAdminResponse> {
     let (topics, clock) = (&broker.topics, &*broker.clock);

@@ -32,10 +32,7 @@ pub(super) fn describe(status: &mut ClusterStatus, mut releases: BTreeMap<Broker
 }
 
 /// Returns the feature level.
-pub(super) async fn finalize<F: FileSystem>(
-    this: &Broker<F>,
-    by: &Principal,
-) -> anyhow::Result<u32> {
+pub(super) async fn finalize(this: &Broker, by: &Principal) -> anyhow::Result<u32> {
     let finalized = this.meta.finalize_upgrade().await;
     let level = this.meta.feature_level();
     let user = by.to_string();

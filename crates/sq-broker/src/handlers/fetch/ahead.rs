@@ -53,10 +53,10 @@ impl ReadAhead {
     }
 
     /// Plans a read that starts with [`go`](Self::go), replacing any other. Skipped if memory is short.
-    pub(super) fn plan<F: FileSystem>(
+    pub(super) fn plan(
         &self,
         place: ReadPosition,
-        reader: PartitionReader<F>,
+        reader: PartitionReader,
         memory: &Budget,
         reads: Arc<LargeReads>,
         clock: Arc<dyn Clock>,

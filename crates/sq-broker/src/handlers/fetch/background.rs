@@ -66,11 +66,11 @@ pub(super) struct Finished {
 
 impl BackgroundReads {
     /// Continues `read`, which reads at `place`, in a task.
-    pub(super) fn start<F: FileSystem>(
+    pub(super) fn start(
         &self,
         place: ReadPosition,
         read: impl Future<Output = Result<Ready, ReadError>> + Send + 'static,
-        reader: PartitionReader<F>,
+        reader: PartitionReader,
         memory: Budget,
         clock: Arc<dyn Clock>,
     ) {
@@ -120,7 +120,7 @@ impl BackgroundReads {
 
     /// Drops the reads that `fetch` has moved away from. Clients leave a partition out of some
     /// fetches, so the result for such a partition goes only to make room.
-    pub(super) fn retain_for<F: FileSystem>(&self, fetch: &Fetch<F>, max_bytes: usize) {
+    pub(super) fn retain_for(&self, fetch: &Fetch, max_bytes: usize) {
         let is_full = self.is_full(max_bytes);
         self.reads.lock().retain(|Read { place, state, .. }| {
             let wanted = fetch.wanted.iter().find(|wanted| wanted.is_for(place));
@@ -167,9 +167,9 @@ fn hold_time(memory: &Budget) -> Duration {
 }
 
 /// Makes the reservation match the batches. A large first batch may have to be read again.
-async fn charge<F: FileSystem>(
+async fn charge(
     (batches, mut held): Ready,
-    reader: &PartitionReader<F>,
+    reader: &PartitionReader,
     place: ReadPosition,
     memory: &Budget,
 ) -> Result<Ready, ReadError> {

@@ -49,8 +49,8 @@ const OPEN_WAIT: Duration = Duration::from_secs(1);
 const MEMORY_CHECK: Duration = Duration::from_secs(1);
 
 /// Returns the response and the fetch memory that its batches hold.
-pub(crate) async fn handle<F: FileSystem>(
-    broker: &Broker<F>,
+pub(crate) async fn handle(
+    broker: &Broker,
     (caller, client): (&Caller, Client<'_>),
     (version, request): (i16, FetchRequest),
     mut memory: MemoryPermit,
@@ -102,13 +102,13 @@ pub(crate) async fn handle<F: FileSystem>(
 }
 
 /// Takes the connection's session and applies the request to it.
-fn begin<F: FileSystem>(
-    broker: &Broker<F>,
+fn begin(
+    broker: &Broker,
     caller: &Caller,
     user: &str,
     request: &Request,
     authorizer: impl FnOnce() -> Option<Authorizer>,
-) -> Result<Box<Session<F>>, ResponseError> {
+) -> Result<Box<Session>, ResponseError> {
     let session = Session::advance(
         caller.ahead.session.take(),
         request,
@@ -131,11 +131,11 @@ fn begin<F: FileSystem>(
 }
 
 /// Reads, and charges the result. Fetches that share a debt take turns, and hold no records meanwhile.
-async fn serve_within_quota<F: FileSystem>(
-    broker: &Broker<F>,
+async fn serve_within_quota(
+    broker: &Broker,
     (caller, meter): (&Caller, Option<&Meter>),
-    fetch: &mut Fetch<F>,
-    partitions: &mut Partitions<F>,
+    fetch: &mut Fetch,
+    partitions: &mut Partitions,
     deadline: Instant,
 ) -> Pass {
     let Some(meter) = meter else {
@@ -172,12 +172,7 @@ async fn serve_within_quota<F: FileSystem>(
 }
 
 /// Counts the bytes of a response by whether they cross racks, and remembers its redirects.
-fn record_locality<F: FileSystem>(
-    broker: &Broker<F>,
-    caller: &Caller,
-    fetch: &Fetch<F>,
-    pass: &Pass,
-) {
+fn record_locality(broker: &Broker, caller: &Caller, fetch: &Fetch, pass: &Pass) {
     if let Some(is_same_rack) = fetch.locality.is_same_rack {
         let far = if is_same_rack {
             pass.far_bytes
@@ -204,11 +199,11 @@ fn record_locality<F: FileSystem>(
 }
 
 /// Reads until there is enough data, an error occurs or the deadline passes.
-async fn serve<F: FileSystem>(
-    broker: &Broker<F>,
+async fn serve(
+    broker: &Broker,
     caller: &Caller,
-    fetch: &mut Fetch<F>,
-    partitions: &mut Partitions<F>,
+    fetch: &mut Fetch,
+    partitions: &mut Partitions,
     deadline: Instant,
 ) -> Pass {
     let mut last = pass(broker, caller, fetch, partitions, deadline).await;
@@ -256,7 +251,7 @@ async fn serve<F: FileSystem>(
     last
 }
 
-fn is_enough<F: FileSystem>(fetch: &Fetch<F>, pass: &Pass) -> bool {
+fn is_enough(fetch: &Fetch, pass: &Pass) -> bool {
     let is_waited_for = (pass.opening > 0 || pass.is_reading) && pass.bytes == 0;
     pass.failed
         || (!is_waited_for
@@ -267,11 +262,11 @@ fn is_enough<F: FileSystem>(fetch: &Fetch<F>, pass: &Pass) -> bool {
 }
 
 /// Reads the partitions that are due, from the first that did not fit the connection's last fetch.
-async fn pass<F: FileSystem>(
-    broker: &Broker<F>,
+async fn pass(
+    broker: &Broker,
     caller: &Caller,
-    fetch: &mut Fetch<F>,
-    partitions: &mut Partitions<F>,
+    fetch: &mut Fetch,
+    partitions: &mut Partitions,
     deadline: Instant,
 ) -> Pass {
     fetch.wanted = partitions.take_targets();
@@ -300,7 +295,7 @@ async fn pass<F: FileSystem>(
 
 /// Waits until `deadline`, but at most a second while others need request memory: requests queued
 /// after this fetch hold some until it is answered.
-async fn wait_out<F: FileSystem>(broker: &Broker<F>, deadline: Instant) {
+async fn wait_out(broker: &Broker, deadline: Instant) {
     loop {
         let now = broker.clock.now();
         sleep_until(broker, deadline.min(now + MEMORY_CHECK)).await;
@@ -310,14 +305,14 @@ async fn wait_out<F: FileSystem>(broker: &Broker<F>, deadline: Instant) {
     }
 }
 
-async fn sleep_until<F: FileSystem>(broker: &Broker<F>, deadline: Instant) {
+async fn sleep_until(broker: &Broker, deadline: Instant) {
     let left = deadline.saturating_duration_since(broker.clock.now());
     broker.clock.sleep(left.max(Duration::from_millis(1))).await;
 }
 
 /// A full response has every partition, in the request's order.
-fn respond<F: FileSystem>(
-    partitions: &mut Partitions<F>,
+fn respond(
+    partitions: &mut Partitions,
     is_full: bool,
     outcomes: Vec<(usize, Outcome)>,
 ) -> FetchResponse {

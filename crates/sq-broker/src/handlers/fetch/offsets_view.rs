@@ -17,11 +17,11 @@ use crate::broker::Broker;
 const MAX_BYTES: usize = 1 << 20;
 
 impl Pass {
-    pub(super) async fn read_offsets_view<F: FileSystem>(
+    pub(super) async fn read_offsets_view(
         &mut self,
-        broker: &Broker<F>,
+        broker: &Broker,
         ahead: &ReadAhead,
-        (fetch, wanted, at): (&Fetch<F>, &FetchTarget<F>, usize),
+        (fetch, wanted, at): (&Fetch, &FetchTarget, usize),
         deadline: Instant,
     ) -> Outcome {
         // Checked here, because the name may have been a user's topic when the request arrived.

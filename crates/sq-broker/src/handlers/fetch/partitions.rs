@@ -24,9 +24,9 @@ const MAX_AGE: Duration = Duration::from_secs(1);
 const PARTITION_BYTES: usize = 320;
 const TOPIC_BYTES: usize = 384;
 
-struct Entry<F: FileSystem> {
+struct Entry {
     topic: Arc<TopicKey>,
-    target: FetchTarget<F>,
+    target: FetchTarget,
     /// Its place in the order of reads.
     rank: u64,
     /// As of the last read; `None` before the first and after an error.
@@ -35,12 +35,12 @@ struct Entry<F: FileSystem> {
     is_plain: bool,
     /// The partition's counter, from before the last read.
     appended_bytes: u64,
-    watch: Option<Watch<F>>,
+    watch: Option<Watch>,
 }
 
 /// A partition is named by its slot in `entries`.
-pub(super) struct Partitions<F: FileSystem> {
-    entries: Slab<Entry<F>>,
+pub(super) struct Partitions {
+    entries: Slab<Entry>,
     slots: BTreeMap<Arc<TopicKey>, BTreeMap<i32, usize>>,
     name_bytes: usize,
     next_rank: u64,
@@ -57,7 +57,7 @@ pub(super) struct Partitions<F: FileSystem> {
     pub(super) wakeups: Arc<Wakeups>,
 }
 
-impl<F: FileSystem> Default for Partitions<F> {
+impl Default for Partitions {
     fn default() -> Self {
         Self {
             entries: Slab::new(),
@@ -76,7 +76,7 @@ impl<F: FileSystem> Default for Partitions<F> {
 }
 
 /// Changes by requests.
-impl<F: FileSystem> Partitions<F> {
+impl Partitions {
     /// Applies a full fetch. As in Kafka, a repeated partition keeps its first place and its last offset.
     pub(super) fn replace(&mut self, topics: &[(TopicKey, Vec<Asked>)]) {
         let count: usize = topics.iter().map(|(_, asked)| asked.len()).sum();
@@ -208,7 +208,7 @@ impl<F: FileSystem> Partitions<F> {
 }
 
 /// Reads.
-impl<F: FileSystem> Partitions<F> {
+impl Partitions {
     pub(super) fn make_all_due(&mut self) {
         self.is_all_due = true;
     }
@@ -223,16 +223,16 @@ impl<F: FileSystem> Partitions<F> {
     }
 
     /// Starts a fetch: looks up the partitions that are due, and watches them.
-    pub(super) fn resolve(&mut self, topics: &TopicMap<F>, version: i16, now: Instant) {
+    pub(super) fn resolve(&mut self, topics: &TopicMap, version: i16, now: Instant) {
         if self.is_all_due || self.all_resolved_at.is_none_or(|at| now >= at + MAX_AGE) {
             (self.is_all_due, self.all_resolved_at) = (true, Some(now));
         }
         self.due.append(&mut self.woken);
         self.due.append(&mut self.wakeups.take());
-        let resolve = |entry: &mut Entry<F>| {
+        let resolve = |entry: &mut Entry| {
             entry.target.resolve(topics, version, &entry.topic);
             let partition = entry.target.partition();
-            let is_watched = |(watch, partition): (&Watch<F>, _)| watch.is_of(partition);
+            let is_watched = |(watch, partition): (&Watch, _)| watch.is_of(partition);
             if !entry.watch.as_ref().zip(partition).is_some_and(is_watched) {
                 entry.watch = partition.map(|p| p.watch(&self.wakeups, entry.target.slot));
             }
@@ -247,7 +247,7 @@ impl<F: FileSystem> Partitions<F> {
     }
 
     /// The partitions that the next pass must read, in order. [`record`](Self::record) must follow.
-    pub(super) fn take_targets(&mut self) -> Vec<FetchTarget<F>> {
+    pub(super) fn take_targets(&mut self) -> Vec<FetchTarget> {
         let mut due = self.take_due();
         due.sort_by_key(|slot| self.entries.get(*slot).map(|entry| entry.rank));
         let targets = due.into_iter().filter_map(|slot| {
@@ -309,7 +309,7 @@ impl<F: FileSystem> Partitions<F> {
 }
 
 /// Responses.
-impl<F: FileSystem> Partitions<F> {
+impl Partitions {
     /// Adds the batches of a response to their topics' counters.
     pub(super) fn count_traffic(&self, outcomes: &[(usize, Outcome)]) {
         for (slot, outcome) in outcomes {

@@ -29,11 +29,7 @@ pub(super) struct Locality {
 }
 
 impl Locality {
-    pub(super) fn of<F: FileSystem>(
-        broker: &Broker<F>,
-        request: &FetchRequest,
-        listener: Option<&str>,
-    ) -> Self {
+    pub(super) fn of(broker: &Broker, request: &FetchRequest, listener: Option<&str>) -> Self {
         let rack = request.rack_id.as_str();
         let is_consumer = request.replica_id.0 < 0 && request.replica_state.replica_id.0 < 0;
         if rack.is_empty() || !is_consumer {
@@ -56,11 +52,11 @@ impl Locality {
     }
 
     /// The broker that the consumer should read a partition from, if not this one, which leads it.
-    pub(super) fn preferred_replica<F: FileSystem>(
+    pub(super) fn preferred_replica(
         &self,
-        broker: &Broker<F>,
+        broker: &Broker,
         redirects: &Redirects,
-        wanted: &FetchTarget<F>,
+        wanted: &FetchTarget,
     ) -> Option<Redirect> {
         let (rack, listener) = self.elsewhere.as_ref()?;
         // Only the leader can check the epoch of the consumer's last record.
@@ -80,7 +76,7 @@ impl Locality {
 
     /// Names the leader to a consumer that this follower cannot serve. After an error, older versions of
     /// librdkafka would stay here for five minutes.
-    pub(super) fn way_back<F: FileSystem>(&self, wanted: &FetchTarget<F>) -> Option<Redirect> {
+    pub(super) fn way_back(&self, wanted: &FetchTarget) -> Option<Redirect> {
         let partition = wanted
             .partition()
             .filter(|_| self.is_same_rack == Some(true))?;

@@ -127,10 +127,10 @@ pub(super) struct Pass {
 
 impl Pass {
     /// Reads the wanted partitions, from index `start` on and then from the first, up to the byte limit.
-    pub(super) async fn run<F: FileSystem>(
-        broker: &Broker<F>,
+    pub(super) async fn run(
+        broker: &Broker,
         ahead: &ReadAhead,
-        fetch: &Fetch<F>,
+        fetch: &Fetch,
         start: usize,
         deadline: Instant,
     ) -> Self {
@@ -181,11 +181,11 @@ impl Pass {
         pass
     }
 
-    async fn read<F: FileSystem>(
+    async fn read(
         &mut self,
-        broker: &Broker<F>,
+        broker: &Broker,
         ahead: &ReadAhead,
-        (fetch, wanted, at): (&Fetch<F>, &FetchTarget<F>, usize),
+        (fetch, wanted, at): (&Fetch, &FetchTarget, usize),
         deadline: Instant,
     ) -> Outcome {
         let partition = wanted.partition().ok_or_else(|| wanted.error_code())?;
@@ -273,11 +273,11 @@ impl Pass {
     }
 
     /// Reads at `place`. `None` if the batches do not fit, or are not there yet.
-    pub(super) async fn find<F: FileSystem>(
+    pub(super) async fn find(
         &mut self,
-        broker: &Broker<F>,
+        broker: &Broker,
         ahead: &ReadAhead,
-        (wanted, at, reader): (&FetchTarget<F>, usize, &PartitionReader<F>),
+        (wanted, at, reader): (&FetchTarget, usize, &PartitionReader),
         place: &mut ReadPosition,
         deadline: Instant,
     ) -> Result<Option<Ready>, ReadError> {
@@ -304,16 +304,16 @@ impl Pass {
     }
 
     /// The bytes that a partition may add to the response.
-    pub(super) fn room<F: FileSystem>(&self, wanted: &FetchTarget<F>) -> usize {
+    pub(super) fn room(&self, wanted: &FetchTarget) -> usize {
         let left = self.max_bytes.saturating_sub(self.bytes);
         wanted.asked.max_bytes.min(left)
     }
 
-    pub(super) fn reader<F: FileSystem>(
+    pub(super) fn reader(
         &mut self,
-        partition: &Partition<F>,
-        fetch: &Fetch<F>,
-    ) -> Result<PartitionReader<F>, ResponseError> {
+        partition: &Partition,
+        fetch: &Fetch,
+    ) -> Result<PartitionReader, ResponseError> {
         partition.try_readable().or_else(|why| {
             let followed = fetch
                 .locality
@@ -327,10 +327,10 @@ impl Pass {
     }
 
     /// Reads batches unless they `were_read` already, and reserves their memory.
-    pub(super) async fn read_batches<F: FileSystem>(
+    pub(super) async fn read_batches(
         &self,
-        broker: &Broker<F>,
-        reader: &PartitionReader<F>,
+        broker: &Broker,
+        reader: &PartitionReader,
         place @ ReadPosition { offset, room, .. }: ReadPosition,
         were_read: Option<Ready>,
         deadline: Instant,
@@ -369,7 +369,7 @@ impl Pass {
     }
 
     /// The bytes that count towards `min_bytes` once anything more is appended.
-    pub(super) fn expected<F: FileSystem>(&self, fetch: &Fetch<F>) -> usize {
+    pub(super) fn expected(&self, fetch: &Fetch) -> usize {
         if self.is_held_back {
             fetch.min_bytes
         } else {
@@ -378,7 +378,7 @@ impl Pass {
     }
 
     /// Records a partition whose data did not fit.
-    pub(super) fn had_no_room<F: FileSystem>(&mut self, wanted: &FetchTarget<F>, at: usize) {
+    pub(super) fn had_no_room(&mut self, wanted: &FetchTarget, at: usize) {
         self.no_room_at.get_or_insert(at);
         self.add_readable(wanted.asked.max_bytes);
     }
@@ -396,9 +396,9 @@ impl Pass {
     }
 
     /// Reserves memory for a read. Waits only while holding none, so that two fetches cannot deadlock.
-    pub(super) async fn find_memory<F: FileSystem>(
+    pub(super) async fn find_memory(
         &self,
-        broker: &Broker<F>,
+        broker: &Broker,
         bytes: usize,
         is_first: bool,
         deadline: Instant,
@@ -418,9 +418,9 @@ impl Pass {
 }
 
 /// The offset that the client asks for, if it may read there.
-fn check_offset<F: FileSystem>(
-    wanted: &FetchTarget<F>,
-    reader: &PartitionReader<F>,
+fn check_offset(
+    wanted: &FetchTarget,
+    reader: &PartitionReader,
     offsets: RangeInclusive<u64>,
 ) -> Result<u64, ResponseError> {
     match u64::try_from(wanted.asked.offset) {
@@ -435,9 +435,9 @@ fn check_offset<F: FileSystem>(
 
 /// Cuts `batches` to those with a known outcome, and lists the aborted transactions among them.
 /// `None` if the read must be repeated.
-async fn cut_for_committed<F: FileSystem>(
-    broker: &Broker<F>,
-    (wanted, reader): (&FetchTarget<F>, &PartitionReader<F>),
+async fn cut_for_committed(
+    broker: &Broker,
+    (wanted, reader): (&FetchTarget, &PartitionReader),
     (offset, limit): (u64, u64),
     batches: &mut Vec<StoredBatch>,
 ) -> Result<Option<Vec<AbortedTransaction>>, ReadError> {
@@ -450,7 +450,7 @@ async fn cut_for_committed<F: FileSystem>(
             outcomes = Box::pin(follower.outcomes(id, offsets)).await;
         }
         let outcomes = outcomes.ok_or(ReadError::NotLeader)?;
-        return Ok(Some(PartitionReader::<F>::cut_by(outcomes, batches)));
+        return Ok(Some(PartitionReader::cut_by(outcomes, batches)));
     }
     let doubt = match reader.cut_for_committed(offset, batches) {
         Ok(aborted) => return Ok(aborted),
@@ -480,9 +480,9 @@ fn drop_repeated_gaps(batches: &mut Vec<StoredBatch>) {
 }
 
 /// Detects truncation from the client's last fetched epoch, and returns where that epoch ends.
-fn diverging<F: FileSystem>(
-    partition: &Partition<F>,
-    wanted: &FetchTarget<F>,
+fn diverging(
+    partition: &Partition,
+    wanted: &FetchTarget,
     log_start: u64,
 ) -> Result<Option<EpochEnd>, ResponseError> {
     // Versions without epochs always write 0, so it cannot reveal a divergence.
@@ -507,9 +507,9 @@ pub(in crate::handlers) fn fair_share(memory: &Budget) -> usize {
     }
 }
 
-pub(super) fn error_code<F: FileSystem>(
-    partition: &Partition<F>,
-    reader: &PartitionReader<F>,
+pub(super) fn error_code(
+    partition: &Partition,
+    reader: &PartitionReader,
     error: &ReadError,
 ) -> ResponseError {
     // The leader meets the error again, and judges it.
@@ -538,7 +538,7 @@ pub(super) fn error_code<F: FileSystem>(
 mod tests {
     use kafka_protocol::messages::fetch_request::{FetchPartition, FetchTopic};
     use kafka_protocol::messages::{FetchRequest, TopicName as WireName};
-    use sq_config::Config;
+    use sq_config::Settings;
     use sq_partition::NewBatch;
     use sq_protocol::batch::BatchHeader;
     use sq_sim::{Clock, InMemoryFileSystem, OpKind, VirtualClock};
@@ -547,17 +547,15 @@ mod tests {
     use super::super::request::Request;
     use super::*;
     use crate::handlers::text;
-    use crate::testing::{
-        self, TestBroker, TestFs, batch, block_on, disk, in_time, new_topic, pass,
-    };
+    use crate::testing::{self, TestBroker, batch, block_on, disk, in_time, new_topic, pass};
 
     /// A broker with one batch, and a fetch for it with a one-byte limit.
     async fn broker_with(
         fs: &InMemoryFileSystem,
         records: &Bytes,
         clock: &VirtualClock,
-        set: impl FnOnce(&mut Config),
-    ) -> (TestBroker, Fetch<TestFs>) {
+        set: impl FnOnce(&mut Settings),
+    ) -> (TestBroker, Fetch) {
         let broker = testing::broker(fs, clock, set).await;
         let topic = broker.topics.create(new_topic("t")).await.unwrap();
         let header = BatchHeader::parse(records).unwrap();
@@ -603,7 +601,7 @@ mod tests {
             let (records, clock) = (batch(None, 1, 10_000), VirtualClock::new());
             let fs = disk(1).await;
             // Force reads from files.
-            let set = |config: &mut Config| config.limits.tail_cache_bytes = 0;
+            let set = |config: &mut Settings| config.limits.tail_cache_bytes = 0;
             let (broker, fetch) = broker_with(&fs, &records, &clock, set).await;
             let memory = &broker.fetch_memory;
             let _held = memory.try_take(memory.total_bytes() - 100).unwrap();
@@ -624,7 +622,7 @@ mod tests {
             let (records, clock) = (batch(None, 1, 10_000), VirtualClock::new());
             let fs = disk(1).await;
             // Force reads from files.
-            let set = |config: &mut Config| config.limits.tail_cache_bytes = 0;
+            let set = |config: &mut Settings| config.limits.tail_cache_bytes = 0;
             let (broker, _) = broker_with(&fs, &records, &clock, set).await;
             let topic = Arc::clone(broker.topics.current().by_name("t").unwrap());
             let place = ReadPosition {
@@ -671,7 +669,7 @@ mod tests {
         block_on(async {
             let (records, clock) = (batch(None, 1, 100), VirtualClock::new());
             // Force reads from files.
-            let set = |config: &mut Config| config.limits.tail_cache_bytes = 0;
+            let set = |config: &mut Settings| config.limits.tail_cache_bytes = 0;
             let (broker, fetch) = broker_with(&disk(1).await, &records, &clock, set).await;
             let all = broker.fetch_memory.total_bytes();
             let held = broker.fetch_memory.try_take(all).unwrap();

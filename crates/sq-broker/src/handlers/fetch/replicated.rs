@@ -21,16 +21,16 @@ const LOCAL_WAIT: Duration = Duration::from_millis(100);
 impl Pass {
     /// The limit of one remote read, and of those in flight before another starts. A slow one must
     /// leave memory for the other partitions.
-    pub(super) fn remote_bytes<F: FileSystem>(&self, broker: &Broker<F>) -> usize {
+    pub(super) fn remote_bytes(&self, broker: &Broker) -> usize {
         self.max_bytes.min(broker.fetch_memory.total_bytes() / 4)
     }
 
     /// Reads a local replica, or leaves the read to the background. May lower the room of `place`.
-    pub(super) async fn read_replicated<F: FileSystem>(
+    pub(super) async fn read_replicated(
         &mut self,
-        broker: &Broker<F>,
+        broker: &Broker,
         ahead: &ReadAhead,
-        reader: &PartitionReader<F>,
+        reader: &PartitionReader,
         place: &mut ReadPosition,
         deadline: Instant,
     ) -> Result<Found, ReadError> {

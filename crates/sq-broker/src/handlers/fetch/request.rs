@@ -45,9 +45,9 @@ pub(super) struct ReadPosition {
 }
 
 impl ReadPosition {
-    pub(super) async fn read<F: FileSystem>(
+    pub(super) async fn read(
         self,
-        reader: &PartitionReader<F>,
+        reader: &PartitionReader,
         limits: &LargeReads,
     ) -> Result<Vec<StoredBatch>, ReadError> {
         limits
@@ -79,11 +79,11 @@ impl TopicKey {
         Self { name, id }
     }
 
-    pub(super) fn find<'a, F: FileSystem>(
+    pub(super) fn find<'a>(
         &self,
-        topics: &'a TopicMap<F>,
+        topics: &'a TopicMap,
         version: i16,
-    ) -> Result<&'a Arc<Topic<F>>, ResponseError> {
+    ) -> Result<&'a Arc<Topic>, ResponseError> {
         if version >= BY_ID {
             let found = topics.readable_by_id(TopicId::from_uuid(self.id));
             found.ok_or(ResponseError::UnknownTopicId)
@@ -156,7 +156,7 @@ pub(crate) struct Client<'a> {
 }
 
 /// A fetch.
-pub(super) struct Fetch<F: FileSystem> {
+pub(super) struct Fetch {
     /// With fewer bytes, the fetch waits until `max_wait` expires.
     pub(super) min_bytes: usize,
     pub(super) max_wait: Duration,
@@ -165,7 +165,7 @@ pub(super) struct Fetch<F: FileSystem> {
     /// The limit on batch bytes. The first batch may exceed it.
     pub(super) max_bytes: usize,
     /// The partitions that the current pass reads, in order.
-    pub(super) wanted: Vec<FetchTarget<F>>,
+    pub(super) wanted: Vec<FetchTarget>,
     pub(super) locality: Locality,
     /// Whether it gets no records, because of a quota.
     pub(super) is_withheld: bool,
@@ -175,26 +175,26 @@ pub(super) struct Fetch<F: FileSystem> {
 }
 
 /// A partition of a fetch.
-pub(super) struct FetchTarget<F: FileSystem> {
+pub(super) struct FetchTarget {
     /// Its number among the connection's partitions.
     pub(super) slot: usize,
     pub(super) asked: Asked,
-    source: Result<Arc<Topic<F>>, ResponseError>,
+    source: Result<Arc<Topic>, ResponseError>,
 }
 
-impl<F: FileSystem> Clone for FetchTarget<F> {
+impl Clone for FetchTarget {
     fn clone(&self) -> Self {
         let source = self.source.clone();
         Self { source, ..*self }
     }
 }
 
-impl<F: FileSystem> Fetch<F> {
-    pub(super) fn new(broker: &Broker<F>, request: &FetchRequest, client: Client<'_>) -> Self {
+impl Fetch {
+    pub(super) fn new(broker: &Broker, request: &FetchRequest, client: Client<'_>) -> Self {
         let listener = client.session.and_then(|s| s.listener.as_deref());
         let allowed = client.meter.and_then(Meter::max_fetch_bytes);
         let max_bytes = size(request.max_bytes)
-            .min(broker.config.limits.max_fetch_bytes)
+            .min(broker.settings.limits.max_fetch_bytes)
             .min(allowed.unwrap_or(usize::MAX));
         Self {
             // A minimum above the maximum could never be met.
@@ -212,18 +212,18 @@ impl<F: FileSystem> Fetch<F> {
     }
 
     /// For what the request itself does not show, such as the topics of its session.
-    pub(super) fn authorizer(&self, broker: &Broker<F>) -> Option<Authorizer> {
+    pub(super) fn authorizer(&self, broker: &Broker) -> Option<Authorizer> {
         Authorizer::new(&broker.security, self.session.as_ref()?)
     }
 
     /// The index of the partition to begin with.
     pub(super) fn start_at(&self, cursor: &FetchCursor) -> usize {
-        let is_first = |wanted: &FetchTarget<F>| cursor.0.is_some() && wanted.cursor() == *cursor;
+        let is_first = |wanted: &FetchTarget| cursor.0.is_some() && wanted.cursor() == *cursor;
         self.wanted.iter().position(is_first).unwrap_or(0)
     }
 }
 
-impl<F: FileSystem> FetchTarget<F> {
+impl FetchTarget {
     pub(super) fn unresolved(slot: usize, asked: Asked) -> Self {
         Self {
             slot,
@@ -233,7 +233,7 @@ impl<F: FileSystem> FetchTarget<F> {
     }
 
     /// Looks the partition up, and checks the client's leader epoch.
-    pub(super) fn resolve(&mut self, topics: &TopicMap<F>, version: i16, key: &TopicKey) {
+    pub(super) fn resolve(&mut self, topics: &TopicMap, version: i16, key: &TopicKey) {
         self.source = key.find(topics, version).and_then(|topic| {
             // Like Kafka, sq checks only the topic setting.
             if version < ZSTD_SINCE
@@ -255,7 +255,7 @@ impl<F: FileSystem> FetchTarget<F> {
     }
 
     /// The partition, if it was resolved.
-    pub(super) fn partition(&self) -> Option<&Partition<F>> {
+    pub(super) fn partition(&self) -> Option<&Partition> {
         self.source.as_ref().ok()?.partition(self.asked.partition)
     }
 

@@ -42,12 +42,12 @@ struct Kept {
 }
 
 impl SessionSlot {
-    pub(super) fn take<F: FileSystem>(&self) -> Option<Box<Session<F>>> {
+    pub(super) fn take(&self) -> Option<Box<Session>> {
         let session = self.0.lock().session.take();
         session?.downcast().ok()
     }
 
-    pub(super) fn keep<F: FileSystem>(&self, session: Box<Session<F>>, clock: &Arc<dyn Clock>) {
+    pub(super) fn keep(&self, session: Box<Session>, clock: &Arc<dyn Clock>) {
         if session.fits {
             let mut kept = self.0.lock();
             kept.session = Some(session);
@@ -73,10 +73,10 @@ async fn expire(slot: Weak<Mutex<Kept>>, clock: Arc<dyn Clock>) {
     }
 }
 
-pub(super) struct Session<F: FileSystem> {
+pub(super) struct Session {
     /// 0 if the client uses no session. It has a meaning only on its connection.
     pub(super) id: i32,
-    pub(super) partitions: Partitions<F>,
+    pub(super) partitions: Partitions,
     next_epoch: i32,
     is_by_id: bool,
     /// Whether `memory` covers the partitions. Otherwise they serve only this fetch.
@@ -90,7 +90,7 @@ impl Request {
     }
 }
 
-impl<F: FileSystem> Session<F> {
+impl Session {
     /// Applies a request to the connection's `last` session. An error ends the session.
     pub(super) fn advance(
         last: Option<Box<Self>>,
@@ -154,7 +154,7 @@ fn a_session_that_outgrows_the_memory_ends_and_frees_it() {
             .with_topics(vec![
                 FetchTopic::default().with_partitions(partitions.collect()),
             ]);
-        Session::<sq_sim::InMemoryFileSystem>::advance(last, &Request::new(12, request), &budget)
+        Session::advance(last, &Request::new(12, request), &budget)
     };
     let small = advance(None, 0, 0, 0..100).unwrap();
     assert!(small.id != 0 && budget.free_bytes() < 170_000);
@@ -180,8 +180,7 @@ fn an_unused_session_expires() {
         let clock = sq_sim::VirtualClock::new();
         let request = Request::new(12, kafka_protocol::messages::FetchRequest::default());
         let shared: Arc<dyn Clock> = Arc::new(clock.clone());
-        let mut session =
-            Session::<sq_sim::InMemoryFileSystem>::advance(None, &request, &budget).ok();
+        let mut session = Session::advance(None, &request, &budget).ok();
         for (idle_seconds, is_kept) in [(50, true), (50, true), (50, true), (130, false)] {
             slot.keep(session.unwrap(), &shared);
             for _ in 0..idle_seconds / 10 {

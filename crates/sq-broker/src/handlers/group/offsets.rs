@@ -59,17 +59,17 @@ fn sender(context: &RequestContext, request: &OffsetCommitRequest) -> group::Com
     }
 }
 
-pub(crate) async fn offset_commit<F: FileSystem>(
-    broker: &Broker<F>,
+pub(crate) async fn offset_commit(
+    broker: &Broker,
     context: RequestContext,
     request: OffsetCommitRequest,
-) -> impl Future<Output = OffsetCommitResponse> + use<F> {
+) -> impl Future<Output = OffsetCommitResponse> + use<> {
     let sender = sender(&context, &request);
     let request = Arc::new(request);
     let shared = Arc::clone(&request);
     let (version, user) = (context.version, context.user().clone());
     let committer = Box::new(Committer {
-        flush: broker.in_place.handle(),
+        flush: broker.inline_flush.handle(),
         clock: Arc::clone(&broker.clock),
         context,
     });

@@ -23,15 +23,15 @@ pub(super) enum Patience {
 }
 
 /// Passes each result, with its position, to `deliver`.
-pub(super) struct Searches<'a, F: FileSystem, T, D> {
-    broker: &'a Broker<F>,
+pub(super) struct Searches<'a, T, D> {
+    broker: &'a Broker,
     patience: Patience,
     running: FuturesUnordered<BoxFuture<'a, (usize, T)>>,
     deliver: D,
 }
 
-impl<'a, F: FileSystem, T: Send + 'a, D: FnMut(usize, T)> Searches<'a, F, T, D> {
-    pub(super) fn new(broker: &'a Broker<F>, patience: Patience, deliver: D) -> Self {
+impl<'a, T: Send + 'a, D: FnMut(usize, T)> Searches<'a, T, D> {
+    pub(super) fn new(broker: &'a Broker, patience: Patience, deliver: D) -> Self {
         Self {
             broker,
             patience,

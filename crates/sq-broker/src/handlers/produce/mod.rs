@@ -61,42 +61,42 @@ const NONE: i64 = -1;
 
 /// A produce request whose batches are queued.
 #[derive(Debug)]
-pub struct Produced<F: FileSystem> {
-    topics: Vec<ProducedTopic<F>>,
+pub struct Produced {
+    topics: Vec<ProducedTopic>,
     silent: bool,
     clock: Arc<dyn Clock>,
     deadline: Option<Instant>,
     /// The metrics, if enabled, and the arrival time on their clock.
     metrics: Option<(Arc<Metrics>, Duration)>,
-    hinting: Option<Hinting<F>>,
+    hinting: Option<Hinting>,
 }
 
 /// What a response needs to name other leaders.
 #[derive(Debug)]
-struct Hinting<F: FileSystem> {
-    broker: Arc<Broker<F>>,
+struct Hinting {
+    broker: Arc<Broker>,
     session: Arc<Session>,
     version: i16,
 }
 
 /// A topic as the request names it, its counters if it exists and metrics are enabled, and its results.
-type ProducedTopic<F> = (WireName, Uuid, Option<Arc<TopicTraffic>>, Partitions<F>);
+type ProducedTopic = (WireName, Uuid, Option<Arc<TopicTraffic>>, Partitions);
 
 /// Results by partition index.
-type Partitions<F> = Vec<(i32, Result<Queued<F>, Rejection>)>;
+type Partitions = Vec<(i32, Result<Queued, Rejection>)>;
 
 #[derive(Debug)]
-struct Queued<F: FileSystem> {
-    pending: PendingAppend<F>,
+struct Queued {
+    pending: PendingAppend,
     size: BatchSize,
     /// The partition, if its topic uses log append time.
-    stamped_by: Option<Partition<F>>,
+    stamped_by: Option<Partition>,
     /// The partition, if a transaction or the topic's flush settings rule out write caching or the broker's sync
     /// interval. An open log keeps the policy that it was opened with.
-    synced_by: Option<Partition<F>>,
+    synced_by: Option<Partition>,
 }
 
-impl<F: FileSystem> Queued<F> {
+impl Queued {
     /// Waits for the commit. Also returns the log append time to report.
     async fn committed(self) -> Result<(Committed, i64), Rejection> {
         let committed = self.pending.committed().await?;
@@ -115,7 +115,7 @@ impl<F: FileSystem> Queued<F> {
 }
 
 /// The append time of the batch at `offset`, which is reported for its retries.
-async fn stored_time<F: FileSystem>(partition: &Partition<F>, offset: u64) -> Option<i64> {
+async fn stored_time(partition: &Partition, offset: u64) -> Option<i64> {
     let batches = partition.try_readable().ok()?.read(offset, 1).await.ok()?;
     Some(batches.first()?.max_timestamp_ms)
 }
@@ -171,14 +171,14 @@ pub(super) fn is_one_batch(request: &ProduceRequest) -> bool {
     matches!(&*request.topic_data, [topic] if topic.partition_data.len() == 1)
 }
 
-pub(super) async fn begin<F: FileSystem>(
-    broker: &Broker<F>,
+pub(super) async fn begin(
+    broker: &Broker,
     version: i16,
     request: ProduceRequest,
     memory: MemoryPermit,
     here: Option<InlineFlushPermit<'_>>,
     stop: &mut watch::Receiver<bool>,
-) -> Produced<F> {
+) -> Produced {
     let memory = Arc::new(memory);
     let metrics = broker.metrics.as_ref().map(|m| (Arc::clone(m), m.now()));
     let rejection = check_request(&request).err();
@@ -251,7 +251,7 @@ pub(super) async fn begin<F: FileSystem>(
 }
 
 /// `id` is nil unless the request has topic ids. A recreated topic has the name, but not the id.
-fn find<'a, F: FileSystem>(current: &'a TopicMap<F>, name: &str, id: Uuid) -> Option<&'a Topic<F>> {
+fn find<'a>(current: &'a TopicMap, name: &str, id: Uuid) -> Option<&'a Topic> {
     let topic = current.by_name(name)?;
     (id.is_nil() || topic.record.id.uuid() == id).then_some(&**topic)
 }
@@ -274,12 +274,12 @@ struct Append<'a> {
     refusals: Option<&'a transaction::Refusals>,
 }
 
-async fn queue<F: FileSystem>(
-    broker: &Broker<F>,
-    topic: Option<&Topic<F>>,
+async fn queue(
+    broker: &Broker,
+    topic: Option<&Topic>,
     data: PartitionProduceData,
     append: &Append<'_>,
-) -> Result<Queued<F>, Rejection> {
+) -> Result<Queued, Rejection> {
     let &Append {
         version,
         memory,
@@ -319,7 +319,7 @@ async fn queue<F: FileSystem>(
     }
     let is_retained = records.len() > COPIED_BY_LOG
         || partition.is_replicated()
-        || broker.config.sync != SyncPolicy::Always;
+        || broker.settings.sync != SyncPolicy::Always;
     let records = if is_retained {
         detached(records, memory.bytes())
     } else {
@@ -354,7 +354,7 @@ async fn queue<F: FileSystem>(
         partition.submit(batch).await?
     };
     let stamped_by = log_append_time.then(|| partition.clone());
-    let policy = broker.config.sync;
+    let policy = broker.settings.sync;
     let has_stricter_settings = || {
         topic.overrides.sync_policy(policy) != policy
             && topic.overrides.caching_interval().is_none()
@@ -390,7 +390,7 @@ fn detached(records: Bytes, request_bytes: usize) -> Bytes {
     }
 }
 
-impl<F: FileSystem> Produced<F> {
+impl Produced {
     /// Whether the client wants no response.
     pub fn is_silent(&self) -> bool {
         self.silent
@@ -399,7 +399,7 @@ impl<F: FileSystem> Produced<F> {
     /// Has the response name the leaders of partitions that have moved.
     pub(crate) fn add_leader_hints(
         &mut self,
-        broker: &Arc<Broker<F>>,
+        broker: &Arc<Broker>,
         session: &Arc<Session>,
         version: i16,
     ) {
@@ -445,7 +445,7 @@ impl<F: FileSystem> Produced<F> {
 
     async fn outcome(
         &self,
-        queued: Result<Queued<F>, Rejection>,
+        queued: Result<Queued, Rejection>,
         traffic: Option<&TopicTraffic>,
     ) -> Result<(Committed, i64), Rejection> {
         let size = queued.as_ref().ok().map(|queued| queued.size);
@@ -526,12 +526,12 @@ mod tests {
     use sq_sim::{Effect, Errno, Fault, InMemoryFileSystem, OpKind, PathPattern, VirtualClock};
 
     use super::*;
-    use crate::testing::{self, TestFs, batch, block_on, disk, in_time, pass};
+    use crate::testing::{self, batch, block_on, disk, in_time, pass};
     use crate::topics::NewTopic;
 
     /// Produces a batch of about a fifth of a segment, advancing the clock.
     async fn produce(
-        broker: &Broker<TestFs>,
+        broker: &Broker,
         clock: &VirtualClock,
         sequence: i32,
     ) -> PartitionProduceResponse {
@@ -540,7 +540,7 @@ mod tests {
 
     /// Like `produce`, with a batch of about `bytes`.
     async fn produce_sized(
-        broker: &Broker<TestFs>,
+        broker: &Broker,
         clock: &VirtualClock,
         sequence: i32,
         bytes: usize,
@@ -563,7 +563,7 @@ mod tests {
     }
 
     async fn send(
-        broker: &Broker<TestFs>,
+        broker: &Broker,
         clock: &VirtualClock,
         request: ProduceRequest,
     ) -> PartitionProduceResponse {
@@ -577,7 +577,7 @@ mod tests {
     fn a_wide_request_is_answered_in_its_own_order() {
         block_on(async {
             let (fs, clock) = (disk(1).await, VirtualClock::new());
-            let large = |config: &mut sq_config::Config| config.topic.segment_bytes = 1 << 20;
+            let large = |config: &mut sq_config::Settings| config.topic.segment_bytes = 1 << 20;
             let broker = testing::broker(&fs, &clock, large).await;
             broker.topics.create(testing::new_topic("t")).await.unwrap();
             // Every second batch names a partition that does not exist.
@@ -609,7 +609,7 @@ mod tests {
     fn a_late_successor_fails_produce_with_a_retriable_error() {
         block_on(async {
             let (fs, clock) = (disk(1).await, VirtualClock::new());
-            let small = |config: &mut sq_config::Config| config.topic.segment_bytes = 2_048;
+            let small = |config: &mut sq_config::Settings| config.topic.segment_bytes = 2_048;
             let broker = testing::broker(&fs, &clock, small).await;
             let topic = NewTopic {
                 name: sq_storage::TopicName::new("t").unwrap(),
@@ -666,7 +666,7 @@ mod tests {
     fn flush_settings_apply_to_an_open_log() {
         block_on(async {
             let (fs, clock) = (disk(1).await, VirtualClock::new());
-            let lazy = |config: &mut sq_config::Config| {
+            let lazy = |config: &mut sq_config::Settings| {
                 config.sync = SyncPolicy::Every(Duration::from_hours(1));
                 config.topic.segment_bytes = 1 << 20;
             };

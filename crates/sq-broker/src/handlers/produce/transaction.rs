@@ -26,9 +26,9 @@ pub(super) type Refusals = BTreeMap<(TopicId, i32), Rejection>;
 /// Notes the transaction's number on each verified partition. One whose coordinator is unreachable,
 /// or that has no room for the producer, is left as it is, and refuses the batch in order with a
 /// retriable error.
-pub(super) async fn verify<F: FileSystem>(
-    broker: &Broker<F>,
-    current: &TopicMap<F>,
+pub(super) async fn verify(
+    broker: &Broker,
+    current: &TopicMap,
     version: i16,
     id: &str,
     request: &ProduceRequest,

@@ -23,9 +23,9 @@ const INLINE_KEY_CHECK_BYTES: usize = 256 << 10;
 const MAX_RECORD_ERRORS: usize = 100;
 
 /// Returns the bytes to store, and a header whose max timestamp comes from the records.
-pub(super) async fn validate<F: FileSystem>(
-    broker: &Broker<F>,
-    topic: &Topic<F>,
+pub(super) async fn validate(
+    broker: &Broker,
+    topic: &Topic,
     version: i16,
     batch: &Bytes,
     has_transaction: bool,
@@ -34,7 +34,7 @@ pub(super) async fn validate<F: FileSystem>(
     if broker.topics.is_clustered() {
         max = max.min(MAX_REPLICATED_BATCH_BYTES);
     }
-    let max_decompressed = broker.config.limits.max_decompressed_bytes;
+    let max_decompressed = broker.settings.limits.max_decompressed_bytes;
     let panicked = || Rejection::new(ResponseError::UnknownServerError, "batch validation failed");
 
     let mut header = if has_transaction {
@@ -126,15 +126,15 @@ fn check_keys(batch: Bytes, max_decompressed_bytes: usize) -> Result<(), Rejecti
     })
 }
 
-fn allowed_times<F: FileSystem>(topic: &Topic<F>, now_ms: u64) -> RangeInclusive<i128> {
+fn allowed_times(topic: &Topic, now_ms: u64) -> RangeInclusive<i128> {
     let (now_ms, before_ms) = (i128::from(now_ms), topic.timestamp_before_max_ms);
     let earliest = before_ms.map_or(i128::MIN, |ms| now_ms - i128::from(ms));
     earliest..=now_ms + i128::from(topic.config.timestamp_after_max_ms)
 }
 
-fn check_create_time<F: FileSystem>(
-    broker: &Broker<F>,
-    topic: &Topic<F>,
+fn check_create_time(
+    broker: &Broker,
+    topic: &Topic,
     header: &BatchHeader,
     min_timestamp: i64,
     now_ms: u64,

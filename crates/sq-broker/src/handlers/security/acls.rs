@@ -26,7 +26,7 @@ use crate::handlers::text;
 /// The feature level from which an ACL's host may be a range. An older broker would ignore such a denial.
 const CIDR_LEVEL: u32 = 13;
 
-fn check_enabled<F: FileSystem>(broker: &Broker<F>) -> Result<(), Refusal> {
+fn check_enabled(broker: &Broker) -> Result<(), Refusal> {
     if broker.settings.security.authorization {
         return Ok(());
     }
@@ -36,8 +36,8 @@ fn check_enabled<F: FileSystem>(broker: &Broker<F>) -> Result<(), Refusal> {
     ))
 }
 
-pub(crate) async fn create<F: FileSystem>(
-    broker: &Broker<F>,
+pub(crate) async fn create(
+    broker: &Broker,
     by: &Session,
     request: &kafka::CreateAclsRequest,
 ) -> kafka::CreateAclsResponse {
@@ -150,8 +150,8 @@ fn validate(new: &AclCreation) -> Result<Acl, String> {
     Ok(acl)
 }
 
-pub(crate) async fn describe<F: FileSystem>(
-    broker: &Broker<F>,
+pub(crate) async fn describe(
+    broker: &Broker,
     request: kafka::DescribeAclsRequest,
 ) -> kafka::DescribeAclsResponse {
     broker.topics.catch_up().await;
@@ -191,8 +191,8 @@ pub(crate) async fn describe<F: FileSystem>(
     response
 }
 
-pub(crate) async fn delete<F: FileSystem>(
-    broker: &Broker<F>,
+pub(crate) async fn delete(
+    broker: &Broker,
     by: &Session,
     request: &kafka::DeleteAclsRequest,
 ) -> kafka::DeleteAclsResponse {

@@ -47,7 +47,7 @@ fn check_capacity(entries: &str, count: usize) -> Result<(), Refusal> {
 
 /// Waits for every change that the cluster has committed. A deletion that is planned from stale
 /// metadata would find nothing, and leave the user or ACL in force.
-async fn catch_up<F: FileSystem>(broker: &Broker<F>) -> Result<(), Refusal> {
+async fn catch_up(broker: &Broker) -> Result<(), Refusal> {
     if !broker.topics.is_clustered() {
         return Ok(());
     }
@@ -56,10 +56,7 @@ async fn catch_up<F: FileSystem>(broker: &Broker<F>) -> Result<(), Refusal> {
 }
 
 /// Applies all changes or none.
-async fn commit<F: FileSystem>(
-    broker: &Broker<F>,
-    changes: Vec<AccessChange>,
-) -> Result<(), Refusal> {
+async fn commit(broker: &Broker, changes: Vec<AccessChange>) -> Result<(), Refusal> {
     if changes.is_empty() {
         return Ok(());
     }

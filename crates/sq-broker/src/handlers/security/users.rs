@@ -26,8 +26,8 @@ use crate::handlers::text;
 /// A mechanism's code and its new credential; `None` deletes it.
 type Edit<'a> = (i8, Option<&'a Upsertion>);
 
-pub(crate) async fn describe<F: FileSystem>(
-    broker: &Broker<F>,
+pub(crate) async fn describe(
+    broker: &Broker,
     request: &kafka::DescribeUserScramCredentialsRequest,
 ) -> kafka::DescribeUserScramCredentialsResponse {
     broker.topics.catch_up().await;
@@ -74,8 +74,8 @@ pub(crate) async fn describe<F: FileSystem>(
         .with_results(results.collect())
 }
 
-pub(crate) async fn alter<F: FileSystem>(
-    broker: &Broker<F>,
+pub(crate) async fn alter(
+    broker: &Broker,
     by: &Session,
     request: &kafka::AlterUserScramCredentialsRequest,
 ) -> kafka::AlterUserScramCredentialsResponse {
@@ -138,8 +138,8 @@ pub(crate) async fn alter<F: FileSystem>(
 }
 
 /// A bootstrap password would go on working, so its user may only store that same password.
-async fn check_bootstrap_user<F: FileSystem>(
-    broker: &Broker<F>,
+async fn check_bootstrap_user(
+    broker: &Broker,
     by: &Session,
     user: &str,
     changes: &[AccessChange],

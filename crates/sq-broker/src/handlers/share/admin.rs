@@ -24,15 +24,15 @@ use crate::handlers::group::{client, distinct};
 use crate::handlers::{RequestContext, operations, text, wire_offset};
 
 /// An older broker could become the coordinator, and could not read the group.
-fn require_level<F: FileSystem>(broker: &Broker<F>) -> Result<(), String> {
+fn require_level(broker: &Broker) -> Result<(), String> {
     let available = broker
         .meta
         .require_feature("a share group", SHARE_GROUP_LEVEL);
     available.map_err(|error| error.to_string())
 }
 
-pub(in crate::handlers) async fn heartbeat<F: FileSystem>(
-    broker: &Broker<F>,
+pub(in crate::handlers) async fn heartbeat(
+    broker: &Broker,
     context: &RequestContext,
     request: kafka::ShareGroupHeartbeatRequest,
 ) -> kafka::ShareGroupHeartbeatResponse {
@@ -51,8 +51,8 @@ pub(in crate::handlers) async fn heartbeat<F: FileSystem>(
     result.flatten().unwrap_or_else(Into::into)
 }
 
-pub(in crate::handlers) async fn describe<F: FileSystem>(
-    broker: &Broker<F>,
+pub(in crate::handlers) async fn describe(
+    broker: &Broker,
     request: kafka::ShareGroupDescribeRequest,
 ) -> kafka::ShareGroupDescribeResponse {
     let failed = |error: ResponseError| {
@@ -81,8 +81,8 @@ pub(in crate::handlers) async fn describe<F: FileSystem>(
     response
 }
 
-pub(in crate::handlers) async fn describe_offsets<F: FileSystem>(
-    broker: &Broker<F>,
+pub(in crate::handlers) async fn describe_offsets(
+    broker: &Broker,
     mut request: DescribeShareGroupOffsetsRequest,
 ) -> DescribeShareGroupOffsetsResponse {
     // Repeating an id must not multiply a large group in the response.
@@ -126,8 +126,8 @@ pub(in crate::handlers) async fn describe_offsets<F: FileSystem>(
     DescribeShareGroupOffsetsResponse::default().with_groups(groups.collect())
 }
 
-fn topic_offsets<F: FileSystem>(
-    broker: &Broker<F>,
+fn topic_offsets(
+    broker: &Broker,
     group: &DescribeShareGroupOffsetsRequestGroup,
     shares: &[PartitionStatus],
     has_status: bool,
@@ -196,8 +196,8 @@ fn topic_offsets<F: FileSystem>(
     topics
 }
 
-pub(in crate::handlers) async fn alter_offsets<F: FileSystem>(
-    broker: &Broker<F>,
+pub(in crate::handlers) async fn alter_offsets(
+    broker: &Broker,
     context: &RequestContext,
     request: kafka::AlterShareGroupOffsetsRequest,
 ) -> kafka::AlterShareGroupOffsetsResponse {
@@ -245,8 +245,8 @@ pub(in crate::handlers) async fn alter_offsets<F: FileSystem>(
     }
 }
 
-pub(in crate::handlers) async fn delete_offsets<F: FileSystem>(
-    broker: &Broker<F>,
+pub(in crate::handlers) async fn delete_offsets(
+    broker: &Broker,
     request: kafka::DeleteShareGroupOffsetsRequest,
 ) -> kafka::DeleteShareGroupOffsetsResponse {
     let id = request.group_id.clone();

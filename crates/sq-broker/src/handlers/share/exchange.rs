@@ -49,8 +49,8 @@ pub(super) struct Outcome {
 
 type Found<T> = Result<T, ResponseError>;
 
-pub(super) struct Exchange<'a, F: FileSystem> {
-    pub(super) broker: &'a Broker<F>,
+pub(super) struct Exchange<'a> {
+    pub(super) broker: &'a Broker,
     pub(super) group_id: &'a str,
     pub(super) user: Principal,
     pub(super) presence: Arc<Presence>,
@@ -59,13 +59,13 @@ pub(super) struct Exchange<'a, F: FileSystem> {
     pub(super) config: ShareConfig,
     auth: Option<Authorizer>,
     /// The last topic that was looked up.
-    topic: Option<(Uuid, Found<Arc<Topic<F>>>)>,
+    topic: Option<(Uuid, Found<Arc<Topic>>)>,
     pub(super) partitions: BTreeMap<TopicPartition, PartitionData>,
     pub(super) memory: MemoryPermit,
 }
 
-pub(super) async fn run<F: FileSystem>(
-    broker: &Broker<F>,
+pub(super) async fn run(
+    broker: &Broker,
     context: &mut RequestContext,
     request: Request,
 ) -> Result<Outcome, ResponseError> {
@@ -162,18 +162,16 @@ pub(super) async fn run<F: FileSystem>(
     })
 }
 
-pub(super) fn reader<F: FileSystem>(
-    partition: &Partition<F>,
-) -> Result<PartitionReader<F>, ResponseError> {
+pub(super) fn reader(partition: &Partition) -> Result<PartitionReader, ResponseError> {
     partition.try_readable().map_err(|why| unavailable(&why))
 }
 
-impl<F: FileSystem> Exchange<'_, F> {
+impl Exchange<'_> {
     /// Finds a partition that the client may read. A session's topics are authorized at each request.
     pub(super) fn find(
         &mut self,
         (topic_id, index): TopicPartition,
-    ) -> Result<Partition<F>, ResponseError> {
+    ) -> Result<Partition, ResponseError> {
         self.topic.take_if(|(id, _)| *id != topic_id);
         let (_, topic) = self.topic.get_or_insert_with(|| {
             let topic = self
@@ -215,7 +213,7 @@ impl<F: FileSystem> Exchange<'_, F> {
         key: TopicPartition,
         named: &FetchPartition,
         may_renew: bool,
-    ) -> Option<impl Future<Output = bool> + use<F>> {
+    ) -> Option<impl Future<Output = bool> + use<>> {
         let mut message = None;
         let applied = self.find(key).and_then(|partition| {
             let parsed = Acknowledgement::parse(&named.acknowledgement_batches, may_renew);

@@ -26,9 +26,9 @@ use crate::share::{Attachment, Delivery, Entry, Session, TURN_MS, TopicPartition
 const ERROR_WAIT: Duration = Duration::from_millis(100);
 
 /// A partition that the session fetches.
-type Target<'a, F> = (
+type Target<'a> = (
     TopicPartition,
-    Result<Partition<F>, ResponseError>,
+    Result<Partition, ResponseError>,
     &'a mut Entry,
 );
 
@@ -53,8 +53,8 @@ struct Fetch {
     has_failed: bool,
 }
 
-impl<F: FileSystem> Exchange<'_, F> {
-    fn targets<'s>(&mut self, session: &'s mut Session) -> Vec<Target<'s, F>> {
+impl Exchange<'_> {
+    fn targets<'s>(&mut self, session: &'s mut Session) -> Vec<Target<'s>> {
         let fetched = session
             .partitions
             .iter_mut()
@@ -112,7 +112,7 @@ impl<F: FileSystem> Exchange<'_, F> {
     async fn collect(
         &mut self,
         context: &RequestContext,
-        targets: &mut [Target<'_, F>],
+        targets: &mut [Target<'_>],
         fetch: &mut Fetch,
         mut deadline: Instant,
     ) {
@@ -154,7 +154,7 @@ impl<F: FileSystem> Exchange<'_, F> {
     }
 
     /// Takes what the partitions have now.
-    fn pass(&mut self, targets: &mut [Target<'_, F>], fetch: &mut Fetch) {
+    fn pass(&mut self, targets: &mut [Target<'_>], fetch: &mut Fetch) {
         fetch.demand.max_bytes = fetch.demand.max_bytes.min(fair_share(&self.budget));
         fetch.expected = 0;
         for (key, partition, entry) in targets {
@@ -216,7 +216,7 @@ impl<F: FileSystem> Exchange<'_, F> {
     fn visit(
         &self,
         key: TopicPartition,
-        partition: &Partition<F>,
+        partition: &Partition,
         entry: &mut Entry,
         fetch: &mut Fetch,
     ) -> Result<Option<Delivery>, ResponseError> {
@@ -265,7 +265,7 @@ impl<F: FileSystem> Exchange<'_, F> {
     }
 }
 
-fn stop_waiting<F: FileSystem>(targets: &mut [Target<'_, F>]) {
+fn stop_waiting(targets: &mut [Target<'_>]) {
     let attachments = targets
         .iter_mut()
         .filter_map(|(_, _, entry)| entry.attachment.as_mut());

@@ -47,8 +47,8 @@ fn member(group_id: Option<&str>, member_id: Option<&str>) -> Result<(String, St
     ))
 }
 
-pub(in crate::handlers) async fn fetch<F: FileSystem>(
-    broker: &Broker<F>,
+pub(in crate::handlers) async fn fetch(
+    broker: &Broker,
     context: &mut RequestContext,
     request: ShareFetchRequest,
 ) -> (ShareFetchResponse, MemoryPermit) {
@@ -56,8 +56,8 @@ pub(in crate::handlers) async fn fetch<F: FileSystem>(
     serve(broker, context, request).await
 }
 
-fn fetch_request<F: FileSystem>(
-    broker: &Broker<F>,
+fn fetch_request(
+    broker: &Broker,
     context: &RequestContext,
     request: ShareFetchRequest,
 ) -> Result<Request, Refusal> {
@@ -85,7 +85,7 @@ fn fetch_request<F: FileSystem>(
         max_records: max_records as u64,
         is_exact: request.share_acquire_mode == RECORD_LIMIT,
         max_bytes: max_bytes
-            .min(broker.config.limits.max_fetch_bytes)
+            .min(broker.settings.limits.max_fetch_bytes)
             .min(allowed.unwrap_or(usize::MAX)),
         is_first: true,
     };
@@ -103,8 +103,8 @@ fn fetch_request<F: FileSystem>(
     })
 }
 
-pub(in crate::handlers) async fn acknowledge<F: FileSystem>(
-    broker: &Broker<F>,
+pub(in crate::handlers) async fn acknowledge(
+    broker: &Broker,
     context: &mut RequestContext,
     request: ShareAcknowledgeRequest,
 ) -> ShareAcknowledgeResponse {
@@ -174,8 +174,8 @@ fn as_fetched(topic: AcknowledgeTopic) -> FetchTopic {
         .with_partitions(partitions.collect())
 }
 
-async fn serve<F: FileSystem>(
-    broker: &Broker<F>,
+async fn serve(
+    broker: &Broker,
     context: &mut RequestContext,
     request: Result<Request, Refusal>,
 ) -> (ShareFetchResponse, MemoryPermit) {
@@ -196,8 +196,8 @@ async fn serve<F: FileSystem>(
     }
 }
 
-fn respond<F: FileSystem>(
-    broker: &Broker<F>,
+fn respond(
+    broker: &Broker,
     listener: Option<&str>,
     outcome: Outcome,
 ) -> (ShareFetchResponse, MemoryPermit) {

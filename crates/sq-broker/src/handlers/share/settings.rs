@@ -11,8 +11,8 @@ use crate::broker::Broker;
 use crate::handlers::admin::Refusal;
 
 /// Dead letters are written with the rights of the last user who chose their topic or turned copies on.
-pub(in crate::handlers) fn check_dead_letters<F: FileSystem>(
-    broker: &Broker<F>,
+pub(in crate::handlers) fn check_dead_letters(
+    broker: &Broker,
     by: &Session,
     change: &mut OverrideChange,
 ) -> Result<(), Refusal> {

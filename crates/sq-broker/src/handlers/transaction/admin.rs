@@ -40,8 +40,8 @@ fn name(phase: Phase) -> String {
     format!("{phase:?}")
 }
 
-pub(crate) async fn list<F: FileSystem>(
-    broker: &Broker<F>,
+pub(crate) async fn list(
+    broker: &Broker,
     request: ListTransactionsRequest,
 ) -> ListTransactionsResponse {
     let phases = || (0..).map_while(|code| Phase::try_from(code).ok());
@@ -88,8 +88,8 @@ pub(crate) async fn list<F: FileSystem>(
     }
 }
 
-pub(crate) async fn describe<F: FileSystem>(
-    broker: &Broker<F>,
+pub(crate) async fn describe(
+    broker: &Broker,
     request: DescribeTransactionsRequest,
 ) -> DescribeTransactionsResponse {
     let mut response = DescribeTransactionsResponse::default();
@@ -116,7 +116,7 @@ pub(crate) async fn describe<F: FileSystem>(
     response
 }
 
-fn described<F: FileSystem>(current: &TopicMap<F>, record: &Record) -> TransactionState {
+fn described(current: &TopicMap, record: &Record) -> TransactionState {
     let mut by_name = BTreeMap::<_, Vec<_>>::new();
     for participant in &record.participants {
         if let Some(topic) = current.by_id(TopicId::from_uuid(participant.topic())) {
@@ -146,22 +146,18 @@ fn described<F: FileSystem>(current: &TopicMap<F>, record: &Record) -> Transacti
         .with_topics(topics.collect())
 }
 
-fn known<'a, F: FileSystem>(
-    current: &'a TopicMap<F>,
+fn known<'a>(
+    current: &'a TopicMap,
     name: &str,
     index: i32,
-) -> Result<&'a Partition<F>, ResponseError> {
+) -> Result<&'a Partition, ResponseError> {
     let partition = current
         .by_name(name)
         .and_then(|topic| topic.partition(index));
     partition.ok_or(ResponseError::UnknownTopicOrPartition)
 }
 
-fn led<'a, F: FileSystem>(
-    current: &'a TopicMap<F>,
-    name: &str,
-    index: i32,
-) -> Result<&'a Partition<F>, ResponseError> {
+fn led<'a>(current: &'a TopicMap, name: &str, index: i32) -> Result<&'a Partition, ResponseError> {
     let partition = known(current, name, index)?;
     partition.try_readable().map_err(|why| unavailable(&why))?;
     Ok(partition)
@@ -169,8 +165,8 @@ fn led<'a, F: FileSystem>(
 
 /// Kafka answers on any replica. Here every broker answers, because a roll may change the replicas
 /// after the client has listed them.
-pub(crate) async fn describe_producers<F: FileSystem>(
-    broker: &Broker<F>,
+pub(crate) async fn describe_producers(
+    broker: &Broker,
     request: DescribeProducersRequest,
 ) -> DescribeProducersResponse {
     let (mut seen, mut has_failed) = (BTreeSet::new(), false);
@@ -272,8 +268,8 @@ pub(crate) fn marker_result(
 }
 
 /// Aborts open transactions on single partitions. Coordinators send their markers as peer calls.
-pub(crate) async fn abort<F: FileSystem>(
-    broker: &Broker<F>,
+pub(crate) async fn abort(
+    broker: &Broker,
     session: &Session,
     request: WriteTxnMarkersRequest,
 ) -> WriteTxnMarkersResponse {
@@ -313,13 +309,13 @@ pub(crate) async fn abort<F: FileSystem>(
     response
 }
 
-fn is_open_in_epoch<F: FileSystem>(partition: &Partition<F>, marker: Marker) -> bool {
+fn is_open_in_epoch(partition: &Partition, marker: Marker) -> bool {
     let (id, epoch) = (marker.producer_id, marker.producer_epoch);
     partition.with_state(|state, _| state.transactions.is_open(id, epoch)) == Some(true)
 }
 
-async fn abort_on<F: FileSystem>(
-    partition: &Partition<F>,
+async fn abort_on(
+    partition: &Partition,
     marker: Marker,
     session: &Session,
     now_ms: u64,

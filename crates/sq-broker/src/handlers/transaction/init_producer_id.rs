@@ -18,8 +18,8 @@ const NO_EPOCH: i16 = -1;
 /// The first version that knows `PRODUCER_FENCED` (KIP-588).
 const FENCED_SINCE: i16 = 4;
 
-pub(crate) async fn handle<F: FileSystem>(
-    broker: &Broker<F>,
+pub(crate) async fn handle(
+    broker: &Broker,
     user: &Principal,
     version: i16,
     request: &InitProducerIdRequest,
@@ -36,8 +36,8 @@ pub(crate) async fn handle<F: FileSystem>(
     }
 }
 
-async fn next_producer<F: FileSystem>(
-    broker: &Broker<F>,
+async fn next_producer(
+    broker: &Broker,
     user: &Principal,
     request: &InitProducerIdRequest,
 ) -> Result<Producer, ResponseError> {
@@ -64,7 +64,7 @@ async fn next_producer<F: FileSystem>(
     }
 }
 
-pub(super) async fn allocate<F: FileSystem>(broker: &Broker<F>) -> Result<i64, ResponseError> {
+pub(super) async fn allocate(broker: &Broker) -> Result<i64, ResponseError> {
     let next = tokio::select! {
         biased;
         next = broker.producer_ids.next() => next,

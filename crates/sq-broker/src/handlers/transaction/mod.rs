@@ -66,8 +66,8 @@ pub(super) fn verification_error(
 }
 
 /// Runs a transition, and again with a new producer id or free memory if it asks for that.
-async fn with_producer_id<F: FileSystem>(
-    broker: &Broker<F>,
+async fn with_producer_id(
+    broker: &Broker,
     user: &Principal,
     id: &str,
     step: impl Fn(&mut Transactions, &mut Context<'_>, &str, Option<i64>) -> Result<Producer, Refusal>
@@ -91,8 +91,8 @@ async fn with_producer_id<F: FileSystem>(
     }
 }
 
-async fn add<F: FileSystem>(
-    broker: &Broker<F>,
+async fn add(
+    broker: &Broker,
     version: i16,
     id: &str,
     producer: Producer,
@@ -130,8 +130,8 @@ pub(super) fn partitions_response(
 }
 
 /// Adds all partitions or none.
-pub(super) async fn add_partitions<F: FileSystem>(
-    broker: &Broker<F>,
+pub(super) async fn add_partitions(
+    broker: &Broker,
     version: i16,
     request: AddPartitionsToTxnRequest,
 ) -> AddPartitionsToTxnResponse {
@@ -182,8 +182,8 @@ pub(super) async fn add_partitions<F: FileSystem>(
     })
 }
 
-pub(super) async fn add_offsets<F: FileSystem>(
-    broker: &Broker<F>,
+pub(super) async fn add_offsets(
+    broker: &Broker,
     version: i16,
     request: AddOffsetsToTxnRequest,
 ) -> AddOffsetsToTxnResponse {
@@ -213,7 +213,7 @@ fn group(id: &str) -> Result<Participant, ResponseError> {
 
 /// A transaction may have read the records of one that another broker committed after a cut of the backup began. A restore must then
 /// leave out both. Without a controller the commit goes on, and each of them is still whole or absent.
-async fn catch_up_with_cut<F: FileSystem>(broker: &Broker<F>) {
+async fn catch_up_with_cut(broker: &Broker) {
     let meta = &broker.meta;
     let is_announced = matches!(meta.applied().cuts().next, Some(NextCut::Announced(_)));
     if is_announced && meta.cluster().is_some() {
@@ -221,8 +221,8 @@ async fn catch_up_with_cut<F: FileSystem>(broker: &Broker<F>) {
     }
 }
 
-pub(super) async fn end<F: FileSystem>(
-    broker: &Broker<F>,
+pub(super) async fn end(
+    broker: &Broker,
     user: &Principal,
     version: i16,
     request: EndTxnRequest,

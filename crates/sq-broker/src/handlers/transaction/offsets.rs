@@ -18,8 +18,8 @@ const ADDS_GROUP_SINCE: i16 = 5;
 /// The first version that tells a stale epoch and a missing group from a wrong generation (KIP-1319).
 const GROUP_ERRORS_SINCE: i16 = 6;
 
-pub(crate) async fn commit<F: FileSystem>(
-    broker: &Broker<F>,
+pub(crate) async fn commit(
+    broker: &Broker,
     user: &Principal,
     version: i16,
     request: TxnOffsetCommitRequest,
@@ -29,8 +29,8 @@ pub(crate) async fn commit<F: FileSystem>(
     TxnOffsetCommitResponse(stored.unwrap_or_else(failed))
 }
 
-async fn store<F: FileSystem>(
-    broker: &Broker<F>,
+async fn store(
+    broker: &Broker,
     user: &Principal,
     version: i16,
     request: &TxnOffsetCommitRequest,
@@ -60,8 +60,8 @@ async fn store<F: FileSystem>(
 }
 
 /// Returns the number of the transaction.
-async fn verify<F: FileSystem>(
-    broker: &Broker<F>,
+async fn verify(
+    broker: &Broker,
     version: i16,
     request: &TxnOffsetCommitRequest,
     confirms: bool,

@@ -28,7 +28,7 @@ const TOPICS: [&str; 2] = ["t", "u"];
 async fn start(fs: &InMemoryFileSystem, clock: &VirtualClock, seed: u64) -> TestBroker {
     let text = "reserve_bytes = 0\nsync_interval_ms = 600000\ngroup.log_partitions = 1\ntransaction.log_partitions = 1";
     let mut settings = Settings::from_toml(text).unwrap();
-    settings.config.data_dir = DIR.into();
+    settings.data_dir = DIR.into();
     try_start_on(fs, seed, Arc::new(clock.clone()), settings)
         .await
         .unwrap()
@@ -221,7 +221,7 @@ fn the_oldest_idle_ids_of_all_shards_make_room() {
         let (fs, clock) = (disk(1).await, VirtualClock::new());
         let start = async |seed| {
             let mut settings = Settings::from_toml("reserve_bytes = 0").unwrap();
-            (settings.config.data_dir, settings.transaction.memory_bytes) = (DIR.into(), LIMIT);
+            (settings.data_dir, settings.transaction.memory_bytes) = (DIR.into(), LIMIT);
             let started = try_start_on(&fs, seed, Arc::new(clock.clone()), settings);
             Box::pin(started).await.unwrap()
         };

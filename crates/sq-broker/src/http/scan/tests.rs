@@ -29,7 +29,7 @@ async fn broker(batches: Batches<'_>) -> TestBroker {
 async fn broker_with(batches: Vec<Bytes>, max_batch_bytes: usize) -> TestBroker {
     let (fs, clock) = (disk(1).await, VirtualClock::new());
     let set =
-        |config: &mut sq_config::Config| config.limits.max_decompressed_bytes = max_batch_bytes;
+        |config: &mut sq_config::Settings| config.limits.max_decompressed_bytes = max_batch_bytes;
     let broker = testing::broker(&fs, &clock, set).await;
     let topic = NewTopic {
         partitions: 2,

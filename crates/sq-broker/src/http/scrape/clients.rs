@@ -15,13 +15,13 @@ use crate::quota::{Amounts, Closure};
 /// Series per metric. Clients choose their ids, and the busiest are those that matter.
 const MAX_CLIENTS: usize = 100;
 
-impl<F: FileSystem> Scrape<'_, F> {
+impl Scrape<'_> {
     pub(super) fn connections(&mut self) {
         let (broker, out) = (self.broker, &mut self.out);
         out.gauge(
             "max_connections",
             "The limit on client connections",
-            broker.setting(|s| s.config.limits.max_connections),
+            broker.setting(|s| s.limits.max_connections),
         );
         out.counters(
             "limited_connections",

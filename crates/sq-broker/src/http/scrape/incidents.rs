@@ -8,7 +8,7 @@ use sq_sim::FileSystem;
 
 use super::Scrape;
 
-impl<F: FileSystem> Scrape<'_, F> {
+impl Scrape<'_> {
     pub(super) fn incidents(&mut self) {
         let counts = self
             .broker

@@ -14,7 +14,7 @@ const ASSUMED_MEMORY_BYTES: u64 = 1 << 30;
 const WHOLE_SNAPSHOT_LEVEL: u32 = SHARE_GROUP_LEVEL;
 
 /// The stored snapshot would not do, because it may be thousands of changes old.
-pub(super) async fn measure<F: FileSystem>(broker: &Broker<F>) -> Option<usize> {
+pub(super) async fn measure(broker: &Broker) -> Option<usize> {
     let state = broker.meta.applied();
     broker
         .decoding
@@ -31,7 +31,7 @@ fn capacity_bytes(memory_bytes: Option<u64>, feature_level: u32) -> u64 {
     }
 }
 
-impl<F: FileSystem> Scrape<'_, F> {
+impl Scrape<'_> {
     pub(super) fn metadata(&mut self, bytes: Option<usize>) {
         let (broker, out) = (self.broker, &mut self.out);
         if let Some(bytes) = bytes {

@@ -11,7 +11,7 @@ use super::Scrape;
 /// A group and a topic, and their figures.
 type Row<'a> = ([&'a str; 2], Totals);
 
-impl<F: FileSystem> Scrape<'_, F> {
+impl Scrape<'_> {
     pub(super) fn shares(&mut self, groups: &[GroupSummary]) {
         let help = "Partitions that this broker delivers, summed over the share groups";
         self.out

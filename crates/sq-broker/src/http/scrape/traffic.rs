@@ -28,9 +28,9 @@ const COUNTERS: [Counter; 4] = [
     ),
 ];
 
-impl<F: FileSystem> Scrape<'_, F> {
+impl Scrape<'_> {
     /// An idle topic has series too, or `rate` would miss its first traffic on this broker.
-    pub(super) fn traffic(&mut self, viewer: &Viewer<'_, F>) {
+    pub(super) fn traffic(&mut self, viewer: &Viewer<'_>) {
         let broker = self.broker;
         let Some(metrics) = &broker.metrics else {
             return;

@@ -7,8 +7,8 @@ use sq_sim::FileSystem;
 use super::Scrape;
 use crate::http::login::Viewer;
 
-impl<F: FileSystem> Scrape<'_, F> {
-    pub(super) fn undo(&mut self, viewer: &Viewer<'_, F>) {
+impl Scrape<'_> {
+    pub(super) fn undo(&mut self, viewer: &Viewer<'_>) {
         let (topics, undo) = (&self.broker.topics, self.cluster.state.undo());
         let ranges = undo.ranges.values().flat_map(|hidden| &hidden.holds);
         let contents = undo.topics.values().flat_map(|held| held.contents.values());

@@ -14,7 +14,7 @@ use super::View;
 use crate::http::inspector::Query;
 use crate::http::transactions::Listing;
 
-impl<F: FileSystem> View<'_, F> {
+impl View<'_> {
     pub(super) async fn transactions(&mut self) -> Value {
         let query = Query::Transactions(self.params.filter.clone());
         let (mut all, mut is_truncated) = (Vec::new(), false);

@@ -13,7 +13,7 @@ use crate::http::clients::{Listing, MAX_ADDRESSES, weight};
 use crate::http::inspector::Query;
 use crate::quota::ClientReport;
 
-impl<F: FileSystem> View<'_, F> {
+impl View<'_> {
     /// Null without Describe on the cluster.
     pub(super) async fn clients(&mut self) -> Value {
         if !self.viewer.sees_cluster() {

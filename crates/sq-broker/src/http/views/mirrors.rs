@@ -6,7 +6,7 @@ use sq_sim::FileSystem;
 
 use super::View;
 
-impl<F: FileSystem> View<'_, F> {
+impl View<'_> {
     /// Null without Alter on the cluster, as for `sq mirror status`.
     pub(super) async fn mirrors(&mut self) -> Value {
         if !self.viewer.may(Operation::Alter, Resource::Cluster) {

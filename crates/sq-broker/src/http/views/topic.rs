@@ -10,7 +10,7 @@ use crate::http::browse::MAX_PARTITIONS;
 use crate::http::inspector::{Query, setting_rows};
 use crate::metrics::throughput::{STEP_SECONDS, Traffic, add};
 
-impl<F: FileSystem> View<'_, F> {
+impl View<'_> {
     /// The records themselves come from `/api/search`.
     pub(super) fn records(&self) -> Option<Value> {
         let topic = self.named_topic()?;

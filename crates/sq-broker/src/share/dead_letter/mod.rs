@@ -42,7 +42,7 @@ const MAX_BACKOFF: Duration = Duration::from_secs(2);
 const STOPPING: &str = "the broker is stopping";
 
 /// The groups that have a dead-letter topic, and that this broker coordinates.
-pub(super) fn coordinated_groups<F: FileSystem>(env: &Env<F>) -> Vec<String> {
+pub(super) fn coordinated_groups(env: &Env) -> Vec<String> {
     let Some(state) = env
         .topics
         .upgrade()
@@ -64,7 +64,7 @@ pub(super) fn coordinated_groups<F: FileSystem>(env: &Env<F>) -> Vec<String> {
 }
 
 /// Writes a queue's dead letters until its progress can no longer be stored.
-pub(super) async fn run<F: FileSystem>(env: &Env<F>, queue: &Queue, partition: &Partition<F>) {
+pub(super) async fn run(env: &Env, queue: &Queue, partition: &Partition) {
     let mut backoff = Backoff::new(MIN_BACKOFF, MAX_BACKOFF);
     loop {
         let (due, stored) = queue.begin_dead_letters(MAX_RECORDS);
@@ -96,10 +96,10 @@ pub(super) async fn run<F: FileSystem>(env: &Env<F>, queue: &Queue, partition: &
 }
 
 /// Stores the dead letters of the first records of `due`, and returns the number of those records.
-async fn write<F: FileSystem>(
-    env: &Env<F>,
+async fn write(
+    env: &Env,
     queue: &Queue,
-    partition: &Partition<F>,
+    partition: &Partition,
     due: &[(u64, GivenUp)],
 ) -> Result<usize, String> {
     let key = &queue.key;
@@ -151,11 +151,7 @@ async fn write<F: FileSystem>(
 
 /// The broker writes on behalf of the user who chose the topic. That user may be able to read it, so
 /// a copy needs the right to read the original.
-fn authorize<F: FileSystem>(
-    env: &Env<F>,
-    config: &DeadLetterConfig,
-    source: &str,
-) -> Result<(), String> {
+fn authorize(env: &Env, config: &DeadLetterConfig, source: &str) -> Result<(), String> {
     let Some(((principal, address), policy)) = config.set_by.as_ref().zip(env.groups.policy())
     else {
         return Ok(());
@@ -179,8 +175,8 @@ fn authorize<F: FileSystem>(
 }
 
 /// Reads the batches that the first records of `due` are in, and returns those records too.
-async fn read<F: FileSystem>(
-    partition: &Partition<F>,
+async fn read(
+    partition: &Partition,
     form: &Form,
     due: &[(u64, GivenUp)],
 ) -> Result<(Vec<StoredBatch>, Vec<(u64, GivenUp)>), String> {

@@ -54,15 +54,15 @@ pub(in crate::share) struct Appended {
     error: Option<String>,
 }
 
-pub(super) fn is_enabled<F: FileSystem>(topic: &Topic<F>) -> bool {
+pub(super) fn is_enabled(topic: &Topic) -> bool {
     topic.overrides.option(ENABLE) == Some("true")
 }
 
-pub(super) fn max_batch_bytes<F: FileSystem>(topic: &Topic<F>) -> usize {
+pub(super) fn max_batch_bytes(topic: &Topic) -> usize {
     (topic.config.max_message_bytes as usize).min(MAX_REPLICATED_BATCH_BYTES)
 }
 
-pub(super) fn codec<F: FileSystem>(topic: &Topic<F>) -> Compression {
+pub(super) fn codec(topic: &Topic) -> Compression {
     match topic.compression {
         CompressionType::Gzip => Compression::Gzip,
         CompressionType::Snappy => Compression::Snappy,
@@ -72,7 +72,7 @@ pub(super) fn codec<F: FileSystem>(topic: &Topic<F>) -> Compression {
     }
 }
 
-fn check<F: FileSystem>(topic: &Topic<F>) -> Result<(), String> {
+fn check(topic: &Topic) -> Result<(), String> {
     if !is_enabled(topic) {
         return Err(format!(
             "topic {} takes no dead letters; set {ENABLE}=true on it",
@@ -83,10 +83,7 @@ fn check<F: FileSystem>(topic: &Topic<F>) -> Result<(), String> {
 }
 
 /// The group's dead-letter topic, if it may be written.
-pub(super) async fn find<F: FileSystem>(
-    env: &Env<F>,
-    config: &DeadLetterConfig,
-) -> Result<Arc<Topic<F>>, String> {
+pub(super) async fn find(env: &Env, config: &DeadLetterConfig) -> Result<Arc<Topic>, String> {
     let name = TopicName::new(&config.topic)
         .map_err(|error| format!("errors.deadletterqueue.topic.name: {error}"))?;
     if !config.topic.starts_with(&config.topic_prefix) {
@@ -129,9 +126,9 @@ pub(super) async fn find<F: FileSystem>(
 }
 
 /// Makes a batch durable in the partition that belongs to `source_partition`.
-pub(super) async fn append<F: FileSystem>(
-    env: &Env<F>,
-    topic: &Topic<F>,
+pub(super) async fn append(
+    env: &Env,
+    topic: &Topic,
     source_partition: i32,
     batch: Bytes,
 ) -> Result<(), String> {
@@ -179,7 +176,7 @@ pub(super) async fn append<F: FileSystem>(
 }
 
 /// The side of the dead-letter partition's leader.
-pub(in crate::share) async fn serve<F: FileSystem>(env: &Env<F>, request: Append) -> Appended {
+pub(in crate::share) async fn serve(env: &Env, request: Append) -> Appended {
     let storing = async {
         let topic = env.topic(Uuid::from_u64_pair(request.topic_high, request.topic_low));
         let topic = topic.ok_or("its leader does not know the topic")?;

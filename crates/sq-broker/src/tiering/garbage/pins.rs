@@ -54,7 +54,7 @@ fn objects(state: &MetaState) -> impl Iterator<Item = ObjectKey> {
     })
 }
 
-impl<F: FileSystem> Tiering<F> {
+impl Tiering {
     /// Makes `pins` the objects of the `held` manifests. Each is read once while its hold lasts.
     pub(super) async fn pin(&self, pins: &mut Pins, held: &[u64]) -> Result<()> {
         if !held.starts_with(&pins.manifests) {

@@ -34,7 +34,7 @@ pub(super) struct Sweeps {
     pub(super) protection: Option<Error>,
 }
 
-impl<F: FileSystem> Tiering<F> {
+impl Tiering {
     /// Returns whether all `keys` are gone.
     pub(super) async fn sweep(
         &self,

@@ -15,12 +15,12 @@ use std::time::{Duration, UNIX_EPOCH};
 use anyhow::{Context, Result, anyhow, bail};
 use rand::RngExt;
 use rand::rngs::StdRng;
-
 use sq_partition::data_dir::{DataDir, restoring};
 use sq_protocol::batch::decoding::Decoding;
 use sq_protocol::restore::{Loss, PointFilter, Transactions};
 use sq_remote::{Bucket, Remote};
 use sq_sim::{Clock, CollectMap, FileSystem};
+use sq_storage::journal::JournaledFileSystem;
 use sq_storage::{SegmentIds, WalConfig};
 
 use super::Report;
@@ -33,8 +33,8 @@ use crate::tiering::writer::is_contested;
 
 /// A restore. It is public only for the simulation.
 #[derive(Debug)]
-pub struct Restore<F> {
-    pub fs: Arc<F>,
+pub struct Restore {
+    pub fs: Arc<JournaledFileSystem>,
     pub clock: Arc<dyn Clock>,
     /// The bucket of the new cluster.
     pub bucket: Arc<dyn Bucket>,
@@ -87,7 +87,7 @@ pub struct Restored {
     pub was_contested: bool,
 }
 
-impl<F: FileSystem> Restore<F> {
+impl Restore {
     /// Restores into `path`, within one bucket. `report` gets the bytes copied so far, and their total.
     ///
     /// # Errors

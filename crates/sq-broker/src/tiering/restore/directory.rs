@@ -18,6 +18,7 @@ use sq_protocol::batch::{BatchBuilder, assign};
 use sq_protocol::restore::Loss;
 use sq_replication::Entry;
 use sq_sim::{Clock, FileSystem};
+use sq_storage::journal::JournaledFileSystem;
 use sq_storage::{Batch, TopicName, WalConfig, WalWriter};
 
 use super::blocks::Blocks;
@@ -96,8 +97,8 @@ fn commits(mut rest: &[Operation]) -> Vec<&[Operation]> {
     commits
 }
 
-pub(super) struct Writer<'a, F> {
-    pub(super) fs: &'a Arc<F>,
+pub(super) struct Writer<'a> {
+    pub(super) fs: &'a Arc<JournaledFileSystem>,
     pub(super) clock: &'a Arc<dyn Clock>,
     pub(super) wal: WalConfig,
     /// The manifest's metadata.
@@ -114,7 +115,7 @@ pub(super) struct GroupOffsets {
     pub(super) lost: Vec<Loss>,
 }
 
-impl<F: FileSystem> Writer<'_, F> {
+impl Writer<'_> {
     /// Kafka Streams trims what it has processed. A group that goes back to the cut needs those records again.
     /// Returns the lowest offset of the transactional groups in each partition, if there was such a trim.
     async fn needed_offsets(&self, source: &Folder) -> Result<BTreeMap<PartitionId, u64>> {
@@ -153,7 +154,7 @@ impl<F: FileSystem> Writer<'_, F> {
         Ok(needed)
     }
 
-    pub(super) async fn write_metadata(&self, dir: &DataDir<F>, source: &Folder) -> Result<()> {
+    pub(super) async fn write_metadata(&self, dir: &DataDir, source: &Folder) -> Result<()> {
         let needed = self.needed_offsets(source).await?;
         let setup = metadata::Setup {
             fs: Arc::clone(self.fs),
@@ -182,11 +183,7 @@ impl<F: FileSystem> Writer<'_, F> {
         written
     }
 
-    fn operations(
-        &self,
-        meta: &Metadata<F>,
-        needed: &BTreeMap<PartitionId, u64>,
-    ) -> Vec<Operation> {
+    fn operations(&self, meta: &Metadata, needed: &BTreeMap<PartitionId, u64>) -> Vec<Operation> {
         // Brokers number producers from their start time in microseconds.
         let by_clock = self.clock.wall_ms().cast_signed().saturating_mul(1000);
         let below = match self.old.next_producer_id() {
@@ -240,7 +237,11 @@ impl<F: FileSystem> Writer<'_, F> {
         operations
     }
 
-    async fn open_log(&self, topic: TopicName, partition: u32) -> Result<WalWriter<F>> {
+    async fn open_log(
+        &self,
+        topic: TopicName,
+        partition: u32,
+    ) -> Result<WalWriter<JournaledFileSystem>> {
         let (fs, clock) = (Arc::clone(self.fs), Arc::clone(self.clock));
         Ok(WalWriter::with_clock(fs, self.wal.clone(), topic, partition, clock).await?)
     }

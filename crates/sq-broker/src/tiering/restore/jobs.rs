@@ -83,7 +83,7 @@ impl Restores {
     }
 }
 
-impl<F: FileSystem> Tiering<F> {
+impl Tiering {
     pub(crate) async fn list_points(&self, query: &PointQuery) -> Result<PointPage> {
         let _turn = self.restores.listing.lock().await;
         self.points().list(query, &*self.clock).await

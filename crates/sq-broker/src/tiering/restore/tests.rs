@@ -15,9 +15,10 @@ use sq_protocol::batch::decoding::Decoding;
 use sq_protocol::restore::{Loss, PointFilter, PointQuery};
 use sq_remote::{Bucket, Error, Faults, Filter, Listing, Manifest, MemoryBucket, Upload};
 use sq_sim::{Clock, InMemoryFileSystem, SystemClock, TcpNetwork};
+use sq_storage::journal::unjournaled;
 
 use super::*;
-use crate::broker::Broker;
+use crate::broker::{Broker, BrokerEnv};
 use crate::testing::{DIR, TestBroker, batch, broker_env, new_topic};
 
 const SETTINGS: &str = "reserve_bytes = 0
@@ -39,13 +40,21 @@ fn new_bucket() -> MemoryBucket {
 
 async fn start(disk: &InMemoryFileSystem, bucket: &MemoryBucket, more: &str) -> TestBroker {
     let mut settings = Settings::from_toml(&format!("{SETTINGS}\n{more}")).unwrap();
-    (settings.config.data_dir, settings.inline_decoding) = (DIR.into(), true);
+    (settings.data_dir, settings.inline_decoding) = (DIR.into(), true);
     let env = broker_env(disk, bucket.requests(), Arc::new(SystemClock));
     let (address, network) = (HostPort::new("localhost", 9092), Arc::new(TcpNetwork));
     let bucket = Some(Arc::new(bucket.clone()) as _);
-    Broker::start_with_bucket(settings, address, env, network, bucket)
-        .await
-        .unwrap()
+    Broker::start(
+        settings,
+        address,
+        BrokerEnv {
+            network,
+            bucket,
+            ..env
+        },
+    )
+    .await
+    .unwrap()
 }
 
 /// The bucket of a broker that is gone. Its topic `t` has records from 1970, in objects of several blocks.
@@ -92,12 +101,9 @@ fn change_manifest(bucket: &MemoryBucket, key: &str, edit: impl FnOnce(&mut Mani
     });
 }
 
-fn restore_to(
-    disk: &InMemoryFileSystem,
-    bucket: impl Bucket + 'static,
-) -> Restore<InMemoryFileSystem> {
+fn restore_to(disk: &InMemoryFileSystem, bucket: impl Bucket + 'static) -> Restore {
     Restore {
-        fs: Arc::new(disk.for_this_process()),
+        fs: unjournaled(Arc::new(disk.for_this_process())),
         clock: Arc::new(SystemClock),
         bucket: Arc::new(bucket),
         cluster_id: None,
@@ -106,7 +112,7 @@ fn restore_to(
     }
 }
 
-async fn run(restore: &Restore<InMemoryFileSystem>) -> Result<Restored, String> {
+async fn run(restore: &Restore) -> Result<Restored, String> {
     let restored = restore
         .run(DIR.as_ref(), StdRng::seed_from_u64(99), &|_, _| {})
         .await;

@@ -37,7 +37,7 @@ pub(super) struct Prepared {
     result: RestoredTopic,
 }
 
-impl<F: FileSystem> Tiering<F> {
+impl Tiering {
     pub(crate) fn points(&self) -> Points<'_> {
         Points {
             remote: &self.remote,
@@ -45,7 +45,7 @@ impl<F: FileSystem> Tiering<F> {
         }
     }
 
-    fn live_topics(&self) -> Result<Arc<Topics<F>>> {
+    fn live_topics(&self) -> Result<Arc<Topics>> {
         self.topics.upgrade().context("the broker is stopping")
     }
 

@@ -15,7 +15,7 @@ impl Fixture {
     }
 
     /// Creates a topic, and returns its partition.
-    async fn another(&self, name: &str) -> Partition<TestFs> {
+    async fn another(&self, name: &str) -> Partition {
         let topic = self.broker.topics.create(new_topic(name)).await.unwrap();
         let partition = topic.partitions()[0].clone();
         partition.wait_readable().await.unwrap();

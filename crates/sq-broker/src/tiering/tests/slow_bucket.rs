@@ -104,7 +104,7 @@ async fn a_slow_upload_commits_its_work_in_several_objects() {
         settings.remote.upload_bytes_per_second = 1000;
         settings.remote.upload_interval = Duration::from_secs(20);
         settings.remote.delete_delay = Duration::from_hours(1);
-        settings.config.retention_check_interval = Duration::from_hours(1);
+        settings.retention_check_interval = Duration::from_hours(1);
     };
     let broker = start_with(&disk, Some(&bucket), 1, Arc::new(SystemClock), slow);
     let broker = broker.await.unwrap();

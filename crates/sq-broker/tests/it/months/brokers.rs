@@ -25,7 +25,7 @@ use sq_sim::test_network::TestNetwork;
 /// Room for a whole segment. The simulated disk keeps allocated space in memory.
 const DISK_BYTES: u64 = 2 << 30;
 
-type Running = Arc<Broker<JournaledFileSystem>>;
+type Running = Arc<Broker>;
 
 pub(super) struct Brokers {
     pub(super) clock: Arc<SkippingClock>,
@@ -85,23 +85,14 @@ impl Brokers {
                 .extend((index > 0).then(|| address(9100)));
         }
         let fs = Arc::new(self.disks[index].for_this_process());
-        let executor = Executor::Runtime(tokio::runtime::Handle::current());
+        let rng = StdRng::from_rng(&mut self.rng);
         let env = BrokerEnv {
-            fs: Arc::clone(&fs),
-            appends: Appends { fs, executor },
-            in_place: InlineFlushPolicy::never(),
-            clock: self.clock.clone(),
-            rng: StdRng::from_rng(&mut self.rng),
+            network: self.network.clone(),
+            ..BrokerEnv::new(fs, self.clock.clone(), rng)
         };
         let advertised = address(9000 + index);
         let listener = self.network.listen(&advertised.to_string()).await.unwrap();
-        let starting = Broker::start_on(
-            settings,
-            advertised,
-            env.with_journal(),
-            self.network.clone(),
-        );
-        let broker = Box::pin(starting).await.unwrap();
+        let broker = Broker::start(settings, advertised, env).await.unwrap();
         let server = tokio::spawn(serve(Arc::clone(&broker), listener));
         self.running
             .insert(index, (broker, AbortOnDropHandle::new(server)));

@@ -11,6 +11,7 @@ use futures_util::future::join_all;
 use parking_lot::Mutex;
 use sq_meta::{MetaLog, PartitionId, StoreConfig};
 use sq_sim::{Listener, Network, OsFileSystem, Stream, TcpNetwork};
+use sq_storage::journal::unjournaled;
 use tokio::sync::watch;
 
 use super::{check_and_extend, check_user_and_acl, settings, start_broker, unpack, verify};
@@ -88,7 +89,7 @@ fn opens_four_brokers_of_version_4_after_a_kill() {
 fn opens_four_brokers_of_version_6_after_a_kill() {
     let dir = check_cluster_fixture("v6-four-brokers");
     let store = StoreConfig::new(dir.path().join("broker-1/@raft"));
-    let stored = MetaLog::inspect(Arc::new(OsFileSystem::inline()), &store);
+    let stored = MetaLog::inspect(unjournaled(Arc::new(OsFileSystem::inline())), &store);
     let state = block_on(stored).unwrap().unwrap();
     let topic = state.topics().find(|t| t.name.as_str() == "assigned");
     let (topic, partition) = (topic.unwrap().id, 0);
@@ -106,7 +107,7 @@ fn opens_staged_replicas_of_version_14_after_a_kill() {
 fn opens_a_reassignment_of_version_17_after_a_kill() {
     let dir = check_cluster_fixture("v17-reassignment");
     let store = StoreConfig::new(dir.path().join("broker-1/@raft"));
-    let stored = MetaLog::inspect(Arc::new(OsFileSystem::inline()), &store);
+    let stored = MetaLog::inspect(unjournaled(Arc::new(OsFileSystem::inline())), &store);
     let state = block_on(stored).unwrap().unwrap();
     let id = |name: &str| state.topics().find(|t| t.name.as_str() == name).unwrap().id;
     let orders = |name| -> Vec<Vec<u32>> {

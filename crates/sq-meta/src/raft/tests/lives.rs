@@ -8,6 +8,7 @@ use sq_sim::{
     Clock, Effect, Errno, Fault, InMemoryFileSystem, Op, OpKind, PathPattern, SyncFailure,
     SystemClock,
 };
+use sq_storage::journal::unjournaled;
 
 use super::clients::{Client, Ids, Violation, broker};
 use super::runtime::{self, Draws};
@@ -16,7 +17,7 @@ use crate::ids::BrokerId;
 use crate::log::{MetaLog, MetaLogConfig, SubmitError};
 use crate::state::command::Command;
 
-type Log = MetaLog<InMemoryFileSystem>;
+type Log = MetaLog;
 
 const VOTE: &str = "/data/node/vote";
 const JOURNAL: &str = "/data/node/log";
@@ -146,9 +147,9 @@ impl World {
         loop {
             let fs = Arc::new(self.disk.for_this_process());
             let started = if is_patient {
-                MetaLog::start(fs, config.clone()).await
+                MetaLog::start(unjournaled(fs), config.clone()).await
             } else {
-                MetaLog::open(fs, config.clone()).await
+                MetaLog::open(unjournaled(fs), config.clone()).await
             };
             match started {
                 Ok(log) => return Ok(Some(log)),
@@ -401,7 +402,7 @@ fn an_idle_single_voter_sets_no_timer() {
             store: config(1),
             ..MetaLogConfig::new(BrokerId(1), DIR)
         };
-        let log = MetaLog::start(fs, config).await.unwrap();
+        let log = MetaLog::start(unjournaled(fs), config).await.unwrap();
         let before = runtime::timers();
         SystemClock.sleep(Duration::from_hours(1)).await;
         assert_eq!(runtime::timers(), before);

@@ -3,6 +3,7 @@
 use openraft::storage::{RaftLogStorage, RaftStateMachine};
 use openraft::{EntryPayload, Snapshot};
 use sq_sim::{InMemoryFileSystem, Keep};
+use sq_storage::journal::unjournaled;
 
 use super::support::{DIR, Opened, Stop, block_on, entries, entry, id};
 use crate::raft::record::{Body, Piece, Record};
@@ -526,7 +527,7 @@ fn a_leader_with_no_entry_in_its_term_starts_with_all_commits() {
             peers: None,
         };
         let fs = std::sync::Arc::new(fs.for_this_process());
-        let store = read(fs, &super::support::config(2), &machine)
+        let store = read(unjournaled(fs), &super::support::config(2), &machine)
             .await
             .unwrap();
         let node = Node::start(store, &config, &machine).await.unwrap();
@@ -540,7 +541,7 @@ fn non_contiguous_entries_are_refused_before_they_are_written() {
     super::runtime::run(1, async {
         let fs = std::sync::Arc::new(InMemoryFileSystem::new(1));
         let open = async |seed| {
-            crate::raft::Journal::open(fs.clone(), &super::support::config(seed))
+            crate::raft::Journal::open(unjournaled(fs.clone()), &super::support::config(seed))
                 .await
                 .unwrap()
         };

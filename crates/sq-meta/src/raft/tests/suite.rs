@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use openraft::testing::{StoreBuilder, Suite};
 use sq_sim::{FileSystem, InMemoryFileSystem, OsFileSystem};
+use sq_storage::journal::{JournaledFileSystem, unjournaled};
 use tempfile::TempDir;
 
 use super::support::open;
@@ -15,30 +16,26 @@ struct OnDisk;
 
 struct InMemory;
 
-async fn build<F: FileSystem>(fs: F, config: StoreConfig) -> (LogStore<F>, Store<F>) {
+async fn build(fs: Arc<dyn FileSystem>, config: StoreConfig) -> (LogStore, Store) {
     let machine = Machine::default();
-    let store = open(Arc::new(fs), &config, &machine).await.unwrap();
+    let store = open(unjournaled(fs), &config, &machine).await.unwrap();
     let on = machine.on(store.journal());
     (store, on)
 }
 
-impl StoreBuilder<Types, LogStore<OsFileSystem>, Store<OsFileSystem>, TempDir> for OnDisk {
-    async fn build(
-        &self,
-    ) -> Result<(TempDir, LogStore<OsFileSystem>, Store<OsFileSystem>), StorageError> {
+impl StoreBuilder<Types, LogStore, Store, TempDir> for OnDisk {
+    async fn build(&self) -> Result<(TempDir, LogStore, Store), StorageError> {
         let dir = tempfile::tempdir().unwrap();
         let config = StoreConfig::new(dir.path().join("node"));
-        let (log, machine) = build(OsFileSystem::blocking_pool(), config).await;
+        let (log, machine) = build(Arc::new(OsFileSystem::blocking_pool()), config).await;
         Ok((dir, log, machine))
     }
 }
 
-impl StoreBuilder<Types, LogStore<InMemoryFileSystem>, Store<InMemoryFileSystem>> for InMemory {
-    async fn build(
-        &self,
-    ) -> Result<((), LogStore<InMemoryFileSystem>, Store<InMemoryFileSystem>), StorageError> {
+impl StoreBuilder<Types, LogStore, Store> for InMemory {
+    async fn build(&self) -> Result<((), LogStore, Store), StorageError> {
         let config = StoreConfig::new("/data/node");
-        let (log, machine) = build(InMemoryFileSystem::new(1), config).await;
+        let (log, machine) = build(Arc::new(InMemoryFileSystem::new(1)), config).await;
         Ok(((), log, machine))
     }
 }

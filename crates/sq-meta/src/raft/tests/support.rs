@@ -8,6 +8,8 @@ use openraft::{EntryPayload, LeaderId, RaftLogReader, RaftSnapshotBuilder};
 pub(super) use sq_sim::Stop;
 use sq_sim::{FileSystem, InMemoryFileSystem, VirtualClock};
 use sq_storage::SegmentIds;
+use sq_storage::journal::JournaledFileSystem;
+use sq_storage::journal::unjournaled;
 
 use crate::raft::log_store::LogStore;
 use crate::raft::machine::Store;
@@ -53,11 +55,11 @@ pub(super) fn config(seed: u64) -> StoreConfig {
 }
 
 /// Opens a node's storage, ready for votes and entries.
-pub(super) async fn open<F: FileSystem>(
-    fs: Arc<F>,
+pub(super) async fn open(
+    fs: Arc<JournaledFileSystem>,
     config: &StoreConfig,
     machine: &Machine,
-) -> Result<LogStore<F>, OpenError> {
+) -> Result<LogStore, OpenError> {
     let store = read(fs, config, machine).await?;
     store.settle().await?;
     Ok(store)
@@ -65,9 +67,9 @@ pub(super) async fn open<F: FileSystem>(
 
 /// A node's storage, open.
 pub(super) struct Opened {
-    pub(super) log: LogStore<InMemoryFileSystem>,
+    pub(super) log: LogStore,
     pub(super) machine: Machine,
-    pub(super) store: Store<InMemoryFileSystem>,
+    pub(super) store: Store,
 }
 
 /// The state that must survive a restart.
@@ -83,7 +85,12 @@ impl Opened {
     pub(super) async fn try_on(fs: &InMemoryFileSystem, seed: u64) -> Result<Self, OpenError> {
         let config = config(seed);
         let machine = Machine::default();
-        let log = open(Arc::new(fs.for_this_process()), &config, &machine).await?;
+        let log = open(
+            unjournaled(Arc::new(fs.for_this_process())),
+            &config,
+            &machine,
+        )
+        .await?;
         let store = machine.on(log.journal());
         Ok(Self {
             log,

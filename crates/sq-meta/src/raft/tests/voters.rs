@@ -11,6 +11,7 @@ use sq_sim::{
     Clock, Effect, Fault, InMemoryFileSystem, Op, PathPattern, SystemClock, VirtualClock,
 };
 use sq_storage::SegmentIds;
+use sq_storage::journal::unjournaled;
 
 use super::clients::{Client, Violation, broker};
 use super::runtime::{self, Draws};
@@ -21,7 +22,7 @@ use crate::raft::{StoreConfig, Transport};
 use crate::state::MetaState;
 use crate::state::command::{Applied, Command};
 
-type Log = MetaLog<InMemoryFileSystem>;
+type Log = MetaLog;
 
 const VOTERS: u32 = 3;
 const HEARTBEAT: Duration = Duration::from_millis(100);
@@ -247,7 +248,7 @@ impl Cluster {
             ..MetaLogConfig::new(BrokerId(id), DIR)
         };
         let fs = Arc::new(self.disks[id as usize].for_this_process());
-        let log = MetaLog::start(fs, config).await;
+        let log = MetaLog::start(unjournaled(fs), config).await;
         let log = log.map_err(|e| format!("broker {id} does not start: {e}"))?;
         self.world.running.lock().unwrap().insert(id, log);
         Ok(())

@@ -43,12 +43,12 @@ pub(crate) struct LegacyTopic {
 }
 
 /// Reads the file, if it exists, and syncs it in case a crash left it only in the page cache.
-pub(crate) async fn read<F: FileSystem>(fs: &F, path: &Path) -> io::Result<Option<Bytes>> {
+pub(crate) async fn read(fs: &dyn FileSystem, path: &Path) -> io::Result<Option<Bytes>> {
     atomic_file::read_durably(fs, path, MAX_FILE_BYTES).await
 }
 
 /// Removes the file, durably.
-pub(crate) async fn remove<F: FileSystem>(fs: &F, data_dir: &Path) -> io::Result<()> {
+pub(crate) async fn remove(fs: &dyn FileSystem, data_dir: &Path) -> io::Result<()> {
     atomic_file::remove_if_there(fs, &data_dir.join(META_FILE)).await?;
     fs.sync_dir(data_dir).await
 }

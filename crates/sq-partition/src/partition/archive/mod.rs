@@ -41,7 +41,7 @@ impl ArchiveView {
     }
 
     /// `None` for a log without metadata.
-    pub(super) fn named<F: FileSystem>(env: &PartitionEnv<F>, id: &PartitionId) -> Option<Self> {
+    pub(super) fn named(env: &PartitionEnv, id: &PartitionId) -> Option<Self> {
         let metadata = env.metadata.as_ref()?;
         Some(Self::new(
             metadata.watch(),
@@ -97,9 +97,9 @@ impl ArchiveView {
 }
 
 #[derive(Debug)]
-pub struct PartitionArchive<F: FileSystem> {
+pub struct PartitionArchive {
     pub view: ArchiveView,
-    pub metadata: Metadata<F>,
+    pub metadata: Metadata,
     pub(super) clock: ExpiryClock,
     /// Orders deletions and the beginning of a job, which fixes the archive's start.
     pub(super) deleting: Mutex<()>,
@@ -108,15 +108,15 @@ pub struct PartitionArchive<F: FileSystem> {
     pub writing: Mutex<()>,
     hints: parking_lot::Mutex<repair::Hints>,
     timer: Arc<dyn Clock>,
-    pub(super) disk: Disk<F>,
+    pub(super) disk: Disk,
     /// The offset at which compaction or an upload last found damage.
     pub blocked_at: parking_lot::Mutex<Option<u64>>,
     /// The end of the segment that a purge wants rewritten, because it also has deleted records.
     pub to_erase: parking_lot::Mutex<Option<u64>>,
 }
 
-impl<F: FileSystem> PartitionArchive<F> {
-    pub(super) fn new(env: &PartitionEnv<F>, view: Option<ArchiveView>) -> Option<Arc<Self>> {
+impl PartitionArchive {
+    pub(super) fn new(env: &PartitionEnv, view: Option<ArchiveView>) -> Option<Arc<Self>> {
         Some(Arc::new(Self {
             view: view?,
             metadata: env.metadata.clone()?,

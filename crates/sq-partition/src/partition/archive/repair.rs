@@ -22,7 +22,7 @@ pub(super) struct Hints {
     uploaded: Option<Arc<Archive>>,
 }
 
-impl<F: FileSystem> PartitionArchive<F> {
+impl PartitionArchive {
     /// Asks the compactor to write `segment` again.
     pub(in crate::partition) fn report_damage(&self, segment: &Archived) {
         self.hints.lock().damaged = Some(segment.sealed.segment.id);

@@ -16,7 +16,7 @@ use sq_sim::FileSystem;
 use super::{PartitionArchive, decode, entry};
 use crate::partition::{ReadError, StoredBatch};
 
-impl<F: FileSystem> PartitionArchive<F> {
+impl PartitionArchive {
     pub async fn change_tier(&self, epoch: u32, change: TierChange) -> Result<(), ProposeError> {
         let partition = self.view.id;
         let operation = Change::Tier {

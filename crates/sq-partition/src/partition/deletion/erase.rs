@@ -26,7 +26,7 @@ pub struct Remains {
     pub set_aside: usize,
 }
 
-impl<F: FileSystem> Partition<F> {
+impl Partition {
     /// Deletes the files that a standalone log keeps for recycling, and keeps none until its next roll.
     pub async fn discard_spares(&self) {
         if let Ok(local) = self.local() {
@@ -98,8 +98,8 @@ impl<F: FileSystem> Partition<F> {
     }
 }
 
-async fn find_files<F: FileSystem>(
-    local: &LocalPartition<F>,
+async fn find_files(
+    local: &LocalPartition,
     start: u64,
     remains: &mut Remains,
 ) -> anyhow::Result<()> {
@@ -134,7 +134,7 @@ async fn find_files<F: FileSystem>(
     Ok(())
 }
 
-async fn is_recycled<F: FileSystem>(fs: &F, path: &Path) -> std::io::Result<bool> {
+async fn is_recycled(fs: &dyn FileSystem, path: &Path) -> std::io::Result<bool> {
     let file = match fs.open_read_only(path).await {
         // It may have been renamed, so the next check decides.
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(true),

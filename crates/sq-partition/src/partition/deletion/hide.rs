@@ -52,7 +52,7 @@ impl Piece {
     }
 }
 
-impl<F: FileSystem> PartitionReader<F> {
+impl PartitionReader {
     /// Every readable offset once, in order: the objects that only the bucket has, and then the segments.
     pub async fn pieces(&self) -> Result<Vec<Piece>, ReadError> {
         let (live, view) = (self.live_segments().await?, self.view());
@@ -91,9 +91,9 @@ impl<F: FileSystem> PartitionReader<F> {
     }
 }
 
-impl<F: FileSystem> Partition<F> {
+impl Partition {
     /// `None` if the partition has no undo window, or its disk is full.
-    async fn holding(&self) -> Option<&PartitionArchive<F>> {
+    async fn holding(&self) -> Option<&PartitionArchive> {
         let archive = self.archive().filter(|_| self.holds())?;
         (!archive.disk.is_full().await).then_some(archive)
     }
@@ -157,8 +157,8 @@ impl<F: FileSystem> Partition<F> {
     /// The start offset after `retention`, and whether the scan for a later one failed.
     async fn expired(
         &self,
-        archive: &PartitionArchive<F>,
-        reader: &PartitionReader<F>,
+        archive: &PartitionArchive,
+        reader: &PartitionReader,
         retention: Retention,
         tiering: Tiering,
     ) -> anyhow::Result<(u64, Result<(), ReadError>)> {
@@ -187,7 +187,7 @@ impl<F: FileSystem> Partition<F> {
 
     async fn hide(
         &self,
-        archive: &PartitionArchive<F>,
+        archive: &PartitionArchive,
         end: u64,
         cause: Cause,
         guard: Option<Guard>,

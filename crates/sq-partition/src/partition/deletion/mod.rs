@@ -47,7 +47,7 @@ impl StoredBatch {
 }
 
 /// Deletion and retention. These run after queued appends, and may complete even if cancelled.
-impl<F: FileSystem> Partition<F> {
+impl Partition {
     /// Advances the log start offset durably and returns it. It never moves backwards.
     ///
     /// # Errors
@@ -124,7 +124,7 @@ impl<F: FileSystem> Partition<F> {
     }
 
     /// Keeps the start offset where it is.
-    async fn exclude_deletions<'a>(&self, archive: &'a PartitionArchive<F>) -> MutexGuard<'a, ()> {
+    async fn exclude_deletions<'a>(&self, archive: &'a PartitionArchive) -> MutexGuard<'a, ()> {
         let guard = archive.deleting.lock().await;
         if let Ok(local) = self.local() {
             local.finish_deleting().await;
@@ -135,7 +135,7 @@ impl<F: FileSystem> Partition<F> {
     /// Names the pending segment of the archive, or abandons it.
     pub async fn begin_archive(
         &self,
-        archive: &PartitionArchive<F>,
+        archive: &PartitionArchive,
         epoch: u32,
         segment: Option<NewSegment>,
     ) -> anyhow::Result<()> {
@@ -149,7 +149,7 @@ impl<F: FileSystem> Partition<F> {
     }
 }
 
-impl<F: FileSystem> PartitionArchive<F> {
+impl PartitionArchive {
     async fn trim_tier(&self, start: u64) -> Result<(), ProposeError> {
         if self.view.tier().is_none_or(|tier| start <= tier.start) {
             return Ok(());
@@ -172,7 +172,7 @@ impl<F: FileSystem> PartitionArchive<F> {
 
     async fn retain(
         &self,
-        reader: &crate::StoredReader<F>,
+        reader: &crate::StoredReader,
         retention: Retention,
     ) -> anyhow::Result<()> {
         if reader.view().archive().segments.is_empty() {
@@ -192,7 +192,7 @@ impl<F: FileSystem> PartitionArchive<F> {
         &self,
         view: &PartitionView,
         live: Vec<LiveSegment>,
-        reader: &PartitionReader<F>,
+        reader: &PartitionReader,
         retention: Retention,
     ) -> (u64, Result<(), ReadError>) {
         let now_ms = self.clock.earliest_ms();
@@ -223,8 +223,8 @@ impl<F: FileSystem> PartitionArchive<F> {
     }
 }
 
-async fn skip_expired<F: FileSystem>(
-    reader: &PartitionReader<F>,
+async fn skip_expired(
+    reader: &PartitionReader,
     start: &mut u64,
     end: u64,
     is_expired: impl Fn(&StoredBatch) -> bool,

@@ -45,7 +45,7 @@ pub(super) fn choose(stamped_ms: u64, corrected_ms: u64, now_ms: u64) -> u64 {
     }
 }
 
-impl<F: FileSystem> Partition<F> {
+impl Partition {
     /// Annotates `batches`, which come from one segment of a topic with this `segment.ms`.
     pub async fn correct_times(
         &self,

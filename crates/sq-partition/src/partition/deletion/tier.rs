@@ -52,11 +52,11 @@ fn uploaded(view: &PartitionView) -> u64 {
     first_stale.map_or(view.tier().end(), |object| object.base)
 }
 
-impl<F: FileSystem> Partition<F> {
+impl Partition {
     /// Lists an uploaded object.
     pub async fn commit_object(
         &self,
-        archive: &PartitionArchive<F>,
+        archive: &PartitionArchive,
         epoch: u32,
         object: TierObject,
     ) -> anyhow::Result<()> {
@@ -70,7 +70,7 @@ impl<F: FileSystem> Partition<F> {
     /// Applies the topic's retention. The caller excludes other deletions.
     pub(super) async fn retain_tier(
         &self,
-        archive: &PartitionArchive<F>,
+        archive: &PartitionArchive,
         retention: Retention,
         tiering: Tiering,
     ) -> anyhow::Result<()> {
@@ -91,7 +91,7 @@ impl<F: FileSystem> Partition<F> {
     /// The next segments that local `retention` would delete: about `max_bytes`, but at least one.
     pub async fn plan_eviction(
         &self,
-        archive: &PartitionArchive<F>,
+        archive: &PartitionArchive,
         retention: Retention,
         max_bytes: u64,
     ) -> anyhow::Result<Option<Eviction>> {
@@ -131,7 +131,7 @@ impl<F: FileSystem> Partition<F> {
     /// Deletes the brokers' copy, given a proof for each object. `false` if the tier now has others.
     pub async fn evict(
         &self,
-        archive: &PartitionArchive<F>,
+        archive: &PartitionArchive,
         eviction: &Eviction,
         proofs: &[sq_remote::ReadBack],
     ) -> anyhow::Result<bool> {
@@ -151,7 +151,7 @@ impl<F: FileSystem> Partition<F> {
         Ok(is_unchanged)
     }
 
-    async fn delete_local(&self, archive: &PartitionArchive<F>, start: u64) -> anyhow::Result<()> {
+    async fn delete_local(&self, archive: &PartitionArchive, start: u64) -> anyhow::Result<()> {
         let (reader, epoch) = (self.try_stored()?, archive.view.epoch());
         let current = archive.view.current().unwrap_or_default();
         if start > current.partition_start(reader.live_start_offset()) {
@@ -194,11 +194,11 @@ fn millis(duration: Duration) -> u64 {
     duration.as_millis().try_into().unwrap_or(u64::MAX)
 }
 
-impl<F: FileSystem> PartitionArchive<F> {
+impl PartitionArchive {
     /// The start offset after `retention`, and whether the scan for a later one failed.
     pub(super) async fn expire_tiered(
         &self,
-        reader: &PartitionReader<F>,
+        reader: &PartitionReader,
         retention: Retention,
     ) -> Result<(u64, Result<(), ReadError>), ReadError> {
         let live = match retention.max_bytes {

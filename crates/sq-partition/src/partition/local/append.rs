@@ -5,6 +5,7 @@ use std::sync::{Arc, Weak};
 
 use sq_roll::RollHandle;
 use sq_sim::FileSystem;
+use sq_storage::journal::JournaledFileSystem;
 use sq_storage::log::{Append, AppendHook, LogWriter as _, Outcome, Stage};
 use sq_storage::{Action, Error, LogReader, WalConfig, WalWriter};
 use sq_util::budget::MemoryPermit;
@@ -23,12 +24,12 @@ use crate::partition::state::producers::{ProducerLimits, ProducerStamp, Producer
 use crate::partition::state::{CommittedBatch, Origin, Placement, SharedState};
 use crate::partition::{AppendError, Committed, NewBatch, PartitionEnv, PartitionId, Unavailable};
 
-impl<F: FileSystem> LocalPartition<F> {
+impl LocalPartition {
     pub(crate) async fn submit(
         &self,
         batch: NewBatch,
         inline: bool,
-    ) -> Result<LocalAppend<F>, AppendError> {
+    ) -> Result<LocalAppend, AppendError> {
         let open = self.log_for(batch.producer.as_ref()).await?;
         if let epoch @ 1.. = self.returned_in.load(Ordering::Relaxed) {
             open.state.lock().returned_in = epoch;
@@ -51,10 +52,7 @@ impl<F: FileSystem> LocalPartition<F> {
     }
 
     /// Returns the log, or records the rejection so that a later batch cannot overtake the retry.
-    async fn log_for(
-        &self,
-        producer: Option<&ProducerStamp>,
-    ) -> Result<Arc<OpenLog<F>>, Unavailable> {
+    async fn log_for(&self, producer: Option<&ProducerStamp>) -> Result<Arc<OpenLog>, Unavailable> {
         if let Ok(open) = self.log_soon().await {
             return Ok(open);
         }
@@ -81,21 +79,21 @@ pub(crate) struct Staged {
 }
 
 /// The log's append hook. Deduplication runs here because only the writer knows what is in flight.
-pub(crate) struct Appender<F: FileSystem> {
+pub(crate) struct Appender {
     pub(super) id: PartitionId,
-    pub(super) reader: LogReader<F>,
+    pub(super) reader: LogReader<JournaledFileSystem>,
     pub(super) backoff: WriteBackoff,
     pub(super) timers: FlushTimers,
-    pub(super) tasks: MaintenanceTasks<F>,
-    env: Arc<PartitionEnv<F>>,
-    partition: Weak<LocalPartition<F>>,
+    pub(super) tasks: MaintenanceTasks,
+    env: Arc<PartitionEnv>,
+    partition: Weak<LocalPartition>,
     state: SharedState,
     archive: Option<ArchiveView>,
     leader_epoch: i32,
     write_errors: LogThrottle,
     group: GroupCommit,
     config: watch::Receiver<WalConfig>,
-    rolls: RollHandle<F>,
+    rolls: RollHandle<JournaledFileSystem>,
     cache_mode: Arc<CacheMode>,
 }
 
@@ -109,10 +107,10 @@ struct GroupCommit {
     error: Option<AppendError>,
 }
 
-impl<F: FileSystem> Appender<F> {
+impl Appender {
     pub(super) fn new(
-        partition: &Arc<LocalPartition<F>>,
-        head: &PartitionHead<F>,
+        partition: &Arc<LocalPartition>,
+        head: &PartitionHead,
         state: SharedState,
         leader_epoch: i32,
     ) -> Self {
@@ -141,7 +139,7 @@ impl<F: FileSystem> Appender<F> {
     }
 
     /// Makes a read-only log writable again once its backoff has passed.
-    pub(super) fn resume_writes(&self, writer: &mut WalWriter<F>) {
+    pub(super) fn resume_writes(&self, writer: &mut WalWriter<JournaledFileSystem>) {
         if self.backoff.may_try(self.env.clock.now()) {
             writer.allow_writes();
         }
@@ -190,7 +188,7 @@ impl<F: FileSystem> Appender<F> {
     }
 }
 
-impl<F: FileSystem> AppendHook<F> for Appender<F> {
+impl AppendHook<JournaledFileSystem> for Appender {
     type Entry = NewBatch;
     type Staged = Staged;
     type Answer = Result<Committed, AppendError>;
@@ -199,7 +197,7 @@ impl<F: FileSystem> AppendHook<F> for Appender<F> {
         batch.bytes.len()
     }
 
-    fn begin(&mut self, writer: &mut WalWriter<F>) {
+    fn begin(&mut self, writer: &mut WalWriter<JournaledFileSystem>) {
         if self.config.has_changed().unwrap_or(false) {
             let config = self.config.borrow_and_update();
             writer.reconfigure(&config);
@@ -291,7 +289,7 @@ impl<F: FileSystem> AppendHook<F> for Appender<F> {
         })
     }
 
-    fn end(&mut self, writer: &mut WalWriter<F>, _outcome: Outcome<'_>) {
+    fn end(&mut self, writer: &mut WalWriter<JournaledFileSystem>, _outcome: Outcome<'_>) {
         if self.group.error.take().is_some() {
             // On a full disk, deleting recycled files frees space.
             self.tasks.schedule_removal();

@@ -15,6 +15,7 @@ use sq_meta::{Change, Feature, Loss};
 use sq_protocol::batch::unsynced_batch;
 use sq_sim::FileSystem;
 use sq_sim::task::{Backoff, once};
+use sq_storage::journal::JournaledFileSystem;
 use sq_storage::log::LogWriter as _;
 use sq_storage::wal::{Caching, MAX_UNSYNCED_OFFSETS, PAUSES_AT_STOP};
 use sq_storage::{Batch, WalWriter};
@@ -54,7 +55,7 @@ impl CacheMode {
     }
 }
 
-impl<F: FileSystem> LocalPartition<F> {
+impl LocalPartition {
     pub(in crate::partition) fn set_caching(self: &Arc<Self>, caching: Option<Caching>) {
         let (mode, is_on) = (&self.cache_mode, caching.is_some());
         let interval = caching.as_ref().map(|caching| caching.interval);
@@ -70,14 +71,14 @@ impl<F: FileSystem> LocalPartition<F> {
     }
 
     /// Call it after an append.
-    pub(super) fn follow_cache_mode(self: &Arc<Self>, writer: &WalWriter<F>) {
+    pub(super) fn follow_cache_mode(self: &Arc<Self>, writer: &WalWriter<JournaledFileSystem>) {
         if writer.caching_interval() != self.cache_mode.wanted_interval() {
             self.switch_mode();
         }
     }
 
     /// Gives a failing disk some time to take the cached records of a log that is about to close.
-    pub(super) async fn wait_for_disk(&self, open: &OpenLog<F>) {
+    pub(super) async fn wait_for_disk(&self, open: &OpenLog) {
         for pause in PAUSES_AT_STOP {
             let synced = open.log.with_writer(|head, _| {
                 Box::pin(async move {
@@ -113,7 +114,7 @@ impl<F: FileSystem> LocalPartition<F> {
 }
 
 /// Returns whether the writer now has the mode that is wanted. `None` if the log is not open.
-async fn switch<F: FileSystem>(partition: Weak<LocalPartition<F>>) -> Option<bool> {
+async fn switch(partition: Weak<LocalPartition>) -> Option<bool> {
     let partition = partition.upgrade()?;
     let mode = Arc::clone(&partition.cache_mode);
     // A change from here on starts another task.
@@ -139,9 +140,9 @@ async fn switch<F: FileSystem>(partition: Weak<LocalPartition<F>>) -> Option<boo
 }
 
 /// Appends the gap of a log that [may be short](WalWriter::may_be_short).
-pub(super) async fn skip_unsynced<F: FileSystem>(
+pub(super) async fn skip_unsynced(
     id: &PartitionId,
-    writer: &mut WalWriter<F>,
+    writer: &mut WalWriter<JournaledFileSystem>,
     state: &mut PartitionState,
     leader_epoch: i32,
 ) -> sq_storage::Result<()> {
@@ -168,7 +169,7 @@ pub(super) async fn skip_unsynced<F: FileSystem>(
 }
 
 /// Records the gap that ends at `end`. A failure must not keep the log closed, and the gap has been logged.
-pub(super) async fn record_loss<F: FileSystem>(env: &PartitionEnv<F>, id: &PartitionId, end: u64) {
+pub(super) async fn record_loss(env: &PartitionEnv, id: &PartitionId, end: u64) {
     let loss = Loss {
         offsets: end - MAX_UNSYNCED_OFFSETS..end,
         time_ms: env.clock.wall_ms(),

@@ -8,6 +8,7 @@ use parking_lot::Mutex;
 use sq_roll::Node;
 use sq_roll::internal::maintenance_permit;
 use sq_sim::{Clock, FileSystem, Instant};
+use sq_storage::journal::JournaledFileSystem;
 use sq_storage::{TopicName, WalWriter};
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
@@ -24,9 +25,9 @@ const WRITE_DELAY: Duration = Duration::from_millis(25);
 
 /// Writes the record at open and close, after each segment's first append, and every [`INTERVAL`].
 #[derive(Debug)]
-pub(crate) struct EndOffsetRecorder<F: FileSystem> {
-    fs: Arc<F>,
-    append_fs: Arc<F>,
+pub(crate) struct EndOffsetRecorder {
+    fs: Arc<JournaledFileSystem>,
+    append_fs: Arc<JournaledFileSystem>,
     clock: Arc<dyn Clock>,
     runtime: Handle,
     node: Node,
@@ -40,12 +41,12 @@ pub(crate) struct EndOffsetRecorder<F: FileSystem> {
     closing: CancellationToken,
 }
 
-impl<F: FileSystem> EndOffsetRecorder<F> {
+impl EndOffsetRecorder {
     pub(super) async fn start(
-        env: &PartitionEnv<F>,
+        env: &PartitionEnv,
         path: PathBuf,
         recorded: Option<u64>,
-        log: &WalWriter<F>,
+        log: &WalWriter<JournaledFileSystem>,
     ) -> Self {
         let mut this = Self {
             fs: Arc::clone(&env.fs),
@@ -69,7 +70,7 @@ impl<F: FileSystem> EndOffsetRecorder<F> {
 
     /// Called on each append, sync and retention check. Only a partition's very first append waits
     /// for the write: until then, a lost directory looks like a new partition.
-    pub(super) async fn update(&mut self, log: &WalWriter<F>) {
+    pub(super) async fn update(&mut self, log: &WalWriter<JournaledFileSystem>) {
         let end = log.durable_offset();
         let Some(recorded) = self.recorded else {
             if log.next_offset() > 0 {
@@ -129,7 +130,7 @@ impl<F: FileSystem> EndOffsetRecorder<F> {
     }
 }
 
-pub(super) async fn write<F: FileSystem>(record: EndOffsetRecord, fs: &F, path: &Path) {
+pub(super) async fn write(record: EndOffsetRecord, fs: &dyn FileSystem, path: &Path) {
     if let Err(error) = record.write(fs, path).await {
         tracing::warn!(%error,
             "failed to write the end offset record; records are not affected");

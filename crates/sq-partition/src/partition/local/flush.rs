@@ -8,6 +8,7 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use sq_sim::task::restarting;
 use sq_sim::{Clock, FileSystem};
+use sq_storage::journal::JournaledFileSystem;
 use sq_storage::log::LogWriter as _;
 use sq_storage::{Error, SyncPolicy, WalWriter};
 
@@ -28,10 +29,10 @@ pub(super) struct FlushTimers {
 
 impl FlushTimers {
     /// Starts the timers that an append needs.
-    pub(super) fn schedule<F: FileSystem>(
+    pub(super) fn schedule(
         &mut self,
-        partition: &Arc<LocalPartition<F>>,
-        writer: &WalWriter<F>,
+        partition: &Arc<LocalPartition>,
+        writer: &WalWriter<JournaledFileSystem>,
     ) {
         let env = &partition.env;
         let timers = |period| {
@@ -66,7 +67,7 @@ impl FlushTimers {
     }
 }
 
-impl<F: FileSystem> LocalPartition<F> {
+impl LocalPartition {
     /// Syncs the committed records of a log that was opened with a sync interval, or that caches writes.
     pub(crate) async fn sync(&self) -> Result<(), AppendError> {
         if self.config.borrow().sync == SyncPolicy::Always && !self.cache_mode.has_been_on() {
@@ -88,13 +89,13 @@ impl<F: FileSystem> LocalPartition<F> {
 }
 
 /// A periodic task. It ends early if the partition is closed.
-struct Timer<F: FileSystem> {
-    partition: Weak<LocalPartition<F>>,
+struct Timer {
+    partition: Weak<LocalPartition>,
     clock: Arc<dyn Clock>,
     period: Duration,
 }
 
-impl<F: FileSystem> Timer<F> {
+impl Timer {
     /// Writes a sync marker after a period without appends. Polls, so that appends reset no timer.
     async fn mark_when_idle(self, mut seen: u64) -> Option<()> {
         let open = loop {
@@ -147,10 +148,7 @@ impl<F: FileSystem> Timer<F> {
 }
 
 /// Rewrites the records of a write-back that has failed, or notes that all are synced. Returns whether to look again.
-async fn watch_write_back<F: FileSystem>(
-    head: &mut PartitionHead<F>,
-    appender: &mut Appender<F>,
-) -> bool {
+async fn watch_write_back(head: &mut PartitionHead, appender: &mut Appender) -> bool {
     let writer = head.writer_mut();
     writer.catch_up();
     let is_running = writer.cached_file().is_some_and(|file| !file.has_failed());
@@ -166,7 +164,7 @@ async fn watch_write_back<F: FileSystem>(
 }
 
 /// Syncs acknowledged records. Returns whether to retry.
-async fn sync<F: FileSystem>(head: &mut PartitionHead<F>, appender: &mut Appender<F>) -> bool {
+async fn sync(head: &mut PartitionHead, appender: &mut Appender) -> bool {
     appender.resume_writes(head.writer_mut());
     let synced = head.sync().await;
     match &synced {
@@ -178,7 +176,7 @@ async fn sync<F: FileSystem>(head: &mut PartitionHead<F>, appender: &mut Appende
 }
 
 /// Syncs and closes the log. Returns whether all acknowledged records are durable.
-pub(super) async fn close<F: FileSystem>(id: &PartitionId, mut head: PartitionHead<F>) -> bool {
+pub(super) async fn close(id: &PartitionId, mut head: PartitionHead) -> bool {
     // Ignore the backoff: this is the last chance for records that are only in memory.
     head.writer_mut().allow_writes();
     let synced = head.sync().await;

@@ -9,6 +9,7 @@ use sq_meta::{Operation, ReplicaSet};
 use sq_replication::membership::has_replica_store;
 use sq_replication::{Entry, ReplicaError, Replicator};
 use sq_sim::FileSystem;
+use sq_storage::journal::JournaledFileSystem;
 use sq_storage::{LogReader, ReadError};
 
 use super::open::{Recovered, recover};
@@ -22,10 +23,10 @@ const READ_BYTES: usize = 8 << 20;
 type Result<T, E = Box<dyn Error + Send + Sync>> = std::result::Result<T, E>;
 
 /// Imports and deletes the standalone logs, unless that is done. Call it before [`Replicator::start`].
-pub async fn import_standalone<F: FileSystem>(
-    env: &PartitionEnv<F>,
-    data_dir: &DataDir<F>,
-    replicator: &Replicator<F>,
+pub async fn import_standalone(
+    env: &PartitionEnv,
+    data_dir: &DataDir,
+    replicator: &Replicator,
 ) -> Result<()> {
     let metadata = env.metadata.as_ref().ok_or("the broker has no metadata")?;
     // If only the marker of a finished import is lost, importing empty logs would hide the replicas.
@@ -55,17 +56,14 @@ pub async fn import_standalone<F: FileSystem>(
     Ok(data_dir.finish_import(&metadata.applied().keep()).await?)
 }
 
-struct Import<'a, F: FileSystem> {
-    env: &'a PartitionEnv<F>,
-    metadata: &'a Metadata<F>,
+struct Import<'a> {
+    env: &'a PartitionEnv,
+    metadata: &'a Metadata,
     name: PartitionId,
     id: sq_meta::PartitionId,
 }
 
-fn local_partitions<'a, F: FileSystem>(
-    env: &'a PartitionEnv<F>,
-    metadata: &'a Metadata<F>,
-) -> Vec<Import<'a, F>> {
+fn local_partitions<'a>(env: &'a PartitionEnv, metadata: &'a Metadata) -> Vec<Import<'a>> {
     let (state, alone) = (metadata.applied(), ReplicaSet::of(metadata.broker()));
     let mut imports = Vec::new();
     for topic in state.topics() {
@@ -91,7 +89,7 @@ fn local_partitions<'a, F: FileSystem>(
     imports
 }
 
-impl<F: FileSystem> Import<'_, F> {
+impl Import<'_> {
     fn describe(&self, error: &dyn Error) -> String {
         format!(
             "cannot import partition {} into the cluster: {error}",
@@ -99,7 +97,7 @@ impl<F: FileSystem> Import<'_, F> {
         )
     }
 
-    async fn recover(&self, leader_epoch: i32) -> Result<Recovered<F>> {
+    async fn recover(&self, leader_epoch: i32) -> Result<Recovered> {
         recover(self.env, &self.name, self.env.wal.clone(), leader_epoch, None)
             .await
             .map_err(|error| match error.advice {
@@ -160,7 +158,7 @@ impl<F: FileSystem> Import<'_, F> {
         Ok(())
     }
 
-    async fn copy(&self, replicator: &Replicator<F>) -> Result<()> {
+    async fn copy(&self, replicator: &Replicator) -> Result<()> {
         let Recovered { writer, state, .. } = self.recover(0).await?;
         let Some(chain) = self.metadata.applied().partition(self.id).cloned() else {
             return Ok(());
@@ -191,8 +189,8 @@ impl<F: FileSystem> Import<'_, F> {
 }
 
 /// Reads the entries that start at `from`. Deleted or damaged offsets become an empty entry.
-async fn entries<F: FileSystem>(
-    log: &LogReader<F>,
+async fn entries(
+    log: &LogReader<JournaledFileSystem>,
     from: u64,
     until: u64,
 ) -> Result<Vec<Entry>, ReplicaError> {

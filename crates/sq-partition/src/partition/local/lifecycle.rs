@@ -31,9 +31,9 @@ const QUEUE_WAIT: Duration = Duration::from_secs(20);
 const STANDALONE_BROKER_ID: i32 = 1;
 
 #[derive(Debug)]
-pub(in crate::partition) enum LifecycleState<F: FileSystem> {
+pub(in crate::partition) enum LifecycleState {
     Opening,
-    Open(Arc<OpenLog<F>>),
+    Open(Arc<OpenLog>),
     /// Opening failed and will be retried.
     Failed(Arc<str>),
     /// Draining the queue. With `discard` the log will be deleted and needs no sync.
@@ -45,8 +45,8 @@ pub(in crate::partition) enum LifecycleState<F: FileSystem> {
     },
 }
 
-impl<F: FileSystem> LifecycleState<F> {
-    fn log(&self) -> Result<Arc<OpenLog<F>>, Unavailable> {
+impl LifecycleState {
+    fn log(&self) -> Result<Arc<OpenLog>, Unavailable> {
         match self {
             Self::Opening => Err(Unavailable::Opening),
             Self::Open(open) => Ok(Arc::clone(open)),
@@ -55,7 +55,7 @@ impl<F: FileSystem> LifecycleState<F> {
         }
     }
 
-    fn leadership(&self, env: &PartitionEnv<F>, epoch: i32) -> Leadership {
+    fn leadership(&self, env: &PartitionEnv, epoch: i32) -> Leadership {
         let metadata = env.metadata.as_ref();
         let broker = metadata.map_or(STANDALONE_BROKER_ID, |m| m.broker().0.cast_signed());
         Leadership {
@@ -66,9 +66,9 @@ impl<F: FileSystem> LifecycleState<F> {
     }
 }
 
-impl<F: FileSystem> LocalPartition<F> {
+impl LocalPartition {
     pub(crate) fn start(
-        env: Arc<PartitionEnv<F>>,
+        env: Arc<PartitionEnv>,
         id: PartitionId,
         config: WalConfig,
         leader_epoch: i32,
@@ -108,12 +108,12 @@ impl<F: FileSystem> LocalPartition<F> {
         state.leadership(&self.env, self.leader_epoch.load(Ordering::Acquire))
     }
 
-    pub(crate) fn log_now(&self) -> Result<Arc<OpenLog<F>>, Unavailable> {
+    pub(crate) fn log_now(&self) -> Result<Arc<OpenLog>, Unavailable> {
         self.state.borrow().log()
     }
 
     /// Waits for the first attempt to open the log.
-    pub(crate) async fn log(&self) -> Result<Arc<OpenLog<F>>, Unavailable> {
+    pub(crate) async fn log(&self) -> Result<Arc<OpenLog>, Unavailable> {
         match self.log_now() {
             Err(Unavailable::Opening) => {}
             log => return log,
@@ -126,13 +126,13 @@ impl<F: FileSystem> LocalPartition<F> {
     }
 
     /// Like [`log`](Self::log), but waits only until the open deadline.
-    pub(crate) async fn log_soon(&self) -> Result<Arc<OpenLog<F>>, Unavailable> {
+    pub(crate) async fn log_soon(&self) -> Result<Arc<OpenLog>, Unavailable> {
         self.log_by(self.started_at + OPEN_WAIT).await
     }
 
     /// Like [`log_soon`](Self::log_soon), but does not count the time in the queue of opening logs.
     /// librdkafka requests the whole topic's metadata for each offset lookup that fails.
-    pub(crate) async fn log_after_queue(&self) -> Result<Arc<OpenLog<F>>, Unavailable> {
+    pub(crate) async fn log_after_queue(&self) -> Result<Arc<OpenLog>, Unavailable> {
         let limit = self.started_at + QUEUE_WAIT;
         tokio::select! {
             biased;
@@ -145,7 +145,7 @@ impl<F: FileSystem> LocalPartition<F> {
         self.log_by(limit.min(since + OPEN_WAIT)).await
     }
 
-    async fn log_by(&self, deadline: Instant) -> Result<Arc<OpenLog<F>>, Unavailable> {
+    async fn log_by(&self, deadline: Instant) -> Result<Arc<OpenLog>, Unavailable> {
         let clock = &self.env.clock;
         match self.log_now() {
             Err(Unavailable::Opening) if clock.now() < deadline => {}
@@ -160,10 +160,7 @@ impl<F: FileSystem> LocalPartition<F> {
     }
 
     /// Closes an open log in the background. A log that is still opening is closed by its opener.
-    pub(crate) fn begin_close(
-        self: &Arc<Self>,
-        discard: bool,
-    ) -> watch::Receiver<LifecycleState<F>> {
+    pub(crate) fn begin_close(self: &Arc<Self>, discard: bool) -> watch::Receiver<LifecycleState> {
         let mut log = Err(Unavailable::Closed);
         self.transition(|state| {
             log = state.log();
@@ -181,7 +178,7 @@ impl<F: FileSystem> LocalPartition<F> {
     }
 
     /// Changes the state and notifies everything that depends on it.
-    fn transition(&self, change: impl FnOnce(&mut LifecycleState<F>)) {
+    fn transition(&self, change: impl FnOnce(&mut LifecycleState)) {
         self.state.send_modify(change);
         self.leadership_watch.send_if_modified(|published| {
             let current = self.leadership();
@@ -191,7 +188,7 @@ impl<F: FileSystem> LocalPartition<F> {
     }
 
     /// Starts serving a recovered log, or closes it if a close was requested meanwhile.
-    async fn serve(self: Arc<Self>, opened: Opened<F>) {
+    async fn serve(self: Arc<Self>, opened: Opened) {
         let Opened {
             head,
             state,
@@ -234,7 +231,7 @@ impl<F: FileSystem> LocalPartition<F> {
     }
 
     /// Closes the log after everything that is queued.
-    async fn close(self: Arc<Self>, open: Arc<OpenLog<F>>, discard: bool) {
+    async fn close(self: Arc<Self>, open: Arc<OpenLog>, discard: bool) {
         if !discard && self.cache_mode.has_been_on() {
             self.wait_for_disk(&open).await;
         }
@@ -256,20 +253,20 @@ impl<F: FileSystem> LocalPartition<F> {
     }
 }
 
-fn is_deleted<F: FileSystem>(env: &PartitionEnv<F>, id: &PartitionId) -> bool {
+fn is_deleted(env: &PartitionEnv, id: &PartitionId) -> bool {
     let metadata = env.metadata.as_ref();
     metadata.is_some_and(|metadata| metadata.partition_id(&id.topic, id.partition).is_none())
 }
 
 /// The task that opens a log. It ends early if the partition is closed or dropped.
-struct Opener<F: FileSystem> {
-    partition: Weak<LocalPartition<F>>,
-    state: watch::Receiver<LifecycleState<F>>,
+struct Opener {
+    partition: Weak<LocalPartition>,
+    state: watch::Receiver<LifecycleState>,
 }
 
-impl<F: FileSystem> Opener<F> {
+impl Opener {
     /// Retries with backoff, since a shortage of descriptors or memory may pass.
-    async fn run(mut self, env: Arc<PartitionEnv<F>>, first_epoch: i32) -> Option<()> {
+    async fn run(mut self, env: Arc<PartitionEnv>, first_epoch: i32) -> Option<()> {
         let (mut pauses, mut epoch, mut was_advised) = (
             Backoff::new(backoff::FIRST, backoff::LONGEST),
             first_epoch,
@@ -324,10 +321,10 @@ impl<F: FileSystem> Opener<F> {
     /// Opens the log as it is. Only if that finds a loss, and it is accepted, is anything given up.
     async fn attempt(
         &self,
-        env: &PartitionEnv<F>,
+        env: &PartitionEnv,
         epoch: i32,
         accepts_loss: bool,
-    ) -> Option<(Result<Opened<F>, NotOpened>, OpenOutcome)> {
+    ) -> Option<(Result<Opened, NotOpened>, OpenOutcome)> {
         let id = self.partition.upgrade()?.id.clone();
         let accepts_tail = (env.metadata.as_ref())
             .is_some_and(|metadata| metadata.take_lost_journal(&id.topic, id.partition));
@@ -353,10 +350,10 @@ impl<F: FileSystem> Opener<F> {
 
     async fn open(
         &self,
-        env: &PartitionEnv<F>,
+        env: &PartitionEnv,
         epoch: i32,
         accepted: Option<&Loss>,
-    ) -> Option<Result<Opened<F>, NotOpened>> {
+    ) -> Option<Result<Opened, NotOpened>> {
         let partition = self.partition.upgrade()?;
         partition.opening_since.get_or_init(|| env.clock.now());
         let (id, mut config) = (partition.id.clone(), partition.config.borrow().clone());
@@ -375,8 +372,7 @@ impl<F: FileSystem> Opener<F> {
 
     /// Waits for `awaited`. If the partition is closed first, completes the close and returns `None`.
     async fn unless_closed<T>(&mut self, awaited: impl Future<Output = T>) -> Option<T> {
-        let is_closing =
-            |state: &LifecycleState<F>| matches!(state, LifecycleState::Closing { .. });
+        let is_closing = |state: &LifecycleState| matches!(state, LifecycleState::Closing { .. });
         let output = tokio::select! {
             biased;
             // The result holds the state's lock.

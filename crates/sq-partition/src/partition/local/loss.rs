@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use sq_meta::MetaState;
 use sq_protocol::batch::empty_batch;
 use sq_sim::{FileSystem, create_dir_durably};
+use sq_storage::journal::JournaledFileSystem;
 use sq_storage::{Batch, WalConfig, WalWriter};
 use sq_util::atomic_file;
 
@@ -53,8 +54,8 @@ fn latest_start(state: &MetaState, id: sq_meta::PartitionId) -> Option<u64> {
 }
 
 impl Evidence {
-    pub(super) async fn read<F: FileSystem>(
-        env: &PartitionEnv<F>,
+    pub(super) async fn read(
+        env: &PartitionEnv,
         id: &PartitionId,
         data_dir: &Path,
     ) -> io::Result<Self> {
@@ -87,10 +88,10 @@ impl Evidence {
     }
 
     /// Describes the loss if the recovered log is shorter than the evidence.
-    pub(super) async fn find_loss<F: FileSystem>(
+    pub(super) async fn find_loss(
         &self,
-        fs: &F,
-        log: &WalWriter<F>,
+        fs: &dyn FileSystem,
+        log: &WalWriter<JournaledFileSystem>,
         has_files: bool,
     ) -> Option<Loss> {
         let (dir, end, proven) = (log.dir(), log.next_offset(), self.end_offset);
@@ -156,19 +157,19 @@ impl Evidence {
         })
     }
 
-    pub(super) async fn into_recorder<F: FileSystem>(
+    pub(super) async fn into_recorder(
         self,
-        env: &PartitionEnv<F>,
-        log: &WalWriter<F>,
-    ) -> Option<EndOffsetRecorder<F>> {
+        env: &PartitionEnv,
+        log: &WalWriter<JournaledFileSystem>,
+    ) -> Option<EndOffsetRecorder> {
         Some(EndOffsetRecorder::start(env, self.record_path?, self.recorded_end, log).await)
     }
 
     /// If the operator has accepted the loss, here or with a file, moves the end of the log past the
     /// lost offsets. The file is removed last, so a crash repeats the repair.
-    pub(super) async fn repair_if_accepted<F: FileSystem>(
+    pub(super) async fn repair_if_accepted(
         &self,
-        env: &PartitionEnv<F>,
+        env: &PartitionEnv,
         id: &PartitionId,
         config: &WalConfig,
         dir: &Path,
@@ -223,10 +224,10 @@ impl Evidence {
     }
 
     /// Writes gaps for the lost end of a log. Consumers pass those, but would stop at damage.
-    async fn replace_tail<F: FileSystem>(
+    async fn replace_tail(
         &self,
-        fs: &F,
-        log: &mut WalWriter<F>,
+        fs: &dyn FileSystem,
+        log: &mut WalWriter<JournaledFileSystem>,
         Accepted { loss, gap_epoch }: Accepted<'_>,
     ) -> Result<(), Box<dyn Error + Send + Sync>> {
         if self.find_loss(fs, log, true).await.as_ref() != Some(loss) {

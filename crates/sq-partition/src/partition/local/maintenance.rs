@@ -9,6 +9,7 @@ use parking_lot::Mutex;
 use sq_roll::Node;
 use sq_roll::internal::maintenance_permit;
 use sq_sim::{Clock, FileSystem};
+use sq_storage::journal::JournaledFileSystem;
 use sq_storage::{Error, Maintenance, Removal, WalWriter};
 use tokio::runtime::Handle;
 
@@ -21,15 +22,19 @@ const RETRY_AFTER: Duration = Duration::from_secs(1);
 const ROLL_DELAY: Duration = Duration::from_millis(5);
 
 /// The background tasks of one log.
-pub(super) struct MaintenanceTasks<F: FileSystem> {
-    maintenance: MaintenanceTask<Maintenance<F>>,
-    removal: MaintenanceTask<Removal<F>>,
+pub(super) struct MaintenanceTasks {
+    maintenance: MaintenanceTask<Maintenance<JournaledFileSystem>>,
+    removal: MaintenanceTask<Removal<JournaledFileSystem>>,
     node: Node,
 }
 
-impl<F: FileSystem> MaintenanceTasks<F> {
+impl MaintenanceTasks {
     /// Also resumes file deletions that a restart interrupted.
-    pub(super) fn start(env: &PartitionEnv<F>, id: &PartitionId, writer: &WalWriter<F>) -> Self {
+    pub(super) fn start(
+        env: &PartitionEnv,
+        id: &PartitionId,
+        writer: &WalWriter<JournaledFileSystem>,
+    ) -> Self {
         let (clock, runtime) = (|| Arc::clone(&env.clock), || env.runtime.clone());
         let maintenance = writer.maintenance();
         let removal = writer.removal();
@@ -42,7 +47,7 @@ impl<F: FileSystem> MaintenanceTasks<F> {
         tasks
     }
 
-    pub(super) fn schedule_maintenance(&self, writer: &mut WalWriter<F>) {
+    pub(super) fn schedule_maintenance(&self, writer: &mut WalWriter<JournaledFileSystem>) {
         // The list of closed segments grows unless it is drained.
         let has_rolled = !writer.take_closed().is_empty();
         self.maintenance.schedule(has_rolled.then_some(&self.node));
@@ -70,7 +75,7 @@ trait Work: Clone + Send + Sync + 'static {
 }
 
 #[async_trait]
-impl<F: FileSystem> Work for Maintenance<F> {
+impl Work for Maintenance<JournaledFileSystem> {
     const NAME: &str = "maintenance";
 
     fn is_pending(&self) -> bool {
@@ -87,7 +92,7 @@ impl<F: FileSystem> Work for Maintenance<F> {
 }
 
 #[async_trait]
-impl<F: FileSystem> Work for Removal<F> {
+impl Work for Removal<JournaledFileSystem> {
     const NAME: &str = "removal of old segments";
 
     fn is_pending(&self) -> bool {

@@ -23,9 +23,11 @@ mod writer;
 use std::sync::atomic::{AtomicI32, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
+use append::Appender;
 use parking_lot::Mutex;
 use sq_roll::RollHandle;
 use sq_sim::{FileSystem, Instant};
+use sq_storage::journal::JournaledFileSystem;
 use sq_storage::log::{Log, Pending};
 use sq_storage::{LogReader, WalConfig};
 use sq_util::log_throttle::LogThrottle;
@@ -36,22 +38,21 @@ use super::state::leader_epochs::EpochEnd;
 use super::state::producers::ProducerTable;
 use super::waiters::Waiters;
 use super::{Leadership, PartitionEnv, PartitionId};
-use append::Appender;
 pub(super) use lifecycle::LifecycleState;
 use writer::PartitionHead;
 
-pub(super) type LocalAppend<F> = Pending<F, Appender<F>, PartitionHead<F>>;
+pub(super) type LocalAppend = Pending<JournaledFileSystem, Appender, PartitionHead>;
 
 /// State shared by a partition's handles and tasks.
 #[derive(Debug)]
-pub(super) struct LocalPartition<F: FileSystem> {
+pub(super) struct LocalPartition {
     pub(super) id: PartitionId,
-    pub(super) env: Arc<PartitionEnv<F>>,
+    pub(super) env: Arc<PartitionEnv>,
     pub(super) leadership_watch: watch::Sender<Leadership>,
     pub(super) waiters: Waiters,
     pub(super) read_errors: LogThrottle,
     pub(super) config: watch::Sender<WalConfig>,
-    state: watch::Sender<LifecycleState<F>>,
+    state: watch::Sender<LifecycleState>,
     /// Changes only under the lock of `state`.
     leader_epoch: AtomicI32,
     /// When the partition was queued to open. Request deadlines count from here.
@@ -70,7 +71,7 @@ pub(super) struct LocalPartition<F: FileSystem> {
     deleting: Arc<tokio::sync::Mutex<()>>,
 }
 
-impl<F: FileSystem> LocalPartition<F> {
+impl LocalPartition {
     pub(super) fn appended_bytes(&self) -> u64 {
         self.appended_bytes.load(Ordering::Acquire)
     }
@@ -78,14 +79,14 @@ impl<F: FileSystem> LocalPartition<F> {
 
 /// A recovered log.
 #[derive(Debug)]
-pub(super) struct OpenLog<F: FileSystem> {
-    log: Log<F, Appender<F>, PartitionHead<F>>,
-    pub(super) reader: LogReader<F>,
-    pub(super) rolls: RollHandle<F>,
+pub(super) struct OpenLog {
+    log: Log<JournaledFileSystem, Appender, PartitionHead>,
+    pub(super) reader: LogReader<JournaledFileSystem>,
+    pub(super) rolls: RollHandle<JournaledFileSystem>,
     pub(super) state: SharedState,
 }
 
-impl<F: FileSystem> OpenLog<F> {
+impl OpenLog {
     pub(super) fn epoch_at(&self, offset: u64) -> Option<i32> {
         self.state.lock().epochs.at(offset)
     }

@@ -56,7 +56,7 @@ pub(super) struct Offline {
     pub(super) retries: mpsc::Sender<Retry>,
 }
 
-impl<F: FileSystem> LocalPartition<F> {
+impl LocalPartition {
     pub(crate) async fn last_open(&self) -> OpenOutcome {
         let log = self.log_after_queue().await;
         match (log, &*self.offline.lock()) {

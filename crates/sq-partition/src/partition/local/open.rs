@@ -7,6 +7,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use sq_roll::{Epoch, LocalSource, Start};
 use sq_sim::FileSystem;
+use sq_storage::journal::JournaledFileSystem;
 use sq_storage::log::Executor;
 use sq_storage::scheduler::IoClass;
 use sq_storage::wal::manifest::MANIFEST_NAME;
@@ -25,8 +26,8 @@ use crate::partition::state::{PartitionState, SharedState, StateLoader, snapshot
 use crate::partition::{PartitionEnv, PartitionId};
 
 /// A partition that is ready for appends.
-pub(crate) struct Opened<F: FileSystem> {
-    pub(crate) head: PartitionHead<F>,
+pub(crate) struct Opened {
+    pub(crate) head: PartitionHead,
     pub(crate) state: SharedState,
     /// The epoch for new writes.
     pub(crate) leader_epoch: i32,
@@ -79,13 +80,13 @@ impl From<sq_storage::Error> for NotOpened {
 }
 
 /// Opens the log and recovers its producer state.
-pub(crate) async fn open<F: FileSystem>(
-    env: &PartitionEnv<F>,
+pub(crate) async fn open(
+    env: &PartitionEnv,
     id: &PartitionId,
     config: WalConfig,
     leader_epoch: i32,
     accepted: Option<&Loss>,
-) -> Result<Opened<F>, NotOpened> {
+) -> Result<Opened, NotOpened> {
     let gap_epoch = (leader_epoch - 1).max(0);
     let accepted = accepted.map(|loss| Accepted { loss, gap_epoch });
     let Recovered {
@@ -120,21 +121,21 @@ pub(crate) async fn open<F: FileSystem>(
 }
 
 /// A recovered log that has passed the check for lost files.
-pub(super) struct Recovered<F: FileSystem> {
-    pub(super) writer: WalWriter<F>,
+pub(super) struct Recovered {
+    pub(super) writer: WalWriter<JournaledFileSystem>,
     pub(super) state: PartitionState,
     evidence: Evidence,
     /// The epoch that has begun with a gap for cached writes.
     gap_epoch: Option<i32>,
 }
 
-pub(super) async fn recover<F: FileSystem>(
-    env: &PartitionEnv<F>,
+pub(super) async fn recover(
+    env: &PartitionEnv,
     id: &PartitionId,
     config: WalConfig,
     leader_epoch: i32,
     accepted: Option<Accepted<'_>>,
-) -> Result<Recovered<F>, NotOpened> {
+) -> Result<Recovered, NotOpened> {
     let (fs, clock) = (Arc::clone(&env.appends.fs), Arc::clone(&env.clock));
     let (topic, partition, limits) = (id.topic.clone(), id.partition, env.limits.producers);
     let directory = config.data_dir.join(topic.as_str());
@@ -224,8 +225,8 @@ pub(super) async fn recover<F: FileSystem>(
 
 /// Runs `work`, which uses the append file system and may block its thread. It must not wait for
 /// the blocking pool, whose threads may all be doing the same.
-async fn where_it_may_block<F: FileSystem, T: Send + 'static>(
-    env: &PartitionEnv<F>,
+async fn where_it_may_block<T: Send + 'static>(
+    env: &PartitionEnv,
     work: impl Future<Output = T> + Send + 'static,
 ) -> Result<T, String> {
     if !matches!(env.appends.executor, Executor::Threads(_)) {
@@ -237,11 +238,11 @@ async fn where_it_may_block<F: FileSystem, T: Send + 'static>(
 }
 
 /// Wraps the writer for rolling. If there is a metadata log, it is reconciled first and then records the rolls.
-async fn head<F: FileSystem>(
-    env: &PartitionEnv<F>,
+async fn head(
+    env: &PartitionEnv,
     id: &PartitionId,
-    writer: WalWriter<F>,
-) -> Result<PartitionHead<F>, String> {
+    writer: WalWriter<JournaledFileSystem>,
+) -> Result<PartitionHead, String> {
     let Some(metadata) = &env.metadata else {
         let start = Start::resume(&writer, Epoch(0));
         return Ok(PartitionHead::new(env, writer, start, LocalSource));
@@ -256,13 +257,13 @@ async fn head<F: FileSystem>(
 }
 
 /// Whether the log has a manifest, which records deletions. Other errors are left for the open to report.
-async fn has_manifest<F: FileSystem>(fs: &F, directory: &Path) -> bool {
+async fn has_manifest(fs: &dyn FileSystem, directory: &Path) -> bool {
     let found = fs.open_read_only(&directory.join(MANIFEST_NAME)).await;
     !matches!(found, Err(error) if error.kind() == io::ErrorKind::NotFound)
 }
 
 /// Reports a log without a manifest that starts after the metadata's start offset: segments may be missing.
-fn report_start<F: FileSystem>(env: &PartitionEnv<F>, id: &PartitionId, writer: &WalWriter<F>) {
+fn report_start(env: &PartitionEnv, id: &PartitionId, writer: &WalWriter<JournaledFileSystem>) {
     let Some(metadata) = &env.metadata else {
         return;
     };

@@ -17,10 +17,7 @@ pub(super) const REMEDY: &str = "stop the broker and move each partition directo
     see \"Another topic's files\" in sq/docs/recovery.md";
 
 /// The name in the segment headers of a held topic.
-pub(super) fn former_name<F: FileSystem>(
-    env: &PartitionEnv<F>,
-    id: &PartitionId,
-) -> Option<TopicName> {
+pub(super) fn former_name(env: &PartitionEnv, id: &PartitionId) -> Option<TopicName> {
     env.metadata
         .as_ref()?
         .state()
@@ -29,8 +26,8 @@ pub(super) fn former_name<F: FileSystem>(
 }
 
 /// Fails with the reason if the log in `directory`, which has `files`, must not be served as `id`.
-pub(super) async fn check<F: FileSystem>(
-    env: &PartitionEnv<F>,
+pub(super) async fn check(
+    env: &PartitionEnv,
     id: &PartitionId,
     directory: &Path,
     files: &[DirEntry],
@@ -69,7 +66,7 @@ struct Identity {
 
 impl Identity {
     /// `None` if the file has no records or is unreadable, which recovery and reads report.
-    async fn read<F: FileSystem>(fs: &F, path: &Path) -> Option<Self> {
+    async fn read(fs: &dyn FileSystem, path: &Path) -> Option<Self> {
         let file = fs.open_read_only(path).await.ok()?;
         let id_at = SEGMENT_HEADER_LEN + SEGMENT_ID_POSITION;
         let bytes = file.read_at(0, id_at + size_of::<u64>()).await.ok()?;

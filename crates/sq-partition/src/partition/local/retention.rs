@@ -13,7 +13,7 @@ use super::append::Appender;
 use super::writer::PartitionHead;
 use crate::partition::{DeleteError, DeleteTo, Unavailable};
 
-impl<F: FileSystem> LocalPartition<F> {
+impl LocalPartition {
     pub(crate) async fn delete_records(
         &self,
         to: DeleteTo,
@@ -110,9 +110,9 @@ impl<F: FileSystem> LocalPartition<F> {
     }
 }
 
-async fn delete<F: FileSystem>(
-    head: &mut PartitionHead<F>,
-    appender: &mut Appender<F>,
+async fn delete(
+    head: &mut PartitionHead,
+    appender: &mut Appender,
     to: DeleteTo,
     cause: &str,
 ) -> Result<u64, DeleteError> {
@@ -131,12 +131,7 @@ async fn delete<F: FileSystem>(
 }
 
 /// Logs a start offset that has moved from `before`, and schedules file deletion.
-fn clean_up<F: FileSystem>(
-    head: &mut PartitionHead<F>,
-    appender: &Appender<F>,
-    before: u64,
-    cause: &str,
-) {
+fn clean_up(head: &mut PartitionHead, appender: &Appender, before: u64, cause: &str) {
     let start = appender.reader.start_offset();
     if start != before {
         tracing::info!(id = %appender.id, before, start, cause, "log start offset advanced");

@@ -12,8 +12,8 @@ use crate::partition::{PartitionEnv, PartitionId};
 
 /// Whether segment files are missing, and all are sealed and uploaded. It changes no file, so one
 /// that returns is used again after a restart.
-pub(super) async fn covers_missing_segments<F: FileSystem>(
-    env: &PartitionEnv<F>,
+pub(super) async fn covers_missing_segments(
+    env: &PartitionEnv,
     id: &PartitionId,
     config: &WalConfig,
 ) -> bool {

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use sq_roll::{RollHandle, RollingWriter, Start, SuccessorSource};
 use sq_sim::FileSystem;
+use sq_storage::journal::JournaledFileSystem;
 use sq_storage::log::{Append, LogWriter};
 use sq_storage::{Result, Retention, WalWriter};
 use tokio::task::JoinHandle;
@@ -15,18 +16,18 @@ use crate::partition::env::roll_settings;
 
 /// A partition's log writer, which prepares each successor before it is needed.
 #[derive(Debug)]
-pub(crate) struct PartitionHead<F: FileSystem> {
-    writer: RollingWriter<F>,
+pub(crate) struct PartitionHead {
+    writer: RollingWriter<JournaledFileSystem>,
     /// The background task that drives rolls.
     driver: JoinHandle<()>,
-    pub(super) recorder: Option<EndOffsetRecorder<F>>,
+    pub(super) recorder: Option<EndOffsetRecorder>,
 }
 
-impl<F: FileSystem> PartitionHead<F> {
+impl PartitionHead {
     /// Wraps `writer` so that it rolls to successors from `source`.
     pub(crate) fn new<S: SuccessorSource>(
-        env: &PartitionEnv<F>,
-        writer: WalWriter<F>,
+        env: &PartitionEnv,
+        writer: WalWriter<JournaledFileSystem>,
         start: Start,
         source: S,
     ) -> Self {
@@ -53,7 +54,7 @@ impl<F: FileSystem> PartitionHead<F> {
     }
 
     /// A handle for observing and requesting rolls.
-    pub(crate) fn rolls(&self) -> RollHandle<F> {
+    pub(crate) fn rolls(&self) -> RollHandle<JournaledFileSystem> {
         self.writer.handle()
     }
 
@@ -92,12 +93,12 @@ impl<F: FileSystem> PartitionHead<F> {
     }
 }
 
-impl<F: FileSystem> LogWriter<F> for PartitionHead<F> {
-    fn writer(&self) -> &WalWriter<F> {
+impl LogWriter<JournaledFileSystem> for PartitionHead {
+    fn writer(&self) -> &WalWriter<JournaledFileSystem> {
         self.writer.writer()
     }
 
-    fn writer_mut(&mut self) -> &mut WalWriter<F> {
+    fn writer_mut(&mut self) -> &mut WalWriter<JournaledFileSystem> {
         self.writer.writer_mut()
     }
 

@@ -96,7 +96,7 @@ impl Aborted {
     }
 }
 
-impl<F: FileSystem> PartitionReader<F> {
+impl PartitionReader {
     /// Cuts `batches`, which lie below the last stable offset, before the first one in doubt, and
     /// returns the aborted transactions. `None` if they are no longer known, and the read must be
     /// repeated. Fails if the first batch is in doubt.

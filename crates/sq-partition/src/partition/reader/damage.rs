@@ -8,7 +8,7 @@ use super::{Access, PartitionReader};
 use crate::partition::view::{PartitionView, Store};
 use crate::partition::{ReadError, StoredBatch};
 
-impl<F: FileSystem> PartitionReader<F> {
+impl PartitionReader {
     /// Gives the compactor some time to replace the damaged segment that holds `offset`.
     pub(super) async fn read_after_repair(
         &self,

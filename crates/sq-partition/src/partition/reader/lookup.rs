@@ -23,7 +23,7 @@ const CHECK_BYTES: usize = 256 << 10;
 
 type Found = Result<Option<StoredBatch>, ReadError>;
 
-impl<F: FileSystem> PartitionReader<F> {
+impl PartitionReader {
     /// Finds the first batch whose max timestamp is at least `timestamp_ms`.
     ///
     /// # Errors

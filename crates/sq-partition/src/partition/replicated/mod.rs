@@ -34,9 +34,9 @@ pub(super) struct ReplicatedPartition {
 }
 
 impl ReplicatedPartition {
-    pub(super) fn start<F: FileSystem>(
-        env: &PartitionEnv<F>,
-        replicator: &Replicator<F>,
+    pub(super) fn start(
+        env: &PartitionEnv,
+        replicator: &Replicator,
         id: PartitionId,
         meta_id: sq_meta::PartitionId,
         config: &WalConfig,

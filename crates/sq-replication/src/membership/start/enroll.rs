@@ -16,6 +16,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use sq_meta::{BrokerId, FEATURE_LEVEL, MetaLog};
 use sq_sim::{FileSystem, Listener};
+use sq_storage::journal::JournaledFileSystem;
 
 use super::founder::{self, Answer, Decision};
 use super::{ClusterConfig, StartError, StartMode};
@@ -28,8 +29,8 @@ const JOIN_TIMEOUT: Duration = Duration::from_mins(1);
 const RETRY_INTERVAL: Duration = TICK.saturating_mul(2);
 
 /// Stores the ids, and returns the broker's.
-pub(super) async fn enroll<F: FileSystem>(
-    fs: &Arc<F>,
+pub(super) async fn enroll(
+    fs: &Arc<JournaledFileSystem>,
     config: &ClusterConfig,
     (listener, local): (&mut dyn Listener, &Local),
     identity: &mut Identity,

@@ -4,6 +4,7 @@ use std::io;
 
 use async_trait::async_trait;
 use sq_sim::{Listener, Network, Stream, test_sample};
+use sq_storage::journal::unjournaled;
 use tokio::task::JoinHandle;
 
 use super::*;
@@ -42,7 +43,7 @@ impl World {
         config.mode = StartMode::Bootstrap(format!("cluster-{}", self.starts));
         config.seeds = (0..3).map(address).collect();
         change(&mut config);
-        tokio::spawn(Cluster::start(fs, config))
+        tokio::spawn(Cluster::start(unjournaled(fs), config))
     }
 
     async fn launch(&mut self, host: usize) -> Starting {
@@ -276,7 +277,7 @@ async fn a_second_cluster_stops_for_the_only_other_seed() {
 async fn existing_data_never_joins() {
     let mut world = World::of(1).await;
     let (fs, config) = world.prepare(1).await;
-    let log = MetaLog::start(fs, config.log).await.unwrap();
+    let log = MetaLog::start(unjournaled(fs), config.log).await.unwrap();
     log.submit(ONE_ID).await.unwrap();
     log.shut_down().await;
     let refused = outcome(world.launch(1).await).await.unwrap_err();

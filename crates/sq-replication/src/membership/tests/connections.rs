@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 
 use async_trait::async_trait;
 use sq_sim::{Listener, Network, Resolver, Stream};
+use sq_storage::journal::unjournaled;
 
 use super::*;
 
@@ -120,7 +121,7 @@ async fn a_silent_name_server_causes_no_second_cluster() {
         let (fs, mut config) = world.prepare(0).await;
         NameServer::new(behavior).configure(0, &mut config);
         config.seeds = (0..3).map(name).collect();
-        let starting = Box::pin(Cluster::start(fs, config));
+        let starting = Box::pin(Cluster::start(unjournaled(fs), config));
         assert!(
             timeout(&SystemClock, Duration::from_mins(2), starting)
                 .await

@@ -1,6 +1,7 @@
 //! Rebuilding the quorum offline.
 
 use sq_sim::test_sample;
+use sq_storage::journal::unjournaled;
 
 use super::*;
 
@@ -151,7 +152,10 @@ async fn every_survivor_keeps_a_copy_of_its_metadata() {
     for (host, revision) in [(2, oldest), (3, newest)] {
         let fs = Arc::new(world.disks[&host].for_this_process());
         let copy = StoreConfig::new(format!("/data/@raft-{revision}"));
-        let state = sq_meta::MetaLog::inspect(fs, &copy).await.unwrap().unwrap();
+        let state = sq_meta::MetaLog::inspect(unjournaled(fs), &copy)
+            .await
+            .unwrap()
+            .unwrap();
         assert_eq!(state.revision(), revision);
         assert_eq!(state.lineage().recoveries(), 0);
     }

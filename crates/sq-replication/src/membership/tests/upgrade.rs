@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU32};
 
 use sq_meta::{AUTOMATIC_LEVEL, FEATURE_LEVEL};
+use sq_storage::journal::unjournaled;
 
 use super::*;
 use crate::membership::upgrade::{DirectoryLevel, FinalizeError};
@@ -45,7 +46,7 @@ impl Upgrade {
     async fn open() -> Self {
         let mut this = Self::default();
         let (fs, config) = this.world.prepare(0).await;
-        let standalone = MetaLog::start(fs, config.log).await.unwrap();
+        let standalone = MetaLog::start(unjournaled(fs), config.log).await.unwrap();
         standalone.propose(ONE_ID.into()).await.unwrap();
         standalone.shut_down().await;
         for host in 0..3 {

@@ -19,6 +19,7 @@ use std::time::Duration;
 use sq_sim::task::Backoff;
 use sq_sim::{FileSystem, Instant};
 use sq_storage::WalWriter;
+use sq_storage::journal::JournaledFileSystem;
 use sq_storage::wal::{CachedFile, Caching};
 
 use super::{Replica, Writer};
@@ -43,11 +44,11 @@ pub(super) struct Rewrites {
     pauses: Backoff,
 }
 
-impl<F: FileSystem> Replica<F> {
+impl Replica {
     pub(super) async fn start_caching(
         &self,
-        disk: &Disk<F>,
-        wal: &mut WalWriter<F>,
+        disk: &Disk,
+        wal: &mut WalWriter<JournaledFileSystem>,
         interval: Duration,
     ) -> Result<(), ReplicaError> {
         let caching = Caching {
@@ -96,7 +97,7 @@ impl<F: FileSystem> Replica<F> {
     }
 
     /// Makes the entries durable that this process has acknowledged. Appends go on, unless the file has failed.
-    pub(in crate::replica) async fn sync(&self, disk: &Disk<F>) -> Result<(), ReplicaError> {
+    pub(in crate::replica) async fn sync(&self, disk: &Disk) -> Result<(), ReplicaError> {
         let Some(file) = self.cached_file() else {
             return Ok(());
         };
@@ -111,15 +112,15 @@ impl<F: FileSystem> Replica<F> {
     }
 
     /// Ends appends, makes the cached ones durable, and records that the replica lacks none.
-    pub(in crate::replica) async fn end_caching(&self, disk: &Disk<F>) -> Result<(), ReplicaError> {
+    pub(in crate::replica) async fn end_caching(&self, disk: &Disk) -> Result<(), ReplicaError> {
         self.stop_caching(disk, &mut *self.writer.lock().await)
             .await
     }
 
     pub(super) async fn stop_caching(
         &self,
-        disk: &Disk<F>,
-        writer: &mut Writer<F>,
+        disk: &Disk,
+        writer: &mut Writer,
     ) -> Result<(), ReplicaError> {
         if !self.is_cached() {
             return Ok(());
@@ -154,8 +155,8 @@ impl<F: FileSystem> Replica<F> {
     /// Appends must have ended. The close removes the mark.
     pub(super) async fn sync_before_close(
         &self,
-        disk: &Disk<F>,
-        writer: &mut Writer<F>,
+        disk: &Disk,
+        writer: &mut Writer,
     ) -> Result<(), ReplicaError> {
         let Some(wal) = writer.wal.as_mut().filter(|_| self.is_cached()) else {
             return Ok(());
@@ -167,7 +168,7 @@ impl<F: FileSystem> Replica<F> {
         Ok(())
     }
 
-    fn note_durable(&self, disk: &Disk<F>) {
+    fn note_durable(&self, disk: &Disk) {
         if self.has_failed() {
             tracing::warn!(segment = %self.key, "a sync of cached writes failed; they were written again from memory");
         }

@@ -6,7 +6,9 @@ use std::path::Path;
 use futures_util::future::join_all;
 use sq_sim::{Effect, Errno, Keep, PathPattern, Stop, SyncFailure, test_sample};
 use sq_storage::Reserve;
-use sq_storage::journal::{Journal, JournalConfig, JournaledFileSystem, RunningJournal};
+use sq_storage::journal::{
+    Journal, JournalConfig, JournaledFileSystem, RunningJournal, unjournaled,
+};
 use sq_storage::log::Executor;
 
 use super::*;
@@ -37,13 +39,13 @@ enum Mode {
 const MODES: [Mode; 3] = [Mode::NoJournal, Mode::Journal, Mode::JournalDir];
 
 struct Broker {
-    store: Arc<Store<JournaledFileSystem>>,
+    store: Arc<Store>,
     _journal: Option<RunningJournal>,
 }
 
 impl Broker {
     async fn start(fs: &InMemoryFileSystem, mode: Mode, limits: StagingLimits) -> Self {
-        let fs = Arc::new(Journal::default().wrap(Arc::new(fs.for_this_process())));
+        let fs = unjournaled(Arc::new(fs.for_this_process()));
         let (clock, mut wal) = (Arc::new(SystemClock), WalConfig::new("/data"));
         for dir in ["/data", "/journal"] {
             create_dir_durably(&*fs, dir.as_ref()).await.unwrap();
@@ -580,7 +582,7 @@ async fn a_staged_replica_that_the_metadata_lacks_is_set_aside_as_files() {
         .unwrap();
     fs.power_loss(Keep::None);
     let (dir, state) = (Path::new(DIR), MetaState::default());
-    let offline = Arc::new(Journal::default().wrap(Arc::new(fs.for_this_process())));
+    let offline = unjournaled(Arc::new(fs.for_this_process()));
     let staged = || crate::replica::staging::staged_keys(&*offline, dir);
     assert_eq!(staged().await.unwrap(), [key(0)]);
     let pending = unlisted::Pending::Keep;
@@ -607,7 +609,7 @@ async fn a_damaged_staged_replica_is_set_aside_with_every_readable_entry() {
     fs.power_loss(Keep::All);
     // The second of the three entries.
     fs.flip_bit(&files_in(&fs, LOG)[0], 400 + 620, 0).unwrap();
-    let offline = Arc::new(Journal::default().wrap(Arc::new(fs.for_this_process())));
+    let offline = unjournaled(Arc::new(fs.for_this_process()));
     let (dir, state) = (Path::new(DIR), MetaState::default());
     unlisted::set_aside_unassigned(&offline, dir, &state, BrokerId(1), unlisted::Pending::Keep)
         .await
@@ -676,7 +678,7 @@ async fn removing_a_shared_log_file_with_a_bad_sector_shortens_no_replica() {
         let process = Arc::new(fs.for_this_process());
         let state = MetaState::default();
         let opening = Store::open(
-            process,
+            unjournaled(process),
             Arc::new(SystemClock),
             WalConfig::new(DIR),
             &state,

@@ -57,7 +57,7 @@ pub(super) enum CopyError {
     Failed(#[from] ReplicaError),
 }
 
-impl<F: FileSystem> Repair<F> {
+impl Repair {
     /// Takes the place of the replica on `from`, unless that would cost a replica or a rack.
     pub(in crate::replicator) async fn replace(
         self: &Arc<Self>,

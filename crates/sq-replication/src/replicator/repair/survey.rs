@@ -26,7 +26,7 @@ const CONCURRENT_ROLL_CALLS: usize = 256;
 type Segments = Vec<(SegmentKey, SealedSegment)>;
 pub(super) type Queue = BTreeMap<Urgency, Vec<Task>>;
 
-impl<F: FileSystem> Repair<F> {
+impl Repair {
     pub(super) async fn survey(&self, backlog: &mut Backlog) -> Queue {
         let (context, work) = (&self.context, &self.context.work.repair);
         for id in backlog.due(&context.disks(), context.node.now()) {

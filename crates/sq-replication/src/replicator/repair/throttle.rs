@@ -39,7 +39,7 @@ impl Debt {
     }
 }
 
-impl<F: FileSystem> Repair<F> {
+impl Repair {
     /// The task's throttle in bytes per second, if it has one.
     pub(super) fn throttle(&self, task: &Task) -> Option<u64> {
         let rates = *self.rates.borrow();

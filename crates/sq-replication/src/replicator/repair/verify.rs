@@ -25,7 +25,7 @@ const PASS_TIME: Duration = Duration::from_secs(10);
 /// A replica is copied again after this many passes with an I/O error.
 const MAX_FAILURES: u32 = 10;
 
-impl<F: FileSystem> Replicator<F> {
+impl Replicator {
     /// The number of local replicas that may lack acknowledged entries. It rises only during the start-up search.
     pub fn unverified_replicas(&self) -> usize {
         self.store.unverified_count()
@@ -37,7 +37,7 @@ impl<F: FileSystem> Replicator<F> {
     }
 }
 
-impl<F: FileSystem> Repair<F> {
+impl Repair {
     pub(in crate::replicator) async fn verify_replicas(self: Arc<Self>) {
         let mut failures = BTreeMap::<SegmentKey, u32>::new();
         let repair = &*self;

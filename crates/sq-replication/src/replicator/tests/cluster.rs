@@ -4,6 +4,7 @@ use std::sync::atomic::{AtomicI64, Ordering};
 
 use async_trait::async_trait;
 use sq_sim::Instant;
+use sq_storage::journal::unjournaled;
 use sq_storage::{Reserve, Retention};
 
 use super::*;
@@ -53,7 +54,7 @@ pub(super) struct TestCluster {
     pub(super) config: LogConfig,
     zero: Instant,
     clocks: Vec<Arc<SkewedClock>>,
-    running: BTreeMap<usize, (Replicator<InMemoryFileSystem>, Option<ReplicatedLog>)>,
+    running: BTreeMap<usize, (Replicator, Option<ReplicatedLog>)>,
     starts: u64,
 }
 
@@ -116,7 +117,7 @@ impl TestCluster {
         config.wal.segment_ids = SegmentIds::seeded(self.starts);
         config.wal.reserve = reserve;
         let node = Node::new(clock.clone(), 1);
-        let replicator = Replicator::open(fs, clock, cluster, node, config);
+        let replicator = Replicator::open(unjournaled(fs), clock, cluster, node, config);
         let replicator = replicator.await.unwrap();
         replicator.start();
         self.running.insert(host, (replicator, None));
@@ -136,7 +137,7 @@ impl TestCluster {
         self.world.kill(host).await;
     }
 
-    pub(super) fn replicator(&self, host: usize) -> &Replicator<InMemoryFileSystem> {
+    pub(super) fn replicator(&self, host: usize) -> &Replicator {
         &self.running[&host].0
     }
 

@@ -1,6 +1,7 @@
 //! The leader of many busy partitions goes away, and the disks of the others are slow.
 
 use sq_meta::Change;
+use sq_storage::journal::unjournaled;
 
 use super::cluster::pass;
 use super::*;
@@ -38,7 +39,8 @@ impl Wide {
             config.wal.segment_ids = SegmentIds::seeded(host as u64);
             config.staging_bytes = staging_bytes;
             let (cluster, node) = (world.node(host).clone(), Node::new(clock.clone(), 1));
-            let replicator = Replicator::open(fs.clone(), clock, cluster, node, config);
+            let replicator =
+                Replicator::open(unjournaled(fs.clone()), clock, cluster, node, config);
             let replicator = replicator.await.unwrap();
             replicator.start();
             brokers.push(TestBroker {

@@ -48,7 +48,7 @@ fn pause(files: usize) -> Duration {
 ///
 /// # Errors
 /// The file could not be unlinked.
-pub async fn remove_file_in_steps<F: FileSystem>(
+pub async fn remove_file_in_steps<F: FileSystem + ?Sized>(
     fs: &F,
     clock: &dyn Clock,
     path: &Path,
@@ -70,7 +70,7 @@ pub(crate) async fn remove_file_unthrottled<F: FileSystem>(fs: &F, path: &Path) 
 }
 
 /// Truncates a file in steps until `pause` returns `None`. Stops if the file cannot be truncated.
-async fn free<F: FileSystem>(
+async fn free<F: FileSystem + ?Sized>(
     fs: &F,
     clock: &dyn Clock,
     path: &Path,
@@ -90,18 +90,23 @@ async fn free<F: FileSystem>(
 
 /// Truncates a file of `left` bytes by one step and returns the new length. `None` if the rest is small enough to
 /// unlink, or the file cannot be truncated.
-async fn cut<F: FileSystem>(fs: &F, path: &Path, file: &dyn FileHandle, left: u64) -> Option<u64> {
+async fn cut<F: FileSystem + ?Sized>(
+    fs: &F,
+    path: &Path,
+    file: &dyn FileHandle,
+    left: u64,
+) -> Option<u64> {
     let next = left.saturating_sub(1) / STEP_BYTES * STEP_BYTES;
     (next > 0 && !is_shared(fs, path).await && file.set_len(next).await.is_ok()).then_some(next)
 }
 
 /// Whether a file may have another name, such as a backup's hard link. Such a file is never
 /// truncated or recycled.
-pub(crate) async fn is_shared<F: FileSystem>(fs: &F, path: &Path) -> bool {
+pub(crate) async fn is_shared<F: FileSystem + ?Sized>(fs: &F, path: &Path) -> bool {
     fs.path_info(path).await.map_or(true, |info| info.is_shared)
 }
 
-async fn unlink<F: FileSystem>(fs: &F, path: &Path) -> io::Result<()> {
+async fn unlink<F: FileSystem + ?Sized>(fs: &F, path: &Path) -> io::Result<()> {
     match fs.remove_file(path).await {
         Err(e) if e.kind() != io::ErrorKind::NotFound => Err(e),
         _ => Ok(()),
