@@ -206,33 +206,24 @@ impl Broker {
         Box::pin(Self::open(settings, advertised, env))
     }
 
+    #[expect(clippy::too_many_lines, reason = "one step for each part, in order")]
     async fn open(
         mut settings: Settings,
         advertised: HostPort,
         env: BrokerEnv,
     ) -> Result<Arc<Self>, StartError> {
-        let BrokerEnv {
-            clock,
-            mut rng,
-            network,
-            reports,
-            ..
-        } = env;
-        let bucket = env
-            .bucket
-            .map_or_else(|| open_bucket(&settings), |given| Ok(Some(given)))?;
-        let journal = Journal::default();
-        let (fs, append_fs) = (
-            Arc::new(journal.wrap(env.fs)),
-            Arc::new(journal.wrap(env.append_fs)),
-        );
-        let (appends, inline_flush) = (
-            Appends {
-                fs: append_fs,
-                executor: env.executor,
-            },
-            env.inline_flush,
-        );
+        let (network, reports, inline_flush) = (env.network, env.reports, env.inline_flush);
+        let (clock, mut rng, executor) = (env.clock, env.rng, env.executor);
+        let bucket = match env.bucket {
+            None => open_bucket(&settings)?,
+            given => given,
+        };
+        let shared = Journal::default();
+        let [fs, append_fs] = [env.fs, env.append_fs].map(|fs| Arc::new(shared.wrap(fs)));
+        let appends = Appends {
+            fs: append_fs,
+            executor,
+        };
         #[cfg(test)]
         let panics = sq_sim::task::PanicCheck::begin();
         let clock = sq_sim::task::supervised(clock);
@@ -259,8 +250,9 @@ impl Broker {
         );
         let topic_wal = |topic: &_| topic_wal(&wal, &settings, topic);
         let report = |cluster: &_| {
-            let waiting = Waiting::new(cluster, &settings, secrets.clone(), &clock);
-            drop(reports.waiting.map(|to| to.send(waiting)));
+            if let Some(to) = reports.waiting {
+                drop(to.send(Waiting::new(cluster, &settings, secrets.clone(), &clock)));
+            }
         };
         let meta = joining.open(&data_dir, setup, topic_wal, report).await?;
         close_on_error(security::check_protection(&settings, &meta), &meta).await?;
@@ -276,7 +268,7 @@ impl Broker {
         let metrics = Metrics::start(&settings.http, &env.node, &clock);
         let dynamic = DynamicSettings::new(settings.clone(), meta.broker(), meta.watch());
         let topic_rng = StdRng::from_rng(&mut rng);
-        let topics = Topics::start_with(env, meta.clone(), data_dir, dynamic, topic_rng).await;
+        let topics = Topics::start(env, meta.clone(), data_dir, dynamic, topic_rng).await;
         let topics = close_on_error(topics, &meta).await?;
         let mut background = BackgroundTasks::start(&topics, &clock, &settings);
         let tasks = &mut background;

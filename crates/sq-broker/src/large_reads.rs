@@ -2,7 +2,6 @@
 //! only then shows how much memory it needs.
 
 use sq_partition::{PartitionReader, ReadError, StoredBatch};
-use sq_sim::FileSystem;
 use sq_util::budget::Budget;
 
 /// Twice the default of `max.message.bytes`.

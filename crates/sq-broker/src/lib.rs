@@ -6,14 +6,14 @@ mod append_admission;
 mod background;
 pub mod broker;
 pub mod cli;
-pub mod cluster;
+mod cluster;
 #[cfg(test)]
 mod cluster_tests;
 mod compaction;
 mod coordinator;
 mod disk_monitor;
 mod dynamic;
-pub mod handlers;
+mod handlers;
 mod http;
 mod large_reads;
 mod metrics;

@@ -19,7 +19,7 @@ use sq_protocol::ResponseError;
 use sq_replication::membership::Cluster;
 use sq_replication::peer::Lane;
 use sq_replication::{Codec, QUERY_TAG, Service};
-use sq_sim::{Clock, FileSystem, Network};
+use sq_sim::{Clock, Network};
 
 use crate::background::BackgroundTasks;
 use crate::coordinator::{GroupCoordinator, shard_index};

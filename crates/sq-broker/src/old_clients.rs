@@ -10,7 +10,7 @@ use sq_protocol::fetch::ZSTD_SINCE;
 use sq_protocol::message::RequestHead;
 use sq_protocol::table::{AnyRequest, ApiId};
 use sq_security::Session;
-use sq_sim::{FileSystem, Instant};
+use sq_sim::Instant;
 use sq_util::log_throttle::LogThrottle;
 use sq_util::quote::quote;
 

@@ -289,11 +289,8 @@ impl ReadAhead for Pieces {
 mod tests {
     use rand::SeedableRng;
     use sq_config::{HostPort, Settings};
-    use sq_partition::Appends;
-    use sq_partition::local::inline_flush::InlineFlushPolicy;
     use sq_sim::test_network::TestNetwork;
     use sq_sim::{Effect, Errno, Fault, InMemoryFileSystem, OpKind};
-    use sq_storage::log::Executor;
 
     use super::*;
     use crate::broker::{Broker, BrokerEnv, StartError};

@@ -7,13 +7,9 @@ use std::time::Duration;
 
 use rand::SeedableRng;
 use rand::rngs::StdRng;
-use sq_partition::Appends;
-use sq_partition::local::inline_flush::InlineFlushPolicy;
 pub(crate) use sq_partition::testing::{Stop, batch, cut_short_anywhere};
 use sq_sim::{Clock, Effect, Errno, Fault, InMemoryFileSystem, OpKind, PathPattern, VirtualClock};
 use sq_storage::TopicName;
-use sq_storage::journal::JournaledFileSystem;
-use sq_storage::log::Executor;
 pub(crate) use sq_util::testing::{DIR, Logged, block_on, disk, in_time, pass};
 
 use sq_config::{HostPort, RollConfig, Settings, TopicOverrides};

@@ -7,7 +7,7 @@ use sq_storage::SyncPolicy;
 use super::ConfigType::{self, Boolean, Int, Long};
 use super::core_keys::TOPIC_KEYS;
 use super::key::Key;
-use super::{Settings, TopicKey, keys, throttle, topic_defaults};
+use super::{Settings, TopicKey, keys, replication_rate, topic_defaults};
 
 /// The Kafka release that sq stands in for, as Kafka names its metadata version.
 const RELEASE: &str = "4.4-IV2";
@@ -95,7 +95,7 @@ pub fn option_default(option: &str, settings: &Settings) -> Option<Row> {
 
 /// Whether this is Kafka's name of a replication throttle.
 pub fn is_throttle(name: &str) -> bool {
-    throttle::KEYS
+    replication_rate::KEYS
         .iter()
         .any(|key| key.kafka_name == Some(name))
 }

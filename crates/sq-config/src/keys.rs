@@ -18,7 +18,7 @@ const AREAS: &[&[Key]] = &[
     super::log_level::KEYS,
     super::listeners::KEYS,
     super::cluster::KEYS,
-    super::throttle::KEYS,
+    super::replication_rate::KEYS,
     super::group::KEYS,
     super::share::KEYS,
     super::transaction::KEYS,

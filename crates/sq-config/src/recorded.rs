@@ -123,7 +123,7 @@ mod tests {
         let mut expected = Settings::from_toml(LONG).unwrap();
         expected.topic.retention_bytes = None;
         let example = Settings::from_toml(EXAMPLE).unwrap();
-        for mut settings in [Settings::default().into(), example] {
+        for mut settings in [Settings::default(), example] {
             assert_eq!(settings.inherit(&record()).len(), 7);
             assert_eq!(settings, expected);
             assert_eq!(settings.inherit(&record()), []);

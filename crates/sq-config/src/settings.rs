@@ -13,6 +13,10 @@ use super::{
 
 /// All broker settings.
 #[derive(Clone, Debug, PartialEq)]
+#[expect(
+    clippy::struct_excessive_bools,
+    reason = "each is a setting of its own"
+)]
 pub struct Settings {
     /// Where to listen (`listen`). Port 0 lets the system choose.
     pub listen: HostPort,

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use sq_meta::{BrokerId, Command, MetaLog, MetaLogConfig};
+use sq_meta::{BrokerId, MetaLog, MetaLogConfig, Operation};
 use sq_sim::{Clock, OsFileSystem, SystemClock};
 use sq_storage::journal::unjournaled;
 
@@ -42,7 +42,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         let mut commits = Vec::new();
         for _ in 0..COMMITS {
             let began = SystemClock.now();
-            log.submit(Command::AllocateProducerIds { count: 1 })
+            log.submit(Operation::AllocateProducerIds { count: 1 })
                 .await?;
             commits.push(began.elapsed());
         }

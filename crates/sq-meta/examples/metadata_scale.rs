@@ -10,8 +10,8 @@ use std::hint::black_box;
 use sq_meta::codec::{operation, snapshot};
 use sq_meta::placement::{Placer, ReplicaCount};
 use sq_meta::{
-    Broker, BrokerId, Command, Ends, MetaState, NewPartition, NewSegment, NewTopic, Operation,
-    PartitionId, ReplicaSet, SegmentId, TopicId,
+    Broker, BrokerId, Ends, MetaState, NewPartition, NewSegment, NewTopic, Operation, PartitionId,
+    ReplicaSet, SegmentId, TopicId,
 };
 use sq_sim::{Clock, SystemClock};
 use sq_storage::TopicName;
@@ -54,7 +54,7 @@ impl Workload {
         let first = topic * self.per_topic;
         let partitions = (first..first + self.per_topic)
             .map(|n| Ok(NewPartition::empty(self.broker(n), self.segment(n, 1)?)));
-        self.apply(Command::CreateTopic(NewTopic {
+        self.apply(Operation::CreateTopic(NewTopic {
             id: self.partition(first).topic,
             name: TopicName::new(&format!("topic-{topic}"))?,
             configs: BTreeMap::new(),
@@ -64,14 +64,14 @@ impl Workload {
 
     fn roll(&mut self, n: u32, from: u64) -> Result {
         let (partition, epoch, segment) = (self.partition(n), 0, SegmentId(from));
-        self.apply(Command::PrepareSegment {
+        self.apply(Operation::PrepareSegment {
             partition,
             epoch,
             predecessor: segment,
             attempt: 0,
             successor: self.segment(n, from + 1)?,
         })?;
-        self.apply(Command::SealSegment {
+        self.apply(Operation::SealSegment {
             partition,
             epoch,
             segment,
@@ -87,7 +87,7 @@ impl Workload {
             expected_epoch: 0,
             candidate: leader,
         })?;
-        self.apply(Command::ElectLeader {
+        self.apply(Operation::ElectLeader {
             partition,
             epoch: 1,
             leader,

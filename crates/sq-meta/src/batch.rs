@@ -3,7 +3,8 @@
 use tokio::sync::{mpsc, oneshot};
 
 use crate::codec::operation::encode;
-use crate::state::operation::{MAX_BATCH_DEPTH, Operation, Rejection};
+use crate::state::operation::{MAX_BATCH_DEPTH, Operation};
+use crate::state::outcome::Rejection;
 
 /// The maximum encoded size of an operation passed to [`MetaLog::propose`](crate::MetaLog::propose).
 pub const MAX_OPERATION_BYTES: usize = 8 << 20;

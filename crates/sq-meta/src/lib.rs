@@ -1,11 +1,11 @@
 //! Replicated cluster metadata: brokers, topics, segment chains and leader epochs.
 //!
-//! [`MetaState`] is a deterministic state machine that changes only by [`Command`]s and [`Operation`]s.
+//! [`MetaState`] is a deterministic state machine that changes only by [`Operation`]s.
 //!
 //! ```
 //! use std::collections::BTreeMap;
 //! use sq_meta::{
-//!     Applied, Broker, BrokerId, Command, MetaState, NewPartition, NewSegment, NewTopic, PartitionId,
+//!     Broker, BrokerId, MetaState, NewPartition, NewSegment, NewTopic, Operation, PartitionId,
 //!     ReplicaSet, SegmentId, TopicId,
 //! };
 //! use sq_storage::TopicName;
@@ -14,9 +14,9 @@
 //! let here = BrokerId(0);
 //! let at = |id| NewSegment { id: SegmentId(id), replicas: ReplicaSet::of(here) };
 //! let broker = Broker { id: here, incarnation: 1, host: "localhost".into(), port: 9092, rack: None };
-//! meta.apply(&Command::RegisterBroker(broker))?;
+//! meta.execute(&Operation::RegisterBroker(broker))?;
 //! let topic = TopicId::from_random(42);
-//! meta.apply(&Command::CreateTopic(NewTopic {
+//! meta.execute(&Operation::CreateTopic(NewTopic {
 //!     id: topic,
 //!     name: TopicName::new("orders")?,
 //!     configs: BTreeMap::new(),
@@ -26,11 +26,11 @@
 //! // A roll: a successor is prepared while records still go to segment 1 ...
 //! let partition = PartitionId { topic, partition: 0 };
 //! let (epoch, attempt) = (0, 0);
-//! meta.apply(&Command::PrepareSegment {
+//! meta.execute(&Operation::PrepareSegment {
 //!     partition, epoch, predecessor: SegmentId(1), attempt, successor: at(2),
 //! })?;
 //! // ... and takes over where that ended.
-//! meta.apply(&Command::SealSegment {
+//! meta.execute(&Operation::SealSegment {
 //!     partition, epoch, segment: SegmentId(1), end: 1000, successor: SegmentId(2),
 //! })?;
 //! let chain = meta.partition(partition).unwrap();
@@ -45,7 +45,7 @@
 //!
 //! ```
 //! use std::sync::Arc;
-//! use sq_meta::{Applied, BrokerId, Command, MetaLog, MetaLogConfig};
+//! use sq_meta::{Outcome, BrokerId, Operation, MetaLog, MetaLogConfig};
 //! use sq_sim::OsFileSystem;
 //! use sq_storage::journal::unjournaled;
 //!
@@ -54,8 +54,8 @@
 //! # let dir = dir.path().join("@raft");
 //! let config = MetaLogConfig::new(BrokerId(0), &dir);
 //! let log = MetaLog::start(unjournaled(Arc::new(OsFileSystem::inline())), config.clone()).await?;
-//! let given = log.submit(Command::AllocateProducerIds { count: 1000 }).await?;
-//! assert_eq!(given, Applied::ProducerIds(0..1000));
+//! let given = log.submit(Operation::AllocateProducerIds { count: 1000 }).await?;
+//! assert_eq!(given, Outcome::ProducerIds(0..1000));
 //! log.shut_down().await;
 //!
 //! let log = MetaLog::start(unjournaled(Arc::new(OsFileSystem::inline())), config).await?;
@@ -93,7 +93,7 @@
 //! | `ElectLeader` | the epoch is current and has no leader yet |
 //!
 //! Open segments are frozen between `BeginFailover` and `ElectLeader`, while [`failover::decide`] runs.
-//! Commands are idempotent, except for `Command::BeginFailover` and `AllocateProducerIds`.
+//! Commands are idempotent, except for `Operation::BeginUncheckedFailover` and `AllocateProducerIds`.
 //!
 //! # Invariants
 //! [`MetaState::validate`] checks that chains are contiguous, epochs never decrease along a chain, and
@@ -130,15 +130,13 @@ pub use raft::{MAX_WHOLE_SNAPSHOT_BYTES, StoredLog, asks_for_vote};
 pub use state::access::AclVersion;
 pub use state::archive::{Archive, ArchiveChange, Archived};
 pub use state::change::{
-    ARCHIVE_LEVEL, BATCH_LEVEL, Change, DEAD_LETTER_LEVEL, EVIDENCE_LEVEL, FEATURE_LEVEL, Guard,
+    ARCHIVE_LEVEL, BATCH_LEVEL, DEAD_LETTER_LEVEL, EVIDENCE_LEVEL, FEATURE_LEVEL, Guard,
     LINEAGE_LEVEL, MIRROR_LEVEL, MIRROR_SERVICE_LEVEL, OVERRIDE_LEVEL, OwnProtection,
     PLACEMENT_LEVEL, Protection, RACK_READ_LEVEL, REASSIGNMENT_LEVEL, RECONCILE_LEVEL,
     SHARE_GROUP_LEVEL, TIER_LEVEL, UNDO_LEVEL,
 };
 pub use state::claims::{Claim, Claims};
-pub use state::command::{
-    Applied, Command, Ends, Kept, NewPartition, NewSegment, NewTopic, Refusal, SealedBefore,
-};
+pub use state::command::{Ends, Kept, NewPartition, NewSegment, NewTopic, SealedBefore};
 pub use state::cuts::{Cut, CutChange, Cuts, NextCut};
 pub use state::defaults::{BOOTSTRAP_USER, PAUSES_DELETIONS, PROTECTION, amount_kept};
 pub use state::deletion_times::DeletionTimes;
@@ -154,7 +152,9 @@ pub use state::mirror::{
 pub use state::mirror_evidence::{
     Evidence, EvidenceChange, Finding, PartitionEvidence, TopicEvidence,
 };
-pub use state::operation::{MAX_BATCH_DEPTH, Operation, Outcome, ProposalId, Rejection};
+pub use state::operation::Operation;
+pub use state::operation::{MAX_BATCH_DEPTH, ProposalId};
+pub use state::outcome::{Outcome, Rejection};
 pub use state::overrides::{EntityName, OverrideChange, Overrides, Scope, TableVersion, Values};
 pub use state::placement::Assignment;
 pub use state::reassignment::{AssignmentChange, Reassignment, ReassignmentPlan};

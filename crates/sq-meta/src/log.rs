@@ -19,10 +19,8 @@ use crate::raft::{
     StoreConfig, Transport, WriteError, broker_id,
 };
 use crate::state::MetaState;
-use crate::state::command::{Applied, Command, Refusal};
-use crate::state::operation::{
-    MAX_BATCH_DEPTH, Operation, Outcome, Proposal, ProposalId, Rejection,
-};
+use crate::state::operation::{MAX_BATCH_DEPTH, Operation, Proposal, ProposalId};
+use crate::state::outcome::{Outcome, Rejection};
 
 /// Settings of a [`MetaLog`].
 #[derive(Clone, Debug)]
@@ -89,7 +87,7 @@ impl From<NodeError> for StartError {
 pub enum SubmitError {
     /// The command was refused and changed nothing.
     #[error(transparent)]
-    Refused(#[from] Refusal),
+    Refused(#[from] Rejection),
     /// This node is not serving as leader. The command was not proposed.
     #[error("the metadata leader is {}", leader.map_or_else(|| "unknown".to_owned(), |b| b.to_string()))]
     NotLeader {
@@ -109,7 +107,6 @@ pub enum SubmitError {
 
 /// The reason a proposal has no [`Outcome`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
 pub enum ProposeError {
     /// The operation was rejected and changed nothing.
     #[error(transparent)]
@@ -125,7 +122,7 @@ pub enum ProposeError {
 impl From<SubmitError> for ProposeError {
     fn from(error: SubmitError) -> Self {
         match error {
-            SubmitError::Refused(refusal) => Self::Rejected(refusal.into()),
+            SubmitError::Refused(refusal) => Self::Rejected(refusal),
             SubmitError::Unknown(reason) => Self::Unknown(reason),
             other => Self::Unavailable(other.to_string()),
         }
@@ -265,15 +262,11 @@ impl MetaLog {
     ///
     /// # Errors
     /// [`SubmitError`] says whether the command may still be applied.
-    pub async fn submit(&self, command: Command) -> Result<Applied, SubmitError> {
-        match self.commit(command.into()).await? {
-            Ok(Outcome::Applied(applied)) => Ok(applied),
-            Err(Rejection::Refused(refusal)) => Err(refusal.into()),
-            other => Err(SubmitError::Unknown(format!("unexpected result {other:?}"))),
-        }
+    pub async fn submit(&self, command: Operation) -> Result<Outcome, SubmitError> {
+        Ok(self.commit(command).await??)
     }
 
-    /// Like [`submit`](Self::submit), for any [`Operation`].
+    /// Like [`submit`](Self::submit), for an operation that may be too large.
     ///
     /// # Errors
     /// [`ProposeError`] says whether the operation may still be applied.

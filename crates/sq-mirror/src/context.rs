@@ -8,8 +8,7 @@ use anyhow::Result;
 use parking_lot::Mutex;
 use sq_config::MirrorSettings;
 use sq_meta::{
-    Change, Evidence, EvidenceChange, Finding, MetaState, Mirror, MirrorChange, Operation,
-    PartitionId,
+    Evidence, EvidenceChange, Finding, MetaState, Mirror, MirrorChange, Operation, PartitionId,
 };
 use sq_protocol::admin_failure::Failure;
 use sq_protocol::mirror::{GroupsStatus, PartitionStatus};
@@ -151,7 +150,7 @@ impl Context {
     }
 
     pub(crate) fn operation(&self, change: MirrorChange) -> Operation {
-        Change::Mirror(self.name.clone(), Box::new(change)).into()
+        Operation::Mirror(self.name.clone(), Box::new(change))
     }
 
     pub(crate) async fn propose(&self, change: MirrorChange) -> Result<()> {

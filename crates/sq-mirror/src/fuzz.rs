@@ -28,7 +28,7 @@ pub fn run(input: &[u8]) {
         8 => response::<kafka::OffsetFetchRequest>(bytes, version),
         9 => response::<kafka::ListConfigResourcesRequest>(bytes, version),
         10 => {
-            response::<kafka_protocol::messages::DescribeShareGroupOffsetsRequest>(bytes, version)
+            response::<kafka_protocol::messages::DescribeShareGroupOffsetsRequest>(bytes, version);
         }
         _ => records(bytes.to_vec(), (*variant).into()),
     }

@@ -14,7 +14,6 @@ use sq_coordinator::group::{CopiedOffsets, GroupOffsets, LocalGroup, PromotedLog
 use sq_meta::{Operation, Outcome, PartitionId, TopicId};
 use sq_partition::{DeleteTo, NewBatch, Partition, StoredBatch};
 use sq_protocol::batch::Marker;
-use sq_sim::FileSystem;
 use sq_storage::TopicName;
 use uuid::Uuid;
 

@@ -30,11 +30,7 @@ pub(super) fn decode(api: A, body: &mut Bytes, version: i16) -> Option<Result<R>
         (A::CreateTopics, 0) => create_topics(body).map(R::CreateTopics),
         (A::OffsetForLeaderEpoch, 0 | 1) => epoch_ends(body).map(R::OffsetForLeaderEpoch),
         (A::WriteTxnMarkers, 0) => array(body, marker).map(|markers| {
-            R::WriteTxnMarkers(
-                kafka::WriteTxnMarkersRequest::default()
-                    .with_markers(markers)
-                    .into(),
-            )
+            R::WriteTxnMarkers(kafka::WriteTxnMarkersRequest::default().with_markers(markers))
         }),
         (A::DescribeAcls, 0) => describe_acls(body).map(R::DescribeAcls),
         (A::CreateAcls, 0) => array(body, acl)

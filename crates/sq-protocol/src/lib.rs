@@ -28,7 +28,7 @@ mod schemas;
 pub mod sensitive;
 pub mod share;
 pub mod table;
-mod throttle;
+mod throttle_time;
 pub mod txn_commit;
 pub mod undo;
 

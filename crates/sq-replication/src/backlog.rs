@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use sq_meta::{BrokerId, ReplicaSet};
+use sq_sim::task::timeout;
 use tokio::sync::mpsc;
 
 use crate::context::{BACKLOG_TIMEOUT, Context};
@@ -87,7 +88,7 @@ impl Context {
         let (mut since, mut wait) = (self.node.now(), CALL_TIMEOUT);
         let progress = self.progress(broker);
         while !wait.is_zero() {
-            match self.within(wait, answers.recv()).await.flatten() {
+            match timeout(&*self.clock, wait, answers.recv()).await.flatten() {
                 Some((_, Answer::Final(response))) => {
                     return self
                         .read_response(broker, response)

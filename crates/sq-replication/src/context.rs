@@ -444,17 +444,4 @@ impl Context {
                 .try_for_each(|reply| reply.map(drop))
         }
     }
-
-    /// The future's output, or `None` once `limit` has passed.
-    pub(crate) async fn within<T>(
-        &self,
-        limit: Duration,
-        future: impl Future<Output = T>,
-    ) -> Option<T> {
-        tokio::select! {
-            biased;
-            output = future => Some(output),
-            () = async { self.clock.sleep(limit).await } => None,
-        }
-    }
 }

@@ -14,6 +14,7 @@ use std::time::Duration;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 use sq_meta::{BrokerId, ReplicaSet};
+use sq_sim::task::timeout;
 use sq_storage::scheduler::IoClass;
 
 use crate::context::Context;
@@ -129,7 +130,7 @@ impl Context {
             let last = replicas.next();
             asked.extend(last.map(|b| self.call(b, location.key, call).map(move |r| (b, r))));
             let answer = if replicas.len() > 0 {
-                self.within(SLOW_AFTER, asked.next()).await
+                timeout(&*self.clock, SLOW_AFTER, asked.next()).await
             } else {
                 Some(asked.next().await)
             };

@@ -16,13 +16,10 @@ use sq_broker::Restore;
 use sq_broker::broker::{Broker, BrokerEnv};
 use sq_config::{HostPort, Settings};
 use sq_meta::{BrokerId, PartitionId};
-use sq_partition::Appends;
-use sq_partition::local::inline_flush::InlineFlushPolicy;
 use sq_remote::Bucket;
 use sq_replication::membership::Cluster;
 use sq_sim::{Clock, InMemoryFileSystem, Instant, Listener, Network, Stream, SystemClock};
-use sq_storage::journal::{Journal, JournaledFileSystem, unjournaled};
-use sq_storage::log::Executor;
+use sq_storage::journal::unjournaled;
 use tokio::sync::{Notify, watch};
 
 use crate::bucket::SharedBucket;

@@ -309,6 +309,7 @@ pub async fn timeout<T>(
     tokio::select! {
         biased;
         output = future => Some(output),
-        () = clock.sleep(limit) => None,
+        // A future that is ready at once costs no timer.
+        () = async { clock.sleep(limit).await } => None,
     }
 }

@@ -14,8 +14,8 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use sq_config::Settings;
+use sq_sim::Clock;
 use sq_sim::task;
-use sq_sim::{Clock, FileSystem};
 use sq_storage::TailCache;
 use tokio::task::JoinSet;
 

@@ -10,7 +10,6 @@ use std::sync::{Arc, Weak};
 
 use sq_meta::MetaState;
 use sq_partition::data_dir::layout::DELETIONS_PAUSED_FILE;
-use sq_sim::FileSystem;
 
 use crate::topics::Topics;
 

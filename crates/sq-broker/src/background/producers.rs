@@ -4,7 +4,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use sq_partition::Partition;
-use sq_sim::{Clock, FileSystem};
+use sq_sim::Clock;
 use sq_util::log_throttle::LogThrottle;
 
 use crate::topics::{TopicMap, Topics};

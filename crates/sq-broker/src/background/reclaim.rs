@@ -3,7 +3,7 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use sq_sim::{Clock, FileSystem};
+use sq_sim::Clock;
 use sq_storage::wal::Shortage;
 
 use crate::topics::Topics;

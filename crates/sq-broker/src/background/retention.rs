@@ -7,7 +7,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use sq_partition::Partition;
 use sq_sim::task::{isolate, timeout};
-use sq_sim::{Clock, FileSystem, Instant};
+use sq_sim::{Clock, Instant};
 use tokio::sync::Notify;
 
 use crate::topics::{Topic, Topics};

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use sq_config::ScrubConfig;
 use sq_partition::PartitionId;
-use sq_sim::{Clock, FileSystem};
+use sq_sim::Clock;
 use sq_storage::{Damage, Scrub, ScrubFinding, ScrubTotals};
 
 use crate::topics::Topics;

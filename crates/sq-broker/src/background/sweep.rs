@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use sq_meta::PartitionId;
 use sq_partition::metadata::Metadata;
-use sq_sim::{Clock, FileSystem};
+use sq_sim::Clock;
 
 use crate::topics::Topics;
 

@@ -14,10 +14,10 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use sq_config::Settings;
-use sq_meta::{BOOTSTRAP_USER, Change, EVIDENCE_LEVEL, PAUSES_DELETIONS, PROTECTION};
+use sq_meta::{BOOTSTRAP_USER, EVIDENCE_LEVEL, Operation, PAUSES_DELETIONS, PROTECTION};
 use sq_partition::data_dir::DataDir;
 use sq_partition::metadata::Metadata;
-use sq_sim::{Clock, FileSystem};
+use sq_sim::Clock;
 
 use crate::background::BackgroundTasks;
 use crate::dynamic::warn_of_inherited;
@@ -94,8 +94,8 @@ async fn report(meta: &Metadata, settings: &Settings, pauses: bool) -> bool {
     if meta.applied().has_reported(broker, &values) {
         return true;
     }
-    let report = Change::ReportDefaults { broker, values };
-    let reported = meta.propose(report.into()).await;
+    let report = Operation::ReportDefaults { broker, values };
+    let reported = meta.propose(report).await;
     if let Err(error) = &reported {
         tracing::warn!(%error, "cannot record this broker's retention settings in the metadata; will retry");
     }

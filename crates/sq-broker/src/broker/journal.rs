@@ -1,6 +1,5 @@
 //! Replays, starts and closes the broker's shared journal, and starts the I/O schedulers below it.
 
-use std::any::Any;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
@@ -17,13 +16,12 @@ use sq_replication::{JOURNAL_PROBE_FILE, PROBE_FILE};
 use sq_sim::{Clock, FileLock, FileSystem, task};
 use sq_storage::WalConfig;
 use sq_storage::journal::{
-    JOURNAL_DIR, Journal, JournalConfig, JournalStats, JournaledFileSystem, RunningJournal,
-    is_in_use, offers_loss,
+    JOURNAL_DIR, JournalConfig, JournalStats, RunningJournal, is_in_use, offers_loss,
 };
 use sq_storage::scheduler::{DiskStats, Schedulers};
 use tokio::sync::oneshot;
 
-use super::{Broker, BrokerEnv};
+use super::Broker;
 
 /// With this first pause, a replay outlasts a disk error of about eight seconds.
 const RETRY_PAUSE: Duration = Duration::from_millis(250);

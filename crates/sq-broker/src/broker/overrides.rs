@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use sq_config::Settings;
 use sq_replication::BackgroundRates;
-use sq_sim::{Clock, FileSystem};
+use sq_sim::Clock;
 
 use crate::background::BackgroundTasks;
 use crate::quota::Quotas;

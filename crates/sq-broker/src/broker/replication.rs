@@ -4,7 +4,7 @@ use std::io;
 use std::sync::Arc;
 
 use sq_config::Settings;
-use sq_meta::Change;
+use sq_meta::Operation;
 use sq_partition::PartitionEnv;
 use sq_partition::data_dir::DataDir;
 use sq_partition::data_dir::layout::SEGMENTS_DIR;
@@ -13,7 +13,6 @@ use sq_partition::metadata::{Metadata, OpenError};
 use sq_replication::membership::{Cluster, has_replica_store, record_replica_store};
 use sq_replication::peer::MAX_FRAME_BYTES;
 use sq_replication::{Replicator, ReplicatorConfig};
-use sq_sim::FileSystem;
 use sq_storage::WalConfig;
 
 /// Opens a member's replicas and starts serving its peers. Closes the metadata on failure.
@@ -50,8 +49,8 @@ async fn open_replicator(
 ) -> io::Result<Replicator> {
     if data_dir.needs_import().await? && cluster.require_feature("an import", 1).is_ok() {
         // Clients may still know the standalone epoch of a topic that has been deleted.
-        let raise = Change::RaiseFirstEpoch(data_dir.leader_epoch().unsigned_abs());
-        let raised = cluster.propose(raise.into()).await;
+        let raise = Operation::RaiseFirstEpoch(data_dir.leader_epoch().unsigned_abs());
+        let raised = cluster.propose(raise).await;
         raised.map_err(io::Error::other)?;
     }
     let (fs, dir, scrub) = (&env.fs, data_dir.path(), &settings.scrub);

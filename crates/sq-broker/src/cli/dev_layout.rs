@@ -12,7 +12,7 @@ use sq_partition::data_dir::offline::OfflineDir;
 use sq_partition::metadata::META_LOG_DIR;
 use sq_replication::membership::member_id;
 use sq_sim::OsFileSystem;
-use sq_storage::journal::{Journal, unjournaled};
+use sq_storage::journal::unjournaled;
 use tokio::net::TcpListener;
 
 /// The highest number of a directory. Decommissioned brokers keep theirs.

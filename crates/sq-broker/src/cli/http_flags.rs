@@ -6,7 +6,7 @@ use std::sync::Arc;
 use clap::Args;
 use sq_config::{HostPort, Settings};
 use sq_security::tls::{Acceptor, Usage};
-use sq_sim::{Clock, FileSystem, OsFileSystem};
+use sq_sim::{Clock, OsFileSystem};
 use tokio::net::{TcpListener, lookup_host};
 use tokio::sync::watch;
 

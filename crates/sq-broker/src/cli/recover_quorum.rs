@@ -16,7 +16,7 @@ use sq_partition::data_dir::offline::OfflineDir;
 use sq_partition::metadata::META_LOG_DIR;
 use sq_replication::{RecoveryPlan, unlisted_replicas};
 use sq_sim::OsFileSystem;
-use sq_storage::journal::{Journal, JournaledFileSystem, unjournaled};
+use sq_storage::journal::{JournaledFileSystem, unjournaled};
 
 use super::owner::Target;
 

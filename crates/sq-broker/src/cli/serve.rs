@@ -11,7 +11,6 @@ use rand::SeedableRng;
 use rand::rngs::{StdRng, SysRng};
 use rustix::fs::{Mode, OFlags};
 use sq_config::{ConfigError, HostPort, Loader, Settings};
-use sq_partition::Appends;
 use sq_partition::data_dir::DataDirError;
 use sq_partition::local::inline_flush::InlineFlushPolicy;
 use sq_sim::{Clock, DescriptorCache, OsFileSystem, SystemClock, task};
@@ -27,7 +26,7 @@ use super::http_flags::{self, HttpFlags};
 use super::open_files::{self, DescriptorBudget};
 use super::{LogLines, data_checks, log_filter, resources, security_checks};
 use crate::broker::{Broker, BrokerEnv, StartError, StartReports};
-use crate::cluster::sockets::{PeerNetwork, explain_bind};
+use crate::cluster::sockets::explain_bind;
 use crate::disk_monitor::DiskMonitor;
 use crate::dynamic::DynamicSettings;
 use crate::http::Inspector;
@@ -175,21 +174,18 @@ impl ServeArgs {
         let (mut server, advertised) = Server::bind_all(&mut settings, fs, Arc::clone(&clock))
             .await
             .map_err(|(address, error)| listen_error(&settings, address, error))?;
-        let config = &settings;
         let descriptors = &*Box::leak(Box::new(DescriptorCache::new(budget.files)));
         let monitor = DiskMonitor::new(&settings);
         let disk_metrics = DiskMetrics::new(Arc::new(SystemClock), Arc::clone(&monitor));
         let disk = |disk: OsFileSystem| {
             let disk = disk.with_descriptor_cache(descriptors);
-            let disk = if config.direct_writes {
+            let disk = if settings.direct_writes {
                 disk.with_direct_writes()
             } else {
                 disk
             };
-            Arc::new(retries.wrap(Box::new(MeteredFileSystem::new(
-                Box::new(disk),
-                Arc::clone(&disk_metrics),
-            ))))
+            let metered = MeteredFileSystem::new(Box::new(disk), Arc::clone(&disk_metrics));
+            Arc::new(retries.wrap(Box::new(metered)))
         };
         let http = self.http.start(&settings, &clock, stop.clone()).await?;
         let rng = StdRng::try_from_rng(&mut SysRng)
@@ -210,7 +206,7 @@ impl ServeArgs {
             ..BrokerEnv::new(disk(OsFileSystem::blocking_pool()), clock, rng)
         };
         let may_wait = cluster_flags::waits_for_peers(&settings).await;
-        let rejoin = self.cluster.rejoin.then(|| config.data_dir.clone());
+        let rejoin = self.cluster.rejoin.then(|| settings.data_dir.clone());
         let starting = Broker::start(settings, advertised.clone(), env);
         let answering = server.serve_starting(enrolling, waiting);
         let started = tokio::select! {

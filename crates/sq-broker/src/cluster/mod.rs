@@ -3,7 +3,7 @@
 pub(crate) mod coverage;
 pub(crate) mod ids;
 pub(crate) mod membership;
-pub mod producer_ids;
+pub(crate) mod producer_ids;
 pub(crate) mod replica_lists;
 mod seeds;
 pub(crate) mod sockets;

@@ -2,9 +2,8 @@
 
 use std::ops::Range;
 
-use sq_meta::Command;
+use sq_meta::Operation;
 use sq_partition::metadata::{MetaError, Metadata};
-use sq_sim::FileSystem;
 use tokio::sync::Mutex;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -77,7 +76,7 @@ impl ProducerIds {
 
 async fn reserve(meta: Metadata, floor: Option<i64>) -> Result<Range<i64>, MetaError> {
     if let Some(below) = floor {
-        meta.submit(Command::SkipProducerIds { below }).await?;
+        meta.submit(Operation::SkipProducerIds { below }).await?;
     }
     meta.allocate_producer_ids(BLOCK).await
 }

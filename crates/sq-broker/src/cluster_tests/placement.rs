@@ -1,7 +1,7 @@
 //! Placement, repair and balancing on whole brokers.
 
 use sq_config::{ConfigEdit, EditKind};
-use sq_meta::{Assignment, Change, MemberState, Operation, ReplicaSet};
+use sq_meta::{Assignment, MemberState, Operation, ReplicaSet};
 use sq_replication::{Racks, Reason};
 use sq_sim::{Fault, OpKind};
 
@@ -92,7 +92,7 @@ async fn a_busy_leader_is_unloaded_unless_balancing_is_paused() {
     cluster
         .create(1, 1, &[SMALL_SEGMENTS, ("replication.factor", "2")])
         .await;
-    cluster.propose(Change::PauseBalancing(true)).await;
+    cluster.propose(Operation::PauseBalancing(true)).await;
     cluster.fill(30).await;
     cluster.boot(&[5]).await;
     let before = cluster.placements().len();
@@ -100,7 +100,7 @@ async fn a_busy_leader_is_unloaded_unless_balancing_is_paused() {
     assert!(cluster.placements()[before..].contains(&set(&[1, 5])));
     assert_eq!(cluster.held_by(1), cluster.placements().len());
 
-    cluster.propose(Change::PauseBalancing(false)).await;
+    cluster.propose(Operation::PauseBalancing(false)).await;
     pass(6).await;
     let (settled, held) = (
         cluster.placements(),
@@ -276,7 +276,7 @@ async fn a_silent_replica_delays_one_read_only() {
         vec![Assignment::sorted(BrokerId(3), set(&[2, 3]))],
     );
     topics.create_assigned(topic, assigned, None).await.unwrap();
-    cluster.propose(Change::PauseBalancing(true)).await;
+    cluster.propose(Operation::PauseBalancing(true)).await;
     pass(1).await;
     cluster.fill(12).await;
     cluster.unpin(&[]).await.unwrap();

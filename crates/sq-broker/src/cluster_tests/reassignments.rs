@@ -6,7 +6,7 @@ use kafka_protocol::messages::alter_partition_reassignments_request::{
 use kafka_protocol::messages::{
     self as kafka, AlterPartitionReassignmentsRequest, ListPartitionReassignmentsRequest,
 };
-use sq_meta::{Assignment, Change};
+use sq_meta::{Assignment, Operation};
 use sq_protocol::ResponseError as E;
 use sq_protocol::batch::BatchBuilder;
 use sq_protocol::cluster_admin::ClusterStatus;
@@ -33,7 +33,7 @@ impl Cluster {
         brokers: &[u32],
         config: &[(&str, &str)],
     ) {
-        self.propose(Change::PauseBalancing(true)).await;
+        self.propose(Operation::PauseBalancing(true)).await;
         let pairs = config.iter().chain([&SMALL_SEGMENTS]);
         let overrides = TopicOverrides::from_pairs(pairs.map(|(k, v)| (*k, Some(*v)))).unwrap();
         let mut topic = new_topic("t");
@@ -226,7 +226,7 @@ async fn a_cancelled_move_returns_to_its_previous_brokers() {
 #[tokio::test(start_paused = true)]
 async fn a_cancellation_stops_the_copy_and_leaves_an_unpinned_partition_where_it_was() {
     let cluster = Cluster::of(3, "", "cluster.repair_bytes_per_second = 1024").await;
-    cluster.propose(Change::PauseBalancing(true)).await;
+    cluster.propose(Operation::PauseBalancing(true)).await;
     cluster.create(1, 2, &[("replication.factor", "1")]).await;
     cluster.fill(4).await;
     assert_eq!(cluster.reassign(&[&[3]]).await, 0);
@@ -322,7 +322,7 @@ async fn a_pin_that_defeats_racks_is_reported_until_it_is_removed() {
     assert_eq!(cluster.unpin(&[0]).await.unwrap().partitions, [0]);
     assert_eq!(cluster.unpin(&[]).await.unwrap().partitions, [1, 2]);
     assert!(cluster.pinned().await.is_none());
-    cluster.propose(Change::PauseBalancing(false)).await;
+    cluster.propose(Operation::PauseBalancing(false)).await;
     pass(11).await;
     assert!(
         cluster

@@ -22,8 +22,8 @@ use sq_partition::ReadError;
 use sq_partition::outdated::is_outdated;
 use sq_protocol::admin_failure::{Failure, Kind};
 use sq_protocol::damage::{DamageReport, SkipDamage};
+use sq_sim::Instant;
 use sq_sim::task::isolate;
-use sq_sim::{FileSystem, Instant};
 use tokio::sync::Notify;
 
 use super::Env;

@@ -32,7 +32,7 @@ use sq_partition::{Partition, ReadError, StoredReader};
 use sq_protocol::batch::decoding::Decoding;
 use sq_roll::internal::ExpiryClock;
 use sq_sim::task::{Boxed, Restarts, boxed, isolate};
-use sq_sim::{Clock, FileSystem, Instant};
+use sq_sim::{Clock, Instant};
 use sq_storage::scheduler::IoClass;
 use sq_util::log_throttle::LogThrottle;
 use sq_util::throttle::Throttle;

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use sq_partition::Partition;
-use sq_sim::FileSystem;
 
 use super::Env;
 

@@ -31,7 +31,6 @@ use sq_partition::archive::PartitionArchive;
 use sq_partition::archive::output::Output;
 use sq_partition::{DeleteTo, Partition, ReadError, StoredBatch};
 use sq_replication::Entry;
-use sq_sim::FileSystem;
 
 use super::Env;
 use super::filter::Filter;

@@ -15,7 +15,6 @@ use anyhow::{Result, bail, ensure};
 use parking_lot::Mutex;
 use sq_partition::archive::entry;
 use sq_partition::{ReadError, StoredBatch};
-use sq_sim::FileSystem;
 
 use super::filter::Filter;
 use super::key_map::KeyMap;

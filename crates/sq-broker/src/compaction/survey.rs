@@ -5,7 +5,6 @@ use std::time::Duration;
 use anyhow::Result;
 use sq_partition::archive::PartitionArchive;
 use sq_partition::{Partition, ReadError, StoredReader};
-use sq_sim::FileSystem;
 
 use super::Env;
 use super::overdue::{Cause, grace};

@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use rand::{RngExt, SeedableRng};
 use sq_config::TopicOverrides;
 use sq_protocol::batch::{self, BatchBuilder};
-use sq_sim::{Effect, Errno, Fault, InMemoryFileSystem, PathPattern, VirtualClock};
+use sq_sim::{Effect, Errno, Fault, FileSystem, InMemoryFileSystem, PathPattern, VirtualClock};
 
 use super::*;
 use crate::testing::{

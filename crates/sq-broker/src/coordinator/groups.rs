@@ -22,7 +22,7 @@ use sq_meta::AclVersion;
 use sq_protocol::batch::decoding::Decoding;
 use sq_roll::internal::ExpiryClock;
 use sq_security::{Principal, Security};
-use sq_sim::{Clock, FileSystem};
+use sq_sim::Clock;
 use sq_util::accounts::{Accounts, Charge};
 use sq_util::quote::quote;
 use tokio::sync::{Notify, oneshot};

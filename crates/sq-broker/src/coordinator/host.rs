@@ -15,7 +15,6 @@ use sq_partition::{DeleteTo, Leadership, NewBatch, Partition, StoredBatch};
 use sq_protocol::batch::BatchHeader;
 use sq_security::acl::{IpNet, Policy};
 use sq_security::{Operation, Resource, Security};
-use sq_sim::FileSystem;
 use tokio::sync::watch;
 use uuid::Uuid;
 

@@ -15,7 +15,7 @@ use sq_partition::Partition;
 use sq_replication::peer::Lane;
 use sq_replication::{Codec, Service};
 use sq_sim::task::{Backoff, timeout};
-use sq_sim::{Clock, FileSystem, Instant};
+use sq_sim::{Clock, Instant};
 use tokio::sync::Semaphore;
 
 use super::GroupCoordinator;

@@ -14,7 +14,6 @@ use sq_coordinator::transaction::{
 };
 use sq_meta::ARCHIVE_LEVEL;
 use sq_security::Principal;
-use sq_sim::FileSystem;
 use sq_sim::task::{self, timeout};
 use sq_util::accounts::{Accounts, Charge};
 use sq_util::log_throttle::LogThrottle;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use kafka_protocol::protocol::StrBytes;
 use sq_partition::metadata::MetaError;
 use sq_protocol::ResponseError;
-use sq_sim::{Clock, FileSystem, Instant};
+use sq_sim::{Clock, Instant};
 use sq_util::quote::quote;
 
 use super::short;

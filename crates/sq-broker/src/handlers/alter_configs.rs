@@ -10,7 +10,6 @@ use kafka_protocol::protocol::StrBytes;
 use sq_config::{ConfigEdit, EditKind, TopicOverrides};
 use sq_protocol::ResponseError;
 use sq_security::Session;
-use sq_sim::FileSystem;
 use sq_storage::TopicName;
 use sq_util::quote::quote;
 

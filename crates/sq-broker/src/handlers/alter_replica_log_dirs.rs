@@ -7,7 +7,6 @@ use kafka_protocol::messages::alter_replica_log_dirs_response::{
 };
 use kafka_protocol::messages::{AlterReplicaLogDirsRequest, AlterReplicaLogDirsResponse};
 use sq_protocol::ResponseError;
-use sq_sim::FileSystem;
 
 use super::describe_log_dirs::log_dir;
 use crate::broker::Broker;

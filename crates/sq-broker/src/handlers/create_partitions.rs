@@ -4,7 +4,6 @@ use kafka_protocol::messages::create_partitions_request::CreatePartitionsTopic;
 use kafka_protocol::messages::create_partitions_response::CreatePartitionsTopicResult;
 use kafka_protocol::messages::{CreatePartitionsRequest, CreatePartitionsResponse};
 use sq_protocol::ResponseError;
-use sq_sim::FileSystem;
 
 use super::admin::{Deadline, Refusal, distinct, error_fields, find_topic};
 use super::context::Mutations;

@@ -9,7 +9,7 @@ use sq_config::{REPLICATION_FACTOR, TopicConfigError, TopicOverrides};
 use sq_meta::MAX_REPLICAS;
 use sq_partition::metadata::MetaError;
 use sq_protocol::ResponseError;
-use sq_sim::{CollectMap, FileSystem};
+use sq_sim::CollectMap;
 use sq_storage::TopicName;
 use uuid::Uuid;
 

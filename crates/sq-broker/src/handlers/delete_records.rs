@@ -14,7 +14,6 @@ use kafka_protocol::messages::{
 use sq_meta::Cause;
 use sq_partition::{DeleteError, DeleteTo};
 use sq_protocol::ResponseError;
-use sq_sim::FileSystem;
 use tokio::task::JoinSet;
 
 use super::{unavailable, wire_offset};
@@ -167,7 +166,7 @@ mod tests {
     use sq_config::TopicOverrides;
     use sq_partition::NewBatch;
     use sq_protocol::batch::BatchHeader;
-    use sq_sim::{Fault, InMemoryFileSystem, Keep, OpKind, PathPattern, VirtualClock};
+    use sq_sim::{Fault, FileSystem, InMemoryFileSystem, Keep, OpKind, PathPattern, VirtualClock};
 
     use super::super::text;
     use super::*;

@@ -5,7 +5,6 @@ use kafka_protocol::messages::delete_topics_response::DeletableTopicResult;
 use kafka_protocol::messages::{DeleteTopicsRequest, DeleteTopicsResponse, TopicName as WireName};
 use sq_partition::metadata::{MetaError, TopicId};
 use sq_protocol::ResponseError;
-use sq_sim::FileSystem;
 use uuid::Uuid;
 
 use super::admin::{Deadline, distinct, error_fields};

@@ -3,7 +3,6 @@
 use kafka_protocol::messages::describe_cluster_response::DescribeClusterBroker;
 use kafka_protocol::messages::{BrokerId, DescribeClusterRequest, DescribeClusterResponse};
 use sq_protocol::ResponseError;
-use sq_sim::FileSystem;
 
 use super::{operations, text};
 use crate::broker::Broker;

@@ -15,7 +15,6 @@ use sq_config::{
 };
 use sq_meta::Scope;
 use sq_protocol::ResponseError;
-use sq_sim::FileSystem;
 use sq_storage::TopicName;
 
 use super::admin::{BROKER, BROKER_LOGGER, GROUP, Refusal, TOPIC, unknown_topic};

@@ -8,7 +8,6 @@ use kafka_protocol::messages::describe_log_dirs_response::{
 };
 use kafka_protocol::messages::{DescribeLogDirsRequest, DescribeLogDirsResponse};
 use sq_meta::MemberState;
-use sq_sim::FileSystem;
 
 use super::text;
 use crate::broker::Broker;

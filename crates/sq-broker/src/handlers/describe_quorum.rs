@@ -9,7 +9,6 @@ use kafka_protocol::messages::{
 use sq_config::HostPort;
 use sq_meta::Member;
 use sq_protocol::ResponseError;
-use sq_sim::FileSystem;
 
 use super::text;
 use crate::broker::Broker;

@@ -9,7 +9,6 @@ use sq_protocol::rolls::{
     DescribeRollsRequest, DescribeRollsResponse, HANDOVER, MOST_ROLLS, RollEntry,
 };
 use sq_roll::{RollRecord, Trigger};
-use sq_sim::FileSystem;
 
 use super::unavailable;
 use crate::broker::Broker;

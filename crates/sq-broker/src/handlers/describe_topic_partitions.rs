@@ -10,7 +10,6 @@ use kafka_protocol::messages::metadata_response::MetadataResponsePartition;
 use kafka_protocol::messages::{DescribeTopicPartitionsRequest, DescribeTopicPartitionsResponse};
 use sq_protocol::ResponseError;
 use sq_security::{Operation, Resource, Session};
-use sq_sim::FileSystem;
 use sq_storage::TopicName;
 
 use super::{metadata, operations, text};

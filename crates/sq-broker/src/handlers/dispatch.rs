@@ -5,7 +5,6 @@ use std::pin::Pin;
 
 use kafka_protocol::messages::ProduceRequest;
 use sq_protocol::table::{AnyRequest as R, AnyResponse, ApiId};
-use sq_sim::FileSystem;
 use sq_util::budget::MemoryPermit;
 use tokio::sync::watch;
 

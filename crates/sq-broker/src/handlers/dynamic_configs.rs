@@ -7,7 +7,6 @@ use sq_config::{ConfigEdit, EditKind, Settings, edit_list};
 use sq_meta::{BrokerId, OverrideChange, Scope};
 use sq_protocol::ResponseError;
 use sq_security::Session;
-use sq_sim::FileSystem;
 use sq_util::quote::quote;
 
 use super::admin::{BROKER, BROKER_LOGGER, GROUP, Refusal, invalid_request};

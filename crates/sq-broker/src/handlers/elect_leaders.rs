@@ -7,7 +7,6 @@ use kafka_protocol::messages::elect_leaders_response::{PartitionResult, ReplicaE
 use kafka_protocol::messages::{ElectLeadersRequest, ElectLeadersResponse};
 use sq_meta::PartitionId;
 use sq_protocol::ResponseError;
-use sq_sim::FileSystem;
 
 use super::{RequestContext, text};
 use crate::broker::Broker;

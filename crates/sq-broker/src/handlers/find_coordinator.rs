@@ -5,7 +5,6 @@ use kafka_protocol::messages::find_coordinator_response::Coordinator;
 use kafka_protocol::messages::{BrokerId, FindCoordinatorRequest, FindCoordinatorResponse};
 use sq_meta::ARCHIVE_LEVEL;
 use sq_protocol::ResponseError;
-use sq_sim::FileSystem;
 
 use super::text;
 use crate::broker::Broker;

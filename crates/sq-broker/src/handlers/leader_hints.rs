@@ -13,7 +13,6 @@ use sq_meta::TopicId;
 use sq_partition::Partition;
 use sq_protocol::ResponseError::{FencedLeaderEpoch, NotLeaderOrFollower};
 use sq_protocol::fetch::{FetchResponse, LEADER_HINTS_SINCE, LeaderEndpoint};
-use sq_sim::FileSystem;
 
 use super::text;
 use crate::broker::Broker;

@@ -7,7 +7,6 @@ use kafka_protocol::messages::{ListConfigResourcesRequest, ListConfigResourcesRe
 use sq_config::dynamic::RETENTION_KEYS;
 use sq_meta::Scope;
 use sq_protocol::ResponseError;
-use sq_sim::FileSystem;
 
 use super::admin::{BROKER, BROKER_LOGGER, CLIENT_METRICS, GROUP, TOPIC};
 use super::text;

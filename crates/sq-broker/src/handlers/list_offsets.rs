@@ -21,7 +21,7 @@ use sq_meta::TopicId;
 use sq_partition::{Partition, PartitionReader, ReadError, StoredBatch};
 use sq_protocol::ResponseError;
 use sq_protocol::batch::{LookupError, lookup_greatest, lookup_timestamp};
-use sq_sim::{FileSystem, Instant};
+use sq_sim::Instant;
 
 use super::{READ_COMMITTED, check_leader_epoch, unavailable, wire_offset};
 use crate::broker::Broker;

@@ -17,7 +17,6 @@ use sq_partition::metadata::{MetaError, TopicId};
 use sq_protocol::ResponseError;
 use sq_replication::membership::Cluster;
 use sq_security::{Operation, Resource, Session};
-use sq_sim::FileSystem;
 use sq_storage::TopicName;
 use uuid::Uuid;
 

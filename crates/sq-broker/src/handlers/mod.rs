@@ -48,7 +48,6 @@ use std::sync::{Arc, Mutex};
 
 use kafka_protocol::protocol::StrBytes;
 use sq_partition::{Partition, Unavailable};
-use sq_sim::FileSystem;
 use tokio::sync::watch;
 
 pub(crate) use authorizer::Authorizer;
@@ -56,9 +55,9 @@ pub(crate) use context::RequestContext;
 #[cfg(test)]
 pub(crate) use dispatch::queue_batches;
 pub(crate) use dispatch::{ResponseFuture, Started, dispatch, is_served_in_isolation};
-pub use fetch::{FetchCursor, ReadAhead};
+pub(crate) use fetch::{FetchCursor, ReadAhead};
 pub(crate) use listing::{as_listing, releases_request_early};
-pub use produce::{ProduceFailed, Produced};
+pub(crate) use produce::{ProduceFailed, Produced};
 
 use sq_protocol::ResponseError;
 
@@ -67,7 +66,7 @@ const READ_COMMITTED: i8 = 1;
 
 /// The sender of a request.
 #[derive(Clone, Copy, Debug)]
-pub struct Sender {
+pub(crate) struct Sender {
     /// The client address.
     pub peer: SocketAddr,
     /// Whether the client waits for each response before its next request.
@@ -76,7 +75,7 @@ pub struct Sender {
 
 /// The connection state available to handlers.
 #[derive(Clone, Debug)]
-pub struct Caller {
+pub(crate) struct Caller {
     /// Turns true when the client disconnects or the broker stops: respond without further waiting.
     pub hurry: watch::Receiver<bool>,
     /// Becomes true once all earlier responses are written.

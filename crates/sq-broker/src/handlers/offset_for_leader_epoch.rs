@@ -10,7 +10,6 @@ use kafka_protocol::messages::{OffsetForLeaderEpochRequest, OffsetForLeaderEpoch
 use sq_partition::Partition;
 use sq_partition::state::leader_epochs::EpochEnd;
 use sq_protocol::ResponseError;
-use sq_sim::FileSystem;
 
 use super::{check_leader_epoch, unavailable, wire_offset};
 use crate::broker::Broker;

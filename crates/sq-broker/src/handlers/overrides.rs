@@ -5,7 +5,6 @@ use sq_meta::{OVERRIDE_LEVEL, Operation, OverrideChange, ProposeError, Scope};
 use sq_protocol::ResponseError;
 use sq_security::Session;
 use sq_security::audit_resource;
-use sq_sim::FileSystem;
 
 use super::admin::{Deadline, Refusal, invalid_request};
 use crate::broker::Broker;

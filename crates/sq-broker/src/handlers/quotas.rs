@@ -14,7 +14,6 @@ use kafka_protocol::protocol::StrBytes;
 use sq_config::{QuotaError, QuotaKind};
 use sq_meta::{EntityName, OverrideChange, Scope};
 use sq_security::Session;
-use sq_sim::FileSystem;
 use sq_util::quote::quote;
 
 use super::admin::{Refusal, error_fields, invalid_request};

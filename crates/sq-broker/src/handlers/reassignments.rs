@@ -23,7 +23,6 @@ use kafka_protocol::messages::{
 use kafka_protocol::protocol::StrBytes;
 use sq_meta::{PartitionId, ProposeError, REASSIGNMENT_LEVEL, Rejection};
 use sq_protocol::ResponseError;
-use sq_sim::FileSystem;
 
 use super::admin::{Deadline, Refusal, error_fields, find_topic, invalid_request};
 use super::metadata::{describe_partition, wire_id};

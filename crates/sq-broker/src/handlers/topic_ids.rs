@@ -11,7 +11,6 @@ use kafka_protocol::messages::TopicName;
 use sq_meta::TopicId;
 use sq_protocol::table::AnyRequest as R;
 use sq_protocol::txn_commit::TxnOffsetCommitRequest;
-use sq_sim::FileSystem;
 use uuid::Uuid;
 
 use super::text;

@@ -7,7 +7,6 @@ use axum::http::StatusCode;
 use futures_util::future::join_all;
 use serde::Deserialize;
 use sq_meta::BrokerId;
-use sq_sim::FileSystem;
 
 use super::decode::Format;
 use super::filter::Filter;

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use serde::Serialize;
 use sq_meta::{BrokerId, MetaState, Segment};
 use sq_replication::membership::Liveness;
-use sq_sim::FileSystem;
 
 use crate::broker::Broker;
 use crate::cluster::coverage::{Coverage, CoverageCache};

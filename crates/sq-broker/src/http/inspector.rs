@@ -17,7 +17,7 @@ use sq_meta::{BrokerId, PartitionId};
 pub(super) use sq_replication::Unanswered;
 use sq_replication::peer::Lane;
 use sq_replication::{Codec, QUERY_TAG, Service};
-use sq_sim::{CollectMap, FileSystem, Instant};
+use sq_sim::{CollectMap, Instant};
 use tokio::sync::Semaphore;
 
 use super::health::ClusterView;
@@ -275,7 +275,7 @@ impl Inspector {
                 encode(&ids.await)
             }
             Query::Throughput(topic) => encode(&self.local_throughput(topic.as_deref())),
-            Query::Transactions(filter) => encode(&transactions::list(&*self.broker, filter).await),
+            Query::Transactions(filter) => encode(&transactions::list(&self.broker, filter).await),
             Query::Clients(filter) => encode(&clients::list(&self.broker.quotas, &filter)),
             Query::Settings => encode(&setting_rows(describe_broker(&self.broker))),
             Query::Mirror(query) => {
@@ -284,7 +284,7 @@ impl Inspector {
                     .await?
             }
             Query::Search(search) | Query::ExtendedSearch(search) => {
-                encode(&self.scanner.search(&*self.broker, search).await)
+                encode(&self.scanner.search(&self.broker, search).await)
             }
         })
     }

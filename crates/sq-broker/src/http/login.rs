@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use ring::rand::{SystemRandom, generate};
 use sq_coordinator::group::GroupSummary;
 use sq_security::{Grant, Operation, Principal, Resource, Session};
-use sq_sim::{FileSystem, Instant};
+use sq_sim::Instant;
 use subtle::ConstantTimeEq;
 
 use crate::broker::Broker;

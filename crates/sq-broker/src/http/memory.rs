@@ -1,6 +1,5 @@
 //! The metrics of the broker's memory limits.
 
-use sq_sim::FileSystem;
 use sq_util::budget::Budget;
 use sq_util::listing_memory::Listing;
 

@@ -28,7 +28,7 @@ use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
 
 use axum::http::StatusCode;
-use sq_sim::{Clock, FileSystem};
+use sq_sim::Clock;
 use tokio::net::TcpListener;
 use tokio::sync::{Semaphore, watch};
 use tokio_util::task::AbortOnDropHandle;

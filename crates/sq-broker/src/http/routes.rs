@@ -13,7 +13,6 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use sq_config::Settings;
 use sq_meta::BrokerId;
-use sq_sim::FileSystem;
 use tokio::sync::{Semaphore, watch};
 
 use super::guard::{self, Audience};

@@ -12,7 +12,7 @@ use futures_util::{StreamExt, stream};
 use sq_partition::{PartitionReader, ReadError, StoredBatch};
 use sq_protocol::batch::decoding::Decoding;
 use sq_protocol::batch::{Marker, Record, RecordError, records};
-use sq_sim::{FileSystem, task};
+use sq_sim::task;
 use sq_storage::scheduler::IoClass;
 use tokio::sync::{OnceCell, Semaphore};
 

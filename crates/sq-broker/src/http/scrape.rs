@@ -17,7 +17,6 @@ use sq_coordinator::group::{GroupSummary, LogRanges};
 use sq_meta::MemberState;
 use sq_replication::Racks;
 use sq_replication::membership::{Cluster, Quorum};
-use sq_sim::FileSystem;
 
 use super::health::{ClusterView, Health};
 use super::inspector::{Inspector, Query, Usage};

@@ -7,7 +7,6 @@ use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use serde::{Deserialize, Serialize};
 use sq_coordinator::transaction::{Phase, Record};
 use sq_meta::TopicId;
-use sq_sim::FileSystem;
 
 use crate::broker::Broker;
 use crate::topics::TopicMap;

@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use sq_coordinator::group::{GroupSummary, LogRanges, SHARE};
 use sq_coordinator::share::{self, PartitionStatus, Totals};
 use sq_meta::{BrokerId, PartitionId};
-use sq_sim::{CollectMap, FileSystem};
+use sq_sim::CollectMap;
 
 use super::health::{ClusterView, Health};
 use super::inspector::{Backlog, Backlogs, Inspector, Query, Unanswered, Usage};

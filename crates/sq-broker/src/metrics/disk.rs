@@ -11,8 +11,7 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::histogram::Histogram;
 use sq_replication::Writes;
 use sq_sim::{
-    Clock, DirEntry, DurableWriteError, FileHandle, FileLock, FileSystem, OsFileSystem, PathInfo,
-    ReadAhead,
+    Clock, DirEntry, DurableWriteError, FileHandle, FileLock, FileSystem, PathInfo, ReadAhead,
 };
 
 use super::{Exposition, latency_histogram};

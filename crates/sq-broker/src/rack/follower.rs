@@ -14,7 +14,7 @@ use sq_partition::Partition;
 use sq_partition::follower::{Outcomes, Readable};
 use sq_replication::Replicator;
 use sq_sim::task::{Boxed, Restarts, boxed, job, timeout};
-use sq_sim::{Clock, FileSystem, Instant};
+use sq_sim::{Clock, Instant};
 use tokio::sync::{Notify, mpsc, watch};
 
 use super::messages::{Answer, Call, OutcomesQuery, POLL_TIME, SERVICE};

@@ -11,7 +11,7 @@ use sq_partition::follower::Readable;
 use sq_partition::{Partition, Wakeups, Watch};
 use sq_replication::Replicator;
 use sq_sim::task::{Boxed, restarting, timeout};
-use sq_sim::{Clock, FileSystem, Instant};
+use sq_sim::{Clock, Instant};
 
 use super::messages::{Answer, Call, OutcomesQuery, POLL_TIME, SERVICE, Update};
 use crate::topics::Topics;

@@ -22,7 +22,7 @@ mod messages;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
-use sq_sim::{Clock, FileSystem};
+use sq_sim::Clock;
 
 use crate::background::BackgroundTasks;
 use crate::topics::Topics;

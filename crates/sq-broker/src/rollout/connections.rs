@@ -15,7 +15,7 @@ use prost::Message;
 use sq_meta::{BrokerId, MIRROR_SERVICE_LEVEL};
 use sq_replication::peer::Lane;
 use sq_replication::{Codec, Replicator, Service, Unanswered};
-use sq_sim::{CollectMap, FileSystem};
+use sq_sim::CollectMap;
 
 /// Covers a handshake with each of two secrets.
 const TIMEOUT: Duration = Duration::from_secs(5);

@@ -30,7 +30,7 @@ use sq_partition::metadata::Metadata;
 use sq_protocol::cluster_admin::StopCheck;
 use sq_replication::peer::Lane;
 use sq_replication::{Codec, Replicator, Service, Unanswered};
-use sq_sim::{Clock, FileSystem};
+use sq_sim::Clock;
 
 use crate::background::BackgroundTasks;
 use crate::cluster::coverage::CoverageCache;

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use sq_meta::{BrokerId, MemberState, MetaState, PartitionId, ReplicaSet, Segment};
 use sq_replication::membership::{Cluster, Liveness, Quorum};
 use sq_replication::{Reason, Replicator, Stage};
-use sq_sim::{CollectMap, FileSystem};
+use sq_sim::CollectMap;
 
 use super::connections::Connections;
 use crate::cluster::coverage::CoverageCache;

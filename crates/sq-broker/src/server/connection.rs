@@ -15,7 +15,6 @@ use sq_protocol::frame::{self, FrameError, Unsent};
 use sq_protocol::message::{RequestError, RequestFrame, RequestHead};
 use sq_protocol::table::{AnyRequest, ApiId};
 use sq_security::{Principal, Session};
-use sq_sim::FileSystem;
 use sq_util::budget::{Budget, MemoryPermit};
 use sq_util::request_memory::{RequestMemory, SMALL_BYTES};
 use sq_util::work_timer::WorkTimer;

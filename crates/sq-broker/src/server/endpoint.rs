@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use sq_security::tls::{self, Acceptor, ServerStream};
 use sq_security::{Principal, Session};
-use sq_sim::FileSystem;
 use sq_util::log_throttle::LogThrottle;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;

@@ -9,7 +9,6 @@ use std::time::Duration;
 use sq_config::{ClientAuth, HostPort, ListenerConfig, Settings};
 use sq_security::tls::{Acceptor, Usage};
 use sq_sim::{Clock, FileSystem};
-use sq_storage::journal::JournaledFileSystem;
 use sq_util::log_throttle::LogThrottle;
 use tokio::net::{TcpListener, TcpSocket, TcpStream, lookup_host};
 use tokio::sync::watch;

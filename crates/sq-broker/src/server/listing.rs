@@ -9,7 +9,6 @@
 use std::time::Duration;
 
 use sq_protocol::message::RequestFrame;
-use sq_sim::FileSystem;
 use sq_util::budget::MemoryPermit;
 use sq_util::listing_memory::Listing;
 use sq_util::request_memory::SMALL_BYTES;

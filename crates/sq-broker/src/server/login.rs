@@ -21,7 +21,7 @@ use sq_security::sasl::bearer::{ClientMessage, MAX_MESSAGE_BYTES, REFUSAL};
 use sq_security::sasl::scram::{ScramHash, new_nonce};
 use sq_security::sasl::server::{ClientFirst, INVALID_CREDENTIALS, parse_plain};
 use sq_security::{Grant, Mechanism, Principal, SaslError, Security, Session};
-use sq_sim::{Clock, FileSystem};
+use sq_sim::Clock;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 
 use super::lease::{Expiry, Lease};

@@ -7,7 +7,6 @@ use std::task::Context;
 use sq_protocol::Encoded;
 use sq_protocol::message::{RequestHead, UnencodableResponse};
 use sq_protocol::table::AnyResponse;
-use sq_sim::FileSystem;
 use sq_util::budget::{Budget, MemoryPermit};
 use sq_util::work_timer::WorkTimer;
 use tokio::sync::watch;

@@ -4,7 +4,6 @@ use std::collections::VecDeque;
 use std::task::Poll;
 
 use parking_lot::Mutex;
-use sq_sim::FileSystem;
 use sq_util::budget::MemoryPermit;
 use sq_util::request_memory::SMALL_BYTES;
 

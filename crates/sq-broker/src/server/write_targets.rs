@@ -14,7 +14,6 @@ use kafka_protocol::messages::ProduceRequest;
 use kafka_protocol::messages::produce_request::TopicProduceData;
 use sq_meta::TopicId;
 use sq_protocol::batch::BatchHeader;
-use sq_sim::FileSystem;
 
 use crate::topics::TopicMap;
 

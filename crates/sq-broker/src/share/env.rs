@@ -11,8 +11,8 @@ use sq_meta::{BrokerId, SHARE_GROUP_LEVEL, TopicId};
 use sq_protocol::batch::decoding::Decoding;
 use sq_replication::peer::Lane;
 use sq_replication::{Codec, Service};
+use sq_sim::Clock;
 use sq_sim::task::timeout;
-use sq_sim::{Clock, FileSystem};
 use sq_util::log_throttle::LogThrottle;
 use sq_util::quote::quote;
 

@@ -27,7 +27,7 @@ use sq_config::ShareConfig;
 use sq_coordinator::share::{Answer, Call, Key, PartitionStatus, Probe};
 use sq_partition::Partition;
 use sq_protocol::batch::decoding::Decoding;
-use sq_sim::{Clock, FileSystem};
+use sq_sim::Clock;
 use sq_util::budget::Budget;
 use sq_util::log_throttle::LogThrottle;
 use tokio::sync::Semaphore;

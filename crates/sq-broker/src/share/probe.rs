@@ -9,7 +9,6 @@ use sq_config::OffsetReset;
 use sq_coordinator::share::{Key, PartitionStatus, Probe, Reading};
 use sq_meta::TopicId;
 use sq_partition::{PartitionReader, StoredBatch};
-use sq_sim::FileSystem;
 use sq_sim::task::timeout;
 
 use super::env::Env;

@@ -11,7 +11,6 @@ use sq_config::{IsolationLevel, OffsetReset, ShareConfig};
 use sq_coordinator::share::{Content, Span};
 use sq_partition::{PartitionReader, ReadError, StoredBatch};
 use sq_protocol::batch::{Unpacked, lookup_timestamp};
-use sq_sim::FileSystem;
 
 use super::env::Env;
 use super::memory::Reservation;

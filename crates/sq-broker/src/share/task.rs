@@ -8,7 +8,6 @@ use kafka_protocol::ResponseError;
 use sq_coordinator::share::{Progress, Request, Store};
 use sq_partition::{Partition, ReadError};
 use sq_replication::membership::READ_LEASE;
-use sq_sim::FileSystem;
 use sq_sim::task::Backoff;
 use sq_util::quote::quote;
 use tokio::sync::watch;

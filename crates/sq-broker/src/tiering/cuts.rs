@@ -23,11 +23,10 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use futures_util::future::join_all;
 use sq_coordinator::transaction::{Answer, Participant};
-use sq_meta::{BrokerId, Change, CutChange, Feature, MetaState, NextCut, PartitionId, TopicId};
+use sq_meta::{BrokerId, CutChange, Feature, MetaState, NextCut, Operation, PartitionId, TopicId};
 use sq_protocol::backup::{UploadStatus, Uploads};
 use sq_replication::peer::Lane;
 use sq_replication::{Codec, Service};
-use sq_sim::FileSystem;
 use sq_sim::task::{Backoff, timeout};
 
 use super::{CHECK_INTERVAL, Tiering, is_offsets};
@@ -152,7 +151,7 @@ impl Tiering {
     }
 
     async fn change_cuts(&self, change: CutChange) -> Result<()> {
-        self.meta.propose(Change::Cut(change).into()).await?;
+        self.meta.propose(Operation::Cut(change)).await?;
         Ok(())
     }
 

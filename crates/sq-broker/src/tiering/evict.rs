@@ -11,7 +11,6 @@
 //!   `an_eviction_needs_the_proof_of_each_object_and_of_its_offsets` and the planted bug `EvictUnseen`.
 
 use anyhow::{Result, ensure};
-use sq_sim::FileSystem;
 use sq_storage::Retention;
 
 use super::plan::{Done, object_bytes};

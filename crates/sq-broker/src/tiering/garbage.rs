@@ -29,7 +29,7 @@ use std::time::Duration;
 use anyhow::Result;
 use sq_protocol::backup::Standing;
 use sq_remote::{Error, GarbageList, GarbageLists, Mark, ObjectKey};
-use sq_sim::{FileSystem, Instant};
+use sq_sim::Instant;
 use tokio::sync::RwLockWriteGuard;
 
 use super::manifests::{COPIES, RETRY_INTERVAL};

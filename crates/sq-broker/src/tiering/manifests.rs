@@ -9,11 +9,10 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use sq_meta::{Backups, Change, MetaState, PartitionId, TIER_LEVEL};
+use sq_meta::{Backups, MetaState, Operation, PartitionId, TIER_LEVEL};
 use sq_protocol::backup::{BackedUpPartition, BackedUpTopic, Backup, TakeOver};
 use sq_remote::Manifest;
 use sq_replication::membership::Cluster;
-use sq_sim::FileSystem;
 
 use super::cuts::transaction_log;
 use super::{CHECK_INTERVAL, Tiering, restore};
@@ -113,9 +112,7 @@ impl Tiering {
                 is_superseded: true,
                 ..known
             };
-            self.meta
-                .propose(Change::Backups(superseded).into())
-                .await?;
+            self.meta.propose(Operation::Backups(superseded)).await?;
         }
         Ok(stored)
     }
@@ -131,7 +128,7 @@ impl Tiering {
                 .saturating_add(1),
             is_superseded: false,
         };
-        self.meta.propose(Change::Backups(backups).into()).await?;
+        self.meta.propose(Operation::Backups(backups)).await?;
         Ok(())
     }
 

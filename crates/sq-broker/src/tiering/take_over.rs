@@ -23,7 +23,6 @@ use sq_partition::archive::entry;
 use sq_partition::{Partition, ReadError, StoredBatch, StoredReader};
 use sq_protocol::backup::{Standing, TakeOver, TakeOverCheck};
 use sq_remote::{Error, Listing, ObjectKey};
-use sq_sim::FileSystem;
 
 use super::Tiering;
 use crate::topics::INTERNAL_KEY;

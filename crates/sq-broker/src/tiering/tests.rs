@@ -15,7 +15,7 @@ use sq_meta::Tier;
 use sq_partition::{DeleteTo, PartitionReader, ReadError};
 use sq_protocol::batch::{self, BatchBuilder};
 use sq_remote::{Faults, MemoryBucket};
-use sq_sim::{InMemoryFileSystem, Stop, SystemClock, TcpNetwork};
+use sq_sim::{InMemoryFileSystem, Stop, SystemClock};
 use sq_storage::journal::unjournaled;
 
 use super::restore::{Restore, Restored};

@@ -18,7 +18,7 @@ use sq_partition::outdated::{digest, stale};
 use sq_partition::{Partition, ReadError, StoredBatch};
 use sq_remote::ObjectUpload;
 use sq_replication::Entry;
-use sq_sim::{FileSystem, Instant};
+use sq_sim::Instant;
 
 use super::Tiering;
 use super::plan::{Done, Failure, Job, MAX_UPLOAD_TIME, merge_limit, object_bytes};

@@ -12,7 +12,6 @@ use anyhow::{Context, Result};
 use sq_meta::{PartitionId, TierObject};
 use sq_partition::ReadError;
 use sq_remote::{Error, ObjectKey};
-use sq_sim::FileSystem;
 use sq_util::throttle::Throttle;
 
 use super::Tiering;

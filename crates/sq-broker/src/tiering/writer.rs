@@ -25,10 +25,10 @@ use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
 use parking_lot::Mutex;
-use sq_meta::{Change, Claim, Claims, EVIDENCE_LEVEL, ProposeError, Rejection};
+use sq_meta::{Claim, Claims, EVIDENCE_LEVEL, Operation, ProposeError, Rejection};
 use sq_protocol::backup::{BucketStatus, Standing};
 use sq_remote::Mark;
-use sq_sim::{FileSystem, Instant};
+use sq_sim::Instant;
 
 use super::{CHECK_INTERVAL, Tiering};
 
@@ -238,7 +238,7 @@ impl Tiering {
         let claim = *checks
             .attempt
             .insert(earlier.unwrap_or(Claim { generation, id }));
-        if !self.commit(Change::AttemptClaim(claim)).await? {
+        if !self.commit(Operation::AttemptClaim(claim)).await? {
             return Ok(());
         }
         self.remote.put_mark(Mark::Claim(claim)).await?;
@@ -252,7 +252,7 @@ impl Tiering {
         if has_rival() {
             self.meta.settle().await?;
         }
-        if has_rival() || !self.commit(Change::ConfirmClaim(claim)).await? {
+        if has_rival() || !self.commit(Operation::ConfirmClaim(claim)).await? {
             return Ok(());
         }
         checks.has_claimed = true;
@@ -265,8 +265,8 @@ impl Tiering {
     }
 
     /// `false` if another broker's claim came first.
-    async fn commit(&self, change: Change) -> Result<bool> {
-        match self.meta.propose(change.into()).await {
+    async fn commit(&self, change: Operation) -> Result<bool> {
+        match self.meta.propose(change).await {
             Err(ProposeError::Rejected(Rejection::Conflict)) => Ok(false),
             outcome => Ok(outcome.map(|_| true)?),
         }

@@ -9,7 +9,6 @@ use std::sync::Arc;
 use sq_config::{ConfigEdit, REPLICATION_FACTOR, TopicConfigError, TopicOverrides};
 use sq_meta::{Note, Operation, ProposeError, Rejection, UndoChange};
 use sq_partition::metadata::{FeatureUnavailable, MetaError, TopicId};
-use sq_sim::FileSystem;
 
 use super::change::check_parts;
 use super::factor::with_max_factor;

@@ -8,12 +8,11 @@ use std::sync::Arc;
 
 use rand::RngExt;
 use sq_config::{TopicConfigError, TopicOverrides};
-use sq_meta::{BrokerId, Change, Command, MirrorChange, Operation, Outcome, ProposeError};
+use sq_meta::{BrokerId, MirrorChange, Operation, Outcome, ProposeError};
 use sq_partition::Partition;
 use sq_partition::data_dir::DataDir;
 use sq_partition::local::backoff;
 use sq_partition::metadata::{MetaError, Metadata, TopicId};
-use sq_sim::FileSystem;
 use sq_sim::task::Backoff;
 use sq_storage::TopicName;
 use tokio::sync::MutexGuard;
@@ -287,9 +286,9 @@ impl Topics {
         let operation = match &origin {
             Origin::Mirror(mirror, source_id) => {
                 let change = MirrorChange::CreateTopic(*source_id, new);
-                Change::Mirror(mirror.clone(), Box::new(change)).into()
+                Operation::Mirror(mirror.clone(), Box::new(change))
             }
-            Origin::Client(_) => self.pin(Command::CreateTopic(new).into(), assigned),
+            Origin::Client(_) => self.pin(Operation::CreateTopic(new), assigned),
         };
         self.meta.register().await?;
         let asked_at = self.env.clock.now();
@@ -383,11 +382,11 @@ impl Topics {
         topic: TopicId,
         holders: Vec<BrokerId>,
     ) -> Result<(), MetaError> {
-        let mut batch = vec![Operation::from(Command::DeleteTopic { topic })];
+        let mut batch = vec![Operation::DeleteTopic { topic }];
         batch.extend(
             holders
                 .into_iter()
-                .map(|broker| Operation::from(Command::ForgetDeleted { topic, broker })),
+                .map(|broker| Operation::ForgetDeleted { topic, broker }),
         );
         self.meta.propose(Operation::Batch(batch)).await?;
         Ok(())

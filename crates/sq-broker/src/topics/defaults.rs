@@ -4,7 +4,6 @@ use sq_config::{
     CLEANUP_POLICY, CompressionType, TOPIC_DEFAULTS_LEVEL, TimestampType, TopicOverrides,
 };
 use sq_partition::metadata::TopicRecord;
-use sq_sim::FileSystem;
 
 use super::{INTERNAL_KEY, ReplicaDefaults, Topic, Topics};
 

@@ -9,7 +9,6 @@ use sq_meta::{AccessChange, Operation};
 use sq_protocol::undo::CopiedDenials;
 use sq_security::acl::MAX_ENTRIES;
 use sq_security::rename;
-use sq_sim::FileSystem;
 use sq_storage::TopicName;
 
 use super::Topics;

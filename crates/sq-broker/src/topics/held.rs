@@ -20,7 +20,7 @@ use parking_lot::Mutex;
 use sq_config::{TopicOverrides, UNDO_WINDOW};
 use sq_meta::{Feature, Note, Operation, UNDO_LEVEL, UndoChange};
 use sq_partition::metadata::{MetaError, TopicId, TopicRecord};
-use sq_sim::{FileSystem, Instant};
+use sq_sim::Instant;
 use sq_storage::TopicName;
 
 use super::change::check_parts;

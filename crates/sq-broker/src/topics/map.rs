@@ -4,13 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use sq_partition::metadata::TopicId;
-use sq_sim::FileSystem;
 use sq_storage::TopicName;
 
 use super::{GROUPS_KIND, OFFSETS_VIEW, Topic};
 
 /// A snapshot of the topics.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct TopicMap {
     pub(super) by_name: BTreeMap<TopicName, Arc<Topic>>,
     pub(super) by_id: BTreeMap<TopicId, Arc<Topic>>,
@@ -130,20 +129,6 @@ impl Clone for TopicMap {
             moving: self.moving.clone(),
             returned: self.returned.clone(),
             last_return: self.last_return,
-        }
-    }
-}
-
-impl Default for TopicMap {
-    fn default() -> Self {
-        Self {
-            by_name: BTreeMap::new(),
-            by_id: BTreeMap::new(),
-            internal: BTreeMap::new(),
-            partitions: 0,
-            moving: BTreeSet::new(),
-            returned: BTreeMap::new(),
-            last_return: 0,
         }
     }
 }

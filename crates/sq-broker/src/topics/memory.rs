@@ -1,7 +1,6 @@
 //! The estimated memory of partitions, which limits how many can be created.
 
 use sq_meta::TopicId;
-use sq_sim::FileSystem;
 
 use super::{MAX_PARTITIONS, Topic, Topics};
 

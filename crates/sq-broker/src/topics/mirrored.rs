@@ -5,7 +5,6 @@ use std::sync::Arc;
 
 use sq_meta::{Operation, Outcome};
 use sq_partition::metadata::MetaError;
-use sq_sim::FileSystem;
 
 use super::change::Origin;
 use super::factor::with_max_factor;

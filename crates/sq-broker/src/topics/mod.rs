@@ -253,27 +253,8 @@ pub enum TopicsError {
 }
 
 impl Topics {
-    /// Cleans up the data directory and starts all partitions. They open independently, in the
-    /// background.
-    ///
-    /// # Errors
-    /// [`TopicsError`]; nothing was deleted.
-    pub async fn start(
-        env: Arc<PartitionEnv>,
-        meta: Metadata,
-        data_dir: DataDir,
-        defaults: TopicConfig,
-        rng: StdRng,
-    ) -> Result<Arc<Self>, TopicsError> {
-        let mut settings = Settings::default();
-        settings.topic = defaults;
-        // Only a whole broker runs the task that ends holds.
-        settings.undo_window_ms = 0;
-        let dynamic = DynamicSettings::new(settings, meta.broker(), meta.watch());
-        Self::start_with(env, meta, data_dir, dynamic, rng).await
-    }
-
-    pub(crate) async fn start_with(
+    /// Cleans up the data directory and starts all partitions. They open independently, in the background.
+    pub(crate) async fn start(
         env: Arc<PartitionEnv>,
         meta: Metadata,
         data_dir: DataDir,

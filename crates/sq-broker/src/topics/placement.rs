@@ -9,11 +9,10 @@ use sq_config::{
 pub(crate) use sq_meta::Assignment;
 use sq_meta::placement::{Placer, ReplicaCount};
 use sq_meta::{
-    ARCHIVE_LEVEL, BrokerId, Change, NewPartition, Operation, PLACEMENT_LEVEL, REASSIGNMENT_LEVEL,
+    ARCHIVE_LEVEL, BrokerId, NewPartition, Operation, PLACEMENT_LEVEL, REASSIGNMENT_LEVEL,
     UNDO_LEVEL,
 };
 use sq_partition::metadata::{FeatureUnavailable, MetaError};
-use sq_sim::FileSystem;
 
 use super::Topics;
 use super::factor::active_members;
@@ -55,9 +54,9 @@ impl Topics {
         if assigned.is_empty() || !self.is_clustered() || !self.has_placement() {
             operation
         } else if self.meta.feature_level() < REASSIGNMENT_LEVEL {
-            Change::Assigned(Box::new(operation)).into()
+            Operation::Assigned(Box::new(operation))
         } else {
-            Change::AssignedInOrder(assigned.to_vec(), Box::new(operation)).into()
+            Operation::AssignedInOrder(assigned.to_vec(), Box::new(operation))
         }
     }
 

@@ -3,8 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use sq_config::{MIN_INSYNC_REPLICAS, REPLICATION_FACTOR};
-use sq_meta::{AssignmentChange, Change, MetaState, Operation, ReassignmentPlan};
-use sq_sim::FileSystem;
+use sq_meta::{AssignmentChange, MetaState, Operation, ReassignmentPlan};
 
 use super::factor::active_members;
 use super::{Assignment, Topic};
@@ -62,8 +61,8 @@ impl Topic {
             new_factor: factor,
             configs,
         });
-        let operation = Change::Reassign(self.record.id, Box::new(change));
-        Ok(self.guard().around(operation.into()))
+        let operation = Operation::Reassign(self.record.id, Box::new(change));
+        Ok(self.guard().around(operation))
     }
 
     fn factor_after(&self, state: &MetaState, targets: &Targets) -> Result<usize, FactorError> {

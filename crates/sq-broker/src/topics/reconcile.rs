@@ -9,7 +9,6 @@ use sq_config::{CLEANUP_POLICY, Tiering, TopicConfigError, TopicOverrides, topic
 use sq_meta::MetaState;
 use sq_partition::metadata::TopicRecord;
 use sq_partition::{Partition, PartitionId};
-use sq_sim::FileSystem;
 use sq_sim::task::{Restarts, boxed};
 use sq_storage::Retention;
 use sq_storage::frame::FRAME_HEADER_LEN;

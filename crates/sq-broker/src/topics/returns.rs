@@ -15,7 +15,6 @@ use sq_meta::{Feature, Operation, Returns, UndoChange};
 use sq_partition::StoredBatch;
 use sq_partition::metadata::TopicId;
 use sq_protocol::batch::assign;
-use sq_sim::FileSystem;
 use sq_storage::TopicName;
 
 use super::{Topic, Topics};

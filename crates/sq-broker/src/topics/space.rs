@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sq_partition::Partition;
-use sq_sim::FileSystem;
 use sq_sim::task::timeout;
 use sq_storage::wal::{Reclaimed, Shortage};
 

@@ -16,7 +16,6 @@ use anyhow::{Context, Result, ensure};
 use sq_meta::{Operation, UndoChange};
 use sq_partition::metadata::TopicId;
 use sq_protocol::admin_failure::Failure;
-use sq_sim::FileSystem;
 use sq_storage::TopicName;
 
 use super::change::check_parts;

@@ -9,11 +9,8 @@ use std::sync::Arc;
 
 use anyhow::{Context, bail};
 use futures_util::{StreamExt, TryStreamExt, stream};
-use sq_meta::{
-    Change, Command, CutChange, Feature, MetaState, Operation, PartitionId, Tier, TierChange,
-};
+use sq_meta::{CutChange, Feature, MetaState, Operation, PartitionId, Tier, TierChange};
 use sq_partition::metadata::{MetaError, TopicId};
-use sq_sim::FileSystem;
 use sq_storage::{TopicName, WalWriter};
 
 use super::change::check_parts;
@@ -51,22 +48,22 @@ impl TieredTopic {
             (partition.log_start, partition.active_base) = (tier.end(), tier.end());
         }
         let mut all = vec![
-            Change::RaiseFirstEpoch(epoch).into(),
-            Command::CreateTopic(new).into(),
+            Operation::RaiseFirstEpoch(epoch),
+            Operation::CreateTopic(new),
         ];
         for (partition, tier) in self.partitions() {
             all.extend(tier.objects.iter().map(|object| {
                 let (object, start) = (object.clone(), tier.start);
                 let change = TierChange::Commit { object, start };
-                Operation::from(Change::Tier {
+                Operation::Tier {
                     partition,
                     epoch,
                     change,
-                })
+                }
             }));
         }
         if level >= Feature::TransactionCuts.level() {
-            all.push(Change::Cut(CutChange::Include(self.id)).into());
+            all.push(Operation::Cut(CutChange::Include(self.id)));
         }
         Operation::Batch(all)
     }

@@ -25,7 +25,7 @@ use sq_meta::{Cause, HeldTopic, MetaState, Note, Operation, TopicId, UNDO_LEVEL,
 use sq_partition::Partition;
 use sq_partition::metadata::Metadata;
 use sq_protocol::undo::Held;
-use sq_sim::{Clock, FileSystem, Instant};
+use sq_sim::{Clock, Instant};
 use sq_storage::TopicName;
 
 use crate::topics::{TopicMap, Topics};

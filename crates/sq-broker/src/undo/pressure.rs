@@ -15,7 +15,7 @@ use sq_meta::{PartitionId, UndoChange};
 use sq_partition::Partition;
 use sq_replication::membership::Cluster;
 use sq_sim::task::timeout;
-use sq_sim::{Clock, FileSystem, Instant};
+use sq_sim::{Clock, Instant};
 use sq_storage::wal::Shortage;
 use sq_util::log_throttle::LogThrottle;
 

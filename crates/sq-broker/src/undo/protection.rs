@@ -1,7 +1,6 @@
 //! Tells a command whether a deletion could be undone, so that it can stop before a final one.
 
 use sq_protocol::undo::Protection;
-use sq_sim::FileSystem;
 
 use super::pressure;
 use crate::topics::{Topic, Topics};

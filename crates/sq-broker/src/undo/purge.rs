@@ -11,7 +11,6 @@ use std::sync::Arc;
 use anyhow::{Result, ensure};
 use sq_meta::UndoChange;
 use sq_protocol::undo::Purged;
-use sq_sim::FileSystem;
 
 use super::restore::parse_id;
 use super::{allow_compaction, propose, release_topics};

@@ -13,7 +13,7 @@ use sq_meta::{
 use sq_protocol::admin_failure::Failure;
 use sq_protocol::undo::{Held, Lifted, UndoRequest, Undone, UndonePartition};
 use sq_sim::task::timeout;
-use sq_sim::{Clock, CollectMap, FileSystem};
+use sq_sim::{Clock, CollectMap};
 use sq_storage::TopicName;
 use sq_util::quote::quote;
 

@@ -13,7 +13,7 @@ use sq_meta::{Hidden, MetaState, PartitionId, TopicId, UndoChange};
 use sq_partition::{DeleteTo, Partition, ReadError};
 use sq_replication::membership::Cluster;
 use sq_sim::task::{isolate, timeout};
-use sq_sim::{Clock, FileSystem, Instant};
+use sq_sim::{Clock, Instant};
 use sq_util::log_throttle::LogThrottle;
 
 use super::{ROUND, allow_compaction, plan, propose, release_topics, wait_for_holds};
@@ -67,7 +67,7 @@ pub(super) async fn run(topics: &Weak<Topics>, clock: &dyn Clock) -> Option<()> 
         let (count, visits) = task.due(&*topics.upgrade()?, clock.now());
         let status = Arc::clone(&topics.upgrade()?.undo);
         task.visit_all(visits, &status, clock).await;
-        task.measure_topics(&*topics.upgrade()?.current(), clock)
+        task.measure_topics(&topics.upgrade()?.current(), clock)
             .await;
         if let Err(error) = task.count_time(&topics.upgrade()?, clock).await {
             task.report(clock, &error);

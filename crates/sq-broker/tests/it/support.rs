@@ -32,11 +32,9 @@ use rand::rngs::StdRng;
 use sq_broker::broker::{Broker, BrokerEnv};
 use sq_broker::server::Server;
 use sq_config::Settings;
-use sq_partition::Appends;
 use sq_partition::local::inline_flush::InlineFlushPolicy;
 use sq_protocol::{ResponseError, read_frame};
 use sq_sim::{Clock, OsFileSystem, SystemClock, VirtualClock};
-use sq_storage::journal::JournaledFileSystem;
 use sq_storage::log::{AppendThreads, Executor};
 use tempfile::TempDir;
 use tokio::io::AsyncWriteExt;
@@ -120,7 +118,7 @@ pub(crate) struct TestBroker {
     /// Two threads for the appends that are not flushed inline.
     pub(crate) append_threads: AppendThreads,
     broker: Weak<Broker>,
-    config: Settings,
+    config: Box<Settings>,
     clock: Arc<dyn Clock>,
     stop: watch::Sender<bool>,
     task: JoinHandle<usize>,
@@ -186,7 +184,7 @@ impl TestBroker {
             dir,
             append_threads,
             broker: Arc::downgrade(&broker),
-            config,
+            config: Box::new(config),
             clock,
             stop,
             task,
@@ -213,7 +211,7 @@ impl TestBroker {
 
     /// Stops and starts again on the same directory.
     pub(crate) async fn restart(self) -> Self {
-        let (config, clock) = (self.config.clone(), Arc::clone(&self.clock));
+        let (config, clock) = ((*self.config).clone(), Arc::clone(&self.clock));
         let dir = self.stop().await;
         Self::run(dir, config, clock).await
     }

@@ -30,8 +30,6 @@ use serde::Deserialize;
 use sq_broker::broker::{Broker, BrokerEnv};
 use sq_broker::server::Server;
 use sq_config::Settings;
-use sq_partition::Appends;
-use sq_partition::local::inline_flush::InlineFlushPolicy;
 use sq_protocol::ResponseError;
 use sq_sim::{Clock, Instant, Network, OsFileSystem, SystemClock};
 use sq_storage::log::{AppendThreads, Executor};

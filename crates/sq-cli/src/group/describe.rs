@@ -88,7 +88,7 @@ async fn partition_table(
                 match await_range(client, topic, position.partition).await {
                     Ok(range) => position.range = range,
                     Err(error) => {
-                        tracing::warn!(error = error.to_string(), "cannot get the end offset")
+                        tracing::warn!(error = error.to_string(), "cannot get the end offset");
                     }
                 }
             }

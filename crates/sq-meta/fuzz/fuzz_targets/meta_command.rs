@@ -4,7 +4,7 @@
 
 use libfuzzer_sys::fuzz_target;
 use sq_meta::codec::operation;
-use sq_meta::{Broker, BrokerId, Command, MetaState};
+use sq_meta::{Broker, BrokerId, Operation, MetaState};
 
 fuzz_target!(|input: &[u8]| {
     let mut state = MetaState::default();
@@ -16,7 +16,7 @@ fuzz_target!(|input: &[u8]| {
             port: 1,
             rack: None,
         };
-        state.apply(&Command::RegisterBroker(broker)).unwrap();
+        state.execute(&Operation::RegisterBroker(broker)).unwrap();
     }
     let mut rest = input;
     while let Some((len, behind)) = rest.split_first_chunk() {

@@ -5,7 +5,7 @@
 mod access;
 mod archive;
 mod claims;
-pub mod command;
+mod command;
 mod cuts;
 mod features;
 mod lineage;

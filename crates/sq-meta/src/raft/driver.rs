@@ -5,7 +5,6 @@ use std::sync::Arc;
 
 use openraft::error::Fatal;
 use openraft::{AsyncRuntime, Raft};
-use sq_sim::FileSystem;
 use tokio::task::JoinSet;
 
 use super::leadership::is_quorum;

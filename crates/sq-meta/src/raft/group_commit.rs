@@ -6,7 +6,8 @@ use tokio::sync::mpsc;
 
 use super::{Response, Types};
 use crate::batch::{Pending, next_batch};
-use crate::state::operation::{Operation, Outcome};
+use crate::state::operation::Operation;
+use crate::state::outcome::Outcome;
 
 /// An error is the reason why the outcome is unknown.
 pub(super) type Queued = Pending<Result<Response, String>>;

@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use ::bytes::Bytes;
 use parking_lot::{RwLock, RwLockReadGuard};
-use sq_sim::FileSystem;
 use sq_storage::journal::JournaledFileSystem;
 use sq_storage::{Action, Batch, LogReader, ReadError, Reserve, TopicName, WalConfig, WalWriter};
 use tokio::sync::Mutex;

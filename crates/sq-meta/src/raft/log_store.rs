@@ -6,7 +6,6 @@ use std::sync::Arc;
 
 use openraft::storage::{LogFlushed, RaftLogStorage};
 use openraft::{LogState, RaftLogReader, StorageIOError};
-use sq_sim::FileSystem;
 use tokio::sync::Mutex;
 
 use super::{Entry, Journal, LogId, StorageError, Types, Vote, VoteFile, VoteFileError, fatal};

@@ -8,7 +8,7 @@ use ::bytes::Bytes;
 use openraft::storage::RaftStateMachine;
 use openraft::{AsyncRuntime, EntryPayload, RaftSnapshotBuilder, Snapshot, StorageIOError};
 use parking_lot::{Mutex, MutexGuard};
-use sq_sim::{FileSystem, Instant};
+use sq_sim::Instant;
 use tokio::sync::{oneshot, watch};
 
 use super::runtime::{Runtime, now, run_blocking};
@@ -18,7 +18,8 @@ use super::{
 };
 use crate::codec::{Damage, snapshot};
 use crate::state::MetaState;
-use crate::state::operation::{Outcome, Proposal, ProposalId, Rejection};
+use crate::state::operation::{Proposal, ProposalId};
+use crate::state::outcome::{Outcome, Rejection};
 
 /// Covers a piece on the slowest link, and after the last one the entries that follow the snapshot.
 const POSTPONE_AFTER_PIECE: Duration = Duration::from_secs(30);

@@ -36,7 +36,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use openraft::StorageIOError;
-use sq_sim::{Clock, FileSystem, SystemClock};
+use sq_sim::{Clock, SystemClock};
 use sq_storage::journal::JournaledFileSystem;
 use sq_storage::{Reserve, SegmentIds};
 
@@ -54,7 +54,8 @@ use journal::Journal;
 use vote_file::VoteFile;
 
 use crate::ids::BrokerId;
-use crate::state::operation::{Outcome, Proposal, Rejection};
+use crate::state::operation::Proposal;
+use crate::state::outcome::{Outcome, Rejection};
 
 openraft::declare_raft_types!(
     /// openraft's type configuration.

@@ -8,7 +8,6 @@ use ::bytes::Bytes;
 use openraft::error::{InitializeError, RaftError};
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse};
 use openraft::{AsyncRuntime, BasicNode, ChangeMembers, Config, Raft, ServerState, SnapshotPolicy};
-use sq_sim::FileSystem;
 use tokio::sync::mpsc;
 
 use super::driver::Driver;
@@ -22,7 +21,6 @@ use crate::batch::{MAX_QUEUED, size_in_batch};
 use crate::codec::Damage;
 use crate::ids::BrokerId;
 use crate::quorum::{QuorumChange, QuorumStatus};
-use crate::state::command::Command;
 use crate::state::operation::{Operation, Proposal};
 
 /// Entries retained below a snapshot, for slightly lagging followers.
@@ -237,7 +235,7 @@ impl Node {
 
     /// Commits a no-op. Once it is applied, all earlier entries are.
     async fn catch_up(&self) -> Result<(), WriteError> {
-        self.write(Command::NO_OP.into()).await.map(drop)
+        self.write(Operation::NO_OP.into()).await.map(drop)
     }
 
     /// Like [`write`](Self::write), but a sole voter lets concurrent operations share an entry.

@@ -13,7 +13,6 @@ use std::sync::Arc;
 
 use openraft::storage::RaftLogStorage;
 use openraft::{CommittedLeaderId, LeaderId};
-use sq_sim::FileSystem;
 use sq_storage::journal::JournaledFileSystem;
 
 use super::{

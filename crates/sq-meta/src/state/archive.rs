@@ -14,7 +14,7 @@ use std::sync::Arc;
 use super::{MetaState, Partition, SealedSegment, Segment};
 use crate::ids::{PartitionId, SegmentId};
 use crate::state::command::NewSegment;
-use crate::state::operation::Rejection;
+use crate::state::outcome::Rejection;
 
 /// The archive of one partition.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

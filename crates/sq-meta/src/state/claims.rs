@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 
 use super::MetaState;
-use crate::state::operation::Rejection;
+use crate::state::outcome::Rejection;
 
 /// Far more than the brokers that start at once. Only a crash or a failing bucket leaves one behind.
 const MAX_ATTEMPTS: usize = 4096;

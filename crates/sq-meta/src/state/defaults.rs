@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use super::MetaState;
 use crate::ids::BrokerId;
 use crate::state::change::Protection;
-use crate::state::operation::Rejection;
+use crate::state::outcome::Rejection;
 
 type Values = BTreeMap<String, String>;
 

@@ -2,7 +2,8 @@
 
 use super::{MetaState, Partition, SealedSegment};
 use crate::ids::{BrokerId, PartitionId};
-use crate::state::command::{Applied, Ends, NewSegment, Refusal};
+use crate::state::command::{Ends, NewSegment};
+use crate::state::outcome::{Outcome, Rejection};
 
 /// Kafka carries epochs as signed 32-bit numbers.
 pub(super) const MAX_EPOCH: u32 = i32::MAX as u32;
@@ -13,7 +14,7 @@ impl MetaState {
         id: PartitionId,
         expected_epoch: u32,
         candidate: BrokerId,
-    ) -> Result<Applied, Refusal> {
+    ) -> Result<Outcome, Rejection> {
         let partition = self.known(id)?;
         let is_retry = expected_epoch.checked_add(1) == Some(partition.epoch)
             && !partition.elected
@@ -26,9 +27,9 @@ impl MetaState {
         self.begin_failover(id, Some(candidate))
     }
 
-    pub(super) fn raise_epoch(&mut self, id: PartitionId, epoch: u32) -> Result<(), Refusal> {
+    pub(super) fn raise_epoch(&mut self, id: PartitionId, epoch: u32) -> Result<(), Rejection> {
         if epoch > MAX_EPOCH {
-            return Err(Refusal::EpochsExhausted(MAX_EPOCH));
+            return Err(Rejection::EpochsExhausted(MAX_EPOCH));
         }
         if epoch > self.known(id)?.epoch {
             self.change(id, |p| {
@@ -47,10 +48,10 @@ impl MetaState {
         &mut self,
         id: PartitionId,
         candidate: Option<BrokerId>,
-    ) -> Result<Applied, Refusal> {
+    ) -> Result<Outcome, Rejection> {
         let partition = self.known(id)?;
         if partition.epoch >= MAX_EPOCH {
-            return Err(Refusal::EpochsExhausted(partition.epoch));
+            return Err(Rejection::EpochsExhausted(partition.epoch));
         }
         self.change(id, |p| {
             p.epoch += 1;
@@ -67,11 +68,11 @@ impl MetaState {
         leader: BrokerId,
         ends: Ends,
         new: &NewSegment,
-    ) -> Result<Applied, Refusal> {
+    ) -> Result<Outcome, Rejection> {
         let partition = self.known(id)?;
         partition.check_epoch(epoch)?;
         if partition.elected {
-            return Err(Refusal::AlreadyElected {
+            return Err(Rejection::AlreadyElected {
                 epoch,
                 leader: partition.leader,
                 segment: partition.active.segment.id,
@@ -79,19 +80,19 @@ impl MetaState {
         }
         partition.check_ends(ends)?;
         if partition.find(new.id).is_some() {
-            return Err(Refusal::SegmentIdTaken(new.id));
+            return Err(Rejection::SegmentIdTaken(new.id));
         }
         self.check_placement(new, leader)?;
         let base = self.change(id, |p| p.elect(leader, ends, new));
-        Ok(Applied::Elected {
+        Ok(Outcome::Elected {
             base: base.unwrap_or_default(),
         })
     }
 }
 
 impl Partition {
-    fn failover_begun(&self) -> Applied {
-        Applied::FailoverBegun {
+    fn failover_begun(&self) -> Outcome {
+        Outcome::FailoverBegun {
             epoch: self.epoch,
             active: self.active.clone(),
             successor: self.prepared.clone(),
@@ -99,10 +100,10 @@ impl Partition {
     }
 
     /// Checks that the ends continue the chain. Data loss cannot be detected here.
-    fn check_ends(&self, ends: Ends) -> Result<(), Refusal> {
+    fn check_ends(&self, ends: Ends) -> Result<(), Rejection> {
         let (base, end) = (self.active.base, ends.active_end);
         if end < base || end > i64::MAX.unsigned_abs() {
-            return Err(Refusal::Offsets { base, end });
+            return Err(Rejection::Offsets { base, end });
         }
         match (ends.successor, &self.prepared) {
             (None, _) => Ok(()),
@@ -113,7 +114,7 @@ impl Partition {
             {
                 Ok(())
             }
-            (Some(kept), _) => Err(Refusal::Offsets {
+            (Some(kept), _) => Err(Rejection::Offsets {
                 base: kept.base,
                 end: kept.end,
             }),

@@ -5,9 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::failover::MAX_EPOCH;
 use super::{MetaState, Topic};
 use crate::ids::BrokerId;
-use crate::state::change::{Change, Guard, Protection};
-use crate::state::command::Refusal;
-use crate::state::operation::{Outcome, Rejection};
+use crate::state::change::{Guard, Protection};
+use crate::state::outcome::Rejection;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Features {
@@ -38,56 +37,7 @@ impl MetaState {
         reported.copied().unwrap_or_default()
     }
 
-    pub(super) fn execute_change(&mut self, change: &Change) -> Result<Outcome, Rejection> {
-        match change {
-            Change::RaiseFeatureLevel {
-                level,
-                supported_by,
-            } => self.raise_feature_level(*level, supported_by)?,
-            Change::Guarded(guard, operation) => {
-                self.check_guard(guard)?;
-                return self.execute(operation);
-            }
-            Change::RaiseFirstEpoch(epoch) => {
-                self.revision += u64::from(self.raise_first_epoch(*epoch));
-            }
-            Change::ReportProtection {
-                broker,
-                protection,
-                force,
-            } => self.report_protection(*broker, *protection, *force)?,
-            Change::Archive {
-                partition,
-                epoch,
-                change,
-            } => self.change_archive(*partition, *epoch, change)?,
-            Change::Tier {
-                partition,
-                epoch,
-                change,
-            } => self.change_tier(*partition, *epoch, change)?,
-            Change::Backups(backups) => self.change_backups(*backups),
-            Change::AttemptClaim(claim) => self.attempt_claim(*claim)?,
-            Change::ConfirmClaim(claim) => self.confirm_claim(*claim)?,
-            Change::RecordDefaults(values) => self.record_defaults(values),
-            Change::ReportDefaults { broker, values } => self.report_defaults(*broker, values)?,
-            Change::Assigned(operation) => return self.execute_assigned(operation, &[]),
-            Change::AssignedInOrder(given, operation) => {
-                return self.execute_assigned(operation, given);
-            }
-            Change::Reassign(topic, change) => self.change_assignments(*topic, change)?,
-            Change::MarkProgress { broker, stored } => self.mark_progress(*broker, *stored),
-            Change::RecordLoss(partition, loss) => self.record_loss(*partition, loss)?,
-            Change::Cut(change) => self.change_cuts(*change),
-            Change::PauseBalancing(paused) => self.pause_balancing(*paused),
-            Change::Mirror(name, change) => self.change_mirror(name, change)?,
-            Change::Undo(change) => self.change_undo(change)?,
-            Change::Override(change) => self.revision += u64::from(self.overrides.apply(change)),
-        }
-        Ok(Outcome::Done)
-    }
-
-    fn raise_feature_level(
+    pub(super) fn raise_feature_level(
         &mut self,
         level: u32,
         supported_by: &BTreeSet<BrokerId>,
@@ -107,9 +57,9 @@ impl MetaState {
         Ok(())
     }
 
-    fn check_guard(&self, guard: &Guard) -> Result<(), Rejection> {
+    pub(super) fn check_guard(&self, guard: &Guard) -> Result<(), Rejection> {
         let Guard::TopicConfigs { topic, expected } = guard;
-        let topic = self.topic(*topic).ok_or(Refusal::UnknownTopic(*topic))?;
+        let topic = self.topic(*topic).ok_or(Rejection::UnknownTopic(*topic))?;
         if topic.configs == *expected {
             Ok(())
         } else {
@@ -118,7 +68,7 @@ impl MetaState {
     }
 
     /// Returns whether it changed.
-    fn raise_first_epoch(&mut self, epoch: u32) -> bool {
+    pub(super) fn raise_first_epoch(&mut self, epoch: u32) -> bool {
         let before = self.features.first_epoch;
         self.features.first_epoch = before.max(epoch.min(MAX_EPOCH));
         self.features.first_epoch != before
@@ -133,7 +83,7 @@ impl MetaState {
         }
     }
 
-    fn report_protection(
+    pub(super) fn report_protection(
         &mut self,
         broker: BrokerId,
         protection: Protection,

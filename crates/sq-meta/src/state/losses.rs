@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use super::MetaState;
 use crate::ids::PartitionId;
-use crate::state::operation::Rejection;
+use crate::state::outcome::Rejection;
 
 /// A partition's oldest loss makes way for a further one.
 pub(crate) const MAX_LOSSES: usize = 16;

@@ -8,8 +8,7 @@ use uuid::Uuid;
 use super::topic::MAX_ADDRESS_LEN;
 use super::{Broker, MetaState};
 use crate::ids::{BrokerId, MAX_BROKER_ID};
-use crate::state::command::Refusal;
-use crate::state::operation::Rejection;
+use crate::state::outcome::Rejection;
 
 /// The maximum number of client listeners of a broker.
 pub const MAX_LISTENERS: usize = 64;
@@ -92,7 +91,7 @@ impl MetaState {
             None => self.next_broker_id(),
         };
         if id.0 > MAX_BROKER_ID {
-            return Err(Refusal::BrokerId(id.0).into());
+            return Err(Rejection::BrokerId(id.0));
         }
         self.set_address(id, directory, address);
         Ok(id)
@@ -163,7 +162,7 @@ impl MetaState {
     ) -> Result<(), Rejection> {
         let mut texts = listeners.keys().chain(listeners.values());
         if listeners.len() > MAX_LISTENERS || texts.any(|text| check_address(text).is_err()) {
-            return Err(Refusal::BrokerAddress("listener").into());
+            return Err(Rejection::BrokerAddress("listener"));
         }
         let mut member = self.current_member(broker)?.clone();
         member.listeners.clone_from(listeners);
@@ -202,10 +201,10 @@ impl MetaState {
     }
 }
 
-fn check_address(address: &str) -> Result<(), Refusal> {
+fn check_address(address: &str) -> Result<(), Rejection> {
     if (1..=MAX_ADDRESS_LEN).contains(&address.len()) {
         Ok(())
     } else {
-        Err(Refusal::BrokerAddress("peer address"))
+        Err(Rejection::BrokerAddress("peer address"))
     }
 }

@@ -14,11 +14,11 @@ use std::sync::Arc;
 use sq_storage::TopicName;
 use uuid::Uuid;
 
-use super::command::{NewTopic, Refusal};
+use super::command::NewTopic;
 use super::mirror_evidence::{Evidence, EvidenceChange, TopicEvidence};
-use super::operation::Rejection;
 use super::{MetaState, Topic};
 use crate::ids::{PartitionId, TopicId};
+use crate::state::outcome::Rejection;
 
 /// What the operator chose. It holds no credentials, because manifests copy it to the bucket.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -285,7 +285,7 @@ impl MetaState {
 
     /// A topic, and its entry in a mirror.
     fn mirrored(&self, name: &str, id: TopicId) -> Result<(Arc<Topic>, &MirroredTopic), Rejection> {
-        let stored = self.topic(id).ok_or(Refusal::UnknownTopic(id))?;
+        let stored = self.topic(id).ok_or(Rejection::UnknownTopic(id))?;
         let listed = self.mirror(name)?.topics.get(&stored.name);
         let listed = listed.filter(|listed| listed.id == id);
         Ok((Arc::clone(stored), listed.ok_or(Rejection::Conflict)?))
@@ -444,7 +444,7 @@ impl MetaState {
     }
 
     fn adopt(&mut self, name: &str, id: TopicId, source_id: Uuid) -> Result<(), Rejection> {
-        let stored = Arc::clone(self.topic(id).ok_or(Refusal::UnknownTopic(id))?);
+        let stored = Arc::clone(self.topic(id).ok_or(Rejection::UnknownTopic(id))?);
         if !self.lists(name, &stored.name, id)? {
             require(self.mirror_of(&stored).is_none())?;
             let ids = (id, source_id);

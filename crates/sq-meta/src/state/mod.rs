@@ -27,6 +27,7 @@ mod member;
 pub(crate) mod mirror;
 pub(crate) mod mirror_evidence;
 pub(crate) mod operation;
+pub(crate) mod outcome;
 pub(crate) mod overrides;
 mod partition;
 pub(crate) mod placement;
@@ -57,10 +58,11 @@ pub use partition::{ActiveSegment, Link, LinkState, Partition, SealedSegment, Se
 pub use topic::{Broker, Deleted, MAX_PARTITIONS_PER_TOPIC, Topic};
 pub use validate::Violation;
 
-use crate::ids::{BrokerId, PartitionId, TopicId};
-use command::{Applied, Command, Refusal};
 use load::Loads;
-use operation::{Operation, Outcome, ProposalId, Rejection};
+use operation::{Operation, ProposalId};
+use outcome::{Outcome, Rejection};
+
+use crate::ids::{BrokerId, PartitionId, TopicId};
 
 /// The complete metadata at one revision.
 ///
@@ -150,125 +152,158 @@ impl MetaState {
         self.loads.of(broker)
     }
 
-    /// Applies a command.
-    ///
-    /// # Errors
-    /// The reason it was refused. The state is unchanged.
-    pub fn apply(&mut self, command: &Command) -> Result<Applied, Refusal> {
-        match command {
-            Command::RegisterBroker(broker) => self.register_broker(broker),
-            Command::CreateTopic(topic) => self.create_topic(topic),
-            Command::DeleteTopic { topic } => self.delete_topic(*topic),
-            Command::ForgetDeleted { topic, broker } => Ok(self.forget_deleted(*topic, *broker)),
-            Command::AllocateProducerIds { count } => {
-                self.allocate_producer_ids(*count).map(Applied::ProducerIds)
+    /// Applies an operation. After a rejection, the state is unchanged.
+    #[expect(clippy::too_many_lines, reason = "one arm for each operation")]
+    pub fn execute(&mut self, operation: &Operation) -> Result<Outcome, Rejection> {
+        match operation {
+            Operation::RegisterBroker(broker) => return self.register_broker(broker),
+            Operation::AddMember {
+                directory,
+                peer_address,
+            } => {
+                return Ok(Outcome::MemberAdded(
+                    self.add_member(*directory, peer_address)?,
+                ));
             }
-            Command::SkipProducerIds { below } => {
-                self.skip_producer_ids(*below);
-                Ok(Applied::ProducerIdsSkipped)
+            Operation::RegisterMember {
+                broker,
+                directory,
+                peer_address,
+            } => self.register_member(broker, *directory, peer_address)?,
+            Operation::SetMemberState {
+                broker,
+                state,
+                force,
+            } => self.set_member_state(*broker, *state, *force)?,
+            Operation::SetListeners { broker, listeners } => {
+                self.set_listeners(*broker, listeners)?;
             }
-            Command::PrepareSegment {
+            Operation::ReportProtection {
+                broker,
+                protection,
+                force,
+            } => self.report_protection(*broker, *protection, *force)?,
+            Operation::MarkProgress { broker, stored } => self.mark_progress(*broker, *stored),
+            Operation::RaiseFeatureLevel {
+                level,
+                supported_by,
+            } => self.raise_feature_level(*level, supported_by)?,
+            Operation::CreateTopic(topic) => return self.create_topic(topic),
+            Operation::AddPartitions {
+                topic,
+                first_index,
+                partitions,
+            } => self.add_partitions(*topic, *first_index, partitions)?,
+            Operation::SetTopicConfigs { topic, configs } => {
+                self.set_topic_configs(*topic, configs)?;
+            }
+            Operation::DeleteTopic { topic } => return self.delete_topic(*topic),
+            Operation::ForgetDeleted { topic, broker } => {
+                return Ok(self.forget_deleted(*topic, *broker));
+            }
+            Operation::Undo(change) => self.change_undo(change)?,
+            Operation::Mirror(name, change) => self.change_mirror(name, change)?,
+            Operation::PrepareSegment {
                 partition,
                 epoch,
                 predecessor,
                 attempt,
                 successor,
-            } => self.prepare_segment(*partition, *epoch, *predecessor, *attempt, successor),
-            Command::SealSegment {
+            } => {
+                return self.prepare_segment(*partition, *epoch, *predecessor, *attempt, successor);
+            }
+            Operation::SealSegment {
                 partition,
                 epoch,
                 segment,
                 end,
                 successor,
-            } => self.seal_segment(*partition, *epoch, *segment, *end, *successor),
-            Command::AbandonSegment {
+            } => return self.seal_segment(*partition, *epoch, *segment, *end, *successor),
+            Operation::AbandonSegment {
                 partition,
                 epoch,
                 segment,
-            } => self.abandon_segment(*partition, *epoch, *segment),
-            Command::BeginFailover { partition } => self.begin_failover(*partition, None),
-            Command::ElectLeader {
-                partition,
-                epoch,
-                leader,
-                ends,
-                segment,
-            } => self.elect_leader(*partition, *epoch, *leader, *ends, segment),
-            Command::AdvanceLogStart {
+            } => return self.abandon_segment(*partition, *epoch, *segment),
+            Operation::AdvanceLogStart {
                 partition,
                 epoch,
                 log_start,
-            } => self.advance_log_start(*partition, *epoch, *log_start),
-        }
-    }
-
-    /// Applies an operation.
-    ///
-    /// # Errors
-    /// The reason it was rejected. The state is unchanged.
-    pub fn execute(&mut self, operation: &Operation) -> Result<Outcome, Rejection> {
-        let done = |()| Outcome::Done;
-        Ok(match operation {
-            Operation::Command(command) => Outcome::Applied(self.apply(command)?),
-            Operation::AddPartitions {
-                topic,
-                first_index,
-                partitions,
-            } => self
-                .add_partitions(*topic, *first_index, partitions)
-                .map(done)?,
-            Operation::SetTopicConfigs { topic, configs } => {
-                self.set_topic_configs(*topic, configs).map(done)?
-            }
-            Operation::BeginFailover {
-                partition,
-                expected_epoch,
-                candidate,
-            } => Outcome::Applied(self.nominate(*partition, *expected_epoch, *candidate)?),
-            Operation::RaiseEpoch { partition, epoch } => {
-                self.raise_epoch(*partition, *epoch).map(done)?
-            }
+            } => return self.advance_log_start(*partition, *epoch, *log_start),
             Operation::SetLogStart {
                 partition,
                 epoch,
                 log_start,
-            } => Outcome::Applied(self.set_log_start(*partition, *epoch, *log_start)?),
+            } => return self.set_log_start(*partition, *epoch, *log_start),
             Operation::SetReplicas {
                 partition,
                 segment,
                 expected,
                 replicas,
-            } => self
-                .set_replicas(*partition, *segment, expected, replicas)
-                .map(done)?,
-            Operation::AddMember {
-                directory,
-                peer_address,
-            } => Outcome::MemberAdded(self.add_member(*directory, peer_address)?),
-            Operation::RegisterMember {
-                broker,
-                directory,
-                peer_address,
-            } => self
-                .register_member(broker, *directory, peer_address)
-                .map(done)?,
-            Operation::SetListeners { broker, listeners } => {
-                self.set_listeners(*broker, listeners).map(done)?
+            } => self.set_replicas(*partition, *segment, expected, replicas)?,
+            Operation::Archive {
+                partition,
+                epoch,
+                change,
+            } => self.change_archive(*partition, *epoch, change)?,
+            Operation::RecordLoss(partition, loss) => self.record_loss(*partition, loss)?,
+            Operation::BeginFailover {
+                partition,
+                expected_epoch,
+                candidate,
+            } => return self.nominate(*partition, *expected_epoch, *candidate),
+            Operation::BeginUncheckedFailover { partition } => {
+                return self.begin_failover(*partition, None);
             }
-            Operation::SetMemberState {
-                broker,
-                state,
-                force,
-            } => self.set_member_state(*broker, *state, *force).map(done)?,
-            Operation::ChangeAccess(changes) => {
-                self.change_access(changes);
-                Outcome::Done
+            Operation::ElectLeader {
+                partition,
+                epoch,
+                leader,
+                ends,
+                segment,
+            } => return self.elect_leader(*partition, *epoch, *leader, *ends, segment),
+            Operation::RaiseEpoch { partition, epoch } => self.raise_epoch(*partition, *epoch)?,
+            Operation::RaiseFirstEpoch(epoch) => {
+                self.revision += u64::from(self.raise_first_epoch(*epoch));
             }
-            Operation::Internal(change) => self.execute_change(change)?,
+            Operation::Assigned(operation) => return self.execute_assigned(operation, &[]),
+            Operation::AssignedInOrder(given, operation) => {
+                return self.execute_assigned(operation, given);
+            }
+            Operation::Reassign(topic, change) => self.change_assignments(*topic, change)?,
+            Operation::PauseBalancing(paused) => self.pause_balancing(*paused),
+            Operation::Tier {
+                partition,
+                epoch,
+                change,
+            } => self.change_tier(*partition, *epoch, change)?,
+            Operation::Backups(backups) => self.change_backups(*backups),
+            Operation::AttemptClaim(claim) => self.attempt_claim(*claim)?,
+            Operation::ConfirmClaim(claim) => self.confirm_claim(*claim)?,
+            Operation::Cut(change) => self.change_cuts(*change),
+            Operation::RecordDefaults(values) => self.record_defaults(values),
+            Operation::ReportDefaults { broker, values } => {
+                self.report_defaults(*broker, values)?;
+            }
+            Operation::Override(change) => self.revision += u64::from(self.overrides.apply(change)),
+            Operation::ChangeAccess(changes) => self.change_access(changes),
+            Operation::AllocateProducerIds { count } => {
+                return self.allocate_producer_ids(*count).map(Outcome::ProducerIds);
+            }
+            Operation::SkipProducerIds { below } => {
+                self.skip_producer_ids(*below);
+                return Ok(Outcome::ProducerIdsSkipped);
+            }
             Operation::Batch(all) => {
-                Outcome::Batch(all.iter().map(|one| self.execute(one)).collect())
+                return Ok(Outcome::Batch(
+                    all.iter().map(|one| self.execute(one)).collect(),
+                ));
             }
-        })
+            Operation::Guarded(guard, operation) => {
+                self.check_guard(guard)?;
+                return self.execute(operation);
+            }
+        }
+        Ok(Outcome::Done)
     }
 
     /// Whether this proposal, or a later one of the same session, has been applied.
@@ -283,21 +318,21 @@ impl MetaState {
     }
 
     /// Looks up a partition in any epoch.
-    fn known(&self, id: PartitionId) -> Result<&Partition, Refusal> {
+    fn known(&self, id: PartitionId) -> Result<&Partition, Rejection> {
         let partition = self.partition(id);
         partition
             .map(Arc::as_ref)
-            .ok_or(Refusal::UnknownPartition(id))
+            .ok_or(Rejection::UnknownPartition(id))
     }
 
     /// Looks up a partition that has an elected leader in `epoch`.
-    fn led(&self, id: PartitionId, epoch: u32) -> Result<&Partition, Refusal> {
+    fn led(&self, id: PartitionId, epoch: u32) -> Result<&Partition, Rejection> {
         let partition = self.known(id)?;
         partition.check_epoch(epoch)?;
         if partition.elected {
             Ok(partition)
         } else {
-            Err(Refusal::NotElected(epoch))
+            Err(Rejection::NotElected(epoch))
         }
     }
 
@@ -327,11 +362,11 @@ impl MetaState {
         Some(outcome)
     }
 
-    fn allocate_producer_ids(&mut self, count: u32) -> Result<Range<i64>, Refusal> {
+    fn allocate_producer_ids(&mut self, count: u32) -> Result<Range<i64>, Rejection> {
         let first = self.next_producer_id;
         let end = first
             .checked_add(i64::from(count))
-            .ok_or(Refusal::ProducerIdsExhausted)?;
+            .ok_or(Rejection::ProducerIdsExhausted)?;
         self.next_producer_id = end;
         self.revision += 1;
         Ok(first..end)

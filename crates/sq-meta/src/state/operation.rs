@@ -1,79 +1,31 @@
-//! Metadata operations: every [`Command`], plus topic changes, replication and membership.
+//! The operations that change the metadata.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use uuid::Uuid;
 
+use super::archive::ArchiveChange;
+use super::change::{Guard, Protection};
+use super::claims::Claim;
+use super::command::{Ends, NewPartition, NewSegment, NewTopic};
+use super::mirror::MirrorChange;
+use super::overrides::OverrideChange;
+use super::placement::Assignment;
+use super::reassignment::AssignmentChange;
+use super::tier::{Backups, TierChange};
+use super::undo_change::UndoChange;
+use super::{AccessChange, Broker, MemberState};
 use crate::ids::{BrokerId, PartitionId, ReplicaSet, SegmentId, TopicId};
-use crate::state::change::Change;
-use crate::state::command::{Applied, Command, NewPartition, Refusal};
-use crate::state::{AccessChange, Broker, MemberState};
 
 /// The maximum nesting depth of [`Operation::Batch`].
 pub const MAX_BATCH_DEPTH: usize = 8;
 
-/// A change to the metadata. All variants are safe to retry, except as noted on [`Command`].
+/// A change to the metadata. It is idempotent, unless its description says otherwise.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Operation {
-    /// Applies a command. Returns [`Outcome::Applied`].
-    Command(Command),
-    /// Appends partitions to a topic.
-    AddPartitions {
-        /// The topic.
-        topic: TopicId,
-        /// The index of the first new partition. Must equal the current partition count.
-        first_index: u32,
-        /// The new partitions.
-        partitions: Vec<NewPartition>,
-    },
-    /// Replaces all config overrides of a topic.
-    SetTopicConfigs {
-        /// The topic.
-        topic: TopicId,
-        /// The complete new set of overrides.
-        configs: BTreeMap<String, String>,
-    },
-    /// Starts the next epoch with `candidate` as its unelected leader. Returns
-    /// [`Applied::FailoverBegun`], also on a retry until the election commits.
-    BeginFailover {
-        /// The partition.
-        partition: PartitionId,
-        /// The epoch to end. A late retry cannot depose a newer leader.
-        expected_epoch: u32,
-        /// The broker that runs the failover.
-        candidate: BrokerId,
-    },
-    /// Raises the epoch without a failover. An elected leader keeps its open segments, which move
-    /// to the new epoch. A lower or equal epoch is a no-op.
-    RaiseEpoch {
-        /// The partition.
-        partition: PartitionId,
-        /// The new epoch.
-        epoch: u32,
-    },
-    /// Raises the log start offset, possibly past the active segment's base, and drops sealed
-    /// segments that end at or below it. Repeating it drops those sealed since.
-    /// Returns [`Applied::LogStart`].
-    SetLogStart {
-        /// The partition.
-        partition: PartitionId,
-        /// The elected leader's epoch.
-        epoch: u32,
-        /// The first readable offset.
-        log_start: u64,
-    },
-    /// Replaces the replica set of a sealed segment by compare-and-set.
-    SetReplicas {
-        /// The partition.
-        partition: PartitionId,
-        /// The sealed segment.
-        segment: SegmentId,
-        /// The current replicas.
-        expected: ReplicaSet,
-        /// The new replicas.
-        replicas: ReplicaSet,
-    },
+    // Brokers and members.
+    /// Registers a broker or updates its address. Idempotent.
+    RegisterBroker(Broker),
     /// Assigns an unused broker id to a data directory. Returns [`Outcome::MemberAdded`], with the
     /// same id on a retry.
     AddMember {
@@ -101,11 +53,6 @@ pub enum Operation {
         /// Allows removing a member that still holds replicas.
         force: bool,
     },
-    /// Applies operations in order. Each succeeds or fails independently. Returns
-    /// [`Outcome::Batch`].
-    Batch(Vec<Operation>),
-    /// Changes credentials and ACLs atomically.
-    ChangeAccess(Vec<AccessChange>),
     /// Replaces a member's named client listeners.
     SetListeners {
         /// The member.
@@ -113,93 +60,240 @@ pub enum Operation {
         /// The advertised `host:port` of each listener, by name.
         listeners: BTreeMap<String, String>,
     },
-    Internal(Change),
-}
+    /// Records how a member protects its clients. A conflict if the cluster requires more.
+    ReportProtection {
+        /// The member.
+        broker: BrokerId,
+        /// Its protection.
+        protection: Protection,
+        /// Lowers the requirement instead of being rejected.
+        force: bool,
+    },
+    /// Adds a progress mark to the [`Lineage`](super::lineage::Lineage). Needs [`LINEAGE_LEVEL`].
+    MarkProgress {
+        /// The member.
+        broker: BrokerId,
+        /// How many of its marks it has stored. A no-op unless those are all.
+        stored: u64,
+    },
+    /// Raises the feature level. A lower or equal one is a no-op.
+    RaiseFeatureLevel {
+        /// The new level.
+        level: u32,
+        /// The members known to support it. A conflict if another has joined.
+        supported_by: BTreeSet<BrokerId>,
+    },
 
-impl From<Command> for Operation {
-    fn from(command: Command) -> Self {
-        Self::Command(command)
-    }
+    // Topics.
+    /// Adds a topic. A repeat with the same id and name changes nothing.
+    CreateTopic(NewTopic),
+    /// Appends partitions to a topic.
+    AddPartitions {
+        topic: TopicId,
+        /// The index of the first new partition. Must equal the current partition count.
+        first_index: u32,
+        /// The new partitions.
+        partitions: Vec<NewPartition>,
+    },
+    /// Replaces all config overrides of a topic.
+    SetTopicConfigs {
+        topic: TopicId,
+        /// The complete new set of overrides.
+        configs: BTreeMap<String, String>,
+    },
+    /// Deletes a topic. Its name is reserved until every broker sends
+    /// [`ForgetDeleted`](Self::ForgetDeleted). Idempotent.
+    DeleteTopic { topic: TopicId },
+    /// Confirms that a broker has removed a deleted topic's files. Idempotent.
+    ForgetDeleted { topic: TopicId, broker: BrokerId },
+    /// Changes what the undo window holds. Needs [`UNDO_LEVEL`].
+    Undo(Box<UndoChange>),
+    /// Changes the mirror of this name. Needs [`MIRROR_LEVEL`].
+    Mirror(String, Box<MirrorChange>),
+
+    // Segment chains.
+    /// Adds a successor to the active segment, or returns the existing one.
+    PrepareSegment {
+        partition: PartitionId,
+        /// The leader's epoch.
+        epoch: u32,
+        /// The active segment.
+        predecessor: SegmentId,
+        /// The expected [`Partition::attempt`](crate::Partition::attempt), so that a late retry cannot
+        /// revive an abandoned successor.
+        attempt: u32,
+        /// The proposed successor.
+        successor: NewSegment,
+    },
+    /// Ends the active segment and makes its prepared successor the active one. A repeat with the
+    /// same end changes nothing.
+    SealSegment {
+        partition: PartitionId,
+        /// The leader's epoch.
+        epoch: u32,
+        /// The active segment.
+        segment: SegmentId,
+        /// The end offset (exclusive), to which it is committed.
+        end: u64,
+        /// Its prepared successor.
+        successor: SegmentId,
+    },
+    /// Abandons a prepared successor.
+    AbandonSegment {
+        partition: PartitionId,
+        /// The leader's epoch.
+        epoch: u32,
+        /// The successor.
+        segment: SegmentId,
+    },
+    /// Raises the log start offset and drops sealed segments that end at or below it.
+    AdvanceLogStart {
+        partition: PartitionId,
+        /// The leader's epoch.
+        epoch: u32,
+        /// The first offset that can be read. One that is below the current log start changes nothing.
+        log_start: u64,
+    },
+    /// Raises the log start offset, possibly past the active segment's base, and drops sealed
+    /// segments that end at or below it. Repeating it drops those sealed since.
+    /// Returns [`Outcome::LogStart`].
+    SetLogStart {
+        partition: PartitionId,
+        /// The elected leader's epoch.
+        epoch: u32,
+        /// The first readable offset.
+        log_start: u64,
+    },
+    /// Replaces the replica set of a sealed segment by compare-and-set.
+    SetReplicas {
+        partition: PartitionId,
+        /// The sealed segment.
+        segment: SegmentId,
+        /// The current replicas.
+        expected: ReplicaSet,
+        /// The new replicas.
+        replicas: ReplicaSet,
+    },
+    /// Changes a partition's archive. Needs [`ARCHIVE_LEVEL`].
+    Archive {
+        partition: PartitionId,
+        /// The elected leader's epoch.
+        epoch: u32,
+        /// The change.
+        change: ArchiveChange,
+    },
+    /// Records offsets that a partition skips. Needs [`Feature::RecordedLosses`](super::levels::Feature::RecordedLosses).
+    RecordLoss(PartitionId, super::losses::Loss),
+
+    // Leaders.
+    /// Starts the next epoch with `candidate` as its unelected leader. Returns
+    /// [`Outcome::FailoverBegun`], also on a retry until the election commits.
+    BeginFailover {
+        partition: PartitionId,
+        /// The epoch to end. A late retry cannot depose a newer leader.
+        expected_epoch: u32,
+        /// The broker that runs the failover.
+        candidate: BrokerId,
+    },
+    /// Like `BeginFailover`, from any epoch. Only old logs have it.
+    BeginUncheckedFailover { partition: PartitionId },
+    /// Elects a leader, once the tail is durable on all replicas of the new segment.
+    ElectLeader {
+        partition: PartitionId,
+        /// The epoch from `BeginFailover`.
+        epoch: u32,
+        leader: BrokerId,
+        /// The final end offsets of the open segments.
+        ends: Ends,
+        /// The new active segment, which begins at `ends`.
+        segment: NewSegment,
+    },
+    /// Raises the epoch without a failover. An elected leader keeps its open segments, which move
+    /// to the new epoch. A lower or equal epoch is a no-op.
+    RaiseEpoch {
+        partition: PartitionId,
+        /// The new epoch.
+        epoch: u32,
+    },
+    /// Makes partitions created from now on start at this leader epoch or a higher one.
+    RaiseFirstEpoch(u32),
+
+    // Placement.
+    /// Applies the operation, and keeps the leader and replicas of each partition that it creates
+    /// as that partition's [`Assignment`]. Needs [`PLACEMENT_LEVEL`].
+    Assigned(Box<Operation>),
+    /// Like [`Assigned`](Self::Assigned), but keeps these assignments. Needs [`REASSIGNMENT_LEVEL`].
+    AssignedInOrder(Vec<Assignment>, Box<Operation>),
+    /// Changes the assignments of a topic. Needs [`REASSIGNMENT_LEVEL`].
+    Reassign(TopicId, Box<AssignmentChange>),
+    /// Pauses or resumes balancing. Needs [`PLACEMENT_LEVEL`].
+    PauseBalancing(bool),
+
+    // The bucket.
+    /// Changes a partition's tier. Needs [`TIER_LEVEL`].
+    Tier {
+        partition: PartitionId,
+        /// The elected leader's epoch.
+        epoch: u32,
+        /// The change.
+        change: TierChange,
+    },
+    /// Records the use of the bucket. The manifest number never falls. Needs [`TIER_LEVEL`].
+    Backups(Backups),
+    /// Announces a claim before it is written to the bucket. Needs [`EVIDENCE_LEVEL`].
+    AttemptClaim(Claim),
+    /// Makes an announced claim the current one. Needs [`EVIDENCE_LEVEL`].
+    ConfirmClaim(Claim),
+    /// Changes the cuts of the backup. Needs [`Feature::TransactionCuts`](super::levels::Feature::TransactionCuts).
+    Cut(super::cuts::CutChange),
+
+    // Settings, access and producer ids.
+    /// Replaces the recorded values of the settings that decide deletions. Needs [`EVIDENCE_LEVEL`].
+    RecordDefaults(BTreeMap<String, String>),
+    /// Sets each of these keys in that record to the value that keeps the most among the members'
+    /// last reports. Needs [`EVIDENCE_LEVEL`].
+    ReportDefaults {
+        broker: BrokerId,
+        /// The values that it started with.
+        values: BTreeMap<String, String>,
+    },
+    /// Changes dynamic settings or quotas. Needs [`OVERRIDE_LEVEL`].
+    Override(Box<OverrideChange>),
+    /// Changes credentials and ACLs atomically.
+    ChangeAccess(Vec<AccessChange>),
+    /// Allocates unused producer ids. A retry allocates new ones.
+    AllocateProducerIds {
+        /// How many.
+        count: u32,
+    },
+    /// Raises the next producer id. A lower value is a no-op.
+    SkipProducerIds {
+        /// The lowest id that may still be allocated.
+        below: i64,
+    },
+
+    // Operations around others.
+    /// Applies operations in order. Each succeeds or fails independently. Returns
+    /// [`Outcome::Batch`].
+    Batch(Vec<Operation>),
+    /// Applies the operation if the guard holds, and is a conflict otherwise.
+    Guarded(Guard, Box<Operation>),
 }
 
 impl Operation {
+    /// Changes nothing, since no producer id is below zero.
+    pub const NO_OP: Self = Self::SkipProducerIds { below: 0 };
+
     /// Whether batches are nested at most `depth` levels deep.
     pub fn fits_depth(&self, depth: usize) -> bool {
         match self {
             Self::Batch(all) => depth > 0 && all.iter().all(|one| one.fits_depth(depth - 1)),
-            Self::Internal(
-                Change::Guarded(_, one) | Change::Assigned(one) | Change::AssignedInOrder(_, one),
-            ) => depth > 0 && one.fits_depth(depth - 1),
+            Self::Guarded(_, one) | Self::Assigned(one) | Self::AssignedInOrder(_, one) => {
+                depth > 0 && one.fits_depth(depth - 1)
+            }
             _ => true,
         }
     }
-}
-
-/// The result of a successful [`Operation`].
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum Outcome {
-    /// The result of a command, `BeginFailover` or `SetLogStart`.
-    Applied(Applied),
-    /// The operation has no return value.
-    Done,
-    /// The id assigned by `AddMember`.
-    MemberAdded(BrokerId),
-    /// One result per operation of a batch, in order.
-    Batch(Vec<Result<Outcome, Rejection>>),
-}
-
-/// The reason an [`Operation`] was rejected. The state is unchanged.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
-pub enum Rejection {
-    /// A reason shared with commands.
-    #[error(transparent)]
-    Refused(#[from] Refusal),
-    /// `AddPartitions` lost a race with another change.
-    #[error("the topic has {current} partitions, expected {expected}")]
-    PartitionCount {
-        /// The operation's `first_index`.
-        expected: u32,
-        /// The topic's partition count.
-        current: u32,
-    },
-    /// The segment is still open or is not in the chain.
-    #[error("segment {0} is not a sealed segment of the partition")]
-    NotSealed(SegmentId),
-    /// `SetReplicas` lost a race with another change.
-    #[error("the replicas of segment {segment} have changed to {current:?}")]
-    ReplicasChanged {
-        /// The segment.
-        segment: SegmentId,
-        /// Its current replicas.
-        current: ReplicaSet,
-    },
-    /// The broker is not in the member table.
-    #[error("broker {0} is not a member of the cluster")]
-    UnknownMember(BrokerId),
-    /// The broker was decommissioned.
-    #[error("broker {0} was decommissioned; it can rejoin only with an empty data directory")]
-    MemberRemoved(BrokerId),
-    /// The broker id is registered to another data directory.
-    #[error("broker id {0} belongs to a different data directory")]
-    DirectoryMismatch(BrokerId),
-    /// The member cannot be removed yet.
-    #[error("broker {broker} still holds {segments} segment replicas; drain it first")]
-    MemberNotEmpty {
-        /// The member.
-        broker: BrokerId,
-        /// The number of segments that list it as a replica.
-        segments: u64,
-    },
-    /// The change would leave no active member.
-    #[error("broker {0} is the last active broker of the cluster")]
-    LastMember(BrokerId),
-    /// The operation is too large or too deeply nested for one log entry.
-    #[error("the operation is too large or too deeply nested for the metadata log")]
-    TooLarge,
-    #[error("the metadata was changed concurrently")]
-    Conflict,
 }
 
 /// Identifies a forwarded proposal, so that it is applied at most once however often it is sent.

@@ -3,7 +3,8 @@
 use std::collections::VecDeque;
 
 use crate::ids::{BrokerId, ReplicaSet, SegmentId};
-use crate::state::command::{NewSegment, Refusal};
+use crate::state::command::NewSegment;
+use crate::state::outcome::Rejection;
 
 /// A segment's identity and placement.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -147,12 +148,12 @@ impl Partition {
         [&self.active.segment].into_iter().chain(&self.prepared)
     }
 
-    pub(super) fn check_epoch(&self, given: u32) -> Result<(), Refusal> {
+    pub(super) fn check_epoch(&self, given: u32) -> Result<(), Rejection> {
         let current = self.epoch;
         if given == current {
             Ok(())
         } else {
-            Err(Refusal::Epoch { given, current })
+            Err(Rejection::Epoch { given, current })
         }
     }
 

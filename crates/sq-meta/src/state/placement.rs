@@ -7,8 +7,8 @@ use std::sync::Arc;
 use super::MetaState;
 use super::reassignment::Origin;
 use crate::ids::{BrokerId, PartitionId, ReplicaSet, TopicId};
-use crate::state::command::Command;
-use crate::state::operation::{Operation, Outcome, Rejection};
+use crate::state::operation::Operation;
+use crate::state::outcome::{Outcome, Rejection};
 
 /// The brokers that a client chose for a partition.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -100,7 +100,7 @@ impl MetaState {
         given: &[Assignment],
     ) -> Result<Outcome, Rejection> {
         let (topic, first, partitions) = match operation {
-            Operation::Command(Command::CreateTopic(new)) => (new.id, 0, &new.partitions),
+            Operation::CreateTopic(new) => (new.id, 0, &new.partitions),
             Operation::AddPartitions {
                 topic,
                 first_index,

@@ -20,11 +20,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use super::command::Refusal;
-use super::operation::Rejection;
 use super::placement::{Assignment, all_of};
 use super::{MetaState, Segment};
 use crate::ids::{MAX_REPLICAS, PartitionId, ReplicaSet, TopicId};
+use crate::state::outcome::Rejection;
 
 /// Where a partition was before its reassignment. A new target does not change this.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -133,7 +132,7 @@ impl MetaState {
         topic: TopicId,
         change: &AssignmentChange,
     ) -> Result<(), Rejection> {
-        self.topic(topic).ok_or(Refusal::UnknownTopic(topic))?;
+        self.topic(topic).ok_or(Rejection::UnknownTopic(topic))?;
         match change {
             AssignmentChange::Alter(plan) => self.reassign(topic, plan)?,
             AssignmentChange::Finish => {}

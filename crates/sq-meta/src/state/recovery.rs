@@ -10,8 +10,7 @@ use super::lineage::{Lineage, Recovery, SKIPPED_REVISIONS};
 use super::{MemberState, MetaState};
 use crate::ids::{BrokerId, MAX_BROKER_ID, PartitionId};
 use crate::state::change::LINEAGE_LEVEL;
-use crate::state::command::Refusal;
-use crate::state::operation::Rejection;
+use crate::state::outcome::Rejection;
 
 const SKIPPED_EPOCHS: u32 = 1 << 20;
 const SKIPPED_BROKER_IDS: u32 = 100;
@@ -62,7 +61,7 @@ impl MetaState {
         let next_broker_id = self.next_broker_id().max(latest.next_broker_id());
         let first_broker_id = next_broker_id.0.saturating_add(SKIPPED_BROKER_IDS);
         if first_broker_id > MAX_BROKER_ID {
-            return Err(Refusal::BrokerId(first_broker_id).into());
+            return Err(Rejection::BrokerId(first_broker_id));
         }
         let first_epoch = state.fail_over_all(source, latest.highest_epoch())?;
         let members = state.members.keys().copied();
@@ -91,7 +90,7 @@ impl MetaState {
     }
 
     /// Moves all partitions, present and future, to one new epoch above `used` and returns it.
-    fn fail_over_all(&mut self, source: BrokerId, used: u32) -> Result<u32, Refusal> {
+    fn fail_over_all(&mut self, source: BrokerId, used: u32) -> Result<u32, Rejection> {
         let (highest, mut candidates) = (self.highest_epoch().max(used), Vec::new());
         for topic in self.topics.values() {
             for (chain, partition) in topic.partitions.iter().zip(0..) {
@@ -108,7 +107,7 @@ impl MetaState {
         }
         let epoch = highest.saturating_add(SKIPPED_EPOCHS);
         if epoch >= MAX_EPOCH {
-            return Err(Refusal::EpochsExhausted(highest));
+            return Err(Rejection::EpochsExhausted(highest));
         }
         self.features.first_epoch = epoch;
         for (id, candidate) in candidates {

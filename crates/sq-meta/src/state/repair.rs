@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::MetaState;
 use crate::ids::{PartitionId, ReplicaSet, SegmentId};
-use crate::state::operation::Rejection;
+use crate::state::outcome::Rejection;
 
 impl MetaState {
     pub(super) fn set_replicas(

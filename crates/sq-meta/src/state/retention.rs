@@ -2,7 +2,7 @@
 
 use super::{MetaState, Partition, SealedSegment};
 use crate::ids::PartitionId;
-use crate::state::command::{Applied, Refusal};
+use crate::state::outcome::{Outcome, Rejection};
 
 impl MetaState {
     pub(super) fn set_log_start(
@@ -10,10 +10,10 @@ impl MetaState {
         id: PartitionId,
         epoch: u32,
         log_start: u64,
-    ) -> Result<Applied, Refusal> {
+    ) -> Result<Outcome, Rejection> {
         let partition = self.led(id, epoch)?;
         if log_start > i64::MAX.unsigned_abs() {
-            return Err(Refusal::Offsets {
+            return Err(Rejection::Offsets {
                 base: partition.log_start,
                 end: log_start,
             });
@@ -27,7 +27,7 @@ impl MetaState {
                 dropped.extend(p.sealed.drain(..count));
             });
         }
-        Ok(Applied::LogStart { log_start, dropped })
+        Ok(Outcome::LogStart { log_start, dropped })
     }
 
     pub(super) fn advance_log_start(
@@ -35,23 +35,23 @@ impl MetaState {
         id: PartitionId,
         epoch: u32,
         log_start: u64,
-    ) -> Result<Applied, Refusal> {
+    ) -> Result<Outcome, Rejection> {
         let partition = self.led(id, epoch)?;
         let active_base = partition.active.base;
         if log_start > active_base {
-            return Err(Refusal::LogStart {
+            return Err(Rejection::LogStart {
                 log_start,
                 active_base,
             });
         }
         if log_start <= partition.log_start {
-            return Ok(Applied::LogStart {
+            return Ok(Outcome::LogStart {
                 log_start: partition.log_start,
                 dropped: Vec::new(),
             });
         }
         let dropped = self.change(id, |p| p.drop_before(log_start));
-        Ok(Applied::LogStart {
+        Ok(Outcome::LogStart {
             log_start,
             dropped: dropped.unwrap_or_default(),
         })

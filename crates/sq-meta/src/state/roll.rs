@@ -5,7 +5,8 @@ use std::sync::Arc;
 use super::{ActiveSegment, LinkState, MetaState, Partition, SealedSegment, Segment};
 use crate::ids::{PartitionId, SegmentId};
 use crate::state::change::PLACEMENT_LEVEL;
-use crate::state::command::{Applied, NewSegment, Refusal};
+use crate::state::command::NewSegment;
+use crate::state::outcome::{Outcome, Rejection};
 
 impl MetaState {
     pub(super) fn prepare_segment(
@@ -15,29 +16,29 @@ impl MetaState {
         predecessor: SegmentId,
         attempt: u32,
         new: &NewSegment,
-    ) -> Result<Applied, Refusal> {
+    ) -> Result<Outcome, Rejection> {
         let partition = self.led(id, epoch)?;
         partition.check_active(predecessor)?;
         if let Some(successor) = &partition.prepared {
-            return Ok(Applied::Prepared {
+            return Ok(Outcome::Prepared {
                 successor: successor.clone(),
                 repeated: true,
             });
         }
         if attempt != partition.attempt {
-            return Err(Refusal::Attempt {
+            return Err(Rejection::Attempt {
                 given: attempt,
                 current: partition.attempt,
             });
         }
         if partition.find(new.id).is_some() {
-            return Err(Refusal::SegmentIdTaken(new.id));
+            return Err(Rejection::SegmentIdTaken(new.id));
         }
         self.check_placement(new, partition.leader)?;
         let successor = partition.successor(new, Some(predecessor));
         let base = partition.active.base;
         self.change_tail(id, base, |p| p.prepared = Some(successor.clone()));
-        Ok(Applied::Prepared {
+        Ok(Outcome::Prepared {
             successor,
             repeated: false,
         })
@@ -50,20 +51,20 @@ impl MetaState {
         segment: SegmentId,
         end: u64,
         successor: SegmentId,
-    ) -> Result<Applied, Refusal> {
+    ) -> Result<Outcome, Rejection> {
         let partition = self.led(id, epoch)?;
         let drops_empty = self.drops_empty_segments();
         let was_dropped = drops_empty
             && (partition.active.segment.id, partition.active.base) == (successor, end)
             && partition.find(segment).is_none();
         if was_dropped || partition.is_repeated_seal(segment, end, successor)? {
-            return Ok(Applied::Sealed { repeated: true });
+            return Ok(Outcome::Sealed { repeated: true });
         }
         partition.check_active(segment)?;
         partition.check_prepared(successor)?;
         let base = partition.active.base;
         if end < base || end > i64::MAX.unsigned_abs() {
-            return Err(Refusal::Offsets { base, end });
+            return Err(Rejection::Offsets { base, end });
         }
         let from = if end == base { 0 } else { base };
         self.change_tail(id, from, |p| {
@@ -72,7 +73,7 @@ impl MetaState {
                 p.drop_empty_segments();
             }
         });
-        Ok(Applied::Sealed { repeated: false })
+        Ok(Outcome::Sealed { repeated: false })
     }
 
     /// Below this level, older members apply the same entries and must reach the same state.
@@ -94,31 +95,31 @@ impl MetaState {
         id: PartitionId,
         epoch: u32,
         segment: SegmentId,
-    ) -> Result<Applied, Refusal> {
+    ) -> Result<Outcome, Rejection> {
         let partition = self.led(id, epoch)?;
         partition.check_prepared(segment)?;
         self.change(id, |p| {
             p.prepared = None;
             p.attempt = p.attempt.saturating_add(1);
         });
-        Ok(Applied::Abandoned)
+        Ok(Outcome::Abandoned)
     }
 }
 
 impl Partition {
-    fn check_active(&self, segment: SegmentId) -> Result<(), Refusal> {
+    fn check_active(&self, segment: SegmentId) -> Result<(), Rejection> {
         let active = self.active.segment.id;
         if segment == active {
             Ok(())
         } else {
-            Err(Refusal::NotActive { segment, active })
+            Err(Rejection::NotActive { segment, active })
         }
     }
 
-    fn check_prepared(&self, segment: SegmentId) -> Result<(), Refusal> {
+    fn check_prepared(&self, segment: SegmentId) -> Result<(), Rejection> {
         match &self.prepared {
             Some(prepared) if prepared.id == segment => Ok(()),
-            _ => Err(Refusal::NotPrepared(segment)),
+            _ => Err(Rejection::NotPrepared(segment)),
         }
     }
 
@@ -128,7 +129,7 @@ impl Partition {
         segment: SegmentId,
         end: u64,
         successor: SegmentId,
-    ) -> Result<bool, Refusal> {
+    ) -> Result<bool, Rejection> {
         let begun = self.find(successor).and_then(|link| match link.state {
             LinkState::Sealed { base, .. } | LinkState::Active { base } => {
                 Some((link.segment.predecessor, base))
@@ -139,7 +140,7 @@ impl Partition {
             return Ok(true);
         }
         match self.find(segment).map(|link| link.state) {
-            Some(LinkState::Sealed { end, .. }) => Err(Refusal::SealedOtherwise { segment, end }),
+            Some(LinkState::Sealed { end, .. }) => Err(Rejection::SealedOtherwise { segment, end }),
             _ => Ok(false),
         }
     }

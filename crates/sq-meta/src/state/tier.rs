@@ -14,7 +14,7 @@ use std::sync::Arc;
 
 use super::MetaState;
 use crate::ids::PartitionId;
-use crate::state::operation::Rejection;
+use crate::state::outcome::Rejection;
 
 /// The tier of one partition.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

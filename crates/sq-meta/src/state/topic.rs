@@ -7,8 +7,8 @@ use sq_storage::TopicName;
 
 use super::{ActiveSegment, MetaState, Partition, SealedSegment, Segment};
 use crate::ids::{BrokerId, MAX_BROKER_ID, PartitionId, SegmentId, TopicId};
-use crate::state::command::{Applied, NewPartition, NewSegment, NewTopic, Refusal};
-use crate::state::operation::Rejection;
+use crate::state::command::{NewPartition, NewSegment, NewTopic};
+use crate::state::outcome::{Outcome, Rejection};
 
 /// The most partitions of one topic.
 pub const MAX_PARTITIONS_PER_TOPIC: usize = 10_000;
@@ -57,43 +57,43 @@ pub struct Broker {
 }
 
 impl MetaState {
-    pub(super) fn register_broker(&mut self, broker: &Broker) -> Result<Applied, Refusal> {
+    pub(super) fn register_broker(&mut self, broker: &Broker) -> Result<Outcome, Rejection> {
         if broker.id.0 > MAX_BROKER_ID {
-            return Err(Refusal::BrokerId(broker.id.0));
+            return Err(Rejection::BrokerId(broker.id.0));
         }
         let fits = |text: &str| (1..=MAX_ADDRESS_LEN).contains(&text.len());
         if !fits(&broker.host) {
-            return Err(Refusal::BrokerAddress("host"));
+            return Err(Rejection::BrokerAddress("host"));
         }
         if !broker.rack.as_deref().is_none_or(fits) {
-            return Err(Refusal::BrokerAddress("rack"));
+            return Err(Rejection::BrokerAddress("rack"));
         }
         if self.brokers.get(&broker.id).is_none_or(|b| **b != *broker) {
             self.brokers.insert(broker.id, Arc::new(broker.clone()));
             self.revise_all();
         }
-        Ok(Applied::BrokerRegistered)
+        Ok(Outcome::BrokerRegistered)
     }
 
-    pub(super) fn create_topic(&mut self, new: &NewTopic) -> Result<Applied, Refusal> {
+    pub(super) fn create_topic(&mut self, new: &NewTopic) -> Result<Outcome, Rejection> {
         if let Some(present) = self.topic_named(&new.name) {
             return if present.id == new.id {
-                Ok(Applied::TopicCreated { repeated: true })
+                Ok(Outcome::TopicCreated { repeated: true })
             } else {
-                Err(Refusal::TopicExists {
+                Err(Rejection::TopicExists {
                     name: new.name.clone(),
                     id: present.id,
                 })
             };
         }
         if self.deleted.values().any(|d| d.name == new.name) {
-            return Err(Refusal::BeingDeleted(new.name.clone()));
+            return Err(Rejection::BeingDeleted(new.name.clone()));
         }
         if self.topics.contains_key(&new.id) || self.deleted.contains_key(&new.id) {
-            return Err(Refusal::TopicIdTaken(new.id));
+            return Err(Rejection::TopicIdTaken(new.id));
         }
         if !(1..=MAX_PARTITIONS_PER_TOPIC).contains(&new.partitions.len()) {
-            return Err(Refusal::Partitions(new.partitions.len()));
+            return Err(Rejection::Partitions(new.partitions.len()));
         }
         check_configs(&new.configs)?;
         let mut partitions = Vec::with_capacity(new.partitions.len());
@@ -112,7 +112,7 @@ impl MetaState {
         };
         self.topics.insert(new.id, Arc::new(topic));
         self.revise_topic(new.id, new.partitions.len());
-        Ok(Applied::TopicCreated { repeated: false })
+        Ok(Outcome::TopicCreated { repeated: false })
     }
 
     pub(super) fn add_partitions(
@@ -121,7 +121,10 @@ impl MetaState {
         first_index: u32,
         new: &[NewPartition],
     ) -> Result<(), Rejection> {
-        let existing = &self.topic(id).ok_or(Refusal::UnknownTopic(id))?.partitions;
+        let existing = &self
+            .topic(id)
+            .ok_or(Rejection::UnknownTopic(id))?
+            .partitions;
         let first = first_index as usize;
         let total = first.saturating_add(new.len());
         // Segment ids are unique, so finding one identifies a retry.
@@ -140,7 +143,7 @@ impl MetaState {
             });
         }
         if total > MAX_PARTITIONS_PER_TOPIC {
-            return Err(Refusal::Partitions(total).into());
+            return Err(Rejection::Partitions(total));
         }
         let added = new.iter().map(|new| self.new_partition(new).map(Arc::new));
         let added = added.collect::<Result<Vec<_>, _>>()?;
@@ -160,8 +163,11 @@ impl MetaState {
         &mut self,
         id: TopicId,
         configs: &BTreeMap<String, String>,
-    ) -> Result<(), Refusal> {
-        let topic = self.topics.get_mut(&id).ok_or(Refusal::UnknownTopic(id))?;
+    ) -> Result<(), Rejection> {
+        let topic = self
+            .topics
+            .get_mut(&id)
+            .ok_or(Rejection::UnknownTopic(id))?;
         check_configs(configs)?;
         if topic.configs != *configs {
             Arc::make_mut(topic).configs.clone_from(configs);
@@ -171,7 +177,7 @@ impl MetaState {
         Ok(())
     }
 
-    fn new_partition(&self, new: &NewPartition) -> Result<Partition, Refusal> {
+    fn new_partition(&self, new: &NewPartition) -> Result<Partition, Rejection> {
         self.check_placement(&new.active, new.leader)?;
         let epoch = self.features.first_epoch;
         let mut ids = BTreeSet::from([new.active.id]);
@@ -181,11 +187,11 @@ impl MetaState {
         for before in &new.sealed {
             let (base, end) = (before.base, before.end);
             if base != at || end < base || end <= new.log_start {
-                return Err(Refusal::Offsets { base, end });
+                return Err(Rejection::Offsets { base, end });
             }
             self.check_known(&before.segment)?;
             if !ids.insert(before.segment.id) {
-                return Err(Refusal::SegmentIdTaken(before.segment.id));
+                return Err(Rejection::SegmentIdTaken(before.segment.id));
             }
             sealed.push_back(SealedSegment {
                 segment: segment(&before.segment, predecessor, epoch),
@@ -197,13 +203,13 @@ impl MetaState {
         }
         let start = new.sealed.first().map_or(new.active_base, |s| s.base);
         if at != new.active_base || at > i64::MAX.unsigned_abs() {
-            return Err(Refusal::Offsets {
+            return Err(Rejection::Offsets {
                 base: new.active_base,
                 end: at,
             });
         }
         if new.log_start < start || new.log_start > new.active_base {
-            return Err(Refusal::LogStart {
+            return Err(Rejection::LogStart {
                 log_start: new.log_start,
                 active_base: new.active_base,
             });
@@ -223,12 +229,12 @@ impl MetaState {
         })
     }
 
-    pub(super) fn delete_topic(&mut self, id: TopicId) -> Result<Applied, Refusal> {
+    pub(super) fn delete_topic(&mut self, id: TopicId) -> Result<Outcome, Rejection> {
         if let Some(deleted) = self.deleted.get(&id) {
             let holders = deleted.holders.clone();
-            return Ok(Applied::TopicDeleted { holders });
+            return Ok(Outcome::TopicDeleted { holders });
         }
-        let topic = self.topics.remove(&id).ok_or(Refusal::UnknownTopic(id))?;
+        let topic = self.topics.remove(&id).ok_or(Rejection::UnknownTopic(id))?;
         self.names.remove(&topic.name);
         self.retire_epochs(&topic);
         self.forget_assignments(id);
@@ -254,10 +260,10 @@ impl MetaState {
         let holders = deleted.holders.clone();
         self.deleted.insert(id, deleted);
         self.revise_topic(id, topic.partitions.len());
-        Ok(Applied::TopicDeleted { holders })
+        Ok(Outcome::TopicDeleted { holders })
     }
 
-    pub(super) fn forget_deleted(&mut self, id: TopicId, broker: BrokerId) -> Applied {
+    pub(super) fn forget_deleted(&mut self, id: TopicId, broker: BrokerId) -> Outcome {
         let mut name_is_free = true;
         if let Some(deleted) = self.deleted.get_mut(&id) {
             self.revision += u64::from(deleted.holders.remove(&broker));
@@ -266,7 +272,7 @@ impl MetaState {
         if name_is_free {
             self.deleted.remove(&id);
         }
-        Applied::DeletedForgotten { name_is_free }
+        Outcome::DeletedForgotten { name_is_free }
     }
 
     /// Validates the replicas of a segment that `leader` will write.
@@ -274,9 +280,9 @@ impl MetaState {
         &self,
         new: &NewSegment,
         leader: BrokerId,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Rejection> {
         if !new.replicas.contains(leader) {
-            return Err(Refusal::LeaderNotReplica {
+            return Err(Rejection::LeaderNotReplica {
                 leader,
                 segment: new.id,
             });
@@ -284,17 +290,17 @@ impl MetaState {
         self.check_known(new)
     }
 
-    fn check_known(&self, new: &NewSegment) -> Result<(), Refusal> {
+    fn check_known(&self, new: &NewSegment) -> Result<(), Rejection> {
         new.replicas
             .iter()
             .try_for_each(|broker| self.check_broker(broker))
     }
 
-    pub(super) fn check_broker(&self, broker: BrokerId) -> Result<(), Refusal> {
+    pub(super) fn check_broker(&self, broker: BrokerId) -> Result<(), Rejection> {
         if self.brokers.contains_key(&broker) && !self.is_removed(broker) {
             Ok(())
         } else {
-            Err(Refusal::UnknownBroker(broker))
+            Err(Rejection::UnknownBroker(broker))
         }
     }
 }
@@ -308,13 +314,13 @@ fn segment(new: &NewSegment, predecessor: Option<SegmentId>, writer_epoch: u32) 
     }
 }
 
-pub(super) fn check_configs(configs: &BTreeMap<String, String>) -> Result<(), Refusal> {
+pub(super) fn check_configs(configs: &BTreeMap<String, String>) -> Result<(), Rejection> {
     let too_long = |(name, value): &(&String, &String)| {
         name.len() > MAX_ADDRESS_LEN || value.len() > MAX_SETTING_LEN
     };
     match configs.iter().find(too_long) {
         None => Ok(()),
-        Some((name, _)) => Err(Refusal::SettingTooLong {
+        Some((name, _)) => Err(Rejection::SettingTooLong {
             name: name.chars().take(64).collect(),
         }),
     }

@@ -23,13 +23,12 @@ use std::sync::Arc;
 use sq_storage::TopicName;
 
 use super::MetaState;
-use super::command::Refusal;
 use super::failover::MAX_EPOCH;
 use super::holds::{Hidden, Hold};
-use super::operation::Rejection;
 use super::topic::check_configs;
 use super::undo_change::{Contents, Note, UndoChange};
 use crate::ids::{PartitionId, TopicId};
+use crate::state::outcome::Rejection;
 
 /// Everything that is held.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -219,11 +218,11 @@ impl MetaState {
         start: u64,
         hold: Hold,
         is_timed: bool,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Rejection> {
         self.known(id)?;
         if start >= hold.end || hold.end > i64::MAX.unsigned_abs() {
             let (base, end) = (start, hold.end);
-            return Err(Refusal::Offsets { base, end });
+            return Err(Rejection::Offsets { base, end });
         }
         let now_ms = self.undo.elapsed_ms;
         self.undo.ranges.entry(id).or_default();
@@ -246,7 +245,7 @@ impl MetaState {
         if self.undo.topics.contains_key(&id) {
             return Ok(());
         }
-        let topic = Arc::clone(self.topic(id).ok_or(Refusal::UnknownTopic(id))?);
+        let topic = Arc::clone(self.topic(id).ok_or(Rejection::UnknownTopic(id))?);
         if name.is_held() {
             return Err(Rejection::Conflict);
         }
@@ -266,7 +265,7 @@ impl MetaState {
         Ok(())
     }
 
-    fn release_topic(&mut self, id: TopicId, is_moved: bool) -> Result<(), Refusal> {
+    fn release_topic(&mut self, id: TopicId, is_moved: bool) -> Result<(), Rejection> {
         let Some(held) = self.undo.topics.get(&id) else {
             return Ok(());
         };
@@ -287,7 +286,7 @@ impl MetaState {
         name: &TopicName,
         configs: &BTreeMap<String, String>,
     ) -> Result<(), Rejection> {
-        let topic = Arc::clone(self.topic(id).ok_or(Refusal::UnknownTopic(id))?);
+        let topic = Arc::clone(self.topic(id).ok_or(Rejection::UnknownTopic(id))?);
         let Some(held) = self
             .undo
             .topics
@@ -323,14 +322,18 @@ impl MetaState {
         Ok(())
     }
 
-    fn rename(&mut self, id: TopicId, name: TopicName) -> Result<(), Refusal> {
+    fn rename(&mut self, id: TopicId, name: TopicName) -> Result<(), Rejection> {
         if let Some(&other) = self.names.get(&name).filter(|other| **other != id) {
-            return Err(Refusal::TopicExists { name, id: other });
+            return Err(Rejection::TopicExists { name, id: other });
         }
         if self.deleted.values().any(|deleted| deleted.name == name) {
-            return Err(Refusal::BeingDeleted(name));
+            return Err(Rejection::BeingDeleted(name));
         }
-        let topic = Arc::make_mut(self.topics.get_mut(&id).ok_or(Refusal::UnknownTopic(id))?);
+        let topic = Arc::make_mut(
+            self.topics
+                .get_mut(&id)
+                .ok_or(Rejection::UnknownTopic(id))?,
+        );
         self.names
             .remove(&std::mem::replace(&mut topic.name, name.clone()));
         self.names.insert(name, id);

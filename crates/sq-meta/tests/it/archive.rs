@@ -3,18 +3,18 @@
 use std::ops::Range;
 
 use sq_meta::codec::{operation, snapshot};
-use sq_meta::{ArchiveChange, Archived, Change, Command, Operation, Rejection, SealedSegment};
+use sq_meta::{ArchiveChange, Archived, Operation, Rejection, SealedSegment};
 
 use crate::operations::run;
 use crate::support::{Cluster, segment};
 
 fn change(cluster: &mut Cluster, change: ArchiveChange) -> Result<(), Rejection> {
     let partition = cluster.partition;
-    let operation = Operation::from(Change::Archive {
+    let operation = Operation::Archive {
         partition,
         epoch: 0,
         change,
-    });
+    };
     assert_eq!(
         operation::decode(&operation::encode(&operation)).as_ref(),
         Ok(&operation)
@@ -103,10 +103,10 @@ fn another_job_a_failover_or_a_deletion_voids_a_pending_segment() {
     let commit = begin(&mut cluster, 102, 0..10);
     assert_eq!(change(&mut cluster, replaced), Err(Rejection::Conflict));
     assert_ne!(cluster.meta.replica_counts(), before);
-    cluster.must(&Command::BeginFailover { partition });
+    cluster.must(&Operation::BeginUncheckedFailover { partition });
     assert!(change(&mut cluster, commit).is_err());
     assert_eq!(cluster.meta.replica_counts(), before);
-    cluster.must(&Command::DeleteTopic {
+    cluster.must(&Operation::DeleteTopic {
         topic: partition.topic,
     });
     assert_eq!(cluster.meta.archive(partition), None);

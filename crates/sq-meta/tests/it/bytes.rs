@@ -1,8 +1,8 @@
 //! Codec round trips and corrupt input.
 
 use proptest::prelude::*;
-use sq_meta::codec::{Damage, command, snapshot};
-use sq_meta::{Broker, BrokerId, Command, MetaState, NewPartition, SealedBefore};
+use sq_meta::codec::{Damage, operation, snapshot};
+use sq_meta::{Broker, BrokerId, MetaState, NewPartition, Operation, SealedBefore};
 
 use crate::support::{Cluster, broker, ends_with, new_topic, segment};
 
@@ -13,12 +13,12 @@ fn state() -> MetaState {
         rack: Some("a".to_owned()),
         ..broker(3)
     };
-    cluster.must(&Command::RegisterBroker(racked));
+    cluster.must(&Operation::RegisterBroker(racked));
     let gone = vec![NewPartition::empty(BrokerId(2), segment(70, &[2]))];
-    cluster.must(&Command::CreateTopic(new_topic(9, "gone", gone)));
+    cluster.must(&Operation::CreateTopic(new_topic(9, "gone", gone)));
     let topic = new_topic(9, "gone", vec![]).id;
-    cluster.must(&Command::DeleteTopic { topic });
-    cluster.must(&Command::AllocateProducerIds { count: 1000 });
+    cluster.must(&Operation::DeleteTopic { topic });
+    cluster.must(&Operation::AllocateProducerIds { count: 1000 });
     cluster.must(&cluster.prepare(2, &[0, 2]));
     cluster.must(&cluster.seal(10, 2));
     cluster.must(&cluster.prepare(3, &[0, 3]));
@@ -29,7 +29,7 @@ fn state() -> MetaState {
     cluster.meta
 }
 
-fn commands() -> Vec<Command> {
+fn commands() -> Vec<Operation> {
     let mut cluster = Cluster::new();
     let old = NewPartition {
         leader: BrokerId(1),
@@ -44,15 +44,15 @@ fn commands() -> Vec<Command> {
     };
     let topic = cluster.partition.topic;
     let mut commands = vec![
-        Command::RegisterBroker(broker(1)),
-        Command::CreateTopic(new_topic(4, "older", vec![old])),
-        Command::DeleteTopic { topic },
-        Command::ForgetDeleted {
+        Operation::RegisterBroker(broker(1)),
+        Operation::CreateTopic(new_topic(4, "older", vec![old])),
+        Operation::DeleteTopic { topic },
+        Operation::ForgetDeleted {
             topic,
             broker: BrokerId(1),
         },
-        Command::AllocateProducerIds { count: 7 },
-        Command::SkipProducerIds { below: 9 },
+        Operation::AllocateProducerIds { count: 7 },
+        Operation::SkipProducerIds { below: 9 },
         cluster.prepare(2, &[0, 1]),
         cluster.seal(3, 2),
         cluster.abandon(2),
@@ -121,28 +121,28 @@ fn a_snapshot_with_an_unknown_version_or_invalid_state_is_refused() {
 #[test]
 fn commands_round_trip_and_truncated_ones_are_refused() {
     for given in commands() {
-        let bytes = command::encode(&given);
-        assert_eq!(command::decode(&bytes), Ok(given.clone()));
+        let bytes = operation::encode(&given);
+        assert_eq!(operation::decode(&bytes), Ok(given.clone()));
         for len in 0..bytes.len() {
             assert!(
-                command::decode(&bytes[..len]).is_err(),
+                operation::decode(&bytes[..len]).is_err(),
                 "{given:?} cut at {len}"
             );
         }
         let mut longer = bytes.to_vec();
         longer.push(0);
-        assert!(command::decode(&longer).is_err());
+        assert!(operation::decode(&longer).is_err());
         for at in 0..bytes.len() {
             let mut bad = bytes.to_vec();
             bad[at] ^= 0xff;
-            if let Ok(other) = command::decode(&bad) {
-                assert_eq!(command::encode(&other), bad, "{given:?}, byte {at}");
+            if let Ok(other) = operation::decode(&bad) {
+                assert_eq!(operation::encode(&other), bad, "{given:?}, byte {at}");
             }
         }
     }
-    let unknown = command::encode(&Command::RegisterBroker(broker(1)))[0] + 1;
+    let unknown = operation::encode(&Operation::RegisterBroker(broker(1)))[0] + 1;
     assert_eq!(
-        command::decode(&[unknown, 1]),
+        operation::decode(&[unknown, 1]),
         Err(Damage::Version(unknown.into()))
     );
 }
@@ -150,11 +150,11 @@ fn commands_round_trip_and_truncated_ones_are_refused() {
 #[test]
 fn a_count_larger_than_the_input_is_refused() {
     // Unchecked, twelve bytes could allocate 150 GB.
-    let mut create = command::encode(&commands()[1]).to_vec();
+    let mut create = operation::encode(&commands()[1]).to_vec();
     let at = create.len() - (4 + 8 + 4 + (8 + 1 + 4) + 16 + (8 + 1 + 8) + 8) - 4;
     assert_eq!(create[at..at + 4], 1_u32.to_be_bytes());
     create[at..at + 4].copy_from_slice(&u32::MAX.to_be_bytes());
-    assert_eq!(command::decode(&create), Err(Damage::TooShort));
+    assert_eq!(operation::decode(&create), Err(Damage::TooShort));
 }
 
 proptest! {
@@ -163,13 +163,25 @@ proptest! {
         mut bytes in prop::collection::vec(any::<u8>(), 0..300),
         kind in 0_u8..14,
     ) {
-        let _ = command::decode(&bytes);
+        let _ = operation::decode(&bytes);
         let _ = snapshot::decode(&bytes);
         if bytes.len() >= 12 {
             bytes[..2].copy_from_slice(&[1, kind]);
-            let _ = command::decode(&bytes);
+            let _ = operation::decode(&bytes);
             bytes[..8].copy_from_slice(b"SQMS\0\x01\0\0");
             let _ = snapshot::decode(&sealed(bytes));
         }
+    }
+}
+
+#[test]
+fn every_operation_keeps_its_bytes() {
+    for line in include_str!("operations.txt").lines() {
+        let (hex, expected) = line.split_once(' ').unwrap();
+        let byte = |at| u8::from_str_radix(&hex[at..at + 2], 16).unwrap();
+        let bytes: Vec<_> = (0..hex.len()).step_by(2).map(byte).collect();
+        let decoded = operation::decode(&bytes).unwrap();
+        assert_eq!(format!("{decoded:?}"), expected);
+        assert_eq!(operation::encode(&decoded), bytes);
     }
 }

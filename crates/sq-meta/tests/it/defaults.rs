@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use sq_meta::codec::{operation, snapshot};
-use sq_meta::{BrokerId, Change, MetaState, Operation, PAUSES_DELETIONS, Rejection};
+use sq_meta::{BrokerId, MetaState, Operation, PAUSES_DELETIONS, Rejection};
 use uuid::Uuid;
 
 use crate::support::broker;
@@ -14,8 +14,8 @@ fn values(value: &str) -> BTreeMap<String, String> {
     BTreeMap::from([(KEY.to_owned(), value.to_owned())])
 }
 
-fn execute(state: &mut MetaState, change: Change) -> Result<(), Rejection> {
-    let operation = Operation::from(change);
+fn execute(state: &mut MetaState, change: Operation) -> Result<(), Rejection> {
+    let operation = change;
     let decoded = operation::decode(&operation::encode(&operation));
     assert_eq!(decoded.as_ref(), Ok(&operation));
     let outcome = state.execute(&operation).map(drop);
@@ -29,7 +29,7 @@ fn execute(state: &mut MetaState, change: Change) -> Result<(), Rejection> {
 /// Returns the recorded value afterwards.
 fn report(state: &mut MetaState, broker: u32, value: &str) -> String {
     let (broker, values) = (BrokerId(broker), values(value));
-    execute(state, Change::ReportDefaults { broker, values }).unwrap();
+    execute(state, Operation::ReportDefaults { broker, values }).unwrap();
     state.defaults()[KEY].clone()
 }
 
@@ -53,7 +53,7 @@ fn the_record_keeps_the_most_that_any_broker_reports() {
 fn a_pause_lasts_until_the_next_report_and_is_not_recorded() {
     let (mut state, broker, mut values) = (MetaState::default(), BrokerId(1), values("5"));
     values.insert(PAUSES_DELETIONS.to_owned(), "1".to_owned());
-    execute(&mut state, Change::ReportDefaults { broker, values }).unwrap();
+    execute(&mut state, Operation::ReportDefaults { broker, values }).unwrap();
     report(&mut state, 2, "5");
     assert!(state.brokers_pausing_deletions().eq([broker]));
     assert_eq!(state.defaults().len(), 1);
@@ -66,7 +66,7 @@ fn a_report_leaves_other_keys_of_a_restored_record() {
     let mut state = MetaState::default();
     let mut restored = values("-1");
     restored.insert("other".to_owned(), "7".to_owned());
-    execute(&mut state, Change::RecordDefaults(restored)).unwrap();
+    execute(&mut state, Operation::RecordDefaults(restored)).unwrap();
     assert_eq!(report(&mut state, 1, "5"), "5");
     assert_eq!(state.defaults()["other"], "7");
 }
@@ -97,7 +97,7 @@ fn the_report_of_a_removed_member_stops_counting() {
     let mut state = state.recovered(BrokerId(1), &lost, 0).unwrap();
     assert_eq!(state.defaults()[KEY], "-1");
     let (broker, values) = (BrokerId(2), values("9"));
-    let refused = execute(&mut state, Change::ReportDefaults { broker, values });
+    let refused = execute(&mut state, Operation::ReportDefaults { broker, values });
     assert_eq!(refused, Err(Rejection::MemberRemoved(broker)));
     assert_eq!(report(&mut state, 1, "5"), "5");
 }
@@ -121,6 +121,6 @@ fn earlier_releases_show_their_protection_by_what_they_store() {
     state.execute(&added).unwrap();
     assert_eq!(state.past_protection(), Protection::Authorization);
     let open = [(PROTECTION.to_owned(), "0".to_owned())].into();
-    state.execute(&Change::RecordDefaults(open).into()).unwrap();
+    state.execute(&Operation::RecordDefaults(open)).unwrap();
     assert_eq!(state.past_protection(), Protection::None);
 }

@@ -1,6 +1,6 @@
 //! Partition leader elections.
 
-use sq_meta::{Applied, BrokerId, Command, Refusal, SegmentId};
+use sq_meta::{BrokerId, Operation, Outcome, Rejection, SegmentId};
 
 use crate::support::{Cluster, ends, ends_with};
 
@@ -8,7 +8,7 @@ use crate::support::{Cluster, ends, ends_with};
 fn begin_failover_returns_open_segments_and_bumps_the_epoch() {
     let mut cluster = Cluster::new();
     cluster.must(&cluster.prepare(2, &[0, 2]));
-    let Applied::FailoverBegun {
+    let Outcome::FailoverBegun {
         epoch,
         active,
         successor,
@@ -21,7 +21,7 @@ fn begin_failover_returns_open_segments_and_bumps_the_epoch() {
     assert_eq!(successor.unwrap().id, SegmentId(2));
     assert!(!cluster.state().elected);
     // A second failover supersedes the first.
-    let Applied::FailoverBegun { epoch, .. } = cluster.must(&cluster.begin()) else {
+    let Outcome::FailoverBegun { epoch, .. } = cluster.must(&cluster.begin()) else {
         panic!("not begun")
     };
     assert_eq!(epoch, 2);
@@ -31,7 +31,7 @@ fn begin_failover_returns_open_segments_and_bumps_the_epoch() {
 fn an_epoch_has_one_leader() {
     let mut cluster = Cluster::new();
     let unbegun = cluster.elect(1, ends(0), 8, &[1, 2]);
-    let elected = Refusal::AlreadyElected {
+    let elected = Rejection::AlreadyElected {
         epoch: 0,
         leader: BrokerId(0),
         segment: SegmentId(1),
@@ -42,7 +42,7 @@ fn an_epoch_has_one_leader() {
     let second = cluster.elect(2, ends(6), 9, &[2, 3]);
     cluster.must(&cluster.begin());
     for late in [&first, &second] {
-        let over = Refusal::Epoch {
+        let over = Rejection::Epoch {
             given: 1,
             current: 2,
         };
@@ -50,7 +50,7 @@ fn an_epoch_has_one_leader() {
     }
     cluster.must(&cluster.elect(2, ends(6), 9, &[2, 3]));
     let third = cluster.elect(1, ends(6), 8, &[1, 2]);
-    let elected = Refusal::AlreadyElected {
+    let elected = Rejection::AlreadyElected {
         epoch: 2,
         leader: BrokerId(2),
         segment: SegmentId(9),
@@ -76,7 +76,7 @@ fn an_election_seals_open_segments_at_the_given_ends() {
         cluster.must(&cluster.begin());
         let base = ends.end();
         let elected = cluster.must(&cluster.elect(3, ends, 9, &[1, 3]));
-        assert_eq!(elected, Applied::Elected { base });
+        assert_eq!(elected, Outcome::Elected { base });
         assert_eq!(cluster.chain(), chain);
         let state = cluster.state();
         assert_eq!((state.epoch, state.elected), (1, true));
@@ -95,7 +95,11 @@ fn ends_that_do_not_continue_the_chain_are_refused() {
     cluster.must(&cluster.begin());
     for (bad, base, end) in [(ends(4), 5, 4), (ends_with(6, 7), 6, 7)] {
         let refusal = cluster.apply(&cluster.elect(3, bad, 9, &[3]));
-        assert_eq!(refusal, Err(Refusal::Offsets { base, end }), "no successor");
+        assert_eq!(
+            refusal,
+            Err(Rejection::Offsets { base, end }),
+            "no successor"
+        );
     }
     let mut cluster = Cluster::new();
     cluster.must(&cluster.prepare(2, &[0, 2]));
@@ -103,15 +107,15 @@ fn ends_that_do_not_continue_the_chain_are_refused() {
     let mut gap = ends_with(6, 7);
     gap.active_end = 5;
     let refusal = cluster.apply(&cluster.elect(3, gap, 9, &[3]));
-    assert_eq!(refusal, Err(Refusal::Offsets { base: 6, end: 7 }));
+    assert_eq!(refusal, Err(Rejection::Offsets { base: 6, end: 7 }));
     let refusal = cluster.apply(&cluster.elect(3, ends_with(6, 5), 9, &[3]));
-    assert_eq!(refusal, Err(Refusal::Offsets { base: 6, end: 5 }));
+    assert_eq!(refusal, Err(Rejection::Offsets { base: 6, end: 5 }));
     let refusal = cluster.apply(&cluster.elect(3, ends(u64::MAX), 9, &[3]));
-    assert!(matches!(refusal, Err(Refusal::Offsets { .. })));
+    assert!(matches!(refusal, Err(Rejection::Offsets { .. })));
     let refusal = cluster.apply(&cluster.elect(3, ends(5), 9, &[1, 2]));
-    assert!(matches!(refusal, Err(Refusal::LeaderNotReplica { .. })));
+    assert!(matches!(refusal, Err(Rejection::LeaderNotReplica { .. })));
     let refusal = cluster.apply(&cluster.elect(3, ends(5), 2, &[3]));
-    assert_eq!(refusal, Err(Refusal::SegmentIdTaken(SegmentId(2))));
+    assert_eq!(refusal, Err(Rejection::SegmentIdTaken(SegmentId(2))));
 }
 
 #[test]
@@ -124,19 +128,19 @@ fn a_partition_refuses_changes_between_begin_and_elect() {
     for epoch in 0..3 {
         for command in [
             cluster.prepare(7, &[0]),
-            Command::AbandonSegment {
+            Operation::AbandonSegment {
                 partition,
                 epoch,
                 segment,
             },
-            Command::SealSegment {
+            Operation::SealSegment {
                 partition,
                 epoch,
                 segment: SegmentId(1),
                 end: 3,
                 successor: segment,
             },
-            Command::AdvanceLogStart {
+            Operation::AdvanceLogStart {
                 partition,
                 epoch,
                 log_start: 0,

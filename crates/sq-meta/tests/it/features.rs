@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use sq_meta::codec::{operation, snapshot};
 use sq_meta::{
-    BrokerId, Change, Command, Guard, Loss, MAX_BATCH_DEPTH, MemberState, NewPartition, Operation,
-    Outcome, Protection, Rejection,
+    BrokerId, Guard, Loss, MAX_BATCH_DEPTH, MemberState, NewPartition, Operation, Outcome,
+    Protection, Rejection,
 };
 use uuid::Uuid;
 
@@ -41,25 +41,25 @@ fn create(cluster: &mut Cluster, id: u128) {
     let partitions = vec![NewPartition::empty(BrokerId(0), segment(1, &[0, 1]))];
     let topic = new_topic(id, "orders", partitions);
     cluster.partition.topic = topic.id;
-    cluster.must(&Command::CreateTopic(topic));
+    cluster.must(&Operation::CreateTopic(topic));
 }
 
 fn recreate(cluster: &mut Cluster, id: u128) {
     let topic = cluster.partition.topic;
-    cluster.must(&Command::DeleteTopic { topic });
+    cluster.must(&Operation::DeleteTopic { topic });
     for broker in (0..4).map(BrokerId) {
-        cluster.must(&Command::ForgetDeleted { topic, broker });
+        cluster.must(&Operation::ForgetDeleted { topic, broker });
     }
     create(cluster, id);
 }
 
 fn raise(cluster: &mut Cluster, level: u32, by: &[u32]) -> Result<Outcome, Rejection> {
     let supported_by = by.iter().copied().map(BrokerId).collect();
-    let change = Change::RaiseFeatureLevel {
+    let change = Operation::RaiseFeatureLevel {
         level,
         supported_by,
     };
-    run(cluster, &change.into())
+    run(cluster, &change)
 }
 
 fn remove(cluster: &mut Cluster, id: u32) {
@@ -99,7 +99,7 @@ fn a_recreated_topic_starts_above_the_epochs_of_the_deleted_one() {
     cluster.must(&cluster.begin());
     recreate(&mut cluster, 2);
     assert_eq!((cluster.state().epoch, cluster.state().elected), (3, true));
-    run(&mut cluster, &Change::RaiseFirstEpoch(70).into()).unwrap();
+    run(&mut cluster, &Operation::RaiseFirstEpoch(70)).unwrap();
     let topic = cluster.partition.topic;
     let add = Operation::AddPartitions {
         topic,
@@ -135,12 +135,12 @@ fn the_cluster_requires_the_protection_that_all_members_have_had() {
     use Protection::{Authentication, Authorization, None};
     let mut cluster = members();
     let report = |cluster: &mut Cluster, id, protection, force| {
-        let report = Change::ReportProtection {
+        let report = Operation::ReportProtection {
             broker: BrokerId(id),
             protection,
             force,
         };
-        run(cluster, &report.into()).map(|_| cluster.meta.required_protection())
+        run(cluster, &report).map(|_| cluster.meta.required_protection())
     };
     for id in 0..3 {
         assert_eq!(report(&mut cluster, id, Authorization, false), Ok(None));
@@ -168,7 +168,7 @@ fn level_3_drops_empty_segments_old_and_new() {
     let roll = |cluster: &mut Cluster, end, successor| {
         cluster.must(&cluster.prepare(successor, &[0, 1]));
         let seal = cluster.seal(end, successor);
-        run(cluster, &seal.into()).unwrap();
+        run(cluster, &seal).unwrap();
     };
     for (end, successor) in [(0, 2), (5, 3), (5, 4), (9, 5)] {
         roll(&mut cluster, end, successor);
@@ -193,11 +193,11 @@ fn an_assignment_is_kept_only_with_its_partition() {
             first_index: 1,
             partitions: vec![NewPartition::empty(BrokerId(2), segment(id, on))],
         };
-        Operation::from(Change::Assigned(Box::new(add)))
+        Operation::Assigned(Box::new(add))
     };
     run(&mut cluster, &add(7, &[2, 3])).unwrap();
     run(&mut cluster, &add(8, &[1, 2])).unwrap_err();
-    run(&mut cluster, &Change::PauseBalancing(true).into()).unwrap();
+    run(&mut cluster, &Operation::PauseBalancing(true)).unwrap();
     assert!(cluster.meta.is_balancing_paused());
     let assigned = |cluster: &Cluster, partition| {
         let assignment = cluster
@@ -224,7 +224,7 @@ fn a_progress_mark_counts_once_and_keeps_the_revision() {
     let (mut state, broker) = (members().meta, BrokerId(2));
     let revision = state.revision();
     for stored in [0, 0, 1, 7] {
-        let mark = Change::MarkProgress { broker, stored }.into();
+        let mark = Operation::MarkProgress { broker, stored };
         assert_eq!(operation::decode(&operation::encode(&mark)).unwrap(), mark);
         state.execute(&mark).unwrap();
     }
@@ -263,7 +263,7 @@ fn a_recovery_skips_every_counter_and_nominates_a_survivor() {
     );
     run(
         &mut cluster,
-        &Change::RaiseFirstEpoch(i32::MAX.unsigned_abs()).into(),
+        &Operation::RaiseFirstEpoch(i32::MAX.unsigned_abs()),
     )
     .unwrap();
     assert!(cluster.meta.recovered(source, &lost, 5).is_err());
@@ -273,7 +273,7 @@ fn a_recovery_skips_every_counter_and_nominates_a_survivor() {
 fn losses_are_bounded_and_go_with_their_topic() {
     let mut cluster = members();
     let id = cluster.partition;
-    let record = |offsets, time_ms| Change::RecordLoss(id, Loss { offsets, time_ms }).into();
+    let record = |offsets, time_ms| Operation::RecordLoss(id, Loss { offsets, time_ms });
     for start in 0..20 {
         run(&mut cluster, &record(start * 10..start * 10 + 3, 1)).unwrap();
         // A second attempt at the same recovery.
@@ -317,15 +317,14 @@ fn cuts_follow_their_steps_and_remember_what_was_uploaded() {
         let (partition, trim) = (id, TierChange::Trim(end));
         run(
             &mut cluster,
-            &Change::Tier {
+            &Operation::Tier {
                 partition,
                 epoch,
                 change: trim,
-            }
-            .into(),
+            },
         )
         .unwrap();
-        run(&mut cluster, &Change::Cut(change).into()).unwrap();
+        run(&mut cluster, &Operation::Cut(change)).unwrap();
         let cuts = cluster.meta.cuts();
         let found = cuts.complete.as_ref().map(|cut| (cut.number, cut.end(id)));
         assert_eq!((cuts.last_number(), found), (last, complete), "step {end}");

@@ -1,7 +1,7 @@
 //! The list of what each revision changed.
 
 use sq_meta::codec::snapshot;
-use sq_meta::{BrokerId, Command, NewPartition};
+use sq_meta::{BrokerId, NewPartition, Operation};
 
 use crate::support::{Cluster, broker, new_topic, segment, topic_id};
 
@@ -9,7 +9,7 @@ use crate::support::{Cluster, broker, new_topic, segment, topic_id};
 fn a_roll_names_only_its_partition() {
     let mut cluster = Cluster::new();
     let other = vec![NewPartition::empty(BrokerId(0), segment(1, &[0])); 3];
-    cluster.must(&Command::CreateTopic(new_topic(2, "other", other)));
+    cluster.must(&Operation::CreateTopic(new_topic(2, "other", other)));
     let before = cluster.meta.revision();
     cluster.must(&cluster.prepare(2, &[0]));
     cluster.must(&cluster.seal(5, 2));
@@ -18,7 +18,7 @@ fn a_roll_names_only_its_partition() {
     assert!(changes.partitions().eq([cluster.partition]));
 
     let (before, topic) = (cluster.meta.revision(), topic_id(2));
-    cluster.must(&Command::DeleteTopic { topic });
+    cluster.must(&Operation::DeleteTopic { topic });
     let changes = cluster.meta.changes_since(before).unwrap();
     assert_eq!(changes.topics(), [topic].into());
     assert_eq!(changes.partitions().count(), 3);
@@ -29,7 +29,7 @@ fn a_reader_that_may_have_missed_a_change_is_told() {
     let mut cluster = Cluster::new();
     let first = cluster.meta.revision();
     for _ in 0..4097 {
-        cluster.meta.apply(&cluster.begin()).unwrap();
+        cluster.meta.execute(&cluster.begin()).unwrap();
     }
     assert!(cluster.meta.changes_since(first).is_none());
     assert!(cluster.meta.changes_since(first + 1).is_some());
@@ -39,6 +39,6 @@ fn a_reader_that_may_have_missed_a_change_is_told() {
     let known = [last - 1, last, last + 1].map(|at| restored.changes_since(at).is_some());
     assert_eq!(known, [false, true, false]);
 
-    cluster.must(&Command::RegisterBroker(broker(9)));
+    cluster.must(&Operation::RegisterBroker(broker(9)));
     assert!(cluster.meta.changes_since(last).is_none());
 }

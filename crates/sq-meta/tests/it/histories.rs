@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use proptest::prelude::*;
-use sq_meta::codec::{command, snapshot};
+use sq_meta::codec::{operation, snapshot};
 use sq_meta::{
-    Applied, BrokerId, Command, Ends, Kept, MetaState, NewPartition, PartitionId, Refusal,
+    BrokerId, Ends, Kept, MetaState, NewPartition, Operation, Outcome, PartitionId, Rejection,
     SegmentId,
 };
 
@@ -21,7 +21,7 @@ const PARTITIONS: u8 = 2;
 struct History {
     meta: MetaState,
     /// Every command proposed so far.
-    past: Vec<Command>,
+    past: Vec<Operation>,
     next_segment: u64,
     oracles: BTreeMap<PartitionId, Oracle>,
     leaders: BTreeMap<(PartitionId, u32), BrokerId>,
@@ -40,7 +40,7 @@ impl History {
             gone: BTreeSet::new(),
         };
         for id in 0..4 {
-            history.apply(&Command::RegisterBroker(broker(id)));
+            history.apply(&Operation::RegisterBroker(broker(id)));
         }
         history
     }
@@ -51,7 +51,7 @@ impl History {
         self.apply(&command);
     }
 
-    fn command(&mut self, (what, x, y, z): Draw) -> Command {
+    fn command(&mut self, (what, x, y, z): Draw) -> Operation {
         let id = PartitionId {
             topic: topic_id(u128::from(x % TOPICS) + 1),
             partition: u32::from(x / TOPICS % PARTITIONS),
@@ -62,9 +62,9 @@ impl History {
                 self.past[self.past.len() - 1 - back].clone()
             }
             4 => self.create(x % TOPICS),
-            5 if y < 40 => Command::DeleteTopic { topic: id.topic },
-            5 => Command::RegisterBroker(broker(u32::from(y % 4))),
-            6 => Command::AllocateProducerIds {
+            5 if y < 40 => Operation::DeleteTopic { topic: id.topic },
+            5 => Operation::RegisterBroker(broker(u32::from(y % 4))),
+            6 => Operation::AllocateProducerIds {
                 count: u32::from(y),
             },
             _ => match self.meta.partition(id).map(|p| (**p).clone()) {
@@ -74,10 +74,10 @@ impl History {
         }
     }
 
-    fn create(&mut self, topic: u8) -> Command {
+    fn create(&mut self, topic: u8) -> Operation {
         let id = topic_id(u128::from(topic) + 1);
         if let Some((_, deleted)) = self.meta.deleted().find(|(deleted, _)| *deleted == id) {
-            return Command::ForgetDeleted {
+            return Operation::ForgetDeleted {
                 topic: id,
                 broker: *deleted.holders.first().unwrap(),
             };
@@ -87,7 +87,7 @@ impl History {
             NewPartition::empty(BrokerId(leader), self.segment(leader, topic))
         });
         let partitions = partitions.collect();
-        Command::CreateTopic(new_topic(
+        Operation::CreateTopic(new_topic(
             u128::from(topic) + 1,
             &format!("t{topic}"),
             partitions,
@@ -111,7 +111,7 @@ impl History {
         p: &sq_meta::Partition,
         what: u8,
         (y, z): (u8, u8),
-    ) -> Command {
+    ) -> Operation {
         let epoch = if y < 20 {
             p.epoch.saturating_sub(1)
         } else {
@@ -123,14 +123,14 @@ impl History {
             .as_ref()
             .map_or(SegmentId(u64::from(z)), |s| s.id);
         match what {
-            7..=9 => Command::PrepareSegment {
+            7..=9 => Operation::PrepareSegment {
                 partition,
                 epoch,
                 predecessor: p.active.segment.id,
                 attempt: if y % 16 == 0 { u32::from(z) } else { p.attempt },
                 successor: self.segment(p.leader.0, z),
             },
-            10..=12 => Command::SealSegment {
+            10..=12 => Operation::SealSegment {
                 partition,
                 epoch,
                 segment: p.active.segment.id,
@@ -141,16 +141,16 @@ impl History {
                 },
                 successor: prepared,
             },
-            13 | 14 => Command::AbandonSegment {
+            13 | 14 => Operation::AbandonSegment {
                 partition,
                 epoch,
                 segment: prepared,
             },
-            15 => Command::BeginFailover { partition },
+            15 => Operation::BeginUncheckedFailover { partition },
             16 | 17 => {
                 let kept = y % 3 == 0;
                 let leader = u32::from(y % 4);
-                Command::ElectLeader {
+                Operation::ElectLeader {
                     partition,
                     epoch,
                     leader: BrokerId(leader),
@@ -164,7 +164,7 @@ impl History {
                     segment: self.segment(leader, z),
                 }
             }
-            _ => Command::AdvanceLogStart {
+            _ => Operation::AdvanceLogStart {
                 partition,
                 epoch,
                 log_start: p.log_start + u64::from(z % 16),
@@ -173,13 +173,13 @@ impl History {
     }
 
     /// Applies a command and checks the invariants.
-    fn apply(&mut self, command: &Command) {
+    fn apply(&mut self, command: &Operation) {
         assert_eq!(
-            &command::decode(&command::encode(command)).unwrap(),
+            &operation::decode(&operation::encode(command)).unwrap(),
             command
         );
         let before = self.meta.clone();
-        let outcome = self.meta.apply(command);
+        let outcome = self.meta.execute(command);
         check_feed(&before, &self.meta);
         self.meta
             .validate()
@@ -187,7 +187,7 @@ impl History {
         if outcome.is_err() {
             assert_eq!(self.meta, before, "{command:?} was refused");
         }
-        if let (Command::CreateTopic(topic), Ok(Applied::TopicCreated { repeated: false })) =
+        if let (Operation::CreateTopic(topic), Ok(Outcome::TopicCreated { repeated: false })) =
             (command, &outcome)
         {
             self.follow_new(topic.id);
@@ -213,12 +213,12 @@ impl History {
     fn follow(
         &mut self,
         id: PartitionId,
-        command: &Command,
-        outcome: &Result<Applied, Refusal>,
+        command: &Operation,
+        outcome: &Result<Outcome, Rejection>,
         before: &MetaState,
     ) {
         let (Some(old), Some(new)) = (before.partition(id), self.meta.partition(id)) else {
-            assert_eq!(*outcome, Err(Refusal::UnknownPartition(id)));
+            assert_eq!(*outcome, Err(Rejection::UnknownPartition(id)));
             return;
         };
         assert!(new.epoch >= old.epoch && new.log_start >= old.log_start);
@@ -246,14 +246,14 @@ impl History {
     }
 }
 
-fn partition_of(command: &Command) -> Option<PartitionId> {
+fn partition_of(command: &Operation) -> Option<PartitionId> {
     match command {
-        Command::PrepareSegment { partition, .. }
-        | Command::SealSegment { partition, .. }
-        | Command::AbandonSegment { partition, .. }
-        | Command::BeginFailover { partition }
-        | Command::ElectLeader { partition, .. }
-        | Command::AdvanceLogStart { partition, .. } => Some(*partition),
+        Operation::PrepareSegment { partition, .. }
+        | Operation::SealSegment { partition, .. }
+        | Operation::AbandonSegment { partition, .. }
+        | Operation::BeginUncheckedFailover { partition }
+        | Operation::ElectLeader { partition, .. }
+        | Operation::AdvanceLogStart { partition, .. } => Some(*partition),
         _ => None,
     }
 }
@@ -287,7 +287,7 @@ proptest! {
             }
             history.step(draw);
             if let (Some(state), Some(command)) = (&mut restored, history.past.last()) {
-                let _ = state.apply(command);
+                let _ = state.execute(command);
             }
         }
         if let Some(state) = restored {
@@ -314,15 +314,17 @@ fn the_histories_reach_every_command_and_its_refusal() {
             let before = history.meta.revision();
             history.step((what, x, y, z));
             let name = match history.past.last().unwrap() {
-                Command::PrepareSegment { .. } => "prepare",
-                Command::SealSegment { .. } => "seal",
-                Command::AbandonSegment { .. } => "abandon",
-                Command::BeginFailover { .. } => "begin",
-                Command::ElectLeader { ends, .. } if ends.successor.is_some() => "elect, two kept",
-                Command::ElectLeader { .. } => "elect",
-                Command::AdvanceLogStart { .. } => "advance",
-                Command::CreateTopic(_) => "create",
-                Command::DeleteTopic { .. } => "delete",
+                Operation::PrepareSegment { .. } => "prepare",
+                Operation::SealSegment { .. } => "seal",
+                Operation::AbandonSegment { .. } => "abandon",
+                Operation::BeginUncheckedFailover { .. } => "begin",
+                Operation::ElectLeader { ends, .. } if ends.successor.is_some() => {
+                    "elect, two kept"
+                }
+                Operation::ElectLeader { .. } => "elect",
+                Operation::AdvanceLogStart { .. } => "advance",
+                Operation::CreateTopic(_) => "create",
+                Operation::DeleteTopic { .. } => "delete",
                 _ => "other",
             };
             let changed = history.meta.revision() > before;

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use sq_meta::{
-    Applied, BrokerId, Command, MetaLog, MetaLogConfig, MetaLogPeers, NewPartition, OpenError,
-    PartitionId, Refusal, SegmentId, StartError, StoreConfig, SubmitError, Transport,
+    BrokerId, MetaLog, MetaLogConfig, MetaLogPeers, NewPartition, OpenError, Operation, Outcome,
+    PartitionId, Rejection, SegmentId, StartError, StoreConfig, SubmitError, Transport,
 };
 use sq_sim::{
     Clock, Effect, Errno, Fault, FileSystem, InMemoryFileSystem, Keep, OpKind, SystemClock,
@@ -44,14 +44,14 @@ async fn start(fs: &InMemoryFileSystem, seed: u64) -> Log {
 /// A log with broker 0 and a topic of one partition.
 async fn begin(fs: &InMemoryFileSystem) -> Log {
     let log = start(fs, 1).await;
-    log.submit(Command::RegisterBroker(broker(0)))
+    log.submit(Operation::RegisterBroker(broker(0)))
         .await
         .unwrap();
     let partitions = vec![NewPartition::empty(BrokerId(0), segment(1, &[0]))];
     let created = log
-        .submit(Command::CreateTopic(new_topic(1, "orders", partitions)))
+        .submit(Operation::CreateTopic(new_topic(1, "orders", partitions)))
         .await;
-    assert_eq!(created.unwrap(), Applied::TopicCreated { repeated: false });
+    assert_eq!(created.unwrap(), Outcome::TopicCreated { repeated: false });
     log
 }
 
@@ -64,7 +64,7 @@ fn orders() -> PartitionId {
 
 async fn roll(log: &Log, from: u64, end: u64) {
     let (partition, epoch) = (orders(), 0);
-    log.submit(Command::PrepareSegment {
+    log.submit(Operation::PrepareSegment {
         partition,
         epoch,
         predecessor: SegmentId(from),
@@ -73,7 +73,7 @@ async fn roll(log: &Log, from: u64, end: u64) {
     })
     .await
     .unwrap();
-    log.submit(Command::SealSegment {
+    log.submit(Operation::SealSegment {
         partition,
         epoch,
         segment: SegmentId(from),
@@ -120,9 +120,9 @@ fn a_crash_during_startup_or_submit_loses_no_acknowledged_command() {
                 return;
             };
             for _ in 0..30 {
-                let command = Command::AllocateProducerIds { count: 10 };
+                let command = Operation::AllocateProducerIds { count: 10 };
                 match log.submit(command).await {
-                    Ok(Applied::ProducerIds(ids)) => answered = ids.end,
+                    Ok(Outcome::ProducerIds(ids)) => answered = ids.end,
                     Ok(other) => panic!("{other:?}"),
                     Err(_) => return,
                 }
@@ -144,7 +144,7 @@ fn a_crash_during_startup_or_submit_loses_no_acknowledged_command() {
 fn submit_returns_the_state_machines_refusal() {
     block_on(async {
         let log = begin(&InMemoryFileSystem::new(1)).await;
-        let abandon = Command::AbandonSegment {
+        let abandon = Operation::AbandonSegment {
             partition: orders(),
             epoch: 0,
             segment: SegmentId(9),
@@ -152,7 +152,7 @@ fn submit_returns_the_state_machines_refusal() {
         let Err(SubmitError::Refused(refusal)) = log.submit(abandon).await else {
             panic!("not refused")
         };
-        assert_eq!(refusal, Refusal::NotPrepared(SegmentId(9)));
+        assert_eq!(refusal, Rejection::NotPrepared(SegmentId(9)));
     });
 }
 
@@ -162,19 +162,19 @@ fn watchers_see_a_change_before_submit_returns() {
         let log = begin(&InMemoryFileSystem::new(1)).await;
         let mut seen = log.watch();
         seen.mark_unchanged();
-        log.submit(Command::AllocateProducerIds { count: 5 })
+        log.submit(Operation::AllocateProducerIds { count: 5 })
             .await
             .unwrap();
         assert!(seen.has_changed().unwrap());
         assert_eq!(seen.borrow_and_update().next_producer_id(), 5);
         // A no-op wakes no watcher.
-        log.submit(Command::SkipProducerIds { below: 2 })
+        log.submit(Operation::SkipProducerIds { below: 2 })
             .await
             .unwrap();
         assert!(!seen.has_changed().unwrap());
         // A state that someone holds stays as it is.
         let held = log.state();
-        log.submit(Command::AllocateProducerIds { count: 5 })
+        log.submit(Operation::AllocateProducerIds { count: 5 })
             .await
             .unwrap();
         assert_eq!(held.next_producer_id(), 5);
@@ -187,8 +187,11 @@ fn many_submissions_at_once_are_all_answered() {
     block_on(async {
         let log = begin(&InMemoryFileSystem::new(1)).await;
         let submit = |log: Log| async move {
-            match log.submit(Command::AllocateProducerIds { count: 1 }).await {
-                Ok(Applied::ProducerIds(ids)) => ids.start,
+            match log
+                .submit(Operation::AllocateProducerIds { count: 1 })
+                .await
+            {
+                Ok(Outcome::ProducerIds(ids)) => ids.start,
                 other => panic!("{other:?}"),
             }
         };
@@ -209,7 +212,7 @@ fn a_log_resumes_after_its_disk_recovers() {
     block_on(async {
         let fs = InMemoryFileSystem::new(1);
         let log = begin(&fs).await;
-        let allocate = || log.submit(Command::AllocateProducerIds { count: 10 });
+        let allocate = || log.submit(Operation::AllocateProducerIds { count: 10 });
         allocate().await.unwrap();
         fs.inject(
             Fault::new(Effect::Fail(Errno::NoSpace))
@@ -224,7 +227,7 @@ fn a_log_resumes_after_its_disk_recovers() {
             "what was applied can be read"
         );
         fs.clear_faults();
-        let Ok(Applied::ProducerIds(ids)) = allocate().await else {
+        let Ok(Outcome::ProducerIds(ids)) = allocate().await else {
             panic!("not well")
         };
         assert!(
@@ -252,7 +255,7 @@ fn a_single_voter_is_readable_on_a_full_disk_and_resumes_later() {
             .await
             .unwrap();
         assert_eq!(*log.state(), *state, "all that was committed");
-        let allocate = || log.submit(Command::AllocateProducerIds { count: 10 });
+        let allocate = || log.submit(Operation::AllocateProducerIds { count: 10 });
         let refused = allocate().await;
         assert!(
             matches!(refused, Err(SubmitError::Unavailable(_))),
@@ -260,7 +263,7 @@ fn a_single_voter_is_readable_on_a_full_disk_and_resumes_later() {
         );
         assert_eq!(*log.state(), *state);
         fs.set_free_space(None);
-        assert_eq!(allocate().await.unwrap(), Applied::ProducerIds(0..10));
+        assert_eq!(allocate().await.unwrap(), Outcome::ProducerIds(0..10));
         roll(&log, 2, 20).await;
         log.shut_down().await;
         let log = start(&fs, 3).await;
@@ -318,7 +321,9 @@ fn shutdown_before_the_background_start_releases_the_files() {
         let log = start(&fs, 3).await;
         roll(&log, 1, 10).await;
         tokio::task::yield_now().await;
-        let refused = read.submit(Command::AllocateProducerIds { count: 1 }).await;
+        let refused = read
+            .submit(Operation::AllocateProducerIds { count: 1 })
+            .await;
         assert!(matches!(refused, Err(SubmitError::ShutDown)));
     });
 }
@@ -328,7 +333,9 @@ fn submit_fails_after_shutdown() {
     block_on(async {
         let log = begin(&InMemoryFileSystem::new(1)).await;
         log.shut_down().await;
-        let refused = log.submit(Command::AllocateProducerIds { count: 1 }).await;
+        let refused = log
+            .submit(Operation::AllocateProducerIds { count: 1 })
+            .await;
         assert!(matches!(refused, Err(SubmitError::ShutDown)));
         log.shut_down().await;
     });
@@ -345,8 +352,8 @@ fn commit_delay_adds_to_each_submissions_latency() {
         let began = SystemClock.now();
         // Concurrent commands wait concurrently.
         let (a, b) = tokio::join!(
-            log.submit(Command::AllocateProducerIds { count: 1 }),
-            log.submit(Command::AllocateProducerIds { count: 1 }),
+            log.submit(Operation::AllocateProducerIds { count: 1 }),
+            log.submit(Operation::AllocateProducerIds { count: 1 }),
         );
         a.and(b).unwrap();
         assert_eq!(began.elapsed().as_millis() / 10, 50);
@@ -424,7 +431,7 @@ fn a_commit_is_one_synced_write_and_its_marker() {
         let log = begin(&fs).await;
         for count in 1..10 {
             fs.take_trace();
-            log.submit(Command::AllocateProducerIds { count })
+            log.submit(Operation::AllocateProducerIds { count })
                 .await
                 .unwrap();
             let kinds: Vec<_> = fs.trace().iter().map(|op| op.kind).collect();
@@ -449,11 +456,13 @@ async fn submit_at_once(peers: Option<MetaLogPeers>, count: u32) -> u64 {
         async move {
             if n.is_multiple_of(3) {
                 let topic = topic_id(9);
-                let result = log.submit(Command::DeleteTopic { topic }).await;
+                let result = log.submit(Operation::DeleteTopic { topic }).await;
                 assert!(matches!(result, Err(SubmitError::Refused(_))), "{result:?}");
             } else {
-                let result = log.submit(Command::AllocateProducerIds { count: n }).await;
-                let Ok(Applied::ProducerIds(ids)) = result else {
+                let result = log
+                    .submit(Operation::AllocateProducerIds { count: n })
+                    .await;
+                let Ok(Outcome::ProducerIds(ids)) = result else {
                     panic!("{result:?}")
                 };
                 assert_eq!(ids.end - ids.start, i64::from(n));

@@ -5,8 +5,8 @@ use std::hash::{Hash, Hasher};
 use std::sync::Arc;
 
 use sq_meta::{
-    Broker, BrokerId, Command, Ends, Kept, LinkState, MetaState, NewPartition, NewSegment,
-    NewTopic, Partition, PartitionId, ReplicaSet, SegmentId, TopicId,
+    Broker, BrokerId, Ends, Kept, LinkState, MetaState, NewPartition, NewSegment, NewTopic,
+    Operation, Partition, PartitionId, ReplicaSet, SegmentId, TopicId,
 };
 use sq_storage::TopicName;
 
@@ -92,7 +92,7 @@ impl Meta {
                 port: 9092,
                 rack: None,
             };
-            state.apply(&Command::RegisterBroker(broker)).unwrap();
+            state.execute(&Operation::RegisterBroker(broker)).unwrap();
         }
         let topic = NewTopic {
             id: id().topic,
@@ -100,7 +100,7 @@ impl Meta {
             configs: BTreeMap::new(),
             partitions: vec![NewPartition::empty(BrokerId(0), new_segment(0, replicas))],
         };
-        state.apply(&Command::CreateTopic(topic)).unwrap();
+        state.execute(&Operation::CreateTopic(topic)).unwrap();
         let mut meta = Self {
             epoch: 1,
             elected: true,
@@ -120,9 +120,9 @@ impl Meta {
     }
 
     /// Applies a command and returns whether it changed anything.
-    fn apply(&mut self, command: &Command, how: How) -> bool {
+    fn apply(&mut self, command: &Operation, how: How) -> bool {
         let before = self.state.revision();
-        let applied = Arc::make_mut(&mut self.state).apply(command);
+        let applied = Arc::make_mut(&mut self.state).execute(command);
         let changed = self.state.revision() != before;
         assert!(
             applied.is_ok() || !changed,
@@ -177,7 +177,7 @@ impl Meta {
         again: bool,
     ) -> bool {
         let attempt = if again { self.attempt() } else { attempt };
-        let command = Command::PrepareSegment {
+        let command = Operation::PrepareSegment {
             partition: id(),
             epoch: u32::from(epoch) - 1,
             predecessor: segment(predecessor),
@@ -200,7 +200,7 @@ impl Meta {
             self.chain[usize::from(slot)].end = end;
             return true;
         }
-        let command = Command::SealSegment {
+        let command = Operation::SealSegment {
             partition: id(),
             epoch: u32::from(epoch) - 1,
             segment: segment(slot),
@@ -211,7 +211,7 @@ impl Meta {
     }
 
     pub(crate) fn abandon(&mut self, slot: u8, epoch: u8) -> bool {
-        let command = Command::AbandonSegment {
+        let command = Operation::AbandonSegment {
             partition: id(),
             epoch: u32::from(epoch) - 1,
             segment: segment(slot),
@@ -220,7 +220,10 @@ impl Meta {
     }
 
     pub(crate) fn begin_failover(&mut self) {
-        self.apply(&Command::BeginFailover { partition: id() }, How::Otherwise);
+        self.apply(
+            &Operation::BeginUncheckedFailover { partition: id() },
+            How::Otherwise,
+        );
     }
 
     /// `ends` is what the failover keeps and `known` its highest known commit; `fresh` takes the offsets between.
@@ -237,7 +240,7 @@ impl Meta {
             base: base.into(),
             end: known.into(),
         });
-        let command = Command::ElectLeader {
+        let command = Operation::ElectLeader {
             partition: id(),
             epoch: u32::from(epoch) - 1,
             leader: BrokerId(leader.into()),

@@ -4,9 +4,8 @@ use std::sync::Arc;
 
 use sq_meta::codec::{operation, snapshot};
 use sq_meta::{
-    BrokerId, Change, Command, CopyFailure, CopyReport, EvidenceChange, Finding, Mirror,
-    MirrorChange, MirrorConfig, MirrorPhase, NewPartition, Operation, PartitionEvidence,
-    PartitionId, PromotionRequest,
+    BrokerId, CopyFailure, CopyReport, EvidenceChange, Finding, Mirror, MirrorChange, MirrorConfig,
+    MirrorPhase, NewPartition, Operation, PartitionEvidence, PartitionId, PromotionRequest,
 };
 use uuid::Uuid;
 
@@ -14,7 +13,7 @@ use crate::support::{Cluster, check_feed, new_topic, segment, topic_id};
 
 /// Returns whether the change to the mirror `m` was accepted.
 fn change(cluster: &mut Cluster, change: MirrorChange) -> bool {
-    let given = Operation::from(Change::Mirror("m".into(), Box::new(change)));
+    let given = Operation::Mirror("m".into(), Box::new(change));
     let bytes = operation::encode(&given);
     assert_eq!(operation::decode(&bytes).unwrap(), given);
     assert!((0..bytes.len()).all(|len| operation::decode(&bytes[..len]).is_err()));
@@ -144,9 +143,9 @@ fn a_deleted_topic_is_copied_again_unless_it_was_promoted() {
     let id = promote(cluster, only_a);
     assert!(end(cluster, 2, id) && change(cluster, MirrorChange::Finish(id, 0)));
     for topic in [2, 3].map(topic_id) {
-        cluster.must(&Command::DeleteTopic { topic });
+        cluster.must(&Operation::DeleteTopic { topic });
         for broker in (0..4).map(BrokerId) {
-            cluster.must(&Command::ForgetDeleted { topic, broker });
+            cluster.must(&Operation::ForgetDeleted { topic, broker });
         }
     }
     assert!(!change(cluster, create(4, "a")) && change(cluster, create(5, "b")));
@@ -171,7 +170,7 @@ fn an_adopted_topic_is_given_back_unless_it_has_proved_empty() {
 fn evidence_is_stored_only_once_reported_and_only_by_the_leader() {
     let cluster = &mut mirroring();
     let (topic, name) = (topic_id(2), new_topic(2, "a", vec![]).name);
-    cluster.must(&Command::DeleteTopic { topic: topic_id(3) });
+    cluster.must(&Operation::DeleteTopic { topic: topic_id(3) });
     assert_eq!(mirror(cluster).evidence, None);
     let missed = |epoch, offsets| {
         let mut stored = PartitionEvidence {

@@ -1,11 +1,10 @@
-//! Operations beyond `Command`. Each one is also retried, encoded and snapshotted.
+//! Operations beyond `Operation`. Each one is also retried, encoded and snapshotted.
 
 use std::collections::BTreeMap;
 
 use sq_meta::codec::{operation, snapshot};
 use sq_meta::{
-    BrokerId, Command, MAX_BATCH_DEPTH, MemberState, NewPartition, Operation, Outcome, Refusal,
-    Rejection, SegmentId,
+    BrokerId, MAX_BATCH_DEPTH, MemberState, NewPartition, Operation, Outcome, Rejection, SegmentId,
 };
 use uuid::Uuid;
 
@@ -87,11 +86,10 @@ fn a_late_begin_failover_does_not_depose_the_new_leader() {
         (cluster.state().leader, cluster.state().elected),
         (BrokerId(1), false)
     );
-    let stale = Err(Refusal::Epoch {
+    let stale = Err(Rejection::Epoch {
         given: 6,
         current: 7,
-    }
-    .into());
+    });
     assert_eq!(run(&mut cluster, &begin(2)), stale);
     cluster.must(&cluster.elect(1, ends(5), 3, &[1, 2]));
     assert_eq!(run(&mut cluster, &begin(1)), stale);
@@ -187,7 +185,7 @@ fn member_ids_are_bound_to_a_directory_and_never_reused() {
         run(&mut cluster, &remove(0)),
         Err(Rejection::MemberNotEmpty { segments: 1, .. })
     ));
-    cluster.must(&Command::DeleteTopic {
+    cluster.must(&Operation::DeleteTopic {
         topic: cluster.partition.topic,
     });
     run(&mut cluster, &remove(4)).unwrap();

@@ -1,7 +1,7 @@
 //! An independent implementation of the roll model's rules. Each segment keeps its last state; end offsets are
 //! inclusive.
 
-use sq_meta::{Applied, Command, Ends, LinkState, MetaState, Partition, PartitionId, Refusal};
+use sq_meta::{Ends, LinkState, MetaState, Operation, Outcome, Partition, PartitionId, Rejection};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum St {
@@ -69,34 +69,34 @@ impl Oracle {
     }
 
     /// Applies a command if it is valid, and returns whether it was.
-    fn step(&mut self, command: &Command) -> bool {
+    fn step(&mut self, command: &Operation) -> bool {
         match command {
-            Command::PrepareSegment {
+            Operation::PrepareSegment {
                 epoch,
                 predecessor,
                 successor,
                 ..
             } => self.prepare(*epoch, predecessor.0, successor.id.0),
-            Command::SealSegment {
+            Operation::SealSegment {
                 epoch,
                 segment,
                 end,
                 successor,
                 ..
             } => self.seal(*epoch, segment.0, to_inclusive(*end), successor.0),
-            Command::AbandonSegment { epoch, segment, .. } => self.abandon(*epoch, segment.0),
-            Command::BeginFailover { .. } => {
+            Operation::AbandonSegment { epoch, segment, .. } => self.abandon(*epoch, segment.0),
+            Operation::BeginUncheckedFailover { .. } => {
                 self.epoch += 1;
                 self.elected = false;
                 true
             }
-            Command::ElectLeader {
+            Operation::ElectLeader {
                 epoch,
                 ends,
                 segment,
                 ..
             } => self.elect(*epoch, *ends, segment.id.0),
-            Command::AdvanceLogStart {
+            Operation::AdvanceLogStart {
                 epoch, log_start, ..
             } => {
                 let log_start = i64::try_from(*log_start).unwrap();
@@ -221,8 +221,8 @@ impl Oracle {
     /// Applies a command and compares the result with the crate's.
     pub(crate) fn follow(
         &mut self,
-        command: &Command,
-        outcome: &Result<Applied, Refusal>,
+        command: &Operation,
+        outcome: &Result<Outcome, Rejection>,
         meta: &MetaState,
     ) {
         let mut next = self.clone();
@@ -234,9 +234,9 @@ impl Oracle {
                 *self = next;
             }
             // The crate must refuse an abandoned id without remembering it.
-            Err(Refusal::Attempt { .. }) => {}
+            Err(Rejection::Attempt { .. }) => {}
             // Likewise a repeated seal whose successor was also dropped.
-            Err(Refusal::NotActive { segment, .. }) if self.was_dropped(segment.0) => {}
+            Err(Rejection::NotActive { segment, .. }) if self.was_dropped(segment.0) => {}
             Err(refusal) => assert!(
                 !applies,
                 "refused against the rules: {command:?}: {refusal}"

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use sq_meta::placement::{Placer, ReplicaCount, Unplaceable};
-use sq_meta::{Broker, BrokerId, Command, MetaState, NewPartition, NewSegment, SegmentId};
+use sq_meta::{Broker, BrokerId, MetaState, NewPartition, NewSegment, Operation, SegmentId};
 
 use crate::support::{broker, new_topic, segment};
 
@@ -17,7 +17,7 @@ fn cluster(brokers: u32, racks: u32) -> MetaState {
     for id in 0..brokers {
         let rack = (racks > 0).then(|| format!("rack-{}", id % racks.max(1)));
         let broker = Broker { rack, ..broker(id) };
-        meta.apply(&Command::RegisterBroker(broker)).unwrap();
+        meta.execute(&Operation::RegisterBroker(broker)).unwrap();
     }
     meta
 }
@@ -49,7 +49,7 @@ fn segments_and_leaders_are_spread_evenly() {
         NewPartition::empty(leader, NewSegment { id, replicas })
     });
     let partitions = partitions.collect();
-    meta.apply(&Command::CreateTopic(new_topic(1, "orders", partitions)))
+    meta.execute(&Operation::CreateTopic(new_topic(1, "orders", partitions)))
         .unwrap();
     for id in 0..5 {
         let load = meta.load(BrokerId(id));
@@ -62,7 +62,7 @@ fn segments_and_leaders_are_spread_evenly() {
 fn an_idle_broker_is_preferred() {
     let mut meta = cluster(3, 0);
     let busy = vec![NewPartition::empty(BrokerId(0), segment(1, &[0, 1]))];
-    meta.apply(&Command::CreateTopic(new_topic(1, "orders", busy)))
+    meta.execute(&Operation::CreateTopic(new_topic(1, "orders", busy)))
         .unwrap();
     let two = ReplicaCount {
         wanted: 2,

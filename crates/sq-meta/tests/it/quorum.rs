@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use sq_meta::{
-    Applied, BrokerId, Command, MetaLog, MetaLogConfig, MetaLogPeers, StoreConfig, SubmitError,
+    BrokerId, MetaLog, MetaLogConfig, MetaLogPeers, Operation, Outcome, StoreConfig, SubmitError,
     Transport,
 };
 use sq_sim::{Clock, Effect, Fault, InMemoryFileSystem, Keep, OpKind, SystemClock};
@@ -174,9 +174,9 @@ impl Cluster {
     async fn allocate(&self) -> std::ops::Range<i64> {
         for _ in 0..200 {
             let log = self.log(self.leader().await);
-            let submit = log.submit(Command::AllocateProducerIds { count: 10 });
+            let submit = log.submit(Operation::AllocateProducerIds { count: 10 });
             match tokio::time::timeout(HEARTBEAT * 20, submit).await {
-                Ok(Ok(Applied::ProducerIds(ids))) => return ids,
+                Ok(Ok(Outcome::ProducerIds(ids))) => return ids,
                 Ok(Ok(other)) => panic!("{other:?}"),
                 Ok(Err(SubmitError::Refused(refusal))) => panic!("{refusal}"),
                 // Ids from an attempt with an unknown outcome are not used.
@@ -223,7 +223,7 @@ fn followers_refuse_commands_and_name_the_leader() {
         for id in (0..3).filter(|id| *id != leader) {
             let submit = cluster
                 .log(id)
-                .submit(Command::AllocateProducerIds { count: 1 })
+                .submit(Operation::AllocateProducerIds { count: 1 })
                 .await;
             let Err(SubmitError::NotLeader { leader: told }) = submit else {
                 panic!("{submit:?}")
@@ -241,7 +241,7 @@ fn an_isolated_leader_commits_nothing_and_catches_up_later() {
         let old = cluster.leader().await;
         *cluster.network.cut_off.lock().unwrap() = Some(BrokerId(old));
         let alone = cluster.log(old);
-        let submit = alone.submit(Command::AllocateProducerIds { count: 10 });
+        let submit = alone.submit(Operation::AllocateProducerIds { count: 10 });
         let submit = tokio::time::timeout(HEARTBEAT * 50, submit).await;
         assert!(!matches!(submit, Ok(Ok(_))), "committed without a quorum");
         let next = cluster.allocate().await;
@@ -345,7 +345,7 @@ fn nothing_committed_is_lost_when_the_power_fails_everywhere() {
     });
 }
 
-const ONE_ID: Command = Command::AllocateProducerIds { count: 1 };
+const ONE_ID: Operation = Operation::AllocateProducerIds { count: 1 };
 
 #[test]
 fn a_single_voter_log_refuses_initial_voters_and_stays_intact() {
@@ -495,7 +495,7 @@ fn a_follower_catches_up_over_a_slow_link() {
         for _ in 0..70 {
             cluster
                 .log(leader)
-                .propose(sq_meta::Operation::Batch(vec![ONE_ID.into(); 1000]))
+                .propose(sq_meta::Operation::Batch(vec![ONE_ID; 1000]))
                 .await
                 .unwrap();
         }
@@ -540,7 +540,7 @@ fn a_forwarded_proposal_is_applied_once() {
                     session: 7,
                     sequence,
                 },
-                ONE_ID.into(),
+                ONE_ID,
             )
             .await
             .unwrap();

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use sq_meta::codec::{operation, snapshot};
 use sq_meta::{
-    ArchiveChange, Assignment, AssignmentChange, BrokerId, Change, Command, NewPartition,
-    Operation, PartitionId, ReassignmentPlan, Rejection, SegmentId,
+    ArchiveChange, Assignment, AssignmentChange, BrokerId, NewPartition, Operation, PartitionId,
+    ReassignmentPlan, Rejection, SegmentId,
 };
 
 use crate::operations::run;
@@ -28,7 +28,7 @@ fn alter([old_factor, new_factor]: [usize; 2], targets: &[(u32, &[u32])]) -> Ass
 
 /// Returns the partitions that are being reassigned afterwards.
 fn change(cluster: &mut Cluster, change: AssignmentChange) -> Result<Vec<u32>, Rejection> {
-    let given = Operation::from(Change::Reassign(cluster.partition.topic, Box::new(change)));
+    let given = Operation::Reassign(cluster.partition.topic, Box::new(change));
     let bytes = operation::encode(&given);
     assert_eq!(operation::decode(&bytes).as_ref(), Ok(&given));
     assert!((0..bytes.len()).all(|len| operation::decode(&bytes[..len]).is_err()));
@@ -62,8 +62,8 @@ fn with_pinned(order: &[u32]) -> Cluster {
         first_index: 1,
         partitions: vec![NewPartition::empty(BrokerId(order[0]), segment(9, order))],
     };
-    let pinned = Change::AssignedInOrder(vec![assignment(order).unwrap()], Box::new(add));
-    run(&mut cluster, &pinned.into()).unwrap();
+    let pinned = Operation::AssignedInOrder(vec![assignment(order).unwrap()], Box::new(add));
+    run(&mut cluster, &pinned).unwrap();
     cluster
 }
 
@@ -75,12 +75,11 @@ fn a_reassignment_finishes_only_when_every_segment_is_on_the_target() {
         let (epoch, change) = (0, ArchiveChange::Begin { start: 0, segment });
         run(
             cluster,
-            &Change::Archive {
+            &Operation::Archive {
                 partition,
                 epoch,
                 change,
-            }
-            .into(),
+            },
         )
         .unwrap();
     };
@@ -153,7 +152,7 @@ fn a_change_of_the_factor_covers_the_whole_topic() {
     assert_eq!(change(cluster, alter([3, 2], &both)), Ok(vec![]));
     assert_eq!(cluster.meta.topic(topic).unwrap().configs["factor"], "2");
     change(cluster, raise).unwrap();
-    cluster.must(&Command::DeleteTopic { topic });
+    cluster.must(&Operation::DeleteTopic { topic });
     assert_eq!(cluster.meta.former_factor(topic), None);
 }
 

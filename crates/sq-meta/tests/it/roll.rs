@@ -1,6 +1,6 @@
 //! Prepare, seal and abandon commands, including late and duplicate ones.
 
-use sq_meta::{Applied, BrokerId, Command, Refusal, SegmentId};
+use sq_meta::{BrokerId, Operation, Outcome, Rejection, SegmentId};
 
 use crate::support::{Cluster, ends, segment};
 
@@ -9,12 +9,12 @@ fn a_seal_starts_the_successor_at_its_end_and_is_idempotent() {
     let mut cluster = Cluster::new();
     cluster.must(&cluster.prepare(2, &[0, 2]));
     let seal = cluster.seal(10, 2);
-    assert_eq!(cluster.must(&seal), Applied::Sealed { repeated: false });
+    assert_eq!(cluster.must(&seal), Outcome::Sealed { repeated: false });
     assert_eq!(cluster.chain(), [(1, 0, Some(10)), (2, 10, None)]);
     let after = cluster.meta.clone();
-    assert_eq!(cluster.must(&seal), Applied::Sealed { repeated: true });
+    assert_eq!(cluster.must(&seal), Outcome::Sealed { repeated: true });
     assert_eq!(cluster.meta, after);
-    let Command::SealSegment {
+    let Operation::SealSegment {
         partition,
         epoch,
         segment,
@@ -24,26 +24,26 @@ fn a_seal_starts_the_successor_at_its_end_and_is_idempotent() {
     else {
         panic!("not a seal")
     };
-    let otherwise = Command::SealSegment {
+    let otherwise = Operation::SealSegment {
         partition,
         epoch,
         segment,
         end: 11,
         successor,
     };
-    let sealed = Refusal::SealedOtherwise { segment, end: 10 };
+    let sealed = Rejection::SealedOtherwise { segment, end: 10 };
     assert_eq!(cluster.apply(&otherwise), Err(sealed));
 }
 
 #[test]
 fn a_second_prepare_returns_the_first_successor() {
     let mut cluster = Cluster::new();
-    let Applied::Prepared { successor, .. } = cluster.must(&cluster.prepare(2, &[0, 2])) else {
+    let Outcome::Prepared { successor, .. } = cluster.must(&cluster.prepare(2, &[0, 2])) else {
         panic!("not prepared")
     };
     for id in [2, 3] {
         let again = cluster.must(&cluster.prepare(id, &[0, 3]));
-        let repeated = Applied::Prepared {
+        let repeated = Outcome::Prepared {
             successor: successor.clone(),
             repeated: true,
         };
@@ -59,13 +59,13 @@ fn a_late_prepare_does_not_revive_an_abandoned_segment() {
     let prepare = cluster.prepare(2, &[0, 2]);
     cluster.must(&prepare);
     let abandon = cluster.abandon(2);
-    assert_eq!(cluster.must(&abandon), Applied::Abandoned);
-    let late = Refusal::Attempt {
+    assert_eq!(cluster.must(&abandon), Outcome::Abandoned);
+    let late = Rejection::Attempt {
         given: 0,
         current: 1,
     };
     assert_eq!(cluster.apply(&prepare), Err(late));
-    let not_prepared = Err(Refusal::NotPrepared(SegmentId(2)));
+    let not_prepared = Err(Rejection::NotPrepared(SegmentId(2)));
     assert_eq!(cluster.apply(&abandon), not_prepared);
     cluster.must(&cluster.prepare(3, &[0, 3]));
     assert_eq!(cluster.apply(&abandon), not_prepared, "it names another");
@@ -79,12 +79,12 @@ fn a_seal_requires_its_successor_to_be_prepared() {
     let early = cluster.seal(5, 2);
     assert_eq!(
         cluster.apply(&early),
-        Err(Refusal::NotPrepared(SegmentId(2)))
+        Err(Rejection::NotPrepared(SegmentId(2)))
     );
     cluster.must(&cluster.prepare(3, &[0, 2]));
     assert_eq!(
         cluster.apply(&early),
-        Err(Refusal::NotPrepared(SegmentId(2)))
+        Err(Rejection::NotPrepared(SegmentId(2)))
     );
 }
 
@@ -94,11 +94,11 @@ fn a_seal_can_be_retried_after_retention_dropped_the_segment() {
     cluster.must(&cluster.prepare(2, &[0, 2]));
     let seal = cluster.seal(10, 2);
     cluster.must(&seal);
-    let Applied::LogStart { dropped, .. } = cluster.must(&cluster.advance(10)) else {
+    let Outcome::LogStart { dropped, .. } = cluster.must(&cluster.advance(10)) else {
         panic!("not advanced")
     };
     assert_eq!(dropped[0].segment.id, SegmentId(1));
-    assert_eq!(cluster.must(&seal), Applied::Sealed { repeated: true });
+    assert_eq!(cluster.must(&seal), Outcome::Sealed { repeated: true });
 }
 
 #[test]
@@ -115,7 +115,7 @@ fn a_deposed_leader_can_neither_prepare_seal_abandon_nor_drop() {
     cluster.must(&cluster.begin());
     for command in &stale {
         let refusal = cluster.apply(command).unwrap_err();
-        let deposed = Refusal::Epoch {
+        let deposed = Rejection::Epoch {
             given: 0,
             current: 1,
         };
@@ -128,11 +128,14 @@ fn a_deposed_leader_can_neither_prepare_seal_abandon_nor_drop() {
     ];
     for command in &early {
         let refusal = cluster.apply(command).unwrap_err();
-        assert_eq!(refusal, Refusal::NotElected(1), "{command:?}");
+        assert_eq!(refusal, Rejection::NotElected(1), "{command:?}");
     }
     cluster.must(&cluster.elect(1, ends(4), 5, &[1, 3]));
     for command in &stale {
-        assert!(matches!(cluster.apply(command), Err(Refusal::Epoch { .. })));
+        assert!(matches!(
+            cluster.apply(command),
+            Err(Rejection::Epoch { .. })
+        ));
     }
     assert_eq!(cluster.chain(), [(1, 0, Some(4)), (5, 4, None)]);
 }
@@ -143,35 +146,35 @@ fn invalid_roll_commands_are_refused() {
     let refusals = [
         (
             cluster.prepare(1, &[0, 1]),
-            Refusal::SegmentIdTaken(SegmentId(1)),
+            Rejection::SegmentIdTaken(SegmentId(1)),
         ),
         (
             cluster.prepare(2, &[1, 2]),
-            Refusal::LeaderNotReplica {
+            Rejection::LeaderNotReplica {
                 leader: BrokerId(0),
                 segment: SegmentId(2),
             },
         ),
         (
             cluster.prepare(2, &[0, 7]),
-            Refusal::UnknownBroker(BrokerId(7)),
+            Rejection::UnknownBroker(BrokerId(7)),
         ),
         (
-            Command::PrepareSegment {
+            Operation::PrepareSegment {
                 partition: cluster.partition,
                 epoch: 0,
                 predecessor: SegmentId(8),
                 attempt: 0,
                 successor: segment(2, &[0]),
             },
-            Refusal::NotActive {
+            Rejection::NotActive {
                 segment: SegmentId(8),
                 active: SegmentId(1),
             },
         ),
         (
             cluster.advance(1),
-            Refusal::LogStart {
+            Rejection::LogStart {
                 log_start: 1,
                 active_base: 0,
             },
@@ -184,7 +187,7 @@ fn invalid_roll_commands_are_refused() {
     cluster.must(&cluster.seal(10, 2));
     cluster.must(&cluster.prepare(3, &[0]));
     let refusal = cluster.apply(&cluster.seal(9, 3)).unwrap_err();
-    assert_eq!(refusal, Refusal::Offsets { base: 10, end: 9 });
+    assert_eq!(refusal, Rejection::Offsets { base: 10, end: 9 });
 }
 
 #[test]
@@ -209,7 +212,7 @@ fn retention_drops_whole_sealed_segments() {
         cluster.must(&cluster.seal(end, id));
     }
     let mut dropped_by = |log_start| {
-        let Applied::LogStart { log_start, dropped } = cluster.must(&cluster.advance(log_start))
+        let Outcome::LogStart { log_start, dropped } = cluster.must(&cluster.advance(log_start))
         else {
             panic!("not advanced")
         };

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use sq_meta::{
-    Applied, Broker, BrokerId, Command, Ends, Kept, MetaState, NewPartition, NewSegment, NewTopic,
-    Partition, PartitionId, Refusal, ReplicaSet, SegmentId, TopicId,
+    Broker, BrokerId, Ends, Kept, MetaState, NewPartition, NewSegment, NewTopic, Operation,
+    Outcome, Partition, PartitionId, Rejection, ReplicaSet, SegmentId, TopicId,
 };
 use sq_storage::TopicName;
 
@@ -85,7 +85,7 @@ impl Cluster {
     pub(crate) fn new() -> Self {
         let mut cluster = Self::without_topic();
         let partitions = vec![NewPartition::empty(BrokerId(0), segment(1, &[0, 1]))];
-        cluster.must(&Command::CreateTopic(new_topic(1, "orders", partitions)));
+        cluster.must(&Operation::CreateTopic(new_topic(1, "orders", partitions)));
         cluster
     }
 
@@ -98,14 +98,14 @@ impl Cluster {
             },
         };
         for id in 0..4 {
-            cluster.must(&Command::RegisterBroker(broker(id)));
+            cluster.must(&Operation::RegisterBroker(broker(id)));
         }
         cluster
     }
 
-    pub(crate) fn apply(&mut self, command: &Command) -> Result<Applied, Refusal> {
+    pub(crate) fn apply(&mut self, command: &Operation) -> Result<Outcome, Rejection> {
         let before = self.meta.clone();
-        let outcome = self.meta.apply(command);
+        let outcome = self.meta.execute(command);
         self.meta.validate().unwrap();
         check_feed(&before, &self.meta);
         if outcome.is_err() {
@@ -114,7 +114,7 @@ impl Cluster {
         outcome
     }
 
-    pub(crate) fn must(&mut self, command: &Command) -> Applied {
+    pub(crate) fn must(&mut self, command: &Operation) -> Outcome {
         self.apply(command)
             .unwrap_or_else(|e| panic!("{command:?}: {e}"))
     }
@@ -124,8 +124,8 @@ impl Cluster {
     }
 
     /// Prepares for the active segment, in the current epoch.
-    pub(crate) fn prepare(&self, id: u64, on: &[u32]) -> Command {
-        Command::PrepareSegment {
+    pub(crate) fn prepare(&self, id: u64, on: &[u32]) -> Operation {
+        Operation::PrepareSegment {
             partition: self.partition,
             epoch: self.state().epoch,
             predecessor: self.state().active.segment.id,
@@ -135,8 +135,8 @@ impl Cluster {
     }
 
     /// Seals the active segment in favour of `successor`.
-    pub(crate) fn seal(&self, end: u64, successor: u64) -> Command {
-        Command::SealSegment {
+    pub(crate) fn seal(&self, end: u64, successor: u64) -> Operation {
+        Operation::SealSegment {
             partition: self.partition,
             epoch: self.state().epoch,
             segment: self.state().active.segment.id,
@@ -145,22 +145,22 @@ impl Cluster {
         }
     }
 
-    pub(crate) fn abandon(&self, id: u64) -> Command {
-        Command::AbandonSegment {
+    pub(crate) fn abandon(&self, id: u64) -> Operation {
+        Operation::AbandonSegment {
             partition: self.partition,
             epoch: self.state().epoch,
             segment: SegmentId(id),
         }
     }
 
-    pub(crate) fn begin(&self) -> Command {
-        Command::BeginFailover {
+    pub(crate) fn begin(&self) -> Operation {
+        Operation::BeginUncheckedFailover {
             partition: self.partition,
         }
     }
 
-    pub(crate) fn elect(&self, leader: u32, ends: Ends, id: u64, on: &[u32]) -> Command {
-        Command::ElectLeader {
+    pub(crate) fn elect(&self, leader: u32, ends: Ends, id: u64, on: &[u32]) -> Operation {
+        Operation::ElectLeader {
             partition: self.partition,
             epoch: self.state().epoch,
             leader: BrokerId(leader),
@@ -169,8 +169,8 @@ impl Cluster {
         }
     }
 
-    pub(crate) fn advance(&self, log_start: u64) -> Command {
-        Command::AdvanceLogStart {
+    pub(crate) fn advance(&self, log_start: u64) -> Operation {
+        Operation::AdvanceLogStart {
             partition: self.partition,
             epoch: self.state().epoch,
             log_start,

@@ -5,13 +5,13 @@ use std::collections::BTreeSet;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use sq_meta::codec::{operation, snapshot};
-use sq_meta::{Backups, Change, Command, Operation, Rejection, Tier, TierChange, TierObject};
+use sq_meta::{Backups, Operation, Rejection, Tier, TierChange, TierObject};
 
 use crate::operations::run;
 use crate::support::Cluster;
 
-fn execute(cluster: &mut Cluster, change: Change) -> Result<(), Rejection> {
-    let operation = Operation::from(change);
+fn execute(cluster: &mut Cluster, change: Operation) -> Result<(), Rejection> {
+    let operation = change;
     assert_eq!(
         operation::decode(&operation::encode(&operation)).as_ref(),
         Ok(&operation)
@@ -28,7 +28,7 @@ fn change(cluster: &mut Cluster, epoch: u32, change: TierChange) -> Result<(), R
     let partition = cluster.partition;
     execute(
         cluster,
-        Change::Tier {
+        Operation::Tier {
             partition,
             epoch,
             change,
@@ -117,7 +117,7 @@ fn only_the_leader_of_the_current_copy_commits_and_a_repeat_succeeds() {
     }
     execute(
         &mut cluster,
-        Change::Backups(Backups {
+        Operation::Backups(Backups {
             manifest: 1,
             is_superseded: true,
         }),
@@ -128,6 +128,9 @@ fn only_the_leader_of_the_current_copy_commits_and_a_repeat_succeeds() {
         Err(Rejection::Conflict)
     );
     let topic = cluster.partition.topic;
-    cluster.meta.apply(&Command::DeleteTopic { topic }).unwrap();
+    cluster
+        .meta
+        .execute(&Operation::DeleteTopic { topic })
+        .unwrap();
     assert_eq!(tier(&cluster), Tier::default());
 }

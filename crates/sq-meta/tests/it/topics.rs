@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use sq_meta::{
-    Applied, Broker, BrokerId, Command, MAX_PARTITIONS_PER_TOPIC, NewPartition, Refusal,
+    Broker, BrokerId, MAX_PARTITIONS_PER_TOPIC, NewPartition, Operation, Outcome, Rejection,
     SealedBefore, SegmentId,
 };
 use sq_storage::TopicName;
@@ -21,49 +21,49 @@ fn create_and_delete_are_idempotent_and_reserve_the_name() {
     let topic = cluster.meta.topic_named(&name).unwrap();
     assert_eq!(topic.id, topic_id(1));
     assert_eq!(topic.configs["segment.bytes"], "1048576");
-    let again = Command::CreateTopic(new_topic(1, "orders", one_partition(1)));
+    let again = Operation::CreateTopic(new_topic(1, "orders", one_partition(1)));
     assert_eq!(
         cluster.must(&again),
-        Applied::TopicCreated { repeated: true }
+        Outcome::TopicCreated { repeated: true }
     );
-    let other = Command::CreateTopic(new_topic(2, "orders", one_partition(7)));
-    let exists = Refusal::TopicExists {
+    let other = Operation::CreateTopic(new_topic(2, "orders", one_partition(7)));
+    let exists = Rejection::TopicExists {
         name: name.clone(),
         id: topic_id(1),
     };
     assert_eq!(cluster.apply(&other), Err(exists));
-    let delete = Command::DeleteTopic { topic: topic_id(1) };
+    let delete = Operation::DeleteTopic { topic: topic_id(1) };
     let holders: BTreeSet<_> = (0..4).map(BrokerId).collect();
-    let deleted = Applied::TopicDeleted { holders };
+    let deleted = Outcome::TopicDeleted { holders };
     assert_eq!(cluster.must(&delete), deleted);
     assert_eq!(cluster.must(&delete), deleted, "a repeat");
     assert_eq!(cluster.meta.topic_named(&name), None);
     assert_eq!(cluster.meta.load(BrokerId(0)).open_segments, 0);
-    assert_eq!(cluster.apply(&other), Err(Refusal::BeingDeleted(name)));
+    assert_eq!(cluster.apply(&other), Err(Rejection::BeingDeleted(name)));
 }
 
 #[test]
 fn a_name_is_free_once_every_broker_has_forgotten_the_topic() {
     let mut cluster = Cluster::new();
-    cluster.must(&Command::DeleteTopic { topic: topic_id(1) });
+    cluster.must(&Operation::DeleteTopic { topic: topic_id(1) });
     for id in 0..4 {
-        let forget = Command::ForgetDeleted {
+        let forget = Operation::ForgetDeleted {
             topic: topic_id(1),
             broker: BrokerId(id),
         };
         let name_is_free = id == 3;
         assert_eq!(
             cluster.must(&forget),
-            Applied::DeletedForgotten { name_is_free }
+            Outcome::DeletedForgotten { name_is_free }
         );
         let again = cluster.must(&forget);
         assert_eq!(
             again,
-            Applied::DeletedForgotten { name_is_free },
+            Outcome::DeletedForgotten { name_is_free },
             "a repeat"
         );
     }
-    cluster.must(&Command::CreateTopic(new_topic(
+    cluster.must(&Operation::CreateTopic(new_topic(
         2,
         "orders",
         one_partition(7),
@@ -73,25 +73,25 @@ fn a_name_is_free_once_every_broker_has_forgotten_the_topic() {
 #[test]
 fn an_invalid_topic_is_refused() {
     let mut cluster = Cluster::new();
-    let create = |n, name: &str, partitions| Command::CreateTopic(new_topic(n, name, partitions));
+    let create = |n, name: &str, partitions| Operation::CreateTopic(new_topic(n, name, partitions));
     assert_eq!(
         cluster.apply(&create(2, "none", vec![])),
-        Err(Refusal::Partitions(0))
+        Err(Rejection::Partitions(0))
     );
     let many = vec![one_partition(9).remove(0); MAX_PARTITIONS_PER_TOPIC + 1];
-    let too_many = Err(Refusal::Partitions(MAX_PARTITIONS_PER_TOPIC + 1));
+    let too_many = Err(Rejection::Partitions(MAX_PARTITIONS_PER_TOPIC + 1));
     assert_eq!(cluster.apply(&create(2, "many", many)), too_many);
-    let taken = Err(Refusal::TopicIdTaken(topic_id(1)));
+    let taken = Err(Rejection::TopicIdTaken(topic_id(1)));
     assert_eq!(cluster.apply(&create(1, "other", one_partition(9))), taken);
     let elsewhere = vec![NewPartition::empty(BrokerId(3), segment(9, &[0, 1]))];
     assert!(matches!(
         cluster.apply(&create(2, "elsewhere", elsewhere)),
-        Err(Refusal::LeaderNotReplica { .. })
+        Err(Rejection::LeaderNotReplica { .. })
     ));
     let mut long = new_topic(2, "long", one_partition(9));
     long.configs.insert("x".repeat(256), String::new());
-    let refusal = cluster.apply(&Command::CreateTopic(long));
-    assert!(matches!(refusal, Err(Refusal::SettingTooLong { .. })));
+    let refusal = cluster.apply(&Operation::CreateTopic(long));
+    assert!(matches!(refusal, Err(Rejection::SettingTooLong { .. })));
 }
 
 #[test]
@@ -109,7 +109,7 @@ fn a_topic_can_adopt_existing_contiguous_segments() {
         active_base: 30,
     };
     let mut cluster = Cluster::without_topic();
-    cluster.must(&Command::CreateTopic(new_topic(
+    cluster.must(&Operation::CreateTopic(new_topic(
         1,
         "orders",
         vec![old.clone()],
@@ -152,7 +152,7 @@ fn a_topic_can_adopt_existing_contiguous_segments() {
         ..old
     };
     for bad in [gap, overlap, backwards, too_low, too_high, gone, twice] {
-        let create = Command::CreateTopic(new_topic(1, "orders", vec![bad.clone()]));
+        let create = Operation::CreateTopic(new_topic(1, "orders", vec![bad.clone()]));
         assert!(cluster.apply(&create).is_err(), "{bad:?}");
     }
 }
@@ -161,44 +161,49 @@ fn a_topic_can_adopt_existing_contiguous_segments() {
 fn registration_updates_and_validates_the_broker_address() {
     let mut cluster = Cluster::without_topic();
     let revision = cluster.meta.revision();
-    cluster.must(&Command::RegisterBroker(broker(2)));
+    cluster.must(&Operation::RegisterBroker(broker(2)));
     assert_eq!(cluster.meta.revision(), revision, "a repeat");
     let moved = Broker {
         incarnation: 7,
         host: "elsewhere".to_owned(),
         ..broker(2)
     };
-    cluster.must(&Command::RegisterBroker(moved.clone()));
+    cluster.must(&Operation::RegisterBroker(moved.clone()));
     assert_eq!(**cluster.meta.broker(BrokerId(2)).unwrap(), moved);
-    let refused = |broker: Broker| cluster.meta.clone().apply(&Command::RegisterBroker(broker));
-    assert_eq!(refused(broker(1 << 31)), Err(Refusal::BrokerId(1 << 31)));
+    let refused = |broker: Broker| {
+        cluster
+            .meta
+            .clone()
+            .execute(&Operation::RegisterBroker(broker))
+    };
+    assert_eq!(refused(broker(1 << 31)), Err(Rejection::BrokerId(1 << 31)));
     for host in [String::new(), "x".repeat(256)] {
         let bad = Broker { host, ..broker(1) };
-        assert_eq!(refused(bad), Err(Refusal::BrokerAddress("host")));
+        assert_eq!(refused(bad), Err(Rejection::BrokerAddress("host")));
     }
     let bad = Broker {
         rack: Some(String::new()),
         ..broker(1)
     };
-    assert_eq!(refused(bad), Err(Refusal::BrokerAddress("rack")));
+    assert_eq!(refused(bad), Err(Rejection::BrokerAddress("rack")));
 }
 
 #[test]
 fn no_producer_id_is_given_twice() {
     let mut cluster = Cluster::without_topic();
-    let mut allocate = |count| cluster.apply(&Command::AllocateProducerIds { count });
-    assert_eq!(allocate(1000), Ok(Applied::ProducerIds(0..1000)));
-    assert_eq!(allocate(5), Ok(Applied::ProducerIds(1000..1005)));
-    cluster.must(&Command::SkipProducerIds { below: 10 });
+    let mut allocate = |count| cluster.apply(&Operation::AllocateProducerIds { count });
+    assert_eq!(allocate(1000), Ok(Outcome::ProducerIds(0..1000)));
+    assert_eq!(allocate(5), Ok(Outcome::ProducerIds(1000..1005)));
+    cluster.must(&Operation::SkipProducerIds { below: 10 });
     assert_eq!(cluster.meta.next_producer_id(), 1005, "it never goes back");
-    cluster.must(&Command::SkipProducerIds {
+    cluster.must(&Operation::SkipProducerIds {
         below: i64::MAX - 3,
     });
-    let mut allocate = |count| cluster.apply(&Command::AllocateProducerIds { count });
-    assert_eq!(allocate(4), Err(Refusal::ProducerIdsExhausted));
+    let mut allocate = |count| cluster.apply(&Operation::AllocateProducerIds { count });
+    assert_eq!(allocate(4), Err(Rejection::ProducerIdsExhausted));
     assert_eq!(
         allocate(3),
-        Ok(Applied::ProducerIds(i64::MAX - 3..i64::MAX))
+        Ok(Outcome::ProducerIds(i64::MAX - 3..i64::MAX))
     );
 }
 
@@ -206,9 +211,9 @@ fn no_producer_id_is_given_twice() {
 fn an_unknown_partition_is_refused() {
     let mut cluster = Cluster::new();
     cluster.partition.partition = 1;
-    let unknown = Err(Refusal::UnknownPartition(cluster.partition));
+    let unknown = Err(Rejection::UnknownPartition(cluster.partition));
     assert_eq!(cluster.apply(&cluster.begin()), unknown);
-    let seal = Command::SealSegment {
+    let seal = Operation::SealSegment {
         partition: cluster.partition,
         epoch: 0,
         segment: SegmentId(1),

@@ -6,8 +6,7 @@ use std::time::Duration;
 use proptest::prelude::*;
 use sq_meta::codec::{operation, snapshot};
 use sq_meta::{
-    BrokerId, Cause, Command, Contents, Hold, MetaState, NewPartition, Operation, Refusal,
-    Rejection, UndoChange,
+    BrokerId, Cause, Contents, Hold, MetaState, NewPartition, Operation, Rejection, UndoChange,
 };
 use sq_storage::{Retention, TopicName};
 
@@ -164,13 +163,13 @@ fn a_held_topic_frees_its_name_and_returns_under_any_free_one() {
     .unwrap();
     assert!(TopicName::new(cluster.meta.topic(topic).unwrap().name.as_str()).is_err());
     let partitions = vec![NewPartition::empty(BrokerId(0), segment(2, &[0]))];
-    cluster.must(&Command::CreateTopic(new_topic(2, "orders", partitions)));
+    cluster.must(&Operation::CreateTopic(new_topic(2, "orders", partitions)));
     let meta = &mut cluster.meta;
-    let taken = Refusal::TopicExists {
+    let taken = Rejection::TopicExists {
         name: name("orders"),
         id: topic_id(2),
     };
-    assert_eq!(execute(meta, restore("orders")), Err(taken.into()));
+    assert_eq!(execute(meta, restore("orders")), Err(taken));
     for _ in 0..2 {
         execute(meta, restore("old")).unwrap();
     }

@@ -35,7 +35,7 @@ use futures_util::stream::FuturesUnordered;
 use kafka_protocol::ResponseError;
 use kafka_protocol::messages::metadata_response::MetadataResponseTopic;
 use slot::{Lane, Order, Route, Slot};
-use sq_meta::{Command, CopyReport, Mirror, MirrorChange, MirrorPhase, PartitionId};
+use sq_meta::{CopyReport, Mirror, MirrorChange, MirrorPhase, Operation, PartitionId};
 use sq_storage::TopicName;
 
 use crate::context::{Context, TICK};
@@ -392,8 +392,8 @@ async fn report(cx: &Context, mut slots: Vec<Slot>) -> Vec<Slot> {
     let committing = async {
         // A new producer with the id of a copied one would have its first batches taken for duplicates.
         if let Some(id) = highest.filter(|id| *id >= cx.env.state().next_producer_id()) {
-            let skip = Command::SkipProducerIds { below: id + 1 };
-            cx.env.host.propose(skip.into()).await?;
+            let skip = Operation::SkipProducerIds { below: id + 1 };
+            cx.env.host.propose(skip).await?;
         }
         cx.propose_all(changes).await
     };

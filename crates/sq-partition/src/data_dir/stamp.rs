@@ -8,7 +8,6 @@ use async_trait::async_trait;
 use parking_lot::Mutex;
 use sq_meta::FEATURE_LEVEL;
 use sq_replication::DirectoryLevel;
-use sq_sim::FileSystem;
 use sq_storage::journal::JournaledFileSystem;
 use sq_util::atomic_file;
 

@@ -6,7 +6,6 @@ use std::sync::atomic::Ordering;
 
 use sq_meta::{BrokerId, MetaState};
 use sq_replication::{Pending, count_set_aside, newer_logs, set_aside_unassigned};
-use sq_sim::FileSystem;
 
 use super::cleanup::ORPHANS;
 use super::layout::{self, DELETIONS_PAUSED_FILE, META_LOG_DIR, SEGMENTS_DIR};

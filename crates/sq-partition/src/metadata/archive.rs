@@ -4,7 +4,7 @@ use std::sync::{Arc, OnceLock};
 
 use futures_util::future::BoxFuture;
 use sq_replication::{ArchiveStore, DirectoryLevel, ReplicaError, Sweeper};
-use sq_sim::{Clock, FileSystem};
+use sq_sim::Clock;
 use sq_storage::WalConfig;
 use sq_storage::journal::JournaledFileSystem;
 use tokio::sync::OnceCell;

@@ -1,6 +1,5 @@
 //! Extends an operator's acceptance of a lost journal to the standalone logs that end early without it.
 
-use sq_sim::FileSystem;
 use sq_storage::TopicName;
 
 use super::{Backend, Metadata};

@@ -9,8 +9,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use sq_meta::{Change, Command, Operation};
-use sq_sim::{Clock, FileSystem};
+use sq_meta::Operation;
+use sq_sim::Clock;
 
 use super::{Backend, Metadata, OpenError};
 use crate::data_dir::DataDir;
@@ -21,14 +21,22 @@ const INTERVAL: Duration = Duration::from_millis(20);
 /// Whether the loss of a standalone broker's operation could cost records. The chain of segments is
 /// rebuilt from the log, and producer ids follow the clock.
 pub(super) fn needs_mark(operation: &Operation) -> bool {
-    match operation {
-        Operation::Command(command) => matches!(
-            command,
-            Command::CreateTopic(_) | Command::DeleteTopic { .. }
-        ),
-        Operation::Internal(Change::RecordLoss(..) | Change::Cut(_)) => false,
-        _ => true,
-    }
+    use Operation as O;
+    !matches!(
+        operation,
+        O::RegisterBroker(_)
+            | O::ForgetDeleted { .. }
+            | O::AllocateProducerIds { .. }
+            | O::SkipProducerIds { .. }
+            | O::PrepareSegment { .. }
+            | O::SealSegment { .. }
+            | O::AbandonSegment { .. }
+            | O::AdvanceLogStart { .. }
+            | O::BeginUncheckedFailover { .. }
+            | O::ElectLeader { .. }
+            | O::RecordLoss(..)
+            | O::Cut(_)
+    )
 }
 
 impl Metadata {

@@ -17,14 +17,14 @@ use std::sync::{Arc, OnceLock};
 
 use sq_config::RemoteSettings;
 use sq_meta::{
-    Applied, Broker, BrokerId, Command, MetaLog, MetaState, NewPartition, NewSegment, NewTopic,
-    Operation, Outcome, PartitionId, ProposeError, Refusal, ReplicaSet, SegmentId,
+    Broker, BrokerId, MetaLog, MetaState, NewPartition, NewSegment, NewTopic, Operation, Outcome,
+    PartitionId, ProposeError, Rejection, ReplicaSet, SegmentId,
 };
 use sq_remote::{Bucket, Remote};
 pub use sq_replication::FeatureUnavailable;
 use sq_replication::Replicator;
 use sq_replication::membership::{Cluster, Quorum};
-use sq_sim::{Clock, FileSystem};
+use sq_sim::Clock;
 use sq_storage::{SegmentIds, TopicName};
 use tokio::sync::OnceCell;
 
@@ -91,7 +91,7 @@ pub enum MetaError {
     ProducerIdsExhausted,
     /// The command was rejected; do not retry.
     #[error(transparent)]
-    Refused(Refusal),
+    Refused(Rejection),
     /// The metadata log is unavailable. Nothing was changed.
     #[error("the metadata log is unavailable: {0}")]
     Unavailable(String),
@@ -100,13 +100,18 @@ pub enum MetaError {
     InDoubt(String),
 }
 
-impl From<Refusal> for MetaError {
-    fn from(refusal: Refusal) -> Self {
+impl From<Rejection> for MetaError {
+    fn from(refusal: Rejection) -> Self {
         match refusal {
-            Refusal::TopicExists { name, .. } => Self::TopicExists(name),
-            Refusal::UnknownTopic(id) => Self::UnknownTopic(id),
-            Refusal::BeingDeleted(name) => Self::BeingDeleted(name),
-            Refusal::ProducerIdsExhausted => Self::ProducerIdsExhausted,
+            Rejection::TopicExists { name, .. } => Self::TopicExists(name),
+            Rejection::UnknownTopic(id) => Self::UnknownTopic(id),
+            Rejection::BeingDeleted(name) => Self::BeingDeleted(name),
+            Rejection::ProducerIdsExhausted => Self::ProducerIdsExhausted,
+            // Clients retry this.
+            Rejection::Conflict
+            | Rejection::PartitionCount { .. }
+            | Rejection::ReplicasChanged { .. }
+            | Rejection::TooLarge => Self::Unavailable(refusal.to_string()),
             other => Self::Refused(other),
         }
     }
@@ -115,10 +120,9 @@ impl From<Refusal> for MetaError {
 impl From<ProposeError> for MetaError {
     fn from(error: ProposeError) -> Self {
         match error {
-            ProposeError::Rejected(sq_meta::Rejection::Refused(refusal)) => refusal.into(),
+            ProposeError::Rejected(rejection) => rejection.into(),
             ProposeError::Unknown(reason) => Self::InDoubt(reason),
             ProposeError::Unavailable(reason) => Self::Unavailable(reason),
-            other => Self::Unavailable(other.to_string()),
         }
     }
 }
@@ -330,7 +334,7 @@ impl Metadata {
     /// [`MetaError`].
     pub async fn register(&self) -> Result<(), MetaError> {
         let registered = self.inner.registered.get_or_try_init(async || {
-            let command = Command::RegisterBroker(self.inner.broker.clone());
+            let command = Operation::RegisterBroker(self.inner.broker.clone());
             self.submit(command).await.map(drop)
         });
         registered.await.copied()
@@ -354,7 +358,7 @@ impl Metadata {
         partitions: Vec<NewPartition>,
     ) -> Result<(), MetaError> {
         self.register().await?;
-        let command = Command::CreateTopic(NewTopic {
+        let command = Operation::CreateTopic(NewTopic {
             id: topic.id,
             name: topic.name.clone(),
             configs: topic.configs.clone(),
@@ -368,7 +372,9 @@ impl Metadata {
     /// # Errors
     /// [`MetaError::UnknownTopic`], or an unavailable metadata log.
     pub async fn delete_topic(&self, topic: TopicId) -> Result<(), MetaError> {
-        self.submit(Command::DeleteTopic { topic }).await.map(drop)
+        self.submit(Operation::DeleteTopic { topic })
+            .await
+            .map(drop)
     }
 
     /// Confirms that a deleted topic's files are gone. Idempotent.
@@ -377,7 +383,7 @@ impl Metadata {
     /// The metadata log is unavailable.
     pub async fn forget_deleted(&self, topic: TopicId) -> Result<(), MetaError> {
         let broker = self.broker();
-        self.submit(Command::ForgetDeleted { topic, broker })
+        self.submit(Operation::ForgetDeleted { topic, broker })
             .await
             .map(drop)
     }
@@ -387,8 +393,11 @@ impl Metadata {
     /// # Errors
     /// [`MetaError::ProducerIdsExhausted`], or an unavailable metadata log.
     pub async fn allocate_producer_ids(&self, count: u32) -> Result<Range<i64>, MetaError> {
-        match self.submit(Command::AllocateProducerIds { count }).await? {
-            Applied::ProducerIds(ids) => Ok(ids),
+        match self
+            .submit(Operation::AllocateProducerIds { count })
+            .await?
+        {
+            Outcome::ProducerIds(ids) => Ok(ids),
             other => Err(MetaError::Unavailable(format!(
                 "unexpected result {other:?}"
             ))),
@@ -400,18 +409,15 @@ impl Metadata {
     /// # Errors
     /// The metadata log is not running, so the outcome is unknown.
     pub async fn settle(&self) -> Result<(), MetaError> {
-        self.submit(Command::NO_OP).await.map(drop)
+        self.submit(Operation::NO_OP).await.map(drop)
     }
 
-    /// Like [`propose`](Self::propose), for an idempotent command.
+    /// Like [`propose`](Self::propose), with the error of a request.
     ///
     /// # Errors
     /// [`MetaError`].
-    pub async fn submit(&self, command: Command) -> Result<Applied, MetaError> {
-        match self.propose(command.into()).await? {
-            Outcome::Applied(applied) => Ok(applied),
-            other => Err(MetaError::InDoubt(format!("unexpected outcome {other:?}"))),
-        }
+    pub async fn submit(&self, command: Operation) -> Result<Outcome, MetaError> {
+        Ok(self.propose(command).await?)
     }
 
     /// Proposes an operation and retries while its outcome is unknown. The local state includes it

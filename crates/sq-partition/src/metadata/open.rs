@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use sq_meta::codec::Damage;
 use sq_meta::{
-    Broker, Command, MetaLog, MetaLogConfig, NewPartition, NewSegment, SealedBefore, StartError,
+    Broker, MetaLog, MetaLogConfig, NewPartition, NewSegment, Operation, SealedBefore, StartError,
     StoreConfig,
 };
 use sq_sim::{Clock, FileSystem};
@@ -175,7 +175,7 @@ async fn take_over(
         }
     }
     let below = before.next_producer_id;
-    let skipped = metadata.submit(Command::SkipProducerIds { below }).await;
+    let skipped = metadata.submit(Operation::SkipProducerIds { below }).await;
     skipped.map_err(OpenError::TakeOver)?;
     for topic in before.topics.values() {
         let topic = &TopicRecord {

@@ -6,9 +6,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use sq_meta::{Command, LinkState, NewSegment, Partition, PartitionId, ReplicaSet, SegmentId};
+use sq_meta::{LinkState, NewSegment, Operation, Partition, PartitionId, ReplicaSet, SegmentId};
 use sq_roll::{Epoch, Start};
-use sq_sim::FileSystem;
 use sq_storage::journal::JournaledFileSystem;
 use sq_storage::{LogReader, SegmentInfo, WalWriter};
 
@@ -82,7 +81,7 @@ pub fn next_step(
     held: &[LocalSegment],
     log_start: u64,
     rest: ReconcileMode,
-) -> Option<Command> {
+) -> Option<Operation> {
     let (epoch, active) = (partition.epoch, &partition.active);
     // Skip earlier segments: empty ones may have been dropped already, and share the active one's base offset.
     let after = held.iter().position(|h| h.id == active.segment.id);
@@ -91,19 +90,19 @@ pub fn next_step(
         .skip(after.map_or(0, |at| at + 1))
         .find(|held| continues(partition, held));
     match (unknown, &partition.prepared) {
-        (Some(next), Some(prepared)) if prepared.id == next.id => Some(Command::SealSegment {
+        (Some(next), Some(prepared)) if prepared.id == next.id => Some(Operation::SealSegment {
             partition: id,
             epoch,
             segment: active.segment.id,
             end: next.base,
             successor: next.id,
         }),
-        (Some(_), Some(prepared)) => Some(Command::AbandonSegment {
+        (Some(_), Some(prepared)) => Some(Operation::AbandonSegment {
             partition: id,
             epoch,
             segment: prepared.id,
         }),
-        (Some(next), None) => Some(Command::PrepareSegment {
+        (Some(next), None) => Some(Operation::PrepareSegment {
             partition: id,
             epoch,
             predecessor: active.segment.id,
@@ -113,14 +112,16 @@ pub fn next_step(
                 replicas: ReplicaSet::of(partition.leader),
             },
         }),
-        (None, Some(prepared)) if rest == ReconcileMode::Opening => Some(Command::AbandonSegment {
-            partition: id,
-            epoch,
-            segment: prepared.id,
-        }),
+        (None, Some(prepared)) if rest == ReconcileMode::Opening => {
+            Some(Operation::AbandonSegment {
+                partition: id,
+                epoch,
+                segment: prepared.id,
+            })
+        }
         (None, _) => {
             let log_start = log_start.min(active.base);
-            (log_start > partition.log_start).then_some(Command::AdvanceLogStart {
+            (log_start > partition.log_start).then_some(Operation::AdvanceLogStart {
                 partition: id,
                 epoch,
                 log_start,
@@ -277,7 +278,9 @@ mod tests {
             replicas: ReplicaSet::of(BrokerId(1)),
         };
         let mut state = MetaState::default();
-        state.apply(&Command::RegisterBroker(broker(1))).unwrap();
+        state
+            .execute(&Operation::RegisterBroker(broker(1)))
+            .unwrap();
         let new = NewTopic {
             id: topic().id,
             name: topic().name,
@@ -288,16 +291,16 @@ mod tests {
                 ..NewPartition::empty(BrokerId(1), here(active))
             }],
         };
-        state.apply(&Command::CreateTopic(new)).unwrap();
+        state.execute(&Operation::CreateTopic(new)).unwrap();
         if let Some(prepared) = prepared {
-            let prepare = Command::PrepareSegment {
+            let prepare = Operation::PrepareSegment {
                 partition: partition(),
                 epoch: 0,
                 predecessor: SegmentId(active),
                 attempt: 0,
                 successor: here(prepared),
             };
-            state.apply(&prepare).unwrap();
+            state.execute(&prepare).unwrap();
         }
         state
     }
@@ -328,7 +331,7 @@ mod tests {
                 let known = state.partition(partition()).unwrap();
                 next_step(partition(), known, &held, log_start, rest)
             } {
-                state.apply(&step).unwrap();
+                state.execute(&step).unwrap();
                 state.validate().unwrap();
                 steps += 1;
                 prop_assert!(steps <= 2 * lengths.len() + 3, "it does not end");

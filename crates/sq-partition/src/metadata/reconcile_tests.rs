@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use sq_meta::{
-    Broker, BrokerId, Command, LinkState, MetaLog, MetaLogConfig, PartitionId, SegmentId,
+    Broker, BrokerId, LinkState, MetaLog, MetaLogConfig, Operation, PartitionId, SegmentId,
     StoreConfig,
 };
 use sq_roll::{Request, Seal, SourceError, Start, SuccessorSource, Ticket, Trigger};
@@ -339,7 +339,7 @@ fn repeated_and_stale_calls_change_nothing() {
         assert!(node.source.sealed(other).await.is_err());
         assert_eq!(*node.metadata.state(), *state);
         // A deposed leader is fenced.
-        let begun = Command::BeginFailover {
+        let begun = Operation::BeginUncheckedFailover {
             partition: partition(),
         };
         node.metadata.submit(begun).await.unwrap();

@@ -2,10 +2,9 @@
 
 use async_trait::async_trait;
 use sq_meta::{
-    Applied, Command, LinkState, NewSegment, PartitionId, Refusal, ReplicaSet, SegmentId,
+    LinkState, NewSegment, Operation, Outcome, PartitionId, Rejection, ReplicaSet, SegmentId,
 };
 use sq_roll::{Epoch, Request, Seal, SourceError, SuccessorSource, Ticket};
-use sq_sim::FileSystem;
 use sq_storage::LogReader;
 use sq_storage::journal::JournaledFileSystem;
 
@@ -50,7 +49,7 @@ impl MetaSource {
             .applied()
             .partition(self.partition)
             .map_or(0, |p| p.attempt);
-        let command = Command::PrepareSegment {
+        let command = Operation::PrepareSegment {
             partition: self.partition,
             epoch: successor.epoch.0,
             predecessor,
@@ -61,7 +60,7 @@ impl MetaSource {
             },
         };
         match self.metadata.submit(command).await? {
-            Applied::Prepared { successor, .. } => Ok(successor.id),
+            Outcome::Prepared { successor, .. } => Ok(successor.id),
             _ => Ok(id(successor.segment)),
         }
     }
@@ -114,7 +113,7 @@ impl MetaSource {
     }
 
     async fn seal(&self, seal: Seal) -> Result<(), MetaError> {
-        let command = Command::SealSegment {
+        let command = Operation::SealSegment {
             partition: self.partition,
             epoch: seal.segment.epoch.0,
             segment: id(seal.segment.segment),
@@ -140,14 +139,14 @@ impl SuccessorSource for MetaSource {
 
     async fn sealed(&self, seal: Seal) -> Result<(), SourceError> {
         match self.seal(seal).await {
-            Err(MetaError::Refused(Refusal::NotActive { .. })) => {
+            Err(MetaError::Refused(Rejection::NotActive { .. })) => {
                 self.follow().await?;
                 if !self.is_bound(seal.successor, seal.end) {
                     self.seal(seal).await.map_err(failure)?;
                 }
             }
-            Err(MetaError::Refused(Refusal::SealedOtherwise { end, .. })) if end == seal.end => {}
-            Err(MetaError::Refused(Refusal::NotPrepared(_))) => {
+            Err(MetaError::Refused(Rejection::SealedOtherwise { end, .. })) if end == seal.end => {}
+            Err(MetaError::Refused(Rejection::NotPrepared(_))) => {
                 let (segment, successor) = (seal.segment, seal.successor);
                 let successor = Ticket {
                     segment: successor,
@@ -169,13 +168,13 @@ impl SuccessorSource for MetaSource {
     }
 
     async fn abandon(&self, successor: Ticket) -> Result<(), SourceError> {
-        let command = Command::AbandonSegment {
+        let command = Operation::AbandonSegment {
             partition: self.partition,
             epoch: successor.epoch.0,
             segment: id(successor.segment),
         };
         match self.metadata.submit(command).await {
-            Err(MetaError::Refused(Refusal::NotPrepared(_))) => Ok(()),
+            Err(MetaError::Refused(Rejection::NotPrepared(_))) => Ok(()),
             outcome => outcome.map(drop).map_err(failure),
         }
     }
@@ -193,19 +192,19 @@ fn retry(reason: &'static str) -> SourceError {
 fn is_behind(error: &(dyn std::error::Error + Send + Sync + 'static)) -> bool {
     matches!(
         error.downcast_ref(),
-        Some(MetaError::Refused(Refusal::NotActive { .. }))
+        Some(MetaError::Refused(Rejection::NotActive { .. }))
     )
 }
 
 /// Converts a failed metadata command into an error for the roll driver.
 fn failure(error: MetaError) -> SourceError {
     match error {
-        MetaError::Refused(Refusal::Epoch { given, current }) if current > given => {
+        MetaError::Refused(Rejection::Epoch { given, current }) if current > given => {
             SourceError::Fenced(Epoch(current))
         }
-        MetaError::Refused(Refusal::NotElected(epoch)) => SourceError::Fenced(Epoch(epoch)),
-        MetaError::Refused(Refusal::UnknownPartition(_)) => SourceError::Deleted,
-        MetaError::Refused(Refusal::SegmentIdTaken(_) | Refusal::SealedOtherwise { .. }) => {
+        MetaError::Refused(Rejection::NotElected(epoch)) => SourceError::Fenced(Epoch(epoch)),
+        MetaError::Refused(Rejection::UnknownPartition(_)) => SourceError::Deleted,
+        MetaError::Refused(Rejection::SegmentIdTaken(_) | Rejection::SealedOtherwise { .. }) => {
             SourceError::Final(Box::new(error))
         }
         error => SourceError::Retry(Box::new(error)),

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 
 use sq_meta::{BrokerId, FEATURE_LEVEL};
 use sq_replication::{DirectoryLevel, FinalizeError, Release, Unversioned};
-use sq_sim::FileSystem;
 
 use super::archive::LocalStore;
 use super::{Backend, FeatureUnavailable, Metadata};

@@ -9,7 +9,6 @@ use std::sync::Arc;
 use sq_meta::BrokerId;
 use sq_replication::{CommittedLog, ReplicatedLog};
 use sq_roll::RollRecord;
-use sq_sim::FileSystem;
 use tokio::sync::{mpsc, oneshot};
 
 pub use super::followed::Outcomes;

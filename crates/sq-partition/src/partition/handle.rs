@@ -7,7 +7,6 @@ use sq_meta::placement::ReplicaCount;
 use sq_protocol::batch::{BatchHeader, Marker};
 use sq_replication::Replicator;
 use sq_roll::RollRecord;
-use sq_sim::FileSystem;
 use sq_storage::journal::JournaledFileSystem;
 use sq_storage::wal::Caching;
 use sq_storage::{LogReader, Retention, TopicName, WalConfig};
@@ -289,7 +288,7 @@ impl Partition {
         }
         Ok(PendingAppend(match &self.0 {
             Backend::Local(p) => Backend::Local(p.submit(batch, false).await?),
-            Backend::Replicated(_) if self.is_closed() => return Err(AppendError::Closed.into()),
+            Backend::Replicated(_) if self.is_closed() => return Err(AppendError::Closed),
             Backend::Replicated(p) => Backend::Replicated(p.submit(batch).await?),
         }))
     }

@@ -1,7 +1,6 @@
 //! Reads of a partition's live log, local or replicated.
 
 use sq_replication::{LiveSegment, ReplicatedLog};
-use sq_sim::FileSystem;
 use sq_storage::frame::FrameKind;
 use sq_storage::journal::JournaledFileSystem;
 use sq_storage::{LogReader, StoredFrame};

@@ -7,7 +7,7 @@ use std::time::Duration;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use sq_protocol::batch::BatchHeader;
-use sq_sim::{Effect, Errno, Fault, InMemoryFileSystem, OpKind, SyncFailure};
+use sq_sim::{Effect, Errno, Fault, OpKind, SyncFailure};
 
 use super::PendingAppend;
 use super::tests::{Machine, TestPartition, new_batch};

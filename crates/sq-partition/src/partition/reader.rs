@@ -14,7 +14,6 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use sq_replication::LiveSegment;
-use sq_sim::FileSystem;
 
 use super::archive::{PartitionArchive, entry};
 use super::live::LiveLog;

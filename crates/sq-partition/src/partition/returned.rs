@@ -1,7 +1,6 @@
 //! Tells a retry from a new batch with the same sequence numbers, after a deleted topic has returned.
 
 use sq_protocol::batch::{BatchHeader, HEADER_LEN};
-use sq_sim::FileSystem;
 
 use super::{NewBatch, Partition, ReadError, StoredBatch};
 

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use sq_meta::{BrokerId, MetaState, PartitionId, Segment, SegmentId, TopicId};
-use sq_sim::{Clock, FileSystem};
+use sq_sim::Clock;
 use sq_storage::journal::JournaledFileSystem;
 use sq_storage::{Scrub, WalConfig};
 

@@ -24,8 +24,9 @@ use futures_util::StreamExt;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use sq_meta::failover::Decision;
-use sq_meta::{BrokerId, Command, Ends, NewSegment, Partition, ReplicaSet, SegmentId};
+use sq_meta::{BrokerId, Ends, NewSegment, Operation, Partition, ReplicaSet, SegmentId};
 use sq_roll::{Epoch, Start};
+use sq_sim::task::timeout;
 use sq_storage::scheduler::IoClass;
 
 use super::api::StateMachine;
@@ -148,14 +149,14 @@ pub(super) async fn elect(
     segment: NewSegment,
 ) -> Result<Start, ReplicaError> {
     let (context, id) = (&log.context, segment.id);
-    let elect = Command::ElectLeader {
+    let elect = Operation::ElectLeader {
         partition: log.id,
         epoch: chain.epoch,
         leader: context.cluster.id(),
         ends,
         segment,
     };
-    let proposed = context.cluster.propose(elect.into()).await;
+    let proposed = context.cluster.propose(elect).await;
     // A retried proposal is rejected although it took effect, so the state decides.
     if log
         .chain()
@@ -218,7 +219,9 @@ async fn fence(
         };
         let reply = match &decision {
             Ok(_) if awaited == 0 => None,
-            Ok(_) => context.within(wait, replies.next()).await.flatten(),
+            Ok(_) => timeout(&*context.clock, wait, replies.next())
+                .await
+                .flatten(),
             Err(_) => replies.next().await,
         };
         let Some((segment, broker, reply)) = reply else {

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sq_meta::{BrokerId, MetaState, Partition, ReplicaSet, SegmentId};
+use sq_sim::task::timeout;
 
 use super::ReplicatedLog;
 use super::api::{Role, Status};
@@ -120,6 +121,6 @@ impl ReplicatedLog {
         };
         let mut states = context.cluster.watch();
         let listed = async { states.wait_for(is_listed).await.is_ok() };
-        context.within(SEAL_WAIT, listed).await;
+        timeout(&*context.clock, SEAL_WAIT, listed).await;
     }
 }

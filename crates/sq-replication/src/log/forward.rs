@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use sq_meta::{BrokerId, SegmentId};
 use sq_roll::{Mark, RollRecord, Trigger};
+use sq_sim::task::timeout;
 use tokio::sync::mpsc::UnboundedReceiver;
 
 use super::api::AppendError;
@@ -77,7 +78,7 @@ impl Forwarder {
                 return;
             }
             let left = ends_at.saturating_sub(context.node.now());
-            first = context.within(left, inbox.recv()).await.flatten();
+            first = timeout(&*context.clock, left, inbox.recv()).await.flatten();
             if first.is_none() || left.is_zero() || self.log.status().epoch != self.epoch {
                 self.left_over = first;
                 return;

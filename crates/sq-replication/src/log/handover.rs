@@ -23,8 +23,9 @@
 
 use std::time::Duration;
 
-use sq_meta::{Command as MetaCommand, Ends, Operation};
+use sq_meta::{Ends, Operation};
 use sq_roll::{Epoch, Start};
+use sq_sim::task::timeout;
 use tokio::sync::oneshot;
 
 use super::shared::{Command, Shared, Succession};
@@ -64,7 +65,11 @@ impl ReplicatedLog {
         });
         let key = SegmentKey::new(log.id, epoch.saturating_add(1), segment.id);
         let prepared = context.write_all(&segment.replicas, key, &prepare);
-        let loaded = context.within(LOAD_WAIT, log.machine.prepare_to_lead(offer.committed));
+        let loaded = timeout(
+            &*context.clock,
+            LOAD_WAIT,
+            log.machine.prepare_to_lead(offer.committed),
+        );
         futures_util::future::join(prepared, loaded).await.0?;
         Ok(Response {
             placed: Some(Placed::new(&segment)),
@@ -107,7 +112,7 @@ pub(super) async fn elect(log: &Shared, epoch: u32, take_over: &TakeOver) -> Opt
         expected_epoch: epoch,
         candidate: cluster.id(),
     };
-    let elect = MetaCommand::ElectLeader {
+    let elect = Operation::ElectLeader {
         partition: log.id,
         epoch: next_epoch,
         leader: cluster.id(),
@@ -118,9 +123,7 @@ pub(super) async fn elect(log: &Shared, epoch: u32, take_over: &TakeOver) -> Opt
         segment,
     };
     // A retried proposal is rejected although it took effect, so the state decides.
-    let _ = cluster
-        .propose(Operation::Batch(vec![begin, elect.into()]))
-        .await;
+    let _ = cluster.propose(Operation::Batch(vec![begin, elect])).await;
     log.chain().filter(|chain| chain.active.segment.id == id)?;
     let id = sq_roll::SegmentId(id.0);
     Some(Start::empty(Epoch(next_epoch), id, end))

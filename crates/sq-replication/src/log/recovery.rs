@@ -16,7 +16,7 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 
 use futures_util::future::join_all;
-use sq_meta::{BrokerId, Change, Feature, Loss, Operation, PLACEMENT_LEVEL, Partition, SegmentId};
+use sq_meta::{BrokerId, Feature, Loss, Operation, PLACEMENT_LEVEL, Partition, SegmentId};
 use sq_roll::Start;
 use tokio::sync::oneshot;
 
@@ -217,8 +217,8 @@ async fn record_losses(log: &Shared, lost: &[Range<u64>]) -> Result<(), ReplicaE
     let (cluster, time_ms) = (&log.context.cluster, log.context.clock.wall_ms());
     if cluster.applied().feature_level() >= Feature::RecordedLosses.level() {
         for offsets in lost.iter().cloned() {
-            let record = Change::RecordLoss(log.id, Loss { offsets, time_ms });
-            let recorded = cluster.propose(record.into()).await;
+            let record = Operation::RecordLoss(log.id, Loss { offsets, time_ms });
+            let recorded = cluster.propose(record).await;
             recorded.map_err(ReplicaError::unavailable)?;
         }
     }

@@ -8,6 +8,7 @@
 use std::time::Duration;
 
 use sq_meta::Partition;
+use sq_sim::task::timeout;
 
 use super::ReplicatedLog;
 use super::api::StateMachine;
@@ -61,7 +62,7 @@ async fn ask_replicas(log: &Shared, chain: &Partition) -> Ballot {
         brokers.sort_by_key(|broker| *broker != me);
         for broker in brokers {
             let reply = context.call(broker, key, &Call::Fence(chain.epoch));
-            if let Some(Ok(response)) = context.within(ANSWER_TIMEOUT, reply).await
+            if let Some(Ok(response)) = timeout(&*context.clock, ANSWER_TIMEOUT, reply).await
                 && response.extent.is_some_and(|extent| !extent.damaged)
             {
                 ballot.record(chain, key.id, broker, response);

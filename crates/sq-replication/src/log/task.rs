@@ -23,6 +23,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use sq_meta::{BrokerId, Operation, Partition};
 use sq_roll::{Epoch, SegmentId, Start};
+use sq_sim::task::timeout;
 use tokio::sync::mpsc::UnboundedReceiver;
 use tokio_util::sync::CancellationToken;
 
@@ -260,7 +261,7 @@ impl Task {
             let applied = metadata.wait_for(|state| state.partition(log.id).is_none_or(is_past));
             applied.await.ok().map(drop)
         };
-        let outcome = context.within(ELECTION_WAIT, elected).await;
+        let outcome = timeout(&*context.clock, ELECTION_WAIT, elected).await;
         drained.slot.finish();
         match outcome {
             Some(Some(())) => {}
@@ -326,7 +327,7 @@ impl Task {
             .saturating_mul(2_u32.saturating_pow(self.failures))
             .min(MAX_BACKOFF);
         self.failures = self.failures.saturating_add(1);
-        self.holding(log.context.within(pause, log.wake.notified()))
+        self.holding(timeout(&*log.context.clock, pause, log.wake.notified()))
             .await;
     }
 
@@ -334,7 +335,8 @@ impl Task {
     async fn holding<T>(&mut self, work: impl Future<Output = T>) -> T {
         let mut work = pin!(work);
         if self.log.status().role == Role::Candidate {
-            if let Some(output) = self.log.context.within(ELECTION_WAIT, &mut work).await {
+            if let Some(output) = timeout(&*self.log.context.clock, ELECTION_WAIT, &mut work).await
+            {
                 return output;
             }
             publish_role(&self.log, Role::Follower);

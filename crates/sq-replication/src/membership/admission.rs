@@ -29,7 +29,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use sq_meta::{BrokerId, Change, LINEAGE_LEVEL, Lineage, MetaState, ProposeError};
+use sq_meta::{BrokerId, LINEAGE_LEVEL, Lineage, MetaState, Operation, ProposeError};
 use sq_sim::FileSystem;
 use sq_sim::task::timeout;
 use tokio::sync::watch;
@@ -389,8 +389,8 @@ impl Cluster {
     async fn mark(&self) -> Result<(), ProposeError> {
         let broker = self.id();
         let stored = self.inner.state.borrow().lineage().marks_of(broker);
-        let mark = Change::MarkProgress { broker, stored };
-        self.propose(mark.into()).await.map(drop)
+        let mark = Operation::MarkProgress { broker, stored };
+        self.propose(mark).await.map(drop)
     }
 }
 

@@ -7,7 +7,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use sq_meta::{BrokerId, EVIDENCE_LEVEL};
-use sq_sim::FileSystem;
 use sq_sim::task::timeout;
 use sq_sim::task::{Restarts, boxed, restarting};
 use tokio_util::task::AbortOnDropHandle;

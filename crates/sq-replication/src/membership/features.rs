@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use sq_meta::{
-    AUTOMATIC_LEVEL, BrokerId, Change, OwnProtection, ProposeError, Protection, Rejection,
+    AUTOMATIC_LEVEL, BrokerId, Operation, OwnProtection, ProposeError, Protection, Rejection,
 };
 use sq_sim::task::timeout;
 
@@ -171,11 +171,11 @@ impl Cluster {
         if let Some(level) = lowest.flatten()
             && level > self.state().feature_level()
         {
-            let raise = Change::RaiseFeatureLevel {
+            let raise = Operation::RaiseFeatureLevel {
                 level,
                 supported_by: members.into_iter().collect(),
             };
-            if self.propose(raise.into()).await.is_ok() {
+            if self.propose(raise).await.is_ok() {
                 tracing::info!(level, "raised the cluster's feature level");
             }
         }
@@ -201,7 +201,7 @@ impl Cluster {
     }
 
     async fn report_protection(&self, own: OwnProtection) -> Result<(), String> {
-        let report = Change::ReportProtection {
+        let report = Operation::ReportProtection {
             broker: self.id(),
             protection: own.protection,
             force: own.force,
@@ -217,7 +217,7 @@ impl Cluster {
             if reported == own.protection && required <= reported {
                 return Ok(());
             }
-            match self.propose(report.clone().into()).await {
+            match self.propose(report.clone()).await {
                 Ok(_) if own.protection < required => {
                     tracing::warn!("the cluster no longer requires {required}");
                 }

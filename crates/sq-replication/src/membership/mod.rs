@@ -49,7 +49,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use sq_meta::{BrokerId, Command, MetaState, Operation, Outcome};
+use sq_meta::{BrokerId, MetaState, Operation, Outcome};
 use sq_sim::task::timeout;
 use sq_sim::{Clock, Instant};
 use tokio::sync::{mpsc, watch};
@@ -242,8 +242,8 @@ impl Cluster {
 
     /// Commits a no-op, after which the local state includes everything committed before the call.
     pub(crate) async fn catch_up(&self) -> Result<(), ProposeError> {
-        let no_op = Command::NO_OP;
-        self.propose(no_op.into()).await.map(drop)
+        let no_op = Operation::NO_OP;
+        self.propose(no_op).await.map(drop)
     }
 
     /// Sends the concatenation of `request` to a broker's [`Handler`]. The request is enqueued

@@ -18,7 +18,7 @@
 use std::time::Duration;
 
 use sq_meta::BrokerId;
-use sq_sim::{FileSystem, Instant};
+use sq_sim::Instant;
 
 use super::messages::View;
 use super::service::Service;

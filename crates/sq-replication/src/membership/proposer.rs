@@ -18,8 +18,7 @@ use std::time::Duration;
 use bytes::Bytes;
 pub(super) use sq_meta::MAX_QUEUED;
 use sq_meta::codec::operation::encode;
-use sq_meta::{Change, Operation, Outcome, ProposalId, Rejection, next_batch};
-use sq_sim::FileSystem;
+use sq_meta::{Operation, Outcome, ProposalId, Rejection, next_batch};
 use sq_sim::task::timeout;
 use tokio::sync::mpsc;
 
@@ -95,7 +94,8 @@ impl Service {
                         false
                     }
                     Operation::SetTopicConfigs { .. }
-                    | Operation::Internal(Change::Guarded(..) | Change::PauseBalancing(_)) => false,
+                    | Operation::Guarded(..)
+                    | Operation::PauseBalancing(_) => false,
                     _ => true,
                 });
             }

@@ -14,8 +14,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use sq_meta::{BrokerId, MemberState, QuorumChange, QuorumStatus};
+use sq_sim::CollectMap;
 use sq_sim::task::timeout;
-use sq_sim::{CollectMap, FileSystem};
 
 use super::detector::Detector;
 use super::messages::{Request, Response};

@@ -11,7 +11,6 @@ use sq_meta::{
     BrokerId, MemberState, MetaLog, Operation, Outcome, ProposalId, ProposeError, Transport,
     asks_for_vote,
 };
-use sq_sim::FileSystem;
 use uuid::Uuid;
 
 use super::Cluster;

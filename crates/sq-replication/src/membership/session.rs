@@ -17,7 +17,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use sq_meta::{BrokerId, Member, MemberState, MetaState};
-use sq_sim::{CollectMap, FileSystem, Instant};
+use sq_sim::{CollectMap, Instant};
 
 use super::controller::{HEARTBEAT_INTERVAL, backoff};
 use super::discovery::SEARCH_AFTER;

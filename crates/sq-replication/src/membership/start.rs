@@ -30,7 +30,7 @@ use sq_meta::{
     ProposeError, Rejection,
 };
 use sq_sim::task::{self, timeout};
-use sq_sim::{FileSystem, Listener, Network};
+use sq_sim::{Listener, Network};
 use sq_storage::journal::JournaledFileSystem;
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;

@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 
 use futures_util::future::join_all;
 use sq_meta::{
-    Applied, Broker, Command, MemberState, MetaLog, MetaLogConfig, Rejection, StoreConfig,
+    Broker, MemberState, MetaLog, MetaLogConfig, Operation, Outcome, Rejection, StoreConfig,
 };
 use sq_sim::test_network::TestNetwork;
 use sq_sim::{InMemoryFileSystem, Keep, SystemClock};
@@ -27,7 +27,7 @@ use super::recovery::{QuorumRecoveryError, RecoveryPlan};
 use super::*;
 use crate::peer::Secret;
 
-const ONE_ID: Command = Command::AllocateProducerIds { count: 1 };
+const ONE_ID: Operation = Operation::AllocateProducerIds { count: 1 };
 
 type Files = BTreeMap<PathBuf, Vec<u8>>;
 
@@ -49,8 +49,8 @@ async fn sleep(ms: u64) {
 }
 
 async fn allocate(node: &Cluster) -> i64 {
-    let outcome = node.propose(ONE_ID.into()).await;
-    let Ok(Outcome::Applied(Applied::ProducerIds(ids))) = outcome else {
+    let outcome = node.propose(ONE_ID).await;
+    let Ok(Outcome::ProducerIds(ids)) = outcome else {
         panic!("{outcome:?}")
     };
     assert!(node.state().next_producer_id() >= ids.end);
@@ -284,7 +284,7 @@ async fn a_silent_controller_is_replaced_without_false_deaths() {
     }
     assert_eq!(world.alive(3), [1, 2, 3]);
     assert!(matches!(
-        world.node(0).propose(ONE_ID.into()).await,
+        world.node(0).propose(ONE_ID).await,
         Err(ProposeError::Unknown(_))
     ));
     let isolated = world.node(0).liveness().borrow().clone();

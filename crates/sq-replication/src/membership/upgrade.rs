@@ -19,7 +19,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use futures_util::future::join_all;
 use prost::Message;
-use sq_meta::{BrokerId, Change, FEATURE_LEVEL, Operation, ProposeError, release_at};
+use sq_meta::{BrokerId, FEATURE_LEVEL, Operation, ProposeError, release_at};
 use sq_sim::CollectMap;
 use sq_sim::task::timeout;
 
@@ -151,11 +151,11 @@ impl Cluster {
         check_members(&members, &self.releases_of(&members, SESSION_TIMEOUT).await)?;
         let raised = join_all(members.iter().map(|id| self.raise_directory(*id))).await;
         raised.into_iter().collect::<Result<(), _>>()?;
-        let raise = Change::RaiseFeatureLevel {
+        let raise = Operation::RaiseFeatureLevel {
             level: FEATURE_LEVEL,
             supported_by: members.into_iter().collect(),
         };
-        let committed = self.propose(raise.into()).await;
+        let committed = self.propose(raise).await;
         committed.map(drop).map_err(FinalizeError::Commit)
     }
 

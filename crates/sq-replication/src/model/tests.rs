@@ -9,8 +9,8 @@ use std::collections::BTreeMap;
 
 use sq_meta::placement::ReplicaCount;
 use sq_meta::{
-    Broker, BrokerId, Command, MetaState, NewPartition, NewSegment, NewTopic, Operation,
-    PartitionId, ReplicaSet, Segment, SegmentId, TopicId,
+    Broker, BrokerId, MetaState, NewPartition, NewSegment, NewTopic, Operation, PartitionId,
+    ReplicaSet, Segment, SegmentId, TopicId,
 };
 use sq_storage::TopicName;
 
@@ -113,7 +113,7 @@ fn state(topics: &[u64]) -> MetaState {
             port: 1,
             rack: None,
         };
-        state.apply(&Command::RegisterBroker(broker)).unwrap();
+        state.execute(&Operation::RegisterBroker(broker)).unwrap();
     }
     for (n, count) in (1..).zip(topics) {
         let partition = |id| {
@@ -131,7 +131,7 @@ fn state(topics: &[u64]) -> MetaState {
             configs: BTreeMap::new(),
             partitions: (1..=*count).map(partition).collect(),
         };
-        state.apply(&Command::CreateTopic(topic)).unwrap();
+        state.execute(&Operation::CreateTopic(topic)).unwrap();
     }
     state
 }
@@ -142,14 +142,14 @@ fn assign(state: &mut MetaState, brokers: &[u32]) {
         id: SegmentId(1),
         replicas: set(brokers),
     };
-    let create = Command::CreateTopic(NewTopic {
+    let create = Operation::CreateTopic(NewTopic {
         id: TopicId::from_random(1),
         name: TopicName::new("assigned").unwrap(),
         configs: BTreeMap::new(),
         partitions: vec![NewPartition::empty(BrokerId(brokers[0]), segment)],
     });
-    let assigned = sq_meta::Change::Assigned(Box::new(create.into()));
-    state.execute(&assigned.into()).unwrap();
+    let assigned = sq_meta::Operation::Assigned(Box::new(create));
+    state.execute(&assigned).unwrap();
 }
 
 #[test]

@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use prost::Message;
 use sq_meta::PartitionId;
-use sq_sim::FileSystem;
 
 use super::disk::Disk;
 use super::shared_log::{SharedLog, State, log_bytes, replay, rewrite};

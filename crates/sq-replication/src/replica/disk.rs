@@ -16,8 +16,8 @@ use sq_storage::{
 use tokio::runtime::Handle;
 
 use super::burst::Burst;
+use super::creation_limit::Throttle;
 use super::pace::Pace;
-use super::throttle::Throttle;
 use super::turns::Turns;
 use super::work::Work;
 use crate::model::messages::ReplicaError;

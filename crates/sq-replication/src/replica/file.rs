@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use sq_sim::{FileSystem, Instant};
+use sq_sim::Instant;
 use sq_storage::frame::FRAME_HEADER_LEN;
 use sq_storage::journal::JournaledFileSystem;
 use sq_storage::scheduler::IoClass;

@@ -25,6 +25,7 @@
 
 mod burst;
 mod catalog;
+mod creation_limit;
 mod disk;
 pub(crate) mod driver;
 pub(crate) mod envelope;
@@ -39,7 +40,6 @@ mod size;
 pub(crate) mod staging;
 #[cfg(test)]
 mod tests;
-mod throttle;
 mod turns;
 pub(crate) mod unlisted;
 mod unstage;

@@ -1,6 +1,5 @@
 //! Reads and timestamp lookups within one replica, clamped to the committed offsets.
 
-use sq_sim::FileSystem;
 use sq_storage::LogReader;
 use sq_storage::journal::JournaledFileSystem;
 

@@ -4,7 +4,6 @@ use std::collections::VecDeque;
 
 use parking_lot::Mutex;
 use prost::Message;
-use sq_sim::FileSystem;
 use sq_storage::journal::JournaledFileSystem;
 use sq_storage::{Batch, DamageReason, ReadError, WalWriter};
 use tokio::sync::oneshot;

@@ -10,7 +10,6 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use parking_lot::Mutex;
-use sq_sim::FileSystem;
 use sq_sim::task::timeout;
 use sq_storage::journal::JournaledFileSystem;
 use sq_storage::{Batch, WalWriter};

@@ -18,7 +18,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use sq_meta::{MetaState, PartitionId};
-use sq_sim::{CollectMap, FileSystem};
+use sq_sim::CollectMap;
 
 use super::{Store, with_reserve};
 use crate::model::messages::ReplicaError;

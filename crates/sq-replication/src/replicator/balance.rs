@@ -17,7 +17,8 @@ use std::time::Duration;
 
 use futures_util::future::{join_all, try_join_all};
 use sq_meta::{BrokerId, MetaState, PLACEMENT_LEVEL};
-use sq_sim::{CollectMap, FileSystem};
+use sq_sim::CollectMap;
+use sq_sim::task::timeout;
 use tokio_util::sync::CancellationToken;
 
 use super::registry::Balancing;
@@ -101,7 +102,7 @@ async fn wait(context: &Context, duration: Duration) {
             std::future::pending::<()>().await;
         }
     };
-    context.within(duration, switched).await;
+    timeout(&*context.clock, duration, switched).await;
 }
 
 /// Whether this broker may move segments now.

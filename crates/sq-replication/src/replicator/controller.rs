@@ -7,6 +7,7 @@ use std::time::Duration;
 use futures_util::future::{join_all, try_join_all};
 use sq_meta::{BrokerId, PLACEMENT_LEVEL, PartitionId};
 use sq_sim::CollectMap;
+use sq_sim::task::timeout;
 
 use crate::context::Context;
 use crate::model::leadership::{Rates, failovers, rebalance, return_to_pins};
@@ -25,7 +26,7 @@ pub(super) const CONCURRENT_TRANSFERS: usize = 64;
 pub(super) async fn replace_dead_leaders(context: Arc<Context>) {
     let mut changes = context.health.subscribe();
     loop {
-        context.within(FAILOVER_INTERVAL, changes.changed()).await;
+        timeout(&*context.clock, FAILOVER_INTERVAL, changes.changed()).await;
         let health = context.health();
         let is_dead_leader = |broker: &BrokerId| {
             !health.is_alive(*broker) && context.cluster.applied().load(*broker).leaderships > 0
@@ -62,7 +63,7 @@ pub(super) async fn balance_leaders(context: Arc<Context>) {
     // The revision at which a cluster without busy partitions needed no transfer.
     let mut settled = None;
     loop {
-        let news = context.within(BALANCE_INTERVAL, changes.changed()).await;
+        let news = timeout(&*context.clock, BALANCE_INTERVAL, changes.changed()).await;
         if news.is_some() || !context.cluster.is_controller() {
             rests_until.clear();
             settled = None;
@@ -153,5 +154,8 @@ pub(super) async fn transfer(
         });
         moved.await.ok().map(drop)
     };
-    context.within(timeout, moved).await.flatten().is_some()
+    sq_sim::task::timeout(&*context.clock, timeout, moved)
+        .await
+        .flatten()
+        .is_some()
 }

@@ -19,8 +19,8 @@ use std::sync::Arc;
 
 use futures_util::{StreamExt, stream};
 use sq_meta::{Link, LinkState, PartitionId, SealedSegment};
+use sq_sim::CollectMap;
 use sq_sim::task::isolate;
-use sq_sim::{CollectMap, FileSystem};
 
 use super::repair::{INTERVAL, Repair};
 use crate::model::health::Condition;

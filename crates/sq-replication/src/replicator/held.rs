@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 
 use sq_meta::{MetaState, PartitionId, TopicId};
-use sq_sim::FileSystem;
 
 use super::Replicator;
 use crate::model::messages::ReplicaError;

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sq_meta::{BrokerId, MetaState, PartitionId, Segment};
-use sq_sim::FileSystem;
 
 use super::{Replicator, ReplicatorConfig};
 use crate::context::Context;

@@ -30,7 +30,7 @@ use repair::Repair;
 use services::{QUERY_TAG, Services};
 use sq_meta::{BrokerId, PartitionId, Segment, TopicId};
 use sq_roll::Node;
-use sq_sim::{Clock, FileSystem};
+use sq_sim::Clock;
 use sq_storage::journal::JournaledFileSystem;
 use sq_storage::wal::WriteBack;
 use sq_storage::{TopicName, WalConfig};

@@ -13,8 +13,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use futures_util::{StreamExt, stream};
-use sq_meta::{AssignmentChange, Change, MetaState, PartitionId, Reassignment, TopicId};
-use sq_sim::FileSystem;
+use sq_meta::{AssignmentChange, MetaState, Operation, PartitionId, Reassignment, TopicId};
 
 use super::Replicator;
 use super::controller::{CONCURRENT_TRANSFERS, transfer};
@@ -91,8 +90,8 @@ async fn end_returns(context: &Arc<Context>) {
         .await;
     let mut proposals = Vec::new();
     for (topic, partitions) in topics {
-        let change = Change::Reassign(topic, Box::new(AssignmentChange::Returned(partitions)));
-        proposals.push(context.cluster.propose(change.into()));
+        let change = Operation::Reassign(topic, Box::new(AssignmentChange::Returned(partitions)));
+        proposals.push(context.cluster.propose(change));
     }
     if is_in_charge(context) {
         join_all(proposals).await;
@@ -118,8 +117,8 @@ async fn finish(context: &Context, topic: TopicId) {
         .applied()
         .finished_reassignments(topic)
         .len();
-    let change = Change::Reassign(topic, Box::new(AssignmentChange::Finish));
-    if partitions > 0 && context.cluster.propose(change.into()).await.is_ok() {
+    let change = Operation::Reassign(topic, Box::new(AssignmentChange::Finish));
+    if partitions > 0 && context.cluster.propose(change).await.is_ok() {
         tracing::info!(%topic, partitions, "reassignment finished");
     }
 }

@@ -25,8 +25,8 @@
 
 mod backlog;
 mod copy;
+mod move_rate;
 mod survey;
-mod throttle;
 mod verify;
 mod window;
 
@@ -37,7 +37,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use sq_meta::LinkState;
-use sq_sim::FileSystem;
 use sq_storage::Scrub;
 use tokio::sync::{Semaphore, watch};
 use tokio_util::sync::CancellationToken;
@@ -89,7 +88,7 @@ pub(super) struct Repair {
     /// Replicas being copied or deleted. A new copy is unlisted until its update commits.
     pub(super) busy: parking_lot::Mutex<BTreeSet<SegmentKey>>,
     window: Window,
-    debt: parking_lot::Mutex<throttle::Debt>,
+    debt: parking_lot::Mutex<move_rate::Debt>,
     jobs: Arc<Semaphore>,
     ended: parking_lot::Mutex<Ended>,
     /// Makes balancing copies leave the window, and lifts the throttle.

@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use sq_meta::BrokerId;
-use sq_sim::{CollectMap, FileSystem};
+use sq_sim::CollectMap;
+use sq_sim::task::timeout;
 
 use super::repair::Repair;
 use crate::context::Context;
@@ -39,7 +40,10 @@ async fn poll(context: &Arc<Context>, peer: BrokerId) -> Option<(u32, u64)> {
     let began = context.node.now();
     // A roll of an unknown segment does nothing, but its response carries the peer's report.
     let call = context.call(peer, SegmentKey::default(), &Call::Roll(()));
-    context.within(INTERVAL, call).await.transpose().ok()?;
+    timeout(&*context.clock, INTERVAL, call)
+        .await
+        .transpose()
+        .ok()?;
     Some((peer.0, micros(context.node.now().saturating_sub(began))))
 }
 

@@ -138,7 +138,7 @@ impl Services {
             service.lane,
             &(service.request.encode)(request),
         );
-        let response = self.context.within(timeout, sent).await;
+        let response = sq_sim::task::timeout(&*self.context.clock, timeout, sent).await;
         let response = response.and_then(Result::ok).ok_or(Unanswered::Silent)?;
         let failure = if response.is_empty() {
             Unanswered::Unsupported

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sq_meta::BrokerId;
-use sq_sim::FileSystem;
+use sq_sim::task::timeout;
 
 use crate::context::Context;
 use crate::model::messages::{Amount, Call, Keys, ReplicaError};
@@ -25,8 +25,7 @@ pub(super) async fn ask(
     let page = |keys| async move {
         let reply = context.call(broker, SegmentKey::default(), &Call::Sizes(keys));
         let silent = || ReplicaError::Unavailable(format!("broker {broker} did not respond"));
-        Ok(context
-            .within(page_timeout, reply)
+        Ok(timeout(&*context.clock, page_timeout, reply)
             .await
             .ok_or_else(silent)??
             .amounts)

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use sq_meta::Partition;
-use sq_sim::FileSystem;
+use sq_sim::task::timeout;
 
 use super::Replicator;
 use crate::model::health::Condition;
@@ -38,9 +38,12 @@ impl Replicator {
         context.cluster.announce_stopping();
         let (began, mut fewest) = (now(), u64::MAX);
         let mut progressed_at = began;
-        context
-            .within(WITHOUT_PROGRESS, context.cluster.hand_over_vote())
-            .await;
+        timeout(
+            &*context.clock,
+            WITHOUT_PROGRESS,
+            context.cluster.hand_over_vote(),
+        )
+        .await;
         while let left @ 1.. = self.partitions_left().await {
             if left < fewest && self.is_known_to_stop() {
                 (fewest, progressed_at) = (left, now());
@@ -110,7 +113,7 @@ impl Replicator {
         let staying = brokers.filter(|broker| health.of(*broker) < Condition::Stopping);
         let answers = staying.map(|broker| {
             let answer = context.call(broker, SegmentKey::default(), &Call::Dependents(()));
-            context.within(ANSWER_TIMEOUT, answer)
+            timeout(&*context.clock, ANSWER_TIMEOUT, answer)
         });
         let answers = join_all(answers).await.into_iter();
         let counts = answers.map(|answer| answer.map_or(1, |a| a.map_or(0, |a| a.dependents)));

@@ -20,7 +20,7 @@ use std::error::Error;
 
 use futures_util::future::join_all;
 use sq_meta::placement::ReplicaCount;
-use sq_meta::{Command, NewPartition, NewSegment, NewTopic, ReplicaSet, SegmentId};
+use sq_meta::{NewPartition, NewSegment, NewTopic, Operation, ReplicaSet, SegmentId};
 use sq_roll::{Limits, RollSettings};
 use sq_sim::{Fault, InMemoryFileSystem, OpKind, SystemClock};
 use sq_storage::SegmentIds;
@@ -101,13 +101,13 @@ async fn start(partitions: u32, least: usize) -> Vec<TestBroker> {
             logs: Vec::new(),
         });
     }
-    let create = Command::CreateTopic(NewTopic {
+    let create = Operation::CreateTopic(NewTopic {
         id: topic,
         name: name.clone(),
         configs: BTreeMap::new(),
         partitions: (0..partitions).map(partition).collect(),
     });
-    world.node(0).propose(create.into()).await.unwrap();
+    world.node(0).propose(create).await.unwrap();
     SystemClock.sleep(Duration::from_secs(1)).await;
     let config = LogConfig::new(
         ReplicaCount { wanted: 2, least },

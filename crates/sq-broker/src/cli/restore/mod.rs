@@ -22,7 +22,7 @@ use sq_config::{BucketUrl, Loader};
 use sq_protocol::batch::decoding::Decoding;
 use sq_protocol::restore::{PointFilter, PointQuery, Progress, TopicRestore};
 use sq_sim::{Clock, OsFileSystem, SystemClock};
-use sq_storage::journal::{Journal, unjournaled};
+use sq_storage::journal::unjournaled;
 
 use super::owner::Target;
 use super::serve::load_settings;

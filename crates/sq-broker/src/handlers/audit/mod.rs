@@ -19,7 +19,6 @@ use std::sync::Arc;
 
 use sq_protocol::table::{AnyRequest, AnyResponse};
 use sq_security::{Session, audit, audit_resource};
-use sq_sim::FileSystem;
 
 use super::Started;
 use crate::broker::Broker;

@@ -3,7 +3,6 @@
 use sq_meta::TopicId;
 use sq_protocol::table::AnyRequest as R;
 use sq_security::Session;
-use sq_sim::FileSystem;
 
 use super::values::Aspect;
 use super::{Change, commands};

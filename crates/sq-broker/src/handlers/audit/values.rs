@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use sq_coordinator::transaction::Phase;
 use sq_meta::{PartitionId, TopicId};
 use sq_protocol::table::AnyResponse;
-use sq_sim::{CollectMap, FileSystem};
+use sq_sim::CollectMap;
 
 use crate::broker::Broker;
 use crate::topics::Topic;

@@ -24,7 +24,6 @@ mod topics;
 mod transactions;
 
 use kafka_protocol::messages as kafka;
-use sq_sim::FileSystem;
 
 use sq_protocol::table::{AnyRequest, AnyResponse, ApiId};
 use sq_security::Operation::{self, Describe, DescribeConfigs, Read, Write};

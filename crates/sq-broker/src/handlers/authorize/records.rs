@@ -17,7 +17,6 @@ use sq_protocol::table::{AnyResponse, ApiId};
 use sq_protocol::{FetchedPartition, FetchedTopic, ResponseError};
 use sq_security::Operation::{ClusterAction, Delete, Describe, IdempotentWrite, Read, Write};
 use sq_security::Resource::{Cluster, Topic, TransactionalId};
-use sq_sim::FileSystem;
 
 use super::{Authorizer, Denied, Verdict, remove_denied, require, topic_rule};
 use crate::handlers::{fetch, text};

@@ -14,7 +14,6 @@ use sq_protocol::table::AnyResponse;
 use sq_protocol::{DescribeRollsRequest, DescribeRollsResponse, ResponseError};
 use sq_security::Operation::{Alter, AlterConfigs, Create, Delete, Describe, DescribeConfigs};
 use sq_security::Resource::{self, Cluster, Group, Topic};
-use sq_sim::FileSystem;
 
 use super::{Authorizer, Denied, Verdict, remove_denied, require};
 use crate::handlers::admin::{GROUP, TOPIC};

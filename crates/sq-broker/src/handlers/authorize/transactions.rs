@@ -8,7 +8,6 @@ use sq_protocol::table::{AnyResponse, ApiId};
 use sq_protocol::txn_commit::{TxnOffsetCommitRequest, TxnOffsetCommitResponse};
 use sq_security::Operation::{Alter, Describe, Read, Write};
 use sq_security::Resource::{Cluster, Group, Topic, TransactionalId};
-use sq_sim::FileSystem;
 
 use super::{Authorizer, Verdict, offsets, remove_denied, require, topic_rule};
 use crate::handlers::transaction::{admin, partitions_response};

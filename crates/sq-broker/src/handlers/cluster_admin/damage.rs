@@ -11,7 +11,6 @@ use sq_protocol::admin_command::Command;
 use sq_protocol::admin_failure::Failure;
 use sq_protocol::cluster_admin::ClusterAdminResponse;
 use sq_protocol::damage::{DamageCommand, damage_command};
-use sq_sim::FileSystem;
 
 use crate::broker::Broker;
 use crate::compaction::damage::Uploader;

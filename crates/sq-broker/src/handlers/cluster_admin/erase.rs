@@ -12,7 +12,6 @@ use anyhow::Result;
 use sq_meta::{MetaState, PartitionId, Store, Tier, TierObject, TopicId};
 use sq_partition::outdated::stale;
 use sq_protocol::undo::Leftover;
-use sq_sim::FileSystem;
 
 use crate::broker::Broker;
 use crate::topics::Topic;

@@ -3,7 +3,6 @@
 use anyhow::{Context, bail};
 use sq_partition::local::offline::OpenOutcome;
 use sq_protocol::cluster_admin::{OfflinePartition, RecoveredPartition};
-use sq_sim::FileSystem;
 
 use super::recovery::state_log;
 use super::segments::find_topic;

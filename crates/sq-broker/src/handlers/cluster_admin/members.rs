@@ -3,7 +3,6 @@
 use anyhow::bail;
 use sq_meta::{BrokerId, MemberState, Operation, ProposeError, Rejection};
 use sq_protocol::admin_failure::{Failure, Kind};
-use sq_sim::FileSystem;
 
 use crate::broker::Broker;
 

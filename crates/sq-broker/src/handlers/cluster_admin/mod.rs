@@ -16,14 +16,13 @@ mod upgrade;
 
 use anyhow::Context;
 use segments::segments;
-use sq_meta::{BrokerId, Change, MemberState, PLACEMENT_LEVEL};
+use sq_meta::{BrokerId, MemberState, PLACEMENT_LEVEL};
 use sq_protocol::admin_command::{Command, Permission};
 use sq_protocol::admin_failure::{Failure, Kind};
 use sq_protocol::cluster_admin::{
     AdminCommand, ClusterAdminRequest, ClusterAdminResponse, Readiness, admin,
 };
 use sq_security::{Operation, Principal, Resource, Session};
-use sq_sim::FileSystem;
 
 use crate::broker::{Broker, Waiting};
 use crate::rollout;
@@ -147,7 +146,7 @@ async fn execute(
         AdminCommand::PauseBalancing { paused } => {
             cluster()?.require_feature("balancing", PLACEMENT_LEVEL)?;
             cluster()?
-                .propose(Change::PauseBalancing(paused).into())
+                .propose(sq_meta::Operation::PauseBalancing(paused))
                 .await?;
             tracing::info!(paused, "changed the state of balancing");
             admin::PauseBalancing::reply(())

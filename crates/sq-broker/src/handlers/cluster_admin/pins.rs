@@ -3,10 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Result, anyhow, ensure};
-use sq_meta::{AssignmentChange, Change, MemberState, MetaState, REASSIGNMENT_LEVEL};
+use sq_meta::{AssignmentChange, MemberState, MetaState, Operation, REASSIGNMENT_LEVEL};
 use sq_protocol::pins::{PinnedTopic, ReassignmentStatus, Unpinned};
 use sq_replication::Racks;
-use sq_sim::FileSystem;
 
 use crate::broker::Broker;
 use crate::handlers::admin::find_topic;
@@ -82,8 +81,8 @@ pub(super) async fn unpin(this: &Broker, name: String, chosen: BTreeSet<u32>) ->
     if partitions > 0 {
         this.meta.require_feature("unpinning", REASSIGNMENT_LEVEL)?;
         let change = AssignmentChange::Unpin(unpinned.partitions.iter().copied().collect());
-        let operation = Change::Reassign(id, Box::new(change));
-        this.meta.propose(operation.into()).await?;
+        let operation = Operation::Reassign(id, Box::new(change));
+        this.meta.propose(operation).await?;
         tracing::info!(name = %topic.record.name, %id, partitions, "partitions unpinned");
     }
     Ok(unpinned)

@@ -5,7 +5,6 @@ use futures_util::StreamExt;
 use sq_meta::{PLACEMENT_LEVEL, PartitionId, TopicId};
 use sq_protocol::cluster_admin::{OfflinePartition, RecoveredPartition};
 use sq_replication::{RecoveryError, Replicator};
-use sq_sim::FileSystem;
 
 use super::local_recovery;
 use super::segments::find_topic;

@@ -4,7 +4,6 @@ use anyhow::Context;
 use sq_protocol::admin_command::Command;
 use sq_protocol::cluster_admin::ClusterAdminResponse;
 use sq_protocol::restore::{RestoreCommand, restore_command};
-use sq_sim::FileSystem;
 
 use super::NO_BUCKET;
 use crate::broker::Broker;

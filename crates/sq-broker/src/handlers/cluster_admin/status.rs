@@ -9,7 +9,6 @@ use sq_protocol::cluster_admin::{
 };
 use sq_replication::membership::{Cluster, Liveness, Quorum};
 use sq_replication::{Slowness, Stage};
-use sq_sim::FileSystem;
 
 use crate::broker::Broker;
 

@@ -3,7 +3,6 @@
 use sq_protocol::admin_command::Command;
 use sq_protocol::cluster_admin::ClusterAdminResponse;
 use sq_protocol::undo::{UndoCommand, undo_command};
-use sq_sim::FileSystem;
 
 use super::undo_groups;
 use crate::broker::Broker;

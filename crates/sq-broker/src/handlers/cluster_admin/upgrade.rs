@@ -6,7 +6,6 @@ use sq_meta::{AUTOMATIC_LEVEL, BrokerId, FEATURE_LEVEL, Feature, RELEASED_LEVEL,
 use sq_protocol::cluster_admin::{ClusterStatus, OpenUpgrade};
 use sq_replication::Release;
 use sq_security::Principal;
-use sq_sim::FileSystem;
 
 use crate::broker::Broker;
 

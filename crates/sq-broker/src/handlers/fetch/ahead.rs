@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use sq_partition::PartitionReader;
-use sq_sim::{Clock, FileSystem};
+use sq_sim::Clock;
 use sq_util::budget::Budget;
 use tokio::sync::oneshot;
 
@@ -28,7 +28,7 @@ const MIN_BYTES: usize = 128 << 10;
 /// A connection's read-ahead, for at most one position, its reads from other brokers, its
 /// fetch session and its redirects.
 #[derive(Debug, Default)]
-pub struct ReadAhead {
+pub(crate) struct ReadAhead {
     planned: Mutex<Option<Planned>>,
     pub(super) background: BackgroundReads,
     pub(super) session: SessionSlot,
@@ -117,7 +117,7 @@ impl ReadAhead {
     }
 
     /// Starts the planned read. Call once the response is sent.
-    pub fn go(&self) {
+    pub(crate) fn go(&self) {
         if let Some(go) = self
             .planned
             .lock()

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use sq_partition::{PartitionReader, ReadError, StoredBatch};
-use sq_sim::{Clock, FileSystem};
+use sq_sim::Clock;
 use sq_util::budget::{Budget, MemoryPermit};
 use tokio::sync::Notify;
 use tokio_util::task::AbortOnDropHandle;

@@ -25,7 +25,7 @@ use read::{Offsets, Outcome, Pass};
 use request::{Fetch, Request, TopicKey};
 use session::Session;
 use sq_protocol::{FetchResponse, FetchedPartition, FetchedTopic, ResponseError};
-use sq_sim::{FileSystem, Instant};
+use sq_sim::Instant;
 use sq_util::budget::MemoryPermit;
 use sq_util::request_memory::SMALL_BYTES;
 
@@ -35,9 +35,9 @@ use super::{Caller, wire_offset};
 use crate::broker::Broker;
 use crate::quota::Meter;
 
-pub use ahead::ReadAhead;
+pub(crate) use ahead::ReadAhead;
 pub(super) use read::fair_share;
-pub use request::FetchCursor;
+pub(crate) use request::FetchCursor;
 pub(crate) use request::{BY_ID, Client};
 pub(super) use session::NO_SESSION;
 
@@ -76,7 +76,7 @@ pub(crate) async fn handle(
                 error_code: error.code(),
                 ..FetchResponse::default()
             };
-            return (response.into(), MemoryPermit::nothing());
+            return (response, MemoryPermit::nothing());
         }
     };
     let (partitions, now) = (&mut session.partitions, broker.clock.now());

@@ -5,7 +5,7 @@ use sq_coordinator::group::Catalog;
 use sq_coordinator::group::offsets_view::{SLOTS, Translation};
 use sq_partition::{ReadError, StoredBatch};
 use sq_protocol::{ResponseError, batch};
-use sq_sim::{FileSystem, Instant};
+use sq_sim::Instant;
 
 use super::ahead::ReadAhead;
 use super::background::top_up;

@@ -10,7 +10,7 @@ use std::time::Duration;
 use slab::Slab;
 use sq_partition::{Partition, Wakeups, Watch};
 use sq_protocol::ResponseError;
-use sq_sim::{FileSystem, Instant};
+use sq_sim::Instant;
 
 use super::read::{Offsets, Outcome};
 use super::request::{Asked, FetchTarget, TopicKey};

@@ -6,7 +6,7 @@ use std::time::Duration;
 use kafka_protocol::messages::FetchRequest;
 use parking_lot::Mutex;
 use sq_meta::{PartitionId, RACK_READ_LEVEL};
-use sq_sim::{FileSystem, Instant};
+use sq_sim::Instant;
 
 use super::request::FetchTarget;
 use crate::broker::Broker;

@@ -10,7 +10,7 @@ use sq_partition::state::leader_epochs::EpochEnd;
 use sq_partition::{Partition, PartitionReader, ReadError, StoredBatch, Unavailable};
 use sq_protocol::ResponseError;
 use sq_protocol::fetch::AbortedTransaction;
-use sq_sim::{FileSystem, Instant};
+use sq_sim::Instant;
 use sq_util::budget::{Budget, MemoryPermit};
 
 use super::ahead::ReadAhead;

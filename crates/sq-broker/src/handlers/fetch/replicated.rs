@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sq_partition::{PartitionReader, ReadError};
-use sq_sim::{FileSystem, Instant};
+use sq_sim::Instant;
 use sq_util::budget::MemoryPermit;
 
 use super::ahead::ReadAhead;

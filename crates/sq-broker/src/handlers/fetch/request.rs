@@ -13,7 +13,6 @@ use sq_partition::{Partition, PartitionReader, ReadError, StoredBatch};
 use sq_protocol::ResponseError;
 use sq_protocol::fetch::ZSTD_SINCE;
 use sq_security::Session;
-use sq_sim::FileSystem;
 use sq_util::budget::Budget;
 use uuid::Uuid;
 
@@ -30,7 +29,7 @@ pub(crate) const BY_ID: i16 = 13;
 /// The partition at which a connection's next fetch starts: the first that did not fit the last
 /// response. This keeps partitions at the end of a long list from starving.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct FetchCursor(Option<(TopicId, i32)>);
+pub(crate) struct FetchCursor(Option<(TopicId, i32)>);
 
 /// The position and size of a read. The topic id tells a recreated topic from the deleted one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

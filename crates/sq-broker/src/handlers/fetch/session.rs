@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use sq_protocol::ResponseError;
-use sq_sim::{Clock, FileSystem};
+use sq_sim::Clock;
 use sq_util::budget::{Budget, MemoryPermit};
 
 use super::background::top_up;

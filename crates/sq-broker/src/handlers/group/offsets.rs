@@ -17,7 +17,7 @@ use kafka_protocol::messages::{
 use sq_coordinator::group::{self, commit_response};
 use sq_partition::local::inline_flush::{InlineFlushHandle, InlineFlushPermit};
 use sq_protocol::undo::{PURPOSE_READ, PURPOSE_RESET, PURPOSE_TAG};
-use sq_sim::{Clock, FileSystem};
+use sq_sim::Clock;
 
 use crate::broker::Broker;
 use crate::coordinator::{GroupCoordinator, InlineFlush};

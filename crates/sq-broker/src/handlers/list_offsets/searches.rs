@@ -5,7 +5,6 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
-use sq_sim::FileSystem;
 use sq_util::budget::MemoryPermit;
 
 use crate::broker::Broker;

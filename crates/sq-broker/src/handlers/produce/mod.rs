@@ -26,7 +26,7 @@ use sq_protocol::batch::BatchHeader;
 use sq_protocol::frame::READ_CHUNK;
 use sq_protocol::table::ApiId;
 use sq_security::Session;
-use sq_sim::{Clock, FileSystem, Instant};
+use sq_sim::{Clock, Instant};
 use sq_storage::SyncPolicy;
 use sq_util::budget::MemoryPermit;
 use sq_util::quote::quote;
@@ -61,7 +61,7 @@ const NONE: i64 = -1;
 
 /// A produce request whose batches are queued.
 #[derive(Debug)]
-pub struct Produced {
+pub(crate) struct Produced {
     topics: Vec<ProducedTopic>,
     silent: bool,
     clock: Arc<dyn Clock>,
@@ -147,7 +147,7 @@ impl From<AppendError> for Rejection {
 
 /// The result of a produce request.
 #[derive(Debug)]
-pub struct Outcome {
+pub(crate) struct Outcome {
     /// The response, to be sent unless the client wants none.
     pub response: ProduceResponse,
     /// Set if an `acks=0` request failed. Closing the connection is the only way to report it.
@@ -157,7 +157,7 @@ pub struct Outcome {
 /// Why a partition's batch was not stored.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{topic}/{partition}: {reason}")]
-pub struct ProduceFailed {
+pub(crate) struct ProduceFailed {
     /// The topic that was named.
     pub topic: String,
     /// The partition that was named.
@@ -230,7 +230,7 @@ pub(super) async fn begin(
                     biased;
                     queued = queue => queued,
                     // An error means that the stop sender was dropped.
-                    _ = stop.wait_for(|stop| *stop) => Err(AppendError::from(AppendError::Closed).into()),
+                    _ = stop.wait_for(|stop| *stop) => Err(AppendError::Closed.into()),
                 }
             };
             partitions.push((index, queued));
@@ -392,7 +392,7 @@ fn detached(records: Bytes, request_bytes: usize) -> Bytes {
 
 impl Produced {
     /// Whether the client wants no response.
-    pub fn is_silent(&self) -> bool {
+    pub(crate) fn is_silent(&self) -> bool {
         self.silent
     }
 
@@ -411,7 +411,7 @@ impl Produced {
     }
 
     /// Waits for every batch.
-    pub async fn finish(mut self) -> Outcome {
+    pub(crate) async fn finish(mut self) -> Outcome {
         let mut responses = Vec::with_capacity(self.topics.len());
         for (name, id, traffic, partitions) in std::mem::take(&mut self.topics) {
             let mut answers = Vec::with_capacity(partitions.len());

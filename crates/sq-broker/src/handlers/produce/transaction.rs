@@ -8,7 +8,6 @@ use sq_meta::TopicId;
 use sq_partition::state::transactions::Verified;
 use sq_protocol::ResponseError;
 use sq_protocol::batch::BatchHeader;
-use sq_sim::FileSystem;
 
 use super::{Rejection, find};
 use crate::broker::Broker;

@@ -9,7 +9,6 @@ use sq_protocol::batch::{
     BatchError, BatchHeader, Compression, RawRecord, RecordError, Unpacked, check_timestamp,
     recompress, validate_in_transaction, validate_produced,
 };
-use sq_sim::FileSystem;
 use sq_storage::wal::retention::MAX_TIMESTAMP_AHEAD_MS;
 
 use super::Rejection;

@@ -16,7 +16,6 @@ use sq_protocol::ResponseError;
 use sq_security::acl::code::{ALLOW, ANY, DENY, LITERAL, MATCH, PREFIXED};
 use sq_security::acl::{CLUSTER_NAME, ResourceType, WILDCARD, host_range};
 use sq_security::{Operation, Session};
-use sq_sim::FileSystem;
 
 use super::{catch_up, check_capacity, check_length, commit};
 use crate::broker::Broker;

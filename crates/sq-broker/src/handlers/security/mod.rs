@@ -7,7 +7,6 @@ use kafka_protocol::messages::{SaslAuthenticateResponse, SaslHandshakeResponse};
 use sq_meta::{AccessChange, Operation, ProposeError};
 use sq_protocol::ResponseError;
 use sq_security::acl::MAX_ENTRIES;
-use sq_sim::FileSystem;
 
 use super::admin::{Deadline, Refusal, invalid_request};
 use crate::broker::Broker;

@@ -16,7 +16,6 @@ use sq_protocol::ResponseError::{
 use sq_security::sasl::scram::{ITERATIONS, ScramHash};
 use sq_security::sasl::secure_random;
 use sq_security::{Session, audit_resource, stored_credential};
-use sq_sim::FileSystem;
 
 use super::{catch_up, check_capacity, check_length, commit};
 use crate::broker::Broker;

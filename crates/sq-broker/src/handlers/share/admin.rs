@@ -17,7 +17,7 @@ use sq_coordinator::share::PartitionStatus;
 use sq_meta::SHARE_GROUP_LEVEL;
 use sq_protocol::ResponseError;
 use sq_protocol::share::STATUS_TAG;
-use sq_sim::{CollectMap, FileSystem};
+use sq_sim::CollectMap;
 
 use crate::broker::Broker;
 use crate::handlers::group::{client, distinct};

@@ -17,7 +17,6 @@ use sq_partition::{Partition, PartitionReader};
 use sq_protocol::ResponseError;
 use sq_protocol::share::{CLOSE_SESSION, OPEN_SESSION};
 use sq_security::{Operation, Principal, Resource};
-use sq_sim::FileSystem;
 use sq_sim::task::timeout;
 use sq_util::budget::{Budget, MemoryPermit};
 use uuid::Uuid;

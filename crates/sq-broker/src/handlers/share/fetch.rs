@@ -13,8 +13,8 @@ use sq_coordinator::share::{Demand, Key};
 use sq_meta::TopicId;
 use sq_partition::Partition;
 use sq_protocol::ResponseError;
+use sq_sim::Instant;
 use sq_sim::task::timeout;
-use sq_sim::{FileSystem, Instant};
 use tokio::sync::Notify;
 
 use super::exchange::{Exchange, reader};

@@ -18,7 +18,6 @@ use sq_coordinator::group::MAX_ID_BYTES;
 use sq_coordinator::share::Demand;
 use sq_protocol::ResponseError;
 use sq_protocol::share::{OPEN_SESSION, RECORD_LIMIT};
-use sq_sim::FileSystem;
 use sq_util::budget::MemoryPermit;
 
 use super::exchange::{self, Outcome, Request};

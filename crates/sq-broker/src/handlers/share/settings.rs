@@ -4,7 +4,6 @@ use sq_config::DeadLetterConfig as Keys;
 use sq_meta::{DEAD_LETTER_LEVEL, OverrideChange};
 use sq_protocol::ResponseError;
 use sq_security::{Operation, Resource, Session};
-use sq_sim::FileSystem;
 use sq_util::quote::quote;
 
 use crate::broker::Broker;

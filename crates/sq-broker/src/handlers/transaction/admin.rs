@@ -25,7 +25,7 @@ use sq_partition::state::PartitionState;
 use sq_protocol::ResponseError;
 use sq_protocol::batch::Marker;
 use sq_security::Session;
-use sq_sim::{CollectMap, FileSystem};
+use sq_sim::CollectMap;
 use sq_storage::TopicName;
 
 use super::id_pattern;

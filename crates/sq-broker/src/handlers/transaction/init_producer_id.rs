@@ -4,7 +4,6 @@ use kafka_protocol::messages::{InitProducerIdRequest, InitProducerIdResponse, Pr
 use sq_coordinator::transaction::{Init, Producer};
 use sq_protocol::ResponseError;
 use sq_security::Principal;
-use sq_sim::FileSystem;
 
 use super::{known_to_client, with_producer_id};
 use crate::broker::Broker;

@@ -27,7 +27,6 @@ use sq_coordinator::transaction::{
 use sq_meta::NextCut;
 use sq_protocol::ResponseError;
 use sq_security::Principal;
-use sq_sim::FileSystem;
 use sq_sim::task::timeout;
 
 use crate::broker::Broker;

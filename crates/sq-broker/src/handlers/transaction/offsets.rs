@@ -6,7 +6,6 @@ use sq_coordinator::transaction::{Producer, Verify};
 use sq_protocol::ResponseError;
 use sq_protocol::txn_commit::{TxnOffsetCommitRequest, TxnOffsetCommitResponse};
 use sq_security::Principal;
-use sq_sim::FileSystem;
 
 use super::{group, verification_error};
 use crate::broker::Broker;

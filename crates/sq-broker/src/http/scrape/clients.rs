@@ -6,7 +6,6 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use prometheus_client::metrics::counter::ConstCounter;
-use sq_sim::FileSystem;
 
 use super::Scrape;
 use crate::http::clients::MAX_ADDRESSES;

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 
 use sq_meta::BrokerId;
 use sq_replication::membership::Cluster;
-use sq_sim::FileSystem;
 
 use super::Scrape;
 

@@ -2,7 +2,6 @@
 
 use sq_meta::codec::snapshot;
 use sq_meta::{FEATURE_LEVEL, MAX_WHOLE_SNAPSHOT_BYTES, SHARE_GROUP_LEVEL};
-use sq_sim::FileSystem;
 
 use super::Scrape;
 use crate::broker::Broker;

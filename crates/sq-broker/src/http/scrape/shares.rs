@@ -4,7 +4,6 @@ use std::cmp::Reverse;
 
 use sq_coordinator::group::GroupSummary;
 use sq_coordinator::share::Totals;
-use sq_sim::FileSystem;
 
 use super::Scrape;
 

@@ -2,8 +2,6 @@
 
 use std::cmp::Reverse;
 
-use sq_sim::FileSystem;
-
 use super::Scrape;
 use crate::http::login::Viewer;
 use crate::topics::TopicTraffic;

@@ -2,8 +2,6 @@
 
 use std::sync::atomic::Ordering::Relaxed;
 
-use sq_sim::FileSystem;
-
 use super::Scrape;
 use crate::http::login::Viewer;
 

@@ -8,7 +8,7 @@ use sq_meta::Acl;
 use sq_security::acl::ResourceType;
 use sq_security::sasl::scram::ScramHash;
 use sq_security::{Operation, Resource, stored_credential};
-use sq_sim::{CollectMap, FileSystem};
+use sq_sim::CollectMap;
 
 use super::View;
 use crate::http::inspector::Query;

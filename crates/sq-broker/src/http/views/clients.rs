@@ -6,7 +6,6 @@ use std::collections::BTreeMap;
 use serde_json::{Value, json};
 use sq_meta::BrokerId;
 use sq_security::{Operation, Resource};
-use sq_sim::FileSystem;
 
 use super::View;
 use crate::http::clients::{Listing, MAX_ADDRESSES, weight};

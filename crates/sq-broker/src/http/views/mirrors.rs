@@ -2,7 +2,6 @@
 
 use serde_json::{Value, json};
 use sq_security::{Operation, Resource};
-use sq_sim::FileSystem;
 
 use super::View;
 

@@ -23,7 +23,6 @@ use sq_coordinator::share::GivenUp;
 use sq_meta::Scope;
 use sq_partition::{Partition, StoredBatch};
 use sq_security::{Operation, Resource};
-use sq_sim::FileSystem;
 use sq_sim::task::Backoff;
 use sq_util::quote::quote;
 

@@ -11,7 +11,6 @@ use sq_partition::NewBatch;
 use sq_protocol::batch::{BatchHeader, Compression};
 use sq_replication::peer::Lane;
 use sq_replication::{Codec, Service};
-use sq_sim::FileSystem;
 use sq_sim::task::timeout;
 use sq_storage::TopicName;
 use sq_util::quote::quote;

@@ -6,7 +6,6 @@
 use anyhow::Result;
 use sq_meta::{MetaState, PartitionId};
 use sq_remote::{Error, GarbageList, ObjectKey};
-use sq_sim::FileSystem;
 
 use crate::tiering::Tiering;
 

@@ -7,7 +7,6 @@ use std::collections::BTreeMap;
 
 use anyhow::Result;
 use sq_remote::Error;
-use sq_sim::FileSystem;
 
 use crate::tiering::Tiering;
 

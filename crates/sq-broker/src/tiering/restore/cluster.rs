@@ -19,7 +19,7 @@ use sq_partition::data_dir::{DataDir, restoring};
 use sq_protocol::batch::decoding::Decoding;
 use sq_protocol::restore::{Loss, PointFilter, Transactions};
 use sq_remote::{Bucket, Remote};
-use sq_sim::{Clock, CollectMap, FileSystem};
+use sq_sim::{Clock, CollectMap};
 use sq_storage::journal::JournaledFileSystem;
 use sq_storage::{SegmentIds, WalConfig};
 

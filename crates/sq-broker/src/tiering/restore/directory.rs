@@ -9,15 +9,15 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use sq_config::dynamic::RETENTION_KEYS;
 use sq_coordinator::group::Record;
 use sq_meta::{
-    Backups, BrokerId, Change, Command, MetaState, NewPartition, NewTopic, Operation,
-    OverrideChange, PROTECTION, PartitionId, Scope, TierChange, TopicId, amount_kept,
+    Backups, BrokerId, MetaState, NewPartition, NewTopic, Operation, OverrideChange, PROTECTION,
+    PartitionId, Scope, TierChange, TopicId, amount_kept,
 };
 use sq_partition::data_dir::DataDir;
 use sq_partition::metadata::{self, Metadata};
 use sq_protocol::batch::{BatchBuilder, assign};
 use sq_protocol::restore::Loss;
 use sq_replication::Entry;
-use sq_sim::{Clock, FileSystem};
+use sq_sim::Clock;
 use sq_storage::journal::JournaledFileSystem;
 use sq_storage::{Batch, TopicName, WalConfig, WalWriter};
 
@@ -196,9 +196,9 @@ impl Writer<'_> {
             is_superseded: false,
         };
         let mut operations: Vec<Operation> = vec![
-            Command::SkipProducerIds { below }.into(),
-            Change::Backups(backups).into(),
-            Change::RecordDefaults(record(self.old)).into(),
+            Operation::SkipProducerIds { below },
+            Operation::Backups(backups),
+            Operation::RecordDefaults(record(self.old)),
         ];
         operations.extend(overrides(self.old).into_iter().map(Operation::from));
         let access = self.old.access().to_changes().into_iter();
@@ -215,16 +215,16 @@ impl Writer<'_> {
                 configs: topic.configs(),
                 partitions: empty.collect(),
             };
-            operations.push(Command::CreateTopic(new).into());
+            operations.push(Operation::CreateTopic(new));
             for (partition, tier) in topic.partitions() {
                 operations.extend(tier.objects.iter().map(|object| {
                     let (object, start, epoch) = (object.clone(), tier.start, 0);
                     let change = TierChange::Commit { object, start };
-                    Operation::from(Change::Tier {
+                    Operation::Tier {
                         partition,
                         epoch,
                         change,
-                    })
+                    }
                 }));
             }
             operations.extend(

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use sq_config::{HostPort, Settings};
-use sq_meta::Change;
+use sq_meta::Operation;
 use sq_protocol::batch::decoding::Decoding;
 use sq_protocol::restore::{Loss, PointFilter, PointQuery};
 use sq_remote::{Bucket, Error, Faults, Filter, Listing, Manifest, MemoryBucket, Upload};
@@ -354,7 +354,7 @@ async fn defaults_travel_with_the_backup_and_unknown_ones_keep_every_record() {
             &bucket,
             keys(&bucket, "/manifests/").last().unwrap(),
             |manifest| {
-                let record = Change::RecordDefaults(defaults.clone()).into();
+                let record = Operation::RecordDefaults(defaults.clone()).into();
                 Arc::make_mut(&mut manifest.state).execute(&record).unwrap();
             },
         );

@@ -15,7 +15,6 @@ use sq_meta::{TIER_LEVEL, TopicId};
 use sq_partition::metadata::{MAX_FACTOR_KEY, MetaError};
 use sq_protocol::restore::{Progress, RestoredTopic, TopicRestore};
 use sq_replication::membership::Cluster;
-use sq_sim::FileSystem;
 use sq_storage::TopicName;
 
 use super::copy::{Copier, Folder, accept};

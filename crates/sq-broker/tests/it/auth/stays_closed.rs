@@ -72,11 +72,11 @@ fn records_are_private_also_in_an_older_directory() {
     let broker = start();
     commands::sq(broker.address, "produce t", "salary").unwrap();
     drop(broker);
-    assert_eq!(readable(), [Path::new(""); 0]);
+    assert_eq!(readable(), [] as [&Path; 0]);
     open();
     assert!(!readable().is_empty());
     let _broker = start();
-    assert_eq!(readable(), [Path::new(""); 0]);
+    assert_eq!(readable(), [] as [&Path; 0]);
 }
 
 #[test]

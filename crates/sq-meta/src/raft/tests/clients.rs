@@ -6,9 +6,9 @@ use sq_storage::TopicName;
 
 use super::runtime::Draws;
 use crate::ids::{BrokerId, PartitionId, ReplicaSet, SegmentId, TopicId};
-use crate::state::command::{
-    Applied, Command, Ends, Kept, NewPartition, NewSegment, NewTopic, Refusal,
-};
+use crate::state::command::{Ends, Kept, NewPartition, NewSegment, NewTopic};
+use crate::state::operation::Operation;
+use crate::state::outcome::{Outcome, Rejection};
 use crate::state::{Broker, MetaState, Partition};
 
 /// A violated guarantee.
@@ -33,7 +33,7 @@ pub(super) struct Client {
     /// The state that the acknowledged commands alone produce.
     model: MetaState,
     /// The command in flight.
-    pending: Option<Command>,
+    pending: Option<Operation>,
     segments: u64,
     /// Counts of in-doubt commands found applied and not applied.
     pub(super) found: [u32; 2],
@@ -42,7 +42,9 @@ pub(super) struct Client {
 impl Client {
     pub(super) fn new(number: u8, seed: u64) -> Self {
         let mut model = MetaState::default();
-        model.apply(&Command::RegisterBroker(broker(0))).unwrap();
+        model
+            .execute(&Operation::RegisterBroker(broker(0)))
+            .unwrap();
         Self {
             draws: Draws::new(seed ^ (u64::from(number) << 56)),
             topic: TopicId::from_random(u128::from(number)),
@@ -55,7 +57,7 @@ impl Client {
     }
 
     /// Draws the next command and marks it pending.
-    pub(super) fn propose(&mut self) -> Command {
+    pub(super) fn propose(&mut self) -> Operation {
         let command = self.draw();
         self.pending = Some(command.clone());
         command
@@ -67,9 +69,9 @@ impl Client {
     }
 
     /// Checks the command's result against the model.
-    pub(super) fn hear(&mut self, outcome: &Result<Applied, Refusal>) -> Result<(), Violation> {
+    pub(super) fn hear(&mut self, outcome: &Result<Outcome, Rejection>) -> Result<(), Violation> {
         let command = self.pending.take().unwrap();
-        let expected = self.model.apply(&command);
+        let expected = self.model.execute(&command);
         if *outcome == expected {
             return Ok(());
         }
@@ -85,7 +87,7 @@ impl Client {
         }
         let mut after = self.model.clone();
         if let Some(command) = &pending {
-            let _ = after.apply(command);
+            let _ = after.execute(command);
             if self.is_as(state, &after) {
                 self.model = after;
                 self.found[0] += 1;
@@ -113,15 +115,15 @@ impl Client {
         }
     }
 
-    fn draw(&mut self) -> Command {
+    fn draw(&mut self) -> Operation {
         let (topic, partition) = (self.topic, 0);
         let id = PartitionId { topic, partition };
         if self.model.deleted.contains_key(&topic) {
             let broker = BrokerId(0);
-            return Command::ForgetDeleted { topic, broker };
+            return Operation::ForgetDeleted { topic, broker };
         }
         let Some(partition) = self.model.partition(id).map(|p| (**p).clone()) else {
-            return Command::CreateTopic(NewTopic {
+            return Operation::CreateTopic(NewTopic {
                 id: topic,
                 name: self.name.clone(),
                 configs: BTreeMap::new(),
@@ -129,17 +131,17 @@ impl Client {
             });
         };
         if self.draws.one_in(100) {
-            return Command::DeleteTopic { topic };
+            return Operation::DeleteTopic { topic };
         }
         self.draw_for(id, &partition)
     }
 
-    fn draw_for(&mut self, id: PartitionId, p: &Partition) -> Command {
+    fn draw_for(&mut self, id: PartitionId, p: &Partition) -> Operation {
         let (partition, epoch) = (id, p.epoch);
         let end = p.active.base + self.draws.below(8);
         if !p.elected {
             let successor = p.prepared.is_some().then_some(Kept { base: end, end });
-            return Command::ElectLeader {
+            return Operation::ElectLeader {
                 partition,
                 epoch,
                 leader: BrokerId(0),
@@ -151,25 +153,25 @@ impl Client {
             };
         }
         match (self.draws.below(16), &p.prepared) {
-            (0, _) => Command::BeginFailover { partition },
-            (1..=3, _) => Command::AdvanceLogStart {
+            (0, _) => Operation::BeginUncheckedFailover { partition },
+            (1..=3, _) => Operation::AdvanceLogStart {
                 partition,
                 epoch,
                 log_start: p.active.base,
             },
-            (4, Some(prepared)) => Command::AbandonSegment {
+            (4, Some(prepared)) => Operation::AbandonSegment {
                 partition,
                 epoch,
                 segment: prepared.id,
             },
-            (_, Some(prepared)) => Command::SealSegment {
+            (_, Some(prepared)) => Operation::SealSegment {
                 partition,
                 epoch,
                 segment: p.active.segment.id,
                 end,
                 successor: prepared.id,
             },
-            (_, None) => Command::PrepareSegment {
+            (_, None) => Operation::PrepareSegment {
                 partition,
                 epoch,
                 predecessor: p.active.segment.id,
@@ -191,8 +193,8 @@ impl Ids {
     }
 
     /// Records an allocation that was requested when all ids below `floor` were taken.
-    pub(super) fn take(&mut self, floor: i64, outcome: &Applied) -> Result<(), Violation> {
-        let Applied::ProducerIds(ids) = outcome else {
+    pub(super) fn take(&mut self, floor: i64, outcome: &Outcome) -> Result<(), Violation> {
+        let Outcome::ProducerIds(ids) = outcome else {
             return Err(format!("{outcome:?} for producer ids"));
         };
         if ids.start >= floor && ids.clone().all(|id| self.0.insert(id)) {

@@ -15,7 +15,7 @@ use super::runtime::{self, Draws};
 use super::support::{DIR, Stop, config};
 use crate::ids::BrokerId;
 use crate::log::{MetaLog, MetaLogConfig, SubmitError};
-use crate::state::command::Command;
+use crate::state::operation::Operation;
 
 type Log = MetaLog;
 
@@ -184,7 +184,7 @@ impl World {
 
     async fn work(&mut self, log: &Log) -> Result<(), Violation> {
         let commands = 40 + self.draws.below(200);
-        let registered = Command::RegisterBroker(broker(0));
+        let registered = Operation::RegisterBroker(broker(0));
         if !submits(log, &self.disk, &registered).await? {
             return Ok(());
         }
@@ -269,7 +269,7 @@ impl Worker {
 
     async fn take_id(&self) -> Result<Result<(), SubmitError>, Violation> {
         let floor = self.ids.lock().unwrap().end();
-        let submitted = Command::AllocateProducerIds { count: 1 };
+        let submitted = Operation::AllocateProducerIds { count: 1 };
         Ok(match self.log.submit(submitted).await {
             Ok(ids) => Ok(self.ids.lock().unwrap().take(floor, &ids)?),
             Err(error) => Err(error),
@@ -294,7 +294,7 @@ impl Worker {
 
     /// Waits for the log to reopen and resolves the in-doubt command; false if the process crashed.
     async fn reopens(&mut self) -> Result<bool, Violation> {
-        if !submits(&self.log, &self.disk, &Command::NO_OP).await? {
+        if !submits(&self.log, &self.disk, &Operation::NO_OP).await? {
             return Ok(false);
         }
         self.seen.reopened += 1;
@@ -307,7 +307,7 @@ impl Worker {
 async fn submits(
     log: &Log,
     disk: &InMemoryFileSystem,
-    command: &Command,
+    command: &Operation,
 ) -> Result<bool, Violation> {
     // The disk recovers within this many attempts.
     for _ in 0..MAX_TRIES {

@@ -11,7 +11,7 @@ use crate::raft::{
     Entry, JournalError, Membership, Node, NodeConfig, OpenError, SnapshotMeta, StorageError,
     StoredMembership, Types, VoteFileError, read,
 };
-use crate::state::command::Command;
+use crate::state::operation::Operation;
 
 #[test]
 fn a_purge_survives_a_power_loss() {
@@ -355,7 +355,7 @@ fn records() -> Vec<Record> {
         payload(EntryPayload::Blank),
         payload(EntryPayload::Membership(membership)),
         payload(EntryPayload::Normal(
-            Command::AllocateProducerIds { count: 3 }.into(),
+            Operation::AllocateProducerIds { count: 3 }.into(),
         )),
         Body::Truncated { since: 8 },
         Body::Purged { upto: id(3, 7) },

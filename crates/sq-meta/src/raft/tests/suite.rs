@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use openraft::testing::{StoreBuilder, Suite};
 use sq_sim::{FileSystem, InMemoryFileSystem, OsFileSystem};
-use sq_storage::journal::{JournaledFileSystem, unjournaled};
+use sq_storage::journal::unjournaled;
 use tempfile::TempDir;
 
 use super::support::open;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use openraft::storage::{RaftLogStorage, RaftLogStorageExt, RaftStateMachine};
 use openraft::{EntryPayload, LeaderId, RaftLogReader, RaftSnapshotBuilder};
 pub(super) use sq_sim::Stop;
-use sq_sim::{FileSystem, InMemoryFileSystem, VirtualClock};
+use sq_sim::{InMemoryFileSystem, VirtualClock};
 use sq_storage::SegmentIds;
 use sq_storage::journal::JournaledFileSystem;
 use sq_storage::journal::unjournaled;
@@ -16,7 +16,7 @@ use crate::raft::machine::Store;
 use crate::raft::{
     Entry, LogId, Machine, OpenError, StorageError, StoreConfig, StoredMembership, Vote, read,
 };
-use crate::state::command::Command;
+use crate::state::operation::Operation;
 
 pub(super) const DIR: &str = "/data/node";
 
@@ -37,7 +37,7 @@ pub(super) fn entry(term: u64, index: u64) -> Entry {
     let below = i64::try_from(term * 1_000_000 + index).unwrap();
     Entry {
         log_id: id(term, index),
-        payload: EntryPayload::Normal(Command::SkipProducerIds { below }.into()),
+        payload: EntryPayload::Normal(Operation::SkipProducerIds { below }.into()),
     }
 }
 

@@ -20,7 +20,8 @@ use crate::ids::BrokerId;
 use crate::log::{MetaLog, MetaLogConfig, MetaLogPeers, SubmitError};
 use crate::raft::{StoreConfig, Transport};
 use crate::state::MetaState;
-use crate::state::command::{Applied, Command};
+use crate::state::operation::Operation;
+use crate::state::outcome::Outcome;
 
 type Log = MetaLog;
 
@@ -135,7 +136,7 @@ impl World {
     }
 
     /// Submits to the leader; `None` on a timeout.
-    async fn submit(&self, command: Command) -> Option<Result<Applied, SubmitError>> {
+    async fn submit(&self, command: Operation) -> Option<Result<Outcome, SubmitError>> {
         let Some(log) = self.leader().await else {
             SystemClock.sleep(HEARTBEAT).await;
             return Some(Err(SubmitError::NotLeader { leader: None }));
@@ -154,7 +155,7 @@ impl World {
                 SystemClock.sleep(HEARTBEAT).await;
                 continue;
             };
-            let submit = log.submit(Command::NO_OP);
+            let submit = log.submit(Operation::NO_OP);
             if let Ok(Ok(_)) = tokio::time::timeout(PATIENCE, submit).await {
                 return Ok(log.state());
             }
@@ -311,7 +312,7 @@ impl Cluster {
         for id in 0..VOTERS {
             self.start(id).await?;
         }
-        let registered = Command::RegisterBroker(broker(0));
+        let registered = Operation::RegisterBroker(broker(0));
         while !matches!(self.world.submit(registered.clone()).await, Some(Ok(_))) {}
         let tasks: Vec<_> = clients
             .iter()

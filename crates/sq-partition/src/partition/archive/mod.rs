@@ -16,10 +16,10 @@ pub(super) mod tier;
 
 use std::sync::Arc;
 
-use sq_meta::{Archive, ArchiveChange, Archived, Change, MetaState, ProposeError, Tier};
+use sq_meta::{Archive, ArchiveChange, Archived, MetaState, Operation, ProposeError, Tier};
 use sq_replication::{ArchiveStore, Entry, ReplicaError};
 use sq_roll::internal::ExpiryClock;
-use sq_sim::{Clock, FileSystem};
+use sq_sim::Clock;
 use tokio::sync::{Mutex, watch};
 
 use super::entries::read_error;
@@ -134,12 +134,12 @@ impl PartitionArchive {
 
     pub async fn change(&self, epoch: u32, change: ArchiveChange) -> Result<(), ProposeError> {
         let partition = self.view.id;
-        let operation = Change::Archive {
+        let operation = Operation::Archive {
             partition,
             epoch,
             change,
         };
-        self.metadata.propose(operation.into()).await.map(drop)
+        self.metadata.propose(operation).await.map(drop)
     }
 
     pub(super) async fn catch_up(&self) {

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sq_meta::{Archive, Archived, SegmentId};
-use sq_sim::FileSystem;
 
 use super::PartitionArchive;
 use crate::partition::outdated::stale;

@@ -8,10 +8,9 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use sq_meta::{Change, ProposeError, Tier, TierChange, TierObject};
+use sq_meta::{Operation, ProposeError, Tier, TierChange, TierObject};
 use sq_remote::Remote;
 use sq_replication::Entry;
-use sq_sim::FileSystem;
 
 use super::{PartitionArchive, decode, entry};
 use crate::partition::{ReadError, StoredBatch};
@@ -19,12 +18,12 @@ use crate::partition::{ReadError, StoredBatch};
 impl PartitionArchive {
     pub async fn change_tier(&self, epoch: u32, change: TierChange) -> Result<(), ProposeError> {
         let partition = self.view.id;
-        let operation = Change::Tier {
+        let operation = Operation::Tier {
             partition,
             epoch,
             change,
         };
-        self.metadata.propose(operation.into()).await.map(drop)
+        self.metadata.propose(operation).await.map(drop)
     }
 
     fn remote(&self) -> Result<&Arc<Remote>, ReadError> {

@@ -15,7 +15,6 @@ use sq_config::Tiering;
 use sq_meta::{
     Cause, Contents, Feature, Guard, Hold, Operation, ProposeError, Rejection, UndoChange,
 };
-use sq_sim::FileSystem;
 use sq_storage::Retention;
 
 use crate::partition::archive::PartitionArchive;

@@ -10,7 +10,6 @@ use std::time::Duration;
 use sq_config::Tiering;
 use sq_meta::{ArchiveChange, NewSegment, ProposeError, TierChange};
 use sq_replication::LiveSegment;
-use sq_sim::FileSystem;
 use sq_storage::Retention;
 use sq_storage::wal::retention::{Candidate, MAX_TIMESTAMP_AHEAD_MS};
 use tokio::sync::MutexGuard;

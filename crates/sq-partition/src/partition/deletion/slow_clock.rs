@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use sq_sim::{Clock, FileSystem};
+use sq_sim::Clock;
 
 use crate::partition::live::LiveLog;
 use crate::partition::{Partition, StoredBatch};

@@ -5,8 +5,8 @@ use std::ops::Range;
 use std::time::Duration;
 
 use sq_config::Tiering;
-use sq_meta::{Command, Tier, TierChange, TierObject};
-use sq_sim::{Clock, FileSystem};
+use sq_meta::{Operation, Tier, TierChange, TierObject};
+use sq_sim::Clock;
 use sq_storage::Retention;
 use sq_storage::wal::retention::{Candidate, Moments};
 
@@ -236,7 +236,7 @@ impl PartitionArchive {
             });
         if let Some(log_start) = start {
             self.metadata
-                .submit(Command::AdvanceLogStart {
+                .submit(Operation::AdvanceLogStart {
                     partition,
                     epoch,
                     log_start,

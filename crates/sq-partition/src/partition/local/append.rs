@@ -4,7 +4,6 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 
 use sq_roll::RollHandle;
-use sq_sim::FileSystem;
 use sq_storage::journal::JournaledFileSystem;
 use sq_storage::log::{Append, AppendHook, LogWriter as _, Outcome, Stage};
 use sq_storage::{Action, Error, LogReader, WalConfig, WalWriter};
@@ -270,7 +269,7 @@ impl AppendHook<JournaledFileSystem> for Appender {
             if let Some(producer) = &staged.origin.producer {
                 self.record_failure(producer);
             }
-            return Err(self.group_error(failure).into());
+            return Err(self.group_error(failure));
         }
         let (base_offset, now_ms) = (staged.base_offset, self.group.now_ms);
         if staged.bytes > 0 {
@@ -310,6 +309,6 @@ impl AppendHook<JournaledFileSystem> for Appender {
     }
 
     fn closed() -> Self::Answer {
-        Err(AppendError::Closed.into())
+        Err(AppendError::Closed)
     }
 }

@@ -11,9 +11,8 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use sq_meta::{Change, Feature, Loss};
+use sq_meta::{Feature, Loss, Operation};
 use sq_protocol::batch::unsynced_batch;
-use sq_sim::FileSystem;
 use sq_sim::task::{Backoff, once};
 use sq_storage::journal::JournaledFileSystem;
 use sq_storage::log::LogWriter as _;
@@ -177,9 +176,7 @@ pub(super) async fn record_loss(env: &PartitionEnv, id: &PartitionId, end: u64) 
     if let Some(metadata) = &env.metadata
         && metadata.feature_level() >= Feature::RecordedLosses.level()
         && let Some(known) = metadata.partition_id(&id.topic, id.partition)
-        && let Err(error) = metadata
-            .propose(Change::RecordLoss(known, loss).into())
-            .await
+        && let Err(error) = metadata.propose(Operation::RecordLoss(known, loss)).await
     {
         tracing::warn!(%id, %error, "cannot record the skipped offsets");
     }

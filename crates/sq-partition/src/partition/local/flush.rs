@@ -6,8 +6,8 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures_util::FutureExt;
+use sq_sim::Clock;
 use sq_sim::task::restarting;
-use sq_sim::{Clock, FileSystem};
 use sq_storage::journal::JournaledFileSystem;
 use sq_storage::log::LogWriter as _;
 use sq_storage::{Error, SyncPolicy, WalWriter};

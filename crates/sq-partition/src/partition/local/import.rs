@@ -8,7 +8,6 @@ use bytes::Bytes;
 use sq_meta::{Operation, ReplicaSet};
 use sq_replication::membership::has_replica_store;
 use sq_replication::{Entry, ReplicaError, Replicator};
-use sq_sim::FileSystem;
 use sq_storage::journal::JournaledFileSystem;
 use sq_storage::{LogReader, ReadError};
 

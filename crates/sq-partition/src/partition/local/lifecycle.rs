@@ -5,8 +5,8 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use sq_sim::Instant;
 use sq_sim::task::{self, Backoff};
-use sq_sim::{FileSystem, Instant};
 use sq_storage::WalConfig;
 use sq_storage::log::{Log, LogConfig};
 use sq_util::log_throttle::LogThrottle;

@@ -8,7 +8,7 @@ use async_trait::async_trait;
 use parking_lot::Mutex;
 use sq_roll::Node;
 use sq_roll::internal::maintenance_permit;
-use sq_sim::{Clock, FileSystem};
+use sq_sim::Clock;
 use sq_storage::journal::JournaledFileSystem;
 use sq_storage::{Error, Maintenance, Removal, WalWriter};
 use tokio::runtime::Handle;

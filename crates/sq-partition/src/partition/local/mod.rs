@@ -26,7 +26,7 @@ use std::sync::{Arc, OnceLock};
 use append::Appender;
 use parking_lot::Mutex;
 use sq_roll::RollHandle;
-use sq_sim::{FileSystem, Instant};
+use sq_sim::Instant;
 use sq_storage::journal::JournaledFileSystem;
 use sq_storage::log::{Log, Pending};
 use sq_storage::{LogReader, WalConfig};

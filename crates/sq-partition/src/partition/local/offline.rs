@@ -8,7 +8,6 @@
 
 use std::ops::Range;
 
-use sq_sim::FileSystem;
 use tokio::sync::{mpsc, oneshot};
 
 use super::LocalPartition;

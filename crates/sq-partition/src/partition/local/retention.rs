@@ -4,7 +4,6 @@
 
 use std::sync::Arc;
 
-use sq_sim::FileSystem;
 use sq_storage::Retention;
 use sq_storage::log::LogWriter as _;
 

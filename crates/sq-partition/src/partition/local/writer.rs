@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sq_roll::{RollHandle, RollingWriter, Start, SuccessorSource};
-use sq_sim::FileSystem;
 use sq_storage::journal::JournaledFileSystem;
 use sq_storage::log::{Append, LogWriter};
 use sq_storage::{Result, Retention, WalWriter};

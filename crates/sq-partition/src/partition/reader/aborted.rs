@@ -6,7 +6,6 @@ use std::sync::Arc;
 
 use sq_protocol::batch::Marker;
 use sq_protocol::fetch::AbortedTransaction;
-use sq_sim::FileSystem;
 
 use super::PartitionReader;
 use crate::partition::archive::entry;

@@ -2,8 +2,6 @@
 
 use std::ops::Range;
 
-use sq_sim::FileSystem;
-
 use super::{Access, PartitionReader};
 use crate::partition::view::{PartitionView, Store};
 use crate::partition::{ReadError, StoredBatch};

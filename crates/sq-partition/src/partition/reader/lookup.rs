@@ -10,7 +10,6 @@
 use std::ops::Range;
 
 use sq_meta::TierObject;
-use sq_sim::FileSystem;
 
 use super::{Access, PartitionReader};
 use crate::partition::archive::tier::within;

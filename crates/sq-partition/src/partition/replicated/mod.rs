@@ -10,7 +10,6 @@ use std::time::Duration;
 
 use sq_meta::placement::ReplicaCount;
 use sq_replication::{Entry, LogConfig, LogError, ReplicatedLog, Replicator, Role, Status};
-use sq_sim::FileSystem;
 use sq_storage::{Retention, WalConfig};
 use sq_util::log_throttle::LogThrottle;
 
@@ -84,7 +83,7 @@ impl ReplicatedPartition {
     pub(super) async fn sync(&self) -> Result<(), AppendError> {
         self.log.sync().await.map_err(|error| match error {
             LogError::NotLeader => AppendError::NotLeader,
-            error => AppendError::Storage(error.to_string().into()).into(),
+            error => AppendError::Storage(error.to_string().into()),
         })
     }
 
@@ -130,7 +129,7 @@ impl ReplicatedPartition {
         batch: NewBatch,
     ) -> Result<ReplicatedAppend, AppendError> {
         if self.state.is_closed() {
-            return Err(AppendError::Closed.into());
+            return Err(AppendError::Closed);
         }
         let now_ms = self.state.clock.wall_ms();
         let (payload, max_timestamp_ms) = batch.stamped(now_ms);
@@ -199,10 +198,10 @@ fn write_error(error: sq_replication::AppendError) -> AppendError {
             required,
             available,
         },
-        E::NoSegment => AppendError::NoSegment(error.to_string().into()).into(),
+        E::NoSegment => AppendError::NoSegment(error.to_string().into()),
         E::Rejected(why) => why
             .downcast::<AppendError>()
             .map_or(AppendError::InvalidBatch, |why| *why),
-        error => AppendError::Storage(error.to_string().into()).into(),
+        error => AppendError::Storage(error.to_string().into()),
     }
 }

@@ -243,7 +243,7 @@ impl StateMachine for ReplicatedState {
                         .producer
                         .is_some_and(|producer| was_refused(producer, expected)) =>
             {
-                Err(AppendError::from(AppendError::Opening).into())
+                Err(AppendError::Opening.into())
             }
             Err(error) => {
                 if let Some(producer) = origin.producer.filter(|_| error.awaits_retry()) {
@@ -415,7 +415,7 @@ mod tests {
         };
         state.apply(&entry(0, 0));
         state.refused(&entry(1, 0));
-        assert_eq!(error(2), AppendError::Opening.into());
+        assert_eq!(error(2), AppendError::Opening);
         state.apply(&entry(1, 1));
         assert!(matches!(
             error(3),
@@ -431,13 +431,13 @@ mod tests {
             let error = state.admit(&entry(sequence, 1)).unwrap_err();
             *error.downcast::<AppendError>().unwrap()
         };
-        let out_of_order = |found| AppendError::OutOfOrder { found, expected: 8 }.into();
+        let out_of_order = |found| AppendError::OutOfOrder { found, expected: 8 };
         state.elected(0, 0);
         state.apply(&entry(7, 0));
         assert_eq!(answer(9), out_of_order(9));
 
         state.elected(4, 1);
-        assert_eq!(answer(9), AppendError::Opening.into());
+        assert_eq!(answer(9), AppendError::Opening);
         assert_eq!(answer(2), out_of_order(2));
         clock.advance(std::time::Duration::from_millis(LEADER_CHANGE_GRACE_MS));
         assert_eq!(answer(9), out_of_order(9));

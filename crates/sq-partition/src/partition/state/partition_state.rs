@@ -254,8 +254,7 @@ fn a_restored_snapshot_and_later_batches_give_the_same_state() {
             Err(AppendError::OutOfOrder {
                 found: 7,
                 expected: 6
-            }
-            .into())
+            })
         );
     }
 }

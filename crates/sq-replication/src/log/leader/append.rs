@@ -27,6 +27,7 @@ use futures_util::FutureExt;
 use futures_util::future::join_all;
 use sq_meta::BrokerId;
 use sq_roll::{Event, SegmentId};
+use sq_sim::task::timeout;
 use tokio::sync::oneshot;
 
 use super::snapshots::{Due, LAZY_INTERVAL};
@@ -377,7 +378,7 @@ impl Leader {
         });
         let context = self.context.clone();
         self.calls.push(Box::pin(async move {
-            context.within(LAZY_INTERVAL, replies).await;
+            timeout(&*context.clock, LAZY_INTERVAL, replies).await;
             None
         }));
     }

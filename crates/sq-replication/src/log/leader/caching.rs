@@ -21,6 +21,7 @@ use std::time::Duration;
 use futures_util::future::{BoxFuture, try_join_all};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
+use sq_sim::task::timeout;
 use tokio::sync::oneshot;
 
 use super::{Leader, Stream};
@@ -103,7 +104,7 @@ impl Leader {
             }
             outcome?;
             if !patience.is_zero() {
-                context.within(patience, replies.count()).await;
+                timeout(&*context.clock, patience, replies.count()).await;
             }
             synced.fetch_max(end, Relaxed);
             Ok(())

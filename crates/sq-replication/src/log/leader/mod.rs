@@ -27,6 +27,7 @@ use futures_util::stream::FuturesUnordered;
 use sq_meta::{BrokerId, Operation, Partition, ReplicaSet};
 use sq_roll::internal::handover_end;
 use sq_roll::{Event, RetryPolicy, Roll, SegmentId, Slack, Start, Ticket, Trigger};
+use sq_sim::task::timeout;
 use tokio::sync::Notify;
 use tokio::sync::mpsc::UnboundedReceiver;
 
@@ -256,7 +257,9 @@ impl Leader {
         }
         // Cancelling a local write would fail the others in its group commit.
         let (context, calls) = (self.context, self.calls);
-        sq_sim::task::spawn(async move { context.within(DRAIN_TIMEOUT, calls.count()).await });
+        sq_sim::task::spawn(
+            async move { timeout(&*context.clock, DRAIN_TIMEOUT, calls.count()).await },
+        );
         departure
     }
 

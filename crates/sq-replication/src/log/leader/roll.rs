@@ -19,11 +19,12 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use sq_meta::{Command, NewSegment, Operation, Partition, ReplicaSet};
+use sq_meta::{NewSegment, Operation, Partition, ReplicaSet};
 use sq_roll::internal::{Forecast, LONGEST_TURN};
 use sq_roll::{
     Action, Event, Mark, Mode, Node, PrepareFailure, SegmentId, State, Switch, Ticket, Trigger,
 };
+use sq_sim::task::timeout;
 
 use super::planned::Change;
 use super::{Acks, Completion, Leader, Stream};
@@ -242,7 +243,7 @@ impl Leader {
     fn propose(
         &mut self,
         step: Step,
-        command: Command,
+        command: Operation,
         outcome: impl FnOnce(&Partition) -> Option<Completion> + Send + 'static,
     ) {
         let Some(token) = self.rolls.begin(step) else {
@@ -255,7 +256,7 @@ impl Leader {
             if let Some(synced) = synced {
                 synced.await.ok()?;
             }
-            if let Err(error) = log.context.cluster.propose(command.into()).await {
+            if let Err(error) = log.context.cluster.propose(command).await {
                 tracing::debug!(partition = %log.id, %error, "metadata update for a roll failed");
             }
             drop(token);
@@ -274,7 +275,7 @@ impl Leader {
         let Some((replicas, chain)) = replicas.zip(state.partition(self.log.id)) else {
             return self.calls.push(Box::pin(async move { placed }));
         };
-        let command = Command::PrepareSegment {
+        let command = Operation::PrepareSegment {
             partition: self.log.id,
             epoch: ticket.epoch.0,
             predecessor: meta_id(predecessor),
@@ -369,7 +370,7 @@ impl Leader {
             check_successor(&log, key)?;
             let mut written = std::pin::pin!(log.context.write_all(&replicas, key, &call));
             // A replica that hangs must not hold up the rolls that do not need it.
-            let early = log.context.within(LONGEST_TURN, &mut written).await;
+            let early = timeout(&*log.context.clock, LONGEST_TURN, &mut written).await;
             early.clone().transpose()?;
             permit.finish(Duration::ZERO);
             match early {
@@ -455,7 +456,7 @@ impl Leader {
         self.successor = None;
         self.log.history.lock().abandoned();
         let segment = meta_id(successor.segment);
-        let command = Command::AbandonSegment {
+        let command = Operation::AbandonSegment {
             partition: self.log.id,
             epoch: successor.epoch.0,
             segment,
@@ -470,7 +471,7 @@ impl Leader {
 
     fn seal(&mut self, segment: Ticket, end: u64, successor: SegmentId) {
         let successor = meta_id(successor);
-        let command = Command::SealSegment {
+        let command = Operation::SealSegment {
             partition: self.log.id,
             epoch: segment.epoch.0,
             segment: meta_id(segment.segment),

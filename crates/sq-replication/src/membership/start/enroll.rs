@@ -72,15 +72,13 @@ pub(super) async fn enroll(
         // The first start was interrupted, perhaps to correct the address. Failure is not fatal:
         // the broker may already be a voter that the quorum is waiting for.
         if let Err(error) | Ok(Err(error)) = enrollment.ask_to_join(seeds, identity).await {
-            tracing::warn!(target: LOG_TARGET, %error, "could not update this broker's peer address");
+            tracing::warn!(%error, "could not update this broker's peer address");
         }
     }
     let id = identity.id.ok_or(StartError::NotMember)?;
     identity.store(&**fs, &config.data_dir).await?;
     Ok(BrokerId(id))
 }
-
-const LOG_TARGET: &str = "sq_replication::membership::start";
 
 struct Enrollment<'a> {
     fs: &'a dyn FileSystem,
@@ -247,7 +245,7 @@ impl Enrollment<'_> {
             }
             if clock.now() >= next_warning {
                 next_warning += PROPOSE_TIMEOUT;
-                tracing::warn!(target: LOG_TARGET, %error, "retrying for up to {JOIN_TIMEOUT:?}; a secured cluster must be joined by a peer address");
+                tracing::warn!(%error, "retrying for up to {JOIN_TIMEOUT:?}; a secured cluster must be joined by a peer address");
             }
             clock.sleep(RETRY_INTERVAL).await;
         }

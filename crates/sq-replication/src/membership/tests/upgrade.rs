@@ -47,7 +47,7 @@ impl Upgrade {
         let mut this = Self::default();
         let (fs, config) = this.world.prepare(0).await;
         let standalone = MetaLog::start(unjournaled(fs), config.log).await.unwrap();
-        standalone.propose(ONE_ID.into()).await.unwrap();
+        standalone.propose(ONE_ID).await.unwrap();
         standalone.shut_down().await;
         for host in 0..3 {
             this.start(host).await;

@@ -9,9 +9,11 @@ use crate::model::meter::Meter;
 const MB: u64 = 1 << 20;
 
 fn lead(state: &mut MetaState, partition: PartitionId, leader: BrokerId) {
-    state.apply(&Command::BeginFailover { partition }).unwrap();
+    state
+        .execute(&Operation::BeginUncheckedFailover { partition })
+        .unwrap();
     let other = leader.0 % 4 + 1;
-    let elect = Command::ElectLeader {
+    let elect = Operation::ElectLeader {
         partition,
         epoch: state.partition(partition).unwrap().epoch,
         leader,
@@ -24,7 +26,7 @@ fn lead(state: &mut MetaState, partition: PartitionId, leader: BrokerId) {
             replicas: set(&[leader.0, other]),
         },
     };
-    state.apply(&elect).unwrap();
+    state.execute(&elect).unwrap();
 }
 
 /// Partitions with these leaders and rates in MB/s.

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use proptest::prelude::*;
-use sq_meta::{Assignment, AssignmentChange, Change, Ends, ReassignmentPlan};
+use sq_meta::{Assignment, AssignmentChange, Ends, Operation, ReassignmentPlan};
 use sq_storage::SegmentIds;
 
 use super::room::{PERCENT, sealed};
@@ -161,9 +161,9 @@ impl Model {
     }
 
     fn elect(&mut self, partition: PartitionId, leader: BrokerId, end: u64, segment: NewSegment) {
-        let begin = Command::BeginFailover { partition };
-        self.state.apply(&begin).unwrap();
-        let elect = Command::ElectLeader {
+        let begin = Operation::BeginUncheckedFailover { partition };
+        self.state.execute(&begin).unwrap();
+        let elect = Operation::ElectLeader {
             partition,
             epoch: self.state.partition(partition).unwrap().epoch,
             leader,
@@ -173,7 +173,7 @@ impl Model {
             },
             segment,
         };
-        self.state.apply(&elect).unwrap();
+        self.state.execute(&elect).unwrap();
     }
 
     /// What each leader does. Returns whether anything changed.
@@ -225,8 +225,8 @@ impl Model {
             new_factor: target.len(),
             configs: BTreeMap::new(),
         });
-        let change = Change::Reassign(self.active[0].0.topic, Box::new(change));
-        self.state.execute(&change.into()).unwrap();
+        let change = Operation::Reassign(self.active[0].0.topic, Box::new(change));
+        self.state.execute(&change).unwrap();
     }
 
     fn follow_reassignment(&mut self) {
@@ -341,7 +341,7 @@ fn metadata(setup: &Setup) -> MetaState {
         id: BrokerId(5),
         ..Broker::clone(state.broker(BrokerId(1)).unwrap())
     };
-    state.apply(&Command::RegisterBroker(fifth)).unwrap();
+    state.execute(&Operation::RegisterBroker(fifth)).unwrap();
     assign(&mut state, &setup.partitions[0].0);
     let others = (1..).zip(&setup.partitions[1..]).map(|(id, (brokers, _))| {
         let segment = NewSegment {
@@ -356,7 +356,7 @@ fn metadata(setup: &Setup) -> MetaState {
         configs: BTreeMap::new(),
         partitions: others.collect(),
     };
-    state.apply(&Command::CreateTopic(topic)).unwrap();
+    state.execute(&Operation::CreateTopic(topic)).unwrap();
     state
 }
 

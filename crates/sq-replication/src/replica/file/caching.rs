@@ -16,8 +16,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
+use sq_sim::Instant;
 use sq_sim::task::Backoff;
-use sq_sim::{FileSystem, Instant};
 use sq_storage::WalWriter;
 use sq_storage::journal::JournaledFileSystem;
 use sq_storage::wal::{CachedFile, Caching};

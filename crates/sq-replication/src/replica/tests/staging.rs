@@ -6,9 +6,7 @@ use std::path::Path;
 use futures_util::future::join_all;
 use sq_sim::{Effect, Errno, Keep, PathPattern, Stop, SyncFailure, test_sample};
 use sq_storage::Reserve;
-use sq_storage::journal::{
-    Journal, JournalConfig, JournaledFileSystem, RunningJournal, unjournaled,
-};
+use sq_storage::journal::{JournalConfig, RunningJournal, unjournaled};
 use sq_storage::log::Executor;
 
 use super::*;

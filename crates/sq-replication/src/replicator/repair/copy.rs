@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use futures_util::future::join;
 use sq_meta::{BrokerId, Operation, PLACEMENT_LEVEL, SealedSegment};
-use sq_sim::FileSystem;
 use sq_sim::task::isolate;
 use sq_storage::scheduler::IoClass;
 use tokio::sync::{Notify, mpsc};

@@ -6,7 +6,6 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use futures_util::{StreamExt, stream};
 use sq_meta::{BrokerId, EVIDENCE_LEVEL, MetaState, PLACEMENT_LEVEL, PartitionId, SealedSegment};
-use sq_sim::FileSystem;
 
 use super::Repair;
 use super::backlog::{Backlog, Waits};

@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
 use sq_meta::BrokerId;
-use sq_sim::FileSystem;
 use sq_storage::scheduler::IoClass;
 
 use super::{INTERVAL, Repair};

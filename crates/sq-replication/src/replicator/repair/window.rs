@@ -10,6 +10,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use sq_sim::task::timeout;
 use tokio::sync::{Mutex, Notify, OwnedSemaphorePermit, Semaphore};
 
 use crate::context::Context;
@@ -137,8 +138,7 @@ impl Window {
     /// Returns once a copy has stopped reporting `progress`, with a permit to go on without a share.
     pub(super) async fn until_hung(&self, context: &Context, progress: &Notify) -> impl Send {
         let is_pacing = || self.paced_until.try_lock().is_err();
-        while context
-            .within(HUNG_AFTER, progress.notified())
+        while timeout(&*context.clock, HUNG_AFTER, progress.notified())
             .await
             .is_some()
             || is_pacing()

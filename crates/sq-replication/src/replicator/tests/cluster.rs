@@ -89,13 +89,13 @@ impl TestCluster {
             id: SegmentId(1),
             replicas: ReplicaSet::new(replicas.clone()).unwrap(),
         };
-        let create = Command::CreateTopic(NewTopic {
+        let create = Operation::CreateTopic(NewTopic {
             id: id().topic,
             name: TopicName::new("t").unwrap(),
             configs: BTreeMap::new(),
             partitions: vec![NewPartition::empty(replicas[0], segment)],
         });
-        cluster.world.node(0).propose(create.into()).await.unwrap();
+        cluster.world.node(0).propose(create).await.unwrap();
         pass(1).await;
         (0..skews_ms.len()).for_each(|host| cluster.open_log(host));
         cluster

@@ -1,6 +1,6 @@
 //! The leader of many busy partitions goes away, and the disks of the others are slow.
 
-use sq_meta::Change;
+use sq_meta::Operation;
 use sq_storage::journal::unjournaled;
 
 use super::cluster::pass;
@@ -50,20 +50,20 @@ impl Wide {
             });
         }
         pass(2).await;
-        let pause = Change::PauseBalancing(true);
-        world.node(0).propose(pause.into()).await.unwrap();
+        let pause = Operation::PauseBalancing(true);
+        world.node(0).propose(pause).await.unwrap();
         let partition = |n: u32| {
             let replicas = ReplicaSet::new([0, 1, 2].map(BrokerId).to_vec()).unwrap();
             let id = SegmentId(u64::from(n) + 1);
             NewPartition::empty(BrokerId(0), NewSegment { id, replicas })
         };
-        let create = Command::CreateTopic(NewTopic {
+        let create = Operation::CreateTopic(NewTopic {
             id: topic,
             name: name.clone(),
             configs: BTreeMap::new(),
             partitions: (0..partitions).map(partition).collect(),
         });
-        world.node(0).propose(create.into()).await.unwrap();
+        world.node(0).propose(create).await.unwrap();
         pass(1).await;
         let count = ReplicaCount {
             wanted: 3,

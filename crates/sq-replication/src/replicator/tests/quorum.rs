@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use sq_meta::Command;
+use sq_meta::Operation;
 
 use super::cluster::{TestCluster, id, pass};
 use crate::membership::StartError;
@@ -207,8 +207,8 @@ async fn old_replicas_stay_until_every_survivor_has_started() {
     let store = std::sync::Arc::clone(&cluster.replicator(1).store);
     let old = store.keys();
     assert_eq!(old.len(), 1);
-    let delete = Command::DeleteTopic { topic: id().topic };
-    cluster.world.node(1).propose(delete.into()).await.unwrap();
+    let delete = Operation::DeleteTopic { topic: id().topic };
+    cluster.world.node(1).propose(delete).await.unwrap();
     pass(5).await;
     assert_eq!(store.keys(), old);
     cluster.boot(2).await;

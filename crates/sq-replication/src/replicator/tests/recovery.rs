@@ -1,6 +1,6 @@
 //! Recovery when only one of the two open segments is lost.
 
-use sq_meta::{BrokerId, Command, MemberState, NewSegment, Operation, ReplicaSet, SegmentId};
+use sq_meta::{BrokerId, MemberState, NewSegment, Operation, ReplicaSet, SegmentId};
 
 use super::cluster::{TestCluster, id, pass};
 use crate::Entry;
@@ -15,7 +15,7 @@ async fn start() -> TestCluster {
     for timestamp_ms in [0, 10] {
         cluster.append(1, timestamp_ms).await.unwrap();
     }
-    let prepare = Command::PrepareSegment {
+    let prepare = Operation::PrepareSegment {
         partition: id(),
         epoch: 0,
         predecessor: SegmentId(1),
@@ -25,7 +25,7 @@ async fn start() -> TestCluster {
             replicas: ReplicaSet::new([3, 4].map(BrokerId)).unwrap(),
         },
     };
-    cluster.world.node(0).propose(prepare.into()).await.unwrap();
+    cluster.world.node(0).propose(prepare).await.unwrap();
     cluster
 }
 

@@ -157,14 +157,14 @@ fn a_marker_fences_its_producer_and_an_operator_can_abort() {
         found: 2,
         current: 3,
     };
-    assert_eq!(log.write(1, 2, Role::Data), Err(stale.clone().into()));
+    assert_eq!(log.write(1, 2, Role::Data), Err(stale.clone()));
     assert_eq!(
         log.end(1, 3, false, None),
         Err(TransactionError::NotOpen.into())
     );
     log.verify(1, 3, 2);
     log.write(1, 3, Role::Data).unwrap();
-    assert_eq!(log.end(1, 2, false, None), Err(stale.into()));
+    assert_eq!(log.end(1, 2, false, None), Err(stale));
     log.end(1, 3, false, None).unwrap();
     log.commit();
     assert_eq!(

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use sq_meta::{BrokerId, Change, MemberState, Operation, SealedSegment};
+use sq_meta::{BrokerId, MemberState, Operation, SealedSegment};
 use sq_sim::{Clock, FileSystem, SystemClock};
 
 use crate::model::messages::{Call, ReplicaError};
@@ -19,7 +19,7 @@ const SEGMENT_BYTES: usize = 100_000;
 /// `brokers` with `segments` sealed segments of factor 3, and without balancing.
 async fn filled(brokers: usize, segments: usize, segment_bytes: usize) -> TestCluster {
     let cluster = TestCluster::start(&vec![0; brokers], &[0, 1, 2], segment_bytes as u64).await;
-    propose(&cluster, Change::PauseBalancing(true).into()).await;
+    propose(&cluster, Operation::PauseBalancing(true)).await;
     for _ in 0..segments {
         cluster.append(segment_bytes, 0).await.unwrap();
         SystemClock.sleep(Duration::from_millis(50)).await;
@@ -179,7 +179,7 @@ async fn a_copy_that_was_planned_from_a_stale_report_stops_and_frees_its_space()
     let mut cluster = filled(4, 1, 3_000_000).await;
     let key = SegmentKey::of(id(), &held_by(&cluster, &[1, 2])[0].segment);
     // The balancer itself leaves a segment this large alone.
-    propose(&cluster, Change::PauseBalancing(false).into()).await;
+    propose(&cluster, Operation::PauseBalancing(false)).await;
     pass(1).await;
     for (room, is_moved) in [(2_900_000, false), (3_100_000, true)] {
         set_free(&mut cluster, 3, 20, room).await;
@@ -210,7 +210,7 @@ async fn a_missing_replica_that_has_no_room_goes_to_another_broker() {
 async fn balancing_begins_as_soon_as_it_is_resumed() {
     let cluster = filled(5, 20, 1000).await;
     assert_eq!(held_by(&cluster, &[0]).len(), 20);
-    propose(&cluster, Change::PauseBalancing(false).into()).await;
+    propose(&cluster, Operation::PauseBalancing(false)).await;
     SystemClock.sleep(Duration::from_millis(100)).await;
     assert!(held_by(&cluster, &[0]).len() < 20);
 }

@@ -110,7 +110,7 @@ async fn drains_and_moves_list_many_segments_at_once() {
         if is_drain {
             drain(&cluster, source).await;
         } else {
-            propose(&cluster, Change::PauseBalancing(false).into()).await;
+            propose(&cluster, Operation::PauseBalancing(false)).await;
         }
         for _ in 0..20 {
             SystemClock.sleep(Duration::from_millis(100)).await;

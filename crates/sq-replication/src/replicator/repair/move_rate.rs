@@ -10,7 +10,7 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use sq_sim::FileSystem;
+use sq_sim::task::timeout;
 use tokio::sync::Notify;
 
 use super::copy::Task;
@@ -71,7 +71,7 @@ impl Repair {
         let share = self
             .window
             .admit(task.bytes, rate, task.job.copy?, yields, self.measure());
-        self.context.within(INTERVAL, share).await
+        timeout(&*self.context.clock, INTERVAL, share).await
     }
 
     /// Waits until the task's throttle allows `bytes` more, or no longer applies.
