@@ -399,6 +399,10 @@ impl MetaLog {
         self.inner.machine.applied_index()
     }
 
+    pub async fn is_shut_down(&self) -> bool {
+        matches!(*self.inner.node.lock().await, Slot::ShutDown)
+    }
+
     /// Closes the log cleanly. Skipping this loses nothing, but the next start runs recovery.
     pub async fn shut_down(&self) {
         let slot = std::mem::replace(&mut *self.inner.node.lock().await, Slot::ShutDown);

@@ -72,8 +72,12 @@ impl Target {
 
 /// A data directory is often a mount point or a home directory, whose other files are not the broker's.
 pub(super) fn is_brokers(dir: &OwnedFd, name: &CStr, kind: FileType) -> bool {
-    let has_partition =
-        || rustix::fs::statat(dir, [name.to_bytes(), b"/0"].concat(), AtFlags::empty()).is_ok();
+    // A partition gets its directory with its first record.
+    let has_partition = || {
+        let is_number = |name: &CStr| name.to_bytes().iter().all(u8::is_ascii_digit);
+        let entries = rustix::fs::openat(dir, name, DIRECTORY, Mode::empty()).and_then(Dir::new);
+        entries.is_ok_and(|entries| entries.flatten().any(|entry| is_number(entry.file_name())))
+    };
     name.to_bytes().contains(&b'@') || kind == FileType::Directory && has_partition()
 }
 
@@ -161,7 +165,7 @@ fn root_gives_its_files_to_the_owner_of_the_directory() {
     let given = [
         "data/@stamp",
         "data/@raft/a",
-        "data/t/0/a",
+        "data/t/2/a",
         "data/new/deep/a",
         "bucket/id/owner",
     ];

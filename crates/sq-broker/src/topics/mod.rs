@@ -49,9 +49,7 @@ pub(crate) use tiered::{MAX_TIERED_OBJECTS, TieredTopic};
 pub(crate) use traffic::TopicTraffic;
 
 use sq_config::dynamic::Layers;
-use sq_config::{
-    CompressionType, Settings, TimestampType, TopicConfig, TopicConfigError, TopicOverrides,
-};
+use sq_config::{CompressionType, TimestampType, TopicConfig, TopicConfigError, TopicOverrides};
 
 use crate::dynamic::DynamicSettings;
 

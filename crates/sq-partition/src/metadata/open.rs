@@ -114,7 +114,7 @@ pub async fn open(
     config.commit_delay = setup.commit_delay;
     let ignores_case = data_dir.ignores_case().await.map_err(io)?;
     let log = MetaLog::open(Arc::clone(&fs), config).await?;
-    let metadata = Metadata::standalone(log, setup.broker, setup.segment_ids, ignores_case);
+    let metadata = Metadata::standalone(log.clone(), setup.broker, setup.segment_ids, ignores_case);
     if let Backend::Standalone(_, store) = &*metadata.backend {
         let _ = store.directory.set(data_dir.level());
     }
@@ -137,7 +137,10 @@ pub async fn open(
     }
     let registering = metadata.clone();
     sq_sim::task::spawn(async move {
-        if let Err(error) = registering.register().await {
+        // A start that is refused shuts the log down, and has a message of its own.
+        if let Err(error) = registering.register().await
+            && !log.is_shut_down().await
+        {
             tracing::warn!(%error, "failed to register this broker in the metadata");
         }
     });

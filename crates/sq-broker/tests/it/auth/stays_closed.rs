@@ -70,7 +70,8 @@ fn records_are_private_also_in_an_older_directory() {
     let readable = || exposed(dir.path(), b"salary");
     open();
     let broker = start();
-    commands::sq(broker.address, "produce t", "salary").unwrap();
+    commands::sq(broker.address, "topic create t -p 3", "").unwrap();
+    commands::sq(broker.address, "produce t -p 2", "salary").unwrap();
     drop(broker);
     assert_eq!(readable(), [] as [&Path; 0]);
     open();
