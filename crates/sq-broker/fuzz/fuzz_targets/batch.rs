@@ -4,7 +4,9 @@
 
 use bytes::Bytes;
 use libfuzzer_sys::fuzz_target;
-use sq_protocol::batch::{self, BatchBuilder, BatchHeader, Compression, assign, lookup_timestamp, validate_produced};
+use sq_protocol::batch::{
+    self, BatchBuilder, BatchHeader, Compression, assign, lookup_timestamp, validate_produced,
+};
 
 const MAX: usize = 1 << 20;
 

@@ -2,4 +2,6 @@
 
 #![no_main]
 
-libfuzzer_sys::fuzz_target!(|bytes: &[u8]| sq_partition::data_dir::end_offset_record::fuzz_end_offset_record(bytes));
+libfuzzer_sys::fuzz_target!(|bytes: &[u8]| {
+    sq_partition::data_dir::end_offset_record::fuzz_end_offset_record(bytes)
+});

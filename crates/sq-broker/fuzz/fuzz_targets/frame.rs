@@ -3,8 +3,8 @@
 
 use bytes::BytesMut;
 use libfuzzer_sys::fuzz_target;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use sq_protocol::{FrameError, read_frame};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 const MAX: usize = 64 * 1024;
 

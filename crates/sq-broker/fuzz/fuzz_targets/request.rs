@@ -1,3 +1,7 @@
+//! Fuzzes request validation: a validated request may fail to decode only for invalid UTF-8 or a misplaced tag.
+//! Run with an allocation limit to catch unchecked counts.
+#![no_main]
+
 use bytes::Bytes;
 use libfuzzer_sys::fuzz_target;
 use sq_protocol::message::{RequestError, RequestFrame};

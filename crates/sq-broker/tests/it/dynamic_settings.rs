@@ -194,7 +194,7 @@ fn topic_defaults_connection_limits_and_the_log_level_apply_at_once() {
         assert_eq!(unknown.topics[0].error_code, 3);
 
         broker
-            .sq("config set log_level=off,sq_broker::server=debug")
+            .sq("config set log_level=off,sq_broker::quota=warn,sq_broker::server=debug")
             .unwrap();
         broker.sq("config set max.connections.per.ip=1").unwrap();
         broker

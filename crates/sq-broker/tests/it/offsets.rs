@@ -106,7 +106,8 @@ fn special_timestamps_require_their_minimum_version() {
                 (-3, 7, (1, 7)),
                 (-4, 8, (0, -1)),
                 (-5, 9, (-1, -1)),
-                (-6, i16::MAX, (-1, -1)),
+                (-6, 11, (-1, -1)),
+                (-7, i16::MAX, (-1, -1)),
                 (i64::MIN, i16::MAX, (-1, -1)),
             ] {
                 let answer = client.list_offsets(version, "t", time).await;

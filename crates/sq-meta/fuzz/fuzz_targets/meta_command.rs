@@ -4,7 +4,7 @@
 
 use libfuzzer_sys::fuzz_target;
 use sq_meta::codec::operation;
-use sq_meta::{Broker, BrokerId, Operation, MetaState};
+use sq_meta::{Broker, BrokerId, MetaState, Operation};
 
 fuzz_target!(|input: &[u8]| {
     let mut state = MetaState::default();

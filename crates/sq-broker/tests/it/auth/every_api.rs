@@ -92,8 +92,9 @@ impl Walk {
         *is_checked = true;
         let requests: Vec<_> = versions
             .clone()
-            // The comparison with Kafka checks the permissions of newer versions.
+            // The comparison with Kafka checks the oldest versions, and offsets by topic id.
             .filter(|v| (R::VERSIONS.min..=R::VERSIONS.max).contains(v))
+            .filter(|v| R::KEY <= 1 || !ApiId::from_key(R::KEY).unwrap().has_topic_ids(*v))
             .map(|v| (v, request(v)))
             .collect();
         for (version, request) in &requests {

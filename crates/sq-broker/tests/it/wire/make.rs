@@ -150,8 +150,13 @@ impl Make {
             .with_acks(self.number())
             .with_timeout_ms(self.number())
             .with_topic_data(self.list(|m| {
-                TopicProduceData::default()
-                    .with_name(m.text().into())
+                let topic = TopicProduceData::default();
+                let topic = if m.version <= 12 {
+                    topic.with_name(m.text().into())
+                } else {
+                    topic.with_topic_id(m.uuid())
+                };
+                topic
                     .with_partition_data(m.list(|m| {
                         PartitionProduceData::default()
                             .with_index(m.number())
