@@ -10,6 +10,7 @@ use kafka_protocol::protocol::StrBytes;
 use sq_protocol::ResponseError;
 use sq_sim::VirtualClock;
 
+use crate::commands;
 use crate::support::{Batch, Client, PRODUCE, TestBroker, block_on, code, name, produce};
 
 fn a_new_one() -> InitProducerIdRequest {
@@ -169,6 +170,16 @@ fn no_batch_overtakes_one_that_missed_its_topic() {
             assert_eq!(client.receive_frame().await, None);
             assert_eq!(broker.client().await.append("t", batch(1)).await, 0);
         }
+        // A partition that does not exist disturbs no other, until it is added.
+        let mut client = broker.client().await;
+        let second = |sequence| produce("t", 1, -1, batch(sequence));
+        client.call(PRODUCE, &second(0)).await;
+        assert_eq!(client.append("t", batch(2)).await, 1);
+        let address = broker.address;
+        let grow = move || commands::sq(address, "topic alter t --partitions 2", "");
+        tokio::task::spawn_blocking(grow).await.unwrap().unwrap();
+        client.send(PRODUCE, &second(1)).await;
+        assert_eq!(client.receive_frame().await, None);
         broker.stop().await;
     });
 }
