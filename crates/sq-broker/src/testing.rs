@@ -93,7 +93,7 @@ pub(crate) async fn try_start_with(
     // Fail fast when a faulty disk cannot provide a successor.
     config.roll.longest_wait = Duration::from_millis(1);
     set(&mut config);
-    try_start_on(fs, seed, clock, config.into()).await
+    try_start_on(fs, seed, clock, config).await
 }
 
 pub(crate) async fn try_start_on(

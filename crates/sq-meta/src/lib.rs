@@ -40,12 +40,12 @@
 //! ```
 //!
 //! # The log
-//! [`MetaLog::submit`] returns once a command is committed and applied. A standalone log runs no timers
+//! [`MetaLog::submit`] returns once an operation is committed and applied. A standalone log runs no timers
 //! and commits with one write and one sync. With a [`Transport`] it is replicated.
 //!
 //! ```
 //! use std::sync::Arc;
-//! use sq_meta::{Outcome, BrokerId, Operation, MetaLog, MetaLogConfig};
+//! use sq_meta::{BrokerId, MetaLog, MetaLogConfig, Operation, Outcome};
 //! use sq_sim::OsFileSystem;
 //! use sq_storage::journal::unjournaled;
 //!
@@ -84,16 +84,16 @@
 //! At most two segments are unsealed. The leader switches to the prepared one before the seal commits,
 //! so no append waits for it.
 //!
-//! | command | applies if |
+//! | operation | applies if |
 //! |---|---|
 //! | `PrepareSegment` | the epoch is current and has its leader; the predecessor is active and has no prepared successor (a repeat returns that) |
 //! | `SealSegment` | the same; the segment is active and that successor is prepared (a repeat with the same end is fine) |
 //! | `AbandonSegment` | the same; that segment is prepared |
-//! | `BeginFailover` | always: the next epoch begins, without a leader. Its answer returns the active segment and its prepared successor |
+//! | `BeginFailover` | the epoch is the expected one: the next epoch begins, without a leader. Its answer returns the active segment and its prepared successor |
 //! | `ElectLeader` | the epoch is current and has no leader yet |
 //!
 //! Open segments are frozen between `BeginFailover` and `ElectLeader`, while [`failover::decide`] runs.
-//! Commands are idempotent, except for `Operation::BeginUncheckedFailover` and `AllocateProducerIds`.
+//! Operations are idempotent, except for `BeginUncheckedFailover` and `AllocateProducerIds`.
 //!
 //! # Invariants
 //! [`MetaState::validate`] checks that chains are contiguous, epochs never decrease along a chain, and

@@ -1,4 +1,4 @@
-//! The peer services of an embedded broker, on the wire.
+//! The peer services of a broker, on the wire.
 
 use futures_util::future::BoxFuture;
 use sq_replication::peer::{Handler, Lane};

@@ -295,7 +295,7 @@ mod tests {
     #[test]
     fn counts_syncs_bytes_and_errors() {
         block_on(async {
-            let monitor = DiskMonitor::new(&sq_config::Settings::default().into());
+            let monitor = DiskMonitor::new(&sq_config::Settings::default());
             let metrics = DiskMetrics::new(Arc::new(VirtualClock::new()), monitor);
             let inner = disk(1).await;
             let fs = MeteredFileSystem::new(Box::new(inner.clone()), metrics.clone());

@@ -13,7 +13,7 @@ use crate::state::operation::Operation;
 /// | Level | Adds |
 /// |---|---|
 /// | 0 | Nothing: version 0.1.0 |
-/// | 1 | [`Operation`], snapshot version 4, and leader epochs that outlive their topic |
+/// | 1 | Guarded operations, protections, snapshot version 4, and leader epochs that outlive their topic |
 /// | 2 | [`Operation::Archive`], snapshot version 5, compaction and transactions |
 /// | 3 | Manual assignments, balancing, snapshot version 6, chains without empty segments, and the [`Lineage`](super::lineage::Lineage) |
 /// | 4 | [`Operation::Tier`], [`Operation::Backups`] and snapshot version 7 |

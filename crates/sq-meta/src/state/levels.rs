@@ -18,9 +18,9 @@ pub enum Feature {
     UndoNotes,
     /// The topic setting `write.caching`, its peer calls, its mark in a log's directory, and its kind of gap.
     WriteCaching,
-    /// [`Operation::RecordLoss`](super::change::Operation::RecordLoss) and snapshot version 15.
+    /// [`Operation::RecordLoss`](super::operation::Operation::RecordLoss) and snapshot version 15.
     RecordedLosses,
-    /// [`Operation::Cut`](super::change::Operation::Cut), snapshot version 18, their peer call, and the cut's number in commits.
+    /// [`Operation::Cut`](super::operation::Operation::Cut), snapshot version 18, their peer call, and the cut's number in commits.
     TransactionCuts,
     /// [`UndoChange::MarkAbsence`](super::undo_change::UndoChange::MarkAbsence), snapshot version 17, and the returns of topics
     /// in the group state log.

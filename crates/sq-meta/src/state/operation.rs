@@ -26,7 +26,7 @@ pub enum Operation {
     // Brokers and members.
     /// Registers a broker or updates its address. Idempotent.
     RegisterBroker(Broker),
-    /// Assigns an unused broker id to a data directory. Returns [`Outcome::MemberAdded`], with the
+    /// Assigns an unused broker id to a data directory. Returns `Outcome::MemberAdded`, with the
     /// same id on a retry.
     AddMember {
         /// The data directory's UUID.
@@ -69,7 +69,7 @@ pub enum Operation {
         /// Lowers the requirement instead of being rejected.
         force: bool,
     },
-    /// Adds a progress mark to the [`Lineage`](super::lineage::Lineage). Needs [`LINEAGE_LEVEL`].
+    /// Adds a progress mark to the [`Lineage`](super::lineage::Lineage). Needs `LINEAGE_LEVEL`.
     MarkProgress {
         /// The member.
         broker: BrokerId,
@@ -106,9 +106,9 @@ pub enum Operation {
     DeleteTopic { topic: TopicId },
     /// Confirms that a broker has removed a deleted topic's files. Idempotent.
     ForgetDeleted { topic: TopicId, broker: BrokerId },
-    /// Changes what the undo window holds. Needs [`UNDO_LEVEL`].
+    /// Changes what the undo window holds. Needs `UNDO_LEVEL`.
     Undo(Box<UndoChange>),
-    /// Changes the mirror of this name. Needs [`MIRROR_LEVEL`].
+    /// Changes the mirror of this name. Needs `MIRROR_LEVEL`.
     Mirror(String, Box<MirrorChange>),
 
     // Segment chains.
@@ -156,7 +156,7 @@ pub enum Operation {
     },
     /// Raises the log start offset, possibly past the active segment's base, and drops sealed
     /// segments that end at or below it. Repeating it drops those sealed since.
-    /// Returns [`Outcome::LogStart`].
+    /// Returns `Outcome::LogStart`.
     SetLogStart {
         partition: PartitionId,
         /// The elected leader's epoch.
@@ -174,7 +174,7 @@ pub enum Operation {
         /// The new replicas.
         replicas: ReplicaSet,
     },
-    /// Changes a partition's archive. Needs [`ARCHIVE_LEVEL`].
+    /// Changes a partition's archive. Needs `ARCHIVE_LEVEL`.
     Archive {
         partition: PartitionId,
         /// The elected leader's epoch.
@@ -187,7 +187,7 @@ pub enum Operation {
 
     // Leaders.
     /// Starts the next epoch with `candidate` as its unelected leader. Returns
-    /// [`Outcome::FailoverBegun`], also on a retry until the election commits.
+    /// `Outcome::FailoverBegun`, also on a retry until the election commits.
     BeginFailover {
         partition: PartitionId,
         /// The epoch to end. A late retry cannot depose a newer leader.
@@ -220,17 +220,17 @@ pub enum Operation {
 
     // Placement.
     /// Applies the operation, and keeps the leader and replicas of each partition that it creates
-    /// as that partition's [`Assignment`]. Needs [`PLACEMENT_LEVEL`].
+    /// as that partition's [`Assignment`]. Needs `PLACEMENT_LEVEL`.
     Assigned(Box<Operation>),
-    /// Like [`Assigned`](Self::Assigned), but keeps these assignments. Needs [`REASSIGNMENT_LEVEL`].
+    /// Like [`Assigned`](Self::Assigned), but keeps these assignments. Needs `REASSIGNMENT_LEVEL`.
     AssignedInOrder(Vec<Assignment>, Box<Operation>),
-    /// Changes the assignments of a topic. Needs [`REASSIGNMENT_LEVEL`].
+    /// Changes the assignments of a topic. Needs `REASSIGNMENT_LEVEL`.
     Reassign(TopicId, Box<AssignmentChange>),
-    /// Pauses or resumes balancing. Needs [`PLACEMENT_LEVEL`].
+    /// Pauses or resumes balancing. Needs `PLACEMENT_LEVEL`.
     PauseBalancing(bool),
 
     // The bucket.
-    /// Changes a partition's tier. Needs [`TIER_LEVEL`].
+    /// Changes a partition's tier. Needs `TIER_LEVEL`.
     Tier {
         partition: PartitionId,
         /// The elected leader's epoch.
@@ -238,26 +238,26 @@ pub enum Operation {
         /// The change.
         change: TierChange,
     },
-    /// Records the use of the bucket. The manifest number never falls. Needs [`TIER_LEVEL`].
+    /// Records the use of the bucket. The manifest number never falls. Needs `TIER_LEVEL`.
     Backups(Backups),
-    /// Announces a claim before it is written to the bucket. Needs [`EVIDENCE_LEVEL`].
+    /// Announces a claim before it is written to the bucket. Needs `EVIDENCE_LEVEL`.
     AttemptClaim(Claim),
-    /// Makes an announced claim the current one. Needs [`EVIDENCE_LEVEL`].
+    /// Makes an announced claim the current one. Needs `EVIDENCE_LEVEL`.
     ConfirmClaim(Claim),
     /// Changes the cuts of the backup. Needs [`Feature::TransactionCuts`](super::levels::Feature::TransactionCuts).
     Cut(super::cuts::CutChange),
 
     // Settings, access and producer ids.
-    /// Replaces the recorded values of the settings that decide deletions. Needs [`EVIDENCE_LEVEL`].
+    /// Replaces the recorded values of the settings that decide deletions. Needs `EVIDENCE_LEVEL`.
     RecordDefaults(BTreeMap<String, String>),
     /// Sets each of these keys in that record to the value that keeps the most among the members'
-    /// last reports. Needs [`EVIDENCE_LEVEL`].
+    /// last reports. Needs `EVIDENCE_LEVEL`.
     ReportDefaults {
         broker: BrokerId,
         /// The values that it started with.
         values: BTreeMap<String, String>,
     },
-    /// Changes dynamic settings or quotas. Needs [`OVERRIDE_LEVEL`].
+    /// Changes dynamic settings or quotas. Needs `OVERRIDE_LEVEL`.
     Override(Box<OverrideChange>),
     /// Changes credentials and ACLs atomically.
     ChangeAccess(Vec<AccessChange>),
@@ -274,7 +274,7 @@ pub enum Operation {
 
     // Operations around others.
     /// Applies operations in order. Each succeeds or fails independently. Returns
-    /// [`Outcome::Batch`].
+    /// `Outcome::Batch`.
     Batch(Vec<Operation>),
     /// Applies the operation if the guard holds, and is a conflict otherwise.
     Guarded(Guard, Box<Operation>),

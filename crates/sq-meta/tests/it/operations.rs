@@ -1,4 +1,4 @@
-//! Operations beyond `Operation`. Each one is also retried, encoded and snapshotted.
+//! Operations on topics, replicas and members. Each one is also retried, encoded and snapshotted.
 
 use std::collections::BTreeMap;
 

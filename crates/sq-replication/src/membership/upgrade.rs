@@ -43,7 +43,7 @@ pub trait DirectoryLevel: Debug + Send + Sync {
     async fn raise(&self, level: u32) -> io::Result<()>;
 }
 
-/// The directory of an embedded cluster, whose level rises as soon as all members support it.
+/// A directory without a stamp, as in tests. Its level rises as soon as all members support it.
 #[derive(Debug)]
 pub struct Unversioned;
 

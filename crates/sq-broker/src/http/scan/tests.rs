@@ -65,7 +65,7 @@ async fn pages(broker: &TestBroker, mut search: Search, budget_bytes: usize) -> 
     };
     let mut pages = Vec::new();
     while !search.partitions.is_empty() {
-        let page = scanner.search(&**broker, search.clone()).await;
+        let page = scanner.search(broker, search.clone()).await;
         for (index, progress) in &page.partitions {
             assert_eq!(progress.error, None);
             match progress.rest.clone() {

@@ -354,7 +354,7 @@ async fn defaults_travel_with_the_backup_and_unknown_ones_keep_every_record() {
             &bucket,
             keys(&bucket, "/manifests/").last().unwrap(),
             |manifest| {
-                let record = Operation::RecordDefaults(defaults.clone()).into();
+                let record = Operation::RecordDefaults(defaults.clone());
                 Arc::make_mut(&mut manifest.state).execute(&record).unwrap();
             },
         );
