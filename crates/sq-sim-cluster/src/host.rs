@@ -314,6 +314,8 @@ impl Host {
         }
         settings.remote.directory_id = self.directory_id.get();
         settings.inline_decoding = true;
+        // A broker whose clock is set back would refuse every record.
+        settings.topic.timestamp_after_max_ms = i64::MAX.cast_unsigned();
         // Small enough for frequent journal checkpoints and some backpressure.
         let small = || 16_384 << self.rng.borrow_mut().random_range(0..4);
         settings.journal.max_bytes = layout.journal_bytes.get().unwrap_or_else(small);
