@@ -1,5 +1,6 @@
 """Tests the HTTP port with Prometheus and headless Chromium. `bash .ci/run monitoring_tools` installs both."""
 
+import base64
 import json
 import os
 import re
@@ -86,9 +87,22 @@ def test_alerts(_sq: Path, _directory: Path) -> None:
     run("promtool", "test", "rules", RULES / "alerts_test.yml", RULES / "alerts_week_test.yml")
 
 
+def oauth_metrics(sq: Path, directory: Path) -> set[str]:
+    """Only a broker with logins takes an issuer, and its scrapes need a login."""
+    directory.mkdir()
+    config = '[security]\nbootstrap_password = "monitoring"\n'
+    config += f'oauth = {{ issuer = "i", audience = "a", jwks_file = "{directory}/missing" }}\n'
+    broker = Cluster(sq, directory, config, standalone=True, flags=(HTTP,), listeners=("SASL_PLAINTEXT",))
+    with closing(broker):
+        broker.start(1)
+        [http] = consoles(directory / "sq.out")
+        http.headers = {"Authorization": f"Basic {base64.b64encode(b'admin:monitoring').decode()}"}
+        wait_until(lambda: http.metrics().get("sq_oauth_keys_failing") == 1, "the missing keys are exported")
+        return {name for name in http.metrics() if name.startswith("sq_oauth_")}
+
+
 def test_prometheus(sq: Path, directory: Path) -> None:
     config = "retention_check_interval_ms = 200\n" + SMALL_SEGMENTS + '[roll]\nmode = "reactive"\n'
-    config += f'[security.oauth]\nissuer = "i"\naudience = "a"\njwks_file = "{directory}/missing"\n'
     with Deployment(sq, directory, config=config, flags=(HTTP,)) as broker:
         [http] = consoles(directory / "sq.out")
         add_mirror(broker, directory / "source")
@@ -107,6 +121,7 @@ def test_prometheus(sq: Path, directory: Path) -> None:
         exported |= set(re.findall(r"sq_share_\w+", METRICS))
         # certificates.py checks these.
         exported |= set(re.findall(r"sq_certificate_\w+", METRICS))
+        exported |= oauth_metrics(sq, directory / "oauth")
         # The end of this test checks that one.
         exported.add("sq_sudden_expiry_bytes")
         families = {re.sub("_(bucket|sum|count)$", "", name) for name in exported}
@@ -130,7 +145,6 @@ def test_prometheus(sq: Path, directory: Path) -> None:
             "(sq_metadata_bytes > 100) < bool sq_metadata_capacity_bytes": 1,
             'sq_mirror_paused{mirror="old"}': 1,
             'sq_client_throttled_seconds_total{client_id="sq"} > bool 0': 1,
-            "sq_oauth_keys_failing": 1,
         }
         with prometheus(directory, http) as server:
             for expression, value in expected.items():
