@@ -17,8 +17,8 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use sq_sim::{
-    Clock, DirEntry, DurableWriteError, FileHandle, FileLock, FileSystem, OsFileSystem, PathInfo,
-    ReadAhead, SystemClock,
+    Clock, DirEntry, FileHandle, FileLock, FileSystem, OsFileSystem, PathInfo, ReadAhead,
+    SystemClock,
 };
 use sq_util::read_retry;
 
@@ -120,28 +120,8 @@ impl FileSystem for RetryingFileSystem {
         Ok(self.wrap(self.inner.create_new(path).await?))
     }
 
-    async fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        self.inner.rename(from, to).await
-    }
-
-    async fn remove_file(&self, path: &Path) -> io::Result<()> {
-        self.inner.remove_file(path).await
-    }
-
-    async fn remove_dir(&self, path: &Path) -> io::Result<()> {
-        self.inner.remove_dir(path).await
-    }
-
-    async fn create_dir_all(&self, path: &Path) -> io::Result<()> {
-        self.inner.create_dir_all(path).await
-    }
-
-    async fn restrict_dir(&self, path: &Path) -> io::Result<()> {
-        self.inner.restrict_dir(path).await
-    }
-
-    async fn sync_dir(&self, path: &Path) -> io::Result<()> {
-        self.inner.sync_dir(path).await
+    sq_sim::forward! { inner:
+        rename, remove_file, remove_dir, create_dir_all, restrict_dir, sync_dir
     }
 }
 
@@ -175,76 +155,10 @@ impl FileHandle for File {
         }))
     }
 
-    fn is_cached(&self, offset: u64, len: usize) -> bool {
-        self.inner.is_cached(offset, len)
-    }
-
-    fn set_kernel_read_ahead(&self, is_on: bool) {
-        self.inner.set_kernel_read_ahead(is_on);
-    }
-
-    async fn prefetch(&self, range: Range<u64>) {
-        self.inner.prefetch(range).await;
-    }
-
-    async fn zeros_from(&self) -> Option<u64> {
-        self.inner.zeros_from().await
-    }
-
-    async fn write_at(&self, offset: u64, data: &[Bytes]) -> io::Result<()> {
-        self.inner.write_at(offset, data).await
-    }
-
-    async fn write_direct_at(&self, offset: u64, data: &[Bytes]) -> io::Result<()> {
-        self.inner.write_direct_at(offset, data).await
-    }
-
-    async fn write_and_sync_at(
-        &self,
-        offset: u64,
-        data: &[Bytes],
-    ) -> Result<(), DurableWriteError> {
-        self.inner.write_and_sync_at(offset, data).await
-    }
-
-    async fn expect_write_at(&self, offset: u64, before: Bytes) {
-        self.inner.expect_write_at(offset, before).await;
-    }
-
-    async fn sync_data(&self) -> io::Result<()> {
-        self.inner.sync_data().await
-    }
-
-    async fn sync_data_in_background(&self) -> io::Result<()> {
-        self.inner.sync_data_in_background().await
-    }
-
-    async fn write_back(&self, range: Range<u64>) -> io::Result<()> {
-        self.inner.write_back(range).await
-    }
-
-    fn set_write_caching(&self, is_on: bool) {
-        self.inner.set_write_caching(is_on);
-    }
-
-    fn is_journaled(&self) -> bool {
-        self.inner.is_journaled()
-    }
-
-    async fn sync_all(&self) -> io::Result<()> {
-        self.inner.sync_all().await
-    }
-
-    async fn allocate(&self, offset: u64, len: u64) -> io::Result<()> {
-        self.inner.allocate(offset, len).await
-    }
-
-    async fn zero_range(&self, offset: u64, len: u64) -> io::Result<()> {
-        self.inner.zero_range(offset, len).await
-    }
-
-    async fn set_len(&self, len: u64) -> io::Result<()> {
-        self.inner.set_len(len).await
+    sq_sim::forward! { inner:
+        is_cached, set_kernel_read_ahead, prefetch, zeros_from, write_at, write_direct_at,
+        write_and_sync_at, expect_write_at, sync_data, sync_data_in_background, write_back,
+        set_write_caching, is_journaled, sync_all, allocate, zero_range, set_len
     }
 }
 

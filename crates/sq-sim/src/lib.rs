@@ -111,6 +111,7 @@ mod collect;
 mod draws;
 mod durable_dir;
 mod error;
+mod forward;
 mod fs;
 mod memory;
 #[cfg(feature = "net")]

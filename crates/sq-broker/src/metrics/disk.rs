@@ -10,9 +10,7 @@ use bytes::Bytes;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::histogram::Histogram;
 use sq_replication::Writes;
-use sq_sim::{
-    Clock, DirEntry, DurableWriteError, FileHandle, FileLock, FileSystem, PathInfo, ReadAhead,
-};
+use sq_sim::{Clock, DurableWriteError, FileHandle, FileSystem};
 
 use super::{Exposition, latency_histogram};
 use crate::disk_monitor::DiskMonitor;
@@ -120,45 +118,14 @@ impl FileSystem for MeteredFileSystem {
         Ok(self.wrap(path, self.inner.open_read_only(path).await?))
     }
 
-    async fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        self.inner.rename(from, to).await
-    }
-
-    async fn remove_file(&self, path: &Path) -> io::Result<()> {
-        self.inner.remove_file(path).await
-    }
-
-    async fn remove_dir(&self, path: &Path) -> io::Result<()> {
-        self.inner.remove_dir(path).await
-    }
-
-    async fn list_dir(&self, path: &Path) -> io::Result<Vec<DirEntry>> {
-        self.inner.list_dir(path).await
-    }
-
-    async fn create_dir_all(&self, path: &Path) -> io::Result<()> {
-        self.inner.create_dir_all(path).await
-    }
-
-    async fn restrict_dir(&self, path: &Path) -> io::Result<()> {
-        self.inner.restrict_dir(path).await
-    }
-
-    async fn lock(&self, path: &Path) -> io::Result<Box<dyn FileLock>> {
-        self.inner.lock(path).await
-    }
-
-    async fn path_info(&self, path: &Path) -> io::Result<PathInfo> {
-        self.inner.path_info(path).await
-    }
-
-    async fn disk_space(&self, path: &Path) -> io::Result<Option<(u64, u64)>> {
-        self.inner.disk_space(path).await
-    }
-
     async fn sync_dir(&self, path: &Path) -> io::Result<()> {
         // This is no sign of progress: syncing an unchanged directory may not reach the disk.
         self.metrics.time_sync(self.inner.sync_dir(path)).await
+    }
+
+    sq_sim::forward! { inner:
+        rename, remove_file, remove_dir, list_dir, create_dir_all, restrict_dir, lock,
+        path_info, disk_space
     }
 }
 
@@ -195,22 +162,6 @@ impl FileHandle for MeteredFile {
         })
     }
 
-    fn is_cached(&self, offset: u64, len: usize) -> bool {
-        self.inner.is_cached(offset, len)
-    }
-
-    fn set_kernel_read_ahead(&self, is_on: bool) {
-        self.inner.set_kernel_read_ahead(is_on);
-    }
-
-    async fn prefetch(&self, range: Range<u64>) {
-        self.inner.prefetch(range).await;
-    }
-
-    fn read_ahead(&self, range: Range<u64>, piece_len: usize) -> Option<Box<dyn ReadAhead>> {
-        self.inner.read_ahead(range, piece_len)
-    }
-
     async fn write_at(&self, offset: u64, data: &[Bytes]) -> io::Result<()> {
         self.metrics.count_write(data);
         self.metrics
@@ -232,10 +183,6 @@ impl FileHandle for MeteredFile {
             .await
     }
 
-    async fn expect_write_at(&self, offset: u64, before: Bytes) {
-        self.inner.expect_write_at(offset, before).await;
-    }
-
     async fn sync_data(&self) -> io::Result<()> {
         self.track_sync(self.inner.sync_data()).await
     }
@@ -248,40 +195,14 @@ impl FileHandle for MeteredFile {
         self.track(self.inner.write_back(range)).await
     }
 
-    fn set_write_caching(&self, is_on: bool) {
-        self.inner.set_write_caching(is_on);
-    }
-
-    fn is_journaled(&self) -> bool {
-        self.inner.is_journaled()
-    }
-
     async fn sync_all(&self) -> io::Result<()> {
         self.track_sync(self.inner.sync_all()).await
     }
 
-    async fn allocate(&self, offset: u64, len: u64) -> io::Result<()> {
-        self.inner.allocate(offset, len).await
-    }
-
-    async fn zero_range(&self, offset: u64, len: u64) -> io::Result<()> {
-        self.inner.zero_range(offset, len).await
-    }
-
-    async fn len(&self) -> io::Result<u64> {
-        self.inner.len().await
-    }
-
-    async fn zeros_from(&self) -> Option<u64> {
-        self.inner.zeros_from().await
-    }
-
-    async fn allocated_bytes(&self) -> io::Result<Option<u64>> {
-        self.inner.allocated_bytes().await
-    }
-
-    async fn set_len(&self, len: u64) -> io::Result<()> {
-        self.inner.set_len(len).await
+    sq_sim::forward! { inner:
+        is_cached, set_kernel_read_ahead, prefetch, read_ahead, expect_write_at,
+        set_write_caching, is_journaled, allocate, zero_range, len, zeros_from, allocated_bytes,
+        set_len
     }
 }
 

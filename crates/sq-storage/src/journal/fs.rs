@@ -11,7 +11,7 @@ use std::sync::{Arc, OnceLock};
 
 use async_trait::async_trait;
 use parking_lot::Mutex;
-use sq_sim::{DirEntry, FileHandle, FileLock, FileSystem, PathInfo};
+use sq_sim::{FileHandle, FileSystem};
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::file::{File, FileTable, Name, NewName};
@@ -186,18 +186,6 @@ impl FileSystem for JournaledFileSystem {
         Ok(())
     }
 
-    async fn remove_dir(&self, path: &Path) -> io::Result<()> {
-        self.inner.remove_dir(path).await
-    }
-
-    async fn list_dir(&self, path: &Path) -> io::Result<Vec<DirEntry>> {
-        self.inner.list_dir(path).await
-    }
-
-    async fn create_dir_all(&self, path: &Path) -> io::Result<()> {
-        self.inner.create_dir_all(path).await
-    }
-
     async fn sync_dir(&self, path: &Path) -> io::Result<()> {
         let names = self.journal.0.files.lock().take_new_names(path);
         self.inner.sync_dir(path).await?;
@@ -205,19 +193,7 @@ impl FileSystem for JournaledFileSystem {
         Ok(())
     }
 
-    async fn restrict_dir(&self, path: &Path) -> io::Result<()> {
-        self.inner.restrict_dir(path).await
-    }
-
-    async fn lock(&self, path: &Path) -> io::Result<Box<dyn FileLock>> {
-        self.inner.lock(path).await
-    }
-
-    async fn path_info(&self, path: &Path) -> io::Result<PathInfo> {
-        self.inner.path_info(path).await
-    }
-
-    async fn disk_space(&self, path: &Path) -> io::Result<Option<(u64, u64)>> {
-        self.inner.disk_space(path).await
+    sq_sim::forward! { inner:
+        remove_dir, list_dir, create_dir_all, restrict_dir, lock, path_info, disk_space
     }
 }

@@ -218,18 +218,6 @@ impl FileHandle for Handle {
         Ok(parts.concat().into())
     }
 
-    fn is_cached(&self, offset: u64, len: usize) -> bool {
-        self.inner.is_cached(offset, len)
-    }
-
-    fn set_kernel_read_ahead(&self, is_on: bool) {
-        self.inner.set_kernel_read_ahead(is_on);
-    }
-
-    async fn prefetch(&self, range: Range<u64>) {
-        self.inner.prefetch(range).await;
-    }
-
     fn read_ahead(&self, range: Range<u64>, piece_len: usize) -> Option<Box<dyn ReadAhead>> {
         match self.file.with_lease(|lease| lease.pending.range()) {
             Some(held) if held.start < range.end => None,
@@ -252,10 +240,6 @@ impl FileHandle for Handle {
         data: &[Bytes],
     ) -> Result<(), DurableWriteError> {
         self.write(offset, data, true).await
-    }
-
-    async fn expect_write_at(&self, offset: u64, before: Bytes) {
-        self.inner.expect_write_at(offset, before).await;
     }
 
     async fn sync_data(&self) -> io::Result<()> {
@@ -290,10 +274,6 @@ impl FileHandle for Handle {
         self.sync(|| self.inner.sync_all()).await
     }
 
-    async fn allocate(&self, offset: u64, len: u64) -> io::Result<()> {
-        self.inner.allocate(offset, len).await
-    }
-
     async fn zero_range(&self, offset: u64, len: u64) -> io::Result<()> {
         // Zeros ahead of the appends touch no journaled data, and need not be durable.
         if self.file.state.lock().end.is_some_and(|end| end <= offset) {
@@ -313,11 +293,11 @@ impl FileHandle for Handle {
         Some(self.inner.zeros_from().await?.max(held.unwrap_or(0)))
     }
 
-    async fn allocated_bytes(&self) -> io::Result<Option<u64>> {
-        self.inner.allocated_bytes().await
-    }
-
     async fn set_len(&self, len: u64) -> io::Result<()> {
         self.change(|| self.inner.set_len(len)).await
+    }
+
+    sq_sim::forward! { inner:
+        is_cached, set_kernel_read_ahead, prefetch, expect_write_at, allocate, allocated_bytes
     }
 }

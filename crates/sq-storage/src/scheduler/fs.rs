@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::{Arc, OnceLock};
 
 use async_trait::async_trait;
-use sq_sim::{DirEntry, FileHandle, FileLock, FileSystem, PathInfo};
+use sq_sim::{FileHandle, FileSystem};
 
 use super::disk::Schedulers;
 use super::handle::ScheduledFile;
@@ -49,39 +49,8 @@ impl FileSystem for ScheduledFileSystem {
         }
     }
 
-    async fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        self.inner.rename(from, to).await
-    }
-
-    async fn remove_file(&self, path: &Path) -> io::Result<()> {
-        self.inner.remove_file(path).await
-    }
-
-    async fn remove_dir(&self, path: &Path) -> io::Result<()> {
-        self.inner.remove_dir(path).await
-    }
-
-    async fn list_dir(&self, path: &Path) -> io::Result<Vec<DirEntry>> {
-        self.inner.list_dir(path).await
-    }
-
-    async fn create_dir_all(&self, path: &Path) -> io::Result<()> {
-        self.inner.create_dir_all(path).await
-    }
-
-    async fn restrict_dir(&self, path: &Path) -> io::Result<()> {
-        self.inner.restrict_dir(path).await
-    }
-
-    async fn lock(&self, path: &Path) -> io::Result<Box<dyn FileLock>> {
-        self.inner.lock(path).await
-    }
-
-    async fn path_info(&self, path: &Path) -> io::Result<PathInfo> {
-        self.inner.path_info(path).await
-    }
-
-    async fn disk_space(&self, path: &Path) -> io::Result<Option<(u64, u64)>> {
-        self.inner.disk_space(path).await
+    sq_sim::forward! { inner:
+        rename, remove_file, remove_dir, list_dir, create_dir_all, restrict_dir, lock,
+        path_info, disk_space
     }
 }

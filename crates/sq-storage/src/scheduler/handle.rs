@@ -118,10 +118,6 @@ impl FileHandle for ScheduledFile {
         self.read(offset, len).await
     }
 
-    fn is_cached(&self, offset: u64, len: usize) -> bool {
-        self.inner.is_cached(offset, len)
-    }
-
     // The scheduler decides what is read ahead.
     fn set_kernel_read_ahead(&self, _: bool) {}
 
@@ -191,10 +187,6 @@ impl FileHandle for ScheduledFile {
         self.sync(|| self.inner.sync_all()).await
     }
 
-    async fn expect_write_at(&self, offset: u64, before: Bytes) {
-        self.inner.expect_write_at(offset, before).await;
-    }
-
     async fn write_back(&self, range: Range<u64>) -> io::Result<()> {
         let bytes = range.end.saturating_sub(range.start);
         let Some(queued) = self.route.submit(Kind::Write, bytes) else {
@@ -207,31 +199,8 @@ impl FileHandle for ScheduledFile {
         Ok(())
     }
 
-    fn set_write_caching(&self, is_on: bool) {
-        self.inner.set_write_caching(is_on);
-    }
-
-    fn is_journaled(&self) -> bool {
-        self.inner.is_journaled()
-    }
-
-    async fn allocate(&self, offset: u64, len: u64) -> io::Result<()> {
-        self.inner.allocate(offset, len).await
-    }
-
-    async fn len(&self) -> io::Result<u64> {
-        self.inner.len().await
-    }
-
-    async fn zeros_from(&self) -> Option<u64> {
-        self.inner.zeros_from().await
-    }
-
-    async fn allocated_bytes(&self) -> io::Result<Option<u64>> {
-        self.inner.allocated_bytes().await
-    }
-
-    async fn set_len(&self, len: u64) -> io::Result<()> {
-        self.inner.set_len(len).await
+    sq_sim::forward! { inner:
+        is_cached, expect_write_at, set_write_caching, is_journaled, allocate, len, zeros_from,
+        allocated_bytes, set_len
     }
 }

@@ -9,9 +9,7 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use bytes::Bytes;
 use parking_lot::Mutex;
-use sq_sim::{
-    DirEntry, DurableWriteError, FileHandle, FileLock, FileSystem, PathInfo, is_out_of_handles,
-};
+use sq_sim::{FileHandle, FileSystem, is_out_of_handles};
 
 use super::failure::may_pass;
 
@@ -114,53 +112,14 @@ impl FileHandle for File {
         Ok(bytes.into())
     }
 
-    async fn write_at(&self, offset: u64, data: &[Bytes]) -> io::Result<()> {
-        self.inner.write_at(offset, data).await
-    }
-
-    async fn write_and_sync_at(
-        &self,
-        offset: u64,
-        data: &[Bytes],
-    ) -> Result<(), DurableWriteError> {
-        self.inner.write_and_sync_at(offset, data).await
-    }
-
-    async fn sync_data(&self) -> io::Result<()> {
-        self.inner.sync_data().await
-    }
-
-    async fn sync_all(&self) -> io::Result<()> {
-        self.inner.sync_all().await
-    }
-
-    async fn allocate(&self, offset: u64, len: u64) -> io::Result<()> {
-        self.inner.allocate(offset, len).await
-    }
-
-    async fn zero_range(&self, offset: u64, len: u64) -> io::Result<()> {
-        self.inner.zero_range(offset, len).await
-    }
-
-    async fn len(&self) -> io::Result<u64> {
-        self.inner.len().await
-    }
-
-    async fn zeros_from(&self) -> Option<u64> {
-        self.inner.zeros_from().await
-    }
-
-    async fn set_len(&self, len: u64) -> io::Result<()> {
-        self.inner.set_len(len).await
+    sq_sim::forward! { inner:
+        write_at, write_and_sync_at, sync_data, sync_all, allocate, zero_range, len, zeros_from,
+        set_len
     }
 }
 
 #[async_trait]
 impl FileSystem for SectorReader {
-    async fn create_new(&self, path: &Path) -> io::Result<Box<dyn FileHandle>> {
-        self.inner.create_new(path).await
-    }
-
     async fn open(&self, path: &Path) -> io::Result<Box<dyn FileHandle>> {
         Ok(self.wrap(path, self.inner.open(path).await?))
     }
@@ -169,35 +128,8 @@ impl FileSystem for SectorReader {
         Ok(self.wrap(path, self.inner.open_read_only(path).await?))
     }
 
-    async fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        self.inner.rename(from, to).await
-    }
-
-    async fn remove_file(&self, path: &Path) -> io::Result<()> {
-        self.inner.remove_file(path).await
-    }
-
-    async fn remove_dir(&self, path: &Path) -> io::Result<()> {
-        self.inner.remove_dir(path).await
-    }
-
-    async fn list_dir(&self, path: &Path) -> io::Result<Vec<DirEntry>> {
-        self.inner.list_dir(path).await
-    }
-
-    async fn create_dir_all(&self, path: &Path) -> io::Result<()> {
-        self.inner.create_dir_all(path).await
-    }
-
-    async fn sync_dir(&self, path: &Path) -> io::Result<()> {
-        self.inner.sync_dir(path).await
-    }
-
-    async fn path_info(&self, path: &Path) -> io::Result<PathInfo> {
-        self.inner.path_info(path).await
-    }
-
-    async fn lock(&self, path: &Path) -> io::Result<Box<dyn FileLock>> {
-        self.inner.lock(path).await
+    sq_sim::forward! { inner:
+        create_new, rename, remove_file, remove_dir, list_dir, create_dir_all, sync_dir,
+        path_info, lock
     }
 }
