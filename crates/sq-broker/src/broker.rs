@@ -2,6 +2,7 @@
 
 mod defaults;
 mod journal;
+mod older;
 mod overrides;
 mod replication;
 mod security;
@@ -230,6 +231,11 @@ impl Broker {
         settings.security.sasl_mechanisms = settings.offered_mechanisms();
         settings.derive_sizes(sq_config::Resources::default());
         let secrets = Box::pin(security::secrets(&fs, &settings.security, &clock)).await?;
+        let own = (&settings, &advertised);
+        Box::pin(older::await_upgraded_members(
+            own, &fs, &network, &clock, &mut rng,
+        ))
+        .await?;
         let (data_dir, wal) = open_storage(&settings, &fs, &appends.fs, &clock, &mut rng).await?;
         let (journal, lost) = start_journal(&settings, &data_dir, &appends, &wal, &clock).await?;
         let (cluster_id, mut peer_tls) = (kafka_text(data_dir.stamp().cluster_id), None);

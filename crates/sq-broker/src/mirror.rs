@@ -10,15 +10,11 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use sq_config::ConfigEdit;
 use sq_coordinator::group::{CopiedOffsets, GroupOffsets, LocalGroup, PromotedLogs};
-use sq_meta::{
-    BrokerId, MIRROR_LEVEL, MIRROR_SERVICE_LEVEL, Operation, Outcome, PartitionId, RECONCILE_LEVEL,
-    TopicId,
-};
+use sq_meta::{BrokerId, Operation, Outcome, PartitionId, TopicId};
 use sq_mirror::{Host, Log, Mirrors, NewTopic, Query, Shards};
 use sq_protocol::ResponseError;
-use sq_replication::membership::Cluster;
 use sq_replication::peer::Lane;
-use sq_replication::{Codec, QUERY_TAG, Service};
+use sq_replication::{Codec, Service};
 use sq_sim::{Clock, Network};
 
 use crate::background::BackgroundTasks;
@@ -38,22 +34,10 @@ struct BrokerHost {
 static SERVICE: Service<Query, Bytes> = Service {
     tag: 32,
     lane: Lane::Bulk,
-    level: MIRROR_SERVICE_LEVEL,
+    feature: None,
     request: Codec {
         encode,
         decode: |bytes| serde_json::from_slice(&bytes).ok(),
-    },
-    response: Codec::OPAQUE,
-};
-
-/// Below that level, queries go to the console's inspector, which decodes them. Only `sq serve` runs it.
-static THROUGH_INSPECTOR: Service<Query, Bytes> = Service {
-    tag: QUERY_TAG,
-    lane: Lane::Bulk,
-    level: 0,
-    request: Codec {
-        encode: |query| [br#"{"Mirror":"#, &*encode(query), b"}"].concat().into(),
-        decode: |_| None,
     },
     response: Codec::OPAQUE,
 };
@@ -82,13 +66,11 @@ pub(crate) fn start(
     let (clock, states) = (Arc::clone(clock), topics.metadata().watch());
     let settings = topics.dynamic.started().mirror.clone();
     let mirrors = Mirrors::new(Arc::new(host), clock, settings, states);
-    if let Some(replicator) = topics.metadata().replicator() {
-        replicator
-            .services()
-            .serve(&SERVICE, &mirrors, |mirrors, _, query| {
-                mirrors.answer_in_time(query)
-            });
-    }
+    topics
+        .metadata()
+        .serve(&SERVICE, &mirrors, |mirrors, _, query| {
+            mirrors.answer_in_time(query)
+        });
     let running = Arc::clone(&mirrors);
     background.spawn("mirrors", move || Arc::clone(&running).run());
     mirrors
@@ -130,23 +112,7 @@ impl Host for BrokerHost {
 
     fn is_controller(&self) -> bool {
         let topics = self.topics.upgrade();
-        topics.is_some_and(|t| t.metadata().cluster().is_none_or(Cluster::is_controller))
-    }
-
-    fn require_support(&self) -> Result<()> {
-        let topics = self.topics()?;
-        Ok(topics
-            .metadata()
-            .require_feature("mirroring", MIRROR_LEVEL)?)
-    }
-
-    fn reconciles(&self) -> bool {
-        let topics = self.topics.upgrade();
-        topics.is_some_and(|t| {
-            t.metadata()
-                .require_feature("reconciliation", RECONCILE_LEVEL)
-                .is_ok()
-        })
+        topics.is_some_and(|t| t.metadata().is_controller())
     }
 
     async fn read_config(&self, path: &Path) -> Result<sq_client::Config> {
@@ -167,25 +133,18 @@ impl Host for BrokerHost {
     }
 
     async fn ask_others(&self, query: &Query) -> Vec<(u32, Option<Bytes>)> {
-        let topics = self.topics.upgrade();
-        let Some(replicator) = topics.and_then(|t| t.metadata().replicator().cloned()) else {
+        let Some(meta) = &self.topics.upgrade().map(|t| t.metadata().clone()) else {
             return Vec::new();
         };
-        let mut others = replicator.cluster().liveness().borrow().alive.clone();
+        let mut others = meta.liveness().alive.clone();
         others.remove(&self.broker_id);
-        let is_upgraded = replicator.cluster().state().feature_level() >= SERVICE.level;
-        let service = if is_upgraded {
-            &SERVICE
-        } else {
-            &THROUGH_INSPECTOR
+        let ask = |id: BrokerId| async move {
+            (
+                id.0,
+                meta.call(&SERVICE, id, query, query.timeout()).await.ok(),
+            )
         };
-        let answers = others.into_iter().map(|id| {
-            let answer = replicator
-                .services()
-                .call(service, id, query, query.timeout());
-            async move { (id.0, answer.await.ok()) }
-        });
-        join_all(answers).await
+        join_all(others.into_iter().map(ask)).await
     }
 
     fn log(&self, id: PartitionId) -> Option<Arc<dyn Log>> {
@@ -298,14 +257,4 @@ impl Host for BrokerHost {
         let lowered = groups.run_synced(shard, move |all, cx| all.lower_offsets(cx, &logs));
         lowered.await.map_err(group_error)
     }
-}
-
-#[test]
-fn queries_below_level_9_have_the_released_bytes() {
-    let encode = THROUGH_INSPECTOR.request.encode;
-    assert_eq!(encode(&Query::CatchUp), r#"{"Mirror":"CatchUp"}"#);
-    assert_eq!(
-        encode(&Query::Ends(vec![1 << 64], true)),
-        r#"{"Mirror":{"Ends":[[18446744073709551616],true]}}"#
-    );
 }

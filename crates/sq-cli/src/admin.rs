@@ -2,9 +2,9 @@
 
 use anyhow::{Result, bail};
 use kafka_protocol::ResponseError;
-use sq_protocol::admin_command::Command;
-use sq_protocol::admin_failure::{Failure, Kind};
-use sq_protocol::cluster_admin::{AdminCommand, ClusterAdminRequest, ClusterAdminResponse};
+use sq_protocol::admin::cluster::{AdminCommand, ClusterAdminRequest, ClusterAdminResponse};
+use sq_protocol::admin::command::Command;
+use sq_protocol::admin::failure::{Failure, Kind};
 
 use crate::cluster_client::{ClusterClient, Route};
 
@@ -40,8 +40,4 @@ async fn send(
         bail!(Failure::new(Kind::UnknownCommand, message));
     }
     Ok(response)
-}
-
-pub(crate) fn is_too_old(error: &anyhow::Error) -> bool {
-    Kind::of(error) == Kind::UnknownCommand
 }

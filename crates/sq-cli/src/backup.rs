@@ -5,16 +5,16 @@ use std::collections::BTreeMap;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::{Result, bail, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
-use sq_protocol::admin_command::Command;
-use sq_protocol::backup::{
+use sq_protocol::admin::backup::{
     Backup, BucketStatus, Standing, TakeOver, TakeOverCheck, UploadStatus, Uploads,
 };
-use sq_protocol::cluster_admin::{AdminCommand, admin};
+use sq_protocol::admin::cluster::{AdminCommand, admin};
+use sq_protocol::admin::command::Command;
 use sq_sim::{Clock, SystemClock};
 
-use crate::admin::{call_admin, is_too_old};
+use crate::admin::call_admin;
 use crate::cluster_client::{Broker, ClusterClient, Route};
 use crate::flags;
 use crate::output::{Cell, Format, FormatFlag, Table, note};
@@ -142,9 +142,9 @@ impl BackupArgs {
         );
         // Brings this broker's topics up to date.
         let first = if self.take_over {
-            self.take_over(&mut client, standing).await?
+            self.take_over(&mut client).await?
         } else {
-            self.write_manifest(&mut client, false).await?
+            self.write_manifest(&mut client).await?
         };
         let waiting = self.wait_for_uploads(&mut client, first.manifest).await?;
         waiting
@@ -152,8 +152,8 @@ impl BackupArgs {
             .for_each(|line| self.broker.context().note(line));
         let missing = waiting.describe();
         // Twice, so that one damaged manifest costs nothing.
-        self.write_manifest(&mut client, false).await?;
-        let backup = self.write_manifest(&mut client, false).await?;
+        self.write_manifest(&mut client).await?;
+        let backup = self.write_manifest(&mut client).await?;
         if compare_buckets(&mut client).await? == Standing::Contested {
             let standing = Standing::Contested;
             self.broker
@@ -168,7 +168,7 @@ impl BackupArgs {
     }
 
     /// Has every leader compare the bucket with its records, and then one broker claim it.
-    async fn take_over(&self, client: &mut ClusterClient, standing: Standing) -> Result<Backup> {
+    async fn take_over(&self, client: &mut ClusterClient) -> Result<Backup> {
         let (mut check, mut able) = (TakeOverCheck::default(), None);
         if self.accept_data_loss {
             able = Some((Route::Any, TakeOver::AcceptDataLoss));
@@ -180,7 +180,7 @@ impl BackupArgs {
                         able = Some((route, TakeOver::Compared(check.compared)));
                     }
                     // The take-over fails if this broker had anything to compare.
-                    Err(error) if error.is::<crate::TopicError>() || is_too_old(&error) => {
+                    Err(error) if error.is::<crate::TopicError>() => {
                         self.broker.context().note(format_args!(
                             "broker {id} has not compared its records: {error}"
                         ));
@@ -190,23 +190,12 @@ impl BackupArgs {
             }
             check.require_no_loss()?;
         }
-        if let Some((route, grounds)) = able {
-            match self.call(client, route, &admin::TakeOver { grounds }).await {
-                Err(error) if is_too_old(&error) => {}
-                outcome => return outcome,
-            }
-        }
-        // An older broker would delete whatever the other copy has uploaded or merged.
-        ensure!(
-            standing != Standing::Superseded || self.accept_data_loss,
-            "no broker has checked that a take-over loses no records; upgrade the brokers or raise --wait, or stop them and \
-             use `sq restore`. --accept-data-loss skips the check"
-        );
-        self.write_manifest(client, true).await
+        let (route, grounds) = able.context("no broker has checked that a take-over loses no records; raise --wait, or stop the brokers and use `sq restore`. --accept-data-loss skips the check")?;
+        self.call(client, route, &admin::TakeOver { grounds }).await
     }
 
-    async fn write_manifest(&self, client: &mut ClusterClient, take_over: bool) -> Result<Backup> {
-        let command = admin::WriteManifest { take_over };
+    async fn write_manifest(&self, client: &mut ClusterClient) -> Result<Backup> {
+        let command = admin::WriteManifest { take_over: false };
         self.call(client, Route::Any, &command).await
     }
 
@@ -223,7 +212,7 @@ impl BackupArgs {
         answer
     }
 
-    /// Asks one broker how far it is. A take-over does not depend on a broker that can verify.
+    /// Asks one broker how far it is.
     async fn ask(
         &self,
         client: &mut ClusterClient,
@@ -231,10 +220,7 @@ impl BackupArgs {
         request: u64,
     ) -> Result<Uploads> {
         if self.verify || self.take_over {
-            let verified = call_admin(client, route, &admin::Verify { request }).await;
-            if self.verify || !verified.as_ref().is_err_and(is_too_old) {
-                return verified;
-            }
+            return call_admin(client, route, &admin::Verify { request }).await;
         }
         call_admin(client, route, &admin::Upload { request }).await
     }
@@ -260,14 +246,7 @@ impl BackupArgs {
                     Err(error) => bail!("broker {id}: {error}"),
                 };
                 let bytes = uploads.verified_bytes;
-                let (_, last) = verified.entry(id).or_insert_with(|| {
-                    if bytes.is_none() {
-                        note(format_args!(
-                            "broker {id} is too old to check that its objects are in the bucket"
-                        ));
-                    }
-                    (bytes, bytes)
-                });
+                let (_, last) = verified.entry(id).or_insert((bytes, bytes));
                 if std::mem::replace(last, bytes) != bytes && (self.verify || self.take_over) {
                     advanced_at = SystemClock.now();
                 }
@@ -300,7 +279,7 @@ impl BackupArgs {
                 }
                 let read = verified
                     .values()
-                    .filter_map(|(first, last)| (*last)?.checked_sub((*first)?));
+                    .filter_map(|(first, last)| last.checked_sub(*first));
                 if let bytes @ 1.. = read.sum::<u64>() {
                     note(format_args!(
                         "read back {}",
@@ -328,8 +307,8 @@ async fn compare_buckets(client: &mut ClusterClient) -> Result<Standing> {
     for (id, route) in client.every_broker().await? {
         match call_admin(client, route, &admin::CheckBucket {}).await {
             Ok(status) => found.push((id, status)),
-            // A broker that is down or older is checked when it next uses the bucket.
-            Err(error) if error.is::<crate::TopicError>() || is_too_old(&error) => {}
+            // A broker that is down is checked when it next uses the bucket.
+            Err(error) if error.is::<crate::TopicError>() => {}
             Err(error) => bail!("broker {id}: {error}"),
         }
     }

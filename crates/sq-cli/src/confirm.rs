@@ -10,8 +10,8 @@ use std::io::{self, IsTerminal, Write};
 use anyhow::{Result, anyhow, ensure};
 use kafka_protocol::messages::DescribeConfigsRequest;
 use kafka_protocol::messages::describe_configs_request::DescribeConfigsResource;
-use sq_protocol::cluster_admin::ClusterAdminRequest;
-use sq_protocol::undo::{Protection, undo_command};
+use sq_protocol::admin::cluster::ClusterAdminRequest;
+use sq_protocol::admin::undo::{Protection, undo_command};
 
 use crate::admin::call_admin;
 use crate::cluster_client::{ClusterClient, Route, text};

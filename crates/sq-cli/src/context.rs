@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use futures_util::future::BoxFuture;
-use sq_protocol::admin_failure::Failure;
+use sq_protocol::admin::failure::Failure;
 
 use crate::diagnosis::Contact;
 use crate::{output, suggestion};

@@ -11,7 +11,7 @@ use std::time::Duration;
 use kafka_protocol::messages::MetadataRequest;
 use sq_client::{ClientError, Connection, Dialer};
 use sq_config::HostPort;
-use sq_protocol::cluster_admin::{AdminCommand, ClusterAdminRequest, ClusterStatus, Readiness};
+use sq_protocol::admin::cluster::{AdminCommand, ClusterAdminRequest, ClusterStatus, Readiness};
 
 /// A broker may wait four seconds for its peers before it gives its status.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(5);

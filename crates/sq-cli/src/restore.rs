@@ -4,7 +4,7 @@ use std::num::NonZeroUsize;
 use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
-use sq_protocol::restore::{
+use sq_protocol::admin::restore::{
     Loss, PartitionOffsets, Point, PointFilter, PointPage, PointQuery, Progress, RestoredTopic,
     TopicRestore, Transactions, restore_command,
 };

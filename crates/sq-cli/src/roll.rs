@@ -4,7 +4,7 @@ use std::io::Write;
 use std::process::ExitCode;
 
 use clap::Subcommand;
-use sq_protocol::rolls::{DescribeRollsRequest, HANDOVER, MOST_ROLLS, RollEntry, TRIGGERS};
+use sq_protocol::admin::rolls::{DescribeRollsRequest, HANDOVER, MOST_ROLLS, RollEntry, TRIGGERS};
 
 use super::cluster_client::{Broker, ClusterClient, Route, TopicError, accepted, topic_name};
 use super::output::{Cell, Format, FormatFlag, Table};

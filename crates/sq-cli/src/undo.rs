@@ -5,7 +5,7 @@ use std::process::ExitCode;
 
 use anyhow::{Result, anyhow, ensure};
 use clap::Args;
-use sq_protocol::undo::{Held, UndoRequest, Undone, undo_command};
+use sq_protocol::admin::undo::{Held, UndoRequest, Undone, undo_command};
 
 use crate::admin::call_admin;
 use crate::cluster_client::{Broker, ClusterClient, Route};

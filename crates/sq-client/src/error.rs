@@ -65,9 +65,7 @@ pub enum ClientError {
 
 fn requirement(api_key: i16) -> &'static str {
     match api_key {
-        76..=79 | 90..=92 => {
-            "; share groups need a newer broker, and in an sq cluster, feature level 8"
-        }
+        76..=79 | 90..=92 => "; share groups need a newer broker",
         _ => "",
     }
 }

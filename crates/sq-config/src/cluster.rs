@@ -9,7 +9,7 @@ use super::key::{Key, key};
 use super::value::{
     MAX_BYTES, address, boolean, delay, integer, list, millis, neither, path, string, whole,
 };
-use super::{ConfigError, ConfigType, HostPort, TOPIC_DEFAULTS_LEVEL};
+use super::{ConfigError, ConfigType, HostPort};
 
 pub(super) const KEYS: &[Key] = &[
     key!("cluster.join" => cluster.join = list(address)),
@@ -36,14 +36,13 @@ pub(super) const KEYS: &[Key] = &[
     key!("cluster.default_replication_factor" => cluster.default_replication_factor = whole(1, 15))
         .kafka("default.replication.factor"),
     key!("cluster.min_insync_replicas" => cluster.min_insync_replicas = Some(whole(1, 15)))
-        .dynamic_since(TOPIC_DEFAULTS_LEVEL)
+        .dynamic()
         .kafka("min.insync.replicas"),
     key!("cluster.peer_delay_ms" => cluster.peer_delay = delay(200)),
 ];
 
 /// Cluster membership settings. With the defaults, a new data directory is standalone.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct ClusterSettings {
     /// Creates a cluster unless the directory is already a member, or a seed in `join` is one or is
     /// listed before this broker. It has no key, because brokers that shared it in a file without

@@ -16,7 +16,6 @@ pub(super) const KEYS: &[Key] = &[
 ];
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct CompactionSettings {
     /// The limit on bytes read and written; 0 for none.
     pub bytes_per_second: u64,
@@ -40,7 +39,6 @@ impl Default for CompactionSettings {
 
 /// The settings of a compacted topic.
 #[derive(Clone, Copy, Debug, PartialEq)]
-#[non_exhaustive]
 pub struct CompactionPolicy {
     pub min_dirty_ratio: f64,
     pub min_lag_ms: u64,

@@ -28,7 +28,6 @@ pub(super) const KEYS: &[Key] = &[
 ];
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct ConnectionSettings {
     pub per_ip: Option<usize>,
     pub per_ip_overrides: BTreeMap<IpAddr, usize>,

@@ -100,12 +100,6 @@ pub fn broker_key(name: &str) -> Result<&'static str, DynamicError> {
     }
 }
 
-/// The feature level from which every broker applies an override of `key`, if it applies any.
-pub fn required_level(key: &str) -> u32 {
-    let found = keys::all().find(|known| known.name == key);
-    found.map_or(0, |key| key.level)
-}
-
 /// sq's name for a group's setting. Kafka's lacks the prefix.
 pub fn group_key(name: &str) -> Result<&'static str, DynamicError> {
     find_of_group(name).map(|key| key.name)

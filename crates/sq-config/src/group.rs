@@ -41,7 +41,6 @@ pub(super) const KEYS: &[Key] = &[
 
 /// Group coordinator settings.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct GroupConfig {
     /// How long the first rebalance of an empty classic group waits for another member.
     pub initial_rebalance_delay_ms: u64,

@@ -15,7 +15,6 @@ pub(super) const KEYS: &[Key] = &[
 
 /// Settings for health checks, metrics and the console.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct HttpSettings {
     /// The address to serve on. Without one, no metrics are recorded.
     pub listen: Option<HostPort>,

@@ -21,7 +21,6 @@ pub(super) const KEYS: &[Key] = &[
 
 /// Settings of the journal that partitions share.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct JournalSettings {
     /// Whether small appends to many partitions share syncs. A journal left by a crash is replayed either way.
     pub enabled: bool,

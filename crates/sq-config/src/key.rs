@@ -14,8 +14,6 @@ pub(super) struct Key {
     /// The value for `sq config show`, or `None` if it is unset.
     pub(super) get: fn(&Settings) -> Option<Value>,
     pub(super) is_dynamic: bool,
-    /// The feature level that an override needs, beyond that of any override.
-    pub(super) level: u32,
     pub(super) is_per_group: bool,
     pub(super) kafka_name: Option<&'static str>,
     pub(super) description: Option<(ConfigType, &'static str)>,
@@ -33,7 +31,6 @@ impl Key {
             set,
             get,
             is_dynamic: false,
-            level: 0,
             is_per_group: false,
             kafka_name: None,
             description: None,
@@ -45,12 +42,6 @@ impl Key {
     pub(super) const fn dynamic(mut self) -> Self {
         self.is_dynamic = true;
         self
-    }
-
-    /// Makes the key dynamic from a feature level on. Older brokers would ignore an override.
-    pub(super) const fn dynamic_since(mut self, level: u32) -> Self {
-        self.level = level;
-        self.dynamic()
     }
 
     /// Makes the key dynamic, and lets one group override it.

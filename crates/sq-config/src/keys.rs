@@ -3,7 +3,7 @@
 //! Rules:
 //! - A setting is one `key!`, which also gives its Kafka name and description. `SQ_UPDATE_DOCS=1 cargo test
 //!   lists_the_dynamic_keys` updates the manual's list.
-//! - A key that becomes dynamic uses `.dynamic_since(LEVEL)`, because older brokers would ignore a change.
+//! - A key that becomes dynamic needs a `Feature`, because the last release would ignore a change.
 
 use sq_util::quote::quote;
 

@@ -89,9 +89,7 @@ pub use sq_roll::{Mode as RollMode, SoftMark};
 pub use tls::ClientAuth;
 pub use tls::TlsFiles;
 pub use topic::{ConfigType, TopicConfig, TopicConfigError, TopicKey, TopicOverrides};
-pub use topic_defaults::{
-    FORMER_DEFAULT_POLICY, INHERITED_POLICY, TOPIC_DEFAULTS_LEVEL, TopicDefaults,
-};
+pub use topic_defaults::{FORMER_DEFAULT_POLICY, INHERITED_POLICY, TopicDefaults};
 pub use topic_edit::{ConfigEdit, EditKind, edit_list};
 pub use topic_options::{
     CLEANUP_POLICY, MIN_INSYNC_REPLICAS, REPLICATION_FACTOR, UNDO_WINDOW, WRITE_CACHING,

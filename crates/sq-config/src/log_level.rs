@@ -36,10 +36,6 @@ impl LogLevel {
     /// The target that stands for everything, as in Kafka.
     pub const ROOT: &str = "root";
 
-    pub fn targets(&self) -> impl Iterator<Item = &str> {
-        self.0.keys().map(String::as_str)
-    }
-
     /// The level of the longest listed target that `target` begins with.
     pub fn of(&self, target: &str) -> &'static str {
         let listed = self.0.iter().rfind(|(own, _)| target.starts_with(*own));

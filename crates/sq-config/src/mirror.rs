@@ -10,7 +10,6 @@ pub(super) const KEYS: &[Key] = &[
 ];
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct MirrorSettings {
     /// How often the groups' offsets are copied.
     pub offsets_interval_ms: u64,

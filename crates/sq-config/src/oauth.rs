@@ -28,7 +28,6 @@ pub(super) const KEYS: &[Key] = &[
 
 /// Which tokens the OAUTHBEARER mechanism accepts.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct OAuthSettings {
     /// `None` turns the mechanism off.
     pub issuer: Option<String>,

@@ -44,7 +44,6 @@ const LOCAL_MS: &str = "local.retention.ms";
 const LOCAL_BYTES: &str = "local.retention.bytes";
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct RemoteSettings {
     pub url: Option<BucketUrl>,
     pub endpoint: Option<String>,

@@ -4,20 +4,17 @@ use super::ConfigType::Long;
 use super::key::{Key, key};
 use super::value::whole;
 
-/// The feature level from which brokers know these keys.
-const THROTTLE_LEVEL: u32 = 13;
-
 pub(super) const KEYS: &[Key] = &[
     key!("cluster.reassign_bytes_per_second" => throttles.reassign = Some(whole(0, i64::MAX)))
-        .dynamic_since(THROTTLE_LEVEL)
+        .dynamic()
         .kafka("follower.replication.throttled.rate")
         .described(Long, "The rate at which the broker copies replicas that a reassignment moves to it. Repair ignores it."),
     key!("leader.replication.throttled.rate" => throttles.leader = Some(whole(0, i64::MAX)))
-        .dynamic_since(THROTTLE_LEVEL)
+        .dynamic()
         .kafka("leader.replication.throttled.rate")
         .described(Long, "Has no effect: only the receiver limits a move, by follower.replication.throttled.rate."),
     key!("replica.alter.log.dirs.io.max.bytes.per.second" => throttles.log_dirs = Some(whole(0, i64::MAX)))
-        .dynamic_since(THROTTLE_LEVEL)
+        .dynamic()
         .kafka("replica.alter.log.dirs.io.max.bytes.per.second")
         .described(Long, "Has no effect: a broker has one data directory."),
 ];

@@ -21,7 +21,6 @@ pub(super) const KEYS: &[Key] = &[
 
 /// The registry from which the console gets the schemas of records.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct SchemaRegistrySettings {
     urls: Vec<Url>,
     pub user: Option<String>,

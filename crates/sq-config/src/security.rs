@@ -29,7 +29,6 @@ const MAX_SESSION_LIFETIME_MS: i64 = 10 * 365 * 24 * 60 * 60 * 1000;
 
 /// Authentication and authorization settings.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct SecuritySettings {
     /// Whether a request is denied unless an ACL allows it.
     pub authorization: bool,
@@ -129,7 +128,6 @@ fn principals(key: &'static str, value: &Value) -> Result<Vec<String>, ConfigErr
 
 /// A SASL mechanism.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Mechanism {
     /// Sends the password itself, so it needs TLS.
     Plain,

@@ -73,7 +73,6 @@ pub(super) const GROUP_ONLY_KEYS: &[Key] = &[
 ];
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct DeadLetterConfig {
     /// Empty if the group has none.
     pub topic: String,
@@ -85,8 +84,6 @@ pub struct DeadLetterConfig {
 }
 
 impl DeadLetterConfig {
-    /// What the names of all its keys start with.
-    pub const KEY_PREFIX: &str = "group.dead_letter_";
     pub const TOPIC_KEY: &str = "group.dead_letter_topic";
     pub const COPY_KEY: &str = "group.dead_letter_copy_record";
     /// Stored beside a group's settings, as an address, a space and a principal. No client can set it.
@@ -123,7 +120,6 @@ fn dead_letter_topic(key: &'static str, value: &Value) -> Result<String, ConfigE
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct ShareConfig {
     pub session_timeout_ms: u64,
     /// At most a third of the session timeout is used.

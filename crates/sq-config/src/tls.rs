@@ -6,7 +6,6 @@ use super::value::Choice;
 
 /// Paths of PEM, DER, PKCS#12 or JKS files.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct TlsFiles {
     /// Our certificate and its intermediates.
     pub cert_file: Option<PathBuf>,

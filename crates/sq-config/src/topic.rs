@@ -294,20 +294,6 @@ impl TopicOverrides {
         }
     }
 
-    /// The first override that version 0.1.0 would refuse or misread, as `name=value`.
-    pub fn beyond_level_0(&self) -> Option<String> {
-        let values = self
-            .iter()
-            .filter(|(key, value)| key.check(*value).is_err());
-        let mut values = values.map(|(key, value)| format!("{}={value}", key.name()));
-        let options = self.options.iter().filter(|(name, value)| match **name {
-            MIN_INSYNC_REPLICAS => value.parse() != Ok(self.replicas().least),
-            name => !topic_options::is_in_level_0(name, value),
-        });
-        let mut options = options.map(|(name, value)| format!("{name}={}", quote(value)));
-        values.next().or_else(|| options.next())
-    }
-
     /// How far a timestamp may precede the broker's clock, in ms; `None` is unlimited.
     pub fn timestamp_before_max_ms(&self) -> Option<u64> {
         self.limit("message.timestamp.before.max.ms")
@@ -495,30 +481,7 @@ mod tests {
     }
 
     #[test]
-    fn kafkas_values_are_accepted() {
-        let new = [
-            ("cleanup.policy", ""),
-            ("compression.gzip.level", "9"),
-            ("compression.lz4.level", "17"),
-            ("compression.zstd.level", "-131072"),
-            ("errors.deadletterqueue.group.enable", "false"),
-            ("follower.replication.throttled.replicas", "*"),
-            ("internal.segment.bytes", "100"),
-            ("leader.replication.throttled.replicas", "0:1, 1:2"),
-            ("message.timestamp.difference.max.ms", "0"),
-            ("min.insync.replicas", "2"),
-            ("min.insync.replicas", "2147483647"),
-            ("remote.copy.lag.bytes", "-1"),
-            ("remote.copy.lag.ms", "0"),
-            ("remote.storage.enable", "true"),
-            ("retention.bytes", "-2"),
-            ("segment.bytes", "14"),
-            ("unclean.leader.election.enable", "true"),
-        ];
-        for (name, value) in new {
-            let found = parsed(&[(name, value)]).beyond_level_0();
-            assert_eq!(found, Some(format!("{name}={value}")));
-        }
+    fn values_are_stored_in_their_canonical_spelling() {
         for (name, value, stored) in [
             ("cleanup.policy", "delete, delete", "delete"),
             ("compression.zstd.level", "+3", "3"),
@@ -530,7 +493,6 @@ mod tests {
         ] {
             let overrides = parsed(&[(name, value)]);
             assert_eq!(overrides.option(name), Some(stored));
-            assert_eq!(overrides.beyond_level_0(), None);
         }
     }
 

@@ -18,9 +18,6 @@ use super::{
     CompressionType, ConfigError, ConfigType, TimestampType, TopicConfigError, TopicOverrides,
 };
 
-/// The feature level from which brokers know these defaults, and [`INHERITED_POLICY`].
-pub const TOPIC_DEFAULTS_LEVEL: u32 = 13;
-
 /// The key under which a topic stores its default policy, unless that is `delete`. Clients cannot set it.
 pub const INHERITED_POLICY: &str = "sq.default.cleanup.policy";
 
@@ -33,18 +30,18 @@ const BUILT_IN_POLICY: &str = "delete";
 
 pub(super) const KEYS: &[Key] = &[
     key!("topic.cleanup.policy" => topic_defaults.cleanup_policy = option())
-        .dynamic_since(TOPIC_DEFAULTS_LEVEL)
+        .dynamic()
         .kafka("log.cleanup.policy")
         .described(
             ConfigType::List,
             "The cleanup policy of new topics. Existing topics keep theirs.",
         ),
     key!("topic.compression.type" => topic_defaults.compression = option())
-        .dynamic_since(TOPIC_DEFAULTS_LEVEL)
+        .dynamic()
         .kafka("compression.type")
         .described(ConfigType::String, "Default codec of stored batches."),
     key!("topic.message.timestamp.type" => topic_defaults.timestamp_type = option())
-        .dynamic_since(TOPIC_DEFAULTS_LEVEL)
+        .dynamic()
         .kafka("log.message.timestamp.type")
         .described(ConfigType::String, "Default timestamp type."),
 ];
@@ -121,15 +118,6 @@ impl TopicOverrides {
         self.options.remove(INHERITED_POLICY);
         if policy != BUILT_IN_POLICY {
             self.options.insert(INHERITED_POLICY, policy.to_owned());
-        }
-        self
-    }
-
-    /// The same policy as the topic's own, which brokers below [`TOPIC_DEFAULTS_LEVEL`] can read.
-    #[must_use]
-    pub fn with_explicit_policy(mut self) -> Self {
-        if let Some(inherited) = self.options.remove(INHERITED_POLICY) {
-            self.options.entry(CLEANUP_POLICY).or_insert(inherited);
         }
         self
     }

@@ -17,7 +17,6 @@ const MAX_VALUE_BYTES: usize = i16::MAX as usize;
 
 /// The source of record timestamps (`message.timestamp.type`).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum TimestampType {
     /// The producer's timestamp.
     #[default]
@@ -37,7 +36,6 @@ impl TimestampType {
 
 /// The codec of stored batches (`compression.type`).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum CompressionType {
     /// Keep the producer's codec.
     #[default]
@@ -197,26 +195,6 @@ fn find(name: &str) -> Option<(FixedSetting, Accepts)> {
         .copied()
 }
 
-/// Whether version 0.1.0 accepts this canonical value.
-pub(super) fn is_in_level_0(name: &str, value: &str) -> bool {
-    match name {
-        "errors.deadletterqueue.group.enable"
-        | "internal.segment.bytes"
-        | "remote.copy.lag.bytes"
-        | "remote.copy.lag.ms" => false,
-        CLEANUP_POLICY
-        | TIMESTAMP_DIFFERENCE
-        | "compression.gzip.level"
-        | "compression.lz4.level"
-        | "compression.zstd.level"
-        | "follower.replication.throttled.replicas"
-        | "leader.replication.throttled.replicas"
-        | "remote.storage.enable"
-        | "unclean.leader.election.enable" => find(name).is_some_and(|(s, _)| s.value == value),
-        _ => true,
-    }
-}
-
 /// Validates a value and returns its canonical spelling, or `None` if `name` is not in the table.
 pub(super) fn parse(
     name: &str,
@@ -241,7 +219,6 @@ pub(super) fn parse(
 }
 
 fn canonical(setting: FixedSetting, accepts: Accepts, value: &str) -> Option<String> {
-    // Version 0.1.0 refuses longer spellings of numbers and versions.
     let short = |value: &str| (value.len() <= 32).then(|| value.to_owned());
     match accepts {
         OneOf(values) => {

@@ -22,7 +22,6 @@ pub(super) const KEYS: &[Key] = &[
 ];
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct TransactionSettings {
     /// The longest transaction timeout that a producer may request.
     pub max_timeout_ms: u64,

@@ -126,15 +126,10 @@ pub use ids::{
 pub use log::{MetaLog, MetaLogConfig, MetaLogPeers, ProposeError, StartError, SubmitError};
 pub use quorum::{QuorumChange, QuorumStatus};
 pub use raft::{JournalError, OpenError, StoreConfig, Transport, VoteFileError};
-pub use raft::{MAX_WHOLE_SNAPSHOT_BYTES, StoredLog, asks_for_vote};
+pub use raft::{StoredLog, asks_for_vote};
 pub use state::access::AclVersion;
 pub use state::archive::{Archive, ArchiveChange, Archived};
-pub use state::change::{
-    ARCHIVE_LEVEL, BATCH_LEVEL, DEAD_LETTER_LEVEL, EVIDENCE_LEVEL, FEATURE_LEVEL, Guard,
-    LINEAGE_LEVEL, MIRROR_LEVEL, MIRROR_SERVICE_LEVEL, OVERRIDE_LEVEL, OwnProtection,
-    PLACEMENT_LEVEL, Protection, RACK_READ_LEVEL, REASSIGNMENT_LEVEL, RECONCILE_LEVEL,
-    SHARE_GROUP_LEVEL, TIER_LEVEL, UNDO_LEVEL,
-};
+pub use state::change::{FEATURE_LEVEL, Guard, OwnProtection, Protection};
 pub use state::claims::{Claim, Claims};
 pub use state::command::{Ends, Kept, NewPartition, NewSegment, NewTopic, SealedBefore};
 pub use state::cuts::{Cut, CutChange, Cuts, NextCut};
@@ -142,7 +137,7 @@ pub use state::defaults::{BOOTSTRAP_USER, PAUSES_DELETIONS, PROTECTION, amount_k
 pub use state::deletion_times::DeletionTimes;
 pub use state::feed::Changes;
 pub use state::holds::{Cause, Hidden, Hold};
-pub use state::levels::{AUTOMATIC_LEVEL, Feature, RELEASED_LEVEL, release_at};
+pub use state::levels::{AUTOMATIC_LEVEL, Feature, RELEASED_LEVEL, RELEASED_VERSION};
 pub use state::lineage::{Lineage, Recovery};
 pub use state::losses::Loss;
 pub use state::mirror::{

@@ -130,6 +130,7 @@ impl From<SubmitError> for ProposeError {
 }
 
 /// The log. Cheap to clone: clones share it.
+#[derive(Clone)]
 pub struct MetaLog {
     inner: Arc<Inner>,
 }
@@ -159,14 +160,6 @@ impl Slot {
             Self::Runs(node) if !node.has_stopped() => Some(Ok(Arc::clone(node))),
             Self::ShutDown => Some(Err(SubmitError::ShutDown)),
             Self::Runs(_) | Self::Read(_) | Self::Failed => None,
-        }
-    }
-}
-
-impl Clone for MetaLog {
-    fn clone(&self) -> Self {
-        Self {
-            inner: Arc::clone(&self.inner),
         }
     }
 }

@@ -6,7 +6,6 @@ use crate::ids::BrokerId;
 
 /// The Raft group as one node sees it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct QuorumStatus {
     /// The current term.
     pub term: u64,
@@ -22,7 +21,6 @@ pub struct QuorumStatus {
 
 /// A change to the Raft group.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum QuorumChange {
     /// Starts replicating to these brokers.
     AddLearners(BTreeSet<BrokerId>),

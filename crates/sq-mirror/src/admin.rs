@@ -7,10 +7,10 @@ use std::sync::Arc;
 use anyhow::{Context as _, Result, bail, ensure};
 use futures_util::future::BoxFuture;
 use sq_meta::{EvidenceChange, Mirror, MirrorChange, MirrorConfig, MirrorPhase, TopicEvidence};
-use sq_protocol::admin_command::Command;
-use sq_protocol::admin_failure::Failure;
-use sq_protocol::cluster_admin::ClusterAdminResponse;
-use sq_protocol::mirror::{
+use sq_protocol::admin::cluster::ClusterAdminResponse;
+use sq_protocol::admin::command::Command;
+use sq_protocol::admin::failure::Failure;
+use sq_protocol::admin::mirror::{
     Found, MirrorAction, MirrorCommand, MirrorOptions, mirror_command as action, mirrors_command,
 };
 use sq_storage::TopicName;
@@ -177,10 +177,7 @@ async fn begin(
     source: &mut Source,
     config: &MirrorConfig,
     names: &[TopicName],
-) -> Result<Option<MirrorChange>> {
-    if !cx.env.host.reconciles() {
-        return Ok(None);
-    }
+) -> Result<MirrorChange> {
     let asked: Vec<_> = names.iter().map(TopicName::as_str).collect();
     let topics = source.topics(&cx.env, config, Some(&asked)).await?;
     let ((starts, _), mut all) = (source.offsets(&topics, EARLIEST).await, BTreeMap::new());
@@ -204,11 +201,10 @@ async fn begin(
             all.insert(name, Arc::new(evidence));
         }
     }
-    Ok(Some(MirrorChange::Evidence(EvidenceChange::Begin(all))))
+    Ok(MirrorChange::Evidence(EvidenceChange::Begin(all)))
 }
 
 async fn create(cx: &Context, options: MirrorOptions) -> Result<Found> {
-    cx.env.host.require_support()?;
     let mut config = with_options(MirrorConfig::default(), options)?;
     config.source_cluster_id = check_brokers(cx, &config.source_config).await?;
     // Repeating the command completes it.
@@ -236,10 +232,8 @@ async fn create(cx: &Context, options: MirrorOptions) -> Result<Found> {
     if mirror.id == 0 {
         // One commit, because the controller starts to copy at once.
         let begun = begin(cx, source, &mirror.config, &names).await?;
-        let changes = [MirrorChange::Create(mirror.config.clone())]
-            .into_iter()
-            .chain(begun);
-        cx.propose_all(changes.collect()).await?;
+        cx.propose_all(vec![MirrorChange::Create(mirror.config.clone()), begun])
+            .await?;
         ensure!(
             cx.mirror()?.config == mirror.config,
             "another command has just created the mirror"
@@ -274,7 +268,7 @@ async fn alter(cx: &Context, options: MirrorOptions) -> Result<Option<Found>> {
         let (mut checked, mut added) = check_source(cx, source, &mirror).await?;
         added.retain(|name| !before.selects(name.as_str()) && !mirror.topics.contains_key(name));
         let begun = begin(cx, source, &mirror.config, &added).await?;
-        cx.propose_all(Vec::from_iter(begun)).await?;
+        cx.propose_all(vec![begun]).await?;
         let filter = Filter::of_topics(&mirror.config)?;
         let open = mirror
             .topics

@@ -10,8 +10,8 @@ use sq_config::MirrorSettings;
 use sq_meta::{
     Evidence, EvidenceChange, Finding, MetaState, Mirror, MirrorChange, Operation, PartitionId,
 };
-use sq_protocol::admin_failure::Failure;
-use sq_protocol::mirror::{GroupsStatus, PartitionStatus};
+use sq_protocol::admin::failure::Failure;
+use sq_protocol::admin::mirror::{GroupsStatus, PartitionStatus};
 use sq_sim::{Clock, Instant};
 use tokio::sync::watch;
 
@@ -117,12 +117,8 @@ impl Context {
             .filter(|ms| (1..=self.env.clock.wall_ms()).contains(ms))
     }
 
-    /// Does nothing below the feature level.
     pub(crate) async fn record(&self, change: EvidenceChange) -> Result<()> {
-        if self.env.host.reconciles() {
-            self.propose(MirrorChange::Evidence(change)).await?;
-        }
-        Ok(())
+        self.propose(MirrorChange::Evidence(change)).await.map(drop)
     }
 
     /// Fails if the promotion has left this round.

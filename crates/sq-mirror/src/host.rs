@@ -27,10 +27,6 @@ pub trait Host: Send + Sync {
     fn cluster_id(&self) -> &str;
     fn broker_id(&self) -> u32;
     fn is_controller(&self) -> bool;
-    /// Fails, naming the brokers to upgrade, while one of them does not know mirrors.
-    fn require_support(&self) -> Result<()>;
-    /// Whether every broker can read what a mirror stores for its reconciliation.
-    fn reconciles(&self) -> bool;
     /// See [`read_config`](crate::read_config).
     async fn read_config(&self, path: &Path) -> Result<Config>;
 

@@ -26,7 +26,7 @@ pub enum Query {
     Ends(Vec<u128>, bool),
     /// Answered once the broker has applied what is committed.
     CatchUp,
-    /// The start and the stable end of each copy that the broker leads for a mirror. Needs feature level 12.
+    /// The start and the stable end of each copy that the broker leads for a mirror.
     Copies(String),
     /// The broker's groups that a forced promotion would move back, given the topic, index and offsets of each partition.
     Rewinds(String, Vec<(u128, i32, Range<i64>)>),

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use sq_meta::{Finding, Mirror, MirrorChange, Promotion, PromotionRequest};
-use sq_protocol::admin_failure::{Failure, Kind};
-use sq_protocol::mirror::PromotionStep;
+use sq_protocol::admin::failure::{Failure, Kind};
+use sq_protocol::admin::mirror::PromotionStep;
 use sq_util::quote::quote;
 
 use crate::admin::require_topics;
@@ -122,10 +122,7 @@ async fn check_source(cx: &Context, request: &PromotionRequest) -> Result<BTreeS
     let mirror = Mirror::clone(&*cx.mirror()?);
     let names: Vec<_> = mirror.promoting().map(|(name, _)| name.as_str()).collect();
     let topics = source.topics(&cx.env, &mirror.config, Some(&names)).await?;
-    let mut findings = BTreeSet::new();
-    if cx.env.host.reconciles() {
-        findings = reconcile::with_source(cx, source, (&mirror, survey), &topics).await?;
-    }
+    let findings = reconcile::with_source(cx, source, (&mirror, survey), &topics).await?;
     // A leader that has lost touch with the source withdraws no final end.
     let source_ends = source.all_offsets(&topics, LATEST).await?;
     for (name, topic) in mirror.promoting() {

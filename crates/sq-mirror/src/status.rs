@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use anyhow::Result;
 use serde::{Deserialize, Serialize};
 use sq_meta::{Evidence, Finding, MetaState, Mirror, MirrorPhase, MirroredTopic};
-use sq_protocol::mirror::{
+use sq_protocol::admin::mirror::{
     GroupsStatus, MirrorOptions, MirrorStatus, PartitionStatus, TopicStatus, Totals,
 };
 use sq_storage::TopicName;
@@ -106,8 +106,7 @@ impl Mirrors {
         let (cx, state) = (self.context(name), self.env.state());
         let (mirror, evidence) = (cx.mirror()?, cx.evidence());
         let mut status = describe(name, &mirror, &evidence);
-        (status.reconciles, status.complete_at_ms) =
-            (self.env.host.reconciles(), cx.stored_complete_at_ms());
+        (status.reconciles, status.complete_at_ms) = (true, cx.stored_complete_at_ms());
         let lacks_groups = reports
             .values()
             .any(|r| r.as_ref().is_none_or(|r| r.lacks_groups));

@@ -3,13 +3,9 @@
 //! [`frame`] splits the stream. [`table`] lists the APIs. [`schema`] checks each request's lengths,
 //! which `kafka-protocol` trusts, before [`message`] decodes it and encodes its response.
 
-pub mod admin_command;
-pub mod admin_failure;
-pub mod backup;
+pub mod admin;
 pub mod batch;
 mod chunks;
-pub mod cluster_admin;
-pub mod damage;
 pub mod fetch;
 mod fit;
 pub mod frame;
@@ -17,12 +13,8 @@ mod legacy;
 mod legacy_requests;
 mod legacy_responses;
 pub mod message;
-pub mod mirror;
-pub mod pins;
 pub mod response;
 mod response_schemas;
-pub mod restore;
-pub mod rolls;
 pub mod schema;
 mod schemas;
 pub mod sensitive;
@@ -30,10 +22,9 @@ pub mod share;
 pub mod table;
 mod throttle_time;
 pub mod txn_commit;
-pub mod undo;
 
+pub use admin::rolls::{DescribeRollsRequest, DescribeRollsResponse};
 pub use fetch::{FetchResponse, FetchedPartition, FetchedTopic};
 pub use frame::{FrameError, read_frame, write_frame};
 pub use kafka_protocol::error::ResponseError;
 pub use response::Encoded;
-pub use rolls::{DescribeRollsRequest, DescribeRollsResponse};

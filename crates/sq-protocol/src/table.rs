@@ -15,11 +15,12 @@ use bytes::Bytes;
 use kafka_protocol::messages as kafka;
 use kafka_protocol::protocol::{Decodable, Encodable, Message};
 
+use super::admin::{cluster, rolls};
 use super::chunks::Chunks;
 use super::fetch::FetchResponse;
 use super::schema::Struct;
 use super::sensitive::Sensitive;
-use super::{cluster_admin, legacy_requests, legacy_responses, rolls, schemas, txn_commit};
+use super::{legacy_requests, legacy_responses, schemas, txn_commit};
 
 /// The first flexible version of an API that has none.
 const NEVER: i16 = i16::MAX;
@@ -190,7 +191,7 @@ apis! {
         kafka::DeleteShareGroupOffsetsRequest => kafka::DeleteShareGroupOffsetsResponse;
     DescribeRolls = 29553, 0..=0, NEVER, DESCRIBE_ROLLS, rolls::DescribeRollsRequest => rolls::DescribeRollsResponse;
     ClusterAdmin = 29554, 0..=1, NEVER, CLUSTER_ADMIN,
-        cluster_admin::ClusterAdminRequest => cluster_admin::ClusterAdminResponse;
+        cluster::ClusterAdminRequest => cluster::ClusterAdminResponse;
 }
 
 impl ApiId {

@@ -233,12 +233,6 @@ impl Remote {
             .collect_map())
     }
 
-    /// Downloads and decodes a manifest. One of a later format is [`Error::Failed`], not damaged.
-    pub async fn manifest(&self, number: u64) -> Result<Manifest, Error> {
-        let key = self.keys.manifest(number);
-        Manifest::decode(&self.get(&key, None).await?).map_err(|damage| undecodable(&key, &damage))
-    }
-
     /// When a manifest was written. Downloads only its header.
     pub async fn manifest_time_ms(&self, number: u64) -> Result<u64, Error> {
         let key = self.keys.manifest(number);

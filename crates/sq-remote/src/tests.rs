@@ -21,8 +21,10 @@ fn partition() -> PartitionId {
 }
 
 fn remote(bucket: Arc<dyn Bucket>, cache_bytes: usize) -> Arc<Remote> {
-    let mut settings = RemoteSettings::default();
-    settings.cache_bytes = cache_bytes;
+    let settings = RemoteSettings {
+        cache_bytes,
+        ..RemoteSettings::default()
+    };
     Remote::new(bucket, "c", &settings, Arc::new(SystemClock))
 }
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use sq_meta::placement::ReplicaCount;
-use sq_meta::{BATCH_LEVEL, BrokerId, Feature, MemberState, PLACEMENT_LEVEL, ReplicaSet};
+use sq_meta::{BrokerId, Feature, MemberState, ReplicaSet};
 use sq_roll::Node;
 use sq_roll::internal::expiry_clock;
 use sq_sim::Clock;
@@ -67,8 +67,6 @@ pub(crate) struct Context {
     pub(crate) may_lack_replicas: AtomicBool,
     /// See [`Report::unverified_replicas`].
     pub(crate) unverified_replicas: AtomicUsize,
-    /// Whether the cluster is at [`BATCH_LEVEL`].
-    may_batch: AtomicBool,
     pub(crate) lowering: Mutex<Lowering>,
     disks: Mutex<Arc<Disks>>,
     repair_delay: Duration,
@@ -125,7 +123,6 @@ impl Context {
             failed_reads: Mutex::default(),
             may_lack_replicas: AtomicBool::new(true),
             unverified_replicas: AtomicUsize::new(0),
-            may_batch: AtomicBool::new(false),
             lowering: Mutex::default(),
             disks: Mutex::default(),
             peers: Mutex::default(),
@@ -232,14 +229,9 @@ impl Context {
             };
             health.brokers.insert(broker.id, condition);
         }
-        self.may_batch
-            .store(state.feature_level() >= BATCH_LEVEL, Ordering::Relaxed);
-        // Older members ignore disk use, and all must derive the same repairs.
-        if state.feature_level() >= PLACEMENT_LEVEL {
-            let disks = Disks::new(self.cluster.usage());
-            health.set_room(&disks);
-            *self.disks.lock() = Arc::new(disks);
-        }
+        let disks = Disks::new(self.cluster.usage());
+        health.set_room(&disks);
+        *self.disks.lock() = Arc::new(disks);
         if **self.health.borrow() != health {
             self.health.send_replace(Arc::new(health));
             self.work.add_all();
@@ -331,16 +323,14 @@ impl Context {
         append: Append,
         tickets: impl IntoIterator<Item = Ticket>,
     ) {
-        let (me, may_batch) = (self.cluster.id(), self.may_batch.load(Ordering::Relaxed));
+        let me = self.cluster.id();
         let (mut encoded, mut own) = (None, None);
         for ticket in tickets {
             if ticket.to == me {
                 own = Some(ticket);
             } else {
                 let request = encoded.get_or_insert_with(|| append.encode_for(key));
-                self.cluster
-                    .endpoint()
-                    .send_append(request.clone(), may_batch, ticket);
+                self.cluster.endpoint().send_append(request.clone(), ticket);
             }
         }
         if let Some(ticket) = own {
@@ -381,8 +371,7 @@ impl Context {
             let (context, endpoint) = (Arc::clone(self), self.cluster.endpoint());
             let (ticket, response) = Ticket::awaited(to);
             if lane == Lane::Append {
-                let may_batch = self.may_batch.load(Ordering::Relaxed);
-                endpoint.send_append(request.clone(), may_batch, ticket);
+                endpoint.send_append(request.clone(), ticket);
             } else {
                 endpoint.send_plain(Channel::Data(lane), vec![request.clone()], ticket);
             }

@@ -4,7 +4,6 @@ use std::cell::RefCell;
 
 /// A deliberate deviation from the protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Mutant {
     /// A restart forgets the fences.
     FenceInMemory,

@@ -33,7 +33,6 @@ impl fmt::Display for Principal {
 
 /// Who a client is and how it reached the broker.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct Session {
     /// The name of the listener; `None` for the default listener.
     pub listener: Option<Arc<str>>,

@@ -72,13 +72,14 @@ struct Written {
 
 impl Written {
     fn record(&self, number: usize) -> Record {
-        let mut record = Record::default();
-        record.offset = self.offset.unwrap_or(0);
-        record.timestamp = self.timestamp_ms;
-        record.key = Some(self.content.key().to_string().into());
-        record.value = (!self.content.is_tombstone()).then(|| format!("value {number}").into());
-        record.headers = vec![(Bytes::from("n"), Some(number.to_string().into()))];
-        record
+        Record {
+            offset: self.offset.unwrap_or(0),
+            timestamp: self.timestamp_ms,
+            key: Some(self.content.key().to_string().into()),
+            value: (!self.content.is_tombstone()).then(|| format!("value {number}").into()),
+            headers: vec![(Bytes::from("n"), Some(number.to_string().into()))],
+            ..Record::default()
+        }
     }
 }
 

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use sq_config::Settings;
-use sq_meta::{BOOTSTRAP_USER, EVIDENCE_LEVEL, Operation, PAUSES_DELETIONS, PROTECTION};
+use sq_meta::{BOOTSTRAP_USER, Operation, PAUSES_DELETIONS, PROTECTION};
 use sq_partition::data_dir::DataDir;
 use sq_partition::metadata::Metadata;
 use sq_sim::Clock;
@@ -45,9 +45,7 @@ pub(super) async fn load(
     let pauses = data_dir.pauses_deletions();
     let is_stronger = meta.applied().has_one_broker()
         && settings.protection().protection > meta.applied().past_protection();
-    if ((keeps_more || pauses) && has_topics || is_stronger)
-        && meta.feature_level() >= EVIDENCE_LEVEL
-    {
+    if (keeps_more || pauses) && has_topics || is_stronger {
         tokio::select! {
             biased;
             _ = report(meta, settings, pauses) => {}
@@ -71,10 +69,6 @@ pub(super) fn start(
 /// Reports `settings`. Ends early if the broker does.
 async fn run(topics: Weak<Topics>, settings: Settings, clock: Arc<dyn Clock>) -> Option<()> {
     let meta = || Some(topics.upgrade()?.metadata().clone());
-    let mut states = meta()?.watch();
-    while meta()?.feature_level() < EVIDENCE_LEVEL {
-        states.changed().await.ok()?;
-    }
     let pauses = topics.upgrade()?.data_dir().pauses_deletions();
     while !report(&meta()?, &settings, pauses).await {
         clock.sleep(RETRY_INTERVAL).await;

@@ -47,7 +47,7 @@ async fn open_replicator(
     data_dir: &DataDir,
     settings: &Settings,
 ) -> io::Result<Replicator> {
-    if data_dir.needs_import().await? && cluster.require_feature("an import", 1).is_ok() {
+    if data_dir.needs_import().await? {
         // Clients may still know the standalone epoch of a topic that has been deleted.
         let raise = Operation::RaiseFirstEpoch(data_dir.leader_epoch().unsigned_abs());
         let raised = cluster.propose(raise).await;

@@ -16,7 +16,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use sq_cli::demo::{self, Demo};
 use sq_client::{Connection, Credentials, Dialer};
 use sq_config::HostPort;
-use sq_protocol::cluster_admin::{AdminCommand, ClusterAdminRequest, ClusterStatus};
+use sq_protocol::admin::cluster::{AdminCommand, ClusterAdminRequest, ClusterStatus};
 use sq_sim::{Clock, SystemClock};
 use tokio::io::{AsyncBufReadExt, BufReader, Lines};
 use tokio::net::unix::pipe;

@@ -14,7 +14,6 @@ const MAX_LINES: usize = 8192;
 
 /// The format of log lines.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
-#[non_exhaustive]
 pub enum LogFormat {
     /// Plain text.
     #[default]

@@ -74,7 +74,7 @@ impl RecoverQuorumArgs {
         let store = StoreConfig::new(path.join(META_LOG_DIR));
         let lost = self.lost.iter().flatten().copied().map(BrokerId).collect();
         let chosen = self.metadata.as_ref().map(|name| path.join(name));
-        let plan = RecoveryPlan::read_from(Arc::clone(&fs), path, &store, &lost, chosen).await;
+        let plan = RecoveryPlan::read(Arc::clone(&fs), path, &store, &lost, chosen).await;
         let plan = plan.map_err(|error| failed(&error))?;
         let segments = path.join(SEGMENTS_DIR);
         let unlisted = unlisted_replicas(&*fs, &segments, &plan.recovered, plan.source).await;

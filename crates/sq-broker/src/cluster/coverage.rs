@@ -164,8 +164,10 @@ mod tests {
     use super::*;
 
     fn liveness(alive: &[u32]) -> Arc<Liveness> {
-        let mut liveness = Liveness::default();
-        liveness.alive = alive.iter().copied().map(BrokerId).collect();
+        let liveness = Liveness {
+            alive: alive.iter().copied().map(BrokerId).collect(),
+            ..Liveness::default()
+        };
         Arc::new(liveness)
     }
 

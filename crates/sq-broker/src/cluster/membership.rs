@@ -10,7 +10,9 @@ use sq_partition::data_dir::DataDir;
 use sq_partition::metadata::{
     self, META_FILE, META_LOG_DIR, Metadata, OpenError, Setup, TopicRecord,
 };
-use sq_replication::membership::{Cluster, ClusterConfig, StartError, StartMode, is_member};
+use sq_replication::membership::{
+    Cluster, ClusterConfig, StartError, StartMode, await_upgraded_members, is_member,
+};
 use sq_replication::peer::Secret;
 use sq_security::tls::{Acceptor, TlsNetwork};
 use sq_sim::{FileSystem, Network};
@@ -105,13 +107,24 @@ impl<'a> Membership<'a> {
             }
             _ => {}
         }
-        let cluster = Box::pin(Cluster::start_reporting(fs, config, on_waiting))
+        let cluster = Box::pin(Cluster::start(fs, config, on_waiting))
             .await
             .map_err(|error| match error {
                 StartError::Outdated(stored) => failed(marks.refusal(stored, required).into()),
                 error => failed(error),
             })?;
         Ok(Metadata::clustered(cluster, broker, segment_ids))
+    }
+
+    /// Waits until a member may upgrade its directory. Runs before anything is written there.
+    pub(crate) async fn await_upgraded_members(self, setup: &Setup) -> Result<(), OpenError> {
+        let dir = &self.settings.data_dir;
+        let config = self.config(dir, setup).await?;
+        let waited = await_upgraded_members(&*setup.fs, &config).await;
+        waited.map_err(|error| OpenError::Io {
+            path: dir.clone(),
+            error: io::Error::other(error),
+        })
     }
 
     async fn config(self, dir: &Path, setup: &Setup) -> Result<ClusterConfig, OpenError> {
@@ -149,7 +162,7 @@ impl<'a> Membership<'a> {
         config.seeds = settings.join.iter().map(ToString::to_string).collect();
         let initial_brokers = settings.initial_brokers.iter();
         config.initial_brokers = initial_brokers.map(ToString::to_string).collect();
-        // Earlier versions bootstrap whatever `cluster.join` says, so it may list only the others.
+        // In a file, `cluster.join` may list only the others.
         config.is_only_founder = !settings.has_join_flag;
         config.enrolling = enrolling;
         if settings.bootstrap {
@@ -247,7 +260,7 @@ async fn read_secret(fs: &dyn FileSystem, path: &Path) -> io::Result<Secret> {
     let content = atomic_file::read_whole(fs, path, MAX_SECRET_BYTES).await?;
     let content =
         content.ok_or_else(|| io::Error::other("the cluster secret file does not exist"))?;
-    // Older brokers use the bytes as saved, and a secret may be binary.
+    // Version 0.1.4 uses the bytes as saved, and a secret may be binary.
     let saved = content.trim_ascii();
     let text = sq_util::text::decode(&content, sq_util::text::Comments::None).unwrap_or_default();
     match text.trim_ascii() {

@@ -7,7 +7,7 @@ use async_trait::async_trait;
 use bytes::{Buf, BytesMut};
 use kafka_protocol::messages::RequestHeader;
 use kafka_protocol::protocol::{Decodable, Encodable};
-use sq_protocol::cluster_admin::{AdminCommand, ClusterAdminRequest, ClusterAdminResponse, KEY};
+use sq_protocol::admin::cluster::{AdminCommand, ClusterAdminRequest, ClusterAdminResponse, KEY};
 use sq_protocol::read_frame;
 use sq_sim::{Listener, Network, Resolver, Stream};
 use tokio::io::AsyncWriteExt;

@@ -7,7 +7,7 @@ mod rollout;
 mod start;
 
 use sq_config::TopicOverrides;
-use sq_protocol::cluster_admin::{AdminCommand, ClusterStatus};
+use sq_protocol::admin::cluster::{AdminCommand, ClusterStatus};
 
 use super::Cluster;
 use crate::testing::new_topic;

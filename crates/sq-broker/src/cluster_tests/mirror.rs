@@ -8,15 +8,15 @@ use std::path::Path;
 
 use kafka_protocol::messages::offset_fetch_request::OffsetFetchRequestGroup;
 use parking_lot::Mutex;
-use sq_protocol::batch::{BatchBuilder, Marker, Unpacked, empty_batch};
-use sq_protocol::mirror::{
+use source::{Log, Script, Topic};
+use sq_protocol::admin::mirror::{
     Found, MirrorAction, MirrorCommand, MirrorOptions, MirrorStatus, PromotionStep,
 };
+use sq_protocol::batch::{BatchBuilder, Marker, Unpacked, empty_batch};
 use sq_sim::FileSystem;
 
 use super::*;
 use crate::testing::batch;
-use source::{Log, Script, Topic};
 
 const FILE: &str = "/source.properties";
 

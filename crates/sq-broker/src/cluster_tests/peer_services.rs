@@ -1,29 +1,15 @@
 //! The peer services of a broker, on the wire.
 
-use futures_util::future::BoxFuture;
-use sq_replication::peer::{Handler, Lane};
+use sq_replication::peer::Lane;
 
 use super::*;
-
-struct Echo;
-
-impl Handler for Echo {
-    fn handle(&self, _: BrokerId, request: Bytes) -> BoxFuture<'static, Vec<Bytes>> {
-        Box::pin(async { vec![request] })
-    }
-}
 
 #[tokio::test(start_paused = true)]
 async fn each_service_keeps_its_tag_and_encoding() {
     let cluster = Cluster::start().await;
     let _inspector = crate::http::Inspector::start(&cluster.brokers[&2]);
-    let exchanges: [(&str, &[u8], &[u8]); 8] = [
+    let exchanges: [(&str, &[u8], &[u8]); 7] = [
         ("console", b"\x42\x0a\"GroupIds\"", b"[]"),
-        (
-            "mirrors below level 9",
-            b"\x42\x14{\"Mirror\":\"CatchUp\"}",
-            b"null",
-        ),
         ("no transaction markers", b"\x4a\x02\x12\x00", b"\x00"),
         ("a rack subscription", b"\x52\x02\x12\x00", b"\x08\x01"),
         ("no share probes", b"\x5a\x00", b"\x00"),
@@ -43,13 +29,4 @@ async fn each_service_keeps_its_tag_and_encoding() {
             .call(BrokerId(2), Lane::Control, request);
         assert_eq!(call.await.unwrap(), response, "{name}");
     }
-}
-
-#[tokio::test(start_paused = true)]
-async fn the_query_handler_is_free_for_an_embedder() {
-    let cluster = Cluster::start().await;
-    let [asking, asked] = [1, 2].map(|id| cluster.brokers[&id].replicator().unwrap());
-    assert_eq!(asking.query(BrokerId(2), "hi".into()).await.unwrap(), "");
-    asked.set_query_handler(Arc::new(Echo));
-    assert_eq!(asking.query(BrokerId(2), "hi".into()).await.unwrap(), "hi");
 }

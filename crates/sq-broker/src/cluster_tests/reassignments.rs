@@ -8,10 +8,10 @@ use kafka_protocol::messages::{
 };
 use sq_meta::{Assignment, Operation};
 use sq_protocol::ResponseError as E;
+use sq_protocol::admin::cluster::ClusterStatus;
+use sq_protocol::admin::pins::{PinnedTopic, Unpinned};
+use sq_protocol::admin::undo::{UndoCommand, UndoRequest, Undone};
 use sq_protocol::batch::BatchBuilder;
-use sq_protocol::cluster_admin::ClusterStatus;
-use sq_protocol::pins::{PinnedTopic, Unpinned};
-use sq_protocol::undo::{UndoCommand, UndoRequest, Undone};
 
 use super::placement::{SMALL_SEGMENTS, set};
 use super::*;

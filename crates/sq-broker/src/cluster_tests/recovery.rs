@@ -5,8 +5,8 @@ mod unverified;
 
 use bytes::Bytes;
 use sq_coordinator::group::testing::{all_offsets, commit};
+use sq_protocol::admin::cluster::{AdminCommand, OfflinePartition, RecoveredPartition};
 use sq_protocol::batch::BatchBuilder;
-use sq_protocol::cluster_admin::{AdminCommand, OfflinePartition, RecoveredPartition};
 
 use super::{Cluster, pass};
 use crate::testing::batch;

@@ -3,9 +3,9 @@
 use kafka_protocol::messages::offset_fetch_request::OffsetFetchRequestGroup;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
-use sq_protocol::backup::Backup;
+use sq_protocol::admin::backup::Backup;
+use sq_protocol::admin::restore::{PointFilter, TopicRestore, Transactions};
 use sq_protocol::batch::{self, BatchBuilder};
-use sq_protocol::restore::{PointFilter, TopicRestore, Transactions};
 use sq_remote::{Faults, MemoryBucket};
 use sq_storage::journal::unjournaled;
 

@@ -3,8 +3,8 @@
 use std::ops::{Range, RangeInclusive};
 
 use sq_partition::{PartitionReader, ReadError};
+use sq_protocol::admin::damage::{DamageCommand, DamageReport, SkipDamage};
 use sq_protocol::batch::{self, BatchBuilder};
-use sq_protocol::damage::{DamageCommand, DamageReport, SkipDamage};
 use sq_remote::{Faults, MemoryBucket};
 use sq_sim::{FileSystem, Instant};
 

@@ -1,6 +1,6 @@
 //! Fetches and the segment chain of tiered partitions.
 
-use sq_protocol::cluster_admin::TopicSegments;
+use sq_protocol::admin::cluster::TopicSegments;
 use sq_remote::{Faults, MemoryBucket};
 
 use super::*;
@@ -119,7 +119,7 @@ async fn the_chain_shows_what_the_bucket_has() {
 
 #[tokio::test(start_paused = true)]
 async fn a_broker_that_still_has_the_old_bucket_is_refused_after_a_move() {
-    use sq_protocol::backup::Standing;
+    use sq_protocol::admin::backup::Standing;
 
     let (mut cluster, old) = tiered(2).await;
     cluster.kill(&[2]).await;
@@ -149,7 +149,7 @@ async fn a_broker_that_still_has_the_old_bucket_is_refused_after_a_move() {
 
 #[tokio::test(start_paused = true)]
 async fn a_cluster_that_was_rolled_back_takes_over_only_if_its_leaders_have_every_record() {
-    use sq_protocol::backup::{Backup, TakeOver, TakeOverCheck};
+    use sq_protocol::admin::backup::{Backup, TakeOver, TakeOverCheck};
 
     for has_newer in [false, true] {
         let (mut cluster, _) = tiered(3).await;

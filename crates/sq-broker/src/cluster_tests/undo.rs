@@ -10,8 +10,8 @@ use kafka_protocol::messages::delete_records_request::{
 };
 use sq_meta::Cause;
 use sq_partition::{DeleteTo, PartitionReader, ReadError};
+use sq_protocol::admin::undo::{Held, Leftover, Purged, UndoCommand, UndoRequest, Undone};
 use sq_protocol::batch::BatchBuilder;
-use sq_protocol::undo::{Held, Leftover, Purged, UndoCommand, UndoRequest, Undone};
 use sq_remote::MemoryBucket;
 use sq_sim::Stop;
 

@@ -156,7 +156,6 @@ impl Shard<GroupMachine> {
             topics_version: self.machine.topics_version,
             free_bytes: self.free_bytes(),
             finishing_bytes: self.finishing_bytes(),
-            require_feature: &|feature| self.env.host.require_feature(feature),
             rng: &mut self.machine.rng,
             effects: Effects::default(),
         };
@@ -276,7 +275,6 @@ impl GroupCoordinator {
         Self::on(
             Arc::new(BrokerHost {
                 kind: GROUPS_KIND,
-                level: 0,
                 topics: Arc::downgrade(topics),
                 security: Some(Arc::clone(security)),
             }),

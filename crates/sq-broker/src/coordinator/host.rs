@@ -40,10 +40,6 @@ pub(super) trait Host: Send + Sync {
     fn last_cut(&self) -> u64 {
         0
     }
-    /// Fails, naming the brokers to upgrade, while an old one could become a coordinator.
-    fn require_feature(&self, _feature: &str) -> Result<(), String> {
-        Ok(())
-    }
     /// The partitions of the state log, if it exists.
     fn log(&self) -> Option<Vec<Arc<dyn LogPartition>>>;
     async fn create_log(&self, partitions: u32) -> Result<()>;
@@ -55,8 +51,6 @@ pub(super) struct BrokerHost {
     pub(super) security: Option<Arc<Security>>,
     /// The kind of internal topic that holds the state log.
     pub(super) kind: &'static str,
-    /// The feature level without which the log is not created.
-    pub(super) level: u32,
 }
 
 #[async_trait]
@@ -90,12 +84,6 @@ impl Host for BrokerHost {
         Some(self.topics.upgrade()?.current())
     }
 
-    fn require_feature(&self, feature: &str) -> Result<(), String> {
-        let topics = self.topics.upgrade().ok_or("the broker is stopping")?;
-        let available = topics.metadata().require_feature(feature, 1);
-        available.map_err(|error| error.to_string())
-    }
-
     fn log(&self) -> Option<Vec<Arc<dyn LogPartition>>> {
         let topics = self.topics.upgrade()?.current();
         let partitions = topics.internal(self.kind)?.partitions().iter();
@@ -116,7 +104,6 @@ impl Host for BrokerHost {
             ("max.message.bytes", Some(max_batch_bytes.as_str())),
         ])?;
         let topics = self.topics.upgrade().context("the broker is stopping")?;
-        topics.metadata().require_feature(self.kind, self.level)?;
         topics
             .create_internal(self.kind, partitions, overrides)
             .await?;
@@ -151,11 +138,9 @@ impl LogPartition for Partition {
         let header = BatchHeader::parse(&batch).context("malformed state batch")?;
         let mut batch = NewBatch::new(batch, &header);
         batch.expected_offset = Some(expected);
-        let pending = if inline.is_some() {
-            self.submit_inline(batch).await?
-        } else {
-            self.submit(batch).await?
-        };
+        let pending = self
+            .submit_with(batch, inline.is_some(), std::future::pending())
+            .await?;
         drop(inline);
         Ok(pending.committed().await?.base_offset)
     }

@@ -10,7 +10,7 @@ use futures_util::future::join_all;
 use futures_util::{StreamExt, stream};
 use parking_lot::Mutex;
 use sq_coordinator::transaction::{Answer, Call, Markers, Participant};
-use sq_meta::{ARCHIVE_LEVEL, BrokerId, TopicId};
+use sq_meta::{BrokerId, TopicId};
 use sq_partition::Partition;
 use sq_replication::peer::Lane;
 use sq_replication::{Codec, Service};
@@ -24,7 +24,7 @@ use crate::topics::Topics;
 pub(super) static SERVICE: Service<Call, Answer> = Service {
     tag: 9,
     lane: Lane::Control,
-    level: ARCHIVE_LEVEL,
+    feature: None,
     request: Codec::PROTOBUF,
     response: Codec::DELIMITED,
 };
@@ -163,14 +163,10 @@ impl BrokerParticipants {
 #[async_trait]
 impl Participants for BrokerParticipants {
     async fn call(&self, to: i32, call: Call) -> Option<Answer> {
-        let replicator = Arc::clone(self.topics.upgrade()?.metadata().replicator()?);
+        let meta = self.topics.upgrade()?.metadata().clone();
         // The peer has its own limit, and then still tells which participants are done.
         let (to, limit) = (BrokerId(to.cast_unsigned()), CALL_TIMEOUT + MAX_BACKOFF);
-        replicator
-            .services()
-            .call(&SERVICE, to, &call, limit)
-            .await
-            .ok()
+        meta.call(&SERVICE, to, &call, limit).await.ok()
     }
 
     async fn write(&self, markers: &Markers) -> Vec<bool> {

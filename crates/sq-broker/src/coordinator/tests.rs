@@ -348,8 +348,10 @@ fn a_damaged_log_loads_only_on_request_and_is_then_repaired() {
             stored(&node.coordinator, "g").await,
             Err(ResponseError::CoordinatorNotAvailable)
         );
-        let mut config = GroupConfig::default();
-        config.skip_damaged_records = true;
+        let config = GroupConfig {
+            skip_damaged_records: true,
+            ..GroupConfig::default()
+        };
         let skipping = GroupCoordinator::start(
             &node.topics,
             &node.security,

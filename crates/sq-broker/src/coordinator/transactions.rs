@@ -12,7 +12,6 @@ use sq_config::TransactionSettings;
 use sq_coordinator::transaction::{
     Answer, Call, Context, Effects, Record, Refusal, Transactions, Verify,
 };
-use sq_meta::ARCHIVE_LEVEL;
 use sq_security::Principal;
 use sq_sim::task::{self, timeout};
 use sq_util::accounts::{Accounts, Charge};
@@ -189,7 +188,6 @@ impl TransactionCoordinator {
                 topics: Arc::downgrade(topics),
                 security: None,
                 kind: TRANSACTIONS_KIND,
-                level: ARCHIVE_LEVEL,
             }),
             shared: Shared {
                 config,

@@ -4,7 +4,6 @@ use kafka_protocol::messages::api_versions_response::{FinalizedFeatureKey, Suppo
 use kafka_protocol::messages::{ApiVersionsRequest, ApiVersionsResponse};
 use kafka_protocol::protocol::StrBytes;
 use sq_config::kafka_names::METADATA_VERSION;
-use sq_meta::{ARCHIVE_LEVEL, DEAD_LETTER_LEVEL, SHARE_GROUP_LEVEL};
 use sq_protocol::table::PRIVATE_APIS_TAG;
 use sq_protocol::{ResponseError, response};
 
@@ -52,26 +51,12 @@ pub(super) fn check_target(
     response
 }
 
-/// The feature level from which every broker stands in for the release of [`METADATA_VERSION`].
-const RELEASE_LEVEL: u32 = 13;
-
-/// A name, the lowest supported version, and the versions with the cluster's feature levels that allow them, the newest first.
-type Feature = (&'static str, i16, &'static [(i16, u32)]);
-
-/// Kafka's features (KIP-584).
-const FEATURES: [Feature; 3] = [
-    ("transaction.version", 0, &[(2, ARCHIVE_LEVEL)]),
-    (
-        "share.version",
-        0,
-        &[(2, DEAD_LETTER_LEVEL), (1, SHARE_GROUP_LEVEL)],
-    ),
+/// Kafka's features (KIP-584), each with the lowest supported version and the one in force.
+const FEATURES: [(&str, i16, i16); 3] = [
+    ("transaction.version", 0, 2),
+    ("share.version", 0, 2),
     // Tools read the release from it. Clients choose no protocol by it.
-    (
-        "metadata.version",
-        METADATA_VERSION,
-        &[(METADATA_VERSION, RELEASE_LEVEL)],
-    ),
+    ("metadata.version", METADATA_VERSION, METADATA_VERSION),
 ];
 
 pub(super) fn with_features(
@@ -79,8 +64,7 @@ pub(super) fn with_features(
     version: i16,
     level: u32,
 ) -> ApiVersionsResponse {
-    for (name, lowest, versions) in FEATURES {
-        let newest = versions.first().map_or(0, |(newest, _)| *newest);
+    for (name, lowest, newest) in FEATURES {
         let name = StrBytes::from_static_str(name);
         if version >= ZERO_MINIMUM_SINCE || version >= SOFTWARE_NAME_SINCE && lowest > 0 {
             let supported = SupportedFeatureKey::default().with_name(name.clone());
@@ -88,14 +72,12 @@ pub(super) fn with_features(
                 .supported_features
                 .push(supported.with_min_version(lowest).with_max_version(newest));
         }
-        if version >= SOFTWARE_NAME_SINCE
-            && let Some(&(allowed, _)) = versions.iter().find(|(_, needed)| level >= *needed)
-        {
+        if version >= SOFTWARE_NAME_SINCE {
             let finalized = FinalizedFeatureKey::default().with_name(name);
             response.finalized_features.push(
                 finalized
-                    .with_min_version_level(allowed)
-                    .with_max_version_level(allowed),
+                    .with_min_version_level(newest)
+                    .with_max_version_level(newest),
             );
             response.finalized_features_epoch = level.into();
         }

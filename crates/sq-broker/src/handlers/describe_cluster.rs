@@ -32,9 +32,7 @@ pub(super) fn handle(
             .with_error_message(Some(text(message)));
     }
     let identity = &broker.identity;
-    let controller = broker.cluster().map_or(identity.broker_id, |cluster| {
-        cluster.controller().map_or(-1, |id| id.0.cast_signed())
-    });
+    let controller = broker.meta.controller().map_or(-1, |id| id.0.cast_signed());
     let operations = operations::with_cluster(request.include_cluster_authorized_operations);
     response
         .with_cluster_id(text(&identity.cluster_id))

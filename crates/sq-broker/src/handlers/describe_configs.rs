@@ -202,13 +202,10 @@ pub(crate) fn describe_topic(
         let (default, set) = match option.name {
             // Tools copy a topic's own settings to Kafka, which refuses this one.
             REPLICATION_FACTOR => (factor.to_string(), None),
-            sq_config::UNDO_WINDOW if topics.metadata().feature_level() < sq_meta::UNDO_LEVEL => {
-                ("0".to_owned(), set)
-            }
             sq_config::UNDO_WINDOW => (layers.effective.undo_window_ms.to_string(), set),
             name => {
-                let remote = topics.metadata().tiering();
-                let default = remote.and_then(|remote| remote.topic_default(name));
+                let remote = topics.metadata().remote();
+                let default = remote.and_then(|remote| remote.settings.topic_default(name));
                 (default.unwrap_or_else(|| option.value.to_owned()), set)
             }
         };
@@ -220,7 +217,7 @@ pub(crate) fn describe_topic(
             default,
         );
         described.type_code = option.type_code();
-        if option.name.starts_with("local.retention.") && topics.metadata().tiering().is_some() {
+        if option.name.starts_with("local.retention.") && topics.metadata().remote().is_some() {
             described = described.overridden(&format!("topic.{}", option.name), layers);
         }
         described.inherited_by(option.name, set.map(str::to_owned), Source::Topic)

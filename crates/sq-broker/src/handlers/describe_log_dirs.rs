@@ -27,10 +27,7 @@ pub(super) async fn handle(
     if let Some((total, usable)) = broker.topics.disk_space().await {
         (dir.total_bytes, dir.usable_bytes) = (total.cast_signed(), usable.cast_signed());
     }
-    let replica_sizes = match broker.meta.replicator() {
-        Some(replicator) => Some(replicator.visible_sizes().await),
-        None => None,
-    };
+    let replica_sizes = broker.meta.replica_sizes().await;
     broker.topics.catch_up().await;
     for topic in broker.topics.current().iter() {
         let wanted = wanted.get(topic.record.name.as_str());

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use sq_partition::{Partition, Unavailable};
 use sq_protocol::ResponseError;
-use sq_protocol::rolls::{
+use sq_protocol::admin::rolls::{
     DescribeRollsRequest, DescribeRollsResponse, HANDOVER, MOST_ROLLS, RollEntry,
 };
 use sq_roll::{RollRecord, Trigger};

@@ -130,10 +130,6 @@ fn plan(
         if stored.get(key) != Some(&value) {
             dynamic::check_bounds(key, &value).map_err(refusal)?;
         }
-        let available = broker
-            .meta
-            .require_feature(name, dynamic::required_level(key));
-        available.map_err(|error| invalid_request(error.to_string()))?;
         change.set.insert(key.to_owned(), value);
     }
     if alteration.replaces && alteration.resource.0 != BROKER_LOGGER {

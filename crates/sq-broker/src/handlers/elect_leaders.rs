@@ -7,6 +7,7 @@ use kafka_protocol::messages::elect_leaders_response::{PartitionResult, ReplicaE
 use kafka_protocol::messages::{ElectLeadersRequest, ElectLeadersResponse};
 use sq_meta::PartitionId;
 use sq_protocol::ResponseError;
+use sq_sim::CollectMap;
 
 use super::{RequestContext, text};
 use crate::broker::Broker;
@@ -29,11 +30,10 @@ pub(super) async fn handle(
         .meta
         .replicator()
         .filter(|_| request.election_type == PREFERRED);
-    let moves = BTreeMap::from_iter(
-        replicator
-            .map(|r| r.preferred_leaders())
-            .unwrap_or_default(),
-    );
+    let moves = replicator
+        .into_iter()
+        .flat_map(|all| all.preferred_leaders())
+        .collect_map();
     let topics = broker.topics.current();
     let mut wanted = BTreeMap::<&str, BTreeSet<i32>>::new();
     for topic in request.topic_partitions.iter().flatten() {

@@ -3,7 +3,6 @@
 
 use kafka_protocol::messages::find_coordinator_response::Coordinator;
 use kafka_protocol::messages::{BrokerId, FindCoordinatorRequest, FindCoordinatorResponse};
-use sq_meta::ARCHIVE_LEVEL;
 use sq_protocol::ResponseError;
 
 use super::text;
@@ -36,7 +35,7 @@ pub(super) async fn handle(
     let coordinators = keys.into_iter().map(|key| {
         let found = locate(broker, listener, request.key_type, &key);
         found
-            .unwrap_or_else(|| not_found(broker, request.key_type))
+            .unwrap_or_else(|| not_found(request.key_type))
             .with_key(key)
     });
     FindCoordinatorResponse::default().with_coordinators(coordinators.collect())
@@ -60,12 +59,7 @@ fn locate(broker: &Broker, listener: Option<&str>, key_type: i8, key: &str) -> O
 }
 
 /// The errors for unsupported features are not retriable, so that their clients fail at once.
-fn not_found(broker: &Broker, key_type: i8) -> Coordinator {
-    let too_old = broker
-        .meta
-        .require_feature("a transaction", ARCHIVE_LEVEL)
-        .err();
-    let too_old = too_old.map(|error| error.to_string());
+fn not_found(key_type: i8) -> Coordinator {
     let (error, message) = match key_type {
         GROUP => (
             ResponseError::CoordinatorNotAvailable,
@@ -73,9 +67,7 @@ fn not_found(broker: &Broker, key_type: i8) -> Coordinator {
         ),
         TRANSACTION => (
             ResponseError::CoordinatorNotAvailable,
-            too_old
-                .as_deref()
-                .unwrap_or("the transaction state log has no leader"),
+            "the transaction state log has no leader",
         ),
         SHARE => (
             ResponseError::InvalidRequest,

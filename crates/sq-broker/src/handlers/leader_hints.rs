@@ -125,7 +125,7 @@ impl<'a> Hints<'a> {
                     match topic.and_then(|t| t.partition(fetched.partition_index)) {
                         Some(partition) if is_fenced => self.leader(id, partition),
                         // A refusal without a hint costs librdkafka 500 ms. A later fetch gets records or a hint.
-                        Some(partition) if partition.is_replicated() && partition.is_opening() => {
+                        Some(partition) if partition.is_taking_over() => {
                             fetched.error_code = 0;
                             None
                         }

@@ -4,7 +4,7 @@
 //! - A read whose response can be far larger than its request is a row here. The server then charges it, and may cancel or
 //!   repeat it.
 
-use sq_protocol::admin_command::Size;
+use sq_protocol::admin::command::Size;
 use sq_protocol::table::{AnyRequest as R, ApiId};
 use sq_util::listing_memory::Listing;
 

@@ -114,10 +114,7 @@ pub(super) async fn handle(
         }
     }
     let with_cluster = operations::with_cluster(request.include_cluster_authorized_operations);
-    let controller = match broker.meta.cluster() {
-        Some(cluster) => cluster.controller().map_or(NO_LEADER, wire_id),
-        None => BrokerId(broker.identity.broker_id),
-    };
+    let controller = broker.meta.controller().map_or(NO_LEADER, wire_id);
     MetadataResponse::default()
         .with_brokers(brokers)
         .with_cluster_id(Some(text(&broker.identity.cluster_id)))

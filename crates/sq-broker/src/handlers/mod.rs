@@ -142,9 +142,7 @@ fn check_leader_epoch(partition: &Partition, believed: i32) -> Result<(), Respon
         -1 => Ok(()),
         older if older < current => Err(ResponseError::FencedLeaderEpoch),
         // Another broker may have told the client of an election that this one is about to see.
-        next if next - 1 == current && partition.is_replicated() && partition.is_opening() => {
-            Ok(())
-        }
+        next if next - 1 == current && partition.is_taking_over() => Ok(()),
         newer if newer > current => Err(ResponseError::UnknownLeaderEpoch),
         _ => Ok(()),
     }

@@ -1,7 +1,7 @@
 //! Commits changes to dynamic settings and quotas, and writes them to the audit log.
 
 use sq_config::dynamic::MAX_GROUPS_WITH_SETTINGS;
-use sq_meta::{OVERRIDE_LEVEL, Operation, OverrideChange, ProposeError, Scope};
+use sq_meta::{Operation, OverrideChange, ProposeError, Scope};
 use sq_protocol::ResponseError;
 use sq_security::Session;
 use sq_security::audit_resource;
@@ -31,9 +31,6 @@ pub(super) async fn catch_up(broker: &Broker) {
 
 /// Checks that the cluster can store the changes.
 pub(super) fn check(broker: &Broker, changes: &[OverrideChange]) -> Result<(), Refusal> {
-    let feature = "changing quotas and settings at run time";
-    let available = broker.meta.require_feature(feature, OVERRIDE_LEVEL);
-    available.map_err(|error| invalid_request(error.to_string()))?;
     let state = broker.meta.applied();
     let all = state.overrides();
     let (mut groups, mut entities) = (0, 0);

@@ -21,11 +21,11 @@ use kafka_protocol::messages::{
     ListPartitionReassignmentsRequest, ListPartitionReassignmentsResponse,
 };
 use kafka_protocol::protocol::StrBytes;
-use sq_meta::{PartitionId, ProposeError, REASSIGNMENT_LEVEL, Rejection};
+use sq_meta::{PartitionId, ProposeError, Rejection};
 use sq_protocol::ResponseError;
 
-use super::admin::{Deadline, Refusal, error_fields, find_topic, invalid_request};
-use super::metadata::{describe_partition, wire_id};
+use super::admin::{Deadline, Refusal, error_fields, find_topic};
+use super::metadata::wire_id;
 use super::text;
 use crate::broker::Broker;
 use crate::cluster::replica_lists::ReplicaLists;
@@ -204,10 +204,6 @@ impl TopicRequest<'_> {
             if targets.is_empty() || !broker.topics.is_clustered() {
                 return Ok(());
             }
-            if let Err(error) = (broker.meta).require_feature("reassignment", REASSIGNMENT_LEVEL) {
-                let is_noop = self.is_noop(&topic, &targets).then_some(());
-                return is_noop.ok_or_else(|| invalid_request(error.to_string()));
-            }
             let started = targets.values().flatten().count();
             let cancelled = targets.len() - started;
             let operation = topic
@@ -268,17 +264,5 @@ impl TopicRequest<'_> {
             return Err((ResponseError::InvalidReplicationFactor, message));
         }
         Ok(Some(target))
-    }
-
-    /// Whether `Metadata` already lists these targets.
-    fn is_noop(&self, topic: &Topic, targets: &Targets) -> bool {
-        targets.iter().all(|(index, target)| {
-            let both = topic.partition(index.cast_signed()).zip(target.as_ref());
-            both.is_some_and(|(partition, target)| {
-                let listed = describe_partition(self.broker, topic, partition).replica_nodes;
-                listed.len() == topic.replicas.wanted
-                    && target.order().iter().copied().map(wire_id).eq(listed)
-            })
-        })
     }
 }

@@ -152,18 +152,12 @@ async fn ask(
     if !is_online {
         return search.failed(&format!("Offline. The last leader was broker {id}."));
     }
-    let query = if search.is_extended() {
-        Query::ExtendedSearch(search.clone())
-    } else {
-        Query::Search(search.clone())
-    };
+    let query = Query::Search(search.clone());
     let answer = inspector.try_ask(leader, &query).await;
     answer.unwrap_or_else(|why| {
         search.failed(&match why {
             Unanswered::Silent => format!("The leader, broker {id}, does not answer."),
-            Unanswered::Unsupported => format!(
-                "The leader, broker {id}, runs an older release or is still starting. Upgrade it, or use sq consume."
-            ),
+            Unanswered::Unsupported => format!("The leader, broker {id}, is still starting."),
         })
     })
 }

@@ -29,7 +29,7 @@ const MAX_LOOKUPS: usize = 100;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(super) enum Format {
-    /// Not decoded, which is what the console of an older broker expects.
+    /// Not decoded.
     #[default]
     Raw,
     /// Decoded if it has a schema id.

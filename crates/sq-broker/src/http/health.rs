@@ -34,7 +34,7 @@ pub(super) struct PartitionHealth<'a> {
 /// The metadata and the live brokers, as this broker knows them.
 pub(super) struct ClusterView {
     pub(super) state: Arc<MetaState>,
-    liveness: Option<Arc<Liveness>>,
+    liveness: Arc<Liveness>,
     own_id: BrokerId,
     brokers: usize,
     coverage: Arc<CoverageCache>,
@@ -48,9 +48,7 @@ impl ClusterView {
                 .brokers()
                 .filter(|broker| !state.is_removed(broker.id))
                 .count(),
-            liveness: broker
-                .cluster()
-                .map(|cluster| cluster.liveness().borrow().clone()),
+            liveness: broker.meta.liveness(),
             own_id: broker.meta.broker(),
             coverage: Arc::clone(&broker.coverage),
             state: state.keep(),
@@ -65,19 +63,16 @@ impl ClusterView {
     }
 
     pub(super) fn is_alive(&self, id: BrokerId) -> bool {
-        self.liveness
-            .as_ref()
-            .is_none_or(|view| view.alive.contains(&id))
+        self.liveness.alive.contains(&id)
     }
 
     pub(super) fn has_controller(&self) -> bool {
-        self.liveness.as_ref().is_none_or(|view| view.in_session)
+        self.liveness.in_session
     }
 
     /// A stopping broker ends its session itself, which says nothing about the cluster.
     fn is_stopping(&self) -> bool {
-        let liveness = self.liveness.as_ref();
-        liveness.is_some_and(|view| view.stopping.contains(&self.own_id))
+        self.liveness.stopping.contains(&self.own_id)
     }
 
     pub(super) fn factor(&self, topic: &Topic) -> usize {
@@ -87,9 +82,8 @@ impl ClusterView {
 
     /// The segments without a live replica, and those of them that cannot return.
     pub(super) fn unavailable_segments(&self) -> (usize, usize) {
-        let liveness = self.liveness.as_ref();
-        liveness
-            .and_then(|view| self.coverage.count_unavailable(&self.state, view))
+        self.coverage
+            .count_unavailable(&self.state, &self.liveness)
             .unwrap_or_default()
     }
 
@@ -107,12 +101,11 @@ impl ClusterView {
             partition: index,
         };
         let chain = self.state.partition(id)?;
-        let coverage = match &self.liveness {
-            Some(liveness) if liveness.in_session => {
-                self.coverage
-                    .get(id, chain, self.state.archive(id), liveness)
-            }
-            _ => Arc::default(),
+        let coverage = if self.liveness.in_session {
+            self.coverage
+                .get(id, chain, self.state.archive(id), &self.liveness)
+        } else {
+            Arc::default()
         };
         let partition = topic.partition(index.try_into().ok()?)?;
         let is_served = if partition.is_replicated() {

@@ -16,7 +16,7 @@ use sq_coordinator::group::{GroupSummary, LogRanges};
 use sq_meta::{BrokerId, PartitionId};
 pub(super) use sq_replication::Unanswered;
 use sq_replication::peer::Lane;
-use sq_replication::{Codec, QUERY_TAG, Service};
+use sq_replication::{Codec, Service};
 use sq_sim::{CollectMap, Instant};
 use tokio::sync::Semaphore;
 
@@ -40,9 +40,9 @@ const MAX_ROLLS: usize = 200;
 const USAGE_REUSE_FACTOR: u32 = 100;
 
 static SERVICE: Service<Query, Bytes> = Service {
-    tag: QUERY_TAG,
+    tag: 8,
     lane: Lane::Bulk,
-    level: 0,
+    feature: None,
     request: Codec {
         encode,
         decode: |bytes| serde_json::from_slice(&bytes).ok(),
@@ -71,12 +71,9 @@ pub(super) enum Query {
     Throughput(Option<String>),
     /// The transactional ids that it coordinates and that match this filter.
     Transactions(String),
-    /// A page of records from partitions that it leads.
+    /// A page of records from partitions that it leads. Version 0.1.4 has two names for it.
+    #[serde(alias = "ExtendedSearch")]
     Search(Search),
-    /// The same, for a search that an older broker would answer wrongly by ignoring its new fields.
-    ExtendedSearch(Search),
-    /// A question of a mirror on the other broker, below feature level 9.
-    Mirror(sq_mirror::Query),
     /// Its busiest clients that match this filter.
     Clients(String),
     /// Its settings.
@@ -86,8 +83,7 @@ pub(super) enum Query {
 impl Query {
     fn timeout(&self) -> Duration {
         match self {
-            Self::Search(_) | Self::ExtendedSearch(_) => SEARCH_TIMEOUT,
-            Self::Mirror(query) => query.timeout(),
+            Self::Search(_) => SEARCH_TIMEOUT,
             _ => QUERY_TIMEOUT,
         }
     }
@@ -104,7 +100,7 @@ impl Query {
 pub(super) type Backlogs = BTreeMap<String, BTreeMap<u32, Backlog>>;
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-#[expect(clippy::struct_field_names, reason = "older brokers send these names")]
+#[expect(clippy::struct_field_names, reason = "they are the names on the wire")]
 pub(super) struct Backlog {
     /// Unknown without a leader, and until it has checked the partition.
     pub(super) backlog_bytes: Option<u64>,
@@ -150,13 +146,9 @@ impl Inspector {
             group_pages: Semaphore::new(MAX_GROUP_PAGES),
             scanner: Scanner::new(&broker.decoding),
         });
-        if let Some(replicator) = broker.replicator() {
-            replicator
-                .services()
-                .serve(&SERVICE, &inspector, |this, _, query| {
-                    Box::pin(async move { this.answer_in_time(query).await })
-                });
-        }
+        broker.meta.serve(&SERVICE, &inspector, |this, _, query| {
+            Box::pin(async move { this.answer_in_time(query).await })
+        });
         inspector
     }
 
@@ -174,15 +166,15 @@ impl Inspector {
         to: BrokerId,
         query: &Query,
     ) -> Result<T, Unanswered> {
-        let answer = match self.broker.replicator() {
-            Some(replicator) if to != self.broker.meta.broker() => {
-                let services = replicator.services();
-                services.call(&SERVICE, to, query, query.timeout()).await?
-            }
-            _ => self
-                .answer_in_time(query.clone())
+        let answer = if to == self.broker.meta.broker() {
+            self.answer_in_time(query.clone())
                 .await
-                .ok_or(Unanswered::Silent)?,
+                .ok_or(Unanswered::Silent)?
+        } else {
+            self.broker
+                .meta
+                .call(&SERVICE, to, query, query.timeout())
+                .await?
         };
         serde_json::from_slice(&answer).map_err(|_| Unanswered::Silent)
     }
@@ -278,14 +270,7 @@ impl Inspector {
             Query::Transactions(filter) => encode(&transactions::list(&self.broker, filter).await),
             Query::Clients(filter) => encode(&clients::list(&self.broker.quotas, &filter)),
             Query::Settings => encode(&setting_rows(describe_broker(&self.broker))),
-            Query::Mirror(query) => {
-                Arc::clone(&self.broker.mirrors)
-                    .answer_in_time(query)
-                    .await?
-            }
-            Query::Search(search) | Query::ExtendedSearch(search) => {
-                encode(&self.scanner.search(&self.broker, search).await)
-            }
+            Query::Search(search) => encode(&self.scanner.search(&self.broker, search).await),
         })
     }
 
@@ -368,10 +353,8 @@ impl Inspector {
 
     async fn topic_bytes(&self) -> BTreeMap<String, u64> {
         let mut replica_bytes = BTreeMap::<_, u64>::new();
-        if let Some(replicator) = self.broker.replicator() {
-            for (id, bytes) in replicator.visible_sizes().await {
-                *replica_bytes.entry(id.topic).or_default() += bytes;
-            }
+        for (id, bytes) in self.broker.meta.replica_sizes().await.unwrap_or_default() {
+            *replica_bytes.entry(id.topic).or_default() += bytes;
         }
         let topics = self.broker.topics.current();
         let sizes = topics.iter().map(|topic| {
@@ -431,7 +414,7 @@ fn roll(logged: &Logged) -> Value {
     let record = logged.record();
     let trigger = match logged {
         Logged::Roll(_) => trigger_name(record.trigger),
-        Logged::Handover(_) => sq_protocol::rolls::HANDOVER.1,
+        Logged::Handover(_) => sq_protocol::admin::rolls::HANDOVER.1,
     };
     json!({
         "end": record.end,
@@ -450,13 +433,4 @@ fn roll(logged: &Logged) -> Value {
 fn encode(value: &impl Serialize) -> Bytes {
     // Serializing plain data cannot fail.
     serde_json::to_vec(value).unwrap_or_default().into()
-}
-
-#[test]
-fn a_group_of_an_older_broker_counts_its_commits() {
-    let sent =
-        r#"{"id":"g","state":"Empty","protocol":"classic","members":[],"offsets":{"t":[[0,3]]}}"#;
-    let group: GroupSummary = serde_json::from_str(sent).unwrap();
-    let logs = [("t".to_owned(), vec![Some((10, 25)), Some((0, 9))])].into();
-    assert_eq!(group.lag(&logs).unwrap().records, 15);
 }

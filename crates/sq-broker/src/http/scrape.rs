@@ -15,8 +15,8 @@ use std::time::Duration;
 use prometheus_client::metrics::gauge::ConstGauge;
 use sq_coordinator::group::{GroupSummary, LogRanges};
 use sq_meta::MemberState;
-use sq_replication::Racks;
 use sq_replication::membership::{Cluster, Quorum};
+use sq_replication::{Racks, Replicator};
 
 use super::health::{ClusterView, Health};
 use super::inspector::{Inspector, Query, Usage};
@@ -148,9 +148,7 @@ impl Scrape<'_> {
             "Damaged ranges found in standalone logs",
             broker.damage_found(),
         );
-        let damaged = broker
-            .replicator()
-            .map_or(0, |replicator| replicator.damaged_replicas());
+        let damaged = broker.meta.of_replicas(Replicator::damaged_replicas);
         out.gauge(
             "damaged_replicas",
             "Local replicas awaiting repair",
@@ -159,13 +157,11 @@ impl Scrape<'_> {
         out.gauge(
             "unverified_replicas",
             "Local replicas that may be short after the loss of the journal or of cached writes",
-            broker
-                .replicator()
-                .map_or(0, |all| all.unverified_replicas()),
+            broker.meta.of_replicas(Replicator::unverified_replicas),
         );
-        let queued = broker.replicator().map(|all| all.queued_partitions());
+        let queued = broker.meta.of_replicas(Replicator::queued_partitions);
         let kinds = ["first_append", "failure_roll", "election"];
-        let queued = kinds.into_iter().zip(queued.unwrap_or_default());
+        let queued = kinds.into_iter().zip(queued);
         out.gauges(
             "queued_partitions",
             "Partitions that wait for their turn",
@@ -290,8 +286,10 @@ impl Scrape<'_> {
     }
 
     fn balancing(&mut self) {
-        let cluster = self.broker.cluster();
-        let usage = cluster.and_then(|cluster| cluster.usage().remove(&cluster.id()));
+        let usage = self
+            .broker
+            .meta
+            .of_cluster(|cluster| cluster.usage().remove(&cluster.id()));
         let (is_paused, out) = (self.cluster.state.is_balancing_paused(), &mut self.out);
         out.gauge(
             "balancing_paused",
@@ -359,8 +357,7 @@ impl Scrape<'_> {
     }
 
     fn shortfall(&mut self) {
-        let replicator = self.broker.replicator();
-        let shortfall = replicator.map(|r| r.shortfall()).unwrap_or_default();
+        let shortfall = self.broker.meta.of_replicas(Replicator::shortfall);
         self.out.gauge(
             "repair_no_room_segments",
             "Segments in the cluster that lack a replica because no disk has room for the copy",
@@ -553,7 +550,7 @@ impl Scrape<'_> {
         out.gauge(
             "foreign_seeds",
             "Seeds of this broker that belong to another cluster",
-            self.broker.cluster().map_or(0, Cluster::foreign_seeds),
+            self.broker.meta.of_cluster(Cluster::foreign_seeds),
         );
         let quorum = quorum.filter(|_| cluster.has_controller());
         out.gauge(

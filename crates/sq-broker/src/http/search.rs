@@ -7,7 +7,7 @@
 //!    browser sends back for the next page. No broker keeps any state.
 //!
 //! Rules:
-//! - A new field that changes the result of a `Search` joins `is_extended`, because an older leader ignores it.
+//! - A new field that changes the result of a `Search` needs a new query, because the last release ignores it.
 //! - Saved links contain the checksum, so that must not change.
 
 use std::collections::BTreeMap;
@@ -77,7 +77,7 @@ pub(super) struct Progress {
     /// Whether the budget ran out before the page was full.
     pub(super) is_limited: bool,
     pub(super) error: Option<String>,
-    /// Covers the offsets that this page took from `rest`. An older leader neither counts nor decodes.
+    /// Covers the offsets that this page took from `rest`.
     pub(super) counts: Option<Counts>,
     /// The reason for the first of the undecoded records.
     pub(super) decode_error: Option<String>,
@@ -187,14 +187,6 @@ impl Search {
 
     pub(super) fn has_filter(&self) -> bool {
         !(self.key.is_empty() && self.value.is_empty() && self.header.is_empty())
-    }
-
-    /// Whether a leader on release 0.1.2 would misread a filter or ignore the export.
-    pub(super) fn is_extended(&self) -> bool {
-        !self.value.is_empty()
-            || !self.header.is_empty()
-            || !self.key.is_empty() && self.key_format == Format::Integer
-            || self.export_skip_bytes.is_some()
     }
 
     /// Whether the record matches. Decodes its key and value into `outcomes` if it does, and otherwise

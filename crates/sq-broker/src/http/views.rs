@@ -360,7 +360,7 @@ impl<'a> View<'a> {
         })
     }
 
-    /// Only topics that can have a backlog are asked for, so an older broker never gets the query.
+    /// Only topics that can have a backlog are asked for.
     async fn backlogs(&mut self, topics: &[Arc<Topic>]) -> Backlogs {
         let has_archive = |topic: &Topic| {
             let mut ids = (0..topic.record.partitions).map(|partition| PartitionId {

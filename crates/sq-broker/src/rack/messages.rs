@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use prost::Message;
-use sq_meta::{PartitionId, RACK_READ_LEVEL, TopicId};
+use sq_meta::{PartitionId, TopicId};
 use sq_partition::follower::{Outcomes, Readable};
 use sq_replication::peer::Lane;
 use sq_replication::{Codec, Service};
@@ -12,7 +12,7 @@ use uuid::Uuid;
 pub(super) static SERVICE: Service<Call, Answer> = Service {
     tag: 10,
     lane: Lane::Control,
-    level: RACK_READ_LEVEL,
+    feature: None,
     request: Codec::PROTOBUF,
     response: Codec::PROTOBUF,
 };

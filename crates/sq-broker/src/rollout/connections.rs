@@ -2,9 +2,6 @@
 //!
 //! 1. The **asker** sends each **broker** a list of peers, on a connection that is always open.
 //! 2. The broker opens a new connection to each, and answers with the causes of the failures.
-//!
-//! A broker of version 0.1.3 or earlier does not know the request, which counts as no failure. Newer
-//! brokers still connect to it, and both sides of a handshake check certificates and the secret.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -12,7 +9,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use prost::Message;
-use sq_meta::{BrokerId, MIRROR_SERVICE_LEVEL};
+use sq_meta::BrokerId;
 use sq_replication::peer::Lane;
 use sq_replication::{Codec, Replicator, Service, Unanswered};
 use sq_sim::CollectMap;
@@ -24,8 +21,7 @@ const MAX_LISTED: usize = 6;
 static SERVICE: Service<Request, Response> = Service {
     tag: 48,
     lane: Lane::Control,
-    // From this level on, a broker answers a tag that it does not know with an empty message.
-    level: MIRROR_SERVICE_LEVEL,
+    feature: None,
     request: Codec::PROTOBUF,
     response: Codec::DELIMITED,
 };

@@ -24,10 +24,10 @@ use connections::Connections;
 use futures_util::future::{join, join_all};
 use gate::{Gate, Verdict};
 use parking_lot::Mutex;
-use sq_meta::{BrokerId, MIRROR_SERVICE_LEVEL};
+use sq_meta::BrokerId;
 use sq_partition::Partition;
 use sq_partition::metadata::Metadata;
-use sq_protocol::cluster_admin::StopCheck;
+use sq_protocol::admin::cluster::StopCheck;
 use sq_replication::peer::Lane;
 use sq_replication::{Codec, Replicator, Service, Unanswered};
 use sq_sim::Clock;
@@ -53,7 +53,7 @@ otherwise correct its seeds";
 static STOP_SERVICE: Service<bool, StopCheck> = Service {
     tag: 49,
     lane: Lane::Control,
-    level: MIRROR_SERVICE_LEVEL,
+    feature: None,
     request: Codec::PROTOBUF,
     response: Codec {
         encode: |check| serde_json::to_vec(check).unwrap_or_default().into(),

@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 
 use sq_meta::BrokerId;
-use sq_protocol::cluster_admin::{StopCheck, StopRisk};
+use sq_protocol::admin::cluster::{StopCheck, StopRisk};
 
 use super::survey::{Presence, Survey};
 use super::{count_of, name_brokers};

@@ -12,8 +12,8 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use bytes::BytesMut;
-use sq_protocol::admin_command::Command;
-use sq_protocol::cluster_admin::{AdminCommand, admin};
+use sq_protocol::admin::cluster::{AdminCommand, admin};
+use sq_protocol::admin::command::Command;
 use sq_protocol::message::RequestFrame;
 use sq_protocol::table::{AnyRequest, ApiId};
 use sq_security::{Principal, Session};

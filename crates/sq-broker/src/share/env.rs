@@ -7,7 +7,7 @@ use std::time::Duration;
 use kafka_protocol::ResponseError;
 use sq_config::ShareConfig;
 use sq_coordinator::share::{Answer, Call, Key, Request};
-use sq_meta::{BrokerId, SHARE_GROUP_LEVEL, TopicId};
+use sq_meta::{BrokerId, TopicId};
 use sq_protocol::batch::decoding::Decoding;
 use sq_replication::peer::Lane;
 use sq_replication::{Codec, Service};
@@ -23,7 +23,7 @@ use crate::topics::{Topic, Topics};
 pub(super) static SERVICE: Service<Call, Answer> = Service {
     tag: 11,
     lane: Lane::Control,
-    level: SHARE_GROUP_LEVEL,
+    feature: None,
     request: Codec::PROTOBUF,
     response: Codec::DELIMITED,
 };
@@ -31,6 +31,7 @@ pub(super) static SERVICE: Service<Call, Answer> = Service {
 /// The time limit of one attempt to reach the coordinator.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
+#[derive(Clone)]
 pub(super) struct Env {
     /// Weak, so that the tasks do not keep the data directory locked.
     pub(super) topics: Weak<Topics>,
@@ -40,20 +41,6 @@ pub(super) struct Env {
     pub(super) max_decompressed_bytes: usize,
     pub(super) memory: ReadMemory,
     pub(super) warnings: Arc<LogThrottle>,
-}
-
-impl Clone for Env {
-    fn clone(&self) -> Self {
-        Self {
-            topics: Weak::clone(&self.topics),
-            groups: Arc::clone(&self.groups),
-            clock: Arc::clone(&self.clock),
-            decoding: self.decoding.clone(),
-            max_decompressed_bytes: self.max_decompressed_bytes,
-            memory: self.memory.clone(),
-            warnings: Arc::clone(&self.warnings),
-        }
-    }
 }
 
 impl Env {
@@ -96,9 +83,10 @@ impl Env {
 
     /// `None` if the broker did not answer within `limit`.
     pub(super) async fn call(&self, to: i32, call: &Call, limit: Duration) -> Option<Answer> {
-        let replicator = Arc::clone(self.topics.upgrade()?.metadata().replicator()?);
-        let (services, to) = (replicator.services(), BrokerId(to.cast_unsigned()));
-        services.call(&SERVICE, to, call, limit).await.ok()
+        let meta = self.topics.upgrade()?.metadata().clone();
+        meta.call(&SERVICE, BrokerId(to.cast_unsigned()), call, limit)
+            .await
+            .ok()
     }
 
     /// Reports why a partition delivers nothing.

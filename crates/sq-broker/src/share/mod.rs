@@ -89,18 +89,16 @@ impl Shares {
             queues: Arc::default(),
             _resuming: Self::start_resuming(Weak::clone(this), clock),
         });
-        if let Some(replicator) = topics.metadata().replicator() {
-            replicator
-                .services()
-                .serve(&env::SERVICE, &shares, |this, _, call| {
-                    Box::pin(this.answer(call))
-                });
-            replicator
-                .services()
-                .serve(&dead_letter::SERVICE, &shares, |this, _, batch| {
-                    Box::pin(async move { Some(dead_letter::serve(&this.env, batch).await) })
-                });
-        }
+        topics
+            .metadata()
+            .serve(&env::SERVICE, &shares, |this, _, call| {
+                Box::pin(this.answer(call))
+            });
+        topics
+            .metadata()
+            .serve(&dead_letter::SERVICE, &shares, |this, _, batch| {
+                Box::pin(async move { Some(dead_letter::serve(&this.env, batch).await) })
+            });
         shares
     }
 

@@ -24,7 +24,7 @@ use anyhow::{Result, ensure};
 use futures_util::future::join_all;
 use sq_coordinator::transaction::{Answer, Participant};
 use sq_meta::{BrokerId, CutChange, Feature, MetaState, NextCut, Operation, PartitionId, TopicId};
-use sq_protocol::backup::{UploadStatus, Uploads};
+use sq_protocol::admin::backup::{UploadStatus, Uploads};
 use sq_replication::peer::Lane;
 use sq_replication::{Codec, Service};
 use sq_sim::task::{Backoff, timeout};
@@ -35,7 +35,7 @@ use crate::topics::{INTERNAL_KEY, TRANSACTIONS_KIND, TopicMap};
 pub(super) static SERVICE: Service<Question, Answer> = Service {
     tag: 56,
     lane: Lane::Control,
-    level: Feature::TransactionCuts.level(),
+    feature: Some(Feature::TransactionCuts),
     request: Codec::PROTOBUF,
     response: Codec::DELIMITED,
 };
@@ -80,7 +80,7 @@ fn partitions(topic: &sq_meta::Topic) -> impl Iterator<Item = PartitionId> + use
 
 impl Tiering {
     fn makes_cuts(&self) -> bool {
-        self.maintains_bucket() && self.meta.feature_level() >= Feature::TransactionCuts.level()
+        self.maintains_bucket() && self.meta.has(Feature::TransactionCuts)
     }
 
     pub(super) async fn make_cuts(self: Arc<Self>) {
@@ -213,17 +213,15 @@ impl Tiering {
             };
             let partitions = ids.iter().map(name).collect();
             let question = Question { cut, partitions };
-            let answer = match self.meta.replicator() {
-                Some(replicator) if leader != self.meta.broker() => {
-                    let services = replicator.services();
-                    services
-                        .call(&SERVICE, leader, &question, CALL_TIMEOUT)
-                        .await
-                        .ok()
-                }
-                _ => timeout(&*self.clock, CALL_TIMEOUT, self.answer(question))
+            let answer = if leader == self.meta.broker() {
+                timeout(&*self.clock, CALL_TIMEOUT, self.answer(question))
                     .await
-                    .flatten(),
+                    .flatten()
+            } else {
+                self.meta
+                    .call(&SERVICE, leader, &question, CALL_TIMEOUT)
+                    .await
+                    .ok()
             };
             let mut done = answer.into_iter().flat_map(|answer| answer.accepted);
             let state = self.meta.applied();
@@ -235,9 +233,7 @@ impl Tiering {
     }
 
     pub(super) async fn answer(&self, Question { cut, partitions }: Question) -> Option<Answer> {
-        if self.meta.cluster().is_some() {
-            self.meta.settle().await.ok()?;
-        }
+        self.meta.catch_up().await.ok()?;
         let (topics, transactions) = (self.topics().ok()?.current(), self.transactions.upgrade()?);
         let log = topics.internal(TRANSACTIONS_KIND).map(|log| log.record.id);
         let ids = partitions.iter().map(|partition| PartitionId {
@@ -289,7 +285,7 @@ impl Tiering {
         let Some(log) = topics.internal(TRANSACTIONS_KIND) else {
             return;
         };
-        if self.meta.feature_level() < Feature::TransactionCuts.level() {
+        if !self.meta.has(Feature::TransactionCuts) {
             return;
         }
         let (state, topic) = (self.meta.applied(), log.record.name.to_string());

@@ -27,15 +27,15 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use anyhow::Result;
-use sq_protocol::backup::Standing;
+use pins::{Pins, split_held};
+use sq_protocol::admin::backup::Standing;
 use sq_remote::{Error, GarbageList, GarbageLists, Mark, ObjectKey};
 use sq_sim::Instant;
+use sweep::{Kind, Sweeps};
 use tokio::sync::RwLockWriteGuard;
 
 use super::manifests::{COPIES, RETRY_INTERVAL};
 use super::{CHECK_INTERVAL, Tiering};
-use pins::{Pins, split_held};
-use sweep::{Kind, Sweeps};
 
 const ROUNDS_PER_DELAY: u32 = 4;
 const MAX_ROUND_INTERVAL: Duration = Duration::from_hours(1);

@@ -9,10 +9,9 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use sq_meta::{Backups, MetaState, Operation, PartitionId, TIER_LEVEL};
-use sq_protocol::backup::{BackedUpPartition, BackedUpTopic, Backup, TakeOver};
+use sq_meta::{Backups, MetaState, Operation, PartitionId};
+use sq_protocol::admin::backup::{BackedUpPartition, BackedUpTopic, Backup, TakeOver};
 use sq_remote::Manifest;
-use sq_replication::membership::Cluster;
 
 use super::cuts::transaction_log;
 use super::{CHECK_INTERVAL, Tiering, restore};
@@ -55,7 +54,7 @@ struct Term {
 impl Tiering {
     /// Whether this broker writes the manifests and collects the garbage.
     pub(super) fn maintains_bucket(&self) -> bool {
-        self.meta.cluster().is_none_or(Cluster::is_controller) && self.meta.tiering().is_some()
+        self.meta.is_controller()
     }
 
     pub(super) async fn maintain(self: Arc<Self>) {
@@ -134,7 +133,6 @@ impl Tiering {
 
     /// Writes a manifest of everything committed so far, and returns its metadata.
     async fn write_manifest(&self, take_over: Option<TakeOver>) -> Result<Arc<MetaState>> {
-        self.meta.require_feature("tiered storage", TIER_LEVEL)?;
         let (_guard, remote) = (self.manifests.writing.lock().await, &self.remote);
         if let Some(grounds) = take_over {
             Box::pin(self.take_over(grounds)).await?;

@@ -44,7 +44,7 @@ use sq_config::{RemoteSettings, Settings};
 use sq_meta::{MetaState, Operation, Outcome, PartitionId, Tier, TopicId};
 use sq_partition::Partition;
 use sq_partition::metadata::Metadata;
-use sq_protocol::backup::{UploadStatus, Uploads};
+use sq_protocol::admin::backup::{UploadStatus, Uploads};
 use sq_protocol::batch::decoding::Decoding;
 use sq_remote::{Keys, Remote};
 use sq_sim::{Clock, CollectMap, FileSystem};
@@ -225,12 +225,12 @@ impl Tiering {
         });
         let cutting = Arc::clone(&tiering);
         background.spawn("backup_cuts", move || Arc::clone(&cutting).make_cuts());
-        if let Some(replicator) = topics.metadata().replicator() {
-            let services = replicator.services();
-            services.serve(&cuts::SERVICE, &tiering, |this, _, question| {
+
+        topics
+            .metadata()
+            .serve(&cuts::SERVICE, &tiering, |this, _, question| {
                 Box::pin(async move { this.answer(question).await })
             });
-        }
         background.spawn("bucket_check", move || Arc::clone(&watching).watch_bucket());
         background.follow(
             "bucket_scrub",
@@ -315,9 +315,6 @@ impl Tiering {
 
     /// Queues the partitions that have a job.
     async fn check_all(&self, topics: &TopicMap, queue: &mut VecDeque<PartitionId>) {
-        if self.meta.tiering().is_none() {
-            return;
-        }
         // The first manifest claims the cluster's place in the bucket.
         let (is_ready, mut seen) = (self.meta.applied().backups().manifest > 0, Vec::new());
         for topic in uploaded(topics) {
@@ -421,7 +418,7 @@ impl Tiering {
     /// object is read back for as long as the calls go on.
     pub(crate) fn flush(&self, request: u64, verifies: bool) -> Uploads {
         let mut uploads = Uploads {
-            verified_bytes: Some(self.verified_bytes.load(Relaxed)),
+            verified_bytes: self.verified_bytes.load(Relaxed),
             ..Uploads::default()
         };
         let Some(topics) = self.topics.upgrade().map(|topics| topics.current()) else {

@@ -21,7 +21,7 @@ use sq_config::dynamic::RETENTION_KEYS;
 use sq_meta::{MetaState, PartitionId, TopicId};
 use sq_partition::archive::entry;
 use sq_partition::{Partition, ReadError, StoredBatch, StoredReader};
-use sq_protocol::backup::{Standing, TakeOver, TakeOverCheck};
+use sq_protocol::admin::backup::{Standing, TakeOver, TakeOverCheck};
 use sq_remote::{Error, Listing, ObjectKey};
 
 use super::Tiering;

@@ -25,8 +25,8 @@ use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
 use parking_lot::Mutex;
-use sq_meta::{Claim, Claims, EVIDENCE_LEVEL, Operation, ProposeError, Rejection};
-use sq_protocol::backup::{BucketStatus, Standing};
+use sq_meta::{Claim, Claims, Operation, ProposeError, Rejection};
+use sq_protocol::admin::backup::{BucketStatus, Standing};
 use sq_remote::Mark;
 use sq_sim::Instant;
 
@@ -105,7 +105,7 @@ impl Tiering {
     /// Even an idle broker must notice another copy of its cluster before that deletes anything.
     pub(super) async fn watch_bucket(self: Arc<Self>) {
         loop {
-            if self.meta.tiering().is_none() || self.meta.applied().backups().manifest == 0 {
+            if self.meta.applied().backups().manifest == 0 {
                 self.clock.sleep(CHECK_INTERVAL).await;
                 continue;
             }
@@ -193,7 +193,7 @@ impl Tiering {
                     self.remote.put_mark(Mark::Directory { broker, id }).await?;
                 }
             }
-            if checks.has_claimed || self.meta.feature_level() < EVIDENCE_LEVEL {
+            if checks.has_claimed {
                 return Ok(judge(&marks, &claims));
             }
             // An old copy of the cluster must not take the bucket from the one that has gone on.
@@ -284,19 +284,17 @@ impl Tiering {
         (checks.last, checks.has_claimed) = (None, false);
         self.remote.claim().await?;
         let marks = self.remote.marks().await?;
-        if self.meta.feature_level() >= EVIDENCE_LEVEL {
-            let generations = marks.iter().filter_map(|mark| match mark {
-                Mark::Claim(claim) => Some(claim.generation),
-                _ => None,
-            });
-            let own = self.meta.applied().claims().current.generation;
-            self.claim(&mut checks, generations.fold(own, u64::max))
-                .await?;
-            ensure!(
-                checks.has_claimed,
-                "another broker claimed the bucket at the same time; try again"
-            );
-        }
+        let generations = marks.iter().filter_map(|mark| match mark {
+            Mark::Claim(claim) => Some(claim.generation),
+            _ => None,
+        });
+        let own = self.meta.applied().claims().current.generation;
+        self.claim(&mut checks, generations.fold(own, u64::max))
+            .await?;
+        ensure!(
+            checks.has_claimed,
+            "another broker claimed the bucket at the same time; try again"
+        );
         // The collector removes the old claims.
         let current = self.meta.applied().claims().current.generation;
         let others = marks

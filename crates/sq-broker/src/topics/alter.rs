@@ -100,11 +100,6 @@ impl Topics {
             // An edit computed from stale settings would undo that change.
             return Err(MetaError::Unavailable("an earlier change is unresolved".into()).into());
         }
-        if !self.has_guards() {
-            // Nothing would reject an edit that is based on stale settings.
-            let settled = self.meta.settle().await;
-            self.end_change(&mut changes, settled).await?;
-        }
         for _ in 0..MAX_ATTEMPTS {
             let topic = self.current().by_id(id).cloned();
             let topic = topic.ok_or(MetaError::UnknownTopic(id))?;
@@ -131,10 +126,6 @@ impl Topics {
             return Ok(());
         }
         Err(AlterError::Contended)
-    }
-
-    fn has_guards(&self) -> bool {
-        self.meta.require_feature("guarded changes", 1).is_ok()
     }
 
     fn plan(&self, topic: &Topic, alteration: &Alteration) -> Result<Operation, AlterError> {
@@ -223,7 +214,7 @@ impl Topics {
             operation = Operation::Batch(vec![operation, delay.into()]);
         }
         // Standalone, the change lock excludes other writers.
-        if !self.is_clustered() || !self.has_guards() {
+        if !self.is_clustered() {
             return Ok(operation);
         }
         Ok(topic.guard().around(operation))

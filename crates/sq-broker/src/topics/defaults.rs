@@ -1,8 +1,6 @@
 //! What topics take from the broker's defaults of replicas, cleanup policy, codec and timestamp type.
 
-use sq_config::{
-    CLEANUP_POLICY, CompressionType, TOPIC_DEFAULTS_LEVEL, TimestampType, TopicOverrides,
-};
+use sq_config::{CLEANUP_POLICY, CompressionType, TimestampType, TopicOverrides};
 use sq_partition::metadata::TopicRecord;
 
 use super::{INTERNAL_KEY, ReplicaDefaults, Topic, Topics};
@@ -28,7 +26,7 @@ impl Topics {
 
     /// The overrides of a topic that a client creates.
     pub(crate) fn with_default_policy(&self, overrides: TopicOverrides) -> TopicOverrides {
-        self.inheriting(overrides, &self.default_policy())
+        overrides.inheriting(&self.default_policy())
     }
 
     /// The overrides that replace those of `topic`, with the policy that it inherits from then on.
@@ -45,7 +43,7 @@ impl Topics {
         if sets_policy(&new) {
             return new.inheriting(topic.overrides.inherited_policy());
         }
-        self.inheriting(new, topic.overrides.fallback_policy(&self.default_policy()))
+        new.inheriting(topic.overrides.fallback_policy(&self.default_policy()))
     }
 
     fn default_policy(&self) -> String {
@@ -53,13 +51,5 @@ impl Topics {
         self.dynamic.refresh();
         self.dynamic
             .get(|settings| settings.topic_defaults.cleanup_policy.clone())
-    }
-
-    fn inheriting(&self, overrides: TopicOverrides, policy: &str) -> TopicOverrides {
-        let overrides = overrides.inheriting(policy);
-        if self.meta.feature_level() < TOPIC_DEFAULTS_LEVEL {
-            return overrides.with_explicit_policy();
-        }
-        overrides
     }
 }

@@ -6,7 +6,7 @@
 
 use anyhow::{Context, Result, ensure};
 use sq_meta::{AccessChange, Operation};
-use sq_protocol::undo::CopiedDenials;
+use sq_protocol::admin::undo::CopiedDenials;
 use sq_security::acl::MAX_ENTRIES;
 use sq_security::rename;
 use sq_storage::TopicName;
@@ -27,9 +27,9 @@ impl Topics {
         if from == to {
             return Ok(None);
         }
-        if self.is_clustered() && !dry_run {
+        if !dry_run {
             // Another broker may just have committed one.
-            self.meta.settle().await?;
+            self.meta.catch_up().await?;
         }
         let (missing, stored) = {
             let state = self.meta.applied();

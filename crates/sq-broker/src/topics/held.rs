@@ -18,7 +18,7 @@ use std::sync::atomic::AtomicU64;
 use anyhow::{Context, bail, ensure};
 use parking_lot::Mutex;
 use sq_config::{TopicOverrides, UNDO_WINDOW};
-use sq_meta::{Feature, Note, Operation, UNDO_LEVEL, UndoChange};
+use sq_meta::{Feature, Note, Operation, UndoChange};
 use sq_partition::metadata::{MetaError, TopicId, TopicRecord};
 use sq_sim::Instant;
 use sq_storage::TopicName;
@@ -61,7 +61,7 @@ pub(super) fn log_rename(old: &TopicName, new: &sq_meta::Topic) {
 
 impl Topics {
     pub(super) fn undo_window_ms(&self, record: &TopicRecord, overrides: &TopicOverrides) -> u64 {
-        if record.configs.contains_key(INTERNAL_KEY) || self.meta.feature_level() < UNDO_LEVEL {
+        if record.configs.contains_key(INTERNAL_KEY) {
             return 0;
         }
         let own = overrides.option(UNDO_WINDOW).and_then(|ms| ms.parse().ok());
@@ -92,7 +92,7 @@ impl Topics {
     }
 
     pub(crate) fn has_notes(&self) -> bool {
-        self.meta.feature_level() >= Feature::UndoNotes.level()
+        self.meta.has(Feature::UndoNotes)
     }
 
     /// Records who has deleted these topics, for `sq topic undo`. The audit log has it in any case.

@@ -9,7 +9,7 @@ use sq_storage::TopicName;
 use super::{GROUPS_KIND, OFFSETS_VIEW, Topic};
 
 /// A snapshot of the topics.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct TopicMap {
     pub(super) by_name: BTreeMap<TopicName, Arc<Topic>>,
     pub(super) by_id: BTreeMap<TopicId, Arc<Topic>>,
@@ -115,20 +115,6 @@ impl TopicMap {
                 .is_some_and(|t| t.record.id == id)
         {
             self.by_name.remove(&old.record.name);
-        }
-    }
-}
-
-impl Clone for TopicMap {
-    fn clone(&self) -> Self {
-        Self {
-            by_name: self.by_name.clone(),
-            by_id: self.by_id.clone(),
-            internal: self.internal.clone(),
-            partitions: self.partitions,
-            moving: self.moving.clone(),
-            returned: self.returned.clone(),
-            last_return: self.last_return,
         }
     }
 }

@@ -393,11 +393,6 @@ impl Topics {
         Arc::clone(&self.current.read())
     }
 
-    /// The topic defaults that the broker started with.
-    pub fn defaults(&self) -> &TopicConfig {
-        &self.dynamic.started().topic
-    }
-
     pub(crate) fn defaults_in_force(&self) -> TopicConfig {
         self.dynamic.get(|settings| settings.topic.clone())
     }
@@ -445,7 +440,7 @@ impl Topics {
     }
 
     pub(crate) fn is_clustered(&self) -> bool {
-        self.meta.cluster().is_some()
+        self.meta.is_clustered()
     }
 
     /// Changes the map in place, unless someone holds a snapshot of it. Calls must not overlap.

@@ -2,16 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use sq_config::{
-    INHERITED_POLICY, REPLICATION_FACTOR, TOPIC_DEFAULTS_LEVEL, TopicConfigError, TopicOverrides,
-    UNDO_WINDOW, WRITE_CACHING,
-};
+use sq_config::{REPLICATION_FACTOR, TopicConfigError, TopicOverrides, WRITE_CACHING};
 pub(crate) use sq_meta::Assignment;
 use sq_meta::placement::{Placer, ReplicaCount};
-use sq_meta::{
-    ARCHIVE_LEVEL, BrokerId, NewPartition, Operation, PLACEMENT_LEVEL, REASSIGNMENT_LEVEL,
-    UNDO_LEVEL,
-};
+use sq_meta::{BrokerId, NewPartition, Operation};
 use sq_partition::metadata::{FeatureUnavailable, MetaError};
 
 use super::Topics;
@@ -38,23 +32,14 @@ impl Topics {
     pub(crate) fn factor_to_reach(&self, overrides: &TopicOverrides) -> Option<usize> {
         let factor = self.replica_defaults().factor;
         let follows = overrides.option(REPLICATION_FACTOR).is_none()
-            && self.eligible_brokers().len() < factor
-            && self.has_placement();
+            && self.eligible_brokers().len() < factor;
         follows.then_some(factor)
-    }
-
-    fn has_placement(&self) -> bool {
-        self.meta
-            .require_feature("placement", PLACEMENT_LEVEL)
-            .is_ok()
     }
 
     /// Makes the partitions that `operation` creates keep the brokers that they were `assigned`.
     pub(super) fn pin(&self, operation: Operation, assigned: &[Assignment]) -> Operation {
-        if assigned.is_empty() || !self.is_clustered() || !self.has_placement() {
+        if assigned.is_empty() || !self.is_clustered() {
             operation
-        } else if self.meta.feature_level() < REASSIGNMENT_LEVEL {
-            Operation::Assigned(Box::new(operation))
         } else {
             Operation::AssignedInOrder(assigned.to_vec(), Box::new(operation))
         }
@@ -80,26 +65,11 @@ impl Topics {
         &self,
         overrides: &TopicOverrides,
     ) -> Result<(), FeatureUnavailable> {
-        if overrides.option(WRITE_CACHING).is_some() {
-            let level = sq_meta::Feature::WriteCaching.level();
-            return self.meta.require_feature(WRITE_CACHING, level);
-        }
-        if overrides.option(INHERITED_POLICY).is_some() {
-            return self
-                .meta
-                .require_feature("a default cleanup policy", TOPIC_DEFAULTS_LEVEL);
-        }
-        if overrides.option(UNDO_WINDOW).is_some() {
-            return self.meta.require_feature(UNDO_WINDOW, UNDO_LEVEL);
-        }
-        if overrides.compaction().is_some() {
-            return self
-                .meta
-                .require_feature("cleanup.policy=compact", ARCHIVE_LEVEL);
-        }
-        overrides
-            .beyond_level_0()
-            .map_or(Ok(()), |setting| self.meta.require_feature(&setting, 1))
+        let caching = overrides.option(WRITE_CACHING);
+        caching.map_or(Ok(()), |_| {
+            self.meta
+                .require(WRITE_CACHING, sq_meta::Feature::WriteCaching)
+        })
     }
 
     /// Validates a manual assignment of `factor` replicas. The first one leads.

@@ -161,8 +161,7 @@ impl Topics {
     pub(crate) async fn catch_up(&self) {
         if self
             .meta
-            .cluster()
-            .is_some_and(|cluster| cluster.liveness().borrow().in_session)
+            .of_cluster(|cluster| cluster.liveness().borrow().in_session)
         {
             tokio::select! {
             biased;
@@ -212,8 +211,7 @@ impl Topics {
 
     /// A state log's records are not tiered, and a held topic's stay on the brokers.
     fn tiering(&self, record: &TopicRecord, overrides: &TopicOverrides) -> Tiering {
-        let has_bucket =
-            self.meta.tiering().is_some() && !record.configs.contains_key(INTERNAL_KEY);
+        let has_bucket = self.meta.remote().is_some() && !record.configs.contains_key(INTERNAL_KEY);
         match self
             .dynamic
             .get(|settings| overrides.tiering(has_bucket.then_some(&settings.remote)))

@@ -121,7 +121,7 @@ impl Topics {
         // A standalone broker has reserved two epochs, and reserves new ones when it moves a topic.
         let next = self.data_dir.leader_epoch().cast_unsigned() + 2;
         let epoch = (!self.is_clustered()).then_some(next);
-        let is_stored = self.meta.feature_level() >= Feature::StoredSwaps.level();
+        let is_stored = self.meta.has(Feature::StoredSwaps);
         is_stored.then(|| UndoChange::MarkAbsence(id, epoch).into())
     }
 

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use anyhow::{Context, Result, ensure};
 use sq_meta::{Operation, UndoChange};
 use sq_partition::metadata::TopicId;
-use sq_protocol::admin_failure::Failure;
+use sq_protocol::admin::failure::Failure;
 use sq_storage::TopicName;
 
 use super::change::check_parts;

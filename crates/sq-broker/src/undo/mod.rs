@@ -21,10 +21,10 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use sq_meta::{Cause, HeldTopic, MetaState, Note, Operation, TopicId, UNDO_LEVEL, UndoChange};
+use sq_meta::{Cause, HeldTopic, MetaState, Note, Operation, TopicId, UndoChange};
 use sq_partition::Partition;
 use sq_partition::metadata::Metadata;
-use sq_protocol::undo::Held;
+use sq_protocol::admin::undo::Held;
 use sq_sim::{Clock, Instant};
 use sq_storage::TopicName;
 
@@ -52,12 +52,10 @@ pub(crate) async fn run(topics: Weak<Topics>, clock: Arc<dyn Clock>) {
 async fn wait_for_holds(topics: &Weak<Topics>) -> Option<bool> {
     let status = Arc::clone(&topics.upgrade()?.undo);
     let unmoved = status.unmoved.notified();
-    let (mut changes, is_clustered, is_moving) = topics
+    let (mut changes, is_moving) = topics
         .upgrade()
-        .map(|t| (t.metadata().watch(), t.is_clustered(), t.has_moving()))?;
-    let has_holds = |state: &Arc<MetaState>| {
-        !state.undo().is_empty() && (!is_clustered || state.feature_level() >= UNDO_LEVEL)
-    };
+        .map(|t| (t.metadata().watch(), t.has_moving()))?;
+    let has_holds = |state: &Arc<MetaState>| !state.undo().is_empty();
     if is_moving || has_holds(&changes.borrow()) {
         return Some(false);
     }

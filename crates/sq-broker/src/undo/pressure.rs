@@ -193,10 +193,7 @@ impl Pressure {
         let ahead = before
             .saturating_sub(free_bytes)
             .saturating_mul(ROUNDS_AHEAD);
-        let repairs = topics
-            .metadata()
-            .replicator()
-            .map_or(0, |r| r.shortfall().bytes);
+        let repairs = topics.metadata().of_replicas(|all| all.shortfall().bytes);
         let need = Need::of((total_bytes, free_bytes), stored_bytes, ahead).at_least(repairs);
         (need.wanted_bytes > 0).then_some((need, free_bytes))
     }
@@ -241,8 +238,8 @@ async fn end_delays(topics: &Topics, free_bytes: u64) -> Result<()> {
 /// Whether any broker's disk is so full that it gives up deleted topics and trimmed records.
 pub(super) async fn is_any_disk_short(topics: &Topics) -> bool {
     let is_short = |space, stored_bytes| Need::of(space, stored_bytes, 0).urgent_bytes > 0;
-    let usage = topics.metadata().cluster().map(Cluster::usage);
-    let mut others = usage.iter().flat_map(|all| all.values());
+    let usage = topics.metadata().of_cluster(Cluster::usage);
+    let mut others = usage.values();
     if others.any(|u| is_short((u.total_bytes, u.free_bytes), u.stored_bytes)) {
         return true;
     }

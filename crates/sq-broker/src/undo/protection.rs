@@ -1,6 +1,6 @@
 //! Tells a command whether a deletion could be undone, so that it can stop before a final one.
 
-use sq_protocol::undo::Protection;
+use sq_protocol::admin::undo::Protection;
 
 use super::pressure;
 use crate::topics::{Topic, Topics};

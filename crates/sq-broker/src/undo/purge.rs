@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use anyhow::{Result, ensure};
 use sq_meta::UndoChange;
-use sq_protocol::undo::Purged;
+use sq_protocol::admin::undo::Purged;
 
 use super::restore::parse_id;
 use super::{allow_compaction, propose, release_topics};

@@ -7,11 +7,10 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use sq_meta::{
-    Contents, Feature, Hidden, MetaState, PartitionId, ProposeError, Rejection, TopicId,
-    UNDO_LEVEL, UndoChange,
+    Contents, Feature, Hidden, MetaState, PartitionId, ProposeError, Rejection, TopicId, UndoChange,
 };
-use sq_protocol::admin_failure::Failure;
-use sq_protocol::undo::{Held, Lifted, UndoRequest, Undone, UndonePartition};
+use sq_protocol::admin::failure::Failure;
+use sq_protocol::admin::undo::{Held, Lifted, UndoRequest, Undone, UndonePartition};
 use sq_sim::task::timeout;
 use sq_sim::{Clock, CollectMap};
 use sq_storage::TopicName;
@@ -126,7 +125,6 @@ pub(crate) async fn restore(
     clock: &dyn Clock,
     request: &UndoRequest,
 ) -> Result<Undone> {
-    topics.metadata().require_feature("undo", UNDO_LEVEL)?;
     // Also waits for a deletion that is still moving the topic's directory.
     topics.reconcile().await;
     wait_until_measured(topics, clock, Some(&request.topic)).await;
@@ -277,9 +275,7 @@ async fn restore_topic(
 /// Below its level, clients would keep the positions and sequence numbers of the other topic.
 fn require_stored_swaps(topics: &Topics, name: &TopicName, id: TopicId) -> Result<()> {
     let what = "taking a name back from another topic";
-    let allowed = topics
-        .metadata()
-        .require_feature(what, Feature::StoredSwaps.level());
+    let allowed = topics.metadata().require(what, Feature::StoredSwaps);
     allowed.map_err(|error| {
         let command = format!("sq topic undo {name} --id {id} --as NAME --yes");
         let failure = Failure::other(error.to_string());

@@ -11,7 +11,6 @@ use anyhow::{Context, Result};
 use futures_util::{StreamExt, stream};
 use sq_meta::{Hidden, MetaState, PartitionId, TopicId, UndoChange};
 use sq_partition::{DeleteTo, Partition, ReadError};
-use sq_replication::membership::Cluster;
 use sq_sim::task::{isolate, timeout};
 use sq_sim::{Clock, Instant};
 use sq_util::log_throttle::LogThrottle;
@@ -223,7 +222,7 @@ impl Task {
             topics.settle().await;
         }
         let meta = topics.metadata();
-        if !meta.cluster().is_none_or(Cluster::is_controller) || topics.are_deletions_paused() {
+        if !meta.is_controller() || topics.are_deletions_paused() {
             self.counting = None;
             return Ok(());
         }

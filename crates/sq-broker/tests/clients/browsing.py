@@ -204,26 +204,15 @@ def console_beside(released: Path, sq: Path, directory: Path) -> Iterator[Page]:
             yield page
 
 
-def check_released_leader(binaries: Path, release: str, sq: Path, directory: Path) -> None:
-    with console_beside(releases.binary(binaries, release), sq, directory) as page:
-        if release == releases.OLDEST:
-            expect(page.get_by_role("status")).to_contain_text("Broker 1 runs an older release")
-        for version in (releases.VERSIONS[release], run(sq, "--version").split()[1]):
+def check_released_leader(binaries: Path, sq: Path, directory: Path) -> None:
+    with console_beside(releases.binary(binaries, releases.LATEST), sq, directory) as page:
+        for version in (releases.LATEST_VERSION, run(sq, "--version").split()[1]):
             expect(page.get_by_role("cell", name=version, exact=True)).to_be_visible()
         follow(page, "orders")
         follow(page, "Records")
-        if release == releases.OLDEST:
-            expect(page.locator(".note")).to_contain_text("Partition 0: The leader, broker 1, runs an older release")
-        elif releases.LEVELS[release] >= releases.LEVELS["0cba74f"]:
-            expect(column(page, "Key")).to_have_text(["order-0"])
-        else:
-            expect(column(page, "Key")).to_have_text(["order-0"])
-            expect(page.locator(".note")).to_contain_text("neither decodes nor counts")
-            page.get_by_role("button", name="Download").click()
-            expect(page.get_by_text("Nothing was downloaded.")).to_contain_text("runs an older release")
-            search(page, "Value contains", "absent")
-            expect(page.locator(".note")).to_contain_text("Partition 0: The leader, broker 1, runs an older release")
-            expect(page.locator("#coverage")).to_have_text("Searched 0 records. Not searched: 1 partition.")
+        expect(column(page, "Key")).to_have_text(["order-0"])
+        search(page, "Value contains", "absent")
+        expect(page.locator("#coverage")).to_contain_text("Searched 1 record")
 
 
 def is_online(http: Http) -> bool:

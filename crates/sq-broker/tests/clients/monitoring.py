@@ -655,10 +655,8 @@ def main() -> int:
     parser.add_argument("--releases", type=Path, help=f"{releases.HELP}, for the tests of mixed clusters")
     options, names = parser.parse_args(), globals() | vars(browsing) | vars(decoding)
     tests = {name.removeprefix("test_"): test for name, test in names.items() if name.startswith("test_")}
-    for release in releases.LEVELS if options.releases else ():
-        tests[f"records_of_a_released_leader {release}"] = partial(
-            browsing.check_released_leader, options.releases, release
-        )
+    if options.releases:
+        tests["records_of_a_released_leader"] = partial(browsing.check_released_leader, options.releases)
     os.environ["PATH"] = f"{ROOT}/target/monitoring/usr/bin:{os.environ['PATH']}"
     return run_jobs({name: partial(test, options.sq.resolve()) for name, test in tests.items()}, options)
 

@@ -89,7 +89,7 @@ SUITES = (
     Suite("memory", "memory.py", ALONE, 120),
     Suite("operations", "operations.py", CLUSTER, 60),
     Suite("advice", "advice.py", CLUSTER, 60),
-    Suite("reassignment", "reassignment.py --releases={releases}", CLUSTER, 60),
+    Suite("reassignment", "reassignment.py", CLUSTER, 60),
     Suite("terminal", "terminal.py", LIGHT, 5),
     Suite("tiering", "tiering.py", CLUSTER, 60),
     Suite("clouds", "clouds.py", CLUSTER, 150),

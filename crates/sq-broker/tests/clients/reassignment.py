@@ -17,9 +17,7 @@ from confluent_kafka.admin import AdminClient, ConfigResource, ConfigSource, New
 
 from scenarios.kafka_tools import Tools
 from scenarios.stage import Stage
-from suite import releases
-from suite.checks import TIMEOUT, CheckFailed, expect, wait_until
-from suite.clients import TOOLS
+from suite.checks import TIMEOUT, expect, wait_until
 from suite.cluster import Cluster
 from suite.group import SILENT
 from suite.jobs import Job, argument_parser, run_jobs
@@ -197,41 +195,14 @@ def under_load(test: Callable[[Stage, Operator, Traffic], None], options: argpar
             traffic.finish()
 
 
-def mixed_cluster(options: argparse.Namespace, directory: Path) -> None:
-    with closing(Cluster(releases.binary(options.releases, "60cb836"), directory, steady=True)) as cluster:
-        cluster.form(3)
-        cluster.sq = options.sq.resolve()
-
-        def upgrade(broker: int) -> None:
-            cluster.stop(broker)
-            cluster.start(broker)
-            cluster.wait_healthy()
-
-        upgrade(1)
-        upgrade(2)
-        operator, plan = Operator(cluster), {0: [3, 2]}
-        operator.create("t", {0: [1, 2]})
-        with Connection(cluster.ports[1]) as connection:
-            connection.reassign("t", {0: [1, 2]})
-            if "feature level 13" not in (error := connection.try_reassign("t", plan)):
-                raise CheckFailed(f"beside an old broker, a reassignment got: {error or 'no error'}")
-        upgrade(3)
-        with Connection(cluster.ports[3]) as connection:
-            wait_until(lambda: not connection.try_reassign("t", plan), "the reassignment is accepted")
-        operator.wait_listed("t", plan)
-        operator.check_stored("t", plan)
-
-
 def main() -> int:
     parser = argument_parser(__doc__, jobs=1)
-    parser.add_argument("--releases", type=Path, default=TOOLS.parent / "releases", help=releases.HELP)
     options = parser.parse_args()
     jobs: dict[str, Job] = {
         "kafka tool": partial(under_load, kafka_tool, options),
         "terraform requests": partial(under_load, terraform_requests, options),
         "topicctl requests": partial(under_load, topicctl_requests, options),
         "older segments": partial(under_load, older_segments, options),
-        "mixed cluster": partial(mixed_cluster, options),
     }
     if shutil.which("topicctl"):
         jobs["topicctl program"] = partial(under_load, topicctl_program, options)

@@ -1,14 +1,12 @@
 #!/usr/bin/env python3
-"""Upgrades a cluster of each release one broker at a time, and takes an upgrade back, under checked load. See README.md."""
+"""Upgrades a cluster of each release, and takes an upgrade back, under checked load. See README.md."""
 
 import argparse
 import json
-import re
-import secrets
 import shutil
-import struct
 import subprocess
 import sys
+import zlib
 from collections.abc import Iterator
 from contextlib import closing
 from functools import partial
@@ -16,7 +14,7 @@ from pathlib import Path
 
 from confluent_kafka import TopicPartition
 
-from suite import releases, tiered, wire
+from suite import releases, tiered
 from suite.checks import TIMEOUT, CheckFailed, expect, wait_until
 from suite.cluster import Cluster
 from suite.jobs import argument_parser, run_jobs
@@ -26,12 +24,7 @@ from tiering import TOPICS, check_all_readers, check_compacted, snapshot, wait_o
 
 # Up to this level, an upgrade needs no finalizing.
 AUTOMATIC_LEVEL = 13
-# From this level on, a cluster has all of `Features`.
-SHARE_GROUP_LEVEL = 8
-SET_QUOTA = ("quota", "set", "--user=billing", "producer_byte_rate=1MiB")
 CREATE_SHARE_GROUP = ("group", "reset", "queue", "--share", f"--topic={TOPIC}", "--to-earliest")
-# Version 0.1.0 cannot apply this setting.
-NEW_SETTING = ("compression.zstd.level", "5")
 # More than a segment, so that every mix of versions rolls.
 RECORDS_PER_STEP = 300
 ROUNDS_PER_STEP = 20
@@ -58,39 +51,8 @@ remote.manifest_interval_ms = 2000
 """
 
 
-class Connection(wire.Connection):
-    def create_with_new_setting(self) -> str:
-        """Returns the error of CreateTopics 2, or "". A client would choose the broker itself."""
-        name, key, value = (struct.pack(">h", len(text)) + text.encode() for text in ("new", *NEW_SETTING))
-        body = struct.pack(">i", 1) + name + struct.pack(">ihii", 1, -1, 0, 1) + key + value
-        result = self._call(19, 2, body + struct.pack(">i?", 30_000, False))[8 + len(name) :]
-        (error,) = struct.unpack_from(">h", result)
-        return f"{result[4:].decode()} (error {error})" if error else ""
-
-
 def feature_level(cluster: Cluster, broker: int) -> int:
     return int(json.loads(cluster.run("cluster", "status", "--json", broker=broker))["feature_level"])
-
-
-def check_refuses_new_setting(cluster: Cluster, upgraded: int, old: set[int]) -> None:
-    def names_old_brokers() -> bool:
-        with Connection(cluster.ports[upgraded]) as connection:
-            error = connection.create_with_new_setting()
-        names = re.search(r"brokers? (\d+(?:, \d+)*)", error)
-        if not names:
-            raise CheckFailed(f"with old brokers {old}, {NEW_SETTING[0]} got: {error or 'no error'}")
-        # A broker that has just restarted may not have reported its level yet.
-        return set(map(int, names[1].split(", "))) == old
-
-    wait_until(names_old_brokers, f"the error names brokers {old}")
-
-
-def check_refuses_new_features(cluster: Cluster, upgraded: int, *commands: tuple[str, ...]) -> None:
-    for words in commands:
-        command = [str(cluster.sq), *words, f"--bootstrap={cluster.address(upgraded)}"]
-        result = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT, check=False)
-        if result.returncode != 1 or "level" not in result.stderr:
-            raise CheckFailed(f"beside an old broker, {words} got: {result.stderr or 'no error'}")
 
 
 def share_progress(cluster: Cluster) -> list[tuple[int, int]]:
@@ -157,27 +119,24 @@ def finalize(cluster: Cluster, released_level: int) -> None:
     finalized = json.loads(cluster.run("upgrade", "finalize", "--yes", "--json"))
     expect(finalized["feature_level"] > level, True, f"whether the level rose in {finalized}")
     wait_level(cluster, finalized["feature_level"])
-    with Connection(cluster.port) as connection:
-        if error := connection.create_with_new_setting():
-            raise CheckFailed(f"after the upgrade, {NEW_SETTING[0]} got: {error}")
 
 
-def check_old_join(cluster: Cluster, released: Path) -> None:
+def check_join_fails(cluster: Cluster, sq: Path, reason: str) -> None:
     join = f"--join={cluster.address(cluster.live[0])}"
-    with cluster.spawn("refused", "serve", "--listen=127.0.0.1:0", join, sq=released) as joiner:
+    with cluster.spawn("refused", "serve", "--listen=127.0.0.1:0", join, sq=sq) as joiner:
         try:
             code, log = joiner.wait(TIMEOUT), cluster.log("refused")
         finally:
             joiner.kill()
-    if code != 1 or "feature level" not in log:
-        raise CheckFailed(f"an old broker's join ended with code {code}: {log[-1500:]}")
+    if code != 1 or reason not in log:
+        raise CheckFailed(f"the join of another version ended with code {code}: {log[-1500:]}")
+    shutil.rmtree(cluster.data_dir("refused"))
     members = [each["id"] for each in json.loads(cluster.run("cluster", "status", "--json"))["brokers"]]
-    if members != sorted(cluster.live):
+    if members != sorted(cluster.ports):
         raise CheckFailed(f"after a refused join, the members are {members}")
 
 
 def check_old_copy(cluster: Cluster, released: Path, broker: int) -> None:
-    """Version 0.1.0 cannot tell that its directory is an old copy, so its peers must."""
     cluster.stop(broker)
     flags = ("--listen=127.0.0.1:0", f"--peer-listen={cluster.peer_address(broker)}")
     brokers: list[int | str] = ["copy", *cluster.live]
@@ -217,56 +176,91 @@ def replace_brokers(
         yield broker, old
 
 
-def upgrade_untiered(commit: str, controller_first: bool, options: argparse.Namespace, directory: Path) -> None:
-    released, level = releases.binary(options.releases, commit), releases.LEVELS[commit]
+def digest(directory: Path) -> dict[Path, int]:
+    return {path: zlib.crc32(path.read_bytes()) if path.is_file() else 0 for path in directory.rglob("*")}
+
+
+def check_exits_unchanged(cluster: Cluster, broker: int, process: subprocess.Popen[bytes], before: object) -> None:
+    try:
+        expect(process.wait(TIMEOUT), 1, "the exit code beside an older broker")
+    finally:
+        process.kill()
+    message = cluster.log(broker).splitlines()[-1]
+    ways = ("upgrade every broker to 0.1.4 first", "stop all brokers once")
+    expect(all(way in message for way in ways), True, f"whether {message!r} names both ways")
+    expect(digest(cluster.data_dir(broker)), before, "the data directory")
+
+
+def stop_once(commit: str, options: argparse.Namespace, directory: Path) -> None:
+    """An older cluster refuses a rollout, and upgrades when its brokers stop together."""
+    released, new = releases.binary(options.releases, commit), options.sq.resolve()
+
+    def launch_new(broker: int) -> tuple[subprocess.Popen[bytes], object]:
+        before, cluster.sq = digest(cluster.data_dir(broker)), new
+        cluster.launch(broker)
+        cluster.sq = released
+        return cluster.processes.pop(broker), before
+
     with closing(Cluster(released, directory)) as cluster:
-        cluster.form(options.nodes)
+        cluster.form(3)
         with closing(Traffic(cluster, subscribe=True)) as traffic:
-            for broker, old in replace_brokers(cluster, traffic, options.sq, controller_first):
-                if old:
-                    check_refuses_new_setting(cluster, broker, old)
-                    expect(feature_level(cluster, broker), level, f"the feature level with old brokers {old}")
-            finalize(cluster, level)
-            check_old_join(cluster, released)
+            traffic.wait_progress(RECORDS_PER_STEP)
+            cluster.kill(2)
+            check_exits_unchanged(cluster, 2, *launch_new(2))
+            check_join_fails(cluster, new, "stop all brokers once")
+            cluster.start(2)
+            cluster.wait_healthy()
+            traffic.wait_progress()
+            traffic.commit()
+            cluster.kill(*cluster.live)
+            if releases.LEVELS[commit] < AUTOMATIC_LEVEL:
+                process, before = launch_new(1)
+                wait_until(lambda: "voters to run this version" in cluster.log(1), "it waits for a quorum")
+                cluster.launch(3)
+                check_exits_unchanged(cluster, 1, process, before)
+                cluster.kill(3)
+            cluster.sq = new
+            cluster.start(1, 2)
+            wait_level(cluster, AUTOMATIC_LEVEL)
+            traffic.wait_progress(RECORDS_PER_STEP)
+            traffic.check_commit()
+            check_stays_out(cluster, released, 3)
+            cluster.start(3)
+            cluster.wait_healthy()
+            check_join_fails(cluster, released, "feature level")
+            finalize(cluster, AUTOMATIC_LEVEL)
             traffic.wait_progress(RECORDS_PER_STEP)
             traffic.finish()
-        check_old_copy(cluster, released, broker)
 
 
-def upgrade_settings(options: argparse.Namespace, directory: Path) -> None:
-    """What an old broker would ignore is refused, and it can read a policy that a topic takes from a file."""
-    commands = [("config", "set", each) for each in ("min.insync.replicas=2", "log.cleanup.policy=delete")]
-    deny = ("acl", "add", "--deny-principal=billing", "--operation=all", "--cluster", "--host=192.0.2.0/24")
-    secret = directory / "secret"
-    config = f'security = {{ authorization = true, super_users = "User:ANONYMOUS" }}\ncluster.secret_file = "{secret}"'
-    released = releases.binary(options.releases, "60cb836")
-    with closing(Cluster(released, directory, config)) as cluster:
+def check_stays_out(cluster: Cluster, released: Path, broker: int) -> None:
+    """An older broker that returns never serves, and the others can restart beside it."""
+    flags = (f"--listen={cluster.address(broker)}", f"--peer-listen={cluster.peer_address(broker)}")
+    with cluster.spawn(broker, "serve", *flags, sq=released) as process:
+        try:
+            refusal = f"{cluster.peer_address(broker)} runs a version before 0.1.4"
+            wait_until(lambda: any(refusal in cluster.log(each) for each in cluster.live), "it is refused")
+            cluster.kill(restarted := cluster.live[0])
+            cluster.start(restarted)
+            wait_until(lambda: not is_alive(cluster, broker), "the older broker counts as down")
+            expect("sq listens" in cluster.output(broker), False, "whether the older broker serves")
+        finally:
+            process.kill()
 
-        def upgrade(broker: int) -> None:
-            cluster.stop(broker)
-            cluster.sq = options.sq.resolve()
-            cluster.start(broker, flags=("--set=topic.cleanup.policy=compact",))
+
+def through_latest(commit: str, options: argparse.Namespace, directory: Path) -> None:
+    """Two rollouts upgrade an older cluster, even while an absent member holds its feature level back."""
+    with closing(Cluster(releases.binary(options.releases, commit), directory)) as cluster:
+        cluster.form(5)
+        with closing(Traffic(cluster, subscribe=True)) as traffic:
+            cluster.stop(5)
+            for sq in (releases.binary(options.releases, releases.LATEST), options.sq):
+                for _ in replace_brokers(cluster, traffic, sq, controller_first=True):
+                    shutil.rmtree(cluster.data_dir("copy"), ignore_errors=True)
+            cluster.start(5)
             cluster.wait_healthy()
-
-        secret.touch(0o600)
-        secret.write_text(secrets.token_hex())
-        cluster.form(4)
-        for broker in (1, 2, 3):
-            upgrade(broker)
-        # The commands must not reach the old broker.
-        cluster.stop(4)
-        cluster.wait_healthy()
-        check_refuses_new_features(cluster, 2, deny, *commands)
-        cluster.run("config", "unset", "follower.replication.throttled.rate")
-        cluster.run("topic", "create", "table")
-        cluster.sq = released
-        cluster.start(4)
-        cluster.wait_healthy()
-        expect("compact" in cluster.run("topic", "describe", "table", broker=4), True, "whether it is compacted")
-        upgrade(4)
-        wait_level(cluster, AUTOMATIC_LEVEL)
-        for words in (deny, *commands):
-            cluster.run(*words)
+            finalize(cluster, AUTOMATIC_LEVEL)
+            traffic.finish()
 
 
 def back_up(cluster: Brokers, ledger: Ledger, sq: Path, broker: int) -> None:
@@ -306,12 +300,10 @@ def restore(restored: Cluster, bucket: Path) -> None:
     expect(result.returncode, 0, f"the exit code of sq restore ({result.stderr})")
 
 
-def upgrade_tiered(commit: str, controller_first: bool, options: argparse.Namespace, directory: Path) -> None:
-    released, level = releases.binary(options.releases, commit), releases.LEVELS[commit]
+def upgrade_tiered(controller_first: bool, options: argparse.Namespace, directory: Path) -> None:
+    released, level = releases.binary(options.releases, releases.LATEST), releases.LEVELS[releases.LATEST]
     ledger, bucket = Ledger(), directory / "bucket"
-    config = f'{TIERING}remote.url = "{bucket}"\n'
-    has_features = level >= SHARE_GROUP_LEVEL
-    config += "mirror.quiet_ms = 0\n" if has_features else ""
+    config = f'{TIERING}remote.url = "{bucket}"\nmirror.quiet_ms = 0\n'
     with (
         closing(Brokers(released, directory / "upgraded", config)) as cluster,
         closing(Brokers(released, directory / "source", standalone=True)) as source,
@@ -321,28 +313,21 @@ def upgrade_tiered(commit: str, controller_first: bool, options: argparse.Namesp
         for topic, settings in TOPICS.items():
             cluster.create(topic, len(tiered.PARTITIONS), *settings)
         with closing(Traffic(cluster, subscribe=True)) as traffic, closing(Load(cluster, ledger)) as load:
-            if has_features:
-                traffic.wait_progress()
-                features.create()
+            traffic.wait_progress()
+            features.create()
             for broker, old in replace_brokers(cluster, traffic, options.sq, controller_first):
                 if len(old) == options.nodes // 2:
                     check_tiering(cluster, ledger, load)
                 if old:
-                    if has_features:
-                        # Old and new brokers take turns.
-                        first, second = (broker, min(old)) if len(old) % 2 else (min(old), broker)
-                        features.use(first, second)
-                    else:
-                        check_refuses_new_features(cluster, broker, SET_QUOTA, CREATE_SHARE_GROUP)
+                    # Old and new brokers take turns.
+                    first, second = (broker, min(old)) if len(old) % 2 else (min(old), broker)
+                    features.use(first, second)
                     back_up(cluster, ledger, options.sq, min(old))
                     back_up(cluster, ledger, released, broker)
                     expect(feature_level(cluster, broker), level, f"the feature level with old brokers {old}")
             finalize(cluster, level)
-            check_old_join(cluster, released)
-            if has_features:
-                features.use(*cluster.live[:2])
-            else:
-                features.create()
+            check_join_fails(cluster, released, "feature level")
+            features.use(*cluster.live[:2])
             features.promote()
             progress = share_progress(cluster)
             overrides = [cluster.run(what, "list") for what in ("quota", "config")]
@@ -468,7 +453,7 @@ def go_back(standalone: bool, options: argparse.Namespace, directory: Path) -> N
         expect(len(cluster.run("consume", "held", "--print=offset").split()), 1, "the records of the undone topic")
         wait_until(lambda: check_compacted(cluster, ledger.logs("compacted")), "every partition is compacted")
         if not standalone:
-            check_old_join(cluster, released)
+            check_join_fails(cluster, released, "feature level")
         check_refuses_directory(cluster, released)
 
 
@@ -480,14 +465,11 @@ def main() -> int:
     options = parser.parse_args()
     if options.nodes < 3:
         parser.error("needs at least 3 nodes")
-    upgrades = dict.fromkeys(releases.LEVELS, upgrade_tiered) | {releases.OLDEST: upgrade_untiered}
     orders = {"controller first": True, "controller last": False}
-    jobs = {
-        f"{commit} {order}": partial(upgrade, commit, first, options)
-        for order, first in orders.items()
-        for commit, upgrade in upgrades.items()
-    }
-    jobs["settings"] = partial(upgrade_settings, options)
+    jobs = {f"{releases.LATEST} {order}": partial(upgrade_tiered, first, options) for order, first in orders.items()}
+    for commit in releases.OLDER:
+        jobs[f"{commit} stop once"] = partial(stop_once, commit, options)
+        jobs[f"{commit} two rollouts"] = partial(through_latest, commit, options)
     jobs["back cluster"] = partial(go_back, False, options)
     jobs["back standalone"] = partial(go_back, True, options)
     return run_jobs(jobs, options)

@@ -504,7 +504,7 @@ fn a_change_that_times_out_still_completes() {
 
 #[test]
 fn a_command_has_typed_failures_in_every_version() {
-    use sq_protocol::cluster_admin::{AdminCommand, ClusterAdminRequest};
+    use sq_protocol::admin::cluster::{AdminCommand, ClusterAdminRequest};
 
     block_on(async {
         let broker = TestBroker::start().await;

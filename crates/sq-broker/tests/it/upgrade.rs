@@ -3,6 +3,7 @@
 mod cluster;
 mod features;
 mod finalize;
+mod first_start;
 mod holds;
 mod tiered;
 mod transactions;

@@ -3,7 +3,7 @@
 use anyhow::Result;
 use clap::Subcommand;
 use serde_json::json;
-use sq_protocol::cluster_admin::{BrokerStatus, ClusterStatus, admin};
+use sq_protocol::admin::cluster::{BrokerStatus, ClusterStatus, admin};
 
 use super::{Options, pins};
 use crate::output::{Cell, Format, Table};

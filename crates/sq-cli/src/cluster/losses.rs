@@ -1,6 +1,6 @@
 //! The warnings about offsets that partitions have skipped.
 
-use sq_protocol::cluster_admin::ClusterStatus;
+use sq_protocol::admin::cluster::ClusterStatus;
 
 use crate::output::{Cell, Format};
 

@@ -14,17 +14,17 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
+use balance::BalanceCommand;
 use clap::{Args, Subcommand};
 use serde::Serialize;
 use serde_json::{Value, json};
-use sq_protocol::admin_command::Command;
-use sq_protocol::cluster_admin::{AdminCommand, SegmentStatus, TopicSegments, admin};
+use sq_protocol::admin::cluster::{AdminCommand, SegmentStatus, TopicSegments, admin};
+use sq_protocol::admin::command::Command;
 use sq_sim::{Clock, SystemClock};
 
 use super::admin::call_admin;
 use super::cluster_client::{Broker, ClusterClient, Route};
 use super::output::{Cell, Format, FormatFlag, Table};
-use balance::BalanceCommand;
 pub(crate) use pins::UnpinArgs;
 pub(crate) use recover::RecoverArgs;
 use resize::ResizeArgs;

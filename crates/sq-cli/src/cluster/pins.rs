@@ -4,8 +4,8 @@ use std::process::ExitCode;
 
 use anyhow::Result;
 use clap::Args;
-use sq_protocol::cluster_admin::admin;
-use sq_protocol::pins::PinnedTopic;
+use sq_protocol::admin::cluster::admin;
+use sq_protocol::admin::pins::PinnedTopic;
 
 use super::Options;
 use crate::output::note;

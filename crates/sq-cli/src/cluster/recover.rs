@@ -11,8 +11,7 @@ use anyhow::{Result, bail, ensure};
 use clap::{ArgGroup, Args};
 use futures_util::future::{join, join_all};
 use sq_client::{ClientError, TopicError};
-use sq_protocol::admin_failure::Kind;
-use sq_protocol::cluster_admin::{OfflinePartition, RecoveredPartition, admin};
+use sq_protocol::admin::cluster::{OfflinePartition, RecoveredPartition, admin};
 
 use super::Options;
 use crate::admin::call_admin;
@@ -46,9 +45,7 @@ impl RecoverArgs {
     /// Runs the command.
     pub async fn run(self) -> ExitCode {
         let context = self.options.broker.context();
-        context
-            .finish(&[], self.execute().await.map_err(explain_old_broker))
-            .await
+        context.finish(&[], self.execute().await).await
     }
 
     async fn execute(self) -> Result<()> {
@@ -91,17 +88,6 @@ async fn show_earlier_losses(options: &Options) -> Result<()> {
         options.broker.context().note(line);
     }
     Ok(())
-}
-
-/// A standalone broker up to version 0.1.2 advises forming a cluster, which recovers nothing.
-fn explain_old_broker(error: anyhow::Error) -> anyhow::Error {
-    if Kind::of(&error) != Kind::Standalone {
-        return error;
-    }
-    anyhow::anyhow!(
-        "this standalone broker is too old for the command; upgrade it, or create an empty file named \
-         accept-data-loss in the directory of each offline partition that its log names"
-    )
 }
 
 /// One failure does not hold up the other partitions. A dry run succeeds only if it has checked

@@ -13,8 +13,8 @@ use anyhow::{Result, bail, ensure};
 use clap::Args;
 use serde_json::json;
 use sq_config::HostPort;
-use sq_protocol::admin_failure::Kind;
-use sq_protocol::cluster_admin::{BrokerStatus, ClusterStatus, admin};
+use sq_protocol::admin::cluster::{BrokerStatus, ClusterStatus, admin};
+use sq_protocol::admin::failure::Kind;
 use sq_sim::{Clock, SystemClock};
 
 use super::{Options, POLL_INTERVAL};

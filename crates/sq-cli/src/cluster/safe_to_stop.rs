@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use anyhow::{Result, bail};
 use clap::Args;
-use sq_protocol::cluster_admin::{StopCheck, admin};
+use sq_protocol::admin::cluster::{StopCheck, admin};
 use sq_sim::{Clock, SystemClock};
 
 use super::{Options, POLL_INTERVAL};
-use crate::admin::{call_admin, is_too_old};
+use crate::admin::call_admin;
 use crate::cluster_client::{ClusterClient, Route};
 use crate::flags::duration_ms;
 
@@ -41,7 +41,7 @@ impl SafeToStopArgs {
         };
         let mut shown = None;
         loop {
-            let check = ask(&mut client, &command).await?;
+            let check = call_admin(&mut client, Route::Any, &command).await?;
             let code = exit_code(&check, self.ignore_permanent);
             if code != NOT_YET || SystemClock.now() - started >= wait {
                 self.options.print(&check, &check.to_string())?;
@@ -72,23 +72,6 @@ impl SafeToStopArgs {
     }
 }
 
-/// Any broker can answer for any other, so during an upgrade one new broker is enough.
-async fn ask(client: &mut ClusterClient, command: &admin::SafeToStop) -> Result<StopCheck> {
-    let answer = call_admin(client, Route::Any, command).await;
-    if !answer.as_ref().is_err_and(is_too_old) {
-        return answer;
-    }
-    for (_, route) in client.every_broker().await? {
-        let answer = call_admin(client, route, command).await;
-        if !answer.as_ref().is_err_and(is_too_old) {
-            return answer;
-        }
-    }
-    bail!(
-        "no running broker is new enough for this check; upgrade the first one when no ISR is short"
-    )
-}
-
 fn exit_code(check: &StopCheck, ignore_permanent: bool) -> u8 {
     if check.safe {
         0
@@ -104,7 +87,7 @@ fn the_exit_code_says_whether_a_wait_helps() {
     let code = |safe, permanent: &[bool], ignore| {
         let reasons = permanent
             .iter()
-            .map(|permanent| sq_protocol::cluster_admin::StopRisk {
+            .map(|permanent| sq_protocol::admin::cluster::StopRisk {
                 kind: String::new(),
                 message: String::new(),
                 permanent: *permanent,

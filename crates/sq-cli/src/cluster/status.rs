@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use sq_protocol::cluster_admin::{BrokerStatus, ClusterStatus};
+use sq_protocol::admin::cluster::{BrokerStatus, ClusterStatus};
 
 use super::{balance, losses, pins};
 use crate::output::{Cell, Format, Table};

@@ -6,8 +6,8 @@ use anyhow::{Result, ensure};
 use clap::{Args, Subcommand};
 use serde::Serialize;
 use serde_json::json;
-use sq_meta::{FEATURE_LEVEL, RELEASED_LEVEL, release_at};
-use sq_protocol::cluster_admin::{BrokerStatus, ClusterStatus, OpenUpgrade, admin};
+use sq_meta::{FEATURE_LEVEL, RELEASED_VERSION};
+use sq_protocol::admin::cluster::{BrokerStatus, ClusterStatus, OpenUpgrade, admin};
 
 use super::Options;
 use crate::admin::call_admin;
@@ -98,7 +98,7 @@ async fn finalize(options: &Options, has_agreed: bool) -> Result<()> {
 
 /// The status from a broker that knows of the upgrade, if there is one. An older broker does not.
 async fn newest_status(client: &mut ClusterClient) -> Result<(Route<'static>, ClusterStatus)> {
-    let mut first = call_admin(client, Route::Any, &admin::Status {}).await?;
+    let first = call_admin(client, Route::Any, &admin::Status {}).await?;
     if is_informed(&first) {
         return Ok((Route::Any, first));
     }
@@ -110,12 +110,6 @@ async fn newest_status(client: &mut ClusterClient) -> Result<(Route<'static>, Cl
         if status.upgrade.is_some() && is_informed(&status) {
             return Ok((route, status));
         }
-        let is_reporter = |broker: &BrokerStatus| broker.id == status.reported_by;
-        let own = status.brokers.iter().find(|broker| is_reporter(broker));
-        let release = own.and_then(|own| release_at(own.feature_level.unwrap_or(0)));
-        for broker in first.brokers.iter_mut().filter(|b| is_reporter(b)) {
-            broker.version = broker.version.take().or(release.map(str::to_owned));
-        }
     }
     Ok((Route::Any, first))
 }
@@ -123,9 +117,10 @@ async fn newest_status(client: &mut ClusterClient) -> Result<(Route<'static>, Cl
 /// Whether the broker that reports knows the highest feature level that a member supports.
 fn is_informed(status: &ClusterStatus) -> bool {
     let known = (status.upgrade.as_ref()).map_or(status.feature_level, |open| open.new_level);
-    let brokers = || status.brokers.iter();
-    brokers().any(|broker| broker.version.is_some())
-        && brokers().all(|broker| broker.feature_level <= Some(known))
+    status
+        .brokers
+        .iter()
+        .all(|broker| broker.feature_level <= Some(known))
 }
 
 fn previous(upgrade: &OpenUpgrade) -> &str {
@@ -264,8 +259,7 @@ impl<'a> Report<'a> {
             None => format!("No broker runs version {VERSION}, so no upgrade is open."),
             Some(brokers) => format!(
                 "No broker that answered has been upgraded, and there is no answer from {brokers}.\n\
-                 An upgraded broker can go back to {} unless you have begun to finalize.",
-                release_at(RELEASED_LEVEL).unwrap_or(PREVIOUS)
+                 An upgraded broker can go back to {RELEASED_VERSION} unless you have begun to finalize."
             ),
         }
     }
@@ -378,7 +372,7 @@ mod tests {
 
     #[test]
     fn a_silent_broker_beside_older_ones_may_still_go_back() {
-        let older = RELEASED_LEVEL;
+        let older = sq_meta::RELEASED_LEVEL;
         for (level, version, expected, part) in [
             (older, None, None, "can go back to 0.1.4"),
             (older, Some("0.1.4"), Some(false), "not-upgraded"),

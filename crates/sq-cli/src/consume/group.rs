@@ -18,7 +18,7 @@ use kafka_protocol::messages::{
     DescribeGroupsResponse, OffsetCommitRequest, OffsetCommitResponse, OffsetFetchRequest,
     OffsetFetchResponse,
 };
-use sq_protocol::undo::{PURPOSE_READ, PURPOSE_TAG};
+use sq_protocol::admin::undo::{PURPOSE_READ, PURPOSE_TAG};
 
 use super::Partition;
 use crate::cluster_client::{ClusterClient, Route, check, text, topic_name};

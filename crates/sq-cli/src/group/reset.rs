@@ -8,7 +8,7 @@ use kafka_protocol::messages::offset_commit_request::{
     OffsetCommitRequestPartition, OffsetCommitRequestTopic,
 };
 use kafka_protocol::messages::{OffsetCommitRequest, OffsetCommitResponse};
-use sq_protocol::undo::{PURPOSE_RESET, PURPOSE_TAG};
+use sq_protocol::admin::undo::{PURPOSE_RESET, PURPOSE_TAG};
 
 use super::{
     ByPartition, EARLIEST, LATEST, check_group, committed_offsets, share, suggest_if_unknown,

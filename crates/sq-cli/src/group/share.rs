@@ -34,16 +34,13 @@ pub(crate) async fn find(client: &mut ClusterClient, id: &str) -> Result<Option<
     let request = ShareGroupDescribeRequest::default().with_group_ids(vec![text(id).into()]);
     let code =
         |r: &ShareGroupDescribeResponse| r.groups.first().map_or(0, |group| group.error_code);
-    let group = match client.call(Route::Coordinator(id), 1, &request, code).await {
-        // During an upgrade, the coordinator may be an older broker.
-        Err(sq_client::TopicError::Client(sq_client::ClientError::NoCommonVersion { .. })) => {
-            return Ok(None);
-        }
-        response => response?
-            .groups
-            .pop()
-            .context("empty ShareGroupDescribe response")?,
-    };
+    let mut response = client
+        .call(Route::Coordinator(id), 1, &request, code)
+        .await?;
+    let group = response
+        .groups
+        .pop()
+        .context("empty ShareGroupDescribe response")?;
     match ResponseError::try_from_code(group.error_code) {
         Some(ResponseError::GroupIdNotFound | ResponseError::UnsupportedVersion) => Ok(None),
         _ => check_group(id, group.error_code).map(|()| Some(group)),

@@ -5,8 +5,8 @@ use std::process::ExitCode;
 use anyhow::{Result, bail, ensure};
 use clap::Args;
 use serde_json::json;
-use sq_protocol::admin_failure::{Failure, Kind};
-use sq_protocol::undo::{Cause, GroupChange, undo_command};
+use sq_protocol::admin::failure::{Failure, Kind};
+use sq_protocol::admin::undo::{Cause, GroupChange, undo_command};
 
 use crate::admin::call_admin;
 use crate::cluster_client::{Broker, ClusterClient, Route, quoted};

@@ -12,7 +12,7 @@ use kafka_protocol::messages::delete_acls_request::DeleteAclsFilter;
 use kafka_protocol::messages::{CreateAclsRequest, DeleteAclsRequest, DescribeAclsRequest};
 use sq_client::{Config, Dialer};
 use sq_meta::Acl;
-use sq_protocol::mirror::mirror_command;
+use sq_protocol::admin::mirror::mirror_command;
 use sq_security::acl::code::{ALLOW, ANY, PREFIXED};
 
 use super::status::printable;

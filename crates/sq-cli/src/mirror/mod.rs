@@ -11,8 +11,8 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use clap::{Args, Subcommand};
 use sq_config::Unit;
-use sq_protocol::admin_command;
-use sq_protocol::mirror::{
+use sq_protocol::admin::command;
+use sq_protocol::admin::mirror::{
     Found, MirrorAction, MirrorOptions, Named, mirror_command, mirrors_command,
 };
 
@@ -177,7 +177,7 @@ impl Target {
         Ok(all.iter().any(|mirror| mirror.name == self.name))
     }
 
-    async fn call<C: admin_command::Command<Set = MirrorAction>>(
+    async fn call<C: command::Command<Set = MirrorAction>>(
         &self,
         action: C,
     ) -> Result<C::Response> {
@@ -186,7 +186,7 @@ impl Target {
 }
 
 impl Session {
-    async fn call<C: admin_command::Command<Set = MirrorAction>>(
+    async fn call<C: command::Command<Set = MirrorAction>>(
         &mut self,
         action: C,
     ) -> Result<C::Response> {

@@ -7,8 +7,8 @@ use std::time::{Duration, UNIX_EPOCH};
 use anyhow::{Result, bail, ensure};
 use clap::Args;
 use serde_json::json;
-use sq_protocol::admin_failure::Kind;
-use sq_protocol::mirror::{MirrorStatus, PromotionStep, TopicStatus, mirror_command};
+use sq_protocol::admin::failure::Kind;
+use sq_protocol::admin::mirror::{MirrorStatus, PromotionStep, TopicStatus, mirror_command};
 use sq_sim::{Clock, SystemClock};
 
 use super::status::{findings, names, printable, problems, topics_table};
@@ -154,11 +154,6 @@ impl PromoteArgs {
                 "and {more} more; see `sq mirror status NAME --partitions`"
             ));
         }
-        if !status.reconciles && !open.is_empty() {
-            let warning = "warning: until all brokers are upgraded, a promotion does not compare groups, copy share groups or \
-                           check that a group's outputs were copied, so groups may skip records";
-            lines.push(warning.to_owned());
-        }
         if self.force && !open.is_empty() {
             lines.push(lost_span(status.complete_at_ms, SystemClock.wall_ms()));
             lines.insert(0, PARTIAL_TRANSACTIONS.to_owned());
@@ -171,7 +166,7 @@ impl PromoteArgs {
             ));
         }
         // The reconciliation knows better than a status from before the last copy.
-        let is_reconciled = self.yes && status.reconciles && !self.force;
+        let is_reconciled = self.yes && !self.force;
         if !status.groups.moved.is_empty() && !open.is_empty() && !is_reconciled {
             lines.push(format!(
                 "these groups have consumed here, and keep their offsets here instead of the source's: {}",

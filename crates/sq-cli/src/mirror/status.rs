@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use anyhow::Result;
-use sq_protocol::mirror::{MirrorOptions, MirrorStatus, TopicStatus, Totals};
+use sq_protocol::admin::mirror::{MirrorOptions, MirrorStatus, TopicStatus, Totals};
 
 use crate::output::{Cell, Format, Table, note};
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use clap::{Args, value_parser};
 use serde_json::json;
-use sq_protocol::damage::{DamageReport, SkipDamage, damage_command};
+use sq_protocol::admin::damage::{DamageReport, SkipDamage, damage_command};
 use sq_sim::{Clock, SystemClock};
 
 use crate::admin::call_admin;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use clap::Args;
 use serde_json::json;
-use sq_protocol::undo::{Leftover, Purged, undo_command};
+use sq_protocol::admin::undo::{Leftover, Purged, undo_command};
 use sq_sim::{Clock, SystemClock};
 
 use super::undo::{be_patient, held_table};

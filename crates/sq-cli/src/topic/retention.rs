@@ -2,7 +2,7 @@
 
 use kafka_protocol::messages::describe_configs_response::DescribeConfigsResourceResult as Setting;
 use sq_config::{UNDO_WINDOW, topic_input};
-use sq_protocol::undo::Protection;
+use sq_protocol::admin::undo::Protection;
 
 use super::describe::SET_FOR_TOPIC;
 use crate::confirm::shorter_window;

@@ -11,7 +11,7 @@ use kafka_protocol::messages::delete_records_request::{
 };
 use kafka_protocol::messages::{DeleteRecordsRequest, DeleteRecordsResponse};
 use serde_json::json;
-use sq_protocol::damage::damage_command;
+use sq_protocol::admin::damage::damage_command;
 use sq_sim::{Clock, SystemClock};
 
 use super::{EARLIEST, LATEST, undo};

@@ -6,7 +6,7 @@ use anyhow::Result;
 use clap::Args;
 use serde_json::json;
 use sq_config::UNDO_WINDOW;
-use sq_protocol::undo::{CopiedDenials, Held, Lifted, UndoRequest, Undone, undo_command};
+use sq_protocol::admin::undo::{CopiedDenials, Held, Lifted, UndoRequest, Undone, undo_command};
 
 use crate::admin::call_admin;
 use crate::cluster_client::{Broker, ClusterClient, Route};

@@ -9,7 +9,7 @@ use kafka_protocol::messages::describe_transactions_response::TransactionState a
 use kafka_protocol::messages::{
     DescribeTransactionsRequest, DescribeTransactionsResponse, ListTransactionsRequest,
 };
-use sq_protocol::cluster_admin::admin;
+use sq_protocol::admin::cluster::admin;
 use sq_sim::{Clock, SystemClock};
 
 use crate::admin::call_admin;

@@ -145,7 +145,7 @@ fn a_blocking_transport_reads_pipelined_responses_into_one_buffer() {
 
 #[tokio::test]
 async fn an_own_api_is_sent_in_the_version_that_the_broker_lists() {
-    use sq_protocol::cluster_admin::{AdminCommand, ClusterAdminRequest};
+    use sq_protocol::admin::cluster::{AdminCommand, ClusterAdminRequest};
 
     for (lists_own_apis, version) in [(false, 0), (true, 1)] {
         let brokers = Brokers::new(|_| Reply::Nothing);

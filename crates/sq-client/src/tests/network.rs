@@ -15,7 +15,7 @@ use kafka_protocol::protocol::{
 };
 use parking_lot::Mutex;
 use sq_config::HostPort;
-use sq_protocol::cluster_admin::{ClusterAdminResponse, KEY};
+use sq_protocol::admin::cluster::{ClusterAdminResponse, KEY};
 use sq_protocol::read_frame;
 use sq_protocol::table::PRIVATE_APIS_TAG;
 use sq_sim::{Clock, Listener, Network, Stream, SystemClock, VirtualClock};

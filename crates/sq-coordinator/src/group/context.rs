@@ -143,8 +143,6 @@ pub struct Context<'a> {
     pub free_bytes: usize,
     /// What an admitted member may take to finish its work, even if nothing is free.
     pub finishing_bytes: usize,
-    /// Fails, naming the brokers to upgrade, while an old one could become the coordinator.
-    pub require_feature: &'a dyn Fn(&str) -> Result<(), String>,
     pub rng: &'a mut StdRng,
     pub effects: Effects,
 }

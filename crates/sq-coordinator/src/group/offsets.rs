@@ -18,7 +18,7 @@ use kafka_protocol::messages::offset_fetch_response::{
 };
 use kafka_protocol::messages::{OffsetCommitRequest, OffsetCommitResponse, OffsetDeleteRequest};
 use sq_config::GroupConfig;
-use sq_protocol::undo::Cause;
+use sq_protocol::admin::undo::Cause;
 use uuid::Uuid;
 
 use super::context::{

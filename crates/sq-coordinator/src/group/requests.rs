@@ -6,8 +6,7 @@ use kafka_protocol::messages::{
     ConsumerGroupHeartbeatRequest, ConsumerGroupHeartbeatResponse, HeartbeatRequest,
     JoinGroupRequest, SyncGroupRequest, consumer_group_describe_response, describe_groups_response,
 };
-use sq_protocol::undo::Cause;
-use sq_util::quote::quote;
+use sq_protocol::admin::undo::Cause;
 
 use super::classic::{ClassicGroup, join_error, sync_error};
 use super::consumer::{self, ConsumerGroup, HeartbeatError};
@@ -15,9 +14,6 @@ use super::context::{
     CheckedPattern, Client, Context, MAX_ID_BYTES, MatchJob, Matches, Ticket, wire,
 };
 use super::{Groups, Membership};
-
-/// Old brokers would take a classic member of a KIP-848 group for a KIP-848 member.
-const MIGRATION: &str = "changing group.protocol in a running group";
 
 pub(super) fn check_group_id(id: &str) -> Result<(), ResponseError> {
     if id.is_empty() || id.len() > MAX_ID_BYTES {
@@ -36,7 +32,6 @@ fn upgraded(
     let group = ConsumerGroup::from_classic(cx, id, classic.stored()).map_err(|reason| {
         refused(format!("the classic group cannot be upgraded while it runs, because {reason}; stop its members first"))
     })?;
-    (cx.require_feature)(MIGRATION).map_err(refused)?;
     cx.admit(
         classic.bytes(),
         group.bytes().saturating_sub(classic.bytes()),
@@ -79,11 +74,6 @@ impl Groups {
             Some(Membership::Classic(group)) => group.join(cx, ticket, client, request),
             Some(Membership::Share(_)) => Err(ResponseError::InconsistentGroupProtocol),
             Some(Membership::Consumer(group)) if !group.is_empty() => {
-                (cx.require_feature)(MIGRATION).map_err(|error| {
-                    // The response has no field for a message.
-                    tracing::warn!(group = ?quote(id), error, "refused a classic member");
-                    ResponseError::InconsistentGroupProtocol
-                })?;
                 let response = group.classic_join(cx, client, request)?;
                 cx.effects.joins.push((ticket, response));
                 Ok(())

@@ -9,7 +9,7 @@ use kafka_protocol::messages::{
 };
 use rand::RngExt;
 use sq_config::OffsetReset;
-use sq_protocol::undo::Cause;
+use sq_protocol::admin::undo::Cause;
 use uuid::Uuid;
 
 use super::consumer::HeartbeatError;

@@ -19,14 +19,11 @@ pub struct GroupSummary {
     pub members: Vec<[String; 3]>,
     /// Partitions, in order, and their committed offsets, by topic.
     pub offsets: BTreeMap<String, Vec<(u32, u64)>>,
-    /// Assigned partitions, in order, and indexes into `members`, by topic. Older brokers send none.
-    #[serde(default)]
+    /// Assigned partitions, in order, and indexes into `members`, by topic.
     pub owners: BTreeMap<String, Vec<(u32, usize)>>,
     /// Whether consumers join or joined the group, rather than only store offsets in it.
-    #[serde(default)]
     pub subscribes: bool,
     /// The partitions of a share group. Its `offsets` are those at which a consumer group would lag as much.
-    #[serde(default)]
     pub shares: Vec<PartitionStatus>,
 }
 

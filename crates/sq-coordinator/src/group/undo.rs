@@ -14,7 +14,7 @@ mod history;
 
 use std::collections::BTreeMap;
 
-use sq_protocol::undo::{Cause, ChangedOffset, GroupChange, UndoneOffset};
+use sq_protocol::admin::undo::{Cause, ChangedOffset, GroupChange, UndoneOffset};
 
 use super::Groups;
 use super::context::{Context, TopicPartition};

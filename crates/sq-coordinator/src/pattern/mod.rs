@@ -30,8 +30,6 @@ pub enum PatternError {
     TooLarge,
     #[error("it nests more than {} operators", syntax::MAX_DEPTH)]
     TooDeep,
-    #[error("{0}")]
-    Unavailable(String),
     #[error("the broker is stopping")]
     Stopped,
 }

@@ -35,7 +35,7 @@ pub(super) struct Unfinished {
     /// The deliveries that have ended.
     #[prost(uint32, tag = "3")]
     pub(super) deliveries: u32,
-    /// Whether only their dead letters are missing. Set from `DEAD_LETTER_LEVEL` on.
+    /// Whether only their dead letters are missing.
     #[prost(bool, tag = "4")]
     #[serde(default)]
     pub(super) is_given_up: bool,

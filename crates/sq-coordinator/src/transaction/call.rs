@@ -26,7 +26,7 @@ pub struct Verify {
     /// Adds the missing ones, and begins a transaction if none is open.
     #[prost(bool, tag = "4")]
     pub adds: bool,
-    /// The coordinator proves by a write that it is current. An older broker relies on its lease.
+    /// The coordinator proves by a write that it is current.
     #[prost(bool, tag = "5")]
     pub confirms: bool,
 }

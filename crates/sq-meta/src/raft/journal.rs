@@ -63,7 +63,7 @@ pub enum JournalError {
 }
 
 /// The journal. Cheap to clone: clones share it.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Journal {
     inner: Arc<Inner>,
 }
@@ -78,14 +78,6 @@ struct Inner {
     view: RwLock<View>,
     /// Released when the disk is full.
     reserve: Option<Reserve>,
-}
-
-impl Clone for Journal {
-    fn clone(&self) -> Self {
-        Self {
-            inner: Arc::clone(&self.inner),
-        }
-    }
 }
 
 impl Journal {

@@ -14,19 +14,10 @@ use super::{Entry, Journal, LogId, StorageError, Types, Vote, VoteFile, VoteFile
 const REQUEST_BYTES: usize = 32 << 10;
 
 /// The log of a node. Cheap to clone: clones share it.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct LogStore {
     journal: Journal,
     vote: Arc<Mutex<VoteFile>>,
-}
-
-impl Clone for LogStore {
-    fn clone(&self) -> Self {
-        Self {
-            journal: self.journal.clone(),
-            vote: Arc::clone(&self.vote),
-        }
-    }
 }
 
 impl LogStore {

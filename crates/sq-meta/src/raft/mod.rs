@@ -23,7 +23,6 @@ mod network;
 mod node;
 mod offline;
 mod record;
-mod released;
 mod rpc;
 mod runtime;
 #[cfg(test)]
@@ -41,7 +40,7 @@ use sq_storage::journal::JournaledFileSystem;
 use sq_storage::{Reserve, SegmentIds};
 
 pub use journal::JournalError;
-pub use network::{MAX_WHOLE_SNAPSHOT_BYTES, Transport};
+pub use network::Transport;
 pub use offline::StoredLog;
 pub use vote_file::VoteFileError;
 

@@ -16,7 +16,6 @@ use openraft::raft::{
 };
 use openraft::{AsyncRuntime, BasicNode, Snapshot};
 
-use super::released::is_unknown_request;
 use super::rpc::{Answer, Piece, Request, Transfer};
 use super::runtime::{Runtime, now};
 use super::{LogId, Machine, Signals, Types, Vote, broker_id};
@@ -41,9 +40,6 @@ const LONG_TIMEOUT: u32 = 30;
 /// The slowest supported link: 100 kB/s.
 const TIME_PER_BYTE: Duration = Duration::from_micros(10);
 const PIECE_BYTES: usize = 1 << 20;
-/// The frame limit of releases up to 0.1.2, which take a snapshot only as one message.
-pub const MAX_WHOLE_SNAPSHOT_BYTES: usize = 128 << 20;
-
 #[derive(Clone, Debug)]
 pub(super) struct Network {
     /// `None` for a standalone node.
@@ -103,20 +99,7 @@ impl Peer {
                 meta: meta.clone(),
                 len: bytes.len() as u64,
             };
-            match self.send_pieces(transfer, &bytes).await {
-                Err(error) if is_unknown_request(&error) => {
-                    if bytes.len() > MAX_WHOLE_SNAPSHOT_BYTES {
-                        tracing::error!(
-                            broker = self.id,
-                            bytes = bytes.len(),
-                            "the metadata is too large for a broker of version 0.1.2 or earlier; upgrade that broker"
-                        );
-                        Runtime::sleep(self.network.heartbeat * LONG_TIMEOUT).await;
-                        return Err(error);
-                    }
-                }
-                sent => return sent,
-            }
+            return self.send_pieces(transfer, &bytes).await;
         }
         self.call(&Request::Snapshot(vote, meta, bytes)).await
     }

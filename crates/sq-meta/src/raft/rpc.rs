@@ -9,7 +9,6 @@ use super::bytes::{
     put_entry, put_log_id, put_snapshot_meta, put_vote, read_entry, read_log_id,
     read_snapshot_meta, read_vote,
 };
-use super::released::UNKNOWN_REQUEST;
 use super::{LogId, SnapshotMeta, Types, Vote};
 use crate::codec::{Damage, Reader, put_bool, put_count, put_option};
 
@@ -168,7 +167,7 @@ impl Request {
                 Self::Snapshot(vote, meta, bytes.slice_ref(reader.bytes(len)?))
             }
             PIECE => Self::Piece(Piece::read(&mut reader, bytes)?),
-            _ => return Err(Damage::Content(UNKNOWN_REQUEST)),
+            _ => return Err(Damage::Content("unknown request type")),
         };
         reader.end()?;
         Ok(request)

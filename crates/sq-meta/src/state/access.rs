@@ -57,7 +57,6 @@ impl fmt::Debug for DecoyKey {
 
 /// An idempotent change to [`AccessControl`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum AccessChange {
     /// Sets the decoy key unless there is one.
     InitDecoyKey(DecoyKey),

@@ -30,39 +30,8 @@ use crate::state::operation::Operation;
 /// [`Feature`](super::levels::Feature) lists what the later levels add.
 pub const FEATURE_LEVEL: u32 = 17;
 
-/// The level that reassignments need.
-pub const REASSIGNMENT_LEVEL: u32 = 13;
-/// The level from which mirrors store what they have followed and missed.
-pub const RECONCILE_LEVEL: u32 = 12;
-/// The level that dead-letter topics need.
-pub const DEAD_LETTER_LEVEL: u32 = 12;
-/// The level that the undo window needs.
-pub const UNDO_LEVEL: u32 = 11;
-/// The level from which appends reach a follower in batches.
-pub const BATCH_LEVEL: u32 = 10;
-/// The level from which mirrors use a peer service of their own.
-pub const MIRROR_SERVICE_LEVEL: u32 = 9;
-/// The level that share groups need.
-pub const SHARE_GROUP_LEVEL: u32 = 8;
-/// The level that reads within a rack need.
-pub const RACK_READ_LEVEL: u32 = 7;
-/// The level that quotas and dynamic settings need.
-pub const OVERRIDE_LEVEL: u32 = 7;
-/// The level that mirrors need.
-pub const MIRROR_LEVEL: u32 = 6;
-/// The level that claims and recorded defaults need.
-pub const EVIDENCE_LEVEL: u32 = 5;
-/// The level that tiered storage needs.
-pub const TIER_LEVEL: u32 = 4;
-
-/// The level that archives, compaction and transactions need.
-pub const ARCHIVE_LEVEL: u32 = 2;
-
-/// The level that balancing and manual assignments need.
-pub const PLACEMENT_LEVEL: u32 = 3;
-
-/// The level that progress marks need, and that a quorum recovery sets.
-pub const LINEAGE_LEVEL: u32 = 3;
+/// The level from which chains have no empty segments. A quorum recovery sets at least this one.
+pub(crate) const PLACEMENT_LEVEL: u32 = 3;
 
 impl From<UndoChange> for Operation {
     fn from(change: UndoChange) -> Self {

@@ -74,7 +74,7 @@ impl MetaState {
         self.features.first_epoch != before
     }
 
-    /// At level 0, older members apply the same entries and must reach the same state.
+    /// Entries of level 0 must replay to the state that they gave then.
     pub(super) fn retire_epochs(&mut self, deleted: &Topic) {
         if self.features.level >= 1 {
             for partition in &deleted.partitions {

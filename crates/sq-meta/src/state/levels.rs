@@ -1,14 +1,16 @@
 //! The feature levels that wait for the operator, and the releases that they belong to.
 
-/// The highest level that an upgrade reaches without being finalized.
+/// The level that an upgrade reaches without being finalized. No broker serves below it.
 pub const AUTOMATIC_LEVEL: u32 = 13;
 
-/// The highest level of the last release, which can take a broker back until an upgrade is finalized.
+/// The last release, which can take a broker back until an upgrade is finalized.
+pub const RELEASED_VERSION: &str = "0.1.4";
+
+/// Its highest level.
 pub const RELEASED_LEVEL: u32 = 16;
 
 /// A format, metadata operation or peer call above [`AUTOMATIC_LEVEL`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Feature {
     /// A manifest in the bucket has the feature level as its version.
     LevelInBackups,
@@ -71,17 +73,5 @@ impl Feature {
             Self::StoredSwaps => "swaps of a deleted topic with a new one of its name",
             Self::DeletionTimes => "an undo of the records that were deleted since a time",
         }
-    }
-}
-
-/// The earlier release whose highest feature level is `level`.
-pub fn release_at(level: u32) -> Option<&'static str> {
-    match level {
-        0 => Some("0.1.0"),
-        4 => Some("0.1.1"),
-        8 => Some("0.1.2"),
-        13 => Some("0.1.3"),
-        16 => Some("0.1.4"),
-        _ => None,
     }
 }

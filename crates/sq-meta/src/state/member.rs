@@ -15,7 +15,6 @@ pub const MAX_LISTENERS: usize = 64;
 
 /// A broker that joined the cluster. Entries are never deleted, so ids are never reused.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Member {
     /// The broker id.
     pub id: BrokerId,
@@ -31,7 +30,6 @@ pub struct Member {
 
 /// The administrative state of a [`Member`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum MemberState {
     /// Eligible for new segments and leaderships.
     Active,

@@ -152,7 +152,6 @@ pub enum MirrorChange {
     Finish(u64, u32),
     /// Records that the source of a promoted topic has grown.
     SourceGrew(TopicId),
-    /// Needs [`RECONCILE_LEVEL`](super::change::RECONCILE_LEVEL).
     Evidence(EvidenceChange),
 }
 

@@ -69,7 +69,7 @@ pub enum Operation {
         /// Lowers the requirement instead of being rejected.
         force: bool,
     },
-    /// Adds a progress mark to the [`Lineage`](super::lineage::Lineage). Needs `LINEAGE_LEVEL`.
+    /// Adds a progress mark to the [`Lineage`](super::lineage::Lineage).
     MarkProgress {
         /// The member.
         broker: BrokerId,
@@ -106,9 +106,9 @@ pub enum Operation {
     DeleteTopic { topic: TopicId },
     /// Confirms that a broker has removed a deleted topic's files. Idempotent.
     ForgetDeleted { topic: TopicId, broker: BrokerId },
-    /// Changes what the undo window holds. Needs `UNDO_LEVEL`.
+    /// Changes what the undo window holds.
     Undo(Box<UndoChange>),
-    /// Changes the mirror of this name. Needs `MIRROR_LEVEL`.
+    /// Changes the mirror of this name.
     Mirror(String, Box<MirrorChange>),
 
     // Segment chains.
@@ -174,7 +174,7 @@ pub enum Operation {
         /// The new replicas.
         replicas: ReplicaSet,
     },
-    /// Changes a partition's archive. Needs `ARCHIVE_LEVEL`.
+    /// Changes a partition's archive.
     Archive {
         partition: PartitionId,
         /// The elected leader's epoch.
@@ -220,17 +220,17 @@ pub enum Operation {
 
     // Placement.
     /// Applies the operation, and keeps the leader and replicas of each partition that it creates
-    /// as that partition's [`Assignment`]. Needs `PLACEMENT_LEVEL`.
+    /// as that partition's [`Assignment`].
     Assigned(Box<Operation>),
-    /// Like [`Assigned`](Self::Assigned), but keeps these assignments. Needs `REASSIGNMENT_LEVEL`.
+    /// Like [`Assigned`](Self::Assigned), but keeps these assignments.
     AssignedInOrder(Vec<Assignment>, Box<Operation>),
-    /// Changes the assignments of a topic. Needs `REASSIGNMENT_LEVEL`.
+    /// Changes the assignments of a topic.
     Reassign(TopicId, Box<AssignmentChange>),
-    /// Pauses or resumes balancing. Needs `PLACEMENT_LEVEL`.
+    /// Pauses or resumes balancing.
     PauseBalancing(bool),
 
     // The bucket.
-    /// Changes a partition's tier. Needs `TIER_LEVEL`.
+    /// Changes a partition's tier.
     Tier {
         partition: PartitionId,
         /// The elected leader's epoch.
@@ -238,26 +238,26 @@ pub enum Operation {
         /// The change.
         change: TierChange,
     },
-    /// Records the use of the bucket. The manifest number never falls. Needs `TIER_LEVEL`.
+    /// Records the use of the bucket. The manifest number never falls.
     Backups(Backups),
-    /// Announces a claim before it is written to the bucket. Needs `EVIDENCE_LEVEL`.
+    /// Announces a claim before it is written to the bucket.
     AttemptClaim(Claim),
-    /// Makes an announced claim the current one. Needs `EVIDENCE_LEVEL`.
+    /// Makes an announced claim the current one.
     ConfirmClaim(Claim),
     /// Changes the cuts of the backup. Needs [`Feature::TransactionCuts`](super::levels::Feature::TransactionCuts).
     Cut(super::cuts::CutChange),
 
     // Settings, access and producer ids.
-    /// Replaces the recorded values of the settings that decide deletions. Needs `EVIDENCE_LEVEL`.
+    /// Replaces the recorded values of the settings that decide deletions.
     RecordDefaults(BTreeMap<String, String>),
     /// Sets each of these keys in that record to the value that keeps the most among the members'
-    /// last reports. Needs `EVIDENCE_LEVEL`.
+    /// last reports.
     ReportDefaults {
         broker: BrokerId,
         /// The values that it started with.
         values: BTreeMap<String, String>,
     },
-    /// Changes dynamic settings or quotas. Needs `OVERRIDE_LEVEL`.
+    /// Changes dynamic settings or quotas.
     Override(Box<OverrideChange>),
     /// Changes credentials and ACLs atomically.
     ChangeAccess(Vec<AccessChange>),

@@ -9,7 +9,7 @@ use super::failover::MAX_EPOCH;
 use super::lineage::{Lineage, Recovery, SKIPPED_REVISIONS};
 use super::{MemberState, MetaState};
 use crate::ids::{BrokerId, MAX_BROKER_ID, PartitionId};
-use crate::state::change::LINEAGE_LEVEL;
+use crate::state::change::PLACEMENT_LEVEL;
 use crate::state::outcome::Rejection;
 
 const SKIPPED_EPOCHS: u32 = 1 << 20;
@@ -77,7 +77,7 @@ impl MetaState {
             marks: self.recovered_revisions().chain([own]).collect(),
             recovery: Some(recovery),
         };
-        state.features.level = self.features.level.max(LINEAGE_LEVEL);
+        state.features.level = self.features.level.max(PLACEMENT_LEVEL);
         // Brokers number producers from their start time in microseconds.
         let by_clock = i64::try_from(now_ms).unwrap_or(0).saturating_mul(1000);
         state.next_producer_id = match self.next_producer_id.max(latest.next_producer_id) {

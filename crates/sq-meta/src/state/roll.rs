@@ -76,7 +76,7 @@ impl MetaState {
         Ok(Outcome::Sealed { repeated: false })
     }
 
-    /// Below this level, older members apply the same entries and must reach the same state.
+    /// Entries from below this level must replay to the state that they gave then.
     pub(super) fn drops_empty_segments(&self) -> bool {
         self.features.level >= PLACEMENT_LEVEL
     }

@@ -12,8 +12,8 @@ use sq_meta::{
     PartitionEvidence, PartitionId,
 };
 use sq_partition::NewBatch;
+use sq_protocol::admin::mirror::PartitionStatus;
 use sq_protocol::batch::Marker;
-use sq_protocol::mirror::PartitionStatus;
 use sq_storage::TopicName;
 use uuid::Uuid;
 
@@ -403,7 +403,7 @@ impl Slot {
     fn knows_start(&self, cx: &Context) -> bool {
         let evidence = cx.evidence();
         let topic = evidence.topics.get(&self.topic);
-        cx.env.host.reconciles() && topic.is_none_or(|topic| !topic.has_unknown_start)
+        topic.is_none_or(|topic| !topic.has_unknown_start)
     }
 
     /// Records the final end, unless the verification has more to compare or has yet to begin.
@@ -421,8 +421,8 @@ impl Slot {
                 return Ok(());
             }
             Verdict::Equal => None,
-            Verdict::Differs(found) if cx.env.host.reconciles() => Some(found.to_string()),
-            Verdict::Differs(found) | Verdict::Fails(found) => return Err(found.into()),
+            Verdict::Differs(found) => Some(found.to_string()),
+            Verdict::Fails(found) => return Err(found.into()),
         };
         self.record(cx, |stored| {
             (stored.is_in_doubt, stored.difference) = (false, difference);

@@ -21,7 +21,7 @@ use checkpoints::Checkpoints;
 use pass::Pass;
 use sq_coordinator::group::{LocalGroup, PromotedLogs};
 use sq_meta::{EvidenceChange, Finding, MirrorChange, MirrorPhase, Promotion};
-use sq_protocol::mirror::GroupsStatus;
+use sq_protocol::admin::mirror::GroupsStatus;
 use sq_sim::CollectMap;
 use sq_util::quote::quote;
 use uuid::Uuid;
@@ -113,9 +113,7 @@ impl Follower<'_> {
         let mut pass = pass.inspect_err(|_| source.disconnect())?;
         // Before the offsets are stored, so that those that anyone has seen here have a checkpoint. Without one the last stays
         // in force, and the copy of the partitions reports the cause.
-        if cx.env.host.reconciles()
-            && let Ok(checkpoint) = pass.checkpoint(cx, source).await
-        {
+        if let Ok(checkpoint) = pass.checkpoint(cx, source).await {
             self.checkpoints.push(checkpoint);
         }
         pass.store(cx).await?;
@@ -171,10 +169,7 @@ impl Follower<'_> {
         if let Some(group) = &pass.unstable {
             bail!("group {group:?} has offsets in an open transaction at the source");
         }
-        if let Some(error) = pass
-            .error
-            .take_if(|_| pass.may_recover && is_patient || !host.reconciles())
-        {
+        if let Some(error) = pass.error.take_if(|_| pass.may_recover && is_patient) {
             return Err(error);
         }
         // The findings come first, because a second try would find nothing to lower.
@@ -190,8 +185,7 @@ impl Follower<'_> {
 }
 
 async fn promoted_logs(cx: &Context, promotion: &Promotion) -> Result<PromotedLogs> {
-    // Below the feature level there are no checkpoints to fall back to.
-    let is_forced = promotion.request.force && cx.env.host.reconciles();
+    let is_forced = promotion.request.force;
     let starts = if is_forced {
         Some(peers::copies(cx).await.starts)
     } else {
@@ -221,7 +215,7 @@ pub(crate) async fn rewinds(cx: &Context, logs: &[(u128, i32, Range<i64>)]) -> R
     let offsets = offsets.map(|(id, index, offsets)| ((Uuid::from_u128(id), index), offsets));
     let logs = Arc::new(PromotedLogs {
         offsets: offsets.collect_map(),
-        is_forced: cx.env.host.reconciles(),
+        is_forced: true,
     });
     let local = local_groups(cx, &cx.env.host.shards().await?, &logs).await?;
     let all = findings(cx, &Pass::default(), &local, &logs)?.into_iter();

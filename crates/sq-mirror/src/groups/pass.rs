@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result, ensure};
 use kafka_protocol::messages::metadata_response::MetadataResponseTopic;
 use sq_coordinator::group::{CopiedOffsets, GroupOffsets, LocalGroup};
 use sq_meta::{EvidenceChange, Mirror, MirrorPhase, Scope};
-use sq_protocol::mirror::GroupsStatus;
+use sq_protocol::admin::mirror::GroupsStatus;
 use sq_util::quote::quote;
 use uuid::Uuid;
 
@@ -66,8 +66,7 @@ impl Pass {
             let (selection, listed) = (filter.selection(id), listed.get(id).copied());
             let is_share = listed.map(|listed| listed.is_share);
             let is_share = is_share.or_else(|| Some(local?.get(id)?.is_share)) == Some(true);
-            let is_wanted = (selection == Selection::Selected || local.is_some())
-                && (!is_share || host.reconciles());
+            let is_wanted = selection == Selection::Selected || local.is_some();
             let shard = host.shard_of(id, shards.count);
             let Some(shard) = shard.filter(|shard| is_wanted && shards.led.contains(shard)) else {
                 continue;
@@ -178,9 +177,6 @@ impl Pass {
     }
 
     async fn record_followed(&self, cx: &Context) -> Result<()> {
-        if !cx.env.host.reconciles() {
-            return Ok(());
-        }
         let followed = Arc::clone(&cx.evidence().groups);
         let (mut room, mut changes) = (MAX_FOLLOWED.saturating_sub(followed.len()), Vec::new());
         for (id, group, offsets) in self.selected() {

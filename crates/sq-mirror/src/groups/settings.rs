@@ -47,7 +47,7 @@ pub(crate) async fn follow(cx: &Context, source: &mut Source) -> Result<Review> 
     };
     // Groups have had settings only since they have had this API.
     let connection = source.any()?.connect().await?;
-    if !connection.lists::<ConsumerGroupHeartbeatRequest>() || !cx.env.host.reconciles() {
+    if !connection.lists::<ConsumerGroupHeartbeatRequest>() {
         return Ok(review);
     }
     let mut ids = candidates(source, &listed).await?;

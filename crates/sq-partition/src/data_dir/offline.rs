@@ -32,7 +32,12 @@ impl OfflineDir {
         };
         let stamp_path = path.join(STAMP_FILE);
         let found = atomic_file::read_whole(&*fs, &stamp_path, STAMP_LEN + 1).await;
-        let missing = || io::Error::other("not a data directory; it has no @stamp file");
+        let missing = || {
+            io::Error::new(
+                io::ErrorKind::NotFound,
+                "not a data directory; it has no @stamp file",
+            )
+        };
         let found = found
             .and_then(|found| found.ok_or_else(missing))
             .map_err(io)?;
@@ -54,6 +59,11 @@ impl OfflineDir {
             pauses_deletions: false.into(),
         };
         Ok(Self { dir, found })
+    }
+
+    /// The feature level that a start would give the directory.
+    pub fn level(&self) -> u32 {
+        self.dir.level().level()
     }
 
     /// Whether metadata at `revision` is older than the other files, or its loss was accepted.

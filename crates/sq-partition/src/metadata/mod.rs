@@ -6,6 +6,7 @@ mod archive;
 mod lost_journal;
 mod marks;
 mod open;
+mod peers;
 pub mod reconcile;
 mod source;
 mod upgrade;
@@ -21,7 +22,6 @@ use sq_meta::{
     PartitionId, ProposeError, Rejection, ReplicaSet, SegmentId,
 };
 use sq_remote::{Bucket, Remote};
-pub use sq_replication::FeatureUnavailable;
 use sq_replication::Replicator;
 use sq_replication::membership::{Cluster, Quorum};
 use sq_sim::Clock;
@@ -32,9 +32,9 @@ pub use crate::migrate::metadata_v1::META_FILE;
 pub use open::{META_LOG_DIR, OpenError, Setup, open};
 pub use source::MetaSource;
 pub use sq_meta::TopicId;
+pub use upgrade::FeatureUnavailable;
 
-/// The stored config key of the factor up to which a topic follows the cluster. It is no setting,
-/// and needs feature level 3.
+/// The stored config key of the factor up to which a topic follows the cluster. It is no setting.
 pub const MAX_FACTOR_KEY: &str = "sq.max.replication.factor";
 
 /// Attempts for an operation whose outcome is unknown. The log is reopened between them.
@@ -128,7 +128,7 @@ impl From<ProposeError> for MetaError {
 }
 
 /// A broker's metadata handle. Successful changes are durable. Cheap to clone.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Metadata {
     backend: Arc<Backend>,
     inner: Arc<Inner>,
@@ -152,15 +152,6 @@ struct Inner {
     ignores_case: bool,
     /// The standalone logs that were opened with a gap for cached writes.
     possible_losses: AtomicU64,
-}
-
-impl Clone for Metadata {
-    fn clone(&self) -> Self {
-        Self {
-            backend: Arc::clone(&self.backend),
-            inner: Arc::clone(&self.inner),
-        }
-    }
 }
 
 impl Metadata {
@@ -263,12 +254,6 @@ impl Metadata {
         self.inner.bucket.get()
     }
 
-    /// The bucket's settings, once every member supports it.
-    pub fn tiering(&self) -> Option<&RemoteSettings> {
-        let settings = &self.remote()?.settings;
-        (self.feature_level() >= sq_meta::TIER_LEVEL).then_some(settings)
-    }
-
     pub fn set_bucket(
         &self,
         bucket: Option<Arc<dyn Bucket>>,
@@ -315,7 +300,7 @@ impl Metadata {
         Arc::clone(&self.watch().borrow())
     }
 
-    /// Like [`state`](Self::state), for use inside sq.
+    /// The same, in a guard that Clippy keeps from being held across an `await`.
     pub fn applied(&self) -> sq_meta::StateGuard {
         self.state().into()
     }

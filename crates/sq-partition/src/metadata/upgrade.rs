@@ -2,11 +2,18 @@
 
 use std::collections::BTreeMap;
 
-use sq_meta::{BrokerId, FEATURE_LEVEL};
+use sq_meta::{BrokerId, FEATURE_LEVEL, Feature};
 use sq_replication::{DirectoryLevel, FinalizeError, Release, Unversioned};
 
 use super::archive::LocalStore;
-use super::{Backend, FeatureUnavailable, Metadata};
+use super::{Backend, Metadata};
+
+/// A feature above the current feature level.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "{0} needs cluster feature level {1}; once every broker is upgraded, run `sq upgrade finalize --yes`"
+)]
+pub struct FeatureUnavailable(&'static str, u32);
 
 impl LocalStore {
     fn directory(&self) -> &dyn DirectoryLevel {
@@ -23,13 +30,16 @@ impl Metadata {
         }
     }
 
-    /// Checks that the feature level is at least `level`.
-    pub fn require_feature(&self, feature: &str, level: u32) -> Result<(), FeatureUnavailable> {
-        match self.cluster() {
-            Some(cluster) => cluster.require_feature(feature, level),
-            None if self.feature_level() >= level => Ok(()),
-            None => Err(FeatureUnavailable::new(feature, level, Vec::new())),
-        }
+    /// Whether the feature level allows a feature.
+    pub fn has(&self, feature: Feature) -> bool {
+        self.feature_level() >= feature.level()
+    }
+
+    /// Like [`has`](Self::has). The error calls the feature `name`.
+    pub fn require(&self, name: &'static str, feature: Feature) -> Result<(), FeatureUnavailable> {
+        self.has(feature)
+            .then_some(())
+            .ok_or(FeatureUnavailable(name, feature.level()))
     }
 
     /// The releases of the brokers that answer.

@@ -29,7 +29,7 @@ pub(super) fn read_error(offset: u64, error: &LogError) -> ReadError {
         LogError::NotLeader => ReadError::NotLeader,
         LogError::OutOfRange => ReadError::OutOfRange(offset),
         LogError::Replica(ReplicaError::Damaged(_)) => ReadError::Damaged(error.to_string().into()),
-        _ => ReadError::Storage(error.to_string().into()),
+        LogError::Replica(_) => ReadError::Storage(error.to_string().into()),
     }
 }
 

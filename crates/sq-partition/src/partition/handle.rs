@@ -30,7 +30,7 @@ use super::{
 ///
 /// Use [`begin_close`](Self::begin_close) for a clean shutdown. Dropping the last handle still
 /// writes queued batches, but leaves the log as a crash would, without a final sync.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Partition(
     Backend<Arc<LocalPartition>, Arc<ReplicatedPartition>>,
     Option<Arc<PartitionArchive>>,
@@ -54,12 +54,6 @@ struct Flags {
 enum Backend<L, R> {
     Local(L),
     Replicated(R),
-}
-
-impl Clone for Partition {
-    fn clone(&self) -> Self {
-        Self(self.0.clone(), self.1.clone(), Arc::clone(&self.2))
-    }
 }
 
 /// Lifecycle and leadership.
@@ -197,6 +191,11 @@ impl Partition {
         matches!(self.availability(), Err(Unavailable::Opening))
     }
 
+    /// Whether this broker is about to lead a replicated partition.
+    pub fn is_taking_over(&self) -> bool {
+        self.is_replicated() && self.is_opening()
+    }
+
     /// Whether the log failed to open, is closed, or is led by another broker.
     pub fn is_unavailable(&self) -> bool {
         matches!(
@@ -283,26 +282,49 @@ impl Partition {
 impl Partition {
     /// Queues a batch. Batches are stored in the order in which these calls return.
     pub async fn submit(&self, batch: NewBatch) -> Result<PendingAppend, AppendError> {
+        self.submit_with(batch, false, std::future::pending()).await
+    }
+
+    /// Like [`submit`](Self::submit). A standalone log may flush an `inline` batch on this thread. The queue of a
+    /// replicated one stays full while it has no quorum, so it gives up once the batch has `expired`.
+    pub async fn submit_with(
+        &self,
+        batch: NewBatch,
+        inline: bool,
+        expired: impl Future<Output = ()>,
+    ) -> Result<PendingAppend, AppendError> {
         if let Some(epoch) = self.returned_in() {
             self.compare_with_original(&batch, epoch).await;
         }
-        Ok(PendingAppend(match &self.0 {
-            Backend::Local(p) => Backend::Local(p.submit(batch, false).await?),
+        let (producer, log) = match &self.0 {
+            Backend::Local(p) => {
+                return Ok(PendingAppend(Backend::Local(
+                    p.submit(batch, inline).await?,
+                )));
+            }
             Backend::Replicated(_) if self.is_closed() => return Err(AppendError::Closed),
-            Backend::Replicated(p) => Backend::Replicated(p.submit(batch).await?),
-        }))
+            Backend::Replicated(p) => (batch.producer, p),
+        };
+        tokio::select! {
+            biased;
+            pending = tokio::task::unconstrained(log.submit(batch)) => Ok(PendingAppend(Backend::Replicated(pending?))),
+            () = expired => {
+                if let Some(producer) = producer {
+                    self.refuse(producer).await;
+                }
+                Err(AppendError::TimedOut)
+            }
+        }
     }
 
-    pub async fn submit_inline(&self, batch: NewBatch) -> Result<PendingAppend, AppendError> {
-        match &self.0 {
-            Backend::Local(p) => {
-                if let Some(epoch) = self.returned_in() {
-                    self.compare_with_original(&batch, epoch).await;
-                }
-                Ok(PendingAppend(Backend::Local(p.submit(batch, true).await?)))
-            }
-            Backend::Replicated(_) => self.submit(batch).await,
-        }
+    /// Whether the log copies a small batch, which then pins no buffer of its request.
+    pub fn copies_small_batches(&self) -> bool {
+        !self.is_replicated()
+    }
+
+    /// Whether a batch of a transaction is durable once it is committed, whatever the sync policy.
+    pub fn syncs_transactions(&self) -> bool {
+        self.is_replicated()
     }
 
     /// Appends a batch and waits until it is committed.

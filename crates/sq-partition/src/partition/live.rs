@@ -8,19 +8,10 @@ use sq_storage::{LogReader, StoredFrame};
 use super::entries::{batches, read_error};
 use super::{ReadError, StoredBatch};
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) enum LiveLog {
     Local(LogReader<JournaledFileSystem>),
     Replicated(ReplicatedLog),
-}
-
-impl Clone for LiveLog {
-    fn clone(&self) -> Self {
-        match self {
-            Self::Local(log) => Self::Local(log.clone()),
-            Self::Replicated(log) => Self::Replicated(log.clone()),
-        }
-    }
 }
 
 /// The methods are those of [`PartitionReader`](super::PartitionReader).

@@ -24,7 +24,7 @@ use super::{ReadError, StoredBatch};
 /// Reads between the log start offset and the high watermark. Cheap to clone.
 ///
 /// Take a new reader for each request: once leadership is lost, reads fail and offsets stop moving.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct PartitionReader {
     pub(super) live: LiveLog,
     pub(super) state: SharedState,
@@ -32,18 +32,6 @@ pub struct PartitionReader {
     /// Set on a broker that does not lead. It stands in for `state`, which only the leader keeps.
     pub(super) followed: Option<super::followed::Bounds>,
     pub(super) sees_held: bool,
-}
-
-impl Clone for PartitionReader {
-    fn clone(&self) -> Self {
-        Self {
-            live: self.live.clone(),
-            state: Arc::clone(&self.state),
-            archive: self.archive.clone(),
-            followed: self.followed,
-            sees_held: self.sees_held,
-        }
-    }
 }
 
 /// A reader that also sees what the undo window holds. Work that decides what is stored requires one.

@@ -25,7 +25,6 @@ impl fmt::Display for PartitionId {
 
 /// The leader of a partition, as this broker sees it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Leadership {
     /// The leader's broker id; `None` while the partition is offline.
     pub leader: Option<i32>,

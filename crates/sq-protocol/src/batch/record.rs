@@ -16,7 +16,6 @@ const MAX_RECORDS_BYTES: usize = i32::MAX as usize;
 
 /// A decoded record.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Record {
     /// Offset in the partition.
     pub offset: i64,
@@ -42,7 +41,6 @@ pub struct RawRecord<'a> {
 
 /// The timestamp range of a valid batch. Both are -1 if no record has a timestamp.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct RecordSummary {
     /// The smallest timestamp other than -1, in milliseconds.
     pub min_timestamp: i64,
@@ -52,7 +50,6 @@ pub struct RecordSummary {
 
 /// Why the records of a batch cannot be read.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
 pub enum RecordError {
     /// The batch as a whole is invalid.
     #[error("invalid record batch: {0}")]

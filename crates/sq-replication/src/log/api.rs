@@ -15,7 +15,6 @@ use crate::model::messages::ReplicaError;
 
 /// The settings of one replicated log.
 #[derive(Clone, Copy, Debug, PartialEq)]
-#[non_exhaustive]
 pub struct LogConfig {
     /// The replication factor, and the fewest replicas that may acknowledge an append.
     pub replicas: ReplicaCount,
@@ -111,7 +110,6 @@ pub trait StateMachine: Debug + Send + Sync {
 
 /// This broker's role for a log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Role {
     /// Another broker leads, or nobody does.
     Follower,
@@ -123,7 +121,6 @@ pub enum Role {
 
 /// A log as this broker sees it. The offsets are current only on the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Status {
     /// This broker's role.
     pub role: Role,
@@ -139,7 +136,6 @@ pub struct Status {
 
 /// An append that was not acknowledged.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum AppendError {
     /// This broker does not lead. If it lost leadership mid-append, the entry may still commit.
     #[error("this broker does not lead the partition")]
@@ -165,7 +161,6 @@ pub enum AppendError {
 
 /// A failed read, lookup or deletion.
 #[derive(Clone, Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum LogError {
     /// This broker does not lead.
     #[error("this broker does not lead the partition")]

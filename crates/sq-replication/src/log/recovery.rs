@@ -16,7 +16,7 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 
 use futures_util::future::join_all;
-use sq_meta::{BrokerId, Feature, Loss, Operation, PLACEMENT_LEVEL, Partition, SegmentId};
+use sq_meta::{BrokerId, Feature, Loss, Operation, Partition, SegmentId};
 use sq_roll::Start;
 use tokio::sync::oneshot;
 
@@ -145,8 +145,6 @@ pub(super) async fn fail_over(log: &Shared, chain: &Partition) -> Result<Start, 
         Ok(answers) if is_loss_accepted(chain, &answers) => answers,
         _ => return Err(error),
     };
-    let supported = cluster.require_feature("partition recovery", PLACEMENT_LEVEL);
-    supported.map_err(ReplicaError::unavailable)?;
     let allowed = cluster.applied().check_may_lose(log.id.topic);
     allowed.map_err(ReplicaError::Unavailable)?;
     let recovered = Box::pin(attempt(log, chain, answers)).await;

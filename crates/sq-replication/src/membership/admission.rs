@@ -29,7 +29,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use sq_meta::{BrokerId, LINEAGE_LEVEL, Lineage, MetaState, Operation, ProposeError};
+use sq_meta::{BrokerId, Lineage, MetaState, Operation, ProposeError};
 use sq_sim::FileSystem;
 use sq_sim::task::timeout;
 use tokio::sync::watch;
@@ -37,7 +37,7 @@ use tokio::sync::watch;
 use super::old_log::OldLog;
 use super::stall::write_probe;
 use super::{Cluster, TICK};
-use crate::peer::{Claim, Gate, Processes};
+use crate::peer::{Claim, Found, Gate, OlderBroker, Processes};
 
 /// The time between marks while there are changes. It takes two to cover a change.
 const MARK_INTERVAL: Duration = Duration::from_secs(2);
@@ -45,7 +45,7 @@ const MARK_INTERVAL: Duration = Duration::from_secs(2);
 const STOPPING_MARK_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Why a broker must not take part in its cluster.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Exclusion {
     /// A peer has seen progress that the directory lacks.
     #[error(
@@ -86,6 +86,9 @@ pub enum Exclusion {
          that it has acknowledged, start it without seeds, away from clients. Nothing was deleted"
     )]
     SecondCluster,
+    /// It met such a broker while it started.
+    #[error(transparent)]
+    Older(#[from] OlderBroker),
 }
 
 /// What a peer's claim proves about broker `me`.
@@ -117,6 +120,8 @@ pub(super) struct Admission {
     stored: Lineage,
     pub(super) applied: OnceLock<watch::Receiver<Arc<MetaState>>>,
     pub(super) is_started: AtomicBool,
+    /// The members of this version that it has met, and whether they had started.
+    pub(super) met: Mutex<BTreeMap<BrokerId, bool>>,
     exclusion: watch::Sender<Option<Exclusion>>,
     /// `None` for a broker without metadata.
     old_log: Option<OldLog>,
@@ -140,6 +145,7 @@ impl Admission {
             stored: stored.map(MetaState::lineage).cloned().unwrap_or_default(),
             applied: OnceLock::new(),
             is_started: AtomicBool::new(false),
+            met: Mutex::default(),
             exclusion: watch::Sender::default(),
             old_log,
             has_missed_recovery: AtomicBool::new(false),
@@ -176,20 +182,35 @@ impl Admission {
         }
     }
 
+    /// Whether a broker of this version is known to serve the cluster, which may be this one.
+    pub(super) fn is_served(&self) -> bool {
+        self.is_started.load(Ordering::Acquire)
+            || self.met.lock().values().any(|is_started| *is_started)
+    }
+
+    /// A starting broker gives way to an older one. Once this version serves, that one stays out instead.
+    pub(super) fn check_versions(&self, found: &Found) -> Result<(), Exclusion> {
+        if self.is_served() {
+            Ok(())
+        } else {
+            Ok(OlderBroker::check(found)?)
+        }
+    }
+
     pub(super) fn exclusion(&self) -> Option<Exclusion> {
-        *self.exclusion.borrow()
+        self.exclusion.borrow().clone()
     }
 
     /// The first reason stays.
     pub(super) fn exclude(&self, exclusion: Exclusion) {
         self.exclusion
-            .send_modify(|first| *first = first.or(Some(exclusion)));
+            .send_modify(|first| *first = first.take().or(Some(exclusion)));
     }
 
     pub(super) async fn excluded(&self) -> Exclusion {
         let mut changes = self.exclusion.subscribe();
         loop {
-            if let Some(exclusion) = *changes.borrow_and_update() {
+            if let Some(exclusion) = changes.borrow_and_update().clone() {
                 return exclusion;
             }
             let _ = changes.changed().await;
@@ -210,6 +231,7 @@ impl Gate for Admission {
             incarnation: Some(self.incarnation),
             connected,
             replaced,
+            is_started: Some(self.is_started.load(Ordering::Acquire)),
         }
     }
 
@@ -244,6 +266,9 @@ impl Gate for Admission {
             let is_missed = claim.recoveries > self.stored.recoveries();
             self.has_missed_recovery
                 .fetch_or(is_missed, Ordering::AcqRel);
+            self.met
+                .lock()
+                .extend(claim.is_started.map(|is_started| (peer, is_started)));
             return Ok(());
         };
         if matches!(exclusion, Exclusion::OldCopy(_)) && claim.recoveries < *reported {
@@ -253,7 +278,7 @@ impl Gate for Admission {
         }
         // Of two rivals, the one that already serves clients stays.
         if !(is_started && matches!(exclusion, Exclusion::RivalRecovery(..))) {
-            self.exclude(exclusion);
+            self.exclude(exclusion.clone());
         }
         Err(format!("broker {me}: {exclusion}"))
     }
@@ -342,7 +367,7 @@ impl Cluster {
     pub(super) async fn start_marking(&self, fs: Arc<dyn FileSystem>, data_dir: PathBuf) {
         let covered = self.activity();
         for _ in 0..2 {
-            while self.can_mark() && self.mark().await.is_err() {
+            while self.mark().await.is_err() {
                 self.clock().sleep(TICK).await;
             }
         }
@@ -368,7 +393,7 @@ impl Cluster {
             if std::mem::replace(&mut covered, activity) != activity {
                 owed = 2;
             }
-            if owed > 0 && self.can_mark() {
+            if owed > 0 {
                 // While storage that the brokers share hangs, an entry would block Raft too.
                 let _ = write_probe(&*fs, &data_dir).await;
                 owed -= u32::from(self.mark().await.is_ok());
@@ -380,10 +405,6 @@ impl Cluster {
     fn activity(&self) -> (u64, u64) {
         let revision = self.inner.state.borrow().revision();
         (revision, self.inner.writes.completed())
-    }
-
-    fn can_mark(&self) -> bool {
-        self.inner.state.borrow().feature_level() >= LINEAGE_LEVEL
     }
 
     async fn mark(&self) -> Result<(), ProposeError> {

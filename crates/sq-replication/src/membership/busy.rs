@@ -1,7 +1,7 @@
 //! Tells the other brokers when this one is short of CPU, so that they do not take it for dead.
 //!
 //! 1. The **control plane** times an empty job on the threads of the data plane.
-//! 2. While that is slow, it sends `Busy` to every live broker. An older one answers with an error.
+//! 2. While that is slow, it sends `Busy` to every live broker.
 //! 3. A **leader** does not count silence against a follower while either of them is busy.
 //!
 //! Invariant: a broker that is frozen or cut off sends nothing, and one that runs no task stalls.

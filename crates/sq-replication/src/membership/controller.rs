@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use sq_meta::{BrokerId, EVIDENCE_LEVEL};
+use sq_meta::BrokerId;
 use sq_sim::task::timeout;
 use sq_sim::task::{Restarts, boxed, restarting};
 use tokio_util::task::AbortOnDropHandle;
@@ -127,9 +127,7 @@ impl Cluster {
         let mut probes = BTreeMap::new();
         loop {
             let members = self.registered_members();
-            let finds_cuts = self.inner.state.borrow().feature_level() >= EVIDENCE_LEVEL;
             self.detect(|detector| {
-                detector.finds_cuts = finds_cuts;
                 detector.set_members(&members);
                 detector.tick();
             });

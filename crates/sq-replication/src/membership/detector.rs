@@ -54,8 +54,6 @@ impl Peer {
 pub(super) struct Detector {
     own_id: BrokerId,
     peers: BTreeMap<BrokerId, Peer>,
-    /// Whether all members answer probes as often as they send heartbeats.
-    pub(super) finds_cuts: bool,
 }
 
 impl Detector {
@@ -89,7 +87,6 @@ impl Detector {
         Self {
             own_id,
             peers: members.iter().map(|id| (*id, peer(id))).collect_map(),
-            finds_cuts: false,
         }
     }
 
@@ -129,9 +126,7 @@ impl Detector {
 
     /// The brokers that must end their sessions. It may be the controller itself.
     pub(super) fn cut_off(&self) -> Vec<BrokerId> {
-        let others = self
-            .running()
-            .filter(|(id, _)| self.finds_cuts && **id != self.own_id);
+        let others = self.running().filter(|(id, _)| **id != self.own_id);
         let links: Vec<_> = others.map(|(id, peer)| (*id, peer.link)).collect();
         cut_off(self.own_id, &links)
     }

@@ -7,8 +7,7 @@
 //! 3. It asks who listens at its **seeds**, at the addresses that it was just told, and at those
 //!    where nobody answered. The next round calls the members that it found there.
 //!
-//! Each connection looks its host name up again. An older broker answers in steps 1 and 3, so it is
-//! found and learns the searcher's address, but it does not search.
+//! Each connection looks its host name up again.
 //!
 //! A cluster's only member asks its seeds too. It may have founded the cluster on a wiped disk while
 //! they were down.
@@ -21,7 +20,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use futures_util::future::{join, join_all};
+use futures_util::future::join_all;
 use sq_meta::BrokerId;
 use sq_sim::task::timeout;
 use sq_sim::{CollectMap, Network};
@@ -29,7 +28,7 @@ use sq_sim::{CollectMap, Network};
 use super::Cluster;
 use super::admission::{Admission, Exclusion};
 use super::messages::{Addresses, Request, Response};
-use crate::peer::{Endpoint, Occupant, PeerError};
+use crate::peer::{Endpoint, Found, Occupant, OlderBroker, PeerError};
 
 /// How long a broker waits for a controller before it searches, and for an answer to a call.
 pub(super) const SEARCH_AFTER: Duration = Duration::from_secs(1);
@@ -41,8 +40,6 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 const INQUIRY_TIMEOUT: Duration = Duration::from_secs(5);
 
 type Book = BTreeMap<BrokerId, String>;
-/// Addresses, and who listens at each.
-type Found = Vec<(String, Result<Occupant, PeerError>)>;
 
 /// The configured addresses of other brokers.
 #[derive(Clone, Debug)]
@@ -96,6 +93,9 @@ impl Seeds {
         if self.may_found && members == 1 && is_seed && 2 * foreign >= self.addresses.len() {
             admission.exclude(Exclusion::SecondCluster);
         }
+        if let Err(older) = admission.check_versions(found) {
+            admission.exclude(older);
+        }
     }
 
     /// Logs what a retry will not fix. Returns whether there was any.
@@ -110,6 +110,7 @@ impl Seeds {
                         "a seed belongs to another cluster, and clients that reach it see other data. If it founded that cluster on a wiped disk, stop it, move its data directory aside and start it again. Otherwise remove it from the seeds"
                     );
                 }
+                Ok(Occupant::Older) => tracing::warn!("{}", OlderBroker(address.clone())),
                 Err(error @ PeerError::Handshake(_)) => {
                     tracing::warn!(?address, %error, "cannot connect to a peer");
                 }
@@ -138,6 +139,14 @@ impl Cluster {
             }
             self.clock().sleep(SEARCH_AFTER / 2).await;
         }
+    }
+
+    /// Asks every other member for its version.
+    pub(super) async fn check_versions(&self, mut seeds: Seeds) -> Result<(), Exclusion> {
+        seeds.addresses.clear();
+        let members = self.other_addresses().into_values().collect();
+        let found = seeds.identify(&self.inner.endpoint, &members, SEARCH_AFTER);
+        self.inner.admission.check_versions(&found.await)
     }
 
     fn misses_a_member(&self) -> bool {
@@ -175,14 +184,16 @@ impl Cluster {
     /// Returns the addresses that a member knows, or `None` if it does not answer.
     async fn greet(&self, id: BrokerId) -> Option<Book> {
         let exchange = Request::Addresses(self.peer_address().to_owned());
-        // An older broker knows only the probe.
-        let asking = join(self.ask(id, Request::Probe(false)), self.ask(id, exchange));
-        let (probed, exchanged) = timeout(self.clock(), SEARCH_AFTER, asking).await?;
-        if matches!(probed.ok()?, Response::Removed(())) {
-            self.inner.removed.cancel();
-        }
-        let Ok(Response::Addresses(Addresses { by_broker })) = exchanged else {
-            return Some(Book::new());
+        let by_broker = match timeout(self.clock(), SEARCH_AFTER, self.ask(id, exchange))
+            .await?
+            .ok()?
+        {
+            Response::Addresses(Addresses { by_broker }) => by_broker,
+            Response::Removed(()) => {
+                self.inner.removed.cancel();
+                BTreeMap::new()
+            }
+            _ => BTreeMap::new(),
         };
         let entries = by_broker.into_iter();
         Some(entries.map(|(id, to)| (BrokerId(id), to)).collect_map())

@@ -2,17 +2,19 @@
 //!
 //! While the level is below that of its directory, every broker asks the other members for theirs.
 //! Once all have a higher one, any broker proposes it, and the state machine rejects the proposal if
-//! a member has joined meanwhile. From then on, older brokers cannot join. A directory's level never
-//! falls, so an answer stays true. A start raises it to [`AUTOMATIC_LEVEL`], and only
+//! a member has joined meanwhile. A directory's level never falls, so an answer stays true. Every start
+//! raises it to [`AUTOMATIC_LEVEL`], so an absent member counts as having that. Only
 //! [finalizing](super::upgrade) takes it further.
 //!
-//! Invariant: no member receives an operation or call above the level that it supports.
+//! Invariant: a broker serves only at [`AUTOMATIC_LEVEL`] or above, and no member receives an operation
+//! or call above the level that it supports.
 
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use sq_meta::{
-    AUTOMATIC_LEVEL, BrokerId, Operation, OwnProtection, ProposeError, Protection, Rejection,
+    AUTOMATIC_LEVEL, BrokerId, Operation, OwnProtection, ProposeError, Protection, RELEASED_LEVEL,
+    Rejection,
 };
 use sq_sim::task::timeout;
 
@@ -20,36 +22,6 @@ use super::messages::{Join, Request, Response};
 use super::{Cluster, TICK};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-
-/// A feature above the current feature level.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{feature} needs cluster feature level {level}; {}", remedy(*.level, .old_brokers))]
-pub struct FeatureUnavailable {
-    feature: String,
-    level: u32,
-    old_brokers: Vec<BrokerId>,
-}
-
-impl FeatureUnavailable {
-    /// `old_brokers` hold back a level that rises by itself.
-    pub fn new(feature: &str, level: u32, old_brokers: Vec<BrokerId>) -> Self {
-        Self {
-            feature: feature.to_owned(),
-            level,
-            old_brokers,
-        }
-    }
-}
-
-fn remedy(level: u32, old_brokers: &[BrokerId]) -> String {
-    if level > AUTOMATIC_LEVEL {
-        "once every broker is upgraded, run `sq upgrade finalize --yes`".to_owned()
-    } else if old_brokers.is_empty() {
-        "all brokers support it, so retry in a moment".to_owned()
-    } else {
-        format!("upgrade or decommission {}", name_brokers(old_brokers))
-    }
-}
 
 pub(super) fn name_brokers(ids: &[BrokerId]) -> String {
     let names: Vec<_> = ids.iter().map(ToString::to_string).collect();
@@ -79,19 +51,6 @@ impl Cluster {
         self.inner.supported_levels.lock().get(&id).copied()
     }
 
-    /// Checks that the cluster is at least at feature level `level`.
-    ///
-    /// # Errors
-    /// Names `feature`, and the members that are older or have not answered.
-    pub fn require_feature(&self, feature: &str, level: u32) -> Result<(), FeatureUnavailable> {
-        if self.inner.state.borrow().feature_level() >= level {
-            return Ok(());
-        }
-        let mut old_brokers = self.current_members();
-        old_brokers.retain(|id| self.supported_level(*id) < Some(level));
-        Err(FeatureUnavailable::new(feature, level, old_brokers))
-    }
-
     fn is_upgraded(&self) -> bool {
         self.inner.state.borrow().feature_level() >= self.inner.directory.level()
     }
@@ -102,22 +61,13 @@ impl Cluster {
         ids.filter(|id| !state.is_removed(*id)).collect()
     }
 
-    /// The level to which a joiner raises its directory.
-    pub(super) fn level_for_joiner(&self) -> u32 {
-        match self.inner.state.borrow().feature_level() {
-            // A new cluster has yet to commit its founder's level, and the joiner must not hold it back.
-            0 => self.inner.directory.level(),
-            level => level,
-        }
-    }
-
     /// Why a broker may not join.
     pub(super) fn join_refusal(&self, join: &Join) -> Option<String> {
         let state = self.inner.state.borrow();
-        let level = state.feature_level();
+        let level = state.feature_level().max(RELEASED_LEVEL);
         if join.feature_level < level {
             return Some(format!(
-                "the cluster is at feature level {level}, but this broker supports only {}; upgrade it",
+                "a member must support feature level {level}, but this broker supports only {}; upgrade it",
                 join.feature_level
             ));
         }
@@ -129,34 +79,22 @@ impl Cluster {
         protection_refusal(joiner, state.required_protection())
     }
 
-    /// Runs one round at start-up, so that the last broker of an upgrade completes it before it
-    /// serves. Further rounds run in the background.
+    /// Returns once the cluster is at [`AUTOMATIC_LEVEL`] or above. Further rounds run in the background.
     ///
     /// # Errors
     /// The reason why this broker's protection is refused.
     pub(super) async fn negotiate(&self, own: OwnProtection) -> Result<(), String> {
-        let is_upgraded = self.raise_level().await;
-        let mut is_reported = self.state().feature_level() >= 1;
-        if is_reported {
-            self.report_protection(own).await?;
+        while !self.raise_level().await && self.applied().feature_level() < AUTOMATIC_LEVEL {
+            self.clock().sleep(TICK).await;
         }
-        if is_upgraded {
-            return Ok(());
+        self.report_protection(own).await?;
+        if !self.is_upgraded() {
+            self.supervise("feature_level", |cluster| async move {
+                while !cluster.raise_level().await {
+                    cluster.clock().sleep(POLL_INTERVAL).await;
+                }
+            });
         }
-        self.supervise("feature_level", move |cluster| async move {
-            loop {
-                let is_upgraded = cluster.raise_level().await;
-                if !is_reported && cluster.applied().feature_level() >= 1 {
-                    // Never refused: the requirement cannot exceed that of a registered member.
-                    let _ = cluster.report_protection(own).await;
-                    is_reported = true;
-                }
-                if is_upgraded {
-                    return;
-                }
-                cluster.clock().sleep(POLL_INTERVAL).await;
-            }
-        });
         Ok(())
     }
 
@@ -168,9 +106,8 @@ impl Cluster {
         let members = self.current_members();
         join_all(members.iter().map(|id| self.learn_level(*id))).await;
         let lowest = members.iter().map(|id| self.supported_level(*id)).min();
-        if let Some(level) = lowest.flatten()
-            && level > self.state().feature_level()
-        {
+        let level = lowest.flatten().unwrap_or(0).max(AUTOMATIC_LEVEL);
+        if level > self.state().feature_level() {
             let raise = Operation::RaiseFeatureLevel {
                 level,
                 supported_by: members.into_iter().collect(),
@@ -184,19 +121,14 @@ impl Cluster {
 
     async fn learn_level(&self, id: BrokerId) {
         if self.supported_level(id) < Some(self.inner.directory.level())
-            && let Some(Some(level)) =
-                timeout(self.clock(), POLL_INTERVAL, self.ask_level(id)).await
+            && let Some(Ok(Response::FeatureLevel(level))) = timeout(
+                self.clock(),
+                POLL_INTERVAL,
+                self.ask(id, Request::FeatureLevel(())),
+            )
+            .await
         {
             self.inner.supported_levels.lock().insert(id, level);
-        }
-    }
-
-    pub(super) async fn ask_level(&self, id: BrokerId) -> Option<u32> {
-        match self.ask(id, Request::FeatureLevel(())).await {
-            Ok(Response::FeatureLevel(level)) => Some(level),
-            // Level 0 does not know the request.
-            Ok(Response::Failed(_)) => Some(0),
-            _ => None,
         }
     }
 

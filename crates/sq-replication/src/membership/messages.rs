@@ -177,14 +177,13 @@ pub(super) struct Joined {
     pub(super) cluster_id: String,
     #[prost(uint32, tag = "2")]
     pub(super) id: u32,
-    /// The level after the joiner was added, or the one that a new cluster will have. A later rise needs its answer.
+    /// The level after the joiner was added. A later rise needs its answer.
     #[prost(uint32, tag = "3")]
     pub(super) feature_level: u32,
 }
 
 /// The state of the metadata Raft group, as seen by its leader.
 #[derive(Clone, PartialEq, Eq, Message)]
-#[non_exhaustive]
 pub struct Quorum {
     /// The leader's broker id.
     #[prost(uint32, tag = "1")]
@@ -219,7 +218,6 @@ impl Quorum {
 
 /// A voter or learner.
 #[derive(Clone, PartialEq, Eq, Message)]
-#[non_exhaustive]
 pub struct QuorumNode {
     /// Its broker id.
     #[prost(uint32, tag = "1")]

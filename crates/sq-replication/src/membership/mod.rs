@@ -18,7 +18,7 @@ mod connectivity;
 mod controller;
 mod detector;
 mod discovery;
-pub(crate) mod features;
+mod features;
 mod identity;
 pub(crate) mod incidents;
 mod messages;
@@ -59,7 +59,7 @@ pub use identity::member_id;
 pub use identity::{MEMBER_FILE, has_replica_store, is_member, record_replica_store};
 pub use messages::{Quorum, QuorumNode};
 pub use sq_meta::ProposeError;
-pub use start::{ClusterConfig, StartError, StartMode};
+pub use start::{ClusterConfig, StartError, StartMode, await_upgraded_members};
 
 use crate::peer::{Channel, Endpoint};
 pub use crate::peer::{Handler, Lane, PeerError};
@@ -78,7 +78,6 @@ const TICK: Duration = Duration::from_millis(100);
 
 /// The live brokers, as last reported by the controller.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Liveness {
     /// Brokers that are running and reachable, including those that are stopping.
     pub alive: BTreeSet<BrokerId>,
@@ -158,7 +157,7 @@ impl Cluster {
         Arc::clone(&self.inner.state.borrow())
     }
 
-    /// Like [`state`](Self::state), for use inside sq.
+    /// The same, in a guard that Clippy keeps from being held across an `await`.
     pub fn applied(&self) -> sq_meta::StateGuard {
         self.state().into()
     }

@@ -48,7 +48,7 @@ impl OldLog {
             fs.create_dir_all(&temporary).await?;
             // The log holds password hashes.
             fs.restrict_dir(&temporary).await?;
-            copy_tree(fs, &self.dir, &temporary).await?;
+            copy_tree((fs, &self.dir), (fs, &temporary)).await?;
             fs.rename(&temporary, &done).await?;
             tracing::info!(path = %done.display(), "kept a copy of the metadata from before the quorum recovery");
         }
@@ -81,25 +81,28 @@ pub async fn newer_logs(
     Ok(newer.values().rev().map(|name| parent.join(name)).collect())
 }
 
-async fn copy_tree(fs: &dyn FileSystem, from: &Path, to: &Path) -> io::Result<()> {
+/// A path, and the file system that has it.
+type Place<'a> = (&'a dyn FileSystem, &'a Path);
+
+pub(super) async fn copy_tree((source, from): Place<'_>, (fs, to): Place<'_>) -> io::Result<()> {
     fs.create_dir_all(to).await?;
-    for entry in fs.list_dir(from).await? {
+    for entry in source.list_dir(from).await? {
         let (from, to) = (from.join(&entry.name), to.join(&entry.name));
         if entry.kind == EntryKind::Directory {
-            Box::pin(copy_tree(fs, &from, &to)).await?;
+            Box::pin(copy_tree((source, &from), (fs, &to))).await?;
         } else {
-            copy_file(fs, &from, &to).await?;
+            copy_file((source, &from), (fs, &to)).await?;
         }
     }
     fs.sync_dir(to).await
 }
 
-async fn copy_file(fs: &dyn FileSystem, from: &Path, to: &Path) -> io::Result<()> {
+async fn copy_file((source, from): Place<'_>, (fs, to): Place<'_>) -> io::Result<()> {
     match fs.remove_file(to).await {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
         removed => removed?,
     }
-    let (source, target) = (fs.open_read_only(from).await?, fs.create_new(to).await?);
+    let (source, target) = (source.open_read_only(from).await?, fs.create_new(to).await?);
     let (mut offset, len) = (0, source.len().await?);
     while offset < len {
         let count = CHUNK_BYTES.min(len - offset);

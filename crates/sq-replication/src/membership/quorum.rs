@@ -153,7 +153,6 @@ impl Cluster {
                     () = self.controller_changed(Some(controller)) => continue,
                     answer = timeout(self.clock(), SESSION_TIMEOUT, self.ask(controller, Request::NeedsVote(()))) => answer,
                 };
-                // An older controller does not know the request, and replaces no stopping voter.
                 if matches!(answer, Some(Ok(answer)) if !matches!(answer, Response::NeedsVote(true)))
                 {
                     return;

@@ -75,25 +75,12 @@ pub struct RecoveryPlan {
 }
 
 impl RecoveryPlan {
-    /// Plans a recovery from a data directory, which the caller has locked. If it repeats an earlier
-    /// recovery that gave up newer metadata of this broker, it starts from that metadata.
+    /// Plans a recovery from a data directory, which the caller has locked. It starts from the log in `chosen`, or
+    /// from newer metadata of this broker that the recovery which it repeats gave up.
     ///
     /// # Errors
     /// [`QuorumRecoveryError`].
     pub async fn read(
-        fs: Arc<JournaledFileSystem>,
-        data_dir: &Path,
-        store: &StoreConfig,
-        lost: &BTreeSet<BrokerId>,
-    ) -> Result<Self, QuorumRecoveryError> {
-        Box::pin(Self::read_from(fs, data_dir, store, lost, None)).await
-    }
-
-    /// Like [`read`](Self::read), but starts from the log in `chosen` if that is given.
-    ///
-    /// # Errors
-    /// [`QuorumRecoveryError`].
-    pub async fn read_from(
         fs: Arc<JournaledFileSystem>,
         data_dir: &Path,
         store: &StoreConfig,

@@ -8,8 +8,8 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use prost::Message;
 use sq_meta::{
-    BrokerId, MemberState, MetaLog, Operation, Outcome, ProposalId, ProposeError, Transport,
-    asks_for_vote,
+    AUTOMATIC_LEVEL, BrokerId, MemberState, MetaLog, Operation, Outcome, ProposalId, ProposeError,
+    Transport, asks_for_vote,
 };
 use uuid::Uuid;
 
@@ -38,18 +38,10 @@ impl Transport for RaftTransport {
 }
 
 /// The cluster handle together with the metadata log, for the tasks that need both.
+#[derive(Clone)]
 pub(super) struct Service {
     pub(super) cluster: Cluster,
     pub(super) log: MetaLog,
-}
-
-impl Clone for Service {
-    fn clone(&self) -> Self {
-        Self {
-            cluster: self.cluster.clone(),
-            log: self.log.clone(),
-        }
-    }
 }
 
 impl Handler for Service {
@@ -165,8 +157,8 @@ impl Service {
     }
 
     async fn join(&self, join: Join) -> Result<Response, Failure> {
-        // Only the founder's own registration may create the member table.
-        if self.cluster.applied().members().len() == 0 {
+        // The founder must first create the member table, and commit its level.
+        if self.cluster.applied().feature_level() < AUTOMATIC_LEVEL {
             return Err("the broker is still starting".into());
         }
         // This broker's metadata may be behind the cluster's.
@@ -197,7 +189,7 @@ impl Service {
             Ok(Outcome::MemberAdded(id)) => Ok(Response::Joined(Joined {
                 cluster_id: self.cluster.cluster_id().to_owned(),
                 id: id.0,
-                feature_level: self.cluster.level_for_joiner(),
+                feature_level: self.cluster.applied().feature_level(),
             })),
             Ok(other) => Err(format!("unexpected outcome {other:?}").into()),
             Err(ProposeError::Rejected(rejection)) => Ok(Response::Rejected(rejection.to_string())),

@@ -6,7 +6,7 @@
 //! 3. Open the metadata log. A founder starts as the only voter, and the **controller** adds a
 //!    joiner as a learner.
 //! 4. Commit `RegisterMember` for this incarnation, and wait to be counted as alive.
-//! 5. Negotiate the feature level, advertise the listeners, and commit progress marks.
+//! 5. Commit a feature level of at least [`AUTOMATIC_LEVEL`], advertise the listeners, and commit progress marks.
 //!
 //! Invariant: once started, the broker has applied everything that was committed before its process
 //! began. The replica store restores its fences from that state. A member that lost its metadata
@@ -15,6 +15,7 @@
 mod enroll;
 mod founder;
 mod meet;
+mod older;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -26,8 +27,8 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use sq_meta::{
-    Broker, BrokerId, MetaLog, MetaLogConfig, MetaLogPeers, MetaState, Operation, OwnProtection,
-    ProposeError, Rejection,
+    AUTOMATIC_LEVEL, Broker, BrokerId, MetaLog, MetaLogConfig, MetaLogPeers, MetaState, Operation,
+    OwnProtection, ProposeError, Rejection,
 };
 use sq_sim::task::{self, timeout};
 use sq_sim::{Listener, Network};
@@ -38,6 +39,7 @@ use uuid::Uuid;
 
 use self::enroll::enroll;
 use self::meet::meet_members;
+pub use self::older::await_upgraded_members;
 use super::admission::{Admission, Exclusion};
 use super::discovery::Seeds;
 use super::identity::Identity;
@@ -52,7 +54,6 @@ const RAFT_HEARTBEAT: Duration = Duration::from_millis(150);
 
 /// How a data directory becomes a member. A member can always be restarted with the same arguments.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum StartMode {
     /// Only resumes an existing membership.
     #[default]
@@ -66,7 +67,6 @@ pub enum StartMode {
 
 /// The settings for [`Cluster::start`].
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct ClusterConfig {
     /// The data directory. It must exist and be locked by the caller.
     pub data_dir: PathBuf,
@@ -162,7 +162,6 @@ impl ClusterConfig {
 
 /// The reason a broker could not start as a cluster member.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum StartError {
     /// The membership file could not be read or written.
     #[error(transparent)]
@@ -197,6 +196,8 @@ pub enum StartError {
     Unprotected(String),
     #[error(transparent)]
     Excluded(#[from] Exclusion),
+    #[error("{0}. Nothing was written, so the previous binary still opens this data directory")]
+    Unchanged(Exclusion),
     #[error("the metadata log has lost changes; it is at revision {0}")]
     Outdated(u64),
     #[error(
@@ -208,25 +209,12 @@ pub enum StartError {
 }
 
 impl Cluster {
-    /// Starts the control plane. Returns once this incarnation's registration is applied locally
-    /// and the controller counts the broker as alive, waiting for a quorum as long as necessary.
-    /// Dropping the future stops everything it started.
+    /// Starts the control plane. Returns once this incarnation is registered and counts as alive. Calls `on_waiting`
+    /// with the stored metadata before it waits for a quorum. Dropping the future stops everything it started.
     ///
     /// # Errors
     /// [`StartError`].
     pub async fn start(
-        fs: Arc<JournaledFileSystem>,
-        config: ClusterConfig,
-    ) -> Result<Self, StartError> {
-        Self::start_reporting(fs, config, |_| {}).await
-    }
-
-    /// Like [`start`](Self::start), and calls `on_waiting` before it waits for a quorum. The
-    /// metadata is then what the broker has stored.
-    ///
-    /// # Errors
-    /// [`StartError`].
-    pub async fn start_reporting(
         fs: Arc<JournaledFileSystem>,
         config: ClusterConfig,
         on_waiting: impl FnOnce(&Self),
@@ -281,6 +269,7 @@ impl Cluster {
             return Err(error);
         }
         let log = open_log(&fs, &config, &endpoint, &identity).await?;
+        let is_new = stored.is_none();
         let cluster = Self::spawn(endpoint, admission, log, stored, &config);
         let disk = Arc::clone(&fs);
         let probes = super::stall::probe_files(&config.data_dir, config.journal_dir.as_deref());
@@ -300,6 +289,10 @@ impl Cluster {
             // The directory may be a copy from just before the upgrade was finalized.
             let level = cluster.applied().feature_level();
             config.directory.raise(level).await?;
+            // Only now does it know all members.
+            if level < AUTOMATIC_LEVEL || level == AUTOMATIC_LEVEL && is_new {
+                Box::pin(cluster.check_versions(config.seeds())).await?;
+            }
             let negotiated = cluster.negotiate(config.protection).await;
             negotiated.map_err(StartError::Unprotected)?;
             cluster.advertise(&config.listeners).await?;

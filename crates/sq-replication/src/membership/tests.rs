@@ -112,7 +112,7 @@ impl World {
         let node = timeout(
             &SystemClock,
             Duration::from_mins(2),
-            Box::pin(Cluster::start(unjournaled(fs), config)),
+            Box::pin(Cluster::start(unjournaled(fs), config, |_| {})),
         )
         .await
         .unwrap()?;
@@ -143,7 +143,7 @@ impl World {
         for host in hosts {
             let (fs, mut config) = self.prepare(*host).await;
             change(*host, &mut config);
-            starting.push(Cluster::start(unjournaled(fs), config));
+            starting.push(Cluster::start(unjournaled(fs), config, |_| {}));
         }
         let started = timeout(&SystemClock, PROPOSE_TIMEOUT, join_all(starting)).await;
         let started = started.unwrap().into_iter().zip(hosts);
@@ -184,8 +184,14 @@ impl World {
         let mut store = StoreConfig::new("/data/@raft");
         store.segment_ids = SegmentIds::seeded(self.starts);
         let lost = messages::broker_ids(lost);
-        let plan =
-            RecoveryPlan::read(unjournaled(fs.clone()), Path::new("/data"), &store, &lost).await?;
+        let plan = RecoveryPlan::read(
+            unjournaled(fs.clone()),
+            Path::new("/data"),
+            &store,
+            &lost,
+            None,
+        )
+        .await?;
         plan.apply(unjournaled(fs), &store).await.map(|()| plan)
     }
 
@@ -373,7 +379,8 @@ async fn acknowledged_entries_survive_power_loss_and_log_compaction() {
     // Broker 1 is the only member of the next quorum that has the entries.
     world.network.isolate(&[]);
     let configs = [world.prepare(2).await, world.prepare(1).await];
-    let starting = join_all(configs.map(|(fs, config)| Cluster::start(unjournaled(fs), config)));
+    let starting =
+        join_all(configs.map(|(fs, config)| Cluster::start(unjournaled(fs), config, |_| {})));
     let nodes = timeout(&SystemClock, PROPOSE_TIMEOUT, starting)
         .await
         .unwrap();

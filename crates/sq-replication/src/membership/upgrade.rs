@@ -19,7 +19,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use futures_util::future::join_all;
 use prost::Message;
-use sq_meta::{BrokerId, FEATURE_LEVEL, Operation, ProposeError, release_at};
+use sq_meta::{BrokerId, FEATURE_LEVEL, Operation, ProposeError};
 use sq_sim::CollectMap;
 use sq_sim::task::timeout;
 
@@ -65,9 +65,8 @@ impl DirectoryLevel for Unversioned {
 /// What a broker runs, and how far its directory has come.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Release {
-    /// Unknown for an older build between two releases.
-    #[prost(string, optional, tag = "1")]
-    pub version: Option<String>,
+    #[prost(string, tag = "1")]
+    pub version: String,
     /// The highest feature level that it supports.
     #[prost(uint32, tag = "2")]
     pub supported_level: u32,
@@ -83,27 +82,16 @@ impl Release {
     /// This build, on `directory`.
     pub fn own(directory: &dyn DirectoryLevel) -> Self {
         Self {
-            version: Some(env!("CARGO_PKG_VERSION").to_owned()),
+            version: env!("CARGO_PKG_VERSION").to_owned(),
             supported_level: FEATURE_LEVEL,
             directory_level: directory.level(),
             refuses_older_releases: directory.refuses_older_releases(),
-        }
-    }
-
-    /// A release that reports only its level.
-    fn older(level: u32) -> Self {
-        Self {
-            version: release_at(level).map(str::to_owned),
-            supported_level: level,
-            directory_level: level,
-            refuses_older_releases: false,
         }
     }
 }
 
 /// Why an upgrade was not finalized.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum FinalizeError {
     /// The metadata is unavailable.
     #[error("nothing was changed, because the metadata is unavailable: {0}")]
@@ -172,8 +160,6 @@ impl Cluster {
     async fn release_of(&self, id: BrokerId) -> Option<Release> {
         match self.ask(id, Request::Release(())).await {
             Ok(Response::Release(release)) => Some(release),
-            // Versions up to 0.1.3 do not know the request.
-            Ok(Response::Failed(_)) => self.ask_level(id).await.map(Release::older),
             _ => None,
         }
     }

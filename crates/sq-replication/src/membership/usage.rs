@@ -19,8 +19,7 @@ pub(super) struct Reports {
 }
 
 impl Cluster {
-    /// What each member last reported. A broker of version 0.1.0 reports nothing, and as the
-    /// controller passes nothing on. One that is down writes and copies nothing.
+    /// What each member last reported. One that is down writes and copies nothing.
     pub fn usage(&self) -> BTreeMap<BrokerId, Usage> {
         let (state, liveness) = (self.state(), self.inner.liveness.borrow().clone());
         let reports = self.inner.usage.lock();

@@ -20,7 +20,7 @@ pub(crate) struct Timings {
     /// How long an empty call takes, by peer.
     #[prost(btree_map = "uint32, uint64", tag = "2")]
     pub(crate) round_trips_us: BTreeMap<u32, u64>,
-    /// The times in which its process did not run. Versions up to 0.1.2 report no pauses.
+    /// The times in which its process did not run.
     #[prost(message, optional, tag = "3")]
     pub(crate) freezes: Option<Pauses>,
     /// The times in which its disk completed nothing.

@@ -4,7 +4,6 @@ use bytes::Bytes;
 
 /// An opaque batch of records with the fields that replication needs.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
-#[non_exhaustive]
 pub struct Entry {
     /// The partition offset of the first record. Assigned by the leader.
     #[prost(uint64, tag = "1")]

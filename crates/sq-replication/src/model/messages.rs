@@ -38,7 +38,7 @@ pub(crate) enum Call {
     /// For an unknown segment it does nothing.
     #[prost(message, tag = "7")]
     Roll(()),
-    /// Asks for the sizes of replicas. This and the next two need feature level 3.
+    /// Asks for the sizes of replicas.
     #[prost(message, tag = "12")]
     Sizes(Keys),
     /// Asks for the bytes per second of every busy partition that the broker leads.
@@ -82,7 +82,7 @@ impl Call {
     }
 }
 
-/// The replicas that a call is about. An older broker names none, which means all, and ignores them.
+/// The replicas that a call is about.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Keys {
     #[prost(message, repeated, tag = "1")]
@@ -93,7 +93,7 @@ pub(crate) struct Keys {
 #[derive(Clone, PartialEq, Message)]
 #[expect(
     clippy::struct_excessive_bools,
-    reason = "each was added for newer brokers only"
+    reason = "they are fields of a wire message"
 )]
 pub(crate) struct Prepare {
     #[prost(message, required, tag = "1")]
@@ -104,10 +104,10 @@ pub(crate) struct Prepare {
     /// The active segment is neither nearly full nor broken, so this roll may queue behind others.
     #[prost(bool, tag = "3")]
     pub(crate) background: bool,
-    /// Appends wait for this roll, so a busy broker may leave the files for later. Older ones ignore it.
+    /// Appends wait for this roll, so a busy broker may leave the files for later.
     #[prost(bool, tag = "4")]
     pub(crate) is_urgent: bool,
-    /// Nothing waits for the snapshot, so it may wait to share a sync. Older brokers ignore it.
+    /// Nothing waits for the snapshot, so it may wait to share a sync.
     #[prost(bool, tag = "5")]
     pub(crate) is_lazy: bool,
     /// The segment is for a handover. Its epoch has not begun, so the leader of the one before is not fenced.
@@ -163,7 +163,7 @@ pub(crate) struct Read {
     pub(crate) end: u64,
     #[prost(oneof = "Query", tags = "4, 5, 6, 7")]
     pub(crate) query: Option<Query>,
-    /// The number of its I/O class. Older brokers ignore it, and send that of a consumer's read.
+    /// The number of its I/O class.
     #[prost(uint32, tag = "8")]
     pub(crate) class: u32,
 }
@@ -178,7 +178,7 @@ pub(crate) enum Query {
     Timestamp(i64),
     #[prost(message, tag = "6")]
     Summary(()),
-    /// The first intact entry, without its payload. An older broker refuses this as invalid.
+    /// The first intact entry, without its payload.
     #[prost(message, tag = "7")]
     Intact(()),
 }
@@ -231,7 +231,6 @@ pub(crate) struct Response {
     pub(crate) snapshot: Option<StateSnapshot>,
     #[prost(message, optional, tag = "8")]
     pub(crate) summary: Option<Summary>,
-    /// Absent from brokers of version 0.1.0.
     #[prost(message, optional, tag = "9")]
     pub(crate) report: Option<Report>,
     #[prost(message, repeated, tag = "12")]
@@ -263,7 +262,7 @@ pub(crate) struct Report {
     /// It has released its disk reserve, and refuses records.
     #[prost(bool, tag = "2")]
     pub(crate) is_full: bool,
-    /// It has missing, damaged or unverified replicas, or has yet to look for them. An older broker never says so.
+    /// It has missing, damaged or unverified replicas, or has yet to look for them.
     #[prost(bool, tag = "3")]
     pub(crate) may_lack_replicas: bool,
     /// The number of its replicas that may lack acknowledged entries.
@@ -275,7 +274,7 @@ pub(crate) struct Report {
 #[derive(Clone, Copy, PartialEq, Message)]
 #[expect(
     clippy::struct_excessive_bools,
-    reason = "each was added for newer brokers only"
+    reason = "they are fields of a wire message"
 )]
 pub(crate) struct Extent {
     /// `None` if the replica has no entry.
@@ -301,8 +300,8 @@ pub(crate) struct Extent {
 }
 
 impl Extent {
-    /// Takes the form of a damaged staged replica. A broker of version 0.1.3 then ignores it in a
-    /// failover too, and keeps its entries in a recovery. Without a base, an only replica would count.
+    /// Takes the form of a damaged staged replica. A failover then ignores it, and a recovery
+    /// keeps its entries. Without a base, an only replica would count.
     pub(crate) fn into_unverified(self, active_base: Option<u64>) -> Self {
         let counted_from = self.base.filter(|_| !self.damaged).unwrap_or(0);
         Self {
@@ -346,7 +345,6 @@ pub(crate) struct Summary {
 
 /// A failed request to a replica.
 #[derive(Clone, PartialEq, Eq, prost::Oneof, thiserror::Error)]
-#[non_exhaustive]
 pub enum ReplicaError {
     /// A leader of this newer epoch has fenced the replica.
     #[prost(uint32, tag = "1")]
@@ -370,7 +368,7 @@ pub enum ReplicaError {
 const DISK_FULL: &str = "the disk is full";
 
 impl ReplicaError {
-    /// Not a variant, because older brokers would read an unknown one as success.
+    /// Not a variant, because version 0.1.4 would read an unknown one as success.
     pub(crate) fn is_disk_full(&self) -> bool {
         matches!(self, Self::Unavailable(text) if text.starts_with(DISK_FULL))
     }

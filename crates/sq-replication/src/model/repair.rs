@@ -5,8 +5,7 @@
 //!
 //! Rules:
 //! - Never base a step on a broker's own settings. Two brokers could then each wait for the other, or both copy.
-//!   Checked by `beside_older_members_a_copy_waits_for_the_broker_that_they_expect` and
-//!   `a_copy_under_way_is_not_begun_again_elsewhere`.
+//!   Checked by `a_copy_under_way_is_not_begun_again_elsewhere`.
 
 use sq_meta::{BrokerId, ReplicaSet, Segment};
 
@@ -74,9 +73,6 @@ pub(crate) struct Planner<'a> {
     pub(crate) segment: &'a Segment,
     /// Zero only for a segment without records, which needs no copy.
     pub(crate) bytes: u64,
-    /// Whether a broker without room leaves its step to the next. Older members always expect the
-    /// first, so beside them the copy waits for that one.
-    pub(crate) may_pass_on: bool,
 }
 
 impl Planner<'_> {
@@ -141,9 +137,6 @@ impl Planner<'_> {
         let has_target = !steps.is_empty() || full.any(|broker| !replicas.contains(broker));
         if !has_target || !replicas.iter().any(|broker| self.health.is_alive(broker)) {
             return Outcome::Settled;
-        }
-        if !self.may_pass_on {
-            steps.truncate(1);
         }
         if urgency == Urgency::Move {
             steps.retain(|step| !self.health.is_short_of_room(step.broker));

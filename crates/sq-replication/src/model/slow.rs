@@ -285,7 +285,7 @@ impl Judge {
                 own.freezes
             }
         });
-        // An older broker may pause just as much.
+        // A broker that has not reported may pause just as much.
         let Some(all) = all.collect::<Option<Vec<Pauses>>>() else {
             return;
         };

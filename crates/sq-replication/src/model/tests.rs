@@ -81,7 +81,6 @@ impl Health {
             key: SegmentKey::of(planned(0).partition, segment),
             segment,
             bytes: 1,
-            may_pass_on: true,
         }
     }
 

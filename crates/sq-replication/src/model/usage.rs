@@ -57,7 +57,6 @@ pub struct Usage {
     #[prost(uint32, tag = "14")]
     pub room_wait_seconds: u32,
     /// A damaged replica that it has no room to copy again, so that another broker takes its place.
-    /// Needs feature level 5.
     #[prost(message, optional, tag = "15")]
     pub(crate) unreplaced: Option<SegmentKey>,
 }

@@ -24,7 +24,7 @@ type Dialed = (Box<dyn Stream>, handshake::Reply);
 /// The calls that were sent and await their responses, by id.
 type Pending = BTreeMap<u64, Ticket>;
 
-/// Tells apart the causes that the public [`PeerError`] joins.
+/// Tells apart the causes that [`PeerError`] joins.
 pub(super) enum DialError {
     /// Nothing listens at this address.
     Nobody(String),
@@ -86,10 +86,10 @@ impl Endpoint {
         response
     }
 
-    /// Enqueues a request on another broker's append lane. `may_batch` if that broker knows batches.
-    pub(crate) fn send_append(self: &Arc<Self>, request: Bytes, may_batch: bool, ticket: Ticket) {
+    /// Enqueues a request on another broker's append lane.
+    pub(crate) fn send_append(self: &Arc<Self>, request: Bytes, ticket: Ticket) {
         let channel = Channel::Data(Lane::Append);
-        if may_batch && request.len() + batch::OVERHEAD_BYTES <= MAX_FRAME_BYTES {
+        if request.len() + batch::OVERHEAD_BYTES <= MAX_FRAME_BYTES {
             self.enqueue(channel, Request::Batched(request), ticket);
         } else {
             self.send_plain(channel, vec![request], ticket);
@@ -193,6 +193,7 @@ impl Endpoint {
         if let Some(refusal) = reply.refusal {
             return Err(PeerError::Refused(refusal.message));
         }
+        self.refuse_older(&address, reply.claim).await?;
         // Not `Refused`, which would count the process that is connected as dead.
         let process = self.local.connect(to, reply.claim);
         Ok((stream, process.map_err(PeerError::Unreachable)?))

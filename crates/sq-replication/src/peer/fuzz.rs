@@ -11,7 +11,7 @@ use tokio::io::{join, sink};
 
 use super::frame::{FrameReader, Keepalive};
 use super::refusal::Kind;
-use super::{Claim, Local, Secret, batch, handshake, released};
+use super::{Claim, Local, Secret, batch, handshake};
 
 pub(super) fn local(id: u32) -> Local {
     Local {
@@ -51,13 +51,8 @@ pub async fn check_any_bytes(input: &[u8]) {
     );
     // These are read only after authentication.
     let _ = Claim::decode_length_delimited(input);
-    for kind in [
-        Kind::decode(input),
-        released::read(&String::from_utf8_lossy(input)),
-    ] {
-        if let Kind::OtherMember(_, address) = kind {
-            assert!(!address.is_empty());
-        }
+    if let Kind::OtherMember(_, address) = Kind::decode(input) {
+        assert!(!address.is_empty());
     }
     if let Ok(requests) = batch::decode(&input.to_vec().into()) {
         assert!(requests.len() <= batch::MAX_REQUESTS && input.ends_with(&requests.concat()));

@@ -7,7 +7,7 @@ use sq_meta::BrokerId;
 
 use super::Processes;
 
-/// What one side of a handshake knows about the other. An older broker claims nothing.
+/// What one side of a handshake knows about the other.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub(crate) struct Claim {
     /// The broker that makes the claim.
@@ -34,6 +34,9 @@ pub(crate) struct Claim {
     /// An incarnation of that id whose successor has registered.
     #[prost(fixed64, optional, tag = "8")]
     pub(crate) replaced: Option<u64>,
+    /// Whether it has completed its start. Versions up to 0.1.4 do not say.
+    #[prost(bool, optional, tag = "9")]
+    pub(crate) is_started: Option<bool>,
 }
 
 impl Claim {

@@ -13,9 +13,8 @@
 //! A secret may have fallback keys. The server answers with the key that the client used, and a
 //! client whose key is refused connects again with the next one.
 //!
-//! An older broker drops unknown fields before it checks a proof. So the client's [`Claim`] is
-//! appended to its nonce, and the server answers with its own only if it got one. For the same reason, the
-//! kind of a refusal has a proof of its own. Without a kind, the client reads the [`released`] sentence.
+//! A broker drops unknown fields before it checks a proof. So the client's [`Claim`] is appended to its
+//! nonce, and the kind of a refusal has a proof of its own.
 
 use std::io;
 use std::sync::Arc;
@@ -29,7 +28,7 @@ use sq_meta::BrokerId;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 use super::refusal::{Kind, Refusal};
-use super::{Claim, Gate, Local, PeerError, Process, UNASSIGNED, released};
+use super::{Claim, Local, PeerError, Process, UNASSIGNED};
 
 /// The limit for connecting and completing the handshake.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(2);
@@ -47,13 +46,19 @@ pub(super) struct Hello {
     #[prost(uint32, tag = "2")]
     pub(super) from: u32,
     #[prost(uint32, tag = "3")]
-    to: u32,
+    pub(super) to: u32,
     #[prost(bool, tag = "4")]
     pub(super) is_data: bool,
     #[prost(string, tag = "5")]
     pub(super) address: String,
     #[prost(bytes, tag = "6")]
     nonce: Vec<u8>,
+}
+
+impl Hello {
+    pub(super) fn claim(&self) -> Option<Claim> {
+        decode_claim(self.nonce.get(NONCE_LEN..)?)
+    }
 }
 
 #[derive(Message)]
@@ -99,7 +104,7 @@ impl Verdict {
             .map_err(|_| wrong_secret())?;
         let message = self.refusal.escape_debug().to_string();
         if self.kind.is_empty() {
-            let kind = released::read(&message);
+            let kind = Kind::Older;
             return Ok((!message.is_empty()).then_some(Refusal { kind, message }));
         }
         let proof = self.cover_kind(mac(key, "kind", hello, challenge)?);
@@ -153,12 +158,11 @@ pub(super) async fn initiate(
     let verdict: Verdict = read(stream).await?;
     let refusal = verdict.open(key, &hello, &challenge)?;
     let claim = decode_claim(&verdict.claim);
-    // A peer that refuses may be in another cluster, and then claims nothing. A process with this
-    // broker's own id is no witness.
-    if let Some(gate) = &local.gate
-        && claim.map_or(refusal.is_none(), |claim| claim.from != local.id.0)
+    // A peer in another cluster claims nothing. A process with this broker's own id is no witness.
+    if let Some((gate, claim)) = local.gate.as_ref().zip(claim)
+        && claim.from != local.id.0
     {
-        admit(&**gate, to, claim).map_err(PeerError::Refused)?;
+        gate.admit(claim).map_err(PeerError::Refused)?;
     }
     Ok(Reply { refusal, claim })
 }
@@ -205,7 +209,7 @@ pub(super) async fn answer<T>(
         write(stream, &Verdict::default()).await?;
         return Err(wrong_secret());
     };
-    let claim = decode_claim(hello.nonce.get(NONCE_LEN..).unwrap_or_default());
+    let claim = hello.claim();
     let answers = claim.is_some() && hello.cluster_id == local.cluster_id;
     let gate = local.gate.as_ref().filter(|_| answers);
     let decided = decide(&hello, claim);
@@ -234,28 +238,18 @@ fn refusal(local: &Local, hello: &Hello, claim: Option<Claim>) -> Option<Refusal
             .is_data
             .then(|| "the sender has not joined the cluster".to_owned().into())
     } else if hello.cluster_id != *cluster_id {
-        Some(released::other_cluster(
+        Some(Refusal::other_cluster(
             address,
             cluster_id,
             &hello.cluster_id,
         ))
     } else if hello.to != id.0 {
-        Some(released::other_member(address, *id, hello.to))
+        Some(Refusal::other_member(address, *id, hello.to))
     } else {
-        let admitted = admit(&**local.gate.as_ref()?, BrokerId(hello.from), claim);
+        let claim = claim.unwrap_or(Claim::empty(BrokerId(hello.from)));
+        let admitted = local.gate.as_ref()?.admit(claim);
         admitted.err().map(Refusal::from)
     }
-}
-
-/// A version that makes no claim cannot judge its own directory, so this side does.
-fn admit(gate: &dyn Gate, peer: BrokerId, claim: Option<Claim>) -> Result<(), String> {
-    if claim.is_none() && gate.claim(peer).marks > 0 {
-        return Err(format!(
-            "broker {peer} runs an older version than before, so its data directory is an old copy; \
-             start the current version on the current directory, or join with an empty one"
-        ));
-    }
-    gate.admit(claim.unwrap_or(Claim::empty(peer)))
 }
 
 /// The length prefix tells a claim of default values from none.
@@ -366,7 +360,7 @@ mod tests {
         for (message, sent, read) in [
             ("no", Some(&member), Some(&member)),
             (SENTENCE, Some(&Kind::Other), Some(&Kind::Other)),
-            (SENTENCE, None, Some(&member)),
+            (SENTENCE, None, Some(&Kind::Older)),
             ("", None, None),
         ] {
             assert_eq!(kind_of(&signed(message, sent)), Ok(read.cloned()));
@@ -376,7 +370,6 @@ mod tests {
     #[test]
     fn a_forged_kind_is_refused() {
         let mut verdict = signed(SENTENCE, Some(&Kind::Other));
-        // A released broker checks only this proof.
         assert_eq!(verdict.proof, signed(SENTENCE, None).proof);
         verdict.kind = Kind::OtherMember(BrokerId(2), "b:1".into()).encode();
         assert_eq!(kind_of(&verdict), Err(wrong_secret()));

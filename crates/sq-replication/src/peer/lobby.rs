@@ -10,8 +10,9 @@ use parking_lot::Mutex;
 use sq_sim::task::timeout;
 use sq_sim::{Listener, Stream};
 
+use super::refusal::Refusal;
 use super::server::{ACCEPT_BACKOFF, MAX_HANDSHAKES};
-use super::{Local, handshake, released};
+use super::{Local, handshake};
 
 /// What a newcomer is going to do. The numbers are part of the protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -78,7 +79,7 @@ impl Lobby {
             if !hello.cluster_id.is_empty() {
                 *self.caller.lock() = Some((hello.cluster_id.clone(), hello.address.clone()));
             }
-            Err::<(), _>(released::newcomer(&local.address, *self.own.lock()))
+            Err::<(), _>(Refusal::newcomer(&local.address, *self.own.lock()))
         });
         timeout(&*local.clock, handshake::TIMEOUT, refusing).await;
     }

@@ -14,11 +14,10 @@ mod lobby;
 mod occupant;
 mod processes;
 mod refusal;
-mod released;
 mod runtimes;
 mod server;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 mod ticket;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -41,7 +40,8 @@ use tokio_util::task::TaskTracker;
 pub(crate) use frame::BUSY_CALLS;
 pub(crate) use gate::{Claim, Gate};
 pub(crate) use lobby::{Intent, Lobby, Newcomer};
-pub(crate) use occupant::Occupant;
+pub use occupant::OlderBroker;
+pub(crate) use occupant::{Found, Occupant};
 use processes::Process;
 pub(crate) use processes::Processes;
 pub(crate) use runtimes::Runtimes;
@@ -58,7 +58,6 @@ pub(crate) const UNASSIGNED: BrokerId = BrokerId(u32::MAX);
 
 /// A class of data-plane traffic with its own connection and queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-#[non_exhaustive]
 pub enum Lane {
     /// Small, latency-sensitive requests.
     Control,
@@ -95,7 +94,6 @@ pub trait Handler: Send + Sync + 'static {
 
 /// The reason a call has no response.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
 pub enum PeerError {
     /// Nothing listens at the broker's address, or a different broker does. Nothing was sent.
     #[error("connection refused: {0}")]

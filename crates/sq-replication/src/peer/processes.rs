@@ -19,7 +19,6 @@ use tokio_util::sync::CancellationToken;
 /// A member's process. Each connection with it holds a reference.
 #[derive(Debug, Default)]
 pub(super) struct Process {
-    /// `None` for an older broker.
     incarnation: Option<u64>,
     pub(super) replaced: CancellationToken,
 }
@@ -73,11 +72,11 @@ impl Processes {
         }
     }
 
-    /// A member's connected incarnation, which is 0 for an older broker, and its last replaced one.
+    /// A member's connected incarnation, and its last replaced one.
     pub(crate) fn of(&self, id: BrokerId) -> (Option<u64>, Option<u64>) {
         self.0.lock().get(&id).map_or((None, None), |member| {
             let connected = member.connected.upgrade();
-            let connected = connected.map(|process| process.incarnation.unwrap_or(0));
+            let connected = connected.and_then(|process| process.incarnation);
             (connected, member.replaced)
         })
     }

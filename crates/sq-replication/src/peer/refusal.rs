@@ -8,8 +8,32 @@ use super::lobby::{Intent, Newcomer};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Refusal {
     pub(super) kind: Kind,
-    /// For the log, and for released brokers.
+    /// For the log.
     pub(super) message: String,
+}
+
+impl Refusal {
+    pub(super) fn other_member(address: &str, id: BrokerId, wanted: u32) -> Self {
+        Self {
+            kind: Kind::OtherMember(id, address.to_owned()),
+            message: format!("{address} is broker {id}, not broker {wanted}"),
+        }
+    }
+
+    pub(super) fn other_cluster(address: &str, id: &str, wanted: &str) -> Self {
+        let wanted = wanted.escape_debug();
+        Self {
+            kind: Kind::OtherCluster(id.to_owned()),
+            message: format!("{address} belongs to cluster {id}, not {wanted}"),
+        }
+    }
+
+    pub(super) fn newcomer(address: &str, own: Newcomer) -> Self {
+        Self {
+            kind: Kind::Newcomer(own),
+            message: format!("{address} is not in a cluster yet"),
+        }
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -19,6 +43,8 @@ pub(super) enum Kind {
     /// The server belongs to the cluster with this id.
     OtherCluster(String),
     Newcomer(Newcomer),
+    /// The server sent no kind, so it runs a version before 0.1.4.
+    Older,
     Other,
 }
 
@@ -53,7 +79,7 @@ enum Occupant {
 }
 
 impl Kind {
-    /// Never empty, because it has a length prefix.
+    /// Only [`Kind::Older`] is empty, because the others have a length prefix.
     pub(super) fn encode(&self) -> Vec<u8> {
         let mut encoded = Encoded::default();
         encoded.occupant = match self {
@@ -66,6 +92,7 @@ impl Kind {
                 encoded.intent = newcomer.intent as u32;
                 Some(Occupant::Newcomer(newcomer.incarnation))
             }
+            Self::Older => return Vec::new(),
             Self::Other => None,
         };
         encoded.encode_length_delimited_to_vec()
@@ -90,7 +117,7 @@ impl Kind {
     }
 
     /// Refuses a member without an id or an address.
-    pub(super) fn member(id: u32, address: &str) -> Self {
+    fn member(id: u32, address: &str) -> Self {
         match BrokerId(id) {
             super::UNASSIGNED => Self::Other,
             _ if address.is_empty() => Self::Other,

@@ -59,6 +59,12 @@ impl Endpoint {
                 let accepting = handshake::accept(&this.local, &mut stream);
                 let hello = timeout(&*this.local.clock, handshake::TIMEOUT, accepting).await;
                 drop(permit);
+                if let Some(Ok(Some((hello, _)))) = &hello
+                    && hello.from != UNASSIGNED.0
+                    && let Err(error) = this.refuse_older(&hello.address, hello.claim()).await
+                {
+                    return this.warn(&last_warning, Some(remote), &error);
+                }
                 match hello {
                     Some(Ok(Some((hello, process)))) => this.start_serving(stream, hello, process),
                     None | Some(Ok(None) | Err(PeerError::Unreachable(_))) => {}

@@ -66,6 +66,31 @@ async fn pair(network: &TestNetwork, client: Local) -> (Arc<Endpoint>, Arc<Endpo
     (server, client, echo)
 }
 
+/// Shakes hands as version 0.1.3 does, in the place of a member. Returns an endpoint for its own calls.
+pub(crate) async fn older_broker(member: &Endpoint) -> Arc<Endpoint> {
+    let local = Local {
+        gate: None,
+        ..member.local.clone()
+    };
+    let mut listener = local.network.listen(&local.address).await.unwrap();
+    let endpoint = Endpoint::new(local.clone());
+    endpoint.spawn(Box::pin(async move {
+        while let Ok((mut stream, _)) = listener.accept().await {
+            let refusal = refusal::Refusal {
+                kind: refusal::Kind::Older,
+                message: "no".into(),
+            };
+            let decide =
+                |hello: &handshake::Hello, _| (hello.to == local.id.0).then_some(()).ok_or(refusal);
+            let _ = handshake::answer(&local, &mut stream, decide).await;
+        }
+    }));
+    for (id, address) in member.addresses() {
+        endpoint.set_address(id, &address);
+    }
+    endpoint
+}
+
 #[tokio::test(start_paused = true)]
 async fn requests_arrive_in_order_and_run_concurrently() {
     let link_delay = Duration::from_secs(1);
@@ -239,10 +264,9 @@ impl BatchHandler for Echo {
 fn append(
     client: &Arc<Endpoint>,
     request: impl Into<Bytes>,
-    may_batch: bool,
 ) -> Boxed<'static, Result<Bytes, PeerError>> {
     let (ticket, response) = Ticket::awaited(SERVER);
-    client.send_append(request.into(), may_batch, ticket);
+    client.send_append(request.into(), ticket);
     Box::pin(response)
 }
 
@@ -253,9 +277,13 @@ async fn batches_keep_their_place_among_other_calls() {
     let calls: Vec<_> = sent
         .iter()
         .map(|&n| match n % 100 {
-            0 => (append(&client, vec![n], false), vec![n]),
-            1 => (append(&client, vec![n, 7], true), vec![7]),
-            _ => (append(&client, vec![n], true), vec![]),
+            0 => (
+                Box::pin(client.call(SERVER, Channel::Data(Lane::Append), vec![vec![n].into()]))
+                    as Boxed<'_, _>,
+                vec![n],
+            ),
+            1 => (append(&client, vec![n, 7]), vec![7]),
+            _ => (append(&client, vec![n]), vec![]),
         })
         .collect();
     for (call, expected) in calls {
@@ -265,21 +293,13 @@ async fn batches_keep_their_place_among_other_calls() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn without_batching_each_request_is_a_plain_call() {
-    let (server, client, _) = pair(&TestNetwork::default(), local(1)).await;
-    server.batch_handler.lock().take();
-    assert_eq!(append(&client, "\0a", false).await.unwrap(), "\0a");
-    assert!(append(&client, "\0a", true).await.is_err());
-}
-
-#[tokio::test(start_paused = true)]
 async fn a_slow_request_holds_up_nothing_in_its_batch() {
     let (_server, client, _) = pair(&TestNetwork::default(), local(1)).await;
     let (started, large) = (SystemClock.now(), Bytes::from(vec![0; 500 << 10]));
     // Together, these batches exceed the lane.
     for _ in 0..MAX_QUEUED_BYTES / large.len() + 2 {
-        drop(append(&client, vec![200], true));
-        append(&client, large.clone(), true).await.unwrap();
+        drop(append(&client, vec![200]));
+        append(&client, large.clone()).await.unwrap();
     }
     assert_eq!(started.elapsed().as_secs(), 0);
 }
@@ -287,14 +307,11 @@ async fn a_slow_request_holds_up_nothing_in_its_batch() {
 #[tokio::test(start_paused = true)]
 async fn a_broken_connection_fails_the_rest_of_a_batch() {
     let (server, client, _) = pair(&TestNetwork::default(), local(1)).await;
-    append(&client, vec![0], true).await.unwrap();
-    let [slow, fast] = [200, 1].map(|n| append(&client, vec![n], true));
+    append(&client, vec![0]).await.unwrap();
+    let [slow, fast] = [200, 1].map(|n| append(&client, vec![n]));
     fast.await.unwrap();
     server.shut_down().await;
     assert!(matches!(slow.await, Err(PeerError::Disconnected(_))));
     client.shut_down().await;
-    assert_eq!(
-        append(&client, vec![0], true).await,
-        Err(PeerError::ShutDown)
-    );
+    assert_eq!(append(&client, vec![0]).await, Err(PeerError::ShutDown));
 }

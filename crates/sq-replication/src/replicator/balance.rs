@@ -16,7 +16,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::future::{join_all, try_join_all};
-use sq_meta::{BrokerId, MetaState, PLACEMENT_LEVEL};
+use sq_meta::{BrokerId, MetaState};
 use sq_sim::CollectMap;
 use sq_sim::task::timeout;
 use tokio_util::sync::CancellationToken;
@@ -111,7 +111,6 @@ fn is_allowed(context: &Context) -> bool {
     let is_returning = |c: &Condition| matches!(c, Condition::Stopping | Condition::Down);
     context.cluster.is_controller()
         && health.in_session
-        && state.feature_level() >= PLACEMENT_LEVEL
         && !state.is_balancing_paused()
         && !health.brokers.values().any(is_returning)
 }
@@ -275,7 +274,7 @@ pub(super) fn serve(repair: &Arc<Repair>, stop: CancellationToken) -> Balancing 
             let is_measured = repair.is_measured.load(Ordering::Relaxed);
             Some(match call {
                 Call::Rates(()) => Ok(answer(repair.logs.rates())),
-                Call::Sizes(keys) if is_measured => sizes::answer(&repair.store, keys).map(answer),
+                Call::Sizes(keys) if is_measured => Ok(answer(sizes::answer(&repair.store, keys))),
                 Call::Replace(from) => {
                     let replacing = Box::pin(repair.replace(key, BrokerId(from)));
                     let replaced = stop.run_until_cancelled(replacing).await?;

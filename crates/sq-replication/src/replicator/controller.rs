@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::{join_all, try_join_all};
-use sq_meta::{BrokerId, PLACEMENT_LEVEL, PartitionId};
+use sq_meta::{BrokerId, PartitionId};
 use sq_sim::CollectMap;
 use sq_sim::task::timeout;
 
@@ -113,11 +113,8 @@ pub(super) async fn balance_leaders(context: Arc<Context>) {
     }
 }
 
-/// Asks the leaders how busy their partitions are. Older brokers cannot tell.
+/// Asks the leaders how busy their partitions are.
 async fn rates(context: &Arc<Context>) -> Result<Rates, ReplicaError> {
-    if context.cluster.applied().feature_level() < PLACEMENT_LEVEL {
-        return Ok(Rates::new());
-    }
     let health = context.health();
     let ask = |broker| context.call(broker, SegmentKey::default(), &Call::Rates(()));
     let answers = try_join_all(health.fit_to_lead().map(ask)).await?;

@@ -27,7 +27,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use registry::Registry;
 use repair::Repair;
-use services::{QUERY_TAG, Services};
+use services::Services;
 use sq_meta::{BrokerId, PartitionId, Segment, TopicId};
 use sq_roll::Node;
 use sq_sim::Clock;
@@ -47,7 +47,6 @@ use crate::model::leadership::{Rates, rebalance};
 use crate::model::messages::{Call, Prepare, ReplicaError};
 use crate::model::segment::SegmentKey;
 use crate::model::slow::Stage;
-use crate::peer::{Handler, Lane, PeerError};
 use crate::replica::Store;
 use crate::replica::driver::Driver;
 use crate::replica::staging::StagingLimits;
@@ -55,7 +54,6 @@ use crate::repoll::repolling;
 
 /// Broker-wide replication settings.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct ReplicatorConfig {
     /// Storage settings; `data_dir` is the directory for replicas. Its sync policy does not apply.
     pub wal: WalConfig,
@@ -358,19 +356,6 @@ impl Replicator {
     /// The cluster that this broker belongs to.
     pub fn cluster(&self) -> &Cluster {
         &self.context.cluster
-    }
-
-    /// Sets the handler for other brokers' calls of [`query`](Self::query). Only the first is kept.
-    pub fn set_query_handler(&self, handler: Arc<dyn Handler>) {
-        self.services.handlers.set(QUERY_TAG, handler);
-    }
-
-    /// Sends an opaque message to a broker's query handler. Without one, the response is empty.
-    ///
-    /// # Errors
-    /// The broker is unreachable. The caller sets the timeout.
-    pub async fn query(&self, to: BrokerId, query: Bytes) -> Result<Bytes, PeerError> {
-        self.services.send(to, QUERY_TAG, Lane::Bulk, &query).await
     }
 
     /// Serves and calls the peer services of the layers above replication.

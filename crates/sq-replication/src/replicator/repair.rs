@@ -167,7 +167,7 @@ impl Repair {
                 Duration::ZERO
             } else if now() < self.ended.lock().active_at + BUSY_FOR {
                 // Without their sizes, segments would be copied one at a time.
-                let until = backlog.may_ask_at().max(began + rest);
+                let until = began + rest;
                 until.saturating_sub(now()).clamp(BUSY_INTERVAL, INTERVAL)
             } else {
                 INTERVAL

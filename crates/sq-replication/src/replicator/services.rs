@@ -18,14 +18,11 @@ use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use prost::Message;
 use prost::encoding::{self, DecodeContext};
-use sq_meta::BrokerId;
+use sq_meta::{BrokerId, Feature};
 
 use crate::context::Context;
-use crate::peer::{Handler, Lane, PeerError};
+use crate::peer::{Handler, Lane};
 
-/// The tag of [`Replicator::query`](crate::Replicator::query). It belongs to the program that runs the
-/// broker, so starting a broker must not give it a handler.
-pub const QUERY_TAG: u32 = 8;
 const EMPTY_KEY: [u8; 2] = [0x0a, 0];
 
 /// The declaration of a peer service. No field may change once it is released.
@@ -35,8 +32,8 @@ pub struct Service<Q, A> {
     pub tag: u32,
     /// The connection that its calls use.
     pub lane: Lane,
-    /// The feature level at which every broker knows it.
-    pub level: u32,
+    /// What the feature level must allow, so that every broker knows it.
+    pub feature: Option<Feature>,
     /// The encoding of requests.
     pub request: Codec<Q>,
     /// The encoding of responses. It should reject an empty message.
@@ -129,15 +126,13 @@ impl Services {
         request: &Q,
         timeout: Duration,
     ) -> Result<A, Unanswered> {
-        if self.context.cluster.applied().feature_level() < service.level {
+        if Some(self.context.cluster.applied().feature_level())
+            < service.feature.map(Feature::level)
+        {
             return Err(Unanswered::Unsupported);
         }
-        let sent = self.send(
-            to,
-            service.tag,
-            service.lane,
-            &(service.request.encode)(request),
-        );
+        let request = encode(service.tag, &(service.request.encode)(request));
+        let sent = self.context.cluster.call(to, service.lane, vec![request]);
         let response = sq_sim::task::timeout(&*self.context.clock, timeout, sent).await;
         let response = response.and_then(Result::ok).ok_or(Unanswered::Silent)?;
         let failure = if response.is_empty() {
@@ -146,18 +141,6 @@ impl Services {
             Unanswered::Silent
         };
         (service.response.decode)(response).ok_or(failure)
-    }
-
-    pub(super) fn send(
-        &self,
-        to: BrokerId,
-        tag: u32,
-        lane: Lane,
-        request: &Bytes,
-    ) -> impl Future<Output = Result<Bytes, PeerError>> + use<> {
-        self.context
-            .cluster
-            .call(to, lane, vec![encode(tag, request)])
     }
 }
 
@@ -189,10 +172,7 @@ pub(super) struct Handlers(Arc<Mutex<BTreeMap<u32, Arc<dyn Handler>>>>);
 impl Handlers {
     pub(super) fn set(&self, tag: u32, handler: Arc<dyn Handler>) {
         let mut all = self.0.lock();
-        debug_assert!(
-            tag == QUERY_TAG || !all.contains_key(&tag),
-            "two services have tag {tag}"
-        );
+        debug_assert!(!all.contains_key(&tag), "two services have tag {tag}");
         all.entry(tag).or_insert(handler);
     }
 

@@ -12,61 +12,38 @@ use crate::model::segment::SegmentKey;
 use crate::replica::Store;
 
 const PAGE_KEYS: usize = 16_384;
-/// The most sizes in one response. Only an older broker asks for more than a page.
-const MAX_SIZES: usize = 2_000_000;
 
-/// The sizes of the intact replicas among `keys`. An older broker adds all its others.
+/// The sizes of the intact replicas among `keys`.
 pub(super) async fn ask(
     context: &Arc<Context>,
     broker: BrokerId,
     keys: &[SegmentKey],
     page_timeout: Duration,
 ) -> Result<Vec<Amount>, ReplicaError> {
-    let page = |keys| async move {
-        let reply = context.call(broker, SegmentKey::default(), &Call::Sizes(keys));
-        let silent = || ReplicaError::Unavailable(format!("broker {broker} did not respond"));
-        Ok(timeout(&*context.clock, page_timeout, reply)
-            .await
-            .ok_or_else(silent)??
-            .amounts)
-    };
-    in_pages(keys, page).await
-}
-
-async fn in_pages<R: Future<Output = Result<Vec<Amount>, ReplicaError>>>(
-    keys: &[SegmentKey],
-    call: impl Fn(Keys) -> R,
-) -> Result<Vec<Amount>, ReplicaError> {
     let mut sizes = Vec::new();
     for page in keys.chunks(PAGE_KEYS) {
-        let answer = call(Keys {
+        let call = Call::Sizes(Keys {
             keys: page.to_vec(),
-        })
-        .await?;
-        // An older broker has told all that it has.
-        if answer.len() > page.len() {
-            return Ok(answer);
-        }
-        sizes.extend(answer);
+        });
+        let reply = timeout(
+            &*context.clock,
+            page_timeout,
+            context.call(broker, SegmentKey::default(), &call),
+        );
+        let silent = || ReplicaError::Unavailable(format!("broker {broker} did not respond"));
+        sizes.extend(reply.await.ok_or_else(silent)??.amounts);
     }
     Ok(sizes)
 }
 
-pub(super) fn answer(store: &Store, Keys { keys }: Keys) -> Result<Vec<Amount>, ReplicaError> {
-    let keys = if keys.is_empty() { store.keys() } else { keys };
-    if keys.len() > MAX_SIZES {
-        return Err(ReplicaError::unavailable(
-            "too many replicas to list in one response; upgrade the broker that asks",
-        ));
-    }
+pub(super) fn answer(store: &Store, Keys { keys }: Keys) -> Vec<Amount> {
     let amount = |key| store.intact_size(key).map(|value| Amount { key, value });
     let verified = keys.into_iter().filter(|key| !store.is_unverified(*key));
-    Ok(verified.filter_map(amount).collect())
+    verified.filter_map(amount).collect()
 }
 
 #[cfg(test)]
 mod tests {
-    use std::cell::RefCell;
 
     use prost::Message;
     use sq_meta::{PartitionId, SegmentId, TopicId};
@@ -92,28 +69,6 @@ mod tests {
             amounts: vec![longest(1)],
             ..Response::default()
         };
-        assert!(response.encoded_len() * (MAX_SIZES + 1) < MAX_FRAME_BYTES);
-    }
-
-    #[tokio::test]
-    async fn sizes_come_in_pages_or_at_once_from_an_older_broker() {
-        let all: Vec<_> = (0..=PAGE_KEYS).map(longest).collect();
-        let keys: Vec<_> = all.iter().map(|amount| amount.key).collect();
-        for (is_older, expected) in [(false, vec![PAGE_KEYS, 1]), (true, vec![PAGE_KEYS])] {
-            let pages = RefCell::new(Vec::new());
-            let broker = |page: Keys| {
-                pages.borrow_mut().push(page.keys.len());
-                // An older broker decodes the request as an empty message.
-                <()>::decode(&*page.encode_to_vec()).unwrap();
-                let named = if is_older { keys.clone() } else { page.keys };
-                let amount = |key| Amount {
-                    key,
-                    value: u64::MAX,
-                };
-                std::future::ready(Ok(named.into_iter().map(amount).collect()))
-            };
-            assert_eq!(in_pages(&keys, broker).await.unwrap(), all);
-            assert_eq!(pages.into_inner(), expected);
-        }
+        assert!(response.encoded_len() * (PAGE_KEYS + 1) < MAX_FRAME_BYTES);
     }
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use sq_meta::{BrokerId, EVIDENCE_LEVEL};
+use sq_meta::BrokerId;
 use sq_sim::CollectMap;
 
 use crate::context::Context;
@@ -24,8 +24,7 @@ pub(super) async fn find_slow_brokers(context: Arc<Context>, threshold: Duration
         context.clock.sleep(Duration::from_secs(1)).await;
         if !cluster.is_controller() {
             judge = None;
-        } else if threshold.is_zero() || cluster.applied().feature_level() < EVIDENCE_LEVEL {
-            // An older broker would move leaders back to a slow one.
+        } else if threshold.is_zero() {
             cluster.publish_verdicts(&BTreeMap::new());
             cluster.publish_link_verdicts(&BTreeMap::new());
         } else {

@@ -57,7 +57,7 @@ impl Replicator {
             let share = u32::try_from(left).unwrap_or(u32::MAX).min(5000);
             context.clock.sleep(POLL + POLL_PER_PARTITION * share).await;
         }
-        // Older leaders get a moment to roll off this broker.
+        // Below the level of handovers, leaders get a moment to roll off this broker.
         context.clock.sleep(POLL).await;
         // A producer backs off if its connection closes under a request. The forwarding soon ends by itself.
         let mut forwarded = None;

@@ -4,8 +4,8 @@ use anyhow::{Context, Result};
 use kafka_protocol::ResponseError;
 use kafka_protocol::messages as kafka;
 use sq_client::request::{self, EARLIEST_LOCAL};
-use sq_protocol::cluster_admin::{AdminCommand, ClusterAdminRequest, ClusterAdminResponse};
-use sq_protocol::pins::Unpinned;
+use sq_protocol::admin::cluster::{AdminCommand, ClusterAdminRequest, ClusterAdminResponse};
+use sq_protocol::admin::pins::Unpinned;
 
 use super::{Client, TopicPartition, check};
 

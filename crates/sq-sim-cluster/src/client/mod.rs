@@ -17,8 +17,8 @@ use kafka_protocol::protocol::{Request, StrBytes};
 use sq_client::request::{self, Isolation};
 use sq_client::{Transport, codec};
 use sq_config::HostPort;
-use sq_protocol::backup::{Backup, Uploads};
-use sq_protocol::cluster_admin::AdminCommand;
+use sq_protocol::admin::backup::{Backup, Uploads};
+use sq_protocol::admin::cluster::AdminCommand;
 use sq_sim::Clock;
 
 pub(crate) use self::groups::{Member, Position};

@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use rand::RngExt;
+use sq_protocol::admin::mirror::{MirrorAction, MirrorOptions, MirrorStatus, PromotionStep};
 use sq_protocol::batch::BatchBuilder;
-use sq_protocol::mirror::{MirrorAction, MirrorOptions, MirrorStatus, PromotionStep};
 use sq_sim::{Clock, Stop};
 
 use super::{Operator, SECOND, SOURCE_HOSTS, create, inject_faults};

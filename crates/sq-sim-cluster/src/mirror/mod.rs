@@ -17,12 +17,12 @@ use kafka_protocol::ResponseError;
 use rand::RngExt;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
-use sq_protocol::admin_failure::Kind;
-use sq_protocol::batch::BatchBuilder;
-use sq_protocol::cluster_admin::{AdminCommand, ClusterAdminResponse};
-use sq_protocol::mirror::{
+use sq_protocol::admin::cluster::{AdminCommand, ClusterAdminResponse};
+use sq_protocol::admin::failure::Kind;
+use sq_protocol::admin::mirror::{
     MirrorAction, MirrorCommand, MirrorOptions, MirrorStatus, PromotionStep,
 };
+use sq_protocol::batch::BatchBuilder;
 use sq_sim::{Clock, Stop};
 
 use crate::client::{Client, SEGMENT_BYTES, events, retry};

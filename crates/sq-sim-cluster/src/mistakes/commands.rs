@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use rand::RngExt;
-use sq_protocol::backup::{Backup, TakeOver, TakeOverCheck, Uploads};
-use sq_protocol::cluster_admin::AdminCommand;
-use sq_protocol::damage::{DamageCommand, DamageReport, SkipDamage};
-use sq_protocol::restore::{PointFilter, Progress, RestoreCommand, TopicRestore};
-use sq_protocol::undo::{UndoCommand, UndoRequest, Undone};
+use sq_protocol::admin::backup::{Backup, TakeOver, TakeOverCheck, Uploads};
+use sq_protocol::admin::cluster::AdminCommand;
+use sq_protocol::admin::damage::{DamageCommand, DamageReport, SkipDamage};
+use sq_protocol::admin::restore::{PointFilter, Progress, RestoreCommand, TopicRestore};
+use sq_protocol::admin::undo::{UndoCommand, UndoRequest, Undone};
 use sq_sim::Clock;
 
 use super::brokers::{BACKOFF, Brokers};

@@ -13,7 +13,7 @@ use anyhow::{Context, Result, ensure};
 use rand::RngExt;
 use rand::seq::SliceRandom;
 use sq_meta::{BrokerId, StoreConfig};
-use sq_protocol::cluster_admin::{AdminCommand, Readiness, StopCheck};
+use sq_protocol::admin::cluster::{AdminCommand, Readiness, StopCheck};
 use sq_replication::RecoveryPlan;
 use sq_sim::Stop;
 use sq_storage::SegmentIds;
@@ -282,7 +282,8 @@ impl Operator {
             store.clock = host.clock.clone();
             store.segment_ids = segment_ids;
             let plan =
-                RecoveryPlan::read(unjournaled(fs.clone()), DATA.as_ref(), &store, &lost).await?;
+                RecoveryPlan::read(unjournaled(fs.clone()), DATA.as_ref(), &store, &lost, None)
+                    .await?;
             Ok(plan.apply(unjournaled(fs), &store).await?)
         });
         recovered.context("liveness: the quorum recovery failed")

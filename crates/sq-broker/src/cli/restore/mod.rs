@@ -19,8 +19,8 @@ use sq_cli::Broker;
 use sq_cli::output::{Format, FormatFlag};
 use sq_cli::restore::{self as client, ProgressNotes};
 use sq_config::{BucketUrl, Loader};
+use sq_protocol::admin::restore::{PointFilter, PointQuery, Progress, TopicRestore};
 use sq_protocol::batch::decoding::Decoding;
-use sq_protocol::restore::{PointFilter, PointQuery, Progress, TopicRestore};
 use sq_sim::{Clock, OsFileSystem, SystemClock};
 use sq_storage::journal::unjournaled;
 

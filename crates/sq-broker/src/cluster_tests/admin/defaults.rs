@@ -156,7 +156,7 @@ async fn a_longer_retention_is_recorded_before_an_embedded_broker_serves() {
     fs.power_loss(sq_sim::Keep::None);
     drop(longer.unwrap());
     let broker = try_start_with(&fs, 3, clock, |_| {}).await.unwrap();
-    assert_eq!(broker.topics.defaults().retention_ms, None);
+    assert_eq!(broker.settings.topic.retention_ms, None);
     assert_eq!(broker.settings.topic.retention_ms, None);
 }
 

@@ -2,8 +2,8 @@
 
 use std::path::{Path, PathBuf};
 
+use sq_protocol::admin::damage::{DamageCommand, DamageReport};
 use sq_protocol::batch::BatchBuilder;
-use sq_protocol::damage::{DamageCommand, DamageReport};
 
 use super::super::*;
 use crate::topics::Alteration;

@@ -1,7 +1,9 @@
 //! Restores of one topic into a running standalone broker and cluster.
 
 use sq_partition::DeleteTo;
-use sq_protocol::restore::{PointFilter, Progress, RestoreCommand, RestoredTopic, TopicRestore};
+use sq_protocol::admin::restore::{
+    PointFilter, Progress, RestoreCommand, RestoredTopic, TopicRestore,
+};
 use sq_remote::{Faults, MemoryBucket};
 
 use super::super::*;

@@ -1,6 +1,6 @@
 //! Readiness and the check before a stop, on whole brokers.
 
-use sq_protocol::cluster_admin::{Readiness, StopCheck};
+use sq_protocol::admin::cluster::{Readiness, StopCheck};
 
 use super::super::*;
 use crate::testing::batch;

@@ -1,6 +1,6 @@
 //! Write-backs that fail while the brokers keep running.
 
-use sq_protocol::cluster_admin::{ClusterStatus, OfflinePartition, RecoveredPartition};
+use sq_protocol::admin::cluster::{ClusterStatus, OfflinePartition, RecoveredPartition};
 use sq_sim::{Effect, Errno, SyncFailure};
 
 use super::*;

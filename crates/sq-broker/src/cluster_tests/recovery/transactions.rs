@@ -7,9 +7,9 @@ use kafka_protocol::messages::fetch_request::{FetchPartition, FetchTopic};
 use sq_partition::ReadError;
 use sq_partition::state::transactions::Verified;
 use sq_protocol::ResponseError;
+use sq_protocol::admin::cluster::{AdminCommand, ClusterAdminRequest};
+use sq_protocol::admin::damage::{DamageCommand, DamageReport, SkipDamage};
 use sq_protocol::batch::{BatchBuilder, Marker};
-use sq_protocol::cluster_admin::{AdminCommand, ClusterAdminRequest};
-use sq_protocol::damage::{DamageCommand, DamageReport, SkipDamage};
 use sq_sim::{Clock, SystemClock};
 use sq_util::budget::MemoryPermit;
 

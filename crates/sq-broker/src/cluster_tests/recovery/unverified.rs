@@ -1,7 +1,7 @@
 //! Members that start without their journal.
 
 use sq_meta::BrokerId;
-use sq_protocol::cluster_admin::{AdminCommand, StopCheck};
+use sq_protocol::admin::cluster::{AdminCommand, StopCheck};
 use sq_sim::{Effect, Errno, Fault, FileSystem, OpKind, PathPattern};
 
 use super::super::{Cluster, pass};

@@ -23,9 +23,6 @@ use super::host::Host;
 const REQUEST_JOBS: usize = 2;
 const BACKGROUND_JOBS: usize = 1;
 
-/// The limit with which brokers of feature level 0 compile a pattern.
-const LEVEL_0_REGEX_BYTES: usize = 1 << 20;
-
 #[derive(Clone)]
 struct NumberedTopic {
     number: u64,
@@ -89,7 +86,6 @@ impl Matcher {
         let executor = self.requests.clone();
         let job = executor.run(move || {
             let compiled = Pattern::compile(&pattern)?;
-            self.check_feature_level(&pattern)?;
             Ok(scan(compiled, &self.topics()?))
         });
         job.await.unwrap_or(Err(PatternError::Stopped))
@@ -111,18 +107,6 @@ impl Matcher {
             }
         });
         job.await.unwrap_or(Err(PatternError::Stopped))
-    }
-
-    /// An old broker that became the coordinator would select no topics with syntax that it lacks.
-    fn check_feature_level(&self, pattern: &str) -> Result<(), PatternError> {
-        let feature = "this regular expression syntax";
-        self.host.require_feature(feature).or_else(|message| {
-            let old = regex_lite::RegexBuilder::new(&format!("^(?:{pattern})$"))
-                .size_limit(LEVEL_0_REGEX_BYTES)
-                .build();
-            old.map(drop)
-                .map_err(|_| PatternError::Unavailable(message))
-        })
     }
 
     fn topics(&self) -> Result<Arc<[NumberedTopic]>, PatternError> {

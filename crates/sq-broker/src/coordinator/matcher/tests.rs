@@ -17,7 +17,6 @@ impl Matcher {
 #[derive(Default)]
 struct Cluster {
     topics: Mutex<Arc<Vec<TopicInfo<'static>>>>,
-    has_old_broker: bool,
 }
 
 impl Cluster {
@@ -35,13 +34,6 @@ impl Cluster {
 impl Host for Cluster {
     fn catalog(&self) -> Option<Arc<dyn Catalog>> {
         Some(self.topics.lock().clone())
-    }
-
-    fn require_feature(&self, _: &str) -> Result<(), String> {
-        if self.has_old_broker {
-            return Err("upgrade broker 2".to_owned());
-        }
-        Ok(())
     }
 
     fn log(&self) -> Option<Vec<Arc<dyn LogPartition>>> {
@@ -96,19 +88,5 @@ fn a_pattern_meets_each_topic_once() {
             from = found.next_number;
             Arc::make_mut(&mut cluster.topics.lock()).retain(|topic| topic.name != "t9");
         }
-    });
-}
-
-#[test]
-fn syntax_that_an_old_broker_lacks_waits_for_its_upgrade() {
-    block_on(async {
-        let cluster = Cluster {
-            has_old_broker: true,
-            ..Cluster::default()
-        };
-        let matcher = Matcher::new(Arc::new(cluster), &Decoding::inline());
-        Arc::clone(&matcher).start(r"[\w.-]+".into()).await.unwrap();
-        let refused = matcher.start(r"\Qt\E".into()).await.unwrap_err();
-        assert_eq!(refused.to_string(), "upgrade broker 2");
     });
 }

@@ -1,10 +1,10 @@
 //! What each of sq's own commands changes. As for the APIs, no match has a default arm.
 
-use sq_protocol::cluster_admin::{AdminCommand as A, ClusterAdminResponse};
-use sq_protocol::damage::{DamageCommand, DamageReport};
-use sq_protocol::mirror::{MirrorAction, MirrorCommand, PromotionStep};
-use sq_protocol::restore::RestoreCommand;
-use sq_protocol::undo::UndoCommand;
+use sq_protocol::admin::cluster::{AdminCommand as A, ClusterAdminResponse};
+use sq_protocol::admin::damage::{DamageCommand, DamageReport};
+use sq_protocol::admin::mirror::{MirrorAction, MirrorCommand, PromotionStep};
+use sq_protocol::admin::restore::RestoreCommand;
+use sq_protocol::admin::undo::UndoCommand;
 
 use super::Change;
 use super::values::{Aspect, shorten};

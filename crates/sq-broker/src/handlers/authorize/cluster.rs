@@ -5,13 +5,13 @@ use kafka_protocol::messages::alter_user_scram_credentials_response::AlterUserSc
 use kafka_protocol::messages::create_acls_response::AclCreationResult;
 use kafka_protocol::messages::delete_acls_response::DeleteAclsFilterResult;
 use kafka_protocol::messages::elect_leaders_response::{PartitionResult, ReplicaElectionResult};
-use sq_protocol::admin_command::Command;
-use sq_protocol::admin_failure::{Failure, Kind};
-use sq_protocol::cluster_admin::{
+use sq_protocol::admin::cluster::{
     AdminCommand, ClusterAdminRequest, ClusterAdminResponse, ClusterStatus, admin,
 };
+use sq_protocol::admin::command::Command;
+use sq_protocol::admin::failure::{Failure, Kind};
+use sq_protocol::admin::undo::{Held, UndoCommand, undo_command};
 use sq_protocol::table::AnyResponse;
-use sq_protocol::undo::{Held, UndoCommand, undo_command};
 use sq_security::Operation::{Alter, AlterConfigs, Describe, DescribeConfigs};
 use sq_security::Resource::{Cluster, Topic};
 

@@ -7,10 +7,10 @@ use anyhow::{Context, Result, bail};
 use async_trait::async_trait;
 use sq_meta::Cause;
 use sq_partition::{DeleteTo, Partition, Unavailable};
-use sq_protocol::admin_command::Command;
-use sq_protocol::admin_failure::Failure;
-use sq_protocol::cluster_admin::ClusterAdminResponse;
-use sq_protocol::damage::{DamageCommand, damage_command};
+use sq_protocol::admin::cluster::ClusterAdminResponse;
+use sq_protocol::admin::command::Command;
+use sq_protocol::admin::damage::{DamageCommand, damage_command};
+use sq_protocol::admin::failure::Failure;
 
 use crate::broker::Broker;
 use crate::compaction::damage::Uploader;

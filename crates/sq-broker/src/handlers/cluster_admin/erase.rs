@@ -11,7 +11,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use anyhow::Result;
 use sq_meta::{MetaState, PartitionId, Store, Tier, TierObject, TopicId};
 use sq_partition::outdated::stale;
-use sq_protocol::undo::Leftover;
+use sq_protocol::admin::undo::Leftover;
 
 use crate::broker::Broker;
 use crate::topics::Topic;

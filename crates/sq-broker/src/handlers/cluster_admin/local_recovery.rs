@@ -2,7 +2,7 @@
 
 use anyhow::{Context, bail};
 use sq_partition::local::offline::OpenOutcome;
-use sq_protocol::cluster_admin::{OfflinePartition, RecoveredPartition};
+use sq_protocol::admin::cluster::{OfflinePartition, RecoveredPartition};
 
 use super::recovery::state_log;
 use super::segments::find_topic;

@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::time::Duration;
 
 use sq_meta::{MetaState, PartitionId};
-use sq_protocol::cluster_admin::{ClusterStatus, PossibleLoss};
+use sq_protocol::admin::cluster::{ClusterStatus, PossibleLoss};
 
 const SHOWN_FOR: Duration = Duration::from_hours(7 * 24);
 /// A crash can affect every partition, and the status is polled.

@@ -2,7 +2,7 @@
 
 use anyhow::bail;
 use sq_meta::{BrokerId, MemberState, Operation, ProposeError, Rejection};
-use sq_protocol::admin_failure::{Failure, Kind};
+use sq_protocol::admin::failure::{Failure, Kind};
 
 use crate::broker::Broker;
 
@@ -58,10 +58,7 @@ async fn check_drain(this: &Broker, broker: BrokerId) -> anyhow::Result<()> {
         .brokers()
         .filter(|b| b.id != broker && is_active(b.id));
     let others: Vec<_> = others.map(|other| other.id).collect();
-    let alive = this
-        .cluster()
-        .map(|c| c.liveness().borrow().alive.clone())
-        .unwrap_or_default();
+    let alive = this.meta.liveness().alive.clone();
     // Draining is how dead brokers are removed, so one of them does not wait for the others.
     let is_down = |id: &&BrokerId| alive.contains(&broker) && !alive.contains(id);
     let down: Vec<_> = others

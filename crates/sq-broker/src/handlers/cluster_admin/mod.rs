@@ -16,12 +16,12 @@ mod upgrade;
 
 use anyhow::Context;
 use segments::segments;
-use sq_meta::{BrokerId, MemberState, PLACEMENT_LEVEL};
-use sq_protocol::admin_command::{Command, Permission};
-use sq_protocol::admin_failure::{Failure, Kind};
-use sq_protocol::cluster_admin::{
+use sq_meta::{BrokerId, MemberState};
+use sq_protocol::admin::cluster::{
     AdminCommand, ClusterAdminRequest, ClusterAdminResponse, Readiness, admin,
 };
+use sq_protocol::admin::command::{Command, Permission};
+use sq_protocol::admin::failure::{Failure, Kind};
 use sq_security::{Operation, Principal, Resource, Session};
 
 use crate::broker::{Broker, Waiting};
@@ -144,7 +144,6 @@ async fn execute(
             admin::Segments::reply(segments(&this.meta.applied(), topic, partition)?)
         }
         AdminCommand::PauseBalancing { paused } => {
-            cluster()?.require_feature("balancing", PLACEMENT_LEVEL)?;
             cluster()?
                 .propose(sq_meta::Operation::PauseBalancing(paused))
                 .await?;

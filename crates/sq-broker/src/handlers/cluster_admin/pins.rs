@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Result, anyhow, ensure};
-use sq_meta::{AssignmentChange, MemberState, MetaState, Operation, REASSIGNMENT_LEVEL};
-use sq_protocol::pins::{PinnedTopic, ReassignmentStatus, Unpinned};
+use sq_meta::{AssignmentChange, MemberState, MetaState, Operation};
+use sq_protocol::admin::pins::{PinnedTopic, ReassignmentStatus, Unpinned};
 use sq_replication::Racks;
 
 use crate::broker::Broker;
@@ -31,7 +31,7 @@ pub(super) fn describe(this: &Broker, state: &MetaState) -> Vec<PinnedTopic> {
         });
         let mut groups = BTreeMap::new();
         for one in state.reassignments_of(id) {
-            let obstacle = this.replicator().and_then(|r| r.obstacle(state, one));
+            let obstacle = this.meta.of_replicas(|all| all.obstacle(state, one));
             let group = groups
                 .entry(obstacle)
                 .or_insert_with(|| ReassignmentStatus {
@@ -54,11 +54,9 @@ pub(super) fn describe(this: &Broker, state: &MetaState) -> Vec<PinnedTopic> {
 
 /// Unpins the `chosen` partitions, or all if there are none.
 pub(super) async fn unpin(this: &Broker, name: String, chosen: BTreeSet<u32>) -> Result<Unpinned> {
-    if this.topics.is_clustered() {
-        // Outdated metadata must not report that nothing is pinned.
-        this.meta.settle().await?;
-        this.topics.catch_up().await;
-    }
+    // Outdated metadata must not report that nothing is pinned.
+    this.meta.catch_up().await?;
+    this.topics.catch_up().await;
     let topic = find_topic(this, &name).map_err(|(_, message)| anyhow!(message))?;
     let (id, last) = (topic.record.id, chosen.last().copied().unwrap_or(0));
     ensure!(
@@ -79,7 +77,6 @@ pub(super) async fn unpin(this: &Broker, name: String, chosen: BTreeSet<u32>) ->
     };
     let partitions = unpinned.partitions.len();
     if partitions > 0 {
-        this.meta.require_feature("unpinning", REASSIGNMENT_LEVEL)?;
         let change = AssignmentChange::Unpin(unpinned.partitions.iter().copied().collect());
         let operation = Operation::Reassign(id, Box::new(change));
         this.meta.propose(operation).await?;

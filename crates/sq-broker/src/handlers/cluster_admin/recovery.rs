@@ -2,8 +2,8 @@
 
 use anyhow::Context;
 use futures_util::StreamExt;
-use sq_meta::{PLACEMENT_LEVEL, PartitionId, TopicId};
-use sq_protocol::cluster_admin::{OfflinePartition, RecoveredPartition};
+use sq_meta::{PartitionId, TopicId};
+use sq_protocol::admin::cluster::{OfflinePartition, RecoveredPartition};
 use sq_replication::{RecoveryError, Replicator};
 
 use super::local_recovery;
@@ -64,8 +64,6 @@ pub(super) async fn recover(
     let Some(replicator) = this.replicator() else {
         return local_recovery::recover(this, topic, partition, dry_run).await;
     };
-    // An older leader would not get producers and state logs across the gap.
-    (replicator.cluster()).require_feature("partition recovery", PLACEMENT_LEVEL)?;
     this.topics.catch_up().await;
     let state = this.meta.applied().keep();
     let id = PartitionId {

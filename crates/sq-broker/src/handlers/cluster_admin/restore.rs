@@ -1,9 +1,9 @@
 //! The commands behind `sq restore --topic` and `sq restore --list`.
 
 use anyhow::Context;
-use sq_protocol::admin_command::Command;
-use sq_protocol::cluster_admin::ClusterAdminResponse;
-use sq_protocol::restore::{RestoreCommand, restore_command};
+use sq_protocol::admin::cluster::ClusterAdminResponse;
+use sq_protocol::admin::command::Command;
+use sq_protocol::admin::restore::{RestoreCommand, restore_command};
 
 use super::NO_BUCKET;
 use crate::broker::Broker;

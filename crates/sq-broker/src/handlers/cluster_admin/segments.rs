@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use anyhow::{Context, ensure};
 use sq_meta::{LinkState, MetaState, Partition, PartitionId, TierObject, Topic};
-use sq_protocol::cluster_admin::{PartitionSegments, SegmentStatus, TopicSegments};
+use sq_protocol::admin::cluster::{PartitionSegments, SegmentStatus, TopicSegments};
 use sq_storage::TopicName;
 
 /// Finds a topic, which may be internal.

@@ -3,12 +3,12 @@
 use std::collections::BTreeSet;
 
 use sq_config::HostPort;
-use sq_meta::{BrokerId, MemberState, MetaState, PLACEMENT_LEVEL};
-use sq_protocol::cluster_admin::{
+use sq_meta::{BrokerId, MemberState, MetaState};
+use sq_protocol::admin::cluster::{
     BrokerStatus, ClusterStatus, PauseStatus, SegmentMove, SlowLink, SlowStatus,
 };
 use sq_replication::membership::{Cluster, Liveness, Quorum};
-use sq_replication::{Slowness, Stage};
+use sq_replication::{Replicator, Slowness, Stage};
 
 use crate::broker::Broker;
 
@@ -40,7 +40,7 @@ pub(crate) async fn status(this: &Broker) -> ClusterStatus {
         add_last_voters(&mut status, cluster).await;
     }
     if status.unavailable_segments.is_some() {
-        let shortfall = this.replicator().map(|r| r.shortfall()).unwrap_or_default();
+        let shortfall = this.meta.of_replicas(Replicator::shortfall);
         status.segments_waiting_for_room = Some(shortfall.segments);
         status.bytes_waiting_for_room = Some(shortfall.bytes);
         for broker in &mut status.brokers {
@@ -212,8 +212,7 @@ pub(super) fn describe_brokers(
         term: quorum.map(|quorum| quorum.term),
         feature_level: state.feature_level(),
         upgrade: None,
-        balancing_paused: (cluster.is_some() && state.feature_level() >= PLACEMENT_LEVEL)
-            .then(|| state.is_balancing_paused()),
+        balancing_paused: cluster.map(|_| state.is_balancing_paused()),
         moves: Vec::new(),
         pinned: Vec::new(),
         possible_losses: Vec::new(),

@@ -1,8 +1,8 @@
 //! The commands behind `sq topic undo` and `sq topic purge`.
 
-use sq_protocol::admin_command::Command;
-use sq_protocol::cluster_admin::ClusterAdminResponse;
-use sq_protocol::undo::{UndoCommand, undo_command};
+use sq_protocol::admin::cluster::ClusterAdminResponse;
+use sq_protocol::admin::command::Command;
+use sq_protocol::admin::undo::{UndoCommand, undo_command};
 
 use super::undo_groups;
 use crate::broker::Broker;

@@ -3,8 +3,8 @@
 use anyhow::Result;
 use kafka_protocol::ResponseError;
 use sq_coordinator::group::{Choice, UndoError};
-use sq_protocol::admin_failure::{Failure, Kind};
-use sq_protocol::undo::{GroupChange, UndoneOffset};
+use sq_protocol::admin::failure::{Failure, Kind};
+use sq_protocol::admin::undo::{GroupChange, UndoneOffset};
 
 use crate::coordinator::GroupCoordinator;
 

@@ -2,8 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use sq_meta::{AUTOMATIC_LEVEL, BrokerId, FEATURE_LEVEL, Feature, RELEASED_LEVEL, release_at};
-use sq_protocol::cluster_admin::{ClusterStatus, OpenUpgrade};
+use sq_meta::{
+    AUTOMATIC_LEVEL, BrokerId, FEATURE_LEVEL, Feature, RELEASED_LEVEL, RELEASED_VERSION,
+};
+use sq_protocol::admin::cluster::{ClusterStatus, OpenUpgrade};
 use sq_replication::Release;
 use sq_security::Principal;
 
@@ -14,7 +16,7 @@ pub(super) fn describe(status: &mut ClusterStatus, mut releases: BTreeMap<Broker
     let level = status.feature_level.max(AUTOMATIC_LEVEL);
     for broker in &mut status.brokers {
         if let Some(release) = releases.remove(&BrokerId(broker.id)) {
-            broker.version = release.version;
+            broker.version = Some(release.version);
             broker.feature_level = Some(release.supported_level);
             broker.directory_level = Some(release.directory_level);
             broker.refuses_older_releases = Some(release.refuses_older_releases);
@@ -22,7 +24,7 @@ pub(super) fn describe(status: &mut ClusterStatus, mut releases: BTreeMap<Broker
     }
     let enables = Feature::ALL.iter().filter(|new| new.level() > level);
     status.upgrade = (level < FEATURE_LEVEL).then(|| OpenUpgrade {
-        previous_version: release_at(RELEASED_LEVEL).map(str::to_owned),
+        previous_version: Some(RELEASED_VERSION.to_owned()),
         previous_level: RELEASED_LEVEL,
         new_level: FEATURE_LEVEL,
         enables: enables.map(|new| new.description().to_owned()).collect(),

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use kafka_protocol::messages::FetchRequest;
 use parking_lot::Mutex;
-use sq_meta::{PartitionId, RACK_READ_LEVEL};
+use sq_meta::PartitionId;
 use sq_sim::Instant;
 
 use super::request::FetchTarget;
@@ -37,11 +37,11 @@ impl Locality {
         }
         let is_same_rack = broker.settings.cluster.rack.as_ref().map(|own| own == rack);
         let is_enabled = broker.setting(|settings| settings.cluster.rack_local_reads)
-            && broker.cluster().is_some_and(|cluster| {
+            && broker.meta.of_cluster(|cluster| {
                 let state = cluster.applied();
                 let is_in_rack =
                     |b: &std::sync::Arc<sq_meta::Broker>| b.rack.as_deref() == Some(rack);
-                state.feature_level() >= RACK_READ_LEVEL && state.brokers().any(is_in_rack)
+                state.brokers().any(is_in_rack)
             });
         let is_elsewhere = is_enabled && is_same_rack != Some(true);
         Self {

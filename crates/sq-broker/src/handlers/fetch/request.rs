@@ -174,18 +174,12 @@ pub(super) struct Fetch {
 }
 
 /// A partition of a fetch.
+#[derive(Clone)]
 pub(super) struct FetchTarget {
     /// Its number among the connection's partitions.
     pub(super) slot: usize,
     pub(super) asked: Asked,
     source: Result<Arc<Topic>, ResponseError>,
-}
-
-impl Clone for FetchTarget {
-    fn clone(&self) -> Self {
-        let source = self.source.clone();
-        Self { source, ..*self }
-    }
 }
 
 impl Fetch {

@@ -16,7 +16,7 @@ use kafka_protocol::messages::{
 };
 use sq_coordinator::group::{self, commit_response};
 use sq_partition::local::inline_flush::{InlineFlushHandle, InlineFlushPermit};
-use sq_protocol::undo::{PURPOSE_READ, PURPOSE_RESET, PURPOSE_TAG};
+use sq_protocol::admin::undo::{PURPOSE_READ, PURPOSE_RESET, PURPOSE_TAG};
 use sq_sim::Clock;
 
 use crate::broker::Broker;

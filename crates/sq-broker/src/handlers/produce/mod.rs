@@ -318,7 +318,7 @@ async fn queue(
         return Err(rejection.clone());
     }
     let is_retained = records.len() > COPIED_BY_LOG
-        || partition.is_replicated()
+        || !partition.copies_small_batches()
         || broker.settings.sync != SyncPolicy::Always;
     let records = if is_retained {
         detached(records, memory.bytes())
@@ -335,31 +335,16 @@ async fn queue(
     };
     let log_append_time = topic.timestamp_type == TimestampType::LogAppendTime;
     let batch = NewBatch::with_timestamp_type(records, &header, log_append_time).holding(memory);
-    let pending = if partition.is_replicated() {
-        // Without a quorum the queue can stay full indefinitely.
-        let producer = batch.producer;
-        tokio::select! {
-            biased;
-            pending = tokio::task::unconstrained(partition.submit(batch)) => pending?,
-            () = expired(&*broker.clock, deadline) => {
-                if let Some(producer) = producer {
-                    partition.refuse(producer).await;
-                }
-                return Err(AppendError::TimedOut.into());
-            }
-        }
-    } else if inline {
-        partition.submit_inline(batch).await?
-    } else {
-        partition.submit(batch).await?
-    };
+    let pending = partition
+        .submit_with(batch, inline, expired(&*broker.clock, deadline))
+        .await?;
     let stamped_by = log_append_time.then(|| partition.clone());
     let policy = broker.settings.sync;
     let has_stricter_settings = || {
         topic.overrides.sync_policy(policy) != policy
             && topic.overrides.caching_interval().is_none()
     };
-    let is_stricter = header.attributes.is_transactional() && !partition.is_replicated()
+    let is_stricter = header.attributes.is_transactional() && !partition.syncs_transactions()
         || policy != SyncPolicy::Always && has_stricter_settings();
     Ok(Queued {
         pending,

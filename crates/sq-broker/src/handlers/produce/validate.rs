@@ -167,8 +167,7 @@ fn codec(setting: CompressionType) -> Option<Compression> {
         CompressionType::Snappy => Some(Compression::Snappy),
         CompressionType::Lz4 => Some(Compression::Lz4),
         CompressionType::Zstd => Some(Compression::Zstd),
-        // `Producer` keeps the codec.
-        _ => None,
+        CompressionType::Producer => None,
     }
 }
 

@@ -22,9 +22,6 @@ use crate::broker::Broker;
 use crate::handlers::admin::{Refusal, error_fields, invalid_request};
 use crate::handlers::text;
 
-/// The feature level from which an ACL's host may be a range. An older broker would ignore such a denial.
-const CIDR_LEVEL: u32 = 13;
-
 fn check_enabled(broker: &Broker) -> Result<(), Refusal> {
     if broker.settings.security.authorization {
         return Ok(());
@@ -42,14 +39,7 @@ pub(crate) async fn create(
 ) -> kafka::CreateAclsResponse {
     let parse = |creation| -> Result<Acl, Refusal> {
         check_enabled(broker)?;
-        let acl = validate(creation).map_err(invalid_request)?;
-        if acl.host.contains('/') {
-            let available = broker
-                .meta
-                .require_feature("a CIDR range in an ACL", CIDR_LEVEL);
-            available.map_err(|error| (ResponseError::UnsupportedVersion, error.to_string()))?;
-        }
-        Ok(acl)
+        validate(creation).map_err(invalid_request)
     };
     let acls: Vec<_> = request.creations.iter().map(parse).collect();
     let changes: Vec<_> = acls

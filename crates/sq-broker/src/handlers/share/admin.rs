@@ -14,7 +14,6 @@ use kafka_protocol::messages::{
 };
 use sq_coordinator::group::{HeartbeatError, error_code};
 use sq_coordinator::share::PartitionStatus;
-use sq_meta::SHARE_GROUP_LEVEL;
 use sq_protocol::ResponseError;
 use sq_protocol::share::STATUS_TAG;
 use sq_sim::CollectMap;
@@ -23,24 +22,11 @@ use crate::broker::Broker;
 use crate::handlers::group::{client, distinct};
 use crate::handlers::{RequestContext, operations, text, wire_offset};
 
-/// An older broker could become the coordinator, and could not read the group.
-fn require_level(broker: &Broker) -> Result<(), String> {
-    let available = broker
-        .meta
-        .require_feature("a share group", SHARE_GROUP_LEVEL);
-    available.map_err(|error| error.to_string())
-}
-
 pub(in crate::handlers) async fn heartbeat(
     broker: &Broker,
     context: &RequestContext,
     request: kafka::ShareGroupHeartbeatRequest,
 ) -> kafka::ShareGroupHeartbeatResponse {
-    if let Err(message) = require_level(broker) {
-        return kafka::ShareGroupHeartbeatResponse::default()
-            .with_error_code(ResponseError::UnsupportedVersion.code())
-            .with_error_message(Some(text(message)));
-    }
     let (id, client) = (request.group_id.clone(), client(context));
     let queued = broker
         .coordinator
@@ -202,10 +188,6 @@ pub(in crate::handlers) async fn alter_offsets(
     request: kafka::AlterShareGroupOffsetsRequest,
 ) -> kafka::AlterShareGroupOffsetsResponse {
     let response = kafka::AlterShareGroupOffsetsResponse::default();
-    if let Err(message) = require_level(broker) {
-        let response = response.with_error_code(ResponseError::UnsupportedVersion.code());
-        return response.with_error_message(Some(text(message)));
-    }
     let id = request.group_id.clone();
     let queued = broker
         .coordinator

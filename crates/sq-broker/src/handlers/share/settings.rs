@@ -1,7 +1,7 @@
 //! Checks a change to the settings of dead-letter topics, and records who made it.
 
 use sq_config::DeadLetterConfig as Keys;
-use sq_meta::{DEAD_LETTER_LEVEL, OverrideChange};
+use sq_meta::OverrideChange;
 use sq_protocol::ResponseError;
 use sq_security::{Operation, Resource, Session};
 use sq_util::quote::quote;
@@ -15,16 +15,6 @@ pub(in crate::handlers) fn check_dead_letters(
     by: &Session,
     change: &mut OverrideChange,
 ) -> Result<(), Refusal> {
-    if change
-        .set
-        .keys()
-        .any(|key| key.starts_with(Keys::KEY_PREFIX))
-    {
-        let available = broker
-            .meta
-            .require_feature("a dead-letter topic", DEAD_LETTER_LEVEL);
-        available.map_err(|error| (ResponseError::InvalidConfig, error.to_string()))?;
-    }
     change.unset.remove(Keys::SET_BY_KEY);
     let state = broker.meta.applied();
     let after = change.applied_to(state.overrides().of(&change.scope));

@@ -215,8 +215,8 @@ fn group(id: &str) -> Result<Participant, ResponseError> {
 async fn catch_up_with_cut(broker: &Broker) {
     let meta = &broker.meta;
     let is_announced = matches!(meta.applied().cuts().next, Some(NextCut::Announced(_)));
-    if is_announced && meta.cluster().is_some() {
-        timeout(&*broker.clock, CATCH_UP_TIMEOUT, Box::pin(meta.settle())).await;
+    if is_announced {
+        timeout(&*broker.clock, CATCH_UP_TIMEOUT, Box::pin(meta.catch_up())).await;
     }
 }
 

@@ -7,7 +7,7 @@ import { bytes, getPage, html } from './ui.js'
 const MAX_BYTES = 1 << 30
 const REVOKE_MS = 60_000
 
-/** An offset can hold another record after a restore. An older leader sends no checksum. */
+/** An offset can hold another record after a restore. */
 export const isSameRecord = (row, wanted) =>
   String(row.offset) === String(wanted.offset) && String(row.timestamp_ms) === String(wanted.timestamp_ms) &&
   (row.checksum == null || wanted.checksum == null || String(row.checksum) === String(wanted.checksum))

@@ -55,8 +55,7 @@ async function loadMore(own) {
     for (const [partition, progress] of Object.entries(partitions)) {
       const before = own.partitions[partition]
       own.hasSkipped ||= isTail && before?.rest && progress.rest && hasRest(progress)
-      const isOlder = before?.isOlder || (progress.rest && !progress.counts)
-      own.partitions[partition] = { ...progress, isOlder, rest: progress.rest ?? before?.rest, end: progress.end ?? before?.end }
+      own.partitions[partition] = { ...progress, rest: progress.rest ?? before?.rest, end: progress.end ?? before?.end }
       own.searched += progress.counts?.searched ?? 0
       own.undecoded += progress.counts?.undecoded ?? 0
       if (progress.counts?.undecoded) own.decodeError = progress.decode_error
@@ -302,14 +301,13 @@ function partitionNames(entries) {
 function warnings({ partitions, max_partitions }) {
   const errors = Map.groupBy(matching(({ error }) => error), ([, { error }]) => error)
   const [held, limited] = [matching(({ held_back }) => held_back), matching(({ is_limited }) => is_limited)]
-  const [searched, older] = [Object.keys(session.partitions), matching(({ isOlder }) => isOlder)]
+  const searched = Object.keys(session.partitions)
   const consequence = hasFilter(session.params) ? ', so the search may miss matches there' : ''
   return [
     session.rows.length > 0 && session.error,
     ...[...errors].map(([error, entries]) => `${partitionNames(entries)}: ${error}`),
     held.length > 0 && `${partitionNames(held)}: An open transaction hides the newest records. Include uncommitted records to see them.`,
     limited.length > 0 && `${partitionNames(limited)}: The search stopped at its limit, and more records may match.`,
-    older.length > 0 && `${partitionNames(older)}: The leader runs an older release, which neither decodes nor counts records.`,
     session.undecoded > 0 && `${plural(session.undecoded, 'record')} could not be decoded${consequence}. ${
       session.undecoded > 1 ? 'One reason' : 'The reason'}: ${session.decodeError}`,
     session.hasSkipped && 'Records arrived faster than the tail shows them, so some were skipped.',
@@ -322,7 +320,7 @@ function warnings({ partitions, max_partitions }) {
 function coverage({ params, partitions, searched, hasUnreadable }) {
   const left = sum(Object.values(partitions).map(({ rest }) => (rest ? rest.end - rest.start : 0)))
   const unstarted = matching(({ rest }) => !rest).length
-  const total = `Searched ${matching(({ isOlder }) => isOlder).length > 0 ? 'at least ' : ''}${plural(searched, 'record')}`
+  const total = `Searched ${plural(searched, 'record')}`
   const missing = [left > 0 && plural(left, 'offset'), unstarted > 0 && plural(unstarted, 'partition'), hasUnreadable && 'unreadable batches']
     .filter(Boolean).join(' and ')
   if (params.from === 'tail') return `${total}.`

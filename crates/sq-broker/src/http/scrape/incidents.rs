@@ -3,22 +3,18 @@
 use std::collections::BTreeMap;
 
 use sq_meta::BrokerId;
+use sq_replication::Replicator;
 use sq_replication::membership::Cluster;
 
 use super::Scrape;
 
 impl Scrape<'_> {
     pub(super) fn incidents(&mut self) {
-        let counts = self
-            .broker
-            .cluster()
-            .map(Cluster::incidents)
-            .unwrap_or_default();
-        let handovers = self.broker.replicator().map_or(0, |r| r.handovers());
-        let skipped = self.broker.topics.metadata().possible_losses();
-        let standalone = self.broker.topics.write_back.unsynced_bytes();
-        let replicator = self.broker.replicator();
-        let unsynced = replicator.map_or(standalone, |r| r.unsynced_bytes());
+        let meta = &self.broker.meta;
+        let (counts, skipped) = (meta.of_cluster(Cluster::incidents), meta.possible_losses());
+        let handovers = meta.of_replicas(Replicator::handovers);
+        let unsynced = self.broker.topics.write_back.unsynced_bytes()
+            + meta.of_replicas(Replicator::unsynced_bytes);
         let out = &mut self.out;
         let help = "Partitions that went on although they may have lost acknowledged records";
         out.counter("possible_losses", help, counts.possible_losses + skipped);

@@ -1,7 +1,7 @@
 //! The size of the metadata, how far it may grow, and its feature level.
 
+use sq_meta::FEATURE_LEVEL;
 use sq_meta::codec::snapshot;
-use sq_meta::{FEATURE_LEVEL, MAX_WHOLE_SNAPSHOT_BYTES, SHARE_GROUP_LEVEL};
 
 use super::Scrape;
 use crate::broker::Broker;
@@ -9,8 +9,6 @@ use crate::broker::Broker;
 /// The decoded state takes up to five times its snapshot, of which three copies exist during a write.
 const MEMORY_PER_BYTE: u64 = 8;
 const ASSUMED_MEMORY_BYTES: u64 = 1 << 30;
-/// The level of version 0.1.2, the last that sends a snapshot as one message.
-const WHOLE_SNAPSHOT_LEVEL: u32 = SHARE_GROUP_LEVEL;
 
 /// The stored snapshot would not do, because it may be thousands of changes old.
 pub(super) async fn measure(broker: &Broker) -> Option<usize> {
@@ -19,15 +17,6 @@ pub(super) async fn measure(broker: &Broker) -> Option<usize> {
         .decoding
         .run(move || snapshot::encoded_len(&state))
         .await
-}
-
-fn capacity_bytes(memory_bytes: Option<u64>, feature_level: u32) -> u64 {
-    let by_memory = memory_bytes.unwrap_or(ASSUMED_MEMORY_BYTES) / MEMORY_PER_BYTE;
-    if feature_level <= WHOLE_SNAPSHOT_LEVEL {
-        by_memory.min(MAX_WHOLE_SNAPSHOT_BYTES as u64)
-    } else {
-        by_memory
-    }
 }
 
 impl Scrape<'_> {
@@ -42,8 +31,8 @@ impl Scrape<'_> {
         }
         out.gauge(
             "metadata_capacity_bytes",
-            "The metadata size that this broker's memory and the oldest member allow",
-            capacity_bytes(broker.settings.memory_bytes, broker.meta.feature_level()),
+            "The metadata size that this broker's memory allows",
+            broker.settings.memory_bytes.unwrap_or(ASSUMED_MEMORY_BYTES) / MEMORY_PER_BYTE,
         );
         let upgrade = [
             env!("CARGO_PKG_VERSION").to_owned(),
@@ -64,12 +53,4 @@ impl Scrape<'_> {
             broker.topics.current().partitions(),
         );
     }
-}
-
-#[test]
-fn capacity_follows_memory_and_older_members() {
-    assert_eq!(capacity_bytes(Some(8 << 30), 10), 1 << 30);
-    assert_eq!(capacity_bytes(Some(8 << 30), 8), 128 << 20);
-    assert_eq!(capacity_bytes(Some(512 << 20), 8), 64 << 20);
-    assert_eq!(capacity_bytes(None, 10), 128 << 20);
 }

@@ -192,15 +192,17 @@ fn a_record_enters_each_dead_letter_topic_once() {
             max_decompressed_bytes: 1_000,
             now_ms: 0,
         };
-        let mut letter = Record::default();
-        letter.headers = form.headers(
-            0,
-            GivenUp {
-                deliveries: 1,
-                is_rejected: true,
-            },
-            record,
-        )?;
+        let letter = Record {
+            headers: form.headers(
+                0,
+                GivenUp {
+                    deliveries: 1,
+                    is_rejected: true,
+                },
+                record,
+            )?,
+            ..Record::default()
+        };
         Some(letter)
     };
     let a = forward(&Record::default(), "jobs", "dlq.a").unwrap();

@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use prost::Message;
 use sq_config::{CompressionType, DeadLetterConfig, TimestampType, TopicOverrides};
-use sq_meta::{BrokerId, DEAD_LETTER_LEVEL};
+use sq_meta::BrokerId;
 use sq_partition::NewBatch;
 use sq_protocol::batch::{BatchHeader, Compression};
 use sq_replication::peer::Lane;
@@ -29,7 +29,7 @@ const APPEND_TIMEOUT: Duration = Duration::from_secs(15);
 pub(in crate::share) static SERVICE: Service<Append, Appended> = Service {
     tag: 40,
     lane: Lane::Bulk,
-    level: DEAD_LETTER_LEVEL,
+    feature: None,
     request: Codec::PROTOBUF,
     response: Codec::DELIMITED,
 };
@@ -144,20 +144,17 @@ pub(super) async fn append(
     let leader = topic
         .partition(partition)
         .and_then(|partition| partition.watch_leadership().borrow().leader);
-    let replicator = env
-        .topics
-        .upgrade()
-        .ok_or(STOPPING)?
-        .metadata()
-        .replicator()
-        .cloned();
-    let error = match (leader, replicator) {
-        (None, Some(_)) => Some("it has no leader".to_owned()),
-        (Some(id), Some(replicator)) if leader != env.broker_id() => {
-            let to = BrokerId(id.cast_unsigned());
-            let answer = replicator
-                .services()
-                .call(&SERVICE, to, &request, APPEND_TIMEOUT)
+    let meta = env.topics.upgrade().ok_or(STOPPING)?.metadata().clone();
+    let error = match leader {
+        None if meta.is_clustered() => Some("it has no leader".to_owned()),
+        Some(id) if leader != env.broker_id() => {
+            let answer = meta
+                .call(
+                    &SERVICE,
+                    BrokerId(id.cast_unsigned()),
+                    &request,
+                    APPEND_TIMEOUT,
+                )
                 .await;
             answer.map_or_else(
                 |_| Some(format!("broker {id} did not answer")),

@@ -19,7 +19,7 @@ use sq_config::RemoteSettings;
 use sq_meta::{MetaState, PartitionId, Tier, TierObject, TopicId};
 use sq_partition::archive::entry;
 use sq_partition::archive::output::Output;
-use sq_protocol::restore::Loss;
+use sq_protocol::admin::restore::Loss;
 use sq_remote::{Bucket, Error, Listing, ObjectKey, Remote};
 use sq_replication::Entry;
 use sq_sim::Clock;

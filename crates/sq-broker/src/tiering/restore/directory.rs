@@ -14,8 +14,8 @@ use sq_meta::{
 };
 use sq_partition::data_dir::DataDir;
 use sq_partition::metadata::{self, Metadata};
+use sq_protocol::admin::restore::Loss;
 use sq_protocol::batch::{BatchBuilder, assign};
-use sq_protocol::restore::Loss;
 use sq_replication::Entry;
 use sq_sim::Clock;
 use sq_storage::journal::JournaledFileSystem;

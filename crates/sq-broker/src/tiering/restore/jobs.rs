@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
 use parking_lot::Mutex;
-use sq_protocol::restore::{PointPage, PointQuery, Progress, RestoredTopic, TopicRestore};
+use sq_protocol::admin::restore::{PointPage, PointQuery, Progress, RestoredTopic, TopicRestore};
 use sq_sim::Instant;
 use sq_util::quote::quote;
 

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use sq_config::REPLICATION_FACTOR;
 use sq_meta::{Cause, Hold, MetaState, Partition, PartitionId, Tier, Topic, TopicId, UndoChange};
 use sq_partition::metadata::MAX_FACTOR_KEY;
-use sq_protocol::restore::PartitionOffsets;
+use sq_protocol::admin::restore::PartitionOffsets;
 
 use crate::topics::{GROUPS_KIND, INTERNAL_KEY};
 

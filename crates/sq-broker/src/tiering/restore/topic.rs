@@ -11,10 +11,9 @@ use std::sync::Arc;
 
 use anyhow::{Context, Result, bail, ensure};
 use sq_config::TopicOverrides;
-use sq_meta::{TIER_LEVEL, TopicId};
+use sq_meta::TopicId;
 use sq_partition::metadata::{MAX_FACTOR_KEY, MetaError};
-use sq_protocol::restore::{Progress, RestoredTopic, TopicRestore};
-use sq_replication::membership::Cluster;
+use sq_protocol::admin::restore::{Progress, RestoredTopic, TopicRestore};
 use sq_storage::TopicName;
 
 use super::copy::{Copier, Folder, accept};
@@ -52,7 +51,7 @@ impl Tiering {
     pub(super) fn check_controller(&self) -> Result<()> {
         self.live_topics()?;
         ensure!(
-            self.meta.cluster().is_none_or(Cluster::is_controller),
+            self.meta.is_controller(),
             "the controller has changed, and no topic was created; run the command again"
         );
         Ok(())
@@ -65,7 +64,6 @@ impl Tiering {
         folder: &Folder,
         observe: Observer<'_>,
     ) -> Result<Prepared> {
-        self.meta.require_feature("a restore", TIER_LEVEL)?;
         let name = TopicName::new(&request.name).context("invalid name for the restored topic")?;
         ensure!(request.source.topic.is_some(), "name the topic to restore");
         self.meta.settle().await?;

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 
 use sq_meta::{Feature, MetaState, PartitionId};
 use sq_partition::StoredBatch;
+use sq_protocol::admin::restore::Transactions;
 use sq_protocol::batch::Marker;
-use sq_protocol::restore::Transactions;
 use sq_remote::Manifest;
 
 use crate::tiering::cuts::transaction_log;

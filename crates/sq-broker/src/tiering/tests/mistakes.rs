@@ -2,7 +2,7 @@
 
 use std::sync::atomic::AtomicU64;
 
-use sq_protocol::backup::Standing;
+use sq_protocol::admin::backup::Standing;
 
 use super::*;
 

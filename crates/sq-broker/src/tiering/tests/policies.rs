@@ -1,6 +1,6 @@
 //! Buckets that refuse deletions, or are slow to delete.
 
-use sq_protocol::backup::TakeOver;
+use sq_protocol::admin::backup::TakeOver;
 use sq_remote::Policy;
 
 use super::*;

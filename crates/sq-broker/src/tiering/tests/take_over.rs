@@ -1,6 +1,6 @@
 //! Take-overs after a return to a disk snapshot.
 
-use sq_protocol::backup::{Standing, TakeOver};
+use sq_protocol::admin::backup::{Standing, TakeOver};
 
 use super::*;
 

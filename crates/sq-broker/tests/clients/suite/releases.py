@@ -1,4 +1,4 @@
-"""The releases whose clusters must upgrade one broker at a time."""
+"""The releases whose clusters must upgrade."""
 
 from pathlib import Path
 
@@ -6,9 +6,9 @@ from .checks import CheckFailed
 
 # The feature level of each commit, newest first.
 LEVELS = {"f87e95e9": 16, "0cba74f": 13, "60cb836": 8, "7521971": 4, "d767419": 0}
-# From 0.1.4 on, a broker reports its own version, which `build_release` in .ci/install.sh changes to 0.0.N.
-VERSIONS = {"f87e95e9": "0.0.4", "0cba74f": "0.1.3", "60cb836": "0.1.2", "7521971": "0.1.1", "d767419": "0.1.0"}
-LATEST, *_, OLDEST = LEVELS
+LATEST, *OLDER = LEVELS
+# As its brokers report it, after `build_release` in .ci/install.sh has changed it.
+LATEST_VERSION = "0.0.4"
 HELP = "directory with a binary sq-COMMIT for each release"
 
 

@@ -7,7 +7,7 @@ use std::ops::RangeInclusive;
 use bytes::Bytes;
 use kafka_protocol::messages::{self as kafka, ApiKey};
 use kafka_protocol::protocol::{Decodable, Request};
-use sq_protocol::cluster_admin::ClusterAdminRequest;
+use sq_protocol::admin::cluster::ClusterAdminRequest;
 use sq_protocol::table::ApiId;
 use sq_protocol::{DescribeRollsRequest, share};
 use sq_security::Mechanism;

@@ -1,6 +1,6 @@
 //! The workspace's source rules: no folder is on a cycle of imports,
 //! crates depend only downward, none holds more than 30% of the lines, the tests that headers name exist,
-//! no code decides on the text of an error, and some calls stay in their modules.
+//! no code decides on the text of an error, none is unused, and some calls stay in their modules.
 
 #![expect(clippy::disallowed_methods, reason = "reads the source tree")]
 
@@ -165,7 +165,6 @@ fn a_decision_on_a_message_is_found() {
         "Failed(reason) if reason.starts_with(OLD) => {}",
     ] {
         assert_found("sq-a/src/net.rs", text, "decides on a message");
-        assert_eq!(plant("sq-a/src/released.rs", text), [""; 0]);
         assert_eq!(
             plant("sq-a/src/net.rs", &format!("#[test]\n{text}")),
             [""; 0]
@@ -195,4 +194,13 @@ fn tests_comments_and_re_exports_break_no_rule() {
     ] {
         assert_eq!(plant(file, text), [""; 0], "{text}");
     }
+}
+
+#[test]
+fn an_unused_public_function_is_found() {
+    assert_found("sq-a/src/top.rs", "pub fn spare() {}", "nothing uses spare");
+    assert_eq!(
+        plant("sq-a/src/top.rs", "pub fn used() { used() }"),
+        [""; 0]
+    );
 }

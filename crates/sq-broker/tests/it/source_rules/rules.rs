@@ -1,6 +1,6 @@
 //! The rules. Each returns a line for every violation.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use super::imports::{Imports, Path};
 use super::restricted;
@@ -8,6 +8,8 @@ use super::restricted;
 const MAX_SHARE_PERCENT: usize = 30;
 /// Crates that are not part of the product, and would flatter the shares of the others.
 const TOOLS: [&str; 2] = ["sq-bench", "sq-sim-cluster"];
+
+const LIBRARIES: [&str; 3] = ["sq-sim/", "sq-storage/", "sq-roll/"];
 
 const TESTS_BEGIN: [&str; 3] = ["mod tests {", "#[test]", "#[tokio::test]"];
 /// They read the errors of other software, which reports some causes only as text.
@@ -49,6 +51,7 @@ impl Workspace {
             self.missing_tests(),
             self.decisions_on_messages(),
             self.restricted_calls(),
+            self.dead_declarations(),
         ]
         .concat()
     }
@@ -133,13 +136,37 @@ impl Workspace {
         })
     }
 
+    /// The compiler takes a public function or constant of the program for used.
+    fn dead_declarations(&self) -> Vec<String> {
+        let words = |text| str::split(text, |c: char| !c.is_alphanumeric() && c != '_');
+        let mut mentions = HashMap::<_, u32>::new();
+        for word in self.files.values().flat_map(|text| words(text)) {
+            *mentions.entry(word).or_default() += 1;
+        }
+        let mut found = Vec::new();
+        for (path, text) in &self.files {
+            if LIBRARIES.iter().any(|library| path.starts_with(library)) || !path.contains("/src/")
+            {
+                continue;
+            }
+            let names = text.lines().filter_map(|line| {
+                let rest = line.trim_start().strip_prefix("pub ")?;
+                let mut starts = ["fn ", "async fn ", "const fn ", "const "].into_iter();
+                words(starts.find_map(|start| rest.strip_prefix(start))?).next()
+            });
+            let dead = names.filter(|name| mentions[name] == 1);
+            found.extend(dead.map(|name| format!("{path}: nothing uses {name}")));
+        }
+        found
+    }
+
     fn restricted_calls(&self) -> Vec<String> {
         let all = self.product_code();
         all.flat_map(|(path, code)| restricted::violations(path, &code))
             .collect()
     }
 
-    /// Only a module named `released` compares the text of an error. This finds the usual forms.
+    /// No code compares the text of an error. This finds the usual forms.
     fn decisions_on_messages(&self) -> Vec<String> {
         let messages = [
             "error.to_string()",
@@ -157,7 +184,7 @@ impl Workspace {
         ];
         let mut found = Vec::new();
         for (path, code) in self.product_code() {
-            if FOREIGN_MESSAGES.contains(&path) || path.ends_with("/released.rs") {
+            if FOREIGN_MESSAGES.contains(&path) {
                 continue;
             }
             for message in messages {

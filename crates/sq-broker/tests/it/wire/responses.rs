@@ -29,7 +29,7 @@ use kafka_protocol::messages::offset_for_leader_epoch_response::{
 use kafka_protocol::messages::produce_response::{PartitionProduceResponse, TopicProduceResponse};
 use kafka_protocol::protocol::{Decodable, Encodable};
 use proptest::prelude::{ProptestConfig, any, proptest};
-use sq_protocol::rolls::RollEntry;
+use sq_protocol::admin::rolls::RollEntry;
 use sq_protocol::table::{AnyResponse, ApiId};
 use sq_protocol::{
     DescribeRollsResponse, Encoded, FetchResponse, FetchedPartition, FetchedTopic, response,

@@ -222,26 +222,3 @@ fn only_plain_consumers_migrate() {
         );
     }
 }
-
-#[test]
-fn migration_waits_for_old_brokers_and_a_refusal_changes_nothing() {
-    let (mut w, old) = running(false, None);
-    let (request, records) = (subscribe("new", &["t"]), w.log.len());
-    w.config.max_size = 1;
-    assert_eq!(w.beat(&request), Err(E::GroupMaxSizeReached));
-    w.feature = Err("upgrade broker 2".to_owned());
-    let refused =
-        w.run(|groups, cx| groups.consumer_heartbeat(cx, &Client::default(), &request, &None));
-    assert_eq!(refused.unwrap_err().1.unwrap(), "upgrade broker 2");
-    assert_eq!(
-        (w.heartbeat(&old.joined, None), w.log.len()),
-        (Ok(()), records)
-    );
-
-    w.leave(&old.joined.member_id, None).unwrap();
-    w.beat(&request).unwrap();
-    assert_eq!(
-        w.join_now(3, &join("")).error_code,
-        E::InconsistentGroupProtocol.code()
-    );
-}

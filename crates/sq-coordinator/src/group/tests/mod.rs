@@ -51,7 +51,6 @@ struct World {
     joins: BTreeMap<Ticket, JoinGroupResponse>,
     syncs: BTreeMap<Ticket, SyncGroupResponse>,
     match_jobs: Vec<MatchJob>,
-    feature: Result<(), String>,
 }
 
 impl World {
@@ -70,7 +69,6 @@ impl World {
             joins: BTreeMap::new(),
             syncs: BTreeMap::new(),
             match_jobs: Vec::new(),
-            feature: Ok(()),
         }
     }
 
@@ -86,7 +84,6 @@ impl World {
             topics_version: self.topics_version,
             free_bytes: self.config.memory_bytes.saturating_sub(self.groups.bytes()),
             finishing_bytes: self.finishing_bytes,
-            require_feature: &|_| self.feature.clone(),
             rng: &mut self.rng,
             effects: Effects::default(),
         };

@@ -1,6 +1,6 @@
 //! Earlier offsets, and topics that leave and return.
 
-use sq_protocol::undo::Cause;
+use sq_protocol::admin::undo::Cause;
 
 use super::*;
 use crate::group::{Choice, Committer, UndoError};

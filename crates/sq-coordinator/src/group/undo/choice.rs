@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use sq_protocol::undo::Cause;
+use sq_protocol::admin::undo::Cause;
 
 use super::history::Changes;
 use crate::group::context::TopicPartition;

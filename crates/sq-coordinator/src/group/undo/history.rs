@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
-use sq_protocol::undo::Cause;
+use sq_protocol::admin::undo::Cause;
 
 use crate::group::context::{Context, ITEM_BYTES, TopicPartition};
 use crate::group::group_bytes;

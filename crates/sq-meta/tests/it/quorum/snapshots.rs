@@ -18,14 +18,10 @@ pub(super) struct Traffic {
     /// They fail once this many are delivered.
     limit: Option<usize>,
     damages_next: bool,
-    is_receiver_older: bool,
 }
 
 impl Traffic {
     pub(super) fn carry(&mut self, request: Bytes) -> io::Result<Bytes> {
-        if request[1] == PIECE && self.is_receiver_older {
-            return Err(io::Error::other(r#"Failed("unknown request type")"#));
-        }
         if !matches!(request[1], WHOLE | PIECE) || request.len() < 1000 {
             return Ok(request);
         }
@@ -164,16 +160,6 @@ fn a_slow_installation_is_not_sent_again() {
         SystemClock.sleep(Duration::from_secs(20)).await;
         assert_eq!(cluster.log(away).state().next_producer_id(), 0);
         assert_eq!(cluster.catch_up().await, [1, 1, 0]);
-    });
-}
-
-#[test]
-fn an_older_broker_gets_the_whole_snapshot() {
-    block_on(async {
-        let (mut cluster, away) = Cluster::with_lagging_broker().await;
-        cluster.traffic().is_receiver_older = true;
-        cluster.start(away).await;
-        assert_eq!(cluster.catch_up().await, [2]);
     });
 }
 

@@ -217,7 +217,7 @@ impl Partition {
         // After a power loss the log must still reach its start.
         self.sync().await?;
         let stored = reader.with_held().start_offset();
-        let change = if archive.metadata.feature_level() >= Feature::DeletionTimes.level() {
+        let change = if archive.metadata.has(Feature::DeletionTimes) {
             UndoChange::HideTimed
         } else {
             UndoChange::Hide

@@ -174,7 +174,7 @@ pub(super) async fn record_loss(env: &PartitionEnv, id: &PartitionId, end: u64) 
         time_ms: env.clock.wall_ms(),
     };
     if let Some(metadata) = &env.metadata
-        && metadata.feature_level() >= Feature::RecordedLosses.level()
+        && metadata.has(Feature::RecordedLosses)
         && let Some(known) = metadata.partition_id(&id.topic, id.partition)
         && let Err(error) = metadata.propose(Operation::RecordLoss(known, loss)).await
     {

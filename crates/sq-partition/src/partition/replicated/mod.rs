@@ -94,7 +94,7 @@ impl ReplicatedPartition {
             _ if self.state.is_closed() => Err(Unavailable::Closed),
             Role::Leader => Ok(status),
             Role::Candidate => Err(Unavailable::Opening),
-            _ => Err(Unavailable::Closed),
+            Role::Follower => Err(Unavailable::Closed),
         }
     }
 
@@ -202,6 +202,6 @@ fn write_error(error: sq_replication::AppendError) -> AppendError {
         E::Rejected(why) => why
             .downcast::<AppendError>()
             .map_or(AppendError::InvalidBatch, |why| *why),
-        error => AppendError::Storage(error.to_string().into()),
+        E::DiskFull => AppendError::Storage(error.to_string().into()),
     }
 }

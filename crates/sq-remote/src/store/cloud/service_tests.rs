@@ -22,8 +22,10 @@ fn parse(text: &str) -> Variables {
 }
 
 fn open(cloud: Cloud, endpoint: &str, variables: &str) -> Result<Store, String> {
-    let mut settings = RemoteSettings::default();
-    settings.endpoint = Some(endpoint.to_owned());
+    let settings = RemoteSettings {
+        endpoint: Some(endpoint.to_owned()),
+        ..RemoteSettings::default()
+    };
     // As its own proxy, the server takes the place of any that the environment names.
     let prefix = cloud.variables();
     let all =

@@ -20,10 +20,13 @@ use sq_storage::journal::JournaledFileSystem;
 
 use super::founder::{self, Answer, Decision};
 use super::{ClusterConfig, StartError, StartMode};
+use crate::membership::admission::Exclusion;
 use crate::membership::identity::Identity;
 use crate::membership::messages::{self, Join, Joined, Request, Response};
 use crate::membership::{PROPOSE_TIMEOUT, TICK};
-use crate::peer::{Endpoint, Intent, Lobby, Local, Newcomer, Occupant, PeerError, UNASSIGNED};
+use crate::peer::{
+    Endpoint, Intent, Lobby, Local, Newcomer, Occupant, OlderBroker, PeerError, UNASSIGNED,
+};
 
 const JOIN_TIMEOUT: Duration = Duration::from_mins(1);
 const RETRY_INTERVAL: Duration = TICK.saturating_mul(2);
@@ -121,7 +124,7 @@ impl Enrollment<'_> {
     /// A directory with data cannot join. It waits for no seed, since after a restore they may be
     /// gone for good.
     async fn refuse_second_cluster(&self) -> Result<(), StartError> {
-        for (seed, found) in self.ask_seeds(&[]).await {
+        for (seed, found) in self.ask_seeds(&[]).await? {
             if let Ok(Occupant::Foreign(cluster)) = found {
                 let reason = format!(
                     "it belongs to cluster {cluster}, and this directory has data of its own. Join with \
@@ -144,7 +147,7 @@ impl Enrollment<'_> {
             }
             self.lobby.own.lock().intent = std::mem::replace(&mut intent, Intent::MayFound);
             let allowed_before = allowed_since.take();
-            let reason = match self.decide(&identity.cluster_id).await {
+            let reason = match self.decide(&identity.cluster_id).await? {
                 Decision::Join(cluster_id, members) => {
                     self.lobby.own.lock().intent = Intent::HasSeenCluster;
                     identity.cluster_id = cluster_id;
@@ -174,9 +177,9 @@ impl Enrollment<'_> {
     }
 
     /// `seen` is the id of a cluster that this directory has seen, or empty.
-    async fn decide(&self, seen: &str) -> Decision {
+    async fn decide(&self, seen: &str) -> Result<Decision, StartError> {
         let config = self.config;
-        let answers = self.ask_seeds(&config.initial_brokers).await;
+        let answers = self.ask_seeds(&config.initial_brokers).await?;
         let decision = founder::decide(
             &answers,
             &config.initial_brokers,
@@ -184,7 +187,7 @@ impl Enrollment<'_> {
             config.is_only_founder,
         );
         let has_member = |(_, found): &Answer| matches!(found, Ok(Occupant::Foreign(_)));
-        match self.lobby.caller.lock().take() {
+        Ok(match self.lobby.caller.lock().take() {
             _ if answers.iter().any(has_member) => decision,
             // The seeds may not name a member that is up, or their names may fail to resolve.
             Some((cluster_id, address)) => Decision::Join(cluster_id, vec![address]),
@@ -194,11 +197,11 @@ impl Enrollment<'_> {
                  for good, empty this data directory",
                 seen.escape_debug()
             )),
-        }
+        })
     }
 
     /// The answers of `others` follow those of the seeds.
-    async fn ask_seeds(&self, others: &[String]) -> Vec<Answer> {
+    async fn ask_seeds(&self, others: &[String]) -> Result<Vec<Answer>, StartError> {
         // A member names its cluster only to a sender with a broker id.
         let id = self.config.broker.id;
         let endpoint = Endpoint::new(Local {
@@ -211,7 +214,9 @@ impl Enrollment<'_> {
             .chain(others.iter().filter(|other| !self.seeds.contains(other)))
             .map(|seed| self.ask_seed(&endpoint, seed))
             .collect();
-        join_all(answers).await
+        let answers = join_all(answers).await;
+        OlderBroker::check(&answers).map_err(Exclusion::Older)?;
+        Ok(answers)
     }
 
     async fn ask_seed(&self, endpoint: &Endpoint, seed: &str) -> Answer {
@@ -236,6 +241,7 @@ impl Enrollment<'_> {
         let started = clock.now();
         let mut next_warning = started;
         loop {
+            self.ask_seeds(&[]).await?;
             let error = match self.ask_to_join(self.seeds, identity).await? {
                 Ok(joined) => return Ok(joined),
                 Err(error) => error,

@@ -15,17 +15,18 @@ use super::StartError;
 use crate::membership::TICK;
 use crate::membership::admission::Admission;
 use crate::membership::discovery::{SEARCH_AFTER, Seeds};
-use crate::peer::{Endpoint, Occupant};
+use crate::peer::{Endpoint, Found, Occupant};
 
 /// Twice the time in which a member closes the connections of a process that has gone silent.
 const TWIN_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// Returns the last answers. They may also have given `admission` an exclusion.
 pub(super) async fn meet_members(
     endpoint: &Endpoint,
     admission: &Admission,
     seeds: &Seeds,
     stored: &MetaState,
-) -> Result<(), StartError> {
+) -> Result<Found, StartError> {
     let (local, mut addresses) = (&endpoint.local, BTreeSet::new());
     for member in stored.members() {
         endpoint.set_address(member.id, &member.peer_address);
@@ -35,29 +36,30 @@ pub(super) async fn meet_members(
     }
     local.resolve(&(&addresses | &seeds.addresses)).await;
     let started = local.clock.now();
-    for round in 0_u32.. {
+    let mut has_waited = false;
+    loop {
         let found = seeds.identify(endpoint, &addresses, SEARCH_AFTER).await;
-        let address_of = |wanted: Occupant| {
+        let address_of = |is_wanted: fn(&Occupant) -> bool| {
             let mut all = found.iter();
-            let (address, _) = all.find(|(_, found)| found.as_ref() == Ok(&wanted))?;
+            let (address, _) = all.find(|(_, found)| found.as_ref().is_ok_and(is_wanted))?;
             Some(address.escape_debug().to_string())
         };
-        if let Some(twin) = address_of(Occupant::Twin) {
+        if let Some(twin) = address_of(|found| *found == Occupant::Twin) {
             return Err(StartError::AlreadyRunning(
                 local.id,
                 format!("it answers at {twin}"),
             ));
         }
         seeds.check_clusters(admission, stored.members().len(), &found);
-        let witness = address_of(Occupant::Member { has_twin: true });
+        let witness = address_of(|found| matches!(found, Occupant::Member { has_twin: true, .. }));
         let Some(witness) = witness.filter(|_| admission.exclusion().is_none()) else {
-            break;
+            return Ok(found);
         };
         if local.clock.now() - started >= TWIN_TIMEOUT {
             let evidence = format!("the member at {witness} is connected to it");
             return Err(StartError::AlreadyRunning(local.id, evidence));
         }
-        if round == 0 {
+        if !std::mem::replace(&mut has_waited, true) {
             tracing::info!(
                 witness,
                 "waiting for the connections of this broker's previous process to close"
@@ -65,5 +67,4 @@ pub(super) async fn meet_members(
         }
         local.clock.sleep(2 * TICK).await;
     }
-    Ok(())
 }

@@ -43,7 +43,7 @@ impl World {
         config.mode = StartMode::Bootstrap(format!("cluster-{}", self.starts));
         config.seeds = (0..3).map(address).collect();
         change(&mut config);
-        tokio::spawn(Cluster::start(unjournaled(fs), config))
+        tokio::spawn(Cluster::start(unjournaled(fs), config, |_| {}))
     }
 
     async fn launch(&mut self, host: usize) -> Starting {

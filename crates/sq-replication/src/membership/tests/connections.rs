@@ -121,7 +121,7 @@ async fn a_silent_name_server_causes_no_second_cluster() {
         let (fs, mut config) = world.prepare(0).await;
         NameServer::new(behavior).configure(0, &mut config);
         config.seeds = (0..3).map(name).collect();
-        let starting = Box::pin(Cluster::start(unjournaled(fs), config));
+        let starting = Box::pin(Cluster::start(unjournaled(fs), config, |_| {}));
         assert!(
             timeout(&SystemClock, Duration::from_mins(2), starting)
                 .await

@@ -44,7 +44,7 @@ async fn a_copy_of_a_running_member_is_refused_after_a_full_restart() {
     world.restore(0, &old);
     // The copy starts first and alone, and believes that it is the controller.
     let (fs, config) = world.prepare(0).await;
-    let copy = tokio::spawn(Cluster::start(unjournaled(fs), config));
+    let copy = tokio::spawn(Cluster::start(unjournaled(fs), config, |_| {}));
     sleep(5000).await;
     for started in world.start_all(&[1, 2], |_, _| {}).await {
         started.unwrap();
@@ -106,7 +106,7 @@ async fn a_crash_at_any_point_of_a_start_is_no_old_copy() {
         world.kill(1).await;
         let (fs, config) = world.prepare(1).await;
         fs.crash_after(point);
-        let starting = Box::pin(Cluster::start(unjournaled(fs), config));
+        let starting = Box::pin(Cluster::start(unjournaled(fs), config, |_| {}));
         let started = timeout(&SystemClock, Duration::from_secs(2), starting).await;
         if let Some(Ok(node)) = started {
             node.shut_down().await;

@@ -8,10 +8,6 @@ use super::*;
 async fn a_new_cluster_is_at_the_latest_level_and_refuses_an_older_broker() {
     let world = World::of(2).await;
     assert_eq!(world.node(1).state().feature_level(), FEATURE_LEVEL);
-    assert_eq!(
-        world.node(1).require_feature("anything", FEATURE_LEVEL),
-        Ok(())
-    );
     let join = Request::Join(messages::Join {
         directory: vec![7; 16],
         address: address(9),

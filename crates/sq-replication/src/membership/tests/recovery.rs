@@ -66,7 +66,7 @@ async fn a_lost_quorum_that_returns_is_stopped() {
     let lost = Some(Exclusion::Lost(source));
     assert_eq!(
         exclusions,
-        [lost, lost, None, Some(Exclusion::Recovered(source))]
+        [lost.clone(), lost, None, Some(Exclusion::Recovered(source))]
     );
     world.kill(3).await;
     world.start(3).await.unwrap();

@@ -9,6 +9,7 @@ use sq_storage::journal::unjournaled;
 
 use super::*;
 use crate::membership::upgrade::{DirectoryLevel, FinalizeError};
+use crate::peer::tests::older_broker;
 
 #[derive(Debug, Default)]
 struct Directory {
@@ -72,12 +73,8 @@ impl Upgrade {
 async fn the_level_rises_only_when_the_upgrade_is_finalized() {
     let mut upgrade = Upgrade::open().await;
     upgrade.assert_level(AUTOMATIC_LEVEL);
-    let node = upgrade.world.node(0).clone();
-    let refusal = node.require_feature("it", FEATURE_LEVEL).unwrap_err();
-    assert!(refusal.to_string().contains("`sq upgrade finalize --yes`"));
     let both = [0, 1].map(|host| upgrade.world.node(host).finalize_upgrade());
     assert!(join_all(both).await.iter().all(Result::is_ok));
-    assert_eq!(node.require_feature("it", FEATURE_LEVEL), Ok(()));
     upgrade.start(3).await;
     upgrade.assert_level(FEATURE_LEVEL);
 }
@@ -133,4 +130,59 @@ async fn brokers_that_start_together_found_a_cluster_at_the_newest_level() {
         sleep(2000).await;
         upgrade.assert_level(FEATURE_LEVEL);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_older_broker_is_refused_and_stops_no_restart() {
+    async fn may_start(world: &mut World, host: usize) -> Result<(), StartError> {
+        let ((fs, config), before) = (world.prepare(host).await, world.copy(host));
+        let waited = await_upgraded_members(&*fs, &config).await;
+        assert_eq!(world.copy(host), before);
+        waited
+    }
+    let mut upgrade = Upgrade::open().await;
+    let member = upgrade.world.node(2).clone();
+    upgrade.world.kill(2).await;
+    let older = older_broker(member.endpoint()).await;
+    let (node, ask) = (upgrade.world.node(0).clone(), || Request::FeatureLevel(()));
+    let refusal = node.ask(member.id(), ask()).await.unwrap_err().to_string();
+    assert!(
+        refusal.contains("127.0.0.1:3 runs a version before 0.1.4"),
+        "{refusal}"
+    );
+    assert!(messages::ask(&older, node.id(), ask()).await.is_err());
+
+    upgrade.world.kill(1).await;
+    may_start(&mut upgrade.world, 1).await.unwrap();
+    upgrade.start(1).await;
+    assert_eq!(upgrade.world.alive(1), [0, 1]);
+    // Its only seed is the older broker.
+    let joined = upgrade.world.start(3).await;
+    assert!(matches!(
+        joined,
+        Err(StartError::Excluded(Exclusion::Older(_)))
+    ));
+
+    upgrade.world.kill_all().await;
+    let first = may_start(&mut upgrade.world, 0).await;
+    assert!(matches!(
+        first,
+        Err(StartError::Unchanged(Exclusion::Older(_)))
+    ));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_broker_that_waits_for_a_quorum_exits_when_an_older_one_starts() {
+    let mut upgrade = Upgrade::open().await;
+    let member = upgrade.world.node(2).clone();
+    upgrade.world.kill_all().await;
+    let later = async {
+        sleep(5000).await;
+        older_broker(member.endpoint()).await
+    };
+    let (started, _older) = tokio::join!(upgrade.world.start(0), later);
+    assert!(matches!(
+        started,
+        Err(StartError::Excluded(Exclusion::Older(_)))
+    ));
 }

@@ -41,13 +41,12 @@ fn five(second: Condition, third: Condition) -> Health {
 }
 
 /// Who copies each of 20 segments of `percent` on brokers 1 to 3. `None` stands for no room.
-fn copiers(health: &Health, disks: &Disks, percent: u64, may_pass_on: bool) -> Vec<Option<u32>> {
+fn copiers(health: &Health, disks: &Disks, percent: u64) -> Vec<Option<u32>> {
     let ids = sq_storage::SegmentIds::seeded(1);
     let copier = |_| {
         let segment = sealed(ids.draw(), &[1, 2, 3]);
         let planner = Planner {
             bytes: percent * PERCENT,
-            may_pass_on,
             ..health.planner(disks, &segment, demand(3))
         };
         match planner.plan() {
@@ -63,7 +62,7 @@ fn copiers(health: &Health, disks: &Disks, percent: u64, may_pass_on: bool) -> V
 #[track_caller]
 fn copier(health: &Health, free: [u64; 2], percent: u64) -> Option<u32> {
     let disks = disks([50, 50, 50, free[0], free[1]].map(usage));
-    let all = copiers(health, &disks, percent, true);
+    let all = copiers(health, &disks, percent);
     assert!(all.iter().all(|one| *one == all[0]), "{all:?}");
     all[0]
 }
@@ -78,7 +77,7 @@ fn a_copy_goes_to_a_broker_that_keeps_its_headroom_with_the_segment() {
     }
     // An empty segment needs no copy.
     let full = disks([1; 5].map(usage));
-    assert!(!copiers(&five(Healthy, Lost), &full, 0, true).contains(&None));
+    assert!(!copiers(&five(Healthy, Lost), &full, 0).contains(&None));
 }
 
 #[test]
@@ -109,17 +108,6 @@ fn full_brokers_count_as_a_lack_of_room_and_missing_ones_do_not() {
     };
     assert!(matches!(outcome(Condition::Full), Outcome::NoRoom(_)));
     assert_eq!(outcome(Down), Outcome::Settled);
-}
-
-#[test]
-fn beside_older_members_a_copy_waits_for_the_broker_that_they_expect() {
-    let health = five(Healthy, Lost);
-    let expected = copiers(&health, &disks([50; 5].map(usage)), 1, false);
-    assert!(expected.contains(&Some(4)) && expected.contains(&Some(5)));
-    let found = copiers(&health, &disks([50, 50, 50, 15, 50].map(usage)), 1, false);
-    for (expected, found) in expected.into_iter().zip(found) {
-        assert_eq!(found, expected.filter(|broker| *broker != 4));
-    }
 }
 
 #[test]

@@ -15,8 +15,6 @@ use crate::model::usage::{Headroom, Shortfall};
 const SIZES_VALID_FOR: Duration = Duration::from_secs(30);
 /// The same if no replica has answered, as while its broker starts.
 const NO_SIZE_VALID_FOR: Duration = Duration::from_secs(5);
-/// An older broker tells all its sizes. A pause for each extra one keeps their cost a small share.
-const PAUSE_PER_SIZE: Duration = Duration::from_micros(20);
 /// How long one damaged replica is offered to the other brokers before the next one is.
 const OFFER_SECONDS: u64 = 10;
 
@@ -94,7 +92,6 @@ pub(super) struct Backlog {
     partitions: BTreeMap<PartitionId, Partition>,
     /// The damaged replicas that the heartbeats last offered.
     offered: BTreeSet<SegmentKey>,
-    may_ask_at: Duration,
 }
 
 impl Backlog {
@@ -153,7 +150,7 @@ impl Backlog {
         let valid_for = self
             .bytes(key)
             .map_or(NO_SIZE_VALID_FOR, |_| SIZES_VALID_FOR);
-        now >= self.may_ask_at && asked_at.is_none_or(|at| now >= at + valid_for)
+        asked_at.is_none_or(|at| now >= at + valid_for)
     }
 
     /// Keeps the last known size if no replica has answered.
@@ -161,15 +158,6 @@ impl Backlog {
         if let Some(notes) = self.notes_mut(key) {
             (notes.bytes, notes.asked_at) = (bytes.or(notes.bytes), Some(now));
         }
-    }
-
-    pub(super) fn may_ask_at(&self) -> Duration {
-        self.may_ask_at
-    }
-
-    pub(super) fn pause_asking(&mut self, unasked: usize, now: Duration) {
-        let pause = PAUSE_PER_SIZE * u32::try_from(unasked).unwrap_or(u32::MAX);
-        self.may_ask_at = self.may_ask_at.max(now + pause);
     }
 
     /// How `job` last failed, if it has.

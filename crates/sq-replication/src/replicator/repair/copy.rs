@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures_util::future::join;
-use sq_meta::{BrokerId, Operation, PLACEMENT_LEVEL, SealedSegment};
+use sq_meta::{BrokerId, Operation, SealedSegment};
 use sq_sim::task::isolate;
 use sq_storage::scheduler::IoClass;
 use tokio::sync::{Notify, mpsc};
@@ -181,7 +181,6 @@ impl Repair {
             || old
                 .iter()
                 .all(|b| kept.contains(b) || context.cluster.applied().is_removed(b))
-            || context.cluster.applied().feature_level() < PLACEMENT_LEVEL
         {
             return false;
         }

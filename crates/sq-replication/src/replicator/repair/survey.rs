@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use futures_util::{StreamExt, stream};
-use sq_meta::{BrokerId, EVIDENCE_LEVEL, MetaState, PLACEMENT_LEVEL, PartitionId, SealedSegment};
+use sq_meta::{BrokerId, MetaState, PartitionId, SealedSegment};
 
 use super::Repair;
 use super::backlog::{Backlog, Waits};
@@ -89,13 +89,9 @@ impl Repair {
         unsettled.map(|(key, s)| (key, s.clone())).collect()
     }
 
-    /// The metadata has no sizes. Below feature level 3 no broker tells them either, and only the
-    /// checks during a copy keep its headroom.
+    /// The metadata has no sizes.
     async fn ask_sizes(&self, found: &[(PartitionId, Segments)], backlog: &mut Backlog) {
         let (context, now) = (&self.context, self.context.node.now());
-        if context.cluster.applied().feature_level() < PLACEMENT_LEVEL {
-            return;
-        }
         let health = context.health();
         let mut sizes = BTreeMap::<_, Option<u64>>::new();
         let mut held = BTreeMap::<_, Vec<_>>::new();
@@ -115,9 +111,7 @@ impl Repair {
         let calls = held.into_iter().map(|(broker, keys)| async move {
             sizes::ask(context, broker, &keys, SIZES_TIMEOUT).await
         });
-        let mut unasked = 0;
         for amount in join_all(calls).await.into_iter().flatten().flatten() {
-            unasked += usize::from(!sizes.contains_key(&amount.key));
             // A replica may hold more than the segment: uncommitted entries, or zeros written ahead.
             if let Some(size) = sizes.get_mut(&amount.key).filter(|_| amount.value > 0) {
                 *size = Some(size.map_or(amount.value, |other| other.min(amount.value)));
@@ -126,7 +120,6 @@ impl Repair {
         for (key, bytes) in sizes {
             backlog.set_bytes(key, bytes, now);
         }
-        backlog.pause_asking(unasked, now);
     }
 
     /// Queues the jobs of one partition that can begin, and returns what the others wait for.
@@ -174,8 +167,7 @@ impl Repair {
 
     fn publish(&self, backlog: &Backlog) {
         let (context, shortfall) = (&self.context, backlog.shortfall());
-        let may_offer = context.cluster.applied().feature_level() >= EVIDENCE_LEVEL;
-        *self.unreplaced.lock() = backlog.offer(context.node.now()).filter(|_| may_offer);
+        *self.unreplaced.lock() = backlog.offer(context.node.now());
         *context.work.room_waits.lock() = backlog.room_waits();
         let (segments, bytes) = (shortfall.segments, shortfall.bytes);
         let before = std::mem::replace(&mut *context.work.shortfall.lock(), shortfall);
@@ -244,7 +236,6 @@ impl Repair {
             } else {
                 0
             },
-            may_pass_on: state.feature_level() >= EVIDENCE_LEVEL,
         };
         match planner.outcome(context.cluster.id(), damaged_bytes) {
             // Its spare replicas wait for other segments, whose arrival would not make this one due.

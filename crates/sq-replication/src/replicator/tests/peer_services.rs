@@ -5,9 +5,10 @@ use prost::Message;
 use super::cluster::TestCluster;
 use super::*;
 use crate::model::messages::{Keys, Request};
+use crate::peer::Lane;
 use crate::replicator::services::{Codec, Service, Unanswered, decode, encode};
 
-/// The request as version 0.1.2 declares it.
+/// The request as version 0.1.4 declares it.
 #[derive(Clone, PartialEq, Message)]
 struct Released {
     #[prost(message, required, tag = "1")]
@@ -55,11 +56,11 @@ fn requests_have_the_released_bytes() {
     }
 }
 
-const fn service(tag: u32, level: u32) -> Service<u64, u64> {
+const fn service(tag: u32) -> Service<u64, u64> {
     Service {
         tag,
         lane: Lane::Control,
-        level,
+        feature: None,
         request: Codec::PROTOBUF,
         response: Codec::DELIMITED,
     }
@@ -67,7 +68,7 @@ const fn service(tag: u32, level: u32) -> Service<u64, u64> {
 
 #[tokio::test(start_paused = true)]
 async fn a_call_tells_unsupported_from_silent() {
-    static SLEEP: Service<u64, u64> = service(40, 1);
+    static SLEEP: Service<u64, u64> = service(40);
     let mut cluster = TestCluster::start(&[0; 3], &[0], 4096).await;
     cluster.kill(2).await;
     let owner = Arc::new(());
@@ -89,9 +90,7 @@ async fn a_call_tells_unsupported_from_silent() {
     assert_eq!(call(&SLEEP, 1, 0).await, Ok(0));
     assert_eq!(call(&SLEEP, 1, 3).await, Err(Unanswered::Silent));
     assert_eq!(call(&SLEEP, 2, 0).await, Err(Unanswered::Silent));
-    for unknown in [service(41, 1), service(40, u32::MAX)] {
-        assert_eq!(call(&unknown, 1, 0).await, Err(Unanswered::Unsupported));
-    }
+    assert_eq!(call(&service(41), 1, 0).await, Err(Unanswered::Unsupported));
     drop(owner);
     assert_eq!(call(&SLEEP, 1, 0).await, Err(Unanswered::Unsupported));
 }

@@ -93,10 +93,11 @@ impl Fixture {
                 .await
                 .unwrap();
         }
-        let mut files = TlsFiles::default();
-        files.cert_file = (!pem.as_ref().is_empty()).then_some(cert_file);
-        files.ca_file = Some(ca_file);
-        files
+        TlsFiles {
+            cert_file: (!pem.as_ref().is_empty()).then_some(cert_file),
+            ca_file: Some(ca_file),
+            ..TlsFiles::default()
+        }
     }
 
     async fn server(&self, pem: impl AsRef<[u8]>, auth: ClientAuth) -> io::Result<Acceptor> {

@@ -20,9 +20,9 @@ use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
 use kafka_protocol::ResponseError;
 use rand::RngExt;
+use sq_protocol::admin::cluster::AdminCommand;
+use sq_protocol::admin::undo::{Held, UndoCommand, UndoRequest, Undone};
 use sq_protocol::batch::BatchBuilder;
-use sq_protocol::cluster_admin::AdminCommand;
-use sq_protocol::undo::{Held, UndoCommand, UndoRequest, Undone};
 use sq_sim::Clock;
 
 use self::consumer::Progress;

@@ -15,7 +15,7 @@ use kafka_protocol::protocol::{
     Decodable, Encodable, HeaderVersion, Message, Request, StrBytes, VersionRange,
 };
 
-use super::table::ApiId;
+const KEY: i16 = 29553;
 
 /// The one version.
 const VERSIONS: VersionRange = VersionRange { min: 0, max: 0 };
@@ -192,6 +192,6 @@ impl HeaderVersion for DescribeRollsResponse {
 }
 
 impl Request for DescribeRollsRequest {
-    const KEY: i16 = ApiId::DescribeRolls.key();
+    const KEY: i16 = KEY;
     type Response = DescribeRollsResponse;
 }

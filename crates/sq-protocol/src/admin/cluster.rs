@@ -15,13 +15,13 @@ use kafka_protocol::protocol::{
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde::{Deserialize, Serialize};
 
-use crate::admin_command::commands;
-use crate::admin_failure::Failure;
-use crate::backup::{Backup, BucketStatus, TakeOverCheck, Uploads};
-use crate::damage::DamageCommand;
-use crate::mirror::MirrorCommand;
-use crate::restore::RestoreCommand;
-use crate::undo::UndoCommand;
+use crate::admin::backup::{Backup, BucketStatus, TakeOverCheck, Uploads};
+use crate::admin::command::commands;
+use crate::admin::damage::DamageCommand;
+use crate::admin::failure::Failure;
+use crate::admin::mirror::MirrorCommand;
+use crate::admin::restore::RestoreCommand;
+use crate::admin::undo::UndoCommand;
 
 /// The API key.
 pub const KEY: i16 = 29554;
@@ -40,7 +40,7 @@ commands! {
         FinalizeUpgrade => u32, AlterCluster, Small;
         /// Without `partitions`, unpins all.
         Unpin { topic: String, partitions: std::collections::BTreeSet<u32> }
-            => crate::pins::Unpinned, AlterCluster, Small;
+            => crate::admin::pins::Unpinned, AlterCluster, Small;
         OfflinePartitions => Vec<OfflinePartition>, AlterCluster, LargeInParts;
         Recover { topic: String, partition: u32, dry_run: bool } => RecoveredPartition, AlterCluster, Small;
         /// Starts the uploads of what this broker leads.
@@ -50,7 +50,7 @@ commands! {
         CheckBucket => BucketStatus, AlterCluster, Small;
         WriteManifest { take_over: bool } => Backup, AlterCluster, Small;
         CheckTakeOver => TakeOverCheck, AlterCluster, Small;
-        TakeOver(grounds: crate::backup::TakeOver) => Backup, AlterCluster, Small;
+        TakeOver(grounds: crate::admin::backup::TakeOver) => Backup, AlterCluster, Small;
     }
     nested {
         Undo(UndoCommand);
@@ -80,12 +80,11 @@ pub struct ClusterStatus {
     pub reported_by: u32,
     pub controller: Option<u32>,
     pub term: Option<u64>,
-    /// An older broker omits it, and its cluster is at level 0.
     #[serde(default)]
     pub feature_level: u32,
     /// Present while the reporting broker supports a level that has yet to be finalized.
     pub upgrade: Option<OpenUpgrade>,
-    /// Segments without a live replica. Unknown without a controller, and to an older broker.
+    /// Segments without a live replica. Unknown without a controller.
     pub unavailable_segments: Option<usize>,
     /// Those whose brokers were all decommissioned.
     pub lost_segments: Option<usize>,
@@ -96,12 +95,12 @@ pub struct ClusterStatus {
     /// The size of one copy of each.
     pub bytes_waiting_for_room: Option<u64>,
     pub brokers: Vec<BrokerStatus>,
-    /// Unknown where there is no balancing: standalone, and below its feature level.
+    /// `None` for a standalone broker.
     pub balancing_paused: Option<bool>,
     #[serde(default)]
     pub moves: Vec<SegmentMove>,
     #[serde(default)]
-    pub pinned: Vec<crate::pins::PinnedTopic>,
+    pub pinned: Vec<crate::admin::pins::PinnedTopic>,
     /// The newest of the losses of the last seven days.
     #[serde(default)]
     pub possible_losses: Vec<PossibleLoss>,
@@ -237,13 +236,13 @@ pub struct BrokerStatus {
     pub segments_waiting_for_room: Option<usize>,
     /// The highest feature level that it is known to support.
     pub feature_level: Option<u32>,
-    /// This and the next two are unknown if it does not answer, and to an older broker.
+    /// This and the next two are unknown if it does not answer.
     pub version: Option<String>,
     /// The feature level that a release needs to open its data directory.
     pub directory_level: Option<u32>,
     /// Whether the previous release may refuse that directory, whatever its level.
     pub refuses_older_releases: Option<bool>,
-    /// This and the rest are as it last reported them. An older broker reports none.
+    /// This and the rest are as it last reported them.
     pub disk_total_bytes: Option<u64>,
     pub disk_free_bytes: Option<u64>,
     /// The size of its replicas.
@@ -442,7 +441,7 @@ impl Request for ClusterAdminRequest {
 
 #[test]
 fn an_error_keeps_its_kind_in_any_wording() {
-    use crate::admin_failure::Kind;
+    use crate::admin::failure::Kind;
 
     for failure in [
         Failure::other("the broker does not lead the partition"),

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use crate::admin_command::{Command, commands};
+use crate::admin::command::{Command, commands};
 
 commands! {
     pub enum MirrorCommand, pub mod mirrors_command {
@@ -18,9 +18,9 @@ commands! {
 
 commands! {
     pub enum MirrorAction, pub mod mirror_command {
-        Create(options: crate::mirror::MirrorOptions) => Found, AlterCluster, Small;
+        Create(options: crate::admin::mirror::MirrorOptions) => Found, AlterCluster, Small;
         /// Returns nothing if only the rate limit changes.
-        Alter(options: crate::mirror::MirrorOptions) => Option<Found>, AlterCluster, Small;
+        Alter(options: crate::admin::mirror::MirrorOptions) => Option<Found>, AlterCluster, Small;
         Status => MirrorStatus, AlterCluster, Small;
         Pause => (), AlterCluster, Small;
         Resume => (), AlterCluster, Small;
@@ -104,7 +104,7 @@ pub struct MirrorStatus {
     /// A line for each pattern that matches nothing at the source.
     #[serde(default)]
     pub unmatched_filters: Vec<String>,
-    /// Whether the cluster's feature level lets a promotion compare groups and remember missed records.
+    /// Always true. Without it, the `sq` command of 0.1.4 warns that a promotion compares no groups.
     #[serde(default)]
     pub reconciles: bool,
     /// The last known Unix time at which the source had nothing that the copy lacks.

@@ -4,10 +4,10 @@ use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
 
-crate::admin_command::commands! {
+crate::admin::command::commands! {
     pub enum DamageCommand, pub mod damage_command {
         /// Starts a job, or asks for its progress.
-        Skip(request: crate::damage::SkipDamage) => DamageReport, AlterCluster, Small;
+        Skip(request: crate::admin::damage::SkipDamage) => DamageReport, AlterCluster, Small;
         /// Like `DeleteRecords`, also for a compacted topic. Returns the new start offset.
         Trim { topic: String, partition: i32, offset: u64 } => u64, AlterCluster, Small;
     }

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-crate::admin_command::commands! {
+crate::admin::command::commands! {
     pub enum UndoCommand, pub mod undo_command {
         /// Lists each deleted topic and each cause of hidden records, of one name or all.
         List {
@@ -12,7 +12,7 @@ crate::admin_command::commands! {
         } => Vec<Held>, Nothing, Small;
         /// Returns the size of the topic's largest partition with held records that this broker leads.
         Measure { topic: String } => u64, AlterCluster, Small;
-        Restore(request: crate::undo::UndoRequest) => Undone, AlterCluster, Small;
+        Restore(request: crate::admin::undo::UndoRequest) => Undone, AlterCluster, Small;
         /// Brings back a group's offsets from before `change`, from before `since_ms`, or else from before the last deletion or reset.
         Group {
             group: String,

@@ -7,11 +7,11 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-crate::admin_command::commands! {
+crate::admin::command::commands! {
     pub enum RestoreCommand, pub mod restore_command {
-        List(query: crate::restore::PointQuery) => PointPage, AlterCluster, LargeInParts;
+        List(query: crate::admin::restore::PointQuery) => PointPage, AlterCluster, LargeInParts;
         /// Starts a restore, or joins the same one if it is running. Returns its id.
-        Start(request: crate::restore::TopicRestore) => u64, AlterCluster, Small;
+        Start(request: crate::admin::restore::TopicRestore) => u64, AlterCluster, Small;
         Poll { id: u64 } => Progress, AlterCluster, Small;
     }
 }
@@ -99,7 +99,7 @@ pub struct RestoredTopic {
     pub partitions: Vec<PartitionOffsets>,
     pub lost: Vec<Loss>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub denials: Option<crate::undo::CopiedDenials>,
+    pub denials: Option<crate::admin::undo::CopiedDenials>,
 }
 
 /// The transactions that a restore brings back.

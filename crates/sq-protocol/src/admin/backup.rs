@@ -10,8 +10,8 @@ pub struct Uploads {
     /// Every topic that is uploaded, with its number of partitions. One holds the group offsets.
     pub topics: Vec<(String, u32)>,
     pub led: Vec<UploadStatus>,
-    /// The bytes that the broker has read back since its start. An older broker checks nothing.
-    pub verified_bytes: Option<u64>,
+    /// The bytes that the broker has read back since its start.
+    pub verified_bytes: u64,
     /// The same `topics` and `led` for the deleted topics that can still be brought back.
     #[serde(default)]
     pub deleted: Option<Box<Self>>,

@@ -3,7 +3,7 @@
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::cluster_admin::ClusterAdminResponse;
+use crate::admin::cluster::ClusterAdminResponse;
 
 /// One command, as a type that knows its response.
 pub trait Command: Clone {
@@ -69,7 +69,7 @@ macro_rules! commands {
             )*
         }
 
-        $(impl $crate::admin_command::Command for $module::$name {
+        $(impl $crate::admin::command::Command for $module::$name {
             type Set = $set;
             type Response = $response;
 
@@ -79,8 +79,8 @@ macro_rules! commands {
         })*
 
         impl $set {
-            pub fn needs(&self) -> ($crate::admin_command::Permission<'_>, $crate::admin_command::Size) {
-                use $crate::admin_command::{Permission::*, Size};
+            pub fn needs(&self) -> ($crate::admin::command::Permission<'_>, $crate::admin::command::Size) {
+                use $crate::admin::command::{Permission::*, Size};
                 match self {
                     $(Self::$name $({ $($field),* })? $(($value))? => {
                         $($(let _ = $field;)*)?
@@ -98,9 +98,9 @@ pub(crate) use commands;
 
 #[test]
 fn commands_keep_their_json() {
-    use crate::cluster_admin::{AdminCommand, admin};
-    use crate::mirror::{Named, mirror_command};
-    use crate::undo::undo_command;
+    use crate::admin::cluster::{AdminCommand, admin};
+    use crate::admin::mirror::{Named, mirror_command};
+    use crate::admin::undo::undo_command;
 
     fn check(
         command: impl Command<Set: Into<AdminCommand>>,
