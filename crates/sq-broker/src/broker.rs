@@ -260,7 +260,7 @@ impl Broker {
                 drop(to.send(Waiting::new(cluster, &settings, secrets.clone(), &clock)));
             }
         };
-        let meta = joining.open(&data_dir, setup, topic_wal, report).await?;
+        let meta = joining.open(&data_dir, setup, &topic_wal, report).await?;
         close_on_error(security::check_protection(&settings, &meta), &meta).await?;
         Box::pin(meta.adopt(&data_dir)).await?;
         meta.set_journal_lost(lost);

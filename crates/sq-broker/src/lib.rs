@@ -2,6 +2,9 @@
 //!
 //! The code map in `sq/docs/architecture.md` describes each module.
 
+// The futures of the cluster tests nest deeper than the default allows.
+#![cfg_attr(test, recursion_limit = "256")]
+
 mod append_admission;
 mod background;
 pub mod broker;

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use async_recursion::async_recursion as boxed;
 use async_trait::async_trait;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
@@ -43,6 +44,7 @@ impl ConfigSource for Config {
 
 /// Connects to the first broker that answers and has a controller, or else to the first that answers.
 /// The error has the cause for each address.
+#[boxed]
 pub async fn connect_to_any(
     addresses: &[HostPort],
     dialer: &Dialer,

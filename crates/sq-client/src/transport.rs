@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{fmt, io};
 
+use async_recursion::async_recursion as boxed;
 use bytes::{Bytes, BytesMut};
 use parking_lot::Mutex;
 use sq_config::HostPort;
@@ -46,6 +47,7 @@ impl Dialer {
     }
 
     /// Waits until the broker's host has an address.
+    #[boxed]
     pub async fn resolve(&self, broker: &HostPort) -> Result<(), ClientError> {
         let Some(resolver) = self.network.resolver() else {
             return Ok(());
@@ -89,6 +91,7 @@ impl fmt::Debug for Transport {
 }
 
 impl Transport {
+    #[boxed]
     pub async fn open(
         network: &dyn Network,
         broker: &HostPort,

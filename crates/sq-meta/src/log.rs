@@ -6,6 +6,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use async_recursion::async_recursion as boxed;
 use bytes::Bytes;
 use sq_sim::FileSystem;
 use sq_storage::journal::JournaledFileSystem;
@@ -182,6 +183,7 @@ impl MetaLog {
     ///
     /// # Errors
     /// [`StartError`]: nothing was changed on disk.
+    #[boxed]
     pub async fn start(
         fs: Arc<JournaledFileSystem>,
         config: MetaLogConfig,
@@ -200,6 +202,7 @@ impl MetaLog {
     ///
     /// # Errors
     /// [`StartError::Open`]: nothing was changed on disk.
+    #[boxed]
     pub async fn open(
         fs: Arc<JournaledFileSystem>,
         config: MetaLogConfig,
@@ -263,6 +266,7 @@ impl MetaLog {
     ///
     /// # Errors
     /// [`ProposeError`] says whether the operation may still be applied.
+    #[boxed]
     pub async fn propose(&self, operation: Operation) -> Result<Outcome, ProposeError> {
         check_size(&operation)?;
         // Boxed, because the commit is several kilobytes, which every caller's future would hold.
@@ -287,6 +291,7 @@ impl MetaLog {
     ///
     /// # Errors
     /// [`ProposeError`]. Sending the proposal again with the same id is always safe.
+    #[boxed]
     pub async fn append(&self, id: ProposalId, operation: Operation) -> Result<(), ProposeError> {
         check_size(&operation)?;
         let node = self.inner.running().await?;
@@ -309,6 +314,7 @@ impl MetaLog {
     ///
     /// # Errors
     /// This node is not the leader, or the change did not complete.
+    #[boxed]
     pub async fn reconfigure(&self, change: QuorumChange) -> Result<(), SubmitError> {
         let node = self.inner.running().await?;
         node.reconfigure(change).await.map_err(write_error)
@@ -318,6 +324,7 @@ impl MetaLog {
     ///
     /// # Errors
     /// The log is not running.
+    #[boxed]
     pub async fn quorum(&self) -> Result<QuorumStatus, SubmitError> {
         Ok(self.inner.running().await?.quorum())
     }
@@ -341,6 +348,7 @@ impl MetaLog {
     ///
     /// # Errors
     /// [`StartError::Open`].
+    #[boxed]
     pub async fn inspect(
         fs: Arc<JournaledFileSystem>,
         store: &StoreConfig,
@@ -356,6 +364,7 @@ impl MetaLog {
     ///
     /// # Errors
     /// The request is malformed or the log is not running. The sender retries.
+    #[boxed]
     pub async fn receive(&self, request: &Bytes) -> io::Result<Bytes> {
         let node = self.inner.running().await.map_err(io::Error::other)?;
         node.receive(request).await.map_err(|error| match error {
@@ -397,6 +406,7 @@ impl MetaLog {
     }
 
     /// Closes the log cleanly. Skipping this loses nothing, but the next start runs recovery.
+    #[boxed]
     pub async fn shut_down(&self) {
         let slot = std::mem::replace(&mut *self.inner.node.lock().await, Slot::ShutDown);
         match slot {

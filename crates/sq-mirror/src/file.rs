@@ -16,6 +16,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::{Context, Result, ensure};
+use async_recursion::async_recursion as boxed;
 use sq_client::{Config, Credentials, Dialer, Overrides, Properties, properties};
 use sq_config::{BucketUrl, Settings};
 use sq_sim::{Clock, FileSystem, Network};
@@ -25,6 +26,7 @@ use crate::source::{TIMEOUT, without_flags};
 const WRITABLE_BY_ALL: u32 = 0o002;
 
 /// No error or warning quotes a password, or a value from a config provider.
+#[boxed]
 pub async fn read_config(
     fs: &dyn FileSystem,
     path: &Path,

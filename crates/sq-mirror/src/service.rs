@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
+use async_recursion::async_recursion as boxed;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use serde::Serialize;
@@ -52,6 +53,7 @@ impl Mirrors {
     }
 
     /// Runs the mirrors that the metadata lists, until it is closed or the future is dropped.
+    #[boxed]
     pub async fn run(self: Arc<Self>) {
         let (mut states, mut tasks) = (self.env.states.clone(), BTreeMap::new());
         states.mark_changed();
@@ -84,6 +86,7 @@ impl Mirrors {
     }
 
     /// Answers another broker, in JSON.
+    #[boxed]
     pub async fn answer(&self, query: Query) -> Bytes {
         match query {
             Query::Report(name) => encode(&self.report(&name)),

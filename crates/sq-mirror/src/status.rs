@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::Result;
+use async_recursion::async_recursion as boxed;
 use serde::{Deserialize, Serialize};
 use sq_meta::{Evidence, Finding, MetaState, Mirror, MirrorPhase, MirroredTopic};
 use sq_protocol::admin::mirror::{
@@ -100,6 +101,7 @@ impl Mirrors {
     }
 
     /// Asks every live broker.
+    #[boxed]
     pub async fn status(&self, name: &str) -> Result<MirrorStatus> {
         let query = Query::Report(name.to_owned());
         let reports = peers::ask_all(&self.env, &query, async { self.report(name) }).await;

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
+use async_recursion::async_recursion as boxed;
 use bytes::Bytes;
 use futures_util::FutureExt;
 use sq_meta::{PartitionId, TierObject};
@@ -212,6 +213,7 @@ impl Remote {
     }
 
     /// The end of the block that holds `offset`, or of the object if its index is missing or damaged.
+    #[boxed]
     pub async fn block_end(
         &self,
         partition: PartitionId,

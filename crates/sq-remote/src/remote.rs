@@ -5,6 +5,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
+use async_recursion::async_recursion as boxed;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use sq_config::RemoteSettings;
@@ -103,6 +104,7 @@ impl Remote {
         retries.find_map(|(key, reason)| is_below(&key).then_some(reason))
     }
 
+    #[boxed]
     pub async fn get(&self, key: &str, range: Option<Range<u64>>) -> Result<Bytes, Error> {
         let counters = &self.counters;
         let bytes = counters.count(&counters.gets, self.bucket.get(key, range).await)?;
@@ -112,6 +114,7 @@ impl Remote {
         Ok(bytes)
     }
 
+    #[boxed]
     pub async fn put(&self, key: &str, bytes: Bytes) -> Result<(), Error> {
         self.complete(self.bucket.upload(key), bytes).await
     }
@@ -131,12 +134,14 @@ impl Remote {
             .count(&self.counters.puts, upload.finish().await)
     }
 
+    #[boxed]
     pub async fn list(&self, folder: &str, filter: Filter) -> Result<Listing, Error> {
         let listed = self.bucket.list(folder, filter).await;
         self.counters.count(&self.counters.lists, listed)
     }
 
     /// The keys of the objects of records that the bucket has or can bring back.
+    #[boxed]
     pub async fn list_versions(&self, filter: Filter) -> Result<BTreeSet<String>, Error> {
         let (keys, newest) = (&self.keys, self.manifests().await?.pop());
         let (folder, recent) = (
@@ -147,6 +152,7 @@ impl Remote {
         self.counters.count(&self.counters.lists, listed)
     }
 
+    #[boxed]
     pub async fn delete(&self, keys: Vec<String>) -> Result<(), Error> {
         if keys.is_empty() {
             return Ok(());
@@ -164,11 +170,13 @@ impl Remote {
     }
 
     /// Marks the bucket as the one that this cluster uses.
+    #[boxed]
     pub async fn claim(&self) -> Result<(), Error> {
         self.ensure(&self.keys.owner(), "sq\n".into()).await
     }
 
     /// Whether the bucket has that mark. One that was emptied or unmounted has not.
+    #[boxed]
     pub async fn is_claimed(&self) -> Result<bool, Error> {
         match self.get(&self.keys.owner(), None).await {
             Err(Error::Missing(_)) => Ok(false),
@@ -176,17 +184,20 @@ impl Remote {
         }
     }
 
+    #[boxed]
     pub async fn marks(&self) -> Result<BTreeSet<Mark>, Error> {
         let listed = self.list(&self.keys.writers(), Box::new(|_| true)).await?;
         let keys = listed.keys();
         Ok(keys.filter_map(|key| self.keys.parse_mark(key)).collect())
     }
 
+    #[boxed]
     pub async fn put_mark(&self, mark: Mark) -> Result<(), Error> {
         self.ensure(&self.keys.mark(mark), Bytes::new()).await
     }
 
     /// The numbers of the stored manifests, in order.
+    #[boxed]
     pub async fn manifests(&self) -> Result<Vec<u64>, Error> {
         Ok(self
             .numbered(&self.keys.manifests())
@@ -195,6 +206,7 @@ impl Remote {
             .collect())
     }
 
+    #[boxed]
     pub async fn garbage_lists(&self) -> Result<GarbageLists, Error> {
         let sizes = self.numbered(&self.keys.garbage_lists()).await?;
         let last_void = sizes
@@ -208,12 +220,14 @@ impl Remote {
     }
 
     /// A damaged list is empty.
+    #[boxed]
     pub async fn garbage_list(&self, number: u64) -> Result<GarbageList, Error> {
         let bytes = self.get(&self.keys.garbage_list(number), None).await?;
         Ok(GarbageList::decode(&bytes).unwrap_or_default())
     }
 
     /// Makes the stored lists void. That needs no deletion, which the bucket may refuse.
+    #[boxed]
     pub async fn void_garbage_lists(&self) -> Result<(), Error> {
         let Some(last) = self.garbage_lists().await?.valid.pop() else {
             return Ok(());
@@ -234,6 +248,7 @@ impl Remote {
     }
 
     /// When a manifest was written. Downloads only its header.
+    #[boxed]
     pub async fn manifest_time_ms(&self, number: u64) -> Result<u64, Error> {
         let key = self.keys.manifest(number);
         let header = self.get(&key, Some(0..Manifest::HEADER_BYTES)).await?;
@@ -241,6 +256,7 @@ impl Remote {
     }
 
     /// What a read needs to know of an object of this size that the metadata does not list.
+    #[boxed]
     pub async fn describe(&self, key: ObjectKey, bytes: u64) -> Result<TierObject, Error> {
         let name = self.keys.object(key);
         let truncated = || Error::damaged(&name, "it is truncated");
@@ -293,6 +309,7 @@ pub struct ObjectUpload<'a> {
 
 impl ObjectUpload<'_> {
     /// Adds entries that continue the object's offsets.
+    #[boxed]
     pub async fn write(&mut self, entries: &[Entry]) -> Result<(), Error> {
         let bytes = self.encoder.encode(entries);
         self.remote.write(&mut *self.upload, bytes).await

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::path::{Component, Path};
 
+use async_recursion::async_recursion as boxed;
 use sq_sim::FileSystem;
 use sq_util::{atomic_file, text};
 
@@ -15,6 +16,7 @@ use crate::{json_schema, protobuf};
 
 impl Codec {
     /// `message` selects a message. Imports are looked for in the file's directory and its parents.
+    #[boxed]
     pub async fn from_file(
         fs: &dyn FileSystem,
         path: &Path,

@@ -4,6 +4,7 @@ use std::error::Error;
 use std::io;
 use std::net::IpAddr;
 
+use async_recursion::async_recursion as boxed;
 use reqwest::dns::{Addrs, Name, Resolve, Resolving};
 use reqwest::{Client, ClientBuilder, RequestBuilder, StatusCode, Url, redirect};
 use sq_sim::Resolver;
@@ -44,6 +45,7 @@ pub(crate) fn is_loopback(url: &Url) -> bool {
 }
 
 /// Resolves the URL's host, so that a slow name server does not use up a request's timeout.
+#[boxed]
 pub async fn resolve(url: &Url) -> io::Result<()> {
     // Behind a proxy, the name may not resolve here at all.
     let has_proxy = [url.scheme(), "all"]
@@ -60,6 +62,7 @@ pub async fn resolve(url: &Url) -> io::Result<()> {
         .await
 }
 
+#[boxed]
 pub async fn send(request: RequestBuilder, max_bytes: usize) -> io::Result<(StatusCode, Vec<u8>)> {
     let (mut response, mut body) = (request.send().await.map_err(describe)?, Vec::new());
     while let Some(chunk) = response.chunk().await.map_err(describe)? {

@@ -78,7 +78,6 @@ impl Written {
             key: Some(self.content.key().to_string().into()),
             value: (!self.content.is_tombstone()).then(|| format!("value {number}").into()),
             headers: vec![(Bytes::from("n"), Some(number.to_string().into()))],
-            ..Record::default()
         }
     }
 }

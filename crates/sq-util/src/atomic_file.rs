@@ -4,6 +4,7 @@ use std::ffi::OsString;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use async_recursion::async_recursion as boxed;
 use bytes::Bytes;
 use sq_sim::FileSystem;
 
@@ -15,6 +16,7 @@ pub const TEMPORARY_SUFFIX: &str = "@tmp";
 /// # Errors
 /// An I/O error; `FileTooLarge` for one that is longer than `limit` bytes, of which
 /// nothing is read.
+#[boxed]
 pub async fn read_whole(
     fs: &dyn FileSystem,
     path: &Path,
@@ -42,6 +44,7 @@ pub async fn read_whole(
 ///
 /// # Errors
 /// As for those two.
+#[boxed]
 pub async fn read_durably(
     fs: &dyn FileSystem,
     path: &Path,
@@ -59,6 +62,7 @@ pub async fn read_durably(
 ///
 /// # Errors
 /// An I/O error.
+#[boxed]
 pub async fn make_durable(fs: &dyn FileSystem, path: &Path, content: &Bytes) -> io::Result<()> {
     if !content.is_empty() {
         let file = fs.open(path).await?;
@@ -92,6 +96,7 @@ impl From<ReplaceError> for io::Error {
 /// # Errors
 /// [`ReplaceError::Unchanged`] if the new content could not be written and synced,
 /// [`ReplaceError::Unknown`] if the rename or the directory's sync failed.
+#[boxed]
 pub async fn replace(fs: &dyn FileSystem, path: &Path, content: Bytes) -> Result<(), ReplaceError> {
     let temporary = write_temporary(fs, path, content)
         .await
@@ -116,6 +121,7 @@ async fn write_temporary(fs: &dyn FileSystem, path: &Path, content: Bytes) -> io
 ///
 /// # Errors
 /// An I/O error.
+#[boxed]
 pub async fn remove_if_there(fs: &dyn FileSystem, path: &Path) -> io::Result<()> {
     match fs.remove_file(path).await {
         Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(()),

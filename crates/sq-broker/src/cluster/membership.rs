@@ -7,16 +7,13 @@ use std::sync::Arc;
 use sq_config::{ClusterSettings, Settings};
 use sq_meta::{AUTOMATIC_LEVEL, FEATURE_LEVEL, MetaLog, MetaLogConfig};
 use sq_partition::data_dir::DataDir;
-use sq_partition::metadata::{
-    self, META_FILE, META_LOG_DIR, Metadata, OpenError, Setup, TopicRecord,
-};
+use sq_partition::metadata::{self, META_FILE, META_LOG_DIR, Metadata, OpenError, Setup, WalOf};
 use sq_replication::membership::{
     Cluster, ClusterConfig, StartError, StartMode, await_upgraded_members, is_member,
 };
 use sq_replication::peer::Secret;
 use sq_security::tls::{Acceptor, TlsNetwork};
 use sq_sim::{FileSystem, Network};
-use sq_storage::WalConfig;
 use sq_storage::journal::JournaledFileSystem;
 use sq_util::atomic_file;
 use tokio::runtime::{Handle, RuntimeFlavor};
@@ -64,8 +61,8 @@ impl<'a> Membership<'a> {
         self,
         data_dir: &DataDir,
         setup: Setup,
-        wal: impl Fn(&TopicRecord) -> WalConfig,
-        on_waiting: impl FnOnce(&Cluster),
+        wal: &WalOf<'_>,
+        on_waiting: impl FnOnce(&Cluster) + Send,
     ) -> Result<Metadata, OpenError> {
         let (fs, dir) = (Arc::clone(&setup.fs), data_dir.path());
         let failed = |error: StartError| OpenError::Io {

@@ -11,7 +11,8 @@ use anyhow::{Context, bail};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use sq_meta::{CutChange, Feature, MetaState, Operation, PartitionId, Tier, TierChange};
 use sq_partition::metadata::{MetaError, TopicId};
-use sq_storage::{TopicName, WalWriter};
+use sq_storage::TopicName;
+use sq_storage::journal::open_wal;
 
 use super::change::check_parts;
 use super::factor::with_max_factor;
@@ -157,7 +158,7 @@ impl Topics {
             let (fs, clock) = (Arc::clone(&self.env.fs), Arc::clone(&self.env.clock));
             let (wal, name) = (self.env.wal.clone(), name.clone());
             Box::pin(async move {
-                let mut log = WalWriter::with_clock(fs, wal, name, partition, clock).await?;
+                let mut log = open_wal(fs, wal, (name, None), partition, clock, None).await?;
                 log.skip_to(end).await?;
                 log.close().await
             })

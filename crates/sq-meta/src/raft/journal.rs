@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use ::bytes::Bytes;
 use parking_lot::{RwLock, RwLockReadGuard};
-use sq_storage::journal::JournaledFileSystem;
+use sq_storage::journal::{JournaledFileSystem, open_wal};
 use sq_storage::{Action, Batch, LogReader, ReadError, Reserve, TopicName, WalConfig, WalWriter};
 use tokio::sync::Mutex;
 
@@ -101,7 +101,7 @@ impl Journal {
             damage: Damage::Content("no such name"),
         })?;
         let clock = Arc::clone(&config.clock);
-        let writer = WalWriter::with_clock(fs, wal, topic, 0, clock).await?;
+        let writer = open_wal(fs, wal, (topic, None), 0, clock, None).await?;
         let view = read_all(&writer.reader(), config).await?;
         let held = view.snapshot.as_ref().and_then(|s| s.meta.last_log_id);
         if let Some(purged) = view.purged()

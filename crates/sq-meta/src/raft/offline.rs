@@ -11,6 +11,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use async_recursion::async_recursion as boxed;
 use openraft::storage::RaftLogStorage;
 use openraft::{CommittedLeaderId, LeaderId};
 use sq_storage::journal::JournaledFileSystem;
@@ -44,6 +45,7 @@ impl StoredLog {
     ///
     /// # Errors
     /// [`OpenError`].
+    #[boxed]
     pub async fn read(
         fs: Arc<JournaledFileSystem>,
         config: &StoreConfig,
@@ -65,6 +67,7 @@ impl StoredLog {
     ///
     /// # Errors
     /// The disk's error. Either log may be stored then; read it again before a retry.
+    #[boxed]
     pub async fn replace(
         &self,
         fs: Arc<JournaledFileSystem>,

@@ -5,6 +5,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use async_recursion::async_recursion as boxed;
 use sq_meta::TopicId;
 use sq_sim::{Clock, EntryKind, FileSystem, create_dir_durably};
 use sq_storage::journal::JournaledFileSystem;
@@ -28,6 +29,7 @@ impl DataDir {
     ///
     /// # Errors
     /// Any I/O error. The call is safe to repeat.
+    #[boxed]
     pub async fn move_deleted(&self, name: &TopicName, id: TopicId) -> io::Result<Option<PathBuf>> {
         let target = self.path.join(format!("{DELETED_PREFIX}{id}"));
         // A leftover end offset record is harmless: a new topic of this name has a different id.
@@ -141,6 +143,7 @@ impl DataDir {
     ///
     /// # Errors
     /// Any I/O error. The name must not be used then.
+    #[boxed]
     pub async fn quarantine_stray(&self, name: &TopicName) -> io::Result<Option<PathBuf>> {
         match self.fs.list_dir(&self.topic_path(name)).await {
             Err(e) if e.kind() == io::ErrorKind::NotFound => {
@@ -158,6 +161,7 @@ impl DataDir {
     ///
     /// # Errors
     /// Any I/O error.
+    #[boxed]
     pub async fn quarantine_partitions(
         &self,
         topic: &TopicName,
@@ -249,6 +253,7 @@ impl Remover {
     ///
     /// # Errors
     /// The first I/O error, after removing everything else. The call is safe to repeat.
+    #[boxed]
     pub async fn remove(&self, clock: &dyn Clock, path: &Path) -> io::Result<()> {
         let throttle = Throttle {
             clock,

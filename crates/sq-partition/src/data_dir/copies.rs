@@ -5,6 +5,7 @@
 
 use std::path::{Path, PathBuf};
 
+use async_recursion::async_recursion as boxed;
 use sq_sim::{EntryKind, FileSystem};
 
 use super::cleanup::ORPHANS;
@@ -20,11 +21,13 @@ pub const OVERWRITTEN: &str = "is left from another copy of the data directory: 
     other, so files of different ages may be mixed. Copy again into an empty directory. To keep this one \
     as it is, delete this file";
 
+#[boxed]
 pub async fn is_data_dir(fs: &dyn FileSystem, dir: &Path) -> bool {
     fs.open_read_only(&dir.join(STAMP_FILE)).await.is_ok()
 }
 
 /// The data directories directly in `dir`. Opening or verifying `dir` reports any I/O error.
+#[boxed]
 pub async fn nested(fs: &dyn FileSystem, dir: &Path) -> Vec<PathBuf> {
     let mut found = Vec::new();
     for entry in layout::list(fs, dir).await.unwrap_or_default() {
@@ -37,6 +40,7 @@ pub async fn nested(fs: &dyn FileSystem, dir: &Path) -> Vec<PathBuf> {
 }
 
 /// The [`nested`] directories that an earlier start took for unknown topics.
+#[boxed]
 pub async fn quarantined(fs: &dyn FileSystem, dir: &Path) -> Vec<PathBuf> {
     let (orphans, mut found) = (dir.join(ORPHANS), Vec::new());
     for entry in layout::list(fs, &orphans).await.unwrap_or_default() {
@@ -46,6 +50,7 @@ pub async fn quarantined(fs: &dyn FileSystem, dir: &Path) -> Vec<PathBuf> {
 }
 
 /// All epoch files but the latest. A broker only ever renames its one file.
+#[boxed]
 pub async fn overwritten(fs: &dyn FileSystem, dir: &Path) -> Vec<PathBuf> {
     let mut found = Vec::new();
     for entry in layout::list(fs, dir).await.unwrap_or_default() {

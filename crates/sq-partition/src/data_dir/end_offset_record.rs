@@ -10,6 +10,7 @@ use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use async_recursion::async_recursion as boxed;
 use bytes::Bytes;
 use sq_meta::{PartitionId, TopicId};
 use sq_sim::FileSystem;
@@ -37,6 +38,7 @@ pub(crate) fn path(data_dir: &Path, id: PartitionId) -> PathBuf {
 }
 
 /// Returns the directory and end offset of every partition that has a record.
+#[boxed]
 pub async fn read_all(fs: &dyn FileSystem, data_dir: &Path) -> io::Result<Vec<(PathBuf, u64)>> {
     let (root, mut all) = (data_dir.join(DIR), Vec::new());
     for topic in layout::list(fs, &root).await? {

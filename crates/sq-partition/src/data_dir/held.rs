@@ -10,6 +10,7 @@ use std::collections::BTreeSet;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
+use async_recursion::async_recursion as boxed;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use sq_meta::{MetaState, TopicId};
@@ -23,6 +24,7 @@ const CONCURRENT_FILES: usize = 32;
 
 impl DataDir {
     /// Finishes the moves that `state` calls for, before any partition opens. Returns those that failed.
+    #[boxed]
     pub async fn move_all_held(&self, state: &MetaState) -> io::Result<Vec<(TopicId, io::Error)>> {
         let entries = self.fs.list_dir(&self.path).await?.into_iter();
         let names: BTreeSet<_> = entries.filter_map(|e| e.name.into_string().ok()).collect();
@@ -41,6 +43,7 @@ impl DataDir {
 
     /// Durably gives a closed topic the directory of its present name. `in_headers` is the name
     /// that its segment headers have, if that is known. Safe to repeat.
+    #[boxed]
     pub async fn move_held(
         &self,
         state: &MetaState,
@@ -79,6 +82,7 @@ impl DataDir {
     }
 
     /// Durably moves a closed topic that is not held to its held name. [`move_held`](Self::move_held) moves it on.
+    #[boxed]
     pub async fn vacate(&self, name: &TopicName, id: TopicId) -> io::Result<()> {
         let held = self.topic_path(&id.held_name());
         match self.fs.rename(&self.topic_path(name), &held).await {
@@ -91,11 +95,13 @@ impl DataDir {
         self.fs.sync_dir(&self.path).await
     }
 
+    #[boxed]
     pub async fn has_topic_dir(&self, name: &TopicName) -> io::Result<bool> {
         self.is_there(&self.topic_path(name)).await
     }
 
     /// The size of the files in a deleted topic's directory, with one more for each entry.
+    #[boxed]
     pub async fn weigh(&self, topic: &Path) -> io::Result<u64> {
         let files = self.partition_files(topic).await?;
         Ok(files.iter().map(|(_, _, bytes)| bytes + 1).sum())

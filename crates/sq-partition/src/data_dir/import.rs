@@ -5,6 +5,7 @@
 
 use std::io;
 
+use async_recursion::async_recursion as boxed;
 use sq_meta::MetaState;
 use sq_sim::FileSystem;
 
@@ -16,6 +17,7 @@ const FINISHED: &str = "@imported";
 
 impl DataDir {
     /// Whether the standalone logs, if any, are still the authoritative copy.
+    #[boxed]
     pub async fn needs_import(&self) -> io::Result<bool> {
         Ok(!self.is_new && !self.has_file(COMMITTED).await? && !self.has_file(FINISHED).await?)
     }

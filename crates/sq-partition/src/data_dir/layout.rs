@@ -10,6 +10,7 @@
 use std::io;
 use std::path::Path;
 
+use async_recursion::async_recursion as boxed;
 use sq_sim::{DirEntry, EntryKind, FileSystem};
 use sq_storage::TopicName;
 use sq_storage::wal::manifest::MANIFEST_NAME;
@@ -116,6 +117,7 @@ pub(super) async fn is_unused(fs: &dyn FileSystem, dir: &Path) -> io::Result<boo
 }
 
 /// Lists a directory. A path that is missing or is not a directory has no entries.
+#[boxed]
 pub async fn list(fs: &dyn FileSystem, dir: &Path) -> io::Result<Vec<DirEntry>> {
     match fs.list_dir(dir).await {
         Err(e)

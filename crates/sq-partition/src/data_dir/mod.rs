@@ -45,6 +45,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI32, Ordering};
 
+use async_recursion::async_recursion as boxed;
 use sq_meta::FEATURE_LEVEL;
 use sq_sim::{DirEntry, EntryKind, FileLock, FileSystem, create_dir_durably};
 use sq_storage::journal::{JOURNAL_DIR, JournaledFileSystem};
@@ -125,6 +126,7 @@ impl DataDir {
     ///
     /// # Errors
     /// The directory is locked, damaged or another broker's, or has data but no stamp.
+    #[boxed]
     pub async fn open(
         fs: Arc<JournaledFileSystem>,
         path: &Path,
@@ -136,6 +138,7 @@ impl DataDir {
 
     /// Like [`open`](Self::open), with the feature level of an empty directory, and the wall clock
     /// time that keeps a restored directory from reusing leader epochs.
+    #[boxed]
     pub async fn open_at(
         fs: Arc<JournaledFileSystem>,
         path: &Path,
@@ -245,6 +248,7 @@ impl DataDir {
     ///
     /// # Errors
     /// Any I/O error. The epoch is unchanged.
+    #[boxed]
     pub async fn raise_leader_epoch(&self) -> io::Result<()> {
         let entries = self.fs.list_dir(&self.path).await?;
         let raised = epoch::raise(&*self.fs, &self.path, &entries, None).await?;
@@ -255,6 +259,7 @@ impl DataDir {
 
     /// Makes the next start use leader epochs far above `highest`, and above those of any broker
     /// that has run until now.
+    #[boxed]
     pub async fn skip_leader_epochs(&self, highest: u32, now_ms: u64) -> io::Result<()> {
         epoch::skip(
             &*self.fs,
@@ -268,6 +273,7 @@ impl DataDir {
     }
 
     /// Whether names that differ only in letter case are one file, as on a Mac.
+    #[boxed]
     pub async fn ignores_case(&self) -> io::Result<bool> {
         let probe = self.path.join(STAMP_FILE.to_ascii_uppercase());
         match self.fs.open_read_only(&probe).await {

@@ -4,6 +4,7 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
+use async_recursion::async_recursion as boxed;
 use bytes::Bytes;
 use sq_sim::FileSystem;
 use sq_storage::journal::JournaledFileSystem;
@@ -22,6 +23,7 @@ pub struct OfflineDir {
 }
 
 impl OfflineDir {
+    #[boxed]
     pub async fn lock(fs: Arc<JournaledFileSystem>, path: &Path) -> Result<Self, DataDirError> {
         let io = |error: io::Error| match error.kind() {
             io::ErrorKind::WouldBlock => DataDirError::Locked(path.to_owned()),
@@ -67,23 +69,27 @@ impl OfflineDir {
     }
 
     /// Whether metadata at `revision` is older than the other files, or its loss was accepted.
+    #[boxed]
     pub async fn is_outdated(&self, revision: u64) -> io::Result<bool> {
         let marks = self.dir.revision_marks();
         Ok(marks.is_loss_accepted().await? || revision < marks.required().await?)
     }
 
     /// Makes the next start treat the metadata as outdated, whatever its revision is by then.
+    #[boxed]
     pub async fn accept_loss(&self) -> io::Result<()> {
         let log_dir = self.dir.path.join(META_LOG_DIR);
         layout::create_marker(&*self.dir.fs, &log_dir, ACCEPT_LOSS_FILE).await
     }
 
     /// Pauses retention and compaction until the operator deletes the marker.
+    #[boxed]
     pub async fn pause_deletions(&self) -> io::Result<()> {
         layout::create_marker(&*self.dir.fs, &self.dir.path, DELETIONS_PAUSED_FILE).await
     }
 
     /// Raises the directory version as a start does. Call it before writing any current format.
+    #[boxed]
     pub async fn upgrade(&self) -> io::Result<()> {
         self.dir.stamp.store(Some(&self.found)).await
     }

@@ -3,6 +3,7 @@
 use std::io;
 use std::path::Path;
 
+use async_recursion::async_recursion as boxed;
 use sq_sim::{EntryKind, FileSystem, create_dir_durably};
 use sq_util::atomic_file;
 use uuid::Uuid;
@@ -13,6 +14,7 @@ use super::{LOCK_FILE, STAMP_FILE, counts_as_data, layout};
 pub(super) const FILE: &str = "@restoring";
 
 /// Marks an empty directory, or empties a marked one. Returns the cluster id of the mark.
+#[boxed]
 pub async fn begin(fs: &dyn FileSystem, dir: &Path, new_id: Uuid) -> io::Result<Uuid> {
     create_dir_durably(fs, dir).await?;
     let _lock = fs
@@ -45,6 +47,7 @@ pub async fn begin(fs: &dyn FileSystem, dir: &Path, new_id: Uuid) -> io::Result<
     Uuid::from_slice(&mark).map_err(io::Error::other)
 }
 
+#[boxed]
 pub async fn finish(fs: &dyn FileSystem, dir: &Path) -> io::Result<()> {
     fs.sync_dir(dir).await?;
     fs.remove_file(&dir.join(FILE)).await?;
@@ -52,6 +55,7 @@ pub async fn finish(fs: &dyn FileSystem, dir: &Path) -> io::Result<()> {
 }
 
 /// Fails if a restore into `dir` has not finished.
+#[boxed]
 pub async fn refuse(fs: &dyn FileSystem, dir: &Path) -> io::Result<()> {
     match fs.open_read_only(&dir.join(FILE)).await {
         Ok(_) => Err(io::Error::other(

@@ -16,6 +16,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use async_recursion::async_recursion as boxed;
 use sq_sim::{FileSystem, create_dir_durably};
 use sq_storage::journal::JournaledFileSystem;
 use tokio::sync::Mutex;
@@ -46,6 +47,7 @@ impl DataDir {
 
 impl RevisionMarks {
     /// The lowest revision with which the broker may start.
+    #[boxed]
     pub async fn required(&self) -> io::Result<u64> {
         #[cfg(feature = "mutants")]
         if sq_replication::mutants::Mutant::TrustOldMetadata.is_planted() {

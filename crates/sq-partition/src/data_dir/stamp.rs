@@ -4,6 +4,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use async_recursion::async_recursion as boxed;
 use async_trait::async_trait;
 use parking_lot::Mutex;
 use sq_meta::FEATURE_LEVEL;
@@ -115,6 +116,7 @@ impl DataDir {
     }
 
     /// Ends [`refuse_older_releases`](Self::refuse_older_releases).
+    #[boxed]
     pub async fn allow_older_releases(&self) -> io::Result<()> {
         let allow = |version: &mut Version| version.refuses_older_releases = false;
         self.stamp.change(allow).await

@@ -4,6 +4,7 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::atomic::Ordering;
 
+use async_recursion::async_recursion as boxed;
 use sq_meta::{BrokerId, MetaState};
 use sq_replication::{Pending, count_set_aside, newer_logs, set_aside_unassigned};
 
@@ -52,6 +53,7 @@ impl DataDir {
     }
 
     /// The copies of the metadata log that have changes which a quorum recovery gave up.
+    #[boxed]
     pub async fn newer_metadata(&self, state: &MetaState) -> io::Result<Vec<PathBuf>> {
         newer_logs(&*self.fs, &self.path.join(META_LOG_DIR), state).await
     }
@@ -86,6 +88,7 @@ impl DataDir {
     }
 
     /// The number of replicas and directories that were set aside and wait for an operator.
+    #[boxed]
     pub async fn count_set_aside(&self, recoveries: u32) -> io::Result<usize> {
         let orphans = layout::list(&*self.fs, &self.path.join(ORPHANS)).await?;
         let segments = self.path.join(SEGMENTS_DIR);

@@ -3,6 +3,7 @@
 
 use std::io;
 
+use async_recursion::async_recursion as boxed;
 use sq_sim::FileSystem;
 
 use super::{DataDir, layout, with_reserve};
@@ -15,6 +16,7 @@ fn name(id: u64) -> String {
 
 impl DataDir {
     /// Durably sets the mark. A new id also covers the replicas that were verified under an earlier one.
+    #[boxed]
     pub async fn set_unverified_mark(&self, id: u64) -> io::Result<()> {
         self.refuse_older_releases().await?;
         let new = name(id);
@@ -28,6 +30,7 @@ impl DataDir {
     }
 
     /// The id of the mark, if it is set. Several files, as a restore may leave, make a new id.
+    #[boxed]
     pub async fn unverified_mark(&self) -> io::Result<Option<u64>> {
         Ok(self
             .unverified_ids()
@@ -37,6 +40,7 @@ impl DataDir {
     }
 
     /// Durably removes the mark, or finishes an interrupted removal.
+    #[boxed]
     pub async fn clear_unverified_mark(&self) -> io::Result<()> {
         for id in self.unverified_ids().await? {
             self.fs.remove_file(&self.path.join(name(id))).await?;

@@ -2,6 +2,7 @@
 
 use std::sync::{Arc, OnceLock};
 
+use async_recursion::async_recursion as boxed;
 use futures_util::future::BoxFuture;
 use sq_replication::{ArchiveStore, DirectoryLevel, ReplicaError, Sweeper};
 use sq_sim::Clock;
@@ -64,6 +65,7 @@ impl Metadata {
         }
     }
 
+    #[boxed]
     pub async fn archive_store(&self) -> Result<ArchiveStore, ReplicaError> {
         if let Some(replicator) = self.replicator() {
             return Ok(replicator.archive_store());

@@ -9,6 +9,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use async_recursion::async_recursion as boxed;
 use sq_meta::Operation;
 use sq_sim::Clock;
 
@@ -42,6 +43,7 @@ pub(super) fn needs_mark(operation: &Operation) -> bool {
 impl Metadata {
     /// Sets aside the files that this metadata may not know, and lets a standalone broker raise the
     /// marks. Closes the metadata on failure.
+    #[boxed]
     pub async fn adopt(&self, data_dir: &DataDir) -> Result<(), OpenError> {
         let adopted = data_dir
             .set_aside_unknown(&self.state(), self.broker())

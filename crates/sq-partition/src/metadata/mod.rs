@@ -16,6 +16,7 @@ use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
+use async_recursion::async_recursion as boxed;
 use sq_config::RemoteSettings;
 use sq_meta::{
     Broker, BrokerId, MetaLog, MetaState, NewPartition, NewSegment, NewTopic, Operation, Outcome,
@@ -29,7 +30,7 @@ use sq_storage::{SegmentIds, TopicName};
 use tokio::sync::OnceCell;
 
 pub use crate::migrate::metadata_v1::META_FILE;
-pub use open::{META_LOG_DIR, OpenError, Setup, open};
+pub use open::{META_LOG_DIR, OpenError, Setup, WalOf, open};
 pub use source::MetaSource;
 pub use sq_meta::TopicId;
 pub use upgrade::FeatureUnavailable;
@@ -271,6 +272,7 @@ impl Metadata {
     }
 
     /// The Raft group as its leader sees it; `None` if there is no leader.
+    #[boxed]
     pub async fn quorum(&self) -> Option<Quorum> {
         match &*self.backend {
             Backend::Standalone(log, _) => {
@@ -317,6 +319,7 @@ impl Metadata {
     ///
     /// # Errors
     /// [`MetaError`].
+    #[boxed]
     pub async fn register(&self) -> Result<(), MetaError> {
         let registered = self.inner.registered.get_or_try_init(async || {
             let command = Operation::RegisterBroker(self.inner.broker.clone());
@@ -329,6 +332,7 @@ impl Metadata {
     ///
     /// # Errors
     /// [`MetaError::TopicExists`], [`MetaError::BeingDeleted`], or an unavailable metadata log.
+    #[boxed]
     pub async fn create_topic(&self, topic: TopicRecord) -> Result<Arc<TopicRecord>, MetaError> {
         let partitions = (0..topic.partitions)
             .map(|_| NewPartition::empty(self.broker(), self.new_segment()))
@@ -356,6 +360,7 @@ impl Metadata {
     ///
     /// # Errors
     /// [`MetaError::UnknownTopic`], or an unavailable metadata log.
+    #[boxed]
     pub async fn delete_topic(&self, topic: TopicId) -> Result<(), MetaError> {
         self.submit(Operation::DeleteTopic { topic })
             .await
@@ -366,6 +371,7 @@ impl Metadata {
     ///
     /// # Errors
     /// The metadata log is unavailable.
+    #[boxed]
     pub async fn forget_deleted(&self, topic: TopicId) -> Result<(), MetaError> {
         let broker = self.broker();
         self.submit(Operation::ForgetDeleted { topic, broker })
@@ -377,6 +383,7 @@ impl Metadata {
     ///
     /// # Errors
     /// [`MetaError::ProducerIdsExhausted`], or an unavailable metadata log.
+    #[boxed]
     pub async fn allocate_producer_ids(&self, count: u32) -> Result<Range<i64>, MetaError> {
         match self
             .submit(Operation::AllocateProducerIds { count })
@@ -410,6 +417,7 @@ impl Metadata {
     ///
     /// # Errors
     /// [`ProposeError`].
+    #[boxed]
     pub async fn propose(&self, operation: Operation) -> Result<Outcome, ProposeError> {
         let (log, store) = match &*self.backend {
             Backend::Standalone(log, store) => (log, store),
@@ -447,6 +455,7 @@ impl Metadata {
     }
 
     /// Closes the log, and on a cluster member its replicas and peer connections.
+    #[boxed]
     pub async fn close(&self) {
         match &*self.backend {
             Backend::Standalone(log, store) => {

@@ -5,14 +5,15 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use async_recursion::async_recursion as boxed;
 use sq_meta::codec::Damage;
 use sq_meta::{
     Broker, MetaLog, MetaLogConfig, NewPartition, NewSegment, Operation, SealedBefore, StartError,
     StoreConfig,
 };
 use sq_sim::{Clock, FileSystem};
-use sq_storage::journal::JournaledFileSystem;
-use sq_storage::{Reserve, SegmentIds, SegmentInfo, WalConfig, WalWriter};
+use sq_storage::journal::{JournaledFileSystem, open_wal};
+use sq_storage::{Reserve, SegmentIds, SegmentInfo, WalConfig};
 
 use super::{Backend, MetaError, Metadata, TopicRecord};
 use crate::data_dir::{DataDir, layout};
@@ -55,6 +56,9 @@ pub enum OpenError {
     TakeOver(#[source] MetaError),
 }
 
+/// Gives the WAL settings of a topic.
+pub type WalOf<'a> = dyn Fn(&TopicRecord) -> WalConfig + Sync + 'a;
+
 /// The dependencies of the metadata log.
 #[derive(Debug)]
 pub struct Setup {
@@ -78,10 +82,11 @@ pub struct Setup {
 ///
 /// # Errors
 /// [`OpenError`].
-pub async fn open(
+#[boxed]
+pub async fn open<'a>(
     data_dir: &DataDir,
     setup: Setup,
-    wal: impl Fn(&TopicRecord) -> WalConfig,
+    wal: &'a WalOf<'a>,
 ) -> Result<Metadata, OpenError> {
     let fs = setup.fs;
     let dir = data_dir.path().join(META_LOG_DIR);
@@ -165,7 +170,7 @@ async fn take_over(
     fs: &Arc<JournaledFileSystem>,
     data_dir: &DataDir,
     before: &MetaImage,
-    wal: impl Fn(&TopicRecord) -> WalConfig,
+    wal: &WalOf<'_>,
 ) -> Result<(), OpenError> {
     let io = |error| OpenError::Io {
         path: data_dir.path().to_owned(),
@@ -214,7 +219,16 @@ async fn partition_on_disk(
     number: u32,
 ) -> NewPartition {
     let name = topic.name.clone();
-    match WalWriter::new(Arc::clone(fs), wal, name, number).await {
+    match open_wal(
+        Arc::clone(fs),
+        wal,
+        (name, None),
+        number,
+        Arc::new(sq_sim::SystemClock),
+        None,
+    )
+    .await
+    {
         Ok(writer) => {
             let reader = writer.reader();
             let chain = chain(metadata, &reader.segments(), reader.start_offset());

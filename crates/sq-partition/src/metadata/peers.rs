@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use async_recursion::async_recursion as boxed;
 use futures_util::future::BoxFuture;
 use sq_meta::{BrokerId, PartitionId};
 use sq_replication::membership::{Cluster, Liveness};
@@ -59,6 +60,7 @@ impl Metadata {
     }
 
     /// The bytes of this broker's replicas that clients can read. `None` for a standalone broker, whose logs know theirs.
+    #[boxed]
     pub async fn replica_sizes(&self) -> Option<BTreeMap<PartitionId, u64>> {
         Some(self.replicator()?.visible_sizes().await)
     }

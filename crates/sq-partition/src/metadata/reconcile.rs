@@ -6,6 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use async_recursion::async_recursion as boxed;
 use sq_meta::{LinkState, NewSegment, Operation, Partition, PartitionId, ReplicaSet, SegmentId};
 use sq_roll::{Epoch, Start};
 use sq_storage::journal::JournaledFileSystem;
@@ -148,6 +149,7 @@ fn ours(metadata: &Metadata, id: PartitionId) -> Result<Arc<Partition>, ChainErr
 ///
 /// # Errors
 /// [`ChainError`].
+#[boxed]
 pub async fn reconcile(
     metadata: &Metadata,
     id: PartitionId,
@@ -171,6 +173,7 @@ pub async fn reconcile(
 ///
 /// # Errors
 /// [`ChainError`].
+#[boxed]
 pub async fn follow(
     metadata: &Metadata,
     id: PartitionId,
@@ -193,6 +196,7 @@ pub async fn follow(
 ///
 /// # Errors
 /// Any [`ChainError`] except [`ChainError::Meta`].
+#[boxed]
 pub async fn resume(
     metadata: &Metadata,
     id: PartitionId,

@@ -148,7 +148,7 @@ async fn try_open(fs: &InMemoryFileSystem, seed: u64) -> Result<(Meta, DataDir),
         reserve: None,
         commit_delay: Duration::ZERO,
     };
-    let meta = super::open(&data_dir, setup, wal).await;
+    let meta = super::open(&data_dir, setup, &wal).await;
     Ok((meta.map_err(|e| e.to_string())?, data_dir))
 }
 

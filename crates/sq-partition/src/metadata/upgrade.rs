@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use async_recursion::async_recursion as boxed;
 use sq_meta::{BrokerId, FEATURE_LEVEL, Feature};
 use sq_replication::{DirectoryLevel, FinalizeError, Release, Unversioned};
 
@@ -43,6 +44,7 @@ impl Metadata {
     }
 
     /// The releases of the brokers that answer.
+    #[boxed]
     pub async fn releases(&self) -> BTreeMap<BrokerId, Release> {
         match &*self.backend {
             Backend::Standalone(_, store) => {
@@ -53,6 +55,7 @@ impl Metadata {
     }
 
     /// Raises the feature level to this build's. Older releases then refuse the data.
+    #[boxed]
     pub async fn finalize_upgrade(&self) -> Result<(), FinalizeError> {
         match &*self.backend {
             Backend::Standalone(_, store) => {

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
+use async_recursion::async_recursion as boxed;
 use sq_meta::placement::ReplicaCount;
 use sq_protocol::batch::{BatchHeader, Marker};
 use sq_replication::Replicator;
@@ -205,6 +206,7 @@ impl Partition {
     }
 
     /// How the last attempt to open a standalone log ended.
+    #[boxed]
     pub async fn last_open(&self) -> OpenOutcome {
         match &self.0 {
             Backend::Local(p) => p.last_open().await,
@@ -213,6 +215,7 @@ impl Partition {
     }
 
     /// Tries now to open a standalone log that has failed to.
+    #[boxed]
     pub async fn retry_open(&self, accepts_loss: bool) -> OpenOutcome {
         match &self.0 {
             Backend::Local(p) => p.retry_open(accepts_loss).await,
@@ -359,6 +362,7 @@ impl Partition {
     }
 
     /// Like [`write_marker`](Self::write_marker), for a commit after the backup's `cut` began.
+    #[boxed]
     pub async fn write_marker_after(
         &self,
         marker: Marker,
@@ -525,6 +529,7 @@ impl Partition {
     ///
     /// # Errors
     /// The log is not open.
+    #[boxed]
     pub async fn end_of_epoch(&self, epoch: i32) -> Result<Option<EpochEnd>, Unavailable> {
         self.readable().await?;
         self.end_of_epoch_now(epoch)
@@ -588,6 +593,7 @@ impl Partition {
 
 /// Deletion and retention in the live log alone.
 impl Partition {
+    #[boxed]
     pub async fn delete_live(&self, to: DeleteTo, cause: &'static str) -> Result<u64, DeleteError> {
         match &self.0 {
             Backend::Local(p) => p.delete_records(to, cause).await,

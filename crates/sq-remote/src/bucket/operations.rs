@@ -2,6 +2,7 @@
 
 use std::ops::Range;
 
+use async_recursion::async_recursion as boxed;
 use bytes::Bytes;
 use sq_meta::TierObject;
 use sq_replication::Entry;
@@ -11,6 +12,7 @@ use crate::object::{BLOCK_BYTES, Block, decode_index, index_bytes};
 
 impl dyn Bucket {
     /// Checks that this process may list, write, read and delete. `nonce` names the test object.
+    #[boxed]
     pub async fn check_access(&self, nonce: u64) -> Result<(), Error> {
         self.folders().await?;
         let key = format!("sq-config-check-{nonce:016x}");
@@ -33,6 +35,7 @@ impl dyn Bucket {
     }
 
     /// Copies the first `bytes` of an object by downloading and uploading them.
+    #[boxed]
     pub async fn stream_to(
         &self,
         from: &str,
@@ -49,6 +52,7 @@ impl dyn Bucket {
     }
 
     /// The offsets of each block of an object.
+    #[boxed]
     pub async fn block_offsets(
         &self,
         key: &str,
@@ -59,6 +63,7 @@ impl dyn Bucket {
     }
 
     /// The verified entries of the block that holds `offset`.
+    #[boxed]
     pub async fn read_block(
         &self,
         key: &str,

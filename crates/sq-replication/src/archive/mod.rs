@@ -5,6 +5,7 @@ mod sweeper;
 
 use std::sync::Arc;
 
+use async_recursion::async_recursion as boxed;
 use sq_meta::placement::ReplicaCount;
 use sq_meta::{BrokerId, PartitionId, ReplicaSet, SealedSegment, Segment, SegmentId};
 use sq_storage::scheduler::IoClass;
@@ -71,6 +72,7 @@ impl ArchiveStore {
     }
 
     /// Appends to a pending segment that starts at `base`. Returns once every replica has synced.
+    #[boxed]
     pub async fn append(
         &self,
         partition: PartitionId,
@@ -99,6 +101,7 @@ impl ArchiveStore {
     }
 
     /// Reads up to `max_bytes`, but at least the entry that holds `from`.
+    #[boxed]
     pub async fn read(
         &self,
         partition: PartitionId,
@@ -117,6 +120,7 @@ impl ArchiveStore {
     }
 
     /// The first entry at or after offset `from` with a timestamp of at least `timestamp_ms`.
+    #[boxed]
     pub async fn find_by_timestamp(
         &self,
         partition: PartitionId,
@@ -133,6 +137,7 @@ impl ArchiveStore {
     }
 
     /// The next offset after the damaged `from` that any replica can read, or the segment's end.
+    #[boxed]
     pub async fn damage_end(
         &self,
         partition: PartitionId,

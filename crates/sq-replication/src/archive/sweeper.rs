@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use async_recursion::async_recursion as boxed;
 use sq_meta::{BrokerId, MetaState, PartitionId, Segment, SegmentId, TopicId};
 use sq_sim::Clock;
 use sq_storage::journal::JournaledFileSystem;
@@ -24,6 +25,7 @@ pub struct Sweeper {
 
 impl Sweeper {
     /// Opens the store in `config.data_dir`.
+    #[boxed]
     pub async fn open(
         fs: Arc<JournaledFileSystem>,
         clock: Arc<dyn Clock>,
@@ -126,6 +128,7 @@ impl Sweeper {
     }
 
     /// Closes all files.
+    #[boxed]
     pub async fn close(&self) {
         self.store.close().await;
     }

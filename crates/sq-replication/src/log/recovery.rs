@@ -15,6 +15,7 @@
 use std::collections::BTreeSet;
 use std::ops::Range;
 
+use async_recursion::async_recursion as boxed;
 use futures_util::future::join_all;
 use sq_meta::{BrokerId, Feature, Loss, Operation, Partition, SegmentId};
 use sq_roll::Start;
@@ -72,6 +73,7 @@ impl ReplicatedLog {
     ///
     /// # Errors
     /// [`RecoveryError`].
+    #[boxed]
     pub async fn check_lost(&self) -> Result<(), RecoveryError> {
         let chain = self.shared.chain().ok_or_else(superseded)?;
         survey(&self.shared, &chain).await.map(drop)
@@ -82,6 +84,7 @@ impl ReplicatedLog {
     ///
     /// # Errors
     /// [`RecoveryError`].
+    #[boxed]
     pub async fn recover(&self, is_dry_run: bool) -> Result<Recovery, RecoveryError> {
         let (log, cluster) = (&self.shared, &self.shared.context.cluster);
         cluster

@@ -7,6 +7,7 @@
 
 use std::time::Duration;
 
+use async_recursion::async_recursion as boxed;
 use sq_meta::Partition;
 use sq_sim::task::timeout;
 
@@ -26,6 +27,7 @@ impl ReplicatedLog {
     ///
     /// # Errors
     /// An open segment has no intact replica that answers.
+    #[boxed]
     pub async fn replay_into(&self, machine: &dyn StateMachine) -> Result<(), ReplicaError> {
         let log = &self.shared;
         if attempt(log, machine).await.is_ok() {

@@ -9,6 +9,7 @@
 
 use std::time::Duration;
 
+use async_recursion::async_recursion as boxed;
 use sq_meta::Operation;
 use sq_roll::internal::expiry_clock;
 use sq_storage::Retention;
@@ -31,6 +32,7 @@ impl ReplicatedLog {
     /// # Errors
     /// [`LogError::OutOfRange`] above the high watermark. After other errors the deletion may
     /// still take effect.
+    #[boxed]
     pub async fn delete_before(&self, offset: u64) -> Result<u64, LogError> {
         let (status, _) = self.locate(offset, 0)?;
         if offset > status.high_watermark {
@@ -92,6 +94,7 @@ impl ReplicatedLog {
     }
 
     /// The end of the segments that [`retain`](Self::retain) would delete if the log began at `start`.
+    #[boxed]
     pub async fn expired_from(&self, retention: Retention, start: u64) -> Result<u64, LogError> {
         let (_, locations) = self.locate(start, usize::MAX)?;
         let sealed_end = self.shared.chain().map_or(0, |chain| chain.active.base);
@@ -117,6 +120,7 @@ impl ReplicatedLog {
     ///
     /// # Errors
     /// [`LogError`]; nothing is deleted while a segment's size and age are unknown.
+    #[boxed]
     pub async fn retain(&self, retention: Retention) -> Result<(), LogError> {
         let (status, _) = self.locate(0, 0)?;
         let expired = self.expired_from(retention, 0).await?;
@@ -147,12 +151,14 @@ impl ReplicatedLog {
     }
 
     /// The age by which retention would judge the segment that holds `offset`, if that is known.
+    #[boxed]
     pub async fn age_at(&self, offset: u64) -> Option<Duration> {
         Some(self.age(self.summary_at(offset).await?))
     }
 
     /// The stored time of the last append to the segment that holds `offset`, and how long ago a
     /// replica saw it.
+    #[boxed]
     pub async fn last_append(&self, offset: u64) -> Option<(u64, Duration)> {
         let cached = self.summary_at(offset).await?;
         let since = self

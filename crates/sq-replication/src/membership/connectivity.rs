@@ -10,6 +10,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use async_recursion::async_recursion as boxed;
 use futures_util::future::join_all;
 use sq_meta::BrokerId;
 use sq_sim::{CollectMap, Instant};
@@ -30,6 +31,7 @@ pub(super) struct Checks {
 
 impl Cluster {
     /// Opens a new connection to each of these brokers, and returns the causes of the failures.
+    #[boxed]
     pub async fn check_connections(
         &self,
         peers: &BTreeSet<BrokerId>,

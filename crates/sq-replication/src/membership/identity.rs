@@ -4,6 +4,7 @@
 use std::io;
 use std::path::Path;
 
+use async_recursion::async_recursion as boxed;
 use bytes::{BufMut, Bytes};
 use prost::Message;
 use sq_meta::BrokerId;
@@ -50,6 +51,7 @@ pub async fn is_member(fs: &dyn FileSystem, data_dir: &Path) -> io::Result<bool>
 ///
 /// # Errors
 /// The membership file is unreadable or corrupt.
+#[boxed]
 pub async fn member_id(fs: &dyn FileSystem, data_dir: &Path) -> io::Result<Option<BrokerId>> {
     let identity = Identity::read(fs, data_dir).await?;
     Ok(identity.and_then(|identity| identity.id).map(BrokerId))
@@ -59,6 +61,7 @@ pub async fn member_id(fs: &dyn FileSystem, data_dir: &Path) -> io::Result<Optio
 ///
 /// # Errors
 /// The membership file is unreadable or corrupt.
+#[boxed]
 pub async fn has_replica_store(fs: &dyn FileSystem, data_dir: &Path) -> io::Result<bool> {
     Ok(Identity::read(fs, data_dir)
         .await?
@@ -69,6 +72,7 @@ pub async fn has_replica_store(fs: &dyn FileSystem, data_dir: &Path) -> io::Resu
 ///
 /// # Errors
 /// The membership file cannot be read or written.
+#[boxed]
 pub async fn record_replica_store(fs: &dyn FileSystem, data_dir: &Path) -> io::Result<()> {
     let mut identity = Identity::read(fs, data_dir)
         .await?

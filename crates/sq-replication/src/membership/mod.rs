@@ -47,6 +47,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use async_recursion::async_recursion as boxed;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use sq_meta::{BrokerId, MetaState, Operation, Outcome};
@@ -217,6 +218,7 @@ impl Cluster {
     /// # Errors
     /// [`ProposeError::Rejected`], or [`ProposeError::Unknown`] once none of this broker's
     /// proposals has committed for [`PROPOSE_TIMEOUT`].
+    #[boxed]
     pub async fn propose(&self, operation: Operation) -> Result<Outcome, ProposeError> {
         let (pending, outcome) = proposer::Pending::new(operation)?;
         if !self.inner.commit_delay.is_zero() {
@@ -270,6 +272,7 @@ impl Cluster {
     }
 
     /// Asks the controller for the state of the Raft quorum. `None` if there is no controller.
+    #[boxed]
     pub async fn quorum(&self) -> Option<Quorum> {
         let asking = self.ask(self.controller()?, Request::DescribeQuorum(()));
         match timeout(self.clock(), SESSION_TIMEOUT, asking).await? {
@@ -290,6 +293,7 @@ impl Cluster {
     }
 
     /// Closes the peer listener, all connections and the metadata log.
+    #[boxed]
     pub async fn shut_down(&self) {
         self.inner.endpoint.shut_down().await;
         self.end_session();

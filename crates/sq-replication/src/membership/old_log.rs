@@ -6,6 +6,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use async_recursion::async_recursion as boxed;
 use sq_meta::MetaState;
 use sq_sim::{CollectMap, EntryKind, FileSystem};
 use tokio::sync::OnceCell;
@@ -61,6 +62,7 @@ impl OldLog {
 ///
 /// # Errors
 /// The data directory cannot be listed.
+#[boxed]
 pub async fn newer_logs(
     fs: &dyn FileSystem,
     dir: &Path,

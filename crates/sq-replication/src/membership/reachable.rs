@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use async_recursion::async_recursion as boxed;
 use futures_util::future::join_all;
 use sq_meta::BrokerId;
 use sq_sim::CollectMap;
@@ -16,6 +17,7 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Cluster {
     /// The voters in this broker's own log, and whether each answers it now. Empty if it knows none.
+    #[boxed]
     pub async fn probe_voters(&self) -> BTreeMap<BrokerId, bool> {
         let own = self.ask(self.id(), Request::OwnQuorum(()));
         let own = timeout(self.clock(), SESSION_TIMEOUT, own).await;

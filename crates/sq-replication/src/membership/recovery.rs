@@ -21,6 +21,7 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use async_recursion::async_recursion as boxed;
 use sq_meta::{
     BrokerId, MetaState, OpenError, PartitionId, Rejection, Segment, StoreConfig, StoredLog,
 };
@@ -80,6 +81,7 @@ impl RecoveryPlan {
     ///
     /// # Errors
     /// [`QuorumRecoveryError`].
+    #[boxed]
     pub async fn read(
         fs: Arc<JournaledFileSystem>,
         data_dir: &Path,
@@ -125,6 +127,7 @@ impl RecoveryPlan {
     ///
     /// # Errors
     /// [`QuorumRecoveryError::Write`].
+    #[boxed]
     pub async fn apply(
         &self,
         fs: Arc<JournaledFileSystem>,

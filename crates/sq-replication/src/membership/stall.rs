@@ -15,6 +15,7 @@ use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
+use async_recursion::async_recursion as boxed;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use sq_sim::FileSystem;
@@ -181,6 +182,7 @@ pub(super) async fn write_probe(fs: &dyn FileSystem, data_dir: &Path) -> io::Res
 ///
 /// # Errors
 /// An I/O error.
+#[boxed]
 pub async fn write_probe_of(fs: &dyn FileSystem, path: &Path, bytes: usize) -> io::Result<()> {
     let file = match fs.open(path).await {
         Err(error) if error.kind() == io::ErrorKind::NotFound => fs.create_new(path).await?,

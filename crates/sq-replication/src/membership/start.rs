@@ -25,6 +25,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use sq_meta::{
     AUTOMATIC_LEVEL, Broker, BrokerId, MetaLog, MetaLogConfig, MetaLogPeers, MetaState, Operation,
@@ -51,6 +52,8 @@ use crate::peer::{Endpoint, Local, Runtimes, Secret, UNASSIGNED};
 
 /// Gives an election timeout of 1.2 s, so that an election fits in the session timeout.
 const RAFT_HEARTBEAT: Duration = Duration::from_millis(150);
+
+type OnWaiting<'a> = Box<dyn FnOnce(&Cluster) + Send + 'a>;
 
 /// How a data directory becomes a member. A member can always be restarted with the same arguments.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -217,19 +220,28 @@ impl Cluster {
     pub async fn start(
         fs: Arc<JournaledFileSystem>,
         config: ClusterConfig,
-        on_waiting: impl FnOnce(&Self),
+        on_waiting: impl FnOnce(&Self) + Send,
     ) -> Result<Self, StartError> {
         let runtimes = config.has_own_threads.then(Runtimes::separate);
         let runtimes = runtimes.transpose()?.unwrap_or_default();
-        let starting = Box::pin(Self::start_on(&runtimes, fs, config, on_waiting));
-        runtimes.in_control(starting).await
+        Self::start_boxed(&runtimes, fs, config, Box::new(on_waiting)).await
+    }
+
+    /// Boxed, so that it compiles once, in this crate.
+    fn start_boxed<'a>(
+        runtimes: &'a Runtimes,
+        fs: Arc<JournaledFileSystem>,
+        config: ClusterConfig,
+        on_waiting: OnWaiting<'a>,
+    ) -> BoxFuture<'a, Result<Self, StartError>> {
+        Box::pin(runtimes.in_control(Box::pin(Self::start_on(runtimes, fs, config, on_waiting))))
     }
 
     async fn start_on(
         runtimes: &Runtimes,
         fs: Arc<JournaledFileSystem>,
         config: ClusterConfig,
-        on_waiting: impl FnOnce(&Self),
+        on_waiting: OnWaiting<'_>,
     ) -> Result<Self, StartError> {
         let identity = Identity::read(&*fs, &config.data_dir).await?;
         let mut identity = identity.unwrap_or_else(|| new_identity(&config));

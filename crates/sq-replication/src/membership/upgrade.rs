@@ -16,6 +16,7 @@ use std::fmt::Debug;
 use std::io;
 use std::time::Duration;
 
+use async_recursion::async_recursion as boxed;
 use async_trait::async_trait;
 use futures_util::future::join_all;
 use prost::Message;
@@ -118,6 +119,7 @@ pub enum FinalizeError {
 
 impl Cluster {
     /// The releases of this broker, and of the live members that answer promptly.
+    #[boxed]
     pub async fn releases(&self) -> BTreeMap<BrokerId, Release> {
         let view = self.liveness().borrow().clone();
         let mut members = self.current_members();
@@ -129,6 +131,7 @@ impl Cluster {
     ///
     /// # Errors
     /// [`FinalizeError`].
+    #[boxed]
     pub async fn finalize_upgrade(&self) -> Result<(), FinalizeError> {
         let caught_up = self.propose(Operation::Batch(Vec::new())).await;
         caught_up.map_err(FinalizeError::Unavailable)?;

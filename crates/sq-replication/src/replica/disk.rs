@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use sq_sim::{Clock, DirEntry, EntryKind, FileSystem};
-use sq_storage::journal::JournaledFileSystem;
+use sq_storage::journal::{JournaledFileSystem, open_wal};
 use sq_storage::wal::manifest::MANIFEST_NAME;
 use sq_storage::wal::segment::{SEGMENT_HEADER_LEN, SegmentName};
 use sq_storage::wal::{CACHED_MARK, WriteBack};
@@ -120,7 +120,7 @@ impl Disk {
     ) -> Result<WalWriter<JournaledFileSystem>, ReplicaError> {
         let name = TopicName::new(name).map_err(ReplicaError::unavailable)?;
         let (fs, clock) = (Arc::clone(&self.fs), Arc::clone(&self.clock));
-        Ok(WalWriter::with_clock(fs, config, name, partition, clock).await?)
+        Ok(open_wal(fs, config, (name, None), partition, clock, None).await?)
     }
 
     /// Durably creates the files of an empty replica. The caller runs its maintenance from then on.

@@ -6,6 +6,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use async_recursion::async_recursion as boxed;
 use sq_meta::{BrokerId, MetaState, PartitionId, Segment, SegmentId};
 use sq_sim::{FileSystem, SystemClock, create_dir_durably};
 use sq_storage::WalConfig;
@@ -34,6 +35,7 @@ pub enum Pending {
 ///
 /// # Errors
 /// The directory cannot be listed.
+#[boxed]
 pub async fn unlisted_replicas(
     fs: &dyn FileSystem,
     dir: &Path,
@@ -179,6 +181,7 @@ async fn log_bytes(fs: &dyn FileSystem, replica: &Path) -> io::Result<u64> {
 ///
 /// # Errors
 /// Any I/O error. The call is safe to repeat.
+#[boxed]
 pub async fn set_aside_unassigned(
     fs: &Arc<JournaledFileSystem>,
     dir: &Path,
@@ -233,6 +236,7 @@ pub async fn set_aside_unassigned(
 ///
 /// # Errors
 /// A directory cannot be listed.
+#[boxed]
 pub async fn count_set_aside(
     fs: &dyn FileSystem,
     dir: &Path,

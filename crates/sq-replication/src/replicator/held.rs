@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use async_recursion::async_recursion as boxed;
 use sq_meta::{MetaState, PartitionId, TopicId};
 
 use super::Replicator;
@@ -10,6 +11,7 @@ use crate::model::segment::SegmentKey;
 
 impl Replicator {
     /// The end offset and the size of each replica here of a sealed segment that ends by `offset`.
+    #[boxed]
     pub async fn sizes_below(&self, id: PartitionId, offset: u64) -> Vec<(u64, u64)> {
         let (state, me) = (self.cluster().state(), self.cluster().id());
         let live = state
@@ -30,6 +32,7 @@ impl Replicator {
     }
 
     /// Like [`sizes`](Self::sizes), without the segments that the undo window hides entirely.
+    #[boxed]
     pub async fn visible_sizes(&self) -> BTreeMap<PartitionId, u64> {
         let mut sizes = self.sizes().await;
         for (id, bytes) in &mut sizes {
@@ -46,6 +49,7 @@ impl Replicator {
     }
 
     /// Removes the entries of deleted replicas from the staging log.
+    #[boxed]
     pub async fn erase_staged(&self) -> Result<(), ReplicaError> {
         self.store.erase_staged().await
     }

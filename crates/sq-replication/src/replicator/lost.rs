@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use async_recursion::async_recursion as boxed;
 use sq_meta::{BrokerId, MetaState, PartitionId, Segment};
 
 use super::{Replicator, ReplicatorConfig};
@@ -24,6 +25,7 @@ impl Replicator {
     }
 
     /// Asks a broker whether it has all its replicas, as far as it knows. `None` without an answer.
+    #[boxed]
     pub async fn is_intact(&self, broker: BrokerId) -> Option<bool> {
         if broker == self.cluster().id() {
             return Some(self.unverified_replicas() == 0 && self.checked_damage() == Some(0));

@@ -24,6 +24,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use async_recursion::async_recursion as boxed;
 use bytes::Bytes;
 use registry::Registry;
 use repair::Repair;
@@ -128,6 +129,7 @@ impl Replicator {
     ///
     /// # Errors
     /// The replica directory or its catalog cannot be read.
+    #[boxed]
     pub async fn open(
         fs: Arc<JournaledFileSystem>,
         clock: Arc<dyn Clock>,
@@ -224,6 +226,7 @@ impl Replicator {
     ///
     /// # Errors
     /// The disk's error.
+    #[boxed]
     pub async fn import_state(
         &self,
         partition: PartitionId,
@@ -384,6 +387,7 @@ impl Replicator {
     }
 
     /// The bytes that this broker stores of each partition.
+    #[boxed]
     pub async fn sizes(&self) -> BTreeMap<PartitionId, u64> {
         let mut sizes = BTreeMap::new();
         for key in self.store.keys() {
@@ -410,6 +414,7 @@ impl Replicator {
     }
 
     /// Moves a partition's leadership. Returns whether `to` leads it within `timeout`.
+    #[boxed]
     pub async fn transfer(&self, partition: PartitionId, to: BrokerId, timeout: Duration) -> bool {
         controller::transfer(&self.context, partition, to, timeout).await
     }
@@ -425,6 +430,7 @@ impl Replicator {
     }
 
     /// Stops all logs and closes the replicas, with everything acknowledged synced.
+    #[boxed]
     pub async fn close(&self) {
         self.stop.cancel();
         self.store.close().await;

@@ -10,6 +10,7 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use async_recursion::async_recursion as boxed;
 use futures_util::future::join_all;
 use sq_meta::Partition;
 use sq_sim::task::timeout;
@@ -33,6 +34,7 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 impl Replicator {
     /// Hands this broker's vote and partitions to others. Keep serving clients until this returns,
     /// which takes 45 seconds at most.
+    #[boxed]
     pub async fn hand_over(&self) {
         let (context, now) = (&self.context, || self.context.node.now());
         context.cluster.announce_stopping();

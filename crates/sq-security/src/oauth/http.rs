@@ -4,6 +4,7 @@ use std::io;
 use std::path::Path;
 use std::time::Duration;
 
+use async_recursion::async_recursion as boxed;
 use reqwest::{Client, RequestBuilder, StatusCode, Url};
 use sq_sim::FileSystem;
 use sq_util::{atomic_file, text};
@@ -68,6 +69,7 @@ pub(super) async fn send(request: RequestBuilder) -> io::Result<(StatusCode, Vec
 }
 
 /// Reads a bearer token that another program keeps current, as Kubernetes does.
+#[boxed]
 pub async fn read_token_file(fs: &dyn FileSystem, path: &Path) -> io::Result<String> {
     let failed =
         |why: &dyn std::fmt::Display| io::Error::other(format!("{}: {why}", path.display()));

@@ -12,6 +12,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 use std::{fmt, io};
 
+use async_recursion::async_recursion as boxed;
 use async_trait::async_trait;
 use sq_config::OAuthSettings;
 use sq_sim::{Clock, FileSystem};
@@ -86,6 +87,7 @@ async fn endpoint(
 }
 
 /// Reads the keys once, and returns their number.
+#[boxed]
 pub async fn check_keys(
     settings: &OAuthSettings,
     fs: Arc<dyn FileSystem>,
@@ -154,6 +156,7 @@ impl fmt::Debug for Issuer {
 
 impl Issuer {
     /// `None` without an issuer. Does not wait for the keys.
+    #[boxed]
     pub async fn start(
         settings: &OAuthSettings,
         fs: &Arc<dyn FileSystem>,
@@ -252,6 +255,7 @@ impl Issuer {
     }
 
     /// Checks a token that came from `address`.
+    #[boxed]
     pub async fn verify(&self, token: &str, address: IpAddr) -> Result<Identity, TokenError> {
         let jwt = Jwt::parse(token, &self.settings, self.clock.wall_ms());
         let jwt = Arc::new(jwt.map_err(TokenError::Invalid)?);

@@ -3,6 +3,7 @@
 use std::time::Duration;
 use std::{fmt, io};
 
+use async_recursion::async_recursion as boxed;
 use reqwest::{RequestBuilder, StatusCode};
 use serde_json::Value;
 use sq_sim::{Clock, FileSystem, Instant};
@@ -85,6 +86,7 @@ impl fmt::Debug for TokenSource {
 
 impl TokenSource {
     /// `ca` replaces the system's CAs.
+    #[boxed]
     pub async fn new(
         (url, request): (&str, TokenRequest),
         ca: Option<Source>,
@@ -109,6 +111,7 @@ impl TokenSource {
 
     /// A token is used for a third of its life, so that a session's renewal gets a new one. While the
     /// issuer fails, it is used until it expires.
+    #[boxed]
     pub async fn token(&self, id: &str, secret: &str, clock: &dyn Clock) -> io::Result<String> {
         let mut last = self.last.lock().await;
         let within = |token: &Token, part: u32| {
@@ -129,6 +132,7 @@ impl TokenSource {
     }
 
     /// Drops a token that a broker has refused.
+    #[boxed]
     pub async fn forget(&self) {
         *self.last.lock().await = None;
     }

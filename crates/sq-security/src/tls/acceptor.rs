@@ -4,6 +4,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use async_recursion::async_recursion as boxed;
 use sq_config::TlsFiles;
 use sq_sim::{Clock, FileSystem, Stream};
 use tokio::io::AsyncWriteExt;
@@ -29,6 +30,7 @@ pub struct Acceptor {
 }
 
 impl Acceptor {
+    #[boxed]
     pub async fn start(
         files: &TlsFiles,
         usage: Usage,

@@ -6,6 +6,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use async_recursion::async_recursion as boxed;
 use sq_config::{ClientAuth, TlsFiles};
 use sq_sim::FileSystem;
 use tokio_rustls::rustls::ServerConfig;
@@ -171,6 +172,7 @@ fn expiry_warning(identity: &Identity, now_ms: u64) -> Option<String> {
 }
 
 /// For `sq config check`. Fails where a start would, and returns why peers or clients would reject the certificate.
+#[boxed]
 pub async fn check_files(
     fs: &dyn FileSystem,
     files: &TlsFiles,

@@ -4,6 +4,7 @@ use std::fmt::Display;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use async_recursion::async_recursion as boxed;
 use bytes::Bytes;
 use sq_config::{Secret, TlsFiles};
 use sq_sim::FileSystem;
@@ -106,6 +107,7 @@ impl Material {
         .await
     }
 
+    #[boxed]
     pub async fn read_sources(
         fs: &dyn FileSystem,
         cert: Option<Source>,

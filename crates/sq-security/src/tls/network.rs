@@ -4,6 +4,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use async_recursion::async_recursion as boxed;
 use async_trait::async_trait;
 use sq_config::{HostPort, TlsFiles};
 use sq_sim::{Clock, FileSystem, Listener, Network, Resolver, Stream};
@@ -26,6 +27,7 @@ pub struct TlsNetwork {
 
 impl TlsNetwork {
     /// Peers connect to this broker at `host`.
+    #[boxed]
     pub async fn start(
         inner: Arc<dyn Network>,
         files: &TlsFiles,

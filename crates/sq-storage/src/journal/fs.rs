@@ -7,17 +7,20 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
+use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
 
 use async_trait::async_trait;
 use parking_lot::Mutex;
-use sq_sim::{FileHandle, FileSystem};
+use sq_sim::{Clock, FileHandle, FileSystem};
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::file::{File, FileTable, Name, NewName};
 use super::handle::Handle;
 use super::service::Service;
 use crate::scheduler::{ScheduledFileSystem, Schedulers};
+use crate::topic::TopicName;
+use crate::wal::{RecoveryVisitor, WalConfig, WalWriter};
 
 /// The journal of one data directory. It passes all I/O through until it is
 /// [started](JournaledFileSystem::start).
@@ -82,6 +85,21 @@ impl Journal {
         }
         Ok(files)
     }
+}
+
+/// [`WalWriter::open_as`], boxed so that recovery compiles once, in this crate.
+#[doc(hidden)]
+pub fn open_wal(
+    fs: Arc<JournaledFileSystem>,
+    config: WalConfig,
+    names: (TopicName, Option<TopicName>),
+    partition: u32,
+    clock: Arc<dyn Clock>,
+    visitor: Option<&mut dyn RecoveryVisitor>,
+) -> Pin<Box<dyn Future<Output = crate::Result<WalWriter<JournaledFileSystem>>> + Send + '_>> {
+    Box::pin(WalWriter::open_as(
+        fs, config, names, partition, clock, visitor,
+    ))
 }
 
 /// Passes all I/O through, for code that takes the broker's file system type and has no journal.

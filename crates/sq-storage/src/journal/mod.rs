@@ -63,9 +63,9 @@ use std::io;
 use std::sync::Arc;
 
 pub use self::config::{JOURNAL_DIR, JournalConfig};
-#[doc(hidden)]
-pub use self::fs::unjournaled;
 pub use self::fs::{Journal, JournaledFileSystem};
+#[doc(hidden)]
+pub use self::fs::{open_wal, unjournaled};
 #[doc(hidden)]
 pub use self::recovery::offers_loss;
 pub use self::recovery::{inspect, replay};

@@ -18,7 +18,7 @@ use sq_protocol::admin::restore::Loss;
 use sq_protocol::batch::{BatchBuilder, assign};
 use sq_replication::Entry;
 use sq_sim::Clock;
-use sq_storage::journal::JournaledFileSystem;
+use sq_storage::journal::{JournaledFileSystem, open_wal};
 use sq_storage::{Batch, TopicName, WalConfig, WalWriter};
 
 use super::blocks::Blocks;
@@ -170,7 +170,7 @@ impl Writer<'_> {
             reserve: None,
             commit_delay: Duration::ZERO,
         };
-        let meta = metadata::open(dir, setup, |_| self.wal.clone()).await?;
+        let meta = metadata::open(dir, setup, &|_| self.wal.clone()).await?;
         let written = async {
             meta.register().await?;
             for chunk in commits(&self.operations(&meta, &needed)) {
@@ -243,7 +243,7 @@ impl Writer<'_> {
         partition: u32,
     ) -> Result<WalWriter<JournaledFileSystem>> {
         let (fs, clock) = (Arc::clone(self.fs), Arc::clone(self.clock));
-        Ok(WalWriter::with_clock(fs, self.wal.clone(), topic, partition, clock).await?)
+        Ok(open_wal(fs, self.wal.clone(), (topic, None), partition, clock, None).await?)
     }
 
     /// Writes an empty log at the end of each tier.

@@ -16,6 +16,7 @@ pub(super) mod tier;
 
 use std::sync::Arc;
 
+use async_recursion::async_recursion as boxed;
 use sq_meta::{Archive, ArchiveChange, Archived, MetaState, Operation, ProposeError, Tier};
 use sq_replication::{ArchiveStore, Entry, ReplicaError};
 use sq_roll::internal::ExpiryClock;
@@ -132,6 +133,7 @@ impl PartitionArchive {
         }))
     }
 
+    #[boxed]
     pub async fn change(&self, epoch: u32, change: ArchiveChange) -> Result<(), ProposeError> {
         let partition = self.view.id;
         let operation = Operation::Archive {

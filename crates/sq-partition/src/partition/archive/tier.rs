@@ -8,6 +8,7 @@
 use std::ops::Range;
 use std::sync::Arc;
 
+use async_recursion::async_recursion as boxed;
 use sq_meta::{Operation, ProposeError, Tier, TierChange, TierObject};
 use sq_remote::Remote;
 use sq_replication::Entry;
@@ -16,6 +17,7 @@ use super::{PartitionArchive, decode, entry};
 use crate::partition::{ReadError, StoredBatch};
 
 impl PartitionArchive {
+    #[boxed]
     pub async fn change_tier(&self, epoch: u32, change: TierChange) -> Result<(), ProposeError> {
         let partition = self.view.id;
         let operation = Operation::Tier {

@@ -3,6 +3,7 @@
 use std::ops::Range;
 use std::path::Path;
 
+use async_recursion::async_recursion as boxed;
 use sq_protocol::batch::Unpacked;
 use sq_sim::{DirEntry, FileSystem};
 use sq_storage::wal::segment::{SEGMENT_HEADER_LEN, SegmentHeader, SegmentName, prepared_id};
@@ -28,6 +29,7 @@ pub struct Remains {
 
 impl Partition {
     /// Deletes the files that a standalone log keeps for recycling, and keeps none until its next roll.
+    #[boxed]
     pub async fn discard_spares(&self) {
         if let Ok(local) = self.local() {
             // A log that is not open has none.
@@ -36,6 +38,7 @@ impl Partition {
     }
 
     /// On the leader, speeds up the deletion of what lies below the stored start, and tells what is left.
+    #[boxed]
     pub async fn erase(&self, max_decompressed_bytes: usize) -> anyhow::Result<Remains> {
         self.drop_emptied().await;
         let (reader, mut remains) = (self.try_stored()?, Remains::default());

@@ -11,6 +11,7 @@
 
 use std::ops::Range;
 
+use async_recursion::async_recursion as boxed;
 use sq_config::Tiering;
 use sq_meta::{
     Cause, Contents, Feature, Guard, Hold, Operation, ProposeError, Rejection, UndoChange,
@@ -53,6 +54,7 @@ impl Piece {
 
 impl PartitionReader {
     /// Every readable offset once, in order: the objects that only the bucket has, and then the segments.
+    #[boxed]
     pub async fn pieces(&self) -> Result<Vec<Piece>, ReadError> {
         let (live, view) = (self.live_segments().await?, self.view());
         let piece = |offsets, bytes| Piece { offsets, bytes };
@@ -68,6 +70,7 @@ impl PartitionReader {
     }
 
     /// The size and age of the readable records.
+    #[boxed]
     pub async fn contents(&self) -> Result<Contents, ReadError> {
         Ok(Contents {
             offsets: self.high_watermark().saturating_sub(self.start_offset()),
@@ -98,6 +101,7 @@ impl Partition {
     }
 
     /// Like [`delete_records`](Self::delete_records), through the undo window.
+    #[boxed]
     pub async fn hide_records(&self, to: DeleteTo, cause: Cause) -> Result<u64, DeleteError> {
         let Some(archive) = self.holding().await else {
             let stored = self.delete_records(to).await?;
@@ -116,6 +120,7 @@ impl Partition {
 
     /// Like [`retain_with`](Self::retain_with), through the undo window. Hides nothing unless the
     /// topic still has the `settings` that gave `retention`, since an undo changes them. Returns the new hold.
+    #[boxed]
     pub async fn expire_records(
         &self,
         (retention, settings): (Retention, Guard),
@@ -244,6 +249,7 @@ impl Partition {
     }
 
     /// Rolls the active segment, so that it can be deleted without the later records.
+    #[boxed]
     pub async fn end_segment(&self) {
         if let Some(partition) = self.as_replicated() {
             partition.log.end_segment();
@@ -253,6 +259,7 @@ impl Partition {
     }
 
     /// Deletes the segments that have no stored record left, the active one too.
+    #[boxed]
     pub async fn drop_emptied(&self) {
         self.retain_live(Retention::default(), true).await;
         self.wait_for_roll().await;

@@ -7,6 +7,7 @@ mod tier;
 
 use std::time::Duration;
 
+use async_recursion::async_recursion as boxed;
 use sq_config::Tiering;
 use sq_meta::{ArchiveChange, NewSegment, ProposeError, TierChange};
 use sq_replication::LiveSegment;
@@ -51,6 +52,7 @@ impl Partition {
     ///
     /// # Errors
     /// The target is beyond the end, the log is not open, or storage failed.
+    #[boxed]
     pub async fn delete_records(&self, to: DeleteTo) -> Result<u64, DeleteError> {
         let Some(archive) = self.archive() else {
             return self.delete_live(to, "request").await;
@@ -81,6 +83,7 @@ impl Partition {
 
     /// Applies retention if the log is open. An expired active segment is emptied and, if
     /// `may_roll`, a roll is requested.
+    #[boxed]
     pub async fn retain(&self, retention: Retention, may_roll: bool) {
         self.retain_with(retention, Tiering::Unconfigured, may_roll)
             .await;
@@ -132,6 +135,7 @@ impl Partition {
     }
 
     /// Names the pending segment of the archive, or abandons it.
+    #[boxed]
     pub async fn begin_archive(
         &self,
         archive: &PartitionArchive,

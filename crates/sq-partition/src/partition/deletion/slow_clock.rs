@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use async_recursion::async_recursion as boxed;
 use sq_sim::Clock;
 
 use crate::partition::live::LiveLog;
@@ -47,6 +48,7 @@ pub(super) fn choose(stamped_ms: u64, corrected_ms: u64, now_ms: u64) -> u64 {
 
 impl Partition {
     /// Annotates `batches`, which come from one segment of a topic with this `segment.ms`.
+    #[boxed]
     pub async fn correct_times(
         &self,
         batches: &mut [StoredBatch],

@@ -4,6 +4,7 @@
 use std::ops::Range;
 use std::time::Duration;
 
+use async_recursion::async_recursion as boxed;
 use sq_config::Tiering;
 use sq_meta::{Operation, Tier, TierChange, TierObject};
 use sq_sim::Clock;
@@ -54,6 +55,7 @@ fn uploaded(view: &PartitionView) -> u64 {
 
 impl Partition {
     /// Lists an uploaded object.
+    #[boxed]
     pub async fn commit_object(
         &self,
         archive: &PartitionArchive,
@@ -89,6 +91,7 @@ impl Partition {
     }
 
     /// The next segments that local `retention` would delete: about `max_bytes`, but at least one.
+    #[boxed]
     pub async fn plan_eviction(
         &self,
         archive: &PartitionArchive,
@@ -129,6 +132,7 @@ impl Partition {
     }
 
     /// Deletes the brokers' copy, given a proof for each object. `false` if the tier now has others.
+    #[boxed]
     pub async fn evict(
         &self,
         archive: &PartitionArchive,
@@ -169,6 +173,7 @@ impl Partition {
 
     /// The time from which the live log's retention counts the age of the segment that holds `offset`.
     /// Unlike the stored times, it is right even if the clock was wrong at the append.
+    #[boxed]
     pub async fn newest_live_ms(&self, offset: u64, clock: &dyn Clock) -> Option<u64> {
         let (reader, steady) = (self.try_stored().ok()?, &self.archive()?.clock);
         let age = match &reader.live {

@@ -4,6 +4,7 @@
 
 use std::error::Error;
 
+use async_recursion::async_recursion as boxed;
 use bytes::Bytes;
 use sq_meta::{Operation, ReplicaSet};
 use sq_replication::membership::has_replica_store;
@@ -22,6 +23,7 @@ const READ_BYTES: usize = 8 << 20;
 type Result<T, E = Box<dyn Error + Send + Sync>> = std::result::Result<T, E>;
 
 /// Imports and deletes the standalone logs, unless that is done. Call it before [`Replicator::start`].
+#[boxed]
 pub async fn import_standalone(
     env: &PartitionEnv,
     data_dir: &DataDir,

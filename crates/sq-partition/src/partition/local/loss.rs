@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use sq_meta::MetaState;
 use sq_protocol::batch::empty_batch;
 use sq_sim::{FileSystem, create_dir_durably};
-use sq_storage::journal::JournaledFileSystem;
+use sq_storage::journal::{JournaledFileSystem, open_wal};
 use sq_storage::{Batch, WalConfig, WalWriter};
 use sq_util::atomic_file;
 
@@ -196,7 +196,7 @@ impl Evidence {
         let mut log = loop {
             let (fs, clock) = (Arc::clone(&env.fs), Arc::clone(&env.clock));
             let names = (id.topic.clone(), super::owner::former_name(env, id));
-            match WalWriter::open_as(fs, config.clone(), names, id.partition, clock, None).await {
+            match open_wal(fs, config.clone(), names, id.partition, clock, None).await {
                 // Recovery treats an empty file as a damaged segment and serves the others.
                 Err(sq_storage::Error::MissingSegment { path, .. }) => {
                     drop(env.fs.create_new(&path).await?);

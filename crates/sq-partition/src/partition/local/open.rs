@@ -7,7 +7,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use sq_roll::{Epoch, LocalSource, Start};
 use sq_sim::FileSystem;
-use sq_storage::journal::JournaledFileSystem;
+use sq_storage::journal::{JournaledFileSystem, open_wal};
 use sq_storage::log::Executor;
 use sq_storage::scheduler::IoClass;
 use sq_storage::wal::manifest::MANIFEST_NAME;
@@ -168,7 +168,7 @@ pub(super) async fn recover(
     let names = (topic, owner::former_name(env, id));
     let opening = async move {
         let visitor = &mut loader;
-        let writer = WalWriter::open_as(fs, config, names, partition, clock, Some(visitor)).await;
+        let writer = open_wal(fs, config, names, partition, clock, Some(visitor)).await;
         writer.map(|writer| (writer, loader))
     };
     let opened = where_it_may_block(env, IoClass::Recovery.scope(opening)).await?;

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
+use async_recursion::async_recursion as boxed;
 use sq_protocol::batch::Marker;
 use sq_protocol::fetch::AbortedTransaction;
 
@@ -212,6 +213,7 @@ impl PartitionReader {
     }
 
     /// The next offset to try after a read at `offset` found damage, or a batch in doubt.
+    #[boxed]
     pub async fn skip_damage(&self, offset: u64) -> Result<u64, ReadError> {
         match self.doubt_end(offset).await {
             Ok(Some(end)) => Ok(end),
@@ -220,6 +222,7 @@ impl PartitionReader {
     }
 
     /// The end of the batch at `offset`, if that is intact but in doubt.
+    #[boxed]
     pub async fn doubt_end(&self, offset: u64) -> Result<Option<u64>, ReadError> {
         if !self.state.lock().transactions.has_doubts() {
             return Ok(None);
@@ -232,6 +235,7 @@ impl PartitionReader {
 
     /// Looks for the marker of the batch in doubt at `offset`. The search goes on if the caller
     /// stops waiting, and a partition runs one at a time.
+    #[boxed]
     pub async fn resolve_doubt(&self, doubt: Doubt, offset: u64) -> Result<(), ReadError> {
         let lock = Arc::clone(self.state.lock().transactions.search_lock());
         let (guard, reader) = (lock.lock_owned().await, self.clone());

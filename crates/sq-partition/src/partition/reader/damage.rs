@@ -2,6 +2,8 @@
 
 use std::ops::Range;
 
+use async_recursion::async_recursion as boxed;
+
 use super::{Access, PartitionReader};
 use crate::partition::view::{PartitionView, Store};
 use crate::partition::{ReadError, StoredBatch};
@@ -18,6 +20,7 @@ impl PartitionReader {
     }
 
     /// Reads the start of `offsets` from the bucket, even if compaction has outdated the object.
+    #[boxed]
     pub async fn read_uploaded(
         &self,
         offsets: &Range<u64>,
@@ -37,6 +40,7 @@ impl PartitionReader {
     ///
     /// # Errors
     /// A replica or the bucket did not answer.
+    #[boxed]
     pub async fn damage_end(&self, offset: u64) -> Result<u64, ReadError> {
         let attempt = |view: PartitionView| async move {
             let (store, offsets) = view.store(offset).ok_or(ReadError::OutOfRange(offset))?;
@@ -60,6 +64,7 @@ impl PartitionReader {
     }
 
     /// Like [`damage_end`](Self::damage_end), for the bucket alone.
+    #[boxed]
     pub async fn uploaded_damage_end(&self, offset: u64) -> Result<u64, ReadError> {
         match self.view().tier().from(offset).first() {
             Some(object) => self.stores()?.object_damage_end(object, offset).await,

@@ -9,6 +9,7 @@
 
 use std::ops::Range;
 
+use async_recursion::async_recursion as boxed;
 use sq_meta::TierObject;
 
 use super::{Access, PartitionReader};
@@ -27,6 +28,7 @@ impl PartitionReader {
     ///
     /// # Errors
     /// The log cannot be read.
+    #[boxed]
     pub async fn find_by_timestamp(
         &self,
         timestamp_ms: i64,
@@ -47,6 +49,7 @@ impl PartitionReader {
     }
 
     /// Where the damaged offsets begin that lie just before a search's result, or at the log's end if it had none.
+    #[boxed]
     pub async fn damage_before(&self, found: Option<&StoredBatch>) -> Option<u64> {
         // A search of the bucket reports its damage.
         let start = self.start_offset().max(self.local_start_offset());
@@ -74,6 +77,7 @@ impl PartitionReader {
     ///
     /// # Errors
     /// The log cannot be read.
+    #[boxed]
     pub async fn find_max_timestamp(&self, from: u64) -> Result<Option<StoredBatch>, ReadError> {
         self.with_view(Access::Search, |view| self.greatest(view, from))
             .await

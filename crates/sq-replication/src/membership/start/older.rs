@@ -15,6 +15,7 @@
 
 use std::sync::Arc;
 
+use async_recursion::async_recursion as boxed;
 use sq_meta::{AUTOMATIC_LEVEL, BrokerId, StoredLog};
 use sq_sim::{FileSystem, InMemoryFileSystem};
 use sq_storage::journal::unjournaled;
@@ -31,6 +32,7 @@ use crate::peer::{Endpoint, Occupant};
 ///
 /// # Errors
 /// [`StartError::Unchanged`] if an older broker answers, or what the start would fail with.
+#[boxed]
 pub async fn await_upgraded_members(
     fs: &dyn FileSystem,
     config: &ClusterConfig,
