@@ -5,9 +5,8 @@ use std::path::Path;
 use std::sync::{Arc, Weak};
 
 use anyhow::{Context, Result, anyhow};
-use async_trait::async_trait;
 use bytes::Bytes;
-use futures_util::future::join_all;
+use futures_util::future::{BoxFuture, join_all};
 use sq_config::ConfigEdit;
 use sq_coordinator::group::{CopiedOffsets, GroupOffsets, LocalGroup, PromotedLogs};
 use sq_meta::{BrokerId, Operation, Outcome, PartitionId, TopicId};
@@ -100,7 +99,6 @@ fn group_error(error: ResponseError) -> anyhow::Error {
     }
 }
 
-#[async_trait]
 impl Host for BrokerHost {
     fn cluster_id(&self) -> &str {
         &self.cluster_id
@@ -115,43 +113,49 @@ impl Host for BrokerHost {
         topics.is_some_and(|t| t.metadata().is_controller())
     }
 
-    async fn read_config(&self, path: &Path) -> Result<sq_client::Config> {
-        let fs = Arc::clone(self.topics()?.fs());
-        let settings = Box::new(self.topics()?.dynamic.started().clone());
-        let (network, clock) = (Arc::clone(&self.network), Arc::clone(&self.clock));
-        sq_mirror::read_config(&*fs, path, &settings, network, clock).await
+    fn read_config<'a>(&'a self, path: &'a Path) -> BoxFuture<'a, Result<sq_client::Config>> {
+        Box::pin(async move {
+            let fs = Arc::clone(self.topics()?.fs());
+            let settings = Box::new(self.topics()?.dynamic.started().clone());
+            let (network, clock) = (Arc::clone(&self.network), Arc::clone(&self.clock));
+            sq_mirror::read_config(&*fs, path, &settings, network, clock).await
+        })
     }
 
-    async fn catch_up(&self) {
-        if let Some(topics) = self.topics.upgrade() {
-            topics.catch_up().await;
-        }
+    fn catch_up(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            if let Some(topics) = self.topics.upgrade() {
+                topics.catch_up().await;
+            }
+        })
     }
 
-    async fn propose(&self, operation: Operation) -> Result<Outcome> {
-        Ok(self.topics()?.commit(operation).await?)
+    fn propose(&self, operation: Operation) -> BoxFuture<'_, Result<Outcome>> {
+        Box::pin(async move { Ok(self.topics()?.commit(operation).await?) })
     }
 
-    async fn ask_others(&self, query: &Query) -> Vec<(u32, Option<Bytes>)> {
-        let Some(meta) = &self.topics.upgrade().map(|t| t.metadata().clone()) else {
-            return Vec::new();
-        };
-        let mut others = meta.liveness().alive.clone();
-        others.remove(&self.broker_id);
-        let ask = |id: BrokerId| async move {
-            (
-                id.0,
-                meta.call(&SERVICE, id, query, query.timeout()).await.ok(),
-            )
-        };
-        join_all(others.into_iter().map(ask)).await
+    fn ask_others<'a>(&'a self, query: &'a Query) -> BoxFuture<'a, Vec<(u32, Option<Bytes>)>> {
+        Box::pin(async move {
+            let Some(meta) = &self.topics.upgrade().map(|t| t.metadata().clone()) else {
+                return Vec::new();
+            };
+            let mut others = meta.liveness().alive.clone();
+            others.remove(&self.broker_id);
+            let ask = |id: BrokerId| async move {
+                (
+                    id.0,
+                    meta.call(&SERVICE, id, query, query.timeout()).await.ok(),
+                )
+            };
+            join_all(others.into_iter().map(ask)).await
+        })
     }
 
-    fn log(&self, id: PartitionId) -> Option<Arc<dyn Log>> {
+    fn log(&self, id: PartitionId) -> Option<Log> {
         let topic = self.topic(id.topic)?;
         let partition = topic.partition(id.partition.cast_signed())?;
         partition.try_readable().ok()?;
-        Some(Arc::new(partition.clone()))
+        Some(Log(partition.clone()))
     }
 
     fn is_mirrored(&self, topic: TopicId) -> bool {
@@ -162,99 +166,115 @@ impl Host for BrokerHost {
         Some(self.topic(topic)?.compaction?.delete_retention_ms)
     }
 
-    async fn create_topic(&self, topic: NewTopic) -> Result<()> {
-        Ok(self.topics()?.create_mirrored(topic).await?)
+    fn create_topic(&self, topic: NewTopic) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move { Ok(self.topics()?.create_mirrored(topic).await?) })
     }
 
-    async fn add_partitions(&self, topic: TopicId, count: u32) -> Result<()> {
-        let alteration = Alteration::PartitionCount(count.cast_signed(), Vec::new());
-        match self
-            .topics()?
-            .alter(topic, Alteration::OfMirror(alteration.into()), false)
-            .await
-        {
-            Err(AlterError::Partitions { current, .. }) if current >= count => Ok(()),
-            altered => Ok(altered?),
-        }
+    fn add_partitions(&self, topic: TopicId, count: u32) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            let alteration = Alteration::PartitionCount(count.cast_signed(), Vec::new());
+            match self
+                .topics()?
+                .alter(topic, Alteration::OfMirror(alteration.into()), false)
+                .await
+            {
+                Err(AlterError::Partitions { current, .. }) if current >= count => Ok(()),
+                altered => Ok(altered?),
+            }
+        })
     }
 
-    async fn edit_settings(&self, topic: TopicId, edits: Vec<ConfigEdit>) -> Result<()> {
-        let alteration = Alteration::EditConfigs(edits);
-        Ok(self
-            .topics()?
-            .alter(topic, Alteration::OfMirror(alteration.into()), false)
-            .await?)
+    fn edit_settings(&self, topic: TopicId, edits: Vec<ConfigEdit>) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            let alteration = Alteration::EditConfigs(edits);
+            Ok(self
+                .topics()?
+                .alter(topic, Alteration::OfMirror(alteration.into()), false)
+                .await?)
+        })
     }
 
-    async fn delete_topic(&self, topic: TopicId) -> Result<()> {
-        Ok(self.topics()?.delete(topic).await?)
+    fn delete_topic(&self, topic: TopicId) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move { Ok(self.topics()?.delete(topic).await?) })
     }
 
-    async fn restore_records(&self, id: PartitionId, start: u64) -> Result<()> {
-        let topic = self.topic(id.topic).context("the topic is deleted")?;
-        let change = sq_meta::UndoChange::RestoreRecords {
-            topic: id.topic,
-            starts: [(id.partition, start)].into(),
-            configs: topic.stored_configs(),
-        };
-        let operation = topic.guard().around(change.into());
-        self.propose(operation).await.map(drop)
+    fn restore_records(&self, id: PartitionId, start: u64) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            let topic = self.topic(id.topic).context("the topic is deleted")?;
+            let change = sq_meta::UndoChange::RestoreRecords {
+                topic: id.topic,
+                starts: [(id.partition, start)].into(),
+                configs: topic.stored_configs(),
+            };
+            let operation = topic.guard().around(change.into());
+            self.propose(operation).await.map(drop)
+        })
     }
 
-    async fn shards(&self) -> Result<Shards> {
-        let groups = self.groups()?;
-        groups.ensure_log().await;
-        let (count, led) = groups.led_shards();
-        anyhow::ensure!(count > 0, "cannot create the group state log");
-        Ok(Shards { count, led })
+    fn shards(&self) -> BoxFuture<'_, Result<Shards>> {
+        Box::pin(async move {
+            let groups = self.groups()?;
+            groups.ensure_log().await;
+            let (count, led) = groups.led_shards();
+            anyhow::ensure!(count > 0, "cannot create the group state log");
+            Ok(Shards { count, led })
+        })
     }
 
     fn shard_of(&self, group: &str, count: u32) -> Option<u32> {
         shard_index(group, count as usize)?.try_into().ok()
     }
 
-    async fn copy_offsets(
+    fn copy_offsets(
         &self,
         shard: u32,
         (id, offsets): (String, CopiedOffsets),
         is_share: bool,
-    ) -> Result<bool> {
-        let groups = self.groups()?;
-        let copied = groups.run_synced(shard, move |all, cx| {
-            if is_share {
-                all.copy_share_offsets(cx, &id, &offsets)
-            } else {
-                all.copy_offsets(cx, &id, offsets)
-            }
-        });
-        copied.await.flatten().map_err(group_error)
+    ) -> BoxFuture<'_, Result<bool>> {
+        Box::pin(async move {
+            let groups = self.groups()?;
+            let copied = groups.run_synced(shard, move |all, cx| {
+                if is_share {
+                    all.copy_share_offsets(cx, &id, &offsets)
+                } else {
+                    all.copy_offsets(cx, &id, offsets)
+                }
+            });
+            copied.await.flatten().map_err(group_error)
+        })
     }
 
-    async fn confirm_offsets(&self, shard: u32, safe: Arc<GroupOffsets>) -> Result<()> {
-        let groups = self.groups()?;
-        let confirmed = groups.run_synced(shard, move |all, cx| all.confirm_offsets(cx, &safe));
-        confirmed.await.map_err(group_error)
+    fn confirm_offsets(&self, shard: u32, safe: Arc<GroupOffsets>) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            let groups = self.groups()?;
+            let confirmed = groups.run_synced(shard, move |all, cx| all.confirm_offsets(cx, &safe));
+            confirmed.await.map_err(group_error)
+        })
     }
 
-    async fn offsets_in(
+    fn offsets_in(
         &self,
         shard: u32,
         logs: Arc<PromotedLogs>,
-    ) -> Result<BTreeMap<String, LocalGroup>> {
-        let groups = self.groups()?;
-        let found = groups.run_synced(shard, move |all, _| all.offsets_in(&logs));
-        found.await.map_err(group_error)
+    ) -> BoxFuture<'_, Result<BTreeMap<String, LocalGroup>>> {
+        Box::pin(async move {
+            let groups = self.groups()?;
+            let found = groups.run_synced(shard, move |all, _| all.offsets_in(&logs));
+            found.await.map_err(group_error)
+        })
     }
 
-    async fn lower_offsets(&self, shard: u32, logs: Arc<PromotedLogs>) -> Result<()> {
-        #[cfg(feature = "mutants")]
-        let logs = PromotedLogs {
-            is_forced: logs.is_forced
-                && !sq_replication::mutants::Mutant::TrustCopiedOffsets.is_planted(),
-            ..PromotedLogs::clone(&logs)
-        };
-        let groups = self.groups()?;
-        let lowered = groups.run_synced(shard, move |all, cx| all.lower_offsets(cx, &logs));
-        lowered.await.map_err(group_error)
+    fn lower_offsets(&self, shard: u32, logs: Arc<PromotedLogs>) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            #[cfg(feature = "mutants")]
+            let logs = PromotedLogs {
+                is_forced: logs.is_forced
+                    && !sq_replication::mutants::Mutant::TrustCopiedOffsets.is_planted(),
+                ..PromotedLogs::clone(&logs)
+            };
+            let groups = self.groups()?;
+            let lowered = groups.run_synced(shard, move |all, cx| all.lower_offsets(cx, &logs));
+            lowered.await.map_err(group_error)
+        })
     }
 }

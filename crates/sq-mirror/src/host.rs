@@ -6,8 +6,8 @@ use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result};
-use async_trait::async_trait;
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use sq_client::Config;
 use sq_config::{ConfigEdit, TopicOverrides};
 use sq_coordinator::group::{CopiedOffsets, GroupOffsets, LocalGroup, PromotedLogs};
@@ -22,53 +22,52 @@ use crate::peers::Query;
 /// The size of each read of the local log.
 const READ_BYTES: usize = 1 << 20;
 
-#[async_trait]
 pub trait Host: Send + Sync {
     fn cluster_id(&self) -> &str;
     fn broker_id(&self) -> u32;
     fn is_controller(&self) -> bool;
     /// See [`read_config`](crate::read_config).
-    async fn read_config(&self, path: &Path) -> Result<Config>;
+    fn read_config<'a>(&'a self, path: &'a Path) -> BoxFuture<'a, Result<Config>>;
 
     /// Waits briefly for the changes that other brokers have committed.
-    async fn catch_up(&self);
+    fn catch_up(&self) -> BoxFuture<'_, ()>;
     /// Commits an operation, and applies it to the broker's topics.
-    async fn propose(&self, operation: Operation) -> Result<Outcome>;
+    fn propose(&self, operation: Operation) -> BoxFuture<'_, Result<Outcome>>;
     /// The answers of the other live brokers to [`Mirrors::answer`](crate::Mirrors::answer), by broker.
-    async fn ask_others(&self, query: &Query) -> Vec<(u32, Option<Bytes>)>;
+    fn ask_others<'a>(&'a self, query: &'a Query) -> BoxFuture<'a, Vec<(u32, Option<Bytes>)>>;
 
     /// A partition, if this broker serves it.
-    fn log(&self, id: PartitionId) -> Option<Arc<dyn Log>>;
+    fn log(&self, id: PartitionId) -> Option<Log>;
     /// Whether the broker refuses the topic's producers.
     fn is_mirrored(&self, topic: TopicId) -> bool;
     /// `None` unless the topic is compacted.
     fn delete_retention_ms(&self, topic: TopicId) -> Option<u64>;
     /// Does nothing if the name is taken.
-    async fn create_topic(&self, topic: NewTopic) -> Result<()>;
+    fn create_topic(&self, topic: NewTopic) -> BoxFuture<'_, Result<()>>;
     /// Does nothing if the topic has that many.
-    async fn add_partitions(&self, topic: TopicId, count: u32) -> Result<()>;
-    async fn edit_settings(&self, topic: TopicId, edits: Vec<ConfigEdit>) -> Result<()>;
-    async fn delete_topic(&self, topic: TopicId) -> Result<()>;
+    fn add_partitions(&self, topic: TopicId, count: u32) -> BoxFuture<'_, Result<()>>;
+    fn edit_settings(&self, topic: TopicId, edits: Vec<ConfigEdit>) -> BoxFuture<'_, Result<()>>;
+    fn delete_topic(&self, topic: TopicId) -> BoxFuture<'_, Result<()>>;
     /// Shows the held records from `start` on again.
-    async fn restore_records(&self, id: PartitionId, start: u64) -> Result<()>;
+    fn restore_records(&self, id: PartitionId, start: u64) -> BoxFuture<'_, Result<()>>;
 
     /// Creates the group state log if necessary.
-    async fn shards(&self) -> Result<Shards>;
+    fn shards(&self) -> BoxFuture<'_, Result<Shards>>;
     fn shard_of(&self, group: &str, count: u32) -> Option<u32>;
     /// Returns false if the group keeps offsets of its own.
-    async fn copy_offsets(
+    fn copy_offsets(
         &self,
         shard: u32,
         group: (String, CopiedOffsets),
         is_share: bool,
-    ) -> Result<bool>;
-    async fn confirm_offsets(&self, shard: u32, safe: Arc<GroupOffsets>) -> Result<()>;
-    async fn offsets_in(
+    ) -> BoxFuture<'_, Result<bool>>;
+    fn confirm_offsets(&self, shard: u32, safe: Arc<GroupOffsets>) -> BoxFuture<'_, Result<()>>;
+    fn offsets_in(
         &self,
         shard: u32,
         logs: Arc<PromotedLogs>,
-    ) -> Result<BTreeMap<String, LocalGroup>>;
-    async fn lower_offsets(&self, shard: u32, logs: Arc<PromotedLogs>) -> Result<()>;
+    ) -> BoxFuture<'_, Result<BTreeMap<String, LocalGroup>>>;
+    fn lower_offsets(&self, shard: u32, logs: Arc<PromotedLogs>) -> BoxFuture<'_, Result<()>>;
 }
 
 /// A topic that is created as part of a mirror.
@@ -109,29 +108,16 @@ impl Position {
 }
 
 /// A partition that this broker leads.
-#[async_trait]
-pub trait Log: Send + Sync {
-    /// `None` once this broker does not serve it.
-    fn position(&self) -> Option<Position>;
-    fn highest_producer_id(&self, at_most: i64) -> Option<i64>;
-    async fn read(&self, offset: u64) -> Result<Vec<StoredBatch>>;
-    /// Reads below the last stable offset, with annotations that say which batches have aborted.
-    async fn read_with_outcomes(&self, offset: u64, stable: u64) -> Result<Vec<StoredBatch>>;
-    /// The ids of their producers.
-    fn open_transactions(&self) -> Result<BTreeSet<i64>>;
-    /// After an error, some of the batches may be stored.
-    async fn append(&self, batches: Vec<NewBatch>) -> Result<()>;
-    async fn delete_before(&self, offset: u64) -> Result<()>;
-    async fn sync(&self) -> Result<()>;
-    /// Returns how many there were.
-    async fn abort_transactions(&self, now_ms: u64) -> Result<usize>;
-}
+#[derive(Clone, Debug)]
+pub struct Log(pub Partition);
 
-#[async_trait]
-impl Log for Partition {
-    fn position(&self) -> Option<Position> {
-        let (view, reader) = (&self.archive()?.view, self.try_readable().ok()?);
-        let open = self.with_state(|state, _| state.transactions.oldest_open_ms())?;
+impl Log {
+    /// `None` once this broker does not serve it.
+    pub(crate) fn position(&self) -> Option<Position> {
+        let (view, reader) = (&self.0.archive()?.view, self.0.try_readable().ok()?);
+        let open = self
+            .0
+            .with_state(|state, _| state.transactions.oldest_open_ms())?;
         let (start, end) = (reader.start_offset(), reader.high_watermark());
         Some(Position {
             offsets: start..end,
@@ -142,25 +128,31 @@ impl Log for Partition {
         })
     }
 
-    fn highest_producer_id(&self, at_most: i64) -> Option<i64> {
-        self.with_state(|state, _| {
+    pub(crate) fn highest_producer_id(&self, at_most: i64) -> Option<i64> {
+        self.0.with_state(|state, _| {
             let idempotent = state.producers.describe().map(|(id, ..)| id);
             let all = idempotent.chain(state.transactions.producers().keys().copied());
             all.filter(|id| *id <= at_most).max()
         })?
     }
 
-    async fn read(&self, offset: u64) -> Result<Vec<StoredBatch>> {
-        Ok(self.try_readable()?.read(offset, READ_BYTES).await?)
+    pub(crate) async fn read(&self, offset: u64) -> Result<Vec<StoredBatch>> {
+        Ok(self.0.try_readable()?.read(offset, READ_BYTES).await?)
     }
 
-    async fn read_with_outcomes(&self, offset: u64, stable: u64) -> Result<Vec<StoredBatch>> {
-        let reader = self.try_readable()?;
+    /// Reads below the last stable offset, with annotations that say which batches have aborted.
+    pub(crate) async fn read_with_outcomes(
+        &self,
+        offset: u64,
+        stable: u64,
+    ) -> Result<Vec<StoredBatch>> {
+        let reader = self.0.try_readable()?;
         Ok(reader.read_annotated(offset, stable, READ_BYTES).await?)
     }
 
-    fn open_transactions(&self) -> Result<BTreeSet<i64>> {
-        let open = self.with_state(|state, _| {
+    /// The ids of their producers.
+    pub(crate) fn open_transactions(&self) -> Result<BTreeSet<i64>> {
+        let open = self.0.with_state(|state, _| {
             let producers = state.transactions.producers().iter();
             producers
                 .filter_map(|(id, producer)| producer.open.map(|_| *id))
@@ -169,10 +161,11 @@ impl Log for Partition {
         open.context("the partition is not open")
     }
 
-    async fn append(&self, batches: Vec<NewBatch>) -> Result<()> {
+    /// After an error, some of the batches may be stored.
+    pub(crate) async fn append(&self, batches: Vec<NewBatch>) -> Result<()> {
         let mut queued = Vec::with_capacity(batches.len());
         for batch in batches {
-            queued.push(self.submit(batch).await?);
+            queued.push(self.0.submit(batch).await?);
         }
         // All are awaited, so that none is stored after the call has returned.
         let mut outcome = Ok(());
@@ -182,18 +175,20 @@ impl Log for Partition {
         Ok(outcome?)
     }
 
-    async fn delete_before(&self, offset: u64) -> Result<()> {
-        self.hide_records(DeleteTo::Offset(offset), sq_meta::Cause::Mirror)
+    pub(crate) async fn delete_before(&self, offset: u64) -> Result<()> {
+        self.0
+            .hide_records(DeleteTo::Offset(offset), sq_meta::Cause::Mirror)
             .await?;
         Ok(())
     }
 
-    async fn sync(&self) -> Result<()> {
-        Ok(Partition::sync(self).await?)
+    pub(crate) async fn sync(&self) -> Result<()> {
+        Ok(self.0.sync().await?)
     }
 
-    async fn abort_transactions(&self, now_ms: u64) -> Result<usize> {
-        let markers = self.with_state(|state, _| {
+    /// Returns how many there were.
+    pub(crate) async fn abort_transactions(&self, now_ms: u64) -> Result<usize> {
+        let markers = self.0.with_state(|state, _| {
             let producers = state.transactions.producers().iter();
             let open = producers.filter(|(_, producer)| producer.open.is_some());
             let markers = open.map(|(id, producer)| Marker {
@@ -206,7 +201,7 @@ impl Log for Partition {
         });
         let markers = markers.context("the partition is not open")?;
         for marker in &markers {
-            self.write_marker(*marker, now_ms).await?;
+            self.0.write_marker(*marker, now_ms).await?;
         }
         Ok(markers.len())
     }

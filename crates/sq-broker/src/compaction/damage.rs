@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
-use async_trait::async_trait;
+use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use sq_meta::PartitionId;
 use sq_partition::ReadError;
@@ -37,12 +37,11 @@ const ABANDONED_AFTER: Duration = Duration::from_secs(10);
 const MAX_RANGES: usize = 10_000;
 
 /// What a job needs from the uploader of its partition.
-#[async_trait]
 pub(crate) trait Uploader: Debug + Send + Sync {
     /// Fails unless the bucket is the cluster's. In any other, a missing object proves nothing.
-    async fn check_bucket(&self) -> Result<()>;
+    fn check_bucket(&self) -> BoxFuture<'_, Result<()>>;
 
-    async fn give_up(&self, damaged: &[Range<u64>]) -> Result<()>;
+    fn give_up<'a>(&'a self, damaged: &'a [Range<u64>]) -> BoxFuture<'a, Result<()>>;
 }
 
 /// The last job of each partition. They run one at a time.

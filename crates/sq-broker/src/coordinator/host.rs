@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
 
 use anyhow::{Context, Result};
-use async_trait::async_trait;
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use sq_config::{GroupConfig, TopicOverrides};
 use sq_coordinator::group::{Catalog, TopicInfo, Viewer};
 use sq_meta::TopicId;
@@ -18,10 +18,9 @@ use sq_security::{Operation, Resource, Security};
 use tokio::sync::watch;
 use uuid::Uuid;
 
-use super::state_log::{BATCH_BYTES, LogPartition, MAX_BATCH_BYTES, OfferedLog};
+use super::state_log::{BATCH_BYTES, LogPartition, MAX_BATCH_BYTES};
 use crate::topics::{Topic, TopicMap, Topics};
 
-#[async_trait]
 pub(super) trait Host: Send + Sync {
     /// The current topics: the same allocation until they change. `None` once the broker is gone.
     fn catalog(&self) -> Option<Arc<dyn Catalog>>;
@@ -42,7 +41,7 @@ pub(super) trait Host: Send + Sync {
     }
     /// The partitions of the state log, if it exists.
     fn log(&self) -> Option<Vec<Arc<dyn LogPartition>>>;
-    async fn create_log(&self, partitions: u32) -> Result<()>;
+    fn create_log(&self, partitions: u32) -> BoxFuture<'_, Result<()>>;
 }
 
 pub(super) struct BrokerHost {
@@ -53,7 +52,6 @@ pub(super) struct BrokerHost {
     pub(super) kind: &'static str,
 }
 
-#[async_trait]
 impl Host for BrokerHost {
     fn policy(&self) -> Option<Policy> {
         self.security.as_ref()?.policy()
@@ -94,24 +92,25 @@ impl Host for BrokerHost {
         )
     }
 
-    async fn create_log(&self, partitions: u32) -> Result<()> {
-        let max_batch_bytes = MAX_BATCH_BYTES.to_string();
-        let overrides = TopicOverrides::from_pairs([
-            ("retention.ms", Some("-1")),
-            ("retention.bytes", Some("-1")),
-            // Small, because a snapshot frees disk space by whole segments.
-            ("segment.bytes", Some("1048576")),
-            ("max.message.bytes", Some(max_batch_bytes.as_str())),
-        ])?;
-        let topics = self.topics.upgrade().context("the broker is stopping")?;
-        topics
-            .create_internal(self.kind, partitions, overrides)
-            .await?;
-        Ok(())
+    fn create_log(&self, partitions: u32) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            let max_batch_bytes = MAX_BATCH_BYTES.to_string();
+            let overrides = TopicOverrides::from_pairs([
+                ("retention.ms", Some("-1")),
+                ("retention.bytes", Some("-1")),
+                // Small, because a snapshot frees disk space by whole segments.
+                ("segment.bytes", Some("1048576")),
+                ("max.message.bytes", Some(max_batch_bytes.as_str())),
+            ])?;
+            let topics = self.topics.upgrade().context("the broker is stopping")?;
+            topics
+                .create_internal(self.kind, partitions, overrides)
+                .await?;
+            Ok(())
+        })
     }
 }
 
-#[async_trait]
 impl LogPartition for Partition {
     fn leadership(&self) -> watch::Receiver<Leadership> {
         self.watch_leadership()
@@ -121,60 +120,49 @@ impl LogPartition for Partition {
         Ok(self.try_readable()?.start_offset())
     }
 
-    async fn read(&self, offset: u64) -> Result<Vec<StoredBatch>> {
-        Ok(self.try_readable()?.read(offset, BATCH_BYTES).await?)
+    fn read(&self, offset: u64) -> BoxFuture<'_, Result<Vec<StoredBatch>>> {
+        Box::pin(async move { Ok(self.try_readable()?.read(offset, BATCH_BYTES).await?) })
     }
 
-    async fn skip_damage(&self, offset: u64) -> Result<u64> {
-        Ok(self.try_readable()?.skip_damage(offset).await?)
+    fn skip_damage(&self, offset: u64) -> BoxFuture<'_, Result<u64>> {
+        Box::pin(async move { Ok(self.try_readable()?.skip_damage(offset).await?) })
     }
 
-    async fn append(
-        &self,
+    fn append<'a>(
+        &'a self,
         batch: Bytes,
         expected: u64,
-        inline: Option<InlineFlushPermit<'_>>,
-    ) -> Result<u64> {
-        let header = BatchHeader::parse(&batch).context("malformed state batch")?;
-        let mut batch = NewBatch::new(batch, &header);
-        batch.expected_offset = Some(expected);
-        let pending = self
-            .submit_with(batch, inline.is_some(), std::future::pending())
-            .await?;
-        drop(inline);
-        Ok(pending.committed().await?.base_offset)
+        inline: Option<InlineFlushPermit<'a>>,
+    ) -> BoxFuture<'a, Result<u64>> {
+        Box::pin(async move {
+            let header = BatchHeader::parse(&batch).context("malformed state batch")?;
+            let mut batch = NewBatch::new(batch, &header);
+            batch.expected_offset = Some(expected);
+            let pending = self
+                .submit_with(batch, inline.is_some(), std::future::pending())
+                .await?;
+            drop(inline);
+            Ok(pending.committed().await?.base_offset)
+        })
     }
 
-    async fn sync(&self) -> Result<()> {
-        Ok(Partition::sync(self).await?)
+    fn sync(&self) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move { Ok(Partition::sync(self).await?) })
     }
 
     fn has_lease(&self) -> bool {
         !self.is_unavailable()
     }
 
-    async fn delete_before(&self, offset: u64) -> Result<()> {
-        self.delete_records(DeleteTo::Offset(offset)).await?;
-        Ok(())
+    fn delete_before(&self, offset: u64) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            self.delete_records(DeleteTo::Offset(offset)).await?;
+            Ok(())
+        })
     }
 
-    async fn next_handover(&self) -> Box<dyn OfferedLog> {
-        Box::new(Partition::next_handover(self).await)
-    }
-}
-
-#[async_trait]
-impl OfferedLog for Handover {
-    fn epoch(&self) -> i32 {
-        self.epoch
-    }
-
-    fn start_offset(&self) -> u64 {
-        self.reader.start_offset()
-    }
-
-    async fn read(&self, offset: u64) -> Result<Vec<StoredBatch>> {
-        Ok(self.reader.read(offset, BATCH_BYTES).await?)
+    fn next_handover(&self) -> BoxFuture<'_, Handover> {
+        Box::pin(Partition::next_handover(self))
     }
 }
 

@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use async_trait::async_trait;
 use futures_util::future::join_all;
 use futures_util::{StreamExt, stream};
 use parking_lot::Mutex;
@@ -40,18 +39,8 @@ const MIN_BACKOFF: Duration = Duration::from_millis(10);
 const MAX_BACKOFF: Duration = Duration::from_millis(500);
 const WARN_INTERVAL: Duration = Duration::from_mins(1);
 
-/// The brokers, partitions and groups. Hides the file system type from the coordinator.
-#[async_trait]
-pub(super) trait Participants: Send + Sync {
-    /// `None` if the broker did not answer.
-    async fn call(&self, to: i32, call: Call) -> Option<Answer>;
-    /// Writes markers on this broker. Tells for each participant whether its marker is durable.
-    async fn write(&self, markers: &Markers) -> Vec<bool>;
-    /// Returns once every participant has its marker or is deleted.
-    async fn deliver(&self, markers: Markers);
-}
-
-pub(super) struct BrokerParticipants {
+/// The brokers, partitions and groups.
+pub(super) struct Participants {
     pub(super) topics: Weak<Topics>,
     pub(super) groups: Arc<GroupCoordinator>,
     pub(super) clock: Arc<dyn Clock>,
@@ -60,7 +49,7 @@ pub(super) struct BrokerParticipants {
     pub(super) extra_markers: Mutex<(Instant, u32)>,
 }
 
-impl BrokerParticipants {
+impl Participants {
     fn partition(&self, participant: &Participant) -> Option<Partition> {
         let current = self.topics.upgrade()?.current();
         let topic = current.stored(TopicId::from_uuid(participant.topic()))?;
@@ -158,18 +147,17 @@ impl BrokerParticipants {
             participants.retain(|participant| !is_deleted(participant));
         }
     }
-}
 
-#[async_trait]
-impl Participants for BrokerParticipants {
-    async fn call(&self, to: i32, call: Call) -> Option<Answer> {
+    /// `None` if the broker did not answer.
+    pub(super) async fn call(&self, to: i32, call: Call) -> Option<Answer> {
         let meta = self.topics.upgrade()?.metadata().clone();
         // The peer has its own limit, and then still tells which participants are done.
         let (to, limit) = (BrokerId(to.cast_unsigned()), CALL_TIMEOUT + MAX_BACKOFF);
         meta.call(&SERVICE, to, &call, limit).await.ok()
     }
 
-    async fn write(&self, markers: &Markers) -> Vec<bool> {
+    /// Writes markers on this broker. Tells for each participant whether its marker is durable.
+    pub(super) async fn write(&self, markers: &Markers) -> Vec<bool> {
         let mut accepted = vec![false; markers.participants.len()];
         let admit = |index: usize| async move { (index, self.writes.acquire().await) };
         let writes =
@@ -192,7 +180,8 @@ impl Participants for BrokerParticipants {
         accepted
     }
 
-    async fn deliver(&self, mut markers: Markers) {
+    /// Returns once every participant has its marker or is deleted.
+    pub(super) async fn deliver(&self, mut markers: Markers) {
         let mut backoff = Backoff::new(MIN_BACKOFF, MAX_BACKOFF);
         let mut warn_at = self.clock.now() + WARN_INTERVAL;
         loop {

@@ -13,6 +13,7 @@ use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use rand::rngs::StdRng;
+use sq_partition::follower::Handover;
 use sq_security::Principal;
 use sq_sim::{Clock, Instant};
 use sq_util::accounts::{self, Accounts, Charge};
@@ -20,7 +21,7 @@ use sq_util::log_throttle::LogThrottle;
 use tokio::sync::{mpsc, oneshot};
 
 use super::host::Host;
-use super::state_log::{BATCH_BYTES, LogPartition, OfferedLog, Replayed, StateLog};
+use super::state_log::{BATCH_BYTES, LogPartition, Replayed, StateLog};
 
 /// A snapshot starts when the log has grown by this much, or by the size of the state if larger.
 const SNAPSHOT_AFTER_BYTES: usize = 512 << 10;
@@ -140,12 +141,13 @@ pub(super) struct Preloaded<M> {
 }
 
 impl<M: Machine> Preloaded<M> {
-    pub(super) async fn load(log: Box<dyn OfferedLog>, rng: StdRng) -> Result<Self> {
-        let (mut machine, mut replayed) = (M::new(rng), Replayed::none(log.start_offset()));
+    pub(super) async fn load(offer: Handover, rng: StdRng) -> Result<Self> {
+        let (mut machine, mut replayed) =
+            (M::new(rng), Replayed::none(offer.reader.start_offset()));
         loop {
-            let batches = log.read(replayed.offset).await?;
+            let batches = offer.reader.read(replayed.offset, BATCH_BYTES).await?;
             if batches.is_empty() {
-                let epoch = log.epoch();
+                let epoch = offer.epoch;
                 return Ok(Self {
                     epoch,
                     machine,

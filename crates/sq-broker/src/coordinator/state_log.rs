@@ -9,8 +9,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
-use async_trait::async_trait;
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use sq_partition::follower::Handover;
 use sq_partition::local::inline_flush::InlineFlushPermit;
 use sq_partition::{Leadership, ReadError, StoredBatch};
 use sq_protocol::batch::{self, BatchBuilder};
@@ -26,43 +27,33 @@ pub(super) const MAX_BATCH_BYTES: usize = 64 << 20;
 /// Bounds how long responses pile up behind a stalled append.
 const APPEND_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The partition under a [`StateLog`]. Hides the file system type from the coordinator.
-#[async_trait]
+/// The partition under a [`StateLog`]. Tests put faults in between.
 pub(super) trait LogPartition: Send + Sync {
     /// Once it says that this broker serves the partition, all committed batches are readable.
     fn leadership(&self) -> watch::Receiver<Leadership>;
     fn start_offset(&self) -> Result<u64>;
     /// Committed batches from `offset` on; none at the end.
-    async fn read(&self, offset: u64) -> Result<Vec<StoredBatch>>;
+    fn read(&self, offset: u64) -> BoxFuture<'_, Result<Vec<StoredBatch>>>;
     /// The next offset to try after a read at `offset` found damage.
-    async fn skip_damage(&self, offset: u64) -> Result<u64>;
+    fn skip_damage(&self, offset: u64) -> BoxFuture<'_, Result<u64>>;
     /// Returns the batch's base offset once it is committed. A replicated log refuses the batch
     /// unless that offset would be `expected`.
-    async fn append(
-        &self,
+    fn append<'a>(
+        &'a self,
         batch: Bytes,
         expected: u64,
-        inline: Option<InlineFlushPermit<'_>>,
-    ) -> Result<u64>;
+        inline: Option<InlineFlushPermit<'a>>,
+    ) -> BoxFuture<'a, Result<u64>>;
     /// Makes the committed batches durable, if the broker syncs by interval.
-    async fn sync(&self) -> Result<()>;
+    fn sync(&self) -> BoxFuture<'_, Result<()>>;
     /// Whether no other broker can have become the leader, as far as the clocks tell.
     fn has_lease(&self) -> bool;
-    async fn delete_before(&self, offset: u64) -> Result<()>;
-    /// Waits until the leader begins to hand the partition over to this broker.
-    async fn next_handover(&self) -> Box<dyn OfferedLog> {
-        std::future::pending().await
+    fn delete_before(&self, offset: u64) -> BoxFuture<'_, Result<()>>;
+    /// Waits until the leader begins to hand the partition over to this broker. It then waits a few seconds for the
+    /// result to be dropped.
+    fn next_handover(&self) -> BoxFuture<'_, Handover> {
+        Box::pin(std::future::pending())
     }
-}
-
-/// A log that another broker still leads. Its handover waits a few seconds for this to be dropped.
-#[async_trait]
-pub(super) trait OfferedLog: Send + Sync {
-    /// The epoch that the handover will end.
-    fn epoch(&self) -> i32;
-    fn start_offset(&self) -> u64;
-    /// As [`LogPartition::read`], up to where the handover began.
-    async fn read(&self, offset: u64) -> Result<Vec<StoredBatch>>;
 }
 
 pub(super) type Replay<'a> = &'a mut (dyn FnMut(&[u8]) -> Result<()> + Send);

@@ -4,8 +4,8 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use async_trait::async_trait;
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use sq_config::GroupConfig;
 use sq_coordinator::group::testing::{all_offsets, assigned, commit, join, matching, topics};
@@ -65,7 +65,6 @@ struct Faulty {
     _broker: TestBroker,
 }
 
-#[async_trait]
 impl LogPartition for Faulty {
     fn leadership(&self) -> watch::Receiver<Leadership> {
         self.leadership.subscribe()
@@ -75,47 +74,49 @@ impl LogPartition for Faulty {
         self.inner.start_offset()
     }
 
-    async fn read(&self, offset: u64) -> Result<Vec<StoredBatch>> {
-        self.inner.read(offset).await
+    fn read(&self, offset: u64) -> BoxFuture<'_, Result<Vec<StoredBatch>>> {
+        Box::pin(async move { self.inner.read(offset).await })
     }
 
-    async fn skip_damage(&self, offset: u64) -> Result<u64> {
-        self.inner.skip_damage(offset).await
+    fn skip_damage(&self, offset: u64) -> BoxFuture<'_, Result<u64>> {
+        Box::pin(async move { self.inner.skip_damage(offset).await })
     }
 
-    async fn append(
-        &self,
+    fn append<'a>(
+        &'a self,
         batch: Bytes,
         expected: u64,
-        _: Option<InlineFlushPermit<'_>>,
-    ) -> Result<u64> {
-        self.clock
-            .advance(std::mem::take(&mut self.blocks_for.lock()));
-        let delays = self.delays_next.swap(false, Relaxed);
-        let earlier = std::mem::replace(&mut *self.delayed.lock(), delays.then(|| batch.clone()));
-        if let Some(earlier) = earlier {
-            self.inner.append(earlier, expected, None).await?;
-        }
-        let is_chunk = batch.len() > 100_000 && self.breaks_snapshots.load(Relaxed);
-        let breaks = is_chunk && self.chunks.fetch_add(1, Relaxed) % 2 == 1;
-        ensure!(!delays && !breaks, "injected failure");
-        self.inner.append(batch, expected, None).await
+        _: Option<InlineFlushPermit<'a>>,
+    ) -> BoxFuture<'a, Result<u64>> {
+        Box::pin(async move {
+            self.clock
+                .advance(std::mem::take(&mut self.blocks_for.lock()));
+            let delays = self.delays_next.swap(false, Relaxed);
+            let earlier =
+                std::mem::replace(&mut *self.delayed.lock(), delays.then(|| batch.clone()));
+            if let Some(earlier) = earlier {
+                self.inner.append(earlier, expected, None).await?;
+            }
+            let is_chunk = batch.len() > 100_000 && self.breaks_snapshots.load(Relaxed);
+            let breaks = is_chunk && self.chunks.fetch_add(1, Relaxed) % 2 == 1;
+            ensure!(!delays && !breaks, "injected failure");
+            self.inner.append(batch, expected, None).await
+        })
     }
 
-    async fn sync(&self) -> Result<()> {
-        self.inner.sync().await
+    fn sync(&self) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move { self.inner.sync().await })
     }
 
     fn has_lease(&self) -> bool {
         true
     }
 
-    async fn delete_before(&self, offset: u64) -> Result<()> {
-        self.inner.delete_before(offset).await
+    fn delete_before(&self, offset: u64) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move { self.inner.delete_before(offset).await })
     }
 }
 
-#[async_trait]
 impl host::Host for Arc<Faulty> {
     fn catalog(&self) -> Option<Arc<dyn Catalog>> {
         Some(Arc::new(topics()))
@@ -125,8 +126,8 @@ impl host::Host for Arc<Faulty> {
         Some(vec![self.clone()])
     }
 
-    async fn create_log(&self, _: u32) -> Result<()> {
-        Ok(())
+    fn create_log(&self, _: u32) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move { Ok(()) })
     }
 }
 

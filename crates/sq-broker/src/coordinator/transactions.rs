@@ -20,9 +20,7 @@ use tokio::sync::{Semaphore, oneshot};
 
 use super::eviction::Evictions;
 use super::host::BrokerHost;
-use super::participants::{
-    BrokerParticipants, CALL_TIMEOUT, MAX_MARKER_WRITES, Participants, SERVICE,
-};
+use super::participants::{CALL_TIMEOUT, MAX_MARKER_WRITES, Participants, SERVICE};
 use super::shard::{Env, Job, LogSettings, Machine, Shard};
 use super::{Coordinator, GroupCoordinator};
 use crate::topics::{TRANSACTIONS_KIND, Topics};
@@ -43,7 +41,7 @@ type Verifying = (Weak<Verify>, oneshot::Sender<Result<Answer, Refusal>>);
 
 pub(crate) struct Shared {
     config: TransactionSettings,
-    participants: Arc<dyn Participants>,
+    participants: Arc<Participants>,
     pub(super) evictions: Evictions,
 }
 
@@ -167,7 +165,7 @@ impl TransactionCoordinator {
         groups: &Arc<GroupCoordinator>,
         config: TransactionSettings,
     ) -> Arc<Self> {
-        let participants = BrokerParticipants {
+        let participants = Participants {
             topics: Arc::downgrade(topics),
             groups: Arc::clone(groups),
             extra_markers: (groups.env.clock.now(), 0).into(),

@@ -1,7 +1,7 @@
 //! Routes every request to its handler, and says when the handler runs.
 
-use std::ops::Deref;
 use std::pin::Pin;
+use std::sync::Arc;
 
 use kafka_protocol::messages::ProduceRequest;
 use sq_protocol::table::{AnyRequest as R, AnyResponse, ApiId};
@@ -23,14 +23,14 @@ use crate::broker::Broker;
 pub(crate) type ResponseFuture<'a, T = AnyResponse> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
 /// What is left to do for a request before the connection can answer it.
-pub(crate) enum Started<'a> {
+pub(crate) enum Started {
     Ready(AnyResponse),
     /// A produce request whose batches are queued.
     Queued(Produced),
     /// To be awaited once all earlier responses are written.
-    Deferred(ResponseFuture<'a>),
+    Deferred(ResponseFuture<'static>),
     /// To be run as a task at once. It also returns the fetch memory that the response holds.
-    Concurrent(ResponseFuture<'a, (AnyResponse, MemoryPermit)>),
+    Concurrent(ResponseFuture<'static, (AnyResponse, MemoryPermit)>),
 }
 
 /// Starts a request. Whatever an arm awaits runs in arrival order, before the connection reads its
@@ -39,13 +39,13 @@ pub(crate) enum Started<'a> {
 ///
 /// `caller` is called at most once, and only for a [`Started::Concurrent`] request.
 #[expect(clippy::too_many_lines, reason = "one arm for each API")]
-pub(crate) async fn dispatch<'a>(
-    broker: impl Deref<Target = Broker> + Send + Sync + 'a,
+pub(crate) async fn dispatch(
+    broker: Arc<Broker>,
     context: RequestContext,
     request: R,
     caller: impl FnOnce() -> Caller,
     stop: &mut watch::Receiver<bool>,
-) -> Started<'a> {
+) -> Started {
     // Boxed, so that a connection does not hold the state of the largest handler. Without the erased
     // type, a program that spawns `serve_connection` would exceed the compiler's recursion limit.
     macro_rules! in_order {
@@ -333,12 +333,10 @@ pub(crate) async fn queue_batches(
     sq_storage::log::batched(std::pin::pin!(queued)).await
 }
 
-fn ready<'a>(response: impl Into<AnyResponse>) -> Started<'a> {
+fn ready<'a>(response: impl Into<AnyResponse>) -> Started {
     Started::Ready(response.into())
 }
 
-fn deferred<'a, T: Into<AnyResponse>>(
-    response: impl Future<Output = T> + Send + 'a,
-) -> Started<'a> {
+fn deferred<T: Into<AnyResponse>>(response: impl Future<Output = T> + Send + 'static) -> Started {
     Started::Deferred(Box::pin(async move { response.await.into() }))
 }

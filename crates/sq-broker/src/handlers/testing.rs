@@ -28,7 +28,7 @@ pub(super) async fn ask(
     };
     let stop = &mut caller.hurry.clone();
     match Box::pin(dispatch(
-        &**broker,
+        Arc::clone(broker),
         context,
         request,
         || caller.clone(),

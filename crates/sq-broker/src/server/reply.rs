@@ -127,7 +127,7 @@ impl PendingResponse {
     /// `turn` tells a concurrent handler once all earlier responses are written.
     pub(super) fn new(
         responder: Responder,
-        started: Started<'static>,
+        started: Started,
         turn: Option<watch::Sender<bool>>,
     ) -> Result<Self, ReplyError> {
         Ok(Self(match started {

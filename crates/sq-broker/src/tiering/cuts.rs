@@ -233,7 +233,7 @@ impl Tiering {
     }
 
     pub(super) async fn answer(&self, Question { cut, partitions }: Question) -> Option<Answer> {
-        self.meta.catch_up().await.ok()?;
+        self.meta.await_committed().await.ok()?;
         let (topics, transactions) = (self.topics().ok()?.current(), self.transactions.upgrade()?);
         let log = topics.internal(TRANSACTIONS_KIND).map(|log| log.record.id);
         let ids = partitions.iter().map(|partition| PartitionId {

@@ -29,7 +29,7 @@ impl Topics {
         }
         if !dry_run {
             // Another broker may just have committed one.
-            self.meta.catch_up().await?;
+            self.meta.await_committed().await?;
         }
         let (missing, stored) = {
             let state = self.meta.applied();

@@ -68,7 +68,7 @@ pub(super) struct Slot {
     pub(super) id: PartitionId,
     pub(super) topic: TopicName,
     pub(super) source_id: Uuid,
-    pub(super) log: Arc<dyn Log>,
+    pub(super) log: Log,
     /// As of the start of the current step.
     pub(super) position: Position,
     epoch: u32,

@@ -41,7 +41,7 @@ impl Metadata {
     }
 
     /// Waits for the changes that other brokers have committed.
-    pub async fn catch_up(&self) -> Result<(), MetaError> {
+    pub async fn await_committed(&self) -> Result<(), MetaError> {
         if self.is_clustered() {
             self.settle().await
         } else {

@@ -164,7 +164,7 @@ impl Partition {
         }
     }
 
-    fn returned_in(&self) -> Option<i32> {
+    pub(super) fn returned_in(&self) -> Option<i32> {
         let epoch = match &self.0 {
             Backend::Local(p) => p.returned_in.load(Relaxed),
             Backend::Replicated(p) => p.state.returned_in.load(Relaxed),
@@ -296,21 +296,26 @@ impl Partition {
         inline: bool,
         expired: impl Future<Output = ()>,
     ) -> Result<PendingAppend, AppendError> {
-        if let Some(epoch) = self.returned_in() {
-            self.compare_with_original(&batch, epoch).await;
-        }
-        let (producer, log) = match &self.0 {
+        let log = match &self.0 {
             Backend::Local(p) => {
-                return Ok(PendingAppend(Backend::Local(
-                    p.submit(batch, inline).await?,
-                )));
+                self.compare_if_returned(&batch).await;
+                let pending = p.submit(batch, inline).await?;
+                return Ok(PendingAppend(Backend::Local(pending)));
             }
-            Backend::Replicated(_) if self.is_closed() => return Err(AppendError::Closed),
-            Backend::Replicated(p) => (batch.producer, p),
+            Backend::Replicated(log) => log,
+        };
+        let producer = batch.producer;
+        let submit = async {
+            self.compare_if_returned(&batch).await;
+            if self.is_closed() {
+                return Err(AppendError::Closed);
+            }
+            log.submit(batch).await
         };
         tokio::select! {
             biased;
-            pending = tokio::task::unconstrained(log.submit(batch)) => Ok(PendingAppend(Backend::Replicated(pending?))),
+            // A cooperative yield must not be mistaken for a full queue.
+            pending = tokio::task::unconstrained(submit) => Ok(PendingAppend(Backend::Replicated(pending?))),
             () = expired => {
                 if let Some(producer) = producer {
                     self.refuse(producer).await;

@@ -6,12 +6,8 @@ use super::{NewBatch, Partition, ReadError, StoredBatch};
 
 impl Partition {
     /// Makes the comparison that the admission of `batch` needs, if any. Without it, the producer has to retry.
-    pub(super) async fn compare_with_original(
-        &self,
-        batch: &NewBatch,
-        returned_in: i32,
-    ) -> Option<()> {
-        let stamp = batch.producer?;
+    pub(super) async fn compare_if_returned(&self, batch: &NewBatch) -> Option<()> {
+        let (returned_in, stamp) = (self.returned_in()?, batch.producer?);
         let offset = self.with_state(|state, _| {
             let returned_at = state.returned_at(returned_in);
             state.producers.to_compare(&stamp, returned_at)

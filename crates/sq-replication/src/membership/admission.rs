@@ -86,7 +86,7 @@ pub enum Exclusion {
          that it has acknowledged, start it without seeds, away from clients. Nothing was deleted"
     )]
     SecondCluster,
-    /// It met such a broker while it started.
+    /// It met a broker of a version before 0.1.4 while it started.
     #[error(transparent)]
     Older(#[from] OlderBroker),
 }

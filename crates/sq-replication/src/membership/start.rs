@@ -48,6 +48,7 @@ use super::old_log::OldLog;
 use super::service::{RaftTransport, Service};
 use super::upgrade::{DirectoryLevel, Unversioned};
 use super::{Cluster, Inner, PROPOSE_TIMEOUT, TICK, proposer};
+use crate::peer::OlderBroker;
 use crate::peer::{Endpoint, Local, Runtimes, Secret, UNASSIGNED};
 
 /// Gives an election timeout of 1.2 s, so that an election fits in the session timeout.
@@ -200,7 +201,7 @@ pub enum StartError {
     #[error(transparent)]
     Excluded(#[from] Exclusion),
     #[error("{0}. Nothing was written, so the previous binary still opens this data directory")]
-    Unchanged(Exclusion),
+    Unchanged(OlderBroker),
     #[error("the metadata log has lost changes; it is at revision {0}")]
     Outdated(u64),
     #[error(

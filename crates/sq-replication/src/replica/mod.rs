@@ -83,7 +83,7 @@ const LAZY_SNAPSHOT_INTERVAL_MS: u64 = 500;
 
 pub(crate) type Reply = BoxFuture<'static, Result<Response, ReplicaError>>;
 
-/// The store without its file system type.
+/// What the peers and the leaders ask of the store.
 pub(crate) trait Replicas: std::fmt::Debug + Send + Sync {
     /// Starts a call. Appends take effect in the order of these calls.
     fn call(self: Arc<Self>, from: BrokerId, key: SegmentKey, call: Call) -> Reply;

@@ -116,7 +116,7 @@ impl Registry {
     }
 }
 
-/// Answers the balancer's calls, without the store's file system type.
+/// Answers the balancer's calls.
 pub(super) type Balancing = Box<dyn Fn(SegmentKey, &Call) -> Option<Reply> + Send + Sync>;
 
 struct Service {

@@ -1,4 +1,4 @@
-use async_trait::async_trait;
+use futures_util::future::BoxFuture;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use sq_coordinator::group::TopicInfo;
@@ -30,7 +30,6 @@ impl Cluster {
     }
 }
 
-#[async_trait]
 impl Host for Cluster {
     fn catalog(&self) -> Option<Arc<dyn Catalog>> {
         Some(self.topics.lock().clone())
@@ -40,8 +39,8 @@ impl Host for Cluster {
         None
     }
 
-    async fn create_log(&self, _: u32) -> anyhow::Result<()> {
-        Ok(())
+    fn create_log(&self, _: u32) -> BoxFuture<'_, anyhow::Result<()>> {
+        Box::pin(async move { Ok(()) })
     }
 }
 

@@ -74,7 +74,7 @@ pub(crate) async fn begin(
 
 impl Audit {
     /// Writes the lines before the client gets the response.
-    pub(crate) async fn follow(self: Box<Self>, started: Started<'static>) -> Started<'static> {
+    pub(crate) async fn follow(self: Box<Self>, started: Started) -> Started {
         match started {
             Started::Ready(response) => Started::Ready(self.finish(response).await),
             Started::Deferred(response) => {

@@ -4,7 +4,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use anyhow::{Context, Result, bail};
-use async_trait::async_trait;
+use futures_util::future::BoxFuture;
 use sq_meta::Cause;
 use sq_partition::{DeleteTo, Partition, Unavailable};
 use sq_protocol::admin::cluster::ClusterAdminResponse;
@@ -73,15 +73,16 @@ struct Objects {
     partition: Partition,
 }
 
-#[async_trait]
 impl Uploader for Objects {
-    async fn check_bucket(&self) -> Result<()> {
-        self.tiering.check_writer().await
+    fn check_bucket(&self) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move { self.tiering.check_writer().await })
     }
 
-    async fn give_up(&self, damaged: &[Range<u64>]) -> Result<()> {
-        self.tiering
-            .give_up_damage(&self.topic, &self.partition, damaged)
-            .await
+    fn give_up<'a>(&'a self, damaged: &'a [Range<u64>]) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            self.tiering
+                .give_up_damage(&self.topic, &self.partition, damaged)
+                .await
+        })
     }
 }

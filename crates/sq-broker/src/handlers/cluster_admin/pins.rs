@@ -55,7 +55,7 @@ pub(super) fn describe(this: &Broker, state: &MetaState) -> Vec<PinnedTopic> {
 /// Unpins the `chosen` partitions, or all if there are none.
 pub(super) async fn unpin(this: &Broker, name: String, chosen: BTreeSet<u32>) -> Result<Unpinned> {
     // Outdated metadata must not report that nothing is pinned.
-    this.meta.catch_up().await?;
+    this.meta.await_committed().await?;
     this.topics.catch_up().await;
     let topic = find_topic(this, &name).map_err(|(_, message)| anyhow!(message))?;
     let (id, last) = (topic.record.id, chosen.last().copied().unwrap_or(0));

@@ -47,7 +47,7 @@ fn check_capacity(entries: &str, count: usize) -> Result<(), Refusal> {
 /// Waits for every change that the cluster has committed. A deletion that is planned from stale
 /// metadata would find nothing, and leave the user or ACL in force.
 async fn catch_up(broker: &Broker) -> Result<(), Refusal> {
-    let settled = broker.meta.catch_up().await;
+    let settled = broker.meta.await_committed().await;
     settled.map_err(|error| (ResponseError::RequestTimedOut, error.to_string()))
 }
 

@@ -216,7 +216,12 @@ async fn catch_up_with_cut(broker: &Broker) {
     let meta = &broker.meta;
     let is_announced = matches!(meta.applied().cuts().next, Some(NextCut::Announced(_)));
     if is_announced {
-        timeout(&*broker.clock, CATCH_UP_TIMEOUT, Box::pin(meta.catch_up())).await;
+        timeout(
+            &*broker.clock,
+            CATCH_UP_TIMEOUT,
+            Box::pin(meta.await_committed()),
+        )
+        .await;
     }
 }
 

@@ -145,10 +145,8 @@ impl PartitionArchive {
     }
 
     pub(super) async fn catch_up(&self) {
-        if self.metadata.cluster().is_some() {
-            // After a failure the caller reports what it has seen.
-            let _ = self.metadata.settle().await;
-        }
+        // After a failure the caller reports what it has seen.
+        let _ = self.metadata.await_committed().await;
     }
 
     async fn store(&self) -> Result<ArchiveStore, ReadError> {

@@ -22,7 +22,7 @@ use sq_storage::journal::unjournaled;
 
 use super::meet::meet_members;
 use super::{ClusterConfig, StartError, bind};
-use crate::membership::admission::Admission;
+use crate::membership::admission::{Admission, Exclusion};
 use crate::membership::identity::Identity;
 use crate::membership::old_log::copy_tree;
 use crate::membership::{PROPOSE_TIMEOUT, TICK};
@@ -83,8 +83,10 @@ async fn wait(
     let mut next_warning = clock.now() + 10 * TICK;
     loop {
         let found = meet_members(endpoint, admission, &config.seeds(), &log.state).await?;
-        if let Some(exclusion) = admission.exclusion() {
-            return Err(StartError::Unchanged(exclusion));
+        match admission.exclusion() {
+            Some(Exclusion::Older(older)) => return Err(StartError::Unchanged(older)),
+            Some(exclusion) => return Err(exclusion.into()),
+            None => {}
         }
         let met = admission.met.lock().clone();
         let voters = log

@@ -165,10 +165,7 @@ async fn an_older_broker_is_refused_and_stops_no_restart() {
 
     upgrade.world.kill_all().await;
     let first = may_start(&mut upgrade.world, 0).await;
-    assert!(matches!(
-        first,
-        Err(StartError::Unchanged(Exclusion::Older(_)))
-    ));
+    assert!(matches!(first, Err(StartError::Unchanged(_))));
 }
 
 #[tokio::test(start_paused = true)]
