@@ -64,7 +64,7 @@ impl Loader {
         value: Option<T>,
         set: impl FnOnce(&mut Settings, T),
     ) {
-        debug_assert!(keys::find(key).is_some(), "{key} is not declared");
+        assert!(keys::find(key).is_some(), "{key} is not declared");
         if let Some(value) = value {
             set(&mut self.settings, value);
             self.note_source(key, "flag");

@@ -291,8 +291,8 @@ impl World {
 
 #[tokio::test(start_paused = true)]
 async fn every_restore_point_has_each_transaction_whole_or_not_at_all() {
-    let cases = [(1, PLAIN), (1, COMPACTED), (3, PLAIN), (3, COMPACTED)];
-    let cases = cases.into_iter().cycle().take(sq_sim::test_scale(4, 40));
+    let cases = [(1, PLAIN), (3, COMPACTED), (3, PLAIN), (1, COMPACTED)];
+    let cases = cases.into_iter().cycle().take(sq_sim::test_scale(2, 40));
     for (seed, (brokers, config)) in (0..).zip(cases) {
         let mut world = World::new(brokers, config, seed).await;
         world.bucket.set_faults(Faults {

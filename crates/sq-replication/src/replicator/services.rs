@@ -172,7 +172,7 @@ pub(super) struct Handlers(Arc<Mutex<BTreeMap<u32, Arc<dyn Handler>>>>);
 impl Handlers {
     pub(super) fn set(&self, tag: u32, handler: Arc<dyn Handler>) {
         let mut all = self.0.lock();
-        debug_assert!(!all.contains_key(&tag), "two services have tag {tag}");
+        assert!(!all.contains_key(&tag), "two services have tag {tag}");
         all.entry(tag).or_insert(handler);
     }
 
