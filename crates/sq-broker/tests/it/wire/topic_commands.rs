@@ -52,10 +52,12 @@ fn run(
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let bootstrap = listener.local_addr().unwrap();
         let seen = Arc::new(Mutex::new(Vec::new()));
-        let log = Arc::clone(&seen);
+        let (log, say) = (Arc::clone(&seen), Arc::new(say));
         let broker = tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
-                answer(stream, &log, &say).await;
+                // A command that fails looks for the cause on a second connection.
+                let (log, say) = (Arc::clone(&log), Arc::clone(&say));
+                tokio::spawn(async move { answer(stream, &log, &*say).await });
             }
         });
         let line = format!("topic {}", arguments.join(" "));
@@ -113,17 +115,26 @@ fn create_sends_the_given_partitions_and_configs() {
 
 #[test]
 fn broker_errors_are_shown_with_their_message() {
-    let (result, _) = run(&["create", "orders"], |_| {
-        Some(created(36, Some("there is one")))
-    });
+    let failure = |topic, code, message| {
+        let say = move |request: &AnyRequest| {
+            Some(match request {
+                AnyRequest::CreateTopics(_) => created(code, message),
+                _ => kafka::MetadataResponse::default()
+                    .with_controller_id(1.into())
+                    .into(),
+            })
+        };
+        run(&["create", topic], say).0.unwrap_err()
+    };
     assert_eq!(
-        result.unwrap_err(),
+        failure("orders", 36, Some("there is one")),
         "sq: orders: the topic already exists: there is one\n"
     );
-    let (result, _) = run(&["create", "orders"], |_| Some(created(40, None)));
-    assert_eq!(result.unwrap_err(), "sq: orders: a setting is invalid\n");
-    let (result, _) = run(&["create", "other"], |_| Some(created(0, None)));
-    assert!(result.unwrap_err().contains("other"));
+    assert_eq!(
+        failure("orders", 40, None),
+        "sq: orders: a setting is invalid\n"
+    );
+    assert!(failure("other", 0, None).contains("other"));
 }
 
 #[test]
