@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use async_recursion::async_recursion as boxed;
 use async_trait::async_trait;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use kafka_protocol::messages::MetadataRequest;
 use sq_config::HostPort;
+use sq_macros::boxed;
 
 use crate::connection::Connection;
 use crate::error::ClientError;

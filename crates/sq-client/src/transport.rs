@@ -4,10 +4,10 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{fmt, io};
 
-use async_recursion::async_recursion as boxed;
 use bytes::{Bytes, BytesMut};
 use parking_lot::Mutex;
 use sq_config::HostPort;
+use sq_macros::boxed;
 use sq_protocol::{FrameError, read_frame};
 use sq_security::tls::{self, Connector};
 use sq_sim::{Clock, Network, Stream, SystemClock, TcpNetwork};

@@ -6,8 +6,8 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use async_recursion::async_recursion as boxed;
 use bytes::Bytes;
+use sq_macros::boxed;
 use sq_sim::FileSystem;
 use sq_storage::journal::JournaledFileSystem;
 use tokio::sync::{Mutex, oneshot, watch};

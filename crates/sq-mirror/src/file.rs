@@ -16,9 +16,9 @@ use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::{Context, Result, ensure};
-use async_recursion::async_recursion as boxed;
 use sq_client::{Config, Credentials, Dialer, Overrides, Properties, properties};
 use sq_config::{BucketUrl, Settings};
+use sq_macros::boxed;
 use sq_sim::{Clock, FileSystem, Network};
 
 use crate::source::{TIMEOUT, without_flags};

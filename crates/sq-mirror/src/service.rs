@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
-use async_recursion::async_recursion as boxed;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use serde::Serialize;
 use sq_config::MirrorSettings;
+use sq_macros::boxed;
 use sq_meta::MetaState;
 use sq_sim::Clock;
 use sq_sim::task::{self, Boxed};

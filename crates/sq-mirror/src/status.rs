@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::Result;
-use async_recursion::async_recursion as boxed;
 use serde::{Deserialize, Serialize};
+use sq_macros::boxed;
 use sq_meta::{Evidence, Finding, MetaState, Mirror, MirrorPhase, MirroredTopic};
 use sq_protocol::admin::mirror::{
     GroupsStatus, MirrorOptions, MirrorStatus, PartitionStatus, TopicStatus, Totals,

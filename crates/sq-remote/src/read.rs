@@ -8,9 +8,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use async_recursion::async_recursion as boxed;
 use bytes::Bytes;
 use futures_util::FutureExt;
+use sq_macros::boxed;
 use sq_meta::{PartitionId, TierObject};
 use sq_replication::Entry;
 use sq_sim::Instant;

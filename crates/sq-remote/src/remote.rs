@@ -5,10 +5,10 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-use async_recursion::async_recursion as boxed;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use sq_config::RemoteSettings;
+use sq_macros::boxed;
 use sq_meta::codec::Damage;
 use sq_meta::{PartitionId, TierObject};
 use sq_replication::Entry;

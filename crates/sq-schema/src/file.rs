@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::path::{Component, Path};
 
-use async_recursion::async_recursion as boxed;
+use sq_macros::boxed;
 use sq_sim::FileSystem;
 use sq_util::{atomic_file, text};
 

@@ -4,9 +4,9 @@ use std::error::Error;
 use std::io;
 use std::net::IpAddr;
 
-use async_recursion::async_recursion as boxed;
 use reqwest::dns::{Addrs, Name, Resolve, Resolving};
 use reqwest::{Client, ClientBuilder, RequestBuilder, StatusCode, Url, redirect};
+use sq_macros::boxed;
 use sq_sim::Resolver;
 
 use crate::tls::Connector;

@@ -4,8 +4,8 @@ use std::ffi::OsString;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use async_recursion::async_recursion as boxed;
 use bytes::Bytes;
+use sq_macros::boxed;
 use sq_sim::FileSystem;
 
 /// The suffix of a file being written. No topic name can contain `@`.

@@ -11,9 +11,9 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use async_recursion::async_recursion as boxed;
 use openraft::storage::RaftLogStorage;
 use openraft::{CommittedLeaderId, LeaderId};
+use sq_macros::boxed;
 use sq_storage::journal::JournaledFileSystem;
 
 use super::{

@@ -5,7 +5,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use async_recursion::async_recursion as boxed;
+use sq_macros::boxed;
 use sq_meta::TopicId;
 use sq_sim::{Clock, EntryKind, FileSystem, create_dir_durably};
 use sq_storage::journal::JournaledFileSystem;

@@ -5,7 +5,7 @@
 
 use std::path::{Path, PathBuf};
 
-use async_recursion::async_recursion as boxed;
+use sq_macros::boxed;
 use sq_sim::{EntryKind, FileSystem};
 
 use super::cleanup::ORPHANS;

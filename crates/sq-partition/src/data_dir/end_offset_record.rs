@@ -10,8 +10,8 @@ use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use async_recursion::async_recursion as boxed;
 use bytes::Bytes;
+use sq_macros::boxed;
 use sq_meta::{PartitionId, TopicId};
 use sq_sim::FileSystem;
 use sq_storage::TopicName;

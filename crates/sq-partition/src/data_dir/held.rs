@@ -10,9 +10,9 @@ use std::collections::BTreeSet;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
-use async_recursion::async_recursion as boxed;
 use bytes::Bytes;
 use futures_util::future::join_all;
+use sq_macros::boxed;
 use sq_meta::{MetaState, TopicId};
 use sq_sim::FileSystem;
 use sq_storage::TopicName;

@@ -5,7 +5,7 @@
 
 use std::io;
 
-use async_recursion::async_recursion as boxed;
+use sq_macros::boxed;
 use sq_meta::MetaState;
 use sq_sim::FileSystem;
 

@@ -10,7 +10,7 @@
 use std::io;
 use std::path::Path;
 
-use async_recursion::async_recursion as boxed;
+use sq_macros::boxed;
 use sq_sim::{DirEntry, EntryKind, FileSystem};
 use sq_storage::TopicName;
 use sq_storage::wal::manifest::MANIFEST_NAME;

@@ -45,7 +45,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI32, Ordering};
 
-use async_recursion::async_recursion as boxed;
+use sq_macros::boxed;
 use sq_meta::FEATURE_LEVEL;
 use sq_sim::{DirEntry, EntryKind, FileLock, FileSystem, create_dir_durably};
 use sq_storage::journal::{JOURNAL_DIR, JournaledFileSystem};

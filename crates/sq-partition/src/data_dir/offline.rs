@@ -4,8 +4,8 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-use async_recursion::async_recursion as boxed;
 use bytes::Bytes;
+use sq_macros::boxed;
 use sq_sim::FileSystem;
 use sq_storage::journal::JournaledFileSystem;
 use sq_util::atomic_file;

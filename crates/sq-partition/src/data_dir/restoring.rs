@@ -3,7 +3,7 @@
 use std::io;
 use std::path::Path;
 
-use async_recursion::async_recursion as boxed;
+use sq_macros::boxed;
 use sq_sim::{EntryKind, FileSystem, create_dir_durably};
 use sq_util::atomic_file;
 use uuid::Uuid;

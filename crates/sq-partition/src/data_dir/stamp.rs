@@ -4,9 +4,9 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use async_recursion::async_recursion as boxed;
 use async_trait::async_trait;
 use parking_lot::Mutex;
+use sq_macros::boxed;
 use sq_meta::FEATURE_LEVEL;
 use sq_replication::DirectoryLevel;
 use sq_storage::journal::JournaledFileSystem;

@@ -4,7 +4,7 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::atomic::Ordering;
 
-use async_recursion::async_recursion as boxed;
+use sq_macros::boxed;
 use sq_meta::{BrokerId, MetaState};
 use sq_replication::{Pending, count_set_aside, newer_logs, set_aside_unassigned};
 

@@ -3,7 +3,7 @@
 
 use std::io;
 
-use async_recursion::async_recursion as boxed;
+use sq_macros::boxed;
 use sq_sim::FileSystem;
 
 use super::{DataDir, layout, with_reserve};

@@ -2,8 +2,8 @@
 
 use std::sync::{Arc, OnceLock};
 
-use async_recursion::async_recursion as boxed;
 use futures_util::future::BoxFuture;
+use sq_macros::boxed;
 use sq_replication::{ArchiveStore, DirectoryLevel, ReplicaError, Sweeper};
 use sq_sim::Clock;
 use sq_storage::WalConfig;

@@ -16,8 +16,8 @@ use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
-use async_recursion::async_recursion as boxed;
 use sq_config::RemoteSettings;
+use sq_macros::boxed;
 use sq_meta::{
     Broker, BrokerId, MetaLog, MetaState, NewPartition, NewSegment, NewTopic, Operation, Outcome,
     PartitionId, ProposeError, Rejection, ReplicaSet, SegmentId,

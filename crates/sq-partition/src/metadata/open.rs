@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use async_recursion::async_recursion as boxed;
+use sq_macros::boxed;
 use sq_meta::codec::Damage;
 use sq_meta::{
     Broker, MetaLog, MetaLogConfig, NewPartition, NewSegment, Operation, SealedBefore, StartError,
@@ -83,10 +83,10 @@ pub struct Setup {
 /// # Errors
 /// [`OpenError`].
 #[boxed]
-pub async fn open<'a>(
+pub async fn open(
     data_dir: &DataDir,
     setup: Setup,
-    wal: &'a WalOf<'a>,
+    wal: &WalOf<'_>,
 ) -> Result<Metadata, OpenError> {
     let fs = setup.fs;
     let dir = data_dir.path().join(META_LOG_DIR);

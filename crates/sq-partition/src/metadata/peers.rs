@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use async_recursion::async_recursion as boxed;
 use futures_util::future::BoxFuture;
+use sq_macros::boxed;
 use sq_meta::{BrokerId, PartitionId};
 use sq_replication::membership::{Cluster, Liveness};
 use sq_replication::{Replicator, Service, Unanswered};

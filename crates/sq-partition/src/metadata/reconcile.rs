@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use async_recursion::async_recursion as boxed;
+use sq_macros::boxed;
 use sq_meta::{LinkState, NewSegment, Operation, Partition, PartitionId, ReplicaSet, SegmentId};
 use sq_roll::{Epoch, Start};
 use sq_storage::journal::JournaledFileSystem;

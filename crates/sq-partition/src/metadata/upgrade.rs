@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use async_recursion::async_recursion as boxed;
+use sq_macros::boxed;
 use sq_meta::{BrokerId, FEATURE_LEVEL, Feature};
 use sq_replication::{DirectoryLevel, FinalizeError, Release, Unversioned};
 

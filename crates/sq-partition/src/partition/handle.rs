@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
-use async_recursion::async_recursion as boxed;
+use sq_macros::boxed;
 use sq_meta::placement::ReplicaCount;
 use sq_protocol::batch::{BatchHeader, Marker};
 use sq_replication::Replicator;

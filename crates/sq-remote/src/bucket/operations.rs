@@ -2,8 +2,8 @@
 
 use std::ops::Range;
 
-use async_recursion::async_recursion as boxed;
 use bytes::Bytes;
+use sq_macros::boxed;
 use sq_meta::TierObject;
 use sq_replication::Entry;
 

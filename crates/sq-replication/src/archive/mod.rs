@@ -5,7 +5,7 @@ mod sweeper;
 
 use std::sync::Arc;
 
-use async_recursion::async_recursion as boxed;
+use sq_macros::boxed;
 use sq_meta::placement::ReplicaCount;
 use sq_meta::{BrokerId, PartitionId, ReplicaSet, SealedSegment, Segment, SegmentId};
 use sq_storage::scheduler::IoClass;

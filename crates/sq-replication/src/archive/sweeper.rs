@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use async_recursion::async_recursion as boxed;
+use sq_macros::boxed;
 use sq_meta::{BrokerId, MetaState, PartitionId, Segment, SegmentId, TopicId};
 use sq_sim::Clock;
 use sq_storage::journal::JournaledFileSystem;

@@ -15,8 +15,8 @@
 use std::collections::BTreeSet;
 use std::ops::Range;
 
-use async_recursion::async_recursion as boxed;
 use futures_util::future::join_all;
+use sq_macros::boxed;
 use sq_meta::{BrokerId, Feature, Loss, Operation, Partition, SegmentId};
 use sq_roll::Start;
 use tokio::sync::oneshot;

@@ -7,7 +7,7 @@
 
 use std::time::Duration;
 
-use async_recursion::async_recursion as boxed;
+use sq_macros::boxed;
 use sq_meta::Partition;
 use sq_sim::task::timeout;
 

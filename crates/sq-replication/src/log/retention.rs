@@ -9,7 +9,7 @@
 
 use std::time::Duration;
 
-use async_recursion::async_recursion as boxed;
+use sq_macros::boxed;
 use sq_meta::Operation;
 use sq_roll::internal::expiry_clock;
 use sq_storage::Retention;

@@ -4,9 +4,9 @@
 use std::io;
 use std::path::Path;
 
-use async_recursion::async_recursion as boxed;
 use bytes::{BufMut, Bytes};
 use prost::Message;
+use sq_macros::boxed;
 use sq_meta::BrokerId;
 use sq_sim::FileSystem;
 

@@ -47,9 +47,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use async_recursion::async_recursion as boxed;
 use bytes::Bytes;
 use parking_lot::Mutex;
+use sq_macros::boxed;
 use sq_meta::{BrokerId, MetaState, Operation, Outcome};
 use sq_sim::task::timeout;
 use sq_sim::{Clock, Instant};

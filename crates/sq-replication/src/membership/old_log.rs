@@ -6,7 +6,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use async_recursion::async_recursion as boxed;
+use sq_macros::boxed;
 use sq_meta::MetaState;
 use sq_sim::{CollectMap, EntryKind, FileSystem};
 use tokio::sync::OnceCell;

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use async_recursion::async_recursion as boxed;
 use futures_util::future::join_all;
+use sq_macros::boxed;
 use sq_meta::BrokerId;
 use sq_sim::CollectMap;
 use sq_sim::task::timeout;

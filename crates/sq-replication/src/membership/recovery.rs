@@ -21,7 +21,7 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use async_recursion::async_recursion as boxed;
+use sq_macros::boxed;
 use sq_meta::{
     BrokerId, MetaState, OpenError, PartitionId, Rejection, Segment, StoreConfig, StoredLog,
 };

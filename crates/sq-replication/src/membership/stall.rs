@@ -15,9 +15,9 @@ use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use async_recursion::async_recursion as boxed;
 use bytes::Bytes;
 use futures_util::future::join_all;
+use sq_macros::boxed;
 use sq_sim::FileSystem;
 use tokio_util::task::AbortOnDropHandle;
 

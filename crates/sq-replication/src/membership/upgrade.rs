@@ -16,10 +16,10 @@ use std::fmt::Debug;
 use std::io;
 use std::time::Duration;
 
-use async_recursion::async_recursion as boxed;
 use async_trait::async_trait;
 use futures_util::future::join_all;
 use prost::Message;
+use sq_macros::boxed;
 use sq_meta::{BrokerId, FEATURE_LEVEL, Operation, ProposeError};
 use sq_sim::CollectMap;
 use sq_sim::task::timeout;

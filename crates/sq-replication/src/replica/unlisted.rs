@@ -6,7 +6,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use async_recursion::async_recursion as boxed;
+use sq_macros::boxed;
 use sq_meta::{BrokerId, MetaState, PartitionId, Segment, SegmentId};
 use sq_sim::{FileSystem, SystemClock, create_dir_durably};
 use sq_storage::WalConfig;

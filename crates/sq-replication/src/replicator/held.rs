@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use async_recursion::async_recursion as boxed;
+use sq_macros::boxed;
 use sq_meta::{MetaState, PartitionId, TopicId};
 
 use super::Replicator;

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use async_recursion::async_recursion as boxed;
+use sq_macros::boxed;
 use sq_meta::{BrokerId, MetaState, PartitionId, Segment};
 
 use super::{Replicator, ReplicatorConfig};

@@ -24,11 +24,11 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use async_recursion::async_recursion as boxed;
 use bytes::Bytes;
 use registry::Registry;
 use repair::Repair;
 use services::Services;
+use sq_macros::boxed;
 use sq_meta::{BrokerId, PartitionId, Segment, TopicId};
 use sq_roll::Node;
 use sq_sim::Clock;

@@ -10,8 +10,8 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use async_recursion::async_recursion as boxed;
 use futures_util::future::join_all;
+use sq_macros::boxed;
 use sq_meta::Partition;
 use sq_sim::task::timeout;
 

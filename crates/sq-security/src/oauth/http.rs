@@ -4,8 +4,8 @@ use std::io;
 use std::path::Path;
 use std::time::Duration;
 
-use async_recursion::async_recursion as boxed;
 use reqwest::{Client, RequestBuilder, StatusCode, Url};
+use sq_macros::boxed;
 use sq_sim::FileSystem;
 use sq_util::{atomic_file, text};
 

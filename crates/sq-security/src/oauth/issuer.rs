@@ -12,9 +12,9 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 use std::{fmt, io};
 
-use async_recursion::async_recursion as boxed;
 use async_trait::async_trait;
 use sq_config::OAuthSettings;
+use sq_macros::boxed;
 use sq_sim::{Clock, FileSystem};
 use sq_util::atomic_file;
 use tokio::sync::watch;

@@ -3,9 +3,9 @@
 use std::time::Duration;
 use std::{fmt, io};
 
-use async_recursion::async_recursion as boxed;
 use reqwest::{RequestBuilder, StatusCode};
 use serde_json::Value;
+use sq_macros::boxed;
 use sq_sim::{Clock, FileSystem, Instant};
 
 use super::http::{self, Endpoint};

@@ -4,8 +4,8 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use async_recursion::async_recursion as boxed;
 use sq_config::TlsFiles;
+use sq_macros::boxed;
 use sq_sim::{Clock, FileSystem, Stream};
 use tokio::io::AsyncWriteExt;
 use tokio::sync::watch;

@@ -6,8 +6,8 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use async_recursion::async_recursion as boxed;
 use sq_config::{ClientAuth, TlsFiles};
+use sq_macros::boxed;
 use sq_sim::FileSystem;
 use tokio_rustls::rustls::ServerConfig;
 use tokio_rustls::rustls::pki_types::UnixTime;

@@ -4,9 +4,9 @@ use std::fmt::Display;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use async_recursion::async_recursion as boxed;
 use bytes::Bytes;
 use sq_config::{Secret, TlsFiles};
+use sq_macros::boxed;
 use sq_sim::FileSystem;
 use sq_util::atomic_file;
 

@@ -4,9 +4,9 @@ use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use async_recursion::async_recursion as boxed;
 use async_trait::async_trait;
 use sq_config::{HostPort, TlsFiles};
+use sq_macros::boxed;
 use sq_sim::{Clock, FileSystem, Listener, Network, Resolver, Stream};
 use sq_util::log_throttle::LogThrottle;
 use tokio::task::JoinSet;

@@ -16,7 +16,7 @@ pub(super) mod tier;
 
 use std::sync::Arc;
 
-use async_recursion::async_recursion as boxed;
+use sq_macros::boxed;
 use sq_meta::{Archive, ArchiveChange, Archived, MetaState, Operation, ProposeError, Tier};
 use sq_replication::{ArchiveStore, Entry, ReplicaError};
 use sq_roll::internal::ExpiryClock;

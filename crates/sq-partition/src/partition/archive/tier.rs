@@ -8,7 +8,7 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use async_recursion::async_recursion as boxed;
+use sq_macros::boxed;
 use sq_meta::{Operation, ProposeError, Tier, TierChange, TierObject};
 use sq_remote::Remote;
 use sq_replication::Entry;

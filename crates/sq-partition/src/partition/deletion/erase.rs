@@ -3,7 +3,7 @@
 use std::ops::Range;
 use std::path::Path;
 
-use async_recursion::async_recursion as boxed;
+use sq_macros::boxed;
 use sq_protocol::batch::Unpacked;
 use sq_sim::{DirEntry, FileSystem};
 use sq_storage::wal::segment::{SEGMENT_HEADER_LEN, SegmentHeader, SegmentName, prepared_id};

@@ -11,8 +11,8 @@
 
 use std::ops::Range;
 
-use async_recursion::async_recursion as boxed;
 use sq_config::Tiering;
+use sq_macros::boxed;
 use sq_meta::{
     Cause, Contents, Feature, Guard, Hold, Operation, ProposeError, Rejection, UndoChange,
 };

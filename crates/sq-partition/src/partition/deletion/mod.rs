@@ -7,8 +7,8 @@ mod tier;
 
 use std::time::Duration;
 
-use async_recursion::async_recursion as boxed;
 use sq_config::Tiering;
+use sq_macros::boxed;
 use sq_meta::{ArchiveChange, NewSegment, ProposeError, TierChange};
 use sq_replication::LiveSegment;
 use sq_storage::Retention;

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use async_recursion::async_recursion as boxed;
+use sq_macros::boxed;
 use sq_sim::Clock;
 
 use crate::partition::live::LiveLog;

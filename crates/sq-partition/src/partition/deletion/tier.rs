@@ -4,8 +4,8 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use async_recursion::async_recursion as boxed;
 use sq_config::Tiering;
+use sq_macros::boxed;
 use sq_meta::{Operation, Tier, TierChange, TierObject};
 use sq_sim::Clock;
 use sq_storage::Retention;

@@ -4,8 +4,8 @@
 
 use std::error::Error;
 
-use async_recursion::async_recursion as boxed;
 use bytes::Bytes;
+use sq_macros::boxed;
 use sq_meta::{Operation, ReplicaSet};
 use sq_replication::membership::has_replica_store;
 use sq_replication::{Entry, ReplicaError, Replicator};

@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use async_recursion::async_recursion as boxed;
+use sq_macros::boxed;
 
 use super::{Access, PartitionReader};
 use crate::partition::view::{PartitionView, Store};

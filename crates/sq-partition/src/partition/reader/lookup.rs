@@ -9,7 +9,7 @@
 
 use std::ops::Range;
 
-use async_recursion::async_recursion as boxed;
+use sq_macros::boxed;
 use sq_meta::TierObject;
 
 use super::{Access, PartitionReader};

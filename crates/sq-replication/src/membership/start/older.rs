@@ -15,7 +15,7 @@
 
 use std::sync::Arc;
 
-use async_recursion::async_recursion as boxed;
+use sq_macros::boxed;
 use sq_meta::{AUTOMATIC_LEVEL, BrokerId, StoredLog};
 use sq_sim::{FileSystem, InMemoryFileSystem};
 use sq_storage::journal::unjournaled;
