@@ -333,7 +333,7 @@ pub(crate) async fn queue_batches(
     sq_storage::log::batched(std::pin::pin!(queued)).await
 }
 
-fn ready<'a>(response: impl Into<AnyResponse>) -> Started {
+fn ready(response: impl Into<AnyResponse>) -> Started {
     Started::Ready(response.into())
 }
 
