@@ -3,6 +3,8 @@
 use std::io::{self, BufReader, Cursor, Read, Write};
 
 use bytes::{Buf, BufMut, Bytes};
+use parking_lot::Mutex;
+use zstd::zstd_safe::{DCtx, DParameter, InBuffer, OutBuffer, ResetDirective, get_error_name};
 
 use super::record::RecordError;
 
@@ -48,6 +50,11 @@ const SNAPPY_EXPANSION: usize = 22;
 /// Bounds of the zstd window limit, as powers of two: enough for level 19 and for any level.
 const ZSTD_WINDOW_LOG: (u32, u32) = (23, 27);
 
+/// The largest context that is used again. That of the default level has a window of 2 MiB.
+const ZSTD_POOLED_BYTES: usize = 3 << 20;
+
+static ZSTD_CONTEXTS: Mutex<Vec<DCtx<'static>>> = Mutex::new(Vec::new());
+
 /// Uncompressed bytes per Snappy block, as in the Java library.
 const SNAPPY_BLOCK_BYTES: usize = 32 << 10;
 
@@ -78,25 +85,27 @@ impl Compression {
         max_block_bytes: usize,
         max_window_bytes: usize,
     ) -> io::Result<Decoder> {
-        Ok(BufReader::new(match self {
-            Self::None => Box::new(records.reader()),
-            Self::Gzip => Box::new(flate2::bufread::MultiGzDecoder::new(records.reader())),
-            Self::Snappy if records.starts_with(SNAPPY_FRAMING) => Box::new(SnappyBlocks {
-                rest: records,
-                block: Bytes::new(),
-                max: max_block_bytes,
-            }),
-            Self::Snappy => Box::new(Cursor::new(snappy_block(&records, max_block_bytes)?)),
-            Self::Lz4 => Box::new(Lz4Frame(Some(lz4_flex::frame::FrameDecoder::new(
-                Lz4Input(records),
-            )))),
-            Self::Zstd => {
-                let mut decoder = zstd::stream::read::Decoder::with_buffer(records.reader())?;
-                let (min, max) = ZSTD_WINDOW_LOG;
-                decoder.window_log_max(max_window_bytes.max(1).ilog2().clamp(min, max))?;
-                Box::new(decoder)
-            }
-        }))
+        Ok(BufReader::with_capacity(
+            buffer_bytes(&records),
+            match self {
+                Self::None => Box::new(records.reader()),
+                Self::Gzip => Box::new(flate2::bufread::MultiGzDecoder::new(records.reader())),
+                Self::Snappy if records.starts_with(SNAPPY_FRAMING) => Box::new(SnappyBlocks {
+                    rest: records,
+                    block: Bytes::new(),
+                    max: max_block_bytes,
+                }),
+                Self::Snappy => Box::new(Cursor::new(snappy_block(&records, max_block_bytes)?)),
+                Self::Lz4 => Box::new(Lz4Frame(Some(lz4_flex::frame::FrameDecoder::new(
+                    Lz4Input(records),
+                )))),
+                Self::Zstd => {
+                    let (min, max) = ZSTD_WINDOW_LOG;
+                    let window_log = max_window_bytes.max(1).ilog2().clamp(min, max);
+                    Box::new(ZstdFrames::new(records, window_log)?)
+                }
+            },
+        ))
     }
 
     /// Like [`Self::decoder`], but rejects streams that Java or librdkafka consumers cannot read.
@@ -108,8 +117,9 @@ impl Compression {
     ) -> io::Result<Decoder> {
         match self {
             Self::Gzip => {
-                let member = flate2::bufread::GzDecoder::new(records.reader());
-                return Ok(BufReader::new(Box::new(GzipMember(member))));
+                let capacity = buffer_bytes(&records);
+                let member = GzipMember(flate2::bufread::GzDecoder::new(records.reader()));
+                return Ok(BufReader::with_capacity(capacity, Box::new(member)));
             }
             Self::Snappy => check_snappy_framing(&records)?,
             Self::Lz4 => {
@@ -152,6 +162,65 @@ impl Compression {
             }
             Self::Zstd => zstd::bulk::compress(&plain, zstd::DEFAULT_COMPRESSION_LEVEL)?,
         }))
+    }
+}
+
+/// Codecs are fastest if a whole batch fits their output.
+fn buffer_bytes(compressed: &[u8]) -> usize {
+    compressed.len().saturating_mul(6).clamp(1 << 10, 128 << 10)
+}
+
+/// Zstandard frames, read with a context of the pool. A new one costs several times as much as a small batch.
+struct ZstdFrames {
+    /// Taken only when this is dropped.
+    context: Option<DCtx<'static>>,
+    rest: Bytes,
+    is_in_frame: bool,
+}
+
+impl ZstdFrames {
+    fn new(rest: Bytes, window_log: u32) -> io::Result<Self> {
+        let pooled = ZSTD_CONTEXTS.lock().pop();
+        let mut context = pooled.unwrap_or_default();
+        (context.reset(ResetDirective::SessionOnly))
+            .and_then(|_| context.set_parameter(DParameter::WindowLogMax(window_log)))
+            .map_err(|code| invalid(get_error_name(code)))?;
+        Ok(Self {
+            context: Some(context),
+            rest,
+            is_in_frame: true,
+        })
+    }
+}
+
+impl Read for ZstdFrames {
+    fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
+        let mut out = OutBuffer::around(out);
+        while let Some(context) = &mut self.context
+            && (out.pos() == 0 && out.capacity() > 0)
+            && (self.is_in_frame || !self.rest.is_empty())
+        {
+            let mut input = InBuffer::around(&self.rest);
+            let wanted = context.decompress_stream(&mut out, &mut input);
+            self.is_in_frame = wanted.map_err(|code| invalid(get_error_name(code)))? > 0;
+            let used = input.pos();
+            self.rest.advance(used);
+            if self.is_in_frame && used + out.pos() == 0 {
+                return Err(invalid("truncated zstd frame"));
+            }
+        }
+        Ok(out.pos())
+    }
+}
+
+impl Drop for ZstdFrames {
+    fn drop(&mut self) {
+        let mut pool = ZSTD_CONTEXTS.lock();
+        let is_kept = |context: &mut DCtx<'_>| {
+            pool.len() < super::decoding::MAX_JOBS && context.sizeof() <= ZSTD_POOLED_BYTES
+        };
+        let kept = self.context.take_if(is_kept);
+        pool.extend(kept);
     }
 }
 
@@ -269,6 +338,24 @@ fn invalid(reason: &'static str) -> io::Error {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_zstd_context_reads_the_next_stream_after_any_other() {
+        let read = |stream: &[u8]| {
+            let decoder = Compression::Zstd.decoder(Bytes::copy_from_slice(stream), 0, 0);
+            decoder.and_then(io::read_to_string).ok()
+        };
+        let text = "abc".repeat(100_000);
+        let whole = Compression::Zstd.compress(text.clone().into()).unwrap();
+        for cut in 0..whole.len() {
+            assert_eq!(read(&whole[..cut]), None, "{cut}");
+            assert_eq!(
+                read(&[&whole[..], &whole[..cut]].concat()).is_some(),
+                cut == 0
+            );
+            assert_eq!(read(&whole.repeat(2)), Some(text.repeat(2)));
+        }
+    }
 
     #[test]
     fn streams_that_some_consumers_cannot_read_are_refused() {

@@ -15,8 +15,8 @@ pub const MAX_JOBS: usize = 4;
 
 /// Up to these sizes validation costs about as much as handing the batch to another thread.
 const INLINE_UNCOMPRESSED_BYTES: usize = 1 << 20;
-const INLINE_COMPRESSED_BYTES: usize = 16 << 10;
-const INLINE_DECOMPRESSED_BYTES: usize = 128 << 10;
+const INLINE_COMPRESSED_BYTES: usize = 128 << 10;
+const INLINE_DECOMPRESSED_BYTES: usize = 512 << 10;
 const INLINE_RECORDS: i32 = 16 << 10;
 
 /// An executor for decompression and validation. The default uses tokio's blocking pool.
