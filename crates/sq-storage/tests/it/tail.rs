@@ -55,18 +55,23 @@ fn a_caught_up_reader_touches_no_file() {
 
 #[test]
 fn the_cache_does_not_grow_for_a_reader_that_will_not_return() {
-    for (class, grows) in [
-        (IoClass::ColdRead, true),
-        (IoClass::Mirror, false),
-        (IoClass::Search, false),
+    for (class, reads, grows) in [
+        (IoClass::ColdRead, 2, true),
+        (IoClass::ColdRead, 1, false),
+        (IoClass::Mirror, 2, false),
+        (IoClass::Search, 2, false),
     ] {
         block_on(async {
             let cache = TailCache::elastic(20_000, 1 << 20);
             let mut log = machine(cache.clone()).open().await;
-            log.append_batches(&[batch(0, 1_000)]).await.unwrap();
-            class.scope(log.reader().read(0, 1)).await.unwrap();
-            for n in 1..100 {
+            for n in 0..100 {
                 log.append_batches(&[batch(n, 1_000)]).await.unwrap();
+                if n < reads {
+                    class
+                        .scope(log.reader().read(u64::from(n) * 2, 1))
+                        .await
+                        .unwrap();
+                }
             }
             assert_eq!(cache.held_bytes() > 20_000, grows, "{class:?}");
         });

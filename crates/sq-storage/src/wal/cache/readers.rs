@@ -1,5 +1,5 @@
 //! Estimates where a log's readers are. Reads carry no identity, so one that continues another
-//! counts as the same reader.
+//! counts as the same reader. A single read is a look at some records, and counts as none.
 
 use std::ops::Range;
 
@@ -15,6 +15,7 @@ pub(super) struct Readers(Vec<Read>);
 struct Read {
     offsets: Range<u64>,
     tick: u32,
+    is_continued: bool,
 }
 
 impl Read {
@@ -33,20 +34,26 @@ impl Readers {
     pub(super) fn note(&mut self, offsets: Range<u64>, tick: u32) {
         let reads = &mut self.0;
         reads.retain(|read| read.is_recent(tick));
-        if let Some(index) = reads
-            .iter()
-            .position(|read| read.continues_at(offsets.start))
-        {
-            reads.remove(index);
-        }
+        let last = (reads.iter()).position(|read| read.continues_at(offsets.start));
+        let is_continued = last.map(|index| reads.remove(index)).is_some();
         let index = reads.partition_point(|read| read.offsets.end < offsets.end);
-        reads.insert(index, Read { offsets, tick });
+        reads.insert(
+            index,
+            Read {
+                offsets,
+                tick,
+                is_continued,
+            },
+        );
         reads.truncate(MAX_READERS);
     }
 
     /// The next offset of the slowest reader.
     pub(super) fn slowest(&self, tick: u32) -> Option<u64> {
-        let read = self.0.iter().find(|read| read.is_recent(tick))?;
+        let read = self
+            .0
+            .iter()
+            .find(|read| read.is_continued && read.is_recent(tick))?;
         Some(read.offsets.end)
     }
 }

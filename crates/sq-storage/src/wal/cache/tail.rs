@@ -553,8 +553,8 @@ mod tests {
         for n in 0..300 {
             for tail in tails {
                 tail.push(written(2 * n, &[1000]));
-                for lag in lags.iter().filter(|lag| n == 0 || n > **lag) {
-                    let offset = 2 * n.saturating_sub(*lag);
+                for lag in lags.iter().filter(|lag| n < 2 || n > **lag + 1) {
+                    let offset = 2 * if n < 2 { n } else { n - lag };
                     misses += usize::from(!tail.read(offset, offset + 2, &mut 1, &mut Vec::new()));
                     tail.note_read(offset..offset + 2);
                 }
@@ -585,7 +585,7 @@ mod tests {
     fn an_elastic_cache_keeps_its_limit_when_a_reader_lags_too_far() {
         let cache = TailCache::elastic(20_000, 100_000);
         let tails = [(); 4].map(|()| Tail::new(cache.clone()));
-        assert_eq!(follow(&cache, &tails, &[0, 199]), 400);
+        assert_eq!(follow(&cache, &tails, &[0, 199]), 396);
         drop(tails);
         assert_eq!(cache.held_bytes(), 0);
     }
