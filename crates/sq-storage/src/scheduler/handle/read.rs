@@ -31,6 +31,8 @@ const KERNEL_LEAD_BYTES: u64 = 8 << 20;
 pub(super) struct Positions {
     /// The end of the last read.
     next: AtomicU64,
+    /// The end of what a small read has last loaded. Some file systems cannot tell that it is cached.
+    loaded_end: AtomicU64,
     /// The end of the last prefetch, unless that needed no disk.
     prefetch_end: AtomicU64,
     /// The end of the last read, while the kernel's read-ahead is on.
@@ -92,8 +94,13 @@ impl ScheduledFile {
             self.route.count(Kind::Read, data.len() as u64);
             Ok(data)
         };
+        let lead = self.reads.loaded_end.load(Relaxed).saturating_sub(offset);
+        if is_sequential && (len as u64..READ_AHEAD_BYTES).contains(&lead) {
+            return Ok(self.read_queued(offset, len as u64).await?.0);
+        }
         // A bad sector further on must not fail this read.
         if is_sequential && let Ok(more) = read(READ_AHEAD_BYTES).await {
+            (self.reads.loaded_end).store(offset + more.len() as u64, Relaxed);
             return Ok(Bytes::copy_from_slice(more.get(..len).unwrap_or(&more)));
         }
         read(len as u64).await

@@ -27,6 +27,9 @@ struct Cache {
     prefetches: u64,
     /// The calls that returned data.
     copies: u64,
+    copied_bytes: u64,
+    /// As on overlayfs and tmpfs, which lack `RWF_NOWAIT`.
+    is_unknown: bool,
     unscheduled_bytes: u64,
     has_kernel_read_ahead: Option<bool>,
     /// Where the kernel's read-ahead goes on. As in Linux, only a cached page ends it.
@@ -67,6 +70,7 @@ impl FileHandle for Cached {
         let is_ahead_missing = !self.missing(end..end + PAGE).is_empty();
         let mut cache = self.cache.lock();
         cache.copies += 1;
+        cache.copied_bytes += len as u64;
         let goes_on = cache.has_kernel_read_ahead != Some(false) || cache.next_ahead == Some(end);
         if goes_on && is_ahead_missing {
             cache.pages.extend(end / PAGE..(end + MIB) / PAGE);
@@ -77,7 +81,7 @@ impl FileHandle for Cached {
     }
 
     fn is_cached(&self, offset: u64, len: usize) -> bool {
-        self.missing(offset..offset + len as u64).is_empty()
+        self.missing(offset..offset + len as u64).is_empty() && !self.cache.lock().is_unknown
     }
 
     fn set_kernel_read_ahead(&self, is_on: bool) {
@@ -212,6 +216,16 @@ async fn small_sequential_reads_share_a_disk_read() {
     // The first read, two of 128 KiB, and a chunk that was made small to measure the baseline.
     assert_eq!(reader.cache.lock().disk_reads, 4);
     assert_eq!(reader.counted_bytes(), 65 * PAGE);
+}
+
+#[tokio::test(start_paused = true)]
+async fn small_reads_are_not_amplified_where_the_cache_is_unknown() {
+    let reader = Reader::new(MS);
+    reader.cache.lock().is_unknown = true;
+    reader.read(0..65, PAGE).await;
+    assert_eq!(reader.counted_bytes(), 65 * PAGE);
+    // Once into the page cache, and once from there.
+    assert!(reader.cache.lock().copied_bytes <= 2 * 65 * PAGE);
 }
 
 /// Regression: a batch of 100 MiB took a broker over its memory limit.
