@@ -26,6 +26,9 @@ pub use format::fuzz_format;
 use position::Position;
 use print::PrintFlags;
 
+/// As much as a pipe holds. Each fetch is flushed.
+const OUTPUT_BYTES: usize = 64 << 10;
+
 /// A topic and the index of one of its partitions.
 type Partition<'a> = (&'a str, i32);
 
@@ -105,10 +108,10 @@ impl ConsumeArgs {
     }
 
     async fn execute(&self) -> Result<()> {
+        let out = &mut BufWriter::with_capacity(OUTPUT_BYTES, io::stdout());
         if let Some(group) = &self.share_group {
-            return Box::pin(share::run(self, group, &mut BufWriter::new(io::stdout()))).await;
+            return Box::pin(share::run(self, group, out)).await;
         }
-        let mut consumer = Consumer::connect(self).await?;
-        consumer.run(&mut BufWriter::new(io::stdout())).await
+        Consumer::connect(self).await?.run(out).await
     }
 }

@@ -3,6 +3,7 @@
 use std::io::{self, BufRead, BufReader, Read};
 
 use anyhow::{Result, anyhow, ensure};
+use memchr::memmem::Finder;
 use sq_util::text;
 
 use super::BATCH_BYTES;
@@ -15,6 +16,7 @@ pub(super) struct Input<'a> {
     reader: BufReader<Box<dyn Read + Send + 'a>>,
     /// If empty, the whole input is one line.
     delimiter: &'a [u8],
+    finder: Finder<'a>,
     is_raw: bool,
     /// The number of the last line that was read.
     pub(super) number: u64,
@@ -33,6 +35,7 @@ impl<'a> Input<'a> {
         Self {
             reader: BufReader::with_capacity(BATCH_BYTES, source),
             delimiter,
+            finder: Finder::new(delimiter),
             is_raw,
             number: 0,
             has_delimiter: false,
@@ -41,25 +44,31 @@ impl<'a> Input<'a> {
 
     /// Whether the next line can be read without blocking.
     pub(super) fn has_line(&self) -> bool {
-        !self.delimiter.is_empty()
-            && memchr::memmem::find(self.reader.buffer(), self.delimiter).is_some()
+        self.buffered_line().is_some()
+    }
+
+    /// The next line with its delimiter, if all of it has been read.
+    fn buffered_line(&self) -> Option<&[u8]> {
+        let buffer = self.reader.buffer();
+        let at = (self.finder.find(buffer)).filter(|_| !self.delimiter.is_empty())?;
+        buffer.get(..at + self.delimiter.len())
     }
 
     /// The next line, without its delimiter.
     pub(super) fn read_line(&mut self) -> Result<Option<Vec<u8>>> {
         self.number += 1;
-        let mut line = Vec::new();
+        let mut line = self.buffered_line().unwrap_or_default().to_vec();
+        self.reader.consume(line.len());
+        let mut is_whole = !line.is_empty();
         let limit = MAX_LINE_BYTES + self.delimiter.len().max(1);
         let mut reader = self.reader.by_ref().take(limit as u64);
-        loop {
+        while !is_whole {
             // `read_to_end` would offer the decoder too little room for a character.
             let last = self.delimiter.last();
             let read = reader.read_until(last.copied().unwrap_or(0), &mut line);
             let is_at_end = read.map_err(|error| read_error(&error))? == 0
                 || last.is_some() && line.last() != last;
-            if is_at_end || last.is_some() && line.ends_with(self.delimiter) {
-                break;
-            }
+            is_whole = is_at_end || last.is_some() && line.ends_with(self.delimiter);
         }
         let content_bytes = line.strip_suffix(self.delimiter).unwrap_or(&line).len();
         ensure!(

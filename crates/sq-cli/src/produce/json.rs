@@ -132,7 +132,7 @@ impl Part<'_> {
         headers: &mut Vec<(Bytes, Option<Bytes>)>,
     ) -> Result<Option<Vec<u8>>> {
         let Self { name, json, .. } = self;
-        let as_bytes = || bytes(&format!("the {name}"), serde_json::from_str(json)?);
+        let as_bytes = || bytes(format_args!("the {name}"), serde_json::from_str(json)?);
         let Some(encoder) = encoder else {
             ensure!(
                 self.format.is_none(),
@@ -150,7 +150,7 @@ impl Part<'_> {
         }
         let stored = self
             .stored
-            .map(|stored| bytes(&format!("{name}_bytes"), stored));
+            .map(|stored| bytes(format!("{name}_bytes"), stored));
         let stored = stored.transpose()?.flatten();
         if self.has_warning && stored.is_some() {
             ensure!(
@@ -190,7 +190,7 @@ impl Part<'_> {
     }
 }
 
-fn bytes(field: &str, value: Value) -> Result<Option<Vec<u8>>> {
+fn bytes(field: impl std::fmt::Display, value: Value) -> Result<Option<Vec<u8>>> {
     match value {
         Value::Null => Ok(None),
         Value::String(text) => Ok(Some(text.into_bytes())),

@@ -13,6 +13,8 @@ use super::record::{RecordError, parts};
 pub struct BatchBuilder {
     header: BatchHeader,
     body: Vec<u8>,
+    /// The last record, whose length goes before it.
+    record: Vec<u8>,
 }
 
 impl Default for BatchBuilder {
@@ -42,6 +44,7 @@ impl BatchBuilder {
         Self {
             header,
             body: Vec::new(),
+            record: Vec::new(),
         }
     }
 
@@ -77,20 +80,19 @@ impl BatchBuilder {
         header.last_offset_delta = header.record_count;
         header.record_count = header.record_count.saturating_add(1);
 
-        let mut record = vec![0];
-        put_varint(
-            &mut record,
-            timestamp_ms.wrapping_sub(header.base_timestamp),
-        );
-        put_varint(&mut record, header.last_offset_delta.into());
-        put_field(&mut record, key);
-        put_field(&mut record, value);
-        put_varint(&mut record, (headers.len() as u64).cast_signed());
+        let record = &mut self.record;
+        record.clear();
+        record.push(0);
+        put_varint(record, timestamp_ms.wrapping_sub(header.base_timestamp));
+        put_varint(record, header.last_offset_delta.into());
+        put_field(record, key);
+        put_field(record, value);
+        put_varint(record, (headers.len() as u64).cast_signed());
         for (key, value) in headers {
-            put_field(&mut record, Some(key));
-            put_field(&mut record, value.as_deref());
+            put_field(record, Some(key));
+            put_field(record, value.as_deref());
         }
-        put_field(&mut self.body, Some(&record));
+        put_field(&mut self.body, Some(record));
     }
 
     /// Whether no record was added.
