@@ -15,16 +15,14 @@ use futures_util::future::BoxFuture;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use sq_partition::data_dir::{DataDir, DataDirError, restoring};
-use sq_partition::local::inline_flush::InlineFlushPolicy;
 use sq_partition::metadata::{self, Metadata, OpenError};
 use sq_partition::state::producers::ProducerLimits;
-use sq_partition::{Appends, PartitionEnv, PartitionLimits};
+use sq_partition::{PartitionEnv, PartitionLimits};
 use sq_remote::{Bucket, Patience};
 use sq_replication::membership::{Cluster, SESSION_TIMEOUT};
 use sq_roll::Node;
 use sq_sim::{Clock, FileSystem, Network};
 use sq_storage::journal::{Journal, JournaledFileSystem};
-use sq_storage::log::Executor;
 use sq_storage::{Reserve, SegmentIds, Spares, WalConfig};
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, oneshot, watch};
@@ -99,8 +97,6 @@ pub struct Broker {
     pub decoding: Decoding,
     pub(crate) future_timestamps: LogThrottle,
     pub(crate) old_clients: OldClients,
-    /// Decides which batches are flushed on the network thread.
-    pub inline_flush: InlineFlushPolicy,
     /// Throttles warnings about malformed requests.
     pub malformed_warnings: LogThrottle,
     /// Throttles warnings about other closed connections.
@@ -153,12 +149,8 @@ pub enum StartError {
 
 /// All that a broker takes from the world around it.
 pub struct BrokerEnv {
-    /// The broker puts its journal and its I/O schedulers on top of both file systems.
+    /// The broker puts its journal and its I/O schedulers on top of it. Its calls must not block.
     pub fs: Arc<dyn FileSystem>,
-    /// The same disk, for the threads of `executor`, which it may block.
-    pub append_fs: Arc<dyn FileSystem>,
-    pub executor: Executor,
-    pub inline_flush: InlineFlushPolicy,
     pub clock: Arc<dyn Clock>,
     /// Generates cluster, topic and segment ids.
     pub rng: StdRng,
@@ -179,13 +171,9 @@ pub struct StartReports {
 }
 
 impl BrokerEnv {
-    /// For a file system that never blocks. Appends run on the current runtime.
     pub fn new(fs: Arc<dyn FileSystem>, clock: Arc<dyn Clock>, rng: StdRng) -> Self {
         Self {
-            append_fs: Arc::clone(&fs),
             fs,
-            executor: Executor::Runtime(Handle::current()),
-            inline_flush: InlineFlushPolicy::never(),
             clock,
             rng,
             network: Arc::new(PeerNetwork),
@@ -213,18 +201,12 @@ impl Broker {
         advertised: HostPort,
         env: BrokerEnv,
     ) -> Result<Arc<Self>, StartError> {
-        let (network, reports, inline_flush) = (env.network, env.reports, env.inline_flush);
-        let (clock, mut rng, executor) = (env.clock, env.rng, env.executor);
+        let (network, reports, clock, mut rng) = (env.network, env.reports, env.clock, env.rng);
         let bucket = match env.bucket {
             None => open_bucket(&settings)?,
             given => given,
         };
-        let shared = Journal::default();
-        let [fs, append_fs] = [env.fs, env.append_fs].map(|fs| Arc::new(shared.wrap(fs)));
-        let appends = Appends {
-            fs: append_fs,
-            executor,
-        };
+        let fs = Arc::new(Journal::default().wrap(env.fs));
         #[cfg(test)]
         let panics = sq_sim::task::PanicCheck::begin();
         let clock = sq_sim::task::supervised(clock);
@@ -236,8 +218,8 @@ impl Broker {
             own, &fs, &network, &clock, &mut rng,
         ))
         .await?;
-        let (data_dir, wal) = open_storage(&settings, &fs, &appends.fs, &clock, &mut rng).await?;
-        let (journal, lost) = start_journal(&settings, &data_dir, &appends, &wal, &clock).await?;
+        let (data_dir, wal) = open_storage(&settings, &fs, &clock, &mut rng).await?;
+        let (journal, lost) = start_journal(&settings, &data_dir, &fs, &wal, &clock).await?;
         let (cluster_id, mut peer_tls) = (kafka_text(data_dir.stamp().cluster_id), None);
         let setup = metadata::Setup {
             fs: Arc::clone(&fs),
@@ -268,7 +250,7 @@ impl Broker {
         let cluster_id = meta.cluster().map_or(cluster_id, |c| c.cluster_id().into());
         let remote = crate::tiering::complete_settings(&settings, &*fs).await;
         meta.set_bucket(bucket, &cluster_id, &remote, &clock);
-        let env = partition_env(&settings, (fs, appends), &clock, wal, &meta);
+        let env = partition_env(&settings, fs, &clock, wal, &meta);
         start_replication(&meta, &env, &data_dir, &settings).await?;
         time_a_commit(&meta, &env);
         let metrics = Metrics::start(&settings.http, &env.node, &clock);
@@ -326,7 +308,6 @@ impl Broker {
             decoding,
             future_timestamps: LogThrottle::default(),
             old_clients: OldClients::default(),
-            inline_flush,
             malformed_warnings: LogThrottle::default(),
             closure_warnings: LogThrottle::default(),
             listing_turns: crate::turns::ListingTurns::default(),
@@ -447,7 +428,6 @@ pub(crate) fn open_bucket(settings: &Settings) -> Result<Option<Arc<dyn Bucket>>
 async fn open_storage(
     settings: &Settings,
     fs: &Arc<JournaledFileSystem>,
-    append_fs: &Arc<JournaledFileSystem>,
     clock: &Arc<dyn Clock>,
     rng: &mut StdRng,
 ) -> Result<(DataDir, WalConfig), StartError> {
@@ -469,8 +449,7 @@ async fn open_storage(
         segment_ids: SegmentIds::seeded(rng.random()),
         tail_cache: settings.new_tail_cache(),
         sync: config.sync,
-        // The reserve may be released on an append thread, which must not wait for the blocking pool.
-        reserve: reserve(&data_dir, append_fs, clock, config.reserve_bytes).await?,
+        reserve: reserve(&data_dir, fs, clock, config.reserve_bytes).await?,
         spares: Spares::new(config.spare_segment_bytes),
         recovery_point_bytes: config.recovery_point_bytes,
         ..WalConfig::new(data_dir.path())
@@ -480,7 +459,7 @@ async fn open_storage(
 
 fn partition_env(
     settings: &Settings,
-    (fs, appends): (Arc<JournaledFileSystem>, Appends),
+    fs: Arc<JournaledFileSystem>,
     clock: &Arc<dyn Clock>,
     wal: WalConfig,
     meta: &Metadata,
@@ -488,7 +467,6 @@ fn partition_env(
     let config = &settings;
     Arc::new(PartitionEnv {
         fs,
-        appends,
         clock: Arc::clone(clock),
         limits: partition_limits(settings),
         wal,
@@ -497,6 +475,7 @@ fn partition_env(
         node: Node::new(Arc::clone(clock), config.roll.preparations),
         opening: Semaphore::new(OPENING_AT_A_TIME),
         full: LogThrottle::default(),
+        leadership_changes: 0.into(),
         runtime: Handle::current(),
     })
 }

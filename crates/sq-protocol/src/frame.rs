@@ -26,7 +26,7 @@ pub const READ_CHUNK: usize = 64 * 1024;
 pub const TRUST: usize = 4;
 
 /// Slices handed to one vectored write; Linux takes up to 1,024.
-const WRITE_SLICES: usize = 64;
+pub const WRITE_SLICES: usize = 64;
 
 /// A framing error. The connection must be closed.
 #[derive(Debug, thiserror::Error)]
@@ -163,7 +163,7 @@ pub async fn write_frame<W: AsyncWrite + Unpin>(
     writer: &mut W,
     response: &Encoded,
 ) -> io::Result<()> {
-    Unsent::of(response).send(writer).await
+    Unsent::of(response.chunks()).send(writer).await
 }
 
 /// The unwritten part of a response.
@@ -176,10 +176,10 @@ pub struct Unsent<'a> {
 }
 
 impl<'a> Unsent<'a> {
-    /// Starts sending `response`.
-    pub fn of(response: &'a Encoded) -> Self {
+    /// Starts sending `chunks`.
+    pub fn of(chunks: &'a [Bytes]) -> Self {
         Self {
-            rest: response.chunks(),
+            rest: chunks,
             done: 0,
             sent: 0,
         }

@@ -18,7 +18,6 @@ mod progress;
 mod reads;
 mod replica;
 mod replicator;
-mod repoll;
 
 pub use archive::{ArchiveStore, Sweeper};
 pub use log::api::{AppendError, LogConfig, LogError, Role, StateMachine, Status};

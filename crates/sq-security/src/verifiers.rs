@@ -76,7 +76,7 @@ mod tests {
                     let check = move || order.lock().push(is_good);
                     verifiers.run(claimant, check).await
                 });
-                tokio::task::yield_now().await;
+                sq_sim::rounds::yield_now().await;
             }
             verifiers.running.add_permits(1);
             tasks.join_all().await;

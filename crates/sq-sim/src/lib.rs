@@ -118,6 +118,8 @@ mod memory;
 mod net;
 mod os;
 mod resolver;
+#[doc(hidden)]
+pub mod rounds;
 mod step;
 mod supervisor;
 #[doc(hidden)]

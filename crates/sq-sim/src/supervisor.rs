@@ -9,6 +9,8 @@ use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
 
+use crate::rounds::Rounds;
+
 /// The message of a panic that a test causes on purpose. A [`PanicCheck`] ignores it.
 pub const PLANNED_PANIC: &str = "planned panic";
 
@@ -26,6 +28,7 @@ thread_local! {
 pub struct Supervisor {
     records: Mutex<BTreeMap<&'static str, Arc<Record>>>,
     check: Weak<Messages>,
+    pub(crate) rounds: Option<Rounds>,
 }
 
 /// The totals of all tasks with one name.
@@ -63,8 +66,9 @@ struct Record {
 }
 
 impl Supervisor {
-    pub(crate) fn new() -> Self {
+    pub(crate) fn new(rounds: Option<Rounds>) -> Self {
         Self {
+            rounds,
             records: Mutex::default(),
             check: CHECK.with_borrow(Weak::clone),
         }

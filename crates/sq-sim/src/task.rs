@@ -8,7 +8,7 @@
 //! | [`restarting`], [`Restarts`] | The task starts again after a backoff |
 //! | [`once`] | The task is reported as stopped |
 //! | [`job`], [`isolate`] | Only this piece of work fails |
-//! | [`spawn`], [`child`] | The join handle fails, and the panic counts for the task that spawned it |
+//! | [`spawn`], [`child`], [`start`] | The join handle fails, and the panic counts for the task that spawned it |
 //!
 //! A restarting task must find its due work again, and release what its last run had claimed.
 //!
@@ -18,13 +18,19 @@
 //! Tokio compiles its task code four times for each type of future that is spawned. Boxed futures
 //! with the same output have one type, so spawn through these functions.
 
+mod running;
+
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use tokio::runtime::Handle;
 use tokio::task::{JoinError, JoinHandle};
 
+use crate::rounds::Rounds;
+
+pub use self::running::{Running, rounds, start};
 pub use crate::supervisor::{OnPanic, PLANNED_PANIC, PanicCheck, Supervisor, TaskStatus};
 use crate::supervisor::{Payload, Scope};
 use crate::{Clock, Instant};
@@ -129,7 +135,7 @@ fn named(scope: Scope, policy: OnPanic, future: Boxed<'_>) -> Boxed<'_> {
 fn scope(clock: &dyn Clock, name: &'static str) -> Scope {
     match clock.task_supervisor() {
         Some(supervisor) => supervisor.scope(name),
-        None => Supervisor::new().scope(name),
+        None => Supervisor::new(None).scope(name),
     }
 }
 
@@ -231,12 +237,13 @@ impl<T> Future for Child<T> {
     }
 }
 
-/// Attaches a new supervisor to `clock`, unless it has one.
+/// Attaches a new supervisor to `clock`, unless it has one, and [`Rounds`] on the current runtime.
 pub fn supervised(clock: Arc<dyn Clock>) -> Arc<dyn Clock> {
     if clock.task_supervisor().is_some() {
         return clock;
     }
-    Arc::new(SupervisedClock(clock, Supervisor::new()))
+    let rounds = Handle::try_current().ok().map(Rounds::new);
+    Arc::new(SupervisedClock(clock, Supervisor::new(rounds)))
 }
 
 #[derive(Debug)]

@@ -46,7 +46,7 @@ pub(super) async fn run(
             next: AtomicUsize::new(0),
             expired: Mutex::default(),
         };
-        // Only two at a time: each costs several syncs on a shared append thread.
+        // Only two at a time: each costs several syncs, which appends would wait for.
         tokio::join!(check.trim(), check.trim());
         let expired = std::mem::take(&mut *check.expired.lock());
         check

@@ -7,7 +7,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use sq_config::Settings;
-use sq_partition::Appends;
 use sq_partition::data_dir::layout::{self, ACCEPT_LOSS_FILE, SEGMENTS_DIR};
 use sq_partition::data_dir::{DataDir, DataDirError};
 use sq_partition::metadata::META_LOG_DIR;
@@ -16,9 +15,12 @@ use sq_replication::{JOURNAL_PROBE_FILE, PROBE_FILE};
 use sq_sim::{Clock, FileLock, FileSystem, task};
 use sq_storage::WalConfig;
 use sq_storage::journal::{
-    JOURNAL_DIR, JournalConfig, JournalStats, RunningJournal, is_in_use, offers_loss,
+    JOURNAL_DIR, JournalConfig, JournalStats, JournaledFileSystem, RunningJournal, is_in_use,
+    offers_loss,
 };
+use sq_storage::log::Executor;
 use sq_storage::scheduler::{DiskStats, Schedulers};
+use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 
 use super::Broker;
@@ -80,7 +82,7 @@ impl Broker {
 pub(super) async fn start_journal(
     settings: &Settings,
     data_dir: &DataDir,
-    appends: &Appends,
+    fs: &Arc<JournaledFileSystem>,
     wal: &WalConfig,
     clock: &Arc<dyn Clock>,
 ) -> Result<(Option<BrokerJournal>, bool), DataDirError> {
@@ -93,43 +95,39 @@ pub(super) async fn start_journal(
     if settings.journal.always {
         config.direct_files = 0;
     }
-    let journaled = settings.journal.enabled.then_some(&*appends.fs);
     let failed = |error| DataDirError::Io {
         path: wal.data_dir.clone(),
         error,
     };
-    let dir = journaled.and(settings.journal.dir.as_deref());
+    let dir = (settings.journal.dir.as_deref()).filter(|_| settings.journal.enabled);
     let marker = wal.data_dir.join(JOURNAL_DIR).join(ACCEPT_LOSS_FILE);
     let _watching = watch_for_hang(Arc::clone(&config.replay_steps), clock);
-    let has_records = is_in_use(&*appends.fs, &wal.data_dir)
-        .await
-        .map_err(failed)?;
-    let is_lost = has_records && appends.fs.open_read_only(&marker).await.is_ok();
-    let mark = || task::boxed(mark_replicas(&*appends.fs, data_dir, wal));
+    let has_records = is_in_use(&**fs, &wal.data_dir).await.map_err(failed)?;
+    let is_lost = has_records && fs.open_read_only(&marker).await.is_ok();
+    let mark = || task::boxed(mark_replicas(&**fs, data_dir, wal));
     // The replay skips missing replicas, which are short if they return.
     if has_records
-        && lacks_replica_store(&*appends.fs, &wal.data_dir)
+        && lacks_replica_store(&**fs, &wal.data_dir)
             .await
             .map_err(failed)?
     {
         mark().await.map_err(failed)?;
     }
+    let executor = Executor::Runtime(Handle::current());
     let lock = match config
-        .recover_with(appends.fs.clone(), dir, &appends.executor, mark())
+        .recover_with(fs.clone(), dir, &executor, mark())
         .await
     {
         Ok(lock) => lock,
         Err(error) => {
-            return Err(failed(
-                Box::pin(explain(&*appends.fs, &wal.data_dir, error)).await,
-            ));
+            return Err(failed(Box::pin(explain(&**fs, &wal.data_dir, error)).await));
         }
     };
-    appends.fs.schedule(schedulers(&wal.data_dir, dir, clock));
-    let Some(fs) = journaled else {
+    fs.schedule(schedulers(&wal.data_dir, dir, clock));
+    if !settings.journal.enabled {
         return Ok((None, is_lost));
-    };
-    let started = Box::pin(fs.start(config, appends.executor.clone()));
+    }
+    let started = Box::pin(fs.start(config, executor));
     let journal = BrokerJournal {
         running: started.await.map_err(failed)?,
         _lock: lock,

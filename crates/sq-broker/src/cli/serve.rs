@@ -12,12 +12,10 @@ use rand::rngs::{StdRng, SysRng};
 use rustix::fs::{Mode, OFlags};
 use sq_config::{ConfigError, HostPort, Loader, Settings};
 use sq_partition::data_dir::DataDirError;
-use sq_partition::local::inline_flush::InlineFlushPolicy;
+use sq_sim::rounds::Rounds;
 use sq_sim::{Clock, DescriptorCache, OsFileSystem, SystemClock, task};
-use sq_storage::log::{AppendThreads, Executor};
 use sq_util::read_retry;
 use sq_util::text::{self, Comments};
-use tokio::runtime::Handle;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::{oneshot, watch};
 
@@ -124,9 +122,6 @@ pub enum ServeError {
     },
 }
 
-/// Concurrent writes or syncs, each to a different partition. The file system lets concurrent syncs share a commit.
-const APPEND_THREADS: usize = 16;
-
 impl ServeArgs {
     /// Serves until SIGTERM, SIGINT or SIGHUP, then drains requests and syncs. Errors go to `log`.
     pub async fn run(self, log: &Arc<LogLines>) -> ExitCode {
@@ -177,33 +172,25 @@ impl ServeArgs {
         let descriptors = &*Box::leak(Box::new(DescriptorCache::new(budget.files)));
         let monitor = DiskMonitor::new(&settings);
         let disk_metrics = DiskMetrics::new(Arc::new(SystemClock), Arc::clone(&monitor));
-        let disk = |disk: OsFileSystem| {
-            let disk = disk.with_descriptor_cache(descriptors);
-            let disk = if settings.direct_writes {
-                disk.with_direct_writes()
-            } else {
-                disk
-            };
-            let metered = MeteredFileSystem::new(Box::new(disk), Arc::clone(&disk_metrics));
-            Arc::new(retries.wrap(Box::new(metered)))
-        };
+        let mut disk = OsFileSystem::blocking_pool().with_descriptor_cache(descriptors);
+        if settings.direct_writes {
+            disk = disk.with_direct_writes();
+        }
+        let disk = MeteredFileSystem::new(Box::new(disk), Arc::clone(&disk_metrics));
+        let disk = Arc::new(retries.wrap(Box::new(disk)));
         let http = self.http.start(&settings, &clock, stop.clone()).await?;
         let rng = StdRng::try_from_rng(&mut SysRng)
             .map_err(|error| ServeError::Entropy(error.to_string()))?;
-        let threads = AppendThreads::start(APPEND_THREADS).map_err(ServeError::Threads)?;
+        let threads = task::rounds(&*clock).map_or(Ok(()), Rounds::use_threads);
+        threads.map_err(ServeError::Threads)?;
         let ((report, waiting), peer_address) = (oneshot::channel(), watch::Sender::default());
         let enrolling = (!settings.security.authorization).then(|| peer_address.subscribe());
         let env = BrokerEnv {
-            append_fs: disk(OsFileSystem::inline()),
-            executor: Executor::Threads(threads),
-            inline_flush: InlineFlushPolicy::start(&Handle::current())
-                .map_err(ServeError::Threads)?,
             reports: StartReports {
                 enrolling: peer_address,
                 waiting: Some(report),
             },
-            // Successors are prepared with the same direct I/O setting as appends.
-            ..BrokerEnv::new(disk(OsFileSystem::blocking_pool()), clock, rng)
+            ..BrokerEnv::new(disk, clock, rng)
         };
         let may_wait = cluster_flags::waits_for_peers(&settings).await;
         let rejoin = self.cluster.rejoin.then(|| settings.data_dir.clone());

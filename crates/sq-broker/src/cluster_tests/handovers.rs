@@ -10,7 +10,7 @@ use sq_sim::{Fault, OpKind, PathPattern};
 
 use super::*;
 use crate::handlers::describe_rolls::{Logged, roll_log};
-use crate::handlers::{Sender, queue_batches};
+use crate::handlers::queue_batches;
 use crate::http::health::has_offline_partitions;
 use crate::testing::batch;
 
@@ -40,10 +40,8 @@ impl Cluster {
             let request = ProduceRequest::default()
                 .with_acks(-1)
                 .with_topic_data(vec![topic]);
-            let sender = Sender { peer, waits: false };
             let memory = MemoryPermit::nothing();
-            let mut produced =
-                queue_batches(broker, sender, version, request, memory, &mut stop).await;
+            let mut produced = queue_batches(broker, version, request, memory, &mut stop).await;
             produced.add_leader_hints(broker, &session, version);
             queued.push(produced);
         }

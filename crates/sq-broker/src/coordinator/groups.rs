@@ -30,7 +30,6 @@ use tokio::sync::{Notify, oneshot};
 use super::host::{BrokerHost, Host, RestrictedCatalog};
 use super::matcher::Matcher;
 use super::shard::{Env, Job, LogSettings, Machine, Shard};
-use super::state_log::InlineFlush;
 use super::{Coordinator, Queued};
 use crate::background::BackgroundTasks;
 use crate::topics::{GROUPS_KIND, Topics};
@@ -234,13 +233,11 @@ impl Shard<GroupMachine> {
         version: i16,
         request: &OffsetCommitRequest,
         committer: Committer,
-        inline: Box<dyn InlineFlush>,
         reply: oneshot::Sender<OffsetCommitResponse>,
     ) {
         let response =
             self.transition(|groups, cx| groups.commit_by(cx, version, request, committer));
         if let Some(response) = response {
-            self.log.offer_inline(inline);
             self.respond(reply, response);
         }
     }

@@ -10,7 +10,6 @@ use sq_config::{GroupConfig, TopicOverrides};
 use sq_coordinator::group::{Catalog, TopicInfo, Viewer};
 use sq_meta::TopicId;
 use sq_partition::follower::Handover;
-use sq_partition::local::inline_flush::InlineFlushPermit;
 use sq_partition::{DeleteTo, Leadership, NewBatch, Partition, StoredBatch};
 use sq_protocol::batch::BatchHeader;
 use sq_security::acl::{IpNet, Policy};
@@ -128,20 +127,12 @@ impl LogPartition for Partition {
         Box::pin(async move { Ok(self.try_readable()?.skip_damage(offset).await?) })
     }
 
-    fn append<'a>(
-        &'a self,
-        batch: Bytes,
-        expected: u64,
-        inline: Option<InlineFlushPermit<'a>>,
-    ) -> BoxFuture<'a, Result<u64>> {
+    fn append(&self, batch: Bytes, expected: u64) -> BoxFuture<'_, Result<u64>> {
         Box::pin(async move {
             let header = BatchHeader::parse(&batch).context("malformed state batch")?;
             let mut batch = NewBatch::new(batch, &header);
             batch.expected_offset = Some(expected);
-            let pending = self
-                .submit_with(batch, inline.is_some(), std::future::pending())
-                .await?;
-            drop(inline);
+            let pending = self.submit(batch).await?;
             Ok(pending.committed().await?.base_offset)
         })
     }

@@ -7,10 +7,9 @@ use kafka_protocol::ResponseError;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use sq_partition::Leadership;
-use sq_sim::task::{Restarts, boxed};
+use sq_sim::task::{Restarts, Running, boxed};
 use sq_util::log_throttle::LogThrottle;
 use tokio::sync::{mpsc, watch};
-use tokio_util::task::AbortOnDropHandle;
 
 use super::shard::{Env, Job, Machine, Preloaded, Shard};
 use super::state_log::{LogPartition, is_damage};
@@ -31,7 +30,7 @@ type Status<M> = Option<Result<mpsc::Sender<Job<M>>, ResponseError>>;
 pub(super) struct ShardHandle<M: Machine> {
     status: watch::Receiver<Status<M>>,
     leadership: watch::Receiver<Leadership>,
-    _task: AbortOnDropHandle<()>,
+    _task: Running<()>,
 }
 
 impl<M: Machine> ShardHandle<M> {
@@ -42,7 +41,7 @@ impl<M: Machine> ShardHandle<M> {
         rng: StdRng,
     ) -> Self {
         let (sender, status) = watch::channel(None);
-        let leadership = partition.leadership();
+        let (leadership, clock) = (partition.leadership(), Arc::clone(&env.clock));
         let task = Lifecycle {
             env,
             index,
@@ -55,7 +54,7 @@ impl<M: Machine> ShardHandle<M> {
         Self {
             status,
             leadership,
-            _task: AbortOnDropHandle::new(sq_sim::task::spawn(task.run())),
+            _task: sq_sim::task::start(&*clock, task.run()),
         }
     }
 

@@ -28,7 +28,6 @@ use rand::rngs::StdRng;
 use shard::{Env, Job, Machine, Shard};
 use sq_security::Principal;
 use sq_util::log_throttle::LogThrottle;
-pub(crate) use state_log::InlineFlush;
 use tokio::sync::oneshot;
 pub(crate) use transactions::TransactionCoordinator;
 

@@ -215,7 +215,7 @@ impl<M: Machine> Shard<M> {
     /// Serves jobs until an append fails.
     pub(super) async fn run(mut self, mut jobs: mpsc::Receiver<Job<M>>) -> anyhow::Error {
         let (clock, loaded_at) = (Arc::clone(&self.env.clock), self.loaded_at);
-        // Reads the clock when first polled, because an inline sync may block the task before that.
+        // Reads the clock when first polled, because the task may be held up before that.
         let sleep_until = async |at_ms| {
             let left = Duration::from_millis(at_ms).saturating_sub(clock.now() - loaded_at);
             clock.sleep(left).await;

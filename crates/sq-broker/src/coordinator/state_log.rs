@@ -12,7 +12,6 @@ use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use sq_partition::follower::Handover;
-use sq_partition::local::inline_flush::InlineFlushPermit;
 use sq_partition::{Leadership, ReadError, StoredBatch};
 use sq_protocol::batch::{self, BatchBuilder};
 use sq_sim::Clock;
@@ -38,12 +37,7 @@ pub(super) trait LogPartition: Send + Sync {
     fn skip_damage(&self, offset: u64) -> BoxFuture<'_, Result<u64>>;
     /// Returns the batch's base offset once it is committed. A replicated log refuses the batch
     /// unless that offset would be `expected`.
-    fn append<'a>(
-        &'a self,
-        batch: Bytes,
-        expected: u64,
-        inline: Option<InlineFlushPermit<'a>>,
-    ) -> BoxFuture<'a, Result<u64>>;
+    fn append(&self, batch: Bytes, expected: u64) -> BoxFuture<'_, Result<u64>>;
     /// Makes the committed batches durable, if the broker syncs by interval.
     fn sync(&self) -> BoxFuture<'_, Result<()>>;
     /// Whether no other broker can have become the leader, as far as the clocks tell.
@@ -93,11 +87,6 @@ impl Replayed {
     }
 }
 
-/// Asks the broker whether a client's write may be synced on the current thread.
-pub(crate) trait InlineFlush: Send + Sync {
-    fn permit(&self) -> Option<InlineFlushPermit<'_>>;
-}
-
 type Operation<T> = Option<Pin<Box<dyn Future<Output = Result<T>> + Send>>>;
 
 pub(super) struct StateLog {
@@ -119,7 +108,6 @@ pub(super) struct StateLog {
     /// Resolves to the new committed offset.
     append: Operation<u64>,
     trim: Operation<()>,
-    inline: Option<Box<dyn InlineFlush>>,
 }
 
 impl StateLog {
@@ -157,7 +145,6 @@ impl StateLog {
             has_gaps: replayed.has_gaps,
             append: None,
             trim: None,
-            inline: None,
         })
     }
 
@@ -166,14 +153,6 @@ impl StateLog {
         self.queued_bytes += value.len();
         self.next_offset += 1;
         self.queue.push_back(value);
-        self.inline = None;
-    }
-
-    /// Lets the last record be synced inline, like a lone produce, if it stays the only one.
-    pub(super) fn offer_inline(&mut self, inline: Box<dyn InlineFlush>) {
-        if self.append.is_none() && self.queue.len() == 1 {
-            self.inline = Some(inline);
-        }
     }
 
     /// Syncs the records pushed so far, even if the broker syncs by interval.
@@ -256,11 +235,10 @@ impl StateLog {
         let batch = builder.finish();
         self.growth_bytes += batch.len();
         let (partition, clock) = (Arc::clone(&self.partition), Arc::clone(&self.clock));
-        let (inline, syncs) = (self.inline.take(), expected < self.sync_offset);
+        let syncs = expected < self.sync_offset;
         self.append = Some(Box::pin(async move {
-            let permit = inline.as_deref().and_then(InlineFlush::permit);
             let appending = async {
-                let offset = partition.append(batch, expected, permit).await?;
+                let offset = partition.append(batch, expected).await?;
                 if syncs {
                     partition.sync().await?;
                 }

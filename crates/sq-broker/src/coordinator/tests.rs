@@ -10,7 +10,6 @@ use parking_lot::Mutex;
 use sq_config::GroupConfig;
 use sq_coordinator::group::testing::{all_offsets, assigned, commit, join, matching, topics};
 use sq_coordinator::group::{Catalog, Client};
-use sq_partition::local::inline_flush::InlineFlushPermit;
 use sq_partition::{Leadership, StoredBatch};
 use sq_protocol::batch::decoding::Decoding;
 use sq_roll::internal::ExpiryClock;
@@ -59,7 +58,7 @@ struct Faulty {
     /// Every second append of a snapshot chunk fails.
     breaks_snapshots: AtomicBool,
     chunks: AtomicUsize,
-    /// The next append blocks its task for this long, as an inline sync does.
+    /// The next append blocks its task for this long.
     blocks_for: Mutex<Duration>,
     clock: VirtualClock,
     _broker: TestBroker,
@@ -82,12 +81,7 @@ impl LogPartition for Faulty {
         Box::pin(async move { self.inner.skip_damage(offset).await })
     }
 
-    fn append<'a>(
-        &'a self,
-        batch: Bytes,
-        expected: u64,
-        _: Option<InlineFlushPermit<'a>>,
-    ) -> BoxFuture<'a, Result<u64>> {
+    fn append(&self, batch: Bytes, expected: u64) -> BoxFuture<'_, Result<u64>> {
         Box::pin(async move {
             self.clock
                 .advance(std::mem::take(&mut self.blocks_for.lock()));
@@ -95,12 +89,12 @@ impl LogPartition for Faulty {
             let earlier =
                 std::mem::replace(&mut *self.delayed.lock(), delays.then(|| batch.clone()));
             if let Some(earlier) = earlier {
-                self.inner.append(earlier, expected, None).await?;
+                self.inner.append(earlier, expected).await?;
             }
             let is_chunk = batch.len() > 100_000 && self.breaks_snapshots.load(Relaxed);
             let breaks = is_chunk && self.chunks.fetch_add(1, Relaxed) % 2 == 1;
             ensure!(!delays && !breaks, "injected failure");
-            self.inner.append(batch, expected, None).await
+            self.inner.append(batch, expected).await
         })
     }
 

@@ -19,8 +19,6 @@ pub(crate) struct RequestContext {
     /// Empty if the client sent none.
     pub(crate) client_id: StrBytes,
     pub(crate) session: Arc<Session>,
-    /// Whether the client waits for each response before its next request.
-    pub(crate) is_closed_loop: bool,
     /// Whether it is a commit without membership that goes on from the connection's last one.
     pub(crate) continues_commits: bool,
     /// `None` for a request that did not come through a connection.

@@ -3,20 +3,19 @@
 use std::pin::Pin;
 use std::sync::Arc;
 
-use kafka_protocol::messages::ProduceRequest;
 use sq_protocol::table::{AnyRequest as R, AnyResponse, ApiId};
 use sq_util::budget::MemoryPermit;
 use tokio::sync::watch;
 
 use super::security::{self, acls, users};
-use super::transaction::init_producer_id;
+use super::transaction::{self, init_producer_id};
 use super::{
-    Caller, Produced, RequestContext, Sender, alter_configs, api_versions, cluster_admin,
+    Caller, Produced, RequestContext, alter_configs, api_versions, cluster_admin,
     create_partitions, create_topics, delete_records, delete_topics, describe_cluster,
     describe_configs, describe_log_dirs, describe_quorum, describe_rolls,
     describe_topic_partitions, elect_leaders, fetch, find_coordinator, group,
     list_config_resources, list_offsets, metadata, offset_for_leader_epoch, produce, quotas,
-    reassignments, share, transaction,
+    reassignments, share,
 };
 use crate::broker::Broker;
 
@@ -86,11 +85,7 @@ pub(crate) async fn dispatch(
     match request {
         // Records.
         R::Produce(r) => {
-            let sender = Sender {
-                peer: context.session.peer,
-                waits: context.is_closed_loop,
-            };
-            Started::Queued(queue_batches(&broker, sender, version, r, context.memory, stop).await)
+            Started::Queued(produce::begin(&broker, version, r, context.memory, stop).await)
         }
         R::Fetch(r) => {
             let (caller, memory) = (caller(), context.memory);
@@ -315,22 +310,6 @@ pub(crate) const fn is_served_in_isolation(api: ApiId) -> bool {
         | A::DeleteShareGroupOffsets
         | A::ClusterAdmin => true,
     }
-}
-
-/// Queues a produce request's batches. A lone batch of a closed-loop client may be flushed inline.
-pub(crate) async fn queue_batches(
-    broker: &Broker,
-    sender: Sender,
-    version: i16,
-    request: ProduceRequest,
-    memory: MemoryPermit,
-    stop: &mut watch::Receiver<bool>,
-) -> Produced {
-    let may_flush = sender.waits && produce::is_one_batch(&request);
-    let now = broker.clock.now();
-    let permit = broker.inline_flush.try_acquire(sender.peer, now, may_flush);
-    let queued = produce::begin(broker, version, request, memory, permit, stop);
-    sq_storage::log::batched(std::pin::pin!(queued)).await
 }
 
 fn ready(response: impl Into<AnyResponse>) -> Started {

@@ -43,7 +43,6 @@ pub(crate) mod topic_ids;
 pub(crate) mod transaction;
 
 use std::fmt::Display;
-use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 
 use kafka_protocol::protocol::StrBytes;
@@ -52,26 +51,17 @@ use tokio::sync::watch;
 
 pub(crate) use authorizer::Authorizer;
 pub(crate) use context::RequestContext;
-#[cfg(test)]
-pub(crate) use dispatch::queue_batches;
 pub(crate) use dispatch::{ResponseFuture, Started, dispatch, is_served_in_isolation};
 pub(crate) use fetch::{FetchCursor, ReadAhead};
 pub(crate) use listing::{as_listing, releases_request_early};
+#[cfg(test)]
+pub(crate) use produce::begin as queue_batches;
 pub(crate) use produce::{ProduceFailed, Produced};
 
 use sq_protocol::ResponseError;
 
 /// The isolation level that ends at the last stable offset.
 const READ_COMMITTED: i8 = 1;
-
-/// The sender of a request.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Sender {
-    /// The client address.
-    pub peer: SocketAddr,
-    /// Whether the client waits for each response before its next request.
-    pub waits: bool,
-}
 
 /// The connection state available to handlers.
 #[derive(Clone, Debug)]

@@ -19,7 +19,6 @@ pub(super) async fn ask(
         version,
         client_id: "".into(),
         session: Arc::new(Session::anonymous(([127, 0, 0, 1], 1).into())),
-        is_closed_loop: false,
         continues_commits: false,
         meter: None,
         respond_now: caller.hurry.clone(),

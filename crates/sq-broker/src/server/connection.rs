@@ -4,17 +4,19 @@
 //! arrival order. The writer sends responses in request order. A waiting fetch therefore delays later
 //! responses, but not later appends.
 
+use std::future::poll_fn;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use bytes::BytesMut;
+use bytes::{Bytes, BytesMut};
 use sq_protocol::frame::{self, FrameError, Unsent};
 use sq_protocol::message::{RequestError, RequestFrame, RequestHead};
 use sq_protocol::table::{AnyRequest, ApiId};
 use sq_security::{Principal, Session};
+use sq_sim::task::timeout;
 use sq_util::budget::{Budget, MemoryPermit};
 use sq_util::request_memory::{RequestMemory, SMALL_BYTES};
 use sq_util::work_timer::WorkTimer;
@@ -42,8 +44,8 @@ use crate::share::Sessions;
 /// The maximum requests in flight per connection.
 const MAX_IN_FLIGHT: usize = 256;
 
-/// After this many consecutive small requests without pipelining, a client is assumed to wait for each response.
-const CLOSED_LOOP_THRESHOLD: u32 = 4;
+/// A response of up to this size may share a write with the next.
+const GATHERED_BYTES: usize = 1 << 10;
 
 /// How long a connection may be silent while nothing is pending. Kafka's
 /// `connections.max.idle.ms`.
@@ -288,6 +290,9 @@ where
     }
 }
 
+/// A response, and the part of its request's memory that covers it.
+type Answer = (Reply, Option<RequestPermits>);
+
 /// The handshake with which the client asked to authenticate again, or `None` if the connection is over.
 type Ended = Result<Option<RequestFrame>, ConnectionError>;
 
@@ -377,7 +382,7 @@ impl Connection {
                 }
             }
         };
-        let ended = std::future::poll_fn(|context| {
+        let ended = poll_fn(|context| {
             let polled = WorkTimer::time(self.metering.timer().as_ref(), || poll(context));
             if self.responses.is_settled() {
                 slot.activity.settle(|| self.broker.clock.now());
@@ -402,9 +407,9 @@ impl Connection {
         slot: &Slot,
         mut stop: watch::Receiver<bool>,
     ) -> Ended {
-        let mut unpipelined_requests = 0_u32;
         loop {
             slot.activity.set_answering();
+            sq_sim::rounds::cooperate().await;
             let next = tokio::select! {
                 biased;
                 // An error means that the stop sender was dropped.
@@ -430,14 +435,6 @@ impl Connection {
                 start,
                 memory,
             } = arrived;
-            let is_unpipelined =
-                self.responses.is_settled() && buffer.is_empty() && length <= SMALL_BYTES;
-            unpipelined_requests = if is_unpipelined {
-                unpipelined_requests.saturating_add(1)
-            } else {
-                0
-            };
-            let is_closed_loop = unpipelined_requests > CLOSED_LOOP_THRESHOLD;
             let is_handshake =
                 matches!(&frame, Ok(frame) if frame.head().api == ApiId::SaslHandshake);
             let admission = self.expiry.admit(is_handshake, || self.broker.clock.now());
@@ -446,7 +443,7 @@ impl Connection {
                     return Err(ConnectionError::Expired(self.session.principal.clone()));
                 }
                 (Admission::Reauthenticate, Ok(frame)) => return Ok(Some(frame)),
-                (_, Ok(frame)) => self.begin(frame, bytes, is_closed_loop, &mut stop).await?,
+                (_, Ok(frame)) => self.begin(frame, bytes, &mut stop).await?,
                 (_, Err(error)) => (self.refuse(error)?, None),
             };
             let mut room = std::pin::pin!(self.responses.room());
@@ -532,7 +529,7 @@ impl Connection {
                     .await;
                 Ok::<_, ConnectionError>(())
             });
-            std::future::poll_fn(|context| {
+            poll_fn(|context| {
                 let polled = first.as_mut().poll(context);
                 // A slow or throttled client must not hold up the others.
                 turn.take_if(|_| polled.is_pending());
@@ -596,12 +593,14 @@ impl Connection {
     ) -> Result<(), ConnectionError> {
         let clock = &self.broker.clock;
         let before = buffer.len();
+        if before >= frame::LENGTH_PREFIX + part {
+            return Ok(());
+        }
         let mut pace = ProgressTimeout::begin(clock.now());
         loop {
-            tokio::select! {
-                biased;
-                read = frame::read_part(reader, buffer, length, part) => return Ok(read?),
-                () = clock.sleep(CHECK) => {}
+            let reading = frame::read_part(reader, buffer, length, part);
+            if let Some(read) = timeout(&**clock, CHECK, reading).await {
+                return Ok(read?);
             }
             let (now, arrived) = (clock.now(), buffer.len());
             let blocks_others = held.bytes() > 0 && self.broker.request_memory.is_wanted();
@@ -636,7 +635,6 @@ impl Connection {
         &self,
         frame: RequestFrame,
         memory: MemoryPermit,
-        is_closed_loop: bool,
         stop: &mut watch::Receiver<bool>,
     ) -> Result<(PendingResponse, Option<Repeatable>), ConnectionError> {
         let (broker, head) = (&self.broker, frame.head());
@@ -676,7 +674,7 @@ impl Connection {
             Verdict::Filter(filter) => responder.filter = Some(filter),
             Verdict::Deny(body) => {
                 return Ok((
-                    PendingResponse::new(responder, Started::Ready(body), None)?,
+                    PendingResponse::new(responder, Started::Ready(body), None, &*broker.clock)?,
                     None,
                 ));
             }
@@ -699,8 +697,6 @@ impl Connection {
             version: head.version,
             client_id,
             session: Arc::clone(&self.session),
-            // A sync on this thread would count as request time.
-            is_closed_loop: is_closed_loop && meter.as_ref().is_none_or(|m| m.timer().is_none()),
             meter,
             respond_now: self.respond_now.subscribe(),
             memory,
@@ -722,10 +718,38 @@ impl Connection {
         if let handlers::Started::Queued(produced) = &mut started {
             produced.add_leader_hints(broker, &self.session, head.version);
         }
-        Ok((PendingResponse::new(responder, started, turn)?, listing))
+        let pending = PendingResponse::new(responder, started, turn, &*broker.clock)?;
+        Ok((pending, listing))
     }
 
+    /// Small responses that are ready together leave in one write.
     async fn write_all<W: AsyncWrite + Unpin>(&self, mut writer: W) -> Result<(), ConnectionError> {
+        let mut gathered = Vec::new();
+        loop {
+            let mut next = std::pin::pin!(self.next_reply());
+            let next = match poll_fn(|context| Poll::Ready(next.as_mut().poll(context))).await {
+                Poll::Ready(next) => next,
+                Poll::Pending => {
+                    self.deliver(&mut writer, &mut gathered, None).await?;
+                    next.await
+                }
+            };
+            let Ok(Some((reply, kept))) = next else {
+                self.deliver(&mut writer, &mut gathered, None).await?;
+                return next.map(drop);
+            };
+            gathered.extend_from_slice(reply.encoded.chunks());
+            let is_small = reply.encoded.len() <= GATHERED_BYTES && !reply.holds_memory();
+            let has_room = gathered.len() < frame::WRITE_SLICES;
+            if !(is_small && has_room && self.responses.is_next_passive()) {
+                (self.deliver(&mut writer, &mut gathered, Some((reply, kept)))).await?;
+                self.ahead.go();
+            }
+        }
+    }
+
+    /// The next response to send, or `None` after the last.
+    async fn next_reply(&self) -> Result<Option<Answer>, ConnectionError> {
         while let Some(InFlight {
             pending,
             start,
@@ -743,41 +767,47 @@ impl Connection {
             if let (Some(metrics), Some(start)) = (&self.broker.metrics, start) {
                 metrics.finish_request(start, reply.as_ref().map_or(0, |r| r.encoded.len()));
             }
-            let Some(reply) = reply else { continue };
-            self.deliver(&mut writer, &reply, kept).await?;
-            self.ahead.go();
+            if let Some(reply) = reply {
+                return Ok(Some((reply, kept)));
+            }
         }
-        Ok(())
+        Ok(None)
     }
 
+    /// Writes and clears `chunks`. They end with the `last` response, if that holds memory.
     async fn deliver<W: AsyncWrite + Unpin>(
         &self,
         writer: &mut W,
-        reply: &Reply,
-        kept: Option<RequestPermits>,
+        chunks: &mut Vec<Bytes>,
+        last: Option<Answer>,
     ) -> Result<(), ConnectionError> {
-        let clock = &self.broker.clock;
-        let mut unsent = Unsent::of(&reply.encoded);
+        if chunks.is_empty() {
+            return Ok(());
+        }
+        let (clock, chunks) = (&self.broker.clock, std::mem::take(chunks));
+        let (reply, kept) = last.unzip();
+        let mut unsent = Unsent::of(&chunks);
         let mut pace = ProgressTimeout::begin(clock.now());
-        loop {
-            tokio::select! {
-                biased;
-                sent = unsent.send(writer) => return Ok(sent?),
-                () = clock.sleep(CHECK) => {}
-            }
+        while timeout(&**clock, CHECK, unsent.send(writer))
+            .await
+            .transpose()?
+            .is_none()
+        {
             let (now, sent) = (clock.now(), unsent.sent_bytes());
             // Later requests may hold memory until this response is sent.
-            let holds_requests = kept.is_some() || !self.responses.is_empty();
-            let blocks_others = reply.blocks_others(&self.broker.fetch_memory)
+            let holds_requests = matches!(kept, Some(Some(_))) || !self.responses.is_settled();
+            let blocks_others = (reply.as_ref())
+                .is_some_and(|reply| reply.blocks_others(&self.broker.fetch_memory))
                 || holds_requests && self.broker.request_memory.is_wanted();
             if pace.is_over(now, sent, blocks_others) {
                 return Err(ConnectionError::Delivery {
-                    length: reply.encoded.len(),
+                    length: chunks.iter().map(Bytes::len).sum(),
                     sent,
                     taken: pace.taken(now),
                 });
             }
         }
+        Ok(())
     }
 }
 

@@ -61,7 +61,7 @@ impl Handshakes {
     async fn in_turns<T>(&self, handshake: impl Future<Output = T>) -> T {
         let take_turn = || async {
             let turn = self.turns.acquire().await;
-            tokio::task::yield_now().await;
+            sq_sim::rounds::yield_now().await;
             turn
         };
         in_turns(take_turn, pin!(handshake)).await.0

@@ -126,22 +126,22 @@ impl Server {
             let clock = &*broker.clock;
             let (broker, mut stop, pace) = (broker.clone(), stop.clone(), pace.clone());
             let activity = slot.activity.clone();
-            let task =
-                connections.spawn(sq_sim::task::job(clock, "client_connection", async move {
-                    let waiting = async {
-                        if !slot.delay.is_zero() {
-                            broker.clock.sleep(slot.delay).await;
-                        }
-                        let rate = || broker.setting(|settings| settings.connections.rate);
-                        pace.wait(peer.ip(), rate, &*broker.clock).await;
-                    };
-                    tokio::select! {
-                        biased;
-                        () = Box::pin(waiting) => {}
-                        _ = stop.wait_for(|stop| *stop) => return,
+            let serving = sq_sim::task::job(clock, "client_connection", async move {
+                let waiting = async {
+                    if !slot.delay.is_zero() {
+                        broker.clock.sleep(slot.delay).await;
                     }
-                    endpoint.serve(&broker, stream, (peer, &slot), stop).await;
-                }));
+                    let rate = || broker.setting(|settings| settings.connections.rate);
+                    pace.wait(peer.ip(), rate, &*broker.clock).await;
+                };
+                tokio::select! {
+                    biased;
+                    () = Box::pin(waiting) => {}
+                    _ = stop.wait_for(|stop| *stop) => return,
+                }
+                endpoint.serve(&broker, stream, (peer, &slot), stop).await;
+            });
+            let task = connections.spawn(sq_sim::task::start(clock, serving));
             let _ = activity.task.set(task);
             // Otherwise a flood could close a connection before its first bytes have been read.
             tokio::task::yield_now().await;

@@ -64,7 +64,7 @@ impl Connection {
             // The state may grow meanwhile.
             held = pool.take(bytes + bytes / 8).await;
             let (nothing, mut stop) = (MemoryPermit::nothing(), self.respond_now.subscribe());
-            (pending, _) = Box::pin(self.begin(frame.clone(), nothing, false, &mut stop)).await?;
+            (pending, _) = Box::pin(self.begin(frame.clone(), nothing, &mut stop)).await?;
         }
     }
 }

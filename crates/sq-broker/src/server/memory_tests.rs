@@ -1,5 +1,8 @@
 //! The memory of responses that their clients do not read.
 
+use std::io;
+use std::pin::Pin;
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
@@ -28,7 +31,7 @@ const NAME_BYTES: usize = 30_000;
 
 struct Client {
     stream: DuplexStream,
-    served: JoinHandle<std::io::Result<()>>,
+    served: JoinHandle<io::Result<()>>,
 }
 
 fn frame<R: Request>(version: i16, request: &R) -> Bytes {
@@ -205,4 +208,55 @@ async fn an_idle_stream_holds_no_buffer() {
         );
         assert_eq!(buffer.capacity(), 0);
     }
+}
+
+/// Records the length of each write.
+struct Writes(Vec<usize>);
+
+impl tokio::io::AsyncWrite for Writes {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        self.poll_write_vectored(cx, &[io::IoSlice::new(bytes)])
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        _: &mut Context<'_>,
+        parts: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        let len = parts.iter().map(|part| part.len()).sum();
+        self.0.push(len);
+        Poll::Ready(Ok(len))
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.poll_flush(cx)
+    }
+}
+
+#[test]
+fn responses_that_are_ready_together_share_a_write() {
+    block_on(async {
+        let ((broker, _clock), stop) = (start().await, watch::Sender::new(false));
+        let request = frame(
+            0,
+            &kafka_protocol::messages::DescribeClusterRequest::default(),
+        );
+        let writes_for = async |requests: &[u8]| {
+            let (mut writes, peer) = (Writes(Vec::new()), ([127, 0, 0, 1], 1).into());
+            let served = serve_connection(&broker, peer, requests, &mut writes, stop.subscribe());
+            (served.await.is_ok(), writes.0)
+        };
+        let one = writes_for(&request).await.1[0];
+        assert_eq!(writes_for(&request.repeat(3)).await, (true, vec![3 * one]));
+        let malformed = [&request.repeat(3)[..], &[0xff; 4]].concat();
+        assert_eq!(writes_for(&malformed).await, (false, vec![3 * one]));
+    });
 }

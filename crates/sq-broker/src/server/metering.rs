@@ -57,7 +57,7 @@ impl Metering {
             }
             if self.timer().is_some() {
                 // A timer starts with a poll.
-                tokio::task::yield_now().await;
+                sq_sim::rounds::yield_now().await;
             }
         }
     }

@@ -7,10 +7,11 @@ use std::task::Context;
 use sq_protocol::Encoded;
 use sq_protocol::message::{RequestHead, UnencodableResponse};
 use sq_protocol::table::AnyResponse;
+use sq_sim::Clock;
+use sq_sim::task::Running;
 use sq_util::budget::{Budget, MemoryPermit};
 use sq_util::work_timer::WorkTimer;
 use tokio::sync::watch;
-use tokio_util::task::AbortOnDropHandle;
 
 use crate::handlers::authorize::ResponseFilter;
 use crate::handlers::{ProduceFailed, Produced, ResponseFuture, Started};
@@ -38,9 +39,8 @@ pub(super) enum ReplyError {
     Silent(#[from] ProduceFailed),
     #[error("a batch sent with acks=0 was not authorized")]
     Unauthorized,
-    /// The handler task failed.
-    #[error("the request handler failed: {0}")]
-    Ended(String),
+    #[error("the request handler panicked")]
+    Panicked,
 }
 
 impl Reply {
@@ -65,9 +65,13 @@ impl Reply {
         self.encoded.len().saturating_sub(self.memory.bytes())
     }
 
+    pub(super) fn holds_memory(&self) -> bool {
+        self.memory.bytes() > 0
+    }
+
     /// Whether others wait for the memory that it holds.
     pub(super) fn blocks_others(&self, fetch_memory: &Budget) -> bool {
-        self.memory.bytes() > 0 && self.pool.as_ref().unwrap_or(fetch_memory).is_wanted()
+        self.holds_memory() && self.pool.as_ref().unwrap_or(fetch_memory).is_wanted()
     }
 }
 
@@ -114,7 +118,7 @@ enum Kind {
     Queued(Responder, Produced),
     Deferred(Responder, ResponseFuture<'static>),
     Task {
-        task: AbortOnDropHandle<Result<Reply, ReplyError>>,
+        task: Running<Result<Reply, ReplyError>>,
         turn: Option<watch::Sender<bool>>,
     },
 }
@@ -129,6 +133,7 @@ impl PendingResponse {
         responder: Responder,
         started: Started,
         turn: Option<watch::Sender<bool>>,
+        clock: &dyn Clock,
     ) -> Result<Self, ReplyError> {
         Ok(Self(match started {
             Started::Ready(body) => {
@@ -148,10 +153,19 @@ impl PendingResponse {
                     WorkTimer::time(timer, || responder.reply(body, memory))
                 };
                 let reply = async { build(turns, pin!(reply)).await };
-                let task = AbortOnDropHandle::new(sq_sim::task::spawn(reply));
+                let task = sq_sim::task::start(clock, reply);
                 Kind::Task { task, turn }
             }
         }))
+    }
+
+    /// Whether waiting for it takes nothing that others need. That wait may then pause behind a slow client.
+    pub(super) fn is_passive(&self) -> bool {
+        match &self.0 {
+            Kind::Ready(_) => true,
+            Kind::Queued(_, produced) => !produced.is_silent(),
+            Kind::Deferred(..) | Kind::Task { .. } => false,
+        }
     }
 
     /// Waits for the response; `None` if the client expects none.
@@ -181,8 +195,7 @@ impl PendingResponse {
                 if let Some(turn) = &turn {
                     turn.send_replace(true);
                 }
-                task.await
-                    .map_err(|error| ReplyError::Ended(error.to_string()))??
+                task.await.ok_or(ReplyError::Panicked)??
             }
         };
         Ok(Some(reply))

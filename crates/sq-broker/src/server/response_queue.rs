@@ -120,6 +120,13 @@ impl ResponseQueue {
         .await
     }
 
+    /// Whether there is a next response, and it is [passive](PendingResponse::is_passive).
+    pub(super) fn is_next_passive(&self) -> bool {
+        let state = self.state.lock();
+        let next = state.queue.front();
+        next.is_some_and(|next| next.listing.is_none() && next.pending.is_passive())
+    }
+
     pub(super) fn is_empty(&self) -> bool {
         self.state.lock().queue.is_empty()
     }

@@ -22,7 +22,7 @@ use crate::topics::{TopicMap, Topics, UndoStatus};
 const PAUSE_PER_PARTITION: Duration = Duration::from_micros(100);
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_DELAY: Duration = Duration::from_secs(5);
-/// Each visit may cost several syncs on a shared append thread.
+/// Each visit may cost several syncs.
 const CONCURRENT_VISITS: usize = 2;
 const CONCURRENT_MEASUREMENTS: usize = 16;
 

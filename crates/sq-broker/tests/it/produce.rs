@@ -1,17 +1,9 @@
 //! The Produce API.
 
-use std::path::Path;
-use std::sync::{Arc, mpsc};
-use std::time::Duration;
-
 use bytes::Bytes;
 use kafka_protocol::messages::ProduceRequest;
-use sq_config::Settings;
 use sq_protocol::ResponseError;
-use sq_sim::{Clock, OsFileSystem, SystemClock};
-use sq_storage::log::{AppendThreads, Executor, Log, LogConfig};
-use sq_storage::{TopicName, WalConfig, WalWriter};
-use tempfile::TempDir;
+use sq_sim::{Clock, SystemClock};
 use tokio::io::AsyncWriteExt;
 
 use crate::support::{
@@ -258,50 +250,6 @@ fn a_batch_round_trips_byte_for_byte_in_every_version() {
             expected[12..16].copy_from_slice(&epoch.to_be_bytes());
             assert_eq!(stored, expected);
         }
-        broker.stop().await;
-    });
-}
-
-/// Blocks one append thread until the sender is dropped.
-async fn occupy(threads: &AppendThreads, dir: &Path) -> mpsc::Sender<()> {
-    let fs = Arc::new(OsFileSystem::inline());
-    let writer = WalWriter::new(fs, WalConfig::new(dir), TopicName::new("other").unwrap(), 0);
-    let config = LogConfig {
-        executor: Executor::Threads(threads.clone()),
-        ..LogConfig::default()
-    };
-    let log = Log::new(writer.await.unwrap(), config);
-    let (began, begins) = mpsc::channel();
-    let (held, until) = mpsc::channel::<()>();
-    drop(log.with_writer(|_, _| {
-        Box::pin(async move {
-            began.send(()).unwrap();
-            until.recv().unwrap_err();
-        })
-    }));
-    begins.recv().unwrap();
-    held
-}
-
-/// Regression: a lone record took twice as long as its sync, because of one thread wake-up before it and one after.
-#[test]
-fn a_lone_batch_is_flushed_inline_without_the_append_threads() {
-    block_on(async {
-        // Disable sync markers, so that only batches are written.
-        let quiet = |config: &mut Settings| config.idle_mark = Duration::from_hours(1);
-        let broker = TestBroker::with(quiet).await;
-        let mut client = broker.client_with("t").await;
-        for _ in 0..10 {
-            client.append("t", Batch::of(1).bytes()).await;
-        }
-        let dir = TempDir::new().unwrap();
-        let one = occupy(&broker.append_threads, &dir.path().join("1")).await;
-        let other = occupy(&broker.append_threads, &dir.path().join("2")).await;
-        for _ in 0..10 {
-            client.append("t", Batch::of(1).bytes()).await;
-        }
-        drop((one, other));
-        assert_eq!(client.end("t").await, 20);
         broker.stop().await;
     });
 }

@@ -32,14 +32,11 @@ use rand::rngs::StdRng;
 use sq_broker::broker::{Broker, BrokerEnv};
 use sq_broker::server::Server;
 use sq_config::Settings;
-use sq_partition::local::inline_flush::InlineFlushPolicy;
 use sq_protocol::{ResponseError, read_frame};
 use sq_sim::{Clock, OsFileSystem, SystemClock, VirtualClock};
-use sq_storage::log::{AppendThreads, Executor};
 use tempfile::TempDir;
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
-use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
@@ -115,8 +112,6 @@ pub(crate) fn code(error: ResponseError) -> i16 {
 pub(crate) struct TestBroker {
     pub(crate) address: SocketAddr,
     pub(crate) dir: Arc<TempDir>,
-    /// Two threads for the appends that are not flushed inline.
-    pub(crate) append_threads: AppendThreads,
     broker: Weak<Broker>,
     config: Box<Settings>,
     clock: Arc<dyn Clock>,
@@ -155,19 +150,14 @@ impl TestBroker {
     async fn run(dir: Arc<TempDir>, config: Settings, clock: Arc<dyn Clock>) -> Self {
         let server = Server::bind(&config.listen.to_string()).await.unwrap();
         let address = server.address();
-        let append_threads = AppendThreads::start(2).unwrap();
         let rng = StdRng::seed_from_u64(address.port().into());
         // The same setup as in `sq serve`.
-        let env = BrokerEnv {
-            append_fs: Arc::new(OsFileSystem::inline()),
-            executor: Executor::Threads(append_threads.clone()),
-            inline_flush: InlineFlushPolicy::start(&Handle::current()).unwrap(),
-            ..BrokerEnv::new(
-                Arc::new(OsFileSystem::blocking_pool()),
-                Arc::clone(&clock),
-                rng,
-            )
-        };
+        let supervised = sq_sim::task::supervised(Arc::clone(&clock));
+        sq_sim::task::rounds(&*supervised)
+            .unwrap()
+            .use_threads()
+            .unwrap();
+        let env = BrokerEnv::new(Arc::new(OsFileSystem::blocking_pool()), supervised, rng);
         let advertised = config.advertised(address.port());
         // Tests read segment files.
         let mut settings = config.clone();
@@ -182,7 +172,6 @@ impl TestBroker {
         Self {
             address,
             dir,
-            append_threads,
             broker: Arc::downgrade(&broker),
             config: Box::new(config),
             clock,

@@ -33,7 +33,6 @@ use sq_broker::server::Server;
 use sq_config::Settings;
 use sq_protocol::ResponseError;
 use sq_sim::{Clock, Instant, Network, OsFileSystem, SystemClock};
-use sq_storage::log::{AppendThreads, Executor};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
@@ -247,8 +246,6 @@ async fn start_broker(
         StdRng::seed_from_u64(seed),
     );
     let env = BrokerEnv {
-        append_fs: Arc::new(OsFileSystem::inline()),
-        executor: Executor::Threads(AppendThreads::start(2).unwrap()),
         network,
         ..BrokerEnv::new(fs, Arc::new(FixtureClock(now_ms)), rng)
     };

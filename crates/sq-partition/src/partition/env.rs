@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use sq_config::RollConfig;
@@ -9,7 +10,6 @@ use sq_roll::internal::{ExpiryClock, expiry_clock};
 use sq_roll::{Limits, Node, RollSettings, SlackSettings};
 use sq_sim::{Clock, FileSystem};
 use sq_storage::journal::JournaledFileSystem;
-use sq_storage::log::Executor;
 use sq_storage::{Reserve, WalConfig};
 use sq_util::log_throttle::LogThrottle;
 use tokio::runtime::Handle;
@@ -23,8 +23,6 @@ use crate::metadata::Metadata;
 pub struct PartitionEnv {
     /// The file system for reads and background work.
     pub fs: Arc<JournaledFileSystem>,
-    /// The file system and executor for appends.
-    pub appends: Appends,
     /// The clock.
     pub clock: Arc<dyn Clock>,
     /// Per-partition limits.
@@ -41,7 +39,9 @@ pub struct PartitionEnv {
     pub opening: Semaphore,
     /// Throttles disk-full messages across partitions.
     pub full: LogThrottle,
-    /// The runtime for everything except appends.
+    /// Counts the changes of the standalone partitions' leaders and epochs.
+    pub leadership_changes: AtomicU64,
+    /// Runs group commits and background work.
     pub runtime: Handle,
 }
 
@@ -87,18 +87,6 @@ impl Disk {
                 .flatten()
                 .is_some_and(is_short)
     }
-}
-
-/// The append I/O path.
-///
-/// Dedicated threads with a blocking file system cost one thread hop each way. Sending the write
-/// and the sync to a pool would add two more.
-#[derive(Debug)]
-pub struct Appends {
-    /// The same files as [`PartitionEnv::fs`]. Blocks if and only if the executor has threads.
-    pub fs: Arc<JournaledFileSystem>,
-    /// Runs group commits.
-    pub executor: Executor,
 }
 
 /// Limits of one partition.

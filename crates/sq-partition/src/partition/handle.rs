@@ -285,21 +285,20 @@ impl Partition {
 impl Partition {
     /// Queues a batch. Batches are stored in the order in which these calls return.
     pub async fn submit(&self, batch: NewBatch) -> Result<PendingAppend, AppendError> {
-        self.submit_with(batch, false, std::future::pending()).await
+        self.submit_until(batch, std::future::pending()).await
     }
 
-    /// Like [`submit`](Self::submit). A standalone log may flush an `inline` batch on this thread. The queue of a
-    /// replicated one stays full while it has no quorum, so it gives up once the batch has `expired`.
-    pub async fn submit_with(
+    /// Like [`submit`](Self::submit). The queue of a replicated log
+    /// stays full while it has no quorum, so it gives up once the batch has `expired`.
+    pub async fn submit_until(
         &self,
         batch: NewBatch,
-        inline: bool,
         expired: impl Future<Output = ()>,
     ) -> Result<PendingAppend, AppendError> {
         let log = match &self.0 {
             Backend::Local(p) => {
                 self.compare_if_returned(&batch).await;
-                let pending = p.submit(batch, inline).await?;
+                let pending = p.submit(batch).await?;
                 return Ok(PendingAppend(Backend::Local(pending)));
             }
             Backend::Replicated(log) => log,

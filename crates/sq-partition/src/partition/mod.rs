@@ -30,7 +30,7 @@ mod waiters;
 pub use append::Committed;
 pub use append::NewBatch;
 pub use deletion::{Piece, Remains};
-pub use env::{Appends, PartitionEnv, PartitionLimits};
+pub use env::{PartitionEnv, PartitionLimits};
 pub use error::{AppendError, DeleteError, ReadError, TransactionError, Unavailable};
 pub use handle::Watch;
 pub use handle::{Closing, Partition, PendingAppend};

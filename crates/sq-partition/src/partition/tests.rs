@@ -11,7 +11,6 @@ use sq_sim::{
     VirtualClock,
 };
 use sq_storage::journal::unjournaled;
-use sq_storage::log::Executor;
 use sq_storage::wal::manifest::ManifestContent;
 use sq_storage::{MaintenanceMode, Retention, SegmentIds, SyncPolicy, TopicName, WalConfig};
 use sq_util::log_throttle::LogThrottle;
@@ -19,8 +18,8 @@ use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 
 use super::{
-    AppendError, Appends, NewBatch, Partition, PartitionEnv, PartitionId, PartitionLimits,
-    PendingAppend, Unavailable,
+    AppendError, NewBatch, Partition, PartitionEnv, PartitionId, PartitionLimits, PendingAppend,
+    Unavailable,
 };
 use crate::partition::state::leader_epochs::LeaderEpochs;
 use crate::partition::state::producers::{ProducerLimits, ProducerStamp, ProducerTable};
@@ -65,10 +64,6 @@ impl Machine {
         let fs = Arc::new(self.fs.for_this_process());
         let env = PartitionEnv {
             fs: unjournaled(fs.clone()),
-            appends: Appends {
-                fs: unjournaled(fs),
-                executor: Executor::Runtime(Handle::current()),
-            },
             runtime: Handle::current(),
             clock: Arc::new(self.clock.clone()),
             limits: self.limits,
@@ -87,6 +82,7 @@ impl Machine {
             node: Node::new(Arc::new(self.clock.clone()), 1),
             opening: Semaphore::new(1),
             full: LogThrottle::default(),
+            leadership_changes: 0.into(),
         };
         let id = PartitionId {
             topic: TopicName::new("orders").unwrap(),

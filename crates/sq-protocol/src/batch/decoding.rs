@@ -13,7 +13,7 @@ use super::record::{RecordError, RecordSummary, validate_records, validate_withi
 /// Concurrent jobs. This bounds the memory used for decompression.
 pub const MAX_JOBS: usize = 4;
 
-/// Up to these sizes validation costs about as much as handing the batch to another thread.
+/// Up to these sizes validation delays other requests by about a millisecond at most.
 const INLINE_UNCOMPRESSED_BYTES: usize = 1 << 20;
 const INLINE_COMPRESSED_BYTES: usize = 128 << 10;
 const INLINE_DECOMPRESSED_BYTES: usize = 512 << 10;
@@ -74,7 +74,7 @@ impl Decoding {
         };
         if batch.len() <= inline_bytes && header.record_count <= INLINE_RECORDS {
             // One request can hold thousands of small batches.
-            tokio::task::coop::consume_budget().await;
+            sq_sim::rounds::cooperate().await;
             let max = INLINE_DECOMPRESSED_BYTES;
             // A failure may be due to the tighter limit, so the full pass decides.
             if let Ok(summary) = validate_within(batch, max.min(max_block_bytes), max) {

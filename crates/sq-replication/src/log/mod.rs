@@ -104,7 +104,8 @@ impl ReplicatedLog {
         });
         task::publish_role(&shared, Role::Candidate);
         let (commands, inbox) = mpsc::unbounded_channel();
-        sq_sim::task::spawn(task::run(Arc::clone(&shared), inbox, is_new, stop));
+        let task = task::run(Arc::clone(&shared), inbox, is_new, stop);
+        tokio::spawn(sq_sim::task::start(&*shared.context.clock, task));
         Self {
             shared,
             commands,

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::pin::pin;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -17,7 +16,6 @@ use super::{
     Channel, Claim, Endpoint, Lane, MAX_FRAME_BYTES, MAX_QUEUED_BYTES, PeerError, Process, Ticket,
     UNASSIGNED, batch, handshake,
 };
-use crate::repoll::repolling;
 
 /// A stream after the handshake, and what the server answered.
 type Dialed = (Box<dyn Stream>, handshake::Reply);
@@ -157,7 +155,7 @@ impl Endpoint {
             let connection = isolate(async {
                 match self.connect(to, channel).await {
                     Ok((stream, process)) => {
-                        repolling(pin!(self.exchange(stream, &process, first, &mut calls))).await
+                        self.exchange(stream, &process, first, &mut calls).await
                     }
                     Err(error) => (error, vec![first.ticket]),
                 }

@@ -94,7 +94,7 @@ pub(super) async fn gather<T>(
     }
     let mut expects_more = is_busy();
     while expects_more && items.len() < FRAMES_PER_WRITE {
-        tokio::task::yield_now().await;
+        sq_sim::rounds::yield_now().await;
         let (before, room) = (items.len(), FRAMES_PER_WRITE - items.len());
         items.extend(std::iter::from_fn(|| queue.try_recv().ok()).take(room));
         expects_more = items.len() > before + BUSY_CALLS;

@@ -263,7 +263,14 @@ impl Endpoint {
 
     fn spawn_in(&self, is_data: bool, task: Boxed<'static>) {
         let task = self.stop.clone().run_until_cancelled_owned(task);
-        self.runtimes.enter(is_data, || self.tasks.spawn(task));
+        self.runtimes.enter(is_data, || {
+            if is_data {
+                self.tasks
+                    .spawn(sq_sim::task::start(&*self.local.clock, task));
+            } else {
+                self.tasks.spawn(task);
+            }
+        });
     }
 
     /// Like [`spawn`](Self::spawn), and starts the task again after a panic.

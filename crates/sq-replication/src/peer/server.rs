@@ -2,7 +2,6 @@
 
 use std::io;
 use std::net::SocketAddr;
-use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,7 +18,6 @@ use super::{
     Answer, Endpoint, Handler, MAX_QUEUED_BYTES, PeerError, Process, Recipient, Ticket, UNASSIGNED,
     batch,
 };
-use crate::repoll::repolling;
 
 /// The maximum number of connections that have not yet authenticated.
 pub(super) const MAX_HANDSHAKES: usize = 256;
@@ -85,8 +83,8 @@ impl Endpoint {
     ) {
         let (this, is_data) = (Arc::clone(self), hello.is_data);
         let serving = job(&*self.local.clock, "peer_connection", async move {
-            let serving = pin!(this.serve(stream, &hello));
-            let serving = process.replaced.run_until_cancelled(repolling(serving));
+            let serving = this.serve(stream, &hello);
+            let serving = process.replaced.run_until_cancelled(serving);
             let ended = serving.await;
             tracing::debug!(broker = hello.from, ?ended, "peer connection closed");
         });

@@ -174,7 +174,7 @@ impl Task {
             }
             // Lets runnable tasks add to the next round.
             if started.max(self.running.len()) > BUSY_CALLS {
-                tokio::task::yield_now().await;
+                sq_sim::rounds::yield_now().await;
             }
         }
     }

@@ -19,7 +19,6 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU64;
 use std::ops::Range;
-use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -51,7 +50,6 @@ use crate::model::slow::Stage;
 use crate::replica::Store;
 use crate::replica::driver::Driver;
 use crate::replica::staging::StagingLimits;
-use crate::repoll::repolling;
 
 /// Broker-wide replication settings.
 #[derive(Clone, Debug)]
@@ -173,13 +171,9 @@ impl Replicator {
         let reporter = Arc::downgrade(&context);
         let report = move || reporter.upgrade().map(|context| context.own_report());
         let writing = task.run(Arc::clone(&context.clock), report);
-        let writing = async { repolling(pin!(writing)).await };
         // Not restarted, because it holds writes in flight. The panic of one write fails only that.
-        sq_sim::task::spawn(sq_sim::task::once(
-            &*context.clock,
-            "replica_writes",
-            writing,
-        ));
+        let writing = sq_sim::task::once(&*context.clock, "replica_writes", writing);
+        tokio::spawn(sq_sim::task::start(&*context.clock, writing));
         Ok(Self {
             logs: Arc::default(),
             services: Services::new(&context),

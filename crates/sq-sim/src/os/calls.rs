@@ -149,16 +149,16 @@ pub(super) fn len(fd: impl AsFd) -> io::Result<u64> {
     Ok(size_of(&fs::fstat(fd)?))
 }
 
-/// Reads up to `wanted` bytes, allocating no more than the file holds after `offset`.
+/// Reads up to `wanted` bytes. It allocates them all.
 pub(super) fn read(fd: impl AsFd, offset: u64, wanted: usize) -> io::Result<Bytes> {
-    read_by(&fd, offset, wanted, |room, position| {
+    read_by(offset, wanted, |room, position| {
         rustix::io::pread(&fd, room, position)
     })
 }
 
 /// Reads from the page cache only; `None` if that would block or is unsupported. See `RWF_NOWAIT` in preadv2(2).
 pub(super) fn read_cached(fd: impl AsFd, offset: u64, wanted: usize) -> Option<Bytes> {
-    read_by(&fd, offset, wanted, |room, position| {
+    read_by(offset, wanted, |room, position| {
         platform::read_cached(&fd, room, position)
     })
     .ok()
@@ -166,10 +166,9 @@ pub(super) fn read_cached(fd: impl AsFd, offset: u64, wanted: usize) -> Option<B
 
 /// Looks at a range's last and middle byte. Newer kernels start to read what such a call misses, so it asks for no more.
 pub(super) fn is_cached(fd: impl AsFd, offset: u64, wanted: usize) -> bool {
-    let Ok(file_len) = len(&fd) else { return false };
-    let end = offset.saturating_add(wanted as u64).min(file_len);
+    let end = offset.saturating_add(wanted as u64);
     let has = |position| platform::read_cached(&fd, &mut [0], position).is_ok();
-    end <= offset || has(end - 1) && has(offset.midpoint(end))
+    wanted == 0 || has(end - 1) && has(offset.midpoint(end))
 }
 
 /// Loads a range into the page cache, and waits for its last byte.
@@ -183,13 +182,10 @@ pub(super) fn prefetch(fd: impl AsFd, range: std::ops::Range<u64>) -> io::Result
 }
 
 fn read_by(
-    fd: impl AsFd,
     offset: u64,
     wanted: usize,
     read: impl Fn(&mut [u8], u64) -> Result<usize, Errno>,
 ) -> io::Result<Bytes> {
-    let held = len(&fd)?.saturating_sub(offset);
-    let wanted = wanted.min(usize::try_from(held).unwrap_or(usize::MAX));
     if wanted >= buffers::LEAST_LEN {
         let mut buffer = Buffer::with_room(wanted)?;
         let room = buffer.room().get_mut(..wanted).unwrap_or_default();

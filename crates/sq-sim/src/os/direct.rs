@@ -307,7 +307,7 @@ mod tests {
             assert!(!direct.write(&file, offset, &of(3, len)).unwrap());
         }
         if takes_it {
-            let content = calls::read(&file, 0, usize::MAX).unwrap();
+            let content = calls::read(&file, 0, 64 << 20).unwrap();
             assert_eq!(content, [vec![1; 100], vec![2; PAGE - 100]].concat());
         }
     }
@@ -332,7 +332,7 @@ mod tests {
         let more = of(3, PAGE + 1000);
         assert_eq!(direct.write(&file, 5_237_784, &more).unwrap(), takes_it);
         if takes_it {
-            let content = calls::read(&file, 0, usize::MAX).unwrap();
+            let content = calls::read(&file, 0, 64 << 20).unwrap();
             let whole = [&[9; 100][..], &numbers(0, 1_309_421), &more[0]].concat();
             assert!(content == whole);
         }
@@ -383,7 +383,7 @@ mod tests {
             let written = direct.write(&file, PAGE as u64 + 100, &of(3, PAGE - 100));
             assert_eq!(written.unwrap(), takes_it);
             if takes_it {
-                let content = calls::read(&file, 0, usize::MAX).unwrap();
+                let content = calls::read(&file, 0, 64 << 20).unwrap();
                 let parts = [vec![1; PAGE], vec![byte; 100], vec![3; PAGE - 100]];
                 assert_eq!(content, parts.concat());
             }
@@ -479,7 +479,7 @@ mod tests {
             assert!(direct.0.let_go() && !is_open(&direct));
         }
         if takes_it {
-            let content = calls::read(&file, 0, usize::MAX).unwrap();
+            let content = calls::read(&file, 0, 64 << 20).unwrap();
             let parts = [vec![1; 100], vec![2; 100], vec![3; PAGE - 200]];
             assert_eq!(content, parts.concat());
         }

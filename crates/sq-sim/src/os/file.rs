@@ -2,20 +2,33 @@
 
 use std::io;
 use std::ops::Range;
-use std::os::fd::AsFd;
+use std::os::fd::OwnedFd;
 use std::path::PathBuf;
-use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::{Arc, Weak};
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use parking_lot::Mutex;
 
 use super::descriptors::CachedFile;
 use super::direct::Direct;
-use super::{Executor, OsFileSystem, ahead, buffers, calls, on_pool, platform, together, zero};
+use super::{Executor, OsFileSystem, ahead, buffers, calls, on_pool, platform, zero};
 use crate::error::name_path;
 use crate::fs::{DurableWriteError, FileHandle, ReadAhead};
+use crate::rounds::{self, CallKind};
+
+/// A longer write takes as long as a round.
+const SMALL_BYTES: usize = 72 << 10;
+
+fn small(kind: CallKind, data: &[Bytes]) -> CallKind {
+    if data.iter().map(Bytes::len).sum::<usize>() <= SMALL_BYTES {
+        kind
+    } else {
+        CallKind::Other
+    }
+}
 
 /// An open file and the path it was opened with.
 #[derive(Debug)]
@@ -25,6 +38,10 @@ pub(super) struct OsFile {
     /// Whether synced writes bypass the page cache.
     writes_directly: bool,
     has_read_ahead: AtomicBool,
+    /// The descriptor whose read-ahead was turned off. The file may have been reopened since.
+    advised: Mutex<Weak<OwnedFd>>,
+    /// A length that the file has had.
+    known_len: AtomicU64,
     caches_writes: AtomicBool,
     path: PathBuf,
 }
@@ -36,6 +53,8 @@ impl OsFile {
             direct: Direct::new(&fs.descriptors.direct),
             writes_directly: fs.writes_directly,
             has_read_ahead: true.into(),
+            advised: Mutex::default(),
+            known_len: 0.into(),
             caches_writes: false.into(),
             path,
         }
@@ -44,18 +63,34 @@ impl OsFile {
     pub(super) fn read(&self, offset: u64, len: usize) -> io::Result<Bytes> {
         self.file
             .fd()
-            .and_then(|fd| calls::read(self.for_read(fd), offset, len))
+            .and_then(|fd| calls::read(self.for_read(&fd), offset, self.held(&fd, offset, len)?))
             .map_err(self.named("read"))
     }
 
     fn read_cached(&self, offset: u64, len: usize) -> Option<Bytes> {
-        calls::read_cached(self.for_read(self.file.fd_if_open()?), offset, len)
+        let fd = self.file.fd_if_open()?;
+        calls::read_cached(
+            self.for_read(&fd),
+            offset,
+            self.held(&fd, offset, len).ok()?,
+        )
     }
 
-    /// Repeats the advice for each read, because the descriptor may have been reopened.
-    fn for_read<D: AsFd>(&self, fd: D) -> D {
-        if !self.has_read_ahead.load(Relaxed) {
-            platform::set_read_ahead(&fd, false);
+    /// Cuts `len` to what the file holds, so that a read allocates no more. Measures the file only beyond its known end.
+    fn held(&self, fd: &OwnedFd, offset: u64, len: usize) -> io::Result<usize> {
+        if offset.saturating_add(len as u64) <= self.known_len.load(Relaxed) {
+            return Ok(len);
+        }
+        let file_len = calls::len(fd)?;
+        self.known_len.store(file_len, Relaxed);
+        Ok(usize::try_from(file_len.saturating_sub(offset)).map_or(len, |held| held.min(len)))
+    }
+
+    fn for_read<'a>(&self, fd: &'a Arc<OwnedFd>) -> &'a OwnedFd {
+        let mut advised = self.advised.lock();
+        if !self.has_read_ahead.load(Relaxed) && advised.as_ptr() != Arc::as_ptr(fd) {
+            platform::set_read_ahead(fd, false);
+            *advised = Arc::downgrade(fd);
         }
         fd
     }
@@ -151,7 +186,7 @@ impl FileHandle for OsHandle {
         {
             if bytes.len() >= buffers::LEAST_LEN {
                 // Yield after a large read so that other tasks can run.
-                tokio::task::yield_now().await;
+                rounds::yield_now().await;
             }
             return Ok(bytes);
         }
@@ -160,10 +195,15 @@ impl FileHandle for OsHandle {
 
     fn is_cached(&self, offset: u64, len: usize) -> bool {
         let fd = self.file.file.fd_if_open();
-        fd.is_some_and(|fd| calls::is_cached(self.file.for_read(fd), offset, len))
+        fd.is_some_and(|fd| {
+            let held = self.file.held(&fd, offset, len);
+            held.is_ok_and(|len| calls::is_cached(self.file.for_read(&fd), offset, len))
+        })
     }
 
     fn set_kernel_read_ahead(&self, is_on: bool) {
+        let mut advised = self.file.advised.lock();
+        *advised = Weak::new();
         self.file.has_read_ahead.store(is_on, Relaxed);
         if is_on && let Some(fd) = self.file.file.fd_if_open() {
             platform::set_read_ahead(fd, true);
@@ -172,7 +212,7 @@ impl FileHandle for OsHandle {
 
     async fn prefetch(&self, range: Range<u64>) {
         let file = Arc::clone(&self.file);
-        let work = move || calls::prefetch(file.for_read(file.file.fd()?), range);
+        let work = move || calls::prefetch(file.for_read(&file.file.fd()?), range);
         // A task of its own may call this, which must not block even if the file's other calls do.
         if tokio::runtime::Handle::try_current().is_ok() {
             let _ = on_pool(work).await;
@@ -190,12 +230,12 @@ impl FileHandle for OsHandle {
             Executor::Inline => self.file.write(offset, data),
             Executor::BlockingPool => {
                 let (file, data) = (self.file.clone(), data.to_vec());
-                let write = move || file.write(offset, &data);
-                if self.file.caches_writes.load(Relaxed) {
-                    together::run(write).await?
+                let kind = if file.caches_writes.load(Relaxed) {
+                    small(CallKind::Cached, &data)
                 } else {
-                    on_pool(write).await?
-                }
+                    CallKind::Other
+                };
+                rounds::call(kind, move || file.write(offset, &data)).await?
             }
         }
     }
@@ -219,7 +259,8 @@ impl FileHandle for OsHandle {
             Executor::Inline => self.file.write_and_sync(offset, data),
             Executor::BlockingPool => {
                 let (file, data) = (self.file.clone(), data.to_vec());
-                on_pool(move || file.write_and_sync(offset, &data))
+                let kind = small(CallKind::Synced, &data);
+                rounds::call(kind, move || file.write_and_sync(offset, &data))
                     .await
                     // The write may or may not have run, so the disk's content is unknown.
                     .map_err(DurableWriteError::Sync)?

@@ -8,7 +8,6 @@ mod direct;
 mod file;
 mod pages;
 mod platform;
-mod together;
 mod zero;
 
 use std::io;
@@ -18,6 +17,8 @@ use std::sync::LazyLock;
 
 use async_trait::async_trait;
 use rustix::fs::{FlockOperation, OFlags};
+
+use crate::rounds::{self, CallKind};
 
 pub use self::descriptors::DescriptorCache;
 use self::file::{OsFile, OsHandle};
@@ -127,15 +128,7 @@ enum Executor {
 
 /// Runs `work` on tokio's blocking pool, propagating panics.
 async fn on_pool<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
-    // Boxed for the reason that `task` gives.
-    let work: Box<dyn FnOnce() -> T + Send> = Box::new(work);
-    match tokio::task::spawn_blocking(work).await {
-        Ok(done) => Ok(done),
-        Err(failed) => match failed.try_into_panic() {
-            Ok(panic) => std::panic::resume_unwind(panic),
-            Err(cancelled) => Err(io::Error::other(cancelled)),
-        },
-    }
+    rounds::call(CallKind::Other, work).await
 }
 
 #[async_trait]

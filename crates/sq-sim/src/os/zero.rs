@@ -87,7 +87,7 @@ mod tests {
         let fd = calls::open(&path, OFlags::RDWR | OFlags::CREATE).unwrap();
         calls::write(&fd, 0, &[Bytes::from(vec![7; 20_000])]).unwrap();
         zero_around(&fd, None, 100, 19_000).unwrap();
-        let bytes = calls::read(&fd, 0, usize::MAX).unwrap();
+        let bytes = calls::read(&fd, 0, 64 << 20).unwrap();
         assert_eq!(bytes.iter().position(|&b| b == 0), Some(100));
         assert!(bytes[100..19_000].iter().all(|&b| b == 0));
         assert!(bytes[19_000..].iter().all(|&b| b == 7));
@@ -104,7 +104,7 @@ mod tests {
         calls::rename(&old, &new).unwrap();
         let other = calls::open(&old, OFlags::RDWR | OFlags::CREATE).unwrap();
         zero_range(&fd, &Direct::default(), 0, 8192).unwrap();
-        assert_eq!(calls::read(&fd, 0, usize::MAX).unwrap(), vec![0; 8192]);
+        assert_eq!(calls::read(&fd, 0, 64 << 20).unwrap(), vec![0; 8192]);
         assert_eq!(calls::len(&other).unwrap(), 0);
     }
 
@@ -118,7 +118,7 @@ mod tests {
             let sevens = Bytes::from(vec![7; 2 * PIECE]);
             let _ = direct.write(&fd, 0, &[sevens]).unwrap();
             zero_range(&fd, &direct, 0, 2 * PIECE as u64).unwrap();
-            let bytes = calls::read(&fd, 0, usize::MAX).unwrap();
+            let bytes = calls::read(&fd, 0, 64 << 20).unwrap();
             assert!(bytes.iter().all(|byte| *byte == 0));
         }
     }

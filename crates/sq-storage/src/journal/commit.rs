@@ -24,7 +24,7 @@ use super::payload::Encoder;
 use super::pending::Pending;
 use super::queue::{Group, Queued, Request};
 use super::service::{Phase, Service};
-use crate::log::{Executor, in_batch};
+use crate::log::Executor;
 
 /// A commit takes no more entries beyond this size.
 const MAX_COMMIT_BYTES: u64 = 8 << 20;
@@ -97,6 +97,7 @@ impl Committer {
 
     /// Returns whether there was anything to commit.
     async fn commit_group(&mut self) -> bool {
+        sq_sim::rounds::end_of_round().await;
         let (service, clock) = (&self.service, &self.service.config.clock);
         let mut store = service.store.lock().await;
         let Group { mut entries, cost } = self.next_group();
@@ -127,15 +128,13 @@ impl Committer {
             state.linger.committed(writers, now - began, now);
             state.stats.commits += 1;
         }
-        in_batch(|| {
-            for (Queued { request, done }, data) in entries.into_iter().zip(payload.data) {
-                self.apply(request, result.is_ok().then_some(data), offset);
-                let _ = done.send(match &result {
-                    Ok(()) => Ok(true),
-                    Err(error) => Err(io::Error::new(error.kind(), error.to_string())),
-                });
-            }
-        });
+        for (Queued { request, done }, data) in entries.into_iter().zip(payload.data) {
+            self.apply(request, result.is_ok().then_some(data), offset);
+            let _ = done.send(match &result {
+                Ok(()) => Ok(true),
+                Err(error) => Err(io::Error::new(error.kind(), error.to_string())),
+            });
+        }
         if store.needs_successor() {
             service.needs_successor.notify_one();
         }

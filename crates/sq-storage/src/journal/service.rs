@@ -186,13 +186,16 @@ impl Service {
     /// Runs a task until it ends or the journal stops.
     pub(super) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         let mut stopped = self.stopped.subscribe();
-        self.executor.spawn(Box::pin(async move {
-            tokio::select! {
-                biased;
-                _ = stopped.wait_for(|stopped| *stopped) => {}
-                () = task => {}
-            }
-        }));
+        self.executor.spawn(
+            &*self.config.clock,
+            Box::pin(async move {
+                tokio::select! {
+                    biased;
+                    _ = stopped.wait_for(|stopped| *stopped) => {}
+                    () = task => {}
+                }
+            }),
+        );
     }
 
     /// Starts a task now. Dropping the returned future does not cancel it.

@@ -15,15 +15,16 @@
 
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll, Wake, Waker};
 
 use parking_lot::Mutex;
+use sq_sim::rounds::{Cost, Runnable};
 use sq_sim::{Clock, FileSystem};
 use tokio::sync::{Semaphore, watch};
 
 use super::append::Append;
-use super::executor::{Executor, Runnable, run_catching_panic};
+use super::executor::Executor;
 use super::flusher::{Flusher, Job, QueueOf};
 use super::hook::AppendHook;
 use super::queue::{Phase, Queued, SubmissionQueue, Work};
@@ -52,8 +53,7 @@ pub(super) struct Core<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> {
     submissions: Mutex<QueueOf<F, I, H>>,
     /// The queue length, readable without the lock.
     queued: AtomicUsize,
-    /// See [`Runnable::is_cpu_bound`]. It changes under the lock of `submissions`.
-    is_cpu_bound: AtomicBool,
+    cost: Cost,
     /// Locked only by the thread that runs a group commit.
     driver: Mutex<Driver<F, I, H>>,
     room: Semaphore,
@@ -118,7 +118,7 @@ impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> Core<F, I, H> {
         Self {
             submissions: Mutex::new(SubmissionQueue::new()),
             queued: AtomicUsize::new(0),
-            is_cpu_bound: AtomicBool::new(false),
+            cost: Cost::default(),
             driver: Mutex::new(Driver::Idle(Box::new(flusher))),
             room: Semaphore::new(room),
             closed: watch::Sender::new(false),
@@ -127,11 +127,15 @@ impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> Core<F, I, H> {
         }
     }
 
+    fn schedule(self: &Arc<Self>) {
+        self.executor.schedule(&*self.clock, Arc::clone(self) as _);
+    }
+
     /// Queues work that already holds its `weight` permits. If the log is closed, the result is ready at once.
     pub(super) fn push(self: &Arc<Self>, size: Size, work: Work<I::Entry, Job<I, H>>) -> SlotId {
         let (slot, schedule) = self.push_only(size, work);
         if schedule {
-            self.executor.schedule(self);
+            self.schedule();
         }
         slot
     }
@@ -143,8 +147,8 @@ impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> Core<F, I, H> {
         work: Work<I::Entry, Job<I, H>>,
     ) -> SlotId {
         let (slot, schedule) = self.push_only(size, work);
-        if schedule && run_catching_panic(self) {
-            self.executor.schedule(self);
+        if schedule && Arc::clone(self).run_catching_panic() {
+            self.schedule();
         }
         slot
     }
@@ -176,7 +180,7 @@ impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> Core<F, I, H> {
         let lead = waits && self.executor.is_inline() && submissions.lead();
         drop(submissions);
         if schedule {
-            self.executor.schedule(self);
+            self.schedule();
         }
         if lead {
             // The next poll picks up the result.
@@ -203,9 +207,6 @@ impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> Core<F, I, H> {
         if let Some(refusal) = refusal {
             let _ = submissions.slots.answer(slot, refusal);
             return (slot, false);
-        }
-        if matches!(work, Work::Job(_)) {
-            self.is_cpu_bound.store(false, Ordering::Relaxed);
         }
         let Size { weight, bytes } = size;
         submissions.push(Queued {
@@ -383,10 +384,7 @@ impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> Core<F, I, H> {
             }
         };
         deferred.garbage = flusher.settle();
-        let is_cpu_bound = flusher.is_cpu_bound();
         let mut submissions = self.submissions.lock();
-        self.is_cpu_bound
-            .store(is_cpu_bound && !submissions.has_job(), Ordering::Relaxed);
         for (slot, answer) in flusher.answers.drain(..) {
             let waker = submissions.slots.answer(slot, answer);
             deferred.wakers.extend(waker);
@@ -440,14 +438,14 @@ impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> Wake for Core<F, I, H> {
         if self.executor.is_inline() {
             wakers.into_iter().for_each(Waker::wake);
         } else {
-            self.executor.schedule(&self);
+            self.schedule();
         }
     }
 }
 
 impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> Runnable for Core<F, I, H> {
-    fn is_cpu_bound(&self) -> bool {
-        self.is_cpu_bound.load(Ordering::Relaxed)
+    fn cost(&self) -> &Cost {
+        &self.cost
     }
 
     fn run_once(self: Arc<Self>) -> bool {

@@ -1,11 +1,11 @@
 //! Executors that run group commits.
 
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
+use sq_sim::Clock;
+use sq_sim::rounds::Runnable;
 use tokio::runtime::Handle;
 
-use super::batch;
 use super::threads::AppendThreads;
 
 /// Selects the thread that writes and syncs.
@@ -22,39 +22,18 @@ pub enum Executor {
     Runtime(Handle),
 }
 
-/// Runs one group commit. Returns whether work remains.
-pub(super) fn run_catching_panic<T: Runnable + ?Sized>(task: &Arc<T>) -> bool {
-    let run = || Arc::clone(task).run_once();
-    catch_unwind(AssertUnwindSafe(run)).unwrap_or_else(|_| {
-        // The poison guard has closed that log and woken its callers. Other logs continue.
-        tracing::error!("a group commit panicked; the log is closed and must be reopened");
-        false
-    })
-}
-
-/// A log whose group commits an executor runs.
-pub(super) trait Runnable: Send + Sync {
-    /// Runs one group commit. Returns whether work remains.
-    fn run_once(self: Arc<Self>) -> bool;
-
-    /// Whether the next run is expected to need only the CPU, because the log writes through a journal.
-    fn is_cpu_bound(&self) -> bool {
-        false
-    }
-}
-
 impl Executor {
     pub(super) fn is_inline(&self) -> bool {
         matches!(self, Self::Inline)
     }
 
-    pub(super) fn schedule<T: Runnable + 'static>(&self, task: &Arc<T>) {
-        match self {
-            Self::Inline => {}
-            Self::Threads(threads) => batch::schedule(threads, Arc::clone(task) as _),
-            Self::Runtime(runtime) => {
-                let task = Arc::clone(task);
-                // The task ends when the log is idle.
+    pub(super) fn schedule(&self, clock: &dyn Clock, task: Arc<dyn Runnable>) {
+        match (self, sq_sim::task::rounds(clock)) {
+            (Self::Inline, _) => {}
+            (Self::Threads(threads), _) => threads.push(task),
+            (Self::Runtime(_), Some(rounds)) => rounds.push(task),
+            // The task ends when the log is idle.
+            (Self::Runtime(runtime), None) => {
                 drop(runtime.spawn(sq_sim::task::boxed(async move {
                     while Arc::clone(&task).run_once() {
                         tokio::task::yield_now().await;

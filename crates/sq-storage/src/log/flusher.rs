@@ -88,12 +88,6 @@ impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> Flusher<F, I, H> {
         self.written < self.frames.len()
     }
 
-    /// Whether the log is written through a journal or the page cache.
-    pub(super) fn is_cpu_bound(&self) -> bool {
-        let head = self.head.as_ref();
-        head.is_some_and(|head| head.writer().is_cpu_bound())
-    }
-
     /// Dequeues the next group: a single job, or at least one entry up to the limits. Returns whether there was any.
     pub(super) fn take(&mut self, submissions: &mut QueueOf<F, I, H>) -> bool {
         let GroupLimits { bytes, entries } = self.limits;

@@ -61,7 +61,6 @@
 //!   polled nor dropped blocks later ones.
 
 mod append;
-mod batch;
 mod core;
 mod error;
 mod executor;
@@ -84,9 +83,6 @@ use parking_lot::Mutex;
 use sq_sim::FileSystem;
 
 pub use append::{Append, ChecksummedBytes};
-#[doc(hidden)]
-pub use batch::batched;
-pub(crate) use batch::in_batch;
 pub use error::AppendError;
 pub use executor::Executor;
 pub use hook::{AppendHook, Direct, DirectEntry, Outcome, Stage};
@@ -512,41 +508,5 @@ impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> Future for Finished<F, I,
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
         self.0.poll_answered(context).map(drop)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use sq_sim::{InMemoryFileSystem, SystemClock};
-
-    use super::executor::Runnable;
-    use super::*;
-    use crate::journal::{Journal, JournalConfig};
-    use crate::{TopicName, WalConfig};
-
-    #[tokio::test]
-    async fn a_log_is_cpu_bound_while_it_is_journaled_and_has_no_job() {
-        for (direct_files, is_journaled) in [(0, true), (4, false)] {
-            let fs = Arc::new(Journal::default().wrap(Arc::new(InMemoryFileSystem::new(1))));
-            let wal = WalConfig::new("/data");
-            let mut journal = JournalConfig::new(&wal, Arc::new(SystemClock));
-            journal.direct_files = direct_files;
-            let executor = Executor::Runtime(tokio::runtime::Handle::current());
-            let _journal = fs.start(journal, executor.clone()).await.unwrap();
-            let writer = WalWriter::new(fs, wal, TopicName::new("t").unwrap(), 0);
-            let config = LogConfig {
-                executor,
-                ..LogConfig::default()
-            };
-            let log = Log::new(writer.await.unwrap(), config);
-            for _ in 0..3 {
-                log.append(None, b"value", &[], 0).await.unwrap();
-            }
-            assert_eq!(log.core.is_cpu_bound(), is_journaled);
-            let job = log.with_writer(|_, _| Box::pin(async {}));
-            assert!(!log.core.is_cpu_bound());
-            job.await.unwrap();
-            assert_eq!(log.core.is_cpu_bound(), is_journaled);
-        }
     }
 }

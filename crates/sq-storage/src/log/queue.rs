@@ -79,10 +79,6 @@ impl<E, A, J> SubmissionQueue<E, A, J> {
         self.queue.push_back(queued);
     }
 
-    pub(super) fn has_job(&self) -> bool {
-        self.queued_jobs > 0
-    }
-
     pub(super) fn pop(&mut self) -> Option<Queued<E, J>> {
         let queued = self.queue.pop_front()?;
         self.queued_bytes -= queued.bytes;

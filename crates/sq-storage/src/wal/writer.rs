@@ -146,11 +146,6 @@ impl<F: FileSystem> WalWriter<F> {
         self.next_offset
     }
 
-    /// Whether appends block no thread on the disk.
-    pub(crate) fn is_cpu_bound(&self) -> bool {
-        self.is_journaled() || self.unsynced.lent_to.is_some()
-    }
-
     /// Whether the active segment is written through a journal.
     pub(crate) fn is_journaled(&self) -> bool {
         let file = self.active_segment.as_ref();

@@ -15,12 +15,10 @@ use kafka_protocol::messages::{
     OffsetFetchRequest, OffsetFetchResponse,
 };
 use sq_coordinator::group::{self, commit_response};
-use sq_partition::local::inline_flush::{InlineFlushHandle, InlineFlushPermit};
 use sq_protocol::admin::undo::{PURPOSE_READ, PURPOSE_RESET, PURPOSE_TAG};
-use sq_sim::Clock;
 
 use crate::broker::Broker;
-use crate::coordinator::{GroupCoordinator, InlineFlush};
+use crate::coordinator::GroupCoordinator;
 use crate::handlers::RequestContext;
 
 /// The first `OffsetFetch` version with a top-level error code.
@@ -31,19 +29,6 @@ pub(crate) const BATCHED_FETCH_VERSION: i16 = 8;
 
 /// How the default client id of Java's admin client begins, which Kafka's tools use.
 pub(crate) const ADMIN_CLIENT: &str = "adminclient-";
-
-struct Committer {
-    flush: InlineFlushHandle,
-    clock: Arc<dyn Clock>,
-    context: RequestContext,
-}
-
-impl InlineFlush for Committer {
-    fn permit(&self) -> Option<InlineFlushPermit<'_>> {
-        self.flush
-            .try_acquire(self.context.session.peer, self.clock.now(), true)
-    }
-}
 
 fn sender(context: &RequestContext, request: &OffsetCommitRequest) -> group::Committer {
     let is_continuing = context.continues_commits;
@@ -68,16 +53,13 @@ pub(crate) async fn offset_commit(
     let request = Arc::new(request);
     let shared = Arc::clone(&request);
     let (version, user) = (context.version, context.user().clone());
-    let committer = Box::new(Committer {
-        flush: broker.inline_flush.handle(),
-        clock: Arc::clone(&broker.clock),
-        context,
-    });
     let queued =
         broker
             .coordinator
             .submit_job_as(Some(&user), &request.group_id, move |shard, reply| {
-                shard.commit(version, &shared, sender, committer, reply);
+                shard.commit(version, &shared, sender, reply);
+                // Its memory permit covers the request.
+                drop(context);
             });
     let queued = queued.await;
     async move {

@@ -18,7 +18,6 @@ use kafka_protocol::messages::produce_response::{
 };
 use kafka_protocol::messages::{ProduceRequest, ProduceResponse, TopicName as WireName};
 use sq_config::TimestampType;
-use sq_partition::local::inline_flush::InlineFlushPermit;
 use sq_partition::state::producers::ProducerStamp;
 use sq_partition::{AppendError, Committed, NewBatch, Partition, PendingAppend};
 use sq_protocol::ResponseError;
@@ -166,17 +165,11 @@ pub(crate) struct ProduceFailed {
     pub reason: String,
 }
 
-/// Whether a request has a single batch.
-pub(super) fn is_one_batch(request: &ProduceRequest) -> bool {
-    matches!(&*request.topic_data, [topic] if topic.partition_data.len() == 1)
-}
-
-pub(super) async fn begin(
+pub(crate) async fn begin(
     broker: &Broker,
     version: i16,
     request: ProduceRequest,
     memory: MemoryPermit,
-    here: Option<InlineFlushPermit<'_>>,
     stop: &mut watch::Receiver<bool>,
 ) -> Produced {
     let memory = Arc::new(memory);
@@ -200,7 +193,6 @@ pub(super) async fn begin(
     let append = Append {
         version,
         memory: &memory,
-        inline: here.is_some(),
         deadline,
         refusals: refusals.as_ref(),
     };
@@ -268,7 +260,6 @@ fn check_request(request: &ProduceRequest) -> Result<(), Rejection> {
 struct Append<'a> {
     version: i16,
     memory: &'a Arc<MemoryPermit>,
-    inline: bool,
     deadline: Option<Instant>,
     /// `None` unless the request has a transactional id.
     refusals: Option<&'a transaction::Refusals>,
@@ -283,7 +274,6 @@ async fn queue(
     let &Append {
         version,
         memory,
-        inline,
         deadline,
         refusals,
     } = append;
@@ -336,7 +326,7 @@ async fn queue(
     let log_append_time = topic.timestamp_type == TimestampType::LogAppendTime;
     let batch = NewBatch::with_timestamp_type(records, &header, log_append_time).holding(memory);
     let pending = partition
-        .submit_with(batch, inline, expired(&*broker.clock, deadline))
+        .submit_until(batch, expired(&*broker.clock, deadline))
         .await?;
     let stamped_by = log_append_time.then(|| partition.clone());
     let policy = broker.settings.sync;
@@ -553,7 +543,7 @@ mod tests {
         request: ProduceRequest,
     ) -> PartitionProduceResponse {
         let (_going_on, mut stop) = watch::channel(false);
-        let produced = begin(broker, 9, request, MemoryPermit::nothing(), None, &mut stop).await;
+        let produced = begin(broker, 9, request, MemoryPermit::nothing(), &mut stop).await;
         let outcome = in_time(clock, produced.finish()).await;
         outcome.response.responses[0].partition_responses[0].clone()
     }
@@ -577,7 +567,7 @@ mod tests {
                 .collect();
             let (_going_on, mut stop) = watch::channel(false);
             let memory = MemoryPermit::nothing();
-            let produced = begin(&broker, 9, request, memory, None, &mut stop).await;
+            let produced = begin(&broker, 9, request, memory, &mut stop).await;
             let outcome = in_time(&clock, produced.finish()).await;
             let answers = &outcome.response.responses[0].partition_responses;
             let answers: Vec<_> = answers.iter().map(|a| (a.index, a.base_offset)).collect();
@@ -668,7 +658,7 @@ mod tests {
             let (_going_on, mut stop) = watch::channel(false);
             let memory = MemoryPermit::nothing();
             // The clock stands still, so no timer syncs the log.
-            let produced = begin(&broker, 9, request(1, 400), memory, None, &mut stop).await;
+            let produced = begin(&broker, 9, request(1, 400), memory, &mut stop).await;
             produced.finish().await;
             fs.power_loss(sq_sim::Keep::None);
             let broker = testing::broker(&fs, &clock, lazy).await;

@@ -193,7 +193,7 @@ pub(crate) async fn delete(
     let access = broker.security.access();
     let (mut removed, mut outcomes) = (BTreeSet::new(), Vec::new());
     for filter in &request.filters {
-        tokio::task::yield_now().await;
+        sq_sim::rounds::yield_now().await;
         let mut found = ready.clone().and_then(|()| select(&access, filter));
         if let Ok(acls) = &mut found {
             // Each ACL is reported once, so that repeated filters cannot inflate the response.

@@ -52,7 +52,7 @@ impl TestProducer {
             .with_topic_data(vec![topic]);
         let (_running, mut stop) = tokio::sync::watch::channel(false);
         let memory = MemoryPermit::nothing();
-        let pending = produce::begin(broker, 12, request, memory, None, &mut stop).await;
+        let pending = produce::begin(broker, 12, request, memory, &mut stop).await;
         let responses = pending.finish().await.response.responses;
         (responses[0].partition_responses[0].error_code == 0).then_some(())
     }

@@ -51,15 +51,7 @@ async fn transact(broker: &TestBroker, producer: Producer) -> Option<Producer> {
         .with_transactional_id(Some(text("p").into()))
         .with_topic_data(TOPICS.map(topic).into());
     let (_running, mut stop) = tokio::sync::watch::channel(false);
-    let pending = produce::begin(
-        broker,
-        12,
-        request,
-        MemoryPermit::nothing(),
-        None,
-        &mut stop,
-    )
-    .await;
+    let pending = produce::begin(broker, 12, request, MemoryPermit::nothing(), &mut stop).await;
     let responses = pending.finish().await.response.responses;
     responses
         .iter()

@@ -24,20 +24,12 @@ use crate::partition::state::{CommittedBatch, Origin, Placement, SharedState};
 use crate::partition::{AppendError, Committed, NewBatch, PartitionEnv, PartitionId, Unavailable};
 
 impl LocalPartition {
-    pub(crate) async fn submit(
-        &self,
-        batch: NewBatch,
-        inline: bool,
-    ) -> Result<LocalAppend, AppendError> {
+    pub(crate) async fn submit(&self, batch: NewBatch) -> Result<LocalAppend, AppendError> {
         let open = self.log_for(batch.producer.as_ref()).await?;
         if let epoch @ 1.. = self.returned_in.load(Ordering::Relaxed) {
             open.state.lock().returned_in = epoch;
         }
-        Ok(if inline {
-            open.log.enter_here(batch).await
-        } else {
-            open.log.enter(batch).await
-        })
+        Ok(open.log.enter(batch).await)
     }
 
     pub(crate) async fn refuse(&self, producer: ProducerStamp) {

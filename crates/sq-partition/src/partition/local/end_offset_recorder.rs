@@ -27,7 +27,6 @@ const WRITE_DELAY: Duration = Duration::from_millis(25);
 #[derive(Debug)]
 pub(crate) struct EndOffsetRecorder {
     fs: Arc<JournaledFileSystem>,
-    append_fs: Arc<JournaledFileSystem>,
     clock: Arc<dyn Clock>,
     runtime: Handle,
     node: Node,
@@ -50,7 +49,6 @@ impl EndOffsetRecorder {
     ) -> Self {
         let mut this = Self {
             fs: Arc::clone(&env.fs),
-            append_fs: Arc::clone(&env.appends.fs),
             clock: Arc::clone(&env.clock),
             runtime: env.runtime.clone(),
             node: env.node.clone(),
@@ -74,7 +72,7 @@ impl EndOffsetRecorder {
         let end = log.durable_offset();
         let Some(recorded) = self.recorded else {
             if log.next_offset() > 0 {
-                Box::pin(write(self.advance(end), &*self.append_fs, &self.path)).await;
+                Box::pin(write(self.advance(end), &*self.fs, &self.path)).await;
             }
             return;
         };
@@ -116,7 +114,7 @@ impl EndOffsetRecorder {
             let _ = writing.await;
         }
         if let Some(end) = end.filter(|end| *end > self.recorded.unwrap_or(0)) {
-            write(self.advance(end), &*self.append_fs, &self.path).await;
+            write(self.advance(end), &*self.fs, &self.path).await;
         }
     }
 

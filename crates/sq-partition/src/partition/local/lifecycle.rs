@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use sq_sim::Instant;
 use sq_sim::task::{self, Backoff};
 use sq_storage::WalConfig;
-use sq_storage::log::{Log, LogConfig};
+use sq_storage::log::{Executor, Log, LogConfig};
 use sq_util::log_throttle::LogThrottle;
 use tokio::sync::{mpsc, watch};
 
@@ -180,6 +180,7 @@ impl LocalPartition {
     /// Changes the state and notifies everything that depends on it.
     fn transition(&self, change: impl FnOnce(&mut LifecycleState)) {
         self.state.send_modify(change);
+        self.env.leadership_changes.fetch_add(1, Ordering::Release);
         self.leadership_watch.send_if_modified(|published| {
             let current = self.leadership();
             std::mem::replace(published, current) != current
@@ -199,7 +200,7 @@ impl LocalPartition {
             queue_entries: u32::try_from(limits.queue_entries).unwrap_or(u32::MAX),
             queue_bytes: limits.queue_bytes,
             turn_bytes: limits.flush_bytes,
-            executor: self.env.appends.executor.clone(),
+            executor: Executor::Runtime(self.env.runtime.clone()),
             ..LogConfig::default()
         };
         let appender = Appender::new(&self, &head, Arc::clone(&state), leader_epoch);

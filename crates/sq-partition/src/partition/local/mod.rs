@@ -9,7 +9,6 @@ mod caching;
 mod end_offset_recorder;
 mod flush;
 pub mod import;
-pub mod inline_flush;
 mod lifecycle;
 mod loss;
 mod maintenance;

@@ -8,7 +8,6 @@ use parking_lot::Mutex;
 use sq_roll::{Epoch, LocalSource, Start};
 use sq_sim::FileSystem;
 use sq_storage::journal::{JournaledFileSystem, open_wal};
-use sq_storage::log::Executor;
 use sq_storage::scheduler::IoClass;
 use sq_storage::wal::manifest::MANIFEST_NAME;
 use sq_storage::{Damage, RecoveryReport, WalConfig, WalWriter};
@@ -136,7 +135,7 @@ pub(super) async fn recover(
     leader_epoch: i32,
     accepted: Option<Accepted<'_>>,
 ) -> Result<Recovered, NotOpened> {
-    let (fs, clock) = (Arc::clone(&env.appends.fs), Arc::clone(&env.clock));
+    let (fs, clock) = (Arc::clone(&env.fs), Arc::clone(&env.clock));
     let (topic, partition, limits) = (id.topic.clone(), id.partition, env.limits.producers);
     let directory = config.data_dir.join(topic.as_str());
     let directory = directory.join(partition.to_string());
@@ -195,12 +194,8 @@ pub(super) async fn recover(
         .may_be_short()
         .then(|| state.epochs.above_all(leader_epoch));
     if let Some(epoch) = gap_epoch {
-        let id = id.clone();
-        let skipping = async move {
-            let skipped = caching::skip_unsynced(&id, &mut writer, &mut state, epoch).await;
-            skipped.map(|()| (writer, state))
-        };
-        (writer, state) = where_it_may_block(env, Box::pin(skipping)).await??;
+        let skipping = caching::skip_unsynced(id, &mut writer, &mut state, epoch);
+        Box::pin(skipping).await?;
         if let Some(metadata) = &env.metadata {
             metadata.count_possible_loss();
         }
@@ -214,7 +209,6 @@ pub(super) async fn recover(
     if !knows_start {
         report_start(env, id, &writer);
     }
-    writer.set_background_fs(Arc::clone(&env.fs));
     Ok(Recovered {
         writer,
         state,
@@ -223,18 +217,15 @@ pub(super) async fn recover(
     })
 }
 
-/// Runs `work`, which uses the append file system and may block its thread. It must not wait for
-/// the blocking pool, whose threads may all be doing the same.
+/// Keeps a recovery's checksums off the workers, and saves it a thread switch for each call.
 async fn where_it_may_block<T: Send + 'static>(
     env: &PartitionEnv,
     work: impl Future<Output = T> + Send + 'static,
 ) -> Result<T, String> {
-    if !matches!(env.appends.executor, Executor::Threads(_)) {
-        return Ok(work.await);
+    match sq_sim::task::rounds(&*env.clock) {
+        Some(rounds) => rounds.on_thread(work).await.map_err(|e| e.to_string()),
+        None => Ok(work.await),
     }
-    let runtime = env.runtime.clone();
-    let done = env.runtime.spawn_blocking(move || runtime.block_on(work));
-    done.await.map_err(|error| error.to_string())
 }
 
 /// Wraps the writer for rolling. If there is a metadata log, it is reconciled first and then records the rolls.

@@ -33,7 +33,6 @@ impl PartitionHead {
         let mut settings = roll_settings(&env.roll, writer.config());
         // The metadata log is local and loses no request, so a second copy would only queue behind the first.
         settings.patience.answer = Duration::MAX;
-        // The append file system may block, so successors are prepared on the other one.
         let fs = Arc::clone(&env.fs);
         let source = Arc::new(source);
         let (writer, driver) = RollingWriter::new(writer, start, source, &env.node, settings, fs);

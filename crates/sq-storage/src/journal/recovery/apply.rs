@@ -98,7 +98,7 @@ impl Applier {
                 });
                 match &self.executor {
                     Executor::Inline => task.await,
-                    executor => executor.spawn(task),
+                    executor => executor.spawn(&*self.config.clock, task),
                 }
                 running.push_back(outcome);
             }
