@@ -5,6 +5,7 @@ use kafka_protocol::messages as kafka;
 use kafka_protocol::protocol::StrBytes;
 
 use super::ResponseError;
+use super::metadata::MetadataResponse;
 use super::table::{AnyResponse, ApiId};
 use super::txn_commit::TxnOffsetCommitResponse;
 
@@ -124,7 +125,7 @@ fn known(error_code: i16, knows_storage_errors: bool) -> i16 {
     error_code
 }
 
-fn metadata(mut body: kafka::MetadataResponse, version: i16) -> kafka::MetadataResponse {
+fn metadata(mut body: MetadataResponse, version: i16) -> MetadataResponse {
     if !(8..=10).contains(&version) {
         body.cluster_authorized_operations = NO_OPERATIONS;
     }

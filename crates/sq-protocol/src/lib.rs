@@ -13,6 +13,7 @@ mod legacy;
 mod legacy_requests;
 mod legacy_responses;
 pub mod message;
+pub mod metadata;
 pub mod response;
 mod response_schemas;
 pub mod schema;

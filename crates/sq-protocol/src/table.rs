@@ -18,6 +18,7 @@ use kafka_protocol::protocol::{Decodable, Encodable, Message};
 use super::admin::{cluster, rolls};
 use super::chunks::Chunks;
 use super::fetch::FetchResponse;
+use super::metadata::MetadataResponse;
 use super::schema::Struct;
 use super::sensitive::Sensitive;
 use super::{legacy_requests, legacy_responses, schemas, txn_commit};
@@ -109,7 +110,7 @@ apis! {
     Produce = 0, 3..=13, 9, PRODUCE, kafka::ProduceRequest => kafka::ProduceResponse;
     Fetch = 1, 4..=18, 12, FETCH, kafka::FetchRequest => FetchResponse;
     ListOffsets = 2, 0..=11, 6, LIST_OFFSETS, kafka::ListOffsetsRequest => kafka::ListOffsetsResponse;
-    Metadata = 3, 0..=13, 9, METADATA, kafka::MetadataRequest => kafka::MetadataResponse;
+    Metadata = 3, 0..=13, 9, METADATA, kafka::MetadataRequest => MetadataResponse;
     OffsetCommit = 8, 0..=10, 8, OFFSET_COMMIT, kafka::OffsetCommitRequest => kafka::OffsetCommitResponse;
     OffsetFetch = 9, 0..=10, 6, OFFSET_FETCH, kafka::OffsetFetchRequest => kafka::OffsetFetchResponse;
     FindCoordinator = 10, 0..=6, 3, FIND_COORDINATOR, kafka::FindCoordinatorRequest => kafka::FindCoordinatorResponse;
@@ -251,6 +252,12 @@ impl<M: Encodable + Message> ResponseMessage for M {
         let version = api.codec_version::<M>(version);
         out.own().reserve(self.compute_size(version)?);
         self.encode(out.own(), version)
+    }
+}
+
+impl ResponseMessage for MetadataResponse {
+    fn append_to(self, out: &mut Chunks, _: ApiId, version: i16) -> anyhow::Result<()> {
+        self.encode(out, version)
     }
 }
 

@@ -455,3 +455,20 @@ async fn a_throttled_higher_factor_keeps_no_broker_unready() {
     }
     assert_eq!(cluster.ongoing().await.len(), 1);
 }
+
+#[tokio::test(start_paused = true)]
+async fn the_kept_metadata_of_a_large_topic_follows_leaders_and_dead_brokers() {
+    let mut cluster = Cluster::start().await;
+    cluster.create_on(8, &[1, 2, 3], &[]).await;
+    let first = async |cluster: &Cluster| {
+        let listed = metadata::checked_partitions(cluster.lowest()).await;
+        (listed[0].leader_id.0, ids(&listed[0].offline_replicas))
+    };
+    assert_eq!(first(&cluster).await, (1, vec![]));
+    cluster.transfer(0, 2).await;
+    pass(1).await;
+    assert_eq!(first(&cluster).await, (2, vec![]));
+    cluster.kill(&[3]).await;
+    pass(10).await;
+    assert_eq!(first(&cluster).await, (2, vec![3]));
+}

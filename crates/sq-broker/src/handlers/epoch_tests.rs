@@ -253,3 +253,23 @@ fn fetch_reports_the_diverging_epoch_after_truncation() {
         assert_eq!((told.error_code, told.diverging_epoch), (1, None));
     });
 }
+
+#[test]
+fn the_kept_metadata_of_a_large_topic_follows_a_partition_that_opens_late() {
+    block_on(async {
+        let (fs, clock) = (disk(1).await, VirtualClock::new());
+        let (first, mut topic) = (broker(&fs, &clock, set).await, new_topic("t"));
+        topic.partitions = 8;
+        in_time(&clock, first.topics.create(topic)).await.unwrap();
+        produce(&first, 1).await;
+        fs.power_loss(Keep::None);
+        let fault = Fault::new(Effect::Fail(Errno::Io)).on(&[OpKind::ListDir]);
+        fs.inject(fault.path(PathPattern::Under("/data/t/0".into())));
+        let second = broker(&fs, &clock, set).await;
+        for (millis, leader) in [(1, -1), (2_000, 1)] {
+            pass(&clock, Duration::from_millis(millis)).await;
+            let partitions = super::metadata::checked_partitions(&second).await;
+            assert_eq!(partitions[0].leader_id.0, leader);
+        }
+    });
+}

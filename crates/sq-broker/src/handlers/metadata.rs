@@ -7,14 +7,13 @@ use kafka_protocol::messages::metadata_request::MetadataRequestTopic;
 use kafka_protocol::messages::metadata_response::{
     MetadataResponseBroker, MetadataResponsePartition, MetadataResponseTopic,
 };
-use kafka_protocol::messages::{
-    BrokerId, MetadataRequest, MetadataResponse, TopicName as WireName,
-};
+use kafka_protocol::messages::{BrokerId, MetadataRequest, TopicName as WireName};
 use sq_config::TopicOverrides;
 use sq_meta::Assignment;
 use sq_partition::Partition;
 use sq_partition::metadata::{MetaError, TopicId};
 use sq_protocol::ResponseError;
+use sq_protocol::metadata::{EncodedPartitions, MetadataResponse};
 use sq_replication::membership::Cluster;
 use sq_security::{Operation, Resource, Session};
 use sq_storage::TopicName;
@@ -25,6 +24,7 @@ use super::{operations, text};
 use crate::broker::Broker;
 use crate::cluster::coverage::CoverageCache;
 use crate::cluster::replica_lists::ReplicaLists;
+use crate::topics::described::Basis;
 use crate::topics::{CreateTopicError, NewTopic, OFFSETS_VIEW, Topic};
 
 /// The leader id of a partition that has no leader.
@@ -39,6 +39,9 @@ const AUTO_CREATE_FLAG_SINCE: i16 = 4;
 /// The first version that gets every partition error. kafkajs, which supports up to version 6, rejects a response
 /// with any.
 const PARTITION_ERRORS: i16 = 7;
+
+/// From this many partitions on, their encoding is kept.
+const ENCODED_PARTITIONS: usize = 8;
 
 pub(super) async fn handle(
     broker: &Broker,
@@ -59,7 +62,7 @@ pub(super) async fn handle(
     {
         broker.topics.catch_up().await;
     }
-    let mut topics = match request.topics {
+    let topics = match request.topics {
         None => all(broker),
         Some(asked) if asked.is_empty() && version < EMPTY_IS_NONE => all(broker),
         Some(asked) => {
@@ -92,35 +95,81 @@ pub(super) async fn handle(
         }
     };
     let listener = session.listener.as_deref();
-    let brokers = brokers(broker, listener);
+    let basis = Basis {
+        revision: broker.meta.applied().revision(),
+        liveness: (broker.meta.cluster()).map(|cluster| cluster.liveness().borrow().clone()),
+        local_changes: broker.topics.leadership_changes(),
+        audience: (version, session.listener.clone()),
+    };
     let with_topic = operations::with_topic(request.include_topic_authorized_operations);
-    for topic in &mut topics {
-        topic.topic_authorized_operations = with_topic;
-        for partition in &mut topic.partitions {
-            let leader = partition.leader_id;
-            if leader != NO_LEADER
-                && brokers.iter().all(|listed| listed.node_id != leader)
-                && broker.advertised_address(leader.0, listener).is_none()
-            {
-                partition.leader_id = NO_LEADER;
-                partition.error_code = ResponseError::ListenerNotFound.code();
-            }
-            // A failover ends soon. Without its error, kafkajs caches the missing leader for five minutes.
-            let is_failover = broker.topics.is_clustered()
-                && partition.error_code == ResponseError::LeaderNotAvailable.code();
-            if version < PARTITION_ERRORS && !is_failover {
-                partition.error_code = 0;
-            }
-        }
-    }
     let with_cluster = operations::with_cluster(request.include_cluster_authorized_operations);
-    let controller = broker.meta.controller().map_or(NO_LEADER, wire_id);
-    MetadataResponse::default()
-        .with_brokers(brokers)
+    let mut response: MetadataResponse = kafka_protocol::messages::MetadataResponse::default()
+        .with_brokers(brokers(broker, listener))
         .with_cluster_id(Some(text(&broker.identity.cluster_id)))
-        .with_controller_id(controller)
-        .with_topics(topics)
+        .with_controller_id(broker.meta.controller().map_or(NO_LEADER, wire_id))
         .with_cluster_authorized_operations(with_cluster)
+        .into();
+    for found in topics {
+        let topic = match found {
+            Ok(topic) => add_partitions(broker, &topic, &basis, &mut response),
+            Err(failed) => failed,
+        };
+        (response.topics).push(topic.with_topic_authorized_operations(with_topic));
+    }
+    response
+}
+
+/// A topic that exists, or the answer for one that does not.
+type Found = Result<Arc<Topic>, MetadataResponseTopic>;
+
+/// Returns the topic's entry. The partitions of a large one are added to `response` in encoded form.
+fn add_partitions(
+    broker: &Broker,
+    topic: &Topic,
+    basis: &Basis,
+    response: &mut MetadataResponse,
+) -> MetadataResponseTopic {
+    let (version, listener) = (basis.audience.0, basis.audience.1.as_deref());
+    let encoded = if let Some(encoded) = topic.described.get(basis) {
+        encoded
+    } else {
+        let mut described = describe(broker, topic);
+        for partition in &mut described.partitions {
+            fit_to_client(broker, partition, version, listener, &response.brokers);
+        }
+        let is_large = described.partitions.len() >= ENCODED_PARTITIONS;
+        let encoded = is_large.then(|| EncodedPartitions::new(&described.partitions, version));
+        let Some(Ok(encoded)) = encoded else {
+            return described;
+        };
+        topic.described.put(basis, &encoded);
+        encoded
+    };
+    response.partitions.insert(topic.record.id.uuid(), encoded);
+    without_partitions(topic)
+}
+
+fn fit_to_client(
+    broker: &Broker,
+    partition: &mut MetadataResponsePartition,
+    version: i16,
+    listener: Option<&str>,
+    brokers: &[MetadataResponseBroker],
+) {
+    let leader = partition.leader_id;
+    if leader != NO_LEADER
+        && brokers.iter().all(|listed| listed.node_id != leader)
+        && broker.advertised_address(leader.0, listener).is_none()
+    {
+        partition.leader_id = NO_LEADER;
+        partition.error_code = ResponseError::ListenerNotFound.code();
+    }
+    // A failover ends soon. Without its error, kafkajs caches the missing leader for five minutes.
+    let is_failover = broker.topics.is_clustered()
+        && partition.error_code == ResponseError::LeaderNotAvailable.code();
+    if version < PARTITION_ERRORS && !is_failover {
+        partition.error_code = 0;
+    }
 }
 
 /// Creates the group state log for a monitor that starts before the first group.
@@ -172,13 +221,9 @@ fn brokers(broker: &Broker, listener: Option<&str>) -> Vec<MetadataResponseBroke
         .collect()
 }
 
-fn all(broker: &Broker) -> Vec<MetadataResponseTopic> {
-    broker
-        .topics
-        .current()
-        .iter()
-        .map(|topic| describe(broker, topic))
-        .collect()
+fn all(broker: &Broker) -> Vec<Found> {
+    let topics = broker.topics.current();
+    topics.iter().map(Arc::clone).map(Ok).collect()
 }
 
 async fn one(
@@ -186,7 +231,7 @@ async fn one(
     session: &Session,
     asked: MetadataRequestTopic,
     creates: Option<Mutations<'_>>,
-) -> MetadataResponseTopic {
+) -> Found {
     let failed = |error: ResponseError, name: Option<WireName>, id: Uuid| {
         MetadataResponseTopic::default()
             .with_error_code(error.code())
@@ -200,14 +245,12 @@ async fn one(
             .current()
             .readable_by_id(TopicId::from_uuid(id))
         {
-            Some(topic) => describe(broker, topic),
-            None => failed(ResponseError::UnknownTopicId, None, id),
+            Some(topic) => Ok(Arc::clone(topic)),
+            None => Err(failed(ResponseError::UnknownTopicId, None, id)),
         };
     };
-    match find_or_create(broker, session, &name, creates).await {
-        Ok(topic) => describe(broker, &topic),
-        Err(error) => failed(error, Some(name), Uuid::nil()),
-    }
+    let found = find_or_create(broker, session, &name, creates).await;
+    found.map_err(|error| failed(error, Some(name), Uuid::nil()))
 }
 
 async fn find_or_create(
@@ -279,11 +322,14 @@ async fn find_or_create(
 
 pub(crate) fn describe(broker: &Broker, topic: &Topic) -> MetadataResponseTopic {
     let partition = |partition| describe_partition(broker, topic, partition);
+    without_partitions(topic).with_partitions(topic.partitions().iter().map(partition).collect())
+}
+
+fn without_partitions(topic: &Topic) -> MetadataResponseTopic {
     MetadataResponseTopic::default()
         .with_name(Some(WireName(text(topic.client_name()))))
         .with_is_internal(topic.is_offsets_view())
         .with_topic_id(topic.record.id.uuid())
-        .with_partitions(topic.partitions().iter().map(partition).collect())
 }
 
 pub(super) fn describe_partition(
@@ -367,4 +413,19 @@ fn describe_replicas(
         described.leader_id = wire_id(chain.leader);
     }
     described.with_leader_epoch(chain.epoch.cast_signed())
+}
+
+/// The partitions of the large topic `t`. Checks that a response in either encoding has just those.
+#[cfg(test)]
+pub(crate) async fn checked_partitions(broker: &Broker) -> Vec<MetadataResponsePartition> {
+    let session = Session::anonymous(([127, 0, 0, 1], 1).into());
+    let topic = Arc::clone(broker.topics.current().by_name("t").unwrap());
+    let partitions = describe(broker, &topic).partitions;
+    for version in [12, 7, 12] {
+        let request = MetadataRequest::default().with_topics(None);
+        let response = handle(broker, &session, version, request, Mutations::default()).await;
+        let expected = EncodedPartitions::new(&partitions, version).unwrap();
+        assert_eq!(response.partitions[&topic.record.id.uuid()], expected);
+    }
+    partitions
 }

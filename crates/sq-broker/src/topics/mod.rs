@@ -7,6 +7,7 @@ mod alter;
 mod change;
 mod defaults;
 mod denials;
+pub(crate) mod described;
 mod factor;
 mod held;
 mod map;
@@ -97,6 +98,7 @@ pub struct Topic {
     /// Whether its records are acknowledged before they are synced.
     pub(crate) caches_writes: bool,
     pub(crate) traffic: Arc<TopicTraffic>,
+    pub(crate) described: described::Described,
     returns: Option<Arc<sq_meta::Returns>>,
     /// The name that it had, if it is held.
     former_name: Option<TopicName>,
@@ -381,6 +383,11 @@ impl Topics {
 
     pub(crate) fn expiry_clock(&self) -> &sq_roll::internal::ExpiryClock {
         self.env.expiry_clock()
+    }
+
+    /// Rises after each change of a standalone partition's leader or epoch.
+    pub(crate) fn leadership_changes(&self) -> u64 {
+        (self.env.leadership_changes).load(std::sync::atomic::Ordering::Acquire)
     }
 
     /// Total and available bytes of the data directory's volume, if known.

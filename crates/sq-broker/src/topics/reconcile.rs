@@ -308,6 +308,7 @@ impl Topics {
             compression,
             tiering: self.tiering(&record, &overrides),
             record: Arc::new(record),
+            described: super::described::Described::default(),
             max_factor: max_factor(&stored.configs),
             mirror,
             compaction,

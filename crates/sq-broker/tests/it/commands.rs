@@ -144,7 +144,8 @@ async fn redirect(listener: TcpListener, leader: SocketAddr) {
             AnyResponse::Metadata(
                 MetadataResponse::default()
                     .with_brokers(brokers.to_vec())
-                    .with_topics(vec![topic]),
+                    .with_topics(vec![topic])
+                    .into(),
             )
         };
         let encoded = request.encode_response(body).unwrap();

@@ -46,7 +46,7 @@ impl Make {
             ApiId::Produce => AnyResponse::Produce(self.produced()),
             ApiId::Fetch => AnyResponse::Fetch(self.fetched()),
             ApiId::ListOffsets => AnyResponse::ListOffsets(self.offsets()),
-            ApiId::Metadata => AnyResponse::Metadata(self.topics_and_brokers()),
+            ApiId::Metadata => AnyResponse::Metadata(self.topics_and_brokers().into()),
             ApiId::FindCoordinator => AnyResponse::FindCoordinator(self.coordinators()),
             ApiId::ApiVersions => {
                 AnyResponse::ApiVersions(response::all_api_versions(self.number()))

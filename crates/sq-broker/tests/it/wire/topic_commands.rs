@@ -119,9 +119,11 @@ fn broker_errors_are_shown_with_their_message() {
         let say = move |request: &AnyRequest| {
             Some(match request {
                 AnyRequest::CreateTopics(_) => created(code, message),
-                _ => kafka::MetadataResponse::default()
-                    .with_controller_id(1.into())
-                    .into(),
+                _ => AnyResponse::Metadata(
+                    kafka::MetadataResponse::default()
+                        .with_controller_id(1.into())
+                        .into(),
+                ),
             })
         };
         run(&["create", topic], say).0.unwrap_err()
@@ -171,7 +173,9 @@ fn list_is_sorted() {
     let (result, asked) = run(&["list"], |_| {
         let topics = vec![topic("b", 2), topic("a", 1)];
         Some(AnyResponse::Metadata(
-            kafka::MetadataResponse::default().with_topics(topics),
+            kafka::MetadataResponse::default()
+                .with_topics(topics)
+                .into(),
         ))
     });
     assert_eq!(result.unwrap(), "a\t1 partitions\nb\t2 partitions\n");
@@ -188,7 +192,11 @@ fn describe_shows_partitions_and_settings_and_creates_nothing() {
         Some(if let AnyRequest::Metadata(request) = request {
             assert!(!request.allow_auto_topic_creation);
             let topics = vec![topic("orders", 2)];
-            AnyResponse::Metadata(kafka::MetadataResponse::default().with_topics(topics))
+            AnyResponse::Metadata(
+                kafka::MetadataResponse::default()
+                    .with_topics(topics)
+                    .into(),
+            )
         } else {
             let setting = |name: &'static str, value: &'static str, source| {
                 DescribeConfigsResourceResult::default()
