@@ -5,7 +5,6 @@ use std::io::{self, IsTerminal, Write};
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use clap::{Args, ValueEnum};
-use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::ConsumeArgs;
@@ -112,7 +111,6 @@ pub(super) struct Printer {
     layout: Layout,
     decoder: Decoder,
     escapes: bool,
-    line: Vec<u8>,
 }
 
 impl Printer {
@@ -136,7 +134,6 @@ impl Printer {
             layout,
             decoder,
             escapes: is_terminal,
-            line: Vec::new(),
         })
     }
 
@@ -169,15 +166,8 @@ impl Printer {
         let written = match &self.layout {
             Layout::Text(template) => template.write(consumed, view, out),
             Layout::Json { has_topic } => {
-                let (record, line) = (RecordJson::new(consumed, *has_topic), &mut self.line);
-                line.clear();
-                if outcomes.iter().all(Option::is_none) {
-                    serde_json::to_writer(&mut *line, &record)?;
-                } else {
-                    line.extend(with_documents(&json!(record), &outcomes).bytes());
-                }
-                line.push(b'\n');
-                view.write(line, out)
+                let line = with_documents(&record_json(consumed, *has_topic), &outcomes) + "\n";
+                view.write(line.as_bytes(), out)
             }
         };
         Ok(written?)
@@ -217,6 +207,9 @@ impl Printer {
 
 /// Joins the fields as text, which keeps the order and the long numbers of a document.
 fn with_documents(record: &Value, outcomes: &[Outcome; 2]) -> String {
+    if outcomes.iter().all(Option::is_none) {
+        return record.to_string();
+    }
     let fields = record.as_object().into_iter().flatten();
     let mut fields: BTreeMap<_, _> = fields
         .map(|(name, value)| (name.clone(), value.to_string()))
@@ -255,57 +248,27 @@ fn with_documents(record: &Value, outcomes: &[Outcome; 2]) -> String {
     format!("{{{}}}", fields.join(","))
 }
 
-/// The fields are in the order of their names, as in a line with documents.
-#[derive(Serialize)]
-struct RecordJson<'a> {
-    headers: Vec<HeaderJson<'a>>,
-    key: Option<Text<'a>>,
-    offset: i64,
-    partition: i32,
-    /// A copy needs it to tell where producers would put the key.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    partition_count: Option<i32>,
-    timestamp_ms: i64,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    topic: Option<&'a str>,
-    value: Option<Text<'a>>,
-}
-
-#[derive(Serialize)]
-struct HeaderJson<'a> {
-    key: Text<'a>,
-    value: Option<Text<'a>>,
-}
-
-#[derive(Serialize)]
-#[serde(untagged)]
-enum Text<'a> {
-    Utf8(&'a str),
-    Binary { base64: String },
-}
-
-impl<'a> RecordJson<'a> {
-    fn new(consumed: Consumed<'a>, has_topic: bool) -> Self {
-        let record = consumed.record;
-        let text = |bytes: &'a [u8]| match str::from_utf8(bytes) {
-            Ok(text) => Text::Utf8(text),
-            Err(_) => Text::Binary {
-                base64: BASE64_STANDARD.encode(bytes),
-            },
-        };
-        let headers = record.headers.iter().map(|(key, value)| HeaderJson {
-            key: text(key),
-            value: value.as_deref().map(text),
-        });
-        Self {
-            headers: headers.collect(),
-            key: record.key.as_deref().map(text),
-            offset: record.offset,
-            partition: consumed.partition,
-            partition_count: record.key.as_ref().and(consumed.partition_count),
-            timestamp_ms: record.timestamp,
-            topic: has_topic.then_some(consumed.topic),
-            value: record.value.as_deref().map(text),
-        }
-    }
+fn record_json(consumed: Consumed<'_>, has_topic: bool) -> Value {
+    let record = consumed.record;
+    let text = |bytes: &[u8]| match str::from_utf8(bytes) {
+        Ok(text) => json!(text),
+        Err(_) => json!({ "base64": BASE64_STANDARD.encode(bytes) }),
+    };
+    let headers = record
+        .headers
+        .iter()
+        .map(|(key, value)| json!({ "key": text(key), "value": value.as_deref().map(text) }));
+    let fields = [
+        ("partition", json!(consumed.partition)),
+        ("offset", json!(record.offset)),
+        ("timestamp_ms", json!(record.timestamp)),
+        ("key", json!(record.key.as_deref().map(text))),
+        ("headers", headers.collect()),
+        ("value", json!(record.value.as_deref().map(text))),
+    ];
+    let topic = has_topic.then(|| ("topic", json!(consumed.topic)));
+    // A copy needs it to tell where producers would put the key.
+    let count = record.key.as_ref().and(consumed.partition_count);
+    let count = count.map(|count| ("partition_count", json!(count)));
+    topic.into_iter().chain(fields).chain(count).collect()
 }
