@@ -60,6 +60,8 @@ use crate::topics::{self, Topics, TopicsError};
 
 /// Partitions that are opened at a time.
 const OPENING_AT_A_TIME: usize = 16;
+/// They share commits of the file system's journal.
+const CHANGING_MODE_AT_A_TIME: usize = 4;
 
 /// The broker's identity, as reported to clients.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -110,7 +112,7 @@ pub struct Broker {
     background: BackgroundTasks,
     pub(crate) coverage: Arc<crate::cluster::coverage::CoverageCache>,
     pub(crate) rollout: Arc<Rollout>,
-    journal: Option<BrokerJournal>,
+    journal: BrokerJournal,
     pub(crate) coordinator: Arc<GroupCoordinator>,
     pub(crate) transactions: Arc<TransactionCoordinator>,
     pub(crate) compaction: Arc<CompactionStatus>,
@@ -448,7 +450,6 @@ async fn open_storage(
     let wal = WalConfig {
         segment_ids: SegmentIds::seeded(rng.random()),
         tail_cache: settings.new_tail_cache(),
-        sync: config.sync,
         reserve: reserve(&data_dir, fs, clock, config.reserve_bytes).await?,
         spares: Spares::new(config.spare_segment_bytes),
         recovery_point_bytes: config.recovery_point_bytes,
@@ -474,6 +475,7 @@ fn partition_env(
         roll: config.roll.clone(),
         node: Node::new(Arc::clone(clock), config.roll.preparations),
         opening: Semaphore::new(OPENING_AT_A_TIME),
+        changing_mode: Semaphore::new(CHANGING_MODE_AT_A_TIME),
         full: LogThrottle::default(),
         leadership_changes: 0.into(),
         runtime: Handle::current(),

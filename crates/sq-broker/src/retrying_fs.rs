@@ -121,7 +121,7 @@ impl FileSystem for RetryingFileSystem {
     }
 
     sq_sim::forward! { inner:
-        rename, remove_file, remove_dir, create_dir_all, restrict_dir, sync_dir
+        rename, remove_file, remove_dir, create_dir_all, restrict_dir, sync_dir, shared_memory
     }
 }
 
@@ -157,7 +157,7 @@ impl FileHandle for File {
 
     sq_sim::forward! { inner:
         is_cached, set_kernel_read_ahead, prefetch, zeros_from, write_at, write_direct_at,
-        write_and_sync_at, expect_write_at, sync_data, sync_data_in_background, write_back,
+        write_and_sync_at, expect_write_at, sync_data, sync_data_in_background, as_any,
         set_write_caching, is_journaled, sync_all, allocate, zero_range, set_len
     }
 }

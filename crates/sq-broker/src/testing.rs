@@ -136,7 +136,7 @@ fn the_fixture_journals_appends_and_holds_deletions() {
                 .await
                 .unwrap();
         }
-        assert!(broker.journal_stats().unwrap().entries > 0);
+        assert!(broker.journal_stats().entries > 0);
         assert!(topic.undo_window_ms > 0);
     });
 }

@@ -2,7 +2,6 @@
 
 use std::num::NonZeroU64;
 
-use sq_storage::SyncPolicy;
 use toml::Value;
 
 use super::key::{Key, key};
@@ -46,12 +45,7 @@ pub(super) const KEYS: &[Key] = &[
                 .sync_every_ms(whole(key, v, 0, MAX_SYNC_INTERVAL_MS.cast_signed())?);
             Ok(())
         },
-        |s| {
-            let SyncPolicy::Every(interval) = s.sync else {
-                return Some(0.into());
-            };
-            interval.show()
-        },
+        |s| s.sync_interval.map_or(Some(0.into()), |interval| interval.show()),
     ),
     key!("direct_writes" => direct_writes = boolean()),
     key!("reserve_bytes" => reserve_bytes = whole(0, MAX_BYTES)),

@@ -81,7 +81,6 @@ mod tests {
     use super::{ConfigError, EXAMPLE, keys};
     use crate::{Settings, SoftMark, TopicKey, core_keys};
     use proptest::prelude::{prop_assert, proptest};
-    use sq_storage::SyncPolicy;
     use std::time::Duration;
 
     #[test]
@@ -132,10 +131,10 @@ mod tests {
 
     #[test]
     fn syncs_come_before_acknowledgements_unless_an_interval_is_given() {
-        let of = |text| Settings::from_toml(text).unwrap().sync;
-        assert_eq!(of(""), SyncPolicy::Always);
-        assert_eq!(of("sync_interval_ms = 0"), SyncPolicy::Always);
-        let every = SyncPolicy::Every(Duration::from_millis(50));
+        let of = |text| Settings::from_toml(text).unwrap().sync_interval;
+        assert_eq!(of(""), None);
+        assert_eq!(of("sync_interval_ms = 0"), None);
+        let every = Some(Duration::from_millis(50));
         assert_eq!(of("sync_interval_ms = 50"), every);
         for wrong in ["-1", "3600001", "\"always\""] {
             Settings::from_toml(&format!("sync_interval_ms = {wrong}")).unwrap_err();

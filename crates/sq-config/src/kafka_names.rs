@@ -2,8 +2,6 @@
 
 use std::sync::LazyLock;
 
-use sq_storage::SyncPolicy;
-
 use super::ConfigType::{self, Boolean, Int, Long};
 use super::core_keys::TOPIC_KEYS;
 use super::key::Key;
@@ -124,9 +122,7 @@ fn row(key: &Key, settings: &Settings, built_in: &Settings) -> Option<Row> {
 }
 
 fn flush_interval_ms(settings: &Settings) -> String {
-    let SyncPolicy::Every(interval) = settings.sync else {
-        return "0".into();
-    };
+    let interval = settings.sync_interval.unwrap_or_default();
     interval.as_millis().to_string()
 }
 

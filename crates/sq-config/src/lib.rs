@@ -54,8 +54,6 @@ mod value;
 use std::num::NonZeroU64;
 use std::time::Duration;
 
-use sq_storage::SyncPolicy;
-
 pub use address::{AddressError, HostPort, host_name};
 pub use cluster::ClusterSettings;
 pub use compaction::{CompactionPolicy, CompactionSettings};
@@ -196,10 +194,7 @@ impl Default for Limits {
 impl Settings {
     /// Sets the sync interval. 0 syncs before every acknowledgement.
     pub fn sync_every_ms(&mut self, interval_ms: u64) {
-        self.sync = match interval_ms {
-            0 => SyncPolicy::Always,
-            ms => SyncPolicy::Every(Duration::from_millis(ms)),
-        };
+        self.sync_interval = (interval_ms > 0).then(|| Duration::from_millis(interval_ms));
     }
 
     /// Checks constraints that span several keys.

@@ -4,7 +4,6 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use sq_meta::{OwnProtection, Protection};
-use sq_storage::SyncPolicy;
 
 use super::{
     ClientAuth, ConfigError, GroupConfig, HostPort, Limits, ListenerConfig, Loader, Mechanism,
@@ -32,8 +31,8 @@ pub struct Settings {
     pub producer_id_expiry: Duration,
     /// Idle time after which a partition writes a sync marker (`idle_mark_ms`).
     pub idle_mark: Duration,
-    /// The sync policy (`sync_interval_ms`).
-    pub sync: SyncPolicy,
+    /// Turns write caching on for a standalone broker's topics (`sync_interval_ms`).
+    pub sync_interval: Option<Duration>,
     /// Whether appends use direct I/O (`direct_writes`).
     pub direct_writes: bool,
     /// Disk space reserved for deletion and shutdown on a full disk (`reserve_bytes`).
@@ -107,7 +106,7 @@ impl Default for Settings {
             default_partitions: 1,
             producer_id_expiry: Duration::from_hours(24),
             idle_mark: Duration::from_millis(100),
-            sync: SyncPolicy::Always,
+            sync_interval: None,
             direct_writes: true,
             reserve_bytes: 16 << 20,
             spare_segment_bytes: 2 << 30,

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use sq_meta::placement::ReplicaCount;
-use sq_storage::{Retention, SyncPolicy};
+use sq_storage::Retention;
 use sq_util::quote::quote;
 
 use super::advice;
@@ -15,7 +15,7 @@ use super::topic_options::{
 };
 
 /// The sync interval of a topic that has `write.caching` and no `flush.ms`.
-const CACHING_INTERVAL_MS: u64 = 10_000;
+const CACHING_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A numeric topic setting with a broker-wide default.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -259,28 +259,17 @@ impl TopicOverrides {
         (limit < i64::MAX).then_some(limit.unsigned_abs())
     }
 
-    /// `broker`, or a sync per write if `broker` does not satisfy `flush.ms` and `flush.messages`.
-    pub fn sync_policy(&self, broker: SyncPolicy) -> SyncPolicy {
-        let max_delay = self
-            .limit("flush.ms")
-            .map_or(Duration::MAX, Duration::from_millis);
-        match broker {
-            SyncPolicy::Every(interval)
-                if interval <= max_delay && self.limit("flush.messages").is_none() =>
-            {
-                broker
-            }
-            _ => SyncPolicy::Always,
-        }
-    }
-
-    /// The time within which a record is synced, if `write.caching` lets it be acknowledged before that.
-    pub fn caching_interval(&self) -> Option<Duration> {
-        let interval_ms = self.limit("flush.ms").unwrap_or(CACHING_INTERVAL_MS);
-        let is_cached = self.option(WRITE_CACHING) == Some("true")
-            && interval_ms > 0
-            && self.limit("flush.messages").is_none();
-        is_cached.then(|| Duration::from_millis(interval_ms.min(super::MAX_SYNC_INTERVAL_MS)))
+    /// The time within which a record is synced, if it may be acknowledged before that. `broker` is the interval of a
+    /// standalone broker's `sync_interval_ms`, for topics that do not set `write.caching`.
+    pub fn caching_interval(&self, broker: Option<Duration>) -> Option<Duration> {
+        let flush = self.limit("flush.ms").map(Duration::from_millis);
+        let interval = match self.option(WRITE_CACHING) {
+            Some("true") => flush.unwrap_or(CACHING_INTERVAL),
+            Some(_) => return None,
+            None => broker.filter(|broker| flush.is_none_or(|flush| *broker <= flush))?,
+        };
+        let is_cached = !interval.is_zero() && self.limit("flush.messages").is_none();
+        is_cached.then(|| interval.min(Duration::from_millis(super::MAX_SYNC_INTERVAL_MS)))
     }
 
     /// The replication factor and `min.insync.replicas`.

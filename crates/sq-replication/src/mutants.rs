@@ -39,7 +39,7 @@ pub enum Mutant {
     HandOverEarlyEnd,
     /// A replica that has cached writes answers a fence as an intact one, even after a power loss.
     TrustCachedReplica,
-    /// A segment is sealed while its last entries are only in page caches.
+    /// A segment is sealed while its last entries are only in write caches.
     SealUnsynced,
     /// A replica whose write-back has failed confirms syncs, and rewrites nothing.
     TrustFailedFile,

@@ -74,7 +74,7 @@ fn start(seed: u64) -> Result<World> {
 
 fn has_been_saturated(world: &World) -> bool {
     world.hosts.iter().all(|host| {
-        let stats = host.broker().and_then(|broker| broker.journal_stats());
+        let stats = host.broker().map(|broker| broker.journal_stats());
         tracing::info!("the journal of {} is at {stats:?}", host.name);
         stats.is_some_and(|stats| stats.stalled_appends > 0 && stats.checkpoints >= CHECKPOINTS)
     })

@@ -24,7 +24,6 @@ macro_rules! forward {
     };
     ($i:ident.expect_write_at) => { $crate::forward!($i, expect_write_at<>(at: u64, before: bytes::Bytes) -> async ()); };
     ($i:ident.prefetch) => { $crate::forward!($i, prefetch<>(range: std::ops::Range<u64>) -> async ()); };
-    ($i:ident.write_back) => { $crate::forward!($i, write_back<>(range: std::ops::Range<u64>) -> io ()); };
     ($i:ident.sync_data) => { $crate::forward!($i, sync_data<>() -> io ()); };
     ($i:ident.sync_data_in_background) => { $crate::forward!($i, sync_data_in_background<>() -> io ()); };
     ($i:ident.sync_all) => { $crate::forward!($i, sync_all<>() -> io ()); };
@@ -36,7 +35,9 @@ macro_rules! forward {
     ($i:ident.zeros_from) => { $crate::forward!($i, zeros_from<>() -> async Option<u64>); };
     ($i:ident.is_cached) => { $crate::forward!($i, fn is_cached(at: u64, len: usize) -> bool); };
     ($i:ident.is_journaled) => { $crate::forward!($i, fn is_journaled() -> bool); };
-    ($i:ident.set_write_caching) => { $crate::forward!($i, fn set_write_caching(is_on: bool)); };
+    ($i:ident.set_write_caching) => { $crate::forward!($i, fn set_write_caching()); };
+    ($i:ident.as_any) => { $crate::forward!($i, fn as_any() -> Option<&dyn std::any::Any>); };
+    ($i:ident.shared_memory) => { $crate::forward!($i, fn shared_memory() -> Option<&'static std::path::Path>); };
     ($i:ident.set_kernel_read_ahead) => { $crate::forward!($i, fn set_kernel_read_ahead(is_on: bool)); };
     ($i:ident.read_ahead) => {
         $crate::forward!($i, fn read_ahead(range: std::ops::Range<u64>, piece_len: usize) -> Option<Box<dyn $crate::ReadAhead>>);

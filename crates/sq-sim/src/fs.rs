@@ -1,5 +1,6 @@
 //! Async, positional file system traits with explicit durability.
 
+use std::any::Any;
 use std::ffi::OsString;
 use std::fmt::Debug;
 use std::io;
@@ -146,6 +147,12 @@ pub trait FileSystem: Debug + Send + Sync + 'static {
         let _ = path;
         Ok(None)
     }
+
+    /// A directory in the machine's memory. Its files outlast a process, but never a restart of the machine.
+    #[doc(hidden)]
+    fn shared_memory(&self) -> Option<&'static Path> {
+        None
+    }
 }
 
 /// An exclusive lock on a file, held until dropped. See [`FileSystem::lock`].
@@ -230,18 +237,14 @@ pub trait FileHandle: Debug + Send + Sync {
         self.sync_data().await
     }
 
-    /// Sends a range's buffered writes to the disk and waits for them, so that the sync that must follow has little
-    /// left to do. It leaves an async runtime's thread free. An error counts as a failed sync.
+    /// Hints that the file is never synced, so that its writes need only the CPU.
     #[doc(hidden)]
-    async fn write_back(&self, range: Range<u64>) -> io::Result<()> {
-        let _ = range;
-        Ok(())
-    }
+    fn set_write_caching(&self) {}
 
-    /// Tells whether the file's writes are acknowledged from the page cache. They then stay out of a shared journal.
+    /// Lets the file system that made this handle recognize it.
     #[doc(hidden)]
-    fn set_write_caching(&self, is_on: bool) {
-        let _ = is_on;
+    fn as_any(&self) -> Option<&dyn Any> {
+        None
     }
 
     /// Whether synced writes currently go to a shared journal, so that zero-filling ahead of them gains

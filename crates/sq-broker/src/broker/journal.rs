@@ -1,7 +1,7 @@
 //! Replays, starts and closes the broker's shared journal, and starts the I/O schedulers below it.
 
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -38,9 +38,9 @@ pub(super) struct BrokerJournal {
 }
 
 impl Broker {
-    /// The shared journal's counters; `None` if it is disabled.
-    pub fn journal_stats(&self) -> Option<JournalStats> {
-        self.journal.as_ref().map(|journal| journal.running.stats())
+    /// The shared journal's counters.
+    pub fn journal_stats(&self) -> JournalStats {
+        self.journal.running.stats()
     }
 
     /// The counters of each disk's scheduler.
@@ -62,22 +62,17 @@ impl Broker {
 
     /// Deletes the journal's copies of the appends so far.
     pub(crate) async fn erase_journal(&self) -> io::Result<()> {
-        match &self.journal {
-            Some(journal) => journal.running.erase().await,
-            None => Ok(()),
-        }
+        self.journal.running.erase().await
     }
 
     pub(super) async fn close_journal(&self) {
-        if let Some(journal) = &self.journal
-            && let Err(error) = journal.running.close().await
-        {
+        if let Err(error) = self.journal.running.close().await {
             tracing::error!(%error, "cannot empty the journal; nothing is lost, and the next start replays it");
         }
     }
 }
 
-/// Replays what a crash left, and starts the journal if the broker has one. Runs before any log opens.
+/// Replays what a crash left, and starts the journal. Runs before any log opens.
 /// Also returns whether the operator has given up the journal's records.
 pub(super) async fn start_journal(
     settings: &Settings,
@@ -85,14 +80,18 @@ pub(super) async fn start_journal(
     fs: &Arc<JournaledFileSystem>,
     wal: &WalConfig,
     clock: &Arc<dyn Clock>,
-) -> Result<(Option<BrokerJournal>, bool), DataDirError> {
+) -> Result<(BrokerJournal, bool), DataDirError> {
     let mut config = JournalConfig::new(wal, Arc::clone(clock));
     config.max_bytes = settings.journal.max_bytes;
     config.retry_pause = RETRY_PAUSE;
     // Elections and topic deletions must not wait behind a full journal.
     config.excluded = vec![META_LOG_DIR.into(), Path::new(SEGMENTS_DIR).join("catalog")];
     config.replicated.push(SEGMENTS_DIR.into());
-    if settings.journal.always {
+    config.max_cached_bytes = settings.cached_bytes();
+    if !settings.journal.enabled {
+        // Only its cache is used.
+        config.excluded = vec![PathBuf::new()];
+    } else if settings.journal.always {
         config.direct_files = 0;
     }
     let failed = |error| DataDirError::Io {
@@ -124,15 +123,12 @@ pub(super) async fn start_journal(
         }
     };
     fs.schedule(schedulers(&wal.data_dir, dir, clock));
-    if !settings.journal.enabled {
-        return Ok((None, is_lost));
-    }
     let started = Box::pin(fs.start(config, executor));
     let journal = BrokerJournal {
         running: started.await.map_err(failed)?,
         _lock: lock,
     };
-    Ok((Some(journal), is_lost))
+    Ok((journal, is_lost))
 }
 
 fn schedulers(data_dir: &Path, journal_dir: Option<&Path>, clock: &Arc<dyn Clock>) -> Schedulers {

@@ -66,7 +66,6 @@ async fn open_replicator(
     config.balance_bytes_per_second = settings.cluster.balance_bytes_per_second;
     config.slow_threshold = settings.cluster.slow_broker;
     config.staging_bytes = settings.journal.max_bytes / 4;
-    config.cached_bytes = settings.cached_bytes();
     if settings.journal.always {
         config.direct_creations_per_second = 0;
     }

@@ -6,7 +6,7 @@ use std::ops::Range;
 
 use sq_partition::state::transactions::Verified;
 use sq_protocol::batch::{BatchBuilder, Marker};
-use sq_sim::{Fault, Keep, OpKind, Stop};
+use sq_sim::{Fault, FileSystem, Keep, OpKind, Stop};
 use sq_storage::wal::MAX_UNSYNCED_OFFSETS;
 
 use super::*;
@@ -150,9 +150,12 @@ async fn only_a_cached_topic_is_acknowledged_before_its_sync() {
 
 #[tokio::test(start_paused = true)]
 async fn crashes_and_a_power_cut_of_all_but_one_replica_lose_nothing() {
-    let cases: [(u32, &[Stop], u64); 5] = [
+    // Offsets are skipped only if no shared memory is left to prove that.
+    let cases: [(u32, &[Stop], u64); 7] = [
+        (1, &[Stop::Process], 0),
         (1, &[Stop::Process], 1),
-        (3, &[Stop::Process; 3], 1),
+        (3, &[Stop::Process; 3], 0),
+        (3, &[POWER, POWER, Stop::Process], 0),
         (3, &[POWER, POWER, Stop::Process], 1),
         (3, &[POWER, POWER], 0),
         (3, &[POWER], 0),
@@ -160,6 +163,12 @@ async fn crashes_and_a_power_cut_of_all_but_one_replica_lose_nothing() {
     for (brokers, stops, gaps) in cases {
         let mut cluster = Cluster::caching(brokers).await;
         cluster.write_at(10..20).await;
+        for disk in cluster.disks.values().filter(|_| gaps > 0) {
+            let memory = disk.shared_memory().unwrap();
+            for entry in disk.list_dir(memory).await.unwrap() {
+                disk.delete_file(memory.join(entry.name)).unwrap();
+            }
+        }
         cluster.strike(stops).await;
         let end = 20 + gaps * MAX_UNSYNCED_OFFSETS;
         assert_eq!(cluster.contents().await, (first(20), end), "{stops:?}");

@@ -391,11 +391,11 @@ async fn an_acceptance_survives_a_power_loss_and_a_lost_tail_hides_no_new_record
     drop(worker);
     cluster.kill(&[1]).await;
     cluster.boot(&[1]).await;
-    assert_eq!(cluster.append(1, 0, batch(None, 6, 10)).await, 4);
-    assert_eq!(
-        cluster.worker("a").await.drain().await,
-        [0, 4, 5, 6, 7, 8, 9]
-    );
+    let end = 4 + sq_storage::wal::MAX_UNSYNCED_OFFSETS;
+    assert_eq!(cluster.append(1, 0, batch(None, 6, 10)).await, end);
+    let new = end.cast_signed()..end.cast_signed() + 6;
+    let expected: Vec<_> = [0].into_iter().chain(new).collect();
+    assert_eq!(cluster.worker("a").await.drain().await, expected);
 }
 
 #[tokio::test(start_paused = true)]

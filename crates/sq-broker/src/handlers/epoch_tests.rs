@@ -132,6 +132,9 @@ async fn end_of(broker: &TestBroker, epoch: i32, believed: i32) -> (i16, i32, i6
     }
 }
 
+/// Where the log goes on after [`what_a_power_failure_left`].
+const RESUMED: i64 = 100 + sq_storage::wal::MAX_UNSYNCED_OFFSETS.cast_signed();
+
 fn set(config: &mut Settings) {
     config.sync_every_ms(1_000);
 }
@@ -161,18 +164,19 @@ fn a_consumer_detects_truncation_after_a_power_loss() {
         let second = broker(&fs, &clock, set).await;
         let now = leader_epoch(&second).await;
         assert!(now > before, "{now}, before {before}");
-        assert_eq!(produce(&second, 60).await, 100);
+        assert_eq!(produce(&second, 60).await, RESUMED);
         // The old epoch is fenced, which forces a metadata refresh.
         let fenced = ResponseError::FencedLeaderEpoch.code();
         assert_eq!(fetch(&second, 150, before).await, (fenced, vec![]));
         assert_eq!(end_of(&second, before, before).await, (fenced, -1, -1));
         // The consumer then asks where its last epoch ends.
         assert_eq!(end_of(&second, before, now).await, (0, before, 100));
-        assert_eq!(fetch(&second, 100, now).await, (0, vec![(100, now)]));
-        assert_eq!(end_of(&second, now, now).await, (0, now, 160));
+        let new = vec![(100, now), (RESUMED, now)];
+        assert_eq!(fetch(&second, 100, now).await, (0, new.clone()));
+        assert_eq!(end_of(&second, now, now).await, (0, now, RESUMED + 60));
         assert_eq!(end_of(&second, now + 1, now).await, (0, -1, -1));
         // A client without epoch support is served as usual.
-        assert_eq!(fetch(&second, 150, -1).await, (0, vec![(100, now)]));
+        assert_eq!(fetch(&second, 150, -1).await, (0, new));
     });
 }
 
@@ -192,13 +196,14 @@ fn a_consumer_detects_truncation_after_a_failed_first_open() {
         let (leader, now) = leadership(&second).await;
         assert!(leader == 1 && now > without, "{leader}, {now}");
 
-        assert_eq!(produce(&second, 60).await, 100);
+        assert_eq!(produce(&second, 60).await, RESUMED);
         let fenced = ResponseError::FencedLeaderEpoch.code();
         assert_eq!(fetch(&second, 150, without).await, (fenced, vec![]));
         for read_in in [before, without] {
             assert_eq!(end_of(&second, read_in, now).await, (0, before, 100));
         }
-        assert_eq!(fetch(&second, 100, now).await, (0, vec![(100, now)]));
+        let new = vec![(100, now), (RESUMED, now)];
+        assert_eq!(fetch(&second, 100, now).await, (0, new));
     });
 }
 
@@ -229,7 +234,7 @@ fn fetch_reports_the_diverging_epoch_after_truncation() {
         let (fs, clock, before) = what_a_power_failure_left().await;
         let second = broker(&fs, &clock, set).await;
         let now = leader_epoch(&second).await;
-        for end in [100, 110, 160] {
+        for end in [RESUMED, RESUMED + 10, RESUMED + 60] {
             let asked_at = clock.elapsed();
             let told = fetch_behind(&second, 150, now, before);
             let told = in_time(&clock, told).await;
@@ -237,7 +242,7 @@ fn fetch_reports_the_diverging_epoch_after_truncation() {
             let (code, diverging) = (told.error_code, told.diverging_epoch);
             assert_eq!((code, diverging), (0, Some((before, 100))), "{end}");
             assert_eq!((told.high_watermark, told.records.len()), (end, 0));
-            produce(&second, if end == 100 { 10 } else { 50 }).await;
+            produce(&second, if end == RESUMED { 10 } else { 50 }).await;
         }
         // No divergence if the records exist or were deleted, or if the client's epoch is impossible.
         for (offset, last, code) in [(100, before, 0), (150, now, 0), (150, now + 1, 1)] {
@@ -247,7 +252,7 @@ fn fetch_reports_the_diverging_epoch_after_truncation() {
         }
         let current = second.topics.current();
         let partition = current.by_name("t").unwrap().partition(0).unwrap();
-        let deleted = partition.delete_records(DeleteTo::Offset(155));
+        let deleted = partition.delete_records(DeleteTo::Offset(RESUMED.cast_unsigned() + 55));
         in_time(&clock, deleted).await.unwrap();
         let told = fetch_behind(&second, 150, now, before).await;
         assert_eq!((told.error_code, told.diverging_epoch), (1, None));

@@ -176,10 +176,7 @@ impl Scrape<'_> {
     }
 
     fn journal(&mut self, disk_space: Option<(u64, u64)>) {
-        let (stats, out) = (
-            self.broker.journal_stats().unwrap_or_default(),
-            &mut self.out,
-        );
+        let (stats, out) = (self.broker.journal_stats(), &mut self.out);
         out.gauge(
             "journal_used_bytes",
             "Bytes awaiting a checkpoint",

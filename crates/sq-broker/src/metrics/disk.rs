@@ -1,9 +1,10 @@
 //! A file system wrapper that measures writes and syncs.
 
 use std::io;
-use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -99,6 +100,7 @@ impl MeteredFileSystem {
             inner,
             metrics: Arc::clone(&self.metrics),
             writes: self.metrics.monitor.writes(path),
+            is_cache: false.into(),
         })
     }
 }
@@ -125,7 +127,7 @@ impl FileSystem for MeteredFileSystem {
 
     sq_sim::forward! { inner:
         rename, remove_file, remove_dir, list_dir, create_dir_all, restrict_dir, lock,
-        path_info, disk_space
+        path_info, disk_space, shared_memory
     }
 }
 
@@ -134,6 +136,8 @@ struct MeteredFile {
     inner: Box<dyn FileHandle>,
     metrics: Arc<DiskMetrics>,
     writes: Arc<Writes>,
+    /// Its writes stay in memory.
+    is_cache: AtomicBool,
 }
 
 impl MeteredFile {
@@ -163,9 +167,16 @@ impl FileHandle for MeteredFile {
     }
 
     async fn write_at(&self, offset: u64, data: &[Bytes]) -> io::Result<()> {
-        self.metrics.count_write(data);
+        if !self.is_cache.load(Relaxed) {
+            self.metrics.count_write(data);
+        }
         self.metrics
             .count_error(self.inner.write_at(offset, data).await)
+    }
+
+    fn set_write_caching(&self) {
+        self.is_cache.store(true, Relaxed);
+        self.inner.set_write_caching();
     }
 
     async fn write_direct_at(&self, offset: u64, data: &[Bytes]) -> io::Result<()> {
@@ -191,18 +202,14 @@ impl FileHandle for MeteredFile {
         self.track_sync(self.inner.sync_data_in_background()).await
     }
 
-    async fn write_back(&self, range: Range<u64>) -> io::Result<()> {
-        self.track(self.inner.write_back(range)).await
-    }
-
     async fn sync_all(&self) -> io::Result<()> {
         self.track_sync(self.inner.sync_all()).await
     }
 
     sq_sim::forward! { inner:
         is_cached, set_kernel_read_ahead, prefetch, read_ahead, expect_write_at,
-        set_write_caching, is_journaled, allocate, zero_range, len, zeros_from, allocated_bytes,
-        set_len
+        is_journaled, allocate, zero_range, len, zeros_from, allocated_bytes,
+        set_len, as_any
     }
 }
 

@@ -227,7 +227,6 @@ mod tests {
     use sq_partition::NewBatch;
     use sq_protocol::batch::validate_produced;
     use sq_sim::{Effect, Errno, Fault, OpKind, PathPattern, VirtualClock};
-    use sq_storage::SyncPolicy;
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
     use super::*;
@@ -249,20 +248,22 @@ mod tests {
     fn shutdown_counts_partitions_with_unsynced_records() {
         block_on(async {
             let (fs, clock) = (disk(1).await, VirtualClock::new());
-            let interval = SyncPolicy::Every(Duration::from_hours(1));
+            let interval = Some(Duration::from_hours(1));
             let broker = testing::broker(&fs, &clock, |config| {
-                config.sync = interval;
+                config.sync_interval = interval;
                 config.topic.segment_bytes = 1 << 20;
             })
             .await;
             for name in ["a", "b", "unused"] {
                 let topic = broker.topics.create(new_topic(name)).await.unwrap();
-                if name != "unused" {
+                // The first two appends are synced.
+                for _ in 0..3 * usize::from(name != "unused") {
                     let bytes = batch(None, 1, 20);
                     let header = validate_produced(&bytes, 1 << 20, 9).unwrap();
                     let partition = topic.partition(0).unwrap();
                     let queued = partition.submit(NewBatch::new(bytes, &header)).await;
                     queued.unwrap().committed().await.unwrap();
+                    testing::pass(&clock, Duration::from_millis(1)).await;
                 }
             }
             let failing = Fault::new(Effect::Fail(Errno::Io)).on(&[OpKind::SyncData]);

@@ -19,6 +19,8 @@ use sq_sim::{InMemoryFileSystem, Stop, SystemClock};
 use sq_storage::journal::unjournaled;
 
 use super::restore::{Restore, Restored};
+use sq_storage::wal::MAX_UNSYNCED_OFFSETS;
+
 use super::*;
 use crate::broker::{Broker, BrokerEnv, StartError};
 use crate::testing::{DIR, TestBroker, broker_env, new_topic};
@@ -212,7 +214,9 @@ impl Fixture {
         stop.strike(&self.disk);
         let started = start(&self.disk, Some(&self.bucket), self.rng.random()).await;
         self.broker = started.unwrap();
-        let end = self.reader().await.high_watermark();
+        self.reader().await;
+        let skipped = self.broker.topics.metadata().possible_losses() * MAX_UNSYNCED_OFFSETS;
+        let end = self.reader().await.high_watermark() - skipped;
         self.written.retain(|offset, _| *offset < end);
     }
 
@@ -422,9 +426,10 @@ async fn crashes_and_faults_lose_nothing_that_was_uploaded() {
             SystemClock
                 .sleep(Duration::from_millis(fixture.rng.random_range(0..2500)))
                 .await;
-            let uploaded = fixture.tier().end();
+            let uploaded = ..fixture.tier().end();
+            let count = fixture.written.range(uploaded).count();
             fixture.restart(POWER).await;
-            assert!(fixture.local().await.end >= uploaded);
+            assert_eq!(fixture.written.range(uploaded).count(), count);
         }
         fixture.bucket.set_faults(Faults::default());
         pass(45).await;

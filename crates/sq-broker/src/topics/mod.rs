@@ -35,7 +35,6 @@ use sq_partition::{Partition, PartitionEnv};
 use sq_sim::FileSystem;
 use sq_storage::frame::FRAME_HEADER_LEN;
 use sq_storage::journal::JournaledFileSystem;
-use sq_storage::wal::WriteBack;
 use sq_storage::{MaintenanceMode, Retention, TopicName, WalConfig};
 
 pub(crate) use alter::{AlterError, Alteration};
@@ -221,8 +220,6 @@ pub struct Topics {
     /// Wakes the retention task.
     pub(crate) retention_changed: Arc<tokio::sync::Notify>,
     pub(crate) undo: Arc<UndoStatus>,
-    /// For standalone logs. In a cluster the replicator has its own.
-    pub(crate) write_back: WriteBack,
     /// Serializes the removal of deleted topics' files.
     removing: Arc<tokio::sync::Mutex<()>>,
 }
@@ -299,9 +296,7 @@ impl Topics {
         for (name, path) in data_dir.quarantine_orphans(is_topic).await? {
             tracing::warn!(%name, path = %path.display(), "quarantined a directory that belongs to no topic");
         }
-        let cached_bytes = dynamic.started().cached_bytes();
         let topics = Arc::new(Self {
-            write_back: WriteBack::new(env.clock.clone(), env.runtime.clone(), cached_bytes),
             env,
             meta,
             data_dir,

@@ -12,7 +12,6 @@ use sq_partition::{Partition, PartitionId};
 use sq_sim::task::{Restarts, boxed};
 use sq_storage::Retention;
 use sq_storage::frame::FRAME_HEADER_LEN;
-use sq_storage::wal::Caching;
 
 use super::factor::{ReplicaDefaults, max_factor};
 use super::{Changes, INTERNAL_KEY, Topic, Topics, held, overrides_of, wal_config};
@@ -84,6 +83,9 @@ impl Topics {
     /// The topics that the metadata has deleted, and those that it has added or changed. The caller
     /// must apply them all, or reset `reconciled`.
     fn diff(&self) -> (Vec<Arc<Topic>>, Vec<Arc<sq_meta::Topic>>) {
+        if self.meta.has(sq_meta::Feature::CacheRing) {
+            self.env.fs.allow_cache();
+        }
         let mut reconciled = self.reconciled.lock();
         let (state, current) = (self.meta.applied(), self.current());
         let since = reconciled.replace(state.revision());
@@ -231,7 +233,6 @@ impl Topics {
         let overrides = overrides_of(&record)?;
         let config = overrides.over(&self.defaults_in_force());
         let mut wal = wal_config(&self.env.wal, &config);
-        wal.sync = overrides.sync_policy(wal.sync);
         let mirror = self.meta.applied().mirror_of(stored).map(str::to_owned);
         if mirror.is_some() {
             // The source may have accepted larger batches earlier.
@@ -278,17 +279,15 @@ impl Topics {
         let undo_window_ms = self.undo_window_ms(&record, &overrides);
         // A mirror's copy and a state log are always synced.
         let may_cache = mirror.is_none() && !record.configs.contains_key(INTERNAL_KEY);
-        let interval = overrides.caching_interval().filter(|_| may_cache);
-        let caching = interval.map(|interval| Caching {
-            write_back: self.write_back.clone(),
-            interval,
-        });
+        let broker =
+            (self.dynamic.started().sync_interval).filter(|_| self.meta.replicator().is_none());
+        let interval = overrides.caching_interval(broker).filter(|_| may_cache);
         let returns = self.returns_of(record.id);
         for partition in &partitions {
             if let Some(epoch) = returns.as_ref().and_then(|returns| returns.epoch()) {
                 partition.set_returned_in(epoch);
             }
-            partition.set_caching(caching.clone());
+            partition.set_caching(interval);
             partition.set_holds(undo_window_ms > 0);
         }
         let (compression, timestamp_type) = self.batch_format(&record, &overrides);
@@ -301,7 +300,7 @@ impl Topics {
             partitions,
             undo_window_ms,
             returns,
-            caches_writes: caching.is_some(),
+            caches_writes: interval.is_some(),
             former_name: self.meta.applied().former_name(&stored.name).cloned(),
             timestamp_type,
             timestamp_before_max_ms: overrides.timestamp_before_max_ms(),

@@ -2,7 +2,6 @@ use std::time::Duration;
 
 use sq_meta::Operation;
 use sq_sim::{Keep, VirtualClock};
-use sq_storage::SyncPolicy;
 
 use super::tests::{append, append_to, new_topic};
 use super::{Alteration, TopicId, TopicOverrides, TopicRecord};
@@ -88,7 +87,7 @@ fn added_partitions_and_flushed_records_survive_a_power_loss() {
     block_on(async {
         let (fs, clock) = (disk(1).await, VirtualClock::new());
         let first = broker(&fs, &clock, |c| {
-            c.sync = SyncPolicy::Every(Duration::from_hours(1));
+            c.sync_interval = Some(Duration::from_hours(1));
         })
         .await;
         let mut topic = new_topic("t");

@@ -11,7 +11,7 @@ use sq_sim::{
     Clock, Fault, FileSystem, InMemoryFileSystem, Keep, OpKind, PathPattern, SystemClock,
     VirtualClock,
 };
-use sq_storage::{Retention, SyncPolicy};
+use sq_storage::Retention;
 
 use super::tests::{append, append_on, append_to, new_topic};
 use super::{NewTopic, Topic};
@@ -319,7 +319,7 @@ async fn settle() {
 
 async fn start_with_small_segments(fs: &Fs, clock: &VirtualClock, seed: u64) -> TestBroker {
     let set = |config: &mut Settings| {
-        config.sync = SyncPolicy::Every(SYNC_INTERVAL);
+        config.sync_interval = Some(SYNC_INTERVAL);
         config.topic.segment_bytes = 16 << 10;
         config.roll.longest_wait = Duration::from_secs(5);
     };
@@ -371,7 +371,8 @@ fn a_log_keeps_rolling_if_power_loss_drops_only_the_crossing_record() {
         let current = broker.topics.current();
         let topic = current.by_name("t").unwrap();
         for n in room..3 * room {
-            assert_eq!(append_on(&clock, topic, RECORD).await, Ok(n));
+            let offset = n + sq_storage::wal::MAX_UNSYNCED_OFFSETS;
+            assert_eq!(append_on(&clock, topic, RECORD).await, Ok(offset));
             settle().await;
         }
         assert!(segments(topic).await > 2);

@@ -43,7 +43,7 @@ NO_PRODUCER = (-1, -1, -1)
 DEAD_LETTERS = "errors.deadletterqueue.topic.name=dlq.t errors.deadletterqueue.copy.record.enable=true"
 KINDS = (
     *("clean", "killed", "cluster", "four-brokers", "state", "tiered", "journal", "staging", "cached"),
-    *("swap", "cuts"),
+    *("swap", "cuts", "ring"),
     *(
         "backup",
         "backup-cluster",
@@ -655,6 +655,21 @@ def write_cached(binary: Path, directory: Path) -> dict[str, Any]:
     return {"topics": {}, "groups": {}}
 
 
+def write_ring(binary: Path, directory: Path) -> dict[str, Any]:
+    """Leaves a cached topic whose last record is only in the ring."""
+    with closing(Cluster(binary, directory, CONFIG, standalone=True)) as cluster:
+        cluster.add()
+        settings = ("write.caching=true", "flush.ms=1h", "retention.ms=-1")
+        cluster.run("topic", "create", "cached", *(f"--config={setting}" for setting in settings))
+        for value in ("synced", "unsynced"):
+            command = [str(binary), "produce", "cached", f"--bootstrap={cluster.bootstrap}"]
+            subprocess.run(command, input=f"{value}\n", text=True, check=True)
+            wait_until(lambda: list(directory.rglob("@cache/*")), "the log caches its writes")
+        cluster.kill(1)
+    assert not any(b"unsynced" in path.read_bytes() for path in directory.rglob("*.wal"))
+    return {"topics": {}, "groups": {}}
+
+
 def write_cuts(binary: Path, directory: Path) -> dict[str, Any]:
     """Leaves two transfers. The bucket has the first, and the debit of the second."""
     config = f'{CONFIG}remote.url = "{directory}/bucket"\nremote.manifest_interval_ms = 500\ntopic.retention.ms = -1\n'
@@ -745,6 +760,8 @@ def write_fixture(binary: Path, version: int, kind: str, directory: Path) -> Non
         expected = write_swap(binary, directory)
     elif kind == "cached":
         expected = write_cached(binary, directory)
+    elif kind == "ring":
+        expected = write_ring(binary, directory)
     elif kind == "cuts":
         expected = write_cuts(binary, directory)
     elif kind == "tiered":

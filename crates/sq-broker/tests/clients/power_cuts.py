@@ -156,7 +156,8 @@ def cached_writes(machines: Machines) -> None:
             for topic, lost in ledger.unsynced(machines.bootstrap, machines.acknowledged()).items():
                 machines.forgiven[topic] |= lost
         machines.check()
-        assert sum(machines.scrape(each)["sq_possible_losses_total"] for each in machines.live) > 0
+        losses = sum(machines.scrape(each)["sq_possible_losses_total"] for each in machines.live)
+        assert (losses > 0) == (spared is None), f"{losses} partitions have skipped offsets"
     machines.verify_files()
     print(f"    {sum(map(len, machines.forgiven.values()))} unsynced records were lost")
 

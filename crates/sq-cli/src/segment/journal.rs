@@ -6,7 +6,7 @@ use std::sync::Arc;
 use sq_sim::{FileSystem, SystemClock};
 use sq_storage::WalConfig;
 use sq_storage::journal::{
-    JOURNAL_DIR, Journal, JournalConfig, JournaledFileSystem, inspect, is_in_use,
+    CACHE_DIR, JOURNAL_DIR, Journal, JournalConfig, JournaledFileSystem, inspect, is_in_use,
 };
 
 /// A data directory whose journal is not empty.
@@ -26,7 +26,8 @@ impl UsedJournal {
         ];
         for spelling in spellings.into_iter().flatten() {
             for dir in spelling.ancestors() {
-                if is_in_use(&*fs, dir).await.unwrap_or(false) {
+                let ring = fs.list_dir(&dir.join(CACHE_DIR)).await.unwrap_or_default();
+                if !ring.is_empty() || is_in_use(&*fs, dir).await.unwrap_or(false) {
                     path.clone_from(&spelling);
                     return Some(Self {
                         fs,

@@ -138,7 +138,7 @@ fn is_caching_overruled(settings: &[DescribeConfigsResourceResult]) -> bool {
     let pairs = own.map(|s| (s.name.as_str(), s.value.as_deref()));
     let pairs = pairs.filter(|(name, _)| *name == WRITE_CACHING || name.starts_with("flush."));
     TopicOverrides::from_pairs(pairs).is_ok_and(|topic| {
-        topic.option(WRITE_CACHING) == Some("true") && topic.caching_interval().is_none()
+        topic.option(WRITE_CACHING) == Some("true") && topic.caching_interval(None).is_none()
     })
 }
 

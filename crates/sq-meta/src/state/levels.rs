@@ -29,6 +29,8 @@ pub enum Feature {
     StoredSwaps,
     /// [`UndoChange::HideTimed`](super::undo_change::UndoChange::HideTimed), and its table in snapshots.
     DeletionTimes,
+    /// The ring that holds cached writes in the data directory. Without it, they are synced.
+    CacheRing,
 }
 
 impl Feature {
@@ -42,6 +44,7 @@ impl Feature {
         Self::TransactionCuts,
         Self::StoredSwaps,
         Self::DeletionTimes,
+        Self::CacheRing,
     ];
 
     /// The level from which it may be used.
@@ -53,7 +56,8 @@ impl Feature {
             Self::RecordedLosses
             | Self::TransactionCuts
             | Self::StoredSwaps
-            | Self::DeletionTimes => 17,
+            | Self::DeletionTimes
+            | Self::CacheRing => 17,
         }
     }
 
@@ -72,6 +76,9 @@ impl Feature {
             Self::TransactionCuts => "backups that hold each transaction whole or not at all",
             Self::StoredSwaps => "swaps of a deleted topic with a new one of its name",
             Self::DeletionTimes => "an undo of the records that were deleted since a time",
+            Self::CacheRing => {
+                "acknowledgements before the sync, for topics with write.caching=true"
+            }
         }
     }
 }

@@ -11,6 +11,7 @@
 //! | `@offsets` | The partitions' end offset records |
 //! | `@reserve` | Space released when the disk is full |
 //! | `@journal`, `@journal-in-use`, `@journal-dir` | The shared journal |
+//! | `@cache` | Cached writes that are not synced yet |
 //! | `@raft` | The metadata log |
 //! | `@raft-{revision}` | The metadata log as it was before a quorum recovery |
 //! | `@revision` | How far the metadata has come |

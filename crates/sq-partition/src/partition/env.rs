@@ -37,6 +37,8 @@ pub struct PartitionEnv {
     pub node: Node,
     /// Bounds how many partitions are opened at a time.
     pub opening: Semaphore,
+    /// Bounds how many turn write caching on or off at a time. A topic's would otherwise all sync together.
+    pub changing_mode: Semaphore,
     /// Throttles disk-full messages across partitions.
     pub full: LogThrottle,
     /// Counts the changes of the standalone partitions' leaders and epochs.

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::time::Duration;
 
 use sq_macros::boxed;
 use sq_meta::placement::ReplicaCount;
@@ -9,7 +10,6 @@ use sq_protocol::batch::{BatchHeader, Marker};
 use sq_replication::Replicator;
 use sq_roll::RollRecord;
 use sq_storage::journal::JournaledFileSystem;
-use sq_storage::wal::Caching;
 use sq_storage::{LogReader, Retention, TopicName, WalConfig};
 use tokio::sync::{Notify, watch};
 
@@ -120,11 +120,12 @@ impl Partition {
         }
     }
 
-    /// Turns write caching on or off. Appends are synced from now on if it is off, and until the log is ready if it is on.
-    pub fn set_caching(&self, caching: Option<Caching>) {
+    /// Turns write caching on with a sync interval, or off. Appends are synced from now on if it is off,
+    /// and until the log is ready if it is on.
+    pub fn set_caching(&self, interval: Option<Duration>) {
         match &self.0 {
-            Backend::Local(p) => p.set_caching(caching),
-            Backend::Replicated(p) => p.set_sync_interval(caching.map(|c| c.interval)),
+            Backend::Local(p) => p.set_caching(interval),
+            Backend::Replicated(p) => p.set_sync_interval(interval),
         }
     }
 

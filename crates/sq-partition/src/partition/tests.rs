@@ -78,6 +78,7 @@ impl Machine {
                 ..WalConfig::new(DIR)
             },
             metadata: None,
+            changing_mode: tokio::sync::Semaphore::new(1),
             roll: RollConfig::default(),
             node: Node::new(Arc::new(self.clock.clone()), 1),
             opening: Semaphore::new(1),

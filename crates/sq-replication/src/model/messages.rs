@@ -57,7 +57,7 @@ pub(crate) enum Call {
     /// Asks how many of the partitions that the broker leads have yet to roll off the caller, which is stopping.
     #[prost(message, tag = "18")]
     Dependents(()),
-    /// Makes the entries durable that the replica has acknowledged from the page cache.
+    /// Makes the entries durable that the replica has acknowledged from the write cache.
     /// It needs [`Feature::WriteCaching`](sq_meta::Feature::WriteCaching).
     #[prost(message, tag = "19")]
     Sync(()),

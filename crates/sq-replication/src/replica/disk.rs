@@ -6,14 +6,13 @@ use std::sync::Arc;
 
 use sq_sim::{Clock, DirEntry, EntryKind, FileSystem};
 use sq_storage::journal::{JournaledFileSystem, open_wal};
+use sq_storage::wal::CACHED_MARK;
 use sq_storage::wal::manifest::MANIFEST_NAME;
 use sq_storage::wal::segment::{SEGMENT_HEADER_LEN, SegmentName};
-use sq_storage::wal::{CACHED_MARK, WriteBack};
 use sq_storage::{
     Batch, MaintenanceMode, Reserve, Rotation, Spares, SyncPolicy, TailCache, TopicName, WalConfig,
     WalWriter,
 };
-use tokio::runtime::Handle;
 
 use super::burst::Burst;
 use super::creation_limit::Throttle;
@@ -31,8 +30,6 @@ const INCOMPLETE: &str = "@incomplete";
 const DELETING: &str = "@deleting";
 /// The most zeros ahead of a shared log. They keep its syncs from waiting for the file system's journal.
 const SHARED_ZEROS_BYTES: u64 = 512 << 10;
-/// The default limit on the unsynced bytes of all replicas.
-pub(crate) const CACHED_BYTES: u64 = 64 << 20;
 
 #[derive(Debug)]
 pub(super) struct Disk {
@@ -46,7 +43,6 @@ pub(super) struct Disk {
     pub(super) pace: Pace,
     pub(super) turns: Turns,
     pub(super) work: Arc<Work>,
-    pub(super) write_back: WriteBack,
 }
 
 impl Disk {
@@ -64,7 +60,6 @@ impl Disk {
             ..config
         };
         Self {
-            write_back: WriteBack::new(Arc::clone(&clock), Handle::current(), CACHED_BYTES),
             burst: Burst::new(Arc::clone(&clock)),
             pace: Pace::new(Arc::clone(&clock)),
             fs,
@@ -188,8 +183,14 @@ impl Disk {
 
     /// Whether a replica that is not open for appends may lack entries that it had yet to sync.
     pub(super) async fn is_marked_cached(&self, key: SegmentKey) -> io::Result<bool> {
-        let entries = self.list(&self.path(&key.to_string()).join("0")).await?;
-        Ok(entries.iter().any(|entry| entry.name == CACHED_MARK))
+        let dir = self.path(&key.to_string()).join("0");
+        // First, because another caller may remove it meanwhile.
+        self.fs.clear_cached_mark(&dir).await?;
+        Ok(self
+            .list(&dir)
+            .await?
+            .iter()
+            .any(|entry| entry.name == CACHED_MARK))
     }
 
     /// A mark that a crash brings back only causes another verification.

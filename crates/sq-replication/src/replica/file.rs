@@ -210,7 +210,7 @@ impl Replica {
         if let Some(wal) = &mut writer.wal {
             let interval = sync_interval_ms.map(|ms| Duration::from_millis(ms.into()));
             if let Some(interval) = interval.filter(|_| interval != wal.caching_interval()) {
-                Box::pin(self.start_caching(disk, wal, interval)).await?;
+                Box::pin(self.start_caching(wal, interval)).await?;
             }
             wal.suspend_caching(needs_sync);
             append_all(wal, &batches).await?;

@@ -89,7 +89,9 @@ impl Store {
     /// Notes a mark of write caching. Returns the replica's size, and whether it is incomplete.
     async fn inspect_files(&self, key: SegmentKey) -> io::Result<(u64, bool)> {
         let files = self.files(key).await?;
-        if files.iter().any(|file| file.name == CACHED_MARK) {
+        if files.iter().any(|file| file.name == CACHED_MARK)
+            && self.disk.is_marked_cached(key).await?
+        {
             self.note_cached(key);
         }
         let is_incomplete = self.disk.is_marked_incomplete(key).await?;
@@ -319,7 +321,6 @@ impl Store {
     /// Verifies a replica that must hold at least `records` records, and marks it if damaged.
     pub(crate) async fn scrub(&self, scrub: &Scrub, key: SegmentKey, records: u64) {
         let Some(replica) = self.get(key) else { return };
-        let cached = replica.cached_file();
         let is_short = |s: &Staged| s.is_damaged || s.end() - s.append.base < records;
         let damaged = match replica.staged(self, is_short) {
             Some(is_short) => is_short,
@@ -336,10 +337,8 @@ impl Store {
                 }
             },
         };
-        // The dropped pages of a failed write-back are no damage. The next scrub checks their rewrite.
-        if let Some(file) = cached.filter(|_| damaged)
-            && file.sync().await.is_err()
-        {
+        // A rewrite hides the cached entries for a while. The next scrub checks them.
+        if damaged && replica.has_failed() {
             return;
         }
         if damaged && replica.set_damaged(&self.disk) {

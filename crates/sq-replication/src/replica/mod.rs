@@ -62,13 +62,11 @@ use sq_sim::{Clock, FileSystem, create_dir_durably};
 use sq_storage::WalConfig;
 use sq_storage::journal::JournaledFileSystem;
 use sq_storage::scheduler::IoClass;
-use sq_storage::wal::WriteBack;
 use tokio::sync::{Notify, Semaphore};
 
 use crate::model::leadership::partitions;
 use crate::model::messages::{Append, Call, Extent, Prepare, Read, ReplicaError, Response};
 use crate::model::segment::SegmentKey;
-pub(crate) use disk::CACHED_BYTES;
 use disk::Disk;
 use fence::Fence;
 use file::{Replica, missing};
@@ -350,14 +348,6 @@ impl Store {
         replica.sync(&self.disk).await.map(|()| Response::default())
     }
 
-    pub(crate) fn set_write_back(&mut self, write_back: WriteBack) {
-        self.disk.write_back = write_back;
-    }
-
-    pub(crate) fn unsynced_bytes(&self) -> u64 {
-        self.disk.write_back.unsynced_bytes()
-    }
-
     async fn read(self: Arc<Self>, key: SegmentKey, read: Read) -> Result<Response, ReplicaError> {
         let replica = self.get(key).ok_or_else(|| missing(key))?;
         let was_cached = replica.is_cached();
@@ -370,7 +360,7 @@ impl Store {
         };
         let mut response = query().await;
         if was_cached && response.is_err() {
-            // Only a sync tells damage from the dropped pages of a failed write-back.
+            // A rewrite hides the cached entries until it has succeeded.
             Box::pin(replica.sync(&self.disk)).await?;
             response = Box::pin(query()).await;
         }
@@ -471,7 +461,7 @@ impl Replicas for Store {
     }
 
     fn take_earliest_completed(&self) -> u64 {
-        if self.disk.write_back.take_progress() {
+        if self.disk.fs.take_cache_progress() {
             // Cached bytes were written before the appends that wait for their room.
             self.disk.turns.complete(0);
         }

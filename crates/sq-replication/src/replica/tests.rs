@@ -6,7 +6,8 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use sq_meta::{SegmentId, TopicId};
 use sq_sim::{Effect, Errno, Fault, InMemoryFileSystem, OpKind, SystemClock};
-use sq_storage::journal::unjournaled;
+use sq_storage::journal::{JournalConfig, unjournaled};
+use sq_storage::log::Executor;
 
 use super::*;
 use crate::model::entry::{Entry, StateSnapshot};
@@ -67,7 +68,19 @@ async fn latencies(burst: Call, leader: u32, last: Call) -> BTreeMap<usize, Dura
 #[tokio::test(start_paused = true)]
 async fn only_a_large_write_back_is_progress_for_the_appends_that_wait() {
     for (bytes, completed) in [(1000, u64::MAX), (500_000, 0)] {
-        let store = open(OpKind::SyncDir).await;
+        let (clock, config) = (Arc::new(SystemClock), WalConfig::new("/data"));
+        let fs = unjournaled(Arc::new(InMemoryFileSystem::with_clock(1, clock.clone())));
+        let executor = Executor::Runtime(tokio::runtime::Handle::current());
+        let started = fs.start(JournalConfig::new(&config, clock.clone()), executor);
+        let _journal = started.await.unwrap();
+        fs.allow_cache();
+        let store = Store::open(fs, clock, config, &MetaState::default(), None).await;
+        let store = Arc::new(store.unwrap());
+        let prepare = Prepare {
+            sync_interval_ms: Some(10_000),
+            segment_bytes: Some(1 << 20),
+            ..Prepare::default()
+        };
         let append = Call::Append(Append {
             is_archive: false,
             is_only_copy: false,
@@ -78,6 +91,8 @@ async fn only_a_large_write_back_is_progress_for_the_appends_that_wait() {
             entries: vec![Entry::new(vec![0; bytes].into(), 1, 0)],
         });
         let call = |call| store.clone().call(BrokerId(1), key(0), call);
+        call(Call::Prepare(prepare)).await.unwrap();
+        SystemClock.sleep(DELAY).await;
         call(append).await.unwrap();
         store.take_earliest_completed();
         call(Call::Sync(())).await.unwrap();

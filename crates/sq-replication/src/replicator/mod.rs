@@ -32,7 +32,6 @@ use sq_meta::{BrokerId, PartitionId, Segment, TopicId};
 use sq_roll::Node;
 use sq_sim::Clock;
 use sq_storage::journal::JournaledFileSystem;
-use sq_storage::wal::WriteBack;
 use sq_storage::{TopicName, WalConfig};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -68,8 +67,6 @@ pub struct ReplicatorConfig {
     pub staging_bytes: u64,
     /// Above this rate, staged replicas get their files only once the burst is over.
     pub direct_creations_per_second: u32,
-    /// The limit on the unsynced bytes of the replicas that cache writes.
-    pub cached_bytes: u64,
     /// The id of the broker's mark, while replicas from before it may lack acknowledged entries.
     pub unverified_mark: Option<u64>,
     /// The scrub rate and the pause between passes; `None` disables the scrub.
@@ -88,7 +85,6 @@ impl ReplicatorConfig {
             slow_threshold: Duration::from_millis(20),
             staging_bytes: 64 << 20,
             direct_creations_per_second: 16,
-            cached_bytes: crate::replica::CACHED_BYTES,
             unverified_mark: None,
             scrub: None,
         }
@@ -149,8 +145,6 @@ impl Replicator {
             bytes: config.staging_bytes,
             burst_per_second: config.direct_creations_per_second,
         };
-        let runtime = tokio::runtime::Handle::current();
-        store.set_write_back(WriteBack::new(clock.clone(), runtime, config.cached_bytes));
         if let Some(mark) = config.unverified_mark {
             store.apply_mark(mark, &state);
         }
@@ -368,11 +362,6 @@ impl Replicator {
     /// The number of local replicas that are known to be damaged and not yet repaired.
     pub fn damaged_replicas(&self) -> usize {
         self.store.totals.damaged.load(Ordering::Relaxed)
-    }
-
-    /// The bytes that local replicas have acknowledged and not synced yet.
-    pub fn unsynced_bytes(&self) -> u64 {
-        self.store.unsynced_bytes()
     }
 
     /// The numbers of first appends, failure rolls and elections that wait for their turn.

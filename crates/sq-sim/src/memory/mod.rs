@@ -286,6 +286,10 @@ impl FileSystem for InMemoryFileSystem {
         Ok(state.free_space.map(with_total))
     }
 
+    fn shared_memory(&self) -> Option<&'static Path> {
+        Some(Path::new(names::SHARED_MEMORY))
+    }
+
     async fn lock(&self, path: &Path) -> io::Result<Box<dyn FileLock>> {
         let request = Request::on(OpKind::Lock, path);
         let generation = self.generation();

@@ -1,7 +1,7 @@
 //! Cached and durable directory entries.
 
 use std::collections::BTreeMap;
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::io;
 use std::path::{Component, Path, PathBuf};
 
@@ -9,6 +9,8 @@ use super::changes::{Change, Ino, Node, Slot, UnsyncedNames};
 
 /// The root directory's number.
 const ROOT: Ino = 0;
+/// The entry of the root that no power loss keeps.
+pub(super) const SHARED_MEMORY: &str = "@shared-memory";
 
 #[derive(Clone, Debug, Default)]
 struct Directory {
@@ -257,6 +259,9 @@ impl Names {
     pub(super) fn power_loss(&mut self, keep: impl FnMut(u32) -> bool) {
         let kept = self.pending.resolve(keep);
         self.set_durable(&kept);
+        if let Some(root) = self.directories.get_mut(&ROOT) {
+            root.durable.remove(OsStr::new(SHARED_MEMORY));
+        }
         for directory in self.directories.values_mut() {
             directory.now = directory.durable.clone();
         }

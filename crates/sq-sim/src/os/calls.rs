@@ -16,8 +16,6 @@ use crate::fs::{DirEntry, EntryKind, PathInfo};
 
 /// The most buffers that one call takes: `IOV_MAX` on Linux and macOS, see writev(2).
 const MAX_BUFFERS: usize = 1024;
-/// The smallest chunk of a write-back.
-const PIECE_BYTES: u64 = 64 << 10;
 
 pub(super) fn open(path: &Path, flags: OFlags) -> io::Result<OwnedFd> {
     let mode = Mode::RUSR | Mode::WUSR;
@@ -239,37 +237,6 @@ pub(super) fn write(fd: impl AsFd, offset: u64, data: &[Bytes]) -> io::Result<()
     Ok(())
 }
 
-/// Like [`write`], for data that is written back in chunks. The page cache may keep each call's bytes in one folio,
-/// and it writes a folio back whole.
-pub(super) fn write_in_pieces(fd: impl AsFd, offset: u64, data: &[Bytes]) -> io::Result<()> {
-    if data.iter().map(Bytes::len).sum::<usize>() as u64 <= PIECE_BYTES {
-        return write(fd, offset, data);
-    }
-    for_each_piece(offset, data, |offset, piece| write(&fd, offset, piece))
-}
-
-/// Cuts `data` wherever its position in the file is a multiple of [`PIECE_BYTES`].
-fn for_each_piece(
-    offset: u64,
-    data: &[Bytes],
-    mut visit: impl FnMut(u64, &[Bytes]) -> io::Result<()>,
-) -> io::Result<()> {
-    let (mut start, mut end, mut piece) = (offset, offset, Vec::new());
-    for mut rest in data.iter().cloned() {
-        while !rest.is_empty() {
-            let room = usize::try_from(PIECE_BYTES - end % PIECE_BYTES).unwrap_or(usize::MAX);
-            let len = room.min(rest.len());
-            piece.push(rest.split_to(len));
-            end = end.saturating_add(len as u64);
-            if len == room {
-                visit(std::mem::replace(&mut start, end), &piece)?;
-                piece.clear();
-            }
-        }
-    }
-    visit(start, &piece)
-}
-
 pub(super) fn fdatasync(fd: impl AsFd) -> io::Result<()> {
     Ok(retry_on_intr(|| platform::sync_data(&fd))?)
 }
@@ -303,33 +270,5 @@ pub(super) fn allocate(fd: impl AsFd, offset: u64, wanted: u64) -> io::Result<()
             }
         }
         done => Ok(done?),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn pieces_keep_the_data_and_cross_no_boundary() {
-        let whole: Bytes = (0..=250).cycle().take(300_000).collect();
-        for (offset, cuts) in [
-            (0, [0, 65_536]),
-            (65_535, [1, 70]),
-            (100, [131_072, 300_000]),
-        ] {
-            let [first, second] = cuts;
-            let data = [0..first, first..second, second..whole.len()].map(|r| whole.slice(r));
-            let mut joined = Vec::new();
-            let check = |start, piece: &[Bytes]| {
-                let piece = piece.concat();
-                assert_eq!(start, offset + joined.len() as u64);
-                assert!(start % PIECE_BYTES + piece.len() as u64 <= PIECE_BYTES);
-                joined.extend(piece);
-                Ok(())
-            };
-            for_each_piece(offset, &data, check).unwrap();
-            assert_eq!(joined, whole);
-        }
     }
 }

@@ -103,13 +103,7 @@ impl OsFile {
         self.direct.forget();
         self.file
             .fd_for_write()
-            .and_then(|fd| {
-                if self.caches_writes.load(Relaxed) {
-                    calls::write_in_pieces(fd, offset, data)
-                } else {
-                    calls::write(fd, offset, data)
-                }
-            })
+            .and_then(|fd| calls::write(fd, offset, data))
             .map_err(self.named("write"))
     }
 
@@ -293,21 +287,8 @@ impl FileHandle for OsHandle {
         on_pool(move || file.sync_data()).await?
     }
 
-    async fn write_back(&self, range: Range<u64>) -> io::Result<()> {
-        let file = Arc::clone(&self.file);
-        let work = move || {
-            let fd = file.file.fd();
-            fd.and_then(|fd| platform::write_back(fd, range))
-                .map_err(file.named("write back"))
-        };
-        if tokio::runtime::Handle::try_current().is_err() {
-            return work();
-        }
-        on_pool(work).await?
-    }
-
-    fn set_write_caching(&self, is_on: bool) {
-        self.file.caches_writes.store(is_on, Relaxed);
+    fn set_write_caching(&self) {
+        self.file.caches_writes.store(true, Relaxed);
     }
 
     async fn sync_all(&self) -> io::Result<()> {

@@ -211,6 +211,10 @@ impl FileSystem for OsFileSystem {
         .await
     }
 
+    fn shared_memory(&self) -> Option<&'static Path> {
+        platform::shared_memory()
+    }
+
     async fn path_info(&self, path: &Path) -> io::Result<PathInfo> {
         self.at_path(path, |path| {
             calls::path_info(path).map_err(|e| name_path("stat", path, e))

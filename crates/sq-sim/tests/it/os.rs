@@ -21,32 +21,6 @@ const EXECUTORS: [fn() -> OsFileSystem; 4] = [
 ];
 
 #[test]
-#[cfg(target_os = "linux")]
-#[expect(
-    clippy::disallowed_methods,
-    reason = "the counters must be read on this thread"
-)]
-fn a_cached_file_takes_a_large_write_in_pieces() {
-    let write_calls = || {
-        let counters = std::fs::read_to_string("/proc/thread-self/io").ok()?;
-        let count = counters.lines().find_map(|l| l.strip_prefix("syscw: "));
-        count?.parse::<u64>().ok()
-    };
-    let (dir, fs) = (tempfile::tempdir().unwrap(), OsFileSystem::inline());
-    block_on(async {
-        let file = fs.create_new(&dir.path().join("a")).await.unwrap();
-        for (is_cached, calls) in [(false, 1), (true, 16), (false, 1)] {
-            let (data, before) = ([Bytes::from(vec![7; 1 << 20])], write_calls());
-            file.set_write_caching(is_cached);
-            file.write_at(0, &data).await.unwrap();
-            // A kernel may be built without these counters.
-            assert_eq!(write_calls(), before.map(|before| before + calls));
-            assert_eq!(file.read_at(0, usize::MAX).await.unwrap(), data[0]);
-        }
-    });
-}
-
-#[test]
 fn writes_more_buffers_than_one_call_takes() {
     for fs in EXECUTORS.map(|new| new()) {
         let dir = tempfile::tempdir().unwrap();

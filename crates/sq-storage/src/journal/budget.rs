@@ -61,9 +61,17 @@ impl Budget {
 
     /// The bytes that may be committed now. The last entry may exceed them.
     pub(super) fn room(&self) -> u64 {
+        self.limit().saturating_sub(self.used_bytes)
+    }
+
+    /// Whether there is room for an entry that may pass the limit by `extra_bytes`.
+    pub(super) fn has_room(&self, extra_bytes: u64) -> bool {
+        self.used_bytes < self.limit() + extra_bytes
+    }
+
+    fn limit(&self) -> u64 {
         let granted = self.checkpoint.as_ref().map_or(0, |c| c.limit);
-        let limit = granted.max(self.free_limit());
-        limit.saturating_sub(self.used_bytes)
+        granted.max(self.free_limit())
     }
 
     pub(super) fn is_checkpoint_due(&self) -> bool {

@@ -1,12 +1,13 @@
 //! The journal configuration.
 
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use sq_sim::Clock;
 
+use super::ring::Run;
 use crate::reserve::Reserve;
 use crate::wal::{SegmentIds, SyncPolicy, WalConfig};
 
@@ -37,6 +38,11 @@ pub struct JournalConfig {
     /// Rises while a replay makes progress, so that another thread can notice a hang.
     #[doc(hidden)]
     pub replay_steps: Arc<AtomicU64>,
+    /// The most bytes that are acknowledged from the cache and not synced. They take twice as much memory.
+    #[doc(hidden)]
+    pub max_cached_bytes: u64,
+    /// The cache's run that a replay has found whole.
+    pub(super) resumed: Arc<OnceLock<Run>>,
     /// Set if the other logs sync by interval. Replicas always sync.
     only_replicated: bool,
     pub(super) data_dir: PathBuf,
@@ -62,6 +68,8 @@ impl JournalConfig {
             replicated: Vec::new(),
             retry_pause: Duration::ZERO,
             replay_steps: Arc::default(),
+            max_cached_bytes: Self::DEFAULT_MAX_BYTES / 4,
+            resumed: Arc::default(),
             only_replicated: wal.sync != SyncPolicy::Always,
             data_dir: wal.data_dir.clone(),
             own_dir: None,

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 
@@ -9,6 +10,7 @@ use parking_lot::Mutex;
 use sq_sim::FileHandle;
 use tokio::sync::OwnedMutexGuard;
 
+use super::adopted::Cached;
 use super::linger::History;
 use super::pending::Pending;
 
@@ -18,7 +20,7 @@ pub(super) struct File {
     /// Orders changes. A journal entry holds it until its commit, even if its caller is cancelled.
     pub(super) gate: Arc<tokio::sync::Mutex<()>>,
     /// Held while pending bytes are written or synced. It has the end of a write that no sync has followed yet.
-    flushing: tokio::sync::Mutex<Option<u64>>,
+    pub(super) flushing: tokio::sync::Mutex<Option<u64>>,
     pub(super) state: Mutex<FileState>,
 }
 
@@ -36,8 +38,8 @@ pub(super) struct FileState {
     pub(super) changes: u64,
     /// The value of `changes` that the last sync covered.
     pub(super) synced: u64,
-    /// Its log caches writes, so they must not wait for a commit.
-    pub(super) is_bypassed: bool,
+    /// Set while its log caches writes. They must not wait for a commit.
+    pub(super) cached: Option<Box<Cached>>,
     pub(super) history: History,
 }
 
@@ -52,7 +54,7 @@ pub(super) enum Name {
     Unusable,
 }
 
-/// Exists while replay might write to the file.
+/// Exists while the journal's replay might write to the file, or the file may lack cached writes.
 #[derive(Debug)]
 pub(super) struct Lease {
     pub(super) name: Arc<str>,
@@ -65,6 +67,8 @@ pub(super) struct Lease {
     pub(super) direct_votes: u32,
     /// A flush ahead of the checkpoint is queued or running.
     pub(super) has_early_flush: bool,
+    /// Its entries are in the [cache](super::cache) instead of the journal's log.
+    pub(super) is_cached: bool,
 }
 
 impl Lease {
@@ -80,6 +84,7 @@ impl Lease {
             last_entry: 0,
             direct_votes: 0,
             has_early_flush: false,
+            is_cached: false,
         }
     }
 }
@@ -113,10 +118,10 @@ impl File {
     async fn write(
         &self,
         handle: &dyn FileHandle,
-        end: u64,
+        range: Range<u64>,
         mut report: impl FnMut(u64),
     ) -> io::Result<()> {
-        let writes = self.with_lease(|lease| lease.pending.writes(end));
+        let writes = self.with_lease(|lease| lease.pending.writes(range));
         for (range, data) in writes.unwrap_or_default() {
             handle.write_direct_at(range.start, &data).await?;
             report(range.end - range.start);
@@ -129,7 +134,7 @@ impl File {
         let mut written = self.flushing.lock().await;
         *written = None;
         if let Some((handle, end)) = self.unsynced(end) {
-            self.write(&*handle, end, report).await?;
+            self.write(&*handle, 0..end, report).await?;
             *written = Some(end);
         }
         Ok(())
@@ -137,17 +142,39 @@ impl File {
 
     /// Makes the journaled bytes before `end` durable in the file. Appends continue meanwhile.
     pub(super) async fn flush_until(&self, end: u64) -> io::Result<()> {
+        self.flush_or_else(end, |_| {}).await
+    }
+
+    /// Like [`flush_until`](Self::flush_until). After a failure, it runs `on_failure` before any other attempt.
+    pub(super) async fn flush_or_else(
+        &self,
+        end: u64,
+        on_failure: fn(&mut FileState),
+    ) -> io::Result<()> {
         let mut flushing = self.flushing.lock().await;
         // Only the first sync after a write reports its failure, so any later attempt writes again.
-        let written = flushing.take();
-        if let Some((handle, end)) = self.unsynced(end) {
-            if written != Some(end) {
-                self.write(&*handle, end, drop).await?;
+        let written = flushing.take().unwrap_or(0);
+        let Some((handle, end)) = self.unsynced(end.max(written)) else {
+            return Ok(());
+        };
+        let flushed = async {
+            self.wait_for_predecessor().await?;
+            if written < end {
+                self.write(&*handle, written..end, drop).await?;
             }
-            handle.sync_data().await?;
-            self.with_lease(|lease| lease.pending.mark_synced(end));
+            handle.sync_data().await
+        };
+        let flushed = flushed.await;
+        let state = &mut *self.state.lock();
+        if let Some(cached) = &mut state.cached {
+            cached.has_failed = flushed.is_err();
         }
-        Ok(())
+        match (&flushed, &mut state.lease) {
+            (Ok(()), Some(lease)) => lease.pending.mark_synced(end),
+            (Ok(()), None) => {}
+            (Err(_), _) => on_failure(state),
+        }
+        flushed
     }
 }
 

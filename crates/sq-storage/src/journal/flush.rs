@@ -1,4 +1,4 @@
-//! Makes the pending bytes of leased files durable, for a checkpoint or ahead of it.
+//! Makes the pending bytes of leased files durable, for a checkpoint of the journal or the cache, or ahead of it.
 //!
 //! A sync after a file has grown also commits the file system's own journal. Files that are written
 //! first and synced afterwards share that commit.
@@ -38,6 +38,42 @@ pub(super) fn early_if_large(service: &Arc<Service>, file: &Arc<File>, lease: &m
     }));
 }
 
+/// Whose room a flush frees.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Owner {
+    Journal,
+    Cache,
+}
+
+impl Owner {
+    fn class(self) -> IoClass {
+        match self {
+            Self::Journal => IoClass::Checkpoint,
+            Self::Cache => IoClass::WriteBack,
+        }
+    }
+
+    fn group_files(self) -> usize {
+        match self {
+            Self::Journal => GROUP_FILES,
+            Self::Cache => GROUP_FILES / 2,
+        }
+    }
+
+    fn advance(self, service: &Service, work: u64) {
+        match self {
+            Self::Journal => service.advance_checkpoint(work),
+            Self::Cache => service.cache.advance(work, service.config.clock.now()),
+        }
+    }
+
+    /// Cached bytes have a deadline, and are durable nowhere else.
+    fn is_urgent(self, service: &Service) -> bool {
+        let state = service.state.lock();
+        self == Self::Cache || state.phase != Phase::Open || state.budget.is_short()
+    }
+}
+
 #[derive(Clone, Debug)]
 struct Target {
     file: Arc<File>,
@@ -65,17 +101,21 @@ enum Step {
 
 /// The bytes that were pending when it was made.
 #[derive(Debug)]
-pub(super) struct Flush(Vec<Target>);
+pub(super) struct Flush(Vec<Target>, Owner);
 
 impl Flush {
     pub(super) fn plan(service: &Service) -> Self {
-        let files: Vec<_> = service.state.lock().leased.values().cloned().collect();
+        let files = service.state.lock().leased.values().cloned().collect();
+        Self::of(files, Owner::Journal)
+    }
+
+    pub(super) fn of(files: Vec<Arc<File>>, owner: Owner) -> Self {
         let targets = files.into_iter().filter_map(|file| {
             let unsynced = file.with_lease(|lease| lease.pending.unsynced())?;
             let (end, bytes) = (unsynced.end, unsynced.end - unsynced.start);
             Some(Target { file, end, bytes })
         });
-        Self(targets.collect())
+        Self(targets.collect(), owner)
     }
 
     /// The total that [`run`](Self::run) reports to the budget.
@@ -85,26 +125,33 @@ impl Flush {
 
     /// Returns the files. One that fails does not keep the others from being flushed.
     pub(super) async fn run(self, service: &Arc<Service>) -> io::Result<Vec<Arc<File>>> {
-        let mut result = Ok(());
-        for group in self.0.chunks(GROUP_FILES) {
-            for step in [Step::Write, Step::Sync] {
-                let steps = step.run_all(service, group.to_vec());
-                result = result.and(IoClass::Checkpoint.scope(steps).await);
-            }
+        let (owner, mut result, mut unsynced) = (self.1, Ok(()), Vec::new());
+        let run = |step: Step, files| owner.class().scope(step.run_all(service, owner, files));
+        for group in self.0.chunks(owner.group_files()) {
+            let sync = run(Step::Sync, std::mem::replace(&mut unsynced, group.to_vec()));
+            let write = run(Step::Write, group.to_vec());
+            let (synced, written) = match owner {
+                Owner::Journal => (sync.await, write.await),
+                // No commits keep the disk busy during its syncs.
+                Owner::Cache => tokio::join!(biased; sync, write),
+            };
+            result = result.and(synced).and(written);
         }
+        result = result.and(run(Step::Sync, unsynced).await);
         result.map(|()| self.0.into_iter().map(|target| target.file).collect())
     }
 }
 
 impl Step {
     /// Takes one file at a time to spare appends, and several once they gain on the checkpoint.
-    async fn run_all(self, service: &Arc<Service>, targets: Vec<Target>) -> io::Result<()> {
-        let is_urgent = || {
-            let state = service.state.lock();
-            state.phase != Phase::Open || state.budget.is_short()
-        };
+    async fn run_all(
+        self,
+        service: &Arc<Service>,
+        owner: Owner,
+        targets: Vec<Target>,
+    ) -> io::Result<()> {
         let (mut targets, mut result, mut cached_bytes) = (VecDeque::from(targets), Ok(()), 0);
-        while !is_urgent()
+        while !owner.is_urgent(service)
             && let Some(mut target) = targets.pop_front()
         {
             cached_bytes += target.bytes;
@@ -113,17 +160,17 @@ impl Step {
                 targets.push_front(target);
                 cached_bytes = 0;
             } else {
-                result = result.and(self.run(service, target).await);
+                result = result.and(self.run(service, owner, target).await);
             }
         }
         let count = targets.len().min(MAX_FLUSHES);
         let targets = Arc::new(Mutex::new(targets));
         let start_worker = |_| {
-            let (owner, targets) = (Arc::clone(service), Arc::clone(&targets));
-            service.run(IoClass::Checkpoint.scope(async move {
+            let (shared, targets) = (Arc::clone(service), Arc::clone(&targets));
+            service.run(owner.class().scope(async move {
                 let mut result = Ok(());
                 for target in std::iter::from_fn(|| targets.lock().pop_front()) {
-                    result = result.and(self.run(&owner, target).await);
+                    result = result.and(self.run(&shared, owner, target).await);
                 }
                 result
             }))
@@ -134,20 +181,20 @@ impl Step {
         result
     }
 
-    async fn run(self, service: &Service, target: Target) -> io::Result<()> {
+    async fn run(self, service: &Service, owner: Owner, target: Target) -> io::Result<()> {
         let mut work = STEP_BYTES;
         match self {
             Self::Write => {
                 work += target.bytes;
                 let report = |bytes: u64| {
-                    service.advance_checkpoint(bytes.min(work));
+                    owner.advance(service, bytes.min(work));
                     work = work.saturating_sub(bytes);
                 };
                 target.file.write_until(target.end, report).await?;
             }
             Self::Sync => target.file.flush_until(target.end).await?,
         }
-        service.advance_checkpoint(work);
+        owner.advance(service, work);
         Ok(())
     }
 }

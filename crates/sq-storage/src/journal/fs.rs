@@ -70,13 +70,33 @@ impl Journal {
 
     /// Releases the files at or under `path` and keeps them out of the journal.
     async fn detach(&self, path: &Path) -> io::Result<Vec<(PathBuf, Arc<File>)>> {
+        self.detach_unless(path, false).await
+    }
+
+    /// The cache knows a successor by both of its names, so it may keep one that `gets_its_name`.
+    async fn detach_unless(
+        &self,
+        path: &Path,
+        gets_its_name: bool,
+    ) -> io::Result<Vec<(PathBuf, Arc<File>)>> {
         let files = self.0.files.lock().under(path);
         let mut releases = Vec::new();
         for (_, file) in &files {
-            let turn = self.release_turn(file).await;
+            let may_stay = || gets_its_name && file.with_lease(|l| l.is_cached) != Some(false);
+            let turn = if may_stay() {
+                None
+            } else {
+                self.release_turn(file).await
+            };
             let gate = file.enter().await;
-            file.state.lock().name = Name::Unusable;
-            if let Some(service) = self.service().filter(|_| file.is_leased()) {
+            {
+                let state = &mut *file.state.lock();
+                state.name = Name::Unusable;
+                if let Some(cached) = state.cached.as_mut().filter(|_| !gets_its_name) {
+                    cached.interval = None;
+                }
+            }
+            if let Some(service) = self.service().filter(|_| !may_stay() && file.is_leased()) {
                 releases.push(service.release(file, gate, turn));
             }
         }
@@ -177,7 +197,9 @@ impl FileSystem for JournaledFileSystem {
     async fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
         let table = &self.journal.0.files;
         let file = self.journal.track(from);
-        let moved = self.journal.detach(from).await?;
+        let is = |path: &Path, kind| path.extension().is_some_and(|found| found == kind);
+        let gets_its_name = is(from, "prepared") && is(to, "wal");
+        let moved = self.journal.detach_unless(from, gets_its_name).await?;
         self.journal.detach(to).await?;
         // Until the outcome is known, the file may be opened under either name.
         if let Some(file) = &file {
@@ -212,6 +234,6 @@ impl FileSystem for JournaledFileSystem {
     }
 
     sq_sim::forward! { inner:
-        remove_dir, list_dir, create_dir_all, restrict_dir, lock, path_info, disk_space
+        remove_dir, list_dir, create_dir_all, restrict_dir, lock, path_info, disk_space, shared_memory
     }
 }

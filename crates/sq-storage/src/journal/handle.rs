@@ -1,5 +1,6 @@
 //! A segment file's handle: routes each write to the journal or the file, and merges both for reads.
 
+use std::any::Any;
 use std::io;
 use std::ops::Range;
 use std::sync::Arc;
@@ -28,8 +29,8 @@ const ALLOCATION_BYTES: Range<u64> = 16 << 10..2 << 20;
 #[derive(Debug)]
 pub(super) struct Handle {
     journal: Journal,
-    file: Arc<File>,
-    inner: Arc<dyn FileHandle>,
+    pub(super) file: Arc<File>,
+    pub(super) inner: Arc<dyn FileHandle>,
 }
 
 /// Separates the zeros with which a log fills its last page.
@@ -58,7 +59,7 @@ impl Handle {
         let Name::Durable(name) = &state.name else {
             return None;
         };
-        if state.is_bypassed {
+        if state.cached.as_ref().is_some_and(|c| c.interval.is_some()) {
             return None;
         }
         let is_wanted = len <= SMALL_BYTES && service.is_wanted(sync.then_some(self.file.id));
@@ -66,6 +67,7 @@ impl Handle {
             Some(lease) => {
                 lease.direct_votes = if is_wanted { 0 } else { lease.direct_votes + 1 };
                 lease.direct_votes < RELEASE_VOTES
+                    && !lease.is_cached
                     && lease.pending.end() == offset
                     && lease
                         .handle
@@ -98,11 +100,24 @@ impl Handle {
         &self,
         offset: u64,
         data: &[Bytes],
-        sync: bool,
+        mut sync: bool,
     ) -> Result<(), DurableWriteError> {
         let (payload, padding) = split_padding(data);
         let len = payload.iter().map(|part| part.len() as u64).sum();
         let end = offset.saturating_add(len);
+        if let Some(service) = self.journal.service().filter(|_| !sync)
+            && self.file.state.lock().cached.is_some()
+        {
+            if self.reserve(offset..end + u64::from(padding)).await.is_ok()
+                && let Some(cached) = service.cache(self, offset, payload, padding).await
+            {
+                return cached.map_err(DurableWriteError::Sync);
+            }
+            // Nothing else would sync it, or keep it for a rewrite.
+            let synced = service.sync_predecessor(&self.file).await;
+            synced.map_err(DurableWriteError::Write)?;
+            sync = true;
+        }
         let mut gate = self.file.enter().await;
         if let Some(service) = self.journal.service()
             && let Some(name) = self.route(service, offset, len, sync)
@@ -176,6 +191,19 @@ impl Handle {
         changed
     }
 
+    /// Syncs the file's data. That of a cached file stays in the cache's care.
+    async fn sync_data_with<S>(&self, sync: impl FnOnce() -> S) -> io::Result<()>
+    where
+        S: Future<Output = io::Result<()>>,
+    {
+        match self.journal.service() {
+            Some(service) if self.file.has_only_cached_changes() => {
+                service.sync_for_writer(&self.file).await
+            }
+            _ => self.sync(sync).await,
+        }
+    }
+
     /// Runs a sync. The file is released first, or the sync could consume a checkpoint's error.
     async fn sync<S>(&self, sync: impl FnOnce() -> S) -> io::Result<()>
     where
@@ -243,27 +271,16 @@ impl FileHandle for Handle {
     }
 
     async fn sync_data(&self) -> io::Result<()> {
-        self.sync(|| self.inner.sync_data()).await
+        self.sync_data_with(|| self.inner.sync_data()).await
     }
 
     async fn sync_data_in_background(&self) -> io::Result<()> {
-        self.sync(|| self.inner.sync_data_in_background()).await
+        self.sync_data_with(|| self.inner.sync_data_in_background())
+            .await
     }
 
-    async fn write_back(&self, range: Range<u64>) -> io::Result<()> {
-        // It could consume a checkpoint's error, and the sync that follows releases the file.
-        if self.file.is_leased() {
-            return Ok(());
-        }
-        self.inner.write_back(range).await
-    }
-
-    fn set_write_caching(&self, is_on: bool) {
-        self.file.state.lock().is_bypassed = is_on;
-        self.inner.set_write_caching(is_on);
-        if let Some(service) = self.journal.service().filter(|_| is_on) {
-            service.state.lock().budget.is_shared = true;
-        }
+    fn as_any(&self) -> Option<&dyn Any> {
+        Some(self)
     }
 
     fn is_journaled(&self) -> bool {
@@ -298,6 +315,7 @@ impl FileHandle for Handle {
     }
 
     sq_sim::forward! { inner:
-        is_cached, set_kernel_read_ahead, prefetch, expect_write_at, allocate, allocated_bytes
+        is_cached, set_kernel_read_ahead, prefetch, expect_write_at, allocate, allocated_bytes,
+        set_write_caching
     }
 }

@@ -40,10 +40,14 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 
+mod adopted;
 mod budget;
+mod cache;
+mod cache_tasks;
 mod checkpoint;
 mod commit;
 mod config;
+mod dirty;
 mod file;
 mod flush;
 pub mod format;
@@ -51,11 +55,13 @@ mod fs;
 mod handle;
 mod linger;
 mod log;
+mod missing;
 mod payload;
 mod pending;
 mod policy;
 mod queue;
 mod recovery;
+mod ring;
 mod service;
 mod store;
 
@@ -69,6 +75,10 @@ pub use self::fs::{open_wal, unjournaled};
 #[doc(hidden)]
 pub use self::recovery::offers_loss;
 pub use self::recovery::{inspect, replay};
+#[doc(hidden)]
+pub use self::ring::CACHE_DIR;
+#[doc(hidden)]
+pub use self::ring::format::Record as CacheRecord;
 pub use self::service::JournalStats;
 use self::service::Service;
 pub use self::store::is_in_use;
@@ -116,6 +126,7 @@ impl JournaledFileSystem {
             "journal_checkpoint",
             checkpoints,
         ));
+        service.start_cache();
         let installed = self.journal.0.service.set(Arc::clone(service));
         installed.map_err(|_| started())?;
         Ok(running)
@@ -143,7 +154,10 @@ impl RunningJournal {
     /// Syncs all segment files, and deletes every copy of the appends so far.
     #[doc(hidden)]
     pub async fn erase(&self) -> io::Result<()> {
-        self.0.run(checkpoint::erase(Arc::clone(&self.0))).await
+        self.0.run(checkpoint::erase(Arc::clone(&self.0))).await?;
+        self.0
+            .run(cache_tasks::erase(Arc::clone(&self.0), false))
+            .await
     }
 
     /// Syncs all segment files and deletes the journal. Later writes go directly to their files.
@@ -151,7 +165,12 @@ impl RunningJournal {
     /// # Errors
     /// An I/O error. Nothing is lost: the journal stays for the next [`replay`].
     pub async fn close(&self) -> io::Result<()> {
-        self.0.run(checkpoint::close(Arc::clone(&self.0))).await
+        let cache = self
+            .0
+            .run(cache_tasks::erase(Arc::clone(&self.0), true))
+            .await;
+        let log = self.0.run(checkpoint::close(Arc::clone(&self.0))).await;
+        log.and(cache)
     }
 }
 

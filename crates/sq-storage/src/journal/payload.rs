@@ -8,7 +8,7 @@ use bytes::{Bytes, BytesMut};
 use super::format::{NewEntry, VERSION};
 
 /// The size of an allocation, unless a single entry is larger.
-const BUFFER_BYTES: usize = 1 << 20;
+pub(super) const BUFFER_BYTES: usize = 1 << 20;
 
 /// One commit.
 #[derive(Debug)]

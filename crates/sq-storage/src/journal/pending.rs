@@ -98,10 +98,11 @@ impl Pending {
         self.synced = end;
     }
 
-    /// The writes that put the data before `end` in the file. Repeating them after a failed sync is safe, because
+    /// The writes that put the held data within a range in the file. Repeating them after a failed sync is safe, because
     /// they dirty every page again.
-    pub(super) fn writes(&self, end: u64) -> Vec<(Range<u64>, Vec<Bytes>)> {
+    pub(super) fn writes(&self, Range { start, end }: Range<u64>) -> Vec<(Range<u64>, Vec<Bytes>)> {
         let mut left = self.range();
+        left.start = left.start.max(start - start % PAGE_LEN);
         if end < self.end {
             // A direct write must end with a page.
             left.end = left.end.min(end.next_multiple_of(PAGE_LEN));
@@ -117,7 +118,7 @@ impl Pending {
 
     /// Writes everything held. The caller syncs the file.
     pub(super) async fn write_unsynced(&self, file: &dyn FileHandle) -> io::Result<()> {
-        for (range, data) in self.writes(self.end) {
+        for (range, data) in self.writes(0..self.end) {
             file.write_direct_at(range.start, &data).await?;
         }
         Ok(())

@@ -14,7 +14,7 @@ use super::format::NewEntry;
 use super::linger::History;
 
 /// Charged per entry, for its bookkeeping in memory and its frame header on disk.
-const ENTRY_OVERHEAD: u64 = 128;
+pub(super) const ENTRY_OVERHEAD: u64 = 128;
 /// The cost up to which an append is small. It is half of the default batch size of Java's producer.
 const SMALL_BYTES: u64 = 8 << 10;
 /// Small appends pass large ones by this many bytes. Beyond that, both kinds get an equal share.

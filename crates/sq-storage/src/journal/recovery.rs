@@ -5,6 +5,7 @@
 //! 2. Read the commits again, in rounds that bound the memory. Write each round's bytes at their
 //!    recorded positions, and sync the files.
 //! 3. Delete the journal.
+//! 4. Do the same with what is left of the [cache](super::cache).
 //!
 //! Invariant: the journal stays until every file is synced, so an interrupted replay can be repeated.
 //!
@@ -35,7 +36,9 @@ use super::config::{ACCEPT_LOSS, JOURNAL_DIR, JournalConfig};
 use super::file::Lease;
 use super::fs::{Journal, JournaledFileSystem};
 use super::log::LOG;
-use super::store::{self, Found, LINK_DIR, Link, found, list};
+use super::missing::{found, list};
+use super::ring::leftover::Leftover;
+use super::store::{self, Found, LINK_DIR, Link};
 use crate::log::Executor;
 
 /// How often a replay starts again after an I/O error.
@@ -196,6 +199,7 @@ async fn replay_once(
             replayed.map_err(|error| blame_sector(config, &journal, error))?;
         }
     }
+    Box::pin(replay_cache(fs, config, executor)).await?;
     if accepts_loss {
         store::set_flag(
             &**fs,
@@ -206,6 +210,36 @@ async fn replay_once(
         .await?;
     }
     Ok(())
+}
+
+/// Writes what is left of the cache's entries to their files, and deletes the cache.
+async fn replay_cache(
+    fs: &Arc<dyn FileSystem>,
+    config: &JournalConfig,
+    executor: &Executor,
+) -> io::Result<()> {
+    let Some(mut left) = Leftover::read(&**fs, &config.data_dir).await? else {
+        return Ok(());
+    };
+    let applier = Arc::new(Applier {
+        fs: Arc::clone(fs),
+        config: config.clone(),
+        executor: executor.clone(),
+        accepts_loss: true,
+        may_lack_commits: true,
+    });
+    let (files, mut bytes) = (std::mem::take(&mut left.files), 0);
+    let on_written = |written| {
+        bytes += written;
+        config.replay_steps.fetch_add(1, Ordering::Relaxed);
+    };
+    applier.write_round(files, on_written).await?;
+    if let Some(run) = left.whole_run {
+        let _ = config.resumed.set(run);
+    }
+    let is_whole = config.resumed.get().is_some();
+    tracing::info!(bytes, is_whole, "replayed the cached writes");
+    left.remove(&**fs, &config.data_dir).await
 }
 
 async fn replay_log(applier: Applier, journal: SectorReader) -> io::Result<()> {
@@ -273,7 +307,10 @@ pub async fn inspect(
     };
     contents.load(u64::MAX).await?;
     let mut problems = Vec::from_iter(contents.damage);
-    for (name, Writes { mut pending, .. }) in contents.files {
+    let cached = Leftover::read(&*fs, &config.data_dir).await?;
+    let journaled = contents.files.into_iter();
+    let journaled = journaled.map(|(name, Writes { pending, .. })| (name, pending));
+    for (name, mut pending) in journaled.chain(cached.into_iter().flat_map(|left| left.files)) {
         // A running broker may have appended more since.
         pending.drop_padding();
         let path = config.data_dir.join(&name);

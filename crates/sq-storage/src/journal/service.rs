@@ -10,6 +10,7 @@ use sq_sim::task;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot, watch};
 
 use super::budget::Budget;
+use super::cache::Cache;
 use super::commit::Committer;
 use super::config::JournalConfig;
 use super::file::{File, Gate};
@@ -69,18 +70,19 @@ pub(super) struct State {
     pub(super) queue: Option<Queue>,
 }
 
-/// Lock order: `checkpointing`, `store`, a file's state, `state`.
+/// Lock order: `checkpointing`, `store`, a file's state, `state` or the cache's.
 #[derive(Debug)]
 pub(super) struct Service {
     pub(super) config: JournalConfig,
     pub(super) fs: Arc<JournaledFileSystem>,
     pub(super) state: Mutex<State>,
+    pub(super) cache: Cache,
     /// Held until a commit's entries are applied. Leases begin and grow only under it.
     pub(super) store: tokio::sync::Mutex<Option<Store>>,
     pub(super) checkpointing: tokio::sync::Mutex<()>,
     /// Wakes the checkpoint task.
     pub(super) demand: Notify,
-    flushes: Semaphore,
+    pub(super) flushes: Semaphore,
     /// Held by a flush ahead of the checkpoint.
     pub(super) early_flush: tokio::sync::Mutex<()>,
     releases: Arc<Semaphore>,
@@ -113,6 +115,7 @@ impl Service {
                 budget: Budget::new(config.max_bytes),
                 ..State::default()
             }),
+            cache: Cache::new(&config),
             config,
             store: None.into(),
             checkpointing: ().into(),
@@ -295,6 +298,8 @@ impl Service {
             let permit = service.flushes.acquire().await;
             file.flush_until(u64::MAX).await?;
             drop((permit, turn));
+            // The cache's entries need no voiding. A replay writes the bytes that the file now has.
+            file.state.lock().lease.take_if(|lease| lease.is_cached);
             let Some(name) = file.with_lease(|lease| Arc::clone(&lease.name)) else {
                 return Ok(());
             };

@@ -13,12 +13,13 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use sq_sim::{DirEntry, FileSystem, create_dir_durably};
+use sq_sim::{FileSystem, create_dir_durably};
 
 use super::config::{ACCEPT_LOSS, JOURNAL_DIR, JournalConfig};
 use super::format::VERSION;
 use super::fs::JournaledFileSystem;
 use super::log::{LOG, Store, to_io};
+use super::missing::{found, list};
 use crate::reserve::is_out_of_space;
 
 const OBSOLETE: &str = "obsolete";
@@ -74,18 +75,6 @@ impl Found {
             Self::Foreign
         })
     }
-}
-
-/// Maps `NotFound` to `None`.
-pub(super) fn found<T>(result: io::Result<T>) -> io::Result<Option<T>> {
-    match result {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        result => result.map(Some),
-    }
-}
-
-pub(super) async fn list(fs: &dyn FileSystem, dir: &Path) -> io::Result<Vec<DirEntry>> {
-    Ok(found(fs.list_dir(dir).await)?.unwrap_or_default())
 }
 
 pub(super) async fn accepts_loss(fs: &dyn FileSystem, config: &JournalConfig) -> io::Result<bool> {

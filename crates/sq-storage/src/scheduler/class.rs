@@ -47,7 +47,7 @@ pub enum IoClass {
     Search = 15,
     /// A mirror's reads of its copy.
     Mirror = 16,
-    /// Syncing the records that were acknowledged from the page cache.
+    /// Syncing the records that were acknowledged from the write cache.
     WriteBack = 17,
 }
 

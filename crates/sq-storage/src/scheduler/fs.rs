@@ -51,6 +51,6 @@ impl FileSystem for ScheduledFileSystem {
 
     sq_sim::forward! { inner:
         rename, remove_file, remove_dir, list_dir, create_dir_all, restrict_dir, lock,
-        path_info, disk_space
+        path_info, disk_space, shared_memory
     }
 }

@@ -5,8 +5,8 @@ mod read;
 use std::io;
 use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -25,6 +25,8 @@ pub(super) struct ScheduledFile {
     route: Route,
     /// Written through the page cache since the last sync.
     buffered_bytes: AtomicU64,
+    /// Its writes stay in memory.
+    is_cache: AtomicBool,
     reads: Arc<read::Positions>,
 }
 
@@ -80,6 +82,7 @@ impl ScheduledFile {
             inner: inner.into(),
             route,
             buffered_bytes: AtomicU64::new(0),
+            is_cache: false.into(),
             reads: Arc::default(),
         }
     }
@@ -129,10 +132,17 @@ impl FileHandle for ScheduledFile {
     }
 
     async fn write_at(&self, offset: u64, data: &[Bytes]) -> io::Result<()> {
-        let bytes = total_bytes(data);
-        self.buffered_bytes.fetch_add(bytes, Relaxed);
-        self.route.count(Kind::Write, bytes);
+        if !self.is_cache.load(Relaxed) {
+            let bytes = total_bytes(data);
+            self.buffered_bytes.fetch_add(bytes, Relaxed);
+            self.route.count(Kind::Write, bytes);
+        }
         self.inner.write_at(offset, data).await
+    }
+
+    fn set_write_caching(&self) {
+        self.is_cache.store(true, Relaxed);
+        self.inner.set_write_caching();
     }
 
     async fn write_direct_at(&self, offset: u64, data: &[Bytes]) -> io::Result<()> {
@@ -187,20 +197,8 @@ impl FileHandle for ScheduledFile {
         self.sync(|| self.inner.sync_all()).await
     }
 
-    async fn write_back(&self, range: Range<u64>) -> io::Result<()> {
-        let bytes = range.end.saturating_sub(range.start);
-        let Some(queued) = self.route.submit(Kind::Write, bytes) else {
-            return self.inner.write_back(range).await;
-        };
-        let write = async |chunk| self.inner.write_back(chunk).await.map(|()| true);
-        Box::pin(in_chunks(queued, range, write)).await?;
-        let left = |buffered: u64| Some(buffered.saturating_sub(bytes));
-        let _ = self.buffered_bytes.fetch_update(Relaxed, Relaxed, left);
-        Ok(())
-    }
-
     sq_sim::forward! { inner:
-        is_cached, expect_write_at, set_write_caching, is_journaled, allocate, len, zeros_from,
-        allocated_bytes, set_len
+        is_cached, expect_write_at, is_journaled, allocate, len, zeros_from,
+        allocated_bytes, set_len, as_any
     }
 }

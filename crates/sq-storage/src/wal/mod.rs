@@ -16,6 +16,7 @@ pub mod retention;
 mod sealed;
 pub mod segment;
 mod state;
+pub(crate) mod write_cache;
 mod writer;
 
 pub use crate::error::Damage;
@@ -41,12 +42,10 @@ pub use segment::prepared_id;
 
 #[doc(hidden)]
 pub use segment::CACHED_MARK;
+#[doc(hidden)]
+pub use write_cache::{CachedFile, MAX_UNSYNCED_OFFSETS, PAUSES_AT_STOP, WriteCache};
 pub use writer::WalWriter;
 pub use writer::batch::{ActiveSegment, Batch, ClosedSegment};
-#[doc(hidden)]
-pub use writer::cached_file::CachedFile;
 pub(crate) use writer::framed::{FrameContent, Framed, Summary};
 pub use writer::prepared::{Pace, Preparation, Prepared, Preparer};
 pub use writer::previous::SegmentSync;
-#[doc(hidden)]
-pub use writer::write_back::{Caching, MAX_UNSYNCED_OFFSETS, PAUSES_AT_STOP, WriteBack};

@@ -1,7 +1,6 @@
 //! The writer of a partition's log.
 
 pub(super) mod batch;
-pub(super) mod cached_file;
 mod caching;
 mod file;
 pub(super) mod framed;
@@ -16,7 +15,6 @@ mod retention;
 mod roll;
 mod switch;
 mod truncate;
-pub(super) mod write_back;
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -342,15 +340,19 @@ impl<F: FileSystem> WalWriter<F> {
         }
         let began = self.clock.now();
         self.zero_a_piece().await;
-        let (mut group, room, sync) = loop {
+        let (mut group, cached, sync) = loop {
             let group = self.group(frames, self.next_offset)?;
-            let (room, sync) = if self.caching_interval().is_some() {
-                let room = Box::pin(self.room_for(&group)).await;
-                let sync = room.is_none();
-                (room, sync)
-            } else {
-                (None, self.syncs_now(group.bytes))
+            let cached = self.cache_for(&group);
+            let sync = match self.caching_interval() {
+                Some(_) => cached.is_none(),
+                None => self.syncs_now(group.bytes),
             };
+            if let Some(synced) = self.sync_for_room(&group).filter(|_| !sync) {
+                let has_failed = synced.await.is_err();
+                self.catch_up();
+                self.settle_unsynced(has_failed).await?;
+                continue;
+            }
             if sync && self.previous.is_some() {
                 Box::pin(self.wait_for_previous()).await;
                 self.settle_unsynced(false).await?;
@@ -358,9 +360,8 @@ impl<F: FileSystem> WalWriter<F> {
             }
             let end = self.segment_position + group.bytes;
             if self.backlog.make_way(end).await {
-                break (group, room, sync);
+                break (group, cached, sync);
             }
-            drop(room);
             self.settle_unsynced(true).await?;
             self.finish_active();
             Box::pin(self.roll()).await?;
@@ -370,13 +371,12 @@ impl<F: FileSystem> WalWriter<F> {
         };
         let durable = segment.extent();
         if let Err(error) = self.write(&mut group.buffers, group.bytes, sync).await {
-            drop(room);
             self.rescue_unsynced().await;
             return Err(error);
         }
         let now = self.clock.now();
         let is_journaled = self.is_journaled();
-        let is_cached = room.is_some();
+        let is_cached = cached.is_some();
         let needs_no_zeros = is_journaled || self.caching_interval().is_some();
         self.backlog.ahead().note_write(now - began, needs_no_zeros);
         segment.note(&group.headers);
@@ -386,8 +386,8 @@ impl<F: FileSystem> WalWriter<F> {
             bytes,
         };
         let written = frames.iter().take(group.count);
-        match room {
-            Some(room) => self.unsynced.lend(written, durable..extent, now, room),
+        match cached {
+            Some(file) => self.unsynced.lend(file, durable..extent, now),
             None if sync => self.unsynced.clear(),
             None => self.unsynced.add(written, durable, now),
         }

@@ -111,9 +111,8 @@ async fn a_failover_waits_for_records_that_are_only_in_memory() {
 
 #[tokio::test(start_paused = true)]
 async fn a_read_of_dropped_pages_is_not_damage() {
-    let cluster = Cluster::failing(SHAPES[1], SyncFailure::Lost, u64::MAX).await;
+    let cluster = Cluster::failing(SHAPES[1], SyncFailure::Lost, 1).await;
     let reader = cluster.led_partition().try_readable().unwrap();
-    // The write-back has just failed, and no idle check has noticed it.
     let trace = || cluster.disks[&1].take_trace();
     trace();
     while trace().iter().all(|op| op.outcome == sq_sim::Outcome::Done) {
@@ -140,8 +139,11 @@ async fn a_stop_waits_for_a_failing_disk() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_crash_before_the_rewrite_is_a_named_loss() {
-    for shape in SHAPES {
+async fn only_a_power_cut_before_the_rewrite_is_a_named_loss() {
+    for (shape, stop) in SHAPES
+        .into_iter()
+        .flat_map(|s| [(s, POWER), (s, Stop::Process)])
+    {
         let mut cluster = Cluster::failing(shape, SyncFailure::Lost, u64::MAX).await;
         for disk in cluster.disks.values() {
             // The files of the failed rewrites stay, without a header.
@@ -154,7 +156,11 @@ async fn a_crash_before_the_rewrite_is_a_named_loss() {
             disk.process_crash();
         }
         cluster.heal();
-        cluster.strike(&vec![Stop::Process; shape.0 as usize]).await;
+        cluster.strike(&vec![stop; shape.0 as usize]).await;
+        if stop == Stop::Process {
+            assert_eq!(cluster.contents().await, (first(20), 20), "{shape:?}");
+            continue;
+        }
         let gap = 10..10 + MAX_UNSYNCED_OFFSETS;
         assert_eq!(cluster.contents().await, (first(10), gap.end), "{shape:?}");
         let recover = AdminCommand::Recover {

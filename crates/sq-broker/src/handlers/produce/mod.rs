@@ -26,7 +26,6 @@ use sq_protocol::frame::READ_CHUNK;
 use sq_protocol::table::ApiId;
 use sq_security::Session;
 use sq_sim::{Clock, Instant};
-use sq_storage::SyncPolicy;
 use sq_util::budget::MemoryPermit;
 use sq_util::quote::quote;
 use tokio::sync::watch;
@@ -307,9 +306,7 @@ async fn queue(
     if let Some(rejection) = refusals.and_then(|all| all.get(&(topic.record.id, data.index))) {
         return Err(rejection.clone());
     }
-    let is_retained = records.len() > COPIED_BY_LOG
-        || !partition.copies_small_batches()
-        || broker.settings.sync != SyncPolicy::Always;
+    let is_retained = records.len() > COPIED_BY_LOG || !partition.copies_small_batches();
     let records = if is_retained {
         detached(records, memory.bytes())
     } else {
@@ -329,13 +326,7 @@ async fn queue(
         .submit_until(batch, expired(&*broker.clock, deadline))
         .await?;
     let stamped_by = log_append_time.then(|| partition.clone());
-    let policy = broker.settings.sync;
-    let has_stricter_settings = || {
-        topic.overrides.sync_policy(policy) != policy
-            && topic.overrides.caching_interval().is_none()
-    };
-    let is_stricter = header.attributes.is_transactional() && !partition.syncs_transactions()
-        || policy != SyncPolicy::Always && has_stricter_settings();
+    let is_stricter = header.attributes.is_transactional() && !partition.syncs_transactions();
     Ok(Queued {
         pending,
         size,
@@ -642,7 +633,7 @@ mod tests {
         block_on(async {
             let (fs, clock) = (disk(1).await, VirtualClock::new());
             let lazy = |config: &mut sq_config::Settings| {
-                config.sync = SyncPolicy::Every(Duration::from_hours(1));
+                config.sync_interval = Some(Duration::from_hours(1));
                 config.topic.segment_bytes = 1 << 20;
             };
             let broker = testing::broker(&fs, &clock, lazy).await;

@@ -100,7 +100,7 @@ async fn committed(broker: &TestBroker) -> Vec<i64> {
         let batches = reader.read(0, 1 << 20).await.unwrap();
         let records = batches
             .iter()
-            .filter(|batch| !batch.header().unwrap().attributes.is_control());
+            .filter(|batch| !batch.is_empty() && !batch.header().unwrap().attributes.is_control());
         counts.push(
             (records.count() - reader.aborted_in(0, &batches).unwrap().len())
                 .try_into()

@@ -13,8 +13,7 @@ impl Scrape<'_> {
         let meta = &self.broker.meta;
         let (counts, skipped) = (meta.of_cluster(Cluster::incidents), meta.possible_losses());
         let handovers = meta.of_replicas(Replicator::handovers);
-        let unsynced = self.broker.topics.write_back.unsynced_bytes()
-            + meta.of_replicas(Replicator::unsynced_bytes);
+        let unsynced = self.broker.topics.fs().cached_bytes();
         let out = &mut self.out;
         let help = "Partitions that went on although they may have lost acknowledged records";
         out.counter("possible_losses", help, counts.possible_losses + skipped);

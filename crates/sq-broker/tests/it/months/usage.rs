@@ -39,7 +39,7 @@ impl Usage {
             }
             total.handles += disk.open_files();
             excluded_bytes += disk.forget_history();
-            excluded_bytes += usize::try_from(broker.journal_stats().unwrap().used_bytes).unwrap();
+            excluded_bytes += usize::try_from(broker.journal_stats().used_bytes).unwrap();
             total.cache_bytes += broker.topics.tail_cache().held_bytes();
             total.metadata_bytes += encoded_len(&broker.topics.metadata().state());
         }

@@ -1,4 +1,4 @@
-//! Opens the fixture of directory version 21, in which a deleted topic was swapped back.
+//! Opens the fixtures of directory version 21.
 
 use super::version_8::unpack;
 use crate::commands;
@@ -27,4 +27,14 @@ fn a_swap_waits_for_the_upgrade_to_be_finalized() {
     sq("upgrade finalize --yes").unwrap();
     sq("topic undo reused --swap --yes").unwrap();
     assert_eq!(sq("consume reused --group g -n 1").unwrap(), "f\n");
+}
+
+#[test]
+fn replays_the_ring_and_skips_offsets_without_shared_memory() {
+    let dir = unpack("v21-ring");
+    let process = Process::run(&mut serve(&dir.path().join("data")));
+    let sq = |line, input| commands::sq(process.address, line, input).unwrap();
+    sq("produce cached", "new\n");
+    assert_eq!(sq("consume cached", ""), "synced\nunsynced\nnew\n");
+    assert_eq!(sq("consume cached --from 1048578", ""), "new\n");
 }

@@ -4,6 +4,7 @@
 //! 2. After an append, a **task** changes the writer's mode in its turn. So a log that is never written has no mark.
 //! 3. While records are unsynced, a **timer** looks for a failed write-back, whose records it then rewrites.
 //! 4. A log that opens with the mark gets a gap, so that no offset is used twice.
+//!    The mark is gone if the cache has lost nothing.
 
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::{Acquire, Release};
@@ -16,7 +17,7 @@ use sq_protocol::batch::unsynced_batch;
 use sq_sim::task::{Backoff, once};
 use sq_storage::journal::JournaledFileSystem;
 use sq_storage::log::LogWriter as _;
-use sq_storage::wal::{Caching, MAX_UNSYNCED_OFFSETS, PAUSES_AT_STOP};
+use sq_storage::wal::{MAX_UNSYNCED_OFFSETS, PAUSES_AT_STOP};
 use sq_storage::{Batch, WalWriter};
 
 use super::{LocalPartition, OpenLog};
@@ -28,8 +29,8 @@ const RETRIES: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_sec
 
 #[derive(Debug, Default)]
 pub(super) struct CacheMode {
-    /// The last setting that was on, which also names the queue for turning it off.
-    caching: Mutex<Option<Caching>>,
+    /// The last interval that was set.
+    interval: Mutex<Option<Duration>>,
     is_on: AtomicBool,
     is_switching: AtomicBool,
 }
@@ -41,27 +42,21 @@ impl CacheMode {
 
     /// Whether any append since the start of the process can have been cached.
     pub(super) fn has_been_on(&self) -> bool {
-        self.caching.lock().is_some()
-    }
-
-    fn wanted(&self) -> Option<Caching> {
-        self.is_on().then(|| self.caching.lock().clone())?
+        self.interval.lock().is_some()
     }
 
     fn wanted_interval(&self) -> Option<Duration> {
-        self.is_on()
-            .then(|| Some(self.caching.lock().as_ref()?.interval))?
+        self.is_on().then(|| *self.interval.lock())?
     }
 }
 
 impl LocalPartition {
-    pub(in crate::partition) fn set_caching(self: &Arc<Self>, caching: Option<Caching>) {
-        let (mode, is_on) = (&self.cache_mode, caching.is_some());
-        let interval = caching.as_ref().map(|caching| caching.interval);
+    pub(in crate::partition) fn set_caching(self: &Arc<Self>, interval: Option<Duration>) {
+        let (mode, is_on) = (&self.cache_mode, interval.is_some());
         // The records that are cached would otherwise keep their later time.
         let is_stricter = interval < mode.wanted_interval();
         if is_on {
-            *mode.caching.lock() = caching;
+            *mode.interval.lock() = interval;
         }
         mode.is_on.store(is_on, Release);
         if is_stricter && (!is_on || self.appended_bytes.load(Acquire) > 0) {
@@ -94,17 +89,19 @@ impl LocalPartition {
     }
 
     fn switch_mode(self: &Arc<Self>) {
-        let Some(Caching { write_back, .. }) = self.cache_mode.caching.lock().clone() else {
-            return;
-        };
-        if self.cache_mode.is_switching.swap(true, Acquire) {
+        if !self.cache_mode.has_been_on() || self.cache_mode.is_switching.swap(true, Acquire) {
             return;
         }
-        let (partition, clock) = (Arc::downgrade(self), Arc::clone(&self.env.clock));
+        let (partition, env) = (Arc::downgrade(self), Arc::clone(&self.env));
         let switching = async move {
             let mut retries = RETRIES;
-            while write_back.in_turn(switch(partition.clone())).await == Some(false) {
-                clock.sleep(retries.next_delay()).await;
+            loop {
+                let turn = env.changing_mode.acquire().await;
+                if switch(partition.clone()).await != Some(false) {
+                    return;
+                }
+                drop(turn);
+                env.clock.sleep(retries.next_delay()).await;
             }
         };
         let task = once(&*self.env.clock, "write_caching", switching);
@@ -122,8 +119,8 @@ async fn switch(partition: Weak<LocalPartition>) -> Option<bool> {
     let switched = open.log.with_writer(move |head, appender| {
         Box::pin(async move {
             let head = head.as_mut()?;
-            let switched = match (head.sync().await, mode.wanted()) {
-                (Ok(()), Some(caching)) => head.writer_mut().start_caching(caching).await,
+            let switched = match (head.sync().await, mode.wanted_interval()) {
+                (Ok(()), Some(interval)) => head.writer_mut().start_caching(interval).await,
                 (Ok(()), None) => head.writer_mut().stop_caching().await,
                 (failed, _) => failed,
             };

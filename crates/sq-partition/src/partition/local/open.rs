@@ -9,6 +9,7 @@ use sq_roll::{Epoch, LocalSource, Start};
 use sq_sim::FileSystem;
 use sq_storage::journal::{JournaledFileSystem, open_wal};
 use sq_storage::scheduler::IoClass;
+use sq_storage::wal::CACHED_MARK;
 use sq_storage::wal::manifest::MANIFEST_NAME;
 use sq_storage::{Damage, RecoveryReport, WalConfig, WalWriter};
 
@@ -156,6 +157,10 @@ pub(super) async fn recover(
         .repair_if_accepted(env, id, &config, &directory, accepted)
         .await
         .map_err(|e| e.to_string())?;
+    if files.iter().any(|file| file.name == CACHED_MARK) {
+        let cleared = env.fs.clear_cached_mark(&directory).await;
+        cleared.map_err(|e| e.to_string())?;
+    }
     let knows_start = has_manifest(&*env.fs, &directory).await;
     let decode = |bytes: &[u8]| {
         ProducerTable::decode_snapshot(bytes, limits).map(|(table, _, end)| (table, end))

@@ -1,4 +1,4 @@
-//! Write caching. The **leader** lets the **replicas** acknowledge entries from their page caches.
+//! Write caching. The **leader** lets the **replicas** acknowledge entries from their write caches.
 //!
 //! 1. Choose. A segment is cached or not from its start, so a change of the setting is a planned roll. If caching is
 //!    turned off, appends are synced at once.

@@ -1,8 +1,9 @@
-//! A replica that acknowledges entries from the page cache, and what it does when their write-back fails.
+//! A replica that acknowledges entries from the write cache, and what it does when their write-back fails.
 //!
-//! 1. Linux marks the pages clean, and may drop them. The replica's **writer** still has the entries in memory.
+//! 1. The **cache** still has the entries in memory, and tries again.
 //! 2. The replica takes no more appends, so the **leader** rolls.
-//! 3. The writer rewrites the entries to a new file. The next sync, fence, failed read, seal or idle check has it try again.
+//! 3. If a sync of its own fails too, the **writer** rewrites the entries to a new file.
+//!    The next sync, fence, failed read, seal or idle check has it try again.
 //! 4. Until that has succeeded, the replica counts as damaged, and answers syncs and fences with the disk's error.
 //!
 //! Invariant: a running replica reports only offsets that it has durably.
@@ -20,7 +21,7 @@ use sq_sim::Instant;
 use sq_sim::task::Backoff;
 use sq_storage::WalWriter;
 use sq_storage::journal::JournaledFileSystem;
-use sq_storage::wal::{CachedFile, Caching};
+use sq_storage::wal::CachedFile;
 
 use super::{Replica, Writer};
 use crate::model::messages::ReplicaError;
@@ -31,7 +32,7 @@ const REWRITE_PAUSES: Backoff = Backoff::new(Duration::from_millis(100), Duratio
 
 #[derive(Debug)]
 pub(super) struct Cached {
-    file: Arc<CachedFile>,
+    file: Arc<dyn CachedFile>,
     /// A rewrite has failed.
     is_only_in_memory: bool,
 }
@@ -47,24 +48,18 @@ pub(super) struct Rewrites {
 impl Replica {
     pub(super) async fn start_caching(
         &self,
-        disk: &Disk,
         wal: &mut WalWriter<JournaledFileSystem>,
         interval: Duration,
     ) -> Result<(), ReplicaError> {
-        let caching = Caching {
-            write_back: disk.write_back.clone(),
-            interval,
-        };
-        wal.start_caching(caching).await?;
-        let file = wal.cached_file().ok_or(ReplicaError::Closed(()))?;
-        *self.cached.lock() = Some(Cached {
+        wal.start_caching(interval).await?;
+        *self.cached.lock() = wal.cached_file().map(|file| Cached {
             file: Arc::clone(file),
             is_only_in_memory: false,
         });
         Ok(())
     }
 
-    pub(in crate::replica) fn cached_file(&self) -> Option<Arc<CachedFile>> {
+    fn cached_file(&self) -> Option<Arc<dyn CachedFile>> {
         Some(Arc::clone(&self.cached.lock().as_ref()?.file))
     }
 
@@ -72,7 +67,7 @@ impl Replica {
         self.cached.lock().is_some()
     }
 
-    pub(super) fn has_failed(&self) -> bool {
+    pub(in crate::replica) fn has_failed(&self) -> bool {
         self.cached_file().is_some_and(|file| file.has_failed())
     }
 
@@ -101,7 +96,7 @@ impl Replica {
         let Some(file) = self.cached_file() else {
             return Ok(());
         };
-        if file.sync().await.is_ok() {
+        if file.sync_until(u64::MAX).await.is_ok() {
             return Ok(());
         }
         #[cfg(feature = "mutants")]

@@ -44,30 +44,11 @@ pub(crate) fn start_prefetch(fd: impl AsFd, range: Range<u64>) {
     }
 }
 
-/// Writes a range's dirty pages and waits for them. Unlike a sync, it writes no metadata.
-#[expect(unsafe_code, reason = "rustix has no sync_file_range")]
-pub(crate) fn write_back(fd: impl AsFd, range: Range<u64>) -> std::io::Result<()> {
-    let flags = libc::SYNC_FILE_RANGE_WRITE | libc::SYNC_FILE_RANGE_WAIT_AFTER;
-    let (start, len) = (range.start, range.end.saturating_sub(range.start));
-    let fd = fd.as_fd();
-    // SAFETY: the call takes no pointers, and the descriptor is borrowed throughout.
-    let code = unsafe {
-        libc::sync_file_range(
-            fd.as_raw_fd(),
-            start.cast_signed(),
-            len.cast_signed(),
-            flags,
-        )
-    };
-    if code == 0 {
-        return Ok(());
-    }
-    let error = std::io::Error::last_os_error();
-    match Errno::from_io_error(&error) {
-        // The sync writes the pages instead.
-        Some(Errno::NOSYS | Errno::OPNOTSUPP | Errno::PERM | Errno::INTR) => Ok(()),
-        _ => Err(error),
-    }
+/// The usual directory, unless something other than memory is mounted there.
+pub(crate) fn shared_memory() -> Option<&'static Path> {
+    const TMPFS_MAGIC: fs::FsWord = 0x0102_1994;
+    let dir = Path::new("/dev/shm");
+    (fs::statfs(dir).ok()?.f_type == TMPFS_MAGIC).then_some(dir)
 }
 
 pub(crate) fn allocate(fd: impl AsFd, offset: u64, len: u64) -> Result<()> {

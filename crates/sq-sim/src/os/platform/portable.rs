@@ -29,9 +29,8 @@ pub(crate) fn set_read_ahead(_fd: impl AsFd, _is_on: bool) {}
 
 pub(crate) fn start_prefetch(_fd: impl AsFd, _range: std::ops::Range<u64>) {}
 
-#[expect(clippy::unnecessary_wraps, reason = "as on Linux")]
-pub(crate) fn write_back(_fd: impl AsFd, _range: std::ops::Range<u64>) -> std::io::Result<()> {
-    Ok(())
+pub(crate) fn shared_memory() -> Option<&'static Path> {
+    None
 }
 
 /// rustix has a `fallocate` for macOS, but it truncates a file that is longer than the range.

@@ -11,8 +11,8 @@ use tokio::sync::oneshot;
 use super::contents::{Contents, Progress};
 use super::failure::{Loss, Refusal, may_pass};
 use crate::journal::config::JournalConfig;
+use crate::journal::missing::found;
 use crate::journal::pending::Pending;
-use crate::journal::store::found;
 use crate::log::Executor;
 
 /// The files that a task writes before it syncs them, so that they share a commit of the file system.
@@ -79,7 +79,7 @@ impl Applier {
     }
 
     /// Returns only when every task has ended, so that no write outlives a failed replay.
-    async fn write_round(
+    pub(super) async fn write_round(
         self: &Arc<Self>,
         round: Group,
         mut on_written: impl FnMut(u64),

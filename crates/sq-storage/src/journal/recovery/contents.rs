@@ -14,8 +14,8 @@ use crate::journal::config::JournalConfig;
 use crate::journal::format;
 use crate::journal::fs::Journal;
 use crate::journal::log::{LOG, Store, to_io};
+use crate::journal::missing::list;
 use crate::journal::pending::Pending;
-use crate::journal::store::list;
 use crate::wal::manifest::{MANIFEST_NAME, knows_start};
 
 const READ_BYTES: u64 = 4 << 20;

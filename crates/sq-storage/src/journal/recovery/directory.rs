@@ -16,7 +16,8 @@ use sq_sim::{FileLock, FileSystem, create_dir_durably};
 use super::failure::{Loss, Refusal, may_pass};
 use crate::journal::config::{JOURNAL_DIR, JournalConfig};
 use crate::journal::log::LOG;
-use crate::journal::store::{self, Found, LINK_DIR, Link, found, list};
+use crate::journal::missing::{found, list};
+use crate::journal::store::{self, Found, LINK_DIR, Link};
 
 const OWNER: &str = "owner";
 const LOCK: &str = "@lock";

@@ -198,6 +198,11 @@ impl DeleteQueue {
         state.gone.contains(&id) || state.leaving.contains(&id) || is_waiting()
     }
 
+    /// Keeps later segments from taking this name.
+    pub(crate) fn reserve_name(&self, name: SegmentName) {
+        self.state.lock().names.insert(name);
+    }
+
     /// Prevents reuse of these names and ids.
     pub(crate) fn reserve(&self, removed: &[ManifestEntry]) {
         let mut state = self.state.lock();

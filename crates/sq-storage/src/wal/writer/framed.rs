@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use super::batch::Batch;
-use crate::frame::{FRAME_HEADER_LEN, FrameKind};
+use crate::frame::{FRAME_HEADER_LEN, Frame, FrameKind};
 
 /// Parts up to this size are copied after their header, so that small frames share a buffer. The copy costs less than a
 /// separate buffer in the system call. Callers therefore pass them as slices of buffers of any size.
@@ -101,16 +101,20 @@ impl FrameContent {
         }
     }
 
-    /// Like [`of`](Self::of), but copies a small frame, which could otherwise keep a whole request in memory.
-    pub(super) fn unpinned<B: Framed>(frame: &B) -> Self {
-        if frame.parts().iter().any(|part| part.len() > COPY_BYTES) {
-            return Self::of(frame);
-        }
-        Self {
-            payload: Parts::One(frame.parts().concat().into()),
-            frame_len: frame.frame_len(),
-            summary: frame.summary(),
-        }
+    /// The content of a decoded frame. `None` for a sync marker.
+    pub(super) fn stored(frame: Frame) -> Option<Self> {
+        let header = frame.header;
+        (header.kind != FrameKind::Mark).then(|| Self {
+            frame_len: frame.encoded_len(),
+            payload: Parts::One(frame.body),
+            summary: Summary {
+                record_count: header.record_count,
+                max_timestamp_ms: header.max_timestamp_ms,
+                leader_epoch: header.leader_epoch,
+                kind: header.kind,
+                payload_crc: None,
+            },
+        })
     }
 }
 

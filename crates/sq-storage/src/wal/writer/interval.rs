@@ -10,21 +10,21 @@ use std::sync::Arc;
 
 use sq_sim::{FileSystem, Instant};
 
-use super::cached_file::CachedFile;
-use super::caching::Room;
+use super::caching::Lent;
 use super::framed::{FrameContent, Framed};
 use super::{Opens, WalWriter};
 use crate::error::Result;
 use crate::wal::config::{MAX_UNSYNCED_BYTES, SyncPolicy};
 use crate::wal::segment::Extent;
 use crate::wal::state::{LogState, Segment};
+use crate::wal::write_cache::CachedFile;
 
 /// Acknowledged frames that are not known to be durable, in offset order.
 #[derive(Default)]
 pub(super) struct Unsynced {
     frames: Vec<FrameContent>,
     /// Holds the frames instead, and frees them as it is synced in the background.
-    pub(super) lent_to: Option<Arc<CachedFile>>,
+    pub(super) lent_to: Option<Lent>,
     bytes: u64,
     /// The durable extent of the segment that they were written to.
     pub(super) durable: Option<Extent>,
@@ -82,34 +82,27 @@ impl Unsynced {
     }
 
     /// Like [`add`](Self::add), for a write that has extended a cached file over `extents`.
-    pub(super) fn lend<'a, B: Framed + 'a>(
-        &mut self,
-        frames: impl Iterator<Item = &'a B>,
-        extents: Range<Extent>,
-        now: Instant,
-        room: Room,
-    ) {
+    pub(super) fn lend(&mut self, file: Arc<dyn CachedFile>, extents: Range<Extent>, now: Instant) {
         self.durable.get_or_insert(extents.start);
         self.since.get_or_insert(now);
-        let frames = frames.map(FrameContent::unpinned).collect();
-        room.file
-            .add(frames, extents, (now, room.interval), room.permit);
-        self.lent_to = Some(room.file);
+        let lent = self.lent_to.get_or_insert_with(|| Lent::new(file));
+        lent.writes.push_back((extents.end, now));
     }
 
     /// Forgets the frames that were synced in the background.
     pub(super) fn catch_up(&mut self) {
-        if let Some(durable) = self.lent_to.as_ref().map(|file| file.durable()) {
-            self.since = durable.unsynced_since;
-            self.durable = self.since.map(|_| durable.extent);
+        if let Some(lent) = &mut self.lent_to
+            && let Some(durable) = lent.catch_up()
+        {
+            self.since = lent.writes.front().map(|(_, at)| *at);
+            self.durable = self.since.map(|_| durable);
             self.lent_to.take_if(|_| self.since.is_none());
         }
     }
 
     fn take_back(&mut self) {
-        if let Some((durable, frames)) = self.lent_to.take().map(|file| file.take_frames()) {
-            self.since.take_if(|_| frames.is_empty());
-            (self.durable, self.frames) = (self.since.map(|_| durable), frames);
+        if let Some((durable, frames)) = self.lent_to.take().map(Lent::take_back) {
+            (self.durable, self.frames) = (durable.or(self.durable), frames);
         }
     }
 
@@ -126,11 +119,12 @@ impl Unsynced {
     /// Marks the frames for rewriting: their segment takes no more writes and may have lost them.
     pub(super) fn strand(&mut self, segment: &Segment, state: &LogState) {
         self.take_back();
-        if let Some(durable) = self.durable
-            && !self.frames.is_empty()
-        {
-            self.stranded = true;
-            state.disturb(|| segment.cut_back(durable));
+        let Some(durable) = self.durable else { return };
+        // Even without frames, because a failed switch may have hidden what the cache has synced since.
+        state.disturb(|| segment.cut_back(durable));
+        self.stranded = !self.frames.is_empty();
+        if !self.stranded {
+            (self.durable, self.since) = (None, None);
         }
     }
 }

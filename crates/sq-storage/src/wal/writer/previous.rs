@@ -100,11 +100,7 @@ impl<F: FileSystem> WalWriter<F> {
         let (successor, durable) = (self.armed()?, self.unsynced.durable?);
         let (state, failed) = (Arc::clone(&self.state), Arc::clone(&segment));
         // Readers must not report lost pages as damage while the writer is idle.
-        let lent_to = self.unsynced.lent_to.clone();
-        let hide = move || {
-            let durable = lent_to.map_or(durable, |file| file.durable().extent);
-            state.end_with(&failed, durable);
-        };
+        let hide = move || state.end_with(&failed, durable);
         let sync = SegmentSync::new(self.active_segment.take()?, hide);
         let trim = MaintenanceJob::Trim {
             segment: Arc::clone(&segment),
@@ -173,6 +169,7 @@ impl<F: FileSystem> WalWriter<F> {
         let Some(path) = &self.undone_successor else {
             return Ok(());
         };
+        self.disown_mark().await?;
         match self.fs.remove_file(path).await {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             removed => removed.map_err(Error::io("remove", path))?,

@@ -193,6 +193,10 @@ impl<F: FileSystem> WalWriter<F> {
         if offset <= start && !self.has_leftovers() {
             return Ok(());
         }
+        if self.unsynced.is_stranded() {
+            // The purge may delete the file that a replay would write the stranded records to.
+            self.disown_mark().await?;
+        }
         let offset = offset.max(start);
         if !keeps_active && self.segment.as_ref().is_some_and(|s| is_gone(s, offset)) {
             self.retire();
