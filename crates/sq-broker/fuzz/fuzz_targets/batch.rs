@@ -47,6 +47,8 @@ fn check_records(bytes: &Bytes) {
         return;
     }
     let records = decoded.expect("a valid batch decodes");
+    let shared = batch::shared_records(bytes, MAX).and_then(Iterator::collect);
+    assert_eq!(shared.as_ref(), Ok(&records));
     let max = records.iter().map(|r| r.timestamp).fold(-1, i64::max);
     assert_eq!(summary.max_timestamp, max);
     let even: Vec<_> = records

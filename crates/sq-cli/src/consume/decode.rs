@@ -92,6 +92,12 @@ impl Decoder {
         Ok(decoder)
     }
 
+    /// Whether every record stays as it is, with nothing to say about it.
+    pub(super) fn is_idle(&self) -> bool {
+        let formats = [&self.key.format, &self.value.format];
+        self.registry.is_none() && !self.may_hint && formats.iter().all(|format| format.is_none())
+    }
+
     /// The key, and the value.
     pub(super) async fn decode(&self, topic: &str, record: &Record) -> [Outcome; 2] {
         let registry = self.registry.as_ref();

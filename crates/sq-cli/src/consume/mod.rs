@@ -6,6 +6,7 @@ mod decode;
 mod fetch;
 mod format;
 mod group;
+mod json;
 mod plan;
 mod position;
 mod print;
@@ -27,7 +28,7 @@ use position::Position;
 use print::PrintFlags;
 
 /// As much as a pipe holds. Each fetch is flushed.
-const OUTPUT_BYTES: usize = 64 << 10;
+const OUTPUT_BYTES: usize = 256 << 10;
 
 /// A topic and the index of one of its partitions.
 type Partition<'a> = (&'a str, i32);

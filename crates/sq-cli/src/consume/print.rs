@@ -1,15 +1,12 @@
 //! Prints records in the layout that the flags choose.
 
-use std::collections::BTreeMap;
 use std::io::{self, IsTerminal, Write};
 
-use base64::prelude::{BASE64_STANDARD, Engine as _};
 use clap::{Args, ValueEnum};
-use serde_json::{Value, json};
 
-use super::ConsumeArgs;
 use super::decode::{Decoder, Outcome};
 use super::format::{Consumed, Encoding, Piece, Template, View};
+use super::{ConsumeArgs, json};
 use crate::delimiter::{self, Delimiter};
 use crate::output::note;
 
@@ -111,6 +108,8 @@ pub(super) struct Printer {
     layout: Layout,
     decoder: Decoder,
     escapes: bool,
+    /// The last line of JSON.
+    line: Vec<u8>,
 }
 
 impl Printer {
@@ -134,6 +133,7 @@ impl Printer {
             layout,
             decoder,
             escapes: is_terminal,
+            line: Vec::new(),
         })
     }
 
@@ -142,6 +142,9 @@ impl Printer {
         consumed: Consumed<'_>,
         out: &mut impl Write,
     ) -> anyhow::Result<()> {
+        if self.decoder.is_idle() {
+            return Ok(self.write(consumed, &[None, None], out)?);
+        }
         let outcomes = self.decoder.decode(consumed.topic, consumed.record).await;
         for message in self.notes(consumed, &outcomes) {
             // Keeps the note beside its record.
@@ -155,6 +158,15 @@ impl Printer {
                 || documents.all(|d| d.warning.is_none()),
             "a copy of that record would differ from it; pass --json, which also prints the stored bytes"
         );
+        Ok(self.write(consumed, &outcomes, out)?)
+    }
+
+    fn write(
+        &mut self,
+        consumed: Consumed<'_>,
+        outcomes: &[Outcome; 2],
+        out: &mut impl Write,
+    ) -> io::Result<()> {
         let [key, value] = outcomes
             .each_ref()
             .map(|outcome| Some(outcome.as_ref()?.as_ref().ok()?.json.as_bytes()));
@@ -163,14 +175,13 @@ impl Printer {
             value,
             escapes: self.escapes,
         };
-        let written = match &self.layout {
+        match &self.layout {
             Layout::Text(template) => template.write(consumed, view, out),
             Layout::Json { has_topic } => {
-                let line = with_documents(&record_json(consumed, *has_topic), &outcomes) + "\n";
-                view.write(line.as_bytes(), out)
+                json::write_line(consumed, *has_topic, outcomes, &mut self.line)?;
+                view.write(&self.line, out)
             }
-        };
-        Ok(written?)
+        }
     }
 
     fn notes(&mut self, consumed: Consumed<'_>, outcomes: &[Outcome; 2]) -> Vec<String> {
@@ -203,72 +214,4 @@ impl Printer {
         notes.extend(self.decoder.hint(record, outcomes).map(str::to_owned));
         notes
     }
-}
-
-/// Joins the fields as text, which keeps the order and the long numbers of a document.
-fn with_documents(record: &Value, outcomes: &[Outcome; 2]) -> String {
-    if outcomes.iter().all(Option::is_none) {
-        return record.to_string();
-    }
-    let fields = record.as_object().into_iter().flatten();
-    let mut fields: BTreeMap<_, _> = fields
-        .map(|(name, value)| (name.clone(), value.to_string()))
-        .collect();
-    for (name, outcome) in PARTS.into_iter().zip(outcomes) {
-        let mut set =
-            |suffix: &str, json: String| drop(fields.insert(format!("{name}{suffix}"), json));
-        match outcome {
-            None => {}
-            Some(Err(error)) => set("_error", json!(error.to_string()).to_string()),
-            Some(Ok(document)) => {
-                set("", document.json.clone());
-                set("_format", json!(document.format).to_string());
-                if let Some(message) = &document.message {
-                    set("_message", json!(message).to_string());
-                }
-                if let Some(warning) = &document.warning {
-                    set("_warning", json!(warning.to_string()).to_string());
-                }
-                if document.needs_bytes {
-                    set("_bytes", json!(record.get(name)).to_string());
-                }
-                if let Some(id) = document.id.map(|id| id.to_string()) {
-                    set(
-                        "_schema_id",
-                        id.parse::<u32>().map_or(json!(id), Value::from).to_string(),
-                    );
-                }
-            }
-        }
-    }
-    let fields: Vec<_> = fields
-        .iter()
-        .map(|(name, json)| format!("\"{name}\":{json}"))
-        .collect();
-    format!("{{{}}}", fields.join(","))
-}
-
-fn record_json(consumed: Consumed<'_>, has_topic: bool) -> Value {
-    let record = consumed.record;
-    let text = |bytes: &[u8]| match str::from_utf8(bytes) {
-        Ok(text) => json!(text),
-        Err(_) => json!({ "base64": BASE64_STANDARD.encode(bytes) }),
-    };
-    let headers = record
-        .headers
-        .iter()
-        .map(|(key, value)| json!({ "key": text(key), "value": value.as_deref().map(text) }));
-    let fields = [
-        ("partition", json!(consumed.partition)),
-        ("offset", json!(record.offset)),
-        ("timestamp_ms", json!(record.timestamp)),
-        ("key", json!(record.key.as_deref().map(text))),
-        ("headers", headers.collect()),
-        ("value", json!(record.value.as_deref().map(text))),
-    ];
-    let topic = has_topic.then(|| ("topic", json!(consumed.topic)));
-    // A copy needs it to tell where producers would put the key.
-    let count = record.key.as_ref().and(consumed.partition_count);
-    let count = count.map(|count| ("partition_count", json!(count)));
-    topic.into_iter().chain(fields).chain(count).collect()
 }

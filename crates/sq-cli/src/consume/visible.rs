@@ -71,8 +71,9 @@ impl Visible {
             if header.attributes.is_control() {
                 self.aborting.remove(&header.producer_id);
             } else if !is_aborted && header.record_count != 0 {
-                self.records =
-                    Box::new(batch::records(&batch, MAX_DECOMPRESSED_BYTES).map_err(invalid)?);
+                self.records = Box::new(
+                    batch::shared_records(&batch, MAX_DECOMPRESSED_BYTES).map_err(invalid)?,
+                );
             }
             self.batch_end = header.last_offset().saturating_add(1);
         }

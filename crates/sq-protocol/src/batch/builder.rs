@@ -1,7 +1,5 @@
 //! Builds and recompresses record batches.
 
-use std::io::Read;
-
 use bytes::Bytes;
 
 use super::codec::Compression;
@@ -129,29 +127,9 @@ pub fn recompress(
     if codec == target {
         return Ok(batch.clone());
     }
-    let body = decompress(codec, body, max_decompressed_bytes)?;
+    let body = codec.decompress(body, max_decompressed_bytes)?;
     header.attributes.0 = header.attributes.0 & !Compression::BITS | target as i16;
     Ok(assemble(header, &target.compress(body)?))
-}
-
-pub(super) fn decompress(
-    codec: Compression,
-    body: Bytes,
-    max: usize,
-) -> Result<Bytes, RecordError> {
-    if codec == Compression::None {
-        return Ok(body);
-    }
-    let mut plain = Vec::new();
-    let decoder = codec.decoder(body, max, usize::MAX)?;
-    if decoder
-        .take((max as u64).saturating_add(1))
-        .read_to_end(&mut plain)?
-        > max
-    {
-        return Err(RecordError::TooLarge { max });
-    }
-    Ok(plain.into())
 }
 
 pub(super) fn assemble(mut header: BatchHeader, body: &[u8]) -> Bytes {

@@ -77,6 +77,22 @@ impl Compression {
         }
     }
 
+    /// Fails if the result has more than `max` bytes.
+    pub(super) fn decompress(self, records: Bytes, max: usize) -> Result<Bytes, RecordError> {
+        if self == Self::None {
+            return Ok(records);
+        }
+        let (mut plain, decoder) = (Vec::new(), self.decoder(records, max, usize::MAX)?);
+        if decoder
+            .take((max as u64).saturating_add(1))
+            .read_to_end(&mut plain)?
+            > max
+        {
+            return Err(RecordError::TooLarge { max });
+        }
+        Ok(plain.into())
+    }
+
     /// Opens a stream over compressed `records`. `max_block_bytes` limits a Snappy block, which is
     /// decompressed whole, and `max_window_bytes` the zstd window, within [`ZSTD_WINDOW_LOG`].
     pub(super) fn decoder(

@@ -33,7 +33,8 @@ pub use header::{checksum, stamp_append_time, without_transaction};
 pub use lookup::{LookupError, greatest_timestamp, lookup_greatest, lookup_timestamp};
 pub use marker::{MARKER_LEN, Marker};
 pub use record::{
-    RawRecord, Record, RecordError, RecordSummary, records, validate_records, verify,
+    RawRecord, Record, RecordError, RecordSummary, records, shared_records, validate_records,
+    verify,
 };
 pub use thin::{Thinned, Unpacked, compacted_batch, empty_batch, unsynced_batch};
 pub use validate::{

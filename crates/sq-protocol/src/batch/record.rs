@@ -6,7 +6,7 @@
 
 use std::io::{self, BufRead};
 
-use bytes::Bytes;
+use bytes::{Buf, Bytes};
 
 use super::codec::{Compression, Decoder};
 use super::header::{BatchHeader, HEADER_LEN, checksum};
@@ -89,11 +89,29 @@ pub fn records(
     batch: &Bytes,
     max_decompressed_bytes: usize,
 ) -> Result<impl Iterator<Item = Result<Record, RecordError>> + Send + use<>, RecordError> {
-    let mut parser = Parser::open(batch, max_decompressed_bytes)?;
-    let mut failed = false;
-    Ok(std::iter::from_fn(move || {
-        (!failed && parser.has_next()).then(|| parser.record().inspect_err(|_| failed = true))
-    }))
+    Ok(Parser::open(batch, max_decompressed_bytes)?.records(Parser::bytes))
+}
+
+/// Like [`records`], without a copy of each field. It decompresses the whole batch first, and each field keeps that in memory.
+///
+/// # Errors
+/// As for [`records`].
+pub fn shared_records(
+    batch: &Bytes,
+    max_decompressed_bytes: usize,
+) -> Result<impl Iterator<Item = Result<Record, RecordError>> + Send + use<>, RecordError> {
+    let (header, codec, body) = parts(batch)?;
+    let plain = codec.decompress(body, max_decompressed_bytes)?.reader();
+    Ok(
+        Parser::new(header, plain, max_decompressed_bytes).records(|parser| {
+            let mut length = 0;
+            let mut rest = parser.source.get_ref().clone();
+            let is_present = parser.field(|field| length = field.len())?;
+            rest.truncate(rest.len() - parser.source.get_ref().len());
+            rest.advance(rest.len() - length);
+            Ok(is_present.then_some(rest))
+        }),
+    )
 }
 
 /// Checks a stored batch: its length, its checksum and [every record](validate_records).
@@ -234,17 +252,29 @@ impl<R: BufRead> Parser<R> {
         Ok((self.header.base_offset.saturating_add(delta), timestamp))
     }
 
-    fn record(&mut self) -> Result<Record, RecordError> {
+    /// `bytes` reads a field.
+    fn records(
+        mut self,
+        bytes: impl Fn(&mut Self) -> Result<Option<Bytes>, RecordError>,
+    ) -> impl Iterator<Item = Result<Record, RecordError>> {
+        let mut failed = false;
+        std::iter::from_fn(move || {
+            (!failed && self.has_next()).then(|| self.record(&bytes).inspect_err(|_| failed = true))
+        })
+    }
+
+    fn record(
+        &mut self,
+        bytes: impl Fn(&mut Self) -> Result<Option<Bytes>, RecordError>,
+    ) -> Result<Record, RecordError> {
         let (delta, timestamp) = self.begin_record()?;
-        let (key, value) = (self.bytes()?, self.bytes()?);
+        let (key, value) = (bytes(self)?, bytes(self)?);
         let mut headers = Vec::new();
         for _ in 0..self.count("negative header count")? {
             // An empty header is two bytes encoded but far more decoded.
             self.charge(size_of::<(Bytes, Option<Bytes>)>())?;
-            let key = self
-                .bytes()?
-                .ok_or_else(|| self.invalid("null header key"))?;
-            headers.push((key, self.bytes()?));
+            let key = bytes(self)?.ok_or_else(|| self.invalid("null header key"))?;
+            headers.push((key, bytes(self)?));
         }
         self.total_bytes -= size_of_val(headers.as_slice());
         self.end_record()?;

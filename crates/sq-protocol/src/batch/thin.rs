@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 
-use super::builder::{BatchBuilder, assemble, decompress};
+use super::builder::{BatchBuilder, assemble};
 use super::codec::Compression;
 use super::header::BatchHeader;
 use super::record::{Parser, RawRecord, RecordError, parts};
@@ -31,7 +31,7 @@ impl Unpacked {
     pub fn new(batch: Bytes, max_decompressed_bytes: usize) -> Result<Self, RecordError> {
         let (header, codec, body) = parts(&batch)?;
         Ok(Self {
-            plain: decompress(codec, body, max_decompressed_bytes)?,
+            plain: codec.decompress(body, max_decompressed_bytes)?,
             batch,
             header,
             codec,
