@@ -6,7 +6,7 @@ use anyhow::{Result, anyhow, ensure};
 use memchr::memmem::Finder;
 use sq_util::text;
 
-use super::BATCH_BYTES;
+use super::READ_BYTES;
 
 const MAX_LINE_BYTES: usize = 96 << 20;
 const BOM: &[u8] = "\u{feff}".as_bytes();
@@ -18,6 +18,8 @@ pub(super) struct Input<'a> {
     delimiter: &'a [u8],
     finder: Finder<'a>,
     is_raw: bool,
+    /// The last line that was read.
+    line: Vec<u8>,
     /// The number of the last line that was read.
     pub(super) number: u64,
     /// Whether the delimiter has occurred.
@@ -29,14 +31,15 @@ impl<'a> Input<'a> {
         let source: Box<dyn Read + Send> = if is_raw {
             Box::new(source)
         } else {
-            let source = BufReader::with_capacity(BATCH_BYTES, source);
+            let source = BufReader::with_capacity(READ_BYTES, source);
             Box::new(text::Reader::new(source))
         };
         Self {
-            reader: BufReader::with_capacity(BATCH_BYTES, source),
+            reader: BufReader::with_capacity(READ_BYTES, source),
             delimiter,
             finder: Finder::new(delimiter),
             is_raw,
+            line: Vec::new(),
             number: 0,
             has_delimiter: false,
         }
@@ -55,9 +58,11 @@ impl<'a> Input<'a> {
     }
 
     /// The next line, without its delimiter.
-    pub(super) fn read_line(&mut self) -> Result<Option<Vec<u8>>> {
+    pub(super) fn read_line(&mut self) -> Result<Option<&[u8]>> {
         self.number += 1;
-        let mut line = self.buffered_line().unwrap_or_default().to_vec();
+        let mut line = std::mem::take(&mut self.line);
+        line.clear();
+        line.extend_from_slice(self.buffered_line().unwrap_or_default());
         self.reader.consume(line.len());
         let mut is_whole = !line.is_empty();
         let limit = MAX_LINE_BYTES + self.delimiter.len().max(1);
@@ -83,7 +88,8 @@ impl<'a> Input<'a> {
         if is_terminated {
             line.truncate(line.len() - self.delimiter.len());
         }
-        Ok((is_terminated || !line.is_empty()).then_some(line))
+        self.line = line;
+        Ok((is_terminated || !self.line.is_empty()).then_some(&self.line))
     }
 
     /// Takes a line with its delimiter.
@@ -113,7 +119,7 @@ fn read_error(error: &io::Error) -> anyhow::Error {
 #[cfg(test)]
 fn lines(bytes: &[u8], delimiter: &str, is_raw: bool) -> Result<Vec<Vec<u8>>> {
     let mut input = Input::new(bytes, delimiter.as_bytes(), is_raw);
-    std::iter::from_fn(|| input.read_line().transpose()).collect()
+    std::iter::from_fn(|| Some(input.read_line().transpose()?.map(Vec::from))).collect()
 }
 
 #[test]

@@ -14,9 +14,10 @@ use super::encode::{Encoder, Encoders};
 /// `value` is required and other names are refused, so that a typo cannot write a tombstone.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct JsonRecord {
-    key: Option<Box<RawValue>>,
-    value: Box<RawValue>,
+struct JsonRecord<'a> {
+    #[serde(borrow)]
+    key: Option<&'a RawValue>,
+    value: &'a RawValue,
     headers: Option<Vec<Header>>,
     timestamp_ms: Option<i64>,
     partition: Option<u32>,
@@ -71,12 +72,12 @@ pub(super) fn partition(line: &[u8]) -> Option<i32> {
     Some(serde_json::from_slice::<Placed>(line).ok()?.partition)
 }
 
-pub(super) fn parse(line: &[u8], encoders: &Encoders) -> Result<Record> {
+pub(super) fn parse(line: &[u8], encoders: &Encoders) -> Result<Record<'static>> {
     ensure!(
         line.trim_ascii_start().starts_with(b"{"),
         r#"expected one object on each line, such as {{"key": "k", "value": "v"}}"#
     );
-    let record: JsonRecord = serde_json::from_slice(line).map_err(|error| {
+    let record: JsonRecord<'_> = serde_json::from_slice(line).map_err(|error| {
         let message = error.to_string().replace(char::is_control, "?");
         anyhow!(message.replace(" at line 1 column ", " at column "))
     })?;
@@ -96,7 +97,7 @@ pub(super) fn parse(line: &[u8], encoders: &Encoders) -> Result<Record> {
     let is_copy = record.offset.is_some();
     let key = Part {
         name: "key",
-        json: record.key.as_deref().map_or("null", RawValue::get),
+        json: record.key.map_or("null", RawValue::get),
         format: record.key_format,
         message: record.key_message,
         stored: record.key_bytes,
@@ -119,8 +120,12 @@ pub(super) fn parse(line: &[u8], encoders: &Encoders) -> Result<Record> {
         partition: record.partition.map(i32::try_from).transpose()?,
         partition_count: record.partition_count,
         timestamp_ms: record.timestamp_ms,
-        key: key.encode(encoders.key.as_ref(), &mut headers)?,
-        value: value.encode(encoders.value.as_ref(), &mut headers)?,
+        key: key
+            .encode(encoders.key.as_ref(), &mut headers)?
+            .map(Into::into),
+        value: value
+            .encode(encoders.value.as_ref(), &mut headers)?
+            .map(Into::into),
         headers,
     })
 }

@@ -1,5 +1,6 @@
 //! `sq produce`: writes each line of standard input as a record.
 
+mod backlog;
 mod encode;
 mod expiry;
 mod input;
@@ -9,20 +10,24 @@ mod producer;
 mod resume;
 mod unused;
 
-use std::io;
+use std::borrow::Cow;
 use std::process::ExitCode;
+use std::sync::Arc;
+use std::{io, thread};
 
-use anyhow::{anyhow, ensure};
+use anyhow::{Context, anyhow, ensure};
 use bytes::Bytes;
 use clap::builder::{NonEmptyStringValueParser, TypedValueParser as _};
 use clap::{Args, ValueEnum};
 use sq_protocol::batch::Compression;
 use sq_sim::{Clock, SystemClock};
+use tokio::sync::oneshot;
 
 use super::cluster_client::{Broker, ClusterClient, CommandError};
 use super::delimiter::{self, Delimiter};
 use super::output::note;
 use super::{key_value, topic};
+use backlog::Backlog;
 use encode::{EncodeFlags, Encoders};
 use expiry::Expiry;
 use input::{Input, NOT_TEXT};
@@ -31,7 +36,7 @@ use producer::Producer;
 use resume::{Position, Probes};
 use unused::Seen;
 
-const BATCH_BYTES: usize = 256 << 10;
+const READ_BYTES: usize = 256 << 10;
 
 /// Arguments of `sq produce`.
 #[derive(Clone, Debug, Args)]
@@ -109,21 +114,24 @@ impl From<Codec> for Compression {
 }
 
 #[derive(Default)]
-struct Record {
+struct Record<'a> {
     /// Whether it has an offset, as the lines of `sq consume --json` do.
     is_copy: bool,
     partition: Option<i32>,
     /// That of the topic that it was read from.
     partition_count: Option<u32>,
     timestamp_ms: Option<i64>,
-    key: Option<Vec<u8>>,
-    value: Option<Vec<u8>>,
+    key: Option<Cow<'a, [u8]>>,
+    value: Option<Cow<'a, [u8]>>,
     headers: Vec<(Bytes, Option<Bytes>)>,
 }
 
-struct Line {
-    position: Position,
-    record: Record,
+/// How far the input was read, and why no further.
+struct Ending {
+    /// The first line that is not in the backlog.
+    next: Position,
+    /// The warnings that are due once everything is written.
+    result: Result<Seen, CommandError>,
 }
 
 impl ProduceArgs {
@@ -147,47 +155,77 @@ impl ProduceArgs {
                 .unwrap_or_default();
         }
         unused::warn_of_recompression(&settings, &self.topic, compression);
-        let expiry = checks_expiry.then(|| Expiry::new(&self.topic, &settings));
         let mut producer = Producer::start(client, &self.topic, compression).await?;
-        let placement = Placement::new(self, count, producer.id)?;
+        let (backlog, (done, mut ending)) = (Arc::new(Backlog::default()), oneshot::channel());
+        let (args, shared, id) = (self.clone(), Arc::clone(&backlog), producer.id);
+        let read = move || {
+            let expiry = checks_expiry.then(|| Expiry::new(&args.topic, &settings));
+            let placement = Placement::new(&args, count, id);
+            let _ = done.send(placement.and_then(|p| args.read(&encoders, p, expiry, &shared)));
+        };
+        // It is not joined, because an error must not wait for more input.
+        thread::Builder::new().name("input".into()).spawn(read)?;
+        let failed = |error, progress| anyhow!("{error}\nsq: {progress}");
+        loop {
+            let ending = tokio::select! {
+                biased;
+                ending = &mut ending => Some(ending.context("can't read standard input")??),
+                () = backlog.ready.notified() => None,
+            };
+            // After a bad line too, so that the user knows where to resume.
+            let written = producer.write(backlog.take()).await;
+            written.map_err(|(error, line)| failed(error, producer.progress(line)))?;
+            if let Some(Ending { next, result }) = ending {
+                let error = |error| anyhow!("line {}: {error}", next.line);
+                let seen = result.map_err(|e| failed(error(e), producer.progress(next)))?;
+                seen.warn(self);
+                return Ok(());
+            }
+        }
+    }
+
+    /// Fails if the input is refused as a whole.
+    fn read(
+        &self,
+        encoders: &Encoders,
+        placement: Placement<'_>,
+        expiry: Option<Expiry<'_>>,
+        backlog: &Backlog,
+    ) -> Result<Ending, CommandError> {
         placement.check_file()?;
         let mut input = Input::new(io::stdin(), &self.delimiter, self.raw);
         let mut next = self.resume.unwrap_or(Position::START);
         next.seek(&mut input)?;
-        let written = self
-            .write(
-                input,
-                &mut next,
-                &encoders,
-                (placement, expiry),
-                &mut producer,
-            )
-            .await;
-        written.map_err(|error| anyhow!("{error}\nsq: {}", producer.progress(next)))
+        let result = self.queue(input, &mut next, encoders, (placement, expiry), backlog);
+        Ok(Ending { next, result })
     }
 
-    /// Keeps `next` at the first line that the producer has not got.
-    async fn write(
+    /// Keeps `next` at the first line that is not in the backlog.
+    fn queue(
         &self,
         mut input: Input<'_>,
         next: &mut Position,
         encoders: &Encoders,
         (mut placement, expiry): (Placement<'_>, Option<Expiry<'_>>),
-        producer: &mut Producer<'_>,
-    ) -> Result<(), CommandError> {
+        backlog: &Backlog,
+    ) -> Result<Seen, CommandError> {
         let (mut has_warned, mut seen, mut probes) = (false, Seen::default(), Probes::default());
         let start_ms = i64::try_from(SystemClock.wall_ms())?;
-        let result = loop {
+        let (mut now_ms, mut may_rotate) = (start_ms, false);
+        loop {
             // Send before any read that could block.
-            if !input.has_line() {
-                producer.flush().await?;
-                placement.rotate();
+            let may_block = !input.has_line();
+            if may_block && seen.lines > 0 {
+                backlog.ready.notify_one();
             }
-            let line = match input.read_line() {
-                Ok(Some(line)) => line,
-                end => break end.map(drop),
+            let Some(line) = input.read_line()? else {
+                seen.has_delimiter = input.has_delimiter;
+                return Ok(seen);
             };
-            let (position, after) = (*next, next.after(&line));
+            if may_block {
+                (now_ms, may_rotate) = (i64::try_from(SystemClock.wall_ms())?, true);
+            }
+            let (position, after) = (*next, next.after(line));
             if (self.json || encoders.value.is_some()) && line.trim_ascii().is_empty() {
                 *next = after;
                 continue;
@@ -199,44 +237,33 @@ impl ProduceArgs {
                 }
             };
             warn(
-                self.line_end_warning(&line)
+                self.line_end_warning(line)
                     .filter(|_| encoders.value.is_none()),
             );
-            let placed = self.record(line, encoders).and_then(|record| {
-                if let Some(expiry) = &expiry {
-                    expiry.check(record.timestamp_ms, start_ms)?;
-                }
-                Ok((placement.choose(&record, position.line)?, record))
-            });
-            let (partition, record) = match placed {
-                Ok(placed) => placed,
-                Err(error) => break Err(error),
-            };
+            let record = self.record(line, encoders)?;
+            if let Some(expiry) = &expiry {
+                expiry.check(record.timestamp_ms, start_ms)?;
+            }
+            let is_alone = placement.has_several() && probes.is_needed(&record, start_ms);
+            if is_alone {
+                backlog.open().close();
+            }
+            let mut chunk = backlog.open();
+            if chunk.is_empty() && std::mem::take(&mut may_rotate) {
+                placement.rotate();
+            }
+            let partition = placement.choose(&record, position.line)?;
             seen.record(&record);
             let is_odd = record.timestamp_ms.is_some_and(crate::time::is_other_unit);
             warn(is_odd.then_some(
                 "has a timestamp_ms that looks like another unit; it is written as it is",
             ));
-            let is_alone = placement.has_several() && probes.is_needed(&record, start_ms);
-            if is_alone {
-                producer.flush().await?;
-            }
-            producer
-                .pending
-                .entry(partition)
-                .or_default()
-                .push(Line { position, record });
+            chunk.push(partition, position, &record, now_ms);
             *next = after;
             if is_alone {
-                producer.flush().await?;
+                chunk.close();
             }
-        };
-        // After a bad line too, so that the user knows where to resume.
-        producer.flush().await?;
-        if result.is_ok() {
-            seen.warn(self, input.has_delimiter);
         }
-        result.map_err(|error| anyhow!("line {}: {error}", next.line))
     }
 
     fn line_end_warning(&self, line: &[u8]) -> Option<&'static str> {
@@ -250,31 +277,31 @@ impl ProduceArgs {
         }
     }
 
-    fn record(&self, mut line: Vec<u8>, encoders: &Encoders) -> Result<Record, CommandError> {
+    fn record<'a>(
+        &'a self,
+        line: &'a [u8],
+        encoders: &Encoders,
+    ) -> Result<Record<'a>, CommandError> {
+        let has_nul = |part: &[u8]| !self.raw && memchr::memchr(0, part).is_some();
         let mut record = if self.json {
-            ensure!(!line.contains(&0), NOT_TEXT);
-            json::parse(&line, encoders)?
+            ensure!(!has_nul(line), NOT_TEXT);
+            json::parse(line, encoders)?
         } else {
-            let mut key = self.key.clone().map(String::into_bytes);
-            if let Some(separator) = &self.key_separator
-                && let Some(at) = memchr::memmem::find(&line, separator)
-            {
-                key = Some(line.drain(..at + separator.len()).take(at).collect());
-            }
-            let has_nul = |part: &Vec<u8>| memchr::memchr(0, part).is_some();
-            ensure!(
-                self.raw || !key.iter().chain([&line]).any(has_nul),
-                NOT_TEXT
-            );
-            if let Some(encoder) = &encoders.key {
-                key = key.map(|key| encoder.encode_word(&key)).transpose()?;
-            }
-            if let Some(encoder) = &encoders.value {
-                line = encoder.encode(&line)?;
-            }
+            let split = self.key_separator.as_ref().and_then(|separator| {
+                let (key, rest) = line.split_at(memchr::memmem::find(line, separator)?);
+                Some((Some(key), rest.get(separator.len()..)?))
+            });
+            let (key, value) = split.unwrap_or((self.key.as_deref().map(str::as_bytes), line));
+            ensure!(!key.is_some_and(has_nul) && !has_nul(value), NOT_TEXT);
             Record {
-                key,
-                value: Some(line),
+                key: match (key, &encoders.key) {
+                    (Some(key), Some(encoder)) => Some(encoder.encode_word(key)?.into()),
+                    (key, _) => key.map(Cow::from),
+                },
+                value: Some(match &encoders.value {
+                    Some(encoder) => encoder.encode(value)?.into(),
+                    None => value.into(),
+                }),
                 ..Record::default()
             }
         };

@@ -54,7 +54,7 @@ impl<'a> Placement<'a> {
         let start = file.stream_position()?;
         let (mut input, mut highest) = (Input::new(&file, b"\n", false), (0, 1));
         while let Ok(Some(line)) = input.read_line() {
-            if let Some(partition) = json::partition(&line).filter(|p| *p > highest.0) {
+            if let Some(partition) = json::partition(line).filter(|p| *p > highest.0) {
                 highest = (partition, input.number);
             }
         }
@@ -69,7 +69,7 @@ impl<'a> Placement<'a> {
         Ok(())
     }
 
-    pub(super) fn choose(&mut self, record: &Record, line: u64) -> Result<i32> {
+    pub(super) fn choose(&mut self, record: &Record<'_>, line: u64) -> Result<i32> {
         let (topic, count) = (&self.args.topic, self.count);
         let own = record.partition.filter(|_| !self.args.repartition);
         let by_key = || Some((murmur2(record.key.as_deref()?) & i32::MAX) % count);

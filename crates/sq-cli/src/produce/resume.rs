@@ -6,7 +6,7 @@ use std::str::FromStr;
 use anyhow::{Result, ensure};
 
 use super::input::Input;
-use super::{BATCH_BYTES, Record, murmur2};
+use super::{READ_BYTES, Record};
 
 /// How many small records one run sends alone. Each costs a round trip.
 const MAX_PROBES: u32 = 100;
@@ -28,7 +28,7 @@ impl Position {
     pub(super) fn after(self, line: &[u8]) -> Self {
         Self {
             line: self.line + 1,
-            checksum: self.checksum.wrapping_add_signed(murmur2(line)),
+            checksum: self.checksum.wrapping_add(crc32fast::hash(line)),
         }
     }
 
@@ -38,7 +38,7 @@ impl Position {
         while reached.line < self.line
             && let Some(line) = input.read_line()?
         {
-            reached = reached.after(&line);
+            reached = reached.after(line);
         }
         ensure!(
             reached == self,
@@ -102,7 +102,7 @@ pub(super) struct Probes {
 
 impl Probes {
     /// Whether the record exceeds all earlier ones in a way that a topic can limit.
-    pub(super) fn is_needed(&mut self, record: &Record, now_ms: i64) -> bool {
+    pub(super) fn is_needed(&mut self, record: &Record<'_>, now_ms: i64) -> bool {
         let headers = record.headers.iter();
         let headers =
             headers.map(|(key, value)| key.len() + value.as_deref().map_or(0, <[u8]>::len));
@@ -110,7 +110,7 @@ impl Probes {
             .key
             .iter()
             .chain(&record.value)
-            .map(Vec::len)
+            .map(|part| part.len())
             .chain(headers)
             .sum();
         let timestamp_ms = record.timestamp_ms.filter(|ms| *ms >= 0);
@@ -123,7 +123,7 @@ impl Probes {
         self.oldest_age_ms = self.oldest_age_ms.max(age_ms);
         self.newest_age_ms = self.newest_age_ms.min(age_ms);
         self.count = self.count.saturating_add(is_extreme.into());
-        is_first_keyless || bytes >= BATCH_BYTES || is_extreme && self.count <= MAX_PROBES
+        is_first_keyless || bytes >= READ_BYTES || is_extreme && self.count <= MAX_PROBES
     }
 }
 

@@ -9,20 +9,21 @@ use crate::output::note;
 /// What the input contained.
 #[derive(Default)]
 pub(super) struct Seen {
-    lines: u64,
+    pub(super) has_delimiter: bool,
+    pub(super) lines: u64,
     keys: u64,
     partitions: u64,
 }
 
 impl Seen {
     /// Takes a record as the input gave it, before `--partition` applies.
-    pub(super) fn record(&mut self, record: &Record) {
+    pub(super) fn record(&mut self, record: &Record<'_>) {
         self.lines += 1;
         self.keys += u64::from(record.key.is_some());
         self.partitions += u64::from(record.partition.is_some());
     }
 
-    pub(super) fn warn(&self, args: &ProduceArgs, has_delimiter: bool) {
+    pub(super) fn warn(&self, args: &ProduceArgs) {
         if self.lines == 0 {
             return;
         }
@@ -36,7 +37,7 @@ impl Seen {
             note("warning: --repartition had no effect, because no line has a partition");
         }
         match &*args.delimiter {
-            _ if has_delimiter => {}
+            _ if self.has_delimiter => {}
             b"" | b"\n" => {}
             other => note(format_args!(
                 "warning: the input does not contain the delimiter '{}', so it became one record",

@@ -149,6 +149,23 @@ fn a_time_does_not_pass_over_damage() {
 }
 
 #[test]
+fn input_of_many_requests_is_stored_once_and_in_the_order_of_each_key() {
+    with_broker(async |sq, _| {
+        // Some batches fit this limit, and others must be split.
+        sq.text("topic create t -p 5 --config max.message.bytes=60000");
+        let key = |n: u32| (n % 7).min(4);
+        let line = |n| format!("{}:{n:0200}\n", key(n));
+        sq.write("produce t -K :", &(0..6000).map(line).collect::<String>());
+        let stored = sq.text("consume t -F %k:%v\\n");
+        let mut lines: Vec<_> = stored.split_inclusive('\n').collect();
+        lines.sort_by_key(|line| &line[..1]);
+        let mut expected: Vec<_> = (0..6000).map(line).collect();
+        expected.sort();
+        assert!(lines == expected);
+    });
+}
+
+#[test]
 fn a_run_resumes_after_each_kind_of_failure() {
     with_broker(async |sq, _| {
         let limits = [
