@@ -63,9 +63,13 @@ def broker_control(machines: Machines) -> None:
         machines.cut_power()
     machines.start(1)
     machines.wait_ready()
+    streams = machines.acknowledged()
+    ledger.check(machines.bootstrap, {load.GROUP: streams[load.GROUP]})
+    # Offsets are always synced, so their check gets a commit that was never made.
+    streams[load.GROUP][max(streams[load.GROUP]) + load.ROUND_NUMBERS] = -1
     for stream in (load.WIDE, load.GROUP):
         try:
-            ledger.check(machines.bootstrap, {stream: machines.acknowledged()[stream]})
+            ledger.check(machines.bootstrap, {stream: streams[stream]})
         except ledger.Lost as error:
             print(f"    as expected, {error}")
         else:
