@@ -3,6 +3,8 @@
 //! Rules:
 //! - Keep a successor's bytes until its predecessor is durable, because a failure there rewrites both.
 //!   Checked by `a_failed_sync_before_a_switch_rewrites_the_successor_too`.
+//! - Wait for the predecessor before taking a turn to flush, because its sync may need one too.
+//!   Checked by `successors_leave_their_predecessors_a_turn_to_flush`.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -122,6 +124,14 @@ impl Service {
         sync.await
     }
 
+    /// Flushes a file once few others are being flushed.
+    pub(super) async fn flush_in_turn(&self, file: &Arc<File>, end: u64) -> io::Result<()> {
+        // The flush reports a failure.
+        let _ = self.sync_predecessor(file).await;
+        let _turn = self.flushes.acquire().await;
+        file.flush_until(end).await
+    }
+
     /// A sync whose failure makes the writer take its writes back.
     pub(super) async fn sync_for_writer(&self, file: &Arc<File>) -> io::Result<()> {
         let file = Arc::clone(file);
@@ -168,13 +178,12 @@ impl CachedFile for Adopted {
             let unsynced = file.with_lease(|lease| lease.pending.unsynced());
             let is_large = unsynced.is_some_and(|r| r.end.min(end) > r.start + SMALL_BYTES);
             // Side by side, large files would all finish late, and hold up the checkpoint.
-            let _turn = if is_large {
-                Some(shared.flushes.acquire().await)
+            if is_large {
+                shared.flush_in_turn(&file, end).await?;
+                shared.cache.has_advanced.store(true, Relaxed);
             } else {
-                None
-            };
-            file.flush_until(end).await?;
-            shared.cache.has_advanced.fetch_or(is_large, Relaxed);
+                file.flush_until(end).await?;
+            }
             match file.with_cached(|cached| cached.taken.is_some()) {
                 Some(true) => Err(io::Error::other("an earlier sync of the file has failed")),
                 _ => Ok(()),

@@ -295,9 +295,8 @@ impl Service {
     ) -> impl Future<Output = io::Result<()>> + use<> {
         let (service, file) = (Arc::clone(self), Arc::clone(file));
         self.run(async move {
-            let permit = service.flushes.acquire().await;
-            file.flush_until(u64::MAX).await?;
-            drop((permit, turn));
+            service.flush_in_turn(&file, u64::MAX).await?;
+            drop(turn);
             // The cache's entries need no voiding. A replay writes the bytes that the file now has.
             file.state.lock().lease.take_if(|lease| lease.is_cached);
             let Some(name) = file.with_lease(|lease| Arc::clone(&lease.name)) else {

@@ -11,7 +11,7 @@ use sq_storage::journal::{
     JournalConfig, JournaledFileSystem, RunningJournal, inspect, unjournaled,
 };
 use sq_storage::log::Executor;
-use sq_storage::wal::MAX_UNSYNCED_OFFSETS;
+use sq_storage::wal::{MAX_UNSYNCED_OFFSETS, WriteCache};
 use sq_storage::{Batch, Record, Spares, TopicName, WalWriter};
 use tokio::runtime::Handle;
 
@@ -573,6 +573,34 @@ fn a_failed_sync_before_a_switch_rewrites_the_successor_too() {
             assert_eq!(values(&log).await, numbered(8), "{case}");
         });
     }
+}
+
+#[test]
+fn successors_leave_their_predecessors_a_turn_to_flush() {
+    block_on(async {
+        let machine = Machine::new(20);
+        let (process, mut log) = open(&machine).await;
+        append(&mut log, 0..1).await;
+        let (fs, mut files) = (&process.fs, Vec::new());
+        for path in (1..=8).map(segment) {
+            let old = fs.open(&segment(0)).await.unwrap();
+            let sync = Box::pin(async move { old.sync_all().await.is_ok() });
+            let file = fs.create_new(&path).await.unwrap();
+            let cached = fs.adopt(&*file, &path, fs.new_mark().unwrap(), Some(sync));
+            cached.as_ref().unwrap().set_interval(Some(INTERVAL));
+            file.write_at(0, &[vec![1; 100].into()]).await.unwrap();
+            files.push((file, cached));
+        }
+        let sync = |(file, cached): (Box<dyn sq_sim::FileHandle>, _)| {
+            tokio::spawn(async move { (file.sync_all().await, cached) })
+        };
+        let syncs: Vec<_> = files.into_iter().map(sync).collect();
+        pass(&machine, Duration::ZERO).await;
+        for sync in syncs {
+            assert!(sync.is_finished());
+            sync.await.unwrap().0.unwrap();
+        }
+    });
 }
 
 #[test]
