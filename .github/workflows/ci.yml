@@ -18,7 +18,7 @@ jobs:
     timeout-minutes: 120
     # The scripts install Debian's packages as root, and the tests create namespaces.
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       options: --privileged --init
     steps:
       - uses: actions/checkout@v5
@@ -29,13 +29,14 @@ jobs:
       - uses: ./.github/actions/prepare
       - uses: actions/setup-go@v6
         with:
-          go-version: "1.26"
+          go-version: "1.27"
           cache: false
-      # Debian's Node.js is too old for eslint.
       - uses: actions/setup-node@v5
         with:
-          node-version: 20
-      - run: apt-get install -y --no-install-recommends cmake default-jdk-headless maven
+          node-version: 26
+      - run: |
+          micromamba create -q -y -p /opt/java --override-channels -c conda-forge openjdk=25 maven=3.10 cmake=4.4
+          echo /opt/java/bin >>"$GITHUB_PATH"
       - run: rustup component add clippy rustfmt
       - run: bash .ci/run
       - run: bash .ci/release lint

@@ -12,7 +12,7 @@ jobs:
     timeout-minutes: 300
     # The script installs Debian's packages as root, and the tests create namespaces and a virtual machine.
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       options: --privileged --init
     steps:
       - uses: actions/checkout@v5

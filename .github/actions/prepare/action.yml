@@ -13,8 +13,7 @@ runs:
       with:
         init-shell: none
         micromamba-binary-path: /usr/local/bin/micromamba
-    # The tests need a later 3.11 than Debian's.
     - run: |
-        micromamba create -q -y -p /opt/python --override-channels -c conda-forge python=3.11
+        micromamba create -q -y -p /opt/python --override-channels -c conda-forge "python=$(cat .python-version)"
         echo /opt/python/bin >>"$GITHUB_PATH"
       shell: bash

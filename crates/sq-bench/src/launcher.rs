@@ -49,9 +49,9 @@ impl Launcher {
             Path::new(SCRIPT).is_file(),
             "{SCRIPT} is missing; run sq-bench on the machine that has its source tree"
         );
-        let version_check = "import sys; sys.exit(sys.version_info < (3, 11))";
-        require("Python 3.11 or later", "python3", &["-c", version_check])?;
-        require("Java 17 or later", "java", &["--version"])?;
+        let version_check = "import sys; sys.exit(sys.version_info < (3, 14))";
+        require("Python 3.14 or later", "python3", &["-c", version_check])?;
+        require("Java 25 or later", "java", &["--version"])?;
         let output = Command::new("python3").args([SCRIPT, "--fetch"]).output()?;
         let stderr = String::from_utf8_lossy(&output.stderr);
         ensure!(

@@ -119,7 +119,7 @@ def main() -> int:
                 tests[name](options.sq, Path(directory))
                 passed += 1
                 print(f"ok: {name}", flush=True)
-            except (AssertionError, subprocess.TimeoutExpired):
+            except AssertionError, subprocess.TimeoutExpired:
                 failed += 1
                 print(f"FAILED: {name}\n{traceback.format_exc()}", flush=True)
     print(f"{passed} passed, {failed} failed")

@@ -8,7 +8,7 @@ import subprocess
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import Any, NamedTuple, Self, TypeVar
+from typing import Any, NamedTuple, Self
 
 from sandbox import Mount, Network
 
@@ -17,10 +17,8 @@ REPOSITORY = DEPLOY.parents[1]
 CONTAINERFILE = DEPLOY / "Containerfile"
 TIMEOUT = 180
 
-T = TypeVar("T")
 
-
-def wait_for(probe: Callable[[], T], what: str) -> T:
+def wait_for[T](probe: Callable[[], T], what: str) -> T:
     deadline = time.monotonic() + TIMEOUT
     while not (result := probe()):
         assert time.monotonic() < deadline, f"timed out waiting until {what}"

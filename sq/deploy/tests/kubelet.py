@@ -50,7 +50,7 @@ def expand(text: str, variables: dict[str, str]) -> str:
 
 
 class Pod:
-    def __init__(self, namespace: "Namespace", name: str, template: Manifest, zone: str = "") -> None:
+    def __init__(self, namespace: Namespace, name: str, template: Manifest, zone: str = "") -> None:
         self.name, self.template, self._namespace = name, template, namespace
         self.labels = template["metadata"]["labels"] | ({"topology.kubernetes.io/zone": zone} if zone else {})
         self.labels[POD_NAME] = name

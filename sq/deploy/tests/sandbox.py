@@ -88,7 +88,7 @@ class Network:
         mounts: Sequence[Mount] = (),
         user: tuple[int, int] = (10001, 10001),
         root: Path | None = None,
-    ) -> "Container":
+    ) -> Container:
         """The root has the files of `root`, or else only `sq` and this machine's libraries."""
         programs = [Mount(sq.resolve(), "/usr/local/bin/sq", read_only=True)] if sq else []
         if root is None:

@@ -1,9 +1,8 @@
 #!/usr/bin/env python3
 """Installs the clients that the suite runs, with nothing but Python's standard library.
 
-Everything is put below `target/clients`, except for Debian's packages (kcat, and a JDK or Node.js where the machine
-has none), for which it has to be root. Go and Maven must be installed already. What is there already, in the same
-version, is left as it is.
+Everything is put below `target/clients`, except for Debian's kcat, for which it has to be root. Go, Java, Maven and
+Node.js must be installed already. What is there already, in the same version, is left as it is.
 """
 
 import argparse
@@ -20,7 +19,7 @@ from suite.clients import GO_CLIENT, GO_SHARE_WORKERS, HERE, PYTHON, ROOT, TOOLS
 
 JAVA_CLIENT = "org.apache.kafka:kafka-clients:4.4.0"
 CONNECT_VERSION = "3.9.1"
-APT = {"kcat": "kcat", "javac": "default-jdk-headless", "node": "nodejs", "npm": "npm"}
+APT = {"kcat": "kcat"}
 # pip records its interpreter's path, and `TOOLS` may be a link to a cache that outlives this checkout.
 PIP = (TOOLS.resolve() / PYTHON.relative_to(TOOLS), "-m", "pip", "--quiet", "--disable-pip-version-check")
 TRIES = 3
@@ -75,10 +74,12 @@ def python_clients():
 
 
 def old_kafka_python() -> None:
-    package = "kafka-python==2.0.2"
-    done = once("old-kafka-python", package.encode())
+    packages, folder = ("kafka-python==2.0.2", "six==1.17.0"), TOOLS / "old-kafka-python"
+    done = once("old-kafka-python", *map(str.encode, packages))
     if done:
-        run(*PIP, "install", "--upgrade", "--target", TOOLS / "old-kafka-python", package)
+        run(*PIP, "install", "--upgrade", "--target", folder, *packages)
+        # Its own copy of six does not import on Python 3.12 or later.
+        shutil.copy(folder / "six.py", folder / "kafka" / "vendor")
         done()
 
 
@@ -118,7 +119,7 @@ def node_client():
 
 def go_clients() -> None:
     if shutil.which("go") is None:
-        sys.exit("the Go clients need Go 1.26 or later, and `go` is not on PATH; install Go and run this again")
+        sys.exit("the Go clients need Go 1.27 or later, and `go` is not on PATH; install Go and run this again")
     # An older Go then names the version that it lacks, instead of downloading it. Go rebuilds only what changed.
     environment = dict(os.environ, GOTOOLCHAIN="local", CGO_ENABLED="0")
     flags = ("-buildvcs=false", "-trimpath")

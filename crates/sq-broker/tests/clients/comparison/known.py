@@ -40,7 +40,7 @@ class Pattern:
             return False
         return all(any(_fits(glob, getattr(difference, key)) for glob in globs) for key, globs in self.globs)
 
-    def claims(self, difference: Difference | None = None) -> set["Claim"]:
+    def claims(self, difference: Difference | None = None) -> set[Claim]:
         """The APIs, cases and fields that every run must see, or those of them that `difference` shows."""
         return {
             (self, key, glob)

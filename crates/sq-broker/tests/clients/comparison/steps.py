@@ -56,22 +56,22 @@ class Sequence:
     alone: bool = False
 
 
-def saved(name: str, *path: str | int, default: Any) -> Callable[["Run"], Any]:
+def saved(name: str, *path: str | int, default: Any) -> Callable[[Run], Any]:
     """A field of a saved response."""
 
-    def look_up(run: "Run") -> Any:
+    def look_up(run: Run) -> Any:
         try:
             value: Any = run.saved[name]
             for key in path:
                 value = value[key]
-        except (LookupError, TypeError):
+        except LookupError, TypeError:
             return default
         return value
 
     return look_up
 
 
-def topic_id(name: str) -> Callable[["Run"], Any]:
+def topic_id(name: str) -> Callable[[Run], Any]:
     """The id that a topic has or last had. A topic that never existed gets an unknown id."""
     return lambda run: run.topic_id(name)
 

@@ -11,7 +11,7 @@ from install import once, run
 from suite.clients import ROOT, TOOLS
 
 # Before raising this, check that the new tests contact no address but the broker under test.
-VERSION = "2.12.1"
+VERSION = "2.16.0"
 BUILD = TOOLS / "librdkafka"
 CONFIGURE = (
     "--disable-optimization --disable-debug-symbols --disable-ssl --disable-gssapi --disable-curl "

@@ -31,7 +31,6 @@ ONLY_PROTOCOL = {
     "0084": "classic",
     "0113 g_incremental_assign_call_eager": "classic",
     "0132": "classic",
-    "0153": "consumer",
 }
 # The Kafka version that the tests are told to expect.
 KAFKA_VERSION = "4.1.0"

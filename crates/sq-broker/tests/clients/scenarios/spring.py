@@ -11,9 +11,9 @@ from .reading import Reader
 from .stage import Stage, check_equal
 
 ARTIFACTS = (
-    "org.slf4j:slf4j-api:2.0.17",
-    "org.slf4j:slf4j-simple:2.0.17",
-    "org.springframework.kafka:spring-kafka:4.2.0",
+    "org.slf4j:slf4j-api:2.0.20",
+    "org.slf4j:slf4j-simple:2.0.20",
+    "org.springframework.kafka:spring-kafka:4.2.1",
 )
 PROGRAM = JavaProgram("spring", "SqSpring", ARTIFACTS)
 

@@ -18,7 +18,7 @@ def expect(found: object, expected: object, what: str = "a value") -> None:
         raise CheckFailed(f"{what}: found {found!r:.500}, expected {expected!r:.500}")
 
 
-def expect_in(text: AnyStr, part: AnyStr, count: int | None = None) -> None:
+def expect_in[AnyStr: (bytes, str)](text: AnyStr, part: AnyStr, count: int | None = None) -> None:
     """`part` must occur `count` times, or by default at least once."""
     found = text.count(part)
     if found != count and (count is not None or not found):

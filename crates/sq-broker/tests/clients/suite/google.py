@@ -83,7 +83,7 @@ class GoogleServer(S3Server):
             _, claims, signature = (base64.urlsafe_b64decode(f"{part}==") for part in token.split("."))
             signed = token.rpartition(".")[0].encode()
             self._private_key.public_key().verify(signature, signed, padding.PKCS1v15(), SHA256())
-        except (ValueError, InvalidSignature):
+        except ValueError, InvalidSignature:
             return False
         found = json.loads(claims)
         return bool(found["iss"] == EMAIL and found["exp"] > time.time())

@@ -13,7 +13,7 @@ from .clients import TOOLS
 
 # Short-lived programs start sooner without the optimizing compiler.
 JAVA = ("java", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1")
-COPY_GOAL = "org.apache.maven.plugins:maven-dependency-plugin:3.8.1:copy-dependencies"
+COPY_GOAL = "org.apache.maven.plugins:maven-dependency-plugin:3.11.0:copy-dependencies"
 DOWNLOAD_TRIES = 3
 POM = """<project><modelVersion>4.0.0</modelVersion>
 <groupId>sq</groupId><artifactId>tests</artifactId><version>0</version>

@@ -20,6 +20,6 @@ class Metrics(dict[str, float]):
     def __missing__(self, name: str) -> float:
         raise CheckFailed(f"the series {name} is missing")
 
-    def rise(self, name: str, earlier: "Metrics") -> int:
+    def rise(self, name: str, earlier: Metrics) -> int:
         """`earlier` is the last scrape of the same process, or empty."""
         return max(0, int(self[name]) - int(earlier.get(name, 0)))

@@ -85,7 +85,7 @@ class Record(NamedTuple):
     value: bytes | None
 
     @classmethod
-    def of(cls, message: Any) -> "Record":
+    def of(cls, message: Any) -> Record:
         return cls(message.offset(), message.timestamp()[1], message.key(), message.value())
 
 

@@ -1,7 +1,7 @@
 // Builds ./share with franz-go 1.21, which fetches and acknowledges on different connections.
 module sq/tests/clients
 
-go 1.26.0
+go 1.27.0
 
 require github.com/twmb/franz-go v1.21.7
 

@@ -149,7 +149,7 @@ class Classic:
     def receive(self) -> Receive:
         return Receive(self.name)
 
-    def sync(self, case: str, *assigned: "tuple[Classic, object]", defer: bool = False, **fields: Any) -> Step:
+    def sync(self, case: str, *assigned: tuple[Classic, object], defer: bool = False, **fields: Any) -> Step:
         body = self._body(GenerationId=self.generation, ProtocolType="consumer")
         body["ProtocolName"] = remembered(self.name, "ProtocolName", "range")
         body["Assignments"] = [{"MemberId": member.id, "Assignment": data} for member, data in assigned]
