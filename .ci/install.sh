@@ -22,7 +22,7 @@ open_cache() {
   # Cargo trusts file times, so it would take another checkout's build of sq for this one's.
   [[ -s target/checkout-id ]] || echo "$(date +%s%N) $$" >target/checkout-id
   if [[ $(cat "$CACHE/checkout" 2>/dev/null) != "$PWD $(<target/checkout-id)" ]]; then
-    rm -rf "$CACHE"/cargo/{*,*/*}/{.fingerprint/sq-*,deps/{sq,libsq}[-_]*,deps/it-*,examples}
+    rm -rf "$CACHE"/cargo/{*,*/*}/build/sq-*
     echo "$PWD $(<target/checkout-id)" >"$CACHE/checkout"
   fi
 }
@@ -90,7 +90,6 @@ crates() {
 install_tools() {
   pip_install "$1" --require-hashes --requirement .ci/tools.txt
   pip_install "$1" ruff==0.17.8 mypy==2.5.0
-  command -v npm >/dev/null || apt_install nodejs npm
   retry npm install --silent --no-audit --no-fund --prefix "$1" eslint@10.17.0 @eslint/js@10.0.1
 }
 
@@ -122,10 +121,8 @@ s3_server() {
   cached s3
 }
 
-# Later versions need a newer Node.js than Debian's.
 install_azurite() {
-  command -v npm >/dev/null || apt_install nodejs npm
-  retry npm install --silent --no-audit --no-fund --ignore-scripts --prefix "$1" azurite@3.35.0
+  retry npm install --silent --no-audit --no-fund --ignore-scripts --prefix "$1" azurite@3.38.0
 }
 
 azure_server() {

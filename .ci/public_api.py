@@ -19,7 +19,7 @@ ROOT = Path(__file__).resolve().parent.parent
 # In dependency order: an item that two crates export is described under the first.
 PROMISED = ["sq_sim", "sq_storage", "sq_roll"]
 UNSTABLE_TRAITS = {"Freeze", "UnsafeUnpin", "StructuralPartialEq", "TrivialClone"}
-FORMAT_VERSION = 57
+FORMAT_VERSION = 61
 # JSON output is unstable. Setting RUSTC_BOOTSTRAP for all of cargo would rebuild the dependencies.
 RUSTDOC = """#!/bin/sh
 RUSTC_BOOTSTRAP=1 exec rustdoc "$@" -Z unstable-options --output-format=json --document-hidden-items --cap-lints=allow

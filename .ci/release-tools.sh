@@ -23,16 +23,6 @@ install_release_compilers() {
   rm -f "$1"/lib/gcc/*/*/specs
 }
 
-# For a Rust installation that lacks a target's library. A library works only with the compiler that built it.
-install_release_rust() {
-  debian_unpack "$1" amd64 rustc-web libstd-rust-web-dev libstd-rust-web-1.96 libllvm22 libz3-4
-  debian_unpack "$1" arm64 libstd-rust-web-dev
-  # shellcheck disable=SC2016
-  printf '#!/bin/sh\nLD_LIBRARY_PATH="%s" exec "%s" --sysroot "%s" "$@"\n' \
-    "$1/usr/lib/x86_64-linux-gnu:$1/usr/lib" "$1/usr/bin/rustc" "$1/usr" >"$1/rustc"
-  chmod +x "$1/rustc"
-}
-
 install_release_tools() {
   conda_install "$1" kubernetes-helm=4.2.0
   debian_unpack "$1" amd64 qemu-user-static

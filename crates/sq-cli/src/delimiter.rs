@@ -1,12 +1,10 @@
 //! Delimiters as they are typed in a flag.
 
-use std::convert::Infallible;
-
 /// The bytes between records, or between a key and its value.
 pub(crate) type Delimiter = Box<[u8]>;
 
 /// Reads `\t`, `\n`, `\r`, `\0`, `\\` and `\xHH`. Any other backslash stands for itself.
-pub(crate) fn parse(text: &str) -> Result<Delimiter, Infallible> {
+pub(crate) fn parse(text: &str) -> Result<Delimiter, !> {
     let hex = |digit: &u8| u8::try_from(char::from(*digit).to_digit(16)?).ok();
     let (mut bytes, mut rest) = (Vec::new(), text.as_bytes());
     loop {

@@ -1,7 +1,10 @@
 //! Seeded scheduling of Raft's tasks, for deterministic simulation (feature `simulation`).
 //!
-//! On a current-thread runtime with paused time, Raft is deterministic without this module. A seed
+//! On a seeded current-thread runtime with paused time, Raft is deterministic without this module. A seed
 //! adds different interleavings.
+
+#[cfg(test)]
+pub(crate) mod watch;
 
 use std::cell::RefCell;
 use std::task::Poll;

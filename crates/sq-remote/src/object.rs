@@ -162,7 +162,8 @@ pub(crate) fn decode_index(object: &TierObject, tail: &[u8]) -> Result<Vec<Block
         return Err("its index does not match its checksum or the metadata");
     }
     let (mut blocks, mut offset, mut position) = (Vec::new(), object.base, 0);
-    for mut row in rows.chunks_exact(ROW_LEN) {
+    for row in rows.as_chunks::<ROW_LEN>().0 {
+        let mut row = row.as_slice();
         let block = Block {
             offsets: offset..row.get_u64(),
             bytes: position..position + u64::from(row.get_u32()),

@@ -167,6 +167,23 @@ impl Store {
         }
         Err(failed(&self.url, action, key, &error))
     }
+
+    /// A folder without objects has an empty listing, so a 404 is always a failure.
+    async fn run_listing<T: Send + 'static, R>(
+        &self,
+        subject: (&str, &str),
+        request: impl FnOnce(Arc<dyn ObjectStore>, Path) -> R,
+    ) -> Result<T, Error>
+    where
+        R: Future<Output = error::Result<T>> + Send + 'static,
+    {
+        let fail = |mut error: StoreError| {
+            error.is_missing = false;
+            error
+        };
+        let request = |store, path| request(store, path).map_err(fail);
+        self.run(subject, request).await
+    }
 }
 
 #[async_trait]
@@ -223,7 +240,7 @@ impl Bucket for Store {
     }
 
     async fn list(&self, folder: &str, filter: Filter) -> Result<Listing, Error> {
-        self.run(("list", folder), |store, path| async move {
+        self.run_listing(("list", folder), |store, path| async move {
             let (mut listing, mut keys) = (store.list(Some(&path)), Listing::new());
             while let Some(object) = listing.try_next().await? {
                 if filter(object.location.as_ref()) {
@@ -247,7 +264,7 @@ impl Bucket for Store {
         };
         let (versions, recent) = (Arc::clone(&service.versions), Path::from(recent));
         let is_s3 = self.cloud() == Some(Cloud::S3);
-        self.run(
+        self.run_listing(
             ("list the old versions in", folder),
             |store, path| async move {
                 let listed = versions.list(&path, filter).await;
@@ -268,7 +285,7 @@ impl Bucket for Store {
     }
 
     async fn folders(&self) -> Result<Vec<String>, Error> {
-        self.run(("list", ""), |store, _| async move {
+        self.run_listing(("list", ""), |store, _| async move {
             let folders = store.list_with_delimiter(None).await?.common_prefixes;
             Ok(folders.into_iter().map(String::from).collect())
         })

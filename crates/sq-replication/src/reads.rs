@@ -139,7 +139,7 @@ impl Context {
                 Some(Some((broker, Err(error)))) => {
                     let is_damage = matches!(error, ReplicaError::Damaged(_));
                     note(error);
-                    Some(broker).filter(|_| !is_damage)
+                    (!is_damage).then_some(broker)
                 }
                 Some(None) => return Err(failure),
                 None => last,

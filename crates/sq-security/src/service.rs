@@ -211,8 +211,7 @@ impl Security {
     pub fn issuer_expiries(&self) -> Vec<Expiry> {
         self.issuer
             .as_ref()
-            .map(|issuer| issuer.expiries())
-            .unwrap_or_default()
+            .map_or_default(|issuer| issuer.expiries())
     }
 
     /// Records ports that use TLS, for the metrics.

@@ -123,7 +123,7 @@ impl Account {
         let take = |taken| (bytes <= self.allowance(limit_bytes, taken)).then(|| taken + bytes);
         self.totals
             .headroom_bytes
-            .fetch_update(Relaxed, Relaxed, take)
+            .try_update(Relaxed, Relaxed, take)
             .ok()?;
         let mut charge = Charge::new(Some(self), bytes);
         charge.headroom_bytes = bytes;

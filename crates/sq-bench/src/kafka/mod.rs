@@ -353,9 +353,7 @@ impl Bench<'_> {
 /// A value's name on the command line.
 fn name(value: &impl clap::ValueEnum) -> String {
     let value = value.to_possible_value();
-    value
-        .map(|value| value.get_name().to_owned())
-        .unwrap_or_default()
+    value.map_or_default(|value| value.get_name().to_owned())
 }
 
 #[cfg(test)]

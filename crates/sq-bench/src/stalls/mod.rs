@@ -157,7 +157,7 @@ impl Bench<'_> {
 
     /// Starts a cluster with a topic whose segments do not fill during a job.
     fn cluster(&self, links: Option<&links::Links>) -> Result<Cluster> {
-        let flags = links.map(links::Links::flags).unwrap_or_default();
+        let flags = links.map_or_default(links::Links::flags);
         let cluster = Cluster::start_with_flags(self.sq, self.run.dir(), "", &flags)?;
         cluster.create_topic(PARTITIONS, &[("segment.bytes", (64 << 20).to_string())])?;
         Ok(cluster)

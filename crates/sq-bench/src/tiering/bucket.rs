@@ -34,10 +34,7 @@ pub(super) struct Folder<'a> {
 fn settings(url: &str, endpoint: Option<&str>) -> String {
     // A JSON string is also a TOML string.
     let line = |key: &str, value: &str| format!("remote.{key} = {}\n", Value::from(value));
-    line("url", url)
-        + &endpoint
-            .map(|endpoint| line("endpoint", endpoint))
-            .unwrap_or_default()
+    line("url", url) + &endpoint.map_or_default(|endpoint| line("endpoint", endpoint))
 }
 
 /// Without keys the S3 client would ask the instance metadata service, and without an endpoint AWS.

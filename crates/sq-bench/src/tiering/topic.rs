@@ -75,7 +75,7 @@ impl<'a> Topic<'a> {
         settings: &str,
     ) -> Result<Self> {
         let (dir, http) = (tempfile::tempdir_in(bench.run.dir())?, free_address()?);
-        let bucket = folder.as_ref().map(Folder::settings).unwrap_or_default();
+        let bucket = folder.as_ref().map_or_default(Folder::settings);
         let settings = format!("http.listen = \"{http}\"\n{bucket}{settings}");
         let mut topic = Setup {
             bench,

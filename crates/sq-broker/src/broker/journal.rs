@@ -46,7 +46,7 @@ impl Broker {
     /// The counters of each disk's scheduler.
     pub(crate) fn io_stats(&self) -> Vec<DiskStats> {
         let schedulers = self.topics.fs().schedulers();
-        schedulers.map(Schedulers::stats).unwrap_or_default()
+        schedulers.map_or_default(Schedulers::stats)
     }
 
     /// The total and the available bytes of the journal's disk, if known.

@@ -242,8 +242,10 @@ async fn the_next_coordinator_loads_its_state_while_the_old_one_serves() {
     // Earlier offsets would double the log, which a snapshot would then replace.
     let _no_window = crate::testing::without_undo_window();
     let cluster = Cluster::before_a_move().await;
-    cluster.brokers[&1].coordinator.ensure_log().await;
-    pass(1).await;
+    for broker in cluster.brokers.values() {
+        broker.coordinator.ensure_log().await;
+        pass(1).await;
+    }
     let request = |offset| {
         let mut request = commit("t", 0, offset);
         request.group_id.0 = "g".to_owned().into();

@@ -278,6 +278,8 @@ async fn the_bucket_serves_reads_and_lookups_for_damaged_files() {
         assert_eq!(stores.skip_damage(false).await, Ok(vec![]));
         // The archive is repaired, and needs the bucket no more.
         pass(5).await;
+        // This takes the place of offset 0 in the cache.
+        stores.reader().read(9, 1).await.unwrap();
         stores.cluster.bucket.as_ref().unwrap().set_faults(DOWN);
         let read = stores.reader().read(0, 1).await;
         assert_eq!(read.is_ok(), config == COMPACT, "{read:?}");

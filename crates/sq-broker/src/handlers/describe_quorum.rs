@@ -44,9 +44,7 @@ pub(super) async fn handle(
                 ReplicaState::default()
                     .with_replica_id(BrokerId(node.id.cast_signed()))
                     .with_replica_directory_id(
-                        member(node.id)
-                            .map(|member| member.directory)
-                            .unwrap_or_default(),
+                        member(node.id).map_or_default(|member| member.directory),
                     )
                     .with_log_end_offset(node.log_end.map_or(-1, u64::cast_signed))
             })

@@ -47,7 +47,7 @@ fn fill_names(current: &TopicMap, request: &mut R) -> bool {
     let mut name = |id| {
         let name = name_of(current, id);
         is_complete &= name.is_some();
-        TopicName(name.map(text).unwrap_or_default())
+        TopicName(name.map_or_default(text))
     };
     match request {
         R::Produce(request) => {

@@ -345,7 +345,7 @@ impl Scrape<'_> {
             ["broker", "source"],
             delays,
         );
-        let probe = cluster.map(Cluster::disk_probe_time).unwrap_or_default();
+        let probe = cluster.map_or_default(Cluster::disk_probe_time);
         self.out.metric(
             "disk_probe_seconds",
             "The time of a synced write to the probe file",

@@ -5,7 +5,6 @@
 //! Logins and ACLs use the metadata that the member has stored. Any other request closes the
 //! connection, so that its client tries another broker.
 
-use std::convert::Infallible;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
@@ -61,20 +60,20 @@ impl Server {
         &mut self,
         enrolling: Option<watch::Receiver<Option<String>>>,
         waiting: oneshot::Receiver<Waiting>,
-    ) -> Option<Infallible> {
+    ) -> Option<!> {
         let waiting = tokio::select! {
             biased;
             waiting = waiting => waiting.ok()?,
             Some(never) = self.serve_enrolling(enrolling) => match never {},
         };
-        Some(self.serve_waiting(waiting).await)
+        self.serve_waiting(waiting).await
     }
 
     /// There are no users or ACLs yet, so listeners with a login or TLS answer nothing.
     async fn serve_enrolling(
         &mut self,
         enrolling: Option<watch::Receiver<Option<String>>>,
-    ) -> Option<Infallible> {
+    ) -> Option<!> {
         let mut enrolling = enrolling?;
         let address = enrolling.wait_for(Option::is_some).await.ok()?.clone()?;
         let mut connections = Pool::default();
@@ -95,7 +94,7 @@ impl Server {
         }
     }
 
-    async fn serve_waiting(&mut self, broker: Waiting) -> Infallible {
+    async fn serve_waiting(&mut self, broker: Waiting) -> ! {
         let (broker, mut connections) = (Arc::new(broker), Pool::default());
         let mut liveness = broker.cluster.liveness();
         broker.clock.sleep(GRACE).await;
@@ -164,7 +163,7 @@ async fn answer(
     broker: &Waiting,
     mut session: Session,
     mut stream: impl AsyncRead + AsyncWrite + Unpin,
-) -> Result<Infallible> {
+) -> Result<!> {
     let mut buffer = BytesMut::new();
     if session.requires_sasl {
         let env = LoginEnv {

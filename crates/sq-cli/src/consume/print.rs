@@ -82,7 +82,7 @@ impl PrintFlags {
         };
         let mut pieces = Vec::new();
         for field in fields {
-            pieces.extend([field.piece(), Piece::Literal([b'\t'].into())]);
+            pieces.extend([field.piece(), Piece::Literal(b"\t".as_slice().into())]);
         }
         pieces.pop();
         pieces.push(Piece::Literal(self.delimiter.clone()));

@@ -290,6 +290,6 @@ impl<'a> Producer<'a> {
             .await?;
         self.client.allow_for_throttle(response.throttle_time_ms);
         let topic = response.responses.pop();
-        Ok(topic.map(|t| t.partition_responses).unwrap_or_default())
+        Ok(topic.map_or_default(|t| t.partition_responses))
     }
 }

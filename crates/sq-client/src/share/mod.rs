@@ -148,7 +148,7 @@ impl ShareConsumer {
             .for_each(|leader| leader.partitions.clear());
         let mut found = 0;
         for topic in metadata.topics {
-            let name = topic.name.map(|name| name.to_string()).unwrap_or_default();
+            let name = topic.name.map_or_default(|name| name.to_string());
             for partition in topic.partitions {
                 let key = (topic.topic_id, partition.partition_index);
                 if self.assigned.contains(&key)

@@ -407,7 +407,7 @@ fn add_first_commits(
     topics.extend(unstable.into_iter().map(|(name, errors)| {
         OffsetFetchResponseTopics::default()
             .with_name(wire(name).into())
-            .with_topic_id(cx.topics.named(name).map(|t| t.id).unwrap_or_default())
+            .with_topic_id(cx.topics.named(name).map_or_default(|t| t.id))
             .with_partitions(errors.into_values().collect())
     }));
 }

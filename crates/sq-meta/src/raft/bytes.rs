@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use ::bytes::{BufMut, BytesMut};
-use openraft::{BasicNode, EntryPayload, LeaderId};
+use openraft::{BasicNode, EntryPayload};
 
-use super::{Entry, LogId, Membership, SnapshotMeta, StoredMembership, Vote};
+use super::{Entry, LeaderId, LogId, Membership, SnapshotMeta, StoredMembership, Vote};
 use crate::codec::{Damage, Reader, operation, put_bool, put_count, put_option, put_text};
 use crate::state::operation::Proposal;
 
@@ -15,8 +15,13 @@ pub(super) fn put_log_id(out: &mut BytesMut, id: LogId) {
     out.put_u64(id.index);
 }
 
+fn read_leader_id(reader: &mut Reader<'_>) -> Result<LeaderId, Damage> {
+    let (term, node_id) = (reader.u64()?, reader.u64()?);
+    Ok(LeaderId { term, node_id })
+}
+
 pub(super) fn read_log_id(reader: &mut Reader<'_>) -> Result<LogId, Damage> {
-    let leader_id = LeaderId::new(reader.u64()?, reader.u64()?);
+    let leader_id = read_leader_id(reader)?;
     Ok(LogId::new(leader_id, reader.u64()?))
 }
 
@@ -28,7 +33,7 @@ pub(super) fn put_vote(out: &mut BytesMut, vote: &Vote) {
 
 pub(super) fn read_vote(reader: &mut Reader<'_>) -> Result<Vote, Damage> {
     Ok(Vote {
-        leader_id: LeaderId::new(reader.u64()?, reader.u64()?),
+        leader_id: read_leader_id(reader)?,
         committed: reader.bool()?,
     })
 }
@@ -71,30 +76,25 @@ fn read_membership(reader: &mut Reader<'_>) -> Result<Membership, Damage> {
         }
         nodes.insert(id, BasicNode::new(reader.text()?));
     }
-    if configs
-        .iter()
-        .flatten()
-        .any(|voter| !nodes.contains_key(voter))
-    {
-        return Err(Damage::Content("a voter is not among the nodes"));
-    }
-    Ok(Membership::new(configs, nodes))
+    Membership::new(configs, nodes).map_err(|_| Damage::Content("a voter is not among the nodes"))
 }
 
 pub(super) fn put_snapshot_meta(out: &mut BytesMut, meta: &SnapshotMeta) {
     put_option(out, meta.last_log_id, put_log_id);
     put_option(out, *meta.last_membership.log_id(), put_log_id);
     put_membership(out, meta.last_membership.membership());
-    put_text(out, &meta.snapshot_id);
+    // The snapshot's id, which no release uses.
+    put_text(out, "");
 }
 
 pub(super) fn read_snapshot_meta(reader: &mut Reader<'_>) -> Result<SnapshotMeta, Damage> {
     let last_log_id = reader.option(read_log_id)?;
     let log_id = reader.option(read_log_id)?;
+    let last_membership = StoredMembership::new(log_id, read_membership(reader)?);
+    reader.text()?;
     Ok(SnapshotMeta {
         last_log_id,
-        last_membership: StoredMembership::new(log_id, read_membership(reader)?),
-        snapshot_id: reader.text()?.to_owned(),
+        last_membership,
     })
 }
 

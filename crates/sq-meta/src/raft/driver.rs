@@ -3,18 +3,19 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use openraft::error::Fatal;
-use openraft::{AsyncRuntime, Raft};
+use openraft::AsyncRuntime;
+use openraft::async_runtime::WatchReceiver;
+use openraft::errors::Fatal;
 use tokio::task::JoinSet;
 
 use super::leadership::is_quorum;
 use super::network::Network;
 use super::runtime::{Runtime, now};
-use super::{Journal, Membership, Types};
+use super::{Journal, Membership, Raft, Types};
 
 pub(super) struct Driver {
     pub(super) id: u64,
-    pub(super) raft: Raft<Types>,
+    pub(super) raft: Raft,
     pub(super) journal: Journal,
     pub(super) network: Network,
 }
@@ -43,7 +44,7 @@ impl Driver {
         }
     }
 
-    async fn step(&self, leader: Option<u64>, membership: &Membership) -> Result<(), Fatal<u64>> {
+    async fn step(&self, leader: Option<u64>, membership: &Membership) -> Result<(), Fatal<Types>> {
         let Network {
             signals, heartbeat, ..
         } = &self.network;
@@ -66,7 +67,7 @@ impl Driver {
                 Runtime::sleep(*heartbeat * rank / 8).await;
                 if self.pre_vote(membership).await && wants_election() {
                     signals.leadership.lock().accepted(self.id, false, now());
-                    self.raft.trigger().elect().await?;
+                    self.raft.trigger().elect(false).await?;
                 }
                 return Ok(());
             }

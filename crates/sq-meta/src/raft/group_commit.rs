@@ -1,10 +1,9 @@
 //! The group commit of a sole voter. Raft syncs each entry alone, so the operations that arrive
 //! during one sync share the next entry. In a cluster, each broker's proposer forms the batches.
 
-use openraft::Raft;
 use tokio::sync::mpsc;
 
-use super::{Response, Types};
+use super::{Raft, Response};
 use crate::batch::{Pending, next_batch};
 use crate::state::operation::Operation;
 use crate::state::outcome::Outcome;
@@ -12,7 +11,7 @@ use crate::state::outcome::Outcome;
 /// An error is the reason why the outcome is unknown.
 pub(super) type Queued = Pending<Result<Response, String>>;
 
-pub(super) async fn run(raft: Raft<Types>, mut queue: mpsc::Receiver<Queued>) {
+pub(super) async fn run(raft: Raft, mut queue: mpsc::Receiver<Queued>) {
     while let Some((operations, replies)) = next_batch(&mut queue).await {
         let operation = match <[Operation; 1]>::try_from(operations) {
             Ok([only]) => only,

@@ -1,5 +1,5 @@
-//! Decides when to campaign: pre-vote, check-quorum and leadership handoff, which openraft 0.9
-//! lacks. This affects only availability; openraft's own voting rules provide safety.
+//! Decides when to campaign: pre-vote, check-quorum and leadership handoff, in messages that every
+//! release knows. This affects only availability; openraft's own voting rules provide safety.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;

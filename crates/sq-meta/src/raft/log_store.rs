@@ -1,14 +1,15 @@
 //! openraft's log storage on a journal and a vote file.
 
 use std::fmt::Debug;
+use std::io;
 use std::ops::{Bound, RangeBounds};
 use std::sync::Arc;
 
-use openraft::storage::{LogFlushed, RaftLogStorage};
-use openraft::{LogState, RaftLogReader, StorageIOError};
+use openraft::storage::{IOFlushed, RaftLogStorage};
+use openraft::{LogState, RaftLogReader};
 use tokio::sync::Mutex;
 
-use super::{Entry, Journal, LogId, StorageError, Types, Vote, VoteFile, VoteFileError, fatal};
+use super::{Entry, Journal, LogId, Types, Vote, VoteFile, VoteFileError, fatal};
 
 /// An append request takes no more entries once it has this size: heartbeats wait behind it.
 const REQUEST_BYTES: usize = 32 << 10;
@@ -61,11 +62,11 @@ impl LogStore {
 }
 
 impl RaftLogReader<Types> for LogStore {
-    async fn limited_get_log_entries(
-        &mut self,
-        start: u64,
-        end: u64,
-    ) -> Result<Vec<Entry>, StorageError> {
+    async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
+        Ok(self.vote.lock().await.vote())
+    }
+
+    async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
         let mut encoded = ::bytes::BytesMut::new();
         let entries = self
             .journal
@@ -82,7 +83,7 @@ impl RaftLogReader<Types> for LogStore {
     async fn try_get_log_entries<R: RangeBounds<u64> + Clone + Debug + Send>(
         &mut self,
         range: R,
-    ) -> Result<Vec<Entry>, StorageError> {
+    ) -> io::Result<Vec<Entry>> {
         let from = match range.start_bound() {
             Bound::Included(index) => Some(*index),
             Bound::Excluded(index) => index.checked_add(1),
@@ -100,7 +101,7 @@ impl RaftLogReader<Types> for LogStore {
 impl RaftLogStorage<Types> for LogStore {
     type LogReader = Self;
 
-    async fn get_log_state(&mut self) -> Result<LogState<Types>, StorageError> {
+    async fn get_log_state(&mut self) -> io::Result<LogState<Types>> {
         Ok(LogState {
             last_purged_log_id: self.journal.purged(),
             last_log_id: self.journal.last_log_id(),
@@ -111,50 +112,38 @@ impl RaftLogStorage<Types> for LogStore {
         self.clone()
     }
 
-    async fn save_vote(&mut self, vote: &Vote) -> Result<(), StorageError> {
+    async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
         let saved = self.vote.lock().await.save(*vote).await;
-        saved.map_err(|e| fatal(StorageIOError::write_vote, &e))
+        saved.map_err(fatal)
     }
 
-    async fn read_vote(&mut self) -> Result<Option<Vote>, StorageError> {
-        Ok(self.vote.lock().await.vote())
-    }
-
-    async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), StorageError> {
+    async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
         self.journal.set_committed(committed);
         Ok(())
     }
 
-    async fn read_committed(&mut self) -> Result<Option<LogId>, StorageError> {
+    async fn read_committed(&mut self) -> io::Result<Option<LogId>> {
         Ok(self.journal.committed())
     }
 
-    async fn append<I>(
-        &mut self,
-        entries: I,
-        callback: LogFlushed<Types>,
-    ) -> Result<(), StorageError>
+    async fn append<I>(&mut self, entries: I, callback: IOFlushed<Types>) -> io::Result<()>
     where
         I: IntoIterator<Item = Entry> + Send,
         I::IntoIter: Send,
     {
         let appended = self.journal.append(entries.into_iter().collect()).await;
-        match appended {
-            Ok(()) => {
-                callback.log_io_completed(Ok(()));
-                Ok(())
-            }
-            Err(e) => Err(fatal(StorageIOError::write_logs, &e)),
-        }
+        appended.map_err(fatal)?;
+        callback.io_completed(Ok(()));
+        Ok(())
     }
 
-    async fn truncate(&mut self, since: LogId) -> Result<(), StorageError> {
-        let truncated = self.journal.truncate(since.index).await;
-        truncated.map_err(|e| fatal(StorageIOError::write_logs, &e))
+    async fn truncate_after(&mut self, last: Option<LogId>) -> io::Result<()> {
+        let since = last.map_or(0, |id| id.index + 1);
+        self.journal.truncate(since).await.map_err(fatal)
     }
 
-    async fn purge(&mut self, upto: LogId) -> Result<(), StorageError> {
+    async fn purge(&mut self, upto: LogId) -> io::Result<()> {
         let purged = self.journal.purge(upto).await;
-        purged.map_err(|e| fatal(StorageIOError::write_logs, &e))
+        purged.map_err(fatal)
     }
 }

@@ -1,20 +1,22 @@
 //! openraft's state machine: the metadata in memory, and its snapshots in the journal.
 
 use std::collections::BTreeMap;
+use std::io;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use ::bytes::Bytes;
-use openraft::storage::RaftStateMachine;
-use openraft::{AsyncRuntime, EntryPayload, RaftSnapshotBuilder, Snapshot, StorageIOError};
+use futures_util::{Stream, TryStreamExt};
+use openraft::storage::{EntryResponder, RaftStateMachine};
+use openraft::{AsyncRuntime, EntryPayload, RaftSnapshotBuilder};
 use parking_lot::{Mutex, MutexGuard};
 use sq_sim::Instant;
 use tokio::sync::{oneshot, watch};
 
 use super::runtime::{Runtime, now, run_blocking};
 use super::{
-    Entry, Journal, JournalError, LogId, Response, SnapshotMeta, StorageError, StoredMembership,
-    Types, fatal,
+    Entry, Journal, JournalError, LogId, Response, Snapshot, SnapshotMeta, StoredMembership, Types,
+    fatal,
 };
 use crate::codec::{Damage, snapshot};
 use crate::state::MetaState;
@@ -156,7 +158,7 @@ impl Machine {
         let latest = now() + MAX_POSTPONEMENT;
         let until = || self.inner.postponed_until.lock().map(|at| at.min(latest));
         while let Some(until) = until().filter(|until| now() < *until) {
-            Runtime::sleep_until(until).await;
+            Runtime::sleep(until - now()).await;
         }
     }
 
@@ -212,79 +214,62 @@ pub(crate) struct Store {
 }
 
 impl RaftSnapshotBuilder<Types> for Store {
-    async fn build_snapshot(&mut self) -> Result<Snapshot<Types>, StorageError> {
+    type SnapshotData = Bytes;
+
+    async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
         self.machine.await_transfers().await;
         // Captured after the wait, because every change copies from a state that is held.
         let (position, state) = self.machine.capture();
-        let bytes = run_blocking(move || snapshot::encode(&state)).await;
-        // Snapshots are deterministic, so the last log id identifies one.
-        let last = position.applied;
+        let snapshot = run_blocking(move || snapshot::encode(&state)).await;
         let meta = SnapshotMeta {
-            last_log_id: last,
+            last_log_id: position.applied,
             last_membership: position.membership,
-            snapshot_id: last.map_or_else(|| "none".to_owned(), |id| id.to_string()),
         };
-        let kept = self.journal.save_snapshot(&meta, &bytes).await;
-        kept.map_err(|e| fatal(|e| StorageIOError::write_snapshot(None, e), &e))?;
-        Ok(Snapshot {
-            meta,
-            snapshot: Box::new(bytes),
-        })
+        let kept = self.journal.save_snapshot(&meta, &snapshot).await;
+        kept.map_err(fatal)?;
+        Ok(Snapshot { meta, snapshot })
     }
 }
 
 impl RaftStateMachine<Types> for Store {
     type SnapshotBuilder = Self;
+    type SnapshotData = Bytes;
 
-    async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), StorageError> {
+    async fn applied_state(&mut self) -> io::Result<(Option<LogId>, StoredMembership)> {
         Ok(self.machine.applied())
     }
 
-    async fn apply<I>(&mut self, entries: I) -> Result<Vec<Response>, StorageError>
+    async fn apply<S>(&mut self, entries: S) -> io::Result<()>
     where
-        I: IntoIterator<Item = Entry> + Send,
-        I::IntoIter: Send,
+        S: Stream<Item = io::Result<EntryResponder<Types>>> + Unpin + Send,
     {
-        Ok(self.machine.apply(entries))
+        let (entries, responders): (Vec<_>, Vec<_>) = entries.try_collect().await?;
+        for (response, responder) in self.machine.apply(entries).into_iter().zip(responders) {
+            if let Some(responder) = responder {
+                responder.send(response);
+            }
+        }
+        Ok(())
     }
 
     async fn get_snapshot_builder(&mut self) -> Self {
         self.machine.on(&self.journal)
     }
 
-    async fn begin_receiving_snapshot(&mut self) -> Result<Box<Bytes>, StorageError> {
-        Ok(Box::default())
-    }
-
-    async fn install_snapshot(
-        &mut self,
-        meta: &SnapshotMeta,
-        bytes: Box<Bytes>,
-    ) -> Result<(), StorageError> {
+    async fn install_snapshot(&mut self, meta: &SnapshotMeta, bytes: Bytes) -> io::Result<()> {
         // Validate before saving, or an unreadable snapshot would replace a good one.
-        let bad = |damage| {
-            fatal(
-                |e| StorageIOError::read_snapshot(Some(meta.signature()), e),
-                &damage,
-            )
-        };
-        let decoded = self.machine.decode(&bytes).await.map_err(bad)?;
+        let decoded = self.machine.decode(&bytes).await.map_err(fatal)?;
         let kept = self.journal.save_snapshot(meta, &bytes).await;
-        kept.map_err(|e| {
-            fatal(
-                |e| StorageIOError::write_snapshot(Some(meta.signature()), e),
-                &e,
-            )
-        })?;
+        kept.map_err(fatal)?;
         self.machine.take(meta, Arc::clone(&decoded.state));
         Ok(())
     }
 
-    async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot<Types>>, StorageError> {
+    async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot>> {
         let stored = self.journal.snapshot();
         Ok(stored.map(|stored| Snapshot {
             meta: stored.meta,
-            snapshot: Box::new(stored.bytes),
+            snapshot: stored.bytes,
         }))
     }
 }

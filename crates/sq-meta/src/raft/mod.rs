@@ -31,10 +31,11 @@ mod transfer;
 mod view;
 mod vote_file;
 
+use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use openraft::StorageIOError;
+use openraft::type_config::alias;
 use sq_sim::{Clock, SystemClock};
 use sq_storage::journal::JournaledFileSystem;
 use sq_storage::{Reserve, SegmentIds};
@@ -63,20 +64,21 @@ openraft::declare_raft_types!(
         R = Response,
         NodeId = u64,
         Node = openraft::BasicNode,
-        SnapshotData = ::bytes::Bytes,
         AsyncRuntime = runtime::Runtime,
 );
 
 /// The result of a log entry; `None` for Raft's own entries and for forwarded proposals.
 pub(crate) type Response = Option<Result<Outcome, Rejection>>;
 
-type LogId = openraft::LogId<u64>;
-type Vote = openraft::Vote<u64>;
-type Entry = openraft::Entry<Types>;
+type Raft = openraft::Raft<Types, machine::Store>;
+type LeaderId = alias::LeaderIdOf<Types>;
+type LogId = alias::LogIdOf<Types>;
+type Vote = alias::VoteOf<Types>;
+type Entry = alias::EntryOf<Types>;
 type Membership = openraft::Membership<u64, openraft::BasicNode>;
-type StoredMembership = openraft::StoredMembership<u64, openraft::BasicNode>;
-type SnapshotMeta = openraft::SnapshotMeta<u64, openraft::BasicNode>;
-type StorageError = openraft::StorageError<u64>;
+type StoredMembership = alias::StoredMembershipOf<Types>;
+type SnapshotMeta = alias::SnapshotMetaOf<Types>;
+type Snapshot = alias::SnapshotOf<Types, ::bytes::Bytes>;
 
 /// Storage settings of a Raft node.
 #[derive(Clone, Debug)]
@@ -159,13 +161,10 @@ pub(crate) fn broker_id(node: u64) -> Option<BrokerId> {
     u32::try_from(node).ok().map(BrokerId)
 }
 
-/// Converts an error to an openraft storage error, which stops the node.
-fn fatal<E: std::error::Error + Send + Sync + 'static>(
-    kind: impl FnOnce(openraft::AnyError) -> StorageIOError<u64>,
-    error: &E,
-) -> StorageError {
+/// Reports a storage error, which stops the node.
+fn fatal(error: impl std::error::Error + Send + Sync + 'static) -> io::Error {
     tracing::error!(%error, "metadata log storage failed; the log will be reopened");
-    kind(openraft::AnyError::new(error)).into()
+    io::Error::other(error)
 }
 
 /// Whether a message between nodes asks for a vote or a pre-vote.
@@ -180,11 +179,13 @@ pub fn asks_for_vote(request: &::bytes::Bytes) -> bool {
 /// If accepted input does not round-trip.
 #[cfg(fuzzing)]
 pub fn check_any_bytes(bytes: &::bytes::Bytes) {
+    // A snapshot's id is not kept.
     if let Ok(record) = record::Record::decode(bytes) {
-        assert_eq!(record.encode(), bytes);
+        assert_eq!(record::Record::decode(&record.encode()), Ok(record));
     }
-    if let Ok(request) = rpc::Request::decode(bytes) {
-        assert_eq!(request.encode(), bytes);
+    if let Ok(once) = rpc::Request::decode(bytes).map(|request| request.encode()) {
+        let twice = rpc::Request::decode(&once).map(|request| request.encode());
+        assert_eq!(twice, Ok(once));
     }
     if let Ok(answer) = rpc::Answer::decode(bytes) {
         assert_eq!(answer.encode(), bytes);

@@ -7,18 +7,16 @@ use std::time::Duration;
 
 use ::bytes::Bytes;
 use async_trait::async_trait;
-use openraft::error::{
-    Fatal, NetworkError, RPCError, RaftError, ReplicationClosed, StreamingError,
-};
-use openraft::network::{RPCOption, RaftNetwork, RaftNetworkFactory};
+use openraft::errors::{RPCError, ReplicationClosed, StreamingError};
+use openraft::network::{Backoff, RPCOption, RaftNetworkFactory, RaftNetworkV2};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, VoteRequest, VoteResponse,
 };
-use openraft::{AsyncRuntime, BasicNode, Snapshot};
+use openraft::{AsyncRuntime, BasicNode};
 
-use super::rpc::{Answer, Piece, Request, Transfer};
+use super::rpc::{Answer, Appended, Piece, Request, Transfer};
 use super::runtime::{Runtime, now};
-use super::{LogId, Machine, Signals, Types, Vote, broker_id};
+use super::{LogId, Machine, Signals, Snapshot, Types, Vote, broker_id};
 use crate::ids::BrokerId;
 
 /// Carries Raft requests between brokers.
@@ -87,12 +85,8 @@ impl Peer {
     }
 
     /// The leader's side of a [transfer](super::transfer).
-    async fn send_snapshot(
-        &self,
-        vote: Vote,
-        snapshot: Snapshot<Types>,
-    ) -> Result<Answer, NetworkError> {
-        let (meta, bytes) = (snapshot.meta, *snapshot.snapshot);
+    async fn send_snapshot(&self, vote: Vote, snapshot: Snapshot) -> Result<Answer, NetworkError> {
+        let (meta, bytes) = (snapshot.meta, snapshot.snapshot);
         if bytes.len() > PIECE_BYTES {
             let transfer = Transfer {
                 vote,
@@ -128,7 +122,7 @@ impl Peer {
         let answer = self.try_call(request).await;
         match &answer {
             Ok(
-                Answer::Append(AppendEntriesResponse::HigherVote(_))
+                Answer::Append(Appended::HigherVote(_))
                 | Answer::Vote(VoteResponse {
                     vote_granted: false,
                     ..
@@ -140,7 +134,7 @@ impl Peer {
                 .leadership
                 .lock()
                 .accepted_by(self.id, now()),
-            // openraft's own backoff uses an unbiased `select!`, which a seed cannot reproduce.
+            // This replaces openraft's backoff, and paces heartbeats and votes too.
             Err(_) => Runtime::sleep(self.network.heartbeat / 2).await,
         }
         answer.map_err(|error| NetworkError::new(&error))
@@ -166,36 +160,50 @@ fn mismatched() -> NetworkError {
     NetworkError::new(&io::Error::other("the response does not match the request"))
 }
 
-type Failed = RPCError<u64, BasicNode, RaftError<u64>>;
+type NetworkError = openraft::errors::NetworkError<Types>;
+type Failed = RPCError<Types>;
 
-impl RaftNetwork<Types> for Peer {
+impl RaftNetworkV2<Types> for Peer {
+    type SnapshotData = Bytes;
+
+    fn backoff(&self) -> Option<Backoff> {
+        Some(Backoff::new(std::iter::repeat(Duration::ZERO)))
+    }
+
     async fn append_entries(
         &mut self,
         request: AppendEntriesRequest<Types>,
         _option: RPCOption,
-    ) -> Result<AppendEntriesResponse<u64>, Failed> {
+    ) -> Result<AppendResult<Types>, Failed> {
+        let (previous, last) = (request.prev_log_id, request.last_log_id());
         let request = if self.network.signals.leadership.lock().is_yielding {
             Request::YieldingAppend(request)
         } else {
             Request::Append(request)
         };
-        match self.call(&request).await? {
-            Answer::Append(answer) => Ok(answer),
+        match (self.call(&request).await?, previous) {
+            (Answer::Append(Appended::Success), _) => Ok(Ok(last)),
+            (Answer::Append(Appended::Conflict), Some(log_id)) => {
+                Ok(Err(AppendError::Conflict { log_id, hint: None }))
+            }
+            (Answer::Append(Appended::HigherVote(vote)), _) => {
+                Ok(Err(AppendError::HigherVote(vote)))
+            }
             _ => Err(mismatched().into()),
         }
     }
 
     async fn vote(
         &mut self,
-        request: VoteRequest<u64>,
+        request: VoteRequest<Types>,
         _option: RPCOption,
-    ) -> Result<VoteResponse<u64>, Failed> {
+    ) -> Result<VoteResponse<Types>, Failed> {
         let mut retries = 0..3;
         loop {
             let Answer::Vote(answer) = self.call(&Request::Vote(request.clone())).await? else {
                 return Err(mismatched().into());
             };
-            // During a handoff the request can land inside the old leader's 1 ms lease.
+            // A lease refuses it if the voter's vote has just changed, or for 1 ms on release 0.1.4.
             let is_leased = answer.vote < request.vote && answer.last_log_id <= request.last_log_id;
             if !is_leased || retries.next().is_none() {
                 return Ok(answer);
@@ -207,10 +215,10 @@ impl RaftNetwork<Types> for Peer {
     async fn full_snapshot(
         &mut self,
         vote: Vote,
-        snapshot: Snapshot<Types>,
+        snapshot: Snapshot,
         cancel: impl Future<Output = ReplicationClosed> + Send + 'static,
         _option: RPCOption,
-    ) -> Result<SnapshotResponse<u64>, StreamingError<Types, Fatal<u64>>> {
+    ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
         tokio::select! {
             biased;
             closed = cancel => Err(closed.into()),

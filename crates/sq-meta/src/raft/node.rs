@@ -5,18 +5,22 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ::bytes::Bytes;
-use openraft::error::{InitializeError, RaftError};
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse};
-use openraft::{AsyncRuntime, BasicNode, ChangeMembers, Config, Raft, ServerState, SnapshotPolicy};
+use futures_util::FutureExt;
+use openraft::async_runtime::WatchReceiver;
+use openraft::errors::{InitializeError, RaftError};
+use openraft::raft::{AppendEntriesRequest, AppendError, SnapshotResponse, VoteRequest};
+use openraft::{
+    AsyncRuntime, BasicNode, ChangeMembers, Config, ServerState, SnapshotPolicy, StepDownPolicy,
+};
 use tokio::sync::mpsc;
 
 use super::driver::Driver;
 use super::group_commit::{self, Queued};
 use super::network::{Network, Transport};
-use super::rpc::{Answer, Request};
+use super::rpc::{Answer, Appended, Request};
 use super::runtime::{Runtime, now};
 use super::transfer::Receiver;
-use super::{Journal, LogStore, Machine, OpenError, Response, Signals, Types, broker_id};
+use super::{Journal, LogStore, Machine, OpenError, Raft, Response, Signals, Types, broker_id};
 use crate::batch::{MAX_QUEUED, size_in_batch};
 use crate::codec::Damage;
 use crate::ids::BrokerId;
@@ -32,7 +36,7 @@ const ENTRIES_PER_REQUEST: u64 = 64;
 /// Heartbeats without any commit after which a write's outcome is reported as unknown.
 const WRITE_TIMEOUT: u32 = 40;
 
-/// An interval for timers that must not fire. openraft's tick runs even when disabled.
+/// An interval for timers that must not fire.
 const NEVER: Duration = Duration::from_hours(24);
 
 #[derive(Clone, Debug)]
@@ -90,7 +94,7 @@ pub(crate) enum ReceiveError {
 }
 
 pub(crate) struct Node {
-    raft: Raft<Types>,
+    raft: Raft,
     journal: Journal,
     machine: Machine,
     snapshots: Receiver,
@@ -219,10 +223,10 @@ impl Node {
         {
             let me = BTreeMap::from([(id, BasicNode::default())]);
             self.raft.initialize(me).await.map_err(NodeError::failed)?;
-        } else if self.raft.metrics().borrow().state != ServerState::Leader {
+        } else if self.raft.metrics().borrow_watched().state != ServerState::Leader {
             self.raft
                 .trigger()
-                .elect()
+                .elect(false)
                 .await
                 .map_err(NodeError::failed)?;
         }
@@ -281,7 +285,7 @@ impl Node {
         let Some(peers) = &self.config.peers else {
             return write.await.map_err(unknown);
         };
-        let metrics = self.raft.server_metrics().borrow().clone();
+        let metrics = self.raft.server_metrics().borrow_watched().clone();
         let (id, leader) = (self.config.id, metrics.current_leader);
         let membership = metrics.membership_config.membership();
         if leader != Some(id)
@@ -305,7 +309,7 @@ impl Node {
             }
             let before = std::mem::replace(&mut applied, self.machine.applied().0);
             // A deposed leader may never get an answer, however much it applies.
-            let leads = self.raft.server_metrics().borrow().vote == metrics.vote;
+            let leads = self.raft.server_metrics().borrow_watched().vote == metrics.vote;
             idle = if leads && applied != before {
                 0
             } else {
@@ -317,7 +321,7 @@ impl Node {
     }
 
     pub(crate) fn quorum(&self) -> QuorumStatus {
-        let metrics = self.raft.metrics().borrow().clone();
+        let metrics = self.raft.metrics().borrow_watched().clone();
         let membership = metrics.membership_config.membership();
         let configs = membership.get_joint_config();
         let log_end = |id| Some(metrics.replication.as_ref()?.get(id)?.as_ref()?.index + 1);
@@ -359,7 +363,12 @@ impl Node {
         let leader = request.vote.leader_id.node_id;
         let answer = self.raft.append_entries(request).await;
         let answer = answer.map_err(|error| ReceiveError::Stopped(error.to_string()))?;
-        if !matches!(answer, AppendEntriesResponse::HigherVote(_)) {
+        let answer = match answer {
+            Ok(_) => Appended::Success,
+            Err(AppendError::Conflict { .. }) => Appended::Conflict,
+            Err(AppendError::HigherVote(vote)) => Appended::HigherVote(vote),
+        };
+        if !matches!(answer, Appended::HigherVote(_)) {
             let signals = &self.config.signals;
             signals
                 .leadership
@@ -370,6 +379,19 @@ impl Node {
             }
         }
         Ok(Answer::Append(answer))
+    }
+
+    async fn vote(&self, mut request: VoteRequest<Types>) -> Result<Answer, RaftError<Types>> {
+        // The candidate has won its pre-vote, so the lease must not hold it back.
+        let own_vote = self.raft.with_raft_state(|state| *state.vote_ref()).await?;
+        request.leadership_transfer_from = Some(own_vote);
+        let candidate = request.vote.leader_id.node_id;
+        let answer = self.raft.vote(request).await?;
+        if answer.vote_granted {
+            let mut leadership = self.config.signals.leadership.lock();
+            leadership.accepted(candidate, false, now());
+        }
+        Ok(Answer::Vote(answer))
     }
 
     /// Handles a request from another node.
@@ -388,18 +410,7 @@ impl Node {
                         .grants_pre_vote(log, now()),
                 )
             }
-            Request::Vote(request) => {
-                let candidate = request.vote.leader_id.node_id;
-                let answer = self.raft.vote(request).await;
-                if answer.as_ref().is_ok_and(|answer| answer.vote_granted) {
-                    self.config
-                        .signals
-                        .leadership
-                        .lock()
-                        .accepted(candidate, false, now());
-                }
-                Answer::Vote(answer.map_err(|e| stopped(&e))?)
-            }
+            Request::Vote(request) => self.vote(request).await.map_err(|e| stopped(&e))?,
             Request::Snapshot(vote, meta, bytes) => {
                 let vote = self.snapshots.install(vote, meta, bytes).await?;
                 Answer::Snapshot(SnapshotResponse::new(vote))
@@ -411,15 +422,17 @@ impl Node {
 
     /// The last known leader.
     pub(crate) fn leader(&self) -> Option<u64> {
-        self.raft.metrics().borrow().current_leader
+        self.raft.metrics().borrow_watched().current_leader
     }
 
     /// Whether the node stopped after a storage failure or a panic. A panic only closes the metrics channel,
     /// or ends the driver.
     pub(crate) fn has_stopped(&self) -> bool {
-        let metrics = self.raft.metrics();
-        metrics.has_changed().is_err()
-            || metrics.borrow().running_state.is_err()
+        let mut metrics = self.raft.metrics();
+        let has_failed = metrics.borrow_and_update().running_state.is_err();
+        let changed = tokio::task::unconstrained(metrics.changed()).now_or_never();
+        has_failed
+            || matches!(changed, Some(Err(_)))
             || self
                 .driver
                 .as_ref()
@@ -440,17 +453,22 @@ impl Node {
 
 /// Turns off openraft's timing: [`Driver`] sends heartbeats and campaigns, [`Network`] applies
 /// deadlines, and pre-vote replaces the leader lease (`election_timeout_max`). No read relies on
-/// the lease. `Config::validate` is skipped because it only orders these intervals.
+/// the lease.
 fn raft_config(config: &NodeConfig) -> Config {
+    let never_ms = NEVER.as_secs() * 1000;
     Config {
         cluster_name: "sq".to_owned(),
         snapshot_policy: SnapshotPolicy::LogsSinceLast(config.snapshot_every),
         max_in_snapshot_log_to_keep: ENTRIES_BEHIND_SNAPSHOT,
         max_payload_entries: ENTRIES_PER_REQUEST,
         enable_tick: false,
-        heartbeat_interval: NEVER.as_secs() * 1000,
-        election_timeout_min: 0,
-        election_timeout_max: 1,
+        enable_elect: false,
+        // A restarted leader would campaign without a pre-vote, and depose its successor.
+        enable_leader_restore: Some(false),
+        removed_leader_step_down: StepDownPolicy::Never,
+        heartbeat_interval: never_ms,
+        election_timeout_min: never_ms + 1,
+        election_timeout_max: never_ms + 2,
         ..Config::default()
     }
 }

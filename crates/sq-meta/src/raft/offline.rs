@@ -11,8 +11,8 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use openraft::RaftLogReader;
 use openraft::storage::RaftLogStorage;
-use openraft::{CommittedLeaderId, LeaderId};
 use sq_macros::boxed;
 use sq_storage::journal::JournaledFileSystem;
 
@@ -77,24 +77,20 @@ impl StoredLog {
     ) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
         let mut store = read(fs, config, &Machine::default()).await?;
         store.settle().await?;
-        let voted = store.read_vote().await?.unwrap_or_default().leader_id.term;
+        let voted = store.read_vote().await?.map_or(0, |v| v.leader_id.term);
         let (term, node) = (voted.saturating_add(SKIPPED_TERMS), u64::from(broker.0));
-        let vote = Vote {
-            leader_id: LeaderId::new(term, node),
-            committed: false,
-        };
+        let vote = Vote::new(term, node);
         store.save_vote(&vote).await?;
         let index = self.index.saturating_add(SKIPPED_ENTRIES);
-        let last = LogId::new(CommittedLeaderId::new(term, node), index);
+        let last = LogId::new(vote.leader_id, index);
         let nodes = state
             .members()
             .filter(|member| !state.is_removed(member.id));
         let nodes: BTreeSet<_> = nodes.map(|member| u64::from(member.id.0)).collect();
-        let membership = Membership::new(vec![BTreeSet::from([node])], nodes);
+        let membership = Membership::new_with_defaults(vec![BTreeSet::from([node])], nodes);
         let meta = SnapshotMeta {
             last_log_id: Some(last),
             last_membership: StoredMembership::new(Some(last), membership),
-            snapshot_id: last.to_string(),
         };
         let journal = store.journal();
         journal

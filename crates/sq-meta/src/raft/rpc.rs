@@ -1,9 +1,7 @@
 //! The Raft RPC encoding: a version, a kind and big-endian fields.
 
 use ::bytes::{BufMut, Bytes, BytesMut};
-use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse,
-};
+use openraft::raft::{AppendEntriesRequest, SnapshotResponse, VoteRequest, VoteResponse};
 
 use super::bytes::{
     put_entry, put_log_id, put_snapshot_meta, put_vote, read_entry, read_log_id,
@@ -29,7 +27,6 @@ const PRE_VOTED: u8 = 14;
 const RECEIVED: u8 = 15;
 
 const SUCCESS: u8 = 0;
-const PARTIAL_SUCCESS: u8 = 1;
 const CONFLICT: u8 = 2;
 const HIGHER_VOTE: u8 = 3;
 
@@ -42,7 +39,7 @@ pub(super) enum Request {
     YieldingAppend(AppendEntriesRequest<Types>),
     /// Carries the sender's last log id.
     PreVote(Option<LogId>),
-    Vote(VoteRequest<u64>),
+    Vote(VoteRequest<Types>),
     Snapshot(Vote, SnapshotMeta, Bytes),
     Piece(Piece),
 }
@@ -156,10 +153,10 @@ impl Request {
                     leader_commit,
                 })
             }
-            VOTE => Self::Vote(VoteRequest {
-                vote: read_vote(&mut reader)?,
-                last_log_id: reader.option(read_log_id)?,
-            }),
+            VOTE => Self::Vote(VoteRequest::new(
+                read_vote(&mut reader)?,
+                reader.option(read_log_id)?,
+            )),
             SNAPSHOT => {
                 let vote = read_vote(&mut reader)?;
                 let meta = read_snapshot_meta(&mut reader)?;
@@ -174,12 +171,19 @@ impl Request {
     }
 }
 
+pub(super) enum Appended {
+    Success,
+    /// The log lacks the entry before those of the request.
+    Conflict,
+    HigherVote(Vote),
+}
+
 /// Each kind of request has its own kind of answer.
 pub(super) enum Answer {
-    Append(AppendEntriesResponse<u64>),
+    Append(Appended),
     PreVote(bool),
-    Vote(VoteResponse<u64>),
-    Snapshot(SnapshotResponse<u64>),
+    Vote(VoteResponse<Types>),
+    Snapshot(SnapshotResponse<Types>),
     /// The bytes that the node has of a snapshot that is not installed yet.
     Received(u64),
 }
@@ -192,13 +196,9 @@ impl Answer {
             Self::Append(answer) => {
                 out.put_u8(APPENDED);
                 match answer {
-                    AppendEntriesResponse::Success => out.put_u8(SUCCESS),
-                    AppendEntriesResponse::PartialSuccess(upto) => {
-                        out.put_u8(PARTIAL_SUCCESS);
-                        put_option(&mut out, *upto, put_log_id);
-                    }
-                    AppendEntriesResponse::Conflict => out.put_u8(CONFLICT),
-                    AppendEntriesResponse::HigherVote(vote) => {
+                    Appended::Success => out.put_u8(SUCCESS),
+                    Appended::Conflict => out.put_u8(CONFLICT),
+                    Appended::HigherVote(vote) => {
                         out.put_u8(HIGHER_VOTE);
                         put_vote(&mut out, vote);
                     }
@@ -230,12 +230,9 @@ impl Answer {
         let mut reader = versioned(bytes)?;
         let answer = match reader.u8()? {
             APPENDED => Self::Append(match reader.u8()? {
-                SUCCESS => AppendEntriesResponse::Success,
-                PARTIAL_SUCCESS => {
-                    AppendEntriesResponse::PartialSuccess(reader.option(read_log_id)?)
-                }
-                CONFLICT => AppendEntriesResponse::Conflict,
-                HIGHER_VOTE => AppendEntriesResponse::HigherVote(read_vote(&mut reader)?),
+                SUCCESS => Appended::Success,
+                CONFLICT => Appended::Conflict,
+                HIGHER_VOTE => Appended::HigherVote(read_vote(&mut reader)?),
                 _ => return Err(Damage::Content("unknown response type")),
             }),
             PRE_VOTED => Self::PreVote(reader.bool()?),

@@ -1,16 +1,16 @@
-//! openraft's runtime: tokio, without openraft's RPC timeouts.
+//! openraft's runtime: tokio, with sq's tasks.
 
 use std::time::Duration;
 
-use openraft::{AsyncRuntime, TokioRuntime};
+use openraft::{AsyncRuntime, Instant as _};
+use openraft_rt_tokio::{TokioInstant, TokioRuntime};
 use sq_sim::{Clock, Instant, SystemClock};
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::task::JoinHandle;
 use tokio::time::{Sleep, Timeout};
 
-/// openraft limits a vote request to less than the leader lease, which is configured to be almost
-/// zero. This floor leaves time for the voter's fsync.
-const MIN_TIMEOUT: Duration = Duration::from_secs(5);
+/// The resolution of tokio's timers.
+const TICK: Duration = Duration::from_millis(1);
 
 /// Raft runs on tokio's clock, which tests and simulators pause.
 pub(super) fn now() -> Instant {
@@ -33,20 +33,32 @@ pub(super) async fn run_blocking<T: Send + 'static>(
     }
 }
 
-#[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct Runtime;
+#[derive(Debug)]
+pub(crate) struct Runtime(TokioRuntime);
 
 impl AsyncRuntime for Runtime {
     type JoinError = <TokioRuntime as AsyncRuntime>::JoinError;
     type JoinHandle<T: Send + 'static> = JoinHandle<T>;
     type Sleep = Sleep;
-    type Instant = Instant;
+    type Instant = TokioInstant;
     type TimeoutError = <TokioRuntime as AsyncRuntime>::TimeoutError;
     type Timeout<R, T: Future<Output = R> + Send> = Timeout<T>;
     type ThreadLocalRng = <TokioRuntime as AsyncRuntime>::ThreadLocalRng;
-    type OneshotSender<T: Send> = <TokioRuntime as AsyncRuntime>::OneshotSender<T>;
-    type OneshotReceiverError = <TokioRuntime as AsyncRuntime>::OneshotReceiverError;
-    type OneshotReceiver<T: Send> = <TokioRuntime as AsyncRuntime>::OneshotReceiver<T>;
+    type Mpsc = <TokioRuntime as AsyncRuntime>::Mpsc;
+    #[cfg(test)]
+    type Watch = crate::simulation::watch::InOrder;
+    #[cfg(not(test))]
+    type Watch = <TokioRuntime as AsyncRuntime>::Watch;
+    type Oneshot = <TokioRuntime as AsyncRuntime>::Oneshot;
+    type Mutex<T: Send + 'static> = <TokioRuntime as AsyncRuntime>::Mutex<T>;
+
+    fn new(threads: usize) -> Self {
+        Self(TokioRuntime::new(threads))
+    }
+
+    fn block_on<F: Future<Output = T>, T>(&mut self, future: F) -> T {
+        self.0.block_on(future)
+    }
 
     fn spawn<T>(future: T) -> JoinHandle<T::Output>
     where
@@ -59,20 +71,26 @@ impl AsyncRuntime for Runtime {
     }
 
     fn sleep(duration: Duration) -> Sleep {
-        Self::sleep_until(now() + duration)
+        Self::sleep_until(TokioInstant::now() + duration)
     }
 
-    fn sleep_until(deadline: Instant) -> Sleep {
+    fn sleep_until(deadline: TokioInstant) -> Sleep {
         #[cfg(test)]
         TIMERS.set(TIMERS.get() + 1);
-        tokio::time::sleep_until(deadline)
+        // openraft pauses for a microsecond between syncs, which tokio would round up to a tick.
+        let now = TokioInstant::now();
+        let is_short = deadline <= now + Duration::from_micros(1);
+        TokioRuntime::sleep_until(if is_short { now - TICK } else { deadline })
     }
 
     fn timeout<R, F: Future<Output = R> + Send>(duration: Duration, future: F) -> Timeout<F> {
-        TokioRuntime::timeout(duration.max(MIN_TIMEOUT), future)
+        TokioRuntime::timeout(duration, future)
     }
 
-    fn timeout_at<R, F: Future<Output = R> + Send>(deadline: Instant, future: F) -> Timeout<F> {
+    fn timeout_at<R, F: Future<Output = R> + Send>(
+        deadline: TokioInstant,
+        future: F,
+    ) -> Timeout<F> {
         TokioRuntime::timeout_at(deadline, future)
     }
 
@@ -83,10 +101,6 @@ impl AsyncRuntime for Runtime {
     // Only used to draw the election timeout, whose configured range has one value.
     fn thread_rng() -> Self::ThreadLocalRng {
         TokioRuntime::thread_rng()
-    }
-
-    fn oneshot<T: Send>() -> (Self::OneshotSender<T>, Self::OneshotReceiver<T>) {
-        TokioRuntime::oneshot()
     }
 }
 

@@ -14,14 +14,15 @@
 use std::time::Duration;
 
 use ::bytes::{Bytes, BytesMut};
+use openraft::AsyncRuntime;
+use openraft::async_runtime::WatchReceiver;
 use openraft::raft::SnapshotResponse;
-use openraft::{AsyncRuntime, Raft, Snapshot};
 use tokio::sync::Mutex;
 use tokio::task::JoinHandle;
 
 use super::rpc::{Answer, Piece, Transfer};
 use super::runtime::Runtime;
-use super::{Machine, ReceiveError, SnapshotMeta, Types, Vote};
+use super::{Machine, Raft, ReceiveError, Snapshot, SnapshotMeta, Vote};
 
 enum Stage {
     /// Grows with the bytes that arrive, never by the announced length.
@@ -33,7 +34,7 @@ enum Stage {
 
 /// Receives one snapshot at a time.
 pub(super) struct Receiver {
-    raft: Raft<Types>,
+    raft: Raft,
     machine: Machine,
     /// How long a piece waits for an installation.
     wait: Duration,
@@ -41,7 +42,7 @@ pub(super) struct Receiver {
 }
 
 impl Receiver {
-    pub(super) fn new(raft: Raft<Types>, machine: Machine, wait: Duration) -> Self {
+    pub(super) fn new(raft: Raft, machine: Machine, wait: Duration) -> Self {
         Self {
             raft,
             machine,
@@ -56,7 +57,7 @@ impl Receiver {
             offset,
             bytes,
         } = piece;
-        let own_vote = self.raft.server_metrics().borrow().vote;
+        let own_vote = self.raft.server_metrics().borrow_watched().vote;
         if own_vote > transfer.vote {
             return Ok(Answer::Snapshot(SnapshotResponse::new(own_vote)));
         }
@@ -105,13 +106,12 @@ impl Receiver {
         &self,
         vote: Vote,
         meta: SnapshotMeta,
-        bytes: Bytes,
+        snapshot: Bytes,
     ) -> impl Future<Output = Result<Vote, ReceiveError>> + use<> {
         let (raft, machine) = (self.raft.clone(), self.machine.clone());
         async move {
             // An unreadable snapshot would stop the node.
-            let _decoded = machine.decode(&bytes).await?;
-            let snapshot = Box::new(bytes);
+            let _decoded = machine.decode(&snapshot).await?;
             let answer = raft
                 .install_full_snapshot(vote, Snapshot { meta, snapshot })
                 .await;

@@ -21,7 +21,6 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use ::bytes::{Buf, BufMut, Bytes, BytesMut};
-use openraft::LeaderId;
 use sq_sim::{FileHandle, FileSystem, create_dir_durably};
 use sq_storage::journal::JournaledFileSystem;
 
@@ -208,7 +207,7 @@ fn io(path: &Path, source: std::io::Error) -> VoteFileError {
 
 impl Slot {
     fn encode(self) -> Bytes {
-        let vote = self.0.unwrap_or_default();
+        let vote = self.0.unwrap_or(Vote::new(0, 0));
         let mut out = BytesMut::with_capacity(SLOT_LEN);
         out.put_slice(MAGIC);
         out.put_u16(VERSION);
@@ -231,7 +230,10 @@ impl Slot {
         let term = rest.try_get_u64().ok()?;
         let node = rest.try_get_u64().ok()?;
         let vote = Vote {
-            leader_id: LeaderId::new(term, node),
+            leader_id: super::LeaderId {
+                term,
+                node_id: node,
+            },
             committed,
         };
         let slot = Self(is_there.then_some(vote));

@@ -183,8 +183,7 @@ impl MetaState {
             peer_address: address.to_owned(),
             listeners: self
                 .member(id)
-                .map(|member| member.listeners.clone())
-                .unwrap_or_default(),
+                .map_or_default(|member| member.listeners.clone()),
             state: self
                 .member(id)
                 .map_or(MemberState::Active, |member| member.state),

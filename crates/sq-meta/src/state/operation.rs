@@ -317,6 +317,13 @@ pub(crate) struct Proposal {
     pub(crate) operation: Operation,
 }
 
+impl std::fmt::Display for Proposal {
+    /// For openraft's log, which must not show an operation's secrets.
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "proposal {:?}", self.id)
+    }
+}
+
 impl<T: Into<Operation>> From<T> for Proposal {
     fn from(operation: T) -> Self {
         Self {

@@ -40,8 +40,7 @@ fn tier(cluster: &Cluster) -> Tier {
     cluster
         .meta
         .tier(cluster.partition)
-        .map(|tier| (**tier).clone())
-        .unwrap_or_default()
+        .map_or_default(|tier| (**tier).clone())
 }
 
 fn commit(id: u64, sequence: u64, base: u64, end: u64) -> TierChange {

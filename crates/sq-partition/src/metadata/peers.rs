@@ -51,12 +51,12 @@ impl Metadata {
 
     /// Reads from the cluster. A standalone broker gets the default.
     pub fn of_cluster<T: Default>(&self, read: impl FnOnce(&Cluster) -> T) -> T {
-        self.cluster().map(read).unwrap_or_default()
+        self.cluster().map_or_default(read)
     }
 
     /// Reads from the replication service. A standalone broker gets the default.
     pub fn of_replicas<T: Default>(&self, read: impl FnOnce(&Replicator) -> T) -> T {
-        self.replicator().map(|all| read(all)).unwrap_or_default()
+        self.replicator().map_or_default(|all| read(all))
     }
 
     /// The bytes of this broker's replicas that clients can read. `None` for a standalone broker, whose logs know theirs.

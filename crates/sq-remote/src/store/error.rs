@@ -207,7 +207,7 @@ fn explain(error: &dyn std::error::Error) -> (String, String) {
         return (code.to_owned(), format!("{outer}."));
     }
     let causes = std::iter::successors(error.source(), |cause| cause.source());
-    let root = causes.last().map(ToString::to_string).unwrap_or_default();
+    let root = causes.last().map_or_default(ToString::to_string);
     let no_identity = |name: &str| {
         let cause = before(&root, "<");
         format!("no credentials were found; set {name}, or give this machine an identity ({cause})")

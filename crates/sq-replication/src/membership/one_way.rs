@@ -137,7 +137,7 @@ impl Service {
     /// Its lease would otherwise outlast the election of its successor.
     pub(super) async fn last_heard_by_quorum(&self, answered: Instant) -> Instant {
         let (inner, status) = (&self.cluster.inner, self.log.quorum().await);
-        let voters = status.map(|status| status.voters).unwrap_or_default();
+        let voters = status.map_or_default(|status| status.voters);
         let mut silences: Vec<_> = match &*inner.detector.lock() {
             Some(detector) => voters.iter().map(|id| detector.silence(*id)).collect(),
             None => Vec::new(),

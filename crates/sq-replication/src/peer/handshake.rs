@@ -340,7 +340,7 @@ mod tests {
     fn signed(message: &str, kind: Option<&Kind>) -> Verdict {
         let mut verdict = Verdict {
             refusal: message.to_owned(),
-            kind: kind.map(Kind::encode).unwrap_or_default(),
+            kind: kind.map_or_default(Kind::encode),
             ..Verdict::default()
         };
         verdict.sign(b"key", &Hello::default(), b"nonce").unwrap();

@@ -2,8 +2,6 @@
 //! handshake, and the refusal says whether it may found a cluster. Silence would look like a member
 //! that hangs.
 
-use std::convert::Infallible;
-
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use parking_lot::Mutex;
@@ -58,7 +56,7 @@ impl Lobby {
     }
 
     /// Runs until it is dropped. The listener can then be used again.
-    pub(crate) async fn serve(&self, local: &Local, listener: &mut dyn Listener) -> Infallible {
+    pub(crate) async fn serve(&self, local: &Local, listener: &mut dyn Listener) -> ! {
         let mut handshakes = FuturesUnordered::new();
         loop {
             let has_room = handshakes.len() < MAX_HANDSHAKES;

@@ -137,10 +137,7 @@ fn for_clients(identity: &Identity, now_ms: u64) -> Flaws {
         let text = "the certificate may not sign a handshake; reissue it with digitalSignature in keyUsage";
         flaws.insert(Flaw::KeyUsage, text.to_owned());
     }
-    let path = chain
-        .first()
-        .map(|leaf| path_from(leaf, chain))
-        .unwrap_or_default();
+    let path = chain.first().map_or_default(|leaf| path_from(leaf, chain));
     let issuers: Vec<_> = path
         .iter()
         .skip(1)

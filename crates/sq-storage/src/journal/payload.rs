@@ -67,7 +67,7 @@ mod tests {
             }));
             let whole = payload.parts.concat().into();
             let decoded = decode(&whole).unwrap().into_iter();
-            let decoded = decoded.map(|entry| entry.write.map(|w| w.data).unwrap_or_default());
+            let decoded = decoded.map(|entry| entry.write.map_or_default(|w| w.data));
             assert!(payload.data == sent && decoded.eq(sent));
         }
     }

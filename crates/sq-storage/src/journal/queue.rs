@@ -34,7 +34,7 @@ pub(super) struct Append {
     /// The handle that it came through.
     pub(super) handle: Arc<dyn FileHandle>,
     pub(super) position: u64,
-    pub(super) data: SmallVec<[Bytes; 2]>,
+    pub(super) data: SmallVec<Bytes, 2>,
     pub(super) padding: u16,
     pub(super) history: History,
 }

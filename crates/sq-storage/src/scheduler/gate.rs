@@ -80,7 +80,7 @@ impl<P: Policy> Gate<P> {
     }
 
     fn update<T>(&self, change: impl FnOnce(&mut State<P>, Instant) -> T) -> T {
-        let mut woken = SmallVec::<[Waker; 4]>::new();
+        let mut woken = SmallVec::<Waker, 4>::new();
         let mut state = self.state.lock();
         let now = self.clock.now();
         let result = change(&mut state, now);

@@ -61,7 +61,7 @@ impl Zeroing {
         let taken = self
             .0
             .used
-            .fetch_update(Ordering::AcqRel, Ordering::Acquire, |used| {
+            .try_update(Ordering::AcqRel, Ordering::Acquire, |used| {
                 Some(used + granted(used)).filter(|&more| more > used)
             });
         BudgetPermit {

@@ -12,7 +12,7 @@ use crate::support::{DIR, Machine, Writer, block_on, segment, value};
 /// The same manifest as version 1 wrote it.
 fn as_version_1(manifest: &[u8]) -> Vec<u8> {
     let mut old = b"SQMF\x00\x01\x00\x00".to_vec();
-    for line in manifest[8..].chunks_exact(64) {
+    for line in manifest[8..].as_chunks::<64>().0 {
         let sealed = line[0] == 2;
         let flags = line[1] & 1;
         let mut fields = [&[line[0], flags], &line[2..24], &[0; 20]].concat();

@@ -89,7 +89,7 @@ impl Log {
             .with_log_start_offset(self.start)
             .with_high_watermark(self.end)
             .with_last_stable_offset(self.open.unwrap_or(self.end))
-            .with_records(Some(records).filter(|_| is_in_range))
+            .with_records(is_in_range.then_some(records))
     }
 }
 

@@ -62,9 +62,7 @@ impl Aspect {
                     .collect_map()
             } else {
                 let topic = broker.topics.current().by_name(name).cloned();
-                topic
-                    .map(|topic| self.of_topic(broker, &topic))
-                    .unwrap_or_default()
+                topic.map_or_default(|topic| self.of_topic(broker, &topic))
             });
         }
         all

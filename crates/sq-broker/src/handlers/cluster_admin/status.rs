@@ -135,8 +135,8 @@ pub(super) fn describe_brokers(
 ) -> ClusterStatus {
     let liveness = cluster.map(|cluster| cluster.liveness().borrow().clone());
     let replicas = state.replica_counts();
-    let usage = cluster.map(Cluster::usage).unwrap_or_default();
-    let slow = cluster.map(Cluster::slow_brokers).unwrap_or_default();
+    let usage = cluster.map_or_default(Cluster::usage);
+    let slow = cluster.map_or_default(Cluster::slow_brokers);
     let ids: BTreeSet<_> = state
         .members()
         .map(|member| member.id)

@@ -170,11 +170,7 @@ fn topic_offsets(
             _ => topics.push(
                 DescribeShareGroupOffsetsResponseTopic::default()
                     .with_topic_name(text(name).into())
-                    .with_topic_id(
-                        topic
-                            .map(|topic| topic.record.id.uuid())
-                            .unwrap_or_default(),
-                    )
+                    .with_topic_id(topic.map_or_default(|topic| topic.record.id.uuid()))
                     .with_partitions(vec![partition]),
             ),
         }
@@ -212,7 +208,7 @@ pub(in crate::handlers) async fn alter_offsets(
                     });
                 topics.push(
                     altered::AlterShareGroupOffsetsResponseTopic::default()
-                        .with_topic_id(topic.map(|topic| topic.id).unwrap_or_default())
+                        .with_topic_id(topic.map_or_default(|topic| topic.id))
                         .with_partitions(partitions.collect())
                         .with_topic_name(asked.topic_name),
                 );
@@ -233,12 +229,7 @@ pub(in crate::handlers) async fn delete_offsets(
 ) -> kafka::DeleteShareGroupOffsetsResponse {
     let id = request.group_id.clone();
     let queued = broker.coordinator.submit(&id, move |groups, cx| {
-        let id_of = |name: &str| {
-            cx.topics
-                .named(name)
-                .map(|topic| topic.id)
-                .unwrap_or_default()
-        };
+        let id_of = |name: &str| cx.topics.named(name).map_or_default(|topic| topic.id);
         let ids: Vec<_> = request
             .topics
             .iter()

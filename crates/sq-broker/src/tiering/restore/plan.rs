@@ -39,10 +39,7 @@ impl Planned {
                 topic: source.id,
                 partition,
             };
-            let mut tier = state
-                .tier(id)
-                .map(|tier| Tier::clone(tier))
-                .unwrap_or_default();
+            let mut tier = state.tier(id).map_or_default(|tier| Tier::clone(tier));
             // The group offsets are written to a new log.
             if is_internal(source) {
                 tier.start = 0;

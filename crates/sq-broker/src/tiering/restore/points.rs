@@ -101,7 +101,7 @@ impl<'a> Points<'a> {
                 Err(error) => return Err(error.into()),
             }
             if page.points.len() >= query.limit || rows >= PAGE_ROWS || clock.now() >= deadline {
-                page.next = Some(number).filter(|_| oldest != Some(number));
+                page.next = (oldest != Some(number)).then_some(number);
                 break;
             }
         }

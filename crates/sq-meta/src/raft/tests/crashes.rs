@@ -4,7 +4,7 @@ use openraft::storage::RaftLogStorage;
 use sq_sim::{InMemoryFileSystem, Keep};
 
 use super::support::{Durable, Opened, Stop, block_on, entries, id};
-use crate::raft::{StorageError, Vote};
+use crate::raft::Vote;
 
 /// One storage operation of a workload.
 #[derive(Clone, Debug)]
@@ -37,11 +37,15 @@ fn life() -> Vec<Step> {
     ]
 }
 
-pub(super) async fn perform(node: &mut Opened, step: &Step) -> Result<(), StorageError> {
+pub(super) async fn perform(node: &mut Opened, step: &Step) -> std::io::Result<()> {
     match step {
         Step::Vote(term) => node.vote(*term).await,
         Step::Append(term, from, count) => node.append(entries(*term, *from..from + count)).await,
-        Step::Truncate(term, since) => node.log.truncate(id(*term, *since)).await,
+        Step::Truncate(term, since) => {
+            node.log
+                .truncate_after(since.checked_sub(1).map(|last| id(*term, last)))
+                .await
+        }
         Step::Snapshot(upto) => node.snapshot(*upto).await,
         Step::Purge(term, upto) => node.log.purge(id(*term, *upto)).await,
     }

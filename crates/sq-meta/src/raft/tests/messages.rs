@@ -1,14 +1,12 @@
 //! Raft RPC encoding.
 
 use ::bytes::Bytes;
-use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse,
-};
+use openraft::raft::{AppendEntriesRequest, SnapshotResponse, VoteRequest, VoteResponse};
 use proptest::prelude::*;
 
 use super::support::{entries, id};
 use crate::codec::Damage;
-use crate::raft::rpc::{Answer, Piece, Request, Transfer};
+use crate::raft::rpc::{Answer, Appended, Piece, Request, Transfer};
 use crate::raft::{Membership, SnapshotMeta, StoredMembership, Vote};
 
 fn vote() -> Vote {
@@ -22,9 +20,8 @@ fn requests() -> Vec<Bytes> {
         last_log_id: Some(id(3, 9)),
         last_membership: StoredMembership::new(
             Some(id(2, 4)),
-            Membership::new(vec![[1].into()], ()),
+            Membership::new_with_defaults(vec![[1].into()], []),
         ),
-        snapshot_id: "T3-N1-9".to_owned(),
     };
     let requests = [
         Request::Append(AppendEntriesRequest {
@@ -57,10 +54,9 @@ fn requests() -> Vec<Bytes> {
 
 fn answers() -> Vec<Bytes> {
     let answers = [
-        Answer::Append(AppendEntriesResponse::Success),
-        Answer::Append(AppendEntriesResponse::PartialSuccess(Some(id(2, 3)))),
-        Answer::Append(AppendEntriesResponse::Conflict),
-        Answer::Append(AppendEntriesResponse::HigherVote(vote())),
+        Answer::Append(Appended::Success),
+        Answer::Append(Appended::Conflict),
+        Answer::Append(Appended::HigherVote(vote())),
         Answer::PreVote(true),
         Answer::Received(6),
         Answer::Vote(VoteResponse::new(vote(), Some(id(1, 2)), true)),
@@ -69,9 +65,13 @@ fn answers() -> Vec<Bytes> {
     answers.iter().map(Answer::encode).collect()
 }
 
-/// Whatever is decoded encodes to the same bytes.
+/// Whatever is decoded encodes to the same bytes, but for a snapshot's id.
 fn check(bytes: &Bytes) -> (bool, bool) {
-    let request = Request::decode(bytes).map(|r| assert_eq!(r.encode(), bytes));
+    let request = Request::decode(bytes).map(|request| {
+        let again = request.encode();
+        let has_id = matches!(request, Request::Snapshot(..) | Request::Piece(_));
+        assert!(again == bytes || has_id && again.len() < bytes.len());
+    });
     let answer = Answer::decode(bytes).map(|a| assert_eq!(a.encode(), bytes));
     (request.is_ok(), answer.is_ok())
 }

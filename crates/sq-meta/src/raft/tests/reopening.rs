@@ -1,15 +1,15 @@
 //! Recovery and rejection of damaged Raft storage.
 
+use openraft::EntryPayload;
 use openraft::storage::{RaftLogStorage, RaftStateMachine};
-use openraft::{EntryPayload, Snapshot};
 use sq_sim::{InMemoryFileSystem, Keep};
 use sq_storage::journal::unjournaled;
 
 use super::support::{DIR, Opened, Stop, block_on, entries, entry, id};
 use crate::raft::record::{Body, Piece, Record};
 use crate::raft::{
-    Entry, JournalError, Membership, Node, NodeConfig, OpenError, SnapshotMeta, StorageError,
-    StoredMembership, Types, VoteFileError, read,
+    Entry, JournalError, Membership, Node, NodeConfig, OpenError, Snapshot, SnapshotMeta,
+    StoredMembership, VoteFileError, read,
 };
 use crate::state::operation::Operation;
 
@@ -41,7 +41,7 @@ fn an_acknowledged_truncation_survives_a_power_loss() {
         let mut node = Opened::on(&fs, 1).await;
         node.append(entries(1, 1..11)).await.unwrap();
         node.vote(2).await.unwrap();
-        node.log.truncate(id(1, 6)).await.unwrap();
+        node.log.truncate_after(Some(id(1, 5))).await.unwrap();
         fs.power_loss(Keep::None);
         let found = Opened::on(&fs, 2).await.durable().await;
         assert_eq!(found.vote.unwrap().leader_id.term, 2);
@@ -50,14 +50,14 @@ fn an_acknowledged_truncation_survives_a_power_loss() {
 }
 
 /// A leader's snapshot up to entry 40.
-async fn leaders_snapshot() -> Snapshot<Types> {
+async fn leaders_snapshot() -> Snapshot {
     let mut leader = Opened::on(&InMemoryFileSystem::new(2), 1).await;
     leader.append(entries(2, 0..50)).await.unwrap();
     leader.snapshot(40).await.unwrap();
     leader.store.get_current_snapshot().await.unwrap().unwrap()
 }
 
-async fn install(node: &mut Opened, snapshot: &Snapshot<Types>) -> Result<(), StorageError> {
+async fn install(node: &mut Opened, snapshot: &Snapshot) -> std::io::Result<()> {
     let bytes = snapshot.snapshot.clone();
     node.store.install_snapshot(&snapshot.meta, bytes).await
 }
@@ -155,11 +155,11 @@ fn concurrent_snapshot_saves_keep_the_newest() {
             let meta = |index: u64| SnapshotMeta {
                 last_log_id: Some(id(0, index)),
                 last_membership: StoredMembership::default(),
-                snapshot_id: index.to_string(),
             };
             // Several chunks each.
-            let bytes =
-                |meta: &SnapshotMeta| ::bytes::Bytes::from(meta.snapshot_id.repeat(300_000));
+            let bytes = |meta: &SnapshotMeta| {
+                ::bytes::Bytes::from(meta.last_log_id.unwrap().index.to_string().repeat(300_000))
+            };
             let (one, other) = (meta(first), meta(second));
             let (of_one, of_other) = (bytes(&one), bytes(&other));
             let journal = node.log.journal();
@@ -330,11 +330,11 @@ fn records() -> Vec<Record> {
     let membership = Membership::new(
         vec![[1].into(), [1, 2].into()],
         std::collections::BTreeMap::from(nodes),
-    );
+    )
+    .unwrap();
     let meta = SnapshotMeta {
         last_log_id: Some(id(3, 9)),
         last_membership: StoredMembership::new(Some(id(2, 4)), membership.clone()),
-        snapshot_id: "T3-N1-9".to_owned(),
     };
     let piece = |number, meta| {
         Body::Snapshot(Piece {
@@ -409,7 +409,7 @@ fn a_corrupt_snapshot_does_not_replace_the_current_one() {
             last_log_id: Some(id(0, 9)),
             ..held.meta.clone()
         };
-        let bad = Box::new(bad.into());
+        let bad = bad.into();
         assert!(node.store.install_snapshot(&meta, bad).await.is_err());
         let still = node.store.get_current_snapshot().await.unwrap().unwrap();
         assert_eq!(still.meta, held.meta);
@@ -460,7 +460,7 @@ fn replay_accepts_a_journal_that_starts_with_truncated_entries() {
             node.snapshot(5).await.unwrap();
             node.log.purge(id(0, 5)).await.unwrap();
             node.append(entries(0, last..last + 6)).await.unwrap();
-            node.log.truncate(id(0, 6)).await.unwrap();
+            node.log.truncate_after(Some(id(0, 5))).await.unwrap();
             node.append(entries(1, 6..7)).await.unwrap();
             node.snapshot(6).await.unwrap();
             assert!(journal_begins_at(&fs) > 0, "nothing is removed");
@@ -486,7 +486,7 @@ fn the_membership_is_in_the_snapshot() {
     block_on(async {
         let fs = InMemoryFileSystem::new(1);
         let mut node = Opened::on(&fs, 1).await;
-        let membership = Membership::new(vec![[1, 2].into()], ());
+        let membership = Membership::new_with_defaults(vec![[1, 2].into()], []);
         let joined = Entry {
             log_id: id(0, 0),
             payload: EntryPayload::Membership(membership.clone()),
@@ -511,7 +511,7 @@ fn a_leader_with_no_entry_in_its_term_starts_with_all_commits() {
         let me = std::collections::BTreeMap::from([(1, openraft::BasicNode::default())]);
         let first = Entry {
             log_id: id(0, 0),
-            payload: EntryPayload::Membership(Membership::new(vec![[1].into()], me)),
+            payload: EntryPayload::Membership(Membership::from(me)),
         };
         node.append(vec![first]).await.unwrap();
         node.append(entries(1, 1..10)).await.unwrap();

@@ -4,7 +4,7 @@ use std::future::Future;
 use std::sync::Arc;
 
 use openraft::storage::{RaftLogStorage, RaftLogStorageExt, RaftStateMachine};
-use openraft::{EntryPayload, LeaderId, RaftLogReader, RaftSnapshotBuilder};
+use openraft::{EntryPayload, RaftLogReader, RaftSnapshotBuilder};
 pub(super) use sq_sim::Stop;
 use sq_sim::{InMemoryFileSystem, VirtualClock};
 use sq_storage::SegmentIds;
@@ -13,9 +13,7 @@ use sq_storage::journal::unjournaled;
 
 use crate::raft::log_store::LogStore;
 use crate::raft::machine::Store;
-use crate::raft::{
-    Entry, LogId, Machine, OpenError, StorageError, StoreConfig, StoredMembership, Vote, read,
-};
+use crate::raft::{Entry, LogId, Machine, OpenError, StoreConfig, StoredMembership, Vote, read};
 use crate::state::operation::Operation;
 
 pub(super) const DIR: &str = "/data/node";
@@ -29,7 +27,7 @@ pub(super) fn block_on<T>(future: impl Future<Output = T>) -> T {
 }
 
 pub(super) fn id(term: u64, index: u64) -> LogId {
-    LogId::new(LeaderId::new(term, 1), index)
+    LogId::new(Vote::new(term, 1).leader_id, index)
 }
 
 /// An entry whose payload is unique to its term and index.
@@ -103,20 +101,26 @@ impl Opened {
         Self::try_on(fs, seed).await.unwrap()
     }
 
-    pub(super) async fn append(&mut self, entries: Vec<Entry>) -> Result<(), StorageError> {
-        self.log.blocking_append(entries).await
+    pub(super) async fn append(&mut self, entries: Vec<Entry>) -> std::io::Result<()> {
+        self.log
+            .blocking_append(entries)
+            .await
+            .map_err(std::io::Error::other)
     }
 
-    pub(super) async fn vote(&mut self, term: u64) -> Result<(), StorageError> {
+    pub(super) async fn vote(&mut self, term: u64) -> std::io::Result<()> {
         self.log.save_vote(&Vote::new(term, 1)).await
     }
 
     /// Applies the log up to an index and snapshots it.
-    pub(super) async fn snapshot(&mut self, upto: u64) -> Result<(), StorageError> {
+    pub(super) async fn snapshot(&mut self, upto: u64) -> std::io::Result<()> {
         let applied = self.store.applied_state().await?.0;
         let from = applied.map_or(0, |id| id.index + 1);
         let entries = self.log.try_get_log_entries(from..=upto).await?;
-        self.store.apply(entries).await?;
+        let entries = entries.into_iter().map(|entry| Ok((entry, None)));
+        self.store
+            .apply(futures_util::stream::iter(entries))
+            .await?;
         let mut builder = self.store.get_snapshot_builder().await;
         builder.build_snapshot().await.map(drop)
     }

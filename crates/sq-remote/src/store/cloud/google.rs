@@ -89,6 +89,8 @@ fn build(
     let builder = GoogleCloudStorageBuilder::new().with_client_options(client.options);
     let mut builder = configure(builder, false)
         .with_bucket_name(bucket)
+        // Only the XML API has the codes that tell a missing object from a protected one.
+        .with_disable_bulk_delete(true)
         .with_retry(client.retry)
         .with_http_connector(client.connector);
     if let Some(endpoint) = variables.get(NAMES.endpoint) {

@@ -117,10 +117,7 @@ impl Progress {
         outcome
     }
 
-    async fn follow_queues<S: Future<Output = Queues>>(
-        &self,
-        sample: impl Fn() -> S,
-    ) -> std::convert::Infallible {
+    async fn follow_queues<S: Future<Output = Queues>>(&self, sample: impl Fn() -> S) -> ! {
         let mut candidates = None::<Candidates>;
         loop {
             let before = self.last();

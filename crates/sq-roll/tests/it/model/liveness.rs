@@ -96,7 +96,7 @@ impl Healing {
 
     fn written(world: &World, epoch: u8) -> Vec<u8> {
         let ids = |roll: &Roll| [Some(roll.active()), roll.unsealed().map(|(old, _)| old)];
-        let ids = world.roll(epoch).map(|roll| ids(roll)).unwrap_or_default();
+        let ids = world.roll(epoch).map_or_default(|roll| ids(roll));
         ids.into_iter().flatten().map(slot).collect()
     }
 

@@ -86,7 +86,7 @@ impl Shared {
     }
 
     /// Evicts until the limits hold. Returns the tails that it visited, to be dropped after the lock is released.
-    fn evict(&self, order: &mut Order, dropped: &mut Dropped) -> SmallVec<[Arc<Tail>; 2]> {
+    fn evict(&self, order: &mut Order, dropped: &mut Dropped) -> SmallVec<Arc<Tail>, 2> {
         let mut visited = SmallVec::new();
         loop {
             let oldest = if order.base.bytes > self.base_bytes {
@@ -213,7 +213,7 @@ struct Held {
 }
 
 /// Evicted writes, which are freed after the locks are released.
-type Dropped = SmallVec<[WriteBuffer; 2]>;
+type Dropped = SmallVec<WriteBuffer, 2>;
 
 impl Held {
     /// Whether a reader has yet to read the oldest append.
@@ -301,7 +301,7 @@ impl Tail {
         if self.was_read.load(Relaxed)
             || self
                 .unread_appends
-                .fetch_update(Relaxed, Relaxed, count)
+                .try_update(Relaxed, Relaxed, count)
                 .is_ok()
         {
             return true;

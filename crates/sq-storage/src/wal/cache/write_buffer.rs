@@ -10,10 +10,10 @@ use crate::wal::format::payload::Payload;
 use crate::wal::format::stored_frame::StoredFrame;
 
 /// The buffers of one write. A small write has one buffer plus padding, and both fit inline.
-pub(crate) type Buffers = SmallVec<[Bytes; 2]>;
+pub(crate) type Buffers = SmallVec<Bytes, 2>;
 
 /// The position and header of each frame of one write.
-pub(crate) type Headers<P> = SmallVec<[(P, FrameHeader); 1]>;
+pub(crate) type Headers<P> = SmallVec<(P, FrameHeader), 1>;
 
 /// The frames of one write, in their original buffers. Readers get slices of them.
 #[derive(Debug)]
