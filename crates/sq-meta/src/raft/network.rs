@@ -110,9 +110,9 @@ impl Peer {
                 Answer::Received(len) => usize::try_from(len).ok(),
                 answer => return Ok(answer),
             };
-            let start = start
-                .filter(|start| *start <= bytes.len())
-                .ok_or_else(mismatched)?;
+            let Some(start) = start.filter(|start| *start <= bytes.len()) else {
+                return Err(self.mismatched().await);
+            };
             self.network.machine.postpone_snapshot();
             range = start..bytes.len().min(start + PIECE_BYTES);
         }
@@ -134,10 +134,19 @@ impl Peer {
                 .leadership
                 .lock()
                 .accepted_by(self.id, now()),
-            // This replaces openraft's backoff, and paces heartbeats and votes too.
-            Err(_) => Runtime::sleep(self.network.heartbeat / 2).await,
+            Err(_) => self.pause().await,
         }
         answer.map_err(|error| NetworkError::new(&error))
+    }
+
+    /// Follows each failure. It replaces openraft's backoff, and paces heartbeats and votes too.
+    async fn pause(&self) {
+        Runtime::sleep(self.network.heartbeat / 2).await;
+    }
+
+    async fn mismatched(&self) -> NetworkError {
+        self.pause().await;
+        NetworkError::new(&io::Error::other("the response does not match the request"))
     }
 
     async fn try_call(&self, request: &Request) -> io::Result<Answer> {
@@ -154,10 +163,6 @@ impl Peer {
         let answer = tokio::time::timeout(limit, transport.call(to, request)).await??;
         Answer::decode(&answer).map_err(io::Error::other)
     }
-}
-
-fn mismatched() -> NetworkError {
-    NetworkError::new(&io::Error::other("the response does not match the request"))
 }
 
 type NetworkError = openraft::errors::NetworkError<Types>;
@@ -189,7 +194,7 @@ impl RaftNetworkV2<Types> for Peer {
             (Answer::Append(Appended::HigherVote(vote)), _) => {
                 Ok(Err(AppendError::HigherVote(vote)))
             }
-            _ => Err(mismatched().into()),
+            _ => Err(self.mismatched().await.into()),
         }
     }
 
@@ -201,7 +206,7 @@ impl RaftNetworkV2<Types> for Peer {
         let mut retries = 0..3;
         loop {
             let Answer::Vote(answer) = self.call(&Request::Vote(request.clone())).await? else {
-                return Err(mismatched().into());
+                return Err(self.mismatched().await.into());
             };
             // A lease refuses it if the voter's vote has just changed, or for 1 ms on release 0.1.4.
             let is_leased = answer.vote < request.vote && answer.last_log_id <= request.last_log_id;
@@ -224,7 +229,7 @@ impl RaftNetworkV2<Types> for Peer {
             closed = cancel => Err(closed.into()),
             answer = self.send_snapshot(vote, snapshot) => match answer? {
                 Answer::Snapshot(answer) => Ok(answer),
-                _ => Err(mismatched().into()),
+                _ => Err(self.mismatched().await.into()),
             },
         }
     }

@@ -30,6 +30,8 @@ struct Network {
     cut_off: Mutex<Option<BrokerId>>,
     /// Its requests arrive, but nothing reaches it.
     deaf: Mutex<Option<BrokerId>>,
+    /// It answers every request as a pre-vote. The number counts those requests.
+    confused: Mutex<Option<(BrokerId, u32)>>,
     time_per_byte: Mutex<Duration>,
     drop_next_snapshot_reply: AtomicBool,
     snapshots: Mutex<snapshots::Traffic>,
@@ -51,6 +53,13 @@ impl Transport for Link {
         let is_cut = cut_off.is_some_and(|b| b == self.from || b == to);
         if is_cut || self.is_dead.load(Ordering::Relaxed) {
             return Err(unreachable());
+        }
+        if let Some((confused, count)) = &mut *self.network.confused.lock().unwrap()
+            && *confused == to
+            && *count < 1_000
+        {
+            *count += 1;
+            return Ok(Bytes::from_static(&[1, 14, 0]));
         }
         let log = self.network.running.lock().unwrap().get(&to).cloned();
         let deaf = *self.network.deaf.lock().unwrap();
@@ -212,6 +221,19 @@ fn a_commit_reaches_followers_before_the_next_heartbeat() {
             assert!(began.elapsed() < HEARTBEAT / 10, "{:?}", began.elapsed());
             SystemClock.sleep(HEARTBEAT / 3).await;
         }
+    });
+}
+
+#[test]
+fn an_answer_of_the_wrong_kind_is_followed_by_a_pause() {
+    block_on(async {
+        let cluster = Cluster::new(2).await;
+        let follower = BrokerId((cluster.leader().await + 1) % 3);
+        *cluster.network.confused.lock().unwrap() = Some((follower, 0));
+        cluster.allocate().await;
+        SystemClock.sleep(HEARTBEAT * 5).await;
+        let (_, count) = cluster.network.confused.lock().unwrap().unwrap();
+        assert!((5..50).contains(&count), "{count}");
     });
 }
 
