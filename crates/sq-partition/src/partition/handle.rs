@@ -115,6 +115,7 @@ impl Partition {
                     // Queued batches were accepted under the old limit.
                     current.max_frame_bytes = current.max_frame_bytes.max(config.max_frame_bytes);
                 });
+                p.bypass.shut();
             }
             Backend::Replicated(p) => p.reconfigure(config),
         }
@@ -160,7 +161,11 @@ impl Partition {
     /// may go on with any sequence number.
     pub fn set_returned_in(&self, epoch: u32) {
         match &self.0 {
-            Backend::Local(p) => p.returned_in.store(epoch.cast_signed(), Relaxed),
+            Backend::Local(p) => {
+                if p.returned_in.swap(epoch.cast_signed(), Relaxed) != epoch.cast_signed() {
+                    p.bypass.shut();
+                }
+            }
             Backend::Replicated(p) => p.state.set_returned_in(epoch.cast_signed()),
         }
     }
@@ -293,7 +298,7 @@ impl Partition {
     /// stays full while it has no quorum, so it gives up once the batch has `expired`.
     pub async fn submit_until(
         &self,
-        batch: NewBatch,
+        mut batch: NewBatch,
         expired: impl Future<Output = ()>,
     ) -> Result<PendingAppend, AppendError> {
         let log = match &self.0 {
@@ -304,6 +309,7 @@ impl Partition {
             }
             Backend::Replicated(log) => log,
         };
+        batch.detach();
         let producer = batch.producer;
         let submit = async {
             self.compare_if_returned(&batch).await;
@@ -323,11 +329,6 @@ impl Partition {
                 Err(AppendError::TimedOut)
             }
         }
-    }
-
-    /// Whether the log copies a small batch, which then pins no buffer of its request.
-    pub fn copies_small_batches(&self) -> bool {
-        !self.is_replicated()
     }
 
     /// Whether a batch of a transaction is durable once it is committed, whatever the sync policy.
@@ -690,10 +691,15 @@ impl Drop for Watch {
 pub struct PendingAppend(Backend<LocalAppend, ReplicatedAppend>);
 
 impl PendingAppend {
+    #[cfg(test)]
+    pub(super) fn is_bypassed(&self) -> bool {
+        matches!(self.0, Backend::Local(LocalAppend::Bypassed(_)))
+    }
+
     /// Waits until the batch is committed.
     pub async fn committed(self) -> Result<Committed, AppendError> {
         match self.0 {
-            Backend::Local(pending) => pending.await,
+            Backend::Local(pending) => pending.committed().await,
             Backend::Replicated(pending) => pending.committed().await,
         }
     }

@@ -40,6 +40,8 @@ pub use waiters::WaitGuard;
 pub use waiters::Wakeups;
 
 #[cfg(test)]
+mod bypass_tests;
+#[cfg(test)]
 mod epoch_tests;
 #[cfg(test)]
 mod model;

@@ -10,7 +10,7 @@ use sq_sim::{
     Clock, Effect, Errno, Fault, FileSystem, InMemoryFileSystem, Keep, OpKind, SyncFailure,
     VirtualClock,
 };
-use sq_storage::journal::unjournaled;
+use sq_storage::journal::{JournaledFileSystem, unjournaled};
 use sq_storage::wal::manifest::ManifestContent;
 use sq_storage::{MaintenanceMode, Retention, SegmentIds, SyncPolicy, TopicName, WalConfig};
 use sq_util::log_throttle::LogThrottle;
@@ -61,9 +61,19 @@ impl Machine {
     }
 
     pub(super) fn start_in(&self, leader_epoch: i32) -> TestPartition {
-        let fs = Arc::new(self.fs.for_this_process());
+        self.start_on(
+            unjournaled(Arc::new(self.fs.for_this_process())),
+            leader_epoch,
+        )
+    }
+
+    pub(super) fn start_on(
+        &self,
+        fs: Arc<JournaledFileSystem>,
+        leader_epoch: i32,
+    ) -> TestPartition {
         let env = PartitionEnv {
-            fs: unjournaled(fs.clone()),
+            fs,
             runtime: Handle::current(),
             clock: Arc::new(self.clock.clone()),
             limits: self.limits,

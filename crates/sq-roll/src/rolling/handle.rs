@@ -1,12 +1,16 @@
 //! A handle to inspect and control a log's rolls.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use sq_sim::FileSystem;
 
 use super::shared::{DriverState, Shared};
 use crate::record::RollRecord;
 use crate::{Epoch, Event, Limits, SegmentId, State};
+
+/// The soft mark follows the write rate, so a segment must not fill far without being measured.
+const BYPASSES_PER_SEGMENT: u64 = 64;
 
 /// Inspects and controls a log's rolls. Cheap to clone.
 pub struct RollHandle<F: FileSystem> {
@@ -78,6 +82,43 @@ impl<F: FileSystem> RollHandle<F> {
             core.idle_end = Some(core.roll.next_offset());
         }
         self.seal().await;
+    }
+
+    /// The bytes that may be appended past the writer within `time`, without reaching a soft mark. Call it in the
+    /// writer's turn. Unless it returns 0, other events wait for [`end_bypass`](Self::end_bypass).
+    #[doc(hidden)]
+    pub fn begin_bypass(&self, time: Duration) -> u64 {
+        let mut core = self.shared.core.lock();
+        let roll = &core.roll;
+        let is_quiet = roll.state() == State::Filling
+            && roll.trigger().is_none()
+            && roll.unsealed().is_none()
+            && core.switch.is_none();
+        let (limits, age) = (roll.limits(), roll.active_age(self.shared.node.now()));
+        let has_time = age.saturating_add(time) < limits.soft_age.min(limits.cap_age)
+            && time < limits.idle_after;
+        let left =
+            (limits.soft_bytes.min(limits.cap_bytes)).saturating_sub(roll.active_bytes() + 1);
+        let room =
+            left.min(limits.cap_bytes / BYPASSES_PER_SEGMENT) * u64::from(is_quiet && has_time);
+        core.placed = (room > 0).then_some((0, 0));
+        room
+    }
+
+    /// Reports what has been appended since, and the writer's durable offset. `has_failed` if a write did.
+    #[doc(hidden)]
+    pub fn end_bypass(&self, (bytes, records): (u64, u64), end: u64, has_failed: bool) {
+        let (shared, core) = (&*self.shared, &mut *self.shared.core.lock());
+        core.placed = None;
+        core.was_dropped |= has_failed;
+        if records > 0 {
+            let segment = core.roll.active();
+            let _ = shared.tell(core, Event::Append { bytes, records });
+            let _ = shared.tell(core, Event::Durable { segment, end });
+            core.slack.passed(shared.node.now(), bytes);
+            core.history.skip_gap();
+        }
+        shared.take_in(core);
     }
 
     /// Whether the active segment ends as soon as a successor is ready.

@@ -164,6 +164,11 @@ impl RollHistory {
         self.last_ack = Some(now);
     }
 
+    /// Records appends whose times are not known.
+    pub(crate) fn skip_gap(&mut self) {
+        self.last_ack = None;
+    }
+
     /// Records that the first record of `segment` is readable.
     pub fn seen(&mut self, now: Duration, segment: SegmentId) {
         if let Some(finishing) = &mut self.finishing

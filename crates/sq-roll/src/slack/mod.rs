@@ -50,6 +50,11 @@ impl Slack {
         self.largest_frame = self.largest_frame.max(bytes);
     }
 
+    /// Records several writes.
+    pub(crate) fn passed(&mut self, now: Duration, bytes: u64) {
+        self.rate.appended(now, bytes);
+    }
+
     /// Records a switch to segment `to`.
     pub fn switched(&mut self, to: SegmentId) {
         self.rate.segment_ended();

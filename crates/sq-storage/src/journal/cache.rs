@@ -18,18 +18,19 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use parking_lot::Mutex;
 use sq_sim::Instant;
 use tokio::sync::Notify;
 
 use super::budget::Budget;
+use super::bypass::{BypassOwner, Receipt};
 use super::config::JournalConfig;
 use super::dirty::Dirty;
 use super::file::{File, Lease};
 use super::format::{NewEntry, Write};
 use super::handle::Handle;
-use super::payload::BUFFER_BYTES;
+use super::payload::Encoder;
 use super::pending::Pending;
 use super::queue::ENTRY_OVERHEAD;
 use super::ring::{CACHE_DIR, Ring, Run};
@@ -58,11 +59,11 @@ pub(super) struct State {
     pub(super) is_closed: bool,
     pub(super) budget: Budget,
     pub(super) dirty: Dirty<Arc<File>>,
-    /// Pending bytes are slices of it.
-    buffer: BytesMut,
+    encoder: Encoder,
     /// The content and the number of the next record.
     pub(super) entries: Vec<Bytes>,
     pub(super) next: u64,
+    pub(super) receipts: Vec<Receipt>,
     /// The first record that a replay needs.
     pub(super) start: u64,
 }
@@ -90,8 +91,8 @@ pub(super) struct Cache {
 }
 
 enum Admission {
-    /// It is part of the record with this number.
-    Queued(u64),
+    /// It is part of the record with this number, and has these pending bytes.
+    Queued(u64, Bytes),
     NoRoom,
     Refused,
 }
@@ -113,7 +114,8 @@ impl Cache {
                 is_closed: false,
                 budget: Budget::new(max_bytes - quiet_bytes),
                 dirty: Dirty::new(),
-                buffer: BytesMut::new(),
+                encoder: Encoder::default(),
+                receipts: Vec::new(),
                 entries: Vec::new(),
                 next,
                 start: next,
@@ -184,8 +186,8 @@ impl Service {
     ) -> Option<io::Result<()>> {
         let number = loop {
             let room = self.cache.room.notified();
-            match self.admit(handle, position, data, padding) {
-                Admission::Queued(number) => break number,
+            match self.admit(handle, position, data, padding, None) {
+                Admission::Queued(number, _) => break number,
                 Admission::NoRoom => room.await,
                 Admission::Refused => return None,
             }
@@ -198,16 +200,36 @@ impl Service {
         Some(self.run(IoClass::WriteBack.scope(sync)).await)
     }
 
-    fn admit(&self, handle: &Handle, position: u64, data: &[Bytes], padding: u16) -> Admission {
+    /// Like [`cache`](Self::cache), for an append that cannot wait. Returns its pending bytes.
+    pub(super) fn cache_ahead(
+        &self,
+        handle: &Handle,
+        position: u64,
+        data: &[Bytes],
+        padding: u16,
+        owner: Arc<dyn BypassOwner>,
+    ) -> Option<Bytes> {
+        match self.admit(handle, position, data, padding, Some(owner)) {
+            Admission::Queued(_, bytes) => Some(bytes),
+            Admission::NoRoom | Admission::Refused => None,
+        }
+    }
+
+    fn admit(
+        &self,
+        handle: &Handle,
+        position: u64,
+        data: &[Bytes],
+        padding: u16,
+        owner: Option<Arc<dyn BypassOwner>>,
+    ) -> Admission {
         let (cache, file) = (&self.cache, &mut *handle.file.state.lock());
-        let continues = |lease: &Lease| {
-            let is_own = |own| Arc::ptr_eq(own, &handle.inner);
-            lease.is_cached
-                && lease.pending.end() == position
-                && lease.handle.as_ref().is_some_and(is_own)
-        };
+        let end = position + data.iter().map(|part| part.len() as u64).sum::<u64>();
+        let continues = |lease: &Lease| lease.is_cached && handle.continues(lease, position);
         // A direct change that is not synced could be lost from before this write.
-        let is_clean = file.synced == file.changes && file.lease.as_ref().is_none_or(continues);
+        let is_clean = file.synced == file.changes
+            && file.lease.as_ref().is_none_or(continues)
+            && file.allocated >= end + u64::from(padding);
         let Some(cached) = file.cached.as_mut().filter(|c| is_clean && !c.has_failed) else {
             return Admission::Refused;
         };
@@ -215,9 +237,6 @@ impl Service {
         let Some(interval) = cached.interval.filter(|_| state.is_open) else {
             return Admission::Refused;
         };
-        let entry = NewEntry::write(&cached.name, position, data, padding);
-        let (len, data_len) = (entry.len(), entry.data_len());
-        let end = position + data_len as u64;
         let unsynced_from = file.lease.as_ref().map(|l| l.pending.unsynced().start);
         let is_quiet = end - unsynced_from.unwrap_or(position) <= QUIET_BYTES;
         if !state
@@ -227,11 +246,8 @@ impl Service {
             cache.demand.notify_one();
             return Admission::NoRoom;
         }
-        if state.buffer.capacity() < len {
-            state.buffer = BytesMut::with_capacity(len.max(BUFFER_BYTES));
-        }
-        entry.encode(&mut state.buffer);
-        let encoded = state.buffer.split().freeze();
+        let entry = NewEntry::write(&cached.name, position, data, padding);
+        let (encoded, data) = state.encoder.encode_one(entry);
         let lease = file.lease.get_or_insert_with(|| Lease {
             is_cached: true,
             ..Lease::new(
@@ -242,12 +258,12 @@ impl Service {
         });
         lease.pending.push(Write {
             position,
-            data: encoded.slice(len - data_len..),
+            data: data.clone(),
             padding,
         });
         file.end = Some(end);
         let was_due = state.budget.is_checkpoint_due();
-        state.budget.used_bytes += len as u64 + ENTRY_OVERHEAD;
+        state.budget.used_bytes += encoded.len() as u64 + ENTRY_OVERHEAD;
         let mut is_news = state.budget.is_checkpoint_due() && !was_due;
         let is_new = cached.listed_at.is_none();
         let large_at = *cached.listed_at.get_or_insert(position) + LARGE_BYTES;
@@ -264,6 +280,7 @@ impl Service {
         if state.entries.len() == 1 {
             cache.queued.notify_one();
         }
-        Admission::Queued(state.next)
+        (state.receipts).extend(owner.map(|owner| Receipt::new(owner, end)));
+        Admission::Queued(state.next, data)
     }
 }

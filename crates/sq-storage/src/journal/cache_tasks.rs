@@ -19,7 +19,10 @@ use super::service::{RETRY_DELAY, Service};
 impl Service {
     pub(super) fn start_cache(self: &Arc<Self>) {
         let clock = &*self.config.clock;
-        let (write, sync) = (write_records(self.clone()), sync_files(self.clone()));
+        let (write, sync) = (
+            write_records(RingWriter(self.clone())),
+            sync_files(self.clone()),
+        );
         self.spawn(task::once(clock, "write_back", write));
         self.spawn(task::once(clock, "write_back", sync));
     }
@@ -34,15 +37,28 @@ impl Service {
     }
 }
 
+/// Dropping it fails the appends of bypasses, which would otherwise keep their owners alive.
+struct RingWriter(Arc<Service>);
+
+impl Drop for RingWriter {
+    fn drop(&mut self) {
+        let mut state = self.0.cache.state.lock();
+        (state.is_open, state.is_closed) = (false, true);
+        let receipts = std::mem::take(&mut state.receipts);
+        drop(state);
+        drop(receipts);
+    }
+}
+
 /// Writes one record for all appends of a round.
-async fn write_records(service: Arc<Service>) {
-    let cache = &service.cache;
+async fn write_records(writer: RingWriter) {
+    let (service, cache) = (&writer.0, &writer.0.cache);
     loop {
         cache.queued.notified().await;
         sq_sim::rounds::end_of_round().await;
         let mut ring = cache.ring.lock().await;
         let run = cache.run(&service.config).id;
-        let (header, mut parts) = {
+        let (header, mut parts, receipts) = {
             let state = &mut *cache.state.lock();
             if state.entries.is_empty() {
                 continue;
@@ -51,12 +67,18 @@ async fn write_records(service: Arc<Service>) {
             state.next += 1;
             let front = [Bytes::new(), VERSION.into()];
             let parts = front.into_iter().chain(state.entries.drain(..));
-            (Header { run, number, start }, parts.collect::<Vec<_>>())
+            let (header, parts) = (Header { run, number, start }, parts.collect::<Vec<_>>());
+            (header, parts, std::mem::take(&mut state.receipts))
         };
         let now = service.config.clock.now();
         if let Err(error) = ring.write(&*service.fs, header, &mut parts, now).await {
             cache.failed.store(header.number, Relaxed);
             service.suspend_cache(&error);
+            drop(receipts);
+        } else {
+            for receipt in receipts {
+                receipt.confirm(now);
+            }
         }
         cache.settled.store(header.number, Release);
         cache.written.notify_waiters();

@@ -115,10 +115,8 @@ async fn checkpoint(service: &Arc<Service>) -> io::Result<()> {
         store.charged_bytes -= bytes;
     }
     for file in &files {
-        if let Ok(_gate) = file.gate.try_lock()
-            && file.with_lease(|lease| lease.last_entry < offset) == Some(true)
-        {
-            service.end_lease(file);
+        if let Ok(_gate) = file.gate.try_lock() {
+            service.end_lease_if(file, |lease| lease.last_entry < offset);
         }
     }
     {

@@ -16,7 +16,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use sq_sim::Instant;
 
+use super::ahead::Entries;
 use super::file::Lease;
 use super::flush;
 use super::format::Write;
@@ -26,8 +28,6 @@ use super::queue::{Group, Queued, Request};
 use super::service::{Phase, Service};
 use crate::log::Executor;
 
-/// A commit takes no more entries beyond this size.
-const MAX_COMMIT_BYTES: u64 = 8 << 20;
 /// The shortest waits that a thread and a runtime's timer can keep to.
 const MIN_THREAD_WAIT: Duration = Duration::from_micros(50);
 const MIN_TIMER_WAIT: Duration = Duration::from_millis(1);
@@ -40,7 +40,10 @@ pub(super) struct Committer {
 
 impl Drop for Committer {
     fn drop(&mut self) {
-        let _queue = self.service.state.lock().queue.take();
+        let mut state = self.service.state.lock();
+        let left = (state.queue.take(), state.refuse_ahead());
+        drop(state);
+        drop(left);
     }
 }
 
@@ -68,20 +71,26 @@ impl Committer {
     }
 
     /// Takes the entries of the next commit, and charges them to the budget.
-    fn next_group(&self) -> Group {
+    fn next_group(&self) -> (Entries, Group) {
         let mut guard = self.service.state.lock();
         let state = &mut *guard;
         let Some(queue) = &mut state.queue else {
-            return Group::default();
+            return Default::default();
         };
         let refused = (state.phase != Phase::Open).then(|| queue.take_appends());
-        // At most half of one of the journal's segments.
-        let max_bytes = (self.service.config.max_bytes / 16).clamp(1, MAX_COMMIT_BYTES);
+        let ahead = std::mem::take(&mut state.ahead.entries);
         let scheduler = self.service.scheduler.as_deref();
-        let max_large_bytes = scheduler.map_or(u64::MAX, |scheduler| {
-            scheduler.max_commit_bytes(queue.has_small_append())
+        state.ahead.max_large_bytes = scheduler.map_or(u64::MAX, |scheduler| {
+            scheduler.max_commit_bytes(queue.has_small_append() || ahead.cost > ahead.large_cost)
         });
-        let group = queue.pop(state.budget.room(), max_bytes, max_large_bytes);
+        // Each takes at least one entry, so that the queue never starves.
+        let max_bytes = self.service.max_commit_bytes().saturating_sub(ahead.cost);
+        let max_large_bytes = (state.ahead.max_large_bytes).saturating_sub(ahead.large_cost);
+        let group = queue.pop(
+            state.budget.room(),
+            max_bytes.max(1),
+            max_large_bytes.max(1),
+        );
         state.budget.used_bytes += group.cost;
         if state.budget.room() == 0 {
             state.stats.stalled_appends += queue.stall();
@@ -92,7 +101,7 @@ impl Committer {
             self.service.demand.notify_one();
         }
         refuse(refused.into_iter().flatten());
-        group
+        (ahead, group)
     }
 
     /// Returns whether there was anything to commit.
@@ -100,8 +109,9 @@ impl Committer {
         sq_sim::rounds::end_of_round().await;
         let (service, clock) = (&self.service, &self.service.config.clock);
         let mut store = service.store.lock().await;
-        let Group { mut entries, cost } = self.next_group();
-        if entries.is_empty() {
+        let (mut ahead, Group { mut entries, cost }) = self.next_group();
+        let cost = cost + ahead.cost;
+        if entries.is_empty() && ahead.encoded.is_empty() {
             return false;
         }
         let Some(store) = &mut *store else {
@@ -109,7 +119,10 @@ impl Committer {
             refuse(entries);
             return true;
         };
-        let payload = (self.encoder).encode(entries.iter().map(|queued| queued.request.entry()));
+        let mut payload =
+            (self.encoder).encode(entries.iter().map(|queued| queued.request.entry()));
+        // After the version, and before any release of their files.
+        payload.parts.splice(1..1, ahead.encoded.drain(..));
         let (offset, began) = (store.log.next_offset(), clock.now());
         let mut result = store.append(payload.parts).await;
         if service.config.own_dir.is_some() {
@@ -121,12 +134,17 @@ impl Committer {
             Ok(()) => service.check_space(),
         }
         store.charged_bytes += cost;
+        let now = clock.now();
         {
-            let (now, mut state) = (clock.now(), service.state.lock());
-            let appends = entries.iter_mut().filter_map(|q| q.request.append.as_mut());
-            let writers = appends.map(|append| &mut append.history);
-            state.linger.committed(writers, now - began, now);
+            let mut state = service.state.lock();
+            state.linger.committed(now - began, now);
+            for append in entries.iter_mut().filter_map(|q| q.request.append.as_mut()) {
+                state.linger.answer(&mut append.history);
+            }
             state.stats.commits += 1;
+        }
+        if result.is_ok() {
+            self.confirm(ahead, offset, now);
         }
         for (Queued { request, done }, data) in entries.into_iter().zip(payload.data) {
             self.apply(request, result.is_ok().then_some(data), offset);
@@ -139,6 +157,22 @@ impl Committer {
             service.needs_successor.notify_one();
         }
         true
+    }
+
+    fn confirm(&self, ahead: Entries, offset: u64, now: Instant) {
+        for (file, receipt) in ahead.receipts {
+            let mut guard = file.state.lock();
+            let state = &mut *guard;
+            if let Some(lease) = &mut state.lease {
+                if lease.pending.end() == receipt.end {
+                    lease.last_entry = offset;
+                }
+                flush::early_if_large(&self.service, &file, lease);
+            }
+            self.service.state.lock().linger.answer(&mut state.history);
+            drop(guard);
+            receipt.confirm(now);
+        }
     }
 
     /// Applies an entry of the commit at `offset`. `data` is `None` if that failed.

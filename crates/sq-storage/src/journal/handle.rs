@@ -10,7 +10,7 @@ use bytes::Bytes;
 use sq_sim::{DurableWriteError, FileHandle, ReadAhead};
 use tokio::sync::OwnedSemaphorePermit;
 
-use super::file::{File, Gate, Name};
+use super::file::{File, Gate, Lease, Name};
 use super::fs::Journal;
 use super::pending::to_len;
 use super::queue::{Append, Request};
@@ -18,7 +18,7 @@ use super::service::Service;
 use crate::wal::segment::ZEROS;
 
 /// Writing a larger append twice costs more than a sync of its own.
-const SMALL_BYTES: u64 = 64 << 10;
+pub(super) const SMALL_BYTES: u64 = 64 << 10;
 /// A larger append is never journaled: it costs more than a release, and delays the small ones in its commit.
 const MAX_BYTES: u64 = 256 << 10;
 /// A release costs two syncs, so a leased file waits for this many appends that favor it.
@@ -26,7 +26,7 @@ const RELEASE_VOTES: u32 = 8;
 /// The bounds of the space reserved ahead of a journaled append.
 const ALLOCATION_BYTES: Range<u64> = 16 << 10..2 << 20;
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct Handle {
     journal: Journal,
     pub(super) file: Arc<File>,
@@ -53,6 +53,16 @@ impl Handle {
         }
     }
 
+    pub(super) fn service(&self) -> Option<&Arc<Service>> {
+        self.journal.service()
+    }
+
+    /// Whether a write at `position` would continue this handle's part of `lease`.
+    pub(super) fn continues(&self, lease: &Lease, position: u64) -> bool {
+        let is_own = |own| Arc::ptr_eq(own, &self.inner);
+        lease.pending.end() == position && lease.handle.as_ref().is_some_and(is_own)
+    }
+
     /// Returns the file's entry name if this write should be journaled.
     fn route(&self, service: &Service, offset: u64, len: u64, sync: bool) -> Option<Arc<str>> {
         let state = &mut *self.file.state.lock();
@@ -68,11 +78,7 @@ impl Handle {
                 lease.direct_votes = if is_wanted { 0 } else { lease.direct_votes + 1 };
                 lease.direct_votes < RELEASE_VOTES
                     && !lease.is_cached
-                    && lease.pending.end() == offset
-                    && lease
-                        .handle
-                        .as_ref()
-                        .is_some_and(|own| Arc::ptr_eq(own, &self.inner))
+                    && self.continues(lease, offset)
             }
             // An unsynced append, such as a sync marker, would force the next one onto the direct path.
             None => is_wanted && (sync || state.end == Some(offset)),

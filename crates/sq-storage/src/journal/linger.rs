@@ -15,6 +15,7 @@ const MAX_WAIT: Duration = Duration::from_millis(20);
 /// The recent behaviour of one file's writer.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct History {
+    /// `u64::MAX` once it has come back, so that further entries do not count.
     last_commit: u64,
     misses_left: u8,
 }
@@ -30,25 +31,26 @@ pub(super) struct Linger {
 
 impl Linger {
     /// Records a commit, before its writers are answered.
-    pub(super) fn committed<'a>(
-        &mut self,
-        writers: impl Iterator<Item = &'a mut History>,
-        duration: Duration,
-        now: Instant,
-    ) {
+    pub(super) fn committed(&mut self, duration: Duration, now: Instant) {
         // One slow sync says nothing about the next.
         let usual = duration.min(std::mem::replace(&mut self.last_duration, duration));
         self.deadline = Some(now + (usual / 10).min(MAX_WAIT));
         (self.commit, self.expected) = (self.commit + 1, 0);
-        for writer in writers {
-            writer.last_commit = self.commit;
-            self.expected += usize::from(writer.misses_left > 0);
-        }
+    }
+
+    /// Records that a writer had an entry in that commit.
+    pub(super) fn answer(&mut self, writer: &mut History) {
+        let is_new = std::mem::replace(&mut writer.last_commit, self.commit) != self.commit;
+        self.expected += usize::from(is_new && writer.misses_left > 0);
     }
 
     /// Records a writer's next entry. Returns whether it was the last one expected.
     pub(super) fn arrived(&mut self, writer: &mut History, now: impl FnOnce() -> Instant) -> bool {
-        if writer.last_commit != self.commit || self.deadline.is_none_or(|at| at <= now()) {
+        if writer.last_commit == u64::MAX {
+            return false;
+        }
+        let last_commit = std::mem::replace(&mut writer.last_commit, u64::MAX);
+        if last_commit != self.commit || self.deadline.is_none_or(|at| at <= now()) {
             writer.misses_left = writer.misses_left.saturating_sub(1);
             return false;
         }
@@ -84,7 +86,8 @@ mod tests {
             (50, 5, 9),
             (50, 0, 9),
         ] {
-            linger.committed([&mut writer].into_iter(), ms(sync), now);
+            linger.committed(ms(sync), now);
+            linger.answer(&mut writer);
             assert_eq!(linger.remaining(now), ms(wait));
             now += ms(back);
             assert_eq!(linger.arrived(&mut writer, || now), back < wait);

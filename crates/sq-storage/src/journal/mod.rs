@@ -41,7 +41,9 @@
 //! ```
 
 mod adopted;
+mod ahead;
 mod budget;
+mod bypass;
 mod cache;
 mod cache_tasks;
 mod checkpoint;
@@ -68,6 +70,8 @@ mod store;
 use std::io;
 use std::sync::Arc;
 
+#[doc(hidden)]
+pub use self::bypass::{Bypass, BypassOwner};
 pub use self::config::{JOURNAL_DIR, JournalConfig};
 pub use self::fs::{Journal, JournaledFileSystem};
 #[doc(hidden)]

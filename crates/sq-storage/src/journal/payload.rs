@@ -8,7 +8,7 @@ use bytes::{Bytes, BytesMut};
 use super::format::{NewEntry, VERSION};
 
 /// The size of an allocation, unless a single entry is larger.
-pub(super) const BUFFER_BYTES: usize = 1 << 20;
+const BUFFER_BYTES: usize = 1 << 20;
 
 /// One commit.
 #[derive(Debug)]
@@ -23,6 +23,18 @@ pub(super) struct Payload {
 pub(super) struct Encoder(BytesMut);
 
 impl Encoder {
+    /// Encodes one entry. Returns it, and the data within it.
+    pub(super) fn encode_one(&mut self, entry: NewEntry<'_>) -> (Bytes, Bytes) {
+        let len = entry.len();
+        if self.0.capacity() < len {
+            self.0 = BytesMut::with_capacity(len.max(BUFFER_BYTES));
+        }
+        entry.encode(&mut self.0);
+        let encoded = self.0.split().freeze();
+        let data = encoded.slice(len - entry.data_len()..);
+        (encoded, data)
+    }
+
     pub(super) fn encode<'a>(&mut self, entries: impl Iterator<Item = NewEntry<'a>>) -> Payload {
         let (mut parts, mut data) = (vec![Bytes::from_static(VERSION)], Vec::new());
         let (buffer, mut entries) = (&mut self.0, entries.peekable());

@@ -16,7 +16,7 @@ use super::linger::History;
 /// Charged per entry, for its bookkeeping in memory and its frame header on disk.
 pub(super) const ENTRY_OVERHEAD: u64 = 128;
 /// The cost up to which an append is small. It is half of the default batch size of Java's producer.
-const SMALL_BYTES: u64 = 8 << 10;
+pub(super) const SMALL_BYTES: u64 = 8 << 10;
 /// Small appends pass large ones by this many bytes. Beyond that, both kinds get an equal share.
 const MAX_LEAD_BYTES: u64 = 64 << 10;
 
@@ -100,6 +100,8 @@ pub(super) struct Queue {
     large: Lane,
     /// How far small appends are ahead of the large ones that they passed.
     lead_bytes: u64,
+    /// The last commit has left appends behind.
+    has_backlog: bool,
 }
 
 impl Queue {
@@ -146,7 +148,12 @@ impl Queue {
                 break;
             }
         }
+        self.has_backlog = self.has_small_append() || !self.large.appends.is_empty();
         group
+    }
+
+    pub(super) fn has_backlog(&self) -> bool {
+        self.has_backlog
     }
 
     /// Marks the waiting appends as stalled, and returns how many of them were not yet.

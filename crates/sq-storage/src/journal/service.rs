@@ -5,17 +5,18 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::{Condvar, Mutex};
+use parking_lot::{Condvar, Mutex, MutexGuard};
 use sq_sim::task;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot, watch};
 
+use super::ahead::Ahead;
 use super::budget::Budget;
 use super::cache::Cache;
 use super::commit::Committer;
 use super::config::JournalConfig;
-use super::file::{File, Gate};
+use super::file::{File, Gate, Lease};
 use super::fs::JournaledFileSystem;
-use super::linger::Linger;
+use super::linger::{History, Linger};
 use super::log::Store;
 use super::policy::Spread;
 use super::queue::{Queue, Queued, Request};
@@ -65,7 +66,8 @@ pub(super) struct State {
     pub(super) budget: Budget,
     pub(super) linger: Linger,
     pub(super) leased: BTreeMap<u64, Arc<File>>,
-    spread: Spread,
+    pub(super) spread: Spread,
+    pub(super) ahead: Ahead,
     /// `None` once the commit task has ended.
     pub(super) queue: Option<Queue>,
 }
@@ -77,7 +79,7 @@ pub(super) struct Service {
     pub(super) fs: Arc<JournaledFileSystem>,
     pub(super) state: Mutex<State>,
     pub(super) cache: Cache,
-    /// Held until a commit's entries are applied. Leases begin and grow only under it.
+    /// Held until a commit's entries are applied. Leases begin only under it.
     pub(super) store: tokio::sync::Mutex<Option<Store>>,
     pub(super) checkpointing: tokio::sync::Mutex<()>,
     /// Wakes the checkpoint task.
@@ -149,7 +151,10 @@ impl Service {
         if state.phase != Phase::Closed {
             state.phase = phase;
         }
+        // Now, because their leases may be gone by the next commit.
+        let refused = (state.phase != Phase::Open).then(|| state.refuse_ahead());
         drop(state);
+        drop(refused);
         self.queued.notify_one();
     }
 
@@ -166,16 +171,21 @@ impl Service {
         }
     }
 
+    pub(super) fn is_disk_full(&self) -> bool {
+        let reserve = self.config.reserve.as_ref();
+        reserve.is_some_and(Reserve::is_given_back)
+    }
+
     /// Gives up the journal's disk space once the reserve is released.
     pub(super) fn check_space(&self) {
-        if self
-            .config
-            .reserve
-            .as_ref()
-            .is_some_and(Reserve::is_given_back)
-        {
+        if self.is_disk_full() {
             self.degrade(&io::ErrorKind::StorageFull.into());
         }
+    }
+
+    /// A commit takes no more entries beyond this size: at most half of one of the journal's segments.
+    pub(super) fn max_commit_bytes(&self) -> u64 {
+        (self.config.max_bytes / 16).clamp(1, 8 << 20)
     }
 
     pub(super) fn stats(&self) -> JournalStats {
@@ -231,7 +241,13 @@ impl Service {
     }
 
     pub(super) fn end_lease(&self, file: &File) {
-        let _lease = file.state.lock().lease.take();
+        self.end_lease_if(file, |_| true);
+    }
+
+    pub(super) fn end_lease_if(&self, file: &File, is_over: impl FnOnce(&mut Lease) -> bool) {
+        let Some(_lease) = file.state.lock().lease.take_if(is_over) else {
+            return;
+        };
         let mut state = self.state.lock();
         state.leased.remove(&file.id);
         state.budget.files = state.leased.len() as u64;
@@ -249,23 +265,38 @@ impl Service {
         if request.append.is_some() && state.phase != Phase::Open {
             let _ = done.send(Ok(false));
         } else if let Some(queue) = &mut state.queue {
-            let now = || self.config.clock.now();
-            let ends_linger = (request.append.as_mut())
-                .is_some_and(|append| state.linger.arrived(&mut append.history, now));
+            let history = request.append.as_mut().map(|append| &mut append.history);
+            let ends_linger =
+                history.is_some_and(|history| self.note_return(&mut state.linger, history));
             let is_first = queue.push(Queued { request, done });
-            state.stats.entries += 1;
             if state.budget.room() == 0 {
                 state.stats.stalled_appends += queue.stall();
             }
-            drop(guard);
-            if ends_linger {
-                self.returned.notify_one();
-            }
-            if is_first || ends_linger {
-                self.queued.notify_one();
-            }
+            self.announce(guard, is_first, ends_linger);
         }
         async { result.await.map_err(|_| closed())? }
+    }
+
+    /// Returns whether a commit has waited only for this writer.
+    pub(super) fn note_return(&self, linger: &mut Linger, writer: &mut History) -> bool {
+        linger.arrived(writer, || self.config.clock.now())
+    }
+
+    /// Counts a new entry, and wakes the commit task if need be.
+    pub(super) fn announce(
+        &self,
+        mut state: MutexGuard<'_, State>,
+        is_first: bool,
+        ends_linger: bool,
+    ) {
+        state.stats.entries += 1;
+        drop(state);
+        if ends_linger {
+            self.returned.notify_one();
+        }
+        if is_first || ends_linger {
+            self.queued.notify_one();
+        }
     }
 
     /// Reports work of the running checkpoint, which makes room for appends.

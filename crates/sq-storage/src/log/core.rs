@@ -357,7 +357,7 @@ impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> Core<F, I, H> {
             Driver::Poisoned => return Poll::Ready(()),
             Driver::Committing(commit) => (commit, false),
             Driver::Idle(mut flusher) => {
-                if !flusher.has_unwritten_frames() {
+                if !flusher.has_own_work() {
                     if may_wait {
                         self.wait_to_fill(&flusher);
                     }
@@ -391,6 +391,9 @@ impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> Core<F, I, H> {
         }
         let queued = submissions.queue.len();
         drop(submissions);
+        if queued == 0 {
+            flusher.rest();
+        }
         self.room.add_permits(std::mem::take(&mut flusher.freed));
         // The next fill wait expects this many callers.
         if counts_callers {

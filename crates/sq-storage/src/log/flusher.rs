@@ -88,6 +88,18 @@ impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> Flusher<F, I, H> {
         self.written < self.frames.len()
     }
 
+    /// Whether the next step takes nothing from the queue.
+    pub(super) fn has_own_work(&self) -> bool {
+        self.has_unwritten_frames() || self.hook.has_log()
+    }
+
+    /// Call it after a group commit that has left nothing to do.
+    pub(super) fn rest(&mut self) {
+        if let Some(head) = self.head.as_mut().filter(|_| self.frames.is_empty()) {
+            self.hook.borrow_log(head.writer_mut());
+        }
+    }
+
     /// Dequeues the next group: a single job, or at least one entry up to the limits. Returns whether there was any.
     pub(super) fn take(&mut self, submissions: &mut QueueOf<F, I, H>) -> bool {
         let GroupLimits { bytes, entries } = self.limits;
@@ -155,6 +167,10 @@ impl<F: FileSystem, I: AppendHook<F>, H: LogWriter<F>> Flusher<F, I, H> {
 
     /// Writes and syncs the group, or runs its job.
     pub(super) async fn write(mut self: Box<Self>) -> Box<Self> {
+        if let Some(head) = self.head.as_mut().filter(|_| self.hook.has_log()) {
+            self.hook.return_log(head.writer_mut()).await;
+            return self;
+        }
         if let Some(Queued {
             slot, weight, work, ..
         }) = self.taken.pop_front()

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use sq_sim::FileSystem;
+use sq_sim::task::Boxed;
 
 use super::append::Append;
 use super::error::AppendError;
@@ -48,6 +49,24 @@ pub trait AppendHook<F: FileSystem>: Send + 'static {
     /// Called at the end of a group commit.
     fn end(&mut self, writer: &mut WalWriter<F>, outcome: Outcome<'_>) {
         let _ = (writer, outcome);
+    }
+
+    /// Called after [`end`](Self::end) if nothing is queued. The hook may then keep the log to itself.
+    #[doc(hidden)]
+    fn borrow_log(&mut self, writer: &mut WalWriter<F>) {
+        let _ = writer;
+    }
+
+    /// Whether [`return_log`](Self::return_log) must come before anything else, and be followed by [`end`](Self::end).
+    #[doc(hidden)]
+    fn has_log(&self) -> bool {
+        false
+    }
+
+    #[doc(hidden)]
+    fn return_log<'a>(&'a mut self, writer: &'a mut WalWriter<F>) -> Boxed<'a, ()> {
+        let _ = writer;
+        Box::pin(async {})
     }
 
     /// The result for entries still queued when the log closes or a commit panics.

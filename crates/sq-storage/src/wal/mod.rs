@@ -46,6 +46,7 @@ pub use segment::CACHED_MARK;
 pub use write_cache::{CachedFile, MAX_UNSYNCED_OFFSETS, PAUSES_AT_STOP, WriteCache};
 pub use writer::WalWriter;
 pub use writer::batch::{ActiveSegment, Batch, ClosedSegment};
+pub(crate) use writer::extension::{Extension, Placed};
 pub(crate) use writer::framed::{FrameContent, Framed, Summary};
 pub use writer::prepared::{Pace, Preparation, Prepared, Preparer};
 pub use writer::previous::SegmentSync;

@@ -2,6 +2,7 @@
 
 pub(super) mod batch;
 mod caching;
+pub(super) mod extension;
 mod file;
 pub(super) mod framed;
 mod interval;

@@ -119,7 +119,7 @@ async fn append(log: &mut Writer, offsets: std::ops::Range<u64>) {
     }
 }
 
-async fn pass(machine: &Machine, time: Duration) {
+pub(crate) async fn pass(machine: &Machine, time: Duration) {
     for step in [Duration::ZERO, time] {
         machine.clock.advance(step);
         for _ in 0..100 {
@@ -725,7 +725,10 @@ fn a_log_that_passes_for_whole_has_every_record_after_any_crash() {
 }
 
 /// Advances the clock only if `work` waits for it.
-async fn as_time_passes_slowly(machine: &Machine, work: impl Future<Output = ()>) {
+pub(crate) async fn as_time_passes_slowly<T>(
+    machine: &Machine,
+    work: impl Future<Output = T>,
+) -> T {
     let passing = async {
         loop {
             pass(machine, Duration::ZERO).await;
@@ -735,7 +738,7 @@ async fn as_time_passes_slowly(machine: &Machine, work: impl Future<Output = ()>
     };
     tokio::select! {
         biased;
-        () = work => {}
-        () = passing => {}
+        output = work => output,
+        () = passing => unreachable!("time does not end"),
     }
 }

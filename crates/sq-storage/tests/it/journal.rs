@@ -47,7 +47,7 @@ impl Process {
         Self::with(machine, config(machine, 1 << 20)).await
     }
 
-    async fn open(&self, machine: &Machine, partition: u32) -> sq_storage::Result<Log> {
+    pub(crate) async fn open(&self, machine: &Machine, partition: u32) -> sq_storage::Result<Log> {
         let (topic, clock) = (
             TopicName::new("t").unwrap(),
             Arc::new(machine.clock.clone()),

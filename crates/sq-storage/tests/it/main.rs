@@ -10,6 +10,7 @@
 mod acceptance;
 mod ahead;
 mod backups;
+mod bypass;
 mod caching;
 mod conditions;
 mod damage;

@@ -11,7 +11,6 @@ use std::fmt::Display;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use kafka_protocol::messages::produce_request::{PartitionProduceData, TopicProduceData};
 use kafka_protocol::messages::produce_response::{
     BatchIndexAndErrorMessage, PartitionProduceResponse, TopicProduceResponse,
@@ -22,7 +21,6 @@ use sq_partition::state::producers::ProducerStamp;
 use sq_partition::{AppendError, Committed, NewBatch, Partition, PendingAppend};
 use sq_protocol::ResponseError;
 use sq_protocol::batch::BatchHeader;
-use sq_protocol::frame::READ_CHUNK;
 use sq_protocol::table::ApiId;
 use sq_security::Session;
 use sq_sim::{Clock, Instant};
@@ -44,12 +42,6 @@ const ACKS_NONE: i16 = 0;
 /// The shortest timeout applied. Kafka's timeout excludes the leader's own write, so a very short
 /// one must not fail on a healthy disk.
 const MIN_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// A batch in the tail cache may pin a buffer of at most this many times its size.
-const MAX_PINNED: usize = 4;
-
-/// The log copies batches up to this size, so they pin no buffer.
-const COPIED_BY_LOG: usize = 4 * 1024;
 
 /// Batches mostly commit in order, so each run of this many is awaited in reverse. That wakes the connection once.
 const BATCHES_PER_WAIT: usize = 128;
@@ -306,16 +298,10 @@ async fn queue(
     if let Some(rejection) = refusals.and_then(|all| all.get(&(topic.record.id, data.index))) {
         return Err(rejection.clone());
     }
-    let is_retained = records.len() > COPIED_BY_LOG || !partition.copies_small_batches();
-    let records = if is_retained {
-        detached(records, memory.bytes())
-    } else {
-        records
-    };
     let size = BatchSize {
         partition: sq_meta::PartitionId {
             topic: topic.record.id,
-            partition: partition.id().partition,
+            partition: data.index.cast_unsigned(),
         },
         records: header.record_count.try_into().unwrap_or(0),
         bytes: records.len() as u64,
@@ -340,20 +326,6 @@ fn will_split(rejection: &Rejection, records: &[u8]) -> Option<ProducerStamp> {
     let is_too_large = rejection.code == ResponseError::MessageTooLarge;
     let header = BatchHeader::parse(records).filter(|h| is_too_large && h.record_count > 1)?;
     ProducerStamp::of(&header)
-}
-
-/// Copies a batch that is a small part of its read buffer, which the tail cache would otherwise pin.
-fn detached(records: Bytes, request_bytes: usize) -> Bytes {
-    let pinned = if records.len() > COPIED_BY_LOG {
-        request_bytes.max(READ_CHUNK)
-    } else {
-        request_bytes
-    };
-    if records.len() < pinned / MAX_PINNED {
-        Bytes::copy_from_slice(&records)
-    } else {
-        records
-    }
 }
 
 impl Produced {
@@ -710,26 +682,5 @@ mod tests {
                 (0, i64::from(stored))
             );
         });
-    }
-
-    #[test]
-    fn a_batch_keeps_no_more_than_four_times_its_size() {
-        // Regression: one small batch in the tail cache pinned its whole large request.
-        let request = Bytes::from(vec![7; 4_000]);
-        let (small, large) = (request.slice(10..1_009), request.slice(10..1_010));
-        assert_eq!(detached(small.clone(), request.len()), small);
-        assert_ne!(
-            detached(small.clone(), request.len()).as_ptr(),
-            small.as_ptr()
-        );
-        assert_eq!(
-            detached(large.clone(), request.len()).as_ptr(),
-            large.as_ptr()
-        );
-        // Regression: a lone 5 KB batch pinned its 64 KiB read buffer.
-        let request = Bytes::from(vec![7; 17_000]);
-        let (small, large) = (request.slice(..5_000), request.slice(..16_500));
-        assert_ne!(detached(small.clone(), 5_100).as_ptr(), small.as_ptr());
-        assert_eq!(detached(large.clone(), 17_000).as_ptr(), large.as_ptr());
     }
 }

@@ -131,7 +131,7 @@ async fn find_files(
         remains.set_aside += usize::from(text.contains(".aside"));
     }
     if needs_roll {
-        open.rolls.seal_idle().await;
+        open.seal_idle().await;
         local.discard_spares(true).await?;
     }
     Ok(())

@@ -254,7 +254,7 @@ impl Partition {
         if let Some(partition) = self.as_replicated() {
             partition.log.end_segment();
         } else if let Ok(open) = self.local().and_then(LocalPartition::log_now) {
-            open.rolls.seal_idle().await;
+            open.seal_idle().await;
         }
     }
 

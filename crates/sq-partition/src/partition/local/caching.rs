@@ -58,7 +58,9 @@ impl LocalPartition {
         if is_on {
             *mode.interval.lock() = interval;
         }
-        mode.is_on.store(is_on, Release);
+        if mode.is_on.swap(is_on, Release) != is_on {
+            self.bypass.shut();
+        }
         if is_stricter && (!is_on || self.appended_bytes.load(Acquire) > 0) {
             self.switch_mode();
         }

@@ -28,6 +28,11 @@ pub(super) struct FlushTimers {
 }
 
 impl FlushTimers {
+    /// Whether further appends need no other timer.
+    pub(super) fn cover(&self, writer: &WalWriter<JournaledFileSystem>) -> bool {
+        self.marker && (self.sync || writer.caching_interval().is_none())
+    }
+
     /// Starts the timers that an append needs.
     pub(super) fn schedule(
         &mut self,
@@ -105,7 +110,7 @@ impl Timer {
             if std::mem::replace(&mut seen, appended) == appended {
                 let open = partition.log_now().ok()?;
                 // Appends that wait for a slow disk would have to wait for the marker too.
-                if !open.log.has_pending_appends() {
+                if !open.log.has_pending_appends() && partition.bypass.is_settled() {
                     break open;
                 }
             }

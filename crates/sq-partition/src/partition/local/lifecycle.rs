@@ -79,6 +79,7 @@ impl LocalPartition {
             env: Arc::clone(&env),
             leadership_watch: watch::Sender::new(state.leadership(&env, leader_epoch)),
             waiters: Waiters::default(),
+            bypass: Arc::default(),
             read_errors: LogThrottle::default(),
             config: watch::Sender::new(config),
             state: watch::Sender::new(state),
@@ -180,6 +181,7 @@ impl LocalPartition {
     /// Changes the state and notifies everything that depends on it.
     fn transition(&self, change: impl FnOnce(&mut LifecycleState)) {
         self.state.send_modify(change);
+        self.bypass.shut();
         self.env.leadership_changes.fetch_add(1, Ordering::Release);
         self.leadership_watch.send_if_modified(|published| {
             let current = self.leadership();

@@ -1,10 +1,11 @@
 //! A partition stored on this broker alone.
 //!
-//! Appends pass through the log's bounded queue and are written in group commits. Reads bypass the
-//! queue. An idle partition has no timer and one sleeping task, its roll driver.
+//! Appends pass through the log's bounded queue and are written in group commits, or take its bypass.
+//! An idle partition has no timer and one sleeping task, its roll driver.
 
 mod append;
 pub mod backoff;
+mod bypass;
 mod caching;
 mod end_offset_recorder;
 mod flush;
@@ -23,11 +24,12 @@ use std::sync::atomic::{AtomicI32, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use append::Appender;
+pub(super) use append::LocalAppend;
 use parking_lot::Mutex;
 use sq_roll::RollHandle;
 use sq_sim::Instant;
 use sq_storage::journal::JournaledFileSystem;
-use sq_storage::log::{Log, Pending};
+use sq_storage::log::Log;
 use sq_storage::{LogReader, WalConfig};
 use sq_util::log_throttle::LogThrottle;
 use tokio::sync::watch;
@@ -40,8 +42,6 @@ use super::{Leadership, PartitionEnv, PartitionId};
 pub(super) use lifecycle::LifecycleState;
 use writer::PartitionHead;
 
-pub(super) type LocalAppend = Pending<JournaledFileSystem, Appender, PartitionHead>;
-
 /// State shared by a partition's handles and tasks.
 #[derive(Debug)]
 pub(super) struct LocalPartition {
@@ -49,6 +49,8 @@ pub(super) struct LocalPartition {
     pub(super) env: Arc<PartitionEnv>,
     pub(super) leadership_watch: watch::Sender<Leadership>,
     pub(super) waiters: Waiters,
+    /// Shared with the log, which may outlive the partition.
+    pub(super) bypass: Arc<bypass::Gate>,
     pub(super) read_errors: LogThrottle,
     pub(super) config: watch::Sender<WalConfig>,
     state: watch::Sender<LifecycleState>,
@@ -86,6 +88,16 @@ pub(super) struct OpenLog {
 }
 
 impl OpenLog {
+    /// Closes the bypass, if there is one. Dropping the future does not prevent that.
+    fn close_bypass(&self) -> impl Future<Output = impl Sized> {
+        self.log.with_writer(|_, _| Box::pin(async {}))
+    }
+
+    pub(super) async fn seal_idle(&self) {
+        self.close_bypass().await;
+        self.rolls.seal_idle().await;
+    }
+
     pub(super) fn epoch_at(&self, offset: u64) -> Option<i32> {
         self.state.lock().epochs.at(offset)
     }

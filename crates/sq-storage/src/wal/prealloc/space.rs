@@ -133,19 +133,29 @@ impl Space {
     pub(crate) async fn begin_write(&self, id: u64, end: u64) -> bool {
         loop {
             let settled = self.settled.notified();
-            {
-                let mut state = self.state.lock();
-                if state
-                    .claim
-                    .is_none_or(|(claimed, length)| claimed != id || end <= length)
-                {
-                    let file = state.files.entry(id).or_default();
-                    file.written = file.written.max(end);
-                    file.is_trimmed = false;
-                    return !state.cancelled.contains(&id);
-                }
+            if let Some(is_writable) = self.try_begin_write(id, end) {
+                return is_writable;
             }
             settled.await;
+        }
+    }
+
+    /// Like [`begin_write`](Self::begin_write). `None` while a claim is in the way.
+    pub(crate) fn try_begin_write(&self, id: u64, end: u64) -> Option<bool> {
+        let mut state = self.state.lock();
+        if (state.claim).is_some_and(|(claimed, length)| claimed == id && length < end) {
+            return None;
+        }
+        let file = state.files.entry(id).or_default();
+        file.written = file.written.max(end);
+        file.is_trimmed = false;
+        Some(!state.cancelled.contains(&id))
+    }
+
+    /// Records that the last write that was announced has ended early.
+    pub(crate) fn end_write(&self, id: u64, end: u64) {
+        if let Some(file) = self.state.lock().files.get_mut(&id) {
+            file.written = end;
         }
     }
 

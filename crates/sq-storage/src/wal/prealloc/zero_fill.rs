@@ -408,6 +408,18 @@ impl ZeroFiller {
         }
     }
 
+    /// Leaves the file up to `end` to the writer, unless zeros are on their way there.
+    pub(crate) fn try_pass(&self, end: u64) -> bool {
+        let mut zone = self.zone.lock();
+        let is_free = |zone: &Zone| zone.spoilt_from.is_none() && zone.claimed.is_none();
+        match &mut *zone {
+            Some(zone) if is_free(zone) => zone.pass(end),
+            Some(_) => return false,
+            None => {}
+        }
+        true
+    }
+
     /// Whether writes like the recent ones gain from zeros.
     pub(crate) fn wants_zeros(&self) -> bool {
         let zone = self.zone.lock();

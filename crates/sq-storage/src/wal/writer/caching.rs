@@ -225,10 +225,15 @@ impl<F: FileSystem> WalWriter<F> {
         cache.file.clone()
     }
 
+    pub(super) fn is_caching_now(&self) -> bool {
+        let cache = self.cache.as_ref();
+        cache.is_some_and(|cache| cache.file.is_some() && !cache.is_suspended)
+    }
+
     /// The file in which a write may stay unsynced. `None` if it must be synced.
     pub(super) fn cache_for(&mut self, group: &Group) -> Option<Arc<dyn CachedFile>> {
         let file = self.share_active_segment()?;
-        let is_refused = self.cache.as_ref()?.is_suspended || self.unsynced.has_remains;
+        let is_refused = !self.is_caching_now() || self.unsynced.has_remains;
         let is_small = group.bytes <= MAX_UNSYNCED_BYTES / 2
             && group.end_offset - self.next_offset <= MAX_OFFSETS / 2;
         (is_small && !is_refused).then_some(file)

@@ -20,6 +20,16 @@ use crate::wal::segment::{ZEROS, end_of_zeros};
 /// Writes are zero-padded to a multiple of this. An uncached partial page would have to be read first.
 const PAGE_LEN: usize = 4096;
 
+/// The end of the zeros after a write that ends at `end`.
+pub(super) fn padded_end(end: u64, is_recycled: bool) -> u64 {
+    if is_recycled {
+        // Stale data follows directly, so the padding must mark the end.
+        end_of_zeros(end)
+    } else {
+        end.next_multiple_of(PAGE_LEN as u64)
+    }
+}
+
 impl<F: FileSystem> WalWriter<F> {
     /// Writes `bytes` bytes at the write position, padded to a page boundary, and advances the position. The padding is
     /// in `buffers` only during the write.
@@ -35,11 +45,7 @@ impl<F: FileSystem> WalWriter<F> {
         let position = self.segment_position;
         let end = position + bytes;
         let count = buffers.len();
-        let padded = match segment.recycled {
-            // Stale data follows directly, so the padding must mark the end.
-            Some(_) => end_of_zeros(end),
-            None => end.next_multiple_of(PAGE_LEN as u64),
-        };
+        let padded = padded_end(end, segment.recycled.is_some());
         if let Some(zeros) = usize::try_from(padded - end)
             .ok()
             .and_then(|len| ZEROS.get(..len))
