@@ -35,7 +35,6 @@ mod table;
 mod tiering;
 mod time;
 mod tls;
-mod validate;
 mod wal;
 mod wire;
 mod writes;
@@ -87,8 +86,6 @@ enum Command {
     Wal(wal::Args),
     /// TLS throughput compared with plaintext.
     Tls(tls::Args),
-    /// The CPU cost of record validation for each codec.
-    Validate,
     /// Subprocess of `wal`: writes a log until it is killed.
     #[command(hide = true)]
     Fill(wal::FillArgs),
@@ -127,7 +124,6 @@ fn main() -> Result<()> {
         Command::Tiering(args) => tiering::run(&args),
         Command::Wal(args) => wal::run(&args),
         Command::Tls(args) => tls::run(&args),
-        Command::Validate => validate::run(),
         Command::Fill(args) => wal::fill(&args),
     }
 }

@@ -171,7 +171,13 @@ impl Connection {
         most: i32,
         isolation: Isolation,
     ) -> Result<Fetched> {
-        let mut all = self.fetch_partitions(topic, &[(0, offset)], most, most, isolation)?;
+        self.send_fetch(topic, &[(0, offset)], most, most, isolation)?;
+        self.fetched()
+    }
+
+    /// Reads the response to a fetch of one partition.
+    pub(crate) fn fetched(&mut self) -> Result<Fetched> {
+        let mut all = fetched(self.transport.receive()?)?;
         all.pop().context("the response lacks the partition")
     }
 
@@ -184,6 +190,18 @@ impl Connection {
         max_bytes: i32,
         isolation: Isolation,
     ) -> Result<Vec<Fetched>> {
+        self.send_fetch(topic, offsets, partition_max_bytes, max_bytes, isolation)?;
+        fetched(self.transport.receive()?)
+    }
+
+    pub(crate) fn send_fetch(
+        &mut self,
+        topic: &str,
+        offsets: &[(i32, u64)],
+        partition_max_bytes: i32,
+        max_bytes: i32,
+        isolation: Isolation,
+    ) -> Result<()> {
         let offsets = offsets
             .iter()
             .map(|&(index, offset)| (index, offset.cast_signed()));
@@ -192,7 +210,7 @@ impl Connection {
             .with_max_bytes(max_bytes);
         self.correlation_id += 1;
         let frame = codec::encode(&request, FETCH_VERSION, self.correlation_id, CLIENT_ID)?;
-        fetched(self.exchange(&frame)?)
+        self.send(&frame)
     }
 }
 

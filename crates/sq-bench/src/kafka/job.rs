@@ -2,11 +2,12 @@
 
 use anyhow::Result;
 use clap::ValueEnum;
+use sq_protocol::batch::Compression;
 
 use super::results::Figure;
 use super::session::Session;
 use super::subject::Mode;
-use super::{disk_jobs, failover, faults, loads, perf, share};
+use super::{cost_clients, cost_raw, disk_jobs, failover, faults, loads, perf, share};
 
 /// In the order of the table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
@@ -52,6 +53,51 @@ pub(super) enum Job {
     KillLeader,
     /// Latency while the syncs of one broker are delayed (cluster).
     SlowDisk,
+    /// One record at a time, from a producer to a consumer (--cost).
+    Serial,
+    /// Batches of 16 records (--cost).
+    Plain,
+    /// Batches of 50 records with LZ4 (--cost).
+    Lz4,
+    /// The same with Zstandard (--cost).
+    Zstd,
+    /// The same with Snappy (--cost).
+    Snappy,
+    /// The same with gzip (--cost).
+    Gzip,
+    /// Batches of 150 records of 100 bytes (--cost).
+    Small,
+    /// Records of 1 MB (--cost).
+    Large,
+    /// An idempotent librdkafka producer at full speed (--cost).
+    Idempotent,
+    /// Single records at a fixed rate, and one consumer (--cost).
+    #[value(name = "fan-out-1")]
+    FanOut1,
+    /// The same with 5 consumers (--cost).
+    #[value(name = "fan-out-5")]
+    FanOut5,
+    /// The same with 20 consumers (--cost).
+    #[value(name = "fan-out-20")]
+    FanOut20,
+    /// Batches of 100 records, and 10 consumers (--cost).
+    FanOutBulk,
+    /// 200 librdkafka producers of single records (--cost).
+    #[value(name = "producers-200")]
+    Producers200,
+    /// 1,000 connections with one record in flight each (--cost).
+    #[value(name = "producers-1000")]
+    Producers1000,
+    /// 16 producers of transactions with three records (--cost).
+    SmallTransactions,
+    /// Offset commits of eight groups (--cost).
+    Commits,
+    /// One pass of compaction (--cost, standalone).
+    Compaction,
+    /// Metadata of 10,000 partitions (--cost, standalone).
+    Metadata,
+    /// 10,000 idle partitions (--cost, standalone).
+    Idle,
     /// The share of the disk's bandwidth that 1 MB batches to one partition reach (--disk).
     #[value(name = "disk-1")]
     Disk1,
@@ -94,6 +140,26 @@ impl Job {
             Self::Memory => session.meter.totals(),
             Self::KillLeader => faults::kill_leader(session),
             Self::SlowDisk => faults::slow_disk(session),
+            Self::Serial => cost_raw::serial(session),
+            Self::Plain => cost_raw::batches(session, Compression::None, 16, 1_024),
+            Self::Lz4 => cost_raw::batches(session, Compression::Lz4, 50, 1_024),
+            Self::Zstd => cost_raw::batches(session, Compression::Zstd, 50, 1_024),
+            Self::Snappy => cost_raw::batches(session, Compression::Snappy, 50, 1_024),
+            Self::Gzip => cost_raw::batches(session, Compression::Gzip, 50, 1_024),
+            Self::Small => cost_raw::batches(session, Compression::None, 150, 100),
+            Self::Large => cost_raw::batches(session, Compression::None, 1, 1_000_000),
+            Self::Idempotent => cost_clients::idempotent(session),
+            Self::FanOut1 => cost_clients::fan_out(session, 1, 2_000, 1),
+            Self::FanOut5 => cost_clients::fan_out(session, 5, 1_000, 1),
+            Self::FanOut20 => cost_clients::fan_out(session, 20, 300, 1),
+            Self::FanOutBulk => cost_clients::fan_out(session, 10, 200, 100),
+            Self::Producers200 => cost_clients::producers(session),
+            Self::Producers1000 => cost_raw::producers(session),
+            Self::SmallTransactions => cost_clients::transactions(session),
+            Self::Commits => cost_clients::commits(session),
+            Self::Compaction => cost_raw::compaction(session),
+            Self::Metadata => cost_raw::metadata(session),
+            Self::Idle => cost_raw::idle(session),
             Self::Disk1 => disk_jobs::bandwidth(session, 1),
             Self::Disk100 => disk_jobs::bandwidth(session, 100),
             Self::Disk1000 => disk_jobs::bandwidth(session, 1_000),
@@ -103,6 +169,21 @@ impl Job {
             Self::DiskRestart => disk_jobs::restart(session),
             Self::DiskFailover => failover::pause(session),
         }
+    }
+
+    /// Whether it runs without `--jobs`.
+    pub(super) fn is_default(self, has_disk: bool, is_cost: bool) -> bool {
+        if is_cost {
+            self.is_cost()
+                || (Self::Wide1..=Self::Wide1000).contains(&self)
+                || self == Self::CatchUp
+        } else {
+            !self.is_cost() && self.needs_disk() == has_disk
+        }
+    }
+
+    pub(super) fn is_cost(self) -> bool {
+        (Self::Serial..=Self::Idle).contains(&self)
     }
 
     pub(super) fn needs_disk(self) -> bool {
@@ -138,7 +219,9 @@ impl Job {
 
     /// Whether it needs the brokers' pids or files.
     pub(super) fn needs_processes(self) -> bool {
-        self.is_fault() || matches!(self, Self::Crossing | Self::Memory | Self::ShareMemory)
+        self.is_fault()
+            || self.is_cost()
+            || matches!(self, Self::Crossing | Self::Memory | Self::ShareMemory)
     }
 
     fn is_fault(self) -> bool {
@@ -149,8 +232,22 @@ impl Job {
     /// many therefore run late. Those include the first transaction, and the first consumer with a group id.
     fn phase(self) -> u8 {
         match self {
-            Self::Single | Self::FixedRate | Self::Crossing => 0,
-            Self::Wide1 | Self::CatchUp | Self::PerfProducer | Self::Disk1 => 1,
+            Self::Single | Self::FixedRate | Self::Crossing | Self::Serial => 0,
+            Self::Wide1
+            | Self::CatchUp
+            | Self::PerfProducer
+            | Self::Disk1
+            | Self::Plain
+            | Self::Lz4
+            | Self::Zstd
+            | Self::Snappy
+            | Self::Gzip
+            | Self::Small
+            | Self::Large
+            | Self::Idempotent
+            | Self::Producers200
+            | Self::Producers1000
+            | Self::Compaction => 1,
             Self::Wide100 | Self::Disk100 => 2,
             Self::Tail1
             | Self::Transactions
@@ -160,13 +257,20 @@ impl Job {
             | Self::ShareMemory
             | Self::DiskLatency
             | Self::DiskSyncs
-            | Self::DiskLagging => 3,
+            | Self::DiskLagging
+            | Self::FanOut1
+            | Self::FanOut5
+            | Self::FanOut20
+            | Self::FanOutBulk
+            | Self::SmallTransactions
+            | Self::Commits => 3,
             Self::Wide1000 | Self::Tail1000 | Self::Disk1000 => 4,
             Self::Memory
             | Self::KillLeader
             | Self::SlowDisk
             | Self::DiskRestart
             | Self::DiskFailover => 5,
+            Self::Metadata | Self::Idle => 6,
         }
     }
 }
@@ -176,7 +280,10 @@ pub(super) fn in_order(jobs: &[Job], mode: Mode) -> Vec<Job> {
     let mut jobs = jobs.to_vec();
     jobs.retain(|job| match mode {
         Mode::Standalone => !job.is_fault(),
-        Mode::Cluster => *job != Job::DiskRestart,
+        Mode::Cluster => !matches!(
+            job,
+            Job::DiskRestart | Job::Compaction | Job::Metadata | Job::Idle
+        ),
     });
     jobs.sort_by_key(|job| (job.phase(), *job));
     jobs

@@ -199,14 +199,21 @@ pub(super) fn catch_up(session: &mut Session<'_>) -> Result<Vec<Figure>> {
     let producer = session.topics.open(topic)?;
     // Only the first batch, so that the rest stays out of the caches.
     repeat(session.warm_up / 2, || read(producer, 1))?;
-    let (first, _) = session.meter.measure(|| read(producer, records))?;
-    let (again, _) = session
+    let (first, first_cpu) = session.meter.measure(|| read(producer, records))?;
+    let (again, cpu) = session
         .meter
         .measure(|| repeat(session.period / 2, || read(producer, records)))?;
-    Ok(vec![
-        Figure::rate("Catching up, first read: records/s", first),
-        Figure::rate("Catching up, later reads: records/s", median(again)),
-    ])
+    let reads = [
+        ("first read", first_cpu, vec![first]),
+        ("later reads", cpu, again),
+    ];
+    let figures = reads.into_iter().flat_map(|(reads, cpu, rates)| {
+        let job = format!("Catching up, {reads}");
+        let cpu = (session.meter).per_record(&job, cpu, records * rates.len() as u64);
+        let rate = Figure::rate(format!("{job}: records/s"), median(rates));
+        [rate].into_iter().chain(cpu)
+    });
+    Ok(figures.collect())
 }
 
 pub(super) fn transactions(session: &mut Session<'_>) -> Result<Vec<Figure>> {

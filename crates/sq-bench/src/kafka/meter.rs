@@ -24,6 +24,17 @@ pub(super) struct Cpu {
     compilers: Duration,
 }
 
+impl Cpu {
+    /// Whether the compilers are nearly idle.
+    pub(super) fn is_warm(self) -> bool {
+        10 * self.compilers <= self.without_compilers()
+    }
+
+    pub(super) fn without_compilers(self) -> Duration {
+        self.all.saturating_sub(self.compilers)
+    }
+}
+
 pub(super) struct Meter {
     /// Empty for external brokers.
     pids: Vec<Pid>,
@@ -57,17 +68,24 @@ impl Meter {
         if limited.is_none() && !self.pids.is_empty() {
             write_back(&self.dir)?;
         }
-        let (before, began) = (self.cpu()?, now());
+        let began = now();
+        let (result, used) = self.observe(work)?;
+        self.recent.0 += used.compilers;
+        self.recent.1 += now() - began;
+        self.total.all += used.all;
+        self.total.compilers += used.compilers;
+        Ok((result, used))
+    }
+
+    /// Returns the brokers' CPU time during `work`, which is not part of a measurement.
+    pub(super) fn observe<T>(&self, work: impl FnOnce() -> Result<T>) -> Result<(T, Cpu)> {
+        let before = self.cpu()?;
         let result = work()?;
         let after = self.cpu()?;
         let used = Cpu {
             all: after.all.saturating_sub(before.all),
             compilers: after.compilers.saturating_sub(before.compilers),
         };
-        self.recent.0 += used.compilers;
-        self.recent.1 += now() - began;
-        self.total.all += used.all;
-        self.total.compilers += used.compilers;
         Ok((result, used))
     }
 
@@ -82,8 +100,12 @@ impl Meter {
 
     /// The CPU time per record without the JIT compilers; `None` for external brokers.
     pub(super) fn per_record(&self, job: &str, cpu: Cpu, records: u64) -> Option<Figure> {
-        let us = cpu.all.saturating_sub(cpu.compilers).as_secs_f64() * 1e6 / float(records);
-        (!self.pids.is_empty()).then(|| Figure::cost(format!("{job}: CPU per record, µs"), us))
+        self.per_unit(job, "record", cpu, records)
+    }
+
+    pub(super) fn per_unit(&self, job: &str, unit: &str, cpu: Cpu, count: u64) -> Option<Figure> {
+        let us = cpu.without_compilers().as_secs_f64() * 1e6 / float(count);
+        (!self.pids.is_empty()).then(|| Figure::cost(format!("{job}: CPU per {unit}, µs"), us))
     }
 
     /// The CPU time of the JIT compilers since the brokers started.

@@ -11,6 +11,9 @@
 
 mod brokers;
 mod chart;
+mod cost;
+mod cost_clients;
+mod cost_raw;
 mod disk_jobs;
 mod failover;
 mod faults;
@@ -66,9 +69,12 @@ pub(crate) struct Args {
     /// Modes to run [default: both].
     #[arg(long, value_delimiter = ',')]
     modes: Vec<Mode>,
-    /// Jobs to run [default: the disk-* jobs with --disk, or else all others].
+    /// Jobs to run [default: those of --disk or --cost, or else all others].
     #[arg(long, value_delimiter = ',')]
     jobs: Vec<Job>,
+    /// Measure the brokers' CPU time on each common load. Compaction and deletion get no delay or rate limit.
+    #[arg(long, conflicts_with_all = ["disk", "bootstrap"])]
+    cost: bool,
     /// Rounds, each on new brokers [default: 3].
     #[arg(long, value_parser = value_parser!(u32).range(1..))]
     rounds: Option<u32>,
@@ -129,7 +135,10 @@ impl Args {
 
     fn jobs(&self) -> Result<Vec<Job>> {
         let mut defaults = Job::value_variants().to_vec();
-        defaults.retain(|job| job.needs_disk() == self.disks.is_set());
+        defaults.retain(|job| job.is_default(self.disks.is_set(), self.cost));
+        if let Some(job) = self.jobs.iter().find(|job| job.is_cost()) {
+            ensure!(self.cost, "the job {} needs --cost", name(job));
+        }
         for job in self.jobs.iter().filter(|job| job.needs_disk()) {
             ensure!(
                 self.disks.is_set(),
@@ -138,6 +147,14 @@ impl Args {
             );
         }
         Ok(chosen(&self.jobs, &defaults))
+    }
+
+    /// The user's settings, and those of `--cost` that they do not replace.
+    fn settings(&self, given: &[String], for_cost: &[&str]) -> Vec<String> {
+        let key = |line: &str| line.split('=').next().map(|key| key.trim().to_owned());
+        let is_needed = |line: &&&str| self.cost && given.iter().all(|own| key(own) != key(line));
+        let needed = for_cost.iter().filter(is_needed).map(ToString::to_string);
+        needed.chain(given.iter().cloned()).collect()
     }
 
     fn kinds(&self) -> Vec<Kind> {
@@ -379,6 +396,9 @@ mod tests {
         let (local, modelled) = (jobs("").unwrap(), jobs("--disk xfs").unwrap());
         assert!(local.contains(&Job::SlowDisk) && !local.contains(&Job::Disk1));
         assert!(modelled.contains(&Job::Disk1) && !modelled.contains(&Job::Single));
+        let cost = jobs("--cost").unwrap();
+        assert!(cost.contains(&Job::Lz4) && cost.contains(&Job::Wide100));
+        assert!(!cost.contains(&Job::Single) && !local.contains(&Job::Lz4));
         assert_eq!(jobs("--disk ext4 --jobs single").unwrap(), [Job::Single]);
     }
 
@@ -386,6 +406,8 @@ mod tests {
     fn bad_disk_flags_are_refused() {
         for (flags, expected) in [
             ("--jobs disk-100", "add --disk"),
+            ("--jobs lz4", "needs --cost"),
+            ("--cost --disk ext4", "cannot be used with"),
             ("--journal-disk", "--disk <"),
             ("--disk-iops 500", "--disk <"),
             ("--disk zfs", "invalid value"),

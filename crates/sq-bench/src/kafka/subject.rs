@@ -6,9 +6,9 @@ use std::path::PathBuf;
 use anyhow::{Context as _, Result, ensure};
 use clap::ValueEnum;
 
-use super::Args;
 use super::job::Job;
 use super::results::Turn;
+use super::{Args, cost};
 use crate::wire::Connection;
 
 pub(super) const SQ: &str = "sq";
@@ -75,7 +75,7 @@ pub(super) enum Source {
 impl Subject {
     /// The subjects in the order of the columns. It fails if a binary is missing or a broker does not answer.
     pub(super) fn all(args: &Args, kinds: &[Kind]) -> Result<Vec<Self>> {
-        let sq = |binary: PathBuf, settings, is_cached| {
+        let sq = |binary: PathBuf, given: &[String], is_cached| {
             ensure!(
                 binary.is_file(),
                 "{} is not a file; give the path of an sq binary",
@@ -85,19 +85,14 @@ impl Subject {
             let binary = std::path::absolute(binary)?;
             Ok(Source::Sq {
                 binary,
-                settings,
+                settings: args.settings(given, cost::SQ_SETTINGS).join("\n"),
                 is_cached,
             })
         };
         let kafka = |extra: Option<&str>| {
-            let settings = args
-                .kafka_set
-                .iter()
-                .cloned()
-                .chain(extra.map(str::to_owned));
-            Source::Kafka {
-                settings: settings.collect(),
-            }
+            let mut settings = args.settings(&args.kafka_set, cost::KAFKA_SETTINGS);
+            settings.extend(extra.map(str::to_owned));
+            Source::Kafka { settings }
         };
         let mut subjects = Vec::new();
         let mut add = |name: String, source| subjects.push(Self { name, source });
@@ -105,7 +100,7 @@ impl Subject {
             match kind {
                 Kind::Sq | Kind::SqCached => {
                     let is_cached = *kind == Kind::SqCached;
-                    let source = sq(args.broker.sq()?, args.set.join("\n"), is_cached)?;
+                    let source = sq(args.broker.sq()?, &args.set, is_cached)?;
                     add(if is_cached { SQ_CACHED } else { SQ }.to_owned(), source);
                 }
                 Kind::Kafka => add(KAFKA.to_owned(), kafka(None)),
@@ -117,10 +112,7 @@ impl Subject {
         }
         if let Some(path) = &args.beside {
             let name = path.file_name().unwrap_or_default().display();
-            add(
-                format!("Beside ({name})"),
-                sq(path.clone(), String::new(), false)?,
-            );
+            add(format!("Beside ({name})"), sq(path.clone(), &[], false)?);
         }
         for &address in &args.bootstrap {
             let metadata = Connection::open(address).and_then(|mut broker| broker.metadata(&[]));

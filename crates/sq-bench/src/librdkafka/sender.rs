@@ -1,4 +1,4 @@
-//! A producer of partition 0 whose flushes and commits return as soon as the broker has answered.
+//! A producer whose flushes and commits return as soon as the broker has answered.
 
 use std::thread;
 use std::time::Duration;
@@ -48,10 +48,14 @@ impl Sender {
         Ok(())
     }
 
-    /// Queues a record. If the queue is full, pauses and returns false.
+    /// Queues a record for partition 0. If the queue is full, pauses and returns false.
     pub(crate) fn offer(&self, value: &[u8]) -> Result<bool> {
+        self.offer_to(0, value)
+    }
+
+    pub(crate) fn offer_to(&self, partition: i32, value: &[u8]) -> Result<bool> {
         let record = BaseRecord::<[u8], [u8]>::to(&self.topic)
-            .partition(0)
+            .partition(partition)
             .payload(value);
         match self.producer.send(record) {
             Ok(()) => Ok(true),

@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use bytes::{Bytes, BytesMut};
 use kafka_protocol::ResponseError;
-use kafka_protocol::messages::DeleteTopicsRequest;
+use kafka_protocol::messages::{BrokerId, DeleteTopicsRequest};
 use sq_sim::{Clock as _, SystemClock};
 
 use super::{RECORD_BYTES, REQUEST_RECORDS};
@@ -106,8 +106,19 @@ impl Producer {
 
     /// Looks up the leaders and connects to them.
     pub(crate) fn connect(&mut self) -> Result<()> {
+        let leaders = self.find_leaders()?;
+        self.leaders.clear();
+        for (address, partitions) in leaders {
+            let frame = produce_frame_for(&self.topic, &partitions, self.batch.clone())?;
+            self.leaders.push((Connection::open(address)?, frame));
+        }
+        Ok(())
+    }
+
+    /// Each leader's address and partitions.
+    pub(crate) fn find_leaders(&mut self) -> Result<Vec<(SocketAddr, Vec<i32>)>> {
         let metadata = self.admin.metadata(&[&self.topic])?;
-        let mut by_leader = BTreeMap::<_, Vec<_>>::new();
+        let mut by_leader = BTreeMap::<BrokerId, Vec<_>>::new();
         for partition in metadata.topics.iter().flat_map(|topic| &topic.partitions) {
             let led = by_leader.entry(partition.leader_id).or_default();
             led.push(partition.partition_index);
@@ -117,15 +128,15 @@ impl Producer {
             known == self.load.partitions as usize,
             "only {known} partitions exist"
         );
-        self.leaders.clear();
-        for (id, partitions) in by_leader {
+        let locate = |(id, partitions): (BrokerId, _)| {
             let leader = metadata.brokers.iter().find(|broker| broker.node_id == id);
             let leader = leader.context("a partition has no leader")?;
-            let address = resolve(&format!("{}:{}", leader.host, leader.port))?;
-            let frame = produce_frame_for(&self.topic, &partitions, self.batch.clone())?;
-            self.leaders.push((Connection::open(address)?, frame));
-        }
-        Ok(())
+            Ok((
+                resolve(&format!("{}:{}", leader.host, leader.port))?,
+                partitions,
+            ))
+        };
+        by_leader.into_iter().map(locate).collect()
     }
 
     /// The connection to the leader of a topic with one partition, and that topic.
