@@ -543,6 +543,25 @@ mod tests {
         });
     }
 
+    /// A trim within the undo window changes only the metadata, which a busy log's appends once missed.
+    #[test]
+    fn a_response_has_the_log_start_offset_of_the_last_trim() {
+        block_on(async {
+            let (fs, clock) = (disk(1).await, VirtualClock::new());
+            let large = |config: &mut sq_config::Settings| config.topic.segment_bytes = 1 << 30;
+            let broker = testing::broker(&fs, &clock, large).await;
+            let topic = broker.topics.create(testing::new_topic("t")).await.unwrap();
+            for start in 0..20 {
+                let trim = sq_partition::DeleteTo::Offset(start);
+                let partition = topic.partition(0).unwrap();
+                let trimmed = partition.hide_records(trim, sq_meta::Cause::Request);
+                assert_eq!(in_time(&clock, trimmed).await.unwrap(), start);
+                let response = produce(&broker, &clock, start.try_into().unwrap()).await;
+                assert_eq!(response.log_start_offset, wire_offset(start));
+            }
+        });
+    }
+
     #[test]
     fn a_late_successor_fails_produce_with_a_retriable_error() {
         block_on(async {

@@ -30,7 +30,7 @@ use super::{PartitionEnv, PartitionId, ReadError, StoredBatch};
 use crate::metadata::Metadata;
 
 /// Looks a partition's archive up in the current metadata.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct ArchiveView {
     states: watch::Receiver<Arc<MetaState>>,
     pub id: sq_meta::PartitionId,
@@ -64,6 +64,17 @@ impl ArchiveView {
         let state = self.states.borrow();
         let stored = (live_start > 0).then(|| state.start_offset(self.id, live_start));
         stored.unwrap_or(0).max(state.hidden_end(self.id))
+    }
+
+    /// Whether the metadata has changed since [`follow`](Self::follow).
+    pub(super) fn has_changed(&self) -> bool {
+        self.states.has_changed().unwrap_or(true)
+    }
+
+    /// Like [`visible_start`](Self::visible_start), and notes that this state was seen.
+    pub(super) fn follow(&mut self, live_start: u64) -> u64 {
+        self.states.mark_unchanged();
+        self.visible_start(live_start)
     }
 
     pub(super) fn stores(&self, live_start: u64, is_replicated: bool) -> PartitionView {

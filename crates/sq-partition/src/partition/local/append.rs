@@ -167,7 +167,7 @@ pub(crate) struct Appender {
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct GroupCommit {
     pub(super) leader_epoch: i32,
-    log_start_offset: u64,
+    pub(super) log_start_offset: u64,
     pub(super) now_ms: u64,
     /// The time at which producers expire, and that from which its own count as idle.
     pub(super) expiry_ms: u64,
@@ -320,8 +320,8 @@ impl AppendHook<JournaledFileSystem> for Appender {
         self.group.expiry_ms = expiry_ms;
         self.group.active_ms = steady_ms.max(self.group.now_ms);
         let live_start = self.reader.start_offset();
-        let archive = self.archive.as_ref();
-        self.group.log_start_offset = archive.map_or(live_start, |a| a.visible_start(live_start));
+        let archive = self.archive.as_mut();
+        self.group.log_start_offset = archive.map_or(live_start, |a| a.follow(live_start));
         self.resume_writes(writer);
         let mut state = self.state.lock();
         state.begin_group(expiry_ms);
@@ -424,8 +424,9 @@ impl AppendHook<JournaledFileSystem> for Appender {
         let Some(bypass) = writer.open_bypass(room.min(bypass::MAX_BYTES)) else {
             return self.rolls.end_bypass((0, 0), 0, false);
         };
-        self.gate
-            .install(Open::new(bypass, Arc::clone(&self.state), self.group));
+        let archive = (self.archive.clone()).map(|view| (view, self.reader.start_offset()));
+        let state = Arc::clone(&self.state);
+        (self.gate).install(Open::new(bypass, state, self.group, archive));
         self.has_bypass = true;
     }
 

@@ -15,6 +15,7 @@ use tokio::sync::{Notify, oneshot};
 use super::LocalPartition;
 use super::append::{Answer, GroupCommit, Staged};
 use crate::partition::NewBatch;
+use crate::partition::archive::ArchiveView;
 use crate::partition::state::{Origin, Placement, Role, SharedState};
 
 /// The roll, its forecast and the producers' expiry see the log after this many bytes, or this time.
@@ -32,15 +33,30 @@ pub(super) struct Open {
     /// That of the last group commit.
     group: GroupCommit,
     times_ms: Range<u64>,
+    /// With the live log's start, which only the writer moves.
+    archive: Option<(ArchiveView, u64)>,
 }
 
 impl Open {
-    pub(super) fn new(bypass: Bypass<Tag>, state: SharedState, group: GroupCommit) -> Self {
+    pub(super) fn new(
+        bypass: Bypass<Tag>,
+        state: SharedState,
+        group: GroupCommit,
+        archive: Option<(ArchiveView, u64)>,
+    ) -> Self {
         Self {
             bypass,
             state,
             group,
             times_ms: group.now_ms..group.now_ms.saturating_add(MAX_MS),
+            archive,
+        }
+    }
+
+    /// A trim, an undo or the archive's retention moves the log start offset through the metadata alone.
+    fn follow_log_start(&mut self) {
+        if let Some((view, live_start)) = self.archive.as_mut().filter(|(v, _)| v.has_changed()) {
+            self.group.log_start_offset = view.follow(*live_start);
         }
     }
 
@@ -141,6 +157,7 @@ impl BypassOwner for LocalPartition {
         let slot = &mut *guard;
         let Some(open) = &mut slot.open else { return };
         let (has_failed, mut bytes) = (!open.bypass.note(end, at), 0);
+        open.follow_log_start();
         while let Some((staged, answer)) = at.and_then(|at| open.bypass.pop_written(at)) {
             bytes += staged.bytes;
             let _ = answer.send(Ok(staged.commit(&open.state, &open.group)));
