@@ -138,6 +138,11 @@ impl FileHandle for File {
         self.retries.run(|| self.inner.read_at(offset, len)).await
     }
 
+    async fn read_direct_at(&self, offset: u64, len: usize) -> io::Result<Bytes> {
+        let read = || self.inner.read_direct_at(offset, len);
+        self.retries.run(read).await
+    }
+
     async fn len(&self) -> io::Result<u64> {
         self.retries.run(|| self.inner.len()).await
     }
@@ -156,9 +161,9 @@ impl FileHandle for File {
     }
 
     sq_sim::forward! { inner:
-        is_cached, set_kernel_read_ahead, prefetch, zeros_from, write_at, write_direct_at,
-        write_and_sync_at, expect_write_at, sync_data, sync_data_in_background, as_any,
-        set_write_caching, is_journaled, sync_all, allocate, zero_range, set_len
+        is_cached, has_direct_reads, disable_kernel_read_ahead, prefetch, zeros_from, write_at,
+        write_direct_at, write_and_sync_at, expect_write_at, sync_data, sync_data_in_background,
+        as_any, set_write_caching, is_journaled, sync_all, allocate, zero_range, set_len
     }
 }
 

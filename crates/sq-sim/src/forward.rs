@@ -17,6 +17,7 @@ macro_rules! forward {
     ($i:ident.path_info) => { $crate::forward!($i, path_info(path) -> $crate::PathInfo); };
     ($i:ident.disk_space) => { $crate::forward!($i, disk_space(path) -> Option<(u64, u64)>); };
     ($i:ident.create_new) => { $crate::forward!($i, create_new(path) -> Box<dyn $crate::FileHandle>); };
+    ($i:ident.read_direct_at) => { $crate::forward!($i, read_direct_at<>(at: u64, len: usize) -> io bytes::Bytes); };
     ($i:ident.write_at) => { $crate::forward!($i, write_at<'a>(at: u64, data: &'a [bytes::Bytes]) -> io ()); };
     ($i:ident.write_direct_at) => { $crate::forward!($i, write_direct_at<'a>(at: u64, data: &'a [bytes::Bytes]) -> io ()); };
     ($i:ident.write_and_sync_at) => {
@@ -38,7 +39,8 @@ macro_rules! forward {
     ($i:ident.set_write_caching) => { $crate::forward!($i, fn set_write_caching()); };
     ($i:ident.as_any) => { $crate::forward!($i, fn as_any() -> Option<&dyn std::any::Any>); };
     ($i:ident.shared_memory) => { $crate::forward!($i, fn shared_memory() -> Option<&'static std::path::Path>); };
-    ($i:ident.set_kernel_read_ahead) => { $crate::forward!($i, fn set_kernel_read_ahead(is_on: bool)); };
+    ($i:ident.has_direct_reads) => { $crate::forward!($i, fn has_direct_reads() -> bool); };
+    ($i:ident.disable_kernel_read_ahead) => { $crate::forward!($i, fn disable_kernel_read_ahead()); };
     ($i:ident.read_ahead) => {
         $crate::forward!($i, fn read_ahead(range: std::ops::Range<u64>, piece_len: usize) -> Option<Box<dyn $crate::ReadAhead>>);
     };

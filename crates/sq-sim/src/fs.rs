@@ -186,12 +186,21 @@ pub trait FileHandle: Debug + Send + Sync {
         true
     }
 
-    /// Turns the kernel's read-ahead for this handle on or off. One that has begun follows its reader
-    /// regardless, until it meets pages that are cached.
+    /// Whether [`read_direct_at`](Self::read_direct_at) is likely to bypass the page cache. Does not block.
     #[doc(hidden)]
-    fn set_kernel_read_ahead(&self, is_on: bool) {
-        let _ = is_on;
+    fn has_direct_reads(&self) -> bool {
+        false
     }
+
+    /// Like [`read_at`](Self::read_at), with direct I/O if possible.
+    #[doc(hidden)]
+    async fn read_direct_at(&self, offset: u64, len: usize) -> io::Result<Bytes> {
+        self.read_at(offset, len).await
+    }
+
+    /// Turns off the kernel's read-ahead for this handle.
+    #[doc(hidden)]
+    fn disable_kernel_read_ahead(&self) {}
 
     /// Loads a range into the page cache. Errors are left to the read that follows.
     #[doc(hidden)]

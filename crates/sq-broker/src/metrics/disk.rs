@@ -149,6 +149,15 @@ impl MeteredFile {
         self.metrics.count_error(result)
     }
 
+    fn count_read_error(&self, read: io::Result<Bytes>) -> io::Result<Bytes> {
+        read.inspect_err(|error| {
+            // A read may reopen its file, and those failures are not the disk's.
+            if error.kind() != io::ErrorKind::NotFound && !sq_sim::is_out_of_handles(error) {
+                self.metrics.errors.inc();
+            }
+        })
+    }
+
     async fn track_sync<E>(&self, sync: impl Future<Output = Result<(), E>>) -> Result<(), E> {
         self.track(self.metrics.time_sync(sync)).await
     }
@@ -158,12 +167,11 @@ impl MeteredFile {
 #[async_trait]
 impl FileHandle for MeteredFile {
     async fn read_at(&self, offset: u64, len: usize) -> io::Result<Bytes> {
-        self.inner.read_at(offset, len).await.inspect_err(|error| {
-            // A read may reopen its file, and those failures are not the disk's.
-            if error.kind() != io::ErrorKind::NotFound && !sq_sim::is_out_of_handles(error) {
-                self.metrics.errors.inc();
-            }
-        })
+        self.count_read_error(self.inner.read_at(offset, len).await)
+    }
+
+    async fn read_direct_at(&self, offset: u64, len: usize) -> io::Result<Bytes> {
+        self.count_read_error(self.inner.read_direct_at(offset, len).await)
     }
 
     async fn write_at(&self, offset: u64, data: &[Bytes]) -> io::Result<()> {
@@ -207,7 +215,7 @@ impl FileHandle for MeteredFile {
     }
 
     sq_sim::forward! { inner:
-        is_cached, set_kernel_read_ahead, prefetch, read_ahead, expect_write_at,
+        is_cached, has_direct_reads, disable_kernel_read_ahead, prefetch, read_ahead, expect_write_at,
         is_journaled, allocate, zero_range, len, zeros_from, allocated_bytes,
         set_len, as_any
     }

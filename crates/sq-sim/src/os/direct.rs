@@ -1,4 +1,4 @@
-//! Direct I/O (`O_DIRECT`) for synced writes.
+//! Direct I/O (`O_DIRECT`) for synced writes and large reads.
 //!
 //! Direct writes avoid the page cache but must cover whole pages. The first page of a write is therefore
 //! rewritten with its existing prefix.
@@ -32,22 +32,15 @@ struct Slot {
     access: Mutex<Access>,
     /// Whether it was used since the last eviction sweep.
     is_used: AtomicBool,
+    /// Direct I/O is unsupported.
+    is_refused: AtomicBool,
 }
 
 #[derive(Debug, Default)]
 struct Access {
-    descriptor: Descriptor,
+    /// If unset, it is opened on next use.
+    descriptor: Option<Arc<OwnedFd>>,
     last: LastPage,
-}
-
-#[derive(Debug, Default)]
-enum Descriptor {
-    /// Opened on next use.
-    #[default]
-    Closed,
-    Open(Arc<OwnedFd>),
-    /// Direct I/O is unsupported.
-    Refused,
 }
 
 /// Files with an open descriptor, with second-chance (clock) eviction.
@@ -113,23 +106,19 @@ impl Access {
     /// Opens the descriptor if needed, through `file` and not by path, since the file may have been renamed.
     fn descriptor(&mut self, Direct(slot, ring): &Direct, file: impl AsFd) -> Option<Arc<OwnedFd>> {
         slot.is_used.store(true, Ordering::Relaxed);
-        if matches!(self.descriptor, Descriptor::Closed) {
-            let opened = retry_on_intr(|| platform::reopen_direct(&file));
-            self.descriptor = match opened.map_err(io::Error::from) {
+        if self.descriptor.is_none() && !slot.is_refused.load(Ordering::Relaxed) {
+            match retry_on_intr(|| platform::reopen_direct(&file)).map_err(io::Error::from) {
                 Ok(fd) => {
                     ring.lock().admit(slot);
-                    Descriptor::Open(Arc::new(fd))
+                    self.descriptor = Some(Arc::new(fd));
                 }
-                // Try again on the next write.
-                Err(e) if is_out_of_handles(&e) => Descriptor::Closed,
+                // Try again on the next use.
+                Err(e) if is_out_of_handles(&e) => {}
                 // `tmpfs` and others refuse direct access, and `/proc` may not be mounted.
-                Err(_) => Descriptor::Refused,
-            };
+                Err(_) => slot.is_refused.store(true, Ordering::Relaxed),
+            }
         }
-        match &self.descriptor {
-            Descriptor::Open(fd) => Some(Arc::clone(fd)),
-            Descriptor::Closed | Descriptor::Refused => None,
-        }
+        self.descriptor.clone()
     }
 }
 
@@ -141,6 +130,30 @@ impl Direct {
     /// The descriptor, which stays open while it is held.
     pub(super) fn fd(&self, file: impl AsFd) -> Option<Arc<OwnedFd>> {
         self.0.access.lock().descriptor(self, file)
+    }
+
+    /// Whether a call has found that the file system has no direct I/O.
+    pub(super) fn is_refused(&self) -> bool {
+        self.0.is_refused.load(Ordering::Relaxed)
+    }
+
+    /// Reads `len` bytes, or fewer at the end of the file. `None` if that fails, or they do not fit one buffer.
+    pub(super) fn read(&self, file: impl AsFd, offset: u64, len: usize) -> Option<Bytes> {
+        let before = usize::try_from(offset % PAGE as u64).ok()?;
+        let end = before.checked_add(len)?;
+        let span = end.checked_next_multiple_of(PAGE)?;
+        let (fd, mut room) = (self.fd(file)?, Room::for_read(span)?);
+        let (start, mut filled) = (offset - before as u64, 0);
+        // A short read ends with the file, or before a bad sector.
+        while filled < end && filled.is_multiple_of(PAGE) {
+            let (rest, position) = (room.pages().get_mut(filled..span)?, start + filled as u64);
+            match retry_on_intr(|| rustix::io::pread(&fd, &mut *rest, position)).ok()? {
+                0 => break,
+                read => filled += read,
+            }
+        }
+        let is_whole = filled >= end || calls::len(&fd).ok()? <= start + filled as u64;
+        is_whole.then(|| room.into_bytes().slice(before.min(filled)..end.min(filled)))
     }
 
     /// Invalidates the cached page when the file is written another way.
@@ -313,6 +326,41 @@ mod tests {
     }
 
     #[test]
+    fn a_direct_read_has_the_bytes_of_a_buffered_one() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = calls::open(&dir.path().join("a"), OFlags::RDWR | OFlags::CREATE).unwrap();
+        let direct = Direct::default();
+        // The pages are dirty, and the last is partial.
+        let content: Bytes = (0..20_000_u32).flat_map(u32::to_be_bytes).collect();
+        calls::write(&file, 0, &[content]).unwrap();
+        let mut held = Vec::new();
+        let edges = [
+            0,
+            1,
+            777,
+            PAGE,
+            3 * PAGE - 1,
+            79_999,
+            80_000,
+            20 * PAGE,
+            90_000,
+        ];
+        for (offset, len) in edges
+            .iter()
+            .flat_map(|at| edges.map(|len| (*at as u64, len)))
+        {
+            let read = direct.read(&file, offset, len);
+            assert_eq!(read.is_none(), direct.is_refused());
+            held.extend(read.zip(calls::read(&file, offset, len).ok()));
+        }
+        assert!(held.iter().all(|(direct, buffered)| direct == buffered));
+        let whole = direct.read(&file, 1, 1 << 20);
+        assert!(whole.is_none_or(|whole| whole == calls::read(&file, 1, 1 << 20).unwrap()));
+        assert_eq!(direct.read(&file, 0, 3 << 20), None);
+        assert_eq!(direct.read(&file, 1, usize::MAX), None);
+    }
+
+    #[test]
     fn write_larger_than_the_buffer_is_split_into_chunks() {
         let dir = tempfile::tempdir().unwrap();
         let file = calls::open(&dir.path().join("a"), OFlags::RDWR | OFlags::CREATE).unwrap();
@@ -346,7 +394,7 @@ mod tests {
         let refuses = calls::open(&path, OFlags::RDONLY).unwrap();
         let direct = Direct::default();
         *direct.0.access.lock() = Access {
-            descriptor: Descriptor::Open(Arc::new(refuses)),
+            descriptor: Some(Arc::new(refuses)),
             last: LastPage {
                 start: 0,
                 bytes: vec![1; PAGE],
@@ -391,14 +439,14 @@ mod tests {
     }
 
     fn is_open(direct: &Direct) -> bool {
-        matches!(direct.0.access.lock().descriptor, Descriptor::Open(_))
+        direct.0.access.lock().descriptor.is_some()
     }
 
     /// An open descriptor that has not been used yet.
     fn open() -> Direct {
         let null = calls::open(std::path::Path::new("/dev/null"), OFlags::RDWR).unwrap();
         let direct = Direct::default();
-        direct.0.access.lock().descriptor = Descriptor::Open(Arc::new(null));
+        direct.0.access.lock().descriptor = Some(Arc::new(null));
         direct
     }
 

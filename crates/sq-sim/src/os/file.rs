@@ -67,6 +67,12 @@ impl OsFile {
             .map_err(self.named("read"))
     }
 
+    /// After a failure, the page cache may still have the bytes. Otherwise its read reports the error.
+    fn read_directly(&self, offset: u64, len: usize) -> io::Result<Bytes> {
+        let fd = self.file.fd().map_err(self.named("read"))?;
+        (self.direct.read(fd, offset, len)).map_or_else(|| self.read(offset, len), Ok)
+    }
+
     fn read_cached(&self, offset: u64, len: usize) -> Option<Bytes> {
         let fd = self.file.fd_if_open()?;
         calls::read_cached(
@@ -89,7 +95,7 @@ impl OsFile {
     fn for_read<'a>(&self, fd: &'a Arc<OwnedFd>) -> &'a OwnedFd {
         let mut advised = self.advised.lock();
         if !self.has_read_ahead.load(Relaxed) && advised.as_ptr() != Arc::as_ptr(fd) {
-            platform::set_read_ahead(fd, false);
+            platform::disable_read_ahead(fd);
             *advised = Arc::downgrade(fd);
         }
         fd
@@ -195,13 +201,16 @@ impl FileHandle for OsHandle {
         })
     }
 
-    fn set_kernel_read_ahead(&self, is_on: bool) {
-        let mut advised = self.file.advised.lock();
-        *advised = Weak::new();
-        self.file.has_read_ahead.store(is_on, Relaxed);
-        if is_on && let Some(fd) = self.file.file.fd_if_open() {
-            platform::set_read_ahead(fd, true);
-        }
+    fn has_direct_reads(&self) -> bool {
+        self.file.writes_directly && !self.file.direct.is_refused()
+    }
+
+    async fn read_direct_at(&self, offset: u64, len: usize) -> io::Result<Bytes> {
+        self.run(move |f| f.read_directly(offset, len)).await
+    }
+
+    fn disable_kernel_read_ahead(&self) {
+        self.file.has_read_ahead.store(false, Relaxed);
     }
 
     async fn prefetch(&self, range: Range<u64>) {

@@ -252,6 +252,15 @@ impl FileHandle for Handle {
         Ok(parts.concat().into())
     }
 
+    // Its pending bytes are in no file.
+    fn has_direct_reads(&self) -> bool {
+        false
+    }
+
+    async fn read_direct_at(&self, offset: u64, len: usize) -> io::Result<Bytes> {
+        self.read_at(offset, len).await
+    }
+
     fn read_ahead(&self, range: Range<u64>, piece_len: usize) -> Option<Box<dyn ReadAhead>> {
         match self.file.with_lease(|lease| lease.pending.range()) {
             Some(held) if held.start < range.end => None,
@@ -321,7 +330,7 @@ impl FileHandle for Handle {
     }
 
     sq_sim::forward! { inner:
-        is_cached, set_kernel_read_ahead, prefetch, expect_write_at, allocate, allocated_bytes,
+        is_cached, disable_kernel_read_ahead, prefetch, expect_write_at, allocate, allocated_bytes,
         set_write_caching
     }
 }

@@ -10,7 +10,7 @@ use sq_sim::Clock;
 
 use super::class::IoClass;
 use super::gate::{Gate, Ticket};
-use super::policy::{DiskPolicy, Kind, ReadAhead, ReadMode, Request, SMALL_BYTES};
+use super::policy::{DiskPolicy, Kind, Request, SMALL_BYTES};
 
 /// The schedulers of the data directory's disk and of the journal's.
 #[derive(Debug)]
@@ -201,13 +201,16 @@ impl Scheduler {
         self.gate.with_policy(DiskPolicy::protect);
     }
 
-    pub(super) fn read_mode(&self) -> ReadMode {
-        self.gate.with_policy(|policy, now| policy.read_mode(now))
+    pub(super) fn reads_directly(&self) -> bool {
+        (self.gate).with_policy(|policy, now| policy.direct_reads.are_on(now))
     }
 
-    pub(super) fn read_ahead(&self, bytes: u64) -> ReadAhead {
-        self.gate
-            .with_policy(|policy, now| policy.read_ahead(bytes, now))
+    pub(super) fn record_direct_read(&self, bytes: u64, latency: Duration) {
+        (self.gate).with_policy(|policy, now| policy.direct_reads.record(bytes, latency, now));
+    }
+
+    pub(super) fn may_prefetch(&self, bytes: u64) -> bool {
+        (self.gate).with_policy(|policy, _| policy.may_prefetch(bytes))
     }
 
     /// The bytes of large appends that one journal commit may hold, because small ones wait for it.

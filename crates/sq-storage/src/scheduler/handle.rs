@@ -77,7 +77,7 @@ async fn in_chunks<W: Future<Output = io::Result<bool>>>(
 
 impl ScheduledFile {
     pub(super) fn new(inner: Box<dyn FileHandle>, route: Route) -> Self {
-        inner.set_kernel_read_ahead(false);
+        inner.disable_kernel_read_ahead();
         Self {
             inner: inner.into(),
             route,
@@ -121,8 +121,16 @@ impl FileHandle for ScheduledFile {
         self.read(offset, len).await
     }
 
-    // The scheduler decides what is read ahead.
-    fn set_kernel_read_ahead(&self, _: bool) {}
+    // The scheduler decides how it is read, and what is read ahead.
+    fn has_direct_reads(&self) -> bool {
+        false
+    }
+
+    async fn read_direct_at(&self, offset: u64, len: usize) -> io::Result<Bytes> {
+        self.read(offset, len).await
+    }
+
+    fn disable_kernel_read_ahead(&self) {}
 
     async fn prefetch(&self, _: Range<u64>) {}
 

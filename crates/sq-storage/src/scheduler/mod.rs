@@ -14,6 +14,7 @@
 //! a bounded number of bytes, and one that hangs gives up its room.
 
 mod class;
+mod direct;
 mod disk;
 mod fs;
 mod gate;

@@ -7,6 +7,7 @@ use std::time::Duration;
 use sq_sim::Instant;
 
 use super::class::IoClass;
+use super::direct::DirectReads;
 use super::gate::Policy;
 use super::window::{Baseline, Slot, Window};
 
@@ -16,7 +17,6 @@ pub(super) const SMALL_BYTES: u64 = 64 << 10;
 const OPERATION_BYTES: u64 = 16 << 10;
 /// At least this many syncs fit the window. They mostly wait for the file system's journal, which they share.
 const MIN_SYNCS: u64 = 8;
-/// A disk that sustains this window counts as fast.
 const INITIAL_WINDOW_BYTES: u64 = 2 << 20;
 const MAX_WINDOW_BYTES: u64 = 256 << 20;
 /// Beside small appends, a window that has not been tested for [`STALE_AFTER`] starts again from here.
@@ -31,15 +31,13 @@ const DRAIN_INTERVAL: Range<Duration> = Duration::from_millis(500)..Duration::fr
 const COMMIT_WINDOWS: u8 = 2;
 /// For this long after the baseline has doubled, drains are as frequent as on a fast disk. A pause of the CPU may have caused it.
 const UNSETTLED_FOR: Duration = Duration::from_secs(5);
-/// The kernel's read-ahead may hold this many windows.
-const KERNEL_WINDOWS: u64 = 4;
 /// How long a small append keeps the disk's queue at its shortest.
 const PROTECTED_FOR: Duration = Duration::from_secs(2);
 /// The least queueing time that is allowed beside small appends. Less would be lost in the noise of waking threads.
 const MIN_QUEUE_TIME: Duration = Duration::from_millis(1);
 /// Without small appends the queue may be this much longer, which keeps the disk busy through pauses of the CPU.
 /// It is still short enough for the metadata log, and for the probe that finds slow disks.
-pub(super) const UNPROTECTED_QUEUE_TIME: Duration = Duration::from_millis(4);
+const UNPROTECTED_QUEUE_TIME: Duration = Duration::from_millis(4);
 /// The bounds of the time after which an operation gives up its room.
 const OVERDUE: Range<Duration> = Duration::from_millis(100)..Duration::from_secs(2);
 /// Within a class, later and smaller operations pass one by at most this many times its size.
@@ -63,26 +61,6 @@ pub(super) struct Request {
     pub(super) kind: Kind,
     /// For a sync, the buffered bytes that it writes.
     pub(super) bytes: u64,
-}
-
-/// How a large read finds out whether it needs the disk.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum ReadMode {
-    /// Ask the page cache first, so that a hit does not wait.
-    Probed,
-    /// Queue it unasked. On a fast disk without small appends, the wait costs less than the question.
-    Unprobed,
-}
-
-/// How a sequential reader's next data gets to the page cache.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum ReadAhead {
-    /// Only its own reads fetch it, because the disk is slow or busy.
-    None,
-    /// A prefetch queues like a read.
-    Queued,
-    /// The kernel loads it. That takes the least CPU time, but passes the scheduler.
-    Kernel,
 }
 
 /// Whether a read took no longer than a copy from the page cache may.
@@ -110,6 +88,7 @@ struct ClassQueue {
 
 #[derive(Debug)]
 pub(super) struct DiskPolicy {
+    pub(super) direct_reads: DirectReads,
     window: Window,
     read_baseline: Baseline,
     write_baseline: Baseline,
@@ -134,6 +113,7 @@ pub(super) struct DiskPolicy {
 impl DiskPolicy {
     pub(super) fn new(now: Instant) -> Self {
         Self {
+            direct_reads: DirectReads::default(),
             window: Window::new(INITIAL_WINDOW_BYTES, SMALL_BYTES..MAX_WINDOW_BYTES, now),
             read_baseline: Baseline::default(),
             write_baseline: Baseline::default(),
@@ -174,30 +154,13 @@ impl DiskPolicy {
         }
     }
 
-    fn is_protected(&self, now: Instant) -> bool {
+    pub(super) fn is_protected(&self, now: Instant) -> bool {
         now < self.protected_until
     }
 
-    pub(super) fn read_mode(&self, now: Instant) -> ReadMode {
-        if self.is_protected(now) || self.window.limit() < INITIAL_WINDOW_BYTES {
-            ReadMode::Probed
-        } else {
-            ReadMode::Unprobed
-        }
-    }
-
-    /// What a reader may use that takes `bytes` at a time.
-    pub(super) fn read_ahead(&self, bytes: u64, now: Instant) -> ReadAhead {
-        let limit = self.window.limit();
-        // The kernel keeps about one read ahead of each reader.
-        let unscheduled = bytes.saturating_mul(self.operations.len() as u64);
-        if self.read_mode(now) == ReadMode::Unprobed && unscheduled <= KERNEL_WINDOWS * limit {
-            ReadAhead::Kernel
-        } else if bytes <= limit / 2 && self.classes.values().all(|q| q.waiting.is_empty()) {
-            ReadAhead::Queued
-        } else {
-            ReadAhead::None
-        }
+    /// Whether the disk has room to load data ahead of a reader that takes `bytes` at a time.
+    pub(super) fn may_prefetch(&self, bytes: u64) -> bool {
+        bytes <= self.window.limit() / 2 && self.classes.values().all(|q| q.waiting.is_empty())
     }
 
     pub(super) fn window_bytes(&self) -> u64 {

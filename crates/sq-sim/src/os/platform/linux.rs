@@ -25,13 +25,8 @@ pub(crate) fn read_cached(fd: impl AsFd, buffer: &mut [u8], offset: u64) -> Resu
     }
 }
 
-pub(crate) fn set_read_ahead(fd: impl AsFd, is_on: bool) {
-    let advice = if is_on {
-        fs::Advice::Normal
-    } else {
-        fs::Advice::Random
-    };
-    let _ = fs::fadvise(fd, 0, None, advice);
+pub(crate) fn disable_read_ahead(fd: impl AsFd) {
+    let _ = fs::fadvise(fd, 0, None, fs::Advice::Random);
 }
 
 /// Starts to read a range into the page cache.

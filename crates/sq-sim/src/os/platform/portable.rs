@@ -25,7 +25,7 @@ pub(crate) fn read_cached(_fd: impl AsFd, _buffer: &mut [u8], _offset: u64) -> R
     Err(Errno::OPNOTSUPP)
 }
 
-pub(crate) fn set_read_ahead(_fd: impl AsFd, _is_on: bool) {}
+pub(crate) fn disable_read_ahead(_fd: impl AsFd) {}
 
 pub(crate) fn start_prefetch(_fd: impl AsFd, _range: std::ops::Range<u64>) {}
 

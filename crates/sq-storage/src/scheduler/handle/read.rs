@@ -1,6 +1,6 @@
 //! A scheduled file's reads and its read-ahead.
 //!
-//! The kernel's read-ahead passes no scheduler. It is on only for one sequential reader, while the policy allows it.
+//! The kernel's read-ahead passes no scheduler. So it is off, and a large read is either direct or prefetched here.
 
 use std::io;
 use std::ops::Range;
@@ -15,7 +15,7 @@ use tokio::runtime::Handle;
 
 use super::{ScheduledFile, in_chunks, to_len};
 use crate::scheduler::disk::{Queued, Route};
-use crate::scheduler::policy::{Kind, ReadAhead, ReadMode, UNPROTECTED_QUEUE_TIME, is_cache_speed};
+use crate::scheduler::policy::{Kind, is_cache_speed};
 
 /// The least that a sequential read takes from the disk.
 const READ_AHEAD_BYTES: u64 = 128 << 10;
@@ -23,8 +23,6 @@ const READ_AHEAD_BYTES: u64 = 128 << 10;
 const MAX_JOINED_BYTES: u64 = 2 << 20;
 /// A prefetch stays this many reads ahead.
 const PREFETCH_READS: u64 = 2;
-/// The kernel's read-ahead is at most twice the device's `read_ahead_kb` ahead, which is rarely above 4 MiB.
-const KERNEL_LEAD_BYTES: u64 = 8 << 20;
 
 /// Each is zero if there was none.
 #[derive(Debug, Default)]
@@ -35,8 +33,6 @@ pub(super) struct Positions {
     loaded_end: AtomicU64,
     /// The end of the last prefetch, unless that needed no disk.
     prefetch_end: AtomicU64,
-    /// The end of the last read, while the kernel's read-ahead is on.
-    kernel_end: AtomicU64,
 }
 
 /// Loads a range into the page cache. Returns the time that its chunks took.
@@ -46,6 +42,28 @@ async fn load_chunks(file: &dyn FileHandle, queued: Queued<'_>, range: Range<u64
         Ok(true)
     };
     in_chunks(queued, range, load).await.unwrap_or_default()
+}
+
+/// Returns the data, and the time that its chunks took.
+async fn read_chunks<R: Future<Output = io::Result<Bytes>>>(
+    queued: Queued<'_>,
+    range: Range<u64>,
+    read: impl Fn(u64, usize) -> R,
+) -> io::Result<(Bytes, Duration)> {
+    let parts = parking_lot::Mutex::new(Vec::new());
+    let read = async |chunk: Range<u64>| {
+        let len = to_len(chunk.end - chunk.start);
+        let part = read(chunk.start, len).await?;
+        let is_whole = part.len() == len;
+        parts.lock().push(part);
+        Ok(is_whole)
+    };
+    let busy = in_chunks(queued, range, read).await?;
+    let data = match <[Bytes; 1]>::try_from(parts.into_inner()) {
+        Ok([whole]) => whole,
+        Err(parts) => parts.concat().into(),
+    };
+    Ok((data, busy))
 }
 
 /// Loads a range into the page cache in its turn. Returns whether that needed the disk.
@@ -68,17 +86,6 @@ impl ScheduledFile {
         let last_end = self.reads.next.swap(range.end, Relaxed);
         // A reader goes back to the start of a frame that its last read cut off.
         let is_sequential = last_end > 0 && offset.abs_diff(last_end) < bytes.max(READ_AHEAD_BYTES);
-        let kernel_end = self.reads.kernel_end.load(Relaxed);
-        if kernel_end > 0 {
-            let ahead = self.route.scheduler.read_ahead(bytes);
-            if is_sequential && ahead == ReadAhead::Kernel {
-                self.reads.kernel_end.store(range.end, Relaxed);
-                let (data, _) = Box::pin(self.read_queued(offset, bytes)).await?;
-                self.route.count(Kind::Read, data.len() as u64);
-                return Ok(data);
-            }
-            Box::pin(self.stop_kernel_read_ahead(kernel_end)).await;
-        }
         if bytes >= READ_AHEAD_BYTES {
             Box::pin(self.read_large(range, is_sequential)).await
         } else if self.inner.is_cached(offset, len) {
@@ -108,32 +115,36 @@ impl ScheduledFile {
 
     async fn read_large(&self, range: Range<u64>, is_sequential: bool) -> io::Result<Bytes> {
         let (offset, bytes) = (range.start, range.end - range.start);
+        let scheduler = &self.route.scheduler;
+        if bytes <= MAX_JOINED_BYTES
+            && self.inner.has_direct_reads()
+            && scheduler.reads_directly()
+            && let Some(queued) = self.route.submit(Kind::Read, bytes)
+        {
+            let read = |at, len| self.inner.read_direct_at(at, len);
+            let (data, busy) = read_chunks(queued, range, read).await?;
+            scheduler.record_direct_read(data.len() as u64, busy);
+            self.route.count(Kind::Read, data.len() as u64);
+            return Ok(data);
+        }
         let lead = self.reads.prefetch_end.load(Relaxed).saturating_sub(offset);
         let is_prefetched = is_sequential && lead > 0 && lead / (PREFETCH_READS + 1) <= bytes;
-        let scheduler = &self.route.scheduler;
-        if is_prefetched && scheduler.read_ahead(bytes) == ReadAhead::Queued {
+        if is_prefetched && scheduler.may_prefetch(bytes) {
             self.prefetch_after(&range);
         }
-        let mode = scheduler.read_mode();
-        if mode == ReadMode::Probed && self.inner.is_cached(offset, to_len(bytes)) {
+        if self.inner.is_cached(offset, to_len(bytes)) {
             return self.inner.read_at(offset, to_len(bytes)).await;
         }
         let (data, busy) = self.read_queued(offset, bytes).await?;
         let read = data.len() as u64;
-        if mode == ReadMode::Unprobed && is_cache_speed(read, busy) {
+        // Some file systems cannot tell beforehand.
+        if is_cache_speed(read, busy) {
             return Ok(data);
         }
         let counted = if is_prefetched { lead } else { 0 };
         self.route.count(Kind::Read, read.saturating_sub(counted));
-        if is_sequential && !is_prefetched && read == bytes {
-            match scheduler.read_ahead(bytes) {
-                ReadAhead::Queued => self.prefetch_after(&range),
-                // A window that has not been tested lately may be too large for the disk.
-                ReadAhead::Kernel if busy <= UNPROTECTED_QUEUE_TIME => {
-                    self.start_kernel_read_ahead(&range);
-                }
-                ReadAhead::Kernel | ReadAhead::None => {}
-            }
+        if is_sequential && !is_prefetched && read == bytes && scheduler.may_prefetch(bytes) {
+            self.prefetch_after(&range);
         }
         Ok(data)
     }
@@ -152,20 +163,7 @@ impl ScheduledFile {
             let busy = load_chunks(&*self.inner, queued, range).await;
             return Ok((self.inner.read_at(offset, to_len(bytes)).await?, busy));
         }
-        let parts = parking_lot::Mutex::new(Vec::new());
-        let read = async |chunk: Range<u64>| {
-            let len = to_len(chunk.end - chunk.start);
-            let part = self.inner.read_at(chunk.start, len).await?;
-            let is_whole = part.len() == len;
-            parts.lock().push(part);
-            Ok(is_whole)
-        };
-        let busy = in_chunks(queued, range, read).await?;
-        let data = match <[Bytes; 1]>::try_from(parts.into_inner()) {
-            Ok([whole]) => whole,
-            Err(parts) => parts.concat().into(),
-        };
-        Ok((data, busy))
+        read_chunks(queued, range, |at, len| self.inner.read_at(at, len)).await
     }
 
     /// Has an idle disk load what follows a read, while the reader works on that.
@@ -189,22 +187,5 @@ impl ScheduledFile {
                 reads.prefetch_end.store(0, Relaxed);
             }
         }));
-    }
-
-    fn start_kernel_read_ahead(&self, read: &Range<u64>) {
-        // A busy CPU makes a read from the page cache look cold.
-        let len = to_len(read.end - read.start);
-        if !self.inner.is_cached(read.end, len) {
-            self.reads.kernel_end.store(read.end, Relaxed);
-            self.inner.set_kernel_read_ahead(true);
-        }
-    }
-
-    /// Loads what the kernel would read next, because it only stops at pages that are cached.
-    async fn stop_kernel_read_ahead(&self, position: u64) {
-        self.inner.set_kernel_read_ahead(false);
-        let lead = position..position.saturating_add(KERNEL_LEAD_BYTES);
-        load(&*self.inner, &self.route, lead).await;
-        self.reads.kernel_end.store(0, Relaxed);
     }
 }

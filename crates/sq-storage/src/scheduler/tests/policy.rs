@@ -7,7 +7,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use sq_sim::{Clock, Instant, VirtualClock};
 
-use crate::scheduler::policy::{DiskPolicy, Kind, ReadMode, Request};
+use crate::scheduler::policy::{DiskPolicy, Kind, Request};
 use crate::scheduler::{IoClass, Policy};
 
 const MB: u64 = 1_000_000;
@@ -295,30 +295,16 @@ fn reads_from_the_page_cache_do_not_grow_the_window_past_late_ones() {
 }
 
 #[test]
-fn reads_skip_the_probe_only_on_a_fast_disk_without_small_appends() {
-    for (mb_per_second, has_appends, expected) in [
-        (2_000, false, ReadMode::Unprobed),
-        (2_000, true, ReadMode::Probed),
-        (125, false, ReadMode::Probed),
-    ] {
-        let mut model = Model::new(1, mb_per_second, &[REPLAY]);
-        model.has_appends = has_appends;
-        model.run(1);
-        assert_eq!(model.policy.read_mode(model.now), expected);
-    }
-}
-
-#[test]
 fn commits_are_short_only_while_small_appends_wait_for_them() {
     let now = VirtualClock::new().now();
     let mut policy = DiskPolicy::new(now);
     policy.protect(now);
     assert_eq!(policy.max_commit_bytes(now), u64::MAX);
     policy.submit(0, request(IoClass::Journal, MIB), now);
-    assert_eq!(policy.read_mode(now), ReadMode::Unprobed);
+    assert!(!policy.is_protected(now));
     policy.protect_commits(now);
     policy.submit(1, request(IoClass::Journal, MIB), now);
-    assert_eq!(policy.read_mode(now), ReadMode::Probed);
+    assert!(policy.is_protected(now));
     assert_eq!(policy.max_commit_bytes(now), 2 * policy.window_bytes());
     assert_eq!(policy.max_commit_bytes(now + 2_000 * MS), u64::MAX);
 }

@@ -30,10 +30,11 @@ struct Cache {
     copied_bytes: u64,
     /// As on overlayfs and tmpfs, which lack `RWF_NOWAIT`.
     is_unknown: bool,
-    unscheduled_bytes: u64,
-    has_kernel_read_ahead: Option<bool>,
-    /// Where the kernel's read-ahead goes on. As in Linux, only a cached page ends it.
-    next_ahead: Option<u64>,
+    lacks_kernel_read_ahead: bool,
+    has_direct_reads: bool,
+    direct_bytes: u64,
+    /// Added once to the next direct read.
+    pause: Duration,
 }
 
 /// A file of zeros that can only be read.
@@ -67,16 +68,10 @@ impl FileHandle for Cached {
     async fn read_at(&self, offset: u64, len: usize) -> io::Result<Bytes> {
         let end = offset + len as u64;
         self.load(offset..end).await;
-        let is_ahead_missing = !self.missing(end..end + PAGE).is_empty();
         let mut cache = self.cache.lock();
         cache.copies += 1;
         cache.copied_bytes += len as u64;
-        let goes_on = cache.has_kernel_read_ahead != Some(false) || cache.next_ahead == Some(end);
-        if goes_on && is_ahead_missing {
-            cache.pages.extend(end / PAGE..(end + MIB) / PAGE);
-            cache.next_ahead = Some(end + MIB);
-            cache.unscheduled_bytes += MIB;
-        }
+        assert!(cache.lacks_kernel_read_ahead, "it would pass the scheduler");
         Ok(vec![0; len].into())
     }
 
@@ -84,8 +79,22 @@ impl FileHandle for Cached {
         self.missing(offset..offset + len as u64).is_empty() && !self.cache.lock().is_unknown
     }
 
-    fn set_kernel_read_ahead(&self, is_on: bool) {
-        self.cache.lock().has_kernel_read_ahead = Some(is_on);
+    fn has_direct_reads(&self) -> bool {
+        self.cache.lock().has_direct_reads
+    }
+
+    async fn read_direct_at(&self, _: u64, len: usize) -> io::Result<Bytes> {
+        let pages = u32::try_from(len as u64 / PAGE).unwrap();
+        let pause = std::mem::take(&mut self.cache.lock().pause);
+        let time = self.time_per_mib * pages / 256 + pause;
+        // The paused clock rounds a sleep up to a millisecond.
+        tokio::time::advance(time).await;
+        self.cache.lock().direct_bytes += len as u64;
+        Ok(vec![0; len].into())
+    }
+
+    fn disable_kernel_read_ahead(&self) {
+        self.cache.lock().lacks_kernel_read_ahead = true;
     }
 
     async fn prefetch(&self, range: Range<u64>) {
@@ -182,19 +191,37 @@ async fn beside_appends_a_fast_disk_prefetches_for_a_sequential_reader_and_count
     assert_eq!(reader.read(0..32, MIB).await, 2);
     assert_eq!(reader.loaded_bytes(), 34 * MIB);
     assert_eq!(reader.counted_bytes(), 34 * MIB);
-    assert_eq!(reader.cache.lock().unscheduled_bytes, 0);
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_kernel_reads_ahead_on_a_fast_disk_until_appends_begin() {
-    let mut reader = Reader::new(MS);
-    assert_eq!(reader.read(0..16, MIB).await, 3);
-    assert_eq!(reader.cache.lock().unscheduled_bytes, 14 * MIB);
-    assert_eq!(reader.counted_bytes(), 16 * MIB);
-    reader.has_appends = true;
-    reader.read(16..48, MIB).await;
-    assert_eq!(reader.cache.lock().unscheduled_bytes, 14 * MIB);
-    assert_eq!(reader.counted_bytes(), reader.loaded_bytes());
+async fn a_fast_disk_is_read_directly_even_through_pauses_of_the_cpu() {
+    for has_appends in [false, true] {
+        let mut reader = Reader::new(MS / 2);
+        reader.has_appends = has_appends;
+        reader.cache.lock().has_direct_reads = true;
+        for first in (0..64).step_by(8) {
+            reader.cache.lock().pause = 100 * MS;
+            reader.read(first..first + 8, MIB).await;
+        }
+        assert_eq!(reader.loaded_bytes(), 0);
+        assert_eq!(reader.cache.lock().direct_bytes, 64 * MIB);
+        assert_eq!(reader.counted_bytes(), 64 * MIB);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_readers_of_a_slow_disk_share_the_page_cache() {
+    let reader = Reader::new(8 * MS);
+    reader.cache.lock().has_direct_reads = true;
+    for _ in 0..8 {
+        reader.read(0..32, MIB).await;
+    }
+    assert_eq!(reader.cache.lock().direct_bytes, 64 * MIB);
+    assert!(reader.counted_bytes() <= (64 + 34) * MIB);
+    // The disk may have become faster, or less busy.
+    SystemClock.sleep(10_000 * MS).await;
+    assert_eq!(reader.read(0..32, MIB).await, 2);
+    assert_eq!(reader.cache.lock().direct_bytes, 66 * MIB);
 }
 
 #[tokio::test(start_paused = true)]
