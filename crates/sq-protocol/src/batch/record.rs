@@ -39,13 +39,17 @@ pub struct RawRecord<'a> {
     pub(super) encoded: &'a [u8],
 }
 
-/// The timestamp range of a valid batch. Both are -1 if no record has a timestamp.
+/// What the validation of a batch has found. Both timestamps are -1 if no record has one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RecordSummary {
     /// The smallest timestamp other than -1, in milliseconds.
     pub min_timestamp: i64,
     /// The largest timestamp, in milliseconds; at least -1.
     pub max_timestamp: i64,
+    /// Whether every record has a key.
+    pub has_keys: bool,
+    /// The size of the records without compression.
+    pub decompressed_bytes: usize,
 }
 
 /// Why the records of a batch cannot be read.
@@ -289,7 +293,7 @@ impl<R: BufRead> Parser<R> {
     }
 
     fn validate(mut self) -> Result<RecordSummary, RecordError> {
-        let (mut min, mut max) = (i64::MAX, -1);
+        let (mut min, mut max, mut has_keys) = (i64::MAX, -1, true);
         while self.has_next() {
             let (delta, timestamp) = self.begin_record()?;
             if delta != i64::from(self.index) {
@@ -298,7 +302,7 @@ impl<R: BufRead> Parser<R> {
             if timestamp != -1 {
                 (min, max) = (min.min(timestamp), max.max(timestamp));
             }
-            self.field(|_| {})?;
+            has_keys &= self.field(|_| {})?;
             self.field(|_| {})?;
             for _ in 0..self.count("negative header count")? {
                 if !self.field(|_| {})? {
@@ -317,6 +321,8 @@ impl<R: BufRead> Parser<R> {
         Ok(RecordSummary {
             min_timestamp: min.min(max),
             max_timestamp: max,
+            has_keys,
+            decompressed_bytes: self.total_bytes,
         })
     }
 

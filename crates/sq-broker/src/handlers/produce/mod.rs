@@ -563,6 +563,45 @@ mod tests {
     }
 
     #[test]
+    fn a_compacted_topic_takes_only_batches_that_compaction_can_read() {
+        use sq_protocol::batch::{BatchBuilder, Compression, recompress};
+        block_on(async {
+            let (fs, clock) = (disk(1).await, VirtualClock::new());
+            let broker = testing::broker(&fs, &clock, |config| {
+                config.topic.segment_bytes = 1 << 20;
+                config.limits.max_decompressed_bytes = 10_000;
+            });
+            let broker = broker.await;
+            let overrides = TopicOverrides::from_pairs([("cleanup.policy", Some("compact"))]);
+            let topic = NewTopic {
+                overrides: overrides.unwrap(),
+                ..testing::new_topic("t")
+            };
+            broker.topics.create(topic).await.unwrap();
+            let answer = async |codec, second_key: Option<&[u8]>, bytes| {
+                let mut builder = BatchBuilder::new();
+                for key in [Some(b"k".as_slice()), second_key, Some(b"")] {
+                    builder.push(1_000, key, Some(&vec![7; bytes]), &[]);
+                }
+                let mut request = request(0, 1);
+                let records = recompress(&builder.finish(), codec, 1 << 20).ok();
+                request.topic_data[0].partition_data[0].records = records;
+                let response = send(&broker, &clock, request).await;
+                let named = response.record_errors.iter().map(|e| e.batch_index);
+                let error = ResponseError::try_from_code(response.error_code);
+                (error, Vec::from_iter(named))
+            };
+            for codec in (0..5).filter_map(Compression::from_bits) {
+                assert_eq!(answer(codec, Some(b"k"), 3_300).await, (None, vec![]));
+                let keyless = (Some(ResponseError::InvalidRecord), vec![1]);
+                assert_eq!(answer(codec, None, 10).await, keyless, "{codec}");
+                let large = (codec != Compression::None).then_some(ResponseError::MessageTooLarge);
+                assert_eq!(answer(codec, Some(b"k"), 3_400).await.0, large, "{codec}");
+            }
+        });
+    }
+
+    #[test]
     fn a_late_successor_fails_produce_with_a_retriable_error() {
         block_on(async {
             let (fs, clock) = (disk(1).await, VirtualClock::new());

@@ -16,8 +16,6 @@ use crate::broker::Broker;
 use crate::cluster::membership::MAX_REPLICATED_BATCH_BYTES;
 use crate::topics::Topic;
 
-/// Up to this size, checking the keys costs less than handing the batch to another thread.
-const INLINE_KEY_CHECK_BYTES: usize = 256 << 10;
 /// The most records that the error of one batch lists.
 const MAX_RECORD_ERRORS: usize = 100;
 
@@ -70,16 +68,11 @@ pub(super) async fn validate(
     }
 
     let mut batch = batch.clone();
-    if topic.compaction.is_some() {
-        let is_small = header.attributes.compression() == Some(Compression::None)
-            && batch.len() <= INLINE_KEY_CHECK_BYTES;
+    let is_compactable = summary.has_keys && summary.decompressed_bytes <= max_decompressed;
+    if topic.compaction.is_some() && !is_compactable {
         let batch = batch.clone();
-        let check = move || check_keys(batch, max_decompressed);
-        if is_small {
-            check()?;
-        } else {
-            broker.decoding.run(check).await.ok_or_else(panicked)??;
-        }
+        let check = (broker.decoding).run(move || check_keys(batch, max_decompressed));
+        Box::pin(check).await.ok_or_else(panicked)??;
     }
     if let Some(codec) = codec(topic.compression)
         && header.attributes.compression() != Some(codec)
@@ -112,7 +105,7 @@ fn find_records(
     Ok(records)
 }
 
-/// Also refuses a batch that is too large for compaction to decompress.
+/// Names the records without a key. Also refuses a batch that is too large for compaction to decompress.
 fn check_keys(batch: Bytes, max_decompressed_bytes: usize) -> Result<(), Rejection> {
     let records = find_records(batch, max_decompressed_bytes, |record| record.key.is_none())?;
     if records.is_empty() {
