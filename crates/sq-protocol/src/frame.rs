@@ -25,8 +25,8 @@ pub const READ_CHUNK: usize = 64 * 1024;
 /// The maximum growth of a buffer, as a multiple of the bytes received.
 pub const TRUST: usize = 4;
 
-/// Slices handed to one vectored write; Linux takes up to 1,024.
-pub const WRITE_SLICES: usize = 64;
+/// Slices handed to one vectored write: `IOV_MAX` on Linux and macOS.
+const WRITE_SLICES: usize = 1024;
 
 /// A framing error. The connection must be closed.
 #[derive(Debug, thiserror::Error)]
@@ -196,17 +196,12 @@ impl<'a> Unsent<'a> {
     /// As for [`write_frame`].
     pub async fn send<W: AsyncWrite + Unpin>(&mut self, writer: &mut W) -> io::Result<()> {
         while !self.rest.is_empty() {
-            let mut slices = [IoSlice::new(&[]); WRITE_SLICES];
-            for (slice, chunk) in slices.iter_mut().zip(self.rest) {
-                *slice = IoSlice::new(chunk);
-            }
+            let chunks = self.rest.iter().take(WRITE_SLICES);
+            let mut slices: Vec<_> = chunks.map(|chunk| IoSlice::new(chunk)).collect();
             if let Some(slice) = slices.first_mut() {
                 slice.advance(self.done);
             }
-            // The kernel processes every slice, even empty ones.
-            let count = self.rest.len().min(WRITE_SLICES);
-            let slices = slices.get(..count).unwrap_or_default();
-            match writer.write_vectored(slices).await? {
+            match writer.write_vectored(&slices).await? {
                 0 => return Err(io::ErrorKind::WriteZero.into()),
                 written => self.note(written),
             }

@@ -208,7 +208,6 @@ impl Cluster {
             broker: Arc::clone(&self.brokers[&broker]),
             caller: Caller {
                 hurry: hurry.subscribe(),
-                turn: watch::channel(true).1,
                 cursor: Arc::default(),
                 ahead: Arc::default(),
             },

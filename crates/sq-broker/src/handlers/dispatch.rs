@@ -27,22 +27,26 @@ pub(crate) enum Started {
     /// A produce request whose batches are queued.
     Queued(Produced),
     /// To be awaited once all earlier responses are written.
-    Deferred(ResponseFuture<'static>),
-    /// To be run as a task at once. It also returns the fetch memory that the response holds.
-    Concurrent(ResponseFuture<'static, (AnyResponse, MemoryPermit)>),
+    Deferred(Answering),
+    /// To be run as a task at once.
+    Concurrent(Answering),
 }
+
+/// It also returns the fetch memory that the response holds.
+pub(crate) type Answering = ResponseFuture<'static, (AnyResponse, MemoryPermit)>;
 
 /// Starts a request. Whatever an arm awaits runs in arrival order, before the connection reads its
 /// next request. That suits changes: otherwise a batch for a recreated topic could go to the deleted
 /// one. Long waits belong in the future that the arm returns.
 ///
-/// `caller` is called at most once, and only for a [`Started::Concurrent`] request.
+/// `turn` is called only for a [`Started::Concurrent`] request. Its result turns true once all earlier responses are written.
 #[expect(clippy::too_many_lines, reason = "one arm for each API")]
 pub(crate) async fn dispatch(
     broker: Arc<Broker>,
     context: RequestContext,
     request: R,
     caller: impl FnOnce() -> Caller,
+    turn: impl FnOnce() -> watch::Receiver<bool>,
     stop: &mut watch::Receiver<bool>,
 ) -> Started {
     // Boxed, so that a connection does not hold the state of the largest handler. Without the erased
@@ -73,9 +77,9 @@ pub(crate) async fn dispatch(
     // Offset lookups must see earlier produce requests, and a connection holds one huge response at a time.
     macro_rules! in_turn {
         ($handler:expr) => {{
-            let caller = caller();
+            let turn = wait_for(turn());
             concurrent!(async {
-                caller.turn().await;
+                turn.await;
                 $handler.await
             })
         }};
@@ -88,29 +92,21 @@ pub(crate) async fn dispatch(
             Started::Queued(produce::begin(&broker, version, r, context.memory, stop).await)
         }
         R::Fetch(r) => {
-            let (caller, memory) = (caller(), context.memory);
-            Started::Concurrent(Box::pin(async move {
-                let client = fetch::Client {
-                    user: context.session.principal.as_str(),
-                    meter: context.meter.as_deref(),
-                    session: Some(&context.session),
-                };
-                let client = (&caller, client);
-                let (response, memory) = fetch::handle(&broker, client, (version, r), memory).await;
+            let (caller, mut context) = (caller(), context);
+            let memory = std::mem::replace(&mut context.memory, MemoryPermit::nothing());
+            let mut fetch = fetch::Queued::new(&broker, client(&context), (version, r), memory);
+            Started::Deferred(Box::pin(async move {
+                let (response, memory) = fetch.answer(&broker, &caller, client(&context)).await;
                 (response.into(), memory)
             }))
         }
         R::ListOffsets(r) => {
-            let caller = caller();
-            concurrent!(list_offsets::handle(&broker, caller.turn(), version, r))
+            let turn = wait_for(turn());
+            concurrent!(list_offsets::handle(&broker, turn, version, r))
         }
         R::OffsetForLeaderEpoch(r) => {
-            let caller = caller();
-            caller.begin_validation(broker.clock.now());
-            concurrent!(async {
-                caller.turn().await;
-                offset_for_leader_epoch::handle(&broker, r).await
-            })
+            caller().begin_validation(broker.clock.now());
+            later!(offset_for_leader_epoch::handle(&broker, r))
         }
         R::InitProducerId(r) => concurrent!(init_producer_id::handle(
             &broker,
@@ -223,9 +219,8 @@ pub(crate) async fn dispatch(
 
         // Share groups. A session serves one request at a time.
         R::ShareFetch(r) => {
-            let (caller, mut context) = (caller(), context);
-            Started::Concurrent(Box::pin(async move {
-                caller.turn().await;
+            let mut context = context;
+            Started::Deferred(Box::pin(async move {
                 let (response, memory) = share::records::fetch(&broker, &mut context, r).await;
                 (response.into(), memory)
             }))
@@ -317,5 +312,20 @@ fn ready(response: impl Into<AnyResponse>) -> Started {
 }
 
 fn deferred<T: Into<AnyResponse>>(response: impl Future<Output = T> + Send + 'static) -> Started {
-    Started::Deferred(Box::pin(async move { response.await.into() }))
+    Started::Deferred(Box::pin(async move {
+        (response.await.into(), MemoryPermit::nothing())
+    }))
+}
+
+async fn wait_for(mut turn: watch::Receiver<bool>) {
+    // An error means that the connection is closed.
+    let _ = turn.wait_for(|turn| *turn).await;
+}
+
+fn client(context: &RequestContext) -> fetch::Client<'_> {
+    fetch::Client {
+        user: context.session.principal.as_str(),
+        meter: context.meter.as_deref(),
+        session: Some(&context.session),
+    }
 }

@@ -31,7 +31,6 @@ async fn ask(broker: &TestBroker, version: i16, body: AnyRequest) -> AnyResponse
     let hurry = watch::Sender::new(false);
     let caller = Caller {
         hurry: hurry.subscribe(),
-        turn: watch::channel(true).1,
         cursor: std::sync::Arc::default(),
         ahead: std::sync::Arc::default(),
     };

@@ -51,7 +51,7 @@ use tokio::sync::watch;
 
 pub(crate) use authorizer::Authorizer;
 pub(crate) use context::RequestContext;
-pub(crate) use dispatch::{ResponseFuture, Started, dispatch, is_served_in_isolation};
+pub(crate) use dispatch::{Answering, Started, dispatch, is_served_in_isolation};
 pub(crate) use fetch::{FetchCursor, ReadAhead};
 pub(crate) use listing::{as_listing, releases_request_early};
 #[cfg(test)]
@@ -68,8 +68,6 @@ const READ_COMMITTED: i8 = 1;
 pub(crate) struct Caller {
     /// Turns true when the client disconnects or the broker stops: respond without further waiting.
     pub hurry: watch::Receiver<bool>,
-    /// Becomes true once all earlier responses are written.
-    pub turn: watch::Receiver<bool>,
     /// Where the connection's next fetch begins.
     pub cursor: Arc<Mutex<FetchCursor>>,
     /// Batches read ahead for the connection's next fetch.
@@ -80,12 +78,6 @@ impl Caller {
     /// Notes that the consumer validates a position, which must not wait for its long poll.
     pub(crate) fn begin_validation(&self, now: sq_sim::Instant) {
         self.ahead.validation.begin(now);
-    }
-
-    /// Waits until all earlier responses are written.
-    async fn turn(&self) {
-        // An error means that the connection is closed.
-        let _ = self.turn.clone().wait_for(|turn| *turn).await;
     }
 }
 

@@ -145,7 +145,6 @@ impl Machine {
     fn caller(&self) -> Caller {
         Caller {
             hurry: self.stop.subscribe(),
-            turn: watch::channel(true).1,
             cursor: Arc::new(Mutex::new(FetchCursor::default())),
             ahead: Arc::default(),
         }

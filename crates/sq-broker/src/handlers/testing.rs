@@ -31,13 +31,13 @@ pub(super) async fn ask(
         context,
         request,
         || caller.clone(),
+        || tokio::sync::watch::channel(true).1,
         stop,
     ))
     .await
     {
         Started::Ready(response) => response,
         Started::Queued(produced) => produced.finish().await.response.into(),
-        Started::Deferred(response) => response.await,
-        Started::Concurrent(response) => response.await.0,
+        Started::Deferred(response) | Started::Concurrent(response) => response.await.0,
     }
 }

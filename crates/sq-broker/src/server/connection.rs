@@ -46,6 +46,8 @@ const MAX_IN_FLIGHT: usize = 256;
 
 /// A response of up to this size may share a write with the next.
 const GATHERED_BYTES: usize = 1 << 10;
+/// Bounds their memory, which no budget counts.
+const GATHERED_CHUNKS: usize = 64;
 
 /// How long a connection may be silent while nothing is pending. Kafka's
 /// `connections.max.idle.ms`.
@@ -706,12 +708,13 @@ impl Connection {
         let mut turn = None;
         let caller = || Caller {
             hurry: self.respond_now.subscribe(),
-            turn: turn.insert(watch::Sender::new(false)).subscribe(),
             cursor: Arc::clone(&self.cursor),
             ahead: Arc::clone(&self.ahead),
         };
+        let watch_turn = || turn.insert(watch::Sender::new(false)).subscribe();
+        let shared = Arc::clone(broker);
         let mut started =
-            handlers::dispatch(Arc::clone(broker), context, request, caller, stop).await;
+            handlers::dispatch(shared, context, request, caller, watch_turn, stop).await;
         if let Some(audit) = audit {
             started = Box::pin(audit.follow(started)).await;
         }
@@ -740,10 +743,9 @@ impl Connection {
             };
             gathered.extend_from_slice(reply.encoded.chunks());
             let is_small = reply.encoded.len() <= GATHERED_BYTES && !reply.holds_memory();
-            let has_room = gathered.len() < frame::WRITE_SLICES;
+            let has_room = gathered.len() < GATHERED_CHUNKS;
             if !(is_small && has_room && self.responses.is_next_passive()) {
                 (self.deliver(&mut writer, &mut gathered, Some((reply, kept)))).await?;
-                self.ahead.go();
             }
         }
     }

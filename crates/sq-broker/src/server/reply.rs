@@ -14,7 +14,7 @@ use sq_util::work_timer::WorkTimer;
 use tokio::sync::watch;
 
 use crate::handlers::authorize::ResponseFilter;
-use crate::handlers::{ProduceFailed, Produced, ResponseFuture, Started};
+use crate::handlers::{Answering, ProduceFailed, Produced, Started};
 use crate::quota::Meter;
 use crate::share::Sessions;
 use crate::turns::ListingTurns;
@@ -116,7 +116,7 @@ pub(super) struct PendingResponse(Kind);
 enum Kind {
     Ready(Encoded),
     Queued(Responder, Produced),
-    Deferred(Responder, ResponseFuture<'static>),
+    Deferred(Responder, Answering),
     Task {
         task: Running<Result<Reply, ReplyError>>,
         turn: Option<watch::Sender<bool>>,
@@ -175,7 +175,10 @@ impl PendingResponse {
             Kind::Ready(encoded) => Reply::new(encoded, memory),
             Kind::Deferred(responder, response) => {
                 let turns = responder.listing_turns.clone();
-                let reply = async { responder.reply(response.await, memory) };
+                let reply = async {
+                    let (body, memory) = response.await;
+                    responder.reply(body, memory)
+                };
                 build(turns, pin!(reply)).await?
             }
             Kind::Queued(responder, produced) => {

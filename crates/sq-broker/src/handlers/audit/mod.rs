@@ -77,15 +77,17 @@ impl Audit {
     pub(crate) async fn follow(self: Box<Self>, started: Started) -> Started {
         match started {
             Started::Ready(response) => Started::Ready(self.finish(response).await),
-            Started::Deferred(response) => {
-                Started::Deferred(Box::pin(async move { self.finish(response.await).await }))
-            }
-            Started::Concurrent(response) => Started::Concurrent(Box::pin(async move {
-                let (response, memory) = response.await;
-                (self.finish(response).await, memory)
-            })),
+            Started::Deferred(response) => Started::Deferred(self.after(response)),
+            Started::Concurrent(response) => Started::Concurrent(self.after(response)),
             queued @ Started::Queued(_) => queued,
         }
+    }
+
+    fn after(self: Box<Self>, response: super::Answering) -> super::Answering {
+        Box::pin(async move {
+            let (response, memory) = response.await;
+            (self.finish(response).await, memory)
+        })
     }
 
     async fn finish(mut self: Box<Self>, response: AnyResponse) -> AnyResponse {

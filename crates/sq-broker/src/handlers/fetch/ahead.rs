@@ -1,7 +1,6 @@
 //! Read-ahead for consumers that are catching up.
 //!
-//! When one partition fills a response, the next batches are read while the client processes it. The
-//! read starts after the response is sent, so that it does not compete with the send.
+//! When one partition fills a response, the next batches are read while it is sent and the client processes it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,7 +18,7 @@ use super::session::SessionSlot;
 use super::validation::Validation;
 use crate::large_reads::LargeReads;
 
-/// How long memory is held while the response is sent, and again while waiting for the next fetch.
+/// How long the batches are kept for the next fetch.
 const HOLD_TIME: Duration = Duration::from_secs(1);
 
 /// Smaller responses do not trigger a read-ahead.
@@ -36,12 +35,10 @@ pub(crate) struct ReadAhead {
     pub(in crate::handlers) validation: Validation,
 }
 
-/// Dropping this cancels the read or discards its result.
+/// Dropping this discards the result.
 #[derive(Debug)]
 struct Planned {
     place: ReadPosition,
-    /// Starts the read; `None` once it has started.
-    go: Option<oneshot::Sender<()>>,
     /// Requests the result.
     call: oneshot::Sender<oneshot::Sender<Ready>>,
 }
@@ -52,7 +49,7 @@ impl ReadAhead {
         bytes >= MIN_BYTES && bytes >= room / 2
     }
 
-    /// Plans a read that starts with [`go`](Self::go), replacing any other. Skipped if memory is short.
+    /// Starts a read, which replaces any other. Skipped if memory is short.
     pub(super) fn plan(
         &self,
         place: ReadPosition,
@@ -68,23 +65,9 @@ impl ReadAhead {
             return;
         };
         let (call, called) = oneshot::channel();
-        let (go, begins) = oneshot::channel();
-        *self.planned.lock() = Some(Planned {
-            place,
-            go: Some(go),
-            call,
-        });
+        *self.planned.lock() = Some(Planned { place, call });
         let memory = memory.clone();
         sq_sim::task::spawn(async move {
-            let begins = tokio::select! {
-                biased;
-                // An error means that the connection closed or moved to another position.
-                begins = begins => begins.is_ok(),
-                () = clock.sleep(HOLD_TIME) => false,
-            };
-            if !begins {
-                return;
-            }
             let end = reader.high_watermark();
             // A fetch that meets the error itself reports it.
             let Ok(batches) = place.read(&reader, &reads).await else {
@@ -116,19 +99,6 @@ impl ReadAhead {
         });
     }
 
-    /// Starts the planned read. Call once the response is sent.
-    pub(crate) fn go(&self) {
-        if let Some(go) = self
-            .planned
-            .lock()
-            .as_mut()
-            .and_then(|planned| planned.go.take())
-        {
-            // An error means that the runtime is shutting down.
-            let _ = go.send(());
-        }
-    }
-
     /// Takes the batches read ahead at `place`, if any.
     pub(super) async fn take(&self, place: ReadPosition) -> Option<Ready> {
         self.claim(place)?.await.ok()
@@ -136,8 +106,6 @@ impl ReadAhead {
 
     /// Asks for the batches read ahead at `place`, if any. The read may still fail.
     pub(super) fn claim(&self, place: ReadPosition) -> Option<oneshot::Receiver<Ready>> {
-        // A pipelined fetch can arrive before the read has started.
-        self.go();
         let planned = self
             .planned
             .lock()

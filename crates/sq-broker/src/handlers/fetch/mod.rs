@@ -48,57 +48,89 @@ const OPEN_WAIT: Duration = Duration::from_secs(1);
 /// How often a waiting fetch checks whether request memory is short.
 const MEMORY_CHECK: Duration = Duration::from_secs(1);
 
-/// Returns the response and the fetch memory that its batches hold.
+/// A fetch that waits until all earlier responses are written. If it read at once, the fetches queued after a waiting
+/// one could hold all of the node's fetch memory.
+pub(crate) struct Queued {
+    fetch: Fetch,
+    request: Request,
+    deadline: Instant,
+    _memory: MemoryPermit,
+}
+
+impl Queued {
+    pub(crate) fn new(
+        broker: &Broker,
+        client: Client<'_>,
+        (version, request): (i16, FetchRequest),
+        mut memory: MemoryPermit,
+    ) -> Self {
+        let fetch = Fetch::new(broker, &request, client);
+        let request = Request::new(version, request);
+        // The fetch may wait a long time and keeps only copies of the topic names. Names of valid
+        // length are already charged as elements.
+        memory.shrink_to(match request.name_bytes() {
+            0..=SMALL_BYTES => 0,
+            long => long,
+        });
+        Self {
+            deadline: broker.clock.now() + fetch.max_wait,
+            fetch,
+            request,
+            _memory: memory,
+        }
+    }
+
+    /// Returns the response and the fetch memory that its batches hold.
+    pub(crate) async fn answer(
+        &mut self,
+        broker: &Broker,
+        caller: &Caller,
+        client: Client<'_>,
+    ) -> (FetchResponse, MemoryPermit) {
+        let (fetch, request) = (&mut self.fetch, &self.request);
+        let authorizer = || fetch.authorizer(broker);
+        let mut session = match begin(broker, caller, client.user, request, authorizer) {
+            Ok(session) => session,
+            Err(error) => {
+                let response = FetchResponse {
+                    error_code: error.code(),
+                    ..FetchResponse::default()
+                };
+                return (response, MemoryPermit::nothing());
+            }
+        };
+        let (partitions, now) = (&mut session.partitions, broker.clock.now());
+        if fetch.max_wait.is_zero() || fetch.min_bytes == 0 {
+            partitions.make_all_due();
+        }
+        partitions.resolve(&broker.topics.current(), request.version, now);
+        let listener = client.session.and_then(|s| s.listener.as_deref());
+        let client = (caller, client.meter);
+        let mut pass = serve_within_quota(broker, client, fetch, partitions, self.deadline).await;
+        record_locality(broker, caller, fetch, &pass);
+        if broker.metrics.is_some() {
+            partitions.count_traffic(&pass.outcomes);
+        }
+        for sent in std::mem::take(&mut pass.background) {
+            pass.memory.merge(caller.ahead.background.remove(&sent));
+        }
+        let mut answer = respond(partitions, request.is_full(), pass.outcomes);
+        answer.session_id = session.id;
+        Hints::new(broker, listener).add_to_fetch(request.version, &mut answer);
+        caller.ahead.session.keep(session, &broker.clock);
+        (answer, pass.memory)
+    }
+}
+
+#[cfg(test)]
 pub(crate) async fn handle(
     broker: &Broker,
     (caller, client): (&Caller, Client<'_>),
-    (version, request): (i16, FetchRequest),
-    mut memory: MemoryPermit,
+    request: (i16, FetchRequest),
+    memory: MemoryPermit,
 ) -> (FetchResponse, MemoryPermit) {
-    let mut fetch = Fetch::new(broker, &request, client);
-    let request = Request::new(version, request);
-    // The fetch may wait a long time and keeps only copies of the topic names. Names of valid
-    // length are already charged as elements.
-    memory.shrink_to(match request.name_bytes() {
-        0..=SMALL_BYTES => 0,
-        long => long,
-    });
-    let deadline = broker.clock.now() + fetch.max_wait;
-    // Read only once the response can be sent. Otherwise fetches queued after a waiting one could
-    // hold all of the node's fetch memory.
-    caller.turn().await;
-
-    let authorizer = || fetch.authorizer(broker);
-    let mut session = match begin(broker, caller, client.user, &request, authorizer) {
-        Ok(session) => session,
-        Err(error) => {
-            let response = FetchResponse {
-                error_code: error.code(),
-                ..FetchResponse::default()
-            };
-            return (response, MemoryPermit::nothing());
-        }
-    };
-    let (partitions, now) = (&mut session.partitions, broker.clock.now());
-    if fetch.max_wait.is_zero() || fetch.min_bytes == 0 {
-        partitions.make_all_due();
-    }
-    partitions.resolve(&broker.topics.current(), version, now);
-    let listener = client.session.and_then(|s| s.listener.as_deref());
-    let client = (caller, client.meter);
-    let mut pass = serve_within_quota(broker, client, &mut fetch, partitions, deadline).await;
-    record_locality(broker, caller, &fetch, &pass);
-    if broker.metrics.is_some() {
-        partitions.count_traffic(&pass.outcomes);
-    }
-    for sent in std::mem::take(&mut pass.background) {
-        pass.memory.merge(caller.ahead.background.remove(&sent));
-    }
-    let mut answer = respond(partitions, request.is_full(), pass.outcomes);
-    answer.session_id = session.id;
-    Hints::new(broker, listener).add_to_fetch(version, &mut answer);
-    caller.ahead.session.keep(session, &broker.clock);
-    (answer, pass.memory)
+    let mut queued = Queued::new(broker, client, request, memory);
+    queued.answer(broker, caller, client).await
 }
 
 /// Takes the connection's session and applies the request to it.

@@ -123,6 +123,8 @@ pub(super) struct Pass {
     /// The memory that the batches take.
     pub(super) memory: MemoryPermit,
     pub(super) budget: Budget,
+    /// What to read ahead. A connection does so for one partition.
+    next_read: Option<(ReadPosition, PartitionReader)>,
 }
 
 impl Pass {
@@ -150,6 +152,7 @@ impl Pass {
             max_bytes: fetch.max_bytes.min(fair_share(&fetch.budget)),
             budget: fetch.budget.clone(),
             memory: MemoryPermit::nothing(),
+            next_read: None,
         };
         let remote_bytes = pass.remote_bytes(broker);
         ahead.background.retain_for(fetch, remote_bytes);
@@ -177,6 +180,10 @@ impl Pass {
                 Err(_) => pass.opening == opening,
             };
             pass.outcomes.push((wanted.slot, outcome));
+        }
+        if let Some((place, reader)) = pass.next_read.take() {
+            let (reads, clock) = (Arc::clone(&broker.large_reads), Arc::clone(&broker.clock));
+            ahead.plan(place, reader, &pass.budget, reads, clock);
         }
         pass
     }
@@ -259,8 +266,7 @@ impl Pass {
             && next >= reader.local_start_offset()
         {
             place.offset = next;
-            let (reads, clock) = (Arc::clone(&broker.large_reads), Arc::clone(&broker.clock));
-            ahead.plan(place, reader, &self.budget, reads, clock);
+            self.next_read = Some((place, reader));
         }
         let records = wanted.for_client(&batches);
         // The read may include records appended after `end` was sampled.
@@ -615,9 +621,8 @@ mod tests {
     }
 
     #[test]
-    fn read_ahead_starts_only_after_the_response_is_sent() {
+    fn a_read_ahead_starts_at_once_and_is_kept_only_briefly() {
         let _direct = crate::testing::without_forced_journal();
-        // Regression: the read-ahead competed for the CPU that the client needed to receive the response.
         block_on(async {
             let (records, clock) = (batch(None, 1, 10_000), VirtualClock::new());
             let fs = disk(1).await;
@@ -643,16 +648,10 @@ mod tests {
                     Arc::new(clock.clone()),
                 );
             };
-            for is_sent in [false, true] {
-                plan();
-                if is_sent {
-                    ahead.go();
-                }
-                fs.take_trace();
-                pass(&clock, Duration::from_millis(100)).await;
-                let reads = fs.take_trace();
-                assert_eq!(reads.iter().any(|op| op.kind == OpKind::ReadAt), is_sent);
-            }
+            fs.take_trace();
+            plan();
+            pass(&clock, Duration::from_millis(100)).await;
+            assert!(fs.take_trace().iter().any(|op| op.kind == OpKind::ReadAt));
             assert_eq!(ahead.take(place).await.unwrap().0.len(), 1);
             // A slow client does not keep the read-ahead memory.
             plan();

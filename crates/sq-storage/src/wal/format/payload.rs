@@ -28,8 +28,12 @@ impl Payload {
     }
 
     /// The total length in bytes.
+    #[inline]
     pub fn len(&self) -> usize {
-        self.parts().iter().map(Bytes::len).sum()
+        match &self.0 {
+            Parts::One(bytes) => bytes.len(),
+            Parts::Several(parts) => parts.iter().map(Bytes::len).sum(),
+        }
     }
 
     /// Whether there are no bytes.
