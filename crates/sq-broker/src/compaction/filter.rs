@@ -5,7 +5,10 @@ use sq_partition::StoredBatch;
 use sq_partition::archive::entry;
 use sq_protocol::batch::{RecordError, Unpacked};
 
-use super::key_map::KeyMap;
+use super::key_map::{Key, KeyMap};
+
+/// The keys whose slots are loaded together.
+const PRELOADED_KEYS: usize = 32;
 
 #[derive(Debug)]
 pub(super) struct Filter {
@@ -30,10 +33,9 @@ impl Filter {
     /// Adds the keys of the next dirty batch and raises the limit. Returns false once the map is full.
     pub(super) fn map(&mut self, batch: &StoredBatch) -> Result<bool> {
         let mut full_at = None;
-        let (map, limit) = (&mut self.map, self.limit);
-        for_each_key(batch, self.max_decompressed_bytes, |key, offset| {
-            if offset >= limit && full_at.is_none() {
-                full_at = (!map.insert(key, offset)).then_some(offset);
+        self.for_each_key(batch, |this, key, offset| {
+            if offset >= this.limit && full_at.is_none() {
+                full_at = (!this.map.insert(key, offset)).then_some(offset);
             }
         })?;
         self.limit = full_at.unwrap_or(batch.end_offset);
@@ -42,9 +44,7 @@ impl Filter {
 
     /// Marks the mapped records that a batch beyond the limit replaces.
     pub(super) fn supersede(&mut self, batch: &StoredBatch) -> Result<()> {
-        for_each_key(batch, self.max_decompressed_bytes, |key, _| {
-            self.map.supersede(key);
-        })
+        self.for_each_key(batch, |this, key, _| this.map.supersede(key))
     }
 
     /// What is left of a batch.
@@ -79,8 +79,8 @@ impl Filter {
                     else {
                         return offset >= self.start;
                     };
-                    let is_dead =
-                        record.is_tombstone && is_expired || self.map.is_superseded(key, offset);
+                    let is_dead = record.is_tombstone && is_expired
+                        || self.map.is_superseded(self.map.key(key), offset);
                     needs_deadline |= record.is_tombstone && !is_dead;
                     !is_dead
                 })
@@ -102,30 +102,35 @@ impl Filter {
     fn unpack(&self, batch: &StoredBatch) -> Result<Unpacked, RecordError> {
         Unpacked::new(batch.to_bytes(), self.max_decompressed_bytes)
     }
-}
 
-/// Visits the keys and offsets of the records that replace older ones.
-fn for_each_key(
-    batch: &StoredBatch,
-    max_bytes: usize,
-    mut visit: impl FnMut(&[u8], u64),
-) -> Result<()> {
-    let is_marker = batch.header().is_some_and(|h| h.attributes.is_control());
-    if is_marker
-        || batch
-            .archived
-            .is_some_and(|known| known.aborted_from.is_some())
-    {
-        return Ok(());
+    /// Visits the keys and offsets of the records that replace older ones.
+    fn for_each_key(
+        &mut self,
+        batch: &StoredBatch,
+        mut visit: impl FnMut(&mut Self, Key, u64),
+    ) -> Result<()> {
+        let is_marker = batch.header().is_some_and(|h| h.attributes.is_control());
+        let is_aborted = batch.archived.is_some_and(|a| a.aborted_from.is_some());
+        if is_marker || is_aborted {
+            return Ok(());
+        }
+        let mut visit_all = |this: &mut Self, keys: &mut Vec<(Key, u64)>| {
+            this.map.preload(keys.iter().map(|(key, _)| *key));
+            (keys.drain(..)).for_each(|(key, offset)| visit(this, key, offset));
+        };
+        let mut keys = Vec::with_capacity(PRELOADED_KEYS);
+        let visited = self.unpack(batch).and_then(|records| {
+            records.for_each(|record| {
+                let offset = record.offset.cast_unsigned();
+                keys.extend(record.key.map(|key| (self.map.key(key), offset)));
+                if keys.len() == PRELOADED_KEYS {
+                    visit_all(self, &mut keys);
+                }
+            })
+        });
+        visit_all(self, &mut keys);
+        visited.with_context(|| unreadable(batch))
     }
-    let visited = Unpacked::new(batch.to_bytes(), max_bytes).and_then(|records| {
-        records.for_each(|record| {
-            if let Some(key) = record.key {
-                visit(key, record.offset.cast_unsigned());
-            }
-        })
-    });
-    visited.with_context(|| unreadable(batch))
 }
 
 fn unreadable(batch: &StoredBatch) -> String {

@@ -8,6 +8,13 @@ use siphasher::sip128::SipHasher13;
 /// The hash in three words, then the offset above `base` plus one. All zeros if it is free.
 type Slot = [u32; 4];
 
+/// A key's hash, and the position at which the search for it begins.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Key {
+    words: [u32; 3],
+    home: usize,
+}
+
 #[derive(Debug)]
 pub(super) struct KeyMap {
     hasher: SipHasher13,
@@ -35,9 +42,28 @@ impl KeyMap {
         }
     }
 
+    #[expect(
+        clippy::cast_possible_truncation,
+        reason = "each cast selects bits of the hash"
+    )]
+    pub(super) fn key(&self, bytes: &[u8]) -> Key {
+        let hash = self.hasher.hash(bytes).as_u128();
+        Key {
+            words: [hash as u32, (hash >> 32) as u32, (hash >> 64) as u32],
+            // It comes from the other bits, and scales them to the table without a division.
+            home: (((hash >> 96) * self.slots.len() as u128) >> 32) as usize,
+        }
+    }
+
+    /// Loads the slots of keys that are about to be used. In this short loop, their cache misses overlap.
+    pub(super) fn preload(&self, keys: impl Iterator<Item = Key>) {
+        let slots = keys.filter_map(|key| self.slots.get(key.home));
+        std::hint::black_box(slots.fold(0, |all, slot| all | slot[3]));
+    }
+
     /// Records a key's latest offset. Returns false if the map is full.
-    pub(super) fn insert(&mut self, key: &[u8], offset: u64) -> bool {
-        let (at, mut new) = self.probe(key);
+    pub(super) fn insert(&mut self, key: Key, offset: u64) -> bool {
+        let at = self.probe(key);
         let (Some(slot), Ok(value)) = (
             self.slots.get_mut(at),
             u32::try_from(offset - self.base + 1),
@@ -50,39 +76,31 @@ impl KeyMap {
             };
             self.room = room;
         }
-        new[3] = value;
-        *slot = new;
+        *slot = [key.words[0], key.words[1], key.words[2], value];
         true
     }
 
     /// Makes every mapped record of `key` superseded. Takes no room.
-    pub(super) fn supersede(&mut self, key: &[u8]) {
-        let at = self.probe(key).0;
+    pub(super) fn supersede(&mut self, key: Key) {
+        let at = self.probe(key);
         if let Some(slot) = self.slots.get_mut(at).filter(|slot| slot[3] != 0) {
             slot[3] = u32::MAX;
         }
     }
 
     /// Whether the key has a record after `offset`.
-    pub(super) fn is_superseded(&self, key: &[u8], offset: u64) -> bool {
-        let value = self.slots.get(self.probe(key).0).map_or(0, |slot| slot[3]);
+    pub(super) fn is_superseded(&self, key: Key, offset: u64) -> bool {
+        let value = self.slots.get(self.probe(key)).map_or(0, |slot| slot[3]);
         value > 0 && self.base + u64::from(value) - 1 > offset
     }
 
-    /// The position of a key's slot, or of the free one that it would take, and its hash.
-    #[expect(
-        clippy::cast_possible_truncation,
-        reason = "each cast selects bits of the hash"
-    )]
-    fn probe(&self, key: &[u8]) -> (usize, Slot) {
-        let hash = self.hasher.hash(key).as_u128();
-        let words = [hash as u32, (hash >> 32) as u32, (hash >> 64) as u32, 0];
-        // The position comes from the other bits, and scales them to the table without a division.
-        let mut at = (((hash >> 96) * self.slots.len() as u128) >> 32) as usize;
+    /// The position of a key's slot, or of the free one that it would take.
+    fn probe(&self, key: Key) -> usize {
+        let mut at = key.home;
         while self
             .slots
             .get(at)
-            .is_some_and(|slot| slot[3] != 0 && slot[..3] != words[..3])
+            .is_some_and(|slot| slot[3] != 0 && slot[..3] != key.words)
         {
             at = if at + 1 == self.slots.len() {
                 0
@@ -90,25 +108,26 @@ impl KeyMap {
                 at + 1
             };
         }
-        (at, words)
+        at
     }
 }
 
 #[test]
 fn a_full_map_refuses_new_keys_and_still_updates_known_ones() {
     let mut map = KeyMap::new(1_000, u64::MAX, 1_600, [7; 16]);
-    let key = |n: u64| n.to_be_bytes();
+    let keys = Vec::from_iter((0..200_u64).map(|n| map.key(&n.to_be_bytes())));
+    let key = |n: u64| keys[usize::try_from(n).unwrap()];
     assert_eq!(
         (0..200)
-            .take_while(|n| map.insert(&key(*n), 1_000 + n))
+            .take_while(|n| map.insert(key(*n), 1_000 + n))
             .count(),
         80
     );
-    assert!(map.insert(&key(3), 5_000));
-    assert!(!map.insert(&key(3), 1_000 + u64::from(u32::MAX)));
+    assert!(map.insert(key(3), 5_000));
+    assert!(!map.insert(key(3), 1_000 + u64::from(u32::MAX)));
     for n in 0..200 {
         let latest = if n == 3 { 5_000 } else { 1_000 + n };
-        assert_eq!(map.is_superseded(&key(n), latest - 1), n < 80);
-        assert!(!map.is_superseded(&key(n), latest));
+        assert_eq!(map.is_superseded(key(n), latest - 1), n < 80);
+        assert!(!map.is_superseded(key(n), latest));
     }
 }

@@ -61,7 +61,11 @@ impl Unpacked {
         let (mut prefix_len, mut body) = (0, None);
         self.for_each(|record| {
             if !keep(&record) {
-                body.get_or_insert_with(|| self.plain.slice(..prefix_len).to_vec());
+                body.get_or_insert_with(|| {
+                    let mut body = Vec::with_capacity(self.plain.len());
+                    body.extend_from_slice(&self.plain.slice(..prefix_len));
+                    body
+                });
                 return;
             }
             header.record_count += 1;
