@@ -135,7 +135,8 @@ impl Codec {
 
     /// `message` is a result of [`Self::message_for`].
     pub fn encode(&self, json: &[u8], message: Option<&str>) -> Result<Vec<u8>> {
-        let (value, is_framed) = (Json::parse_record(wire::utf8(json)?)?, self.id.is_some());
+        let json = wire::utf8(json)?;
+        let (value, is_framed) = (Json::parse_record(json)?, self.id.is_some());
         if let Some(validator) = self.validator.as_ref().map_err(Clone::clone)? {
             validator.check(&value.to_value()?)?;
         }

@@ -89,7 +89,7 @@ fn format_of(path: &Path, text: &str) -> Result<Format> {
 }
 
 /// A JSON Schema ignores what it does not know, so any other JSON would pass for one that allows everything.
-fn format_of_json(json: &Json) -> Result<Format> {
+fn format_of_json(json: &Json<'_>) -> Result<Format> {
     const AVRO_ONLY: [&str; 10] = [
         "record", "error", "enum", "fixed", "map", "int", "long", "float", "double", "bytes",
     ];

@@ -1,7 +1,7 @@
 //! JSON whose numbers keep their digits. `serde_json::Value` rounds decimals, and misreads the last
 //! bit of some doubles.
 
-use std::collections::BTreeMap;
+use std::borrow::Cow;
 use std::str::FromStr;
 
 use serde::de::IgnoredAny;
@@ -13,16 +13,19 @@ use crate::error::{Error, Result, ensure, error};
 use crate::limits::{MAX_VALUES, descend};
 use crate::output::Output;
 
+/// It borrows the text that has no escapes.
 #[derive(Clone, PartialEq)]
-pub(crate) enum Json {
+pub(crate) enum Json<'a> {
     Null,
     Bool(bool),
-    Number(String),
-    String(String),
-    Array(Vec<Json>),
+    Number(Cow<'a, str>),
+    String(Cow<'a, str>),
+    Array(Vec<Self>),
     /// Sorted by name.
-    Object(Vec<(String, Json)>),
+    Object(Vec<Member<'a>>),
 }
+
+pub(crate) type Member<'a> = (Cow<'a, str>, Json<'a>);
 
 /// The functions below walk only text that has passed this check.
 fn checked(text: &str) -> Result<&str> {
@@ -31,19 +34,32 @@ fn checked(text: &str) -> Result<&str> {
         .map_err(|why| error!("invalid JSON: {why}"))
 }
 
-fn take_string(rest: &mut &str) -> Result<String> {
+/// Takes the string that `rest` begins with, with its quotes, unless it has an escape.
+fn take_plain_string<'a>(rest: &mut &'a str) -> Option<&'a str> {
+    let inner = rest.strip_prefix('"')?.as_bytes();
+    let len = memchr::memchr2(b'"', b'\\', inner).filter(|at| inner.get(*at) == Some(&b'"'))?;
+    let string;
+    (string, *rest) = rest.split_at(len + 2);
+    Some(string)
+}
+
+fn take_string<'a>(rest: &mut &'a str) -> Result<Cow<'a, str>> {
+    if let Some(string) = take_plain_string(rest) {
+        return Ok(string.get(1..string.len() - 1).unwrap_or_default().into());
+    }
     let mut strings = serde_json::Deserializer::from_str(rest).into_iter::<String>();
     let string = strings
         .next()
         .transpose()
         .map_err(|why| error!("invalid JSON: {why}"))?;
     *rest = rest.get(strings.byte_offset()..).unwrap_or_default();
-    Ok(string.unwrap_or_default())
+    Ok(string.unwrap_or_default().into())
 }
 
 /// Skips spaces and separators, and then `bracket` if that comes next.
 fn take_bracket(rest: &mut &str, bracket: char) -> bool {
-    *rest = rest.trim_start_matches([' ', '\t', '\r', '\n', ',', ':']);
+    let is_between = |byte: &u8| matches!(byte, 0..=b' ' | b',' | b':');
+    *rest = rest.split_at(rest.bytes().take_while(is_between).count()).1;
     let after = rest.strip_prefix(bracket);
     *rest = after.unwrap_or(*rest);
     after.is_some()
@@ -56,8 +72,8 @@ struct Reader<'a> {
     refuses_conflicts: bool,
 }
 
-impl Reader<'_> {
-    fn read(text: &str, refuses_conflicts: bool) -> Result<Json> {
+impl<'a> Reader<'a> {
+    fn read(text: &'a str, refuses_conflicts: bool) -> Result<Json<'a>> {
         let mut reader = Reader {
             rest: checked(text)?,
             values: 0,
@@ -66,7 +82,7 @@ impl Reader<'_> {
         reader.value(0)
     }
 
-    fn value(&mut self, depth: usize) -> Result<Json> {
+    fn value(&mut self, depth: usize) -> Result<Json<'a>> {
         self.values += 1;
         ensure!(
             self.values <= MAX_VALUES,
@@ -77,7 +93,7 @@ impl Reader<'_> {
             while !take_bracket(&mut self.rest, ']') {
                 items.push(self.value(depth)?);
             }
-            items.shrink_to_fit();
+            shrink(&mut items);
             return Ok(Json::Array(items));
         }
         if take_bracket(&mut self.rest, '{') {
@@ -86,45 +102,75 @@ impl Reader<'_> {
         if self.rest.starts_with('"') {
             return take_string(&mut self.rest).map(Json::String);
         }
-        let end = self.rest.find([',', ']', '}']).unwrap_or(self.rest.len());
-        let (word, after) = self.rest.split_at(end);
+        let is_in_word = |byte: &u8| !matches!(byte, 0..=b' ' | b',' | b']' | b'}');
+        let len = self.rest.bytes().take_while(is_in_word).count();
+        let (word, after) = self.rest.split_at(len);
         self.rest = after;
-        Ok(match word.trim_end() {
+        Ok(match word {
             "null" => Json::Null,
             "true" => Json::Bool(true),
             "false" => Json::Bool(false),
-            number => Json::Number(number.to_owned()),
+            number => Json::Number(number.into()),
         })
     }
 
-    fn object(&mut self, depth: usize) -> Result<Json> {
-        let mut members = BTreeMap::new();
+    fn object(&mut self, depth: usize) -> Result<Json<'a>> {
+        let mut members = Vec::new();
         while !take_bracket(&mut self.rest, '}') {
-            let (name, value) = (take_string(&mut self.rest)?, self.value(depth)?);
-            if self.refuses_conflicts && members.get(&name).is_some_and(|old| *old != value) {
-                return Err(error!("it is given twice").at(name));
-            }
-            members.insert(name, value);
+            members.push((take_string(&mut self.rest)?, self.value(depth)?));
         }
-        let mut sorted = Vec::with_capacity(members.len());
-        sorted.extend(members);
-        Ok(Json::Object(sorted))
+        // It is stable, so the last member of a name stays the last.
+        members.sort_by(|(a, _), (b, _)| a.cmp(b));
+        let mut conflict = None;
+        members.dedup_by(|later, kept| {
+            let is_repeat = later.0 == kept.0;
+            if is_repeat && later.1 != kept.1 {
+                conflict.get_or_insert_with(|| later.0.clone());
+                std::mem::swap(later, kept);
+            }
+            is_repeat
+        });
+        if let Some(name) = conflict.filter(|_| self.refuses_conflicts) {
+            return Err(error!("it is given twice").at(name));
+        }
+        shrink(&mut members);
+        Ok(Json::Object(members))
     }
 }
 
-impl Json {
-    pub(crate) fn parse(text: &str) -> Result<Self> {
+/// Bounds the memory of each value, without a second allocation for the usual sizes.
+fn shrink<T>(items: &mut Vec<T>) {
+    items.shrink_to(2 * items.len());
+}
+
+impl<'a> Json<'a> {
+    pub(crate) fn parse(text: &'a str) -> Result<Self> {
         Reader::read(text, false)
     }
 
     /// For a record that is to be written.
-    pub(crate) fn parse_record(text: &str) -> Result<Self> {
+    pub(crate) fn parse_record(text: &'a str) -> Result<Self> {
         Reader::read(text, true)
     }
 
     /// For an Avro schema, in which Java allows comments.
-    pub(crate) fn parse_with_comments(text: &str) -> Result<Self> {
-        Self::parse(&blank_comments(text)?)
+    pub(crate) fn parse_with_comments(text: &str) -> Result<Json<'static>> {
+        Ok(Json::parse(&blank_comments(text)?)?.to_static())
+    }
+
+    pub(crate) fn to_static(&self) -> Json<'static> {
+        let own = |text: &str| Cow::Owned(text.to_owned());
+        match self {
+            Self::Null => Json::Null,
+            Self::Bool(value) => Json::Bool(*value),
+            Self::Number(text) => Json::Number(own(text)),
+            Self::String(text) => Json::String(own(text)),
+            Self::Array(items) => Json::Array(items.iter().map(Self::to_static).collect()),
+            Self::Object(members) => {
+                let member = |(name, value): &Member<'_>| (own(name), value.to_static());
+                Json::Object(members.iter().map(member).collect())
+            }
+        }
     }
 
     /// An estimate, with the allocator's overhead.
@@ -144,7 +190,7 @@ impl Json {
     pub(crate) fn as_float<T: FromStr + Into<f64> + Copy>(&self) -> Option<T> {
         match self {
             Self::Number(text) => finite(text),
-            Self::String(text) if matches!(text.as_str(), "NaN" | "Infinity" | "-Infinity") => {
+            Self::String(text) if matches!(&**text, "NaN" | "Infinity" | "-Infinity") => {
                 text.parse().ok()
             }
             _ => None,
@@ -156,7 +202,7 @@ impl Json {
             return None;
         };
         let index = members
-            .binary_search_by(|(other, _)| other.as_str().cmp(name))
+            .binary_search_by(|(other, _)| (**other).cmp(name))
             .ok()?;
         members.get(index).map(|(_, value)| value)
     }
@@ -184,12 +230,15 @@ impl Json {
                     .ok_or_else(|| self.unexpected("a number that fits a double"))?
                     .into()
             }
-            Self::String(text) => text.as_str().into(),
+            Self::String(text) => (**text).into(),
             Self::Array(items) => items.iter().map(Self::to_value).collect::<Result<_>>()?,
             Self::Object(members) => {
                 let mut object = serde_json::Map::new();
                 for (name, value) in members {
-                    object.insert(name.clone(), value.to_value().map_err(|why| why.at(name))?);
+                    object.insert(
+                        name.to_string(),
+                        value.to_value().map_err(|why| why.at(name))?,
+                    );
                 }
                 object.into()
             }
@@ -252,27 +301,32 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<Output> {
         Some(Ok(_)) => text.split_at_checked(values.byte_offset()),
         _ => None,
     };
-    let (first, spare) = parts.unwrap_or((text, ""));
+    let (first, spare) = parts.map_or_else(|| checked(text).map(|all| (all, "")), Ok)?;
     compact(first, &mut out)?;
     out.warn_of_spare_bytes(spare.trim_ascii().len());
     Ok(out)
 }
 
-/// Checks `text` and removes its spaces. Needless escapes go too, so that a search finds `é`.
-fn compact(text: &str, out: &mut Output) -> Result<()> {
-    let (mut rest, mut depth) = (checked(text)?, 0);
-    while let Some((next, after)) = rest.trim_ascii_start().split_at_checked(1) {
-        match next {
-            "\"" => {
-                out.value(take_string(&mut rest)?)?;
+/// Removes the spaces of valid JSON. Needless escapes go too, so that a search finds `é`.
+pub(crate) fn compact(mut rest: &str, out: &mut Output) -> Result<()> {
+    let (mut depth, mut unchanged) = (0, rest);
+    while let Some((next, after)) = rest.split_at_checked(1) {
+        match next.as_bytes() {
+            b"\"" if take_plain_string(&mut rest).is_some() => continue,
+            [b'"' | 0..=b' '] => {
+                out.raw(unchanged.split_at(unchanged.len() - rest.len()).0)?;
+                if next == "\"" {
+                    out.value(take_string(&mut rest)?)?;
+                }
+                rest = rest.trim_ascii_start();
+                unchanged = rest;
                 continue;
             }
-            "[" | "{" => depth = descend(depth)?,
-            "]" | "}" => depth -= 1,
+            b"[" | b"{" => depth = descend(depth)?,
+            b"]" | b"}" => depth -= 1,
             _ => {}
         }
-        out.raw(next)?;
         rest = after;
     }
-    Ok(())
+    out.raw(unchanged)
 }

@@ -48,7 +48,7 @@ const ANNOTATIONS: [&str; 6] = [
 ];
 
 /// Whether the JSON has a keyword that checks something, or plainly means to check nothing.
-pub(crate) fn is_schema(json: &Json) -> bool {
+pub(crate) fn is_schema(json: &Json<'_>) -> bool {
     let Json::Object(members) = json else {
         return matches!(json, Json::Bool(_));
     };
@@ -56,7 +56,7 @@ pub(crate) fn is_schema(json: &Json) -> bool {
     keywords.any(|keyword| json.get(keyword).is_some())
         || members
             .iter()
-            .all(|(name, _)| ANNOTATIONS.contains(&name.as_str()))
+            .all(|(name, _)| ANNOTATIONS.contains(&&**name))
 }
 
 pub(crate) struct Validator {

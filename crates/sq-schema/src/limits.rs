@@ -2,6 +2,9 @@
 
 use crate::error::{Result, ensure, ensure_limit};
 
+/// The first size of a converted record's buffer. Growing from nothing costs more than converting a small record.
+pub(crate) const USUAL_BYTES: usize = 256;
+
 /// The size of one record as JSON, and of an Avro record that is encoded.
 pub const MAX_DECODED_BYTES: usize = 8 << 20;
 /// The values in a line that is encoded. No decoded record has more.

@@ -7,14 +7,22 @@ use base64::prelude::BASE64_STANDARD;
 use serde::Serialize;
 
 use crate::error::{Error, Result, error};
-use crate::limits::MAX_DECODED_BYTES;
+use crate::limits::{MAX_DECODED_BYTES, USUAL_BYTES};
 use crate::wire;
 
-#[derive(Default)]
 pub(crate) struct Output {
     text: Vec<u8>,
     /// Why the text may not be what the writer meant.
     pub(crate) doubt: Option<Error>,
+}
+
+impl Default for Output {
+    fn default() -> Self {
+        Self {
+            text: Vec::with_capacity(USUAL_BYTES),
+            doubt: None,
+        }
+    }
 }
 
 /// The state of an [`Output`] before a field.

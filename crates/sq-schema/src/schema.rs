@@ -5,6 +5,7 @@
 use crate::error::{Error, Result, error};
 use crate::json::{self, Json};
 use crate::limits::MAX_NAME_BYTES;
+use crate::output::Output;
 use crate::sources::{Format, Sources};
 use crate::wire::{Frame, SchemaId};
 use crate::{avro, protobuf};
@@ -48,7 +49,7 @@ impl Schema {
         })
     }
 
-    pub(crate) fn json(schema: Option<&Json>) -> Self {
+    pub(crate) fn json(schema: Option<&Json<'_>>) -> Self {
         let title = schema.and_then(|schema| schema.text("title"));
         let title = title.filter(|title| title.len() <= MAX_NAME_BYTES);
         Self::Json {
@@ -127,14 +128,18 @@ impl Schema {
     /// The record without its schema id.
     pub(crate) fn encode(
         &self,
-        (text, value): (&[u8], Json),
+        (text, value): (&str, Json<'_>),
         message: Option<&str>,
         is_framed: bool,
     ) -> Result<Vec<u8>> {
         match self {
             Self::Avro(schema) => avro::encode(schema, value, message, is_framed),
             Self::Protobuf(schema) => schema.encode(value, message, is_framed),
-            Self::Json { .. } => Ok(json::decode(text)?.finish()?.into_bytes()),
+            Self::Json { .. } => {
+                let mut out = Output::default();
+                json::compact(text, &mut out)?;
+                Ok(out.finish()?.into_bytes())
+            }
         }
     }
 
@@ -142,11 +147,7 @@ impl Schema {
     pub(crate) fn encodes_back(&self, decoded: &Decoded, bytes: &[u8]) -> bool {
         let body = Json::parse_record(&decoded.json).and_then(|value| {
             let message = decoded.message.as_deref();
-            self.encode(
-                (decoded.json.as_bytes(), value),
-                message,
-                decoded.id.is_some(),
-            )
+            self.encode((&decoded.json, value), message, decoded.id.is_some())
         });
         let prefix = body.ok().and_then(|body| bytes.strip_suffix(&*body));
         matches!(prefix, Some([] | [0, _, _, _, _]))

@@ -22,7 +22,7 @@ pub(super) enum Decimal {
 
 impl Decimal {
     /// `size` is that of a `fixed`.
-    pub(super) fn of(schema: &Json, size: Option<usize>) -> Option<Self> {
+    pub(super) fn of(schema: &Json<'_>, size: Option<usize>) -> Option<Self> {
         let is_connect =
             schema.text("connect.name") == Some("org.apache.kafka.connect.data.Decimal");
         match schema
@@ -84,7 +84,7 @@ impl Decimal {
     }
 
     /// The bytes are extended to `size`.
-    pub(super) fn parse(self, json: &Json, size: Option<usize>) -> Result<Vec<u8>> {
+    pub(super) fn parse(self, json: &Json<'_>, size: Option<usize>) -> Result<Vec<u8>> {
         let (number, mut out) = (Number::of(json), Vec::new());
         if let Self::Scaled { precision, scale } = self {
             let unscaled = number.and_then(|number| number.unscaled(precision, scale));
@@ -125,7 +125,7 @@ fn bounded(scale: isize) -> Option<isize> {
     (scale.unsigned_abs() <= MAX_DIGITS).then_some(scale)
 }
 
-fn integer(json: &Json) -> Option<isize> {
+fn integer(json: &Json<'_>) -> Option<isize> {
     match json {
         Json::Number(text) | Json::String(text) => text.parse().ok(),
         _ => None,
@@ -140,7 +140,7 @@ struct Number<'a> {
 }
 
 impl<'a> Number<'a> {
-    fn of(json: &'a Json) -> Option<Self> {
+    fn of(json: &'a Json<'_>) -> Option<Self> {
         let (Json::String(text) | Json::Number(text)) = json else {
             return None;
         };

@@ -6,7 +6,7 @@ use super::logical::{Binary, Time};
 use super::schema::{Field, Named, Schema, Type, is_tagged};
 use crate::error::{Result, ensure, error};
 use crate::json::Json;
-use crate::limits::{MAX_DECODED_BYTES, descend};
+use crate::limits::{MAX_DECODED_BYTES, USUAL_BYTES, descend};
 use crate::output::too_large;
 use crate::wire::{put_count, put_long};
 
@@ -18,7 +18,7 @@ const FAILED_BRANCH_STEPS: usize = 128;
 /// `message` is one of the schema's names, and selects a branch of a union.
 pub(crate) fn encode(
     schema: &Schema,
-    mut json: Json,
+    mut json: Json<'_>,
     message: Option<&str>,
     is_framed: bool,
 ) -> Result<Vec<u8>> {
@@ -29,11 +29,11 @@ pub(crate) fn encode(
         && is_tagged(branches)
         && !matches!(&json, Json::Object(members) if members.len() == 1 && json.get(name).is_some())
     {
-        json = Json::Object(vec![(name.to_owned(), json)]);
+        json = Json::Object(vec![(name.to_owned().into(), json)]);
     }
     let mut encoder = Encoder {
         schema,
-        out: Vec::new(),
+        out: Vec::with_capacity(USUAL_BYTES),
         steps: 0,
         in_default: false,
     };
@@ -50,7 +50,7 @@ struct Encoder<'a> {
 }
 
 impl Encoder<'_> {
-    fn value(&mut self, kind: &Type, json: &Json, depth: usize) -> Result<()> {
+    fn value(&mut self, kind: &Type, json: &Json<'_>, depth: usize) -> Result<()> {
         self.steps += 1;
         match (kind, json) {
             (Type::Array(item), Json::Array(items)) => {
@@ -58,7 +58,7 @@ impl Encoder<'_> {
             }
             (Type::Map(item), Json::Object(members)) => self.block(
                 item,
-                members.iter().map(|(key, json)| (Some(key), json)),
+                members.iter().map(|(key, json)| (Some(&**key), json)),
                 depth,
             ),
             (Type::Union(branches), _) => self.union(branches, json, depth),
@@ -83,7 +83,7 @@ impl Encoder<'_> {
         Ok(())
     }
 
-    fn primitive(&mut self, kind: &Type, json: &Json) -> Result<()> {
+    fn primitive(&mut self, kind: &Type, json: &Json<'_>) -> Result<()> {
         match (kind, json) {
             (Type::Null, Json::Null) => {}
             (Type::Boolean, Json::Bool(value)) => self.out.push(u8::from(*value)),
@@ -115,7 +115,7 @@ impl Encoder<'_> {
         self.out.extend(text.as_bytes());
     }
 
-    fn binary(&mut self, binary: Binary, json: &Json, size: Option<usize>) -> Result<()> {
+    fn binary(&mut self, binary: Binary, json: &Json<'_>, size: Option<usize>) -> Result<()> {
         let bytes = match json {
             Json::String(text) if self.in_default => {
                 let bytes: Result<Vec<_>, _> = text.chars().map(u8::try_from).collect();
@@ -135,7 +135,7 @@ impl Encoder<'_> {
         Ok(())
     }
 
-    fn symbol(&mut self, symbols: &[String], json: &Json) -> Result<()> {
+    fn symbol(&mut self, symbols: &[String], json: &Json<'_>) -> Result<()> {
         let index = symbols
             .iter()
             .position(|symbol| json.as_str() == Some(symbol));
@@ -148,7 +148,7 @@ impl Encoder<'_> {
     fn block<'j>(
         &mut self,
         kind: &Type,
-        items: impl ExactSizeIterator<Item = (Option<&'j String>, &'j Json)>,
+        items: impl ExactSizeIterator<Item = (Option<&'j str>, &'j Json<'j>)>,
         depth: usize,
     ) -> Result<()> {
         let (depth, count) = (descend(depth)?, items.len());
@@ -166,7 +166,7 @@ impl Encoder<'_> {
         Ok(())
     }
 
-    fn record(&mut self, fields: &[Field], json: &Json, depth: usize) -> Result<()> {
+    fn record(&mut self, fields: &[Field], json: &Json<'_>, depth: usize) -> Result<()> {
         let Json::Object(members) = json else {
             return Err(json.unexpected("an object"));
         };
@@ -205,7 +205,7 @@ impl Encoder<'_> {
     }
 
     /// Accepts both `{"TYPE": value}` and a plain value, which takes the branch that fits best.
-    fn union(&mut self, branches: &[Type], json: &Json, depth: usize) -> Result<()> {
+    fn union(&mut self, branches: &[Type], json: &Json<'_>, depth: usize) -> Result<()> {
         let all = branches.iter().enumerate();
         let may_be_tag =
             !self.in_default && matches!(json, Json::Object(members) if members.len() == 1);
@@ -247,7 +247,7 @@ impl Encoder<'_> {
         &mut self,
         kind: &Type,
         later: impl Iterator<Item = &'t Type>,
-        json: &Json,
+        json: &Json<'_>,
         depth: usize,
     ) -> Result<()> {
         let schema = self.schema;
@@ -285,7 +285,7 @@ fn one_of<'a>(mut names: impl Iterator<Item = &'a str>) -> String {
     format!("one of {}", listed.join(", "))
 }
 
-fn integer(kind: &Type, time: Option<Time>, json: &Json) -> Result<i64> {
+fn integer(kind: &Type, time: Option<Time>, json: &Json<'_>) -> Result<i64> {
     let value = match (json, time) {
         (Json::Number(text), _) => text.parse().ok(),
         (Json::String(text), Some(time)) => time.parse(text),

@@ -27,7 +27,7 @@ enum Part {
 }
 
 impl Time {
-    pub(super) fn of(schema: &Json) -> Option<Self> {
+    pub(super) fn of(schema: &Json<'_>) -> Option<Self> {
         use SecondsFormat::{Micros, Millis, Nanos, Secs};
         let (part, unit) = match (schema.text("type")?, schema.text("logicalType")?) {
             ("int", "date") => (Part::Date, Secs),
@@ -98,7 +98,7 @@ pub(super) enum Binary {
 }
 
 impl Binary {
-    pub(super) fn of(schema: &Json, size: Option<usize>) -> Self {
+    pub(super) fn of(schema: &Json<'_>, size: Option<usize>) -> Self {
         match (Decimal::of(schema, size), schema.text("logicalType")) {
             (Some(decimal), _) => Self::Decimal(decimal),
             (_, Some("uuid")) if size == Some(16) => Self::Uuid,
@@ -122,7 +122,7 @@ impl Binary {
     }
 
     /// A decimal is extended to `size`.
-    pub(super) fn parse(self, json: &Json, size: Option<usize>) -> Result<Vec<u8>> {
+    pub(super) fn parse(self, json: &Json<'_>, size: Option<usize>) -> Result<Vec<u8>> {
         let text = json.as_str();
         match self {
             Self::Plain => {

@@ -42,7 +42,7 @@ pub(super) enum Named {
 pub(super) struct Field {
     pub(super) name: String,
     pub(super) kind: Type,
-    pub(super) default: Option<Json>,
+    pub(super) default: Option<Json<'static>>,
 }
 
 impl Type {
@@ -174,7 +174,7 @@ struct Parser {
 }
 
 impl Parser {
-    fn parse(&mut self, json: &Json, namespace: &str) -> Result<Type> {
+    fn parse(&mut self, json: &Json<'_>, namespace: &str) -> Result<Type> {
         let name = match json {
             Json::String(name) => name,
             Json::Array(branches) => return self.union(branches, namespace),
@@ -183,7 +183,7 @@ impl Parser {
                 inner => return self.parse(inner, namespace),
             },
         };
-        Ok(match name.as_str() {
+        Ok(match &**name {
             "null" => Type::Null,
             "boolean" => Type::Boolean,
             "int" => Type::Int(Time::of(json)),
@@ -201,7 +201,7 @@ impl Parser {
         })
     }
 
-    fn union(&mut self, list: &[Json], namespace: &str) -> Result<Type> {
+    fn union(&mut self, list: &[Json<'_>], namespace: &str) -> Result<Type> {
         let mut branches = Vec::with_capacity(list.len());
         for json in list {
             let branch = self.parse(json, namespace)?;
@@ -226,7 +226,7 @@ impl Parser {
         Ok(Type::Named(full.to_owned()))
     }
 
-    fn define(&mut self, kind: &str, json: &Json, namespace: &str) -> Result<Type> {
+    fn define(&mut self, kind: &str, json: &Json<'_>, namespace: &str) -> Result<Type> {
         let own = self.mention(
             &name(required(json, "name")?)?,
             json.text("namespace").unwrap_or(namespace),
@@ -254,7 +254,7 @@ impl Parser {
         Ok(own)
     }
 
-    fn fields(&mut self, list: &[Json], namespace: &str) -> Result<Vec<Field>> {
+    fn fields(&mut self, list: &[Json<'_>], namespace: &str) -> Result<Vec<Field>> {
         let mut fields = Vec::with_capacity(list.len());
         for json in list {
             let name = name(required(json, "name")?)?;
@@ -263,7 +263,7 @@ impl Parser {
             fields.push(Field {
                 name,
                 kind,
-                default: json.get("default").cloned(),
+                default: json.get("default").map(Json::to_static),
             });
         }
         check_distinct(fields.iter().map(|field| field.name.as_str()))?;
@@ -271,19 +271,19 @@ impl Parser {
     }
 }
 
-fn required<'a>(json: &'a Json, key: &str) -> Result<&'a Json> {
+fn required<'a>(json: &'a Json<'a>, key: &str) -> Result<&'a Json<'a>> {
     json.get(key)
         .ok_or_else(|| error!("the Avro schema lacks \"{key}\""))
 }
 
-fn list<'a>(json: &'a Json, key: &str) -> Result<&'a [Json]> {
+fn list<'a>(json: &'a Json<'a>, key: &str) -> Result<&'a [Json<'a>]> {
     match required(json, key)? {
         Json::Array(items) => Ok(items),
         other => Err(other.unexpected(&format!("an array of {key}"))),
     }
 }
 
-fn name(json: &Json) -> Result<String> {
+fn name(json: &Json<'_>) -> Result<String> {
     let name = json.as_str().ok_or_else(|| json.unexpected("a name"))?;
     check_name(name.len())?;
     Ok(name.to_owned())

@@ -13,8 +13,8 @@ use serde_json::Value;
 use super::form::Form;
 use super::names::declared;
 use crate::error::{Error, Result, error};
-use crate::json::{Json, finite};
-use crate::limits::descend;
+use crate::json::{Json, Member, finite};
+use crate::limits::{USUAL_BYTES, descend};
 use crate::wire::put_long;
 
 const BASE64: GeneralPurpose = GeneralPurpose::new(
@@ -96,7 +96,7 @@ impl Slot {
             }
     }
 
-    fn write(&self, json: &Json, depth: usize, out: &mut Vec<u8>) -> Result<()> {
+    fn write(&self, json: &Json<'_>, depth: usize, out: &mut Vec<u8>) -> Result<()> {
         match (&self.shape, &self.kind, json) {
             (Shape::Implicit | Shape::Explicit, ..) => self.single(json, depth, out)?,
             (Shape::List | Shape::Packed, _, Json::Array(items)) => {
@@ -124,7 +124,7 @@ impl Slot {
         Ok(())
     }
 
-    fn single(&self, json: &Json, depth: usize, out: &mut Vec<u8>) -> Result<()> {
+    fn single(&self, json: &Json<'_>, depth: usize, out: &mut Vec<u8>) -> Result<()> {
         match &self.kind {
             Kind::Message(kind) if self.is_group => {
                 encode_key(self.number, WireType::StartGroup, out);
@@ -133,12 +133,13 @@ impl Slot {
             }
             Kind::Message(kind) => put_field(self.number, &message(kind, json, depth)?, out),
             kind => {
-                let mut bytes = Vec::new();
-                scalar(kind, json, &mut bytes)?;
+                let start = out.len();
+                encode_key(self.number, kind.wire_type(), out);
+                let key_end = out.len();
+                scalar(kind, json, out)?;
                 // Only a default consists of zeros.
-                if self.shape != Shape::Implicit || bytes.iter().any(|byte| *byte != 0) {
-                    encode_key(self.number, kind.wire_type(), out);
-                    out.extend(bytes);
+                if self.shape == Shape::Implicit && out.iter().skip(key_end).all(|b| *b == 0) {
+                    out.truncate(start);
                 }
             }
         }
@@ -146,7 +147,7 @@ impl Slot {
     }
 }
 
-pub(super) fn message(kind: &MessageDescriptor, json: &Json, depth: usize) -> Result<Vec<u8>> {
+pub(super) fn message(kind: &MessageDescriptor, json: &Json<'_>, depth: usize) -> Result<Vec<u8>> {
     let depth = descend(depth)?;
     let only = match (Form::of(kind), json) {
         (Form::Object | Form::Empty, Json::Object(members)) => {
@@ -177,7 +178,7 @@ pub(super) fn message(kind: &MessageDescriptor, json: &Json, depth: usize) -> Re
 /// Writes the fields in the order of their numbers, as other encoders do, so that equal keys have equal bytes.
 fn object<'a>(
     kind: &MessageDescriptor,
-    members: impl Iterator<Item = &'a (String, Json)>,
+    members: impl Iterator<Item = &'a Member<'a>>,
     depth: usize,
 ) -> Result<Vec<u8>> {
     let (mut fields, mut oneofs) = (BTreeMap::new(), BTreeSet::new());
@@ -195,7 +196,7 @@ fn object<'a>(
             return Err(error!("another field of its oneof is given too").at(name));
         }
     }
-    let mut out = Vec::new();
+    let mut out = Vec::with_capacity(USUAL_BYTES);
     for (slot, name, json) in fields.into_values() {
         slot.write(json, depth, &mut out)
             .map_err(|why| why.at(name))?;
@@ -205,8 +206,8 @@ fn object<'a>(
 
 fn any(
     any: &MessageDescriptor,
-    json: &Json,
-    members: &[(String, Json)],
+    json: &Json<'_>,
+    members: &[Member<'_>],
     depth: usize,
 ) -> Result<Vec<u8>> {
     let mut out = Vec::new();
@@ -239,7 +240,12 @@ fn any(
     Ok(out)
 }
 
-fn map_entry(kind: &MessageDescriptor, key: &str, value: &Json, depth: usize) -> Result<Vec<u8>> {
+fn map_entry(
+    kind: &MessageDescriptor,
+    key: &str,
+    value: &Json<'_>,
+    depth: usize,
+) -> Result<Vec<u8>> {
     let slot = |field| Slot {
         shape: Shape::Explicit,
         ..Slot::of(&field)
@@ -247,7 +253,7 @@ fn map_entry(kind: &MessageDescriptor, key: &str, value: &Json, depth: usize) ->
     let (keys, mut out) = (slot(kind.map_entry_key_field()), Vec::new());
     let key = match key.parse() {
         Ok(flag) if keys.kind == Kind::Bool => Json::Bool(flag),
-        _ => Json::String(key.to_owned()),
+        _ => Json::String(key.into()),
     };
     keys.single(&key, depth, &mut out)?;
     slot(kind.map_entry_value_field()).single(value, depth, &mut out)?;
@@ -273,7 +279,7 @@ fn is_null_value(kind: &Kind) -> bool {
 }
 
 /// Writes a value without its key.
-fn scalar(kind: &Kind, json: &Json, out: &mut Vec<u8>) -> Result<()> {
+fn scalar(kind: &Kind, json: &Json<'_>, out: &mut Vec<u8>) -> Result<()> {
     match (kind, json) {
         (Kind::Bool, Json::Bool(value)) => out.push(u8::from(*value)),
         (Kind::String, Json::String(text)) => put_sized(text.as_bytes(), out),
@@ -308,7 +314,7 @@ fn scalar(kind: &Kind, json: &Json, out: &mut Vec<u8>) -> Result<()> {
     Ok(())
 }
 
-fn float<T: FromStr + Into<f64> + Copy>(json: &Json) -> Result<T> {
+fn float<T: FromStr + Into<f64> + Copy>(json: &Json<'_>) -> Result<T> {
     let value = json.as_float().or_else(|| {
         // Other spellings of infinity pass, but no number that overflows.
         let text = json.as_str()?;
@@ -324,7 +330,7 @@ fn float<T: FromStr + Into<f64> + Copy>(json: &Json) -> Result<T> {
 }
 
 /// A number such as `1e3` counts, unless a double may have rounded it.
-fn integer<T: FromStr>(json: &Json) -> Result<T> {
+fn integer<T: FromStr>(json: &Json<'_>) -> Result<T> {
     let value = match json {
         Json::Number(text) => text.parse().ok().or_else(|| {
             let value = finite::<f64>(text).filter(|value| value.abs() < 2_f64.powi(53))?;

@@ -57,7 +57,7 @@ impl Schema {
     /// `message` is a full name.
     pub(crate) fn encode(
         &self,
-        json: Json,
+        json: Json<'_>,
         message: Option<&str>,
         is_framed: bool,
     ) -> Result<Vec<u8>> {

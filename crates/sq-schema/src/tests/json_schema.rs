@@ -1,4 +1,5 @@
-use serde_json::{Map, json};
+use proptest::prelude::*;
+use serde_json::{Map, Value, json};
 
 use super::{assert_doubted, assert_fails, codec, framed, nested, round_trip};
 use crate::Codec;
@@ -10,6 +11,41 @@ fn values_round_trip() {
     let json = "{ \"z\" : [ 1.10, 123456789012345678901234567890 ],\n \"a\": \"\\u00e9 \\\" \" } ";
     let expected = r#"{"z":[1.10,123456789012345678901234567890],"a":"é \" "}"#;
     assert_eq!(round_trip(&codec(Json, "{}"), json), expected);
+}
+
+fn documents() -> impl Strategy<Value = Value> {
+    let text = || r#"[a\\"é\n ,:\]}]{0,4}"#;
+    let leaf = prop_oneof![
+        any::<Option<bool>>().prop_map(Value::from),
+        any::<i32>().prop_map(Value::from),
+        text().prop_map(Value::from),
+    ];
+    leaf.prop_recursive(3, 20, 4, move |inner| {
+        prop_oneof![
+            prop::collection::vec(inner.clone(), 0..4).prop_map(Value::from),
+            prop::collection::vec((text(), inner), 0..4).prop_map(Value::from_iter),
+        ]
+    })
+}
+
+proptest! {
+    #[test]
+    fn documents_are_read_and_compacted_as_serde_json_does(document in documents()) {
+        let spaced = format!("\t{document:#}\r\n");
+        for text in [document.to_string(), spaced.replace('é', "\\u00e9"), spaced] {
+            let parsed = crate::json::Json::parse_record(&text).unwrap();
+            assert_eq!(parsed.to_static().to_value().unwrap(), document);
+            let compacted = crate::json::decode(text.as_bytes()).unwrap();
+            assert_eq!(compacted.finish().unwrap(), document.to_string());
+        }
+    }
+}
+
+#[test]
+fn the_last_member_of_a_name_counts_in_a_schema() {
+    let text = r#"{"b":1,"a":1,"b":3,"a":1,"b":2}"#;
+    let parsed = crate::json::Json::parse(text).unwrap();
+    assert_eq!(parsed.to_value().unwrap(), json!({"a": 1, "b": 2}));
 }
 
 #[test]
