@@ -67,7 +67,8 @@ impl Broker {
     pub(crate) fn start(sq: &Path, data_dir: &Path) -> Result<Self> {
         let mut command = Command::new(sq);
         command.arg("serve").env("SQ_LOG", "warn");
-        Self::start_as(command, ANY_PORT, data_dir)
+        command.args(["--listen", ANY_PORT]);
+        Self::start_as(command, data_dir)
     }
 
     /// Starts one with settings in a directory of its own, logging rolls and journal checkpoints for
@@ -84,6 +85,23 @@ impl Broker {
         listen: &str,
         flags: &[&str],
     ) -> Result<Self> {
+        Self::start_in(sq, dir, settings, &[&["--listen", listen], flags].concat())
+    }
+
+    /// Like [`Self::start_with`], with a second listener for TLS. One file has its key and certificate.
+    pub(crate) fn start_with_tls(
+        sq: &Path,
+        dir: &Path,
+        settings: &str,
+        (tls, certificate): (SocketAddr, &Path),
+    ) -> Result<Self> {
+        let listeners = format!(r#"listeners = ["PLAINTEXT://{ANY_PORT}", "SSL://{tls}"]"#);
+        let certificate = serde_json::to_string(certificate)?;
+        let settings = format!("{listeners}\ntls.cert_file = {certificate}\n{settings}");
+        Self::start_in(sq, dir, &settings, &[])
+    }
+
+    fn start_in(sq: &Path, dir: &Path, settings: &str, flags: &[&str]) -> Result<Self> {
         create_dir(dir)?;
         let config = dir.join("sq.toml");
         write(&config, settings)?;
@@ -92,14 +110,14 @@ impl Broker {
         command.stderr(create(&log(dir))?);
         command.args(["serve", "--unsafe-test-settings", "--config"]);
         command.arg(config).args(flags);
-        Self::start_as(command, listen, &dir.join("data"))
+        Self::start_as(command, &dir.join("data"))
             .with_context(|| format!("broker log: {}", read_log(dir).unwrap_or_default()))
     }
 
-    fn start_as(mut command: Command, listen: &str, data_dir: &Path) -> Result<Self> {
+    fn start_as(mut command: Command, data_dir: &Path) -> Result<Self> {
         let begun = now();
         let mut process = command
-            .args(["--listen", listen, "--data-dir"])
+            .arg("--data-dir")
             .arg(data_dir)
             .stdin(Stdio::null())
             .stdout(Stdio::piped())

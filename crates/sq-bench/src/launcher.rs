@@ -1,6 +1,7 @@
 //! Fetches and starts Kafka through `reference.py`, the launcher of the differential tests.
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -30,15 +31,20 @@ pub(crate) struct Launcher {
 struct Ready {
     bootstrap: String,
     pids: BTreeMap<i32, u32>,
+    tls: Option<SocketAddr>,
 }
 
 /// The launcher's process. It kills Kafka when its input ends, which also happens if this process is killed.
-pub(crate) struct Supervisor(Subprocess);
+pub(crate) struct Supervisor {
+    process: Subprocess,
+    /// The first node's TLS listener, if it was given a certificate.
+    pub(crate) tls: Option<SocketAddr>,
+}
 
 impl Drop for Supervisor {
     fn drop(&mut self) {
         // Waiting closes the input first. An error means that the process is gone.
-        let _ = self.0.0.wait();
+        let _ = self.process.0.wait();
     }
 }
 
@@ -98,6 +104,7 @@ pub(crate) fn start(
     nodes: u8,
     heap: &str,
     settings: &[String],
+    certificate: Option<&Path>,
 ) -> Result<(Supervisor, String, BTreeMap<i32, Pid>)> {
     let mut command = Command::new("python3");
     command.args([
@@ -109,6 +116,9 @@ pub(crate) fn start(
         heap,
     ]);
     command.arg("--directory").arg(dir);
+    if let Some(certificate) = certificate {
+        command.arg("--tls").arg(certificate);
+    }
     // As in the server.properties that Kafka ships. No figure includes this wait.
     command.arg("--set=group.initial.rebalance.delay.ms=0");
     // A compiler thread that exits would have its CPU time counted as Kafka's.
@@ -119,11 +129,13 @@ pub(crate) fn start(
         .stdout(Stdio::piped())
         .stderr(create(&log(dir))?);
     // Ctrl-C must not reach the launcher in the middle of its clean-up.
-    let mut supervisor = Supervisor(Subprocess(command.process_group(0).spawn()?));
-    let Ok(ready) = serde_json::from_str::<Ready>(&supervisor.0.first_line()?) else {
+    let process = Subprocess(command.process_group(0).spawn()?);
+    let mut supervisor = Supervisor { process, tls: None };
+    let Ok(ready) = serde_json::from_str::<Ready>(&supervisor.process.first_line()?) else {
         drop(supervisor);
         bail!("Kafka did not start: {}", read_log(dir)?.trim());
     };
+    supervisor.tls = ready.tls;
     let pids = ready.pids.into_iter().map(|(id, pid)| (id, Pid(pid)));
     Ok((supervisor, ready.bootstrap, pids.collect()))
 }

@@ -34,7 +34,6 @@ mod subprocess;
 mod table;
 mod tiering;
 mod time;
-mod tls;
 mod wal;
 mod wire;
 mod writes;
@@ -84,8 +83,6 @@ enum Command {
     Tiering(tiering::Args),
     /// The storage engine compared with the raw disk and other logs.
     Wal(wal::Args),
-    /// TLS throughput compared with plaintext.
-    Tls(tls::Args),
     /// Subprocess of `wal`: writes a log until it is killed.
     #[command(hide = true)]
     Fill(wal::FillArgs),
@@ -123,7 +120,6 @@ fn main() -> Result<()> {
         Command::Scale(args) => scale::run(&args),
         Command::Tiering(args) => tiering::run(&args),
         Command::Wal(args) => wal::run(&args),
-        Command::Tls(args) => tls::run(&args),
         Command::Fill(args) => wal::fill(&args),
     }
 }

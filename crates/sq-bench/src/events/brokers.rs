@@ -91,7 +91,7 @@ impl<'a> Brokers<'a> {
         }
         let settings = kafka_node::settings(self.plan);
         let (supervisor, bootstrap, pids) =
-            launcher::start(dir, self.plan.brokers, kafka_node::HEAP, &settings)?;
+            launcher::start(dir, self.plan.brokers, kafka_node::HEAP, &settings, None)?;
         self.supervisor = Some(supervisor);
         for (address, pid) in bootstrap.split(',').zip(pids.into_values()) {
             self.addresses.push(address.parse()?);

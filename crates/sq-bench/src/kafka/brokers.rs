@@ -8,6 +8,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use kafka_protocol::messages::DescribeQuorumRequest;
 use kafka_protocol::messages::describe_quorum_request::{PartitionData, TopicData};
 
+use super::cost_tls::Listener;
 use super::monitor::Monitor;
 use super::subject::{Mode, Source};
 use crate::broker::{Broker, create_dir, free_address};
@@ -27,6 +28,7 @@ pub(super) struct Brokers {
     pub(super) pids: BTreeMap<i32, Pid>,
     /// In the order in which the brokers started; empty unless they are sq on modelled disks.
     pub(super) monitors: Vec<Monitor>,
+    pub(super) tls: Option<Listener>,
 }
 
 enum Processes {
@@ -54,8 +56,9 @@ impl Brokers {
         dir: &Path,
         heap: &str,
         disks: Option<&Disks>,
+        certificate: Option<&Path>,
     ) -> Result<Self> {
-        let mut monitors = Vec::new();
+        let (mut monitors, mut tls) = (Vec::new(), None);
         let mut prepare = |binary: &Path, dir: &Path, settings: &str| {
             let Some(disks) = disks else {
                 return Ok(settings.to_owned());
@@ -75,7 +78,12 @@ impl Brokers {
                 binary, settings, ..
             } if mode == Mode::Standalone => {
                 let settings = prepare(binary, dir, settings)?;
-                let broker = Broker::start_with(binary, dir, &settings)?;
+                let broker = if let Some(certificate) = certificate {
+                    let address = *tls.insert(free_address()?);
+                    Broker::start_with_tls(binary, dir, &settings, (address, certificate))?
+                } else {
+                    Broker::start_with(binary, dir, &settings)?
+                };
                 let (bootstrap, pids) = (broker.address().to_string(), [(0, broker.pid())].into());
                 let sq = Standalone {
                     broker: Some(broker),
@@ -104,7 +112,8 @@ impl Brokers {
                     }
                 }
                 let (supervisor, bootstrap, pids) =
-                    launcher::start(dir, mode.brokers(), heap, settings)?;
+                    launcher::start(dir, mode.brokers(), heap, settings, certificate)?;
+                tls = supervisor.tls;
                 // Every node has every partition.
                 let data_dir = dir.join("kafka-1");
                 (
@@ -125,6 +134,10 @@ impl Brokers {
             bootstrap,
             pids,
             monitors,
+            tls: tls.zip(certificate).map(|(address, certificate)| Listener {
+                address,
+                certificate: certificate.to_owned(),
+            }),
         })
     }
 

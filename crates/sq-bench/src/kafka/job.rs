@@ -7,7 +7,7 @@ use sq_protocol::batch::Compression;
 use super::results::Figure;
 use super::session::Session;
 use super::subject::Mode;
-use super::{cost_clients, cost_raw, disk_jobs, failover, faults, loads, perf, share};
+use super::{cost_clients, cost_raw, cost_tls, disk_jobs, failover, faults, loads, perf, share};
 
 /// In the order of the table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
@@ -92,6 +92,10 @@ pub(super) enum Job {
     SmallTransactions,
     /// Offset commits of eight groups (--cost).
     Commits,
+    /// librdkafka produces over TLS at full speed (--cost, standalone).
+    TlsProduce,
+    /// It reads such records again and again (--cost, standalone).
+    TlsFetch,
     /// One pass of compaction (--cost, standalone).
     Compaction,
     /// Metadata of 10,000 partitions (--cost, standalone).
@@ -157,6 +161,8 @@ impl Job {
             Self::Producers1000 => cost_raw::producers(session),
             Self::SmallTransactions => cost_clients::transactions(session),
             Self::Commits => cost_clients::commits(session),
+            Self::TlsProduce => cost_tls::produce(session),
+            Self::TlsFetch => cost_tls::fetch(session),
             Self::Compaction => cost_raw::compaction(session),
             Self::Metadata => cost_raw::metadata(session),
             Self::Idle => cost_raw::idle(session),
@@ -213,6 +219,10 @@ impl Job {
         )
     }
 
+    pub(super) fn needs_tls(self) -> bool {
+        matches!(self, Self::TlsProduce | Self::TlsFetch)
+    }
+
     pub(super) fn needs_java(self) -> bool {
         matches!(self, Self::PerfProducer | Self::PerfConsumer)
     }
@@ -247,6 +257,7 @@ impl Job {
             | Self::Idempotent
             | Self::Producers200
             | Self::Producers1000
+            | Self::TlsProduce
             | Self::Compaction => 1,
             Self::Wide100 | Self::Disk100 => 2,
             Self::Tail1
@@ -262,6 +273,7 @@ impl Job {
             | Self::FanOut5
             | Self::FanOut20
             | Self::FanOutBulk
+            | Self::TlsFetch
             | Self::SmallTransactions
             | Self::Commits => 3,
             Self::Wide1000 | Self::Tail1000 | Self::Disk1000 => 4,
@@ -280,10 +292,7 @@ pub(super) fn in_order(jobs: &[Job], mode: Mode) -> Vec<Job> {
     let mut jobs = jobs.to_vec();
     jobs.retain(|job| match mode {
         Mode::Standalone => !job.is_fault(),
-        Mode::Cluster => !matches!(
-            job,
-            Job::DiskRestart | Job::Compaction | Job::Metadata | Job::Idle
-        ),
+        Mode::Cluster => !(Job::TlsProduce..=Job::Idle).contains(job) && *job != Job::DiskRestart,
     });
     jobs.sort_by_key(|job| (job.phase(), *job));
     jobs

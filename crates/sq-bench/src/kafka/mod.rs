@@ -14,6 +14,7 @@ mod chart;
 mod cost;
 mod cost_clients;
 mod cost_raw;
+mod cost_tls;
 mod disk_jobs;
 mod failover;
 mod faults;
@@ -182,6 +183,8 @@ struct Bench<'a> {
     /// `None` if nothing in the run needs Java.
     launcher: Option<Launcher>,
     disk: Option<Spec>,
+    /// Set if a job needs TLS.
+    certificate: Option<PathBuf>,
 }
 
 pub(crate) fn run(args: &Args) -> Result<()> {
@@ -194,8 +197,11 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     let subjects = Subject::all(args, &kinds)?;
     let turns = subject::turns(args.rounds(), &modes, subjects.len());
     let run = args.broker.begin_without_sq(turns.len() as u64)?;
+    let needs_tls = jobs.iter().any(|job| job.needs_tls());
+    let certificate = needs_tls.then(|| cost_tls::make_certificate(run.dir()));
     let bench = Bench {
         args,
+        certificate: certificate.transpose()?,
         run,
         launcher,
         disk,

@@ -175,6 +175,7 @@ impl<'a> Session<'a> {
             dir.path(),
             &bench.args.kafka_heap,
             disks.as_deref(),
+            (bench.certificate.as_deref()).filter(|_| mode == Mode::Standalone),
         )?;
         sleep(IDLE);
         let mut session = Self {

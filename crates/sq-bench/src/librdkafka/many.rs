@@ -40,7 +40,7 @@ impl<'a> Messages<'a> {
     pub(super) fn take(
         &mut self,
         patience: Duration,
-        mut each: impl FnMut(i64, usize) -> Result<()>,
+        mut each: impl FnMut(i64) -> Result<()>,
     ) -> Result<()> {
         let wait_ms = i32::try_from(patience.as_millis())?;
         // SAFETY: we own the queue until drop, and the buffer has room for this many pointers.
@@ -56,15 +56,15 @@ impl<'a> Messages<'a> {
         let mut outcome = Ok(());
         for message in self.taken.iter().take(count) {
             // SAFETY: the call above set this many pointers, each to a message that we own.
-            let (error, offset, len) = unsafe {
+            let (error, offset) = unsafe {
                 let message = &**message;
-                (message.err, message.offset, message.len)
+                (message.err, message.offset)
             };
             // SAFETY: the message is ours, and is not used again.
             unsafe { c::rd_kafka_message_destroy(*message) };
             if outcome.is_ok() {
                 outcome = match error {
-                    c::rd_kafka_resp_err_t::RD_KAFKA_RESP_ERR_NO_ERROR => each(offset, len),
+                    c::rd_kafka_resp_err_t::RD_KAFKA_RESP_ERR_NO_ERROR => each(offset),
                     error => Err(anyhow::anyhow!("consume failed with {error:?}")),
                 };
             }

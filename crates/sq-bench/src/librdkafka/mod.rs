@@ -47,11 +47,10 @@ impl ProducerContext for Failures {
     }
 }
 
-/// The result of a producer or consumer run.
+/// The result of a producer's run.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Transfer {
     pub(crate) records: u64,
-    pub(crate) bytes: u64,
     pub(crate) took: Duration,
 }
 
@@ -177,11 +176,7 @@ pub(crate) fn batched_with(
     producer.poll(Duration::ZERO);
     let failed = producer.context().0.load(Ordering::Relaxed);
     ensure!(failed == 0, "{failed} records failed");
-    Ok(Transfer {
-        records,
-        bytes: records * value.len() as u64,
-        took,
-    })
+    Ok(Transfer { records, took })
 }
 
 /// A `read_committed` consumer without partitions.
@@ -244,15 +239,8 @@ pub(crate) fn arrivals(bootstrap: &str, topic: &str, end: &AtomicU64) -> Result<
     Ok(arrived)
 }
 
-/// Reads offsets `from..end` of partition 0. Timing starts at the first record, to exclude broker discovery. `settings`
-/// override the defaults.
-pub(crate) fn consume(
-    bootstrap: &str,
-    topic: &str,
-    from: u64,
-    end: u64,
-    settings: &[Setting],
-) -> Result<Transfer> {
+/// Reads partition 0 from its start to `end`. `settings` override the defaults.
+pub(crate) fn consume(bootstrap: &str, topic: &str, end: u64, settings: &[Setting]) -> Result<()> {
     let mut config = config(bootstrap);
     config
         .set("group.id", "unused")
@@ -266,28 +254,19 @@ pub(crate) fn consume(
     }
     let consumer: BaseConsumer = config.create()?;
     let mut assignment = TopicPartitionList::new();
-    let first = Offset::Offset(i64::try_from(from)?);
-    assignment.add_partition_offset(topic, 0, first)?;
+    assignment.add_partition_offset(topic, 0, Offset::Offset(0))?;
     consumer.assign(&assignment)?;
     let mut messages = Messages::of(&consumer)?;
-    let mut begun = None;
-    let (mut next, mut bytes) = (from, 0);
+    let mut next = 0;
     while next < end {
-        messages.take(CLIENT_TIMEOUT, |offset, len| {
-            begun.get_or_insert_with(now);
+        messages.take(CLIENT_TIMEOUT, |offset| {
             ensure!(
                 u64::try_from(offset)? == next,
                 "offset {offset} received, expected {next}"
             );
             next += 1;
-            bytes += len as u64;
             Ok(())
         })?;
     }
-    let took = begun.map_or(Duration::ZERO, |begun| now().duration_since(begun));
-    Ok(Transfer {
-        records: next - from,
-        bytes,
-        took,
-    })
+    Ok(())
 }

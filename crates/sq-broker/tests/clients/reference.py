@@ -25,6 +25,7 @@ def parse_options() -> argparse.Namespace:
     parser.add_argument("--set", type=setting, action="append", default=[], metavar="KEY=VALUE", help="broker setting")
     parser.add_argument("--directory", type=Path, help="keeps the data and logs; by default they are deleted")
     parser.add_argument("--heap", metavar="SIZE", help="a heap such as 1G, with the JVM options of Kafka's scripts")
+    parser.add_argument("--tls", type=Path, metavar="PEM", help="a key and certificate for a second listener with TLS")
     mode = parser.add_mutually_exclusive_group()
     mode.add_argument("--fetch", action="store_true", help="only fetch Kafka, and print how to run its tools as JSON")
     mode.add_argument(
@@ -43,9 +44,15 @@ def fetch(version: str) -> None:
 
 def serve(options: argparse.Namespace, directory: Path) -> None:
     java = (*kafka.PRODUCTION_JAVA, f"-Xms{options.heap}", f"-Xmx{options.heap}") if options.heap else kafka.TEST_JAVA
-    with kafka.Kafka(directory, options.nodes, dict(options.set), options.version, java) as cluster:
+    settings = dict(options.set)
+    if options.tls:
+        # It takes the place of the SASL listener, and keeps its name.
+        settings["listener.security.protocol.map"] = "PLAINTEXT:PLAINTEXT,SASL_PLAINTEXT:SSL,CONTROLLER:PLAINTEXT"
+        settings |= {"ssl.keystore.type": "PEM", "ssl.keystore.location": options.tls.resolve()}
+    with kafka.Kafka(directory, options.nodes, settings, options.version, java) as cluster:
         if options.supervised:
-            print(json.dumps({"bootstrap": cluster.bootstrap, "pids": cluster.pids()}), flush=True)
+            tls = f"127.0.0.1:{cluster.sasl_port}" if options.tls else None
+            print(json.dumps({"bootstrap": cluster.bootstrap, "pids": cluster.pids(), "tls": tls}), flush=True)
             sys.stdin.read()
             return
         print(f"Kafka {options.version} is ready at {cluster.bootstrap}, with its logs in {directory}", flush=True)
