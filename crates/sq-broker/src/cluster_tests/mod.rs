@@ -3,6 +3,7 @@
 mod admin;
 mod caching;
 mod copies;
+mod failovers;
 mod handovers;
 mod incidents;
 mod io_classes;

@@ -62,6 +62,7 @@ pub(super) async fn handle(
     {
         broker.topics.catch_up().await;
     }
+    let names_topics = request.topics.as_ref().is_some_and(|t| !t.is_empty());
     let topics = match request.topics {
         None => all(broker),
         Some(asked) if asked.is_empty() && version < EMPTY_IS_NONE => all(broker),
@@ -94,6 +95,10 @@ pub(super) async fn handle(
             topics
         }
     };
+    if let Some(cluster) = broker.meta.cluster().filter(|_| names_topics) {
+        let ids: Vec<_> = topics.iter().flatten().map(|t| t.record.id).collect();
+        cluster.await_failovers(&ids).await;
+    }
     let listener = session.listener.as_deref();
     let basis = Basis {
         revision: broker.meta.applied().revision(),
@@ -104,7 +109,7 @@ pub(super) async fn handle(
     let with_topic = operations::with_topic(request.include_topic_authorized_operations);
     let with_cluster = operations::with_cluster(request.include_cluster_authorized_operations);
     let mut response: MetadataResponse = kafka_protocol::messages::MetadataResponse::default()
-        .with_brokers(brokers(broker, listener))
+        .with_brokers(brokers(broker, listener, names_topics))
         .with_cluster_id(Some(text(&broker.identity.cluster_id)))
         .with_controller_id(broker.meta.controller().map_or(NO_LEADER, wire_id))
         .with_cluster_authorized_operations(with_cluster)
@@ -200,7 +205,14 @@ pub(super) fn wire_id(id: sq_meta::BrokerId) -> BrokerId {
 }
 
 /// The live brokers. A broker without a controller lists all, so that clients can try the others.
-fn brokers(broker: &Broker, listener: Option<&str>) -> Vec<MetadataResponseBroker> {
+///
+/// An answer that `names_topics` keeps a failed broker for a moment, because librdkafka forgets a new leader if the same
+/// answer drops the old one. Tools ask for all topics or none.
+fn brokers(
+    broker: &Broker,
+    listener: Option<&str>,
+    names_topics: bool,
+) -> Vec<MetadataResponseBroker> {
     let entry = |id: BrokerId| {
         broker.advertised_address(id.0, listener).map(|address| {
             MetadataResponseBroker::default()
@@ -213,10 +225,12 @@ fn brokers(broker: &Broker, listener: Option<&str>) -> Vec<MetadataResponseBroke
         return Vec::from_iter(entry(BrokerId(broker.identity.broker_id)));
     };
     let (state, liveness) = (cluster.applied(), cluster.liveness().borrow().clone());
+    let is_listed =
+        |id| liveness.alive.contains(&id) || names_topics && cluster.has_just_failed(id);
     state
         .brokers()
         .filter(|b| !state.is_removed(b.id))
-        .filter(|b| !liveness.in_session || b.id == cluster.id() || liveness.alive.contains(&b.id))
+        .filter(|b| !liveness.in_session || b.id == cluster.id() || is_listed(b.id))
         .filter_map(|b| Some(entry(wire_id(b.id))?.with_rack(b.rack.as_ref().map(text))))
         .collect()
 }
@@ -428,4 +442,19 @@ pub(crate) async fn checked_partitions(broker: &Broker) -> Vec<MetadataResponseP
         assert_eq!(response.partitions[&topic.record.id.uuid()], expected);
     }
     partitions
+}
+
+/// The listed brokers, and the first leader of `topic` if it is asked for.
+#[cfg(test)]
+pub(crate) async fn brokers_and_leader(
+    broker: &Broker,
+    topic: Option<&str>,
+) -> (Vec<i32>, Option<i32>) {
+    let session = Session::anonymous(([127, 0, 0, 1], 1).into());
+    let named = |name| MetadataRequestTopic::default().with_name(Some(WireName(text(name))));
+    let request = MetadataRequest::default().with_topics(Some(Vec::from_iter(topic.map(named))));
+    let response = handle(broker, &session, 12, request, Mutations::default()).await;
+    let leader = response.topics.first().map(|t| t.partitions[0].leader_id.0);
+    let brokers = response.brokers.iter().map(|broker| broker.node_id.0);
+    (brokers.collect(), leader)
 }

@@ -18,6 +18,7 @@ mod connectivity;
 mod controller;
 mod detector;
 mod discovery;
+mod failures;
 mod features;
 mod identity;
 pub(crate) mod incidents;
@@ -101,6 +102,8 @@ struct Inner {
     admission: Arc<admission::Admission>,
     /// The members whose peer address has changed while this process ran.
     moved: Mutex<BTreeSet<BrokerId>>,
+    /// When each member last went down without announcing it.
+    failed_at: Mutex<BTreeMap<BrokerId, Instant>>,
     state: watch::Receiver<Arc<MetaState>>,
     leader: watch::Receiver<Option<BrokerId>>,
     liveness: watch::Sender<Arc<Liveness>>,

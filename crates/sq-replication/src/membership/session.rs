@@ -167,10 +167,10 @@ impl Cluster {
         };
         if is_new || **self.inner.liveness.borrow() != next {
             tracing::info!(%controller, alive = ?view.alive, stopping = ?view.stopping, stalled = ?view.stalled, "cluster view changed");
-            let last = self.inner.liveness.send_replace(Arc::new(next));
-            for id in last.alive.iter().filter(|id| !view.alive.contains(&id.0)) {
-                self.count_incident(|counts| *counts.departures.entry(*id).or_default() += 1);
-            }
+            // First, so that whoever sees a broker gone can tell that it has just failed.
+            let last = Arc::clone(&self.inner.liveness.borrow());
+            self.note_departures(&last, &view.alive);
+            self.inner.liveness.send_replace(Arc::new(next));
         }
     }
 

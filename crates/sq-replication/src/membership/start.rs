@@ -345,6 +345,7 @@ impl Cluster {
             endpoint,
             admission,
             moved: Mutex::default(),
+            failed_at: Mutex::default(),
             state: log.watch(),
             leader: log.watch_leader(),
             liveness: watch::Sender::default(),

@@ -155,7 +155,11 @@ impl Endpoint {
             let connection = isolate(async {
                 match self.connect(to, channel).await {
                     Ok((stream, process)) => {
-                        self.exchange(stream, &process, first, &mut calls).await
+                        self.broken_links.lock().remove(&to);
+                        let ended = self.exchange(stream, &process, first, &mut calls).await;
+                        let now = self.local.clock.now();
+                        self.broken_links.lock().insert(to, now);
+                        ended
                     }
                     Err(error) => (error, vec![first.ticket]),
                 }

@@ -31,7 +31,7 @@ use futures_util::future::join_all;
 use parking_lot::{Mutex, RwLock};
 use sq_meta::BrokerId;
 use sq_sim::task::{self, Boxed};
-use sq_sim::{Clock, Network, Resolver};
+use sq_sim::{Clock, Instant, Network, Resolver};
 use sq_storage::SegmentIds;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -216,6 +216,7 @@ pub(crate) struct Endpoint {
     pub(crate) batch_handler: Mutex<Option<Arc<dyn BatchHandler>>>,
     addresses: Mutex<BTreeMap<BrokerId, String>>,
     links: RwLock<BTreeMap<(BrokerId, Channel), client::Link>>,
+    broken_links: Mutex<BTreeMap<BrokerId, Instant>>,
     pub(crate) stop: CancellationToken,
     pub(crate) runtimes: Runtimes,
     tasks: TaskTracker,
@@ -241,6 +242,7 @@ impl Endpoint {
             batch_handler: Mutex::default(),
             addresses: Mutex::default(),
             links: RwLock::default(),
+            broken_links: Mutex::default(),
             stop: CancellationToken::new(),
             tasks: TaskTracker::new(),
         })
@@ -254,6 +256,11 @@ impl Endpoint {
     /// The address of every broker that has one, whether or not it is still there.
     pub(crate) fn addresses(&self) -> BTreeMap<BrokerId, String> {
         self.addresses.lock().clone()
+    }
+
+    /// When a connection to each broker last broke, unless one has been opened since.
+    pub(crate) fn broken_links(&self) -> BTreeMap<BrokerId, Instant> {
+        self.broken_links.lock().clone()
     }
 
     /// Runs a task of the control plane until it ends or the endpoint shuts down.
