@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, OptionFuture};
 use parking_lot::Mutex;
 use sq_sim::task::timeout;
 use sq_sim::{Clock, Instant};
@@ -26,6 +26,9 @@ pub(crate) const PERMITS: usize = 256;
 /// Planned changes share the disks and threads with the clients, who must not notice them.
 const DEPARTURE_PERMITS: usize = 8;
 const MOVE_PERMITS: usize = 4;
+/// A roll without files mostly waits for round trips. While those are slow, another one starts at this interval.
+const EXTRA_MOVE_AFTER: Duration = Duration::from_millis(4);
+const EXTRA_MOVE_PERMITS: usize = 64;
 /// A stopping broker waits twice as long at most. A failover of what is left would cost clients more than haste.
 const HURRY_AFTER: Duration = Duration::from_secs(20);
 /// Work counts as hung once it has run for this long, and none in its pool has finished meanwhile.
@@ -37,6 +40,7 @@ const LONGEST_LEASE: Duration = Duration::from_secs(8);
 #[derive(Debug)]
 pub(crate) struct Pools {
     pub(crate) first_appends: Arc<Pool>,
+    pub(crate) large_first_appends: Arc<Pool>,
     pub(crate) failure_rolls: Arc<Pool>,
     pub(crate) elections: Arc<Pool>,
     /// A partition whose replicas are all down retries for ever.
@@ -49,12 +53,16 @@ pub(crate) struct Pools {
     late_departures: Arc<Pool>,
     /// Those that only improve the placement.
     pub(crate) moves: Arc<Pool>,
+    /// Rolls that add a replica without its files, if `moves` is slow. Its turn is held by the first that waits.
+    extra_moves: Arc<Pool>,
+    extra_turn: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl Pools {
     pub(crate) fn new(clock: &Arc<dyn Clock>) -> Self {
         Self {
             first_appends: Pool::new(clock, PERMITS),
+            large_first_appends: Pool::new(clock, PERMITS),
             failure_rolls: Pool::new(clock, PERMITS),
             elections: Pool::new(clock, PERMITS),
             repeated_elections: Pool::new(clock, PERMITS),
@@ -62,6 +70,8 @@ impl Pools {
             idle_departures: Pool::new(clock, DEPARTURE_PERMITS),
             late_departures: Pool::new(clock, PERMITS),
             moves: Pool::new(clock, MOVE_PERMITS),
+            extra_moves: Pool::new(clock, EXTRA_MOVE_PERMITS),
+            extra_turn: Arc::default(),
         }
     }
 
@@ -76,11 +86,24 @@ impl Pools {
         })
     }
 
+    /// Requests a permit for a roll that only updates the metadata, and that a restarted broker's readiness waits for.
+    pub(crate) fn request_light_move(&self, is_urgent: bool) -> Slot {
+        let (pool, extra) = (Arc::clone(&self.moves), Arc::clone(&self.extra_moves));
+        let turn = Arc::clone(&self.extra_turn);
+        Slot::awaiting(async move {
+            let _turn = OptionFuture::from((!is_urgent).then(|| turn.lock())).await;
+            match timeout(&*extra.clock, EXTRA_MOVE_AFTER, pool.acquire(is_urgent)).await {
+                Some(permit) => permit,
+                None => extra.acquire(is_urgent).await,
+            }
+        })
+    }
+
     /// The numbers of waiting first appends, failure rolls and elections.
     pub(crate) fn queued(&self) -> [usize; 3] {
         let elections = self.elections.queued() + self.repeated_elections.queued();
         [
-            self.first_appends.queued(),
+            self.first_appends.queued() + self.large_first_appends.queued(),
             self.failure_rolls.queued(),
             elections,
         ]

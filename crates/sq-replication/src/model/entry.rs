@@ -42,6 +42,12 @@ impl Entry {
     }
 }
 
+/// Whether these entries together should let small appends to other partitions go first. The journal draws the same line.
+pub(crate) fn are_large<'a>(entries: impl IntoIterator<Item = &'a Entry>) -> bool {
+    let bytes = entries.into_iter().map(|entry| entry.payload.len());
+    bytes.sum::<usize>() > 8 << 10
+}
+
 /// A snapshot of the state derived from all entries below a committed offset.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub(crate) struct StateSnapshot {

@@ -13,21 +13,30 @@ use crate::model::messages::ReplicaError;
 
 /// A group takes no more records beyond this size, so that a long queue shows progress.
 const GROUP_BYTES: usize = 1 << 20;
+/// What large records add to a group whose small ones wait for them.
+const BESIDE_SMALL_BYTES: usize = 128 << 10;
 
 pub(super) trait State {
     type Record: Message + Clone + Default + std::fmt::Debug;
 
     /// A record may be applied twice.
     fn apply(&mut self, record: Self::Record);
+
+    /// Whether later records may pass it.
+    fn is_large(_record: &Self::Record) -> bool {
+        false
+    }
 }
 
 type Waiter = oneshot::Sender<Result<(), ReplicaError>>;
+type Queue<S> = VecDeque<(<S as State>::Record, Waiter)>;
 
 #[derive(Debug)]
 pub(super) struct SharedLog<S: State> {
     /// Records are applied once they are durable, while the writer is held.
     pub(super) contents: Mutex<S>,
-    queue: Mutex<VecDeque<(S::Record, Waiter)>>,
+    /// The small records, and the large ones.
+    queues: Mutex<(Queue<S>, Queue<S>)>,
     pub(super) writer: tokio::sync::Mutex<WalWriter<JournaledFileSystem>>,
 }
 
@@ -35,7 +44,7 @@ impl<S: State> SharedLog<S> {
     pub(super) fn new(writer: WalWriter<JournaledFileSystem>, contents: S) -> Self {
         Self {
             contents: Mutex::new(contents),
-            queue: Mutex::default(),
+            queues: Mutex::default(),
             writer: writer.into(),
         }
     }
@@ -58,18 +67,32 @@ impl<S: State> SharedLog<S> {
 
     fn enqueue(&self, record: S::Record) -> oneshot::Receiver<Result<(), ReplicaError>> {
         let (waiter, outcome) = oneshot::channel();
-        self.queue.lock().push_back((record, waiter));
+        let (small, large) = &mut *self.queues.lock();
+        let queue = if S::is_large(&record) { large } else { small };
+        queue.push_back((record, waiter));
         outcome
     }
 
-    async fn write_group(&self, writer: &mut WalWriter<JournaledFileSystem>) {
-        let (mut group, mut bytes) = (Vec::new(), 0);
-        while bytes < GROUP_BYTES
-            && let Some((record, waiter)) = self.queue.lock().pop_front()
-        {
-            bytes += record.encoded_len();
-            group.push((record, waiter));
+    /// Every group has records of both kinds, so that neither waits for a flood of the other.
+    fn next_group(&self) -> Vec<(S::Record, Waiter)> {
+        let (small, large) = &mut *self.queues.lock();
+        let large_bytes = if small.is_empty() {
+            GROUP_BYTES
+        } else {
+            BESIDE_SMALL_BYTES
+        };
+        let mut group = Vec::new();
+        for (queue, mut left) in [(small, GROUP_BYTES), (large, large_bytes)] {
+            while let Some((record, waiter)) = queue.pop_front_if(|_| left > 0) {
+                left = left.saturating_sub(record.encoded_len());
+                group.push((record, waiter));
+            }
         }
+        group
+    }
+
+    async fn write_group(&self, writer: &mut WalWriter<JournaledFileSystem>) {
+        let group = self.next_group();
         let batches: Vec<_> = group.iter().map(|(record, _)| to_batch(record)).collect();
         writer.allow_writes();
         let written = append_all(writer, &batches).await;

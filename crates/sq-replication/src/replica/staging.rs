@@ -33,7 +33,7 @@ use super::disk::{CATALOG, Disk, list};
 use super::envelope::stored_bytes;
 use super::pace::Pressure;
 use super::shared_log::{SharedLog, State, has_lost_end, log_bytes, replay, rewrite};
-use crate::model::entry::Entry;
+use crate::model::entry::{Entry, are_large};
 use crate::model::messages::{Append, Extent, ReplicaError};
 use crate::model::segment::SegmentKey;
 
@@ -151,6 +151,11 @@ impl Contents {
 
 impl State for Contents {
     type Record = Record;
+
+    /// A replica writes one record at a time, so none passes its own.
+    fn is_large(record: &Record) -> bool {
+        (record.append.as_ref()).is_some_and(|append| are_large(&append.entries))
+    }
 
     fn apply(&mut self, record: Record) {
         let Some(append) = record.append else {

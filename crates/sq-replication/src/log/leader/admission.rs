@@ -1,18 +1,24 @@
 //! Holds back a segment's first append, which creates its replicas, until its pool has room.
 
 use super::Leader;
+use crate::model::entry::{Entry, are_large};
 use crate::pools::Slot;
 
 impl Leader {
-    /// Whether the next append may take its offset. If not, it is queued.
-    pub(super) fn may_append(&mut self) -> bool {
+    /// Whether the `next` append may take its offset. If not, it is queued.
+    pub(super) fn may_append(&mut self, next: &Entry) -> bool {
         // The successor of a broken segment has a pool of its own.
         if self.active.broken || !self.active.is_creating(self.roll.next_offset()) {
             if matches!(self.first_append, Slot::Queued(_)) {
                 self.first_append = Slot::None;
             }
         } else if matches!(self.first_append, Slot::None) {
-            let pool = &self.context.pools.first_appends;
+            let behind = self.waiting.iter().map(|proposal| &proposal.entry);
+            let pool = if are_large(behind.chain([next])) {
+                &self.context.pools.large_first_appends
+            } else {
+                &self.context.pools.first_appends
+            };
             self.first_append = Slot::request(pool, self.log.machine.is_urgent());
         }
         !matches!(self.first_append, Slot::Queued(_))

@@ -67,7 +67,7 @@ impl Leader {
                 self.log.refuse(proposal, AppendError::NotLeader);
             } else if let Some(error) = self.replica_shortage() {
                 self.log.refuse(proposal, error);
-            } else if !self.may_append() {
+            } else if !self.may_append(&proposal.entry) {
                 return self.waiting.push_front(proposal);
             } else if self.has_room(&proposal.entry, now) {
                 self.end_wait(now);

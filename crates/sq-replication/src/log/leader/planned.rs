@@ -180,9 +180,18 @@ impl Leader {
         let mut brokers = replicas.chain([self.context.cluster.id()]);
         if brokers.any(|broker| health.of(broker) == Condition::Stopping) {
             pools.request_before_exit(pool, self.log.machine.is_urgent())
+        } else if self.only_adds_replicas() {
+            pools.request_light_move(self.log.machine.is_urgent())
         } else {
             Slot::request(pool, self.log.machine.is_urgent())
         }
+    }
+
+    /// Whether the change is a roll that gives a quiet partition the replicas that it lacks.
+    fn only_adds_replicas(&self) -> bool {
+        let is_roll = self.plan.wanted == Some(Change::Roll) && !self.plan.is_departure;
+        let lacks_replicas = self.active.location.replicas.len() < self.config.replicas.wanted;
+        is_roll && lacks_replicas && !self.needs_files()
     }
 
     /// Returns `false` if the change has become unnecessary or impossible while it was queued.

@@ -155,6 +155,17 @@ async fn queued_first_appends_have_no_time_limit() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_small_first_append_waits_for_no_large_one() {
+    let brokers = start(4, 2).await;
+    let (pools, logs) = (&brokers[0].replicator.context.pools, &brokers[0].logs);
+    pools.large_first_appends.permits.forget_permits(PERMITS);
+    let large = Entry::new(vec![0; 16 << 10].into(), 1, 0);
+    logs[0].append(large, None, ()).await;
+    append(&logs[2]).await.committed().await.unwrap();
+    assert_eq!(pools.queued(), [1, 0, 0]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn hung_first_appends_hold_up_no_other() {
     let brokers = start(4, 2).await;
     let (pools, logs) = (&brokers[0].replicator.context.pools, &brokers[0].logs);

@@ -121,3 +121,36 @@ async fn a_proposal_times_out_only_if_its_queue_stands_still() {
     // A progress mark may have been ahead of it.
     assert!((10..=12).contains(&(SystemClock.now() - began).as_secs()));
 }
+
+#[tokio::test(start_paused = true)]
+async fn quiet_partitions_regain_their_replicas_together_if_each_roll_is_slow() {
+    let brokers = start(200, 1).await;
+    let set_factor = |wanted| {
+        for log in brokers.iter().flat_map(|broker| &broker.logs) {
+            let replicas = ReplicaCount { wanted, least: 1 };
+            log.reconfigure(LogConfig {
+                replicas,
+                ..log.config()
+            });
+        }
+    };
+    let all_have = |wanted| {
+        let state = brokers[0].replicator.cluster().state();
+        partitions(&state).all(|(_, chain)| chain.active.segment.replicas.len() == wanted)
+    };
+    for broker in &brokers {
+        broker.fs.clear_faults();
+    }
+    set_factor(1);
+    load(&brokers, 1).await;
+    pass(70).await;
+    assert!(all_have(1));
+    // Taken four at a time, the rolls would need 25 times as long as each does.
+    for broker in &brokers {
+        let slow = Fault::delay(Duration::from_millis(200));
+        broker.fs.inject(slow.on(&SYNCS));
+    }
+    set_factor(2);
+    pass(2).await;
+    assert!(all_have(2));
+}
