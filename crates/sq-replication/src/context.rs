@@ -334,7 +334,7 @@ impl Context {
             }
         }
         if let Some(ticket) = own {
-            self.store.append(me, key, append, ticket);
+            self.store.append(me, key, (append, false), ticket);
         }
     }
 

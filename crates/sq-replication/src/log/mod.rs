@@ -94,6 +94,7 @@ impl ReplicatedLog {
                 open: Vec::new(),
             }),
             wake: Notify::new(),
+            seat: Arc::default(),
             history: Mutex::new(history),
             handovers: Mutex::default(),
             has_forwarded_alone: false.into(),
@@ -250,6 +251,7 @@ impl ReplicatedLog {
     }
 
     pub(crate) fn wake(&self) {
+        self.shared.seat.is_outdated.store(true, Ordering::SeqCst);
         self.shared.wake.notify_one();
     }
 
@@ -262,7 +264,6 @@ impl ReplicatedLog {
     }
 
     fn send(&self, command: Command) {
-        // If the task has ended, the dropped reply channel tells the caller.
-        let _ = self.commands.send(command);
+        self.shared.seat.submit(command, &self.commands);
     }
 }

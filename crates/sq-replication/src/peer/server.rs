@@ -172,7 +172,8 @@ impl Endpoint {
         for (id, request) in (first_id..).zip(requests) {
             let mut ticket = Ticket::new(self.local.id, Some(Arc::clone(recipient)), id);
             ticket.permit = room.split(cost(&request) as usize);
-            handler.handle(from, request, ticket);
+            let is_slice = batch::is_slice(&request, payload);
+            handler.handle(from, request, is_slice, ticket);
         }
         Ok(())
     }

@@ -249,7 +249,7 @@ async fn corrupt_input_is_rejected() {
 
 /// Acknowledges a request after as many seconds as its first byte says, with the other bytes of a short one.
 impl BatchHandler for Echo {
-    fn handle(&self, _: BrokerId, request: Bytes, mut ticket: Ticket) {
+    fn handle(&self, _: BrokerId, request: Bytes, _: bool, mut ticket: Ticket) {
         self.0.lock().push(request[0]);
         tokio::spawn(async move {
             SystemClock

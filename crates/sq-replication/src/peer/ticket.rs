@@ -17,7 +17,7 @@ pub(crate) enum Answer {
     Final(Result<Bytes, PeerError>),
 }
 
-/// Receives answers. It must not block or make calls.
+/// Receives answers. It must not block, and may make calls only after a plain acknowledgement.
 pub(crate) trait Recipient: Send + Sync {
     fn receive(&self, from: BrokerId, token: u64, answer: Answer);
 }
@@ -94,5 +94,6 @@ impl Drop for Ticket {
 /// Serves the requests that arrive in batches.
 pub(crate) trait BatchHandler: Send + Sync {
     /// Called in arrival order for each peer and lane, among the calls of [`Handler`](super::Handler).
-    fn handle(&self, from: BrokerId, request: Bytes, ticket: Ticket);
+    /// A request that `is_slice` of a much larger buffer must be copied before it is kept.
+    fn handle(&self, from: BrokerId, request: Bytes, is_slice: bool, ticket: Ticket);
 }

@@ -1,12 +1,14 @@
 //! Runs every append to this broker's replicas, for its own leaders and for its peers.
 //!
-//! 1. The **caller** checks the fence and queues the entries on their replica, which fixes their order.
-//! 2. One **task** starts all writes that have arrived, so that they share a journal commit.
+//! 1. The **caller** checks the fence and hands the entries to their replica, which fixes their order. A busy replica
+//!    frames small ones for the journal at once, and that commit answers them.
+//! 2. One **task** starts all other writes that have arrived, so that they share a journal commit too.
 //! 3. It answers each write that has completed. A slow one delays no other.
-//! 4. It periodically tells the leaders of the remaining writes if the queue ahead has moved.
+//! 4. It periodically tells the leaders of the remaining writes, of either kind, if the queue ahead has moved.
 //!
 //! The stall watchdog counts these writes, and the preparations that create files.
 
+use std::fmt;
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -16,14 +18,19 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
+use parking_lot::Mutex;
 use prost::Message;
+use slab::Slab;
 use sq_meta::BrokerId;
 use sq_sim::Clock;
+use sq_sim::task::Caught;
 use tokio::sync::mpsc;
 
-use super::{Queued, Replicas, Reply};
+use super::turns::Turn;
+use super::write::{Write, panicked};
+use super::{Replicas, Reply, Store};
 use crate::membership::stall::{PendingWrite, Writes};
-use crate::model::messages::{Append, Call, ReplicaError, Report, Request, Response};
+use crate::model::messages::{self, Append, Call, ReplicaError, Report, Response};
 use crate::model::segment::SegmentKey;
 use crate::peer::{BUSY_CALLS, BatchHandler, Ticket};
 
@@ -32,54 +39,171 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 /// Bounds the time for which other tasks wait for this one.
 const STARTS_PER_ROUND: usize = 1024;
 
+/// The appends that have no answer yet.
+#[derive(Default)]
+struct Unanswered {
+    entries: Slab<Entry>,
+    /// The task will report their progress.
+    is_timed: bool,
+}
+
+struct Entry {
+    ticket: Ticket,
+    watched: PendingWrite,
+    /// Its place among all writes. Once it waits for the writer, that is its replica's.
+    number: u64,
+    turn: Option<Turn>,
+    /// It was already running at the last progress report.
+    has_waited: bool,
+}
+
+/// The way to the task, which runs for as long as this exists.
+struct Inbox {
+    unanswered: Arc<Mutex<Unanswered>>,
+    /// Bounded by the leaders' uncommitted bytes and by the room in the peers' lanes. `None` starts the timer.
+    writes: mpsc::UnboundedSender<Option<Request>>,
+}
+
+impl fmt::Debug for Inbox {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Inbox")
+    }
+}
+
+/// Stands for an [`Entry`]. Dropping it drops the ticket.
+#[derive(Debug)]
+struct Waiter {
+    inbox: Arc<Inbox>,
+    key: Option<usize>,
+}
+
+impl Waiter {
+    fn take(&mut self) -> Option<Entry> {
+        let key = self.key.take()?;
+        self.inbox.unanswered.lock().entries.try_remove(key)
+    }
+
+    fn answer(mut self, result: Result<(), ReplicaError>, report: impl FnOnce() -> Option<Report>) {
+        if let Some(mut entry) = self.take() {
+            let failure = result.inspect(|()| entry.watched.complete()).err();
+            let failure = failure.map(|error| Response::encode_result(Err(error), report()));
+            entry.ticket.finish(Ok(failure.unwrap_or_default()));
+        }
+    }
+}
+
+impl Drop for Waiter {
+    fn drop(&mut self) {
+        drop(self.take());
+    }
+}
+
+/// An append whose leader waits for the answer.
+#[derive(Debug)]
+pub(super) struct Request {
+    write: Write,
+    waiter: Waiter,
+    number: u64,
+}
+
+impl Request {
+    pub(super) fn wall_ms(&self) -> u64 {
+        self.write.store.disk.clock.wall_ms()
+    }
+
+    /// Answers an append that the journal has written.
+    pub(super) fn answer(self, result: Result<(), ReplicaError>) {
+        self.write.store.disk.turns.complete(self.number);
+        self.waiter.answer(result, || None);
+    }
+
+    /// Leaves the append to its replica's writer.
+    pub(super) fn queue(self) {
+        let inbox = Arc::clone(&self.waiter.inbox);
+        let mut unanswered = inbox.unanswered.lock();
+        if let Some(entry) = (self.waiter.key).and_then(|key| unanswered.entries.get_mut(key)) {
+            entry.turn = Some(self.write.replica.turn.clone());
+        }
+        drop(unanswered);
+        let _ = inbox.writes.send(Some(self));
+    }
+}
+
 #[derive(Debug)]
 pub(crate) struct Driver {
-    store: Arc<dyn Replicas>,
+    store: Arc<Store>,
     writes: Arc<Writes>,
-    /// Bounded by the leaders' uncommitted bytes and by the room in the peers' lanes.
-    inbox: mpsc::UnboundedSender<Write>,
+    inbox: Arc<Inbox>,
 }
 
 impl Driver {
-    pub(crate) fn new(store: Arc<dyn Replicas>, writes: Arc<Writes>) -> (Self, Task) {
-        let (inbox, arrivals) = mpsc::unbounded_channel();
+    pub(crate) fn new(store: Arc<Store>, writes: Arc<Writes>) -> (Self, Task) {
+        let (sender, arrivals) = mpsc::unbounded_channel();
         let task = Task {
             store: Arc::clone(&store),
+            unanswered: Arc::default(),
             arrivals,
             running: FuturesUnordered::new(),
         };
-        (
-            Self {
-                store,
-                writes,
-                inbox,
-            },
-            task,
-        )
+        let inbox = Arc::new(Inbox {
+            unanswered: Arc::clone(&task.unanswered),
+            writes: sender,
+        });
+        let driver = Self {
+            store,
+            writes,
+            inbox,
+        };
+        (driver, task)
     }
 
-    /// Starts an append. Appends take effect in the order of these calls.
+    /// Starts an append. Appends take effect in the order of these calls. Its entries are copied before they are kept
+    /// if it `is_slice` of a much larger buffer.
     pub(crate) fn append(
         &self,
         from: BrokerId,
         key: SegmentKey,
-        append: Append,
+        (append, is_slice): (Append, bool),
         mut ticket: Ticket,
     ) {
-        match Arc::clone(&self.store).enqueue(from, key, append) {
-            Ok(Some(queued)) => self.start(queued, ticket),
-            Ok(None) => ticket.finish(Ok(Bytes::new())),
-            Err(error) => ticket.finish(Ok(Response::encode_result(Err(error), None))),
-        }
+        let result = match Write::new(Arc::clone(&self.store), from, key, &append) {
+            Ok(write) if append.entries.is_empty() => {
+                write.replica.enqueue(append, is_slice, &mut None)
+            }
+            Ok(write) => {
+                let replica = Arc::clone(&write.replica);
+                let mut request = Some(self.request(write, ticket));
+                return match (replica.enqueue(append, is_slice, &mut request), request) {
+                    (Ok(()), Some(request)) => request.queue(),
+                    (refused, Some(request)) => request.waiter.answer(refused, || None),
+                    (_, None) => {}
+                };
+            }
+            Err(error) => Err(error),
+        };
+        let failure = result.err().map(|e| Response::encode_result(Err(e), None));
+        ticket.finish(Ok(failure.unwrap_or_default()));
     }
 
-    fn start(&self, queued: Queued, ticket: Ticket) {
-        let _ = self.inbox.send(Write {
-            queued,
-            ticket: Some(ticket),
+    fn request(&self, write: Write, ticket: Ticket) -> Request {
+        let number = self.store.disk.turns.next();
+        let mut unanswered = self.inbox.unanswered.lock();
+        let key = Some(unanswered.entries.insert(Entry {
+            ticket,
             watched: self.writes.begin(),
+            number,
+            turn: None,
             has_waited: false,
-        });
+        }));
+        if !std::mem::replace(&mut unanswered.is_timed, true) {
+            let _ = self.inbox.writes.send(None);
+        }
+        let inbox = Arc::clone(&self.inbox);
+        Request {
+            write,
+            waiter: Waiter { inbox, key },
+            number,
+        }
     }
 
     /// Starts any call to the store.
@@ -87,7 +211,7 @@ impl Driver {
         let watched = match call {
             Call::Append(append) => {
                 let (ticket, response) = Ticket::awaited(from);
-                self.append(from, key, append, ticket);
+                self.append(from, key, (append, false), ticket);
                 return Box::pin(async { Response::parse(response.await)?.into_result() });
             }
             Call::Prepare(ref prepare) if prepare.segment_bytes.is_some() => self.writes.begin(),
@@ -99,13 +223,13 @@ impl Driver {
 }
 
 impl BatchHandler for Driver {
-    fn handle(&self, from: BrokerId, request: Bytes, mut ticket: Ticket) {
-        let error = match Request::decode(request) {
-            Ok(Request {
+    fn handle(&self, from: BrokerId, request: Bytes, is_slice: bool, mut ticket: Ticket) {
+        let error = match messages::Request::decode(request) {
+            Ok(messages::Request {
                 key,
                 call: Some(Call::Append(append)),
             }) => {
-                return self.append(from, key, append, ticket);
+                return self.append(from, key, (append, is_slice), ticket);
             }
             Ok(_) => ReplicaError::unavailable("a batch may hold only appends"),
             Err(error) => ReplicaError::unavailable(error),
@@ -114,28 +238,23 @@ impl BatchHandler for Driver {
     }
 }
 
-struct Write {
-    queued: Queued,
-    /// Taken at completion.
-    ticket: Option<Ticket>,
-    watched: PendingWrite,
-    /// It was already running at the last progress report.
-    has_waited: bool,
+pub(crate) struct Task {
+    store: Arc<Store>,
+    unanswered: Arc<Mutex<Unanswered>>,
+    arrivals: mpsc::UnboundedReceiver<Option<Request>>,
+    running: FuturesUnordered<Flush>,
 }
 
-impl Future for Write {
-    type Output = (Option<Ticket>, Result<(), ReplicaError>);
+/// A queued write in progress.
+struct Flush(Caught<'static, Result<(), ReplicaError>>, Option<Waiter>);
+
+impl Future for Flush {
+    type Output = (Option<Waiter>, Result<(), ReplicaError>);
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        let result = ready!(self.queued.poll_unpin(cx)).inspect(|()| self.watched.complete());
-        Poll::Ready((self.ticket.take(), result))
+        let result = ready!(self.0.poll_unpin(cx)).unwrap_or_else(panicked);
+        Poll::Ready((self.1.take(), result))
     }
-}
-
-pub(crate) struct Task {
-    store: Arc<dyn Replicas>,
-    arrivals: mpsc::UnboundedReceiver<Write>,
-    running: FuturesUnordered<Write>,
 }
 
 impl Task {
@@ -152,20 +271,23 @@ impl Task {
                 let received = self
                     .arrivals
                     .poll_recv_many(cx, &mut arrived, STARTS_PER_ROUND);
-                self.running.extend(arrived.drain(..));
-                self.answer_completed(cx, &report);
-                while timer.is_some() || !self.running.is_empty() {
-                    let sleep = timer.get_or_insert_with(|| clock.sleep(PROGRESS_INTERVAL));
-                    if sleep.poll_unpin(cx).is_pending() {
-                        break;
+                for request in arrived.drain(..) {
+                    match request {
+                        Some(Request { write, waiter, .. }) => {
+                            self.running.push(Flush(write.flush(), Some(waiter)));
+                        }
+                        None => timer = Some(clock.sleep(PROGRESS_INTERVAL)),
                     }
-                    timer = None;
-                    self.report_progress();
                 }
-                match received {
-                    Poll::Ready(0) if !self.running.is_empty() => Poll::Pending,
-                    received => received,
+                while let Poll::Ready(Some((waiter, result))) = self.running.poll_next_unpin(cx) {
+                    if let Some(waiter) = waiter {
+                        waiter.answer(result, &report);
+                    }
                 }
+                while (timer.as_mut()).is_some_and(|timer| timer.poll_unpin(cx).is_ready()) {
+                    timer = (self.report_progress()).then(|| clock.sleep(PROGRESS_INTERVAL));
+                }
+                received
             });
             // Out of budget, tokio would have every remaining write polled in vain.
             let started = tokio::task::unconstrained(round).await;
@@ -179,26 +301,21 @@ impl Task {
         }
     }
 
-    fn answer_completed(&mut self, cx: &mut Context<'_>, report: &impl Fn() -> Option<Report>) {
-        while let Poll::Ready(Some((ticket, result))) = self.running.poll_next_unpin(cx) {
-            let failure = result
-                .err()
-                .map(|error| Response::encode_result(Err(error), report()));
-            if let Some(mut ticket) = ticket {
-                ticket.finish(Ok(failure.unwrap_or_default()));
-            }
-        }
-    }
-
-    fn report_progress(&mut self) {
+    /// Returns whether any append is left.
+    fn report_progress(&self) -> bool {
         let completed = self.store.take_earliest_completed();
-        for write in &mut self.running {
-            if std::mem::replace(&mut write.has_waited, true)
-                && write.queued.turn.is_after(completed)
-                && let Some(ticket) = &write.ticket
-            {
-                ticket.report_queued();
+        let unanswered = &mut *self.unanswered.lock();
+        for (_, entry) in &mut unanswered.entries {
+            let number = entry.turn.as_ref().map_or(entry.number, Turn::number);
+            if std::mem::replace(&mut entry.has_waited, true) && number > completed {
+                entry.ticket.report_queued();
             }
         }
+        unanswered.is_timed = !unanswered.entries.is_empty();
+        if !unanswered.is_timed {
+            // After a burst, each report would visit all of its places.
+            unanswered.entries.clear();
+        }
+        unanswered.is_timed
     }
 }

@@ -28,8 +28,11 @@ pub(super) fn encode(entry: Entry, high_watermark: u64) -> Batch {
     envelope.put_u64(entry.offset);
     envelope.put_u64(high_watermark);
     envelope.put_u64(entry.append_time_ms);
+    // With room for a frame's header.
+    let mut payload = Vec::with_capacity(3);
+    payload.extend([envelope.into(), entry.payload]);
     Batch {
-        payload: vec![envelope.into(), entry.payload],
+        payload,
         record_count: entry.record_count,
         max_timestamp_ms: entry.max_timestamp_ms,
         leader_epoch: entry.leader_epoch,

@@ -1,5 +1,6 @@
 //! This broker's copy of one segment: ordered appends with group commit, and lazy recovery.
 
+mod bypass;
 mod caching;
 
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -13,9 +14,12 @@ use sq_storage::frame::FRAME_HEADER_LEN;
 use sq_storage::journal::JournaledFileSystem;
 use sq_storage::scheduler::IoClass;
 use sq_storage::{Batch, LogReader, ReadError, WalWriter};
+use tokio::sync::Notify;
 
+use self::bypass::Open;
 use self::caching::{Cached, Rewrites};
 use super::disk::{Disk, append_all};
+use super::driver::Request;
 use super::fence::Fence;
 use super::size::{Size, Totals};
 use super::staging::Staged;
@@ -33,9 +37,11 @@ pub(super) struct Replica {
     key: SegmentKey,
     /// Found on disk rather than written by this process. Such a replica takes no appends.
     pub(super) recovered: bool,
-    pub(super) fence: Fence,
+    fence: Fence,
     pub(super) turn: Turn,
     queue: Mutex<Queue>,
+    /// Notified when a shut bypass has no append in flight.
+    settled: Notify,
     writer: tokio::sync::Mutex<Writer>,
     /// Held while a staged replica's files are created. Locked after `writer`.
     unstaging: tokio::sync::Mutex<Unstaging>,
@@ -44,8 +50,6 @@ pub(super) struct Replica {
     reader: OnceLock<LogReader<JournaledFileSystem>>,
     /// Set from the start of write caching until appends have ended and everything is durable.
     cached: Mutex<Option<Cached>>,
-    /// When this process last began a write.
-    pub(super) appended_at: Mutex<Option<Instant>>,
     /// Set by a failed read or scrub.
     damaged: AtomicBool,
     pub(super) size: Size,
@@ -62,6 +66,9 @@ struct Queue {
     sync_interval_ms: Option<u32>,
     /// Whether any of `batches` must not be cached.
     needs_sync: bool,
+    bypass: Option<Box<Open>>,
+    /// When this process last wrote to it.
+    appended_at: Option<Instant>,
 }
 
 #[derive(Debug)]
@@ -117,6 +124,7 @@ impl Replica {
             fence,
             turn: Turn::default(),
             queue: Mutex::default(),
+            settled: Notify::new(),
             writer: Writer {
                 wal: None,
                 state: if recovered {
@@ -133,36 +141,58 @@ impl Replica {
             is_written_whole: AtomicBool::new(false),
             reader: OnceLock::new(),
             cached: Mutex::default(),
-            appended_at: Mutex::default(),
             damaged: AtomicBool::new(false),
             size: Size::new(totals),
         }
     }
 
-    /// Queues entries that continue the replica. Returns the record count to [`flush`](Self::flush).
-    pub(super) fn enqueue(&self, append: Append) -> Result<u64, ReplicaError> {
-        let Queue {
-            accepted,
-            batches,
-            is_archive,
-            may_stage,
-            sync_interval_ms,
-            needs_sync,
-        } = &mut *self.queue.lock();
-        *is_archive = append.is_archive;
-        *may_stage = !append.is_archive && !append.is_only_copy;
-        accepted.high_watermark = accepted.high_watermark.max(append.high_watermark);
-        for entry in append.entries {
+    /// Fails if a newer leader has fenced the replica. Ask again after a write: that fence was answered without its entries.
+    pub(super) fn check_fence(&self) -> Result<(), ReplicaError> {
+        self.fence.raise(self.key.epoch)
+    }
+
+    pub(super) fn appended_at(&self) -> Option<Instant> {
+        self.queue.lock().appended_at
+    }
+
+    /// Takes entries that continue the replica. They need a [`flush`](Self::flush), unless the bypass has taken the `request`.
+    pub(super) fn enqueue(
+        self: &Arc<Self>,
+        append: Append,
+        is_slice: bool,
+        request: &mut Option<Request>,
+    ) -> Result<(), ReplicaError> {
+        let queue = &mut *self.queue.lock();
+        queue.is_archive = append.is_archive;
+        queue.may_stage = !append.is_archive && !append.is_only_copy;
+        queue.accepted.high_watermark = queue.accepted.high_watermark.max(append.high_watermark);
+        for (left, mut entry) in (0..append.entries.len()).rev().zip(append.entries) {
+            let accepted = &mut queue.accepted;
             let base = *accepted.base.get_or_insert(append.base);
             if self.recovered || base != append.base || entry.offset != accepted.end.max(base) {
                 return Err(ReplicaError::Closed(()));
             }
             accepted.end = entry.end();
-            batches.push(envelope::encode(entry, append.high_watermark));
-            *sync_interval_ms = append.sync_interval_ms.or(*sync_interval_ms);
-            *needs_sync |= append.sync_interval_ms.is_none();
+            let batch = || envelope::encode(entry.clone(), append.high_watermark);
+            if self.try_bypass(queue, (batch, append.sync_interval_ms), request, left == 0) {
+                continue;
+            }
+            if is_slice {
+                entry.payload = Bytes::copy_from_slice(&entry.payload);
+            }
+            let batch = envelope::encode(entry, append.high_watermark);
+            queue.batches.push(batch);
+            queue.sync_interval_ms = append.sync_interval_ms.or(queue.sync_interval_ms);
+            queue.needs_sync |= append.sync_interval_ms.is_none();
         }
-        Ok(accepted.end.saturating_sub(append.base))
+        Ok(())
+    }
+
+    /// The writer, for ending appends. A failure of the last ones shows in its state.
+    async fn take_writer(&self) -> tokio::sync::MutexGuard<'_, Writer> {
+        let mut writer = self.writer.lock().await;
+        let _ = self.close_bypass(&mut writer).await;
+        writer
     }
 
     /// Has the next [`flush`](Self::flush) get ready for cached appends.
@@ -180,10 +210,14 @@ impl Replica {
         segment_bytes: u64,
     ) -> Result<(), ReplicaError> {
         let (disk, writer) = (&store.disk, &mut *self.writer.lock().await);
-        // An earlier caller's group commit may have synced these records.
-        let synced = self.reader.get().map(LogReader::end_offset);
         let staged = Some(writer.staged_records).filter(|staged| *staged > 0);
-        if !self.recovered && synced.or(staged) >= Some(records) {
+        let synced = || self.reader.get().map(LogReader::end_offset).or(staged);
+        let is_done = || !self.recovered && synced() >= Some(records);
+        // An earlier caller's group commit may have synced these records, or closing the bypass does.
+        if !is_done() {
+            self.close_bypass(writer).await?;
+        }
+        if is_done() {
             return Ok(());
         }
         let (batches, needs_sync, sync_interval_ms) = {
@@ -206,7 +240,7 @@ impl Replica {
             // The entries queue behind the writes that began meanwhile.
             disk.turns.begin(&self.turn);
         }
-        *self.appended_at.lock() = Some(disk.clock.now());
+        self.queue.lock().appended_at = Some(disk.clock.now());
         if let Some(wal) = &mut writer.wal {
             let interval = sync_interval_ms.map(|ms| Duration::from_millis(ms.into()));
             if let Some(interval) = interval.filter(|_| interval != wal.caching_interval()) {
@@ -223,6 +257,10 @@ impl Replica {
         let bytes = parts.map(Bytes::len).sum::<usize>() + batches.len() * FRAME_HEADER_LEN;
         self.size.appended(bytes as u64);
         writer.state = WriterState::Open;
+        if !batches.is_empty() {
+            let allowed = sync_interval_ms.filter(|_| !needs_sync);
+            self.open_bypass(writer, allowed, segment_bytes);
+        }
         Ok(())
     }
 
@@ -372,10 +410,12 @@ impl Replica {
         {
             return Ok(());
         }
-        writer.idle_checks = Some(writer.idle_checks.unwrap_or(0) + 1);
+        let earlier = writer.idle_checks.filter(|_| !self.has_used_bypass());
+        writer.idle_checks = Some(earlier.unwrap_or(0) + 1);
         if writer.idle_checks < Some(IDLE_CHECKS_BEFORE_MARKER) {
             return Ok(());
         }
+        self.close_bypass(&mut writer).await?;
         if let Some(wal) = writer.wal.as_mut().filter(|_| self.is_cached()) {
             wal.catch_up();
             if wal.unsynced_since().is_some() {
@@ -558,7 +598,7 @@ impl Replica {
     /// Ends appends, writes the index and releases the file.
     pub(super) async fn seal(&self, disk: &Disk) -> Result<(), ReplicaError> {
         // Held throughout, so that a deletion does not run while files are being written.
-        let mut writer = self.writer.lock().await;
+        let mut writer = self.take_writer().await;
         writer.end_appends();
         self.close_files(disk, &mut writer).await
     }
@@ -576,7 +616,7 @@ impl Replica {
 
     /// Ends appends and releases the file, which is left as a crash would leave it.
     pub(super) async fn abandon(&self) {
-        let mut writer = self.writer.lock().await;
+        let mut writer = self.take_writer().await;
         writer.state = WriterState::Abandoned;
         self.set_only_in_memory(false);
         let unstaging = std::mem::replace(&mut *self.unstaging.lock().await, Unstaging::Over);

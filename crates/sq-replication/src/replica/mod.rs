@@ -5,7 +5,8 @@
 //!
 //! 1. Check the fence, which refuses a leader of an older epoch.
 //! 2. Queue the entries in call order. They must continue the replica without a gap.
-//! 3. Write and sync everything queued, as one group commit. A replica that was not prepared uses
+//! 3. Write and sync everything queued, as one group commit. Small appends of a busy replica go straight to the journal instead.
+//!    A replica that was not prepared uses
 //!    the [staging log](staging), and gets its files later. If the leader allows it, the sync is left
 //!    to the write-back, or to a `Sync` call.
 //! 4. Check the fence again, then respond.
@@ -45,19 +46,16 @@ pub(crate) mod unlisted;
 mod unstage;
 mod unverified;
 pub(crate) mod work;
+mod write;
 
 use std::collections::BTreeMap;
-use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
 use std::time::Duration;
 
 use catalog::{Catalog, Record};
-use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, OptionFuture};
 use parking_lot::{Mutex, RwLock};
 use sq_meta::{BrokerId, MetaState, PartitionId};
-use sq_sim::task::{Caught, isolate};
 use sq_sim::{Clock, FileSystem, create_dir_durably};
 use sq_storage::WalConfig;
 use sq_storage::journal::JournaledFileSystem;
@@ -65,14 +63,14 @@ use sq_storage::scheduler::IoClass;
 use tokio::sync::{Notify, Semaphore};
 
 use crate::model::leadership::partitions;
-use crate::model::messages::{Append, Call, Extent, Prepare, Read, ReplicaError, Response};
+use crate::model::messages::{Call, Extent, Prepare, Read, ReplicaError, Response};
 use crate::model::segment::SegmentKey;
 use disk::Disk;
 use fence::Fence;
 use file::{Replica, missing};
 use staging::{Staging, StagingLimits};
-use turns::Turn;
 use unverified::Doubt;
+use write::{Write, panicked};
 
 /// Replicas recovered at once during failovers.
 const CONCURRENT_RECOVERIES: usize = 16;
@@ -85,34 +83,6 @@ pub(crate) type Reply = BoxFuture<'static, Result<Response, ReplicaError>>;
 pub(crate) trait Replicas: std::fmt::Debug + Send + Sync {
     /// Starts a call. Appends take effect in the order of these calls.
     fn call(self: Arc<Self>, from: BrokerId, key: SegmentKey, call: Call) -> Reply;
-
-    /// Checks the fence and queues the entries. `None` if there are none to write.
-    fn enqueue(
-        self: Arc<Self>,
-        leader: BrokerId,
-        key: SegmentKey,
-        append: Append,
-    ) -> Result<Option<Queued>, ReplicaError>;
-
-    /// The lowest number of a write that has advanced since the last call, or `u64::MAX`.
-    fn take_earliest_completed(&self) -> u64;
-}
-
-/// Writes and syncs queued entries, and then checks the fence again.
-pub(crate) struct Queued {
-    write: Caught<'static, Result<(), ReplicaError>>,
-    turn: Turn,
-}
-
-impl Future for Queued {
-    type Output = Result<(), ReplicaError>;
-
-    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        let panicked = || Err(ReplicaError::unavailable("the write panicked"));
-        self.write
-            .poll_unpin(cx)
-            .map(|result| result.unwrap_or_else(panicked))
-    }
 }
 
 #[derive(Debug)]
@@ -213,6 +183,15 @@ impl Store {
 
     pub(crate) fn work(&self) -> &Arc<work::Work> {
         &self.disk.work
+    }
+
+    /// The lowest number of a write that has advanced since the last call, or `u64::MAX`.
+    fn take_earliest_completed(&self) -> u64 {
+        if self.disk.fs.take_cache_progress() {
+            // Cached bytes were written before the appends that wait for their room.
+            self.disk.turns.complete(0);
+        }
+        self.disk.turns.take_earliest_completed()
     }
 
     fn was_created(&self, key: SegmentKey) -> bool {
@@ -370,7 +349,7 @@ impl Store {
             tracing::error!(segment = %key, %error, "read failed; the replica will be repaired from a peer, if it has one");
         }
         let mut response = response?;
-        if let (Some(summary), Some(at)) = (&mut response.summary, *replica.appended_at.lock()) {
+        if let (Some(summary), Some(at)) = (&mut response.summary, replica.appended_at()) {
             let since = self.disk.clock.now().saturating_duration_since(at);
             summary.since_append_ms = since.as_millis().try_into().ok();
         }
@@ -408,9 +387,15 @@ impl Replicas for Store {
             }
             Call::Prepare(prepare) => Box::pin(self.prepare(from, key, prepare)),
             Call::Append(append) => {
-                let queued = self.enqueue(from, key, append);
+                let write = Write::new(self, from, key, &append).and_then(|write| {
+                    let has_entries = !append.entries.is_empty();
+                    write.replica.enqueue(append, false, &mut None)?;
+                    Ok(has_entries.then(|| write.flush()))
+                });
                 Box::pin(async {
-                    OptionFuture::from(queued?).await.transpose()?;
+                    if let Some(write) = write? {
+                        write.await.unwrap_or_else(panicked)?;
+                    }
                     Ok(Response::default())
                 })
             }
@@ -421,50 +406,5 @@ impl Replicas for Store {
             Call::Sync(()) => Box::pin(self.sync(key)),
             _ => Box::pin(async { Ok(Response::default()) }),
         }
-    }
-
-    fn enqueue(
-        self: Arc<Self>,
-        leader: BrokerId,
-        key: SegmentKey,
-        append: Append,
-    ) -> Result<Option<Queued>, ReplicaError> {
-        let (segment_bytes, has_entries) = (append.segment_bytes, !append.entries.is_empty());
-        let replica = if let Some(replica) = self.get(key) {
-            replica.fence.raise(key.epoch)?;
-            replica
-        } else {
-            self.fence(key).raise(key.epoch)?;
-            self.get_or_add(key)
-        };
-        let is_archive = append.is_archive;
-        let records = replica.enqueue(append)?;
-        if !has_entries {
-            return Ok(None);
-        }
-        self.disk.pace.note_append();
-        let turn = replica.turn.clone();
-        let write = async move {
-            let permit = || self.disk.first_appends.acquire(leader);
-            let written = replica.flush(&self, permit, records, segment_bytes).await;
-            release_if_full(&self.disk.config, &written).await;
-            written?;
-            // A fence that arrived during the sync was answered without these entries.
-            replica.fence.raise(key.epoch)
-        };
-        let write = if is_archive {
-            isolate(IoClass::Compaction.scope(write))
-        } else {
-            isolate(write)
-        };
-        Ok(Some(Queued { write, turn }))
-    }
-
-    fn take_earliest_completed(&self) -> u64 {
-        if self.disk.fs.take_cache_progress() {
-            // Cached bytes were written before the appends that wait for their room.
-            self.disk.turns.complete(0);
-        }
-        self.disk.turns.take_earliest_completed()
     }
 }

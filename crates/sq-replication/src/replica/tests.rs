@@ -1,5 +1,6 @@
 //! The replica store on a slow simulated disk, in virtual time.
 
+mod bypass;
 mod staging;
 
 use futures_util::StreamExt;
@@ -11,6 +12,7 @@ use sq_storage::log::Executor;
 
 use super::*;
 use crate::model::entry::{Entry, StateSnapshot};
+use crate::model::messages::Append;
 
 const BURST: usize = 120;
 const DELAY: Duration = Duration::from_millis(10);
@@ -129,6 +131,28 @@ async fn a_burst_delays_no_other_kind_of_creation() {
     ] {
         let took = latencies(burst, 1, last).await;
         assert!(took[&BURST] <= took[&0] * 2, "{took:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn neither_small_nor_large_staged_appends_wait_for_a_flood_of_the_others() {
+    for (flood_bytes, last_bytes) in [(64 << 10, 200), (8_000, 64 << 10)] {
+        let store = open(OpKind::SyncData).await;
+        store.staging.prepare_file(&store.disk).await.unwrap();
+        let count = (8 << 20) / flood_bytes;
+        let sizes = std::iter::repeat_n(flood_bytes, count).chain([last_bytes]);
+        let appends = (0..).zip(sizes).map(async |(partition, bytes)| {
+            let append = Append {
+                entries: vec![Entry::new(vec![0; bytes].into(), 1, 0)],
+                ..Append::default()
+            };
+            let staged = store.staging.append(key(partition), append, u64::MAX);
+            assert!(staged.await.unwrap());
+            bytes
+        });
+        let done: Vec<_> = appends.collect::<FuturesUnordered<_>>().collect().await;
+        let passed = done.iter().take_while(|bytes| **bytes != last_bytes);
+        assert!(passed.sum::<usize>() < 2 << 20);
     }
 }
 

@@ -21,8 +21,8 @@ use std::sync::atomic::Ordering::Relaxed;
 pub(super) struct Turn(Arc<AtomicU64>);
 
 impl Turn {
-    pub(super) fn is_after(&self, number: u64) -> bool {
-        self.0.load(Relaxed) > number
+    pub(super) fn number(&self) -> u64 {
+        self.0.load(Relaxed)
     }
 }
 
@@ -40,8 +40,12 @@ impl Turns {
         }
     }
 
+    pub(super) fn next(&self) -> u64 {
+        self.next.fetch_add(1, Relaxed)
+    }
+
     pub(super) fn begin(&self, turn: &Turn) -> u64 {
-        let number = self.next.fetch_add(1, Relaxed);
+        let number = self.next();
         turn.0.store(number, Relaxed);
         number
     }

@@ -12,6 +12,7 @@ mod one_way;
 mod peer_services;
 mod quorum;
 mod recovery;
+mod seat;
 mod slow;
 mod triggers;
 mod work;
@@ -22,6 +23,7 @@ use futures_util::future::join_all;
 use sq_meta::placement::ReplicaCount;
 use sq_meta::{NewPartition, NewSegment, NewTopic, Operation, ReplicaSet, SegmentId};
 use sq_roll::{Limits, RollSettings};
+use sq_sim::task::PLANNED_PANIC;
 use sq_sim::{Fault, InMemoryFileSystem, OpKind, SystemClock};
 use sq_storage::SegmentIds;
 use sq_storage::journal::unjournaled;
@@ -45,7 +47,8 @@ impl StateMachine for Stateless {
     fn snapshot(&self, _: u64) -> Bytes {
         Bytes::new()
     }
-    fn admit(&self, _: &Entry) -> Result<Option<u64>, Box<dyn Error + Send + Sync>> {
+    fn admit(&self, entry: &Entry) -> Result<Option<u64>, Box<dyn Error + Send + Sync>> {
+        assert!(entry.payload != PLANNED_PANIC, "{PLANNED_PANIC}");
         Ok(None)
     }
     fn refused(&self, _: &Entry) {}

@@ -130,6 +130,11 @@ impl<T> Bypass<T> {
         !self.has_failed
     }
 
+    /// Those of the appends that have not come back.
+    pub fn tags_mut(&mut self) -> impl Iterator<Item = &mut T> {
+        self.in_flight.iter_mut().map(|(.., tag)| tag)
+    }
+
     /// Makes the oldest append readable, if it is written.
     pub fn pop_written(&mut self, now: Instant) -> Option<T> {
         let is_written = |(placed, ..): &mut (Placed, _, _)| placed.end <= self.written;

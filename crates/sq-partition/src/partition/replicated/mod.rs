@@ -181,7 +181,7 @@ impl ReplicatedAppend {
             log_start_offset: self
                 .partition
                 .state
-                .visible_start(&self.partition.log.status()),
+                .visible_start(&self.partition.log.published()),
             append_time_ms: self.append_time_ms,
         })
     }

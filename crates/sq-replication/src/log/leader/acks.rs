@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use sq_meta::{BrokerId, ReplicaSet};
-use tokio::sync::Notify;
 
+use super::Seat;
 use crate::context::Context;
 use crate::model::messages::ReplicaError;
 use crate::peer::{Answer, Recipient};
@@ -15,7 +15,7 @@ use crate::progress::Progress;
 /// The token of an append is its end offset.
 pub(super) struct Acks {
     context: Arc<Context>,
-    leader: Arc<Notify>,
+    leader: Arc<Seat>,
     pub(super) state: Mutex<State>,
 }
 
@@ -50,7 +50,7 @@ impl State {
 impl Acks {
     pub(super) fn new(
         context: &Arc<Context>,
-        leader: &Arc<Notify>,
+        leader: &Arc<Seat>,
         replicas: &ReplicaSet,
         synced: u64,
     ) -> Self {
@@ -94,9 +94,10 @@ impl Acks {
 
 impl Recipient for Acks {
     fn receive(&self, from: BrokerId, end: u64, answer: Answer) {
+        let is_plain = matches!(&answer, Answer::Final(Ok(response)) if response.is_empty());
         let is_news = match answer {
             Answer::Queued => self.advance(from, None),
-            Answer::Final(Ok(response)) if response.is_empty() => self.advance(from, Some(end)),
+            Answer::Final(_) if is_plain => self.advance(from, Some(end)),
             Answer::Final(response) => match self.context.read_response(from, response) {
                 Ok(_) => self.advance(from, Some(end)),
                 Err(error) => {
@@ -107,8 +108,10 @@ impl Recipient for Acks {
         };
         #[cfg(feature = "mutants")]
         let is_news = is_news || crate::mutants::Mutant::ReadLocalEnd.is_planted();
-        if is_news {
-            self.leader.notify_one();
+        if is_news && is_plain {
+            self.leader.acknowledge();
+        } else if is_news {
+            self.leader.recall.notify_one();
         }
     }
 }

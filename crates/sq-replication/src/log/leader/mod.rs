@@ -1,8 +1,9 @@
 //! Leads a partition for one epoch: drives [`Roll`] and carries out its actions.
 //!
-//! One task owns all of the leader's state and never waits for a single call. Appends are answered
-//! through [`Acks`]. Other calls run concurrently and return as a [`Completion`]. After each event, the
-//! task admits waiting appends and sends new entries. `append.rs` has the append protocol,
+//! The leader never waits for a single call. Appends are answered through [`Acks`]. Other calls run
+//! concurrently in its task, and return as a [`Completion`]. After each event it takes a step: it admits
+//! waiting appends and sends new entries. A lone append or its answer does that in passing ([`Seat`]).
+//! `append.rs` has the append protocol,
 //! `roll.rs` the roll protocol, `caching.rs` write caching, and `planned.rs` the changes that can wait their turn.
 //!
 //! The leader stops when it is fenced, the epoch changes, its session ends, it cannot commit or it
@@ -15,10 +16,13 @@ mod append;
 mod caching;
 mod planned;
 mod roll;
+mod seat;
 mod snapshots;
 
 use std::collections::VecDeque;
+use std::future::pending;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
 use futures_util::StreamExt;
@@ -28,12 +32,12 @@ use sq_meta::{BrokerId, Operation, Partition, ReplicaSet};
 use sq_roll::internal::handover_end;
 use sq_roll::{Event, RetryPolicy, Roll, SegmentId, Slack, Start, Ticket, Trigger};
 use sq_sim::task::timeout;
-use tokio::sync::Notify;
 use tokio::sync::mpsc::UnboundedReceiver;
 
 use self::acks::Acks;
 use self::planned::{Change, Plan};
 pub(super) use self::planned::{Departure, Drained};
+pub(super) use self::seat::Seat;
 use super::api::{AppendError, LogConfig, Role};
 use super::shared::{Acknowledger, Command, Proposal, Shared};
 use crate::context::{BACKLOG_TIMEOUT, Context};
@@ -53,6 +57,8 @@ const TICK_SPACING: Duration = Duration::from_micros(200);
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long a transfer waits for appends in flight.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
+/// Appends that arrive closer together go through the task, which joins them in one message.
+const CLOSE_APPENDS: Duration = Duration::from_micros(100);
 
 /// An unsealed segment and how far each replica has synced it.
 struct Stream {
@@ -99,6 +105,15 @@ enum Completion {
     Event(Event),
 }
 
+/// What has ended a wait of the task.
+enum Wake {
+    Changed,
+    Recalled,
+    Completed(Option<Completion>),
+    Timer,
+    Commands,
+}
+
 #[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
 pub(super) struct Leader {
     log: Arc<Shared>,
@@ -135,9 +150,14 @@ pub(super) struct Leader {
     resigned: bool,
     /// A request to end this epoch is in flight.
     is_ending_epoch: bool,
-    /// Notified when the [`Acks`] of a segment have news.
-    answered: Arc<Notify>,
-    calls: FuturesUnordered<BoxFuture<'static, Option<Completion>>>,
+    /// When the last append arrived, and whether that was close behind another.
+    appended_at: Duration,
+    is_crowded: bool,
+    /// When the task's timer expires, and when the next tick is due.
+    timer_at: Option<Duration>,
+    ticking: Option<(Duration, Arc<()>)>,
+    /// Those that the task has yet to start.
+    calls: Vec<BoxFuture<'static, Option<Completion>>>,
 }
 
 impl Leader {
@@ -167,8 +187,7 @@ impl Leader {
                 .is_planted()
                 .then_some(sq_roll::mutants::Guard::SealWhenWhole),
         );
-        let answered = Arc::default();
-        let acks = Acks::new(&context, &answered, &location.replicas, start.next);
+        let acks = Acks::new(&context, &log.seat, &location.replicas, start.next);
         let interval = config.sync_interval_ms(location.replicas.len());
         let cache = interval.map(|_| caching::Cache::default());
         Self {
@@ -199,8 +218,11 @@ impl Leader {
             transfer: None,
             resigned: false,
             is_ending_epoch: false,
-            answered,
-            calls: FuturesUnordered::new(),
+            appended_at: Duration::ZERO,
+            is_crowded: false,
+            timer_at: Some(Duration::ZERO),
+            ticking: None,
+            calls: Vec::new(),
             log,
             context,
             config,
@@ -208,59 +230,80 @@ impl Leader {
     }
 
     /// Leads until deposed. Returns the next leader if this one gives up the partition.
-    pub(super) async fn run(mut self, inbox: &mut UnboundedReceiver<Command>) -> Option<Departure> {
+    pub(super) async fn run(
+        mut self: Box<Self>,
+        inbox: &mut UnboundedReceiver<Command>,
+    ) -> Option<Departure> {
         let (log, clock) = (Arc::clone(&self.log), Arc::clone(&self.context.clock));
-        let (mut timer, mut timer_at) = (clock.sleep(Duration::ZERO), Some(Duration::ZERO));
-        let (mut commands, mut ticking) = (Vec::new(), None);
+        let mut timer = clock.sleep(Duration::ZERO);
+        let (mut commands, mut calls) = (Vec::new(), FuturesUnordered::new());
         self.refresh();
         while !self.is_done() {
-            tokio::select! {
+            calls.extend(self.calls.drain(..));
+            let (has_timer, takes_commands) = (self.timer_at.is_some(), self.transfer.is_none());
+            let mut wait = log.seat.offer(self, inbox);
+            let wake = tokio::select! {
                 biased;
-                () = log.wake.notified() => self.refresh(),
-                () = self.answered.notified() => self.take_answers(),
-                Some(completion) = self.calls.next(), if !self.calls.is_empty() => self.complete(completion),
-                () = self.first_append.admitted() => {}
-                () = self.plan.slot.admitted() => {}
-                () = &mut timer, if timer_at.is_some() => {
-                    (timer_at, ticking) = (None, None);
+                () = log.wake.notified() => Wake::Changed,
+                () = log.seat.recall.notified() => Wake::Recalled,
+                Some(completion) = calls.next(), if !calls.is_empty() => Wake::Completed(completion),
+                () = admitted(wait.held.as_deref_mut()) => Wake::Completed(None),
+                () = &mut timer, if has_timer => Wake::Timer,
+                1.. = inbox.recv_many(&mut commands, 1024), if takes_commands => Wake::Commands,
+            };
+            self = wait.end()?;
+            match wake {
+                Wake::Changed => self.refresh(),
+                Wake::Recalled => self.take_answers(),
+                Wake::Completed(completion) => self.complete(completion),
+                Wake::Timer => {
+                    (self.timer_at, self.ticking) = (None, None);
                     self.tick();
                 }
-                1.. = inbox.recv_many(&mut commands, 1024), if self.transfer.is_none() => {
-                    for command in commands.drain(..) {
-                        self.execute(command);
-                    }
-                }
+                Wake::Commands => commands.drain(..).for_each(|command| self.execute(command)),
             }
-            self.admit_waiting();
-            self.advance_plan();
-            self.send();
-            self.review_admission();
-            let now = self.now();
-            if ticking.is_none() && self.needs_tick() {
-                ticking = Some((now + self.tick_period(), Arc::clone(&self.context.ticking)));
-            }
-            let deadlines = [
-                ticking.as_ref().map(|(at, _)| *at),
-                self.transfer.map(|(_, at)| at),
-                self.roll.deadline(),
-            ];
-            if let Some(at) = deadlines.into_iter().flatten().min()
-                && timer_at.is_none_or(|armed| at < armed)
-            {
-                (timer, timer_at) = (clock.sleep(at.saturating_sub(now)), Some(at));
+            if let Some(at) = self.step() {
+                (timer, self.timer_at) = (clock.sleep(at.saturating_sub(self.now())), Some(at));
             }
         }
         self.announce();
         let departure = self.departure();
-        for proposal in self.uncommitted.into_iter().chain(self.waiting) {
+        for proposal in self.uncommitted.drain(..).chain(self.waiting.drain(..)) {
             log.refuse(proposal, AppendError::NotLeader);
         }
         // Cancelling a local write would fail the others in its group commit.
-        let (context, calls) = (self.context, self.calls);
+        calls.extend(self.calls.drain(..));
+        let context = Arc::clone(&self.context);
         sq_sim::task::spawn(
             async move { timeout(&*context.clock, DRAIN_TIMEOUT, calls.count()).await },
         );
         departure
+    }
+
+    /// Acts on the last event. Returns when the timer must expire, if that is sooner than it will.
+    fn step(&mut self) -> Option<Duration> {
+        self.admit_waiting();
+        self.advance_plan();
+        self.send();
+        self.review_admission();
+        if self.ticking.is_none() && self.needs_tick() {
+            let at = self.now() + self.tick_period();
+            self.ticking = Some((at, Arc::clone(&self.context.ticking)));
+        }
+        let deadlines = [
+            self.ticking.as_ref().map(|(at, _)| *at),
+            self.transfer.map(|(_, at)| at),
+            self.roll.deadline(),
+        ];
+        let at = deadlines.into_iter().flatten().min();
+        at.filter(|at| self.timer_at.is_none_or(|armed| *at < armed))
+    }
+
+    /// Whether its task has no need of it until something happens.
+    fn may_park(&self) -> bool {
+        let mut slots = [&self.first_append, &self.plan.slot].into_iter();
+        let is_queued = slots.any(|slot| matches!(slot, Slot::Queued(_)));
+        !(self.is_crowded || self.resigned || self.transfer.is_some() || is_queued)
     }
 
     fn now(&self) -> Duration {
@@ -293,7 +336,11 @@ impl Leader {
 
     fn execute(&mut self, command: Command) {
         match command {
-            Command::Append(proposal) => self.waiting.push_back(proposal),
+            Command::Append(proposal) => {
+                let last = std::mem::replace(&mut self.appended_at, proposal.arrived);
+                self.is_crowded = proposal.arrived < last + CLOSE_APPENDS;
+                self.waiting.push_back(proposal);
+            }
             Command::StoreSnapshot(reply) => {
                 if let reply @ Some(_) = self.plan.hold_snapshot(reply) {
                     self.store_snapshot(reply);
@@ -436,6 +483,7 @@ impl Leader {
 
     /// Takes in changed metadata, health and settings.
     fn refresh(&mut self) {
+        self.log.seat.is_outdated.store(false, SeqCst);
         let (me, health) = (self.context.cluster.id(), self.context.health());
         let Some(chain) = self
             .log
@@ -469,5 +517,17 @@ impl Leader {
             (None, _) => {}
         }
         self.review_placement();
+    }
+}
+
+/// Completes when a queued request of the leader gets its permit.
+async fn admitted(leader: Option<&mut Leader>) {
+    let Some(leader) = leader else {
+        return pending().await;
+    };
+    tokio::select! {
+        biased;
+        () = leader.first_append.admitted() => {}
+        () = leader.plan.slot.admitted() => {}
     }
 }

@@ -420,7 +420,7 @@ impl Leader {
         }
         self.sent = switch.end;
         self.active.location.offsets.end = switch.end;
-        let acks = Acks::new(&self.context, &self.answered, &replicas, switch.end);
+        let acks = Acks::new(&self.context, &self.log.seat, &replicas, switch.end);
         let cache = self.new_cache(replicas.len());
         let location = Location {
             key: self.key(switch.to),
@@ -485,7 +485,7 @@ impl Leader {
     }
 
     /// Drops a segment whose records were all deleted before it was sealed.
-    fn drop_deleted_segment(&self) {
+    fn drop_deleted_segment(&mut self) {
         let Some(chain) = self.log.chain().filter(|chain| {
             let first = chain.sealed.front();
             first.is_some_and(|sealed| sealed.base < sealed.end && sealed.end <= chain.log_start)

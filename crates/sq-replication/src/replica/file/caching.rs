@@ -120,6 +120,8 @@ impl Replica {
         if !self.is_cached() {
             return Ok(());
         }
+        // Its leader learns of a failure from the append's own flush.
+        let _ = self.close_bypass(writer).await;
         writer.end_appends();
         let wal = writer.wal.as_mut().ok_or(ReplicaError::Closed(()))?;
         if let Some(last) = &writer.rewrites
