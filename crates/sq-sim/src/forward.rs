@@ -17,7 +17,6 @@ macro_rules! forward {
     ($i:ident.path_info) => { $crate::forward!($i, path_info(path) -> $crate::PathInfo); };
     ($i:ident.disk_space) => { $crate::forward!($i, disk_space(path) -> Option<(u64, u64)>); };
     ($i:ident.create_new) => { $crate::forward!($i, create_new(path) -> Box<dyn $crate::FileHandle>); };
-    ($i:ident.read_direct_at) => { $crate::forward!($i, read_direct_at<>(at: u64, len: usize) -> io bytes::Bytes); };
     ($i:ident.write_at) => { $crate::forward!($i, write_at<'a>(at: u64, data: &'a [bytes::Bytes]) -> io ()); };
     ($i:ident.write_direct_at) => { $crate::forward!($i, write_direct_at<'a>(at: u64, data: &'a [bytes::Bytes]) -> io ()); };
     ($i:ident.write_and_sync_at) => {

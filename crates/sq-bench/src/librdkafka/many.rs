@@ -36,7 +36,7 @@ impl<'a> Messages<'a> {
         })
     }
 
-    /// Waits for messages and passes each offset and value length to `each`.
+    /// Waits for messages and passes each offset to `each`.
     pub(super) fn take(
         &mut self,
         patience: Duration,

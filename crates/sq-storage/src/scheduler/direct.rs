@@ -11,7 +11,7 @@ use sq_sim::Instant;
 const FAST_LATENCY: Duration = Duration::from_micros(500);
 /// A read counts with the multiple of that time that it took, but no more: one pause of the CPU says nothing of the disk.
 const MAX_LATENESS: u32 = 4;
-/// It bears the page faults of new buffers, and a busy moment of the CPU.
+/// The lateness at which direct reads pause. Page faults of new buffers, or a busy moment of the CPU, stay below it.
 const TOO_LATE: u32 = 256;
 /// After a pause, two slow reads begin the next.
 const ON_TRIAL: u32 = TOO_LATE - 2 * MAX_LATENESS;
