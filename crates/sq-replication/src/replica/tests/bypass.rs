@@ -135,16 +135,33 @@ async fn a_replica_whose_bypass_is_in_use_is_not_idle() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_failed_commit_leaves_the_appends_to_the_writer() {
+async fn a_suspended_journal_leaves_the_appends_to_the_writer() {
     let fs = disk(1);
     let mut broker = Broker::busy(&fs, None).await;
-    let journal = PathPattern::Contains("journal".to_owned());
-    fs.inject(Fault::new(Effect::Fail(Errno::Io)).path(journal).times(1));
-    for reply in [broker.append(1), broker.append(2)] {
+    fs.inject(Fault::delay(DELAY));
+    let first = broker.append(1);
+    SystemClock.sleep(DELAY / 2).await;
+    // These wait for the next commit, which never comes.
+    let second = broker.append(2);
+    broker.journal.erase().await.unwrap();
+    for reply in [first, second] {
         reply.await.unwrap();
     }
     fs.power_loss(sq_sim::Keep::None);
     assert_eq!(Broker::start(&fs, None).await.checked_end().await, 7);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_failed_commit_fails_its_appends_with_the_error_of_the_disk() {
+    let fs = disk(1);
+    let mut broker = Broker::busy(&fs, None).await;
+    let fault = Fault::new(Effect::Fail(Errno::Io)).on(&[OpKind::WriteAt]);
+    let journal = PathPattern::Contains("journal".to_owned());
+    fs.inject(fault.path(journal).always());
+    let error = broker.append(1).await.unwrap_err().to_string();
+    assert!(error.contains("Input/output error"), "{error}");
+    assert_eq!(broker.append(1).await, Err(ReplicaError::Closed(())));
+    assert_eq!(broker.checked_end().await, 4);
 }
 
 /// Returns the end of the acknowledged entries.
