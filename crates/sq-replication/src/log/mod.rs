@@ -28,6 +28,7 @@ use crate::context::Context;
 use crate::model::committed::CommittedLog;
 use crate::model::entry::Entry;
 use api::{AppendError, LogConfig, LogError, Role, StateMachine, Status};
+use leader::Seat;
 use shared::{Command, Proposal, Shared, View};
 
 /// Uncommitted bytes of one partition. This bounds the tail that a failover copies.
@@ -41,6 +42,7 @@ pub struct ReplicatedLog {
     shared: Arc<Shared>,
     /// Bounded by `uncommitted_bytes`.
     commands: mpsc::UnboundedSender<Command>,
+    seat: Arc<Seat>,
     uncommitted_bytes: Arc<Semaphore>,
     /// Set in a handle that reads for another broker's leadership.
     followed: Option<Arc<CommittedLog>>,
@@ -94,7 +96,6 @@ impl ReplicatedLog {
                 open: Vec::new(),
             }),
             wake: Notify::new(),
-            seat: Arc::default(),
             history: Mutex::new(history),
             handovers: Mutex::default(),
             has_forwarded_alone: false.into(),
@@ -105,11 +106,13 @@ impl ReplicatedLog {
         });
         task::publish_role(&shared, Role::Candidate);
         let (commands, inbox) = mpsc::unbounded_channel();
-        let task = task::run(Arc::clone(&shared), inbox, is_new, stop);
+        let seat = Arc::default();
+        let task = task::run(Arc::clone(&shared), Arc::clone(&seat), inbox, is_new, stop);
         tokio::spawn(sq_sim::task::start(&*shared.context.clock, task));
         Self {
             shared,
             commands,
+            seat,
             uncommitted_bytes: Arc::new(Semaphore::new(UNCOMMITTED_BYTES as usize)),
             followed: None,
         }
@@ -251,7 +254,7 @@ impl ReplicatedLog {
     }
 
     pub(crate) fn wake(&self) {
-        self.shared.seat.is_outdated.store(true, Ordering::SeqCst);
+        self.seat.is_outdated.store(true, Ordering::SeqCst);
         self.shared.wake.notify_one();
     }
 
@@ -264,6 +267,6 @@ impl ReplicatedLog {
     }
 
     fn send(&self, command: Command) {
-        self.shared.seat.submit(command, &self.commands);
+        self.seat.submit(command, &self.commands);
     }
 }

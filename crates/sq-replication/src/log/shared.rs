@@ -14,7 +14,6 @@ use sq_storage::TopicName;
 use tokio::sync::{Notify, oneshot, watch};
 
 use super::api::{AppendError, LogConfig, LogError, StateMachine, Status};
-use super::leader::Seat;
 use crate::context::Context;
 use crate::model::committed::{CommittedLog, OpenSegment};
 use crate::model::entry::Entry;
@@ -37,7 +36,6 @@ pub(super) struct Shared {
     pub(super) view: watch::Sender<View>,
     /// Wakes the task after a change of metadata, health or settings.
     pub(super) wake: Notify,
-    pub(super) seat: Arc<Seat>,
     pub(super) history: Mutex<RollHistory>,
     /// The handovers to this broker, oldest first.
     pub(super) handovers: Mutex<VecDeque<Arc<RollRecord>>>,

@@ -29,7 +29,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::api::{AppendError, Role};
 use super::forward::{Forwarder, micros};
-use super::leader::{Departure, Drained, Leader};
+use super::leader::{Departure, Drained, Leader, Seat};
 use super::shared::{Command, Shared, Succession};
 use super::{handover, recovery};
 use crate::model::handover::Timeline;
@@ -44,6 +44,7 @@ const MAX_BACKOFF: Duration = Duration::from_secs(2);
 
 struct Task {
     log: Arc<Shared>,
+    seat: Arc<Seat>,
     inbox: UnboundedReceiver<Command>,
     /// Consecutive failed elections.
     failures: u32,
@@ -53,12 +54,14 @@ struct Task {
 
 pub(super) async fn run(
     log: Arc<Shared>,
+    seat: Arc<Seat>,
     inbox: UnboundedReceiver<Command>,
     is_new: bool,
     stop: CancellationToken,
 ) {
     let mut task = Task {
         log,
+        seat,
         inbox,
         failures: 0,
         left_over: None,
@@ -214,7 +217,8 @@ impl Task {
         self.failures = 0;
         let chain = self.log.chain()?;
         let is_current = chain.epoch == start.epoch.0;
-        is_current.then(|| Box::new(Leader::new(Arc::clone(&self.log), &chain, start)))
+        let (log, seat) = (Arc::clone(&self.log), Arc::clone(&self.seat));
+        is_current.then(|| Box::new(Leader::new(log, seat, &chain, start)))
     }
 
     async fn serve(&mut self, leader: Box<Leader>) {

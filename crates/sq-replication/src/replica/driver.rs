@@ -8,7 +8,6 @@
 //!
 //! The stall watchdog counts these writes, and the preparations that create files.
 
-use std::fmt;
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -20,16 +19,15 @@ use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 use parking_lot::Mutex;
 use prost::Message;
-use slab::Slab;
 use sq_meta::BrokerId;
 use sq_sim::Clock;
 use sq_sim::task::Caught;
 use tokio::sync::mpsc;
 
-use super::turns::Turn;
-use super::write::{Write, panicked};
+use super::file::request::{Inbox, Request, Unanswered, Waiter};
+use super::file::write::{Write, panicked};
 use super::{Replicas, Reply, Store};
-use crate::membership::stall::{PendingWrite, Writes};
+use crate::membership::stall::Writes;
 use crate::model::messages::{self, Append, Call, ReplicaError, Report, Response};
 use crate::model::segment::SegmentKey;
 use crate::peer::{BUSY_CALLS, BatchHandler, Ticket};
@@ -38,96 +36,6 @@ use crate::peer::{BUSY_CALLS, BatchHandler, Ticket};
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 /// Bounds the time for which other tasks wait for this one.
 const STARTS_PER_ROUND: usize = 1024;
-
-/// The appends that have no answer yet.
-#[derive(Default)]
-struct Unanswered {
-    entries: Slab<Entry>,
-    /// The task will report their progress.
-    is_timed: bool,
-}
-
-struct Entry {
-    ticket: Ticket,
-    watched: PendingWrite,
-    /// Its place among all writes. Once it waits for the writer, that is its replica's.
-    number: u64,
-    turn: Option<Turn>,
-    /// It was already running at the last progress report.
-    has_waited: bool,
-}
-
-/// The way to the task, which runs for as long as this exists.
-struct Inbox {
-    unanswered: Arc<Mutex<Unanswered>>,
-    /// Bounded by the leaders' uncommitted bytes and by the room in the peers' lanes. `None` starts the timer.
-    writes: mpsc::UnboundedSender<Option<Request>>,
-}
-
-impl fmt::Debug for Inbox {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Inbox")
-    }
-}
-
-/// Stands for an [`Entry`]. Dropping it drops the ticket.
-#[derive(Debug)]
-struct Waiter {
-    inbox: Arc<Inbox>,
-    key: Option<usize>,
-}
-
-impl Waiter {
-    fn take(&mut self) -> Option<Entry> {
-        let key = self.key.take()?;
-        self.inbox.unanswered.lock().entries.try_remove(key)
-    }
-
-    fn answer(mut self, result: Result<(), ReplicaError>, report: impl FnOnce() -> Option<Report>) {
-        if let Some(mut entry) = self.take() {
-            let failure = result.inspect(|()| entry.watched.complete()).err();
-            let failure = failure.map(|error| Response::encode_result(Err(error), report()));
-            entry.ticket.finish(Ok(failure.unwrap_or_default()));
-        }
-    }
-}
-
-impl Drop for Waiter {
-    fn drop(&mut self) {
-        drop(self.take());
-    }
-}
-
-/// An append whose leader waits for the answer.
-#[derive(Debug)]
-pub(super) struct Request {
-    write: Write,
-    waiter: Waiter,
-    number: u64,
-}
-
-impl Request {
-    pub(super) fn wall_ms(&self) -> u64 {
-        self.write.store.disk.clock.wall_ms()
-    }
-
-    /// Answers an append that the journal has written.
-    pub(super) fn answer(self, result: Result<(), ReplicaError>) {
-        self.write.store.disk.turns.complete(self.number);
-        self.waiter.answer(result, || None);
-    }
-
-    /// Leaves the append to its replica's writer.
-    pub(super) fn queue(self) {
-        let inbox = Arc::clone(&self.waiter.inbox);
-        let mut unanswered = inbox.unanswered.lock();
-        if let Some(entry) = (self.waiter.key).and_then(|key| unanswered.entries.get_mut(key)) {
-            entry.turn = Some(self.write.replica.turn.clone());
-        }
-        drop(unanswered);
-        let _ = inbox.writes.send(Some(self));
-    }
-}
 
 #[derive(Debug)]
 pub(crate) struct Driver {
@@ -172,7 +80,12 @@ impl Driver {
             }
             Ok(write) => {
                 let replica = Arc::clone(&write.replica);
-                let mut request = Some(self.request(write, ticket));
+                let mut request = Some(Request::new(
+                    &self.inbox,
+                    write,
+                    ticket,
+                    self.writes.begin(),
+                ));
                 return match (replica.enqueue(append, is_slice, &mut request), request) {
                     (Ok(()), Some(request)) => request.queue(),
                     (refused, Some(request)) => request.waiter.answer(refused, || None),
@@ -183,27 +96,6 @@ impl Driver {
         };
         let failure = result.err().map(|e| Response::encode_result(Err(e), None));
         ticket.finish(Ok(failure.unwrap_or_default()));
-    }
-
-    fn request(&self, write: Write, ticket: Ticket) -> Request {
-        let number = self.store.disk.turns.next();
-        let mut unanswered = self.inbox.unanswered.lock();
-        let key = Some(unanswered.entries.insert(Entry {
-            ticket,
-            watched: self.writes.begin(),
-            number,
-            turn: None,
-            has_waited: false,
-        }));
-        if !std::mem::replace(&mut unanswered.is_timed, true) {
-            let _ = self.inbox.writes.send(None);
-        }
-        let inbox = Arc::clone(&self.inbox);
-        Request {
-            write,
-            waiter: Waiter { inbox, key },
-            number,
-        }
     }
 
     /// Starts any call to the store.
@@ -304,18 +196,6 @@ impl Task {
     /// Returns whether any append is left.
     fn report_progress(&self) -> bool {
         let completed = self.store.take_earliest_completed();
-        let unanswered = &mut *self.unanswered.lock();
-        for (_, entry) in &mut unanswered.entries {
-            let number = entry.turn.as_ref().map_or(entry.number, Turn::number);
-            if std::mem::replace(&mut entry.has_waited, true) && number > completed {
-                entry.ticket.report_queued();
-            }
-        }
-        unanswered.is_timed = !unanswered.entries.is_empty();
-        if !unanswered.is_timed {
-            // After a burst, each report would visit all of its places.
-            unanswered.entries.clear();
-        }
-        unanswered.is_timed
+        self.unanswered.lock().report_progress(completed)
     }
 }

@@ -2,6 +2,8 @@
 
 mod bypass;
 mod caching;
+pub(super) mod request;
+pub(super) mod write;
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -18,8 +20,8 @@ use tokio::sync::Notify;
 
 use self::bypass::Open;
 use self::caching::{Cached, Rewrites};
+use self::request::Request;
 use super::disk::{Disk, append_all};
-use super::driver::Request;
 use super::fence::Fence;
 use super::size::{Size, Totals};
 use super::staging::Staged;
@@ -147,7 +149,7 @@ impl Replica {
     }
 
     /// Fails if a newer leader has fenced the replica. Ask again after a write: that fence was answered without its entries.
-    pub(super) fn check_fence(&self) -> Result<(), ReplicaError> {
+    fn check_fence(&self) -> Result<(), ReplicaError> {
         self.fence.raise(self.key.epoch)
     }
 

@@ -46,7 +46,6 @@ pub(crate) mod unlisted;
 mod unstage;
 mod unverified;
 pub(crate) mod work;
-mod write;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -67,10 +66,10 @@ use crate::model::messages::{Call, Extent, Prepare, Read, ReplicaError, Response
 use crate::model::segment::SegmentKey;
 use disk::Disk;
 use fence::Fence;
+use file::write::{Write, panicked};
 use file::{Replica, missing};
 use staging::{Staging, StagingLimits};
 use unverified::Doubt;
-use write::{Write, panicked};
 
 /// Replicas recovered at once during failovers.
 const CONCURRENT_RECOVERIES: usize = 16;

@@ -117,6 +117,7 @@ enum Wake {
 #[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
 pub(super) struct Leader {
     log: Arc<Shared>,
+    seat: Arc<Seat>,
     context: Arc<Context>,
     config: LogConfig,
     roll: Roll,
@@ -161,7 +162,7 @@ pub(super) struct Leader {
 }
 
 impl Leader {
-    pub(super) fn new(log: Arc<Shared>, chain: &Partition, start: Start) -> Self {
+    pub(super) fn new(log: Arc<Shared>, seat: Arc<Seat>, chain: &Partition, start: Start) -> Self {
         let (context, config) = (Arc::clone(&log.context), *log.config.lock());
         let retry = RetryPolicy {
             pause: Duration::from_millis(10),
@@ -187,7 +188,7 @@ impl Leader {
                 .is_planted()
                 .then_some(sq_roll::mutants::Guard::SealWhenWhole),
         );
-        let acks = Acks::new(&context, &log.seat, &location.replicas, start.next);
+        let acks = Acks::new(&context, &seat, &location.replicas, start.next);
         let interval = config.sync_interval_ms(location.replicas.len());
         let cache = interval.map(|_| caching::Cache::default());
         Self {
@@ -224,6 +225,7 @@ impl Leader {
             ticking: None,
             calls: Vec::new(),
             log,
+            seat,
             context,
             config,
         }
@@ -235,17 +237,18 @@ impl Leader {
         inbox: &mut UnboundedReceiver<Command>,
     ) -> Option<Departure> {
         let (log, clock) = (Arc::clone(&self.log), Arc::clone(&self.context.clock));
+        let seat = Arc::clone(&self.seat);
         let mut timer = clock.sleep(Duration::ZERO);
         let (mut commands, mut calls) = (Vec::new(), FuturesUnordered::new());
         self.refresh();
         while !self.is_done() {
             calls.extend(self.calls.drain(..));
             let (has_timer, takes_commands) = (self.timer_at.is_some(), self.transfer.is_none());
-            let mut wait = log.seat.offer(self, inbox);
+            let mut wait = seat.offer(self, inbox);
             let wake = tokio::select! {
                 biased;
                 () = log.wake.notified() => Wake::Changed,
-                () = log.seat.recall.notified() => Wake::Recalled,
+                () = seat.recall.notified() => Wake::Recalled,
                 Some(completion) = calls.next(), if !calls.is_empty() => Wake::Completed(completion),
                 () = admitted(wait.held.as_deref_mut()) => Wake::Completed(None),
                 () = &mut timer, if has_timer => Wake::Timer,
@@ -483,7 +486,7 @@ impl Leader {
 
     /// Takes in changed metadata, health and settings.
     fn refresh(&mut self) {
-        self.log.seat.is_outdated.store(false, SeqCst);
+        self.seat.is_outdated.store(false, SeqCst);
         let (me, health) = (self.context.cluster.id(), self.context.health());
         let Some(chain) = self
             .log

@@ -12,9 +12,9 @@ use sq_sim::Instant;
 use sq_storage::Batch;
 use sq_storage::journal::{Bypass, BypassOwner};
 
+use super::request::Request;
 use super::{Queue, Replica, Writer, WriterState};
 use crate::model::messages::ReplicaError;
-use crate::replica::driver::Request;
 
 /// The writer sees the replica after this many bytes or this time. Only then does a new reader get the tail cache.
 const MAX_BYTES: u64 = 1 << 20;

@@ -6,16 +6,16 @@ use sq_meta::BrokerId;
 use sq_sim::task::{Caught, isolate};
 use sq_storage::scheduler::IoClass;
 
-use super::file::Replica;
-use super::{Store, release_if_full};
+use super::Replica;
 use crate::model::messages::{Append, ReplicaError};
 use crate::model::segment::SegmentKey;
+use crate::replica::{Store, release_if_full};
 
 /// An append that has passed the fence.
 #[derive(Debug)]
-pub(super) struct Write {
+pub(in crate::replica) struct Write {
     pub(super) store: Arc<Store>,
-    pub(super) replica: Arc<Replica>,
+    pub(in crate::replica) replica: Arc<Replica>,
     leader: BrokerId,
     /// The replica's records up to the end of this append.
     records: u64,
@@ -24,7 +24,7 @@ pub(super) struct Write {
 }
 
 impl Write {
-    pub(super) fn new(
+    pub(in crate::replica) fn new(
         store: Arc<Store>,
         leader: BrokerId,
         key: SegmentKey,
@@ -52,7 +52,7 @@ impl Write {
     }
 
     /// Has the replica's writer store the queued entries, and then checks the fence again. Returns `None` after a panic.
-    pub(super) fn flush(self) -> Caught<'static, Result<(), ReplicaError>> {
+    pub(in crate::replica) fn flush(self) -> Caught<'static, Result<(), ReplicaError>> {
         let is_archive = self.is_archive;
         let write = async move {
             let (store, replica) = (&self.store, &self.replica);
@@ -71,6 +71,6 @@ impl Write {
     }
 }
 
-pub(super) fn panicked() -> Result<(), ReplicaError> {
+pub(in crate::replica) fn panicked() -> Result<(), ReplicaError> {
     Err(ReplicaError::unavailable("the write panicked"))
 }
