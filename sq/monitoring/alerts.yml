@@ -324,7 +324,7 @@ groups:
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: A consumer group keeps falling behind
+          summary: A consumer group keeps falling behind; sq group describe tells why
           runbook: sq/docs/runbooks.md#sqconsumerlaggrowing
       # The window and the aggregation bridge a rebalance and a change of coordinator.
       - alert: SqConsumerNotCommitting
@@ -334,6 +334,19 @@ groups:
         annotations:
           summary: Records wait in a partition where the group has never committed; see sq group describe
           runbook: sq/docs/runbooks.md#sqconsumernotcommitting
+      - alert: SqConsumerNearRetention
+        expr: max without (instance) (max_over_time(sq_group_retention_used_ratio[2m])) > 0.75
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Retention will soon delete records that a group has not read; see sq group describe
+          runbook: sq/docs/runbooks.md#sqconsumernearretention
+      - alert: SqConsumerMissedRecords
+        expr: min without (instance) (min_over_time(sq_group_last_missed_seconds[2m])) < 3600
+        labels: {severity: critical}
+        annotations:
+          summary: Records were deleted before a group had read them; sq group describe tells how to get them back
+          runbook: sq/docs/runbooks.md#sqconsumermissedrecords
       # The age also covers a series that is new. Brokers of 0.1.2 have only the counter, which moves with its group.
       - alert: SqShareRecordsExhausted
         expr: >-

@@ -52,6 +52,8 @@ tests:
       - {series: 'sq_partitions', values: 80000x27 90000x2}
       - {series: 'sq_group_lag_records', values: 90000-100x30}
       - {series: 'sq_group_uncommitted_records', values: 500x9 0x20}
+      - {series: 'sq_group_retention_used_ratio', values: 0.7x30}
+      - {series: 'sq_group_last_missed_seconds', values: 3600+60x30}
       - {series: 'sq_mirror_lag_seconds{mirror="a"}', values: 0x27 400x2}
       - {series: 'sq_mirror_lag_seconds{mirror="b"}', values: 0+60x30}
       - {series: 'sq_mirror_paused{mirror="b"}', values: 1x30}
@@ -132,6 +134,8 @@ tests:
       - {series: 'sq_partitions', values: 80001x30}
       - {series: 'sq_group_lag_records', values: 20000+100x30}
       - {series: 'sq_group_uncommitted_records', values: 500x30}
+      - {series: 'sq_group_retention_used_ratio', values: 0.8x30}
+      - {series: 'sq_group_last_missed_seconds', values: _x28 0+60x2}
       - {series: 'sq_mirror_lag_seconds', values: 0+60x30}
       - {series: 'sq_mirror_paused', values: 0x30}
       - {series: 'sq_mirror_failed_partitions', values: 1x30}
@@ -200,6 +204,8 @@ tests:
           - {labels: '{alertname="SqPartitionLimitNear"}', value: 1}
           - {labels: '{alertname="SqConsumerLagGrowing"}', value: 1}
           - {labels: '{alertname="SqConsumerNotCommitting"}', value: 1}
+          - {labels: '{alertname="SqConsumerNearRetention"}', value: 1}
+          - {labels: '{alertname="SqConsumerMissedRecords"}', value: 1}
           - {labels: '{alertname="SqShareRecordsExhausted"}', value: 2}
           - {labels: '{alertname="SqShareDeadLettersBlocked"}', value: 1}
           - {labels: '{alertname="SqShareRecordsWaiting"}', value: 1}

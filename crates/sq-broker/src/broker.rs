@@ -47,6 +47,7 @@ use crate::cluster::sockets::PeerNetwork;
 use crate::compaction::{self, CompactionStatus};
 use crate::coordinator::{GroupCoordinator, TransactionCoordinator};
 use crate::dynamic::DynamicSettings;
+use crate::lag::{Fetchers, LagMonitor};
 use crate::large_reads::LargeReads;
 use crate::metrics::Metrics;
 use crate::mirror;
@@ -114,6 +115,7 @@ pub struct Broker {
     pub(crate) rollout: Arc<Rollout>,
     journal: BrokerJournal,
     pub(crate) coordinator: Arc<GroupCoordinator>,
+    pub(crate) lag: Arc<LagMonitor>,
     pub(crate) transactions: Arc<TransactionCoordinator>,
     pub(crate) compaction: Arc<CompactionStatus>,
     /// `None` without a bucket.
@@ -278,7 +280,9 @@ impl Broker {
         let mirrors = mirror::start(&topics, &coordinator, network, &clock, &cluster_id, tasks);
         let (fetch_memory, coverage) = (Budget::new(limits.fetch_memory_bytes), Arc::default());
         security.add_acceptors(peer_tls);
+        let fetchers = Fetchers::new(settings.fetch_session_bytes / 2);
         Ok(Arc::new(Self {
+            lag: LagMonitor::start(&topics, &coordinator, fetchers, &clock, tasks),
             shares: Shares::start(&topics, &coordinator, &clock, &decoding, &fetch_memory),
             mirrors,
             quotas: overrides::start(&topics, &clock, tasks),

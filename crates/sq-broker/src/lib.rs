@@ -18,6 +18,7 @@ mod disk_monitor;
 mod dynamic;
 mod handlers;
 mod http;
+mod lag;
 mod large_reads;
 mod metrics;
 mod mirror;

@@ -26,6 +26,7 @@ pub mod flags;
 #[cfg(fuzzing)]
 mod fuzz;
 mod group;
+mod holds;
 mod mirror;
 pub mod output;
 mod produce;

@@ -206,6 +206,15 @@ impl<const N: usize> Table<N> {
         self.rows.push(cells);
     }
 
+    /// Without the columns after the first `M`.
+    pub(crate) fn first<const M: usize>(&self) -> Table<M> {
+        let rows = self
+            .rows
+            .iter()
+            .filter_map(|row| row.first_chunk().cloned());
+        Table::new(self.fields.first_chunk().copied().unwrap_or([""; M])).with_rows(rows)
+    }
+
     /// An array with one object per row.
     pub fn json(&self) -> Value {
         let object = |row: &[Cell; N]| -> Value {

@@ -109,7 +109,7 @@ impl UndoSinceArgs {
     }
 
     async fn recent(&self, client: &mut ClusterClient) -> Result<Vec<Held>> {
-        let mut all = topic::undo::list(client, Route::Any, None, true).await?;
+        let mut all = crate::holds::list(client, Route::Any, None, true).await?;
         all.retain(|held| held.time_ms >= self.since);
         Ok(all)
     }
@@ -127,7 +127,7 @@ impl UndoSinceArgs {
             &held.topic,
             if held.is_deleted { "topic" } else { "records" },
         );
-        let undone = match topic::undo::restore(client, request).await {
+        let undone = match crate::holds::restore(client, request).await {
             Ok(undone) => undone,
             Err(error) => return rows.push((kind, name.clone(), Err(error))),
         };

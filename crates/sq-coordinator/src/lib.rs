@@ -3,6 +3,7 @@
 #[cfg(any(test, fuzzing))]
 pub mod fuzz;
 pub mod group;
+pub mod lag;
 pub mod pattern;
 pub mod share;
 pub mod transaction;

@@ -6,6 +6,7 @@
 pub mod admin;
 pub mod batch;
 mod chunks;
+mod error_codes;
 pub mod fetch;
 mod fit;
 pub mod frame;

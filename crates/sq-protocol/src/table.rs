@@ -1,6 +1,6 @@
 //! The table of all APIs that the broker serves.
 //!
-//! To add an API, add a row here, a request schema to `schemas.rs`, its name to `throttle_time.rs`, and an arm to the broker's
+//! To add an API, add a row here, a request schema to `schemas.rs`, its name to `throttle_time.rs` and `error_codes.rs`, and an arm to the broker's
 //! `handlers/dispatch.rs` and `handlers/authorize`. `ApiVersions`, the request metrics, the schema
 //! tests and the fuzz target follow the table.
 //!

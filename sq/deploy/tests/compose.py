@@ -183,6 +183,7 @@ def check_monitoring(project: Project, clients: Clients) -> None:
     dashboard.check_provisioning(project.model["services"])
     # Some series appear only after their first use.
     clients.inside("consume", "orders", "--group=billing", "--count=30")
+    clients.inside("group", "reset", "idle", "--topic=orders", "--to-earliest")
     oversized = [str(clients.binary), "produce", "orders", "-b", clients.host_address, PATIENCE]
     assert subprocess.run(oversized, input=b"x" * (2 << 20), capture_output=True, check=False).returncode == 1
 

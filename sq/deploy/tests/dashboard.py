@@ -77,7 +77,7 @@ def check_queries(server: str, instances: set[str]) -> None:
     for target in TARGETS:
         expression = target["expr"]
         selectors = re.findall(r"\w+\{[^}]*\}", expression)
-        assert len(selectors) == len(re.findall(r"\b(sq_\w+|up|ALERTS)\b", expression)), expression
+        assert len(selectors) == len(re.findall(r"\b(sq_\w+|process_\w+|up|ALERTS)\b", expression)), expression
         grouped = set(re.findall(r"\w+", " ".join(re.findall(r"by \(([^)]*)\)", expression))))
         for selector in selectors:
             assert 'job="$job"' in selector, selector

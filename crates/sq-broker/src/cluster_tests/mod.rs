@@ -7,6 +7,7 @@ mod failovers;
 mod handovers;
 mod incidents;
 mod io_classes;
+mod lag;
 mod memory;
 mod mirror;
 mod overrides;

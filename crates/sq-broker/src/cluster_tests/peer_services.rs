@@ -8,7 +8,7 @@ use super::*;
 async fn each_service_keeps_its_tag_and_encoding() {
     let cluster = Cluster::start().await;
     let _inspector = crate::http::Inspector::start(&cluster.brokers[&2]);
-    let exchanges: [(&str, &[u8], &[u8]); 7] = [
+    let exchanges: [(&str, &[u8], &[u8]); 8] = [
         ("console", b"\x42\x0a\"GroupIds\"", b"[]"),
         ("no transaction markers", b"\x4a\x02\x12\x00", b"\x00"),
         ("a rack subscription", b"\x52\x02\x12\x00", b"\x08\x01"),
@@ -19,6 +19,7 @@ async fn each_service_keeps_its_tag_and_encoding() {
             b"\x24\x0a\x22its leader does not know the topic",
         ),
         ("no connections to check", b"\x82\x03\x00", b"\x00"),
+        ("the lag in no topics", b"\x82\x04\x00", b"\x00"),
         ("mirrors", b"\x82\x02\x09\"CatchUp\"", b"null"),
     ];
     for (name, field, response) in exchanges {

@@ -1,6 +1,7 @@
 //! The group coordinator. Its shards drive the state machines in [`sq_coordinator::group`].
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Weak};
 
 use anyhow::Result;
@@ -10,15 +11,18 @@ use kafka_protocol::messages::{
     JoinGroupRequest, JoinGroupResponse, OffsetCommitRequest, OffsetCommitResponse,
     SyncGroupRequest, SyncGroupResponse,
 };
+use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use sq_config::GroupConfig;
 use sq_coordinator::group::{
     Catalog, CheckedPattern, Client, Committer, Context, Effects, Groups, MAX_ID_BYTES, MatchJob,
     Matches, Record, Ticket,
 };
+use sq_coordinator::lag::RecentDepartures;
 use sq_coordinator::pattern::PatternError;
 use sq_coordinator::share;
 use sq_meta::AclVersion;
+use sq_protocol::admin::lag::Departures;
 use sq_protocol::batch::decoding::Decoding;
 use sq_roll::internal::ExpiryClock;
 use sq_security::{Principal, Security};
@@ -39,6 +43,8 @@ pub(crate) type GroupCoordinator = Coordinator<GroupMachine>;
 pub(crate) struct Shared {
     config: GroupConfig,
     pub(super) matcher: Arc<Matcher>,
+    departures: Mutex<RecentDepartures>,
+    rebalances: AtomicU64,
 }
 
 /// The groups of one shard, and the requests that wait for a rebalance.
@@ -171,6 +177,16 @@ impl Shard<GroupMachine> {
         self.write(effects.records.iter().map(Record::to_value));
         if effects.records.iter().any(Record::needs_sync) {
             self.log.require_sync();
+        }
+        let shared = &self.env.shared;
+        if effects.rebalances > 0 {
+            shared.rebalances.fetch_add(effects.rebalances, Relaxed);
+        }
+        for departure in effects.departures {
+            shared
+                .departures
+                .lock()
+                .add(self.env.clock.wall_ms(), departure);
         }
         for job in effects.matches {
             let result =
@@ -306,6 +322,8 @@ impl GroupCoordinator {
             shared: Shared {
                 config,
                 matcher: Matcher::new(Arc::clone(&host), executor),
+                departures: Mutex::default(),
+                rebalances: AtomicU64::new(0),
             },
             host,
             used_bytes: 0.into(),
@@ -339,6 +357,16 @@ impl GroupCoordinator {
             }
         });
         queued.await
+    }
+
+    /// Who has lately left each group.
+    pub(crate) fn departures(&self, wall_ms: u64) -> BTreeMap<String, Vec<Departures>> {
+        self.env.shared.departures.lock().by_group(wall_ms)
+    }
+
+    /// The number of rebalances since the start.
+    pub(crate) fn rebalances(&self) -> u64 {
+        self.env.shared.rebalances.load(Relaxed)
     }
 
     /// The ACLs in force. `None` if authorization is off.

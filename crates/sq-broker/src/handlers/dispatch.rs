@@ -325,7 +325,7 @@ async fn wait_for(mut turn: watch::Receiver<bool>) {
 fn client(context: &RequestContext) -> fetch::Client<'_> {
     fetch::Client {
         user: context.session.principal.as_str(),
-        meter: context.meter.as_deref(),
+        meter: context.meter.as_ref(),
         session: Some(&context.session),
     }
 }

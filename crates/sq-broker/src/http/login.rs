@@ -10,6 +10,7 @@ use base64::prelude::BASE64_STANDARD;
 use parking_lot::Mutex;
 use ring::rand::{SystemRandom, generate};
 use sq_coordinator::group::GroupSummary;
+use sq_protocol::admin::lag::GroupLag;
 use sq_security::{Grant, Operation, Principal, Resource, Session};
 use sq_sim::Instant;
 use subtle::ConstantTimeEq;
@@ -42,6 +43,12 @@ impl Viewer<'_> {
     /// Removes the offsets and assignments of hidden topics. Returns whether the group itself is visible.
     pub(super) fn filter_group(&self, group: &mut GroupSummary) -> bool {
         group.retain_topics(|topic| self.sees_topic(topic));
+        self.sees_group(&group.id)
+    }
+
+    /// Like [`filter_group`](Self::filter_group).
+    pub(super) fn filter_lag(&self, group: &mut GroupLag) -> bool {
+        group.topics.retain(|topic, _| self.sees_topic(topic));
         self.sees_group(&group.id)
     }
 

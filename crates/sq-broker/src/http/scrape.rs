@@ -1,8 +1,10 @@
 //! `/metrics`: the recorded metrics, and gauges read from the broker's state.
 
 mod clients;
+mod groups;
 mod incidents;
 mod metadata;
+mod process;
 mod shares;
 mod traffic;
 mod undo;
@@ -13,7 +15,6 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use prometheus_client::metrics::gauge::ConstGauge;
-use sq_coordinator::group::{GroupSummary, LogRanges};
 use sq_meta::MemberState;
 use sq_replication::membership::{Cluster, Quorum};
 use sq_replication::{Racks, Replicator};
@@ -31,16 +32,17 @@ pub(super) async fn collect(inspector: &Arc<Inspector>, viewer: &Viewer<'_>) -> 
             .in_time(inspector.local_groups(None))
             .await
             .unwrap_or_default();
+        let mut lags = broker.lag.measure(&groups).await;
+        lags.retain_mut(|group| viewer.filter_lag(group));
         groups.retain_mut(|group| viewer.filter_group(group));
-        let logs = inspector.log_ranges(&groups).await;
         inspector.measure_shares(&mut groups).await;
-        (logs, groups)
+        (lags, groups)
     };
     let newer_metadata = async {
         let state = broker.meta.applied().keep();
         broker.topics.data_dir().newer_metadata(&state).await
     };
-    let ((logs, groups), usage, quorum, transactions, set_aside, newer_metadata, journal_disk) = tokio::join!(
+    let ((lags, groups), usage, quorum, transactions, set_aside, newer_metadata, journal_disk) = tokio::join!(
         groups,
         inspector.ask::<Usage>(broker.meta.broker(), &Query::Usage),
         inspector.in_time(broker.meta.quorum()),
@@ -81,7 +83,7 @@ pub(super) async fn collect(inspector: &Arc<Inspector>, viewer: &Viewer<'_>) -> 
     }
     scrape.raft(quorum.flatten());
     scrape.metadata(metadata_bytes.flatten());
-    scrape.groups(&groups, &logs);
+    scrape.groups(&lags);
     scrape.shares(&groups);
     if let Some(usage) = usage {
         scrape.storage(usage, viewer);
@@ -132,6 +134,7 @@ impl Scrape<'_> {
         );
         if let Some(metrics) = &broker.metrics {
             metrics.export(out);
+            process::export(metrics.started_ms, out);
         }
         out.counter(
             "authentication_failures",
@@ -586,41 +589,6 @@ impl Scrape<'_> {
         }
     }
 
-    fn groups(&mut self, groups: &[GroupSummary], logs: &LogRanges) {
-        self.out
-            .gauge("groups", "Groups coordinated by this broker", groups.len());
-        let members = self.largest(
-            groups
-                .iter()
-                .map(|group| ([&*group.id], group.members.len() as u64)),
-        );
-        self.out
-            .gauges("group_members", "Members of a group", ["group"], members);
-        let totals = groups.iter().flat_map(|group| {
-            let lag = move |topic| Some(([&*group.id, topic], group.topic_lag(topic, logs)?));
-            group.topics().into_iter().filter_map(lag)
-        });
-        let totals: Vec<_> = totals.collect();
-        let records = self.largest(totals.iter().map(|(labels, lag)| (*labels, lag.records)));
-        self.out.gauges(
-            "group_lag_records",
-            "Records after the committed offsets, or after the log start where there is none",
-            ["group", "topic"],
-            records,
-        );
-        let records = self.largest(
-            totals
-                .iter()
-                .map(|(labels, lag)| (*labels, lag.uncommitted)),
-        );
-        self.out.gauges(
-            "group_uncommitted_records",
-            "The part of the lag in partitions without a committed offset",
-            ["group", "topic"],
-            records,
-        );
-    }
-
     fn storage(&mut self, mut usage: Usage, viewer: &Viewer<'_>) {
         if let Some((total, free)) = usage.disk {
             self.out
@@ -655,8 +623,17 @@ impl Scrape<'_> {
         &mut self,
         rows: impl Iterator<Item = ([&'r str; N], u64)>,
     ) -> Vec<([String; N], u64)> {
+        self.first_by(rows, Reverse)
+    }
+
+    /// Keeps the `http.max_series` values with the lowest `rank`.
+    fn first_by<'r, const N: usize, R: Ord>(
+        &mut self,
+        rows: impl Iterator<Item = ([&'r str; N], u64)>,
+        rank: fn(u64) -> R,
+    ) -> Vec<([String; N], u64)> {
         let (mut rows, limit): (Vec<_>, _) = (rows.collect(), self.broker.settings.http.max_series);
-        rows.sort_unstable_by_key(|(labels, value)| (Reverse(*value), *labels));
+        rows.sort_unstable_by_key(|(labels, value)| (rank(*value), *labels));
         self.omitted += rows.len().saturating_sub(limit);
         rows.into_iter()
             .take(limit)

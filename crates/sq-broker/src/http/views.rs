@@ -319,7 +319,7 @@ impl<'a> View<'a> {
                 "committed": position.committed,
                 "end": position.range.map(|(_, end)| end),
                 "lag": position.lag().map(|lag| lag.records),
-                "owner": group.owner(topic, position.partition),
+                "owner": group.owner(topic, position.partition).and_then(|index| group.members.get(index)),
             })
         });
         rows.collect()

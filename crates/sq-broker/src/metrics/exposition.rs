@@ -17,11 +17,16 @@ pub(crate) struct Exposition(Registry);
 
 impl Exposition {
     pub(crate) fn new() -> Self {
-        Self(Registry::with_prefix("sq"))
+        Self(Registry::default())
     }
 
     pub(crate) fn metric(&mut self, name: &str, help: &str, metric: impl Metric) {
-        self.0.register(name, help, metric);
+        self.0.register(format!("sq_{name}"), help, metric);
+    }
+
+    /// Its name gains `process_` instead.
+    pub(crate) fn process(&mut self, name: &str, help: &str, metric: impl Metric) {
+        self.0.register(format!("process_{name}"), help, metric);
     }
 
     pub(crate) fn gauge(&mut self, name: &str, help: &str, value: impl TryInto<i64>) {

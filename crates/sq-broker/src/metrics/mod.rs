@@ -19,6 +19,7 @@ use kafka_protocol::ResponseError;
 use parking_lot::Mutex;
 use prometheus_client::metrics::histogram::Histogram;
 use sq_meta::{PartitionId, TopicId};
+use sq_protocol::table::{AnyResponse, ApiId};
 use sq_roll::Node;
 use sq_sim::{Clock, task};
 
@@ -38,6 +39,8 @@ use timeline::Timelines;
 #[derive(Debug)]
 pub(crate) struct Metrics {
     node: Node,
+    /// The Unix time of the start.
+    pub(crate) started_ms: u64,
     requests: RequestMetrics,
     rolls: RollMetrics,
     produce: Mutex<ProduceMetrics>,
@@ -80,6 +83,7 @@ impl Metrics {
         });
         Some(Arc::new(Self {
             node: node.clone(),
+            started_ms: clock.wall_ms(),
             requests: RequestMetrics::default(),
             rolls,
             produce: Mutex::default(),
@@ -102,6 +106,10 @@ impl Metrics {
             let traffic = [0, 0, response_bytes as u64];
             self.produce.lock().throughput.record(None, now, traffic);
         }
+    }
+
+    pub(crate) fn count_errors(&self, api: ApiId, response: &AnyResponse) {
+        response.for_each_error(&mut |code| self.requests.count_error(api, code));
     }
 
     /// Counts a client connection until the result is dropped.

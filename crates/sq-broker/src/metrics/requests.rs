@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use kafka_protocol::ResponseError;
+use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::histogram::Histogram;
 use sq_protocol::table::ApiId;
@@ -47,6 +49,8 @@ struct ApiMetrics {
     request_bytes: Counter,
     response_bytes: Counter,
     duration: Histogram,
+    /// By code.
+    errors: Mutex<BTreeMap<i16, u64>>,
 }
 
 impl Default for RequestMetrics {
@@ -57,6 +61,7 @@ impl Default for RequestMetrics {
             request_bytes: Counter::default(),
             response_bytes: Counter::default(),
             duration: latency_histogram(),
+            errors: Mutex::default(),
         };
         Self {
             apis: ApiId::ALL
@@ -76,6 +81,12 @@ impl RequestMetrics {
             api.response_bytes.inc_by(response_bytes as u64);
             api.duration
                 .observe(now.saturating_sub(start.at).as_secs_f64());
+        }
+    }
+
+    pub(super) fn count_error(&self, api: ApiId, code: i16) {
+        if let Some(api) = self.apis.get(&api.key()) {
+            *api.errors.lock().entry(code).or_default() += 1;
         }
     }
 
@@ -101,6 +112,24 @@ impl RequestMetrics {
             "Bytes sent",
             ["api"],
             rows(|api| &api.response_bytes),
+        );
+        let errors = self.apis.values().flat_map(|api| {
+            let counts = api.errors.lock().clone().into_iter();
+            counts.filter_map(|(code, count)| {
+                Some((
+                    [
+                        api.name.clone(),
+                        format!("{:?}", ResponseError::try_from_code(code)?),
+                    ],
+                    count,
+                ))
+            })
+        });
+        out.counters(
+            "request_errors",
+            "Error codes in responses",
+            ["api", "error"],
+            errors,
         );
         let durations = used().map(|api| ([api.name.clone()], api.duration.clone()));
         out.family(

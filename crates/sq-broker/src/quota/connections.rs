@@ -32,6 +32,8 @@ pub(crate) struct Activity {
     idle_since: AtomicU64,
     /// The task that serves it.
     pub(crate) task: OnceLock<AbortHandle>,
+    /// The name and version of its client library.
+    pub(crate) software: OnceLock<Box<[String; 2]>>,
 }
 
 impl Activity {
@@ -40,6 +42,7 @@ impl Activity {
             opened: now,
             idle_since: AtomicU64::new(0),
             task: OnceLock::new(),
+            software: OnceLock::new(),
         })
     }
 

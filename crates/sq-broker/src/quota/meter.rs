@@ -28,6 +28,8 @@ pub(super) const MAX_WAIT: Duration = Duration::from_secs(20);
 /// The longest wait of any request. aiokafka ignores throttle times, and gives up after 40 seconds.
 const MAX_HOLD: Duration = Duration::from_secs(30);
 
+const LATELY: Duration = Duration::from_secs(5);
+
 /// A fetch returns at most this much of its rate, so that none starts a long debt.
 const FETCH_SECONDS: f64 = 0.5;
 
@@ -63,6 +65,7 @@ pub(crate) struct Meter {
     pub(super) changes: watch::Receiver<()>,
     /// The end of the time that has been counted as throttled.
     pub(super) throttled_until: Mutex<Instant>,
+    pub(super) created_at: Instant,
     pub(super) pacing: Mutex<Pacing>,
     /// The size of the next fetch, if an earlier one suggests it.
     pub(super) expected_fetch_bytes: AtomicUsize,
@@ -76,6 +79,12 @@ impl Meter {
 
     fn is_outdated(&self) -> bool {
         self.changes.has_changed().unwrap_or(false)
+    }
+
+    /// Whether a quota has lately held this connection back.
+    pub(crate) fn was_throttled(&self, now: Instant) -> bool {
+        let until = *self.throttled_until.lock();
+        until > self.created_at && now < until + LATELY
     }
 
     pub(crate) fn timer(&self) -> Option<&Arc<WorkTimer>> {

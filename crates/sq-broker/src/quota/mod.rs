@@ -128,6 +128,7 @@ impl Quotas {
             timer,
             changes,
             throttled_until: Mutex::new(now),
+            created_at: now,
             pacing: Mutex::new(steady::Pacing::new(now)),
             expected_fetch_bytes: 0.into(),
             clock: Arc::clone(&self.clock),
@@ -164,6 +165,11 @@ impl Quotas {
     /// How many connections were closed for a reason.
     pub(crate) fn closures(&self, closure: Closure) -> u64 {
         self.slots.closures(closure)
+    }
+
+    /// The number of connections by the name and version of their client library.
+    pub(crate) fn software(&self) -> std::collections::BTreeMap<[String; 2], u64> {
+        self.slots.software()
     }
 
     /// The addresses with the most connections.

@@ -209,6 +209,24 @@ impl Slots {
         closures.get(&closure).map_or(0, |(count, _)| *count)
     }
 
+    pub(super) fn software(&self) -> BTreeMap<[String; 2], u64> {
+        let (table, mut counts) = (self.table.lock(), BTreeMap::<_, u64>::new());
+        for place in table
+            .places
+            .values()
+            .filter(|place| matches!(place.state, State::Admitted { .. }))
+        {
+            let software = place.activity.software.get();
+            let labels =
+                software.map_or(["unknown"; 2], |both| both.each_ref().map(String::as_str));
+            *counts.entry(labels).or_default() += 1;
+        }
+        counts
+            .into_iter()
+            .map(|(labels, count)| (labels.map(str::to_owned), count))
+            .collect_map()
+    }
+
     /// The addresses and their numbers of connections, the largest first.
     pub(super) fn addresses(&self) -> Vec<(IpAddr, usize)> {
         let table = self.table.lock();

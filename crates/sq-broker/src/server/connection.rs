@@ -445,7 +445,10 @@ impl Connection {
                     return Err(ConnectionError::Expired(self.session.principal.clone()));
                 }
                 (Admission::Reauthenticate, Ok(frame)) => return Ok(Some(frame)),
-                (_, Ok(frame)) => self.begin(frame, bytes, &mut stop).await?,
+                (_, Ok(frame)) => {
+                    login::note_software(slot, &frame);
+                    self.begin(frame, bytes, &mut stop).await?
+                }
                 (_, Err(error)) => (self.refuse(error)?, None),
             };
             let mut room = std::pin::pin!(self.responses.room());
@@ -669,6 +672,7 @@ impl Connection {
             filter: None,
             listing_turns: listing.is_some().then(|| broker.listing_turns.clone()),
             meter: meter.clone(),
+            metrics: broker.metrics.clone(),
             share_sessions: Arc::clone(&self.share_sessions),
         };
         match verdict {

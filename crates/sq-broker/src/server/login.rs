@@ -204,6 +204,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Login<'_, S> {
             if is_for(ApiId::SaslHandshake, &frame) {
                 return Ok(RequestFrame::new(frame)?);
             }
+            if let Ok(request) = RequestFrame::new(frame.clone()) {
+                note_software(self.env.slot, &request);
+            }
             let response = answer_api_versions(frame).ok_or(LoginError::Unexpected)?;
             self.env.slot.advance(Stage::Negotiating);
             sq_protocol::write_frame(&mut self.stream, &response).await?;
@@ -335,6 +338,20 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Login<'_, S> {
 /// Only the errors of an expected API are reported, because any other frame may be a bare password.
 pub(super) fn is_for(api: ApiId, frame: &[u8]) -> bool {
     RequestHead::parse(frame).is_ok_and(|head| head.api == api)
+}
+
+/// Remembers the client library that an `ApiVersions` request names (KIP-511).
+pub(super) fn note_software(slot: &Slot, frame: &RequestFrame) {
+    if frame.head().api == ApiId::ApiVersions
+        && let Ok((_, AnyRequest::ApiVersions(body))) = frame.clone().decode()
+        && !body.client_software_name.is_empty()
+    {
+        let both = [&body.client_software_name, &body.client_software_version];
+        let _ = slot
+            .activity
+            .software
+            .set(Box::new(both.map(|text| sq_util::quote::quote(text))));
+    }
 }
 
 /// `None` unless the frame is an `ApiVersions` request that can be answered.

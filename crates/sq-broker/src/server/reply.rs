@@ -15,6 +15,7 @@ use tokio::sync::watch;
 
 use crate::handlers::authorize::ResponseFilter;
 use crate::handlers::{Answering, ProduceFailed, Produced, Started};
+use crate::metrics::Metrics;
 use crate::quota::Meter;
 use crate::share::Sessions;
 use crate::turns::ListingTurns;
@@ -82,6 +83,7 @@ pub(super) struct Responder {
     pub(super) filter: Option<ResponseFilter>,
     pub(super) listing_turns: Option<ListingTurns>,
     pub(super) meter: Option<Arc<Meter>>,
+    pub(super) metrics: Option<Arc<Metrics>>,
     pub(super) share_sessions: Arc<Sessions>,
 }
 
@@ -93,6 +95,9 @@ impl Responder {
         if let Some(time_ms @ 1..) = self.meter.map(|m| m.throttle_time_ms(self.head.api)) {
             body.set_throttle_time_ms(time_ms);
             self.share_sessions.throttle(time_ms);
+        }
+        if let Some(metrics) = &self.metrics {
+            metrics.count_errors(self.head.api, &body);
         }
         let encoded = self.head.encode_response(body)?;
         Ok(Reply::new(encoded, memory))

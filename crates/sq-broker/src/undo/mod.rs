@@ -29,6 +29,7 @@ use sq_sim::{Clock, Instant};
 use sq_storage::TopicName;
 
 use crate::topics::{TopicMap, Topics};
+pub(crate) use plan::remaining_ms;
 
 /// The pause between the checks of a broker while anything is held.
 const ROUND: Duration = Duration::from_millis(250);

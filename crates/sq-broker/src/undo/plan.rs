@@ -24,7 +24,7 @@ pub(super) fn has_ended(at_ms: Option<u64>, now_ms: u64, window_ms: u64) -> bool
 }
 
 /// The least time that is left. Up to a tick may have passed since `now_ms`.
-pub(super) fn remaining_ms(at_ms: Option<u64>, now_ms: u64, window_ms: u64) -> u64 {
+pub(crate) fn remaining_ms(at_ms: Option<u64>, now_ms: u64, window_ms: u64) -> u64 {
     let age_ms = |at_ms| now_ms.saturating_sub(at_ms) + tick_ms(window_ms);
     window_ms.saturating_sub(at_ms.map_or(0, age_ms))
 }

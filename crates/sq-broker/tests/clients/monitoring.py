@@ -113,7 +113,10 @@ def test_prometheus(sq: Path, directory: Path) -> None:
         run(broker.sq, "consume", "orders", "-n1", f"--bootstrap={broker.bootstrap}")
         # Only an address with a connection has a series.
         idle = socket.create_connection(("127.0.0.1", broker.port))
-        wait_until(lambda: "sq_address_connections{" in http.body("/metrics"), "the connection is counted")
+        # ApiVersions v3, from version 1.0 of the library `lib`.
+        idle.sendall(b"\0\0\0\x14\0\x12\0\3\0\0\0\1\0\0\0\4lib\x041.0\0")
+        software = 'sq_client_software_connections{name="lib",version="1.0"}'
+        wait_until(lambda: http.metrics().get(software) == 1, "the connection is counted")
         assert (http.body("/healthz"), http.body("/readyz"), http.get("/other")[0]) == ("ok\n", "ready\n", 404)
         subprocess.run(["promtool", "check", "metrics"], input=http.body("/metrics").encode(), check=True)
         exported = set(re.findall(r"(?m)^sq_\w+", http.body("/metrics")))
@@ -122,8 +125,10 @@ def test_prometheus(sq: Path, directory: Path) -> None:
         # certificates.py checks these.
         exported |= set(re.findall(r"sq_certificate_\w+", METRICS))
         exported |= oauth_metrics(sq, directory / "oauth")
-        # The end of this test checks that one.
-        exported.add("sq_sudden_expiry_bytes")
+        # The end of this test checks these.
+        exported |= {"sq_sudden_expiry_bytes", "sq_group_last_missed_seconds"}
+        # Only a group that is not behind, or that gains, has it.
+        exported.add("sq_group_catch_up_seconds")
         families = {re.sub("_(bucket|sum|count)$", "", name) for name in exported}
         documented = set(re.findall(r"`(sq_\w+)`", METRICS))
         assert families == documented, families ^ documented
@@ -136,6 +141,14 @@ def test_prometheus(sq: Path, directory: Path) -> None:
             'sum(sq_requests_total{api="Produce"}) - sum(sq_produce_errors_total)': 40,
             'sq_produce_errors_total{error="MessageTooLarge"}': 1,
             f'sq_group_lag_records{{topic="orders", group={json.dumps(MARKUP)}}}': 25,
+            'sq_group_lag_cause{cause="no-members"} + on (group) sq_group_missed_records': 1,
+            "sq_group_lag_seconds >= bool 0": 1,
+            'sq_groups_by_state{type="classic", state="Empty"} + on (instance) sq_group_rebalances_total': 1,
+            'sq_request_errors_total{api="Produce", error="MessageTooLarge"}': 1,
+            "process_cpu_seconds_total > bool 0": 1,
+            "(process_resident_memory_bytes > 1e6) < bool process_virtual_memory_bytes": 1,
+            "(process_open_fds > 3) < bool process_max_fds": 1,
+            "abs(time() - process_start_time_seconds - sq_uptime_seconds) < bool 60": 1,
             'sq_rolls_total{trigger="size"}': 2,
             "sq_roll_stall_seconds_count": 2,
             "sq_disk_sync_seconds_count > bool 40": 1,
@@ -160,8 +173,14 @@ def test_prometheus(sq: Path, directory: Path) -> None:
         assert sudden not in http.metrics()
         run(broker.sq, "topic", "alter", "orders", "--config=retention.ms=30", f"--bootstrap={broker.bootstrap}")
         wait_until(lambda: http.metrics().get(sudden, 0) > 40_000, "the sudden expiry is exported")
+
+        def values(metric: str) -> list[float]:
+            return [value for name, value in http.metrics().items() if name.startswith(metric)]
+
+        wait_until(lambda: values("sq_group_missed_records") == [25], "the missed records are exported")
+        assert len(values("sq_group_last_missed_seconds")) == 1 and values("sq_group_catch_up_seconds") == [0]
         run(broker.sq, "topic", "undo", "orders", "--yes", f"--bootstrap={broker.bootstrap}")
-        assert sudden not in http.metrics()
+        assert sudden not in http.metrics() and values("sq_group_missed_records") == [0]
         broker.stop()
 
 
@@ -172,9 +191,9 @@ def test_limits(sq: Path, directory: Path) -> None:
         for offset in (3, 1, 2):
             commit({"bootstrap.servers": broker.bootstrap}, "\n" + "é" * 1000 + str(offset), wide=offset)
         metrics = http.metrics()
-        assert [value for name, value in metrics.items() if name.startswith("sq_group_lag")] == [4, 3]
+        assert [value for name, value in metrics.items() if name.startswith("sq_group_lag_records")] == [4, 3]
         assert sum(name.startswith("sq_client_requests") for name in metrics) <= 2
-        assert metrics["sq_omitted_series"] == 3 and max(map(len, metrics)) < 300
+        assert metrics["sq_omitted_series"] == 8 and max(map(len, metrics)) < 300
         assert [len(http.api("topic", name="wide", page=page)["partitions"]) for page in (0, 1, 2**63)] == [50, 10, 10]
         assert [http.get(f"/api/partition?name=wide&partition={n}")[0] for n in (59, 60, -1)] == [200, 404, 400]
 
@@ -485,7 +504,7 @@ def test_cluster(sq: Path, directory: Path) -> None:
             return sum(value for name, value in samples if name.startswith(prefix))
 
         wait_until(lambda: all(map(shows_everything, ports.values())), "every broker shows rolls and lag")
-        wait_until(lambda: total("sq_group_lag") == sum(lags), "each lag is exported once")
+        wait_until(lambda: total("sq_group_lag_records") == sum(lags), "each lag is exported once")
         wait_until(lambda: total("sq_under_") == 0 and total("sq_raft_is_leader") == 1, "metrics are healthy")
         cluster.kill(3)
         wait_until(lambda: total("sq_under_replicated_partitions") == total("sq_leader_") > 0, "replicas are missed")
@@ -508,7 +527,8 @@ def test_stuck_consumer(sq: Path, directory: Path) -> None:
         groups, settings = ("classic", "consumer"), {"bootstrap.servers": cluster.bootstrap}
         for group in groups:
             commit(settings, group, orders=7)
-            consumer = Consumer(settings | {"group.id": group, "group.protocol": group, "enable.auto.commit": False})
+            own = {"group.id": group, "group.protocol": group, "auto.offset.reset": "earliest"}
+            consumer = Consumer(settings | own | {"enable.auto.commit": False})
             consumers.enter_context(closing(consumer)).subscribe(["orders"])
 
         def shows(http: Http, group: str, has_owner: bool) -> bool:
@@ -525,7 +545,7 @@ def test_stuck_consumer(sq: Path, directory: Path) -> None:
                 described = json.loads(cluster.run("group", "describe", group, "--json"))
                 assert described["lag"] == 500 and bool(described["partitions"][1]["member"]) == has_owner
             assert [row["lag"] for row in json.loads(cluster.run("group", "list", "--json"))] == [500, 500]
-            wait_until(lambda: exported("sq_group_lag") == exported("sq_group_unc") == [500, 500], "it is exported")
+            wait_until(lambda: exported("sq_group_lag_records") == exported("sq_group_unc") == [500, 500], "it is exported")
             consumers.close()
         for group in groups:
             cluster.run("group", "reset", group, "--topic=orders", "--partition=1", "--to-latest")
@@ -607,6 +627,7 @@ def test_login(sq: Path, directory: Path) -> None:
         assert traffic(checkout, "produced_records") == {"open": 5}
         assert {key for user in checkout.api("users") for key in user} == {"name", "iterations", "acls"}
         assert checkout.metrics()["sq_authentication_failures_total"] == 1
+        assert 'sq_client_software_connections{name="confluent-kafka-python"' in checkout.body("/metrics")
         with prometheus(directory, anonymous, job_settings) as server:
             wait_until(lambda: query(server, "sum(sq_group_lag_records)") == [28], "Prometheus sees every group")
         check_browser_login(secured, anonymous)

@@ -75,6 +75,7 @@ SUITES = (
     Suite("debezium standalone", "debezium.py", CLUSTER, 60, whole=True),
     Suite("debezium cluster", "debezium.py --nodes=3", CLUSTER, 70, whole=True),
     Suite("security", "security.py", LIGHT, 10),
+    Suite("lag_causes", "lag_causes.py", LIGHT, 80),
     Suite("lag_monitors", "lag_monitors.py", CLUSTER, 60),
     Suite("certificates", "certificates.py", CLUSTER, 120, whole=True),
     Suite("connections", "connections.py --releases={releases}", CLUSTER, 60),

@@ -468,6 +468,8 @@ fn the_cli_resets_describes_and_deletes_a_group() {
 
 #[test]
 fn the_cli_shows_the_backlog_of_a_partition_without_a_commit() {
+    use serde_json::json;
+
     block_on(async {
         let broker = TestBroker::start().await;
         let mut client = loaded(&broker).await;
@@ -491,8 +493,9 @@ fn the_cli_shows_the_backlog_of_a_partition_without_a_commit() {
         let described = sq_json(&broker, "group describe g");
         assert_eq!([&described["lag"], &described["uncommitted"]], [3, 3]);
         assert_eq!(
-            described["partitions"][1],
-            serde_json::json!({"topic": "t", "partition": 1, "committed": null, "end": 3, "lag": 3, "member": "m"})
+            ["partition", "committed", "end", "lag", "member"]
+                .map(|field| &described["partitions"][1][field]),
+            [&json!(1), &json!(null), &json!(3), &json!(3), &json!("m")]
         );
         assert_eq!(sq_json(&broker, "group list")[0]["lag"], 3);
         assert_eq!(sq_json(&broker, "topic describe t")["groups"][0]["lag"], 3);

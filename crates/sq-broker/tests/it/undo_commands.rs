@@ -109,6 +109,47 @@ fn a_reset_returns_after_commits_and_a_restart() {
 }
 
 #[test]
+fn missed_records_outlast_a_restart_and_return_by_the_printed_command() {
+    in_both_modes(|broker| {
+        broker.commit(3);
+        broker.sq("group reset done --topic t --to-latest").unwrap();
+        broker
+            .sq("topic trim t -p 0 --before-offset 8 --yes")
+            .unwrap();
+        let missed =
+            |broker: &Broker, id| broker.json(&format!("group describe {id}"))["missed"].clone();
+        assert_eq!([missed(&broker, "g"), missed(&broker, "done")], [5, 0]);
+        broker.commit(10);
+        let broker = broker.kill_and_restart();
+        let described = broker.json("group describe g");
+        assert_eq!([&described["missed"], &described["lag"]], [5, 0]);
+
+        broker.sq("group undo g --missed").unwrap();
+        assert_eq!(
+            broker.column("topic describe t", "start_offset"),
+            json!([8, 0])
+        );
+        let advice = described["missed_explanation"].as_str().unwrap();
+        let (command, _) = advice
+            .split('`')
+            .nth(1)
+            .unwrap()
+            .split_once(" --bootstrap")
+            .unwrap();
+        broker.sq(command.strip_prefix("sq ").unwrap()).unwrap();
+        // What the group had read stays deleted.
+        assert_eq!(
+            broker.column("topic describe t", "start_offset"),
+            json!([3, 0])
+        );
+        let described = broker.json("group describe g");
+        assert_eq!([&described["missed"], &described["lag"]], [0, 7]);
+        assert_eq!(described["cause"], "no-members");
+        broker.sq("group undo g --missed --yes").unwrap_err();
+    });
+}
+
+#[test]
 fn an_unknown_tools_reset_is_offered_as_a_candidate() {
     in_both_modes(|broker| {
         for offset in [3, 9, 10] {

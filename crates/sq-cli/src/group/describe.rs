@@ -1,5 +1,7 @@
 //! `sq group describe`.
 
+use std::time::Duration;
+
 use anyhow::{Context, Result};
 use kafka_protocol::ResponseError;
 use kafka_protocol::messages::{
@@ -8,11 +10,16 @@ use kafka_protocol::messages::{
 };
 use kafka_protocol::protocol::StrBytes;
 use serde_json::json;
-use sq_coordinator::group::{GroupSummary, Lag};
+use sq_coordinator::group::GroupSummary;
+use sq_protocol::admin::cluster::admin;
+use sq_protocol::admin::lag::{GroupLag, LagTotals, Obstacle};
+use sq_sim::{Clock, SystemClock};
 
-use super::{EARLIEST, LATEST, check_group, committed_offsets, share, survey};
+use super::{LATEST, UnknownGroup, check_group, committed_offsets, lag, share, survey};
 use crate::cluster_client::{ClusterClient, Route, text};
-use crate::output::{Format, Table, note};
+use crate::output::{Cell, Format, Table, note};
+
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 /// A group of either type.
 struct Description {
@@ -23,11 +30,16 @@ struct Description {
     assignment: GroupSummary,
 }
 
-pub(super) async fn run(client: &mut ClusterClient, group: &str, format: Format) -> Result<String> {
+pub(super) async fn run(
+    client: &mut ClusterClient,
+    context: &crate::Context,
+    group: &str,
+    format: Format,
+) -> Result<String> {
     let Description {
         summary,
         members,
-        mut assignment,
+        assignment,
     } = match describe_classic(client, group).await? {
         Some(description) => description,
         None => match share::find(client, group).await? {
@@ -35,88 +47,143 @@ pub(super) async fn run(client: &mut ClusterClient, group: &str, format: Format)
             None => describe_consumer(client, group).await?,
         },
     };
-    for ((topic, partition), offset) in committed_offsets(client, group).await? {
-        survey::add_commit(&mut assignment, &topic, partition, offset);
-    }
-    let (partitions, lag) = partition_table(client, &assignment).await?;
-    let (total_lag, uncommitted) = lag.map(|lag| (lag.records, lag.uncommitted)).unzip();
+    let report = measure(client, group, assignment).await?;
+    // An offline partition should not hide the others.
+    let totals = LagTotals::of(
+        report
+            .rows()
+            .map(|(_, row)| row)
+            .filter(|row| row.lag.is_some()),
+    );
     let rows = members
         .iter()
         .map(|row| row.each_ref().map(|name| present(name).into()));
     let member_table = Table::new(["member", "instance", "client", "host"]).with_rows(rows);
     let [kind, state, assignor] = summary.each_ref().map(present);
+    let [cause, missed] = lag::explain(&report).map(|text| text.map(|text| context.complete(text)));
+    let (partitions, summary) = (partition_table(&report), lag::Summary::of(&report));
     if format == Format::Json {
-        let object = json!({
-            "group": group, "type": kind, "state": state, "assignor": assignor, "lag": total_lag,
-            "uncommitted": uncommitted,
-            "partitions": partitions.json(), "members": member_table.json(),
+        let mut object = json!({
+            "group": group, "type": kind, "state": state, "assignor": assignor, "lag": totals.lag,
+            "uncommitted": totals.uncommitted, "explanation": cause, "missed_explanation": missed,
+            "partitions": partitions.json(), "members": member_table.json(), "departures": report.departures,
         });
+        if let Some(fields) = object.as_object_mut() {
+            fields.extend(summary.json().map(|(name, value)| (name.to_owned(), value)));
+        }
         return Ok(format!("{object}\n"));
     }
-    if let Some(records @ 1..) = uncommitted {
-        note(format_args!(
-            "a lag of {records} is in partitions without a committed offset; \
-             their consumer is stuck, has just started, or started at the latest offset"
-        ));
-    }
-    let mut summary = Table::new(["group", "type", "state", "assignor", "members", "lag"]);
-    summary.row([
+    let header = [
+        "group",
+        "type",
+        "state",
+        "assignor",
+        "members",
+        "lag",
+        "behind_ms",
+        "last_commit_ms",
+    ];
+    let head = Table::new(header).with_rows([[
         group.into(),
         kind.into(),
         state.into(),
         assignor.into(),
         members.len().into(),
-        total_lag.into(),
-    ]);
-    let mut tables = vec![summary.render(format), partitions.render(format)];
-    tables.extend((!members.is_empty()).then(|| member_table.render(format)));
-    Ok(tables.join("\n"))
-}
-
-/// The rows of the partitions, and the total of those whose lag is known.
-async fn partition_table(
-    client: &mut ClusterClient,
-    group: &GroupSummary,
-) -> Result<(Table<6>, Option<Lag>)> {
-    let logs = survey::log_ranges(client, group.topics()).await?;
-    let mut table = Table::new(["topic", "partition", "committed", "end", "lag", "member"]);
-    let mut known = Vec::new();
-    for topic in group.topics() {
-        for mut position in group.positions(topic, &logs) {
-            if position.range.is_none() {
-                // An offline or deleted partition should not hide the others.
-                match await_range(client, topic, position.partition).await {
-                    Ok(range) => position.range = range,
-                    Err(error) => {
-                        tracing::warn!(error = error.to_string(), "cannot get the end offset");
-                    }
-                }
-            }
-            known.extend(position.lag());
-            let owner = group.owner(topic, position.partition);
-            table.row([
-                topic.into(),
-                position.partition.into(),
-                position.committed.into(),
-                position.range.map(|(_, end)| end).into(),
-                position.lag().map(|lag| lag.records).into(),
-                owner.map(|[id, ..]| id.as_str()).into(),
-            ]);
-        }
+        totals.lag.into(),
+        Cell::millis(summary.behind_ms),
+        Cell::time_ms(summary.last_commit_ms),
+    ]]);
+    let mut parts = if format == Format::Plain {
+        vec![
+            head.first::<6>().render(format),
+            partitions.first::<6>().render(format),
+        ]
+    } else {
+        vec![head.render(format), partitions.render(format)]
+    };
+    parts.extend((!members.is_empty()).then(|| member_table.render(format)));
+    if format == Format::Terminal {
+        parts.extend(
+            [cause, missed]
+                .into_iter()
+                .flatten()
+                .map(|text| text + "\n"),
+        );
+    } else {
+        cause
+            .filter(|_| summary.cause.is_some())
+            .into_iter()
+            .chain(missed)
+            .for_each(note);
     }
-    Ok((table, (!known.is_empty()).then(|| known.into_iter().sum())))
+    Ok(parts.join("\n"))
 }
 
-/// Waits for a partition that is recovering or changing its leader.
-async fn await_range(
+/// Waits for partitions that are recovering or changing their leader, until one stays unavailable.
+async fn measure(
     client: &mut ClusterClient,
-    topic: &str,
-    partition: u32,
-) -> Result<Option<(u64, u64)>> {
-    let partition = partition.cast_signed();
-    let start = client.list_offset(topic, partition, EARLIEST).await?;
-    let end = client.list_offset(topic, partition, LATEST).await?;
-    Ok(survey::range(start, end))
+    id: &str,
+    mut group: GroupSummary,
+) -> Result<GroupLag> {
+    let deadline = client.deadline();
+    loop {
+        let command = admin::Lag {
+            group: Some(id.to_owned()),
+            topic: None,
+        };
+        let mut reports =
+            if let Some(reports) = lag::measured(client, Route::Coordinator(id), command).await? {
+                reports
+            } else {
+                group.offsets.clear();
+                for ((topic, partition), offset) in committed_offsets(client, id).await? {
+                    survey::add_commit(&mut group, &topic, partition, offset);
+                }
+                lag::unmeasured(client, std::slice::from_ref(&group)).await?
+            };
+        let report = reports.pop().with_context(|| UnknownGroup(id.to_owned()))?;
+        let absent = report
+            .rows()
+            .find(|(_, row)| row.obstacle == Some(Obstacle::Unavailable));
+        let Some((topic, row)) = absent.filter(|_| SystemClock.now() < deadline) else {
+            return Ok(report);
+        };
+        if client
+            .list_offset(topic, row.partition.cast_signed(), LATEST)
+            .await
+            .is_err()
+        {
+            return Ok(report);
+        }
+        SystemClock.sleep(RETRY_PAUSE).await;
+    }
+}
+
+/// Scripts rely on the first six columns.
+fn partition_table(group: &GroupLag) -> Table<8> {
+    let rows = group.rows().map(|(topic, row)| {
+        [
+            topic.into(),
+            row.partition.into(),
+            row.committed.into(),
+            row.range.map(|(_, end)| end).into(),
+            row.lag.into(),
+            group.owner(row).map(|[id, ..]| id.as_str()).into(),
+            Cell::millis(row.age_ms),
+            row.missed.map(|missed| missed.records).into(),
+        ]
+    });
+    Table::new([
+        "topic",
+        "partition",
+        "committed",
+        "end",
+        "lag",
+        "member",
+        "behind_ms",
+        "missed",
+    ])
+    .with_rows(rows)
 }
 
 /// The protocol sends an absent name as an empty string.

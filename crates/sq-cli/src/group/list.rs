@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 
 use anyhow::Result;
-use sq_coordinator::group::GroupSummary;
+use sq_protocol::admin::lag::GroupLag;
 
-use super::{all_groups, survey};
+use super::all_groups;
+use super::lag::{self, Summary};
 use crate::cluster_client::ClusterClient;
 use crate::context::Context;
 use crate::output::{Cell, Format, Table};
@@ -21,30 +22,42 @@ pub(super) async fn run(
         let table = Table::new(["group", "type", "state"]).with_rows(rows);
         return Ok(table.render(format));
     }
-    let lags = lags(client).await.unwrap_or_else(|error| {
-        context.note(format_args!("members and lag are missing: {error}"));
-        BTreeMap::new()
-    });
-    let rows = rows.map(|[id, kind, state]| {
-        let (members, lag) = lags.get(&id).copied().unzip();
-        let (members, lag) = (members.into(), lag.flatten().into());
-        [id.into(), kind.into(), state.into(), members, lag]
-    });
-    let table = Table::new(["group", "type", "state", "members", "lag"]).with_rows(rows);
-    Ok(table.render(format))
-}
-
-/// The number of members and the lag of each group.
-async fn lags(client: &mut ClusterClient) -> Result<BTreeMap<String, (usize, Option<u64>)>> {
-    let mut groups = Vec::new();
-    for (_, route) in client.every_broker().await? {
-        groups.extend(survey::groups(client, route).await?);
+    let mut lags = BTreeMap::new();
+    for (id, route) in client.every_broker().await? {
+        match lag::of_broker(client, route, None).await {
+            Ok(groups) => lags.extend(groups.into_iter().map(|group| (group.id.clone(), group))),
+            Err(error) => context.note(format_args!(
+                "members and lag of broker {id}'s groups are missing: {error}"
+            )),
+        }
     }
-    let topics = groups.iter().flat_map(GroupSummary::topics).collect();
-    let ranges = survey::log_ranges(client, topics).await?;
-    let lags = groups.iter().map(|group| {
-        let lag = group.lag(&ranges).map(|lag| lag.records);
-        (group.id.clone(), (group.members.len(), lag))
+    let rows = rows.map(|[id, kind, state]| {
+        let group: Option<&GroupLag> = lags.get(&id);
+        let summary = group.map_or_default(Summary::of);
+        [
+            id.into(),
+            kind.into(),
+            state.into(),
+            group.map(|group| group.members.len()).into(),
+            group.and_then(|group| group.totals().lag).into(),
+            Cell::millis(summary.behind_ms),
+            Cell::millis(summary.catch_up_ms),
+            Cell::time_ms(summary.last_commit_ms),
+            summary.missed.into(),
+            summary.cause.into(),
+        ]
     });
-    Ok(lags.collect())
+    let header = [
+        "group",
+        "type",
+        "state",
+        "members",
+        "lag",
+        "behind_ms",
+        "catch_up_ms",
+        "last_commit_ms",
+        "missed",
+        "cause",
+    ];
+    Ok(Table::new(header).with_rows(rows).render(format))
 }

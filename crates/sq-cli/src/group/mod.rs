@@ -2,7 +2,9 @@
 
 mod delete_offsets;
 mod describe;
+pub(crate) mod lag;
 mod list;
+mod missed;
 mod reset;
 pub(crate) mod share;
 pub(crate) mod survey;
@@ -35,9 +37,9 @@ type ByPartition<T> = BTreeMap<(String, i32), T>;
 /// The `sq group` subcommands.
 #[derive(Clone, Debug, Subcommand)]
 pub enum GroupCommand {
-    /// List groups with their type and state and, on a terminal or as JSON, members and lag.
+    /// List groups with their type and state and, on a terminal or as JSON, members, lag and its cause.
     List(Broker),
-    /// Show a group's members, and each partition's committed offset, lag and owner. For a share group,
+    /// Show how far behind a group is and why, its members, and each partition's committed offset, lag and owner. For a share group,
     /// show its backlog and the records that ran out of deliveries.
     Describe {
         /// The group id.
@@ -64,7 +66,7 @@ pub enum GroupCommand {
     /// Delete a group's offsets for topics that it no longer reads, and print them.
     #[command(alias = "offset-delete")]
     DeleteOffsets(DeleteOffsetsArgs),
-    /// Bring back a group's offsets from before a deletion or a reset.
+    /// Bring back a group's offsets from before a deletion or a reset, or the records that it has missed.
     Undo(undo::UndoGroupArgs),
 }
 
@@ -79,8 +81,9 @@ impl GroupCommand {
                 .await
             }
             Self::Describe { group, broker } => {
+                let context = broker.context();
                 connected(&broker, async |client| {
-                    describe::run(client, &group, format.get()).await
+                    describe::run(client, &context, &group, format.get()).await
                 })
                 .await
             }

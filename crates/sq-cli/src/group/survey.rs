@@ -1,4 +1,4 @@
-//! Gathers what lag is computed from, with a few requests per broker.
+//! Gathers members and offsets with Kafka's APIs, in a few requests per broker.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,7 +23,7 @@ pub(super) fn is_valid_partition(topic: &str, _partition: i32) -> bool {
 }
 
 /// The groups that one broker coordinates, with their members and offsets.
-pub(crate) async fn groups(
+pub(super) async fn groups(
     client: &mut ClusterClient,
     route: Route<'_>,
 ) -> Result<Vec<GroupSummary>> {
@@ -163,7 +163,7 @@ pub(super) async fn log_ranges(
     Ok(logs)
 }
 
-pub(crate) fn range(start: i64, end: i64) -> Option<(u64, u64)> {
+fn range(start: i64, end: i64) -> Option<(u64, u64)> {
     start.try_into().ok().zip(end.try_into().ok())
 }
 

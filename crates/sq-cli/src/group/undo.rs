@@ -26,6 +26,9 @@ pub struct UndoGroupArgs {
     /// List the changes that can be taken back, oldest first.
     #[arg(long, conflicts_with_all = ["since", "change", "yes"])]
     list: bool,
+    /// Instead, bring back the records that were deleted before the group had read them, and move it back to them.
+    #[arg(long, conflicts_with_all = ["since", "change", "list"])]
+    missed: bool,
     /// Bring the offsets back. Without it, only show what would be done.
     #[arg(long)]
     yes: bool,
@@ -75,6 +78,11 @@ impl UndoGroupArgs {
 
     async fn execute(&self, format: Format, output: &mut String) -> Result<()> {
         let client = &mut ClusterClient::connect(&self.broker).await?;
+        if self.missed {
+            *output =
+                super::missed::run(client, &self.broker, (&self.group, !self.yes), format).await?;
+            return Ok(());
+        }
         let (group, route) = (self.group.clone(), Route::Coordinator(&self.group));
         // First, because a broker that is too old for it would guess.
         let changes = call_admin(client, route, &undo_command::GroupChanges { group }).await?;
@@ -88,7 +96,7 @@ impl UndoGroupArgs {
             Err(error) if Kind::of(&error) == Kind::NeedsChoice && !changes.is_empty() => {
                 *output = list;
                 let command = match quoted(&self.group) {
-                    group if group.starts_with('-') => {
+                    group if self.group.starts_with('-') => {
                         format!("sq group undo --change ID --yes -- {group}")
                     }
                     group => format!("sq group undo {group} --change ID --yes"),

@@ -10,9 +10,10 @@ use serde_json::json;
 use sq_protocol::admin::undo::{Leftover, Purged, undo_command};
 use sq_sim::{Clock, SystemClock};
 
-use super::undo::{be_patient, held_table};
+use super::undo::held_table;
 use crate::admin::call_admin;
 use crate::cluster_client::{Broker, ClusterClient, Route};
+use crate::holds::be_patient;
 use crate::output::{Format, FormatFlag, note};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);

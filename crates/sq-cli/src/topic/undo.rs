@@ -6,10 +6,10 @@ use anyhow::Result;
 use clap::Args;
 use serde_json::json;
 use sq_config::UNDO_WINDOW;
-use sq_protocol::admin::undo::{CopiedDenials, Held, Lifted, UndoRequest, Undone, undo_command};
+use sq_protocol::admin::undo::{CopiedDenials, Held, UndoRequest, Undone};
 
-use crate::admin::call_admin;
 use crate::cluster_client::{Broker, ClusterClient, Route};
+use crate::holds::{describe_lifted, list, restore};
 use crate::output::{Cell, Format, FormatFlag, Table, note};
 
 /// Arguments of `sq topic undo`.
@@ -53,16 +53,6 @@ pub(crate) fn command(broker: &Broker, topic: &str, flags: &str) -> String {
     }
 }
 
-pub(crate) async fn list(
-    client: &mut ClusterClient,
-    route: Route<'_>,
-    topic: Option<&str>,
-    waits: bool,
-) -> Result<Vec<Held>> {
-    let topic = topic.map(str::to_owned);
-    call_admin(client, route, &undo_command::List { topic, waits }).await
-}
-
 /// Whether the topic has an undo window. Other servers close the connection at sq's own requests.
 pub(super) async fn has_window(client: &mut ClusterClient, topic: &str) -> bool {
     let settings = super::settings(topic, client).await.unwrap_or_default();
@@ -94,44 +84,6 @@ pub(super) fn suggest(broker: &Broker, held: &Held, flags: &str) {
             "to undo this within {left}, run `{command}`{limit}"
         ));
     }
-}
-
-/// A standalone broker may close and move every partition of a topic before it answers.
-pub(super) async fn be_patient(client: &mut ClusterClient) -> Result<()> {
-    if client.every_broker().await?.len() == 1 {
-        client.allow_for_throttle(120_000);
-    }
-    Ok(())
-}
-
-/// `None` unless every broker answers.
-async fn largest_bytes(client: &mut ClusterClient, topic: &str) -> Option<u64> {
-    let command = undo_command::Measure {
-        topic: topic.to_owned(),
-    };
-    let mut largest = 0;
-    for (_, route) in client.every_broker().await.ok()? {
-        largest = call_admin(client, route, &command).await.ok()?.max(largest);
-    }
-    Some(largest)
-}
-
-pub(crate) async fn restore(
-    client: &mut ClusterClient,
-    mut request: UndoRequest,
-) -> Result<Undone> {
-    let (topic, dry_run) = (request.topic.clone(), request.dry_run);
-    request.largest_bytes = largest_bytes(client, &topic).await;
-    be_patient(client).await?;
-    let undone = call_admin(client, Route::Any, &undo_command::Restore { request }).await?;
-    if !dry_run {
-        // A broker catches up before it answers, so that the next client finds the records.
-        let brokers = client.every_broker().await.unwrap_or_default();
-        for (_, route) in brokers.iter().filter(|_| brokers.len() > 1) {
-            let _ = list(client, *route, Some(&topic), false).await;
-        }
-    }
-    Ok(undone)
 }
 
 pub(crate) fn describe_denials(
@@ -257,7 +209,7 @@ impl UndoArgs {
         }
         let mut lines: Vec<_> = lifted
             .iter()
-            .map(|lifted| self.describe(topic, lifted))
+            .map(|lifted| describe_lifted(&self.broker, topic, lifted, self.yes))
             .collect();
         lines.extend(undone.newcomer.iter().map(|name| {
             let verb = if self.yes { "is now" } else { "would become" };
@@ -279,23 +231,5 @@ impl UndoArgs {
             (false, false) => "nothing was changed; repeat with --yes".to_owned(),
         });
         format!("{}{}\n", table.render(format), lines.join("\n"))
-    }
-
-    fn describe(
-        &self,
-        topic: &str,
-        Lifted {
-            setting,
-            old_value,
-            was_set,
-        }: &Lifted,
-    ) -> String {
-        let verb = if self.yes { "is now" } else { "would become" };
-        let origin = if *was_set { "" } else { " by default" };
-        format!(
-            "{setting} {verb} -1, because {old_value}{origin} would expire the records again; set a limit with \
-             `sq topic alter {topic} --config {setting}=VALUE{}`",
-            self.broker.flags()
-        )
     }
 }

@@ -7,12 +7,12 @@ use kafka_protocol::ResponseError;
 use kafka_protocol::messages::DescribeLogDirsRequest;
 use kafka_protocol::messages::describe_log_dirs_request::DescribableLogDirTopic;
 use kafka_protocol::messages::metadata_response::MetadataResponsePartition;
-use sq_coordinator::group::{GroupSummary, LogRanges};
+use sq_protocol::admin::lag::GroupLag;
 
 use super::{EARLIEST, LATEST};
 use crate::cluster_client::{ClusterClient, Route, TopicError, check, topic_name};
 use crate::context::Context;
-use crate::group::survey;
+use crate::group::{lag, survey};
 use crate::output::Table;
 
 type ByPartition = BTreeMap<i32, i64>;
@@ -25,8 +25,7 @@ pub(super) struct Usage {
     /// The bytes of all replicas. A partition's segments may be on any broker.
     pub(super) sizes: ByPartition,
     /// The groups that have an offset or an assignment in the topic, without their other topics.
-    groups: BTreeMap<String, GroupSummary>,
-    logs: LogRanges,
+    groups: BTreeMap<String, GroupLag>,
 }
 
 impl Usage {
@@ -48,7 +47,11 @@ impl Usage {
                 let ends = offsets(client, route, topic, &led, LATEST).await?;
                 usage.ends.extend(ends);
                 usage.add_sizes(client, route, topic, &all).await?;
-                usage.add_groups(client, route, topic).await
+                let groups = lag::of_broker(client, route, Some(topic)).await?;
+                usage
+                    .groups
+                    .extend(groups.into_iter().map(|group| (group.id.clone(), group)));
+                anyhow::Ok(())
             };
             if let Err(error) = asked.await {
                 context.note(format_args!(
@@ -60,10 +63,6 @@ impl Usage {
         if !is_complete {
             usage.sizes.clear();
         }
-        let range =
-            |index: i32| survey::range(*usage.starts.get(&index)?, *usage.ends.get(&index)?);
-        let ranges = (0..).take(all.len()).map(range).collect();
-        usage.logs.insert(topic.to_owned(), ranges);
         Ok(usage)
     }
 
@@ -90,28 +89,13 @@ impl Usage {
         Ok(())
     }
 
-    async fn add_groups(
-        &mut self,
-        client: &mut ClusterClient,
-        route: Route<'_>,
-        topic: &str,
-    ) -> Result<()> {
-        for mut group in survey::groups(client, route).await? {
-            group.retain_topics(|name| name == topic);
-            if !group.topics().is_empty() {
-                self.groups.insert(group.id.clone(), group);
-            }
-        }
-        Ok(())
-    }
-
     pub(super) fn has_groups(&self) -> bool {
         !self.groups.is_empty()
     }
 
     pub(super) fn group_table(&self) -> Table<3> {
         let rows = self.groups.iter().map(|(id, group)| {
-            let lag = group.lag(&self.logs).map(|lag| lag.records);
+            let lag = group.totals().lag;
             [id.as_str().into(), group.state.as_str().into(), lag.into()]
         });
         Table::new(["group", "state", "lag"]).with_rows(rows)

@@ -10,9 +10,10 @@ use kafka_protocol::protocol::StrBytes;
 use rand::RngExt;
 use rand::rngs::StdRng;
 use sq_config::GroupConfig;
+use sq_util::quote::quote;
 use uuid::Uuid;
 
-use super::record::{Record, Viewer};
+use super::record::{Identity, Record, Viewer};
 
 /// Limit on the member metadata and assignments of one group. They must fit one log record.
 pub(super) const MAX_GROUP_BYTES: usize = 32 << 20;
@@ -79,6 +80,22 @@ pub struct Client {
     pub version: i16,
 }
 
+impl Client {
+    /// Tools expect Java's rendering of an address.
+    pub fn host_of(address: std::net::IpAddr) -> String {
+        format!("/{}", address.to_canonical())
+    }
+}
+
+/// A member that has left a consumer group. The names are shortened as for the log.
+#[derive(Debug)]
+pub struct Departure {
+    pub group: String,
+    /// Member id, client id and host.
+    pub member: [String; 3],
+    pub timed_out: bool,
+}
+
 /// Identifies a `JoinGroup` or `SyncGroup` request until it is answered.
 pub type Ticket = u64;
 
@@ -121,6 +138,8 @@ pub struct Effects {
     pub joins: Vec<(Ticket, JoinGroupResponse)>,
     pub syncs: Vec<(Ticket, SyncGroupResponse)>,
     pub matches: Vec<MatchJob>,
+    pub departures: Vec<Departure>,
+    pub rebalances: u64,
 }
 
 /// The environment of one transition.
@@ -152,6 +171,24 @@ impl Context<'_> {
         let (prefix, _) = prefix.split_at(prefix.floor_char_boundary(255));
         let id = uuid::Builder::from_random_bytes(self.rng.random()).into_uuid();
         format!("{prefix}-{id}")
+    }
+
+    pub(super) fn note_departure(&mut self, group: &str, member: &Identity, timed_out: bool) {
+        let [group, member, client, host] = [
+            group,
+            &member.member_id,
+            &member.client_id,
+            &member.client_host,
+        ]
+        .map(quote);
+        let what = if timed_out { "timed out" } else { "left" };
+        tracing::info!(?group, ?member, ?client, host, "group member {what}");
+        let member = [member, client, host];
+        self.effects.departures.push(Departure {
+            group,
+            member,
+            timed_out,
+        });
     }
 
     /// Marks the request as one that finishes a member's work: a step of a rebalance, or a commit.

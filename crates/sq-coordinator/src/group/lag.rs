@@ -65,9 +65,27 @@ impl GroupSummary {
         self.shares.retain(|share| keeps(&share.topic));
     }
 
-    /// The member that is assigned a partition.
-    pub fn owner(&self, topic: &str, partition: u32) -> Option<&[String; 3]> {
-        self.members.get(find(self.owners.get(topic)?, partition)?)
+    /// The index of the member that is assigned a partition.
+    pub fn owner(&self, topic: &str, partition: u32) -> Option<usize> {
+        find(self.owners.get(topic)?, partition)
+    }
+
+    /// The partitions that count in one of the group's [topics](Self::topics), in order, with their committed offsets.
+    pub fn partitions(
+        &self,
+        topic: &str,
+        count: usize,
+    ) -> impl Iterator<Item = (u32, Option<u64>)> {
+        let commits = self.offsets.get(topic).map_or(&[][..], Vec::as_slice);
+        let owners = self.owners.get(topic).map_or(&[][..], Vec::as_slice);
+        let whole = u32::try_from(if self.subscribes { count } else { 0 }).unwrap_or(0);
+        // The reader's metadata may not have the newest partitions yet.
+        let named = commits.iter().map(|(partition, _)| *partition);
+        let named = named.chain(owners.iter().map(|(partition, _)| *partition));
+        let others: BTreeSet<_> = named.filter(|partition| *partition >= whole).collect();
+        (0..whole)
+            .chain(others)
+            .map(|partition| (partition, find(commits, partition)))
     }
 
     /// The partitions that count in one of the group's [topics](Self::topics), in order.

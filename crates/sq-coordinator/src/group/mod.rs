@@ -12,6 +12,7 @@ mod lag;
 mod members;
 mod membership;
 mod mirror;
+mod missed;
 mod offsets;
 pub mod offsets_view;
 mod record;
@@ -34,15 +35,16 @@ use std::ops::Bound;
 pub use classic::{join_error, sync_error};
 pub use consumer::HeartbeatError;
 pub use context::{
-    Catalog, CheckedPattern, Client, Context, Effects, MAX_ID_BYTES, MatchJob, Matches, Ticket,
-    TopicInfo, error_code,
+    Catalog, CheckedPattern, Client, Context, Departure, Effects, MAX_ID_BYTES, MatchJob, Matches,
+    Ticket, TopicInfo, error_code,
 };
 pub use lag::{Lag, LogRanges, Position};
 pub use mirror::{CopiedOffsets, GroupOffsets, LocalGroup, LocalOffset, PromotedLogs};
+pub use missed::Evidence;
 pub use offsets::commit_response;
-pub use record::{Record, Viewer};
+pub use record::{Missed, Record, Run, TopicId, Viewer};
 pub use share::SHARE;
-pub use summary::GroupSummary;
+pub use summary::{Commit, GroupSummary};
 pub use transactions::TransactionalCommit;
 pub use undo::{Choice, Committer, UndoError};
 

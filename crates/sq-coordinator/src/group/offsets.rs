@@ -127,7 +127,11 @@ impl Committed {
     pub(super) fn bytes(&self) -> usize {
         let at_cuts = self.at_cuts.iter();
         let at_cuts = at_cuts.map(|at| size_of_val(at) + at.metadata.len());
-        2 * ITEM_BYTES + self.metadata.len() + at_cuts.sum::<usize>()
+        let missed = self
+            .missed
+            .as_ref()
+            .map_or(0, |missed| ITEM_BYTES + size_of_val(&*missed.runs));
+        2 * ITEM_BYTES + self.metadata.len() + at_cuts.sum::<usize>() + missed
     }
 }
 
@@ -171,7 +175,9 @@ impl Groups {
             for offset in &mut record.offsets {
                 let key = (offset.topic.into(), offset.partition);
                 if let Some(new) = &mut offset.committed {
-                    new.replace(group.and_then(|group| group.offsets.get(&key)), cut);
+                    let old = group.and_then(|group| group.offsets.get(&key));
+                    new.replace(old, cut);
+                    old.inspect(|old| new.inherit_missed(old));
                 }
             }
             for offset in record.offsets.iter().filter(|o| o.committed.is_some()) {
@@ -241,6 +247,7 @@ impl Groups {
                     is_copied: false,
                     safe_offset: None,
                     is_without_membership: false,
+                    missed: None,
                     at_cuts: Vec::new(),
                 };
                 Some((

@@ -363,9 +363,38 @@ pub(super) struct Committed {
     pub(super) safe_offset: Option<i64>,
     #[prost(bool, tag = "9")]
     pub(super) is_without_membership: bool,
+    /// Version 0.1.4 skips it, and drops it at the next commit.
+    #[prost(message, optional, boxed, tag = "10")]
+    pub(super) missed: Option<Box<Missed>>,
     /// What a restore takes instead, in the order of the cuts.
     #[prost(message, repeated, tag = "15")]
     pub(super) at_cuts: Vec<AtCut>,
+}
+
+/// The offsets of a partition that were deleted before a group had read them.
+#[derive(Clone, PartialEq, Message)]
+pub struct Missed {
+    /// The last few, in order.
+    #[prost(message, repeated, tag = "1")]
+    pub(crate) runs: Vec<Run>,
+    /// The number of those before them.
+    #[prost(uint64, tag = "2")]
+    pub(crate) earlier: u64,
+    /// Each offset below this was read, is counted, or held no record.
+    #[prost(uint64, tag = "3")]
+    pub(crate) counted_to: u64,
+    /// When the last ones were counted.
+    #[prost(uint64, tag = "4")]
+    pub(crate) time_ms: u64,
+}
+
+/// The offsets from `start` to before `end`.
+#[derive(Clone, Copy, PartialEq, Message)]
+pub struct Run {
+    #[prost(uint64, tag = "1")]
+    pub start: u64,
+    #[prost(uint64, tag = "2")]
+    pub end: u64,
 }
 
 /// A committed offset without the transactions that were decided after a cut of the backup began.
@@ -382,8 +411,8 @@ pub(super) struct AtCut {
     pub(super) metadata: String,
 }
 
-#[derive(Clone, Copy, PartialEq, Message)]
-pub(super) struct TopicId {
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Message)]
+pub struct TopicId {
     #[prost(fixed64, tag = "1")]
     high: u64,
     #[prost(fixed64, tag = "2")]

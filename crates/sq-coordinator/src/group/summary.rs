@@ -5,9 +5,10 @@ use std::collections::BTreeMap;
 use kafka_protocol::messages::{consumer_group_describe_response, describe_groups_response};
 use kafka_protocol::protocol::StrBytes;
 use serde::{Deserialize, Serialize};
+use uuid::Uuid;
 
 use super::embedded::{CONSUMER, assigned_partitions};
-use super::{Catalog, Context, Group, Groups, Membership};
+use super::{Catalog, Context, Group, Groups, Membership, Missed};
 use crate::share::PartitionStatus;
 
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -25,6 +26,17 @@ pub struct GroupSummary {
     pub subscribes: bool,
     /// The partitions of a share group. Its `offsets` are those at which a consumer group would lag as much.
     pub shares: Vec<PartitionStatus>,
+    /// What only the coordinator knows of `offsets`, by topic id and partition.
+    #[serde(skip)]
+    pub commits: BTreeMap<(Uuid, i32), Commit>,
+}
+
+#[derive(Debug, Default)]
+pub struct Commit {
+    pub time_ms: u64,
+    pub is_copied: bool,
+    pub is_without_membership: bool,
+    pub missed: Missed,
 }
 
 impl GroupSummary {
@@ -159,8 +171,8 @@ impl Group {
     }
 
     fn summarize(&self, cx: &Context<'_>, id: &str) -> GroupSummary {
-        let mut offsets = BTreeMap::new();
-        for ((topic, partition), committed) in &self.offsets {
+        let (mut offsets, mut commits) = (BTreeMap::new(), BTreeMap::new());
+        for (key @ (topic, partition), committed) in &self.offsets {
             if let Some(topic) = cx.topics.with_id(*topic)
                 && let Ok(offset) = u64::try_from(committed.offset)
             {
@@ -169,6 +181,13 @@ impl Group {
                     topic.name,
                     (partition.cast_unsigned(), offset),
                 );
+                let commit = Commit {
+                    time_ms: committed.timestamp_ms,
+                    is_copied: committed.is_copied,
+                    is_without_membership: committed.is_without_membership,
+                    missed: committed.missed.as_deref().cloned().unwrap_or_default(),
+                };
+                commits.insert(*key, commit);
             }
         }
         let mut summary = GroupSummary {
@@ -176,6 +195,7 @@ impl Group {
             state: self.membership.state_name().to_owned(),
             protocol: self.membership.type_name().to_owned(),
             offsets,
+            commits,
             ..self.members(cx.topics)
         };
         summary.set_shares(self.share_status(cx, id));

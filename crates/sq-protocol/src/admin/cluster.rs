@@ -51,6 +51,10 @@ commands! {
         WriteManifest { take_over: bool } => Backup, AlterCluster, Small;
         CheckTakeOver => TakeOverCheck, AlterCluster, Small;
         TakeOver(grounds: crate::admin::backup::TakeOver) => Backup, AlterCluster, Small;
+        /// Measures one group, or those that this broker coordinates and that read `topic`, or all of those.
+        Lag { group: Option<String>, topic: Option<String> } => Vec<crate::admin::lag::GroupLag>, Nothing, LargeInParts;
+        /// Moves a group back to the readable records that it has missed.
+        Rewind { group: String } => Vec<crate::admin::lag::Rewound>, AlterCluster, Small;
     }
     nested {
         Undo(UndoCommand);

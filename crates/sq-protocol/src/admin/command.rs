@@ -21,7 +21,7 @@ pub trait Command: Clone {
 /// What a user needs for a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Permission<'a> {
-    /// The response lists only the topics that the user may describe.
+    /// The response lists only the topics and groups that the user may describe.
     Nothing,
     DescribeTopic(&'a str),
     DescribeCluster,

@@ -5,6 +5,7 @@ pub mod cluster;
 pub mod command;
 pub mod damage;
 pub mod failure;
+pub mod lag;
 pub mod mirror;
 pub mod pins;
 pub mod restore;

@@ -71,6 +71,7 @@ pub(super) fn change(command: &A) -> Option<Change> {
             dry_run: false,
             ..
         }) => ("undo a group's change", "group", group.clone()),
+        A::Rewind { group } => ("rewind a group to missed records", "group", group.clone()),
         A::Mirror(MirrorCommand::Named(name, action)) => {
             let action = match action {
                 MirrorAction::Create(_) => "create a mirror",
@@ -98,6 +99,7 @@ pub(super) fn change(command: &A) -> Option<Change> {
         | A::Recover { dry_run: true, .. }
         | A::Upload { .. }
         | A::Verify { .. }
+        | A::Lag { .. }
         | A::CheckBucket
         | A::CheckTakeOver
         | A::Restore(RestoreCommand::List(_) | RestoreCommand::Poll { .. })

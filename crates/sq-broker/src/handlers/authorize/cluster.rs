@@ -10,10 +10,11 @@ use sq_protocol::admin::cluster::{
 };
 use sq_protocol::admin::command::Command;
 use sq_protocol::admin::failure::{Failure, Kind};
+use sq_protocol::admin::lag::GroupLag;
 use sq_protocol::admin::undo::{Held, UndoCommand, undo_command};
 use sq_protocol::table::AnyResponse;
 use sq_security::Operation::{Alter, AlterConfigs, Describe, DescribeConfigs};
-use sq_security::Resource::{Cluster, Topic};
+use sq_security::Resource::{Cluster, Group, Topic};
 
 use super::{Authorizer, Verdict, require};
 use crate::handlers::{cluster_admin, quotas, reassignments};
@@ -140,6 +141,17 @@ pub(super) fn admin(auth: Authorizer, request: &ClusterAdminRequest) -> Verdict 
                 }
             })
         }
+        Some(AdminCommand::Lag { .. }) => filter!(AnyResponse::ClusterAdmin, |response| {
+            if let Ok(mut all) = response.result::<Vec<GroupLag>>() {
+                all.retain_mut(|group| {
+                    group
+                        .topics
+                        .retain(|topic, _| auth.allows(Describe, Topic(topic)));
+                    auth.allows(Describe, Group(&group.id))
+                });
+                *response = admin::Lag::reply(all);
+            }
+        }),
         _ => Verdict::Allow,
     }
 }

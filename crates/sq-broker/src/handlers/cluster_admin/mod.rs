@@ -2,6 +2,7 @@
 
 mod damage;
 pub(crate) mod erase;
+mod lag;
 mod local_recovery;
 mod losses;
 mod members;
@@ -172,6 +173,13 @@ async fn execute(
         AdminCommand::TakeOver(grounds) => {
             let backup = tiering()?.write_backup(Some(grounds), &this.identity.cluster_id);
             admin::TakeOver::reply(Box::pin(backup).await.map_err(failed)?)
+        }
+        AdminCommand::Lag { group, topic } => {
+            admin::Lag::reply(Box::pin(lag::measure(this, group, topic)).await?)
+        }
+        AdminCommand::Rewind { group } => {
+            let rewound = Box::pin(this.lag.rewind(&group)).await;
+            admin::Rewind::reply(rewound.map_err(undo_groups::unavailable)?)
         }
         AdminCommand::Restore(command) => Box::pin(restore::execute(this, command)).await?,
         AdminCommand::Damage(command) => Box::pin(damage::execute(this, command)).await?,

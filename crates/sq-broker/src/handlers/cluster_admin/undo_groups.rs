@@ -55,7 +55,7 @@ pub(super) async fn deleted_since(
 }
 
 /// The command tries again.
-fn unavailable(error: ResponseError) -> anyhow::Error {
+pub(super) fn unavailable(error: ResponseError) -> anyhow::Error {
     let message = format!("the group coordinator is not available: {error}");
     Failure::new(Kind::NotCoordinator, message).into()
 }

@@ -2,7 +2,7 @@
 //!
 //! When one partition fills a response, the next batches are read while it is sent and the client processes it.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -16,6 +16,7 @@ use super::rack::Redirects;
 use super::request::ReadPosition;
 use super::session::SessionSlot;
 use super::validation::Validation;
+use crate::lag::Fetcher;
 use crate::large_reads::LargeReads;
 
 /// How long the batches are kept for the next fetch.
@@ -25,13 +26,14 @@ const HOLD_TIME: Duration = Duration::from_secs(1);
 const MIN_BYTES: usize = 128 << 10;
 
 /// A connection's read-ahead, for at most one position, its reads from other brokers, its
-/// fetch session and its redirects.
+/// fetch session, its redirects and its positions.
 #[derive(Debug, Default)]
 pub(crate) struct ReadAhead {
     planned: Mutex<Option<Planned>>,
     pub(super) background: BackgroundReads,
     pub(super) session: SessionSlot,
     pub(super) redirects: Redirects,
+    pub(super) fetcher: OnceLock<Arc<Fetcher>>,
     pub(in crate::handlers) validation: Validation,
 }
 

@@ -105,7 +105,11 @@ impl Queued {
         }
         partitions.resolve(&broker.topics.current(), request.version, now);
         let listener = client.session.and_then(|s| s.listener.as_deref());
-        let client = (caller, client.meter);
+        let (fetchers, own) = (broker.lag.fetchers(), &caller.ahead.fetcher);
+        if let Some(fetcher) = client.session.and_then(|session| fetchers.of(own, session)) {
+            fetcher.begin(fetch.is_committed, client.meter);
+        }
+        let client = (caller, client.meter.map(|meter| &**meter));
         let mut pass = serve_within_quota(broker, client, fetch, partitions, self.deadline).await;
         record_locality(broker, caller, fetch, &pass);
         if broker.metrics.is_some() {
@@ -320,6 +324,13 @@ async fn pass(
     let mut pass = Pass::run(broker, &caller.ahead, fetch, start, deadline).await;
     if let Some(wanted) = pass.no_room_at.and_then(|at| fetch.wanted.get(at)) {
         *cursor() = wanted.cursor();
+    }
+    if let Some(fetcher) = caller.ahead.fetcher.get() {
+        let fetched = partitions.fetched(&pass.outcomes);
+        broker
+            .lag
+            .fetchers()
+            .record(fetcher, fetched, broker.clock.now());
     }
     partitions.record(&mut pass.outcomes);
     pass

@@ -14,6 +14,7 @@ use sq_sim::Instant;
 
 use super::read::{Offsets, Outcome};
 use super::request::{Asked, FetchTarget, TopicKey};
+use crate::lag::Fetched;
 use crate::topics::TopicMap;
 
 /// After this, a fetch visits all partitions. A lapsed lease, a new log start or a new topic setting
@@ -310,6 +311,27 @@ impl Partitions {
 
 /// Responses.
 impl Partitions {
+    /// Where the outcomes of a pass leave the client.
+    pub(super) fn fetched<'a>(
+        &'a self,
+        outcomes: &'a [(usize, Outcome)],
+    ) -> impl Iterator<Item = Fetched> {
+        outcomes.iter().filter_map(|(slot, outcome)| {
+            let target = &self.entries.get(*slot)?.target;
+            let (partition, offset) = (target.id()?, target.asked.offset.try_into().ok()?);
+            let next = match outcome {
+                Ok(read) if !read.is_urgent() => Some(read.next_offset.unwrap_or(offset)),
+                Err(ResponseError::OffsetOutOfRange) => None,
+                _ => return None,
+            };
+            Some(Fetched {
+                partition,
+                offset,
+                next,
+            })
+        })
+    }
+
     /// Adds the batches of a response to their topics' counters.
     pub(super) fn count_traffic(&self, outcomes: &[(usize, Outcome)]) {
         for (slot, outcome) in outcomes {

@@ -69,6 +69,8 @@ pub(super) struct Read {
     pub(super) diverging: Option<EpochEnd>,
     pub(super) redirect: Option<Redirect>,
     pub(super) records: Vec<Bytes>,
+    /// The offset after them.
+    pub(super) next_offset: Option<u64>,
 }
 
 impl Read {
@@ -86,6 +88,7 @@ impl From<Offsets> for Read {
             diverging: None,
             redirect: None,
             records: Vec::new(),
+            next_offset: None,
         }
     }
 }
@@ -274,6 +277,7 @@ impl Pass {
         Ok(Read {
             aborted,
             records,
+            next_offset: batches.last().map(|batch| batch.end_offset),
             ..nothing
         })
     }

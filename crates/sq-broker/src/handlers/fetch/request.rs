@@ -150,7 +150,7 @@ impl Request {
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Client<'a> {
     pub(crate) user: &'a str,
-    pub(crate) meter: Option<&'a Meter>,
+    pub(crate) meter: Option<&'a Arc<Meter>>,
     pub(crate) session: Option<&'a Arc<Session>>,
 }
 
@@ -185,7 +185,7 @@ pub(super) struct FetchTarget {
 impl Fetch {
     pub(super) fn new(broker: &Broker, request: &FetchRequest, client: Client<'_>) -> Self {
         let listener = client.session.and_then(|s| s.listener.as_deref());
-        let allowed = client.meter.and_then(Meter::max_fetch_bytes);
+        let allowed = client.meter.and_then(|meter| meter.max_fetch_bytes());
         let max_bytes = size(request.max_bytes)
             .min(broker.settings.limits.max_fetch_bytes)
             .min(allowed.unwrap_or(usize::MAX));

@@ -23,8 +23,7 @@ const BATCHED_LEAVE_VERSION: i16 = 3;
 pub(in crate::handlers) fn client(context: &RequestContext) -> Client {
     Client {
         id: context.client_id.to_string(),
-        // Tools expect Java's rendering of an address.
-        host: format!("/{}", context.session.peer.ip().to_canonical()),
+        host: Client::host_of(context.session.peer.ip()),
         version: context.version,
         principal: context.session.principal.as_str().to_owned(),
     }

@@ -58,6 +58,16 @@ impl Scrape<'_> {
             ["address"],
             (addresses.into_iter()).map(|(ip, count)| ([ip.to_string()], count as u64)),
         );
+        let mut software: Vec<_> = broker.quotas.software().into_iter().collect();
+        software.sort_by_key(|(_, count)| Reverse(*count));
+        software.truncate(MAX_CLIENTS.min(max_series));
+        let help = "Connections of the client libraries that have the most";
+        out.gauges(
+            "client_software_connections",
+            help,
+            ["name", "version"],
+            software,
+        );
         // The clients beyond the limit on listed ones are counted under an empty id.
         let mut all = BTreeMap::<_, [Amounts; 2]>::new();
         for client in broker.quotas.clients() {

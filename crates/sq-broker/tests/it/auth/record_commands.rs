@@ -39,6 +39,22 @@ fn a_user_needs_only_the_acls_of_the_topic_and_group() {
         json!([{"group": "mine", "state": "Empty", "lag": 1}])
     );
 
+    // The oldest record, and so the cause, is in a topic that the user may not see.
+    broker.sq("produce hidden", "a\n").unwrap();
+    broker
+        .sq("group reset mine --topic hidden --to-earliest", "")
+        .unwrap();
+    for line in ["group describe mine --json", "group list --json"] {
+        let output = sq(line).unwrap();
+        assert!(
+            output.contains(r#""lag":1,"#)
+                && !output.contains("hidden")
+                && !output.contains("other"),
+            "{output}"
+        );
+    }
+    sq("group undo other --missed").unwrap_err();
+
     sq("topic trim t --before-offset 1 --yes").unwrap_err();
     assert_eq!(sq("consume t").unwrap(), "a\nb\n");
     broker.allow("--operation delete --topic t");

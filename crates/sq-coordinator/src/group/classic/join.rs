@@ -164,6 +164,7 @@ impl ClassicGroup {
     /// Hands a static member's place to a new process, without a rebalance if possible (KIP-345).
     fn replace(&mut self, cx: &mut Context<'_>, mut old: Member, member: Member, version: i16) {
         old.fail_requests(cx, ResponseError::FencedInstanceId);
+        cx.note_departure(&self.id, &old.stored.identity, false);
         let [before, after] =
             [&old, &member].map(|m| subscribed_topics(m.metadata(&self.protocol)?));
         let has_same_topics = self.protocol_type != CONSUMER || before == after;
@@ -200,6 +201,7 @@ impl ClassicGroup {
     pub(super) fn rebalance(&mut self, cx: &mut Context<'_>, reason: &str) {
         if !matches!(self.state, State::Preparing { .. }) {
             tracing::info!(group = ?quote(&self.id), generation = self.generation, reason, "rebalancing group");
+            cx.effects.rebalances += 1;
             self.members.update_all(|member| {
                 member.sync_deadline_ms = None;
                 member.fail_sync(cx, ResponseError::RebalanceInProgress);

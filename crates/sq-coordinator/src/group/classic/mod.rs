@@ -14,8 +14,6 @@ pub(super) use join::{MEMBER_ID_REQUIRED_VERSION, check_names};
 pub(super) use member::stored_member;
 pub use sync::sync_error;
 
-use sq_util::quote::quote;
-
 use super::context::{Context, ENTRY_BYTES, Ticket, wire};
 use super::embedded::{CONSUMER, subscribed_topics};
 use super::members::{Indexed, Members};
@@ -237,13 +235,14 @@ impl ClassicGroup {
         let by_instance = by_instance.and_then(|instance| self.members.static_id(instance));
         let id = by_instance.map_or(id, String::as_str).to_owned();
         self.member(&id, instance_id)?;
-        self.remove(cx, &id);
+        self.remove(cx, &id, false);
         self.rebalance(cx, "member left");
         Ok(())
     }
 
-    fn remove(&mut self, cx: &mut Context<'_>, id: &str) {
+    fn remove(&mut self, cx: &mut Context<'_>, id: &str, timed_out: bool) {
         if let Some(mut member) = self.members.remove(id) {
+            cx.note_departure(&self.id, &member.stored.identity, timed_out);
             member.fail_requests(cx, ResponseError::UnknownMemberId);
         }
         if self.members.is_empty() {
@@ -282,8 +281,7 @@ impl ClassicGroup {
         let members = self.members.iter().filter(|(_, m)| timed_out(m));
         let ids: Vec<_> = members.map(|(id, _)| id.clone()).collect();
         for id in &ids {
-            tracing::info!(group = ?quote(&self.id), member = ?quote(id), "group member timed out");
-            self.remove(cx, id);
+            self.remove(cx, id, true);
         }
         !ids.is_empty()
     }

@@ -236,11 +236,15 @@ impl ConsumerGroup {
     /// Keeps a departing static member's partitions for one session timeout.
     fn suspend(
         &mut self,
-        cx: &Context<'_>,
+        cx: &mut Context<'_>,
         id: &str,
         instance_id: Option<&str>,
     ) -> Result<(), ResponseError> {
-        self.member(id, instance_id)?;
+        cx.note_departure(
+            &self.id,
+            &self.member(id, instance_id)?.profile.identity,
+            false,
+        );
         self.renew_session(cx, id);
         self.hand_over(id, |member, taken| {
             member.epoch = STATIC_LEAVE_EPOCH;

@@ -16,8 +16,6 @@ use kafka_protocol::ResponseError;
 pub use heartbeat::HeartbeatError;
 pub(super) use heartbeat::validate;
 
-use sq_util::quote::quote;
-
 use super::context::{Context, ITEM_BYTES, TopicPartition};
 use super::members::{Indexed, Members};
 use super::record::{ConsumerRecord, Record};
@@ -191,13 +189,17 @@ impl ConsumerGroup {
                 .ok_or(ResponseError::UnknownMemberId)?,
             _ => self.member(id, instance_id)?,
         };
-        self.remove(cx, vec![member.profile.identity.member_id.clone()]);
+        self.remove(cx, vec![member.profile.identity.member_id.clone()], false);
         Ok(())
     }
 
-    fn remove(&mut self, cx: &mut Context<'_>, ids: Vec<String>) {
+    fn remove(&mut self, cx: &mut Context<'_>, ids: Vec<String>, timed_out: bool) {
         for id in ids {
             if let Some(member) = self.members.remove(&id) {
+                // A static member has said that it leaves, and then stayed away.
+                if member.epoch != member::STATIC_LEAVE_EPOCH {
+                    cx.note_departure(&self.id, &member.profile.identity, timed_out);
+                }
                 for partition in member.held() {
                     self.taken.remove(partition);
                 }
@@ -231,11 +233,8 @@ impl ConsumerGroup {
             .iter()
             .filter(|(_, m)| m.deadline_ms().is_some_and(|at| at <= cx.now_ms));
         let ids: Vec<_> = late.map(|(id, _)| id.clone()).collect();
-        for id in &ids {
-            tracing::info!(group = ?quote(&self.id), member = ?quote(id), "group member timed out");
-        }
         if !ids.is_empty() {
-            self.remove(cx, ids);
+            self.remove(cx, ids, true);
         } else if self.is_outdated {
             self.retarget(cx, false);
             self.persist(cx);

@@ -241,6 +241,7 @@ impl ConsumerGroup {
         if is_changed {
             self.find_untargeted();
             self.epoch = self.epoch.checked_add(1).unwrap_or(1);
+            cx.effects.rebalances += 1;
             if self.dirty.is_empty() {
                 cx.effects.records.push(self.record_of(std::iter::empty()));
             }

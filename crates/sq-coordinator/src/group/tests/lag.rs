@@ -33,7 +33,7 @@ fn check_stuck_member(mut world: World, id: &str, epoch: i32) {
     let group = summary(&mut world);
     let logs = logs();
     let owners = group.positions("t", &logs);
-    let owners = owners.map(|p| &*group.owner("t", p.partition).unwrap()[0]);
+    let owners = owners.map(|p| &*group.members[group.owner("t", p.partition).unwrap()][0]);
     assert_eq!(owners.collect::<Vec<_>>(), [id; 4]);
 
     world.pass(60_000);

@@ -7,6 +7,7 @@ mod large;
 mod memory;
 mod migration;
 mod mirror;
+mod missed;
 mod offsets;
 mod patterns;
 mod properties;
