@@ -34,6 +34,7 @@ NOT_QUEUED = {
     "install",
     "make_fixtures",
     "reference",
+    "lag_speed",
     "mirror_speed",
     "quotas_and_racks_speed",
     "binary",

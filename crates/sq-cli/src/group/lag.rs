@@ -22,7 +22,8 @@ pub(super) async fn measured(
         return Ok(None);
     }
     match call_admin(client, route, &command).await {
-        Err(error) if Kind::of(&error) == Kind::UnknownCommand => Ok(None),
+        // A broker that does not know a command asks for Alter on the cluster.
+        Err(error) if matches!(Kind::of(&error), Kind::UnknownCommand | Kind::NotAuthorized) => Ok(None),
         result => result.map(Some),
     }
 }

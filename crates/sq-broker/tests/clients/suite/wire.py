@@ -99,6 +99,11 @@ class Connection:
             raise WireError(f"FindCoordinator of {transactional_id}: error {error}")
         return struct.unpack_from(">i", answer, 8 + max(message_size, 0))[0]
 
+    def commit(self, body: bytes) -> None:
+        """Sends an OffsetCommit v2, whose last partition must succeed."""
+        if (code := bytes(self._call(8, 2, body))[-2:]) != bytes(2):
+            raise WireError(f"OffsetCommit failed with code {code.hex()}")
+
     def reconnect(self, port):
         self.close()
         self.__init__(port, self._socket.gettimeout())
