@@ -32,7 +32,7 @@ const PROMETHEUS_TEXT: &str = "text/plain; version=0.0.4; charset=utf-8";
 const JAVASCRIPT: &str = "text/javascript; charset=utf-8";
 const CONTENT_POLICY: &str = "default-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'";
 
-const ASSETS: [(&str, &str, &str); 14] = [
+const ASSETS: [(&str, &str, &str); 15] = [
     (
         "/",
         "text/html; charset=utf-8",
@@ -58,6 +58,7 @@ const ASSETS: [(&str, &str, &str); 14] = [
         include_str!("console/mirrors.js"),
     ),
     ("/export.js", JAVASCRIPT, include_str!("console/export.js")),
+    ("/groups.js", JAVASCRIPT, include_str!("console/groups.js")),
     ("/undo.js", JAVASCRIPT, include_str!("console/undo.js")),
     (
         "/payload.js",

@@ -2,6 +2,7 @@
 
 mod admin;
 mod clients;
+mod groups;
 mod mirrors;
 mod topic;
 
@@ -12,8 +13,6 @@ use std::sync::Arc;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
-use sq_coordinator::group::{GroupSummary, LogRanges, SHARE};
-use sq_coordinator::share::{self, PartitionStatus, Totals};
 use sq_meta::{BrokerId, PartitionId};
 use sq_sim::CollectMap;
 
@@ -24,8 +23,6 @@ use crate::handlers::cluster_admin;
 use crate::topics::{Topic, TopicMap};
 
 const PAGE_ROWS: usize = 50;
-const MAX_MEMBERS: usize = 500;
-const MAX_EXHAUSTED_RUNS: usize = 100;
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
@@ -249,115 +246,6 @@ impl<'a> View<'a> {
             "compaction": compaction(&backlogs, &topic, index..index + 1),
             "cleaned_offset": archive.map_or(0, |archive| archive.cleaned),
         }))
-    }
-
-    /// All groups, or those that read a topic and their lag in it.
-    async fn groups(&mut self, topic: Option<String>) -> Value {
-        let query = topic.clone().map_or(Query::GroupIds, Query::GroupIdsOf);
-        let turn = self.inspector.group_pages.acquire().await;
-        let answers = self.ask_all::<Vec<String>>(&query).await;
-        let mut ids: BTreeSet<_> = answers.into_values().flatten().collect();
-        ids.retain(|id| self.matches(id) && self.viewer.sees_group(id));
-        let ids = self.page(ids.into_iter().collect());
-        drop(turn);
-        let (groups, logs) = self.load_groups(ids, topic.as_deref()).await;
-        let rows = groups.iter().map(|group| self.group_row(group, &logs));
-        rows.collect()
-    }
-
-    async fn group(&mut self) -> Option<Value> {
-        let (mut groups, logs) = self.load_groups(vec![self.params.name.clone()], None).await;
-        self.inspector.measure_shares(&mut groups).await;
-        let group = groups.first()?;
-        let mut view = json!({
-            "summary": self.group_row(group, &logs),
-            "members": group.members.iter().take(MAX_MEMBERS).collect::<Vec<_>>(),
-        });
-        let (key, partitions) = if group.protocol == SHARE {
-            ("share", self.share_partitions(&group.shares))
-        } else {
-            ("offsets", self.group_offsets(group, &logs))
-        };
-        view.as_object_mut()?.insert(key.to_owned(), partitions);
-        Some(view)
-    }
-
-    fn share_partitions(&mut self, all: &[PartitionStatus]) -> Value {
-        let shown = all.iter().filter(|share| self.matches(&share.topic));
-        let rows = self.page(shown.collect()).into_iter().map(|share| {
-            json!({
-                "topic": share.topic,
-                "partition": share.partition,
-                "start": share.progress.start(),
-                "end": share.backlog.map(|backlog| backlog.end),
-                "totals": Totals::of(std::slice::from_ref(share)),
-            })
-        });
-        let exhausted = share::exhausted(all).into_iter().take(MAX_EXHAUSTED_RUNS);
-        let exhausted = exhausted.map(|(share, run)| json!({ "topic": share.topic, "partition": share.partition, "run": run }));
-        let blocked = all.iter().filter_map(|share| {
-            let (error, records) = (share.dead_letter_error.as_ref()?, share.progress.dead_letters());
-            Some(json!({ "topic": share.topic, "partition": share.partition, "records": records, "error": error }))
-        });
-        json!({
-            "blocked": blocked.take(MAX_EXHAUSTED_RUNS).collect::<Value>(),
-            "totals": Totals::of(all),
-            "partitions": rows.collect::<Value>(),
-            "exhausted": exhausted.collect::<Value>(),
-        })
-    }
-
-    fn group_offsets(&mut self, group: &GroupSummary, logs: &LogRanges) -> Value {
-        let mut positions = Vec::new();
-        for topic in group.topics().into_iter().filter(|t| self.matches(t)) {
-            positions.extend(group.positions(topic, logs).map(|found| (topic, found)));
-        }
-        let rows = self.page(positions).into_iter().map(|(topic, position)| {
-            json!({
-                "topic": topic,
-                "partition": position.partition,
-                "committed": position.committed,
-                "end": position.range.map(|(_, end)| end),
-                "lag": position.lag().map(|lag| lag.records),
-                "owner": group.owner(topic, position.partition),
-            })
-        });
-        rows.collect()
-    }
-
-    /// The visible groups in order, limited to `topic` if one is given.
-    async fn load_groups(
-        &mut self,
-        ids: Vec<String>,
-        topic: Option<&str>,
-    ) -> (Vec<GroupSummary>, LogRanges) {
-        let answers = self.ask_all::<Vec<GroupSummary>>(&Query::Groups(ids)).await;
-        let groups: BTreeMap<_, _> = answers
-            .into_values()
-            .flatten()
-            .map(|group| (group.id.clone(), group))
-            .collect_map();
-        let mut groups: Vec<_> = groups.into_values().collect();
-        groups.retain_mut(|group| {
-            group.retain_topics(|name| topic.is_none_or(|topic| topic == name));
-            self.viewer.filter_group(group)
-        });
-        let logs = self.inspector.log_ranges(&groups).await;
-        (groups, logs)
-    }
-
-    fn group_row(&self, group: &GroupSummary, logs: &LogRanges) -> Value {
-        let lag = group.lag(logs);
-        json!({
-            "id": group.id,
-            "state": group.state,
-            "protocol": group.protocol,
-            "coordinator": self.inspector.broker.coordinator.leader(&group.id),
-            "members": group.members.len(),
-            "topics": group.topics().len(),
-            "lag": lag.map(|lag| lag.records),
-            "uncommitted": lag.map(|lag| lag.uncommitted),
-        })
     }
 
     /// Only topics that can have a backlog are asked for.

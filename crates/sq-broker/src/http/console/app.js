@@ -2,13 +2,14 @@
 
 import * as admin from './admin.js'
 import { clients, quotas } from './clients.js'
+import * as groups from './groups.js'
 import { mirrors } from './mirrors.js'
 import { undo } from './undo.js'
 import * as core from './pages.js'
 import { listen, poll, records } from './records.js'
 import { amend, authorization, empty, get, html, link, patch, route, title } from './ui.js'
 
-const pages = { ...core, ...admin, clients, quotas, mirrors, records, undo }
+const pages = { ...core, ...admin, ...groups, clients, quotas, mirrors, records, undo }
 const SECTIONS = {
   overview: '#/',
   ...Object.fromEntries(['topic', 'partition', 'records', 'consumers', 'settings'].map((view) => [view, '#/topics'])),

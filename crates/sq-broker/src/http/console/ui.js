@@ -58,6 +58,7 @@ export const amend = (changes) => href(route().view, { ...route().params, ...cha
 export const UNKNOWN = '–'
 export const NO_MATCH = 'Nothing matches the filter.'
 export const count = (value) => value?.toLocaleString('en-US') ?? UNKNOWN
+export const brokerName = (id) => (id == null ? UNKNOWN : `Broker ${id}`)
 export const sum = (values) => values.reduce((total, value) => total + value, 0)
 
 function scaled(value, step, units) {
