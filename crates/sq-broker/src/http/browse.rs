@@ -74,6 +74,7 @@ impl Request {
             header: Filter::new(&self.header),
             decoded_key: Filter::for_json(&self.key),
             decoded_value: Filter::for_json(&self.value),
+            decoded_header: Filter::for_json(&self.header),
             key_format: self.key_format.unwrap_or(Format::Auto),
             value_format: self.value_format.unwrap_or(Format::Auto),
             with_uncommitted: self.uncommitted,

@@ -131,7 +131,10 @@ impl Scanner {
                 counts: Counts::default(),
                 decode_error: None,
             };
-            let mut progress = Progress::default();
+            let mut progress = Progress {
+                is_json_aware: true,
+                ..Progress::default()
+            };
             if bytes_left == 0 || time.is_zero() || cursor.decoder.is_exhausted() {
                 progress.is_limited = true;
             } else {

@@ -7,7 +7,8 @@
 //!    browser sends back for the next page. No broker keeps any state.
 //!
 //! Rules:
-//! - A new field that changes the result of a `Search` needs a new query, because the last release ignores it.
+//! - A new field that changes the result of a `Search` needs a new query, or a field of [`Progress`] that confirms it,
+//!   because the last release ignores it.
 //! - Saved links contain the checksum, so that must not change.
 
 use std::collections::BTreeMap;
@@ -40,9 +41,10 @@ pub(super) struct Search {
     pub(super) key: Filter,
     pub(super) value: Filter,
     pub(super) header: Filter,
-    /// A key or value whose bytes do not match may contain these once it is decoded.
+    /// A key, value or header whose bytes do not match may contain these as JSON, stored or decoded.
     pub(super) decoded_key: Filter,
     pub(super) decoded_value: Filter,
+    pub(super) decoded_header: Filter,
     pub(super) key_format: Format,
     pub(super) value_format: Format,
     /// Includes what a `read_committed` consumer would not get.
@@ -81,6 +83,9 @@ pub(super) struct Progress {
     pub(super) counts: Option<Counts>,
     /// The reason for the first of the undecoded records.
     pub(super) decode_error: Option<String>,
+    /// Whether the filters ignored the spacing and escapes of JSON. The last release does not.
+    #[serde(default)]
+    pub(super) is_json_aware: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -198,10 +203,16 @@ impl Search {
         outcomes: &mut [Outcome; 2],
     ) -> bool {
         let [key, value] = outcomes;
-        if !self.header.matches_headers(&record.headers) {
+        if !self
+            .header
+            .matches_headers(&self.decoded_header, &record.headers)
+        {
             return false;
         }
-        let needs_key = !self.key.matches(record.key.as_deref(), self.key_format);
+        let needs_key =
+            !self
+                .key
+                .matches(&self.decoded_key, record.key.as_deref(), self.key_format);
         if needs_key {
             *key = decoder.key(record, self.key_format).await;
             if !self.decoded_key.is_in_decoded(key) {
@@ -209,10 +220,11 @@ impl Search {
             }
         }
         *value = decoder.value(record, self.value_format).await;
-        if !self
-            .value
-            .matches(record.value.as_deref(), self.value_format)
-            && !self.decoded_value.is_in_decoded(value)
+        if !self.value.matches(
+            &self.decoded_value,
+            record.value.as_deref(),
+            self.value_format,
+        ) && !self.decoded_value.is_in_decoded(value)
         {
             return false;
         }
