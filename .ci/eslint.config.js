@@ -1,7 +1,7 @@
 'use strict'
 
 const BROWSER_GLOBALS = `AbortController AbortSignal Blob FormData TextDecoder TextEncoder URL URLSearchParams addEventListener
-  atob btoa clearTimeout document fetch getComputedStyle location navigator scrollTo sessionStorage setTimeout`.split(/\s+/)
+  atob btoa clearTimeout document fetch getComputedStyle history location navigator scrollTo scrollY sessionStorage setTimeout`.split(/\s+/)
 
 module.exports = [
   require('@eslint/js').configs.recommended,

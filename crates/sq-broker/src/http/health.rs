@@ -1,5 +1,6 @@
 //! Partition health.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use serde::Serialize;
@@ -20,6 +21,17 @@ pub(super) enum Health {
     /// A sealed or archive segment has no live replica.
     Unreadable,
     Offline,
+}
+
+impl Health {
+    /// The number of partitions in each state.
+    pub(super) fn count(partitions: &[PartitionHealth<'_>]) -> BTreeMap<Self, usize> {
+        let mut counts = BTreeMap::new();
+        for partition in partitions {
+            *counts.entry(partition.health).or_default() += 1;
+        }
+        counts
+    }
 }
 
 pub(super) struct PartitionHealth<'a> {

@@ -3,7 +3,7 @@
 //! A broker answers its peers even without an HTTP port. The asking broker applies the ACLs.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -21,6 +21,7 @@ use sq_sim::{CollectMap, Instant};
 use tokio::sync::Semaphore;
 
 use super::health::ClusterView;
+use super::rates::Rates;
 use super::scan::{SEARCH_TIMEOUT, Scanner};
 use super::search::Search;
 use super::{clients, transactions};
@@ -78,6 +79,12 @@ pub(super) enum Query {
     Clients(String),
     /// Its settings.
     Settings,
+    /// The recent rates of its topics. Null without an HTTP port.
+    Rates,
+    /// The shards of the group state log that it leads, or none until it has loaded them all.
+    GroupShards,
+    /// The URL of its console, or null.
+    Console,
 }
 
 impl Query {
@@ -118,6 +125,15 @@ impl Offsets {
     pub(super) fn get(&self, topic: &str, partition: u32) -> Option<(u64, u64)> {
         self.0.get(topic)?.get(&partition).copied()
     }
+
+    /// Joins the answers of several leaders.
+    pub(super) fn merge(answers: impl Iterator<Item = Self>) -> Self {
+        let mut all = Self::default();
+        for (topic, partitions) in answers.flat_map(|offsets| offsets.0) {
+            all.0.entry(topic).or_default().extend(partitions);
+        }
+        all
+    }
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -134,6 +150,8 @@ pub(crate) struct Inspector {
     coordinator_queries: Semaphore,
     pub(super) group_pages: Semaphore,
     scanner: Scanner,
+    rates: Option<Rates>,
+    pub(super) console_url: OnceLock<String>,
 }
 
 impl Inspector {
@@ -145,6 +163,8 @@ impl Inspector {
             coordinator_queries: Semaphore::new(MAX_COORDINATOR_QUERIES),
             group_pages: Semaphore::new(MAX_GROUP_PAGES),
             scanner: Scanner::new(&broker.decoding),
+            rates: broker.metrics.as_ref().map(|_| Rates::start(broker)),
+            console_url: OnceLock::new(),
         });
         broker.meta.serve(&SERVICE, &inspector, |this, _, query| {
             Box::pin(async move { this.answer_in_time(query).await })
@@ -184,10 +204,19 @@ impl Inspector {
         self: &Arc<Self>,
         query: &Query,
     ) -> BTreeMap<BrokerId, Result<T, Unanswered>> {
+        self.ask_all_but(query, &BTreeSet::new()).await
+    }
+
+    /// Leaves out the `silent` brokers, so that a page waits for each of them only once.
+    pub(super) async fn ask_all_but<T: DeserializeOwned>(
+        self: &Arc<Self>,
+        query: &Query,
+        silent: &BTreeSet<u32>,
+    ) -> BTreeMap<BrokerId, Result<T, Unanswered>> {
         let cluster = ClusterView::of(&self.broker);
         let mut ids: BTreeSet<_> = cluster
             .brokers()
-            .filter(|id| cluster.is_alive(*id))
+            .filter(|id| cluster.is_alive(*id) && !silent.contains(&id.0))
             .collect();
         ids.insert(self.broker.meta.broker());
         let answers = join_all(ids.iter().map(|id| self.try_ask(*id, query))).await;
@@ -195,18 +224,11 @@ impl Inspector {
     }
 
     pub(super) async fn offsets(self: &Arc<Self>, topics: BTreeSet<String>) -> Offsets {
-        let mut all = Offsets::default();
-        if !topics.is_empty() {
-            let answers = self.ask_all::<Offsets>(&Query::Offsets(topics)).await;
-            for (topic, partitions) in answers
-                .into_values()
-                .flatten()
-                .flat_map(|offsets| offsets.0)
-            {
-                all.0.entry(topic).or_default().extend(partitions);
-            }
+        if topics.is_empty() {
+            return Offsets::default();
         }
-        all
+        let answers = self.ask_all::<Offsets>(&Query::Offsets(topics)).await;
+        Offsets::merge(answers.into_values().flatten())
     }
 
     /// Asks each broker once for all topics of `groups`.
@@ -271,7 +293,20 @@ impl Inspector {
             Query::Clients(filter) => encode(&clients::list(&self.broker.quotas, &filter)),
             Query::Settings => encode(&setting_rows(describe_broker(&self.broker))),
             Query::Search(search) => encode(&self.scanner.search(&self.broker, search).await),
+            Query::Rates => encode(&self.rates.as_ref().map(|all| all.current(&self.broker))),
+            Query::GroupShards => encode(&self.local_group_shards().await),
+            Query::Console => encode(&self.console_url.get()),
         })
+    }
+
+    async fn local_group_shards(&self) -> BTreeSet<u32> {
+        let coordinator = &self.broker.coordinator;
+        let loaded = coordinator.inspect(|_, _| vec![()]).await.len();
+        let (_, mut led) = coordinator.led_shards();
+        if loaded < led.len() {
+            led.clear();
+        }
+        led
     }
 
     fn local_throughput(&self, name: Option<&str>) -> Option<Vec<Traffic>> {

@@ -12,10 +12,12 @@ mod filter;
 mod guard;
 pub(crate) mod health;
 mod inspector;
+mod json_text;
 mod listener;
 mod login;
 mod memory;
 mod offload;
+mod rates;
 mod routes;
 mod scan;
 mod scrape;
@@ -28,6 +30,7 @@ use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
 
 use axum::http::StatusCode;
+use sq_config::HostPort;
 use sq_sim::Clock;
 use tokio::net::TcpListener;
 use tokio::sync::{Semaphore, watch};
@@ -51,6 +54,7 @@ const NOT_FOUND: Failure = (
 /// Serves until it is dropped. It starts before the broker, to answer health checks meanwhile.
 pub(crate) struct HttpServer {
     app: Arc<App>,
+    scheme: &'static str,
     url: String,
     address: SocketAddr,
     acceptor: Option<Acceptor>,
@@ -86,6 +90,7 @@ impl HttpServer {
         let task = sq_sim::task::spawn(sq_sim::task::restarting(clock, "http", listen));
         Ok(Self {
             app,
+            scheme,
             url: format!("{scheme}://{address}"),
             address,
             acceptor,
@@ -110,6 +115,11 @@ impl HttpServer {
             .broker
             .security
             .add_acceptors(self.acceptor.clone());
+        let listen = settings.http.listen.as_ref();
+        let host = listen.filter(|listen| !listen.is_unspecified());
+        let host = host.map_or(&inspector.broker.meta.registration().host, |own| &own.host);
+        let url = format!("{}://{}", self.scheme, HostPort::new(host, address.port()));
+        let _ = inspector.console_url.set(url);
         let _ = self.app.disks.set(disks);
         let _ = self.app.inspector.set(inspector);
     }

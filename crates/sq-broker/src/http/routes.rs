@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
 
+use axum::extract::rejection::QueryRejection;
 use axum::extract::{Path, Query, State};
 use axum::http::StatusCode;
 use axum::http::header::{self, HeaderMap, HeaderValue};
@@ -32,48 +33,27 @@ const PROMETHEUS_TEXT: &str = "text/plain; version=0.0.4; charset=utf-8";
 const JAVASCRIPT: &str = "text/javascript; charset=utf-8";
 const CONTENT_POLICY: &str = "default-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'";
 
-const ASSETS: [(&str, &str, &str); 15] = [
-    (
-        "/",
-        "text/html; charset=utf-8",
-        include_str!("console/index.html"),
-    ),
-    ("/style.css", "text/css", include_str!("console/style.css")),
-    (
-        "/icon.svg",
-        "image/svg+xml",
-        include_str!("console/icon.svg"),
-    ),
-    ("/admin.js", JAVASCRIPT, include_str!("console/admin.js")),
-    ("/app.js", JAVASCRIPT, include_str!("console/app.js")),
-    ("/charts.js", JAVASCRIPT, include_str!("console/charts.js")),
-    (
-        "/clients.js",
-        JAVASCRIPT,
-        include_str!("console/clients.js"),
-    ),
-    (
-        "/mirrors.js",
-        JAVASCRIPT,
-        include_str!("console/mirrors.js"),
-    ),
-    ("/export.js", JAVASCRIPT, include_str!("console/export.js")),
-    ("/groups.js", JAVASCRIPT, include_str!("console/groups.js")),
-    ("/undo.js", JAVASCRIPT, include_str!("console/undo.js")),
-    (
-        "/payload.js",
-        JAVASCRIPT,
-        include_str!("console/payload.js"),
-    ),
-    (
-        "/records.js",
-        JAVASCRIPT,
-        include_str!("console/records.js"),
-    ),
-    ("/pages.js", JAVASCRIPT, include_str!("console/pages.js")),
-    ("/ui.js", JAVASCRIPT, include_str!("console/ui.js")),
-];
+/// The path, content type and text of each file in `console/`.
+macro_rules! assets {
+    ($($script:literal)*) => {
+        &[
+            ("/", "text/html; charset=utf-8", include_str!("console/index.html")),
+            ("/style.css", "text/css", include_str!("console/style.css")),
+            ("/icon.svg", "image/svg+xml", include_str!("console/icon.svg")),
+            $((concat!("/", $script, ".js"), JAVASCRIPT, include_str!(concat!("console/", $script, ".js"))),)*
+        ]
+    };
+}
 
+const ASSETS: &[(&str, &str, &str)] = assets!(
+    "admin" "app" "charts" "clients" "export" "freshness" "groups" "health" "login" "mirrors" "pages" "patch"
+    "payload" "place" "records" "table" "ui" "undo"
+);
+
+const MALFORMED: Failure = (
+    StatusCode::BAD_REQUEST,
+    "A number or an option in the address is not valid.\n",
+);
 const UNAUTHORIZED: Failure = (
     StatusCode::UNAUTHORIZED,
     "a valid user name and password are required\n",
@@ -152,7 +132,7 @@ pub(super) fn router(app: Arc<App>) -> Router {
             StatusCode::NOT_FOUND,
             "not found; try /, /metrics, /healthz, /readyz or /safe-to-stop\n",
         ));
-    for (path, content_type, body) in ASSETS {
+    for &(path, content_type, body) in ASSETS {
         router = router.route(path, get(([(header::CONTENT_TYPE, content_type)], body)));
     }
     router
@@ -266,7 +246,7 @@ async fn view(
     State(app): State<Arc<App>>,
     Extension(peer): Extension<SocketAddr>,
     Path(name): Path<String>,
-    Query(params): Query<Params>,
+    params: Result<Query<Params>, QueryRejection>,
     headers: HeaderMap,
 ) -> Result<Json<Value>, Failure> {
     let inspector = app.inspector_for(Audience::Console, peer, &headers)?;
@@ -275,6 +255,7 @@ async fn view(
         .viewer(&inspector.broker, &headers, peer)
         .await
         .ok_or(UNAUTHORIZED)?;
+    let Query(params) = params.or(Err(MALFORMED))?;
     let body = View::new(inspector, viewer, params).render(&name).await;
     body.map(Json).ok_or(NOT_FOUND)
 }
@@ -282,7 +263,7 @@ async fn view(
 async fn search(
     State(app): State<Arc<App>>,
     Extension(peer): Extension<SocketAddr>,
-    Query(request): Query<browse::Request>,
+    request: Result<Query<browse::Request>, QueryRejection>,
     headers: HeaderMap,
 ) -> Result<Json<Page>, Failure> {
     let inspector = app.inspector_for(Audience::Console, peer, &headers)?;
@@ -292,6 +273,7 @@ async fn search(
     if let Some(reason) = browsing_refusal(settings, app.is_loopback) {
         return Err((StatusCode::FORBIDDEN, reason));
     }
+    let Query(request) = request.or(Err(MALFORMED))?;
     browse::search(inspector, &viewer, &request).await.map(Json)
 }
 

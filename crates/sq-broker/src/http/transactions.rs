@@ -21,7 +21,7 @@ pub(super) struct Listing {
     pub(super) is_truncated: bool,
 }
 
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Transaction {
     pub(super) id: String,
     state: String,

@@ -1,14 +1,22 @@
 //! The JSON behind each console page. It is private to the console and may change in any release.
+//!
+//! Rules:
+//! - Only a broker that would know can say that something does not exist, or an outage looks like a deletion. So ask through
+//!   `View::ask_all`, and check the coordinators before reading from them. Checked by `outages` in `monitoring.py`.
 
 mod admin;
 mod clients;
+mod coordinators;
 mod groups;
 mod mirrors;
+mod overview;
+mod paging;
 mod topic;
+mod topic_list;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
@@ -17,12 +25,11 @@ use sq_meta::{BrokerId, PartitionId};
 use sq_sim::CollectMap;
 
 use super::health::{ClusterView, Health};
-use super::inspector::{Backlog, Backlogs, Inspector, Query, Unanswered, Usage};
+use super::inspector::{Backlog, Backlogs, Inspector, Offsets, Query, Unanswered, Usage};
 use super::login::Viewer;
 use crate::handlers::cluster_admin;
 use crate::topics::{Topic, TopicMap};
-
-const PAGE_ROWS: usize = 50;
+use paging::PAGE_ROWS;
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
@@ -31,6 +38,8 @@ pub(super) struct Params {
     name: String,
     partition: u32,
     filter: String,
+    /// The path of a field in the rows, such as `rates/1`. With `-` before it, the highest come first.
+    sort: String,
     page: usize,
     /// The number of newest segments to skip.
     skip: usize,
@@ -46,7 +55,9 @@ pub(super) struct View<'a> {
     silent: BTreeSet<u32>,
     /// Live brokers that did not know a query.
     older: BTreeSet<u32>,
-    paging: Value,
+    /// The coordinators that the page depends on, and whether each serves its shards.
+    coordinators: BTreeMap<u32, bool>,
+    paging: OnceLock<Value>,
 }
 
 impl<'a> View<'a> {
@@ -65,20 +76,49 @@ impl<'a> View<'a> {
             cluster: ClusterView::of(broker),
             silent: BTreeSet::new(),
             older: BTreeSet::new(),
-            paging: Value::Null,
+            coordinators: BTreeMap::new(),
+            paging: OnceLock::new(),
         }
     }
 
     /// `None` both for what does not exist and for what the viewer may not see.
     pub(super) async fn render(mut self, name: &str) -> Option<Value> {
-        let data = match name {
+        let data = self.data(name).await;
+        let (has_controller, absent) = (self.cluster.has_controller(), self.absent_coordinators());
+        if data.is_none() && has_controller && absent.is_empty() && self.older.is_empty() {
+            return None;
+        }
+        let own = self.inspector.broker.meta.broker();
+        if !has_controller {
+            // Those that failed earlier are part of the lost majority, and this one only waits for it.
+            let down = self.cluster.brokers();
+            let down = down.filter(|id| !self.cluster.is_alive(*id));
+            self.silent.extend(down.map(|id| id.0));
+            self.silent.remove(&own.0);
+        }
+        Some(json!({
+            "broker": own.0,
+            "user": self.viewer.user,
+            "has_controller": has_controller,
+            "silent_brokers": self.silent,
+            "older_brokers": self.older,
+            "absent_coordinators": absent,
+            "is_unknown": data.is_none(),
+            "paging": self.paging.get(),
+            "data": data,
+        }))
+    }
+
+    async fn data(&mut self, name: &str) -> Option<Value> {
+        Some(match name {
+            "consoles" => self.consoles().await,
             "overview" => self.overview().await,
             "topics" => self.topics().await,
             "topic" => self.topic().await?,
             "partition" => self.partition().await?,
             "groups" => self.groups(None).await,
             "group" => self.group().await?,
-            "records" => self.records()?,
+            "records" => self.records().await?,
             "settings" => self.settings()?,
             "consumers" => {
                 let topic = self.named_topic()?.record.name.to_string();
@@ -93,88 +133,17 @@ impl<'a> View<'a> {
             "users" => self.users(),
             "acls" => self.acls(),
             _ => return None,
-        };
-        Some(json!({
-            "broker": self.inspector.broker.identity.broker_id,
-            "user": self.viewer.user,
-            "has_controller": self.cluster.has_controller(),
-            "silent_brokers": self.silent,
-            "older_brokers": self.older,
-            "paging": self.paging,
-            "data": data,
-        }))
-    }
-
-    async fn overview(&mut self) -> Value {
-        let (status, throughput) = if self.viewer.sees_cluster() {
-            let mut status = cluster_admin::status(&self.inspector.broker).await;
-            status.hide_topics(|name| self.viewer.sees_topic(name));
-            (Some(status), Some(self.throughput(None).await))
-        } else {
-            (None, None)
-        };
-        let usage = self.usage().await;
-        let disks = usage
-            .iter()
-            .map(|(id, usage)| (id.0, usage.disk))
-            .collect_map();
-        let topics = self.visible_topics();
-        let health = self.count_health(&topics);
-        let topics = self.topic_rows(topics, &usage).await;
-        json!({ "status": status, "disks": disks, "health": health, "topics": topics, "throughput": throughput })
-    }
-
-    async fn topics(&mut self) -> Value {
-        let usage = self.usage().await;
-        self.topic_rows(self.visible_topics(), &usage).await
-    }
-
-    async fn topic_rows(
-        &mut self,
-        topics: Vec<Arc<Topic>>,
-        usage: &BTreeMap<BrokerId, Usage>,
-    ) -> Value {
-        let topics = self.page(topics);
-        let names = topics
-            .iter()
-            .map(|topic| topic.record.name.to_string())
-            .collect();
-        let offsets = self.inspector.offsets(names).await;
-        let backlogs = self.backlogs(&topics).await;
-        let rows = topics.iter().map(|topic| {
-            let (name, partitions) = (topic.record.name.as_str(), topic.record.partitions);
-            let records = (0..partitions).map(|index| {
-                offsets
-                    .get(name, index)
-                    .map(|(start, end)| end.saturating_sub(start))
-            });
-            let sizes = usage
-                .values()
-                .filter_map(|usage| usage.topic_bytes.get(name).copied());
-            json!({
-                "name": name,
-                "partitions": partitions,
-                "replicas": topic.replicas.wanted,
-                "health": self.cluster.partitions(topic).iter().map(|p| p.health).max(),
-                "records": records.sum::<Option<u64>>(),
-                "bytes": sizes.reduce(u64::saturating_add),
-                "write_caching": topic.caches_writes,
-                "compaction": compaction(&backlogs, topic, 0..partitions),
-            })
-        });
-        rows.collect()
+        })
     }
 
     async fn topic(&mut self) -> Option<Value> {
         let topic = self.named_topic()?;
         let throughput = self.throughput(Some(self.params.name.clone())).await;
-        let offsets = self
-            .inspector
-            .offsets([self.params.name.clone()].into())
-            .await;
+        let offsets = self.offsets([self.params.name.clone()].into()).await;
         let backlogs = self.backlogs(std::slice::from_ref(&topic)).await;
         let compaction = |index: u32| compaction(&backlogs, &topic, index..index + 1);
         let mut partitions = self.cluster.partitions(&topic);
+        let health = Health::count(&partitions);
         partitions.retain(|partition| {
             partition
                 .id
@@ -182,32 +151,26 @@ impl<'a> View<'a> {
                 .to_string()
                 .starts_with(&self.params.filter)
         });
-        partitions.sort_by_cached_key(|partition| {
-            let is_failing = compaction(partition.id.partition).is_some_and(|c| c.error.is_some());
-            std::cmp::Reverse((partition.health, is_failing))
-        });
-        let indexes = partitions
-            .iter()
-            .map(|partition| partition.id.partition)
-            .collect();
-        let rows = self.page(indexes).into_iter().filter_map(|index| {
-            let partition = self.cluster.partition(&topic, index)?;
-            Some(json!({
+        let severity = |health, index| severity(health, compaction(index).as_ref());
+        partitions.sort_by_cached_key(|p| std::cmp::Reverse(severity(p.health, p.id.partition)));
+        let rows = self.rows(&partitions, |partition| {
+            let index = partition.id.partition;
+            json!({
                 "partition": index,
                 "health": partition.health,
+                "severity": severity(partition.health, index),
                 "leader": partition.chain.leader.0,
                 "replicas": partition.chain.active.segment.replicas.iter().map(|id| id.0).collect::<Value>(),
                 "segments": cluster_admin::count_segments(&self.cluster.state, partition.id, partition.chain),
                 "offsets": offsets.get(&self.params.name, index),
                 "compaction": compaction(index),
-            }))
+            })
         });
-        let rows: Value = rows.collect();
         Some(json!({
             "partitions": rows,
             "replicas": topic.replicas.wanted,
             "write_caching": topic.caches_writes,
-            "health": self.count_health(&[topic]),
+            "health": health,
             "throughput": throughput,
         }))
     }
@@ -281,9 +244,13 @@ impl<'a> View<'a> {
         }
     }
 
+    async fn offsets(&mut self, topics: BTreeSet<String>) -> Offsets {
+        Offsets::merge(self.ask_all(&Query::Offsets(topics)).await.into_values())
+    }
+
     async fn ask_all<T: DeserializeOwned>(&mut self, query: &Query) -> BTreeMap<BrokerId, T> {
         let mut answers = BTreeMap::new();
-        for (id, answer) in self.inspector.ask_all::<T>(query).await {
+        for (id, answer) in self.inspector.ask_all_but::<T>(query, &self.silent).await {
             match answer {
                 Ok(answer) => answers.insert(id, answer).is_none(),
                 Err(Unanswered::Silent) => self.silent.insert(id.0),
@@ -301,42 +268,14 @@ impl<'a> View<'a> {
             .cloned()
     }
 
-    fn visible_topics(&self) -> Vec<Arc<Topic>> {
-        let is_visible = |name: &str| self.matches(name) && self.viewer.sees_topic(name);
-        self.topics
-            .iter()
-            .filter(|topic| is_visible(topic.record.name.as_str()))
-            .cloned()
-            .collect()
-    }
-
-    fn count_health(&self, topics: &[Arc<Topic>]) -> BTreeMap<Health, usize> {
-        let mut counts = BTreeMap::new();
-        for partition in topics
-            .iter()
-            .flat_map(|topic| self.cluster.partitions(topic))
-        {
-            *counts.entry(partition.health).or_default() += 1;
-        }
-        counts
-    }
-
     fn matches(&self, name: &str) -> bool {
         self.params.filter.is_empty() || name.to_lowercase().contains(&self.params.filter)
     }
+}
 
-    /// The requested page of `rows`, or the last one.
-    fn page<T>(&mut self, rows: Vec<T>) -> Vec<T> {
-        let page = self
-            .params
-            .page
-            .min(rows.len().saturating_sub(1) / PAGE_ROWS);
-        self.paging = json!({ "page": page, "size": PAGE_ROWS, "total": rows.len() });
-        rows.into_iter()
-            .skip(page * PAGE_ROWS)
-            .take(PAGE_ROWS)
-            .collect()
-    }
+/// Orders topics or partitions by their health, and then by whether their compaction fails.
+fn severity(health: Health, compaction: Option<&Backlog>) -> u8 {
+    2 * health as u8 + u8::from(compaction.is_some_and(|backlog| backlog.error.is_some()))
 }
 
 /// The total backlog of some partitions, their longest delay and first failure. `None` if the topic

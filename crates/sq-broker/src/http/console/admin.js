@@ -1,7 +1,9 @@
 // The pages of transactions, users and ACLs.
 
+import { outage, unlessUnknown } from './freshness.js'
+import { by, pagedTable } from './table.js'
 import {
-  NO_MATCH, badge, card, count, dateTime, elapsed, empty, filterBox, html, link, pager, table, tabs, tiles, title,
+  NO_MATCH, UNKNOWN, badge, brokerName, card, count, dateTime, elapsed, empty, filterBox, html, link, named, tabs, tiles, title,
 } from './ui.js'
 
 const PHASES = {
@@ -13,28 +15,28 @@ const PHASES = {
   CompleteAbort: ['Aborted', 'neutral'],
 }
 
-const named = (text) => html('bdi', { title: text }, text)
-
-export function transactions({ data, paging, user }, { filter }) {
+export function transactions(body, { filter }) {
+  const { data, paging, user } = body
   const hint = data.is_truncated
     ? 'There are too many ids to list. Use the filter to find the others.'
     : 'The last transaction of each id. An open one holds back read_committed consumers of its partitions.'
   const none = user ? 'There are no transactional ids that you may describe.' : 'No producer has used a transactional id yet.'
   const topic = ([name, partitions], index) => [index > 0 && ', ', link(name, 'topic', { name }), ` (${count(partitions)})`]
+  const total = (value) => (outage(body) ? UNKNOWN : count(value))
   return [
     title('Transactions'),
-    tiles({ 'Transactional ids': count(paging.total), 'Open': count(data.open), 'Open the longest': elapsed(data.longest_ms) }),
-    card({ name: 'Transactional ids', hint, controls: filterBox('Filter by id') }, table(data.rows, {
-      'Id': ({ id }) => named(id),
-      'State': ({ state }) => badge(...(PHASES[state] ?? [state, 'neutral'])),
+    tiles({ 'Transactional ids': total(paging.total), 'Open': total(data.open), 'Open the longest': elapsed(data.longest_ms) }),
+    card({ name: 'Transactional ids', hint, controls: filterBox('Filter by id') }, pagedTable(data.rows, paging, {
+      'Id': by('id', named),
+      'State': by('state', (state) => badge(...(PHASES[state] ?? [state, 'neutral']))),
       'Topics (partitions)': ({ topics }) => (Object.keys(topics).length ? Object.entries(topics).map(topic) : null),
-      'Started': ({ started_ms }) => started_ms && dateTime(started_ms).slice(0, 19),
-      '#Open for': (row) => elapsed(row.open_ms),
-      '#Timeout': (row) => elapsed(row.timeout_ms),
-      '#Producer id': (row) => row.producer_id,
-      '#Epoch': (row) => row.epoch,
-      '#Coordinator': (row) => `Broker ${row.coordinator}`,
-    }, filter ? NO_MATCH : none), pager(paging)),
+      'Started': by('-started_ms', (ms) => ms && html('span', { class: 'words' }, dateTime(ms).slice(0, 19))),
+      '#Open for': by('open_ms', elapsed),
+      '#Timeout': by('timeout_ms', elapsed),
+      '#Producer id': by('producer_id'),
+      '#Epoch': by('epoch'),
+      '#Coordinator': by('coordinator', brokerName),
+    }, unlessUnknown(body, filter ? NO_MATCH : none))),
   ]
 }
 
@@ -43,15 +45,15 @@ const denied = (name) => card({ name }, empty(`${name} require Describe on the c
 
 export function users({ data, paging }, { filter }) {
   const hint = 'The bootstrap user and clients that log in with a certificate are not listed.'
-  const iterations = (hash) => (row) => row.iterations[hash] && `${count(row.iterations[hash])} iterations`
+  const iterations = (hash) => by(`iterations/${hash}`, (value) => value && `${count(value)} iterations`)
   return [
     securityHeader('users'),
-    !data ? denied('Users') : card({ name: 'SASL users', hint, controls: filterBox('Filter by name') }, table(data, {
-      'User': ({ name }) => named(name),
+    !data ? denied('Users') : card({ name: 'SASL users', hint, controls: filterBox('Filter by name') }, pagedTable(data, paging, {
+      'User': by('name', named),
       'SCRAM-SHA-256': iterations('Sha256'),
       'SCRAM-SHA-512': iterations('Sha512'),
-      '#Own ACLs': ({ name, acls }) => (acls ? link(count(acls), 'acls', { filter: `User:${name}` }) : '0'),
-    }, filter ? NO_MATCH : ['No users yet. Try ', html('code', {}, 'sq user add NAME')]), pager(paging)),
+      '#Own ACLs': by('acls', (acls, { name }) => (acls ? link(count(acls), 'acls', { filter: `User:${name}` }) : '0')),
+    }, filter ? NO_MATCH : ['No users yet. Try ', html('code', {}, 'sq user add NAME')])),
   ]
 }
 
@@ -63,14 +65,14 @@ export function acls({ data, paging }, { filter }) {
     : 'Authorization is off, so every request is allowed. Set security.authorization = true to enforce ACLs.'
   return [
     securityHeader('acls'),
-    card({ name: 'Access control list', hint, controls: filterBox('Principal or resource') }, table(data.rows, {
-      'Principal': ({ principal }) => named(principal),
-      'Permission': ({ allows }) => (allows ? badge('Allow', 'good') : badge('Deny', 'bad')),
-      'Operation': (row) => row.operation,
-      'Resource': (row) => row.resource_type,
-      'Name': ({ name }) => named(name),
-      'Pattern': ({ is_prefix }) => (is_prefix ? 'Prefixed' : 'Literal'),
-      'Host': (row) => row.host,
-    }, filter ? NO_MATCH : 'No ACLs.'), pager(paging)),
+    card({ name: 'Access control list', hint, controls: filterBox('Principal or resource') }, pagedTable(data.rows, paging, {
+      'Principal': by('principal', named),
+      'Permission': by('allows', (allows) => (allows ? badge('Allow', 'good') : badge('Deny', 'bad'))),
+      'Operation': by('operation'),
+      'Resource': by('resource_type'),
+      'Name': by('name', named),
+      'Pattern': by('is_prefix', (isPrefix) => (isPrefix ? 'Prefixed' : 'Literal')),
+      'Host': by('host', named),
+    }, filter ? NO_MATCH : 'No ACLs.')),
   ]
 }

@@ -110,7 +110,7 @@ function rollMarks(roll, { from, to }, x) {
 }
 
 /** Latencies over `span`, with one lane for each step of a roll. Times are in microseconds. */
-export function timelineChart({ latency, rolls }, span, width) {
+export function timelineChart({ latency, rolls }, span, width, ifEmpty) {
   const buckets = latency.buckets
     .filter(([at]) => at >= span.from && at <= span.to)
     .map(([at, batches, total, max]) => ({ at, mean: total / batches, max }))
@@ -125,7 +125,7 @@ export function timelineChart({ latency, rolls }, span, width) {
     axis, lanes, timeAxis(span, x, laneY(4) + 2, width), rolls.map((roll) => rollMarks(roll, span, x)),
     strokes.length
       ? svg('path', { class: 'latency', d: strokes.join(''), 'stroke-width': strokes.length < width / 10 ? 6 : 3.5 })
-      : text((LEFT + width) / 2, 50, 'No appends recorded in this period', { 'text-anchor': 'middle' }))
+      : text((LEFT + width) / 2, 50, ifEmpty, { 'text-anchor': 'middle' }))
 }
 
 /** `rates` has a value for each step, newest first. `base` is the factor between the units of `format`. */
@@ -137,7 +137,7 @@ export function rateChart(label, rates, stepSeconds, { format, base }, width) {
   const x = (age) => width - (age / seconds) * (width - LEFT)
   const y = (rate) => bottom - (rate / limit) * (bottom - top)
   const points = rates.map((rate, index) => `${x(index * stepSeconds).toFixed(1)} ${y(rate).toFixed(1)}`).join('L')
-  const ages = width < 330 ? [240, 120] : [240, 180, 120, 60]
+  const ages = width < 360 ? [240, 120] : [240, 180, 120, 60]
   return chart(label, width, bottom + 22,
     [0, limit / 2, limit].map((rate) => [gridLine(y(rate), width), text(0, y(rate), format(rate))]),
     ages.map((age) => text(x(age), bottom + 14, `−${age / 60} min`, { 'text-anchor': 'middle' })),

@@ -1,47 +1,49 @@
 // The pages of clients and their quotas.
 
+import { outage, unlessUnknown } from './freshness.js'
+import { by, pagedTable, table } from './table.js'
 import {
-  NO_MATCH, amount, badge, bytes, card, count, empty, filterBox, html, pager, table, tabs, tiles, title,
+  NO_MATCH, UNKNOWN, badge, brokerName, byteRate, card, count, empty, filterBox, html, named, rate, tabs, tiles, title,
 } from './ui.js'
 
 const header = (view) => [title('Clients'), tabs({ clients: 'Usage', quotas: 'Quotas' }, view)]
-const named = (text) => html('bdi', { title: text }, text)
-const byteRate = (value) => (value == null ? null : `${bytes(Number(value))}/s`)
 
-export function clients({ data, paging }, { filter }) {
+export function clients(body, { filter }) {
+  const { data, paging } = body
   if (!data) return [header('clients'), card({ name: 'Clients' }, empty('Clients require Describe on the cluster.'))]
   const hint = 'Rates of the last 10 to 20 seconds, summed over brokers. Throttled clients come first, then the busiest.'
+  const total = (value) => (outage(body) ? UNKNOWN : count(value))
   return [
     header('clients'),
-    tiles({ 'Clients': count(paging.total), 'Throttled': count(data.throttled) }),
-    card({ name: 'Clients', hint, controls: filterBox('User or client id') }, table(data.rows, {
-      'User': ({ user }) => named(user),
-      'Client id': ({ client_id }) => (client_id == null ? html('span', { class: 'neutral' }, 'All others') : named(client_id)),
-      'State': ({ is_throttled }) => (is_throttled ? badge('Throttled', 'warn') : badge('Not throttled', 'neutral')),
-      '#Produced': ({ per_second }) => byteRate(per_second.produced_bytes),
-      '#Fetched': ({ per_second }) => byteRate(per_second.fetched_bytes),
-      '#Requests': ({ per_second }) => `${amount(per_second.requests)}/s`,
-    }, filter ? NO_MATCH : 'No client has sent a request in the last five minutes.'), pager(paging)),
-    card({ name: 'Addresses with the most connections' }, table(data.addresses, {
-      'Address': (row) => row.address,
-      'Broker': (row) => `Broker ${row.broker}`,
-      '#Connections': (row) => count(row.connections),
-    }, 'No connections.')),
+    tiles({ 'Clients': total(paging.total), 'Throttled': total(data.throttled) }),
+    card({ name: 'Clients', hint, controls: filterBox('User or client id') }, pagedTable(data.rows, paging, {
+      'User': by('user', named),
+      'Client id': by('client_id', (id) => (id == null ? html('span', { class: 'neutral' }, 'All others') : named(id))),
+      'State': by('-is_throttled', (isThrottled) => (isThrottled ? badge('Throttled', 'warn') : badge('Not throttled', 'neutral'))),
+      '#Produced': by('per_second/produced_bytes', byteRate),
+      '#Fetched': by('per_second/fetched_bytes', byteRate),
+      '#Requests': by('per_second/requests', rate),
+    }, unlessUnknown(body, filter ? NO_MATCH : 'No client has sent a request in the last five minutes.'))),
+    card({ name: 'Addresses with the most connections' }, table('addresses', data.addresses, {
+      'Address': by('address', named),
+      'Broker': by('broker', brokerName),
+      '#Connections': by('connections', count),
+    }, unlessUnknown(body, 'No connections.'))),
   ]
 }
 
 export function quotas({ data, paging }, { filter }) {
   if (!data) return [header('quotas'), card({ name: 'Quotas' }, empty('Quotas require DescribeConfigs on the cluster.'))]
-  const number = (key, unit) => ({ values }) => values[key] && `${Number(values[key])}${unit}`
+  const number = (unit) => (value) => value && `${Number(value)}${unit}`
   return [
     header('quotas'),
-    card({ name: 'Quotas', hint: 'Each broker allows the whole rate.', controls: filterBox('Filter by name') }, table(data, {
-      'Entity': ({ entity }) => named(entity),
-      '#Produce': ({ values }) => byteRate(values.producer_byte_rate),
-      '#Fetch': ({ values }) => byteRate(values.consumer_byte_rate),
-      '#Request time': number('request_percentage', '%'),
-      '#Partition changes': number('controller_mutation_rate', '/s'),
-      '#New connections': number('connection_creation_rate', '/s'),
-    }, filter ? NO_MATCH : ['No quotas. Try ', html('code', {}, 'sq quota set --default-user producer_byte_rate=10MiB')]), pager(paging)),
+    card({ name: 'Quotas', hint: 'Each broker allows the whole rate.', controls: filterBox('Filter by name') }, pagedTable(data, paging, {
+      'Entity': by('entity', named),
+      '#Produce': by('values/producer_byte_rate', byteRate),
+      '#Fetch': by('values/consumer_byte_rate', byteRate),
+      '#Request time': by('values/request_percentage', number('%')),
+      '#Partition changes': by('values/controller_mutation_rate', number('/s')),
+      '#New connections': by('values/connection_creation_rate', number('/s')),
+    }, filter ? NO_MATCH : ['No quotas. Try ', html('code', {}, 'sq quota set --default-user producer_byte_rate=10MiB')])),
   ]
 }

@@ -14,7 +14,7 @@ export const isSameRecord = (row, wanted) =>
 
 /** The parameters that ask for `length` offsets, from that of a row. */
 export const at = ({ partition, offset }, length = 1) =>
-  ({ first: partition, last: partition, offset, ranges: `${partition}:${offset}:${Number(offset) + length}`, uncommitted: true })
+  ({ first: partition, last: partition, offset, ranges: `${partition}:${offset}:${BigInt(offset) + BigInt(length)}`, uncommitted: true })
 
 /** Reads some first records of `run`, which has consecutive offsets. */
 async function read(params, run, skipBytes) {

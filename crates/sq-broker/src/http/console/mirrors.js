@@ -1,6 +1,7 @@
 // The page of mirrors.
 
-import { NO_MATCH, badge, card, count, elapsed, empty, filterBox, html, link, pager, table, title } from './ui.js'
+import { by, pagedTable, table } from './table.js'
+import { NO_MATCH, badge, card, count, elapsed, empty, filterBox, html, link, named, title } from './ui.js'
 
 const STATES = {
   'adopting': ['Adopting', 'neutral'],
@@ -14,14 +15,15 @@ const STATES = {
 
 const stateBadge = (state) => badge(...(STATES[state] ?? [state, 'neutral']))
 
-/** The columns that mirrors and topics share. `of` finds a row's totals. */
-const progress = (of) => ({
-  '#Partitions': (row) => count(of(row).partitions),
-  '#Copied': (row) => (of(row).copied_percent == null ? null : `${of(row).copied_percent}%`),
-  '#Lag (records)': (row) => count(of(row).lag_records),
-  '#Lag (time)': (row) => elapsed(of(row).lag_ms),
-  '#Time left': (row) => elapsed(of(row).remaining_ms || null),
+/** The columns that mirrors and topics share. `totals` is the path of a row's totals. */
+const progress = (totals) => ({
+  '#Partitions': by(`${totals}/partitions`, count),
+  '#Copied': by(`${totals}/copied_percent`, (percent) => (percent == null ? null : `${percent}%`)),
+  '#Lag (records)': by(`${totals}/lag_records`, count),
+  '#Lag (time)': by(`${totals}/lag_ms`, elapsed),
+  '#Time left': by(`${totals}/remaining_ms`, (ms) => elapsed(ms || null)),
 })
+const sentence = (text) => text && html('bdi', {}, text)
 
 function problems({ status }) {
   const skipped = Object.entries(status.skipped_topics).map(([topic, reason]) => `${topic} is not mirrored: ${reason}`)
@@ -34,24 +36,21 @@ export function mirrors({ data, paging }, { filter }) {
   const found = data.mirrors.flatMap(problems)
   return [
     title('Mirrors'),
-    card({ name: 'Mirrors', hint }, table(data.mirrors, {
-      'Name': ({ status }) => status.name,
-      'State': ({ status }) => stateBadge(status.state),
-      'Source cluster': ({ status }) => html('bdi', {}, status.source_cluster_id),
-      ...progress(({ status }) => status.totals),
-      '#Groups copied': (row) => count(row.copied_groups),
-      '#Groups moved': (row) => count(row.moved_groups),
-    }, 'No mirrors. Try ', html('code', {}, 'sq mirror create NAME --source-config FILE'))),
-    found.length > 0 && card({ name: 'Problems' }, table(found, {
-      'Mirror': (row) => row.mirror,
-      'Problem': (row) => html('bdi', { title: row.text }, row.text),
-    })),
-    data.mirrors.length > 0 && card({ name: 'Topics', controls: filterBox('Filter by name') }, table(data.topics, {
-      'Topic': ({ topic }) => link(topic, 'topic', { name: topic }),
-      'Mirror': (row) => row.mirror,
-      'State': ({ state }) => stateBadge(state),
-      ...progress((row) => row.totals),
-      'Error': ({ error }) => error && html('bdi', { title: error }, error),
-    }, filter ? NO_MATCH : 'No topics yet.'), pager(paging)),
+    card({ name: 'Mirrors', hint }, table('mirrors', data.mirrors, {
+      'Name': by('status/name', named),
+      'State': by('status/state', stateBadge),
+      'Source cluster': by('status/source_cluster_id', named),
+      ...progress('status/totals'),
+      '#Groups copied': by('copied_groups', count),
+      '#Groups moved': by('moved_groups', count),
+    }, ['No mirrors. Try ', html('code', {}, 'sq mirror create NAME --source-config FILE')])),
+    found.length > 0 && card({ name: 'Problems' }, table('problems', found, { 'Mirror': by('mirror', named), 'Problem': by('text', sentence) })),
+    data.mirrors.length > 0 && card({ name: 'Topics', controls: filterBox('Filter by name') }, pagedTable(data.topics, paging, {
+      'Topic': by('topic', (name) => link(name, 'topic', { name })),
+      'Mirror': by('mirror', named),
+      'State': by('state', stateBadge),
+      ...progress('totals'),
+      'Error': by('error', sentence),
+    }, filter ? NO_MATCH : 'No topics yet.')),
   ]
 }

@@ -1,12 +1,15 @@
 // One function per page. Each takes the response of /api/VIEW, the parameters and the chart width.
 
 import { chainChart, rateChart, timelineChart, visibleSegments } from './charts.js'
+import { healthCard } from './health.js'
+import { by, pagedTable, table } from './table.js'
 import {
-  NO_MATCH, UNKNOWN, amend, amount, badge, brokerName, button, bytes, card, count, duration, elapsed, empty, filterBox, href,
-  html, link, pager, sum, table, tiles, title, topicHeader,
+  NO_MATCH, UNKNOWN, amend, badge, brokerName, button, byteRate, bytes, card, count, duration, elapsed, empty, filterBox, href,
+  html, link, named, rate, sum, tiles, title, topicHeader,
 } from './ui.js'
 
 const SECOND = 1e6
+/** In seconds. A broker keeps latencies for the longest. */
 const WINDOWS = [5, 15, 60]
 const HEALTH = {
   'online': ['Online', 'good'],
@@ -22,10 +25,10 @@ const REASONS = {
   assignment: 'Manual assignment',
   balance: 'Disk balance',
 }
-const BYTE_RATE = { format: (rate) => `${bytes(rate)}/s`, base: 1024 }
+const BYTE_RATE = { format: byteRate, base: 1024 }
 /** In the order of the API. */
 const TRAFFIC = [
-  ['Records in', { format: (rate) => `${amount(rate)}/s`, base: 1000 }],
+  ['Records in', { format: rate, base: 1000 }],
   ['Bytes in', BYTE_RATE],
   ['Bytes out', BYTE_RATE],
 ]
@@ -46,7 +49,8 @@ const compactionBadge = ({ compaction }) => compaction?.error != null && [' ', b
 const overdueBadge = ({ compaction }) => compaction?.overdue_seconds != null && [' ', badge('Compaction overdue', 'warn')]
 const cachingBadge = (row) => row.write_caching && [' ', badge('Write caching', 'warn')]
 const stateBadges = (row) => [healthBadge(row), compactionBadge(row) || overdueBadge(row), cachingBadge(row)]
-const backlog = ({ compaction }) => bytes(compaction?.backlog_bytes)
+const stateColumn = by('-severity', (_, row) => stateBadges(row))
+const backlog = by('compaction/backlog_bytes', bytes)
 const isCompacted = (row) => row.compaction != null
 
 const healthTiles = (health) => ({
@@ -56,50 +60,31 @@ const healthTiles = (health) => ({
   'Offline': flagged(health.offline ?? 0, 'bad'),
 })
 
-function brokerBadge({ alive, state, slow, slowness }) {
+function brokerBadge({ alive, isSilent, state, slow, slowness }) {
+  if (alive === false) return badge('Down', 'bad')
+  if (isSilent) return badge('No answer', 'bad')
   if (alive == null) return badge('Unknown', 'neutral')
-  if (!alive) return badge('Down', 'bad')
   if (slowness && state === 'active') return slow ? badge('Slow', 'warn') : badge('Returning', 'neutral')
   return state === 'active' ? badge('Online', 'good') : badge(state[0].toUpperCase() + state.slice(1), 'warn')
 }
 
-function brokersCard({ status, disks }) {
+function brokersCard({ status, disks }, silent) {
   if (!status) return card({ name: 'Brokers' }, empty('Broker details require Describe on the cluster.'))
   const role = ({ id, voter }) => (id === status.controller ? 'Controller' : { true: 'Voter', false: 'Learner' }[voter])
   const hint = `Cluster ${status.cluster_id}. Counts include the internal partitions that store groups and transactions.`
-  return card({ name: 'Brokers', hint }, table(status.brokers, {
-    'Broker': (broker) => brokerName(broker.id),
-    'State': brokerBadge,
+  const rows = status.brokers.map((broker) => ({ ...broker, isSilent: silent.includes(broker.id), disk: disks[broker.id] }))
+  return card({ name: 'Brokers', hint }, table('brokers', rows, {
+    'Broker': by('id', brokerName),
+    'State': by('alive', (_, broker) => brokerBadge(broker)),
     'Role': (broker) => (status.standalone ? 'Standalone' : role(broker)),
-    'Version': (broker) => broker.version ?? UNKNOWN,
-    'Address': (broker) => broker.address,
-    'Rack': (broker) => broker.rack,
-    '#Partitions led': (broker) => count(broker.leaders),
-    '#Segments': (broker) => count(broker.segments),
-    ...(!status.standalone && {
-      '#Stored': (broker) => bytes(broker.stored_bytes),
-      '#Writes': ({ write_bytes_per_second: rate }) => (rate == null ? UNKNOWN : `${bytes(rate)}/s`),
-    }),
-    '#Disk free': ({ id }) => disks[id] && `${bytes(disks[id][1])} of ${bytes(disks[id][0])}`,
+    'Version': by('version'),
+    'Address': by('address', (address) => address && named(address)),
+    'Rack': by('rack'),
+    '#Partitions led': by('leaders', count),
+    '#Segments': by('segments', count),
+    ...(!status.standalone && { '#Stored': by('stored_bytes', bytes), '#Writes': by('write_bytes_per_second', byteRate) }),
+    '#Disk free': by('disk/1', (free, { disk }) => disk && html('span', { class: 'words' }, `${bytes(free)} of ${bytes(disk[0])}`)),
   }))
-}
-
-function slowNote({ id, slowness }) {
-  const [disk, link, others] = [slowness.disk_us, slowness.link_us, slowness.others_us].map(duration)
-  const { pauses } = slowness
-  const evidence = pauses
-    ? `its ${pauses.source} paused ${pauses.count} times within a minute, for about ${duration(pauses.typical_us)} each`
-    : `a sync took ${disk} and a round trip ${link}, against ${others} for both on the others`
-  return html('p', { class: 'note' },
-    `Broker ${id} is slow: ${evidence}. `,
-    `Leaders avoid it until its timings have been good for another ${slowness.seconds_left} s.`)
-}
-
-function roomNote({ status }) {
-  if (!status?.segments_waiting_for_room) return null
-  const waiting = `${count(status.segments_waiting_for_room)} segments (${bytes(status.bytes_waiting_for_room)})`
-  return html('p', { class: 'note' },
-    `${waiting} lack a replica because no disk has room for the copy. Add a broker or disk space, or shorten retention.`)
 }
 
 function movePartition({ topic, partition }) {
@@ -112,26 +97,27 @@ function movePartition({ topic, partition }) {
 function movesCard({ status }) {
   if (status?.balancing_paused == null) return null
   const controls = status.balancing_paused ? badge('Balancing paused', 'warn') : badge('Balancing on', 'good')
-  return card({ name: 'Moving segments', hint: 'Each broker copies one segment at a time.', controls }, table(status.moves, {
-    'Partition': movePartition,
-    'Segment': (move) => move.segment,
-    'From': (move) => brokerName(move.from),
-    'To': (move) => brokerName(move.to),
-    'Reason': (move) => REASONS[move.reason] ?? move.reason,
-    '#Copied': (move) => bytes(move.copied_bytes),
+  return card({ name: 'Moving segments', hint: 'Each broker copies one segment at a time.', controls }, table('moves', status.moves, {
+    'Partition': by('topic', (_, move) => movePartition(move)),
+    'Segment': by('segment', named),
+    'From': by('from', brokerName),
+    'To': by('to', brokerName),
+    'Reason': by('reason', (reason) => REASONS[reason] ?? reason),
+    '#Copied': by('copied_bytes', bytes),
   }, 'No segment is moving.'))
 }
 
-function topicsTable(rows, user, filter) {
+function topicsTable(rows, paging, user, filter) {
   const hint = ['No topics yet. Try ', html('code', {}, 'echo hello | sq produce demo')]
-  return table(rows, {
-    'Topic': ({ name }) => link(name, 'topic', { name }),
-    'State': stateBadges,
-    '#Partitions': (row) => count(row.partitions),
-    '#Replicas': (row) => row.replicas,
-    '#Records': (row) => `${isCompacted(row) && row.records ? 'up to ' : ''}${count(row.records)}`,
+  return pagedTable(rows, paging, {
+    'Topic': by('name', (name) => link(name, 'topic', { name })),
+    'State': stateColumn,
+    ...Object.fromEntries(TRAFFIC.map(([name, { format }], index) => [`#${name}`, by(`rates/${index}`, format)])),
+    '#Partitions': by('partitions', count),
+    '#Replicas': by('replicas'),
+    '#Records': by('records', (records, row) => `${isCompacted(row) && records ? 'up to ' : ''}${count(records)}`),
     ...(rows.some(isCompacted) && { '#Compaction backlog': backlog }),
-    '#Size of all replicas': (row) => bytes(row.bytes),
+    '#Size of all replicas': by('bytes', bytes),
   }, filter ? NO_MATCH : user ? 'There are no topics that you may describe.' : hint)
 }
 
@@ -148,50 +134,51 @@ function throughputCard({ steps, step_seconds, unrecorded_brokers }, series, wid
     html('div', { class: columns > 1 ? 'figures across' : 'figures' }, TRAFFIC.slice(0, series).map(figure)))
 }
 
-export function overview({ data, paging, user }, _, width) {
+export function overview(body, _, width) {
+  const { data, paging, user, silent_brokers: silent } = body
+  const isOnline = ({ id, alive }) => alive && !silent.includes(id)
   const brokers = data.status?.controller != null && data.status.brokers
   return [
     title('Overview'),
-    data.status?.brokers.filter((broker) => broker.slow).map(slowNote),
-    roomNote(data),
+    healthCard(body),
     tiles({
-      'Brokers online': brokers ? `${brokers.filter((broker) => broker.alive).length} of ${brokers.length}` : UNKNOWN,
+      'Brokers online': brokers ? `${brokers.filter(isOnline).length} of ${brokers.length}` : UNKNOWN,
       'Topics': count(paging.total),
       ...healthTiles(data.health),
     }),
     data.throughput && throughputCard(data.throughput, 3, width),
-    brokersCard(data),
+    brokersCard(data, silent),
     movesCard(data),
-    card({ name: 'Topics' }, topicsTable(data.topics, user), pager(paging)),
+    card({ name: 'Topics', hint: !paging.sort && 'Unhealthy topics come first, then the busiest.' }, topicsTable(data.topics, paging, user)),
   ]
 }
 
 export const topics = ({ data, paging, user }, { filter }) => [
   title('Topics'),
-  card({ name: 'All topics', controls: filterBox('Filter by name') }, topicsTable(data, user, filter), pager(paging)),
+  card({ name: 'All topics', hint: 'Rates of the last 10 to 20 seconds.', controls: filterBox('Filter by name') },
+    topicsTable(data, paging, user, filter)),
 ]
 
 export function topic({ data, paging }, { name }, width) {
-  const hint = 'Open a partition to see its segment chain and rolls. Unhealthy partitions come first.'
+  const hint = ['Open a partition to see its segment chain and rolls.', !paging.sort && ' Unhealthy partitions come first.']
   return [
     topicHeader(name, 'topic'),
     tiles({ ...healthTiles(data.health), 'Replication factor': data.replicas, ...(data.write_caching && { 'Write caching': 'On' }) }),
     throughputCard(data.throughput, 2, width),
-    card({ name: 'Partitions', hint, controls: filterBox('Partition number') }, table(data.partitions, {
-      'Partition': (row) => link(`Partition ${row.partition}`, 'partition', { name, partition: row.partition }),
-      'State': stateBadges,
-      'Leader': leaderName,
+    card({ name: 'Partitions', hint, controls: filterBox('Partition number') }, pagedTable(data.partitions, paging, {
+      'Partition': by('partition', (partition) => link(`Partition ${partition}`, 'partition', { name, partition })),
+      'State': stateColumn,
+      'Leader': by('leader', (_, row) => leaderName(row)),
       'Active replicas': (row) => row.replicas.join(', '),
-      '#Segments': (row) => count(row.segments),
-      '#Start offset': (row) => count(row.offsets?.[0]),
-      '#End offset': (row) => count(row.offsets?.[1]),
+      '#Segments': by('segments', count),
+      '#Start offset': by('offsets/0', count),
+      '#End offset': by('offsets/1', count),
       ...(data.partitions.some(isCompacted) && {
         '#Compaction backlog': backlog,
-        'Overdue by': ({ overdue_seconds: seconds }) => (seconds == null ? null : html('span', { class: 'warn' }, elapsed(seconds * 1000))),
-    'Last failure': ({ compaction }) =>
-          compaction?.error && html('span', { class: 'bad', title: compaction.error }, compaction.error),
+        '#Overdue by': by('compaction/overdue_seconds', (seconds) => (seconds == null ? null : flagged(seconds * 1000, 'warn', elapsed))),
+        'Last failure': by('compaction/error', (error) => error && html('span', { class: 'bad wrapped' }, error)),
       }),
-    }, NO_MATCH), pager(paging)),
+    }, NO_MATCH)),
   ]
 }
 
@@ -204,10 +191,10 @@ function readable({ name, value }) {
 /** Sorts the settings that exist only for Kafka's tools last. */
 const isInert = ({ source, documentation }) => source === 'Default' && documentation.includes('has no effect')
 
-const settingsTable = (rows, more) => table(rows.toSorted((a, b) => isInert(a) - isInert(b)), {
-  'Setting': (row) => row.name,
-  'Value': (row) => [row.value, readable(row) && html('span', { class: 'neutral' }, ` (${readable(row)})`)],
-  'Set by': ({ source }) => badge(...SOURCES[source]),
+const settingsTable = (rows, more) => table('settings', rows.toSorted((a, b) => isInert(a) - isInert(b)), {
+  'Setting': by('name', (name) => html('span', { class: 'words' }, name.split(/(?=\.)/).map((part) => [html('wbr', {}), part]))),
+  'Value': (row) => [named(row.value), readable(row) && html('span', { class: 'neutral' }, ` (${readable(row)})`)],
+  'Set by': by('source', (source) => badge(...SOURCES[source])),
   ...more,
   'Description': (row) => html('p', { class: 'wrapped description' }, row.documentation),
 }, NO_MATCH)
@@ -216,7 +203,7 @@ export const settings = ({ data }, { name }) => [
   topicHeader(name, 'settings'),
   !data ? card({ name: 'Settings' }, empty('Settings require DescribeConfigs on the topic.')) : card({
     name: 'Settings',
-    hint: ['Change them with ', html('code', {}, `sq topic alter ${name} --config KEY=VALUE`)],
+    hint: ['Change them with ', html('code', {}, `sq topic alter --config KEY=VALUE ${name.startsWith('-') ? '-- ' : ''}${name}`)],
     controls: filterBox('Filter by name'),
   }, settingsTable(data)),
 ]
@@ -225,12 +212,14 @@ export const config = ({ data }) => [
   title('Configuration'),
   !data ? card({ name: 'Settings' }, empty('Settings require DescribeConfigs on the cluster.')) : card({
     name: brokerName(data.shown),
+    key: 'Settings',
     hint: ['Change them with ', html('code', {}, 'sq config set KEY=VALUE')],
     controls: [
       data.brokers.length > 1 && data.brokers.map((id) => button(String(id), { name: id }, id === data.shown && 'page')),
       filterBox('Filter by name'),
     ],
-  }, settingsTable(data.rows, { 'Changes': (row) => (row.is_read_only ? 'At a restart' : 'At once') })),
+  }, !data.rows ? empty(data.brokers.includes(data.shown) ? `No answer from broker ${data.shown}.` : 'The cluster has no such broker.')
+    : settingsTable(data.rows, { 'Changes': by('is_read_only', (isReadOnly) => (isReadOnly ? 'At a restart' : 'At once')) })),
 ]
 
 function chainCard(data, skip, width) {
@@ -250,7 +239,7 @@ function chainCard(data, skip, width) {
 
 function compactionCard({ compaction, cleaned_offset }) {
   const hint = 'The backlog is the size of the sealed records that no pass has covered yet.'
-  return card({ name: 'Compaction', hint }, table([compaction], {
+  return card({ name: 'Compaction', hint }, table('compaction', [compaction], {
     'Backlog': (row) => bytes(row.backlog_bytes),
     'Compacted below offset': () => count(cleaned_offset),
     'Last failure': ({ error }) => error && html('span', { class: 'bad wrapped' }, error),
@@ -263,9 +252,10 @@ function rollSpan({ soft_mark_us, switch_us, seal_us }) {
   return { from: soft_mark_us - margin, to: end + margin, origin: switch_us, originName: 'switch' }
 }
 
-function timelineCard({ timeline, leader }, params, width) {
+function timelineCard({ timeline, leader, health }, params, width) {
   const name = 'Acknowledgement latency'
-  if (!timeline) return card({ name }, empty('The partition has no reachable leader.'))
+  if (health === 'offline') return card({ name }, empty(`The partition is offline. Its last leader was broker ${leader}.`))
+  if (!timeline) return card({ name }, empty(`No answer from the leader, broker ${leader}.`))
   if (!timeline.latency) return card({ name }, empty(`Start broker ${leader} with --http to record latencies.`))
   const roll = timeline.rolls.find((each) => String(each.switch_us) === params.roll)
   const seconds = WINDOWS.find((each) => String(each) === params.window) ?? 15
@@ -275,21 +265,29 @@ function timelineCard({ timeline, leader }, params, width) {
   const hint = roll
     ? `Around the roll at offset ${count(roll.end)}.`
     : 'The next segment is requested at the soft mark. If it is ready before the switch, no append waits.'
-  return card({ name, hint, controls }, timelineChart(timeline, span, width))
+  const isExpired = roll && roll.switch_us < now - WINDOWS.at(-1) * SECOND
+  const ifEmpty = isExpired ? 'Latencies are kept for one minute' : 'No appends recorded in this period'
+  return card({ name, hint: [hint, isExpired && ' It is older than the latencies that the broker keeps.'], controls },
+    timelineChart(timeline, span, width, ifEmpty))
 }
 
 function rollsCard({ rolls }) {
-  const time = (roll) => new Date(roll.wall_ms).toLocaleString('sv')
-  return card({ name: 'Recent rolls', hint: 'Select a roll to zoom the timeline.' }, table(rolls.slice(0, 10), {
-    'Time': (roll) => html('a', { href: amend({ roll: roll.switch_us }) }, time(roll)),
-    'Trigger': (roll) => roll.trigger,
-    '#Offset': (roll) => count(roll.end),
-    '#Prepared in': (roll) => duration(roll.preparation_us),
-    '#Ready ahead by': (roll) => duration(Math.max(0, roll.switch_us - roll.ready_us)),
-    '#Sealed after': (roll) => roll.seal_us && duration(Math.max(0, roll.seal_us - roll.switch_us)),
-    '#Overrun': (roll) => (roll.overrun_bytes ? flagged(roll.overrun_bytes, 'warn', bytes) : 'none'),
-    '#Stall': (roll) => (roll.stall_us ? flagged(roll.stall_us, 'bad', duration) : 'none'),
-  }, 'No rolls on this leader yet. A segment rolls when it reaches segment.bytes or segment.ms.'))
+  const time = (ms, roll) => html('a', { href: amend({ roll: roll.switch_us }), title: `The roll at offset ${roll.end}` }, new Date(ms).toLocaleString('sv'))
+  const rows = rolls.map((roll) => ({
+    ...roll,
+    ahead_us: Math.max(0, roll.switch_us - roll.ready_us),
+    sealing_us: roll.seal_us && Math.max(0, roll.seal_us - roll.switch_us),
+  }))
+  return card({ name: 'Recent rolls', hint: 'Select a roll to zoom the timeline.' }, table('rolls', rows, {
+    'Time': by('-wall_ms', time),
+    'Trigger': by('trigger'),
+    '#Offset': by('end', count),
+    '#Prepared in': by('preparation_us', duration),
+    '#Ready ahead by': by('ahead_us', duration),
+    '#Sealed after': by('sealing_us', duration),
+    '#Overrun': by('overrun_bytes', (size) => (size ? flagged(size, 'warn', bytes) : 'none')),
+    '#Stall': by('stall_us', (us) => (us ? flagged(us, 'bad', duration) : 'none')),
+  }, 'No rolls on this leader yet. A segment rolls when it reaches segment.bytes or segment.ms.', 10))
 }
 
 export function partition({ data }, params, width) {

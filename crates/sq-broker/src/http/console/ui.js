@@ -1,6 +1,8 @@
 // DOM and request helpers, formats and shared components. Strings always become text nodes, never markup.
 
 const TIMEOUT_MS = 20_000
+/** Above the longest topic name. */
+const MAX_NAME_LENGTH = 256
 
 function fill(node, attributes, children) {
   for (const [name, value] of Object.entries(attributes)) {
@@ -14,17 +16,6 @@ export const html = (tag, attributes, ...children) => fill(document.createElemen
 export const svg = (tag, attributes, ...children) =>
   fill(document.createElementNS('http://www.w3.org/2000/svg', tag), attributes, children)
 
-/** Makes `node` equal `wanted` in place, so that a refresh keeps focus, selection and scrolling. */
-export function patch(node, wanted) {
-  if (node.isEqualNode(wanted)) return
-  if (node.nodeName !== wanted.nodeName || !node.attributes) return node.replaceWith(wanted)
-  for (const name of node.getAttributeNames()) if (!wanted.hasAttribute(name)) node.removeAttribute(name)
-  for (const { name, value } of wanted.attributes) node.setAttribute(name, value)
-  const [present, children] = [[...node.childNodes], [...wanted.childNodes]]
-  children.forEach((child, index) => (present[index] ? patch(present[index], child) : node.append(child)))
-  present.slice(children.length).forEach((child) => child.remove())
-}
-
 /** Parses `#/view?key=value`. */
 export function route() {
   const [view, query] = location.hash.slice(2).split('?')
@@ -33,17 +24,30 @@ export function route() {
 
 const encode = (params) => String(new URLSearchParams(Object.entries(params).filter(([, value]) => value != null)))
 
-// No header without a token: it would replace the credentials for a reverse proxy.
-export const authorization = () => (sessionStorage.token ? { Authorization: `Bearer ${sessionStorage.token}` } : {})
+/** Where `sessionStorage` has the token. Behind a proxy, several brokers share one origin. */
+export const TOKEN = `token ${location.pathname}`
+export const isLoopback = ({ hostname }) => /^(localhost|127[.\d]+|\[::1\])$/.test(hostname)
 
-export const get = (view, params, ...signals) => fetch(`api/${encodeURIComponent(view)}?${encode(params)}`, {
-  headers: authorization(),
-  signal: AbortSignal.any([...signals, AbortSignal.timeout(TIMEOUT_MS)]),
-})
+export const request = (path, options, ...signals) =>
+  fetch(`api/${path}`, { ...options, signal: AbortSignal.any([...signals, AbortSignal.timeout(TIMEOUT_MS)]) }).catch((cause) => {
+    throw new Error('The broker does not answer.', { cause })
+  })
 
-export async function getPage(params) {
-  const response = await get('search', params)
-  if (!response.ok) throw new Error((await response.text()).trim(), { cause: response.status })
+export function get(view, params, ...signals) {
+  // No header without a token: it would replace the credentials for a reverse proxy.
+  const headers = TOKEN in sessionStorage ? { Authorization: `Bearer ${sessionStorage[TOKEN]}` } : {}
+  return request(`${encodeURIComponent(view)}?${encode(params)}`, { headers }, ...signals)
+}
+
+/** Why a request failed. A proxy sends a page of HTML instead of a sentence. */
+export async function reason(response) {
+  const text = response.headers.get('Content-Type')?.startsWith('text/plain') && (await response.text()).trim().slice(0, 300)
+  return text ? text[0].toUpperCase() + text.slice(1).replace(/\.?$/, '.') : `A proxy answers with status ${response.status}.`
+}
+
+export async function getPage(params, ...signals) {
+  const response = await get('search', params, ...signals)
+  if (!response.ok) throw new Error(await reason(response), { cause: response.status })
   return response.json()
 }
 
@@ -59,6 +63,8 @@ export const UNKNOWN = '–'
 export const NO_MATCH = 'Nothing matches the filter.'
 export const count = (value) => value?.toLocaleString('en-US') ?? UNKNOWN
 export const brokerName = (id) => (id == null ? UNKNOWN : `Broker ${id}`)
+export const brokerNames = (ids) => `broker${ids.length > 1 ? 's' : ''} ${ids.join(', ')}`
+export const plural = (number, noun) => `${count(number)} ${noun}${number === 1 ? '' : 's'}`
 export const sum = (values) => values.reduce((total, value) => total + value, 0)
 
 function scaled(value, step, units) {
@@ -71,6 +77,8 @@ function scaled(value, step, units) {
 export const bytes = (value) => scaled(value, 1024, ['B', 'KiB', 'MiB', 'GiB', 'TiB', 'PiB'])
 export const duration = (micros) => scaled(micros, 1000, ['µs', 'ms', 's'])
 export const amount = (value) => scaled(value, 1000, ['', 'k', 'M', 'G']).trim()
+export const byteRate = (value) => (value == null ? UNKNOWN : `${bytes(Number(value))}/s`)
+export const rate = (value) => (value == null ? UNKNOWN : `${amount(value)}/s`)
 
 export function elapsed(ms) {
   const [unit, name] = [[86_400_000, 'd'], [3_600_000, 'h'], [60_000, 'min']].find(([unit]) => ms >= unit) ?? []
@@ -83,15 +91,21 @@ export function dateTime(ms) {
   return local.toJSON()?.replace('T', ' ').slice(0, -1) ?? String(ms)
 }
 
-export const link = (text, view, params) => html('a', { href: href(view, params), title: text }, text)
+const shortened = (text) => (text?.length > MAX_NAME_LENGTH ? `${text.slice(0, MAX_NAME_LENGTH)}…` : text)
+export const named = (text) => html('bdi', { title: text }, shortened(text))
+export const link = (text, view, params) => html('a', { href: href(view, params), title: text, 'data-key': text }, shortened(text))
 export const badge = (text, tone) => html('span', { class: `badge ${tone}` }, text)
 export const empty = (...content) => html('p', { class: 'empty' }, content)
 export const title = (...parts) =>
   html('h1', {}, parts.map((part, index) => [index > 0 && html('span', { class: 'separator' }, ' / '), part]))
 
-/** A link that changes parameters; disabled without `changes`. */
-export const button = (text, changes, isCurrent) =>
-  html(changes ? 'a' : 'span', { class: 'button', href: changes && amend(changes), 'aria-current': isCurrent }, text)
+/** A link that changes parameters. Without `changes` it is disabled, but can keep the focus. */
+export const button = (text, changes, isCurrent) => html('a', {
+  'class': 'button',
+  'data-key': text,
+  'aria-current': isCurrent,
+  ...(changes ? { href: amend(changes) } : { 'role': 'link', 'aria-disabled': 'true', 'tabindex': -1 }),
+}, text)
 
 export const tabs = (names, current, params) => html('nav', { class: 'tabs' }, Object.entries(names).map(([view, text]) =>
   html('a', { href: href(view, params), 'aria-current': view === current && 'page' }, text)))
@@ -106,29 +120,11 @@ export function tiles(values) {
   return html('dl', { class: 'tiles' }, Object.entries(values).map(tile))
 }
 
-export function card({ name, hint, controls }, ...content) {
+export function card({ name, key = name, hint, controls }, ...content) {
   const label = html('div', {}, html('h2', {}, name), hint && html('p', {}, hint))
   const heading = html('div', { class: 'heading' }, label, html('div', { class: 'controls' }, controls))
-  return html('section', { class: 'card' }, heading, content)
-}
-
-/** `columns` maps headings to cell functions. A heading that starts with `#` is right-aligned. */
-export function table(rows, columns, ...ifEmpty) {
-  if (rows.length === 0) return empty(ifEmpty)
-  const line = (tag, content) =>
-    html('tr', {}, Object.keys(columns).map((key) => html(tag, { class: key[0] === '#' && 'number' }, content(key))))
-  const head = html('thead', {}, line('th', (key) => key.replace('#', '')))
-  const body = html('tbody', {}, rows.map((row) => line('td', (key) => columns[key](row) ?? UNKNOWN)))
-  return html('div', { class: 'scroll' }, html('table', {}, head, body))
+  return html('section', { 'class': 'card', 'data-key': key, 'tabindex': -1 }, heading, content)
 }
 
 export const filterBox = (label) =>
   html('input', { type: 'search', placeholder: label, 'aria-label': label, value: route().params.filter })
-
-export function pager({ page, size, total }) {
-  const last = Math.min(total, (page + 1) * size)
-  return total > size && html('div', { class: 'controls pager' },
-    html('p', {}, `${count(page * size + 1)}–${count(last)} of ${count(total)}`),
-    button('Previous', page > 0 && { page: page - 1 }),
-    button('Next', last < total && { page: page + 1 }))
-}

@@ -13,12 +13,20 @@ use sq_sim::CollectMap;
 use super::View;
 use crate::http::inspector::Query;
 use crate::http::transactions::Listing;
+use crate::topics::TRANSACTIONS_KIND;
 
 impl View<'_> {
     pub(super) async fn transactions(&mut self) -> Value {
         let query = Query::Transactions(self.params.filter.clone());
         let (mut all, mut is_truncated) = (Vec::new(), false);
-        for listing in self.ask_all::<Listing>(&query).await.into_values() {
+        let listings = self.ask_all::<Option<Listing>>(&query).await;
+        self.check_coordinators(TRANSACTIONS_KIND, None, &|_, _| true);
+        // A shard without a leader keeps every broker from listing, so the others are not to blame then.
+        if self.absent_coordinators().is_empty() {
+            let has_listed = |id, _| matches!(listings.get(&id), Some(Some(_)));
+            self.check_coordinators(TRANSACTIONS_KIND, None, &has_listed);
+        }
+        for listing in listings.into_values().flatten() {
             all.extend(listing.rows);
             is_truncated |= listing.is_truncated;
         }
@@ -27,10 +35,11 @@ impl View<'_> {
         all.sort_by(|a, b| (b.open_ms, &a.id).cmp(&(a.open_ms, &b.id)));
         let open = all.iter().filter(|row| row.open_ms.is_some()).count();
         let longest_ms = all.first().and_then(|row| row.open_ms);
-        let mut rows = self.page(all);
-        for row in &mut rows {
+        let rows = self.rows(&all, |row| {
+            let mut row = row.clone();
             row.topics.retain(|name, _| self.viewer.sees_topic(name));
-        }
+            json!(row)
+        });
         json!({ "rows": rows, "open": open, "longest_ms": longest_ms, "is_truncated": is_truncated })
     }
 
@@ -43,7 +52,7 @@ impl View<'_> {
         let users = access.credentials().keys().map(|(user, _)| user.as_str());
         let mut users: Vec<_> = users.filter(|user| self.matches(user)).collect();
         users.dedup();
-        let rows = self.page(users).into_iter().map(|user| {
+        self.rows(&users, |user| {
             let iterations = ScramHash::ALL.into_iter().filter_map(|hash| {
                 let credential = stored_credential(&access, user, hash)?;
                 Some((format!("{hash:?}"), credential.iterations))
@@ -53,8 +62,7 @@ impl View<'_> {
                 "iterations": iterations.collect_map(),
                 "acls": access.acls_of(&format!("User:{user}")).count(),
             })
-        });
-        rows.collect()
+        })
     }
 
     /// Null without Describe on the cluster.
@@ -65,8 +73,8 @@ impl View<'_> {
         let broker = &self.inspector.broker;
         let (access, settings) = (broker.security.access(), &broker.settings.security);
         let is_match = |acl: &&Acl| self.matches(&acl.principal) || self.matches(&acl.name);
-        let acls = access.acls().filter(is_match).collect();
-        let rows = self.page(acls).into_iter().map(|acl| {
+        let acls: Vec<_> = access.acls().filter(is_match).collect();
+        let rows = self.rows(&acls, |acl| {
             json!({
                 "principal": acl.principal,
                 "allows": acl.allows,
@@ -81,7 +89,7 @@ impl View<'_> {
             .viewer
             .may(Operation::DescribeConfigs, Resource::Cluster);
         json!({
-            "rows": rows.collect::<Value>(),
+            "rows": rows,
             "is_enforced": settings.authorization,
             "super_users": sees_settings.then_some(&settings.super_users),
         })

@@ -18,6 +18,24 @@ impl View<'_> {
         if !self.viewer.sees_cluster() {
             return Value::Null;
         }
+        let (mut clients, addresses) = self.load_clients().await;
+        clients.sort_by_key(|client| Reverse(weight(client)));
+        json!({
+            "throttled": clients.iter().filter(|client| client.is_throttled).count(),
+            "rows": self.rows(&clients, |client| json!(client)),
+            "addresses": addresses,
+        })
+    }
+
+    /// The client that produces the most bytes, if any produces.
+    pub(super) async fn top_writer(&mut self) -> Option<ClientReport> {
+        let rate = |client: &ClientReport| client.per_second.produced_bytes;
+        let clients = self.load_clients().await.0.into_iter();
+        clients.filter(|client| rate(client) > 0).max_by_key(rate)
+    }
+
+    /// The clients, summed over brokers, and the addresses with the most connections.
+    async fn load_clients(&mut self) -> (Vec<ClientReport>, Value) {
         let query = Query::Clients(self.params.filter.clone());
         let (mut clients, mut addresses) = (BTreeMap::<_, ClientReport>::new(), Vec::new());
         for (broker, listing) in self.ask_all::<Listing>(&query).await {
@@ -34,17 +52,11 @@ impl View<'_> {
             let own = listing.addresses.into_iter();
             addresses.extend(own.map(|(address, count)| (Reverse(count), address, broker.0)));
         }
-        let mut clients: Vec<_> = clients.into_values().collect();
-        clients.sort_by_key(|client| Reverse(weight(client)));
         addresses.sort_unstable();
         let addresses = addresses.into_iter().take(MAX_ADDRESSES).map(
             |(Reverse(count), address, broker)| json!({ "address": address, "broker": broker, "connections": count }),
         );
-        json!({
-            "throttled": clients.iter().filter(|client| client.is_throttled).count(),
-            "rows": self.page(clients),
-            "addresses": addresses.collect::<Value>(),
-        })
+        (clients.into_values().collect(), addresses.collect())
     }
 
     /// Null without `DescribeConfigs` on the cluster.
@@ -57,12 +69,13 @@ impl View<'_> {
         }
         let state = self.inspector.broker.meta.applied();
         let all = state.overrides().quotas().iter();
-        let all = all
+        let all: Vec<_> = all
             .filter(|(scope, _)| self.matches(&scope.to_string()))
             .collect();
-        let rows = self.page(all).into_iter();
-        rows.map(|(scope, values)| json!({ "entity": scope.to_string(), "values": values }))
-            .collect()
+        self.rows(
+            &all,
+            |(scope, values)| json!({ "entity": scope.to_string(), "values": values }),
+        )
     }
 
     /// The settings of the named broker, or of this one. Null without `DescribeConfigs` on the cluster.
@@ -74,11 +87,13 @@ impl View<'_> {
             return Value::Null;
         }
         let mut all = self.ask_all::<Vec<Value>>(&Query::Settings).await;
-        let brokers: Vec<_> = all.keys().map(|id| id.0).collect();
+        let brokers: Vec<_> = self.cluster.brokers().map(|id| id.0).collect();
         let own = self.inspector.broker.meta.broker();
         let shown = self.params.name.parse().map_or(own, BrokerId);
-        let mut rows = all.remove(&shown).unwrap_or_default();
-        rows.retain(|row| self.matches(row.get("name").and_then(Value::as_str).unwrap_or("")));
+        let mut rows = all.remove(&shown);
+        if let Some(rows) = &mut rows {
+            rows.retain(|row| self.matches(row.get("name").and_then(Value::as_str).unwrap_or("")));
+        }
         json!({ "brokers": brokers, "shown": shown.0, "rows": rows })
     }
 }

@@ -10,26 +10,50 @@ use sq_sim::CollectMap;
 use super::View;
 use crate::http::inspector::Query;
 
+/// The field of a group's row that says how far behind it is.
+const WORST_BY: &str = "lag";
 const MAX_MEMBERS: usize = 500;
 const MAX_EXHAUSTED_RUNS: usize = 100;
+/// The groups whose members and offsets a list holds at once.
+const GROUPS_PER_QUERY: usize = 250;
 
 impl View<'_> {
     /// All groups, or those that read a topic and their lag in it.
     pub(super) async fn groups(&mut self, topic: Option<String>) -> Value {
+        if self.params.sort.is_empty() {
+            self.params.sort = format!("-{WORST_BY}");
+        }
+        let all = self.group_rows(topic).await;
+        self.rows(&all, Value::clone)
+    }
+
+    /// The first row of the list of groups, if that group is behind.
+    pub(super) async fn worst_group(&mut self) -> Option<Value> {
+        let lag = |row: &Value| row.get(WORST_BY).and_then(Value::as_u64);
+        let all = self.group_rows(None).await.into_iter();
+        all.filter(|row| lag(row) > Some(0)).rev().max_by_key(lag)
+    }
+
+    /// A row for each visible group that matches the filter, by id.
+    async fn group_rows(&mut self, topic: Option<String>) -> Vec<Value> {
+        let _turn = self.inspector.group_pages.acquire().await;
+        self.check_group_coordinators(None).await;
         let query = topic.clone().map_or(Query::GroupIds, Query::GroupIdsOf);
-        let turn = self.inspector.group_pages.acquire().await;
         let answers = self.ask_all::<Vec<String>>(&query).await;
         let mut ids: BTreeSet<_> = answers.into_values().flatten().collect();
         ids.retain(|id| self.matches(id) && self.viewer.sees_group(id));
-        let ids = self.page(ids.into_iter().collect());
-        drop(turn);
-        let (groups, logs) = self.load_groups(ids, topic.as_deref()).await;
-        let rows = groups.iter().map(|group| self.group_row(group, &logs));
-        rows.collect()
+        let (ids, mut rows) = (Vec::from_iter(ids), Vec::new());
+        for ids in ids.chunks(GROUPS_PER_QUERY) {
+            let (groups, logs) = self.load_groups(ids.to_vec(), topic.as_deref()).await;
+            rows.extend(groups.iter().map(|group| self.group_row(group, &logs)));
+        }
+        rows
     }
 
     pub(super) async fn group(&mut self) -> Option<Value> {
-        let (mut groups, logs) = self.load_groups(vec![self.params.name.clone()], None).await;
+        let id = self.params.name.clone();
+        self.check_group_coordinators(Some(&id)).await;
+        let (mut groups, logs) = self.load_groups(vec![id], None).await;
         self.inspector.measure_shares(&mut groups).await;
         let group = groups.first()?;
         let mut view = json!({
@@ -45,15 +69,15 @@ impl View<'_> {
         Some(view)
     }
 
-    fn share_partitions(&mut self, all: &[PartitionStatus]) -> Value {
+    fn share_partitions(&self, all: &[PartitionStatus]) -> Value {
         let shown = all.iter().filter(|share| self.matches(&share.topic));
-        let rows = self.page(shown.collect()).into_iter().map(|share| {
+        let rows = self.rows(&shown.collect::<Vec<_>>(), |share| {
             json!({
                 "topic": share.topic,
                 "partition": share.partition,
                 "start": share.progress.start(),
                 "end": share.backlog.map(|backlog| backlog.end),
-                "totals": Totals::of(std::slice::from_ref(share)),
+                "totals": Totals::of(std::slice::from_ref(*share)),
             })
         });
         let exhausted = share::exhausted(all).into_iter().take(MAX_EXHAUSTED_RUNS);
@@ -65,17 +89,17 @@ impl View<'_> {
         json!({
             "blocked": blocked.take(MAX_EXHAUSTED_RUNS).collect::<Value>(),
             "totals": Totals::of(all),
-            "partitions": rows.collect::<Value>(),
+            "partitions": rows,
             "exhausted": exhausted.collect::<Value>(),
         })
     }
 
-    fn group_offsets(&mut self, group: &GroupSummary, logs: &LogRanges) -> Value {
+    fn group_offsets(&self, group: &GroupSummary, logs: &LogRanges) -> Value {
         let mut positions = Vec::new();
         for topic in group.topics().into_iter().filter(|t| self.matches(t)) {
             positions.extend(group.positions(topic, logs).map(|found| (topic, found)));
         }
-        let rows = self.page(positions).into_iter().map(|(topic, position)| {
+        self.rows(&positions, |(topic, position)| {
             json!({
                 "topic": topic,
                 "partition": position.partition,
@@ -84,8 +108,7 @@ impl View<'_> {
                 "lag": position.lag().map(|lag| lag.records),
                 "owner": group.owner(topic, position.partition),
             })
-        });
-        rows.collect()
+        })
     }
 
     /// The visible groups in order, limited to `topic` if one is given.

@@ -26,7 +26,7 @@ impl View<'_> {
         }
         topics.retain(|(_, topic)| self.matches(&topic.topic));
         topics.sort_by_key(|(_, topic)| topic.error.is_none());
-        let rows = self.page(topics).into_iter().map(|(mirror, topic)| {
+        let rows = self.rows(&topics, |(mirror, topic)| {
             json!({
                 "mirror": mirror,
                 "topic": topic.topic,
@@ -35,6 +35,6 @@ impl View<'_> {
                 "error": topic.error,
             })
         });
-        json!({ "mirrors": all, "topics": rows.collect::<Value>() })
+        json!({ "mirrors": all, "topics": rows })
     }
 }
