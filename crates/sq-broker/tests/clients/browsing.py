@@ -132,6 +132,26 @@ def test_records(sq: Path, directory: Path) -> None:
             check_contents(page, client)
 
 
+def test_json_search(sq: Path, directory: Path) -> None:
+    with Deployment(sq, directory, flags=(HTTP,)) as broker, browser(consoles(directory / "sq.out")[0].url) as page:
+        spellings = (
+            '{"city":"Zürich"}',
+            r'{"city": "Z\u00fcrich"}',
+            '{\n "city" : "Z\\u00FCrich"\n}',
+            '{"city":"Bern"}',
+        )
+        records = ({"key": text, "value": text, "headers": {"place": text}} for text in spellings)
+        send(producer(broker.bootstrap), "orders", *records)
+        follow(page, "orders")
+        follow(page, "Records")
+        for label in ("Key contains", "Value contains", "Header contains"):
+            for text, offsets in (('"city": "Zürich"', "210"), ('"city": "Bern"', "3"), ("ü", "210"), ("Bern", "3")):
+                search(page, label, text)
+                expect(column(page, "Offset")).to_have_text(list(offsets))
+            page.get_by_label(label).fill("")
+        expect(page.locator(".note")).to_have_count(0)
+
+
 def test_records_of_transactions(sq: Path, directory: Path) -> None:
     with Deployment(sq, directory, config="compaction.check_interval_ms = 50", flags=(HTTP,)) as broker:
         [http], bootstrap = consoles(directory / "sq.out"), f"--bootstrap={broker.bootstrap}"
@@ -196,6 +216,7 @@ def console_beside(released: Path, sq: Path, directory: Path) -> Iterator[Page]:
         cluster.add()
         cluster.run("topic", "create", "orders")
         send(producer(cluster.bootstrap), "orders", {"key": "order-0"})
+        commit({"bootstrap.servers": cluster.bootstrap}, "billing", orders=0)
         cluster.sq = sq
         cluster.add()
         [http] = consoles(directory / "broker-2.out")
@@ -213,6 +234,13 @@ def check_released_leader(binaries: Path, sq: Path, directory: Path) -> None:
         expect(column(page, "Key")).to_have_text(["order-0"])
         search(page, "Value contains", "absent")
         expect(page.locator("#coverage")).to_contain_text("Searched 1 record")
+        expect(page.locator(".note")).to_contain_text("finds JSON only as it is stored")
+        follow(page, "Topics")
+        expect(page.locator("td[data-key='Bytes in']")).to_have_text("\N{EN DASH}")
+        expect(page.get_by_role("status")).to_contain_text("broker 1: an older release")
+        follow(page, "Groups")
+        expect(page.locator("tbody td")).to_contain_text(["billing", "Empty", "1"])
+        expect(page.get_by_role("status")).to_be_hidden()
 
 
 def is_online(http: Http) -> bool:

@@ -178,6 +178,27 @@ def test_registry_failures(sq: Path, directory: Path) -> None:
     assert "the console cannot decode records" in log and "hunter" not in log
 
 
+def test_hanging_registry(sq: Path, directory: Path) -> None:
+    with MockRegistry() as registry:
+        registry.answers.clear()
+        with Deployment(sq, directory, config=f'schema_registry.url = "{registry.url}"', flags=(HTTP,)) as broker:
+            [http], client = consoles(directory / "sq.out"), producer(broker.bootstrap)
+            send(client, "orders", {"value": avro_order(registry.register("a", AVRO, "AVRO"), 1, "hi")})
+            send(client, "plain", {"value": "text"})
+            with browser(http.url) as page:
+                open_records(page, http, "orders")
+                wait_until(lambda: page.title() and registry.requests, "the search waits for the registry")
+                open_records(page, http, "plain")
+                expect(column(page, "Value")).to_have_text(["text"])
+                page.go_back()
+                expect(column(page, "Value")).to_contain_text(["not decoded"])
+                expect(page.locator(".note")).to_contain_text(["registry"])
+                registry.answers.set()
+                wait_until(lambda: http.search(name="orders", value='"id":1')["rows"], "the record is decoded")
+                page.get_by_role("button", name="Search", exact=True).click()
+                expect(column(page, "Value")).to_have_text(['Avro{"id":1,"note":"hi"}'])
+
+
 def test_exported_records(sq: Path, directory: Path) -> None:
     with Deployment(sq, directory, config="topic.max.message.bytes = 8000000", flags=(HTTP,)) as broker:
         [http], bootstrap = consoles(directory / "sq.out"), f"--bootstrap={broker.bootstrap}"

@@ -17,6 +17,9 @@ from playwright.sync_api import expect
 
 import browsing
 import decoding
+import freshness
+import logins
+import ranking
 from suite import releases
 from suite.checks import TIMEOUT, wait_until
 from suite.clients import ROOT
@@ -25,7 +28,22 @@ from suite.deployment import Deployment
 from suite.jobs import argument_parser, run_jobs
 from suite.racks import three_racks
 from suite.secured import ADMIN, Secured
-from suite.web import HTTP, MARKUP, RULES, Http, browser, commit, consoles, follow, prometheus, query, run, tile
+from suite.web import (
+    HTTP,
+    MARKUP,
+    RULES,
+    Http,
+    bearer,
+    browser,
+    commit,
+    consoles,
+    follow,
+    log_in,
+    prometheus,
+    query,
+    run,
+    tile,
+)
 
 MANUAL = (ROOT / "sq/docs/monitoring.md").read_text()
 METRICS = (ROOT / "sq/docs/metrics.md").read_text()
@@ -432,7 +450,8 @@ def test_demo(sq: Path, directory: Path) -> None:
         follower = ports[partition()["leader"] % 4]
         with browser(follower.url) as page:
             expect(tile(page, "Brokers online")).to_have_text("4 of 4")
-            follow(page, "sq-demo")
+            # The demo's group has the same name.
+            page.get_by_role("row").get_by_role("link", name="sq-demo", exact=True).click()
             follow(page, "Partition 0")
             expect(page.locator(".segment.active rect")).to_have_count(3)
             expect(tile(page, "End offset")).not_to_have_text(tile(page, "End offset").inner_text())
@@ -534,22 +553,16 @@ def test_stuck_consumer(sq: Path, directory: Path) -> None:
 
 def check_browser_login(secured: Secured, anonymous: Http) -> None:
     with browser(anonymous.url) as page:
-
-        def log_in(password: str) -> None:
-            page.get_by_label("User name").fill("checkout")
-            page.get_by_label("Password").fill(password)
-            page.get_by_role("button", name="Log in").click()
-
-        log_in("wrong")
+        log_in(page, "checkout", "wrong")
         expect(page.get_by_role("alert")).to_contain_text("Wrong")
-        log_in("pä:ss")
+        log_in(page, "checkout", "pä:ss")
         expect(tile(page, "Topics")).to_have_text("1")
-        anonymous.headers = {"Authorization": f"Bearer {page.evaluate('sessionStorage.token')}"}
+        anonymous.headers = bearer(page)
         assert anonymous.get("/api/topics")[0] == 200
         page.get_by_role("button", name="Log out").click()
-        log_in("pä:ss")
+        log_in(page, "checkout", "pä:ss")
         expect(tile(page, "Topics")).to_have_text("1")
-        assert anonymous.get("/api/topics")[0] == 401
+        wait_until(lambda: anonymous.get("/api/topics")[0] == 401, "the first token is revoked")
         follow(page, "Security")
         expect(page.get_by_role("row", name="prometheus")).to_contain_text("iterations")
         page.get_by_role("row", name="prometheus").get_by_role("link").click()
@@ -568,8 +581,8 @@ def test_login(sq: Path, directory: Path) -> None:
     with Secured(sq, directory) as secured:
         secured.start(flags=f"{HTTP} --set http.tls=true")
         url = consoles(directory / "sq.out")[0].url
-        logins = ("", "checkout:x", "checkout:pä:ss")
-        anonymous, wrong, checkout = (Http(url, login, directory / "ca.pem") for login in logins)
+        passwords = ("", "checkout:x", "checkout:pä:ss")
+        anonymous, wrong, checkout = (Http(url, login, directory / "ca.pem") for login in passwords)
         commands, job_settings = re.findall(r"(?s)```\w+\n(.*?)```", MANUAL.split("## Authentication")[1])[:2]
         allow = "sq acl add --allow-principal User:checkout --operation describe"
         secured.shell(f"""sq() {{ command sq "$@" {ADMIN}; }}
@@ -654,6 +667,7 @@ def main() -> int:
     parser = argument_parser(__doc__, jobs=2)
     parser.add_argument("--releases", type=Path, help=f"{releases.HELP}, for the tests of mixed clusters")
     options, names = parser.parse_args(), globals() | vars(browsing) | vars(decoding)
+    names |= vars(freshness) | vars(logins) | vars(ranking)
     tests = {name.removeprefix("test_"): test for name, test in names.items() if name.startswith("test_")}
     if options.releases:
         tests["records_of_a_released_leader"] = partial(browsing.check_released_leader, options.releases)

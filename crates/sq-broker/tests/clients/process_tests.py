@@ -114,6 +114,8 @@ COSTS = {
     "memory mixed quick": (HEAVY, 40),
     # Deleting the files of thousands of partitions can take as long as the test.
     "memory mixed": (ALONE, 400),
+    "monitoring (outages|logins_in_a_cluster)": (CLUSTER, 25),
+    "monitoring ranking": (LIGHT, 30),
     "undo (purge|bound .*) cluster": (CLUSTER, 45),
     "applications share franz-go": (LIGHT, 15),
     "applications mirror.* cluster": (ALONE, 150),
@@ -143,7 +145,7 @@ DEFAULT: dict[str, tuple[str, ...]] = {
     "recovery": ("copy standalone", "nested copy"),
     "undo": ("group cluster", "commands standalone"),
     "upgrade": ("back cluster", "back standalone"),
-    "monitoring": ("alerts", "prometheus", "console"),
+    "monitoring": ("alerts", "prometheus", "console", "ranking", "place", "pause", "outages"),
 }
 
 

@@ -5,6 +5,7 @@ import ssl
 import threading
 import uuid
 from collections.abc import Sequence
+from contextlib import suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any, Self
 from urllib.parse import parse_qs, unquote, urlsplit
@@ -19,7 +20,10 @@ def split(subject: str) -> tuple[str, str]:
 
 
 class MockRegistry(ThreadingHTTPServer):
-    """Demands `authorization` as the header of that name. While `down` is set, it responds with 503."""
+    """Demands `authorization` as the header of that name. While `down` is set, it responds with 503.
+
+    While `answers` is cleared, it keeps requests waiting.
+    """
 
     def __init__(self, tls: ssl.SSLContext | None = None, authorization: str | None = None) -> None:
         super().__init__(("127.0.0.1", 0), Handler)
@@ -27,6 +31,8 @@ class MockRegistry(ThreadingHTTPServer):
             self.socket = tls.wrap_socket(self.socket, server_side=True)
         self.url = f"{'https' if tls else 'http'}://127.0.0.1:{self.server_port}"
         self.authorization, self.down = authorization, False
+        self.answers = threading.Event()
+        self.answers.set()
         self.requests: list[str] = []
         self._entries: list[Entry] = []
 
@@ -35,6 +41,7 @@ class MockRegistry(ThreadingHTTPServer):
         return self
 
     def __exit__(self, *_: object) -> None:
+        self.answers.set()
         self.shutdown()
         self.server_close()
 
@@ -77,6 +84,7 @@ class Handler(BaseHTTPRequestHandler):
         path = urlsplit(self.path).path
         body = json.loads(self.rfile.read(int(self.headers.get("content-length", 0))) or "{}")
         self.server.requests.append(path)
+        self.server.answers.wait()
         if self.server.down:
             self._respond(503)
         elif self.server.authorization not in (None, self.headers.get("authorization")):
@@ -93,8 +101,10 @@ class Handler(BaseHTTPRequestHandler):
         data = json.dumps(entry or {"error_code": status, "message": "refused"}).encode()
         self.send_response(status)
         self.send_header("content-length", str(len(data)))
-        self.end_headers()
-        self.wfile.write(data)
+        # The client may have given up waiting.
+        with suppress(ConnectionError):
+            self.end_headers()
+            self.wfile.write(data)
 
     def log_message(self, *_: object) -> None:
         pass

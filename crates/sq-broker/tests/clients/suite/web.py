@@ -75,6 +75,17 @@ def follow(page: Page, name: str) -> None:
     page.get_by_role("link", name=name, exact=True).first.click()
 
 
+def log_in(page: Page, user: str, password: str) -> None:
+    page.get_by_label("User name").fill(user)
+    page.get_by_label("Password").fill(password)
+    page.get_by_role("button", name="Log in").click()
+
+
+def bearer(page: Page) -> dict[str, str]:
+    """The header with the token of the page's login."""
+    return {"Authorization": f"Bearer {page.evaluate('sessionStorage[`token ${location.pathname}`]')}"}
+
+
 def consoles(output: Path) -> list[Http]:
     """The HTTP ports that `sq serve` or `sq dev` printed."""
     pattern = re.compile(r"(?m)^console .*?(http\S+)\n")
@@ -107,8 +118,8 @@ def query(server: Http, expression: str) -> list[float]:
 
 
 @contextmanager
-def browser(url: str) -> Iterator[Page]:
-    """Opens the console. Fails on a script error, a policy violation or a request to another origin."""
+def browser(url: str, *others: str) -> Iterator[Page]:
+    """Opens the console. Fails on a script error, a policy violation or a request to an origin not named."""
     chromium = shutil.which("chromium")
     if chromium is None:
         raise CheckFailed("chromium is not on PATH")
@@ -125,4 +136,4 @@ def browser(url: str) -> Iterator[Page]:
         page.goto(url)
         yield page
         assert all(text.startswith("Failed to load resource") for text in problems), problems
-        assert all(request.startswith(f"{url}/") for request in requests), requests
+        assert all(request.startswith(tuple(f"{each}/" for each in (url, *others))) for request in requests), requests
