@@ -9,7 +9,7 @@ async fn each_service_keeps_its_tag_and_encoding() {
     let cluster = Cluster::start().await;
     let _inspector = crate::http::Inspector::start(&cluster.brokers[&2]);
     let exchanges: [(&str, &[u8], &[u8]); 8] = [
-        ("console", b"\x42\x0a\"GroupIds\"", b"[]"),
+        ("console", b"\x42\x0d{\"Groups\":[]}", b"[]"),
         ("no transaction markers", b"\x4a\x02\x12\x00", b"\x00"),
         ("a rack subscription", b"\x52\x02\x12\x00", b"\x08\x01"),
         ("no share probes", b"\x5a\x00", b"\x00"),

@@ -3,7 +3,7 @@
 //! A broker answers its peers even without an HTTP port. The asking broker applies the ACLs.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -12,7 +12,7 @@ use futures_util::future::join_all;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use sq_coordinator::group::{GroupSummary, LogRanges};
+use sq_coordinator::group::GroupSummary;
 use sq_meta::{BrokerId, PartitionId};
 pub(super) use sq_replication::Unanswered;
 use sq_replication::peer::Lane;
@@ -21,6 +21,7 @@ use sq_sim::{CollectMap, Instant};
 use tokio::sync::Semaphore;
 
 use super::health::ClusterView;
+use super::rates::Rates;
 use super::scan::{SEARCH_TIMEOUT, Scanner};
 use super::search::Search;
 use super::{clients, transactions};
@@ -33,11 +34,14 @@ use crate::metrics::{micros, trigger_name};
 const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 /// Queries that read the groups or transactions of this broker at once.
 const MAX_COORDINATOR_QUERIES: usize = 2;
-/// Pages that hold the group ids of all brokers at once.
+/// Pages that hold the groups of all brokers at once.
 const MAX_GROUP_PAGES: usize = 4;
 const MAX_ROLLS: usize = 200;
 /// Sizes may need directory listings, so they are reused for this multiple of the time they took.
 const USAGE_REUSE_FACTOR: u32 = 100;
+/// Every open page asks for the lag of all groups. So it is reused like that, but for a shorter time.
+const LAG_REUSE_FACTOR: u32 = 50;
+const MAX_LAG_REUSE: Duration = Duration::from_secs(5);
 
 static SERVICE: Service<Query, Bytes> = Service {
     tag: 8,
@@ -57,16 +61,14 @@ pub(super) enum Query {
     Offsets(BTreeSet<String>),
     /// The broker's [`Usage`].
     Usage,
-    /// The ids of the groups that the broker coordinates.
-    GroupIds,
+    /// The lag of one group or of all, if the broker coordinates them.
+    Lags(Option<String>),
     /// A [`GroupSummary`] for each of these that it coordinates.
     Groups(Vec<String>),
     /// The offsets, rolls and latencies of a partition that it leads.
     Timeline(String, u32),
     /// The [`Backlogs`] of these topics' partitions that the broker leads.
     Backlogs(BTreeSet<String>),
-    /// The ids of the groups that it coordinates and that have offsets or an assignment in this topic.
-    GroupIdsOf(String),
     /// The recent [`Traffic`] of a topic or of the broker. Null without an HTTP port.
     Throughput(Option<String>),
     /// The transactional ids that it coordinates and that match this filter.
@@ -78,12 +80,20 @@ pub(super) enum Query {
     Clients(String),
     /// Its settings.
     Settings,
+    /// The recent rates of its topics. Null without an HTTP port.
+    Rates,
+    /// The shards of the group state log that it leads, or none until it has loaded them all.
+    GroupShards,
+    /// The URL of its console, or null.
+    Console,
 }
 
 impl Query {
     fn timeout(&self) -> Duration {
         match self {
             Self::Search(_) => SEARCH_TIMEOUT,
+            // It may itself wait for a silent broker, once for each step.
+            Self::Lags(_) => 4 * QUERY_TIMEOUT,
             _ => QUERY_TIMEOUT,
         }
     }
@@ -91,7 +101,7 @@ impl Query {
     fn reads_coordinator(&self) -> bool {
         matches!(
             self,
-            Self::GroupIds | Self::Groups(_) | Self::GroupIdsOf(_) | Self::Transactions(_)
+            Self::Lags(Some(_)) | Self::Groups(_) | Self::Transactions(_)
         )
     }
 }
@@ -118,6 +128,15 @@ impl Offsets {
     pub(super) fn get(&self, topic: &str, partition: u32) -> Option<(u64, u64)> {
         self.0.get(topic)?.get(&partition).copied()
     }
+
+    /// Joins the answers of several leaders.
+    pub(super) fn merge(answers: impl Iterator<Item = Self>) -> Self {
+        let mut all = Self::default();
+        for (topic, partitions) in answers.flat_map(|offsets| offsets.0) {
+            all.0.entry(topic).or_default().extend(partitions);
+        }
+        all
+    }
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -131,9 +150,13 @@ pub(crate) struct Inspector {
     pub(super) broker: Arc<Broker>,
     /// The last result and when it expires.
     usage: Arc<tokio::sync::Mutex<(Usage, Instant)>>,
+    /// The same for the lag of all groups.
+    lags: tokio::sync::Mutex<(Bytes, Instant)>,
     coordinator_queries: Semaphore,
     pub(super) group_pages: Semaphore,
     scanner: Scanner,
+    rates: Option<Rates>,
+    pub(super) console_url: OnceLock<String>,
 }
 
 impl Inspector {
@@ -142,9 +165,12 @@ impl Inspector {
         let inspector = Arc::new(Self {
             broker: Arc::clone(broker),
             usage: Arc::new((Usage::default(), broker.clock.now()).into()),
+            lags: (Bytes::new(), broker.clock.now()).into(),
             coordinator_queries: Semaphore::new(MAX_COORDINATOR_QUERIES),
             group_pages: Semaphore::new(MAX_GROUP_PAGES),
             scanner: Scanner::new(&broker.decoding),
+            rates: broker.metrics.as_ref().map(|_| Rates::start(broker)),
+            console_url: OnceLock::new(),
         });
         broker.meta.serve(&SERVICE, &inspector, |this, _, query| {
             Box::pin(async move { this.answer_in_time(query).await })
@@ -184,10 +210,19 @@ impl Inspector {
         self: &Arc<Self>,
         query: &Query,
     ) -> BTreeMap<BrokerId, Result<T, Unanswered>> {
+        self.ask_all_but(query, &BTreeSet::new()).await
+    }
+
+    /// Leaves out the `silent` brokers, so that a page waits for each of them only once.
+    pub(super) async fn ask_all_but<T: DeserializeOwned>(
+        self: &Arc<Self>,
+        query: &Query,
+        silent: &BTreeSet<u32>,
+    ) -> BTreeMap<BrokerId, Result<T, Unanswered>> {
         let cluster = ClusterView::of(&self.broker);
         let mut ids: BTreeSet<_> = cluster
             .brokers()
-            .filter(|id| cluster.is_alive(*id))
+            .filter(|id| cluster.is_alive(*id) && !silent.contains(&id.0))
             .collect();
         ids.insert(self.broker.meta.broker());
         let answers = join_all(ids.iter().map(|id| self.try_ask(*id, query))).await;
@@ -195,32 +230,11 @@ impl Inspector {
     }
 
     pub(super) async fn offsets(self: &Arc<Self>, topics: BTreeSet<String>) -> Offsets {
-        let mut all = Offsets::default();
-        if !topics.is_empty() {
-            let answers = self.ask_all::<Offsets>(&Query::Offsets(topics)).await;
-            for (topic, partitions) in answers
-                .into_values()
-                .flatten()
-                .flat_map(|offsets| offsets.0)
-            {
-                all.0.entry(topic).or_default().extend(partitions);
-            }
+        if topics.is_empty() {
+            return Offsets::default();
         }
-        all
-    }
-
-    /// Asks each broker once for all topics of `groups`.
-    pub(super) async fn log_ranges(self: &Arc<Self>, groups: &[GroupSummary]) -> LogRanges {
-        let names: BTreeSet<_> = groups.iter().flat_map(GroupSummary::topics).collect();
-        let names: BTreeSet<_> = names.into_iter().map(str::to_owned).collect();
-        let offsets = self.offsets(names.clone()).await;
-        let topics = self.broker.topics.current();
-        let ranges = names.into_iter().filter_map(|name| {
-            let count = topics.by_name(&name)?.record.partitions;
-            let ranges = (0..count).map(|index| offsets.get(&name, index)).collect();
-            Some((name, ranges))
-        });
-        ranges.collect_map()
+        let answers = self.ask_all::<Offsets>(&Query::Offsets(topics)).await;
+        Offsets::merge(answers.into_values().flatten())
     }
 
     pub(super) async fn measure_shares(&self, groups: &mut [GroupSummary]) {
@@ -250,28 +264,51 @@ impl Inspector {
             Query::Offsets(topics) => encode(&self.local_offsets(topics)),
             Query::Backlogs(topics) => encode(&self.local_backlogs(&topics)),
             Query::Usage => encode(&Arc::clone(self).local_usage().await?),
-            Query::GroupIds => encode(
-                &self
-                    .broker
-                    .coordinator
-                    .inspect(|groups, _| groups.ids())
-                    .await,
-            ),
+            Query::Lags(Some(id)) => {
+                let groups = self.local_groups(Some(vec![id])).await;
+                encode(&self.broker.lag.measure(&groups).await)
+            }
+            Query::Lags(None) => self.local_lags().await,
             Query::Groups(ids) => encode(&self.local_groups(Some(ids)).await),
             Query::Timeline(topic, partition) => {
                 encode(&self.local_timeline(&topic, partition).await?)
-            }
-            Query::GroupIdsOf(topic) => {
-                let coordinator = &self.broker.coordinator;
-                let ids = coordinator.inspect(move |all, cx| all.ids_reading(cx, &topic));
-                encode(&ids.await)
             }
             Query::Throughput(topic) => encode(&self.local_throughput(topic.as_deref())),
             Query::Transactions(filter) => encode(&transactions::list(&self.broker, filter).await),
             Query::Clients(filter) => encode(&clients::list(&self.broker.quotas, &filter)),
             Query::Settings => encode(&setting_rows(describe_broker(&self.broker))),
             Query::Search(search) => encode(&self.scanner.search(&self.broker, search).await),
+            Query::Rates => encode(&self.rates.as_ref().map(|all| all.current(&self.broker))),
+            Query::GroupShards => encode(&self.local_group_shards().await),
+            Query::Console => encode(&self.console_url.get()),
         })
+    }
+
+    async fn local_lags(&self) -> Bytes {
+        let (clock, mut cached) = (&self.broker.clock, self.lags.lock().await);
+        let started = clock.now();
+        if started >= cached.1 {
+            let lags = encode(
+                &self
+                    .broker
+                    .lag
+                    .measure(&self.local_groups(None).await)
+                    .await,
+            );
+            let reuse = (clock.now() - started) * LAG_REUSE_FACTOR;
+            *cached = (lags, clock.now() + reuse.min(MAX_LAG_REUSE));
+        }
+        cached.0.clone()
+    }
+
+    async fn local_group_shards(&self) -> BTreeSet<u32> {
+        let coordinator = &self.broker.coordinator;
+        let loaded = coordinator.inspect(|_, _| vec![()]).await.len();
+        let (_, mut led) = coordinator.led_shards();
+        if loaded < led.len() {
+            led.clear();
+        }
+        led
     }
 
     fn local_throughput(&self, name: Option<&str>) -> Option<Vec<Traffic>> {

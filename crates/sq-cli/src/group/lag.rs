@@ -23,7 +23,9 @@ pub(super) async fn measured(
     }
     match call_admin(client, route, &command).await {
         // A broker that does not know a command asks for Alter on the cluster.
-        Err(error) if matches!(Kind::of(&error), Kind::UnknownCommand | Kind::NotAuthorized) => Ok(None),
+        Err(error) if matches!(Kind::of(&error), Kind::UnknownCommand | Kind::NotAuthorized) => {
+            Ok(None)
+        }
         result => result.map(Some),
     }
 }

@@ -10,7 +10,8 @@ use kafka_protocol::messages::{
     OffsetFetchResponse,
 };
 use sq_coordinator::group::embedded::CONSUMER;
-use sq_coordinator::group::{GroupSummary, LogRanges, SHARE};
+use sq_coordinator::group::{GroupSummary, SHARE};
+use sq_coordinator::lag::LogRanges;
 
 use super::{EARLIEST, LATEST, share};
 use crate::cluster_client::{ClusterClient, Route, check};

@@ -8,13 +8,13 @@ mod classic;
 mod consumer;
 mod context;
 pub mod embedded;
-mod lag;
 mod members;
 mod membership;
 mod mirror;
 mod missed;
 mod offsets;
 pub mod offsets_view;
+mod partitions;
 mod record;
 mod renames;
 mod requests;
@@ -38,7 +38,6 @@ pub use context::{
     Catalog, CheckedPattern, Client, Context, Departure, Effects, MAX_ID_BYTES, MatchJob, Matches,
     Ticket, TopicInfo, error_code,
 };
-pub use lag::{Lag, LogRanges, Position};
 pub use mirror::{CopiedOffsets, GroupOffsets, LocalGroup, LocalOffset, PromotedLogs};
 pub use missed::Evidence;
 pub use offsets::commit_response;

@@ -24,4 +24,4 @@ pub use departures::RecentDepartures;
 pub use explanation::explain_missed;
 pub use facts::{Facts, PartitionFacts, TopicFacts};
 pub use survey::Survey;
-pub use tracker::{SAMPLE_INTERVAL_MS, Tracker, from_offsets};
+pub use tracker::{LogRanges, SAMPLE_INTERVAL_MS, Tracker, from_offsets};

@@ -9,7 +9,7 @@ use super::facts::{Facts, Fetch, PartitionFacts, TopicFacts};
 use super::fetches;
 use super::messages::{Answer, Found, Log};
 use super::survey::{Row, Survey};
-use crate::group::{GroupSummary, LogRanges};
+use crate::group::GroupSummary;
 
 /// The least time between two samples.
 pub const SAMPLE_INTERVAL_MS: u64 = 5_000;
@@ -222,6 +222,9 @@ impl Tracker {
         self.0.retain(|id, _| keeps(id));
     }
 }
+
+/// The log start offset and high watermark of each partition of each topic, if its leader answered.
+pub type LogRanges = BTreeMap<String, Vec<Option<(u64, u64)>>>;
 
 /// The lag of groups on a server that tells only offsets.
 pub fn from_offsets(groups: &[GroupSummary], logs: &LogRanges) -> Vec<GroupLag> {

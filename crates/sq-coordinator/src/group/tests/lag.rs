@@ -1,5 +1,6 @@
 use super::*;
-use crate::group::{GroupSummary, Lag, LogRanges, embedded};
+use crate::group::{GroupSummary, embedded};
+use crate::lag::{LogRanges, from_offsets};
 
 /// Partition 0 has 10 records, 1 has 500 after a trimmed start, and the others are empty.
 fn logs() -> LogRanges {
@@ -12,8 +13,12 @@ fn summary(world: &mut World) -> GroupSummary {
 }
 
 fn lag(world: &mut World) -> Option<(u64, u64)> {
-    let lag = summary(world).lag(&logs())?;
-    Some((lag.records, lag.uncommitted))
+    lag_in(world, &logs())
+}
+
+fn lag_in(world: &mut World, logs: &LogRanges) -> Option<(u64, u64)> {
+    let totals = from_offsets(&[summary(world)], logs)[0].totals();
+    totals.lag.zip(totals.uncommitted)
 }
 
 /// Follows a member that owns all of `t`, commits partition 0, and leaves without committing 1.
@@ -31,9 +36,9 @@ fn check_stuck_member(mut world: World, id: &str, epoch: i32) {
     world.commit(&request).unwrap();
     assert_eq!(lag(&mut world), Some((500, 500)));
     let group = summary(&mut world);
-    let logs = logs();
-    let owners = group.positions("t", &logs);
-    let owners = owners.map(|p| &*group.members[group.owner("t", p.partition).unwrap()][0]);
+    let owners = group.partitions("t", 4);
+    let owners =
+        owners.map(|(partition, _)| &*group.members[group.owner("t", partition).unwrap()][0]);
     assert_eq!(owners.collect::<Vec<_>>(), [id; 4]);
 
     world.pass(60_000);
@@ -85,9 +90,8 @@ fn lag_is_unknown_while_a_partition_that_counts_is() {
     world.commit(&commit("t", 0, 10)).unwrap();
     let mut logs = logs();
     logs.get_mut("t").unwrap()[1] = None;
-    assert_eq!(summary(&mut world).lag(&logs), Some(Lag::default()));
+    assert_eq!(lag_in(&mut world, &logs), Some((0, 0)));
     world.beat(&subscribe("a", &["t"])).unwrap();
-    let group = summary(&mut world);
-    assert_eq!(group.lag(&logs), None);
-    assert_eq!(group.positions("t", &LogRanges::new()).count(), 4);
+    assert_eq!(lag_in(&mut world, &logs), None);
+    assert_eq!(summary(&mut world).partitions("t", 0).count(), 4);
 }
