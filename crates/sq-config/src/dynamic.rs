@@ -100,6 +100,11 @@ pub fn broker_key(name: &str) -> Result<&'static str, DynamicError> {
     }
 }
 
+/// Whether sq's name `key` is that of a rule of the [`TopicPolicy`](super::TopicPolicy).
+pub fn is_policy(key: &str) -> bool {
+    super::policy::KEYS.iter().any(|known| known.name == key)
+}
+
 /// sq's name for a group's setting. Kafka's lacks the prefix.
 pub fn group_key(name: &str) -> Result<&'static str, DynamicError> {
     find_of_group(name).map(|key| key.name)
@@ -241,6 +246,9 @@ impl Layers {
 
     /// Checks constraints between keys. A conflict that `before` had too does not count.
     pub fn check_change(&self, before: &Self) -> Result<(), DynamicError> {
+        if self.effective.policy.validate() != before.effective.policy.validate() {
+            self.effective.policy.validate()?;
+        }
         let bounds = |layers: &Self| {
             let group = &layers.effective.group;
             (group.min_session_timeout_ms, group.max_session_timeout_ms)

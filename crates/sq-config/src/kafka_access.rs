@@ -21,10 +21,9 @@ const KEY_STORE: [&str; 2] = ["ssl.keystore.location", "ssl.keystore.certificate
 const TRUST_STORE: [&str; 2] = ["ssl.truststore.location", "ssl.truststore.certificates"];
 
 /// Settings that sq has nothing like, each with the end of the values that restrict nothing.
-const UNMATCHED: [(&str, Option<&str>); 5] = [
+const UNMATCHED: [(&str, Option<&str>); 4] = [
     ("alter.config.policy.class.name", None),
     ("create.topic.policy.class.name", None),
-    ("delete.topic.enable", Some("true")),
     ("security.providers", None),
     ("ssl.engine.factory.class", Some("DefaultSslEngineFactory")),
 ];
@@ -136,7 +135,7 @@ pub(super) fn translate(file: &File<'_>) -> Outcome<Translation> {
         let mut values = values.chain(file.get(setting).copied());
         if values.any(|value| harmless.is_none_or(|end| !value.ends_with(end))) {
             return Err(format!(
-                "sq has no equivalent of {setting}; plan ACLs in its place, and then remove it"
+                "sq has no equivalent of {setting}; plan ACLs or [policy] in its place, and then remove it"
             ));
         }
     }

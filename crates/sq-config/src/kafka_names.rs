@@ -37,7 +37,6 @@ const TEXT: ConfigType = ConfigType::String;
 /// Kafka's settings that have no key with the same meaning and values.
 #[rustfmt::skip]
 const DERIVED: &[Derived] = &[
-    ("delete.topic.enable", Boolean, "Whether topics can be deleted.", |_| "true".into()),
     ("inter.broker.protocol.version", TEXT, "The Kafka release that sq stands in for.", |_| RELEASE.into()),
     ("log.flush.interval.ms", Long, "Maximum time from acknowledgement to sync.", flush_interval_ms),
     ("log.retention.hours", Int, "log.retention.ms in whole hours.", |s| s.topic.retention_ms.map_or("-1".into(), |ms| (ms / 3_600_000).to_string())),

@@ -62,7 +62,6 @@ const SETTINGS: &[(&str, Equivalent)] = &[
     ("controller.listener.names", PEERS),
     ("controller.quorum.bootstrap.servers", JOIN),
     ("controller.quorum.voters", JOIN),
-    ("delete.topic.enable", Note("sq has no equivalent; deny the delete operation with an ACL")),
     ("group.coordinator.rebalance.protocols", Note("not needed: the classic, consumer and share protocols are always on")),
     ("group.share.max.size", Note("use group.max_size, which applies to all groups")),
     ("host.name", Note("use listen, with HOST:PORT")),

@@ -14,6 +14,7 @@ const AREAS: &[&[Key]] = &[
     super::core_keys::KEYS,
     super::core_keys::TOPIC_KEYS,
     super::topic_defaults::KEYS,
+    super::policy::KEYS,
     super::connections::KEYS,
     super::log_level::KEYS,
     super::listeners::KEYS,

@@ -84,6 +84,7 @@ pub struct Settings {
     /// The running time for which deleted records can be brought back.
     pub undo_window_ms: u64,
     pub topic_defaults: super::TopicDefaults,
+    pub policy: super::TopicPolicy,
     pub throttles: super::Throttles,
     pub compaction: super::CompactionSettings,
     pub transaction: super::TransactionSettings,
@@ -132,6 +133,7 @@ impl Default for Settings {
             share_session_bytes: 256 << 20,
             undo_window_ms: 86_400_000,
             topic_defaults: super::TopicDefaults::default(),
+            policy: super::TopicPolicy::default(),
             throttles: super::Throttles::default(),
             compaction: super::CompactionSettings::default(),
             transaction: super::TransactionSettings::default(),
@@ -168,6 +170,7 @@ impl Settings {
         self.journal.validate(&self.data_dir)?;
         self.http.validate(&self.listeners.tls)?;
         self.schema_registry.validate()?;
+        self.policy.validate()?;
         self.refuse_unused()?;
         if self.cluster.requires_cluster() {
             self.validate_member()?;

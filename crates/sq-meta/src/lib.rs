@@ -151,6 +151,7 @@ pub use state::operation::Operation;
 pub use state::operation::{MAX_BATCH_DEPTH, ProposalId};
 pub use state::outcome::{Outcome, Rejection};
 pub use state::overrides::{EntityName, OverrideChange, Overrides, Scope, TableVersion, Values};
+pub use state::owners::OWNER_KEY;
 pub use state::placement::Assignment;
 pub use state::reassignment::{AssignmentChange, Reassignment, ReassignmentPlan};
 pub use state::returns::Returns;

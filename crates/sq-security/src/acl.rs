@@ -148,6 +148,10 @@ impl Policy {
         self.access.acl_version()
     }
 
+    pub fn is_super_user(&self, principal: &str) -> bool {
+        self.super_users.contains(principal)
+    }
+
     /// The ranges that a principal's ACLs name. It has the same permissions at all other addresses.
     pub fn named_hosts(&self, principal: &str) -> BTreeSet<IpNet> {
         let acls = [principal, ANY_PRINCIPAL].map(|principal| self.access.acls_of(principal));

@@ -18,6 +18,7 @@ use sq_storage::journal::JournaledFileSystem;
 use tokio::sync::watch;
 
 use super::Broker;
+use crate::topics::Requester;
 
 pub(super) async fn secrets(
     fs: &Arc<JournaledFileSystem>,
@@ -140,6 +141,10 @@ impl Broker {
         self.security
             .policy()
             .is_none_or(|policy| policy.allows(session.subject(), operation, resource))
+    }
+
+    pub(crate) fn requester(&self, session: &Session) -> Requester {
+        Requester::new(self.security.policy(), session.principal.as_str())
     }
 
     pub(crate) fn may_auto_create(&self, session: &Session, topic: &str) -> bool {

@@ -13,6 +13,7 @@ mod overrides;
 mod panics;
 mod peer_services;
 mod placement;
+mod policy;
 mod producers;
 mod racks;
 mod reassignments;

@@ -68,7 +68,9 @@ impl From<AlterError> for Refusal {
     fn from(error: AlterError) -> Self {
         let code = match error {
             AlterError::Partitions { .. } => ResponseError::InvalidPartitions,
-            AlterError::BrokerFull | AlterError::Mirrored { .. } => ResponseError::PolicyViolation,
+            AlterError::NoRoom(_) | AlterError::Policy(_) | AlterError::Mirrored { .. } => {
+                ResponseError::PolicyViolation
+            }
             AlterError::Config(_) | AlterError::Feature(_) => ResponseError::InvalidConfig,
             AlterError::Reassigning => ResponseError::ReassignmentInProgress,
             AlterError::Assignments(_) => ResponseError::InvalidReplicaAssignment,

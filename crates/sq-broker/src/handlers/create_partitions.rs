@@ -8,10 +8,11 @@ use sq_protocol::ResponseError;
 use super::admin::{Deadline, Refusal, distinct, error_fields, find_topic};
 use super::context::Mutations;
 use crate::broker::Broker;
-use crate::topics::{Alteration, MAX_PARTITIONS_PER_TOPIC};
+use crate::topics::{Alteration, MAX_PARTITIONS_PER_TOPIC, Requester};
 
 pub(super) async fn handle(
     broker: &Broker,
+    by: Requester,
     request: CreatePartitionsRequest,
     quota: Mutations<'_>,
 ) -> CreatePartitionsResponse {
@@ -22,7 +23,7 @@ pub(super) async fn handle(
         tokio::task::consume_budget().await;
         if result.is_ok() {
             result = deadline
-                .run(grow(broker, &topic, request.validate_only, quota))
+                .run(grow(broker, &by, &topic, request.validate_only, quota))
                 .await;
         }
         let mut response = CreatePartitionsTopicResult::default().with_name(topic.name);
@@ -34,6 +35,7 @@ pub(super) async fn handle(
 
 async fn grow(
     broker: &Broker,
+    by: &Requester,
     wanted: &CreatePartitionsTopic,
     validate_only: bool,
     quota: Mutations<'_>,
@@ -68,6 +70,6 @@ async fn grow(
     let alteration = Alteration::PartitionCount(wanted.count, assigned);
     Ok(broker
         .topics
-        .alter(topic.record.id, alteration, validate_only)
+        .alter_as(topic.record.id, alteration, by.clone(), validate_only)
         .await?)
 }

@@ -18,7 +18,7 @@ use super::context::Mutations;
 use super::describe_configs::{Described, describe_topic};
 use super::{short, text};
 use crate::broker::Broker;
-use crate::topics::{Assignment, CreateTopicError, NewTopic};
+use crate::topics::{Assignment, CreateTopicError, NewTopic, Requester};
 
 /// Selects the broker's default partition count or replication factor.
 const DEFAULT: i32 = -1;
@@ -28,6 +28,7 @@ const MAX_DESCRIBED: usize = 10_000;
 
 pub(super) async fn handle(
     broker: &Broker,
+    by: Requester,
     request: CreateTopicsRequest,
     quota: Mutations<'_>,
 ) -> CreateTopicsResponse {
@@ -41,7 +42,7 @@ pub(super) async fn handle(
         let outcome = match unique {
             Ok(()) => {
                 deadline
-                    .run(create(broker, topic, request.validate_only, quota))
+                    .run(create(broker, &by, topic, request.validate_only, quota))
                     .await
             }
             Err(refusal) => Err(refusal),
@@ -80,6 +81,7 @@ fn result(name: WireName, outcome: Result<Created, Refusal>) -> CreatableTopicRe
 
 async fn create(
     broker: &Broker,
+    by: &Requester,
     mut topic: CreatableTopic,
     validate_only: bool,
     quota: Mutations<'_>,
@@ -121,15 +123,15 @@ async fn create(
         overrides,
     };
     let id = if validate_only {
-        broker.topics.check(&new).map_err(|e| refusal(&e))?;
+        broker.topics.check(&new, by).map_err(|e| refusal(&e))?;
         Uuid::nil()
     } else {
-        if broker.topics.check(&new).is_ok() {
+        if broker.topics.check(&new, by).is_ok() {
             quota.charge(partitions as usize)?;
         }
         broker
             .topics
-            .create_assigned(new, assigned, max_factor)
+            .create_exactly(new, by.clone(), assigned, max_factor)
             .await
             .map_err(|e| refusal(&e))?
             .record
@@ -233,7 +235,7 @@ fn refusal(error: &CreateTopicError) -> Refusal {
         // As Kafka answers for names that differ only in `.` and `_`.
         _ if error.is_name_collision() => ResponseError::InvalidTopicException,
         CreateTopicError::Partitions(_) => ResponseError::InvalidPartitions,
-        CreateTopicError::BrokerFull { .. } => ResponseError::PolicyViolation,
+        CreateTopicError::NoRoom(_) | CreateTopicError::Policy(_) => ResponseError::PolicyViolation,
         CreateTopicError::Config(TopicConfigError::Fixed {
             name: REPLICATION_FACTOR,
             ..
@@ -275,9 +277,14 @@ mod tests {
         let broker = try_start_with(&fs, 1, Arc::new(SystemClock), |_| {}).await;
         let broker = broker.unwrap();
         assert_eq!(
-            handle(&broker, request(), Mutations::default())
-                .await
-                .topics[0]
+            handle(
+                &broker,
+                Requester::Operator,
+                request(),
+                Mutations::default()
+            )
+            .await
+            .topics[0]
                 .error_code,
             0
         );
@@ -296,7 +303,13 @@ mod tests {
         // Just reporting that it exists would leave it closed until another topic is created or deleted.
         block_on(async {
             let broker = with_a_deletion_in_doubt().await;
-            handle(&broker, request(), Mutations::default()).await;
+            handle(
+                &broker,
+                Requester::Operator,
+                request(),
+                Mutations::default(),
+            )
+            .await;
             let current = broker.topics.current();
             assert!(!current.by_name("t").unwrap().is_closed());
             broker.close().await;
@@ -313,7 +326,12 @@ mod tests {
             let topic = |n| CreatableTopic::default().with_name(WireName(text(format!("{n}!"))));
             let topics = (0..1_000).map(topic).collect();
             let request = CreateTopicsRequest::default().with_topics(topics);
-            let mut handled = std::pin::pin!(handle(&broker, request, Mutations::default()));
+            let mut handled = std::pin::pin!(handle(
+                &broker,
+                Requester::Operator,
+                request,
+                Mutations::default()
+            ));
             let mut turns = 0;
             let response = std::future::poll_fn(|context| {
                 turns += 1;

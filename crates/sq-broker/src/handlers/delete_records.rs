@@ -70,10 +70,13 @@ async fn delete_all(
     broker.topics.make_room_for_holds().await;
     let mut outcomes = vec![Err(ResponseError::RequestTimedOut); asked.len()];
     let mut deleting = JoinSet::new();
-    let current = broker.topics.current();
+    let (current, policy) = (broker.topics.current(), broker.topics.policy());
     let slots = outcomes.iter_mut().enumerate();
     for ((n, outcome), ((name, index), offset)) in slots.zip(asked) {
         match find(&current, name, *index, *offset) {
+            Ok(_) if policy.check_trim(name).is_err() => {
+                *outcome = Err(ResponseError::PolicyViolation);
+            }
             Ok((topic, to)) => {
                 let index = *index;
                 deleting.spawn(async move { (n, delete(&topic, index, to).await) });

@@ -3,6 +3,7 @@
 use kafka_protocol::messages::delete_topics_request::DeleteTopicState;
 use kafka_protocol::messages::delete_topics_response::DeletableTopicResult;
 use kafka_protocol::messages::{DeleteTopicsRequest, DeleteTopicsResponse, TopicName as WireName};
+use sq_config::Violation;
 use sq_partition::metadata::{MetaError, TopicId};
 use sq_protocol::ResponseError;
 use uuid::Uuid;
@@ -15,6 +16,9 @@ use crate::topics::{DeleteTopicError, TopicMap};
 
 /// The first version that can name topics by id, in a different list field.
 const BY_ID: i16 = 6;
+
+/// The first version whose clients know `TOPIC_DELETION_DISABLED`.
+const KNOWS_DISABLED: i16 = 3;
 
 pub(super) async fn handle(
     broker: &Broker,
@@ -43,7 +47,7 @@ pub(super) async fn handle(
                 .map(|t| t.partitions().len());
             quota.charge(partitions.unwrap_or(0))?;
             let deleted = broker.topics.delete(id).await;
-            deleted.map_err(|error| (error_code(&error), error.to_string()))
+            deleted.map_err(|error| (error_code(&error, version), error.to_string()))
         };
         let outcome = match (unique, refusal) {
             (Err(repeated), _) => Err(repeated),
@@ -89,12 +93,16 @@ fn find(
     }
 }
 
-fn error_code(error: &DeleteTopicError) -> ResponseError {
+fn error_code(error: &DeleteTopicError, version: i16) -> ResponseError {
     match error {
         // Deleted concurrently since the lookup.
         DeleteTopicError::Meta(MetaError::UnknownTopic(_)) => {
             ResponseError::UnknownTopicOrPartition
         }
+        DeleteTopicError::Policy(Violation::DeletionDisabled) if version >= KNOWS_DISABLED => {
+            ResponseError::TopicDeletionDisabled
+        }
+        DeleteTopicError::Policy(_) => ResponseError::PolicyViolation,
         DeleteTopicError::Meta(_) => ResponseError::KafkaStorageError,
         DeleteTopicError::Stopping => ResponseError::RequestTimedOut,
     }

@@ -175,7 +175,12 @@ pub(crate) async fn dispatch(
         // Topic administration.
         R::CreateTopics(r) => {
             let quota = context.mutations(ApiId::CreateTopics);
-            in_order!(create_topics::handle(&broker, r, quota))
+            in_order!(create_topics::handle(
+                &broker,
+                broker.requester(by),
+                r,
+                quota
+            ))
         }
         R::DeleteTopics(r) => {
             let quota = context.mutations(ApiId::DeleteTopics);
@@ -183,7 +188,12 @@ pub(crate) async fn dispatch(
         }
         R::CreatePartitions(r) => {
             let quota = context.mutations(ApiId::CreatePartitions);
-            in_order!(create_partitions::handle(&broker, r, quota))
+            in_order!(create_partitions::handle(
+                &broker,
+                broker.requester(by),
+                r,
+                quota
+            ))
         }
         R::AlterConfigs(r) => in_order!(alter_configs::replace(&broker, &context.session, r)),
         R::IncrementalAlterConfigs(r) => {

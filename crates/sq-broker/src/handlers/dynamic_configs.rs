@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use sq_config::dynamic::{self, DynamicError, Layers};
 use sq_config::{ConfigEdit, EditKind, Settings, edit_list};
-use sq_meta::{BrokerId, OverrideChange, Scope};
+use sq_meta::{BrokerId, Feature, OverrideChange, Scope};
 use sq_protocol::ResponseError;
 use sq_security::Session;
 use sq_util::quote::quote;
@@ -121,6 +121,9 @@ fn plan(
                 return Err((ResponseError::InvalidConfig, message));
             }
         };
+        if dynamic::is_policy(key) {
+            check_policy_scope(broker, &change.scope, key)?;
+        }
         let value = match change.scope {
             Scope::Group(_) => base.clone().set_for_group(key, &text),
             _ => base.clone().set_dynamic(key, &text),
@@ -158,6 +161,18 @@ fn plan(
         return Err((ResponseError::InvalidConfig, message));
     }
     Ok(change)
+}
+
+/// A client chooses its broker, so the weakest policy of any would apply.
+fn check_policy_scope(broker: &Broker, scope: &Scope, key: &str) -> Result<(), Refusal> {
+    if *scope != Scope::Cluster {
+        let message = format!("{key} applies to the whole cluster; set it without naming a broker");
+        return Err((ResponseError::InvalidConfig, message));
+    }
+    let allowed = broker
+        .meta
+        .require("changing the topic policy", Feature::TopicPolicies);
+    allowed.map_err(|error| (ResponseError::InvalidConfig, error.to_string()))
 }
 
 /// Turns changes to single loggers into one of the broker's `log_level`.

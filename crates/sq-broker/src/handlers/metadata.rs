@@ -297,12 +297,16 @@ async fn find_or_create(
         partitions,
         overrides: TopicOverrides::default(),
     };
-    match broker.topics.create(new).await {
+    let resource = format!("topic {name}");
+    match broker
+        .topics
+        .create_as(new, broker.requester(session))
+        .await
+    {
         Ok(topic) => {
             if is_inherited {
                 crate::topics::log_inherited(&topic);
             }
-            let resource = format!("topic {name}");
             let new = format!("id={} partitions={partitions}", topic.record.id);
             sq_security::audit!(
                 info,
@@ -321,12 +325,26 @@ async fn find_or_create(
             .by_name(name.as_str())
             .map(Arc::clone)
             .ok_or(ResponseError::LeaderNotAvailable),
+        // The response has no field for the reason, and a producer may keep asking.
+        Err(error @ (CreateTopicError::NoRoom(_) | CreateTopicError::Policy(_))) => {
+            let event = (session.principal.as_str(), &resource);
+            if let Some(left_out) = broker.security.admit_failure(event) {
+                sq_security::audit!(
+                    warn,
+                    session,
+                    "failed",
+                    "create a topic automatically",
+                    resource,
+                    error = error.to_string(),
+                    left_out
+                );
+            }
+            Err(ResponseError::PolicyViolation)
+        }
         Err(error) => {
             tracing::warn!(%name, %error, "automatic topic creation failed");
             Err(match error {
-                CreateTopicError::BrokerFull { .. } | CreateTopicError::Partitions(_) => {
-                    ResponseError::PolicyViolation
-                }
+                CreateTopicError::Partitions(_) => ResponseError::PolicyViolation,
                 _ if error.is_name_collision() => ResponseError::InvalidTopicException,
                 _ => ResponseError::LeaderNotAvailable,
             })

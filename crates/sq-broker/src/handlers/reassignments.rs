@@ -172,6 +172,7 @@ fn log_first_refusal(response: &AlterPartitionReassignmentsResponse) {
     let codes = [
         ResponseError::InvalidRequest.code(),
         ResponseError::InvalidReplicationFactor.code(),
+        ResponseError::PolicyViolation.code(),
     ];
     let first = response.responses.iter().find_map(|topic| {
         let mut partitions = topic.partitions.iter();
@@ -206,9 +207,15 @@ impl TopicRequest<'_> {
             }
             let started = targets.values().flatten().count();
             let cancelled = targets.len() - started;
+            // A cancellation has none, and may always bring back the former factor.
+            let factor = targets.values().flatten().next().map(|t| t.replicas.len());
             let operation = topic
                 .plan_reassignment(&broker.meta.applied(), targets)
                 .map_err(|error| (ResponseError::InvalidReplicationFactor, error.to_string()))?;
+            if let Some(factor) = factor {
+                let checked = (broker.topics).check_change(&topic, |facts| facts.factor = factor);
+                checked.map_err(AlterError::from)?;
+            }
             match broker.meta.propose(operation).await {
                 Ok(_) => {
                     let (name, id) = (&topic.record.name, topic.record.id);

@@ -6,17 +6,14 @@
 use std::io;
 use std::sync::Arc;
 
-use sq_config::{ConfigEdit, REPLICATION_FACTOR, TopicConfigError, TopicOverrides};
+use sq_config::{ConfigEdit, REPLICATION_FACTOR, TopicConfigError, TopicOverrides, Violation};
 use sq_meta::{Note, Operation, ProposeError, Rejection, UndoChange};
 use sq_partition::metadata::{FeatureUnavailable, MetaError, TopicId};
 
-use super::change::check_parts;
+use super::change::{MAX_ATTEMPTS, check_parts};
 use super::factor::with_max_factor;
-use super::memory::ADVICE;
-use super::{Assignment, Changes, MAX_PARTITIONS, MAX_PARTITIONS_PER_TOPIC, Topic, Topics};
-
-/// Each failed attempt means that another change to the topic has committed.
-const MAX_ATTEMPTS: usize = 64;
+use super::policy::{Guards, with_owner};
+use super::{Assignment, Changes, MAX_PARTITIONS_PER_TOPIC, NoRoom, Requester, Topic, Topics};
 
 #[derive(Debug)]
 pub(crate) enum Alteration {
@@ -33,8 +30,10 @@ pub(crate) enum AlterError {
         "the topic has {current} partitions; the new count must be higher and at most {MAX_PARTITIONS_PER_TOPIC}, not {requested}"
     )]
     Partitions { current: u32, requested: i32 },
-    #[error("the limit over all topics is {MAX_PARTITIONS} partitions, {ADVICE}")]
-    BrokerFull,
+    #[error(transparent)]
+    NoRoom(#[from] NoRoom),
+    #[error(transparent)]
+    Policy(#[from] Violation),
     #[error(transparent)]
     Config(#[from] TopicConfigError),
     #[error("the topic is a copy until `sq mirror promote {mirror}` has finished, and {reason}")]
@@ -83,16 +82,31 @@ impl Topics {
         alteration: Alteration,
         validate_only: bool,
     ) -> Result<(), AlterError> {
-        let topics = Arc::clone(self);
-        sq_sim::task::spawn(async move { topics.alter_now(id, alteration, validate_only).await })
+        self.alter_as(id, alteration, Requester::Operator, validate_only)
             .await
-            .unwrap_or(Err(AlterError::Stopping))
+    }
+
+    /// Like [`alter`](Self::alter). `by` decides only how much room there is for partitions.
+    pub(crate) async fn alter_as(
+        self: &Arc<Self>,
+        id: TopicId,
+        alteration: Alteration,
+        by: Requester,
+        validate_only: bool,
+    ) -> Result<(), AlterError> {
+        let topics = Arc::clone(self);
+        sq_sim::task::spawn(
+            async move { topics.alter_now(id, alteration, by, validate_only).await },
+        )
+        .await
+        .unwrap_or(Err(AlterError::Stopping))
     }
 
     async fn alter_now(
         self: &Arc<Self>,
         id: TopicId,
         alteration: Alteration,
+        by: Requester,
         validate_only: bool,
     ) -> Result<(), AlterError> {
         let mut changes = self.begin_change().await.ok_or(AlterError::Stopping)?;
@@ -104,7 +118,7 @@ impl Topics {
             let topic = self.current().by_id(id).cloned();
             let topic = topic.ok_or(MetaError::UnknownTopic(id))?;
             check_mirror(&topic, &alteration)?;
-            let operation = self.plan(&topic, &alteration)?;
+            let operation = self.plan(&topic, &alteration, Some(&by))?;
             if validate_only {
                 return Ok(());
             }
@@ -128,20 +142,26 @@ impl Topics {
         Err(AlterError::Contended)
     }
 
-    fn plan(&self, topic: &Topic, alteration: &Alteration) -> Result<Operation, AlterError> {
+    /// `by` is `None` for a mirror, whose copy must be like its source whatever the policy.
+    fn plan(
+        &self,
+        topic: &Topic,
+        alteration: &Alteration,
+        by: Option<&Requester>,
+    ) -> Result<Operation, AlterError> {
         match alteration {
             Alteration::PartitionCount(count, assigned) => {
-                self.add_partitions(topic, *count, assigned)
+                self.add_partitions(topic, *count, assigned, by)
             }
             Alteration::ReplaceConfigs(overrides) => {
                 let sets_factor = overrides.option(REPLICATION_FACTOR).is_some();
-                self.set_configs(topic, overrides.clone(), sets_factor)
+                self.set_configs(topic, overrides.clone(), sets_factor, by)
             }
             Alteration::EditConfigs(edits) => {
                 let sets_factor = edits.iter().any(|edit| edit.name == REPLICATION_FACTOR);
-                self.set_configs(topic, topic.overrides.edited(edits)?, sets_factor)
+                self.set_configs(topic, topic.overrides.edited(edits)?, sets_factor, by)
             }
-            Alteration::OfMirror(alteration) => self.plan(topic, alteration),
+            Alteration::OfMirror(alteration) => self.plan(topic, alteration, None),
         }
     }
 
@@ -150,6 +170,7 @@ impl Topics {
         topic: &Topic,
         requested: i32,
         assigned: &[Assignment],
+        by: Option<&Requester>,
     ) -> Result<Operation, AlterError> {
         let (current, count) = (
             topic.record.partitions,
@@ -161,17 +182,19 @@ impl Topics {
         if !assigned.is_empty() && assigned.len() != (count - current) as usize {
             return Err(AlterError::Assignments(count - current));
         }
-        if self.current().partitions() + u64::from(count - current) > MAX_PARTITIONS
-            || !self.has_memory_for(count - current, topic.replicas.wanted)
-        {
-            return Err(AlterError::BrokerFull);
+        let mut owned = Guards::default();
+        if by.is_some() {
+            self.check_change(topic, |facts| facts.partitions = count)?;
+            owned = self.admit_owned(topic.owner(), count - current)?;
         }
+        let by = by.unwrap_or(&Requester::Operator);
+        let room = self.admit_room(count - current, topic.replicas.wanted, by)?;
         let add = Operation::AddPartitions {
             topic: topic.record.id,
             first_index: current,
             partitions: self.place(count - current, topic.replicas, assigned)?,
         };
-        Ok(self.pin(add, assigned))
+        Ok(owned.and(room).around(self.pin(add, assigned)))
     }
 
     fn set_configs(
@@ -179,6 +202,7 @@ impl Topics {
         topic: &Topic,
         new: TopicOverrides,
         sets_factor: bool,
+        by: Option<&Requester>,
     ) -> Result<Operation, AlterError> {
         let new = self.with_inherited_policy(topic, new);
         // Omitting the factor must not drop replicas.
@@ -202,9 +226,18 @@ impl Topics {
         }
         self.check_replication(&new, topic.replicas.wanted)?;
         self.check_features(&new)?;
+        let configs = with_owner(with_max_factor(new.to_map(), max_factor), topic.owner());
+        if by.is_some() {
+            let replicas = self
+                .replica_defaults()
+                .count(&self.meta.applied(), &configs, &new);
+            self.check_change(topic, |facts| {
+                *facts = self.facts(facts.partitions, replicas.wanted, &new);
+            })?;
+        }
         let mut operation = Operation::SetTopicConfigs {
             topic: topic.record.id,
-            configs: with_max_factor(new.to_map(), max_factor),
+            configs,
         };
         // Compaction cannot be undone, so it waits in place of a hold.
         let is_first = topic.compaction.is_none() && new.compaction().is_some();

@@ -7,8 +7,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use rand::RngExt;
-use sq_config::{TopicConfigError, TopicOverrides};
-use sq_meta::{BrokerId, MirrorChange, Operation, Outcome, ProposeError};
+use sq_config::{TopicConfigError, TopicOverrides, Violation};
+use sq_meta::{BrokerId, MirrorChange, Operation, Outcome, ProposeError, Rejection};
 use sq_partition::Partition;
 use sq_partition::data_dir::DataDir;
 use sq_partition::local::backoff;
@@ -18,9 +18,12 @@ use sq_storage::TopicName;
 use tokio::sync::MutexGuard;
 
 use super::factor::with_max_factor;
-use super::memory::ADVICE;
 use super::placement::Assignment;
-use super::{Changes, INTERNAL_KEY, MAX_PARTITIONS, MAX_PARTITIONS_PER_TOPIC, Topic, Topics};
+use super::policy::{Guards, with_owner};
+use super::{Changes, INTERNAL_KEY, MAX_PARTITIONS_PER_TOPIC, NoRoom, Requester, Topic, Topics};
+
+/// Each failed attempt means that another broker's change has committed.
+pub(super) const MAX_ATTEMPTS: usize = 64;
 
 /// A batch succeeds even if its operations are refused. This fails if one of those at these positions was.
 pub(super) fn check_parts(outcome: Outcome, parts: Range<usize>) -> Result<Outcome, ProposeError> {
@@ -50,7 +53,9 @@ pub struct NewTopic {
 /// Who creates a topic.
 pub(super) enum Origin {
     /// With the brokers that it has assigned, if any.
-    Client(Vec<Assignment>),
+    Client(Requester, Vec<Assignment>),
+    /// The broker, for a state log.
+    Internal,
     /// With its name, and the topic's id at the source.
     Mirror(String, uuid::Uuid),
 }
@@ -63,14 +68,12 @@ pub enum CreateTopicError {
     /// Too many partitions, or none.
     #[error("{0} partitions; a topic has 1 to {MAX_PARTITIONS_PER_TOPIC}")]
     Partitions(u32),
-    /// The broker's partition limit would be exceeded.
-    #[error(
-        "there are {present} partitions, and the limit over all topics is {MAX_PARTITIONS}, {ADVICE}"
-    )]
-    BrokerFull {
-        /// The number of partitions.
-        present: u64,
-    },
+    /// A limit over all topics would be exceeded.
+    #[error(transparent)]
+    NoRoom(#[from] NoRoom),
+    /// The topic policy forbids it.
+    #[error(transparent)]
+    Policy(#[from] Violation),
     /// Invalid settings.
     #[error(transparent)]
     Config(#[from] TopicConfigError),
@@ -116,6 +119,9 @@ pub(super) async fn move_deleted(
 /// A failed topic deletion.
 #[derive(Debug, thiserror::Error)]
 pub enum DeleteTopicError {
+    /// The topic policy forbids it.
+    #[error(transparent)]
+    Policy(#[from] Violation),
     /// The metadata change failed, or the topic does not exist.
     #[error(transparent)]
     Meta(#[from] MetaError),
@@ -125,27 +131,39 @@ pub enum DeleteTopicError {
 }
 
 impl Topics {
-    /// Validates a topic without creating it.
-    ///
-    /// # Errors
-    /// The error that creating it would return.
-    pub fn check(&self, topic: &NewTopic) -> Result<(), CreateTopicError> {
-        self.check_restored(topic)?;
-        if !self.has_memory_for(topic.partitions, topic.overrides.replicas().wanted) {
-            let present = self.current().partitions();
-            return Err(CreateTopicError::BrokerFull { present });
-        }
+    /// Validates a client's topic without creating it.
+    pub(crate) fn check(
+        &self,
+        topic: &NewTopic,
+        by: &Requester,
+    ) -> Result<Guards, CreateTopicError> {
+        self.check_definition(topic)?;
+        let (policy, factor) = (self.policy(), topic.overrides.replicas().wanted);
+        let facts = self.facts(topic.partitions, factor, &topic.overrides);
+        policy.check(topic.name.as_str(), &facts, None)?;
+        let owned = self.admit_owned(by.owner(), topic.partitions)?;
+        Ok(owned.and(self.admit_room(topic.partitions, factor, by)?))
+    }
+
+    /// Like [`check`](Self::check), without the policy and the memory limit, which never refuse stored data.
+    pub(crate) fn check_restored(&self, topic: &NewTopic) -> Result<(), CreateTopicError> {
+        self.check_definition(topic)?;
+        self.spare_partitions(topic.partitions.into(), false)?;
         Ok(())
     }
 
-    /// Like [`check`](Self::check), without the memory limit, which never refuses stored data.
-    pub(crate) fn check_restored(&self, topic: &NewTopic) -> Result<(), CreateTopicError> {
-        self.check_definition(topic)?;
-        let present = self.current().partitions();
-        if present + u64::from(topic.partitions) > MAX_PARTITIONS {
-            return Err(CreateTopicError::BrokerFull { present });
+    fn admit(&self, topic: &NewTopic, origin: &Origin) -> Result<Guards, CreateTopicError> {
+        match origin {
+            Origin::Client(by, _) => self.check(topic, by),
+            // Groups and transactions must work at the partition limit too.
+            Origin::Internal => self.check_definition(topic).map(|()| Guards::default()),
+            // A copy must be like its source, whatever the policy.
+            Origin::Mirror(..) => {
+                self.check_definition(topic)?;
+                let factor = topic.overrides.replicas().wanted;
+                Ok(self.admit_room(topic.partitions, factor, &Requester::Operator)?)
+            }
         }
-        Ok(())
     }
 
     fn check_definition(&self, topic: &NewTopic) -> Result<(), CreateTopicError> {
@@ -176,40 +194,56 @@ impl Topics {
     /// # Errors
     /// [`CreateTopicError`]; the topic was not created.
     pub async fn create(self: &Arc<Self>, topic: NewTopic) -> Result<Arc<Topic>, CreateTopicError> {
+        self.create_as(topic, Requester::Operator).await
+    }
+
+    pub(crate) async fn create_as(
+        self: &Arc<Self>,
+        topic: NewTopic,
+        by: Requester,
+    ) -> Result<Arc<Topic>, CreateTopicError> {
         let overrides = self.with_default_policy(topic.overrides);
-        self.create_without_default_policy(NewTopic { overrides, ..topic })
+        self.create_without_default_policy(NewTopic { overrides, ..topic }, by)
             .await
     }
 
     pub(crate) async fn create_without_default_policy(
         self: &Arc<Self>,
         topic: NewTopic,
+        by: Requester,
     ) -> Result<Arc<Topic>, CreateTopicError> {
         let max_factor = self.factor_to_reach(&topic.overrides);
         let overrides = self.with_default_factor(topic.overrides);
-        self.create_assigned(NewTopic { overrides, ..topic }, Vec::new(), max_factor)
+        self.create_exactly(NewTopic { overrides, ..topic }, by, Vec::new(), max_factor)
             .await
     }
 
     /// Creates a topic with exactly these overrides, on the `assigned` brokers if any. With
     /// `max_factor`, its factor follows the cluster up to that.
+    pub(crate) async fn create_exactly(
+        self: &Arc<Self>,
+        topic: NewTopic,
+        by: Requester,
+        assigned: Vec<Assignment>,
+        max_factor: Option<usize>,
+    ) -> Result<Arc<Topic>, CreateTopicError> {
+        let owner = by.owner().filter(|_| self.has_owners());
+        let own = with_owner(with_max_factor(BTreeMap::new(), max_factor), owner);
+        let (topics, origin) = (Arc::clone(self), Origin::Client(by, assigned));
+        sq_sim::task::spawn(async move { topics.create_now(topic, own, origin).await })
+            .await
+            .unwrap_or(Err(CreateTopicError::Stopping))
+    }
+
+    #[cfg(test)]
     pub(crate) async fn create_assigned(
         self: &Arc<Self>,
         topic: NewTopic,
         assigned: Vec<Assignment>,
         max_factor: Option<usize>,
     ) -> Result<Arc<Topic>, CreateTopicError> {
-        let (topics, own) = (
-            Arc::clone(self),
-            with_max_factor(BTreeMap::new(), max_factor),
-        );
-        sq_sim::task::spawn(async move {
-            topics
-                .create_now(topic, own, Origin::Client(assigned))
-                .await
-        })
-        .await
-        .unwrap_or(Err(CreateTopicError::Stopping))
+        self.create_exactly(topic, Requester::Operator, assigned, max_factor)
+            .await
     }
 
     /// Returns the internal topic of this kind, creating it as `__sq_KIND` if necessary.
@@ -236,12 +270,11 @@ impl Topics {
         }
         let topics = Arc::clone(self);
         let marker = BTreeMap::from([(INTERNAL_KEY.to_owned(), kind.to_owned())]);
-        let created = sq_sim::task::spawn(async move {
-            topics
-                .create_now(topic, marker, Origin::Client(Vec::new()))
-                .await
-        })
-        .await;
+        let created =
+            sq_sim::task::spawn(
+                async move { topics.create_now(topic, marker, Origin::Internal).await },
+            )
+            .await;
         // Another task or broker may have created it first.
         created
             .unwrap_or(Err(CreateTopicError::Stopping))
@@ -256,21 +289,18 @@ impl Topics {
         origin: Origin,
     ) -> Result<Arc<Topic>, CreateTopicError> {
         let assigned = match &origin {
-            Origin::Client(assigned) => &**assigned,
-            Origin::Mirror(..) => &[],
+            Origin::Client(_, assigned) => &**assigned,
+            Origin::Internal | Origin::Mirror(..) => &[],
         };
         let mut changing = self
             .begin_change()
             .await
             .ok_or(CreateTopicError::Stopping)?;
-        match configs.get(INTERNAL_KEY) {
-            Some(kind) if self.current().internal(kind).is_some() => {
-                return Err(MetaError::TopicExists(topic.name).into());
-            }
-            // Groups and transactions must work at the partition limit too.
-            Some(_) => self.check_definition(&topic)?,
-            None => self.check(&topic)?,
+        let kind = configs.get(INTERNAL_KEY);
+        if kind.is_some_and(|kind| self.current().internal(kind).is_some()) {
+            return Err(MetaError::TopicExists(topic.name).into());
         }
+        let mut guards = self.admit(&topic, &origin)?;
         self.free_name(&topic.name).await?;
         configs.extend(topic.overrides.to_map());
         let id = TopicId::from_random(self.rng.lock().random());
@@ -288,11 +318,23 @@ impl Topics {
                 let change = MirrorChange::CreateTopic(*source_id, new);
                 Operation::Mirror(mirror.clone(), Box::new(change))
             }
-            Origin::Client(_) => self.pin(Operation::CreateTopic(new), assigned),
+            _ => self.pin(Operation::CreateTopic(new), assigned),
         };
         self.meta.register().await?;
         let asked_at = self.env.clock.now();
-        let created = self.meta.propose(operation).await.map_err(MetaError::from);
+        let mut attempts = 1..MAX_ATTEMPTS;
+        let created = loop {
+            let is_guarded = !guards.is_empty();
+            match self.meta.propose(guards.around(operation.clone())).await {
+                Err(ProposeError::Rejected(Rejection::Conflict))
+                    if is_guarded && attempts.next().is_some() =>
+                {
+                    self.reconcile_locked(&mut changing).await;
+                    guards = self.admit(&topic, &origin)?;
+                }
+                created => break created.map_err(MetaError::from),
+            }
+        };
         let took = self.env.clock.now() - asked_at;
         self.end_change(&mut changing, created).await?;
         self.env.node.committed_in(took);
@@ -341,13 +383,17 @@ impl Topics {
     /// The topic was not deleted. If the outcome is [in doubt](MetaError::InDoubt), the topic stays
     /// closed until the next [`reconcile`](Self::reconcile).
     pub async fn delete(self: &Arc<Self>, id: TopicId) -> Result<(), DeleteTopicError> {
+        if let Some(topic) = self.current().by_id(id) {
+            self.policy().check_deletion(topic.record.name.as_str())?;
+        }
         let topics = Arc::clone(self);
         sq_sim::task::spawn(async move { topics.delete_now(id).await })
             .await
             .unwrap_or(Err(DeleteTopicError::Stopping))
     }
 
-    async fn delete_now(self: &Arc<Self>, id: TopicId) -> Result<(), DeleteTopicError> {
+    /// Whatever the policy. The caller must not cancel this.
+    pub(super) async fn delete_now(self: &Arc<Self>, id: TopicId) -> Result<(), DeleteTopicError> {
         self.make_room_for_holds().await;
         let mut changing = self
             .begin_change()

@@ -64,6 +64,10 @@ impl Topics {
         if record.configs.contains_key(INTERNAL_KEY) {
             return 0;
         }
+        self.undo_window_with(overrides)
+    }
+
+    pub(super) fn undo_window_with(&self, overrides: &TopicOverrides) -> u64 {
         let own = overrides.option(UNDO_WINDOW).and_then(|ms| ms.parse().ok());
         own.unwrap_or_else(|| self.dynamic.get(|settings| settings.undo_window_ms))
     }
@@ -241,6 +245,7 @@ impl Topics {
                 .await
                 .context("the broker is stopping")?;
             this.prepare_name(topic, &name).await?;
+            let guards = this.admit_return(topic)?;
             let change = UndoChange::RestoreTopic {
                 topic,
                 name,
@@ -249,7 +254,10 @@ impl Topics {
             let mut parts = this.before_return(topic).await;
             parts.push(change.into());
             let all = 0..parts.len();
-            let restored = this.meta.propose(Operation::Batch(parts)).await;
+            let restored = this
+                .meta
+                .propose(guards.around(Operation::Batch(parts)))
+                .await;
             let restored = restored.and_then(|outcome| check_parts(outcome, all));
             this.end_change(&mut changes, restored.map_err(Into::into))
                 .await?;

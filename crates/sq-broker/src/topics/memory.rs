@@ -1,16 +1,56 @@
-//! The estimated memory of partitions, which limits how many can be created.
+//! The limits on how many partitions can be created: their number, and their estimated memory.
+
+use std::fmt;
 
 use sq_meta::TopicId;
 
-use super::{MAX_PARTITIONS, Topic, Topics};
+use super::policy::Guards;
+use super::{MAX_PARTITIONS, Requester, Topic, Topics};
 
 /// What every broker holds of a partition, and what one with a replica of its open segment adds.
 const PARTITION_BYTES: u64 = 12 << 10;
 const REPLICA_BYTES: u64 = 20 << 10;
 
-/// The end of the message for a refused creation.
-pub(super) const ADVICE: &str =
-    "or as many as fit in limits.partition_memory_bytes, which follows the broker's memory";
+/// With authorization, one part in this many of each limit is only for super users.
+const RESERVE_DIVISOR: u64 = 10;
+
+/// A limit over all topics that new partitions would exceed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct NoRoom {
+    present: u64,
+    added: u64,
+    /// `None` if their number is the limit.
+    memory_bytes: Option<u64>,
+    /// Whether only the part of the limit counted that is open to all users.
+    has_reserve: bool,
+}
+
+impl fmt::Display for NoRoom {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { present, added, .. } = self;
+        write!(f, "there are {present} partitions, and {added} more ")?;
+        match self.memory_bytes {
+            Some(bytes) => write!(
+                f,
+                "do not fit in limits.partition_memory_bytes ({bytes}), which follows the broker's memory"
+            )?,
+            None => write!(
+                f,
+                "do not fit in the limit of {MAX_PARTITIONS} over all topics"
+            )?,
+        }
+        if self.has_reserve {
+            f.write_str("; its last tenth is kept for super users")?;
+        }
+        Ok(())
+    }
+}
+
+impl std::error::Error for NoRoom {}
+
+fn usable(limit: u64, has_reserve: bool) -> u64 {
+    limit - u64::from(has_reserve) * (limit / RESERVE_DIVISOR)
+}
 
 /// One broker's part of a partition while another broker is down.
 fn bytes_each(factor: usize, brokers: usize) -> u64 {
@@ -57,14 +97,52 @@ impl Topics {
             .collect()
     }
 
-    pub(super) fn has_memory_for(&self, partitions: u32, factor: usize) -> bool {
-        let Some(limit) = self.dynamic.started().partition_memory_bytes else {
-            return true;
-        };
-        let added = u64::from(partitions) * bytes_each(factor, self.eligible_brokers().len());
-        let fits = |used: u64| used + added <= limit as u64;
-        // The upper bound saves a visit to every topic.
-        fits(self.current().partitions() * bytes_each(1, 1)) || fits(self.partition_bytes())
+    /// Checks that `added` partitions of this factor fit.
+    pub(super) fn admit_room(
+        &self,
+        added: u32,
+        factor: usize,
+        by: &Requester,
+    ) -> Result<Guards, NoRoom> {
+        let (topics, added) = (self.current(), u64::from(added));
+        let has_reserve = matches!(by, Requester::Tenant(_));
+        let mut spare = self.spare_partitions(added, has_reserve)?;
+        let mut reserve = MAX_PARTITIONS / RESERVE_DIVISOR;
+        let (brokers, most_bytes) = (self.eligible_brokers().len(), bytes_each(1, 1));
+        if let Some(limit) = self.dynamic.started().partition_memory_bytes {
+            let (limit, added_bytes) = (limit as u64, added * bytes_each(factor, brokers));
+            let left = |used| usable(limit, has_reserve).checked_sub(used + added_bytes);
+            // The upper bound saves a visit to every topic.
+            let left = left(topics.partitions() * most_bytes)
+                .or_else(|| left(self.partition_bytes()))
+                .ok_or(NoRoom {
+                    present: topics.partitions(),
+                    added,
+                    memory_bytes: Some(limit),
+                    has_reserve,
+                })?;
+            spare = spare.min(left / most_bytes);
+            reserve = reserve.min(limit / RESERVE_DIVISOR / most_bytes);
+        }
+        // A guard visits every topic. Each broker commits one change at a time, so small ones need none:
+        // together they take at most half of the reserve.
+        if !has_reserve || added * brokers as u64 <= reserve / 2 {
+            return Ok(Guards::default());
+        }
+        let in_use = topics.in_use().map(|t| u64::from(t.record.partitions));
+        Ok(self.guard_partitions(None, in_use.sum::<u64>() + spare))
+    }
+
+    /// How many more partitions the limit on their number allows after these.
+    pub(super) fn spare_partitions(&self, added: u64, has_reserve: bool) -> Result<u64, NoRoom> {
+        let present = self.current().partitions();
+        let spare = usable(MAX_PARTITIONS, has_reserve).checked_sub(present + added);
+        spare.ok_or(NoRoom {
+            present,
+            added,
+            memory_bytes: None,
+            has_reserve,
+        })
     }
 }
 
@@ -100,13 +178,13 @@ fn stored_partitions_load_above_the_memory_limit() {
             let refused = topics.create(new_topic("more")).await;
             assert!(matches!(
                 refused,
-                Err(CreateTopicError::BrokerFull { present: 4 })
+                Err(CreateTopicError::NoRoom(NoRoom { present: 4, .. }))
             ));
             let id = topics.current().by_name("t").unwrap().record.id;
             let grown = topics
                 .alter(id, Alteration::PartitionCount(5, Vec::new()), false)
                 .await;
-            assert!(matches!(grown, Err(AlterError::BrokerFull)));
+            assert!(matches!(grown, Err(AlterError::NoRoom(_))));
             broker.close().await;
         }
     });

@@ -14,6 +14,7 @@ mod map;
 mod memory;
 mod mirrored;
 mod placement;
+mod policy;
 mod reassign;
 mod reconcile;
 mod returns;
@@ -42,7 +43,9 @@ pub use change::{CreateTopicError, DeleteTopicError, NewTopic};
 pub(crate) use factor::ReplicaDefaults;
 pub(crate) use held::UndoStatus;
 pub use map::TopicMap;
+pub use memory::NoRoom;
 pub(crate) use placement::Assignment;
+pub(crate) use policy::Requester;
 pub(crate) use reassign::Targets;
 pub(crate) use returns::log_inherited;
 pub(crate) use tiered::{MAX_TIERED_OBJECTS, TieredTopic};
@@ -103,6 +106,7 @@ pub struct Topic {
     former_name: Option<TopicName>,
     /// The factor up to which the topic follows the cluster, if it does.
     max_factor: Option<usize>,
+    owner: Option<String>,
     partitions: Vec<Partition>,
 }
 
@@ -160,7 +164,13 @@ impl Topic {
 
     /// The config overrides as the metadata stores them.
     pub(crate) fn stored_configs(&self) -> BTreeMap<String, String> {
-        factor::with_max_factor(self.record.configs.clone(), self.max_factor)
+        let configs = factor::with_max_factor(self.record.configs.clone(), self.max_factor);
+        policy::with_owner(configs, self.owner())
+    }
+
+    /// The principal that its partitions count toward, if any.
+    pub(crate) fn owner(&self) -> Option<&str> {
+        self.owner.as_deref()
     }
 
     /// Holds for as long as the metadata has the settings of this value.

@@ -21,16 +21,17 @@ impl Topics {
 
     /// The overrides of a new topic, with the default replication factor unless they set one.
     pub(crate) fn with_default_factor(&self, overrides: TopicOverrides) -> TopicOverrides {
-        overrides.or_factor(
-            self.eligible_brokers()
-                .len()
-                .min(self.replica_defaults().factor),
-        )
+        overrides.or_factor(self.eligible_brokers().len().min(self.default_factor()))
+    }
+
+    /// The default is never one that the policy would refuse.
+    fn default_factor(&self) -> usize {
+        self.policy().min_factor.max(self.replica_defaults().factor)
     }
 
     /// The default factor, if a new topic with these overrides takes it and must grow to reach it.
     pub(crate) fn factor_to_reach(&self, overrides: &TopicOverrides) -> Option<usize> {
-        let factor = self.replica_defaults().factor;
+        let factor = self.default_factor();
         let follows = overrides.option(REPLICATION_FACTOR).is_none()
             && self.eligible_brokers().len() < factor;
         follows.then_some(factor)

@@ -6,6 +6,7 @@ use sq_config::{MIN_INSYNC_REPLICAS, REPLICATION_FACTOR};
 use sq_meta::{AssignmentChange, MetaState, Operation, ReassignmentPlan};
 
 use super::factor::active_members;
+use super::policy::with_owner;
 use super::{Assignment, Topic};
 
 /// The target of each partition, or none to cancel its reassignment.
@@ -53,7 +54,7 @@ impl Topic {
             return Err(FactorError::TooFewBrokers(factor));
         }
         // Not the stored configs: a factor that went on following the cluster would outgrow the target.
-        let mut configs = self.record.configs.clone();
+        let mut configs = with_owner(self.record.configs.clone(), self.owner());
         configs.insert(REPLICATION_FACTOR.to_owned(), factor.to_string());
         let change = AssignmentChange::Alter(ReassignmentPlan {
             targets,

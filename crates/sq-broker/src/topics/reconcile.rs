@@ -309,6 +309,7 @@ impl Topics {
             record: Arc::new(record),
             described: super::described::Described::default(),
             max_factor: max_factor(&stored.configs),
+            owner: stored.owner().map(str::to_owned),
             mirror,
             compaction,
             replicas,
@@ -329,6 +330,7 @@ impl Topic {
             && self.record.name == wanted.name
             && TopicRecord::configs_of(wanted).eq(&self.record.configs)
             && self.max_factor == max_factor(&wanted.configs)
+            && self.owner() == wanted.owner()
             && self.replicas == defaults.of_topic(state, wanted, &self.overrides)
             && self.mirror.as_deref() == state.mirror_of(wanted)
             && self.returns.as_ref() == state.returns(wanted.id)

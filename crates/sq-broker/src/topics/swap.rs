@@ -43,10 +43,11 @@ impl Topics {
         let newcomer =
             newcomer.context("the topic that has the name was just deleted; try again")?;
         self.prepare_name(swap.returning, &swap.new_name).await?;
+        let guards = self.admit_return(swap.returning)?;
         let ids = [swap.returning, swap.newcomer];
         let parts = self.swap_parts(swap, &newcomer).await;
         let restores = 1..parts.len();
-        let operation = newcomer.guard().around(Operation::Batch(parts));
+        let operation = guards.around(newcomer.guard().around(Operation::Batch(parts)));
         if !self.is_clustered()
             && let Err(error) = self.vacate_directory(&newcomer).await
         {

@@ -791,9 +791,9 @@ fn an_internal_topic_is_created_at_the_partition_limit() {
         let internal = topics.create_internal("kind", 2, TopicOverrides::default());
         assert_eq!(internal.await.unwrap().partitions().len(), 2);
         let refused = topics.create(new_topic("t")).await;
-        assert!(matches!(
-            refused,
-            Err(CreateTopicError::BrokerFull { present: 100_000 })
-        ));
+        assert_eq!(
+            refused.unwrap_err().to_string(),
+            "there are 100000 partitions, and 1 more do not fit in the limit of 100000 over all topics"
+        );
     });
 }

@@ -100,7 +100,7 @@ impl Topics {
         drop(changing);
         // The metadata takes no objects once another copy of the cluster has used the bucket.
         if !tiered.is_listed(&self.meta.applied()) {
-            let deleted = self.delete(id).await;
+            let deleted = self.delete_now(id).await;
             deleted.context("the metadata refused the topic's objects; delete the empty topic")?;
             bail!("the metadata refused the topic's objects; `sq backup` says why");
         }

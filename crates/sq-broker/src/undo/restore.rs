@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
+use sq_config::{ConfigEdit, EditKind, Violation};
 use sq_meta::{
     Contents, Feature, Hidden, MetaState, PartitionId, ProposeError, Rejection, TopicId, UndoChange,
 };
@@ -13,7 +14,7 @@ use sq_protocol::admin::failure::Failure;
 use sq_protocol::admin::undo::{Held, Lifted, UndoRequest, Undone, UndonePartition};
 use sq_sim::task::timeout;
 use sq_sim::{Clock, CollectMap};
-use sq_storage::TopicName;
+use sq_storage::{Retention, TopicName};
 use sq_util::quote::quote;
 
 use super::plan::{self, Returning};
@@ -171,33 +172,62 @@ pub(crate) async fn restore(
     })
 }
 
-/// The settings under which `records` stay, and the changes that those are.
+/// The settings under which `records` stay, and the changes that those are. They must obey the policy.
 fn settings_for(
     topics: &Topics,
     topic: &Topic,
     records: &[Returning],
-) -> (BTreeMap<String, String>, Vec<Lifted>) {
-    let now_ms = topics.expiry_clock().latest_ms();
+) -> Result<(BTreeMap<String, String>, Vec<Lifted>)> {
+    let (policy, now_ms) = (topics.policy(), topics.expiry_clock().latest_ms());
     let limits = plan::limits_to_lift(topic.config.retention(), records, now_ms);
     let age_ms = limits
         .max_age
         .map(|age| age.as_millis().try_into().unwrap_or(u64::MAX));
-    let mut configs = topic.stored_configs();
-    let all = [
-        ("retention.ms", age_ms),
-        ("retention.bytes", limits.max_bytes),
-    ];
-    let lifted = all.into_iter().filter_map(|(setting, limit)| {
-        Some(Lifted {
-            old_value: limit?,
-            was_set: configs
-                .insert(setting.to_owned(), "-1".to_owned())
-                .is_some(),
-            setting: setting.to_owned(),
-        })
+    // If that is too short as well, no limit is set, which the policy then refuses.
+    let longest_ms = policy.max_retention_ms().filter(|ms| {
+        let longest = Retention {
+            max_age: Some(Duration::from_millis(*ms)),
+            max_bytes: None,
+        };
+        Some(*ms) > age_ms
+            && plan::limits_to_lift(longest, records, now_ms)
+                .max_age
+                .is_none()
     });
-    let lifted = lifted.collect();
-    (configs, lifted)
+    let (mut configs, mut lifted, mut edits) = (topic.stored_configs(), Vec::new(), Vec::new());
+    for (setting, limit, new_value) in [
+        ("retention.ms", age_ms, longest_ms),
+        ("retention.bytes", limits.max_bytes, None),
+    ] {
+        let Some(old_value) = limit else { continue };
+        let text = new_value.map_or("-1".to_owned(), |value| value.to_string());
+        lifted.push(Lifted {
+            old_value,
+            new_value,
+            was_set: configs.insert(setting.to_owned(), text.clone()).is_some(),
+            setting: setting.to_owned(),
+        });
+        edits.push(ConfigEdit {
+            name: setting.to_owned(),
+            kind: EditKind::Set(text),
+        });
+    }
+    let (before, overrides) = (topics.facts_of(topic), topic.overrides.edited(&edits)?);
+    let after = topics.facts(before.partitions, before.factor, &overrides);
+    // A deleted topic returns as a new one.
+    let before = (!topic.is_held()).then_some(&before);
+    let checked = policy.check(topic.record.name.as_str(), &after, before);
+    checked.map_err(|violation| refusal(&violation))?;
+    Ok((configs, lifted))
+}
+
+fn refusal(violation: &Violation) -> anyhow::Error {
+    let command = format!("sq config set {}=VALUE", violation.rule());
+    Failure::other(format!(
+        "the undo would break the topic policy: {violation}"
+    ))
+    .suggest("relax it meanwhile with", command)
+    .into()
 }
 
 async fn restore_topic(
@@ -235,7 +265,10 @@ async fn restore_topic(
         oldest_ms: contents.oldest_ms,
         partition_bytes: contents.bytes,
     });
-    let (configs, lifted) = settings_for(topics, topic, &records.collect::<Vec<_>>());
+    let (configs, lifted) = settings_for(topics, topic, &records.collect::<Vec<_>>())?;
+    topics
+        .admit_return(id)
+        .map_err(|violation| refusal(&violation))?;
     let partitions = all().map(|(partition, contents)| UndonePartition {
         partition,
         start: None,
@@ -352,7 +385,7 @@ async fn restore_records(
         !before.is_empty() || request.since_ms.is_some(),
         see_list(format!("none of these records of {name} are held"))
     );
-    let (configs, lifted) = settings_for(topics, topic, &records);
+    let (configs, lifted) = settings_for(topics, topic, &records)?;
     if !request.dry_run && !before.is_empty() {
         let starts = before
             .iter()

@@ -242,7 +242,9 @@ impl Change {
         let _ = warn_of_no_effect(client, &scope, edits).await;
         let _ = dead_letters::warn(client, edits).await;
         scope.alter(client, edits, false).await?;
-        for remark in edits.iter().filter_map(remark) {
+        let mut remarks: Vec<_> = edits.iter().filter_map(remark).collect();
+        remarks.dedup();
+        for remark in remarks {
             self.target.connection.context().note(remark);
         }
         Ok(format.done("altered", &scope.to_string()))
@@ -266,6 +268,9 @@ fn remark((name, value): &Edit) -> Option<&'static str> {
                 "warning: of Kafka's throttles, only follower.replication.throttled.rate has an effect",
             )
         }
+        key if dynamic::is_policy(key) && value.is_some() => Some(
+            "existing topics stay as they are; `sq topic violations` lists those outside the policy",
+        ),
         _ => None,
     }
 }

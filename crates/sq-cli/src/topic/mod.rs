@@ -9,6 +9,7 @@ mod retention;
 mod trim;
 pub(crate) mod undo;
 mod usage;
+mod violations;
 
 use std::io::Write;
 use std::process::ExitCode;
@@ -64,6 +65,8 @@ pub enum TopicCommand {
     Undo(UndoArgs),
     /// Erase a topic's deleted records now, so that they can no longer be brought back.
     Purge(PurgeArgs),
+    /// List the topics that are outside the cluster's topic policy, with the rules that they break.
+    Violations(Broker),
     /// Show each partition's segments with their offsets and replicas.
     Segments(SegmentsArgs),
     /// Hand partitions that a replica list pinned to brokers back to the balancer.
@@ -88,6 +91,10 @@ impl TopicCommand {
             Self::Trim(args) => Box::pin(args.run()),
             Self::Undo(args) => Box::pin(args.run()),
             Self::Purge(args) => Box::pin(args.run()),
+            Self::Violations(broker) => Box::pin(async move {
+                let listed = violations::list(&broker, format.get()).await;
+                broker.context().finish_with(listed).await
+            }),
             Self::Segments(args) => Box::pin(args.run()),
             Self::Unpin(args) => Box::pin(args.run()),
             Self::Recover(args) => Box::pin(args.run()),

@@ -12,6 +12,7 @@ use kafka_protocol::messages::delete_records_request::{
 use kafka_protocol::messages::{DeleteRecordsRequest, DeleteRecordsResponse};
 use serde_json::json;
 use sq_protocol::admin::damage::damage_command;
+use sq_protocol::admin::failure::Kind;
 use sq_sim::{Clock, SystemClock};
 
 use super::{EARLIEST, LATEST, undo};
@@ -205,7 +206,13 @@ impl TrimArgs {
                 offset: trim.new_start.try_into()?,
             };
             let trimmed = call_admin(client, Route::Leader(topic, partition), &command).await;
-            let start = trimmed.map_err(|error| anyhow!("cannot trim {topic}: {error}"))?;
+            let start = trimmed.map_err(|error| match Kind::of(&error) {
+                // `DeleteRecords` has no field for its reason.
+                Kind::NotAuthorized => anyhow!(
+                    "cannot trim {topic}: {error}, because the topic is compacted, a mirror's copy or in policy.nodelete_topics"
+                ),
+                _ => anyhow!("cannot trim {topic}: {error}"),
+            })?;
             return Ok(start.try_into()?);
         }
         check(&format!("{topic}/{partition}"), result.error_code, None)?;

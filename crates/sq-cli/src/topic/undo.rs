@@ -288,12 +288,14 @@ impl UndoArgs {
             setting,
             old_value,
             was_set,
+            new_value,
         }: &Lifted,
     ) -> String {
         let verb = if self.yes { "is now" } else { "would become" };
         let origin = if *was_set { "" } else { " by default" };
+        let new_value = new_value.map_or("-1".to_owned(), |value| value.to_string());
         format!(
-            "{setting} {verb} -1, because {old_value}{origin} would expire the records again; set a limit with \
+            "{setting} {verb} {new_value}, because {old_value}{origin} would expire the records again; set a limit with \
              `sq topic alter {topic} --config {setting}=VALUE{}`",
             self.broker.flags()
         )

@@ -49,6 +49,10 @@ fn the_spelling_does_not_matter() {
 fn restrictions_are_translated() {
     for (file, toml) in [
         (
+            "delete.topic.enable=false",
+            "policy.delete_topic_enable = false",
+        ),
+        (
             "listeners=SASL_PLAINTEXT://a:1,RAFT://a:2,PLAINTEXT://a:3;controller.listener.names=raft;\
              inter.broker.listener.name=PLAINTEXT;sasl.enabled.mechanisms=GSSAPI,PLAIN;\
              listener.name.sasl_plaintext.plain.connections.max.reauth.ms=5000",
@@ -89,7 +93,6 @@ fn a_restriction_that_sq_lacks_fails_the_translation() {
         ssl.keystore.location=k;ssl.truststore.location=t;listener.name.a.ssl.client.auth=required;authorizer.class.name=c";
     translated(base).unwrap();
     for (more, cause) in [
-        ("delete.topic.enable=false", "delete.topic.enable"),
         ("create.topic.policy.class.name=c", "create.topic.policy"),
         (
             "listener.name.a.ssl.principal.mapping.rules=RULE:^CN=(.*)$/$1/",

@@ -78,6 +78,7 @@ const REASSIGN: u8 = 18;
 const ASSIGNED_IN_ORDER: u8 = 19;
 const RECORD_LOSS: u8 = 20;
 const CUT: u8 = 21;
+const GUARD_PARTITIONS: u8 = 22;
 
 /// Encodes an operation.
 pub fn encode(operation: &Operation) -> Bytes {
@@ -377,6 +378,12 @@ fn put(out: &mut BytesMut, operation: &Operation) {
             put_configs(out, expected);
             put(out, guarded);
         }
+        Operation::Guarded(Guard::Partitions { owner, at_most }, guarded) => {
+            out.put_slice(&[EXTENDED, GUARD_PARTITIONS]);
+            put_option(out, owner.as_deref(), put_text);
+            out.put_u64(*at_most);
+            put(out, guarded);
+        }
     }
 }
 
@@ -514,13 +521,20 @@ fn read_extended(reader: &mut Reader<'_>, depth: usize) -> Result<Operation, Dam
             level: reader.u32()?,
             supported_by: read_broker_ids(reader)?,
         },
-        GUARD_TOPIC_CONFIGS | ASSIGNED | ASSIGNED_IN_ORDER if depth == 0 => {
+        GUARD_TOPIC_CONFIGS | GUARD_PARTITIONS | ASSIGNED | ASSIGNED_IN_ORDER if depth == 0 => {
             return Err(Damage::Content("guards are nested too deeply"));
         }
         GUARD_TOPIC_CONFIGS => {
             let guard = Guard::TopicConfigs {
                 topic: reader.topic_id()?,
                 expected: read_configs(reader)?,
+            };
+            Operation::Guarded(guard, Box::new(read(reader, depth - 1)?))
+        }
+        GUARD_PARTITIONS => {
+            let guard = Guard::Partitions {
+                owner: reader.option(|reader| reader.text().map(str::to_owned))?,
+                at_most: reader.u64()?,
             };
             Operation::Guarded(guard, Box::new(read(reader, depth - 1)?))
         }

@@ -55,6 +55,14 @@ pub enum Guard {
         /// Its overrides.
         expected: BTreeMap<String, String>,
     },
+    /// The topics that are not held have at most this many partitions. Needs
+    /// [`Feature::TopicPolicies`](super::levels::Feature::TopicPolicies).
+    Partitions {
+        /// Only the topics of this owner count, if one is given.
+        owner: Option<String>,
+        /// The limit before the operation.
+        at_most: u64,
+    },
 }
 
 impl Guard {

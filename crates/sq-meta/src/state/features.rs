@@ -58,13 +58,16 @@ impl MetaState {
     }
 
     pub(super) fn check_guard(&self, guard: &Guard) -> Result<(), Rejection> {
-        let Guard::TopicConfigs { topic, expected } = guard;
-        let topic = self.topic(*topic).ok_or(Rejection::UnknownTopic(*topic))?;
-        if topic.configs == *expected {
-            Ok(())
-        } else {
-            Err(Rejection::Conflict)
-        }
+        let holds = match guard {
+            Guard::TopicConfigs { topic, expected } => {
+                let topic = self.topic(*topic).ok_or(Rejection::UnknownTopic(*topic))?;
+                topic.configs == *expected
+            }
+            Guard::Partitions { owner, at_most } => {
+                self.partitions_of(owner.as_deref()) <= *at_most
+            }
+        };
+        holds.then_some(()).ok_or(Rejection::Conflict)
     }
 
     /// Returns whether it changed.

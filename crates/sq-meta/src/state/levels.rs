@@ -31,6 +31,9 @@ pub enum Feature {
     DeletionTimes,
     /// The ring that holds cached writes in the data directory. Without it, they are synced.
     CacheRing,
+    /// The `policy.*` settings as overrides, a topic's [owner](super::owners::OWNER_KEY), and
+    /// [`Guard::Partitions`](super::change::Guard::Partitions).
+    TopicPolicies,
 }
 
 impl Feature {
@@ -45,6 +48,7 @@ impl Feature {
         Self::StoredSwaps,
         Self::DeletionTimes,
         Self::CacheRing,
+        Self::TopicPolicies,
     ];
 
     /// The level from which it may be used.
@@ -57,7 +61,8 @@ impl Feature {
             | Self::TransactionCuts
             | Self::StoredSwaps
             | Self::DeletionTimes
-            | Self::CacheRing => 17,
+            | Self::CacheRing
+            | Self::TopicPolicies => 17,
         }
     }
 
@@ -78,6 +83,9 @@ impl Feature {
             Self::DeletionTimes => "an undo of the records that were deleted since a time",
             Self::CacheRing => {
                 "acknowledgements before the sync, for topics with write.caching=true"
+            }
+            Self::TopicPolicies => {
+                "topic policies that change without a restart, and a cap on each user's partitions"
             }
         }
     }

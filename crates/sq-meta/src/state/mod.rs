@@ -29,6 +29,7 @@ pub(crate) mod mirror_evidence;
 pub(crate) mod operation;
 pub(crate) mod outcome;
 pub(crate) mod overrides;
+pub(crate) mod owners;
 mod partition;
 pub(crate) mod placement;
 pub(crate) mod reassignment;

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use sq_meta::codec::{operation, snapshot};
 use sq_meta::{
-    BrokerId, Guard, Loss, MAX_BATCH_DEPTH, MemberState, NewPartition, Operation, Outcome,
-    Protection, Rejection,
+    BrokerId, Guard, Loss, MAX_BATCH_DEPTH, MemberState, NewPartition, OWNER_KEY, Operation,
+    Outcome, Protection, Rejection,
 };
 use uuid::Uuid;
 
@@ -128,6 +128,26 @@ fn a_guard_rejects_an_edit_of_settings_that_have_changed() {
     let nested = (0..MAX_BATCH_DEPTH).fold(set("c"), |inner, _| guard.clone().around(inner));
     assert!(!nested.fits_depth(MAX_BATCH_DEPTH));
     assert!(operation::decode(&operation::encode(&nested)).is_err());
+}
+
+#[test]
+fn a_guard_counts_the_partitions_of_an_owner() {
+    let mut cluster = members();
+    let mut create = |n: u8, owner: Option<&str>, at_most| {
+        let partitions = vec![NewPartition::empty(BrokerId(2), segment(n.into(), &[2]))];
+        let mut topic = new_topic(n.into(), &format!("t{n}"), partitions);
+        let owner = owner.map(str::to_owned);
+        let stored = owner.clone().map(|owner| (OWNER_KEY.to_owned(), owner));
+        topic.configs.extend(stored);
+        let guarded = Guard::Partitions { owner, at_most }.around(Operation::CreateTopic(topic));
+        let decoded = operation::decode(&operation::encode(&guarded)).unwrap();
+        cluster.meta.execute(&decoded).map(drop)
+    };
+    assert_eq!(create(10, Some("User:a"), 0), Ok(()));
+    assert_eq!(create(11, Some("User:a"), 0), Err(Rejection::Conflict));
+    assert_eq!(create(11, Some("User:b"), 0), Ok(()));
+    assert_eq!(create(12, None, 2), Err(Rejection::Conflict));
+    assert_eq!(create(12, None, 3), Ok(()));
 }
 
 #[test]

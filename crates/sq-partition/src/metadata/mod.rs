@@ -71,7 +71,7 @@ impl TopicRecord {
         topic
             .configs
             .iter()
-            .filter(|(key, _)| *key != MAX_FACTOR_KEY)
+            .filter(|(key, _)| *key != MAX_FACTOR_KEY && *key != sq_meta::OWNER_KEY)
     }
 }
 

@@ -33,6 +33,7 @@ commands! {
         Readiness => Readiness, DescribeCluster, Small;
         SafeToStop { broker: u32, ignore_permanent: bool } => StopCheck, DescribeCluster, Small;
         Segments { topic: String, partition: Option<u32> } => TopicSegments, DescribeTopic(topic), Large;
+        TopicViolations => Vec<TopicViolation>, DescribeCluster, Large;
         Drain { broker: u32, cancel: bool } => (), AlterCluster, Small;
         Decommission { broker: u32, force: bool } => (), AlterCluster, Small;
         PauseBalancing { paused: bool } => (), AlterCluster, Small;
@@ -129,6 +130,15 @@ impl ClusterStatus {
             }
         }
     }
+}
+
+/// A rule of the topic policy that an existing topic breaks.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct TopicViolation {
+    pub topic: String,
+    /// The setting that has the rule.
+    pub rule: String,
+    pub reason: String,
 }
 
 /// An upgrade that has not been finalized.

@@ -215,6 +215,9 @@ pub struct Lifted {
     pub old_value: u64,
     /// Otherwise it was the broker's default.
     pub was_set: bool,
+    /// The most that the topic policy allows. Without it, there is no limit.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub new_value: Option<u64>,
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]

@@ -94,6 +94,7 @@ pub(super) fn change(command: &A) -> Option<Change> {
         | A::Readiness
         | A::SafeToStop { .. }
         | A::Segments { .. }
+        | A::TopicViolations
         | A::OfflinePartitions
         | A::Recover { dry_run: true, .. }
         | A::Upload { .. }

@@ -6,7 +6,7 @@ use kafka_protocol::messages::create_acls_response::AclCreationResult;
 use kafka_protocol::messages::delete_acls_response::DeleteAclsFilterResult;
 use kafka_protocol::messages::elect_leaders_response::{PartitionResult, ReplicaElectionResult};
 use sq_protocol::admin::cluster::{
-    AdminCommand, ClusterAdminRequest, ClusterAdminResponse, ClusterStatus, admin,
+    AdminCommand, ClusterAdminRequest, ClusterAdminResponse, ClusterStatus, TopicViolation, admin,
 };
 use sq_protocol::admin::command::Command;
 use sq_protocol::admin::failure::{Failure, Kind};
@@ -130,6 +130,12 @@ pub(super) fn admin(auth: Authorizer, request: &ClusterAdminRequest) -> Verdict 
             if let Ok(mut status) = response.result::<ClusterStatus>() {
                 status.hide_topics(|name| auth.allows(Describe, Topic(name)));
                 *response = admin::Status::reply(status);
+            }
+        }),
+        Some(AdminCommand::TopicViolations) => filter!(AnyResponse::ClusterAdmin, |response| {
+            if let Ok(mut all) = response.result::<Vec<TopicViolation>>() {
+                all.retain(|one| auth.allows(Describe, Topic(&one.topic)));
+                *response = admin::TopicViolations::reply(all);
             }
         }),
         Some(AdminCommand::Undo(UndoCommand::List { .. })) => {

@@ -45,6 +45,9 @@ pub(super) async fn execute(this: &Broker, command: DamageCommand) -> Result<Clu
             offset,
         } => {
             let (topic, partition) = find_led(this, &topic, partition)?;
+            this.topics
+                .policy()
+                .check_trim(topic.record.name.as_str())?;
             topic.check_writable().map_err(anyhow::Error::msg)?;
             let start = partition
                 .hide_records(DeleteTo::Offset(offset), Cause::Request)

@@ -143,6 +143,10 @@ async fn execute(
         AdminCommand::Segments { topic, partition } => {
             admin::Segments::reply(segments(&this.meta.applied(), topic, partition)?)
         }
+        AdminCommand::TopicViolations => {
+            this.topics.catch_up().await;
+            admin::TopicViolations::reply(this.topics.violations())
+        }
         AdminCommand::PauseBalancing { paused } => {
             cluster()?
                 .propose(sq_meta::Operation::PauseBalancing(paused))

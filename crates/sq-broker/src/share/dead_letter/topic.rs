@@ -19,7 +19,7 @@ use uuid::Uuid;
 use super::STOPPING;
 use crate::cluster::membership::MAX_REPLICATED_BATCH_BYTES;
 use crate::share::env::Env;
-use crate::topics::{NewTopic, Topic};
+use crate::topics::{NewTopic, Requester, Topic};
 
 const ENABLE: &str = "errors.deadletterqueue.group.enable";
 
@@ -107,8 +107,10 @@ pub(super) async fn find(env: &Env, config: &DeadLetterConfig) -> Result<Arc<Top
                 overrides: TopicOverrides::from_pairs(settings)
                     .map_err(|error| error.to_string())?,
             };
+            let by = config.set_by.as_ref();
+            let by = by.map_or_default(|(user, _)| Requester::new(env.groups.policy(), user));
             // Compaction would drop dead letters, and refuse those without a key.
-            let topic = topics.create_without_default_policy(new).await;
+            let topic = topics.create_without_default_policy(new, by).await;
             let topic = topic.map_err(|error| format!("cannot create topic {name}: {error}"))?;
             if is_inherited {
                 crate::topics::log_inherited(&topic);

@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use anyhow::{Context, Result, bail, ensure};
 use sq_config::TopicOverrides;
-use sq_meta::TopicId;
+use sq_meta::{OWNER_KEY, TopicId};
 use sq_partition::metadata::{MAX_FACTOR_KEY, MetaError};
 use sq_protocol::admin::restore::{Progress, RestoredTopic, TopicRestore};
 use sq_storage::TopicName;
@@ -174,6 +174,7 @@ fn new_topic(name: TopicName, planned: &Planned) -> Result<(NewTopic, Option<usi
         .remove(MAX_FACTOR_KEY)
         .and_then(|factor| factor.parse().ok());
     configs.remove(DELETE_ON_DISABLE);
+    configs.remove(OWNER_KEY);
     configs.extend(RETENTION.map(|key| (key.to_owned(), "-1".to_owned())));
     let topic = NewTopic {
         name,

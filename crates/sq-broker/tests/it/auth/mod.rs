@@ -23,6 +23,7 @@ mod login;
 mod mirror;
 mod oauth;
 mod passwords;
+mod policy;
 mod profiles;
 mod record_commands;
 mod renames;

@@ -11,6 +11,7 @@ use super::cluster::with_cluster;
 use super::tiered::with_broker;
 use super::{Clients, run, transactions, unpack};
 use crate::commands;
+use crate::process::{Process, serve};
 
 #[expect(clippy::disallowed_methods, reason = "reads what a release would")]
 fn version(data_dir: &Path) -> u16 {
@@ -39,11 +40,14 @@ async fn check_finalizes(dir: &Path, brokers: &[SocketAddr], data_dirs: &[&str],
     if released < 20 {
         assert!(create_cached().unwrap_err().contains("write.caching"));
     }
+    let set_cap = || sq("config set policy.max_partitions_per_user=0");
+    assert!(set_cap().unwrap_err().contains("sq upgrade finalize"));
     check_version(released);
     assert_eq!(json("upgrade finalize --yes --json")["changed"], true);
     assert_eq!(json("upgrade finalize --yes --json")["changed"], false);
     assert_eq!(json("upgrade --json")["can_go_back"], false);
     create_cached().unwrap();
+    set_cap().unwrap();
     check_version(VERSION);
 }
 
@@ -75,4 +79,20 @@ fn a_cluster_and_its_backups_keep_the_released_version_until_then() {
             check,
         );
     }
+}
+
+/// The last release would not start with a topic that has an owner.
+#[test]
+fn topics_get_owners_only_afterwards() {
+    let dir = tempfile::tempdir().unwrap();
+    unpack("v20-cached", dir.path());
+    let broker = Process::run(&mut serve(&dir.path().join("data")));
+    let sq = |line| commands::sq(broker.address, line, "").unwrap();
+    sq("topic create before");
+    sq("upgrade finalize --yes");
+    sq("topic create after");
+    sq("config set policy.max_partitions_per_user=0");
+    let listed: Value = serde_json::from_str(&sq("topic violations --json")).unwrap();
+    assert_eq!(listed.as_array().unwrap().len(), 1);
+    assert_eq!(listed[0]["topic"], "after");
 }
