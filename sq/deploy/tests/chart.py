@@ -63,9 +63,11 @@ REQUIRED = "requiredDuringSchedulingIgnoredDuringExecution"
 NODE_AFFINITY = {REQUIRED: {"nodeSelectorTerms": [{"matchExpressions": [{"key": "a", "operator": "Exists"}]}]}}
 DIGEST = f"sha256:{'0' * 64}"
 MIRROR_FILE = yaml.safe_load(code_blocks("kubernetes.md", "Mount other files")[0])
+TOPICS = yaml.safe_load(code_blocks("kubernetes.md", "Topics")[0])
 EVERYTHING = {
     **RELEASED_VALUES,
     **MIRROR_FILE,
+    **TOPICS,
     "nameOverride": "kafka",
     "image": {"tag": "1", "digest": DIGEST, "pullSecrets": ["registry"]},
     "tls": {"secretName": "tls", "caConfigMapName": "trust", "caKey": "root.pem"},
@@ -103,6 +105,9 @@ BAD_VALUES: list[tuple[Manifest, str]] = [
     ({"config": {"Data-Dir": "/x"}}, "is set by the chart"),
     ({"auth": {"users": [{"name": "a", "password": "x"}]}}, "password"),
     ({"auth": {"enabled": False, "users": [{"name": "a"}]}}, "needs auth.enabled"),
+    ({"topics": [{"name": "a"}, {"name": "a"}]}, "lists a twice"),
+    ({"topics": [{"name": "a,b"}]}, "topics/0/name"),
+    ({"topics": [{"name": "a", "config": {"retention.ms": "1\n--yes"}}]}, "retention.ms"),
     ({"bucket": {"url": "s3://key:secret@bucket"}}, "bucket/url"),
     ({"bucket": {"secretName": "s3"}}, "need bucket.url"),
 ]
@@ -193,7 +198,7 @@ def overrides(options: Options, _: Path) -> None:
         check(spec["affinity"]["nodeAffinity"], NODE_AFFINITY, "the node affinity")
         check([v["projected"]["sources"][0] for v in spec["volumes"] if v["name"] == "tls"], [ca], "the CA")
     marks = [(hook["metadata"]["annotations"], hook["metadata"]["labels"]["mesh"]) for hook in hooks]
-    check(marks, [({"inject": "false"}, "off")] * 4, "the hooks' annotations and labels")
+    check(marks, [({"inject": "false"}, "off")] * 5, "the hooks' annotations and labels")
     terms = broker["spec"]["affinity"]["podAntiAffinity"][REQUIRED]
     check([term["topologyKey"] for term in terms], ["rack", "kubernetes.io/hostname"], "the anti-affinity")
     balancers = [service for service in of_kind(manifests, "Service") if "type" in service["spec"]]
@@ -457,6 +462,32 @@ def one_broker(options: Options, directory: Path) -> None:
         load.finish()
 
 
+def topics(options: Options, directory: Path) -> None:
+    with Release(options, directory, TOPICS | {"replicas": 1}) as release:
+
+        def check_orders(partitions: int, retention_ms: int) -> None:
+            check(f"orders\t{partitions} partitions" in release.run("topic", "list"), True, "the partition count")
+            check(f"retention.ms={retention_ms}" in release.run("topic", "describe", "orders"), True, "the retention")
+            check(release.run("consume", "orders"), "kept\n", "the records")
+
+        release.helm("install")
+        release.run("produce", "orders", stdin="kept\n")
+        release.helm("upgrade")
+        check_orders(6, 30 * 86_400_000)
+        installed = release.kube.manifests
+
+        longer = {"name": "orders", "partitions": 8, "replicationFactor": 1, "config": {"retention.ms": 10**10}}
+        release.helm("upgrade", topics=[longer, {"name": "-other", "config": {"retention.ms": "7 days"}}])
+        check_orders(8, 10**10)
+        release.helm("upgrade", topics=[{"name": "orders", "partitions": 2}])
+        erasing = {"name": "orders", "config": {"retention.ms": 1, "undo.window.ms": 0}}
+        check_fails(partial(release.helm, "upgrade", topics=[erasing, {"name": "last"}]), HookFailed, "--yes")
+        release.kube.release("rollback", installed)
+        release.helm("upgrade", topics=[])
+        check_orders(8, 10**10)
+        check(release.run("topic", "list").split()[::3], ["-other", "last", "orders"], "the topics")
+
+
 def new_secret(options: Options, directory: Path) -> None:
     with Release(options, directory, {}) as release:
         release.helm("install")
@@ -630,6 +661,7 @@ def main() -> int:
         if not tool.is_file():
             parser.error(f"{tool} is missing; run `bash .ci/run {function}`")
     tests = [restarts, scaling, secured, render, overrides, empty_first_pod, broker_down, load_balancers, node_ports]
+    tests += [topics]
     tests += [mistakes, slow_drain, one_broker, new_secret, released] if options.all else []
     with tempfile.TemporaryDirectory() as directory, closing(sandbox.Network(Path(directory))) as options.network:
         return run_jobs({test.__name__: partial(test, options) for test in tests}, options)

@@ -44,6 +44,14 @@ auth:
   #     - [--producer, --topic, orders]
   #     - [--consumer, --topic, orders, --group, checkout]
 
+# Topics to create. Every install and upgrade applies their settings, and adds partitions up to their count. The chart never
+# deletes a topic, or resets a setting that you remove here.
+topics: []
+# - name: orders
+#   partitions: 6
+#   replicationFactor: 3
+#   config: {retention.ms: 30d}
+
 tls:
   # A Secret with tls.crt, tls.key and ca.crt, as cert-manager writes it. It encrypts the client, peer and HTTP ports,
   # and brokers pick up a renewal by themselves. The certificate must allow serverAuth and clientAuth, and name
@@ -146,7 +154,7 @@ updateStrategy: RollingUpdate
 disruptionBudget:
   enabled: true
 
-# The Jobs that check the cluster before an upgrade, drain and decommission brokers, and create users.
+# The Jobs that check the cluster before an upgrade, drain and decommission brokers, and create users and topics.
 hooks:
   # Restart the brokers even while one is down, which can make the cluster unavailable.
   skipCheck: false

@@ -235,6 +235,13 @@ key: {{ .Values.tls.caKey | default "ca.crt" | quote }}
 {{- fail "auth.users must not list admin, which always exists" -}}
 {{- end -}}
 {{- end -}}
+{{- $topics := list -}}
+{{- range .Values.topics -}}
+{{- if has .name $topics -}}
+{{- fail (printf "topics lists %s twice" .name) -}}
+{{- end -}}
+{{- $topics = append $topics .name -}}
+{{- end -}}
 {{- if and .Values.metrics.podMonitor (not .Values.metrics.enabled) -}}
 {{- fail "metrics.podMonitor needs metrics.enabled" -}}
 {{- end -}}

@@ -136,4 +136,22 @@ spec:
 ---
 {{ include "sq.job" (dict "root" . "name" "users" "events" $events "weight" 0 "retries" 8 "steps" $steps "keys" $keys) }}
 {{- end }}
+
+{{- $step := list "-uc" (.Files.Get "files/topics.sh" | replace "\r" "") "topics" }}
+{{- range .Values.topics }}
+{{- $lines := list .name (.partitions | default "default" | toString) }}
+{{- with .replicationFactor }}
+{{- $lines = append $lines (printf "--replication-factor=%d" (int .)) }}
+{{- end }}
+{{- range $key, $value := .config }}
+{{- $lines = append $lines (printf "--config=%s=%s" $key (kindIs "string" $value | ternary $value (toJson $value))) }}
+{{- end }}
+{{- $step = append $step (join "\n" $lines) }}
+{{- end }}
+{{- if .Values.topics }}
+{{- /* It runs last, so that a refused topic holds up no other Job. A rollback skips it: older values may keep less. */}}
+{{- $topics := dict "name" "topics" "events" "post-install,post-upgrade" "weight" 2 "program" "sh" "steps" (list $step) }}
+---
+{{ include "sq.job" (merge (set $topics "retries" (.Release.IsInstall | ternary 8 2)) $job) }}
+{{- end }}
 {{- end }}
