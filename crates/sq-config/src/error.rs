@@ -77,6 +77,14 @@ pub enum ConfigError {
         /// The supported values.
         known: &'static str,
     },
+    /// Invalid principal mapping rules.
+    #[error("{key}: {reason}")]
+    Rules {
+        /// The key.
+        key: &'static str,
+        /// The rule, and what is wrong with it.
+        reason: String,
+    },
     /// Not a soft mark.
     #[error("{key}: {source}")]
     SoftMark {

@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 
 use super::properties::{File, Translation, shown};
-use super::{Mechanism, SecurityProtocol, keys};
+use super::{Mechanism, PrincipalRules, SecurityProtocol, keys};
 
 /// The rest of a sentence that begins with "because".
 type Outcome<T = ()> = Result<T, String>;
@@ -17,6 +17,7 @@ const MECHANISMS: &str = "sasl.enabled.mechanisms";
 const AUTHORIZER: &str = "authorizer.class.name";
 const CLIENT_AUTH: &str = "ssl.client.auth";
 const LIFETIME: &str = "connections.max.reauth.ms";
+const MAPPING: &str = "ssl.principal.mapping.rules";
 const KEY_STORE: [&str; 2] = ["ssl.keystore.location", "ssl.keystore.certificate.chain"];
 const TRUST_STORE: [&str; 2] = ["ssl.truststore.location", "ssl.truststore.certificates"];
 
@@ -28,13 +29,10 @@ const UNMATCHED: [(&str, Option<&str>); 4] = [
     ("ssl.engine.factory.class", Some("DefaultSslEngineFactory")),
 ];
 /// The same for principals. An ACL that denies would miss a user who gets another name.
-const NAMING: [(&str, Option<&str>); 2] = [
-    (
-        "principal.builder.class",
-        Some("DefaultKafkaPrincipalBuilder"),
-    ),
-    ("ssl.principal.mapping.rules", Some("DEFAULT")),
-];
+const NAMING: [(&str, Option<&str>); 1] = [(
+    "principal.builder.class",
+    Some("DefaultKafkaPrincipalBuilder"),
+)];
 
 /// Whether only this module sets one of sq's keys.
 pub(super) fn owns(key: &str) -> bool {
@@ -48,7 +46,7 @@ pub(super) fn reads(name: &str) -> bool {
         .and_then(|own| Some(own.split_once('.')?.1))
         .unwrap_or(name);
     let stores = ["ssl.key.", "ssl.keystore.", "ssl.truststore."];
-    [AUTHORIZER, CLIENT_AUTH, MECHANISMS].contains(&name)
+    [AUTHORIZER, CLIENT_AUTH, MAPPING, MECHANISMS].contains(&name)
         || stores.iter().any(|store| name.starts_with(store))
 }
 
@@ -148,6 +146,10 @@ pub(super) fn translate(file: &File<'_>) -> Outcome<Translation> {
         &with(|l| l.client_auth().is_some()).collect::<Vec<_>>(),
         &mut out,
     )?;
+    mapping_rules(
+        &with(|l| l.client_auth().is_some() && !l.protocol.uses_sasl()).collect::<Vec<_>>(),
+        &mut out,
+    )?;
     logins(
         &with(|l| l.protocol.uses_sasl()).collect::<Vec<_>>(),
         &mut out,
@@ -232,38 +234,62 @@ fn addresses(file: &File<'_>, listeners: &[Listener<'_>], out: &mut Translation)
     }
 }
 
-/// Sets `key` to a store's file, and returns that. Inline PEM and passwords need files that the operator writes.
-fn store(
-    listeners: &[&Listener<'_>],
-    [location, inline]: [&str; 2],
-    (key, new_file): (&'static str, &str),
-    out: &mut Translation,
-) -> Outcome<String> {
-    let (path, source) = match (shared(listeners, location)?, shared(listeners, inline)?) {
-        (Some(path), _) => (path, location.to_owned()),
-        (None, Some(_)) => (
-            new_file,
-            format!("put the PEM of {inline} in this file, with any key"),
-        ),
-        (None, None) => return Err(format!("a listener needs {location}, and has none")),
-    };
-    out.set(key, path, source);
-    Ok(path.to_owned())
+/// The tables of sq that take these settings, each with its listeners: `tls` if they all agree, and else one for each.
+fn tables<'a, 'b>(
+    listeners: &[&'b Listener<'a>],
+    settings: &[&str],
+) -> Vec<(String, Vec<&'b Listener<'a>>)> {
+    if settings.iter().all(|one| shared(listeners, one).is_ok()) {
+        return vec![("tls".to_owned(), listeners.to_vec())];
+    }
+    let own = |l: &&'b Listener<'a>| (format!("tls.listener.{}", l.name), vec![*l]);
+    listeners.iter().map(own).collect()
 }
 
-fn password(
+/// Sets `key` to each store's file. Inline PEM and `passwords` need files that the operator writes.
+fn stores(
     listeners: &[&Listener<'_>],
-    setting: &str,
-    (key, path): (&'static str, String),
+    [location, inline]: [&str; 2],
+    (key, new_file): (&str, &str),
+    passwords: &[[&str; 3]],
     out: &mut Translation,
-) {
-    if listeners.iter().any(|l| l.get(setting).is_some()) {
-        out.set(
-            key,
-            path,
-            format!("put the value of {setting} in this file"),
-        );
+) -> Outcome {
+    for (table, listeners) in tables(listeners, &[location, inline]) {
+        let (path, source) = match (shared(&listeners, location)?, shared(&listeners, inline)?) {
+            (Some(path), _) => (path.to_owned(), location.to_owned()),
+            (None, Some(_)) => (
+                match table.rsplit_once('.') {
+                    Some((_, name)) => format!("{}-{new_file}", name.to_ascii_lowercase()),
+                    None => new_file.to_owned(),
+                },
+                format!("put the PEM of {inline} in this file, with any key"),
+            ),
+            (None, None) => return Err(format!("a listener needs {location}, and has none")),
+        };
+        out.set(format!("{table}.{key}"), &path, source);
+        for [setting, key, extension] in passwords {
+            if listeners.iter().any(|l| l.get(setting).is_some()) {
+                let source = format!("put the value of {setting} in this file");
+                out.set(
+                    format!("{table}.{key}"),
+                    format!("{path}.{extension}"),
+                    source,
+                );
+            }
+        }
     }
+    Ok(())
+}
+
+fn mapping_rules(listeners: &[&Listener<'_>], out: &mut Translation) -> Outcome {
+    for (table, listeners) in tables(listeners, &[MAPPING]) {
+        if let Some(rules) = shared(&listeners, MAPPING)? {
+            PrincipalRules::parse(rules)
+                .map_err(|reason| format!("sq cannot apply {MAPPING}, {reason}"))?;
+            out.set(format!("{table}.principal_mapping_rules"), rules, MAPPING);
+        }
+    }
+    Ok(())
 }
 
 fn certificates(listeners: &[&Listener<'_>], out: &mut Translation) -> Outcome {
@@ -279,20 +305,17 @@ fn certificates(listeners: &[&Listener<'_>], out: &mut Translation) -> Outcome {
                 .to_owned(),
         );
     }
-    let path = store(listeners, KEY_STORE, ("tls.cert_file", "broker.pem"), out)?;
-    password(
+    let passwords = [
+        ["ssl.keystore.password", "cert_password_file", "password"],
+        ["ssl.key.password", "key_password_file", "key-password"],
+    ];
+    stores(
         listeners,
-        "ssl.keystore.password",
-        ("tls.cert_password_file", format!("{path}.password")),
+        KEY_STORE,
+        ("cert_file", "broker.pem"),
+        &passwords,
         out,
-    );
-    password(
-        listeners,
-        "ssl.key.password",
-        ("tls.key_password_file", format!("{path}.key-password")),
-        out,
-    );
-    Ok(())
+    )
 }
 
 fn client_certificates(listeners: &[&Listener<'_>], out: &mut Translation) -> Outcome {
@@ -307,14 +330,14 @@ fn client_certificates(listeners: &[&Listener<'_>], out: &mut Translation) -> Ou
         each.collect::<Vec<_>>().join(","),
         CLIENT_AUTH,
     );
-    let path = store(listeners, TRUST_STORE, ("tls.ca_file", "ca.pem"), out)?;
-    password(
+    let password = ["ssl.truststore.password", "ca_password_file", "password"];
+    stores(
         listeners,
-        "ssl.truststore.password",
-        ("tls.ca_password_file", format!("{path}.password")),
+        TRUST_STORE,
+        ("ca_file", "ca.pem"),
+        &[password],
         out,
-    );
-    Ok(())
+    )
 }
 
 fn logins(listeners: &[&Listener<'_>], out: &mut Translation) -> Outcome {

@@ -5,8 +5,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use toml::Value;
 
 use super::key::{Key, key};
+use super::listener_tls::{self, OwnTls};
+use super::principal_rules::principal_rules;
 use super::value::{Choice, Show, address, boolean, choice, list, name_of, path, text};
-use super::{ClientAuth, ConfigError, ConfigType, HostPort, SecurityProtocol, Settings, TlsFiles};
+use super::{
+    ClientAuth, ConfigError, ConfigType, HostPort, PrincipalRules, SecurityProtocol, Settings,
+    TlsFiles,
+};
 
 /// The name of the listener that `listen` configures.
 pub const DEFAULT_LISTENER: &str = "PLAINTEXT";
@@ -27,6 +32,13 @@ pub(super) const KEYS: &[Key] = &[
     key!("tls.ca_password_file" => listeners.tls.ca_password_file = Some(path())),
     key!("tls.allow_other_hosts" => listeners.allow_other_hosts = boolean()),
     key!("tls.client_auth" => listeners.client_auth = list(named_choice)).kafka("ssl.client.auth"),
+    key!("tls.principal_mapping_rules" => listeners.principal_rules = principal_rules())
+        .kafka("ssl.principal.mapping.rules"),
+    Key::new(
+        listener_tls::KEY,
+        |settings, _, value| listener_tls::merge(&mut settings.listeners.own_tls, value),
+        |settings| settings.listeners.own_tls.show(),
+    ),
     key!("cluster.tls.cert_file" => cluster.tls.cert_file = Some(path())),
     key!("cluster.tls.key_file" => cluster.tls.key_file = Some(path())),
     key!("cluster.tls.ca_file" => cluster.tls.ca_file = Some(path())),
@@ -53,8 +65,10 @@ pub struct ListenerSettings {
     advertise: Vec<NamedAddress>,
     protocols: Vec<NamedChoice<SecurityProtocol>>,
     client_auth: Vec<NamedChoice<ClientAuth>>,
-    /// The certificates of all TLS listeners (`tls.*`).
+    /// The certificates of the HTTP port, and of the TLS listeners without their own (`tls.*`).
     pub tls: TlsFiles,
+    principal_rules: PrincipalRules,
+    own_tls: BTreeMap<String, OwnTls>,
     /// Whether the certificate need not name the advertised hosts.
     pub allow_other_hosts: bool,
 }
@@ -94,6 +108,26 @@ impl ListenerSettings {
     /// The named listeners. Skips any without a protocol, which validation rejects.
     pub fn iter(&self) -> impl Iterator<Item = ListenerConfig> {
         self.listen.iter().filter_map(|entry| self.resolve(entry))
+    }
+
+    /// The certificates of a TLS listener.
+    pub fn tls_of(&self, name: &str) -> TlsFiles {
+        let verifies = |l: ListenerConfig| l.name == name && l.client_auth != ClientAuth::None;
+        match self.own_tls.get(name) {
+            Some(own) => own.over(&self.tls, self.iter().any(verifies)),
+            None => self.tls.clone(),
+        }
+    }
+
+    pub fn has_own_certificate(&self, name: &str) -> bool {
+        let own = self.own_tls.get(name);
+        own.is_some_and(|own| own.files.cert_file.is_some())
+    }
+
+    /// How a listener names the clients that log in with a certificate.
+    pub fn principal_rules_of(&self, name: &str) -> &PrincipalRules {
+        let own = self.own_tls.get(name).and_then(|own| own.rules.as_ref());
+        own.unwrap_or(&self.principal_rules)
     }
 
     /// The advertised address of each listener, by name.
@@ -189,7 +223,14 @@ impl ListenerSettings {
 
     fn validate_tls(&self) -> Result<(), ConfigError> {
         const KEY: &str = "tls.client_auth";
-        if self.tls.cert_file.is_none() && self.iter().any(|l| l.protocol.uses_tls()) {
+        let secured = || self.iter().filter(|l| l.protocol.uses_tls());
+        for (name, own) in &self.own_tls {
+            if !secured().any(|l| l.name == *name) {
+                return unknown(listener_tls::KEY, name, "an SSL nor a SASL_SSL listener");
+            }
+            own.validate()?;
+        }
+        if secured().any(|l| self.tls_of(&l.name).cert_file.is_none()) {
             return invalid(
                 "tls.cert_file",
                 "a certificate for the TLS listeners",
@@ -216,13 +257,14 @@ impl ListenerSettings {
             {
                 return unknown(KEY, name, "an SSL nor a SASL_SSL listener");
             }
-            if self.tls.ca_file.is_none() {
-                return invalid(
-                    "tls.ca_file",
-                    "the CA that signs client certificates",
-                    "none",
-                );
-            }
+        }
+        let mut verifying = secured().filter(|l| l.client_auth != ClientAuth::None);
+        if verifying.any(|l| self.tls_of(&l.name).ca_file.is_none()) {
+            return invalid(
+                "tls.ca_file",
+                "the CA that signs client certificates",
+                "none",
+            );
         }
         Ok(())
     }

@@ -9,7 +9,7 @@ use toml::Value;
 use super::key::{Key, variable_name};
 use super::nearest::normalize;
 use super::value::{REDACTED, unquote};
-use super::{BucketUrl, ConfigError, Settings, advice, file, kafka_settings, keys};
+use super::{BucketUrl, ConfigError, Settings, advice, file, kafka_settings, keys, listener_tls};
 
 /// Settings under construction. A later source overrides an earlier one.
 #[derive(Debug, Default)]
@@ -53,6 +53,9 @@ impl Loader {
 
     /// Applies `--set name=text`.
     pub fn set(&mut self, name: &str, text: &str) -> Result<(), ConfigError> {
+        if let Some(table) = listener_tls::as_table(name.trim(), unquote(text)) {
+            return self.set(listener_tls::KEY, &table.to_string());
+        }
         let key = keys::find(name.trim()).ok_or_else(|| keys::unknown(name))?;
         self.set_text(key, text, "flag")
     }

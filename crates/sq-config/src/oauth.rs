@@ -23,6 +23,8 @@ pub(super) const KEYS: &[Key] = &[
         .kafka("sasl.oauthbearer.jwks.endpoint.refresh.ms"),
     key!("security.oauth.principal_claim" => security.oauth.principal_claim = string())
         .kafka("sasl.oauthbearer.sub.claim.name"),
+    key!("security.oauth.groups_claim" => security.oauth.groups_claim = Some(string()))
+        .kafka("confluent.oauth.groups.claim.name"),
     key!("security.oauth.allow_super_users" => security.oauth.allow_super_users = boolean()),
 ];
 
@@ -45,6 +47,8 @@ pub struct OAuthSettings {
     pub ca_file: Option<PathBuf>,
     pub jwks_refresh: Duration,
     pub principal_claim: String,
+    /// The claim that lists a user's groups. Without it, users have none.
+    pub groups_claim: Option<String>,
     /// Whether a token may name one of `security.super_users`.
     pub allow_super_users: bool,
 }
@@ -62,6 +66,7 @@ impl Default for OAuthSettings {
             ca_file: None,
             jwks_refresh: Duration::from_hours(1),
             principal_claim: "sub".into(),
+            groups_claim: None,
             allow_super_users: false,
         }
     }
@@ -98,6 +103,9 @@ impl OAuthSettings {
         }
         if self.principal_claim.is_empty() {
             return invalid("security.oauth.principal_claim", "a claim's name", "none");
+        }
+        if self.groups_claim.as_deref() == Some("") {
+            return invalid("security.oauth.groups_claim", "a claim's name", "none");
         }
         let (key, either) = (
             "security.oauth.jwks_url",

@@ -30,7 +30,7 @@ pub(super) type File<'a> = BTreeMap<&'a str, &'a str>;
 #[derive(Default)]
 pub(super) struct Translation {
     /// sq's key, its value, and where that is from.
-    settings: Vec<(&'static str, String, String)>,
+    settings: Vec<(String, String, String)>,
     /// What the operator must know, by Kafka's name.
     notes: BTreeMap<String, String>,
 }
@@ -93,7 +93,9 @@ fn translate(file: &File<'_>) -> Result<Translation, String> {
         }
     }
     let mut settings = translation.settings.iter();
-    match settings.find(|(_, value, _)| value.contains("${") || value.contains('\u{fffd}')) {
+    // In a mapping rule, `${name}` is a group of its pattern.
+    let is_provided = |key: &str, value: &str| value.contains("${") && !key.ends_with("_rules");
+    match settings.find(|(key, value, _)| is_provided(key, value) || value.contains('\u{fffd}')) {
         Some((.., source)) => Err(format!(
             "{source} refers to a config provider, or is not UTF-8; write the value itself, in UTF-8"
         )),
@@ -113,11 +115,12 @@ fn convert(equivalent: Equivalent, value: &str) -> (String, &'static str) {
 impl Translation {
     pub(super) fn set(
         &mut self,
-        key: &'static str,
+        key: impl Into<String>,
         value: impl Into<String>,
         source: impl Into<String>,
     ) {
-        self.settings.push((key, value.into(), source.into()));
+        self.settings
+            .push((key.into(), value.into(), source.into()));
     }
 
     pub(super) fn note(&mut self, name: &str, text: impl Into<String>) {

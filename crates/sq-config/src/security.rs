@@ -97,12 +97,22 @@ impl SecuritySettings {
 }
 
 /// Completes `checkout` or `user:checkout` to `User:checkout`.
-pub fn user_principal(text: &str) -> String {
+fn user_principal(text: &str) -> String {
     let typed = text
         .trim()
         .split_once(':')
         .filter(|(kind, _)| kind.eq_ignore_ascii_case("user"));
     format!("User:{}", typed.map_or(text, |(_, name)| name).trim())
+}
+
+/// Completes a user's name to its principal, and keeps a group's, such as `Group:payments`.
+pub fn acl_principal(text: &str) -> String {
+    match text.trim().split_once(':') {
+        Some((kind, name)) if kind.eq_ignore_ascii_case("group") => {
+            format!("Group:{}", name.trim())
+        }
+        _ => user_principal(text),
+    }
 }
 
 /// An array, or one string with semicolons as in Kafka. Commas separate only plain user names,

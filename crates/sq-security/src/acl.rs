@@ -133,8 +133,31 @@ impl<'a> Resource<'a> {
     }
 }
 
-/// A principal and the address that it connects from.
-pub(crate) type Subject<'a> = (&'a str, IpAddr);
+/// Whom a decision is about.
+#[derive(Clone, Copy, Debug)]
+pub struct Subject<'a> {
+    pub principal: &'a str,
+    /// The address that it connects from.
+    pub host: IpAddr,
+    /// Further principals whose ACLs apply, such as `Group:payments`.
+    pub groups: &'a [String],
+}
+
+impl<'a> Subject<'a> {
+    /// A user without groups.
+    pub fn user(principal: &'a str, host: IpAddr) -> Self {
+        Self {
+            principal,
+            host,
+            groups: &[],
+        }
+    }
+
+    fn principals(self) -> impl Iterator<Item = &'a str> {
+        let groups = self.groups.iter().map(String::as_str);
+        [self.principal, ANY_PRINCIPAL].into_iter().chain(groups)
+    }
+}
 
 /// The ACLs and super users at one moment.
 #[derive(Clone, Debug)]
@@ -172,18 +195,17 @@ impl Policy {
         let verdicts = self
             .matching(subject, operation, resource)
             .map(|acl| acl.allows);
-        self.super_users.contains(subject.0) || verdicts.min() == Some(true)
+        self.is_super_user(subject.principal) || verdicts.min() == Some(true)
     }
 
     /// Whether the operation is allowed on some topic name, even one that does not exist.
     pub fn allows_any_topic(&self, subject: Subject<'_>, operation: Operation) -> bool {
-        let acls = self
-            .access
-            .acls_of(subject.0)
-            .chain(self.access.acls_of(ANY_PRINCIPAL));
+        let acls = subject
+            .principals()
+            .flat_map(|one| self.access.acls_of(one));
         let mut grants = acls
-            .filter(|acl| acl.allows && applies(acl, subject.1, operation, ResourceType::Topic));
-        self.super_users.contains(subject.0)
+            .filter(|acl| acl.allows && applies(acl, subject.host, operation, ResourceType::Topic));
+        self.is_super_user(subject.principal)
             || grants.any(|grant| {
                 // Denying one literal name leaves the rest of a prefix.
                 let overrides = |acl: &Acl| {
@@ -200,35 +222,35 @@ impl Policy {
     pub fn allows_all_offsets(&self, subject: Subject<'_>, topic: &str) -> bool {
         let describes_all = |resource: Resource<'_>| {
             let (kind, describe) = (resource.type_and_name().0, Operation::Describe);
-            let acls = [subject.0, ANY_PRINCIPAL].map(|principal| self.access.acls_of(principal));
-            let mut denials = acls.into_iter().flatten().filter(|acl| !acl.allows);
+            let acls = subject
+                .principals()
+                .flat_map(|one| self.access.acls_of(one));
+            let mut denials = acls.filter(|acl| !acl.allows);
             let mut grants = self.matching(subject, describe, resource);
             grants.any(|acl| !acl.is_prefix)
-                && !denials.any(|acl| applies(acl, subject.1, describe, kind))
+                && !denials.any(|acl| applies(acl, subject.host, describe, kind))
         };
         let mut grants = self.matching(subject, Operation::Read, Resource::Topic(topic));
-        self.super_users.contains(subject.0)
+        self.is_super_user(subject.principal)
             || grants.any(|acl| acl.allows && acl.name == topic)
             || describes_all(Resource::Group(WILDCARD)) && describes_all(Resource::Topic(WILDCARD))
     }
 
     fn matching<'a>(
         &'a self,
-        (principal, host): Subject<'a>,
+        subject: Subject<'a>,
         operation: Operation,
         resource: Resource<'a>,
     ) -> impl Iterator<Item = &'a Acl> {
         let (resource_type, name) = resource.type_and_name();
-        let acls = [principal, ANY_PRINCIPAL]
-            .into_iter()
-            .flat_map(move |principal| {
-                let wildcards = self
-                    .access
-                    .acls_covering(principal, WILDCARD)
-                    .filter(|acl| !acl.is_prefix);
-                self.access.acls_covering(principal, name).chain(wildcards)
-            });
-        acls.filter(move |acl| applies(acl, host, operation, resource_type))
+        let acls = subject.principals().flat_map(move |principal| {
+            let wildcards = self
+                .access
+                .acls_covering(principal, WILDCARD)
+                .filter(|acl| !acl.is_prefix);
+            self.access.acls_covering(principal, name).chain(wildcards)
+        });
+        acls.filter(move |acl| applies(acl, subject.host, operation, resource_type))
     }
 }
 
@@ -270,7 +292,7 @@ pub(crate) mod tests {
             let words: Vec<_> = acl.split(' ').chain([WILDCARD]).collect();
             access.apply(&AccessChange::AddAcl(Acl {
                 allows: words[0] == "allow",
-                principal: format!("User:{}", words[1]),
+                principal: sq_config::acl_principal(words[1]),
                 operation: Operation::from_str(words[2], false).unwrap() as i8,
                 name: words[3].trim_end_matches("..").into(),
                 is_prefix: words[3].ends_with(".."),
@@ -308,7 +330,7 @@ pub(crate) mod tests {
                 };
                 Arc::make_mut(&mut all.access).apply(&AccessChange::AddAcl(acl));
             }
-            let allows = |user| all.allows_all_offsets((user, HOST), "view");
+            let allows = |user| all.allows_all_offsets(Subject::user(user, HOST), "view");
             assert_eq!(
                 (allows("User:u"), allows("User:root")),
                 (expected, true),
@@ -343,11 +365,35 @@ pub(crate) mod tests {
             let (policy, topic) = (policy(acls), Resource::Topic("abc"));
             let operations = ResourceType::Topic.operations().iter();
             let allowed: Vec<_> = operations
-                .filter(|o| policy.allows(("User:u", HOST), **o, topic))
+                .filter(|o| policy.allows(Subject::user("User:u", HOST), **o, topic))
                 .collect();
             assert_eq!(format!("{allowed:?}"), expected, "{acls}");
-            assert!(policy.allows(("User:root", HOST), Operation::Read, topic));
-            assert!(!policy.allows(("User:u", HOST), Operation::Read, Resource::Group("abc")));
+            assert!(policy.allows(Subject::user("User:root", HOST), Operation::Read, topic));
+            assert!(!policy.allows(
+                Subject::user("User:u", HOST),
+                Operation::Read,
+                Resource::Group("abc")
+            ));
+        }
+    }
+
+    #[test]
+    fn a_group_allows_and_denies_like_a_user() {
+        let groups = ["Group:g".to_owned(), "Group:root".to_owned()];
+        let member = Subject {
+            groups: &groups,
+            ..Subject::user("User:u", HOST)
+        };
+        for (acls, expected) in [
+            ("allow Group:g read a", true),
+            ("allow Group:other read a; allow g read a", false),
+            ("allow u read a; deny Group:g read *", false),
+            ("allow Group:g read a; deny u read a", false),
+        ] {
+            let policy = policy(acls);
+            let one = policy.allows(member, Operation::Read, Resource::Topic("a"));
+            let any = policy.allows_any_topic(member, Operation::Read);
+            assert_eq!([one, any], [expected; 2], "{acls}");
         }
     }
 
@@ -373,7 +419,7 @@ pub(crate) mod tests {
             let allowing = policy(&format!("allow u read a {range}"));
             let denying = policy(&format!("allow u read a; deny * all * {range}"));
             for host in inside.split(' ').chain(outside.split(' ')) {
-                let subject = ("User:u", host.parse().unwrap());
+                let subject = Subject::user("User:u", host.parse().unwrap());
                 let is_inside = inside.split(' ').any(|listed| listed == host);
                 for (policy, expected) in [(&allowing, is_inside), (&denying, !is_inside)] {
                     let one = policy.allows(subject, Operation::Read, Resource::Topic("a"));
@@ -423,7 +469,7 @@ pub(crate) mod tests {
             ("allow u write a..; deny * all *", false),
         ] {
             assert_eq!(
-                policy(acls).allows_any_topic(("User:u", HOST), Operation::Write),
+                policy(acls).allows_any_topic(Subject::user("User:u", HOST), Operation::Write),
                 expected,
                 "{acls}"
             );

@@ -193,13 +193,17 @@ impl Security {
         token: &str,
     ) -> Result<(Grant, Duration), TokenError> {
         let issuer = self.issuer.as_ref().ok_or(TokenError::NoKeys)?;
-        let Identity { user, lifetime } = issuer.verify(token, address).await?;
+        let Identity {
+            user,
+            groups,
+            lifetime,
+        } = issuer.verify(token, address).await?;
         if self.reserved.contains(Principal::user(&user).as_str()) {
             return Err(TokenError::Invalid(SaslError::new(
                 "the token names a super user or a reserved name; see security.oauth.allow_super_users",
             )));
         }
-        Ok((Grant::of_token(user), lifetime))
+        Ok((Grant::of_token(user, &groups), lifetime))
     }
 
     /// `None` without an issuer.
@@ -241,7 +245,7 @@ impl Security {
 
     /// Logs that the session's principal has logged in by `method`.
     pub fn record_login(&self, session: &Session, method: &str) {
-        let event = (session.subject(), method);
+        let event = (session.principal.as_str(), session.peer.ip(), method);
         if let Some(left_out) = self.logins.admit(event, "logins", &self.clock) {
             crate::audit!(info, session, "ok", "logged in", method, left_out);
         }
@@ -291,7 +295,8 @@ impl Security {
 
     pub fn record_denial(&self, session: &Session, operation: Operation, resource: Resource<'_>) {
         let (kind, name) = resource.type_and_name();
-        let event = (session.subject(), operation as i8, kind as i8, name);
+        let client = (session.principal.as_str(), session.peer.ip());
+        let event = (client, operation as i8, kind as i8, name);
         let resource = || audit_resource(kind.audit_name(), name);
         if let Some(left_out) = self.denials.record(event, "denied requests", &self.clock) {
             crate::audit!(

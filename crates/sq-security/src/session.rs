@@ -4,6 +4,9 @@ use std::fmt;
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
 
+use super::acl::Subject;
+use super::users::Grant;
+
 /// An identity in Kafka's form, such as `User:checkout`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Principal(Arc<str>);
@@ -40,15 +43,26 @@ pub struct Session {
     pub requires_sasl: bool,
     /// The client address.
     pub peer: SocketAddr,
-    /// Anonymous or the client certificate's subject, until SASL replaces it.
+    /// Anonymous or from the client's certificate, until SASL replaces it.
     pub principal: Principal,
+    /// The principals of the groups that the last login named.
+    groups: Option<Arc<[String]>>,
     /// That of the first request. Clones share it, so it outlasts the login.
     client_id: Arc<OnceLock<String>>,
 }
 
 impl Session {
-    pub fn subject(&self) -> super::acl::Subject<'_> {
-        (self.principal.as_str(), self.peer.ip())
+    pub fn subject(&self) -> Subject<'_> {
+        Subject {
+            groups: self.groups.as_deref().unwrap_or_default(),
+            ..Subject::user(self.principal.as_str(), self.peer.ip())
+        }
+    }
+
+    /// Takes the user and the groups of a SASL login.
+    pub fn log_in(&mut self, grant: &Grant) {
+        self.principal = Principal::user(&grant.user);
+        self.groups.clone_from(&grant.groups);
     }
 
     pub fn client_id(&self) -> &str {
@@ -66,6 +80,7 @@ impl Session {
             requires_sasl: false,
             peer,
             principal: Principal::anonymous(),
+            groups: None,
             client_id: Arc::default(),
         }
     }

@@ -1,5 +1,7 @@
 //! Looks up credentials and verifies passwords without revealing which users exist.
 
+use std::sync::Arc;
+
 use parking_lot::Mutex;
 use sq_config::{Mechanism, Secret};
 use sq_meta::{AccessControl, Credential};
@@ -22,10 +24,13 @@ pub struct Grant {
     pub mechanism: Mechanism,
     /// A decoy that no password matches, if the user is unknown. Empty for a token.
     pub credential: Credential,
+    /// The principals of a token's groups.
+    pub(super) groups: Option<Arc<[String]>>,
 }
 
 impl Grant {
-    pub(super) fn of_token(user: String) -> Self {
+    pub(super) fn of_token(user: String, groups: &[String]) -> Self {
+        let groups = groups.iter().map(|name| format!("Group:{name}"));
         let credential = Credential {
             iterations: 0,
             salt: Vec::new(),
@@ -35,6 +40,7 @@ impl Grant {
         Self {
             user,
             mechanism: Mechanism::OAuthBearer,
+            groups: Some(groups.collect()),
             credential,
         }
     }
@@ -92,6 +98,7 @@ impl Users {
         Grant {
             user: user.to_owned(),
             mechanism,
+            groups: None,
             credential: self
                 .credential(access, claimant, hash_of(access, user, mechanism))
                 .await,
@@ -104,6 +111,7 @@ impl Users {
             user,
             mechanism,
             credential,
+            ..
         } = grant;
         *mechanism == Mechanism::OAuthBearer
             || self.bootstrap_named(user).is_some()

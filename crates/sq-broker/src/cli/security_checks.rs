@@ -120,16 +120,26 @@ async fn check_peer_settings(settings: &Settings) -> Result<()> {
 
 async fn check_certificates(settings: &Settings, check: Check) -> Result<()> {
     let listeners = &settings.listeners;
+    let mut groups = vec![(listeners.tls.clone(), Vec::new())];
     let secured = listeners.iter().filter(|l| l.protocol.uses_tls());
-    let mut usages: Vec<_> = secured.map(|l| Usage::listener(&l, listeners)).collect();
-    usages.extend(settings.http.tls.then(|| Usage::http(listeners)));
-    let (fs, now_ms) = (retrying(OsFileSystem::inline()), SystemClock.wall_ms());
-    match check_files(&fs, &listeners.tls, &usages, now_ms).await {
-        Ok(flaws) => check.unless_starting(refuse_flaws(flaws)),
-        // A broker reads only the files that it uses.
-        Err(error) if usages.is_empty() => check.unless_starting(Err(error.into())),
-        Err(error) => Err(error.into()),
+    let secured = secured.map(|l| (listeners.tls_of(&l.name), Usage::listener(&l, listeners)));
+    let http = || (listeners.tls.clone(), Usage::http(listeners));
+    for (files, usage) in secured.chain(settings.http.tls.then(http)) {
+        match groups.iter_mut().find(|(known, _)| *known == files) {
+            Some((_, usages)) => usages.push(usage),
+            None => groups.push((files, vec![usage])),
+        }
     }
+    let (fs, now_ms) = (retrying(OsFileSystem::inline()), SystemClock.wall_ms());
+    for (files, usages) in groups {
+        match check_files(&fs, &files, &usages, now_ms).await {
+            Ok(flaws) => check.unless_starting(refuse_flaws(flaws))?,
+            // A broker reads only the files that it uses.
+            Err(error) if usages.is_empty() => check.unless_starting(Err(error.into()))?,
+            Err(error) => return Err(error.into()),
+        }
+    }
+    Ok(())
 }
 
 fn refuse_flaws(flaws: BTreeSet<String>) -> Result<()> {

@@ -224,7 +224,7 @@ impl Catalog for RestrictedCatalog {
     fn is_visible(&self, viewer: &Viewer, topic: &str) -> bool {
         viewer.address().is_some_and(|host| {
             self.1.allows(
-                (&viewer.principal, host),
+                sq_security::acl::Subject::user(&viewer.principal, host),
                 Operation::Describe,
                 Resource::Topic(topic),
             )

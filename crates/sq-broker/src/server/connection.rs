@@ -267,7 +267,7 @@ where
         let Some(Lease { grant, expiry }) = lease else {
             return Ok(());
         };
-        session.principal = Principal::user(&grant.user);
+        session.log_in(&grant);
         // The audit log leaves repeated logins out.
         tracing::debug!(peer = %session.peer, principal = %session.principal, "authenticated");
         broker

@@ -5,9 +5,11 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use sq_config::PrincipalRules;
 use sq_security::tls::{self, Acceptor, ServerStream};
 use sq_security::{Principal, Session};
 use sq_util::log_throttle::LogThrottle;
+use sq_util::quote::quote;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
@@ -29,6 +31,7 @@ pub(super) struct Endpoint {
     pub(super) name: Option<Arc<str>>,
     pub(super) requires_sasl: bool,
     pub(super) tls: Option<Acceptor>,
+    pub(super) principal_rules: PrincipalRules,
     pub(super) failures: FailureLog,
     pub(super) handshakes: Handshakes,
 }
@@ -90,6 +93,29 @@ impl Endpoint {
         log_outcome(broker, peer, outcome);
     }
 
+    /// Names the client after its certificate, unless SASL will.
+    pub(super) async fn handshake(
+        &self,
+        acceptor: &Acceptor,
+        stream: TcpStream,
+        session: &mut Session,
+    ) -> io::Result<ServerStream<TcpStream>> {
+        let stream = acceptor.accept(stream).await?;
+        if let Some(subject) = tls::client_subject(&stream)? {
+            match self.principal_rules.user_name(&subject) {
+                Some(name) => session.principal = Principal::user(&name),
+                None if self.requires_sasl => {}
+                None => {
+                    return Err(io::Error::other(format!(
+                        "no rule in tls.principal_mapping_rules gives a name to the subject {:?}",
+                        quote(&subject)
+                    )));
+                }
+            }
+        }
+        Ok(stream)
+    }
+
     async fn serve_tls(
         &self,
         broker: &Arc<Broker>,
@@ -105,7 +131,7 @@ impl Endpoint {
             has_begun.ok_or(io::ErrorKind::TimedOut)??;
             slot.advance(Stage::Handshaking);
             let address = session.peer.ip();
-            let accepting = handshake(acceptor, stream, &mut session);
+            let accepting = self.handshake(acceptor, stream, &mut session);
             let accepted = self.handshakes.run(clock, address, accepting).await;
             accepted.inspect(|_| slot.advance(Stage::Negotiating))
         });
@@ -152,18 +178,6 @@ fn serve_halves<'a>(
     stop: watch::Receiver<bool>,
 ) -> impl Future<Output = Result<(), ConnectionError>> {
     connection::serve(broker, client, reader, writer, stop)
-}
-
-pub(super) async fn handshake(
-    acceptor: &Acceptor,
-    stream: TcpStream,
-    session: &mut Session,
-) -> io::Result<ServerStream<TcpStream>> {
-    let stream = acceptor.accept(stream).await?;
-    if let Some(subject) = tls::client_subject(&stream)? {
-        session.principal = Principal::user(&subject);
-    }
-    Ok(stream)
 }
 
 fn log_outcome(broker: &Broker, peer: SocketAddr, outcome: Result<(), ConnectionError>) {

@@ -62,10 +62,11 @@ impl Server {
             let mut endpoint = Endpoint {
                 name: Some(config.name.as_str().into()),
                 requires_sasl: config.protocol.uses_sasl(),
+                principal_rules: settings.listeners.principal_rules_of(&config.name).clone(),
                 ..Endpoint::default()
             };
             if config.protocol.uses_tls() {
-                let files = &settings.listeners.tls;
+                let files = &settings.listeners.tls_of(&config.name);
                 let usage = Usage::listener(&config, &settings.listeners);
                 let acceptor = Acceptor::start(files, usage, fs.clone(), clock.clone());
                 endpoint.tls = Some(acceptor.await.map_err(failed)?);

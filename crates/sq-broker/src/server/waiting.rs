@@ -15,14 +15,14 @@ use sq_protocol::admin::cluster::{AdminCommand, admin};
 use sq_protocol::admin::command::Command;
 use sq_protocol::message::RequestFrame;
 use sq_protocol::table::{AnyRequest, ApiId};
-use sq_security::{Principal, Session};
+use sq_security::Session;
 use sq_sim::{Clock, SystemClock};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::sync::{oneshot, watch};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::endpoint::{self, Endpoint};
+use super::endpoint::Endpoint;
 use super::listener::{ACCEPT_PAUSE, Server};
 use super::login::{self, LoginEnv};
 use crate::broker::Waiting;
@@ -149,7 +149,7 @@ async fn serve(broker: Arc<Waiting>, endpoint: Arc<Endpoint>, stream: TcpStream,
         let Some(acceptor) = &endpoint.tls else {
             return answer(&broker, session, stream).await;
         };
-        let stream = endpoint::handshake(acceptor, stream, &mut session).await?;
+        let stream = endpoint.handshake(acceptor, stream, &mut session).await?;
         answer(&broker, session, stream).await
     };
     tokio::select! {
@@ -174,7 +174,7 @@ async fn answer(
         };
         let lease = login::authenticate(env, &session, None, &mut stream, &mut buffer).await?;
         let grant = lease.context("not authenticated")?.grant;
-        session.principal = Principal::user(&grant.user);
+        session.log_in(&grant);
         broker
             .security
             .record_login(&session, grant.mechanism.name());

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use anyhow::{Result, ensure};
 use clap::{Args, ValueEnum};
 use kafka_protocol::messages::delete_acls_request::DeleteAclsFilter as Filter;
-use sq_config::user_principal;
+use sq_config::acl_principal;
 use sq_meta::Acl;
 use sq_security::Operation::{self, All, Create, Describe, Read, Write};
 use sq_security::acl::code::{ALLOW, ANY, DENY, LITERAL, MATCH, PREFIXED};
@@ -25,7 +25,7 @@ enum Pattern {
 #[derive(Debug, Args)]
 #[expect(clippy::struct_excessive_bools, reason = "independent flags")]
 pub(super) struct Selection {
-    /// A principal to allow, such as User:checkout; 'User:*' is everyone.
+    /// A principal to allow, such as User:checkout or Group:payments; 'User:*' is everyone.
     #[arg(long, value_name = "PRINCIPAL")]
     allow_principal: Vec<String>,
     /// A principal to deny. Deny wins over allow.
@@ -160,7 +160,7 @@ impl Selection {
             }
         };
         for (code, name) in self.principals() {
-            let principal = user_principal(name);
+            let principal = acl_principal(name);
             check(format!("the principal {principal:?}"), &|acl| {
                 acl.principal == principal && (code == ANY || acl.allows == (code == ALLOW))
             });
@@ -235,7 +235,7 @@ impl Selection {
             |filter, (code, name)| {
                 filter
                     .with_permission_type(*code)
-                    .with_principal_filter(Some(text(&user_principal(name))))
+                    .with_principal_filter(Some(text(&acl_principal(name))))
             },
         ))
     }

@@ -88,6 +88,39 @@ fn restrictions_are_translated() {
 }
 
 #[test]
+fn identities_are_translated() {
+    let file = "listeners=A://a:1,B://a:2;listener.security.protocol.map=A:SSL,B:SSL;ssl.client.auth=required;\
+        ssl.keystore.location=k;ssl.truststore.location=t";
+    let toml = "listeners = 'A://a:1,B://a:2';listener_protocols = 'A:SSL,B:SSL';\
+        tls.client_auth = 'A:required,B:required'";
+    for (more, expected) in [
+        (
+            r"ssl.principal.mapping.rules=RULE:^CN=(?<n>\\w+),O=x$/${n}/L,DEFAULT",
+            r"tls.cert_file = 'k';tls.ca_file = 't';tls.principal_mapping_rules = 'RULE:^CN=(?<n>\w+),O=x$/${n}/L,DEFAULT'",
+        ),
+        (
+            "listener.name.b.ssl.principal.mapping.rules=RULE:^CN=(.*)$/$1/;listener.name.b.ssl.truststore.location=u",
+            "tls.cert_file = 'k';tls.listener.A.ca_file = 't';\
+             tls.listener.B = { ca_file = 'u', principal_mapping_rules = 'RULE:^CN=(.*)$/$1/' }",
+        ),
+        (
+            "listener.name.b.ssl.keystore.location=l;listener.name.b.ssl.keystore.password=s3cret",
+            "tls.ca_file = 't';tls.listener.A.cert_file = 'k';\
+             tls.listener.B = { cert_file = 'l', cert_password_file = 'l.password' }",
+        ),
+    ] {
+        check(&format!("{file};{more}"), &format!("{toml};{expected}"));
+    }
+    check(
+        "listeners=SASL_PLAINTEXT://a:1;sasl.enabled.mechanisms=OAUTHBEARER;sasl.oauthbearer.expected.issuer=i;\
+         sasl.oauthbearer.expected.audience=a;sasl.oauthbearer.jwks.endpoint.url=https://k;\
+         confluent.oauth.groups.claim.name=teams",
+        "listeners = 'SASL_PLAINTEXT://a:1';security.sasl_mechanisms = 'OAUTHBEARER';\
+         security.oauth = { issuer = 'i', audience = 'a', jwks_url = 'https://k', groups_claim = 'teams' }",
+    );
+}
+
+#[test]
 fn a_restriction_that_sq_lacks_fails_the_translation() {
     let base = "listeners=A://a:1,B://a:2;listener.security.protocol.map=A:SASL_SSL,B:SASL_SSL;\
         ssl.keystore.location=k;ssl.truststore.location=t;listener.name.a.ssl.client.auth=required;authorizer.class.name=c";
@@ -95,18 +128,10 @@ fn a_restriction_that_sq_lacks_fails_the_translation() {
     for (more, cause) in [
         ("create.topic.policy.class.name=c", "create.topic.policy"),
         (
-            "listener.name.a.ssl.principal.mapping.rules=RULE:^CN=(.*)$/$1/",
+            "listener.security.protocol.map=A:SSL,B:SSL;ssl.principal.mapping.rules=RULE:^(?!CN=a)(.*)$/$1/",
             "mapping.rules",
         ),
         ("ssl.enabled.protocols=TLSv1.3", "TLSv1.2"),
-        (
-            "listener.name.b.ssl.keystore.location=other",
-            "differ in ssl.keystore.location",
-        ),
-        (
-            "listener.name.b.ssl.client.auth=required;listener.name.b.ssl.truststore.location=u",
-            "differ in ssl.truststore.location",
-        ),
         ("sasl.enabled.mechanisms=GSSAPI", "SASL mechanisms"),
         (
             "sasl.enabled.mechanisms=PLAIN;listener.name.a.sasl.enabled.mechanisms=SCRAM-SHA-256",

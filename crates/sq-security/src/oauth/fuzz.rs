@@ -12,6 +12,7 @@ pub fn fuzz_token_parsers(bytes: &[u8]) {
     let [first, last] = [lines.next(), lines.next()].map(Option::unwrap_or_default);
     let mut settings = OAuthSettings::default();
     (settings.issuer, settings.audience) = (Some("i".into()), vec!["a".into()]);
+    settings.groups_claim = Some("g.h".into());
     let encoded = format!("{}.{}.AA", BASE64.encode(first), BASE64.encode(last));
     let keys = KeySet::parse(last);
     for token in [&*String::from_utf8_lossy(first), &encoded] {

@@ -109,6 +109,7 @@ pub async fn check_keys(
 #[derive(Debug, PartialEq, Eq)]
 pub struct Identity {
     pub user: String,
+    pub groups: Vec<String>,
     /// The time until the token expires; never zero.
     pub lifetime: Duration,
 }
@@ -278,6 +279,7 @@ impl Issuer {
         let lifetime = jwt.lifetime(self.clock.wall_ms());
         Ok(Identity {
             user: jwt.user.clone(),
+            groups: jwt.groups.clone(),
             lifetime: lifetime.map_err(TokenError::Invalid)?,
         })
     }

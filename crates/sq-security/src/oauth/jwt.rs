@@ -17,6 +17,9 @@ const MAX_LIFETIME_SECONDS: f64 = 10.0 * 365.0 * 86_400.0;
 /// The same as for a stored user.
 const MAX_USER_BYTES: usize = 4_096;
 
+/// Each request looks up the ACLs of every group.
+pub(super) const MAX_GROUPS: usize = 1_000;
+
 const MALFORMED: SaslError = SaslError::new(
     "the token is not a JWT with a signature; sq accepts no opaque or encrypted token",
 );
@@ -51,6 +54,7 @@ pub(super) struct Jwt {
     pub(super) message: String,
     pub(super) signature: Vec<u8>,
     pub(super) user: String,
+    pub(super) groups: Vec<String>,
     /// In Unix seconds.
     expiry: f64,
 }
@@ -92,6 +96,7 @@ impl Jwt {
             message: message.to_owned(),
             signature: decode(signature).ok_or(MALFORMED)?,
             user: user.to_owned(),
+            groups: groups(&claims, settings)?,
             expiry: expiry.ok_or(SaslError::new("the token lacks a valid exp claim"))?,
         };
         jwt.lifetime(now_ms).map(|_| jwt)
@@ -127,6 +132,28 @@ fn check_parties(claims: &Map<String, Value>, settings: &OAuthSettings) -> Resul
         ));
     }
     Ok(())
+}
+
+/// Dropping a group could lift a denial, so a claim that cannot be used whole refuses the token.
+fn groups(claims: &Map<String, Value>, settings: &OAuthSettings) -> Result<Vec<String>, SaslError> {
+    let (mut object, Some(mut name)) = (claims, settings.groups_claim.as_deref()) else {
+        return Ok(Vec::new());
+    };
+    // Dots lead into objects, unless a claim has them in its name.
+    while !object.contains_key(name)
+        && let Some((outer, inner)) = name.split_once('.')
+        && let Some(nested) = object.get(outer).and_then(Value::as_object)
+    {
+        (object, name) = (nested, inner);
+    }
+    if object.get(name).is_none_or(Value::is_null) {
+        return Ok(Vec::new());
+    }
+    let groups = strings(object, name).filter(|groups| groups.len() <= MAX_GROUPS);
+    let groups = groups.ok_or(SaslError::new(
+        "the claim that security.oauth.groups_claim names must be a text or a list of at most 1000",
+    ))?;
+    Ok(groups.into_iter().map(str::to_owned).collect())
 }
 
 /// The values of a claim that is a string or a list. Spaces separate scopes (RFC 8693).

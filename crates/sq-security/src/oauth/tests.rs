@@ -13,7 +13,7 @@ use sq_sim::{Clock, SystemClock};
 use sq_util::testing::assert_limit;
 
 use super::issuer::{KeySource, READ_PAUSE, RETRY_INTERVAL};
-use super::jwt::Jwt;
+use super::jwt::{Jwt, MAX_GROUPS};
 use super::keys::{KeySet, MAX_KEYS};
 use super::testing::{SigningKey, token};
 use super::{Issuer, KeyStatus, TokenError};
@@ -48,6 +48,33 @@ fn check(keys: &KeySet, token: &str) -> String {
         Ok(format!("{} for {seconds}", jwt.user))
     });
     checked.unwrap_or_else(|error| error.to_string())
+}
+
+#[test]
+fn groups_come_from_the_named_claim() {
+    let groups = |claim: Option<&str>, changes: Value| {
+        let settings = OAuthSettings {
+            groups_claim: claim.map(str::to_owned),
+            ..settings()
+        };
+        let token = SigningKey::new(1).sign(&claims(&changes));
+        let jwt = Jwt::parse(&token, &settings, NOW * 1000);
+        jwt.ok().map(|jwt| jwt.groups.join("|"))
+    };
+    assert_eq!(groups(None, json!({ "groups": ["a"] })).unwrap(), "");
+    for (claim, changes, expected) in [
+        ("g", json!({ "g": ["a", "b c"] }), Some("a|b c")),
+        ("g", json!({ "g": "a b" }), Some("a b")),
+        ("g", json!({}), Some("")),
+        ("scope", json!({ "scope": "a b" }), Some("a|b")),
+        ("r.roles", json!({ "r": { "roles": ["a"] } }), Some("a")),
+        ("a.com/g", json!({ "a.com/g": ["a"] }), Some("a")),
+        ("g", json!({ "g": ["a", 1] }), None),
+        ("g", json!({ "g": vec!["a"; MAX_GROUPS + 1] }), None),
+    ] {
+        assert_eq!(groups(Some(claim), changes).as_deref(), expected, "{claim}");
+    }
+    assert_limit("Groups in a token", MAX_GROUPS);
 }
 
 #[test]

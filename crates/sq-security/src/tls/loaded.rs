@@ -67,7 +67,7 @@ impl Loaded {
             )
         });
         let (flaws, identity) = best.ok_or_else(|| {
-            let section = usage.section();
+            let section = &usage.section;
             io::Error::other(format!(
                 "{file}: contains no private key; set {section}.cert_file to the key store"
             ))
@@ -179,7 +179,12 @@ pub async fn check_files(
     usages: &[Usage],
     now_ms: u64,
 ) -> io::Result<BTreeSet<String>> {
-    let material = Material::read(fs, files, usages.first().map_or("tls", Usage::section)).await?;
+    let material = Material::read(
+        fs,
+        files,
+        usages.first().map_or("tls", |usage| &usage.section),
+    )
+    .await?;
     if files.ca_file.is_some() {
         Trust::new(&material)?;
     }

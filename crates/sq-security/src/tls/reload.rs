@@ -31,7 +31,7 @@ pub(super) async fn watch_files(
     fs: Arc<dyn FileSystem>,
     clock: Arc<dyn Clock>,
 ) -> io::Result<watch::Receiver<Current>> {
-    let in_use = Material::read(&*fs, &files, usage.section()).await?;
+    let in_use = Material::read(&*fs, &files, &usage.section).await?;
     let loaded = Loaded::new(&in_use, &usage, clock.wall_ms())?;
     // A flaw does not stop a start: some clients may accept the certificate, and there is no other to keep.
     loaded.warn();
@@ -53,7 +53,7 @@ pub(super) async fn watch_files(
                 () = clock.sleep(POLL_INTERVAL) => {}
             }
             task::isolate(async {
-                match Material::read(&*fs, &files, reloader.usage.section()).await {
+                match Material::read(&*fs, &files, &reloader.usage.section).await {
                     Ok(found) => reloader.consider(found, clock.wall_ms()),
                     Err(error) => reloader.report(Err(error)),
                 }

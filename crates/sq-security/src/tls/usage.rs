@@ -22,6 +22,8 @@ pub struct Usage {
     /// The name that the other side connects to, if it is known.
     pub host: Option<String>,
     pub client_auth: ClientAuth,
+    /// The prefix of its certificate's settings.
+    pub section: String,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -48,16 +50,24 @@ impl Usage {
             port: Port::Listener(listener.name.clone()),
             host: (!all.allow_other_hosts).then(|| listener.advertised.socket_host().to_owned()),
             client_auth: listener.client_auth,
+            section: if all.has_own_certificate(&listener.name) {
+                format!("tls.listener.{}", listener.name)
+            } else {
+                "tls".to_owned()
+            },
         }
     }
 
-    /// The HTTP port advertises no host, so it follows the first TLS listener.
+    /// The HTTP port advertises no host, so it follows the first TLS listener that has the same certificate.
     pub fn http(all: &ListenerSettings) -> Self {
-        let first = all.iter().find(|listener| listener.protocol.uses_tls());
+        let first = all
+            .iter()
+            .find(|l| l.protocol.uses_tls() && !all.has_own_certificate(&l.name));
         Self {
             port: Port::Http,
             host: first.and_then(|listener| Self::listener(&listener, all).host),
             client_auth: ClientAuth::None,
+            section: "tls".to_owned(),
         }
     }
 
@@ -66,15 +76,7 @@ impl Usage {
             port: Port::Peer,
             host,
             client_auth: ClientAuth::Required,
-        }
-    }
-
-    /// The prefix of its settings.
-    pub(super) fn section(&self) -> &'static str {
-        if self.port == Port::Peer {
-            "cluster.tls"
-        } else {
-            "tls"
+            section: "cluster.tls".to_owned(),
         }
     }
 

@@ -221,8 +221,8 @@ impl<'a> NextSteps<'a> {
         };
         let mut flags = Vec::new();
         if listener.protocol.uses_tls() {
-            let ca =
-                [&settings.listeners.tls, &settings.cluster.tls].map(|tls| tls.ca_file.as_deref());
+            let own = settings.listeners.tls_of(&listener.name);
+            let ca = [&own, &settings.cluster.tls].map(|tls| tls.ca_file.as_deref());
             let ca = ca.into_iter().flatten().next();
             flags.push(ca.map_or(" --tls".to_owned(), |ca| {
                 format!(" --tls-ca {}", quote_path(ca))

@@ -3,6 +3,7 @@
 use sq_config::DeadLetterConfig as Keys;
 use sq_meta::OverrideChange;
 use sq_protocol::ResponseError;
+use sq_security::acl::Subject;
 use sq_security::{Operation, Resource, Session};
 use sq_util::quote::quote;
 
@@ -24,10 +25,14 @@ pub(in crate::handlers) fn check_dead_letters(
             .set
             .get(Keys::COPY_KEY)
             .is_some_and(|text| text == "true");
-    match topic {
-        Some(_) if !is_chosen => {}
-        Some(topic) if broker.security.policy().is_some() => {
-            if !broker.authorize(by, Operation::Write, Resource::Topic(topic)) {
+    match topic.zip(broker.security.policy()) {
+        _ if topic.is_some() && !is_chosen => {}
+        Some((topic, policy)) => {
+            // The user's groups are unknown when a letter is written.
+            let (principal, address) = (by.principal.as_str(), by.peer.ip());
+            let user = Subject::user(principal, address);
+            let may_write = |who| policy.allows(who, Operation::Write, Resource::Topic(topic));
+            if !may_write(user) || !may_write(by.subject()) {
                 broker
                     .security
                     .record_denial(by, Operation::Write, Resource::Topic(topic));
@@ -37,7 +42,6 @@ pub(in crate::handlers) fn check_dead_letters(
                 );
                 return Err((ResponseError::TopicAuthorizationFailed, message));
             }
-            let (principal, address) = by.subject();
             change.set.insert(
                 Keys::SET_BY_KEY.to_owned(),
                 format!("{address} {principal}"),

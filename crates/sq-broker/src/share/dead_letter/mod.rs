@@ -162,7 +162,8 @@ fn authorize(env: &Env, config: &DeadLetterConfig, source: &str) -> Result<(), S
         .into_iter()
         .chain(copied)
     {
-        if !policy.allows((principal, *address), operation, Resource::Topic(topic)) {
+        let user = sq_security::acl::Subject::user(principal, *address);
+        if !policy.allows(user, operation, Resource::Topic(topic)) {
             return Err(format!(
                 "{:?} chose the group's dead-letter settings, but may not {verb} topic {:?}; allow that, or set them as another user",
                 quote(principal),

@@ -16,6 +16,7 @@ macro_rules! message {
 
 mod acls;
 mod audit;
+mod certificates;
 mod cluster;
 mod every_api;
 mod files;

@@ -137,6 +137,34 @@ fn a_token_gets_its_users_acls_and_never_a_super_users_rights() {
 }
 
 #[test]
+fn a_tokens_groups_are_principals_until_its_next_login() {
+    block_on(async {
+        let (broker, issuer) = (Secured::start().await, Issuer::start(Some(1)).await);
+        for rule in ["allow-principal Group:pay", "deny-principal group:left"] {
+            let line = format!("acl add --{rule} --operation describe --topic t");
+            broker.sq(&line, "").unwrap();
+        }
+        let broker = issuer.trusted_by(broker, &["--set=security.oauth.groups_claim=teams"]);
+        let (mut client, expiry) = (broker.connect().await, SystemClock.wall_ms() / 1000 + 600);
+        for (teams, expected) in [
+            ("pay", 0),
+            ("other", 29),
+            ("other pay", 0),
+            ("pay left", 29),
+        ] {
+            let teams: Vec<_> = teams.split(' ').collect();
+            let claims =
+                json!({ "iss": "idp", "aud": "sq", "sub": "u", "exp": expiry, "teams": teams });
+            present(&mut client, &SigningKey::new(1).sign(&claims))
+                .await
+                .unwrap();
+            assert_eq!(client.describe("t").await.error_code, expected, "{teams:?}");
+            assert_eq!(client.describe("hidden").await.error_code, 29);
+        }
+    });
+}
+
+#[test]
 fn a_session_ends_with_its_token_unless_it_is_renewed() {
     block_on(async {
         let issuer = Issuer::start(Some(1)).await;

@@ -67,6 +67,7 @@ fn listener(client_auth: ClientAuth) -> Usage {
         port: Port::Listener("SSL".into()),
         host: Some("127.0.0.1".into()),
         client_auth,
+        section: "tls".into(),
     }
 }
 
