@@ -793,7 +793,7 @@ fn an_internal_topic_is_created_at_the_partition_limit() {
         let refused = topics.create(new_topic("t")).await;
         assert_eq!(
             refused.unwrap_err().to_string(),
-            "there are 100000 partitions, and 1 more do not fit in the limit of 100000 over all topics"
+            "there are 100000 partitions, and 2 more do not fit in the limit of 100000 over all topics"
         );
     });
 }
