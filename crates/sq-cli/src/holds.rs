@@ -77,11 +77,13 @@ pub(crate) fn describe_lifted(
         setting,
         old_value,
         was_set,
+        new_value,
     } = lifted;
     let verb = if is_done { "is now" } else { "would become" };
     let origin = if *was_set { "" } else { " by default" };
+    let new_value = new_value.map_or("-1".to_owned(), |value| value.to_string());
     format!(
-        "{setting} {verb} -1, because {old_value}{origin} would expire the records again; set a limit with \
+        "{setting} {verb} {new_value}, because {old_value}{origin} would expire the records again; set a limit with \
          `sq topic alter {topic} --config {setting}=VALUE{}`",
         broker.flags()
     )

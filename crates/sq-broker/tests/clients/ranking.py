@@ -67,7 +67,7 @@ def scroll_y(page: Page) -> int:
 def check_busiest(page: Page) -> None:
     findings = page.locator(".findings")
     expect(findings).to_contain_text("Every broker is online, and every partition (53) has all its replicas.")
-    expect(findings).to_contain_text("Furthest behind: group-64, by 74 records.")
+    expect(findings).to_contain_text("Furthest behind: group-64, by 74 records (no-members).")
     expect(findings).to_contain_text(re.compile(r"Busiest topic: z-large, with [1-9].*Top writer: bulk"))
     follow(page, "bulk")
     expect(page.locator("th[aria-sort]")).to_have_text("Produced")
@@ -111,6 +111,8 @@ def check_groups(page: Page, admin: AdminClient) -> None:
     place = scroll_y(page)
     link.press("Enter")
     expect(tile(page, "Lag")).to_have_text("50")
+    expect(page.locator(".findings")).to_contain_text("It has no members")
+    expect(page.locator(".findings code")).to_contain_text("sq group delete")
     assert scroll_y(page) == 0 < place
     for come_back in (page.go_back, page.reload):
         come_back()

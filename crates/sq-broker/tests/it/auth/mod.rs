@@ -16,6 +16,7 @@ macro_rules! message {
 
 mod acls;
 mod audit;
+mod certificates;
 mod cluster;
 mod every_api;
 mod files;
@@ -23,6 +24,7 @@ mod login;
 mod mirror;
 mod oauth;
 mod passwords;
+mod policy;
 mod profiles;
 mod record_commands;
 mod renames;
