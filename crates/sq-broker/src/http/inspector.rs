@@ -205,15 +205,7 @@ impl Inspector {
         serde_json::from_slice(&answer).map_err(|_| Unanswered::Silent)
     }
 
-    /// Asks every live broker.
-    pub(super) async fn ask_all<T: DeserializeOwned>(
-        self: &Arc<Self>,
-        query: &Query,
-    ) -> BTreeMap<BrokerId, Result<T, Unanswered>> {
-        self.ask_all_but(query, &BTreeSet::new()).await
-    }
-
-    /// Leaves out the `silent` brokers, so that a page waits for each of them only once.
+    /// Asks every live broker but the `silent` ones, so that a page waits for each of those only once.
     pub(super) async fn ask_all_but<T: DeserializeOwned>(
         self: &Arc<Self>,
         query: &Query,
@@ -227,14 +219,6 @@ impl Inspector {
         ids.insert(self.broker.meta.broker());
         let answers = join_all(ids.iter().map(|id| self.try_ask(*id, query))).await;
         ids.into_iter().zip(answers).collect_map()
-    }
-
-    pub(super) async fn offsets(self: &Arc<Self>, topics: BTreeSet<String>) -> Offsets {
-        if topics.is_empty() {
-            return Offsets::default();
-        }
-        let answers = self.ask_all::<Offsets>(&Query::Offsets(topics)).await;
-        Offsets::merge(answers.into_values().flatten())
     }
 
     pub(super) async fn measure_shares(&self, groups: &mut [GroupSummary]) {

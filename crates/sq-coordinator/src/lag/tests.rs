@@ -311,8 +311,8 @@ fn each_cause_is_named_and_ends_with_its_remedy() {
             "quota",
             |app| {
                 all(app, |lane| {
-                    (lane.is_throttled, lane.processed, lane.buffer) = (true, 10, 0)
-                })
+                    (lane.is_throttled, lane.processed, lane.buffer) = (true, 10, 0);
+                });
             },
             "\"c2\" on 10.0.0.1",
         ),
@@ -356,7 +356,7 @@ fn each_cause_is_named_and_ends_with_its_remedy() {
                     app.lanes[0].owner,
                     app.lanes[0].processed,
                     app.lanes[0].commit_seconds,
-                ) = (None, 0, 0)
+                ) = (None, 0, 0);
             },
             "delete-offsets g --topic t`",
         ),
