@@ -2,7 +2,7 @@
 //!
 //! Rules:
 //! - Only a broker that would know can say that something does not exist, or an outage looks like a deletion. So ask through
-//!   `View::ask_all`, and check the coordinators before reading from them. Checked by `outages` in `monitoring.py`.
+//!   `View::ask_all`, and check the coordinators before reading from them. `test_outages` in `freshness.py` tests it.
 
 mod admin;
 mod clients;
