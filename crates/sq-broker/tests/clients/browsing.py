@@ -126,7 +126,8 @@ def test_records(sq: Path, directory: Path) -> None:
             follow(page, "Settings")
             expect(page.locator("tbody tr").first).to_contain_text(re.compile(r"retention.ms-1 \(unlimited\)Topic"))
             follow(page, "Consumer groups")
-            expect(page.locator("tbody td")).to_have_text(["billing", "Empty", "5", "0", "0", "classic", "Broker 1"])
+            cells: list[str | re.Pattern[str]] = ["billing", "Empty", "5", re.compile(r"\d"), "no-members", "0", "0"]
+            expect(page.locator("tbody td")).to_have_text([*cells, "classic", "Broker 1"])
             follow(page, "Records")
             check_navigation(page)
             check_contents(page, client)
