@@ -15,7 +15,11 @@ libfuzzer_sys::fuzz_target!(|text: &str| {
     if let Some((rules, subject)) = text.split_once('\n') {
         let mut loader = sq_config::Loader::default();
         let _ = loader.set("tls.listener.A.principal_mapping_rules", rules);
-        let _ = loader.settings.listeners.principal_rules_of("A").user_name(subject);
+        let _ = loader
+            .settings
+            .listeners
+            .principal_rules_of("A")
+            .user_name(subject);
     }
     for key in ["scrub.bytes_per_second", "idle_mark_ms", "cluster.join"] {
         let _ = Settings::from_toml(&format!("{key} = '{text}'"));
