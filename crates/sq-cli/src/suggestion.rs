@@ -27,13 +27,22 @@ const CLIENT_COMMANDS: [&str; 18] = [
 
 /// Adds the flags to each command in backticks.
 pub(crate) fn with_flags(message: &str, flags: &str) -> String {
+    add_to_all(message, flags, &CLIENT_COMMANDS)
+}
+
+/// Like [`with_flags`], for a message whose commands are all meant for this cluster.
+pub(crate) fn with_flags_on_all(message: &str, flags: &str) -> String {
+    add_to_all(message, flags, &["sq "])
+}
+
+fn add_to_all(message: &str, flags: &str, names: &[&str]) -> String {
     let mut parts = message.split('`').peekable();
     let mut text = parts.next().unwrap_or_default().to_owned();
     while let Some(part) = parts.next() {
         let is_suggested = parts.peek().is_some() && !is_preview(part);
         text.push('`');
         text += &if is_suggested {
-            add_flags(part, flags)
+            add_to_one(part, flags, names)
         } else {
             part.to_owned()
         };
@@ -42,10 +51,18 @@ pub(crate) fn with_flags(message: &str, flags: &str) -> String {
 }
 
 pub(crate) fn add_flags(command: &str, flags: &str) -> String {
+    add_to_one(command, flags, &CLIENT_COMMANDS)
+}
+
+fn add_to_one(command: &str, flags: &str, names: &[&str]) -> String {
     let (options, operands) = command.split_at(command.find(" -- ").unwrap_or(command.len()));
     [
         options,
-        if lacks(options, flags) { flags } else { "" },
+        if lacks(options, flags, names) {
+            flags
+        } else {
+            ""
+        },
         operands,
     ]
     .concat()
@@ -57,9 +74,9 @@ fn is_preview(command: &str) -> bool {
     name.is_some_and(|name| !name.contains(' '))
 }
 
-fn lacks(command: &str, flags: &str) -> bool {
+fn lacks(command: &str, flags: &str, names: &[&str]) -> bool {
     let connections = [flags, " --bootstrap ", " --profile "];
-    CLIENT_COMMANDS.iter().any(|name| command.starts_with(name))
+    names.iter().any(|name| command.starts_with(name))
         && !connections.iter().any(|text| command.contains(text))
 }
 

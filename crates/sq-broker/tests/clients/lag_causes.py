@@ -126,6 +126,7 @@ class Stage:
     def follow(self, text: str, start: str, **values: object) -> str:
         """Runs the command in `text` that begins with `start`."""
         [command] = [each for each in re.findall(r"`(.*?)`", text) if each.startswith(start)]
+        expect_in(command, " --bootstrap ")
         words = shlex.split(re.sub(r" --bootstrap \S+", "", command))[1:]
         return self.cluster.run(*(values.get(word, word) for word in words))
 

@@ -18,6 +18,7 @@ use sq_sim::{Clock, SystemClock};
 use super::{LATEST, UnknownGroup, check_group, committed_offsets, lag, share, survey};
 use crate::cluster_client::{ClusterClient, Route, text};
 use crate::output::{Cell, Format, Table, note};
+use crate::suggestion::with_flags_on_all;
 
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
@@ -32,7 +33,7 @@ struct Description {
 
 pub(super) async fn run(
     client: &mut ClusterClient,
-    context: &crate::Context,
+    flags: &str,
     group: &str,
     format: Format,
 ) -> Result<String> {
@@ -60,7 +61,8 @@ pub(super) async fn run(
         .map(|row| row.each_ref().map(|name| present(name).into()));
     let member_table = Table::new(["member", "instance", "client", "host"]).with_rows(rows);
     let [kind, state, assignor] = summary.each_ref().map(present);
-    let [cause, missed] = lag::explain(&report).map(|text| text.map(|text| context.complete(text)));
+    let [cause, missed] =
+        lag::explain(&report).map(|text| text.map(|text| with_flags_on_all(&text, flags)));
     let (partitions, summary) = (partition_table(&report), lag::Summary::of(&report));
     if format == Format::Json {
         let mut object = json!({
@@ -103,6 +105,9 @@ pub(super) async fn run(
     };
     parts.extend((!members.is_empty()).then(|| member_table.render(format)));
     if format == Format::Terminal {
+        parts.extend(
+            (!report.departures.is_empty()).then(|| departure_table(&report).render(format)),
+        );
         parts.extend(
             [cause, missed]
                 .into_iter()
@@ -157,6 +162,19 @@ async fn measure(
         }
         SystemClock.sleep(RETRY_PAUSE).await;
     }
+}
+
+fn departure_table(group: &GroupLag) -> Table<5> {
+    let rows = group.departures.iter().map(|all| {
+        [
+            all.client.as_str().into(),
+            all.host.as_str().into(),
+            all.count.into(),
+            Cell::millis(all.last_age_ms),
+            if all.timed_out { "timed out" } else { "left" }.into(),
+        ]
+    });
+    Table::new(["departed_client", "host", "times", "ago_ms", "last_time"]).with_rows(rows)
 }
 
 /// Scripts rely on the first six columns.

@@ -81,9 +81,8 @@ impl GroupCommand {
                 .await
             }
             Self::Describe { group, broker } => {
-                let context = broker.context();
                 connected(&broker, async |client| {
-                    describe::run(client, &context, &group, format.get()).await
+                    describe::run(client, &broker.flags(), &group, format.get()).await
                 })
                 .await
             }

@@ -70,16 +70,23 @@ pub(super) type Row<'a> = (&'a str, &'a PartitionLag);
 pub struct Diagnosis<'a> {
     pub cause: Cause,
     pub(super) group: &'a GroupLag,
-    /// The partition that shows the cause best. `None` if none has lag.
+    /// The partition that shows the cause best. `None` if none does.
     pub(super) row: Option<Row<'a>>,
 }
 
-/// `None` for a share group, a group without topics, and a report of offsets alone.
+/// `None` for a share group, a group that reads no topic, and a report of offsets alone.
 pub fn diagnose(group: &GroupLag) -> Option<Diagnosis<'_>> {
-    if group.protocol == SHARE || group.time_ms.is_none() || group.topics.is_empty() {
+    if group.protocol == SHARE || group.time_ms.is_none() {
         return None;
     }
-    let (cause, row) = decide(group).map_or((Cause::None, None), |(cause, row)| (cause, Some(row)));
+    // A member that never gets to commit starts over each time, so its fetches show no progress.
+    let starts_over = keeps_leaving(group).is_some() && group.totals().commit_age_ms.is_none();
+    let (cause, row) = match decide(group) {
+        _ if starts_over => (Cause::MemberLeaving, None),
+        Some((cause, row)) => (cause, Some(row)),
+        None if group.topics.is_empty() => return None,
+        None => (Cause::None, None),
+    };
     Some(Diagnosis { cause, group, row })
 }
 

@@ -2,7 +2,7 @@
 
 use std::fmt::{self, Display, Formatter};
 
-use sq_protocol::admin::lag::{Basis, GroupLag, Obstacle, PartitionLag};
+use sq_protocol::admin::lag::{Basis, Departures, GroupLag, Obstacle, PartitionLag};
 use sq_util::quote::{quote, shell_word};
 
 use super::cause::{Cause, Diagnosis, Row, age_ms, catch_up_ms, keeps_leaving, share, sums};
@@ -59,6 +59,26 @@ fn client(id: &str, host: &str) -> String {
     format!("{:?} on {}", quote(id), host.trim_start_matches('/'))
 }
 
+fn leaving(all: &Departures) -> String {
+    let (verb, advice) = if all.timed_out {
+        (
+            "timed out",
+            "whether it crashes, pauses or loses its connection",
+        )
+    } else {
+        (
+            "left",
+            "whether it restarts, or polls less often than its max.poll.interval.ms",
+        )
+    };
+    format!(
+        "Client {} has {verb} {} in {}, and each time its partitions wait for a rebalance. Check in its log {advice}.",
+        client(&all.client, &all.host),
+        count(all.count, "time"),
+        time(all.first_age_ms),
+    )
+}
+
 /// What a group has missed, and how to get it back.
 pub fn explain_missed(group: &GroupLag) -> Option<String> {
     let all = group.rows().filter_map(|(_, row)| row.missed);
@@ -103,7 +123,7 @@ impl Diagnosis<'_> {
         if let Some((topic, _)) = fetched.next() {
             write!(
                 f,
-                " It commits no offsets in {topic}, so what it fetches there counts as read."
+                " It commits no offsets in {topic}, so only what it is fetching there counts."
             )?;
         }
         Ok(())
@@ -169,24 +189,11 @@ impl Diagnosis<'_> {
     /// The causes that lie in who is a member.
     fn membership(&self, (topic, row): Row<'_>) -> String {
         let group = self.group;
-        match (self.cause, keeps_leaving(group)) {
-            (Cause::MemberLeaving, Some(all)) => {
-                let (verb, advice) = if all.timed_out {
-                    ("timed out", "whether it crashes, pauses or loses its connection")
-                } else {
-                    ("left", "whether it restarts, or polls less often than its max.poll.interval.ms")
-                };
-                format!(
-                    "Client {} has {verb} {} in {}, and each time its partitions wait for a rebalance. Check in its log {advice}.",
-                    client(&all.client, &all.host),
-                    count(all.count, "time"),
-                    time(all.first_age_ms),
-                )
-            }
-            (Cause::Rebalancing, _) => {
+        match self.cause {
+            Cause::Rebalancing => {
                 "Its members are rebalancing. If that lasts, look for one that has stopped polling, and restart it.".to_owned()
             }
-            (Cause::Unassigned, _) => format!(
+            Cause::Unassigned => format!(
                 "No member is assigned {topic}/{}. If the group no longer reads that topic, run {}.",
                 row.partition,
                 command("sq group delete-offsets", &group.id, &topic_flag(topic))
@@ -269,18 +276,22 @@ impl Diagnosis<'_> {
 impl Display for Diagnosis<'_> {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
         use Cause as C;
-        let Some(row) = self.row else {
-            return self.write_healthy(f);
-        };
-        let why = match self.cause {
-            C::None => return self.write_healthy(f),
-            C::AwaitingCommit => return f.write_str(&self.stall(row)),
-            C::Unavailable | C::Unreadable | C::Quota | C::OpenTransaction => self.obstacle(row),
-            C::MemberLeaving | C::NoMembers | C::Rebalancing | C::Unassigned => {
-                self.membership(row)
+        let leaving = keeps_leaving(self.group).map_or_default(leaving);
+        let why = match (self.cause, self.row) {
+            (C::MemberLeaving, None) => {
+                return write!(f, "The group has never committed. {leaving}");
             }
-            C::Stuck | C::NotCommitting | C::Unknown => self.stall(row),
-            C::HotPartition | C::IdleMembers | C::TooSlow | C::CatchingUp => self.slowness(row),
+            (C::None, _) | (_, None) => return self.write_healthy(f),
+            (C::AwaitingCommit, Some(row)) => return f.write_str(&self.stall(row)),
+            (C::MemberLeaving, _) => leaving,
+            (C::Unavailable | C::Unreadable | C::Quota | C::OpenTransaction, Some(row)) => {
+                self.obstacle(row)
+            }
+            (C::NoMembers | C::Rebalancing | C::Unassigned, Some(row)) => self.membership(row),
+            (C::Stuck | C::NotCommitting | C::Unknown, Some(row)) => self.stall(row),
+            (C::HotPartition | C::IdleMembers | C::TooSlow | C::CatchingUp, Some(row)) => {
+                self.slowness(row)
+            }
         };
         self.write_distance(f)?;
         f.write_str(&why)

@@ -9,6 +9,11 @@ use super::facts::Fetch;
 const ACTIVE_MS: u64 = 10_000;
 
 impl Fetch {
+    /// Whether the consumer still asks for the partition, or would without its quota.
+    pub(super) fn is_wanted(&self) -> bool {
+        self.is_active() || self.is_throttled
+    }
+
     pub(super) fn is_active(&self) -> bool {
         self.is_open && self.at.idle_ms < ACTIVE_MS
     }

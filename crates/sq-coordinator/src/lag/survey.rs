@@ -22,6 +22,8 @@ pub(super) struct Row<'a> {
     pub(super) facts: Option<&'a PartitionFacts>,
     pub(super) log: Option<Log>,
     pub(super) commit: Option<&'a Commit>,
+    /// Whether the group commits only in other topics. It may then own this one without reading it, as Faust does its changelogs.
+    pub(super) is_optional: bool,
     pub(super) missed: Missed,
     pub(super) fetch: Option<&'a Fetch>,
     pub(super) skipped: Vec<Range<u64>>,
@@ -207,6 +209,7 @@ impl<'a> Survey<'a> {
                             facts,
                             log,
                             commit,
+                            is_optional: !has_commits && !group.commits.is_empty(),
                             missed: commit.map_or_default(|commit| commit.missed.clone()),
                             fetch: None,
                             skipped: Vec::new(),

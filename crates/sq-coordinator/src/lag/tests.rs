@@ -281,10 +281,44 @@ fn a_topic_that_is_never_committed_lags_by_its_fetches() {
     app.run(30);
     let totals = app.report().totals();
     assert_eq!((totals.lag, totals.uncommitted), (Some(0), Some(0)));
-    assert!(app.explanation().contains("what it fetches there counts"));
+    assert!(
+        app.explanation()
+            .contains("what it is fetching there counts")
+    );
     app.lanes[1].processed = 0;
     assert_eq!(app.run(30).last(), Some(&"stuck"));
     assert_eq!(app.report().totals().lag, Some(3_000));
+}
+
+#[test]
+fn a_changelog_that_is_owned_but_not_fetched_is_no_lag() {
+    let mut app = App::new(|lane| (lane.commit_seconds, lane.committed) = (0, None));
+    app.run(30);
+    let (mut group, facts) = (app.summary(), app.facts());
+    for [_, client_id, _] in &mut group.members {
+        "one that fetches none of it".clone_into(client_id);
+    }
+    let lag = |group: &GroupSummary| {
+        let survey = Tracker::default().survey(0, group, &facts);
+        survey.report(Some(0), Vec::new()).totals().lag
+    };
+    assert_eq!(lag(&group), Some(9_000));
+    group
+        .commits
+        .insert((Uuid::from_u128(2), 0), Commit::default());
+    assert_eq!(lag(&group), Some(0));
+}
+
+#[test]
+fn a_member_that_leaves_before_each_first_commit_does_not_look_healthy() {
+    let mut app = App::new(|lane| (lane.commit_seconds, lane.committed) = (0, None));
+    for _ in 0..3 {
+        assert_eq!(app.run(20), [""; 0]);
+        app.leave(0);
+    }
+    assert_eq!(app.run(20), ["member-leaving"]);
+    app.members = 0;
+    assert!(app.explanation().contains("never committed. Client \"c0\""));
 }
 
 #[test]

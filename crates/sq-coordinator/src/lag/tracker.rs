@@ -142,6 +142,7 @@ impl History {
         let fetch = fetches::choose(candidates.clone(), committed);
         let position = match (committed, fetch) {
             (Some(committed), _) => committed.max(row.missed.counted_to),
+            (None, _) if row.is_optional && !fetch.is_some_and(Fetch::is_wanted) => log.end,
             (None, Some(fetch)) if row.report.basis == Basis::LastFetch => fetch.at.next,
             (None, _) => {
                 row.report.basis = Basis::Start;
