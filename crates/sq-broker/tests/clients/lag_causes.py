@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from confluent_kafka import Consumer, KafkaException, Producer, TopicPartition
+
 from suite.checks import TIMEOUT, CheckFailed, expect, expect_in, wait_until
 from suite.cluster import Cluster
 from suite.jobs import argument_parser, run_jobs
@@ -87,7 +88,9 @@ class Stage:
                 # The partition has just been revoked.
                 return
 
-    def join(self, count: int = 1, name: str = "app", topics: tuple[str, ...] = ("t",), reset: str = "earliest") -> ExitStack:
+    def join(
+        self, count: int = 1, name: str = "app", topics: tuple[str, ...] = ("t",), reset: str = "earliest"
+    ) -> ExitStack:
         """Adds members to both groups, until the result is closed."""
         members = self.stack.enter_context(ExitStack())
         for group in PROTOCOLS * count:
@@ -294,7 +297,10 @@ def missed(stage: Stage) -> None:
 
 def run(sq: Path, case: Callable[[Stage], None], directory: Path) -> None:
     is_cluster = case in (healthy, unavailable, missed)
-    with closing(Cluster(sq, directory, CONFIG, standalone=not is_cluster, steady=True)) as cluster, ExitStack() as stack:
+    with (
+        closing(Cluster(sq, directory, CONFIG, standalone=not is_cluster, steady=True)) as cluster,
+        ExitStack() as stack,
+    ):
         cluster.form(3 if is_cluster else 1)
         cluster.run("topic", "create", "t", f"--partitions={PARTITIONS}")
         stage = Stage(cluster, stack)

@@ -13,6 +13,7 @@ from contextlib import ExitStack, closing
 from pathlib import Path
 
 from confluent_kafka import Consumer, Producer, TopicPartition
+
 from suite import wire
 from suite.checks import TIMEOUT
 from suite.cluster import Cluster
@@ -29,14 +30,18 @@ def text(name: str) -> bytes:
 class Subject:
     def __init__(self, sq: Path, stack: ExitStack) -> None:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-        self.broker = stack.enter_context(closing(Cluster(sq, directory, 'http.listen = "127.0.0.1:0"', standalone=True)))
+        self.broker = stack.enter_context(
+            closing(Cluster(sq, directory, 'http.listen = "127.0.0.1:0"', standalone=True))
+        )
         self.broker.form(1)
         for topic in range(TOPICS):
             self.broker.run("topic", "create", f"t{topic}", f"--partitions={PARTITIONS}")
         self.broker.run("group", "reset", "g0", "--topic=t0", "--partition=0", "--to-earliest")
         settings = {"bootstrap.servers": self.broker.bootstrap}
         self.producer = Producer(settings | {"linger.ms": 100})
-        self.consumer = stack.enter_context(closing(Consumer(settings | {"group.id": "none", "enable.auto.commit": False})))
+        self.consumer = stack.enter_context(
+            closing(Consumer(settings | {"group.id": "none", "enable.auto.commit": False}))
+        )
         self.consumer.assign([TopicPartition(*each, 0) for each in ALL])
         self.connection, self.rounds = stack.enter_context(wire.Connection(self.broker.port)), 0
 

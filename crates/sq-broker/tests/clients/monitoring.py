@@ -564,7 +564,9 @@ def test_stuck_consumer(sq: Path, directory: Path) -> None:
                 described = json.loads(cluster.run("group", "describe", group, "--json"))
                 assert described["lag"] == 500 and bool(described["partitions"][1]["member"]) == has_owner
             assert [row["lag"] for row in json.loads(cluster.run("group", "list", "--json"))] == [500, 500]
-            wait_until(lambda: exported("sq_group_lag_records") == exported("sq_group_unc") == [500, 500], "it is exported")
+            wait_until(
+                lambda: exported("sq_group_lag_records") == exported("sq_group_unc") == [500, 500], "it is exported"
+            )
             consumers.close()
         for group in groups:
             cluster.run("group", "reset", group, "--topic=orders", "--partition=1", "--to-latest")
