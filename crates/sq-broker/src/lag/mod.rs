@@ -29,7 +29,7 @@ pub(crate) use fetchers::{Fetched, Fetcher, Fetchers};
 use peers::{CALL_TIMEOUT, Peers};
 
 /// The pause after a sample is this many times as long as the sample took, which bounds its share of the CPU.
-const PAUSE_FACTOR: u32 = 100;
+const PAUSE_FACTOR: u32 = 300;
 const MAX_PAUSE: Duration = Duration::from_secs(30);
 /// For one measurement. The other ages come from the samples, or from earlier reads.
 const MAX_READS: usize = 1_000;
